@@ -3,7 +3,7 @@
 # events, and the broker goes and comes back; every record accounted for. Then STORIES of harder weather (most): `streams` needs Chromium,
 # and `alerts` takes ten minutes and Debian's Prometheus. SEED (the clock).
 . "$(dirname "$0")/steps.sh"
-begin kafka
+begin kafka broker
 kills=${KILLS:-4} events=${EVENTS:-3000}
 
 # BINARIES names a folder of programs that are built already. Otherwise the program that ships is built alone, never with what other

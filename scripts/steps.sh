@@ -1,8 +1,8 @@
 # Steps with a table and a verdict; sourced by the scripts behind the make targets (bash).
 #
-#   begin <target> [program]   stand in the clone, know the places, make sure that nothing is missing (`program`: to compile the program)
+#   begin <target> [<need>]    enter the clone and install what is missing (needs: see setup.sh)
 #   step <name> <command…>     run it, remember how it ended; the next step runs whatever came out
-#   not_run <name> <reason>    said out loud and in the table: what was not run is never green
+#   not_run <name> <reason>    a step that could not run: the table and the closing line name it, and so does the gate
 #   finish [<words>]           the table, then the one closing line; its exit code is the script's
 
 set -uo pipefail
@@ -11,7 +11,7 @@ begin() {
     cd "$(dirname "${BASH_SOURCE[0]}")/.." || exit 1
     . scripts/env.sh
     . scripts/target.sh
-    target=$1 rows=() failed=0 passed=0 skipped=0 began=$SECONDS
+    target=$1 rows=() failed=0 passed=0 skipped='' began=$SECONDS
     sh scripts/setup.sh "${2:-}" || { echo "result: fail $target: setup did not finish"; exit 1; }
     claim || { echo "result: fail $target: the target directory is taken"; exit 1; }
     # One folder per run, because two clones share the cache; a week is long enough to look.
@@ -38,7 +38,8 @@ step() {
 
 not_run() {
     printf '\nnot run: %s (%s)\n' "$1" "$2"
-    skipped=$((skipped + 1)); row 'not run' - "$1 ($2)"
+    skipped+="; NOT RUN: $1"; row 'not run' - "$1 ($2)"
+    [ -z "${NOT_RUN:-}" ] || echo "$1 ($2)" >>"$NOT_RUN"
 }
 
 # The closing line of each suite of cargo's test runner that ran a test, with the suite's name.
@@ -56,7 +57,7 @@ tally() {
 }
 
 finish() {
-    local words=${1:-"$passed steps passed, $failed failed, $skipped not run"}
+    local words=${1:-"$passed steps passed, $failed failed"}$skipped
     printf '\n'
     printf '%s\n' "${rows[@]}"
     if [ "$failed" = 0 ]; then
