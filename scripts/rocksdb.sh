@@ -18,17 +18,18 @@ rocksdb_published() {
     esac
 }
 
-have_rocksdb() {
-    rocksdb_published >/dev/null || return 0
-    [ -e "$rocksdb_dir/librocksdb.so" ] && grep -qF "\"$rocksdb_dir\"" "$rocksdb_config" 2>/dev/null
+lacks_rocksdb() {
+    [ -z "${ROCKSDB_COMPILE:-}" ] && rocksdb_published >/dev/null && [ ! -e "$rocksdb_dir/librocksdb.so" ]
 }
 
 fetch_rocksdb() {
-    [ ! -e "$rocksdb_dir/librocksdb.so" ] || return 0
+    # x86-64 has a small jar of its own; the main jar holds the libraries of all platforms.
+    artifact=org.rocksdb:rocksdbjni:$rocksdb_version:jar
+    [ "$(uname -m)" != x86_64 ] || artifact=$artifact:linux64
     new=$(mktemp -d "$CYBERMESH_CACHE/rocksdb.XXXXXX") || return 1
     # Maven leaves its marks in the folder where it runs.
     (cd "$new" && mvn -q -B org.apache.maven.plugins:maven-dependency-plugin:3.6.1:unpack -DoutputDirectory="$new/jar" \
-        -Dmdep.unpack.includes='*.so' -Dartifact="org.rocksdb:rocksdbjni:$rocksdb_version:jar:linux64") &&
+        -Dmdep.unpack.includes="$(rocksdb_published)" -Dartifact="$artifact") &&
         mkdir -p "$rocksdb_dir" && mv "$new/jar/$(rocksdb_published)" "$rocksdb_dir/rocksdb.so" &&
         # A linker script: programs name the library by its path, and need no LD_LIBRARY_PATH.
         echo "INPUT($rocksdb_dir/rocksdb.so)" >"$rocksdb_dir/librocksdb.so"
@@ -42,7 +43,7 @@ configure_rocksdb() {
     {
         echo '# Written by scripts/setup.sh.'
         echo '[env]'
-        echo "ROCKSDB_LIB_DIR = \"$rocksdb_dir\""
+        [ ! -e "$rocksdb_dir/librocksdb.so" ] || echo "ROCKSDB_LIB_DIR = \"$rocksdb_dir\""
         command -v clang >/dev/null || echo "BINDGEN_EXTRA_CLANG_ARGS = \"-isystem $(cc -print-file-name=include)\""
-    } >"$rocksdb_config"
+    } >"$rocksdb_config.new" && mv "$rocksdb_config.new" "$rocksdb_config"
 }

@@ -3,6 +3,7 @@
 #
 #   setup.sh           everything that `make test` and `make check` need
 #   setup.sh program   only what compiles the program
+#   setup.sh broker    everything, and Maven with Java, which fetch and run Apache Kafka
 #
 # Each need is looked for by what it can do, not by a package's name, so a compiler or a Python that came
 # another way counts too. Nothing missing: no network, no root, well under a second.
@@ -10,8 +11,8 @@ set -eu
 cd "$(dirname "$0")/.."
 . scripts/env.sh
 . scripts/rocksdb.sh
-all=true
-[ "${1:-}" != program ] || all=false
+need=${1:-} all=true
+[ "$need" != program ] || all=false
 
 log=$CYBERMESH_CACHE/setup.log
 pins=deploy/kits/python/requirements.txt
@@ -49,7 +50,7 @@ missing_packages() {
     have_libclang || echo libclang1
     have_openssl || echo libssl-dev
     have_roots || echo ca-certificates
-    have_rocksdb || have mvn || echo maven
+    if lacks_rocksdb || [ "$need" = broker ]; then have mvn || echo maven; fi
     [ -n "$(rust_version)" ] || have curl || echo curl
     "$all" || return 0
     have git || echo git
@@ -126,15 +127,15 @@ install_rust() {
 }
 
 get_rocksdb() {
-    have_rocksdb && return 0
-    doing "RocksDB $rocksdb_version: taking the library that its authors publish, by Maven (log: $log)"
-    if fetch_rocksdb >>"$log" 2>&1; then
-        configure_rocksdb
+    if lacks_rocksdb; then
+        doing "RocksDB $rocksdb_version: taking the library that its authors publish, by Maven (log: $log)"
+        fetch_rocksdb >>"$log" 2>&1 || die "Maven could not fetch RocksDB's library" \
+            "look at $log and try again; or export ROCKSDB_COMPILE=1 to compile RocksDB, which takes up to half an hour"
         say "RocksDB is ready"
-    else
-        rm -f "$rocksdb_config"
-        say "RocksDB's library cannot be had (see $log): it will be compiled, which takes up to half an hour"
+    elif ! rocksdb_published >/dev/null; then
+        say "RocksDB has no published library for this platform: the first build compiles it, which takes up to half an hour"
     fi
+    configure_rocksdb
 }
 
 make_venv() {
