@@ -13,10 +13,10 @@ groups:
         annotations: {summary: "{{ $labels.node }} does not answer", runbook: docs/runbooks.md#nodedown}
       - alert: NothingDecided
         # A cluster at rest decides a block every 10 s, a little less often after a leader that is down: 1m has some of them.
-        expr: max(cybermesh_engine_certified_height) - max(cybermesh_engine_certified_height offset 1m) == 0
+        expr: max(cybermesh_engine_certified_height) - max(cybermesh_engine_certified_height offset 1m) == 0 or absent(cybermesh_engine_certified_height)
         for: 30s
         labels: {severity: critical}
-        annotations: {summary: "no block was decided for more than a minute", runbook: docs/runbooks.md#nothingdecided}
+        annotations: {summary: "no block was decided for more than a minute, or no node answers", runbook: docs/runbooks.md#nothingdecided}
       - alert: NodeBehind
         # Each node is asked at its own moment, seconds apart, in which others go on: so it is behind where the newest one was before that.
         expr: max without (node, instance) (cybermesh_engine_certified_height offset 15s) - on (job) group_right cybermesh_engine_certified_height > 100
