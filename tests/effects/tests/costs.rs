@@ -65,7 +65,7 @@ fn rules_that_end_together_take_a_few_searches_each() {
     const RULES: usize = 1000;
     let operator = Person::operator("op", "acme");
     let mut world = World::new(&Setup { people: vec![operator.clone()], ..Setup::default() });
-    let request = RuleRequest { ttl_ms: HOUR, ..RuleRequest::default() };
+    let request = RuleRequest { ttl_ms: HOUR, reason: "test".into(), ..RuleRequest::default() };
     let deny = |number: usize| {
         let address = format!("198.51.{}.{}", number / 250, number % 250);
         let event = event(&operator, 0, number as u64 + 1, NOW, "ip", &address);

@@ -61,9 +61,9 @@ fn a_detector_behind_a_program_that_used_up_its_numbers_loses_nothing_silently()
 #[test]
 fn a_stream_that_leaps_keeps_no_more_marks_than_one_that_does_not() {
     let mut world = world();
-    // A step of 71 places begins a new group with each event, and leaves some out.
+    // A step of 71 places begins a new group with each event, and leaves some out. All 3,600 lie within the span.
     let mut seq = 1;
-    for _ in 0..25 {
+    for _ in 0..18 {
         let leaps = (0..200).map(|_| {
             seq += 71;
             say(seq, "leap")
