@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 /// Folders that hold nothing we wrote.
 const SKIPPED: &[&str] = &[".git", ".venv", "__pycache__", "node_modules", "target"];
 
-/// What `make up` makes: homes of nodes.
-const MADE: &str = "deploy/net";
+/// Generated for one machine and ignored by git: the homes of `make up`, and the place of RocksDB from `make setup`.
+const MADE: &[&str] = &["deploy/net", ".cargo/rocksdb.toml"];
 
 /// The folder of the workspace.
 pub fn root() -> PathBuf {
@@ -53,7 +53,10 @@ fn walk(folder: &Path, paths: &mut Vec<PathBuf>) {
         let entry = entry.unwrap();
         let name = entry.file_name();
         let kind = entry.file_type().unwrap();
-        if kind.is_dir() && !SKIPPED.iter().any(|s| name == *s) && !entry.path().ends_with(MADE) {
+        if MADE.iter().any(|made| entry.path().ends_with(made)) {
+            continue;
+        }
+        if kind.is_dir() && !SKIPPED.iter().any(|s| name == *s) {
             walk(&entry.path(), paths);
         } else if kind.is_file() {
             paths.push(entry.path());
