@@ -34,6 +34,9 @@ pub(super) struct Records {
     /// Each partition may begin and end anywhere; between, nothing may be missing.
     #[arg(long)]
     part: bool,
+    /// Exit with 0 although some records are older than every commits record. They stay unchecked, and can be forged.
+    #[arg(long, requires = "part")]
+    accept_unchecked: bool,
     /// Take certificates of past epochs for good.
     #[arg(long)]
     accept_retired_keys: bool,
@@ -70,7 +73,7 @@ pub(super) fn check(arguments: &Records, chain: ChainId) -> Result<Answer, Failu
             each(path, |record| audit.take(pass, record, &Fast))?.map_err(refused(path))?;
         }
     }
-    Ok(answer(&audit.end(), arguments.accept_retired_keys))
+    Ok(answer(&audit.end(), arguments))
 }
 
 /// Saved records begin with the name of a topic, canonical bytes never with a letter.
@@ -101,20 +104,33 @@ fn each(path: &Path, mut take: impl FnMut(Saved)) -> Result<Result<(), Refusal>,
     Ok(if whole { Ok(()) } else { Err(Refusal::new(Code::WireMalformed, "it ends within a record")) })
 }
 
-fn answer(report: &Report, accept_retired_keys: bool) -> Answer {
+fn answer(report: &Report, arguments: &Records) -> Answer {
     let found = report.findings.len();
     let what = format!("{} records up to height {}", report.records, report.height);
-    let answer = match report.retired {
-        _ if found > 0 => {
-            let word = if found == 1 { "1 finding" } else { &format!("{found} findings") };
-            Answer::new(format!("refused: {word}; {what} hold")).failing(Exit::VerificationFailed)
-        }
-        Some(epoch) => {
-            let answer = Answer::new(format!("rests on retired keys of epoch {epoch}: {what}"));
-            if accept_retired_keys { answer } else { answer.failing(Exit::VerificationFailed) }
-        }
-        None => Answer::new(format!("verified: {what}")),
+    let unchecked: u64 = report.unchecked.values().sum();
+    let verdict = match report.retired {
+        _ if found == 1 => format!("refused: 1 finding; {what} hold"),
+        _ if found > 1 => format!("refused: {found} findings; {what} hold"),
+        Some(epoch) => format!("rests on retired keys of epoch {epoch}: {what}"),
+        None if unchecked > 0 => format!("{what} hold"),
+        None => format!("verified: {what}"),
     };
+    let mut answer = Answer::new(if found == 0 && unchecked > 0 {
+        format!("partly checked: {unchecked} records are older than every commits record; {verdict}")
+    } else {
+        verdict
+    });
+    if unchecked > 0 {
+        let rows = report
+            .unchecked
+            .iter()
+            .map(|((topic, partition), count)| vec![topic.clone(), partition.to_string(), count.to_string()]);
+        answer = answer.table("unchecked", &["topic", "partition", "unchecked"], rows.collect());
+    }
+    let retired = report.retired.is_some() && !arguments.accept_retired_keys;
+    if found > 0 || retired || (unchecked > 0 && !arguments.accept_unchecked) {
+        answer = answer.failing(Exit::VerificationFailed);
+    }
     let columns = ["topic", "partition", "offset", "record", "code", "because"];
     answer
         .fact_as("records", report.records.to_string(), report.records)

@@ -10,11 +10,15 @@
 //! Records are read in three passes, so that whatever proves a record is known before it and nothing has to wait: files of any
 //! size take the memory of their heights, some 150 bytes each. How many records there should be, the newest commits record tells:
 //! what was cut off behind it, with it and all that rests on it, nobody can know without a node.
+//!
+//! In a [`Scope::part`], the first records of a partition can be older than every saved commits record. The check counts them in
+//! [`Report::unchecked`]. They can be forged, so a caller must not call such a report verified.
 
 use std::collections::BTreeMap;
 
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::keys::SignatureCheck;
+use cybermesh_proto::message::record_from_bytes;
 use cybermesh_proto::{Code, Epoch, Height, Refusal};
 
 use crate::{Followed, Judged, Partition, Read, Records, STARTS_ANYWHERE, Saved, Topics};
@@ -67,6 +71,8 @@ pub struct Finding {
 pub struct Report {
     /// Everything that is wrong; 1,000 findings at most.
     pub findings: Vec<Finding>,
+    /// By topic and partition, how many of its first records are older than every commits record. Nothing proves or refutes them.
+    pub unchecked: BTreeMap<(String, u32), u64>,
     /// How many records are proven, and stand where they belong.
     pub records: u64,
     /// The newest height that sends one of them.
@@ -82,6 +88,8 @@ struct Way {
     missing: BTreeMap<u64, u64>,
     /// The findings since the last proven record: one of them may stand in the place of a missing one.
     strange: Vec<usize>,
+    /// Whether a record of this partition was proven or refused. Unchecked records stand only before that.
+    begun: bool,
 }
 
 /// The check of saved topics.
@@ -90,6 +98,9 @@ pub struct Audit {
     scope: Scope,
     ways: BTreeMap<Partition, Way>,
     findings: Vec<Finding>,
+    unchecked: BTreeMap<(String, u32), u64>,
+    /// The number and the height of the first proven commits record.
+    first_commit: Option<(u64, Height)>,
     proven: u64,
     height: Height,
 }
@@ -102,7 +113,16 @@ impl Audit {
         let ways: BTreeMap<_, _> = topics.partitions().map(|one| (one, Way::default())).collect();
         let from: Vec<_> = ways.keys().map(|one| (*one, begin)).collect();
         let records = Records::new(topics, Followed::new(genesis), from, usize::MAX).in_any_order();
-        Self { records, scope, ways, findings: Vec::new(), proven: 0, height: Height::ZERO }
+        Self {
+            records,
+            scope,
+            ways,
+            findings: Vec::new(),
+            unchecked: BTreeMap::new(),
+            first_commit: None,
+            proven: 0,
+            height: Height::ZERO,
+        }
     }
 
     /// Looks at a record, if this is its pass. Those of a partition are handed in as they stand there.
@@ -132,13 +152,31 @@ impl Audit {
             self.records.settle();
             read = self.records.judge(signatures);
         }
-        read.into_iter().for_each(|read| self.note(read));
+        for read in read {
+            if pass == Pass::Others && self.proof_expired(&read) {
+                let count = self.unchecked.entry((saved.topic.clone(), saved.partition)).or_default();
+                *count = count.saturating_add(1);
+            } else {
+                self.note(read);
+            }
+        }
+    }
+
+    /// Whether a record stands at the beginning of its partition and names a height whose commits record can have expired.
+    fn proof_expired(&self, read: &Read) -> bool {
+        let Some((number, height)) = self.first_commit else { return false };
+        self.scope.part
+            && number > 1
+            && matches!(&read.judged, Judged::Refused(refusal) if refusal.code == Code::RecordUnproven)
+            && self.ways.get(&read.partition).is_some_and(|way| !way.begun)
+            && record_from_bytes(&read.value).is_ok_and(|record| record.height < height.get())
     }
 
     fn note(&mut self, read: Read) {
         let Read { partition, offset, seq, .. } = read;
         let epochs = partition == self.records.topics().epochs();
         let Some(way) = self.ways.get_mut(&partition) else { return };
+        way.begun = true;
         let (number, refusal) = match read.judged {
             Judged::Refused(refusal) => {
                 way.strange.push(self.findings.len());
@@ -159,6 +197,9 @@ impl Audit {
                     self.records.raise(partition, seq);
                 }
                 self.ways.entry(partition).or_default().strange.clear();
+                if partition == self.records.topics().commits() {
+                    self.first_commit.get_or_insert((seq, read.height));
+                }
                 self.proven = self.proven.saturating_add(1);
                 self.height = self.height.max(read.height);
                 return;
@@ -216,7 +257,13 @@ impl Audit {
             .sort_by_key(|one| passes.iter().position(|pass| *pass == one.topic).unwrap_or(passes.len()));
         self.findings.truncate(FINDINGS_MAX);
         let (records, height) = (self.proven, self.height);
-        Report { findings: self.findings, records, height, retired: self.records.retired() }
+        Report {
+            findings: self.findings,
+            unchecked: self.unchecked,
+            records,
+            height,
+            retired: self.records.retired(),
+        }
     }
 }
 

@@ -13,7 +13,7 @@ from .epochs import EpochMemory, read_memory
 from .event import SignedEvent, sign_event
 from .event_json import event_from_json
 from .hashes import from_hex
-from .key_file import open_key_file, read_public_file
+from .key_file import open_key_file, read_passphrase, read_public_file
 from .limits import EVENT_BYTES_MAX, GENESIS_BYTES_MAX, RECEIPT_BYTES_MAX, SIGNED_EVENT_OVERHEAD_MAX
 from .receipt import Verdict, verify_receipt
 from .refusal import Refusal
@@ -54,7 +54,7 @@ def _parser() -> argparse.ArgumentParser:
     one.set_defaults(run=_verify_receipt)
     one = commands.add_parser("sign-event", help="sign an event with a private key file")
     one.add_argument("--key", required=True, metavar="FILE", help="private key file of the producer")
-    one.add_argument("--passphrase-file", required=True, metavar="F", help="its passphrase on one line")
+    one.add_argument("--passphrase-file", metavar="F", help="its passphrase on one line, if it is sealed")
     one.add_argument("--event", required=True, metavar="JSON", help="file with the event as JSON")
     one.add_argument("--out", required=True, metavar="FILE", help="where the signed event goes")
     one.set_defaults(run=_sign_event)
@@ -70,6 +70,7 @@ def _parser() -> argparse.ArgumentParser:
     )
     one.add_argument("--topic", action="append", default=[], help="only this one has to be complete")
     one.add_argument("--part", action="store_true", help="partitions may begin and end anywhere")
+    one.add_argument("--accept-unchecked", action="store_true", help="exit with 0 although proofs have expired")
     one.add_argument("--accept-retired-keys", action="store_true", help="take past epochs for good")
     one.set_defaults(run=_verify_records)
     return parser
@@ -88,11 +89,16 @@ def _verify_records(options) -> int:
         where = "not there" if one.offset is None else f"offset {one.offset}"
         record = "" if one.number is None else f", record {one.number}"
         print(f"{one.place[0]}/{one.place[1]}, {where}{record}: {one.refusal}")
-    ground = "verified" if report.retired is None else f"rests on retired keys of epoch {report.retired}"
+    for (topic, partition), count in report.unchecked.items():
+        print(f"{topic}/{partition}: its first {count} records are older than every commits record, not checked")
+    doubts = ["partly checked"] if report.unchecked else []
+    if report.retired is not None:
+        doubts.append(f"rests on retired keys of epoch {report.retired}")
+    ground = "; ".join(doubts) or "verified"
     ground = f"not verified: {len(report.findings)} findings" if report.findings else ground
     print(f"{ground}; {report.records} records up to height {report.height} hold")
     holds = not report.findings and (report.retired is None or options.accept_retired_keys)
-    return OK if holds else NOT_VERIFIED
+    return OK if holds and (not report.unchecked or options.accept_unchecked) else NOT_VERIFIED
 
 
 def _verify_receipt(options) -> int:
@@ -121,9 +127,7 @@ def _sentence(verdict: Verdict) -> str:
 
 
 def _sign_event(options) -> int:
-    with open(options.passphrase_file, encoding="utf-8") as file:
-        passphrase = file.read().removesuffix("\n").removesuffix("\r")
-    keys = open_key_file(options.key, passphrase)
+    keys = open_key_file(options.key, read_passphrase(options.passphrase_file))
     with open(options.event, encoding="utf-8") as file:
         event = event_from_json(file.read(), keys.bundle.kid())
     data = sign_event(event, keys)

@@ -6,14 +6,19 @@ value, a line's end behind it.
 Records are read in three passes (epochs, commits, all others), so that whatever proves a record is known before
 it. A finding has the code `record.missing`, `record.order`, `record.repeated`, or that of the rule which an
 altered record breaks. What was cut off at the end, with its commits records, nobody can know without a node.
+
+In a part, the first records of a partition can be older than every saved commits record. The check counts them
+as unchecked. They can be forged, so such a report is never "verified".
 """
 
 import re
+from collections import Counter
 from dataclasses import dataclass
 
 from .limits import MIB
 from .records import ANYWHERE, COMMITS, EPOCHS, GAP, NEXT, REFUSED, Read, Records
 from .refusal import Refusal, ensure
+from .transactions import record_from_bytes
 
 HEAD_BYTES_MAX = 512
 HEAD = re.compile(rb"([!-~]*) ([0-9]+) ([0-9]+) (-1|[0-9]+)\n?")
@@ -39,6 +44,16 @@ class Report:
     records: int
     height: int
     retired: int | None
+    # By (topic, partition), how many of its first records are older than every commits record.
+    unchecked: dict
+
+    def verdict(self) -> str:
+        """The weakest statement that applies."""
+        if self.findings:
+            return "refused"
+        if self.unchecked:
+            return "partly checked"
+        return "verified" if self.retired is None else "rests on retired keys"
 
 
 def write_saved(file, place: tuple, offset: int, value: bytes | None) -> None:
@@ -66,7 +81,7 @@ def check_saved(genesis: bytes, chain: bytes, files, topics=(), part: bool = Fal
 
     `topics` are those that must be complete, all by default; `part` lets each partition begin and end anywhere.
     """
-    audit = _Audit(Records(genesis, chain, begin=ANYWHERE if part else 0, any_order=True))
+    audit = _Audit(Records(genesis, chain, begin=ANYWHERE if part else 0, any_order=True), part)
     for own in (EPOCHS, COMMITS, None):
         for file in files:
             file.seek(0)
@@ -81,12 +96,15 @@ def check_saved(genesis: bytes, chain: bytes, files, topics=(), part: bool = Fal
 
 
 class _Audit:
-    def __init__(self, records: Records):
+    def __init__(self, records: Records, part: bool):
         self.records, self.findings, self.proven, self.height = records, [], 0, 0
         # By partition: numbers not seen yet below the newest one, as {first: last}.
         self.missing = {place: {} for place in records.streams}
         # Findings since the last proven record: one may stand in the place of a missing number.
         self.strange = {place: [] for place in records.streams}
+        self.part, self.unchecked, self.first_commit = part, Counter(), None
+        # Partitions with a proven or refused record. Unchecked records stand only before that.
+        self.begun = {EPOCHS, COMMITS}
 
     def take(self, place: tuple, offset: int, value: bytes) -> None:
         if place not in self.records.streams:
@@ -98,10 +116,26 @@ class _Audit:
         self.records.asks()
         self.records.settle()
         for read in self.records.judge():
-            self.note(read)
+            if self.proof_expired(read, value):
+                self.unchecked[place] += 1
+            else:
+                self.note(read)
+
+    def proof_expired(self, read: Read, value: bytes) -> bool:
+        """Whether a record begins its partition and names a height whose commits record can have expired."""
+        return (
+            self.part
+            and self.first_commit is not None
+            and self.first_commit.number > 1
+            and read.judged == REFUSED
+            and read.refusal.code == "record.unproven"
+            and read.place not in self.begun
+            and record_from_bytes(value).height < self.first_commit.height
+        )
 
     def note(self, read: Read) -> None:
         place, number = read.place, read.number
+        self.begun.add(place)
         if read.judged == REFUSED:
             self.strange[place].append(self.find(read, read.refusal))
         elif read.judged == GAP and place == EPOCHS:
@@ -112,6 +146,8 @@ class _Audit:
                 self.jump(place, read.after, number)
                 self.records.go_on(place, number)
             self.strange[place].clear()
+            if place == COMMITS and self.first_commit is None:
+                self.first_commit = read
             self.proven, self.height = self.proven + 1, max(self.height, read.height)
         elif self.was_missing(place, number):
             self.find(read, Refusal("record.order", "it stands behind later ones"))
@@ -151,4 +187,5 @@ class _Audit:
         # What else would have proven others comes first: it explains them.
         topics = [EPOCHS[0], COMMITS[0]]
         self.findings.sort(key=lambda one: topics.index(one.place[0]) if one.place[0] in topics else 2)
-        return Report(self.findings[:FINDINGS_MAX], self.proven, self.height, self.records.retired())
+        unchecked = dict(sorted(self.unchecked.items()))
+        return Report(self.findings[:FINDINGS_MAX], self.proven, self.height, self.records.retired(), unchecked)
