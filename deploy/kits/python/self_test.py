@@ -1,14 +1,21 @@
 """Small checks of the kit: its numbers against other people's (RFC 8032, the `cryptography` package), and a stream that breaks."""
 
+import json
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from itertools import islice
+from pathlib import Path
 from threading import Thread
+from urllib.error import HTTPError
 
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 
-from cybermesh import ed25519, hashes, mldsa
+from cybermesh import ed25519, hashes, mldsa, trees
+from cybermesh.event_json import event_from_fields
 from cybermesh.keyring import from_seeds
+from cybermesh.messages import EVENT
+from cybermesh.protobuf import encode
+from cybermesh.refusal import Refusal
 from cybermesh.streams import follow_stream
 
 # RFC 8032, section 7.1: secret key, public key, message, signature.
@@ -39,6 +46,7 @@ RFC_8032 = [
 
 def failures():
     """(name, failure or None) of each check."""
+    yield from _event_files()
     for number, vector in enumerate(RFC_8032, 1):
         yield f"RFC 8032 test {number}", _rfc_8032(*(bytes.fromhex(part) for part in vector))
     for number in range(8):
@@ -47,6 +55,21 @@ def failures():
         yield f"ML-DSA, algorithm {algorithm}", _ml_dsa(algorithm)
     yield "a hybrid key set", _key_set()
     yield "a stream that breaks", _stream()
+    for name, (answers, expected) in HANDOVERS.items():
+        yield f"a stream {name}", _next_node(answers, expected)
+    left, right = trees.leaf_hash(b"left"), trees.leaf_hash(b"right")
+    root = trees.node_hash(left, right)
+    yield "an empty leaf hash and root", _wrong_length(trees.verify_inclusion, b"", 0, 1, [], b"")
+    yield "an empty leaf hash, a long step", _wrong_length(trees.verify_inclusion, b"", 0, 2, [left + right], root)
+    yield "an empty old root", _wrong_length(trees.verify_consistency, 1, b"", 2, root, [left + right])
+
+
+def _wrong_length(check, *arguments):
+    try:
+        check(*arguments)
+    except Refusal as refusal:
+        return None if refusal.code == "proof.length" else f"refused as {refusal.code}"
+    return "accepted"
 
 
 class _Breaks(BaseHTTPRequestHandler):
@@ -70,6 +93,44 @@ def _stream():
         node.shutdown()
     told = [(message.id, message.data["n"]) for message in told]
     return None if told == [("1-0", 1), ("2-0", 2), ("3-0", 3)] else f"it told {told}"
+
+
+FIRST, SECOND = (b"id: %d-0\nevent: event\ndata: {}\n\n" % height for height in (1, 9))
+# The answers of two nodes in turn; then the ids that the client asks with, and what its caller gets.
+HANDOVERS = {
+    "that is ended": ([FIRST + b"event: ended\ndata: {}\n\n", SECOND], ([None, "1-0"], ["1-0", "9-0"])),
+    "that is ended with an id": ([b"id: 4-0\nevent: ended\ndata: {}\n\n", SECOND], ([None, "4-0"], ["9-0"])),
+    "that breaks before its first message": ([b": alive\nid: 4-7\n\n", SECOND], ([None, "4-7"], ["9-0"])),
+    "that breaks inside a character": ([FIRST + b"data: \xc3", SECOND], ([None, "1-0"], ["1-0", "9-0"])),
+    "at a node that is behind": ([FIRST, 404, SECOND], ([None, "1-0", "1-0"], ["1-0", "9-0"])),
+    "at a node that has pruned": ([FIRST, 410, SECOND], ([None, "1-0", "1-0"], ["1-0", "9-0"])),
+    "at nodes that are full": ([429, 429, SECOND], ([None, None, None], ["9-0"])),
+    "that every node refuses": ([404, 404, SECOND], ([None, None], [404])),
+}
+
+
+def _next_node(answers: list, expected: tuple):
+    asked, told = [], []
+
+    class Node(_Breaks):
+        def do_GET(self):
+            answer = answers[len(asked)]
+            asked.append(self.headers.get("Last-Event-ID"))
+            status, body = (answer, b"") if isinstance(answer, int) else (200, answer)
+            self.send_response(status)
+            self.end_headers()
+            self.wfile.write(body)
+
+    with HTTPServer(("127.0.0.1", 0), Node) as node:
+        Thread(target=node.serve_forever, args=(0.01,), daemon=True).start()
+        stream = follow_stream([f"http://127.0.0.1:{node.server_port}"] * 2, "/")
+        try:
+            while "9-0" not in told:
+                told.append(next(stream).id)
+        except (HTTPError, ValueError) as error:
+            told.append(getattr(error, "code", error))
+        node.shutdown()
+    return None if (asked, told) == expected else f"it asked with {asked} and told {told}"
 
 
 def _rfc_8032(secret: bytes, key: bytes, message: bytes, signature: bytes):
@@ -133,3 +194,15 @@ def _key_set():
         mldsa.holds(3, keys.bundle.key(3), b"message", second),
     ]
     return None if all(both) else "a half that does not hold"
+
+
+def _event_files():
+    """The cases that `cybermesh event sign` is tested with, too."""
+    fixture = json.loads(Path(__file__).with_name("event_files.json").read_text(encoding="utf-8"))
+    for case in fixture["cases"]:
+        try:
+            event = event_from_fields(fixture["base"] | case["with"], bytes(32))
+            found = hashes.sha256(encode(EVENT, event)).hex()
+        except ValueError:
+            found = None
+        yield f"event file with {case['with']}", None if found == case["sha256"] else f"found {found}"

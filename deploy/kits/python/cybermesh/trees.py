@@ -5,7 +5,8 @@ split from the root downwards, which also says how long a proof must be. Sizes a
 trusted, never from the proof. Defined for every size: the empty tree holds nothing and is a prefix of every
 tree.
 
-Refuses, in this order: `proof.index` (no such leaf or prefix), `proof.length`, `proof.root`.
+Refuses, in this order: `proof.length` (a hash that has not 32 bytes), `proof.index` (no such leaf or prefix),
+`proof.length`, `proof.root`.
 """
 
 from .hashes import sha256
@@ -38,6 +39,7 @@ def root(leaves) -> bytes:
 
 def verify_inclusion(leaf: bytes, index: int, size: int, path, expected: bytes) -> None:
     """Checks that `leaf`, hashed as a leaf, is number `index` of the `size` leaves under a root."""
+    _check_lengths(leaf, expected, *path)
     ensure(index < size, "proof.index", f"leaf {index} of a tree of {size} leaves")
     sides = []
     while size > 1:
@@ -57,6 +59,7 @@ def verify_inclusion(leaf: bytes, index: int, size: int, path, expected: bytes) 
 
 def verify_consistency(old_size: int, old_root: bytes, new_size: int, new_root: bytes, path) -> None:
     """Checks that the older tree is a prefix of the newer one."""
+    _check_lengths(old_root, new_root, *path)
     ensure(old_size <= new_size, "proof.index", f"{old_size} leaves cannot precede {new_size}")
     if old_size == 0 or old_size == new_size:
         ensure(not path, "proof.length", "this proof takes no step")
@@ -74,6 +77,11 @@ def verify_consistency(old_size: int, old_root: bytes, new_size: int, new_root: 
         else:
             old, new = node_hash(sibling, old), node_hash(sibling, new)
     ensure(old == old_root and new == new_root, "proof.root", "the proof ends in other roots")
+
+
+def _check_lengths(*digests: bytes) -> None:
+    # Without it, bytes can move between a hash and its sibling, and the parent stays the same.
+    ensure(all(len(one) == 32 for one in digests), "proof.length", "a hash that has not 32 bytes")
 
 
 def _old_edge(old: int, new: int):
