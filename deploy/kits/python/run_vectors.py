@@ -6,7 +6,8 @@ Prints a line for each suite, every disagreement, and at the end `N passed, M fa
 anything failed, if a suite is unknown, if the repository's own vectors lack one, or if no vector was found.
 
 A byte field may be given as a splice, `{"base": case, "at": n, "remove": n, "insert": hex}`: the same field
-of an earlier case with some bytes replaced.
+of an earlier case with some bytes replaced. It may also be a repetition, `{"head": hex, "repeat": hex,
+"times": n, "tail": hex}`.
 """
 
 import json
@@ -110,6 +111,8 @@ def resolve(value, field: str, earlier: dict):
         if end > len(base):
             raise ValueError(f"a splice beyond the end of {value['base']}")
         return (base[:at] + bytes.fromhex(value["insert"]) + base[end:]).hex()
+    if isinstance(value, dict) and "repeat" in value:
+        return value["head"] + value["repeat"] * value["times"] + value["tail"]
     return value
 
 

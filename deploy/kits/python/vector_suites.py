@@ -13,11 +13,13 @@ from cybermesh.epochs import read_memory
 from cybermesh.event import SignedEvent
 from cybermesh.genesis import open_genesis
 from cybermesh.keys import KeyBundle
-from cybermesh.receipt import verify_receipt
+from cybermesh.logs import are_linked
+from cybermesh.receipt import Receipt, verify_receipt
+from cybermesh.records import Records
 from cybermesh.refusal import Refusal
-from cybermesh.saved import check_saved
+from cybermesh.saved import check_saved, read_saved
 from cybermesh.schema import decode_canonical
-from cybermesh.state import StateProof, check_state
+from cybermesh.state import StateProof, check_state, inner_hash, leaf_hash
 from cybermesh.state_range import StateRange, check_range
 from cybermesh.transactions import SignedGovernance, SignedRedrive, check_record, record_from_bytes
 from cybermesh.words import WORDS
@@ -57,7 +59,7 @@ def encoding(case) -> dict:
         data = bytes.fromhex(case["bytes"])
         word = decode_canonical(WORDS[case["type"]], data)
         if word.encoded() != data or cbor.encode(cbor.decode(data)) != data:
-            raise Refusal("wire.malformed", "encoded again, the bytes differ")
+            raise AssertionError("the decoder accepted a second encoding")
 
     return expect(action)
 
@@ -189,7 +191,10 @@ def receipt(case) -> dict:
 
 def saved(case) -> dict:
     genesis, chain, data = hexes([case["genesis"], case["chain"], case["bytes"]])
-    report = check_saved(genesis, chain, [io.BytesIO(data)], case["topics"], case["part"])
+    try:
+        report = check_saved(genesis, chain, [io.BytesIO(data)], case["topics"], case["part"])
+    except Refusal as refusal:
+        return {"expect": refusal.code}
     found = [
         {
             "topic": one.place[0],
@@ -200,8 +205,8 @@ def saved(case) -> dict:
         }
         for one in report.findings
     ]
-    ground = "verified" if report.retired is None else "rests on retired keys"
-    return {"expect": "refused" if found else ground, "findings": found}
+    unchecked = [[*place, count] for place, count in report.unchecked.items()]
+    return {"expect": report.verdict(), "findings": found, "unchecked": unchecked}
 
 
 def state(case) -> dict:
@@ -219,6 +224,66 @@ def range_case(case) -> dict:
         return {"found": b"".join(leaf.key + leaf.value for leaf in found).hex()}
 
     return expect(action)
+
+
+def commits(case) -> dict:
+    genesis, chain, data = hexes([case["genesis"], case["chain"], case["bytes"]])
+    consumer, judged = Records(genesis, chain), []
+    for place, offset, value in read_saved(io.BytesIO(data)):
+        consumer.take(place, offset, value)
+        consumer.asks()
+        consumer.settle()
+        judged += [read.refusal.code if read.refusal else read.judged for read in consumer.judge()]
+    return {"judged": judged}
+
+
+def log(case) -> dict:
+    data = hexes(case["leaves"])
+    leaves = [decode_canonical(WORDS[case["type"]], one) for one in data]
+    return {"linked": are_linked(leaves), "root": trees.root(data).hex()}
+
+
+def example(case) -> dict:
+    """Computes each hash by the formula that `docs/verify.md` gives for it."""
+    chain, data, row = hexes([case["chain"], case["receipt"], case["state_proof"]])
+    verdict = verify_receipt(data, chain)
+    told, proof = decode_canonical(Receipt, data), decode_canonical(StateProof, row)
+    top, handover = told.grounds[1], told.handovers[0]
+    check_state(proof, top.decision)
+
+    def signed(decision):
+        statement = cbor.encode([chain, decision.epoch, decision.height, decision.hash()])
+        return hashes.sha256(hashes.pae(hashes.ATTESTATION, statement))
+
+    steps = {
+        "chain": hashes.tagged(hashes.GENESIS, told.genesis),
+        "set 0": open_genesis(told.genesis, chain).validators.hash(),
+        "event id": verdict.item,
+        "tx leaf": (found := trees.leaf_hash(told.leaf.encoded())),
+        "tx path 0": told.path[0],
+        "tx node": (found := trees.node_hash(told.path[0], found)),
+        "tx path 1": told.path[1],
+        "tx root": trees.node_hash(found, told.path[1]),
+        "decision 1": told.decision.hash(),
+        "history leaf": (found := trees.leaf_hash(told.decision.hash())),
+        "history path 0": top.path[0],
+        "history node": (found := trees.node_hash(top.path[0], found)),
+        "history path 1": top.path[1],
+        "history root": trees.node_hash(found, top.path[1]),
+        "decision 2": handover.decision.hash(),
+        "signed 2": signed(handover.decision),
+        "set 1": handover.next.hash(),
+        "decision 4": top.decision.hash(),
+        "signed 4": signed(top.decision),
+        "key hash": hashes.sha256(b"a"),
+        "value hash": hashes.sha256(b"1"),
+        "state leaf": (found := leaf_hash(hashes.sha256(b"a"), hashes.sha256(b"1"))),
+        "sibling 0": proof.siblings[0],
+        "state node": (found := inner_hash(proof.siblings[0], found)),
+        "sibling 1": proof.siblings[1],
+        "state root": inner_hash(proof.siblings[1], found),
+    }
+    return {"expect": verdict.standing(), "steps": [[name, value.hex()] for name, value in steps.items()]}
 
 
 SUITES = {
@@ -240,4 +305,7 @@ SUITES = {
     "saved": saved,
     "state": state,
     "range": range_case,
+    "commits": commits,
+    "log": log,
+    "example": example,
 }

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use cybermesh_keys::Fast;
 use cybermesh_proto::agree::*;
+use cybermesh_proto::audit::{AuditLeaf, EventLeaf};
 use cybermesh_proto::domain::Domain;
 use cybermesh_proto::event::{Demand, SignedEvent, Signer};
 use cybermesh_proto::genesis::TrustedGenesis;
@@ -14,6 +15,7 @@ use cybermesh_proto::merkle::{BlockTree, verify_consistency, verify_inclusion};
 use cybermesh_proto::message::{
     Administrators, SignedGovernance, SignedRedrive, check_record, record_from_bytes,
 };
+use cybermesh_proto::receipt::{Grounds, Receipt};
 use cybermesh_proto::state_proof::StateProof;
 use cybermesh_proto::state_range::StateRange;
 use cybermesh_proto::wire::{Checked, Received, decode_canonical};
@@ -91,14 +93,15 @@ fn the_files_are_those_that_the_code_writes() {
 
 #[test]
 fn frozen_cases_stay_as_they_are_and_others_may_join_them() {
+    let suites = vectors::all();
     let may = |name: &str, change: fn(String) -> String| {
-        let suite = vectors::all().into_iter().find(|suite| suite.name == name).unwrap();
+        let suite = suites.iter().find(|suite| suite.name == name).unwrap();
         suite.may_replace(&change(suite.render()))
     };
     let less = |text: String| text.lines().take(2).collect::<Vec<_>>().join("\n");
     let other = |text: String| text.replacen("\"name\":\"", "\"name\":\"other ", 1);
     assert!(may("event", |text| text) && may("event", less) && !may("event", other));
-    assert!(may("genesis", other), "a draft");
+    assert!(may("redrive", other), "a draft");
 }
 
 #[test]
@@ -251,6 +254,7 @@ fn certificates_are_refused_for_their_own_reason() {
                 "proposal" => verified::<Proposal>(&case, check),
                 "evidence" => verified::<Evidence>(&case, check),
                 "amnesia report" => verified::<AmnesiaReport>(&case, check),
+                "own statements" => verified::<OwnStatements>(&case, check),
                 "attestation" => verified::<Attestation>(&case, check),
                 "decision certificate" => verified::<DecisionCertificate>(&case, check),
                 "handover" => verified::<Handover>(&case, check),
@@ -335,6 +339,53 @@ fn ranges_of_the_state_hold_for_their_decision_alone() {
             assert_eq!(found.collect::<Vec<_>>(), bytes(&case, "found"), "{}", case["name"]);
         }
     }
+}
+
+#[test]
+fn each_leaf_of_a_log_names_the_leaf_hash_before_it() {
+    for case in cases("log") {
+        let (mut last, mut linked) = (Digest::ZERO, true);
+        for leaf in list(&case, "leaves") {
+            let decoded = match text(&case, "type") {
+                "event leaf" => decode_canonical(&leaf).map(|leaf: EventLeaf| (leaf.previous, leaf.hash())),
+                _ => decode_canonical(&leaf).map(|leaf: AuditLeaf| (leaf.previous, leaf.hash())),
+            };
+            let (previous, hash) = decoded.unwrap();
+            linked &= previous == last;
+            last = hash;
+        }
+        assert_eq!(linked, case["linked"], "{}", case["name"]);
+    }
+}
+
+#[test]
+fn the_wire_page_has_the_sizes_of_the_vectors() {
+    let page = fs::read_to_string(folder().join("../../docs/wire.md")).unwrap();
+    for (row, suite, names) in [
+        ("| genesis of 4 validators", "genesis", &["four hybrid validators"][..]),
+        ("| receipt of one epoch", "receipt", &["Ed25519: applied", "hybrid: applied"]),
+        ("| handover: n = 4", "certificate", &["hybrid of 4, handover: honest"]),
+        ("| signed event with", "event", &["hybrid 44", "hybrid 65", "hybrid 87"]),
+        ("| governance transaction, 2", "governance", &["a key ends"]),
+    ] {
+        let line = page.lines().find(|line| line.starts_with(row)).unwrap().replace(',', "");
+        let cases = cases(suite);
+        for name in names {
+            let size = bytes(cases.iter().find(|case| case["name"] == *name).unwrap(), "bytes").len();
+            assert!(line.contains(&format!(" {size} ")), "{name} has {size} bytes: {line}");
+        }
+    }
+}
+
+#[test]
+fn the_worked_example_is_verified() {
+    let case = &cases("example")[0];
+    let trust = Trust { chain: ChainId(digest(case, "chain")), memory: None, producer: None };
+    let (verdict, _) = verify_receipt(&bytes(case, "receipt"), trust, &PureRust).unwrap();
+    assert_eq!(verdict.standing, Standing::Verified);
+    let receipt: Receipt = decode_canonical(&bytes(case, "receipt")).unwrap();
+    let Grounds::History(top) = receipt.grounds else { panic!("a proof through the history") };
+    check_state(&decode_canonical(&bytes(case, "state_proof")).unwrap(), &top.decision).unwrap();
 }
 
 #[test]

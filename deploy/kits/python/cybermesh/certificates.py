@@ -23,7 +23,7 @@ from .agreement import (
 )
 from .keys import ML_DSA_65, SCHEME_BYTES, SCHEME_HYBRID
 from .payload import Batch, Proposal
-from .peers import AmnesiaReport, Evidence
+from .peers import AmnesiaReport, Evidence, OwnStatements
 from .refusal import ensure
 from .statements import Signed
 
@@ -201,6 +201,8 @@ def _parts(message):
             parts = (message.signed(), message.qc, message.tc)
         case AmnesiaReport():
             parts = (message.report, message.entry_certificate(), message.high_qc, message.handover)
+        case OwnStatements():
+            parts = [getattr(message, name) for name in message.FIELDS]
         case Evidence():
             parts = (message.content[1].first, message.content[1].second)
         case Batch():
@@ -224,6 +226,8 @@ FORMS = {
     DecisionCertificate: _decision_certificate_form,
     Handover: _handover_form,
     COMPOUND: _each(_form),
+    # Its parts are independent: each gets form and arithmetic before the next one.
+    OwnStatements: lambda _message, _committee: None,
 }
 SIGNATURES = {
     Signed: _signature,
@@ -232,4 +236,5 @@ SIGNATURES = {
     DecisionCertificate: _attestations,
     Handover: _handover_signatures,
     COMPOUND: _each(check),
+    OwnStatements: _each(check),
 }

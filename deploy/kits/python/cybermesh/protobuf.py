@@ -162,4 +162,4 @@ def _in_range(kind: str, number: int):
         fits = kind == UINT64 or number < (1 << 32 if kind == UINT32 else 2)
     if not fits:
         raise NotTheEncoding("a number too large for its field")
-    return number == 1 if kind == BOOL else number
+    return bool(number) if kind == BOOL else number

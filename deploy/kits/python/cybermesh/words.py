@@ -4,6 +4,7 @@ from .agreement import Decision, DecisionCertificate, Handover, Qc, Tc, Validato
 from .epochs import EpochMemory
 from .genesis import Genesis
 from .keys import KeyBundle
+from .logs import AuditLeaf, EventLeaf
 from .payload import Batch, Block, Header, Item, Proposal, TxLeaf
 from .peers import AmnesiaAsk, AmnesiaReport, Answer, Ask, Evidence, OwnStatements, OwnStatementsAsk
 from .receipt import Receipt
@@ -46,5 +47,7 @@ WORDS = {
         CommitsRecord,
         StateProof,
         StateRange,
+        EventLeaf,
+        AuditLeaf,
     )
 }

@@ -1,4 +1,4 @@
-//! A case and its file: JSON, one case a line, long byte fields as a splice of an earlier case where that is shorter.
+//! A case and its file: JSON, one case a line, long byte fields as a splice of an earlier case, or as a repetition, where that is shorter.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +14,24 @@ pub struct Case {
 
 /// Suites whose bytes are settled: events flow from Kafka to Kafka by them, and receipts are kept for years. Other bytes for any of their
 /// cases are those of another protocol version.
-const FROZEN: &[&str] = &["certificate", "encoding", "event", "hash", "receipt", "record", "signature"];
+const FROZEN: &[&str] =
+    &["certificate", "encoding", "event", "genesis", "hash", "receipt", "record", "signature"];
+
+/// The fields that a verifier is given, beside those of a committee.
+const INPUTS: &[&str] = &[
+    "administrators",
+    "bundle",
+    "bytes",
+    "chain",
+    "decision",
+    "demand",
+    "memory",
+    "operator",
+    "producer",
+    "threshold",
+    "trusted",
+    "type",
+];
 
 /// The cases of one file.
 #[derive(Clone, Debug)]
@@ -31,11 +48,16 @@ impl Case {
         Self { name: name.into(), fields: Map::new(), bytes: Vec::new() }
     }
 
-    /// Adds a byte field.
+    /// Sets a byte field.
     #[must_use]
     pub fn bytes(mut self, key: &str, bytes: &[u8]) -> Self {
+        self.bytes.retain(|(found, _)| found != key);
         self.bytes.push((key.to_owned(), bytes.to_vec()));
         self
+    }
+
+    pub(super) fn bytes_of(&self, key: &str) -> &[u8] {
+        &self.bytes.iter().find(|(found, _)| found == key).expect("a byte field").1
     }
 
     /// Adds any other field.
@@ -50,10 +72,24 @@ impl Suite {
     /// A suite of these cases; no two have one name.
     #[must_use]
     pub fn new(name: &'static str, cases: Vec<Case>) -> Self {
-        let mut names: Vec<_> = cases.iter().map(|case| case.name.clone()).collect();
-        names.sort();
-        names.windows(2).for_each(|pair| assert_ne!(pair[0], pair[1], "{name}: one name twice"));
-        Self { name, cases }
+        let mut suite = Self { name, cases: Vec::new() };
+        cases.into_iter().for_each(|case| suite.push(case));
+        suite
+    }
+
+    pub(super) fn push(&mut self, case: Case) {
+        assert!(self.cases.iter().all(|one| one.name != case.name), "one name twice: {}", case.name);
+        self.cases.push(case);
+    }
+
+    /// A new case with the inputs of another one, and no expectation.
+    pub(super) fn inputs_of(&self, base: &str, name: &str) -> Case {
+        let found = self.cases.iter().find(|case| case.name == base);
+        let mut case = found.unwrap_or_else(|| panic!("{} has no case {base}", self.name)).clone();
+        let is_input = |key: &str| INPUTS.contains(&key) || key.starts_with("committee_");
+        case.fields.retain(|key, _| is_input(key));
+        case.bytes.retain(|(key, _)| is_input(key));
+        Case { name: name.into(), ..case }
     }
 
     /// Whether the text of its file, as it stands, may give way to this one: within one protocol version, frozen cases stay as they are, and
@@ -84,7 +120,9 @@ impl Suite {
         let mut fields = case.fields.clone();
         fields.insert("name".into(), case.name.clone().into());
         for (key, bytes) in &case.bytes {
-            fields.insert(key.clone(), self.spliced(index, key, bytes).unwrap_or_else(|| hex(bytes).into()));
+            let forms = self.spliced(index, key, bytes).into_iter().chain(repeated(bytes));
+            let shortest = forms.min_by_key(|form| form.to_string().len());
+            fields.insert(key.clone(), shortest.unwrap_or_else(|| hex(bytes).into()));
         }
         Value::Object(fields).to_string()
     }
@@ -94,15 +132,37 @@ impl Suite {
         let earlier = self.cases[..index].iter().rev();
         let bases = earlier.filter_map(|case| {
             let base = &case.bytes.iter().find(|(found, _)| found == key)?.1;
-            let at = base.iter().zip(bytes).take_while(|(a, b)| a == b).count();
+            let at = longest(base.len().min(bytes.len()), |length| base.starts_with(&bytes[..length]));
             let room = base.len().min(bytes.len()) - at;
-            let tail =
-                base.iter().rev().zip(bytes.iter().rev()).take_while(|(a, b)| a == b).count().min(room);
+            let tail = longest(room, |length| base.ends_with(&bytes[bytes.len() - length..]));
             Some((bytes.len() - at - tail, base.len() - at - tail, at, case))
         });
         let (insert, remove, at, case) = bases.min_by_key(|(insert, ..)| *insert)?;
         (insert + 64 < bytes.len() / 2).then(|| json!({ "base": case.name, "at": at, "remove": remove, "insert": hex(&bytes[at..at + insert]) }))
     }
+}
+
+/// The greatest length up to `most` that matches. It bisects, because a loop over single bytes is slow in a development build.
+fn longest(most: usize, matches: impl Fn(usize) -> bool) -> usize {
+    let (mut low, mut high) = (0, most);
+    while low < high {
+        let middle = (low + high).div_ceil(2);
+        if matches(middle) { low = middle } else { high = middle - 1 }
+    }
+    low
+}
+
+/// Describes long bytes as head, repetition and tail, if most of them repeat.
+fn repeated(bytes: &[u8]) -> Option<Value> {
+    let middle = bytes.len() / 2;
+    let probe = bytes.get(middle..middle + 4096)?;
+    let period = 1 + bytes[middle + 1..].windows(probe.len()).position(|window| window == probe)?;
+    let repeats = |at: &usize| bytes.get(at + period) == Some(&bytes[*at]);
+    let start = middle - (0..middle).rev().take_while(repeats).count();
+    let times = 1 + (start..bytes.len()).take_while(repeats).count() / period;
+    let (head, unit, tail) =
+        (&bytes[..start], &bytes[start..start + period], &bytes[start + times * period..]);
+    (times > 2).then(|| json!({ "head": hex(head), "repeat": hex(unit), "times": times, "tail": hex(tail) }))
 }
 
 /// How the head of a file names the protocol version.
@@ -117,6 +177,11 @@ pub fn resolve(text: &str) -> Vec<Map<String, Value>> {
     let mut resolved: Vec<Map<String, Value>> = Vec::new();
     for case in file["cases"].as_array().expect("cases") {
         let mut case = case.as_object().expect("a case").clone();
+        for value in case.values_mut().filter(|value| value.get("repeat").is_some()) {
+            let part = |key: &str| value[key].as_str().expect("hex");
+            let times = usize::try_from(value["times"].as_u64().expect("a number")).expect("small");
+            *value = format!("{}{}{}", part("head"), part("repeat").repeat(times), part("tail")).into();
+        }
         let spliced: Vec<_> =
             case.iter().filter(|(_, value)| value.get("base").is_some()).map(|(k, _)| k.clone()).collect();
         for key in spliced {

@@ -1,5 +1,7 @@
 //! Statements and certificates against a committee.
 
+use std::sync::Arc;
+
 use cybermesh_proto::agree::*;
 use cybermesh_proto::keys::Scheme;
 use cybermesh_proto::wire::{List, Wire, encode_canonical};
@@ -7,9 +9,11 @@ use cybermesh_proto::{ChainId, DecisionHash, Digest, Epoch, Height, ValidatorInd
 
 use super::messages::committee_fields;
 use super::samples::{batch, proposal, tc, timeout, vote};
+use super::signatures::MixedOrder;
 use super::{Case, Suite};
 use crate::chain::Chain;
 use crate::cluster::members;
+use crate::keys::Named;
 use crate::story::Story;
 
 struct Cases<'a> {
@@ -79,6 +83,9 @@ fn statements(cases: &mut Cases<'_>) {
     let timeout = chain.sign(timeout(chain, view), 1);
     let forged = Signed { signature: timeout.signature, ..honest.clone() };
     cases.push("with the signature of a timeout", &forged, "signature.invalid");
+    let mut mixed = chain.clone();
+    mixed.members[1].signer = Arc::new(MixedOrder(Named::validator(chain.members[1].entry.name.as_str())));
+    cases.push("valid by ZIP-215 alone", &mixed.sign(vote(chain, view, 1), 1), "signature.invalid");
     let items = vec![chain.block(1).leaves[0].item.clone()];
     let sound = batch(chain, 2, 4, items);
     cases.push("honest", &sound, "ok");
@@ -268,6 +275,16 @@ fn reports(cases: &mut Cases<'_>) {
     let mut other = report(view, by_qc());
     other.high_qc = Qc::of_root(&chain.committee);
     cases.push("another QC than reported", &other, "amnesia.report");
+    let handover = Some(chain.clone().hand_over(members("epoch-9", 4)).clone());
+    let name = "with the handover out of its epoch";
+    cases.push(name, &AmnesiaReport { handover: handover.clone(), ..report(0, None) }, "ok");
+    let vote = Some(chain.sign(vote(chain, view, 1), 2));
+    let high_qc = chain.high_qc.clone();
+    cases.push(
+        name,
+        &OwnStatements { proposal: None, vote, timeout: None, high_qc, high_tc: None, handover },
+        "ok",
+    );
 }
 
 fn decisions(cases: &mut Cases<'_>) {
@@ -288,6 +305,9 @@ fn decisions(cases: &mut Cases<'_>) {
         ..handover.clone()
     };
     cases.push("before the epoch began", &early, "handover.decision");
+    let mut twins = members("epoch-9", chain.members.len());
+    twins[1].entry.ed25519 = twins[0].entry.ed25519;
+    cases.push("to a set with a key twice", chain.clone().hand_over(twins), "key.duplicate");
     let mut swapped = handover;
     swapped.certificate = last.certificate.clone();
     cases.push("with the certificate of another decision", &swapped, "certificate.decision");

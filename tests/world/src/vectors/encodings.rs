@@ -2,7 +2,7 @@
 
 use cybermesh_proto::Count;
 use cybermesh_proto::Digest;
-use cybermesh_proto::agree::{Header, Item};
+use cybermesh_proto::agree::{Header, Item, ItemKind};
 use cybermesh_proto::wire::encode_canonical;
 
 use super::samples::{KINDS, Sample, samples};
@@ -81,7 +81,14 @@ fn misshapen() -> Vec<Case> {
     let empty = super::samples::batch(&story.chain, 0, 1, Vec::<Item>::new());
     let mut tree = story.chain.high_qc.clone();
     tree.votes.signatures = cybermesh_proto::wire::List::new(tree.votes.signatures[1..].to_vec()).unwrap();
+    let heavy = super::samples::batch(
+        &story.chain,
+        0,
+        1,
+        vec![crate::story::item(ItemKind::Event, vec![1; 1024]); 4097],
+    );
     vec![
+        case("batch above 4 MiB", "batch", &encode_canonical(&heavy), "batch.items"),
         case("header of a later format", "header", &encode_canonical(&old), "wire.version"),
         case("decision of no format", "decision", &encode_canonical(&decision), "wire.version"),
         case("batch that counts two", "batch", &encode_canonical(&batch), "batch.items"),
@@ -97,6 +104,7 @@ fn misshapen() -> Vec<Case> {
         case("number spelled longer", "ask", &[0x82, 4, 0x18, 5], MALFORMED),
         case("negative number", "ask", &[0x82, 4, 0x20], MALFORMED),
         case("unknown tag of a union", "ask", &[0x82, 5, 0], MALFORMED),
+        case("arrays to depth 9,000", "evidence", &[0x81; 9000], MALFORMED),
         case("bignum", "ask", &[0x82, 4, 0xc2, 0x41, 5], MALFORMED),
     ]
 }

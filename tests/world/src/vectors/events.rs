@@ -11,6 +11,7 @@ use cybermesh_proto::pae::pae;
 use cybermesh_proto::wire::encode_canonical;
 use prost::Message as _;
 
+use super::signatures::MixedOrder;
 use super::{Case, Suite, hex};
 use crate::cluster::producer;
 use crate::events::{anomaly, signed};
@@ -331,6 +332,11 @@ fn keys(cases: &mut Cases) {
     let extra = sign("det-1", Algorithm::MlDsa65, b"", &[]);
     more.signatures.push(Signature { kid: more.signatures[0].kid.clone(), alg: 3, sig: extra });
     cases.record("a half without registered key", &more.encode_to_vec(), "authn.deny.algorithm");
+    let mixed = MixedOrder(cases.producer.clone());
+    cases.record("valid by ZIP-215 alone", &signed(&anomaly(&mixed, 1), &mixed), "ok");
+    let bare = Named::new("det-1", &[Algorithm::MlDsa44]);
+    let bytes = signed(&anomaly(&bare, 1), &bare);
+    cases.push("a bundle without Ed25519", &bytes, WHOLE_BUNDLE, bare.bundle(), "authn.deny.signature");
 }
 
 /// Two holders of a piece of evidence, each signing what it got.
@@ -379,4 +385,9 @@ fn custody(cases: &mut Cases) {
     push("custody in another order", [2, 2], &known, broken, |hops| hops.swap(0, 1));
     push("custody with a note changed", [1, 2], &known, broken, |hops| hops[0].note = "nothing".into());
     push("custody with half a signature", [1, 2], &known, broken, |hops| drop(hops[1].signatures.pop()));
+    push("custody valid by ZIP-215 alone", [1, 2], &known, broken, |hops| {
+        let holder = MixedOrder(producer("analyst", Algorithm::MlDsa44));
+        let message = custody_statement(&sha256(&[&anomaly(&holder, 1).payload]), hops.first(), &hops[1]);
+        hops[1].signatures = signature_list(holder.bundle().kid(), holder.sign(&message).unwrap());
+    });
 }

@@ -82,6 +82,12 @@ pub(super) fn suite() -> Suite {
         case("a weak peer key", &with_set(&|set| set[1].libp2p = weak(3)), "key.weak"),
     ];
     cases.extend(rules(&changed, &case, &recovery));
+    let second = crate::cluster::producer("det-2", Algorithm::MlDsa44);
+    let mut two =
+        genesis(&members, Scheme::Hybrid, &[(producer.bundle(), "det-1"), (second.bundle(), "det-2")]);
+    cases.push(case("two producers", &two, "ok"));
+    two.registry = List::new(two.registry.iter().rev().cloned().collect()).unwrap();
+    cases.push(case("a registry out of order", &two, "genesis.registry"));
     let mut other = base.clone();
     other.nonce = Fixed([1; 32]);
     cases.push(

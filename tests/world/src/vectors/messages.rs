@@ -118,8 +118,20 @@ pub(super) fn governance() -> Suite {
     swapped.signatures.swap(0, 1);
     let mut altered = pb::SignedGovernance::decode(governed(&base, &both).as_slice()).unwrap();
     altered.transaction = changed(&|t| t.reason = "no reason".into()).encode_to_vec();
+    let bundle = encode_canonical(Named::validator("det-9").bundle());
+    let renewal = Action::RenewKey(pb::RenewKey { kid: vec![7; 32], bundle, overlap_heights: 100 });
+    let [many_types, many_administrators, many_numbers] = acting(&one_too_many);
     let cases = vec![
         good("a key ends", &base),
+        good("a key is renewed", &changed(&|t| t.action = Some(renewal.clone()))),
+        bad("65 types", &many_types, "governance.field"),
+        bad("17 administrators", &many_administrators, "governance.field"),
+        bad("65 numbers", &many_numbers, "governance.field"),
+        bad(
+            "a pattern of 257 bytes",
+            &registering(&|key| key.types = vec!["A".repeat(255) + ".*"]),
+            "governance.field",
+        ),
         good("a key begins", &registered),
         good("validators change", &validators),
         good("a key may do other things", &amend),
@@ -184,6 +196,20 @@ pub(super) fn governance() -> Suite {
         case("nothing", &[], "governance.field", None),
     ];
     Suite::new("governance", cases)
+}
+
+/// Makes each list one entry longer than its limit, still ascending.
+fn one_too_many(
+    key: &mut pb::AmendKey,
+    all: &mut pb::ChangeAdministrators,
+    numbers: &mut pb::ChangeParameters,
+) {
+    key.types = (0..65).map(|n| format!("A{n:02}.*")).collect();
+    numbers.parameters = (0..65).map(|n| pb::Parameter { name: format!("p{n:02}"), value: 1 }).collect();
+    let mut bundles: Vec<_> =
+        (0..17).map(|n| Named::new(&format!("admin-{n}"), &[Algorithm::Ed25519]).bundle().clone()).collect();
+    bundles.sort_by_key(KeyBundle::kid);
+    all.bundles = bundles.iter().map(encode_canonical).collect();
 }
 
 fn register(name: &str) -> pb::governance_transaction::Action {

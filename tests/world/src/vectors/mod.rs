@@ -4,11 +4,14 @@
 
 mod case;
 mod certificates;
+mod commits;
 mod conformance;
 mod encodings;
 mod events;
+mod example;
 mod geneses;
 mod hashes;
+mod logs;
 mod messages;
 mod ranges;
 mod receipts;
@@ -17,6 +20,7 @@ mod saved;
 mod signatures;
 mod states;
 mod trees;
+mod variants;
 
 pub use case::{Case, Suite, hex, resolve, unhex};
 pub use conformance::conformance;
@@ -26,7 +30,7 @@ pub use samples::{KINDS, Sample, decode_as, samples};
 /// Every suite, in the order of their files.
 #[must_use]
 pub fn all() -> Vec<Suite> {
-    vec![
+    let suites = [
         hashes::suite(),
         encodings::suite(),
         signatures::signatures(),
@@ -45,5 +49,9 @@ pub fn all() -> Vec<Suite> {
         saved::suite(),
         states::suite(),
         ranges::suite(),
-    ]
+        commits::suite(),
+        logs::suite(),
+        example::suite(),
+    ];
+    suites.map(variants::add).into()
 }

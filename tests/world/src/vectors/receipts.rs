@@ -3,10 +3,12 @@
 use cybermesh_keys::Signer as _;
 use cybermesh_proto::agree::{Handover, Item, ItemKind};
 use cybermesh_proto::keys::{KeyBundle, Scheme};
+use cybermesh_proto::message::pb::event::v1::SignedEvent;
 use cybermesh_proto::receipt::Receipt;
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{Code, ItemId};
 use cybermesh_verify::{EpochEnd, EpochMemory};
+use prost::Message as _;
 
 use super::{Case, Suite};
 use crate::chain::Chain;
@@ -97,7 +99,42 @@ fn good() -> Vec<Case> {
     cases.extend(of_three_epochs());
     cases.push(governance());
     cases.push(last_decision());
+    cases.extend(of_classical_halves());
     cases
+}
+
+/// Decided events with only their Ed25519 half.
+fn of_classical_halves() -> [Case; 3] {
+    let Story { mut chain, producer } = Story::new(Scheme::Ed25519, 4, 0);
+    let mut event = SignedEvent::decode(chain.block(1).leaves[0].item.bytes()).unwrap();
+    event.signatures.truncate(1);
+    let half = item(ItemKind::Event, event.encode_to_vec());
+    event.signatures[0].sig[9] ^= 1;
+    let forged = item(ItemKind::Event, event.encode_to_vec());
+    chain.decide(vec![
+        (half.clone(), Code::EventApplied),
+        (half, Code::AuthnDenyRevoked),
+        (forged, Code::EventApplied),
+    ]);
+    let good = |index| Good {
+        story: &chain,
+        receipt: chain.receipt(3, index),
+        height: 3,
+        certified: (3, 0),
+        ends: 0,
+        memory: None,
+        producer: Some(producer.bundle()),
+    };
+    let refused = Case::new("the producer's signature is false")
+        .bytes("bytes", &encode_canonical(&chain.receipt(3, 2)))
+        .bytes("chain", chain.genesis.chain().0.as_bytes())
+        .bytes("producer", &encode_canonical(producer.bundle()))
+        .with("expect", "authn.deny.signature");
+    [
+        good(0).case("a producer of demand 2", VERIFIED),
+        good(1).case("an outcome of class author", VERIFIED),
+        optional(refused, "memory", None),
+    ]
 }
 
 /// The receipt of a transaction in an epoch's last block: the end shows even without the handover.

@@ -3,6 +3,7 @@
 use std::sync::OnceLock;
 
 use cybermesh_proto::agree::*;
+use cybermesh_proto::audit::{AuditLeaf, EventLeaf};
 use cybermesh_proto::commits::CommitsRecord;
 use cybermesh_proto::genesis::Genesis;
 use cybermesh_proto::keys::{KeyBundle, Scheme};
@@ -15,7 +16,7 @@ use cybermesh_proto::{
 };
 use cybermesh_verify::EpochMemory;
 
-use super::{ranges, states};
+use super::{logs, ranges, states};
 use crate::bus::Bus;
 use crate::chain::Chain;
 use crate::story::Story;
@@ -83,6 +84,8 @@ kinds!(
     CommitsRecord,
     StateProof,
     StateRange,
+    EventLeaf,
+    AuditLeaf,
 );
 
 fn sample<T: Wire>(name: &str, value: &T) -> Sample {
@@ -104,6 +107,8 @@ pub fn samples() -> Vec<Sample> {
     samples.extend(payload(chain));
     samples.extend(questions(chain));
     samples.extend(proofs(chain));
+    samples.push(sample("the second", &logs::event_leaves()[1]));
+    samples.extend((1..).zip(logs::audit_leaves()).map(|(tag, leaf)| sample(&format!("tag {tag}"), &leaf)));
     samples
 }
 

@@ -1,6 +1,8 @@
 //! Saved topics, as they are and with everything that may be done to them.
 
+use cybermesh_proto::message::record_from_bytes;
 use cybermesh_proto::wire::encode_canonical;
+use prost::Message as _;
 use serde_json::{Value, json};
 
 use super::{Case, Suite};
@@ -17,6 +19,8 @@ type Finding = (&'static str, u32, Option<u64>, Option<u64>, &'static str);
 pub(super) fn suite() -> Suite {
     let mut cases = of_one_epoch();
     cases.extend(of_three_epochs());
+    cases.extend(with_expired_proofs());
+    cases.extend(damaged_files());
     Suite::new("saved", cases)
 }
 
@@ -28,6 +32,7 @@ fn case(bus: &Bus, name: &str, kept: &[Kept], expect: &str, findings: &[Finding]
         .bytes("bytes", &saved(kept))
         .with("part", false)
         .with("topics", json!([]))
+        .with("unchecked", json!([]))
         .with("expect", expect)
         .with("findings", findings.iter().map(finding).collect::<Value>())
 }
@@ -108,6 +113,11 @@ fn of_one_epoch() -> Vec<Case> {
             &[(EVENTS, 2, Some(2), None, "record.place"), (EVENTS, 3, None, Some(3), "record.missing")],
         ),
         refused(
+            "moved to another topic",
+            &changed(&bus, third, |kept, at| kept[at].topic = POLICY),
+            &[(POLICY, 3, Some(2), None, "record.place"), (EVENTS, 3, None, Some(3), "record.missing")],
+        ),
+        refused(
             "moved to a topic that is none",
             &changed(&bus, third, |kept, at| kept[at].topic = "control.nothing.v1"),
             &[
@@ -139,6 +149,67 @@ fn of_one_epoch() -> Vec<Case> {
             ],
         ),
     ]
+}
+
+/// The record with another value, and with a height of the forger's choice.
+fn forged(kept: &Kept, height: u64) -> Kept {
+    let mut record = record_from_bytes(&kept.value).unwrap();
+    record.height = height;
+    record.leaf.as_mut().unwrap().value = b"forged".to_vec();
+    Kept { value: record.encode_to_vec(), ..kept.clone() }
+}
+
+fn with_expired_proofs() -> Vec<Case> {
+    // Each height sends a commits record, two events and a rule.
+    let bus = Bus::new(2, 0);
+    let (first, second) = bus.kept.split_at(4);
+    let part = |name: &str, kept: &[&[Kept]], expect: &str, findings: &[Finding]| {
+        case(&bus, name, &kept.concat(), expect, findings).with("part", true)
+    };
+    let rule = |height| [forged(&first[3], height)];
+    let unproven = [(POLICY, 0, Some(0), None, "record.unproven")];
+    let garbage = [Kept { value: vec![1, 2, 3], ..first[3].clone() }];
+    vec![
+        part("the first commits record expired", &[&first[1..], second], "partly checked", &[])
+            .with("unchecked", json!([[EVENTS, 3, 2], [POLICY, 0, 1]])),
+        part("forged with an expired height, in front", &[&rule(1), second], "partly checked", &[])
+            .with("unchecked", json!([[POLICY, 0, 1]])),
+        part("forged with an expired height, behind proven ones", &[second, &rule(1)], "refused", &unproven),
+        part("forged with a future height", &[&rule(9), second], "refused", &unproven),
+        part("forged below the first commits record of the chain", &[&rule(0), first], "refused", &unproven),
+        part("a part without any commits record", &[&first[3..]], "refused", &unproven),
+        part(
+            "malformed in front",
+            &[&garbage, second],
+            "refused",
+            &[(POLICY, 0, Some(0), None, "record.malformed")],
+        ),
+        case(
+            &bus,
+            "the first commits record expired, where all is asked for",
+            &bus.kept[1..],
+            "refused",
+            &[
+                (COMMITS, 0, None, Some(1), "record.missing"),
+                (EVENTS, 3, Some(0), Some(1), "record.unproven"),
+                (EVENTS, 3, Some(1), Some(2), "record.unproven"),
+                (POLICY, 0, Some(0), Some(1), "record.unproven"),
+            ],
+        ),
+    ]
+}
+
+fn damaged_files() -> [Case; 6] {
+    let bus = Bus::new(0, 0);
+    [
+        ("a line without a length", "t 0 0\nab\n", "wire.malformed"),
+        ("a partition above u32", "t 4294967296 0 2\nab\n", "wire.malformed"),
+        ("an offset above u64", "t 0 18446744073709551616 2\nab\n", "wire.malformed"),
+        ("a value above 2 MiB", "t 0 0 2097153\n", "wire.too_large"),
+        ("a file that ends within a value", "t 0 0 5\nab\n", "wire.malformed"),
+        ("a value without the end of its line", "t 0 0 2\nabc", "wire.malformed"),
+    ]
+    .map(|(name, file, expect)| case(&bus, name, &[], expect, &[]).bytes("bytes", file.as_bytes()))
 }
 
 fn of_three_epochs() -> Vec<Case> {

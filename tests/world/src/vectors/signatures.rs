@@ -2,7 +2,8 @@
 
 use curve25519_dalek::constants::{ED25519_BASEPOINT_TABLE, EIGHT_TORSION};
 use curve25519_dalek::edwards::EdwardsPoint;
-use curve25519_dalek::scalar::Scalar;
+use curve25519_dalek::scalar::{Scalar, clamp_integer};
+use cybermesh_keys::{SignError, Signer};
 use cybermesh_proto::keys::{Algorithm, KeyBundle};
 use cybermesh_proto::wire::{Blob, encode_canonical};
 use serde_json::Value;
@@ -10,7 +11,7 @@ use sha2::{Digest as _, Sha512};
 
 use super::case::unhex;
 use super::{Case, Suite};
-use crate::keys::{public_key, sign};
+use crate::keys::{Named, public_key, seed, sign};
 
 const RULES: [(Algorithm, &str); 3] =
     [(Algorithm::MlDsa44, "ml-dsa-44"), (Algorithm::MlDsa65, "ml-dsa-65"), (Algorithm::MlDsa87, "ml-dsa-87")];
@@ -34,8 +35,15 @@ struct Crafted {
 }
 
 fn crafted(key_torsion: EdwardsPoint, commitment_torsion: EdwardsPoint, message: &[u8]) -> Crafted {
-    let secret = Scalar::from_bytes_mod_order([3; 32]);
-    let nonce = Scalar::from_bytes_mod_order([5; 32]);
+    let (secret, nonce) = (Scalar::from_bytes_mod_order([3; 32]), Scalar::from_bytes_mod_order([5; 32]));
+    crafted_from((secret, key_torsion), (nonce, commitment_torsion), message)
+}
+
+fn crafted_from(
+    (secret, key_torsion): (Scalar, EdwardsPoint),
+    (nonce, commitment_torsion): (Scalar, EdwardsPoint),
+    message: &[u8],
+) -> Crafted {
     let key = (&secret * ED25519_BASEPOINT_TABLE + key_torsion).compress().to_bytes();
     let commitment = (&nonce * ED25519_BASEPOINT_TABLE + commitment_torsion).compress().to_bytes();
     let hash = Sha512::new().chain_update(commitment).chain_update(key).chain_update(message).finalize();
@@ -44,6 +52,24 @@ fn crafted(key_torsion: EdwardsPoint, commitment_torsion: EdwardsPoint, message:
     signature[..32].copy_from_slice(&commitment);
     signature[32..].copy_from_slice((nonce + challenge * secret).as_bytes());
     Crafted { key, message: message.to_vec(), signature, challenge }
+}
+
+/// A signer whose Ed25519 signatures hold by ZIP-215 and fail by the strict rule.
+pub(super) struct MixedOrder(pub(super) Named);
+
+impl Signer for MixedOrder {
+    fn bundle(&self) -> &KeyBundle {
+        self.0.bundle()
+    }
+
+    fn sign(&self, message: &[u8]) -> Result<Vec<(Algorithm, Vec<u8>)>, SignError> {
+        let expanded = Sha512::digest(seed(self.0.name(), Algorithm::Ed25519));
+        let secret = Scalar::from_bytes_mod_order(clamp_integer(expanded[..32].try_into().unwrap()));
+        let made = crafted_from((secret, EdwardsPoint::default()), (Scalar::ONE, EIGHT_TORSION[1]), message);
+        let mut halves = self.0.sign(message)?;
+        halves[0].1 = made.signature.to_vec();
+        Ok(halves)
+    }
 }
 
 fn both(name: &str, made: &Crafted, zip215: bool, strict: bool) -> [Case; 2] {
@@ -70,6 +96,9 @@ pub(super) fn signatures() -> Suite {
     cases.extend(both("mixed-order key, torsion vanishes", &message_with(torsion, true), true, true));
     cases.extend(altered(&honest));
     cases.extend(small_order());
+    let (neutral, base) = ((Scalar::ZERO, none), (Scalar::ONE, none));
+    cases.extend(both("small-order key alone", &crafted_from(neutral, base, b"any"), true, false));
+    cases.extend(both("small-order commitment alone", &crafted_from(base, neutral, b"any"), true, false));
     for (algorithm, rule) in RULES {
         cases.extend(post_quantum(algorithm, rule));
     }
@@ -191,6 +220,21 @@ pub(super) fn keys() -> Suite {
     Suite::new("key", cases)
 }
 
+/// A bundle whose ML-DSA key has so many different coefficients in its last row.
+fn with_row_of(values: u64) -> KeyBundle {
+    let mut key = public_key("det-1", Algorithm::MlDsa44);
+    key.truncate(key.len() - 320);
+    for group in 0..64_u64 {
+        let packed: u64 = (0..4_u64).map(|place| ((4 * group + place) % values) << (10 * place)).sum();
+        key.extend_from_slice(&packed.to_le_bytes()[..5]);
+    }
+    KeyBundle::new(vec![
+        (Algorithm::Ed25519, public_key("det-1", Algorithm::Ed25519)),
+        (Algorithm::MlDsa44, key),
+    ])
+    .unwrap()
+}
+
 pub(super) fn bundles() -> Suite {
     let key = |algorithm| (algorithm, public_key("det-1", algorithm));
     let hybrid = KeyBundle::new(vec![key(Algorithm::Ed25519), key(Algorithm::MlDsa44)]).unwrap();
@@ -222,6 +266,9 @@ pub(super) fn bundles() -> Suite {
         good("no classical half", &bare, "key.bundle"),
         good("weak classical half", &weak, "key.weak"),
         good("null post-quantum half", &null, "key.weak"),
+        good("a row of 2 values", &with_row_of(2), "key.weak"),
+        good("a row of 127 values", &with_row_of(127), "key.weak"),
+        good("a row of 128 values", &with_row_of(128), "ok"),
         bad("empty", pairs(&[]), "key.bundle"),
         bad("descending", pairs(&[raw(Algorithm::MlDsa44), raw(Algorithm::Ed25519)]), "key.bundle"),
         bad("one algorithm twice", pairs(&[raw(Algorithm::Ed25519), raw(Algorithm::Ed25519)]), "key.bundle"),

@@ -1,0 +1,45 @@
+"""The leaves of the event log and of the audit log. Each names the RFC 6962 leaf hash of the leaf before it."""
+
+from . import hashes, trees
+from .limits import KIB, NAME_BYTES_MAX, VALUE_BYTES_MAX
+from .refusal import ensure
+from .schema import HASH, NUMBER, U8, U16, U32, Blob, Fixed, Maybe, Record, Row, Tagged, Text
+
+WORD, NAME = Text(32), Text(NAME_BYTES_MAX)
+PLACES = Row(HASH, U32, NUMBER, NUMBER, Maybe(Fixed(128)))
+ENTRY = Tagged(
+    {
+        1: PLACES,  # gap
+        2: PLACES,  # gap closed
+        3: Row(HASH, WORD, Blob(VALUE_BYTES_MAX)),  # change by administrators
+        4: Row(WORD, Text(VALUE_BYTES_MAX), U8, NAME, U8, U8),  # rule
+        5: Row(NAME, HASH, NUMBER),  # validator isolated
+        6: Row(HASH, HASH, U8),  # verdict
+        7: HASH,  # executing failed
+        8: Row(NUMBER, NAME),  # publisher's term
+        9: Row(NAME, U32, NUMBER),  # source gap
+    }
+)
+
+
+class EventLeaf(Record):
+    """An event with its outcome and its place in the chain."""
+
+    NAME, BYTES_MAX = "event leaf", 128
+    FIELDS = {"previous": HASH, "id": HASH, "outcome": U16, "height": NUMBER, "index": NUMBER}
+
+
+class AuditLeaf(Record):
+    """An entry of the audit log."""
+
+    NAME, BYTES_MAX, VERSION = "audit leaf", KIB, 1
+    FIELDS = {"version": U16, "previous": HASH, "height": NUMBER, "time_us": NUMBER, "entry": ENTRY}
+
+    def check_shape(self) -> None:
+        ensure(self.version == self.VERSION, "wire.version", f"audit leaf version {self.version}")
+
+
+def are_linked(leaves) -> bool:
+    """Whether these leaves begin a log and have no gap."""
+    links = [hashes.ZERO, *(trees.leaf_hash(leaf.encoded()) for leaf in leaves)]
+    return all(leaf.previous == link for leaf, link in zip(leaves, links))
