@@ -12,7 +12,7 @@ LOCKED := $(if $(CI),--locked)
 MAKEFLAGS += --no-print-directory
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: help setup warm test check demo bless sim faults model crash costs bench mutate fuzz sizes differential effects \
+.PHONY: help setup warm test check demo bless sim faults model crash costs bench mutate mutants fuzz sizes differential effects \
     cluster kafka up up-local down logs image
 
 help: ## this list
@@ -81,6 +81,9 @@ bench: ## all benchmarks (EVENTS=100000 stored before the stores are measured ag
 mutate: ## bit flips and false receipts, at full length
 	@bash scripts/run.sh mutate env CYBERMESH_FULL=1 \
 	    cargo test -p cybermesh-world --test mutation --test lies $(LOCKED) -- --nocapture
+
+mutants: ## each rule of the Python verifier left out once: a vector has to notice it
+	@bash scripts/mutants.sh
 
 fuzz: ## every decoder and verifier against made-up bytes (EVENTS=1000000)
 	@bash scripts/run.sh fuzz env CYBERMESH_FUZZ=$(or $(EVENTS),1000000) \

@@ -17,7 +17,9 @@ export BINARIES=$CARGO_TARGET_DIR/debug
 step plans "$BINARIES/cybermesh-sim" sweep --seeds 5
 
 step python "$PY" deploy/kits/python/run_vectors.py proto/vectors
+step mutants "$PY" deploy/kits/python/run_mutants.py
 step kit-kafka "$PY" deploy/kits/python/kafka_test.py
+step kit-cluster "$PY" deploy/kits/python/cluster_test.py "$BINARIES"
 step effects compare_effects
 step interop bash scripts/interop.sh "$PY"
 
@@ -26,7 +28,9 @@ closing "$log_dir/rust.log"
 grep -E '^(error|    `)' "$log_dir/rust.log"
 tail -n 1 "$log_dir/plans.log"
 tail -n 1 "$log_dir/python.log"
+tail -n 1 "$log_dir/mutants.log"
 tail -n 1 "$log_dir/kit-kafka.log"
+tail -n 1 "$log_dir/kit-cluster.log"
 tail -n 1 "$log_dir/effects.log"
 tail -n 1 "$log_dir/interop.log"
 finish "Rust: $(tally "$log_dir/rust.log"); Python: $(tail -n 1 "$log_dir/python.log"); between them: $(tail -n 1 "$log_dir/interop.log")"
