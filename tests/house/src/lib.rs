@@ -13,6 +13,8 @@ mod arrows;
 #[cfg(test)]
 mod binaries;
 #[cfg(test)]
+mod documents;
+#[cfg(test)]
 mod homes;
 #[cfg(test)]
 mod ignored;

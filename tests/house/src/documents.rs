@@ -1,0 +1,145 @@
+//! The documents agree with the code and the files that they describe.
+
+use std::fs;
+
+use crate::tree::{files, none, root};
+
+/// A type of `proto`, and the words of `docs/wire.md` that its table or tuple follows.
+const LAYOUTS: &[(&str, &str)] = &[
+    ("AdministratorSet", "| administrators |"),
+    ("AmnesiaAsk", "**amnesia ask**"),
+    ("AmnesiaReport", "**amnesia report**"),
+    ("AmnesiaReportStatement", "the statement (256) is"),
+    ("AttestationStatement", "**attestation**"),
+    ("AuditLeaf", "**audit leaf**"),
+    ("Batch", "**batch**"),
+    ("BatchHeader", "**batch header**"),
+    ("BatchRef", "Batch reference:"),
+    ("Block", "**block**"),
+    ("Change", "| change by administrators |"),
+    ("CommitsRecord", "**commits record**"),
+    ("Decision", "**decision**"),
+    ("DecisionCertificate", "**decision certificate**"),
+    ("EpochMemory", "**epoch memory**"),
+    ("EventLeaf", "**event leaf**"),
+    ("Genesis", "**genesis**"),
+    ("Handover", "**handover**"),
+    ("Header", "**header**"),
+    ("HeartbeatStatement", "**heartbeat**"),
+    ("Isolation", "| validator isolated |"),
+    ("Judgement", "| 6 | verdict |"),
+    ("Limits", "| limits |"),
+    ("Outbox", "| outbox |"),
+    ("OwnStatements", "**own statements**"),
+    ("Places", "| gap, gap closed |"),
+    ("Proposal", "**proposal**"),
+    ("ProposalStatement", "**proposal statement**"),
+    ("Qc", "**quorum certificate**"),
+    ("Receipt", "**receipt**"),
+    ("RegisteredKey", "Registered key:"),
+    ("RuleMoved", "| 4 | rule |"),
+    ("RunReportStatement", "**run report**"),
+    ("SourceGap", "| source gap |"),
+    ("StateProof", "**state proof**"),
+    ("StateRange", "**state range**"),
+    ("Tc", "**timeout certificate**"),
+    ("Term", "| publisher's term |"),
+    ("TimeoutStatement", "**timeout**"),
+    ("TxLeaf", "**tx leaf**"),
+    ("Validator", "**validator**"),
+    ("ViewChange", "**view change**"),
+    ("VoteStatement", "**vote**"),
+];
+
+fn read(path: &str) -> String {
+    fs::read_to_string(root().join(path)).unwrap()
+}
+
+fn sources() -> String {
+    ["proto/src", "proto/verify/src"]
+        .iter()
+        .flat_map(|folder| files(folder, ".rs"))
+        .map(|file| file.text)
+        .collect()
+}
+
+/// Every text that stands between these two marks.
+fn between<'a>(text: &'a str, open: &str, close: &str) -> Vec<&'a str> {
+    let found: Vec<_> = text.split(open).skip(1).map(|rest| rest.split(close).next().unwrap()).collect();
+    assert!(!found.is_empty(), "`{open}` stands nowhere");
+    found
+}
+
+/// The number of fields of the first table or tuple in this text.
+fn documented_fields(text: &str) -> usize {
+    let (before, tuple) = text.split_once("`[").unwrap_or((text, ""));
+    if before.contains("| # |") {
+        let rows = between(text, "| # |", "\n\n")[0].lines().skip(2);
+        return rows.map(|row| row.split('|').nth(1).unwrap().split(',').count()).sum();
+    }
+    let (mut depth, mut fields) = (0, 1);
+    for letter in tuple.chars().take_while(|letter| *letter != '`') {
+        match letter {
+            '[' | '(' => depth += 1,
+            ']' | ')' => depth -= 1,
+            ',' if depth == 0 => fields += 1,
+            _ => {}
+        }
+    }
+    fields
+}
+
+#[test]
+fn the_wire_page_gives_each_message_as_many_fields_as_its_type() {
+    let (page, sources) = (read("docs/wire.md"), sources());
+    let mut findings = Vec::new();
+    for (name, words) in LAYOUTS {
+        let fields =
+            between(&sources, &format!("pub struct {name} {{"), "\n}")[0].matches("\n    pub ").count();
+        let documented = page.split_once(words).map_or(0, |(_, text)| documented_fields(text));
+        if fields != documented {
+            findings.push(format!("{name} has {fields} fields, the text behind {words} has {documented}"));
+        }
+    }
+    none(&findings, "Describe every field in docs/wire.md.");
+}
+
+#[test]
+fn the_wire_page_names_every_domain_and_message() {
+    let (page, sources, domains) =
+        (read("docs/wire.md").to_lowercase(), sources(), read("proto/src/domain.rs"));
+    let domains =
+        between(&domains, "= \"cybermesh/", "\"").into_iter().map(|name| format!("| `cybermesh/{name}` |"));
+    let names = between(&sources, "const NAME: &'static str = \"", "\"");
+    // The page defines a statement together with the message that signs it.
+    let messages = names.iter().map(|name| format!("**{}**", name.trim_end_matches(" statement")));
+    let missing: Vec<_> = domains.chain(messages).filter(|words| !page.contains(words)).collect();
+    none(&missing, "Define it in docs/wire.md.");
+}
+
+#[test]
+fn the_verifier_page_names_every_suite() {
+    let page = read("docs/verify.md");
+    let suite = |path: &str| format!("`{}`", between(path, "vectors/", ".json")[0]);
+    let paths = files("proto/vectors", ".json").into_iter().map(|file| file.path);
+    let missing: Vec<_> = paths.filter(|path| !page.contains(&suite(path))).collect();
+    none(&missing, "Give it a step in docs/verify.md.");
+}
+
+#[test]
+fn the_worked_example_has_the_hashes_of_its_vector() {
+    let (page, vector) = (read("docs/verify.md"), read("proto/vectors/example.json"));
+    let steps = between(&vector, "[\"", "\"]").into_iter().map(|step| step.split_once("\",\"").unwrap());
+    let lines = steps.map(|(name, hash)| format!("{name:15} {hash}"));
+    let missing: Vec<_> = lines.filter(|line| !page.contains(line)).collect();
+    none(&missing, "Copy these lines into docs/verify.md.");
+}
+
+#[test]
+fn the_index_lists_every_document_and_decision() {
+    let index = read("docs/README.md");
+    let paths = files("docs", ".md").into_iter().map(|file| file.path.replacen("docs/", "", 1));
+    let missing: Vec<_> =
+        paths.filter(|path| path != "README.md" && !index.contains(&format!("]({path}"))).collect();
+    none(&missing, "Link it in docs/README.md.");
+}
