@@ -93,10 +93,22 @@ fn a_proposal_that_breaks_a_rule_is_not_written() {
     let terms = ["--reason", "a test", "--until", "1000", "--genesis", &place.genesis(), "--out", "a.gov"];
     let propose = |change: &[&str]| place.fails(&[&["gov", "propose"], change, &terms].concat(), &[]);
     assert_eq!(propose(&["change-validators"]).2, "governance.field");
-    assert_eq!(propose(&["change-parameters", "a=1", "a=2"]).2, "governance.field");
+    assert_eq!(propose(&["change-parameters", "lift_score=1", "lift_score=2"]).2, "governance.field");
     place.json(&["keys", "new", "det-9.key", "--open-keys"]);
-    let untyped = ["register-key", "det-9.key.pub", "--tenant", "acme", "--subject", "det-9"];
-    assert_eq!(propose(&untyped).2, "governance.field", "a producer that may sign nothing");
+    place.json(&["keys", "new", "ops.key", "--role", "service", "--open-keys"]);
+    for (change, named) in [
+        ("register-key det-9.key.pub --tenant acme --subject det-9", "at least one --type"),
+        ("register-key ops.key.pub --tenant acme --subject ops --ed25519-only", "--ed25519-only"),
+        ("amend-key det-9.key.pub", "at least one --type"),
+        (&format!("amend-key {}", "ab".repeat(32)), "at least one --type"),
+        ("amend-key det-9.key.pub --type anomaly", "--type anomaly"),
+        ("amend-key det-9.key.pub --type * --standing-bp 10001", "--standing-bp"),
+        ("change-parameters deny_scor=7000", "deny_scor is not a parameter"),
+        ("change-parameters corroboration=2", "corroboration=2 is out of bounds"),
+    ] {
+        let (exit, line, _) = propose(&change.split(' ').collect::<Vec<_>>());
+        assert!(exit == 2 && line.contains(named), "{change}: {line}");
+    }
     assert!(!place.folder.path().join("a.gov").exists());
 }
 
@@ -140,7 +152,7 @@ fn administrators_are_replaced_by_administrators_alone() {
 fn who_looked_at_one_proposal_does_not_sign_another() {
     let place = Place::new();
     place.proposes(&["gov", "propose", "change-parameters", "deny_score=9000"], "a.gov");
-    place.proposes(&["gov", "propose", "change-parameters", "deny_score=1"], "b.gov");
+    place.proposes(&["gov", "propose", "change-parameters", "deny_score=1000"], "b.gov");
     let id = place.json(&["gov", "show", "a.gov"])["id"].as_str().unwrap().to_owned();
     let sign = |file| ["gov", "sign", file, "--key", ADMIN[0], "--id", &id].map(str::to_owned);
     let before = fs::read(place.folder.path().join("b.gov")).unwrap();

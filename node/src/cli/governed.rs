@@ -76,6 +76,8 @@ fn list(arguments: &List) -> Result<Answer, Failure> {
                 lines.push(transaction(&mut client, id).await?);
             }
         }
+        // The state orders them by their last valid height. Transactions that are no longer kept have no height, and come first.
+        lines.sort_by_key(|line| line.first().and_then(|height| height.parse::<u64>().ok()));
         let who =
             administrators.map_or_else(String::new, |one| format!("{} of {}", one.threshold, one.keys.len()));
         Ok(Answer::new(format!(

@@ -4,7 +4,7 @@
 const LETTERS_MAX: usize = 40;
 
 /// The known name that takes the fewest changes of a letter, if they are few enough to mean it.
-pub(super) fn nearest<'a>(written: &str, known: impl Iterator<Item = &'a str>) -> Option<&'a str> {
+pub(crate) fn nearest<'a>(written: &str, known: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     if written.len() > LETTERS_MAX {
         return None;
     }

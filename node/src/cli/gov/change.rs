@@ -3,14 +3,18 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use cybermesh_executor::parameters::Parameters;
 use cybermesh_keys::{KeyRole, read_public_file};
 use cybermesh_proto::Digest;
+use cybermesh_proto::event_type::is_type_pattern;
+use cybermesh_proto::genesis::STANDING_MAX;
 use cybermesh_proto::keys::KeyBundle;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::message::pb::control::v1::{self as pb, Parameter, Role};
 use cybermesh_proto::wire::encode_canonical;
 
 use crate::cli::failure::Failure;
+use crate::config::nearest;
 
 /// Something that administrators can change.
 pub(in crate::cli) trait Change {
@@ -36,7 +40,7 @@ pub(in crate::cli) struct RegisterKey {
 /// What a key may do.
 #[derive(Args)]
 struct KeyTerms {
-    /// An event type that it may sign: whole, `Entity.*`, or `*`; may be given again.
+    /// An event type that it may sign: whole, `Entity.*`, or `*`; may be given again. A producer needs at least one.
     #[arg(long = "type", value_name = "TYPE")]
     types: Vec<String>,
     /// Take its events with the Ed25519 half alone.
@@ -72,7 +76,7 @@ pub(in crate::cli) struct RevokeKey {
 /// A key whose terms are to change.
 #[derive(Args)]
 pub(in crate::cli) struct AmendKey {
-    /// Its kid, or its public file.
+    /// Its public file, or the kid of a producer.
     key: String,
     #[command(flatten)]
     terms: KeyTerms,
@@ -121,6 +125,7 @@ impl Change for RegisterKey {
                 return Err(Failure::usage(what, remedy));
             }
         };
+        self.terms.check(public.role)?;
         Ok(Action::RegisterKey(pb::RegisterKey {
             role: role.into(),
             bundle: encode_canonical(&public.bundle()?),
@@ -135,6 +140,26 @@ impl Change for RegisterKey {
 }
 
 impl KeyTerms {
+    /// Refuses terms that the chain would refuse for a key of this role.
+    fn check(&self, role: KeyRole) -> Result<(), Failure> {
+        if role == KeyRole::Producer && self.types.is_empty() {
+            let remedy = "name every event type that it may sign, such as --type 'Anomaly.*'";
+            return Err(Failure::usage("a producer needs at least one --type", remedy));
+        }
+        if let Some(wrong) = self.types.iter().find(|one| !is_type_pattern(one)) {
+            let remedy = "write a whole type such as Anomaly.Found.v1, or 'Anomaly.*', or '*'";
+            return Err(Failure::usage(format!("--type {wrong} is not an event type"), remedy));
+        }
+        if role != KeyRole::Producer && self.ed25519_only {
+            return Err(Failure::usage("only a producer may have --ed25519-only", "leave the option out"));
+        }
+        if self.standing_bp > u32::from(STANDING_MAX) {
+            let what = format!("--standing-bp {} is out of bounds", self.standing_bp);
+            return Err(Failure::usage(what, format!("give a number from 0 to {STANDING_MAX}")));
+        }
+        Ok(())
+    }
+
     fn types(&self) -> Vec<String> {
         let mut types = self.types.clone();
         types.sort();
@@ -158,6 +183,11 @@ impl Change for RevokeKey {
 
 impl Change for AmendKey {
     fn action(&self) -> Result<Action, Failure> {
+        let role = match Digest::from_hex(&self.key) {
+            Some(_) => KeyRole::Producer,
+            None => read_public_file(self.key.as_ref())?.role,
+        };
+        self.terms.check(role)?;
         Ok(Action::AmendKey(pb::AmendKey {
             kid: kid(&self.key)?,
             types: self.terms.types(),
@@ -202,12 +232,32 @@ impl Change for ChangeParameters {
             let (name, value) = pair(text, "name=number")?;
             let value =
                 value.parse().map_err(|_| Failure::usage(text.as_str(), "the value is a whole number"))?;
+            check_parameter(name, value)?;
             Ok(Parameter { name: name.to_owned(), value })
         };
         let mut parameters = self.parameters.iter().map(parameter).collect::<Result<Vec<_>, Failure>>()?;
         parameters.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(Action::ChangeParameters(pb::ChangeParameters { parameters }))
     }
+}
+
+/// Refuses a name or value that the executor would refuse.
+fn check_parameter(name: &str, value: u64) -> Result<(), Failure> {
+    let Some((_, _, least, most)) = Parameters::TABLE.iter().find(|(known, ..)| *known == name) else {
+        let names = Parameters::TABLE.iter().map(|(known, ..)| *known);
+        let remedy = match nearest(name, names.clone()) {
+            Some(known) => format!("did you mean {known}?"),
+            None => format!("take one of {}", names.collect::<Vec<_>>().join(", ")),
+        };
+        return Err(Failure::usage(format!("{name} is not a parameter"), remedy));
+    };
+    if (*least..=*most).contains(&value) {
+        return Ok(());
+    }
+    Err(Failure::usage(
+        format!("{name}={value} is out of bounds"),
+        format!("give a number from {least} to {most}"),
+    ))
 }
 
 /// A key's name, written out or read from its public file.

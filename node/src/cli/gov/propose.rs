@@ -20,7 +20,7 @@ use crate::cli::output::Answer;
 /// What can be changed.
 #[derive(Subcommand)]
 pub(in crate::cli) enum Propose {
-    /// Register a key.
+    /// Register a key. A producer needs at least one --type.
     RegisterKey(Proposed<RegisterKey>),
     /// Replace a key by another of the same holder, with an overlap.
     RenewKey(Proposed<RenewKey>),

@@ -55,7 +55,9 @@ pub(super) fn sign(sign: &Sign) -> Result<Answer, Failure> {
     let proposal = SignedGovernance::decode(&signed).map_err(refused)?;
     files::replace(&sign.proposal, &signed)?;
     let answer = Answer::new(format!("signed: {}", words::headline(&proposal)));
-    Ok(signers(words::facts(answer, &proposal), &proposal))
+    let next =
+        format!("once enough administrators have signed: cybermesh gov submit {}", sign.proposal.display());
+    Ok(signers(words::facts(answer, &proposal), &proposal).fact("next", next))
 }
 
 pub(super) fn show(show: &Show) -> Result<Answer, Failure> {
