@@ -65,20 +65,37 @@ pub(super) fn status(nodes: &Nodes) -> Result<Answer, Failure> {
     decided.clone().for_each(|decision| by_height.entry(decision.height).or_default().push(decision));
     let split = by_height.values().any(|same| same.iter().any(|one| Some(one) != same.first()));
     let ready = told.iter().filter(|told| is_ready(told)).count();
+    let unlisted = if nodes.is_single() { Vec::new() } else { unlisted(&told) };
+    let all = told.len() + unlisted.len();
     let headline = match newest {
         _ if split => {
             "TWO DECISIONS AT ONE HEIGHT, both proven: more validators lie than the cluster can bear".into()
         }
         Some(newest) => {
-            format!("{ready} of {} nodes ready; certified up to height {}", told.len(), newest.height)
+            format!("{ready} of {all} nodes ready; certified up to height {}", newest.height)
         }
-        None => format!("{ready} of {} nodes ready; nothing is certified yet", told.len()),
+        None => format!("{ready} of {all} nodes ready; nothing is certified yet"),
     };
     let answer = Answer::new(headline).fact("chain", cluster.chain.0.to_string());
     let answer = newest.map(as_of).into_iter().fold(answer, |answer, text| answer.fact("proven", text));
     let columns = ["node", "standing", "certified", "applied", "epoch", "view", "waiting", "links", "note"];
-    let answer = answer.table("nodes", &columns, told.iter().map(line).collect());
-    if split || ready < told.len() { Ok(answer.failing(Exit::Unhealthy)) } else { Ok(answer) }
+    let answer = answer.table("nodes", &columns, told.iter().map(line).chain(unlisted).collect());
+    if split || ready < all { Ok(answer.failing(Exit::Unhealthy)) } else { Ok(answer) }
+}
+
+/// Returns a line for each validator of the newest proven epoch that `endpoints.json` does not name.
+fn unlisted(told: &[Told]) -> Vec<Vec<String>> {
+    let answers = told.iter().filter_map(|told| told.answer.as_ref().ok());
+    let newest = answers.max_by_key(|(_, decision, _)| decision.as_ref().map(|decision| decision.height));
+    let Some((_, _, validators)) = newest else { return Vec::new() };
+    let missing = validators.iter().filter(|(name, _)| told.iter().all(|told| told.node != *name));
+    let note = "this validator is missing in endpoints.json: add its `name` and its `grpc` address";
+    missing.map(|(name, _)| line_without_answer(name.clone(), "not asked", note.into())).collect()
+}
+
+fn line_without_answer(node: String, standing: &str, note: String) -> Vec<String> {
+    let nothing = std::iter::repeat_n("–".to_owned(), 6);
+    [node, standing.into()].into_iter().chain(nothing).chain([note]).collect()
 }
 
 fn is_ready(told: &Told) -> bool {
@@ -106,8 +123,7 @@ fn line(told: &Told) -> Vec<String> {
         }
         Err(error) => {
             let standing = if matches!(error, AskError::Silent { .. }) { "silent" } else { "REFUSED" };
-            let nothing = std::iter::repeat_n("–".to_owned(), 6);
-            [node, standing.into()].into_iter().chain(nothing).chain([error.to_string()]).collect()
+            line_without_answer(node, standing, error.to_string())
         }
     }
 }

@@ -75,6 +75,11 @@ impl Nodes {
         Ok(Cluster { chain, folder, nodes, brokers, channels: Channels::new(tls.as_ref()).map_err(unfit)? })
     }
 
+    /// Whether the user asked for one node instead of the cluster.
+    pub(super) const fn is_single(&self) -> bool {
+        self.node.is_some()
+    }
+
     fn tls(&self) -> Option<TlsSettings> {
         let files = self.tls_certificate.clone().zip(self.tls_key.clone()).zip(self.tls_authority.clone());
         files.map(|((certificate, key), authority)| TlsSettings { certificate, key, authority })

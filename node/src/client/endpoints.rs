@@ -30,7 +30,7 @@ pub struct Endpoints {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Endpoint {
-    /// Its name, for people.
+    /// Its name. A validator has the name that the chain knows it by.
     pub name: String,
     /// Host and port of its API.
     pub grpc: String,
