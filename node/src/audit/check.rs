@@ -5,8 +5,8 @@ use std::io::{self, BufRead, Read as _};
 use cybermesh_proto::Digest;
 use cybermesh_proto::merkle::{Frontier, leaf_hash};
 
+use super::Leaf;
 use super::log::LINE_MAX;
-use super::{FIRST, Leaf};
 
 /// What a log holds.
 pub(crate) struct Checked {
@@ -19,9 +19,10 @@ pub(crate) struct Checked {
     pub(crate) broken: Option<(u64, String)>,
 }
 
-/// Reads a log from its first line on, and keeps so many of the newest.
-pub(crate) fn check(mut log: impl BufRead, keep: usize) -> io::Result<Checked> {
-    let (mut tree, mut previous) = (Frontier::default(), FIRST);
+/// Reads a log from its first line on, and keeps so many of the newest. `previous` is the hash that the first line must name,
+/// or `None` if older lines were deleted.
+pub(super) fn check(mut log: impl BufRead, mut previous: Option<Digest>, keep: usize) -> io::Result<Checked> {
+    let mut tree = Frontier::default();
     let mut checked = Checked { newest: Vec::new(), lines: 0, root: tree.root(), broken: None };
     let mut line = Vec::new();
     // One byte more than a line may have shows that it is too long.
@@ -32,7 +33,7 @@ pub(crate) fn check(mut log: impl BufRead, keep: usize) -> io::Result<Checked> {
             None if line.len() <= LINE_MAX => break,
             None => Err("it has no end".to_owned()),
             Some(Err(error)) => Err(error.to_string()),
-            Some(Ok(leaf)) if leaf.previous != previous.to_string() => {
+            Some(Ok(leaf)) if previous.is_some_and(|hash| leaf.previous != hash.to_string()) => {
                 Err("it names another line before it".to_owned())
             }
             Some(Ok(leaf)) => Ok(leaf),
@@ -47,7 +48,7 @@ pub(crate) fn check(mut log: impl BufRead, keep: usize) -> io::Result<Checked> {
         let surplus = checked.newest.len().saturating_sub(keep);
         checked.newest.drain(..surplus);
         let text = text.unwrap_or_default();
-        previous = leaf_hash(text);
+        previous = Some(leaf_hash(text));
         tree.append(text);
         checked.lines += 1;
         line.clear();
@@ -63,8 +64,10 @@ mod tests {
 
     use cybermesh_proto::{Code, Refusal};
 
-    use super::super::{Log, Seen};
+    use super::super::{FIRST, Log, Rotation, Seen};
     use super::*;
+
+    const NEVER: Rotation = Rotation { file_bytes: u64::MAX, files_kept: 1 };
 
     /// A line of every note is as long as any may be, and no line breaks another.
     fn seen(number: usize) -> Seen {
@@ -74,7 +77,7 @@ mod tests {
     }
 
     fn look(text: &[u8]) -> Checked {
-        check(text, 2).unwrap()
+        check(text, Some(FIRST), 2).unwrap()
     }
 
     #[test]
@@ -82,7 +85,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let place = folder.path().join("log");
         for number in 0..8 {
-            Log::open(&place).unwrap().add(&[seen(number), seen(1000)]).unwrap();
+            Log::open(&place, NEVER).unwrap().add(&[seen(number), seen(1000)]).unwrap();
             let whole = fs::read(&place).unwrap();
             // A crash left a part of a line.
             let part =
@@ -94,7 +97,7 @@ mod tests {
             look(&fs::read(&place).unwrap()).broken.is_none(),
             "a line that is being written is no change"
         );
-        drop(Log::open(&place).unwrap());
+        drop(Log::open(&place, NEVER).unwrap());
         let text = fs::read(&place).unwrap();
         let whole = look(&text);
         assert!(whole.broken.is_none() && whole.lines == 16 && whole.newest.len() == 2);

@@ -2,13 +2,14 @@
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use cybermesh_proto::Digest;
 use cybermesh_proto::merkle::leaf_hash;
 use serde::{Deserialize, Serialize};
 
 use super::Seen;
+use super::rotation::{Rotation, full_files};
 use crate::cli::utc_from_ms;
 
 /// 1 KiB for a line.
@@ -42,33 +43,32 @@ pub(crate) struct Leaf {
 pub struct Log {
     file: File,
     previous: Digest,
+    place: PathBuf,
+    rotation: Rotation,
 }
 
 impl Log {
     /// Goes on with a file, or begins it.
-    pub fn open(place: &Path) -> io::Result<Self> {
-        let mut file = OpenOptions::new().create(true).read(true).append(true).open(place)?;
-        let length = file.metadata()?.len();
-        let (mut tail, mut begin) = (Vec::new(), length);
-        // Two lines, as one may be half written, and more where a loss of power left anything else behind them.
-        while begin > 0 && tail.iter().filter(|byte| **byte == b'\n').count() < 2 {
-            begin = begin.saturating_sub((2 * LINE_MAX).max(tail.len()) as u64);
-            file.seek(SeekFrom::Start(begin))?;
-            tail.clear();
-            file.read_to_end(&mut tail)?;
+    pub fn open(place: &Path, rotation: Rotation) -> io::Result<Self> {
+        let open = |file: &Path| OpenOptions::new().create(true).read(true).append(true).open(file);
+        let file = open(place)?;
+        // The name of a new file is on disk before its lines count as written.
+        File::open(place.with_file_name("."))?.sync_all()?;
+        let mut previous = recover(&file)?;
+        if previous.is_none()
+            && let Some((_, newest)) = full_files(place)?.last()
+        {
+            previous = recover(&open(newest)?)?;
         }
-        let whole = tail.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);
-        if whole < tail.len() {
-            file.set_len(begin + whole as u64)?;
-            file.sync_all()?;
-        }
-        let lines = tail.get(..whole.saturating_sub(1)).unwrap_or_default();
-        let last = lines.rsplit(|byte| *byte == b'\n').next().filter(|_| whole > 0);
-        Ok(Self { file, previous: last.map_or(FIRST, leaf_hash) })
+        Ok(Self { file, previous: previous.unwrap_or(FIRST), place: place.to_owned(), rotation })
     }
 
     /// Adds a line for each; on disk when this returns.
     pub(crate) fn add(&mut self, all: &[Seen]) -> io::Result<()> {
+        if self.file.metadata()?.len() >= self.rotation.file_bytes {
+            self.rotation.rotate(&self.place)?;
+            *self = Self::open(&self.place, self.rotation)?;
+        }
         let mut text = Vec::new();
         for seen in all {
             let line = serde_json::to_vec(&self.leaf(seen))?;
@@ -94,4 +94,25 @@ impl Log {
             times: seen.times,
         }
     }
+}
+
+/// Removes a half-written line from the end of a file, and returns the hash of the last whole line.
+fn recover(mut file: &File) -> io::Result<Option<Digest>> {
+    let length = file.metadata()?.len();
+    let (mut tail, mut begin) = (Vec::new(), length);
+    // Two lines, as one may be half written, and more where a loss of power left anything else behind them.
+    while begin > 0 && tail.iter().filter(|byte| **byte == b'\n').count() < 2 {
+        begin = begin.saturating_sub((2 * LINE_MAX).max(tail.len()) as u64);
+        file.seek(SeekFrom::Start(begin))?;
+        tail.clear();
+        file.read_to_end(&mut tail)?;
+    }
+    let whole = tail.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);
+    if whole < tail.len() {
+        file.set_len(begin + whole as u64)?;
+        file.sync_all()?;
+    }
+    let lines = tail.get(..whole.saturating_sub(1)).unwrap_or_default();
+    let last = lines.rsplit(|byte| *byte == b'\n').next().filter(|_| whole > 0);
+    Ok(last.map(leaf_hash))
 }

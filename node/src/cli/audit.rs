@@ -1,15 +1,12 @@
 //! `cybermesh audit`: whom a node turned away, and whether its log of that is whole.
 
-use std::fs::File;
-use std::io::BufReader;
-use std::path::PathBuf;
-
 use clap::{Args, Subcommand};
 use cybermesh_proto::{Code, Refusal};
 
 use super::failure::Failure;
+use super::node_home::NodeHome;
 use super::output::Answer;
-use crate::audit::{Checked, check};
+use crate::audit::{Checked, check_files};
 use crate::home::AUDIT;
 
 #[derive(Subcommand)]
@@ -22,9 +19,8 @@ pub(super) enum Command {
 
 #[derive(Args)]
 pub(super) struct Place {
-    /// The node's home.
-    #[arg(long, env = "CYBERMESH_HOME", default_value = ".")]
-    home: PathBuf,
+    #[command(flatten)]
+    home: NodeHome,
 }
 
 #[derive(Args)]
@@ -53,11 +49,11 @@ pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
 }
 
 fn read(place: &Place, newest: usize) -> Result<Checked, Failure> {
-    let file = place.home.join(AUDIT);
-    let log = File::open(&file).map_err(|error| Failure::file(&file, &error))?;
-    let checked = check(BufReader::new(log), newest).map_err(|error| Failure::file(&file, &error))?;
+    let file = place.home.folder()?.join(AUDIT);
+    let checked = check_files(&file, newest).map_err(|error| Failure::file(&file, &error))?;
     let Some((line, why)) = checked.broken else { return Ok(checked) };
-    let refusal = Refusal::new(Code::AuditChanged, format!("line {line}: {why}"));
+    let refusal =
+        Refusal::new(Code::AuditChanged, format!("line {line}, counted from the oldest file: {why}"));
     Err(Failure::refused(format!("{} was changed", file.display()), refusal))
 }
 

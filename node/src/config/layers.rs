@@ -48,7 +48,24 @@ impl Config {
             // What is not even text is no value of any setting; its name still counts.
             Some((name.into_string().ok()?, value.into_string().unwrap_or_else(|_| "\u{fffd}".into())))
         });
-        Self::layered(&text, variables, flags)
+        let config = Self::layered(&text, variables, flags)?;
+        config.check_idle_pause()?;
+        Ok(config)
+    }
+
+    /// An idle leader has to propose before its view times out, or an idle cluster decides no block.
+    fn check_idle_pause(&self) -> Result<(), SetupError> {
+        let core = &self.core;
+        let pause = core.idle_block_ms.get().saturating_add(core.settling_block_ms.get());
+        if pause < core.base_idle_ms.get().min(core.timeout_max_ms.get()) {
+            return Ok(());
+        }
+        let note = "set core.base_idle_ms and core.timeout_max_ms above the sum of core.idle_block_ms and core.settling_block_ms";
+        Err(SetupError::new(
+            Code::ConfigField,
+            "idle views would time out before their leader proposes",
+            note,
+        ))
     }
 
     /// The same from given layers: a file's text, variables, flags.

@@ -99,6 +99,8 @@ settings! {
         password_file: Option<PathBuf> = "";
         /// A file whose first line is the passphrase of the client's private key.
         key_password_file: Option<PathBuf> = "";
+        /// Other secrets of the client: the name of librdkafka = a file whose first line is the value.
+        secret_files: Pairs = "";
     }
     /// Metrics and health, for machines of the operator only: no access control.
     admin: Admin {
@@ -113,6 +115,13 @@ settings! {
         format: LogFormat = "json";
         /// A file that keeps what peers say about agreement, byte by byte, for tests of whole clusters.
         capture: Option<PathBuf> = "";
+    }
+    /// The log of refused connections, `data/audit`.
+    audit: Audit {
+        /// Size at which the log of refused connections begins a new file, in MiB.
+        file_mib: Within<1, 4_096> = "16";
+        /// How many full files of that log are kept; older ones are deleted.
+        files_kept: Within<1, 256> = "8";
     }
     /// Memory of the stores.
     storage: Storage {

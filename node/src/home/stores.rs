@@ -15,7 +15,7 @@ use cybermesh_state::{
 use super::Home;
 use super::layout::{self, AUDIT, Data, For};
 use super::lost::LostStore;
-use crate::audit::Log;
+use crate::audit::{Log, Rotation};
 use crate::setup::SetupError;
 
 /// 64 bytes: an instance is 32 hex digits.
@@ -110,7 +110,10 @@ impl Home {
     /// The node's own log, for the one process that has the stores.
     pub fn audit(&self) -> Result<Log, SetupError> {
         let place = self.folder.join(AUDIT);
-        Log::open(&place).map_err(|error| SetupError::file(&place, &error))
+        let audit = &self.config.audit;
+        let rotation =
+            Rotation { file_bytes: audit.file_mib.get() * MIB, files_kept: audit.files_kept.get() };
+        Log::open(&place, rotation).map_err(|error| SetupError::file(&place, &error))
     }
 
     fn memory(&self) -> Memory {
