@@ -27,13 +27,20 @@ fn a_secret_among_the_settings_is_refused_and_one_in_a_file_is_taken() {
     assert_eq!((line.as_str(), code.as_str()), ("kafka.client has sasl.password", "config.unsafe"));
 
     std::fs::write(place.home(1).join("password"), "hunter2\n").unwrap();
-    let flags = [brokers.1, "password", "security.protocol=SASL_SSL"];
-    let names = ["kafka.brokers", "kafka.password_file", "kafka.client"];
+    let flags = [brokers.1, "password", "security.protocol=SASL_SSL", "ssl.keystore.password=password"];
+    let names = ["kafka.brokers", "kafka.password_file", "kafka.client", "kafka.secret_files"];
     let flags: Vec<_> = names.into_iter().zip(flags).map(|(name, text)| (name.into(), text.into())).collect();
     let connection = Home::open(&place.home(1), &flags).unwrap().brokers().unwrap().unwrap();
     assert_eq!(connection.bootstrap, brokers.1);
     let more: Vec<_> = connection.more.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
-    assert_eq!(more, [("sasl.password", "hunter2"), ("security.protocol", "SASL_SSL")]);
+    assert_eq!(
+        more,
+        [
+            ("sasl.password", "hunter2"),
+            ("security.protocol", "SASL_SSL"),
+            ("ssl.keystore.password", "hunter2")
+        ]
+    );
 }
 
 #[test]
@@ -59,4 +66,52 @@ fn the_broker_inside_dev_is_refused_by_everybody_else() {
     let output = place.run(&arguments, &[]);
     let said = String::from_utf8(output.stderr).unwrap();
     assert!(!output.status.success() && said.contains("which forgets what it is given"), "{said}");
+}
+
+#[test]
+fn secrets_of_the_client_are_refused_and_never_printed() {
+    let place = place();
+    for (name, refused) in [
+        ("sasl.password", true),
+        ("ssl.key.password", true),
+        ("ssl.key.pem", true),
+        ("ssl.keystore.password", true),
+        ("sasl.oauthbearer.config", true),
+        ("sasl.oauthbearer.client.secret", true),
+        ("sasl.oauthbearer.client.credentials.client.secret", true),
+        ("sasl.oauthbearer.assertion.private.key.pem", true),
+        ("sasl.oauthbearer.assertion.private.key.passphrase", true),
+        ("sasl.misspelt", false),
+    ] {
+        let rest = if refused { ",hunter2=" } else { "" };
+        let client = format!("security.protocol=SASL_SSL,{name}=hunter2{rest}");
+        let variables = [("CYBERMESH_KAFKA__BROKERS", "127.0.0.1:1"), ("CYBERMESH_KAFKA__CLIENT", &client)];
+        if refused {
+            assert_eq!(place.fails(&CHECK, &variables).2, "config.unsafe", "{name}");
+        }
+        for command in [&["config", "show"][..], &["debug", "bundle", "--to", "-"]] {
+            let output = run(&place.home(1), command, &variables);
+            let said = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+            assert!(said.contains("security.protocol=SASL_SSL") && !said.contains("hunter2"), "{said}");
+        }
+    }
+}
+
+#[test]
+fn init_makes_no_home_that_cannot_start() {
+    let place = place();
+    let join = format!("--join cluster/genesis.cbor --genesis {}", place.genesis());
+    for (options, named) in [
+        (format!("{join} --peer node-1=a:1"), "--broker"),
+        (format!("{join} --peer node-9=a:1 --broker b:1"), "node-9"),
+        (format!("{join} --peer node-1=a --broker b:1"), "network.peers"),
+        ("--bus kafka".to_owned(), "--broker"),
+        ("--broker b:1".to_owned(), "--bus"),
+    ] {
+        let init: Vec<_> =
+            ["init", "--dir", "new", "--open-keys"].into_iter().chain(options.split(' ')).collect();
+        let (exit, line, _) = place.fails(&init, &[]);
+        assert!(exit == 2 && line.contains(named), "{options}: {line}");
+        assert!(!place.folder.path().join("new").exists());
+    }
 }

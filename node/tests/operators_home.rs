@@ -105,9 +105,8 @@ fn keys_of_somebody_else_and_a_folder_that_is_no_home_are_refused() {
     };
     let (exit, line, _) = after(producer, &[]);
     assert_eq!((exit, line.as_str()), (1, "cluster/node-1/keys/validator.key holds administrator keys"));
-    let place = Place::new();
-    let (exit, line, code) = place.fails(&["config", "check", "--home", "cluster"], &[]);
-    assert_eq!((exit, code.as_str()), (1, "config.home"), "{line}");
+    let (exit, line, _) = Place::new().fails(&["config", "check", "--home", "cluster"], &[]);
+    assert_eq!(exit, 2, "{line}");
 }
 
 #[test]
@@ -175,6 +174,10 @@ fn sealed_keys_open_with_the_passphrase_file_that_the_home_names() {
     fs::write(folder.path().join("passphrase"), "another passphrase\n").unwrap();
     let error = Home::open(&folder.path().join("new"), &[]).err().unwrap();
     assert_eq!(error.refusal.code.name(), "key_file.passphrase");
+    // The home has moved to its machine without the file.
+    fs::remove_file(folder.path().join("passphrase")).unwrap();
+    let said = String::from_utf8(run(folder.path(), &["start", "--home", "new"], &[]).stderr).unwrap();
+    assert!(said.contains("keys.passphrase_file") && !said.contains("cybermesh init"), "{said}");
 }
 
 #[test]
@@ -240,6 +243,7 @@ fn the_doctor_names_what_is_wrong_and_what_to_do() {
     let (exit, found) = looked();
     assert_eq!((exit, found("home")["state"].as_str()), (Some(3), Some("ok")));
     assert_eq!(found("node")["seen"], "does not run");
+    assert_eq!(found("node")["state"], "WRONG");
     assert_eq!(found("network.listen")["state"], "WRONG");
     assert!(found("network.listen")["do"].as_str().unwrap().contains("end what listens there"));
     fs::write(place.home(1).join("genesis.cbor"), "another").unwrap();
@@ -257,4 +261,57 @@ fn a_bundle_for_those_who_help_tells_of_a_home_and_holds_no_key() {
     assert_eq!(bundle["doctor"]["checks"][0]["state"], "ok");
     let keys = fs::read_to_string(place.home(1).join("keys/validator.key")).unwrap();
     assert!(keys.lines().all(|line| line.len() < 40 || !text.contains(line)));
+}
+
+#[test]
+fn a_public_listener_without_tls_fails_the_check_as_it_fails_the_start() {
+    for variable in ["CYBERMESH_API__LISTEN", "CYBERMESH_HTTP__LISTEN"] {
+        assert_eq!(after(|_| {}, &[(variable, "0.0.0.0:0")]).2, "config.unsafe");
+    }
+}
+
+#[test]
+fn the_folder_of_a_cluster_is_not_taken_for_a_home() {
+    let place = Place::new();
+    let cluster = ("CYBERMESH_HOME", "cluster");
+    for command in ["debug bundle", "doctor", "health", "config show", "audit verify", "start"] {
+        let arguments: Vec<_> = command.split(' ').chain(["--home", "cluster"]).collect();
+        let said = String::from_utf8(place.run(&arguments, &[]).stderr).unwrap();
+        assert!(said.contains("--home: cluster/node-1, cluster/node-2"), "{command}: {said}");
+    }
+    assert_eq!(place.fails(&["debug", "bundle"], &[cluster]).0, 2);
+    assert!(!place.folder.path().join("cybermesh-debug.json").exists());
+    let node = ("CYBERMESH_NODE_HOME", "cluster/node-1");
+    assert!(place.run(&["config", "check"], &[cluster, node]).status.success());
+    assert!(include_str!("../../deploy/image/Dockerfile").contains(node.0));
+}
+
+#[test]
+fn dev_says_that_it_cannot_continue_a_cluster() {
+    let (exit, line, _) = Place::new().fails(&["dev", "--dir", "cluster"], &[]);
+    assert!(exit == 2 && line.contains("always begins a new chain"), "{line}");
+}
+
+#[test]
+fn a_closed_pipe_ends_a_command_quietly() {
+    let place = Place::new();
+    for line in ["config schema", "config show", "completions bash", "man"] {
+        let (reader, writer) = std::io::pipe().unwrap();
+        drop(reader);
+        // A process that another test is starting can hold the reader for a moment.
+        while std::io::Write::write(&mut &writer, b"-").is_ok() {}
+        let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_cybermesh"));
+        command.args(line.split(' ')).current_dir(place.home(1)).stdout(writer.try_clone().unwrap());
+        let output = command.output().unwrap();
+        assert!(output.status.code() == Some(141) && output.stderr.is_empty(), "{line}: {output:?}");
+        assert_eq!(command.stderr(writer).status().unwrap().code(), Some(141), "{line} 2>&1");
+    }
+}
+
+#[test]
+fn one_passphrase_for_nodes_and_administrators_is_refused() {
+    let place = Place::new();
+    fs::write(place.folder.path().join("one"), "four words at least\n").unwrap();
+    let init = ["init", "--dir", "net", "--passphrase-file", "one", "--admin-passphrase-file", "one"];
+    assert_eq!(place.fails(&init, &[]).1, "nodes and administrators have the same passphrase");
 }

@@ -48,6 +48,18 @@ pub struct ApiSettings {
     pub tls: Option<TlsSettings>,
 }
 
+impl ApiSettings {
+    /// Refuses an address that other machines could reach without TLS. `setting` is the name of the address.
+    pub(crate) fn check(&self, setting: &str) -> Result<(), Refusal> {
+        let listen = self.listen;
+        if self.tls.is_some() || listen.ip().is_loopback() {
+            return Ok(());
+        }
+        let note = format!("{setting} {listen} is not loopback: that takes TLS and an authority for clients");
+        Err(Refusal::new(Code::ConfigUnsafe, note))
+    }
+}
+
 /// An address that was taken and is not served yet.
 pub struct Listener {
     tcp: TcpListener,
@@ -65,10 +77,7 @@ pub async fn bind(settings: &ApiSettings) -> Result<Listener, Refusal> {
 /// The same for any service.
 pub(crate) async fn take(settings: &ApiSettings, service: &Service) -> Result<Listener, Refusal> {
     let (listen, setting) = (settings.listen, service.setting);
-    if settings.tls.is_none() && !listen.ip().is_loopback() {
-        let note = format!("{setting} {listen} is not loopback: that takes TLS and an authority for clients");
-        return Err(Refusal::new(Code::ConfigUnsafe, note));
-    }
+    settings.check(setting)?;
     let tls = settings.tls.as_ref().map(|tls| tls.server(service.protocols)).transpose()?;
     let taken = |cause: io::Error| Refusal::new(Code::ConfigField, format!("{setting} {listen}: {cause}"));
     let tcp = open(listen).map_err(taken)?;

@@ -1,15 +1,16 @@
 //! `cybermesh config`: the settings as a node would take them, and everything that would keep it from starting.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use clap::{Args, Subcommand};
 use cybermesh_keys::Signer as _;
 use serde_json::{Map, Value, json};
 
 use super::failure::Failure;
+use super::node_home::NodeHome;
 use super::output::Answer;
 use crate::config::{Config, KEYS, Origin};
-use crate::home::Home;
+use crate::home::{Home, redacted};
 
 #[derive(Subcommand)]
 pub(super) enum Command {
@@ -27,9 +28,8 @@ pub(super) enum Command {
 /// Which home, and what is stronger than its settings.
 #[derive(Args)]
 pub(super) struct HomeFlags {
-    /// The node's home.
-    #[arg(long, env = "CYBERMESH_HOME", default_value = ".")]
-    home: PathBuf,
+    #[command(flatten)]
+    home: NodeHome,
     /// A setting, stronger than environment and file; may be given again.
     #[arg(long = "set", value_name = "SECTION.KEY=VALUE")]
     set: Vec<String>,
@@ -37,7 +37,7 @@ pub(super) struct HomeFlags {
 
 pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
     match command {
-        Command::Show(flags) => shown(&flags.home, &flags.settings()?),
+        Command::Show(flags) => shown(flags.home.folder()?, &flags.settings()?),
         Command::Check(flags) => check(flags),
         Command::Example => {
             print!("{}", Config::example());
@@ -53,7 +53,7 @@ pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
 impl HomeFlags {
     /// Opens the home.
     pub(super) fn open(&self) -> Result<Home, Failure> {
-        Ok(Home::open(&self.home, &self.settings()?)?)
+        Ok(Home::open(self.home.folder()?, &self.settings()?)?)
     }
 
     fn settings(&self) -> Result<Vec<(String, String)>, Failure> {
@@ -70,7 +70,8 @@ pub(super) fn shown(home: &Path, flags: &[(String, String)]) -> Result<Answer, F
     let config = Config::load(&home.join("config.toml"), flags)?;
     let mut answer = Answer::new(format!("settings of {}", home.display()));
     for key in KEYS {
-        let value = config.text(key);
+        let value =
+            if key.name == "kafka.client" { redacted(&config.kafka.client) } else { config.text(key) };
         let origin = match config.origin(key.name) {
             Origin::Default => "default".to_owned(),
             Origin::File => "config.toml".to_owned(),

@@ -9,6 +9,7 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
 use super::failure::Failure;
+use super::node_home::NodeHome;
 use super::output::{Answer, utc_from_ms};
 use super::{config, doctor, files, health};
 use crate::config::Config;
@@ -21,9 +22,8 @@ pub(super) enum Command {
 
 #[derive(Args)]
 pub(super) struct Bundle {
-    /// The node's home.
-    #[arg(long, env = "CYBERMESH_HOME", default_value = ".")]
-    home: PathBuf,
+    #[command(flatten)]
+    home: NodeHome,
     /// The new file; `-` prints it.
     #[arg(long, default_value = "cybermesh-debug.json")]
     to: PathBuf,
@@ -31,6 +31,7 @@ pub(super) struct Bundle {
 
 pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
     let Command::Bundle(Bundle { home, to }) = command;
+    let home = home.folder()?;
     // Without settings there is still something to tell: that, and why, is what the checks say.
     let admin = Config::load(&home.join("config.toml"), &[]).ok().map(|config| config.admin.listen);
     let metrics = admin.and_then(|admin| health::get(admin, "/metrics").ok()).unwrap_or_default();

@@ -1,10 +1,11 @@
 //! `cybermesh doctor`: looks at everything that a node needs, and says what to do about what is wrong.
 //!
 //! Changes nothing. Before a start it finds what would end it; beside a running node, why that is not well.
+//! A node that does not take part is always wrong, as it is for `cybermesh health`.
 
 use std::fmt::Display;
 use std::net::{TcpListener, TcpStream, ToSocketAddrs as _};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::Args;
@@ -14,6 +15,7 @@ use rustix::process::{Resource, getrlimit};
 
 use super::failure::{Exit, Failure};
 use super::health;
+use super::node_home::NodeHome;
 use super::output::{Answer, utc_from_ms};
 use crate::home::Home;
 use crate::run::FILES;
@@ -23,17 +25,18 @@ const PATIENCE: Duration = Duration::from_secs(2);
 const GIB: u64 = 1024 * 1024 * 1024;
 /// 1 GiB: a store needs room to put its tables in order. With a full disk the node ends.
 const ROOM_NEEDED: u64 = GIB;
-/// 10 GiB: some days at a hundred events a second.
-const ROOM_WANTED: u64 = 10 * GIB;
+/// 100 GiB: three days at a hundred events a second.
+const ROOM_WANTED: u64 = 100 * GIB;
+/// Bytes that a hundred events a second take in an hour: 3.5 KB each with hybrid signatures, and 0.5 KB of state.
+const HOURLY_GROWTH: u64 = 4000 * 100 * 3600;
 
 /// 30 days to renew a certificate, whose authority's key is somewhere offline.
 const RENEWAL: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
 #[derive(Args)]
 pub(super) struct Doctor {
-    /// The node's home.
-    #[arg(long, env = "CYBERMESH_HOME", default_value = ".")]
-    home: PathBuf,
+    #[command(flatten)]
+    home: NodeHome,
 }
 
 /// How much one thing matters.
@@ -54,7 +57,7 @@ struct Finding {
 }
 
 pub(super) fn run(arguments: &Doctor) -> Result<Answer, Failure> {
-    Ok(examine(&arguments.home))
+    Ok(examine(arguments.home.folder()?))
 }
 
 /// What is to be said of this home.
@@ -95,7 +98,7 @@ fn part(body: &serde_json::Value) -> Finding {
             format!("has halted: {}", text("reason")),
             "docs/node.md says what ends a node, and what then",
         ),
-        _ => doubtful(
+        _ => wrong(
             "node",
             format!("waits: {}", text("reason")),
             "look at what follows, and at the other nodes",
@@ -112,7 +115,8 @@ fn start(home: &Home) -> Vec<Finding> {
         ("http.listen", config.http.listen),
         ("admin.listen", config.admin.listen),
     ];
-    let mut findings = vec![doubtful("node", "does not run", "cybermesh start")];
+    let remedy = format!("cybermesh start --home {}", home.folder.display());
+    let mut findings = vec![wrong("node", "does not run", &remedy)];
     for (setting, address) in all {
         if let Err(error) = TcpListener::bind(address) {
             findings.push(wrong(
@@ -136,8 +140,13 @@ fn room(folder: &Path) -> Finding {
         }
         Err(error) => return wrong("disk", error, "check the disk and its permissions"),
     };
-    let (seen, remedy) =
-        (format!("{} of {} GiB are free", free / GIB, all / GIB), "make room, or give it another disk");
+    judge_room(free, all)
+}
+
+fn judge_room(free: u64, all: u64) -> Finding {
+    let hours = free / HOURLY_GROWTH;
+    let seen = format!("{} of {} GiB are free: {hours} h at 100 events a second", free / GIB, all / GIB);
+    let remedy = "make room, or give it another disk";
     match free {
         ..ROOM_NEEDED => wrong("disk", seen, remedy),
         ROOM_NEEDED..ROOM_WANTED => doubtful("disk", seen, remedy),
@@ -235,4 +244,16 @@ fn answer(findings: &[Finding]) -> Answer {
     let rows = findings.iter().map(row).collect();
     let answer = Answer::new(headline).table("checks", &["check", "state", "seen", "do"], rows);
     if wrong == 0 { answer } else { answer.failing(Exit::Unhealthy) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn disk_space_for_less_than_three_days_is_a_warning() {
+        assert!(judge_room(10 * GIB, 500 * GIB).seen.contains(": 7 h"));
+        assert!(judge_room(71 * HOURLY_GROWTH, 500 * GIB).state == State::Doubtful);
+        assert!(judge_room(100 * GIB, 500 * GIB).state == State::Fine);
+    }
 }

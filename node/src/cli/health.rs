@@ -2,13 +2,13 @@
 
 use std::io::{self, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
-use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
 use serde_json::Value;
 
 use super::failure::{Exit, Failure};
+use super::node_home::NodeHome;
 use super::output::Answer;
 use crate::config::Config;
 
@@ -19,13 +19,12 @@ const ANSWER_MAX: u64 = 4 * 1024 * 1024;
 
 #[derive(Args)]
 pub(super) struct Health {
-    /// The node's home.
-    #[arg(long, env = "CYBERMESH_HOME", default_value = ".")]
-    home: PathBuf,
+    #[command(flatten)]
+    home: NodeHome,
 }
 
 pub(super) fn run(arguments: &Health) -> Result<Answer, Failure> {
-    let config = Config::load(&arguments.home.join("config.toml"), &[])?;
+    let config = Config::load(&arguments.home.folder()?.join("config.toml"), &[])?;
     let listen = config.admin.listen;
     let body = match ask(listen) {
         Ok(body) => body,

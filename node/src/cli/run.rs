@@ -12,6 +12,7 @@ use tokio::time::interval;
 
 use super::failure::Failure;
 use super::init::BusWord;
+use super::node_home::NodeHome;
 use super::output::Answer;
 use crate::SetupError;
 use crate::local::{LocalCluster, tour};
@@ -26,9 +27,8 @@ const LOOK: Duration = Duration::from_millis(200);
 /// Run a node.
 #[derive(Args)]
 pub(super) struct Start {
-    /// The home that `cybermesh init` made.
-    #[arg(long, env = "CYBERMESH_HOME", default_value = ".")]
-    home: PathBuf,
+    #[command(flatten)]
+    home: NodeHome,
     /// A setting, stronger than environment and file: `--set log.level=debug`.
     #[arg(long = "set", value_name = "KEY=VALUE")]
     settings: Vec<String>,
@@ -43,7 +43,7 @@ pub(super) struct Start {
 /// Run a cluster on this machine: four validators, keys and all, until Ctrl-C.
 #[derive(Args)]
 pub(super) struct Dev {
-    /// Where everything goes; kept afterwards. Without it, a temporary folder that is removed.
+    /// A new folder for everything. It is kept for its logs and keys, but `dev` cannot continue in it. Without it, a temporary folder.
     #[arg(long)]
     dir: Option<PathBuf>,
     /// How many validators.
@@ -76,7 +76,7 @@ pub(super) fn node(arguments: &Start) -> Result<Answer, Failure> {
     let with_parent = arguments.with_parent;
     let runtime = runtime()?;
     let ended = runtime.block_on(async {
-        let running = start(&arguments.home, &flags, arguments.embedded_broker).await?;
+        let running = start(arguments.home.folder()?, &flags, arguments.embedded_broker).await?;
         Ok::<_, Failure>(running.until(asked_to_end(with_parent)).await)
     });
     // Who waits for the end of standard input waits in a thread that cannot be told to end.
@@ -99,6 +99,13 @@ pub(super) fn cluster(arguments: &Dev) -> Result<Answer, Failure> {
         (None, Some(temporary)) => temporary.path().join("cluster"),
         (None, None) => PathBuf::from("cluster"),
     };
+    if folder.join("genesis.cbor").exists() {
+        let what =
+            format!("{} already holds a cluster, and `dev` always begins a new chain", folder.display());
+        let remedy =
+            "name a new folder; `cybermesh init` makes a cluster that can be stopped and started again";
+        return Err(Failure::usage(what, remedy));
+    }
     // Its nodes end before it does.
     let broker = broker(arguments)?;
     runtime()?.block_on(async {
@@ -146,6 +153,7 @@ async fn show(cluster: &mut LocalCluster, arguments: &Dev) -> Result<(), SetupEr
     }
     if let Some(broker) = cluster.broker() {
         println!("\n  Kafka    {broker}, the client's own test broker: it forgets everything when this ends");
+        println!("           for kcat and other librdkafka clients; Java and Go clients need `make up-local`");
     }
     if arguments.tour {
         tour(cluster).await?;
@@ -166,10 +174,13 @@ fn invite(cluster: &LocalCluster) {
     println!("  export CYBERMESH_HOME={}", cluster.folder.display());
     for (command, does) in [
         ("status", "where each node stands"),
-        ("rule explain 203.0.113.66", "why an address is blocked, with the proof"),
-        ("bench --seconds 10", "how much it takes"),
+        ("rule deny 198.51.100.7 --reason test", "block an address for an hour"),
+        ("rule explain 198.51.100.7", "why it is blocked, with the proof"),
+        ("rule lift 198.51.100.7 --reason test", "end that rule"),
+        ("event sign --help", "an event that this cluster accepts"),
+        ("bench --highest", "how many events a second it takes"),
     ] {
-        println!("  cybermesh {command:<28} {does}");
+        println!("  cybermesh {command:<38} {does}");
     }
     let Some(broker) = cluster.broker() else { return };
     println!("  kcat -b {broker} -P -t ai.anomalies.v1 event.bin   hand in what `cybermesh event sign` made");

@@ -9,7 +9,7 @@
 //!   data/safety/           the record that votes leave upon, and the marker of a first boot
 //!   data/payload/          batches, blocks, certificates
 //!   data/state/            the result of every decided block
-//!   data/audit             whom this node turned away, line by line
+//!   data/audit             whom this node turned away, line by line; older lines in audit.1, audit.2, …
 //!   data/lost              the mark of a lost store, until everything is held again
 //!   data/lock              held by the process that works here
 //! ```
@@ -44,6 +44,8 @@ mod stores;
 mod tls;
 
 pub use authority::Authority;
+pub(crate) use brokers::redacted;
+pub(crate) use cluster::OPERATOR_KEY;
 pub use cluster::make_cluster;
 pub(crate) use layout::AUDIT;
 pub use lost::LostStore;

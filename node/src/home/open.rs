@@ -53,23 +53,14 @@ impl Home {
         home.peers()?;
         home.brokers()?;
         home.certificate()?;
+        home.check_listeners()?;
         Ok(home)
     }
 
     /// The keys and addresses of the peers that the settings name.
     pub fn peers(&self) -> Result<Vec<(Fixed<32>, String)>, SetupError> {
-        let validators = &self.genesis.genesis().validators;
-        let key = |name: &str| {
-            let member = validators.iter().find(|one| one.name.as_str() == name).map(|one| one.libp2p);
-            member.or_else(|| Digest::from_hex(name).map(|key| Fixed(*key.as_bytes())))
-        };
-        let peer = |(name, address): (&String, &String)| {
-            let unknown = || {
-                let note = "a peer is a validator of the genesis, or the 64 hex digits of its network key";
-                SetupError::new(Code::ConfigField, format!("network.peers names {name}"), note)
-            };
-            Ok((key(name).ok_or_else(unknown)?, address.clone()))
-        };
+        let peer =
+            |(name, address): (&String, &String)| Ok((peer_key(&self.genesis, name)?, address.clone()));
         self.config.network.peers.0.iter().map(peer).collect()
     }
 
@@ -100,6 +91,16 @@ impl Home {
         let note = format!("one key is that of {}, another is not", member.name);
         Err(SetupError::new(Code::ConfigHome, what, note))
     }
+}
+
+/// Returns the network key that a name in `network.peers` stands for.
+pub(super) fn peer_key(genesis: &TrustedGenesis, name: &str) -> Result<Fixed<32>, SetupError> {
+    if let Some(member) = genesis.genesis().validators.iter().find(|one| one.name.as_str() == name) {
+        return Ok(member.libp2p);
+    }
+    let note = "a peer is a validator of the genesis, or the 64 hex digits of its network key";
+    let unknown = || SetupError::new(Code::ConfigField, format!("network.peers names {name}"), note);
+    Digest::from_hex(name).map(|key| Fixed(*key.as_bytes())).ok_or_else(unknown)
 }
 
 fn open_genesis(folder: &Path, config: &Config) -> Result<TrustedGenesis, SetupError> {
@@ -140,7 +141,13 @@ fn open_node_keys(folder: &Path, config: &Config) -> Result<KeySet, SetupError> 
                 "name the file of its passphrase: keys.passphrase_file",
             ));
         };
-        first_line(&folder.join(passphrase))
+        first_line(&folder.join(passphrase)).map_err(|error| {
+            let note = format!(
+                "{}; copy the passphrase file to this machine, and name it as keys.passphrase_file in config.toml",
+                error.refusal.note
+            );
+            SetupError::new(Code::ConfigHome, format!("the passphrase file {}", error.what), note)
+        })
     })?;
     if keys.role() == KeyRole::Validator {
         return Ok(keys);

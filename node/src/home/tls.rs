@@ -3,7 +3,7 @@
 use cybermesh_proto::Code;
 
 use super::Home;
-use crate::api::{Certificate, TlsSettings};
+use crate::api::{ApiSettings, Certificate, TlsSettings};
 use crate::setup::SetupError;
 
 impl Home {
@@ -22,6 +22,17 @@ impl Home {
                 Err(SetupError::new(Code::ConfigField, "TLS of the API is half configured", note))
             }
         }
+    }
+
+    /// Checks the addresses of gRPC and HTTP as their listeners will, without binding them.
+    pub(super) fn check_listeners(&self) -> Result<(), SetupError> {
+        for (setting, listen) in
+            [("api.listen", self.config.api.listen), ("http.listen", self.config.http.listen)]
+        {
+            let checked = ApiSettings { listen, tls: self.tls()? }.check(setting);
+            checked.map_err(|refusal| SetupError { what: format!("{setting} is unsafe"), refusal })?;
+        }
+        Ok(())
     }
 
     /// The certificate that clients see, if the files can be used.
