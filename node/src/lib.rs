@@ -20,6 +20,7 @@ pub mod produce;
 pub mod run;
 mod setup;
 
+use std::io::Write as _;
 use std::process::ExitCode;
 
 use clap::Parser as _;
@@ -48,8 +49,17 @@ fn end_on_panic() {
         if cybermesh_executor::panic_is_an_items() || cybermesh_ingest::kafka::panic_is_a_headers() {
             return;
         }
+        // `println!` and `eprintln!` panic when the reader of a pipe has gone, as `head` does. That is not a fault.
+        let message = panic.payload_as_str().unwrap_or_default();
+        if message.starts_with("failed printing to") && message.contains("Broken pipe") {
+            std::process::exit(cli::EXIT_CLOSED_PIPE.into());
+        }
         let place = panic.location().map(ToString::to_string).unwrap_or_default();
-        eprintln!("error: internal fault at {place}; nothing was changed after it. Please report this line.");
+        // A second panic would abort the process, so a failed write is ignored.
+        drop(writeln!(
+            std::io::stderr(),
+            "error: internal fault at {place}; nothing was changed after it. Please report this line."
+        ));
         std::process::exit(1);
     }));
 }

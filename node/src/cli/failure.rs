@@ -11,6 +11,9 @@ use super::output::Format;
 use crate::client::AskError;
 use crate::setup::SetupError;
 
+/// The exit code after the reader of the output has gone. Shells report the same number for SIGPIPE.
+pub(crate) const EXIT_CLOSED_PIPE: u8 = 141;
+
 /// The exit codes of every command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
@@ -21,6 +24,7 @@ pub(super) enum Exit {
     Access = 4,
     NotFound = 5,
     VerificationFailed = 6,
+    ClosedPipe = EXIT_CLOSED_PIPE,
 }
 
 /// A command that could not do its work, or whose answer is no.
@@ -48,6 +52,11 @@ impl Failure {
         Self { exit: Exit::NotFound, what: what.into(), because: None, remedy: None }
     }
 
+    /// The same failure with this advice.
+    pub(super) fn advising(self, remedy: impl Into<String>) -> Self {
+        Self { remedy: Some(remedy.into()), ..self }
+    }
+
     /// A file could not be read or written.
     pub(super) fn file(path: &std::path::Path, error: &std::io::Error) -> Self {
         let missing = error.kind() == std::io::ErrorKind::NotFound;
@@ -57,7 +66,11 @@ impl Failure {
             (_, true) => "it is never overwritten; choose another name, or move the old file away",
             _ => "check its permissions and the disk",
         };
-        let exit = if missing { Exit::NotFound } else { Exit::Error };
+        let exit = match error.kind() {
+            std::io::ErrorKind::NotFound => Exit::NotFound,
+            std::io::ErrorKind::BrokenPipe => Exit::ClosedPipe,
+            _ => Exit::Error,
+        };
         Self {
             exit,
             what: format!("{}: {error}", path.display()),
@@ -71,6 +84,7 @@ impl Failure {
         let code = self.because.as_ref().map(|refusal| refusal.code);
         let remedy = self.remedy.as_deref().or(code.map(Code::remedy)).unwrap_or_default();
         match format {
+            _ if self.exit == Exit::ClosedPipe => {}
             Format::Table => {
                 eprintln!("error: {}", self.what);
                 if let Some(refusal) = &self.because {
@@ -121,6 +135,14 @@ impl From<AskError> for Failure {
                 what: error.to_string(),
                 because: None,
                 remedy: Some("start it, or ask another one; `cybermesh status` shows all".into()),
+            },
+            AskError::Undecided { .. } => Self {
+                exit: Exit::Unhealthy,
+                what: error.to_string(),
+                because: None,
+                remedy: Some(
+                    "see `cybermesh status`; ask for the outcome later with `cybermesh event why ID`".into(),
+                ),
             },
             AskError::Refused { node, refusal } => Self {
                 exit: exit_of(refusal.code),

@@ -29,7 +29,7 @@ const HEAD: &str = "# Commands\n\n\
     Every command of `cybermesh`, as `cybermesh COMMAND --help` tells it, too. `cybermesh man --dir DIR` writes pages for `man`, \
     `cybermesh completions` a completion script.\n\n\
     `--output json` makes every answer one JSON object. Exit codes: 0 ok, 1 error, 2 usage, 3 unhealthy, 4 access, 5 not found, \
-    6 verification failed. A variable in brackets stands for its argument where that is not given.\n\n\
+    6 verification failed, 141 output closed by its reader. A variable in brackets stands for its argument where that is not given.\n\n\
     This page is written from the program by `make bless`.\n\n";
 
 /// Arguments that many commands take from one struct: the document explains them once.

@@ -19,16 +19,19 @@ mod health;
 mod init;
 mod keys;
 mod man;
+mod node_home;
 mod nodes;
+mod operator;
 mod outcome;
 mod output;
+mod producer;
 mod records;
 mod rules;
 mod run;
 mod state;
 mod verify;
 
-pub(crate) use failure::Failure;
+pub(crate) use failure::{EXIT_CLOSED_PIPE, Failure};
 
 use std::process::ExitCode;
 
@@ -95,7 +98,7 @@ enum Command {
     /// Look into the state.
     #[command(subcommand)]
     State(state::Command),
-    /// Show rules and why they stand.
+    /// Make, lift and explain rules.
     #[command(subcommand)]
     Rule(rules::Command),
     /// Look into dead letters, and try them again.
@@ -142,8 +145,10 @@ pub(crate) fn run(arguments: Arguments) -> ExitCode {
         Command::Bench(arguments) => bench::run(&arguments),
         Command::Man(arguments) => man::run(&arguments, Arguments::command()),
         Command::Completions { shell } => {
-            clap_complete::generate(shell, &mut Arguments::command(), "cybermesh", &mut std::io::stdout());
-            return ExitCode::SUCCESS;
+            // The generator panics when a write fails, so it writes into memory.
+            let mut script = Vec::new();
+            clap_complete::generate(shell, &mut Arguments::command(), "cybermesh", &mut script);
+            files::create("-".as_ref(), &script).map(|()| output::Answer::silent())
         }
     };
     match result.and_then(|answer| answer.print(format).map(|()| answer.exit())) {
