@@ -17,9 +17,10 @@ begin_chain() { # begin_chain <command…>
     [ -e "$net/endpoints.json" ] && return
     mkdir -p "$net" && chmod 700 "$net"
     rm -rf "$net/new"
-    (umask 077 && head -c 24 /dev/urandom | base64 >"$net/passphrase")
-    "$program" init --dir "$net/new" --bus kafka --partitions 4 --broker 127.0.0.1:9092 --producer det-1 --tenant acme \
-        --passphrase-file "$net/passphrase" && "$@" && mv "$net"/new/* "$net"/ && rmdir "$net/new"
+    (umask 077 && for file in passphrase admin-passphrase; do head -c 24 /dev/urandom | base64 >"$net/$file"; done)
+    "$program" init --dir "$net/new" --bus kafka --partitions 4 --broker 127.0.0.1:9092 --producer det-1 --tenant acme --operator \
+        --passphrase-file "$net/passphrase" --admin-passphrase-file "$net/admin-passphrase" &&
+        "$@" && mv "$net"/new/* "$net"/ && rmdir "$net/new"
 }
 
 # Each node takes part, and reads events from Kafka: by then it has made the topics.
@@ -39,6 +40,8 @@ say_how() {
 Four validators, Apache Kafka and Prometheus run on this machine's loopback.
   export CYBERMESH_HOME=$net PATH=${program%/*}:\$PATH
   cybermesh status
+  cybermesh rule deny 198.51.100.7 --reason test              block an address; \`rule lift\` ends that
+  cybermesh event sign --help                                 shows an event.json
   cybermesh event sign event.json --key $net/producers/det-1.key --passphrase-file $net/passphrase --out event.bin
   kcat -b 127.0.0.1:9092 -P -t ai.anomalies.v1 event.bin      produce it
   curl -N http://127.0.0.1:7402/v1/events/stream              watch

@@ -48,6 +48,7 @@ fn cluster(hosts: [&str; 4], port: u16, seal: &[&str]) -> TempDir {
         .chain(seal.iter().copied())
         .collect();
     fs::write(folder.path().join("passphrase"), "four words at least\n").unwrap();
+    fs::write(folder.path().join("of-nodes"), "four other words here\n").unwrap();
     done(folder.path(), &init);
     folder
 }
@@ -140,6 +141,8 @@ async fn whoever_has_no_certificate_for_it_reaches_nothing_and_is_on_record() {
     let status = run(ours.path(), &["--output", "json", "status"], &[("CYBERMESH_HOME", "net")]);
     let status: Value = serde_json::from_slice(&status.stdout).unwrap();
     assert_eq!(status["nodes"][0]["standing"], "waiting", "{status}");
+    let doctor = run(&net, &["doctor", "--home", "node-1"], &[]);
+    assert_eq!(doctor.status.code(), Some(3), "a node without a quorum is not well: {doctor:?}");
 
     let endpoints = Endpoints::from_json(&fs::read(net.join("endpoints.json")).unwrap()).unwrap();
     let (first, folder) = (&endpoints.nodes[0], net.join(endpoints.tls.unwrap()));
@@ -199,7 +202,7 @@ fn an_authority_under_a_passphrase_makes_further_certificates_and_only_with_it()
     let place = cluster(
         ["10.0.0.1", "10.0.0.2", "node-3.example", "[2001:db8::4]"],
         7400,
-        &["--passphrase-file", "passphrase"],
+        &["--passphrase-file", "of-nodes", "--admin-passphrase-file", "passphrase"],
     );
     let net = place.path().join("net");
     let private = |file: PathBuf| fs::metadata(file).unwrap().permissions().mode() & 0o777 == 0o600;
@@ -209,6 +212,11 @@ fn an_authority_under_a_passphrase_makes_further_certificates_and_only_with_it()
     let ca = ["--ca", "net/administrators/ca.key", "--passphrase-file", "passphrase"];
     done(place.path(), &[&["keys", "certificate", "alice"][..], &ca].concat());
     Channels::new(Some(&TlsSettings::of_folder(&place.path().join("alice")))).unwrap();
+    done(
+        &net,
+        &["keys", "certificate", "node-1", "--host", "10.0.0.1", "--passphrase-file", "../passphrase"],
+    );
+    assert!(net.join("node-1-tls/tls.crt").exists(), "the certificate of a node goes beside its home");
     let again = run(place.path(), &[&["keys", "certificate", "alice"][..], &ca].concat(), &[]);
     assert_eq!(again.status.code(), Some(1), "nothing is overwritten");
     let port = run(

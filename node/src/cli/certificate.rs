@@ -19,7 +19,7 @@ pub(super) struct Certificate {
     /// The authority's key, which `cybermesh init` made; its certificate is beside it.
     #[arg(long, value_name = "FILE", default_value = "administrators/ca.key")]
     ca: PathBuf,
-    /// Where certificate, key and the authority's certificate go: a folder that is missing or empty; by default its name.
+    /// Where certificate, key and the authority's certificate go: a folder that is missing or empty; by default NAME, for a node NAME-tls.
     #[arg(long)]
     dir: Option<PathBuf>,
     #[command(flatten)]
@@ -28,7 +28,9 @@ pub(super) struct Certificate {
 
 impl Certificate {
     pub(super) fn make(&self) -> Result<Answer, Failure> {
-        let folder = self.dir.clone().unwrap_or_else(|| PathBuf::from(&self.name));
+        // A folder with the name of a node is usually its home.
+        let suffix = if self.host.is_empty() { "" } else { "-tls" };
+        let folder = self.dir.clone().unwrap_or_else(|| format!("{}{suffix}", self.name).into());
         let authority = Authority::open(&self.ca, || self.passphrase.read(&self.ca))?;
         authority.issue(&folder, &self.name, &self.host)?;
         let answer = Answer::new(format!("a certificate for {} in {}", self.name, folder.display()));

@@ -11,12 +11,12 @@ use cybermesh_proto::{ChainId, Digest};
 
 use super::failure::Failure;
 use super::files;
-use super::keys::PassphraseFile;
+use super::keys::{PassphraseFile, new_seal};
 use super::output::Answer;
 use crate::client::{Endpoint, Endpoints};
 use crate::config::{Host, Setting as _};
 use crate::home::{
-    Administrators, Cluster, ClusterPlan, JoinPlan, MadeNode, NodePlan, ProducerPlan, Seal, make_cluster,
+    Administrators, Cluster, ClusterPlan, JoinPlan, NodePlan, OPERATOR_KEY, ProducerPlan, Seal, make_cluster,
     make_joining,
 };
 
@@ -52,6 +52,9 @@ pub(super) struct Init {
     /// Tenant that these producers speak for.
     #[arg(long, default_value = "default")]
     tenant: String,
+    /// Make and register `operator.key`: it signs rules for any tenant, and verdicts on findings of --tenant.
+    #[arg(long, conflicts_with = "join")]
+    operator: bool,
     /// A subject that no rule may ever deny, such as ip=192.0.2.1; may be given again.
     #[arg(long, value_name = "KIND=VALUE")]
     protect: Vec<String>,
@@ -61,11 +64,11 @@ pub(super) struct Init {
     /// Partitions of each outbound topic, for the life of the chain.
     #[arg(long, default_value_t = 12, value_parser = clap::value_parser!(u32).range(1..=4096))]
     partitions: u32,
-    /// Where the brokers of Apache Kafka are; may be given again.
+    /// Where the brokers of Apache Kafka are; may be given again. A chain with a bus needs it, also with --join.
     #[arg(long, value_name = "HOST:PORT")]
     broker: Vec<String>,
     /// Join a chain that is there: its genesis file.
-    #[arg(long, value_name = "GENESIS", requires = "genesis")]
+    #[arg(long, value_name = "GENESIS", requires_all = ["genesis", "peer"])]
     join: Option<PathBuf>,
     /// The hash of that genesis, from a source you trust.
     #[arg(long, env = "CYBERMESH_GENESIS")]
@@ -76,11 +79,17 @@ pub(super) struct Init {
     /// Where the others are, for a joining node; may be given again.
     #[arg(long, value_name = "NAME=HOST:PORT")]
     peer: Vec<String>,
+    /// Add the joining node to `endpoints.json` in this folder, so that commands ask it, too.
+    #[arg(long, value_name = "FOLDER", requires = "join")]
+    add_to: Option<PathBuf>,
     /// Keep private keys without a passphrase, protected by their file's mode alone.
     #[arg(long)]
     open_keys: bool,
     #[command(flatten)]
     passphrase: PassphraseFile,
+    /// File whose first line is another passphrase, for the keys in administrators/; asked for at the terminal otherwise.
+    #[arg(long, value_name = "FILE", conflicts_with = "join")]
+    admin_passphrase_file: Option<PathBuf>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -112,6 +121,11 @@ fn found(init: &Init, seal: Seal) -> Result<Answer, Failure> {
         let what = format!("{} addresses for {} nodes", init.address.len(), init.nodes);
         return Err(Failure::usage(what, "give one --address for each node, or none"));
     }
+    if (init.bus == BusWord::Kafka) == init.broker.is_empty() {
+        let remedy =
+            "give both for a chain with a bus, or neither: the choice holds for the life of the chain";
+        return Err(Failure::usage("--bus kafka and --broker need each other", remedy));
+    }
     let node = |index: u16| match init.address.get(usize::from(index)) {
         Some(host) => {
             let before = init.address.iter().take(usize::from(index)).filter(|one| *one == host).count();
@@ -132,8 +146,10 @@ fn found(init: &Init, seal: Seal) -> Result<Answer, Failure> {
         nodes: (0..init.nodes).map(node).collect(),
         administrators: Administrators { threshold: init.threshold, count: init.administrators },
         producers: init.producer.iter().map(producer).collect(),
+        operator_tenant: init.operator.then(|| init.tenant.clone()),
         protected: pairs(&init.protect, "--protect", "kind=value")?,
         partitions: (init.bus == BusWord::Kafka).then_some(init.partitions),
+        administrators_seal: administrators_seal(init, &seal)?,
         seal,
         settings: brokers(&init.broker)?,
         ..ClusterPlan::local(0, init.port)
@@ -143,23 +159,56 @@ fn found(init: &Init, seal: Seal) -> Result<Answer, Failure> {
     Ok(answer(&init.dir, &cluster, &plan))
 }
 
+/// The passphrase of the nodes lies on every node, so it must not open the keys of the administrators.
+fn administrators_seal(init: &Init, of_nodes: &Seal) -> Result<Seal, Failure> {
+    let file = init.admin_passphrase_file.as_deref();
+    if init.open_keys && file.is_none() {
+        return Ok(Seal::Open);
+    }
+    let seal = new_seal(file, "Another passphrase, for the administrators: ", "--admin-passphrase-file")?;
+    match (&seal, of_nodes) {
+        (Seal::Passphrase { text, .. }, Seal::Passphrase { text: other, .. }) if text == other => {
+            let remedy = "choose another one for the administrators: every node stores that of the nodes";
+            Err(Failure::usage("nodes and administrators have the same passphrase", remedy))
+        }
+        _ => Ok(seal),
+    }
+}
+
+fn endpoint(node: &NodePlan) -> Endpoint {
+    // The API of a node on another machine is there, not here.
+    let host = node.address.rsplit_once(':').map_or("127.0.0.1", |(host, _)| host);
+    let at = |local: SocketAddr| format!("{host}:{}", local.port());
+    Endpoint {
+        name: node.name.clone(),
+        grpc: at(node.grpc),
+        http: Some(at(node.http)),
+        admin: Some(at(node.admin)),
+        p2p: Some(node.address.clone()),
+        pid: None,
+    }
+}
+
+/// Reads the endpoints of a cluster and adds a joining node, without writing them.
+fn endpoints_with(folder: &Path, plan: &JoinPlan) -> Result<Endpoints, Failure> {
+    let file = folder.join(Endpoints::FILE);
+    let refused = |refusal| Failure::refused(format!("{} is not understood", file.display()), refusal);
+    let mut endpoints = Endpoints::from_json(&files::read(&file, Endpoints::BYTES_MAX)?).map_err(refused)?;
+    if endpoints.genesis != plan.chain {
+        let what = format!("{} belongs to another chain", file.display());
+        return Err(Failure::usage(what, "correct --add-to or --genesis"));
+    }
+    if endpoints.nodes.iter().any(|node| node.name == plan.node.name) {
+        let what = format!("{} already names {}", file.display(), plan.node.name);
+        return Err(Failure::usage(what, "choose another --name, or leave --add-to out"));
+    }
+    endpoints.nodes.push(endpoint(&plan.node));
+    Ok(endpoints)
+}
+
 /// What client commands need to find the nodes, and what to trust.
 fn write_endpoints(folder: &Path, cluster: &Cluster, brokers: &[String]) -> Result<(), Failure> {
-    let node = |made: &MadeNode| {
-        let node = &made.node;
-        // The API of a node on another machine is there, not here.
-        let host = node.address.rsplit_once(':').map_or("127.0.0.1", |(host, _)| host);
-        let at = |local: SocketAddr| format!("{host}:{}", local.port());
-        Endpoint {
-            name: node.name.clone(),
-            grpc: at(node.grpc),
-            http: Some(at(node.http)),
-            admin: Some(at(node.admin)),
-            p2p: Some(node.address.clone()),
-            pid: None,
-        }
-    };
-    let nodes = cluster.nodes.iter().map(node).collect();
+    let nodes = cluster.nodes.iter().map(|made| endpoint(&made.node)).collect();
     let (genesis, tls) = (cluster.genesis.chain(), cluster.client.clone());
     let endpoints = Endpoints { genesis, nodes, brokers: brokers.to_vec(), tls };
     endpoints.write(folder).map_err(|error| Failure::file(folder, &error))
@@ -185,6 +234,10 @@ fn answer(folder: &Path, cluster: &Cluster, plan: &ClusterPlan) -> Answer {
         answer
     } else {
         answer.fact_as("producers", producers.join(", "), producers)
+    };
+    let answer = match plan.operator_tenant {
+        Some(_) => answer.fact("operator", folder.join(OPERATOR_KEY).display().to_string()),
+        None => answer,
     };
     let answer = match &cluster.client {
         Some(client) => answer.fact(
@@ -218,11 +271,21 @@ fn join(init: &Init, genesis: &Path, seal: &Seal) -> Result<Answer, Failure> {
         peers: pairs(&init.peer, "--peer", "name=host:port")?,
         settings: brokers(&init.broker)?,
     };
-    let public = make_joining(&init.dir, &plan, seal)?;
+    let endpoints = init.add_to.as_deref().map(|folder| endpoints_with(folder, &plan)).transpose()?;
+    let (validator, public) = make_joining(&init.dir, &plan, seal)?;
+    let clients = if let (Some(folder), Some(endpoints)) = (&init.add_to, endpoints) {
+        endpoints.write(folder).map_err(|error| Failure::file(folder, &error))?;
+        format!("find it in {}", folder.join(Endpoints::FILE).display())
+    } else {
+        let entry = serde_json::json!({ "name": init.name, "grpc": endpoint(&plan.node).grpc });
+        format!("add {entry} to `nodes` in their endpoints.json")
+    };
     let propose = format!("cybermesh gov propose change-validators --add {}={}", init.name, public.display());
     Ok(Answer::new(format!("a home for {} in {}", init.name, init.dir.display()))
         .fact("genesis", chain.to_string())
         .fact("public keys", public.display().to_string())
+        .fact("network key", validator.libp2p.to_string())
+        .fact("clients", clients)
         .fact("next", format!("administrators let it in: {propose} …")))
 }
 

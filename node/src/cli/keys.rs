@@ -22,7 +22,7 @@ pub(super) enum Command {
     Show(Show),
     /// Make a certificate by which a client is let in, or a node is known to clients.
     Certificate(Certificate),
-    /// Propose that a key be registered: a file that administrators sign.
+    /// Propose that a key be registered: a file that administrators sign. A producer needs at least one --type.
     Register(Proposed<gov::RegisterKey>),
     /// Propose that a key be replaced by another, with an overlap.
     Renew(Proposed<gov::RenewKey>),
@@ -128,6 +128,15 @@ fn facts(answer: Answer, public: &PublicKeys) -> Answer {
 }
 
 impl PassphraseFile {
+    /// Falls back on the file `passphrase` in a cluster's folder, which `make up` writes.
+    pub(super) fn or_of_cluster(&self, folder: &Path) -> Self {
+        let file = folder.join("passphrase");
+        if self.passphrase_file.is_none() && file.exists() {
+            return Self { passphrase_file: Some(file) };
+        }
+        Self { passphrase_file: self.passphrase_file.clone() }
+    }
+
     /// Opens a key file, with the passphrase if it is sealed.
     pub(super) fn open(&self, file: &Path) -> Result<KeySet, Failure> {
         std::fs::metadata(file).map_err(|error| Failure::file(file, &error))?;
@@ -140,32 +149,33 @@ impl PassphraseFile {
     pub(super) fn read(&self, file: &Path) -> Result<String, Failure> {
         match &self.passphrase_file {
             Some(path) => from_file(path),
-            None => prompt(&format!("Passphrase of {}: ", file.display())),
+            None => prompt(&format!("Passphrase of {}: ", file.display()), "--passphrase-file"),
         }
     }
 
     /// How new keys are to rest.
     pub(super) fn seal(&self) -> Result<Seal, Failure> {
-        Ok(Seal::Passphrase { text: self.read_new()?, file: self.passphrase_file.clone() })
+        new_seal(self.passphrase_file.as_deref(), "New passphrase: ", "--passphrase-file")
     }
+}
 
-    fn read_new(&self) -> Result<String, Failure> {
-        let passphrase = match &self.passphrase_file {
-            Some(path) => from_file(path)?,
-            None => {
-                let passphrase = prompt("New passphrase: ")?;
-                if prompt("Once more: ")? != passphrase {
-                    return Err(Failure::usage("the two passphrases differ", "try again"));
-                }
-                passphrase
+/// Reads a new passphrase from a file, or else asks for it at the terminal. `flag` is the option that names the file.
+pub(super) fn new_seal(file: Option<&Path>, question: &str, flag: &str) -> Result<Seal, Failure> {
+    let text = match file {
+        Some(path) => from_file(path)?,
+        None => {
+            let text = prompt(question, flag)?;
+            if prompt("Once more: ", flag)? != text {
+                return Err(Failure::usage("the two passphrases differ", "try again"));
             }
-        };
-        if passphrase.chars().count() < PASSPHRASE_MIN {
-            let what = format!("a passphrase of fewer than {PASSPHRASE_MIN} characters");
-            return Err(Failure::usage(what, "take four words at least"));
+            text
         }
-        Ok(passphrase)
+    };
+    if text.chars().count() < PASSPHRASE_MIN {
+        let what = format!("a passphrase of fewer than {PASSPHRASE_MIN} characters");
+        return Err(Failure::usage(what, "take four words at least"));
     }
+    Ok(Seal::Passphrase { text, file: file.map(Path::to_owned) })
 }
 
 fn from_file(path: &Path) -> Result<String, Failure> {
@@ -176,8 +186,8 @@ fn from_file(path: &Path) -> Result<String, Failure> {
     line.map(str::to_owned).ok_or_else(nothing)
 }
 
-fn prompt(question: &str) -> Result<String, Failure> {
-    let remedy = "give --passphrase-file where there is no terminal";
+fn prompt(question: &str, flag: &str) -> Result<String, Failure> {
+    let remedy = format!("give {flag} where there is no terminal");
     rpassword::prompt_password(question)
         .map_err(|error| Failure::usage(format!("no passphrase: {error}"), remedy))
 }

@@ -5,6 +5,7 @@
 //!   FOLDER/node-1/ …                homes; each goes to its machine
 //!   FOLDER/administrators/ …        offline keys: take them away from here
 //!   FOLDER/producers/ …             keys of the first producers
+//!   FOLDER/operator.key             signs rules and verdicts, if the plan has an operator
 //!   FOLDER/client/ …                the certificate of clients, where nodes serve other machines than their own;
 //!                                   administrators/ca.key can make more
 //! ```
@@ -37,6 +38,8 @@ const LARGE_SET: usize = 64;
 /// With the keys of administrators, which are taken away, too.
 const AUTHORITY: &str = "administrators/ca.key";
 const CLIENT: &str = "client";
+/// The operator's key file in a cluster's folder.
+pub(crate) const OPERATOR_KEY: &str = "operator.key";
 
 /// Makes a cluster in a folder that is missing or empty.
 pub fn make_cluster(folder: &Path, plan: &ClusterPlan) -> Result<Cluster, SetupError> {
@@ -62,7 +65,7 @@ fn make(folder: &Path, plan: &ClusterPlan) -> Result<Cluster, SetupError> {
     let producers = keys_of(folder, plan, producers.into_iter())?;
     let validators =
         ValidatorSet::new(validators).ok_or_else(|| impossible("more validators than any chain has"))?;
-    let genesis = genesis(plan, validators, &administrators, &producers)?;
+    let genesis = genesis(plan, validators, &administrators, &producers, operator(folder, plan)?)?;
     let refused = |refusal| SetupError { what: "this makes no sound genesis".into(), refusal };
     let genesis = TrustedGenesis::own(genesis, &Fast).map_err(refused)?;
     let bytes = encode_canonical(genesis.genesis());
@@ -91,7 +94,7 @@ fn certify(folder: &Path, plan: &ClusterPlan) -> Result<Option<PathBuf>, SetupEr
     if serving.is_empty() {
         return Ok(None);
     }
-    let authority = Authority::make(&folder.join(AUTHORITY), &plan.network, &plan.seal)?;
+    let authority = Authority::make(&folder.join(AUTHORITY), &plan.network, &plan.administrators_seal)?;
     for node in serving {
         authority.issue(&folder.join(&node.name).join(TLS), &node.name, &node.hosts())?;
     }
@@ -106,10 +109,18 @@ fn keys_of(
 ) -> Result<Vec<(PathBuf, KeySet)>, SetupError> {
     let make = |(name, role)| {
         let file = folder.join::<String>(name);
-        let (keys, _) = new_keys(&file, role, Algorithm::MlDsa44, &plan.seal)?;
+        let seal = if role == KeyRole::Administrator { &plan.administrators_seal } else { &plan.seal };
+        let (keys, _) = new_keys(&file, role, Algorithm::MlDsa44, seal)?;
         Ok((file, keys))
     };
     wanted.map(make).collect()
+}
+
+/// Makes the operator's key, if the plan has an operator.
+fn operator(folder: &Path, plan: &ClusterPlan) -> Result<Option<RegisteredKey>, SetupError> {
+    let Some(tenant) = &plan.operator_tenant else { return Ok(None) };
+    let (keys, _) = new_keys(&folder.join(OPERATOR_KEY), KeyRole::Producer, Algorithm::MlDsa44, &plan.seal)?;
+    registered(&keys, &ProducerPlan::operator(tenant)).map(Some)
 }
 
 fn genesis(
@@ -117,6 +128,7 @@ fn genesis(
     validators: ValidatorSet,
     administrators: &[(PathBuf, KeySet)],
     producers: &[(PathBuf, KeySet)],
+    operator: Option<RegisteredKey>,
 ) -> Result<Genesis, SetupError> {
     let mut nonce = [0; 32];
     getrandom::fill(&mut nonce)
@@ -127,6 +139,7 @@ fn genesis(
         .zip(&plan.producers)
         .map(|((_, keys), producer)| registered(keys, producer))
         .collect::<Result<Vec<_>, _>>()?;
+    registry.extend(operator);
     registry.sort_by_key(|key| key.bundle.kid());
     let protected = plan.protected.iter().map(|(kind, value)| {
         Ok(Protected { kind: text(kind, "a protected kind")?, value: text(value, "a protected subject")? })

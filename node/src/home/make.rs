@@ -4,15 +4,17 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use cybermesh_keys::{Fast, KeyRole, KeySet, PublicKeys, write_key_file};
-use cybermesh_proto::ChainId;
-use cybermesh_proto::genesis::TrustedGenesis;
+use cybermesh_proto::agree::Validator;
+use cybermesh_proto::genesis::{Bus, TrustedGenesis};
 use cybermesh_proto::keys::Algorithm;
+use cybermesh_proto::{ChainId, Code};
 
 use super::layout::{self, CONFIG, For, GENESIS, KEY, TLS};
+use super::open::peer_key;
 use super::plan::NodePlan;
 use super::{open_keys, stores};
 use crate::api::TlsSettings;
-use crate::config::file_text;
+use crate::config::{Config, file_text};
 use crate::setup::SetupError;
 
 /// How new private keys rest.
@@ -44,13 +46,21 @@ pub struct JoinPlan {
     pub settings: Vec<(String, String)>,
 }
 
-/// Makes the home of a node that joins, with keys of its own, and says where their public half is: that is what
+/// Makes the home of a node that joins, with keys of its own, and returns their public half and its file: that is what
 /// administrators add to the validators.
-pub fn make_joining(folder: &Path, plan: &JoinPlan, seal: &Seal) -> Result<PathBuf, SetupError> {
+pub fn make_joining(folder: &Path, plan: &JoinPlan, seal: &Seal) -> Result<(Validator, PathBuf), SetupError> {
     let refused = |refusal| SetupError { what: "the genesis is not the one to join".into(), refusal };
-    TrustedGenesis::open(&plan.genesis, plan.chain, &Fast).map_err(refused)?;
+    let genesis = TrustedGenesis::open(&plan.genesis, plan.chain, &Fast).map_err(refused)?;
+    if genesis.genesis().bus == Bus::Kafka && plan.settings.iter().all(|(name, _)| name != "kafka.brokers") {
+        let note = "this chain has Apache Kafka as its bus: give --broker host:port";
+        return Err(SetupError::new(Code::ConfigField, "--broker is missing", note));
+    }
+    for (name, _) in plan.peers.iter().filter(|(name, _)| *name != plan.node.name) {
+        peer_key(&genesis, name)?;
+    }
     in_new_folder(folder, || {
-        let (_, public) = new_keys(&folder.join(KEY), KeyRole::Validator, Algorithm::MlDsa44, seal)?;
+        let (keys, public) = new_keys(&folder.join(KEY), KeyRole::Validator, Algorithm::MlDsa44, seal)?;
+        let validator = keys.validator(&plan.node.name).map_err(|error| SetupError::key(&public, error))?;
         let home = HomePlan {
             genesis: &plan.genesis,
             chain: plan.chain,
@@ -59,7 +69,7 @@ pub fn make_joining(folder: &Path, plan: &JoinPlan, seal: &Seal) -> Result<PathB
             settings: &plan.settings,
         };
         finish(folder, &home, seal)?;
-        Ok(public)
+        Ok((validator, public))
     })
 }
 
@@ -97,7 +107,10 @@ pub(super) fn finish(folder: &Path, plan: &HomePlan<'_>, seal: &Seal) -> Result<
         settings.extend(names.map(str::to_owned).into_iter().zip(files));
     }
     settings.extend_from_slice(plan.settings);
-    layout::write_new(&folder.join(CONFIG), file_text(&settings)?.as_bytes(), For::All)?;
+    let text = file_text(&settings)?;
+    // A value that a start would refuse is refused now.
+    Config::layered(&text, [], &[])?;
+    layout::write_new(&folder.join(CONFIG), text.as_bytes(), For::All)?;
     layout::write_new(&folder.join(GENESIS), plan.genesis, For::All)?;
     stores::begin(folder, plan.chain)
 }

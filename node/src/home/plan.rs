@@ -25,14 +25,18 @@ pub struct ClusterPlan {
     pub administrators: Administrators,
     /// The first producers.
     pub producers: Vec<ProducerPlan>,
+    /// The tenant of an operator key, if the cluster is to have one.
+    pub operator_tenant: Option<String>,
     /// Kind and value of subjects that no rule may deny.
     pub protected: Vec<(String, String)>,
     /// Partitions of each outbound topic of Apache Kafka; `None` for a chain without a bus.
     pub partitions: Option<u32>,
     /// Limits of the chain; `None` for the usual ones.
     pub limits: Option<Limits>,
-    /// How private keys rest.
+    /// How the private keys of nodes and producers rest.
     pub seal: Seal,
+    /// How the private keys in `administrators/` rest.
+    pub administrators_seal: Seal,
     /// Further settings of every `config.toml`.
     pub settings: Vec<(String, String)>,
 }
@@ -141,6 +145,14 @@ impl Default for Administrators {
 }
 
 impl ProducerPlan {
+    /// An operator: makes rules for any tenant, judges the findings of its own, and reports none.
+    pub(super) fn operator(tenant: &str) -> Self {
+        Self {
+            types: vec!["Rule.*".to_owned(), "Verdict.*".to_owned()],
+            ..Self::detector("operator", tenant)
+        }
+    }
+
     /// A detector that may say anything but what binds others, and whose word counts in full.
     #[must_use]
     pub fn detector(name: &str, tenant: &str) -> Self {
@@ -165,10 +177,12 @@ impl ClusterPlan {
             nodes: (0..nodes).map(|index| NodePlan::local(index, first_port)).collect(),
             administrators: Administrators::default(),
             producers: Vec::new(),
+            operator_tenant: None,
             protected: Vec::new(),
             partitions: None,
             limits: None,
             seal: Seal::Open,
+            administrators_seal: Seal::Open,
             settings: Vec::new(),
         }
     }
