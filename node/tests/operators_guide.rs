@@ -1,0 +1,56 @@
+//! Runs the commands of `docs/cluster.md` as a reader would copy them, from `init` to a fifth validator.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use cybermesh::local::free_ports;
+use serde_json::Value;
+
+/// Questions to the cluster that the guide leaves running. `four` has the endpoints without the fifth validator.
+const QUESTIONS: &str = r#"
+cybermesh --output json gov list >list.json
+cybermesh --output json status >five.json
+export CYBERMESH_HOME=four
+cybermesh status --node node-1
+cybermesh --output json status >four.json || echo $? >four.exit
+"#;
+
+#[test]
+fn the_guide_leads_from_init_to_a_fifth_validator() {
+    let guide = include_str!("../../docs/cluster.md");
+    let steps = &guide[guide.find("## 2. ").unwrap()..guide.find("## 6. ").unwrap()];
+    let blocks: String =
+        steps.split("```sh\n").skip(1).map(|rest| rest.split("```").next().unwrap()).collect();
+    // The guide's ports are 74xx.
+    let hundreds = free_ports(14_000, 5).unwrap() / 100;
+    let blocks = blocks
+        .replace(":74", &format!(":{hundreds}"))
+        .replace("--port 74", &format!("--port {hundreds}"))
+        .replace("cybermesh init --join", "mkdir four; cp net/endpoints.json four; cybermesh init --join")
+        // The first proposal expires last, so that the state holds the two in another order than that of their heights.
+        .replacen("--until 100000", "--until 200000", 1);
+    let script = format!("trap 'kill $(jobs -p); wait' EXIT\n{blocks}{QUESTIONS}");
+
+    let folder = tempfile::tempdir().unwrap();
+    let programs = Path::new(env!("CARGO_BIN_EXE_cybermesh")).parent().unwrap();
+    let path = format!("{}:{}", programs.display(), std::env::var("PATH").unwrap());
+    let mut command = Command::new("timeout");
+    command.args(["600", "bash", "-exc", &script]).env("PATH", path).current_dir(folder.path());
+    let output = command.output().unwrap();
+    let said = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    assert!(output.status.success(), "{said}");
+
+    let json = |name: &str| -> Value {
+        serde_json::from_slice(&fs::read(folder.path().join("trial").join(name)).unwrap()).unwrap()
+    };
+    assert!(json("five.json")["result"].as_str().unwrap().starts_with("5 of 5 nodes ready"));
+    let four = json("four.json");
+    assert!(four["result"].as_str().unwrap().starts_with("4 of 5 nodes ready"), "{four}");
+    assert_eq!(four["nodes"][4]["node"], "node-5");
+    assert_eq!(json("four.exit"), 3);
+    let list = json("list.json");
+    assert_eq!(list["transactions"][0]["reason"], "new detector", "{list}");
+    assert_eq!(list["transactions"][1]["reason"], "fifth validator", "{list}");
+}
