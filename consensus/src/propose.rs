@@ -220,7 +220,10 @@ impl Core {
     /// This node's proposal is covered by the record on disk.
     pub(crate) fn release_proposal(&mut self, proposal: Arc<Proposal>) {
         self.push(Effect::Send(To::All, Outbound::Proposal(proposal.clone())));
-        self.repeat_later();
+        // R8: after a slow write this node may lead a later view, whose proposal is not on disk yet.
+        if proposal.header.view == self.view() {
+            self.repeat_later();
+        }
         self.consider(proposal, None, true);
     }
 

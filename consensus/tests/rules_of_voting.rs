@@ -57,6 +57,23 @@ fn r1_a_proposal_goes_again_to_those_who_have_not_voted_and_ever_more_seldom() {
 }
 
 #[test]
+fn r8_a_proposal_that_is_written_late_starts_no_resending_in_a_later_view() {
+    let forge = Forge::new(4);
+    let mut solo = Solo::ready(4, 1);
+    solo.stuck = Some(|effect| matches!(effect, Effect::Persist(_)));
+    solo.input(Input::Timer(Timer::Propose(solo.core.committee().epoch, View::new(1))));
+    let slow_write = std::mem::take(&mut solo.other);
+    for author in [0, 2, 3] {
+        solo.hear_timeout(&forge.view_change(author, 1, &forge.root_qc(), None));
+    }
+    solo.stuck = None;
+    solo.perform(slow_write);
+    assert_eq!((solo.core.view(), solo.proposals().len()), (View::new(2), 1));
+    // In a later view that this node leads, this timer would send the new proposal before it is on disk.
+    assert!(!solo.other.iter().any(|effect| matches!(effect, Effect::Schedule(Timer::Repeat(..), _))));
+}
+
+#[test]
 fn r1_nobody_proposes_out_of_turn() {
     for me in [0, 2, 3] {
         let mut solo = Solo::ready(4, me);
