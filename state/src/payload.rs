@@ -170,7 +170,16 @@ impl PayloadStore {
         Ok(Some(Period(u32::from_be_bytes(period))))
     }
 
+    /// A body that is dropped between the reads of its index and its bytes looks damaged. So a read that fails is repeated
+    /// while no writer runs.
     fn find(&self, bodies: Bodies, id: &Digest) -> Result<Option<Vec<u8>>, StateError> {
+        self.read(bodies, id).or_else(|_| {
+            let _writing = self.writing.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+            self.read(bodies, id)
+        })
+    }
+
+    fn read(&self, bodies: Bodies, id: &Digest) -> Result<Option<Vec<u8>>, StateError> {
         let Some(period) = self.period(bodies, id)? else {
             return Ok(None);
         };

@@ -50,6 +50,23 @@ fn single_batches_are_dropped_and_others_of_their_period_stay() {
 }
 
 #[test]
+fn a_batch_that_is_dropped_while_it_is_read_is_not_reported_as_damaged() {
+    let (_folder, store) = fresh();
+    let batch = BatchId(id(1));
+    std::thread::scope(|scope| {
+        let writer = scope.spawn(|| {
+            for _ in 0..100 {
+                store.put(Period(0), &[Payload::Batch(batch, b"batch")]).unwrap();
+                store.drop_batches(&[batch]).unwrap();
+            }
+        });
+        while !writer.is_finished() {
+            assert!(store.batch(&batch).unwrap().is_none_or(|bytes| bytes == b"batch"));
+        }
+    });
+}
+
+#[test]
 fn what_was_put_is_found_after_a_restart() {
     let (folder, store) = fresh();
     let block = BlockId(id(1));

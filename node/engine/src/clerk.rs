@@ -107,7 +107,9 @@ fn hold(wires: &Wires, rules: &Rules, batch: Arc<Verified<Batch>>) {
 }
 
 fn reload(wires: &Wires, rules: &Rules, id: BatchId) {
-    let Some(Some(bytes)) = wires.sound(wires.payload.batch(&id)) else { return };
+    let Some(Some(bytes)) = wires.sound(wires.payload.batch(&id)) else {
+        return wires.desk.post(Desk::Refused(id));
+    };
     match open(Kind::Batch, &bytes, &wires.committees, &Fast) {
         Opened::Batch(batch) => hold(wires, rules, batch),
         _ => wires.desk.post(Desk::Refused(id)),
