@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use cybermesh_consensus::{Input, Peer};
 use cybermesh_mempool::{HeldBatch, Judgement, Turn};
-use cybermesh_proto::agree::{Ask, Batch, BatchRef, Block};
+use cybermesh_proto::agree::{Ask, Batch, BatchHeader, BatchRef, Block};
 use cybermesh_proto::peer::Kind;
 use cybermesh_proto::wire::{Verified, encode_canonical};
 use cybermesh_proto::{BatchId, BlockId, Height, ValidatorIndex};
@@ -152,13 +152,16 @@ impl Clerkship {
     }
 
     pub(super) fn check(&mut self, batch: Arc<Verified<Batch>>) {
-        let id = batch.get().header.id();
-        // One on the disk may have been ordered already.
-        if self.wires.sound(self.wires.payload.holds_batch(&id)) == Some(false) {
-            self.unordered.put(&batch.get().header);
-        }
-        self.checking.insert(id);
+        self.count_unordered(&batch.get().header);
+        self.checking.insert(batch.get().header.id());
         self.wires.clerks.post(Task::Hold(batch));
+    }
+
+    /// Counts a batch against its author's limit, unless it is on disk: then a block may have ordered it already.
+    fn count_unordered(&mut self, header: &BatchHeader) {
+        if self.wires.sound(self.wires.payload.holds_batch(&header.id())) == Some(false) {
+            self.unordered.put(header);
+        }
     }
 
     /// Its registry is not applied here yet.
@@ -171,6 +174,8 @@ impl Clerkship {
         if height <= self.applied {
             return self.check(batch);
         }
+        // The height may never come. If it does, the next check counts the batch again.
+        self.unordered.remove(&id);
         self.early.put(height, id, author, batch);
     }
 
@@ -181,6 +186,9 @@ impl Clerkship {
         if own {
             // Whoever handed its items in counts on it, also over a restart.
             self.unordered.remove(&id);
+        } else {
+            // The batch may have expired during its check, before there was anything to delete.
+            self.count_unordered(&batch.batch().header);
         }
         let bytes: Arc<[u8]> = batch.bytes().into();
         self.storing.insert(id, (batch, own));

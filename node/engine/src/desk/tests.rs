@@ -213,7 +213,7 @@ fn batches_that_are_never_ordered_take_little_room_on_the_disk_and_none_in_the_e
     let mut desk = desk(&rig);
     let limits = rig.wires.genesis.genesis().limits;
     desk.unordered = Unordered::new(&Limits { block_bytes: 8 * 1024, ..limits });
-    for number in 0..50 {
+    for number in 1..=50 {
         desk.handle(Desk::Pushed(rig.batch(1, number, &rig.producer)));
         work(&mut desk, &rig);
     }
@@ -236,6 +236,29 @@ fn batches_that_are_never_ordered_take_little_room_on_the_disk_and_none_in_the_e
     desk.handle(Desk::Applied(at(2 * limits.registry_lag, None), Vec::new()));
     work(&mut desk, &rig);
     assert_eq!(on_disk(), held[..1], "what was ordered stays");
+}
+
+#[test]
+fn a_batch_that_expires_during_its_check_is_deleted_with_the_next_block() {
+    let rig = Rig::new();
+    let mut desk = desk(&rig);
+    desk.handle(Desk::Pushed(rig.batch(1, 1, &rig.producer)));
+    let last = 2 * u64::from(rig.wires.genesis.genesis().limits.registry_lag);
+    for (height, stored) in [(last, 1), (last + 1, 0)] {
+        desk.handle(Desk::Applied(rig.chain(height).pop().unwrap(), Vec::new()));
+        work(&mut desk, &rig);
+        assert_eq!(rig.wires.payload.batches_of(Period(0)).unwrap().len(), stored, "at {height}");
+    }
+}
+
+#[test]
+fn a_batch_that_waits_for_a_height_that_never_comes_is_not_counted_for_ever() {
+    let rig = Rig::new();
+    let mut desk = desk(&rig);
+    let (batch, never) = (rig.batch(1, 1, &rig.producer), Height::new(u64::MAX));
+    desk.handle(Desk::Pushed(Arc::clone(&batch)));
+    desk.handle(Desk::Early(batch, never));
+    assert_eq!(desk.unordered.over(never), []);
 }
 
 #[test]
