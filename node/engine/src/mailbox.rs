@@ -18,6 +18,8 @@ use prometheus::IntCounter;
 const ROOM: usize = 24 * 1024 * 1024;
 /// 16 KiB that every item of a peer counts besides its length: a signature takes as long to check as so many bytes to read.
 const EACH: usize = 16 * 1024;
+/// 256 lines, twice the largest validator set: beyond that, empty lines are dropped although they have had more than others.
+const LINES_KEPT: usize = 256;
 
 /// Who offers: the holder of a network key, so that no new link gives a new line. Those whose link is gone share one.
 pub(crate) type Sender = Option<Fixed<32>>;
@@ -67,15 +69,21 @@ impl<T, S: Ord> Inner<T, S> {
         let waiting = self.lines.values_mut().filter(|line| !line.waiting.is_empty());
         let line = waiting.min_by_key(|line| line.served)?;
         let (bytes, item) = line.waiting.pop_front()?;
-        self.served = line.served;
+        self.served = self.served.max(line.served);
         line.served += bytes as u64;
         line.bytes -= bytes;
         Some(item)
     }
 
     fn line(&mut self, from: S) -> &mut Line<T> {
+        let is_new = !self.lines.contains_key(&from);
+        if is_new && self.lines.len() >= LINES_KEPT {
+            // Senders that come once each never move the starting point: they would pile up, and always be served first.
+            let empty = self.lines.values().filter(|line| line.waiting.is_empty());
+            self.served = empty.map(|line| line.served).fold(self.served, u64::max);
+        }
         let served = self.served;
-        if !self.lines.contains_key(&from) {
+        if is_new {
             // Whoever has had more than others is remembered until they have caught up.
             self.lines.retain(|_, line| !line.waiting.is_empty() || line.served > served);
         }
@@ -209,7 +217,7 @@ mod tests {
         Mailbox::new(IntCounter::new("refused", "What found no room").unwrap())
     }
 
-    fn all<T>(mailbox: &Mailbox<T>) -> Vec<T> {
+    fn all<T, S: Ord>(mailbox: &Mailbox<T, S>) -> Vec<T> {
         std::iter::from_fn(|| mailbox.try_take()).collect()
     }
 
@@ -250,6 +258,18 @@ mod tests {
         assert!((0..400).all(|_| mailbox.try_take().is_some()));
         (0..100).for_each(|_| assert!(mailbox.offer(LIAR, 0, "liar")));
         assert!(all(&mailbox)[..100].iter().filter(|item| **item == "honest").count() >= 49);
+    }
+
+    #[test]
+    fn a_new_sender_for_each_item_neither_piles_up_nor_starves_a_steady_sender() {
+        let mailbox = Mailbox::counting(EACH, IntCounter::new("refused", "Refused items").unwrap());
+        (0..3).for_each(|_| assert!(mailbox.offer(0, 0, "bus")));
+        for connection in 1..=10 * LINES_KEPT {
+            assert!(mailbox.offer(connection, 0, "client"));
+            assert!(mailbox.try_take().is_some());
+        }
+        assert!(mailbox.lock().lines.len() <= LINES_KEPT);
+        assert_eq!(all(&mailbox), ["client"; 3]);
     }
 
     #[test]
