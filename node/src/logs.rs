@@ -10,17 +10,19 @@
 //!
 //! **Does not**: follow spans. An event carries what it is about.
 
+use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use cybermesh_proto::Code;
 use serde_json::{Map, Value};
 use tracing::field::{Field, Visit};
-use tracing::{Event, Subscriber};
+use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
-use tracing_subscriber::layer::SubscriberExt as _;
+use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
 use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
@@ -50,7 +52,11 @@ const OURS: &str = "cybermesh";
 /// Begins to write what the process says. Once for a process.
 pub fn start(log: &Log) -> Result<(), SetupError> {
     let lines = tracing_subscriber::fmt::layer().event_format(Lines(log.format)).with_writer(std::io::stderr);
-    let begun = tracing_subscriber::registry().with(targets(&log.level)).with(lines).try_init();
+    let begun = tracing_subscriber::registry()
+        .with(targets(&log.level))
+        .with(RateLimit::new(WINDOW))
+        .with(lines)
+        .try_init();
     begun.map_err(|error| SetupError::new(Code::ConfigField, "the log cannot begin", error.to_string()))
 }
 
@@ -60,6 +66,39 @@ fn targets(levels: &Levels) -> Targets {
     let libraries = levels.all.min(LevelFilter::ERROR);
     let targets = Targets::new().with_default(libraries).with_target(OURS, levels.all);
     targets.with_targets(levels.parts.clone())
+}
+
+/// 200 warnings or errors from one place in the code within a [`WINDOW`]: more than one for each validator of the largest set.
+const REPEATS_MAX: u32 = 200;
+/// 1 minute: a flood from one place writes some 60 MB a day.
+const WINDOW: Duration = Duration::from_secs(60);
+
+/// Drops repeated warnings and errors. A peer can cause some of ours at will, for example by heartbeats with a wrong time.
+struct RateLimit {
+    window: Duration,
+    /// For each place in the code: when its window began, and its events since.
+    counts: Mutex<BTreeMap<&'static str, (Instant, u32)>>,
+}
+
+impl RateLimit {
+    fn new(window: Duration) -> Self {
+        Self { window, counts: Mutex::default() }
+    }
+}
+
+impl<S: Subscriber> Layer<S> for RateLimit {
+    fn event_enabled(&self, event: &Event<'_>, _: Context<'_, S>) -> bool {
+        if *event.metadata().level() > Level::WARN {
+            return true;
+        }
+        let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let (since, count) = counts.entry(event.metadata().name()).or_insert((Instant::now(), 0));
+        if since.elapsed() >= self.window {
+            (*since, *count) = (Instant::now(), 0);
+        }
+        *count = count.saturating_add(1);
+        *count <= REPEATS_MAX
+    }
 }
 
 /// One line for each event.
@@ -218,6 +257,21 @@ mod tests {
         };
         assert_eq!((lines(LevelFilter::INFO, &[]), lines(LevelFilter::OFF, &[])), (2, 0));
         assert_eq!(lines(LevelFilter::INFO, &["libp2p_gossipsub"]), 1002);
+    }
+
+    #[test]
+    fn a_repeated_error_is_limited_within_its_window_and_hides_no_other_line() {
+        for (window, expected) in [(Duration::MAX, 201), (Duration::ZERO, 1001)] {
+            let buffer = Arc::new(Mutex::new(Vec::new()));
+            let out = Arc::clone(&buffer);
+            let lines = tracing_subscriber::fmt::layer().with_writer(move || Buffer(Arc::clone(&out)));
+            let subscriber = tracing_subscriber::registry().with(RateLimit::new(window)).with(lines);
+            tracing::subscriber::with_default(subscriber, || {
+                (0..1000).for_each(|_| tracing::error!(event = "alarm"));
+                tracing::error!(event = "halted");
+            });
+            assert_eq!(buffer.lock().unwrap().iter().filter(|byte| **byte == b'\n').count(), expected);
+        }
     }
 
     #[test]

@@ -6,8 +6,9 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use cybermesh_proto::ValidatorIndex;
+use cybermesh_proto::agree::Heartbeat;
 use cybermesh_proto::peer::Kind;
+use cybermesh_proto::{Epoch, TimeUs, ValidatorIndex};
 
 /// 1 s.
 const SPAN: Duration = Duration::from_secs(1);
@@ -27,13 +28,28 @@ const fn most(kind: Kind) -> u32 {
 pub(crate) struct Passing {
     since: Option<Instant>,
     counts: BTreeMap<(Kind, ValidatorIndex), u32>,
+    /// The last heartbeat that was taken of each author.
+    heartbeats: BTreeMap<ValidatorIndex, (Epoch, TimeUs)>,
 }
 
 impl Passing {
+    /// Whether a heartbeat is taken: it comes from its author, or is newer than the last one. A replayed heartbeat looks like a wrong
+    /// clock, and those of f + 1 authors would make this node report that it is not ready.
+    pub(crate) fn takes(&mut self, heartbeat: &Heartbeat, sender: Option<ValidatorIndex>) -> bool {
+        let dated = (heartbeat.statement.epoch, heartbeat.statement.time_us);
+        let is_old = self.heartbeats.get(&heartbeat.author).is_some_and(|last| dated <= *last);
+        if is_old && sender != Some(heartbeat.author) {
+            return false;
+        }
+        self.heartbeats.insert(heartbeat.author, dated);
+        true
+    }
+
     /// Whether one more message is passed on.
     pub(crate) fn passes(&mut self, now: Instant, kind: Kind, author: ValidatorIndex) -> bool {
         if self.since.is_none_or(|since| now.duration_since(since) >= SPAN) {
-            *self = Self { since: Some(now), counts: BTreeMap::new() };
+            self.since = Some(now);
+            self.counts.clear();
         }
         let count = self.counts.entry((kind, author)).or_default();
         *count += 1;

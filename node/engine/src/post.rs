@@ -62,6 +62,11 @@ fn open_one(wires: &Wires, passing: &mut Passing, now: Instant, letter: &Letter)
             return refused(wires, letter, &Refusal::new(Code::WireMalformed, "a batch among letters"));
         }
     };
+    if let Message::Heartbeat(one) = &message
+        && !passing.takes(one.get(), wires.committees.place_of(from, one.get().statement.epoch))
+    {
+        return Verdict::Unclear;
+    }
     let passes = letter.ticket.is_some()
         && said_by(&message).is_some_and(|(author, epoch)| {
             present() == Some(epoch) && passing.passes(now, letter.kind, author)
@@ -128,6 +133,19 @@ mod tests {
         let first: Vec<_> = (0..3).map(&mut open).collect();
         assert_eq!(first, [Verdict::Good; 3]);
         assert!((3..100).map(&mut open).any(|verdict| verdict == Verdict::Unclear));
+    }
+
+    #[test]
+    fn an_old_heartbeat_reaches_the_core_only_from_its_author() {
+        let (rig, mut passing, now) = (Rig::new(), Passing::default(), Instant::now());
+        let mut reaches = |from, time_us| {
+            open_one(&rig.wires, &mut passing, now, &Letter { from: Peer(from), ..heartbeat(&rig, time_us) });
+            rig.wires.core.try_take().is_some()
+        };
+        assert!(reaches(2, 9));
+        assert!(!reaches(2, 9) && !reaches(2, 1), "replayed");
+        assert!(reaches(1, 1), "the author's clock was set back");
+        assert!(reaches(2, 2));
     }
 
     #[test]
