@@ -29,6 +29,16 @@ fn flags_win_over_environment_over_file_over_defaults() {
 }
 
 #[test]
+fn a_view_timeout_below_the_idle_pause_is_refused() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let load = |flags: &[_]| Config::load(file.path(), &pairs(flags));
+    for timeout in ["core.base_idle_ms", "core.timeout_max_ms"] {
+        assert!(load(&[(timeout, "3000")]).unwrap_err().to_string().contains(timeout));
+        assert!(load(&[(timeout, "3000"), ("core.idle_block_ms", "1000")]).is_ok());
+    }
+}
+
+#[test]
 fn older_names_of_variables_are_taken_and_are_weaker_than_the_own() {
     let config = read("", &[("QUORUM_SIZE", "3"), ("LOG_LEVEL", "WARN")], &[]).unwrap();
     assert_eq!(config.chain.quorum.unwrap().get(), 3);
