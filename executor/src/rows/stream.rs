@@ -12,7 +12,9 @@ pub const CHUNK_PLACES: u64 = 1024;
 pub const STREAMS_MAX: u16 = 64;
 
 /// 32 places have the marks of their events together: a row of some 170 bytes.
-pub const GROUP_PLACES: u64 = 32;
+pub const GROUP_PLACES: u64 = USERS_MAX as u64;
+/// 32 events use the places of a group.
+const USERS_MAX: usize = 32;
 
 /// 64 further events that came with a number of one group are told apart: two for each place.
 pub const OTHERS_MAX: usize = 64;
@@ -21,7 +23,7 @@ pub const OTHERS_MAX: usize = 64;
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize_tuple, Deserialize_tuple)]
 pub struct Marks {
     /// The event that used each place, up to the last one used; 0 for none.
-    pub users: List<u32, { GROUP_PLACES as usize }>,
+    pub users: List<u32, USERS_MAX>,
     /// Other events that came with one of these numbers later, in their order.
     pub others: List<u32, OTHERS_MAX>,
 }

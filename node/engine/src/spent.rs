@@ -28,7 +28,14 @@ pub(crate) fn look(state: &StateReader, item: &CheckedItem) -> Result<Spent, Sta
     if state.has_ended(&item.id())? {
         return Ok(Spent::Decided);
     }
-    let note = format!("{} would have no effect, and no outcome of it is kept", item.id());
+    let note = match item.place() {
+        Some(place) => format!(
+            "seq {} of stream {} is used or closed, and no outcome of this event is kept; if the event is new, sign it again \
+             with an unused seq",
+            place.seq, place.stream
+        ),
+        None => format!("{} would have no effect, and no outcome of it is kept", item.id()),
+    };
     Ok(Spent::Refused(Refusal::new(code, note)))
 }
 
