@@ -47,6 +47,17 @@ fn a_signed_event_is_found_in_every_shape() {
 }
 
 #[test]
+fn an_event_of_any_length_is_found_in_a_frame_without_a_message_index() {
+    let det = Person::producer("det-1", "acme");
+    for length in 1..=64 {
+        let mut flow = event(&det, 3, 7, 1_790_000_000_000, "user", &"x".repeat(length));
+        flow.r#type = "Flow.Seen.v1".into();
+        let flow = signed(&det, &flow).bytes().to_vec();
+        assert!(signed_event(&record(framed(&[], &flow))).unwrap() == flow, "a subject of {length} bytes");
+    }
+}
+
+#[test]
 fn what_is_no_signed_event_has_its_code() {
     let cases: [(&str, Vec<u8>, Code); 9] = [
         ("nothing", Vec::new(), Code::EventUnsigned),

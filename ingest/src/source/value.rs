@@ -3,7 +3,7 @@
 //! | shape | the signed event is |
 //! |---|---|
 //! | plain | the value |
-//! | framed by a schema registry: `0`, schema id, message index | what follows |
+//! | framed by a schema registry: `0`, schema id, message index or none | what follows |
 //! | CloudEvents, binary | the value, or in its OCSF object |
 //! | CloudEvents, structured | `data_base64`, or in the OCSF object `data` |
 //! | an OCSF object | `unmapped.cybermesh_signed_event`, in base64 |
@@ -75,6 +75,10 @@ pub fn signed_event(record: &Record) -> Result<Cow<'_, [u8]>, Refusal> {
 
 /// Behind the path to the message: how many steps, and the steps, as signed numbers of variable length. JSON has none.
 fn after_index(message: &[u8]) -> &[u8] {
+    // Some serializers write no index. The tag of a signed event's first field would read as one of five steps.
+    if message.first() == Some(&0x0a) {
+        return message;
+    }
     let Some((count, mut rest)) = number(message) else { return message };
     if message.trim_ascii_start().starts_with(b"{") || count > INDEX_MAX {
         return message;
@@ -89,10 +93,12 @@ fn after_index(message: &[u8]) -> &[u8] {
 /// A number as the registry's clients write it, if it is not negative.
 fn number(bytes: &[u8]) -> Option<(u64, &[u8])> {
     let mut value = 0_u64;
-    for (place, byte) in bytes.iter().enumerate().take(5) {
-        value |= u64::from(byte & 0x7f) << (7 * place);
+    let mut rest = bytes.iter();
+    for shift in [0_u32, 7, 14, 21, 28] {
+        let byte = rest.next()?;
+        value |= u64::from(byte & 0x7f) << shift;
         if byte & 0x80 == 0 {
-            return (value & 1 == 0).then_some((value >> 1, &bytes[place + 1..]));
+            return (value & 1 == 0).then_some((value >> 1, rest.as_slice()));
         }
     }
     None
