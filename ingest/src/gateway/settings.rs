@@ -19,6 +19,10 @@ const OUTPUTS: [&str; 3] = ["ai.anomalies.v1", "ai.evidence.v1", "ai.policy.v1"]
 pub struct Settings {
     /// The consumer group, which divides the partitions between gateways.
     pub group: String,
+    /// The network that its events name.
+    pub network: String,
+    /// The tenant that its events name.
+    pub tenant: String,
     /// The topics.
     pub sources: Vec<Source>,
 }
@@ -86,7 +90,7 @@ impl Settings {
         if topics.len().min(numbers.len()) < sources.len() {
             return Err(unfit("two sources have one topic or one number"));
         }
-        Ok(Self { group: file.group, sources })
+        Ok(Self { group: file.group, network: file.network, tenant: file.tenant, sources })
     }
 
     /// The source of a topic.
@@ -100,7 +104,7 @@ impl Source {
     /// The stream of a partition: the same for ever, whatever stands beside this source. None where it would be another source's.
     #[must_use]
     pub fn stream(&self, partition: u32) -> Option<u32> {
-        (partition < STREAMS_MAX).then_some(self.number * STREAMS_MAX + partition)
+        (partition < STREAMS_MAX).then_some(self.number.saturating_mul(STREAMS_MAX).saturating_add(partition))
     }
 
     /// Where records go that are no events.

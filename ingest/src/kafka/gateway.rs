@@ -13,7 +13,7 @@ use rdkafka::{ClientContext, Offset, TopicPartitionList};
 
 use super::reader::{Place, Polled, is_out_of_range, record};
 use super::writer::headers;
-use super::{ANSWER, Connection, KafkaError, await_all};
+use super::{ANSWER, Connection, KafkaError, await_all, text};
 use crate::gateway::{Author, IN_DOUBT, Log, Mark, STREAMS_MAX, Settings, Stream, begin};
 use crate::source::{Record, letter};
 
@@ -141,7 +141,7 @@ impl<'a> Gateway<'a> {
             let (topic, partition, letters) = (&place.topic, place.partition, letters.len());
             tracing::warn!(event = "gateway_letters", letters, topic, partition, offset, first = %refusal);
         }
-        tracing::debug!(event = "gateway_sent", events = records.len() - letters.len());
+        tracing::debug!(event = "gateway_sent", events = records.len().saturating_sub(letters.len()));
         Ok(self)
     }
 
@@ -159,7 +159,7 @@ impl<'a> Gateway<'a> {
             match polled {
                 Ok(Some(message)) => {
                     let Polled::Record(place, record) = record(&message) else { continue };
-                    bytes += record.weight();
+                    bytes = record.weight().saturating_add(bytes);
                     batch.push((place, record));
                 }
                 Ok(None) => break,
@@ -207,7 +207,11 @@ impl<'a> Gateway<'a> {
         let mut count = 0;
         for source in &self.settings.sources {
             let found = self.consumer.fetch_metadata(Some(&source.topic), ANSWER)?;
-            count += found.topics().iter().map(|topic| topic.partitions().len()).sum::<usize>();
+            count = found
+                .topics()
+                .iter()
+                .map(|topic| topic.partitions().len())
+                .fold(count, usize::saturating_add);
         }
         let is_fine = u32::try_from(count).is_ok_and(|count| count <= STREAMS_MAX);
         if is_fine { Ok(()) } else { Err(GatewayError::Streams(count)) }
@@ -221,7 +225,7 @@ impl<'a> Gateway<'a> {
         let Some(one) = kept.elements().into_iter().next() else { return Ok(None) };
         one.error()?;
         let Offset::Offset(offset) = one.offset() else { return Ok(None) };
-        Ok(u64::try_from(offset).ok().map(|offset| (offset, Mark::read(one.metadata()))))
+        Ok(u64::try_from(offset).ok().map(|offset| (offset, text::metadata_of(&one).and_then(Mark::read))))
     }
 
     fn log(&self, place: &Place) -> Result<Log, GatewayError> {
@@ -276,11 +280,7 @@ const fn is_final(error: &Error) -> bool {
 }
 
 fn places(list: &TopicPartitionList) -> Vec<Place> {
-    let elements = list.elements().into_iter();
-    let place = |partition: i32| u32::try_from(partition).ok();
-    elements
-        .filter_map(|one| Some(Place { topic: one.topic().to_owned(), partition: place(one.partition())? }))
-        .collect()
+    list.elements().iter().filter_map(text::place_of).collect()
 }
 
 fn in_kafka(partition: u32) -> i32 {

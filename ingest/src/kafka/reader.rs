@@ -2,16 +2,15 @@
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};
 
 use rdkafka::TopicPartitionList;
 use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer as _};
 use rdkafka::error::{KafkaError as Error, RDKafkaErrorCode};
-use rdkafka::message::{BorrowedMessage, Headers as _, Message as _};
+use rdkafka::message::{BorrowedMessage, Message as _};
 use rdkafka::topic_partition_list::{Offset, TopicPartitionListElem};
 
-use super::{ANSWER, Connection, KafkaError};
+use super::{ANSWER, Connection, KafkaError, text};
 use crate::source::Record;
 
 /// 10 s between two lines about a broker that is away: the client says it many times a second.
@@ -55,9 +54,8 @@ impl Reader {
     /// The partitions of a topic that are served now: one without a leader answers nothing.
     pub fn partitions(&self, topic: &str) -> Result<Vec<u32>, KafkaError> {
         let found = self.consumer.fetch_metadata(Some(topic), ANSWER)?;
-        let partitions =
-            found.topics().iter().filter(|one| one.name() == topic).flat_map(|one| one.partitions());
-        let served = partitions.filter(|one| one.leader() >= 0);
+        let named = found.topics().iter().filter(|one| text::topic_name(one) == Some(topic));
+        let served = named.flat_map(|one| one.partitions()).filter(|one| one.leader() >= 0);
         Ok(served.filter_map(|one| one.id().try_into().ok()).collect())
     }
 
@@ -140,10 +138,7 @@ impl Reader {
         let positions = self.consumer.position()?;
         let position = |one: TopicPartitionListElem<'_>| {
             let offset = one.offset().to_raw()?.try_into().ok()?;
-            Some((
-                Place { topic: one.topic().to_owned(), partition: one.partition().try_into().ok()? },
-                offset,
-            ))
+            Some((text::place_of(&one)?, offset))
         };
         Ok(positions.elements().into_iter().filter_map(position).collect())
     }
@@ -182,37 +177,14 @@ fn number(partition: u32) -> i32 {
     partition.try_into().unwrap_or(i32::MAX)
 }
 
-thread_local! {
-    static READS_HEADERS: Cell<bool> = const { Cell::new(false) };
-}
-
-/// Whether a panic on this thread, now, would be the client's over a header that anybody may have written: a hook that ends the
-/// process on panics asks this first.
-#[must_use]
-pub fn panic_is_a_headers() -> bool {
-    READS_HEADERS.get()
-}
-
-/// The headers of a record. The client panics over a name that is not UTF-8, which brokers let through: such a record has none.
-fn headers(message: &BorrowedMessage<'_>) -> Vec<(String, Option<Vec<u8>>)> {
-    let all = || {
-        let headers = message.headers().into_iter().flat_map(|headers| headers.iter());
-        headers.map(|one| (one.key.to_owned(), one.value.map(<[u8]>::to_vec))).collect()
-    };
-    READS_HEADERS.set(true);
-    let headers = catch_unwind(AssertUnwindSafe(all));
-    READS_HEADERS.set(false);
-    headers.unwrap_or_default()
-}
-
 pub(super) fn record(message: &BorrowedMessage<'_>) -> Polled {
-    let place =
-        Place { topic: message.topic().to_owned(), partition: message.partition().try_into().unwrap_or(0) };
+    let Some(topic) = text::topic_of(message) else { return Polled::Nothing };
+    let place = Place { topic, partition: message.partition().try_into().unwrap_or(0) };
     let record = Record {
         offset: message.offset().try_into().unwrap_or(0),
         key: message.key().map(<[u8]>::to_vec),
         value: message.payload().map(<[u8]>::to_vec),
-        headers: headers(message),
+        headers: text::headers(message),
         time_ms: message.timestamp().to_millis().and_then(|ms| ms.try_into().ok()).unwrap_or(0),
     };
     Polled::Record(place, record)

@@ -87,7 +87,7 @@ pub async fn purge(connection: &Connection, topics: &[String], before_ms: u64) -
                 let offset = Offset::Offset(below.try_into().unwrap_or(i64::MAX));
                 let partition = place.partition.try_into().unwrap_or(i32::MAX);
                 list.add_partition_offset(&place.topic, partition, offset)?;
-                count += below - low;
+                count = below.saturating_sub(low).saturating_add(count);
             }
         }
     }

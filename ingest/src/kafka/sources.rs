@@ -146,8 +146,9 @@ impl Sources {
     pub fn figures(&self) -> Figures {
         let mut figures = Figures { read: self.read, letters: self.written, ..Figures::default() };
         for source in self.sources.values() {
-            figures.lag += source.end.max(source.next).saturating_sub(source.done);
-            figures.under_way += source.next.saturating_sub(source.done);
+            let lag = source.end.max(source.next).saturating_sub(source.done);
+            figures.lag = figures.lag.saturating_add(lag);
+            figures.under_way = figures.under_way.saturating_add(source.next.saturating_sub(source.done));
         }
         figures
     }
@@ -198,7 +199,7 @@ impl Sources {
             let Some((place, offset)) = self.sent.remove(&number) else { continue };
             match written {
                 Ok(()) => {
-                    self.written += 1;
+                    self.written = self.written.saturating_add(1);
                     self.step(&place, Input::Written(offset), intake);
                 }
                 Err(error) => {
@@ -326,7 +327,7 @@ impl Sources {
         // What comes before the place is found again may be of another log, and comes once more.
         let Some(source) = self.sources.get_mut(place).filter(|source| !source.astray) else { return Ok(()) };
         source.next = record.offset.saturating_add(1);
-        self.read += 1;
+        self.read = self.read.saturating_add(1);
         if std::mem::take(&mut source.checks) {
             let newest = source.newest();
             if newest.is_some_and(|known| (record.offset, record.mark()) == (known.offset.get(), known.mark))

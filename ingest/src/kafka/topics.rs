@@ -1,5 +1,6 @@
 //! The topics that a chain needs: made where they are missing, and looked at for what would lose records.
 
+use std::collections::BTreeMap;
 use std::time::Instant;
 
 use rdkafka::admin::{
@@ -8,7 +9,7 @@ use rdkafka::admin::{
 use rdkafka::client::DefaultClientContext;
 use rdkafka::error::RDKafkaErrorCode;
 
-use super::{ANSWER, Connection, KafkaError};
+use super::{ANSWER, Connection, KafkaError, text};
 
 /// The broker's own default.
 const REPLICATION: TopicReplication<'_> = TopicReplication::Fixed(-1);
@@ -34,7 +35,7 @@ pub async fn prepare(connection: &Connection, wanted: &[Wanted]) -> Result<Vec<S
     let mut wrong = Vec::new();
     let missing: Vec<_> = {
         let found = partitions(&admin)?;
-        wanted.iter().filter(|one| !found.iter().any(|(name, _)| *name == one.name)).collect()
+        wanted.iter().filter(|one| !found.contains_key(&one.name)).collect()
     };
     let new: Vec<_> = missing.iter().map(|one| new_topic(one)).collect();
     if !new.is_empty() {
@@ -51,22 +52,20 @@ pub async fn prepare(connection: &Connection, wanted: &[Wanted]) -> Result<Vec<S
     let mut found = partitions(&admin)?;
     // The broker says that a topic is made before it is served.
     let begun = Instant::now();
-    while begun.elapsed() < ANSWER
-        && !wanted.iter().all(|one| found.iter().any(|(name, _)| *name == one.name))
-    {
+    while begun.elapsed() < ANSWER && !wanted.iter().all(|one| found.contains_key(&one.name)) {
         found = partitions(&admin)?;
     }
     for one in wanted {
-        match found.iter().find(|(name, _)| *name == one.name) {
+        match found.get(&one.name).map(|served| served.partitions) {
             None => wrong.push(format!("topic {} is not served yet", one.name)),
-            Some((_, count)) if one.exactly && *count != one.partitions => wrong.push(format!(
+            Some(count) if one.exactly && count != one.partitions => wrong.push(format!(
                 "topic {} has {count} partitions, the genesis says {}: make it anew",
                 one.name, one.partitions
             )),
             Some(_) => {}
         }
     }
-    wrong.extend(unsafe_settings(&admin, wanted, &options).await?);
+    wrong.extend(unsafe_settings(&admin, wanted, &found, &options).await?);
     Ok(wrong)
 }
 
@@ -80,19 +79,38 @@ fn new_topic(wanted: &Wanted) -> NewTopic<'_> {
     if wanted.forever { topic.set("retention.ms", "-1").set("retention.bytes", "-1") } else { topic }
 }
 
-/// Names and partitions of all topics that are served.
-fn partitions(admin: &AdminClient<DefaultClientContext>) -> Result<Vec<(String, u32)>, KafkaError> {
+/// A topic as the brokers serve it.
+struct Served {
+    partitions: u32,
+    /// The fewest replicas that one of its partitions has.
+    replicas: usize,
+}
+
+/// All topics that are served, by name. A question for one name could make the broker create that topic with its own defaults.
+fn partitions(admin: &AdminClient<DefaultClientContext>) -> Result<BTreeMap<String, Served>, KafkaError> {
     let found = admin.inner().fetch_metadata(None, ANSWER)?;
-    let served = found.topics().iter().filter(|one| !one.partitions().is_empty());
-    Ok(served
-        .map(|one| (one.name().to_owned(), u32::try_from(one.partitions().len()).unwrap_or(u32::MAX)))
-        .collect())
+    let served = found.topics().iter().filter_map(|topic| {
+        let replicas = topic.partitions().iter().map(|one| one.replicas().len()).min()?;
+        let partitions = u32::try_from(topic.partitions().len()).unwrap_or(u32::MAX);
+        Some((text::topic_name(topic)?.to_owned(), Served { partitions, replicas }))
+    });
+    Ok(served.collect())
+}
+
+/// The setting by which the loss of one broker loses acknowledged records.
+fn single_copy(replicas: Option<usize>, in_sync: Option<&str>) -> Option<&'static str> {
+    match (replicas, in_sync) {
+        (Some(1), _) => Some("replication.factor=1"),
+        (_, Some("1")) => Some("min.insync.replicas=1"),
+        _ => None,
+    }
 }
 
 /// Settings by which records that were acknowledged may go.
 async fn unsafe_settings(
     admin: &AdminClient<DefaultClientContext>,
     wanted: &[Wanted],
+    served: &BTreeMap<String, Served>,
     options: &AdminOptions,
 ) -> Result<Vec<String>, KafkaError> {
     let asked: Vec<_> = wanted.iter().map(|one| ResourceSpecifier::Topic(&one.name)).collect();
@@ -107,6 +125,12 @@ async fn unsafe_settings(
                     let remedy =
                         "set compression.type=uncompressed: few bytes that open to many fill every reader";
                     tracing::warn!(event = "topic_compressed", topic = one.name, remedy);
+                }
+                // A warning only: a cluster with one broker has no choice.
+                let replicas = served.get(&one.name).map(|served| served.replicas);
+                if let Some(setting) = single_copy(replicas, set("min.insync.replicas")) {
+                    let remedy = "acknowledged records can be lost with one broker: use 3 replicas and min.insync.replicas=2";
+                    tracing::warn!(event = "topic_single_copy", topic = one.name, setting, remedy);
                 }
                 wrong.extend(judge(one, &resource));
             }
@@ -140,4 +164,16 @@ fn judge(wanted: &Wanted, resource: &ConfigResource) -> Vec<String> {
         unclean.then(|| line("unclean.leader.election.enable=true", "records that were acknowledged")),
     );
     wrong
+}
+
+#[cfg(test)]
+mod tests {
+    use super::single_copy;
+
+    #[test]
+    fn a_topic_that_acknowledges_a_single_copy_is_named() {
+        assert_eq!(single_copy(Some(1), Some("2")), Some("replication.factor=1"));
+        assert_eq!(single_copy(Some(3), Some("1")), Some("min.insync.replicas=1"));
+        assert_eq!(single_copy(Some(3), Some("2")), None);
+    }
 }

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use cybermesh_proto::Count;
 use cybermesh_proto::agree::RunEnd;
 use cybermesh_proto::keys::SignatureCheck;
-use cybermesh_proto::limits::REPORT_ENDS_MAX;
+use cybermesh_proto::limits::{PARTITIONS_MAX, REPORT_ENDS_MAX};
 use cybermesh_proto::wire::{List, Wire};
 use cybermesh_verify::{Judged, Partition, Read, Records};
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
@@ -78,6 +78,10 @@ impl Follower {
 
     /// Records of a source below this offset were gone before this node could read them: that is reported, too.
     pub fn lost(&mut self, source: Partition, until: u64) {
+        // The broker numbers partitions. A report that names one beyond the limit is refused as a whole, each time.
+        if source.number >= PARTITIONS_MAX {
+            return;
+        }
         let known = self.lost.entry(source).or_default();
         *known = until.max(*known);
     }

@@ -223,7 +223,8 @@ impl Publisher {
         for _ in 0..self.heights {
             let Some(height) = outbox.next(reached.map_or(self.next, Height::next))? else { break };
             let missing: Vec<_> = outbox.records(height)?.into_iter().filter(|one| self.lacks(one)).collect();
-            bytes += missing.iter().map(|one| one.key.len() + one.value.len()).sum::<usize>();
+            let lengths = missing.iter().flat_map(|one| [one.key.len(), one.value.len()]);
+            bytes = lengths.fold(bytes, usize::saturating_add);
             if bytes > TRANSACTION_BYTES && reached.is_some() {
                 break;
             }

@@ -11,10 +11,10 @@ const BLOCK_MS_MAX: u64 = 1000;
 /// How many others come before this node in a partition: 0 for the one whose turn it is. `place` is this node's, of `n`.
 #[must_use]
 pub fn rank(partition: u32, epoch: Epoch, decided: Height, place: usize, n: usize) -> usize {
-    let n = n.max(1);
-    let turns = u64::from(partition) + epoch.get() % (1 << 32) + decided.get() / SLOT;
-    let first = usize::try_from(turns % n as u64).unwrap_or(0);
-    (place + n - first) % n
+    let turns =
+        u64::from(partition).saturating_add(epoch.get() % (1 << 32)).saturating_add(decided.get() / SLOT);
+    let first = usize::try_from(turns.checked_rem(n as u64).unwrap_or(0)).unwrap_or(0);
+    place.saturating_add(n).saturating_sub(first).checked_rem(n).unwrap_or(0)
 }
 
 /// 3 s of real time count at most for blocks that come at once.
@@ -42,7 +42,8 @@ impl Takeover {
             let apart =
                 if time == last.next() { BLOCK_MS_MAX } else { time.get().saturating_sub(last.get()) / 1000 };
             let more = apart.min(BLOCK_MS_MAX).min(self.passed_ms);
-            (self.ms, self.passed_ms) = (self.ms + more, self.passed_ms - more);
+            self.ms = self.ms.saturating_add(more);
+            self.passed_ms = self.passed_ms.saturating_sub(more);
         }
         self.ms
     }

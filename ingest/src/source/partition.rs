@@ -310,7 +310,7 @@ impl Partition {
                 self.in_line.insert(offset);
                 continue;
             }
-            self.at_gate += 1;
+            self.at_gate = self.at_gate.saturating_add(1);
             entry.stage = Stage::Offered;
             effects.push(Effect::Submit(entry.record.clone()));
             // Whoever lets it go says so; should that be missed, it is handed in once more.
@@ -325,7 +325,8 @@ impl Partition {
     fn flow(&mut self) -> Option<Effect> {
         let ((records, bytes), stretch) = (self.window.load(), self.window.stretch());
         let above = |percent: usize| {
-            records * 100 > self.limits.records * percent || bytes * 100 > self.limits.bytes * percent
+            records.saturating_mul(100) > self.limits.records.saturating_mul(percent)
+                || bytes.saturating_mul(100) > self.limits.bytes.saturating_mul(percent)
         };
         let far = if self.paused { STRETCH_MAX / 2 } else { STRETCH_MAX };
         let pause = if self.paused { above(50) } else { above(80) } || stretch > far;

@@ -30,14 +30,14 @@ impl Record {
     /// What it takes in memory, about.
     #[must_use]
     pub fn weight(&self) -> usize {
-        self.bytes() + HEADER * self.headers.len()
+        self.bytes().saturating_add(HEADER.saturating_mul(self.headers.len()))
     }
 
     /// The length of its parts.
     fn bytes(&self) -> usize {
         let length = |part: &Option<Vec<u8>>| part.as_ref().map_or(0, Vec::len);
-        let headers: usize = self.headers.iter().map(|(name, value)| name.len() + length(value)).sum();
-        length(&self.key) + length(&self.value) + headers
+        let headers = self.headers.iter().flat_map(|(name, value)| [name.len(), length(value)]);
+        headers.chain([length(&self.key), length(&self.value)]).fold(0, usize::saturating_add)
     }
 
     /// The record as a letter holds it, and length and hash of the whole if that is not all of it.
@@ -65,7 +65,7 @@ impl Record {
 
     /// Every part with its length before it; an absent part is not an empty one.
     fn encode(&self, whole: Option<(u64, Digest)>) -> Vec<u8> {
-        let mut bytes = Vec::with_capacity(self.bytes() + 64);
+        let mut bytes = Vec::with_capacity(self.bytes().saturating_add(64));
         let mut put = |part: Option<&[u8]>| {
             bytes.extend_from_slice(&part.map_or(u64::MAX, |part| part.len() as u64).to_be_bytes());
             bytes.extend_from_slice(part.unwrap_or_default());

@@ -57,7 +57,7 @@ impl Window {
     pub(super) fn push(&mut self, entry: Entry) {
         let offset = entry.record.offset;
         self.newest = Some(Position { offset: Count::new(offset), mark: entry.mark });
-        self.bytes += entry.record.weight();
+        self.bytes = self.bytes.saturating_add(entry.record.weight());
         self.ids.extend(entry.claim.as_ref().map(|claim| (claim.id, offset)));
         self.entries.insert(offset, entry);
     }
@@ -103,7 +103,7 @@ impl Window {
     pub(super) fn finish(&mut self, offset: u64) {
         self.plan(offset, None);
         let Some(entry) = self.entries.remove(&offset) else { return };
-        self.bytes -= entry.record.weight();
+        self.bytes = self.bytes.saturating_sub(entry.record.weight());
         if let Some(claim) = entry.claim {
             self.ids.remove(&(claim.id, offset));
         }

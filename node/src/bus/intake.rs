@@ -116,7 +116,7 @@ impl Node {
         };
         let view = state.at(self.as_of.certified.height)?;
         let numbers = read::<Parameters>(&view, &keys::single(Space::Parameters))?.unwrap_or_default();
-        Ok(claim.created_at_ms <= begin.time_us.get() / 1000 + numbers.ahead_ms
+        Ok(claim.created_at_ms <= (begin.time_us.get() / 1000).saturating_add(numbers.ahead_ms)
             && is_used(&view, &claim.producer, claim.stream, claim.seq)?)
     }
 }

@@ -9,6 +9,9 @@
 //!   control.* ◀─ relay   ◀─ outbox (certified heights)   ·   relay ─▶ reports ─▶ door
 //! ```
 
+// Numbers come from a broker here, and an overflow would end the process.
+#![deny(clippy::arithmetic_side_effects, clippy::indexing_slicing)]
+
 mod intake;
 mod metrics;
 mod outbox;

@@ -80,9 +80,9 @@ impl Certified<'_> {
             return Ok(None);
         }
         while low < high {
-            let middle = low + (high - low) / 2;
+            let middle = low.midpoint(high);
             if self.commits(Height::new(middle))? < seq {
-                low = middle + 1;
+                low = middle.saturating_add(1);
             } else {
                 high = middle;
             }

@@ -1,0 +1,57 @@
+//! Texts that a broker sends: names of topics and headers, and the metadata of offsets.
+//!
+//! The client library panics over a text that is not UTF-8. These functions catch that panic and treat the text as absent.
+#![expect(clippy::disallowed_methods, reason = "the one place that calls them, behind a guard")]
+
+use std::cell::Cell;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use rdkafka::message::{BorrowedMessage, Headers as _, Message as _};
+use rdkafka::metadata::MetadataTopic;
+use rdkafka::topic_partition_list::TopicPartitionListElem;
+
+use super::Place;
+
+thread_local! {
+    static READS_TEXT: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Whether a panic on this thread, now, would be the client's over a header or another text of a broker. A hook that ends the process
+/// on panics asks this first.
+#[must_use]
+pub fn panic_is_a_headers() -> bool {
+    READS_TEXT.get()
+}
+
+fn guarded<T>(read: impl FnOnce() -> T) -> Option<T> {
+    READS_TEXT.set(true);
+    let text = catch_unwind(AssertUnwindSafe(read));
+    READS_TEXT.set(false);
+    text.ok()
+}
+
+/// The headers of a record; none at all if one name is not UTF-8.
+pub(super) fn headers(message: &BorrowedMessage<'_>) -> Vec<(String, Option<Vec<u8>>)> {
+    let all = || {
+        let headers = message.headers().into_iter().flat_map(|headers| headers.iter());
+        headers.map(|one| (one.key.to_owned(), one.value.map(<[u8]>::to_vec))).collect()
+    };
+    guarded(all).unwrap_or_default()
+}
+
+pub(super) fn topic_name(topic: &MetadataTopic) -> Option<&str> {
+    guarded(|| topic.name())
+}
+
+pub(super) fn topic_of(message: &BorrowedMessage<'_>) -> Option<String> {
+    guarded(|| message.topic().to_owned())
+}
+
+pub(super) fn place_of(entry: &TopicPartitionListElem<'_>) -> Option<Place> {
+    let topic = guarded(|| entry.topic().to_owned())?;
+    Some(Place { topic, partition: entry.partition().try_into().ok()? })
+}
+
+pub(super) fn metadata_of<'a>(entry: &'a TopicPartitionListElem<'_>) -> Option<&'a str> {
+    guarded(|| entry.metadata())
+}

@@ -1,0 +1,158 @@
+//! A broker answers with numbers and names that no honest one has. A proxy in front of the embedded broker alters its answers.
+#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
+
+mod common;
+
+use std::collections::BTreeMap;
+use std::io::{self, Read as _, Write as _};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::thread::spawn;
+use std::time::Instant;
+
+use common::chain::Chain;
+use common::decides::{Decides, PATIENCE};
+use cybermesh_effects::Person;
+use cybermesh_effects::items::{event, signed};
+use cybermesh_executor::chain::SOURCES_FROM;
+use cybermesh_ingest::gateway::Settings;
+use cybermesh_ingest::kafka::{
+    Connection, Embedded, Gateway, Notary, Place, Reader, Sources, Wanted, Writer, prepare,
+};
+use cybermesh_ingest::relay::{Follower, Outgoing};
+use cybermesh_ingest::source::Limits;
+use cybermesh_proto::limits::PARTITIONS_MAX;
+use cybermesh_proto::{Digest, Kid};
+use cybermesh_verify::{Followed, Partition, Records};
+use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer as _};
+use rdkafka::{ClientConfig, Offset, TopicPartitionList};
+
+const TOPIC: &str = "ai.anomalies.v1";
+
+fn wanted(name: &str, partitions: u32) -> Wanted {
+    Wanted { name: name.into(), partitions, exactly: false, forever: false }
+}
+
+fn broker(topics: &[Wanted]) -> Embedded {
+    let broker = Embedded::start().unwrap();
+    broker.create(topics).unwrap();
+    broker
+}
+
+/// A connection on which `honest` is replaced by `hostile` in every answer. Both have the same length.
+fn altered(broker: &Embedded, honest: &[u8], hostile: &[u8]) -> Connection {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let (proxy, broker) = (listener.local_addr().unwrap(), broker.address().parse().unwrap());
+    // The broker names its own address, which would lead clients around the proxy.
+    let named = |at: SocketAddr| [b"127.0.0.1".as_slice(), &u32::from(at.port()).to_be_bytes()].concat();
+    let changes = [(named(broker), named(proxy)), (honest.to_vec(), hostile.to_vec())];
+    spawn(move || -> io::Result<()> {
+        loop {
+            let (client, server) = (listener.accept()?.0, TcpStream::connect(broker)?);
+            let (mut from, mut to, changes) = (client.try_clone()?, server.try_clone()?, changes.clone());
+            spawn(move || io::copy(&mut from, &mut to));
+            spawn(move || forward(server, client, &changes));
+        }
+    });
+    Connection { bootstrap: proxy.to_string(), ..Connection::default() }
+}
+
+fn forward(mut server: TcpStream, mut client: TcpStream, changes: &[(Vec<u8>, Vec<u8>)]) -> io::Result<()> {
+    loop {
+        let mut length = [0; 4];
+        server.read_exact(&mut length)?;
+        let mut answer = vec![0; u32::from_be_bytes(length) as usize];
+        server.read_exact(&mut answer)?;
+        for (old, new) in changes {
+            while let Some(at) = answer.windows(old.len()).position(|bytes| bytes == old) {
+                answer[at..at + new.len()].copy_from_slice(new);
+            }
+        }
+        client.write_all(&[length.as_slice(), &answer].concat())?;
+    }
+}
+
+#[test]
+fn three_partitions_that_end_at_the_largest_offset_are_read_and_counted() {
+    let broker = broker(&[wanted(TOPIC, 3), wanted("ai.anomalies.v1.dlq", 1)]);
+    let det = Person::producer("det-1", "acme");
+    let writer = Writer::plain(&Connection { bootstrap: broker.address(), ..Connection::default() }).unwrap();
+    let mut ends = BTreeMap::new();
+    for number in 0..3 {
+        let events = (1..=7).map(|seq| {
+            let value = signed(&det, &event(&det, number, seq, 1, "mailbox", "x@y")).bytes().to_vec();
+            let partition = Partition { topic: 0, number };
+            (TOPIC.to_owned(), Outgoing { partition, seq, key: Vec::new(), value })
+        });
+        writer.publish(&events.collect::<Vec<_>>()).unwrap();
+        ends.insert(Place { topic: TOPIC.into(), partition: number }, 7);
+    }
+    // An answer about offsets has the timestamp -1, then the offset.
+    let end = |offset: i64| [(-1_i64).to_be_bytes(), offset.to_be_bytes()].concat();
+    let connection = altered(&broker, &end(7), &end(i64::MAX));
+    let mut sources = Sources::new(&connection, "cybermesh-1", &[TOPIC], Limits::default()).unwrap();
+    let mut node = Decides::default();
+    node.read_on(&mut sources, &BTreeMap::new(), &ends);
+    assert_eq!((sources.figures().lag, node.submitted.len()), (u64::MAX, 21));
+}
+
+#[test]
+fn a_topic_name_that_is_not_utf8_is_skipped_and_other_topics_are_served() {
+    let broker = broker(&[wanted(TOPIC, 2), wanted("mangled", 1)]);
+    let connection = altered(&broker, b"mangled", b"\xffangled");
+    // The embedded broker cannot describe settings: this error comes after all topics were listed.
+    let error = futures::executor::block_on(prepare(&connection, &[wanted(TOPIC, 2)])).unwrap_err();
+    assert!(error.to_string().contains("Admin operation"), "{error}");
+    let reader = Reader::new(&connection, "cybermesh-1", false).unwrap();
+    assert!(reader.partitions("mangled").unwrap().is_empty());
+    assert_eq!(reader.partitions(TOPIC).unwrap(), [0, 1]);
+}
+
+/// Notes whether the gateway asked the chain for its numbers.
+struct Asked(bool);
+
+impl Notary for Asked {
+    fn producer(&self) -> Kid {
+        Kid(Digest::ZERO)
+    }
+
+    fn sign(&mut self, event: Vec<u8>) -> Result<Vec<u8>, String> {
+        Ok(event)
+    }
+
+    fn top(&mut self, _stream: u32) -> Result<u64, String> {
+        self.0 = true;
+        Ok(0)
+    }
+}
+
+#[test]
+fn a_gateway_asks_the_chain_when_the_metadata_of_its_offset_is_not_utf8() {
+    let broker = broker(&[wanted("alerts", 1)]);
+    let source = "{ topic = 'alerts', number = 0, to = 'ai.anomalies.v1', format = 'ocsf' }";
+    let settings = Settings::read(&format!("network = 'n'\ntenant = 'acme'\nsource = [{source}]")).unwrap();
+    let mut offsets = TopicPartitionList::new();
+    let mut offset = offsets.add_partition("alerts", 0);
+    offset.set_offset(Offset::Offset(0)).unwrap();
+    offset.set_metadata("mangled");
+    let mut config = ClientConfig::new();
+    config.set("bootstrap.servers", broker.address()).set("group.id", &settings.group);
+    config.create::<BaseConsumer>().unwrap().commit(&offsets, CommitMode::Sync).unwrap();
+
+    let mut gateway = Gateway::new(&altered(&broker, b"mangled", b"\xffangled"), &settings, "one").unwrap();
+    let (mut asked, begun) = (Asked(false), Instant::now());
+    while !asked.0 {
+        gateway = gateway.round(&mut asked).unwrap();
+        assert!(begun.elapsed() < PATIENCE, "the gateway got no partition");
+    }
+}
+
+#[test]
+fn a_loss_in_a_partition_beyond_the_limit_does_not_invalidate_reports() {
+    let chain = Chain::new();
+    let mut follower = Follower::new(Records::new(chain.topics, Followed::new(chain.world.trusted), [], 1));
+    for number in [0, PARTITIONS_MAX] {
+        follower.lost(Partition { topic: SOURCES_FROM, number }, 5);
+    }
+    let reported: Vec<_> = follower.report().unwrap().iter().map(|end| end.partition).collect();
+    assert_eq!(reported, [0]);
+}
