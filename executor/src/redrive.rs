@@ -149,7 +149,9 @@ fn shows_gap(proof: &pb::GapProof, origin: &SignedEvent, recent: &Recent) -> boo
     in_log && was_unused(places, origin)
 }
 
-fn was_unused(places: &Places, origin: &SignedEvent) -> bool {
+/// Whether these closed places hold that of an event, and no event had used it.
+#[must_use]
+pub fn was_unused(places: &Places, origin: &SignedEvent) -> bool {
     let event = origin.event();
     let within = (places.first.get()..=places.last.get()).contains(&event.seq);
     let here = places.kid == origin.producer() && places.stream == event.stream && within;

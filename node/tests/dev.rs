@@ -1,6 +1,7 @@
 //! `cybermesh dev` as people use it: a cluster with a broker, asked by the commands that it names.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
 
+mod by_hand;
 mod common;
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
@@ -14,8 +15,11 @@ use cybermesh::SetupError;
 use cybermesh::client::Endpoints;
 use cybermesh::home::open_keys;
 use cybermesh::produce::Producer;
+use cybermesh_executor::rows::CHUNK_PLACES;
+use cybermesh_executor::window::SPAN;
 use cybermesh_ingest::kafka::{Connection, Sender};
 use cybermesh_ingest::source::{Record, letter};
+use cybermesh_keys::Signer as _;
 use cybermesh_proto::message::pb::event::v1::{Event, Trace};
 use cybermesh_proto::{Code, Refusal};
 use serde_json::Value;
@@ -28,25 +32,30 @@ struct Dev {
     process: Child,
     folder: TempDir,
     endpoints: Endpoints,
+    /// The output up to the last suggested command.
+    printed: String,
 }
 
 impl Dev {
     /// Each test begins at a port of its own.
     fn start(port: &str) -> Self {
+        Self::start_with(port, &[])
+    }
+
+    fn start_with(port: &str, options: &[&str]) -> Self {
         let folder = TempDir::new().unwrap();
         let mut command = Command::new(env!("CARGO_BIN_EXE_cybermesh"));
         let command = command.args(["dev", "--port", port, "--dir"]).arg(folder.path().join("cluster"));
-        let mut process = command.stdout(Stdio::piped()).spawn().unwrap();
+        let mut process = command.args(options).stdout(Stdio::piped()).spawn().unwrap();
         let mut words = BufReader::new(process.stdout.take().unwrap());
-        let mut line = String::new();
-        while !line.contains("CYBERMESH_HOME") {
-            line.clear();
-            assert_ne!(words.read_line(&mut line).unwrap(), 0, "it ended by itself");
+        let mut printed = String::new();
+        while !printed.contains("cybermesh bench") {
+            assert_ne!(words.read_line(&mut printed).unwrap(), 0, "it ended by itself: {printed}");
         }
         // What it says later is read, or it would stand still.
         std::thread::spawn(move || words.read_to_string(&mut String::new()));
         let endpoints = std::fs::read(folder.path().join("cluster").join(Endpoints::FILE)).unwrap();
-        Self { process, folder, endpoints: Endpoints::from_json(&endpoints).unwrap() }
+        Self { process, folder, printed, endpoints: Endpoints::from_json(&endpoints).unwrap() }
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -159,19 +168,25 @@ fn dead_letters_are_found_shown_and_tried_again() {
     let shown = dev.ask(&["dlq", "inspect", &text(&letter["letter"])]);
     assert!(text(&shown["by_now"]).starts_with("event.applied"), "{shown}");
 
-    // Written again, what is no event fails again; of its two letters one is tried the next time.
-    let again = ["dlq", "retry", "--all", "--code", "event.unsigned"];
-    for letters in [2, 3] {
-        assert_eq!(dev.ask(&again)["result"], "records written again: 1");
-        let count = format!("{letters} dead letters");
-        dev.until(&["dlq", "stats", "--code", "event.unsigned"], |answer| answer["result"] == count.as_str());
-    }
+    let listed = dev.ask(&["dlq", "list", "--code", "authn.deny.signature"]);
+    assert_eq!(listed["letters"][0]["outcome"], "event.applied", "{listed}");
+
+    // A record without an event is written again only by name, and fails again. Its two letters count once.
+    let again = dev.ask(&["dlq", "retry", &text(&with("event.unsigned")["letter"])]);
+    assert_eq!(again["result"], "records written again: 1");
+    dev.until(&["dlq", "stats", "--code", "event.unsigned"], |answer| answer["result"] == "2 dead letters");
+    let all = dev.ask(&["dlq", "retry", "--all"]);
+    assert!(all["result"] == "records written again: 0" && text(&all["skipped"]).starts_with("1:"), "{all}");
+    let purged = dev.ask(&["dlq", "purge", "--older-than", "1m"]);
+    assert_eq!(purged["error"], "the broker of `cybermesh dev` cannot delete records");
 
     // A rejected event has used its number: it takes an order, and a cause that is gone.
     dev.ask(&["keys", "new", "ops.key", "--role", "service", "--open-keys"]);
     dev.agree(&["keys", "register", "ops.key.pub", "--tenant", "acme", "--subject", "ops"]);
     let order = ["dlq", "retry", &text(&with("event.dated_ahead")["letter"]), "--key", "ops.key"];
-    assert_eq!(dev.ask(&order)["orders"][0]["outcome"], "redrive.rejected");
+    let rejected = &dev.ask(&order)["orders"][0];
+    assert_eq!(rejected["outcome"], "redrive.rejected");
+    assert!(text(&rejected["because"]).contains("event.dated_ahead"), "{rejected}");
     dev.agree(&["gov", "propose", "change-parameters", "ahead_ms=3600000"]);
     assert_eq!(dev.ask(&order)["orders"][0]["outcome"], "redrive.applied");
 
@@ -192,6 +207,54 @@ fn dead_letters_are_found_shown_and_tried_again() {
     let outcomes: Vec<_> =
         timeline["events"].as_array().unwrap().iter().map(|one| text(&one["outcome"]["code"])).collect();
     assert_eq!(outcomes, ["event.dated_ahead", "redrive.applied"]);
+
+    an_event_whose_place_was_closed_is_redriven(&dev, &sender, producer);
+    a_gateway_that_does_not_fit_the_chain_ends_and_logs_why(&dev);
+}
+
+fn an_event_whose_place_was_closed_is_redriven(dev: &Dev, sender: &Sender, mut producer: Producer) {
+    let stream = format!("{}/7", producer.keys.bundle().kid());
+    let mut send = |seq, subject| {
+        producer.seq = seq;
+        let value = Some(producer.sign(Event { stream: 7, ..finding(subject, 0) }).unwrap());
+        sender
+            .send("ai.anomalies.v1", &Record { key: Some(vec![7]), value, ..Record::default() }, 0)
+            .unwrap();
+    };
+    // The window leaves a chunk at once if half of its places are used. Place 1 stays unused.
+    for seqs in [2..=CHUNK_PLACES / 2 + 1, SPAN + 1..=SPAN + 1] {
+        seqs.clone().for_each(|seq| send(seq, "198.51.100.3"));
+        dev.until(&["state", "get", "stream", &stream], |answer| answer["highest_seq"] == *seqs.end());
+    }
+    send(1, "198.51.100.4");
+    send(2, "198.51.100.5");
+    dev.until(&["dlq", "list", "--code", "event.seq_used"], |answer| {
+        ["198.51.100.4", "198.51.100.5"].iter().all(|subject| answer.to_string().contains(subject))
+    });
+    let tried = dev.ask(&["dlq", "retry", "--all", "--code", "event.seq_used", "--key", "ops.key"]);
+    assert!(tried["orders"][0]["because"].to_string().contains("its number was used"), "{tried}");
+    assert_eq!(tried["orders"][1]["outcome"], "redrive.applied", "{tried}");
+}
+
+fn a_gateway_that_does_not_fit_the_chain_ends_and_logs_why(dev: &Dev) {
+    dev.ask(&["keys", "new", "unknown.key", "--open-keys"]);
+    for (network, tenant, key, why) in [
+        ("cybermesh", "other", "producers/edge-1.key", "tenant other, but the key is registered for acme"),
+        ("other", "acme", "producers/edge-1.key", "network other, but the key is registered for cybermesh"),
+        ("cybermesh", "acme", "unknown.key", "is not registered"),
+    ] {
+        let source = "{ topic = 'alerts', number = 0, to = 'ai.anomalies.v1', format = 'ocsf' }";
+        let settings = format!("network = '{network}'\ntenant = '{tenant}'\nsource = [{source}]");
+        std::fs::write(dev.path("gateway.toml"), settings).unwrap();
+        let mut command = Command::new(env!("CARGO_BIN_EXE_cybermesh"));
+        command.args(["gateway", "--config", "gateway.toml", "--key", key]).current_dir(dev.path(""));
+        let mut gateway = command.env_clear().stderr(Stdio::piped()).spawn().unwrap();
+        let mut log = BufReader::new(gateway.stderr.take().unwrap()).lines().map(Result::unwrap);
+        let first = log.find(|line| line.contains("gateway_")).unwrap_or_default();
+        gateway.kill().unwrap();
+        gateway.wait().unwrap();
+        assert!(first.contains("gateway_stopped") && first.contains(why), "{first}");
+    }
 }
 
 #[test]

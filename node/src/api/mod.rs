@@ -7,7 +7,7 @@
 //! **Refuses**: to listen anywhere but on loopback without TLS and an authority for clients; to answer from a node that has
 //! halted; every request beyond its limit.
 //!
-//! **Limits**: 256 connections, and the constants beside each call. Reads wait for a place, at most 16 at once, so that askers
+//! **Limits**: 256 connections, 128 MiB for their requests and answers, and the constants beside each call. Reads wait for a place, at most 16 at once, so that askers
 //! never take the disk from agreement.
 //!
 //! **After a crash** nothing of it is left: whoever has no outcome asks again by the item's identity, or sends the same bytes.
@@ -17,7 +17,9 @@
 //!                                             └▶ door ─▶ engine        what is handed in
 //! ```
 
+mod audit_leaves;
 mod bearing;
+mod budget;
 mod certificate;
 mod chain;
 pub(crate) mod crowd;
@@ -27,6 +29,7 @@ mod items;
 mod link;
 mod listener;
 mod load;
+mod metered;
 mod named;
 mod node;
 mod outbound;

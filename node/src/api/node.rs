@@ -2,16 +2,17 @@
 
 use std::sync::Arc;
 
-use cybermesh_engine::{Standing, Submitter};
+use cybermesh_engine::Standing;
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
+use super::budget::Account;
 use super::reads::{Cost, Reads};
 use super::{PeerList, chain, items, load, pb};
 
-/// 16 answers of a stream that its reader has not taken: then the stream waits.
-const UNREAD_MAX: usize = 16;
+/// One answer of a stream that its reader has not taken: then the stream waits.
+const UNREAD_MAX: usize = 1;
 
 pub(super) struct Service {
     pub(super) reads: Arc<Reads>,
@@ -20,9 +21,9 @@ pub(super) struct Service {
     pub(super) ending: watch::Receiver<bool>,
 }
 
-/// Who asks, as the connection says.
-fn client<T>(request: &Request<T>) -> Submitter {
-    request.extensions().get().copied().unwrap_or(Submitter::Connection(u64::MAX))
+/// The account of the connection that a request came over.
+fn account<T>(request: &Request<T>) -> Result<Arc<Account>, Status> {
+    request.extensions().get().cloned().ok_or_else(|| Status::internal("the connection has no account"))
 }
 
 type Answer<T> = Result<Response<T>, Status>;
@@ -67,10 +68,21 @@ impl pb::node_server::Node for Service {
     async fn decisions(&self, request: Request<pb::DecisionsRequest>) -> Answer<Self::DecisionsStream> {
         let (answers, stream) = mpsc::channel(UNREAD_MAX);
         let (reads, ending) = (Arc::clone(&self.reads), self.ending.clone());
+        let unread = account(&request)?.charge(0);
         let from = request.into_inner().from_height;
         // Ends with its reader, or with the service.
-        tokio::spawn(async move { chain::follow(&reads, from, &answers, ending).await });
+        tokio::spawn(async move {
+            tokio::select! {
+                () = chain::follow(&reads, from, &answers, unread, ending) => {}
+                () = answers.closed() => {}
+            }
+        });
         Ok(Response::new(ReceiverStream::new(stream)))
+    }
+
+    async fn audit_leaves(&self, request: Request<pb::AuditLeavesRequest>) -> Answer<pb::AuditLeavesReply> {
+        let request = request.into_inner();
+        self.reads.run(Cost::Rows, move |as_of| as_of.audit_leaves(&request)).await.map(Response::new)
     }
 
     async fn row(&self, request: Request<pb::RowRequest>) -> Answer<pb::RowReply> {
@@ -93,15 +105,14 @@ impl pb::node_server::Node for Service {
     }
 
     async fn submit(&self, request: Request<pb::SubmitRequest>) -> Answer<pb::SubmitReply> {
-        items::submit(&self.reads, client(&request), request.into_inner()).await.map(Response::new)
+        items::submit(&self.reads, account(&request)?.client, request.into_inner()).await.map(Response::new)
     }
 
     async fn load(&self, request: Request<Streaming<pb::LoadRequest>>) -> Answer<Self::LoadStream> {
         let (answers, stream) = mpsc::channel(UNREAD_MAX);
         let (reads, ending) = (Arc::clone(&self.reads), self.ending.clone());
         // Ends with its reader, or with the service.
-        let client = client(&request);
-        tokio::spawn(load::run(reads, client, request.into_inner(), answers, ending));
+        tokio::spawn(load::run(reads, account(&request)?, request.into_inner(), answers, ending));
         Ok(Response::new(ReceiverStream::new(stream)))
     }
 }

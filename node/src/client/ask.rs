@@ -2,6 +2,7 @@
 
 use cybermesh_executor::subject::Subject;
 use cybermesh_proto::agree::{Block, Decision, Handover, Item, ItemKind};
+use cybermesh_proto::audit::AuditLeaf;
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::merkle::verify_inclusion;
@@ -137,19 +138,31 @@ impl Client {
     /// The rules that bear on a subject, those of the narrowest one first. Each is proven; that none is missing is not.
     pub async fn rules(&mut self, subject: &Subject) -> Result<(Decision, Vec<StateProof>), AskError> {
         let (kind, value) = (subject.kind.as_str().to_owned(), subject.value.as_str().to_owned());
-        let answer = self.node.rules(pb::RulesRequest { kind, value, height: 0 }).await;
-        let reply = self.answered(answer)?;
-        let (decision, rows) = self.proven_rows(&reply, 0).await?;
+        let mut request = pb::RulesRequest { kind, value, ..pb::RulesRequest::default() };
         let ranges = bearing(subject);
-        let place = |row| {
+        let place = |row: &StateProof| {
             let range = ranges.iter().position(|range| is_inside(row, range))?;
-            Some((range, row.key.as_slice()))
+            Some((range, row.key.as_slice().to_vec()))
         };
-        let places: Option<Vec<_>> = rows.iter().map(place).collect();
-        if places.is_some_and(|places| places.is_sorted_by(|one, next| one < next)) {
-            Ok((decision, rows))
-        } else {
-            Err(self.other("a rule twice, or one that does not bear on the subject"))
+        let mut rules = Vec::new();
+        // The loop ends: each page has to add a proven row of one and the same height.
+        loop {
+            let answer = self.node.rules(request.clone()).await;
+            let reply = self.answered(answer)?;
+            let (decision, rows) = self.proven_rows(&reply, request.height).await?;
+            let places: Option<Vec<_>> = rules.last().into_iter().chain(&rows).map(place).collect();
+            if !places.is_some_and(|places| places.is_sorted_by(|one, next| one < next)) {
+                return Err(self.other("a rule twice, or one that does not bear on the subject"));
+            }
+            rules.extend(rows);
+            if reply.next.is_empty() {
+                return Ok((decision, rules));
+            }
+            if reply.proofs.is_empty() {
+                return Err(self.other("an empty page of rules that is not the last one"));
+            }
+            request.height = decision.height.get();
+            request.from = reply.next;
         }
     }
 
@@ -178,6 +191,30 @@ impl Client {
         let block =
             if reply.block.is_empty() { None } else { Some(self.checked(block(&reply.block, &decision))?) };
         Ok(BlockFacts { decision, block, items })
+    }
+
+    /// Leaves of the audit log from an index on, and the path of the last one; none behind its end. A limit of 0 is the node's own.
+    pub async fn audit_leaves(
+        &mut self,
+        from_index: u64,
+        limit: u32,
+    ) -> Result<(Decision, Vec<AuditLeaf>, Vec<Digest>), AskError> {
+        let answer = self.node.audit_leaves(pb::AuditLeavesRequest { from_index, limit, height: 0 }).await;
+        let reply = self.answered(answer)?;
+        let decision = self.prove(reply.decision.as_ref(), 0).await?;
+        let leaves: Vec<AuditLeaf> =
+            self.checked(reply.leaves.iter().map(|leaf| decode_canonical(leaf)).collect())?;
+        let path = self.checked(proofs::path(&reply.path))?;
+        let log = &decision.audit_log;
+        let index = from_index.saturating_add(leaves.len().saturating_sub(1) as u64);
+        let included = match leaves.last() {
+            Some(last) => verify_inclusion(&last.hash(), index, log.size.get(), &path, &log.root).is_ok(),
+            None => from_index >= log.size.get(),
+        };
+        if !included || !leaves.is_sorted_by(|one, next| next.previous == one.hash()) {
+            return Err(self.other("other leaves than the audit log holds"));
+        }
+        Ok((decision, leaves, path.to_vec()))
     }
 
     /// What became of an item, with its receipt; of a rejected event, the redrive that gave it its effect. Nothing if the node knows of no certified outcome within so many ms.

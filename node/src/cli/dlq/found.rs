@@ -1,5 +1,7 @@
 //! Dead letters as Kafka has them. Nothing about them is proven.
 
+use std::collections::BTreeMap;
+
 use clap::Args;
 use cybermesh_ingest::kafka::{Connection, KafkaError, Place, scan};
 use cybermesh_ingest::source::{Record, open_letter, signed_event};
@@ -7,16 +9,20 @@ use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::message::pb::control::v1::DeadLetter;
 use cybermesh_proto::message::record_from_bytes;
 use cybermesh_proto::{Code, ItemId};
+use futures::{StreamExt as _, stream};
 use prost::Message as _;
 
 use super::Brokers;
+use crate::api::pb;
 use crate::cli::failure::Failure;
-use crate::cli::nodes::Cluster;
+use crate::cli::nodes::{Cluster, wait};
 
 /// Letters about records that no block took.
 pub(super) const LETTERS: [&str; 3] = ["ai.anomalies.v1.dlq", "ai.evidence.v1.dlq", "ai.policy.v1.dlq"];
 /// Events that a block rejected.
 const REJECTED: &str = "control.dlq.v1";
+/// 32 questions to a node are under way at once.
+const QUESTIONS_MAX: usize = 32;
 
 /// A dead letter.
 pub(in crate::cli) struct Found {
@@ -134,4 +140,25 @@ pub(in crate::cli) fn about(connection: &Connection, id: ItemId) -> Result<Optio
         }
     })?;
     Ok(newest)
+}
+
+/// The outcomes that a node names for these events, without proofs.
+pub(super) fn outcomes(
+    cluster: &Cluster,
+    events: impl Iterator<Item = ItemId>,
+) -> Result<BTreeMap<ItemId, Code>, Failure> {
+    wait(async {
+        let node = cluster.client().await?.calls().clone();
+        let one = async |event: ItemId| {
+            let request = pb::ItemRequest { id: event.0.as_bytes().to_vec(), ..pb::ItemRequest::default() };
+            let ended = node.clone().item(request).await.ok()?.into_inner().ended?;
+            Some((event, Code::from_number(ended.outcome.try_into().ok()?)?))
+        };
+        Ok(stream::iter(events)
+            .map(one)
+            .buffer_unordered(QUESTIONS_MAX)
+            .filter_map(async |one| one)
+            .collect()
+            .await)
+    })
 }

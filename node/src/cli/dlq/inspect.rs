@@ -40,6 +40,7 @@ pub(super) fn inspect(arguments: &Inspect) -> Result<Answer, Failure> {
             );
             answer
                 .fact("event", id.to_string())
+                .field("event_id", id.to_string())
                 .fact("type", told.r#type.clone())
                 .fact("subject", format!("{} {}", told.entity_kind, told.entity_value))
                 .fact("producer", event.producer().to_string())

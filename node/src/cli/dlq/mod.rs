@@ -3,6 +3,9 @@
 //! They are read from Kafka as they stand there, and nobody has proven them: [`inspect`] asks a node what is true. A record is tried
 //! again by writing it once more; a rejected event has used its number, and takes an operator's order ([`redrive`]).
 
+// Numbers come from a broker here, and an overflow would end the process.
+#![deny(clippy::arithmetic_side_effects, clippy::indexing_slicing)]
+
 mod brokers;
 mod found;
 mod inspect;
@@ -13,7 +16,7 @@ use std::collections::BTreeMap;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use clap::{Args, Subcommand};
-use cybermesh_ingest::kafka::purge;
+use cybermesh_ingest::kafka::{is_embedded, purge};
 
 pub(super) use brokers::Brokers;
 pub(super) use found::{Found, about};
@@ -22,20 +25,20 @@ pub(super) use inspect::facts;
 use super::failure::Failure;
 use super::nodes::{Nodes, wait};
 use super::output::{Answer, utc_from_ms};
-use found::{LETTERS, Which};
+use found::{LETTERS, Which, outcomes};
 
 #[derive(Subcommand)]
 pub(super) enum Command {
     /// Count dead letters by topic and code.
     Stats(Stats),
-    /// List dead letters, the newest first.
+    /// List dead letters, the newest first, with the outcome that their events have by now.
     List(List),
     /// Show one, with what has become of its event since.
     Inspect(inspect::Inspect),
     /// Try them again.
     ///
     /// A record that no block took is written to its topic once more. An event that a block rejected is tried by an order that a
-    /// service's key signs, with the proof of its rejection.
+    /// service's key signs, with the proof of its rejection. So is an event that came after its place was closed.
     Retry(retry::Retry),
     /// Delete old letters about records that no block took. What blocks rejected stays: it is part of the chain's account.
     Purge(Purge),
@@ -85,7 +88,7 @@ fn stats(arguments: &Stats) -> Result<Answer, Failure> {
     let mut counts: BTreeMap<_, (u64, u64)> = BTreeMap::new();
     arguments.which.each(&arguments.nodes.find()?, |found| {
         let (count, newest) = counts.entry((found.place.topic, found.code)).or_default();
-        (*count, *newest) = (*count + 1, found.time_ms.max(*newest));
+        (*count, *newest) = (count.saturating_add(1), found.time_ms.max(*newest));
     })?;
     let sum: u64 = counts.values().map(|(count, _)| count).sum();
     let rows = counts
@@ -98,27 +101,41 @@ fn stats(arguments: &Stats) -> Result<Answer, Failure> {
 fn list(arguments: &List) -> Result<Answer, Failure> {
     let mut newest = BTreeMap::new();
     let mut count = 0_u64;
-    arguments.which.each(&arguments.nodes.find()?, |found| {
-        count += 1;
+    let cluster = arguments.nodes.find()?;
+    arguments.which.each(&cluster, |found| {
+        count = count.saturating_add(1);
         newest.insert((found.time_ms, found.name()), found);
         if newest.len() > arguments.limit {
             newest.pop_first();
         }
     })?;
+    // The letters are listed even while no node answers.
+    let outcomes = outcomes(&cluster, newest.values().filter_map(|found| Some(found.event.as_ref()?.id())));
     let row = |found: &Found| {
         let (id, about) = found.event.as_ref().map_or_else(Default::default, |event| {
             let told = event.event();
             (event.id().to_string(), format!("{} {}", told.entity_kind, told.entity_value))
         });
-        vec![utc_from_ms(found.time_ms), found.code.clone(), about, found.name(), id]
+        let now = match (&found.event, &outcomes) {
+            (None, _) => "no event",
+            (Some(_), Err(_)) => "unknown",
+            (Some(event), Ok(outcomes)) => outcomes.get(&event.id()).map_or("none known", |code| code.name()),
+        };
+        vec![utc_from_ms(found.time_ms), found.code.clone(), now.to_owned(), about, found.name(), id]
     };
     let rows = newest.values().rev().map(row).collect();
-    let columns = ["time", "code", "about", "letter", "event"];
+    let columns = ["time", "code", "outcome", "about", "letter", "event"];
     Ok(Answer::new(format!("{count} dead letters")).table("letters", &columns, rows))
 }
 
 fn tidy(arguments: &Purge) -> Result<Answer, Failure> {
     let connection = arguments.brokers.find(&arguments.nodes.find()?)?;
+    if is_embedded(&connection)? {
+        return Err(Failure::usage(
+            "the broker of `cybermesh dev` cannot delete records",
+            "use Apache Kafka for this; the letters of this broker go when `dev` ends",
+        ));
+    }
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
     let before = u64::try_from(now).unwrap_or(u64::MAX).saturating_sub(arguments.older_than);
     let topics = LETTERS.map(str::to_owned);

@@ -1,11 +1,14 @@
-//! The order to try a rejected event again: the proof of its rejection, signed by a service that may speak for its tenant.
+//! The order to try an event again: the proof of its rejection or of its closed place, signed by a service that may speak for its tenant.
 
-use cybermesh_executor::redrive::ATTEMPTS_MAX;
+use cybermesh_executor::redrive::{ATTEMPTS_MAX, was_unused};
 use cybermesh_executor::rows::{Redriven, decode, keys};
 use cybermesh_keys::{KeySet, Signer as _};
 use cybermesh_proto::agree::{Item, ItemKind};
+use cybermesh_proto::audit::AuditEntry;
 use cybermesh_proto::event::SignedEvent;
-use cybermesh_proto::message::pb::control::v1::{Redrive, RejectionProof, SignedRedrive, redrive::Proof};
+use cybermesh_proto::message::pb::control::v1::{
+    GapProof, Redrive, RejectionProof, SignedRedrive, redrive::Proof,
+};
 use cybermesh_proto::message::{redrive_signing_bytes, signature_list};
 use cybermesh_proto::receipt::{Grounds, Receipt};
 use cybermesh_proto::wire::{decode_canonical, encode_canonical};
@@ -18,14 +21,50 @@ use crate::client::{Client, Pause};
 /// 24 looks, 20 s at least, for a certified height above that of the rejection: at rest a block comes every 10 s.
 const LOOKS: u32 = 24;
 
+/// An event that only an order can give an effect.
+pub(super) struct Candidate {
+    pub(super) event: SignedEvent,
+    /// The code of its letter.
+    pub(super) code: String,
+    /// The index of the audit leaf that closed its place unused, if [`find_gaps`] found one.
+    pub(super) gap: Option<u64>,
+}
+
+impl Candidate {
+    /// Nodes give the same code for a place that another event has used, and for one that was closed.
+    fn needs_gap(&self) -> bool {
+        self.gap.is_none() && self.code == Code::EventSeqUsed.name()
+    }
+}
+
+/// Searches the audit log, once for all candidates, for the leaves that closed their places.
+pub(super) async fn find_gaps(client: &mut Client, candidates: &mut [Candidate]) -> Result<(), Failure> {
+    let mut index = 0;
+    while candidates.iter().any(Candidate::needs_gap) {
+        let (decision, leaves, _) = client.audit_leaves(index, 0).await?;
+        for leaf in leaves {
+            if let AuditEntry::GapClosed(places) = &leaf.entry {
+                for candidate in candidates.iter_mut().filter(|one| was_unused(places, &one.event)) {
+                    candidate.gap = Some(index);
+                }
+            }
+            index = index.saturating_add(1);
+        }
+        if index >= decision.audit_log.size.get() {
+            break;
+        }
+    }
+    Ok(())
+}
+
 /// The order about this event; none if one had its effect, or enough were tried.
 pub(super) async fn order(
     client: &mut Client,
     operator: &KeySet,
-    original: &[u8],
+    candidate: &Candidate,
 ) -> Result<Option<Item>, Failure> {
     let refused = |refusal| Failure::refused("this event cannot be tried again", refusal);
-    let event = SignedEvent::decode(original).map_err(refused)?;
+    let event = &candidate.event;
     let (stream, seq) = (event.event().stream, event.event().seq);
     let tried = client.row(keys::redriven(&event.producer(), stream, seq), 0).await?.proof.value;
     let tried = tried.map_or_else(|| Ok(Redriven::default()), |row| decode::<Redriven>(&[], row.as_slice()));
@@ -33,20 +72,37 @@ pub(super) async fn order(
     if tried.applied != 0 || tried.attempts >= ATTEMPTS_MAX {
         return Ok(None);
     }
-    let proof = rejection(client, &event).await?;
+    let proof = match candidate.gap {
+        Some(index) => Proof::Gap(gap(client, index).await?),
+        None if candidate.needs_gap() => {
+            return Err(refused(Refusal::new(
+                Code::RedriveProof,
+                "its number was used: sign it with a new one",
+            )));
+        }
+        None => Proof::Rejection(rejection(client, event).await?),
+    };
     let kid = operator.bundle().kid();
     let redrive = Redrive {
         chain: client.followed().genesis().chain().0.as_bytes().to_vec(),
         operator: kid.0.as_bytes().to_vec(),
-        origin: original.to_vec(),
+        origin: event.received().to_vec(),
         attempt: tried.attempts,
         transform: String::new(),
-        proof: Some(Proof::Rejection(proof)),
+        proof: Some(proof),
     };
     let redrive = redrive.encode_to_vec();
     let signatures = signature_list(kid, operator.sign(&redrive_signing_bytes(&redrive))?);
     let item = ItemKind::Redrive.item(SignedRedrive { redrive, signatures }.encode_to_vec());
     item.map(Some).ok_or_else(|| refused(Refusal::new(Code::WireTooLarge, "more than an item can hold")))
+}
+
+async fn gap(client: &mut Client, index: u64) -> Result<GapProof, Failure> {
+    let (decision, leaves, path) = client.audit_leaves(index, 1).await?;
+    let [leaf] = leaves.as_slice() else {
+        return Err(Failure::not_found(format!("{} has no audit leaf {index}: try again", client.name())));
+    };
+    Ok(GapProof { leaf: encode_canonical(leaf), index, height: decision.height.get(), path: steps(&path) })
 }
 
 async fn rejection(client: &mut Client, event: &SignedEvent) -> Result<RejectionProof, Failure> {

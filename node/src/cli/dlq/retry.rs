@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
+use std::thread::park_timeout;
 use std::time::{Duration, Instant};
 
 use clap::Args;
@@ -10,12 +11,12 @@ use cybermesh_ingest::source::Record;
 use cybermesh_keys::{KeyRole, KeySet};
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::hash::sha256;
-use cybermesh_proto::{Digest, ItemId};
+use cybermesh_proto::{Code, Digest, ItemId};
 use futures::{StreamExt as _, stream};
 
-use super::found::{About, Found, Which};
+use super::found::{About, Found, Which, outcomes};
+use super::redrive::Candidate;
 use super::{inspect, redrive};
-use crate::api::pb;
 use crate::cli::failure::Failure;
 use crate::cli::keys::PassphraseFile;
 use crate::cli::nodes::{Cluster, Nodes, wait};
@@ -30,16 +31,18 @@ const ATTEMPTS_MAX: u32 = 5;
 const TOGETHER: usize = 32;
 /// 60 s for an order to have its outcome, and for the broker to take what is left.
 const PATIENCE: Duration = Duration::from_secs(60);
+/// 20 ms between two looks for the broker's acknowledgements.
+const POLL: Duration = Duration::from_millis(20);
 
 #[derive(Args)]
 pub(in crate::cli) struct Retry {
     /// Names of letters, as `list` has them.
     #[arg(required_unless_present = "all")]
     letters: Vec<String>,
-    /// All that --topic and --code leave; of several letters about the same record, the newest.
+    /// All that --topic and --code leave; of several letters about the same record, the newest. Records without a readable event are skipped.
     #[arg(long, conflicts_with = "letters")]
     all: bool,
-    /// Key file of a service, for events that a block rejected.
+    /// Key file of a service, for events that a block rejected or whose place was closed.
     #[arg(long)]
     key: Option<PathBuf>,
     #[command(flatten)]
@@ -58,8 +61,13 @@ pub(super) fn retry(arguments: &Retry) -> Result<Answer, Failure> {
     if arguments.all {
         let newest = undecided(&cluster, newest(which, &cluster)?)?;
         which.each(&cluster, |found| {
-            if newest.contains(&found.name()) {
+            if !newest.contains(&found.name()) {
+                return;
+            }
+            if found.event.is_some() {
                 tries.take(found);
+            } else {
+                tries.unreadable = tries.unreadable.saturating_add(1);
             }
         })?;
     }
@@ -71,12 +79,14 @@ pub(super) fn retry(arguments: &Retry) -> Result<Answer, Failure> {
     let answer = match keys {
         _ if rejected.is_empty() => answer,
         Some(keys) => orders(answer, &cluster, &keys, rejected)?,
-        None => {
-            answer.fact("left", format!("{} rejected events: they take --key of a service", rejected.len()))
-        }
+        None => answer.fact(
+            "left",
+            format!("{} rejected or late events: they take --key of a service", rejected.len()),
+        ),
     };
     let others = [
         ("too large", tries.cut, "only their beginning is kept"),
+        ("skipped", tries.unreadable, "they hold no readable event, and would fail again"),
         ("given up", tries.tired, "tried 5 times"),
     ];
     let others = others.into_iter().filter(|(_, count, _)| *count > 0);
@@ -105,26 +115,12 @@ fn newest(which: &Which, cluster: &Cluster) -> Result<Vec<Newest>, Failure> {
     Ok(newest.into_values().map(|(_, one)| one).collect())
 }
 
-/// Leaves out whose event has an outcome by now. That is a node's word: written once more, a record does no harm.
+/// Leaves out letters whose event has an outcome by now. That is a node's word: written once more, a record does no harm.
 fn undecided(cluster: &Cluster, letters: Vec<Newest>) -> Result<BTreeSet<String>, Failure> {
-    wait(async {
-        let node = cluster.client().await?.calls().clone();
-        let one = async |(name, event): Newest| {
-            let Some(event) = event else { return Some(name) };
-            let request = pb::ItemRequest { id: event.0.as_bytes().to_vec(), ..pb::ItemRequest::default() };
-            let found = node.clone().item(request).await;
-            found
-                .is_ok_and(|found| found.into_inner().ended.is_some())
-                .then_some(())
-                .map_or(Some(name), |()| None)
-        };
-        Ok(stream::iter(letters)
-            .map(one)
-            .buffer_unordered(TOGETHER)
-            .filter_map(async |one| one)
-            .collect()
-            .await)
-    })
+    let outcomes = outcomes(cluster, letters.iter().filter_map(|(_, event)| *event))?;
+    // A late copy that a block passed over has had no effect: its place may be a closed one.
+    let is_open = |event: ItemId| outcomes.get(&event).is_none_or(|code| *code == Code::EventSeqUsed);
+    Ok(letters.into_iter().filter(|(_, event)| event.is_none_or(is_open)).map(|(name, _)| name).collect())
 }
 
 /// How often a record was tried again.
@@ -140,8 +136,10 @@ struct Tries {
     sent: usize,
     written: usize,
     failed: Option<KafkaError>,
-    /// Rejected events, as they were received.
-    rejected: Vec<Vec<u8>>,
+    /// Events that take an order.
+    rejected: Vec<Candidate>,
+    /// Letters without an event.
+    unreadable: u32,
     /// Not kept whole.
     cut: u32,
     /// Tried often enough.
@@ -150,20 +148,37 @@ struct Tries {
 
 impl Tries {
     const fn new(sender: Sender) -> Self {
-        Self { sender, sent: 0, written: 0, failed: None, rejected: Vec::new(), cut: 0, tired: 0 }
+        Self {
+            sender,
+            sent: 0,
+            written: 0,
+            failed: None,
+            rejected: Vec::new(),
+            unreadable: 0,
+            cut: 0,
+            tired: 0,
+        }
     }
 
     fn take(&mut self, found: Found) {
+        let takes_order =
+            matches!(found.about, About::Rejected(_)) || found.code == Code::EventSeqUsed.name();
+        if takes_order && let Some(event) = found.event {
+            self.rejected.push(Candidate { event, code: found.code, gap: None });
+            return;
+        }
         match found.about {
-            About::Rejected(original) => self.rejected.push(original),
-            About::Record { whole: Some(_), .. } => self.cut += 1,
-            About::Record { record, .. } if attempts(&record) >= ATTEMPTS_MAX => self.tired += 1,
+            About::Rejected(_) => self.unreadable = self.unreadable.saturating_add(1),
+            About::Record { whole: Some(_), .. } => self.cut = self.cut.saturating_add(1),
+            About::Record { record, .. } if attempts(&record) >= ATTEMPTS_MAX => {
+                self.tired = self.tired.saturating_add(1)
+            }
             About::Record { stood, mut record, .. } => {
-                let next = attempts(&record) + 1;
+                let next = attempts(&record).saturating_add(1);
                 record.headers.retain(|(name, _)| name != ATTEMPT);
                 record.headers.push((ATTEMPT.to_owned(), Some(next.to_string().into_bytes())));
                 let sent = self.sender.send(&stood.topic, &record, self.sent);
-                self.sent += 1;
+                self.sent = self.sent.saturating_add(1);
                 self.failed = self.failed.take().or(sent.err());
                 self.hear();
             }
@@ -172,7 +187,7 @@ impl Tries {
 
     fn hear(&mut self) {
         for (_, written) in self.sender.acknowledged() {
-            self.written += usize::from(written.is_ok());
+            self.written = self.written.saturating_add(written.is_ok().into());
             self.failed = self.failed.take().or(written.err());
         }
     }
@@ -181,6 +196,7 @@ impl Tries {
     fn written(&mut self) -> Result<usize, Failure> {
         let begun = Instant::now();
         while self.written < self.sent && self.failed.is_none() && begun.elapsed() < PATIENCE {
+            park_timeout(POLL);
             self.hear();
         }
         self.failed.take().map_or(Ok(self.written), |error| Err(error.into()))
@@ -197,19 +213,41 @@ fn service(file: &Path, passphrase: &PassphraseFile) -> Result<KeySet, Failure> 
 }
 
 /// Orders each event to be tried again, and counts what came of it.
-fn orders(answer: Answer, cluster: &Cluster, keys: &KeySet, events: Vec<Vec<u8>>) -> Result<Answer, Failure> {
+fn orders(
+    answer: Answer,
+    cluster: &Cluster,
+    keys: &KeySet,
+    mut events: Vec<Candidate>,
+) -> Result<Answer, Failure> {
     let outcomes = wait(async {
-        let one = async |original: Vec<u8>| {
-            let order = redrive::order(&mut cluster.client().await?, keys, &original).await?;
-            let Some(order) = order else { return Ok("needless") };
+        redrive::find_gaps(&mut cluster.client().await?, &mut events).await?;
+        let one = async |candidate: Candidate| {
+            let order = redrive::order(&mut cluster.client().await?, keys, &candidate).await?;
+            let Some(order) = order else {
+                return Ok(("needless", "it was applied already, or tried 5 times".to_owned()));
+            };
             let sent = send(&cluster.channels, &cluster.nodes, cluster.chain, &order, PATIENCE).await?;
-            Ok::<_, Failure>(sent.proven.verdict.outcome.name())
+            let outcome = sent.proven.verdict.outcome;
+            Ok::<_, Failure>((outcome.name(), because(outcome, &candidate)))
         };
         Ok(stream::iter(events).map(one).buffer_unordered(TOGETHER).collect::<Vec<_>>().await)
     })?;
     let mut counts: BTreeMap<_, u64> = BTreeMap::new();
-    // One that cannot be ordered hides no other: anybody may have written it.
-    outcomes.into_iter().for_each(|one| *counts.entry(one.unwrap_or("not ordered")).or_default() += 1);
-    let rows = counts.into_iter().map(|(code, count)| vec![code.to_owned(), count.to_string()]);
-    Ok(answer.table("orders", &["outcome", "events"], rows.collect()))
+    for outcome in outcomes {
+        // One that cannot be ordered hides no other: anybody may have written it.
+        let count = counts.entry(outcome.unwrap_or_else(|why| ("not ordered", why.to_string()))).or_default();
+        *count = count.saturating_add(1);
+    }
+    let rows = counts.into_iter().map(|((code, why), count)| vec![code.to_owned(), count.to_string(), why]);
+    Ok(answer.table("orders", &["outcome", "events", "because"], rows.collect()))
+}
+
+/// The chain keeps no reason for a rejected redrive. The first rejection names the likely one.
+fn because(outcome: Code, candidate: &Candidate) -> String {
+    match Code::ALL.iter().find(|code| code.name() == candidate.code) {
+        Some(first) if outcome == Code::RedriveRejected && candidate.gap.is_none() => {
+            format!("first rejected with {first}: {}", first.meaning())
+        }
+        _ => outcome.meaning().to_owned(),
+    }
 }
