@@ -1,6 +1,7 @@
 //! Who signs for the gateway, and asks the chain for it.
 
-use cybermesh_executor::rows::{Stream, decode};
+use cybermesh_executor::rows::{KeyRow, Stream, decode};
+use cybermesh_ingest::gateway::Settings;
 use cybermesh_ingest::kafka::Notary;
 use cybermesh_keys::{KeySet, Signer as _};
 use cybermesh_proto::Kid;
@@ -8,12 +9,50 @@ use cybermesh_proto::event::{SignedEvent, event_signing_bytes};
 use cybermesh_proto::message::signature_list;
 
 use crate::api::Named;
+use crate::cli::failure::Failure;
 use crate::cli::nodes::{Cluster, wait};
 
 /// The key, and the way to the nodes.
 pub(super) struct Desk {
     pub(super) keys: KeySet,
     pub(super) cluster: Cluster,
+}
+
+impl Desk {
+    /// Refuses a key, tenant or network with which every event would become a dead letter. False if no node answers.
+    pub(super) fn check_registration(&self, settings: &Settings) -> Result<bool, Failure> {
+        let kid = self.producer();
+        let asked = wait(async {
+            let mut client = self.cluster.client().await?;
+            let network = client.followed().genesis().genesis().network.as_str().to_owned();
+            Ok((network, client.row(Named::Key(kid).key(), 0).await?))
+        });
+        let (network, stated) = match asked {
+            Ok(answer) => answer,
+            Err(error) => {
+                tracing::warn!(event = "gateway_unchecked", %error);
+                return Ok(false);
+            }
+        };
+        let row = stated.proof.value.and_then(|value| decode::<KeyRow>(&[], value.as_slice()).ok());
+        let Some(row) = row.filter(|row| row.at(stated.decision.height).is_some()) else {
+            let what = format!("the key {kid} is not registered, or was revoked");
+            return Err(Failure::usage(what, "have a key registered: `cybermesh keys register`"));
+        };
+        let pairs = [
+            ("network", &settings.network, network.as_str()),
+            ("tenant", &settings.tenant, row.tenant.as_str()),
+        ];
+        for (name, configured, registered) in pairs {
+            if configured != registered {
+                let what = format!(
+                    "--config names the {name} {configured}, but the key is registered for {registered}"
+                );
+                return Err(Failure::usage(what, format!("write {name} = \"{registered}\" there")));
+            }
+        }
+        Ok(true)
+    }
 }
 
 impl Notary for Desk {

@@ -1,5 +1,8 @@
 //! `cybermesh gateway`: signs for detectors that cannot, whose records stand on plain topics.
 
+// Numbers come from a broker here, and an overflow would end the process.
+#![deny(clippy::arithmetic_side_effects, clippy::indexing_slicing)]
+
 mod desk;
 mod serve;
 

@@ -47,12 +47,20 @@ pub(super) fn serve(arguments: &Gateway, settings: Settings, key: &Path) -> Resu
         asked_to_end(false).await;
         drop(held);
     });
-    post.members(&mut Desk { keys, cluster }, &end)
+    let ended = post.members(&mut Desk { keys, cluster }, &end);
+    match &ended {
+        Ok(_) => tracing::info!(event = "gateway_stopped"),
+        Err(error) => tracing::error!(event = "gateway_stopped", %error),
+    }
+    ended
 }
 
 impl Post {
     fn members(&self, desk: &mut Desk, end: &Receiver<()>) -> Result<Answer, Failure> {
+        // A gateway that knows its numbers goes on while the nodes are away.
+        let mut checked = false;
         loop {
+            checked = checked || desk.check_registration(&self.settings)?;
             match self.member(desk, end) {
                 Ok(()) => break,
                 Err(error @ GatewayError::Streams(_)) => {
