@@ -29,34 +29,43 @@ class Message:
 
 
 def follow_stream(nodes: list, path: str, last: str | None = None, tls=None):
-    """Yields messages for ever, from behind `last` on. Raises `HTTPError` where a node refuses the question itself.
+    """Yields messages for ever, from behind `last` on. Raises `HTTPError` if all nodes refuse the question, or one calls it invalid.
 
     `tls` is an `ssl.SSLContext` with the client's certificate, for nodes on other machines.
     """
+    refusals = 0
     for node in cycle(nodes):
         headers = {"Accept": "text/event-stream"} | ({"Last-Event-ID": last} if last else {})
         try:
             with urlopen(Request(node + path, headers=headers), timeout=SILENCE_S, context=tls) as answer:
-                for message in _messages(answer):
-                    if message.event == "lagged":
+                refusals = 0
+                for fields in _blocks(answer):
+                    # An id without data moves the place, too: the stream may break before its first message.
+                    last = fields.get("id") or last
+                    event = fields.get("event", "message")
+                    if event in ("lagged", "ended"):
                         break
-                    last = message.id
-                    yield message
+                    if "data" in fields:
+                        yield Message(last, event, json.loads(fields["data"]))
         except HTTPError as refused:
-            if refused.code < 500:
+            # One node may be behind, or keep less of the past than the next. A busy one is asked again.
+            refusals = 0 if refused.code >= 500 or refused.code in (408, 429) else refusals + 1
+            if refused.code == 400 or refusals == len(nodes):
                 raise
         except (OSError, HTTPException):
-            pass  # It went away, or is not back yet.
+            refusals = 0  # It went away, or is not back yet.
         time.sleep(PAUSE_S)
 
 
-def _messages(lines):
-    """Whole messages of a stream; what was cut off comes again."""
+def _blocks(lines):
+    """The fields of each whole block of a stream; a block that was cut off comes again."""
     fields = {}
     for line in lines:
-        name, _, value = line.decode("utf-8").rstrip("\r\n").partition(":")
-        if name:
+        if not line.endswith(b"\n"):
+            return
+        if text := line.decode("utf-8").rstrip("\r\n"):
+            name, _, value = text.partition(":")
             fields[name] = value.removeprefix(" ")
-        elif "data" in fields:
-            yield Message(fields.get("id", ""), fields.get("event", "message"), json.loads(fields["data"]))
+        else:
+            yield fields
             fields = {}
