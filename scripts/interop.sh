@@ -40,6 +40,10 @@ for level in 44 65 87; do
     expect 0 'accepted by cybermesh event verify' in_rust event verify "python-$level.bin" --key "$level.key.pub"
     expect 0 'an event signed by Rust with them' in_rust event sign event.json --key "$level.key" --out "rust-$level.bin"
     expect 0 'accepted by Python' in_python verify-event "rust-$level.bin" --key "$level.key.pub"
+    expect 0 'open keys made by Rust' "$binary" keys new "open-$level.key" --ml-dsa $level --open-keys
+    expect 0 'used by Python without a passphrase' in_python sign-event --key "open-$level.key" \
+        --event event.json --out "open-$level.bin"
+    expect 0 'accepted by cybermesh event verify' in_rust event verify "open-$level.bin" --key "open-$level.key.pub"
     for by in rust python; do
         sed 's/acme/acmf/' "$by-$level.bin" >"altered-$by.bin"
         expect 6 "altered, refused by Rust" in_rust event verify "altered-$by.bin" --key "$level.key.pub"

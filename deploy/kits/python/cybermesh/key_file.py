@@ -5,6 +5,8 @@ its public key and a standard encrypted PKCS#8 block (PBES2, scrypt) around a 32
 does not authenticate. An altered block decrypts to another key than the one named before it, and the seal
 ties role, uses and keys together, so that no block can be exchanged, renamed or left out.
 
+An open file (`cybermesh dev`, `--open-keys`) has no passphrase: it holds one seed from which every key follows.
+
 Refuses: `key_file.mode` (others than the owner may read it), `key_file.format` (also: more than 64 KiB,
 another derivation than scrypt, or one whose cost is outside sane bounds, before anything is derived),
 `key_file.passphrase`.
@@ -14,6 +16,7 @@ import base64
 import binascii
 import json
 import os
+import re
 import stat
 
 from cryptography.exceptions import UnsupportedAlgorithm
@@ -21,12 +24,14 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from . import hashes, mldsa
-from .keyring import ROLES, USES, KeySet, PrivateKey
-from .keys import ED25519, NAMES, KeyBundle
+from .keyring import ROLES, USES, KeySet, PrivateKey, from_seeds, uses
+from .keys import ED25519, ML_DSA_44, ML_DSA_65, ML_DSA_87, NAMES, KeyBundle
 from .refusal import Refusal, ensure
 
 FORMAT = "key_file.format"
 TITLE = "CyberMesh private keys"
+OPEN_TITLE = "CyberMesh open keys"
+OPEN_FILE = re.compile(OPEN_TITLE + r"\nversion: 1\nrole: (\w+)\nml-dsa: (44|65|87)\nseed: ([0-9a-fA-F]{64})$")
 BEGIN = "-----BEGIN ENCRYPTED PRIVATE KEY-----"
 END = "-----END ENCRYPTED PRIVATE KEY-----"
 
@@ -40,8 +45,8 @@ PBES2 = bytes.fromhex("2a864886f70d01050d")
 SEQUENCE, INTEGER, OCTETS, OBJECT = 0x30, 0x02, 0x04, 0x06
 
 
-def open_key_file(path: str, passphrase: str) -> KeySet:
-    """The keys of a private key file."""
+def open_key_file(path: str, passphrase: str | None = None) -> KeySet:
+    """The keys of a private key file. Only a sealed one needs the passphrase."""
     # Facts of the opened file: nothing can be exchanged in between.
     with open(path, "rb") as file:
         facts = os.fstat(file.fileno())
@@ -50,8 +55,10 @@ def open_key_file(path: str, passphrase: str) -> KeySet:
         return parse_private(_text(file.read(FILE_BYTES_MAX + 1)), passphrase)
 
 
-def parse_private(text: str, passphrase: str) -> KeySet:
+def parse_private(text: str, passphrase: str | None = None) -> KeySet:
     """The keys of the text of a private key file."""
+    if text.startswith(OPEN_TITLE):
+        return _parse_open(text)
     head, blank, rest = text.partition("\n\n")
     lines = head.split("\n")
     ensure(
@@ -62,6 +69,7 @@ def parse_private(text: str, passphrase: str) -> KeySet:
     role, kid, sealed = (_value(line, label) for line, label in zip(lines[2:], ("role: ", "kid: ", "seal: ")))
     ensure(role in ROLES, FORMAT, "no known role")
     ensure(rest.count(BEGIN) <= BLOCKS_MAX, FORMAT, "more keys than any role has")
+    ensure(passphrase is not None, "key_file.passphrase", "the key file is sealed: give its passphrase")
     keys = []
     while rest.strip():
         facts, begin, rest = rest.partition(BEGIN)
@@ -75,6 +83,23 @@ def parse_private(text: str, passphrase: str) -> KeySet:
     found = KeySet(role, keys)
     ensure(found.bundle.kid().hex() == kid.lower(), FORMAT, "the keys are not those of the header")
     return found
+
+
+def _parse_open(text: str) -> KeySet:
+    found = OPEN_FILE.match(text.replace("\r\n", "\n"))
+    ensure(found is not None and found[1] in ROLES, FORMAT, "a damaged file of open keys")
+    role, level, seed = found.groups()
+    prefix = b"cybermesh/open-key/v1\0" + bytes.fromhex(seed)
+    seeds = [hashes.sha256(prefix + number.to_bytes(4, "big")) for number in range(len(uses(role)))]
+    return from_seeds(role, seeds, {"44": ML_DSA_44, "65": ML_DSA_65, "87": ML_DSA_87}[level])
+
+
+def read_passphrase(path: str | None) -> str | None:
+    """The line of a passphrase file, if a file is named."""
+    if path is None:
+        return None
+    with open(path, encoding="utf-8") as file:
+        return file.read().removesuffix("\n").removesuffix("\r")
 
 
 def seal(role: str, keys) -> bytes:

@@ -1,18 +1,21 @@
 """A detector: reads addresses, one a line, and reports each as a finding.
 
-python examples/detector.py BROKER det-1.key passphrase < addresses
+echo 198.51.100.7 | PYTHONPATH=. python examples/detector.py $BROKER $CYBERMESH_HOME/producers/edge-1.key
+
+A sealed key takes the file of its passphrase as a third argument. The spent numbers are kept beside the key.
 """
 
 import sys
-from pathlib import Path
 
 from cybermesh.kafka import SignedProducer
-from cybermesh.key_file import open_key_file
+from cybermesh.key_file import open_key_file, read_passphrase
 from cybermesh.seqs import Seqs
 
-broker, key, passphrase = sys.argv[1:]
-keys = open_key_file(key, Path(passphrase).read_text(encoding="utf-8").strip())
-producer = SignedProducer({"bootstrap.servers": broker}, "ai.anomalies.v1", keys, Seqs("det-1.seqs"))
+if len(sys.argv) not in (3, 4):
+    sys.exit(__doc__)
+broker, key, passphrase = [*sys.argv[1:], None][:3]
+keys = open_key_file(key, read_passphrase(passphrase))
+producer = SignedProducer({"bootstrap.servers": broker}, "ai.anomalies.v1", keys, Seqs(key + ".seqs"))
 for address in sys.stdin:
     finding = {"type": "Anomaly.Detected.v1", "network": "cybermesh", "tenant": "acme", "tlp": "TLP_AMBER"}
     about = {"entity_kind": "ip", "entity_value": address.strip(), "severity_id": 4, "confidence_bp": 9000}
