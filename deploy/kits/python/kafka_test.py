@@ -63,6 +63,7 @@ def main() -> int:
         a_lost_file_goes_on_above,
         proven_records_alone_are_given,
         an_expired_beginning_is_no_secret,
+        expired_proofs_and_partitions_are_gaps,
         the_agent_denies,
     )
     for check in checks:
@@ -164,7 +165,7 @@ def proven_records_alone_are_given(settings: dict, folder: Path) -> None:
         for read in next(follow(settings, genesis, chain, [EVENTS[0]]))
     ]
     wrong = [(REFUSED, "proof.root"), (REFUSED, "proof.root"), (REFUSED, "record.malformed")]
-    same(found, [(NEXT, 1), (NEXT, 2), (REPEATED, 2), *wrong, (NEXT, 3), (GAP, 5), (NEXT, 4)])
+    same(found, [(NEXT, 1), (NEXT, 2), (REPEATED, 2), *wrong, (NEXT, 3), (GAP, 5), (NEXT, 4), (GAP, 8)])
 
 
 def an_expired_beginning_is_no_secret(_settings: dict, _folder: Path) -> None:
@@ -179,6 +180,22 @@ def an_expired_beginning_is_no_secret(_settings: dict, _folder: Path) -> None:
     found = next(follow(settings, genesis, chain, [POLICY[0]]))
     same([(read.judged, read.number, read.after) for read in found], [(GAP, 3, 0), (NEXT, 4, None)])
     inner.flush()
+
+
+def expired_proofs_and_partitions_are_gaps(_settings: dict, _folder: Path) -> None:
+    """No later record shows these gaps by its number."""
+    case = _vector()
+    kept = [(place, value) for place, _offset, value in read_saved(io.BytesIO(bytes.fromhex(case["bytes"])))]
+    genesis, chain = bytes.fromhex(case["genesis"]), bytes.fromhex(case["chain"])
+    commits, rules = ([value for place, value in kept if place == one] for one in (COMMITS, POLICY))
+    gaps = []
+    for expired in (commits[:-1], commits, rules, rules[-1:], []):
+        inner, broker = _small_broker()
+        settings = {"bootstrap.servers": broker, "log_level": 0}
+        _publish(settings, [(place, value) for place, value in kept if value not in expired])
+        gaps.append(any(read.judged == GAP for read in next(follow(settings, genesis, chain, [POLICY[0]]))))
+        inner.flush()
+    same(gaps, [True, True, True, True, False])
 
 
 def the_agent_denies(settings: dict, folder: Path) -> None:

@@ -12,7 +12,7 @@ import zlib
 from .event import SignedEvent, sign_event
 from .event_json import event_from_fields
 from .keyring import KeySet
-from .records import COMMITS, EPOCHS, GAP, NEXT, Records
+from .records import COMMITS, EPOCHS, GAP, NEXT, REFUSED, Read, Records
 from .refusal import Refusal
 from .seqs import Seqs
 
@@ -166,19 +166,31 @@ def follow(settings: dict, genesis: bytes, chain: bytes, topics):
     """Yields lists of what became of the records of some topics, for ever; apply those with `judged == NEXT`.
 
     The first list holds all that stands there now, so that nobody acts on half of it; each later one what has come
-    since, which may be nothing. Where the first records of a partition have expired, what is left begins with a GAP.
+    since, which may be nothing. A GAP says that records are missing, or that their proofs have expired.
     """
+    return follow_records(settings, Records(genesis, chain, topics))
+
+
+def follow_records(settings: dict, records: Records, tail: int | None = None):
+    """`follow` for a caller that fills gaps by `records.go_on`. With `tail`, it reads only the last offsets of the past."""
     import confluent_kafka as client
 
-    records = Records(genesis, chain, topics)
     reader = _reader(client, settings, "read_committed")
     # Sees the ends of logs as they are, whatever transactions are open.
     watcher = _reader(client, settings, "read_uncommitted")
     parts = {place: client.TopicPartition(*place) for place in records.streams}
-    reader.assign([client.TopicPartition(*place, client.OFFSET_BEGINNING) for place in parts])
     # How far each partition was read; the ends that proofs lie below.
     reached, proofs = dict.fromkeys(parts, 0), None
-    paused, found, begun, seen = set(), [], False, set()
+    paused, found, gaps = set(), [], _Gaps(records)
+    # The first pass reads what stands. Each later pass reads what the commits records of the one before announced.
+    passes, announced = 0, {}
+
+    def begin(place: tuple) -> int:
+        # Every handover is needed, however old it is.
+        if tail is None or place == EPOCHS:
+            return client.OFFSET_BEGINNING
+        low, high = _ends(client, watcher, parts[place])
+        return max(low, high - tail)
 
     def ends(places) -> dict:
         return {place: _ends(client, watcher, parts[place])[1] for place in places}
@@ -187,6 +199,7 @@ def follow(settings: dict, genesis: bytes, chain: bytes, topics):
         return all(reached[place] >= end for place, end in ends.items())
 
     try:
+        reader.assign([client.TopicPartition(*place, begin(place)) for place in parts])
         stood = ends(parts)
         while True:
             for message in reader.consume(500, 0.2):
@@ -201,23 +214,60 @@ def follow(settings: dict, genesis: bytes, chain: bytes, topics):
                 records.settle_commits()
                 # So many made-up ones that their end is not read before those behind the first are asked about, too.
                 proofs = proofs if records.room(COMMITS) else None
-            for read in records.judge():
-                if read.judged == NEXT and read.place not in seen:
-                    seen.add(read.place)
-                    if read.number > 1:
-                        read.judged, read.after = GAP, 0
-                if read.place not in (COMMITS, EPOCHS):
-                    found.append(read)
+            found += gaps.judge()
             if proofs is None and records.asks():
                 proofs = ends((COMMITS, EPOCHS))
             full = {place for place in parts if not records.room(place)}
             reader.pause([parts[place] for place in full - paused])
             reader.resume([parts[place] for place in paused - full])
             paused = full
-            begun = begun or (are_reached(stood) and not records.waits_below(stood))
-            if begun:
+            if are_reached(stood) and not records.waits_below(stood):
+                found += gaps.missing(announced, stood)
+                announced = gaps.announced()
+                stood, passes = ends(announced), passes + 1
+            if passes >= 2:
                 yield found
                 found = []
     finally:
         reader.close()
         watcher.close()
+
+
+class _Gaps:
+    """Finds the gaps that do not show between the numbers of two proven records."""
+
+    def __init__(self, records: Records):
+        self.records = records
+        # The highest number of each partition that the caller has heard of, as a record or as a gap.
+        self.told = {}
+
+    def judge(self) -> list:
+        """The records that can be judged now, without commits and epochs."""
+        begun = {place for place in self.records.streams if self.records.last(place) is not None}
+        return [self._mark(read, begun) for read in self.records.judge() if read.place not in (COMMITS, EPOCHS)]
+
+    def _mark(self, read: Read, begun: set) -> Read:
+        """Makes a GAP of a record whose predecessors have expired, or that no commits record is left to prove."""
+        if read.judged == NEXT and read.place not in begun and read.number > 1:
+            read.judged, read.after = GAP, 0
+        elif read.judged == REFUSED and read.refusal.code == "record.unproven" and not self.records.heads:
+            read.judged, read.after = GAP, self.records.last(read.place) or 0
+        if read.number:
+            begun.add(read.place)
+            self.told[read.place] = max(read.number, self.told.get(read.place, 0))
+        return read
+
+    def announced(self) -> dict:
+        """The numbers that the newest commits record names, where the caller has not heard of them."""
+        behind = self.records.behind().items()
+        return {place: head for place, head in behind if place not in (COMMITS, EPOCHS) and self._lacks(place, head)}
+
+    def missing(self, announced: dict, ends: dict) -> list:
+        """A GAP without a leaf for each partition that was read to its end, and lacks an announced number."""
+        lacking = {place: head for place, head in announced.items() if self._lacks(place, head)}
+        self.told |= lacking
+        last = self.records.last
+        return [Read(place, ends[place], GAP, head, after=last(place) or 0) for place, head in lacking.items()]
+
+    def _lacks(self, place: tuple, number: int) -> bool:
+        return max(self.told.get(place, 0), self.records.last(place) or 0) < number

@@ -1,37 +1,36 @@
 """An enforcement agent: keeps a file of the addresses that are denied to a tenant, by proven rules alone.
 
-python examples/agent.py BROKER genesis.cbor GENESIS_HASH acme denied.txt
+PYTHONPATH=. python examples/agent.py $BROKER $CYBERMESH_HOME/node-1/genesis.cbor $GENESIS acme denied.txt $NODES
 """
 
+import argparse
+import logging
 import os
-import sys
+import ssl
 import time
 from pathlib import Path
 
-from cybermesh.kafka import follow
-from cybermesh.messages import POLICY_RULE
-from cybermesh.protobuf import decode
-from cybermesh.records import GAP, NEXT
+from cybermesh.rules import follow_rules
 
 DENY, STRENGTH = 1, {1: 3, 3: 2, 2: 1}  # Among rules of one priority: deny, quarantine, allow.
-broker, genesis, chain, tenant, out = sys.argv[1:]
-trust = Path(genesis).read_bytes(), bytes.fromhex(chain)
-rules, written = {}, None
-for reads in follow({"bootstrap.servers": broker}, *trust, ["control.policy.v1"]):
-    for read in reads:
-        if read.judged == NEXT:
-            rule = decode(POLICY_RULE, read.leaf.value)
-            # Records are in order within one scope alone, so every scope has a rule of its own.
-            key = rule.subject.kind, rule.subject.value, rule.scope, rule.action, rule.automatic
-            rules[key] = rule
-        elif read.judged == GAP:
-            sys.exit(
-                f"records of {read.place} are missing: take the rules from a node (`cybermesh rule list`)"
-            )
-        else:
-            print("ignored:", read.place, read.offset, read.judged, read.refusal or "", file=sys.stderr)
-    mine = [one for one in rules.values() if one.subject.kind == "ip" and one.scope in (tenant, "*")]
-    mine = [one for one in mine if not one.lifted and one.expires_at_ms > time.time() * 1000]
+parser = argparse.ArgumentParser(description=__doc__)
+for name in ("broker", "genesis", "genesis_hash", "tenant", "out"):
+    parser.add_argument(name)
+parser.add_argument("nodes", nargs="*", help="where the rules in force are loaded from: http://127.0.0.1:7402")
+parser.add_argument("--tls", type=Path, help="folder with ca.crt, tls.crt and tls.key, for https")
+options = parser.parse_args()
+logging.basicConfig(level=logging.INFO, format="%(message)s")
+
+tls = None
+if options.tls:
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    tls.load_verify_locations(options.tls / "ca.crt")
+    tls.load_cert_chain(options.tls / "tls.crt", options.tls / "tls.key")
+trust = Path(options.genesis).read_bytes(), bytes.fromhex(options.genesis_hash)
+out, written = options.out, None
+for rules in follow_rules({"bootstrap.servers": options.broker}, *trust, options.nodes, tls):
+    mine = [one for one in rules if one.subject.kind == "ip" and one.scope in (options.tenant, "*")]
+    mine = [one for one in mine if one.expires_at_ms > time.time() * 1000]
     mine.sort(key=lambda one: (one.priority, STRENGTH[one.action]))
     strongest = {one.subject.value: one.action for one in mine}
     denied = "".join(f"{address}\n" for address in sorted(strongest) if strongest[address] == DENY)

@@ -4,9 +4,10 @@ use std::sync::Arc;
 
 use axum::extract::rejection::{PathRejection, QueryRejection};
 use axum::extract::{Path, Query, State};
+use cybermesh_executor::outbound::Topic;
 use cybermesh_executor::parameters::Parameters;
 use cybermesh_executor::rows::{Conduct, EpochRow, KeyRow, Row, RuleRow, Space, Stream, decode, keys};
-use cybermesh_executor::score::Record;
+use cybermesh_executor::score::{Record, Standing};
 use cybermesh_proto::agree::Decision;
 use cybermesh_proto::state_proof::StateProof;
 use serde::Deserialize;
@@ -87,7 +88,13 @@ fn describe(row: &Named, value: &[u8]) -> Option<Value> {
             let record: Record = read(value)?;
             let finding = |one: &cybermesh_executor::score::Contribution| {
                 let backer = record.backers.get(usize::from(one.backer)).map(|backer| backer.kid.to_string());
-                json!({ "event": one.event.to_string(), "weight_bp": one.weight, "at_ms": one.at_ms, "producer": backer })
+                json!({
+                    "event": one.event.to_string(),
+                    "weight_bp": one.weight,
+                    "at_ms": one.at_ms,
+                    "producer": backer,
+                    "verdict": verdict(one.verdict),
+                })
             };
             json!({
                 "published_bp": record.told.score(),
@@ -121,6 +128,15 @@ fn describe(row: &Named, value: &[u8]) -> Option<Value> {
     })
 }
 
+const fn verdict(standing: Standing) -> &'static str {
+    match standing {
+        Standing::None => "none",
+        Standing::Confirmed => "confirmed",
+        Standing::Refuted => "refuted",
+        Standing::FalsePositive => "false_positive",
+    }
+}
+
 /// Which rules: all, in pages, or those that bear on a subject.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -138,21 +154,29 @@ pub(super) async fn rules(
     query: Result<Query<Which>, QueryRejection>,
 ) -> Result<Json, Problem> {
     let Query(Which { kind, value, height, from }) = query?;
+    let from = from.map(|from| views::from_base64(&from).ok_or_else(|| Problem::argument("from: no base64")));
+    let from = from.transpose()?;
     let reply = match (kind, value) {
         (Some(kind), Some(value)) => {
-            let request = pb::RulesRequest { kind, value, height };
+            let request = pb::RulesRequest { kind, value, height, from: from.unwrap_or_default() };
             site.reads.run(Cost::Rows, move |as_of| as_of.rules(&request)).await?
         }
         (None, None) => {
             let (first, below) = keys::below(Space::Rules, None);
-            let from = from
-                .map(|from| views::from_base64(&from).ok_or_else(|| Problem::argument("from: no base64")));
-            let from = from.transpose()?.unwrap_or(first);
+            let from = from.unwrap_or(first);
             let request = pb::RowsRequest { from, below, height, limit: 0 };
             site.reads.run(Cost::Rows, move |as_of| as_of.rows(&request)).await?
         }
         _ => return Err(Problem::argument("kind and value belong together")),
     };
+    // An agent goes on in `control.policy.v1` behind the records that these rules include.
+    let decision: Decision =
+        understood(reply.decision.as_ref().map(|one| one.decision.as_slice()).unwrap_or_default())?;
+    let request = pb::RowRequest {
+        key: keys::by_topic(Space::Heads, Topic::Policy as u16),
+        height: decision.height.get(),
+    };
+    let heads = site.reads.run(Cost::Rows, move |as_of| as_of.row(&request)).await?;
     let rules = reply.proofs.iter().map(|proof| {
         let row: StateProof = understood(proof)?;
         let rule = row.value.and_then(|value| decode::<RuleRow>(&[], value.as_slice()).ok());
@@ -161,6 +185,7 @@ pub(super) async fn rules(
     Ok(Json(json!({
         "as_of": as_of(reply.decision.as_ref())?,
         "rules": rules.collect::<Result<Vec<_>, Problem>>()?,
+        "heads": base64(&heads.proof),
         "next": (!reply.next.is_empty()).then(|| base64(&reply.next)),
         "proof": reply.decision.as_ref().map(views::proof),
     })))

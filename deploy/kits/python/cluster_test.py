@@ -1,0 +1,167 @@
+"""The examples against a cluster of `cybermesh dev`, started by the very lines that they and the README show.
+
+    python cluster_test.py FOLDER        # the folder that holds the program `cybermesh`
+
+Prints a line for each check, and at the end `N passed, M failed`.
+"""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from base64 import b64decode, b64encode
+from contextlib import contextmanager
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from pathlib import Path
+from threading import Thread
+from urllib.request import urlopen
+
+from cybermesh.kafka import follow
+from cybermesh.records import COMMITS, GAP, NEXT, Records
+from cybermesh.rules import POLICY, load_rules
+from kafka_test import HERE, _publish, same
+
+# Two minutes for anything: a loaded machine is no failure, a standstill is.
+PATIENCE_S = 120
+
+
+@contextmanager
+def running(line: str, **options):
+    """A shell line that runs in the kit's folder until the block ends."""
+    with subprocess.Popen(line, shell=True, cwd=HERE, start_new_session=True, **options) as process:
+        try:
+            yield process
+        finally:
+            os.killpg(process.pid, signal.SIGKILL)
+
+
+def until(what: str, holds) -> None:
+    deadline = time.monotonic() + PATIENCE_S
+    while not holds():
+        if time.monotonic() > deadline:
+            raise AssertionError(f"waited in vain for {what}")
+        time.sleep(0.1)
+
+
+def shown(example: str) -> str:
+    """The command at the head of an example."""
+    line = (HERE / "examples" / example).read_text(encoding="utf-8").splitlines()[2]
+    same(line in (HERE / "README.md").read_text(encoding="utf-8"), True)
+    return line
+
+
+class Cluster:
+    """A running cluster, and the variables that the shown commands use."""
+
+    def __init__(self, home: Path):
+        endpoints = json.loads((home / "endpoints.json").read_text(encoding="utf-8"))
+        broker, chain = endpoints["brokers"][0], endpoints["genesis"]
+        self.home, self.settings = home, {"bootstrap.servers": broker, "log_level": 0}
+        self.nodes = ["http://" + node["http"].removeprefix("http://") for node in endpoints["nodes"]]
+        self.trust = (home / "node-1" / "genesis.cbor").read_bytes(), bytes.fromhex(chain)
+        os.environ.update(CYBERMESH_HOME=str(home), BROKER=broker, GENESIS=chain, NODES=" ".join(self.nodes))
+
+    def rule(self, verb: str, address: str) -> None:
+        command = ["cybermesh", "rule", verb, address, "--reason", "test"]
+        same(subprocess.run(command, stdout=subprocess.DEVNULL, check=False).returncode, 0)
+
+    def get(self, path: str) -> dict:
+        with urlopen(self.nodes[0] + path, timeout=PATIENCE_S) as answer:
+            return json.load(answer)
+
+    def judged(self) -> list:
+        """The verdicts of a consumer of rules that begins now."""
+        return [read.judged for read in next(follow(self.settings, *self.trust, [POLICY]))]
+
+
+def the_detector_runs_as_shown_with_a_key_of_dev(cluster: Cluster) -> None:
+    same(subprocess.run(shown("detector.py"), shell=True, cwd=HERE, check=False).returncode, 0)
+    until("its finding", lambda: cluster.get("/v1/state/ip/198.51.100.7")["content"])
+
+
+def a_late_agent_loads_the_rules_and_goes_on(cluster: Cluster) -> None:
+    cluster.rule("deny", "203.0.113.1")
+    until("the record of the rule", lambda: cluster.judged() == [NEXT])
+    # This broker keeps 5 MiB of a partition: the proof of the rule expires.
+    _publish(cluster.settings, [(COMMITS, bytes(900_000))] * 7)
+    same(GAP in cluster.judged(), True)
+    denied = cluster.home / "denied.txt"
+    with running(shown("agent.py").replace("denied.txt", str(denied))) as agent:
+        until("the agent's file", denied.exists)
+        same(denied.read_text(), "203.0.113.1\n")
+        cluster.rule("deny", "203.0.113.2")
+        until("the second rule", lambda: denied.read_text() == "203.0.113.1\n203.0.113.2\n")
+        # A gap while the agent stands still: the record of the lift loses its proof before it is read.
+        os.killpg(agent.pid, signal.SIGSTOP)
+        reads = follow(cluster.settings, *cluster.trust, [POLICY])
+        next(reads)
+        cluster.rule("lift", "203.0.113.1")
+        until("the record of the lift", lambda: any(read.leaf for read in next(reads)))
+        reads.close()
+        _publish(cluster.settings, [(COMMITS, bytes(900_000))] * 7)
+        cluster.rule("deny", "203.0.113.2")
+        os.killpg(agent.pid, signal.SIGCONT)
+        until("the lifted rule", lambda: denied.read_text() == "203.0.113.2\n")
+
+
+def a_lying_node_neither_adds_nor_hides_a_rule(cluster: Cluster) -> None:
+    def loaded(lie, honest=(), heads=None):
+        class Liar(BaseHTTPRequestHandler):
+            def do_GET(self):
+                answer = cluster.get(self.path)
+                lie(answer)
+                self.wfile.write(b"HTTP/1.0 200 OK\r\n\r\n" + json.dumps(answer).encode())
+
+        records = Records(*cluster.trust, [POLICY])
+        records.heads = heads or {}
+        with HTTPServer(("127.0.0.1", 0), Liar) as liar:
+            Thread(target=liar.serve_forever, args=(0.01,), daemon=True).start()
+            rules = load_rules(records, [f"http://127.0.0.1:{liar.server_port}", *honest])
+            liar.shutdown()
+        return rules and [rule.subject.value for rule in rules.values()]
+
+    def alter(answer):
+        rule = answer["rules"][0]
+        rule["proof"] = b64encode(b64decode(rule["proof"]).replace(b"113.2", b"113.9")).decode()
+
+    old = cluster.get("/v1/rules?height=1")
+    same(loaded(alter), None)
+    same(loaded(lambda answer: answer.update(heads=old["heads"])), None)
+    same(loaded(lambda answer: answer["proof"].update(certificate=old["proof"]["certificate"])), None)
+    same(loaded(lambda answer: answer.update(old), heads={(POLICY, 0): 1}), None)
+    same(loaded(lambda answer: answer.update(old), cluster.nodes[:1]), ["203.0.113.2"])
+    same(loaded(lambda answer: answer.update(rules=[]), cluster.nodes[:1]), ["203.0.113.2"])
+
+
+def main() -> int:
+    """Runs every check, each on the cluster that the one before has left, and gives the exit code."""
+    folders = os.path.abspath(sys.argv[1]), os.path.dirname(sys.executable), os.environ["PATH"]
+    os.environ["PATH"] = os.pathsep.join(folders)
+    os.environ.pop("PYTHONPATH", None)
+    checks = (
+        the_detector_runs_as_shown_with_a_key_of_dev,
+        a_late_agent_loads_the_rules_and_goes_on,
+        a_lying_node_neither_adds_nor_hides_a_rule,
+    )
+    failed = 0
+    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
+        start = f"cybermesh dev --port 23800 --dir {folder}/cluster"
+        with running(start, stdout=subprocess.PIPE, text=True) as dev:
+            same(any("CYBERMESH_HOME" in line for line in dev.stdout), True)
+            cluster = Cluster(Path(folder) / "cluster")
+            for check in checks:
+                try:
+                    check(cluster)
+                    print(f"ok: {check.__name__}")
+                except AssertionError as error:
+                    failed += 1
+                    print(f"FAILED: {check.__name__}: {error}")
+    print(f"{len(checks) - failed} passed, {failed} failed")
+    return 1 if failed else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
