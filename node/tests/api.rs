@@ -11,9 +11,13 @@ use cybermesh_engine::{Standing, Submitter};
 use cybermesh_executor::rows::{RuleRow, Space, Verb, decode, keys};
 use cybermesh_executor::subject::Subject;
 use cybermesh_proto::agree::{Decision, DecisionCertificate, ItemKind};
+use cybermesh_proto::hash::sha256;
+use cybermesh_proto::message::RULE_REQUEST_TYPE;
+use cybermesh_proto::message::pb::event::v1::RuleRequest;
 use cybermesh_proto::wire::decode_canonical;
 use cybermesh_proto::{ChainId, Code, DecisionHash, Epoch, Height, ItemId};
 use cybermesh_verify::Standing as Ground;
+use prost::Message as _;
 use served::{Node, at, open};
 use tokio::time::timeout;
 use tokio_stream::StreamExt as _;
@@ -75,8 +79,38 @@ async fn a_rule_about_an_address_names_the_event_it_rests_on() {
     let rule: RuleRow = decode(&[], rules[0].value.as_ref().unwrap().as_slice()).unwrap();
     assert_eq!((rule.verb, rule.rests_on.to_vec()), (Verb::Deny, vec![event.identity().unwrap()]));
     assert!(client.rules(&subject("203.0.113.8")).await.unwrap().1.is_empty());
-    let none = pb::RulesRequest { kind: "ip".into(), value: "no address".into(), height: 0 };
+    let none = pb::RulesRequest { kind: "ip".into(), value: "no address".into(), ..Default::default() };
     assert_eq!(client.calls().rules(none).await.unwrap_err().code(), tonic::Code::InvalidArgument);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rule_about_a_prefix_is_found_behind_a_full_page_about_the_address() {
+    let mut node = Node::new();
+    let rule = |seq: u64| {
+        node.event_with(seq, |event| {
+            let request = RuleRequest {
+                scope: format!("tenant-{seq}"),
+                ttl_ms: 60_000,
+                reason: "a test".into(),
+                ..RuleRequest::default()
+            };
+            event.r#type = "Rule.Deny.v1".into();
+            event.content_type = RULE_REQUEST_TYPE.into();
+            event.payload = request.encode_to_vec();
+            event.content_sha256 = sha256(&[&event.payload]).as_bytes().to_vec();
+            if seq == 202 {
+                event.entity_kind = "cidr".into();
+                event.entity_value = "203.0.113.0/24".into();
+            }
+        })
+    };
+    node.decide((1..=202).map(rule).collect());
+    let (endpoint, _stop) = open(node.door.clone()).await;
+    let mut client = client(&endpoint, node.chain_id()).await;
+    let (_, rules) = client.rules(&Subject::read("ip", "203.0.113.7").unwrap()).await.unwrap();
+    assert_eq!(rules.len(), 202);
+    let last: RuleRow = decode(&[], rules[201].value.as_ref().unwrap().as_slice()).unwrap();
+    assert_eq!(last.subject.value.as_str(), "203.0.113.0/24");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -181,13 +215,32 @@ async fn loads_whose_answers_nobody_reads_hold_up_no_other_client_and_not_the_bu
     let mut unread = Vec::new();
     for _ in 0..16 {
         let requests = vec![pb::LoadRequest { events: vec![vec![0]; 8192] }; 4];
-        unread.push(deaf.calls().load(tokio_stream::iter(requests)).await.unwrap());
+        // The node may close this connection for the memory that it holds.
+        unread.push(deaf.calls().load(tokio_stream::iter(requests)).await);
     }
     for pair in events.chunks(2) {
         timeout(SOON, honest.submit(&pair[0])).await.unwrap().unwrap();
         let from_kafka = door.submit(Submitter::Bus, ItemKind::Event, pair[1].bytes().to_vec());
         timeout(SOON, from_kafka).await.unwrap().unwrap();
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_load_with_a_closed_window_holds_no_place_in_the_queue() {
+    let mut node = Node::new();
+    let (endpoint, _stop) = open(node.door.clone()).await;
+    let address = tonic::transport::Endpoint::from_shared(format!("http://{}", endpoint.grpc)).unwrap();
+    let channel = address.initial_stream_window_size(0).connect().await.unwrap();
+    let mut deaf = pb::node_client::NodeClient::new(channel);
+    // One message stays within the memory budget, so the node keeps the connection open.
+    let request = pb::LoadRequest { events: vec![vec![0]; 8192] };
+    let _unread = deaf.load(tokio_stream::iter([request])).await.unwrap();
+    for _ in 0..8192 {
+        timeout(SOON, node.admit_only()).await.unwrap();
+    }
+    let (event, mut honest) = (node.event(1), client(&endpoint, node.chain_id()).await);
+    let (_quiet, _living) = node.live();
+    timeout(SOON, honest.submit(&event)).await.unwrap().unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]

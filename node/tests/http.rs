@@ -9,13 +9,14 @@ use std::time::Duration;
 
 use cybermesh::api::ApiSettings;
 use cybermesh::api::http::{OPENAPI, bind, serve};
-use cybermesh_engine::Door;
+use cybermesh_engine::{Door, Standing};
 use cybermesh_proto::agree::Decision;
 use cybermesh_proto::message::{check_in_outbox, record_from_bytes};
 use cybermesh_proto::wire::decode_canonical;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::Value;
 use served::Node;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
@@ -64,7 +65,7 @@ async fn stream(at: SocketAddr, path: &str, last: &str, count: usize) -> Vec<(St
         "GET {path} HTTP/1.0{}",
         if last.is_empty() { String::new() } else { format!("\r\nLast-Event-ID: {last}") }
     );
-    let whole = |text: &str| text.matches("\nid: ").count() >= count && text.ends_with("\n\n");
+    let whole = |text: &str| text.matches("\ndata: ").count() >= count && text.ends_with("\n\n");
     let text = ask(at, &head, b"", whole).await;
     let event = |part: &str| {
         let id = part.lines().next()?.to_owned();
@@ -111,6 +112,9 @@ async fn refusals_are_problem_documents() {
         ("/v1/state/ip/nonsense", 400, "api.argument"),
         ("/v1/events/stream?after=x", 400, "api.argument"),
         ("/v1/records/stream", 400, "api.argument"),
+        ("/v1/records/stream?topic=control.policy.v1&entity=ip:203.0.113.7", 400, "api.argument"),
+        ("/v1/decisions/stream?severity=5", 400, "api.argument"),
+        ("/v1/rules?kind=ip&value=203.0.113.7&from=AAAA", 400, "api.argument"),
     ] {
         let (found, problem) = get(at, path).await;
         assert_eq!(
@@ -159,8 +163,6 @@ async fn a_stream_goes_on_behind_any_id_without_gap_or_repeat() {
         let rest = stream(at, "/v1/events/stream", id, 20 - place).await;
         assert_eq!(rest, all[place + 1..], "behind {id}");
     }
-    let old = ask(at, "GET /v1/events/stream HTTP/1.0\r\nLast-Event-ID: 99-0", b"", |_| false).await;
-    assert!(old.starts_with("HTTP/1.0 404"), "{old}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -178,4 +180,130 @@ async fn a_streamed_record_is_proven_by_the_decision_of_its_height() {
     let record = record_from_bytes(&bytes(&records[0].1["record"])).unwrap();
     assert_eq!(record.height, decision.height.get());
     check_in_outbox(&record, &decision.outbox).unwrap();
+    let (streamed, stored) = (&records[0].1["rule"], get(at, "/v1/rules").await.1);
+    assert_eq!((&streamed["lifted"], &streamed["automatic"]), (&false.into(), &true.into()));
+    for name in ["kind", "value", "says", "scope", "priority", "expires_at_ms"] {
+        assert_eq!(streamed[name], stored["rules"][0]["rule"][name], "{name}");
+    }
+}
+
+/// An open stream.
+struct Reader(BufReader<TcpStream>);
+
+impl Reader {
+    async fn open(at: SocketAddr, path: &str) -> Self {
+        let mut socket = TcpStream::connect(at).await.unwrap();
+        socket.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).await.unwrap();
+        let mut reader = Self(BufReader::new(socket));
+        let head = reader.next("HTTP").await;
+        assert!(head.starts_with("HTTP/1.0 200"), "{head}");
+        reader
+    }
+
+    /// The next message that contains this text.
+    async fn next(&mut self, wanted: &str) -> String {
+        let mut message = String::new();
+        while !message.contains(wanted) {
+            message.clear();
+            while !message.ends_with("\n\n") && !message.ends_with("\r\n\r\n") {
+                let read = timeout(SOON, self.0.read_line(&mut message)).await;
+                assert_ne!(read.unwrap().unwrap(), 0, "the stream ended");
+            }
+        }
+        message
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stream_that_a_halt_ends_names_the_id_to_resume_from() {
+    let mut node = Node::new();
+    let (at, _stop) = open(node.door.clone()).await;
+    let mut reader = Reader::open(at, "/v1/events/stream").await;
+    node.status.send_modify(|status| status.standing = Standing::Halted("another result".into()));
+    node.decide(vec![node.event(1)]);
+    assert_eq!(reader.next("event: ").await, "id: 0-4294967295\nevent: ended\ndata: {}\n\n");
+    node.status.send_modify(|status| status.standing = Standing::Ready);
+    assert_eq!(stream(at, "/v1/events/stream", "0-4294967295", 1).await[0].1["event"]["seq"], 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_is_behind_keeps_the_readers_place_until_it_has_caught_up() {
+    let mut node = Node::new();
+    let (at, _stop) = open(node.door.clone()).await;
+    let mut reader = Reader::open(at, "/v1/events/stream?after=100-3").await;
+    assert_eq!(reader.next("id: ").await, "id: 100-3\nretry: 1000\n\n");
+    node.decide(vec![node.event(1)]);
+    for _ in 2..=100 {
+        node.decide(Vec::new());
+    }
+    node.decide(vec![node.event(2)]);
+    assert!(reader.next("event: ").await.starts_with("id: 101-"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn filters_match_rejected_events_and_rank_severity_99_as_low() {
+    let mut node = Node::new();
+    let of_severity = |(seq, severity)| node.event_with(seq, |event| event.severity_id = severity);
+    let mut items: Vec<_> = (1..).zip([99, 0, 1, 2, 3, 4, 5, 6]).map(of_severity).collect();
+    // This event is rejected: its payload is no rule.
+    items.push(node.event_with(9, |event| {
+        event.r#type = "Rule.Deny.v1".into();
+        event.entity_value = "2001:DB8::1".into();
+    }));
+    let ids: Vec<_> = items.iter().map(|item| item.identity().unwrap().to_string()).collect();
+    node.decide(items);
+    let (at, _stop) = open(node.door.clone()).await;
+    for (filter, expected) in [
+        ("correlationId=case-9", &[8][..]),
+        ("type=Rule.Deny.v1", &[8]),
+        ("entity=ip:2001:db8:0::1", &[8]),
+        ("severity=5", &[6, 7, 8]),
+        ("severity=2", &[0, 3, 4, 5, 6, 7, 8]),
+    ] {
+        let found = stream(at, &format!("/events/stream?from=start&{filter}"), "", expected.len()).await;
+        let place = |(_, data): &(String, Value)| ids.iter().position(|id| data["id"] == **id).unwrap();
+        assert_eq!(found.iter().map(place).collect::<Vec<_>>(), expected, "{filter}");
+        assert_eq!(found.last().unwrap().1["outcome"]["code"], "rule.request");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn posted_events_are_applied_and_appear_in_the_timeline_of_their_case() {
+    use base64::Engine as _;
+    let node = Node::new();
+    let of_case = |seq| node.event_with(seq, |one| one.trace.as_mut().unwrap().correlation_id = "c".into());
+    let events = [1, 2].map(of_case);
+    let (at, _stop) = open(node.door.clone()).await;
+    let (_quiet, _living) = node.live();
+    let encoded = base64::engine::general_purpose::STANDARD.encode(events[1].bytes());
+    let json = format!(r#"{{"signed_event": "{encoded}"}}"#);
+    let bodies = [("octet-stream", events[0].bytes()), ("json", json.as_bytes())];
+    for (event, (kind, body)) in events.iter().zip(bodies) {
+        let head = format!("POST /v1/events HTTP/1.0\r\nContent-Type: application/{kind}");
+        let answer = ask(at, &head, body, |_| false).await;
+        let path = format!("/v1/events/{}", event.identity().unwrap());
+        assert!(answer.starts_with("HTTP/1.0 202") && answer.contains(&path), "{answer}");
+        assert_eq!(get(at, &format!("{path}?wait_ms=30000")).await.1["outcome"]["code"], "event.applied");
+    }
+    let first = get(at, "/events/c?limit=1").await.1;
+    let second = get(at, &format!("/events/c?from={}", first["next"].as_str().unwrap())).await.1;
+    assert_eq!([&first, &second].map(|page| page["events"][0]["event"]["seq"].clone()), [1, 2]);
+    assert_eq!(second["next"], Value::Null);
+    let findings = &get(at, "/v1/state/ip/203.0.113.7").await.1["content"]["findings"];
+    assert_eq!(findings[0]["verdict"], "none");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_stream_too_many_is_refused_with_api_full() {
+    let files = getrlimit(Resource::Nofile);
+    setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files }).unwrap();
+    let node = Node::new();
+    let (at, _stop) = open(node.door.clone()).await;
+    let mut readers = Vec::new();
+    for _ in 0..2000 {
+        readers.push(Reader::open(at, "/v1/events/stream").await);
+    }
+    let (status, problem) = get(at, "/v1/events/stream").await;
+    assert_eq!((status, problem["code"].as_str()), (429, Some("api.full")));
+    assert_eq!(get(at, "/v1/status").await.0, 200);
 }

@@ -81,6 +81,7 @@ handed_on! {
     rules: RulesRequest => RowsReply,
     item: ItemRequest => ItemReply,
     submit: SubmitRequest => SubmitReply,
+    audit_leaves: AuditLeavesRequest => AuditLeavesReply,
 }
 
 struct Middle {
@@ -218,7 +219,7 @@ async fn a_true_answer_to_another_question_is_a_lie() {
 
     let [mine, theirs] = ["203.0.113.8", "203.0.113.7"].map(|value| Subject::read("ip", value).unwrap());
     let (kind, value) = ("ip".to_owned(), theirs.value.as_str().to_owned());
-    let rules = honest.client.calls().rules(pb::RulesRequest { kind, value, height: 0 }).await;
+    let rules = honest.client.calls().rules(pb::RulesRequest { kind, value, ..Default::default() }).await;
     middle.instead(rules);
     assert_eq!(middle.client.rules(&theirs).await.unwrap().1.len(), 1);
     noticed.push(("a rule about another subject", is_lie(middle.client.rules(&mine).await)));

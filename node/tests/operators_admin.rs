@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use cybermesh::admin;
 use cybermesh::api::PeerList;
+use cybermesh::audit::Refusals;
 use cybermesh_engine::{Standing, Status};
 use cybermesh_net::{PeerState, Trouble};
 use cybermesh_proto::wire::Fixed;
@@ -42,8 +43,12 @@ fn missing() -> PeerList {
 }
 
 async fn get(at: SocketAddr, path: &str) -> (u16, String) {
+    get_from(at, "localhost", path).await
+}
+
+async fn get_from(at: SocketAddr, host: &str, path: &str) -> (u16, String) {
     let mut link = TcpStream::connect(at).await.unwrap();
-    let question = format!("GET {path} HTTP/1.1\r\nhost: node\r\nconnection: close\r\n\r\n");
+    let question = format!("GET {path} HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n\r\n");
     link.write_all(question.as_bytes()).await.unwrap();
     let mut answer = String::new();
     link.read_to_string(&mut answer).await.unwrap();
@@ -61,9 +66,10 @@ async fn metrics_health_and_readiness_are_answered_until_the_node_stops() {
     let listener = admin::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
     let at = listener.local_addr().unwrap();
     let (stop, stopped) = oneshot::channel::<()>();
-    let served = tokio::spawn(admin::serve(listener, registry, status_now, missing(), async {
-        stopped.await.ok();
-    }));
+    let served =
+        tokio::spawn(admin::serve(listener, registry, status_now, missing(), Refusals::default(), async {
+            stopped.await.ok();
+        }));
     let (code, text) = get(at, "/metrics").await;
     assert_eq!(code, 200);
     assert!(text.contains("cybermesh_test_total 3"), "{text}");
@@ -78,6 +84,8 @@ async fn metrics_health_and_readiness_are_answered_until_the_node_stops() {
     assert_eq!(get(at, "/livez").await.0, 200, "it is up to say why");
     assert_eq!(get(at, "/startupz").await.0, 200);
     assert_eq!(get(at, "/secrets").await.0, 404);
+    let (code, text) = get_from(at, "evil.example:7403", "/metrics").await;
+    assert!(code == 400 && text.contains("api.host"), "{text}");
     stop.send(()).unwrap();
     served.await.unwrap();
 }
@@ -95,8 +103,14 @@ async fn whoever_holds_links_keeps_nobody_out() {
     let listener = admin::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
     let at = listener.local_addr().unwrap();
     let (_standing, status) = watch::channel(status(Standing::Ready));
-    let served =
-        tokio::spawn(admin::serve(listener, Registry::new(), status, missing(), std::future::pending()));
+    let served = tokio::spawn(admin::serve(
+        listener,
+        Registry::new(),
+        status,
+        missing(),
+        Refusals::default(),
+        std::future::pending(),
+    ));
     let mut idle = Vec::new();
     for _ in 0..4 * admin::LINKS_MAX {
         let mut link = TcpStream::connect(at).await.unwrap();

@@ -33,7 +33,7 @@ fn started(place: &Place) -> Child {
 
 fn ask(admin: std::net::SocketAddr) -> Option<String> {
     let mut link = TcpStream::connect(admin).ok()?;
-    link.write_all(b"GET /readyz HTTP/1.1\r\nhost: node\r\nconnection: close\r\n\r\n").ok()?;
+    link.write_all(b"GET /readyz HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n").ok()?;
     let mut answer = String::new();
     link.read_to_string(&mut answer).ok()?;
     Some(answer)

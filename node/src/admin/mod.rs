@@ -10,8 +10,8 @@
 //! **Bounds**: [`LINKS_MAX`] links at once, each for a minute. One more, and the oldest goes: a supervisor's question takes milliseconds,
 //! and nobody keeps him out by holding links.
 //!
-//! **Refuses** nobody: there is no access control. It listens on loopback unless the configuration says otherwise, and
-//! answers hold no secret and no event.
+//! **Refuses**, on loopback, requests for any host name but `localhost`: a web page could point its own name there. There is no other
+//! access control. The port listens on loopback unless the configuration says otherwise, and answers hold no secret and no event.
 
 mod answers;
 
@@ -20,6 +20,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use axum::middleware::from_fn_with_state;
 use cybermesh_engine::Status;
 use cybermesh_proto::Code;
 use hyper::server::conn::http1::Builder;
@@ -32,6 +33,8 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use crate::api::PeerList;
 use crate::api::crowd::Crowd;
+use crate::api::http::by_address;
+use crate::audit::Refusals;
 use crate::setup::SetupError;
 
 /// 32 links: two scrapers, a supervisor and people; each link costs some kilobytes.
@@ -56,9 +59,14 @@ pub async fn serve(
     registry: Registry,
     status: watch::Receiver<Status>,
     peers: PeerList,
+    refusals: Refusals,
     stop: impl Future<Output = ()> + Send + 'static,
 ) {
-    let service = TowerToHyperService::new(answers::router(registry, status, peers));
+    let mut router = answers::router(registry, status, peers);
+    if listener.local_addr().is_ok_and(|address| address.ip().is_loopback()) {
+        router = router.layer(from_fn_with_state(("admin.listen", refusals), by_address));
+    }
+    let service = TowerToHyperService::new(router);
     let answering = async {
         let (mut links, mut pause) = (Crowd::new(LINKS_MAX), interval(PAUSE));
         pause.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -4,9 +4,11 @@ use cybermesh_engine::Standing;
 use cybermesh_proto::receipt::TxLeaf;
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{Epoch, Height};
+use prost::Message as _;
 use tokio::sync::{mpsc, watch};
 use tonic::Status;
 
+use super::budget::Charge;
 use super::pb;
 use super::proven::{item_bytes, steps};
 use super::reads::{AsOf, Cost, Reads, Trouble};
@@ -112,6 +114,7 @@ pub(super) async fn follow(
     reads: &Reads,
     from: u64,
     answers: &mpsc::Sender<Result<pb::DecisionsReply, Status>>,
+    mut unread: Charge,
     mut ending: watch::Receiver<bool>,
 ) {
     let mut certified = reads.door.certified.clone();
@@ -119,7 +122,9 @@ pub(super) async fn follow(
         Height::ZERO => certified.borrow().height.next(),
         height => height,
     };
-    loop {
+    // The next answer is read only after the connection has taken the last one.
+    while let Ok(slot) = answers.reserve().await {
+        unread.set(0);
         let newest = certified.borrow_and_update().height;
         if next <= newest {
             let from = next;
@@ -127,18 +132,19 @@ pub(super) async fn follow(
             let (answer, ended) = match found {
                 Ok((reply, after)) => {
                     next = after;
+                    unread.set(reply.encoded_len());
                     (Ok(reply), false)
                 }
                 Err(status) => (Err(status), true),
             };
-            if answers.send(answer).await.is_err() || ended {
+            slot.send(answer);
+            if ended {
                 return;
             }
             continue;
         }
         tokio::select! {
             changed = certified.changed() => if changed.is_err() { return },
-            () = answers.closed() => return,
             _ = ending.wait_for(|ending| *ending) => return,
         }
     }

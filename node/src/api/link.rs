@@ -1,17 +1,20 @@
-//! A connection of somebody who was let in.
+//! A connection of somebody who was let in. It fails when the budget evicts it, or when the client reads nothing for a minute.
 
+use std::future::{Pending, pending};
 use std::io;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
-use cybermesh_engine::Submitter;
-use cybermesh_proto::Digest;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::task::JoinSet;
+use tokio::time::{Timeout, timeout};
 use tokio_stream::Stream;
 use tonic::transport::server::Connected;
+
+use super::budget::{Account, Evicted};
 
 pub(super) type Socket = Box<dyn Duplex>;
 
@@ -22,26 +25,37 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 /// One of all, and one of the client's own.
 pub(super) type Place = (OwnedSemaphorePermit, Option<OwnedSemaphorePermit>);
 
-/// The numbers of connections without a certificate, over all services of the process.
-static CONNECTIONS: AtomicU64 = AtomicU64::new(0);
+/// 60 s for a client that does not read from its socket.
+const STALL: Duration = Duration::from_secs(60);
 
 /// One connection; its place is free again when it is dropped.
 pub(super) struct Link {
     socket: Socket,
-    client: Submitter,
+    pub(super) account: Arc<Account>,
+    evicted: Evicted,
+    stalled: Option<Pin<Box<Timeout<Pending<()>>>>>,
     _place: Place,
 }
 
 impl Link {
-    /// A connection of the client with this certificate, if it showed one.
-    pub(super) fn new(socket: Socket, certificate: Option<Digest>, place: Place) -> Self {
-        let unnamed = || Submitter::Connection(CONNECTIONS.fetch_add(1, Ordering::Relaxed));
-        Self { socket, client: certificate.map_or_else(unnamed, Submitter::Certificate), _place: place }
+    pub(super) fn new(socket: Socket, (account, evicted): (Arc<Account>, Evicted), place: Place) -> Self {
+        Self { socket, account, evicted, stalled: None, _place: place }
     }
 
-    /// Whose queue takes what comes over it.
-    pub(super) const fn client(&self) -> Submitter {
-        self.client
+    fn check_evicted(&mut self, context: &mut Context<'_>) -> io::Result<()> {
+        match Pin::new(&mut self.evicted).poll(context) {
+            Poll::Ready(_) => Err(io::ErrorKind::OutOfMemory.into()),
+            Poll::Pending => Ok(()),
+        }
+    }
+
+    fn judge<T>(&mut self, context: &mut Context<'_>, polled: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+        if polled.is_ready() {
+            self.stalled = None;
+            return polled;
+        }
+        let stalled = self.stalled.get_or_insert_with(|| Box::pin(timeout(STALL, pending())));
+        stalled.as_mut().poll(context).map(|_late| Err(io::ErrorKind::TimedOut.into()))
     }
 }
 
@@ -60,10 +74,10 @@ impl Stream for Incoming {
 }
 
 impl Connected for Link {
-    type ConnectInfo = Submitter;
+    type ConnectInfo = Arc<Account>;
 
-    fn connect_info(&self) -> Submitter {
-        self.client
+    fn connect_info(&self) -> Arc<Account> {
+        Arc::clone(&self.account)
     }
 }
 
@@ -73,6 +87,7 @@ impl AsyncRead for Link {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        self.check_evicted(context)?;
         Pin::new(&mut self.socket).poll_read(context, buffer)
     }
 }
@@ -83,7 +98,9 @@ impl AsyncWrite for Link {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.socket).poll_write(context, bytes)
+        self.check_evicted(context)?;
+        let polled = Pin::new(&mut self.socket).poll_write(context, bytes);
+        self.judge(context, polled)
     }
 
     fn poll_write_vectored(
@@ -91,7 +108,9 @@ impl AsyncWrite for Link {
         context: &mut Context<'_>,
         parts: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.socket).poll_write_vectored(context, parts)
+        self.check_evicted(context)?;
+        let polled = Pin::new(&mut self.socket).poll_write_vectored(context, parts);
+        self.judge(context, polled)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -99,10 +118,14 @@ impl AsyncWrite for Link {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.socket).poll_flush(context)
+        self.check_evicted(context)?;
+        let polled = Pin::new(&mut self.socket).poll_flush(context);
+        self.judge(context, polled)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.socket).poll_shutdown(context)
+        self.check_evicted(context)?;
+        let polled = Pin::new(&mut self.socket).poll_shutdown(context);
+        self.judge(context, polled)
     }
 }

@@ -9,15 +9,16 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
-use cybermesh_engine::{Left, Received, SUBMISSION_BYTES, Submitter};
+use cybermesh_engine::{Left, Received, SUBMISSION_BYTES};
 use cybermesh_proto::agree::ItemKind;
 use cybermesh_proto::{Code, Height, ItemId, Refusal};
 use cybermesh_state::is_final;
-use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
+use futures::{FutureExt as _, StreamExt as _};
 use tokio::sync::{broadcast, mpsc, watch};
 use tonic::{Status, Streaming};
 
+use super::budget::Account;
 use super::reads::{AsOf, Cost, Reads, Trouble};
 use super::{pb, status};
 
@@ -28,6 +29,10 @@ const UNDER_WAY_MAX: usize = 32 * 1024;
 const BYTES_MAX: usize = 8 * 1024 * 1024;
 /// 8,192 events in a message, 512 bytes each in a full one: empty ones would cost many times their bytes.
 const EVENTS_MAX: usize = 8 * 1024;
+/// 128 bytes that an admitted event counts in the budget: its number and identity, and their copy during a lookup.
+const WAITING_BYTES: usize = 128;
+/// 256 results of admission are taken at once, so that their refusals share an answer.
+const RESULTS_MAX: usize = 256;
 
 /// What one call has handed in.
 #[derive(Default)]
@@ -55,7 +60,7 @@ async fn ended(ending: &mut watch::Receiver<bool>) {
 
 pub(super) async fn run(
     reads: Arc<Reads>,
-    client: Submitter,
+    account: Arc<Account>,
     mut requests: Streaming<pb::LoadRequest>,
     answers: mpsc::Sender<Result<pb::LoadReply, Status>>,
     mut ending: watch::Receiver<bool>,
@@ -63,7 +68,9 @@ pub(super) async fn run(
     let (mut status, mut certified) = (reads.door.status.clone(), reads.door.certified.clone());
     let mut left = reads.door.left();
     let (mut handing_in, mut load) = (FuturesUnordered::new(), Load::default());
+    let mut charge = account.charge(0);
     while !load.is_done() {
+        charge.set(load.waiting.len().saturating_mul(WAITING_BYTES).saturating_add(load.bytes));
         let answer = tokio::select! {
             // In this order: what was admitted before a block was applied is known when the block is looked at.
             biased;
@@ -71,16 +78,16 @@ pub(super) async fn run(
             () = ended(&mut ending) => {
                 Err(status::of(&Refusal::new(Code::NodeStopping, "send what has no outcome to another node")))
             }
-            Some((number, bytes, answer)) = handing_in.next(), if !handing_in.is_empty() => {
-                let Some(refused) = load.take(number, bytes, answer) else { continue };
-                Ok(pb::LoadReply { refused: vec![refused], ..pb::LoadReply::default() })
+            Some(first) = handing_in.next(), if !handing_in.is_empty() => {
+                let ready = std::iter::from_fn(|| handing_in.next().now_or_never().flatten());
+                let results = std::iter::once(first).chain(ready).take(RESULTS_MAX);
+                let refused = results.filter_map(|(number, bytes, answer)| load.take(number, bytes, answer));
+                let Some(reply) = refusals(refused.collect()) else { continue };
+                Ok(reply)
             }
             Ok(gone) = left.recv() => {
-                let refused = load.give_up(gone, &mut left);
-                if refused.is_empty() {
-                    continue;
-                }
-                Ok(pb::LoadReply { refused, ..pb::LoadReply::default() })
+                let Some(reply) = refusals(load.give_up(gone, &mut left)) else { continue };
+                Ok(reply)
             }
             Ok(()) = status.changed() => {
                 let applied = status.borrow_and_update().applied;
@@ -90,9 +97,10 @@ pub(super) async fn run(
                 }
             }
             Ok(()) = certified.changed() => Ok(pb::LoadReply::default()),
-            // Other calls of this client may fill its queue: while they do, an answer to this call is a reason to look again.
+            // Other calls may fill this client's queue or the budget: while they do, an answer to this call is a reason to look again.
             request = requests.message(), if load.has_room()
-                && (load.handed_in == 0 || reads.door.has_room(client)) => match request {
+                && (load.handed_in == 0 || (reads.door.has_room(account.client) && account.can_spare(0)))
+            => match request {
                 Ok(Some(request)) if request.events.len() > EVENTS_MAX => {
                     let note = format!("events: at most {EVENTS_MAX} in a message");
                     Err(status::of(&Refusal::new(Code::ApiArgument, note)))
@@ -102,7 +110,7 @@ pub(super) async fn run(
                         let bytes = event.len().saturating_add(SUBMISSION_BYTES);
                         let number = load.number(bytes);
                         // From here on the event is in the queue, whether this call goes on or not.
-                        let answered = reads.door.hand_in(client, ItemKind::Event, event);
+                        let answered = reads.door.hand_in(account.client, ItemKind::Event, event);
                         handing_in.push(async move {
                             let received = match answered {
                                 Ok(answered) => cybermesh_engine::answer(answered).await,
@@ -193,6 +201,14 @@ impl Load {
         }
         Ok(ended)
     }
+}
+
+/// The answer that reports these refusals, if there are any.
+fn refusals(refused: Vec<pb::Refused>) -> Option<pb::LoadReply> {
+    if refused.is_empty() {
+        return None;
+    }
+    Some(pb::LoadReply { refused, ..pb::LoadReply::default() })
 }
 
 fn refused(number: u64, Refusal { code, note }: Refusal) -> pb::Refused {

@@ -5,6 +5,7 @@ use cybermesh_executor::outbound::{leaf_of_item, name};
 use cybermesh_proto::Height;
 use cybermesh_proto::merkle::BlockTree;
 use cybermesh_proto::message::pb::control::v1::{ControlRecord, Leaf};
+use cybermesh_proto::receipt::TxLeaf;
 use prost::Message as _;
 
 use super::proven::{gone, steps};
@@ -18,11 +19,22 @@ pub(crate) struct Outbound {
     pub(crate) leaf: Leaf,
     /// The whole record.
     pub(crate) record: Vec<u8>,
+    /// The place in the block of the item that the record is about.
+    pub(super) item: Option<u32>,
 }
 
 impl AsOf {
     /// The records that a height sends out, in their order.
     pub(crate) fn outbound(&self, height: Height, decided_at_ms: u64) -> Result<Vec<Outbound>, Trouble> {
+        Ok(self.outbound_with_items(height, decided_at_ms)?.0)
+    }
+
+    /// The same, and the items of the block if any record is about one.
+    pub(super) fn outbound_with_items(
+        &self,
+        height: Height,
+        decided_at_ms: u64,
+    ) -> Result<(Vec<Outbound>, Vec<TxLeaf>), Trouble> {
         let state = &self.door.state;
         let leaves = state.outbox(height)?;
         let hashes: Vec<_> = leaves.iter().map(|leaf| leaf.row.leaf_hash).collect();
@@ -45,8 +57,9 @@ impl AsOf {
             let path = steps(&tree.path(index).ok_or_else(lost)?);
             let record =
                 ControlRecord { leaf: Some(leaf.clone()), height: height.get(), index: index as u64, path };
-            sent.push(Outbound { topic: row.topic, leaf, record: record.encode_to_vec() });
+            let item = if let OutboundBody::Item { index, .. } = row.body { Some(index) } else { None };
+            sent.push(Outbound { topic: row.topic, leaf, record: record.encode_to_vec(), item });
         }
-        Ok(sent)
+        Ok((sent, items))
     }
 }

@@ -54,14 +54,26 @@ impl AsOf {
         let subject = Subject::read(&request.kind, &request.value).ok_or_else(note)?;
         let height = self.height(request.height)?;
         let mut page = Page::default();
-        for (from, below) in bearing(&subject) {
-            // More than a page of rules about one subject: those of the widest prefixes are left out.
-            if !self.walk(height, (&from, &below), ROWS_MAX, &mut page)?.is_empty() {
+        let mut ranges = bearing(&subject);
+        if !request.from.is_empty() {
+            check_key(&request.from, "from")?;
+            // The ranges stand in the order of the prefixes, not of their keys.
+            ranges = ranges
+                .into_iter()
+                .skip_while(|(from, below)| !(from..below).contains(&&request.from))
+                .collect();
+            let foreign = || Refusal::new(Code::ApiArgument, "from: use `next` of a page about this subject");
+            ranges.first_mut().ok_or_else(foreign)?.0.clone_from(&request.from);
+        }
+        let mut next = Vec::new();
+        for (from, below) in ranges {
+            next = self.walk(height, (&from, &below), ROWS_MAX, &mut page)?;
+            if !next.is_empty() {
                 break;
             }
         }
         let decision = Some(self.proven(height)?);
-        Ok(pb::RowsReply { decision, proofs: page.proofs, next: Vec::new() })
+        Ok(pb::RowsReply { decision, proofs: page.proofs, next })
     }
 
     /// Adds the rows of a range while there is room; gives the key at which the next page begins, or nothing.

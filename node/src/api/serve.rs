@@ -3,16 +3,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::middleware::from_fn_with_state;
 use cybermesh_engine::Door;
 use cybermesh_state::StateError;
 use thiserror::Error;
 use tokio::sync::watch;
 use tokio::time::timeout;
+use tonic::service::Routes;
 use tonic::transport::Server;
 
 use super::PeerList;
 use super::items::WAIT_MS_MAX;
 use super::listener::Listener;
+use super::metered::{Protocol, meter};
 use super::node::Service;
 use super::pb::node_server::NodeServer;
 use super::reads::Reads;
@@ -24,9 +27,11 @@ const REQUEST_BYTES_MAX: usize = 4 * 1024 * 1024 + 64 * 1024;
 pub(crate) const ANSWER_BYTES_MAX: usize = cybermesh_proto::limits::RECEIPT_BYTES_MAX + 1024 * 1024;
 /// 128 calls at once on one connection; the client queues further ones.
 const CALLS_MAX: u32 = 128;
-/// 1 MiB a stream, 4 MiB a connection: a load of 20,000 events a second over 10 ms.
-const STREAM_WINDOW: u32 = 1024 * 1024;
-const CONNECTION_WINDOW: u32 = 4 * STREAM_WINDOW;
+/// 512 KiB a stream: 50 MB/s over 10 ms. The budget does not see the bytes in a window, so a connection has only 1 MiB.
+const STREAM_WINDOW: u32 = 512 * 1024;
+const CONNECTION_WINDOW: u32 = 2 * STREAM_WINDOW;
+/// 4 KiB for a request about health or reflection: it holds a name.
+const TOOL_REQUEST_BYTES_MAX: usize = 4 * 1024;
 /// 16 KiB of headers.
 const HEADERS_MAX: u32 = 16 * 1024;
 /// 64 streams reset by a client before the server has looked at them; beyond that it is a flood.
@@ -37,7 +42,7 @@ const CALL: Duration = Duration::from_millis(WAIT_MS_MAX as u64 + 10_000);
 const SILENCE: Duration = Duration::from_secs(30);
 const ANSWER: Duration = Duration::from_secs(10);
 /// 1 h, then the client connects anew: certificates are looked at again.
-const AGE: Duration = Duration::from_secs(3600);
+pub(super) const AGE: Duration = Duration::from_secs(3600);
 /// 5 s for open calls when the service ends.
 const LAST_CALLS: Duration = Duration::from_secs(5);
 
@@ -80,7 +85,11 @@ pub async fn serve(
         stop.await;
         end.send_replace(true);
     };
-    let services = limits().add_service(service).add_service(health).add_service(reflection);
+    let routes = Routes::new(service)
+        .add_service(health.max_decoding_message_size(TOOL_REQUEST_BYTES_MAX))
+        .add_service(reflection.max_decoding_message_size(TOOL_REQUEST_BYTES_MAX));
+    let routes = routes.into_axum_router().layer(from_fn_with_state(Protocol::Grpc, meter));
+    let services = limits().add_routes(routes.into());
     let serving = services.serve_with_incoming_shutdown(listener.accept(), stopped);
     tokio::pin!(serving);
     let mut ends = ending;

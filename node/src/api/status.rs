@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use cybermesh_proto::{Class, Code, Refusal};
+use cybermesh_proto::{Code, Refusal};
 use prost::Message as _;
 use tonic::Status;
 
@@ -67,15 +67,17 @@ pub(crate) fn read(status: &Status) -> Option<Refusal> {
 fn kind(code: Code) -> tonic::Code {
     match code {
         Code::NodeStopping | Code::NodeNotReady | Code::NodeHalted => tonic::Code::Unavailable,
-        Code::MempoolFull | Code::MempoolShare => tonic::Code::ResourceExhausted,
+        Code::MempoolFull | Code::MempoolShare | Code::ApiFull => tonic::Code::ResourceExhausted,
         Code::ApiNotFound => tonic::Code::NotFound,
         Code::ApiPruned => tonic::Code::OutOfRange,
-        Code::AuthnDenyRevoked => tonic::Code::PermissionDenied,
-        _ if code.class() == Class::NotInBlock && code.name().starts_with("authn") => {
-            tonic::Code::PermissionDenied
-        }
+        _ if is_denial(code) => tonic::Code::PermissionDenied,
         _ => tonic::Code::InvalidArgument,
     }
+}
+
+/// Whether a code says that the sender is not recognised or lacks a right.
+pub(super) fn is_denial(code: Code) -> bool {
+    matches!(code.name().split_once('.'), Some(("authn" | "authz", _)))
 }
 
 #[cfg(test)]

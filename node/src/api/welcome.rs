@@ -16,6 +16,7 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use tokio_rustls::TlsAcceptor;
 
+use super::budget::Budget;
 use super::crowd::Crowd;
 use super::link::{Link, Place, Socket};
 use super::listener::Service;
@@ -37,13 +38,16 @@ pub(super) struct Porter {
     places: Arc<Semaphore>,
     /// What each client may have of them, by its certificate.
     shares: Mutex<BTreeMap<Digest, Arc<Semaphore>>>,
-    refusals: Refusals,
+    budget: Arc<Budget>,
+    refusals: Arc<Refusals>,
 }
 
 impl Porter {
     pub(super) fn new(service: Service, tls: Option<TlsAcceptor>, refusals: Refusals) -> Self {
         let places = Arc::new(Semaphore::new(service.connections));
-        Self { service, tls, places, shares: Mutex::default(), refusals }
+        let refusals = Arc::new(refusals);
+        let budget = Budget::new(service.setting, Arc::downgrade(&refusals));
+        Self { service, tls, places, shares: Mutex::default(), budget, refusals }
     }
 
     /// Lets people in until nobody takes them any more.
@@ -74,7 +78,7 @@ impl Porter {
             // Somebody looked whether the port is there.
             Ok(None) => return,
             Ok(Some((socket, client))) => {
-                self.place(client).await.map(|place| Link::new(socket, client, place))
+                self.place(client).await.map(|place| Link::new(socket, self.budget.open(client, from), place))
             }
             Err(refusal) => Err(refusal),
         };

@@ -114,11 +114,11 @@ pub async fn start(folder: &Path, flags: &[(String, String)], embedded: bool) ->
         tasks.spawn(bus.clone().read());
         tasks.spawn(bus.relay());
     }
-    tasks.spawn(audit::keep(log, refusals, registry.clone(), stopped.clone()));
+    tasks.spawn(audit::keep(log, refusals.clone(), registry.clone(), stopped.clone()));
     let status = engine.door().status.clone();
     let end = ended(stopped);
     tasks.spawn(async move {
-        admin::serve(admin_listener, registry, status, peers, end).await;
+        admin::serve(admin_listener, registry, status, peers, refusals, end).await;
         Ok(())
     });
     tracing::info!(event = "started", chain = %home.genesis.chain());

@@ -7,7 +7,6 @@ use axum::extract::rejection::{BytesRejection, PathRejection, QueryRejection};
 use axum::extract::{Extension, Path, Query, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use cybermesh_engine::Submitter;
 use cybermesh_executor::subject::Subject;
 use cybermesh_proto::agree::ItemKind;
 use cybermesh_proto::receipt::TxLeaf;
@@ -19,6 +18,7 @@ use serde_json::{Value, json};
 use super::Site;
 use super::problem::Problem;
 use super::views::{self, Json, base64, from_base64, lasting};
+use crate::api::budget::Account;
 use crate::api::proven::gone;
 use crate::api::reads::{AsOf, Cost, Trouble};
 use crate::api::{items, pb};
@@ -45,7 +45,7 @@ struct Handed {
 
 pub(super) async fn submit(
     State(site): State<Arc<Site>>,
-    Extension(client): Extension<Submitter>,
+    Extension(account): Extension<Arc<Account>>,
     headers: HeaderMap,
     body: Result<Bytes, BytesRejection>,
 ) -> Result<Response, Problem> {
@@ -58,7 +58,7 @@ pub(super) async fn submit(
     } else {
         body.to_vec()
     };
-    let received = site.reads.door.submit(client, ItemKind::Event, event).await?;
+    let received = site.reads.door.submit(account.client, ItemKind::Event, event).await?;
     let place = format!("/v1/events/{}", received.id);
     let body = Json(json!({ "id": received.id.to_string(), "known": received.known, "outcome": place }));
     Ok((StatusCode::ACCEPTED, [(header::LOCATION, place)], body).into_response())

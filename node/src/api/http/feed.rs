@@ -1,26 +1,30 @@
 //! What happened at each height, made into lines once for all streams.
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use cybermesh_executor::rows::Verb;
 use cybermesh_proto::agree::Decision;
-use cybermesh_proto::event::SignedEvent;
-use cybermesh_proto::message::pb::control::v1::EventRecord;
+use cybermesh_proto::message::pb::control::v1::{EventRecord, PolicyRule};
+use cybermesh_proto::receipt::TxLeaf;
 use cybermesh_proto::{Digest, Height};
 use prost::Message as _;
 use serde_json::{Value, json};
-use tokio::sync::OnceCell;
+use tokio::sync::Mutex;
 
+use super::cache::{Cache, Cursor};
+use super::events::spelled;
 use super::problem::Problem;
 use super::views::{self, base64};
 use crate::api::outbound::Outbound;
 use crate::api::proven::{gone, stored};
 use crate::api::reads::{AsOf, Cost, Reads, Trouble};
 
-/// 64 MiB of lines are kept: streams that are at the tip never read the disk.
-const KEPT_BYTES: usize = 64 * 1024 * 1024;
+/// A stream that is more than 64 heights behind replays history: 1.5 s under full load.
+const LIVE_HEIGHTS: u64 = 64;
+/// The topic whose records are rules.
+const POLICY: &str = "control.policy.v1";
 /// The topic whose records tell of events.
-const EVENTS: &str = "control.events.v1";
+pub(super) const EVENTS: &str = "control.events.v1";
 
 /// One thing that happened.
 pub(super) struct Told {
@@ -43,48 +47,27 @@ pub(super) struct Traits {
     pub(super) severity: u32,
 }
 
-type Lines = Arc<OnceCell<Arc<[Told]>>>;
-type Recent = (BTreeMap<Height, (Lines, usize)>, usize);
-
-/// The newest heights, as streams want them.
+/// The heights, as streams want them.
 pub(super) struct Feed {
     reads: Arc<Reads>,
-    /// Heights with their lines and the bytes of these, and all bytes.
-    recent: Mutex<Recent>,
+    cache: Cache,
+    /// Streams that replay history read one block at a time. The other read of whole blocks stays free for new heights and receipts.
+    replay: Mutex<()>,
 }
 
 impl Feed {
-    pub(super) const fn new(reads: Arc<Reads>) -> Self {
-        Self { reads, recent: Mutex::new((BTreeMap::new(), 0)) }
+    pub(super) fn new(reads: Arc<Reads>) -> Self {
+        Self { reads, cache: Cache::default(), replay: Mutex::new(()) }
     }
 
     /// What happened at a certified height.
-    pub(super) async fn at(&self, height: Height) -> Result<Arc<[Told]>, Problem> {
-        let cell = Arc::clone(&self.lock().0.entry(height).or_default().0);
-        let read = || async {
-            let told: Arc<[Told]> =
-                self.reads.run(Cost::Block, move |as_of| told(as_of, height)).await?.into();
-            self.keep(height, told.iter().map(|one| one.data.len()).sum());
-            Ok::<_, Problem>(told)
+    pub(super) async fn at(&self, height: Height, cursor: &mut Cursor) -> Result<Arc<[Told]>, Problem> {
+        let read = async {
+            let behind = self.reads.door.certified.borrow().height.get().saturating_sub(height.get());
+            let _turn = if behind > LIVE_HEIGHTS { Some(self.replay.lock().await) } else { None };
+            Ok(self.reads.run(Cost::Block, move |as_of| told(as_of, height)).await?)
         };
-        cell.get_or_try_init(read).await.cloned()
-    }
-
-    fn lock(&self) -> std::sync::MutexGuard<'_, Recent> {
-        self.recent.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Counts what a height takes; the oldest ones go where that is too much.
-    fn keep(&self, height: Height, bytes: usize) {
-        let mut recent = self.lock();
-        let (heights, all) = &mut *recent;
-        let Some((_, size)) = heights.get_mut(&height) else { return };
-        *all = all.saturating_sub(std::mem::replace(size, bytes)).saturating_add(bytes);
-        while *all > KEPT_BYTES
-            && let Some((_, (_, size))) = heights.pop_first()
-        {
-            *all = all.saturating_sub(size);
-        }
+        self.cache.get(height, cursor, read).await
     }
 }
 
@@ -94,17 +77,18 @@ fn told(as_of: &AsOf, height: Height) -> Result<Vec<Told>, Trouble> {
     let data = json!({ "decision": views::decision(&decision), "proof": views::proof(&proven) }).to_string();
     let mut told = vec![Told { index: None, topic: String::new(), event: None, data }];
     let time_ms = decision.time_us.get() / 1000;
-    let sent = as_of.outbound(height, time_ms)?;
+    let (sent, items) = as_of.outbound_with_items(height, time_ms)?;
     if sent.len() as u64 != decision.outbox.count.get() {
         return Err(gone(format!("what height {height} sent out")));
     }
     for (index, sent) in (0..).zip(sent) {
-        told.push(record(height, time_ms, index, &sent));
+        let item = sent.item.and_then(|place| items.get(place as usize));
+        told.push(record(height, time_ms, index, &sent, item));
     }
     Ok(told)
 }
 
-fn record(height: Height, time_ms: u64, index: u32, sent: &Outbound) -> Told {
+fn record(height: Height, time_ms: u64, index: u32, sent: &Outbound, item: Option<&TxLeaf>) -> Told {
     let leaf = &sent.leaf;
     let mut data = json!({
         "topic": leaf.topic,
@@ -115,19 +99,45 @@ fn record(height: Height, time_ms: u64, index: u32, sent: &Outbound) -> Told {
         "record": base64(&sent.record),
     });
     let event = (leaf.topic == EVENTS).then(|| EventRecord::decode(leaf.value.as_slice()).ok()).flatten();
-    let event = event.and_then(|event| view(&event, &mut data));
+    let event = event.and_then(|event| view(&event, item, &mut data));
+    if leaf.topic == POLICY {
+        data["rule"] = PolicyRule::decode(leaf.value.as_slice()).ok().map(rule_view).into();
+    }
     Told { index: Some(index), topic: leaf.topic.clone(), event, data: data.to_string() }
 }
 
-/// Adds what an event's record says; only what was applied is told in full.
-fn view(event: &EventRecord, data: &mut Value) -> Option<Traits> {
+/// Adds what an event's record says; only what was applied is told in full. The traits come from the item, so filters match rejected
+/// events, too.
+fn view(event: &EventRecord, item: Option<&TxLeaf>, data: &mut Value) -> Option<Traits> {
     data["id"] = Digest::from_slice(&event.event_id).map(|id| id.to_string()).into();
     data["outcome"] = views::outcome(u16::try_from(event.outcome).unwrap_or_default());
-    let signed = SignedEvent::decode(&event.signed_event).ok()?;
-    data["event"] = views::event(&signed);
+    let signed = views::event_of(&item?.item)?;
+    if !event.signed_event.is_empty() {
+        data["event"] = views::event(&signed);
+    }
     let told = signed.event();
-    let subject = event.subject.clone().unwrap_or_default();
+    let (kind, value) = spelled(&told.entity_kind, &told.entity_value);
     let correlation = told.trace.as_ref().map(|trace| trace.correlation_id.clone()).unwrap_or_default();
     let (r#type, severity) = (told.r#type.clone(), told.severity_id);
-    Some(Traits { r#type, kind: subject.kind, value: subject.value, correlation, severity })
+    Some(Traits { r#type, kind, value, correlation, severity })
+}
+
+/// A rule with the field names of `/v1/rules`.
+fn rule_view(rule: PolicyRule) -> Value {
+    let subject = rule.subject.unwrap_or_default();
+    let verb = u8::try_from(rule.action).ok().and_then(|action| Verb::try_from(action).ok());
+    let rests_on = rule.rests_on.iter().filter_map(|id| Digest::from_slice(id));
+    json!({
+        "kind": subject.kind,
+        "value": subject.value,
+        "says": verb.map(Verb::word),
+        "scope": rule.scope,
+        "automatic": rule.automatic,
+        "lifted": rule.lifted,
+        "priority": rule.priority,
+        "made_at_ms": rule.made_at_ms,
+        "expires_at_ms": rule.expires_at_ms,
+        "reason": rule.reason,
+        "rests_on": rests_on.map(|id| id.to_string()).collect::<Vec<_>>(),
+    })
 }

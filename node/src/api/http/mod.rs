@@ -7,10 +7,12 @@
 //! **Refuses**: what the API refuses at its address; bodies beyond their limit, and compressed ones; everything once the node
 //! has halted.
 //!
-//! **Limits**: 2,048 connections, of which each has 10 s for its headers and 60 s to take what it asked for; 2,000 streams.
+//! **Limits**: 2,048 connections, of which each has 10 s for its headers and 60 s to take what it asked for; 2,000 streams;
+//! 128 MiB for all requests and answers. A connection lasts an hour.
 //!
 //! `openapi.json` lists every path; a test holds it to the routes below.
 
+mod cache;
 mod chain;
 mod events;
 mod feed;
@@ -35,6 +37,7 @@ use cybermesh_proto::{Code, Refusal};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
 
+use super::metered::{Protocol, meter};
 use super::reads::Reads;
 use crate::audit::Refusals;
 use feed::Feed;
@@ -93,14 +96,19 @@ fn routes(site: Arc<Site>, own: Option<Refusals>) -> Router {
     let unknown =
         || async { Problem::from(Refusal::new(Code::ApiNotFound, "no such path: see /openapi.json")) };
     let all = answers.merge(streams).with_state(site).merge(documents).fallback(unknown);
+    let all = all.layer(from_fn_with_state(Protocol::Http, meter));
     match own {
-        Some(refusals) => all.layer(from_fn_with_state(refusals, by_address)),
+        Some(refusals) => all.layer(from_fn_with_state(("http.listen", refusals), by_address)),
         None => all,
     }
 }
 
 /// A name that leads here may be anybody's: a browser would let the pages of that name read what stands on loopback.
-async fn by_address(State(refusals): State<Refusals>, request: Request, next: Next) -> Response {
+pub(crate) async fn by_address(
+    State((listener, refusals)): State<(&'static str, Refusals)>,
+    request: Request,
+    next: Next,
+) -> Response {
     let Some(host) = request.headers().get(header::HOST).cloned() else { return next.run(request).await };
     let is_own = |host: &Authority| {
         let name = host.host().trim_matches(['[', ']']);
@@ -111,7 +119,7 @@ async fn by_address(State(refusals): State<Refusals>, request: Request, next: Ne
         return next.run(request).await;
     }
     let refusal = Refusal::new(Code::ApiHost, host.to_owned());
-    refusals.add("http.listen", Ipv4Addr::LOCALHOST.into(), refusal.clone());
+    refusals.add(listener, Ipv4Addr::LOCALHOST.into(), refusal.clone());
     Problem::from(refusal).into_response()
 }
 

@@ -3,7 +3,7 @@
 use axum::extract::rejection::{BytesRejection, PathRejection, QueryRejection};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use cybermesh_proto::{Class, Code, Refusal};
+use cybermesh_proto::{Code, Refusal};
 use serde_json::json;
 use tonic::Status;
 
@@ -22,14 +22,11 @@ impl Problem {
     fn status(&self) -> StatusCode {
         match self.0.code {
             Code::NodeStopping | Code::NodeNotReady | Code::NodeHalted => StatusCode::SERVICE_UNAVAILABLE,
-            Code::MempoolFull | Code::MempoolShare => StatusCode::TOO_MANY_REQUESTS,
+            Code::MempoolFull | Code::MempoolShare | Code::ApiFull => StatusCode::TOO_MANY_REQUESTS,
             Code::ApiNotFound => StatusCode::NOT_FOUND,
             Code::ApiPruned => StatusCode::GONE,
             Code::WireTooLarge | Code::EventTooLarge => StatusCode::PAYLOAD_TOO_LARGE,
-            Code::AuthnDenyRevoked => StatusCode::FORBIDDEN,
-            code if code.class() == Class::NotInBlock && code.name().starts_with("authn") => {
-                StatusCode::FORBIDDEN
-            }
+            code if status::is_denial(code) => StatusCode::FORBIDDEN,
             _ => StatusCode::BAD_REQUEST,
         }
     }
@@ -84,5 +81,22 @@ impl From<BytesRejection> for Problem {
         let too_large = rejection.status() == StatusCode::PAYLOAD_TOO_LARGE;
         let code = if too_large { Code::WireTooLarge } else { Code::ApiArgument };
         Self(Refusal::new(code, rejection.body_text()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn denials_and_a_full_api_have_their_own_status_in_both_protocols() {
+        let statuses = |code| {
+            let refusal = Refusal::new(code, "");
+            (status::of(&refusal).code(), Problem(refusal).status().as_u16())
+        };
+        for code in Code::ALL.iter().filter(|code| code.name().contains(".deny.")) {
+            assert_eq!(statuses(*code), (tonic::Code::PermissionDenied, 403), "{code:?}");
+        }
+        assert_eq!(statuses(Code::ApiFull), (tonic::Code::ResourceExhausted, 429));
     }
 }

@@ -1,10 +1,6 @@
 //! From the first connection to the last.
 
-use std::future::{Pending, pending};
-use std::io;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use axum::{Extension, Router};
@@ -14,17 +10,17 @@ use cybermesh_state::StateError;
 use hyper::server::conn::http1::Builder;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::{Timeout, timeout};
+use tokio::time::timeout;
 use tokio_stream::StreamExt as _;
 
 use super::{Site, routes};
 use crate::api::items::WAIT_MS_MAX;
-use crate::api::link::Link;
 use crate::api::listener::{ApiSettings, Listener, Service, take};
 use crate::api::reads::Reads;
+use crate::api::serve::AGE;
 
 /// 2,048 connections: a thousand streams and those who ask. HTTP/1.1 alone: in HTTP/2 a reader can stall without stalling its
 /// connection, and hold a hundred answers on each.
@@ -36,8 +32,6 @@ pub(super) const CALL: Duration = Duration::from_millis(WAIT_MS_MAX as u64 + 10_
 const HEADERS: Duration = Duration::from_secs(10);
 /// 64 KiB of them, and of what waits to be written.
 const HEAD_MAX: usize = 64 * 1024;
-/// 60 s for whoever does not read what was written to it.
-const STALL: Duration = Duration::from_secs(60);
 /// 5 s for open calls when the service ends.
 const LAST_CALLS: Duration = Duration::from_secs(5);
 
@@ -62,7 +56,8 @@ pub async fn serve(
         tokio::select! {
             Some(Ok(link)) = links.next() => {
                 while open.try_join_next().is_some() {}
-                open.spawn(one(link, router.clone(), ending.clone()));
+                let router = router.clone().layer(Extension(Arc::clone(&link.account)));
+                open.spawn(one(link, router, ending.clone(), AGE, CALL));
             }
             found = breaks.wait_for(Option::is_some) => {
                 if let Some(error) = found.ok().and_then(|found| found.clone()) {
@@ -79,17 +74,27 @@ pub async fn serve(
     Ok(())
 }
 
-async fn one(link: Link, router: Router, mut ending: watch::Receiver<bool>) {
-    let (mut builder, router) = (Builder::new(), router.layer(Extension(link.client())));
+/// Serves one connection. After `age` it takes no further request, so that the client has to show its certificate again. A stream that
+/// is still open after `grace` is cut, and its reader resumes it by id.
+async fn one(
+    link: impl AsyncRead + AsyncWrite + Unpin,
+    router: Router,
+    mut ending: watch::Receiver<bool>,
+    age: Duration,
+    grace: Duration,
+) {
+    let mut builder = Builder::new();
     builder.timer(TokioTimer::new()).header_read_timeout(HEADERS).max_buf_size(HEAD_MAX);
-    let served =
-        builder.serve_connection(TokioIo::new(Impatient::new(link)), TowerToHyperService::new(router));
+    // Without this, hyper may copy an answer into a buffer that the budget does not see.
+    builder.writev(true);
+    let served = builder.serve_connection(TokioIo::new(link), TowerToHyperService::new(router));
     tokio::pin!(served);
     let ended = tokio::select! {
+        biased;
         ended = &mut served => ended,
-        () = async { drop(ending.wait_for(|ending| *ending).await) } => {
+        () = async { drop(timeout(age, ending.wait_for(|ending| *ending)).await) } => {
             served.as_mut().graceful_shutdown();
-            served.await
+            timeout(grace, served).await.unwrap_or(Ok(()))
         }
     };
     if let Err(error) = ended {
@@ -97,67 +102,23 @@ async fn one(link: Link, router: Router, mut ending: watch::Receiver<bool>) {
     }
 }
 
-/// A link that ends when the other side takes nothing for too long.
-struct Impatient {
-    link: Link,
-    stalled: Option<Pin<Box<Timeout<Pending<()>>>>>,
-}
+#[cfg(test)]
+mod tests {
+    use axum::body::Body;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
 
-impl Impatient {
-    const fn new(link: Link) -> Self {
-        Self { link, stalled: None }
-    }
+    use super::*;
 
-    fn judge<T>(&mut self, context: &mut Context<'_>, polled: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
-        if polled.is_ready() {
-            self.stalled = None;
-            return polled;
-        }
-        let stalled = self.stalled.get_or_insert_with(|| Box::pin(timeout(STALL, pending())));
-        stalled.as_mut().poll(context).map(|_late| Err(io::ErrorKind::TimedOut.into()))
-    }
-}
-
-impl AsyncRead for Impatient {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.link).poll_read(context, buffer)
-    }
-}
-
-impl AsyncWrite for Impatient {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        let polled = Pin::new(&mut self.link).poll_write(context, bytes);
-        self.judge(context, polled)
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        parts: &[io::IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        let polled = Pin::new(&mut self.link).poll_write_vectored(context, parts);
-        self.judge(context, polled)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.link.is_write_vectored()
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let polled = Pin::new(&mut self.link).poll_flush(context);
-        self.judge(context, polled)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let polled = Pin::new(&mut self.link).poll_shutdown(context);
-        self.judge(context, polled)
+    #[tokio::test]
+    async fn a_connection_with_an_endless_stream_ends_at_its_age() {
+        let endless = || async { Body::from_stream(tokio_stream::pending::<std::io::Result<String>>()) };
+        let (mut client, link) = duplex(1024);
+        client.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
+        let (_end, ending) = watch::channel(false);
+        let served = one(link, Router::new().fallback(endless), ending, Duration::ZERO, Duration::ZERO);
+        timeout(CALL, served).await.unwrap();
+        let mut answer = String::new();
+        client.read_to_string(&mut answer).await.unwrap();
+        assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
     }
 }

@@ -2,7 +2,8 @@
 //!
 //! The id of each is `<height>-<index>`; who comes back with `Last-Event-ID` goes on behind it. Old heights are read from the stores,
 //! new ones as they are certified, by one and the same loop: there is no seam. A stream is pulled by its reader and holds nobody else;
-//! one that takes a part of it for too long is told `lagged`, and ends.
+//! one that takes a part of it for too long is told `lagged`, and ends. Every message carries the id to resume from, the first and the
+//! last one too. A node that is behind a reader's id waits until it has caught up.
 
 use std::convert::Infallible;
 use std::fmt::Write as _;
@@ -11,7 +12,7 @@ use std::time::Duration;
 
 use axum::body::{Body, Bytes};
 use axum::extract::rejection::QueryRejection;
-use axum::extract::{Query, State};
+use axum::extract::{Extension, Query, State};
 use axum::http::{HeaderMap, header};
 use axum::response::{IntoResponse, Response};
 use cybermesh_engine::{Certified, Standing};
@@ -24,9 +25,11 @@ use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio::time::{Instant, timeout};
 
 use super::Site;
+use super::cache::Cursor;
 use super::events::{place, spelled};
-use super::feed::Told;
+use super::feed::{EVENTS, Told};
 use super::problem::Problem;
+use crate::api::budget::Account;
 
 /// What these would tell is told by decisions.
 const OWN: [&str; 2] = ["control.commits.v1", "control.epochs.v1"];
@@ -34,10 +37,13 @@ const OWN: [&str; 2] = ["control.commits.v1", "control.epochs.v1"];
 const ALIVE: Duration = Duration::from_secs(15);
 /// 30 s for what was sent at once.
 const SLOW: Duration = Duration::from_secs(30);
-/// 64 heights: so far may this node be behind the one that a reader comes from.
-const BEHIND: u64 = 64;
 /// 256 KiB at once.
 const AT_ONCE: usize = 256 * 1024;
+/// 16 KiB at once while the memory budget is nearly used up.
+const AT_ONCE_SPARING: usize = 16 * 1024;
+/// Severity 99 means "other". It ranks like 2, "low", whose default weight it has.
+const SEVERITY_OTHER: u32 = 99;
+const SEVERITY_LOW: u32 = 2;
 
 /// What of all that happens.
 #[derive(Clone, Default, Deserialize)]
@@ -58,45 +64,55 @@ pub(super) struct Wanted {
 }
 
 impl Wanted {
+    const fn has_filter(&self) -> bool {
+        self.entity.is_some()
+            || self.correlation.is_some()
+            || self.r#type.is_some()
+            || self.severity.is_some()
+    }
+
     fn takes(&self, told: &Told) -> bool {
         let Some(topic) = &self.topic else { return told.index.is_none() };
         if told.index.is_none() || told.topic != *topic {
             return false;
         }
         let entity = self.entity.as_ref().map(|entity| entity.split_once(':').unwrap_or(("", entity)));
-        if entity.is_none() && self.correlation.is_none() && self.r#type.is_none() && self.severity.is_none()
-        {
+        if !self.has_filter() {
             return true;
         }
         let Some(event) = &told.event else { return false };
+        let severity = if event.severity == SEVERITY_OTHER { SEVERITY_LOW } else { event.severity };
         let same = |wanted: &Option<String>, found: &String| wanted.as_ref().is_none_or(|one| one == found);
         same(&self.correlation, &event.correlation)
             && same(&self.r#type, &event.r#type)
             && entity.is_none_or(|(kind, value)| kind == event.kind && value == event.value)
-            && self.severity.is_none_or(|least| event.severity >= least)
+            && self.severity.is_none_or(|least| severity >= least)
     }
 }
 
 pub(super) async fn decisions(
     site: State<Arc<Site>>,
+    Extension(account): Extension<Arc<Account>>,
     headers: HeaderMap,
     query: Result<Query<Wanted>, QueryRejection>,
 ) -> Result<Response, Problem> {
     let Query(wanted) = query?;
-    open(site.0, &headers, Wanted { topic: None, ..wanted }, "decision")
+    open(site.0, account, &headers, Wanted { topic: None, ..wanted }, "decision")
 }
 
 pub(super) async fn events(
     site: State<Arc<Site>>,
+    Extension(account): Extension<Arc<Account>>,
     headers: HeaderMap,
     query: Result<Query<Wanted>, QueryRejection>,
 ) -> Result<Response, Problem> {
     let Query(wanted) = query?;
-    open(site.0, &headers, Wanted { topic: Some("control.events.v1".into()), ..wanted }, "event")
+    open(site.0, account, &headers, Wanted { topic: Some(EVENTS.into()), ..wanted }, "event")
 }
 
 pub(super) async fn records(
     site: State<Arc<Site>>,
+    Extension(account): Extension<Arc<Account>>,
     headers: HeaderMap,
     query: Result<Query<Wanted>, QueryRejection>,
 ) -> Result<Response, Problem> {
@@ -106,11 +122,12 @@ pub(super) async fn records(
         let note = "topic: control.events.v1, control.policy.v1 and their like; /v1/decisions/stream has what proves them";
         return Err(Problem::argument(note));
     }
-    open(site.0, &headers, wanted, "record")
+    open(site.0, account, &headers, wanted, "record")
 }
 
 fn open(
     site: Arc<Site>,
+    account: Arc<Account>,
     headers: &HeaderMap,
     wanted: Wanted,
     name: &'static str,
@@ -118,20 +135,26 @@ fn open(
     if has_halted(&site) {
         return Err(Refusal::new(Code::NodeHalted, "ask another node").into());
     }
+    if wanted.has_filter() && wanted.topic.as_deref() != Some(EVENTS) {
+        let note = "correlationId, entity, type and severity filter only events: leave them out";
+        return Err(Problem::argument(note));
+    }
     let entity = wanted.entity.as_deref().map(|entity| {
         let (kind, value) = entity.split_once(':').ok_or_else(|| Problem::argument("entity: kind:value"))?;
         let (kind, value) = spelled(kind, value);
         Ok::<_, Problem>(format!("{kind}:{value}"))
     });
     let wanted = Wanted { entity: entity.transpose()?, ..wanted };
-    let full = || Refusal::new(Code::MempoolFull, "as many streams as this node has are open");
+    let full = || Refusal::new(Code::ApiFull, "as many streams as this node has are open");
     let room = Arc::clone(&site.streams).try_acquire_owned().map_err(|_| full())?;
     let certified = site.reads.door.certified.clone();
     let last = headers.get("last-event-id").map(|id| id.to_str().unwrap_or("-").to_owned());
     let next =
         begin(&site, certified.borrow().height, last.or(wanted.after.clone()), wanted.from.as_deref())?;
     let ending = site.ending.clone();
-    let follow = Follow { site, wanted, name, next, certified, ending, sent: None, over: false, _room: room };
+    let cursor = Cursor { account, held: None };
+    let follow =
+        Follow { site, cursor, wanted, name, next, certified, ending, sent: None, over: false, _room: room };
     let body = Body::from_stream(unfold(follow, Follow::step));
     let head = [
         (header::CONTENT_TYPE, "text/event-stream"),
@@ -153,15 +176,15 @@ fn begin(site: &Site, newest: Height, after: Option<String>, from: Option<&str>)
         };
     };
     let after = place(&after).ok_or_else(|| Problem::argument("an id is <height>-<index>"))?;
-    if after.height < oldest {
+    let next = match after.index.checked_add(1) {
+        Some(index) => Place { height: after.height, index },
+        None => Place { height: after.height.next(), index: 0 },
+    };
+    if next.height < oldest {
         let note = format!("last_event_id_outside_replay_window: height {oldest} is the oldest that is kept");
         return Err(Refusal::new(Code::ApiPruned, note).into());
     }
-    if after.height.get() > newest.get().saturating_add(BEHIND) {
-        let note = format!("height {} is far above the newest certified one, {newest}", after.height);
-        return Err(Refusal::new(Code::ApiNotFound, note).into());
-    }
-    Ok(Place { height: after.height, index: after.index.saturating_add(1) })
+    Ok(next)
 }
 
 /// Whether the node keeps no promise any more.
@@ -172,6 +195,7 @@ fn has_halted(site: &Site) -> bool {
 /// One reader.
 struct Follow {
     site: Arc<Site>,
+    cursor: Cursor,
     wanted: Wanted,
     name: &'static str,
     next: Place,
@@ -192,11 +216,8 @@ impl Follow {
         }
         let text = match self.sent {
             // At once, so that a reader knows that it stands.
-            None => "retry: 1000\n\n".to_owned(),
-            Some(sent) if sent.elapsed() > SLOW => {
-                self.over = true;
-                "event: lagged\ndata: {}\n\n".to_owned()
-            }
+            None => self.with_id("retry: 1000"),
+            Some(sent) if sent.elapsed() > SLOW => self.end("lagged"),
             Some(_) => self.wait().await?,
         };
         self.sent = Some(Instant::now());
@@ -209,14 +230,13 @@ impl Follow {
         let mut text = String::new();
         loop {
             let newest = self.certified.borrow_and_update().height;
-            while self.next.height <= newest && text.len() < AT_ONCE && Instant::now() < until {
-                match self.site.feed.at(self.next.height).await {
+            while self.next.height <= newest && text.len() < self.part_bytes() && Instant::now() < until {
+                match self.site.feed.at(self.next.height, &mut self.cursor).await {
                     Ok(told) if !self.write(&told, &mut text) => return Some(text),
-                    Ok(_) => {}
+                    Ok(_) => self.cursor.held = None,
                     Err(problem) => {
-                        self.over = true;
                         tracing::info!(event = "stream_ended", ?problem);
-                        return Some(text + "event: ended\ndata: {}\n\n");
+                        return Some(text + &self.end("ended"));
                     }
                 }
                 self.next = Place { height: self.next.height.next(), index: 0 };
@@ -237,25 +257,38 @@ impl Follow {
 
     /// That nothing happened, and how far that goes: an id without data moves the reader's place and says nothing else.
     fn alive(&mut self) -> String {
-        if has_halted(&self.site) {
-            self.over = true;
-            return "event: ended\ndata: {}\n\n".into();
-        }
-        match self.next.height.get().saturating_sub(1) {
-            0 => ": alive\n\n".into(),
-            passed => format!(": alive\nid: {passed}-{}\n\n", u32::MAX),
-        }
+        if has_halted(&self.site) { self.end("ended") } else { self.with_id(": alive") }
+    }
+
+    /// The last message of the stream.
+    fn end(&mut self, event: &str) -> String {
+        self.over = true;
+        self.with_id(&format!("event: {event}\ndata: {{}}"))
+    }
+
+    /// A message whose id is the place right before the next one: a reader that resumes there gets no gap and no repeat.
+    fn with_id(&self, lines: &str) -> String {
+        let (height, index) = match self.next.index.checked_sub(1) {
+            Some(index) => (self.next.height.get(), index),
+            None => (self.next.height.get().saturating_sub(1), u32::MAX),
+        };
+        format!("id: {height}-{index}\n{lines}\n\n")
+    }
+
+    fn part_bytes(&self) -> usize {
+        if self.cursor.account.can_spare(AT_ONCE) { AT_ONCE } else { AT_ONCE_SPARING }
     }
 
     /// Adds what a height has for this reader; false if it is enough for now.
     fn write(&mut self, told: &[Told], text: &mut String) -> bool {
         let (height, name) = (self.next.height, self.name);
-        for one in told {
+        let limit = self.part_bytes();
+        for one in told.iter().skip(self.next.index as usize) {
             let index = one.index.unwrap_or(0);
             if index < self.next.index || !self.wanted.takes(one) {
                 continue;
             }
-            if text.len() >= AT_ONCE {
+            if text.len() >= limit {
                 self.next.index = index;
                 return false;
             }

@@ -95,14 +95,18 @@ pub(super) fn event(signed: &SignedEvent) -> Value {
     })
 }
 
-/// An item of a block with what it ended with. A redrive has the event that it tries again.
-pub(super) fn item(leaf: &TxLeaf) -> Value {
-    let signed = match &leaf.item {
+/// The event of an item. A redrive has the event that it tries again.
+pub(super) fn event_of(item: &Item) -> Option<SignedEvent> {
+    match item {
         Item::Event(bytes) => SignedEvent::decode(bytes.as_slice()).ok(),
         Item::Redrive(bytes) => SignedRedrive::decode(bytes.as_slice()).and_then(|one| one.origin()).ok(),
         _ => None,
-    };
-    let event = signed.map(|signed| event(&signed));
+    }
+}
+
+/// An item of a block with what it ended with.
+pub(super) fn item(leaf: &TxLeaf) -> Value {
+    let event = event_of(&leaf.item).map(|signed| event(&signed));
     json!({
         "index": leaf.index.get(),
         "kind": leaf.item.kind().name(),

@@ -1,0 +1,176 @@
+//! The memory that one service holds for its clients: unfinished requests, events under way and unread answers.
+//!
+//! Each connection has an [`Account`], and each buffer holds a [`Charge`] on it. A charge never waits, so calls cannot block each other.
+//! When the sum exceeds [`BYTES_MAX`], the service closes the largest connection of the client that holds most: a flood evicts only
+//! itself. The audit log and `cybermesh_refused_total` count each eviction as `api.full`.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+
+use cybermesh_engine::Submitter;
+use cybermesh_proto::{Code, Digest, Refusal};
+use futures::channel::oneshot;
+
+use crate::audit::Refusals;
+
+/// 128 MiB for all connections of a service: the largest receipt fits, also in base64.
+const BYTES_MAX: usize = 128 * 1024 * 1024;
+/// From 96 MiB on, calls stop reading ahead, so that honest load slows down before a connection is closed.
+const READ_AHEAD_MAX: usize = BYTES_MAX / 4 * 3;
+
+/// Numbers the connections of all services of the process.
+static CONNECTIONS: AtomicU64 = AtomicU64::new(0);
+
+/// Completes when the connection has to be closed.
+pub(super) type Evicted = oneshot::Receiver<()>;
+
+/// The accounts of one service.
+pub(super) struct Budget {
+    /// The setting that names the address of the service.
+    listener: &'static str,
+    /// Weak, because a stopping node waits for every copy of it, and a connection may outlive its listener.
+    refusals: Weak<Refusals>,
+    ledger: Mutex<Ledger>,
+}
+
+#[derive(Default)]
+struct Ledger {
+    total: usize,
+    connections: BTreeMap<u64, Usage>,
+}
+
+struct Usage {
+    client: Submitter,
+    from: IpAddr,
+    bytes: usize,
+    /// Dropping this sender completes [`Evicted`].
+    _open: oneshot::Sender<()>,
+}
+
+/// The part of the budget that one connection uses.
+pub(super) struct Account {
+    budget: Arc<Budget>,
+    connection: u64,
+    pub(super) client: Submitter,
+}
+
+/// Bytes that count for an account until this value is dropped.
+pub(super) struct Charge {
+    account: Arc<Account>,
+    bytes: usize,
+}
+
+impl Budget {
+    pub(super) fn new(listener: &'static str, refusals: Weak<Refusals>) -> Arc<Self> {
+        Arc::new(Self { listener, refusals, ledger: Mutex::default() })
+    }
+
+    /// Opens the account of a new connection. A connection without a certificate is a client of its own.
+    pub(super) fn open(
+        self: &Arc<Self>,
+        certificate: Option<Digest>,
+        from: IpAddr,
+    ) -> (Arc<Account>, Evicted) {
+        let connection = CONNECTIONS.fetch_add(1, Ordering::Relaxed);
+        let client = certificate.map_or(Submitter::Connection(connection), Submitter::Certificate);
+        let (open, evicted) = oneshot::channel();
+        self.lock().connections.insert(connection, Usage { client, from, bytes: 0, _open: open });
+        (Arc::new(Account { budget: Arc::clone(self), connection, client }), evicted)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Ledger> {
+        self.ledger.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Ledger {
+    /// Removes the largest connection of the client that holds most.
+    fn evict(&mut self) -> Option<Usage> {
+        let mut clients = BTreeMap::<_, usize>::new();
+        for usage in self.connections.values() {
+            let sum = clients.entry(usage.client).or_default();
+            *sum = sum.saturating_add(usage.bytes);
+        }
+        let (&largest, _) =
+            self.connections.iter().max_by_key(|(_, usage)| (clients.get(&usage.client), usage.bytes))?;
+        let usage = self.connections.remove(&largest)?;
+        self.total = self.total.saturating_sub(usage.bytes);
+        Some(usage)
+    }
+}
+
+impl Account {
+    pub(super) fn charge(self: &Arc<Self>, bytes: usize) -> Charge {
+        let mut charge = Charge { account: Arc::clone(self), bytes: 0 };
+        charge.set(bytes);
+        charge
+    }
+
+    /// Whether a call may hold so many more bytes that it could also do without.
+    pub(super) fn can_spare(&self, bytes: usize) -> bool {
+        self.budget.lock().total.saturating_add(bytes) <= READ_AHEAD_MAX
+    }
+}
+
+impl Drop for Account {
+    fn drop(&mut self) {
+        self.budget.lock().connections.remove(&self.connection);
+    }
+}
+
+impl Charge {
+    pub(super) const fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Changes the amount, and evicts connections while the budget is exceeded.
+    pub(super) fn set(&mut self, bytes: usize) {
+        let before = std::mem::replace(&mut self.bytes, bytes);
+        if before == bytes {
+            return;
+        }
+        let budget = &self.account.budget;
+        let mut ledger = budget.lock();
+        // An evicted connection counts no longer: its buffers are about to be freed.
+        let Some(usage) = ledger.connections.get_mut(&self.account.connection) else { return };
+        usage.bytes = usage.bytes.saturating_sub(before).saturating_add(bytes);
+        ledger.total = ledger.total.saturating_sub(before).saturating_add(bytes);
+        while ledger.total > BYTES_MAX
+            && let Some(usage) = ledger.evict()
+        {
+            let note =
+                format!("the connection was closed: it held {} bytes of requests and answers", usage.bytes);
+            if let Some(refusals) = budget.refusals.upgrade() {
+                refusals.add(budget.listener, usage.from, Refusal::new(Code::ApiFull, note));
+            }
+        }
+    }
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        self.set(0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_certificate_with_many_small_connections_is_evicted_before_a_larger_connection() {
+        let budget = Budget::new("api.listen", Weak::new());
+        let open = |certificate: u8, eighths: usize| {
+            let (account, evicted) = budget.open(Some(Digest::new([certificate; 32])), [0; 4].into());
+            (account.charge(BYTES_MAX / 8 * eighths), evicted)
+        };
+        let mut all = [open(1, 1), open(1, 2), open(1, 1), open(1, 1), open(2, 4)];
+        let closed = all.each_mut().map(|(_, evicted)| evicted.try_recv().is_err());
+        assert_eq!(closed, [false, true, false, false, false]);
+        drop(all);
+        let ledger = budget.lock();
+        assert_eq!((ledger.total, ledger.connections.len()), (0, 0));
+    }
+}

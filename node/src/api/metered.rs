@@ -1,0 +1,151 @@
+//! Charges the bodies of all requests and answers to the account of their connection, whichever call they belong to.
+//!
+//! A request counts until its call has ended. A part of an answer counts until it is written to the socket. The gRPC codec keeps its
+//! buffers for the whole call, so there the largest message of each direction counts until the end.
+
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::task::{Context, Poll};
+
+use axum::Extension;
+use axum::body::{Body, Bytes, HttpBody};
+use axum::extract::{Request, State};
+use axum::middleware::Next;
+use axum::response::Response;
+use hyper::body::{Frame, SizeHint};
+
+use super::budget::{Account, Charge};
+
+/// 32 KiB for each gRPC call: its headers, its tasks and the first buffers of the codec.
+const CALL_BYTES: usize = 32 * 1024;
+/// 512 bytes for each part of an answer: its entry in the queue of the connection.
+const PART_BYTES: usize = 512;
+/// A gRPC message begins with one byte of flags and four of length.
+const PREFIX_BYTES: usize = 5;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Protocol {
+    Grpc,
+    Http,
+}
+
+/// The middleware around all routes of a service.
+pub(super) async fn meter(
+    State(protocol): State<Protocol>,
+    Extension(account): Extension<Arc<Account>>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let base = if protocol == Protocol::Grpc { CALL_BYTES } else { 0 };
+    let call = Arc::new(Mutex::new(account.charge(base)));
+    let received = Arc::clone(&call);
+    let mut messages = Messages::default();
+    let count_request = move |data: Bytes| {
+        let mut charge = received.lock().unwrap_or_else(PoisonError::into_inner);
+        let bytes = match protocol {
+            Protocol::Grpc => base.saturating_add(messages.largest_after(&data)),
+            Protocol::Http => charge.bytes().saturating_add(data.len()),
+        };
+        charge.set(bytes);
+        data
+    };
+    let response = next.run(request.map(|body| Body::new(MapData { body, map: count_request }))).await;
+    let mut largest = Arc::new(account.charge(0));
+    let count_answer = move |data: Bytes| {
+        // The answer owns the charge of the call from here on.
+        let _call = &call;
+        let charge = Arc::new(account.charge(data.len().saturating_add(PART_BYTES)));
+        if protocol == Protocol::Grpc && charge.bytes() > largest.bytes() {
+            largest = Arc::clone(&charge);
+        }
+        Bytes::from_owner(Charged { data, _charge: charge })
+    };
+    response.map(|body| Body::new(MapData { body, map: count_answer }))
+}
+
+struct Charged {
+    data: Bytes,
+    _charge: Arc<Charge>,
+}
+
+impl AsRef<[u8]> for Charged {
+    fn as_ref(&self) -> &[u8] {
+        &self.data
+    }
+}
+
+/// Follows the boundaries of gRPC messages in a stream of bytes.
+#[derive(Default)]
+struct Messages {
+    /// The bytes of the present message that have arrived, with its prefix.
+    arrived: usize,
+    /// The last four bytes of its prefix.
+    length: u32,
+    largest: usize,
+}
+
+impl Messages {
+    /// The most bytes that have arrived of any one message, these included.
+    fn largest_after(&mut self, mut data: &[u8]) -> usize {
+        while let Some(first) = data.first() {
+            let taken = if self.arrived < PREFIX_BYTES {
+                self.length = (self.length << 8) | u32::from(*first);
+                1
+            } else {
+                self.missing().min(data.len())
+            };
+            data = data.get(taken..).unwrap_or_default();
+            self.arrived = self.arrived.saturating_add(taken);
+            self.largest = self.largest.max(self.arrived);
+            if self.missing() == 0 {
+                self.arrived = 0;
+            }
+        }
+        self.largest
+    }
+
+    const fn missing(&self) -> usize {
+        PREFIX_BYTES.saturating_add(self.length as usize).saturating_sub(self.arrived)
+    }
+}
+
+/// A body whose data passes through a function. Its length and its trailers stay as they are.
+struct MapData<F> {
+    body: Body,
+    map: F,
+}
+
+impl<F: FnMut(Bytes) -> Bytes + Unpin> HttpBody for MapData<F> {
+    type Data = Bytes;
+    type Error = axum::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
+        Pin::new(&mut self.body).poll_frame(context).map_ok(|frame| frame.map_data(&mut self.map))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_long_stream_counts_as_its_largest_message_however_it_is_cut() {
+        let message = |length: u32| [&[0][..], &length.to_be_bytes(), &vec![0xff; length as usize]].concat();
+        let stream = [3, 0, 300, 0, 299, 1].map(message).concat();
+        for size in 1..=stream.len() {
+            let mut messages = Messages::default();
+            assert_eq!(stream.chunks(size).map(|part| messages.largest_after(part)).max(), Some(305));
+        }
+    }
+}

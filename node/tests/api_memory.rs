@@ -1,0 +1,100 @@
+//! A client that makes the node hold requests or answers loses its connection, and other clients are served meanwhile.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
+
+mod served;
+
+use std::convert::Infallible;
+use std::future::{pending, poll_fn};
+use std::time::Duration;
+
+use axum::body::{Body, Bytes, to_bytes};
+use axum::http::Request;
+use cybermesh::api::{ApiSettings, http, pb};
+use cybermesh::client::{Channels, Client};
+use futures::{StreamExt as _, stream};
+use served::{Node, open};
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::net::TcpStream;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+use tonic::codegen::Service as _;
+use tonic::transport::Endpoint;
+
+const SOON: Duration = Duration::from_secs(90);
+
+/// A message with gRPC's prefix.
+fn framed(message: &impl prost::Message) -> Bytes {
+    let length = u32::try_from(message.encoded_len()).unwrap().to_be_bytes();
+    [&[0][..], &length, &message.encode_to_vec()].concat().into()
+}
+
+/// Makes 128 calls on each connection, with a receive window of zero, and requires that the node closes one of the connections.
+async fn attack(node: &Node, connections: usize, method: &str, request: Bytes) {
+    let (endpoint, _stop) = open(node.door.clone()).await;
+    let mut honest = Client::connect(&Channels::default(), &endpoint, node.chain_id()).await.unwrap();
+    let from_now = pb::DecisionsRequest { from_height: 0 };
+    let mut following = honest.calls().decisions(from_now).await.unwrap().into_inner();
+    let mut calls = JoinSet::new();
+    for _ in 0..connections {
+        let address = Endpoint::from_shared(format!("http://{}", endpoint.grpc)).unwrap();
+        let mut channel = address.initial_stream_window_size(0).connect().await.unwrap();
+        for _ in 0..128 {
+            let sent = stream::iter([Ok::<_, Infallible>(request.clone())]).chain(stream::pending());
+            let body = if method == "Load" { Body::from_stream(sent) } else { request.clone().into() };
+            let call = Request::post(format!("/cybermesh.api.v1.Node/{method}"));
+            poll_fn(|context| channel.poll_ready(context)).await.unwrap();
+            let answer = channel.call(call.body(tonic::body::Body::new(body)).unwrap());
+            calls.spawn(async move { to_bytes(Body::new(answer.await.ok()?), usize::MAX).await.ok() });
+        }
+    }
+    timeout(SOON, honest.status()).await.unwrap().unwrap();
+    let ended = timeout(SOON, calls.join_next()).await.expect("the node keeps all calls in memory");
+    assert_eq!(ended.unwrap().unwrap(), None, "the call ends with its connection");
+    tokio::select! {
+        status = honest.status() => assert!(status.is_ok()),
+        ended = following.message() => panic!("the honest client lost its stream: {ended:?}"),
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unread_decisions_close_only_the_connection_that_asked() {
+    let mut node = Node::new();
+    for _ in 0..300 {
+        node.decide(Vec::new());
+    }
+    attack(&node, 10, "Decisions", framed(&pb::DecisionsRequest { from_height: 1 })).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unfinished_requests_close_only_the_connection_that_sent_them() {
+    let whole = framed(&pb::LoadRequest { events: vec![vec![0; 4 * 1024 * 1024]] });
+    attack(&Node::new(), 1, "Load", whole.slice(..whole.len() - 1)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn loads_of_tiny_events_close_only_the_connection_that_sent_them() {
+    let message = framed(&pb::LoadRequest { events: vec![vec![0]; 8192] });
+    attack(&Node::new(), 1, "Load", message.repeat(4).into()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unfinished_http_requests_close_only_connections_that_sent_them() {
+    static BODY: [u8; 349_999] = [0; 349_999];
+    let node = Node::new();
+    let settings = ApiSettings { listen: "127.0.0.1:0".parse().unwrap(), tls: None };
+    let listener = http::bind(&settings).await.unwrap();
+    let address = listener.address();
+    tokio::spawn(http::serve(node.door.clone(), listener, pending()));
+    let mut requests = JoinSet::new();
+    for _ in 0..390 {
+        let mut socket = TcpStream::connect(address).await.unwrap();
+        socket.write_all(b"POST /v1/events HTTP/1.1\r\ncontent-length: 350000\r\n\r\n").await.unwrap();
+        socket.write_all(&BODY).await.unwrap();
+        requests.spawn(async move { socket.read_u8().await });
+    }
+    let first = timeout(SOON, requests.join_next()).await.unwrap().unwrap().unwrap();
+    assert!(first.is_err(), "the node kept all requests until they timed out");
+    let mut honest = TcpStream::connect(address).await.unwrap();
+    honest.write_all(b"GET /v1/status HTTP/1.1\r\n\r\n").await.unwrap();
+    assert_eq!(BufReader::new(honest).lines().next_line().await.unwrap().unwrap(), "HTTP/1.1 200 OK");
+}
