@@ -62,7 +62,7 @@ impl Home {
 
     fn draft(&self, name: &str, more: &str) {
         let base = r#""type": "Anomaly.Detected.v1", "network": "lab", "tenant": "acme", "entity_kind": "ip",
-            "entity_value": "203.0.113.9", "severity_id": 4, "payload": {"ports": [22, 23]}"#;
+            "entity_value": "203.0.113.9", "severity_id": 4, "payload_text": "ports 22 and 23""#;
         fs::write(self.path(name), format!("{{{base}, {more}}}")).unwrap();
     }
 }
@@ -137,6 +137,39 @@ fn a_signed_event_is_verified_and_shown() {
     let shown = home.json(&["event", "show", "event.bin"]);
     assert!(shown["result"].as_str().unwrap().starts_with("not verified: event "));
     assert_eq!(shown["subject"], "ip 203.0.113.9");
+}
+
+#[test]
+fn a_finding_without_confidence_gets_a_warning_and_force_replaces_it() {
+    let home = Home::new();
+    home.json(&["keys", "new", "det-1.key", "--open-keys"]);
+    let sign = ["event", "sign", "event.json", "--key", "det-1.key", "--out", "event.bin"];
+    let force = [&sign[..], &["--force"]].concat();
+    let complaint = |arguments: &[&str]| String::from_utf8(home.run(arguments).stderr).unwrap();
+    home.draft("event.json", r#""seq": 1"#);
+    assert!(complaint(&sign).contains("confidence_bp"));
+    home.draft("event.json", r#""seq": 1, "confidence_bp": 9000"#);
+    assert!(complaint(&sign).contains("--force"));
+    assert_eq!(home.json(&["event", "show", "event.bin"])["confidence"], 0);
+    assert_eq!(complaint(&force), "");
+    let signed = home.json(&force);
+    assert_eq!((&signed["file"], &signed["seq"]), (&"event.bin".into(), &1.into()));
+    assert_eq!(home.json(&["event", "show", "event.bin"])["event_id"], signed["event_id"].as_str().unwrap());
+}
+
+#[test]
+fn the_operator_key_of_init_opens_with_the_passphrase_in_the_folder_of_the_cluster() {
+    let home = Home::new();
+    let made = home.json(&["init", "--dir", "net", "--operator", "--open-keys"]);
+    assert_eq!(made["operator"], "net/operator.key");
+    // One sealed key is enough here; sealing all keys of a cluster takes seconds.
+    home.json(&["keys", "new", "sealed.key"]);
+    fs::rename(home.path("sealed.key"), home.path("net/operator.key")).unwrap();
+    fs::rename(home.path("passphrase"), home.path("net/passphrase")).unwrap();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_cybermesh"));
+    command.args(["rule", "deny", "192.0.2.1", "--reason", "test", "--node", "127.0.0.1:1"]);
+    let output = command.env("CYBERMESH_HOME", home.path("net")).output().unwrap();
+    assert_eq!(output.status.code(), Some(3), "only the node is missing: {output:?}");
 }
 
 #[test]
@@ -241,6 +274,11 @@ fn saved_records_are_verified_and_what_was_done_to_one_is_named() {
     let found: Value = serde_json::from_slice(&output.stdout).unwrap();
     assert_eq!(found["findings"][0]["code"], "record.missing", "{found}");
     assert_eq!(found["findings"][0]["record"], "1", "{found}");
+    fs::write(home.path("others"), saved(&others)).unwrap();
+    fs::write(home.path("commits"), saved(&commits[1..])).unwrap();
+    assert_eq!(home.run(&[&verify[..], &["--part"]].concat()).status.code(), Some(6));
+    let part = home.json(&[&verify[..], &["--part", "--accept-unchecked"]].concat());
+    assert!(part["result"].as_str().unwrap().starts_with("partly checked: 3 records"), "{part}");
     let cut = saved(&others);
     fs::write(home.path("others"), &cut[..cut.len() - 3]).unwrap();
     assert_eq!(home.fails(&verify), (6, "wire.malformed".into()));

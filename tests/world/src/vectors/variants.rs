@@ -75,6 +75,7 @@ fn element<'a>(mut value: &'a mut Value, path: &str) -> &'a mut Value {
     value
 }
 
+#[allow(clippy::disallowed_methods, reason = "it reads our own cases, to make invalid ones of them")]
 fn edit_cbor(bytes: &[u8], path: &str, change: &str) -> Vec<u8> {
     let mut whole: Value = ciborium::from_reader(bytes).expect("CBOR");
     let new = match change.strip_prefix("=@") {
