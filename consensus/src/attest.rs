@@ -68,6 +68,11 @@ pub(crate) struct Attest {
 }
 
 impl Attest {
+    /// Whether an attestation of this node has no certificate yet.
+    pub(crate) fn awaits_certificate(&self) -> bool {
+        !self.own.is_empty()
+    }
+
     pub(crate) fn new(
         committed: Height,
         results: Vec<Decision>,

@@ -79,7 +79,7 @@ impl Core {
             due: start.due,
             work: false,
             unsettled: false,
-            resends: false,
+            resends: None,
             standing: Standing::new(start.nonce, start.lost_store || fenced),
             catch_up: CatchUp::default(),
             seen: Seen::default(),

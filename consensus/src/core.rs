@@ -55,8 +55,8 @@ pub struct Core {
     pub(crate) work: bool,
     /// Something waits for further blocks, says the shell.
     pub(crate) unsettled: bool,
-    /// The timer runs after which lost statements are sent again.
-    pub(crate) resends: bool,
+    /// While the resend timer runs: the certified height at its start.
+    pub(crate) resends: Option<Height>,
     pub(crate) standing: Standing,
     pub(crate) catch_up: CatchUp,
     pub(crate) seen: Seen,

@@ -67,16 +67,18 @@ impl Core {
     /// Starts the timer unless it runs. Started anew for each attestation, it would never run out while blocks come fast, and
     /// a lost timeout would not be sent again.
     pub(crate) fn resend_later(&mut self) {
-        if !core::mem::replace(&mut self.resends, true) {
+        if self.resends.is_none() {
+            self.resends = Some(self.ledger.certified());
             self.push(Effect::Schedule(Timer::Resend, self.config.resend));
         }
     }
 
     /// Sends again what nobody has acknowledged or certified yet.
     pub(crate) fn on_resend(&mut self) {
-        self.resends = false;
+        // Attestations are sent again only when certification stands still: otherwise they are merely under way.
+        let stalled = self.resends.take().is_none_or(|certified| certified == self.ledger.certified());
         let timeout = self.resend_timeout();
-        let attestation = self.resend_attestations();
+        let attestation = if stalled { self.resend_attestations() } else { self.attest.awaits_certificate() };
         if timeout || attestation {
             self.resend_later();
         }
