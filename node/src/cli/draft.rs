@@ -1,14 +1,14 @@
 //! An event as a person writes it down: JSON with the field names of `event.proto`.
 //!
 //! What follows from the rest is filled in: the producer from the key, the content hash from the payload, the time
-//! from the clock where it is not given.
+//! from the clock where it is not given. The Python kit reads the same files; its `event_files.json` tests both.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::message::pb::event::v1::{Event, Tlp, Trace};
 use serde::Deserialize;
-use serde_json::Value;
+use serde::de::IgnoredAny;
 
 use super::failure::Failure;
 
@@ -45,9 +45,10 @@ pub(super) struct Draft {
     tlp: Option<String>,
     #[serde(default)]
     content_type: Option<String>,
-    /// Text is taken as it is; any other JSON value is written compactly.
-    #[serde(default)]
-    payload: Option<Value>,
+    payload_text: Option<String>,
+    payload_hex: Option<String>,
+    /// Always refused: "beef" could be text or hex.
+    payload: Option<IgnoredAny>,
 }
 
 #[derive(Deserialize)]
@@ -80,7 +81,7 @@ impl Draft {
     }
 
     pub(super) fn into_event(self, producer: &[u8; 32]) -> Result<Event, Failure> {
-        let (payload, media_type) = payload(self.payload);
+        let (payload, media_type) = payload(&self)?;
         let tlp = self.tlp.as_deref().map_or(Ok(Tlp::Unspecified), marking)?;
         Ok(Event {
             r#type: self.r#type,
@@ -122,22 +123,56 @@ impl DraftTrace {
     }
 }
 
-fn payload(value: Option<Value>) -> (Vec<u8>, &'static str) {
-    match value {
-        None => (Vec::new(), ""),
-        Some(Value::String(text)) => (text.into_bytes(), "text/plain"),
-        Some(value) => (value.to_string().into_bytes(), "application/json"),
+/// The payload, and its media type where the draft names none.
+fn payload(draft: &Draft) -> Result<(Vec<u8>, &'static str), Failure> {
+    match (&draft.payload_text, &draft.payload_hex, draft.payload) {
+        (None, None, None) => Ok((Vec::new(), "")),
+        (Some(text), None, None) => Ok((text.clone().into_bytes(), "text/plain")),
+        (None, Some(hex), None) => {
+            let invalid = || Failure::usage("invalid payload_hex", "write two hex digits for each byte");
+            Ok((from_hex(hex).ok_or_else(invalid)?, "application/octet-stream"))
+        }
+        _ => Err(Failure::usage("the payload is ambiguous", "write either payload_text or payload_hex")),
     }
 }
 
+fn from_hex(text: &str) -> Option<Vec<u8>> {
+    let digit = |letter: &u8| char::from(*letter).to_digit(16);
+    let byte = |pair: &[u8]| u8::try_from(digit(pair.first()?)? * 16 + digit(pair.get(1)?)?).ok();
+    text.as_bytes().chunks(2).map(byte).collect()
+}
+
 fn marking(word: &str) -> Result<Tlp, Failure> {
-    let name = format!("TLP_{}", word.to_uppercase().replace([' ', '+', '-'], "_"));
+    let name = word.to_uppercase().replace([' ', '+', '-', ':'], "_");
+    let name = format!("TLP_{}", name.strip_prefix("TLP_").unwrap_or(&name));
     let unknown =
         || Failure::usage(format!("unknown marking {word}"), "clear, green, amber, amber_strict or red");
     Tlp::from_str_name(&name).ok_or_else(unknown)
 }
 
-fn now_ms() -> u64 {
+pub(super) fn now_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message as _;
+    use serde_json::Value;
+
+    use super::*;
+
+    #[test]
+    fn event_files_are_read_as_the_python_kit_reads_them() {
+        let fixture: Value =
+            serde_json::from_str(include_str!("../../../deploy/kits/python/event_files.json")).unwrap();
+        for case in fixture["cases"].as_array().unwrap() {
+            let mut fields = fixture["base"].as_object().unwrap().clone();
+            fields.extend(case["with"].as_object().unwrap().clone());
+            let draft = Draft::from_json(&serde_json::to_vec(&fields).unwrap());
+            let event = draft.and_then(|draft| draft.into_event(&[0; 32])).ok();
+            let hash = event.map(|event| sha256(&[&event.encode_to_vec()]).to_string());
+            assert_eq!(hash.as_deref(), case["sha256"].as_str(), "{case}");
+        }
+    }
 }

@@ -1,13 +1,16 @@
 """Events as people write them: a JSON object with the field names of `event.proto`.
 
-Byte fields are hex; `payload_text` may stand for `payload` when the payload is UTF-8 text; `tlp` may be a
-number or a name such as `TLP_AMBER`. `producer` and `content_sha256` are filled in when they are left out.
+The payload is `payload_text` or `payload_hex`; other byte fields are hex. `tlp` is a name such as `amber` or
+`TLP_AMBER`. `producer`, `content_sha256`, `schema_version`, `created_at_ms` and `content_type` are filled in
+when they are left out. `cybermesh event sign` reads the same files; `event_files.json` tests both.
 
 Raises `ValueError` for unknown fields and wrong types; whether the values are allowed, the rules of events
 say.
 """
 
 import json
+import re
+import time
 
 from . import hashes
 from .messages import EVENT
@@ -33,17 +36,29 @@ def event_from_json(text: str, producer: bytes):
 
 def event_from_fields(content: dict, producer: bytes):
     """The same from the object of a JSON text."""
-    if isinstance(content, dict) and "payload_text" in content:
-        if "payload" in content:
-            raise ValueError("payload and payload_text exclude each other")
-        payload = _typed(content["payload_text"], str, "payload_text").encode("utf-8").hex()
-        content = {name: value for name, value in content.items() if name != "payload_text"} | {
-            "payload": payload
-        }
+    defaults = {"schema_version": 1, "created_at_ms": time.time_ns() // 1_000_000}
+    content = defaults | _typed(content, dict, "event")
+    if "payload" in content or {"payload_text", "payload_hex"} <= content.keys():
+        raise ValueError("the payload is ambiguous: write either payload_text or payload_hex")
+    if "payload_text" in content:
+        content["payload"] = _typed(content.pop("payload_text"), str, "payload_text").encode("utf-8").hex()
+        content.setdefault("content_type", "text/plain")
+    elif "payload_hex" in content:
+        content["payload"] = content.pop("payload_hex")
+        content.setdefault("content_type", "application/octet-stream")
+    if "tlp" in content:
+        content["tlp"] = _marking(_typed(content["tlp"], str, "tlp"))
     event = _message(EVENT, content, "event")
     event.producer = event.producer or producer
     event.content_sha256 = event.content_sha256 or hashes.sha256(event.payload)
     return event
+
+
+def _marking(word: str) -> str:
+    name = "TLP_" + re.sub("[ +:-]", "_", word.upper()).removeprefix("TLP_")
+    if name not in ENUMS["tlp"]:
+        raise ValueError(f"unknown marking {word}: write clear, green, amber, amber_strict or red")
+    return name
 
 
 def _message(kind, content, place: str):
