@@ -52,6 +52,11 @@ impl Failure {
         Self { exit: Exit::NotFound, what: what.into(), because: None, remedy: None }
     }
 
+    /// The code of the refusal behind this failure.
+    pub(super) fn refusal_code(&self) -> Option<Code> {
+        self.because.as_ref().map(|refusal| refusal.code)
+    }
+
     /// The same failure with this advice.
     pub(super) fn advising(self, remedy: impl Into<String>) -> Self {
         Self { remedy: Some(remedy.into()), ..self }
@@ -81,7 +86,7 @@ impl Failure {
 
     /// Prints the failure and gives its exit code.
     pub(super) fn report(&self, format: Format) -> ExitCode {
-        let code = self.because.as_ref().map(|refusal| refusal.code);
+        let code = self.refusal_code();
         let remedy = self.remedy.as_deref().or(code.map(Code::remedy)).unwrap_or_default();
         match format {
             _ if self.exit == Exit::ClosedPipe => {}

@@ -1,6 +1,6 @@
 //! How asking a node can fail: it is not there, it says no, or it says what is not so.
 
-use cybermesh_proto::Refusal;
+use cybermesh_proto::{ItemId, Refusal};
 use thiserror::Error;
 use tonic::Status;
 
@@ -15,6 +15,16 @@ pub enum AskError {
         /// Which node.
         node: String,
         /// What happened to the call.
+        cause: String,
+    },
+    /// A node has accepted an item, but no outcome came in time.
+    #[error("{node} has accepted {id}, but {cause}; it may still be applied")]
+    Undecided {
+        /// Which node.
+        node: String,
+        /// The item.
+        id: ItemId,
+        /// Why there is no outcome, as far as the node tells.
         cause: String,
     },
     /// The node refuses.

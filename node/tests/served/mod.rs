@@ -298,6 +298,11 @@ impl Node {
         }
     }
 
+    /// Admits the next item and never decides it, like a node without a quorum.
+    pub async fn admit_only(&mut self) {
+        admit(self.submissions.recv().await.unwrap());
+    }
+
     /// Decides what is handed in from now on, until told to stop; gives the node back.
     pub fn live(mut self) -> (oneshot::Sender<()>, tokio::task::JoinHandle<Self>) {
         let (stop, mut stopped) = oneshot::channel();
