@@ -8,6 +8,16 @@ use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::message::signature_list;
 use prost::Message as _;
 
+// A command that numbers events itself writes to a stream of its own. On a shared stream it would use up the next numbers
+// of a detector or gateway with the same key, and their events would be rejected.
+
+/// The stream of `cybermesh bench`.
+pub(crate) const BENCH_STREAM: u32 = u32::MAX;
+/// The stream of `cybermesh rule` and `cybermesh event judge`.
+pub(crate) const OPERATOR_STREAM: u32 = u32::MAX - 1;
+/// The stream of the demo.
+pub(crate) const DEMO_STREAM: u32 = u32::MAX - 2;
+
 /// With which keys a producer signs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
 pub enum Halves {
@@ -36,7 +46,7 @@ pub struct Producer {
     pub network: String,
     /// The tenant it speaks for.
     pub tenant: String,
-    /// The next number of its stream 0.
+    /// The next number of the stream that its events name.
     pub seq: u64,
     /// What it signs with.
     pub halves: Halves,

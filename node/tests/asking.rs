@@ -7,6 +7,7 @@ use std::path::Path;
 use std::process::{Command, Output};
 
 use cybermesh::client::{Endpoint, Endpoints};
+use cybermesh_engine::Standing;
 use cybermesh_keys::{KeyRole, KeySet, write_key_file};
 use cybermesh_proto::ChainId;
 use cybermesh_proto::keys::Algorithm;
@@ -130,7 +131,7 @@ async fn an_event_whose_place_is_used_has_no_effect_and_its_sender_is_told() {
     answer(here, &["event", "send", "first.bin"]).await;
     let refused = run(here, &["event", "send", "other.bin"]).await;
     let told: Value = serde_json::from_slice(&refused.stdout).unwrap();
-    assert_eq!((refused.status.code(), told["outcome"].as_str()), (Some(1), Some("event.seq_used")));
+    assert_eq!((refused.status.code(), told["outcome"].as_str()), (Some(1), Some("event.seq_taken")));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -146,11 +147,12 @@ async fn the_cluster_that_somebody_names_wins_over_the_one_where_they_are() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_bench_accounts_for_each_event_and_for_the_processor() {
+async fn a_bench_accounts_for_each_event_and_leaves_the_numbers_of_its_producers_unused() {
     let mut node = Node::new();
     node.decide(Vec::new());
     let (endpoint, _stop) = open(node.door.clone()).await;
     let genesis = node.chain_id();
+    let next = node.event(1);
     let (_quiet, _living) = node.live();
     let folder = tempfile::tempdir().unwrap();
     let here = folder.path();
@@ -171,4 +173,36 @@ async fn a_bench_accounts_for_each_event_and_for_the_processor() {
     assert_eq!(names, ["node-1", "this program"]);
     assert!(told["ceiling_by_signatures_alone"].as_u64().unwrap() > 0);
     assert!(!told["stages"].as_array().unwrap().is_empty());
+    assert!(told["next"].as_str().unwrap().contains("--highest"));
+
+    // The detector that owns the key goes on with its own next number.
+    std::fs::write(here.join("next.bin"), next.bytes()).unwrap();
+    let sent: Value =
+        serde_json::from_slice(&run(here, &["event", "send", "next.bin"]).await.stdout).unwrap();
+    assert_eq!(sent["outcome"], "event.applied");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn without_a_quorum_the_sender_learns_that_the_event_was_accepted() {
+    let mut node = Node::new();
+    node.decide(Vec::new());
+    node.status.send_modify(|status| status.standing = Standing::Waiting("sees 2 validators".into()));
+    let (endpoint, _stop) = open(node.door.clone()).await;
+    let folder = tempfile::tempdir().unwrap();
+    let here = folder.path();
+    // The time ends at one of the silent nodes.
+    let nodes = [vec![endpoint], vec![at("127.0.0.1:1"); 9]].concat();
+    Endpoints { genesis: node.chain_id(), nodes, brokers: Vec::new(), tls: None }.write(here).unwrap();
+    std::fs::write(here.join("event.bin"), node.event(1).bytes()).unwrap();
+    let admitting = tokio::spawn(async move {
+        node.admit_only().await;
+        node
+    });
+    let output = run(here, &["event", "send", "event.bin", "--within", "6"]).await;
+    let error = String::from_utf8_lossy(&output.stderr);
+    for part in ["node-1 has accepted", "sees 2 validators", "may still be applied"] {
+        assert!(error.contains(part), "{error}");
+    }
+    assert_eq!(output.status.code(), Some(3));
+    admitting.await.unwrap();
 }

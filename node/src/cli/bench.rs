@@ -4,17 +4,16 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use clap::Args;
-use cybermesh_executor::rows::{KeyRow, Space, Stream, decode, keys};
-use cybermesh_keys::Signer as _;
 use hdrhistogram::Histogram;
 
 use super::failure::{Exit, Failure};
 use super::keys::PassphraseFile;
 use super::nodes::{Cluster, Nodes, wait};
 use super::output::Answer;
+use super::producer::registered;
 use crate::bench::{Load, Process, Round, highest, round};
 use crate::client::{Client, Endpoint};
-use crate::produce::{Halves, Producer};
+use crate::produce::{BENCH_STREAM, Halves, Producer};
 
 #[derive(Args)]
 pub(super) struct Bench {
@@ -82,25 +81,17 @@ async fn speakers(
     clients: &mut [Client],
 ) -> Result<Vec<Producer>, Failure> {
     let Some(client) = clients.first_mut() else { return Ok(Vec::new()) };
-    let network = client.followed().genesis().genesis().network.as_str().to_owned();
     let places =
         if bench.keys.is_empty() { vec![cluster.folder.join("producers")] } else { bench.keys.clone() };
     let mut producers = Vec::new();
     for file in files(&places)?.into_iter().take(bench.producers.max(1)) {
-        let keys = bench.passphrase.open(&file)?;
-        let kid = keys.bundle().kid();
-        let row = client.row(keys::by_kid(Space::Keys, &kid), 0).await?;
-        let strange = || {
-            Failure::usage(format!("{}: no registered producer", file.display()), "register its key first")
+        let keys = if bench.keys.is_empty() {
+            bench.passphrase.or_of_cluster(&cluster.folder).open(&file)?
+        } else {
+            bench.passphrase.open(&file)?
         };
-        let row = row.proof.value.ok_or_else(strange)?;
-        let row: KeyRow = decode(&[], row.as_slice()).map_err(|_| strange())?;
-        let stream = client.row(keys::stream(&kid, 0), 0).await?.proof.value;
-        let stream =
-            stream.and_then(|value| decode::<Stream>(&[], value.as_slice()).ok()).unwrap_or_default();
-        let (tenant, seq) = (row.tenant.as_str().to_owned(), stream.top.max(stream.low - 1) + 1);
-        let (network, halves) = (network.clone(), bench.signatures);
-        producers.push(Producer { keys, network, tenant, seq, halves });
+        let producer = registered(client, keys, &file, BENCH_STREAM).await?;
+        producers.push(Producer { halves: bench.signatures, ..producer });
     }
     if producers.is_empty() {
         return Err(Failure::usage("no key files found", "give --keys the files or their folder"));
@@ -148,7 +139,10 @@ fn answer(rounds: &[Round], looked: bool) -> Answer {
         "own µs/event",
         "of ceiling",
     ];
-    let answer = Answer::new(headline);
+    let mut answer = Answer::new(headline);
+    if !looked {
+        answer = answer.fact("next", "`cybermesh bench --highest` finds the highest rate");
+    }
     let answer = match best.or(rounds.last()) {
         Some(round) => costs(answer, round),
         None => answer,

@@ -16,7 +16,7 @@ use cybermesh_verify::{Judged, Topics};
 use tokio::sync::watch;
 
 use crate::SetupError;
-use crate::produce::Producer;
+use crate::produce::{DEMO_STREAM, Producer};
 
 /// Where it is written to.
 const TOPIC: &str = "ai.anomalies.v1";
@@ -29,8 +29,8 @@ const PATIENCE: Duration = Duration::from_secs(60);
 #[derive(Default)]
 pub(super) struct Count {
     pub(super) sent: AtomicU64,
-    /// Those whose effect is proven.
-    pub(super) decided: AtomicU64,
+    /// Events whose record on Kafka proves their effect.
+    pub(super) published: AtomicU64,
     /// Without effect in time.
     pub(super) lost: AtomicU64,
 }
@@ -80,7 +80,7 @@ pub(super) fn stream(
             let proven = (read.judged == Judged::Next).then(|| outcome(&read.value)).flatten();
             let Some((_, code)) = proven.filter(|(id, _)| open.remove(id)) else { continue };
             let applied = matches!(code, Code::EventApplied | Code::EventAppliedLate);
-            (if applied { &count.decided } else { &count.lost }).fetch_add(1, Ordering::Relaxed);
+            (if applied { &count.published } else { &count.lost }).fetch_add(1, Ordering::Relaxed);
         }
     }
     count.lost.fetch_add(open.len() as u64, Ordering::Relaxed);
@@ -91,6 +91,7 @@ fn finding(subject: &str) -> Event {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     Event {
         r#type: "Anomaly.BruteForce.v1".into(),
+        stream: DEMO_STREAM,
         created_at_ms: u64::try_from(now.as_millis()).unwrap_or(u64::MAX),
         entity_kind: "ip".into(),
         entity_value: subject.to_owned(),

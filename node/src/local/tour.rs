@@ -7,9 +7,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use cybermesh_executor::rows::{Stream, decode, keys};
+use cybermesh_keys::Signer as _;
 use cybermesh_proto::event::Demand;
 use cybermesh_proto::genesis::Reach;
-use cybermesh_proto::{Code, ItemId, Refusal};
+use cybermesh_proto::{Code, ItemId, Kid, Refusal};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::interval;
@@ -17,15 +19,16 @@ use tokio::time::interval;
 use super::LocalCluster;
 use super::stream::{Count, stream};
 use crate::SetupError;
+use crate::client::Client;
 use crate::home::{ClusterPlan, ProducerPlan, open_keys};
-use crate::produce::Producer;
+use crate::produce::{DEMO_STREAM, Producer};
 
 /// Who is attacked from, in the tour: an address that documents may use.
 const ATTACKER: &str = "203.0.113.66";
 /// 90 s for whatever a step waits for; more is a fault to be seen.
 const PATIENCE: Duration = Duration::from_secs(90);
-/// 200 ms between two looks.
-const LOOK: Duration = Duration::from_millis(200);
+/// 100 ms between two looks.
+const LOOK: Duration = Duration::from_millis(100);
 
 /// The plan of the tour's cluster: three detectors of two tenants, none of which can block anybody alone, and what their events owe.
 pub(super) fn with_detectors(plan: ClusterPlan, demand: Demand) -> ClusterPlan {
@@ -36,11 +39,12 @@ pub(super) fn with_detectors(plan: ClusterPlan, demand: Demand) -> ClusterPlan {
     };
     let producers =
         vec![detector("edge-1", "acme"), detector("edge-2", "acme"), detector("mail-1", "globex")];
-    ClusterPlan { producers, ..plan }
+    ClusterPlan { producers, operator_tenant: Some("acme".to_owned()), ..plan }
 }
 
 /// The events that go on meanwhile.
 struct Background {
+    producers: Vec<Kid>,
     count: Arc<Count>,
     end: watch::Sender<bool>,
     task: JoinHandle<Result<Option<ItemId>, SetupError>>,
@@ -52,34 +56,18 @@ pub async fn tour(cluster: &mut LocalCluster) -> Result<(), SetupError> {
     let background = begin(cluster)?;
     say(&format!("findings about {ATTACKER}, signed with Ed25519 and ML-DSA, one every 30 ms"));
     say("written to ai.anomalies.v1; what became of them is read from control.events.v1, proven");
-    until(cluster, "100 events decided", || background.count.decided.load(Ordering::Relaxed) >= 100).await?;
-    show(&background.count);
+    until(cluster, "100 records", async || background.count.published.load(Ordering::Relaxed) >= 100).await?;
+    show(cluster, &background.producers, &background.count).await;
 
     step(2, "What four validators made of it: proven, not believed");
     run(cluster, &["rule", "explain", ATTACKER])?;
 
     step(3, "The leader is killed (SIGKILL) while events go on");
-    let leader = leader(cluster).await.unwrap_or_default();
-    let name = cluster.nodes.get(leader).map(|node| node.plan.name.clone()).unwrap_or_default();
-    let before = background.count.decided.load(Ordering::Relaxed);
-    let killed = Instant::now();
-    cluster.kill(leader).map_err(|error| SetupError::file(&cluster.folder, &error))?;
-    until(cluster, "events decided without it", || {
-        background.count.decided.load(Ordering::Relaxed) > before + 20
-    })
-    .await?;
-    say(&format!(
-        "{name} is gone; {} ms later 20 more events were decided by the other three",
-        killed.elapsed().as_millis()
-    ));
-    cluster.start(leader)?;
-    catches_up(cluster, leader).await?;
-    say(&format!("{name} is back, asked the others what it had signed, and has caught up"));
+    kill_leader(cluster, &background).await?;
 
     step(4, "Nothing lost, nothing twice");
-    background.end.send_replace(true);
     let first = background.task.await.map_err(|error| late(&error.to_string()))??;
-    show(&background.count);
+    show(cluster, &background.producers, &background.count).await;
     let lost = background.count.lost.load(Ordering::Relaxed);
     if lost > 0 {
         let note = format!("{lost} events have no outcome");
@@ -96,6 +84,47 @@ pub async fn tour(cluster: &mut LocalCluster) -> Result<(), SetupError> {
     run(cluster, &["verify", "receipt", &receipt, "--genesis", &chain, "--producer", &producer])
 }
 
+/// Kills the leader, measures the pause of decisions and that of records, and starts the node again.
+async fn kill_leader(cluster: &mut LocalCluster, background: &Background) -> Result<(), SetupError> {
+    let Background { producers, count, .. } = background;
+    let leader = leader(cluster).await.unwrap_or_default();
+    let name = cluster.nodes.get(leader).map(|node| node.plan.name.clone()).unwrap_or_default();
+    let survivor = cluster.client(usize::from(leader == 0)).await;
+    let silent =
+        || SetupError::new(Code::NodeNotReady, "a node does not answer", "see node.log in each home");
+    let mut survivor = survivor.ok_or_else(silent)?;
+    let killed = Instant::now();
+    cluster.kill(leader).map_err(|error| SetupError::file(&cluster.folder, &error))?;
+    // A count above this one includes an event that was sent after the kill.
+    let sent = count.sent.load(Ordering::Relaxed);
+    say(&format!("{name} is gone"));
+    until(cluster, "new decisions", async || decided(&mut survivor, producers).await > Some(sent)).await?;
+    let pause = killed.elapsed().as_millis();
+    say(&format!("decisions  {pause:>5} ms later the others have decided and certified new events"));
+    until(cluster, "new records", async || count.published.load(Ordering::Relaxed) > sent).await?;
+    let pause = killed.elapsed().as_millis();
+    say(&format!("records    {pause:>5} ms later their records are on Kafka"));
+    say("one node at a time publishes records; if that one dies, the next takes over after about 10 s");
+    // The embedded broker keeps 5 MiB of a partition: on a slow machine, more events would overrun that.
+    background.end.send_replace(true);
+    cluster.start(leader)?;
+    catches_up(cluster, leader).await?;
+    say(&format!("{name} is back, asked the others what it had signed, and has caught up"));
+    Ok(())
+}
+
+/// How many events of the demo a node proves to be decided. Kafka's records play no part in this.
+async fn decided(client: &mut Client, producers: &[Kid]) -> Option<u64> {
+    let mut sum = 0;
+    for producer in producers {
+        if let Some(row) = client.row(keys::stream(producer, DEMO_STREAM), 0).await.ok()?.proof.value {
+            let stream: Stream = decode(&[], row.as_slice()).ok()?;
+            sum += stream.low.saturating_sub(1) + stream.above;
+        }
+    }
+    Some(sum)
+}
+
 fn begin(cluster: &LocalCluster) -> Result<Background, SetupError> {
     let no_passphrase =
         || Err(SetupError::new(Code::ConfigHome, "a key is sealed", "keys of a tour are not"));
@@ -106,13 +135,14 @@ fn begin(cluster: &LocalCluster) -> Result<Background, SetupError> {
         .zip(tenants)
         .map(|(file, tenant)| Ok(Producer::new(open_keys(file, no_passphrase)?, "cybermesh", tenant)));
     let producers = producers.collect::<Result<Vec<_>, SetupError>>()?;
+    let kids = producers.iter().map(|producer| producer.keys.bundle().kid()).collect();
     let count = Arc::new(Count::default());
     let (end, ended) = watch::channel(false);
     let (bus, genesis, counted) =
         (cluster.embedded.clone().unwrap_or_default(), cluster.genesis.clone(), Arc::clone(&count));
     let stream = move || stream(&bus, &genesis, producers, ATTACKER, &counted, &ended);
     let task = tokio::task::spawn_blocking(stream);
-    Ok(Background { count, end, task })
+    Ok(Background { producers: kids, count, end, task })
 }
 
 /// Whoever proposed the newest block.
@@ -150,11 +180,11 @@ async fn height(cluster: &LocalCluster, index: usize) -> Option<u64> {
 async fn until(
     cluster: &mut LocalCluster,
     what: &'static str,
-    mut holds: impl FnMut() -> bool,
+    mut holds: impl AsyncFnMut() -> bool,
 ) -> Result<(), SetupError> {
     let begin = Instant::now();
     let mut looks = interval(LOOK);
-    while !holds() {
+    while !holds().await {
         looks.tick().await;
         if let Some((index, status)) = cluster.ended() {
             let words = cluster.nodes.get(index).map(|node| node.words().display().to_string());
@@ -187,9 +217,17 @@ fn say(what: &str) {
     println!("  {what}");
 }
 
-fn show(count: &Count) {
-    let read = |counter: &std::sync::atomic::AtomicU64| counter.load(Ordering::Relaxed);
-    say(&format!("{} sent, {} decided, {} lost", read(&count.sent), read(&count.decided), read(&count.lost)));
+async fn show(cluster: &LocalCluster, producers: &[Kid], count: &Count) {
+    // Events go on meanwhile. Later stages are read first, so that none seems ahead of an earlier one.
+    let published = count.published.load(Ordering::Relaxed);
+    let mut most = 0;
+    for index in 0..cluster.nodes.len() {
+        let Some(mut client) = cluster.client(index).await else { continue };
+        most = most.max(decided(&mut client, producers).await.unwrap_or_default());
+    }
+    let sent = count.sent.load(Ordering::Relaxed);
+    let lost = count.lost.load(Ordering::Relaxed);
+    say(&format!("{sent} sent, {most} decided, {published} records on Kafka, {lost} lost"));
 }
 
 /// Runs a command of this program as a person would, and shows both.
