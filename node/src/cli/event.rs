@@ -10,12 +10,12 @@ use cybermesh_proto::limits::{EVENT_BYTES_MAX, SIGNED_EVENT_OVERHEAD_MAX};
 use cybermesh_proto::message::pb::event::v1::{Event, Tlp};
 use cybermesh_proto::message::signature_list;
 use prost::Message as _;
-use serde_json::Value;
 
 use super::draft::Draft;
 use super::failure::Failure;
 use super::files;
 use super::keys::PassphraseFile;
+use super::operator;
 use super::outcome;
 use super::output::{Answer, utc_from_ms};
 
@@ -29,7 +29,12 @@ pub(super) enum Command {
     /// Sign an event written as JSON with the field names of event.proto.
     ///
     /// Required: type, network, tenant, seq, entity_kind, entity_value. The producer, the content hash and, where it
-    /// is missing, the time are filled in. `payload` is text or any JSON value.
+    /// is missing, the time are filled in. A finding also needs severity_id (1 to 6) and confidence_bp (1 to 10000) to weigh
+    /// as it should. The payload is `payload_text` or `payload_hex`. Each event of a key takes the next seq.
+    ///
+    /// An event for `cybermesh dev` (producers/edge-1.key) and `make up` (producers/det-1.key):
+    /// `{"type": "Anomaly.Detected.v1", "network": "cybermesh", "tenant": "acme", "seq": 1, "entity_kind": "ip",
+    /// "entity_value": "203.0.113.7", "severity_id": 5, "confidence_bp": 9000, "payload_text": "port scan"}`
     Sign(Sign),
     /// Check an event's encoding, fields and signatures.
     Verify(Verify),
@@ -41,6 +46,8 @@ pub(super) enum Command {
     Send(outcome::Send),
     /// Say what became of an event, and what it weighs.
     Why(outcome::Why),
+    /// Confirm a finding or take it back, with an operator's key of the finding's tenant.
+    Judge(operator::Judge),
 }
 
 #[derive(Args)]
@@ -53,6 +60,9 @@ pub(super) struct Sign {
     /// Where the signed event goes; `-` is standard output.
     #[arg(long)]
     out: PathBuf,
+    /// Replace that file if it exists.
+    #[arg(long)]
+    force: bool,
     #[command(flatten)]
     passphrase: PassphraseFile,
 }
@@ -82,6 +92,7 @@ pub(super) fn run(command: Command) -> Result<Answer, Failure> {
         Command::Show(show) => look(&show),
         Command::Send(send) => outcome::send_event(&send),
         Command::Why(why) => outcome::why(&why),
+        Command::Judge(judge) => operator::judge(&judge),
     }
 }
 
@@ -95,12 +106,32 @@ fn make(sign: &Sign) -> Result<Answer, Failure> {
     let halves = keys.sign(&event_signing_bytes(&event_bytes))?;
     let record = SignedEvent::assemble(event_bytes, signature_list(kid, halves));
     let signed = SignedEvent::decode(&record).map_err(refused)?;
-    files::create(&sign.out, &record)?;
+    if weighs_nothing(signed.event()) {
+        eprintln!(
+            "warning: this finding has confidence 0 and changes no score; set confidence_bp (1 to 10000)"
+        );
+    }
     if sign.out == Path::new("-") {
+        files::create(&sign.out, &record)?;
         return Ok(Answer::silent());
     }
+    if !sign.out.is_file() {
+        files::create(&sign.out, &record)?;
+    } else if sign.force {
+        files::replace(&sign.out, &record)?;
+    } else {
+        let what = format!("{} exists already", sign.out.display());
+        return Err(Failure::usage(what, "give --force to replace it, or choose another name"));
+    }
     let answer = Answer::new(format!("signed: event {} of {}", signed.id(), signed.event().tenant));
-    Ok(facts(answer, &signed).fact("file", format!("{} ({} bytes)", sign.out.display(), record.len())))
+    let answer = facts(answer, &signed).fact("file", sign.out.display().to_string());
+    Ok(answer.fact_as("bytes", record.len().to_string(), record.len()))
+}
+
+/// Whether the event is a finding without confidence.
+fn weighs_nothing(event: &Event) -> bool {
+    let is_finding = !["Rule.", "Verdict.", "Evidence."].iter().any(|kind| event.r#type.starts_with(kind));
+    is_finding && event.confidence_bp == 0
 }
 
 fn check(verify: &Verify) -> Result<Answer, Failure> {
@@ -124,8 +155,8 @@ fn look(show: &Show) -> Result<Answer, Failure> {
 
 fn facts(answer: Answer, signed: &SignedEvent) -> Answer {
     let event = signed.event();
-    let place = format!("{} / {}", event.stream, event.seq);
     let answer = answer
+        .field("event_id", signed.id().to_string())
         .fact("type", event.r#type.clone())
         .fact("subject", format!("{} {}", event.entity_kind, event.entity_value))
         .fact_as("severity", severity(event.severity_id), event.severity_id)
@@ -133,7 +164,8 @@ fn facts(answer: Answer, signed: &SignedEvent) -> Answer {
         .fact("network", event.network.clone())
         .fact("tenant", event.tenant.clone())
         .fact("producer", signed.producer().to_string())
-        .fact_as("stream / seq", place, Value::from(vec![u64::from(event.stream), event.seq]))
+        .fact_as("stream", event.stream.to_string(), event.stream)
+        .fact_as("seq", event.seq.to_string(), event.seq)
         .fact_as("created at", utc_from_ms(event.created_at_ms), event.created_at_ms)
         .fact("marking", marking(event))
         .fact_as("payload", payload(event), event.payload.len());

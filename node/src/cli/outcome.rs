@@ -21,6 +21,9 @@ use super::nodes::{Cluster, Nodes, as_of, wait};
 use super::output::{Answer, utc_from_ms};
 use crate::client::{Client, ProvenItem, Sent, send};
 
+/// A year of waiting at most: a deadline must fit the clock.
+const WITHIN_S_MAX: u64 = 365 * 86_400;
+
 #[derive(Args)]
 pub(super) struct Send {
     /// The signed event; `-` is standard input.
@@ -71,18 +74,26 @@ pub(super) fn hand_in(
     receipt: Option<&Path>,
 ) -> Result<Answer, Failure> {
     let cluster = nodes.find()?;
-    let refused = |refusal| Failure::refused("not sent", refusal);
-    let too_large = || Refusal::new(Code::WireTooLarge, "more than an item can hold");
-    let item = kind.item(bytes).ok_or_else(too_large).map_err(refused)?;
-    item.identity().map_err(refused)?;
-    let Cluster { chain, nodes, channels, .. } = &cluster;
-    let within = Duration::from_secs(within_s);
-    let sent = wait(async { Ok(send(channels, nodes, *chain, &item, within).await?) })?;
-    let Sent { proven, node, attempts } = sent;
+    let Sent { proven, node, attempts } = wait(deliver(&cluster, kind, bytes, within_s))?;
     let answer = facts(&proven).fact("node", node).fact_as("attempts", attempts.to_string(), attempts);
     let Some(path) = receipt else { return Ok(answer) };
     files::create(path, &proven.receipt)?;
     Ok(answer.fact("receipt", path.display().to_string()))
+}
+
+/// Sends an item until it has an outcome.
+pub(super) async fn deliver(
+    cluster: &Cluster,
+    kind: ItemKind,
+    bytes: Vec<u8>,
+    within_s: u64,
+) -> Result<Sent, Failure> {
+    let refused = |refusal| Failure::refused("not sent", refusal);
+    let too_large = || Refusal::new(Code::WireTooLarge, "more than an item can hold");
+    let item = kind.item(bytes).ok_or_else(too_large).map_err(refused)?;
+    item.identity().map_err(refused)?;
+    let within = Duration::from_secs(within_s.min(WITHIN_S_MAX));
+    Ok(send(&cluster.channels, &cluster.nodes, cluster.chain, &item, within).await?)
 }
 
 /// `cybermesh receipt`
@@ -96,7 +107,8 @@ pub(super) fn receipt(arguments: &Receipt) -> Result<Answer, Failure> {
     let bytes = proven.receipt.len();
     let check = format!("cybermesh verify receipt {} --genesis {}", arguments.out.display(), cluster.chain);
     Ok(facts(&proven)
-        .fact("receipt", format!("{} ({bytes} bytes)", arguments.out.display()))
+        .fact("receipt", arguments.out.display().to_string())
+        .fact_as("bytes", bytes.to_string(), bytes)
         .fact("check it by", check))
 }
 
@@ -117,19 +129,14 @@ pub(super) fn why(arguments: &Why) -> Result<Answer, Failure> {
     let letter = dlq::about(&arguments.brokers.find(&cluster)?, id)?;
     let letter = letter
         .ok_or_else(|| Failure::not_found(format!("neither a block nor a dead letter tells of {id}")))?;
-    let answer = Answer::new(format!("event {id} was taken by no block"));
+    let answer = Answer::new(format!("event {id} was taken by no block")).field("event_id", id.to_string());
     Ok(dlq::facts(answer.fact("letter", letter.name()), &letter).failing(Exit::Error))
 }
 
 /// What a block made of an event, and what it weighs.
 async fn decided(client: &mut Client, proven: ProvenItem, id: ItemId) -> Result<Answer, Failure> {
     let answer = facts(&proven);
-    let event = match (&proven.redriven, &proven.item) {
-        (Some(event), _) => event.clone(),
-        (None, Item::Event(bytes)) => SignedEvent::decode(bytes.as_slice())
-            .map_err(|refusal| Failure::refused("the decided event is not understood", refusal))?,
-        _ => return Ok(answer),
-    };
+    let Some(event) = event_of(&proven)? else { return Ok(answer) };
     let event = event.event();
     let answer = answer
         .fact("type", event.r#type.clone())
@@ -141,6 +148,13 @@ async fn decided(client: &mut Client, proven: ProvenItem, id: ItemId) -> Result<
         }
         _ => Ok(answer),
     }
+}
+
+/// The event that an item is or has redriven.
+pub(super) fn event_of(proven: &ProvenItem) -> Result<Option<SignedEvent>, Failure> {
+    let Item::Event(bytes) = &proven.item else { return Ok(proven.redriven.clone()) };
+    let event = SignedEvent::decode(bytes.as_slice());
+    event.map(Some).map_err(|refusal| Failure::refused("the decided event is not understood", refusal))
 }
 
 /// What the event adds to the score of its subject now.
@@ -155,14 +169,15 @@ async fn weight(
         return Ok(answer.fact("weighs", "nothing in its subject's score").fact("as of", score.as_of));
     };
     let left = decayed(found.weight, score.now_ms.saturating_sub(found.at_ms), score.numbers.half_life_ms);
+    let left = if found.verdict.refutes() { "nothing".to_owned() } else { points(left) };
     let said = match found.verdict {
         Said::None => "no analyst has judged it",
         Said::Confirmed => "an analyst confirmed it",
-        Said::Refuted => "an analyst refuted it: it weighs nothing",
-        Said::FalsePositive => "an analyst called it a false positive: it weighs nothing",
+        Said::Refuted => "an analyst refuted it",
+        Said::FalsePositive => "an analyst called it a false positive",
     };
     Ok(answer
-        .fact("weighs", format!("{} of {} in its subject's score", points(left), points(score.points())))
+        .fact("weighs", format!("{left} in its subject's score of {}", points(score.points())))
         .fact("verdict", said)
         .fact("as of", score.as_of))
 }
@@ -205,7 +220,7 @@ pub(super) fn points(basis_points: u16) -> String {
     format!("{}.{:04}", basis_points / 10_000, basis_points % 10_000)
 }
 
-async fn find(client: &mut Client, id: ItemId) -> Result<ProvenItem, Failure> {
+pub(super) async fn find(client: &mut Client, id: ItemId) -> Result<ProvenItem, Failure> {
     client.item(id, 0).await?.ok_or_else(|| nowhere(client, id))
 }
 
@@ -215,7 +230,7 @@ fn nowhere(client: &Client, id: ItemId) -> Failure {
     crate::client::AskError::Refused { node: client.name().to_owned(), refusal }.into()
 }
 
-fn identity(text: &str) -> Result<ItemId, Failure> {
+pub(super) fn identity(text: &str) -> Result<ItemId, Failure> {
     if let Some(digest) = Digest::from_hex(text) {
         return Ok(ItemId(digest));
     }
@@ -226,12 +241,28 @@ fn identity(text: &str) -> Result<ItemId, Failure> {
         .map_err(|refusal| Failure::refused(format!("not an event: {text}"), refusal))
 }
 
-fn facts(proven: &ProvenItem) -> Answer {
+/// Gives programs the identity of an item; that of an event is also its `event_id`.
+pub(super) fn with_id(answer: Answer, kind: ItemKind, id: ItemId) -> Answer {
+    let answer = answer.field("item", id.to_string());
+    if kind == ItemKind::Event { answer.field("event_id", id.to_string()) } else { answer }
+}
+
+/// A verdict in a table.
+pub(super) const fn verdict_word(verdict: Said) -> &'static str {
+    match verdict {
+        Said::None => "none",
+        Said::Confirmed => "confirmed",
+        Said::Refuted => "refuted",
+        Said::FalsePositive => "false positive",
+    }
+}
+
+pub(super) fn facts(proven: &ProvenItem) -> Answer {
     let verdict = &proven.verdict;
     let (outcome, redriven) = (verdict.outcome, proven.redriven.as_ref().map(SignedEvent::id));
     let (kind, item) = match redriven {
-        Some(event) => (ItemKind::Event.name(), event),
-        None => (verdict.kind.name(), verdict.item),
+        Some(event) => (ItemKind::Event, event),
+        None => (verdict.kind, verdict.item),
     };
     let good = matches!(
         outcome,
@@ -246,7 +277,8 @@ fn facts(proven: &ProvenItem) -> Answer {
             )
         }
     };
-    let answer = Answer::new(format!("{kind} {item} ended with {outcome}"))
+    let answer = Answer::new(format!("{} {item} ended with {outcome}", kind.name()));
+    let answer = with_id(answer, kind, item)
         .fact("outcome", outcome.name())
         .fact("meaning", outcome.meaning())
         .fact_as("height", verdict.height.to_string(), verdict.height.get())

@@ -28,6 +28,8 @@ struct Table {
 pub(super) struct Answer {
     headline: String,
     facts: Vec<(&'static str, String, Value)>,
+    /// Values for programs only.
+    fields: Map<String, Value>,
     tables: Vec<Table>,
     exit: Option<Exit>,
 }
@@ -35,7 +37,13 @@ pub(super) struct Answer {
 impl Answer {
     /// An answer that begins with this sentence.
     pub(super) fn new(headline: impl Into<String>) -> Self {
-        Self { headline: headline.into(), facts: Vec::new(), tables: Vec::new(), exit: None }
+        Self {
+            headline: headline.into(),
+            facts: Vec::new(),
+            fields: Map::new(),
+            tables: Vec::new(),
+            exit: None,
+        }
     }
 
     /// No answer: the output itself went to standard output.
@@ -59,6 +67,17 @@ impl Answer {
     ) -> Self {
         self.facts.push((name, text.into(), value.into()));
         self
+    }
+
+    /// Adds a value for programs only: people find it in a sentence.
+    pub(super) fn field(mut self, name: &'static str, value: impl Into<Value>) -> Self {
+        self.fields.insert(name.to_owned(), value.into());
+        self
+    }
+
+    /// The same answer with another first sentence.
+    pub(super) fn titled(self, headline: String) -> Self {
+        Self { headline, ..self }
     }
 
     /// Adds a table; programs get a list of objects under its name.
@@ -103,13 +122,13 @@ impl Answer {
 
     /// The answer as one JSON object.
     pub(super) fn for_programs(&self) -> Value {
-        let mut object = Map::new();
+        let mut object = self.fields.clone();
         object.insert("result".into(), self.headline.clone().into());
         for (name, _, value) in &self.facts {
-            object.insert(name.replace(' ', "_"), value.clone());
+            object.insert(field_name(name), value.clone());
         }
         for table in &self.tables {
-            object.insert(table.name.replace(' ', "_"), table.for_programs());
+            object.insert(field_name(table.name), table.for_programs());
         }
         Value::Object(object)
     }
@@ -133,10 +152,17 @@ impl Table {
     }
 
     fn for_programs(&self) -> Value {
-        let names = self.columns.iter().map(|name| name.replace(' ', "_"));
+        let names = self.columns.iter().map(|name| field_name(name));
         let object = |row: &Vec<String>| names.clone().zip(row.iter().cloned().map(Value::String)).collect();
         Value::Array(self.rows.iter().map(|row| Value::Object(object(row))).collect())
     }
+}
+
+/// A label as the name of a JSON field: lower-case ASCII words, joined by `_`. Dots stay, because names of settings have them.
+fn field_name(label: &str) -> String {
+    let plain = label.replace("'s", "").replace('µ', "u").replace('/', " per ").to_ascii_lowercase();
+    let words = plain.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '.');
+    words.filter(|word| !word.is_empty()).collect::<Vec<_>>().join("_")
 }
 
 /// A moment in UTC as people read it: `2026-11-21T11:54:22.629Z`.
@@ -171,6 +197,18 @@ mod tests {
         let lines = "two\n\n  node        peers seen\n  node-1      7\n  münchen-12  12\n";
         assert_eq!(answer.for_people(), lines);
         assert_eq!(answer.for_programs()["nodes"][1]["peers_seen"], "12");
+    }
+
+    #[test]
+    fn json_fields_have_plain_names() {
+        for (label, name) in [
+            ("producer's own signature", "producer_own_signature"),
+            ("µs/event", "us_per_event"),
+            ("key (Ed25519)", "key_ed25519"),
+            ("keys.passphrase_file", "keys.passphrase_file"),
+        ] {
+            assert_eq!(Answer::new("one").fact(label, "1").for_programs()[name], "1");
+        }
     }
 
     #[test]

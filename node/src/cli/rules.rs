@@ -1,16 +1,18 @@
 //! `cybermesh rule`: which rules stand, and why a subject is blocked.
 
 use clap::{Args, Subcommand};
+use cybermesh_executor::protected::Protected;
 use cybermesh_executor::rows::{Origin, RuleRow, Space, Verb, decode, keys};
+use cybermesh_executor::score::Corroboration;
 use cybermesh_executor::subject::Subject;
 use cybermesh_proto::agree::Decision;
-use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::state_proof::StateProof;
 use cybermesh_proto::{Code, ItemId, Refusal};
 
 use super::failure::Failure;
 use super::nodes::{Nodes, as_of, span, wait};
-use super::outcome::{points, score};
+use super::operator;
+use super::outcome::{Score, event_of, points, score, verdict_word};
 use super::output::{Answer, utc_from_ms};
 use crate::client::{AskError, Client};
 
@@ -23,6 +25,16 @@ pub(super) enum Command {
     List(List),
     /// Say why a subject is blocked, or that it is not: the rule, the events it rests on, the proof.
     Explain(Explain),
+    /// Block a subject: sign the request with an operator's key, send it, and wait for its outcome.
+    Deny(operator::Make),
+    /// Let a subject through, against all rules of lower priority.
+    Allow(operator::Make),
+    /// Put a subject in quarantine.
+    Quarantine(operator::Make),
+    /// End a rule that an operator made.
+    ///
+    /// An automatic rule cannot be lifted: override it with `rule allow`, or take its findings back with `event judge`.
+    Lift(operator::Lift),
 }
 
 #[derive(Args)]
@@ -32,12 +44,18 @@ pub(super) struct List {
 }
 
 #[derive(Args)]
-pub(super) struct Explain {
+pub(super) struct Target {
     /// Such as 10.0.0.5, 10.0.0.0/24 or evil.example.
     subject: String,
     /// What it is, where that does not show: user, service, process, file, device.
     #[arg(long)]
     kind: Option<String>,
+}
+
+#[derive(Args)]
+pub(super) struct Explain {
+    #[command(flatten)]
+    target: Target,
     /// Only rules that bind this tenant.
     #[arg(long)]
     tenant: Option<String>,
@@ -49,6 +67,10 @@ pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
     match command {
         Command::List(list) => all(list),
         Command::Explain(explain) => why(explain),
+        Command::Deny(make) => operator::make(make, Verb::Deny),
+        Command::Allow(make) => operator::make(make, Verb::Allow),
+        Command::Quarantine(make) => operator::make(make, Verb::Quarantine),
+        Command::Lift(lift) => operator::lift(lift),
     }
 }
 
@@ -81,7 +103,7 @@ fn all(list: &List) -> Result<Answer, Failure> {
 }
 
 fn why(explain: &Explain) -> Result<Answer, Failure> {
-    let subject = subject(explain)?;
+    let subject = explain.target.read()?;
     let (kind, value) = (subject.kind.as_str(), subject.value.as_str());
     let cluster = explain.nodes.find()?;
     wait(async {
@@ -94,24 +116,30 @@ fn why(explain: &Explain) -> Result<Answer, Failure> {
         let score = score(&mut client, &subject, decision.height.get()).await?;
         let named = format!("{kind} {value}");
         let Some(first) = rules.first() else {
-            return none(&mut client, explain, &subject, &decision, points(score.points())).await;
+            return none(&mut client, explain, &subject, &decision, &score).await;
         };
         let said = match first.verb {
             Verb::Deny => "is blocked",
             Verb::Allow => "is let through",
             Verb::Quarantine => "is in quarantine",
         };
-        let answer = Answer::new(format!("{named} {said}"))
-            .fact("rule", format!("{} {}, for {}", first.verb.word(), about(first), audience(first)))
+        let mut answer = Answer::new(format!("{named} {said}"))
+            .fact(
+                "rule",
+                format!("{} {}, for {}", first.verb.word(), about(first), audience(first.scope.as_str())),
+            )
             .fact("made by", maker(first))
             .fact("reason", reason(first))
             .fact_as("since", utc_from_ms(first.made_ms), first.made_ms)
             .fact_as("until", until(first, decision.time_us.get() / 1000), first.expires_ms)
-            .fact("score", points(score.points()))
-            .fact("proven", as_of(&decision));
-        let events = events(&mut client, first).await?;
-        let answer =
-            answer.table("rests on", &["event", "type", "severity", "producer", "decided at"], events);
+            .fact("score", points(score.points()));
+        if first.origin == Origin::Automatic {
+            // The reason dates from when the rule was made; verdicts may have come since.
+            answer = answer.fact("support now", support(&score));
+        }
+        let events = events(&mut client, first, &score).await?;
+        let columns = ["event", "type", "severity", "producer", "decided at", "verdict"];
+        let answer = answer.fact("proven", as_of(&decision)).table("rests on", &columns, events);
         let others = rules.iter().skip(1).map(line).collect();
         Ok(answer.table(
             "weaker rules",
@@ -127,20 +155,52 @@ async fn none(
     explain: &Explain,
     subject: &Subject,
     decision: &Decision,
-    score: String,
+    score: &Score,
 ) -> Result<Answer, Failure> {
     let automatic = client.row(keys::rule(subject, None), decision.height.get()).await?;
     if automatic.proof.value.is_some() && binds(&rule(&automatic.proof)?, explain) {
         let refusal = Refusal::new(Code::ApiArgument, "rules without the one by the score");
         return Err(AskError::Lied { node: client.name().to_owned(), refusal }.into());
     }
+    let found = corroboration(score);
+    let because = if automatic.proof.value.is_some() {
+        "its automatic rule binds another tenant".to_owned()
+    } else if Protected::new(&client.followed().genesis().genesis().protected).covers(subject) {
+        "the subject is protected".to_owned()
+    } else if u64::from(score.points()) < score.numbers.deny_score {
+        let needed = points(u16::try_from(score.numbers.deny_score).unwrap_or(u16::MAX));
+        format!("an automatic rule needs a score of {needed}")
+    } else if !found.alone && u64::from(found.points) < score.numbers.corroboration {
+        format!("too few producers agree: {}", support(score))
+    } else {
+        "only a new finding or verdict makes an automatic rule, also after one has expired".to_owned()
+    };
     Ok(Answer::new(format!("no rule about {} {}", subject.kind.as_str(), subject.value.as_str()))
-        .fact("score", score)
+        .fact("score", points(score.points()))
+        .fact("because", because)
         .fact("proven", format!("no rule by its score; {}", as_of(decision)))
         .fact(
             "not proven",
             format!("that nobody asked for one, nor about a prefix: so says {}", client.name()),
         ))
+}
+
+fn corroboration(score: &Score) -> Corroboration {
+    score.record.corroboration(score.now_ms, score.numbers.half_life_ms, score.numbers.corroboration_floor)
+}
+
+/// The producers whose findings count now, and their points of corroboration.
+fn support(score: &Score) -> String {
+    let found = corroboration(score);
+    let count = found.counting.len();
+    let producers = format!("{count} {}", if count == 1 { "producer" } else { "producers" });
+    if found.alone {
+        format!("{producers}; one may deny alone")
+    } else if u64::from(found.points) < score.numbers.corroboration {
+        format!("{producers}, {} of {} points of corroboration", found.points, score.numbers.corroboration)
+    } else {
+        producers
+    }
 }
 
 /// Whether a rule binds whom it is asked for.
@@ -150,20 +210,20 @@ fn binds(rule: &RuleRow, explain: &Explain) -> bool {
 }
 
 /// The events that a rule names, each with its receipt checked.
-async fn events(client: &mut Client, rule: &RuleRow) -> Result<Vec<Vec<String>>, Failure> {
+async fn events(client: &mut Client, rule: &RuleRow, score: &Score) -> Result<Vec<Vec<String>>, Failure> {
     let mut rows = Vec::new();
     for id in rule.rests_on.iter() {
-        rows.push(event(client, *id).await?);
+        rows.push(event(client, *id, score).await?);
     }
     Ok(rows)
 }
 
-async fn event(client: &mut Client, id: ItemId) -> Result<Vec<String>, Failure> {
+async fn event(client: &mut Client, id: ItemId, score: &Score) -> Result<Vec<String>, Failure> {
     let Some(found) = client.item(id, 0).await? else {
         return Ok(vec![id.to_string(), "no longer kept here".into()]);
     };
-    let event = SignedEvent::decode(found.item.bytes());
-    let event = event.map_err(|refusal| Failure::refused("a decided event is not understood", refusal))?;
+    let Some(event) = event_of(&found)? else { return Ok(vec![id.to_string(), "not an event".into()]) };
+    let finding = score.record.contributions.iter().find(|one| one.event == id);
     let (height, producer) = (found.verdict.height, event.producer().to_string());
     let short = producer.chars().take(16).collect();
     let event = event.event();
@@ -173,6 +233,7 @@ async fn event(client: &mut Client, id: ItemId) -> Result<Vec<String>, Failure> 
         event.severity_id.to_string(),
         short,
         format!("height {height}"),
+        finding.map_or("–", |one| verdict_word(one.verdict)).to_owned(),
     ])
 }
 
@@ -183,13 +244,15 @@ fn rule(proof: &StateProof) -> Result<RuleRow, Failure> {
     })
 }
 
-fn subject(explain: &Explain) -> Result<Subject, Failure> {
-    let text = explain.subject.as_str();
-    let guess = if text.contains('/') { "cidr" } else { "host" };
-    let subject = Subject::read(explain.kind.as_deref().unwrap_or(guess), text);
-    subject.ok_or_else(|| {
-        Failure::usage(format!("{text} is no subject of that kind"), "say what it is by --kind")
-    })
+impl Target {
+    pub(super) fn read(&self) -> Result<Subject, Failure> {
+        let text = self.subject.as_str();
+        let guess = if text.contains('/') { "cidr" } else { "host" };
+        let subject = Subject::read(self.kind.as_deref().unwrap_or(guess), text);
+        subject.ok_or_else(|| {
+            Failure::usage(format!("{text} is no subject of that kind"), "say what it is by --kind")
+        })
+    }
 }
 
 /// Among rules of one priority.
@@ -203,15 +266,23 @@ const fn strength(verb: Verb) -> u8 {
 
 fn line(rule: &RuleRow) -> Vec<String> {
     let (says, priority) = (rule.verb.word().to_owned(), rule.priority.to_string());
-    vec![about(rule), says, audience(rule), priority, maker(rule), utc_from_ms(rule.expires_ms), reason(rule)]
+    vec![
+        about(rule),
+        says,
+        audience(rule.scope.as_str()),
+        priority,
+        maker(rule),
+        utc_from_ms(rule.expires_ms),
+        reason(rule),
+    ]
 }
 
 fn about(rule: &RuleRow) -> String {
     format!("{} {}", rule.subject.kind.as_str(), rule.subject.value.as_str())
 }
 
-fn audience(rule: &RuleRow) -> String {
-    if rule.scope.as_str() == "*" { "everybody".into() } else { format!("tenant {}", rule.scope.as_str()) }
+pub(super) fn audience(scope: &str) -> String {
+    if scope == "*" { "everybody".into() } else { format!("tenant {scope}") }
 }
 
 fn maker(rule: &RuleRow) -> String {

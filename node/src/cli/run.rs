@@ -153,7 +153,9 @@ async fn show(cluster: &mut LocalCluster, arguments: &Dev) -> Result<(), SetupEr
     }
     if let Some(broker) = cluster.broker() {
         println!("\n  Kafka    {broker}, the client's own test broker: it forgets everything when this ends");
-        println!("           for kcat and other librdkafka clients; Java and Go clients need `make up-local`");
+        println!(
+            "           for kcat and other librdkafka clients; Java and Go clients need `make up-local`"
+        );
     }
     if arguments.tour {
         tour(cluster).await?;

@@ -9,7 +9,7 @@ use cybermesh_proto::{Code, Refusal};
 
 use super::failure::{Exit, Failure};
 use super::nodes::{Nodes, as_of, wait};
-use super::outcome::points;
+use super::outcome::{points, score, verdict_word};
 use super::output::Answer;
 use crate::api::Named;
 
@@ -47,7 +47,18 @@ pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
     };
     let wanted = Named::read(&get.kind, &get.value).ok_or_else(unknown)?;
     let (cluster, name) = (get.nodes.find()?, format!("{} {}", get.kind, get.value));
-    let stated = wait(async { Ok(cluster.client().await?.row(wanted.key(), get.at_height).await?) })?;
+    let (stated, answer) = wait(async {
+        let mut client = cluster.client().await?;
+        let stated = client.row(wanted.key(), get.at_height).await?;
+        let mut answer = Answer::new(name.trim_end());
+        if let Named::Subject(subject) = &wanted
+            && !get.raw
+        {
+            let score = score(&mut client, subject, stated.decision.height.get()).await?;
+            answer = answer.fact("score", points(score.points()));
+        }
+        Ok((stated, answer))
+    })?;
     let proven = as_of(&stated.decision);
     if get.raw {
         let proof = &stated.proof;
@@ -65,7 +76,7 @@ pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
             .failing(Exit::NotFound));
     };
     let now_ms = stated.decision.time_us.get() / 1000;
-    Ok(show(&wanted, Answer::new(name.trim_end()), value.as_slice(), now_ms)?.fact("proven", proven))
+    Ok(show(&wanted, answer, value.as_slice(), now_ms)?.fact("proven", proven))
 }
 
 fn show(row: &Named, answer: Answer, value: &[u8], now_ms: u64) -> Result<Answer, Failure> {
@@ -116,15 +127,11 @@ fn record(answer: Answer, record: &Record, now_ms: u64) -> Answer {
             points(one.weight),
             format!("{age} ago"),
             producer,
-            format!("{:?}", one.verdict).to_lowercase(),
+            verdict_word(one.verdict).to_owned(),
         ]
     };
     let findings = record.contributions.iter().map(line).collect();
-    answer.fact_as("score when last told", points(record.told.score()), record.told.score()).table(
-        "findings",
-        &["event", "weight when new", "age", "producer", "verdict"],
-        findings,
-    )
+    answer.table("findings", &["event", "weight when new", "age", "producer", "verdict"], findings)
 }
 
 fn key(answer: Answer, row: &KeyRow) -> Answer {
@@ -149,7 +156,7 @@ fn key(answer: Answer, row: &KeyRow) -> Answer {
     )
 }
 
-fn read<R: Row>(value: &[u8]) -> Result<R, Failure> {
+pub(super) fn read<R: Row>(value: &[u8]) -> Result<R, Failure> {
     decode(&[], value).map_err(|error| {
         Failure::refused("a row of a later version", Refusal::new(Code::WireVersion, error.to_string()))
     })

@@ -108,7 +108,7 @@ fn answer(verdict: &Verdict, accept_retired_keys: bool) -> Answer {
         ProducerCheck::OtherKeys => "not checked: the given keys are not its producer's",
         ProducerCheck::Holds => "holds",
     };
-    answer
+    super::outcome::with_id(answer, verdict.kind, verdict.item)
         .fact("outcome", verdict.outcome.name())
         .fact("meaning", verdict.outcome.meaning())
         .fact("item", verdict.item.to_string())

@@ -1,0 +1,289 @@
+//! `cybermesh rule deny|allow|quarantine|lift` and `cybermesh event judge`: an operator's events.
+//!
+//! Each command builds one event, signs it, sends it and waits for its proven outcome. Network, tenant and sequence number
+//! come from the cluster, so the commands keep no state. They write to a stream of their own.
+
+use std::path::PathBuf;
+
+use clap::{Args, ValueEnum};
+use cybermesh_executor::rows::{Verb, keys};
+use cybermesh_executor::subject::Subject;
+use cybermesh_proto::Code;
+use cybermesh_proto::agree::ItemKind;
+use cybermesh_proto::message::pb::event::v1::{Event, RuleRequest};
+use cybermesh_proto::message::{RULE_REQUEST_TYPE, rule_request};
+use prost::Message as _;
+
+use super::draft::now_ms;
+use super::failure::Failure;
+use super::keys::PassphraseFile;
+use super::nodes::{Cluster, Nodes, span, wait};
+use super::outcome;
+use super::output::Answer;
+use super::producer::{next_seq, registered};
+use super::rules::Target;
+use crate::client::Client;
+use crate::home::OPERATOR_KEY;
+use crate::produce::{OPERATOR_STREAM, Producer};
+
+/// 8 sequence numbers are tried for one event: so many commands can use one key at the same time.
+const ATTEMPTS_MAX: u32 = 8;
+
+#[derive(Args)]
+pub(super) struct Make {
+    #[command(flatten)]
+    request: Request,
+    /// How long the rule stands, such as 90s, 30m, 12h or 7d.
+    #[arg(long, default_value = "1h", value_parser = duration_ms)]
+    ttl: u64,
+    /// 0 to 1000; the larger wins, and deny wins a tie. Automatic rules have 100 by default.
+    #[arg(long, default_value_t = 500, value_parser = clap::value_parser!(u32).range(..=1000))]
+    priority: u32,
+    #[command(flatten)]
+    operator: Operator,
+}
+
+#[derive(Args)]
+pub(super) struct Lift {
+    #[command(flatten)]
+    request: Request,
+    /// The rule to lift, if the subject has several.
+    #[arg(long, value_enum)]
+    action: Option<Action>,
+    #[command(flatten)]
+    operator: Operator,
+}
+
+#[derive(Args)]
+pub(super) struct Judge {
+    /// The identity of the finding (64 hex digits), or a file that holds it.
+    event: String,
+    /// The verdict.
+    #[arg(value_enum)]
+    verdict: Verdict,
+    #[command(flatten)]
+    operator: Operator,
+}
+
+#[derive(Args)]
+struct Request {
+    #[command(flatten)]
+    target: Target,
+    /// The reason, for people; up to 256 bytes.
+    #[arg(long)]
+    reason: String,
+    /// The tenant that the rule binds, or `*` for all. Without it, the tenant of the key.
+    #[arg(long)]
+    tenant: Option<String>,
+}
+
+#[derive(Args)]
+struct Operator {
+    /// The operator's key file. Without it, `operator.key` beside endpoints.json.
+    #[arg(long)]
+    key: Option<PathBuf>,
+    /// How long to wait for the outcome, in seconds.
+    #[arg(long, default_value_t = 60)]
+    within: u64,
+    #[command(flatten)]
+    passphrase: PassphraseFile,
+    #[command(flatten)]
+    nodes: Nodes,
+}
+
+#[derive(Clone, Copy, ValueEnum)]
+enum Action {
+    Deny,
+    Allow,
+    Quarantine,
+}
+
+#[derive(Clone, Copy, ValueEnum)]
+enum Verdict {
+    /// The finding is true.
+    Confirm,
+    /// The finding is wrong; it weighs nothing from now on.
+    Refute,
+    /// The same, and later findings of its producer lose more weight.
+    FalsePositive,
+}
+
+/// `cybermesh rule deny|allow|quarantine`
+pub(super) fn make(arguments: &Make, verb: Verb) -> Result<Answer, Failure> {
+    let Make { request, ttl, priority, operator } = arguments;
+    let subject = request.target.read()?;
+    let event_type = match verb {
+        Verb::Deny => "Rule.Deny.v1",
+        Verb::Allow => "Rule.Allow.v1",
+        Verb::Quarantine => "Rule.Quarantine.v1",
+    };
+    wait(async {
+        let mut sender = operator.connect().await?;
+        let ttl_max = outcome::score(&mut sender.client, &subject, 0).await?.numbers.requested_ttl_max_ms;
+        if *ttl > ttl_max {
+            let what = format!("a rule of this chain stands for at most {}", span(ttl_max));
+            return Err(Failure::usage(what, "choose a shorter --ttl"));
+        }
+        let payload = RuleRequest { ttl_ms: *ttl, priority: *priority, ..request.payload(&sender) };
+        let done = format!("rule made: {}, ends in {}", describe(verb, &subject, &payload.scope), span(*ttl));
+        sender.send(rule_event(event_type, &subject, &payload)?, done).await
+    })
+}
+
+/// `cybermesh rule lift`
+pub(super) fn lift(arguments: &Lift) -> Result<Answer, Failure> {
+    let subject = arguments.request.target.read()?;
+    wait(async {
+        let mut sender = arguments.operator.connect().await?;
+        let mut payload = arguments.request.payload(&sender);
+        let verb = match arguments.action {
+            Some(Action::Deny) => Verb::Deny,
+            Some(Action::Allow) => Verb::Allow,
+            Some(Action::Quarantine) => Verb::Quarantine,
+            None => only_rule(&mut sender.client, &subject, &payload.scope).await?,
+        };
+        payload.action = u8::from(verb).into();
+        let done = format!("rule lifted: {}", describe(verb, &subject, &payload.scope));
+        sender.send(rule_event("Rule.Lift.v1", &subject, &payload)?, done).await
+    })
+}
+
+/// `cybermesh event judge`
+pub(super) fn judge(arguments: &Judge) -> Result<Answer, Failure> {
+    let id = outcome::identity(&arguments.event)?;
+    let (event_type, verdict) = match arguments.verdict {
+        Verdict::Confirm => ("Verdict.Confirm.v1", "confirmed"),
+        Verdict::Refute => ("Verdict.Refute.v1", "refuted"),
+        Verdict::FalsePositive => ("Verdict.FalsePositive.v1", "a false positive"),
+    };
+    wait(async {
+        let mut sender = arguments.operator.connect().await?;
+        let Some(finding) = outcome::event_of(&outcome::find(&mut sender.client, id).await?)? else {
+            return Err(Failure::usage(format!("{id} is not an event"), "name a finding"));
+        };
+        let event = Event {
+            r#type: event_type.into(),
+            entity_kind: finding.event().entity_kind.clone(),
+            entity_value: finding.event().entity_value.clone(),
+            resource: format!("urn:cybermesh:event:{id}"),
+            ..Event::default()
+        };
+        sender.send(event, format!("finding {id} is {verdict}")).await
+    })
+}
+
+/// The action of the one requested rule that a subject has in a scope.
+async fn only_rule(client: &mut Client, subject: &Subject, scope: &str) -> Result<Verb, Failure> {
+    let mut found = Vec::new();
+    for verb in [Verb::Deny, Verb::Allow, Verb::Quarantine] {
+        if client.row(keys::rule(subject, Some((scope, verb.into()))), 0).await?.proof.value.is_some() {
+            found.push(verb);
+        }
+    }
+    let name = subject.value.as_str();
+    match found.as_slice() {
+        [verb] => Ok(*verb),
+        [] => Err(Failure::not_found(format!("{name} has no operator's rule for tenant {scope}")).advising(
+            "see `cybermesh rule explain`; name another tenant with --tenant, or override an automatic rule \
+             with `cybermesh rule allow`",
+        )),
+        several => {
+            let words: Vec<_> = several.iter().map(|verb| verb.word()).collect();
+            let what = format!("{name} has several rules: {}", words.join(", "));
+            Err(Failure::usage(what, "choose one with --action"))
+        }
+    }
+}
+
+fn describe(verb: Verb, subject: &Subject, scope: &str) -> String {
+    let audience = super::rules::audience(scope);
+    format!("{} {} {}, for {audience}", verb.word(), subject.kind.as_str(), subject.value.as_str())
+}
+
+fn rule_event(event_type: &str, subject: &Subject, request: &RuleRequest) -> Result<Event, Failure> {
+    let payload = request.encode_to_vec();
+    // The chain would reject it, too, but without naming the field.
+    rule_request(&payload, request.action != 0).map_err(|refusal| {
+        let remedy = "give a --reason of one line and 1 to 256 bytes, and a tenant's name or `*` as --tenant";
+        Failure::usage(format!("invalid rule request: {}", refusal.note), remedy)
+    })?;
+    Ok(Event {
+        r#type: event_type.into(),
+        entity_kind: subject.kind.as_str().into(),
+        entity_value: subject.value.as_str().into(),
+        content_type: RULE_REQUEST_TYPE.into(),
+        payload,
+        ..Event::default()
+    })
+}
+
+impl Request {
+    fn payload(&self, sender: &Sender) -> RuleRequest {
+        let scope = self.tenant.as_ref().unwrap_or(&sender.producer.tenant).clone();
+        RuleRequest { scope, reason: self.reason.clone(), ..RuleRequest::default() }
+    }
+}
+
+impl Operator {
+    async fn connect(&self) -> Result<Sender, Failure> {
+        let cluster = self.nodes.find()?;
+        let file = self.key.clone().unwrap_or_else(|| cluster.folder.join(OPERATOR_KEY));
+        if !file.exists() {
+            let remedy = "name a registered key with --key; `cybermesh dev` and `init --operator` make one";
+            return Err(Failure::not_found(format!("no operator key at {}", file.display())).advising(remedy));
+        }
+        let keys = match self.key {
+            Some(_) => self.passphrase.open(&file)?,
+            None => self.passphrase.or_of_cluster(&cluster.folder).open(&file)?,
+        };
+        let mut client = cluster.client().await?;
+        let producer = registered(&mut client, keys, &file, OPERATOR_STREAM).await?;
+        Ok(Sender { cluster, client, producer, within_s: self.within })
+    }
+}
+
+/// An open operator key, connected to its cluster.
+struct Sender {
+    cluster: Cluster,
+    client: Client,
+    producer: Producer,
+    within_s: u64,
+}
+
+impl Sender {
+    /// Sends an event until it has an outcome. The answer begins with `done` if the event was applied.
+    async fn send(mut self, event: Event, done: String) -> Result<Answer, Failure> {
+        let event = Event { stream: OPERATOR_STREAM, created_at_ms: now_ms(), ..event };
+        let mut attempts = 1;
+        loop {
+            let bytes = self.producer.sign(event.clone())?;
+            let sent = outcome::deliver(&self.cluster, ItemKind::Event, bytes, self.within_s).await;
+            let code = match &sent {
+                Ok(sent) => Some(sent.proven.verdict.outcome),
+                Err(failure) => failure.refusal_code(),
+            };
+            match code {
+                Some(Code::EventApplied | Code::EventAppliedLate) => {
+                    let proven = sent?.proven;
+                    return Ok(outcome::facts(&proven)
+                        .titled(done)
+                        .fact("event id", proven.verdict.item.to_string()));
+                }
+                // Another command took the number first, so this event had no effect.
+                Some(Code::EventSeqTaken | Code::EventSeqUsed) if attempts < ATTEMPTS_MAX => attempts += 1,
+                _ => return Ok(outcome::facts(&sent?.proven)),
+            }
+            let next = next_seq(&mut self.client, &self.producer.keys, OPERATOR_STREAM).await?;
+            self.producer.seq = self.producer.seq.max(next);
+        }
+    }
+}
+
+fn duration_ms(text: &str) -> Result<u64, &'static str> {
+    for (unit, unit_ms) in [('s', 1000), ('m', 60_000), ('h', 3_600_000), ('d', 86_400_000)] {
+        if let Some(Ok(count @ 1..)) = text.strip_suffix(unit).map(str::parse::<u64>) {
+            return Ok(count.saturating_mul(unit_ms));
+        }
+    }
+    Err("write a positive whole number with a unit, such as 90s, 30m, 12h or 7d")
+}
