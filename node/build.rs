@@ -1,4 +1,4 @@
-//! Generates the messages and services of the API, without protoc.
+//! Generates the messages and services of the API, without protoc. Links the guard of the Kafka client (ADR 0022).
 
 use std::error::Error;
 use std::path::PathBuf;
@@ -7,6 +7,9 @@ use prost::Message as _;
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=proto");
+    if let Ok(argument) = std::env::var("DEP_KAFKA_GUARD_LINK_ARG") {
+        println!("cargo:rustc-link-arg={argument}");
+    }
     let descriptors = protox::compile(["cybermesh/api/v1/node.proto"], ["proto"])?;
     let place = PathBuf::from(std::env::var_os("OUT_DIR").ok_or("cargo names no OUT_DIR")?);
     std::fs::write(place.join("descriptors.bin"), descriptors.encode_to_vec())?;

@@ -2,11 +2,9 @@
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
 mod common;
+mod proxy;
 
 use std::collections::BTreeMap;
-use std::io::{self, Read as _, Write as _};
-use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::thread::spawn;
 use std::time::Instant;
 
 use common::chain::Chain;
@@ -40,35 +38,8 @@ fn broker(topics: &[Wanted]) -> Embedded {
 
 /// A connection on which `honest` is replaced by `hostile` in every answer. Both have the same length.
 fn altered(broker: &Embedded, honest: &[u8], hostile: &[u8]) -> Connection {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let (proxy, broker) = (listener.local_addr().unwrap(), broker.address().parse().unwrap());
-    // The broker names its own address, which would lead clients around the proxy.
-    let named = |at: SocketAddr| [b"127.0.0.1".as_slice(), &u32::from(at.port()).to_be_bytes()].concat();
-    let changes = [(named(broker), named(proxy)), (honest.to_vec(), hostile.to_vec())];
-    spawn(move || -> io::Result<()> {
-        loop {
-            let (client, server) = (listener.accept()?.0, TcpStream::connect(broker)?);
-            let (mut from, mut to, changes) = (client.try_clone()?, server.try_clone()?, changes.clone());
-            spawn(move || io::copy(&mut from, &mut to));
-            spawn(move || forward(server, client, &changes));
-        }
-    });
-    Connection { bootstrap: proxy.to_string(), ..Connection::default() }
-}
-
-fn forward(mut server: TcpStream, mut client: TcpStream, changes: &[(Vec<u8>, Vec<u8>)]) -> io::Result<()> {
-    loop {
-        let mut length = [0; 4];
-        server.read_exact(&mut length)?;
-        let mut answer = vec![0; u32::from_be_bytes(length) as usize];
-        server.read_exact(&mut answer)?;
-        for (old, new) in changes {
-            while let Some(at) = answer.windows(old.len()).position(|bytes| bytes == old) {
-                answer[at..at + new.len()].copy_from_slice(new);
-            }
-        }
-        client.write_all(&[length.as_slice(), &answer].concat())?;
-    }
+    let bootstrap = proxy::start(&broker.address(), vec![(honest.to_vec(), hostile.to_vec())], None);
+    Connection { bootstrap, ..Connection::default() }
 }
 
 #[test]

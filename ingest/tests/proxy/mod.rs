@@ -1,0 +1,68 @@
+//! A proxy that makes an honest broker hostile.
+
+use std::io::{self, Read as _, Write as _};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::thread::spawn;
+
+/// Honest bytes, and the hostile bytes of the same length that replace them.
+type Change = (Vec<u8>, Vec<u8>);
+/// The key of a request kind, and the body of its answer.
+type Invented = (u8, Vec<u8>);
+
+/// Starts a proxy and returns its address. It applies `changes` to every answer, and gives the `invented` answer itself.
+pub fn start(broker: &str, mut changes: Vec<Change>, invented: Option<Invented>) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let (proxy, broker) = (listener.local_addr().unwrap(), broker.parse().unwrap());
+    // The broker names its own address, which would lead clients around the proxy.
+    let named = |at: SocketAddr| [b"127.0.0.1".as_slice(), &u32::from(at.port()).to_be_bytes()].concat();
+    changes.push((named(broker), named(proxy)));
+    if let Some((key, _)) = invented {
+        // Offers version 1 of this request kind in place of ShareFetch, which has key 78.
+        changes.push((vec![0, 78, 0, 1, 0, 1], vec![0, key, 0, 1, 0, 1]));
+    }
+    spawn(move || -> io::Result<()> {
+        loop {
+            let (client, server) = (listener.accept()?.0, TcpStream::connect(broker)?);
+            let (changes, invented) = (changes.clone(), invented.clone());
+            spawn(move || serve(client, server, &changes, invented.as_ref()));
+        }
+    });
+    proxy.to_string()
+}
+
+fn serve(
+    mut client: TcpStream,
+    mut server: TcpStream,
+    changes: &[Change],
+    invented: Option<&Invented>,
+) -> io::Result<()> {
+    loop {
+        // A request begins with key, version and correlation id. An answer begins with that id.
+        let request = read(&mut client)?;
+        let mut body = match invented {
+            Some((key, body)) if *key == request[1] => body.clone(),
+            _ => {
+                write(&mut server, &request)?;
+                read(&mut server)?.split_off(4)
+            }
+        };
+        for (old, new) in changes {
+            while let Some(at) = body.windows(old.len()).position(|bytes| bytes == old) {
+                body[at..at + new.len()].copy_from_slice(new);
+            }
+        }
+        write(&mut client, &[&request[4..8], &body].concat())?;
+    }
+}
+
+fn read(from: &mut TcpStream) -> io::Result<Vec<u8>> {
+    let mut length = [0; 4];
+    from.read_exact(&mut length)?;
+    let mut frame = vec![0; u32::from_be_bytes(length) as usize];
+    from.read_exact(&mut frame)?;
+    Ok(frame)
+}
+
+fn write(to: &mut TcpStream, frame: &[u8]) -> io::Result<()> {
+    to.write_all(&[&u32::try_from(frame.len()).unwrap().to_be_bytes(), frame].concat())
+}
