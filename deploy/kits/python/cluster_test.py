@@ -13,15 +13,18 @@ import sys
 import tempfile
 import time
 from base64 import b64decode, b64encode
-from contextlib import contextmanager
-from http.server import BaseHTTPRequestHandler, HTTPServer
+from contextlib import contextmanager, suppress
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
-from threading import Thread
+from threading import Event, Thread
+from unittest.mock import patch
 from urllib.request import urlopen
 
 from cybermesh.kafka import follow
 from cybermesh.records import COMMITS, GAP, NEXT, Records
 from cybermesh.rules import POLICY, load_rules
+from cybermesh.schema import decode_canonical
+from cybermesh.state import StateProof
 from kafka_test import HERE, _publish, same
 
 # Two minutes for anything: a loaded machine is no failure, a standstill is.
@@ -107,21 +110,33 @@ def a_late_agent_loads_the_rules_and_goes_on(cluster: Cluster) -> None:
         until("the lifted rule", lambda: denied.read_text() == "203.0.113.2\n")
 
 
+def loaded_through(cluster: Cluster, lies, honest=(), records=None):
+    """The addresses that are loaded from one proxy for each lie, and from honest nodes.
+
+    A lie changes the answer, or returns the pieces of a whole HTTP response.
+    """
+
+    class Liar(BaseHTTPRequestHandler):
+        def do_GET(self):
+            _, number, path = self.path.split("/", 2)
+            with suppress(OSError):
+                answer = cluster.get("/" + path) | {"asked": path}
+                pieces = lies[int(number)](answer)
+                self.wfile.writelines(pieces or [b"HTTP/1.0 200 OK\r\n\r\n" + json.dumps(answer).encode()])
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Liar) as server:
+        Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        liars = [f"http://127.0.0.1:{server.server_port}/{number}" for number in range(len(lies))]
+        rules = load_rules(records or Records(*cluster.trust, [POLICY]), [*liars, *honest])
+        server.shutdown()
+    return rules and sorted(rule.subject.value for rule in rules.values())
+
+
 def a_lying_node_neither_adds_nor_hides_a_rule(cluster: Cluster) -> None:
     def loaded(lie, honest=(), heads=None):
-        class Liar(BaseHTTPRequestHandler):
-            def do_GET(self):
-                answer = cluster.get(self.path)
-                lie(answer)
-                self.wfile.write(b"HTTP/1.0 200 OK\r\n\r\n" + json.dumps(answer).encode())
-
         records = Records(*cluster.trust, [POLICY])
         records.heads = heads or {}
-        with HTTPServer(("127.0.0.1", 0), Liar) as liar:
-            Thread(target=liar.serve_forever, args=(0.01,), daemon=True).start()
-            rules = load_rules(records, [f"http://127.0.0.1:{liar.server_port}", *honest])
-            liar.shutdown()
-        return rules and [rule.subject.value for rule in rules.values()]
+        return loaded_through(cluster, [lie], honest, records)
 
     def alter(answer):
         rule = answer["rules"][0]
@@ -132,8 +147,50 @@ def a_lying_node_neither_adds_nor_hides_a_rule(cluster: Cluster) -> None:
     same(loaded(lambda answer: answer.update(heads=old["heads"])), None)
     same(loaded(lambda answer: answer["proof"].update(certificate=old["proof"]["certificate"])), None)
     same(loaded(lambda answer: answer.update(old), heads={(POLICY, 0): 1}), None)
-    same(loaded(lambda answer: answer.update(old), cluster.nodes[:1]), ["203.0.113.2"])
+    same(loaded(lambda answer: answer.update(old), cluster.nodes[:2]), ["203.0.113.2"])
     same(loaded(lambda answer: answer.update(rules=[]), cluster.nodes[:1]), ["203.0.113.2"])
+
+
+def the_list_of_a_liar_is_not_enough_when_the_honest_node_fails(cluster: Cluster) -> None:
+    def hide(answer):
+        answer.update(rules=[])
+
+    def one_rule_a_page(answer):
+        if len(answer["rules"]) > 1:
+            key = decode_canonical(StateProof, b64decode(answer["rules"][1]["proof"])).key
+            answer.update(rules=answer["rules"][:1], next=b64encode(key).decode())
+
+    def busy_at(word: str):
+        return lambda answer: [b"HTTP/1.0 503 Busy\r\n\r\n"] if word in answer["asked"] else one_rule_a_page(answer)
+
+    cluster.rule("deny", "203.0.113.3")
+    until("both rules", lambda: len(cluster.get("/v1/rules")["rules"]) == 2)
+    same(loaded_through(cluster, [hide, one_rule_a_page]), ["203.0.113.2", "203.0.113.3"])
+    for word in ("rules", "height=", "from="):
+        same(loaded_through(cluster, [hide, busy_at(word)]), None)
+
+
+def a_second_load_never_goes_behind_the_first(cluster: Cluster) -> None:
+    old, records = cluster.get("/v1/rules?height=1"), Records(*cluster.trust, [POLICY])
+    same(bool(load_rules(records, cluster.nodes)), True)
+    same(loaded_through(cluster, [lambda answer: answer.update(old)], records=records), None)
+
+
+def an_endless_answer_does_not_stop_the_load(cluster: Cluster) -> None:
+    loaded, outlasted = Event(), Event()
+
+    def drip(_answer):
+        yield b"HTTP/1.0 200 OK\r\nSlow: "
+        for _ in range(5 * PATIENCE_S):
+            if loaded.wait(0.2):
+                return
+            yield b"."
+        outlasted.set()
+
+    with patch("cybermesh.rules.WAIT_S", 2):
+        until("the rules", lambda: loaded_through(cluster, [drip], cluster.nodes))
+    loaded.set()
+    same(outlasted.is_set(), False)
 
 
 def main() -> int:
@@ -145,6 +202,9 @@ def main() -> int:
         the_detector_runs_as_shown_with_a_key_of_dev,
         a_late_agent_loads_the_rules_and_goes_on,
         a_lying_node_neither_adds_nor_hides_a_rule,
+        the_list_of_a_liar_is_not_enough_when_the_honest_node_fails,
+        a_second_load_never_goes_behind_the_first,
+        an_endless_answer_does_not_stop_the_load,
     )
     failed = 0
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:

@@ -3,19 +3,23 @@
 Each loaded rule is proven from the genesis hash, and so are the numbers of the last records that the rules include. The records
 go on behind exactly these numbers. After a gap the rules are loaded again.
 
-No proof shows that a node's list is complete. All nodes are asked at one height and their lists are joined, so one honest
-answer is enough. A height that lacks records which the newest commits record names is not used.
+No proof shows that a node's list is complete. A load therefore joins the whole lists of f+1 nodes at one height, so that one of
+them is honest. If fewer nodes are named, it needs them all. A height that lacks records which are already known is not used.
 """
 
 import json
 import logging
+import socket
 import time
 from base64 import b64decode
-from http.client import HTTPException
+from concurrent.futures import ThreadPoolExecutor, as_completed
+from contextlib import closing, suppress
+from copy import copy
+from http.client import HTTPConnection, HTTPException, HTTPSConnection
+from itertools import islice
+from threading import Event, Timer
 from types import SimpleNamespace
-from urllib.error import HTTPError
-from urllib.parse import urlencode
-from urllib.request import urlopen
+from urllib.parse import urlencode, urlsplit
 
 from .agreement import Decision, DecisionCertificate
 from .kafka import follow_records
@@ -36,10 +40,12 @@ AUTOMATIC = 1
 TAIL = 16
 # 8 MiB for a page of 200 rules with their proofs.
 ANSWER_BYTES_MAX = 8192 * KIB
-# 10 s for an answer. A node that lacks the height is asked 3 times; 1 s passes before any next try.
+# 10 s for a whole answer. A node that lacks the height is asked 3 times; 1 s passes before any next try.
 WAIT_S, TRIES, PAUSE_S = 10, 3, 1
+# 60 s for all pages of a node, and 50 ms more for each proven rule: tiny, slow pages cannot hold a load for hours.
+LIST_S, RULE_S = 60, 0.05
 # A node is away, or answers something else than it should.
-BAD_ANSWER = (OSError, HTTPException, Refusal, ValueError, LookupError, TypeError, RecursionError)
+BAD_ANSWER = (OSError, HTTPException, Refusal, ValueError, LookupError, TypeError, OverflowError, RecursionError)
 
 log = logging.getLogger(__name__)
 
@@ -100,7 +106,7 @@ def follow_rules(settings: dict, genesis: bytes, chain: bytes, nodes: list, tls=
         if must_load:
             loaded = load_rules(records, nodes, tls)
             if loaded is None:
-                log.warning("rules are missing, and no node gives them: trying again")
+                log.warning("rules are missing, and too few nodes give them: trying again")
                 time.sleep(PAUSE_S)
             else:
                 rules, must_load = loaded, False
@@ -109,24 +115,40 @@ def follow_rules(settings: dict, genesis: bytes, chain: bytes, nodes: list, tls=
 
 
 def load_rules(records: Records, nodes: list, tls=None) -> dict | None:
-    """The rules of the newest height that a node proves; `records` goes on behind them. None if no node gives them."""
-    heights, rules, heads = {}, {}, None
-    for node in nodes:
-        try:
-            heights[node] = _page(records, _get(node, {}, tls)).height
-        except BAD_ANSWER as error:
-            log.warning("%s gives no rules: %s", node, error)
-    for node in heights:
-        try:
-            heads = _load(records, node, max(heights.values()), rules, tls)
-        except BAD_ANSWER as error:
-            log.warning("%s gives no rules: %s", node, error)
-    if heads is None:
+    """The rules of the newest height that a node proves; `records` goes on behind them. None if too few nodes give them."""
+    nodes = set(nodes)
+    faulty = (len(records.known.committees[-1].validators.content) - 1) // 3
+    needed = min(faulty + 1, len(nodes))
+    heights = dict(_answers(nodes, lambda node: _page(records, _get(node, {}, tls)).height))
+    if not heights:
         return None
-    for place, head in heads.items():
-        records.go_on(place, head)
-    log.info("loaded %d rules of height %d", len(rules), max(heights.values()))
+    height, enough = max(heights.values()), Event()
+    try:
+        lists = dict(islice(_answers(heights, lambda node: _load(records, node, height, enough, tls)), needed))
+    finally:
+        enough.set()
+    if len(lists) < needed:
+        log.warning("%d nodes gave all rules of height %d, and %d are needed", len(lists), height, needed)
+        return None
+    rules = {}
+    for listed, heads in lists.values():
+        rules |= listed
+        for place, head in heads.items():
+            records.go_on(place, head)
+    log.info("loaded %d rules of height %d", len(rules), height)
     return rules
+
+
+def _answers(nodes, ask):
+    """Asks all nodes at once. Yields node and result as they come, and logs each failure."""
+    pool = ThreadPoolExecutor(max(len(nodes), 1))
+    asked = {pool.submit(ask, node): node for node in nodes}
+    pool.shutdown(wait=False)
+    for future in as_completed(asked):
+        try:
+            yield asked[future], future.result()
+        except BAD_ANSWER as error:
+            log.warning("%s gives no rules: %s", asked[future], error)
 
 
 def _apply(rules: dict, rule) -> None:
@@ -138,34 +160,62 @@ def _apply(rules: dict, rule) -> None:
         rules[key] = rule
 
 
-def _load(records: Records, node: str, height: int, rules: dict, tls) -> dict:
-    """Adds the rules of all pages of one node, and gives the numbers of the last records that they include."""
-    query, last = {"height": height}, b""
+def _load(records: Records, node: str, height: int, enough: Event, tls) -> tuple:
+    """The rules of all pages of one node, and the numbers of the last records that they include."""
+    query, last, rules, begun = {"height": height}, b"", {}, time.monotonic()
     while True:
+        if enough.is_set() or time.monotonic() - begun > LIST_S + RULE_S * len(rules):
+            raise TimeoutError("its pages come too slowly")
         answer = _get(node, query, tls)
         page = _page(records, answer)
         ensure(page.height == height, "state_proof.height", "a page of another height")
-        current = all(head >= records.heads.get(place, 0) for place, head in page.heads.items())
-        ensure(current, "record.missing", f"height {height} is behind the records on Kafka")
+        for place, head in page.heads.items():
+            # An earlier load can be ahead of Kafka. The records that it included are never applied again.
+            known = max(records.heads.get(place, 0), records.last(place) or 0)
+            ensure(head >= known, "record.missing", f"height {height} is behind the known records")
         for row in page.rows:
             # Keys ascend and pages are not empty, so a node cannot go on without end.
             ensure(row.key > last, "state_proof.form", "rules out of order")
             last = row.key
             _apply(rules, decode_canonical(RuleRow, row.value).as_record())
         if not answer["next"] or not page.rows:
-            return page.heads
+            return rules, page.heads
         query["from"] = answer["next"]
 
 
 def _get(node: str, query: dict, tls, tries: int = TRIES) -> dict:
-    try:
-        with urlopen(f"{node}/v1/rules?{urlencode(query)}", timeout=WAIT_S, context=tls) as answer:
-            return json.loads(answer.read(ANSWER_BYTES_MAX))
-    except HTTPError as refused:
-        if refused.code != 404 or tries == 1:
-            raise
+    status, body = _request(urlsplit(node), query, tls)
+    if status == 200:
+        return json.loads(body)
+    if status != 404 or tries == 1:
+        raise OSError(f"HTTP status {status}")
     time.sleep(PAUSE_S)
     return _get(node, query, tls, tries - 1)
+
+
+def _request(node, query: dict, tls) -> tuple:
+    """Status and body. Unlike `urlopen`, this follows no redirect and limits the time of the whole answer."""
+    if node.scheme == "https":
+        connection = HTTPSConnection(node.netloc, timeout=WAIT_S, context=tls)
+    elif node.scheme == "http":
+        connection = HTTPConnection(node.netloc, timeout=WAIT_S)
+    else:
+        raise ValueError("an address begins with http:// or https://")
+    with closing(connection):
+        connection.request("GET", f"{node.path}/v1/rules?{urlencode(query)}")
+        deadline = Timer(WAIT_S, _shut_down, [connection.sock])
+        deadline.start()
+        try:
+            with connection.getresponse() as answer:
+                return answer.status, answer.read(ANSWER_BYTES_MAX)
+        finally:
+            deadline.cancel()
+
+
+def _shut_down(stream) -> None:
+    # The method of a TLS socket would drop its TLS state under the reading thread.
+    with suppress(OSError):
+        socket.socket.shutdown(stream, socket.SHUT_RDWR)
 
 
 def _page(records: Records, answer: dict):
@@ -189,8 +239,11 @@ def _decision(records: Records, proof: dict) -> Decision:
     if proof["newer"]:
         path = PATH.take([b64decode(step) for step in proof["path"]])
         grounds = HISTORY, HistoryProof(decision=_decode(Decision, proof["newer"]), certificate=certificate, path=path)
-    top = prove(SimpleNamespace(decision=decision, grounds=grounds), records.chain, records.known)
-    live = top.ends_epoch() or not records.known.has_ended(top.epoch)
+    # A proof can record the end of an epoch, and several threads run this: each works on a copy.
+    known = copy(records.known)
+    known.ends = list(known.ends)
+    top = prove(SimpleNamespace(decision=decision, grounds=grounds), records.chain, known)
+    live = top.ends_epoch() or not known.has_ended(top.epoch)
     ensure(live, "receipt.epoch_ended", "the certificate rests on retired keys")
     return decision
 
