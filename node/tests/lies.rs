@@ -229,6 +229,30 @@ async fn a_true_answer_to_another_question_is_a_lie() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn audit_leaves_that_are_dropped_swapped_or_altered_are_a_lie() {
+    let node = world();
+    let mut middle = Middle::new(&node).await;
+    assert!(middle.client.audit_leaves(0, 0).await.unwrap().1.len() >= 2);
+    let lies: [fn(&mut Vec<Vec<u8>>); 6] = [
+        Vec::clear,
+        |leaves| drop(leaves.remove(0)),
+        |leaves| drop(leaves.pop()),
+        |leaves| leaves.swap(0, 1),
+        |leaves| leaves.insert(0, leaves[0].clone()),
+        // This byte is in the hash that the first leaf names.
+        |leaves| leaves[0][10] ^= 1,
+    ];
+    for (number, lie) in lies.into_iter().enumerate() {
+        middle.tell(move |bytes| {
+            let mut reply = pb::AuditLeavesReply::decode(bytes.as_slice()).unwrap();
+            lie(&mut reply.leaves);
+            *bytes = reply.encode_to_vec();
+        });
+        assert!(is_lie(middle.client.audit_leaves(0, 0).await), "lie {number}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_node_of_another_chain_is_refused_before_anything_is_asked() {
     let node = world();
     let (endpoint, _stop) = open(node.door.clone()).await;
