@@ -31,6 +31,12 @@ step format cargo fmt --all --check
 step clippy cargo clippy --workspace --all-targets $LOCKED -- -D warnings
 step docs docs
 step house cargo test -p cybermesh-house $LOCKED -- --nocapture
+step 'verdict of the gate' bash scripts/gate-test.sh
+if promtool=$(command -v promtool) || promtool=$(bash scripts/prometheus.sh)/usr/bin/promtool; then
+    step 'alert rules' "$promtool" test rules deploy/prometheus/rules.test.yml
+else
+    not_run 'alert rules' 'promtool is not installed, and apt could not fetch it'
+fi
 if step cargo-deny get_deny; then
     step 'bans, licences, sources' supply
     if GIT_TERMINAL_PROMPT=0 timeout 120 "$tools/bin/cargo-deny" fetch db >"$log_dir/fetch.log" 2>&1; then

@@ -11,9 +11,6 @@ story() {
     cargo run -q -p cybermesh-e2e $LOCKED -- "$@" --program "$CARGO_TARGET_DIR/debug/cybermesh" ${SEED:+--seed "$SEED"}
 }
 
-alert_rules() { "$(bash scripts/prometheus.sh)/usr/bin/promtool" test rules deploy/prometheus/rules.test.yml; }
-
-step 'alert rules' alert_rules
 step build cargo build -q -p cybermesh-e2e $LOCKED &&
     step program cargo build -q -p cybermesh $LOCKED || finish
 step kills story kills --kills "$kills" --events "$events"
