@@ -115,7 +115,7 @@ impl Door {
         Self { genesis, state, payload, certified, status, edge, left, submissions }
     }
 
-    /// Hands an item in and waits until it is admitted or refused. Dropping the future gives up the answer, not the item.
+    /// Hands an item in and waits until it is admitted or refused. If the future is dropped, the item may still be admitted.
     pub async fn submit(&self, from: Submitter, kind: ItemKind, bytes: Vec<u8>) -> Result<Received, Refusal> {
         answer(self.hand_in(from, kind, bytes)?).await
     }

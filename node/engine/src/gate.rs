@@ -1,8 +1,9 @@
 //! The thread at the gate: submissions are checked together, so that their signatures cost least.
 
 use cybermesh_keys::Fast;
-use cybermesh_mempool::{CheckError, Checker, Rules};
+use cybermesh_mempool::{CheckError, CheckedItem, Checker, Rules};
 use cybermesh_proto::{Code, Refusal};
+use tokio::sync::oneshot;
 
 use crate::desk::Desk;
 use crate::door::Received;
@@ -13,27 +14,41 @@ use crate::wires::Wires;
 
 /// 256 submissions are checked at once: a batch of signatures gets hardly cheaper beyond that, and the first one waits.
 const TOGETHER: usize = 256;
+/// 4 MiB end a group early: its bytes count in no queue any more.
+const TOGETHER_BYTES: usize = 4 * 1024 * 1024;
 
 /// Lets in until the end.
 pub(crate) fn run(wires: &Wires) {
     let rules = Rules::new(&wires.genesis);
+    let mut at_desk = None::<oneshot::Receiver<()>>;
     while let Some(first) = wires.submissions.take() {
-        check(wires, &rules, first);
+        let admitted = check(wires, &rules, first);
+        if admitted.is_empty() {
+            continue;
+        }
+        // The desk has one group at a time. If it is slow, submissions wait in their bounded queues.
+        let (done, handled) = oneshot::channel();
+        if let Some(previous) = at_desk.replace(handled) {
+            drop(previous.blocking_recv());
+        }
+        wires.desk.post(Desk::Admit(admitted, done));
     }
 }
 
-/// Tells a submitter why its item is not taken. Whoever asked may have gone.
+/// Tells a submitter why its item is not taken. The submitter may have gone.
 pub(crate) fn refuse(wires: &Wires, answer: Answer, refusal: Refusal) {
     wires.metrics.refused.with_label_values(&["submission", refusal.code.name()]).inc();
     drop(answer.send(Err(refusal)));
 }
 
-/// Checks a submission and those that wait behind it.
-fn check(wires: &Wires, rules: &Rules, first: Submission) {
+/// Checks a submission and those that wait behind it. Returns those that passed, and answers the others.
+fn check(wires: &Wires, rules: &Rules, first: Submission) -> Vec<(CheckedItem, Answer)> {
     let more = std::iter::from_fn(|| wires.submissions.try_take()).take(TOGETHER - 1);
     let mut items = Vec::new();
     let mut answers = Vec::new();
+    let mut bytes = 0;
     for submission in std::iter::once(first).chain(more) {
+        bytes += submission.bytes.len();
         match submission.kind.item(submission.bytes) {
             Some(item) => {
                 items.push(item);
@@ -43,6 +58,9 @@ fn check(wires: &Wires, rules: &Rules, first: Submission) {
                 let refusal = Refusal::new(Code::WireTooLarge, "more bytes than any item has");
                 refuse(wires, submission.answer, refusal);
             }
+        }
+        if bytes >= TOGETHER_BYTES {
+            break;
         }
     }
     let registry = Registered::new(wires);
@@ -55,37 +73,40 @@ fn check(wires: &Wires, rules: &Rules, first: Submission) {
                     admitted.push((item, answer));
                     continue;
                 }
-                // Whoever asked may have gone.
+                // The submitter may have gone.
                 Some(Spent::Decided) => {
                     drop(answer.send(Ok(Received { id: item.id(), known: true })));
                     continue;
                 }
                 Some(Spent::Refused(refusal)) => refusal,
-                None => return,
+                None => return Vec::new(),
             },
             Err(CheckError::Refused(refusal)) => refusal,
             Err(CheckError::Wait(height)) => {
                 Refusal::new(Code::NodeNotReady, format!("height {height} is not applied here yet"))
             }
-            Err(CheckError::Unreadable(why)) => return wires.fail(why.0),
+            Err(CheckError::Unreadable(why)) => {
+                wires.fail(why.0);
+                return Vec::new();
+            }
         };
         refuse(wires, answer, refusal);
     }
-    if !admitted.is_empty() {
-        wires.desk.post(Desk::Admit(admitted));
-    }
+    admitted
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::{Duration, Instant};
+
     use cybermesh_keys::sign_statement;
     use cybermesh_proto::agree::{ItemKind, RunReportStatement};
     use cybermesh_proto::wire::{List, encode_canonical};
     use cybermesh_proto::{Count, Epoch, ValidatorIndex};
     use cybermesh_world::events::{anomaly, signed};
-    use tokio::sync::oneshot;
 
     use super::*;
+    use crate::mailbox::Taken;
     use crate::rig::Rig;
     use crate::submissions::Submitter;
 
@@ -116,8 +137,28 @@ mod tests {
             put(Submitter::Connection(2), ItemKind::Event, event(2)).unwrap(),
         ];
         let first = rig.wires.submissions.try_take().unwrap();
-        check(&rig.wires, &Rules::new(&rig.wires.genesis), first);
-        let Some(Desk::Admit(admitted)) = rig.wires.desk.try_take() else { panic!("nothing was admitted") };
+        let admitted = check(&rig.wires, &Rules::new(&rig.wires.genesis), first);
         assert_eq!(admitted.len(), others.len(), "all of them are among the first that are looked at");
+    }
+
+    #[test]
+    fn while_the_desk_stands_still_submissions_stay_in_their_bounded_queues() {
+        let rig = Rig::new();
+        let event = signed(&anomaly(&rig.producer, 1), &rig.producer);
+        for bytes in [event, vec![0]].into_iter().cycle().take(3 * TOGETHER) {
+            let submission = Submission { kind: ItemKind::Event, bytes, answer: oneshot::channel().0 };
+            rig.wires.submissions.put(Submitter::Bus, submission).unwrap();
+        }
+        let take = |seconds| rig.wires.desk.take(Some(Instant::now() + Duration::from_secs(seconds)));
+        let (while_busy, afterwards) = std::thread::scope(|scope| {
+            scope.spawn(|| run(&rig.wires));
+            let first = take(60);
+            let while_busy = matches!(take(1), Taken::Item(_));
+            drop(first);
+            let afterwards = matches!(take(60), Taken::Item(_));
+            rig.wires.close();
+            (while_busy, afterwards)
+        });
+        assert_eq!((while_busy, afterwards), (false, true));
     }
 }

@@ -38,7 +38,7 @@ pub(crate) enum Taken<T> {
 /// A queue, with a line for each sender `S`.
 pub(crate) struct Mailbox<T, S = Sender> {
     inner: Mutex<Inner<T, S>>,
-    /// What every item counts besides its length.
+    /// The bytes that every item counts besides its length.
     each: usize,
     news: Condvar,
     refused: IntCounter,
@@ -84,7 +84,7 @@ impl<T, S: Ord> Inner<T, S> {
         }
         let served = self.served;
         if is_new {
-            // Whoever has had more than others is remembered until they have caught up.
+            // A sender that was served more than others is remembered until they have caught up.
             self.lines.retain(|_, line| !line.waiting.is_empty() || line.served > served);
         }
         let line =
@@ -186,6 +186,22 @@ impl<T, S: Ord> Mailbox<T, S> {
         inner.posted.clear();
         inner.lines.clear();
         self.news.notify_all();
+    }
+
+    /// Drops the offered items that are not wanted any more, if all lines together hold more than so many bytes. Frees the memory
+    /// that lines have kept from longer times.
+    pub(crate) fn sweep(&self, tolerated: usize, is_wanted: impl Fn(&T) -> bool) {
+        let mut inner = self.lock();
+        let total: usize = inner.lines.values().map(|line| line.bytes).sum();
+        for line in inner.lines.values_mut() {
+            if total > tolerated {
+                let before = line.waiting.len();
+                line.waiting.retain(|(_, item)| is_wanted(item));
+                line.bytes = line.waiting.iter().map(|(bytes, _)| bytes).sum();
+                self.refused.inc_by((before - line.waiting.len()) as u64);
+            }
+            line.waiting.shrink_to_fit();
+        }
     }
 
     /// Whether half of a sender's line is free.

@@ -9,7 +9,7 @@ use cybermesh_keys::{Fast, Signer, sign_statement};
 use cybermesh_proto::agree::{
     Batch, BatchHeader, BatchRef, Block, Header, IndexSet, Item, ItemKind, Proposal, Qc, Validator,
 };
-use cybermesh_proto::genesis::TrustedGenesis;
+use cybermesh_proto::genesis::{Role, TrustedGenesis};
 use cybermesh_proto::keys::{Algorithm, Scheme};
 use cybermesh_proto::peer::Kind;
 use cybermesh_proto::wire::{List, Received, Verified, encode_canonical};
@@ -61,6 +61,8 @@ pub(crate) struct Rig {
     pub(crate) told: Arc<Told>,
     pub(crate) members: Vec<Member>,
     pub(crate) producer: Named,
+    /// Signs redrives.
+    pub(crate) service: Named,
     /// Whoever writes to it takes it.
     pub(crate) state: Option<StateStore>,
     _home: TempDir,
@@ -70,7 +72,13 @@ impl Rig {
     pub(crate) fn new() -> Self {
         let members = cluster::members("rig", 4);
         let producer = Named::new("detector", &[Algorithm::Ed25519, Algorithm::MlDsa44]);
-        let genesis = cluster::genesis(&members, Scheme::Hybrid, &[(producer.bundle(), "detector")]);
+        let service = Named::validator("service");
+        let keys = [(producer.bundle(), "detector"), (service.bundle(), "service")];
+        let mut genesis = cluster::genesis(&members, Scheme::Hybrid, &keys);
+        let mut registry = genesis.registry.to_vec();
+        let key = registry.iter_mut().find(|key| key.bundle == *service.bundle()).unwrap();
+        (key.role, key.types) = (Role::Service, List::default());
+        genesis.registry = List::new(registry).unwrap();
         let genesis = Arc::new(TrustedGenesis::own(genesis, &Fast).unwrap());
         let home = TempDir::new().unwrap();
         let (payload, state) = stores(home.path(), &genesis);
@@ -91,7 +99,7 @@ impl Rig {
             status: watch::channel(starts()).0,
             genesis,
         });
-        Self { wires: Arc::new(wires), told, members, producer, state: Some(state), _home: home }
+        Self { wires: Arc::new(wires), told, members, producer, service, state: Some(state), _home: home }
     }
 
     /// A batch of a validator with one event of this producer, as a peer delivers it.

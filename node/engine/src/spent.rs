@@ -1,15 +1,21 @@
 //! Items that can have no effect any more, as the state tells.
 //!
-//! Whoever reads a decided item can hand it in again, as often as they like. The mempool remembers only the newest decided items, so each
+//! Any client that reads a decided item can submit it again, without limit. The mempool remembers only the newest decided items, so each
 //! copy would take room in a batch and on every disk. The state remembers what an item uses up: the place of an event in its producer's
 //! stream, the identity of a governance transaction, the attempt of a redrive. An item for which that is used up is not admitted.
+//!
+//! Some outcomes use nothing up. An item that had one is admitted again only when it can end differently.
 
-use cybermesh_executor::rows::{Redriven, Seen, keys, read};
-use cybermesh_executor::window::is_used;
+use cybermesh_executor::parameters::Parameters;
+use cybermesh_executor::rows::{
+    Conduct, KeyRow, Recent, Redriven, STREAMS_MAX, Seen, Space, Stream, keys, read,
+};
+use cybermesh_executor::window::{SPAN, is_used};
 use cybermesh_mempool::CheckedItem;
 use cybermesh_proto::agree::Item;
+use cybermesh_proto::message::pb::control::v1::redrive::Proof;
 use cybermesh_proto::message::{SignedGovernance, SignedRedrive};
-use cybermesh_proto::{Code, Refusal};
+use cybermesh_proto::{Code, Digest, Height, ItemId, Kid, Refusal};
 use cybermesh_state::{StateError, StateReader};
 
 /// Whether an item can still have an effect.
@@ -28,25 +34,28 @@ pub(crate) fn look(state: &StateReader, item: &CheckedItem) -> Result<Spent, Sta
     if state.has_ended(&item.id())? {
         return Ok(Spent::Decided);
     }
-    let note = match item.place() {
-        Some(place) => format!(
+    let note = match (code, item.place()) {
+        (Code::EventBeyondSpan, _) => {
+            "a block had this event already, and the window of its stream cannot take it yet".into()
+        }
+        (Code::EventTooManyStreams, _) => format!("its producer has {STREAMS_MAX} other streams"),
+        (Code::RedriveRootUnknown | Code::AuthzDenyTenant, _) => {
+            "a block had this redrive already, and it would fail again".into()
+        }
+        (_, Some(place)) => format!(
             "seq {} of stream {} is used or closed, and no outcome of this event is kept; if the event is new, sign it again \
              with an unused seq",
             place.seq, place.stream
         ),
-        None => format!("{} would have no effect, and no outcome of it is kept", item.id()),
+        (_, None) => format!("{} would have no effect, and no outcome of it is kept", item.id()),
     };
     Ok(Spent::Refused(Refusal::new(code, note)))
 }
 
-/// With what an item would end that can have no effect.
+/// The outcome of an item that can have no effect.
 fn outcome(state: &StateReader, item: &CheckedItem) -> Result<Option<Code>, StateError> {
     Ok(match item.item() {
-        Item::Event(_) => {
-            let Some(place) = item.place() else { return Ok(None) };
-            let used = is_used(state, &place.producer, place.stream, place.seq)?;
-            used.then_some(Code::EventSeqUsed)
-        }
+        Item::Event(_) => event_outcome(state, item)?,
         Item::Governance(bytes) => {
             let Ok(signed) = SignedGovernance::decode(bytes.as_slice()) else { return Ok(None) };
             let until = signed.transaction().valid_until_height;
@@ -65,10 +74,159 @@ fn outcome(state: &StateReader, item: &CheckedItem) -> Result<Option<Code>, Stat
             match tried {
                 Some(tried) if tried.applied != 0 => Some(Code::RedriveRepeated),
                 Some(tried) if signed.redrive().attempt < tried.attempts => Some(Code::RedriveAttempt),
-                _ => None,
+                _ => repeated_outcome(state, &signed, &origin.event().tenant)?,
             }
         }
         // Only this node hands these in.
         Item::Evidence(_) | Item::Report(_) => None,
     })
+}
+
+/// The outcome of an event that cannot use its place.
+fn event_outcome(state: &StateReader, item: &CheckedItem) -> Result<Option<Code>, StateError> {
+    let Some(place) = item.place() else { return Ok(None) };
+    let Some(stream) = read::<Stream>(state, &keys::stream(&place.producer, place.stream))? else {
+        let conduct = read::<Conduct>(state, &keys::by_kid(Space::Conduct, &place.producer))?;
+        let is_full = conduct.is_some_and(|conduct| conduct.streams >= STREAMS_MAX);
+        // A block may have begun this very stream between the two reads.
+        let is_refused =
+            is_full && read::<Stream>(state, &keys::stream(&place.producer, place.stream))?.is_none();
+        return Ok(is_refused.then_some(Code::EventTooManyStreams));
+    };
+    if place.seq >= stream.low.saturating_add(SPAN) {
+        let is_early = time_ms(state, state.newest().height)? < next_try_ms(state, &item.id(), &stream)?;
+        return Ok(is_early.then_some(Code::EventBeyondSpan));
+    }
+    let is_new = place.seq > stream.top && place.seq >= stream.low;
+    let used = !is_new && is_used(state, &place.producer, place.stream, place.seq)?;
+    Ok(used.then_some(Code::EventSeqUsed))
+}
+
+/// The time of the chain from which an event beyond the window is admitted. Its first copy is admitted at once, because that starts
+/// the wait of the window. A further copy is admitted when that wait is over, or `gap_ms` after the last one to start it anew.
+fn next_try_ms(state: &StateReader, id: &ItemId, stream: &Stream) -> Result<u64, StateError> {
+    let Some(last) = state.places_of(id)?.first().copied() else { return Ok(0) };
+    // The journal has a block a moment before its height is the newest.
+    let tried_ms = time_ms(state, last.height.min(state.newest().height))?;
+    let numbers = read::<Parameters>(state, &keys::single(Space::Parameters))?.unwrap_or_default();
+    Ok(stream.beyond_since_ms.unwrap_or(tried_ms).saturating_add(numbers.gap_ms))
+}
+
+fn time_ms(state: &StateReader, height: Height) -> Result<u64, StateError> {
+    Ok(state.decision(height)?.map_or(0, |decision| decision.time_us.get() / 1000))
+}
+
+/// The outcome of a redrive that a block had already, and that would use no attempt this time either.
+fn repeated_outcome(
+    state: &StateReader,
+    signed: &SignedRedrive,
+    tenant: &str,
+) -> Result<Option<Code>, StateError> {
+    if state.has_ended(&signed.id())? {
+        return Ok(Some(Code::RedriveRepeated));
+    }
+    if state.places_of(&signed.id())?.is_empty() {
+        return Ok(None);
+    }
+    let Some(operator) = Digest::from_slice(&signed.redrive().operator).map(Kid) else { return Ok(None) };
+    let key = read::<KeyRow>(state, &keys::by_kid(Space::Keys, &operator))?;
+    if key.is_some_and(|key| key.tenant.as_str() != tenant) {
+        return Ok(Some(Code::AuthzDenyTenant));
+    }
+    let height = match &signed.redrive().proof {
+        Some(Proof::Rejection(proof)) => Height::new(proof.history_size),
+        Some(Proof::Gap(proof)) => Height::new(proof.height.saturating_add(1)),
+        None => return Ok(None),
+    };
+    let is_unknown = read::<Recent>(state, &keys::recent(height))?.is_none_or(|roots| roots.height != height);
+    Ok(is_unknown.then_some(Code::RedriveRootUnknown))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use cybermesh_keys::{Fast, Signer as _};
+    use cybermesh_mempool::{Checker, Rules};
+    use cybermesh_proto::agree::ItemKind;
+    use cybermesh_proto::message::pb::control::v1::{GapProof, Redrive};
+    use cybermesh_proto::message::pb::event::v1::Event;
+    use cybermesh_world::events::{anomaly, signed, signed_redrive};
+
+    use super::*;
+    use crate::registry::Registered;
+    use crate::rig::Rig;
+
+    fn decide(rig: &mut Rig, items: &[Item]) {
+        let batch = |(number, item): (u64, &Item)| rig.batch_of(1, number, item.clone());
+        let batches: Vec<_> = (1..).zip(items).map(batch).collect();
+        rig.apply_first_with(&Arc::default(), &batches);
+    }
+
+    fn checked(rig: &Rig, item: Item) -> CheckedItem {
+        let (registry, rules) = (Registered::new(&rig.wires), Rules::new(&rig.wires.genesis));
+        let checker = Checker { rules: &rules, registry: &registry, signatures: &Fast };
+        checker.admit(vec![item], Height::ZERO).pop().unwrap().unwrap()
+    }
+
+    fn answer(rig: &Rig, item: Item) -> &'static str {
+        match look(&rig.wires.state, &checked(rig, item)).unwrap() {
+            Spent::No => "admitted",
+            Spent::Decided => "known",
+            Spent::Refused(refusal) => refusal.code.name(),
+        }
+    }
+
+    fn event(rig: &Rig, stream: u32, seq: u64) -> Item {
+        ItemKind::Event.item(signed(&Event { stream, ..anomaly(&rig.producer, seq) }, &rig.producer)).unwrap()
+    }
+
+    #[test]
+    fn a_decided_event_that_used_no_place_is_admitted_again_only_when_it_can_use_one() {
+        let mut rig = Rig::new();
+        // The first event of stream 1 moves its window, and so resets the time since which it waits.
+        let places =
+            [(0, 2 * SPAN), (1, 2 * SPAN), (1, SPAN + 1)].into_iter().chain((1..=64).map(|n| (n, 1)));
+        let events: Vec<_> = places.map(|(stream, seq)| event(&rig, stream, seq)).collect();
+        decide(&mut rig, &events);
+        let again = |(stream, seq)| answer(&rig, event(&rig, stream, seq));
+        let expected = ["event.beyond_span", "event.beyond_span", "event.too_many_streams"];
+        assert_eq!([(0, 2 * SPAN), (1, 2 * SPAN), (64, 1)].map(again), expected);
+        assert_eq!(again((1, SPAN + 1)), "admitted", "the window has reached it");
+        assert_eq!(again((0, 3 * SPAN)), "admitted", "no block had it yet");
+
+        let (state, id) = (&rig.wires.state, checked(&rig, events[0].clone()).id());
+        let next_try =
+            |beyond_since_ms| next_try_ms(state, &id, &Stream { beyond_since_ms, ..Stream::default() });
+        let gap_ms = Parameters::default().gap_ms;
+        assert_eq!(next_try(Some(5)).unwrap(), 5 + gap_ms);
+        assert_eq!(next_try(None).unwrap(), time_ms(state, Height::new(1)).unwrap() + gap_ms);
+    }
+
+    #[test]
+    fn a_decided_redrive_that_used_no_attempt_is_admitted_again_only_when_its_root_has_come() {
+        let mut rig = Rig::new();
+        let redrive = |tenant: &str, transform: &str, height| {
+            let redrive = Redrive {
+                chain: rig.wires.genesis.chain().0.as_bytes().to_vec(),
+                operator: rig.service.bundle().kid().0.as_bytes().to_vec(),
+                origin: signed(&Event { tenant: tenant.into(), ..anomaly(&rig.producer, 1) }, &rig.producer),
+                attempt: 0,
+                transform: transform.into(),
+                proof: Some(Proof::Gap(GapProof { height, index: 1, ..GapProof::default() })),
+            };
+            ItemKind::Redrive.item(signed_redrive(&redrive, &rig.service)).unwrap()
+        };
+        let decided = [
+            redrive("acme", "x", 0),
+            redrive("globex", "", 0),
+            redrive("acme", "", 9),
+            redrive("acme", "", 0),
+        ];
+        let new = redrive("acme", "", 1);
+        decide(&mut rig, &decided);
+        let expected = ["known", "authz.deny.tenant", "redrive.root_unknown", "admitted"];
+        assert_eq!(decided.map(|item| answer(&rig, item)), expected);
+        assert_eq!(answer(&rig, new), "admitted");
+    }
 }

@@ -3,8 +3,9 @@
 use cybermesh_keys::Signer;
 use cybermesh_proto::event::{SignedEvent, event_signing_bytes};
 use cybermesh_proto::hash::sha256;
+use cybermesh_proto::message::pb::control::v1::{Redrive, SignedRedrive};
 use cybermesh_proto::message::pb::event::v1::{Event, Tlp, Trace};
-use cybermesh_proto::message::signature_list;
+use cybermesh_proto::message::{redrive_signing_bytes, signature_list};
 use prost::Message as _;
 
 /// A plausible anomaly: somebody scans ports.
@@ -44,4 +45,12 @@ pub fn signed(event: &Event, producer: &dyn Signer) -> Vec<u8> {
     let bytes = event.encode_to_vec();
     let halves = producer.sign(&event_signing_bytes(&bytes)).unwrap();
     SignedEvent::assemble(bytes, signature_list(producer.bundle().kid(), halves))
+}
+
+/// The bytes of a redrive, signed by an operator.
+#[must_use]
+pub fn signed_redrive(redrive: &Redrive, operator: &dyn Signer) -> Vec<u8> {
+    let redrive = redrive.encode_to_vec();
+    let halves = operator.sign(&redrive_signing_bytes(&redrive)).unwrap();
+    SignedRedrive { redrive, signatures: signature_list(operator.bundle().kid(), halves) }.encode_to_vec()
 }

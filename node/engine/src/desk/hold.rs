@@ -116,7 +116,7 @@ impl Clerkship {
     }
 
     /// It is here, and not ready yet.
-    fn is_under_way(&self, id: &BatchId) -> bool {
+    pub(super) fn is_under_way(&self, id: &BatchId) -> bool {
         let stores = self.storing.contains_key(id) || self.unchecked.contains_key(id);
         stores || self.checking.contains(id) || self.early.holds(id)
     }
@@ -184,7 +184,7 @@ impl Clerkship {
         let id = batch.id();
         self.checking.remove(&id);
         if own {
-            // Whoever handed its items in counts on it, also over a restart.
+            // The clients that submitted its items rely on it, also across a restart.
             self.unordered.remove(&id);
         } else {
             // The batch may have expired during its check, before there was anything to delete.

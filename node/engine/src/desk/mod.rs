@@ -29,7 +29,7 @@ use cybermesh_proto::limits::BLOCK_BATCHES_MAX;
 use cybermesh_proto::wire::{List, Verified, decode_canonical};
 use cybermesh_proto::{BatchId, BatchSeq, BlockId, Code, Epoch, Height, ValidatorIndex};
 use cybermesh_state::Period;
-use tokio::sync::broadcast;
+use tokio::sync::{broadcast, oneshot};
 
 use crate::agree::place;
 use crate::clerk::Task;
@@ -73,8 +73,8 @@ pub(crate) enum Desk {
     Want(Vec<BatchRef>),
     /// A batch is on disk.
     Stored(BatchId),
-    /// Submissions that passed every check, and who waits for an answer.
-    Admit(Vec<(CheckedItem, Answer)>),
+    /// Submissions that passed every check, and who waits for an answer. The gate sends the next ones when the sender is dropped.
+    Admit(Vec<(CheckedItem, Answer)>, oneshot::Sender<()>),
     /// A peer delivered a batch; its author's signature holds.
     Pushed(Arc<Verified<Batch>>),
     /// All items of a batch passed.
@@ -110,6 +110,8 @@ pub(crate) struct Clerkship {
     early: Early<Arc<Verified<Batch>>>,
     /// Batches of others that no block has ordered.
     unordered: Unordered,
+    /// Batches of this node that no applied block has ordered.
+    own_unordered: Unordered,
     /// Whom evidence was packed against since the last tick.
     convicted: BTreeSet<(ValidatorIndex, Epoch)>,
     last_seq: BatchSeq,
@@ -119,7 +121,7 @@ pub(crate) struct Clerkship {
     waiting: bool,
     /// All records of the state are published.
     published: bool,
-    /// What the core was told last.
+    /// The last value of `Input::Unsettled` that the core got.
     unsettled: bool,
     ticked: Instant,
     /// A parcel came to nothing: none is made before that.
@@ -132,7 +134,7 @@ fn late_periods(applied: Height) -> [Period; 2] {
     [Period(newest.0.saturating_sub(1)), newest]
 }
 
-/// What the block of a height has ordered.
+/// The batches that the block of a height has ordered.
 struct Ordered {
     height: Height,
     epoch: Epoch,
@@ -161,7 +163,7 @@ fn undecided(wires: &Wires, applied: Height, ordered: &BTreeSet<BatchId>) -> BTr
     found.filter(|id| !ordered.contains(id)).collect()
 }
 
-/// What batches on disk say of themselves.
+/// Reads the headers of batches on disk.
 fn headers(wires: &Wires, batches: &BTreeSet<BatchId>) -> Vec<BatchHeader> {
     let header = |id| {
         let bytes = wires.sound(wires.payload.batch(id))??;
@@ -209,9 +211,11 @@ impl Clerkship {
         let own = |epoch| wires.committees.of(epoch).and_then(|committee| place(&committee, &wires.key));
         let last_seq = newest_number(&lately, &found, own);
         let mut unordered = Unordered::new(&wires.genesis.genesis().limits);
-        // Whoever handed the items of an own one in counts on it.
-        let others = found.iter().filter(|header| own(header.epoch) != Some(header.author));
-        others.for_each(|header| unordered.put(header));
+        let mut own_unordered = Unordered::new(&wires.genesis.genesis().limits);
+        for header in &found {
+            let is_own = own(header.epoch) == Some(header.author);
+            if is_own { own_unordered.put(header) } else { unordered.put(header) }
+        }
         checking.iter().for_each(|id| wires.clerks.post(Task::Reload(*id)));
         Self {
             payload: lag::payload(&wires, applied, lag::LEADER),
@@ -228,6 +232,7 @@ impl Clerkship {
             checking,
             early: Early::default(),
             unordered,
+            own_unordered,
             convicted: BTreeSet::new(),
             last_seq,
             works: false,
@@ -302,7 +307,7 @@ impl Clerkship {
             Desk::Applied(block, items) => self.applied(&block, &items),
             Desk::Want(batches) => batches.into_iter().for_each(|batch| self.want(batch, None, None)),
             Desk::Stored(id) => self.stored(id),
-            Desk::Admit(items) => self.admit(items),
+            Desk::Admit(items, _done) => self.admit(items),
             Desk::Pushed(batch) => self.pushed(batch),
             Desk::Held(batch) => {
                 // An own one comes back from the disk after a start, perhaps of an epoch in which this node had another place.
@@ -327,6 +332,7 @@ impl Clerkship {
         // The executor may have read them from disk a moment before they got in there.
         block.batches.iter().for_each(|one| drop(self.wires.recent.take(&one.id)));
         block.batches.iter().for_each(|one| self.unordered.remove(&one.id));
+        block.batches.iter().for_each(|one| self.own_unordered.remove(&one.id));
         let over = self.unordered.over(height);
         if !over.is_empty() {
             self.wires.keeper.post(Keep::Nothing(over));

@@ -15,6 +15,7 @@ use super::{Clerkship, TICK};
 use crate::clock;
 use crate::door::{Left, Received};
 use crate::gate::refuse;
+use crate::keeper::Keep;
 use crate::network::To;
 use crate::registry::Registered;
 use crate::submissions::Answer;
@@ -75,7 +76,7 @@ impl Clerkship {
         while let Some(parcel) = self.pool.pack(clock::rising()) {
             let items: Vec<_> = parcel.items.iter().map(CheckedItem::id).collect();
             match self.make(parcel) {
-                Some(batch) => self.keep(batch, true),
+                Some(batch) => self.keep_own(batch),
                 None => {
                     self.rests_until = Instant::now() + TICK;
                     return self.pool.unpacked(&items);
@@ -84,9 +85,22 @@ impl Clerkship {
         }
     }
 
+    /// Writes a new own batch, and then deletes the own ones that no block can order any more. They stay until now, so that a start
+    /// finds the highest number that this node has used.
+    fn keep_own(&mut self, batch: HeldBatch) {
+        let mut expired = self.own_unordered.over(self.applied);
+        // A start is still taking up the items of these. They stay until pruning.
+        expired.retain(|id| !self.is_under_way(id));
+        self.own_unordered.put(&batch.batch().header);
+        self.keep(batch, true);
+        if !expired.is_empty() {
+            self.wires.keeper.post(Keep::Nothing(expired));
+        }
+    }
+
     /// A signed batch of a parcel.
     fn make(&mut self, parcel: Parcel) -> Option<HeldBatch> {
-        // Above what is known of earlier lives, and above their clock's readings: a store that is lost frames nobody.
+        // The number exceeds all known ones. It also follows the clock, so that a node with a lost store repeats none.
         self.last_seq = BatchSeq::new(clock::rising().get().max(self.last_seq.get().saturating_add(1)));
         let registry = Registered::new(&self.wires);
         let rules = Rules::new(&self.wires.genesis);

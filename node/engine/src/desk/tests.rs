@@ -11,7 +11,6 @@ use cybermesh_state::Payload;
 use cybermesh_world::cluster::{self, set_of};
 use cybermesh_world::events;
 use cybermesh_world::keys::Named;
-use tokio::sync::oneshot;
 
 use super::*;
 use crate::apply::Apply;
@@ -54,7 +53,7 @@ fn a_submission_that_is_refused_is_counted() {
     let (answer, mut answered) = oneshot::channel();
     let mut desk = desk(&rig);
     desk.pool.entered(Epoch::ZERO, None, 4);
-    desk.handle(Desk::Admit(vec![(event(&rig), answer)]));
+    desk.handle(Desk::Admit(vec![(event(&rig), answer)], oneshot::channel().0));
     assert_eq!(answered.try_recv().unwrap().unwrap_err().code, Code::NodeNotReady);
     assert_eq!(refused(Code::NodeNotReady), 1);
 }
@@ -262,7 +261,7 @@ fn a_batch_that_waits_for_a_height_that_never_comes_is_not_counted_for_ever() {
 }
 
 #[test]
-fn what_only_a_block_named_that_was_never_decided_is_wanted_until_its_height_is_applied() {
+fn a_batch_of_an_abandoned_block_is_wanted_until_its_height_is_applied() {
     let rig = Rig::new();
     let mut desk = desk(&rig);
     let (_, block) = naming(&rig, &rig.batch(1, 1, &rig.producer));
@@ -282,4 +281,29 @@ fn what_a_void_block_names_is_not_wanted_any_more() {
     assert_eq!(desk.wants.len(), 1);
     desk.handle(Desk::Void(vec![block]));
     assert_eq!(desk.wants.len(), 0);
+}
+
+#[test]
+fn an_expired_own_batch_is_deleted_with_the_next_own_one_unless_a_block_ordered_it() {
+    let rig = Rig::new();
+    let mut desk = desk(&rig);
+    let write_next = |desk: &mut Clerkship| {
+        desk.pack();
+        let (&id, (batch, _)) = desk.storing.first_key_value().unwrap();
+        let BatchHeader { author, batch_seq, .. } = batch.batch().header;
+        work(desk, &rig);
+        BatchRef { id, author, batch_seq }
+    };
+    assert_eq!(desk.pool.admit(clock::rising(), event(&rig)), Admission::Taken);
+    let ordered = write_next(&mut desk);
+    let block = Arc::unwrap_or_clone(rig.chain(1).remove(0));
+    let block = Block { batches: List::new(vec![ordered]).unwrap(), ..block };
+    // The event has no outcome, so it is packed again.
+    desk.handle(Desk::Applied(Arc::new(block), Vec::new()));
+    let expired = write_next(&mut desk);
+    desk.applied = Height::new(2 * u64::from(rig.wires.genesis.genesis().limits.registry_lag));
+    desk.handle(lie(&rig, 1));
+    let newest = write_next(&mut desk);
+    let stored = [ordered, expired, newest].map(|one| rig.wires.payload.holds_batch(&one.id).unwrap());
+    assert_eq!(stored, [true, false, true]);
 }

@@ -1,14 +1,14 @@
-//! Batches that were taken from others and that no block has ordered yet, with the bytes that each author has in them.
+//! Batches that no block has ordered yet, with the bytes that each author has in them.
 //!
 //! A pushed batch is written to the disk before any block names it, so that a vote need not wait for the disk. An author whose batches
 //! are never ordered could fill the disks of all others with them. Therefore:
 //!
 //! - **Room.** Each author has [`BLOCKS`] times the bytes of a block here. Beyond that, its batches are taken only when a block
 //!   names them.
-//! - **End.** Once no block can name a batch any more, it leaves the disk.
+//! - **End.** Once no block can name a batch any more, it leaves the disk. An own batch leaves when the next own one is written.
 //!
 //! **Promise**: nothing that a block has ordered leaves the disk. A batch is noted before it is on the disk, and no block that names it is
-//! applied before that. When one is, the batch is forgotten here. What a start finds on the disk is noted unless a block has ordered it.
+//! applied before that. When one is, the batch is forgotten here. A batch that a start finds on the disk is noted unless a block has ordered it.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -116,10 +116,10 @@ mod tests {
     }
 
     #[test]
-    fn one_who_sends_old_batches_at_every_height_takes_its_room_and_no_more() {
+    fn an_author_that_sends_old_batches_at_every_height_takes_its_room_and_no_more() {
         let (mut unordered, mut disk) = (Unordered::new(&LIMITS), BTreeSet::new());
         for height in 128..1128 {
-            // At the next height nobody may order it any more.
+            // At the next height no leader may order it any more.
             let pushed = header(1, height, height - 127);
             if unordered.has_room(&pushed) {
                 unordered.put(&pushed);
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_ordered_counts_no_more_and_stays() {
+    fn an_ordered_batch_counts_no_more_and_stays() {
         let mut unordered = Unordered::new(&LIMITS);
         for number in 0..100 {
             let pushed = header(1, number, 1);
