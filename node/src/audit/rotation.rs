@@ -52,7 +52,11 @@ pub(super) fn full_files(place: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
 /// Checks all files of a log as one chain, and keeps so many of the newest lines.
 pub(crate) fn check_files(place: &Path, keep: usize) -> io::Result<Checked> {
     let full = full_files(place)?;
-    let mut log: Box<dyn Read> = Box::new(File::open(place)?);
+    let mut log: Box<dyn Read> = match File::open(place) {
+        // A crash or a full disk ended the node between the rename and the new file.
+        Err(error) if error.kind() == io::ErrorKind::NotFound && !full.is_empty() => Box::new(io::empty()),
+        file => Box::new(file?),
+    };
     for (_, file) in full.iter().rev() {
         log = Box::new(File::open(file)?.chain(log));
     }
@@ -86,6 +90,7 @@ mod tests {
         }
         // The node dies between the rename and the first line of the new file.
         rotation.rotate(&place).unwrap();
+        assert_eq!(check_files(&place, 0).unwrap().lines, 3);
         Log::open(&place, rotation).unwrap().add(&seen(12)).unwrap();
         let checked = check_files(&place, 20).unwrap();
         assert!(checked.broken.is_none());

@@ -64,6 +64,7 @@ impl Endpoints {
         let beside = folder.join("endpoints.json.new");
         let text = serde_json::to_string_pretty(self).map_err(std::io::Error::other)?;
         std::fs::write(&beside, text + "\n")?;
+        std::fs::File::open(&beside)?.sync_all()?;
         std::fs::rename(beside, folder.join(Self::FILE))
     }
 }
