@@ -86,7 +86,12 @@ pub(crate) async fn round(
     for tally in &tallies {
         sum.add(tally).map_err(|error| Failure::usage(error.to_string(), ""))?;
     }
-    Ok(Round { load, tally: sum, nodes, own_us, signature_ns })
+    let round = Round { load, tally: sum, nodes, own_us, signature_ns };
+    // A backlog would slow the next round down, and the next command would use its sequence numbers again.
+    if !round.is_kept() {
+        drained(clients).await?;
+    }
+    Ok(round)
 }
 
 fn tally() -> Result<Tally, Failure> {
@@ -127,11 +132,12 @@ fn sign(clients: &[Client], producers: &mut [Producer], load: Load) -> Result<Ve
 async fn drained(clients: &mut [Client]) -> Result<(), Failure> {
     let (until, mut pause) = (Instant::now() + DRAIN, Pause::default());
     while Instant::now() < until {
-        let mut waiting = 0;
+        let mut waits = false;
         for client in clients.iter_mut() {
-            waiting += client.status().await?.0.waiting;
+            let (status, _) = client.status().await?;
+            waits |= status.waiting > 0 || status.certified < status.applied;
         }
-        if waiting == 0 {
+        if !waits {
             break;
         }
         pause.wait().await;
@@ -153,7 +159,6 @@ pub(crate) async fn highest(
             kept = rate;
         } else {
             lost = Some(rate);
-            drained(clients).await?;
         }
         rounds.push(round);
         let Some(lost) = lost else {
