@@ -174,6 +174,12 @@ async fn show(cluster: &mut LocalCluster, arguments: &Dev) -> Result<(), SetupEr
 fn invite(cluster: &LocalCluster) {
     println!("\nThe cluster goes on until Ctrl-C. In another shell:");
     println!("  export CYBERMESH_HOME={}", cluster.folder.display());
+    // `make demo` does not install the program.
+    if let Ok(program) = std::env::current_exe()
+        && let Some(folder) = program.parent()
+    {
+        println!("  export PATH=\"{}:$PATH\"", folder.display());
+    }
     for (command, does) in [
         ("status", "where each node stands"),
         ("rule deny 198.51.100.7 --reason test", "block an address for an hour"),

@@ -95,5 +95,7 @@ fn is_verdict<T>(attempt: &Result<T, AskError>) -> bool {
         return false;
     };
     let code = refusal.code;
-    code == Code::EventSeqUsed || (code.class() == Class::NotInBlock && !code.name().starts_with("mempool"))
+    matches!(code, Code::EventSeqUsed | Code::EventTooManyStreams)
+        || code.name().starts_with("auth")
+        || (code.class() == Class::NotInBlock && !code.name().starts_with("mempool"))
 }

@@ -1,8 +1,10 @@
 //! A newcomer's first commands after the demo, all on one cluster.
 
+use std::time::Instant;
+
 use serde_json::Value;
 
-use super::Dev;
+use super::{Dev, PATIENCE};
 
 const SUBJECT: &str = "203.0.113.7";
 
@@ -16,6 +18,14 @@ impl Dev {
         let answer = self.line(line);
         assert!(answer[field].as_str().is_some_and(|text| text.contains(part)), "{line}: {answer}");
         answer
+    }
+
+    /// The answer of a command that every node refuses. It must not stand still until its own time is over.
+    fn refusal(&self, line: &str) -> String {
+        let begun = Instant::now();
+        let answer = self.line(&format!("{line} --within {}", PATIENCE.as_secs()));
+        assert!(begun.elapsed() < PATIENCE, "{line} kept trying: {answer}");
+        answer.to_string()
     }
 
     /// Signs and sends the event of the README.
@@ -34,7 +44,7 @@ impl Dev {
 #[test]
 fn after_the_demo_an_operator_makes_rules_and_judges_findings() {
     let dev = Dev::start_with("22600", &["--tour"]);
-    for part in ["  decisions  ", "  records    ", "records on Kafka, 0 lost"] {
+    for part in ["  decisions  ", "  records    ", "records on Kafka, 0 lost", "export PATH="] {
         assert!(dev.printed.contains(part), "{}", dev.printed);
     }
     suggested_commands_have_an_answer(&dev);
@@ -77,7 +87,8 @@ fn mistakes_are_named(dev: &Dev) {
     dev.expect("rule deny 127.0.0.1 --reason test", "result", "ended with rule.protected");
     dev.expect("rule deny 192.0.2.1 --reason test --ttl 31d", "error", "at most 30 days");
     dev.expect("rule deny 192.0.2.1 --reason=", "error", "reason");
-    dev.expect("rule deny 192.0.2.1 --reason test --key producers/edge-1.key", "code", "authz.deny.type");
+    let detector = dev.refusal("rule deny 192.0.2.1 --reason test --key producers/edge-1.key");
+    assert!(detector.contains("authz.deny.type"), "{detector}");
 }
 
 fn concurrent_commands_all_take_effect(dev: &Dev) {
@@ -99,7 +110,7 @@ fn a_false_positive_is_taken_back(dev: &Dev) {
     endpoints.nodes.last_mut().unwrap().grpc = "127.0.0.1:1".into();
     endpoints.write(&dev.path("")).unwrap();
     dev.line("event sign event.json --key producers/edge-1.key --out again.bin");
-    let again = dev.line("event send again.bin --within 86400").to_string();
+    let again = dev.refusal("event send again.bin");
     assert!(again.contains("event.seq_"), "{again}");
     dev.report("edge-2", "acme");
     dev.report("mail-1", "globex");
@@ -108,6 +119,10 @@ fn a_false_positive_is_taken_back(dev: &Dev) {
     let rule = dev.expect(&explain, "support_now", "2 producers");
     let listed = rule["rests_on"].as_array().unwrap().iter().find(|one| one["event"] == first.as_str());
     assert_eq!(listed.unwrap()["verdict"], "false positive");
+    let state = dev.get(&format!("/v1/state/ip/{SUBJECT}"));
+    let findings = state["content"]["findings"].as_array().unwrap();
+    let judged = findings.iter().find(|one| one["event"] == first.as_str());
+    assert_eq!(judged.unwrap()["verdict"], "false_positive", "{state}");
 
     let height = rule["proven"].as_str().unwrap().split([' ', ',']).nth(1).unwrap();
     let get = format!("state get ip {SUBJECT} --at-height {height}");
