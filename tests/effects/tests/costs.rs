@@ -1,4 +1,4 @@
-//! What a block may cost: a number of looks into the state that grows with what the block does, and not faster.
+//! The reads of the state grow at most linearly with the work of a block.
 #![allow(clippy::unwrap_used, missing_docs)]
 
 use std::cell::Cell;
@@ -51,7 +51,7 @@ impl TreeStore for Counted<'_> {
     }
 }
 
-/// What a block comes to, how often it searched, and how many bitmaps it asked for.
+/// The result of a block, how often it searched, and how many bitmaps it asked for.
 fn count(world: &World, now_ms: u64, items: Vec<Item>) -> (Applied, usize, usize) {
     let counted = Counted { store: &world.store, searches: Cell::new(0), bitmaps: Cell::new(0) };
     let batch = ReadyBatch::new(world.batch(items)).unwrap();
@@ -62,7 +62,7 @@ fn count(world: &World, now_ms: u64, items: Vec<Item>) -> (Applied, usize, usize
 
 #[test]
 fn rules_that_end_together_take_a_few_searches_each() {
-    const RULES: usize = 1000;
+    const RULES: usize = 4096;
     let operator = Person::operator("op", "acme");
     let mut world = World::new(&Setup { people: vec![operator.clone()], ..Setup::default() });
     let request = RuleRequest { ttl_ms: HOUR, reason: "test".into(), ..RuleRequest::default() };
