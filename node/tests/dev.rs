@@ -74,7 +74,7 @@ impl Dev {
             .unwrap_or_else(|_| panic!("{arguments:?}: {}", String::from_utf8_lossy(&said)))
     }
 
-    /// What a node answers over HTTP.
+    /// The answer of a node over HTTP.
     fn get(&self, path: &str) -> Value {
         let address = self.endpoints.nodes[0].http.as_ref().unwrap();
         let mut socket = TcpStream::connect(address.trim_start_matches("http://")).unwrap();
@@ -208,11 +208,25 @@ fn dead_letters_are_found_shown_and_tried_again() {
         timeline["events"].as_array().unwrap().iter().map(|one| text(&one["outcome"]["code"])).collect();
     assert_eq!(outcomes, ["event.dated_ahead", "redrive.applied"]);
 
-    an_event_whose_place_was_closed_is_redriven(&dev, &sender, producer);
+    an_event_whose_place_was_closed_is_redriven(&dev, &sender, &mut producer);
     a_gateway_that_does_not_fit_the_chain_ends_and_logs_why(&dev);
+    a_rejected_redrive_names_the_revoked_key(&dev, &sender, &mut producer);
 }
 
-fn an_event_whose_place_was_closed_is_redriven(dev: &Dev, sender: &Sender, mut producer: Producer) {
+fn a_rejected_redrive_names_the_revoked_key(dev: &Dev, sender: &Sender, producer: &mut Producer) {
+    let value = Some(producer.sign(Event { stream: 8, ..finding("198.51.100.6", 172_800_000) }).unwrap());
+    sender.send("ai.anomalies.v1", &Record { value, ..Record::default() }, 0).unwrap();
+    let listed = dev.until(&["dlq", "list", "--code", "event.dated_ahead"], |answer| {
+        answer["letters"][0].to_string().contains("198.51.100.6")
+    });
+    dev.agree(&["gov", "propose", "revoke-key", &producer.keys.bundle().kid().to_string()]);
+    let letter = listed["letters"][0]["letter"].as_str().unwrap();
+    let tried = dev.ask(&["dlq", "retry", letter, "--key", "ops.key"]);
+    assert_eq!(tried["orders"][0]["outcome"], "redrive.rejected", "{tried}");
+    assert!(tried["orders"][0]["because"].to_string().contains("authn.deny.revoked"), "{tried}");
+}
+
+fn an_event_whose_place_was_closed_is_redriven(dev: &Dev, sender: &Sender, producer: &mut Producer) {
     let stream = format!("{}/7", producer.keys.bundle().kid());
     let mut send = |seq, subject| {
         producer.seq = seq;

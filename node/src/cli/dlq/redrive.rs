@@ -1,7 +1,7 @@
 //! The order to try an event again: the proof of its rejection or of its closed place, signed by a service that may speak for its tenant.
 
 use cybermesh_executor::redrive::{ATTEMPTS_MAX, was_unused};
-use cybermesh_executor::rows::{Redriven, decode, keys};
+use cybermesh_executor::rows::{KeyRow, Redriven, Space, decode, keys};
 use cybermesh_keys::{KeySet, Signer as _};
 use cybermesh_proto::agree::{Item, ItemKind};
 use cybermesh_proto::audit::AuditEntry;
@@ -16,6 +16,7 @@ use cybermesh_proto::{Code, Digest, Refusal};
 use prost::Message as _;
 
 use crate::cli::failure::Failure;
+use crate::cli::nodes::Cluster;
 use crate::client::{Client, Pause};
 
 /// 24 looks, 20 s at least, for a certified height above that of the rejection: at rest a block comes every 10 s.
@@ -95,6 +96,18 @@ pub(super) async fn order(
     let signatures = signature_list(kid, operator.sign(&redrive_signing_bytes(&redrive))?);
     let item = ItemKind::Redrive.item(SignedRedrive { redrive, signatures }.encode_to_vec());
     item.map(Some).ok_or_else(|| refused(Refusal::new(Code::WireTooLarge, "more than an item can hold")))
+}
+
+/// The code with which the registry denies an event now: its key may have been revoked or amended since the first rejection.
+pub(super) async fn denial(cluster: &Cluster, event: &SignedEvent) -> Result<Option<Code>, Failure> {
+    let stated = cluster.client().await?.row(keys::by_kid(Space::Keys, &event.producer()), 0).await?;
+    let Some(row) = stated.proof.value else { return Ok(Some(Code::AuthnDenyUnknownKey)) };
+    let row: KeyRow = crate::cli::state::read(row.as_slice())?;
+    Ok(match row.at(stated.decision.height) {
+        None => Some(Code::AuthnDenyRevoked),
+        Some(terms) if !terms.allows(&event.event().r#type) => Some(Code::AuthzDenyType),
+        Some(_) => None,
+    })
 }
 
 async fn gap(client: &mut Client, index: u64) -> Result<GapProof, Failure> {

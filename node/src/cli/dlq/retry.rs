@@ -228,13 +228,18 @@ fn orders(
             };
             let sent = send(&cluster.channels, &cluster.nodes, cluster.chain, &order, PATIENCE).await?;
             let outcome = sent.proven.verdict.outcome;
+            if outcome == Code::RedriveRejected
+                && let Ok(Some(code)) = redrive::denial(cluster, &candidate.event).await
+            {
+                return Ok((outcome.name(), format!("{code}: {}", code.meaning())));
+            }
             Ok::<_, Failure>((outcome.name(), because(outcome, &candidate)))
         };
         Ok(stream::iter(events).map(one).buffer_unordered(TOGETHER).collect::<Vec<_>>().await)
     })?;
     let mut counts: BTreeMap<_, u64> = BTreeMap::new();
     for outcome in outcomes {
-        // One that cannot be ordered hides no other: anybody may have written it.
+        // A letter that cannot be ordered hides no other: any client of the broker may have written it.
         let count = counts.entry(outcome.unwrap_or_else(|why| ("not ordered", why.to_string()))).or_default();
         *count = count.saturating_add(1);
     }
@@ -242,7 +247,7 @@ fn orders(
     Ok(answer.table("orders", &["outcome", "events", "because"], rows.collect()))
 }
 
-/// The chain keeps no reason for a rejected redrive. The first rejection names the likely one.
+/// The chain keeps no reason for a rejected redrive. If the key is in order, the first rejection names the likely one.
 fn because(outcome: Code, candidate: &Candidate) -> String {
     match Code::ALL.iter().find(|code| code.name() == candidate.code) {
         Some(first) if outcome == Code::RedriveRejected && candidate.gap.is_none() => {
