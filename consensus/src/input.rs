@@ -58,7 +58,7 @@ pub enum Timer {
     Work(Epoch, View),
     /// This node leads the view and found nothing to propose so far.
     Propose(Epoch, View),
-    /// This node's proposal may not have reached everybody.
+    /// This node's proposal may not have reached every validator.
     Repeat(Epoch, View),
     /// Something of the state falls due.
     Due,

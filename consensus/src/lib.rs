@@ -31,7 +31,7 @@
 //!
 //! - **R1 propose(v)**: only the leader of v, once, on QC(v−1) or TC(v−1). The parent is the block of the newest QC; the
 //!   TC goes along iff that QC is not of view v−1. Durable before it is sent; asked again, the same bytes. Sent again,
-//!   straight and ever more seldom, to those who have not voted.
+//!   directly and at growing intervals, to the validators that have not voted.
 //! - **R2 vote(B)**: B is of this chain and epoch, by the leader that its own chain names (R12); its parent is the block
 //!   that its QC certifies; its view is the present one, above every view voted or given up before; R9 and R14 hold; the
 //!   block and all its batches are verified and on disk; and its QC is of the view before, or its TC is and the QC is at

@@ -84,7 +84,7 @@ impl Core {
             self.config.settling_block
         };
         // The certificate of the last block comes after the view has begun: then the pause gets longer. It does so only once,
-        // or whoever makes something wait again and again would put off this leader's block until its view is over.
+        // or a client that submits again and again could delay this leader's block until its view is over.
         let running = self.proposing.pausing;
         let replaces = |running| pause < running || (pause > running && !self.proposing.hurried);
         if !running.is_none_or(replaces) {
@@ -227,15 +227,15 @@ impl Core {
         self.consider(proposal, None, true);
     }
 
-    /// Twice as long each time: a proposal may be large, and whoever is down has no use for it.
+    /// Twice as long each time: a proposal may be large, and a validator that is down has no use for it.
     fn repeat_later(&mut self) {
         let longer = 2_u32.saturating_pow(self.proposing.repeats.min(REPEATS_LONGER));
         let pause = self.config.resend.saturating_mul(longer);
         self.push(Effect::Schedule(Timer::Repeat(self.epoch(), self.view()), pause));
     }
 
-    /// R1: gossip may have lost the proposal on its way, or a liar kept it from somebody. So it goes to each validator that has
-    /// not voted, by name: such a message takes no way through others.
+    /// R1: gossip may have lost the proposal on its way, or a liar kept it from a validator. So it goes to each validator that has
+    /// not voted, directly: no other peer relays such a message.
     pub(crate) fn on_repeat_timer(&mut self, epoch: Epoch, view: View) {
         // A leader that has given its view up cannot vote for its block any more.
         if (epoch, view) != (self.epoch(), self.view()) || self.pacemaker.expired() {

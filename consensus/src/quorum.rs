@@ -66,7 +66,7 @@ impl Tally {
         Some(Qc { epoch: said.epoch, view: said.view, height: said.height, block: said.block, votes })
     }
 
-    /// Whether somebody has voted in a view.
+    /// Whether a validator has voted in a view.
     pub(crate) fn has_voted(&self, author: ValidatorIndex, view: View) -> bool {
         self.votes.contains_key(&(view, author))
     }

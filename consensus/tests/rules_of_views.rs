@@ -198,7 +198,7 @@ fn r13_a_view_timer_runs_from_the_start_and_a_shorter_one_once_work_waits() {
 }
 
 #[test]
-fn r13_a_leaders_pause_is_long_once_all_is_certified_and_nobody_can_put_its_end_off() {
+fn r13_a_leaders_pause_is_long_once_all_is_certified_and_is_extended_only_once() {
     let forge = Forge::new(4);
     let mut start = first_start(4, 3);
     start.config = Config::default();

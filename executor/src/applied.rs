@@ -19,7 +19,7 @@ pub struct Decided {
     pub batch: u32,
     /// Its place in that batch.
     pub place: u32,
-    /// What an event can be found by besides its identity; nothing for other items, nor for a seq used before. A redrive
+    /// The search keys of an event besides its identity; none for other items, nor for a seq used before. A redrive
     /// that was applied is found by its event.
     pub found_by: Option<FoundBy>,
 }

@@ -1,4 +1,4 @@
-//! Which event used a place: what tells a repetition from another event with the same number. `docs/effects.md`, section 3.
+//! Marks record which event used a place. They tell a repetition from another event with the same number. `docs/effects.md`, section 3.
 //!
 //! Each event leaves a mark beside its place, for the newest 65,536 places of a stream. Beyond them a used number counts as a
 //! repetition: a topic that is read again from its beginning must not fill the dead letters.
@@ -76,7 +76,7 @@ impl Marked<'_> {
         }
         let mut others = marks.others.to_vec();
         others.push(mark);
-        // So many events with one number are an attack or a broken producer: what there is to say was said.
+        // So many events with one number are an attack or a broken producer: further dead letters would add nothing.
         let Some(others) = List::new(others) else { return Ok(false) };
         marks.others = others;
         self.write(run, group, marks)?;

@@ -89,7 +89,7 @@ pub struct Record {
     pub residue_at_ms: u64,
     /// Whether anything was ever folded.
     pub folded: bool,
-    /// What was last sent out about the score.
+    /// The score as it was last published.
     pub told: Told,
 }
 

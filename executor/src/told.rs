@@ -1,4 +1,4 @@
-//! What consumers of `control.reputation.v1` know of a score: how it stood when it was last sent out, and how it fades.
+//! A score as consumers of `control.reputation.v1` know it: its last published value, and how it fades.
 //!
 //! A score falls while nothing happens. A record for each step on the way down would cost more than the findings did. So one
 //! record says how the score will stand after each half-life, and another one follows only when findings or verdicts bring the
@@ -12,7 +12,7 @@ const BAND: u16 = 500;
 /// 16 scores: after 14 half-lives nothing is left.
 const SCORES_MAX: usize = 16;
 
-/// What was last sent out about a score.
+/// A score as it was last published.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize_tuple, Deserialize_tuple)]
 pub struct Told {
     /// When, in ms.
@@ -31,7 +31,7 @@ impl Told {
         Self { at_ms: now_ms, scores: List::new(scores).unwrap_or_default() }
     }
 
-    /// What consumers take the score for by now: between two half-lives it falls along a straight line.
+    /// The score that consumers compute now: between two half-lives it falls along a straight line.
     #[must_use]
     pub fn expected(&self, now_ms: u64, half_life_ms: u64) -> u16 {
         let age = now_ms.saturating_sub(self.at_ms);

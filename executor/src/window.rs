@@ -22,7 +22,7 @@ const LOOKED_AT: u32 = 4;
 pub(crate) enum Place {
     /// It was free, and is used now.
     Taken,
-    /// It was used by this very event, or used or closed so long ago that nobody knows by which.
+    /// It was used by this very event, or used or closed so long ago that its mark is gone.
     Used,
     /// It was used by another event.
     UsedByAnother,

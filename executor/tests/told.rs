@@ -1,4 +1,4 @@
-//! What consumers know of a score that only fades.
+//! Consumers can compute a score that only fades.
 #![allow(clippy::unwrap_used, missing_docs)]
 
 use cybermesh_executor::score::{Backer, Record};

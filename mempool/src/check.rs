@@ -213,7 +213,7 @@ impl Ground<'_> {
         Ok(Opened::Event(Box::new(signed), key))
     }
 
-    /// What an event names, and what its key allows.
+    /// Names the tenant or network of an event, and the one that its key allows.
     fn elsewhere(&self, event: &Event, tenant: &str) -> String {
         let network = &self.checker.rules.network;
         if event.network == *network {

@@ -131,7 +131,7 @@ fn every_replica_refuses_a_batch_with_a_broken_chain_of_custody() {
     assert!(book.checker().hold(book.received(&book.batch(1, 1, 1000, vec![sound]))).is_ok());
     assert_eq!(code(book.check(in_custody(&person, &holder, [2, 1]))), Code::EventCustody);
 
-    // A dishonest author checks nothing: here, it knows a holder that nobody else does.
+    // A dishonest author checks nothing: here, it knows a holder that no other replica knows.
     let stranger = sensor("stranger", "acme");
     let liar = Book::new(&[&person, &stranger], 4);
     let forged = liar.check(in_custody(&person, &stranger, [1, 2])).unwrap();

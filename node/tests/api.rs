@@ -205,7 +205,7 @@ async fn a_load_that_is_not_read_to_its_end_says_so() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn loads_whose_answers_nobody_reads_hold_up_no_other_client_and_not_the_bus() {
+async fn loads_with_unread_answers_hold_up_no_other_client_and_not_the_bus() {
     let node = Node::new();
     let (door, chain) = (node.door.clone(), node.chain_id());
     let events: Vec<_> = (1..=40).map(|seq| node.event(seq)).collect();

@@ -71,7 +71,7 @@ pub fn first_start_with(n: usize, number: usize, keys: &dyn Keys) -> Start {
     Start { config: brisk(), ..start }
 }
 
-/// Idle blocks every second: whoever waits for some need not wait long.
+/// Idle blocks every second keep the tests short.
 pub fn brisk() -> Config {
     let (base_idle, idle_block) = (Duration::from_secs(3), Duration::from_secs(1));
     Config { base_idle, idle_block, ..Config::default() }

@@ -203,7 +203,7 @@ impl Agree {
         })
     }
 
-    /// Where a question goes that anybody can answer.
+    /// Chooses the receiver of a request that any peer can answer.
     fn question(&mut self, to: CoreTo) -> Option<To> {
         self.questions = self.questions.wrapping_add(1);
         match self.address(to)? {

@@ -83,7 +83,7 @@ impl Committees {
     }
 
     /// Where a question for a validator goes: to itself, or else to any peer that there is a link to, another one in each turn. All validators
-    /// that this node knows may have been replaced since; whoever is linked now can answer as well.
+    /// that this node knows may have been replaced since; any linked peer can answer as well.
     pub(crate) fn way_to(&self, key: Fixed<32>, turn: usize) -> To {
         let links = self.links.read().unwrap_or_else(PoisonError::into_inner);
         if links.values().any(|holder| *holder == key) {

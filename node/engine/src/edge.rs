@@ -1,7 +1,7 @@
 //! What the bus edge and the writer of the state have for each other: marks that go to disk with the next block, and what was decided.
 //!
 //! **Promises**: each mark is on disk with one of the next blocks; nothing is told of a height before it is certified.
-//! **Bounds**: 4,096 marks for a block, by turns; 32 MiB of news. Who reads too slowly misses the oldest: it asks for what it waits for, and finds it in the state.
+//! **Bounds**: 4,096 marks for a block, by turns; 32 MiB of news. A slow reader misses the oldest: it asks for what it waits for, and finds it in the state.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};

@@ -39,7 +39,7 @@ pub(crate) enum Keep {
     Batch(BatchId, Arc<[u8]>),
     /// A certificate with its decision, and the handover that it makes; the core waits for it.
     Certificate(Box<(Decision, DecisionCertificate)>, Option<Box<Handover>>),
-    /// Nothing of these any more: no block has ordered them, and none ever will.
+    /// Batches to delete: no block has ordered them, and none ever will.
     Nothing(Vec<BatchId>),
 }
 

@@ -24,7 +24,7 @@
 //! | `apply` | state store's writes | the same: at most the bound of ordering | – |
 //! | `gate` | – | 24 MiB of submissions of each client, as many of the bus and of reports | refused: `mempool.full` |
 //!
-//! Peers and submitters are served in turn, by bytes: whoever floods holds up itself.
+//! Peers and submitters are served in turn, by bytes: a flood delays only its sender.
 
 mod agree;
 mod apply;

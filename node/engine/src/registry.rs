@@ -28,7 +28,7 @@ struct Kept {
 }
 
 impl KnownKeys {
-    /// Nobody has looked yet which height changed the registry last: it may be the newest one.
+    /// A starting node does not know which height changed the registry last: it may be the newest one.
     pub(crate) fn new(state: &StateReader) -> Self {
         Self(RwLock::new(Kept { changed: state.newest().height, keys: BTreeMap::new() }))
     }

@@ -151,7 +151,7 @@ impl Hub {
         self.on_guests(changed);
     }
 
-    /// The lists are others: whoever stands there as something else loses its link, and is dialled anew if it is still invited.
+    /// A peer whose role in the lists has changed loses its link, and is dialled anew if it is still invited.
     fn on_guests(&mut self, changed: Vec<PeerId>) {
         for peer in changed {
             self.close(&peer);
@@ -162,7 +162,7 @@ impl Hub {
         self.show();
     }
 
-    /// Whoever starts after all validators that it knows were replaced finds none of them. Any known peer can tell it what came
+    /// A node that starts after all validators that it knows were replaced finds none of them. Any known peer can tell it what came
     /// since. Once enough members are found, the others are let go again.
     fn seek(&mut self, now: Instant) {
         let linked = self.links.values().filter(|link| link.standing == Standing::Member).count();

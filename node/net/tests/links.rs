@@ -171,12 +171,12 @@ async fn kinds_that_are_gossiped_need_a_verdict_and_others_have_none() {
 }
 
 #[tokio::test]
-async fn whoever_finds_no_member_that_it_knows_is_linked_to_known_peers_until_it_does() {
+async fn a_node_that_finds_no_known_member_is_linked_to_known_peers_until_it_does() {
     let present = Plan { members: vec![4, 5, 6, 7], observers: vec![9], ..Plan::new(4) }.start().await;
     let late = Plan::new(9).knows([&present]).start().await;
     late.linked(1).await;
     assert_eq!(late.peer(4).standing, Standing::Observer);
-    // What it was told through that link: who the members are by now.
+    // The node learns the present members through that link.
     late.links.members([4, 5, 6, 7].map(member).into());
     late.until(|peers| peers.iter().any(|peer| peer.standing == Standing::Member && peer.link.is_some()))
         .await;

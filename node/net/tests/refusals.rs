@@ -225,7 +225,7 @@ async fn a_peer_without_post_quantum_key_exchange_is_refused_where_that_is_requi
     until(|| host.count("refused_total", &["peer.classical", "us"]) == 1.0).await;
 }
 
-/// Somebody who connects from one of 32 addresses, and says nothing.
+/// A stranger that connects from one of 32 addresses, and says nothing.
 async fn stranger(host: &Node, number: u8) -> TcpStream {
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind(([127, 0, 0, 2 + number % 32], 0).into()).unwrap();

@@ -1,4 +1,4 @@
-//! A connection of somebody who was let in. It fails when the budget evicts it, or when the client reads nothing for a minute.
+//! An accepted connection. It fails when the budget evicts it, or when the client reads nothing for a minute.
 
 use std::future::{Pending, pending};
 use std::io;

@@ -24,8 +24,8 @@ use super::{pb, status};
 
 /// 32,768 events of one call under way: a second and a half at 20,000 a second.
 const UNDER_WAY_MAX: usize = 32 * 1024;
-/// 8 MiB of them not admitted yet, each counted as in its client's queue: with one more full message they fit into that queue. What is
-/// admitted has its bound in the mempool.
+/// 8 MiB of them not admitted yet, each counted as in its client's queue: with one more full message they fit into that queue. The mempool
+/// bounds the admitted ones.
 const BYTES_MAX: usize = 8 * 1024 * 1024;
 /// 8,192 events in a message, 512 bytes each in a full one: empty ones would cost many times their bytes.
 const EVENTS_MAX: usize = 8 * 1024;

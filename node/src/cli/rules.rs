@@ -47,7 +47,7 @@ pub(super) struct List {
 pub(super) struct Target {
     /// Such as 10.0.0.5, 10.0.0.0/24 or evil.example.
     subject: String,
-    /// What it is, where that does not show: user, service, process, file, device.
+    /// The kind of the subject, if its text does not show it: user, service, process, file, device.
     #[arg(long)]
     kind: Option<String>,
 }

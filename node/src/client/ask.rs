@@ -217,7 +217,8 @@ impl Client {
         Ok((decision, leaves, path.to_vec()))
     }
 
-    /// What became of an item, with its receipt; of a rejected event, the redrive that gave it its effect. Nothing if the node knows of no certified outcome within so many ms.
+    /// The outcome of an item, with its receipt; for a rejected event, that of the redrive that applied it.
+    /// Nothing if the node knows of no certified outcome within so many ms.
     pub async fn item(&mut self, id: ItemId, wait_ms: u32) -> Result<Option<ProvenItem>, AskError> {
         self.receipt(pb::ItemRequest { wait_ms, ..receipt_of(id) }, id).await
     }

@@ -98,7 +98,7 @@ impl Node {
             waiting: 0,
             linked: vec![members[1].entry.libp2p.0],
         });
-        let queue = Submissions::new(IntCounter::new("refused", "What found no room").unwrap());
+        let queue = Submissions::new(IntCounter::new("refused", "Refused items").unwrap());
         let (reader, store_of_payload) = (store.reader().clone(), Arc::clone(&payload));
         let door = Door::new(Arc::clone(&trusted), reader, store_of_payload, newest, told, queue.clone());
         Self {

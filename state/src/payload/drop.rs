@@ -45,7 +45,7 @@ impl PayloadStore {
         self.db.drop_range(&ARRIVALS, &[V], &below)
     }
 
-    /// Drops single batches that nobody needs. What is not held is passed over.
+    /// Drops single batches that no block can name. A batch that is not stored is skipped.
     pub fn drop_batches(&self, ids: &[BatchId]) -> Result<(), StateError> {
         let _writing = self.writing.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         let mut batch = self.db.batch();

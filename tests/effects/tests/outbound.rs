@@ -265,7 +265,7 @@ fn partitions_of_keys_are_those_of_the_wire_page() {
     assert_eq!(partition(b"anything", 0), 0);
 }
 
-/// What the records of a topic say, with their keys.
+/// The decoded records of a topic, with their keys.
 fn told<M: prost::Message + Default>(
     items: &[Item],
     applied: &Applied,

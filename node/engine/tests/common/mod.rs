@@ -30,7 +30,7 @@ use tempfile::TempDir;
 /// 60 s for anything to happen: it only ever reports a hang.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Who hands in what a test does not ascribe to anybody else.
+/// The default submitter of the tests.
 pub const CLIENT: Submitter = Submitter::Connection(0);
 
 /// Who is where, and who is cut off.
@@ -207,7 +207,7 @@ impl Cluster {
         let engine = Engine::start(Parts {
             genesis: Arc::clone(&self.genesis),
             signer: self.members[index].signer.clone(),
-            // Idle blocks every second: whoever waits for some need not wait long.
+            // Idle blocks every second keep the tests short.
             core: Config {
                 base_idle: Duration::from_secs(3),
                 idle_block: Duration::from_secs(1),
@@ -253,7 +253,7 @@ impl Cluster {
         };
     }
 
-    /// What a change of validators says of a member that joins.
+    /// The entry of a joining member in a change of validators.
     pub fn joins(&self, index: usize) -> Vec<u8> {
         encode_canonical(&self.members[index].entry)
     }

@@ -1,4 +1,4 @@
-//! Who is let in: members, observers, and those shut out for a while. Known peers that are no members are let in only while this node
+//! The lists of peers: members, observers, and peers shut out for a while. Known peers that are no members are let in only while this node
 //! finds too few members: all validators that it knows may have been replaced.
 //!
 //! Shared by the gate, which asks for each connection, and the hub, which writes. What is kept of a peer is bounded by the lists:

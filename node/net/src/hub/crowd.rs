@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_evicts_itself_and_nobody_else() {
+    fn a_flood_evicts_only_itself() {
         // One honest peer comes in the middle of a flood, from a place of its own.
         let flood =
             |n: usize| if n == 500 { "192.0.2.1".into() } else { format!("2001:db8:0:{:x}::{n:x}", n % 32) };
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn behind_one_address_the_newest_stay_and_whoever_is_done_needs_no_place() {
+    fn behind_one_address_the_newest_stay_and_a_finished_handshake_needs_no_place() {
         assert_eq!(left(1000, |_| "192.0.2.1".into()), (1000 - CROWD_MAX..1000).collect::<Vec<_>>());
         let mut waiting = Waiting::default();
         for _ in 0..10 * CROWD_MAX {

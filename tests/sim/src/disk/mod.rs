@@ -34,7 +34,7 @@ impl Disks {
         self.safety.crash(rng) + self.payload.crash(rng) + self.state.crash(rng)
     }
 
-    /// The process is killed, and the machine goes on: what was written is there, and reaches the disk in time. Stores with a
+    /// The process is killed, and the machine goes on: written data stays, and reaches the disk in time. Stores with a
     /// log sync it when they are opened.
     pub fn kill(&mut self) {
         self.safety.kill();

@@ -27,7 +27,7 @@ pub struct SafetyFile {
     asked: Generation,
     /// The newest generation whose sync has ever returned: the disk owes it.
     owed: Generation,
-    /// What the disk may hold in place of `synced`, which a killed process wrote and did not sync.
+    /// The bytes that the disk may hold in place of `synced`, which a killed process wrote and did not sync.
     unsynced: Option<Older>,
 }
 
@@ -38,7 +38,7 @@ fn perform(file: &mut [u8], write: &SlotWrite) {
     file[write.offset..write.offset + write.bytes.len()].copy_from_slice(&write.bytes);
 }
 
-/// What reaches the disk of a write when the power goes: the whole of it, nothing, a beginning or an end.
+/// The part of a write that reaches the disk when the power goes: the whole of it, nothing, a beginning or an end.
 fn torn(mut write: SlotWrite, rng: &mut Rng) -> SlotWrite {
     let length = u64::try_from(write.bytes.len()).unwrap_or(u64::MAX);
     let cut = usize::try_from(rng.below(length + 1)).unwrap_or(usize::MAX);

@@ -59,7 +59,7 @@ pub enum Fault {
     },
     /// A process is killed while it writes its record, started again, and loses power at its first write.
     KillThenCut {
-        /// Who.
+        /// The affected node.
         #[serde(default)]
         who: Who,
         /// When, from this range.

@@ -78,7 +78,7 @@ pub struct Judge {
     broken: BTreeSet<u32>,
     /// Whose clock jumped.
     jumped: BTreeSet<u32>,
-    /// What the clocks said right after all of them had jumped together.
+    /// The readings of the clocks right after all of them had jumped together.
     leapt: Option<TimeUs>,
     chain: Chain,
     slots: Slots,

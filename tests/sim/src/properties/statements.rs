@@ -182,7 +182,7 @@ impl Judge {
         }
     }
 
-    /// R9 is about the moment of arrival; a vote comes a little later. A clock that jumped is nobody's lie, and what was judged
+    /// R9 is about the moment of arrival; a vote comes a little later. A clock that jumped is not a lie, and a block that was judged
     /// right before all of them jumped may be voted for right after it.
     fn dated(&mut self, node: u32, disks: &Disks, vote: &VoteStatement, reading: Reading) {
         let Some(block) = disks.payload.block(&vote.block).filter(|_| !self.jumped.contains(&node)) else {
