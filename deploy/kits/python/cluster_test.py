@@ -67,8 +67,8 @@ class Cluster:
         self.trust = (home / "node-1" / "genesis.cbor").read_bytes(), bytes.fromhex(chain)
         os.environ.update(CYBERMESH_HOME=str(home), BROKER=broker, GENESIS=chain, NODES=" ".join(self.nodes))
 
-    def rule(self, verb: str, address: str) -> None:
-        command = ["cybermesh", "rule", verb, address, "--reason", "test"]
+    def rule(self, verb: str, address: str, *options: str) -> None:
+        command = ["cybermesh", "rule", verb, address, "--reason", "test", *options]
         same(subprocess.run(command, stdout=subprocess.DEVNULL, check=False).returncode, 0)
 
     def get(self, path: str) -> dict:
@@ -83,6 +83,14 @@ class Cluster:
 def the_detector_runs_as_shown_with_a_key_of_dev(cluster: Cluster) -> None:
     same(subprocess.run(shown("detector.py"), shell=True, cwd=HERE, check=False).returncode, 0)
     until("its finding", lambda: cluster.get("/v1/state/ip/198.51.100.7")["content"])
+    # An empty line neither uses a number nor loses its neighbours.
+    seqs = cluster.home / "producers" / "edge-1.key.seqs"
+    before = seqs.read_bytes()
+    subprocess.run(shown("detector.py").replace("198.51.100.7", ""), shell=True, cwd=HERE, check=False)
+    same(seqs.read_bytes(), before)
+    line = shown("detector.py").replace("echo 198.51.100.7", "(echo 198.51.100.8; echo)")
+    same(subprocess.run(line, shell=True, cwd=HERE, check=False).returncode, 0)
+    until("the finding before it", lambda: cluster.get("/v1/state/ip/198.51.100.8")["content"])
 
 
 def a_late_agent_loads_the_rules_and_goes_on(cluster: Cluster) -> None:
@@ -193,6 +201,18 @@ def an_endless_answer_does_not_stop_the_load(cluster: Cluster) -> None:
     same(outlasted.is_set(), False)
 
 
+def the_agent_enforces_prefixes_and_their_exceptions(cluster: Cluster) -> None:
+    cluster.rule("deny", "192.0.2.0/30")
+    cluster.rule("deny", "2001:db8::/64")
+    cluster.rule("allow", "192.0.2.1", "--priority", "600")
+    cluster.rule("allow", "192.0.2.2")  # Deny wins the tie.
+    cluster.rule("allow", "203.0.113.0/24", "--priority", "600")
+    denied = cluster.home / "prefixes.txt"
+    with running(shown("agent.py").replace("denied.txt", str(denied))):
+        until("the agent's file", denied.exists)
+        until("the prefixes", lambda: denied.read_text() == "192.0.2.0\n192.0.2.2/31\n2001:db8::/64\n")
+
+
 def main() -> int:
     """Runs every check, each on the cluster that the one before has left, and gives the exit code."""
     folders = os.path.abspath(sys.argv[1]), os.path.dirname(sys.executable), os.environ["PATH"]
@@ -205,6 +225,7 @@ def main() -> int:
         the_list_of_a_liar_is_not_enough_when_the_honest_node_fails,
         a_second_load_never_goes_behind_the_first,
         an_endless_answer_does_not_stop_the_load,
+        the_agent_enforces_prefixes_and_their_exceptions,
     )
     failed = 0
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:

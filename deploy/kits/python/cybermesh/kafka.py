@@ -11,6 +11,7 @@ import zlib
 
 from .event import SignedEvent, sign_event
 from .event_json import event_from_fields
+from .event_rules import check_fields
 from .keyring import KeySet
 from .records import COMMITS, EPOCHS, GAP, NEXT, REFUSED, Read, Records
 from .refusal import Refusal
@@ -54,7 +55,10 @@ class SignedProducer:
         entity = event["entity_value"].encode("utf-8")
         partition = zlib.crc32(entity) % self.partitions
         own = {"schema_version": 1, "created_at_ms": time.time_ns() // 1_000_000, **event}
-        own |= {"stream": partition, "seq": self._next(partition)}
+        own |= {"stream": partition, "seq": 1}
+        # An invalid field must not use a number: the chain would report a gap.
+        check_fields(event_from_fields(own, self.kid))
+        own["seq"] = self._next(partition)
         signed = sign_event(event_from_fields(own, self.kid), self.keys)
         self._produce(partition, entity, signed, headers)
         return signed

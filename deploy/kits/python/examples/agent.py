@@ -1,4 +1,4 @@
-"""An enforcement agent: keeps a file of the addresses that are denied to a tenant, by proven rules alone.
+"""An enforcement agent: keeps a file of the addresses and prefixes that proven rules deny to a tenant.
 
 PYTHONPATH=. python examples/agent.py $BROKER $CYBERMESH_HOME/node-1/genesis.cbor $GENESIS acme denied.txt $NODES
 """
@@ -6,8 +6,10 @@ PYTHONPATH=. python examples/agent.py $BROKER $CYBERMESH_HOME/node-1/genesis.cbo
 import argparse
 import logging
 import os
+import signal
 import ssl
 import time
+from ipaddress import ip_network
 from pathlib import Path
 
 from cybermesh.rules import follow_rules
@@ -20,6 +22,7 @@ parser.add_argument("nodes", nargs="*", help="where the rules in force are loade
 parser.add_argument("--tls", type=Path, help="folder with ca.crt, tls.crt and tls.key, for https")
 options = parser.parse_args()
 logging.basicConfig(level=logging.INFO, format="%(message)s")
+signal.signal(signal.SIGINT, signal.SIG_DFL)
 
 tls = None
 if options.tls:
@@ -29,11 +32,19 @@ if options.tls:
 trust = Path(options.genesis).read_bytes(), bytes.fromhex(options.genesis_hash)
 out, written = options.out, None
 for rules in follow_rules({"bootstrap.servers": options.broker}, *trust, options.nodes, tls):
-    mine = [one for one in rules if one.subject.kind == "ip" and one.scope in (options.tenant, "*")]
+    mine = [one for one in rules if one.subject.kind in ("ip", "cidr") and one.scope in (options.tenant, "*")]
     mine = [one for one in mine if one.expires_at_ms > time.time() * 1000]
     mine.sort(key=lambda one: (one.priority, STRENGTH[one.action]))
-    strongest = {one.subject.value: one.action for one in mine}
-    denied = "".join(f"{address}\n" for address in sorted(strongest) if strongest[address] == DENY)
+    networks = set()
+    for one in mine:  # Weakest first: a stronger rule of another action cuts its addresses out.
+        subject = ip_network(one.subject.value)
+        if one.action == DENY:
+            networks.add(subject)
+            continue
+        hit = {net for net in networks if net.overlaps(subject)}
+        networks -= hit
+        networks.update(*(net.address_exclude(subject) for net in hit if subject.subnet_of(net)))
+    denied = "".join(sorted(f"{net[0] if net.num_addresses == 1 else net}\n" for net in networks))
     if denied != written:
         Path(out + ".new").write_text(denied, encoding="utf-8")
         os.replace(out + ".new", out)

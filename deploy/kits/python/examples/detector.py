@@ -9,6 +9,7 @@ import sys
 
 from cybermesh.kafka import SignedProducer
 from cybermesh.key_file import open_key_file, read_passphrase
+from cybermesh.refusal import Refusal
 from cybermesh.seqs import Seqs
 
 if len(sys.argv) not in (3, 4):
@@ -19,6 +20,10 @@ producer = SignedProducer({"bootstrap.servers": broker}, "ai.anomalies.v1", keys
 for address in sys.stdin:
     finding = {"type": "Anomaly.Detected.v1", "network": "cybermesh", "tenant": "acme", "tlp": "TLP_AMBER"}
     about = {"entity_kind": "ip", "entity_value": address.strip(), "severity_id": 4, "confidence_bp": 9000}
-    producer.send({**finding, **about, "content_type": "text/plain", "payload_text": "port scan"})
+    try:
+        producer.send({**finding, **about, "content_type": "text/plain", "payload_text": "port scan"})
+    except Refusal as refusal:
+        print(f"skipped {address!r}: {refusal}", file=sys.stderr)
 if left := producer.flush():
     sys.exit(f"{left} findings were not delivered")
+print("the broker has the findings; `cybermesh dlq list` shows any that the cluster refuses")
