@@ -1,8 +1,8 @@
-//! Signs of life: where this node stands. Advisory; they start catching up and the clock alarm, nothing else.
+//! Signs of life: where this node stands. Advisory; they start catching up and the clock alarm, and their absence shortens a view (R13).
 
-use cybermesh_proto::DecisionHash;
 use cybermesh_proto::agree::{Heartbeat, HeartbeatStatement};
 use cybermesh_proto::hash::Digest;
+use cybermesh_proto::{DecisionHash, ValidatorIndex};
 
 use crate::core::Core;
 use crate::effect::{Alarm, Effect, Outbound, To, ToSign};
@@ -17,6 +17,8 @@ impl Core {
             // Nobody sends to a node outside the set unasked.
             return self.ask_around();
         }
+        let members = (0..self.n()).filter_map(ValidatorIndex::new);
+        self.pacemaker.heartbeat_due(members.filter(|member| Some(*member) != self.me));
         let newest = self.ledger.newest();
         let statement = HeartbeatStatement {
             chain: self.committee.chain,
@@ -39,6 +41,7 @@ impl Core {
         if self.is_past(said.epoch, from) {
             return;
         }
+        self.pacemaker.heartbeat_received(heartbeat.author);
         let apart = said.time_us.get().abs_diff(self.clock.get());
         if apart > micros(self.config.drift) {
             self.push(Effect::Alarm(Alarm::Clock(heartbeat.author)));

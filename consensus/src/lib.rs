@@ -53,7 +53,7 @@
 //! - **R12 leaders**: a function of the chain that is extended ([`Quarantine`], and who missed its turns).
 //! - **R13 idling**: a view timer always runs; a short one once work is known to wait. A leader proposes at once when it
 //!   has something to order or to decide, else one empty block after a pause. The pause is long only while everything that
-//!   was submitted is decided, certified and published.
+//!   was submitted is decided, certified and published. Until then, a leader whose heartbeats have stopped gets the short timer, too.
 //! - **R14 bounded ordering**: a header names the newest certified decision its leader has applied, which must be the voter's
 //!   own. Leaders order no payload above that + K, voters none above + 2K.
 //! - **R15 amnesia**: before a node signs it asks the others what they hold of its signatures. One that forgot fences

@@ -4,7 +4,7 @@
 //! many views have passed since the last decision, beyond the two that the steady state needs.
 
 use core::time::Duration;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use cybermesh_proto::planted::{Fault, planted, reached};
 use cybermesh_proto::{Epoch, ValidatorIndex, View};
@@ -15,6 +15,8 @@ use crate::input::Timer;
 
 /// Steps of growth after which any timeout is at its cap.
 const GROWTH_STEPS_MAX: u64 = 64;
+/// 3 of this node's heartbeats without one from a validator: jitter alone can make it 2.
+const SILENT_AFTER: u8 = 3;
 
 /// Why a view may not take long.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -37,11 +39,38 @@ pub(crate) struct Pacemaker {
     /// The view timer ran out; the timeout could not be signed so far.
     expired: bool,
     acknowledged: BTreeSet<ValidatorIndex>,
+    /// For each other validator: this node's heartbeats since the last one of that validator.
+    unheard: BTreeMap<ValidatorIndex, u8>,
 }
 
 impl Pacemaker {
     pub(crate) fn new(epoch: Epoch, view: View, decided: View) -> Self {
-        Self { epoch, view, decided, work: None, expired: false, acknowledged: BTreeSet::new() }
+        Self {
+            epoch,
+            view,
+            decided,
+            work: None,
+            expired: false,
+            acknowledged: BTreeSet::new(),
+            unheard: BTreeMap::new(),
+        }
+    }
+
+    /// Counts one period of heartbeats for each of the other validators.
+    pub(crate) fn heartbeat_due(&mut self, others: impl Iterator<Item = ValidatorIndex>) {
+        for validator in others {
+            let periods = self.unheard.entry(validator).or_default();
+            *periods = periods.saturating_add(1).min(SILENT_AFTER);
+        }
+    }
+
+    pub(crate) fn heartbeat_received(&mut self, author: ValidatorIndex) {
+        self.unheard.remove(&author);
+    }
+
+    /// Whether the heartbeats of a validator have stopped.
+    pub(crate) fn is_silent(&self, validator: ValidatorIndex) -> bool {
+        self.unheard.get(&validator) == Some(&SILENT_AFTER)
     }
 
     pub(crate) fn view(&self) -> View {

@@ -6,6 +6,7 @@ use crate::core::Core;
 use crate::effect::Effect;
 use crate::input::Timer;
 use crate::pacemaker::Waits;
+use crate::rotation;
 use crate::time::{micros, of_micros};
 
 impl Core {
@@ -24,12 +25,27 @@ impl Core {
 
     /// R13: whether work waits.
     pub(crate) fn waits(&self) -> Option<Waits> {
-        // R13: (a) undecided payload, (b) something to order, (c) something long due, (d) a node that forgot.
+        // R13: (a) undecided payload, (b) something to order, (c) something long due, (d) a silent leader, (e) a node that forgot.
         let payload = self.payload_is_undecided() || self.work_is_allowed();
-        if payload || self.is_long_due() {
+        if payload || self.is_long_due() || self.waits_for_silent_leader() {
             return Some(Waits::Known);
         }
         self.amnesiac_waits().then_some(Waits::Private)
+    }
+
+    /// R13: whether something waits for further blocks while the leader's heartbeats have stopped. Other nodes take over a dead
+    /// node's share of the bus only as blocks pass, so the dead node's views must not last as long as idle ones.
+    ///
+    /// Safety does not depend on timers. Liveness holds, because the short timer grows with each view without a decision, up to
+    /// the cap of the idle one. Only the leader or the network can make a leader silent, so no client can shorten its view this way.
+    fn waits_for_silent_leader(&self) -> bool {
+        if !self.unsettled {
+            return false;
+        }
+        let tip = self.safety.record().high_qc.block;
+        let Some(left_out) = self.left_out_on(tip, self.view()) else { return false };
+        rotation::leader(self.n(), self.view(), left_out)
+            .is_some_and(|leader| self.pacemaker.is_silent(leader))
     }
 
     fn payload_is_undecided(&self) -> bool {

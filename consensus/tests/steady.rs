@@ -38,6 +38,28 @@ fn blocks_come_every_ten_seconds_and_every_second_while_something_is_not_settled
 }
 
 #[test]
+fn r13_a_dead_leader_holds_up_waiting_events_for_less_than_an_idle_view() {
+    for dead in 1..4 {
+        let mut cluster = Cluster::at_pace(4, &Fake, Config::default());
+        cluster.deliver();
+        cluster.run(20_000_000);
+        cluster.cut.insert(dead);
+        (0..4).for_each(|node| cluster.input(node, Input::Unsettled(true)));
+        let heights = heights_in(&mut cluster, 12);
+        assert!(heights >= 5, "{heights} heights without node {dead}");
+    }
+}
+
+#[test]
+fn r13_a_live_leader_keeps_its_idle_view_although_the_others_wait() {
+    let mut cluster = Cluster::at_pace(4, &Fake, Config::default());
+    cluster.deliver();
+    (0..3).for_each(|node| cluster.input(node, Input::Unsettled(true)));
+    cluster.run(60_000_000);
+    assert!(cluster.nodes[0].record.as_ref().unwrap().high_tc.is_none());
+}
+
+#[test]
 fn payload_is_decided_without_waiting_for_a_timer() {
     let mut cluster = Cluster::new(4);
     cluster.deliver();

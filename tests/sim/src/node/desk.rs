@@ -145,6 +145,10 @@ impl Node {
         if works != desk.works {
             desk.works = works;
             self.feed(env, Input::Work(works));
+            if let Some(percent) = env.plan.core.unsettled_percent {
+                let unsettled = env.rng.between(1, 100) <= percent;
+                self.feed(env, Input::Unsettled(unsettled));
+            }
         }
     }
 

@@ -40,6 +40,7 @@ plans!(
     "reconfigure-silent",
     "split-result",
     "idle-and-wake",
+    "idle-bus-waits",
     "due-times",
     "due-slow-executor",
     "byz-amnesia-abuser",

@@ -200,6 +200,8 @@ pub struct Settings {
     pub timeout_max_ms: Option<u64>,
     /// When a leader proposes an empty block although nothing waits for one.
     pub idle_block_ms: Option<u64>,
+    /// The chance in percent that something waits on a node's bus; each node draws it whenever its work begins or ends.
+    pub unsettled_percent: Option<u64>,
 }
 
 /// Bounds of properties.
