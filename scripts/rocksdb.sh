@@ -18,6 +18,16 @@ rocksdb_published() {
     esac
 }
 
+# Cargo.lock fixes the version; these SHA-256 hashes (x86-64, Arm) fix the bytes. A new version needs new ones.
+check_rocksdb() {
+    hash=$(sha256sum <"$1")
+    case "$rocksdb_version ${hash%% *}" in
+        '11.8.1 265c656af5c6502cb8d71db1a74858509f706cc47f1a5b6f603c736d11ce677d') ;;
+        '11.8.1 7b2d0808c6afae32db39f11cb61cbefffcf460895b1c64ee6193ba02d6bdd23a') ;;
+        *) echo "scripts/rocksdb.sh does not know RocksDB $rocksdb_version with SHA-256 ${hash%% *}"; return 1 ;;
+    esac
+}
+
 lacks_rocksdb() {
     [ -z "${ROCKSDB_COMPILE:-}" ] && rocksdb_published >/dev/null && [ ! -e "$rocksdb_dir/librocksdb.so" ]
 }
@@ -30,6 +40,7 @@ fetch_rocksdb() {
     # Maven leaves its marks in the folder where it runs.
     (cd "$new" && mvn -q -B org.apache.maven.plugins:maven-dependency-plugin:3.6.1:unpack -DoutputDirectory="$new/jar" \
         -Dmdep.unpack.includes="$(rocksdb_published)" -Dartifact="$artifact") &&
+        check_rocksdb "$new/jar/$(rocksdb_published)" &&
         mkdir -p "$rocksdb_dir" && mv "$new/jar/$(rocksdb_published)" "$rocksdb_dir/rocksdb.so" &&
         # A linker script: programs name the library by its path, and need no LD_LIBRARY_PATH.
         echo "INPUT($rocksdb_dir/rocksdb.so)" >"$rocksdb_dir/librocksdb.so"

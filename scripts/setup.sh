@@ -129,7 +129,7 @@ install_rust() {
 get_rocksdb() {
     if lacks_rocksdb; then
         doing "RocksDB $rocksdb_version: taking the library that its authors publish, by Maven (log: $log)"
-        fetch_rocksdb >>"$log" 2>&1 || die "Maven could not fetch RocksDB's library" \
+        fetch_rocksdb >>"$log" 2>&1 || die "RocksDB's library could not be fetched, or has an unknown hash" \
             "look at $log and try again; or export ROCKSDB_COMPILE=1 to compile RocksDB, which takes up to half an hour"
         say "RocksDB is ready"
     elif ! rocksdb_published >/dev/null; then

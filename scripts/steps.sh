@@ -1,11 +1,18 @@
 # Steps with a table and a verdict; sourced by the scripts behind the make targets (bash).
 #
+#   announce <product> <minutes>   say how long the first run takes, unless the target directory holds that product
 #   begin <target> [<need>]    enter the clone and install what is missing (needs: see setup.sh)
 #   step <name> <command…>     run it, remember how it ended; the next step runs whatever came out
 #   not_run <name> <reason>    a step that could not run: the table and the closing line name it, and so does the gate
 #   finish [<words>]           the table, then the one closing line; its exit code is the script's
 
 set -uo pipefail
+
+announce() {
+    . "$(dirname "${BASH_SOURCE[0]}")/env.sh"
+    [ -e "$CARGO_TARGET_DIR/$1" ] ||
+        echo "The first run installs what is missing and compiles some 400 crates: about $2 minutes on 2 cores. Later runs reuse them."
+}
 
 begin() {
     cd "$(dirname "${BASH_SOURCE[0]}")/.." || exit 1

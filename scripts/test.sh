@@ -3,6 +3,7 @@
 # then both against each other.
 . "$(dirname "$0")/steps.sh"
 . "$(dirname "$0")/effects.sh"
+announce debug/cybermesh-sim 20
 begin test
 
 step rust cargo test --workspace --no-fail-fast $LOCKED
