@@ -170,7 +170,9 @@ fn link(name: &str, missing: &serde_json::Value) -> Finding {
     match missing.as_str() {
         None => fine(check, "linked"),
         Some("") => doubtful(check, "no link yet", "wait for it, or look there"),
-        Some(trouble) => doubtful(check, trouble, "look there, and in docs/codes.md for what a code means"),
+        Some(trouble) => {
+            doubtful(check, trouble, "run `cybermesh doctor` on that node; docs/codes.md explains codes")
+        }
     }
 }
 

@@ -56,7 +56,7 @@ impl Nodes {
         let chain = genesis.ok_or_else(|| {
             Failure::usage(
                 "no genesis hash to check answers against",
-                "give --genesis, or go where endpoints.json is",
+                "set CYBERMESH_HOME to the folder of endpoints.json, or give --genesis and --node",
             )
         })?;
         let (known, brokers, tls) =
@@ -69,7 +69,10 @@ impl Nodes {
             None => known,
         };
         if nodes.is_empty() {
-            return Err(Failure::usage("no node to ask", "give --node, or go where endpoints.json is"));
+            return Err(Failure::usage(
+                "no node to ask",
+                "set CYBERMESH_HOME to the folder of endpoints.json, or give --node",
+            ));
         }
         let unfit = |refusal| Failure::refused("the TLS files cannot be used", refusal);
         Ok(Cluster { chain, folder, nodes, brokers, channels: Channels::new(tls.as_ref()).map_err(unfit)? })

@@ -6,7 +6,7 @@
 use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
-use cybermesh_executor::rows::{Verb, keys};
+use cybermesh_executor::rows::{Origin, Verb, keys};
 use cybermesh_executor::subject::Subject;
 use cybermesh_proto::Code;
 use cybermesh_proto::agree::ItemKind;
@@ -21,7 +21,7 @@ use super::nodes::{Cluster, Nodes, span, wait};
 use super::outcome;
 use super::output::Answer;
 use super::producer::{next_seq, registered};
-use super::rules::Target;
+use super::rules::{Target, strength, strongest};
 use crate::client::Client;
 use crate::home::OPERATOR_KEY;
 use crate::produce::{OPERATOR_STREAM, Producer};
@@ -126,7 +126,13 @@ pub(super) fn make(arguments: &Make, verb: Verb) -> Result<Answer, Failure> {
         }
         let payload = RuleRequest { ttl_ms: *ttl, priority: *priority, ..request.payload(&sender) };
         let done = format!("rule made: {}, ends in {}", describe(verb, &subject, &payload.scope), span(*ttl));
-        sender.send(rule_event(event_type, &subject, &payload)?, done).await
+        let stronger = strongest(&mut sender.client, &subject, &payload.scope, |rule| {
+            rule.verb != verb && (u32::from(rule.priority), strength(rule.verb)) > (*priority, strength(verb))
+        })
+        .await;
+        let answer = sender.send(rule_event(event_type, &subject, &payload)?, done).await?;
+        let Some(rule) = stronger else { return Ok(answer) };
+        Ok(answer.fact("overridden by", format!("{rule}; lift that rule, or give a higher --priority")))
     })
 }
 
@@ -144,7 +150,15 @@ pub(super) fn lift(arguments: &Lift) -> Result<Answer, Failure> {
         };
         payload.action = u8::from(verb).into();
         let done = format!("rule lifted: {}", describe(verb, &subject, &payload.scope));
-        sender.send(rule_event("Rule.Lift.v1", &subject, &payload)?, done).await
+        let remaining = strongest(&mut sender.client, &subject, &payload.scope, |rule| {
+            let is_same =
+                rule.subject == subject && rule.scope.as_str() == payload.scope && rule.verb == verb;
+            !is_same || rule.origin == Origin::Automatic
+        })
+        .await;
+        let answer = sender.send(rule_event("Rule.Lift.v1", &subject, &payload)?, done).await?;
+        let Some(rule) = remaining else { return Ok(answer) };
+        Ok(answer.fact("still in force", rule))
     })
 }
 

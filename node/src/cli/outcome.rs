@@ -1,5 +1,6 @@
 //! `cybermesh event send|why`, `cybermesh receipt`: what became of an event, with its proof.
 
+use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -23,6 +24,8 @@ use crate::client::{Client, ProvenItem, Sent, send};
 
 /// A year of waiting at most: a deadline must fit the clock.
 const WITHIN_S_MAX: u64 = 365 * 86_400;
+/// After 10 s without an outcome the command tells a terminal that it is still waiting.
+const NOTICE_AFTER: Duration = Duration::from_secs(10);
 
 #[derive(Args)]
 pub(super) struct Send {
@@ -62,6 +65,10 @@ pub(super) struct Receipt {
 /// `cybermesh event send`
 pub(super) fn send_event(arguments: &Send) -> Result<Answer, Failure> {
     let bytes = files::read(&arguments.event, ITEM_BYTES_MAX)?;
+    if bytes.starts_with(b"{") {
+        let what = format!("{} is JSON, not a signed event", arguments.event.display());
+        return Err(Failure::usage(what, "sign it with `cybermesh event sign`, and send the file of --out"));
+    }
     hand_in(&arguments.nodes, ItemKind::Event, bytes, arguments.within, arguments.receipt.as_deref())
 }
 
@@ -93,7 +100,15 @@ pub(super) async fn deliver(
     let item = kind.item(bytes).ok_or_else(too_large).map_err(refused)?;
     item.identity().map_err(refused)?;
     let within = Duration::from_secs(within_s.min(WITHIN_S_MAX));
-    Ok(send(&cluster.channels, &cluster.nodes, cluster.chain, &item, within).await?)
+    let mut sending = Box::pin(send(&cluster.channels, &cluster.nodes, cluster.chain, &item, within));
+    if let Ok(sent) = tokio::time::timeout(NOTICE_AFTER, &mut sending).await {
+        return Ok(sent?);
+    }
+    if std::io::stderr().is_terminal() {
+        eprintln!("no outcome yet; trying for {within_s} s in all. `cybermesh status` shows the nodes.");
+        eprintln!("Ctrl-C does not withdraw the request: it can still take effect later.");
+    }
+    Ok(sending.await?)
 }
 
 /// `cybermesh receipt`
@@ -234,7 +249,9 @@ pub(super) fn identity(text: &str) -> Result<ItemId, Failure> {
     if let Some(digest) = Digest::from_hex(text) {
         return Ok(ItemId(digest));
     }
-    let bytes = files::read(Path::new(text), ITEM_BYTES_MAX)?;
+    let bytes = files::read(Path::new(text), ITEM_BYTES_MAX).map_err(|failure| {
+        failure.advising("give all 64 hex digits of the id, or the file of the signed event")
+    })?;
     let event = SignedEvent::decode(&bytes);
     event
         .map(|event| event.id())

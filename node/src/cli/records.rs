@@ -26,7 +26,7 @@ pub(super) struct Records {
     #[arg(required = true)]
     files: Vec<PathBuf>,
     /// The genesis hash you trust: 64 hex digits.
-    #[arg(long)]
+    #[arg(long, env = "CYBERMESH_GENESIS")]
     pub(super) genesis: String,
     /// Only this topic has to be complete; may be given again.
     #[arg(long = "topic", value_name = "TOPIC")]

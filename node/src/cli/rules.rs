@@ -123,7 +123,13 @@ fn why(explain: &Explain) -> Result<Answer, Failure> {
             Verb::Allow => "is let through",
             Verb::Quarantine => "is in quarantine",
         };
-        let mut answer = Answer::new(format!("{named} {said}"))
+        let mut result = format!("{named} {said}");
+        let differs = |rule: &RuleRow| rule.scope != first.scope && rule.verb != first.verb;
+        if explain.tenant.is_none() && first.scope.as_str() != "*" && rules.iter().any(differs) {
+            let tenant = first.scope.as_str();
+            result = format!("{result} for tenant {tenant}; ask about another tenant with --tenant");
+        }
+        let mut answer = Answer::new(result)
             .fact(
                 "rule",
                 format!("{} {}, for {}", first.verb.word(), about(first), audience(first.scope.as_str())),
@@ -147,6 +153,23 @@ fn why(explain: &Explain) -> Result<Answer, Failure> {
             others,
         ))
     })
+}
+
+/// Describes the strongest of the `wanted` rules that cover a subject in a scope. The text is only a hint, so a failed query
+/// gives `None` and does not stop the operator's command.
+pub(super) async fn strongest(
+    client: &mut Client,
+    subject: &Subject,
+    scope: &str,
+    wanted: impl Fn(&RuleRow) -> bool,
+) -> Option<String> {
+    let (_, rows) = client.rules(subject).await.ok()?;
+    let rules = rows.iter().filter_map(|row| rule(row).ok());
+    let rules =
+        rules.filter(|rule| (scope == "*" || ["*", scope].contains(&rule.scope.as_str())) && wanted(rule));
+    let rule = rules.max_by_key(|rule| (rule.priority, strength(rule.verb)))?;
+    let audience = audience(rule.scope.as_str());
+    Some(format!("{} {}, for {audience}, priority {}", rule.verb.word(), about(&rule), rule.priority))
 }
 
 /// That there is no rule by the score is proven; that nobody asked for one is what the node says.
@@ -181,7 +204,7 @@ async fn none(
         .fact("proven", format!("no rule by its score; {}", as_of(decision)))
         .fact(
             "not proven",
-            format!("that nobody asked for one, nor about a prefix: so says {}", client.name()),
+            format!("that no operator's rule or prefix covers it: so says {}", client.name()),
         ))
 }
 
@@ -250,13 +273,17 @@ impl Target {
         let guess = if text.contains('/') { "cidr" } else { "host" };
         let subject = Subject::read(self.kind.as_deref().unwrap_or(guess), text);
         subject.ok_or_else(|| {
-            Failure::usage(format!("{text} is no subject of that kind"), "say what it is by --kind")
+            let kind = self.kind.as_deref().unwrap_or("address, prefix or host name");
+            Failure::usage(
+                format!("{text} is not a valid {kind}"),
+                "correct it, or name its kind with --kind",
+            )
         })
     }
 }
 
 /// Among rules of one priority.
-const fn strength(verb: Verb) -> u8 {
+pub(super) const fn strength(verb: Verb) -> u8 {
     match verb {
         Verb::Deny => 3,
         Verb::Quarantine => 2,

@@ -190,9 +190,12 @@ fn invite(cluster: &LocalCluster) {
     ] {
         println!("  cybermesh {command:<38} {does}");
     }
+    if let Some(node) = cluster.nodes.first() {
+        let url = format!("http://{}/v1/records/stream?topic=control.policy.v1", node.plan.http);
+        println!("  curl -N '{url}'   rules as they come");
+    }
     let Some(broker) = cluster.broker() else { return };
     println!("  kcat -b {broker} -P -t ai.anomalies.v1 event.bin   hand in what `cybermesh event sign` made");
-    println!("  kcat -b {broker} -C -t control.policy.v1           rules as they come, each with its proof");
 }
 
 /// Waits until every node takes part and something is certified.

@@ -18,7 +18,8 @@ pub(super) enum Command {
     /// Show a row of the state.
     ///
     /// KIND and VALUE are a subject as events name it (`ip 10.0.0.5`, `host evil.example`, `user mallory`), `key KID`,
-    /// `conduct KID`, `stream KID/N`, `epoch N`, or `parameters`.
+    /// `conduct KID`, `stream KID/N`, `epoch N`, or `parameters`. KID is the id of a key, all 64 hex digits: `keys show FILE`
+    /// and `event why EVENT` print it.
     Get(Get),
 }
 

@@ -33,7 +33,7 @@ pub(super) struct Receipt {
     /// The receipt; `-` is standard input.
     receipt: PathBuf,
     /// The genesis hash you trust: 64 hex digits.
-    #[arg(long)]
+    #[arg(long, env = "CYBERMESH_GENESIS")]
     genesis: String,
     /// Remember the ends of epochs in this file, and refuse what contradicts it.
     #[arg(long)]

@@ -47,6 +47,8 @@ fn after_the_demo_an_operator_makes_rules_and_judges_findings() {
     for part in ["  decisions  ", "  records    ", "records on Kafka, 0 lost", "export PATH="] {
         assert!(dev.printed.contains(part), "{}", dev.printed);
     }
+    // The genesis hash comes from CYBERMESH_GENESIS.
+    dev.expect("verify receipt event.cmr", "result", "verified");
     suggested_commands_have_an_answer(&dev);
     rules_are_made_and_lifted(&dev);
     mistakes_are_named(&dev);
@@ -75,15 +77,20 @@ fn rules_are_made_and_lifted(dev: &Dev) {
 
     // The attacker of the demo has an automatic rule.
     dev.expect("rule lift 203.0.113.66 --reason ours", "do", "rule allow");
-    dev.expect("rule allow 203.0.113.66 --reason ours", "result", "made");
-    dev.expect("rule deny 203.0.113.66 --priority 499 --reason weaker", "result", "made");
-    dev.expect("rule explain 203.0.113.66", "result", "is let through");
+    let allowed = dev.expect("rule allow 203.0.113.66 --reason ours", "result", "made");
+    assert!(allowed["overridden_by"].is_null(), "{allowed}");
+    dev.expect("rule deny 203.0.113.66 --priority 499 --reason weaker", "overridden_by", "allow ip");
+    dev.expect("rule explain 203.0.113.66", "result", "is let through for tenant acme");
+    dev.expect("rule explain 203.0.113.66 --tenant globex", "result", "is blocked");
     dev.expect("rule lift 203.0.113.66 --reason done", "do", "--action");
-    dev.expect("rule lift 203.0.113.66 --action allow --reason done", "result", "lifted: allow");
+    dev.expect("rule lift 203.0.113.66 --action allow --reason done", "still_in_force", "priority 499");
     dev.expect("rule explain 203.0.113.66", "result", "is blocked");
 }
 
 fn mistakes_are_named(dev: &Dev) {
+    dev.expect("rule explain 203.0.113.300", "error", "not a valid address");
+    dev.expect("event send endpoints.json", "do", "event sign");
+    dev.expect("event why 09db24380a14cc9e", "do", "64 hex digits");
     dev.expect("rule deny 127.0.0.1 --reason test", "result", "ended with rule.protected");
     dev.expect("rule deny 192.0.2.1 --reason test --ttl 31d", "error", "at most 30 days");
     dev.expect("rule deny 192.0.2.1 --reason=", "error", "reason");

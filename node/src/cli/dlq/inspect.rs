@@ -29,7 +29,10 @@ pub(in crate::cli) struct Inspect {
 pub(super) fn inspect(arguments: &Inspect) -> Result<Answer, Failure> {
     let cluster = arguments.nodes.find()?;
     let found = one(&arguments.letter, &arguments.brokers, &cluster)?;
-    let answer = facts(Answer::new(format!("not proven: {}", found.name())), &found);
+    let answer = facts(
+        Answer::new(format!("dead letter {}, as the broker has it (not proven)", found.name())),
+        &found,
+    );
     let answer = match &found.event {
         Some(event) => {
             let (id, told) = (event.id(), event.event());
