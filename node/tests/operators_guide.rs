@@ -29,6 +29,11 @@ fn the_guide_leads_from_init_to_a_fifth_validator() {
         .replace(":74", &format!(":{hundreds}"))
         .replace("--port 74", &format!("--port {hundreds}"))
         .replace("cybermesh init --join", "mkdir four; cp net/endpoints.json four; cybermesh init --join")
+        // The new epoch has usually certified nothing yet at this point.
+        .replace(
+            "gov submit node-5.gov",
+            "gov submit node-5.gov --node node-1; cybermesh validators --node node-1 >at-once",
+        )
         // The first proposal expires last, so that the state holds the two in another order than that of their heights.
         .replacen("--until 100000", "--until 200000", 1);
     let script = format!("trap 'kill $(jobs -p); wait' EXIT\n{blocks}{QUESTIONS}");
@@ -46,6 +51,8 @@ fn the_guide_leads_from_init_to_a_fifth_validator() {
         serde_json::from_slice(&fs::read(folder.path().join("trial").join(name)).unwrap()).unwrap()
     };
     assert!(json("five.json")["result"].as_str().unwrap().starts_with("5 of 5 nodes ready"));
+    let at_once = fs::read_to_string(folder.path().join("trial/at-once")).unwrap();
+    assert!(at_once.starts_with("5 validators"), "{at_once}");
     let four = json("four.json");
     assert!(four["result"].as_str().unwrap().starts_with("4 of 5 nodes ready"), "{four}");
     assert_eq!(four["nodes"][4]["node"], "node-5");

@@ -45,6 +45,9 @@ async fn ask_all(cluster: &Cluster) -> Vec<Told> {
     let ask = async |node| {
         let mut client = Client::connect(&cluster.channels, node, cluster.chain).await?;
         let (status, newest) = client.status().await?;
+        if let Some(newest) = &newest {
+            client.follow_past(newest).await?;
+        }
         let members = client.followed().committee().set.iter();
         let linked = |key: &[u8]| status.linked.iter().any(|linked| linked == key);
         let links = members.map(|one| (one.name.as_str().to_owned(), linked(&one.libp2p.0))).collect();
@@ -164,6 +167,7 @@ pub(super) fn validators(nodes: &Nodes) -> Result<Answer, Failure> {
     wait(async {
         let mut client = cluster.client().await?;
         let (decision, rows, _) = client.rows(keys::below(Space::Quarantines, None), 0).await?;
+        client.follow_past(&decision).await?;
         let committee = client.followed().committee();
         let quarantines = rows.iter().filter_map(|row| {
             decode::<ValidatorQuarantine>(row.key.as_slice(), row.value.as_ref()?.as_slice()).ok()

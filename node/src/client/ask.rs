@@ -291,6 +291,14 @@ impl Client {
         Ok(decision)
     }
 
+    /// Follows the handover of a proven decision that ends its epoch, so that the committee is the one that decides next.
+    pub async fn follow_past(&mut self, decision: &Decision) -> Result<(), AskError> {
+        if decision.ends_epoch() && self.followed.epoch() == decision.epoch {
+            self.follow().await?;
+        }
+        Ok(())
+    }
+
     async fn follow(&mut self) -> Result<(), AskError> {
         let from_epoch = self.followed.epoch().get();
         let answer = self.node.handovers(pb::HandoversRequest { from_epoch }).await;
