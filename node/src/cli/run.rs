@@ -173,7 +173,8 @@ async fn show(cluster: &mut LocalCluster, arguments: &Dev) -> Result<(), SetupEr
 /// What to try on the running cluster.
 fn invite(cluster: &LocalCluster) {
     println!("\nThe cluster goes on until Ctrl-C. In another shell:");
-    println!("  export CYBERMESH_HOME={}", cluster.folder.display());
+    let home = std::path::absolute(&cluster.folder).unwrap_or_else(|_| cluster.folder.clone());
+    println!("  export CYBERMESH_HOME={}", home.display());
     // `make demo` does not install the program.
     if let Ok(program) = std::env::current_exe()
         && let Some(folder) = program.parent()
