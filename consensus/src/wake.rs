@@ -37,7 +37,8 @@ impl Core {
     /// node's share of the bus only as blocks pass, so the dead node's views must not last as long as idle ones.
     ///
     /// Safety does not depend on timers. Liveness holds, because the short timer grows with each view without a decision, up to
-    /// the cap of the idle one. Only the leader or the network can make a leader silent, so no client can shorten its view this way.
+    /// the cap of the idle one. Heartbeats go straight to each validator, so only the leader or the network can make a leader
+    /// silent. The timer stays when heartbeats resume: an outage of three seconds can cost a leader one view.
     fn waits_for_silent_leader(&self) -> bool {
         if !self.unsettled {
             return false;

@@ -156,7 +156,7 @@ async fn two_that_dial_each_other_have_one_link_and_lose_nothing() {
 #[tokio::test]
 async fn kinds_that_are_gossiped_need_a_verdict_and_others_have_none() {
     let mut nodes = cluster(0..2).await;
-    for kind in [Kind::Heartbeat, Kind::Vote] {
+    for kind in [Kind::Proposal, Kind::Vote] {
         // Until the peer has said that it takes gossip, the message comes straight.
         let gossiped = loop {
             let unique = nodes[0].count("messages_total", &["out"]).to_le_bytes();

@@ -134,13 +134,14 @@ pub(super) fn behaviour(members: usize) -> Result<Gossip, NetError> {
 
 impl Hub {
     /// Gossips a message, and sends it straight to the members whom gossip does not reach: all of them when it has carried these
-    /// bytes before.
+    /// bytes before. Heartbeats always go straight, too: a validator can make a node drop gossip by relaying it first into a full
+    /// queue, and a leader without heartbeats loses its view.
     pub(super) fn publish(&mut self, kind: Kind, bytes: &Arc<[u8]>) {
         let published = self.gossip(kind, bytes);
         let now = Instant::now();
         for link in self.links.values().filter(|link| link.standing == Standing::Member) {
             let reached = published && link.takes.contains(&kind) && !self.is_doubted(&link.peer, now);
-            if !reached {
+            if !reached || kind == Kind::Heartbeat {
                 link.outbox.push(kind, bytes.clone());
             }
         }
