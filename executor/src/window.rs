@@ -42,6 +42,31 @@ pub fn is_used(view: &dyn View, kid: &Kid, stream: u32, seq: u64) -> Result<bool
     Ok(read::<Chunk>(view, &keys::chunk(kid, stream, chunk))?.is_some_and(|chunk| chunk.holds(place)))
 }
 
+/// Whether a place beyond the window moves it without a wait: half of the places that it would leave behind are used.
+/// `bitmap` reads a chunk. It is called only if all used places together could be so many, because an event far beyond the window
+/// may come again and again.
+pub fn moves_at_once(
+    stream: &Stream,
+    seq: u64,
+    mut bitmap: impl FnMut(u64) -> Result<Option<Chunk>, ViewError>,
+) -> Result<bool, ViewError> {
+    let (first, below_low) = split(stream.low);
+    let end = seq.saturating_sub(SPAN).div_ceil(CHUNK_PLACES);
+    let left = end.saturating_sub(first).saturating_mul(CHUNK_PLACES);
+    if stream.above.saturating_add(below_low).saturating_mul(2) < left {
+        return Ok(false);
+    }
+    let mut used = 0_u64;
+    for number in first..end.min(first.saturating_add(CHUNKS_MAX)) {
+        let mut chunk = bitmap(number)?.unwrap_or_else(|| Chunk::begun(0, 0));
+        if number == first {
+            chunk.fill(below_low);
+        }
+        used = used.saturating_add(chunk.used());
+    }
+    Ok(used.saturating_mul(2) >= left)
+}
+
 /// One stream at work.
 struct Window<'r, 'a> {
     run: &'r mut Run<'a>,
@@ -145,28 +170,13 @@ impl Window<'_, '_> {
         let new_start = seq.saturating_sub(SPAN).div_ceil(CHUNK_PLACES);
         let since = *self.stream.beyond_since_ms.get_or_insert(self.run.now_ms);
         let waited = self.run.now_ms >= since.saturating_add(self.run.numbers.gap_ms);
-        if !waited && !self.half_used(first, new_start)? {
+        let (state, key) = (&mut self.run.state, |chunk| keys::chunk(&self.kid, self.number, chunk));
+        if !waited && !moves_at_once(&self.stream, seq, |chunk| Ok(state.get(&key(chunk))?.cloned()))? {
             return Ok(false);
         }
         self.leave(first, new_start)?;
         self.move_to(start(new_start));
         Ok(true)
-    }
-
-    /// Whether half of the places of these chunks are used. Their bitmaps are read only if all used places together could be
-    /// so many: an event far beyond the window may come again and again, and uses no place.
-    fn half_used(&mut self, first: u64, end: u64) -> Result<bool, ViewError> {
-        let left = end.saturating_sub(first).saturating_mul(CHUNK_PLACES);
-        let at_most = self.stream.above.saturating_add(split(self.stream.low).1);
-        if at_most.saturating_mul(2) < left {
-            return Ok(false);
-        }
-        let mut used = 0_u64;
-        for number in first..end.min(first.saturating_add(CHUNKS_MAX)) {
-            let here = self.seen(number)?.map_or(0, |chunk| chunk.used());
-            used = used.saturating_add(here);
-        }
-        Ok(used.saturating_mul(2) >= left)
     }
 
     /// Closes the places of the chunks from `first` up to `end`.

@@ -105,12 +105,11 @@ impl Rig {
     /// A batch of a validator with one event of this producer, as a peer delivers it.
     pub(crate) fn batch(&self, author: usize, number: u64, producer: &Named) -> Arc<Verified<Batch>> {
         let event = events::signed(&events::anomaly(producer, number), producer);
-        self.batch_of(author, number, ItemKind::Event.item(event).unwrap())
+        self.batch_of(author, number, vec![ItemKind::Event.item(event).unwrap()])
     }
 
-    /// The same with one item.
-    pub(crate) fn batch_of(&self, author: usize, number: u64, item: Item) -> Arc<Verified<Batch>> {
-        let items = vec![item];
+    /// The same with these items.
+    pub(crate) fn batch_of(&self, author: usize, number: u64, items: Vec<Item>) -> Arc<Verified<Batch>> {
         let (place, committee) =
             (ValidatorIndex::new(author).unwrap(), self.wires.committees.present().unwrap());
         let header = BatchHeader {
@@ -119,7 +118,7 @@ impl Rig {
             epoch: committee.epoch,
             batch_seq: BatchSeq::new(number),
             reg: Height::ZERO,
-            count: Count::new(1),
+            count: Count::new(items.len() as u64),
             bytes: Batch::item_bytes(&items),
             root: Batch::root(&items),
         };

@@ -10,7 +10,7 @@ use cybermesh_executor::parameters::Parameters;
 use cybermesh_executor::rows::{
     Conduct, KeyRow, Recent, Redriven, STREAMS_MAX, Seen, Space, Stream, keys, read,
 };
-use cybermesh_executor::window::{SPAN, is_used};
+use cybermesh_executor::window::{SPAN, is_used, moves_at_once};
 use cybermesh_mempool::CheckedItem;
 use cybermesh_proto::agree::Item;
 use cybermesh_proto::message::pb::control::v1::redrive::Proof;
@@ -95,7 +95,9 @@ fn event_outcome(state: &StateReader, item: &CheckedItem) -> Result<Option<Code>
     };
     if place.seq >= stream.low.saturating_add(SPAN) {
         let is_early = time_ms(state, state.newest().height)? < next_try_ms(state, &item.id(), &stream)?;
-        return Ok(is_early.then_some(Code::EventBeyondSpan));
+        let bitmap = |chunk| read(state, &keys::chunk(&place.producer, place.stream, chunk));
+        let must_wait = is_early && !moves_at_once(&stream, place.seq, bitmap)?;
+        return Ok(must_wait.then_some(Code::EventBeyondSpan));
     }
     let is_new = place.seq > stream.top && place.seq >= stream.low;
     let used = !is_new && is_used(state, &place.producer, place.stream, place.seq)?;
@@ -158,9 +160,8 @@ mod tests {
     use crate::rig::Rig;
 
     fn decide(rig: &mut Rig, items: &[Item]) {
-        let batch = |(number, item): (u64, &Item)| rig.batch_of(1, number, item.clone());
-        let batches: Vec<_> = (1..).zip(items).map(batch).collect();
-        rig.apply_first_with(&Arc::default(), &batches);
+        let batch = rig.batch_of(1, 1, items.to_vec());
+        rig.apply_first_with(&Arc::default(), &[batch]);
     }
 
     fn checked(rig: &Rig, item: Item) -> CheckedItem {
@@ -201,6 +202,14 @@ mod tests {
         let gap_ms = Parameters::default().gap_ms;
         assert_eq!(next_try(Some(5)).unwrap(), 5 + gap_ms);
         assert_eq!(next_try(None).unwrap(), time_ms(state, Height::new(1)).unwrap() + gap_ms);
+    }
+
+    #[test]
+    fn an_event_beyond_the_window_is_admitted_again_once_half_of_the_first_chunk_is_used() {
+        let mut rig = Rig::new();
+        let events: Vec<_> = [SPAN + 1].into_iter().chain(2..=513).map(|seq| event(&rig, 0, seq)).collect();
+        decide(&mut rig, &events);
+        assert_eq!(answer(&rig, event(&rig, 0, SPAN + 1)), "admitted");
     }
 
     #[test]

@@ -89,7 +89,7 @@ impl Clerkship {
     /// finds the highest number that this node has used.
     fn keep_own(&mut self, batch: HeldBatch) {
         let mut expired = self.own_unordered.over(self.applied);
-        // A start is still taking up the items of these. They stay until pruning.
+        // A worker is still reading these after a start. They stay until pruning.
         expired.retain(|id| !self.is_under_way(id));
         self.own_unordered.put(&batch.batch().header);
         self.keep(batch, true);

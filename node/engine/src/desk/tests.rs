@@ -117,7 +117,7 @@ fn against_one_in_quarantine_no_further_evidence_is_packed() {
     let mut rig = Rig::new();
     let Desk::Evidence(evidence) = lie(&rig, 1) else { panic!("no evidence") };
     let item = ItemKind::Evidence.item(encode_canonical(&*evidence)).unwrap();
-    rig.apply_first_with(&Arc::default(), &[rig.batch_of(2, 1, item)]);
+    rig.apply_first_with(&Arc::default(), &[rig.batch_of(2, 1, vec![item])]);
     let mut desk = desk(&rig);
     desk.handle(lie(&rig, 2));
     assert_eq!(desk.pool.load().lanes.get(&Lane::Duty), None);
