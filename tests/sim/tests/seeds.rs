@@ -85,7 +85,7 @@ const PLANTED: &[(Fault, &str, u64, &str)] = &[
     (Fault::DutiesBehindEvents, "flood", 3, "duties-have-batches-of-their-own"),
     (Fault::ItemsReturnTwice, "byz-silent-crash", 3, "items-are-packed-once"),
     (Fault::OrderedForgotten, "calm", 3, "batches-are-ordered-once"),
-    (Fault::PlaceUsedAgain, "lossy", 5, "effects-happen-once"),
+    (Fault::PlaceUsedAgain, "twins-drawn", 5, "effects-happen-once"),
 ];
 
 #[test]
