@@ -34,7 +34,8 @@ async fn every_kind_arrives_at_its_full_length() {
     let mut nodes = cluster(0..2).await;
     let mut receiver = nodes.remove(1);
     let sender = nodes[0].links.clone();
-    for kind in Kind::ALL {
+    // The heartbeat comes last, because it can arrive twice.
+    for kind in Kind::ALL.iter().filter(|kind| **kind != Kind::Heartbeat).chain([&Kind::Heartbeat]) {
         let bytes = longest(*kind);
         sender.send(To::All, *kind, bytes.clone().into());
         let (from, arrived, content, _) = receiver.message().await;
