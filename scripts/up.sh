@@ -52,7 +52,7 @@ log() { compose logs --no-color "$1"; }
 
 case $1 in
     up)
-        [ -n "${BINARIES:-}" ] || announce "${program#"$CARGO_TARGET_DIR"/}" 12
+        [ -n "${BINARIES:-}" ] || announce "${program#"$CARGO_TARGET_DIR"/}" 14
         begin up
         need_docker
         [ ! -d "$net/kafka" ] || { echo "up: deploy/net is that of \`make up-local\`; remove it to begin anew" >&2; exit 1; }
