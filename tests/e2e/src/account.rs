@@ -62,10 +62,10 @@ impl Account {
         Ok(account)
     }
 
-    /// Events that have their outcome.
+    /// Events that have their outcome. A place can have several: each further event with its number ends with `event.seq_taken`.
     #[must_use]
     pub fn events(&self) -> usize {
-        self.ended.len()
+        self.ended.values().map(Vec::len).sum()
     }
 
     fn take(&mut self, leaf: &TxLeaf, time: Duration) -> Result<(), Fault> {
