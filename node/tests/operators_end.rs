@@ -11,6 +11,7 @@ use std::process::{Child, Command, Stdio};
 use common::Place;
 use cybermesh::home::ClusterPlan;
 use cybermesh::local::free_ports;
+use rustix::process::{Pid, Signal, kill_process};
 
 /// Starts the first of four nodes as `cybermesh dev` starts its own, and returns when it answers.
 fn started(place: &Place) -> Child {
@@ -51,7 +52,7 @@ fn alone(port: u16) -> Place {
 fn a_node_ends_when_asked_to_though_its_parent_lives() {
     let place = alone(9400);
     let mut child = started(&place);
-    assert!(Command::new("kill").args(["-TERM", &child.id().to_string()]).status().unwrap().success());
+    kill_process(Pid::from_child(&child), Signal::TERM).unwrap();
     // Its standard input stays open: only the signal tells it to end.
     let status = {
         let _input = child.stdin.take();
