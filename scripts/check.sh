@@ -30,7 +30,7 @@ get_deny() {
 step format cargo fmt --all --check
 step clippy cargo clippy --workspace --all-targets $LOCKED -- -D warnings
 step docs docs
-step house cargo test -p cybermesh-house $LOCKED -- --nocapture
+step house cargo test -p cybermesh-tidy $LOCKED -- --nocapture
 step 'verdict of the gate' bash scripts/gate-test.sh
 if promtool=$(command -v promtool) || promtool=$(bash scripts/prometheus.sh)/usr/bin/promtool; then
     step 'alert rules' "$promtool" test rules deploy/prometheus/rules.test.yml

@@ -60,7 +60,7 @@ fn a_library_with_one_home_is_used_nowhere_else() {
             }
         }
     }
-    none(&findings, "Go through the crate that has it (tests/house/src/homes.rs), or argue the table.");
+    none(&findings, "Go through the crate that has it (tests/tidy/src/homes.rs), or argue the table.");
 }
 
 #[test]

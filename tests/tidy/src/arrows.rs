@@ -61,7 +61,7 @@ const MAY_KNOW: &[(&str, &[&str])] = &[
     ("cybermesh-effects", &["cybermesh-proto", "cybermesh-executor"]),
     // The rig that kills stores drives them as a node would: with the core's codec of the safety record.
     ("cybermesh-crash", &["cybermesh-proto", "cybermesh-consensus", "cybermesh-executor", "cybermesh-state"]),
-    ("cybermesh-house", &[]),
+    ("cybermesh-tidy", &[]),
     ("cybermesh-world", &["cybermesh-proto", "cybermesh-verify", "cybermesh-keys"]),
     // Real processes: the binary with all that is in it, a client's eyes, and the disks of the rig above.
     (
@@ -93,7 +93,7 @@ fn a_crate_without_a_row_of_arrows_is_refused() {
             .filter(|(n, _)| !names.iter().any(|m| m == n))
             .map(|(n, _)| format!("{n} has a row, but is no member of the workspace")),
     );
-    none(&findings, "Write down in tests/house/src/arrows.rs what the crate may know.");
+    none(&findings, "Write down in tests/tidy/src/arrows.rs what the crate may know.");
 }
 
 #[test]
