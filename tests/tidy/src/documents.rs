@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use crate::tree::{files, none, root};
+use crate::tree::{assert_no_findings, files, root};
 
 /// A type of `proto`, and the words of `docs/wire.md` that its table or tuple follows.
 const LAYOUTS: &[(&str, &str)] = &[
@@ -63,10 +63,10 @@ fn sources() -> String {
         .collect()
 }
 
-/// Every text that stands between these two marks.
+/// Returns every piece of `text` between `open` and `close`.
 fn between<'a>(text: &'a str, open: &str, close: &str) -> Vec<&'a str> {
     let found: Vec<_> = text.split(open).skip(1).map(|rest| rest.split(close).next().unwrap()).collect();
-    assert!(!found.is_empty(), "`{open}` stands nowhere");
+    assert!(!found.is_empty(), "`{open}` was not found");
     found
 }
 
@@ -78,8 +78,8 @@ fn documented_fields(text: &str) -> usize {
         return rows.map(|row| row.split('|').nth(1).unwrap().split(',').count()).sum();
     }
     let (mut depth, mut fields) = (0, 1);
-    for letter in tuple.chars().take_while(|letter| *letter != '`') {
-        match letter {
+    for c in tuple.chars().take_while(|c| *c != '`') {
+        match c {
             '[' | '(' => depth += 1,
             ']' | ')' => depth -= 1,
             ',' if depth == 0 => fields += 1,
@@ -101,7 +101,7 @@ fn the_wire_page_gives_each_message_as_many_fields_as_its_type() {
             findings.push(format!("{name} has {fields} fields, the text behind {words} has {documented}"));
         }
     }
-    none(&findings, "Describe every field in docs/wire.md.");
+    assert_no_findings(&findings, "Describe every field in docs/wire.md.");
 }
 
 #[test]
@@ -114,7 +114,7 @@ fn the_wire_page_names_every_domain_and_message() {
     // The page defines a statement together with the message that signs it.
     let messages = names.iter().map(|name| format!("**{}**", name.trim_end_matches(" statement")));
     let missing: Vec<_> = domains.chain(messages).filter(|words| !page.contains(words)).collect();
-    none(&missing, "Define it in docs/wire.md.");
+    assert_no_findings(&missing, "Define it in docs/wire.md.");
 }
 
 #[test]
@@ -123,7 +123,7 @@ fn the_verifier_page_names_every_suite() {
     let suite = |path: &str| format!("`{}`", between(path, "vectors/", ".json")[0]);
     let paths = files("proto/vectors", ".json").into_iter().map(|file| file.path);
     let missing: Vec<_> = paths.filter(|path| !page.contains(&suite(path))).collect();
-    none(&missing, "Give it a step in docs/verify.md.");
+    assert_no_findings(&missing, "Give it a step in docs/verify.md.");
 }
 
 #[test]
@@ -132,7 +132,7 @@ fn the_worked_example_has_the_hashes_of_its_vector() {
     let steps = between(&vector, "[\"", "\"]").into_iter().map(|step| step.split_once("\",\"").unwrap());
     let lines = steps.map(|(name, hash)| format!("{name:15} {hash}"));
     let missing: Vec<_> = lines.filter(|line| !page.contains(line)).collect();
-    none(&missing, "Copy these lines into docs/verify.md.");
+    assert_no_findings(&missing, "Copy these lines into docs/verify.md.");
 }
 
 #[test]
@@ -141,5 +141,5 @@ fn the_index_lists_every_document_and_decision() {
     let paths = files("docs", ".md").into_iter().map(|file| file.path.replacen("docs/", "", 1));
     let missing: Vec<_> =
         paths.filter(|path| path != "README.md" && !index.contains(&format!("]({path}"))).collect();
-    none(&missing, "Link it in docs/README.md.");
+    assert_no_findings(&missing, "Link it in docs/README.md.");
 }

@@ -1,36 +1,22 @@
-//! The shape of the house, checked by reading its files.
+//! Lint tests for the repository itself.
 //!
-//! **Promises**: who may depend on whom, how long a file may grow, that each rule of consensus has its test
-//! and each test its rule, that links lead somewhere, that nothing planted for tests is in what ships, that
-//! no file knows the machine it was written on.
-//!
-//! **Refuses** with the file, the line and what to do about it.
-//!
-//! There is nothing here to call: every module is a set of tests over the checkout this crate lies in.
+//! Each module reads the files of the checkout and checks one property: the direction of dependencies and
+//! imports, the length of files, names and sentences, links, and the content of the shipped binary. A failed
+//! test lists every finding with its file and says how to mend it. The crate exports nothing.
 
-#[cfg(test)]
-mod arrows;
-#[cfg(test)]
-mod binaries;
-#[cfg(test)]
+#![cfg(test)]
+
+mod cycles;
+mod dependencies;
 mod documents;
-#[cfg(test)]
-mod homes;
-#[cfg(test)]
-mod ignored;
-#[cfg(test)]
+mod hygiene;
+mod lexer;
+mod libraries;
 mod links;
-#[cfg(test)]
 mod lints;
-#[cfg(test)]
 mod manifest;
-#[cfg(test)]
-mod places;
-#[cfg(test)]
+mod names;
 mod rules;
-#[cfg(test)]
+mod sentences;
 mod shipped;
-#[cfg(test)]
-mod sizes;
-#[cfg(test)]
 mod tree;

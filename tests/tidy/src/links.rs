@@ -1,6 +1,6 @@
-//! A document that points to nothing teaches distrust of all the others.
+//! Every link in a document leads to an existing file and heading.
 
-use crate::tree::{File, files, none, root};
+use crate::tree::{File, assert_no_findings, files, root};
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
@@ -32,7 +32,7 @@ fn prose(text: &str) -> impl Iterator<Item = (usize, &str)> {
     })
 }
 
-/// The line without what stands between backticks.
+/// Removes inline code from the line.
 fn without_code(line: &str) -> String {
     line.split('`').step_by(2).collect::<Vec<_>>().join("`")
 }
@@ -60,7 +60,7 @@ fn anchors(text: &str) -> BTreeSet<String> {
     found
 }
 
-/// What is wrong with a link, if it leads into this checkout.
+/// Returns the reason why a link is broken. External links are not checked.
 fn fault(document: &File, target: &str) -> Option<String> {
     if target.contains("://") || target.starts_with("mailto:") {
         return None;
@@ -89,7 +89,7 @@ fn a_dead_link_is_refused() {
             }
         }
     }
-    none(&findings, "Links are relative to the document that holds them.");
+    assert_no_findings(&findings, "Links are relative to the document that contains them.");
 }
 
 #[test]

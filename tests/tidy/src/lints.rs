@@ -1,14 +1,14 @@
-//! Lints bind every crate, and every copy of clippy's configuration says the same.
+//! The workspace lints apply to every crate, and every copy of clippy's configuration matches its source.
 
 use crate::manifest::members;
-use crate::tree::{none, root};
+use crate::tree::{assert_no_findings, root};
 use std::fs;
 use toml::{Table, Value};
 
 /// Crates whose result every replica must reproduce: they get the whole list of forbidden names.
-const WHOLE: &[&str] = &["proto", "consensus", "mempool", "executor"];
-/// Where the list without the deterministic part lies. Clippy takes the nearest file upwards, so
-/// `proto/keys`, which does I/O, needs its own below `proto`.
+const DETERMINISTIC: &[&str] = &["proto", "consensus", "mempool", "executor"];
+/// The folders that get the list without its deterministic part. Clippy uses the nearest file upwards, so
+/// `proto/keys`, which does I/O, needs a copy of its own below `proto`.
 const COMMON: &[&str] = &["", "proto/keys"];
 
 fn read(path: &str) -> String {
@@ -33,7 +33,7 @@ fn source(deterministic: bool) -> Table {
 #[test]
 fn a_copy_of_the_clippy_limits_that_differs_is_refused() {
     let mut findings = Vec::new();
-    for (folders, deterministic) in [(WHOLE, true), (COMMON, false)] {
+    for (folders, deterministic) in [(DETERMINISTIC, true), (COMMON, false)] {
         for folder in folders {
             let path = format!("{folder}/clippy.toml");
             let path = path.trim_start_matches('/');
@@ -42,18 +42,21 @@ fn a_copy_of_the_clippy_limits_that_differs_is_refused() {
             }
         }
     }
-    none(&findings, "Run: sh scripts/lints.sh");
+    assert_no_findings(&findings, "Run: sh scripts/lints.sh");
 }
 
 #[test]
 fn an_unknown_copy_of_the_clippy_limits_is_refused() {
-    let known: Vec<_> = WHOLE.iter().chain(COMMON).collect();
+    let known: Vec<_> = DETERMINISTIC.iter().chain(COMMON).collect();
     let findings: Vec<_> = crate::tree::files("", "clippy.toml")
         .into_iter()
         .map(|file| file.path)
         .filter(|path| !known.contains(&&path.trim_end_matches("clippy.toml").trim_end_matches('/')))
         .collect();
-    none(&findings, "The nearest file wins without merging: name it in scripts/lints.sh and in this list.");
+    assert_no_findings(
+        &findings,
+        "The nearest file wins without merging: name it in scripts/lints.sh and in this list.",
+    );
 }
 
 #[test]
@@ -74,5 +77,5 @@ fn a_crate_outside_the_common_lints_is_refused() {
         .filter(|m| m.manifest.get("lints").and_then(|l| l.get("workspace")) != Some(&Value::Boolean(true)))
         .map(|m| m.name)
         .collect();
-    none(&findings, "Add to its Cargo.toml: [lints] workspace = true");
+    assert_no_findings(&findings, "Add to its Cargo.toml: [lints] workspace = true");
 }

@@ -7,7 +7,7 @@ use toml::{Table, Value};
 /// One crate of the workspace.
 pub struct Member {
     pub name: String,
-    /// Its folder, from the root.
+    /// The crate's folder, relative to the workspace root.
     pub folder: String,
     pub manifest: Table,
 }
@@ -41,7 +41,7 @@ pub fn members() -> Vec<Member> {
 }
 
 impl Member {
-    /// Every dependency, those for one platform only included.
+    /// Returns every dependency, including platform-specific dependencies.
     pub fn dependencies(&self) -> Vec<Dependency> {
         let shared = workspace();
         let platforms = self.manifest.get("target").and_then(Value::as_table);
@@ -57,8 +57,8 @@ impl Member {
         found
     }
 
-    /// Whether it is one of the test rooms.
-    pub fn is_test_room(&self) -> bool {
+    /// Returns true for a crate below `tests/`.
+    pub fn is_test_crate(&self) -> bool {
         self.folder.starts_with("tests/")
     }
 }

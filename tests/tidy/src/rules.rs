@@ -1,10 +1,10 @@
-//! Each rule of consensus stands in the code once more than in words: a comment `// R4` where it is enforced,
-//! and a test `r4_…` that fails without it. A rule without a test is a wish, a test without a rule is lost.
+//! Each consensus rule has a marker such as `// R4` where the code enforces it, and a test named `r4_…`. This
+//! lint refuses a marker without a test and a test without a marker.
 
-use crate::tree::{File, files, none};
+use crate::tree::{File, assert_no_findings, files};
 use std::collections::BTreeMap;
 
-/// Rule number, and where it was seen first.
+/// Maps a rule number to the file and line of its first occurrence.
 type Seen = BTreeMap<u32, String>;
 
 /// Rules that a comment of this line names: `// R4`, `// R4, R5: why`. Doc comments explain and do not mark.
@@ -15,9 +15,9 @@ fn marked(line: &str) -> Vec<u32> {
     line[at + 3..].split(", ").map_while(|word| number(word, 'R')).collect()
 }
 
-/// `R4` or `R4: why`, but not `R4b` or `Rust`.
-fn number(word: &str, letter: char) -> Option<u32> {
-    let digits: String = word.strip_prefix(letter)?.chars().take_while(char::is_ascii_digit).collect();
+/// Parses `R4` or `R4: why`, but not `R4b` or `Rust`.
+fn number(word: &str, prefix: char) -> Option<u32> {
+    let digits: String = word.strip_prefix(prefix)?.chars().take_while(char::is_ascii_digit).collect();
     let after = word[1 + digits.len()..].chars().next();
     if after.is_some_and(|c| c.is_alphanumeric() || c == '_') { None } else { digits.parse().ok() }
 }
@@ -68,12 +68,15 @@ fn missing(from: &Seen, to: &Seen, what: &str) -> Vec<String> {
 
 #[test]
 fn a_rule_without_a_test_of_its_name_is_refused() {
-    none(&missing(&markers(), &tests(), "has no test r<n>_…"), "Write the test that fails without the rule.");
+    assert_no_findings(
+        &missing(&markers(), &tests(), "has no test r<n>_…"),
+        "Write the test that fails without the rule.",
+    );
 }
 
 #[test]
 fn a_rule_test_without_its_rule_is_refused() {
-    none(
+    assert_no_findings(
         &missing(&tests(), &markers(), "is tested, but no `// R<n>` marks it"),
         "Mark the arm or predicate.",
     );

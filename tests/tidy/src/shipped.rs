@@ -1,7 +1,7 @@
-//! What is in the binary that ships, as cargo resolves it for `-p cybermesh` alone: in a build of the whole
-//! workspace the features of all crates are united, and that is not what ships.
+//! The shipped binary contains no test code. The lint resolves `-p cybermesh` alone, because a build of the
+//! whole workspace unifies the features of all crates.
 
-use crate::tree::{none, root};
+use crate::tree::{assert_no_findings, root};
 use std::process::Command;
 
 /// The feature behind which every planted fault lives.
@@ -17,7 +17,7 @@ pub struct Package {
 pub fn packages(crate_name: &str, edges: &[&str]) -> Vec<Package> {
     let output = Command::new(std::env::var_os("CARGO").unwrap_or("cargo".into()))
         .current_dir(root())
-        // What the lock file says, from what the build of this test has downloaded already.
+        // The build of this test has already downloaded every package of the lock file.
         .args(["tree", "--locked", "--offline", "--prefix", "none", "--format", "{p}|{f}"])
         .args(["-p", crate_name, "-e", &edges.join(",")])
         .output()
@@ -46,7 +46,7 @@ fn no_planted_fault_is_in_the_shipped_binary() {
         .filter(|p| p.features.iter().any(|f| f == PLANTED))
         .map(|p| format!("{} is built with {PLANTED}", p.name))
         .collect();
-    none(&findings, "Only tests/sim and the binary of tests/e2e may ask for that feature.");
+    assert_no_findings(&findings, "Only tests/sim and the binary of tests/e2e may ask for that feature.");
 }
 
 #[test]
@@ -56,5 +56,5 @@ fn no_unmaintained_oracle_is_in_the_shipped_binary() {
         .filter(|p| p.name.starts_with("pqcrypto"))
         .map(|p| format!("{} is linked", p.name))
         .collect();
-    none(&findings, "It serves tests only, as a dev-dependency.");
+    assert_no_findings(&findings, "Use this library only as a dev-dependency.");
 }

@@ -1,13 +1,13 @@
-//! The checkout as a list of text files, and how a check reports what it found.
+//! Reads the text files of the checkout, and reports the findings of a lint.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Folders that hold nothing we wrote.
+/// The folders that contain only generated or third-party files.
 const SKIPPED: &[&str] = &[".git", ".venv", "__pycache__", "node_modules", "target"];
 
-/// Generated for one machine and ignored by git: the homes of `make up`, and the place of RocksDB from `make setup`.
-const MADE: &[&str] = &["deploy/net", ".cargo/rocksdb.toml"];
+/// The paths that `make up` and `make setup` generate, and that git ignores.
+const GENERATED: &[&str] = &["deploy/net", ".cargo/rocksdb.toml"];
 
 /// The folder of the workspace.
 pub fn root() -> PathBuf {
@@ -35,12 +35,12 @@ pub fn files(folder: &str, ending: &str) -> Vec<File> {
     paths
         .into_iter()
         .filter(|path| path.to_string_lossy().ends_with(ending))
-        // What is not UTF-8 is a binary, and refused elsewhere.
+        // A file that is not UTF-8 counts as binary, and `hygiene` refuses it.
         .filter_map(|path| Some(File { text: fs::read_to_string(&path).ok()?, path: from_root(&path) }))
         .collect()
 }
 
-/// Files that are no text.
+/// Returns the files that are not UTF-8.
 pub fn binaries() -> Vec<String> {
     let mut paths = Vec::new();
     walk(&root(), &mut paths);
@@ -53,7 +53,7 @@ fn walk(folder: &Path, paths: &mut Vec<PathBuf>) {
         let entry = entry.unwrap();
         let name = entry.file_name();
         let kind = entry.file_type().unwrap();
-        if MADE.iter().any(|made| entry.path().ends_with(made)) {
+        if GENERATED.iter().any(|made| entry.path().ends_with(made)) {
             continue;
         }
         if kind.is_dir() && !SKIPPED.iter().any(|s| name == *s) {
@@ -68,8 +68,8 @@ fn from_root(path: &Path) -> String {
     path.strip_prefix(root()).unwrap().to_string_lossy().replace('\\', "/")
 }
 
-/// Fails with every finding, because one at a time makes a long evening.
-pub fn none(findings: &[String], advice: &str) {
+/// Fails the test if there are findings, and prints all of them with the advice.
+pub fn assert_no_findings(findings: &[String], advice: &str) {
     assert!(findings.is_empty(), "\n  {}\n{advice}\n", findings.join("\n  "));
 }
 

@@ -1,23 +1,23 @@
-//! Which crate may know which. Arrows point down only: a crate may use those above it in this list. One that
-//! wants to look the other way states a trait, and the crate below fills it.
+//! Dependencies between our crates go one way: a crate may use only crates above it in the list below. A
+//! crate that needs the other direction defines a trait, and the dependent crate implements it.
 
 use crate::manifest::{Kind, members};
-use crate::tree::none;
+use crate::tree::assert_no_findings;
 
-/// Crate, and what it may know of ours.
-const MAY_KNOW: &[(&str, &[&str])] = &[
+/// Each crate, with the crates of this workspace that it may depend on.
+const ALLOWED: &[(&str, &[&str])] = &[
     ("cybermesh-proto", &[]),
     ("cybermesh-verify", &["cybermesh-proto"]),
     ("cybermesh-keys", &["cybermesh-proto"]),
     ("cybermesh-consensus", &["cybermesh-proto"]),
     ("cybermesh-mempool", &["cybermesh-proto"]),
     ("cybermesh-executor", &["cybermesh-proto"]),
-    // The read view's trait lives in the executor, the admission trait in the mempool.
+    // The executor defines the trait for reading state, and the mempool the trait for admission.
     ("cybermesh-state", &["cybermesh-proto", "cybermesh-executor"]),
     ("cybermesh-ingest", &["cybermesh-proto", "cybermesh-verify", "cybermesh-mempool"]),
-    // libp2p behind bytes: it proves who a peer is, and judges no message.
+    // The network authenticates peers and carries bytes. The engine verifies the messages.
     ("cybermesh-net", &["cybermesh-proto", "cybermesh-keys"]),
-    // Peers reach it through a trait that the binary fills.
+    // The engine reaches peers through a trait.
     (
         "cybermesh-engine",
         &[
@@ -44,7 +44,7 @@ const MAY_KNOW: &[(&str, &[&str])] = &[
             "cybermesh-ingest",
         ],
     ),
-    // The simulator drives the pure rooms: what it cannot enumerate must not be in its build.
+    // The simulator drives only pure crates, because it must control every source of nondeterminism.
     (
         "cybermesh-sim",
         &[
@@ -55,15 +55,15 @@ const MAY_KNOW: &[(&str, &[&str])] = &[
             "cybermesh-executor",
         ],
     ),
-    // The model checker explores the core as it is, and nothing around it.
+    // The model checker explores the consensus core alone.
     ("cybermesh-model", &["cybermesh-proto", "cybermesh-consensus"]),
-    // The small world of the executor, for its tests and for those of the rooms that keep its state.
+    // The test chain of the executor also serves the tests of the stores.
     ("cybermesh-effects", &["cybermesh-proto", "cybermesh-executor"]),
-    // The rig that kills stores drives them as a node would: with the core's codec of the safety record.
+    // The crash tests encode the safety record with the codec of the consensus core, as a node does.
     ("cybermesh-crash", &["cybermesh-proto", "cybermesh-consensus", "cybermesh-executor", "cybermesh-state"]),
     ("cybermesh-tidy", &[]),
     ("cybermesh-world", &["cybermesh-proto", "cybermesh-verify", "cybermesh-keys"]),
-    // Real processes: the binary with all that is in it, a client's eyes, and the disks of the rig above.
+    // End-to-end tests run the binary, act as its clients, and use the disks of the crash tests.
     (
         "cybermesh-e2e",
         &[
@@ -79,48 +79,54 @@ const MAY_KNOW: &[(&str, &[&str])] = &[
 ];
 
 fn row(name: &str) -> Option<&'static [&'static str]> {
-    MAY_KNOW.iter().find(|(n, _)| *n == name).map(|(_, known)| *known)
+    ALLOWED.iter().find(|(n, _)| *n == name).map(|(_, known)| *known)
 }
 
 #[test]
-fn a_crate_without_a_row_of_arrows_is_refused() {
+fn every_crate_is_listed() {
     let names: Vec<_> = members().into_iter().map(|m| m.name).collect();
     let mut findings: Vec<_> =
         names.iter().filter(|n| row(n).is_none()).map(|n| format!("{n} has no row")).collect();
     findings.extend(
-        MAY_KNOW
+        ALLOWED
             .iter()
             .filter(|(n, _)| !names.iter().any(|m| m == n))
             .map(|(n, _)| format!("{n} has a row, but is no member of the workspace")),
     );
-    none(&findings, "Write down in tests/tidy/src/arrows.rs what the crate may know.");
+    assert_no_findings(
+        &findings,
+        "List the crate and its allowed dependencies in tests/tidy/src/dependencies.rs.",
+    );
 }
 
 #[test]
-fn the_list_of_arrows_points_down_only() {
-    let place = |name: &str| MAY_KNOW.iter().position(|(n, _)| *n == name);
-    for (i, (name, known)) in MAY_KNOW.iter().enumerate() {
+fn crates_are_listed_after_their_dependencies() {
+    let position = |name: &str| ALLOWED.iter().position(|(n, _)| *n == name);
+    for (i, (name, known)) in ALLOWED.iter().enumerate() {
         for other in *known {
-            assert!(place(other).is_some_and(|j| j < i), "{name} may know {other}, which is not above it");
+            assert!(
+                position(other).is_some_and(|j| j < i),
+                "{name} may depend on {other}, which is not above it in the list"
+            );
         }
     }
 }
 
 #[test]
-fn no_crate_knows_one_it_may_not() {
+fn every_dependency_is_allowed() {
     let mut findings = Vec::new();
     for member in members() {
         let allowed = row(&member.name).unwrap_or_default();
         for dependency in member.dependencies() {
             let ours = row(&dependency.package).is_some();
-            // Tests may look anywhere: a dev-dependency is in nobody's build but its own.
+            // Tests may use any crate, because a dev-dependency reaches no other build.
             if ours && dependency.kind != Kind::Dev && !allowed.contains(&dependency.package.as_str()) {
-                findings.push(format!("{} knows {}", member.name, dependency.package));
+                findings.push(format!("{} depends on {}", member.name, dependency.package));
             }
         }
     }
-    none(
+    assert_no_findings(
         &findings,
-        "The lower crate states a trait, the upper one fills it; or the table of arrows changes.",
+        "Define a trait in the lower crate, or change the list in tests/tidy/src/dependencies.rs.",
     );
 }

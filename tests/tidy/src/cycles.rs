@@ -1,0 +1,232 @@
+//! Imports between the Rust files of a crate go one way.
+//!
+//! A file imports another file if it names one of its items, in a `use` or in a path. An item that arrives
+//! through a re-export counts for the file that defines it. Two kinds of imports do not count: those of a
+//! parent from its own modules, and those of an inline `mod tests`.
+
+use crate::lexer::{is_word_char, lex};
+use crate::tree::{File, assert_no_findings, files};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+/// Re-exports followed for one path. The limit ends glob imports that refer to each other.
+const MAX_REEXPORTS: usize = 6;
+
+/// The segments of a path such as `crate::store::Head`.
+type Path<'a> = Vec<&'a str>;
+
+/// For each module, the modules that it imports, each with one of the imported names.
+type Graph<'a> = BTreeMap<&'a str, BTreeMap<&'a str, &'a str>>;
+
+#[derive(Default)]
+struct Module<'a> {
+    is_crate_root: bool,
+    paths: Vec<Path<'a>>,
+    /// The names that `use` binds. A glob import has the name `*`.
+    bindings: Vec<(&'a str, Path<'a>)>,
+    definitions: BTreeSet<&'a str>,
+}
+
+impl<'a> Module<'a> {
+    fn parse(file: &'a File) -> Self {
+        let is_crate_root = file.path.ends_with("/lib.rs") || file.path.ends_with("/main.rs");
+        let mut module = Self { is_crate_root, ..Self::default() };
+        let tokens = lex(&file.text).tokens;
+        let mut rest = tokens.as_slice();
+        loop {
+            rest = match rest {
+                [] => return module,
+                ["mod", "tests", "{", body @ ..] => after_block(body),
+                ["use", tree @ ..] => module.parse_tree(tree, Vec::new(), true),
+                ["struct" | "enum" | "trait" | "type" | "fn" | "const" | "static", name, ..] => {
+                    module.definitions.insert(name);
+                    &rest[1..]
+                }
+                [name, "::", ..] if name.starts_with(is_word_char) => {
+                    module.parse_tree(rest, Vec::new(), false)
+                }
+                [_, tail @ ..] => tail,
+            }
+        }
+    }
+
+    /// Records a path or a tree of paths such as `a::{b, c as d}`, and returns the tokens after it.
+    fn parse_tree<'t>(&mut self, tokens: &'t [&'a str], mut path: Path<'a>, binds: bool) -> &'t [&'a str] {
+        let (last, name, rest) = match tokens {
+            [] => return tokens,
+            ["{", group @ ..] => {
+                let mut rest = group;
+                loop {
+                    rest = match rest {
+                        [] => return rest,
+                        ["}", after @ ..] => return after,
+                        [",", next @ ..] => next,
+                        _ => self.parse_tree(rest, path.clone(), binds),
+                    }
+                }
+            }
+            [segment, "::", rest @ ..] => {
+                path.push(segment);
+                return self.parse_tree(rest, path, binds);
+            }
+            [last, "as", alias, rest @ ..] if binds => (*last, *alias, rest),
+            ["self", rest @ ..] => ("self", path.last().copied().unwrap_or_default(), rest),
+            [last, rest @ ..] => (*last, *last, rest),
+        };
+        if last != "*" {
+            path.push(last);
+        }
+        if binds {
+            self.bindings.push((name, path.clone()));
+        }
+        self.paths.push(path);
+        rest
+    }
+}
+
+/// Returns the tokens after the brace that closes the current block.
+fn after_block<'t, 'a>(mut tokens: &'t [&'a str]) -> &'t [&'a str] {
+    loop {
+        tokens = match tokens {
+            [] => return tokens,
+            ["}", rest @ ..] => return rest,
+            ["{", rest @ ..] => after_block(rest),
+            [_, rest @ ..] => rest,
+        }
+    }
+}
+
+fn parent(module: &str) -> Option<&str> {
+    module.rsplit_once('/').map(|(parent, _)| parent)
+}
+
+/// All modules, by the path of their file without `.rs`, `/mod.rs` or `/lib.rs`.
+struct Modules<'a>(BTreeMap<&'a str, Module<'a>>);
+
+impl<'a> Modules<'a> {
+    fn parse(files: &'a [File]) -> Self {
+        let mut modules = BTreeMap::new();
+        for file in files {
+            let endings = ["/lib.rs", "/main.rs", "/mod.rs", ".rs"];
+            let name = endings.iter().find_map(|ending| file.path.strip_suffix(ending)).unwrap();
+            // Files come sorted, so a `lib.rs` wins over the `main.rs` beside it.
+            modules.entry(name).or_insert_with(|| Module::parse(file));
+        }
+        Self(modules)
+    }
+
+    /// Returns the folder that `crate::` means. For shared code of integration tests, that is `tests`.
+    fn crate_root(&self, module: &'a str) -> Option<&'a str> {
+        match self.0.get(module) {
+            Some(found) if !found.is_crate_root => self.crate_root(parent(module)?),
+            _ => Some(module),
+        }
+    }
+
+    /// Returns the module that defines the item at `path`, as seen from the module `from`.
+    fn resolve(&self, from: &'a str, path: &[&'a str], reexports: usize) -> Option<&'a str> {
+        let (name, rest) = match path {
+            [] => return Some(from),
+            ["crate", rest @ ..] => return self.resolve(self.crate_root(from)?, rest, reexports),
+            ["super", rest @ ..] => return self.resolve(parent(from)?, rest, reexports),
+            ["self", rest @ ..] => return self.resolve(from, rest, reexports),
+            [name, rest @ ..] => (name, rest),
+        };
+        if let Some((child, _)) = self.0.get_key_value(format!("{from}/{name}").as_str()) {
+            // An item that a macro defines has no visible definition.
+            return self.resolve(child, rest, reexports).or(Some(child));
+        }
+        let module = self.0.get(from)?;
+        let follow = |target: &[&'a str], tail| {
+            self.resolve(from, &[target, tail].concat(), reexports.checked_sub(1)?)
+        };
+        if let Some((_, target)) = module.bindings.iter().find(|(bound, _)| bound == name) {
+            return follow(target, rest);
+        }
+        if module.definitions.contains(name) {
+            return Some(from);
+        }
+        let globs =
+            module.bindings.iter().filter(|(bound, target)| *bound == "*" && target.first() != Some(name));
+        let item = path.last()?;
+        globs.filter_map(|(_, target)| follow(target, path)).find(|found| {
+            self.0
+                .get(found)
+                .is_some_and(|module| module.definitions.contains(name) || module.definitions.contains(item))
+        })
+    }
+
+    fn graph(&self) -> Graph<'a> {
+        let mut graph = Graph::new();
+        for (from, module) in &self.0 {
+            for path in &module.paths {
+                let Some(to) = self.resolve(from, path, MAX_REEXPORTS) else { continue };
+                if to != *from && !to.starts_with(&format!("{from}/")) {
+                    graph.entry(from).or_default().entry(to).or_insert(path[path.len() - 1]);
+                }
+            }
+        }
+        graph
+    }
+}
+
+/// Describes the shortest chain of imports from `start` back to `start`.
+fn cycle_through(graph: &Graph, start: &str) -> Option<String> {
+    let mut visited = BTreeSet::new();
+    let mut queue = VecDeque::from([(start, start.to_owned())]);
+    while let Some((module, chain)) = queue.pop_front() {
+        for (next, item) in graph.get(module).into_iter().flatten() {
+            let chain = format!("{chain} -> {next} ({item})");
+            if *next == start {
+                return Some(chain);
+            }
+            if visited.insert(next) {
+                queue.push_back((next, chain));
+            }
+        }
+    }
+    None
+}
+
+/// Returns one cycle for each file that is part of a cycle.
+fn cycles(files: &[File]) -> Vec<String> {
+    let graph = Modules::parse(files).graph();
+    graph.keys().filter_map(|module| cycle_through(&graph, module)).collect()
+}
+
+#[test]
+fn no_files_import_each_other() {
+    assert_no_findings(
+        &cycles(&files("", ".rs")),
+        "Move the shared items into a file that imports none of these files.",
+    );
+}
+
+/// Counts the files in cycles, in a crate where `a` imports `b` and `b` has the given text.
+fn files_in_cycles(b: &str) -> usize {
+    let sources = [
+        ("src/a.rs", "use crate::b::B; pub struct A; pub fn make() {}"),
+        ("src/b.rs", b),
+        ("src/c.rs", "pub struct C(crate::A);"),
+        ("src/lib.rs", "pub use a::{A as Alias, *}; pub struct Root(b::B);"),
+    ];
+    cycles(&sources.map(|(path, text)| File { path: path.to_owned(), text: text.to_owned() })).len()
+}
+
+#[test]
+fn cycle_is_found_in_every_form_of_import() {
+    for b in
+        ["use crate::a::A;", "use super::{Root, a::{self}};", "use crate::Alias;", "fn f() { crate::make() }"]
+    {
+        assert_eq!(files_in_cycles(b), 2, "{b}");
+    }
+    assert_eq!(files_in_cycles("use crate::c::C;"), 3);
+}
+
+#[test]
+fn parents_unit_tests_and_comments_make_no_cycle() {
+    for b in
+        ["use crate::Root;", "mod tests { fn f() {} use crate::A; }", "/// [`crate::A`]", "use other::a::A;"]
+    {
+        assert_eq!(files_in_cycles(b), 0, "{b}");
+    }
+}
