@@ -6,7 +6,7 @@ announce debug/cybermesh 7
 begin demo program
 
 # Only the program is built, without the crates and features that tests need.
-cargo build -p cybermesh $LOCKED && "$CARGO_TARGET_DIR/debug/cybermesh" dev --tour ${DEMO_EXIT:+--exit}
+cargo build -p cybermesh $LOCKED && "$CARGO_TARGET_DIR/debug/cybermesh" dev --demo ${DEMO_EXIT:+--exit}
 code=$?
 [ "$code" = 0 ] || echo "result: fail demo (exit code $code)"
 exit "$code"

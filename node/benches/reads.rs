@@ -99,7 +99,7 @@ async fn ask(node: &Node, events: u64, cases: u64) {
         let subject = Subject::read("ip", &address(scattered(question) % events)).unwrap();
         let key = keys::subject(&subject);
         let begin = Instant::now();
-        client.calls().row(pb::RowRequest { key: key.clone(), height: 0 }).await.unwrap();
+        client.raw().row(pb::RowRequest { key: key.clone(), height: 0 }).await.unwrap();
         told.push(begin.elapsed());
         let begin = Instant::now();
         client.row(key, 0).await.unwrap();

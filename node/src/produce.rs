@@ -20,14 +20,14 @@ pub(crate) const DEMO_STREAM: u32 = u32::MAX - 2;
 
 /// With which keys a producer signs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
-pub enum Halves {
+pub enum SignatureMode {
     /// Ed25519 alone, for producers that owe no more.
     Ed25519,
     /// Ed25519 and ML-DSA.
     Hybrid,
 }
 
-impl Halves {
+impl SignatureMode {
     /// What is owed by a producer who signs like this.
     #[must_use]
     pub const fn demand(self) -> Demand {
@@ -49,14 +49,20 @@ pub struct Producer {
     /// The next number of the stream that its events name.
     pub seq: u64,
     /// What it signs with.
-    pub halves: Halves,
+    pub signature_mode: SignatureMode,
 }
 
 impl Producer {
     /// A producer that has said nothing yet.
     #[must_use]
     pub fn new(keys: KeySet, network: &str, tenant: &str) -> Self {
-        Self { keys, network: network.to_owned(), tenant: tenant.to_owned(), seq: 1, halves: Halves::Hybrid }
+        Self {
+            keys,
+            network: network.to_owned(),
+            tenant: tenant.to_owned(),
+            seq: 1,
+            signature_mode: SignatureMode::Hybrid,
+        }
     }
 
     /// The bytes of this event as sent: with network, tenant, producer, number and content hash of its own, and signed.
@@ -74,9 +80,11 @@ impl Producer {
         self.seq = self.seq.saturating_add(1);
         let bytes = event.encode_to_vec();
         let message = event_signing_bytes(&bytes);
-        let halves = match self.halves {
-            Halves::Hybrid => self.keys.sign(&message)?,
-            Halves::Ed25519 => vec![(Algorithm::Ed25519, self.keys.sign_half(Algorithm::Ed25519, &message)?)],
+        let halves = match self.signature_mode {
+            SignatureMode::Hybrid => self.keys.sign(&message)?,
+            SignatureMode::Ed25519 => {
+                vec![(Algorithm::Ed25519, self.keys.sign_half(Algorithm::Ed25519, &message)?)]
+            }
         };
         Ok(SignedEvent::assemble(bytes, signature_list(kid, halves)))
     }

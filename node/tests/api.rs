@@ -6,7 +6,7 @@ mod served;
 use std::time::Duration;
 
 use cybermesh::api::pb;
-use cybermesh::client::{AskError, Channels, Client, Endpoint, send};
+use cybermesh::client::{Channels, Client, ClientError, Endpoint, send};
 use cybermesh_engine::{Standing, Submitter};
 use cybermesh_executor::rows::{RuleRow, Space, Verb, decode, keys};
 use cybermesh_executor::subject::Subject;
@@ -28,9 +28,9 @@ async fn client(endpoint: &Endpoint, chain: ChainId) -> Client {
     Client::connect(&Channels::default(), endpoint, chain).await.unwrap()
 }
 
-fn refused<T>(result: Result<T, AskError>) -> Code {
+fn refused<T>(result: Result<T, ClientError>) -> Code {
     match result {
-        Err(AskError::Refused { refusal, .. }) => refusal.code,
+        Err(ClientError::Refused { refusal, .. }) => refusal.code,
         Err(other) => panic!("{other}"),
         Ok(_) => panic!("was answered"),
     }
@@ -80,7 +80,7 @@ async fn a_rule_about_an_address_names_the_event_it_rests_on() {
     assert_eq!((rule.verb, rule.rests_on.to_vec()), (Verb::Deny, vec![event.identity().unwrap()]));
     assert!(client.rules(&subject("203.0.113.8")).await.unwrap().1.is_empty());
     let none = pb::RulesRequest { kind: "ip".into(), value: "no address".into(), ..Default::default() };
-    assert_eq!(client.calls().rules(none).await.unwrap_err().code(), tonic::Code::InvalidArgument);
+    assert_eq!(client.raw().rules(none).await.unwrap_err().code(), tonic::Code::InvalidArgument);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -174,7 +174,7 @@ async fn a_load_is_told_what_became_of_each_event() {
         .map(|events| pb::LoadRequest { events: events.to_vec() })
         .chain([pb::LoadRequest { events: vec![b"no event".to_vec()] }])
         .collect();
-    let mut answers = client.calls().load(tokio_stream::iter(requests)).await.unwrap().into_inner();
+    let mut answers = client.raw().load(tokio_stream::iter(requests)).await.unwrap().into_inner();
     let (mut applied, mut highest, mut certified, mut refused) = (Vec::new(), 0, 0, Vec::new());
     while let Some(reply) = answers.message().await.unwrap() {
         for block in reply.applied {
@@ -197,7 +197,7 @@ async fn a_load_that_is_not_read_to_its_end_says_so() {
     let mut client = client(&endpoint, node.chain_id()).await;
     let mut load = async |events| {
         let requests = tokio_stream::iter([pb::LoadRequest { events }]);
-        let mut answers = client.calls().load(requests).await.unwrap().into_inner();
+        let mut answers = client.raw().load(requests).await.unwrap().into_inner();
         timeout(SOON, answers.message()).await.unwrap().unwrap_err().code()
     };
     assert_eq!(load(vec![Vec::new(); 8193]).await, tonic::Code::InvalidArgument, "too many events");
@@ -216,7 +216,7 @@ async fn loads_with_unread_answers_hold_up_no_other_client_and_not_the_bus() {
     for _ in 0..16 {
         let requests = vec![pb::LoadRequest { events: vec![vec![0]; 8192] }; 4];
         // The node may close this connection for the memory that it holds.
-        unread.push(deaf.calls().load(tokio_stream::iter(requests)).await);
+        unread.push(deaf.raw().load(tokio_stream::iter(requests)).await);
     }
     for pair in events.chunks(2) {
         timeout(SOON, honest.submit(&pair[0])).await.unwrap().unwrap();
@@ -252,7 +252,7 @@ async fn decisions_come_without_gap_and_each_names_the_one_before() {
     let (endpoint, stop) = open(node.door.clone()).await;
     let mut client = client(&endpoint, node.chain_id()).await;
     let request = pb::DecisionsRequest { from_height: 1 };
-    let mut answers = client.calls().decisions(request).await.unwrap().into_inner();
+    let mut answers = client.raw().decisions(request).await.unwrap().into_inner();
     let mut previous = DecisionHash(node.chain_id().0);
     for expected in [3, 1] {
         let reply = answers.next().await.unwrap().unwrap();
@@ -294,8 +294,8 @@ async fn what_is_beyond_a_limit_is_refused_or_cut() {
     assert_eq!(client.block(0, 0, 1000).await.unwrap().items.len(), 100);
     assert_eq!(client.block(0, 140, 100).await.unwrap().items.len(), 10);
     let large = pb::SubmitRequest { item: Some(pb::submit_request::Item::Event(vec![0; 5 * 1024 * 1024])) };
-    assert_eq!(client.calls().submit(large).await.unwrap_err().code(), tonic::Code::OutOfRange);
-    let empty = client.calls().submit(pb::SubmitRequest { item: None }).await.unwrap_err();
+    assert_eq!(client.raw().submit(large).await.unwrap_err().code(), tonic::Code::OutOfRange);
+    let empty = client.raw().submit(pb::SubmitRequest { item: None }).await.unwrap_err();
     assert_eq!(empty.code(), tonic::Code::InvalidArgument);
     let unknown = ItemId(node.chain_id().0);
     assert!(client.item(unknown, 0).await.unwrap().is_none());

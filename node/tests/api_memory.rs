@@ -33,7 +33,7 @@ async fn attack(node: &Node, connections: usize, method: &str, request: Bytes) {
     let (endpoint, _stop) = open(node.door.clone()).await;
     let mut honest = Client::connect(&Channels::default(), &endpoint, node.chain_id()).await.unwrap();
     let from_now = pb::DecisionsRequest { from_height: 0 };
-    let mut following = honest.calls().decisions(from_now).await.unwrap().into_inner();
+    let mut following = honest.raw().decisions(from_now).await.unwrap().into_inner();
     let mut calls = JoinSet::new();
     for _ in 0..connections {
         let address = Endpoint::from_shared(format!("http://{}", endpoint.grpc)).unwrap();

@@ -9,7 +9,7 @@ use std::process::{Command, Output};
 use cybermesh_proto::keys::Scheme;
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_world::bus::{Bus, saved};
-use cybermesh_world::story::Story;
+use cybermesh_world::scenario::Story;
 use serde_json::Value;
 
 const PASSPHRASE: &str = "four words at least please";
@@ -145,13 +145,13 @@ fn a_finding_without_confidence_gets_a_warning_and_force_replaces_it() {
     home.json(&["keys", "new", "det-1.key", "--open-keys"]);
     let sign = ["event", "sign", "event.json", "--key", "det-1.key", "--out", "event.bin"];
     let force = [&sign[..], &["--force"]].concat();
-    let complaint = |arguments: &[&str]| String::from_utf8(home.run(arguments).stderr).unwrap();
+    let stderr = |arguments: &[&str]| String::from_utf8(home.run(arguments).stderr).unwrap();
     home.draft("event.json", r#""seq": 1"#);
-    assert!(complaint(&sign).contains("confidence_bp"));
+    assert!(stderr(&sign).contains("confidence_bp"));
     home.draft("event.json", r#""seq": 1, "confidence_bp": 9000"#);
-    assert!(complaint(&sign).contains("--force"));
+    assert!(stderr(&sign).contains("--force"));
     assert_eq!(home.json(&["event", "show", "event.bin"])["confidence"], 0);
-    assert_eq!(complaint(&force), "");
+    assert_eq!(stderr(&force), "");
     let signed = home.json(&force);
     assert_eq!((&signed["file"], &signed["seq"]), (&"event.bin".into(), &1.into()));
     assert_eq!(home.json(&["event", "show", "event.bin"])["event_id"], signed["event_id"].as_str().unwrap());
@@ -183,8 +183,8 @@ fn an_altered_event_is_refused_with_exit_code_6() {
     let refused = home.fails(&["event", "verify", "altered.bin", "--key", "det-1.key.pub"]);
     assert_eq!(refused, (6, "authn.deny.signature".into()));
     home.json(&["keys", "new", "det-2.key"]);
-    let stranger = home.fails(&["event", "verify", "event.bin", "--key", "det-2.key.pub"]);
-    assert_eq!(stranger, (6, "authn.deny.unknown_key".into()));
+    let other_key = home.fails(&["event", "verify", "event.bin", "--key", "det-2.key.pub"]);
+    assert_eq!(other_key, (6, "authn.deny.unknown_key".into()));
 }
 
 #[test]
@@ -202,11 +202,11 @@ fn an_event_that_breaks_a_rule_is_not_signed() {
 }
 
 fn with_receipts(home: &Home) -> (Story, String) {
-    let story = Story::new(Scheme::Hybrid, 4, 1);
-    fs::write(home.path("old.cmr"), encode_canonical(&story.chain.receipt(1, 0))).unwrap();
-    fs::write(home.path("new.cmr"), encode_canonical(&story.chain.receipt_under_newest(1, 0))).unwrap();
-    let chain = story.chain.genesis.chain().to_string();
-    (story, chain)
+    let scenario = Story::new(Scheme::Hybrid, 4, 1);
+    fs::write(home.path("old.cmr"), encode_canonical(&scenario.chain.receipt(1, 0))).unwrap();
+    fs::write(home.path("new.cmr"), encode_canonical(&scenario.chain.receipt_under_newest(1, 0))).unwrap();
+    let chain = scenario.chain.genesis.chain().to_string();
+    (scenario, chain)
 }
 
 #[test]
@@ -257,7 +257,7 @@ fn memory_turns_an_old_receipt_into_one_that_rests_on_retired_keys() {
 }
 
 #[test]
-fn saved_records_are_verified_and_what_was_done_to_one_is_named() {
+fn saved_records_verify_and_tampering_is_reported() {
     let (home, bus) = (Home::new(), Bus::new(3, 0));
     let chain = bus.chain.genesis.chain().to_string();
     fs::write(home.path("genesis.cbor"), encode_canonical(bus.chain.genesis.genesis())).unwrap();
@@ -266,8 +266,8 @@ fn saved_records_are_verified_and_what_was_done_to_one_is_named() {
     fs::write(home.path("commits"), saved(&commits)).unwrap();
     fs::write(home.path("others"), saved(&others)).unwrap();
     let verify = ["verify", "records", "genesis.cbor", "others", "commits", "--genesis", &chain];
-    let whole = home.json(&verify);
-    assert_eq!((&whole["records"], &whole["height"]), (&12.into(), &3.into()), "{whole}");
+    let complete = home.json(&verify);
+    assert_eq!((&complete["records"], &complete["height"]), (&12.into(), &3.into()), "{complete}");
     fs::write(home.path("others"), saved(&others[1..])).unwrap();
     let output = home.run(&[&["--output", "json"], &verify[..]].concat());
     assert_eq!(output.status.code(), Some(6));
@@ -295,7 +295,7 @@ fn completions_are_printed_for_each_shell() {
 }
 
 #[test]
-fn the_document_shows_every_command_and_each_has_a_page() {
+fn reference_is_current_and_man_pages_are_written() {
     let home = Home::new();
     let shown = String::from_utf8(home.run(&["man"]).stdout).unwrap();
     let document = include_str!("../../docs/reference.md");
@@ -306,7 +306,7 @@ fn the_document_shows_every_command_and_each_has_a_page() {
 }
 
 #[test]
-fn nonsense_is_a_usage_error() {
+fn unknown_command_is_a_usage_error() {
     let home = Home::new();
     assert_eq!(home.run(&["keys", "lose"]).status.code(), Some(2));
     assert_eq!(home.run(&[]).status.code(), Some(2));

@@ -26,7 +26,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 /// Two minutes for anything: a loaded machine is no failure, a standstill is.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 struct Dev {
     process: Child,
@@ -47,13 +47,13 @@ impl Dev {
         let mut command = Command::new(env!("CARGO_BIN_EXE_cybermesh"));
         let command = command.args(["dev", "--port", port, "--dir"]).arg(folder.path().join("cluster"));
         let mut process = command.args(options).stdout(Stdio::piped()).spawn().unwrap();
-        let mut words = BufReader::new(process.stdout.take().unwrap());
+        let mut stdout = BufReader::new(process.stdout.take().unwrap());
         let mut printed = String::new();
         while !printed.contains("cybermesh bench") {
-            assert_ne!(words.read_line(&mut printed).unwrap(), 0, "it ended by itself: {printed}");
+            assert_ne!(stdout.read_line(&mut printed).unwrap(), 0, "it ended by itself: {printed}");
         }
         // What it says later is read, or it would stand still.
-        std::thread::spawn(move || words.read_to_string(&mut String::new()));
+        std::thread::spawn(move || stdout.read_to_string(&mut String::new()));
         let endpoints = std::fs::read(folder.path().join("cluster").join(Endpoints::FILE)).unwrap();
         Self { process, folder, printed, endpoints: Endpoints::from_json(&endpoints).unwrap() }
     }
@@ -69,9 +69,9 @@ impl Dev {
         let genesis = self.endpoints.genesis.0.to_string();
         let variables = [("CYBERMESH_HOME", home.to_str().unwrap()), ("CYBERMESH_GENESIS", &genesis)];
         let output = run(&home, &arguments, &variables);
-        let said = if output.stdout.is_empty() { output.stderr } else { output.stdout };
-        serde_json::from_slice(&said)
-            .unwrap_or_else(|_| panic!("{arguments:?}: {}", String::from_utf8_lossy(&said)))
+        let printed = if output.stdout.is_empty() { output.stderr } else { output.stdout };
+        serde_json::from_slice(&printed)
+            .unwrap_or_else(|_| panic!("{arguments:?}: {}", String::from_utf8_lossy(&printed)))
     }
 
     /// The answer of a node over HTTP.
@@ -85,19 +85,19 @@ impl Dev {
         body.unwrap_or_else(|| panic!("{path}: {answer}"))
     }
 
-    fn until(&self, arguments: &[&str], holds: impl Fn(&Value) -> bool) -> Value {
+    fn until(&self, arguments: &[&str], condition: impl Fn(&Value) -> bool) -> Value {
         let begun = Instant::now();
         loop {
             let answer = self.ask(arguments);
-            if holds(&answer) {
+            if condition(&answer) {
                 return answer;
             }
-            assert!(begun.elapsed() < PATIENCE, "{arguments:?}: {answer}");
+            assert!(begun.elapsed() < TIMEOUT, "{arguments:?}: {answer}");
         }
     }
 
     /// Has two administrators agree to a change.
-    fn agree(&self, proposal: &[&str]) {
+    fn govern(&self, proposal: &[&str]) {
         let terms = ["--reason", "test", "--until", "100000", "--out", "change.gov"];
         self.ask(&[proposal, &terms].concat());
         for administrator in ["administrators/admin-1.key", "administrators/admin-2.key"] {
@@ -134,13 +134,13 @@ fn of_case(event: Event, correlation_id: &str) -> Event {
 }
 
 #[test]
-fn dead_letters_are_found_shown_and_tried_again() {
+fn dead_letters_are_listed_inspected_and_retried() {
     let dev = Dev::start("21400");
     let keys = open_keys::<SetupError>(&dev.path("producers/edge-1.key"), || panic!("it is open")).unwrap();
     let mut producer = Producer::new(keys, "cybermesh", "acme");
     let ahead = producer.sign(of_case(finding("198.51.100.1", 1_800_000), "redriven")).unwrap();
-    let sound = producer.sign(finding("198.51.100.2", 0)).unwrap();
-    let mut forged = sound.clone();
+    let valid = producer.sign(finding("198.51.100.2", 0)).unwrap();
+    let mut forged = valid.clone();
     *forged.last_mut().unwrap() ^= 1;
     let bootstrap = dev.endpoints.brokers.join(",");
     let sender = Sender::new(&Connection { bootstrap, ..Connection::default() }).unwrap();
@@ -158,14 +158,14 @@ fn dead_letters_are_found_shown_and_tried_again() {
         |code: &str| list["letters"].as_array().unwrap().iter().find(|one| one["code"] == code).unwrap();
     let text = |value: &Value| value.as_str().unwrap().to_owned();
 
-    let letter = with("authn.deny.signature");
-    let shown = dev.ask(&["dlq", "inspect", &text(&letter["letter"])]);
+    let dead_letter = with("authn.deny.signature");
+    let shown = dev.ask(&["dlq", "inspect", &text(&dead_letter["letter"])]);
     assert_eq!(shown["by_now"], "no block has an outcome of it");
-    assert_eq!(dev.ask(&["event", "why", &text(&letter["event"])])["code"], "authn.deny.signature");
+    assert_eq!(dev.ask(&["event", "why", &text(&dead_letter["event"])])["code"], "authn.deny.signature");
     // The same event with its right signature is another matter.
-    std::fs::write(dev.path("sound.bin"), sound).unwrap();
-    assert_eq!(dev.ask(&["event", "send", "sound.bin"])["outcome"], "event.applied");
-    let shown = dev.ask(&["dlq", "inspect", &text(&letter["letter"])]);
+    std::fs::write(dev.path("valid.bin"), valid).unwrap();
+    assert_eq!(dev.ask(&["event", "send", "valid.bin"])["outcome"], "event.applied");
+    let shown = dev.ask(&["dlq", "inspect", &text(&dead_letter["letter"])]);
     assert!(text(&shown["by_now"]).starts_with("event.applied"), "{shown}");
 
     let listed = dev.ask(&["dlq", "list", "--code", "authn.deny.signature"]);
@@ -182,13 +182,13 @@ fn dead_letters_are_found_shown_and_tried_again() {
 
     // A rejected event has used its number: it takes an order, and a cause that is gone.
     dev.ask(&["keys", "new", "ops.key", "--role", "service", "--open-keys"]);
-    dev.agree(&["keys", "register", "ops.key.pub", "--tenant", "acme", "--subject", "ops"]);
-    let order = ["dlq", "retry", &text(&with("event.dated_ahead")["letter"]), "--key", "ops.key"];
-    let rejected = &dev.ask(&order)["orders"][0];
+    dev.govern(&["keys", "register", "ops.key.pub", "--tenant", "acme", "--subject", "ops"]);
+    let redrive = ["dlq", "retry", &text(&with("event.dated_ahead")["letter"]), "--key", "ops.key"];
+    let rejected = &dev.ask(&redrive)["orders"][0];
     assert_eq!(rejected["outcome"], "redrive.rejected");
     assert!(text(&rejected["because"]).contains("event.dated_ahead"), "{rejected}");
-    dev.agree(&["gov", "propose", "change-parameters", "ahead_ms=3600000"]);
-    assert_eq!(dev.ask(&order)["orders"][0]["outcome"], "redrive.applied");
+    dev.govern(&["gov", "propose", "change-parameters", "ahead_ms=3600000"]);
+    assert_eq!(dev.ask(&redrive)["orders"][0]["outcome"], "redrive.applied");
 
     // From then on that is what became of the event, wherever one looks.
     let event = text(&with("event.dated_ahead")["event"]);
@@ -201,15 +201,18 @@ fn dead_letters_are_found_shown_and_tried_again() {
     assert!(text(&why["result"]).starts_with(&format!("event {event} ended")), "{why}");
     let shown = dev.ask(&["dlq", "inspect", &text(&with("event.dated_ahead")["letter"])]);
     assert!(text(&shown["by_now"]).starts_with("redrive.applied"), "{shown}");
-    let told = dev.get(&format!("/v1/events/{event}"));
-    assert_eq!((&told["outcome"]["code"], &told["event"]["id"]), (&"redrive.applied".into(), &event.into()));
+    let answer = dev.get(&format!("/v1/events/{event}"));
+    assert_eq!(
+        (&answer["outcome"]["code"], &answer["event"]["id"]),
+        (&"redrive.applied".into(), &event.into())
+    );
     let timeline = dev.get("/events/redriven");
     let outcomes: Vec<_> =
         timeline["events"].as_array().unwrap().iter().map(|one| text(&one["outcome"]["code"])).collect();
     assert_eq!(outcomes, ["event.dated_ahead", "redrive.applied"]);
 
-    an_event_whose_place_was_closed_is_redriven(&dev, &sender, &mut producer);
-    a_gateway_that_does_not_fit_the_chain_ends_and_logs_why(&dev);
+    event_in_a_closed_gap_is_redriven(&dev, &sender, &mut producer);
+    misconfigured_gateway_exits_and_logs_the_reason(&dev);
     a_rejected_redrive_names_the_revoked_key(&dev, &sender, &mut producer);
 }
 
@@ -219,14 +222,14 @@ fn a_rejected_redrive_names_the_revoked_key(dev: &Dev, sender: &Sender, producer
     let listed = dev.until(&["dlq", "list", "--code", "event.dated_ahead"], |answer| {
         answer["letters"][0].to_string().contains("198.51.100.6")
     });
-    dev.agree(&["gov", "propose", "revoke-key", &producer.keys.bundle().kid().to_string()]);
-    let letter = listed["letters"][0]["letter"].as_str().unwrap();
-    let tried = dev.ask(&["dlq", "retry", letter, "--key", "ops.key"]);
+    dev.govern(&["gov", "propose", "revoke-key", &producer.keys.bundle().kid().to_string()]);
+    let dead_letter = listed["letters"][0]["letter"].as_str().unwrap();
+    let tried = dev.ask(&["dlq", "retry", dead_letter, "--key", "ops.key"]);
     assert_eq!(tried["orders"][0]["outcome"], "redrive.rejected", "{tried}");
     assert!(tried["orders"][0]["because"].to_string().contains("authn.deny.revoked"), "{tried}");
 }
 
-fn an_event_whose_place_was_closed_is_redriven(dev: &Dev, sender: &Sender, producer: &mut Producer) {
+fn event_in_a_closed_gap_is_redriven(dev: &Dev, sender: &Sender, producer: &mut Producer) {
     let stream = format!("{}/7", producer.keys.bundle().kid());
     let mut send = |seq, subject| {
         producer.seq = seq;
@@ -250,7 +253,7 @@ fn an_event_whose_place_was_closed_is_redriven(dev: &Dev, sender: &Sender, produ
     assert_eq!(tried["orders"][1]["outcome"], "redrive.applied", "{tried}");
 }
 
-fn a_gateway_that_does_not_fit_the_chain_ends_and_logs_why(dev: &Dev) {
+fn misconfigured_gateway_exits_and_logs_the_reason(dev: &Dev) {
     dev.ask(&["keys", "new", "unknown.key", "--open-keys"]);
     for (network, tenant, key, why) in [
         ("cybermesh", "other", "producers/edge-1.key", "tenant other, but the key is registered for acme"),
@@ -272,7 +275,7 @@ fn a_gateway_that_does_not_fit_the_chain_ends_and_logs_why(dev: &Dev) {
 }
 
 #[test]
-fn a_running_node_is_well_and_its_bundle_has_what_it_measures() {
+fn running_node_passes_doctor_and_exports_all_dashboard_metrics() {
     let dev = Dev::start("21600");
     let node = ["--home", "node-1"];
     let doctor = [&["doctor"][..], &node].concat();
@@ -280,24 +283,24 @@ fn a_running_node_is_well_and_its_bundle_has_what_it_measures() {
         let checks = answer["checks"].as_array().unwrap();
         checks.iter().find(|one| one["check"] == check).map(|one| one["state"].clone())
     };
-    let looked = dev.until(&doctor, |answer| state(answer, "node").is_some_and(|state| state == "ok"));
+    let doctor_output = dev.until(&doctor, |answer| state(answer, "node").is_some_and(|state| state == "ok"));
     assert!(
-        ["home", "peer node-2"].into_iter().all(|check| state(&looked, check).unwrap() == "ok"),
-        "{looked}"
+        ["home", "peer node-2"].into_iter().all(|check| state(&doctor_output, check).unwrap() == "ok"),
+        "{doctor_output}"
     );
     let bundle = dev.ask(&[&["debug", "bundle", "--to", "-"][..], &node].concat());
     let metrics = bundle["metrics"].as_array().unwrap();
     let measured = |name: &str| metrics.iter().any(|line| line.as_str().unwrap().starts_with(name));
     assert!(measured("cybermesh_stores_memory_bytes{what=\"new_state\"}"), "{metrics:?}");
     // What operators look at, and what wakes them.
-    let looked_at = [
+    let queries = [
         include_str!("../../deploy/prometheus/rules.yml"),
         include_str!("../../deploy/grafana/dashboards/bus.json"),
         include_str!("../../deploy/grafana/dashboards/cluster.json"),
         include_str!("../../deploy/grafana/dashboards/node.json"),
     ]
     .concat();
-    let words = looked_at.split(|one: char| !one.is_ascii_alphanumeric() && one != '_');
+    let words = queries.split(|one: char| !one.is_ascii_alphanumeric() && one != '_');
     let names = words.filter(|word| word.starts_with("cybermesh_") || word.starts_with("process_"));
     let unknown: Vec<_> =
         names.filter(|name| !measured(&format!("{name} ")) && !measured(&format!("{name}{{"))).collect();

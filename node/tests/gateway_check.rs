@@ -24,7 +24,7 @@ fn check(record: &str) -> Output {
 }
 
 #[test]
-fn the_documents_example_makes_an_event_of_a_record_and_says_why_another_is_none() {
+fn documented_example_maps_a_record_and_reports_a_missing_field() {
     let record =
         r#"{"src": {"ip": "203.0.113.9"}, "level": "high", "score": 0.87, "when": "2026-12-17T15:59:24Z"}"#;
     let shown: Value = serde_json::from_slice(&check(record).stdout).unwrap();

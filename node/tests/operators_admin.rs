@@ -99,7 +99,7 @@ async fn a_taken_port_is_named_in_one_line() {
 }
 
 #[tokio::test]
-async fn whoever_holds_links_keeps_nobody_out() {
+async fn idle_connections_do_not_block_new_clients() {
     let listener = admin::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
     let at = listener.local_addr().unwrap();
     let (_standing, status) = watch::channel(status(Standing::Ready));

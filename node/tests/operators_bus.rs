@@ -3,34 +3,34 @@
 
 mod common;
 
-use common::{Place, run};
+use common::{Workspace, run};
 use cybermesh::home::{ClusterPlan, Home};
 use cybermesh_ingest::kafka::Embedded;
 
 const CHECK: [&str; 4] = ["config", "check", "--home", "cluster/node-1"];
 
-fn place() -> Place {
-    Place::of(&ClusterPlan { partitions: Some(3), ..ClusterPlan::local(4, 7400) })
+fn workspace() -> Workspace {
+    Workspace::of(&ClusterPlan { partitions: Some(3), ..ClusterPlan::local(4, 7400) })
 }
 
 #[test]
-fn a_chain_with_a_bus_needs_to_know_where_its_brokers_are() {
-    let (_, line, code) = place().fails(&CHECK, &[]);
+fn chain_with_a_bus_requires_brokers() {
+    let (_, line, code) = workspace().fails(&CHECK, &[]);
     assert_eq!((line.as_str(), code.as_str()), ("kafka.brokers is missing", "config.field"));
 }
 
 #[test]
-fn a_secret_among_the_settings_is_refused_and_one_in_a_file_is_taken() {
-    let (place, brokers) = (place(), ("CYBERMESH_KAFKA__BROKERS", "kafka-1:9092,kafka-2:9092"));
+fn inline_secret_is_refused_and_secret_file_is_accepted() {
+    let (workspace, brokers) = (workspace(), ("CYBERMESH_KAFKA__BROKERS", "kafka-1:9092,kafka-2:9092"));
     let secret = ("CYBERMESH_KAFKA__CLIENT", "sasl.username=node-1,sasl.password=hunter2");
-    let (_, line, code) = place.fails(&CHECK, &[brokers, secret]);
+    let (_, line, code) = workspace.fails(&CHECK, &[brokers, secret]);
     assert_eq!((line.as_str(), code.as_str()), ("kafka.client has sasl.password", "config.unsafe"));
 
-    std::fs::write(place.home(1).join("password"), "hunter2\n").unwrap();
+    std::fs::write(workspace.home(1).join("password"), "hunter2\n").unwrap();
     let flags = [brokers.1, "password", "security.protocol=SASL_SSL", "ssl.keystore.password=password"];
     let names = ["kafka.brokers", "kafka.password_file", "kafka.client", "kafka.secret_files"];
     let flags: Vec<_> = names.into_iter().zip(flags).map(|(name, text)| (name.into(), text.into())).collect();
-    let connection = Home::open(&place.home(1), &flags).unwrap().brokers().unwrap().unwrap();
+    let connection = Home::open(&workspace.home(1), &flags).unwrap().brokers().unwrap().unwrap();
     assert_eq!(connection.bootstrap, brokers.1);
     let more: Vec<_> = connection.more.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
     assert_eq!(
@@ -56,21 +56,21 @@ fn init_makes_a_chain_with_a_bus() {
 }
 
 #[test]
-fn the_broker_inside_dev_is_refused_by_everybody_else() {
-    let (place, broker) = (place(), Embedded::start().unwrap());
-    let doors = ["api.listen", "http.listen", "admin.listen", "network.listen"]
-        .map(|door| format!("{door}=127.0.0.1:0"));
+fn embedded_broker_is_refused_outside_dev() {
+    let (workspace, broker) = (workspace(), Embedded::start().unwrap());
+    let listeners = ["api.listen", "http.listen", "admin.listen", "network.listen"]
+        .map(|listener| format!("{listener}=127.0.0.1:0"));
     let brokers = format!("kafka.brokers={}", broker.address());
-    let settings = doors.iter().chain([&brokers]).flat_map(|setting| ["--set", setting]);
+    let settings = listeners.iter().chain([&brokers]).flat_map(|setting| ["--set", setting]);
     let arguments: Vec<_> = ["start", "--home", "cluster/node-1"].into_iter().chain(settings).collect();
-    let output = place.run(&arguments, &[]);
-    let said = String::from_utf8(output.stderr).unwrap();
-    assert!(!output.status.success() && said.contains("which forgets what it is given"), "{said}");
+    let output = workspace.run(&arguments, &[]);
+    let printed = String::from_utf8(output.stderr).unwrap();
+    assert!(!output.status.success() && printed.contains("which forgets what it is given"), "{printed}");
 }
 
 #[test]
 fn secrets_of_the_client_are_refused_and_never_printed() {
-    let place = place();
+    let workspace = workspace();
     for (name, refused) in [
         ("sasl.password", true),
         ("ssl.key.password", true),
@@ -87,20 +87,23 @@ fn secrets_of_the_client_are_refused_and_never_printed() {
         let client = format!("security.protocol=SASL_SSL,{name}=hunter2{rest}");
         let variables = [("CYBERMESH_KAFKA__BROKERS", "127.0.0.1:1"), ("CYBERMESH_KAFKA__CLIENT", &client)];
         if refused {
-            assert_eq!(place.fails(&CHECK, &variables).2, "config.unsafe", "{name}");
+            assert_eq!(workspace.fails(&CHECK, &variables).2, "config.unsafe", "{name}");
         }
         for command in [&["config", "show"][..], &["debug", "bundle", "--to", "-"]] {
-            let output = run(&place.home(1), command, &variables);
-            let said = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
-            assert!(said.contains("security.protocol=SASL_SSL") && !said.contains("hunter2"), "{said}");
+            let output = run(&workspace.home(1), command, &variables);
+            let printed = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+            assert!(
+                printed.contains("security.protocol=SASL_SSL") && !printed.contains("hunter2"),
+                "{printed}"
+            );
         }
     }
 }
 
 #[test]
-fn init_makes_no_home_that_cannot_start() {
-    let place = place();
-    let join = format!("--join cluster/genesis.cbor --genesis {}", place.genesis());
+fn init_with_invalid_peers_or_brokers_creates_nothing() {
+    let workspace = workspace();
+    let join = format!("--join cluster/genesis.cbor --genesis {}", workspace.genesis());
     for (options, named) in [
         (format!("{join} --peer node-1=a:1"), "--broker"),
         (format!("{join} --peer node-9=a:1 --broker b:1"), "node-9"),
@@ -110,8 +113,8 @@ fn init_makes_no_home_that_cannot_start() {
     ] {
         let init: Vec<_> =
             ["init", "--dir", "new", "--open-keys"].into_iter().chain(options.split(' ')).collect();
-        let (exit, line, _) = place.fails(&init, &[]);
+        let (exit, line, _) = workspace.fails(&init, &[]);
         assert!(exit == 2 && line.contains(named), "{options}: {line}");
-        assert!(!place.folder.path().join("new").exists());
+        assert!(!workspace.folder.path().join("new").exists());
     }
 }

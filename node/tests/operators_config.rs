@@ -39,7 +39,7 @@ fn a_view_timeout_below_the_idle_pause_is_refused() {
 }
 
 #[test]
-fn older_names_of_variables_are_taken_and_are_weaker_than_the_own() {
+fn legacy_variables_are_accepted_with_lower_precedence() {
     let config = read("", &[("QUORUM_SIZE", "3"), ("LOG_LEVEL", "WARN")], &[]).unwrap();
     assert_eq!(config.chain.quorum.unwrap().get(), 3);
     assert_eq!(config.log.level.all.to_string(), "warn");
@@ -95,7 +95,7 @@ fn peers_and_lists_are_written_alike_in_file_and_environment() {
 }
 
 #[test]
-fn numbers_have_bounds_and_levels_are_words() {
+fn out_of_range_and_malformed_values_are_refused() {
     for (name, text) in [
         ("core.base_ms", "49"),
         ("core.base_ms", "60001"),

@@ -8,31 +8,31 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::process::{Child, Command, Stdio};
 
-use common::Place;
+use common::Workspace;
 use cybermesh::home::ClusterPlan;
 use cybermesh::local::free_ports;
 use rustix::process::{Pid, Signal, kill_process};
 
 /// Starts the first of four nodes as `cybermesh dev` starts its own, and returns when it answers.
-fn started(place: &Place) -> Child {
-    let words = File::create(place.folder.path().join("words")).unwrap();
+fn start_node(workspace: &Workspace) -> Child {
+    let log = File::create(workspace.folder.path().join("node.log")).unwrap();
     let mut child = Command::new(env!("CARGO_BIN_EXE_cybermesh"))
         .args(["start", "--with-parent", "--home"])
-        .arg(place.home(1))
+        .arg(workspace.home(1))
         .stdin(Stdio::piped())
-        .stdout(words.try_clone().unwrap())
-        .stderr(words)
+        .stdout(log.try_clone().unwrap())
+        .stderr(log)
         .spawn()
         .unwrap();
-    let admin = place.cluster.nodes[0].node.admin;
-    while ask(admin).is_none() {
-        assert!(child.try_wait().unwrap().is_none(), "{}", said(place));
+    let admin = workspace.cluster.nodes[0].node.admin;
+    while get_readyz(admin).is_none() {
+        assert!(child.try_wait().unwrap().is_none(), "{}", read_log(workspace));
         std::thread::yield_now();
     }
     child
 }
 
-fn ask(admin: std::net::SocketAddr) -> Option<String> {
+fn get_readyz(admin: std::net::SocketAddr) -> Option<String> {
     let mut link = TcpStream::connect(admin).ok()?;
     link.write_all(b"GET /readyz HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n").ok()?;
     let mut answer = String::new();
@@ -40,32 +40,32 @@ fn ask(admin: std::net::SocketAddr) -> Option<String> {
     Some(answer)
 }
 
-fn said(place: &Place) -> String {
-    std::fs::read_to_string(place.folder.path().join("words")).unwrap()
+fn read_log(workspace: &Workspace) -> String {
+    std::fs::read_to_string(workspace.folder.path().join("node.log")).unwrap()
 }
 
-fn alone(port: u16) -> Place {
-    Place::of(&ClusterPlan::local(4, free_ports(port, 4).unwrap()))
+fn on_free_ports(port: u16) -> Workspace {
+    Workspace::of(&ClusterPlan::local(4, free_ports(port, 4).unwrap()))
 }
 
 #[test]
-fn a_node_ends_when_asked_to_though_its_parent_lives() {
-    let place = alone(9400);
-    let mut child = started(&place);
+fn sigterm_stops_a_node_whose_parent_is_alive() {
+    let workspace = on_free_ports(9400);
+    let mut child = start_node(&workspace);
     kill_process(Pid::from_child(&child), Signal::TERM).unwrap();
     // Its standard input stays open: only the signal tells it to end.
     let status = {
         let _input = child.stdin.take();
         child.wait().unwrap()
     };
-    assert!(status.success(), "{status}: {}", said(&place));
+    assert!(status.success(), "{status}: {}", read_log(&workspace));
 }
 
 #[test]
 fn a_node_ends_with_its_parent() {
-    let place = alone(10_400);
-    let mut child = started(&place);
+    let workspace = on_free_ports(10_400);
+    let mut child = start_node(&workspace);
     drop(child.stdin.take());
     let status = child.wait().unwrap();
-    assert!(status.success(), "{status}: {}", said(&place));
+    assert!(status.success(), "{status}: {}", read_log(&workspace));
 }

@@ -5,7 +5,7 @@ mod common;
 
 use std::fs;
 
-use common::Place;
+use common::Workspace;
 use cybermesh_keys::Fast;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::message::{Administrators, SignedGovernance};
@@ -17,8 +17,8 @@ const ADMIN: [&str; 3] = [
 ];
 const GENESIS: [&str; 2] = ["--genesis-file", "cluster/genesis.cbor"];
 
-impl Place {
-    fn proposes(&self, command: &[&str], out: &str) {
+impl Workspace {
+    fn propose(&self, command: &[&str], out: &str) {
         let terms = ["--reason", "a test", "--until", "1000", "--genesis", &self.genesis(), "--out", out];
         self.json(&[command, &terms].concat());
     }
@@ -28,17 +28,18 @@ impl Place {
     }
 
     /// Whether nodes would take it.
-    fn holds(&self, file: &str) -> bool {
-        let people = &self.cluster.genesis.genesis().administrators;
-        let administrators = Administrators { threshold: usize::from(people.threshold), keys: &people.keys };
+    fn is_valid(&self, file: &str) -> bool {
+        let registered = &self.cluster.genesis.genesis().administrators;
+        let administrators =
+            Administrators { threshold: usize::from(registered.threshold), keys: &registered.keys };
         self.decoded(file).verify(self.cluster.genesis.chain(), administrators, &Fast).is_ok()
     }
 }
 
 #[test]
-fn two_of_three_administrators_sign_in_any_order_and_it_holds() {
-    let place = Place::new();
-    place.json(&["keys", "new", "det-9.key", "--open-keys"]);
+fn two_of_three_signatures_are_valid_in_any_order() {
+    let workspace = Workspace::new();
+    workspace.json(&["keys", "new", "det-9.key", "--open-keys"]);
     let register = [
         "keys",
         "register",
@@ -51,15 +52,15 @@ fn two_of_three_administrators_sign_in_any_order_and_it_holds() {
         "Anomaly.*",
     ];
     for (file, order) in [("a.gov", [2, 0]), ("b.gov", [0, 2]), ("c.gov", [1, 2])] {
-        place.proposes(&register, file);
-        let shown = place.json(&[&["gov", "show", file][..], &GENESIS].concat());
+        workspace.propose(&register, file);
+        let shown = workspace.json(&[&["gov", "show", file][..], &GENESIS].concat());
         assert!(shown["result"].as_str().unwrap().starts_with("not enough signatures yet"), "{shown}");
         for (signed, admin) in order.into_iter().enumerate() {
-            assert!(signed == 0 || !place.holds(file), "one is not enough");
-            place.json(&["gov", "sign", file, "--key", ADMIN[admin]]);
+            assert!(signed == 0 || !workspace.is_valid(file), "one is not enough");
+            workspace.json(&["gov", "sign", file, "--key", ADMIN[admin]]);
         }
-        assert!(place.holds(file));
-        let shown = place.json(&[&["gov", "show", file][..], &GENESIS].concat());
+        assert!(workspace.is_valid(file));
+        let shown = workspace.json(&[&["gov", "show", file][..], &GENESIS].concat());
         assert_eq!(shown["result"], "agreed: register the key of det-9 for acme");
         assert_eq!(shown["may_sign"], serde_json::json!(["Anomaly.*"]));
     }
@@ -67,35 +68,36 @@ fn two_of_three_administrators_sign_in_any_order_and_it_holds() {
 
 #[test]
 fn signing_twice_counts_once() {
-    let place = Place::new();
-    place.proposes(&["gov", "propose", "change-parameters", "deny_score=9000"], "a.gov");
-    place.json(&["gov", "sign", "a.gov", "--key", ADMIN[0]]);
-    place.json(&["gov", "sign", "a.gov", "--key", ADMIN[0]]);
-    assert_eq!(place.decoded("a.gov").signers().len(), 1);
-    assert!(!place.holds("a.gov"));
+    let workspace = Workspace::new();
+    workspace.propose(&["gov", "propose", "change-parameters", "deny_score=9000"], "a.gov");
+    workspace.json(&["gov", "sign", "a.gov", "--key", ADMIN[0]]);
+    workspace.json(&["gov", "sign", "a.gov", "--key", ADMIN[0]]);
+    assert_eq!(workspace.decoded("a.gov").signers().len(), 1);
+    assert!(!workspace.is_valid("a.gov"));
 }
 
 #[test]
-fn only_an_administrator_signs_and_a_strangers_signature_is_found() {
-    let place = Place::new();
-    place.proposes(&["gov", "propose", "change-parameters", "deny_score=9000"], "a.gov");
-    let node = place.fails(&["gov", "sign", "a.gov", "--key", "cluster/node-1/keys/validator.key"], &[]);
+fn signature_of_a_non_administrator_is_refused() {
+    let workspace = Workspace::new();
+    workspace.propose(&["gov", "propose", "change-parameters", "deny_score=9000"], "a.gov");
+    let node = workspace.fails(&["gov", "sign", "a.gov", "--key", "cluster/node-1/keys/validator.key"], &[]);
     assert_eq!(node.0, 2);
-    place.json(&["keys", "new", "other.key", "--role", "administrator", "--open-keys"]);
-    place.json(&["gov", "sign", "a.gov", "--key", "other.key"]);
-    let refused = place.fails(&[&["gov", "show", "a.gov"][..], &GENESIS].concat(), &[]);
+    workspace.json(&["keys", "new", "other.key", "--role", "administrator", "--open-keys"]);
+    workspace.json(&["gov", "sign", "a.gov", "--key", "other.key"]);
+    let refused = workspace.fails(&[&["gov", "show", "a.gov"][..], &GENESIS].concat(), &[]);
     assert_eq!((refused.0, refused.2.as_str()), (6, "authn.deny.unknown_key"));
 }
 
 #[test]
 fn a_proposal_that_breaks_a_rule_is_not_written() {
-    let place = Place::new();
-    let terms = ["--reason", "a test", "--until", "1000", "--genesis", &place.genesis(), "--out", "a.gov"];
-    let propose = |change: &[&str]| place.fails(&[&["gov", "propose"], change, &terms].concat(), &[]);
+    let workspace = Workspace::new();
+    let terms =
+        ["--reason", "a test", "--until", "1000", "--genesis", &workspace.genesis(), "--out", "a.gov"];
+    let propose = |change: &[&str]| workspace.fails(&[&["gov", "propose"], change, &terms].concat(), &[]);
     assert_eq!(propose(&["change-validators"]).2, "governance.field");
     assert_eq!(propose(&["change-parameters", "lift_score=1", "lift_score=2"]).2, "governance.field");
-    place.json(&["keys", "new", "det-9.key", "--open-keys"]);
-    place.json(&["keys", "new", "ops.key", "--role", "service", "--open-keys"]);
+    workspace.json(&["keys", "new", "det-9.key", "--open-keys"]);
+    workspace.json(&["keys", "new", "ops.key", "--role", "service", "--open-keys"]);
     for (change, named) in [
         ("register-key det-9.key.pub --tenant acme --subject det-9", "at least one --type"),
         ("register-key ops.key.pub --tenant acme --subject ops --ed25519-only", "--ed25519-only"),
@@ -109,22 +111,22 @@ fn a_proposal_that_breaks_a_rule_is_not_written() {
         let (exit, line, _) = propose(&change.split(' ').collect::<Vec<_>>());
         assert!(exit == 2 && line.contains(named), "{change}: {line}");
     }
-    assert!(!place.folder.path().join("a.gov").exists());
+    assert!(!workspace.folder.path().join("a.gov").exists());
 }
 
 #[test]
 fn every_other_change_can_be_proposed() {
-    let place = Place::new();
+    let workspace = Workspace::new();
     let admins = ADMIN.map(|file| format!("{file}.pub"));
     for name in ["old.key", "new.key"] {
-        place.json(&["keys", "new", name, "--open-keys"]);
+        workspace.json(&["keys", "new", name, "--open-keys"]);
     }
-    place.json(&["keys", "new", "node-5.key", "--role", "validator", "--open-keys"]);
+    workspace.json(&["keys", "new", "node-5.key", "--role", "validator", "--open-keys"]);
     let change = |command: &[&str]| {
-        place.proposes(command, "x.gov");
-        place.json(&["gov", "sign", "x.gov", "--key", ADMIN[0]]);
-        let action = place.decoded("x.gov").transaction().action.clone().unwrap();
-        fs::remove_file(place.folder.path().join("x.gov")).unwrap();
+        workspace.propose(command, "x.gov");
+        workspace.json(&["gov", "sign", "x.gov", "--key", ADMIN[0]]);
+        let action = workspace.decoded("x.gov").transaction().action.clone().unwrap();
+        fs::remove_file(workspace.folder.path().join("x.gov")).unwrap();
         action
     };
     assert!(matches!(change(&["keys", "renew", "old.key.pub", "new.key.pub"]), Action::RenewKey(_)));
@@ -134,30 +136,31 @@ fn every_other_change_can_be_proposed() {
     let members =
         ["gov", "propose", "change-validators", "--add", "node-5=node-5.key.pub", "--remove", "node-2"];
     assert!(matches!(change(&members), Action::ChangeValidators(set) if set.add.len() == 1));
-    let people = ["gov", "propose", "change-administrators", "--threshold", "1", &admins[0], &admins[1]];
-    assert!(matches!(change(&people), Action::ChangeAdministrators(set) if set.bundles.len() == 2));
+    let registered = ["gov", "propose", "change-administrators", "--threshold", "1", &admins[0], &admins[1]];
+    assert!(matches!(change(&registered), Action::ChangeAdministrators(set) if set.bundles.len() == 2));
 }
 
 #[test]
-fn administrators_are_replaced_by_administrators_alone() {
-    let place = Place::new();
-    place.json(&["keys", "new", "det-9.key", "--open-keys"]);
+fn producer_key_is_refused_as_administrator() {
+    let workspace = Workspace::new();
+    workspace.json(&["keys", "new", "det-9.key", "--open-keys"]);
     let change = ["gov", "propose", "change-administrators", "--threshold", "1", "det-9.key.pub"];
-    let terms = ["--reason", "a test", "--until", "1000", "--genesis", &place.genesis(), "--out", "a.gov"];
-    let refused = place.fails(&[&change[..], &terms].concat(), &[]);
+    let terms =
+        ["--reason", "a test", "--until", "1000", "--genesis", &workspace.genesis(), "--out", "a.gov"];
+    let refused = workspace.fails(&[&change[..], &terms].concat(), &[]);
     assert_eq!((refused.0, refused.1.as_str()), (2, "det-9.key.pub holds producer keys"));
 }
 
 #[test]
-fn who_looked_at_one_proposal_does_not_sign_another() {
-    let place = Place::new();
-    place.proposes(&["gov", "propose", "change-parameters", "deny_score=9000"], "a.gov");
-    place.proposes(&["gov", "propose", "change-parameters", "deny_score=1000"], "b.gov");
-    let id = place.json(&["gov", "show", "a.gov"])["id"].as_str().unwrap().to_owned();
+fn sign_with_the_id_of_another_proposal_is_refused() {
+    let workspace = Workspace::new();
+    workspace.propose(&["gov", "propose", "change-parameters", "deny_score=9000"], "a.gov");
+    workspace.propose(&["gov", "propose", "change-parameters", "deny_score=1000"], "b.gov");
+    let id = workspace.json(&["gov", "show", "a.gov"])["id"].as_str().unwrap().to_owned();
     let sign = |file| ["gov", "sign", file, "--key", ADMIN[0], "--id", &id].map(str::to_owned);
-    let before = fs::read(place.folder.path().join("b.gov")).unwrap();
+    let before = fs::read(workspace.folder.path().join("b.gov")).unwrap();
     let other = sign("b.gov");
-    assert_eq!(place.fails(&other.each_ref().map(String::as_str), &[]).0, 2);
-    assert_eq!(fs::read(place.folder.path().join("b.gov")).unwrap(), before);
-    place.json(&sign("a.gov").each_ref().map(String::as_str));
+    assert_eq!(workspace.fails(&other.each_ref().map(String::as_str), &[]).0, 2);
+    assert_eq!(fs::read(workspace.folder.path().join("b.gov")).unwrap(), before);
+    workspace.json(&sign("a.gov").each_ref().map(String::as_str));
 }

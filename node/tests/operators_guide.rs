@@ -9,7 +9,7 @@ use cybermesh::local::free_ports;
 use serde_json::Value;
 
 /// Questions to the cluster that the guide leaves running. `four` has the endpoints without the fifth validator.
-const QUESTIONS: &str = r#"
+const QUERIES: &str = r#"
 cybermesh --output json gov list >list.json
 cybermesh --output json status >five.json
 export CYBERMESH_HOME=four
@@ -36,7 +36,7 @@ fn the_guide_leads_from_init_to_a_fifth_validator() {
         )
         // The first proposal expires last, so that the state holds the two in another order than that of their heights.
         .replacen("--until 100000", "--until 200000", 1);
-    let script = format!("trap 'kill $(jobs -p); wait' EXIT\n{blocks}{QUESTIONS}");
+    let script = format!("trap 'kill $(jobs -p); wait' EXIT\n{blocks}{QUERIES}");
 
     let folder = tempfile::tempdir().unwrap();
     let programs = Path::new(env!("CARGO_BIN_EXE_cybermesh")).parent().unwrap();
@@ -44,8 +44,8 @@ fn the_guide_leads_from_init_to_a_fifth_validator() {
     let mut command = Command::new("timeout");
     command.args(["600", "bash", "-exc", &script]).env("PATH", path).current_dir(folder.path());
     let output = command.output().unwrap();
-    let said = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
-    assert!(output.status.success(), "{said}");
+    let printed = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    assert!(output.status.success(), "{printed}");
 
     let json = |name: &str| -> Value {
         serde_json::from_slice(&fs::read(folder.path().join("trial").join(name)).unwrap()).unwrap()

@@ -7,7 +7,7 @@ use std::fs;
 use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt as _;
 
-use common::{Place, run};
+use common::{Workspace, run};
 use cybermesh::home::{ClusterPlan, Home, ProducerPlan, make_cluster};
 use cybermesh_keys::{KeyRole, KeySet, write_key_file};
 use cybermesh_proto::Digest;
@@ -17,24 +17,24 @@ use cybermesh_proto::keys::Algorithm;
 use serde_json::Value;
 
 /// What `config check` says about the first node of a cluster after something was done to it; a start and the doctor say the same.
-fn after(change: impl FnOnce(&Place), variables: &[(&str, &str)]) -> (i32, String, String) {
-    let place = Place::new();
-    change(&place);
-    let said = place.fails(&["config", "check", "--home", "cluster/node-1"], variables);
-    assert_eq!(place.fails(&["start", "--with-parent", "--home", "cluster/node-1"], variables), said);
-    let looked = place.run(&["--output", "json", "doctor", "--home", "cluster/node-1"], variables);
-    let home = serde_json::from_slice::<Value>(&looked.stdout).unwrap()["checks"][0].clone();
-    assert_eq!((looked.status.code(), home["state"].as_str()), (Some(3), Some("WRONG")));
-    assert!(home["seen"].as_str().unwrap().starts_with(&said.1), "{home}");
-    said
+fn failure_after(change: impl FnOnce(&Workspace), variables: &[(&str, &str)]) -> (i32, String, String) {
+    let workspace = Workspace::new();
+    change(&workspace);
+    let printed = workspace.fails(&["config", "check", "--home", "cluster/node-1"], variables);
+    assert_eq!(workspace.fails(&["start", "--with-parent", "--home", "cluster/node-1"], variables), printed);
+    let doctor_output = workspace.run(&["--output", "json", "doctor", "--home", "cluster/node-1"], variables);
+    let home = serde_json::from_slice::<Value>(&doctor_output.stdout).unwrap()["checks"][0].clone();
+    assert_eq!((doctor_output.status.code(), home["state"].as_str()), (Some(3), Some("WRONG")));
+    assert!(home["seen"].as_str().unwrap().starts_with(&printed.1), "{home}");
+    printed
 }
 
 #[test]
-fn a_new_home_is_sound_and_knows_its_place() {
-    let place = Place::new();
-    let answer = place.json(&["config", "check", "--home", "cluster/node-2"]);
+fn new_home_passes_config_check() {
+    let workspace = Workspace::new();
+    let answer = workspace.json(&["config", "check", "--home", "cluster/node-2"]);
     assert_eq!(answer["node"], "node-2");
-    assert_eq!(answer["genesis"], place.genesis());
+    assert_eq!(answer["genesis"], workspace.genesis());
     assert_eq!(answer["validators"], 4);
     let peers: Vec<_> = answer["peers"].as_object().unwrap().keys().cloned().collect();
     assert_eq!(peers, ["node-1", "node-3", "node-4"]);
@@ -43,76 +43,78 @@ fn a_new_home_is_sound_and_knows_its_place() {
 
 #[test]
 fn a_missing_key_is_named() {
-    let (exit, line, code) =
-        after(|place| fs::remove_file(place.home(1).join("keys/validator.key")).unwrap(), &[]);
+    let (exit, line, code) = failure_after(
+        |workspace| fs::remove_file(workspace.home(1).join("keys/validator.key")).unwrap(),
+        &[],
+    );
     assert_eq!((exit, code.as_str()), (1, "config.home"));
     assert_eq!(line, "cluster/node-1/keys/validator.key is missing");
 }
 
 #[test]
 fn a_key_that_others_may_read_is_refused() {
-    let open = |place: &Place| {
-        let key = place.home(1).join("keys/validator.key");
+    let open = |workspace: &Workspace| {
+        let key = workspace.home(1).join("keys/validator.key");
         fs::set_permissions(key, fs::Permissions::from_mode(0o644)).unwrap();
     };
-    let (exit, line, code) = after(open, &[]);
+    let (exit, line, code) = failure_after(open, &[]);
     assert_eq!((exit, code.as_str()), (1, "key_file.mode"));
     assert!(line.contains("validator.key"), "{line}");
 }
 
 #[test]
 fn another_genesis_is_refused_before_it_is_read() {
-    let other = Place::new();
-    let exchange = |place: &Place| {
-        fs::copy(other.home(1).join("genesis.cbor"), place.home(1).join("genesis.cbor")).unwrap();
+    let other = Workspace::new();
+    let exchange = |workspace: &Workspace| {
+        fs::copy(other.home(1).join("genesis.cbor"), workspace.home(1).join("genesis.cbor")).unwrap();
     };
-    let (exit, line, code) = after(exchange, &[]);
+    let (exit, line, code) = failure_after(exchange, &[]);
     assert_eq!((exit, code.as_str()), (1, "genesis.other"));
     assert_eq!(line, "cluster/node-1/genesis.cbor is not the genesis that this node trusts");
 }
 
 #[test]
 fn a_quorum_that_is_not_the_safe_one_is_refused() {
-    let (exit, line, code) = after(|_| {}, &[("QUORUM_SIZE", "2")]);
+    let (exit, line, code) = failure_after(|_| {}, &[("QUORUM_SIZE", "2")]);
     assert_eq!((exit, line.as_str(), code.as_str()), (1, "chain.quorum is unsafe", "quorum.unsafe"));
-    let place = Place::new();
-    let output = place.run(&["config", "check", "--home", "cluster/node-1"], &[("QUORUM_SIZE", "3")]);
+    let workspace = Workspace::new();
+    let output = workspace.run(&["config", "check", "--home", "cluster/node-1"], &[("QUORUM_SIZE", "3")]);
     assert!(output.status.success());
 }
 
 #[test]
-fn an_unknown_setting_is_a_mistake_of_use() {
-    let add = |place: &Place| {
-        let file = place.home(1).join("config.toml");
+fn unknown_setting_is_a_usage_error() {
+    let add = |workspace: &Workspace| {
+        let file = workspace.home(1).join("config.toml");
         let text = fs::read_to_string(&file).unwrap();
         fs::write(file, text + "\n[log]\nlevle = \"info\"\n").unwrap();
     };
-    let (exit, line, code) = after(add, &[]);
+    let (exit, line, code) = failure_after(add, &[]);
     assert_eq!((exit, line.as_str(), code.as_str()), (2, "log.levle is no setting", "config.field"));
 }
 
 #[test]
-fn a_log_of_connection_secrets_is_refused() {
-    let (exit, line, code) = after(|_| {}, &[("SSLKEYLOGFILE", "keys.log")]);
+fn tls_key_log_is_refused() {
+    let (exit, line, code) = failure_after(|_| {}, &[("SSLKEYLOGFILE", "keys.log")]);
     assert_eq!((exit, line.as_str(), code.as_str()), (1, "SSLKEYLOGFILE is set", "config.unsafe"));
 }
 
 #[test]
-fn keys_of_somebody_else_and_a_folder_that_is_no_home_are_refused() {
-    let producer = |place: &Place| {
-        let file = place.home(1).join("keys/validator.key");
-        fs::copy(&place.cluster.administrators[0], file).unwrap();
+fn wrong_key_role_and_non_home_directory_are_refused() {
+    let producer = |workspace: &Workspace| {
+        let file = workspace.home(1).join("keys/validator.key");
+        fs::copy(&workspace.cluster.administrators[0], file).unwrap();
     };
-    let (exit, line, _) = after(producer, &[]);
+    let (exit, line, _) = failure_after(producer, &[]);
     assert_eq!((exit, line.as_str()), (1, "cluster/node-1/keys/validator.key holds administrator keys"));
-    let (exit, line, _) = Place::new().fails(&["config", "check", "--home", "cluster"], &[]);
+    let (exit, line, _) = Workspace::new().fails(&["config", "check", "--home", "cluster"], &[]);
     assert_eq!(exit, 2, "{line}");
 }
 
 #[test]
 fn a_validator_with_one_foreign_key_is_found_before_its_peers_refuse_it() {
-    let place = Place::new();
-    let file = place.home(1).join("keys/validator.key");
+    let workspace = Workspace::new();
+    let file = workspace.home(1).join("keys/validator.key");
     let text = fs::read_to_string(&file).unwrap();
     let seed = Digest::from_hex(text.lines().last().unwrap().strip_prefix("seed: ").unwrap()).unwrap();
     // The keys of the file, as it says that they follow from its seed, but for the second one.
@@ -122,9 +124,9 @@ fn a_validator_with_one_foreign_key_is_found_before_its_peers_refuse_it() {
     });
     fs::remove_file(&file).unwrap();
     write_key_file(&file, &keys.unwrap(), "four words at least").unwrap();
-    fs::write(place.home(1).join("passphrase"), "four words at least\n").unwrap();
+    fs::write(workspace.home(1).join("passphrase"), "four words at least\n").unwrap();
     let variables = [("CYBERMESH_KEYS__PASSPHRASE_FILE", "passphrase")];
-    let (exit, line, _) = place.fails(&["config", "check", "--home", "cluster/node-1"], &variables);
+    let (exit, line, _) = workspace.fails(&["config", "check", "--home", "cluster/node-1"], &variables);
     assert_eq!(
         (exit, line.as_str()),
         (1, "cluster/node-1/keys/validator.key has other keys than the genesis")
@@ -162,11 +164,17 @@ fn init_makes_a_cluster_once_and_prints_the_hash_to_keep() {
 fn sealed_keys_open_with_the_passphrase_file_that_the_home_names() {
     let folder = tempfile::tempdir().unwrap();
     fs::write(folder.path().join("passphrase"), "four words at least please\n").unwrap();
-    let place = Place::new();
-    let genesis = place.folder.path().join("cluster/genesis.cbor");
+    let workspace = Workspace::new();
+    let genesis = workspace.folder.path().join("cluster/genesis.cbor");
     let join = ["init", "--dir", "new", "--join", genesis.to_str().unwrap(), "--name", "node-5"];
-    let more =
-        ["--genesis", &place.genesis(), "--passphrase-file", "passphrase", "--peer", "node-1=127.0.0.1:7400"];
+    let more = [
+        "--genesis",
+        &workspace.genesis(),
+        "--passphrase-file",
+        "passphrase",
+        "--peer",
+        "node-1=127.0.0.1:7400",
+    ];
     let output = run(folder.path(), &[&join[..], &more[..]].concat(), &[]);
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let home = Home::open(&folder.path().join("new"), &[]).unwrap();
@@ -176,41 +184,41 @@ fn sealed_keys_open_with_the_passphrase_file_that_the_home_names() {
     assert_eq!(error.refusal.code.name(), "key_file.passphrase");
     // The home has moved to its machine without the file.
     fs::remove_file(folder.path().join("passphrase")).unwrap();
-    let said = String::from_utf8(run(folder.path(), &["start", "--home", "new"], &[]).stderr).unwrap();
-    assert!(said.contains("keys.passphrase_file") && !said.contains("cybermesh init"), "{said}");
+    let printed = String::from_utf8(run(folder.path(), &["start", "--home", "new"], &[]).stderr).unwrap();
+    assert!(printed.contains("keys.passphrase_file") && !printed.contains("cybermesh init"), "{printed}");
 }
 
 #[test]
-fn a_plan_that_makes_no_sound_genesis_leaves_nothing_behind() {
+fn invalid_plan_leaves_no_files() {
     let folder = tempfile::tempdir().unwrap();
-    let place = folder.path().join("cluster");
-    let wrong = |plan: ClusterPlan| {
-        let error = make_cluster(&place, &plan).err().unwrap();
-        assert!(!place.exists(), "{error}");
+    let workspace = folder.path().join("cluster");
+    let error_code = |plan: ClusterPlan| {
+        let error = make_cluster(&workspace, &plan).err().unwrap();
+        assert!(!workspace.exists(), "{error}");
         error.refusal.code.name()
     };
-    assert_eq!(wrong(ClusterPlan::local(3, 7400)), "validator_set.size");
+    assert_eq!(error_code(ClusterPlan::local(3, 7400)), "validator_set.size");
     let mut plan = ClusterPlan::local(4, 7400);
     plan.nodes[1].name = "../elsewhere".into();
-    assert_eq!(wrong(plan), "genesis.field");
-    let nobody = ProducerPlan { types: Vec::new(), ..ProducerPlan::detector("det-1", "acme") };
+    assert_eq!(error_code(plan), "genesis.field");
+    let without_types = ProducerPlan { types: Vec::new(), ..ProducerPlan::detector("det-1", "acme") };
     assert_eq!(
-        wrong(ClusterPlan { producers: vec![nobody], ..ClusterPlan::local(4, 7400) }),
+        error_code(ClusterPlan { producers: vec![without_types], ..ClusterPlan::local(4, 7400) }),
         "genesis.registry"
     );
     let unknown = vec![("log.levle".to_owned(), "info".to_owned())];
-    assert_eq!(wrong(ClusterPlan { settings: unknown, ..ClusterPlan::local(4, 7400) }), "config.field");
+    assert_eq!(error_code(ClusterPlan { settings: unknown, ..ClusterPlan::local(4, 7400) }), "config.field");
 }
 
 #[test]
 fn a_misspelt_peer_is_named() {
-    let misspell = |place: &Place| {
-        let file = place.home(1).join("config.toml");
+    let misspell = |workspace: &Workspace| {
+        let file = workspace.home(1).join("config.toml");
         let text = fs::read_to_string(&file).unwrap();
         assert!(text.contains("\"node-3\""), "{text}");
         fs::write(file, text.replace("\"node-3\"", "\"node-33\"")).unwrap();
     };
-    let (exit, line, code) = after(misspell, &[]);
+    let (exit, line, code) = failure_after(misspell, &[]);
     assert_eq!((exit, code.as_str()), (2, "config.field"));
     assert_eq!(line, "network.peers names node-33");
 }
@@ -229,79 +237,79 @@ fn clients_find_each_machine_of_a_cluster() {
 }
 
 #[test]
-fn the_doctor_names_what_is_wrong_and_what_to_do() {
+fn doctor_reports_failed_checks_with_remedies() {
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
-    let place = Place::of(&ClusterPlan::local(4, taken.local_addr().unwrap().port()));
-    let looked = || {
-        let output = place.run(&["--output", "json", "doctor", "--home", "cluster/node-1"], &[]);
+    let workspace = Workspace::of(&ClusterPlan::local(4, taken.local_addr().unwrap().port()));
+    let doctor_output = || {
+        let output = workspace.run(&["--output", "json", "doctor", "--home", "cluster/node-1"], &[]);
         let answer: Value = serde_json::from_slice(&output.stdout).unwrap();
         let checks = answer["checks"].as_array().unwrap().clone();
         let found =
             move |check: &str| checks.iter().find(|one| one["check"] == check).cloned().unwrap_or_default();
         (output.status.code(), found)
     };
-    let (exit, found) = looked();
+    let (exit, found) = doctor_output();
     assert_eq!((exit, found("home")["state"].as_str()), (Some(3), Some("ok")));
     assert_eq!(found("node")["seen"], "does not run");
     assert_eq!(found("node")["state"], "WRONG");
     assert_eq!(found("network.listen")["state"], "WRONG");
     assert!(found("network.listen")["do"].as_str().unwrap().contains("end what listens there"));
-    fs::write(place.home(1).join("genesis.cbor"), "another").unwrap();
-    let (exit, found) = looked();
+    fs::write(workspace.home(1).join("genesis.cbor"), "another").unwrap();
+    let (exit, found) = doctor_output();
     assert_eq!((exit, found("home")["state"].as_str()), (Some(3), Some("WRONG")));
 }
 
 #[test]
-fn a_bundle_for_those_who_help_tells_of_a_home_and_holds_no_key() {
-    let place = Place::new();
-    let output = place.run(&["debug", "bundle", "--home", "cluster/node-1", "--to", "-"], &[]);
+fn debug_bundle_contains_settings_and_no_key() {
+    let workspace = Workspace::new();
+    let output = workspace.run(&["debug", "bundle", "--home", "cluster/node-1", "--to", "-"], &[]);
     let text = String::from_utf8(output.stdout).unwrap();
     let bundle: Value = serde_json::from_str(&text).unwrap();
-    assert_eq!(bundle["settings"]["chain.genesis"]["value"], place.genesis());
+    assert_eq!(bundle["settings"]["chain.genesis"]["value"], workspace.genesis());
     assert_eq!(bundle["doctor"]["checks"][0]["state"], "ok");
-    let keys = fs::read_to_string(place.home(1).join("keys/validator.key")).unwrap();
+    let keys = fs::read_to_string(workspace.home(1).join("keys/validator.key")).unwrap();
     assert!(keys.lines().all(|line| line.len() < 40 || !text.contains(line)));
 }
 
 #[test]
 fn a_public_listener_without_tls_fails_the_check_as_it_fails_the_start() {
     for variable in ["CYBERMESH_API__LISTEN", "CYBERMESH_HTTP__LISTEN"] {
-        assert_eq!(after(|_| {}, &[(variable, "0.0.0.0:0")]).2, "config.unsafe");
+        assert_eq!(failure_after(|_| {}, &[(variable, "0.0.0.0:0")]).2, "config.unsafe");
     }
 }
 
 #[test]
 fn the_folder_of_a_cluster_is_not_taken_for_a_home() {
-    let place = Place::new();
+    let workspace = Workspace::new();
     let cluster = ("CYBERMESH_HOME", "cluster");
     for command in ["debug bundle", "doctor", "health", "config show", "audit verify", "start"] {
         let arguments: Vec<_> = command.split(' ').chain(["--home", "cluster"]).collect();
-        let said = String::from_utf8(place.run(&arguments, &[]).stderr).unwrap();
-        assert!(said.contains("--home: cluster/node-1, cluster/node-2"), "{command}: {said}");
+        let printed = String::from_utf8(workspace.run(&arguments, &[]).stderr).unwrap();
+        assert!(printed.contains("--home: cluster/node-1, cluster/node-2"), "{command}: {printed}");
     }
-    assert_eq!(place.fails(&["debug", "bundle"], &[cluster]).0, 2);
-    assert!(!place.folder.path().join("cybermesh-debug.json").exists());
+    assert_eq!(workspace.fails(&["debug", "bundle"], &[cluster]).0, 2);
+    assert!(!workspace.folder.path().join("cybermesh-debug.json").exists());
     let node = ("CYBERMESH_NODE_HOME", "cluster/node-1");
-    assert!(place.run(&["config", "check"], &[cluster, node]).status.success());
+    assert!(workspace.run(&["config", "check"], &[cluster, node]).status.success());
     assert!(include_str!("../../deploy/image/Dockerfile").contains(node.0));
 }
 
 #[test]
 fn dev_says_that_it_cannot_continue_a_cluster() {
-    let (exit, line, _) = Place::new().fails(&["dev", "--dir", "cluster"], &[]);
+    let (exit, line, _) = Workspace::new().fails(&["dev", "--dir", "cluster"], &[]);
     assert!(exit == 2 && line.contains("always begins a new chain"), "{line}");
 }
 
 #[test]
 fn a_closed_pipe_ends_a_command_quietly() {
-    let place = Place::new();
+    let workspace = Workspace::new();
     for line in ["config schema", "config show", "completions bash", "man"] {
         let (reader, writer) = std::io::pipe().unwrap();
         drop(reader);
         // A process that another test is starting can hold the reader for a moment.
         while std::io::Write::write(&mut &writer, b"-").is_ok() {}
         let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_cybermesh"));
-        command.args(line.split(' ')).current_dir(place.home(1)).stdout(writer.try_clone().unwrap());
+        command.args(line.split(' ')).current_dir(workspace.home(1)).stdout(writer.try_clone().unwrap());
         let output = command.output().unwrap();
         assert!(output.status.code() == Some(141) && output.stderr.is_empty(), "{line}: {output:?}");
         assert_eq!(command.stderr(writer).status().unwrap().code(), Some(141), "{line} 2>&1");
@@ -310,8 +318,8 @@ fn a_closed_pipe_ends_a_command_quietly() {
 
 #[test]
 fn one_passphrase_for_nodes_and_administrators_is_refused() {
-    let place = Place::new();
-    fs::write(place.folder.path().join("one"), "four words at least\n").unwrap();
+    let workspace = Workspace::new();
+    fs::write(workspace.folder.path().join("one"), "four words at least\n").unwrap();
     let init = ["init", "--dir", "net", "--passphrase-file", "one", "--admin-passphrase-file", "one"];
-    assert_eq!(place.fails(&init, &[]).1, "nodes and administrators have the same passphrase");
+    assert_eq!(workspace.fails(&init, &[]).1, "nodes and administrators have the same passphrase");
 }

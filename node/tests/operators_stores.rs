@@ -6,7 +6,7 @@ mod common;
 use std::fs;
 use std::path::PathBuf;
 
-use common::{Place, copy};
+use common::{Workspace, copy};
 use cybermesh::home::{Home, Stores};
 use cybermesh_consensus::record_file::Writer;
 use cybermesh_consensus::{Generation, SafetyRecord};
@@ -15,15 +15,15 @@ use cybermesh_proto::keys::ValidatorSignature;
 use cybermesh_proto::{BlockId, Digest, Epoch, Height, ValidatorIndex, View};
 
 struct Node {
-    place: Place,
+    workspace: Workspace,
     home: Home,
 }
 
 impl Node {
     fn new() -> Self {
-        let place = Place::new();
-        let home = Home::open(&place.home(1), &[("storage.cache_mib".into(), "8".into())]).unwrap();
-        Self { place, home }
+        let workspace = Workspace::new();
+        let home = Home::open(&workspace.home(1), &[("storage.cache_mib".into(), "8".into())]).unwrap();
+        Self { workspace, home }
     }
 
     fn data(&self, name: &str) -> PathBuf {
@@ -31,7 +31,7 @@ impl Node {
     }
 
     /// The node says something: the marker of its first boot goes.
-    fn speaks(&self, stores: &mut Stores, voted: Option<Height>) {
+    fn write_record(&self, stores: &mut Stores, voted: Option<Height>) {
         let record = SafetyRecord::fresh(&self.home.genesis.committee(), Generation(1));
         let vote = voted.map(|height| Signed {
             statement: VoteStatement {
@@ -50,15 +50,15 @@ impl Node {
 
     /// What a start refuses; who only looks is told the same.
     fn refused(&self) -> String {
-        let looked = self.home.check_stores().err().unwrap().to_string();
+        let checked = self.home.check_stores().err().unwrap().to_string();
         let refused = self.home.stores().err().unwrap().to_string();
-        assert_eq!(looked, refused);
+        assert_eq!(checked, refused);
         refused
     }
 }
 
 #[test]
-fn a_first_start_makes_its_stores_and_lost_nothing() {
+fn first_start_creates_stores_and_reports_no_loss() {
     let node = Node::new();
     let stores = node.home.stores().unwrap();
     assert!(stores.found.first_boot && stores.found.bytes.is_empty() && !stores.lost.stands());
@@ -71,10 +71,10 @@ fn a_first_start_makes_its_stores_and_lost_nothing() {
 }
 
 #[test]
-fn stores_that_are_missing_later_were_lost_until_the_core_says_otherwise() {
+fn missing_stores_stay_marked_lost_until_cleared() {
     for names in [&["state"][..], &["payload", "state"]] {
         let node = Node::new();
-        node.speaks(&mut node.home.stores().unwrap(), None);
+        node.write_record(&mut node.home.stores().unwrap(), None);
         assert!(!node.home.stores().unwrap().lost.stands());
         names.iter().for_each(|name| fs::remove_dir_all(node.data(name)).unwrap());
         let stores = node.home.stores().unwrap();
@@ -91,7 +91,7 @@ fn stores_that_are_missing_later_were_lost_until_the_core_says_otherwise() {
 #[test]
 fn a_state_store_without_its_payload_store_is_refused_and_nothing_is_made() {
     let node = Node::new();
-    node.speaks(&mut node.home.stores().unwrap(), None);
+    node.write_record(&mut node.home.stores().unwrap(), None);
     fs::remove_dir_all(node.data("payload")).unwrap();
     let line = node.refused();
     assert!(
@@ -102,9 +102,9 @@ fn a_state_store_without_its_payload_store_is_refused_and_nothing_is_made() {
 }
 
 #[test]
-fn a_missing_record_is_a_memory_lost_and_no_first_boot() {
+fn missing_safety_record_is_not_a_first_boot() {
     let node = Node::new();
-    node.speaks(&mut node.home.stores().unwrap(), None);
+    node.write_record(&mut node.home.stores().unwrap(), None);
     fs::remove_dir_all(node.data("safety")).unwrap();
     let stores = node.home.stores().unwrap();
     assert!(!stores.found.first_boot && stores.found.bytes.is_empty());
@@ -112,7 +112,7 @@ fn a_missing_record_is_a_memory_lost_and_no_first_boot() {
 }
 
 #[test]
-fn a_wiped_disk_has_forgotten_everything() {
+fn wiped_disk_loses_safety_record_and_stores() {
     let node = Node::new();
     fs::remove_dir_all(node.home.folder.join("data")).unwrap();
     let stores = node.home.stores().unwrap();
@@ -122,17 +122,17 @@ fn a_wiped_disk_has_forgotten_everything() {
 #[test]
 fn a_payload_store_without_the_block_last_voted_for_is_an_older_copy() {
     let node = Node::new();
-    node.speaks(&mut node.home.stores().unwrap(), Some(Height::new(1)));
+    node.write_record(&mut node.home.stores().unwrap(), Some(Height::new(1)));
     assert!(node.home.stores().unwrap().lost.stands());
     let node = Node::new();
-    node.speaks(&mut node.home.stores().unwrap(), Some(Height::ZERO));
+    node.write_record(&mut node.home.stores().unwrap(), Some(Height::ZERO));
     assert!(!node.home.stores().unwrap().lost.stands(), "what is decided may be gone");
 }
 
 #[test]
 fn stores_of_another_installation_are_named_and_left_alone() {
     let node = Node::new();
-    let other = Home::open(&node.place.home(2), &[]).unwrap();
+    let other = Home::open(&node.workspace.home(2), &[]).unwrap();
     drop((node.home.stores().unwrap(), other.stores().unwrap()));
     for name in ["payload", "state", "safety"] {
         let (ours, kept) = (node.data(name), node.data("kept"));
@@ -161,7 +161,7 @@ fn stores_of_another_chain_and_damaged_ones_are_named() {
 }
 
 #[test]
-fn one_process_at_a_time_works_on_a_home() {
+fn second_process_on_a_home_is_refused() {
     let node = Node::new();
     let stores = node.home.stores().unwrap();
     assert!(node.refused().ends_with("data is in use: another process runs on this home"));

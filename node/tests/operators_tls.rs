@@ -31,7 +31,7 @@ use tonic::Request;
 use tonic_prost::ProstCodec;
 
 /// Runs the binary in a folder, where it must succeed.
-fn done(folder: &Path, arguments: &[&str]) -> String {
+fn run_ok(folder: &Path, arguments: &[&str]) -> String {
     let output = run(folder, arguments, &[]);
     assert!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8(output.stdout).unwrap()
@@ -49,17 +49,17 @@ fn cluster(hosts: [&str; 4], port: u16, seal: &[&str]) -> TempDir {
         .collect();
     fs::write(folder.path().join("passphrase"), "four words at least\n").unwrap();
     fs::write(folder.path().join("of-nodes"), "four other words here\n").unwrap();
-    done(folder.path(), &init);
+    run_ok(folder.path(), &init);
     folder
 }
 
 /// A client that shows what it is given, to whoever has this authority's certificate.
-fn client(shown: Option<&TlsSettings>, trusted: &Path) -> Arc<ClientConfig> {
+fn client(presented: Option<&TlsSettings>, trusted: &Path) -> Arc<ClientConfig> {
     let mut authority = RootCertStore::empty();
     authority.add(CertificateDer::from_pem_file(trusted).unwrap()).unwrap();
     let config = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()));
     let config = config.with_safe_default_protocol_versions().unwrap().with_root_certificates(authority);
-    Arc::new(match shown {
+    Arc::new(match presented {
         Some(files) => {
             let chain = vec![CertificateDer::from_pem_file(&files.certificate).unwrap()];
             config.with_client_auth_cert(chain, PrivateKeyDer::from_pem_file(&files.key).unwrap()).unwrap()
@@ -69,7 +69,7 @@ fn client(shown: Option<&TlsSettings>, trusted: &Path) -> Arc<ClientConfig> {
 }
 
 /// A way by TLS.
-async fn secured(at: &str, client: Arc<ClientConfig>) -> std::io::Result<TlsStream<TcpStream>> {
+async fn connect_tls(at: &str, client: Arc<ClientConfig>) -> std::io::Result<TlsStream<TcpStream>> {
     let name = ServerName::try_from(at.rsplit_once(':').unwrap().0.to_owned()).unwrap();
     TlsConnector::from(client).connect(name, TcpStream::connect(at).await?).await
 }
@@ -83,8 +83,8 @@ async fn over_http(link: std::io::Result<TlsStream<TcpStream>>, request: &str) -
 }
 
 /// Whether a node answers a call, with whatever: what a server says has no cause on this side.
-async fn over_grpc(node: &Endpoint, shown: Option<&TlsSettings>, path: &str) -> bool {
-    let Ok(channel) = connect(&Channels::new(shown).unwrap(), &node.name, &node.grpc).await else {
+async fn over_grpc(node: &Endpoint, presented: Option<&TlsSettings>, path: &str) -> bool {
+    let Ok(channel) = connect(&Channels::new(presented).unwrap(), &node.name, &node.grpc).await else {
         return false;
     };
     let mut client = tonic::client::Grpc::new(channel);
@@ -97,7 +97,7 @@ async fn over_grpc(node: &Endpoint, shown: Option<&TlsSettings>, path: &str) -> 
 }
 
 /// Every path over HTTP with its method, and every call over gRPC.
-fn everything() -> (Vec<String>, Vec<String>) {
+fn all_endpoints() -> (Vec<String>, Vec<String>) {
     let document: Value = serde_json::from_str(OPENAPI).unwrap();
     let paths = document["paths"].as_object().unwrap().iter();
     let methods = paths.flat_map(|(path, methods)| {
@@ -112,7 +112,7 @@ fn everything() -> (Vec<String>, Vec<String>) {
 }
 
 /// What the authority of a cluster has signed for a client, and ended.
-fn ended(net: &Path, folder: &Path) -> TlsSettings {
+fn expired_certificate(net: &Path, folder: &Path) -> TlsSettings {
     let files = TlsSettings::of_folder(folder);
     let read = |name: &str| fs::read_to_string(net.join("administrators").join(name)).unwrap();
     let authority = KeyPair::from_pem(&read("ca.key")).unwrap();
@@ -126,7 +126,7 @@ fn ended(net: &Path, folder: &Path) -> TlsSettings {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn whoever_has_no_certificate_for_it_reaches_nothing_and_is_on_record() {
+async fn client_without_valid_certificate_is_refused_and_audited() {
     cybermesh::choose_tls();
     let port = free_ports(11_400, 4).unwrap();
     let (ours, theirs) = (
@@ -149,31 +149,32 @@ async fn whoever_has_no_certificate_for_it_reaches_nothing_and_is_on_record() {
     let known = TlsSettings::of_folder(&folder);
     // They trust the node. What a node serves by lets nobody in.
     let trusting = |files| TlsSettings { authority: known.authority.clone(), ..files };
-    let stranger = trusting(TlsSettings::of_folder(&theirs.path().join("net/client")));
-    let thief = TlsSettings::of_folder(&net.join("node-2/tls"));
-    let late = trusting(ended(&net, ours.path()));
+    let foreign = trusting(TlsSettings::of_folder(&theirs.path().join("net/client")));
+    let of_node = TlsSettings::of_folder(&net.join("node-2/tls"));
+    let expired = trusting(expired_certificate(&net, ours.path()));
     let http = first.http.as_ref().unwrap();
-    let (paths, calls) = everything();
+    let (paths, calls) = all_endpoints();
     assert!(paths.len() > 10 && calls.len() > 10, "{paths:?} {calls:?}");
-    for (who, shown) in [
+    for (case, presented) in [
         ("client", Some(&known)),
-        ("nobody", None),
-        ("stranger", Some(&stranger)),
-        ("node", Some(&thief)),
-        ("late", Some(&late)),
+        ("none", None),
+        ("foreign", Some(&foreign)),
+        ("node", Some(&of_node)),
+        ("expired", Some(&expired)),
     ] {
         for path in &paths {
-            let answered = over_http(secured(http, client(shown, &known.authority)).await, path).await;
-            assert_eq!(answered, who == "client", "{who}: {path}");
+            let answered =
+                over_http(connect_tls(http, client(presented, &known.authority)).await, path).await;
+            assert_eq!(answered, case == "client", "{case}: {path}");
         }
         for call in &calls {
-            assert_eq!(over_grpc(first, shown, call).await, who == "client", "{who}: {call}");
+            assert_eq!(over_grpc(first, presented, call).await, case == "client", "{case}: {call}");
         }
     }
     // Nobody is let in by a session of before, without showing his certificate again.
     let again = client(Some(&known), &known.authority);
     for _ in 0..2 {
-        let link = secured(http, Arc::clone(&again)).await.unwrap();
+        let link = connect_tls(http, Arc::clone(&again)).await.unwrap();
         assert_ne!(link.get_ref().1.handshake_kind(), Some(HandshakeKind::Resumed));
         assert!(over_http(Ok(link), "GET /v1/genesis").await);
     }
@@ -184,7 +185,7 @@ async fn whoever_has_no_certificate_for_it_reaches_nothing_and_is_on_record() {
     stop.send(()).unwrap();
     running.await.unwrap();
 
-    let log = done(&net, &["--output", "json", "audit", "query", "--home", "node-1"]);
+    let log = run_ok(&net, &["--output", "json", "audit", "query", "--home", "node-1"]);
     let log: Value = serde_json::from_str(&log).unwrap();
     let refused = |listener: &str, code: &str| -> usize {
         let lines = log["refused"].as_array().unwrap().iter();
@@ -198,61 +199,61 @@ async fn whoever_has_no_certificate_for_it_reaches_nothing_and_is_on_record() {
 }
 
 #[test]
-fn an_authority_under_a_passphrase_makes_further_certificates_and_only_with_it() {
-    let place = cluster(
+fn encrypted_ca_key_issues_certificates_only_with_its_passphrase() {
+    let workspace = cluster(
         ["10.0.0.1", "10.0.0.2", "node-3.example", "[2001:db8::4]"],
         7400,
         &["--passphrase-file", "of-nodes", "--admin-passphrase-file", "passphrase"],
     );
-    let net = place.path().join("net");
+    let net = workspace.path().join("net");
     let private = |file: PathBuf| fs::metadata(file).unwrap().permissions().mode() & 0o777 == 0o600;
     assert!(private(net.join("administrators/ca.key")) && private(net.join("node-1/tls/tls.key")));
     assert!(fs::read_to_string(net.join("administrators/ca.key")).unwrap().contains("ENCRYPTED"));
 
     let ca = ["--ca", "net/administrators/ca.key", "--passphrase-file", "passphrase"];
-    done(place.path(), &[&["keys", "certificate", "alice"][..], &ca].concat());
-    Channels::new(Some(&TlsSettings::of_folder(&place.path().join("alice")))).unwrap();
-    done(
+    run_ok(workspace.path(), &[&["keys", "certificate", "alice"][..], &ca].concat());
+    Channels::new(Some(&TlsSettings::of_folder(&workspace.path().join("alice")))).unwrap();
+    run_ok(
         &net,
         &["keys", "certificate", "node-1", "--host", "10.0.0.1", "--passphrase-file", "../passphrase"],
     );
     assert!(net.join("node-1-tls/tls.crt").exists(), "the certificate of a node goes beside its home");
-    let again = run(place.path(), &[&["keys", "certificate", "alice"][..], &ca].concat(), &[]);
+    let again = run(workspace.path(), &[&["keys", "certificate", "alice"][..], &ca].concat(), &[]);
     assert_eq!(again.status.code(), Some(1), "nothing is overwritten");
     let port = run(
-        place.path(),
+        workspace.path(),
         &[&["keys", "certificate", "bob", "--host", "10.0.0.1:7401"][..], &ca].concat(),
         &[],
     );
     assert_eq!(port.status.code(), Some(2));
 
-    fs::write(place.path().join("passphrase"), "another passphrase\n").unwrap();
-    let wrong = run(place.path(), &[&["keys", "certificate", "bob"][..], &ca].concat(), &[]);
-    assert!(!wrong.status.success() && !place.path().join("bob").exists());
+    fs::write(workspace.path().join("passphrase"), "another passphrase\n").unwrap();
+    let wrong = run(workspace.path(), &[&["keys", "certificate", "bob"][..], &ca].concat(), &[]);
+    assert!(!wrong.status.success() && !workspace.path().join("bob").exists());
 }
 
 #[test]
-fn the_doctor_sees_a_certificate_that_has_ended_and_one_of_another_key() {
-    let place = cluster(["localhost"; 4], 7400, &["--open-keys"]);
-    let looked = |check: &str| {
-        let output = run(place.path(), &["--output", "json", "doctor", "--home", "net/node-1"], &[]);
+fn doctor_reports_expired_and_mismatched_certificates() {
+    let workspace = cluster(["localhost"; 4], 7400, &["--open-keys"]);
+    let doctor_output = |check: &str| {
+        let output = run(workspace.path(), &["--output", "json", "doctor", "--home", "net/node-1"], &[]);
         let answer: Value = serde_json::from_slice(&output.stdout).unwrap();
         let checks = answer["checks"].as_array().unwrap().clone();
         checks.into_iter().find(|one| one["check"] == check).unwrap()
     };
-    let fresh = looked("certificate");
+    let fresh = doctor_output("certificate");
     assert_eq!(fresh["state"], "ok");
     assert!(
         fresh["seen"].as_str().unwrap().starts_with("for localhost, 127.0.0.1, ::1, until 20"),
         "{fresh}"
     );
 
-    let files = TlsSettings::of_folder(&place.path().join("net/node-1/tls"));
+    let files = TlsSettings::of_folder(&workspace.path().join("net/node-1/tls"));
     let key = KeyPair::generate().unwrap();
     let mut old = CertificateParams::new(vec!["localhost".to_owned()]).unwrap();
     old.not_after = date_time_ymd(2026, 1, 1);
     fs::write(&files.certificate, old.self_signed(&key).unwrap().pem()).unwrap();
-    assert!(looked("home")["seen"].as_str().unwrap().contains("certificate"));
+    assert!(doctor_output("home")["seen"].as_str().unwrap().contains("certificate"));
     fs::write(&files.key, key.serialize_pem()).unwrap();
-    assert_eq!(looked("certificate")["state"], "WRONG");
+    assert_eq!(doctor_output("certificate")["state"], "WRONG");
 }

@@ -11,9 +11,9 @@ use super::cpu::own_us;
 use crate::produce::Producer;
 
 /// 256 events at once, as the nodes check them.
-pub(super) const TOGETHER: usize = 256;
+pub(super) const VERIFY_BATCH: usize = 256;
 /// 500 ms: fifty of the steps in which Linux counts.
-const SPAN: Duration = Duration::from_millis(500);
+const MEASURE_FOR: Duration = Duration::from_millis(500);
 
 /// ns of one core for the signatures of an event like these; 0 where that cannot be told.
 pub(super) fn signature_ns<'a>(events: impl Iterator<Item = &'a [u8]>, producers: &[Producer]) -> u64 {
@@ -25,10 +25,10 @@ pub(super) fn signature_ns<'a>(events: impl Iterator<Item = &'a [u8]>, producers
         Some(Signer { bundle: *bundles.get(&event.producer())?, demand: Demand::Ed25519 })
     };
     let events: Vec<_> =
-        events.filter_map(|event| signer(&event).map(|signer| (event, signer))).take(TOGETHER).collect();
-    let (begin, before, mut sound) = (Instant::now(), own_us(), 0);
-    while begin.elapsed() < SPAN {
-        sound += verify_batch(events.clone(), &Fast).iter().filter(|verdict| verdict.is_ok()).count() as u64;
+        events.filter_map(|event| signer(&event).map(|signer| (event, signer))).take(VERIFY_BATCH).collect();
+    let (begin, before, mut valid) = (Instant::now(), own_us(), 0);
+    while begin.elapsed() < MEASURE_FOR {
+        valid += verify_batch(events.clone(), &Fast).iter().filter(|result| result.is_ok()).count() as u64;
     }
-    own_us().saturating_sub(before).saturating_mul(1000).checked_div(sound).unwrap_or_default()
+    own_us().saturating_sub(before).saturating_mul(1000).checked_div(valid).unwrap_or_default()
 }

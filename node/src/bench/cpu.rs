@@ -6,7 +6,7 @@ use std::fs;
 /// 100 ticks a second in /proc, on every Linux.
 const TICK_US: u64 = 10_000;
 /// What belongs to no thread that is still there.
-const REST: &str = "others";
+const ENDED_THREADS: &str = "others";
 
 /// A process on this machine.
 #[derive(Clone)]
@@ -17,19 +17,19 @@ pub(crate) struct Process {
 
 /// Processor time that a process used.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Used {
+pub(crate) struct CpuTime {
     pub(crate) us: u64,
     /// Of its threads, by their names.
-    pub(crate) stages: BTreeMap<String, u64>,
+    pub(crate) threads: BTreeMap<String, u64>,
 }
 
 /// Processor time of the nodes and of this program, from one moment on.
-pub(crate) struct Meter {
-    nodes: Vec<(Process, Used)>,
+pub(crate) struct CpuMeter {
+    nodes: Vec<(Process, CpuTime)>,
     own_us: u64,
 }
 
-impl Meter {
+impl CpuMeter {
     /// Begins to count.
     pub(crate) fn start(nodes: &[Process]) -> Self {
         let nodes = nodes.iter().filter_map(|node| Some((node.clone(), used(node.pid)?))).collect();
@@ -37,21 +37,21 @@ impl Meter {
     }
 
     /// What each node used since then, and µs of this program. Nodes that ended in between are left out.
-    pub(crate) fn read(&self) -> (Vec<(String, Used)>, u64) {
+    pub(crate) fn read(&self) -> (Vec<(String, CpuTime)>, u64) {
         let since =
-            |(node, before): &(Process, Used)| Some((node.name.clone(), used(node.pid)?.since(before)));
+            |(node, before): &(Process, CpuTime)| Some((node.name.clone(), used(node.pid)?.since(before)));
         (self.nodes.iter().filter_map(since).collect(), own_us().saturating_sub(self.own_us))
     }
 }
 
-impl Used {
+impl CpuTime {
     fn since(mut self, before: &Self) -> Self {
         self.us = self.us.saturating_sub(before.us);
-        for (name, us) in &mut self.stages {
-            *us = us.saturating_sub(before.stages.get(name).copied().unwrap_or_default());
+        for (name, us) in &mut self.threads {
+            *us = us.saturating_sub(before.threads.get(name).copied().unwrap_or_default());
         }
-        let known = self.stages.values().sum();
-        self.stages.insert(REST.to_owned(), self.us.saturating_sub(known));
+        let known = self.threads.values().sum();
+        self.threads.insert(ENDED_THREADS.to_owned(), self.us.saturating_sub(known));
         self
     }
 }
@@ -66,16 +66,16 @@ pub fn processor_us(process: &str) -> Option<u64> {
     time(&format!("/proc/{process}/stat")).map(|(_, us)| us)
 }
 
-fn used(pid: u32) -> Option<Used> {
+fn used(pid: u32) -> Option<CpuTime> {
     let (_, us) = time(&format!("/proc/{pid}/stat"))?;
-    let mut stages = BTreeMap::new();
+    let mut threads = BTreeMap::new();
     for thread in fs::read_dir(format!("/proc/{pid}/task")).ok()?.flatten() {
         // One that has just ended is no loss.
         if let Some((name, us)) = time(&thread.path().join("stat").to_string_lossy()) {
-            *stages.entry(name).or_default() += us;
+            *threads.entry(name).or_default() += us;
         }
     }
-    Some(Used { us, stages })
+    Some(CpuTime { us, threads })
 }
 
 fn time(file: &str) -> Option<(String, u64)> {
@@ -96,20 +96,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_with_spaces_and_brackets_hides_no_field() {
+    fn stat_line_with_spaces_and_brackets_in_name_parses() {
         let line = "42 (a) b (c) S 1 2 3 4 5 6 7 8 9 10 25 17 0 0 20 0 1 0 100 200 300";
         assert_eq!(parse(line), Some(("a) b (c".to_owned(), 420_000)));
         assert_eq!(parse("42 (a"), None);
     }
 
     #[test]
-    fn time_of_threads_that_ended_stays_with_their_process() {
-        let used = |us, stages: &[(&str, u64)]| Used {
+    fn time_of_ended_threads_counts_for_their_process() {
+        let used = |us, threads: &[(&str, u64)]| CpuTime {
             us,
-            stages: stages.iter().map(|(name, us)| ((*name).to_owned(), *us)).collect(),
+            threads: threads.iter().map(|(name, us)| ((*name).to_owned(), *us)).collect(),
         };
         let before = used(100, &[("gate", 60), ("short", 30)]);
         let since = used(500, &[("gate", 360), ("late", 50)]).since(&before);
-        assert_eq!(since, used(400, &[("gate", 300), ("late", 50), (REST, 50)]));
+        assert_eq!(since, used(400, &[("gate", 300), ("late", 50), (ENDED_THREADS, 50)]));
     }
 }

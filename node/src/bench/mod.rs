@@ -10,13 +10,13 @@
 //! **Not measured here**: what a node says was applied or certified is its word; receipts prove it, one by one.
 
 mod ceiling;
+mod connection;
 mod cpu;
 mod events;
-mod lane;
 mod rounds;
-mod tally;
+mod stats;
 
 pub use cpu::processor_us;
-pub(crate) use cpu::{Meter, Process, Used};
+pub(crate) use cpu::{CpuMeter, CpuTime, Process};
 pub(crate) use rounds::{Load, Round, highest, round};
-pub(crate) use tally::Tally;
+pub(crate) use stats::Stats;

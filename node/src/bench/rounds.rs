@@ -6,25 +6,25 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use futures::future::try_join_all;
 use tokio::time::Instant;
 
+use super::connection::{self, ScheduledEvent};
 use super::events::event;
-use super::lane::{self, Due};
-use super::{Meter, Process, Tally, Used, ceiling};
+use super::{CpuMeter, CpuTime, Process, Stats, ceiling};
 use crate::cli::Failure;
-use crate::client::{Client, Pause};
-use crate::produce::{Halves, Producer};
+use crate::client::{Backoff, Client};
+use crate::produce::{Producer, SignatureMode};
 
 /// 500 ms between signing and the first event: all connections are open by then.
-const LEAD: Duration = Duration::from_millis(500);
+const START_DELAY: Duration = Duration::from_millis(500);
 /// 15 s after the last event for outcomes: longer than any view change.
-const PATIENCE: Duration = Duration::from_secs(15);
+const OUTCOME_TIMEOUT: Duration = Duration::from_secs(15);
 /// 60 s for a backlog to go before the next round.
-const DRAIN: Duration = Duration::from_secs(60);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// 2 GiB of signed events in memory.
 const BYTES_MAX: u64 = 2 * 1024 * 1024 * 1024;
 /// A rate is kept when the slowest hundredth is certified within a second: nothing piles up.
-const KEPT_US: u64 = 1_000_000;
+const SUSTAINED_P99_US: u64 = 1_000_000;
 /// 6 halvings: the highest rate to about 1 %.
-const HALVINGS: u32 = 6;
+const BISECTIONS: u32 = 6;
 
 /// What a round is made of.
 #[derive(Clone, Copy)]
@@ -33,15 +33,15 @@ pub(crate) struct Load {
     pub(crate) rate: u64,
     pub(crate) seconds: u64,
     pub(crate) payload: usize,
-    pub(crate) halves: Halves,
+    pub(crate) signature_mode: SignatureMode,
 }
 
 /// What came of it.
 pub(crate) struct Round {
     pub(crate) load: Load,
-    pub(crate) tally: Tally,
+    pub(crate) stats: Stats,
     /// Processor time of each node on this machine, by its name, and µs of this program.
-    pub(crate) nodes: Vec<(String, Used)>,
+    pub(crate) nodes: Vec<(String, CpuTime)>,
     pub(crate) own_us: u64,
     /// ns of one core for the signatures of one event.
     pub(crate) signature_ns: u64,
@@ -49,11 +49,11 @@ pub(crate) struct Round {
 
 impl Round {
     /// Whether the cluster kept up.
-    pub(crate) fn is_kept(&self) -> bool {
-        let Tally { sent, certified, .. } = &self.tally;
-        self.tally.applied() == *sent
+    pub(crate) fn is_sustained(&self) -> bool {
+        let Stats { sent, certified, .. } = &self.stats;
+        self.stats.applied() == *sent
             && certified.len() == *sent
-            && certified.value_at_quantile(0.99) <= KEPT_US
+            && certified.value_at_quantile(0.99) <= SUSTAINED_P99_US
     }
 
     /// Events a second if the nodes on this machine did nothing but check signatures, with all of its cores.
@@ -71,39 +71,46 @@ pub(crate) async fn round(
     load: Load,
     nodes: &[Process],
 ) -> Result<Round, Failure> {
-    let lanes = sign(clients, producers, load)?;
-    let some = ceiling::TOGETHER.div_ceil(lanes.len().max(1));
-    let events = lanes.iter().flat_map(|lane| lane.iter().take(some)).map(|due| due.event.as_slice());
+    let connections = sign(clients, producers, load)?;
+    let per_sample = ceiling::VERIFY_BATCH.div_ceil(connections.len().max(1));
+    let events = connections
+        .iter()
+        .flat_map(|connection| connection.iter().take(per_sample))
+        .map(|due| due.event.as_slice());
     let signature_ns = ceiling::signature_ns(events, producers);
-    let start = Instant::now() + LEAD;
-    let meter = Meter::start(nodes);
-    let work = clients.iter_mut().zip(lanes).map(async |(client, events)| {
-        Ok::<_, Failure>(lane::run(client, events, start, PATIENCE, tally()?).await?)
+    let start = Instant::now() + START_DELAY;
+    let meter = CpuMeter::start(nodes);
+    let work = clients.iter_mut().zip(connections).map(async |(client, events)| {
+        Ok::<_, Failure>(connection::run(client, events, start, OUTCOME_TIMEOUT, stats()?).await?)
     });
-    let tallies = try_join_all(work).await?;
+    let per_connection = try_join_all(work).await?;
     let (nodes, own_us) = meter.read();
-    let mut sum = tally()?;
-    for tally in &tallies {
-        sum.add(tally).map_err(|error| Failure::usage(error.to_string(), ""))?;
+    let mut sum = stats()?;
+    for stats in &per_connection {
+        sum.add(stats).map_err(|error| Failure::usage(error.to_string(), ""))?;
     }
-    let round = Round { load, tally: sum, nodes, own_us, signature_ns };
+    let round = Round { load, stats: sum, nodes, own_us, signature_ns };
     // A backlog would slow the next round down, and the next command would use its sequence numbers again.
-    if !round.is_kept() {
-        drained(clients).await?;
+    if !round.is_sustained() {
+        wait_until_drained(clients).await?;
     }
     Ok(round)
 }
 
-fn tally() -> Result<Tally, Failure> {
-    Tally::new().map_err(|error| Failure::usage(error.to_string(), ""))
+fn stats() -> Result<Stats, Failure> {
+    Stats::new().map_err(|error| Failure::usage(error.to_string(), ""))
 }
 
 /// All events of a round, by connection.
-fn sign(clients: &[Client], producers: &mut [Producer], load: Load) -> Result<Vec<Vec<Due>>, Failure> {
+fn sign(
+    clients: &[Client],
+    producers: &mut [Producer],
+    load: Load,
+) -> Result<Vec<Vec<ScheduledEvent>>, Failure> {
     let count = load.rate.saturating_mul(load.seconds);
-    let size = match load.halves {
-        Halves::Ed25519 => 400,
-        Halves::Hybrid => 2900,
+    let size = match load.signature_mode {
+        SignatureMode::Ed25519 => 400,
+        SignatureMode::Hybrid => 2900,
     };
     if count.saturating_mul(size + load.payload as u64) > BYTES_MAX {
         return Err(Failure::usage(
@@ -114,33 +121,33 @@ fn sign(clients: &[Client], producers: &mut [Producer], load: Load) -> Result<Ve
     let payload = vec![0x5a; load.payload];
     let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |now| now.as_millis());
     let now_ms = u64::try_from(now_ms).unwrap_or(u64::MAX);
-    let mut lanes: Vec<Vec<Due>> = clients.iter().map(|_| Vec::new()).collect();
-    let speakers = producers.len().max(1);
+    let mut connections: Vec<Vec<ScheduledEvent>> = clients.iter().map(|_| Vec::new()).collect();
+    let producer_count = producers.len().max(1);
     for nth in 0..count {
         let at = Duration::from_nanos(nth.saturating_mul(1_000_000_000) / load.rate.max(1));
-        let speaker = usize::try_from(nth).unwrap_or_default() % speakers;
-        let lane = speaker % lanes.len().max(1);
-        if let Some((producer, lane)) = producers.get_mut(speaker).zip(lanes.get_mut(lane)) {
+        let index = usize::try_from(nth).unwrap_or_default() % producer_count;
+        let connection = index % connections.len().max(1);
+        if let Some((producer, connection)) = producers.get_mut(index).zip(connections.get_mut(connection)) {
             let at_ms = now_ms.saturating_add(u64::try_from(at.as_millis()).unwrap_or(u64::MAX));
-            lane.push(Due { at, event: producer.sign(event(nth, at_ms, payload.clone()))? });
+            connection.push(ScheduledEvent { at, event: producer.sign(event(nth, at_ms, payload.clone()))? });
         }
     }
-    Ok(lanes)
+    Ok(connections)
 }
 
 /// Waits until what an earlier round left behind is done, or does not get less within reason.
-async fn drained(clients: &mut [Client]) -> Result<(), Failure> {
-    let (until, mut pause) = (Instant::now() + DRAIN, Pause::default());
+async fn wait_until_drained(clients: &mut [Client]) -> Result<(), Failure> {
+    let (until, mut backoff) = (Instant::now() + DRAIN_TIMEOUT, Backoff::default());
     while Instant::now() < until {
-        let mut waits = false;
+        let mut has_backlog = false;
         for client in clients.iter_mut() {
             let (status, _) = client.status().await?;
-            waits |= status.waiting > 0 || status.certified < status.applied;
+            has_backlog |= status.waiting > 0 || status.certified < status.applied;
         }
-        if !waits {
+        if !has_backlog {
             break;
         }
-        pause.wait().await;
+        backoff.wait().await;
     }
     Ok(())
 }
@@ -152,23 +159,23 @@ pub(crate) async fn highest(
     load: Load,
     nodes: &[Process],
 ) -> Result<Vec<Round>, Failure> {
-    let (mut kept, mut lost, mut rate, mut rounds) = (0, None::<u64>, load.rate, Vec::new());
-    for _ in 0..HALVINGS + 10 {
+    let (mut sustained, mut failed, mut rate, mut rounds) = (0, None::<u64>, load.rate, Vec::new());
+    for _ in 0..BISECTIONS + 10 {
         let round = round(clients, producers, Load { rate, ..load }, nodes).await?;
-        if round.is_kept() {
-            kept = rate;
+        if round.is_sustained() {
+            sustained = rate;
         } else {
-            lost = Some(rate);
+            failed = Some(rate);
         }
         rounds.push(round);
-        let Some(lost) = lost else {
+        let Some(failed) = failed else {
             rate = rate.saturating_mul(2);
             continue;
         };
-        if lost.saturating_sub(kept) <= (lost >> HALVINGS).max(1) {
+        if failed.saturating_sub(sustained) <= (failed >> BISECTIONS).max(1) {
             break;
         }
-        rate = kept.midpoint(lost);
+        rate = sustained.midpoint(failed);
     }
     Ok(rounds)
 }

@@ -14,11 +14,11 @@ pub(super) enum Command {
     /// Show whom a node turned away.
     Query(Query),
     /// Check that no line of the log was changed or removed.
-    Verify(Place),
+    Verify(LogArgs),
 }
 
 #[derive(Args)]
-pub(super) struct Place {
+pub(super) struct LogArgs {
     #[command(flatten)]
     home: NodeHome,
 }
@@ -26,7 +26,7 @@ pub(super) struct Place {
 #[derive(Args)]
 pub(super) struct Query {
     #[command(flatten)]
-    place: Place,
+    log: LogArgs,
     /// How many lines, the newest last.
     #[arg(long, default_value_t = 20)]
     newest: usize,
@@ -34,9 +34,9 @@ pub(super) struct Query {
 
 pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
     match command {
-        Command::Verify(place) => Ok(summary(&read(place, 0)?)),
-        Command::Query(Query { place, newest }) => {
-            let checked = read(place, *newest)?;
+        Command::Verify(log) => Ok(summary(&read(log, 0)?)),
+        Command::Query(Query { log, newest }) => {
+            let checked = read(log, *newest)?;
             let rows = checked.newest.iter().map(|leaf| {
                 let (times, note) = (leaf.times.to_string(), &leaf.note);
                 let cells = [&leaf.at, &times, &leaf.from, &leaf.listener, &leaf.code, note];
@@ -48,8 +48,8 @@ pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
     }
 }
 
-fn read(place: &Place, newest: usize) -> Result<Checked, Failure> {
-    let file = place.home.folder()?.join(AUDIT);
+fn read(log: &LogArgs, newest: usize) -> Result<Checked, Failure> {
+    let file = log.home.folder()?.join(AUDIT);
     let checked = check_files(&file, newest).map_err(|error| Failure::file(&file, &error))?;
     let Some((line, why)) = checked.broken else { return Ok(checked) };
     let refusal =
@@ -59,6 +59,6 @@ fn read(place: &Place, newest: usize) -> Result<Checked, Failure> {
 
 fn summary(checked: &Checked) -> Answer {
     Answer::new("the log is whole")
-        .fact_as("lines", checked.lines.to_string(), checked.lines)
-        .fact("root", checked.root.to_string())
+        .field_as("lines", checked.lines.to_string(), checked.lines)
+        .field("root", checked.root.to_string())
 }

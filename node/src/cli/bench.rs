@@ -8,12 +8,12 @@ use hdrhistogram::Histogram;
 
 use super::failure::{Exit, Failure};
 use super::keys::PassphraseFile;
-use super::nodes::{Cluster, Nodes, wait};
+use super::nodes::{Cluster, NodeArgs, block_on};
 use super::output::Answer;
 use super::producer::registered;
 use crate::bench::{Load, Process, Round, highest, round};
 use crate::client::{Client, Endpoint};
-use crate::produce::{BENCH_STREAM, Halves, Producer};
+use crate::produce::{BENCH_STREAM, Producer, SignatureMode};
 
 #[derive(Args)]
 pub(super) struct Bench {
@@ -33,15 +33,15 @@ pub(super) struct Bench {
     #[arg(long, default_value_t = 100)]
     producers: usize,
     /// How events are signed.
-    #[arg(long, value_enum, default_value_t = Halves::Hybrid)]
-    signatures: Halves,
+    #[arg(long, value_enum, default_value_t = SignatureMode::Hybrid)]
+    signatures: SignatureMode,
     /// Look for the highest rate that the cluster keeps up with.
     #[arg(long)]
     highest: bool,
     #[command(flatten)]
     passphrase: PassphraseFile,
     #[command(flatten)]
-    nodes: Nodes,
+    nodes: NodeArgs,
 }
 
 pub(super) fn run(bench: &Bench) -> Result<Answer, Failure> {
@@ -50,13 +50,13 @@ pub(super) fn run(bench: &Bench) -> Result<Answer, Failure> {
         rate: bench.rate.max(1),
         seconds: bench.seconds.max(1),
         payload: bench.payload,
-        halves: bench.signatures,
+        signature_mode: bench.signatures,
     };
     let process = |node: &Endpoint| Some(Process { name: node.name.clone(), pid: node.pid? });
     let nodes: Vec<_> = cluster.nodes.iter().filter_map(process).collect();
-    wait(async {
+    block_on(async {
         let mut clients = connect(&cluster).await?;
-        let mut producers = speakers(bench, &cluster, &mut clients).await?;
+        let mut producers = open_producers(bench, &cluster, &mut clients).await?;
         let rounds = if bench.highest {
             highest(&mut clients, &mut producers, load, &nodes).await?
         } else {
@@ -75,23 +75,23 @@ async fn connect(cluster: &Cluster) -> Result<Vec<Client>, Failure> {
 }
 
 /// Opens the keys, and asks the state for whom each speaks and where its stream stands.
-async fn speakers(
+async fn open_producers(
     bench: &Bench,
     cluster: &Cluster,
     clients: &mut [Client],
 ) -> Result<Vec<Producer>, Failure> {
     let Some(client) = clients.first_mut() else { return Ok(Vec::new()) };
-    let places =
+    let paths =
         if bench.keys.is_empty() { vec![cluster.folder.join("producers")] } else { bench.keys.clone() };
     let mut producers = Vec::new();
-    for file in files(&places)?.into_iter().take(bench.producers.max(1)) {
+    for file in files(&paths)?.into_iter().take(bench.producers.max(1)) {
         let keys = if bench.keys.is_empty() {
             bench.passphrase.or_of_cluster(&cluster.folder).open(&file)?
         } else {
             bench.passphrase.open(&file)?
         };
         let producer = registered(client, keys, &file, BENCH_STREAM).await?;
-        producers.push(Producer { halves: bench.signatures, ..producer });
+        producers.push(Producer { signature_mode: bench.signatures, ..producer });
     }
     if producers.is_empty() {
         return Err(Failure::usage("no key files found", "give --keys the files or their folder"));
@@ -100,14 +100,14 @@ async fn speakers(
 }
 
 /// The files themselves, and every `.key` of a folder, by name.
-fn files(places: &[PathBuf]) -> Result<Vec<PathBuf>, Failure> {
+fn files(paths: &[PathBuf]) -> Result<Vec<PathBuf>, Failure> {
     let mut files = Vec::new();
-    for place in places {
-        if !place.is_dir() {
-            files.push(place.clone());
+    for path in paths {
+        if !path.is_dir() {
+            files.push(path.clone());
             continue;
         }
-        let entries = std::fs::read_dir(place).map_err(|error| Failure::file(place, &error))?;
+        let entries = std::fs::read_dir(path).map_err(|error| Failure::file(path, &error))?;
         let mut found: Vec<_> = entries.filter_map(Result::ok).map(|entry| entry.path()).collect();
         found.retain(|file| file.extension().is_some_and(|extension| extension == "key"));
         found.sort();
@@ -116,9 +116,9 @@ fn files(places: &[PathBuf]) -> Result<Vec<PathBuf>, Failure> {
     Ok(files)
 }
 
-fn answer(rounds: &[Round], looked: bool) -> Answer {
-    let best = rounds.iter().filter(|round| round.is_kept()).max_by_key(|round| round.load.rate);
-    let headline = match (best, looked) {
+fn answer(rounds: &[Round], searched: bool) -> Answer {
+    let best = rounds.iter().filter(|round| round.is_sustained()).max_by_key(|round| round.load.rate);
+    let headline = match (best, searched) {
         (Some(best), true) => format!("highest rate kept: {} events/s", best.load.rate),
         (Some(best), false) => format!("{} events/s kept for {} s", best.load.rate, best.load.seconds),
         (None, _) => "the cluster did not keep up".into(),
@@ -140,8 +140,8 @@ fn answer(rounds: &[Round], looked: bool) -> Answer {
         "of ceiling",
     ];
     let mut answer = Answer::new(headline);
-    if !looked {
-        answer = answer.fact("next", "`cybermesh bench --highest` finds the highest rate");
+    if !searched {
+        answer = answer.field("next", "`cybermesh bench --highest` finds the highest rate");
     }
     let answer = match best.or(rounds.last()) {
         Some(round) => costs(answer, round),
@@ -150,48 +150,48 @@ fn answer(rounds: &[Round], looked: bool) -> Answer {
     let answer = answer.table("rounds", &columns, rounds.iter().map(line).collect());
     let mut others = Vec::new();
     for round in rounds {
-        let codes = round.tally.ended.iter().filter(|(code, _)| **code != "event.applied");
+        let codes = round.stats.by_code.iter().filter(|(code, _)| **code != "event.applied");
         others.extend(
             codes.map(|(code, count)| vec![round.load.rate.to_string(), (*code).into(), count.to_string()]),
         );
     }
     let answer = answer.table("other outcomes", &["events/s", "code", "events"], others);
-    if best.is_some() { answer } else { answer.failing(Exit::Unhealthy) }
+    if best.is_some() { answer } else { answer.with_exit(Exit::Unhealthy) }
 }
 
 /// Where the processor time of a round went, and what its signatures alone would have taken.
 fn costs(answer: Answer, round: &Round) -> Answer {
-    let events = round.tally.applied().max(1);
+    let events = round.stats.applied().max(1);
     let Round { nodes, own_us, signature_ns, .. } = round;
     let us = format!("{}.{} µs an event and node", signature_ns / 1000, signature_ns % 1000 / 100);
     let ceiling = round.ceiling();
-    let told = ceiling.map_or_else(|| "unknown".into(), |rate| format!("{rate} events/s: {us}"));
+    let text = ceiling.map_or_else(|| "unknown".into(), |rate| format!("{rate} events/s: {us}"));
     let line = |(name, us): (&str, u64)| vec![name.to_owned(), (us / events).to_string()];
     let processes = nodes.iter().map(|(name, used)| (name.as_str(), used.us));
     let processes = processes.chain([("this program", *own_us)]).map(line).collect();
-    let mut stages = BTreeMap::<&str, u64>::new();
-    for (name, us) in nodes.iter().flat_map(|(_, used)| &used.stages) {
-        *stages.entry(name).or_default() += us / nodes.len() as u64;
+    let mut threads = BTreeMap::<&str, u64>::new();
+    for (name, us) in nodes.iter().flat_map(|(_, used)| &used.threads) {
+        *threads.entry(name).or_default() += us / nodes.len() as u64;
     }
     answer
-        .fact_as("ceiling by signatures alone", told, ceiling)
+        .field_as("ceiling by signatures alone", text, ceiling)
         .table("processes", &["process", "µs/event"], processes)
-        .table("stages", &["thread", "µs/event and node"], stages.into_iter().map(line).collect())
+        .table("stages", &["thread", "µs/event and node"], threads.into_iter().map(line).collect())
 }
 
 fn line(round: &Round) -> Vec<String> {
-    let tally = &round.tally;
-    let (sent, applied, answered) = (tally.sent, tally.applied(), tally.answered());
+    let stats = &round.stats;
+    let (sent, applied, answered) = (stats.sent, stats.applied(), stats.answered());
     let per_event = |us: u64| format!("{}", us / applied.max(1));
     let nodes = match round.nodes.len() as u64 {
         0 => "unknown".into(),
         nodes => per_event(round.nodes.iter().map(|(_, used)| used.us).sum::<u64>() / nodes),
     };
-    let part = round.ceiling().filter(|_| round.is_kept());
+    let part = round.ceiling().filter(|_| round.is_sustained());
     let part = part.and_then(|ceiling| (round.load.rate * 100).checked_div(ceiling));
     let part = part.map_or_else(|| "–".into(), |part| format!("{part} %"));
     let counts = [round.load.rate, sent, applied, answered - applied, sent.saturating_sub(answered)];
-    let times = [&tally.decided, &tally.certified].into_iter().flat_map(quantiles);
+    let times = [&stats.decided, &stats.certified].into_iter().flat_map(quantiles);
     let costs = [nodes, per_event(round.own_us), part];
     counts.iter().map(ToString::to_string).chain(times).chain(costs).collect()
 }

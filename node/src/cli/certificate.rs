@@ -35,9 +35,9 @@ impl Certificate {
         authority.issue(&folder, &self.name, &self.host)?;
         let answer = Answer::new(format!("a certificate for {} in {}", self.name, folder.display()));
         Ok(if self.host.is_empty() {
-            answer.fact("next", "give it to its holder, whose endpoints.json names the folder as `tls`")
+            answer.field("next", "give it to its holder, whose endpoints.json names the folder as `tls`")
         } else {
-            answer.fact("next", "put it in place of tls/ in the node's home, and start the node again")
+            answer.field("next", "put it in place of tls/ in the node's home, and start the node again")
         })
     }
 }

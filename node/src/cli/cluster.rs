@@ -12,10 +12,10 @@ use cybermesh_proto::{Code, Height, ValidatorIndex};
 use futures::future::join_all;
 
 use super::failure::{Exit, Failure};
-use super::nodes::{Cluster, Nodes, as_of, span, wait};
+use super::nodes::{Cluster, NodeArgs, as_of, block_on, format_duration};
 use super::output::{Answer, utc_from_ms};
 use crate::api::pb;
-use crate::client::{AskError, Client, Endpoint};
+use crate::client::{Client, ClientError, Endpoint};
 
 #[derive(Args)]
 pub(super) struct Block {
@@ -29,19 +29,19 @@ pub(super) struct Block {
     #[arg(long, default_value_t = 0)]
     from: u32,
     #[command(flatten)]
-    nodes: Nodes,
+    nodes: NodeArgs,
 }
 
 /// What a node says of itself, its newest certified decision proven, and the names behind its links.
-type Said = (pb::StatusReply, Option<Decision>, Vec<(String, bool)>);
+type NodeStatus = (pb::StatusReply, Option<Decision>, Vec<(String, bool)>);
 
 /// What one node said.
-struct Told {
+struct NodeReport {
     node: String,
-    answer: Result<Said, AskError>,
+    answer: Result<NodeStatus, ClientError>,
 }
 
-async fn ask_all(cluster: &Cluster) -> Vec<Told> {
+async fn query_all(cluster: &Cluster) -> Vec<NodeReport> {
     let ask = async |node| {
         let mut client = Client::connect(&cluster.channels, node, cluster.chain).await?;
         let (status, newest) = client.status().await?;
@@ -53,25 +53,27 @@ async fn ask_all(cluster: &Cluster) -> Vec<Told> {
         let links = members.map(|one| (one.name.as_str().to_owned(), linked(&one.libp2p.0))).collect();
         Ok((status, newest, links))
     };
-    let asked =
-        cluster.nodes.iter().map(async |node| Told { node: node.name.clone(), answer: ask(node).await });
+    let asked = cluster
+        .nodes
+        .iter()
+        .map(async |node| NodeReport { node: node.name.clone(), answer: ask(node).await });
     join_all(asked).await
 }
 
 /// `cybermesh status`
-pub(super) fn status(nodes: &Nodes) -> Result<Answer, Failure> {
+pub(super) fn status(nodes: &NodeArgs) -> Result<Answer, Failure> {
     let cluster = nodes.find()?;
-    let told = wait(async { Ok(ask_all(&cluster).await) })?;
-    let decided = told.iter().filter_map(|told| told.answer.as_ref().ok()?.1.as_ref());
+    let reports = block_on(async { Ok(query_all(&cluster).await) })?;
+    let decided = reports.iter().filter_map(|report| report.answer.as_ref().ok()?.1.as_ref());
     let newest = decided.clone().max_by_key(|decision| decision.height);
     let mut by_height: BTreeMap<Height, Vec<&Decision>> = BTreeMap::new();
     decided.clone().for_each(|decision| by_height.entry(decision.height).or_default().push(decision));
-    let split = by_height.values().any(|same| same.iter().any(|one| Some(one) != same.first()));
-    let ready = told.iter().filter(|told| is_ready(told)).count();
-    let unlisted = if nodes.is_single() { Vec::new() } else { unlisted(&told) };
-    let all = told.len() + unlisted.len();
+    let conflict = by_height.values().any(|same| same.iter().any(|one| Some(one) != same.first()));
+    let ready = reports.iter().filter(|report| is_ready(report)).count();
+    let unlisted = if nodes.is_single() { Vec::new() } else { unlisted(&reports) };
+    let all = reports.len() + unlisted.len();
     let headline = match newest {
-        _ if split => {
+        _ if conflict => {
             "TWO DECISIONS AT ONE HEIGHT, both proven: more validators lie than the cluster can bear".into()
         }
         Some(newest) => {
@@ -79,37 +81,37 @@ pub(super) fn status(nodes: &Nodes) -> Result<Answer, Failure> {
         }
         None => format!("{ready} of {all} nodes ready; nothing is certified yet"),
     };
-    let answer = Answer::new(headline).fact("chain", cluster.chain.0.to_string());
-    let answer = newest.map(as_of).into_iter().fold(answer, |answer, text| answer.fact("proven", text));
+    let answer = Answer::new(headline).field("chain", cluster.chain.0.to_string());
+    let answer = newest.map(as_of).into_iter().fold(answer, |answer, text| answer.field("proven", text));
     let columns = ["node", "standing", "certified", "applied", "epoch", "view", "waiting", "links", "note"];
-    let answer = answer.table("nodes", &columns, told.iter().map(line).chain(unlisted).collect());
-    if split || ready < all { Ok(answer.failing(Exit::Unhealthy)) } else { Ok(answer) }
+    let answer = answer.table("nodes", &columns, reports.iter().map(line).chain(unlisted).collect());
+    if conflict || ready < all { Ok(answer.with_exit(Exit::Unhealthy)) } else { Ok(answer) }
 }
 
 /// Returns a line for each validator of the newest proven epoch that `endpoints.json` does not name.
-fn unlisted(told: &[Told]) -> Vec<Vec<String>> {
-    let answers = told.iter().filter_map(|told| told.answer.as_ref().ok());
+fn unlisted(reports: &[NodeReport]) -> Vec<Vec<String>> {
+    let answers = reports.iter().filter_map(|report| report.answer.as_ref().ok());
     let newest = answers.max_by_key(|(_, decision, _)| decision.as_ref().map(|decision| decision.height));
     let Some((_, _, validators)) = newest else { return Vec::new() };
-    let missing = validators.iter().filter(|(name, _)| told.iter().all(|told| told.node != *name));
+    let missing = validators.iter().filter(|(name, _)| reports.iter().all(|report| report.node != *name));
     let note = "this validator is missing in endpoints.json: add its `name` and its `grpc` address";
     missing.map(|(name, _)| line_without_answer(name.clone(), "not asked", note.into())).collect()
 }
 
-fn line_without_answer(node: String, standing: &str, note: String) -> Vec<String> {
+fn line_without_answer(node: String, state: &str, note: String) -> Vec<String> {
     let nothing = std::iter::repeat_n("–".to_owned(), 6);
-    [node, standing.into()].into_iter().chain(nothing).chain([note]).collect()
+    [node, state.into()].into_iter().chain(nothing).chain([note]).collect()
 }
 
-fn is_ready(told: &Told) -> bool {
-    told.answer.as_ref().is_ok_and(|(status, ..)| status.standing() == pb::Standing::Ready)
+fn is_ready(report: &NodeReport) -> bool {
+    report.answer.as_ref().is_ok_and(|(status, ..)| status.standing() == pb::Standing::Ready)
 }
 
-fn line(told: &Told) -> Vec<String> {
-    let node = told.node.clone();
-    match &told.answer {
+fn line(report: &NodeReport) -> Vec<String> {
+    let node = report.node.clone();
+    match &report.answer {
         Ok((status, _, links)) => {
-            let standing = match status.standing() {
+            let state = match status.standing() {
                 pb::Standing::Ready => "ready",
                 pb::Standing::Waiting => "waiting",
                 pb::Standing::Halted => "HALTED",
@@ -122,17 +124,17 @@ fn line(told: &Told) -> Vec<String> {
                 links.len().saturating_sub(1)
             );
             let numbers = numbers.iter().map(ToString::to_string);
-            [node, standing.into()].into_iter().chain(numbers).chain([links, status.reason.clone()]).collect()
+            [node, state.into()].into_iter().chain(numbers).chain([links, status.reason.clone()]).collect()
         }
         Err(error) => {
-            let standing = if matches!(error, AskError::Silent { .. }) { "silent" } else { "REFUSED" };
-            line_without_answer(node, standing, error.to_string())
+            let state = if matches!(error, ClientError::Unreachable { .. }) { "silent" } else { "REFUSED" };
+            line_without_answer(node, state, error.to_string())
         }
     }
 }
 
 /// `cybermesh peers`
-pub(super) fn peers(nodes: &Nodes) -> Result<Answer, Failure> {
+pub(super) fn peers(nodes: &NodeArgs) -> Result<Answer, Failure> {
     let cluster = nodes.find()?;
     let ask = async |node: &Endpoint| {
         let peers = async { Client::connect(&cluster.channels, node, cluster.chain).await?.peers().await };
@@ -141,7 +143,7 @@ pub(super) fn peers(nodes: &Nodes) -> Result<Answer, Failure> {
             Err(error) => vec![vec![node.name.clone(), "–".into(), error.to_string()]],
         }
     };
-    let rows = wait(async { Ok(join_all(cluster.nodes.iter().map(ask)).await) })?;
+    let rows = block_on(async { Ok(join_all(cluster.nodes.iter().map(ask)).await) })?;
     let columns = ["node", "peer", "is", "link", "answers in", "for", "note"];
     Ok(Answer::new("links, as each node tells them").table("links", &columns, rows.concat()))
 }
@@ -153,18 +155,18 @@ fn link(node: &str, peer: &pb::Peer) -> Vec<String> {
             let (us, age) = (link.round_trip_us, now_ms.saturating_sub(link.since_ms.into()));
             let round_trip =
                 if us == 0 { "–".into() } else { format!("{}.{:02} ms", us / 1000, us % 1000 / 10) };
-            [link.key_exchange.clone(), round_trip, span(u64::try_from(age).unwrap_or(u64::MAX))]
+            [link.key_exchange.clone(), round_trip, format_duration(u64::try_from(age).unwrap_or(u64::MAX))]
         }
         None => ["none".into(), "–".into(), "–".into()],
     };
-    let (name, standing) = (peer.name.clone(), peer.standing.clone());
-    vec![node.to_owned(), name, standing, key_exchange, round_trip, since, peer.trouble.clone()]
+    let (name, state) = (peer.name.clone(), peer.standing.clone());
+    vec![node.to_owned(), name, state, key_exchange, round_trip, since, peer.trouble.clone()]
 }
 
 /// `cybermesh validators`
-pub(super) fn validators(nodes: &Nodes) -> Result<Answer, Failure> {
+pub(super) fn validators(nodes: &NodeArgs) -> Result<Answer, Failure> {
     let cluster = nodes.find()?;
-    wait(async {
+    block_on(async {
         let mut client = cluster.client().await?;
         let (decision, rows, _) = client.rows(keys::below(Space::Quarantines, None), 0).await?;
         client.follow_past(&decision).await?;
@@ -175,17 +177,17 @@ pub(super) fn validators(nodes: &Nodes) -> Result<Answer, Failure> {
         let quarantines: Vec<_> = quarantines.filter(|one| one.end > decision.height).collect();
         let set = &committee.set;
         let rows = set.iter().enumerate().map(|(index, validator)| {
-            let held = quarantines.iter().find(|one| one.ed25519 == validator.ed25519);
-            let standing = held
+            let quarantine = quarantines.iter().find(|one| one.ed25519 == validator.ed25519);
+            let state = quarantine
                 .map_or("takes its turns".into(), |one| format!("does not lead until height {}", one.end));
             let key = validator.ed25519.to_string();
-            vec![index.to_string(), validator.name.as_str().to_owned(), standing, key]
+            vec![index.to_string(), validator.name.as_str().to_owned(), state, key]
         });
         let headline = format!("{} validators in epoch {}; {} decide", set.n(), committee.epoch, set.q());
         Ok(Answer::new(headline)
-            .fact("proven", as_of(&decision))
-            .fact("not proven", format!("that no other one is kept from leading: so says {}", client.name()))
-            .fact("scheme", format!("{:?}", committee.scheme).to_lowercase())
+            .field("proven", as_of(&decision))
+            .field("not proven", format!("that no other one is kept from leading: so says {}", client.name()))
+            .field("scheme", format!("{:?}", committee.scheme).to_lowercase())
             .table("validators", &["index", "name", "leading", "key (Ed25519)"], rows.collect()))
     })
 }
@@ -193,17 +195,17 @@ pub(super) fn validators(nodes: &Nodes) -> Result<Answer, Failure> {
 /// `cybermesh block`
 pub(super) fn block(arguments: &Block) -> Result<Answer, Failure> {
     let cluster = arguments.nodes.find()?;
-    wait(async {
+    block_on(async {
         let mut client = cluster.client().await?;
         let found = client.block(arguments.height, arguments.from, arguments.items.min(100)).await?;
         let decision = &found.decision;
         let count = decision.tx.size;
         let answer = Answer::new(format!("block {} with {count} items, certified", decision.height))
-            .fact_as("time", utc_from_ms(decision.time_us.get() / 1000), decision.time_us.get())
-            .fact_as("epoch", decision.epoch.to_string(), decision.epoch.get())
-            .fact("block", decision.block.to_string())
-            .fact("decision", decision.hash().to_string())
-            .fact("state root", decision.state_root.to_string());
+            .field_as("time", utc_from_ms(decision.time_us.get() / 1000), decision.time_us.get())
+            .field_as("epoch", decision.epoch.to_string(), decision.epoch.get())
+            .field("block", decision.block.to_string())
+            .field("decision", decision.hash().to_string())
+            .field("state root", decision.state_root.to_string());
         let committee = client.followed().committee_of(decision.epoch);
         let name = |index: ValidatorIndex| {
             let known = committee.as_ref().ok().and_then(|committee| committee.set.get(index).ok());
@@ -213,11 +215,11 @@ pub(super) fn block(arguments: &Block) -> Result<Answer, Failure> {
             Some(block) => {
                 let batches: Vec<_> = block.batches.iter().map(|batch| batch.id.to_string()).collect();
                 answer
-                    .fact_as("view", block.header.view.to_string(), block.header.view.get())
-                    .fact("leader", name(block.header.proposer))
-                    .fact_as("batches", batches.len().to_string(), batches)
+                    .field_as("view", block.header.view.to_string(), block.header.view.get())
+                    .field("leader", name(block.header.proposer))
+                    .field_as("batches", batches.len().to_string(), batches)
             }
-            None => answer.fact("content", format!("no longer kept by {}", client.name())),
+            None => answer.field("content", format!("no longer kept by {}", client.name())),
         };
         let columns = ["place", "kind", "outcome", "about", "packed by", "identity"];
         let items = found.items.iter().map(|leaf| item(leaf, name(leaf.author))).collect();

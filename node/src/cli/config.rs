@@ -37,15 +37,15 @@ pub(super) struct HomeFlags {
 
 pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
     match command {
-        Command::Show(flags) => shown(flags.home.folder()?, &flags.settings()?),
+        Command::Show(flags) => show(flags.home.folder()?, &flags.settings()?),
         Command::Check(flags) => check(flags),
         Command::Example => {
             print!("{}", Config::example());
-            Ok(Answer::silent())
+            Ok(Answer::empty())
         }
         Command::Schema => {
             println!("{:#}", Config::schema());
-            Ok(Answer::silent())
+            Ok(Answer::empty())
         }
     }
 }
@@ -66,7 +66,7 @@ impl HomeFlags {
 }
 
 /// The settings of a home with these flags.
-pub(super) fn shown(home: &Path, flags: &[(String, String)]) -> Result<Answer, Failure> {
+pub(super) fn show(home: &Path, flags: &[(String, String)]) -> Result<Answer, Failure> {
     let config = Config::load(&home.join("config.toml"), flags)?;
     let mut answer = Answer::new(format!("settings of {}", home.display()));
     for key in KEYS {
@@ -78,9 +78,9 @@ pub(super) fn shown(home: &Path, flags: &[(String, String)]) -> Result<Answer, F
             Origin::Environment(variable) => variable,
             Origin::Flag => "flag".to_owned(),
         };
-        let shown = if value.is_empty() { "–" } else { &value };
+        let show = if value.is_empty() { "–" } else { &value };
         let entry = json!({ "value": value, "from": origin });
-        answer = answer.fact_as(key.name, format!("{shown}  ({origin})"), entry);
+        answer = answer.field_as(key.name, format!("{show}  ({origin})"), entry);
     }
     Ok(answer)
 }
@@ -89,18 +89,18 @@ fn check(flags: &HomeFlags) -> Result<Answer, Failure> {
     let home = flags.open()?;
     let genesis = home.genesis.genesis();
     let (n, q) = (genesis.validators.n(), genesis.validators.q());
-    let who = home.member().map_or("no validator of the genesis", |member| member.name.as_str());
+    let name = home.member().map_or("no validator of the genesis", |member| member.name.as_str());
     let peers: Map<String, Value> =
         home.config.network.peers.0.iter().map(|(name, at)| (name.clone(), at.clone().into())).collect();
     let names: Vec<_> = peers.keys().cloned().collect();
     Ok(Answer::new(format!("{} is a sound home", home.folder.display()))
-        .fact("node", who)
-        .fact("kid", home.keys.bundle().kid().to_string())
-        .fact("genesis", home.genesis.chain().to_string())
-        .fact("network", genesis.network.as_str())
-        .fact_as("validators", format!("{n}, {q} decide"), n)
-        .fact_as("peers", names.join(", "), peers)
-        .fact("listens", home.config.network.listen.to_string())
-        .fact("api", home.config.api.listen.to_string())
-        .fact("admin", home.config.admin.listen.to_string()))
+        .field("node", name)
+        .field("kid", home.keys.bundle().kid().to_string())
+        .field("genesis", home.genesis.chain().to_string())
+        .field("network", genesis.network.as_str())
+        .field_as("validators", format!("{n}, {q} decide"), n)
+        .field_as("peers", names.join(", "), peers)
+        .field("listens", home.config.network.listen.to_string())
+        .field("api", home.config.api.listen.to_string())
+        .field("admin", home.config.admin.listen.to_string()))
 }

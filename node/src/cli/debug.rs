@@ -44,15 +44,15 @@ pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
             "architecture": std::env::consts::ARCH,
             "cores": std::thread::available_parallelism().map_or(0, usize::from),
         },
-        "doctor": doctor::examine(home).for_programs(),
-        "settings": config::shown(home, &[]).map_or(Value::Null, |answer| answer.for_programs()),
-        "standing": admin.and_then(|admin| health::ask(admin).ok()),
+        "doctor": doctor::examine(home).to_json(),
+        "settings": config::show(home, &[]).map_or(Value::Null, |answer| answer.to_json()),
+        "standing": admin.and_then(|admin| health::readiness(admin).ok()),
         "metrics": metrics.lines().filter(|line| !line.starts_with('#')).collect::<Vec<_>>(),
     });
     files::create(to, format!("{bundle:#}\n").as_bytes())?;
     if to.as_os_str() == "-" {
-        return Ok(Answer::silent());
+        return Ok(Answer::empty());
     }
     Ok(Answer::new(format!("{} is written", to.display()))
-        .fact("holds", "names and addresses, no key and no event"))
+        .field("holds", "names and addresses, no key and no event"))
 }

@@ -21,17 +21,17 @@ use crate::home::Home;
 use crate::run::FILES;
 
 /// 2 s for a peer to take a connection.
-const PATIENCE: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const GIB: u64 = 1024 * 1024 * 1024;
 /// 1 GiB: a store needs room to put its tables in order. With a full disk the node ends.
-const ROOM_NEEDED: u64 = GIB;
+const FREE_BYTES_MIN: u64 = GIB;
 /// 100 GiB: three days at a hundred events a second.
-const ROOM_WANTED: u64 = 100 * GIB;
+const FREE_BYTES_WARN: u64 = 100 * GIB;
 /// Bytes that a hundred events a second take in an hour: 3.5 KB each with hybrid signatures, and 0.5 KB of state.
 const HOURLY_GROWTH: u64 = 4000 * 100 * 3600;
 
 /// 30 days to renew a certificate, whose authority's key is somewhere offline.
-const RENEWAL: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+const RENEWAL_PERIOD: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
 #[derive(Args)]
 pub(super) struct Doctor {
@@ -41,18 +41,18 @@ pub(super) struct Doctor {
 
 /// How much one thing matters.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum State {
-    Fine,
+enum Severity {
+    Ok,
     /// The node runs all the same, for now.
-    Doubtful,
-    Wrong,
+    Warning,
+    Error,
 }
 
 /// One thing that was looked at.
-struct Finding {
+struct CheckResult {
     check: String,
-    state: State,
-    seen: String,
+    severity: Severity,
+    detail: String,
     remedy: String,
 }
 
@@ -63,42 +63,42 @@ pub(super) fn run(arguments: &Doctor) -> Result<Answer, Failure> {
 /// What is to be said of this home.
 pub(super) fn examine(home: &Path) -> Answer {
     match Home::open(home, &[]) {
-        Ok(home) => answer(&look(&home)),
-        Err(error) => answer(&[wrong("home", &error, error.refusal.code.remedy())]),
+        Ok(home) => answer(&run_checks(&home)),
+        Err(error) => answer(&[failed("home", &error, error.refusal.code.remedy())]),
     }
 }
 
-fn look(home: &Home) -> Vec<Finding> {
-    let mut findings = vec![fine("home", "settings, genesis and keys fit together")];
+fn run_checks(home: &Home) -> Vec<CheckResult> {
+    let mut results = vec![passed("home", "settings, genesis and keys fit together")];
     let peers = &home.config.network.peers.0;
-    match health::ask(home.config.admin.listen) {
+    match health::readiness(home.config.admin.listen) {
         Ok(body) => {
-            findings.push(part(&body));
-            findings.extend(peers.keys().map(|name| link(name, &body["missing"][name])));
+            results.push(check_node(&body));
+            results.extend(peers.keys().map(|name| check_link(name, &body["missing"][name])));
         }
         Err(_) => {
-            findings.extend(start(home));
-            findings.extend(peers.iter().map(|(name, address)| peer(name, address)));
+            results.extend(check_startup(home));
+            results.extend(peers.iter().map(|(name, address)| check_peer(name, address)));
         }
     }
-    findings.push(room(&home.folder));
-    findings.extend(files());
-    findings.extend(bus(home));
-    findings.extend(certificate(home));
-    findings
+    results.push(check_disk(&home.folder));
+    results.extend(check_open_files());
+    results.extend(check_bus(home));
+    results.extend(certificate(home));
+    results
 }
 
 /// What the running node says of itself.
-fn part(body: &serde_json::Value) -> Finding {
+fn check_node(body: &serde_json::Value) -> CheckResult {
     let text = |name: &str| body[name].as_str().unwrap_or("unknown");
     match text("standing") {
-        "ready" => fine("node", format!("takes part; height {} is certified", body["certified"])),
-        "halted" => wrong(
+        "ready" => passed("node", format!("takes part; height {} is certified", body["certified"])),
+        "halted" => failed(
             "node",
             format!("has halted: {}", text("reason")),
             "docs/node.md says what ends a node, and what then",
         ),
-        _ => wrong(
+        _ => failed(
             "node",
             format!("waits: {}", text("reason")),
             "look at what follows, and at the other nodes",
@@ -107,7 +107,7 @@ fn part(body: &serde_json::Value) -> Finding {
 }
 
 /// Whether a node that does not run could take its addresses.
-fn start(home: &Home) -> Vec<Finding> {
+fn check_startup(home: &Home) -> Vec<CheckResult> {
     let config = &home.config;
     let all = [
         ("network.listen", config.network.listen),
@@ -116,48 +116,48 @@ fn start(home: &Home) -> Vec<Finding> {
         ("admin.listen", config.admin.listen),
     ];
     let remedy = format!("cybermesh start --home {}", home.folder.display());
-    let mut findings = vec![wrong("node", "does not run", &remedy)];
+    let mut results = vec![failed("node", "does not run", &remedy)];
     for (setting, address) in all {
         if let Err(error) = TcpListener::bind(address) {
-            findings.push(wrong(
+            results.push(failed(
                 setting,
                 format!("{address}: {error}"),
                 "end what listens there, or choose another",
             ));
         }
     }
-    findings.push(match home.check_stores() {
-        Ok(()) => fine("data", "the stores open"),
-        Err(error) => wrong("data", &error, error.refusal.code.remedy()),
+    results.push(match home.check_stores() {
+        Ok(()) => passed("data", "the stores open"),
+        Err(error) => failed("data", &error, error.refusal.code.remedy()),
     });
-    findings
+    results
 }
 
-fn room(folder: &Path) -> Finding {
+fn check_disk(folder: &Path) -> CheckResult {
     let (free, all) = match statvfs(folder) {
         Ok(disk) => {
             (disk.f_bavail.saturating_mul(disk.f_frsize), disk.f_blocks.saturating_mul(disk.f_frsize))
         }
-        Err(error) => return wrong("disk", error, "check the disk and its permissions"),
+        Err(error) => return failed("disk", error, "check the disk and its permissions"),
     };
-    judge_room(free, all)
+    rate_free_space(free, all)
 }
 
-fn judge_room(free: u64, all: u64) -> Finding {
+fn rate_free_space(free: u64, all: u64) -> CheckResult {
     let hours = free / HOURLY_GROWTH;
-    let seen = format!("{} of {} GiB are free: {hours} h at 100 events a second", free / GIB, all / GIB);
+    let detail = format!("{} of {} GiB are free: {hours} h at 100 events a second", free / GIB, all / GIB);
     let remedy = "make room, or give it another disk";
     match free {
-        ..ROOM_NEEDED => wrong("disk", seen, remedy),
-        ROOM_NEEDED..ROOM_WANTED => doubtful("disk", seen, remedy),
-        _ => fine("disk", seen),
+        ..FREE_BYTES_MIN => failed("disk", detail, remedy),
+        FREE_BYTES_MIN..FREE_BYTES_WARN => warning("disk", detail, remedy),
+        _ => passed("disk", detail),
     }
 }
 
 /// A node raises its limit by itself, as far as it may.
-fn files() -> Option<Finding> {
+fn check_open_files() -> Option<CheckResult> {
     let most = getrlimit(Resource::Nofile).maximum.filter(|most| *most < FILES)?;
-    Some(doubtful(
+    Some(warning(
         "open files",
         format!("at most {most}, a loaded node takes {FILES}"),
         "raise the hard limit (ulimit -Hn)",
@@ -165,87 +165,102 @@ fn files() -> Option<Finding> {
 }
 
 /// What the running node says about its link to a peer.
-fn link(name: &str, missing: &serde_json::Value) -> Finding {
+fn check_link(name: &str, missing: &serde_json::Value) -> CheckResult {
     let check = format!("peer {name}");
     match missing.as_str() {
-        None => fine(check, "linked"),
-        Some("") => doubtful(check, "no link yet", "wait for it, or look there"),
-        Some(trouble) => {
-            doubtful(check, trouble, "run `cybermesh doctor` on that node; docs/codes.md explains codes")
+        None => passed(check, "linked"),
+        Some("") => warning(check, "no link yet", "wait for it, or look there"),
+        Some(error) => {
+            warning(check, error, "run `cybermesh doctor` on that node; docs/codes.md explains codes")
         }
     }
 }
 
-fn peer(name: &str, address: &str) -> Finding {
+fn check_peer(name: &str, address: &str) -> CheckResult {
     let reach = || {
-        let mut places = address.to_socket_addrs()?;
-        let place = places.next().ok_or_else(|| std::io::Error::other("the name has no address"))?;
-        TcpStream::connect_timeout(&place, PATIENCE)
+        let mut addresses = address.to_socket_addrs()?;
+        let resolved = addresses.next().ok_or_else(|| std::io::Error::other("the name has no address"))?;
+        TcpStream::connect_timeout(&resolved, CONNECT_TIMEOUT)
     };
     let check = format!("peer {name}");
     match reach() {
-        Ok(_) => fine(check, format!("{address} answers")),
-        Err(error) => doubtful(check, format!("{address}: {error}"), "start it, or correct network.peers"),
+        Ok(_) => passed(check, format!("{address} answers")),
+        Err(error) => warning(check, format!("{address}: {error}"), "start it, or correct network.peers"),
     }
 }
 
-fn bus(home: &Home) -> Option<Finding> {
+fn check_bus(home: &Home) -> Option<CheckResult> {
     let connection = home.brokers().ok()??;
     Some(match is_embedded(&connection) {
-        Ok(false) => fine("bus", "Apache Kafka answers"),
-        Ok(true) => doubtful(
+        Ok(false) => passed("bus", "Apache Kafka answers"),
+        Ok(true) => warning(
             "bus",
             "the broker inside cybermesh dev answers",
             "for more than a try, name Apache Kafka",
         ),
-        Err(error) => doubtful("bus", error, "check kafka.brokers, and what it takes to log in there"),
+        Err(error) => warning("bus", error, "check kafka.brokers, and what it takes to log in there"),
     })
 }
 
-fn certificate(home: &Home) -> Option<Finding> {
+fn certificate(home: &Home) -> Option<CheckResult> {
     let certificate = home.certificate().ok()??;
     let end = Duration::from_millis(certificate.end_ms);
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let seen = format!("for {}, until {}", certificate.names.join(", "), utc_from_ms(certificate.end_ms));
+    let detail = format!("for {}, until {}", certificate.names.join(", "), utc_from_ms(certificate.end_ms));
     let remedy = "make another (cybermesh keys certificate), put it in place of this one and start again";
     Some(match end.checked_sub(now) {
-        None => wrong("certificate", seen, remedy),
-        Some(left) if left < RENEWAL => doubtful("certificate", seen, remedy),
-        Some(_) => fine("certificate", seen),
+        None => failed("certificate", detail, remedy),
+        Some(left) if left < RENEWAL_PERIOD => warning("certificate", detail, remedy),
+        Some(_) => passed("certificate", detail),
     })
 }
 
-fn fine(check: impl Into<String>, seen: impl Display) -> Finding {
-    Finding { check: check.into(), state: State::Fine, seen: seen.to_string(), remedy: String::new() }
+fn passed(check: impl Into<String>, detail: impl Display) -> CheckResult {
+    CheckResult {
+        check: check.into(),
+        severity: Severity::Ok,
+        detail: detail.to_string(),
+        remedy: String::new(),
+    }
 }
 
-fn doubtful(check: impl Into<String>, seen: impl Display, remedy: &str) -> Finding {
-    Finding { check: check.into(), state: State::Doubtful, seen: seen.to_string(), remedy: remedy.into() }
+fn warning(check: impl Into<String>, detail: impl Display, remedy: &str) -> CheckResult {
+    CheckResult {
+        check: check.into(),
+        severity: Severity::Warning,
+        detail: detail.to_string(),
+        remedy: remedy.into(),
+    }
 }
 
-fn wrong(check: impl Into<String>, seen: impl Display, remedy: &str) -> Finding {
-    Finding { check: check.into(), state: State::Wrong, seen: seen.to_string(), remedy: remedy.into() }
+fn failed(check: impl Into<String>, detail: impl Display, remedy: &str) -> CheckResult {
+    CheckResult {
+        check: check.into(),
+        severity: Severity::Error,
+        detail: detail.to_string(),
+        remedy: remedy.into(),
+    }
 }
 
-fn answer(findings: &[Finding]) -> Answer {
-    let count = |state| findings.iter().filter(|one| one.state == state).count();
-    let (wrong, doubtful) = (count(State::Wrong), count(State::Doubtful));
-    let headline = match (wrong, doubtful) {
+fn answer(results: &[CheckResult]) -> Answer {
+    let count = |severity| results.iter().filter(|one| one.severity == severity).count();
+    let (failed, warning) = (count(Severity::Error), count(Severity::Warning));
+    let headline = match (failed, warning) {
         (0, 0) => "all is well".to_owned(),
-        (0, doubtful) => format!("nothing is wrong; worth a look: {doubtful}"),
-        (wrong, _) => format!("wrong: {wrong}"),
+        (0, warning) => format!("nothing is wrong; worth a look: {warning}"),
+        (failed, _) => format!("wrong: {failed}"),
     };
-    let row = |one: &Finding| {
-        let state = match one.state {
-            State::Fine => "ok",
-            State::Doubtful => "look",
-            State::Wrong => "WRONG",
+    let row = |one: &CheckResult| {
+        let severity = match one.severity {
+            Severity::Ok => "ok",
+            Severity::Warning => "look",
+            Severity::Error => "WRONG",
         };
-        vec![one.check.clone(), state.to_owned(), one.seen.clone(), one.remedy.clone()]
+        vec![one.check.clone(), severity.to_owned(), one.detail.clone(), one.remedy.clone()]
     };
-    let rows = findings.iter().map(row).collect();
+    let rows = results.iter().map(row).collect();
     let answer = Answer::new(headline).table("checks", &["check", "state", "seen", "do"], rows);
-    if wrong == 0 { answer } else { answer.failing(Exit::Unhealthy) }
+    if failed == 0 { answer } else { answer.with_exit(Exit::Unhealthy) }
 }
 
 #[cfg(test)]
@@ -254,8 +269,8 @@ mod tests {
 
     #[test]
     fn disk_space_for_less_than_three_days_is_a_warning() {
-        assert!(judge_room(10 * GIB, 500 * GIB).seen.contains(": 7 h"));
-        assert!(judge_room(71 * HOURLY_GROWTH, 500 * GIB).state == State::Doubtful);
-        assert!(judge_room(100 * GIB, 500 * GIB).state == State::Fine);
+        assert!(rate_free_space(10 * GIB, 500 * GIB).detail.contains(": 7 h"));
+        assert!(rate_free_space(71 * HOURLY_GROWTH, 500 * GIB).severity == Severity::Warning);
+        assert!(rate_free_space(100 * GIB, 500 * GIB).severity == Severity::Ok);
     }
 }

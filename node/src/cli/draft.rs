@@ -137,7 +137,7 @@ fn payload(draft: &Draft) -> Result<(Vec<u8>, &'static str), Failure> {
 }
 
 fn from_hex(text: &str) -> Option<Vec<u8>> {
-    let digit = |letter: &u8| char::from(*letter).to_digit(16);
+    let digit = |character: &u8| char::from(*character).to_digit(16);
     let byte = |pair: &[u8]| u8::try_from(digit(pair.first()?)? * 16 + digit(pair.get(1)?)?).ok();
     text.as_bytes().chunks(2).map(byte).collect()
 }

@@ -87,16 +87,16 @@ pub(super) struct Show {
 
 pub(super) fn run(command: Command) -> Result<Answer, Failure> {
     match command {
-        Command::Sign(sign) => make(&sign),
-        Command::Verify(verify) => check(&verify),
-        Command::Show(show) => look(&show),
+        Command::Sign(sign) => sign_event(&sign),
+        Command::Verify(verify) => verify_event(&verify),
+        Command::Show(show) => show_event(&show),
         Command::Send(send) => outcome::send_event(&send),
         Command::Why(why) => outcome::why(&why),
         Command::Judge(judge) => operator::judge(&judge),
     }
 }
 
-fn make(sign: &Sign) -> Result<Answer, Failure> {
+fn sign_event(sign: &Sign) -> Result<Answer, Failure> {
     let draft = Draft::from_json(&files::read(&sign.event, DRAFT_BYTES_MAX)?)?;
     let keys = sign.passphrase.open(&sign.key)?;
     let kid = keys.bundle().kid();
@@ -106,14 +106,14 @@ fn make(sign: &Sign) -> Result<Answer, Failure> {
     let halves = keys.sign(&event_signing_bytes(&event_bytes))?;
     let record = SignedEvent::assemble(event_bytes, signature_list(kid, halves));
     let signed = SignedEvent::decode(&record).map_err(refused)?;
-    if weighs_nothing(signed.event()) {
+    if lacks_confidence(signed.event()) {
         eprintln!(
             "warning: this finding has confidence 0 and changes no score; set confidence_bp (1 to 10000)"
         );
     }
     if sign.out == Path::new("-") {
         files::create(&sign.out, &record)?;
-        return Ok(Answer::silent());
+        return Ok(Answer::empty());
     }
     if !sign.out.is_file() {
         files::create(&sign.out, &record)?;
@@ -124,17 +124,17 @@ fn make(sign: &Sign) -> Result<Answer, Failure> {
         return Err(Failure::usage(what, "give --force to replace it, or choose another name"));
     }
     let answer = Answer::new(format!("signed: event {} of {}", signed.id(), signed.event().tenant));
-    let answer = facts(answer, &signed).fact("file", sign.out.display().to_string());
-    Ok(answer.fact_as("bytes", record.len().to_string(), record.len()))
+    let answer = describe(answer, &signed).field("file", sign.out.display().to_string());
+    Ok(answer.field_as("bytes", record.len().to_string(), record.len()))
 }
 
 /// Whether the event is a finding without confidence.
-fn weighs_nothing(event: &Event) -> bool {
+fn lacks_confidence(event: &Event) -> bool {
     let is_finding = !["Rule.", "Verdict.", "Evidence."].iter().any(|kind| event.r#type.starts_with(kind));
     is_finding && event.confidence_bp == 0
 }
 
-fn check(verify: &Verify) -> Result<Answer, Failure> {
+fn verify_event(verify: &Verify) -> Result<Answer, Failure> {
     let bundle = read_public_file(&verify.key)?.bundle()?;
     let demand = if verify.ed25519_only { Demand::Ed25519 } else { Demand::WholeBundle };
     let signer = Signer { bundle: &bundle, demand };
@@ -143,42 +143,43 @@ fn check(verify: &Verify) -> Result<Answer, Failure> {
     let what = || format!("refused: {}", verify.event.display());
     let verified = verified.map_err(|refusal| Failure::refused(what(), refusal))?;
     let event = verified.get();
-    Ok(facts(Answer::new(format!("verified: event {} by its producer's keys", event.id())), event))
+    Ok(describe(Answer::new(format!("verified: event {} by its producer's keys", event.id())), event))
 }
 
-fn look(show: &Show) -> Result<Answer, Failure> {
+fn show_event(show: &Show) -> Result<Answer, Failure> {
     let record = files::read(&show.event, RECORD_BYTES_MAX)?;
     let what = || format!("not understood: {}", show.event.display());
     let event = SignedEvent::decode(&record).map_err(|refusal| Failure::refused(what(), refusal))?;
-    Ok(facts(Answer::new(format!("not verified: event {}", event.id())), &event))
+    Ok(describe(Answer::new(format!("not verified: event {}", event.id())), &event))
 }
 
-fn facts(answer: Answer, signed: &SignedEvent) -> Answer {
+fn describe(answer: Answer, signed: &SignedEvent) -> Answer {
     let event = signed.event();
     let answer = answer
-        .field("event_id", signed.id().to_string())
-        .fact("type", event.r#type.clone())
-        .fact("subject", format!("{} {}", event.entity_kind, event.entity_value))
-        .fact_as("severity", severity(event.severity_id), event.severity_id)
-        .fact_as("confidence", percent(event.confidence_bp), event.confidence_bp)
-        .fact("network", event.network.clone())
-        .fact("tenant", event.tenant.clone())
-        .fact("producer", signed.producer().to_string())
-        .fact_as("stream", event.stream.to_string(), event.stream)
-        .fact_as("seq", event.seq.to_string(), event.seq)
-        .fact_as("created at", utc_from_ms(event.created_at_ms), event.created_at_ms)
-        .fact("marking", marking(event))
-        .fact_as("payload", payload(event), event.payload.len());
+        .json_field("event_id", signed.id().to_string())
+        .field("type", event.r#type.clone())
+        .field("subject", format!("{} {}", event.entity_kind, event.entity_value))
+        .field_as("severity", severity(event.severity_id), event.severity_id)
+        .field_as("confidence", percent(event.confidence_bp), event.confidence_bp)
+        .field("network", event.network.clone())
+        .field("tenant", event.tenant.clone())
+        .field("producer", signed.producer().to_string())
+        .field_as("stream", event.stream.to_string(), event.stream)
+        .field_as("seq", event.seq.to_string(), event.seq)
+        .field_as("created at", utc_from_ms(event.created_at_ms), event.created_at_ms)
+        .field("marking", marking(event))
+        .field_as("payload", payload(event), event.payload.len());
     let hops = event.custody.len();
-    let answer = if hops == 0 { answer } else { answer.fact("custody", format!("{hops} hops, not checked")) };
+    let answer =
+        if hops == 0 { answer } else { answer.field("custody", format!("{hops} hops, not checked")) };
     let algorithms: Vec<_> = signed.algorithms().map(Algorithm::name).collect();
-    answer.fact_as("signatures", algorithms.join(" and "), algorithms)
+    answer.field_as("signatures", algorithms.join(" and "), algorithms)
 }
 
 fn payload(event: &Event) -> String {
-    let sealed = if event.encryption.is_some() { ", encrypted" } else { "" };
+    let encrypted = if event.encryption.is_some() { ", encrypted" } else { "" };
     let kind = if event.content_type.is_empty() { "" } else { &event.content_type };
-    format!("{} bytes {kind}{sealed}", event.payload.len()).trim_end().to_owned()
+    format!("{} bytes {kind}{encrypted}", event.payload.len()).trim_end().to_owned()
 }
 
 fn marking(event: &Event) -> String {

@@ -8,7 +8,7 @@ use cybermesh_proto::{Code, Refusal};
 use serde_json::json;
 
 use super::output::Format;
-use crate::client::AskError;
+use crate::client::ClientError;
 use crate::setup::SetupError;
 
 /// The exit code after the reader of the output has gone. Shells report the same number for SIGPIPE.
@@ -58,15 +58,15 @@ impl Failure {
     }
 
     /// The same failure with this advice.
-    pub(super) fn advising(self, remedy: impl Into<String>) -> Self {
+    pub(super) fn with_remedy(self, remedy: impl Into<String>) -> Self {
         Self { remedy: Some(remedy.into()), ..self }
     }
 
     /// A file could not be read or written.
     pub(super) fn file(path: &std::path::Path, error: &std::io::Error) -> Self {
         let missing = error.kind() == std::io::ErrorKind::NotFound;
-        let there = error.kind() == std::io::ErrorKind::AlreadyExists;
-        let remedy = match (missing, there) {
+        let exists = error.kind() == std::io::ErrorKind::AlreadyExists;
+        let remedy = match (missing, exists) {
             (true, _) => "check the path",
             (_, true) => "it is never overwritten; choose another name, or move the old file away",
             _ => "check its permissions and the disk",
@@ -132,16 +132,16 @@ fn exit_of(code: Code) -> Exit {
     }
 }
 
-impl From<AskError> for Failure {
-    fn from(error: AskError) -> Self {
+impl From<ClientError> for Failure {
+    fn from(error: ClientError) -> Self {
         match error {
-            AskError::Silent { .. } => Self {
+            ClientError::Unreachable { .. } => Self {
                 exit: Exit::Unhealthy,
                 what: error.to_string(),
                 because: None,
                 remedy: Some("start it, or ask another one; `cybermesh status` shows all".into()),
             },
-            AskError::Undecided { .. } => Self {
+            ClientError::Undecided { .. } => Self {
                 exit: Exit::Unhealthy,
                 what: error.to_string(),
                 because: None,
@@ -149,13 +149,13 @@ impl From<AskError> for Failure {
                     "see `cybermesh status`; ask for the outcome later with `cybermesh event why ID`".into(),
                 ),
             },
-            AskError::Refused { node, refusal } => Self {
+            ClientError::Refused { node, refusal } => Self {
                 exit: exit_of(refusal.code),
                 what: format!("{node} refuses"),
                 because: Some(refusal),
                 remedy: None,
             },
-            AskError::Lied { node, refusal } => Self {
+            ClientError::InvalidReply { node, refusal } => Self {
                 exit: Exit::VerificationFailed,
                 what: format!("{node} answered what does not hold; nothing of it was used"),
                 because: Some(refusal),

@@ -37,12 +37,12 @@ pub(super) fn create(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
 
 /// Replaces a file by another content: after a crash it holds the old or the new one.
 pub(super) fn replace(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
-    let mut beside = path.as_os_str().to_owned();
-    beside.push(".new");
-    let beside = Path::new(&beside);
-    let written = fs::File::create(beside)
+    let mut temporary = path.as_os_str().to_owned();
+    temporary.push(".new");
+    let temporary = Path::new(&temporary);
+    let written = fs::File::create(temporary)
         .and_then(|mut file| file.write_all(bytes).and_then(|()| file.sync_all()))
-        .and_then(|()| fs::rename(beside, path))
+        .and_then(|()| fs::rename(temporary, path))
         .and_then(|()| fs::File::open(parent(path))?.sync_all());
     written.map_err(|error| Failure::file(path, &error))
 }

@@ -12,8 +12,8 @@ use cybermesh_proto::{Code, Digest, ItemId, Refusal};
 use super::failure::Failure;
 use super::files;
 use super::gov::headline;
-use super::nodes::{Nodes, as_of, wait};
-use super::outcome::hand_in;
+use super::nodes::{NodeArgs, as_of, block_on};
+use super::outcome::submit_item;
 use super::output::Answer;
 use crate::client::Client;
 
@@ -33,13 +33,13 @@ pub(super) struct Submit {
     #[arg(long, default_value_t = 60)]
     within: u64,
     #[command(flatten)]
-    nodes: Nodes,
+    nodes: NodeArgs,
 }
 
 #[derive(Args)]
 pub(super) struct List {
     #[command(flatten)]
-    nodes: Nodes,
+    nodes: NodeArgs,
 }
 
 pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
@@ -52,13 +52,13 @@ pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
 /// `cybermesh gov submit`
 fn submit(arguments: &Submit) -> Result<Answer, Failure> {
     let bytes = files::read(&arguments.transaction, GOVERNANCE_BYTES_MAX)?;
-    hand_in(&arguments.nodes, ItemKind::Governance, bytes, arguments.within, None)
+    submit_item(&arguments.nodes, ItemKind::Governance, bytes, arguments.within, None)
 }
 
 /// `cybermesh gov list`: who may govern, and the transactions whose last height has not passed yet.
 fn list(arguments: &List) -> Result<Answer, Failure> {
     let cluster = arguments.nodes.find()?;
-    wait(async {
+    block_on(async {
         let mut client = cluster.client().await?;
         let (decision, rows, _) = client.rows(keys::below(Space::Administrators, None), 0).await?;
         let newest = rows.last().and_then(|row| row.value.as_ref());
@@ -78,14 +78,14 @@ fn list(arguments: &List) -> Result<Answer, Failure> {
         }
         // The state orders them by their last valid height. Transactions that are no longer kept have no height, and come first.
         lines.sort_by_key(|line| line.first().and_then(|height| height.parse::<u64>().ok()));
-        let who =
+        let threshold =
             administrators.map_or_else(String::new, |one| format!("{} of {}", one.threshold, one.keys.len()));
         Ok(Answer::new(format!(
-            "{who} administrators must agree; {} transactions came to an end lately",
+            "{threshold} administrators must agree; {} transactions came to an end lately",
             lines.len()
         ))
-        .fact("proven", as_of(&decision))
-        .fact("not proven", format!("that the list is complete: so says {}", client.name()))
+        .field("proven", as_of(&decision))
+        .field("not proven", format!("that the list is complete: so says {}", client.name()))
         .table(
             "transactions",
             &["height", "changes", "outcome", "signed by", "reason", "identity"],
@@ -101,13 +101,13 @@ async fn transaction(client: &mut Client, id: ItemId) -> Result<Vec<String>, Fai
     let signed = SignedGovernance::decode(found.item.bytes());
     let signed =
         signed.map_err(|refusal| Failure::refused("a decided transaction is not understood", refusal))?;
-    let (verdict, told) = (&found.verdict, signed.transaction());
+    let (verdict, transaction) = (&found.verdict, signed.transaction());
     Ok(vec![
         verdict.height.to_string(),
         headline(&signed),
         verdict.outcome.name().to_owned(),
         signed.signers().len().to_string(),
-        told.reason.clone(),
+        transaction.reason.clone(),
         id.to_string(),
     ])
 }

@@ -13,9 +13,9 @@ use super::output::Answer;
 use crate::config::Config;
 
 /// 3 s: the answer takes no disk.
-const PATIENCE: Duration = Duration::from_secs(3);
+const TIMEOUT: Duration = Duration::from_secs(3);
 /// 4 MiB: a thousand times what metrics take.
-const ANSWER_MAX: u64 = 4 * 1024 * 1024;
+const RESPONSE_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
 #[derive(Args)]
 pub(super) struct Health {
@@ -26,35 +26,35 @@ pub(super) struct Health {
 pub(super) fn run(arguments: &Health) -> Result<Answer, Failure> {
     let config = Config::load(&arguments.home.folder()?.join("config.toml"), &[])?;
     let listen = config.admin.listen;
-    let body = match ask(listen) {
+    let body = match readiness(listen) {
         Ok(body) => body,
         Err(error) => {
-            let silent = Answer::new(format!("nothing answers at admin.listen {listen}"));
-            return Ok(silent.fact("because", error.to_string()).failing(Exit::Unhealthy));
+            let answer = Answer::new(format!("nothing answers at admin.listen {listen}"));
+            return Ok(answer.field("because", error.to_string()).with_exit(Exit::Unhealthy));
         }
     };
     let text = |name: &str| body[name].as_str().unwrap_or("unknown").to_owned();
-    let told = Answer::new(format!("the node is {}", text("standing")))
-        .fact_as("certified", body["certified"].to_string(), body["certified"].clone())
-        .fact_as("links", body["links"].to_string(), body["links"].clone());
+    let answer = Answer::new(format!("the node is {}", text("standing")))
+        .field_as("certified", body["certified"].to_string(), body["certified"].clone())
+        .field_as("links", body["links"].to_string(), body["links"].clone());
     if body["standing"] == "ready" {
-        Ok(told)
+        Ok(answer)
     } else {
-        Ok(told.fact("because", text("reason")).failing(Exit::Unhealthy))
+        Ok(answer.field("because", text("reason")).with_exit(Exit::Unhealthy))
     }
 }
 
 /// What the node at this admin port says of itself.
-pub(super) fn ask(listen: SocketAddr) -> io::Result<Value> {
+pub(super) fn readiness(listen: SocketAddr) -> io::Result<Value> {
     Ok(serde_json::from_str(&get(listen, "/readyz")?).unwrap_or_default())
 }
 
 /// A page of the admin port.
 pub(super) fn get(listen: SocketAddr, path: &str) -> io::Result<String> {
-    let mut socket = TcpStream::connect_timeout(&listen, PATIENCE)?;
-    socket.set_read_timeout(Some(PATIENCE))?;
+    let mut socket = TcpStream::connect_timeout(&listen, TIMEOUT)?;
+    socket.set_read_timeout(Some(TIMEOUT))?;
     socket.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes())?;
     let mut answer = String::new();
-    socket.take(ANSWER_MAX).read_to_string(&mut answer)?;
+    socket.take(RESPONSE_BYTES_MAX).read_to_string(&mut answer)?;
     Ok(answer.split_once("\r\n\r\n").map(|(_, body)| body.to_owned()).unwrap_or_default())
 }

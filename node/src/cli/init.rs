@@ -38,8 +38,8 @@ pub(super) struct Init {
     #[arg(long, default_value = "cybermesh")]
     network: String,
     /// How validators sign.
-    #[arg(long, value_enum, default_value_t = SchemeWord::Hybrid)]
-    scheme: SchemeWord,
+    #[arg(long, value_enum, default_value_t = SchemeArg::Hybrid)]
+    scheme: SchemeArg,
     /// How many administrators there are.
     #[arg(long, default_value_t = 3)]
     administrators: u8,
@@ -59,8 +59,8 @@ pub(super) struct Init {
     #[arg(long, value_name = "KIND=VALUE")]
     protect: Vec<String>,
     /// What events come in by and records go out by, besides the API; for the life of the chain.
-    #[arg(long, value_enum, default_value_t = BusWord::None)]
-    bus: BusWord,
+    #[arg(long, value_enum, default_value_t = BusArg::None)]
+    bus: BusArg,
     /// Partitions of each outbound topic, for the life of the chain.
     #[arg(long, default_value_t = 12, value_parser = clap::value_parser!(u32).range(1..=4096))]
     partitions: u32,
@@ -93,7 +93,7 @@ pub(super) struct Init {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(super) enum BusWord {
+pub(super) enum BusArg {
     /// The API alone.
     None,
     /// Apache Kafka.
@@ -101,7 +101,7 @@ pub(super) enum BusWord {
 }
 
 #[derive(Clone, Copy, ValueEnum)]
-enum SchemeWord {
+enum SchemeArg {
     /// Ed25519 AND ML-DSA-65; up to 31 validators.
     Hybrid,
     /// Ed25519 alone; up to 128 validators.
@@ -112,16 +112,16 @@ pub(super) fn run(init: &Init) -> Result<Answer, Failure> {
     let seal = if init.open_keys { Seal::Open } else { init.passphrase.seal()? };
     match &init.join {
         Some(genesis) => join(init, genesis, &seal),
-        None => found(init, seal),
+        None => create(init, seal),
     }
 }
 
-fn found(init: &Init, seal: Seal) -> Result<Answer, Failure> {
+fn create(init: &Init, seal: Seal) -> Result<Answer, Failure> {
     if !init.address.is_empty() && init.address.len() != usize::from(init.nodes) {
         let what = format!("{} addresses for {} nodes", init.address.len(), init.nodes);
         return Err(Failure::usage(what, "give one --address for each node, or none"));
     }
-    if (init.bus == BusWord::Kafka) == init.broker.is_empty() {
+    if (init.bus == BusArg::Kafka) == init.broker.is_empty() {
         let remedy =
             "give both for a chain with a bus, or neither: the choice holds for the life of the chain";
         return Err(Failure::usage("--bus kafka and --broker need each other", remedy));
@@ -130,7 +130,10 @@ fn found(init: &Init, seal: Seal) -> Result<Answer, Failure> {
         Some(host) => {
             let before = init.address.iter().take(usize::from(index)).filter(|one| *one == host).count();
             let on_machine = NodePlan::local(u16::try_from(before).unwrap_or(u16::MAX), init.port);
-            serving(NodePlan { name: format!("node-{}", u32::from(index) + 1), ..apart(host, on_machine) })
+            with_public_api(NodePlan {
+                name: format!("node-{}", u32::from(index) + 1),
+                ..at_host(host, on_machine)
+            })
         }
         None => NodePlan::local(index, init.port),
     };
@@ -140,15 +143,15 @@ fn found(init: &Init, seal: Seal) -> Result<Answer, Failure> {
     let plan = ClusterPlan {
         network: init.network.clone(),
         scheme: match init.scheme {
-            SchemeWord::Hybrid => Scheme::Hybrid,
-            SchemeWord::Ed25519 => Scheme::Ed25519,
+            SchemeArg::Hybrid => Scheme::Hybrid,
+            SchemeArg::Ed25519 => Scheme::Ed25519,
         },
         nodes: (0..init.nodes).map(node).collect(),
         administrators: Administrators { threshold: init.threshold, count: init.administrators },
         producers: init.producer.iter().map(producer).collect(),
         operator_tenant: init.operator.then(|| init.tenant.clone()),
         protected: pairs(&init.protect, "--protect", "kind=value")?,
-        partitions: (init.bus == BusWord::Kafka).then_some(init.partitions),
+        partitions: (init.bus == BusArg::Kafka).then_some(init.partitions),
         administrators_seal: administrators_seal(init, &seal)?,
         seal,
         settings: brokers(&init.broker)?,
@@ -216,31 +219,31 @@ fn write_endpoints(folder: &Path, cluster: &Cluster, brokers: &[String]) -> Resu
 
 fn answer(folder: &Path, cluster: &Cluster, plan: &ClusterPlan) -> Answer {
     let homes: Vec<_> = cluster.nodes.iter().map(|made| made.home.display().to_string()).collect();
-    let people = plan.administrators;
+    let administrators = plan.administrators;
     let n = cluster.nodes.len();
     let answer = Answer::new(format!("a new chain of {n} validators in {}", folder.display()))
-        .fact("genesis", cluster.genesis.chain().to_string())
-        .fact("keep it", "this hash is all that anybody needs to trust; everything is checked back to it")
-        .fact_as("homes", homes.join(", "), homes.clone())
-        .fact(
+        .field("genesis", cluster.genesis.chain().to_string())
+        .field("keep it", "this hash is all that anybody needs to trust; everything is checked back to it")
+        .field_as("homes", homes.join(", "), homes.clone())
+        .field(
             "administrators",
             format!(
                 "{} of {} agree; take administrators/ away to where they are",
-                people.threshold, people.count
+                administrators.threshold, administrators.count
             ),
         );
     let producers: Vec<_> = cluster.producers.iter().map(|file| file.display().to_string()).collect();
     let answer = if producers.is_empty() {
         answer
     } else {
-        answer.fact_as("producers", producers.join(", "), producers)
+        answer.field_as("producers", producers.join(", "), producers)
     };
     let answer = match plan.operator_tenant {
-        Some(_) => answer.fact("operator", folder.join(OPERATOR_KEY).display().to_string()),
+        Some(_) => answer.field("operator", folder.join(OPERATOR_KEY).display().to_string()),
         None => answer,
     };
     let answer = match &cluster.client {
-        Some(client) => answer.fact(
+        Some(client) => answer.field(
             "clients",
             format!(
                 "show the certificate in {}; `cybermesh keys certificate` makes more",
@@ -252,7 +255,7 @@ fn answer(folder: &Path, cluster: &Cluster, plan: &ClusterPlan) -> Answer {
     let first = homes.first().cloned().unwrap_or_default();
     let typed = matches!(plan.seal, Seal::Passphrase { file: None, .. });
     let passphrase = if typed { " --set keys.passphrase_file=FILE" } else { "" };
-    answer.fact("next", format!("cybermesh start --home {first}{passphrase}, and so on for each"))
+    answer.field("next", format!("cybermesh start --home {first}{passphrase}, and so on for each"))
 }
 
 fn join(init: &Init, genesis: &Path, seal: &Seal) -> Result<Answer, Failure> {
@@ -265,7 +268,7 @@ fn join(init: &Init, genesis: &Path, seal: &Seal) -> Result<Answer, Failure> {
         chain,
         // Its API is for others once it has a certificate, which is made where the authority's key is.
         node: match init.address.first() {
-            Some(host) => apart(host, local),
+            Some(host) => at_host(host, local),
             None => local,
         },
         peers: pairs(&init.peer, "--peer", "name=host:port")?,
@@ -282,25 +285,25 @@ fn join(init: &Init, genesis: &Path, seal: &Seal) -> Result<Answer, Failure> {
     };
     let propose = format!("cybermesh gov propose change-validators --add {}={}", init.name, public.display());
     Ok(Answer::new(format!("a home for {} in {}", init.name, init.dir.display()))
-        .fact("genesis", chain.to_string())
-        .fact("public keys", public.display().to_string())
-        .fact("network key", validator.libp2p.to_string())
-        .fact("clients", clients)
-        .fact("next", format!("administrators let it in: {propose} …")))
+        .field("genesis", chain.to_string())
+        .field("public keys", public.display().to_string())
+        .field("network key", validator.libp2p.to_string())
+        .field("clients", clients)
+        .field("next", format!("administrators let it in: {propose} …")))
 }
 
 /// A node that the others reach at this host.
-fn apart(host: &str, local: NodePlan) -> NodePlan {
+fn at_host(host: &str, local: NodePlan) -> NodePlan {
     let address = format!("{host}:{}", local.p2p.port());
-    NodePlan { address, p2p: everywhere(local.p2p), ..local }
+    NodePlan { address, p2p: on_all_interfaces(local.p2p), ..local }
 }
 
 /// Clients come from outside, too, with certificates. Scrapers do not: metrics have no access control.
-fn serving(node: NodePlan) -> NodePlan {
-    NodePlan { grpc: everywhere(node.grpc), http: everywhere(node.http), ..node }
+fn with_public_api(node: NodePlan) -> NodePlan {
+    NodePlan { grpc: on_all_interfaces(node.grpc), http: on_all_interfaces(node.http), ..node }
 }
 
-fn everywhere(local: SocketAddr) -> SocketAddr {
+fn on_all_interfaces(local: SocketAddr) -> SocketAddr {
     SocketAddr::from(([0, 0, 0, 0], local.port()))
 }
 

@@ -35,11 +35,11 @@ pub(super) struct New {
     /// Where the private keys go; the public ones go beside it, with `.pub` added.
     file: PathBuf,
     /// Whose keys they are.
-    #[arg(long, value_enum, default_value_t = RoleWord::Producer)]
-    role: RoleWord,
+    #[arg(long, value_enum, default_value_t = RoleArg::Producer)]
+    role: RoleArg,
     /// Level of a producer's post-quantum key.
-    #[arg(long, value_enum, default_value_t = LevelWord::L44)]
-    ml_dsa: LevelWord,
+    #[arg(long, value_enum, default_value_t = LevelArg::L44)]
+    ml_dsa: LevelArg,
     /// Keep them without a passphrase, protected by their file's mode alone.
     #[arg(long)]
     open_keys: bool,
@@ -64,7 +64,7 @@ pub(super) struct PassphraseFile {
 }
 
 #[derive(Clone, Copy, ValueEnum)]
-enum RoleWord {
+enum RoleArg {
     Producer,
     Service,
     Agent,
@@ -73,7 +73,7 @@ enum RoleWord {
 }
 
 #[derive(Clone, Copy, ValueEnum)]
-enum LevelWord {
+enum LevelArg {
     #[value(name = "44")]
     L44,
     #[value(name = "65")]
@@ -90,7 +90,7 @@ const PASSPHRASE_BYTES_MAX: usize = 4096;
 pub(super) fn run(command: Command) -> Result<Answer, Failure> {
     match command {
         Command::New(new) => make(&new),
-        Command::Show(show) => look(&show),
+        Command::Show(show) => show_keys(&show),
         Command::Certificate(certificate) => certificate.make(),
         Command::Register(proposed) => proposed.write(),
         Command::Renew(proposed) => proposed.write(),
@@ -104,12 +104,12 @@ fn make(new: &New) -> Result<Answer, Failure> {
     let public = PublicKeys::of(&keys)?;
     let answer = Answer::new(format!("new keys of a {}", keys.role().as_str()));
     let sealed = if new.open_keys { "open" } else { "encrypted" };
-    Ok(facts(answer, &public)
-        .fact("private", format!("{} ({sealed}, mode 0600)", new.file.display()))
-        .fact("public", public_path.display().to_string()))
+    Ok(describe(answer, &public)
+        .field("private", format!("{} ({sealed}, mode 0600)", new.file.display()))
+        .field("public", public_path.display().to_string()))
 }
 
-fn look(show: &Show) -> Result<Answer, Failure> {
+fn show_keys(show: &Show) -> Result<Answer, Failure> {
     let is_public = show.file.extension().is_some_and(|extension| extension == "pub");
     let public = if is_public {
         let public = read_public_file(&show.file)?;
@@ -118,13 +118,13 @@ fn look(show: &Show) -> Result<Answer, Failure> {
     } else {
         PublicKeys::of(&show.passphrase.open(&show.file)?)?
     };
-    Ok(facts(Answer::new(format!("keys of a {}", public.role.as_str())), &public))
+    Ok(describe(Answer::new(format!("keys of a {}", public.role.as_str())), &public))
 }
 
-fn facts(answer: Answer, public: &PublicKeys) -> Answer {
+fn describe(answer: Answer, public: &PublicKeys) -> Answer {
     let algorithms: Vec<_> = public.keys.iter().map(|key| key.algorithm.clone()).collect();
     let list: Vec<Value> = algorithms.iter().cloned().map(Value::String).collect();
-    answer.fact("kid", public.kid.clone()).fact_as("keys", algorithms.join(", "), list)
+    answer.field("kid", public.kid.clone()).field_as("keys", algorithms.join(", "), list)
 }
 
 impl PassphraseFile {
@@ -192,24 +192,24 @@ fn prompt(question: &str, flag: &str) -> Result<String, Failure> {
         .map_err(|error| Failure::usage(format!("no passphrase: {error}"), remedy))
 }
 
-impl From<RoleWord> for KeyRole {
-    fn from(word: RoleWord) -> Self {
+impl From<RoleArg> for KeyRole {
+    fn from(word: RoleArg) -> Self {
         match word {
-            RoleWord::Producer => Self::Producer,
-            RoleWord::Service => Self::Service,
-            RoleWord::Agent => Self::Agent,
-            RoleWord::Administrator => Self::Administrator,
-            RoleWord::Validator => Self::Validator,
+            RoleArg::Producer => Self::Producer,
+            RoleArg::Service => Self::Service,
+            RoleArg::Agent => Self::Agent,
+            RoleArg::Administrator => Self::Administrator,
+            RoleArg::Validator => Self::Validator,
         }
     }
 }
 
-impl From<LevelWord> for Algorithm {
-    fn from(word: LevelWord) -> Self {
+impl From<LevelArg> for Algorithm {
+    fn from(word: LevelArg) -> Self {
         match word {
-            LevelWord::L44 => Self::MlDsa44,
-            LevelWord::L65 => Self::MlDsa65,
-            LevelWord::L87 => Self::MlDsa87,
+            LevelArg::L44 => Self::MlDsa44,
+            LevelArg::L65 => Self::MlDsa65,
+            LevelArg::L87 => Self::MlDsa87,
         }
     }
 }

@@ -17,12 +17,12 @@ pub(super) struct Man {
 pub(super) fn run(arguments: &Man, program: Command) -> Result<Answer, Failure> {
     let Some(dir) = &arguments.dir else {
         print!("{}", document(&program));
-        return Ok(Answer::silent());
+        return Ok(Answer::empty());
     };
     let written = std::fs::create_dir_all(dir).and_then(|()| clap_mangen::generate_to(program, dir));
     written.map_err(|error| Failure::file(dir, &error))?;
     let first = dir.join("cybermesh.1");
-    Ok(Answer::new("each command has a page").fact("read it by", format!("man {}", first.display())))
+    Ok(Answer::new("each command has a page").field("read it by", format!("man {}", first.display())))
 }
 
 const HEAD: &str = "# Commands\n\n\
@@ -42,12 +42,12 @@ struct Shared {
 
 const SHARED: &[Shared] = &[
     Shared {
-        group: "Nodes",
+        group: "NodeArgs",
         title: "Nodes",
         text: "Which nodes are asked, and how. Without these: as `endpoints.json` says, in `$CYBERMESH_HOME` or here.",
     },
     Shared {
-        group: "Brokers",
+        group: "BrokerArgs",
         title: "Brokers",
         text: "How Kafka is reached. Without these: as `endpoints.json` says.",
     },

@@ -86,11 +86,11 @@ enum Command {
     #[command(subcommand)]
     Gov(gov::Command),
     /// Show how all nodes stand, and what is certified.
-    Status(nodes::Nodes),
+    Status(nodes::NodeArgs),
     /// Show which validators are linked.
-    Peers(nodes::Nodes),
+    Peers(nodes::NodeArgs),
     /// Show who decides.
-    Validators(nodes::Nodes),
+    Validators(nodes::NodeArgs),
     /// Show a block and what became of its items.
     Block(cluster::Block),
     /// Keep the proof of what became of an event.
@@ -148,7 +148,7 @@ pub(crate) fn run(arguments: Arguments) -> ExitCode {
             // The generator panics when a write fails, so it writes into memory.
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Arguments::command(), "cybermesh", &mut script);
-            files::create("-".as_ref(), &script).map(|()| output::Answer::silent())
+            files::create("-".as_ref(), &script).map(|()| output::Answer::empty())
         }
     };
     match result.and_then(|answer| answer.print(format).map(|()| answer.exit())) {

@@ -11,11 +11,11 @@ use super::failure::Failure;
 use super::files;
 use super::output::utc_from_ms;
 use crate::api::TlsSettings;
-use crate::client::{AskError, Channels, Client, Endpoint, Endpoints};
+use crate::client::{Channels, Client, ClientError, Endpoint, Endpoints};
 
 /// Where the nodes are found. Without options: `endpoints.json` in $CYBERMESH_HOME, or in this folder.
 #[derive(Args, Clone)]
-pub(super) struct Nodes {
+pub(super) struct NodeArgs {
     /// Ask this node alone: its name, or host:port of its API.
     #[arg(long, env = "CYBERMESH_NODE")]
     node: Option<String>,
@@ -46,11 +46,11 @@ pub(crate) struct Cluster {
     pub(crate) channels: Channels,
 }
 
-impl Nodes {
+impl NodeArgs {
     pub(super) fn find(&self) -> Result<Cluster, Failure> {
-        let (folder, known) = known()?;
+        let (folder, known) = read_endpoints()?;
         let genesis = match &self.genesis {
-            Some(text) => Some(ChainId(Digest::from_hex(text).ok_or_else(no_hash)?)),
+            Some(text) => Some(ChainId(Digest::from_hex(text).ok_or_else(invalid_hash)?)),
             None => known.as_ref().map(|known| known.genesis),
         };
         let chain = genesis.ok_or_else(|| {
@@ -64,7 +64,12 @@ impl Nodes {
         let tls = self.tls().or(tls.map(|tls| TlsSettings::of_folder(&folder.join(tls))));
         let nodes = match &self.node {
             Some(wanted) => {
-                vec![known.into_iter().find(|node| node.name == *wanted).unwrap_or_else(|| at(wanted))]
+                vec![
+                    known
+                        .into_iter()
+                        .find(|node| node.name == *wanted)
+                        .unwrap_or_else(|| endpoint_at(wanted)),
+                ]
             }
             None => known,
         };
@@ -74,8 +79,8 @@ impl Nodes {
                 "set CYBERMESH_HOME to the folder of endpoints.json, or give --node",
             ));
         }
-        let unfit = |refusal| Failure::refused("the TLS files cannot be used", refusal);
-        Ok(Cluster { chain, folder, nodes, brokers, channels: Channels::new(tls.as_ref()).map_err(unfit)? })
+        let invalid = |refusal| Failure::refused("the TLS files cannot be used", refusal);
+        Ok(Cluster { chain, folder, nodes, brokers, channels: Channels::new(tls.as_ref()).map_err(invalid)? })
     }
 
     /// Whether the user asked for one node instead of the cluster.
@@ -92,20 +97,20 @@ impl Nodes {
 impl Cluster {
     /// The first node that answers. One that lies is no reason to ask another quietly.
     pub(crate) async fn client(&self) -> Result<Client, Failure> {
-        let mut silent = None;
+        let mut unreachable = None;
         for node in &self.nodes {
             match Client::connect(&self.channels, node, self.chain).await {
-                Err(error @ AskError::Silent { .. }) => silent = Some(error),
+                Err(error @ ClientError::Unreachable { .. }) => unreachable = Some(error),
                 other => return Ok(other?),
             }
         }
-        let nobody = || AskError::Silent { node: "no node".into(), cause: "none is known".into() };
-        Err(silent.unwrap_or_else(nobody).into())
+        let no_nodes = || ClientError::Unreachable { node: "no node".into(), cause: "none is known".into() };
+        Err(unreachable.unwrap_or_else(no_nodes).into())
     }
 }
 
 /// Runs what talks to nodes.
-pub(super) fn wait<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+pub(super) fn block_on<T>(work: impl Future<Answer = Result<T, Failure>>) -> Result<T, Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.map_err(|error| Failure::file(Path::new("sockets of this process"), &error))?.block_on(work)
 }
@@ -115,11 +120,11 @@ pub(super) fn as_of(decision: &Decision) -> String {
     let made_ms = decision.time_us.get() / 1000;
     let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |now| now.as_millis());
     let age = u64::try_from(now_ms).unwrap_or(u64::MAX).saturating_sub(made_ms);
-    format!("height {}, {} ({} ago)", decision.height, utc_from_ms(made_ms), span(age))
+    format!("height {}, {} ({} ago)", decision.height, utc_from_ms(made_ms), format_duration(age))
 }
 
 /// A span of time as people say it.
-pub(super) fn span(ms: u64) -> String {
+pub(super) fn format_duration(ms: u64) -> String {
     match ms {
         0..1000 => format!("{ms} ms"),
         1000..120_000 => format!("{} s", ms / 1000),
@@ -129,7 +134,7 @@ pub(super) fn span(ms: u64) -> String {
     }
 }
 
-fn known() -> Result<(PathBuf, Option<Endpoints>), Failure> {
+fn read_endpoints() -> Result<(PathBuf, Option<Endpoints>), Failure> {
     // What somebody named wins over where they happen to be.
     let home = std::env::var_os("CYBERMESH_HOME").map(PathBuf::from);
     let mut folders = home.into_iter().chain([PathBuf::from(".")]);
@@ -143,23 +148,23 @@ fn known() -> Result<(PathBuf, Option<Endpoints>), Failure> {
     Ok((folder, Some(endpoints)))
 }
 
-fn at(address: &str) -> Endpoint {
+fn endpoint_at(address: &str) -> Endpoint {
     let (name, grpc) = (address.to_owned(), address.to_owned());
     Endpoint { name, grpc, http: None, admin: None, p2p: None, pid: None }
 }
 
-fn no_hash() -> Failure {
+fn invalid_hash() -> Failure {
     Failure::usage("the genesis hash is not 64 hex digits", "copy it from a source you trust")
 }
 
 #[cfg(test)]
 mod tests {
-    use super::span;
+    use super::format_duration;
 
     #[test]
-    fn spans_read_as_people_say_them() {
+    fn durations_use_a_readable_unit() {
         for (ms, text) in [(7, "7 ms"), (61_000, "61 s"), (180_000, "3 min"), (90_000_000, "25 h")] {
-            assert_eq!(span(ms), text);
+            assert_eq!(format_duration(ms), text);
         }
     }
 }

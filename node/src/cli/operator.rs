@@ -17,11 +17,11 @@ use prost::Message as _;
 use super::draft::now_ms;
 use super::failure::Failure;
 use super::keys::PassphraseFile;
-use super::nodes::{Cluster, Nodes, span, wait};
+use super::nodes::{Cluster, NodeArgs, block_on, format_duration};
 use super::outcome;
 use super::output::Answer;
 use super::producer::{next_seq, registered};
-use super::rules::{Target, strength, strongest};
+use super::rules::{Target, precedence, strongest};
 use crate::client::Client;
 use crate::home::OPERATOR_KEY;
 use crate::produce::{OPERATOR_STREAM, Producer};
@@ -30,7 +30,7 @@ use crate::produce::{OPERATOR_STREAM, Producer};
 const ATTEMPTS_MAX: u32 = 8;
 
 #[derive(Args)]
-pub(super) struct Make {
+pub(super) struct Create {
     #[command(flatten)]
     request: Request,
     /// How long the rule stands, such as 90s, 30m, 12h or 7d.
@@ -60,7 +60,7 @@ pub(super) struct Judge {
     event: String,
     /// The verdict.
     #[arg(value_enum)]
-    verdict: Verdict,
+    verdict: VerdictArg,
     #[command(flatten)]
     operator: Operator,
 }
@@ -88,7 +88,7 @@ struct Operator {
     #[command(flatten)]
     passphrase: PassphraseFile,
     #[command(flatten)]
-    nodes: Nodes,
+    nodes: NodeArgs,
 }
 
 #[derive(Clone, Copy, ValueEnum)]
@@ -99,7 +99,7 @@ enum Action {
 }
 
 #[derive(Clone, Copy, ValueEnum)]
-enum Verdict {
+enum VerdictArg {
     /// The finding is true.
     Confirm,
     /// The finding is wrong; it weighs nothing from now on.
@@ -109,37 +109,42 @@ enum Verdict {
 }
 
 /// `cybermesh rule deny|allow|quarantine`
-pub(super) fn make(arguments: &Make, verb: Verb) -> Result<Answer, Failure> {
-    let Make { request, ttl, priority, operator } = arguments;
+pub(super) fn create(arguments: &Create, verb: Verb) -> Result<Answer, Failure> {
+    let Create { request, ttl, priority, operator } = arguments;
     let subject = request.target.read()?;
     let event_type = match verb {
         Verb::Deny => "Rule.Deny.v1",
         Verb::Allow => "Rule.Allow.v1",
         Verb::Quarantine => "Rule.Quarantine.v1",
     };
-    wait(async {
+    block_on(async {
         let mut sender = operator.connect().await?;
-        let ttl_max = outcome::score(&mut sender.client, &subject, 0).await?.numbers.requested_ttl_max_ms;
+        let ttl_max = outcome::score(&mut sender.client, &subject, 0).await?.parameters.requested_ttl_max_ms;
         if *ttl > ttl_max {
-            let what = format!("a rule of this chain stands for at most {}", span(ttl_max));
+            let what = format!("a rule of this chain stands for at most {}", format_duration(ttl_max));
             return Err(Failure::usage(what, "choose a shorter --ttl"));
         }
         let payload = RuleRequest { ttl_ms: *ttl, priority: *priority, ..request.payload(&sender) };
-        let done = format!("rule made: {}, ends in {}", describe(verb, &subject, &payload.scope), span(*ttl));
+        let done = format!(
+            "rule made: {}, ends in {}",
+            describe(verb, &subject, &payload.scope),
+            format_duration(*ttl)
+        );
         let stronger = strongest(&mut sender.client, &subject, &payload.scope, |rule| {
-            rule.verb != verb && (u32::from(rule.priority), strength(rule.verb)) > (*priority, strength(verb))
+            rule.verb != verb
+                && (u32::from(rule.priority), precedence(rule.verb)) > (*priority, precedence(verb))
         })
         .await;
         let answer = sender.send(rule_event(event_type, &subject, &payload)?, done).await?;
         let Some(rule) = stronger else { return Ok(answer) };
-        Ok(answer.fact("overridden by", format!("{rule}; lift that rule, or give a higher --priority")))
+        Ok(answer.field("overridden by", format!("{rule}; lift that rule, or give a higher --priority")))
     })
 }
 
 /// `cybermesh rule lift`
 pub(super) fn lift(arguments: &Lift) -> Result<Answer, Failure> {
     let subject = arguments.request.target.read()?;
-    wait(async {
+    block_on(async {
         let mut sender = arguments.operator.connect().await?;
         let mut payload = arguments.request.payload(&sender);
         let verb = match arguments.action {
@@ -158,7 +163,7 @@ pub(super) fn lift(arguments: &Lift) -> Result<Answer, Failure> {
         .await;
         let answer = sender.send(rule_event("Rule.Lift.v1", &subject, &payload)?, done).await?;
         let Some(rule) = remaining else { return Ok(answer) };
-        Ok(answer.fact("still in force", rule))
+        Ok(answer.field("still in force", rule))
     })
 }
 
@@ -166,11 +171,11 @@ pub(super) fn lift(arguments: &Lift) -> Result<Answer, Failure> {
 pub(super) fn judge(arguments: &Judge) -> Result<Answer, Failure> {
     let id = outcome::identity(&arguments.event)?;
     let (event_type, verdict) = match arguments.verdict {
-        Verdict::Confirm => ("Verdict.Confirm.v1", "confirmed"),
-        Verdict::Refute => ("Verdict.Refute.v1", "refuted"),
-        Verdict::FalsePositive => ("Verdict.FalsePositive.v1", "a false positive"),
+        VerdictArg::Confirm => ("Verdict.Confirm.v1", "confirmed"),
+        VerdictArg::Refute => ("Verdict.Refute.v1", "refuted"),
+        VerdictArg::FalsePositive => ("Verdict.FalsePositive.v1", "a false positive"),
     };
-    wait(async {
+    block_on(async {
         let mut sender = arguments.operator.connect().await?;
         let Some(finding) = outcome::event_of(&outcome::find(&mut sender.client, id).await?)? else {
             return Err(Failure::usage(format!("{id} is not an event"), "name a finding"));
@@ -197,7 +202,7 @@ async fn only_rule(client: &mut Client, subject: &Subject, scope: &str) -> Resul
     let name = subject.value.as_str();
     match found.as_slice() {
         [verb] => Ok(*verb),
-        [] => Err(Failure::not_found(format!("{name} has no operator's rule for tenant {scope}")).advising(
+        [] => Err(Failure::not_found(format!("{name} has no operator's rule for tenant {scope}")).with_remedy(
             "see `cybermesh rule explain`; name another tenant with --tenant, or override an automatic rule \
              with `cybermesh rule allow`",
         )),
@@ -210,8 +215,8 @@ async fn only_rule(client: &mut Client, subject: &Subject, scope: &str) -> Resul
 }
 
 fn describe(verb: Verb, subject: &Subject, scope: &str) -> String {
-    let audience = super::rules::audience(scope);
-    format!("{} {} {}, for {audience}", verb.word(), subject.kind.as_str(), subject.value.as_str())
+    let scope_label = super::rules::scope_label(scope);
+    format!("{} {} {}, for {scope_label}", verb.word(), subject.kind.as_str(), subject.value.as_str())
 }
 
 fn rule_event(event_type: &str, subject: &Subject, request: &RuleRequest) -> Result<Event, Failure> {
@@ -244,7 +249,9 @@ impl Operator {
         let file = self.key.clone().unwrap_or_else(|| cluster.folder.join(OPERATOR_KEY));
         if !file.exists() {
             let remedy = "name a registered key with --key; `cybermesh dev` and `init --operator` make one";
-            return Err(Failure::not_found(format!("no operator key at {}", file.display())).advising(remedy));
+            return Err(
+                Failure::not_found(format!("no operator key at {}", file.display())).with_remedy(remedy)
+            );
         }
         let keys = match self.key {
             Some(_) => self.passphrase.open(&file)?,
@@ -279,13 +286,13 @@ impl Sender {
             match code {
                 Some(Code::EventApplied | Code::EventAppliedLate) => {
                     let proven = sent?.proven;
-                    return Ok(outcome::facts(&proven)
-                        .titled(done)
-                        .fact("event id", proven.verdict.item.to_string()));
+                    return Ok(outcome::describe(&proven)
+                        .with_headline(done)
+                        .field("event id", proven.verdict.item.to_string()));
                 }
                 // Another command took the number first, so this event had no effect.
                 Some(Code::EventSeqTaken | Code::EventSeqUsed) if attempts < ATTEMPTS_MAX => attempts += 1,
-                _ => return Ok(outcome::facts(&sent?.proven)),
+                _ => return Ok(outcome::describe(&sent?.proven)),
             }
             let next = next_seq(&mut self.client, &self.producer.keys, OPERATOR_STREAM).await?;
             self.producer.seq = self.producer.seq.max(next);

@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use cybermesh_executor::parameters::Parameters;
 use cybermesh_executor::rows::{Space, decode, keys};
-use cybermesh_executor::score::{Record, Standing as Said, decayed};
+use cybermesh_executor::score::{Record, Standing as FindingVerdict, decayed};
 use cybermesh_executor::subject::Subject;
 use cybermesh_proto::agree::{Item, ItemKind};
 use cybermesh_proto::event::SignedEvent;
@@ -15,10 +15,10 @@ use cybermesh_proto::limits::ITEM_BYTES_MAX;
 use cybermesh_proto::{Class, Code, Digest, ItemId, Refusal};
 use cybermesh_verify::Standing;
 
-use super::dlq::{self, Brokers};
+use super::dlq::{self, BrokerArgs};
 use super::failure::{Exit, Failure};
 use super::files;
-use super::nodes::{Cluster, Nodes, as_of, wait};
+use super::nodes::{Cluster, NodeArgs, as_of, block_on};
 use super::output::{Answer, utc_from_ms};
 use crate::client::{Client, ProvenItem, Sent, send};
 
@@ -38,7 +38,7 @@ pub(super) struct Send {
     #[arg(long)]
     receipt: Option<PathBuf>,
     #[command(flatten)]
-    nodes: Nodes,
+    nodes: NodeArgs,
 }
 
 #[derive(Args)]
@@ -46,9 +46,9 @@ pub(super) struct Why {
     /// The identity of the event (64 hex digits), or a file that holds it.
     event: String,
     #[command(flatten)]
-    brokers: Brokers,
+    brokers: BrokerArgs,
     #[command(flatten)]
-    nodes: Nodes,
+    nodes: NodeArgs,
 }
 
 #[derive(Args)]
@@ -59,7 +59,7 @@ pub(super) struct Receipt {
     #[arg(long)]
     out: PathBuf,
     #[command(flatten)]
-    nodes: Nodes,
+    nodes: NodeArgs,
 }
 
 /// `cybermesh event send`
@@ -69,23 +69,23 @@ pub(super) fn send_event(arguments: &Send) -> Result<Answer, Failure> {
         let what = format!("{} is JSON, not a signed event", arguments.event.display());
         return Err(Failure::usage(what, "sign it with `cybermesh event sign`, and send the file of --out"));
     }
-    hand_in(&arguments.nodes, ItemKind::Event, bytes, arguments.within, arguments.receipt.as_deref())
+    submit_item(&arguments.nodes, ItemKind::Event, bytes, arguments.within, arguments.receipt.as_deref())
 }
 
 /// Sends an item until it has an outcome, and says which.
-pub(super) fn hand_in(
-    nodes: &Nodes,
+pub(super) fn submit_item(
+    nodes: &NodeArgs,
     kind: ItemKind,
     bytes: Vec<u8>,
     within_s: u64,
     receipt: Option<&Path>,
 ) -> Result<Answer, Failure> {
     let cluster = nodes.find()?;
-    let Sent { proven, node, attempts } = wait(deliver(&cluster, kind, bytes, within_s))?;
-    let answer = facts(&proven).fact("node", node).fact_as("attempts", attempts.to_string(), attempts);
+    let Sent { proven, node, attempts } = block_on(deliver(&cluster, kind, bytes, within_s))?;
+    let answer = describe(&proven).field("node", node).field_as("attempts", attempts.to_string(), attempts);
     let Some(path) = receipt else { return Ok(answer) };
     files::create(path, &proven.receipt)?;
-    Ok(answer.fact("receipt", path.display().to_string()))
+    Ok(answer.field("receipt", path.display().to_string()))
 }
 
 /// Sends an item until it has an outcome.
@@ -114,49 +114,53 @@ pub(super) async fn deliver(
 /// `cybermesh receipt`
 pub(super) fn receipt(arguments: &Receipt) -> Result<Answer, Failure> {
     let (cluster, id) = (arguments.nodes.find()?, identity(&arguments.item)?);
-    let proven = wait(async { find(&mut cluster.client().await?, id).await })?;
+    let proven = block_on(async { find(&mut cluster.client().await?, id).await })?;
     files::create(&arguments.out, &proven.receipt)?;
     if arguments.out == Path::new("-") {
-        return Ok(Answer::silent());
+        return Ok(Answer::empty());
     }
     let bytes = proven.receipt.len();
     let check = format!("cybermesh verify receipt {} --genesis {}", arguments.out.display(), cluster.chain);
-    Ok(facts(&proven)
-        .fact("receipt", arguments.out.display().to_string())
-        .fact_as("bytes", bytes.to_string(), bytes)
-        .fact("check it by", check))
+    Ok(describe(&proven)
+        .field("receipt", arguments.out.display().to_string())
+        .field_as("bytes", bytes.to_string(), bytes)
+        .field("check it by", check))
 }
 
 /// `cybermesh event why`
 pub(super) fn why(arguments: &Why) -> Result<Answer, Failure> {
     let (cluster, id) = (arguments.nodes.find()?, identity(&arguments.event)?);
-    let decided = wait(async {
+    let decided = block_on(async {
         let mut client = cluster.client().await?;
         match client.item(id, 0).await? {
             Some(proven) => decided(&mut client, proven, id).await.map(Some),
             None if arguments.brokers.are_known(&cluster) => Ok(None),
-            None => Err(nowhere(&client, id)),
+            None => Err(no_outcome(&client, id)),
         }
     })?;
     if let Some(answer) = decided {
         return Ok(answer);
     }
-    let letter = dlq::about(&arguments.brokers.find(&cluster)?, id)?;
-    let letter = letter
+    let dead_letter = dlq::find_by_event(&arguments.brokers.find(&cluster)?, id)?;
+    let dead_letter = dead_letter
         .ok_or_else(|| Failure::not_found(format!("neither a block nor a dead letter tells of {id}")))?;
-    let answer = Answer::new(format!("event {id} was taken by no block")).field("event_id", id.to_string());
-    Ok(dlq::facts(answer.fact("letter", letter.name()), &letter).failing(Exit::Error))
+    let answer =
+        Answer::new(format!("event {id} was taken by no block")).json_field("event_id", id.to_string());
+    Ok(dlq::describe(answer.field("letter", dead_letter.name()), &dead_letter).with_exit(Exit::Error))
 }
 
 /// What a block made of an event, and what it weighs.
 async fn decided(client: &mut Client, proven: ProvenItem, id: ItemId) -> Result<Answer, Failure> {
-    let answer = facts(&proven);
+    let answer = describe(&proven);
     let Some(event) = event_of(&proven)? else { return Ok(answer) };
     let event = event.event();
     let answer = answer
-        .fact("type", event.r#type.clone())
-        .fact("subject", format!("{} {}", event.entity_kind, event.entity_value))
-        .fact("producer", Digest::from_slice(&event.producer).map(|kid| kid.to_string()).unwrap_or_default());
+        .field("type", event.r#type.clone())
+        .field("subject", format!("{} {}", event.entity_kind, event.entity_value))
+        .field(
+            "producer",
+            Digest::from_slice(&event.producer).map(|kid| kid.to_string()).unwrap_or_default(),
+        );
     match Subject::read(&event.entity_kind, &event.entity_value).filter(|one| one.kind().has_score()) {
         Some(subject) if proven.verdict.outcome.class() == Class::Final => {
             weight(client, answer, &subject, id).await
@@ -181,26 +185,26 @@ async fn weight(
 ) -> Result<Answer, Failure> {
     let score = score(client, subject, 0).await?;
     let Some(found) = score.record.contributions.iter().find(|one| one.event == id) else {
-        return Ok(answer.fact("weighs", "nothing in its subject's score").fact("as of", score.as_of));
+        return Ok(answer.field("weighs", "nothing in its subject's score").field("as of", score.as_of));
     };
-    let left = decayed(found.weight, score.now_ms.saturating_sub(found.at_ms), score.numbers.half_life_ms);
+    let left = decayed(found.weight, score.now_ms.saturating_sub(found.at_ms), score.parameters.half_life_ms);
     let left = if found.verdict.refutes() { "nothing".to_owned() } else { points(left) };
-    let said = match found.verdict {
-        Said::None => "no analyst has judged it",
-        Said::Confirmed => "an analyst confirmed it",
-        Said::Refuted => "an analyst refuted it",
-        Said::FalsePositive => "an analyst called it a false positive",
+    let verdict = match found.verdict {
+        FindingVerdict::None => "no analyst has judged it",
+        FindingVerdict::Confirmed => "an analyst confirmed it",
+        FindingVerdict::Refuted => "an analyst refuted it",
+        FindingVerdict::FalsePositive => "an analyst called it a false positive",
     };
     Ok(answer
-        .fact("weighs", format!("{left} in its subject's score of {}", points(score.points())))
-        .fact("verdict", said)
-        .fact("as of", score.as_of))
+        .field("weighs", format!("{left} in its subject's score of {}", points(score.points())))
+        .field("verdict", verdict)
+        .field("as of", score.as_of))
 }
 
 /// The score of a subject with what it rests on, proven.
 pub(super) struct Score {
     pub(super) record: Record,
-    pub(super) numbers: Parameters,
+    pub(super) parameters: Parameters,
     pub(super) now_ms: u64,
     pub(super) as_of: String,
 }
@@ -208,26 +212,28 @@ pub(super) struct Score {
 impl Score {
     /// The score when the block was made.
     pub(super) fn points(&self) -> u16 {
-        self.record.score(self.now_ms, self.numbers.half_life_ms)
+        self.record.score(self.now_ms, self.parameters.half_life_ms)
     }
 }
 
 /// After a height; 0 is the newest certified one.
 pub(super) async fn score(client: &mut Client, subject: &Subject, height: u64) -> Result<Score, Failure> {
-    let stated = client.row(keys::subject(subject), height).await?;
-    let (height, now_ms) = (stated.decision.height.get(), stated.decision.time_us.get() / 1000);
-    let numbers = client.row(keys::single(Space::Parameters), height).await?;
-    let record = match &stated.proof.value {
-        Some(value) => decode(stated.proof.key.as_slice(), value.as_slice()),
+    let proven_row = client.row(keys::subject(subject), height).await?;
+    let (height, now_ms) = (proven_row.decision.height.get(), proven_row.decision.time_us.get() / 1000);
+    let parameters = client.row(keys::single(Space::Parameters), height).await?;
+    let record = match &proven_row.proof.value {
+        Some(value) => decode(proven_row.proof.key.as_slice(), value.as_slice()),
         None => Ok(Record::default()),
     };
-    let numbers =
-        numbers.proof.value.map_or_else(|| Ok(Parameters::default()), |value| decode(&[], value.as_slice()));
+    let parameters = parameters
+        .proof
+        .value
+        .map_or_else(|| Ok(Parameters::default()), |value| decode(&[], value.as_slice()));
     let unknown = |error: cybermesh_executor::view::ViewError| {
         Failure::refused("a row of a later version", Refusal::new(Code::WireVersion, error.to_string()))
     };
-    let (record, numbers) = (record.map_err(unknown)?, numbers.map_err(unknown)?);
-    Ok(Score { record, numbers, now_ms, as_of: as_of(&stated.decision) })
+    let (record, parameters) = (record.map_err(unknown)?, parameters.map_err(unknown)?);
+    Ok(Score { record, parameters, now_ms, as_of: as_of(&proven_row.decision) })
 }
 
 /// Basis points as a part of one.
@@ -236,13 +242,13 @@ pub(super) fn points(basis_points: u16) -> String {
 }
 
 pub(super) async fn find(client: &mut Client, id: ItemId) -> Result<ProvenItem, Failure> {
-    client.item(id, 0).await?.ok_or_else(|| nowhere(client, id))
+    client.item(id, 0).await?.ok_or_else(|| no_outcome(client, id))
 }
 
-fn nowhere(client: &Client, id: ItemId) -> Failure {
+fn no_outcome(client: &Client, id: ItemId) -> Failure {
     let note = format!("{} knows of no certified outcome of {id}", client.name());
     let refusal = Refusal::new(Code::ApiNotFound, note);
-    crate::client::AskError::Refused { node: client.name().to_owned(), refusal }.into()
+    crate::client::ClientError::Refused { node: client.name().to_owned(), refusal }.into()
 }
 
 pub(super) fn identity(text: &str) -> Result<ItemId, Failure> {
@@ -250,7 +256,7 @@ pub(super) fn identity(text: &str) -> Result<ItemId, Failure> {
         return Ok(ItemId(digest));
     }
     let bytes = files::read(Path::new(text), ITEM_BYTES_MAX).map_err(|failure| {
-        failure.advising("give all 64 hex digits of the id, or the file of the signed event")
+        failure.with_remedy("give all 64 hex digits of the id, or the file of the signed event")
     })?;
     let event = SignedEvent::decode(&bytes);
     event
@@ -260,32 +266,32 @@ pub(super) fn identity(text: &str) -> Result<ItemId, Failure> {
 
 /// Gives programs the identity of an item; that of an event is also its `event_id`.
 pub(super) fn with_id(answer: Answer, kind: ItemKind, id: ItemId) -> Answer {
-    let answer = answer.field("item", id.to_string());
-    if kind == ItemKind::Event { answer.field("event_id", id.to_string()) } else { answer }
+    let answer = answer.json_field("item", id.to_string());
+    if kind == ItemKind::Event { answer.json_field("event_id", id.to_string()) } else { answer }
 }
 
 /// A verdict in a table.
-pub(super) const fn verdict_word(verdict: Said) -> &'static str {
+pub(super) const fn verdict_label(verdict: FindingVerdict) -> &'static str {
     match verdict {
-        Said::None => "none",
-        Said::Confirmed => "confirmed",
-        Said::Refuted => "refuted",
-        Said::FalsePositive => "false positive",
+        FindingVerdict::None => "none",
+        FindingVerdict::Confirmed => "confirmed",
+        FindingVerdict::Refuted => "refuted",
+        FindingVerdict::FalsePositive => "false positive",
     }
 }
 
-pub(super) fn facts(proven: &ProvenItem) -> Answer {
+pub(super) fn describe(proven: &ProvenItem) -> Answer {
     let verdict = &proven.verdict;
     let (outcome, redriven) = (verdict.outcome, proven.redriven.as_ref().map(SignedEvent::id));
     let (kind, item) = match redriven {
         Some(event) => (ItemKind::Event, event),
         None => (verdict.kind, verdict.item),
     };
-    let good = matches!(
+    let applied = matches!(
         outcome,
         Code::EventApplied | Code::EventAppliedLate | Code::GovernanceApplied | Code::RedriveApplied
     );
-    let ground = match verdict.standing {
+    let certificate = match verdict.standing {
         Standing::Verified => format!("the certificate of height {}", verdict.certified_height),
         Standing::RetiredKeys(epoch) => {
             format!(
@@ -296,12 +302,12 @@ pub(super) fn facts(proven: &ProvenItem) -> Answer {
     };
     let answer = Answer::new(format!("{} {item} ended with {outcome}", kind.name()));
     let answer = with_id(answer, kind, item)
-        .fact("outcome", outcome.name())
-        .fact("meaning", outcome.meaning())
-        .fact_as("height", verdict.height.to_string(), verdict.height.get())
-        .fact_as("place", format!("{} in its block", verdict.index), verdict.index.get())
-        .fact_as("time", utc_from_ms(verdict.time_us.get() / 1000), verdict.time_us.get())
-        .fact("proven by", ground);
-    let answer = if redriven.is_some() { answer.fact("redrive", verdict.item.to_string()) } else { answer };
-    if good { answer } else { answer.fact("do", outcome.remedy()).failing(Exit::Error) }
+        .field("outcome", outcome.name())
+        .field("meaning", outcome.meaning())
+        .field_as("height", verdict.height.to_string(), verdict.height.get())
+        .field_as("place", format!("{} in its block", verdict.index), verdict.index.get())
+        .field_as("time", utc_from_ms(verdict.time_us.get() / 1000), verdict.time_us.get())
+        .field("proven by", certificate);
+    let answer = if redriven.is_some() { answer.field("redrive", verdict.item.to_string()) } else { answer };
+    if applied { answer } else { answer.field("do", outcome.remedy()).with_exit(Exit::Error) }
 }

@@ -27,9 +27,9 @@ struct Table {
 /// An answer: one sentence, then facts in order, then tables.
 pub(super) struct Answer {
     headline: String,
-    facts: Vec<(&'static str, String, Value)>,
+    fields: Vec<(&'static str, String, Value)>,
     /// Values for programs only.
-    fields: Map<String, Value>,
+    json_fields: Map<String, Value>,
     tables: Vec<Table>,
     exit: Option<Exit>,
 }
@@ -39,44 +39,44 @@ impl Answer {
     pub(super) fn new(headline: impl Into<String>) -> Self {
         Self {
             headline: headline.into(),
-            facts: Vec::new(),
-            fields: Map::new(),
+            fields: Vec::new(),
+            json_fields: Map::new(),
             tables: Vec::new(),
             exit: None,
         }
     }
 
     /// No answer: the output itself went to standard output.
-    pub(super) fn silent() -> Self {
+    pub(super) fn empty() -> Self {
         Self::new("")
     }
 
     /// Adds a fact: how it reads; programs get the same text.
-    pub(super) fn fact(self, name: &'static str, text: impl Into<String>) -> Self {
+    pub(super) fn field(self, name: &'static str, text: impl Into<String>) -> Self {
         let text = text.into();
         let value = Value::String(text.clone());
-        self.fact_as(name, text, value)
+        self.field_as(name, text, value)
     }
 
     /// Adds a fact that programs get in another form.
-    pub(super) fn fact_as(
+    pub(super) fn field_as(
         mut self,
         name: &'static str,
         text: impl Into<String>,
         value: impl Into<Value>,
     ) -> Self {
-        self.facts.push((name, text.into(), value.into()));
+        self.fields.push((name, text.into(), value.into()));
         self
     }
 
     /// Adds a value for programs only: people find it in a sentence.
-    pub(super) fn field(mut self, name: &'static str, value: impl Into<Value>) -> Self {
-        self.fields.insert(name.to_owned(), value.into());
+    pub(super) fn json_field(mut self, name: &'static str, value: impl Into<Value>) -> Self {
+        self.json_fields.insert(name.to_owned(), value.into());
         self
     }
 
     /// The same answer with another first sentence.
-    pub(super) fn titled(self, headline: String) -> Self {
+    pub(super) fn with_headline(self, headline: String) -> Self {
         Self { headline, ..self }
     }
 
@@ -92,7 +92,7 @@ impl Answer {
     }
 
     /// Answers, but not with success.
-    pub(super) fn failing(self, exit: Exit) -> Self {
+    pub(super) fn with_exit(self, exit: Exit) -> Self {
         Self { exit: Some(exit), ..self }
     }
 
@@ -105,30 +105,30 @@ impl Answer {
             return Ok(());
         }
         let text = match format {
-            Format::Table => self.for_people(),
-            Format::Json => format!("{}\n", self.for_programs()),
+            Format::Table => self.to_text(),
+            Format::Json => format!("{}\n", self.to_json()),
         };
         let mut out = std::io::stdout().lock();
         let written = out.write_all(text.as_bytes()).and_then(|()| out.flush());
         written.map_err(|error| Failure::file(std::path::Path::new("standard output"), &error))
     }
 
-    fn for_people(&self) -> String {
-        let width = self.facts.iter().map(|(name, ..)| name.len()).max().unwrap_or_default();
-        let lines = self.facts.iter().map(|(name, text, _)| format!("  {name:width$}  {text}\n"));
-        let tables = self.tables.iter().filter(|table| !table.rows.is_empty()).map(Table::for_people);
+    fn to_text(&self) -> String {
+        let width = self.fields.iter().map(|(name, ..)| name.len()).max().unwrap_or_default();
+        let lines = self.fields.iter().map(|(name, text, _)| format!("  {name:width$}  {text}\n"));
+        let tables = self.tables.iter().filter(|table| !table.rows.is_empty()).map(Table::to_text);
         std::iter::once(format!("{}\n", self.headline)).chain(lines).chain(tables).collect()
     }
 
     /// The answer as one JSON object.
-    pub(super) fn for_programs(&self) -> Value {
-        let mut object = self.fields.clone();
+    pub(super) fn to_json(&self) -> Value {
+        let mut object = self.json_fields.clone();
         object.insert("result".into(), self.headline.clone().into());
-        for (name, _, value) in &self.facts {
+        for (name, _, value) in &self.fields {
             object.insert(field_name(name), value.clone());
         }
         for table in &self.tables {
-            object.insert(field_name(table.name), table.for_programs());
+            object.insert(field_name(table.name), table.to_json());
         }
         Value::Object(object)
     }
@@ -136,7 +136,7 @@ impl Answer {
 
 impl Table {
     /// An empty line, the columns' names, then the rows, each column as wide as it must be.
-    fn for_people(&self) -> String {
+    fn to_text(&self) -> String {
         let names = self.columns.iter().map(|name| (*name).to_owned()).collect();
         let all: Vec<&Vec<String>> = std::iter::once(&names).chain(&self.rows).collect();
         let width = |column| {
@@ -151,7 +151,7 @@ impl Table {
         std::iter::once("\n".to_owned()).chain(all.iter().map(line)).collect()
     }
 
-    fn for_programs(&self) -> Value {
+    fn to_json(&self) -> Value {
         let names = self.columns.iter().map(|name| field_name(name));
         let object = |row: &Vec<String>| names.clone().zip(row.iter().cloned().map(Value::String)).collect();
         Value::Array(self.rows.iter().map(|row| Value::Object(object(row))).collect())
@@ -161,7 +161,7 @@ impl Table {
 /// A label as the name of a JSON field: lower-case ASCII words, joined by `_`. Dots stay, because names of settings have them.
 fn field_name(label: &str) -> String {
     let plain = label.replace("'s", "").replace('µ', "u").replace('/', " per ").to_ascii_lowercase();
-    let words = plain.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '.');
+    let words = plain.split(|character: char| !character.is_ascii_alphanumeric() && character != '.');
     words.filter(|word| !word.is_empty()).collect::<Vec<_>>().join("_")
 }
 
@@ -169,13 +169,13 @@ fn field_name(label: &str) -> String {
 pub(crate) fn utc_from_ms(ms: u64) -> String {
     const DAY_MS: u64 = 86_400_000;
     let (days, in_day) = (ms / DAY_MS, ms % DAY_MS);
-    let (year, month, day) = civil(days);
+    let (year, month, day) = civil_from_days(days);
     let (hour, minute, second) = (in_day / 3_600_000, in_day / 60_000 % 60, in_day / 1000 % 60);
     format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{:03}Z", ms % 1000)
 }
 
 /// Days since 1970-01-01 as a date, by eras of 400 years that begin in March, so that leap days come last.
-fn civil(days: u64) -> (u64, u64, u64) {
+fn civil_from_days(days: u64) -> (u64, u64, u64) {
     let from_era = days + 719_468;
     let (era, day_of_era) = (from_era / 146_097, from_era % 146_097);
     let year_of_era = (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
@@ -191,12 +191,12 @@ mod tests {
     use super::{Answer, utc_from_ms};
 
     #[test]
-    fn a_table_is_aligned_for_people_and_a_list_for_programs() {
+    fn table_is_aligned_in_text_and_a_list_in_json() {
         let rows = vec![vec!["node-1".into(), "7".into()], vec!["münchen-12".into(), "12".into()]];
         let answer = Answer::new("two").table("nodes", &["node", "peers seen"], rows);
         let lines = "two\n\n  node        peers seen\n  node-1      7\n  münchen-12  12\n";
-        assert_eq!(answer.for_people(), lines);
-        assert_eq!(answer.for_programs()["nodes"][1]["peers_seen"], "12");
+        assert_eq!(answer.to_text(), lines);
+        assert_eq!(answer.to_json()["nodes"][1]["peers_seen"], "12");
     }
 
     #[test]
@@ -207,12 +207,12 @@ mod tests {
             ("key (Ed25519)", "key_ed25519"),
             ("keys.passphrase_file", "keys.passphrase_file"),
         ] {
-            assert_eq!(Answer::new("one").fact(label, "1").for_programs()[name], "1");
+            assert_eq!(Answer::new("one").field(label, "1").to_json()[name], "1");
         }
     }
 
     #[test]
-    fn moments_read_as_the_calendar_says() {
+    fn timestamps_format_as_utc_across_leap_days() {
         for (ms, text) in [
             (0, "1970-01-01T00:00:00.000Z"),
             (951_782_399_999, "2000-02-28T23:59:59.999Z"),

@@ -62,15 +62,15 @@ pub(super) fn check(arguments: &Records, chain: ChainId) -> Result<Answer, Failu
     let topics = Topics::new(&trusted).ok_or_else(|| {
         Failure::usage("this chain has no bus", "its genesis says so; there are no records")
     })?;
-    let place = |name: &String| {
+    let index = |name: &String| {
         let unknown = || Failure::usage(format!("the chain has no topic {name}"), "name one of `control.*`");
         topics.place(name).ok_or_else(unknown)
     };
-    let named = arguments.topics.iter().map(place).collect::<Result<_, _>>()?;
+    let named = arguments.topics.iter().map(index).collect::<Result<_, _>>()?;
     let mut audit = Audit::new(trusted, topics, Scope { topics: named, part: arguments.part });
     for pass in Pass::ALL {
         for path in &saved {
-            each(path, |record| audit.take(pass, record, &Fast))?.map_err(refused(path))?;
+            for_each_record(path, |record| audit.take(pass, record, &Fast))?.map_err(refused(path))?;
         }
     }
     Ok(answer(&audit.end(), arguments))
@@ -85,7 +85,7 @@ fn is_text(path: &Path) -> Result<bool, Failure> {
 }
 
 /// Hands out the records of a file, whatever its size.
-fn each(path: &Path, mut take: impl FnMut(Saved)) -> Result<Result<(), Refusal>, Failure> {
+fn for_each_record(path: &Path, mut take: impl FnMut(Saved)) -> Result<Result<(), Refusal>, Failure> {
     let failed = |error| Failure::file(path, &error);
     let mut file = File::open(path).map_err(failed)?;
     let mut bytes = Vec::new();
@@ -100,15 +100,15 @@ fn each(path: &Path, mut take: impl FnMut(Saved)) -> Result<Result<(), Refusal>,
         }
         bytes = rest.to_vec();
     }
-    let whole = bytes.is_empty();
-    Ok(if whole { Ok(()) } else { Err(Refusal::new(Code::WireMalformed, "it ends within a record")) })
+    let complete = bytes.is_empty();
+    Ok(if complete { Ok(()) } else { Err(Refusal::new(Code::WireMalformed, "it ends within a record")) })
 }
 
 fn answer(report: &Report, arguments: &Records) -> Answer {
     let found = report.findings.len();
     let what = format!("{} records up to height {}", report.records, report.height);
     let unchecked: u64 = report.unchecked.values().sum();
-    let verdict = match report.retired {
+    let summary = match report.retired {
         _ if found == 1 => format!("refused: 1 finding; {what} hold"),
         _ if found > 1 => format!("refused: {found} findings; {what} hold"),
         Some(epoch) => format!("rests on retired keys of epoch {epoch}: {what}"),
@@ -116,9 +116,9 @@ fn answer(report: &Report, arguments: &Records) -> Answer {
         None => format!("verified: {what}"),
     };
     let mut answer = Answer::new(if found == 0 && unchecked > 0 {
-        format!("partly checked: {unchecked} records are older than every commits record; {verdict}")
+        format!("partly checked: {unchecked} records are older than every commits record; {summary}")
     } else {
-        verdict
+        summary
     });
     if unchecked > 0 {
         let rows = report
@@ -129,12 +129,12 @@ fn answer(report: &Report, arguments: &Records) -> Answer {
     }
     let retired = report.retired.is_some() && !arguments.accept_retired_keys;
     if found > 0 || retired || (unchecked > 0 && !arguments.accept_unchecked) {
-        answer = answer.failing(Exit::VerificationFailed);
+        answer = answer.with_exit(Exit::VerificationFailed);
     }
     let columns = ["topic", "partition", "offset", "record", "code", "because"];
     answer
-        .fact_as("records", report.records.to_string(), report.records)
-        .fact_as("height", report.height.to_string(), report.height.get())
+        .field_as("records", report.records.to_string(), report.records)
+        .field_as("height", report.height.to_string(), report.height.get())
         .table("findings", &columns, report.findings.iter().map(row).collect())
 }
 

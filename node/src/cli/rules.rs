@@ -10,11 +10,11 @@ use cybermesh_proto::state_proof::StateProof;
 use cybermesh_proto::{Code, ItemId, Refusal};
 
 use super::failure::Failure;
-use super::nodes::{Nodes, as_of, span, wait};
+use super::nodes::{NodeArgs, as_of, block_on, format_duration};
 use super::operator;
-use super::outcome::{Score, event_of, points, score, verdict_word};
+use super::outcome::{Score, event_of, points, score, verdict_label};
 use super::output::{Answer, utc_from_ms};
-use crate::client::{AskError, Client};
+use crate::client::{Client, ClientError};
 
 /// 10,000 rules in a list: more are for programs, which page by themselves.
 const RULES_MAX: usize = 10_000;
@@ -26,11 +26,11 @@ pub(super) enum Command {
     /// Say why a subject is blocked, or that it is not: the rule, the events it rests on, the proof.
     Explain(Explain),
     /// Block a subject: sign the request with an operator's key, send it, and wait for its outcome.
-    Deny(operator::Make),
+    Deny(operator::Create),
     /// Let a subject through, against all rules of lower priority.
-    Allow(operator::Make),
+    Allow(operator::Create),
     /// Put a subject in quarantine.
-    Quarantine(operator::Make),
+    Quarantine(operator::Create),
     /// End a rule that an operator made.
     ///
     /// An automatic rule cannot be lifted: override it with `rule allow`, or take its findings back with `event judge`.
@@ -40,7 +40,7 @@ pub(super) enum Command {
 #[derive(Args)]
 pub(super) struct List {
     #[command(flatten)]
-    nodes: Nodes,
+    nodes: NodeArgs,
 }
 
 #[derive(Args)]
@@ -60,23 +60,23 @@ pub(super) struct Explain {
     #[arg(long)]
     tenant: Option<String>,
     #[command(flatten)]
-    nodes: Nodes,
+    nodes: NodeArgs,
 }
 
 pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
     match command {
-        Command::List(list) => all(list),
-        Command::Explain(explain) => why(explain),
-        Command::Deny(make) => operator::make(make, Verb::Deny),
-        Command::Allow(make) => operator::make(make, Verb::Allow),
-        Command::Quarantine(make) => operator::make(make, Verb::Quarantine),
+        Command::List(list) => list_rules(list),
+        Command::Explain(explain) => explain_subject(explain),
+        Command::Deny(create) => operator::create(create, Verb::Deny),
+        Command::Allow(create) => operator::create(create, Verb::Allow),
+        Command::Quarantine(create) => operator::create(create, Verb::Quarantine),
         Command::Lift(lift) => operator::lift(lift),
     }
 }
 
-fn all(list: &List) -> Result<Answer, Failure> {
+fn list_rules(list: &List) -> Result<Answer, Failure> {
     let cluster = list.nodes.find()?;
-    wait(async {
+    block_on(async {
         let mut client = cluster.client().await?;
         let (mut from, below) = keys::below(Space::Rules, None);
         let (mut rules, mut height, mut decision) = (Vec::new(), 0, None);
@@ -91,9 +91,9 @@ fn all(list: &List) -> Result<Answer, Failure> {
         }
         let lines = rules.iter().map(line).collect();
         let answer = Answer::new(format!("{} rules stand", rules.len()));
-        let answer = decision.iter().fold(answer, |answer, decision| answer.fact("proven", as_of(decision)));
+        let answer = decision.iter().fold(answer, |answer, decision| answer.field("proven", as_of(decision)));
         let answer =
-            answer.fact("not proven", format!("that the list is complete: so says {}", client.name()));
+            answer.field("not proven", format!("that the list is complete: so says {}", client.name()));
         Ok(answer.table(
             "rules",
             &["subject", "says", "for", "priority", "made by", "until", "reason"],
@@ -102,50 +102,55 @@ fn all(list: &List) -> Result<Answer, Failure> {
     })
 }
 
-fn why(explain: &Explain) -> Result<Answer, Failure> {
+fn explain_subject(explain: &Explain) -> Result<Answer, Failure> {
     let subject = explain.target.read()?;
     let (kind, value) = (subject.kind.as_str(), subject.value.as_str());
     let cluster = explain.nodes.find()?;
-    wait(async {
+    block_on(async {
         let mut client = cluster.client().await?;
         let (decision, rows) = client.rules(&subject).await?;
         let mut rules = rows.iter().map(rule).collect::<Result<Vec<_>, _>>()?;
         rules.retain(|rule| binds(rule, explain));
-        rules.sort_by_key(|rule| std::cmp::Reverse((rule.priority, strength(rule.verb))));
+        rules.sort_by_key(|rule| std::cmp::Reverse((rule.priority, precedence(rule.verb))));
         // All that is said is of one height.
         let score = score(&mut client, &subject, decision.height.get()).await?;
         let named = format!("{kind} {value}");
         let Some(first) = rules.first() else {
-            return none(&mut client, explain, &subject, &decision, &score).await;
+            return explain_no_rule(&mut client, explain, &subject, &decision, &score).await;
         };
-        let said = match first.verb {
+        let effect = match first.verb {
             Verb::Deny => "is blocked",
             Verb::Allow => "is let through",
             Verb::Quarantine => "is in quarantine",
         };
-        let mut result = format!("{named} {said}");
+        let mut result = format!("{named} {effect}");
         let differs = |rule: &RuleRow| rule.scope != first.scope && rule.verb != first.verb;
         if explain.tenant.is_none() && first.scope.as_str() != "*" && rules.iter().any(differs) {
             let tenant = first.scope.as_str();
             result = format!("{result} for tenant {tenant}; ask about another tenant with --tenant");
         }
         let mut answer = Answer::new(result)
-            .fact(
+            .field(
                 "rule",
-                format!("{} {}, for {}", first.verb.word(), about(first), audience(first.scope.as_str())),
+                format!(
+                    "{} {}, for {}",
+                    first.verb.word(),
+                    subject_label(first),
+                    scope_label(first.scope.as_str())
+                ),
             )
-            .fact("made by", maker(first))
-            .fact("reason", reason(first))
-            .fact_as("since", utc_from_ms(first.made_ms), first.made_ms)
-            .fact_as("until", until(first, decision.time_us.get() / 1000), first.expires_ms)
-            .fact("score", points(score.points()));
+            .field("made by", creator(first))
+            .field("reason", reason(first))
+            .field_as("since", utc_from_ms(first.made_ms), first.made_ms)
+            .field_as("until", until(first, decision.time_us.get() / 1000), first.expires_ms)
+            .field("score", points(score.points()));
         if first.origin == Origin::Automatic {
             // The reason dates from when the rule was made; verdicts may have come since.
-            answer = answer.fact("support now", support(&score));
+            answer = answer.field("support now", support(&score));
         }
         let events = events(&mut client, first, &score).await?;
         let columns = ["event", "type", "severity", "producer", "decided at", "verdict"];
-        let answer = answer.fact("proven", as_of(&decision)).table("rests on", &columns, events);
+        let answer = answer.field("proven", as_of(&decision)).table("rests on", &columns, events);
         let others = rules.iter().skip(1).map(line).collect();
         Ok(answer.table(
             "weaker rules",
@@ -167,13 +172,18 @@ pub(super) async fn strongest(
     let rules = rows.iter().filter_map(|row| rule(row).ok());
     let rules =
         rules.filter(|rule| (scope == "*" || ["*", scope].contains(&rule.scope.as_str())) && wanted(rule));
-    let rule = rules.max_by_key(|rule| (rule.priority, strength(rule.verb)))?;
-    let audience = audience(rule.scope.as_str());
-    Some(format!("{} {}, for {audience}, priority {}", rule.verb.word(), about(&rule), rule.priority))
+    let rule = rules.max_by_key(|rule| (rule.priority, precedence(rule.verb)))?;
+    let scope_label = scope_label(rule.scope.as_str());
+    Some(format!(
+        "{} {}, for {scope_label}, priority {}",
+        rule.verb.word(),
+        subject_label(&rule),
+        rule.priority
+    ))
 }
 
 /// That there is no rule by the score is proven; that nobody asked for one is what the node says.
-async fn none(
+async fn explain_no_rule(
     client: &mut Client,
     explain: &Explain,
     subject: &Subject,
@@ -183,33 +193,37 @@ async fn none(
     let automatic = client.row(keys::rule(subject, None), decision.height.get()).await?;
     if automatic.proof.value.is_some() && binds(&rule(&automatic.proof)?, explain) {
         let refusal = Refusal::new(Code::ApiArgument, "rules without the one by the score");
-        return Err(AskError::Lied { node: client.name().to_owned(), refusal }.into());
+        return Err(ClientError::InvalidReply { node: client.name().to_owned(), refusal }.into());
     }
     let found = corroboration(score);
     let because = if automatic.proof.value.is_some() {
         "its automatic rule binds another tenant".to_owned()
     } else if Protected::new(&client.followed().genesis().genesis().protected).covers(subject) {
         "the subject is protected".to_owned()
-    } else if u64::from(score.points()) < score.numbers.deny_score {
-        let needed = points(u16::try_from(score.numbers.deny_score).unwrap_or(u16::MAX));
+    } else if u64::from(score.points()) < score.parameters.deny_score {
+        let needed = points(u16::try_from(score.parameters.deny_score).unwrap_or(u16::MAX));
         format!("an automatic rule needs a score of {needed}")
-    } else if !found.alone && u64::from(found.points) < score.numbers.corroboration {
+    } else if !found.alone && u64::from(found.points) < score.parameters.corroboration {
         format!("too few producers agree: {}", support(score))
     } else {
         "only a new finding or verdict makes an automatic rule, also after one has expired".to_owned()
     };
     Ok(Answer::new(format!("no rule about {} {}", subject.kind.as_str(), subject.value.as_str()))
-        .fact("score", points(score.points()))
-        .fact("because", because)
-        .fact("proven", format!("no rule by its score; {}", as_of(decision)))
-        .fact(
+        .field("score", points(score.points()))
+        .field("because", because)
+        .field("proven", format!("no rule by its score; {}", as_of(decision)))
+        .field(
             "not proven",
             format!("that no operator's rule or prefix covers it: so says {}", client.name()),
         ))
 }
 
 fn corroboration(score: &Score) -> Corroboration {
-    score.record.corroboration(score.now_ms, score.numbers.half_life_ms, score.numbers.corroboration_floor)
+    score.record.corroboration(
+        score.now_ms,
+        score.parameters.half_life_ms,
+        score.parameters.corroboration_floor,
+    )
 }
 
 /// The producers whose findings count now, and their points of corroboration.
@@ -219,8 +233,8 @@ fn support(score: &Score) -> String {
     let producers = format!("{count} {}", if count == 1 { "producer" } else { "producers" });
     if found.alone {
         format!("{producers}; one may deny alone")
-    } else if u64::from(found.points) < score.numbers.corroboration {
-        format!("{producers}, {} of {} points of corroboration", found.points, score.numbers.corroboration)
+    } else if u64::from(found.points) < score.parameters.corroboration {
+        format!("{producers}, {} of {} points of corroboration", found.points, score.parameters.corroboration)
     } else {
         producers
     }
@@ -256,7 +270,7 @@ async fn event(client: &mut Client, id: ItemId, score: &Score) -> Result<Vec<Str
         event.severity_id.to_string(),
         short,
         format!("height {height}"),
-        finding.map_or("–", |one| verdict_word(one.verdict)).to_owned(),
+        finding.map_or("–", |one| verdict_label(one.verdict)).to_owned(),
     ])
 }
 
@@ -283,7 +297,7 @@ impl Target {
 }
 
 /// Among rules of one priority.
-pub(super) const fn strength(verb: Verb) -> u8 {
+pub(super) const fn precedence(verb: Verb) -> u8 {
     match verb {
         Verb::Deny => 3,
         Verb::Quarantine => 2,
@@ -292,27 +306,27 @@ pub(super) const fn strength(verb: Verb) -> u8 {
 }
 
 fn line(rule: &RuleRow) -> Vec<String> {
-    let (says, priority) = (rule.verb.word().to_owned(), rule.priority.to_string());
+    let (action, priority) = (rule.verb.word().to_owned(), rule.priority.to_string());
     vec![
-        about(rule),
-        says,
-        audience(rule.scope.as_str()),
+        subject_label(rule),
+        action,
+        scope_label(rule.scope.as_str()),
         priority,
-        maker(rule),
+        creator(rule),
         utc_from_ms(rule.expires_ms),
         reason(rule),
     ]
 }
 
-fn about(rule: &RuleRow) -> String {
+fn subject_label(rule: &RuleRow) -> String {
     format!("{} {}", rule.subject.kind.as_str(), rule.subject.value.as_str())
 }
 
-pub(super) fn audience(scope: &str) -> String {
+pub(super) fn scope_label(scope: &str) -> String {
     if scope == "*" { "everybody".into() } else { format!("tenant {scope}") }
 }
 
-fn maker(rule: &RuleRow) -> String {
+fn creator(rule: &RuleRow) -> String {
     match (rule.origin, rule.by) {
         (Origin::Automatic, _) => "the score of its subject".into(),
         (Origin::Requested, Some(kid)) => {
@@ -327,5 +341,9 @@ fn reason(rule: &RuleRow) -> String {
 }
 
 fn until(rule: &RuleRow, now_ms: u64) -> String {
-    format!("{} (in {})", utc_from_ms(rule.expires_ms), span(rule.expires_ms.saturating_sub(now_ms)))
+    format!(
+        "{} (in {})",
+        utc_from_ms(rule.expires_ms),
+        format_duration(rule.expires_ms.saturating_sub(now_ms))
+    )
 }

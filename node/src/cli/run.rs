@@ -11,18 +11,18 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::interval;
 
 use super::failure::Failure;
-use super::init::BusWord;
+use super::init::BusArg;
 use super::node_home::NodeHome;
 use super::output::Answer;
 use crate::SetupError;
-use crate::local::{LocalCluster, tour};
-use crate::produce::Halves;
+use crate::local::{LocalCluster, demo};
+use crate::produce::SignatureMode;
 use crate::run::{Ended, start};
 
 /// 60 s for fresh nodes to be ready.
-const READY_WITHIN: Duration = Duration::from_secs(60);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// 200 ms between two looks.
-const LOOK: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Run a node.
 #[derive(Args)]
@@ -53,16 +53,16 @@ pub(super) struct Dev {
     #[arg(long, default_value_t = 7400)]
     port: u16,
     /// What events come in by and records go out by, besides the API: `kafka` is a small broker in this process.
-    #[arg(long, value_enum, default_value_t = BusWord::Kafka)]
-    bus: BusWord,
+    #[arg(long, value_enum, default_value_t = BusArg::Kafka)]
+    bus: BusArg,
     /// How its producers have to sign.
-    #[arg(long, value_enum, default_value_t = Halves::Hybrid)]
-    signatures: Halves,
+    #[arg(long, value_enum, default_value_t = SignatureMode::Hybrid)]
+    signatures: SignatureMode,
     /// Show what a cluster does: attack, rule, death of a leader, receipt.
     #[arg(long)]
-    tour: bool,
+    demo: bool,
     /// End after the tour.
-    #[arg(long, requires = "tour")]
+    #[arg(long, requires = "demo")]
     exit: bool,
 }
 
@@ -77,7 +77,7 @@ pub(super) fn node(arguments: &Start) -> Result<Answer, Failure> {
     let runtime = runtime()?;
     let ended = runtime.block_on(async {
         let running = start(arguments.home.folder()?, &flags, arguments.embedded_broker).await?;
-        Ok::<_, Failure>(running.until(asked_to_end(with_parent)).await)
+        Ok::<_, Failure>(running.until(shutdown_signal(with_parent)).await)
     });
     // Who waits for the end of standard input waits in a thread that cannot be told to end.
     runtime.shutdown_background();
@@ -114,17 +114,17 @@ pub(super) fn cluster(arguments: &Dev) -> Result<Answer, Failure> {
         // Whenever that comes, the processes end and a temporary folder goes.
         tokio::select! {
             shown = show(&mut cluster, arguments) => shown,
-            () = asked_to_end(false) => Ok(()),
+            () = shutdown_signal(false) => Ok(()),
         }
     })?;
-    Ok(Answer::silent())
+    Ok(Answer::empty())
 }
 
 /// The broker of a cluster that is to have one.
 fn broker(arguments: &Dev) -> Result<Option<Embedded>, Failure> {
-    if arguments.bus == BusWord::None {
+    if arguments.bus == BusArg::None {
         let refused = || Failure::usage("the tour goes by the bus", "leave --bus away");
-        return if arguments.tour { Err(refused()) } else { Ok(None) };
+        return if arguments.demo { Err(refused()) } else { Ok(None) };
     }
     let started = Embedded::start();
     let refused =
@@ -157,8 +157,8 @@ async fn show(cluster: &mut LocalCluster, arguments: &Dev) -> Result<(), SetupEr
             "           for kcat and other librdkafka clients; Java and Go clients need `make up-local`"
         );
     }
-    if arguments.tour {
-        tour(cluster).await?;
+    if arguments.demo {
+        demo(cluster).await?;
     }
     if arguments.exit {
         println!(
@@ -166,12 +166,12 @@ async fn show(cluster: &mut LocalCluster, arguments: &Dev) -> Result<(), SetupEr
         );
         return Ok(());
     }
-    invite(cluster);
+    print_suggestions(cluster);
     supervise(cluster).await
 }
 
 /// What to try on the running cluster.
-fn invite(cluster: &LocalCluster) {
+fn print_suggestions(cluster: &LocalCluster) {
     println!("\nThe cluster goes on until Ctrl-C. In another shell:");
     let home = std::path::absolute(&cluster.folder).unwrap_or_else(|_| cluster.folder.clone());
     println!("  export CYBERMESH_HOME={}", home.display());
@@ -201,15 +201,15 @@ fn invite(cluster: &LocalCluster) {
 
 /// Waits until every node takes part and something is certified.
 async fn ready(cluster: &mut LocalCluster) -> Result<(), SetupError> {
-    let (begin, mut looks) = (Instant::now(), interval(LOOK));
+    let (begin, mut ticker) = (Instant::now(), interval(POLL_INTERVAL));
     loop {
-        looks.tick().await;
+        ticker.tick().await;
         check_alive(cluster)?;
         if cluster.is_ready().await {
             return Ok(());
         }
-        if begin.elapsed() > READY_WITHIN {
-            let note = format!("after {} s; see node.log in each home", READY_WITHIN.as_secs());
+        if begin.elapsed() > READY_TIMEOUT {
+            let note = format!("after {} s; see node.log in each home", READY_TIMEOUT.as_secs());
             return Err(SetupError::new(Code::NodeNotReady, "the cluster does not get ready", note));
         }
     }
@@ -217,10 +217,10 @@ async fn ready(cluster: &mut LocalCluster) -> Result<(), SetupError> {
 
 /// Starts whoever dies, for ever.
 async fn supervise(cluster: &mut LocalCluster) -> Result<(), SetupError> {
-    let mut looks = interval(LOOK);
+    let mut ticker = interval(POLL_INTERVAL);
     loop {
-        looks.tick().await;
-        if let Some((index, status)) = cluster.ended() {
+        ticker.tick().await;
+        if let Some((index, status)) = cluster.take_exited() {
             println!("node {} ended ({status}) and is started again", index + 1);
             cluster.start(index)?;
         }
@@ -228,19 +228,19 @@ async fn supervise(cluster: &mut LocalCluster) -> Result<(), SetupError> {
 }
 
 fn check_alive(cluster: &mut LocalCluster) -> Result<(), SetupError> {
-    let Some((index, status)) = cluster.ended() else { return Ok(()) };
-    let words = cluster.nodes.get(index).map(|node| node.words());
-    let words = words.and_then(|file| std::fs::read_to_string(file).ok()).unwrap_or_default();
-    let last = words.lines().rev().take(4).collect::<Vec<_>>();
+    let Some((index, status)) = cluster.take_exited() else { return Ok(()) };
+    let log_file = cluster.nodes.get(index).map(|node| node.log_file());
+    let log_file = log_file.and_then(|file| std::fs::read_to_string(file).ok()).unwrap_or_default();
+    let last = log_file.lines().rev().take(4).collect::<Vec<_>>();
     let last = last.into_iter().rev().collect::<Vec<_>>().join("\n");
     Err(SetupError::new(Code::NodeHalted, format!("node {} ended ({status})", index + 1), last))
 }
 
 /// Ctrl-C, a polite signal, or the end of standard input where that belongs to a parent.
-pub(super) async fn asked_to_end(with_parent: bool) {
-    let mut polite = signal(SignalKind::terminate()).ok();
-    let polite = async {
-        match &mut polite {
+pub(super) async fn shutdown_signal(with_parent: bool) {
+    let mut sigterm = signal(SignalKind::terminate()).ok();
+    let sigterm = async {
+        match &mut sigterm {
             Some(signal) => drop(signal.recv().await),
             None => std::future::pending().await,
         }
@@ -257,7 +257,7 @@ pub(super) async fn asked_to_end(with_parent: bool) {
     };
     tokio::select! {
         _ = tokio::signal::ctrl_c() => {}
-        () = polite => {}
+        () = sigterm => {}
         () = parent => {}
     }
 }

@@ -8,8 +8,8 @@ use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{Code, Refusal};
 
 use super::failure::{Exit, Failure};
-use super::nodes::{Nodes, as_of, wait};
-use super::outcome::{points, score, verdict_word};
+use super::nodes::{NodeArgs, as_of, block_on};
+use super::outcome::{points, score, verdict_label};
 use super::output::Answer;
 use crate::api::Named;
 
@@ -37,7 +37,7 @@ pub(super) struct Get {
     #[arg(long)]
     raw: bool,
     #[command(flatten)]
-    nodes: Nodes,
+    nodes: NodeArgs,
 }
 
 pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
@@ -48,36 +48,36 @@ pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
     };
     let wanted = Named::read(&get.kind, &get.value).ok_or_else(unknown)?;
     let (cluster, name) = (get.nodes.find()?, format!("{} {}", get.kind, get.value));
-    let (stated, answer) = wait(async {
+    let (proven_row, answer) = block_on(async {
         let mut client = cluster.client().await?;
-        let stated = client.row(wanted.key(), get.at_height).await?;
+        let proven_row = client.row(wanted.key(), get.at_height).await?;
         let mut answer = Answer::new(name.trim_end());
         if let Named::Subject(subject) = &wanted
             && !get.raw
         {
-            let score = score(&mut client, subject, stated.decision.height.get()).await?;
-            answer = answer.fact("score", points(score.points()));
+            let score = score(&mut client, subject, proven_row.decision.height.get()).await?;
+            answer = answer.field("score", points(score.points()));
         }
-        Ok((stated, answer))
+        Ok((proven_row, answer))
     })?;
-    let proven = as_of(&stated.decision);
+    let proven = as_of(&proven_row.decision);
     if get.raw {
-        let proof = &stated.proof;
+        let proof = &proven_row.proof;
         let value = proof.value.as_ref().map_or_else(|| "none".into(), |value| hex(value.as_slice()));
         return Ok(Answer::new(format!("the row of {}", name.trim_end()))
-            .fact("key", hex(proof.key.as_slice()))
-            .fact("value", value)
-            .fact("state root", stated.decision.state_root.to_string())
-            .fact("proof", hex(&encode_canonical(proof)))
-            .fact("proven", proven));
+            .field("key", hex(proof.key.as_slice()))
+            .field("value", value)
+            .field("state root", proven_row.decision.state_root.to_string())
+            .field("proof", hex(&encode_canonical(proof)))
+            .field("proven", proven));
     }
-    let Some(value) = &stated.proof.value else {
+    let Some(value) = &proven_row.proof.value else {
         return Ok(Answer::new(format!("the state holds nothing about {}", name.trim_end()))
-            .fact("proven", proven)
-            .failing(Exit::NotFound));
+            .field("proven", proven)
+            .with_exit(Exit::NotFound));
     };
-    let now_ms = stated.decision.time_us.get() / 1000;
-    Ok(show(&wanted, answer, value.as_slice(), now_ms)?.fact("proven", proven))
+    let now_ms = proven_row.decision.time_us.get() / 1000;
+    Ok(show(&wanted, answer, value.as_slice(), now_ms)?.field("proven", proven))
 }
 
 fn show(row: &Named, answer: Answer, value: &[u8], now_ms: u64) -> Result<Answer, Failure> {
@@ -86,16 +86,15 @@ fn show(row: &Named, answer: Answer, value: &[u8], now_ms: u64) -> Result<Answer
         Named::Key(_) => key(answer, &read(value)?),
         Named::Conduct(_) => {
             let conduct: Conduct = read(value)?;
-            let held = if conduct.quarantined == 0 { "no" } else { "yes" };
-            answer.fact_as("conduct", points(conduct.bp), conduct.bp).fact("in quarantine", held).fact_as(
-                "streams",
-                conduct.streams.to_string(),
-                conduct.streams,
-            )
+            let quarantined = if conduct.quarantined == 0 { "no" } else { "yes" };
+            answer
+                .field_as("conduct", points(conduct.bp), conduct.bp)
+                .field("in quarantine", quarantined)
+                .field_as("streams", conduct.streams.to_string(), conduct.streams)
         }
         Named::Stream(..) => {
             let stream: Stream = read(value)?;
-            answer.fact_as("highest seq", stream.top.to_string(), stream.top)
+            answer.field_as("highest seq", stream.top.to_string(), stream.top)
         }
         Named::Epoch(_) => {
             let epoch: EpochRow = read(value)?;
@@ -103,16 +102,16 @@ fn show(row: &Named, answer: Answer, value: &[u8], now_ms: u64) -> Result<Answer
                 vec![index.to_string(), one.name.as_str().to_owned(), one.ed25519.to_string()]
             };
             let rows = epoch.set.iter().enumerate().map(line).collect();
-            answer.fact_as("grows from height", epoch.root.to_string(), epoch.root.get()).table(
+            answer.field_as("grows from height", epoch.root.to_string(), epoch.root.get()).table(
                 "validators",
                 &["index", "name", "key (Ed25519)"],
                 rows,
             )
         }
         Named::Parameters => {
-            let numbers: Parameters = read(value)?;
+            let parameters: Parameters = read(value)?;
             let line = |(name, value): (&str, u64)| vec![name.to_owned(), value.to_string()];
-            let rows = numbers.list().into_iter().map(line).collect();
+            let rows = parameters.list().into_iter().map(line).collect();
             answer.table("parameters", &["name", "value"], rows)
         }
     })
@@ -122,13 +121,13 @@ fn record(answer: Answer, record: &Record, now_ms: u64) -> Answer {
     let line = |one: &cybermesh_executor::score::Contribution| {
         let producer = record.backers.get(usize::from(one.backer)).map(|backer| backer.kid.to_string());
         let producer = producer.unwrap_or_default().chars().take(16).collect();
-        let age = super::nodes::span(now_ms.saturating_sub(one.at_ms));
+        let age = super::nodes::format_duration(now_ms.saturating_sub(one.at_ms));
         vec![
             one.event.to_string(),
             points(one.weight),
             format!("{age} ago"),
             producer,
-            verdict_word(one.verdict).to_owned(),
+            verdict_label(one.verdict).to_owned(),
         ]
     };
     let findings = record.contributions.iter().map(line).collect();
@@ -137,10 +136,10 @@ fn record(answer: Answer, record: &Record, now_ms: u64) -> Answer {
 
 fn key(answer: Answer, row: &KeyRow) -> Answer {
     let answer = answer
-        .fact("role", format!("{:?}", row.role).to_lowercase())
-        .fact("tenant", row.tenant.as_str())
-        .fact("held by", row.subject.as_str())
-        .fact("ended", row.end.map_or_else(|| "no".into(), |end| format!("at height {end}")));
+        .field("role", format!("{:?}", row.role).to_lowercase())
+        .field("tenant", row.tenant.as_str())
+        .field("held by", row.subject.as_str())
+        .field("ended", row.end.map_or_else(|| "no".into(), |end| format!("at height {end}")));
     let line = |terms: &cybermesh_executor::rows::Terms| {
         let types: Vec<_> = terms.types.iter().map(|one| one.as_str()).collect();
         vec![

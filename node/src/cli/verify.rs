@@ -77,7 +77,7 @@ fn check(arguments: &Receipt) -> Result<Answer, Failure> {
         files::replace(path, &learned.to_bytes())?;
     }
     let word = if was_there { "kept" } else { "begun" };
-    Ok(answer.fact("memory", format!("{word}, {} epochs ended", learned.ends.len())))
+    Ok(answer.field("memory", format!("{word}, {} epochs ended", learned.ends.len())))
 }
 
 fn remembered(arguments: &Receipt, chain: ChainId) -> Result<Option<EpochMemory>, Failure> {
@@ -98,7 +98,7 @@ fn answer(verdict: &Verdict, accept_retired_keys: bool) -> Answer {
         Standing::Verified => Answer::new(format!("verified: {what}")),
         Standing::RetiredKeys(epoch) => {
             let answer = Answer::new(format!("rests on retired keys of epoch {epoch}: {what}"));
-            if accept_retired_keys { answer } else { answer.failing(Exit::VerificationFailed) }
+            if accept_retired_keys { answer } else { answer.with_exit(Exit::VerificationFailed) }
         }
     };
     let proven =
@@ -109,13 +109,13 @@ fn answer(verdict: &Verdict, accept_retired_keys: bool) -> Answer {
         ProducerCheck::Holds => "holds",
     };
     super::outcome::with_id(answer, verdict.kind, verdict.item)
-        .fact("outcome", verdict.outcome.name())
-        .fact("meaning", verdict.outcome.meaning())
-        .fact("item", verdict.item.to_string())
-        .fact_as("height", verdict.height.to_string(), verdict.height.get())
-        .fact_as("place", format!("{} in its block", verdict.index), verdict.index.get())
-        .fact_as("time", utc_from_ms(verdict.time_us.get() / 1000), verdict.time_us.get())
-        .fact_as("epoch", verdict.epoch.to_string(), verdict.epoch.get())
-        .fact("proven by", proven)
-        .fact("producer's own signature", producer)
+        .field("outcome", verdict.outcome.name())
+        .field("meaning", verdict.outcome.meaning())
+        .field("item", verdict.item.to_string())
+        .field_as("height", verdict.height.to_string(), verdict.height.get())
+        .field_as("place", format!("{} in its block", verdict.index), verdict.index.get())
+        .field_as("time", utc_from_ms(verdict.time_us.get() / 1000), verdict.time_us.get())
+        .field_as("epoch", verdict.epoch.to_string(), verdict.epoch.get())
+        .field("proven by", proven)
+        .field("producer's own signature", producer)
 }

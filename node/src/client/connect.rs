@@ -18,15 +18,15 @@ use tonic::codegen::Service;
 use tonic::codegen::http::Uri;
 use tonic::transport::{Channel, Endpoint};
 
-use super::AskError;
+use super::ClientError;
 use crate::api::{TlsSettings, tls};
 
 /// 5 s to a connection.
-const CONNECT: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// 45 s for a call: one that waits for an outcome takes 30.
-const CALL: Duration = Duration::from_secs(45);
+const CALL_TIMEOUT: Duration = Duration::from_secs(45);
 /// 4 MiB in flight on one connection, as the server takes them.
-const WINDOW: u32 = 4 * 1024 * 1024;
+const WINDOW_BYTES: u32 = 4 * 1024 * 1024;
 
 /// How connections are made.
 #[derive(Clone, Default)]
@@ -57,26 +57,28 @@ impl TlsSettings {
 }
 
 /// Connects to a node's `host:port`.
-pub async fn connect(channels: &Channels, node: &str, address: &str) -> Result<Channel, AskError> {
-    let malformed = |cause: String| AskError::Refused {
+pub async fn connect(channels: &Channels, node: &str, address: &str) -> Result<Channel, ClientError> {
+    let malformed = |cause: String| ClientError::Refused {
         node: node.to_owned(),
         refusal: Refusal::new(Code::ApiArgument, format!("{address} is no host:port: {cause}")),
     };
     let endpoint =
         Endpoint::from_shared(format!("http://{address}")).map_err(|cause| malformed(cause.to_string()))?;
     let endpoint = endpoint
-        .connect_timeout(CONNECT)
-        .timeout(CALL)
+        .connect_timeout(CONNECT_TIMEOUT)
+        .timeout(CALL_TIMEOUT)
         .tcp_nodelay(true)
-        .initial_stream_window_size(WINDOW)
-        .initial_connection_window_size(WINDOW);
+        .initial_stream_window_size(WINDOW_BYTES)
+        .initial_connection_window_size(WINDOW_BYTES);
     let connected = match &channels.tls {
         None => endpoint.connect().await,
         Some(tls) => {
-            endpoint.connect_with_connector(Secured { tls: TlsConnector::from(Arc::clone(tls)) }).await
+            endpoint
+                .connect_with_connector(TlsChannelConnector { tls: TlsConnector::from(Arc::clone(tls)) })
+                .await
         }
     };
-    connected.map_err(|error| AskError::Silent { node: node.to_owned(), cause: root_cause(&error) })
+    connected.map_err(|error| ClientError::Unreachable { node: node.to_owned(), cause: root_cause(&error) })
 }
 
 /// The innermost cause says most: `Connection refused`, not `transport error`.
@@ -86,11 +88,11 @@ fn root_cause(error: &dyn std::error::Error) -> String {
 
 /// Makes connections by TLS.
 #[derive(Clone)]
-struct Secured {
+struct TlsChannelConnector {
     tls: TlsConnector,
 }
 
-impl Service<Uri> for Secured {
+impl Service<Uri> for TlsChannelConnector {
     type Response = TokioIo<TlsStream<TcpStream>>;
     type Error = io::Error;
     type Future = BoxFuture<'static, Result<Self::Response, Self::Error>>;
@@ -105,10 +107,10 @@ impl Service<Uri> for Secured {
             let host = address.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
             let tcp = TcpStream::connect((host.as_str(), address.port_u16().unwrap_or_default())).await?;
             tcp.set_nodelay(true)?;
-            let name = ServerName::try_from(host).map_err(io::Error::other)?;
+            let name = ServerName::try_from(host).map_err(io::Error::mismatch)?;
             let mut link = tls.connect(name, tcp).await?;
             // With TLS 1.3 the node says only now what it thinks of our certificate; otherwise it speaks first in HTTP/2.
-            let refused = |cause| io::Error::other(format!("it does not take our certificate: {cause}"));
+            let refused = |cause| io::Error::mismatch(format!("it does not take our certificate: {cause}"));
             link.fill_buf().await.map_err(refused)?;
             Ok(TokioIo::new(link))
         })

@@ -61,11 +61,11 @@ impl Endpoints {
 
     /// Writes the file into a folder, in place of the one there: whoever reads it finds the old or the new one.
     pub fn write(&self, folder: &Path) -> std::io::Result<()> {
-        let beside = folder.join("endpoints.json.new");
-        let text = serde_json::to_string_pretty(self).map_err(std::io::Error::other)?;
-        std::fs::write(&beside, text + "\n")?;
-        std::fs::File::open(&beside)?.sync_all()?;
-        std::fs::rename(beside, folder.join(Self::FILE))
+        let temporary = folder.join("endpoints.json.new");
+        let text = serde_json::to_string_pretty(self).map_err(std::io::Error::misspelt)?;
+        std::fs::write(&temporary, text + "\n")?;
+        std::fs::File::open(&temporary)?.sync_all()?;
+        std::fs::rename(temporary, folder.join(Self::FILE))
     }
 }
 
@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_written_is_read_and_anything_unknown_is_refused() {
+    fn endpoints_round_trip_and_unknown_fields_are_refused() {
         let node = |name: &str, pid| Endpoint {
             name: name.into(),
             grpc: "127.0.0.1:7401".into(),
@@ -103,7 +103,7 @@ mod tests {
         endpoints.write(folder.path()).unwrap();
         let bytes = std::fs::read(folder.path().join(Endpoints::FILE)).unwrap();
         assert_eq!(Endpoints::from_json(&bytes).unwrap(), endpoints);
-        let other = String::from_utf8(bytes).unwrap().replace("grpc", "gprc");
-        assert_eq!(Endpoints::from_json(other.as_bytes()).unwrap_err().code, Code::ConfigField);
+        let misspelt = String::from_utf8(bytes).unwrap().replace("grpc", "gprc");
+        assert_eq!(Endpoints::from_json(misspelt.as_bytes()).unwrap_err().code, Code::ConfigField);
     }
 }

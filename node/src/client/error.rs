@@ -8,10 +8,10 @@ use crate::api::status;
 
 /// Why there is no answer to use.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
-pub enum AskError {
+pub enum ClientError {
     /// The node does not answer.
     #[error("{node} does not answer: {cause}")]
-    Silent {
+    Unreachable {
         /// Which node.
         node: String,
         /// What happened to the call.
@@ -37,7 +37,7 @@ pub enum AskError {
     },
     /// The answer does not hold: the node, or somebody on the way, does not tell the truth.
     #[error("{node} answered what does not hold: {refusal}")]
-    Lied {
+    InvalidReply {
         /// Which node.
         node: String,
         /// What does not hold.
@@ -45,17 +45,17 @@ pub enum AskError {
     },
 }
 
-impl AskError {
+impl ClientError {
     /// What a call ended with.
-    pub(crate) fn of(node: &str, status: &Status) -> Self {
+    pub(crate) fn from_status(node: &str, status: &Status) -> Self {
         let node = node.to_owned();
         match status::read(status) {
             Some(refusal) => Self::Refused { node, refusal },
-            None => Self::Silent { node, cause: status.message().to_owned() },
+            None => Self::Unreachable { node, cause: status.message().to_owned() },
         }
     }
 
-    pub(super) fn lied(node: &str, refusal: Refusal) -> Self {
-        Self::Lied { node: node.to_owned(), refusal }
+    pub(super) fn invalid_reply(node: &str, refusal: Refusal) -> Self {
+        Self::InvalidReply { node: node.to_owned(), refusal }
     }
 }

@@ -4,21 +4,21 @@
 //! (a node's own status, that a list is complete) is named so where it is given out.
 //!
 //! **Refuses**: answers without proof, of another chain, of a past epoch, or about something else than was asked for
-//! ([`AskError::Lied`]).
+//! ([`ClientError::InvalidReply`]).
 //!
 //! **What no client can know from one node**: whether there is something newer. Every answer names its height and time.
 
-mod ask;
 mod connect;
 mod endpoints;
 mod error;
 mod proofs;
 mod retry;
+mod rpc;
 mod send;
 
-pub use ask::{BlockFacts, Client, ProvenItem, Stated};
 pub use connect::{Channels, connect};
 pub use endpoints::{Endpoint, Endpoints};
-pub use error::AskError;
-pub use retry::Pause;
+pub use error::ClientError;
+pub use retry::Backoff;
+pub use rpc::{Client, ProvenBlock, ProvenItem, ProvenRow};
 pub use send::{Sent, send};

@@ -3,26 +3,26 @@
 use std::time::Duration;
 
 /// 50 ms before the second attempt.
-const FIRST: Duration = Duration::from_millis(50);
+const BACKOFF_MIN: Duration = Duration::from_millis(50);
 /// 2 s at most.
-const CAP: Duration = Duration::from_secs(2);
+const BACKOFF_MAX: Duration = Duration::from_secs(2);
 
 /// The next pause.
 #[derive(Clone, Copy, Debug)]
-pub struct Pause(Duration);
+pub struct Backoff(Duration);
 
-impl Default for Pause {
+impl Default for Backoff {
     fn default() -> Self {
-        Self(FIRST)
+        Self(BACKOFF_MIN)
     }
 }
 
-impl Pause {
+impl Backoff {
     /// Waits, and doubles the next pause.
     #[allow(clippy::disallowed_methods, reason = "this is where attempts wait")]
     pub async fn wait(&mut self) {
         let pause = self.0;
-        self.0 = pause.saturating_mul(2).min(CAP);
+        self.0 = pause.saturating_mul(2).min(BACKOFF_MAX);
         tokio::time::sleep(jittered(pause)).await;
     }
 }
@@ -40,10 +40,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pause_is_between_its_half_and_its_whole() {
+    fn jitter_stays_between_half_and_full_delay() {
         for _ in 0..100 {
-            let pause = jittered(CAP);
-            assert!(pause >= CAP / 2 && pause <= CAP, "{pause:?}");
+            let pause = jittered(BACKOFF_MAX);
+            assert!(pause >= BACKOFF_MAX / 2 && pause <= BACKOFF_MAX, "{pause:?}");
         }
     }
 }

@@ -9,10 +9,10 @@ use cybermesh_proto::agree::Item;
 use cybermesh_proto::{ChainId, Class, Code};
 use tokio::time::Instant;
 
-use super::{AskError, Channels, Client, Endpoint, Pause, ProvenItem};
+use super::{Backoff, Channels, Client, ClientError, Endpoint, ProvenItem};
 
 /// 5 s for one node to have it decided; after that another one gets it too.
-const PATIENCE_MS: u32 = 5000;
+const OUTCOME_WAIT_MS: u32 = 5000;
 
 /// An item that has an outcome.
 pub struct Sent {
@@ -32,17 +32,18 @@ pub async fn send(
     chain: ChainId,
     item: &Item,
     within: Duration,
-) -> Result<Sent, AskError> {
-    let (until, mut pause) = (Instant::now() + within, Pause::default());
+) -> Result<Sent, ClientError> {
+    let (until, mut backoff) = (Instant::now() + within, Backoff::default());
     // Attempts in a row that ended with a refusal, and with a refusal or silence.
     let mut refusals = 0;
-    let mut futile = 0;
-    let mut best = Err(AskError::Silent { node: "the cluster".into(), cause: "no node is known".into() });
+    let mut failures = 0;
+    let mut best =
+        Err(ClientError::Unreachable { node: "the cluster".into(), cause: "no node is known".into() });
     for (attempts, node) in (1..).zip(nodes.iter().cycle()) {
-        let attempt = once(channels, node, chain, item).await;
-        refusals = if is_verdict(&attempt) { refusals + 1 } else { 0 };
-        let is_silent = matches!(attempt, Err(AskError::Silent { .. }));
-        futile = if is_silent || is_verdict(&attempt) { futile + 1 } else { 0 };
+        let attempt = try_node(channels, node, chain, item).await;
+        refusals = if is_permanent_refusal(&attempt) { refusals + 1 } else { 0 };
+        let is_unreachable = matches!(attempt, Err(ClientError::Unreachable { .. }));
+        failures = if is_unreachable || is_permanent_refusal(&attempt) { failures + 1 } else { 0 };
         let is_final = attempt.as_ref().is_ok_and(|proven| proven.verdict.outcome.class() == Class::Final);
         let attempt = attempt.map(|proven| Sent { proven, node: node.name.clone(), attempts });
         if is_final || refusals == nodes.len() {
@@ -51,47 +52,47 @@ pub async fn send(
         if rank(&attempt) >= rank(&best) {
             best = attempt;
         }
-        if Instant::now() >= until || (futile >= nodes.len() && is_verdict(&best)) {
+        if Instant::now() >= until || (failures >= nodes.len() && is_permanent_refusal(&best)) {
             break;
         }
-        pause.wait().await;
+        backoff.wait().await;
     }
     best
 }
 
 /// How much an attempt tells about the item. A silent node must not hide the answer of another one.
-const fn rank(attempt: &Result<Sent, AskError>) -> u8 {
+const fn rank(attempt: &Result<Sent, ClientError>) -> u8 {
     match attempt {
-        Err(AskError::Silent { .. }) => 0,
-        Err(AskError::Refused { .. } | AskError::Lied { .. }) => 1,
-        Err(AskError::Undecided { .. }) => 2,
+        Err(ClientError::Unreachable { .. }) => 0,
+        Err(ClientError::Refused { .. } | ClientError::InvalidReply { .. }) => 1,
+        Err(ClientError::Undecided { .. }) => 2,
         Ok(_) => 3,
     }
 }
 
-async fn once(
+async fn try_node(
     channels: &Channels,
     node: &Endpoint,
     chain: ChainId,
     item: &Item,
-) -> Result<ProvenItem, AskError> {
+) -> Result<ProvenItem, ClientError> {
     let mut client = Client::connect(channels, node, chain).await?;
     let id = client.submit(item).await?;
-    let cause = match client.item(id, PATIENCE_MS).await {
+    let cause = match client.item(id, OUTCOME_WAIT_MS).await {
         Ok(Some(proven)) => return Ok(proven),
         Ok(None) => match client.status().await {
             Ok((status, _)) if !status.reason.is_empty() => format!("cannot decide now ({})", status.reason),
             _ => "has no outcome yet".to_owned(),
         },
-        Err(error @ AskError::Lied { .. }) => return Err(error),
+        Err(error @ ClientError::InvalidReply { .. }) => return Err(error),
         Err(error) => format!("then {error}"),
     };
-    Err(AskError::Undecided { node: node.name.clone(), id, cause })
+    Err(ClientError::Undecided { node: node.name.clone(), id, cause })
 }
 
 /// Whether a node looked at the item and would not have it, now or later.
-fn is_verdict<T>(attempt: &Result<T, AskError>) -> bool {
-    let Err(AskError::Refused { refusal, .. }) = attempt else {
+fn is_permanent_refusal<T>(attempt: &Result<T, ClientError>) -> bool {
+    let Err(ClientError::Refused { refusal, .. }) = attempt else {
         return false;
     };
     let code = refusal.code;

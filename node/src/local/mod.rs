@@ -3,12 +3,12 @@
 //! **Promises**: a node is started and killed as it would be anywhere, by its process; nothing outlives who made the cluster; the nodes'
 //! own words are in a file each.
 
+mod cluster;
+mod demo;
+mod demo_load;
 mod ports;
-mod process;
-mod stream;
-mod tour;
 
 pub use crate::bench::processor_us;
+pub use cluster::{LocalCluster, LocalNode};
+pub use demo::demo;
 pub use ports::free as free_ports;
-pub use process::{LocalCluster, LocalNode};
-pub use tour::tour;

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use serde_json::Value;
 
-use super::{Dev, PATIENCE};
+use super::{Dev, TIMEOUT};
 
 const SUBJECT: &str = "203.0.113.7";
 
@@ -23,8 +23,8 @@ impl Dev {
     /// The answer of a command that every node refuses. It must not stand still until its own time is over.
     fn refusal(&self, line: &str) -> String {
         let begun = Instant::now();
-        let answer = self.line(&format!("{line} --within {}", PATIENCE.as_secs()));
-        assert!(begun.elapsed() < PATIENCE, "{line} kept trying: {answer}");
+        let answer = self.line(&format!("{line} --within {}", TIMEOUT.as_secs()));
+        assert!(begun.elapsed() < TIMEOUT, "{line} kept trying: {answer}");
         answer.to_string()
     }
 
@@ -43,7 +43,7 @@ impl Dev {
 
 #[test]
 fn after_the_demo_an_operator_makes_rules_and_judges_findings() {
-    let dev = Dev::start_with("22600", &["--tour"]);
+    let dev = Dev::start_with("22600", &["--demo"]);
     for part in ["  decisions  ", "  records    ", "records on Kafka, 0 lost", "export PATH="] {
         assert!(dev.printed.contains(part), "{}", dev.printed);
     }

@@ -8,12 +8,12 @@ use cybermesh::home::{Cluster, ClusterPlan, make_cluster};
 use serde_json::Value;
 use tempfile::TempDir;
 
-pub struct Place {
+pub struct Workspace {
     pub folder: TempDir,
     pub cluster: Cluster,
 }
 
-impl Place {
+impl Workspace {
     /// Four nodes, on ports that nobody binds in these tests.
     pub fn new() -> Self {
         Self::of(&ClusterPlan::local(4, 7400))

@@ -110,14 +110,14 @@ async fn takes_part(rig: &mut Rig, index: usize) -> Result<(), Fault> {
 async fn refuses(rig: &mut Rig, index: usize, word: &str) -> Result<String, Fault> {
     rig.start_node(index)?;
     let begin = Instant::now();
-    while rig.cluster.ended().is_none() {
+    while rig.cluster.take_exited().is_none() {
         let served = rig
             .status(index)
             .await
             .is_some_and(|status| status.standing() == cybermesh::api::pb::Standing::Ready);
         demand(!served, || format!("{} serves from such a store", rig.name(index)))?;
         demand(begin.elapsed() < PATIENCE, || format!("{} neither serves nor ends", rig.name(index)))?;
-        cybermesh::client::Pause::default().wait().await;
+        cybermesh::client::Backoff::default().wait().await;
     }
     let said = rig.last_words(index);
     let line = said.lines().rfind(|line| line.contains(word)).map(str::to_owned);

@@ -1,7 +1,7 @@
 //! Why a run ended before its end.
 
 use cybermesh::SetupError;
-use cybermesh::client::AskError;
+use cybermesh::client::ClientError;
 use thiserror::Error;
 
 /// Why a run ended.
@@ -12,7 +12,7 @@ pub enum Fault {
     Broken(String),
     /// A node did not answer where it must, or not truthfully.
     #[error("a node failed: {0}")]
-    Node(#[from] AskError),
+    Node(#[from] ClientError),
     /// The cluster could not be made or started.
     #[error("no cluster: {0}")]
     Setup(#[from] SetupError),

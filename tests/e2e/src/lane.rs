@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use cybermesh::api::pb;
-use cybermesh::client::{AskError, Channels, Client, Endpoint, Pause};
+use cybermesh::client::{Backoff, Channels, Client, ClientError, Endpoint};
 use cybermesh::produce::Producer;
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::{ChainId, Class, Code};
@@ -74,7 +74,7 @@ impl Lane {
 
     /// Sends until everything has its outcome.
     pub(crate) async fn run(mut self, end: watch::Receiver<bool>) -> Result<Self, Fault> {
-        let (mut pause, mut progress) = (Pause::default(), Instant::now());
+        let (mut pause, mut progress) = (Backoff::default(), Instant::now());
         while !self.is_done(&end) {
             let before = self.waiting.first_key_value().map(|(number, _)| *number);
             let ended = self.call(&end).await;
@@ -84,7 +84,7 @@ impl Lane {
             // One call may have lasted for minutes, and left nothing.
             if self.waiting.is_empty() || self.waiting.first_key_value().map(|(number, _)| *number) != before
             {
-                (pause, progress) = (Pause::default(), Instant::now());
+                (pause, progress) = (Backoff::default(), Instant::now());
             }
             let (count, seconds) = (self.waiting.len(), PATIENCE.as_secs());
             demand(progress.elapsed() < PATIENCE, || {
@@ -109,9 +109,12 @@ impl Lane {
         let mut client = Client::connect(&Channels::default(), node, self.chain).await?;
         let (messages, stream) = mpsc::channel(MESSAGES);
         let broken = |status: tonic::Status| {
-            Fault::Node(AskError::Silent { node: "a stream".into(), cause: status.message().to_owned() })
+            Fault::Node(ClientError::Unreachable {
+                node: "a stream".into(),
+                cause: status.message().to_owned(),
+            })
         };
-        let answers = client.calls().load(ReceiverStream::new(stream)).await;
+        let answers = client.raw().load(ReceiverStream::new(stream)).await;
         let mut answers = answers.map_err(broken)?.into_inner();
         let mut call = Call { next: self.waiting.keys().copied().collect(), ..Call::default() };
         let (mut looks, mut heard) = (interval(LOOK), Instant::now());

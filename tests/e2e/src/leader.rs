@@ -67,7 +67,7 @@ async fn longest_pause(rig: &Rig, witness: usize) -> Result<Duration, Fault> {
     let gone = || Fault::Broken(format!("{} tells no decisions", rig.name(witness)));
     let mut client = rig.cluster.client(witness).await.ok_or_else(gone)?;
     let request = cybermesh::api::pb::DecisionsRequest { from_height: 0 };
-    let mut decisions = client.calls().decisions(request).await.map_err(|_| gone())?.into_inner();
+    let mut decisions = client.raw().decisions(request).await.map_err(|_| gone())?.into_inner();
     let (mut last, mut longest, mut seen) = (Instant::now(), Duration::ZERO, 0);
     while seen < DECISIONS {
         let next = timeout(PATIENCE, decisions.message()).await;

@@ -7,7 +7,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use cybermesh::client::{AskError, Channels, send};
+use cybermesh::client::{Channels, ClientError, send};
 use cybermesh::home::NodePlan;
 use cybermesh::produce::Producer;
 use cybermesh_proto::agree::ItemKind;
@@ -183,7 +183,7 @@ async fn says(rig: &Rig, producer: &mut Producer) -> Result<Result<(ItemId, Code
     let nodes: Vec<_> = rig.cluster.endpoints().nodes.into_iter().filter(|node| node.pid.is_some()).collect();
     match send(&Channels::default(), &nodes, rig.cluster.chain, &item, WITHIN).await {
         Ok(sent) => Ok(Ok((sent.proven.verdict.item, sent.proven.verdict.outcome))),
-        Err(AskError::Refused { refusal, .. }) => Ok(Err(refusal.code)),
+        Err(ClientError::Refused { refusal, .. }) => Ok(Err(refusal.code)),
         Err(error) => Err(error.into()),
     }
 }

@@ -8,7 +8,7 @@ use cybermesh::api::pb;
 use cybermesh::client::{Channels, Client};
 use cybermesh::home::{ClusterPlan, ProducerPlan, open_keys};
 use cybermesh::local::{LocalCluster, LocalNode};
-use cybermesh::produce::{Halves, Producer};
+use cybermesh::produce::{Producer, SignatureMode};
 use cybermesh_ingest::kafka::Connection;
 use cybermesh_proto::Code;
 use cybermesh_proto::agree::Decision;
@@ -168,7 +168,7 @@ impl Rig {
 
     /// The producers of the genesis, to be shared out once.
     pub fn producers(&self) -> Result<Vec<Producer>, Fault> {
-        let spare = |one| Producer { halves: Halves::Ed25519, ..one };
+        let spare = |one| Producer { signature_mode: SignatureMode::Ed25519, ..one };
         self.cluster.producers.iter().map(|file| producer(file).map(spare)).collect()
     }
 
@@ -300,7 +300,7 @@ impl Rig {
 
     /// No node ends by itself.
     pub fn check_alive(&mut self) -> Result<(), Fault> {
-        let Some((index, status)) = self.cluster.ended() else { return Ok(()) };
+        let Some((index, status)) = self.cluster.take_exited() else { return Ok(()) };
         Err(Fault::Broken(format!(
             "{} ended by itself ({status}): {}",
             self.name(index),
@@ -318,7 +318,8 @@ impl Rig {
     /// The lines of a node's log that hold this.
     #[must_use]
     pub fn lines(&self, index: usize, what: &str) -> Vec<String> {
-        let words = self.cluster.nodes.get(index).and_then(|node| std::fs::read_to_string(node.words()).ok());
+        let words =
+            self.cluster.nodes.get(index).and_then(|node| std::fs::read_to_string(node.log_file()).ok());
         words.unwrap_or_default().lines().filter(|line| line.contains(what)).map(str::to_owned).collect()
     }
 

@@ -66,7 +66,7 @@ impl Expected {
         // All nodes report; the others say the rest in their own terms alone.
         let may = |index: &usize| step != Step::Report || holder.is_none_or(|holder| holder == *index);
         let words = |index: usize| {
-            let words = rig.cluster.nodes.get(index)?.words();
+            let words = rig.cluster.nodes.get(index)?.log_file();
             let old = std::fs::metadata(&words).map_or(0, |file| file.len());
             Some((index, words, old))
         };

@@ -14,7 +14,7 @@ const SETTINGS_BYTES_MAX: usize = 64 * 1024;
 
 /// Where the brokers are found. Without options: as endpoints.json says.
 #[derive(Args)]
-pub(in crate::cli) struct Brokers {
+pub(in crate::cli) struct BrokerArgs {
     /// A broker of Apache Kafka; may be given again.
     #[arg(long, value_name = "HOST:PORT")]
     broker: Vec<String>,
@@ -23,7 +23,7 @@ pub(in crate::cli) struct Brokers {
     kafka_settings: Option<PathBuf>,
 }
 
-impl Brokers {
+impl BrokerArgs {
     /// The way to them.
     pub(in crate::cli) fn find(&self, cluster: &Cluster) -> Result<Connection, Failure> {
         let brokers = if self.broker.is_empty() { &cluster.brokers } else { &self.broker };

@@ -7,7 +7,7 @@
 #![deny(clippy::arithmetic_side_effects, clippy::indexing_slicing)]
 
 mod brokers;
-mod found;
+mod entry;
 mod inspect;
 mod redrive;
 mod retry;
@@ -18,14 +18,14 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use clap::{Args, Subcommand};
 use cybermesh_ingest::kafka::{is_embedded, purge};
 
-pub(super) use brokers::Brokers;
-pub(super) use found::{Found, about};
-pub(super) use inspect::facts;
+pub(super) use brokers::BrokerArgs;
+pub(super) use entry::{DlqEntry, find_by_event};
+pub(super) use inspect::describe;
 
 use super::failure::Failure;
-use super::nodes::{Nodes, wait};
+use super::nodes::{NodeArgs, block_on};
 use super::output::{Answer, utc_from_ms};
-use found::{LETTERS, Which, outcomes};
+use entry::{Filter, INBOUND_DLQ_TOPICS, outcomes};
 
 #[derive(Subcommand)]
 pub(super) enum Command {
@@ -47,9 +47,9 @@ pub(super) enum Command {
 #[derive(Args)]
 pub(super) struct Stats {
     #[command(flatten)]
-    which: Which,
+    filter: Filter,
     #[command(flatten)]
-    nodes: Nodes,
+    nodes: NodeArgs,
 }
 
 #[derive(Args)]
@@ -58,9 +58,9 @@ pub(super) struct List {
     #[arg(long, default_value_t = 20)]
     limit: usize,
     #[command(flatten)]
-    which: Which,
+    filter: Filter,
     #[command(flatten)]
-    nodes: Nodes,
+    nodes: NodeArgs,
 }
 
 #[derive(Args)]
@@ -69,9 +69,9 @@ pub(super) struct Purge {
     #[arg(long, value_name = "AGE", value_parser = age_ms)]
     older_than: u64,
     #[command(flatten)]
-    brokers: Brokers,
+    brokers: BrokerArgs,
     #[command(flatten)]
-    nodes: Nodes,
+    nodes: NodeArgs,
 }
 
 pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
@@ -80,15 +80,15 @@ pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
         Command::List(arguments) => list(arguments),
         Command::Inspect(arguments) => inspect::inspect(arguments),
         Command::Retry(arguments) => retry::retry(arguments),
-        Command::Purge(arguments) => tidy(arguments),
+        Command::Purge(arguments) => purge_old(arguments),
     }
 }
 
 fn stats(arguments: &Stats) -> Result<Answer, Failure> {
     let mut counts: BTreeMap<_, (u64, u64)> = BTreeMap::new();
-    arguments.which.each(&arguments.nodes.find()?, |found| {
-        let (count, newest) = counts.entry((found.place.topic, found.code)).or_default();
-        (*count, *newest) = (count.saturating_add(1), found.time_ms.max(*newest));
+    arguments.filter.for_each(&arguments.nodes.find()?, |entry| {
+        let (count, newest) = counts.entry((entry.topic_partition.topic, entry.code)).or_default();
+        (*count, *newest) = (count.saturating_add(1), entry.time_ms.max(*newest));
     })?;
     let sum: u64 = counts.values().map(|(count, _)| count).sum();
     let rows = counts
@@ -102,33 +102,33 @@ fn list(arguments: &List) -> Result<Answer, Failure> {
     let mut newest = BTreeMap::new();
     let mut count = 0_u64;
     let cluster = arguments.nodes.find()?;
-    arguments.which.each(&cluster, |found| {
+    arguments.filter.for_each(&cluster, |entry| {
         count = count.saturating_add(1);
-        newest.insert((found.time_ms, found.name()), found);
+        newest.insert((entry.time_ms, entry.name()), entry);
         if newest.len() > arguments.limit {
             newest.pop_first();
         }
     })?;
     // The letters are listed even while no node answers.
-    let outcomes = outcomes(&cluster, newest.values().filter_map(|found| Some(found.event.as_ref()?.id())));
-    let row = |found: &Found| {
-        let (id, about) = found.event.as_ref().map_or_else(Default::default, |event| {
-            let told = event.event();
-            (event.id().to_string(), format!("{} {}", told.entity_kind, told.entity_value))
+    let outcomes = outcomes(&cluster, newest.values().filter_map(|entry| Some(entry.event.as_ref()?.id())));
+    let row = |entry: &DlqEntry| {
+        let (id, subject) = entry.event.as_ref().map_or_else(Default::default, |event| {
+            let fields = event.event();
+            (event.id().to_string(), format!("{} {}", fields.entity_kind, fields.entity_value))
         });
-        let now = match (&found.event, &outcomes) {
+        let now = match (&entry.event, &outcomes) {
             (None, _) => "no event",
             (Some(_), Err(_)) => "unknown",
             (Some(event), Ok(outcomes)) => outcomes.get(&event.id()).map_or("none known", |code| code.name()),
         };
-        vec![utc_from_ms(found.time_ms), found.code.clone(), now.to_owned(), about, found.name(), id]
+        vec![utc_from_ms(entry.time_ms), entry.code.clone(), now.to_owned(), subject, entry.name(), id]
     };
     let rows = newest.values().rev().map(row).collect();
     let columns = ["time", "code", "outcome", "about", "letter", "event"];
     Ok(Answer::new(format!("{count} dead letters")).table("letters", &columns, rows))
 }
 
-fn tidy(arguments: &Purge) -> Result<Answer, Failure> {
+fn purge_old(arguments: &Purge) -> Result<Answer, Failure> {
     let connection = arguments.brokers.find(&arguments.nodes.find()?)?;
     if is_embedded(&connection)? {
         return Err(Failure::usage(
@@ -138,8 +138,8 @@ fn tidy(arguments: &Purge) -> Result<Answer, Failure> {
     }
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
     let before = u64::try_from(now).unwrap_or(u64::MAX).saturating_sub(arguments.older_than);
-    let topics = LETTERS.map(str::to_owned);
-    let count = wait(async { Ok(purge(&connection, &topics, before).await?) })?;
+    let topics = INBOUND_DLQ_TOPICS.map(str::to_owned);
+    let count = block_on(async { Ok(purge(&connection, &topics, before).await?) })?;
     Ok(Answer::new(format!("{count} letters older than {} are deleted", utc_from_ms(before))))
 }
 

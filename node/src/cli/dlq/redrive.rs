@@ -17,10 +17,10 @@ use prost::Message as _;
 
 use crate::cli::failure::Failure;
 use crate::cli::nodes::Cluster;
-use crate::client::{Client, Pause};
+use crate::client::{Backoff, Client};
 
 /// 24 looks, 20 s at least, for a certified height above that of the rejection: at rest a block comes every 10 s.
-const LOOKS: u32 = 24;
+const POLLS_MAX: u32 = 24;
 
 /// An event that only an order can give an effect.
 pub(super) struct Candidate {
@@ -44,8 +44,8 @@ pub(super) async fn find_gaps(client: &mut Client, candidates: &mut [Candidate])
     while candidates.iter().any(Candidate::needs_gap) {
         let (decision, leaves, _) = client.audit_leaves(index, 0).await?;
         for leaf in leaves {
-            if let AuditEntry::GapClosed(places) = &leaf.entry {
-                for candidate in candidates.iter_mut().filter(|one| was_unused(places, &one.event)) {
+            if let AuditEntry::GapClosed(gap) = &leaf.entry {
+                for candidate in candidates.iter_mut().filter(|one| was_unused(gap, &one.event)) {
                     candidate.gap = Some(index);
                 }
             }
@@ -59,7 +59,7 @@ pub(super) async fn find_gaps(client: &mut Client, candidates: &mut [Candidate])
 }
 
 /// The order about this event; none if one had its effect, or enough were tried.
-pub(super) async fn order(
+pub(super) async fn build(
     client: &mut Client,
     operator: &KeySet,
     candidate: &Candidate,
@@ -100,10 +100,10 @@ pub(super) async fn order(
 
 /// The code with which the registry denies an event now: its key may have been revoked or amended since the first rejection.
 pub(super) async fn denial(cluster: &Cluster, event: &SignedEvent) -> Result<Option<Code>, Failure> {
-    let stated = cluster.client().await?.row(keys::by_kid(Space::Keys, &event.producer()), 0).await?;
-    let Some(row) = stated.proof.value else { return Ok(Some(Code::AuthnDenyUnknownKey)) };
+    let proven_row = cluster.client().await?.row(keys::by_kid(Space::Keys, &event.producer()), 0).await?;
+    let Some(row) = proven_row.proof.value else { return Ok(Some(Code::AuthnDenyUnknownKey)) };
     let row: KeyRow = crate::cli::state::read(row.as_slice())?;
-    Ok(match row.at(stated.decision.height) {
+    Ok(match row.at(proven_row.decision.height) {
         None => Some(Code::AuthnDenyRevoked),
         Some(terms) if !terms.allows(&event.event().r#type) => Some(Code::AuthzDenyType),
         Some(_) => None,
@@ -121,8 +121,8 @@ async fn gap(client: &mut Client, index: u64) -> Result<GapProof, Failure> {
 async fn rejection(client: &mut Client, event: &SignedEvent) -> Result<RejectionProof, Failure> {
     let refused =
         |note| Failure::refused("this event cannot be tried again", Refusal::new(Code::RedriveProof, note));
-    let mut pause = Pause::default();
-    for _ in 0..LOOKS {
+    let mut backoff = Backoff::default();
+    for _ in 0..POLLS_MAX {
         let proven = client.item_by_newest(event.id()).await?;
         let proven = proven.ok_or_else(|| refused("no block has rejected it"))?;
         let receipt: Receipt = decode_canonical(&proven.receipt)
@@ -137,7 +137,7 @@ async fn rejection(client: &mut Client, event: &SignedEvent) -> Result<Rejection
             });
         }
         // Nothing newer than the rejection itself is certified yet.
-        pause.wait().await;
+        backoff.wait().await;
     }
     Err(refused("nothing newer than its rejection is certified: is the cluster alive?"))
 }

@@ -3,8 +3,8 @@
 // Numbers come from a broker here, and an overflow would end the process.
 #![deny(clippy::arithmetic_side_effects, clippy::indexing_slicing)]
 
-mod desk;
 mod serve;
+mod signer;
 
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -15,11 +15,11 @@ use cybermesh_ingest::source::Record;
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::{Digest, Kid, Refusal};
 
-use super::dlq::Brokers;
+use super::dlq::BrokerArgs;
 use super::failure::Failure;
 use super::files;
 use super::keys::PassphraseFile;
-use super::nodes::Nodes;
+use super::nodes::NodeArgs;
 use super::output::{Answer, utc_from_ms};
 
 /// 1 MiB: thousands of rules.
@@ -44,9 +44,9 @@ pub(super) struct Gateway {
     #[command(flatten)]
     passphrase: PassphraseFile,
     #[command(flatten)]
-    brokers: Brokers,
+    brokers: BrokerArgs,
     #[command(flatten)]
-    nodes: Nodes,
+    nodes: NodeArgs,
 }
 
 #[derive(Subcommand)]
@@ -95,9 +95,9 @@ fn check(arguments: &Check) -> Result<Answer, Failure> {
     let value = files::read(&arguments.record, RECORD_BYTES_MAX)?;
     let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
     let time_ms = u64::try_from(now_ms).unwrap_or(u64::MAX);
-    let letter =
+    let dead_letter =
         |refusal| Failure::refused(format!("no event: it would go to {}", source.letters()), refusal);
-    show(source, &Record { value: Some(value), time_ms, ..Record::default() }).map_err(letter)
+    show(source, &Record { value: Some(value), time_ms, ..Record::default() }).map_err(dead_letter)
 }
 
 /// The event of a record, as the first one of nobody's stream.
@@ -106,12 +106,12 @@ fn show(source: &Source, record: &Record) -> Result<Answer, Refusal> {
     let event = Stream::new(0, author, 1).take(record, &source.mapping)?;
     let event = SignedEvent::decode_unsigned(&event)?;
     Ok(Answer::new(format!("an event for {}", source.to))
-        .fact("type", event.r#type)
-        .fact("subject", format!("{} {}", event.entity_kind, event.entity_value))
-        .fact_as("severity", event.severity_id.to_string(), event.severity_id)
-        .fact_as("confidence", format!("{} of 10000", event.confidence_bp), event.confidence_bp)
-        .fact("network", event.network)
-        .fact("tenant", event.tenant)
-        .fact_as("created at", utc_from_ms(event.created_at_ms), event.created_at_ms)
-        .fact_as("payload", format!("{} bytes", event.payload.len()), event.payload.len()))
+        .field("type", event.r#type)
+        .field("subject", format!("{} {}", event.entity_kind, event.entity_value))
+        .field_as("severity", event.severity_id.to_string(), event.severity_id)
+        .field_as("confidence", format!("{} of 10000", event.confidence_bp), event.confidence_bp)
+        .field("network", event.network)
+        .field("tenant", event.tenant)
+        .field_as("created at", utc_from_ms(event.created_at_ms), event.created_at_ms)
+        .field_as("payload", format!("{} bytes", event.payload.len()), event.payload.len()))
 }

@@ -10,17 +10,17 @@ use cybermesh_keys::KeyRole;
 use tokio::runtime::Runtime;
 
 use super::Gateway;
-use super::desk::Desk;
+use super::signer::KeySigner;
 use crate::cli::failure::Failure;
 use crate::cli::output::Answer;
-use crate::cli::run::{asked_to_end, runtime};
+use crate::cli::run::{runtime, shutdown_signal};
 use crate::config::{Levels, Log, LogFormat, Setting as _};
 
 /// 1 s after a failure comes the next try.
-const AGAIN: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// What every member begins with.
-struct Post {
+struct Service {
     settings: Settings,
     connection: Connection,
     /// Its name among all that write in transactions.
@@ -41,13 +41,13 @@ pub(super) fn serve(arguments: &Gateway, settings: Settings, key: &Path) -> Resu
     let no_number = |error: getrandom::Error| Failure::file(Path::new("random numbers"), &error.into());
     let id = format!("{}-{:016x}", settings.group, getrandom::u64().map_err(no_number)?);
     crate::logs::start(&Log { level, format: LogFormat::Json, capture: None })?;
-    let post = Post { settings, connection, id, runtime: runtime()? };
-    let (held, end) = sync_channel::<()>(1);
-    post.runtime.spawn(async move {
-        asked_to_end(false).await;
-        drop(held);
+    let service = Service { settings, connection, id, runtime: runtime()? };
+    let (shutdown_tx, shutdown) = sync_channel::<()>(1);
+    service.runtime.spawn(async move {
+        shutdown_signal(false).await;
+        drop(shutdown_tx);
     });
-    let ended = post.members(&mut Desk { keys, cluster }, &end);
+    let ended = service.run(&mut KeySigner { keys, cluster }, &shutdown);
     match &ended {
         Ok(_) => tracing::info!(event = "gateway_stopped"),
         Err(error) => tracing::error!(event = "gateway_stopped", %error),
@@ -55,13 +55,13 @@ pub(super) fn serve(arguments: &Gateway, settings: Settings, key: &Path) -> Resu
     ended
 }
 
-impl Post {
-    fn members(&self, desk: &mut Desk, end: &Receiver<()>) -> Result<Answer, Failure> {
+impl Service {
+    fn run(&self, signer: &mut KeySigner, shutdown: &Receiver<()>) -> Result<Answer, Failure> {
         // A gateway that knows its numbers goes on while the nodes are away.
         let mut checked = false;
         loop {
-            checked = checked || desk.check_registration(&self.settings)?;
-            match self.member(desk, end) {
+            checked = checked || signer.check_registration(&self.settings)?;
+            match self.run_session(signer, shutdown) {
                 Ok(()) => break,
                 Err(error @ GatewayError::Streams(_)) => {
                     let remedy = "divide the topics between gateways, each with a key and a group of its own";
@@ -69,7 +69,7 @@ impl Post {
                 }
                 Err(error) => tracing::warn!(event = "gateway_again", %error),
             }
-            if end.recv_timeout(AGAIN) != Err(RecvTimeoutError::Timeout) {
+            if shutdown.recv_timeout(RETRY_DELAY) != Err(RecvTimeoutError::Timeout) {
                 break;
             }
         }
@@ -77,7 +77,7 @@ impl Post {
     }
 
     /// Goes on until the end is asked for, or something fails.
-    fn member(&self, desk: &mut Desk, end: &Receiver<()>) -> Result<(), GatewayError> {
+    fn run_session(&self, signer: &mut KeySigner, shutdown: &Receiver<()>) -> Result<(), GatewayError> {
         if is_embedded(&self.connection)? {
             // It makes topics by itself, and keeps no offset that is sent in a transaction.
             tracing::warn!(
@@ -85,24 +85,26 @@ impl Post {
                 note = "with this broker, each start reads every topic anew"
             );
         } else {
-            self.make_letters();
+            self.create_dlq_topics();
         }
         let mut member = Member::new(&self.connection, &self.settings, &self.id)?;
-        while end.try_recv() == Err(TryRecvError::Empty) {
-            member = member.round(desk)?;
+        while shutdown.try_recv() == Err(TryRecvError::Empty) {
+            member = member.round(signer)?;
         }
         Ok(())
     }
 
     /// Makes the topics of dead letters. Who may not may find them made.
-    fn make_letters(&self) {
-        let letters = |source: &Source| {
+    fn create_dlq_topics(&self) {
+        let topic = |source: &Source| {
             let name = source.letters();
             Wanted { name, partitions: 1, exactly: false, forever: false }
         };
-        let wanted: Vec<_> = self.settings.sources.iter().map(letters).collect();
+        let wanted: Vec<_> = self.settings.sources.iter().map(topic).collect();
         match self.runtime.block_on(prepare(&self.connection, &wanted)) {
-            Ok(wrong) => wrong.iter().for_each(|remedy| tracing::warn!(event = "gateway_topics", remedy)),
+            Ok(problems) => {
+                problems.iter().for_each(|remedy| tracing::warn!(event = "gateway_topics", remedy))
+            }
             Err(error) => tracing::warn!(event = "gateway_topics", %error),
         }
     }

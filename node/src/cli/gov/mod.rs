@@ -4,9 +4,9 @@
 //! free. Once enough have signed, anybody may submit it. Its bytes are those of `SignedGovernance`.
 
 mod change;
+mod describe;
 mod propose;
 mod sign;
-mod words;
 
 use clap::Subcommand;
 
@@ -15,8 +15,8 @@ use super::governed;
 use super::output::Answer;
 
 pub(super) use change::{RegisterKey, RenewKey, RevokeKey};
+pub(super) use describe::headline;
 pub(super) use propose::Proposed;
-pub(super) use words::headline;
 
 #[derive(Subcommand)]
 pub(super) enum Command {
@@ -28,7 +28,7 @@ pub(super) enum Command {
     /// Say what a proposal changes and who has signed it.
     Show(sign::Show),
     #[command(flatten)]
-    Nodes(governed::Command),
+    Online(governed::Command),
 }
 
 pub(super) fn run(command: Command) -> Result<Answer, Failure> {
@@ -36,6 +36,6 @@ pub(super) fn run(command: Command) -> Result<Answer, Failure> {
         Command::Propose(propose) => propose.write(),
         Command::Sign(sign) => sign::sign(&sign),
         Command::Show(show) => sign::show(&show),
-        Command::Nodes(command) => governed::run(&command),
+        Command::Online(command) => governed::run(&command),
     }
 }

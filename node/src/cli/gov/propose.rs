@@ -12,7 +12,7 @@ use super::change::{
     AmendKey, Change, ChangeAdministrators, ChangeParameters, ChangeValidators, RegisterKey, RenewKey,
     RevokeKey,
 };
-use super::words;
+use super::describe;
 use crate::cli::failure::Failure;
 use crate::cli::files;
 use crate::cli::output::Answer;
@@ -99,10 +99,10 @@ impl<T: Args + Change> Proposed<T> {
         let proposal = SignedGovernance::decode_proposed(&bytes).map_err(refused)?;
         files::create(&self.terms.out, &bytes)?;
         if self.terms.out == std::path::Path::new("-") {
-            return Ok(Answer::silent());
+            return Ok(Answer::empty());
         }
         let file = self.terms.out.display();
-        Ok(words::facts(Answer::new(format!("proposed: {}", words::headline(&proposal))), &proposal)
-            .fact("next", format!("each administrator: cybermesh gov sign {file} --key admin.key")))
+        Ok(describe::details(Answer::new(format!("proposed: {}", describe::headline(&proposal))), &proposal)
+            .field("next", format!("each administrator: cybermesh gov sign {file} --key admin.key")))
     }
 }

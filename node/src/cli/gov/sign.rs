@@ -9,7 +9,7 @@ use cybermesh_proto::limits::{GENESIS_BYTES_MAX, GOVERNANCE_BYTES_MAX};
 use cybermesh_proto::message::{Administrators, SignedGovernance};
 use cybermesh_proto::{ChainId, Code, Digest};
 
-use super::words;
+use super::describe;
 use crate::cli::failure::Failure;
 use crate::cli::files;
 use crate::cli::keys::PassphraseFile;
@@ -54,41 +54,41 @@ pub(super) fn sign(sign: &Sign) -> Result<Answer, Failure> {
     let refused = |refusal| Failure::refused("the signature does not fit the proposal", refusal);
     let proposal = SignedGovernance::decode(&signed).map_err(refused)?;
     files::replace(&sign.proposal, &signed)?;
-    let answer = Answer::new(format!("signed: {}", words::headline(&proposal)));
+    let answer = Answer::new(format!("signed: {}", describe::headline(&proposal)));
     let next =
         format!("once enough administrators have signed: cybermesh gov submit {}", sign.proposal.display());
-    Ok(signers(words::facts(answer, &proposal), &proposal).fact("next", next))
+    Ok(signers(describe::details(answer, &proposal), &proposal).field("next", next))
 }
 
 pub(super) fn show(show: &Show) -> Result<Answer, Failure> {
     let proposal = read(&show.proposal)?;
     let Some(file) = &show.genesis_file else {
-        let answer = Answer::new(format!("not verified: {}", words::headline(&proposal)));
-        return Ok(signers(words::facts(answer, &proposal), &proposal));
+        let answer = Answer::new(format!("not verified: {}", describe::headline(&proposal)));
+        return Ok(signers(describe::details(answer, &proposal), &proposal));
     };
     let other =
         |refusal| Failure::refused(format!("{} is not of the proposal's chain", file.display()), refusal);
     let chain = ChainId(Digest::from_slice(&proposal.transaction().chain).unwrap_or(Digest::ZERO));
     let genesis =
         TrustedGenesis::open(&files::read(file, GENESIS_BYTES_MAX)?, chain, &Fast).map_err(other)?;
-    let people = &genesis.genesis().administrators;
+    let registered = &genesis.genesis().administrators;
     // Each of them alone, so that a signature that does not hold is found before enough have signed.
-    let enough = usize::from(people.threshold);
+    let enough = usize::from(registered.threshold);
     let threshold = proposal.signers().len().min(enough);
-    let administrators = Administrators { threshold, keys: &people.keys };
+    let administrators = Administrators { threshold, keys: &registered.keys };
     let what = || format!("refused: {}", show.proposal.display());
     proposal.verify(chain, administrators, &Fast).map_err(|refusal| Failure::refused(what(), refusal))?;
     let word = if threshold < enough { "not enough signatures yet" } else { "agreed" };
-    let answer = Answer::new(format!("{word}: {}", words::headline(&proposal)));
+    let answer = Answer::new(format!("{word}: {}", describe::headline(&proposal)));
     let needed =
         format!("{} of {enough} needed, by the administrators of the genesis", proposal.signers().len());
-    Ok(signers(words::facts(answer, &proposal), &proposal).fact("agreement", needed))
+    Ok(signers(describe::details(answer, &proposal), &proposal).field("agreement", needed))
 }
 
 fn signers(answer: Answer, proposal: &SignedGovernance) -> Answer {
     let kids: Vec<_> = proposal.signers().iter().map(ToString::to_string).collect();
     let text = if kids.is_empty() { "nobody yet".to_owned() } else { kids.join(", ") };
-    answer.fact_as("signed by", text, kids)
+    answer.field_as("signed by", text, kids)
 }
 
 fn read(file: &Path) -> Result<SignedGovernance, Failure> {

@@ -25,17 +25,17 @@ pub(in crate::cli) fn headline(proposal: &SignedGovernance) -> String {
         Some(Action::ChangeAdministrators(change)) => {
             format!("replace the administrators: {} of {} agree", change.threshold, change.bundles.len())
         }
-        Some(Action::ChangeParameters(change)) => format!("set {}", numbers(change).join(", ")),
+        Some(Action::ChangeParameters(change)) => format!("set {}", parameters(change).join(", ")),
         None => "nothing".to_owned(),
     }
 }
 
 /// Everything that it says.
-pub(super) fn facts(answer: Answer, proposal: &SignedGovernance) -> Answer {
+pub(super) fn details(answer: Answer, proposal: &SignedGovernance) -> Answer {
     let transaction = proposal.transaction();
     let answer = match &transaction.action {
         Some(Action::RegisterKey(key)) => register(answer, key),
-        Some(Action::RenewKey(key)) => answer.fact("new key", kid_of(&key.bundle)).fact_as(
+        Some(Action::RenewKey(key)) => answer.field("new key", kid_of(&key.bundle)).field_as(
             "overlap",
             format!("{} heights", key.overlap_heights),
             key.overlap_heights,
@@ -44,26 +44,26 @@ pub(super) fn facts(answer: Answer, proposal: &SignedGovernance) -> Answer {
         Some(Action::ChangeValidators(change)) => validators(answer, change),
         Some(Action::ChangeAdministrators(change)) => {
             let kids: Vec<_> = change.bundles.iter().map(|bundle| kid_of(bundle)).collect();
-            answer.fact_as("administrators", kids.join(", "), kids)
+            answer.field_as("administrators", kids.join(", "), kids)
         }
         Some(Action::ChangeParameters(change)) => {
-            let numbers = numbers(change);
-            answer.fact_as("numbers", numbers.join(", "), numbers)
+            let parameters = parameters(change);
+            answer.field_as("numbers", parameters.join(", "), parameters)
         }
         Some(Action::RevokeKey(_)) | None => answer,
     };
     answer
-        .fact("reason", transaction.reason.clone())
-        .fact_as(
+        .field("reason", transaction.reason.clone())
+        .field_as(
             "until",
             format!("height {}", transaction.valid_until_height),
             transaction.valid_until_height,
         )
-        .fact("chain", hex(&transaction.chain))
-        .fact("id", proposal.id().to_string())
+        .field("chain", hex(&transaction.chain))
+        .field("id", proposal.id().to_string())
 }
 
-fn numbers(change: &ChangeParameters) -> Vec<String> {
+fn parameters(change: &ChangeParameters) -> Vec<String> {
     change.parameters.iter().map(|one| format!("{} = {}", one.name, one.value)).collect()
 }
 
@@ -74,7 +74,7 @@ fn register(answer: Answer, key: &RegisterKey) -> Answer {
         Ok(Role::Agent) => "agent",
         Ok(Role::Unspecified) | Err(_) => "unknown",
     };
-    let answer = answer.fact("key", kid_of(&key.bundle)).fact("role", role);
+    let answer = answer.field("key", kid_of(&key.bundle)).field("role", role);
     terms(answer, &key.types, key.ed25519_only, key.standing_bp, key.denies_alone)
 }
 
@@ -87,10 +87,10 @@ fn terms(answer: Answer, types: &[String], ed25519_only: bool, standing_bp: u32,
     let reach =
         if alone { "alone: its word can lead to a rule for all tenants" } else { "together with others" };
     answer
-        .fact_as("may sign", types.join(", "), types.to_vec())
-        .fact("signatures", halves)
-        .fact_as("standing", format!("{standing_bp} of 10000"), standing_bp)
-        .fact("reach", reach)
+        .field_as("may sign", types.join(", "), types.to_vec())
+        .field("signatures", halves)
+        .field_as("standing", format!("{standing_bp} of 10000"), standing_bp)
+        .field("reach", reach)
 }
 
 fn validators(answer: Answer, change: &ChangeValidators) -> Answer {
@@ -99,9 +99,9 @@ fn validators(answer: Answer, change: &ChangeValidators) -> Answer {
         Err(refusal) => refusal.to_string(),
     };
     let add: Vec<_> = change.add.iter().map(joins).collect();
-    let answer = if add.is_empty() { answer } else { answer.fact_as("join", add.join(", "), add) };
+    let answer = if add.is_empty() { answer } else { answer.field_as("join", add.join(", "), add) };
     let leave = &change.remove;
-    if leave.is_empty() { answer } else { answer.fact_as("leave", leave.join(", "), leave.clone()) }
+    if leave.is_empty() { answer } else { answer.field_as("leave", leave.join(", "), leave.clone()) }
 }
 
 fn kid_of(bundle: &[u8]) -> String {

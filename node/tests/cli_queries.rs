@@ -79,7 +79,7 @@ async fn an_event_is_sent_explained_and_proven_offline() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn exit_codes_tell_the_silent_from_the_unknown_and_from_the_liar() {
+async fn exit_codes_distinguish_unreachable_not_found_and_invalid() {
     let mut node = Node::new();
     node.decide(vec![node.event(1)]);
     let (endpoint, _stop) = open(node.door.clone()).await;
@@ -117,7 +117,7 @@ async fn a_transaction_of_administrators_changes_the_validators() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_event_whose_place_is_used_has_no_effect_and_its_sender_is_told() {
+async fn reused_sequence_number_is_reported_as_seq_taken() {
     let node = Node::new();
     let first = node.event(1);
     let other = node.event_with(1, |event| event.entity_value = "203.0.113.9".into());
@@ -130,12 +130,12 @@ async fn an_event_whose_place_is_used_has_no_effect_and_its_sender_is_told() {
     std::fs::write(here.join("other.bin"), other.bytes()).unwrap();
     answer(here, &["event", "send", "first.bin"]).await;
     let refused = run(here, &["event", "send", "other.bin"]).await;
-    let told: Value = serde_json::from_slice(&refused.stdout).unwrap();
-    assert_eq!((refused.status.code(), told["outcome"].as_str()), (Some(1), Some("event.seq_taken")));
+    let answer: Value = serde_json::from_slice(&refused.stdout).unwrap();
+    assert_eq!((refused.status.code(), answer["outcome"].as_str()), (Some(1), Some("event.seq_taken")));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_cluster_that_somebody_names_wins_over_the_one_where_they_are() {
+async fn cybermesh_home_overrides_the_working_directory() {
     let mut node = Node::new();
     node.decide(vec![node.event(1)]);
     let (endpoint, _stop) = open(node.door.clone()).await;
@@ -147,7 +147,7 @@ async fn the_cluster_that_somebody_names_wins_over_the_one_where_they_are() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_bench_accounts_for_each_event_and_leaves_the_numbers_of_its_producers_unused() {
+async fn bench_counts_every_event_and_leaves_the_default_stream_unused() {
     let mut node = Node::new();
     node.decide(Vec::new());
     let (endpoint, _stop) = open(node.door.clone()).await;
@@ -166,14 +166,14 @@ async fn a_bench_accounts_for_each_event_and_leaves_the_numbers_of_its_producers
 
     let load = ["--keys", "det-1.key", "--passphrase-file", "words", "--rate", "30", "--seconds", "1"];
     let output = run(here, &[["bench"].as_slice(), &load].concat()).await;
-    let told: Value = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"));
-    let round = &told["rounds"][0];
-    assert_eq!((round["sent"].as_str(), round["no_outcome"].as_str()), (Some("30"), Some("0")), "{told}");
-    let names: Vec<_> = told["processes"].as_array().unwrap().iter().map(|one| &one["process"]).collect();
+    let answer: Value = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"));
+    let round = &answer["rounds"][0];
+    assert_eq!((round["sent"].as_str(), round["no_outcome"].as_str()), (Some("30"), Some("0")), "{answer}");
+    let names: Vec<_> = answer["processes"].as_array().unwrap().iter().map(|one| &one["process"]).collect();
     assert_eq!(names, ["node-1", "this program"]);
-    assert!(told["ceiling_by_signatures_alone"].as_u64().unwrap() > 0);
-    assert!(!told["stages"].as_array().unwrap().is_empty());
-    assert!(told["next"].as_str().unwrap().contains("--highest"));
+    assert!(answer["ceiling_by_signatures_alone"].as_u64().unwrap() > 0);
+    assert!(!answer["stages"].as_array().unwrap().is_empty());
+    assert!(answer["next"].as_str().unwrap().contains("--highest"));
 
     // The detector that owns the key goes on with its own next number.
     std::fs::write(here.join("next.bin"), next.bytes()).unwrap();

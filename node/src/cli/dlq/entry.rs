@@ -12,22 +12,23 @@ use cybermesh_proto::{Code, ItemId};
 use futures::{StreamExt as _, stream};
 use prost::Message as _;
 
-use super::Brokers;
+use super::BrokerArgs;
 use crate::api::pb;
 use crate::cli::failure::Failure;
-use crate::cli::nodes::{Cluster, wait};
+use crate::cli::nodes::{Cluster, block_on};
 
 /// Letters about records that no block took.
-pub(super) const LETTERS: [&str; 3] = ["ai.anomalies.v1.dlq", "ai.evidence.v1.dlq", "ai.policy.v1.dlq"];
+pub(super) const INBOUND_DLQ_TOPICS: [&str; 3] =
+    ["ai.anomalies.v1.dlq", "ai.evidence.v1.dlq", "ai.policy.v1.dlq"];
 /// Events that a block rejected.
-const REJECTED: &str = "control.dlq.v1";
+const REJECTED_TOPIC: &str = "control.dlq.v1";
 /// 32 questions to a node are under way at once.
-const QUESTIONS_MAX: usize = 32;
+const REQUESTS_MAX: usize = 32;
 
 /// A dead letter.
-pub(in crate::cli) struct Found {
+pub(in crate::cli) struct DlqEntry {
     /// Its partition.
-    pub(in crate::cli) place: Place,
+    pub(in crate::cli) topic_partition: Place,
     /// Its offset.
     pub(in crate::cli) offset: u64,
     /// When it was written.
@@ -39,19 +40,19 @@ pub(in crate::cli) struct Found {
     /// The event inside, if one can be read.
     pub(in crate::cli) event: Option<SignedEvent>,
     /// What it is about.
-    pub(in crate::cli) about: About,
+    pub(in crate::cli) source: Source,
 }
 
 /// What a letter is about.
-pub(in crate::cli) enum About {
+pub(in crate::cli) enum Source {
     /// A record that no block took.
     Record {
         /// Where it stood.
-        stood: Place,
+        origin: Place,
         /// As it was, or its beginning.
         record: Record,
         /// The length of the whole, where only its beginning is kept.
-        whole: Option<u64>,
+        full_length: Option<u64>,
     },
     /// An event that a block rejected, as it was received.
     Rejected(Vec<u8>),
@@ -59,7 +60,7 @@ pub(in crate::cli) enum About {
 
 /// Which letters.
 #[derive(Args)]
-pub(super) struct Which {
+pub(super) struct Filter {
     /// Only those of this topic: `ai.anomalies.v1` and its like, or `control.dlq.v1` for what blocks rejected; may be given again.
     #[arg(long, value_name = "TOPIC")]
     topic: Vec<String>,
@@ -67,14 +68,14 @@ pub(super) struct Which {
     #[arg(long, value_name = "CODE")]
     code: Vec<String>,
     #[command(flatten)]
-    pub(super) brokers: Brokers,
+    pub(super) brokers: BrokerArgs,
 }
 
-impl Which {
+impl Filter {
     /// Hands out every such letter.
-    pub(super) fn each(&self, cluster: &Cluster, mut take: impl FnMut(Found)) -> Result<(), Failure> {
+    pub(super) fn for_each(&self, cluster: &Cluster, mut take: impl FnMut(DlqEntry)) -> Result<(), Failure> {
         let connection = self.brokers.find(cluster)?;
-        let all = LETTERS.into_iter().chain([REJECTED]);
+        let all = INBOUND_DLQ_TOPICS.into_iter().chain([REJECTED_TOPIC]);
         let wanted = |topic: &str| {
             let named = |one: &String| one == topic || topic.strip_suffix(".dlq") == Some(one);
             self.topic.is_empty() || self.topic.iter().any(named)
@@ -86,9 +87,9 @@ impl Which {
                 "name ai.anomalies.v1 or control.dlq.v1",
             ));
         }
-        scan(&connection, &topics, |place, record| {
-            let found = Found::read(place, record);
-            found
+        scan(&connection, &topics, |topic_partition, record| {
+            let entry = DlqEntry::read(topic_partition, record);
+            entry
                 .filter(|one| self.code.is_empty() || self.code.contains(&one.code))
                 .into_iter()
                 .for_each(&mut take);
@@ -97,46 +98,59 @@ impl Which {
     }
 }
 
-impl Found {
+impl DlqEntry {
     /// Reads a letter; what is none is passed over.
-    pub(super) fn read(place: &Place, record: Record) -> Option<Self> {
-        let (place, offset, time_ms) = (place.clone(), record.offset, record.time_ms);
-        if place.topic != REJECTED {
-            let letter = open_letter(record)?;
+    pub(super) fn read(topic_partition: &Place, record: Record) -> Option<Self> {
+        let (topic_partition, offset, time_ms) = (topic_partition.clone(), record.offset, record.time_ms);
+        if topic_partition.topic != REJECTED_TOPIC {
+            let dead_letter = open_letter(record)?;
             // Whoever writes letters does not choose where they are written again.
-            if place.topic.strip_suffix(".dlq") != Some(letter.topic.as_str()) {
+            if topic_partition.topic.strip_suffix(".dlq") != Some(dead_letter.topic.as_str()) {
                 return None;
             }
-            let event = signed_event(&letter.record).ok().and_then(|bytes| SignedEvent::decode(&bytes).ok());
-            let stood = Place { topic: letter.topic, partition: letter.partition };
-            let about = About::Record { stood, record: letter.record, whole: letter.whole };
-            return Some(Self { place, offset, time_ms, code: letter.code, note: letter.note, event, about });
+            let event =
+                signed_event(&dead_letter.record).ok().and_then(|bytes| SignedEvent::decode(&bytes).ok());
+            let origin = Place { topic: dead_letter.topic, partition: dead_letter.partition };
+            let source =
+                Source::Record { origin, record: dead_letter.record, full_length: dead_letter.whole };
+            return Some(Self {
+                topic_partition,
+                offset,
+                time_ms,
+                code: dead_letter.code,
+                note: dead_letter.note,
+                event,
+                source,
+            });
         }
         let leaf = record_from_bytes(&record.value?).ok()?.leaf?;
-        let letter = DeadLetter::decode(leaf.value.as_slice()).ok()?;
-        let code = u16::try_from(letter.outcome).ok().and_then(Code::from_number)?;
-        let event = SignedEvent::decode(&letter.original).ok();
+        let dead_letter = DeadLetter::decode(leaf.value.as_slice()).ok()?;
+        let code = u16::try_from(dead_letter.outcome).ok().and_then(Code::from_number)?;
+        let event = SignedEvent::decode(&dead_letter.original).ok();
         let (code, note) = (code.name().to_owned(), code.meaning().to_owned());
-        let (time_ms, about) = (letter.decided_at_ms, About::Rejected(letter.original));
-        Some(Self { place, offset, time_ms, code, note, event, about })
+        let (time_ms, source) = (dead_letter.decided_at_ms, Source::Rejected(dead_letter.original));
+        Some(Self { topic_partition, offset, time_ms, code, note, event, source })
     }
 
     /// How commands call it.
     pub(in crate::cli) fn name(&self) -> String {
-        format!("{}/{}@{}", self.place.topic, self.place.partition, self.offset)
+        format!("{}/{}@{}", self.topic_partition.topic, self.topic_partition.partition, self.offset)
     }
 }
 
 /// The newest letter about the record of an event.
-pub(in crate::cli) fn about(connection: &Connection, id: ItemId) -> Result<Option<Found>, KafkaError> {
-    let mut newest: Option<Found> = None;
-    scan(connection, &LETTERS.map(str::to_owned), |place, record| {
-        let found =
-            Found::read(place, record).filter(|one| one.event.as_ref().is_some_and(|event| event.id() == id));
-        if let Some(found) = found
-            && newest.as_ref().is_none_or(|newest| newest.time_ms <= found.time_ms)
+pub(in crate::cli) fn find_by_event(
+    connection: &Connection,
+    id: ItemId,
+) -> Result<Option<DlqEntry>, KafkaError> {
+    let mut newest: Option<DlqEntry> = None;
+    scan(connection, &INBOUND_DLQ_TOPICS.map(str::to_owned), |topic_partition, record| {
+        let entry = DlqEntry::read(topic_partition, record)
+            .filter(|one| one.event.as_ref().is_some_and(|event| event.id() == id));
+        if let Some(entry) = entry
+            && newest.as_ref().is_none_or(|newest| newest.time_ms <= entry.time_ms)
         {
-            newest = Some(found);
+            newest = Some(entry);
         }
     })?;
     Ok(newest)
@@ -147,8 +161,8 @@ pub(super) fn outcomes(
     cluster: &Cluster,
     events: impl Iterator<Item = ItemId>,
 ) -> Result<BTreeMap<ItemId, Code>, Failure> {
-    wait(async {
-        let node = cluster.client().await?.calls().clone();
+    block_on(async {
+        let node = cluster.client().await?.raw().clone();
         let one = async |event: ItemId| {
             let request = pb::ItemRequest { id: event.0.as_bytes().to_vec(), ..pb::ItemRequest::default() };
             let ended = node.clone().item(request).await.ok()?.into_inner().ended?;
@@ -156,7 +170,7 @@ pub(super) fn outcomes(
         };
         Ok(stream::iter(events)
             .map(one)
-            .buffer_unordered(QUESTIONS_MAX)
+            .buffer_unordered(REQUESTS_MAX)
             .filter_map(async |one| one)
             .collect()
             .await)

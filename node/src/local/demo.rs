@@ -17,7 +17,7 @@ use tokio::task::JoinHandle;
 use tokio::time::interval;
 
 use super::LocalCluster;
-use super::stream::{Count, stream};
+use super::demo_load::{Counters, stream};
 use crate::SetupError;
 use crate::client::Client;
 use crate::home::{ClusterPlan, ProducerPlan, open_keys};
@@ -26,9 +26,9 @@ use crate::produce::{DEMO_STREAM, Producer};
 /// Who is attacked from, in the tour: an address that documents may use.
 const ATTACKER: &str = "203.0.113.66";
 /// 90 s for whatever a step waits for; more is a fault to be seen.
-const PATIENCE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 /// 100 ms between two looks.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The plan of the tour's cluster: three detectors of two tenants, none of which can block anybody alone, and what their events owe.
 pub(super) fn with_detectors(plan: ClusterPlan, demand: Demand) -> ClusterPlan {
@@ -45,17 +45,17 @@ pub(super) fn with_detectors(plan: ClusterPlan, demand: Demand) -> ClusterPlan {
 /// The events that go on meanwhile.
 struct Background {
     producers: Vec<Kid>,
-    count: Arc<Count>,
+    count: Arc<Counters>,
     end: watch::Sender<bool>,
     task: JoinHandle<Result<Option<ItemId>, SetupError>>,
 }
 
 /// Shows a running cluster at work. The last line it prints is the verdict of a receipt.
-pub async fn tour(cluster: &mut LocalCluster) -> Result<(), SetupError> {
+pub async fn demo(cluster: &mut LocalCluster) -> Result<(), SetupError> {
     step(1, "Three detectors of two tenants report an attacker");
     let background = begin(cluster)?;
-    say(&format!("findings about {ATTACKER}, signed with Ed25519 and ML-DSA, one every 30 ms"));
-    say("written to ai.anomalies.v1; what became of them is read from control.events.v1, proven");
+    print_line(&format!("findings about {ATTACKER}, signed with Ed25519 and ML-DSA, one every 30 ms"));
+    print_line("written to ai.anomalies.v1; what became of them is read from control.events.v1, proven");
     until(cluster, "100 records", async || background.count.published.load(Ordering::Relaxed) >= 100).await?;
     show(cluster, &background.producers, &background.count).await;
 
@@ -66,7 +66,7 @@ pub async fn tour(cluster: &mut LocalCluster) -> Result<(), SetupError> {
     kill_leader(cluster, &background).await?;
 
     step(4, "Nothing lost, nothing twice");
-    let first = background.task.await.map_err(|error| late(&error.to_string()))??;
+    let first = background.task.await.map_err(|error| timed_out(&error.to_string()))??;
     show(cluster, &background.producers, &background.count).await;
     let lost = background.count.lost.load(Ordering::Relaxed);
     if lost > 0 {
@@ -90,26 +90,28 @@ async fn kill_leader(cluster: &mut LocalCluster, background: &Background) -> Res
     let leader = leader(cluster).await.unwrap_or_default();
     let name = cluster.nodes.get(leader).map(|node| node.plan.name.clone()).unwrap_or_default();
     let survivor = cluster.client(usize::from(leader == 0)).await;
-    let silent =
+    let unreachable =
         || SetupError::new(Code::NodeNotReady, "a node does not answer", "see node.log in each home");
-    let mut survivor = survivor.ok_or_else(silent)?;
+    let mut survivor = survivor.ok_or_else(unreachable)?;
     let killed = Instant::now();
     cluster.kill(leader).map_err(|error| SetupError::file(&cluster.folder, &error))?;
     // A count above this one includes an event that was sent after the kill.
     let sent = count.sent.load(Ordering::Relaxed);
-    say(&format!("{name} is gone"));
+    print_line(&format!("{name} is gone"));
     until(cluster, "new decisions", async || decided(&mut survivor, producers).await > Some(sent)).await?;
     let pause = killed.elapsed().as_millis();
-    say(&format!("decisions  {pause:>5} ms later the others have decided and certified new events"));
+    print_line(&format!("decisions  {pause:>5} ms later the others have decided and certified new events"));
     until(cluster, "new records", async || count.published.load(Ordering::Relaxed) > sent).await?;
     let pause = killed.elapsed().as_millis();
-    say(&format!("records    {pause:>5} ms later their records are on Kafka"));
-    say("one node at a time publishes records; if that one dies, the next takes over after about 10 s");
+    print_line(&format!("records    {pause:>5} ms later their records are on Kafka"));
+    print_line(
+        "one node at a time publishes records; if that one dies, the next takes over after about 10 s",
+    );
     // The embedded broker keeps 5 MiB of a partition: on a slow machine, more events would overrun that.
     background.end.send_replace(true);
     cluster.start(leader)?;
-    catches_up(cluster, leader).await?;
-    say(&format!("{name} is back, asked the others what it had signed, and has caught up"));
+    wait_for_catch_up(cluster, leader).await?;
+    print_line(&format!("{name} is back, asked the others what it had signed, and has caught up"));
     Ok(())
 }
 
@@ -136,7 +138,7 @@ fn begin(cluster: &LocalCluster) -> Result<Background, SetupError> {
         .map(|(file, tenant)| Ok(Producer::new(open_keys(file, no_passphrase)?, "cybermesh", tenant)));
     let producers = producers.collect::<Result<Vec<_>, SetupError>>()?;
     let kids = producers.iter().map(|producer| producer.keys.bundle().kid()).collect();
-    let count = Arc::new(Count::default());
+    let count = Arc::new(Counters::default());
     let (end, ended) = watch::channel(false);
     let (bus, genesis, counted) =
         (cluster.embedded.clone().unwrap_or_default(), cluster.genesis.clone(), Arc::clone(&count));
@@ -157,18 +159,18 @@ async fn leader(cluster: &LocalCluster) -> Option<usize> {
 }
 
 /// Waits until a node has come to where another one was.
-async fn catches_up(cluster: &mut LocalCluster, index: usize) -> Result<(), SetupError> {
+async fn wait_for_catch_up(cluster: &mut LocalCluster, index: usize) -> Result<(), SetupError> {
     let other = if index == 0 { 1 } else { 0 };
     let goal = height(cluster, other).await.unwrap_or_default();
     let begin = Instant::now();
-    let mut looks = interval(LOOK);
-    while begin.elapsed() < PATIENCE {
-        looks.tick().await;
+    let mut ticker = interval(POLL_INTERVAL);
+    while begin.elapsed() < TIMEOUT {
+        ticker.tick().await;
         if height(cluster, index).await.is_some_and(|height| height >= goal) {
             return Ok(());
         }
     }
-    Err(late("a node that came back to catch up"))
+    Err(timed_out("a node that came back to catch up"))
 }
 
 async fn height(cluster: &LocalCluster, index: usize) -> Option<u64> {
@@ -180,32 +182,32 @@ async fn height(cluster: &LocalCluster, index: usize) -> Option<u64> {
 async fn until(
     cluster: &mut LocalCluster,
     what: &'static str,
-    mut holds: impl AsyncFnMut() -> bool,
+    mut condition: impl AsyncFnMut() -> bool,
 ) -> Result<(), SetupError> {
     let begin = Instant::now();
-    let mut looks = interval(LOOK);
-    while !holds().await {
-        looks.tick().await;
-        if let Some((index, status)) = cluster.ended() {
-            let words = cluster.nodes.get(index).map(|node| node.words().display().to_string());
-            let note = format!("{status}; its last words are in {}", words.unwrap_or_default());
+    let mut ticker = interval(POLL_INTERVAL);
+    while !condition().await {
+        ticker.tick().await;
+        if let Some((index, status)) = cluster.take_exited() {
+            let log_file = cluster.nodes.get(index).map(|node| node.log_file().display().to_string());
+            let note = format!("{status}; its last words are in {}", log_file.unwrap_or_default());
             return Err(SetupError::new(
                 Code::NodeHalted,
                 format!("node {} ended by itself", index + 1),
                 note,
             ));
         }
-        if begin.elapsed() > PATIENCE {
-            return Err(late(what));
+        if begin.elapsed() > TIMEOUT {
+            return Err(timed_out(what));
         }
     }
     Ok(())
 }
 
-fn late(what: &str) -> SetupError {
+fn timed_out(what: &str) -> SetupError {
     SetupError {
         what: format!("waited in vain for {what}"),
-        refusal: Refusal::new(Code::NodeNotReady, format!("for {} s", PATIENCE.as_secs())),
+        refusal: Refusal::new(Code::NodeNotReady, format!("for {} s", TIMEOUT.as_secs())),
     }
 }
 
@@ -213,11 +215,11 @@ fn step(number: u32, title: &str) {
     println!("\n{number} ▸ {title}");
 }
 
-fn say(what: &str) {
+fn print_line(what: &str) {
     println!("  {what}");
 }
 
-async fn show(cluster: &LocalCluster, producers: &[Kid], count: &Count) {
+async fn show(cluster: &LocalCluster, producers: &[Kid], count: &Counters) {
     // Events go on meanwhile. Later stages are read first, so that none seems ahead of an earlier one.
     let published = count.published.load(Ordering::Relaxed);
     let mut most = 0;
@@ -227,7 +229,7 @@ async fn show(cluster: &LocalCluster, producers: &[Kid], count: &Count) {
     }
     let sent = count.sent.load(Ordering::Relaxed);
     let lost = count.lost.load(Ordering::Relaxed);
-    say(&format!("{sent} sent, {most} decided, {published} records on Kafka, {lost} lost"));
+    print_line(&format!("{sent} sent, {most} decided, {published} records on Kafka, {lost} lost"));
 }
 
 /// Runs a command of this program as a person would, and shows both.
@@ -237,7 +239,7 @@ fn run(cluster: &LocalCluster, arguments: &[&str]) -> Result<(), SetupError> {
         .map(|word| Path::new(word).file_name().and_then(|name| name.to_str()).unwrap_or(word))
         .collect();
     println!("  $ cybermesh {}", shown.join(" "));
-    let mut command = Command::new(super::process::this_program()?);
+    let mut command = Command::new(super::cluster::current_exe()?);
     let done = command.args(arguments).env("CYBERMESH_HOME", &cluster.folder).output();
     let done = done.map_err(|error| SetupError::file(&cluster.folder, &error))?;
     for line in

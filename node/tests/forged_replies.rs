@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex};
 use cybermesh::api::pb;
 use cybermesh::api::pb::node_client::NodeClient;
 use cybermesh::api::pb::node_server::{Node as Service, NodeServer};
-use cybermesh::client::{AskError, Channels, Client};
+use cybermesh::client::{Channels, Client, ClientError};
 use cybermesh_executor::rows::{Space, keys};
 use cybermesh_executor::subject::Subject;
 use cybermesh_proto::ChainId;
@@ -24,33 +24,33 @@ use tonic::transport::{Channel, Server};
 use tonic::{Request, Response, Status, Streaming};
 
 /// What is done to the bytes of an answer.
-type Lie = Arc<dyn Fn(&mut Vec<u8>) + Send + Sync>;
+type Forgery = Arc<dyn Fn(&mut Vec<u8>) + Send + Sync>;
 
 /// Hands every call on, and tells one lie about its answer.
-struct Liar {
+struct ForgingProxy {
     node: NodeClient<Channel>,
-    lie: Arc<Mutex<Option<Lie>>>,
+    forgery: Arc<Mutex<Option<Forgery>>>,
 }
 
-impl Liar {
-    fn twist<M: Message + Default>(&self, answer: Response<M>) -> Result<Response<M>, Status> {
+impl ForgingProxy {
+    fn tamper<M: Message + Default>(&self, answer: Response<M>) -> Result<Response<M>, Status> {
         let mut bytes = answer.into_inner().encode_to_vec();
-        if let Some(lie) = &*self.lie.lock().unwrap() {
-            lie(&mut bytes);
+        if let Some(forgery) = &*self.forgery.lock().unwrap() {
+            forgery(&mut bytes);
         }
         M::decode(bytes.as_slice()).map(Response::new).map_err(|_| Status::internal("not even a message"))
     }
 }
 
-macro_rules! handed_on {
+macro_rules! forward_calls {
     ($($call:ident: $request:ident => $reply:ident,)+) => {
         #[tonic::async_trait]
-        impl Service for Liar {
+        impl Service for ForgingProxy {
             type DecisionsStream = ReceiverStream<Result<pb::DecisionsReply, Status>>;
             type LoadStream = ReceiverStream<Result<pb::LoadReply, Status>>;
 
             $(async fn $call(&self, request: Request<pb::$request>) -> Result<Response<pb::$reply>, Status> {
-                self.twist(self.node.clone().$call(request.into_inner()).await?)
+                self.tamper(self.node.clone().$call(request.into_inner()).await?)
             })+
 
             async fn decisions(
@@ -70,7 +70,7 @@ macro_rules! handed_on {
     };
 }
 
-handed_on! {
+forward_calls! {
     status: StatusRequest => StatusReply,
     peers: PeersRequest => PeersReply,
     genesis: GenesisRequest => GenesisReply,
@@ -84,52 +84,52 @@ handed_on! {
     audit_leaves: AuditLeavesRequest => AuditLeavesReply,
 }
 
-struct Middle {
+struct ProxiedClient {
     address: String,
     client: Client,
-    lie: Arc<Mutex<Option<Lie>>>,
+    forgery: Arc<Mutex<Option<Forgery>>>,
     _stop: tokio::sync::oneshot::Sender<()>,
 }
 
-impl Middle {
+impl ProxiedClient {
     /// A client whose every answer comes through somebody else.
     async fn new(node: &Node) -> Self {
         let (endpoint, stop) = open(node.door.clone()).await;
         let channel =
             Channel::from_shared(format!("http://{}", endpoint.grpc)).unwrap().connect().await.unwrap();
-        let lie = Arc::new(Mutex::new(None));
-        let liar = Liar { node: NodeClient::new(channel), lie: Arc::clone(&lie) };
+        let forgery = Arc::new(Mutex::new(None));
+        let proxy = ForgingProxy { node: NodeClient::new(channel), forgery: Arc::clone(&forgery) };
         // Small answers leave at once: hundreds of lies are told here.
         let incoming = TcpIncoming::bind("127.0.0.1:0".parse().unwrap()).unwrap().with_nodelay(Some(true));
         let address = incoming.local_addr().unwrap().to_string();
-        tokio::spawn(Server::builder().serve_with_incoming(NodeServer::new(liar), incoming));
+        tokio::spawn(Server::builder().serve_with_incoming(NodeServer::new(proxy), incoming));
         let client = Client::connect(&Channels::default(), &at(&address), node.chain_id()).await.unwrap();
-        Self { address, client, lie, _stop: stop }
+        Self { address, client, forgery, _stop: stop }
     }
 
-    fn tell(&self, lie: impl Fn(&mut Vec<u8>) + Send + Sync + 'static) {
-        *self.lie.lock().unwrap() = Some(Arc::new(lie));
+    fn forge(&self, forgery: impl Fn(&mut Vec<u8>) + Send + Sync + 'static) {
+        *self.forgery.lock().unwrap() = Some(Arc::new(forgery));
     }
 
     /// Gives another answer, which is true in itself.
-    fn instead<M: Message>(&self, answer: Result<Response<M>, Status>) {
+    fn replace_reply<M: Message>(&self, answer: Result<Response<M>, Status>) {
         let answer = answer.unwrap().into_inner().encode_to_vec();
-        self.tell(move |bytes| bytes.clone_from(&answer));
+        self.forge(move |bytes| bytes.clone_from(&answer));
     }
 
     fn honest(&self) {
-        *self.lie.lock().unwrap() = None;
+        *self.forgery.lock().unwrap() = None;
     }
 }
 
 /// Changes one bit at a time, all over the answer: the client says the same as before, or nothing.
-macro_rules! no_bit_matters {
-    ($middle:ident, $ask:expr, $steps:literal) => {
-        $middle.honest();
+macro_rules! assert_bit_flips_harmless {
+    ($proxied:ident, $ask:expr, $steps:literal) => {
+        $proxied.honest();
         let honest = $ask.await.unwrap();
         let mut refused = 0;
         for step in 0..$steps {
-            $middle.tell(move |bytes: &mut Vec<u8>| {
+            $proxied.forge(move |bytes: &mut Vec<u8>| {
                 let at = bytes.len() * step / $steps;
                 bytes[at] ^= 1 << (step % 8);
             });
@@ -142,7 +142,7 @@ macro_rules! no_bit_matters {
     };
 }
 
-fn world() -> Node {
+fn node_with_blocks() -> Node {
     let mut node = Node::new();
     node.decide(vec![node.event(1), node.event(2)]);
     node.decide(vec![node.fifth_validator()]);
@@ -152,88 +152,91 @@ fn world() -> Node {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_changed_bit_never_changes_a_row_an_outcome_or_a_block() {
-    let node = world();
+    let node = node_with_blocks();
     let id = node.event(1).identity().unwrap();
     let key = keys::subject(&Subject::read("ip", "203.0.113.7").unwrap());
-    let mut middle = Middle::new(&node).await;
-    no_bit_matters!(
-        middle,
-        async { middle.client.row(key.clone(), 0).await.map(|row| (row.decision, row.proof)) },
+    let mut proxied = ProxiedClient::new(&node).await;
+    assert_bit_flips_harmless!(
+        proxied,
+        async { proxied.client.row(key.clone(), 0).await.map(|row| (row.decision, row.proof)) },
         200
     );
-    no_bit_matters!(
-        middle,
-        async { middle.client.item(id, 0).await.map(|item| item.map(|item| (item.verdict, item.item))) },
+    assert_bit_flips_harmless!(
+        proxied,
+        async { proxied.client.item(id, 0).await.map(|item| item.map(|item| (item.verdict, item.item))) },
         200
     );
-    no_bit_matters!(
-        middle,
-        async { middle.client.block(1, 0, 9).await.map(|block| (block.decision, block.block, block.items)) },
+    assert_bit_flips_harmless!(
+        proxied,
+        async { proxied.client.block(1, 0, 9).await.map(|block| (block.decision, block.block, block.items)) },
         200
     );
 }
 
-fn is_lie<T>(answer: Result<T, AskError>) -> bool {
-    matches!(answer, Err(AskError::Lied { .. }))
+fn is_invalid<T>(answer: Result<T, ClientError>) -> bool {
+    matches!(answer, Err(ClientError::InvalidReply { .. }))
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_true_answer_to_another_question_is_a_lie() {
-    let node = world();
-    let mut middle = Middle::new(&node).await;
-    let mut honest = Middle::new(&node).await;
+async fn valid_reply_to_another_request_is_refused() {
+    let node = node_with_blocks();
+    let mut proxied = ProxiedClient::new(&node).await;
+    let mut honest = ProxiedClient::new(&node).await;
     let key = |ip| keys::subject(&Subject::read("ip", ip).unwrap());
     let (one, other) = (key("203.0.113.7"), key("203.0.113.8"));
     // It knows the newest epoch: no lie is noticed for want of a handover.
-    middle.client.status().await.unwrap();
+    proxied.client.status().await.unwrap();
     let mut noticed = Vec::new();
 
     let request = pb::RowRequest { key: other, height: 0 };
-    middle.instead(honest.client.calls().row(request).await);
-    noticed
-        .push(("the proof that another subject has no row", is_lie(middle.client.row(one.clone(), 0).await)));
+    proxied.replace_reply(honest.client.raw().row(request).await);
+    noticed.push((
+        "the proof that another subject has no row",
+        is_invalid(proxied.client.row(one.clone(), 0).await),
+    ));
 
     let request = pb::RowRequest { key: one.clone(), height: 1 };
-    middle.instead(honest.client.calls().row(request).await);
-    noticed.push(("the row as it was", is_lie(middle.client.row(one, 2).await)));
+    proxied.replace_reply(honest.client.raw().row(request).await);
+    noticed.push(("the row as it was", is_invalid(proxied.client.row(one, 2).await)));
 
     let [mine, theirs] = [1, 2].map(|seq| node.event(seq).identity().unwrap());
     let request =
         pb::ItemRequest { id: theirs.0.as_bytes().to_vec(), receipt: true, ..pb::ItemRequest::default() };
-    middle.instead(honest.client.calls().item(request).await);
-    noticed.push(("the receipt of another event", is_lie(middle.client.item(mine, 0).await)));
+    proxied.replace_reply(honest.client.raw().item(request).await);
+    noticed.push(("the receipt of another event", is_invalid(proxied.client.item(mine, 0).await)));
 
     let (from, below) = keys::below(Space::Keys, None);
-    middle.instead(honest.client.calls().rows(pb::RowsRequest { from, below, height: 0, limit: 0 }).await);
-    let rules = middle.client.rows(keys::below(Space::Rules, None), 0).await;
-    noticed.push(("rows of another range", is_lie(rules)));
+    proxied
+        .replace_reply(honest.client.raw().rows(pb::RowsRequest { from, below, height: 0, limit: 0 }).await);
+    let rules = proxied.client.rows(keys::below(Space::Rules, None), 0).await;
+    noticed.push(("rows of another range", is_invalid(rules)));
 
     let epochs = keys::below(Space::Epochs, None);
     let (from, below) = epochs.clone();
-    let answer = honest.client.calls().rows(pb::RowsRequest { from, below, height: 0, limit: 1 }).await;
+    let answer = honest.client.raw().rows(pb::RowsRequest { from, below, height: 0, limit: 1 }).await;
     let mut answer = answer.unwrap();
     let proof: StateProof = decode_canonical(&answer.get_ref().proofs[0]).unwrap();
     answer.get_mut().next = proof.key.as_slice().to_vec();
-    middle.instead(Ok(answer));
-    noticed.push(("a page that goes on at its last row", is_lie(middle.client.rows(epochs, 0).await)));
+    proxied.replace_reply(Ok(answer));
+    noticed.push(("a page that goes on at its last row", is_invalid(proxied.client.rows(epochs, 0).await)));
 
     let [mine, theirs] = ["203.0.113.8", "203.0.113.7"].map(|value| Subject::read("ip", value).unwrap());
     let (kind, value) = ("ip".to_owned(), theirs.value.as_str().to_owned());
-    let rules = honest.client.calls().rules(pb::RulesRequest { kind, value, ..Default::default() }).await;
-    middle.instead(rules);
-    assert_eq!(middle.client.rules(&theirs).await.unwrap().1.len(), 1);
-    noticed.push(("a rule about another subject", is_lie(middle.client.rules(&mine).await)));
+    let rules = honest.client.raw().rules(pb::RulesRequest { kind, value, ..Default::default() }).await;
+    proxied.replace_reply(rules);
+    assert_eq!(proxied.client.rules(&theirs).await.unwrap().1.len(), 1);
+    noticed.push(("a rule about another subject", is_invalid(proxied.client.rules(&mine).await)));
 
     let missed: Vec<_> = noticed.iter().filter(|(_, noticed)| !noticed).collect();
     assert!(missed.is_empty(), "believed: {missed:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn audit_leaves_that_are_dropped_swapped_or_altered_are_a_lie() {
-    let node = world();
-    let mut middle = Middle::new(&node).await;
-    assert!(middle.client.audit_leaves(0, 0).await.unwrap().1.len() >= 2);
-    let lies: [fn(&mut Vec<Vec<u8>>); 6] = [
+async fn dropped_swapped_or_altered_audit_leaves_are_refused() {
+    let node = node_with_blocks();
+    let mut proxied = ProxiedClient::new(&node).await;
+    assert!(proxied.client.audit_leaves(0, 0).await.unwrap().1.len() >= 2);
+    let forgeries: [fn(&mut Vec<Vec<u8>>); 6] = [
         Vec::clear,
         |leaves| drop(leaves.remove(0)),
         |leaves| drop(leaves.pop()),
@@ -242,40 +245,41 @@ async fn audit_leaves_that_are_dropped_swapped_or_altered_are_a_lie() {
         // This byte is in the hash that the first leaf names.
         |leaves| leaves[0][10] ^= 1,
     ];
-    for (number, lie) in lies.into_iter().enumerate() {
-        middle.tell(move |bytes| {
+    for (number, forgery) in forgeries.into_iter().enumerate() {
+        proxied.forge(move |bytes| {
             let mut reply = pb::AuditLeavesReply::decode(bytes.as_slice()).unwrap();
-            lie(&mut reply.leaves);
+            forgery(&mut reply.leaves);
             *bytes = reply.encode_to_vec();
         });
-        assert!(is_lie(middle.client.audit_leaves(0, 0).await), "lie {number}");
+        assert!(is_invalid(proxied.client.audit_leaves(0, 0).await), "lie {number}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_of_another_chain_is_refused_before_anything_is_asked() {
-    let node = world();
+async fn node_of_another_chain_is_refused_on_connect() {
+    let node = node_with_blocks();
     let (endpoint, _stop) = open(node.door.clone()).await;
     let other = ChainId(cybermesh_proto::Digest::new([1; 32]));
-    assert!(is_lie(Client::connect(&Channels::default(), &endpoint, other).await));
+    assert!(is_invalid(Client::connect(&Channels::default(), &endpoint, other).await));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn all_that_is_said_of_a_subject_is_of_one_height_while_others_are_decided() {
+async fn rule_explain_reads_one_height_while_the_chain_advances() {
     let mut node = Node::new();
     node.decide(Vec::new());
-    let (chain, event, middle) = (node.chain_id().to_string(), node.event(1), Middle::new(&node).await);
+    let (chain, event, proxied) =
+        (node.chain_id().to_string(), node.event(1), ProxiedClient::new(&node).await);
     let (node, answers) = (Mutex::new(node), AtomicUsize::new(0));
     // After the genesis and the list of rules, a rule is made.
-    middle.tell(move |_| {
+    proxied.forge(move |_| {
         if answers.fetch_add(1, Ordering::SeqCst) == 1 {
             node.lock().unwrap().decide(vec![event.clone()]);
         }
     });
     let mut command = Command::new(env!("CARGO_BIN_EXE_cybermesh"));
-    command.args(["rule", "explain", "203.0.113.7", "--node", &middle.address, "--genesis", &chain]);
+    command.args(["rule", "explain", "203.0.113.7", "--node", &proxied.address, "--genesis", &chain]);
     let output = tokio::task::spawn_blocking(move || command.output().unwrap()).await.unwrap();
-    let said = String::from_utf8_lossy(&output.stdout).into_owned();
-    assert!(said.starts_with("no rule about ip 203.0.113.7"), "{said}{output:?}");
-    assert!(said.contains("height 1,"), "{said}");
+    let printed = String::from_utf8_lossy(&output.stdout).into_owned();
+    assert!(printed.starts_with("no rule about ip 203.0.113.7"), "{printed}{output:?}");
+    assert!(printed.contains("height 1,"), "{printed}");
 }

@@ -9,17 +9,17 @@ use cybermesh_ingest::kafka::{Connection, Embedded};
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::{ChainId, Code};
 
+use super::demo::with_detectors;
 use super::ports::free;
-use super::tour::with_detectors;
 use crate::SetupError;
 use crate::api::pb;
 use crate::bus::{inbound, outbound};
 use crate::client::{Channels, Client, Endpoint, Endpoints};
 use crate::home::{Cluster, ClusterPlan, NodePlan, make_cluster};
-use crate::produce::Halves;
+use crate::produce::SignatureMode;
 
 /// The name of the file with a node's own words, in its home.
-const WORDS: &str = "node.log";
+const LOG_FILE: &str = "node.log";
 /// 2 partitions of each topic: enough to see that there are several.
 const PARTITIONS: u32 = 2;
 
@@ -81,7 +81,7 @@ impl LocalCluster {
         folder: &Path,
         nodes: u16,
         port: u16,
-        signatures: Halves,
+        signatures: SignatureMode,
         broker: Option<&Embedded>,
     ) -> Result<Self, SetupError> {
         let port = free(port, nodes).ok_or_else(|| {
@@ -92,7 +92,7 @@ impl LocalCluster {
             plan.partitions = Some(PARTITIONS);
             plan.settings.push(("kafka.brokers".to_owned(), broker.address()));
         }
-        let mut cluster = Self::make(folder, &this_program()?, &plan)?;
+        let mut cluster = Self::make(folder, &current_exe()?, &plan)?;
         if let Some(broker) = broker {
             let topics = [inbound(&cluster.genesis), outbound(&cluster.genesis)].concat();
             broker.create(&topics).map_err(|error| {
@@ -164,7 +164,7 @@ impl LocalCluster {
     }
 
     /// A node whose process has ended by itself, and how.
-    pub fn ended(&mut self) -> Option<(usize, ExitStatus)> {
+    pub fn take_exited(&mut self) -> Option<(usize, ExitStatus)> {
         for (index, node) in self.nodes.iter_mut().enumerate() {
             let status = node.child.as_mut().and_then(|child| child.try_wait().ok().flatten());
             if let Some(status) = status {
@@ -199,8 +199,8 @@ impl LocalNode {
 
     /// What the node has said, in all its starts.
     #[must_use]
-    pub fn words(&self) -> PathBuf {
-        self.home.join(WORDS)
+    pub fn log_file(&self) -> PathBuf {
+        self.home.join(LOG_FILE)
     }
 
     fn endpoint(&self) -> Endpoint {
@@ -215,15 +215,15 @@ impl LocalNode {
     }
 
     fn spawn(&self, program: &Path, embedded: bool) -> io::Result<Child> {
-        let words: File = OpenOptions::new().create(true).append(true).open(self.words())?;
+        let log_file: File = OpenOptions::new().create(true).append(true).open(self.log_file())?;
         // Its standard input ends with this process, however that ends; the node then ends, too.
         Command::new(program)
             .args(["start", "--with-parent", "--home"])
             .arg(&self.home)
             .args(embedded.then_some("--embedded-broker"))
             .stdin(Stdio::piped())
-            .stdout(words.try_clone()?)
-            .stderr(words)
+            .stdout(log_file.try_clone()?)
+            .stderr(log_file)
             .spawn()
     }
 }
@@ -238,7 +238,7 @@ impl Drop for LocalCluster {
 }
 
 /// The program that runs now.
-pub(crate) fn this_program() -> Result<PathBuf, SetupError> {
+pub(crate) fn current_exe() -> Result<PathBuf, SetupError> {
     std::env::current_exe()
         .map_err(|error| SetupError::new(Code::ConfigHome, "this program cannot be found", error.to_string()))
 }

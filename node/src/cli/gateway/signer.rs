@@ -10,32 +10,32 @@ use cybermesh_proto::message::signature_list;
 
 use crate::api::Named;
 use crate::cli::failure::Failure;
-use crate::cli::nodes::{Cluster, wait};
+use crate::cli::nodes::{Cluster, block_on};
 
 /// The key, and the way to the nodes.
-pub(super) struct Desk {
+pub(super) struct KeySigner {
     pub(super) keys: KeySet,
     pub(super) cluster: Cluster,
 }
 
-impl Desk {
+impl KeySigner {
     /// Refuses a key, tenant or network with which every event would become a dead letter. False if no node answers.
     pub(super) fn check_registration(&self, settings: &Settings) -> Result<bool, Failure> {
         let kid = self.producer();
-        let asked = wait(async {
+        let asked = block_on(async {
             let mut client = self.cluster.client().await?;
             let network = client.followed().genesis().genesis().network.as_str().to_owned();
             Ok((network, client.row(Named::Key(kid).key(), 0).await?))
         });
-        let (network, stated) = match asked {
+        let (network, proven_row) = match asked {
             Ok(answer) => answer,
             Err(error) => {
                 tracing::warn!(event = "gateway_unchecked", %error);
                 return Ok(false);
             }
         };
-        let row = stated.proof.value.and_then(|value| decode::<KeyRow>(&[], value.as_slice()).ok());
-        let Some(row) = row.filter(|row| row.at(stated.decision.height).is_some()) else {
+        let row = proven_row.proof.value.and_then(|value| decode::<KeyRow>(&[], value.as_slice()).ok());
+        let Some(row) = row.filter(|row| row.at(proven_row.decision.height).is_some()) else {
             let what = format!("the key {kid} is not registered, or was revoked");
             return Err(Failure::usage(what, "have a key registered: `cybermesh keys register`"));
         };
@@ -55,7 +55,7 @@ impl Desk {
     }
 }
 
-impl Notary for Desk {
+impl Notary for KeySigner {
     fn producer(&self) -> Kid {
         self.keys.bundle().kid()
     }
@@ -67,8 +67,10 @@ impl Notary for Desk {
 
     fn top(&mut self, stream: u32) -> Result<u64, String> {
         let row = Named::Stream(self.producer(), stream).key();
-        let stated = wait(async { Ok(self.cluster.client().await?.row(row, 0).await?) });
-        let Some(value) = stated.map_err(|failure| failure.to_string())?.proof.value else { return Ok(0) };
+        let proven_row = block_on(async { Ok(self.cluster.client().await?.row(row, 0).await?) });
+        let Some(value) = proven_row.map_err(|failure| failure.to_string())?.proof.value else {
+            return Ok(0);
+        };
         let stream: Stream = decode(&[], value.as_slice()).map_err(|error| error.to_string())?;
         Ok(stream.top)
     }

@@ -21,13 +21,13 @@ use crate::produce::{DEMO_STREAM, Producer};
 /// Where it is written to.
 const TOPIC: &str = "ai.anomalies.v1";
 /// 30 ms between two events.
-const PAUSE: Duration = Duration::from_millis(30);
+const SEND_INTERVAL: Duration = Duration::from_millis(30);
 /// 60 s for the last events: several deaths of leaders.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What the stream has come to.
 #[derive(Default)]
-pub(super) struct Count {
+pub(super) struct Counters {
     pub(super) sent: AtomicU64,
     /// Events whose record on Kafka proves their effect.
     pub(super) published: AtomicU64,
@@ -42,7 +42,7 @@ pub(super) fn stream(
     genesis: &TrustedGenesis,
     mut producers: Vec<Producer>,
     subject: &str,
-    count: &Count,
+    count: &Counters,
     end: &watch::Receiver<bool>,
 ) -> Result<Option<ItemId>, SetupError> {
     let broken = |error: &dyn std::fmt::Display| {
@@ -51,8 +51,8 @@ pub(super) fn stream(
     let topics = Topics::new(genesis).ok_or_else(|| broken(&"this chain has no bus"))?;
     let sender = Sender::new(bus).map_err(|error| broken(&error))?;
     let mut consumer =
-        Consumer::new(bus, "cybermesh-tour", genesis.clone(), topics).map_err(|error| broken(&error))?;
-    let (mut open, mut first, mut told) = (BTreeSet::new(), None, None);
+        Consumer::new(bus, "cybermesh-demo", genesis.clone(), topics).map_err(|error| broken(&error))?;
+    let (mut open, mut first, mut stopped_at) = (BTreeSet::new(), None, None);
     for number in 0_usize.. {
         if end.has_changed().is_err() {
             // Nobody waits for the outcomes any more.
@@ -70,13 +70,13 @@ pub(super) fn stream(
             count.sent.fetch_add(1, Ordering::Relaxed);
             open.extend(id);
             first = first.or(id);
-        } else if open.is_empty() || told.get_or_insert_with(Instant::now).elapsed() > PATIENCE {
+        } else if open.is_empty() || stopped_at.get_or_insert_with(Instant::now).elapsed() > TIMEOUT {
             break;
         }
         for (_, written) in sender.acknowledged() {
             written.map_err(|error| broken(&error))?;
         }
-        for read in consumer.read(PAUSE, &Fast).map_err(|error| broken(&error))? {
+        for read in consumer.read(SEND_INTERVAL, &Fast).map_err(|error| broken(&error))? {
             let proven = (read.judged == Judged::Next).then(|| outcome(&read.value)).flatten();
             let Some((_, code)) = proven.filter(|(id, _)| open.remove(id)) else { continue };
             let applied = matches!(code, Code::EventApplied | Code::EventAppliedLate);

@@ -14,7 +14,7 @@ use cybermesh_proto::{ChainId, Code, Digest, Height, ItemId, Refusal};
 use cybermesh_verify::{Followed, PureRust, Standing, Trust, Verdict, check_state, verify_receipt};
 use tonic::transport::Channel;
 
-use super::{AskError, Channels, Endpoint, connect, proofs};
+use super::{Channels, ClientError, Endpoint, connect, proofs};
 use crate::api::pb::node_client::NodeClient;
 use crate::api::{ANSWER_BYTES_MAX, bearing, pb};
 
@@ -26,7 +26,7 @@ pub struct Client {
 }
 
 /// What one key of the state held after one height.
-pub struct Stated {
+pub struct ProvenRow {
     /// The decision it is proven by.
     pub decision: Decision,
     /// The proof: key, value, path.
@@ -34,7 +34,7 @@ pub struct Stated {
 }
 
 /// A block as it was decided.
-pub struct BlockFacts {
+pub struct ProvenBlock {
     /// Its decision.
     pub decision: Decision,
     /// Its content, where the node still keeps it.
@@ -57,14 +57,14 @@ pub struct ProvenItem {
 
 impl Client {
     /// Connects to a node and takes its genesis, if it is the one that is trusted.
-    pub async fn connect(channels: &Channels, node: &Endpoint, chain: ChainId) -> Result<Self, AskError> {
+    pub async fn connect(channels: &Channels, node: &Endpoint, chain: ChainId) -> Result<Self, ClientError> {
         let channel = connect(channels, &node.name, &node.grpc).await?;
         let mut client = NodeClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
         let name = node.name.clone();
         let answer = client.genesis(pb::GenesisRequest {}).await;
-        let genesis = answer.map_err(|status| AskError::of(&name, &status))?.into_inner().genesis;
+        let genesis = answer.map_err(|status| ClientError::from_status(&name, &status))?.into_inner().genesis;
         let genesis = TrustedGenesis::open(&genesis, chain, &PureRust);
-        let genesis = genesis.map_err(|refusal| AskError::lied(&name, refusal))?;
+        let genesis = genesis.map_err(|refusal| ClientError::invalid_reply(&name, refusal))?;
         Ok(Self { name, node: client, followed: Followed::new(genesis) })
     }
 
@@ -81,14 +81,14 @@ impl Client {
     }
 
     /// The calls themselves, for programs that check for themselves.
-    pub const fn calls(&mut self) -> &mut NodeClient<Channel> {
+    pub const fn raw(&mut self) -> &mut NodeClient<Channel> {
         &mut self.node
     }
 
     /// What the node says of itself, and its newest certified decision, proven.
-    pub async fn status(&mut self) -> Result<(pb::StatusReply, Option<Decision>), AskError> {
+    pub async fn status(&mut self) -> Result<(pb::StatusReply, Option<Decision>), ClientError> {
         let answer = self.node.status(pb::StatusRequest {}).await;
-        let status = self.answered(answer)?;
+        let status = self.reply_of(answer)?;
         let newest = match &status.newest {
             Some(newest) => Some(self.prove(Some(newest), 0).await?),
             None => None,
@@ -97,21 +97,21 @@ impl Client {
     }
 
     /// What the node says of its peers.
-    pub async fn peers(&mut self) -> Result<Vec<pb::Peer>, AskError> {
+    pub async fn peers(&mut self) -> Result<Vec<pb::Peer>, ClientError> {
         let answer = self.node.peers(pb::PeersRequest {}).await;
-        Ok(self.answered(answer)?.peers)
+        Ok(self.reply_of(answer)?.peers)
     }
 
     /// What a key of the state held after a height; 0 is the newest certified one.
-    pub async fn row(&mut self, key: Vec<u8>, height: u64) -> Result<Stated, AskError> {
+    pub async fn row(&mut self, key: Vec<u8>, height: u64) -> Result<ProvenRow, ClientError> {
         let answer = self.node.row(pb::RowRequest { key: key.clone(), height }).await;
-        let reply = self.answered(answer)?;
+        let reply = self.reply_of(answer)?;
         let decision = self.prove(reply.decision.as_ref(), height).await?;
-        let proof = self.checked(state_proof(&reply.proof, &decision))?;
+        let proof = self.verified(state_proof(&reply.proof, &decision))?;
         if proof.key.as_slice() != key {
-            return Err(self.other("a row of another key"));
+            return Err(self.mismatch("a row of another key"));
         }
-        Ok(Stated { decision, proof })
+        Ok(ProvenRow { decision, proof })
     }
 
     /// Rows from a key on and below another, and where to go on. Each is proven; that none is missing is not.
@@ -119,28 +119,28 @@ impl Client {
         &mut self,
         range: (Vec<u8>, Vec<u8>),
         height: u64,
-    ) -> Result<(Decision, Vec<StateProof>, Option<Vec<u8>>), AskError> {
+    ) -> Result<(Decision, Vec<StateProof>, Option<Vec<u8>>), ClientError> {
         let (from, below) = range.clone();
         let request = pb::RowsRequest { from, below, height, limit: 0 };
         let answer = self.node.rows(request).await;
-        let reply = self.answered(answer)?;
+        let reply = self.reply_of(answer)?;
         let (decision, rows) = self.proven_rows(&reply, height).await?;
         let ascending = rows.is_sorted_by(|a, b| a.key.as_slice() < b.key.as_slice());
         // A page that goes on at or before its last row would repeat it, and might never end.
         let last = rows.last().map_or(range.0.as_slice(), |row| row.key.as_slice());
-        let goes_on = reply.next.is_empty() || reply.next.as_slice() > last;
-        if !ascending || !goes_on || !rows.iter().all(|row| is_inside(row, &range)) {
-            return Err(self.other("rows out of order or of another range"));
+        let advances = reply.next.is_empty() || reply.next.as_slice() > last;
+        if !ascending || !advances || !rows.iter().all(|row| is_inside(row, &range)) {
+            return Err(self.mismatch("rows out of order or of another range"));
         }
         Ok((decision, rows, Some(reply.next).filter(|next| !next.is_empty())))
     }
 
     /// The rules that bear on a subject, those of the narrowest one first. Each is proven; that none is missing is not.
-    pub async fn rules(&mut self, subject: &Subject) -> Result<(Decision, Vec<StateProof>), AskError> {
+    pub async fn rules(&mut self, subject: &Subject) -> Result<(Decision, Vec<StateProof>), ClientError> {
         let (kind, value) = (subject.kind.as_str().to_owned(), subject.value.as_str().to_owned());
         let mut request = pb::RulesRequest { kind, value, ..pb::RulesRequest::default() };
         let ranges = bearing(subject);
-        let place = |row: &StateProof| {
+        let position = |row: &StateProof| {
             let range = ranges.iter().position(|range| is_inside(row, range))?;
             Some((range, row.key.as_slice().to_vec()))
         };
@@ -148,18 +148,18 @@ impl Client {
         // The loop ends: each page has to add a proven row of one and the same height.
         loop {
             let answer = self.node.rules(request.clone()).await;
-            let reply = self.answered(answer)?;
+            let reply = self.reply_of(answer)?;
             let (decision, rows) = self.proven_rows(&reply, request.height).await?;
-            let places: Option<Vec<_>> = rules.last().into_iter().chain(&rows).map(place).collect();
-            if !places.is_some_and(|places| places.is_sorted_by(|one, next| one < next)) {
-                return Err(self.other("a rule twice, or one that does not bear on the subject"));
+            let positions: Option<Vec<_>> = rules.last().into_iter().chain(&rows).map(position).collect();
+            if !positions.is_some_and(|positions| positions.is_sorted_by(|one, next| one < next)) {
+                return Err(self.mismatch("a rule twice, or one that does not bear on the subject"));
             }
             rules.extend(rows);
             if reply.next.is_empty() {
                 return Ok((decision, rules));
             }
             if reply.proofs.is_empty() {
-                return Err(self.other("an empty page of rules that is not the last one"));
+                return Err(self.mismatch("an empty page of rules that is not the last one"));
             }
             request.height = decision.height.get();
             request.from = reply.next;
@@ -170,27 +170,32 @@ impl Client {
         &mut self,
         reply: &pb::RowsReply,
         height: u64,
-    ) -> Result<(Decision, Vec<StateProof>), AskError> {
+    ) -> Result<(Decision, Vec<StateProof>), ClientError> {
         let decision = self.prove(reply.decision.as_ref(), height).await?;
         let rows =
             reply.proofs.iter().map(|proof| state_proof(proof, &decision)).collect::<Result<Vec<_>, _>>();
-        let rows = self.checked(rows)?;
+        let rows = self.verified(rows)?;
         if rows.iter().any(|proof| proof.value.is_none()) {
-            return Err(self.other("a row that is none"));
+            return Err(self.mismatch("a row that is none"));
         }
         Ok((decision, rows))
     }
 
     /// A block with some of its items; height 0 is the newest certified one.
-    pub async fn block(&mut self, height: u64, from_item: u32, items: u32) -> Result<BlockFacts, AskError> {
+    pub async fn block(
+        &mut self,
+        height: u64,
+        from_item: u32,
+        items: u32,
+    ) -> Result<ProvenBlock, ClientError> {
         let answer = self.node.block(pb::BlockRequest { height, from_item, items }).await;
-        let reply = self.answered(answer)?;
+        let reply = self.reply_of(answer)?;
         let decision = self.prove(reply.decision.as_ref(), height).await?;
         let items = reply.items.iter().map(|item| leaf(item, &decision)).collect::<Result<Vec<_>, _>>();
-        let items = self.checked(items)?;
+        let items = self.verified(items)?;
         let block =
-            if reply.block.is_empty() { None } else { Some(self.checked(block(&reply.block, &decision))?) };
-        Ok(BlockFacts { decision, block, items })
+            if reply.block.is_empty() { None } else { Some(self.verified(block(&reply.block, &decision))?) };
+        Ok(ProvenBlock { decision, block, items })
     }
 
     /// Leaves of the audit log from an index on, and the path of the last one; none behind its end. A limit of 0 is the node's own.
@@ -198,13 +203,13 @@ impl Client {
         &mut self,
         from_index: u64,
         limit: u32,
-    ) -> Result<(Decision, Vec<AuditLeaf>, Vec<Digest>), AskError> {
+    ) -> Result<(Decision, Vec<AuditLeaf>, Vec<Digest>), ClientError> {
         let answer = self.node.audit_leaves(pb::AuditLeavesRequest { from_index, limit, height: 0 }).await;
-        let reply = self.answered(answer)?;
+        let reply = self.reply_of(answer)?;
         let decision = self.prove(reply.decision.as_ref(), 0).await?;
         let leaves: Vec<AuditLeaf> =
-            self.checked(reply.leaves.iter().map(|leaf| decode_canonical(leaf)).collect())?;
-        let path = self.checked(proofs::path(&reply.path))?;
+            self.verified(reply.leaves.iter().map(|leaf| decode_canonical(leaf)).collect())?;
+        let path = self.verified(proofs::path(&reply.path))?;
         let log = &decision.audit_log;
         let index = from_index.saturating_add(leaves.len().saturating_sub(1) as u64);
         let included = match leaves.last() {
@@ -212,46 +217,46 @@ impl Client {
             None => from_index >= log.size.get(),
         };
         if !included || !leaves.is_sorted_by(|one, next| next.previous == one.hash()) {
-            return Err(self.other("other leaves than the audit log holds"));
+            return Err(self.mismatch("other leaves than the audit log holds"));
         }
         Ok((decision, leaves, path.to_vec()))
     }
 
     /// The outcome of an item, with its receipt; for a rejected event, that of the redrive that applied it.
     /// Nothing if the node knows of no certified outcome within so many ms.
-    pub async fn item(&mut self, id: ItemId, wait_ms: u32) -> Result<Option<ProvenItem>, AskError> {
-        self.receipt(pb::ItemRequest { wait_ms, ..receipt_of(id) }, id).await
+    pub async fn item(&mut self, id: ItemId, wait_ms: u32) -> Result<Option<ProvenItem>, ClientError> {
+        self.receipt(pb::ItemRequest { wait_ms, ..receipt_request(id) }, id).await
     }
 
     /// The same with a receipt that rests on a newer decision, as soon as there is one.
-    pub async fn item_by_newest(&mut self, id: ItemId) -> Result<Option<ProvenItem>, AskError> {
-        self.receipt(pb::ItemRequest { by_newest: true, ..receipt_of(id) }, id).await
+    pub async fn item_by_newest(&mut self, id: ItemId) -> Result<Option<ProvenItem>, ClientError> {
+        self.receipt(pb::ItemRequest { by_newest: true, ..receipt_request(id) }, id).await
     }
 
     async fn receipt(
         &mut self,
         request: pb::ItemRequest,
         id: ItemId,
-    ) -> Result<Option<ProvenItem>, AskError> {
+    ) -> Result<Option<ProvenItem>, ClientError> {
         let answer = self.node.item(request).await;
-        let Some(ended) = self.answered(answer)?.ended else {
+        let Some(ended) = self.reply_of(answer)?.ended else {
             return Ok(None);
         };
         let trust = Trust { chain: self.followed.genesis().chain(), memory: None, producer: None };
-        let (verdict, _) = self.checked(verify_receipt(&ended.receipt, trust, &PureRust))?;
-        let receipt: Receipt = self.checked(decode_canonical(&ended.receipt))?;
+        let (verdict, _) = self.verified(verify_receipt(&ended.receipt, trust, &PureRust))?;
+        let receipt: Receipt = self.verified(decode_canonical(&ended.receipt))?;
         let item = receipt.leaf.item;
         let redriven = redriven(&item, verdict.outcome).filter(|event| event.id() == id);
         if verdict.item != id && redriven.is_none() {
-            return Err(self.other("a receipt of another item"));
+            return Err(self.mismatch("a receipt of another item"));
         }
         Ok(Some(ProvenItem { verdict, item, redriven, receipt: ended.receipt }))
     }
 
     /// Hands an item in. That it was admitted is the node's word; its outcome will be proven.
-    pub async fn submit(&mut self, item: &Item) -> Result<ItemId, AskError> {
+    pub async fn submit(&mut self, item: &Item) -> Result<ItemId, ClientError> {
         use pb::submit_request::Item as Sent;
-        let refused = |refusal| AskError::Refused { node: "this program".into(), refusal };
+        let refused = |refusal| ClientError::Refused { node: "this program".into(), refusal };
         let (id, bytes) = (item.identity().map_err(refused)?, item.bytes().to_vec());
         let sent = match item.kind() {
             ItemKind::Event => Sent::Event(bytes),
@@ -262,16 +267,16 @@ impl Client {
             }
         };
         let answer = self.node.submit(pb::SubmitRequest { item: Some(sent) }).await;
-        if self.answered(answer)?.id == id.0.as_bytes() {
+        if self.reply_of(answer)?.id == id.0.as_bytes() {
             Ok(id)
         } else {
-            Err(self.other("another item's name"))
+            Err(self.mismatch("another item's name"))
         }
     }
 
     /// Proves the decision of an answer from the genesis on, following the epochs as far as it takes.
-    async fn prove(&mut self, proven: Option<&pb::Proven>, height: u64) -> Result<Decision, AskError> {
-        let (decision, grounds) = self.checked(proofs::read(proven))?;
+    async fn prove(&mut self, proven: Option<&pb::Proven>, height: u64) -> Result<Decision, ClientError> {
+        let (decision, grounds) = self.verified(proofs::read(proven))?;
         let top = match &grounds {
             Grounds::Certificate(_) => &decision,
             Grounds::History(proof) => &proof.decision,
@@ -280,50 +285,52 @@ impl Client {
             self.follow().await?;
         }
         let standing = self.followed.prove(&decision, &grounds, &PureRust);
-        let standing = self.checked(standing)?;
+        let standing = self.verified(standing)?;
         // Between an epoch's last decision and the first one after it there is nothing newer.
         if standing != Standing::Verified && !top.ends_epoch() {
-            return Err(self.other("a certificate of a past epoch"));
+            return Err(self.mismatch("a certificate of a past epoch"));
         }
         if height != 0 && decision.height != Height::new(height) {
-            return Err(self.other("a decision of another height"));
+            return Err(self.mismatch("a decision of another height"));
         }
         Ok(decision)
     }
 
     /// Follows the handover of a proven decision that ends its epoch, so that the committee is the one that decides next.
-    pub async fn follow_past(&mut self, decision: &Decision) -> Result<(), AskError> {
+    pub async fn follow_past(&mut self, decision: &Decision) -> Result<(), ClientError> {
         if decision.ends_epoch() && self.followed.epoch() == decision.epoch {
             self.follow().await?;
         }
         Ok(())
     }
 
-    async fn follow(&mut self) -> Result<(), AskError> {
+    async fn follow(&mut self) -> Result<(), ClientError> {
         let from_epoch = self.followed.epoch().get();
         let answer = self.node.handovers(pb::HandoversRequest { from_epoch }).await;
-        let handovers = self.answered(answer)?.handovers;
+        let handovers = self.reply_of(answer)?.handovers;
         if handovers.is_empty() {
-            return Err(self.other("a decision of an epoch to which no handover leads"));
+            return Err(self.mismatch("a decision of an epoch to which no handover leads"));
         }
         for bytes in handovers {
-            let handover: Handover = self.checked(decode_canonical(&bytes))?;
+            let handover: Handover = self.verified(decode_canonical(&bytes))?;
             let entered = self.followed.enter(&handover, &PureRust);
-            self.checked(entered)?;
+            self.verified(entered)?;
         }
         Ok(())
     }
 
-    fn answered<T>(&self, answer: Result<tonic::Response<T>, tonic::Status>) -> Result<T, AskError> {
-        answer.map(tonic::Response::into_inner).map_err(|status| AskError::of(&self.name, &status))
+    fn reply_of<T>(&self, answer: Result<tonic::Response<T>, tonic::Status>) -> Result<T, ClientError> {
+        answer
+            .map(tonic::Response::into_inner)
+            .map_err(|status| ClientError::from_status(&self.name, &status))
     }
 
-    fn checked<T>(&self, result: Result<T, Refusal>) -> Result<T, AskError> {
-        result.map_err(|refusal| AskError::lied(&self.name, refusal))
+    fn verified<T>(&self, result: Result<T, Refusal>) -> Result<T, ClientError> {
+        result.map_err(|refusal| ClientError::invalid_reply(&self.name, refusal))
     }
 
-    fn other(&self, what: &'static str) -> AskError {
-        AskError::lied(&self.name, Refusal::new(Code::ApiArgument, what))
+    fn mismatch(&self, what: &'static str) -> ClientError {
+        ClientError::invalid_reply(&self.name, Refusal::new(Code::ApiArgument, what))
     }
 }
 
@@ -337,7 +344,7 @@ fn redriven(item: &Item, outcome: Code) -> Option<SignedEvent> {
     }
 }
 
-fn receipt_of(id: ItemId) -> pb::ItemRequest {
+fn receipt_request(id: ItemId) -> pb::ItemRequest {
     pb::ItemRequest { id: id.0.as_bytes().to_vec(), receipt: true, ..pb::ItemRequest::default() }
 }
 
