@@ -25,7 +25,7 @@ use cybermesh_proto::agree::ItemKind;
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::message::pb::event::v1::Trace;
 use cybermesh_proto::message::signature_list;
-use cybermesh_state::Memory;
+use cybermesh_state::MemoryBudget;
 use cybermesh_world::events::anomaly;
 use prost::Message as _;
 use served::Node;
@@ -44,7 +44,7 @@ const QUESTIONS: u64 = 2000;
 fn main() {
     let events: u64 = std::env::var("EVENTS").ok().and_then(|text| text.parse().ok()).unwrap_or(100_000);
     let cases = (events / OF_A_CASE).max(1);
-    let mut node = Node::with(&Memory::default());
+    let mut node = Node::with(&MemoryBudget::default());
     // The executor leaves signatures to those who admit events: one serves for all.
     let signatures = signature_list(node.producer.bundle().kid(), node.producer.sign(b"any").unwrap());
     for block in 0..events / BLOCK {

@@ -18,7 +18,7 @@ use cybermesh_proto::wire::decode_canonical;
 use cybermesh_proto::{ChainId, Code, DecisionHash, Epoch, Height, ItemId};
 use cybermesh_verify::Standing as Ground;
 use prost::Message as _;
-use served::{Node, at, open};
+use served::{Node, endpoint_at, serve_grpc};
 use tokio::time::timeout;
 use tokio_stream::StreamExt as _;
 
@@ -40,10 +40,10 @@ fn refused<T>(result: Result<T, ClientError>) -> Code {
 async fn a_sent_event_comes_back_applied_with_its_receipt() {
     let node = Node::new();
     let (chain, event) = (node.chain_id(), node.event(1));
-    let (endpoint, _stop) = open(node.door.clone()).await;
-    let (_quiet, _living) = node.live();
+    let (endpoint, _stop) = serve_grpc(node.engine.clone()).await;
+    let (_quiet, _living) = node.spawn_deciding();
     // The first one does not answer: the same bytes go to the next.
-    let nodes = [at("127.0.0.1:1"), endpoint];
+    let nodes = [endpoint_at("127.0.0.1:1"), endpoint];
     let sent = send(&Channels::default(), &nodes, chain, &event, SOON).await.unwrap();
     assert_eq!((sent.proven.verdict.outcome, sent.attempts), (Code::EventApplied, 2));
     assert_eq!(sent.proven.item, event);
@@ -56,7 +56,7 @@ async fn rows_are_proven_at_every_height_and_so_is_their_absence() {
     let mut node = Node::new();
     node.decide(Vec::new());
     node.decide(vec![node.event(1)]);
-    let (endpoint, _stop) = open(node.door.clone()).await;
+    let (endpoint, _stop) = serve_grpc(node.engine.clone()).await;
     let mut client = client(&endpoint, node.chain_id()).await;
     let key = keys::subject(&Subject::read("ip", "203.0.113.7").unwrap());
     assert!(client.row(key.clone(), 0).await.unwrap().proof.value.is_some());
@@ -72,7 +72,7 @@ async fn a_rule_about_an_address_names_the_event_it_rests_on() {
     let mut node = Node::new();
     let event = node.event(1);
     node.decide(vec![event.clone()]);
-    let (endpoint, _stop) = open(node.door.clone()).await;
+    let (endpoint, _stop) = serve_grpc(node.engine.clone()).await;
     let mut client = client(&endpoint, node.chain_id()).await;
     let subject = |value| Subject::read("ip", value).unwrap();
     let (_, rules) = client.rules(&subject("203.0.113.7")).await.unwrap();
@@ -105,7 +105,7 @@ async fn a_rule_about_a_prefix_is_found_behind_a_full_page_about_the_address() {
         })
     };
     node.decide((1..=202).map(rule).collect());
-    let (endpoint, _stop) = open(node.door.clone()).await;
+    let (endpoint, _stop) = serve_grpc(node.engine.clone()).await;
     let mut client = client(&endpoint, node.chain_id()).await;
     let (_, rules) = client.rules(&Subject::read("ip", "203.0.113.7").unwrap()).await.unwrap();
     assert_eq!(rules.len(), 202);
@@ -118,7 +118,7 @@ async fn a_client_goes_with_the_epochs_and_old_outcomes_rest_on_the_newest_one()
     let mut node = Node::new();
     let event = node.event(1);
     node.decide(vec![event.clone()]);
-    let (endpoint, _stop) = open(node.door.clone()).await;
+    let (endpoint, _stop) = serve_grpc(node.engine.clone()).await;
     let mut client = client(&endpoint, node.chain_id()).await;
     client.status().await.unwrap();
     let transaction = node.fifth_validator();
@@ -140,7 +140,7 @@ async fn between_two_epochs_a_new_client_believes_what_the_old_one_decided() {
     node.decide(vec![node.fifth_validator()]);
     let old = node.decide(vec![node.event(1)]);
     assert!(node.decide(vec![node.next_validator(6)]).ends_epoch());
-    let (endpoint, _stop) = open(node.door.clone()).await;
+    let (endpoint, _stop) = serve_grpc(node.engine.clone()).await;
     let mut client = client(&endpoint, node.chain_id()).await;
     let found = client.block(old.height.get(), 0, 0).await.unwrap();
     assert_eq!((found.decision, client.followed().epoch()), (old, Epoch::new(2)));
@@ -153,7 +153,7 @@ async fn an_outcome_is_not_told_before_it_is_certified() {
     let event = node.event(1);
     let id = event.identity().unwrap();
     let decision = node.apply(vec![event]);
-    let (endpoint, _stop) = open(node.door.clone()).await;
+    let (endpoint, _stop) = serve_grpc(node.engine.clone()).await;
     let mut client = client(&endpoint, node.chain_id()).await;
     assert!(client.item(id, 0).await.unwrap().is_none());
     assert_eq!(refused(client.block(decision.height.get(), 0, 0).await), Code::ApiNotFound);
@@ -166,9 +166,9 @@ async fn an_outcome_is_not_told_before_it_is_certified() {
 async fn a_load_is_told_what_became_of_each_event() {
     let node = Node::new();
     let events: Vec<_> = (1..=300).map(|seq| node.event(seq).bytes().to_vec()).collect();
-    let (endpoint, _stop) = open(node.door.clone()).await;
+    let (endpoint, _stop) = serve_grpc(node.engine.clone()).await;
     let mut client = client(&endpoint, node.chain_id()).await;
-    let (_quiet, _living) = node.live();
+    let (_quiet, _living) = node.spawn_deciding();
     let requests: Vec<_> = events
         .chunks(70)
         .map(|events| pb::LoadRequest { events: events.to_vec() })
@@ -193,7 +193,7 @@ async fn a_load_is_told_what_became_of_each_event() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_load_that_is_not_read_to_its_end_says_so() {
     let node = Node::new();
-    let (endpoint, _stop) = open(node.door.clone()).await;
+    let (endpoint, _stop) = serve_grpc(node.engine.clone()).await;
     let mut client = client(&endpoint, node.chain_id()).await;
     let mut load = async |events| {
         let requests = tokio_stream::iter([pb::LoadRequest { events }]);
@@ -207,11 +207,11 @@ async fn a_load_that_is_not_read_to_its_end_says_so() {
 #[tokio::test(flavor = "multi_thread")]
 async fn loads_with_unread_answers_hold_up_no_other_client_and_not_the_bus() {
     let node = Node::new();
-    let (door, chain) = (node.door.clone(), node.chain_id());
+    let (door, chain) = (node.engine.clone(), node.chain_id());
     let events: Vec<_> = (1..=40).map(|seq| node.event(seq)).collect();
-    let (endpoint, _stop) = open(door.clone()).await;
+    let (endpoint, _stop) = serve_grpc(door.clone()).await;
     let (mut deaf, mut honest) = (client(&endpoint, chain).await, client(&endpoint, chain).await);
-    let (_quiet, _living) = node.live();
+    let (_quiet, _living) = node.spawn_deciding();
     let mut unread = Vec::new();
     for _ in 0..16 {
         let requests = vec![pb::LoadRequest { events: vec![vec![0]; 8192] }; 4];
@@ -228,7 +228,7 @@ async fn loads_with_unread_answers_hold_up_no_other_client_and_not_the_bus() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_load_with_a_closed_window_holds_no_place_in_the_queue() {
     let mut node = Node::new();
-    let (endpoint, _stop) = open(node.door.clone()).await;
+    let (endpoint, _stop) = serve_grpc(node.engine.clone()).await;
     let address = tonic::transport::Endpoint::from_shared(format!("http://{}", endpoint.grpc)).unwrap();
     let channel = address.initial_stream_window_size(0).connect().await.unwrap();
     let mut deaf = pb::node_client::NodeClient::new(channel);
@@ -239,7 +239,7 @@ async fn a_load_with_a_closed_window_holds_no_place_in_the_queue() {
         timeout(SOON, node.admit_only()).await.unwrap();
     }
     let (event, mut honest) = (node.event(1), client(&endpoint, node.chain_id()).await);
-    let (_quiet, _living) = node.live();
+    let (_quiet, _living) = node.spawn_deciding();
     timeout(SOON, honest.submit(&event)).await.unwrap().unwrap();
 }
 
@@ -249,7 +249,7 @@ async fn decisions_come_without_gap_and_each_names_the_one_before() {
     for seq in 1..=3 {
         node.decide(vec![node.event(seq)]);
     }
-    let (endpoint, stop) = open(node.door.clone()).await;
+    let (endpoint, stop) = serve_grpc(node.engine.clone()).await;
     let mut client = client(&endpoint, node.chain_id()).await;
     let request = pb::DecisionsRequest { from_height: 1 };
     let mut answers = client.raw().decisions(request).await.unwrap().into_inner();
@@ -274,7 +274,7 @@ async fn decisions_come_without_gap_and_each_names_the_one_before() {
 async fn a_node_that_halted_says_so_and_nothing_else() {
     let mut node = Node::new();
     node.decide(vec![node.event(1)]);
-    let (endpoint, _stop) = open(node.door.clone()).await;
+    let (endpoint, _stop) = serve_grpc(node.engine.clone()).await;
     let mut client = client(&endpoint, node.chain_id()).await;
     node.status.send_modify(|status| status.standing = Standing::Halted("another result".into()));
     let (status, newest) = client.status().await.unwrap();
@@ -287,7 +287,7 @@ async fn a_node_that_halted_says_so_and_nothing_else() {
 #[tokio::test(flavor = "multi_thread")]
 async fn what_is_beyond_a_limit_is_refused_or_cut() {
     let mut node = Node::new();
-    let (endpoint, _stop) = open(node.door.clone()).await;
+    let (endpoint, _stop) = serve_grpc(node.engine.clone()).await;
     let mut client = client(&endpoint, node.chain_id()).await;
     assert_eq!(refused(client.block(0, 0, 0).await), Code::NodeNotReady, "nothing is certified yet");
     node.decide((1..=150).map(|seq| node.event(seq)).collect());
@@ -310,7 +310,7 @@ async fn tools_learn_what_a_node_speaks_and_whether_it_takes_part() {
     use tonic_reflection::pb::v1::{ServerReflectionRequest, server_reflection_response::MessageResponse};
 
     let node = Node::new();
-    let (endpoint, _stop) = open(node.door.clone()).await;
+    let (endpoint, _stop) = serve_grpc(node.engine.clone()).await;
     let address = format!("http://{}", endpoint.grpc);
     let channel = tonic::transport::Endpoint::from_shared(address).unwrap().connect().await.unwrap();
     let mut health = HealthClient::new(channel.clone());

@@ -113,7 +113,7 @@ fn all_endpoints() -> (Vec<String>, Vec<String>) {
 
 /// What the authority of a cluster has signed for a client, and ended.
 fn expired_certificate(net: &Path, folder: &Path) -> TlsSettings {
-    let files = TlsSettings::of_folder(folder);
+    let files = TlsSettings::in_directory(folder);
     let read = |name: &str| fs::read_to_string(net.join("administrators").join(name)).unwrap();
     let authority = KeyPair::from_pem(&read("ca.key")).unwrap();
     let issuer = Issuer::from_ca_cert_pem(&read("ca.crt"), authority).unwrap();
@@ -146,11 +146,11 @@ async fn client_without_valid_certificate_is_refused_and_audited() {
 
     let endpoints = Endpoints::from_json(&fs::read(net.join("endpoints.json")).unwrap()).unwrap();
     let (first, folder) = (&endpoints.nodes[0], net.join(endpoints.tls.unwrap()));
-    let known = TlsSettings::of_folder(&folder);
+    let known = TlsSettings::in_directory(&folder);
     // They trust the node. What a node serves by lets nobody in.
     let trusting = |files| TlsSettings { authority: known.authority.clone(), ..files };
-    let foreign = trusting(TlsSettings::of_folder(&theirs.path().join("net/client")));
-    let of_node = TlsSettings::of_folder(&net.join("node-2/tls"));
+    let foreign = trusting(TlsSettings::in_directory(&theirs.path().join("net/client")));
+    let of_node = TlsSettings::in_directory(&net.join("node-2/tls"));
     let expired = trusting(expired_certificate(&net, ours.path()));
     let http = first.http.as_ref().unwrap();
     let (paths, calls) = all_endpoints();
@@ -212,7 +212,7 @@ fn encrypted_ca_key_issues_certificates_only_with_its_passphrase() {
 
     let ca = ["--ca", "net/administrators/ca.key", "--passphrase-file", "passphrase"];
     run_ok(workspace.path(), &[&["keys", "certificate", "alice"][..], &ca].concat());
-    Channels::new(Some(&TlsSettings::of_folder(&workspace.path().join("alice")))).unwrap();
+    Channels::new(Some(&TlsSettings::in_directory(&workspace.path().join("alice")))).unwrap();
     run_ok(
         &net,
         &["keys", "certificate", "node-1", "--host", "10.0.0.1", "--passphrase-file", "../passphrase"],
@@ -248,7 +248,7 @@ fn doctor_reports_expired_and_mismatched_certificates() {
         "{fresh}"
     );
 
-    let files = TlsSettings::of_folder(&workspace.path().join("net/node-1/tls"));
+    let files = TlsSettings::in_directory(&workspace.path().join("net/node-1/tls"));
     let key = KeyPair::generate().unwrap();
     let mut old = CertificateParams::new(vec!["localhost".to_owned()]).unwrap();
     old.not_after = date_time_ymd(2026, 1, 1);

@@ -21,7 +21,7 @@ use cybermesh_executor::view::View as _;
 use cybermesh_proto::agree::BatchRef;
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{Digest, ItemId};
-use cybermesh_state::{Commit, First, InstanceId, Memory, Owner, StateStore};
+use cybermesh_state::{Commit, InitialState, InstanceId, MemoryBudget, Owner, StateStore};
 use tempfile::TempDir;
 
 /// Blocks measured for each line.
@@ -75,11 +75,11 @@ impl Bench {
         let tree = tree::genesis(&writes).unwrap();
         world.parent.state_root = tree.root;
         let block = world.trusted.genesis().first_header().id();
-        let first = First { writes: &writes, tree: &tree, block, quarantines: &[], due: None };
+        let first = InitialState { writes: &writes, tree: &tree, block, quarantines: &[], due: None };
         let owner = Owner { chain: world.chain.id, instance: InstanceId([1; 16]) };
         let place = folder.path().join("state");
-        StateStore::create(&place, &owner, &Memory::default(), &first).unwrap();
-        let store = StateStore::open(&place, &owner, &Memory::default(), &[]).unwrap();
+        StateStore::create(&place, &owner, &MemoryBudget::default(), &first).unwrap();
+        let store = StateStore::open(&place, &owner, &MemoryBudget::default(), &[]).unwrap();
         Self { _folder: folder, store, world, load, subjects, now_ms: BEGIN_MS }
     }
 
@@ -100,7 +100,7 @@ impl Bench {
             applied: &applied,
             batches: &[BatchRef { id, author, batch_seq }],
             attestation: None,
-            mirror: 0,
+            synced_generation: 0,
             positions: &[],
             published: &[],
         };

@@ -11,7 +11,7 @@ use std::time::Instant;
 use cybermesh_proto::{ChainId, Digest, Height};
 use cybermesh_state::made::{self, Shape};
 use cybermesh_state::{
-    Cursor, Horizon, InstanceId, Memory, Owner, Payload, PayloadStore, Period, StateStore,
+    Cursor, Horizon, InstanceId, MemoryBudget, Owner, Payload, PayloadStore, Period, StateStore,
 };
 use tempfile::TempDir;
 
@@ -36,10 +36,10 @@ fn main() {
     let owner = Owner { chain: ChainId(Digest::new([1; 32])), instance: InstanceId([1; 16]) };
     let (at_state, at_payload) = (folder.path().join("state"), folder.path().join("payload"));
     let (writes, tree) = made::first(SHAPE.subjects).unwrap();
-    StateStore::create(&at_state, &owner, &Memory::default(), &made::first_of(&writes, &tree)).unwrap();
-    PayloadStore::create(&at_payload, &owner, &Memory::default()).unwrap();
-    let mut state = StateStore::open(&at_state, &owner, &Memory::default(), &[]).unwrap();
-    let payload = PayloadStore::open(&at_payload, &owner, &Memory::default()).unwrap();
+    StateStore::create(&at_state, &owner, &MemoryBudget::default(), &made::first_of(&writes, &tree)).unwrap();
+    PayloadStore::create(&at_payload, &owner, &MemoryBudget::default()).unwrap();
+    let mut state = StateStore::open(&at_state, &owner, &MemoryBudget::default(), &[]).unwrap();
+    let payload = PayloadStore::open(&at_payload, &owner, &MemoryBudget::default()).unwrap();
 
     for height in 1..=blocks {
         let block = made::next(state.reader(), &owner, &SHAPE).unwrap();

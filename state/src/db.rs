@@ -18,7 +18,7 @@ use rocksdb::{
 };
 
 use crate::error::StateError;
-use crate::family::{self, Family, Memory, Shape};
+use crate::family::{self, Family, MemoryBudget, Shape};
 use crate::points::{self, Point, Sync};
 use crate::{folder, seal};
 
@@ -56,7 +56,7 @@ pub(crate) struct Batch<'a> {
 }
 
 fn is_made(kind: Kind, place: &Path) -> Result<(), StateError> {
-    let missing = || StateError::Missing { store: kind.name, place: place.display().to_string() };
+    let missing = || StateError::Missing { store: kind.name, location: place.display().to_string() };
     if place.join("CURRENT").exists() { Ok(()) } else { Err(missing()) }
 }
 
@@ -65,7 +65,7 @@ impl Db {
     pub(crate) fn create(
         kind: Kind,
         place: &Path,
-        memory: &Memory,
+        memory: &MemoryBudget,
         first: impl FnOnce(&mut Batch<'_>),
     ) -> Result<(), StateError> {
         let fails = |cause: std::io::Error| StateError::disk(kind.name, "make the database", cause);
@@ -88,13 +88,13 @@ impl Db {
     }
 
     /// Opens a database that was made.
-    pub(crate) fn open(kind: Kind, place: &Path, memory: &Memory) -> Result<Self, StateError> {
+    pub(crate) fn open(kind: Kind, place: &Path, memory: &MemoryBudget) -> Result<Self, StateError> {
         is_made(kind, place)?;
         Self::start(kind, place, memory, false)
     }
 
     /// Opens one to look at it; no file of it changes.
-    pub(crate) fn look(kind: Kind, place: &Path, memory: &Memory) -> Result<Self, StateError> {
+    pub(crate) fn look(kind: Kind, place: &Path, memory: &MemoryBudget) -> Result<Self, StateError> {
         is_made(kind, place)?;
         let families = kind.families.iter().map(|one| family::descriptor(one, memory));
         let inner = DB::open_cf_descriptors_read_only(&family::database(memory), place, families, false)
@@ -102,7 +102,7 @@ impl Db {
         Ok(Self { kind, inner, cache: memory.cache.clone(), poison: OnceLock::new() })
     }
 
-    fn start(kind: Kind, place: &Path, memory: &Memory, make: bool) -> Result<Self, StateError> {
+    fn start(kind: Kind, place: &Path, memory: &MemoryBudget, make: bool) -> Result<Self, StateError> {
         let mut options = family::database(memory);
         options.create_if_missing(make);
         options.create_missing_column_families(make);

@@ -23,7 +23,7 @@ pub enum StateError {
         /// Which store.
         store: &'static str,
         /// What was tried.
-        doing: &'static str,
+        operation: &'static str,
         /// What failed.
         cause: String,
     },
@@ -39,7 +39,7 @@ pub enum StateError {
     },
     /// Two things that must be equal are not. Nothing was changed.
     #[error("{what}: expected {expected}, found {found}")]
-    Differs {
+    Mismatch {
         /// What was compared.
         what: &'static str,
         /// What it had to be.
@@ -53,7 +53,7 @@ pub enum StateError {
         /// Which store.
         store: &'static str,
         /// Where it was looked for.
-        place: String,
+        location: String,
     },
     /// The height was pruned.
     #[error("height {} was pruned; the oldest kept one is {}", .height, .oldest)]
@@ -92,7 +92,7 @@ impl StateError {
     pub const fn is_fatal(&self) -> bool {
         match self {
             Self::Poisoned { .. } | Self::Disk { .. } | Self::Damaged { .. } | Self::Tree(_) => true,
-            Self::Differs { .. }
+            Self::Mismatch { .. }
             | Self::Missing { .. }
             | Self::Pruned { .. }
             | Self::Ahead { .. }
@@ -105,8 +105,8 @@ impl StateError {
         Self::Damaged { family, key, cause }
     }
 
-    pub(crate) fn disk(store: &'static str, doing: &'static str, cause: impl Display) -> Self {
-        Self::Disk { store, doing, cause: cause.to_string() }
+    pub(crate) fn disk(store: &'static str, operation: &'static str, cause: impl Display) -> Self {
+        Self::Disk { store, operation, cause: cause.to_string() }
     }
 }
 
@@ -131,7 +131,7 @@ pub(crate) fn same<T: PartialEq + std::fmt::Debug>(
     if expected == found {
         return Ok(());
     }
-    Err(StateError::Differs { what, expected: format!("{expected:?}"), found: format!("{found:?}") })
+    Err(StateError::Mismatch { what, expected: format!("{expected:?}"), found: format!("{found:?}") })
 }
 
 /// Within the limit, or the error that says by how much it is not.

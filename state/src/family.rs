@@ -56,13 +56,13 @@ impl Family {
 
 /// What the stores of one process may use of its memory.
 #[derive(Clone)]
-pub struct Memory {
+pub struct MemoryBudget {
     pub(crate) cache: Cache,
     pub(crate) buffer_bytes: usize,
     pub(crate) tree_bytes: usize,
 }
 
-impl Memory {
+impl MemoryBudget {
     /// One cache for blocks, indexes and filters of all stores, and three quarters as much for nodes of the state's tree;
     /// `buffer_bytes` for the unwritten rows of each store.
     #[must_use]
@@ -74,7 +74,7 @@ impl Memory {
     }
 }
 
-impl Default for Memory {
+impl Default for MemoryBudget {
     /// 64 MiB and 32 MiB: a loaded node stays below 400 MB with both stores, an idle one below 150 MB.
     fn default() -> Self {
         Self::new(64 * 1024 * 1024, 32 * 1024 * 1024)
@@ -82,7 +82,7 @@ impl Default for Memory {
 }
 
 /// The options of a database.
-pub(crate) fn database(memory: &Memory) -> Options {
+pub(crate) fn database(memory: &MemoryBudget) -> Options {
     let mut options = Options::default();
     options.set_paranoid_checks(true);
     // The default drops everything after a damaged record without a word: a node could forget what it acknowledged.
@@ -108,7 +108,7 @@ pub(crate) fn database(memory: &Memory) -> Options {
 }
 
 /// The descriptor of a family.
-pub(crate) fn descriptor(family: &Family, memory: &Memory) -> ColumnFamilyDescriptor {
+pub(crate) fn descriptor(family: &Family, memory: &MemoryBudget) -> ColumnFamilyDescriptor {
     let mut table = BlockBasedOptions::default();
     table.set_block_cache(&memory.cache);
     table.set_cache_index_and_filter_blocks(true);

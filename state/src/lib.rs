@@ -30,11 +30,11 @@ mod seal;
 pub mod store;
 
 pub use error::{StateError, end_process};
-pub use family::Memory;
+pub use family::MemoryBudget;
 pub use instance::{InstanceId, Owner};
 pub use payload::{Payload, PayloadStore, Period};
 pub use record::{FoundRecord, RecordFile, Remembers, remembers};
 pub use store::{
-    Commit, Cursor, First, Horizon, Newest, Page, Place, Published, SOURCES_MAX, SourcePosition, StateReader,
-    StateStore, is_final,
+    Commit, Cursor, HeadSummary, Horizon, InitialState, ItemPosition, Page, Published, SOURCES_MAX,
+    SourcePosition, StateReader, StateStore, is_final,
 };

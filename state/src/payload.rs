@@ -21,7 +21,7 @@ use cybermesh_proto::{BatchId, BlockId, Digest, Epoch, Height};
 
 use crate::db::{Batch, Db, Kind, Row};
 use crate::error::{StateError, within};
-use crate::family::{Family, Memory, Shape};
+use crate::family::{Family, MemoryBudget, Shape};
 use crate::instance::Owner;
 use crate::points::{Point, Sync};
 
@@ -95,17 +95,17 @@ pub struct PayloadStore {
 
 impl PayloadStore {
     /// Makes an empty store; fails if something is at its place.
-    pub fn create(place: &Path, owner: &Owner, memory: &Memory) -> Result<(), StateError> {
+    pub fn create(place: &Path, owner: &Owner, memory: &MemoryBudget) -> Result<(), StateError> {
         Db::create(KIND, place, memory, |batch| batch.put(&MARKS, OWNER_KEY, &owner.to_bytes()))
     }
 
     /// Opens a store of this owner.
-    pub fn open(place: &Path, owner: &Owner, memory: &Memory) -> Result<Self, StateError> {
+    pub fn open(place: &Path, owner: &Owner, memory: &MemoryBudget) -> Result<Self, StateError> {
         Self::of(Db::open(KIND, place, memory)?, owner)
     }
 
     /// Whether it would open. Changes nothing; nobody may work on it meanwhile.
-    pub fn check(place: &Path, owner: &Owner, memory: &Memory) -> Result<(), StateError> {
+    pub fn check(place: &Path, owner: &Owner, memory: &MemoryBudget) -> Result<(), StateError> {
         Self::of(Db::look(KIND, place, memory)?, owner).map(drop)
     }
 
@@ -115,7 +115,7 @@ impl PayloadStore {
     }
 
     /// The bytes of rows that no table file has yet: they are kept in memory.
-    pub fn unwritten_bytes(&self) -> Result<u64, StateError> {
+    pub fn memtable_bytes(&self) -> Result<u64, StateError> {
         self.db.unwritten_bytes()
     }
 
@@ -221,12 +221,12 @@ impl PayloadStore {
     }
 
     /// Whether a batch is held, without reading it.
-    pub fn holds_batch(&self, id: &BatchId) -> Result<bool, StateError> {
+    pub fn contains_batch(&self, id: &BatchId) -> Result<bool, StateError> {
         Ok(self.period(OF_BATCHES, &id.0)?.is_some())
     }
 
     /// Whether a block is held, without reading it.
-    pub fn holds_block(&self, id: &BlockId) -> Result<bool, StateError> {
+    pub fn contains_block(&self, id: &BlockId) -> Result<bool, StateError> {
         Ok(self.period(OF_BLOCKS, &id.0)?.is_some())
     }
 

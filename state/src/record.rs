@@ -133,7 +133,7 @@ impl RecordFile {
     /// Opens the folder: the file, and what stood in it.
     pub fn open(folder: &Path, owner: &Owner) -> Result<(Self, FoundRecord), StateError> {
         let Some(sealed) = read(&folder.join(OWNER_FILE), OWNER_BYTES_MAX)? else {
-            return Err(StateError::Missing { store: NAME, place: folder.display().to_string() });
+            return Err(StateError::Missing { store: NAME, location: folder.display().to_string() });
         };
         let found = seal::open(NAME, &[], &sealed)
             .ok_or_else(|| StateError::damaged(NAME, OWNER_FILE.as_bytes(), "its checksum is another"))?;

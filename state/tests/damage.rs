@@ -18,8 +18,8 @@ const BLOCKS: usize = 12;
 /// Everything that can be asked, and compared with what was committed. An error is an answer; another value is not.
 fn read_everything(reader: &StateReader, blocks: &[Made]) -> Result<(), StateError> {
     let newest = reader.newest().height;
-    reader.after()?;
-    reader.positions()?;
+    reader.consensus_context()?;
+    reader.source_positions()?;
     read_state(reader, Height::ZERO)?;
     for block in blocks.iter().take(newest.get() as usize) {
         let applied = &block.applied;
@@ -32,10 +32,10 @@ fn read_everything(reader: &StateReader, blocks: &[Made]) -> Result<(), StateErr
         reader.outbox_above(1, 3, 0, 100)?;
         assert_eq!(reader.attestation(height)?.as_deref(), Some(b"attested".as_slice()));
         for item in &applied.items {
-            assert_eq!(reader.places_of(&item.id)?.len(), 1);
+            assert_eq!(reader.positions_of(&item.id)?.len(), 1);
             if let Some(found_by) = &item.found_by {
-                assert!(!reader.case(&found_by.correlation, None, 100)?.places.is_empty());
-                assert!(!reader.about("ip", &found_by.value, None, 100)?.places.is_empty());
+                assert!(!reader.by_correlation_id(&found_by.correlation, None, 100)?.positions.is_empty());
+                assert!(!reader.by_subject("ip", &found_by.value, None, 100)?.positions.is_empty());
             }
         }
         for (key, value) in &applied.writes {
@@ -256,7 +256,7 @@ fn a_flat_row_that_is_not_the_trees_is_found_at_the_start() {
     drop(open().unwrap());
     // With a checksum of its own: only the tree tells.
     made::forge_row(&home.place(), &key, b"forged").unwrap();
-    assert!(matches!(open(), Err(StateError::Differs { .. })));
+    assert!(matches!(open(), Err(StateError::Mismatch { .. })));
 }
 
 #[test]

@@ -45,7 +45,7 @@ fn single_batches_are_dropped_and_others_of_their_period_stay() {
     drop(store);
     let store = open(&folder);
     assert_eq!(store.batches_of(Period(3)).unwrap(), ids[1..2]);
-    assert_eq!((store.batch(&ids[0]).unwrap(), store.holds_batch(&ids[0]).unwrap()), (None, false));
+    assert_eq!((store.batch(&ids[0]).unwrap(), store.contains_batch(&ids[0]).unwrap()), (None, false));
     assert_eq!(store.batch(&ids[1]).unwrap().as_deref(), Some(b"batch".as_slice()));
 }
 
@@ -82,7 +82,7 @@ fn what_was_put_is_found_after_a_restart() {
     drop(store);
     let store = open(&folder);
     assert_eq!(store.batch(&BatchId(id(0))).unwrap().as_deref(), Some(b"batch".as_slice()));
-    assert!(store.holds_batch(&BatchId(id(0))).unwrap());
+    assert!(store.contains_batch(&BatchId(id(0))).unwrap());
     assert_eq!(store.block(&block).unwrap().as_deref(), Some(b"block".as_slice()));
     assert_eq!(store.qc(&block).unwrap().as_deref(), Some(b"qc".as_slice()));
     assert_eq!(store.block_at(Height::new(5)).unwrap(), Some(block));
@@ -192,7 +192,7 @@ fn one_put_has_a_limit() {
     let batch = vec![0; Batch::BYTES_MAX];
     let items: Vec<_> = (0..16).map(|number| Payload::Batch(BatchId(id(number)), &batch)).collect();
     assert!(matches!(store.put(Period(0), &items), Err(StateError::TooLarge { .. })));
-    assert!(!store.holds_batch(&BatchId(id(0))).unwrap());
+    assert!(!store.contains_batch(&BatchId(id(0))).unwrap());
 }
 
 #[test]
@@ -201,7 +201,7 @@ fn a_store_of_another_instance_and_a_missing_one_are_told_apart() {
     drop(store);
     let place = folder.path().join("payload");
     let other = Owner { instance: InstanceId([2; 16]), ..owner() };
-    assert!(matches!(PayloadStore::open(&place, &other, &memory()), Err(StateError::Differs { .. })));
+    assert!(matches!(PayloadStore::open(&place, &other, &memory()), Err(StateError::Mismatch { .. })));
     let nowhere = folder.path().join("nowhere");
     assert!(matches!(PayloadStore::open(&nowhere, &owner(), &memory()), Err(StateError::Missing { .. })));
     assert!(!nowhere.exists(), "a missing store was made in silence");

@@ -118,7 +118,7 @@ fn the_journal_goes_below_its_horizon_and_the_logs_still_prove_what_is_above() {
         let height = block.applied.decision.height;
         let kept = height >= Height::new(9);
         let id: ItemId = block.applied.items[3].id;
-        assert_eq!(reader.places_of(&id).unwrap().is_empty(), !kept);
+        assert_eq!(reader.positions_of(&id).unwrap().is_empty(), !kept);
         assert_eq!(reader.items(height).is_ok(), kept);
         assert!(reader.decision(height).unwrap().is_some(), "decisions stay for ever");
     }

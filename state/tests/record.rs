@@ -118,7 +118,7 @@ fn a_folder_of_another_owner_is_refused() {
     let home = TempDir::new().unwrap();
     RecordFile::create(home.path(), &owner()).unwrap();
     let other = Owner { instance: InstanceId([2; 16]), ..owner() };
-    assert!(matches!(RecordFile::open(home.path(), &other), Err(StateError::Differs { .. })));
+    assert!(matches!(RecordFile::open(home.path(), &other), Err(StateError::Mismatch { .. })));
     let owned = home.path().join("safety.owner");
     let mut bytes = fs::read(&owned).unwrap();
     bytes[3] ^= 1;

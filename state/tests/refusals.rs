@@ -6,7 +6,7 @@ mod common;
 use common::{Home, grow, owner};
 use cybermesh_proto::{BlockId, ChainId, Count, DecisionHash, Digest, Height};
 use cybermesh_state::made::{self, Made, Shape};
-use cybermesh_state::{Commit, InstanceId, Memory, Owner, SourcePosition, StateError, StateStore};
+use cybermesh_state::{Commit, InstanceId, MemoryBudget, Owner, SourcePosition, StateError, StateStore};
 
 fn next(store: &StateStore) -> Made {
     made::next(store.reader(), &owner(), &Shape::default()).unwrap()
@@ -26,7 +26,7 @@ fn refused(spoil: impl FnOnce(&mut Made)) -> &'static str {
     drop(store);
     assert_eq!(home.open().reader().newest().height, Height::new(3));
     match refused {
-        Err(StateError::Differs { what, .. } | StateError::TooLarge { what, .. }) => what,
+        Err(StateError::Mismatch { what, .. } | StateError::TooLarge { what, .. }) => what,
         other => panic!("{other:?}"),
     }
 }
@@ -104,10 +104,13 @@ fn a_mirror_never_falls() {
     let home = Home::new(10);
     let mut store = home.open();
     let made = next(&store);
-    store.commit(&Commit { mirror: 5, ..made.commit() }).unwrap();
+    store.commit(&Commit { synced_generation: 5, ..made.commit() }).unwrap();
     let made = next(&store);
-    assert!(matches!(store.commit(&Commit { mirror: 4, ..made.commit() }), Err(StateError::Differs { .. })));
-    store.commit(&Commit { mirror: 5, ..made.commit() }).unwrap();
+    assert!(matches!(
+        store.commit(&Commit { synced_generation: 4, ..made.commit() }),
+        Err(StateError::Mismatch { .. })
+    ));
+    store.commit(&Commit { synced_generation: 5, ..made.commit() }).unwrap();
 }
 
 #[test]
@@ -131,12 +134,12 @@ fn what_a_node_adds_has_limits() {
 fn a_store_of_another_owner_is_not_opened() {
     let home = Home::new(10);
     let place = home.place();
-    let memory = Memory::new(8 << 20, 8 << 20);
+    let memory = MemoryBudget::new(8 << 20, 8 << 20);
     for other in [
         Owner { instance: InstanceId([2; 16]), ..owner() },
         Owner { chain: ChainId(Digest::new([1; 32])), ..owner() },
     ] {
-        assert!(matches!(StateStore::open(&place, &other, &memory, &[]), Err(StateError::Differs { .. })));
+        assert!(matches!(StateStore::open(&place, &other, &memory, &[]), Err(StateError::Mismatch { .. })));
     }
 }
 
@@ -152,7 +155,7 @@ fn a_lost_store_is_told_from_a_new_one() {
 fn a_store_is_never_made_over_another_one() {
     let home = Home::new(10);
     let (writes, tree) = made::first(10).unwrap();
-    let memory = Memory::new(8 << 20, 8 << 20);
+    let memory = MemoryBudget::new(8 << 20, 8 << 20);
     let again = StateStore::create(&home.place(), &owner(), &memory, &made::first_of(&writes, &tree));
     assert!(matches!(again, Err(StateError::Disk { .. })));
     home.open();
@@ -165,7 +168,7 @@ fn an_unfinished_making_is_done_anew() {
     std::fs::create_dir(&unfinished).unwrap();
     std::fs::write(unfinished.join("CURRENT"), b"half").unwrap();
     let (writes, tree) = made::first(10).unwrap();
-    let memory = Memory::new(8 << 20, 8 << 20);
+    let memory = MemoryBudget::new(8 << 20, 8 << 20);
     let place = home.folder().join("other");
     StateStore::create(&place, &owner(), &memory, &made::first_of(&writes, &tree)).unwrap();
     assert!(!unfinished.exists());
@@ -177,8 +180,9 @@ fn the_first_state_is_of_height_0() {
     let home = Home::new(10);
     let (writes, mut tree) = made::first(10).unwrap();
     tree.height = Height::new(1);
-    let memory = Memory::new(8 << 20, 8 << 20);
-    let first = cybermesh_state::First { block: BlockId(Digest::ZERO), ..made::first_of(&writes, &tree) };
+    let memory = MemoryBudget::new(8 << 20, 8 << 20);
+    let first =
+        cybermesh_state::InitialState { block: BlockId(Digest::ZERO), ..made::first_of(&writes, &tree) };
     let made = StateStore::create(&home.folder().join("other"), &owner(), &memory, &first);
-    assert!(matches!(made, Err(StateError::Differs { .. })));
+    assert!(matches!(made, Err(StateError::Mismatch { .. })));
 }

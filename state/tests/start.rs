@@ -25,7 +25,7 @@ fn start(family: &'static str, nth: usize, change: impl FnOnce(&mut Vec<u8>)) ->
     let home = played();
     made::forge(&home.place(), family, nth, change).unwrap();
     match home.try_open() {
-        Err(StateError::Differs { what, .. }) => what.to_owned(),
+        Err(StateError::Mismatch { what, .. }) => what.to_owned(),
         Err(other) => other.to_string(),
         Ok(_) => panic!("row {nth} of {family} was forged and served"),
     }
@@ -94,7 +94,7 @@ fn a_tree_that_is_not_the_decisions_is_found() {
     // Inside the hash of the first child.
     made::forge(&home.place(), "nodes", root, |node| node[12] ^= 1).unwrap();
     let found = home.try_open().err().unwrap();
-    assert!(matches!(found, StateError::Differs { what: "root of the tree", .. }), "{found}");
+    assert!(matches!(found, StateError::Mismatch { what: "root of the tree", .. }), "{found}");
 }
 
 #[test]
@@ -102,7 +102,7 @@ fn a_store_of_the_first_height_has_the_genesis_as_its_decision() {
     let home = Home::new(20);
     made::forge(&home.place(), "marks", HEAD, |row| row[8] ^= 1).unwrap();
     let found = home.try_open().err().unwrap();
-    assert!(matches!(found, StateError::Differs { what: "decision of the first height", .. }));
+    assert!(matches!(found, StateError::Mismatch { what: "decision of the first height", .. }));
 }
 
 #[test]
@@ -116,6 +116,6 @@ fn a_proof_that_does_not_end_in_the_decisions_root_is_not_given_out() {
     made::forge(&home.place(), "decisions", 1, decision(|one| one.state_root = Digest::ZERO)).unwrap();
     let store = home.open();
     let refused = store.reader().proof(height, b"subject/00000003").err().unwrap();
-    assert!(matches!(refused, StateError::Differs { what: "root of a proof", .. }));
+    assert!(matches!(refused, StateError::Mismatch { what: "root of a proof", .. }));
     assert!(sound.root().is_ok());
 }

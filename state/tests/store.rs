@@ -12,7 +12,7 @@ use cybermesh_proto::state_proof::StateProof;
 use cybermesh_proto::{Code, Height, ItemId};
 use cybermesh_state::made::{self, Made, Shape};
 use cybermesh_state::store::Log;
-use cybermesh_state::{Commit, Place, Published, SourcePosition, StateError, StateReader};
+use cybermesh_state::{Commit, ItemPosition, Published, SourcePosition, StateError, StateReader};
 
 const BLOCKS: usize = 30;
 
@@ -116,14 +116,14 @@ fn a_long_history_crosses_tiles_and_levels() {
     let newest = blocks.last().unwrap().applied.decision.clone();
     for block in blocks.iter().step_by(41) {
         let old = &block.applied.decision;
-        let path = store.reader().history(old.height, newest.height).unwrap().unwrap_or_default();
+        let path = store.reader().history_path(old.height, newest.height).unwrap().unwrap_or_default();
         if old.height < newest.height {
             let leaf = leaf_hash(old.hash().0.as_bytes());
             let (index, size) = (old.height.get(), newest.height.get());
             verify_inclusion(&leaf, index, size, &path, &newest.history_root).unwrap();
         }
     }
-    let genesis = store.reader().history(Height::ZERO, newest.height).unwrap().unwrap();
+    let genesis = store.reader().history_path(Height::ZERO, newest.height).unwrap().unwrap();
     let leaf = leaf_hash(owner().chain.0.as_bytes());
     verify_inclusion(&leaf, 0, newest.height.get(), &genesis, &newest.history_root).unwrap();
 }
@@ -144,13 +144,13 @@ fn audit_leaves_are_kept_and_proven() {
 #[test]
 fn items_are_found_by_identity_case_and_subject_in_order_and_by_pages() {
     let (_home, store, blocks) = played();
-    let mut cases: BTreeMap<String, Vec<Place>> = BTreeMap::new();
-    let mut subjects: BTreeMap<String, Vec<Place>> = BTreeMap::new();
+    let mut cases: BTreeMap<String, Vec<ItemPosition>> = BTreeMap::new();
+    let mut subjects: BTreeMap<String, Vec<ItemPosition>> = BTreeMap::new();
     for block in &blocks {
         let height = block.applied.decision.height;
         for (index, item) in (0..).zip(&block.applied.items) {
-            let place = Place { height, index };
-            assert_eq!(store.reader().places_of(&item.id).unwrap(), [place]);
+            let place = ItemPosition { height, index };
+            assert_eq!(store.reader().positions_of(&item.id).unwrap(), [place]);
             if let Some(found_by) = &item.found_by {
                 cases.entry(found_by.correlation.clone()).or_default().push(place);
                 subjects.entry(found_by.value.clone()).or_default().push(place);
@@ -159,15 +159,15 @@ fn items_are_found_by_identity_case_and_subject_in_order_and_by_pages() {
     }
     assert!(subjects.values().any(|places| places.len() > 6));
     for (name, expected) in &cases {
-        let page = store.reader().case(name, None, 1000).unwrap();
-        assert_eq!((&page.places, page.next), (expected, None));
+        let page = store.reader().by_correlation_id(name, None, 1000).unwrap();
+        assert_eq!((&page.positions, page.next), (expected, None));
     }
     for (name, expected) in &subjects {
         let (mut places, mut from) = (Vec::new(), None);
         loop {
-            let page = store.reader().about("ip", name, from, 3).unwrap();
-            assert!(page.places.len() <= 3);
-            places.extend(page.places);
+            let page = store.reader().by_subject("ip", name, from, 3).unwrap();
+            assert!(page.positions.len() <= 3);
+            places.extend(page.positions);
             from = page.next;
             if from.is_none() {
                 break;
@@ -176,12 +176,12 @@ fn items_are_found_by_identity_case_and_subject_in_order_and_by_pages() {
         assert_eq!(&places, expected);
     }
     assert_eq!(
-        store.reader().about("ip", "10.0.0", None, 10).unwrap().places,
+        store.reader().by_subject("ip", "10.0.0", None, 10).unwrap().positions,
         [],
         "a prefix is another subject"
     );
-    assert_eq!(store.reader().places_of(&ItemId(cybermesh_proto::Digest::ZERO)).unwrap(), []);
-    assert!(store.reader().case("x", None, 1001).is_err());
+    assert_eq!(store.reader().positions_of(&ItemId(cybermesh_proto::Digest::ZERO)).unwrap(), []);
+    assert!(store.reader().by_correlation_id("x", None, 1001).is_err());
 }
 
 #[test]
@@ -192,8 +192,9 @@ fn an_item_decided_again_leaves_its_first_place_first() {
     let mut again = made::next(store.reader(), &owner(), &Shape::default()).unwrap();
     again.applied.items[2].id = first;
     store.commit(&again.commit()).unwrap();
-    let places = store.reader().places_of(&first).unwrap();
-    let expected = [(1, 4), (2, 2)].map(|(height, index)| Place { height: Height::new(height), index });
+    let places = store.reader().positions_of(&first).unwrap();
+    let expected =
+        [(1, 4), (2, 2)].map(|(height, index)| ItemPosition { height: Height::new(height), index });
     assert_eq!(places, expected);
 }
 
@@ -207,7 +208,7 @@ fn the_final_outcome_of_an_item_comes_first_however_often_it_was_tried() {
         let mut made = made::next(store.reader(), &owner(), &shape).unwrap();
         (made.applied.items[0].id, made.applied.items[0].outcome) = (id, outcome.number());
         store.commit(&made.commit()).unwrap();
-        store.reader().places_of(&id).unwrap().iter().map(|place| place.height.get()).collect::<Vec<_>>()
+        store.reader().positions_of(&id).unwrap().iter().map(|place| place.height.get()).collect::<Vec<_>>()
     };
     for height in 1..=20_u64 {
         let newest: Vec<_> = (1..=height).rev().take(16).collect();
@@ -231,9 +232,9 @@ fn a_redrive_that_was_applied_comes_before_the_rejection_of_its_event() {
     redrive.found_by.as_mut().unwrap().redriven = Some(rejected);
     let own = redrive.id;
     store.commit(&later.commit()).unwrap();
-    let place = |height, index| Place { height: Height::new(height), index };
-    assert_eq!(store.reader().places_of(&rejected).unwrap(), [place(2, 2), place(1, 4)]);
-    assert_eq!(store.reader().places_of(&own).unwrap(), [place(2, 2)]);
+    let place = |height, index| ItemPosition { height: Height::new(height), index };
+    assert_eq!(store.reader().positions_of(&rejected).unwrap(), [place(2, 2), place(1, 4)]);
+    assert_eq!(store.reader().positions_of(&own).unwrap(), [place(2, 2)]);
 }
 
 #[test]
@@ -256,7 +257,7 @@ fn receipts_are_made_from_batches_and_outcomes() {
     assert!(matches!(missing, Err(StateError::Damaged { .. })));
     let other = blocks[12].batches[0].bytes.clone();
     let wrong = store.reader().tx_proof(height, 0, |_| Ok(Some(other.clone())));
-    assert!(matches!(wrong, Err(StateError::Differs { .. })));
+    assert!(matches!(wrong, Err(StateError::Mismatch { .. })));
 }
 
 #[test]
@@ -273,7 +274,7 @@ fn an_outcome_that_was_changed_makes_no_receipt() {
         Ok(found.map(|batch| batch.bytes.clone()))
     };
     let refused = store.reader().tx_proof(block.applied.decision.height, 0, load);
-    assert!(matches!(refused, Err(StateError::Differs { what: "root of the block's transactions", .. })));
+    assert!(matches!(refused, Err(StateError::Mismatch { what: "root of the block's transactions", .. })));
 }
 
 #[test]
@@ -302,7 +303,7 @@ fn outbound_leaves_are_rebuilt_in_order_and_proven() {
     }
     let leaf = &reader.outbox_above(1, 5, 0, 1).unwrap()[0];
     let wrong = reader.outbox_bytes(leaf, |_| Ok::<_, StateError>(b"another leaf".to_vec()));
-    assert!(matches!(wrong, Err(StateError::Differs { .. })));
+    assert!(matches!(wrong, Err(StateError::Mismatch { .. })));
     assert_eq!(reader.outbox_from(Height::new(3)).unwrap(), Some(Height::new(3)));
     assert_eq!(reader.outbox_from(Height::new(31)).unwrap(), None);
     assert!(matches!(reader.outbox_above(1, 5, 0, 1001), Err(StateError::TooLarge { .. })));
@@ -317,7 +318,7 @@ fn what_belongs_to_this_node_comes_back() {
     let published = [Published { sink: 1, topic: 2, partition: 3, seq: 4 }];
     let commit = Commit {
         attestation: Some(b"attested"),
-        mirror: 12,
+        synced_generation: 12,
         positions: &positions,
         published: &published,
         ..made.commit()
@@ -326,14 +327,14 @@ fn what_belongs_to_this_node_comes_back() {
     drop(store);
     let store = home.open();
     let reader = store.reader();
-    assert_eq!(reader.mirror(), 12);
+    assert_eq!(reader.synced_generation(), 12);
     assert_eq!(reader.attestation(Height::new(1)).unwrap().as_deref(), Some(b"attested".as_slice()));
     assert_eq!(reader.attestation(Height::new(2)).unwrap(), None);
-    assert_eq!(reader.position(b"ai.anomalies.v1/3").unwrap().as_deref(), Some(b"17".as_slice()));
-    assert_eq!(reader.positions().unwrap(), positions);
+    assert_eq!(reader.source_position(b"ai.anomalies.v1/3").unwrap().as_deref(), Some(b"17".as_slice()));
+    assert_eq!(reader.source_positions().unwrap(), positions);
     assert_eq!((reader.published(1, 2, 3).unwrap(), reader.published(1, 2, 4).unwrap()), (4, 0));
     assert_eq!(reader.newest().decision, made.applied.decision.hash());
-    assert_eq!(reader.after().unwrap(), cybermesh_state::store::After::default());
+    assert_eq!(reader.consensus_context().unwrap(), cybermesh_state::store::ConsensusContext::default());
 }
 
 #[test]

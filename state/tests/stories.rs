@@ -15,7 +15,7 @@ use cybermesh_proto::agree::{Batch, BatchRef, Decision, Header};
 use cybermesh_proto::merkle::{leaf_hash, verify_inclusion};
 use cybermesh_proto::message::pb::control::v1::Leaf;
 use cybermesh_proto::wire::encode_canonical;
-use cybermesh_state::{Commit, First, InstanceId, Owner, StateError, StateStore};
+use cybermesh_state::{Commit, InitialState, InstanceId, Owner, StateError, StateStore};
 use cybermesh_verify::check_state;
 use prost::Message as _;
 use tempfile::TempDir;
@@ -52,7 +52,8 @@ impl Home {
         let home = Self { folder: TempDir::new().unwrap(), owner };
         let first = FirstState::new(&world.trusted).unwrap();
         let block = world.trusted.genesis().first_header().id();
-        let first = First { writes: &first.writes, tree: &first.tree, block, quarantines: &[], due: None };
+        let first =
+            InitialState { writes: &first.writes, tree: &first.tree, block, quarantines: &[], due: None };
         StateStore::create(&home.folder.path().join("state"), &home.owner, &memory(), &first).unwrap();
         home
     }
@@ -75,7 +76,7 @@ fn commit(store: &mut StateStore, world: &World, parent: &Parent, block: &Told) 
         applied: &applied,
         batches: &batches,
         attestation: None,
-        mirror: 0,
+        synced_generation: 0,
         positions: &[],
         published: &[],
     };

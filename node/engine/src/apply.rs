@@ -82,7 +82,9 @@ impl Applier {
         }
         let Some(block) = self.decided.front().cloned() else { return };
         // Who catches up decides blocks that are still on their way to the disk.
-        let Some(true) = self.wires.sound(self.wires.payload.holds_block(&block.header.id())) else { return };
+        let Some(true) = self.wires.sound(self.wires.payload.contains_block(&block.header.id())) else {
+            return;
+        };
         let Some(missing) = self.missing(&block) else { return };
         if !missing.is_empty() {
             return self.wires.desk.post(Desk::Want(missing));
@@ -104,7 +106,7 @@ impl Applier {
     fn missing(&self, block: &Block) -> Option<Vec<BatchRef>> {
         let mut missing = Vec::new();
         for one in block.batches.iter() {
-            if !self.wires.sound(self.wires.payload.holds_batch(&one.id))? {
+            if !self.wires.sound(self.wires.payload.contains_batch(&one.id))? {
                 missing.push(*one);
             }
         }
@@ -155,7 +157,7 @@ impl Applier {
             applied: &applied,
             batches: &block.batches,
             attestation: attestation.as_deref(),
-            mirror: self.wires.synced.load(Ordering::Acquire),
+            synced_generation: self.wires.synced.load(Ordering::Acquire),
             positions: &self.edge.take_marks(),
             published: &[],
         });

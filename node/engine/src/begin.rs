@@ -48,7 +48,7 @@ impl Places<'_> {
         getrandom::fill(&mut nonce).map_err(|cause| EngineError::Start(format!("no randomness: {cause}")))?;
         let mut start = Start::first(self.genesis, self.key, Fixed(nonce), clock::now());
         start.config = self.config.clone();
-        start.mirror = Generation(self.state.mirror());
+        start.mirror = Generation(self.state.synced_generation());
         start.lost_store = self.lost_store;
         let (record, writer) = Writer::open(&self.record.bytes);
         let blocks = record.as_deref().map(tips).unwrap_or_default();
@@ -81,7 +81,7 @@ impl Places<'_> {
 
     /// What was applied, what of it is certified, and what leaders depend on.
     fn results(&self, start: &mut Start) -> Result<(), EngineError> {
-        let (newest, after) = (self.state.newest(), self.state.after()?);
+        let (newest, after) = (self.state.newest(), self.state.consensus_context()?);
         start.quarantines = after
             .quarantines
             .iter()

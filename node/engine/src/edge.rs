@@ -144,7 +144,7 @@ mod tests {
         edge.mark(b"a topic/0".to_vec(), vec![1]);
         edge.mark(b"a topic/0".to_vec(), vec![2]);
         rig.apply_first(&edge);
-        assert_eq!(rig.wires.state.position(b"a topic/0").unwrap(), Some(vec![2]));
+        assert_eq!(rig.wires.state.source_position(b"a topic/0").unwrap(), Some(vec![2]));
         assert_eq!((edge.take_marks(), heights(&edge, 1)), (vec![], vec![1]));
     }
 
@@ -155,7 +155,7 @@ mod tests {
         let mark_all = || (0..=SOURCES_MAX).for_each(|number| edge.mark(name(number), vec![1]));
         mark_all();
         rig.apply_first(&edge);
-        let position = |number| rig.wires.state.position(&name(number)).unwrap();
+        let position = |number| rig.wires.state.source_position(&name(number)).unwrap();
         assert_eq!((position(SOURCES_MAX - 1), position(SOURCES_MAX)), (Some(vec![1]), None));
         mark_all();
         let second = edge.take_marks();

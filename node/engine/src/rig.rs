@@ -14,7 +14,9 @@ use cybermesh_proto::keys::{Algorithm, Scheme};
 use cybermesh_proto::peer::Kind;
 use cybermesh_proto::wire::{List, Received, Verified, encode_canonical};
 use cybermesh_proto::{BatchSeq, Count, Epoch, Height, TimeUs, ValidatorIndex, View};
-use cybermesh_state::{First, InstanceId, Memory, Owner, Payload, PayloadStore, Period, StateStore};
+use cybermesh_state::{
+    InitialState, InstanceId, MemoryBudget, Owner, Payload, PayloadStore, Period, StateStore,
+};
 use cybermesh_world::cluster::{self, Member};
 use cybermesh_world::events;
 use cybermesh_world::keys::Named;
@@ -192,11 +194,11 @@ impl Rig {
 
 fn stores(home: &Path, genesis: &TrustedGenesis) -> (PayloadStore, StateStore) {
     let owner = Owner { chain: genesis.chain(), instance: InstanceId([1; 16]) };
-    let memory = Memory::new(8 * 1024 * 1024, 8 * 1024 * 1024);
+    let memory = MemoryBudget::new(8 * 1024 * 1024, 8 * 1024 * 1024);
     let (payload, state) = (home.join("payload"), home.join("state"));
     let first = FirstState::new(genesis).unwrap();
     let block = genesis.genesis().first_header().id();
-    let first = First { writes: &first.writes, tree: &first.tree, block, quarantines: &[], due: None };
+    let first = InitialState { writes: &first.writes, tree: &first.tree, block, quarantines: &[], due: None };
     PayloadStore::create(&payload, &owner, &memory).unwrap();
     StateStore::create(&state, &owner, &memory, &first).unwrap();
     let payload = PayloadStore::open(&payload, &owner, &memory).unwrap();

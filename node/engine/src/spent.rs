@@ -31,7 +31,7 @@ pub(crate) enum Spent {
 /// Asks the state about an item whose signatures hold.
 pub(crate) fn look(state: &StateReader, item: &CheckedItem) -> Result<Spent, StateError> {
     let Some(code) = outcome(state, item)? else { return Ok(Spent::No) };
-    if state.has_ended(&item.id())? {
+    if state.has_final_outcome(&item.id())? {
         return Ok(Spent::Decided);
     }
     let note = match (code, item.place()) {
@@ -107,7 +107,7 @@ fn event_outcome(state: &StateReader, item: &CheckedItem) -> Result<Option<Code>
 /// The time of the chain from which an event beyond the window is admitted. Its first copy is admitted at once, because that starts
 /// the wait of the window. A further copy is admitted when that wait is over, or `gap_ms` after the last one to start it anew.
 fn next_try_ms(state: &StateReader, id: &ItemId, stream: &Stream) -> Result<u64, StateError> {
-    let Some(last) = state.places_of(id)?.first().copied() else { return Ok(0) };
+    let Some(last) = state.positions_of(id)?.first().copied() else { return Ok(0) };
     // The journal has a block a moment before its height is the newest.
     let tried_ms = time_ms(state, last.height.min(state.newest().height))?;
     let numbers = read::<Parameters>(state, &keys::single(Space::Parameters))?.unwrap_or_default();
@@ -124,10 +124,10 @@ fn repeated_outcome(
     signed: &SignedRedrive,
     tenant: &str,
 ) -> Result<Option<Code>, StateError> {
-    if state.has_ended(&signed.id())? {
+    if state.has_final_outcome(&signed.id())? {
         return Ok(Some(Code::RedriveRepeated));
     }
-    if state.places_of(&signed.id())?.is_empty() {
+    if state.positions_of(&signed.id())?.is_empty() {
         return Ok(None);
     }
     let Some(operator) = Digest::from_slice(&signed.redrive().operator).map(Kid) else { return Ok(None) };

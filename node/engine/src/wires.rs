@@ -95,7 +95,7 @@ impl Wires {
             key: ends.key,
             network: ends.network,
             committees: ends.committees,
-            synced: AtomicU64::new(ends.state.mirror()),
+            synced: AtomicU64::new(ends.state.synced_generation()),
             keys: KnownKeys::new(&ends.state),
             state: ends.state,
             payload: ends.payload,

@@ -30,7 +30,7 @@ fn events_submitted_anywhere_are_applied_everywhere_with_one_result() {
         let mut top = Height::ZERO;
         for index in 0..4 {
             let state = cluster.node(index).door().state.clone();
-            let all = || ids.iter().all(|id| !state.places_of(id).unwrap().is_empty());
+            let all = || ids.iter().all(|id| !state.positions_of(id).unwrap().is_empty());
             top = top.max(cluster.until(index, |_| all()).await.height);
         }
         let mut results = Vec::new();
@@ -56,7 +56,7 @@ fn no_batch_is_ordered_twice_while_results_are_written() {
         }
         let ids = submitting.join_all().await;
         let state = cluster.node(0).door().state.clone();
-        let all = || ids.iter().all(|id| !state.places_of(id).unwrap().is_empty());
+        let all = || ids.iter().all(|id| !state.positions_of(id).unwrap().is_empty());
         let top = cluster.until(0, |_| all()).await.height;
         let heights = (1..=top.get()).map(Height::new);
         let ordered: Vec<_> = heights.flat_map(|height| state.batches(height).unwrap()).collect();
@@ -78,7 +78,7 @@ fn decided_items_that_are_handed_in_again_are_known_and_come_into_no_block() {
             ids.push(door.submit(CLIENT, ItemKind::Event, event.clone()).await.unwrap().id);
         }
         let state = cluster.node(0).door().state.clone();
-        cluster.until(0, |_| ids.iter().all(|id| !state.places_of(id).unwrap().is_empty())).await;
+        cluster.until(0, |_| ids.iter().all(|id| !state.positions_of(id).unwrap().is_empty())).await;
         drop(state);
         // After a start a mempool remembers no decided item, like one that has seen 65,536 others since.
         cluster.stop_node(0);
@@ -89,8 +89,8 @@ fn decided_items_that_are_handed_in_again_are_known_and_come_into_no_block() {
         }
         assert_eq!(cluster.govern(action()).await, governed);
         let other = cluster.submit(0, 51).await;
-        cluster.until(0, |_| !door.state.places_of(&other).unwrap().is_empty()).await;
-        assert!(ids.iter().all(|id| door.state.places_of(id).unwrap().len() == 1), "no copy was decided");
+        cluster.until(0, |_| !door.state.positions_of(&other).unwrap().is_empty()).await;
+        assert!(ids.iter().all(|id| door.state.positions_of(id).unwrap().len() == 1), "no copy was decided");
         let another = cluster.event(1);
         assert_ne!(another, events[0]);
         let refused = door.submit(stranger, ItemKind::Event, another).await.unwrap_err();
@@ -109,7 +109,7 @@ fn one_that_was_away_comes_back_and_catches_up() {
         }
         let id = cluster.submit(1, 21).await;
         let state = cluster.node(1).door().state.clone();
-        let goal = cluster.until(1, |_| !state.places_of(&id).unwrap().is_empty()).await;
+        let goal = cluster.until(1, |_| !state.positions_of(&id).unwrap().is_empty()).await;
         cluster.start_node(3);
         cluster.until(3, |certified| certified.height >= goal.height).await;
         let result = |index: usize| cluster.node(index).door().state.decision(goal.height).unwrap();
@@ -130,7 +130,7 @@ fn what_a_node_took_in_alone_is_decided_after_its_restart() {
         cluster.cut(0, false);
         cluster.start_node(0);
         let state = cluster.node(1).door().state.clone();
-        cluster.until(1, |_| !state.places_of(&id).unwrap().is_empty()).await;
+        cluster.until(1, |_| !state.positions_of(&id).unwrap().is_empty()).await;
     });
 }
 

@@ -32,8 +32,8 @@ use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use crate::api::PeerList;
-use crate::api::crowd::Crowd;
-use crate::api::http::by_address;
+use crate::api::http::check_host_header;
+use crate::api::limiter::ConnectionLimiter;
 use crate::audit::Refusals;
 use crate::setup::SetupError;
 
@@ -64,11 +64,11 @@ pub async fn serve(
 ) {
     let mut router = answers::router(registry, status, peers);
     if listener.local_addr().is_ok_and(|address| address.ip().is_loopback()) {
-        router = router.layer(from_fn_with_state(("admin.listen", refusals), by_address));
+        router = router.layer(from_fn_with_state(("admin.listen", refusals), check_host_header));
     }
     let service = TowerToHyperService::new(router);
     let answering = async {
-        let (mut links, mut pause) = (Crowd::new(LINKS_MAX), interval(PAUSE));
+        let (mut links, mut pause) = (ConnectionLimiter::new(LINKS_MAX), interval(PAUSE));
         pause.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let Ok((link, from)) = listener.accept().await else {
@@ -77,7 +77,7 @@ pub async fn serve(
             };
             let served = Builder::new().serve_connection(TokioIo::new(link), service.clone());
             // However it ends: who asks has his answer, or asks again.
-            links.take(from.ip(), async move { drop(timeout(LINK, served).await) });
+            links.spawn(from.ip(), async move { drop(timeout(LINK, served).await) });
         }
     };
     tokio::select! {

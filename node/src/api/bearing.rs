@@ -7,7 +7,7 @@ use cybermesh_executor::rows::keys;
 use cybermesh_executor::subject::{Kind, Subject};
 
 /// The ranges of keys in which these rules stand, those of the narrowest subject first.
-pub(crate) fn bearing(subject: &Subject) -> Vec<(Vec<u8>, Vec<u8>)> {
+pub(crate) fn matching_rules(subject: &Subject) -> Vec<(Vec<u8>, Vec<u8>)> {
     covering(subject).iter().map(rules_of).collect()
 }
 

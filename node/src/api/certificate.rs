@@ -11,7 +11,7 @@ pub(crate) struct Certificate {
     /// Host names and addresses.
     pub(crate) names: Vec<String>,
     /// When it ends, in ms since 1970.
-    pub(crate) end_ms: u64,
+    pub(crate) expires_ms: u64,
 }
 
 impl Certificate {
@@ -22,7 +22,7 @@ impl Certificate {
         let names = certificate.subject_alternative_name().map_err(|cause| cause.to_string())?;
         let names = names.iter().flat_map(|names| &names.value.general_names).filter_map(host).collect();
         let end_s = u64::try_from(certificate.validity().not_after.timestamp()).unwrap_or_default();
-        Ok(Self { names, end_ms: end_s.saturating_mul(1000) })
+        Ok(Self { names, expires_ms: end_s.saturating_mul(1000) })
     }
 }
 

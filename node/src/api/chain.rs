@@ -11,7 +11,7 @@ use tonic::Status;
 use super::budget::Charge;
 use super::pb;
 use super::proven::{item_bytes, steps};
-use super::reads::{AsOf, Cost, Reads, Trouble};
+use super::reads::{CertifiedView, Cost, ReadError, Reads};
 
 /// 100 items of a block in an answer.
 const ITEMS_MAX: usize = 100;
@@ -20,8 +20,8 @@ const ANSWER_BYTES: usize = 2 * 1024 * 1024;
 /// 1,000 decisions in a message: 600 KB.
 const DECISIONS_MAX: u64 = 1000;
 
-impl AsOf {
-    pub(super) fn status(&self) -> Result<pb::StatusReply, Trouble> {
+impl CertifiedView {
+    pub(super) fn status(&self) -> Result<pb::StatusReply, ReadError> {
         let height = self.certified.height;
         let newest = if height == Height::ZERO { None } else { Some(self.proven(height)?) };
         Ok(pb::StatusReply { newest, ..self.own_word() })
@@ -29,7 +29,7 @@ impl AsOf {
 
     /// What the node says of itself.
     pub(super) fn own_word(&self) -> pb::StatusReply {
-        let status = self.door.status.borrow().clone();
+        let status = self.engine.status.borrow().clone();
         let (standing, reason) = match status.standing {
             Standing::Ready => (pb::Standing::Ready, String::new()),
             Standing::Waiting(why) => (pb::Standing::Waiting, why),
@@ -37,7 +37,7 @@ impl AsOf {
         };
         pb::StatusReply {
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            chain: self.door.genesis.chain().0.as_bytes().to_vec(),
+            chain: self.engine.genesis.chain().0.as_bytes().to_vec(),
             standing: standing.into(),
             reason,
             epoch: status.epoch.get(),
@@ -47,12 +47,12 @@ impl AsOf {
             newest: None,
             waiting: status.waiting,
             linked: status.linked.iter().map(|key| key.to_vec()).collect(),
-            oldest_state: self.door.state.oldest().get(),
-            oldest_items: self.door.state.oldest_journal().get(),
+            oldest_state: self.engine.state.oldest().get(),
+            oldest_items: self.engine.state.oldest_journal().get(),
         }
     }
 
-    pub(super) fn handovers(&self, request: &pb::HandoversRequest) -> Result<pb::HandoversReply, Trouble> {
+    pub(super) fn handovers(&self, request: &pb::HandoversRequest) -> Result<pb::HandoversReply, ReadError> {
         let (mut handovers, mut bytes, mut epoch) = (Vec::new(), 0_usize, Epoch::new(request.from_epoch));
         while bytes < ANSWER_BYTES
             && let Some(handover) = self.handover(epoch)?
@@ -64,16 +64,16 @@ impl AsOf {
         Ok(pb::HandoversReply { handovers })
     }
 
-    pub(super) fn block(&self, request: &pb::BlockRequest) -> Result<pb::BlockReply, Trouble> {
+    pub(super) fn block(&self, request: &pb::BlockRequest) -> Result<pb::BlockReply, ReadError> {
         let height = self.height(request.height)?;
-        let (decision, _) = self.grounds(height)?;
-        let block = self.door.payload.block(&decision.block)?.unwrap_or_default();
+        let (decision, _) = self.decision_with_proof(height)?;
+        let block = self.engine.payload.block(&decision.block)?.unwrap_or_default();
         let wanted = (request.items as usize).min(ITEMS_MAX);
         let items = if wanted == 0 { Vec::new() } else { self.items(height, request.from_item, wanted)? };
         Ok(pb::BlockReply { decision: Some(self.proven(height)?), block, items })
     }
 
-    fn items(&self, height: Height, from: u32, wanted: usize) -> Result<Vec<pb::ProvenItem>, Trouble> {
+    fn items(&self, height: Height, from: u32, wanted: usize) -> Result<Vec<pb::ProvenItem>, ReadError> {
         let leaves = self.leaves(height)?;
         let tree = TxLeaf::tree(&leaves);
         let (mut items, mut bytes) = (Vec::new(), 0_usize);
@@ -89,12 +89,12 @@ impl AsOf {
     }
 
     /// Decisions from a height on: to the end of its epoch, to the newest certified one, or as many as fit.
-    fn decisions(&self, from: Height) -> Result<(pb::DecisionsReply, Height), Trouble> {
+    fn decisions(&self, from: Height) -> Result<(pb::DecisionsReply, Height), ReadError> {
         let last = from.get().saturating_add(DECISIONS_MAX - 1).min(self.certified.height.get());
         let mut reply = pb::DecisionsReply::default();
         let mut next = from;
         while next.get() <= last {
-            let Some(decision) = self.door.state.decision(next)? else { break };
+            let Some(decision) = self.engine.state.decision(next)? else { break };
             reply.decisions.push(encode_canonical(&decision));
             next = next.next();
             if decision.ends_epoch() {
@@ -103,7 +103,7 @@ impl AsOf {
             }
         }
         let end = Height::new(next.get().saturating_sub(1));
-        let certificate = self.door.payload.certificate_from(end)?.filter(|(height, _)| *height == end);
+        let certificate = self.engine.payload.certificate_from(end)?.filter(|(height, _)| *height == end);
         reply.certificate = certificate.map(|(_, bytes)| bytes).unwrap_or_default();
         Ok((reply, next))
     }
@@ -117,7 +117,7 @@ pub(super) async fn follow(
     mut unread: Charge,
     mut ending: watch::Receiver<bool>,
 ) {
-    let mut certified = reads.door.certified.clone();
+    let mut certified = reads.engine.certified.clone();
     let mut next = match Height::new(from) {
         Height::ZERO => certified.borrow().height.next(),
         height => height,

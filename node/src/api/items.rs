@@ -26,28 +26,31 @@ pub(super) async fn submit(
         Some(Item::Event(bytes)) => (ItemKind::Event, bytes),
         Some(Item::Governance(bytes)) => (ItemKind::Governance, bytes),
         Some(Item::Redrive(bytes)) => (ItemKind::Redrive, bytes),
-        None => return Err(status::of(&Refusal::new(Code::ApiArgument, "nothing was handed in"))),
+        None => return Err(status::from_refusal(&Refusal::new(Code::ApiArgument, "nothing was handed in"))),
     };
-    let received = reads.door.submit(client, kind, bytes).await.map_err(|refusal| status::of(&refusal))?;
+    let received =
+        reads.engine.submit(client, kind, bytes).await.map_err(|refusal| status::from_refusal(&refusal))?;
     Ok(pb::SubmitReply { id: received.id.0.as_bytes().to_vec(), known: received.known })
 }
 
 /// Looks an item up, again after each certified decision until it is final or the time is over.
 pub(super) async fn find(reads: &Reads, request: &pb::ItemRequest) -> Result<pb::ItemReply, Status> {
     let id = Digest::from_slice(&request.id).map(ItemId);
-    let id = id.ok_or_else(|| status::of(&Refusal::new(Code::ApiArgument, "id: 32 bytes are needed")))?;
+    let id =
+        id.ok_or_else(|| status::from_refusal(&Refusal::new(Code::ApiArgument, "id: 32 bytes are needed")))?;
     let wait = Duration::from_millis(request.wait_ms.min(WAIT_MS_MAX).into());
     let until = Instant::now() + wait;
-    let (mut certified, mut left) = (reads.door.certified.clone(), reads.door.left());
+    let (mut certified, mut left) = (reads.engine.certified.clone(), reads.engine.left());
     loop {
         certified.borrow_and_update();
-        let found = reads.run(Cost::Rows, move |as_of| Ok((as_of.ended(&id)?, as_of.certified.height)));
+        let found =
+            reads.run(Cost::Rows, move |as_of| Ok((as_of.certified_outcome(&id)?, as_of.certified.height)));
         let (found, newest) = found.await?;
         let over = found.is_some_and(|(_, outcome)| is_final(outcome)) || Instant::now() >= until;
         if !over {
             tokio::select! {
                 changed = timeout_at(until, certified.changed()) => if matches!(changed, Ok(Ok(()))) { continue },
-                why = gone(&mut left, id) => return Err(status::of(&why)),
+                why = gone(&mut left, id) => return Err(status::from_refusal(&why)),
             }
         }
         let mut reply = pb::ItemReply { certified: newest.get(), ended: None };

@@ -97,7 +97,7 @@ fn open(listen: SocketAddr) -> io::Result<TcpListener> {
 impl Listener {
     /// Whoever is refused is counted there.
     #[must_use]
-    pub fn telling(self, refusals: &Refusals) -> Self {
+    pub fn with_refusals(self, refusals: &Refusals) -> Self {
         Self { refusals: refusals.clone(), ..self }
     }
 

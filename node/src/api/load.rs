@@ -19,7 +19,7 @@ use tokio::sync::{broadcast, mpsc, watch};
 use tonic::{Status, Streaming};
 
 use super::budget::Account;
-use super::reads::{AsOf, Cost, Reads, Trouble};
+use super::reads::{CertifiedView, Cost, ReadError, Reads};
 use super::{pb, status};
 
 /// 32,768 events of one call under way: a second and a half at 20,000 a second.
@@ -65,8 +65,8 @@ pub(super) async fn run(
     answers: mpsc::Sender<Result<pb::LoadReply, Status>>,
     mut ending: watch::Receiver<bool>,
 ) {
-    let (mut status, mut certified) = (reads.door.status.clone(), reads.door.certified.clone());
-    let mut left = reads.door.left();
+    let (mut status, mut certified) = (reads.engine.status.clone(), reads.engine.certified.clone());
+    let mut left = reads.engine.left();
     let (mut handing_in, mut load) = (FuturesUnordered::new(), Load::default());
     let mut charge = account.charge(0);
     while !load.is_done() {
@@ -76,7 +76,7 @@ pub(super) async fn run(
             biased;
             () = answers.closed() => return,
             () = ended(&mut ending) => {
-                Err(status::of(&Refusal::new(Code::NodeStopping, "send what has no outcome to another node")))
+                Err(status::from_refusal(&Refusal::new(Code::NodeStopping, "send what has no outcome to another node")))
             }
             Some(first) = handing_in.next(), if !handing_in.is_empty() => {
                 let ready = std::iter::from_fn(|| handing_in.next().now_or_never().flatten());
@@ -99,18 +99,18 @@ pub(super) async fn run(
             Ok(()) = certified.changed() => Ok(pb::LoadReply::default()),
             // Other calls may fill this client's queue or the budget: while they do, an answer to this call is a reason to look again.
             request = requests.message(), if load.has_room()
-                && (load.handed_in == 0 || (reads.door.has_room(account.client) && account.can_spare(0)))
+                && (load.handed_in == 0 || (reads.engine.has_room(account.client) && account.can_spare(0)))
             => match request {
                 Ok(Some(request)) if request.events.len() > EVENTS_MAX => {
                     let note = format!("events: at most {EVENTS_MAX} in a message");
-                    Err(status::of(&Refusal::new(Code::ApiArgument, note)))
+                    Err(status::from_refusal(&Refusal::new(Code::ApiArgument, note)))
                 }
                 Ok(Some(request)) => {
                     for event in request.events {
                         let bytes = event.len().saturating_add(SUBMISSION_BYTES);
                         let number = load.number(bytes);
                         // From here on the event is in the queue, whether this call goes on or not.
-                        let answered = reads.door.hand_in(account.client, ItemKind::Event, event);
+                        let answered = reads.engine.hand_in(account.client, ItemKind::Event, event);
                         handing_in.push(async move {
                             let received = match answered {
                                 Ok(answered) => cybermesh_engine::answer(answered).await,
@@ -215,14 +215,14 @@ fn refused(number: u64, Refusal { code, note }: Refusal) -> pb::Refused {
     pb::Refused { number, code: code.number().into(), note: note.into_owned() }
 }
 
-impl AsOf {
+impl CertifiedView {
     /// Those of these items that have a final outcome, whether it is certified or not, by height.
-    fn ended_of(&self, waiting: &[(u64, ItemId)]) -> Result<Vec<pb::Applied>, Trouble> {
-        let (state, mut blocks, mut ended) = (&self.door.state, BTreeMap::new(), BTreeMap::new());
+    fn ended_of(&self, waiting: &[(u64, ItemId)]) -> Result<Vec<pb::Applied>, ReadError> {
+        let (state, mut blocks, mut ended) = (&self.engine.state, BTreeMap::new(), BTreeMap::new());
         // The journal has a block a moment before its height is the newest.
         let newest = state.newest().height;
         for (number, id) in waiting {
-            let places = state.places_of(id)?;
+            let places = state.positions_of(id)?;
             let Some(place) = places.into_iter().find(|place| place.height <= newest) else { continue };
             let items = match blocks.entry(place.height) {
                 Entry::Occupied(known) => known.into_mut(),

@@ -5,7 +5,7 @@ use cybermesh_executor::subject::Subject;
 use cybermesh_proto::{Digest, Epoch, Kid};
 
 /// A row that can be asked for by name.
-pub(crate) enum Named {
+pub(crate) enum RowName {
     /// `ip 10.0.0.5`: the score of a subject.
     Subject(Subject),
     /// `key KID`: who holds a key, and what it may do.
@@ -20,9 +20,9 @@ pub(crate) enum Named {
     Parameters,
 }
 
-impl Named {
+impl RowName {
     /// The row of a name, if it is one.
-    pub(crate) fn read(kind: &str, value: &str) -> Option<Self> {
+    pub(crate) fn parse(kind: &str, value: &str) -> Option<Self> {
         let kid = || Digest::from_hex(value).map(Kid);
         match kind {
             "key" => kid().map(Self::Key),

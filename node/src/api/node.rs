@@ -35,12 +35,12 @@ impl pb::node_server::Node for Service {
     type LoadStream = Answers<pb::LoadReply>;
 
     async fn status(&self, _: Request<pb::StatusRequest>) -> Answer<pb::StatusReply> {
-        let halted = matches!(self.reads.door.status.borrow().standing, Standing::Halted(_));
+        let halted = matches!(self.reads.engine.status.borrow().standing, Standing::Halted(_));
         // A node that has halted says so, and reads nothing for it.
         let status = if halted {
             self.reads.halted()
         } else {
-            self.reads.run(Cost::Rows, super::reads::AsOf::status).await?
+            self.reads.run(Cost::Rows, super::reads::CertifiedView::status).await?
         };
         Ok(Response::new(status))
     }

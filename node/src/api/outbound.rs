@@ -9,7 +9,7 @@ use cybermesh_proto::receipt::TxLeaf;
 use prost::Message as _;
 
 use super::proven::{gone, steps};
-use super::reads::{AsOf, Trouble};
+use super::reads::{CertifiedView, ReadError};
 
 /// A record as it leaves.
 pub(crate) struct Outbound {
@@ -23,9 +23,9 @@ pub(crate) struct Outbound {
     pub(super) item: Option<u32>,
 }
 
-impl AsOf {
+impl CertifiedView {
     /// The records that a height sends out, in their order.
-    pub(crate) fn outbound(&self, height: Height, decided_at_ms: u64) -> Result<Vec<Outbound>, Trouble> {
+    pub(crate) fn outbound(&self, height: Height, decided_at_ms: u64) -> Result<Vec<Outbound>, ReadError> {
         Ok(self.outbound_with_items(height, decided_at_ms)?.0)
     }
 
@@ -34,8 +34,8 @@ impl AsOf {
         &self,
         height: Height,
         decided_at_ms: u64,
-    ) -> Result<(Vec<Outbound>, Vec<TxLeaf>), Trouble> {
-        let state = &self.door.state;
+    ) -> Result<(Vec<Outbound>, Vec<TxLeaf>), ReadError> {
+        let state = &self.engine.state;
         let leaves = state.outbox(height)?;
         let hashes: Vec<_> = leaves.iter().map(|leaf| leaf.row.leaf_hash).collect();
         let tree = BlockTree::of_hashes(&hashes);
@@ -50,7 +50,7 @@ impl AsOf {
                 let made = leaf_of_item(row.topic, &leaf.item, leaf.outcome, decided_at_ms);
                 let (key, value) = made.ok_or_else(lost)?;
                 let (topic, partition, seq) = (name(row.topic).into(), row.partition, row.seq);
-                Ok::<_, Trouble>(Leaf { topic, partition, seq, key, value }.encode_to_vec())
+                Ok::<_, ReadError>(Leaf { topic, partition, seq, key, value }.encode_to_vec())
             };
             let lost = || gone(format!("outbound leaf {index} of height {height}"));
             let leaf = Leaf::decode(state.outbox_bytes(stored, make)?.as_slice()).map_err(|_| lost())?;

@@ -8,15 +8,15 @@ use cybermesh_proto::limits::HANDOVERS_MAX;
 use cybermesh_proto::receipt::{Grounds, HistoryProof, Receipt, TxLeaf};
 use cybermesh_proto::wire::{Blob, List, Wire, decode_canonical, encode_canonical};
 use cybermesh_proto::{Digest, Epoch, Height, ItemId};
-use cybermesh_state::{Place, StateError};
+use cybermesh_state::{ItemPosition, StateError};
 
 use super::pb;
-use super::reads::{AsOf, Trouble};
+use super::reads::{CertifiedView, ReadError};
 
-impl AsOf {
+impl CertifiedView {
     /// The decision of a height, as a message.
-    pub(super) fn proven(&self, height: Height) -> Result<pb::Proven, Trouble> {
-        let (decision, grounds) = self.grounds(height)?;
+    pub(super) fn proven(&self, height: Height) -> Result<pb::Proven, ReadError> {
+        let (decision, grounds) = self.decision_with_proof(height)?;
         let decision = encode_canonical(&decision);
         Ok(match grounds {
             Grounds::Certificate(certificate) => {
@@ -33,7 +33,7 @@ impl AsOf {
     }
 
     /// The decision of a certified height, and why it is to be believed.
-    pub(crate) fn grounds(&self, height: Height) -> Result<(Decision, Grounds), Trouble> {
+    pub(crate) fn decision_with_proof(&self, height: Height) -> Result<(Decision, Grounds), ReadError> {
         let decision = self.decision(height)?;
         let newest = if height == self.certified.height {
             None
@@ -47,16 +47,16 @@ impl AsOf {
         {
             return Ok((decision, Grounds::Certificate(certificate)));
         }
-        self.grounds_by_newest(height)
+        self.decision_proven_by_newest(height)
     }
 
     /// The same, resting on the newest certified decision, which is another one.
-    fn grounds_by_newest(&self, height: Height) -> Result<(Decision, Grounds), Trouble> {
+    fn decision_proven_by_newest(&self, height: Height) -> Result<(Decision, Grounds), ReadError> {
         let (decision, above) = (self.decision(height)?, self.certified.height);
         let newer = self.decision(above)?;
         let missing = |what: &str| gone(format!("{what} of height {above}"));
         let certificate = self.certificate(above)?.ok_or_else(|| missing("the certificate"))?;
-        let path = self.door.state.history(height, above)?.and_then(List::new);
+        let path = self.engine.state.history_path(height, above)?.and_then(List::new);
         let path = path.ok_or_else(|| missing("the history"))?;
         let proof = HistoryProof { decision: newer, certificate, path };
         Ok((decision, Grounds::History(Box::new(proof))))
@@ -64,9 +64,12 @@ impl AsOf {
 
     /// The same for whoever follows the chain from epoch to epoch, and does not know the next validators yet: an epoch that is over
     /// rests on its own last decision.
-    pub(crate) fn grounds_of_its_time(&self, height: Height) -> Result<(Decision, Grounds), Trouble> {
+    pub(crate) fn decision_proven_within_epoch(
+        &self,
+        height: Height,
+    ) -> Result<(Decision, Grounds), ReadError> {
         let decision = self.decision(height)?;
-        let Some(handover) = self.handover(decision.epoch)? else { return self.grounds(height) };
+        let Some(handover) = self.handover(decision.epoch)? else { return self.decision_with_proof(height) };
         if let Some(certificate) = self.certificate(height)? {
             return Ok((decision, Grounds::Certificate(certificate)));
         }
@@ -74,46 +77,46 @@ impl AsOf {
         if height == last.height {
             return Ok((decision, Grounds::Certificate(certificate)));
         }
-        let path = self.door.state.history(height, last.height)?.and_then(List::new);
+        let path = self.engine.state.history_path(height, last.height)?.and_then(List::new);
         let path = path.ok_or_else(|| gone(format!("the history of height {height}")))?;
         let proof = HistoryProof { decision: last, certificate, path };
         Ok((decision, Grounds::History(Box::new(proof))))
     }
 
-    fn decision(&self, height: Height) -> Result<Decision, Trouble> {
-        self.door.state.decision(height)?.ok_or_else(|| gone(format!("the decision of height {height}")))
+    fn decision(&self, height: Height) -> Result<Decision, ReadError> {
+        self.engine.state.decision(height)?.ok_or_else(|| gone(format!("the decision of height {height}")))
     }
 
     /// The certificate of exactly this height.
-    fn certificate(&self, height: Height) -> Result<Option<DecisionCertificate>, Trouble> {
-        let found = self.door.payload.certificate_from(height)?.filter(|(at, _)| *at == height);
+    fn certificate(&self, height: Height) -> Result<Option<DecisionCertificate>, ReadError> {
+        let found = self.engine.payload.certificate_from(height)?.filter(|(at, _)| *at == height);
         found.map(|(_, bytes)| stored(&bytes)).transpose()
     }
 
     /// The handover out of an epoch, as it is kept.
-    pub(crate) fn handover(&self, epoch: Epoch) -> Result<Option<Vec<u8>>, Trouble> {
-        Ok(self.door.payload.handover(epoch)?)
+    pub(crate) fn handover(&self, epoch: Epoch) -> Result<Option<Vec<u8>>, ReadError> {
+        Ok(self.engine.payload.handover(epoch)?)
     }
 
     /// Where an item ended, and with which code: its first final outcome, or the newest one that is its author's.
-    pub(crate) fn ended(&self, id: &ItemId) -> Result<Option<(Place, u16)>, Trouble> {
-        let places = self.door.state.places_of(id)?;
+    pub(crate) fn certified_outcome(&self, id: &ItemId) -> Result<Option<(ItemPosition, u16)>, ReadError> {
+        let places = self.engine.state.positions_of(id)?;
         let Some(place) = places.into_iter().find(|place| place.height <= self.certified.height) else {
             return Ok(None);
         };
-        let item = self.door.state.item(place.height, place.index)?;
+        let item = self.engine.state.item(place.height, place.index)?;
         let item = item.ok_or_else(|| gone(format!("item {id}")))?;
         Ok(Some((place, item.outcome)))
     }
 
     /// The receipt of the item at a place; `by_newest`: resting on a newer decision, if there is one.
-    pub(super) fn receipt(&self, place: Place, by_newest: bool) -> Result<Vec<u8>, Trouble> {
-        let proof = self.door.state.tx_proof(place.height, place.index, |batch| self.load(&batch.id))?;
+    pub(super) fn receipt(&self, place: ItemPosition, by_newest: bool) -> Result<Vec<u8>, ReadError> {
+        let proof = self.engine.state.tx_proof(place.height, place.index, |batch| self.load(&batch.id))?;
         let proof = proof.ok_or_else(|| gone(format!("item {} of height {}", place.index, place.height)))?;
         let (decision, grounds) = if by_newest && place.height < self.certified.height {
-            self.grounds_by_newest(place.height)?
+            self.decision_proven_by_newest(place.height)?
         } else {
-            self.grounds(place.height)?
+            self.decision_with_proof(place.height)?
         };
         let top = match &grounds {
             Grounds::Certificate(_) => decision.epoch,
@@ -131,35 +134,35 @@ impl AsOf {
         Ok(encode_canonical(&receipt))
     }
 
-    fn handovers_below(&self, epoch: Epoch) -> Result<List<Handover, HANDOVERS_MAX>, Trouble> {
+    fn handovers_below(&self, epoch: Epoch) -> Result<List<Handover, HANDOVERS_MAX>, ReadError> {
         let missing = |epoch| gone(format!("the handover out of epoch {epoch}"));
         let one = |number| {
             let epoch = Epoch::new(number);
             stored(&self.handover(epoch)?.ok_or_else(|| missing(epoch))?)
         };
-        let all = (0..epoch.get()).map(one).collect::<Result<Vec<_>, Trouble>>()?;
+        let all = (0..epoch.get()).map(one).collect::<Result<Vec<_>, ReadError>>()?;
         List::new(all).ok_or_else(|| gone("a receipt over so many epochs"))
     }
 
     /// The items of a block with their outcomes.
-    pub(crate) fn leaves(&self, height: Height) -> Result<Vec<TxLeaf>, Trouble> {
-        Ok(self.door.state.tx_leaves(height, |batch| self.load(&batch.id))?)
+    pub(crate) fn leaves(&self, height: Height) -> Result<Vec<TxLeaf>, ReadError> {
+        Ok(self.engine.state.tx_leaves(height, |batch| self.load(&batch.id))?)
     }
 
     /// The bytes of a batch; payload may be dropped before the journal that names it.
     fn load(&self, id: &cybermesh_proto::BatchId) -> Result<Option<Vec<u8>>, StateError> {
-        let found = self.door.payload.batch(id)?;
+        let found = self.engine.payload.batch(id)?;
         found
             .map(Some)
-            .ok_or_else(|| StateError::Missing { store: "payload store", place: format!("batch {id}") })
+            .ok_or_else(|| StateError::Missing { store: "payload store", location: format!("batch {id}") })
     }
 }
 
 /// What this node wrote itself is readable, or the store is damaged.
-pub(super) fn stored<T: Wire>(bytes: &[u8]) -> Result<T, Trouble> {
+pub(super) fn stored<T: Wire>(bytes: &[u8]) -> Result<T, ReadError> {
     decode_canonical(bytes).map_err(|refusal| {
         let (expected, found) = ("readable".to_owned(), refusal.to_string());
-        Trouble::State(StateError::Differs { what: T::NAME, expected, found })
+        ReadError::State(StateError::Mismatch { what: T::NAME, expected, found })
     })
 }
 
@@ -168,8 +171,8 @@ pub(super) fn steps(path: &[Digest]) -> Vec<Vec<u8>> {
     path.iter().map(|step| step.as_bytes().to_vec()).collect()
 }
 
-pub(super) fn gone(what: impl Into<String>) -> Trouble {
-    Trouble::State(StateError::Missing { store: "this node", place: what.into() })
+pub(super) fn gone(what: impl Into<String>) -> ReadError {
+    ReadError::State(StateError::Missing { store: "this node", location: what.into() })
 }
 
 /// Items of any kind, for messages that hold one.

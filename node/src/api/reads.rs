@@ -26,7 +26,7 @@ pub(super) enum Cost {
 
 /// Why a read gave no answer.
 #[derive(Debug)]
-pub(crate) enum Trouble {
+pub(crate) enum ReadError {
     /// The store could not.
     State(StateError),
     /// It was asked for something that there is not.
@@ -35,7 +35,7 @@ pub(crate) enum Trouble {
 
 /// The way to the stores.
 pub(super) struct Reads {
-    pub(super) door: Door,
+    pub(super) engine: Door,
     /// The canonical bytes of the genesis.
     pub(super) genesis: Arc<[u8]>,
     rows: Arc<Semaphore>,
@@ -45,36 +45,36 @@ pub(super) struct Reads {
 }
 
 /// The stores, as of the newest certified height when the read began.
-pub(crate) struct AsOf {
-    pub(crate) door: Door,
+pub(crate) struct CertifiedView {
+    pub(crate) engine: Door,
     pub(super) genesis: Arc<[u8]>,
     pub(crate) certified: Certified,
 }
 
 impl Reads {
-    pub(super) fn new(door: Door, broken: watch::Sender<Option<StateError>>) -> Self {
-        let genesis = cybermesh_proto::wire::encode_canonical(door.genesis.genesis()).into();
+    pub(super) fn new(engine: Door, broken: watch::Sender<Option<StateError>>) -> Self {
+        let genesis = cybermesh_proto::wire::encode_canonical(engine.genesis.genesis()).into();
         let (rows, trees) = (Arc::new(Semaphore::new(READS_MAX)), Arc::new(Semaphore::new(TREES_MAX)));
-        Self { door, genesis, rows, trees, broken }
+        Self { engine, genesis, rows, trees, broken }
     }
 
     /// Runs a read on a thread that may wait for the disk. Dropping the future gives up the answer, not the read.
     pub(super) async fn run<T: Send + 'static>(
         &self,
         cost: Cost,
-        read: impl FnOnce(&AsOf) -> Result<T, Trouble> + Send + 'static,
+        read: impl FnOnce(&CertifiedView) -> Result<T, ReadError> + Send + 'static,
     ) -> Result<T, Status> {
         let room = match cost {
             Cost::Rows => &self.rows,
             Cost::Block => &self.trees,
         };
         let place = Arc::clone(room).acquire_owned().await.map_err(|_| stopping())?;
-        if let Standing::Halted(why) = &self.door.status.borrow().standing {
-            return Err(status::of(&Refusal::new(Code::NodeHalted, why.clone())));
+        if let Standing::Halted(why) = &self.engine.status.borrow().standing {
+            return Err(status::from_refusal(&Refusal::new(Code::NodeHalted, why.clone())));
         }
-        let (door, genesis) = (self.door.clone(), Arc::clone(&self.genesis));
-        let certified = *door.certified.borrow();
-        let as_of = AsOf { door, genesis, certified };
+        let (engine, genesis) = (self.engine.clone(), Arc::clone(&self.genesis));
+        let certified = *engine.certified.borrow();
+        let as_of = CertifiedView { engine, genesis, certified };
         let done = tokio::task::spawn_blocking(move || {
             let _place = place;
             read(&as_of)
@@ -84,16 +84,16 @@ impl Reads {
 
     /// The status of a node that has halted; nothing is read for it.
     pub(super) fn halted(&self) -> super::pb::StatusReply {
-        let (door, genesis) = (self.door.clone(), Arc::clone(&self.genesis));
-        let certified = *door.certified.borrow();
-        AsOf { door, genesis, certified }.own_word()
+        let (engine, genesis) = (self.engine.clone(), Arc::clone(&self.genesis));
+        let certified = *engine.certified.borrow();
+        CertifiedView { engine, genesis, certified }.own_word()
     }
 
     /// What was changed behind the store's back ends the node; everything else is the asker's affair.
-    fn judge(&self, trouble: Trouble) -> Status {
+    fn judge(&self, trouble: ReadError) -> Status {
         let refusal = match trouble {
-            Trouble::Refused(refusal) => refusal,
-            Trouble::State(error) => match &error {
+            ReadError::Refused(refusal) => refusal,
+            ReadError::State(error) => match &error {
                 StateError::Pruned { .. } | StateError::Missing { .. } => {
                     Refusal::new(Code::ApiPruned, error.to_string())
                 }
@@ -102,7 +102,7 @@ impl Reads {
                 StateError::Poisoned { .. }
                 | StateError::Disk { .. }
                 | StateError::Damaged { .. }
-                | StateError::Differs { .. }
+                | StateError::Mismatch { .. }
                 | StateError::Tree(_) => {
                     let refusal = Refusal::new(Code::NodeHalted, "a store is damaged");
                     self.broken.send_if_modified(|broken| {
@@ -114,19 +114,19 @@ impl Reads {
                 }
             },
         };
-        status::of(&refusal)
+        status::from_refusal(&refusal)
     }
 }
 
-impl AsOf {
+impl CertifiedView {
     /// For other parts of this process, which make no receipts.
-    pub(crate) fn now(door: &Door) -> Self {
-        let certified = *door.certified.borrow();
-        Self { door: door.clone(), genesis: Arc::default(), certified }
+    pub(crate) fn now(engine: &Door) -> Self {
+        let certified = *engine.certified.borrow();
+        Self { engine: engine.clone(), genesis: Arc::default(), certified }
     }
 
     /// The height that is asked for: the newest certified one for 0, none that is not certified.
-    pub(super) fn height(&self, asked: u64) -> Result<Height, Trouble> {
+    pub(super) fn height(&self, asked: u64) -> Result<Height, ReadError> {
         let newest = self.certified.height;
         if newest == Height::ZERO {
             return Err(Refusal::new(Code::NodeNotReady, "no decision is certified yet").into());
@@ -142,24 +142,24 @@ impl AsOf {
     }
 }
 
-impl From<StateError> for Trouble {
+impl From<StateError> for ReadError {
     fn from(error: StateError) -> Self {
         Self::State(error)
     }
 }
 
-impl From<Refusal> for Trouble {
+impl From<Refusal> for ReadError {
     fn from(refusal: Refusal) -> Self {
         Self::Refused(refusal)
     }
 }
 
-impl From<cybermesh_executor::view::ViewError> for Trouble {
+impl From<cybermesh_executor::view::ViewError> for ReadError {
     fn from(error: cybermesh_executor::view::ViewError) -> Self {
         Self::State(error.into())
     }
 }
 
 fn stopping() -> Status {
-    status::of(&Refusal::new(Code::NodeStopping, "the node is stopping"))
+    status::from_refusal(&Refusal::new(Code::NodeStopping, "the node is stopping"))
 }

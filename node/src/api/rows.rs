@@ -6,9 +6,9 @@ use cybermesh_proto::limits::STATE_KEY_BYTES_MAX;
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{Code, Height, Refusal};
 
-use super::bearing::bearing;
+use super::bearing::matching_rules;
 use super::pb;
-use super::reads::{AsOf, Trouble};
+use super::reads::{CertifiedView, ReadError};
 
 /// 200 rows in a page: some hundred kilobytes with their proofs.
 const ROWS_MAX: usize = 200;
@@ -28,15 +28,15 @@ impl Page {
     }
 }
 
-impl AsOf {
-    pub(super) fn row(&self, request: &pb::RowRequest) -> Result<pb::RowReply, Trouble> {
+impl CertifiedView {
+    pub(super) fn row(&self, request: &pb::RowRequest) -> Result<pb::RowReply, ReadError> {
         check_key(&request.key, "key")?;
         let height = self.height(request.height)?;
-        let proof = self.door.state.proof(height, &request.key)?;
+        let proof = self.engine.state.proof(height, &request.key)?;
         Ok(pb::RowReply { decision: Some(self.proven(height)?), proof: encode_canonical(&proof) })
     }
 
-    pub(super) fn rows(&self, request: &pb::RowsRequest) -> Result<pb::RowsReply, Trouble> {
+    pub(super) fn rows(&self, request: &pb::RowsRequest) -> Result<pb::RowsReply, ReadError> {
         check_key(&request.from, "from")?;
         check_key(&request.below, "below")?;
         let height = self.height(request.height)?;
@@ -49,12 +49,12 @@ impl AsOf {
         Ok(pb::RowsReply { decision: Some(self.proven(height)?), proofs: page.proofs, next })
     }
 
-    pub(super) fn rules(&self, request: &pb::RulesRequest) -> Result<pb::RowsReply, Trouble> {
+    pub(super) fn rules(&self, request: &pb::RulesRequest) -> Result<pb::RowsReply, ReadError> {
         let note = || Refusal::new(Code::ApiArgument, "kind and value name no subject");
         let subject = Subject::read(&request.kind, &request.value).ok_or_else(note)?;
         let height = self.height(request.height)?;
         let mut page = Page::default();
-        let mut ranges = bearing(&subject);
+        let mut ranges = matching_rules(&subject);
         if !request.from.is_empty() {
             check_key(&request.from, "from")?;
             // The ranges stand in the order of the prefixes, not of their keys.
@@ -83,8 +83,8 @@ impl AsOf {
         (from, below): (&[u8], &[u8]),
         limit: usize,
         page: &mut Page,
-    ) -> Result<Vec<u8>, Trouble> {
-        let state = &self.door.state;
+    ) -> Result<Vec<u8>, ReadError> {
+        let state = &self.engine.state;
         let rows = state.at(height)?;
         // A height may be pruned during the walk: then the store says so, and is not damaged.
         let fault = |cause: ViewError| state.at(height).err().unwrap_or_else(|| cause.into());
@@ -104,7 +104,7 @@ impl AsOf {
     }
 }
 
-fn check_key(key: &[u8], name: &str) -> Result<(), Trouble> {
+fn check_key(key: &[u8], name: &str) -> Result<(), ReadError> {
     if (1..=STATE_KEY_BYTES_MAX).contains(&key.len()) {
         return Ok(());
     }

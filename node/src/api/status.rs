@@ -42,7 +42,7 @@ struct ErrorInfo {
 }
 
 /// The status that says this refusal.
-pub(crate) fn of(refusal: &Refusal) -> Status {
+pub(crate) fn from_refusal(refusal: &Refusal) -> Status {
     let code = refusal.code;
     let metadata = [("number", code.number().to_string()), ("remedy", code.remedy().to_owned())];
     let metadata = metadata.into_iter().map(|(key, value)| (key.to_owned(), value)).collect();
@@ -54,7 +54,7 @@ pub(crate) fn of(refusal: &Refusal) -> Status {
 }
 
 /// The refusal that a status says; none if it is of another origin.
-pub(crate) fn read(status: &Status) -> Option<Refusal> {
+pub(crate) fn to_refusal(status: &Status) -> Option<Refusal> {
     let details = Details::decode(status.details()).ok()?.details;
     let info = details.into_iter().find(|any| any.type_url == ERROR_INFO)?;
     let info = ErrorInfo::decode(info.value.as_slice()).ok()?;
@@ -88,13 +88,13 @@ mod tests {
     fn every_code_comes_back_with_its_note() {
         for code in Code::ALL {
             let refusal = Refusal::new(*code, "because");
-            assert_eq!(read(&of(&refusal)), Some(refusal));
+            assert_eq!(to_refusal(&from_refusal(&refusal)), Some(refusal));
         }
     }
 
     #[test]
     fn a_status_of_another_origin_is_no_refusal() {
-        assert_eq!(read(&Status::unavailable("the connection broke")), None);
-        assert_eq!(read(&Status::with_details(tonic::Code::Ok, "", vec![0xff, 1].into())), None);
+        assert_eq!(to_refusal(&Status::unavailable("the connection broke")), None);
+        assert_eq!(to_refusal(&Status::with_details(tonic::Code::Ok, "", vec![0xff, 1].into())), None);
     }
 }

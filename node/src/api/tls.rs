@@ -37,7 +37,7 @@ pub(crate) const PROTOCOL: &[u8] = b"h2";
 impl TlsSettings {
     /// The three files as `cybermesh` makes them, in one folder: named as Kubernetes names them in a secret.
     #[must_use]
-    pub fn of_folder(folder: &Path) -> Self {
+    pub fn in_directory(folder: &Path) -> Self {
         let file = |name| folder.join(name);
         Self { certificate: file("tls.crt"), key: file("tls.key"), authority: file("ca.crt") }
     }
@@ -45,7 +45,7 @@ impl TlsSettings {
     /// What a node would show, if it can serve by these files.
     pub(crate) fn check(&self) -> Result<Certificate, Refusal> {
         self.server(&[])?;
-        Certificate::read(&self.read()?.chain).map_err(|cause| unfit(&self.certificate, &cause))
+        Certificate::read(&self.read()?.chain).map_err(|cause| invalid_file(&self.certificate, &cause))
     }
 
     /// Reads all three files.
@@ -57,7 +57,7 @@ impl TlsSettings {
         let key = PrivateKeyDer::from_pem_file(&self.key).map_err(|cause| unreadable(&self.key, &cause))?;
         let mut authority = RootCertStore::empty();
         for certificate in certificates(&self.authority)? {
-            authority.add(certificate).map_err(|cause| unfit(&self.authority, &cause))?;
+            authority.add(certificate).map_err(|cause| invalid_file(&self.authority, &cause))?;
         }
         let provider = Arc::new(aws_lc_rs::default_provider());
         Ok(Identity { chain: certificates(&self.certificate)?, key, authority, provider })
@@ -67,12 +67,12 @@ impl TlsSettings {
     pub(super) fn server(&self, protocols: &[&[u8]]) -> Result<ServerConfig, Refusal> {
         let Identity { chain, key, authority, provider } = self.read()?;
         let clients = WebPkiClientVerifier::builder_with_provider(authority.into(), Arc::clone(&provider));
-        let clients = clients.build().map_err(|cause| unfit(&self.authority, &cause))?;
+        let clients = clients.build().map_err(|cause| invalid_file(&self.authority, &cause))?;
         let config = ServerConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS13])
-            .map_err(|cause| unfit(&self.certificate, &cause))?;
+            .map_err(|cause| invalid_file(&self.certificate, &cause))?;
         let config = config.with_client_cert_verifier(clients).with_single_cert(chain, key);
-        let mut config = config.map_err(|cause| unfit(&self.certificate, &cause))?;
+        let mut config = config.map_err(|cause| invalid_file(&self.certificate, &cause))?;
         config.alpn_protocols = protocols.iter().map(|one| one.to_vec()).collect();
         // Who resumes a session shows no certificate again, and would be let in when it has long ended.
         (config.send_tls13_tickets, config.session_storage) = (0, Arc::new(NoServerSessionStorage {}));
@@ -84,6 +84,6 @@ fn unreadable(path: &Path, cause: &pem::Error) -> Refusal {
     Refusal::new(Code::ConfigField, format!("{}: no PEM to use: {cause}", path.display()))
 }
 
-pub(crate) fn unfit(path: &Path, cause: &dyn std::fmt::Display) -> Refusal {
+pub(crate) fn invalid_file(path: &Path, cause: &dyn std::fmt::Display) -> Refusal {
     Refusal::new(Code::ConfigField, format!("{}: {cause}", path.display()))
 }

@@ -17,7 +17,7 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 use tokio_rustls::TlsAcceptor;
 
 use super::budget::Budget;
-use super::crowd::Crowd;
+use super::limiter::ConnectionLimiter;
 use super::link::{Link, Place, Socket};
 use super::listener::Service;
 use crate::audit::Refusals;
@@ -52,7 +52,8 @@ impl Porter {
 
     /// Lets people in until nobody takes them any more.
     pub(super) async fn work(self, tcp: TcpListener, done: mpsc::Sender<Link>) {
-        let (porter, mut strangers, mut pause) = (Arc::new(self), Crowd::new(STRANGERS), interval(PAUSE));
+        let (porter, mut strangers, mut pause) =
+            (Arc::new(self), ConnectionLimiter::new(STRANGERS), interval(PAUSE));
         pause.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let (socket, from) = match tcp.accept().await {
@@ -64,7 +65,7 @@ impl Porter {
                 }
             };
             let (inner, done) = (Arc::clone(&porter), done.clone());
-            let gone = strangers.take(from, async move { inner.let_in(socket, from, &done).await });
+            let gone = strangers.spawn(from, async move { inner.let_in(socket, from, &done).await });
             if let Some(gone) = gone {
                 porter.refuse(gone, Refusal::new(Code::ApiSilent, "others came"));
             }

@@ -9,7 +9,7 @@ use super::Leaf;
 use super::log::LINE_MAX;
 
 /// What a log holds.
-pub(crate) struct Checked {
+pub(crate) struct CheckReport {
     /// Its newest lines, the oldest of them first.
     pub(crate) newest: Vec<Leaf>,
     pub(crate) lines: u64,
@@ -21,9 +21,13 @@ pub(crate) struct Checked {
 
 /// Reads a log from its first line on, and keeps so many of the newest. `previous` is the hash that the first line must name,
 /// or `None` if older lines were deleted.
-pub(super) fn check(mut log: impl BufRead, mut previous: Option<Digest>, keep: usize) -> io::Result<Checked> {
+pub(super) fn check(
+    mut log: impl BufRead,
+    mut previous: Option<Digest>,
+    keep: usize,
+) -> io::Result<CheckReport> {
     let mut tree = Frontier::default();
-    let mut checked = Checked { newest: Vec::new(), lines: 0, root: tree.root(), broken: None };
+    let mut checked = CheckReport { newest: Vec::new(), lines: 0, root: tree.root(), broken: None };
     let mut line = Vec::new();
     // One byte more than a line may have shows that it is too long.
     while log.by_ref().take(LINE_MAX as u64 + 1).read_until(b'\n', &mut line)? > 0 {
@@ -76,7 +80,7 @@ mod tests {
         Seen { listener: "api.listen", from, refusal, times: u64::MAX, last_ms: 0 }
     }
 
-    fn look(text: &[u8]) -> Checked {
+    fn look(text: &[u8]) -> CheckReport {
         check(text, Some(FIRST), 2).unwrap()
     }
 

@@ -5,7 +5,7 @@
 //!
 //! **Promises**: nobody is refused at an address of this node without a line that counts him; a node that cannot write it ends.
 //!
-//! **Bounds**: those of one place and reason are counted together, and at most [`PLACES_MAX`] places at once; while it goes on, a line
+//! **Bounds**: those of one place and reason are counted together, and at most [`ENTRIES_MAX`] places at once; while it goes on, a line
 //! comes every minute. [`Rotation`] bounds the size and the number of the files.
 //!
 //! **After a crash** a line that was half written is removed. Up to a minute of knocking can be missing.
@@ -15,10 +15,10 @@ mod log;
 mod refusals;
 mod rotation;
 
-pub(crate) use check::Checked;
+pub(crate) use check::CheckReport;
 pub use log::Log;
 pub(crate) use log::{FIRST, Leaf};
 pub(crate) use refusals::Seen;
-pub use refusals::{PLACES_MAX, Refusals, keep};
+pub use refusals::{ENTRIES_MAX, Refusals, run_writer};
 pub use rotation::Rotation;
 pub(crate) use rotation::check_files;

@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout};
 use super::Log;
 
 /// 64 places at once; further ones are counted together.
-pub const PLACES_MAX: usize = 64;
+pub const ENTRIES_MAX: usize = 64;
 /// 1 s until the first lines.
 const SOON: Duration = Duration::from_secs(1);
 /// 60 s between lines while somebody goes on.
@@ -50,7 +50,7 @@ impl Refusals {
         let last_ms = u64::try_from(UNIX_EPOCH.elapsed().unwrap_or_default().as_millis()).unwrap_or(u64::MAX);
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let kind = (listener, Some(from.to_canonical()), refusal.code);
-        let known = all.contains_key(&kind) || all.len() < PLACES_MAX;
+        let known = all.contains_key(&kind) || all.len() < ENTRIES_MAX;
         let kind = if known { kind } else { (listener, None, refusal.code) };
         let times = all.get(&kind).map_or(0, |seen| seen.times).saturating_add(1);
         all.insert(kind, Seen { listener, from: kind.1, refusal, times, last_ms });
@@ -62,7 +62,7 @@ impl Refusals {
 }
 
 /// Writes down what was counted, until the node ends.
-pub async fn keep(
+pub async fn run_writer(
     mut log: Log,
     refusals: Refusals,
     registry: Registry,
@@ -112,7 +112,7 @@ mod tests {
             }
         }
         let seen = refusals.take();
-        assert_eq!(seen.len(), PLACES_MAX + 1);
+        assert_eq!(seen.len(), ENTRIES_MAX + 1);
         assert_eq!(seen.iter().map(|one| one.times).sum::<u64>(), 3000);
         assert!(refusals.take().is_empty());
     }

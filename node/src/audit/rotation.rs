@@ -7,7 +7,7 @@ use std::io::{self, BufReader, Read};
 use std::path::{Path, PathBuf};
 
 use super::FIRST;
-use super::check::{Checked, check};
+use super::check::{CheckReport, check};
 
 /// Bounds the disk space of a log.
 #[derive(Clone, Copy, Debug)]
@@ -50,7 +50,7 @@ pub(super) fn full_files(place: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
 }
 
 /// Checks all files of a log as one chain, and keeps so many of the newest lines.
-pub(crate) fn check_files(place: &Path, keep: usize) -> io::Result<Checked> {
+pub(crate) fn check_files(place: &Path, keep: usize) -> io::Result<CheckReport> {
     let full = full_files(place)?;
     let mut log: Box<dyn Read> = match File::open(place) {
         // A crash or a full disk ended the node between the rename and the new file.

@@ -22,11 +22,11 @@ use tokio::sync::oneshot;
 
 use super::present::Present;
 use super::{Bus, Lost, key, unreadable};
-use crate::api::{AsOf, Trouble};
+use crate::api::{CertifiedView, ReadError};
 
 /// The node as its sources see it.
 pub(super) struct Node {
-    as_of: AsOf,
+    as_of: CertifiedView,
     present: Present,
     takeover: Takeover,
     begun: Instant,
@@ -42,7 +42,7 @@ impl Node {
     pub(super) fn new(bus: &Bus, present: Present) -> Self {
         bus.door.edge.listen();
         Self {
-            as_of: AsOf::now(&bus.door),
+            as_of: CertifiedView::now(&bus.door),
             present,
             takeover: Takeover::default(),
             begun: Instant::now(),
@@ -56,8 +56,8 @@ impl Node {
     /// What happened since the last call.
     pub(super) fn news(&mut self) -> Result<Vec<News>, Unreadable> {
         // Before anything is looked up: what is certified from here on is news of the next call.
-        self.as_of = AsOf::now(&self.as_of.door);
-        self.present.follow(&self.as_of.door)?;
+        self.as_of = CertifiedView::now(&self.as_of.engine);
+        self.present.follow(&self.as_of.engine)?;
         let mut news = std::mem::take(&mut self.refused);
         while let Some((.., answer)) = self.handed_in.front_mut() {
             let answer = match answer.try_recv() {
@@ -86,7 +86,7 @@ impl Node {
             }
         }
         let now_ms = u64::try_from(self.begun.elapsed().as_millis()).unwrap_or(u64::MAX);
-        for block in self.as_of.door.edge.news(self.as_of.certified.height) {
+        for block in self.as_of.engine.edge.news(self.as_of.certified.height) {
             news.extend(block.ended.into_iter().map(|id| News::All(Input::Decided(id))));
             let now = self.takeover.block(block.time_us, block.had_room, now_ms);
             news.push(News::All(Input::Block(now)));
@@ -96,7 +96,7 @@ impl Node {
 
     /// A node that is behind does not know the newest keys: then it only takes nothing yet.
     fn of_now(&self, refusal: Refusal) -> Refusal {
-        let behind = self.as_of.door.status.borrow().standing != Standing::Ready;
+        let behind = self.as_of.engine.status.borrow().standing != Standing::Ready;
         if refusal.code == Code::AuthnDenyUnknownKey && behind {
             return Refusal::new(Code::NodeNotReady, "this node may not know that key yet");
         }
@@ -104,13 +104,13 @@ impl Node {
     }
 
     fn is_ended(&self, id: &ItemId) -> Result<bool, Unreadable> {
-        let ended = self.as_of.ended(id).map_err(unreadable)?;
+        let ended = self.as_of.certified_outcome(id).map_err(unreadable)?;
         Ok(ended.is_some_and(|(_, outcome)| is_final(outcome)))
     }
 
     /// Whether an event's place is used, and it was made before the journal begins: its outcome is not kept any more.
-    fn is_forgotten(&self, claim: &Claim) -> Result<bool, Trouble> {
-        let (state, oldest) = (&self.as_of.door.state, self.as_of.door.state.oldest_journal());
+    fn is_forgotten(&self, claim: &Claim) -> Result<bool, ReadError> {
+        let (state, oldest) = (&self.as_of.engine.state, self.as_of.engine.state.oldest_journal());
         let Some(begin) = state.decision(oldest)?.filter(|_| oldest > Height::new(1)) else {
             return Ok(false);
         };
@@ -123,7 +123,7 @@ impl Node {
 
 impl Intake for Node {
     fn submit(&mut self, place: &Place, offset: u64, id: ItemId, event: Vec<u8>) {
-        match self.as_of.door.hand_in(Submitter::Bus, ItemKind::Event, event) {
+        match self.as_of.engine.hand_in(Submitter::Bus, ItemKind::Event, event) {
             Ok(answer) => self.handed_in.push_back((place.clone(), offset, id, answer)),
             Err(refusal) => {
                 let answered = News::Answered(place.clone());
@@ -144,7 +144,7 @@ impl Intake for Node {
     }
 
     fn moved(&mut self, place: &Place, position: Position) {
-        self.as_of.door.edge.mark(key(place), encode_canonical(&position));
+        self.as_of.engine.edge.mark(key(place), encode_canonical(&position));
     }
 
     fn strange(&mut self, place: &Place, strange: Strange) {

@@ -36,7 +36,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use crate::SetupError;
-use crate::api::Trouble;
+use crate::api::ReadError;
 use crate::home::Home;
 use metrics::Metrics;
 pub(crate) use wanted::{inbound, outbound};
@@ -203,9 +203,9 @@ fn now_us() -> u64 {
 }
 
 /// The node's own stores could not be read.
-fn unreadable(trouble: impl Into<Trouble>) -> Unreadable {
+fn unreadable(trouble: impl Into<ReadError>) -> Unreadable {
     Unreadable(match trouble.into() {
-        Trouble::State(error) => error.to_string(),
-        Trouble::Refused(refusal) => refusal.to_string(),
+        ReadError::State(error) => error.to_string(),
+        ReadError::Refused(refusal) => refusal.to_string(),
     })
 }

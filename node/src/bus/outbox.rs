@@ -12,18 +12,18 @@ use cybermesh_state::StateError;
 use cybermesh_verify::{Partition, Topics};
 
 use super::unreadable;
-use crate::api::{AsOf, Trouble};
+use crate::api::{CertifiedView, ReadError};
 
 /// The outbox as of the newest certified height.
 pub(super) struct Certified<'a> {
-    pub(super) as_of: AsOf,
+    pub(super) as_of: CertifiedView,
     pub(super) chain: &'a Chain,
     pub(super) topics: &'a Topics,
 }
 
 impl Outbox for Certified<'_> {
     fn next(&self, from: Height) -> Result<Option<Height>, Unreadable> {
-        let found = self.as_of.door.state.outbox_from(from).map_err(unreadable)?;
+        let found = self.as_of.engine.state.outbox_from(from).map_err(unreadable)?;
         Ok(found.filter(|height| *height <= self.as_of.certified.height))
     }
 
@@ -38,16 +38,16 @@ impl Outbox for Certified<'_> {
             self.end_of_epoch(seq)
         } else {
             let above = seq.saturating_sub(1);
-            let found = self.as_of.door.state.outbox_above(partition.topic, partition.number, above, 1);
-            found.map(|leaves| leaves.first().map(|leaf| leaf.height)).map_err(Trouble::from)
+            let found = self.as_of.engine.state.outbox_above(partition.topic, partition.number, above, 1);
+            found.map(|leaves| leaves.first().map(|leaf| leaf.height)).map_err(ReadError::from)
         };
         Ok(found.map_err(unreadable)?.filter(|height| *height <= self.as_of.certified.height))
     }
 }
 
 impl Certified<'_> {
-    fn all(&self, height: Height) -> Result<Vec<Outgoing>, Trouble> {
-        let (decision, grounds) = self.as_of.grounds_of_its_time(height)?;
+    fn all(&self, height: Height) -> Result<Vec<Outgoing>, ReadError> {
+        let (decision, grounds) = self.as_of.decision_proven_within_epoch(height)?;
         let mut sent = Vec::new();
         if decision.ends_epoch() {
             let missing = || missing(format!("the handover out of epoch {}", decision.epoch));
@@ -55,7 +55,7 @@ impl Certified<'_> {
             let (partition, seq) = (self.topics.epochs(), decision.epoch.next().get());
             sent.push(Outgoing { partition, seq, key: Vec::new(), value });
         }
-        let heads = heads(self.chain, &self.as_of.door.state.at(height)?, decision.epoch)?;
+        let heads = heads(self.chain, &self.as_of.engine.state.at(height)?, decision.epoch)?;
         let (partition, seq) = (self.topics.commits(), self.commits(height)?);
         let leaves = self.as_of.outbound(height, decision.time_us.get() / 1000)?;
         let value = encode_canonical(&CommitsRecord { decision, grounds, heads });
@@ -68,14 +68,14 @@ impl Certified<'_> {
     }
 
     /// How many heights up to this one send something: the number of its commits record.
-    fn commits(&self, height: Height) -> Result<u64, Trouble> {
-        let logs = read::<Logs>(&self.as_of.door.state.at(height)?, &keys::single(Space::Logs))?;
+    fn commits(&self, height: Height) -> Result<u64, ReadError> {
+        let logs = read::<Logs>(&self.as_of.engine.state.at(height)?, &keys::single(Space::Logs))?;
         Ok(logs.map_or(0, |logs| logs.commits))
     }
 
     /// The height with this commits record: the first one that counts so many.
-    pub(super) fn height_of_commit(&self, seq: u64) -> Result<Option<Height>, Trouble> {
-        let (mut low, mut high) = (self.as_of.door.state.oldest().get(), self.as_of.certified.height.get());
+    pub(super) fn height_of_commit(&self, seq: u64) -> Result<Option<Height>, ReadError> {
+        let (mut low, mut high) = (self.as_of.engine.state.oldest().get(), self.as_of.certified.height.get());
         if self.commits(Height::new(high))? < seq {
             return Ok(None);
         }
@@ -91,13 +91,13 @@ impl Certified<'_> {
     }
 
     /// The height that ends the epoch before this one.
-    fn end_of_epoch(&self, epoch: u64) -> Result<Option<Height>, Trouble> {
+    fn end_of_epoch(&self, epoch: u64) -> Result<Option<Height>, ReadError> {
         let Some(before) = epoch.checked_sub(1) else { return Ok(None) };
         let Some(bytes) = self.as_of.handover(cybermesh_proto::Epoch::new(before))? else { return Ok(None) };
         Ok(Some(decode_canonical::<Handover>(&bytes)?.decision.height))
     }
 }
 
-fn missing(place: String) -> Trouble {
-    Trouble::State(StateError::Missing { store: "this node", place })
+fn missing(place: String) -> ReadError {
+    ReadError::State(StateError::Missing { store: "this node", location: place })
 }

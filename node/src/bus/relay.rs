@@ -20,7 +20,7 @@ use super::outbox::Certified;
 use super::present::Present;
 use super::reports::Reports;
 use super::{Bus, key, now_us, outbound, unreadable};
-use crate::api::{AsOf, Trouble};
+use crate::api::{CertifiedView, ReadError};
 
 /// The one name under which all nodes publish: whoever took it last is the only one who writes.
 const PUBLISHER: &str = "cybermesh-publisher";
@@ -38,7 +38,7 @@ pub(super) fn run(bus: Bus) -> Result<(), Unreadable> {
     let (mut reports, mut seen) = (Reports::new(), None);
     let mut term = Term::default();
     while !bus.is_over() {
-        let as_of = AsOf::now(&bus.door);
+        let as_of = CertifiedView::now(&bus.door);
         if present.follow(&bus.door)? {
             // What was said in another epoch may not have counted.
             relay.follower().unreported();
@@ -83,7 +83,9 @@ fn place(bus: &Bus, partition: Partition) -> Place {
 fn marks(bus: &Bus) -> Result<BTreeMap<Partition, Mark>, Unreadable> {
     let mut marks = BTreeMap::new();
     for partition in bus.topics.partitions() {
-        if let Some(bytes) = bus.door.state.position(&key(&place(bus, partition))).map_err(unreadable)? {
+        if let Some(bytes) =
+            bus.door.state.source_position(&key(&place(bus, partition))).map_err(unreadable)?
+        {
             marks.insert(partition, decode_canonical(&bytes).map_err(unreadable)?);
         }
     }
@@ -102,8 +104,8 @@ fn begin(bus: &Bus, marks: &BTreeMap<Partition, Mark>) -> Result<Option<Relay>, 
 }
 
 /// A follower that knows what this node had read before, and what f+1 nodes have confirmed.
-fn follower(bus: &Bus, marks: &BTreeMap<Partition, Mark>) -> Result<Follower, Trouble> {
-    let as_of = AsOf::now(&bus.door);
+fn follower(bus: &Bus, marks: &BTreeMap<Partition, Mark>) -> Result<Follower, ReadError> {
+    let as_of = CertifiedView::now(&bus.door);
     let mut followed = Followed::new((*bus.door.genesis).clone());
     let entered = marks.get(&bus.topics.epochs()).map_or(0, |mark| mark.seq.get());
     for epoch in 0..entered {
@@ -119,12 +121,15 @@ fn follower(bus: &Bus, marks: &BTreeMap<Partition, Mark>) -> Result<Follower, Tr
     let mut records = Records::new(bus.topics.clone(), followed, bus.topics.partitions().map(last), heights);
     // A height whose commits record this node has not read proves nothing yet: others cannot know it either.
     let read = marks.get(&bus.topics.commits()).map_or(0, |mark| mark.seq.get());
-    let certified =
-        Certified { as_of: AsOf::now(&bus.door), chain: &Chain::new(&bus.door.genesis), topics: &bus.topics };
+    let certified = Certified {
+        as_of: CertifiedView::now(&bus.door),
+        chain: &Chain::new(&bus.door.genesis),
+        topics: &bus.topics,
+    };
     let unread = certified.height_of_commit(read.saturating_add(1))?;
     let newest = unread.map_or(as_of.certified.height.get(), |height| height.get().saturating_sub(1));
     for height in newest.saturating_sub(HEIGHTS).saturating_add(1)..=newest {
-        if let Some(decision) = as_of.door.state.decision(Height::new(height))? {
+        if let Some(decision) = as_of.engine.state.decision(Height::new(height))? {
             records.know(decision.height, decision.hash(), decision.outbox);
         }
     }
@@ -132,8 +137,8 @@ fn follower(bus: &Bus, marks: &BTreeMap<Partition, Mark>) -> Result<Follower, Tr
 }
 
 /// The confirmed cursor.
-fn confirmed(bus: &Bus, as_of: &AsOf) -> Result<BTreeMap<Partition, u64>, Trouble> {
-    let view = as_of.door.state.at(as_of.certified.height)?;
+fn confirmed(bus: &Bus, as_of: &CertifiedView) -> Result<BTreeMap<Partition, u64>, ReadError> {
+    let view = as_of.engine.state.at(as_of.certified.height)?;
     let mut confirmed = BTreeMap::new();
     for partition in bus.topics.partitions().filter(|one| one.number == 0) {
         let topic = partition.topic;
@@ -145,9 +150,9 @@ fn confirmed(bus: &Bus, as_of: &AsOf) -> Result<BTreeMap<Partition, u64>, Troubl
 }
 
 /// Records that were decided and not seen yet.
-fn behind(as_of: &AsOf, chain: &Chain, seen: &BTreeMap<Partition, u64>) -> Result<u64, Trouble> {
-    let view = as_of.door.state.at(as_of.certified.height)?;
-    let heads = heads(chain, &view, as_of.door.status.borrow().epoch)?;
+fn behind(as_of: &CertifiedView, chain: &Chain, seen: &BTreeMap<Partition, u64>) -> Result<u64, ReadError> {
+    let view = as_of.engine.state.at(as_of.certified.height)?;
+    let heads = heads(chain, &view, as_of.engine.status.borrow().epoch)?;
     let seq = |one: &Partition| {
         let topic = heads.0.iter().find(|topic| topic.topic == one.topic)?;
         topic.seqs.get(one.number as usize).map(|seq| seq.get())
@@ -155,8 +160,8 @@ fn behind(as_of: &AsOf, chain: &Chain, seen: &BTreeMap<Partition, u64>) -> Resul
     Ok(seen.iter().map(|(one, end)| seq(one).unwrap_or(0).saturating_sub(*end)).sum())
 }
 
-fn read_term(as_of: &AsOf, present: &Present) -> Result<Term, Trouble> {
-    let view = as_of.door.state.at(as_of.certified.height)?;
+fn read_term(as_of: &CertifiedView, present: &Present) -> Result<Term, ReadError> {
+    let view = as_of.engine.state.at(as_of.certified.height)?;
     let certified_ms = as_of.certified.time_us.get() / 1000;
     let Some(row) = read::<Publisher>(&view, &keys::single(Space::Publisher))? else {
         return Ok(Term { certified_ms, ..Term::default() });

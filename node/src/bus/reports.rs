@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 
 use super::present::Present;
 use super::{now_us, unreadable};
-use crate::api::{AsOf, Trouble};
+use crate::api::{CertifiedView, ReadError};
 
 /// 500 ms between two reports: a term that stands still is over after 10 s.
 const EVERY: Duration = Duration::from_millis(500);
@@ -40,7 +40,7 @@ impl Reports {
     pub(super) fn step(
         &mut self,
         follower: &mut Follower,
-        as_of: &AsOf,
+        as_of: &CertifiedView,
         present: &Present,
         term: u64,
         keys: &KeySet,
@@ -60,14 +60,14 @@ impl Reports {
         self.made = Instant::now();
         tracing::debug!(event = "publisher", step = "report", term);
         let bytes = sign(ends, as_of, present, term, keys).map_err(unreadable)?;
-        match as_of.door.hand_in(Submitter::Reports, ItemKind::Report, bytes) {
+        match as_of.engine.hand_in(Submitter::Reports, ItemKind::Report, bytes) {
             Ok(answer) => self.under_way = Some(Stage::Waits(answer)),
             Err(_) => follower.unreported(),
         }
         Ok(())
     }
 
-    fn look(&self, stage: Stage, as_of: &AsOf) -> Result<Looked, Trouble> {
+    fn look(&self, stage: Stage, as_of: &CertifiedView) -> Result<Looked, ReadError> {
         let late = self.made.elapsed() > PATIENCE;
         let id = match stage {
             Stage::Admitted(id) => id,
@@ -79,7 +79,7 @@ impl Reports {
                 Ok(Err(_)) | Err(_) => return Ok(Looked::Lost),
             },
         };
-        Ok(match as_of.ended(&id)? {
+        Ok(match as_of.certified_outcome(&id)? {
             Some((_, outcome)) if outcome == Code::ReportApplied.number() => Looked::Counted,
             None if !late => Looked::Waits(Stage::Admitted(id)),
             _ => Looked::Lost,
@@ -98,15 +98,15 @@ fn sign(
         cybermesh_proto::agree::RunEnd,
         { cybermesh_proto::limits::REPORT_ENDS_MAX },
     >,
-    as_of: &AsOf,
+    as_of: &CertifiedView,
     present: &Present,
     term: u64,
     keys: &KeySet,
-) -> Result<Vec<u8>, Trouble> {
+) -> Result<Vec<u8>, ReadError> {
     let committee = &present.committee;
     let author = present.place().unwrap_or_default();
     let member = committee.set.get(author)?;
-    let view = as_of.door.state.at(as_of.certified.height)?;
+    let view = as_of.engine.state.at(as_of.certified.height)?;
     let last = read::<Reported>(&view, &keys::by_validator(Space::Reported, member))?.unwrap_or_default().seq;
     let statement = RunReportStatement {
         chain: committee.chain,

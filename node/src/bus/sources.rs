@@ -21,7 +21,7 @@ pub(super) fn run(bus: Bus) -> Result<(), Unreadable> {
     let new = || Sources::new(&bus.connection, &bus.group, &SOURCES, Limits::default());
     let Some(mut sources) = bus.insist(new) else { return Ok(()) };
     let position = |place: &Place| {
-        let stored = bus.door.state.position(&key(place)).map_err(unreadable)?;
+        let stored = bus.door.state.source_position(&key(place)).map_err(unreadable)?;
         stored.map(|bytes| decode_canonical(&bytes).map_err(unreadable)).transpose()
     };
     tracing::info!(event = "reads", topics = ?SOURCES);

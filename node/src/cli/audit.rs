@@ -6,7 +6,7 @@ use cybermesh_proto::{Code, Refusal};
 use super::failure::Failure;
 use super::node_home::NodeHome;
 use super::output::Answer;
-use crate::audit::{Checked, check_files};
+use crate::audit::{CheckReport, check_files};
 use crate::home::AUDIT;
 
 #[derive(Subcommand)]
@@ -48,7 +48,7 @@ pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
     }
 }
 
-fn read(log: &LogArgs, newest: usize) -> Result<Checked, Failure> {
+fn read(log: &LogArgs, newest: usize) -> Result<CheckReport, Failure> {
     let file = log.home.folder()?.join(AUDIT);
     let checked = check_files(&file, newest).map_err(|error| Failure::file(&file, &error))?;
     let Some((line, why)) = checked.broken else { return Ok(checked) };
@@ -57,7 +57,7 @@ fn read(log: &LogArgs, newest: usize) -> Result<Checked, Failure> {
     Err(Failure::refused(format!("{} was changed", file.display()), refusal))
 }
 
-fn summary(checked: &Checked) -> Answer {
+fn summary(checked: &CheckReport) -> Answer {
     Answer::new("the log is whole")
         .field_as("lines", checked.lines.to_string(), checked.lines)
         .field("root", checked.root.to_string())

@@ -204,9 +204,10 @@ fn check_bus(home: &Home) -> Option<CheckResult> {
 
 fn certificate(home: &Home) -> Option<CheckResult> {
     let certificate = home.certificate().ok()??;
-    let end = Duration::from_millis(certificate.end_ms);
+    let end = Duration::from_millis(certificate.expires_ms);
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let detail = format!("for {}, until {}", certificate.names.join(", "), utc_from_ms(certificate.end_ms));
+    let detail =
+        format!("for {}, until {}", certificate.names.join(", "), utc_from_ms(certificate.expires_ms));
     let remedy = "make another (cybermesh keys certificate), put it in place of this one and start again";
     Some(match end.checked_sub(now) {
         None => failed("certificate", detail, remedy),

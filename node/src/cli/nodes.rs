@@ -61,7 +61,7 @@ impl NodeArgs {
         })?;
         let (known, brokers, tls) =
             known.map(|known| (known.nodes, known.brokers, known.tls)).unwrap_or_default();
-        let tls = self.tls().or(tls.map(|tls| TlsSettings::of_folder(&folder.join(tls))));
+        let tls = self.tls().or(tls.map(|tls| TlsSettings::in_directory(&folder.join(tls))));
         let nodes = match &self.node {
             Some(wanted) => {
                 vec![

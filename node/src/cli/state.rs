@@ -11,7 +11,7 @@ use super::failure::{Exit, Failure};
 use super::nodes::{NodeArgs, as_of, block_on};
 use super::outcome::{points, score, verdict_label};
 use super::output::Answer;
-use crate::api::Named;
+use crate::api::RowName;
 
 #[derive(Subcommand)]
 pub(super) enum Command {
@@ -46,13 +46,13 @@ pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
         let what = format!("no row is named {} {}", get.kind, get.value);
         Failure::usage(what, "see `cybermesh state get --help`")
     };
-    let wanted = Named::read(&get.kind, &get.value).ok_or_else(unknown)?;
+    let wanted = RowName::parse(&get.kind, &get.value).ok_or_else(unknown)?;
     let (cluster, name) = (get.nodes.find()?, format!("{} {}", get.kind, get.value));
     let (proven_row, answer) = block_on(async {
         let mut client = cluster.client().await?;
         let proven_row = client.row(wanted.key(), get.at_height).await?;
         let mut answer = Answer::new(name.trim_end());
-        if let Named::Subject(subject) = &wanted
+        if let RowName::Subject(subject) = &wanted
             && !get.raw
         {
             let score = score(&mut client, subject, proven_row.decision.height.get()).await?;
@@ -80,11 +80,11 @@ pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
     Ok(show(&wanted, answer, value.as_slice(), now_ms)?.field("proven", proven))
 }
 
-fn show(row: &Named, answer: Answer, value: &[u8], now_ms: u64) -> Result<Answer, Failure> {
+fn show(row: &RowName, answer: Answer, value: &[u8], now_ms: u64) -> Result<Answer, Failure> {
     Ok(match row {
-        Named::Subject(_) => record(answer, &read(value)?, now_ms),
-        Named::Key(_) => key(answer, &read(value)?),
-        Named::Conduct(_) => {
+        RowName::Subject(_) => record(answer, &read(value)?, now_ms),
+        RowName::Key(_) => key(answer, &read(value)?),
+        RowName::Conduct(_) => {
             let conduct: Conduct = read(value)?;
             let quarantined = if conduct.quarantined == 0 { "no" } else { "yes" };
             answer
@@ -92,11 +92,11 @@ fn show(row: &Named, answer: Answer, value: &[u8], now_ms: u64) -> Result<Answer
                 .field("in quarantine", quarantined)
                 .field_as("streams", conduct.streams.to_string(), conduct.streams)
         }
-        Named::Stream(..) => {
+        RowName::Stream(..) => {
             let stream: Stream = read(value)?;
             answer.field_as("highest seq", stream.top.to_string(), stream.top)
         }
-        Named::Epoch(_) => {
+        RowName::Epoch(_) => {
             let epoch: EpochRow = read(value)?;
             let line = |(index, one): (usize, &cybermesh_proto::agree::Validator)| {
                 vec![index.to_string(), one.name.as_str().to_owned(), one.ed25519.to_string()]
@@ -108,7 +108,7 @@ fn show(row: &Named, answer: Answer, value: &[u8], now_ms: u64) -> Result<Answer
                 rows,
             )
         }
-        Named::Parameters => {
+        RowName::Parameters => {
             let parameters: Parameters = read(value)?;
             let line = |(name, value): (&str, u64)| vec![name.to_owned(), value.to_string()];
             let rows = parameters.list().into_iter().map(line).collect();

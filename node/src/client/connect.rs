@@ -47,10 +47,10 @@ impl TlsSettings {
         let identity = self.read()?;
         let config = ClientConfig::builder_with_provider(identity.provider)
             .with_protocol_versions(&[&rustls::version::TLS13])
-            .map_err(|cause| tls::unfit(&self.certificate, &cause))?;
+            .map_err(|cause| tls::invalid_file(&self.certificate, &cause))?;
         let config = config.with_root_certificates(identity.authority);
         let config = config.with_client_auth_cert(identity.chain, identity.key);
-        let mut config = config.map_err(|cause| tls::unfit(&self.certificate, &cause))?;
+        let mut config = config.map_err(|cause| tls::invalid_file(&self.certificate, &cause))?;
         config.alpn_protocols = vec![tls::PROTOCOL.to_vec()];
         Ok(config)
     }

@@ -49,7 +49,7 @@ impl ClientError {
     /// What a call ended with.
     pub(crate) fn from_status(node: &str, status: &Status) -> Self {
         let node = node.to_owned();
-        match status::read(status) {
+        match status::to_refusal(status) {
             Some(refusal) => Self::Refused { node, refusal },
             None => Self::Unreachable { node, cause: status.message().to_owned() },
         }

@@ -5,7 +5,7 @@
 //!   ca.crt      its certificate, which everybody may have
 //! ```
 //!
-//! What it issues is a folder of its own, in which [`TlsSettings::of_folder`] finds certificate, key and authority. Those of nodes and
+//! What it issues is a folder of its own, in which [`TlsSettings::in_directory`] finds certificate, key and authority. Those of nodes and
 //! those of clients do not pass for each other. All are PEM files with ECDSA keys, which browsers and other tools take.
 
 use std::path::Path;
@@ -101,7 +101,7 @@ impl Authority {
         let (client, node) = (ExtendedKeyUsagePurpose::ClientAuth, ExtendedKeyUsagePurpose::ServerAuth);
         wanted.extended_key_usages = vec![if hosts.is_empty() { client } else { node }];
         let certificate = wanted.signed_by(&key, &self.issuer).map_err(failed)?.pem();
-        let files = TlsSettings::of_folder(folder);
+        let files = TlsSettings::in_directory(folder);
         in_new_folder(folder, || {
             layout::write_new(&files.key, Zeroizing::new(key.serialize_pem()).as_bytes(), For::Owner)?;
             layout::write_new(&files.certificate, certificate.as_bytes(), For::All)?;

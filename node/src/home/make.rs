@@ -101,7 +101,7 @@ pub(super) fn finish(folder: &Path, plan: &HomePlan<'_>, seal: &Seal) -> Result<
         settings.push(("keys.passphrase_file".into(), file.display().to_string()));
     }
     if plan.node.serves_others() {
-        let files = TlsSettings::of_folder(Path::new(TLS));
+        let files = TlsSettings::in_directory(Path::new(TLS));
         let names = ["api.tls_certificate", "api.tls_key", "api.client_ca"];
         let files = [files.certificate, files.key, files.authority].map(|file| file.display().to_string());
         settings.extend(names.map(str::to_owned).into_iter().zip(files));

@@ -9,7 +9,8 @@ use cybermesh_executor::genesis::FirstState;
 use cybermesh_executor::rows::{Space, keys};
 use cybermesh_proto::Code;
 use cybermesh_state::{
-    First, FoundRecord, InstanceId, Memory, Owner, PayloadStore, RecordFile, StateError, StateStore,
+    FoundRecord, InitialState, InstanceId, MemoryBudget, Owner, PayloadStore, RecordFile, StateError,
+    StateStore,
 };
 
 use super::Home;
@@ -116,18 +117,19 @@ impl Home {
         Log::open(&place, rotation).map_err(|error| SetupError::file(&place, &error))
     }
 
-    fn memory(&self) -> Memory {
+    fn memory(&self) -> MemoryBudget {
         let bytes = |mib: u64| usize::try_from(mib.saturating_mul(MIB)).unwrap_or(usize::MAX);
         let storage = &self.config.storage;
-        Memory::new(bytes(storage.cache_mib.get()), bytes(storage.buffer_mib.get()))
+        MemoryBudget::new(bytes(storage.cache_mib.get()), bytes(storage.buffer_mib.get()))
     }
 
-    fn first_state(&self, place: &Path, owner: &Owner, memory: &Memory) -> Result<(), SetupError> {
+    fn first_state(&self, place: &Path, owner: &Owner, memory: &MemoryBudget) -> Result<(), SetupError> {
         let first = FirstState::new(&self.genesis).map_err(|error| {
             SetupError::new(Code::ConfigHome, "the genesis has no first state", error.to_string())
         })?;
         let block = self.genesis.genesis().first_header().id();
-        let first = First { writes: &first.writes, tree: &first.tree, block, quarantines: &[], due: None };
+        let first =
+            InitialState { writes: &first.writes, tree: &first.tree, block, quarantines: &[], due: None };
         StateStore::create(place, owner, memory, &first).map_err(|error| refused(place, &error, owner))
     }
 }
@@ -236,12 +238,12 @@ fn refused(place: &Path, error: &StateError, owner: &Owner) -> SetupError {
     let away = "move it away, and the node fetches everything from the others";
     let place = place.display();
     let (what, note) = match error {
-        StateError::Differs { what, found, .. } if what.starts_with("the owner of") => {
+        StateError::Mismatch { what, found, .. } if what.starts_with("the owner of") => {
             let ours = found.trim_matches('"').starts_with(&owner.chain.to_string());
             let whose = if ours { "of another installation" } else { "of another chain" };
             (format!("{place} is {whose}"), away.to_owned())
         }
-        StateError::Differs { .. } | StateError::Damaged { .. } | StateError::Tree(_) => {
+        StateError::Mismatch { .. } | StateError::Damaged { .. } | StateError::Tree(_) => {
             (format!("{place} is damaged"), format!("{error}; {away}"))
         }
         // The database's own word for bytes that are not as it wrote them.

@@ -35,7 +35,7 @@ impl Collector for StoresMemory {
     fn collect(&self) -> Vec<MetricFamily> {
         // A store that cannot be read ends the node by itself; metrics only stand still.
         if let (Ok([state, tables, tree]), Ok(payload)) =
-            (self.state.memory(), self.payload.unwritten_bytes())
+            (self.state.memory_usage(), self.payload.memtable_bytes())
         {
             let all = [("new_state", state), ("new_payload", payload), ("tables", tables), ("tree", tree)];
             for (what, bytes) in all {

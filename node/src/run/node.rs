@@ -59,7 +59,8 @@ pub async fn start(folder: &Path, flags: &[(String, String)], embedded: bool) ->
         api::http::bind(&http_settings).await.map_err(refused("nothing can be offered over HTTP"))?;
     let admin_listener = admin::bind(home.config.admin.listen).await?;
     let refusals = Refusals::default();
-    let (api_listener, http_listener) = (api_listener.telling(&refusals), http_listener.telling(&refusals));
+    let (api_listener, http_listener) =
+        (api_listener.with_refusals(&refusals), http_listener.with_refusals(&refusals));
     raise_files();
     let capture = capture(&home)?;
     let registry = prometheus::Registry::new();
@@ -114,7 +115,7 @@ pub async fn start(folder: &Path, flags: &[(String, String)], embedded: bool) ->
         tasks.spawn(bus.clone().read());
         tasks.spawn(bus.relay());
     }
-    tasks.spawn(audit::keep(log, refusals.clone(), registry.clone(), stopped.clone()));
+    tasks.spawn(audit::run_writer(log, refusals.clone(), registry.clone(), stopped.clone()));
     let status = engine.door().status.clone();
     let end = ended(stopped);
     tasks.spawn(async move {

@@ -22,7 +22,9 @@ use cybermesh_proto::message::signature_list;
 use cybermesh_proto::pae::pae;
 use cybermesh_proto::wire::{List, Text, encode_canonical};
 use cybermesh_proto::{BatchSeq, ChainId, Count, DecisionHash, Epoch, Height, TimeUs, ValidatorIndex, View};
-use cybermesh_state::{Commit, First, InstanceId, Memory, Owner, Payload, PayloadStore, Period, StateStore};
+use cybermesh_state::{
+    Commit, InitialState, InstanceId, MemoryBudget, Owner, Payload, PayloadStore, Period, StateStore,
+};
 use cybermesh_world::cluster::{Member, genesis, members, producer};
 use cybermesh_world::events::{anomaly, signed};
 use cybermesh_world::keys::Named;
@@ -46,7 +48,7 @@ pub struct Node {
     certified: watch::Sender<Certified>,
     pub status: watch::Sender<Status>,
     submissions: mpsc::Receiver<Submission>,
-    pub door: Door,
+    pub engine: Door,
     _folder: TempDir,
 }
 
@@ -66,22 +68,23 @@ fn first(members: &[Member], producer: &Named) -> TrustedGenesis {
 
 impl Node {
     pub fn new() -> Self {
-        Self::with(&Memory::new(8 * 1024 * 1024, 8 * 1024 * 1024))
+        Self::with(&MemoryBudget::new(8 * 1024 * 1024, 8 * 1024 * 1024))
     }
 
     /// One with this much memory for its stores.
-    pub fn with(memory: &Memory) -> Self {
+    pub fn with(memory: &MemoryBudget) -> Self {
         let (folder, members) = (TempDir::new().unwrap(), members("node", 4));
         let producer = producer("det-1", Algorithm::MlDsa44);
         let trusted = Arc::new(first(&members, &producer));
         let owner = Owner { chain: trusted.chain(), instance: InstanceId([1; 16]) };
         let state = FirstState::new(&trusted).unwrap();
         let block = trusted.genesis().first_header().id();
-        let first = First { writes: &state.writes, tree: &state.tree, block, quarantines: &[], due: None };
-        let (at, beside) = (folder.path().join("state"), folder.path().join("payload"));
-        StateStore::create(&at, &owner, memory, &first).unwrap();
+        let first =
+            InitialState { writes: &state.writes, tree: &state.tree, block, quarantines: &[], due: None };
+        let (endpoint_at, beside) = (folder.path().join("state"), folder.path().join("payload"));
+        StateStore::create(&endpoint_at, &owner, memory, &first).unwrap();
         PayloadStore::create(&beside, &owner, memory).unwrap();
-        let store = StateStore::open(&at, &owner, memory, &[]).unwrap();
+        let store = StateStore::open(&endpoint_at, &owner, memory, &[]).unwrap();
         let payload = Arc::new(PayloadStore::open(&beside, &owner, memory).unwrap());
         let anchor = Certified {
             height: Height::ZERO,
@@ -100,7 +103,7 @@ impl Node {
         });
         let queue = Submissions::new(IntCounter::new("refused", "Refused items").unwrap());
         let (reader, store_of_payload) = (store.reader().clone(), Arc::clone(&payload));
-        let door = Door::new(Arc::clone(&trusted), reader, store_of_payload, newest, told, queue.clone());
+        let engine = Door::new(Arc::clone(&trusted), reader, store_of_payload, newest, told, queue.clone());
         Self {
             chain: Chain::new(&trusted),
             committee: trusted.committee(),
@@ -115,7 +118,7 @@ impl Node {
             certified,
             status,
             submissions: forwarded(queue),
-            door,
+            engine,
             _folder: folder,
         }
     }
@@ -139,7 +142,7 @@ impl Node {
     }
 
     /// What two of three administrators agree to.
-    pub fn governed(&self, action: Action) -> Item {
+    pub fn governance_item(&self, action: Action) -> Item {
         let transaction = control::GovernanceTransaction {
             chain: self.chain_id().0.as_bytes().to_vec(),
             valid_until_height: 1000,
@@ -168,7 +171,7 @@ impl Node {
     /// A transaction after which the next one decides too, and they are `n`.
     pub fn next_validator(&self, n: usize) -> Item {
         let add = vec![encode_canonical(&members("node", n)[n - 1].entry)];
-        self.governed(Action::ChangeValidators(control::ChangeValidators { remove: Vec::new(), add }))
+        self.governance_item(Action::ChangeValidators(control::ChangeValidators { remove: Vec::new(), add }))
     }
 
     /// Decides a block of these items and certifies it.
@@ -195,8 +198,14 @@ impl Node {
         let applied =
             apply(self.store.reader(), &self.chain, &Fast, &self.parent, &block.header, &ready).unwrap();
         let (batches, attestation) = (references.as_slice(), None);
-        let commit =
-            Commit { applied: &applied, batches, attestation, mirror: 0, positions: &[], published: &[] };
+        let commit = Commit {
+            applied: &applied,
+            batches,
+            attestation,
+            synced_generation: 0,
+            positions: &[],
+            published: &[],
+        };
         self.store.commit(&commit).unwrap();
         self.parent = Parent::of(&applied.decision);
         self.qc = self.certified_block(&block.header);
@@ -304,7 +313,7 @@ impl Node {
     }
 
     /// Decides what is handed in from now on, until told to stop; gives the node back.
-    pub fn live(mut self) -> (oneshot::Sender<()>, tokio::task::JoinHandle<Self>) {
+    pub fn spawn_deciding(mut self) -> (oneshot::Sender<()>, tokio::task::JoinHandle<Self>) {
         let (stop, mut stopped) = oneshot::channel();
         let living = tokio::spawn(async move {
             loop {
@@ -354,15 +363,15 @@ fn reference(batch: &Batch) -> BatchRef {
 }
 
 /// The API of a door on a free port; ends with the returned sender.
-pub async fn open(door: Door) -> (Endpoint, oneshot::Sender<()>) {
+pub async fn serve_grpc(engine: Door) -> (Endpoint, oneshot::Sender<()>) {
     let settings = ApiSettings { listen: "127.0.0.1:0".parse().unwrap(), tls: None };
     let listener = bind(&settings).await.unwrap();
-    let endpoint = at(&listener.address().to_string());
+    let endpoint = endpoint_at(&listener.address().to_string());
     let (stop, stopped) = oneshot::channel::<()>();
-    tokio::spawn(serve(door, Arc::new(Vec::new), listener, async move { drop(stopped.await) }));
+    tokio::spawn(serve(engine, Arc::new(Vec::new), listener, async move { drop(stopped.await) }));
     (endpoint, stop)
 }
 
-pub fn at(address: &str) -> Endpoint {
+pub fn endpoint_at(address: &str) -> Endpoint {
     Endpoint { name: "node-1".into(), grpc: address.into(), http: None, admin: None, p2p: None, pid: None }
 }

@@ -21,7 +21,7 @@ use cybermesh_proto::{BlockId, Count, Digest, Epoch, Height, TimeUs};
 use crate::edge::Edge;
 use crate::error::StateError;
 use crate::instance::Owner;
-use crate::store::{Commit, First, StateReader};
+use crate::store::{Commit, InitialState, StateReader};
 
 pub use content::{MadeBatch, batch, leaf_bytes};
 pub use random::Random;
@@ -76,7 +76,7 @@ impl Made {
             applied: &self.applied,
             batches: &self.references,
             attestation: None,
-            mirror: 0,
+            synced_generation: 0,
             positions: &[],
             published: &[],
         }
@@ -94,8 +94,8 @@ pub fn first(rows: u64) -> Result<(Writes, TreeUpdate), StateError> {
 
 /// The same, as a store is made of it.
 #[must_use]
-pub fn first_of<'a>(writes: &'a Writes, tree: &'a TreeUpdate) -> First<'a> {
-    First { writes, tree, block: BlockId(Digest::ZERO), quarantines: &[], due: None }
+pub fn first_of<'a>(writes: &'a Writes, tree: &'a TreeUpdate) -> InitialState<'a> {
+    InitialState { writes, tree, block: BlockId(Digest::ZERO), quarantines: &[], due: None }
 }
 
 fn key(subject: u64) -> Vec<u8> {

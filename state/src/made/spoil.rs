@@ -7,7 +7,7 @@ use rocksdb::{DB, IteratorMode, Options};
 
 use crate::db::Kind;
 use crate::error::StateError;
-use crate::family::{self, Memory};
+use crate::family::{self, MemoryBudget};
 use crate::payload;
 use crate::seal;
 use crate::store::{DECISIONS, KIND, ROWS, keys};
@@ -31,7 +31,7 @@ fn raw(place: &Path) -> Result<DB, StateError> {
 }
 
 fn raw_of(kind: Kind, place: &Path) -> Result<DB, StateError> {
-    let memory = Memory::new(8 << 20, 8 << 20);
+    let memory = MemoryBudget::new(8 << 20, 8 << 20);
     let families = kind.families.iter().map(|one| family::descriptor(one, &memory));
     DB::open_cf_descriptors(&family::database(&memory), place, families).map_err(fails)
 }

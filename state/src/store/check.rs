@@ -9,7 +9,7 @@ use cybermesh_proto::merkle::{leaf_hash, root_of};
 use cybermesh_proto::state_proof::key_hash;
 use cybermesh_proto::{ChainId, Height};
 
-use super::commit::{Commit, First};
+use super::commit::{Commit, InitialState};
 use super::head::Head;
 use crate::edge::{Edge, TileHash};
 use crate::error::{StateError, same, within};
@@ -30,7 +30,7 @@ pub(super) struct Added {
 }
 
 /// The rows of the genesis and their tree belong together.
-pub(super) fn first(first: &First<'_>) -> Result<(), StateError> {
+pub(super) fn first(first: &InitialState<'_>) -> Result<(), StateError> {
     same("height of the first state", &Height::ZERO, &first.tree.height)?;
     rows(first.writes, first.tree)
 }
@@ -46,8 +46,8 @@ pub(super) fn next(chain: ChainId, head: &Head, commit: &Commit<'_>) -> Result<A
     same("root of the tree", &decision.state_root, &commit.applied.tree.root)?;
     rows(&commit.applied.writes, &commit.applied.tree)?;
     items(commit.applied, commit.batches)?;
-    if commit.mirror < head.mirror {
-        same("mirror of the safety record, which never falls", &head.mirror, &commit.mirror)?;
+    if commit.synced_generation < head.mirror {
+        same("mirror of the safety record, which never falls", &head.mirror, &commit.synced_generation)?;
     }
     sizes(commit)?;
     let seqs = outbox(head, commit.applied)?;
@@ -110,7 +110,7 @@ fn added(head: &Head, commit: &Commit<'_>, seqs: BTreeMap<(u16, u32), u64>) -> R
     next.block = decision.block;
     next.state_root = decision.state_root;
     next.seqs = seqs;
-    next.mirror = commit.mirror;
+    next.mirror = commit.synced_generation;
     Ok(Added { events, audit, history, next })
 }
 

@@ -7,9 +7,9 @@ use cybermesh_proto::merkle::leaf_hash;
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{BlockId, DecisionHash, Height, TimeUs};
 
-use super::head::Newest;
+use super::head::HeadSummary;
 use super::keys::{self, key};
-use super::reads::{After, published_key};
+use super::reads::{ConsensusContext, published_key};
 use super::{
     ATTESTATIONS, AUDIT, DECISIONS, GONE, ITEMS, Log, MARKS, NODES, ROWS, STALE, StateStore, VALUES, check,
     items, journal, outbox, tiles,
@@ -24,7 +24,7 @@ const STALE_PART: usize = 1024;
 
 /// The state that the chain begins with.
 #[derive(Clone, Copy, Debug)]
-pub struct First<'a> {
+pub struct InitialState<'a> {
     /// The rows of the genesis.
     pub writes: &'a Writes,
     /// Their tree, of height 0.
@@ -47,7 +47,7 @@ pub struct Commit<'a> {
     /// This node's attestation of the decision, if it is a validator.
     pub attestation: Option<&'a [u8]>,
     /// The newest generation of the safety record whose sync has returned.
-    pub mirror: u64,
+    pub synced_generation: u64,
     /// Sources whose position moved.
     pub positions: &'a [SourcePosition],
     /// Sinks whose cursor moved.
@@ -116,14 +116,14 @@ impl StateStore {
 /// What belongs to this node alone, and what agreement goes on from.
 fn beside(batch: &mut Batch<'_>, commit: &Commit<'_>) -> Result<(), StateError> {
     let applied = commit.applied;
-    let after = After::of(applied.next.as_ref(), &applied.quarantines, applied.due);
+    let after = ConsensusContext::of(applied.next.as_ref(), &applied.quarantines, applied.due);
     let after = after.ok_or(StateError::TooLarge {
         what: "quarantines",
         size: applied.quarantines.len(),
         limit: super::reads::QUARANTINES_MAX,
     })?;
     batch.put(&MARKS, keys::AFTER, &encode_canonical(&after));
-    batch.put(&MARKS, keys::MIRROR, &commit.mirror.to_be_bytes());
+    batch.put(&MARKS, keys::MIRROR, &commit.synced_generation.to_be_bytes());
     if let Some(attestation) = commit.attestation {
         batch.put(&ATTESTATIONS, &keys::at(applied.decision.height), attestation);
     }
@@ -138,19 +138,23 @@ fn beside(batch: &mut Batch<'_>, commit: &Commit<'_>) -> Result<(), StateError> 
 }
 
 /// The first rows of a store.
-pub(super) fn first(batch: &mut Batch<'_>, owner: &Owner, first: &First<'_>) {
+pub(super) fn first(batch: &mut Batch<'_>, owner: &Owner, first: &InitialState<'_>) {
     let genesis = DecisionHash(owner.chain.0);
     state(batch, Height::ZERO, first.writes, first.tree);
     tiles::put(batch, Log::History, vec![(0, 0, leaf_hash(genesis.0.as_bytes()))]);
     // A genesis that quarantines more validators than there can be was refused where it was read.
-    let after = After::of(None, first.quarantines, first.due).unwrap_or_default();
+    let after = ConsensusContext::of(None, first.quarantines, first.due).unwrap_or_default();
     batch.put(&MARKS, keys::AFTER, &encode_canonical(&after));
     batch.put(&MARKS, keys::MIRROR, &0_u64.to_be_bytes());
     for floor in [keys::FLOOR_STATE, keys::FLOOR_JOURNAL] {
         batch.put(&MARKS, floor, &0_u64.to_be_bytes());
     }
-    let newest =
-        Newest { height: Height::ZERO, decision: genesis, block: first.block, state_root: first.tree.root };
+    let newest = HeadSummary {
+        height: Height::ZERO,
+        decision: genesis,
+        block: first.block,
+        state_root: first.tree.root,
+    };
     batch.put(&MARKS, keys::HEAD, &newest.to_bytes());
     batch.put(&MARKS, keys::OWNER, &owner.to_bytes());
 }

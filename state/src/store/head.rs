@@ -9,7 +9,7 @@ use crate::edge::Edge;
 
 /// The newest height, and what stands there.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Newest {
+pub struct HeadSummary {
     /// The height.
     pub height: Height,
     /// Its decision; at height 0 the genesis hash.
@@ -37,7 +37,7 @@ pub(crate) struct Head {
     pub(crate) mirror: u64,
 }
 
-impl Newest {
+impl HeadSummary {
     /// 104 bytes: height, decision, block, root.
     pub(super) fn to_bytes(self) -> Vec<u8> {
         let height = self.height.get().to_be_bytes();
@@ -59,8 +59,8 @@ impl Newest {
 }
 
 impl Head {
-    pub(super) const fn newest(&self) -> Newest {
-        Newest {
+    pub(super) const fn newest(&self) -> HeadSummary {
+        HeadSummary {
             height: self.height,
             decision: self.decision,
             block: self.block,

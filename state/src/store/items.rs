@@ -21,11 +21,11 @@ use crate::error::StateError;
 
 /// Where an item stands, and what it ended with.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct ItemPlace {
+pub struct ItemEntry {
     /// Its batch.
     pub batch: BatchRef,
     /// Its place in the batch.
-    pub place: u32,
+    pub index_in_batch: u32,
     /// The number of the code it ended with.
     pub outcome: u16,
 }
@@ -43,7 +43,7 @@ impl Wire for Batches {
 /// Neighbours in one batch that ended alike.
 struct Run {
     batch: u32,
-    place: u32,
+    first_index: u32,
     count: u32,
     outcome: u16,
 }
@@ -72,7 +72,7 @@ pub(super) fn encode(batches: &[BatchRef], items: &[Decided]) -> Option<Vec<u8>>
 fn run(reader: &mut Reader<'_>) -> Option<Run> {
     Some(Run {
         batch: reader.small()?,
-        place: reader.small()?,
+        first_index: reader.small()?,
         count: reader.small()?,
         outcome: reader.small()?.try_into().ok()?,
     })
@@ -89,11 +89,15 @@ fn decode(row: &[u8]) -> Option<(Vec<BatchRef>, Vec<Run>)> {
 }
 
 /// The item at a place, counted through the runs.
-fn find(batches: &[BatchRef], runs: &[Run], mut index: u32) -> Option<ItemPlace> {
+fn find(batches: &[BatchRef], runs: &[Run], mut index: u32) -> Option<ItemEntry> {
     for run in runs {
         if index < run.count {
             let batch = *batches.get(run.batch as usize)?;
-            return Some(ItemPlace { batch, place: run.place.checked_add(index)?, outcome: run.outcome });
+            return Some(ItemEntry {
+                batch,
+                index_in_batch: run.first_index.checked_add(index)?,
+                outcome: run.outcome,
+            });
         }
         index = index.saturating_sub(run.count);
     }
@@ -102,7 +106,7 @@ fn find(batches: &[BatchRef], runs: &[Run], mut index: u32) -> Option<ItemPlace>
 
 impl StateReader {
     /// The items of a block in order; none at height 0.
-    pub fn items(&self, height: Height) -> Result<Vec<ItemPlace>, StateError> {
+    pub fn items(&self, height: Height) -> Result<Vec<ItemEntry>, StateError> {
         if height == Height::ZERO {
             return Ok(Vec::new());
         }
@@ -111,14 +115,18 @@ impl StateReader {
         for run in runs {
             let damaged = || StateError::damaged(ITEMS.name, &keys::at(height), "no such batch");
             let batch = batches.get(run.batch as usize).ok_or_else(damaged)?;
-            let places = (0..run.count).map(|nth| run.place.saturating_add(nth));
-            items.extend(places.map(|place| ItemPlace { batch: *batch, place, outcome: run.outcome }));
+            let places = (0..run.count).map(|nth| run.first_index.saturating_add(nth));
+            items.extend(places.map(|place| ItemEntry {
+                batch: *batch,
+                index_in_batch: place,
+                outcome: run.outcome,
+            }));
         }
         Ok(items)
     }
 
     /// One item of a block, without a list of the others; none if the block has no such item.
-    pub fn item(&self, height: Height, index: u32) -> Result<Option<ItemPlace>, StateError> {
+    pub fn item(&self, height: Height, index: u32) -> Result<Option<ItemEntry>, StateError> {
         let (batches, runs) = self.runs(height)?;
         Ok(find(&batches, &runs, index))
     }
@@ -173,13 +181,13 @@ mod tests {
             let (read, runs) = decode(&row).unwrap();
             for (index, item) in (0..).zip(&items) {
                 let found = find(&read, &runs, index).unwrap();
-                prop_assert_eq!((found.batch.id, found.place, found.outcome), (batches[item.0 as usize].id, item.1, item.2));
+                prop_assert_eq!((found.batch.id, found.index_in_batch, found.outcome), (batches[item.0 as usize].id, item.1, item.2));
             }
             prop_assert!(find(&read, &runs, u32::try_from(items.len()).unwrap()).is_none());
             prop_assert_eq!(read, batches);
             let back: Vec<_> = runs
                 .iter()
-                .flat_map(|run| (0..run.count).map(|nth| (run.batch, run.place + nth, run.outcome)))
+                .flat_map(|run| (0..run.count).map(|nth| (run.batch, run.first_index + nth, run.outcome)))
                 .collect();
             prop_assert_eq!(back, items);
         }

@@ -26,7 +26,7 @@ const OPEN: u8 = 2;
 
 /// The place of an item in the chain.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct Place {
+pub struct ItemPosition {
     /// The height.
     pub height: Height,
     /// Its number in the block.
@@ -37,15 +37,15 @@ pub struct Place {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Page {
     /// The places, ascending.
-    pub places: Vec<Place>,
+    pub positions: Vec<ItemPosition>,
     /// The first place of the next page; none if this is the last one.
-    pub next: Option<Place>,
+    pub next: Option<ItemPosition>,
 }
 
 /// Writes what the items of a block can be found by.
 pub(super) fn put(batch: &mut Batch<'_>, height: Height, items: &[Decided]) {
     // In order of their keys: neighbours find their places in the database's memory faster than strangers.
-    let placed = || (0_u32..).zip(items).map(|(index, item)| (item, Place { height, index }));
+    let placed = || (0_u32..).zip(items).map(|(index, item)| (item, ItemPosition { height, index }));
     let redriven = placed().filter_map(|(item, place)| {
         let event = item.found_by.as_ref()?.redriven?;
         Some(key_of(&event, REDRIVEN, place))
@@ -72,11 +72,11 @@ pub fn is_final(outcome: u16) -> bool {
     Code::from_number(outcome).is_some_and(|code| code.class() == Class::Final)
 }
 
-fn identity(item: &Decided, place: Place) -> Vec<u8> {
+fn identity(item: &Decided, place: ItemPosition) -> Vec<u8> {
     key_of(&item.id, if is_final(item.outcome) { FINAL } else { OPEN }, place)
 }
 
-fn key_of(id: &ItemId, kind: u8, Place { height, index }: Place) -> Vec<u8> {
+fn key_of(id: &ItemId, kind: u8, ItemPosition { height, index }: ItemPosition) -> Vec<u8> {
     let (height, index) = if kind == OPEN { (!height.get(), !index) } else { (height.get(), index) };
     keys::key(&[id.0.as_bytes(), &[kind], &height.to_be_bytes(), &index.to_be_bytes()])
 }
@@ -125,7 +125,7 @@ fn decode(row: &[u8]) -> Option<Vec<u32>> {
 impl StateReader {
     /// Where an item was decided: the redrive that gave it its effect, then its first final outcome, then copies without
     /// effect, then tries that left it open, the newest first; at most 16.
-    pub fn places_of(&self, id: &ItemId) -> Result<Vec<Place>, StateError> {
+    pub fn positions_of(&self, id: &ItemId) -> Result<Vec<ItemPosition>, StateError> {
         let from = keys::key(&[id.0.as_bytes()]);
         let below = keys::key(&[id.0.as_bytes(), &[OPEN + 1]]);
         let mut places = Vec::new();
@@ -137,22 +137,27 @@ impl StateReader {
     }
 
     /// Whether an item came to its end in a block that the journal still has.
-    pub fn has_ended(&self, id: &ItemId) -> Result<bool, StateError> {
+    pub fn has_final_outcome(&self, id: &ItemId) -> Result<bool, StateError> {
         let [from, below] = [FINAL, OPEN].map(|kind| keys::key(&[id.0.as_bytes(), &[kind]]));
         Ok(self.db.first(&EVENTS, &from, &below)?.is_some())
     }
 
     /// The items of a case, from a place on.
-    pub fn case(&self, correlation: &str, from: Option<Place>, limit: usize) -> Result<Page, StateError> {
+    pub fn by_correlation_id(
+        &self,
+        correlation: &str,
+        from: Option<ItemPosition>,
+        limit: usize,
+    ) -> Result<Page, StateError> {
         self.page(&CASES, &keys::text(correlation), from, limit)
     }
 
     /// The items about a subject, from a place on.
-    pub fn about(
+    pub fn by_subject(
         &self,
         kind: &str,
         value: &str,
-        from: Option<Place>,
+        from: Option<ItemPosition>,
         limit: usize,
     ) -> Result<Page, StateError> {
         self.page(&SUBJECTS, &subject(kind, value), from, limit)
@@ -162,11 +167,11 @@ impl StateReader {
         &self,
         family: &Family,
         name: &[u8],
-        from: Option<Place>,
+        from: Option<ItemPosition>,
         limit: usize,
     ) -> Result<Page, StateError> {
         within("places in a page", limit, PAGE_MAX)?;
-        let from = from.unwrap_or(Place { height: Height::ZERO, index: 0 });
+        let from = from.unwrap_or(ItemPosition { height: Height::ZERO, index: 0 });
         let first = keys::key(&[name, &from.height.get().to_be_bytes()]);
         let below = keys::key(&[name, &[0xff; 8]]);
         let mut page = Page::default();
@@ -176,15 +181,15 @@ impl StateReader {
             let height = key.get(name.len() + 1..).and_then(|height| height.try_into().ok());
             let height = Height::new(u64::from_be_bytes(height.ok_or_else(damaged)?));
             for index in decode(&list).ok_or_else(damaged)? {
-                let place = Place { height, index };
+                let place = ItemPosition { height, index };
                 if place < from {
                     continue;
                 }
-                if page.places.len() == limit {
+                if page.positions.len() == limit {
                     page.next = Some(place);
                     return Ok(page);
                 }
-                page.places.push(place);
+                page.positions.push(place);
             }
         }
         Ok(page)
@@ -192,13 +197,13 @@ impl StateReader {
 }
 
 /// The place at the end of an identity's key.
-pub(super) fn place(key: &[u8]) -> Option<Place> {
+pub(super) fn place(key: &[u8]) -> Option<ItemPosition> {
     let (kind, place) = key.get(33..)?.split_first()?;
     let (height, index) = place.split_first_chunk::<8>()?;
     let (height, index) = (u64::from_be_bytes(*height), u32::from_be_bytes(index.try_into().ok()?));
     match *kind {
-        REDRIVEN | FINAL => Some(Place { height: Height::new(height), index }),
-        OPEN => Some(Place { height: Height::new(!height), index: !index }),
+        REDRIVEN | FINAL => Some(ItemPosition { height: Height::new(height), index }),
+        OPEN => Some(ItemPosition { height: Height::new(!height), index: !index }),
         _ => None,
     }
 }

@@ -35,18 +35,18 @@ use cybermesh_proto::{ChainId, Height};
 
 use crate::db::{Db, Kind};
 use crate::error::StateError;
-use crate::family::{Family, Memory, Shape};
+use crate::family::{Family, MemoryBudget, Shape};
 use crate::instance::Owner;
 use crate::points::{Point, Sync};
 
 pub use check::SOURCES_MAX;
-pub use commit::{Commit, First, Published, SourcePosition};
-pub use head::Newest;
-pub use items::ItemPlace;
-pub use journal::{Page, Place, is_final};
+pub use commit::{Commit, InitialState, Published, SourcePosition};
+pub use head::HeadSummary;
+pub use items::ItemEntry;
+pub use journal::{ItemPosition, Page, is_final};
 pub use outbox::OutboxLeaf;
 pub use prune::{Cursor, Horizon, Pruned};
-pub use reads::After;
+pub use reads::ConsensusContext;
 pub use receipts::TxProof;
 pub use rows::AtHeight;
 pub use tiles::Log;
@@ -125,7 +125,12 @@ struct Floors {
 
 impl StateStore {
     /// Makes a store that holds the state of the genesis, at height 0.
-    pub fn create(place: &Path, owner: &Owner, memory: &Memory, first: &First<'_>) -> Result<(), StateError> {
+    pub fn create(
+        place: &Path,
+        owner: &Owner,
+        memory: &MemoryBudget,
+        first: &InitialState<'_>,
+    ) -> Result<(), StateError> {
         check::first(first)?;
         Db::create(KIND, place, memory, |batch| commit::first(batch, owner, first))
     }
@@ -135,11 +140,11 @@ impl StateStore {
     pub fn open(
         place: &Path,
         owner: &Owner,
-        memory: &Memory,
+        memory: &MemoryBudget,
         singletons: &[&[u8]],
     ) -> Result<Self, StateError> {
         let reader = opening::open(Arc::new(Db::open(KIND, place, memory)?), owner, memory)?;
-        reader.compare(singletons)?;
+        reader.verify_rows(singletons)?;
         Ok(Self { reader })
     }
 
@@ -147,10 +152,10 @@ impl StateStore {
     pub fn check(
         place: &Path,
         owner: &Owner,
-        memory: &Memory,
+        memory: &MemoryBudget,
         singletons: &[&[u8]],
     ) -> Result<(), StateError> {
-        opening::open(Arc::new(Db::look(KIND, place, memory)?), owner, memory)?.compare(singletons)
+        opening::open(Arc::new(Db::look(KIND, place, memory)?), owner, memory)?.verify_rows(singletons)
     }
 
     /// For whoever reads; to be cloned.
@@ -193,7 +198,7 @@ impl StateReader {
 
     /// What is kept in memory, in bytes: rows that no table file has yet, blocks of table files (of all stores of the node), nodes of
     /// the tree.
-    pub fn memory(&self) -> Result<[u64; 3], StateError> {
+    pub fn memory_usage(&self) -> Result<[u64; 3], StateError> {
         Ok([self.db.unwritten_bytes()?, self.db.cached_bytes(), self.nodes.bytes()])
     }
 

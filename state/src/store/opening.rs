@@ -9,19 +9,19 @@ use cybermesh_proto::agree::{Decision, LogState};
 use cybermesh_proto::{Count, Digest, Height};
 
 use super::cache::NodeCache;
-use super::head::{Head, Newest};
+use super::head::{Head, HeadSummary};
 use super::{DECISIONS, Floors, ITEMS, Log, MARKS, RUNS, STALE, StateReader, TILES, keys, outbox};
 use crate::db::Db;
 use crate::edge::Edge;
 use crate::error::{StateError, same};
-use crate::family::{Family, Memory};
+use crate::family::{Family, MemoryBudget};
 use crate::instance::Owner;
 
 /// Opens and checks: owner, head, decision, tree, logs, outbox.
-pub(super) fn open(db: Arc<Db>, owner: &Owner, memory: &Memory) -> Result<StateReader, StateError> {
+pub(super) fn open(db: Arc<Db>, owner: &Owner, memory: &MemoryBudget) -> Result<StateReader, StateError> {
     owner.check("the owner of the state store", &db.must(&MARKS, keys::OWNER)?)?;
     let row = db.must(&MARKS, keys::HEAD)?;
-    let newest = Newest::from_bytes(&row)
+    let newest = HeadSummary::from_bytes(&row)
         .ok_or_else(|| StateError::damaged(MARKS.name, keys::HEAD, "no height and hashes"))?;
     let floors = Floors {
         state: AtomicU64::new(mark(&db, keys::FLOOR_STATE)?),
@@ -45,7 +45,7 @@ pub(super) fn open(db: Arc<Db>, owner: &Owner, memory: &Memory) -> Result<StateR
         floors: Arc::new(floors),
         nodes: Arc::new(NodeCache::new(memory.tree_bytes)),
     };
-    reader.after()?;
+    reader.consensus_context()?;
     let decision = reader.check_decision(&newest)?;
     reader.check_tree(&newest)?;
     reader.check_nothing_above(newest.height)?;
@@ -61,7 +61,7 @@ fn mark(db: &Db, key: &[u8]) -> Result<u64, StateError> {
 }
 
 impl StateReader {
-    fn check_decision(&self, newest: &Newest) -> Result<Option<Decision>, StateError> {
+    fn check_decision(&self, newest: &HeadSummary) -> Result<Option<Decision>, StateError> {
         let decision = self.decision(newest.height)?;
         match &decision {
             None => same("decision of the first height", &self.chain.0, &newest.decision.0)?,
@@ -75,7 +75,7 @@ impl StateReader {
         Ok(decision)
     }
 
-    fn check_tree(&self, newest: &Newest) -> Result<(), StateError> {
+    fn check_tree(&self, newest: &HeadSummary) -> Result<(), StateError> {
         let root = tree::root(self, newest.height)?;
         same("root of the tree", &newest.state_root, &root)?;
         // Whatever the horizon, its root must be there to be read.

@@ -7,14 +7,14 @@ use cybermesh_proto::wire::{List, Wire, decode_canonical};
 use cybermesh_proto::{Digest, Height, TimeUs, ValidatorIndex};
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
-use super::head::Newest;
+use super::head::HeadSummary;
 use super::journal::PAGE_MAX;
 use super::{ATTESTATIONS, AUDIT, DECISIONS, Log, MARKS, SourcePosition, StateReader, kept, keys};
 use crate::error::{StateError, same, within};
 
 /// What the newest block leaves for agreement to go on from.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize_tuple, Deserialize_tuple)]
-pub struct After {
+pub struct ConsensusContext {
     /// The validators of the next epoch, when the newest decision ends one.
     pub next: Option<ValidatorSet>,
     /// Who is or was quarantined: validator, begin, end.
@@ -26,7 +26,7 @@ pub struct After {
 /// 1,024: eight for each of the validators there can be within the heights that leaders depend on.
 pub(super) const QUARANTINES_MAX: usize = 8 * VALIDATORS_MAX;
 
-impl After {
+impl ConsensusContext {
     /// From the parts of a result; nothing if there are too many quarantines.
     pub(super) fn of(
         next: Option<&ValidatorSet>,
@@ -38,7 +38,7 @@ impl After {
     }
 }
 
-impl Wire for After {
+impl Wire for ConsensusContext {
     const NAME: &'static str = "what stands beside a decision";
     /// 512 KiB: a set of 128 validators is 440.
     const BYTES_MAX: usize = 512 * 1024;
@@ -47,13 +47,13 @@ impl Wire for After {
 impl StateReader {
     /// The newest height.
     #[must_use]
-    pub fn newest(&self) -> Newest {
+    pub fn newest(&self) -> HeadSummary {
         self.head().newest()
     }
 
     /// The newest synced generation of the safety record, as the newest block's batch knew it.
     #[must_use]
-    pub fn mirror(&self) -> u64 {
+    pub fn synced_generation(&self) -> u64 {
         self.head().mirror
     }
 
@@ -80,7 +80,7 @@ impl StateReader {
     }
 
     /// The path from the decision of a height to the history root of a newer decision.
-    pub fn history(&self, height: Height, newer: Height) -> Result<Option<Vec<Digest>>, StateError> {
+    pub fn history_path(&self, height: Height, newer: Height) -> Result<Option<Vec<Digest>>, StateError> {
         self.inclusion(Log::History, height.get(), newer.get())
     }
 
@@ -97,12 +97,12 @@ impl StateReader {
     }
 
     /// Where a source was after the newest block.
-    pub fn position(&self, source: &[u8]) -> Result<Option<Vec<u8>>, StateError> {
+    pub fn source_position(&self, source: &[u8]) -> Result<Option<Vec<u8>>, StateError> {
         self.db.get(&MARKS, &[keys::POSITIONS, source].concat())
     }
 
     /// Where all sources were.
-    pub fn positions(&self) -> Result<Vec<SourcePosition>, StateError> {
+    pub fn source_positions(&self) -> Result<Vec<SourcePosition>, StateError> {
         let rows = self.db.scan(&MARKS, keys::POSITIONS, keys::PUBLISHED)?;
         let source = |key: Vec<u8>| key.get(2..).unwrap_or_default().to_vec();
         rows.map(|row| row.map(|(key, position)| SourcePosition { source: source(key), position })).collect()
@@ -119,7 +119,7 @@ impl StateReader {
     }
 
     /// What the newest block leaves for agreement to go on from.
-    pub fn after(&self) -> Result<After, StateError> {
+    pub fn consensus_context(&self) -> Result<ConsensusContext, StateError> {
         let row = self.db.must(&MARKS, keys::AFTER)?;
         decode_canonical(&row).map_err(|_| StateError::damaged(MARKS.name, keys::AFTER, "not readable"))
     }

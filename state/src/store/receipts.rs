@@ -41,7 +41,7 @@ impl StateReader {
                 Entry::Occupied(known) => known.into_mut(),
                 Entry::Vacant(new) => new.insert(batch(&key, &item.batch, &load)?),
             };
-            let found = from.items.get(item.place as usize);
+            let found = from.items.get(item.index_in_batch as usize);
             let found =
                 found.ok_or_else(|| StateError::damaged(ITEMS.name, &key, "no such item in its batch"))?;
             leaves.push(TxLeaf {

@@ -41,7 +41,7 @@ impl StateReader {
     }
 
     /// Compares rows of the flat copy with the tree of the newest height.
-    pub fn compare(&self, wanted: &[&[u8]]) -> Result<(), StateError> {
+    pub fn verify_rows(&self, wanted: &[&[u8]]) -> Result<(), StateError> {
         let height = self.head().height;
         for key in wanted {
             let proven = self.proof(height, key)?.value;

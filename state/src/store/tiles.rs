@@ -117,7 +117,7 @@ impl StateReader {
         if size <= found {
             return Ok(());
         }
-        Err(StateError::Differs {
+        Err(StateError::Mismatch {
             what: "leaves of a log",
             expected: format!("at least {size}"),
             found: found.to_string(),

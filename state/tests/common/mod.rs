@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use cybermesh_proto::{ChainId, Digest};
 use cybermesh_state::made::{self, Made, Shape};
-use cybermesh_state::{InstanceId, Memory, Owner, StateError, StateStore};
+use cybermesh_state::{InstanceId, MemoryBudget, Owner, StateError, StateStore};
 use tempfile::TempDir;
 
 pub fn owner() -> Owner {
@@ -13,8 +13,8 @@ pub fn owner() -> Owner {
 }
 
 /// 8 MiB each: many stores are open at once in a test binary.
-pub fn memory() -> Memory {
-    Memory::new(8 * 1024 * 1024, 8 * 1024 * 1024)
+pub fn memory() -> MemoryBudget {
+    MemoryBudget::new(8 * 1024 * 1024, 8 * 1024 * 1024)
 }
 
 pub struct Home {

@@ -44,7 +44,7 @@ fn record(places: &Places, promises: &Promises) -> Result<(), Fault> {
     let generation = places.generation();
     let found = generation.unwrap_or(0);
     demand(found >= promises.record, || format!("record {found}, {} has left", promises.record))?;
-    let mirror = places.state.reader().mirror();
+    let mirror = places.state.reader().synced_generation();
     demand(mirror <= promises.record, || format!("mirror {mirror} of a record that was not synced"))?;
     let memory = remembers(generation, mirror, places.first_boot);
     let honest = match memory {
@@ -95,12 +95,12 @@ fn whole(places: &Places, height: Height) -> Result<(), Fault> {
     }
     if height == reader.newest().height {
         let position = height.get().to_be_bytes();
-        demand(reader.position(b"source")?.as_deref() == Some(&position), || {
+        demand(reader.source_position(b"source")?.as_deref() == Some(&position), || {
             format!("position at {height}")
         })?;
         demand(reader.published(1, 1, 0)? == height.get(), || format!("published at {height}"))?;
         let all: Vec<_> = (0..80).map(|subject| format!("subject/{subject:08}").into_bytes()).collect();
-        reader.compare(&all.iter().map(Vec::as_slice).collect::<Vec<_>>())?;
+        reader.verify_rows(&all.iter().map(Vec::as_slice).collect::<Vec<_>>())?;
     }
     Ok(())
 }

@@ -6,7 +6,9 @@ use std::path::Path;
 
 use cybermesh_proto::{BlockId, Height};
 use cybermesh_state::made::{self, Made};
-use cybermesh_state::{Commit, Cursor, Horizon, Memory, Payload, Published, SourcePosition, StateError};
+use cybermesh_state::{
+    Commit, Cursor, Horizon, MemoryBudget, Payload, Published, SourcePosition, StateError,
+};
 
 use crate::places::{Places, block, owner, period, record, shape};
 use crate::promises::Promise;
@@ -35,14 +37,14 @@ pub fn run(folder: &Path, seed: u64, heights: u64) -> Result<(), Fault> {
 /// Runs until the state store fails, and demands that it then refuses everything.
 pub fn run_until_full(folder: &Path, seed: u64) -> Result<(), Fault> {
     Places::init(folder)?;
-    let mut places = Places::open_with(folder, &Memory::new(8 * 1024 * 1024, 64 * 1024 * 1024))?;
+    let mut places = Places::open_with(folder, &MemoryBudget::new(8 * 1024 * 1024, 64 * 1024 * 1024))?;
     let poisoned = |result: Result<(), StateError>| matches!(result, Err(StateError::Poisoned { .. }));
     let failed = work(&mut places, seed, u64::MAX);
     let failed = matches!(failed, Err(Fault::Store(StateError::Poisoned { .. })));
     demand(failed, || "the store took everything".to_owned())?;
     let reader = places.state.reader();
     let refuses = poisoned(reader.decision(Height::new(1)).map(drop))
-        && poisoned(reader.positions().map(drop))
+        && poisoned(reader.source_positions().map(drop))
         && poisoned(places.state.compact());
     demand(refuses, || "it answers after a failed write".to_owned())?;
     println!("{}", crate::rounds::REFUSES);
@@ -96,7 +98,7 @@ fn commit(places: &mut Places, generation: u64, height: u64, made: &Made) -> Res
     let attestation = attestation(height);
     let commit = Commit {
         attestation: Some(&attestation),
-        mirror: generation,
+        synced_generation: generation,
         positions: &positions,
         published: &published,
         ..made.commit()

@@ -9,7 +9,9 @@ use cybermesh_proto::hash::sha256;
 use cybermesh_proto::keys::{Scheme, ValidatorSignature};
 use cybermesh_proto::{BlockId, ChainId, Digest, Epoch, Height, ValidatorIndex, View};
 use cybermesh_state::made::{self, Shape};
-use cybermesh_state::{InstanceId, Memory, Owner, PayloadStore, Period, RecordFile, StateError, StateStore};
+use cybermesh_state::{
+    InstanceId, MemoryBudget, Owner, PayloadStore, Period, RecordFile, StateError, StateStore,
+};
 
 use crate::Fault;
 
@@ -26,9 +28,9 @@ pub const fn owner() -> Owner {
 
 /// Small: a thousand rounds open it.
 #[must_use]
-pub fn memory() -> Memory {
+pub fn memory() -> MemoryBudget {
     // 2 MiB of unwritten rows: table files, manifests and new logs come about within some rounds.
-    Memory::new(8 * 1024 * 1024, 2 * 1024 * 1024)
+    MemoryBudget::new(8 * 1024 * 1024, 2 * 1024 * 1024)
 }
 
 /// What blocks look like; their batches are stored in two pieces.
@@ -111,7 +113,7 @@ impl Places {
     }
 
     /// Opens all three with this memory.
-    pub fn open_with(folder: &Path, memory: &Memory) -> Result<Self, StateError> {
+    pub fn open_with(folder: &Path, memory: &MemoryBudget) -> Result<Self, StateError> {
         let [safety, payload, state] = places(folder);
         let (file, found) = RecordFile::open(&safety, &owner())?;
         let (record, writer) = Writer::open(&found.bytes);

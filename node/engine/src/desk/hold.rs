@@ -81,7 +81,7 @@ impl Clerkship {
             return;
         }
         let is_young = clock::rising().get() < reference.batch_seq.get().saturating_add(YOUNG_US);
-        match self.wires.sound(self.wires.payload.holds_batch(&id)) {
+        match self.wires.sound(self.wires.payload.contains_batch(&id)) {
             Some(true) if for_apply => self.came(id),
             // It was checked before it was stored; the pool needs to know it again.
             Some(true) => {
@@ -144,7 +144,7 @@ impl Clerkship {
                 }
                 return;
             }
-            if self.wires.sound(self.wires.payload.holds_batch(&id)) != Some(false) {
+            if self.wires.sound(self.wires.payload.contains_batch(&id)) != Some(false) {
                 return;
             }
         }
@@ -159,7 +159,7 @@ impl Clerkship {
 
     /// Counts a batch against its author's limit, unless it is on disk: then a block may have ordered it already.
     fn count_unordered(&mut self, header: &BatchHeader) {
-        if self.wires.sound(self.wires.payload.holds_batch(&header.id())) == Some(false) {
+        if self.wires.sound(self.wires.payload.contains_batch(&header.id())) == Some(false) {
             self.unordered.put(header);
         }
     }

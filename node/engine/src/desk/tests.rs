@@ -304,6 +304,6 @@ fn an_expired_own_batch_is_deleted_with_the_next_own_one_unless_a_block_ordered_
     desk.applied = Height::new(2 * u64::from(rig.wires.genesis.genesis().limits.registry_lag));
     desk.handle(lie(&rig, 1));
     let newest = write_next(&mut desk);
-    let stored = [ordered, expired, newest].map(|one| rig.wires.payload.holds_batch(&one.id).unwrap());
+    let stored = [ordered, expired, newest].map(|one| rig.wires.payload.contains_batch(&one.id).unwrap());
     assert_eq!(stored, [true, false, true]);
 }

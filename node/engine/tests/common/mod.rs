@@ -21,7 +21,7 @@ use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::peer::Kind;
 use cybermesh_proto::wire::{Fixed, encode_canonical};
 use cybermesh_proto::{DecisionHash, Epoch, Height, TimeUs, ValidatorIndex, View};
-use cybermesh_state::{First, InstanceId, Memory, Owner, PayloadStore, RecordFile, StateStore};
+use cybermesh_state::{InitialState, InstanceId, MemoryBudget, Owner, PayloadStore, RecordFile, StateStore};
 use cybermesh_world::cluster::{self, Member};
 use cybermesh_world::keys::Named;
 use cybermesh_world::vectors::governed;
@@ -99,8 +99,8 @@ pub struct Cluster {
     folder: TempDir,
 }
 
-fn memory() -> Memory {
-    Memory::new(8 * 1024 * 1024, 8 * 1024 * 1024)
+fn memory() -> MemoryBudget {
+    MemoryBudget::new(8 * 1024 * 1024, 8 * 1024 * 1024)
 }
 
 impl Cluster {
@@ -161,7 +161,8 @@ impl Cluster {
         let (home, owner) = (self.home(index), self.owner(index));
         let first = FirstState::new(&self.genesis).unwrap();
         let block = self.genesis.genesis().first_header().id();
-        let first = First { writes: &first.writes, tree: &first.tree, block, quarantines: &[], due: None };
+        let first =
+            InitialState { writes: &first.writes, tree: &first.tree, block, quarantines: &[], due: None };
         StateStore::create(&home.join("state"), &owner, &memory(), &first).unwrap();
     }
 

@@ -17,7 +17,7 @@ use super::problem::Problem;
 use super::views::{self, Json, lasting};
 use crate::api::pb;
 use crate::api::proven::stored;
-use crate::api::reads::{Cost, Trouble};
+use crate::api::reads::{Cost, ReadError};
 
 /// The newest certified height by name.
 const NEWEST: &str = "newest";
@@ -39,7 +39,7 @@ pub(super) async fn status(State(site): State<Arc<Site>>) -> Result<Json, Proble
     };
     Ok(Json(json!({
         "version": status.version,
-        "chain": site.reads.door.genesis.chain().to_string(),
+        "chain": site.reads.engine.genesis.chain().to_string(),
         "standing": standing,
         "reason": status.reason,
         "epoch": status.epoch,
@@ -58,8 +58,8 @@ pub(super) async fn genesis(State(site): State<Arc<Site>>) -> Response {
 }
 
 pub(super) async fn validators(State(site): State<Arc<Site>>) -> Result<Json, Problem> {
-    let read = |as_of: &crate::api::AsOf| {
-        let newest = as_of.door.state.decision(as_of.certified.height)?;
+    let read = |as_of: &crate::api::CertifiedView| {
+        let newest = as_of.engine.state.decision(as_of.certified.height)?;
         let epoch = newest.map(|decision| decision.epoch).unwrap_or_default();
         Ok((as_of.row(&pb::RowRequest { key: keys::epoch(epoch), height: 0 })?, epoch))
     };
@@ -79,7 +79,7 @@ pub(super) async fn decision(
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
     let wanted = height(&path?.0)?;
-    let read = move |as_of: &crate::api::AsOf| as_of.proven(as_of.height(wanted)?);
+    let read = move |as_of: &crate::api::CertifiedView| as_of.proven(as_of.height(wanted)?);
     let proven = site.reads.run(Cost::Rows, read).await?;
     let decision: Decision = understood(&proven.decision)?;
     let body = json!({ "decision": views::decision(&decision), "proof": views::proof(&proven) });
@@ -123,7 +123,7 @@ pub(super) async fn block(
 /// What this node wrote itself.
 pub(super) fn understood<T: cybermesh_proto::wire::Wire>(bytes: &[u8]) -> Result<T, Problem> {
     stored(bytes).map_err(|trouble| match trouble {
-        Trouble::Refused(refusal) => refusal.into(),
-        Trouble::State(error) => Problem::argument(error.to_string()),
+        ReadError::Refused(refusal) => refusal.into(),
+        ReadError::State(error) => Problem::argument(error.to_string()),
     })
 }

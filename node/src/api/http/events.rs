@@ -11,7 +11,7 @@ use cybermesh_executor::subject::Subject;
 use cybermesh_proto::agree::ItemKind;
 use cybermesh_proto::receipt::TxLeaf;
 use cybermesh_proto::{Count, Digest, Height};
-use cybermesh_state::{Place, is_final};
+use cybermesh_state::{ItemPosition, is_final};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -20,7 +20,7 @@ use super::problem::Problem;
 use super::views::{self, Json, base64, from_base64, lasting};
 use crate::api::budget::Account;
 use crate::api::proven::gone;
-use crate::api::reads::{AsOf, Cost, Trouble};
+use crate::api::reads::{CertifiedView, Cost, ReadError};
 use crate::api::{items, pb};
 
 /// 100 items in a page.
@@ -58,7 +58,7 @@ pub(super) async fn submit(
     } else {
         body.to_vec()
     };
-    let received = site.reads.door.submit(account.client, ItemKind::Event, event).await?;
+    let received = site.reads.engine.submit(account.client, ItemKind::Event, event).await?;
     let place = format!("/v1/events/{}", received.id);
     let body = Json(json!({ "id": received.id.to_string(), "known": received.known, "outcome": place }));
     Ok((StatusCode::ACCEPTED, [(header::LOCATION, place)], body).into_response())
@@ -90,7 +90,7 @@ pub(super) async fn find(
         return Ok(([(header::CONTENT_TYPE, "application/octet-stream")], ended.receipt).into_response());
     }
     let outcome = u16::try_from(ended.outcome).unwrap_or_default();
-    let place = Place { height: Height::new(ended.height), index: ended.index };
+    let place = ItemPosition { height: Height::new(ended.height), index: ended.index };
     let item = site.reads.run(Cost::Rows, move |as_of| as_of.item_at(place)).await?;
     let mut body = views::item(&item);
     body["height"] = ended.height.into();
@@ -140,20 +140,20 @@ async fn page(site: &Site, about: About) -> Result<Json, Problem> {
     let from = about.from.as_deref().map(|text| place(text).ok_or_else(no_place)).transpose()?;
     let limit = about.limit.clamp(1, PAGE_MAX) as usize;
     let subject = about.kind.as_ref().zip(about.value.as_ref()).map(|(kind, value)| spelled(kind, value));
-    let read = move |as_of: &AsOf| {
-        let state = &as_of.door.state;
+    let read = move |as_of: &CertifiedView| {
+        let state = &as_of.engine.state;
         let page = match (&about.correlation_id, &subject) {
-            (Some(case), None) => state.case(case, from, limit)?,
-            (None, Some((kind, value))) => state.about(kind, value, from, limit)?,
+            (Some(case), None) => state.by_correlation_id(case, from, limit)?,
+            (None, Some((kind, value))) => state.by_subject(kind, value, from, limit)?,
             _ => return Ok(None),
         };
-        let certified = |place: &&Place| place.height <= as_of.certified.height;
-        let items = page.places.iter().filter(certified).map(|place| {
+        let certified = |place: &&ItemPosition| place.height <= as_of.certified.height;
+        let items = page.positions.iter().filter(certified).map(|place| {
             let mut item = views::item(&as_of.item_at(*place)?);
             item["height"] = place.height.get().into();
             Ok(item)
         });
-        let items = items.collect::<Result<Vec<Value>, Trouble>>()?;
+        let items = items.collect::<Result<Vec<Value>, ReadError>>()?;
         let next = page.next.filter(|place| place.height <= as_of.certified.height);
         let next = next.map(|place| format!("{}-{}", place.height, place.index));
         Ok(Some(
@@ -172,17 +172,17 @@ pub(super) fn spelled(kind: &str, value: &str) -> (String, String) {
 }
 
 /// `height-index`
-pub(super) fn place(text: &str) -> Option<Place> {
+pub(super) fn place(text: &str) -> Option<ItemPosition> {
     let (height, index) = text.split_once('-')?;
-    Some(Place { height: Height::new(height.parse().ok()?), index: index.parse().ok()? })
+    Some(ItemPosition { height: Height::new(height.parse().ok()?), index: index.parse().ok()? })
 }
 
-impl AsOf {
+impl CertifiedView {
     /// The item at a place, with what it ended with.
-    fn item_at(&self, place: Place) -> Result<TxLeaf, Trouble> {
+    fn item_at(&self, place: ItemPosition) -> Result<TxLeaf, ReadError> {
         let lost = || gone(format!("item {} of height {}", place.index, place.height));
-        let found = self.door.state.item(place.height, place.index)?.ok_or_else(lost)?;
-        let item = self.door.payload.item(&found.batch.id, found.place)?.ok_or_else(lost)?;
+        let found = self.engine.state.item(place.height, place.index)?.ok_or_else(lost)?;
+        let item = self.engine.payload.item(&found.batch.id, found.index_in_batch)?.ok_or_else(lost)?;
         let index = Count::new(place.index.into());
         Ok(TxLeaf { index, author: found.batch.author, outcome: found.outcome, item })
     }

@@ -17,7 +17,7 @@ use super::problem::Problem;
 use super::views::{self, base64};
 use crate::api::outbound::Outbound;
 use crate::api::proven::{gone, stored};
-use crate::api::reads::{AsOf, Cost, Reads, Trouble};
+use crate::api::reads::{CertifiedView, Cost, ReadError, Reads};
 
 /// A stream that is more than 64 heights behind replays history: 1.5 s under full load.
 const LIVE_HEIGHTS: u64 = 64;
@@ -63,7 +63,7 @@ impl Feed {
     /// What happened at a certified height.
     pub(super) async fn at(&self, height: Height, cursor: &mut Cursor) -> Result<Arc<[Told]>, Problem> {
         let read = async {
-            let behind = self.reads.door.certified.borrow().height.get().saturating_sub(height.get());
+            let behind = self.reads.engine.certified.borrow().height.get().saturating_sub(height.get());
             let _turn = if behind > LIVE_HEIGHTS { Some(self.replay.lock().await) } else { None };
             Ok(self.reads.run(Cost::Block, move |as_of| told(as_of, height)).await?)
         };
@@ -71,7 +71,7 @@ impl Feed {
     }
 }
 
-fn told(as_of: &AsOf, height: Height) -> Result<Vec<Told>, Trouble> {
+fn told(as_of: &CertifiedView, height: Height) -> Result<Vec<Told>, ReadError> {
     let proven = as_of.proven(height)?;
     let decision: Decision = stored(&proven.decision)?;
     let data = json!({ "decision": views::decision(&decision), "proof": views::proof(&proven) }).to_string();

@@ -98,13 +98,13 @@ fn routes(site: Arc<Site>, own: Option<Refusals>) -> Router {
     let all = answers.merge(streams).with_state(site).merge(documents).fallback(unknown);
     let all = all.layer(from_fn_with_state(Protocol::Http, meter));
     match own {
-        Some(refusals) => all.layer(from_fn_with_state(("http.listen", refusals), by_address)),
+        Some(refusals) => all.layer(from_fn_with_state(("http.listen", refusals), check_host_header)),
         None => all,
     }
 }
 
 /// A name that leads here may be anybody's: a browser would let the pages of that name read what stands on loopback.
-pub(crate) async fn by_address(
+pub(crate) async fn check_host_header(
     State((listener, refusals)): State<(&'static str, Refusals)>,
     request: Request,
     next: Next,

@@ -60,7 +60,7 @@ impl From<Refusal> for Problem {
 impl From<Status> for Problem {
     fn from(status: Status) -> Self {
         let unknown = || Refusal::new(Code::NodeStopping, status.message().to_owned());
-        Self(status::read(&status).unwrap_or_else(unknown))
+        Self(status::to_refusal(&status).unwrap_or_else(unknown))
     }
 }
 
@@ -92,7 +92,7 @@ mod tests {
     fn denials_and_a_full_api_have_their_own_status_in_both_protocols() {
         let statuses = |code| {
             let refusal = Refusal::new(code, "");
-            (status::of(&refusal).code(), Problem(refusal).status().as_u16())
+            (status::from_refusal(&refusal).code(), Problem(refusal).status().as_u16())
         };
         for code in Code::ALL.iter().filter(|code| code.name().contains(".deny.")) {
             assert_eq!(statuses(*code), (tonic::Code::PermissionDenied, 403), "{code:?}");

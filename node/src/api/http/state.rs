@@ -18,7 +18,7 @@ use super::chain::understood;
 use super::problem::Problem;
 use super::views::{self, Json, base64};
 use crate::api::reads::Cost;
-use crate::api::{Named, pb};
+use crate::api::{RowName, pb};
 
 /// After which height, and whether the proof is wanted.
 #[derive(Deserialize)]
@@ -49,7 +49,7 @@ pub(super) async fn row(
 }
 
 async fn named(site: &Site, kind: &str, value: &str, at: &At) -> Result<Json, Problem> {
-    let row = Named::read(kind, value);
+    let row = RowName::parse(kind, value);
     let row = row.ok_or_else(|| Problem::argument(format!("no row is named {kind}/{value}")))?;
     let request = pb::RowRequest { key: row.key(), height: at.height };
     let reply = site.reads.run(Cost::Rows, move |as_of| as_of.row(&request)).await?;
@@ -79,12 +79,12 @@ fn as_of(proven: Option<&pb::Proven>) -> Result<Value, Problem> {
 }
 
 /// A row for people; none if a later version wrote it.
-fn describe(row: &Named, value: &[u8]) -> Option<Value> {
+fn describe(row: &RowName, value: &[u8]) -> Option<Value> {
     fn read<R: Row>(value: &[u8]) -> Option<R> {
         decode(&[], value).ok()
     }
     Some(match row {
-        Named::Subject(_) => {
+        RowName::Subject(_) => {
             let record: Record = read(value)?;
             let finding = |one: &cybermesh_executor::score::Contribution| {
                 let backer = record.backers.get(usize::from(one.backer)).map(|backer| backer.kid.to_string());
@@ -101,7 +101,7 @@ fn describe(row: &Named, value: &[u8]) -> Option<Value> {
                 "findings": record.contributions.iter().map(finding).collect::<Vec<_>>(),
             })
         }
-        Named::Key(_) => {
+        RowName::Key(_) => {
             let key: KeyRow = read(value)?;
             json!({
                 "role": format!("{:?}", key.role).to_lowercase(),
@@ -110,16 +110,16 @@ fn describe(row: &Named, value: &[u8]) -> Option<Value> {
                 "ended_at_height": key.end.map(|end| end.get()),
             })
         }
-        Named::Conduct(_) => {
+        RowName::Conduct(_) => {
             let conduct: Conduct = read(value)?;
             json!({ "conduct_bp": conduct.bp, "quarantined": conduct.quarantined != 0, "streams": conduct.streams })
         }
-        Named::Stream(..) => json!({ "highest_seq": read::<Stream>(value)?.top }),
-        Named::Epoch(_) => {
+        RowName::Stream(..) => json!({ "highest_seq": read::<Stream>(value)?.top }),
+        RowName::Epoch(_) => {
             let epoch: EpochRow = read(value)?;
             json!({ "validators": epoch.set.iter().map(|one| one.name.as_str().to_owned()).collect::<Vec<_>>() })
         }
-        Named::Parameters => {
+        RowName::Parameters => {
             let numbers: Parameters = read(value)?;
             Value::Object(
                 numbers.list().into_iter().map(|(name, value)| (name.to_owned(), value.into())).collect(),

@@ -18,7 +18,7 @@ use axum::response::{IntoResponse, Response};
 use cybermesh_engine::{Certified, Standing};
 use cybermesh_executor::chain::TOPICS;
 use cybermesh_proto::{Code, Height, Refusal};
-use cybermesh_state::Place;
+use cybermesh_state::ItemPosition;
 use futures::stream::unfold;
 use serde::Deserialize;
 use tokio::sync::{OwnedSemaphorePermit, watch};
@@ -147,7 +147,7 @@ fn open(
     let wanted = Wanted { entity: entity.transpose()?, ..wanted };
     let full = || Refusal::new(Code::ApiFull, "as many streams as this node has are open");
     let room = Arc::clone(&site.streams).try_acquire_owned().map_err(|_| full())?;
-    let certified = site.reads.door.certified.clone();
+    let certified = site.reads.engine.certified.clone();
     let last = headers.get("last-event-id").map(|id| id.to_str().unwrap_or("-").to_owned());
     let next =
         begin(&site, certified.borrow().height, last.or(wanted.after.clone()), wanted.from.as_deref())?;
@@ -165,20 +165,25 @@ fn open(
 }
 
 /// The first place that is wanted.
-fn begin(site: &Site, newest: Height, after: Option<String>, from: Option<&str>) -> Result<Place, Problem> {
-    let oldest = site.reads.door.state.oldest_journal().max(Height::new(1));
-    let tail = Place { height: newest.next(), index: 0 };
+fn begin(
+    site: &Site,
+    newest: Height,
+    after: Option<String>,
+    from: Option<&str>,
+) -> Result<ItemPosition, Problem> {
+    let oldest = site.reads.engine.state.oldest_journal().max(Height::new(1));
+    let tail = ItemPosition { height: newest.next(), index: 0 };
     let Some(after) = after else {
         return match from {
             None | Some("tail") => Ok(tail),
-            Some("start") => Ok(Place { height: oldest, index: 0 }),
+            Some("start") => Ok(ItemPosition { height: oldest, index: 0 }),
             Some(_) => Err(Problem::argument("from: tail or start")),
         };
     };
     let after = place(&after).ok_or_else(|| Problem::argument("an id is <height>-<index>"))?;
     let next = match after.index.checked_add(1) {
-        Some(index) => Place { height: after.height, index },
-        None => Place { height: after.height.next(), index: 0 },
+        Some(index) => ItemPosition { height: after.height, index },
+        None => ItemPosition { height: after.height.next(), index: 0 },
     };
     if next.height < oldest {
         let note = format!("last_event_id_outside_replay_window: height {oldest} is the oldest that is kept");
@@ -189,7 +194,7 @@ fn begin(site: &Site, newest: Height, after: Option<String>, from: Option<&str>)
 
 /// Whether the node keeps no promise any more.
 fn has_halted(site: &Site) -> bool {
-    matches!(site.reads.door.status.borrow().standing, Standing::Halted(_))
+    matches!(site.reads.engine.status.borrow().standing, Standing::Halted(_))
 }
 
 /// One reader.
@@ -198,7 +203,7 @@ struct Follow {
     cursor: Cursor,
     wanted: Wanted,
     name: &'static str,
-    next: Place,
+    next: ItemPosition,
     certified: watch::Receiver<Certified>,
     ending: watch::Receiver<bool>,
     /// When it was given the last part.
@@ -239,7 +244,7 @@ impl Follow {
                         return Some(text + &self.end("ended"));
                     }
                 }
-                self.next = Place { height: self.next.height.next(), index: 0 };
+                self.next = ItemPosition { height: self.next.height.next(), index: 0 };
             }
             if !text.is_empty() {
                 return Some(text);

@@ -7,19 +7,19 @@ use cybermesh_net::place;
 use tokio::task::{AbortHandle, JoinSet};
 
 /// Those who are there, the oldest first. All of them go with it.
-pub(crate) struct Crowd {
+pub(crate) struct ConnectionLimiter {
     most: usize,
     tasks: JoinSet<()>,
     order: VecDeque<(AbortHandle, IpAddr)>,
 }
 
-impl Crowd {
+impl ConnectionLimiter {
     pub(crate) fn new(most: usize) -> Self {
         Self { most, tasks: JoinSet::new(), order: VecDeque::new() }
     }
 
     /// Takes one more, and says whence the one came who had to go.
-    pub(crate) fn take(
+    pub(crate) fn spawn(
         &mut self,
         from: IpAddr,
         task: impl Future<Output = ()> + Send + 'static,
@@ -59,29 +59,29 @@ mod tests {
     #[tokio::test]
     async fn the_fullest_place_makes_room_and_who_is_done_needs_none() {
         let [one, other] = [1, 2].map(|host| IpAddr::from(Ipv4Addr::new(192, 0, 2, host)));
-        let mut crowd = Crowd::new(3);
+        let mut crowd = ConnectionLimiter::new(3);
         let (held, mut first) = oneshot::channel::<()>();
         let task = async move {
             let _held = held;
             pending().await
         };
-        assert_eq!(crowd.take(other, pending()), None);
-        assert_eq!(crowd.take(one, task), None);
+        assert_eq!(crowd.spawn(other, pending()), None);
+        assert_eq!(crowd.spawn(one, task), None);
         let (done, ended) = oneshot::channel();
-        assert_eq!(crowd.take(one, async { done.send(()).unwrap() }), None);
+        assert_eq!(crowd.spawn(one, async { done.send(()).unwrap() }), None);
         ended.await.unwrap();
         while crowd.order.iter().all(|(task, _)| !task.is_finished()) {
             tokio::task::yield_now().await;
         }
-        assert_eq!(crowd.take(one, pending()), None);
+        assert_eq!(crowd.spawn(one, pending()), None);
         assert!(first.try_recv().is_err_and(|error| error == oneshot::error::TryRecvError::Empty));
-        assert_eq!(crowd.take(other, pending()), Some(one), "the fullest place");
+        assert_eq!(crowd.spawn(other, pending()), Some(one), "the fullest place");
         assert!(first.await.is_err(), "the first one of it went");
-        assert_eq!(crowd.take(one, pending()), Some(other), "now the other one is");
-        assert_eq!(crowd.take(other, pending()), Some(one));
-        let mut crowd = Crowd::new(2);
+        assert_eq!(crowd.spawn(one, pending()), Some(other), "now the other one is");
+        assert_eq!(crowd.spawn(other, pending()), Some(one));
+        let mut crowd = ConnectionLimiter::new(2);
         for host in [9, 1, 5] {
-            let gone = crowd.take(Ipv4Addr::new(192, 0, 2, host).into(), pending());
+            let gone = crowd.spawn(Ipv4Addr::new(192, 0, 2, host).into(), pending());
             assert_eq!(
                 gone,
                 (host == 5).then_some(Ipv4Addr::new(192, 0, 2, 9).into()),
