@@ -10,7 +10,7 @@ pub type Writes = Vec<(Vec<u8>, Option<Vec<u8>>)>;
 
 /// One decided item, for the journal. Its bytes stay in its batch.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Decided {
+pub struct DecidedItem {
     /// Its identity.
     pub id: ItemId,
     /// The number of the code it ended with.
@@ -18,15 +18,15 @@ pub struct Decided {
     /// Which of the block's batches it came in.
     pub batch: u32,
     /// Its place in that batch.
-    pub place: u32,
+    pub position: u32,
     /// The search keys of an event besides its identity; none for other items, nor for a seq used before. A redrive
     /// that was applied is found by its event.
-    pub found_by: Option<FoundBy>,
+    pub search_keys: Option<SearchKeys>,
 }
 
 /// What an event can be found by.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct FoundBy {
+pub struct SearchKeys {
     /// The event that a redrive gave its effect; nothing for an event itself.
     pub redriven: Option<ItemId>,
     /// The case it belongs to; empty if none.
@@ -76,7 +76,7 @@ pub struct Applied {
     /// Nodes and values of the tree.
     pub tree: TreeUpdate,
     /// Items in the order of the block.
-    pub items: Vec<Decided>,
+    pub items: Vec<DecidedItem>,
     /// Hashes of the leaves added to the event log.
     pub event_leaves: Vec<Digest>,
     /// The leaves added to the audit log.

@@ -13,18 +13,18 @@ use cybermesh_proto::{
     Class, Code, Count, DecisionHash, Digest, Height, ItemId, Refusal, TimeUs, ValidatorIndex,
 };
 
-use crate::applied::{Applied, Decided, FoundBy, OutboundRow, Quarantined, Writes};
+use crate::applied::{Applied, DecidedItem, OutboundRow, Quarantined, SearchKeys, Writes};
 use crate::chain::Chain;
+use crate::context::{Logged, Run};
 use crate::event::Spoken;
 use crate::outbound::{Sent, Topic};
-use crate::rows::{LogRow, Logs, Recent, Space, keys};
-use crate::run::{Logged, Run};
-use crate::tree::{TreeStore, grow};
+use crate::rows::{LogRow, Logs, RecentRoots, Space, keys};
+use crate::tree::{TreeStore, next_version};
 use crate::view::{View, ViewError};
 use crate::{event, governance, members, outbound, publisher, redrive, rule};
 
 /// What an item says, decoded ahead: a function of its bytes alone, on whatever thread there is time.
-pub struct Ready {
+pub struct DecodedItem {
     item: Item,
     id: ItemId,
     content: Content,
@@ -39,11 +39,11 @@ enum Content {
 }
 
 /// A batch, decoded ahead.
-pub struct ReadyBatch {
+pub struct DecodedBatch {
     /// Who packed it.
     pub author: ValidatorIndex,
     /// Its items.
-    pub items: Vec<Ready>,
+    pub items: Vec<DecodedItem>,
 }
 
 /// What the block stands on.
@@ -57,7 +57,7 @@ pub struct Parent {
     pub state_root: Digest,
 }
 
-impl Ready {
+impl DecodedItem {
     /// Decodes an item.
     pub fn new(item: Item) -> Result<Self, Refusal> {
         let bytes = item.bytes();
@@ -78,11 +78,11 @@ impl Ready {
     }
 }
 
-impl ReadyBatch {
+impl DecodedBatch {
     /// Decodes a batch that was held: every item of it decodes, or it would not have been.
     pub fn new(batch: Batch) -> Result<Self, Refusal> {
         let author = batch.header.author;
-        let items = batch.items.into_vec().into_iter().map(Ready::new).collect::<Result<_, _>>()?;
+        let items = batch.items.into_vec().into_iter().map(DecodedItem::new).collect::<Result<_, _>>()?;
         Ok(Self { author, items })
     }
 }
@@ -102,13 +102,13 @@ pub fn apply<S: View + TreeStore>(
     signatures: &dyn SignatureCheck,
     parent: &Parent,
     header: &Header,
-    batches: &[ReadyBatch],
+    batches: &[DecodedBatch],
 ) -> Result<Applied, ViewError> {
     if header.height != parent.height.next() {
         return Err(ViewError(format!("block {} cannot stand on height {}", header.height, parent.height)));
     }
     let executed = execute(store, chain, signatures, parent, header, batches)?;
-    let tree = grow(store, header.height, &parent.state_root, &executed.writes)?;
+    let tree = next_version(store, header.height, &parent.state_root, &executed.writes)?;
     let decision = Decision {
         version: Decision::VERSION,
         chain: chain.id,
@@ -143,7 +143,7 @@ pub fn apply<S: View + TreeStore>(
 
 /// Everything about a block but the tree.
 pub(crate) struct Executed {
-    pub(crate) items: Vec<Decided>,
+    pub(crate) items: Vec<DecidedItem>,
     pub(crate) writes: Writes,
     next: Option<ValidatorSet>,
     set_hash: Digest,
@@ -165,7 +165,7 @@ pub(crate) fn execute(
     signatures: &dyn SignatureCheck,
     parent: &Parent,
     header: &Header,
-    batches: &[ReadyBatch],
+    batches: &[DecodedBatch],
 ) -> Result<Executed, ViewError> {
     let mut run = Run::new(chain, signatures, view, header)?;
     members::check_epoch(&mut run)?;
@@ -177,7 +177,7 @@ pub(crate) fn execute(
     finish(run, parent, batches, items, tx)
 }
 
-fn run_items(run: &mut Run<'_>, batches: &[ReadyBatch]) -> Result<(Vec<Decided>, LogState), ViewError> {
+fn run_items(run: &mut Run<'_>, batches: &[DecodedBatch]) -> Result<(Vec<DecidedItem>, LogState), ViewError> {
     let mut decided = Vec::new();
     let mut leaves = Vec::new();
     for (batch, number) in batches.iter().zip(0..) {
@@ -186,7 +186,7 @@ fn run_items(run: &mut Run<'_>, batches: &[ReadyBatch]) -> Result<(Vec<Decided>,
             let index = Count::new(run.index.into());
             leaves.push(leaf_hash_of(&(index, batch.author, code.number(), &ready.item)));
             let (id, outcome, found_by) = (ready.id, code.number(), found_by(ready, code));
-            decided.push(Decided { id, outcome, batch: number, place, found_by });
+            decided.push(DecidedItem { id, outcome, batch: number, position: place, search_keys: found_by });
             run.index = run.index.saturating_add(1);
         }
     }
@@ -194,7 +194,7 @@ fn run_items(run: &mut Run<'_>, batches: &[ReadyBatch]) -> Result<(Vec<Decided>,
     Ok((decided, LogState { size, root: root_of(&leaves) }))
 }
 
-fn run_item(run: &mut Run<'_>, ready: &Ready) -> Result<Code, ViewError> {
+fn run_item(run: &mut Run<'_>, ready: &DecodedItem) -> Result<Code, ViewError> {
     let done = run.guarded(|run| {
         let code = match &ready.content {
             Content::Event(event) => event::decide(run, event)?,
@@ -213,7 +213,7 @@ fn run_item(run: &mut Run<'_>, ready: &Ready) -> Result<Code, ViewError> {
 }
 
 /// Executing the item failed: its place is used all the same, or it would come again and fail again.
-fn fault(run: &mut Run<'_>, ready: &Ready) -> Result<Code, ViewError> {
+fn fault(run: &mut Run<'_>, ready: &DecodedItem) -> Result<Code, ViewError> {
     run.guarded(|run| {
         if let Content::Event(event) = &ready.content {
             event::use_place(run, &event.signed)?;
@@ -226,7 +226,7 @@ fn fault(run: &mut Run<'_>, ready: &Ready) -> Result<Code, ViewError> {
 }
 
 /// The entry of the event log, and the leaves about the outcome.
-fn tell(run: &mut Run<'_>, ready: &Ready, code: Code) {
+fn tell(run: &mut Run<'_>, ready: &DecodedItem, code: Code) {
     let index = Count::new(run.index.into());
     match &ready.content {
         Content::Event(_) => {
@@ -244,7 +244,7 @@ fn tell(run: &mut Run<'_>, ready: &Ready, code: Code) {
     }
 }
 
-fn found_by(ready: &Ready, code: Code) -> Option<FoundBy> {
+fn found_by(ready: &DecodedItem, code: Code) -> Option<SearchKeys> {
     match &ready.content {
         Content::Event(event) if code.class() == Class::Final && code != Code::EventSeqUsed => {
             Some(named_by(event, None))
@@ -257,14 +257,14 @@ fn found_by(ready: &Ready, code: Code) -> Option<FoundBy> {
     }
 }
 
-fn named_by(spoken: &Spoken, redriven: Option<ItemId>) -> FoundBy {
+fn named_by(spoken: &Spoken, redriven: Option<ItemId>) -> SearchKeys {
     let event = spoken.signed.event();
     let correlation = event.trace.as_ref().map(|trace| trace.correlation_id.clone()).unwrap_or_default();
     let (kind, value) = match &spoken.subject {
         Some(subject) => (subject.kind.as_str().to_owned(), subject.value.as_str().to_owned()),
         None => (event.entity_kind.clone(), event.entity_value.clone()),
     };
-    FoundBy { redriven, correlation, kind, value }
+    SearchKeys { redriven, correlation, kind, value }
 }
 
 /// Sends out the scores that consumers would take for others.
@@ -278,8 +278,8 @@ fn publish_scores(run: &mut Run<'_>) -> Result<(), ViewError> {
 fn finish(
     mut run: Run<'_>,
     parent: &Parent,
-    batches: &[ReadyBatch],
-    items: Vec<Decided>,
+    batches: &[DecodedBatch],
+    items: Vec<DecidedItem>,
     tx: LogState,
 ) -> Result<Executed, ViewError> {
     let mut logs: Logs = run.state.need::<Logs>(&keys::single(Space::Logs))?.clone();
@@ -289,7 +289,7 @@ fn finish(
     let before = log_state(&audit);
     let event_leaves = log_events(&run, &mut events, &mut logs.events.last);
     let audit_leaves = log_audit(&mut run, &mut audit, &mut logs.audit.last);
-    let recent = Recent {
+    let recent = RecentRoots {
         height: run.height,
         history_root: history.root(),
         audit_size: before.size.get(),
@@ -335,15 +335,15 @@ fn finish(
 }
 
 fn item_leaf(
-    batches: &[ReadyBatch],
-    items: &[Decided],
+    batches: &[DecodedBatch],
+    items: &[DecidedItem],
     topic: Topic,
     index: u32,
     now_ms: u64,
 ) -> Option<(Vec<u8>, Vec<u8>)> {
     let decided = items.get(usize::try_from(index).ok()?)?;
     let batch = batches.get(usize::try_from(decided.batch).ok()?)?;
-    match &batch.items.get(usize::try_from(decided.place).ok()?)?.content {
+    match &batch.items.get(usize::try_from(decided.position).ok()?)?.content {
         Content::Event(event) => outbound::leaf_of_event(topic as u16, event, decided.outcome, now_ms),
         Content::Redrive(redrive) => outbound::leaf_of_event(
             topic as u16,

@@ -8,10 +8,10 @@ use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::wire::Text;
 use cybermesh_proto::{Code, ItemId, Kid};
 
+use crate::context::{Ended, Run};
 use crate::outbound::{self, Topic};
-use crate::rows::{Bundle, KeyRow, Space, Terms, Verb, keys};
-use crate::run::{Ended, Run};
-use crate::score::Standing;
+use crate::rows::{Bundle, KeyRow, RuleAction, Space, Terms, keys};
+use crate::score::ReviewStatus;
 use crate::subject::Subject;
 use crate::view::ViewError;
 use crate::window::{self, Place};
@@ -46,7 +46,7 @@ impl Spoken {
     /// What an event says.
     pub(crate) fn new(signed: SignedEvent) -> Self {
         let event = signed.event();
-        let subject = Subject::read(&event.entity_kind, &event.entity_value);
+        let subject = Subject::parse(&event.entity_kind, &event.entity_value);
         Self { id: signed.id(), subject, signed }
     }
 }
@@ -55,8 +55,8 @@ impl Spoken {
 enum Meaning {
     Finding,
     Evidence,
-    Verdict(Standing),
-    Request(Verb),
+    Verdict(ReviewStatus),
+    Request(RuleAction),
     Lift,
     Unknown,
 }
@@ -158,12 +158,12 @@ fn holds_all(bundle: &Bundle, signed: &SignedEvent) -> bool {
 
 fn meaning(event_type: &str) -> Meaning {
     match event_type {
-        "Verdict.Confirm.v1" => Meaning::Verdict(Standing::Confirmed),
-        "Verdict.Refute.v1" => Meaning::Verdict(Standing::Refuted),
-        "Verdict.FalsePositive.v1" => Meaning::Verdict(Standing::FalsePositive),
-        "Rule.Deny.v1" => Meaning::Request(Verb::Deny),
-        "Rule.Allow.v1" => Meaning::Request(Verb::Allow),
-        "Rule.Quarantine.v1" => Meaning::Request(Verb::Quarantine),
+        "Verdict.Confirm.v1" => Meaning::Verdict(ReviewStatus::Confirmed),
+        "Verdict.Refute.v1" => Meaning::Verdict(ReviewStatus::Refuted),
+        "Verdict.FalsePositive.v1" => Meaning::Verdict(ReviewStatus::FalsePositive),
+        "Rule.Deny.v1" => Meaning::Request(RuleAction::Deny),
+        "Rule.Allow.v1" => Meaning::Request(RuleAction::Allow),
+        "Rule.Quarantine.v1" => Meaning::Request(RuleAction::Quarantine),
         "Rule.Lift.v1" => Meaning::Lift,
         other if is_reserved(other) => Meaning::Unknown,
         other if other.starts_with("Evidence.") => Meaning::Evidence,

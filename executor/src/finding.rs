@@ -5,12 +5,12 @@ use cybermesh_proto::genesis::Reach;
 use cybermesh_proto::wire::{Blob, List, Text};
 use cybermesh_proto::{Code, Digest, Kid};
 
+use crate::context::{Ended, Run};
 use crate::event::{Heard, Speaker};
-use crate::rows::{Conduct, Origin, RuleRow, Space, Verb, keys};
-use crate::run::{Ended, Run};
-use crate::score::{Backer, Corroboration, Record, weight};
+use crate::rows::{Conduct, Origin, RuleAction, RuleRow, Space, keys};
+use crate::score::{Contributor, Corroboration, ScoreRow, weight};
 use crate::subject::{Kind, Subject};
-use crate::told::Told;
+use crate::told::PublishedScore;
 use crate::view::ViewError;
 use crate::{outbound, rule};
 
@@ -27,8 +27,8 @@ pub(crate) fn weigh(run: &mut Run<'_>, heard: &Heard<'_>, speaker: &Speaker) -> 
         return Ok(Code::EventApplied);
     }
     let key = keys::subject(heard.subject);
-    let mut record: Record = run.state.get_or_default(&key)?;
-    let backer = Backer {
+    let mut record: ScoreRow = run.state.get_or_default(&key)?;
+    let backer = Contributor {
         kid: speaker.kid,
         tenant: speaker.tenant.clone(),
         denies_alone: speaker.reach == Reach::Alone,
@@ -41,7 +41,7 @@ pub(crate) fn weigh(run: &mut Run<'_>, heard: &Heard<'_>, speaker: &Speaker) -> 
 }
 
 /// Makes, renews or lifts the automatic rule of a subject whose record has just changed.
-pub(crate) fn settle(run: &mut Run<'_>, subject: &Subject, record: &Record) -> Result<(), ViewError> {
+pub(crate) fn settle(run: &mut Run<'_>, subject: &Subject, record: &ScoreRow) -> Result<(), ViewError> {
     if !run.touched.contains(subject) {
         run.touched.insert(subject.clone());
     }
@@ -91,7 +91,7 @@ fn automatic(
     RuleRow {
         subject: subject.clone(),
         origin: Origin::Automatic,
-        verb: if denies { Verb::Deny } else { Verb::Quarantine },
+        action: if denies { RuleAction::Deny } else { RuleAction::Quarantine },
         scope,
         priority: u16::try_from(run.numbers.automatic_priority).unwrap_or(u16::MAX),
         made_ms: run.now_ms,
@@ -119,12 +119,12 @@ pub(crate) fn producer_of(subject: &Subject) -> Option<Kid> {
 pub(crate) fn publish(run: &mut Run<'_>, subject: &Subject) -> Result<(), ViewError> {
     let key = keys::subject(subject);
     let (now, half_life) = (run.now_ms, run.numbers.half_life_ms);
-    let Some(record) = run.state.get::<Record>(&key)? else { return Ok(()) };
-    if !record.told.misleads(record.score(now, half_life), now, half_life) {
+    let Some(record) = run.state.get::<ScoreRow>(&key)? else { return Ok(()) };
+    if !record.published.is_outdated(record.score(now, half_life), now, half_life) {
         return Ok(());
     }
-    let told = Told::now(now, half_life, |at| record.score(at, half_life));
-    let record = Record { told, ..record.clone() };
+    let told = PublishedScore::new(now, half_life, |at| record.score(at, half_life));
+    let record = ScoreRow { published: told, ..record.clone() };
     outbound::reputation(run, subject, &record);
     run.state.put(key, record)
 }

@@ -27,7 +27,7 @@ pub enum GenesisError {
 
 /// The first state: what is written at height 0.
 #[derive(Clone, Debug)]
-pub struct FirstState {
+pub struct GenesisState {
     /// Its rows.
     pub writes: Writes,
     /// Its tree.
@@ -49,7 +49,7 @@ impl View for Nothing {
     }
 }
 
-impl FirstState {
+impl GenesisState {
     /// The first state of the chain of a genesis.
     pub fn new(trusted: &TrustedGenesis) -> Result<Self, GenesisError> {
         let genesis = trusted.genesis();

@@ -10,10 +10,10 @@ use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::wire::{Blob, List, Text, decode_canonical};
 use cybermesh_proto::{Code, Digest, Height, Kid};
 
+use crate::context::{Ended, Run};
 use crate::members;
 use crate::registry::{self, Candidate};
-use crate::rows::{Bundle, KeyRow, Seen, Space, Terms, keys};
-use crate::run::{Ended, Run};
+use crate::rows::{Bundle, KeyRow, SeenTransaction, Space, Terms, keys};
 use crate::view::ViewError;
 
 /// 1,000,000 heights: a transaction may wait so long for its signatures; its identity is remembered as long.
@@ -36,14 +36,14 @@ pub(crate) fn apply(run: &mut Run<'_>, signed: &SignedGovernance) -> Ended {
         return Ok(Code::GovernanceExpired);
     }
     let seen = keys::seen(until, &signed.id());
-    if run.state.get::<Seen>(&seen)?.is_some() {
+    if run.state.get::<SeenTransaction>(&seen)?.is_some() {
         return Ok(Code::GovernanceRepeated);
     }
     if !is_agreed(run, signed)? {
         return Ok(Code::GovernanceQuorumLost);
     }
     // From here on the end is final: refused today, it must not take effect when somebody packs it again tomorrow.
-    run.state.put(seen, Seen { height: run.height })?;
+    run.state.put(seen, SeenTransaction { height: run.height })?;
     if until > height.saturating_add(VALID_MAX) {
         return Ok(Code::GovernanceExpired);
     }
@@ -71,9 +71,9 @@ fn is_agreed(run: &mut Run<'_>, signed: &SignedGovernance) -> Result<bool, ViewE
 pub(crate) fn forget(run: &mut Run<'_>) -> Result<(), ViewError> {
     let (mut from, below) = keys::below(Space::Seen, Some(run.height.get()));
     for _ in 0..FORGOTTEN_MAX {
-        let Some(key) = run.state.first::<Seen>((&from, &below))? else { break };
-        from = keys::behind(&key);
-        run.state.delete::<Seen>(key)?;
+        let Some(key) = run.state.first::<SeenTransaction>((&from, &below))? else { break };
+        from = keys::successor(&key);
+        run.state.delete::<SeenTransaction>(key)?;
     }
     members::forget_misdeeds(run)
 }

@@ -31,6 +31,7 @@
 pub mod applied;
 pub mod block;
 pub mod chain;
+mod context;
 mod event;
 mod finding;
 pub mod genesis;
@@ -47,7 +48,6 @@ pub mod registry;
 mod request;
 pub mod rows;
 mod rule;
-mod run;
 pub mod score;
 pub mod simulate;
 mod state;
@@ -61,4 +61,4 @@ mod verdict;
 pub mod view;
 pub mod window;
 
-pub use run::{administrators_at, panic_is_an_items};
+pub use context::{administrators_at, is_executing_item};

@@ -6,8 +6,8 @@
 use cybermesh_proto::wire::List;
 use cybermesh_proto::{ItemId, Kid};
 
-use crate::rows::{GROUP_PLACES, Marks, Stream, keys};
-use crate::run::Run;
+use crate::context::Run;
+use crate::rows::{GROUP_SEQS, Marks, Stream, keys};
 use crate::view::ViewError;
 
 /// 2,048 groups: 65,536 places.
@@ -25,7 +25,7 @@ pub(crate) struct Marked<'s> {
 /// The group of a place, and its place there.
 fn split(seq: u64) -> (u64, usize) {
     let place = seq.saturating_sub(1);
-    (place / GROUP_PLACES, usize::try_from(place % GROUP_PLACES).unwrap_or_default())
+    (place / GROUP_SEQS, usize::try_from(place % GROUP_SEQS).unwrap_or_default())
 }
 
 /// The first four bytes of an identity.

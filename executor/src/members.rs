@@ -8,12 +8,12 @@ use cybermesh_proto::wire::{List, decode_canonical};
 use cybermesh_proto::{Code, Epoch, Height, ValidatorIndex};
 
 use crate::applied::Quarantined;
+use crate::context::{Ended, Run};
 use crate::governance::Refused;
 use crate::outbound;
 use crate::publisher;
 use crate::registry::{any_in_use, parts_of, parts_of_validator, take_parts};
-use crate::rows::{Administrators, EpochRow, Misdeed, Recent, Space, ValidatorQuarantine, keys};
-use crate::run::{Ended, Run};
+use crate::rows::{Administrators, EpochRow, Offense, RecentRoots, Space, ValidatorQuarantine, keys};
 use crate::view::ViewError;
 
 /// 4,096 rows of quarantines are looked at: 128 validators with 32 each that still count, and no set has a third
@@ -115,7 +115,7 @@ fn forget_epochs(run: &mut Run<'_>) -> Result<(), ViewError> {
     let (mut from, below) = keys::below(Space::Epochs, Some(run.epoch.get()));
     for _ in 0..FORGOTTEN_MAX {
         let Some(key) = run.state.first::<EpochRow>((&from, &below))? else { break };
-        from = keys::behind(&key);
+        from = keys::successor(&key);
         let after = run.state.first::<EpochRow>((&from, &keys::below(Space::Epochs, None).1))?;
         let Some(after) = after else { break };
         if run.state.need::<EpochRow>(&after)?.root.get().saturating_add(lag) >= run.height.get() {
@@ -173,7 +173,7 @@ fn administrations(run: &mut Run<'_>) -> Result<Vec<Vec<u8>>, ViewError> {
     let mut found = Vec::new();
     for _ in 0..=ADMINISTRATIONS_MAX {
         let Some(key) = run.state.first::<Administrators>((&from, &below))? else { break };
-        from = keys::behind(&key);
+        from = keys::successor(&key);
         found.push(key);
     }
     Ok(found)
@@ -195,8 +195,8 @@ pub(crate) fn count_misdeed(run: &mut Run<'_>, evidence: &Evidence, item: &[u8])
         return Ok(Code::EvidenceRepeated);
     }
     let id = evidence.identity();
-    let known = keys::misdeed(epoch, &id);
-    if run.state.get::<Misdeed>(&known)?.is_some() {
+    let known = keys::offense(epoch, &id);
+    if run.state.get::<Offense>(&known)?.is_some() {
         return Ok(Code::EvidenceRepeated);
     }
     let end = Height::new(run.height.get().saturating_add(run.numbers.quarantine_heights));
@@ -205,10 +205,10 @@ pub(crate) fn count_misdeed(run: &mut Run<'_>, evidence: &Evidence, item: &[u8])
         name: offender.name.clone(),
         begin: run.height,
         end,
-        misdeed: id,
+        offense: id,
     };
     run.state.put(keys::quarantine(&offender.ed25519.0, end), row)?;
-    run.state.put(known, Misdeed { height: run.height })?;
+    run.state.put(known, Offense { height: run.height })?;
     outbound::misdeed(run, &id, item, offender.name.as_str());
     run.audit.push(AuditEntry::Isolation(Isolation { validator: offender.name, misdeed: id, until: end }));
     Ok(Code::EvidenceApplied)
@@ -235,11 +235,11 @@ pub(crate) fn forget_misdeeds(run: &mut Run<'_>) -> Result<(), ViewError> {
     if !has_lapsed(run, Epoch::new(before))? {
         return Ok(());
     }
-    let (mut from, below) = keys::below(Space::Misdeeds, Some(run.epoch.get()));
+    let (mut from, below) = keys::below(Space::Offenses, Some(run.epoch.get()));
     for _ in 0..FORGOTTEN_MAX {
-        let Some(key) = run.state.first::<Misdeed>((&from, &below))? else { break };
-        from = keys::behind(&key);
-        run.state.delete::<Misdeed>(key)?;
+        let Some(key) = run.state.first::<Offense>((&from, &below))? else { break };
+        from = keys::successor(&key);
+        run.state.delete::<Offense>(key)?;
     }
     Ok(())
 }
@@ -256,7 +256,7 @@ fn quarantines(run: &mut Run<'_>) -> Result<Vec<ValidatorQuarantine>, ViewError>
     for _ in 0..QUARANTINES_MAX {
         let Some(key) = run.state.first::<ValidatorQuarantine>((&from, &below))? else { break };
         rows.push(run.state.need::<ValidatorQuarantine>(&key)?.clone());
-        from = keys::behind(&key);
+        from = keys::successor(&key);
     }
     Ok(rows)
 }
@@ -284,6 +284,6 @@ fn oldest_anchor(run: &mut Run<'_>) -> Result<Height, ViewError> {
     let Some(height) = run.height.get().checked_sub(LEADERS_LOOK_BACK).map(Height::new) else {
         return Ok(Height::ZERO);
     };
-    let row = run.state.get::<Recent>(&keys::recent(height))?.filter(|row| row.height == height);
+    let row = run.state.get::<RecentRoots>(&keys::recent(height))?.filter(|row| row.height == height);
     Ok(row.map_or(Height::ZERO, |row| row.anchor))
 }

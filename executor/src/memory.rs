@@ -21,7 +21,7 @@ pub struct MemoryStore {
 
 /// The rows after one height.
 #[derive(Clone, Copy, Debug)]
-pub struct At<'a> {
+pub struct HistoricalView<'a> {
     kept: &'a Kept,
     height: Height,
 }
@@ -88,9 +88,9 @@ impl MemoryStore {
     }
 
     /// The rows after a height that is kept.
-    pub fn at(&self, height: Height) -> Result<At<'_>, ViewError> {
+    pub fn at(&self, height: Height) -> Result<HistoricalView<'_>, ViewError> {
         self.kept.check_kept(height)?;
-        Ok(At { kept: &self.kept, height })
+        Ok(HistoricalView { kept: &self.kept, height })
     }
 
     /// Forgets all heights below this one. The newest always stays.
@@ -180,7 +180,7 @@ fn forget<K: Ord>(from: &mut BTreeMap<K, Versions>, key: &K, below: Height) {
     }
 }
 
-impl View for At<'_> {
+impl View for HistoricalView<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ViewError> {
         Ok(self.kept.get(key, self.height))
     }

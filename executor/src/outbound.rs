@@ -14,10 +14,10 @@ use cybermesh_proto::{Code, Count, Epoch, ItemId};
 
 use crate::applied::{OutboundBody, OutboundRow};
 use crate::chain::{Chain, TOPICS};
+use crate::context::Run;
 use crate::event::{Heard, Spoken};
 use crate::rows::{Heads, Origin, RuleRow, Space, keys};
-use crate::run::Run;
-use crate::score::Record;
+use crate::score::ScoreRow;
 use crate::state::State;
 use crate::subject::Subject;
 use crate::view::ViewError;
@@ -153,7 +153,7 @@ pub(crate) fn rule(run: &mut Run<'_>, row: &RuleRow, lifted: Option<&str>) {
     let said = String::from_utf8_lossy(row.reason.as_slice()).into_owned();
     let record = pb::PolicyRule {
         subject: Some(subject_message(&row.subject)),
-        action: u8::from(row.verb).into(),
+        action: u8::from(row.action).into(),
         scope: row.scope.as_str().into(),
         automatic: row.origin == Origin::Automatic,
         lifted: lifted.is_some(),
@@ -168,7 +168,7 @@ pub(crate) fn rule(run: &mut Run<'_>, row: &RuleRow, lifted: Option<&str>) {
 }
 
 /// Says what a subject's score is now, and how it fades if nothing more is found.
-pub(crate) fn reputation(run: &mut Run<'_>, subject: &Subject, record: &Record) {
+pub(crate) fn reputation(run: &mut Run<'_>, subject: &Subject, record: &ScoreRow) {
     let (now, half_life) = (run.now_ms, run.numbers.half_life_ms);
     let record = pb::Reputation {
         subject: Some(subject_message(subject)),
@@ -177,7 +177,7 @@ pub(crate) fn reputation(run: &mut Run<'_>, subject: &Subject, record: &Record) 
         corroboration: record.corroboration(now, half_life, run.numbers.corroboration_floor).points,
         contributions: u32::try_from(record.contributions.len()).unwrap_or(u32::MAX),
         half_life_ms: half_life,
-        fading_bp: record.told.scores.iter().skip(1).map(|score| u32::from(*score)).collect(),
+        fading_bp: record.published.scores.iter().skip(1).map(|score| u32::from(*score)).collect(),
     };
     let (key, value) = (key("", subject.value.as_str()), record.encode_to_vec());
     run.sent.push(Sent::Inline { topic: Topic::Reputation, key, value });

@@ -68,7 +68,7 @@ impl Protected {
     #[must_use]
     pub fn new(entries: &[genesis::Protected]) -> Self {
         let (mut nets, mut exact) = (Vec::new(), Vec::new());
-        let always = ALWAYS.iter().filter_map(|text| Subject::read("cidr", text));
+        let always = ALWAYS.iter().filter_map(|text| Subject::parse("cidr", text));
         for subject in entries.iter().map(read).chain(always) {
             match subject.net() {
                 Some(net) => nets.extend(spellings(net)),
@@ -119,7 +119,7 @@ impl Place {
 }
 
 fn read(entry: &genesis::Protected) -> Subject {
-    Subject::read(entry.kind.as_str(), entry.value.as_str())
+    Subject::parse(entry.kind.as_str(), entry.value.as_str())
         .unwrap_or_else(|| Subject { kind: entry.kind.clone(), value: entry.value.clone() })
 }
 

@@ -8,10 +8,10 @@ use cybermesh_proto::wire::{List, Text};
 use cybermesh_proto::{Code, Count, ValidatorIndex};
 
 use crate::chain::{Chain, SOURCES, SOURCES_FROM, TOPICS, source};
+use crate::context::{Ended, Run};
 use crate::members::{is_isolated, member, newest_set, set_of};
 use crate::outbound;
 use crate::rows::{Confirmed, ConfirmedEnd, Heads, Logs, Publisher, Reported, Runs, Space, keys};
-use crate::run::{Ended, Run};
 use crate::view::{View, ViewError};
 
 /// Newest numbers by topic and partition.
@@ -119,7 +119,7 @@ fn confirm_all(run: &mut Run<'_>) -> Result<(), ViewError> {
     }
     let single = keys::single(Space::Publisher);
     if let Some(term) = run.state.get::<Publisher>(&single)?.copied().filter(|_| advanced) {
-        run.state.put(single, Publisher { fruitful: 1, stall_ms: run.numbers.stall_ms, ..term })?;
+        run.state.put(single, Publisher { progressed: 1, stall_ms: run.numbers.stall_ms, ..term })?;
     }
     Ok(())
 }
@@ -183,7 +183,7 @@ pub(crate) fn turn(run: &mut Run<'_>) -> Result<(), ViewError> {
         return Ok(());
     }
     let longer = term.stall_ms.saturating_mul(2).min(run.numbers.stall_cap_ms.max(run.numbers.stall_ms));
-    let stall_ms = if term.fruitful != 0 { run.numbers.stall_ms } else { longer };
+    let stall_ms = if term.progressed != 0 { run.numbers.stall_ms } else { longer };
     begin(run, term.term.saturating_add(1), stall_ms)
 }
 
@@ -205,7 +205,7 @@ fn begin(run: &mut Run<'_>, term: u64, stall_ms: u64) -> Result<(), ViewError> {
     let holder = free.get(place).copied().and_then(ValidatorIndex::new).unwrap_or_default();
     let name = set.get(holder).map(|one| one.name.clone()).unwrap_or_default();
     let began_ms = run.now_ms;
-    let row = Publisher { term, epoch, holder, began_ms, stall_ms, fruitful: 0 };
+    let row = Publisher { term, epoch, holder, began_ms, stall_ms, progressed: 0 };
     run.state.put(keys::single(Space::Publisher), row)?;
     run.audit.push(AuditEntry::Term(Term { term: Count::new(term), holder: name }));
     Ok(())

@@ -15,11 +15,11 @@ use cybermesh_proto::receipt::TxLeaf;
 use cybermesh_proto::wire::decode_canonical;
 use cybermesh_proto::{Class, Code, Digest, Height, Kid};
 
+use crate::context::{Ended, Run};
 use crate::event::{self, Spoken};
 use crate::outbound::{Sent, Topic};
-use crate::registry::known_at;
-use crate::rows::{CHUNK_PLACES, KeyRow, Recent, Redriven, Space, keys};
-use crate::run::{Ended, Run};
+use crate::registry::active_key_at;
+use crate::rows::{CHUNK_SEQS, KeyRow, RecentRoots, Redriven, Space, keys};
 use crate::view::ViewError;
 
 /// 5 attempts; then the event is given up.
@@ -74,7 +74,7 @@ fn check_operator(
 fn attempt(run: &mut Run<'_>, origin: &SignedEvent) -> Result<bool, ViewError> {
     let Ok(speaker) = event::speaker(run, origin)? else { return Ok(false) };
     // A key of this very block has signed nothing that was rejected before.
-    let Some(known) = known_at(run.state.view, &speaker.kid, run.height)? else { return Ok(false) };
+    let Some(known) = active_key_at(run.state.view, &speaker.kid, run.height)? else { return Ok(false) };
     if origin.event_bytes().len() > usize::try_from(run.chain.limits.event_bytes).unwrap_or(usize::MAX) {
         return Ok(false);
     }
@@ -110,13 +110,13 @@ fn check_proof(
 }
 
 /// The roots of a height, if it is one of the newest.
-fn recent(run: &mut Run<'_>, height: u64) -> Result<Option<Recent>, ViewError> {
+fn recent(run: &mut Run<'_>, height: u64) -> Result<Option<RecentRoots>, ViewError> {
     let height = Height::new(height);
-    let row = run.state.get::<Recent>(&keys::recent(height))?;
+    let row = run.state.get::<RecentRoots>(&keys::recent(height))?;
     Ok(row.filter(|row| row.height == height).copied())
 }
 
-fn shows_rejection(proof: &pb::RejectionProof, origin: &SignedEvent, recent: &Recent) -> bool {
+fn shows_rejection(proof: &pb::RejectionProof, origin: &SignedEvent, recent: &RecentRoots) -> bool {
     let parts = (decode_canonical::<TxLeaf>(&proof.leaf), decode_canonical::<Decision>(&proof.decision));
     let (Ok(leaf), Ok(decision)) = parts else { return false };
     let (Some(tx_path), Some(history_path)) = (path(&proof.tx_path), path(&proof.history_path)) else {
@@ -140,7 +140,7 @@ fn is_rejection(outcome: u16) -> bool {
     })
 }
 
-fn shows_gap(proof: &pb::GapProof, origin: &SignedEvent, recent: &Recent) -> bool {
+fn shows_gap(proof: &pb::GapProof, origin: &SignedEvent, recent: &RecentRoots) -> bool {
     let Ok(leaf) = decode_canonical::<AuditLeaf>(&proof.leaf) else { return false };
     let Some(path) = path(&proof.path) else { return false };
     let AuditEntry::GapClosed(places) = &leaf.entry else { return false };
@@ -155,7 +155,7 @@ pub fn was_unused(places: &Places, origin: &SignedEvent) -> bool {
     let event = origin.event();
     let within = (places.first.get()..=places.last.get()).contains(&event.seq);
     let here = places.kid == origin.producer() && places.stream == event.stream && within;
-    let place = event.seq.saturating_sub(1) % CHUNK_PLACES;
+    let place = event.seq.saturating_sub(1) % CHUNK_SEQS;
     let used = |bits: &[u8; 128]| {
         let byte = usize::try_from(place >> 3).ok().and_then(|at| bits.get(at)).copied().unwrap_or(u8::MAX);
         byte & (1 << (place & 7)) != 0

@@ -7,14 +7,14 @@ use cybermesh_proto::keys::{Algorithm, KeyBundle, SignatureCheck};
 use cybermesh_proto::wire::{List, Text};
 use cybermesh_proto::{Code, Height, Kid};
 
+use crate::context::Run;
 use crate::rows::{Bundle, Conduct, KeyPart, KeyRow, Space, Terms, keys};
-use crate::run::Run;
 use crate::state::State;
 use crate::view::{View, ViewError};
 
 /// A registered key as a batch is checked against it.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Known {
+pub struct ActiveKey {
     /// What it is for.
     pub role: Role,
     /// The tenant it speaks for.
@@ -26,14 +26,14 @@ pub struct Known {
 }
 
 /// A key as the registry had it after a height, read from the state of that height or any later one.
-pub fn known_at(view: &dyn View, kid: &Kid, height: Height) -> Result<Option<Known>, ViewError> {
+pub fn active_key_at(view: &dyn View, kid: &Kid, height: Height) -> Result<Option<ActiveKey>, ViewError> {
     let Some(row) = crate::rows::read::<KeyRow>(view, &keys::by_kid(Space::Keys, kid))? else {
         return Ok(None);
     };
     let Some(terms) = row.at(height).cloned() else { return Ok(None) };
     let bundle = crate::rows::read::<Bundle>(view, &keys::by_kid(Space::Bundles, kid))?;
     let missing = || ViewError(format!("the key {kid} has no bundle"));
-    Ok(Some(Known { role: row.role, tenant: row.tenant, terms, bundle: bundle.ok_or_else(missing)?.0 }))
+    Ok(Some(ActiveKey { role: row.role, tenant: row.tenant, terms, bundle: bundle.ok_or_else(missing)?.0 }))
 }
 
 /// The height at which a key ends, as far as this state has it settled.

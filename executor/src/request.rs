@@ -6,24 +6,24 @@ use cybermesh_proto::message::pb::event::v1::RuleRequest;
 use cybermesh_proto::message::{RULE_REQUEST_TYPE, rule_request};
 use cybermesh_proto::wire::{Blob, List, Text};
 
+use crate::context::{Ended, Run};
 use crate::event::{Heard, Speaker};
-use crate::rows::{Conduct, Origin, RuleRow, Space, Verb, keys};
+use crate::rows::{Conduct, Origin, RuleAction, RuleRow, Space, keys};
 use crate::rule;
-use crate::run::{Ended, Run};
 
 /// Makes a rule, or makes it anew.
-pub(crate) fn make(run: &mut Run<'_>, heard: &Heard<'_>, operator: &Speaker, verb: Verb) -> Ended {
+pub(crate) fn make(run: &mut Run<'_>, heard: &Heard<'_>, operator: &Speaker, verb: RuleAction) -> Ended {
     let (request, scope) = match understood(run, heard, operator, false)? {
         Ok(understood) => understood,
         Err(code) => return Ok(code),
     };
-    if verb != Verb::Allow && run.chain.protected.covers(heard.subject) {
+    if verb != RuleAction::Allow && run.chain.protected.covers(heard.subject) {
         return Ok(Code::RuleProtected);
     }
     let row = RuleRow {
         subject: heard.subject.clone(),
         origin: Origin::Requested,
-        verb,
+        action: verb,
         scope: scope.clone(),
         priority: u16::try_from(request.priority).unwrap_or(u16::MAX),
         made_ms: run.now_ms,

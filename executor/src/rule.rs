@@ -4,10 +4,10 @@ use cybermesh_proto::Height;
 use cybermesh_proto::audit::{AuditEntry, RuleMoved};
 use cybermesh_proto::wire::Blob;
 
+use crate::context::Run;
 use crate::finding::producer_of;
 use crate::outbound;
-use crate::rows::{Conduct, Due, Key, Origin, Recent, RuleRow, Space, keys};
-use crate::run::Run;
+use crate::rows::{Conduct, Due, Key, Origin, RecentRoots, RuleRow, Space, keys};
 use crate::view::ViewError;
 
 /// 4,096 expiries are worked off in one block: a flood of rules that end at once cannot hold a block up.
@@ -40,7 +40,7 @@ pub(crate) fn lift(run: &mut Run<'_>, key: &Key, row: &RuleRow, why: &str) -> Re
 /// Lifts the rules whose time has come, oldest first.
 pub(crate) fn expire(run: &mut Run<'_>) -> Result<(), ViewError> {
     let parent = Height::new(run.height.get().saturating_sub(1));
-    let settled = run.state.get::<Recent>(&keys::recent(parent))?.map_or(0, |row| row.settled_ms);
+    let settled = run.state.get::<RecentRoots>(&keys::recent(parent))?.map_or(0, |row| row.settled_ms);
     let mut from = keys::due_from(settled.saturating_add(1));
     let below = keys::due_from(run.now_ms.saturating_add(1));
     run.settled_ms = settled;
@@ -49,7 +49,7 @@ pub(crate) fn expire(run: &mut Run<'_>) -> Result<(), ViewError> {
             run.settled_ms = settled.max(run.now_ms);
             return Ok(());
         };
-        from = keys::behind(&key);
+        from = keys::successor(&key);
         let due = run.state.need::<Due>(&key)?.clone();
         // Others may end in the same millisecond.
         run.settled_ms = due.at_ms.saturating_sub(1);
@@ -81,7 +81,7 @@ fn tell(run: &mut Run<'_>, row: &RuleRow, lifted: Option<&str>) {
     run.audit.push(AuditEntry::Rule(RuleMoved {
         kind: row.subject.kind.clone(),
         value: row.subject.value.clone(),
-        action: row.verb.into(),
+        action: row.action.into(),
         scope: row.scope.clone(),
         origin: row.origin.into(),
         change: if lifted.is_some() { 2 } else { 1 },

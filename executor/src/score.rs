@@ -16,7 +16,7 @@ use cybermesh_proto::{Code, ItemId, Kid, Refusal};
 use serde::{Deserialize, Deserializer};
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
-use crate::told::Told;
+use crate::told::PublishedScore;
 
 /// 64 findings for a subject: enough for a dozen producers with their last five each, and a row below 10 KiB.
 pub const CONTRIBUTIONS_MAX: usize = 64;
@@ -32,7 +32,7 @@ const HALVINGS_MAX: u64 = 14;
 
 /// A producer with a finding here, as it was registered when it last contributed.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
-pub struct Backer {
+pub struct Contributor {
     /// Its key.
     pub kid: Kid,
     /// The tenant it speaks for.
@@ -47,7 +47,7 @@ pub struct Backer {
 )]
 #[serde(try_from = "u8", into = "u8")]
 #[repr(u8)]
-pub enum Standing {
+pub enum ReviewStatus {
     /// Nothing.
     #[default]
     None = 0,
@@ -63,7 +63,7 @@ pub enum Standing {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct Contribution {
     /// Whose it is: a place among the backers.
-    pub backer: u8,
+    pub contributor: u8,
     /// The event.
     pub event: ItemId,
     /// What it weighed when it was new, in basis points.
@@ -71,15 +71,15 @@ pub struct Contribution {
     /// From when on it decays.
     pub at_ms: u64,
     /// What analysts say of it.
-    pub verdict: Standing,
+    pub verdict: ReviewStatus,
 }
 
 /// The state row of a subject.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize_tuple, Deserialize_tuple)]
-pub struct Record {
+pub struct ScoreRow {
     /// Producers with a contribution here, ascending by kid. They change seldom: a copy of the record shares them.
     #[serde(deserialize_with = "shared")]
-    pub backers: Arc<Vec<Backer>>,
+    pub contributors: Arc<Vec<Contributor>>,
     /// The contributions, in the order in which they were applied.
     #[serde(deserialize_with = "bounded")]
     pub contributions: Vec<Contribution>,
@@ -90,7 +90,7 @@ pub struct Record {
     /// Whether anything was ever folded.
     pub folded: bool,
     /// The score as it was last published.
-    pub told: Told,
+    pub published: PublishedScore,
 }
 
 /// Who agrees about a subject.
@@ -137,11 +137,11 @@ pub fn decayed(weight: u16, age_ms: u64, half_life_ms: u64) -> u16 {
     basis_points(base.saturating_sub(lost))
 }
 
-impl Record {
+impl ScoreRow {
     /// Adds a finding; one of those here is folded first when there is no room.
     pub fn add(
         &mut self,
-        backer: Backer,
+        backer: Contributor,
         event: ItemId,
         weight: u16,
         at_ms: u64,
@@ -152,14 +152,20 @@ impl Record {
             self.fold(now_ms, half_life_ms);
         }
         let (backer, at_ms) = (self.seat(backer), at_ms.min(now_ms));
-        self.contributions.push(Contribution { backer, event, weight, at_ms, verdict: Standing::None });
+        self.contributions.push(Contribution {
+            contributor: backer,
+            event,
+            weight,
+            at_ms,
+            verdict: ReviewStatus::None,
+        });
     }
 
     /// The score in basis points.
     #[must_use]
     pub fn score(&self, now_ms: u64, half_life_ms: u64) -> u16 {
         let peaks = self.peaks(now_ms, half_life_ms);
-        let doubt = peaks.iter().take(self.backers.len()).fold(WHOLE_OF_WHOLE, |doubt, peak| {
+        let doubt = peaks.iter().take(self.contributors.len()).fold(WHOLE_OF_WHOLE, |doubt, peak| {
             doubt.saturating_mul(WHOLE.saturating_sub(peak.weight.into())) / WHOLE
         });
         let combined = basis_points(WHOLE_OF_WHOLE.saturating_sub(doubt) / WHOLE);
@@ -171,7 +177,7 @@ impl Record {
     pub fn corroboration(&self, now_ms: u64, half_life_ms: u64, floor: u64) -> Corroboration {
         let peaks = self.peaks(now_ms, half_life_ms);
         let mut found = Corroboration { points: 0, alone: false, tenants: Vec::new(), counting: Vec::new() };
-        for (backer, peak) in self.backers.iter().zip(peaks) {
+        for (backer, peak) in self.contributors.iter().zip(peaks) {
             let Some(event) = peak.event.filter(|_| u64::from(peak.weight) >= floor) else { continue };
             let first = found.tenants.binary_search(&backer.tenant);
             if let Err(place) = first {
@@ -196,12 +202,12 @@ impl Record {
 
     /// Whose contribution stands at this place.
     #[must_use]
-    pub fn backer_of(&self, place: usize) -> Option<&Backer> {
-        self.backers.get(usize::from(self.contributions.get(place)?.backer))
+    pub fn contributor_of(&self, place: usize) -> Option<&Contributor> {
+        self.contributors.get(usize::from(self.contributions.get(place)?.contributor))
     }
 
     /// Sets what analysts say of the contribution at this place, and gives what they said before.
-    pub fn judge(&mut self, place: usize, verdict: Standing) -> Option<Standing> {
+    pub fn set_verdict(&mut self, place: usize, verdict: ReviewStatus) -> Option<ReviewStatus> {
         let contribution = self.contributions.get_mut(place)?;
         Some(core::mem::replace(&mut contribution.verdict, verdict))
     }
@@ -214,8 +220,8 @@ impl Record {
     fn peaks(&self, now_ms: u64, half_life_ms: u64) -> [Peak; CONTRIBUTIONS_MAX] {
         let mut peaks = [Peak::default(); CONTRIBUTIONS_MAX];
         for contribution in self.contributions.iter().filter(|one| !one.verdict.refutes()) {
-            let Some(peak) = peaks.get_mut(usize::from(contribution.backer)) else { continue };
-            peak.confirmed |= contribution.verdict == Standing::Confirmed;
+            let Some(peak) = peaks.get_mut(usize::from(contribution.contributor)) else { continue };
+            peak.confirmed |= contribution.verdict == ReviewStatus::Confirmed;
             // Decay only takes: one that weighed no more when it was new is not worth the division.
             if contribution.weight <= peak.weight {
                 continue;
@@ -229,22 +235,22 @@ impl Record {
     }
 
     /// The place of a backer among those here, made for it if it has none.
-    fn seat(&mut self, backer: Backer) -> u8 {
-        let found = self.backers.binary_search_by(|other| other.kid.cmp(&backer.kid));
+    fn seat(&mut self, backer: Contributor) -> u8 {
+        let found = self.contributors.binary_search_by(|other| other.kid.cmp(&backer.kid));
         let place = found.unwrap_or_else(|place| place);
         // There are no more backers than contributions.
         let seat = u8::try_from(place).unwrap_or(u8::MAX);
-        if self.backers.get(place) == Some(&backer) {
+        if self.contributors.get(place) == Some(&backer) {
             return seat;
         }
-        let backers = Arc::make_mut(&mut self.backers);
+        let backers = Arc::make_mut(&mut self.contributors);
         if let Some(known) = backers.get_mut(place).filter(|_| found.is_ok()) {
             *known = backer;
             return seat;
         }
         backers.insert(place, backer);
-        for contribution in self.contributions.iter_mut().filter(|one| one.backer >= seat) {
-            contribution.backer = contribution.backer.saturating_add(1);
+        for contribution in self.contributions.iter_mut().filter(|one| one.contributor >= seat) {
+            contribution.contributor = contribution.contributor.saturating_add(1);
         }
         seat
     }
@@ -253,12 +259,12 @@ impl Record {
     fn fold(&mut self, now_ms: u64, half_life_ms: u64) {
         let mut counts = [0_usize; CONTRIBUTIONS_MAX];
         for contribution in &self.contributions {
-            if let Some(count) = counts.get_mut(usize::from(contribution.backer)) {
+            if let Some(count) = counts.get_mut(usize::from(contribution.contributor)) {
                 *count = count.saturating_add(1);
             }
         }
         let most = counts.into_iter().max();
-        let count = |one: &Contribution| counts.get(usize::from(one.backer)).copied();
+        let count = |one: &Contribution| counts.get(usize::from(one.contributor)).copied();
         let Some(place) = self.contributions.iter().position(|one| count(one) == most) else { return };
         let gone = self.contributions.remove(place);
         let left = if gone.verdict.refutes() { 0 } else { gone.left(now_ms, half_life_ms) };
@@ -267,16 +273,16 @@ impl Record {
         }
         self.folded = true;
         if most == Some(1) {
-            self.unseat(gone.backer);
+            self.unseat(gone.contributor);
         }
     }
 
     fn unseat(&mut self, seat: u8) {
-        if usize::from(seat) < self.backers.len() {
-            Arc::make_mut(&mut self.backers).remove(seat.into());
+        if usize::from(seat) < self.contributors.len() {
+            Arc::make_mut(&mut self.contributors).remove(seat.into());
         }
-        for contribution in self.contributions.iter_mut().filter(|one| one.backer > seat) {
-            contribution.backer = contribution.backer.saturating_sub(1);
+        for contribution in self.contributions.iter_mut().filter(|one| one.contributor > seat) {
+            contribution.contributor = contribution.contributor.saturating_sub(1);
         }
     }
 }
@@ -294,7 +300,7 @@ impl Corroboration {
     }
 }
 
-impl Standing {
+impl ReviewStatus {
     /// Whether a contribution of this standing weighs nothing.
     #[must_use]
     pub fn refutes(self) -> bool {
@@ -302,26 +308,27 @@ impl Standing {
     }
 }
 
-impl Wire for Record {
+impl Wire for ScoreRow {
     const NAME: &'static str = "subject record";
     /// 12 KiB: 64 backers of at most 104 bytes, 64 contributions of at most 51, and 96 bytes.
     const BYTES_MAX: usize = 12 * 1024;
 
     fn check_shape(&self) -> Result<(), Refusal> {
-        let ascending = self.backers.is_sorted_by(|a, b| a.kid < b.kid);
-        let seated = self.contributions.iter().all(|one| usize::from(one.backer) < self.backers.len());
+        let ascending = self.contributors.is_sorted_by(|a, b| a.kid < b.kid);
+        let seated =
+            self.contributions.iter().all(|one| usize::from(one.contributor) < self.contributors.len());
         let sound = ascending && seated;
         if sound { Ok(()) } else { Err(Refusal::new(Code::WireMalformed, "backers out of order or missing")) }
     }
 }
 
-impl From<Standing> for u8 {
-    fn from(standing: Standing) -> Self {
+impl From<ReviewStatus> for u8 {
+    fn from(standing: ReviewStatus) -> Self {
         standing as Self
     }
 }
 
-impl TryFrom<u8> for Standing {
+impl TryFrom<u8> for ReviewStatus {
     type Error = &'static str;
 
     fn try_from(number: u8) -> Result<Self, Self::Error> {

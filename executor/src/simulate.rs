@@ -5,7 +5,7 @@ use cybermesh_proto::agree::Header;
 use cybermesh_proto::keys::SignatureCheck;
 
 use crate::applied::Writes;
-use crate::block::{Parent, ReadyBatch, execute};
+use crate::block::{DecodedBatch, Parent, execute};
 use crate::chain::Chain;
 use crate::view::{View, ViewError};
 
@@ -25,7 +25,7 @@ pub fn simulate(
     signatures: &dyn SignatureCheck,
     parent: &Parent,
     header: &Header,
-    batches: &[ReadyBatch],
+    batches: &[DecodedBatch],
 ) -> Result<Simulated, ViewError> {
     let executed = execute(view, chain, signatures, parent, header, batches)?;
     let codes = executed.items.iter().filter_map(|item| Code::from_number(item.outcome)).collect();

@@ -7,10 +7,10 @@ use crate::parameters::Parameters;
 use crate::rows::keys::single;
 use crate::rows::{
     Administrators, Bundle, Chunk, Conduct, Confirmed, Due, EpochRow, Heads, Key, KeyPart, KeyRow, Logs,
-    Marks, Misdeed, Publisher, Recent, Redriven, Reported, Row, RuleRow, Runs, Seen, Stream,
+    Marks, Offense, Publisher, RecentRoots, Redriven, Reported, Row, RuleRow, Runs, SeenTransaction, Stream,
     ValidatorQuarantine,
 };
-use crate::score::Record;
+use crate::score::ScoreRow;
 use crate::table::Table;
 use crate::view::{View, ViewError};
 
@@ -70,16 +70,16 @@ state! {
     conduct: Conduct,
     streams: Stream,
     chunks: Chunk,
-    subjects: Record,
+    subjects: ScoreRow,
     rules: RuleRow,
     due: Due,
     quarantines: ValidatorQuarantine,
-    misdeeds: Misdeed,
-    seen: Seen,
+    misdeeds: Offense,
+    seen: SeenTransaction,
     redriven: Redriven,
     heads: Heads,
     logs: Logs,
-    recent: Recent,
+    recent: RecentRoots,
     publisher: Publisher,
     reported: Reported,
     runs: Runs,

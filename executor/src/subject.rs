@@ -101,7 +101,7 @@ impl Kind {
 impl Subject {
     /// The subject that a kind and a text name, or `None` when the text is not what the kind says.
     #[must_use]
-    pub fn read(kind: &str, value: &str) -> Option<Self> {
+    pub fn parse(kind: &str, value: &str) -> Option<Self> {
         match Kind::of(kind) {
             Kind::Ip => Net::read_address(value).and_then(Self::of),
             Kind::Cidr => Net::read_prefix(value).and_then(Self::of),

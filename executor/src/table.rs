@@ -73,7 +73,7 @@ impl<R: Row> Table<R> {
                         return Ok(Some(stored));
                     }
                     // Deleted in this block: go on behind it.
-                    from = keys::behind(&stored);
+                    from = keys::successor(&stored);
                 }
                 _ => return Ok(added),
             }

@@ -14,17 +14,17 @@ const SCORES_MAX: usize = 16;
 
 /// A score as it was last published.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize_tuple, Deserialize_tuple)]
-pub struct Told {
+pub struct PublishedScore {
     /// When, in ms.
     pub at_ms: u64,
     /// The score at that time, and after each half-life since. Behind the last one it is below 500 basis points.
     pub scores: List<u16, SCORES_MAX>,
 }
 
-impl Told {
+impl PublishedScore {
     /// How a score stands now, and how it fades if nothing more is found. `score_at` gives it for a time in ms.
     #[must_use]
-    pub fn now(now_ms: u64, half_life_ms: u64, score_at: impl Fn(u64) -> u16) -> Self {
+    pub fn new(now_ms: u64, half_life_ms: u64, score_at: impl Fn(u64) -> u16) -> Self {
         let after = |halvings: u64| now_ms.saturating_add(half_life_ms.saturating_mul(halvings));
         let scores = (0..).take(SCORES_MAX).map(|halvings| score_at(after(halvings)));
         let scores = scores.take_while(|score| *score >= BAND).collect();
@@ -51,7 +51,7 @@ impl Told {
 
     /// Whether a score has to be sent out: it lies in another band than the one that consumers expect.
     #[must_use]
-    pub fn misleads(&self, score: u16, now_ms: u64, half_life_ms: u64) -> bool {
+    pub fn is_outdated(&self, score: u16, now_ms: u64, half_life_ms: u64) -> bool {
         score / BAND != self.expected(now_ms, half_life_ms) / BAND
     }
 

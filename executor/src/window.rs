@@ -3,16 +3,16 @@
 use cybermesh_proto::audit::{AuditEntry, Places};
 use cybermesh_proto::{Count, ItemId, Kid};
 
+use crate::context::Run;
 use crate::marks::Marked;
-use crate::rows::{CHUNK_PLACES, Chunk, Conduct, STREAMS_MAX, Space, Stream, keys, read};
-use crate::run::Run;
+use crate::rows::{CHUNK_SEQS, Chunk, Conduct, STREAMS_MAX, Space, Stream, keys, read};
 use crate::view::{View, ViewError};
 
 /// 262,144 places: as far as a stream may run ahead of its first hole.
 pub const SPAN: u64 = 1 << 18;
 
 /// 257 chunks can hold a bitmap at once: the span, and one more when it begins inside a chunk.
-const CHUNKS_MAX: u64 = SPAN / CHUNK_PLACES + 1;
+const CHUNKS_MAX: u64 = SPAN / CHUNK_SEQS + 1;
 
 /// 4 chunks are looked at for holes at each event.
 const LOOKED_AT: u32 = 4;
@@ -39,7 +39,7 @@ pub fn is_used(view: &dyn View, kid: &Kid, stream: u32, seq: u64) -> Result<bool
         return Ok(seq < window.low);
     }
     let (chunk, place) = split(seq);
-    Ok(read::<Chunk>(view, &keys::chunk(kid, stream, chunk))?.is_some_and(|chunk| chunk.holds(place)))
+    Ok(read::<Chunk>(view, &keys::chunk(kid, stream, chunk))?.is_some_and(|chunk| chunk.contains(place)))
 }
 
 /// Whether a place beyond the window moves it without a wait: half of the places that it would leave behind are used.
@@ -51,14 +51,14 @@ pub fn moves_at_once(
     mut bitmap: impl FnMut(u64) -> Result<Option<Chunk>, ViewError>,
 ) -> Result<bool, ViewError> {
     let (first, below_low) = split(stream.low);
-    let end = seq.saturating_sub(SPAN).div_ceil(CHUNK_PLACES);
-    let left = end.saturating_sub(first).saturating_mul(CHUNK_PLACES);
+    let end = seq.saturating_sub(SPAN).div_ceil(CHUNK_SEQS);
+    let left = end.saturating_sub(first).saturating_mul(CHUNK_SEQS);
     if stream.above.saturating_add(below_low).saturating_mul(2) < left {
         return Ok(false);
     }
     let mut used = 0_u64;
     for number in first..end.min(first.saturating_add(CHUNKS_MAX)) {
-        let mut chunk = bitmap(number)?.unwrap_or_else(|| Chunk::begun(0, 0));
+        let mut chunk = bitmap(number)?.unwrap_or_else(|| Chunk::new(0, 0));
         if number == first {
             chunk.fill(below_low);
         }
@@ -119,12 +119,12 @@ fn begin_stream(run: &mut Run<'_>, kid: &Kid) -> Result<bool, ViewError> {
 /// The chunk of a place, and its place there.
 const fn split(seq: u64) -> (u64, u64) {
     let place = seq.saturating_sub(1);
-    (place / CHUNK_PLACES, place % CHUNK_PLACES)
+    (place / CHUNK_SEQS, place % CHUNK_SEQS)
 }
 
 /// The first place of a chunk.
 const fn start(chunk: u64) -> u64 {
-    chunk.saturating_mul(CHUNK_PLACES).saturating_add(1)
+    chunk.saturating_mul(CHUNK_SEQS).saturating_add(1)
 }
 
 impl Window<'_, '_> {
@@ -137,8 +137,8 @@ impl Window<'_, '_> {
         }
         let (number, place) = split(seq);
         if seq > self.stream.low {
-            let mut chunk = self.seen(number)?.unwrap_or_else(|| Chunk::begun(self.run.now_ms, 0));
-            if chunk.holds(place) {
+            let mut chunk = self.seen(number)?.unwrap_or_else(|| Chunk::new(self.run.now_ms, 0));
+            if chunk.contains(place) {
                 return Ok(Place::Used);
             }
             chunk.set(place);
@@ -160,14 +160,14 @@ impl Window<'_, '_> {
     /// Lets `low` pass one place, and forgets the bitmap of a chunk that is behind it then.
     fn pass(&mut self, number: u64, place: u64) -> Result<(), ViewError> {
         self.move_to(self.stream.low.saturating_add(1));
-        let behind = place.saturating_add(1) >= CHUNK_PLACES;
+        let behind = place.saturating_add(1) >= CHUNK_SEQS;
         if behind { self.forget(number) } else { Ok(()) }
     }
 
     /// Moves the window so far that a place beyond it fits, if the time has come.
     fn make_room(&mut self, seq: u64) -> Result<bool, ViewError> {
         let first = split(self.stream.low).0;
-        let new_start = seq.saturating_sub(SPAN).div_ceil(CHUNK_PLACES);
+        let new_start = seq.saturating_sub(SPAN).div_ceil(CHUNK_SEQS);
         let since = *self.stream.beyond_since_ms.get_or_insert(self.run.now_ms);
         let waited = self.run.now_ms >= since.saturating_add(self.run.numbers.gap_ms);
         let (state, key) = (&mut self.run.state, |chunk| keys::chunk(&self.kid, self.number, chunk));
@@ -216,7 +216,7 @@ impl Window<'_, '_> {
             let holes = self.stream.top >= self.stream.low;
             let Some(chunk) = self.chunk(number)? else {
                 if holes && place > 0 {
-                    self.run.state.put(self.key(number), Chunk::begun(self.run.now_ms, place))?;
+                    self.run.state.put(self.key(number), Chunk::new(self.run.now_ms, place))?;
                 }
                 return Ok(());
             };
@@ -266,7 +266,7 @@ impl Window<'_, '_> {
             if let Some(chunk) = self.seen(number)? {
                 let seq = |hole: u64| start(number).saturating_add(hole);
                 let holes = chunk.first_hole(0).is_some_and(|hole| seq(hole) < self.stream.top);
-                let due = chunk.begun_ms.saturating_add(self.run.numbers.max_age_ms);
+                let due = chunk.created_ms.saturating_add(self.run.numbers.max_age_ms);
                 if holes && self.run.now_ms < due {
                     break;
                 }
@@ -306,7 +306,7 @@ impl Window<'_, '_> {
         let used = if number == at { below } else { 0 };
         let mut chunk = self.chunk(number)?;
         if used > 0 {
-            chunk.get_or_insert_with(|| Chunk::begun(self.run.now_ms, 0)).fill(used);
+            chunk.get_or_insert_with(|| Chunk::new(self.run.now_ms, 0)).fill(used);
         }
         Ok(chunk)
     }

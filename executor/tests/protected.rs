@@ -19,7 +19,7 @@ fn protecting(entries: &[(&str, &str)]) -> Protected {
 
 fn covers(protected: &Protected, value: &str) -> bool {
     let kind = if value.contains('/') { "cidr" } else { "ip" };
-    protected.covers(&Subject::read(kind, value).unwrap())
+    protected.covers(&Subject::parse(kind, value).unwrap())
 }
 
 fn assert_covers(protected: &Protected, values: &[&str]) {
@@ -109,7 +109,7 @@ fn ipv6_that_holds_every_ipv4_address_protects_them_all() {
 fn validators_are_protected_and_other_subjects_by_name() {
     let protected =
         protecting(&[("user", "root"), ("host", "zz"), ("host", "Gateway.example."), ("host", "192.0.2.5")]);
-    let covers = |kind, value| protected.covers(&Subject::read(kind, value).unwrap());
+    let covers = |kind, value| protected.covers(&Subject::parse(kind, value).unwrap());
     assert!(covers("validator", "any"));
     assert!(covers("host", "GATEWAY.example"));
     assert!(covers("user", "root"));

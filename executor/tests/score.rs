@@ -4,9 +4,9 @@
 use std::sync::Arc;
 
 use cybermesh_executor::score::{
-    Backer, CONTRIBUTIONS_MAX, Contribution, REASONS_MAX, Record, Standing, decayed, weight,
+    CONTRIBUTIONS_MAX, Contribution, Contributor, REASONS_MAX, ReviewStatus, ScoreRow, decayed, weight,
 };
-use cybermesh_executor::told::Told;
+use cybermesh_executor::told::PublishedScore;
 use cybermesh_proto::wire::{Text, Wire, decode_canonical, encode_canonical};
 use cybermesh_proto::{Digest, ItemId, Kid};
 
@@ -26,27 +26,33 @@ fn event(number: u64) -> ItemId {
 }
 
 /// A producer of a tenant that is named by one letter.
-fn producer(number: u8, tenant: &str) -> Backer {
-    Backer { kid: kid(number), tenant: Text::new(tenant).unwrap(), denies_alone: false }
+fn producer(number: u8, tenant: &str) -> Contributor {
+    Contributor { kid: kid(number), tenant: Text::new(tenant).unwrap(), denies_alone: false }
 }
 
 /// A record of fresh findings, (producer, event, weight), applied and asked at time 0.
-fn fresh(findings: &[(u8, u64, u16)]) -> Record {
-    let mut record = Record::default();
+fn fresh(findings: &[(u8, u64, u16)]) -> ScoreRow {
+    let mut record = ScoreRow::default();
     for (number, id, weight) in findings {
         record.add(producer(*number, "t"), event(*id), *weight, 0, 0, HALF_LIFE_MS);
     }
     record
 }
 
-fn score(record: &Record) -> u16 {
+fn score(record: &ScoreRow) -> u16 {
     record.score(0, HALF_LIFE_MS)
 }
 
 /// What a record counts for each producer, by the producer's number.
-fn counts(record: &Record) -> Vec<(u8, usize)> {
-    let of = |seat: usize| record.contributions.iter().filter(|one| usize::from(one.backer) == seat).count();
-    record.backers.iter().enumerate().map(|(seat, backer)| (backer.kid.0.as_bytes()[0], of(seat))).collect()
+fn counts(record: &ScoreRow) -> Vec<(u8, usize)> {
+    let of =
+        |seat: usize| record.contributions.iter().filter(|one| usize::from(one.contributor) == seat).count();
+    record
+        .contributors
+        .iter()
+        .enumerate()
+        .map(|(seat, backer)| (backer.kid.0.as_bytes()[0], of(seat)))
+        .collect()
 }
 
 #[test]
@@ -81,7 +87,7 @@ fn half_is_left_after_each_half_life_and_nothing_after_fourteen() {
 
 #[test]
 fn flood_of_equal_findings_saturates() {
-    let mut record = Record::default();
+    let mut record = ScoreRow::default();
     for id in 0..1_000 {
         record.add(producer(1, "t"), event(id), 4_000, 0, 0, HALF_LIFE_MS);
     }
@@ -110,7 +116,7 @@ fn producers_are_multiplied_in_the_order_of_their_keys() {
 
 #[test]
 fn finding_dated_after_the_block_decays_from_the_block_on() {
-    let mut record = Record::default();
+    let mut record = ScoreRow::default();
     record.add(producer(1, "t"), event(1), 8_000, u64::MAX, 1_000, HALF_LIFE_MS);
     assert_eq!(record.score(1_000, HALF_LIFE_MS), 8_000);
     assert_eq!(record.score(1_000 + HALF_LIFE_MS, HALF_LIFE_MS), 4_000);
@@ -119,7 +125,7 @@ fn finding_dated_after_the_block_decays_from_the_block_on() {
 
 #[test]
 fn old_finding_arrives_decayed() {
-    let mut record = Record::default();
+    let mut record = ScoreRow::default();
     record.add(producer(1, "t"), event(1), 8_000, 1_000, 1_000 + HALF_LIFE_MS, HALF_LIFE_MS);
     record.add(producer(1, "t"), event(2), 5_000, 1_000 + HALF_LIFE_MS, 1_000 + HALF_LIFE_MS, HALF_LIFE_MS);
     assert_eq!(record.score(1_000 + HALF_LIFE_MS, HALF_LIFE_MS), 5_000, "the younger is the stronger now");
@@ -127,14 +133,17 @@ fn old_finding_arrives_decayed() {
 
 #[test]
 fn refutation_leaves_the_score_as_if_the_event_had_weighed_nothing() {
-    for verdict in [Standing::Refuted, Standing::FalsePositive] {
+    for verdict in [ReviewStatus::Refuted, ReviewStatus::FalsePositive] {
         let mut record = fresh(&[(1, 1, 6_000), (1, 2, 3_000), (2, 3, 5_000)]);
         assert_eq!(score(&record), 8_000);
-        assert_eq!(record.judge(record.find(event(1)).unwrap(), verdict), Some(Standing::None));
+        assert_eq!(record.set_verdict(record.find(event(1)).unwrap(), verdict), Some(ReviewStatus::None));
         assert_eq!(score(&record), 6_500);
-        assert_eq!(record.judge(record.find(event(3)).unwrap(), verdict), Some(Standing::None));
+        assert_eq!(record.set_verdict(record.find(event(3)).unwrap(), verdict), Some(ReviewStatus::None));
         assert_eq!(score(&record), 3_000);
-        assert_eq!(record.judge(record.find(event(1)).unwrap(), Standing::Confirmed), Some(verdict));
+        assert_eq!(
+            record.set_verdict(record.find(event(1)).unwrap(), ReviewStatus::Confirmed),
+            Some(verdict)
+        );
         assert_eq!(score(&record), 6_000, "it weighs again");
     }
 }
@@ -146,17 +155,17 @@ fn event_is_found_only_while_its_contribution_stands() {
         (record.find(event(7)), record.find(event(8)), record.find(event(9))),
         (Some(0), Some(1), None)
     );
-    assert_eq!(record.backer_of(0).unwrap().kid, kid(2));
-    assert_eq!(record.backer_of(1).unwrap().kid, kid(1));
-    assert_eq!(record.backer_of(2), None);
-    assert_eq!(record.judge(2, Standing::Refuted), None);
+    assert_eq!(record.contributor_of(0).unwrap().kid, kid(2));
+    assert_eq!(record.contributor_of(1).unwrap().kid, kid(1));
+    assert_eq!(record.contributor_of(2), None);
+    assert_eq!(record.set_verdict(2, ReviewStatus::Refuted), None);
     (10..10 + 64).for_each(|id| record.add(producer(1, "t"), event(id), 1, 0, 0, HALF_LIFE_MS));
     assert_eq!((record.find(event(7)), record.find(event(8)), record.folded), (Some(0), None, true));
 }
 
 #[test]
 fn flood_displaces_only_its_own_findings() {
-    let mut record = Record::default();
+    let mut record = ScoreRow::default();
     (0..20).for_each(|id| record.add(producer(id as u8 / 2 + 10, "t"), event(id), 2_000, 0, 0, HALF_LIFE_MS));
     (100..1_100).for_each(|id| record.add(producer(1, "t"), event(id), 100, 0, 0, HALF_LIFE_MS));
     assert_eq!(record.contributions.len(), CONTRIBUTIONS_MAX);
@@ -167,7 +176,7 @@ fn flood_displaces_only_its_own_findings() {
 
 #[test]
 fn of_those_with_the_most_the_one_with_the_oldest_loses_it() {
-    let mut record = Record::default();
+    let mut record = ScoreRow::default();
     record.add(producer(9, "t"), event(0), 1_000, 0, 0, HALF_LIFE_MS);
     let of = |id: u64| if id % 2 == 1 { 5 } else { 3 };
     (1..=62).for_each(|id| record.add(producer(of(id), "t"), event(id), 1_000, 0, 0, HALF_LIFE_MS));
@@ -186,18 +195,18 @@ fn of_those_with_the_most_the_one_with_the_oldest_loses_it() {
 
 #[test]
 fn producer_without_findings_is_forgotten() {
-    let mut record = Record::default();
+    let mut record = ScoreRow::default();
     (0..64).for_each(|id| record.add(producer(200 - id, "t"), event(id.into()), 1, 0, 0, HALF_LIFE_MS));
     record.add(producer(1, "t"), event(64), 1_000, 0, 0, HALF_LIFE_MS);
-    assert_eq!((record.backers.len(), record.find(event(0))), (64, None));
-    assert!(record.backers.iter().all(|backer| backer.kid != kid(200)));
+    assert_eq!((record.contributors.len(), record.find(event(0))), (64, None));
+    assert!(record.contributors.iter().all(|backer| backer.kid != kid(200)));
     for (place, id) in (1..64).enumerate() {
         assert_eq!(
-            (record.find(event(id)), record.backer_of(place).unwrap().kid),
+            (record.find(event(id)), record.contributor_of(place).unwrap().kid),
             (Some(place), kid(200 - id as u8))
         );
     }
-    assert_eq!(record.backer_of(63).unwrap().kid, kid(1));
+    assert_eq!(record.contributor_of(63).unwrap().kid, kid(1));
 }
 
 #[test]
@@ -227,9 +236,9 @@ fn residue_gives_way_only_to_what_is_stronger_now() {
 
 #[test]
 fn refuted_finding_folds_as_nothing() {
-    for verdict in [Standing::Refuted, Standing::FalsePositive] {
+    for verdict in [ReviewStatus::Refuted, ReviewStatus::FalsePositive] {
         let mut record = fresh(&[(1, 0, 9_000)]);
-        record.judge(0, verdict);
+        record.set_verdict(0, verdict);
         (1..65).for_each(|id| record.add(producer(1, "t"), event(id), 100, 0, 0, HALF_LIFE_MS));
         assert_eq!((record.residue, record.folded, score(&record)), (0, true, 100));
     }
@@ -237,7 +246,7 @@ fn refuted_finding_folds_as_nothing() {
 
 #[test]
 fn first_of_a_tenant_has_two_points_and_each_further_one() {
-    let mut record = Record::default();
+    let mut record = ScoreRow::default();
     let mut points = Vec::new();
     for (number, tenant) in [(5, "b"), (4, "b"), (3, "a"), (2, "b"), (1, "a")] {
         record.add(producer(number, tenant), event(number.into()), 500, 0, 0, HALF_LIFE_MS);
@@ -260,23 +269,23 @@ fn producer_below_the_floor_does_not_count() {
 #[test]
 fn confirmation_is_one_point_for_each_producer_that_counts() {
     let mut record = fresh(&[(1, 1, 600), (1, 2, 10), (1, 3, 20), (2, 4, 400)]);
-    let points = |record: &Record| record.corroboration(0, HALF_LIFE_MS, FLOOR).points;
-    record.judge(1, Standing::Confirmed);
+    let points = |record: &ScoreRow| record.corroboration(0, HALF_LIFE_MS, FLOOR).points;
+    record.set_verdict(1, ReviewStatus::Confirmed);
     assert_eq!(points(&record), 3, "the confirmed one need not be the strongest");
-    record.judge(2, Standing::Confirmed);
+    record.set_verdict(2, ReviewStatus::Confirmed);
     assert_eq!(points(&record), 3);
-    record.judge(3, Standing::Confirmed);
+    record.set_verdict(3, ReviewStatus::Confirmed);
     assert_eq!(points(&record), 3, "a producer below the floor has no points");
-    record.judge(0, Standing::Refuted);
+    record.set_verdict(0, ReviewStatus::Refuted);
     assert_eq!(points(&record), 0, "the rest of it is below the floor");
 }
 
 #[test]
 fn who_denies_alone_is_as_registered_at_the_last_contribution() {
     let mut record = fresh(&[(1, 1, 600)]);
-    let alone = |record: &Record, floor| record.corroboration(0, HALF_LIFE_MS, floor).alone;
+    let alone = |record: &ScoreRow, floor| record.corroboration(0, HALF_LIFE_MS, floor).alone;
     assert!(!alone(&record, FLOOR));
-    let named = Backer { denies_alone: true, ..producer(1, "t") };
+    let named = Contributor { denies_alone: true, ..producer(1, "t") };
     record.add(named, event(2), 1, 0, 0, HALF_LIFE_MS);
     assert!(alone(&record, FLOOR));
     assert!(!alone(&record, 601), "it has to count");
@@ -300,7 +309,7 @@ fn reasons_are_the_strongest_of_each_heaviest_first_then_by_event() {
 
 #[test]
 fn among_equals_the_older_is_the_one_applied_first() {
-    let mut record = Record::default();
+    let mut record = ScoreRow::default();
     record.add(producer(1, "t"), event(2), 600, HALF_LIFE_MS, HALF_LIFE_MS, HALF_LIFE_MS);
     record.add(producer(1, "t"), event(1), 1_200, 0, HALF_LIFE_MS, HALF_LIFE_MS);
     let found = record.corroboration(HALF_LIFE_MS, HALF_LIFE_MS, FLOOR);
@@ -310,43 +319,49 @@ fn among_equals_the_older_is_the_one_applied_first() {
 #[test]
 fn reason_is_the_strongest_that_stands() {
     let mut record = fresh(&[(1, 1, 900), (1, 2, 700)]);
-    record.judge(0, Standing::Refuted);
+    record.set_verdict(0, ReviewStatus::Refuted);
     assert_eq!(record.corroboration(0, HALF_LIFE_MS, FLOOR).counting, [(700, event(2), kid(1))]);
 }
 
 #[test]
 fn row_is_read_as_it_was_written() {
     let mut record = fresh(&[(2, 1, 900), (1, 2, 700)]);
-    record.judge(0, Standing::Confirmed);
-    record.judge(1, Standing::FalsePositive);
+    record.set_verdict(0, ReviewStatus::Confirmed);
+    record.set_verdict(1, ReviewStatus::FalsePositive);
     (record.residue, record.residue_at_ms, record.folded) = (1, 2, true);
-    record.told = Told::now(3, HALF_LIFE_MS, |_| 500);
-    assert_eq!(decode_canonical::<Record>(&encode_canonical(&record)).unwrap(), record);
-    let largest = Record {
-        backers: Arc::new((0..64).map(|number| producer(number, &"t".repeat(64))).collect()),
+    record.published = PublishedScore::new(3, HALF_LIFE_MS, |_| 500);
+    assert_eq!(decode_canonical::<ScoreRow>(&encode_canonical(&record)).unwrap(), record);
+    let largest = ScoreRow {
+        contributors: Arc::new((0..64).map(|number| producer(number, &"t".repeat(64))).collect()),
         contributions: (0..64).map(|seat| contribution(seat, u64::MAX)).collect(),
         residue: u16::MAX,
         residue_at_ms: u64::MAX,
         folded: true,
-        told: Told::now(u64::MAX, HALF_LIFE_MS, |_| u16::MAX),
+        published: PublishedScore::new(u64::MAX, HALF_LIFE_MS, |_| u16::MAX),
     };
-    assert_eq!(decode_canonical::<Record>(&encode_canonical(&largest)).unwrap(), largest);
+    assert_eq!(decode_canonical::<ScoreRow>(&encode_canonical(&largest)).unwrap(), largest);
 }
 
 fn contribution(backer: u8, at_ms: u64) -> Contribution {
-    Contribution { backer, event: event(1), weight: u16::MAX, at_ms, verdict: Standing::FalsePositive }
+    Contribution {
+        contributor: backer,
+        event: event(1),
+        weight: u16::MAX,
+        at_ms,
+        verdict: ReviewStatus::FalsePositive,
+    }
 }
 
 #[test]
 fn row_that_no_executor_wrote_is_refused() {
-    let refused = |record: &Record| decode_canonical::<Record>(&encode_canonical(record)).is_err();
+    let refused = |record: &ScoreRow| decode_canonical::<ScoreRow>(&encode_canonical(record)).is_err();
     let sound = fresh(&[(2, 1, 900), (1, 2, 700)]);
     assert!(!refused(&sound));
     let mut unseated = sound.clone();
-    unseated.contributions[0].backer = 2;
+    unseated.contributions[0].contributor = 2;
     assert!(refused(&unseated), "a contribution of nobody");
     let mut disordered = sound.clone();
-    Arc::make_mut(&mut disordered.backers).reverse();
+    Arc::make_mut(&mut disordered.contributors).reverse();
     assert!(refused(&disordered));
     let mut crowded = sound.clone();
     crowded.contributions = vec![contribution(0, 0); CONTRIBUTIONS_MAX + 1];
@@ -354,8 +369,8 @@ fn row_that_no_executor_wrote_is_refused() {
     crowded.contributions.pop();
     assert!(!refused(&crowded));
     let mut backed = sound;
-    backed.backers = Arc::new((0..65).map(|number| producer(number, "t")).collect());
+    backed.contributors = Arc::new((0..65).map(|number| producer(number, "t")).collect());
     assert!(refused(&backed));
-    assert_eq!(Standing::try_from(4), Err("unknown standing of a finding"));
-    assert!(encode_canonical(&Record::default()).len() < Record::BYTES_MAX);
+    assert_eq!(ReviewStatus::try_from(4), Err("unknown standing of a finding"));
+    assert!(encode_canonical(&ScoreRow::default()).len() < ScoreRow::BYTES_MAX);
 }

@@ -3,7 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cybermesh_executor::score::{Backer, CONTRIBUTIONS_MAX, Corroboration, Record, Standing, decayed};
+use cybermesh_executor::score::{
+    CONTRIBUTIONS_MAX, Contributor, Corroboration, ReviewStatus, ScoreRow, decayed,
+};
 use cybermesh_proto::wire::{Text, decode_canonical, encode_canonical};
 use cybermesh_proto::{Digest, ItemId, Kid};
 use proptest::prelude::*;
@@ -20,14 +22,15 @@ struct Finding {
     age_ms: u64,
     alone: bool,
     /// After it, an earlier finding (by a number to choose one with) is judged.
-    verdict: Option<(usize, Standing)>,
+    verdict: Option<(usize, ReviewStatus)>,
 }
 
 fn finding() -> impl Strategy<Value = Finding> {
     let producer = prop_oneof![3 => 0..4_u8, 1 => 0..90_u8];
     let weight = prop_oneof![1 => 0..=10_000_u16, 1 => prop::sample::select(vec![0, 1, 500, 5_000, 10_000])];
     let times = (prop_oneof![Just(0), 0..20_000_u64, 0..900_000_u64], prop_oneof![Just(0), 0..200_000_u64]);
-    let standing = [Standing::None, Standing::Confirmed, Standing::Refuted, Standing::FalsePositive];
+    let standing =
+        [ReviewStatus::None, ReviewStatus::Confirmed, ReviewStatus::Refuted, ReviewStatus::FalsePositive];
     let verdict = prop::option::of((any::<usize>(), prop::sample::select(standing.to_vec())));
     (producer, weight, times, any::<bool>(), verdict).prop_map(|(producer, weight, times, alone, verdict)| {
         Finding { producer, weight, wait_ms: times.0, age_ms: times.1, alone, verdict }
@@ -52,15 +55,15 @@ fn tenant(producer: u8) -> Text<64> {
     Text::new(["north", "south", "east"][usize::from(producer % 3)]).unwrap()
 }
 
-fn add(record: &mut Record, number: usize, finding: &Finding, now_ms: u64) {
+fn add(record: &mut ScoreRow, number: usize, finding: &Finding, now_ms: u64) {
     let Finding { producer, weight, age_ms, alone, .. } = *finding;
-    let backer = Backer { kid: kid(producer), tenant: tenant(producer), denies_alone: alone };
+    let backer = Contributor { kid: kid(producer), tenant: tenant(producer), denies_alone: alone };
     record.add(backer, event(number), weight, now_ms.saturating_sub(age_ms), now_ms, HALF_LIFE_MS);
 }
 
 /// Applies a history without its verdicts; gives the record and the time.
-fn told(history: &[Finding]) -> (Record, u64) {
-    let (mut record, mut now_ms) = (Record::default(), 1_000_000);
+fn told(history: &[Finding]) -> (ScoreRow, u64) {
+    let (mut record, mut now_ms) = (ScoreRow::default(), 1_000_000);
     for (number, finding) in history.iter().enumerate() {
         now_ms += finding.wait_ms;
         add(&mut record, number, finding, now_ms);
@@ -71,7 +74,7 @@ fn told(history: &[Finding]) -> (Record, u64) {
 /// What the page says, without seats, peaks or indices.
 #[derive(Default)]
 struct Model {
-    findings: Vec<(u8, usize, u16, u64, Standing)>,
+    findings: Vec<(u8, usize, u16, u64, ReviewStatus)>,
     alone: BTreeMap<u8, bool>,
     residue: (u16, u64),
 }
@@ -102,7 +105,7 @@ impl Model {
         }
         self.alone.insert(finding.producer, finding.alone);
         let at_ms = now_ms.saturating_sub(finding.age_ms);
-        self.findings.push((finding.producer, number, finding.weight, at_ms, Standing::None));
+        self.findings.push((finding.producer, number, finding.weight, at_ms, ReviewStatus::None));
     }
 
     fn producers(&self) -> BTreeSet<u8> {
@@ -129,7 +132,9 @@ impl Model {
         let agreeing: Vec<_> = self.producers().into_iter().filter(counts).collect();
         let tenants: BTreeSet<_> = agreeing.iter().map(|producer| tenant(*producer)).collect();
         let confirmed = |producer: &&u8| {
-            self.findings.iter().any(|finding| finding.0 == **producer && finding.4 == Standing::Confirmed)
+            self.findings
+                .iter()
+                .any(|finding| finding.0 == **producer && finding.4 == ReviewStatus::Confirmed)
         };
         let confirmations = agreeing.iter().filter(confirmed).count();
         let reason = |producer: &u8| {
@@ -150,7 +155,7 @@ impl Model {
 proptest! {
     #[test]
     fn a_record_says_what_the_plain_model_says(history in history(), floor in 1..2_000_u16, later_ms in 0..300_000_u64) {
-        let (mut record, mut model, mut now_ms) = (Record::default(), Model::default(), 1_000_000);
+        let (mut record, mut model, mut now_ms) = (ScoreRow::default(), Model::default(), 1_000_000);
         for (number, finding) in history.iter().enumerate() {
             now_ms += finding.wait_ms;
             add(&mut record, number, finding, now_ms);
@@ -158,7 +163,7 @@ proptest! {
             if let Some((choice, verdict)) = finding.verdict {
                 let place = choice % model.findings.len();
                 model.findings[place].4 = verdict;
-                prop_assert!(record.judge(record.find(event(model.findings[place].1)).unwrap(), verdict).is_some());
+                prop_assert!(record.set_verdict(record.find(event(model.findings[place].1)).unwrap(), verdict).is_some());
             }
             prop_assert_eq!(record.score(now_ms, HALF_LIFE_MS), model.score(now_ms));
         }
@@ -169,7 +174,7 @@ proptest! {
         let kept: Vec<_> = record.contributions.iter().map(|one| one.event).collect();
         prop_assert_eq!(kept, model.findings.iter().map(|finding| event(finding.1)).collect::<Vec<_>>());
         prop_assert_eq!(record.folded, history.len() > 64);
-        prop_assert_eq!(&decode_canonical::<Record>(&encode_canonical(&record)).unwrap(), &record);
+        prop_assert_eq!(&decode_canonical::<ScoreRow>(&encode_canonical(&record)).unwrap(), &record);
     }
 
     #[test]
@@ -180,8 +185,8 @@ proptest! {
         let place = |number: usize| record.find(event(number));
         let chosen: Vec<_> = (0..history.len()).filter(|number| place(*number).is_some_and(|at| refuted >> at & 1 == 1)).collect();
         for (order, number) in chosen.iter().enumerate() {
-            let verdict = if order % 2 == 0 { Standing::Refuted } else { Standing::FalsePositive };
-            record.judge(record.find(event(*number)).unwrap(), verdict);
+            let verdict = if order % 2 == 0 { ReviewStatus::Refuted } else { ReviewStatus::FalsePositive };
+            record.set_verdict(record.find(event(*number)).unwrap(), verdict);
         }
         let mut other_history = history.clone();
         chosen.iter().for_each(|number| other_history[*number].weight = 0);
@@ -192,7 +197,7 @@ proptest! {
             add(&mut record, history.len() + number, finding, now_ms);
             add(&mut other, history.len() + number, finding, now_ms);
             prop_assert_eq!(record.score(now_ms, HALF_LIFE_MS), other.score(now_ms, HALF_LIFE_MS));
-            let counting = |record: &Record| record.corroboration(now_ms, HALF_LIFE_MS, 500);
+            let counting = |record: &ScoreRow| record.corroboration(now_ms, HALF_LIFE_MS, 500);
             prop_assert_eq!(counting(&record), counting(&other));
         }
     }
@@ -232,7 +237,7 @@ proptest! {
 
     #[test]
     fn only_those_with_the_most_findings_lose_one(history in prop::collection::vec(finding(), 0..300)) {
-        let (mut record, mut now_ms) = (Record::default(), 1_000_000);
+        let (mut record, mut now_ms) = (ScoreRow::default(), 1_000_000);
         for (number, finding) in history.iter().enumerate() {
             now_ms += finding.wait_ms;
             let before = record.clone();
@@ -240,8 +245,8 @@ proptest! {
             prop_assert!(record.contributions.len() <= CONTRIBUTIONS_MAX);
             prop_assert_eq!(record.contributions.len(), (number + 1).min(CONTRIBUTIONS_MAX));
             let lost: Vec<_> = before.contributions.iter().filter(|one| record.find(one.event).is_none()).collect();
-            let size = |seat: u8| before.contributions.iter().filter(|one| one.backer == seat).count();
-            prop_assert!(lost.iter().all(|one| before.contributions.iter().all(|other| size(other.backer) <= size(one.backer))));
+            let size = |seat: u8| before.contributions.iter().filter(|one| one.contributor == seat).count();
+            prop_assert!(lost.iter().all(|one| before.contributions.iter().all(|other| size(other.contributor) <= size(one.contributor))));
             prop_assert!(lost.len() == usize::from(before.contributions.len() == CONTRIBUTIONS_MAX));
         }
     }

@@ -5,7 +5,7 @@ use cybermesh_executor::subject::{Kind, Subject};
 use proptest::prelude::*;
 
 fn read(kind: &str, value: &str) -> Option<(String, String)> {
-    Subject::read(kind, value).map(|read| (read.kind.as_str().to_owned(), read.value.as_str().to_owned()))
+    Subject::parse(kind, value).map(|read| (read.kind.as_str().to_owned(), read.value.as_str().to_owned()))
 }
 
 fn assert_spelled(kind: &str, table: &[(&str, &str, &str)]) {
@@ -176,7 +176,7 @@ fn kinds_say_what_can_be_done_about_them() {
     let hosted =
         ["ip", "cidr", "user", "service", "process", "file", "device", "producer", "validator", "domain"];
     let facts = |kind: &str, value: &str| {
-        let kind = Subject::read(kind, value).unwrap().kind();
+        let kind = Subject::parse(kind, value).unwrap().kind();
         (kind, kind.has_score(), kind.takes_rules())
     };
     let found: Vec<_> = hosted.iter().map(|kind| facts(kind, &sample(kind))).collect();
@@ -219,8 +219,8 @@ fn value() -> impl Strategy<Value = String> {
 proptest! {
     #[test]
     fn a_spelling_read_again_is_itself(kind in kind(), value in value()) {
-        if let Some(read) = Subject::read(&kind, &value) {
-            prop_assert_eq!(Subject::read(read.kind.as_str(), read.value.as_str()), Some(read));
+        if let Some(read) = Subject::parse(&kind, &value) {
+            prop_assert_eq!(Subject::parse(read.kind.as_str(), read.value.as_str()), Some(read));
         }
     }
 
@@ -235,10 +235,10 @@ proptest! {
         let [.., high, low] = groups;
         let (high, low) = (high.to_be_bytes(), low.to_be_bytes());
         let mixed = format!("{}:{}.{}.{}.{}", short[..6].join(":"), high[0], high[1], low[0], low[1]);
-        let expected = Subject::read("ip", &long.join(":")).unwrap();
+        let expected = Subject::parse("ip", &long.join(":")).unwrap();
         for spelling in [&short.join(":"), &mixed, expected.value.as_str()] {
-            prop_assert_eq!(&Subject::read("ip", spelling).unwrap(), &expected);
-            prop_assert_eq!(&Subject::read("host", spelling).unwrap(), &expected);
+            prop_assert_eq!(&Subject::parse("ip", spelling).unwrap(), &expected);
+            prop_assert_eq!(&Subject::parse("host", spelling).unwrap(), &expected);
         }
     }
 }

@@ -1,8 +1,8 @@
 //! Consumers can compute a score that only fades.
 #![allow(clippy::unwrap_used, missing_docs)]
 
-use cybermesh_executor::score::{Backer, Record};
-use cybermesh_executor::told::Told;
+use cybermesh_executor::score::{Contributor, ScoreRow};
+use cybermesh_executor::told::PublishedScore;
 use cybermesh_proto::wire::Text;
 use cybermesh_proto::{Digest, ItemId, Kid};
 use proptest::prelude::*;
@@ -16,24 +16,24 @@ proptest! {
         age in 0..16 * HALF_LIFE_MS,
     ) {
         let now = 5 * HALF_LIFE_MS;
-        let mut record = Record::default();
+        let mut record = ScoreRow::default();
         for (number, (producer, weight, before)) in (0..).zip(findings) {
             let kid = Kid(Digest::new([producer; 32]));
-            let backer = Backer { kid, tenant: Text::new("acme").unwrap(), denies_alone: false };
+            let backer = Contributor { kid, tenant: Text::new("acme").unwrap(), denies_alone: false };
             record.add(backer, ItemId(Digest::new([number; 32])), weight, now - before, now, HALF_LIFE_MS);
         }
         let score = |at| record.score(at, HALF_LIFE_MS);
-        let told = Told::now(now, HALF_LIFE_MS, score);
+        let told = PublishedScore::new(now, HALF_LIFE_MS, score);
         let expected = told.expected(now + age, HALF_LIFE_MS);
         prop_assert!(expected.abs_diff(score(now + age)) < 500, "{expected}, it is {}", score(now + age));
-        prop_assert!(!told.misleads(score(now), now, HALF_LIFE_MS));
+        prop_assert!(!told.is_outdated(score(now), now, HALF_LIFE_MS));
     }
 }
 
 #[test]
 fn a_finding_that_renews_a_faded_score_is_sent_out() {
-    let told = Told::now(0, HALF_LIFE_MS, |at| if at == 0 { 9_000 } else { 4_500 });
-    assert!(!told.misleads(9_000, 0, HALF_LIFE_MS));
-    assert!(!told.misleads(6_750, HALF_LIFE_MS / 2, HALF_LIFE_MS), "it has only faded");
-    assert!(told.misleads(9_000, HALF_LIFE_MS / 2, HALF_LIFE_MS), "it is back where it was");
+    let told = PublishedScore::new(0, HALF_LIFE_MS, |at| if at == 0 { 9_000 } else { 4_500 });
+    assert!(!told.is_outdated(9_000, 0, HALF_LIFE_MS));
+    assert!(!told.is_outdated(6_750, HALF_LIFE_MS / 2, HALF_LIFE_MS), "it has only faded");
+    assert!(told.is_outdated(9_000, HALF_LIFE_MS / 2, HALF_LIFE_MS), "it is back where it was");
 }

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use cybermesh_effects::Person;
+use cybermesh_effects::Account;
 use cybermesh_effects::items::signed;
 use cybermesh_ingest::gateway::Settings;
 use cybermesh_ingest::kafka::{
@@ -21,7 +21,7 @@ const PARTITIONS: u32 = 3;
 
 /// Signs, and may be kept from it.
 struct Clerk<'a> {
-    person: &'a Person,
+    person: &'a Account,
     signed: u32,
     kept_from: u32,
     by: Box<dyn FnMut() -> Result<(), String> + 'a>,
@@ -30,7 +30,7 @@ struct Clerk<'a> {
 }
 
 impl<'a> Clerk<'a> {
-    fn new(person: &'a Person, kept_from: u32, by: impl FnMut() -> Result<(), String> + 'a) -> Self {
+    fn new(person: &'a Account, kept_from: u32, by: impl FnMut() -> Result<(), String> + 'a) -> Self {
         Self { person, signed: 0, kept_from, by: Box::new(by), asked: 0 }
     }
 }
@@ -58,7 +58,7 @@ impl Notary for Clerk<'_> {
 struct Desk {
     connection: Connection,
     settings: Settings,
-    person: Person,
+    person: Account,
     letters: String,
 }
 
@@ -85,7 +85,7 @@ impl Desk {
         Self {
             connection,
             settings: Settings::read(&text).unwrap(),
-            person: Person::producer(topic, "acme"),
+            person: Account::producer(topic, "acme"),
             letters,
         }
     }

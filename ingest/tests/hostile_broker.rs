@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use common::chain::Chain;
 use common::decides::{Decides, PATIENCE};
-use cybermesh_effects::Person;
+use cybermesh_effects::Account;
 use cybermesh_effects::items::{event, signed};
 use cybermesh_executor::chain::SOURCES_FROM;
 use cybermesh_ingest::gateway::Settings;
@@ -45,7 +45,7 @@ fn altered(broker: &Embedded, honest: &[u8], hostile: &[u8]) -> Connection {
 #[test]
 fn three_partitions_that_end_at_the_largest_offset_are_read_and_counted() {
     let broker = broker(&[wanted(TOPIC, 3), wanted("ai.anomalies.v1.dlq", 1)]);
-    let det = Person::producer("det-1", "acme");
+    let det = Account::producer("det-1", "acme");
     let writer = Writer::plain(&Connection { bootstrap: broker.address(), ..Connection::default() }).unwrap();
     let mut ends = BTreeMap::new();
     for number in 0..3 {

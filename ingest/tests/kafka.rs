@@ -10,7 +10,7 @@ use common::chain::Chain;
 use common::decides::{Decides, PATIENCE};
 use common::raw;
 use cybermesh_effects::items::{event, signed};
-use cybermesh_effects::{AcceptAll, Person};
+use cybermesh_effects::{AcceptAll, Account};
 use cybermesh_ingest::kafka::{
     Connection, Place, Polled, Reader, Relay, Sender, Sources, Wanted, Writer, prepare, purge, read_at, scan,
 };
@@ -150,7 +150,7 @@ fn settle(node: &mut Decides, ends: &BTreeMap<Place, u64>) {
 fn positions_move_over_what_is_decided_or_a_dead_letter_and_a_new_topic_is_noticed() {
     let letters = format!("{TOPIC}.dlq");
     create(&[(TOPIC.into(), 3), (letters.clone(), 1)]);
-    let det = Person::producer("det-1", "acme");
+    let det = Account::producer("det-1", "acme");
     let writer = Sender::new(&connection()).unwrap();
     let mut written = 0;
     let mut write = |count: u64| {
@@ -286,7 +286,7 @@ fn records_that_expire_before_they_are_read_are_named_and_the_rest_is_read() {
 fn an_event_with_a_header_name_that_is_no_text_is_read_as_one_without() {
     let place = Place { topic: "raw".into(), partition: 0 };
     create(&[(place.topic.clone(), 1), ("raw.dlq".into(), 1)]);
-    let det = Person::producer("det-1", "acme");
+    let det = Account::producer("det-1", "acme");
     let value = signed(&det, &event(&det, 0, 1, 1, "mailbox", "x@y")).bytes().to_vec();
     raw::write(&connection().bootstrap, &place.topic, &value, b"\xff\xfe");
     let mut node = Decides::default();

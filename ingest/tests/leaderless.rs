@@ -6,7 +6,7 @@ mod common;
 use std::collections::BTreeMap;
 
 use common::decides::Decides;
-use cybermesh_effects::Person;
+use cybermesh_effects::Account;
 use cybermesh_effects::items::{event, signed};
 use cybermesh_ingest::kafka::{Connection, Place, Sources, Writer};
 use cybermesh_ingest::relay::Outgoing;
@@ -23,7 +23,7 @@ fn a_partition_without_a_leader_holds_up_no_other_and_is_begun_once_it_has_one()
     broker.create_topic(&format!("{TOPIC}.dlq"), 1, 1).unwrap();
     broker.partition_leader(TOPIC, 1, None).unwrap();
     let connection = Connection { bootstrap: broker.bootstrap_servers(), ..Connection::default() };
-    let det = Person::producer("det-1", "acme");
+    let det = Account::producer("det-1", "acme");
     let mut ends = BTreeMap::new();
     let mut write = |number: u32| {
         let events = (1..=10).map(|seq| {

@@ -3,14 +3,14 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use cybermesh_effects::Person;
+use cybermesh_effects::Account;
 use cybermesh_effects::items::{event, signed};
 use cybermesh_ingest::source::{HEADERS, Record, claim, letter, read_letter, signed_event};
 use cybermesh_proto::{Code, Refusal};
 use proptest::prelude::*;
 
 fn bytes() -> Vec<u8> {
-    let det = Person::producer("det-1", "acme");
+    let det = Account::producer("det-1", "acme");
     signed(&det, &event(&det, 3, 7, 1_790_000_000_000, "ip", "198.51.100.7")).bytes().to_vec()
 }
 
@@ -48,7 +48,7 @@ fn a_signed_event_is_found_in_every_shape() {
 
 #[test]
 fn an_event_of_any_length_is_found_in_a_frame_without_a_message_index() {
-    let det = Person::producer("det-1", "acme");
+    let det = Account::producer("det-1", "acme");
     for length in 1..=64 {
         let mut flow = event(&det, 3, 7, 1_790_000_000_000, "user", &"x".repeat(length));
         flow.r#type = "Flow.Seen.v1".into();

@@ -4,15 +4,15 @@
 mod common;
 
 use common::{Node, event_of, sensor, small_event};
-use cybermesh_effects::duties::two_votes;
-use cybermesh_effects::{Person, Setup, World};
+use cybermesh_effects::system_items::two_votes;
+use cybermesh_effects::{Account, Setup, TestChain};
 use cybermesh_mempool::{HeldBatch, Judgement, Payload, Pool, PoolSettings, Turn};
 use cybermesh_proto::agree::BatchRef;
 use cybermesh_proto::{BatchId, BatchSeq, BlockId, Code, Digest, Epoch, Height, ValidatorIndex};
 
 const BLOCK: BlockId = BlockId(Digest::new([1; 32]));
 
-fn who() -> Person {
+fn who() -> Account {
     sensor("sensor-1", "acme")
 }
 
@@ -118,7 +118,7 @@ fn foreign_names_numbers_epochs_and_repetitions_are_refused() {
 #[test]
 fn while_outbound_records_lag_only_duties_are_ordered() {
     let person = who();
-    let world = World::new(&Setup::default());
+    let world = TestChain::new(&Setup::default());
     let mut node = Node::new(&[&person]);
     let events = small(&node, 1, 1, 1000);
     let misdeed = |view| node.book.check(two_votes(&world, 2, 0, view)).unwrap();

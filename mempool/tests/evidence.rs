@@ -4,13 +4,13 @@
 mod common;
 
 use common::{Node, sensor, small_event};
-use cybermesh_effects::Person;
+use cybermesh_effects::Account;
 use cybermesh_mempool::HeldBatch;
 use cybermesh_proto::agree::{Evidence, ItemKind};
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{Code, Epoch, ValidatorIndex};
 
-fn who() -> Person {
+fn who() -> Account {
     sensor("sensor-1", "acme")
 }
 

@@ -4,9 +4,9 @@
 mod common;
 
 use common::{Book, admins, code, event_of, sensor, small_event};
-use cybermesh_effects::duties::{administrators, report, two_votes};
 use cybermesh_effects::items::{event, governance, signed, signed_with};
-use cybermesh_effects::{BEGIN_MS, Person, Setup, World};
+use cybermesh_effects::system_items::{administrators, report, two_votes};
+use cybermesh_effects::{Account, BEGIN_MS, Setup, TestChain};
 use cybermesh_mempool::{CheckError, Lane, Parcel};
 use cybermesh_proto::agree::Item;
 use cybermesh_proto::genesis::Role;
@@ -15,8 +15,8 @@ use cybermesh_proto::message::pb::event::v1::{CustodyHop, Event};
 use cybermesh_proto::message::signature_list;
 use cybermesh_proto::{BatchSeq, Code, Epoch, Height, ValidatorIndex};
 
-fn sensor_7() -> Person {
-    Person::new("sensor-7", "acme", Role::Producer, &["Anomaly.*"])
+fn sensor_7() -> Account {
+    Account::new("sensor-7", "acme", Role::Producer, &["Anomaly.*"])
 }
 
 #[test]
@@ -77,7 +77,7 @@ fn one_bad_item_refuses_the_whole_batch_and_is_named() {
 #[test]
 fn keys_of_another_role_or_with_a_half_missing_are_refused() {
     let person = sensor_7();
-    let operator = Person::new("operator", "acme", Role::Service, &[]);
+    let operator = Account::new("operator", "acme", Role::Service, &[]);
     let book = Book::new(&[&person, &operator], 4);
     assert_eq!(code(book.check(event_of(&operator, 1, 4, 0))), Code::AuthnDenyUnknownKey);
     let half =
@@ -98,7 +98,7 @@ fn what_the_executor_would_refuse_is_refused_at_the_door_but_not_in_a_batch() {
     assert_eq!(code(book.check(verdict.clone())), Code::AuthzDenyType);
 
     // Another node's registry let it pass; ours at the same height is the same, so this one was packed by a liar.
-    let liar = Person::new("sensor-7", "acme", Role::Producer, &["*", "Verdict.*"]);
+    let liar = Account::new("sensor-7", "acme", Role::Producer, &["*", "Verdict.*"]);
     let item = Book::new(&[&liar], 4).check(verdict).unwrap();
     let batch = Book::new(&[&liar], 4).batch(1, 1, 1000, vec![item]);
     assert!(book.checker().hold(book.received(&batch)).is_ok());
@@ -107,7 +107,7 @@ fn what_the_executor_would_refuse_is_refused_at_the_door_but_not_in_a_batch() {
 }
 
 /// An event that a holder of evidence has signed, too, at a time that may be before that of the hop before.
-fn in_custody(person: &Person, holder: &Person, times: [u64; 2]) -> Item {
+fn in_custody(person: &Account, holder: &Account, times: [u64; 2]) -> Item {
     let mut event = event(person, 0, 1, BEGIN_MS, "ip", "192.0.2.1");
     let halves = || {
         holder.key.bundle.keys().iter().map(|key| (key.algorithm, vec![0; key.algorithm.signature_bytes()]))
@@ -183,7 +183,7 @@ fn a_revoked_key_is_told_from_one_that_was_never_registered() {
 #[test]
 fn a_batch_whose_administrators_are_not_kept_any_more_is_too_old() {
     let mut book = Book::new(&[], 4);
-    let action = administrators(2, &["admin-1", "admin-2"].map(cybermesh_effects::people::bundle));
+    let action = administrators(2, &["admin-1", "admin-2"].map(cybermesh_effects::accounts::bundle));
     let item = book.check(governance(book.rules.chain, 2000, 1, action, &["admin-1", "admin-2"])).unwrap();
     let batch = book.received(&book.batch(1, 1, 1000, vec![item]));
     book.administrators = None;
@@ -217,7 +217,7 @@ fn a_batch_above_its_authors_part_of_a_block_is_refused_after_the_set_has_grown(
 #[test]
 fn governance_takes_the_administrators_of_reg() {
     let mut book = Book::new(&[], 4);
-    let action = administrators(2, &["admin-1", "admin-2"].map(cybermesh_effects::people::bundle));
+    let action = administrators(2, &["admin-1", "admin-2"].map(cybermesh_effects::accounts::bundle));
     let transaction = governance(book.rules.chain, 2000, 1, action, &["admin-1", "admin-2"]);
     assert_eq!(book.check(transaction.clone()).unwrap().lane(), Lane::Duty);
     book.administrators = admins(&["admin-1", "admin-2", "admin-3"], 3);
@@ -228,7 +228,7 @@ fn governance_takes_the_administrators_of_reg() {
 
 #[test]
 fn evidence_and_reports_count_from_the_beginning_of_their_epoch_until_a_registry_lag_after_its_end() {
-    let world = World::new(&Setup::default());
+    let world = TestChain::new(&Setup::default());
     let mut book = Book::new(&[], 4);
     book.hand_over(900, 4);
     let (misdeed, words) = (two_votes(&world, 2, 0, 5), report(&world, 1, 1, &[(0, 0, 1)]));

@@ -6,7 +6,7 @@ mod common;
 use std::collections::{BTreeMap, BTreeSet};
 
 use common::{Node, ids, sensor, small_event};
-use cybermesh_effects::Person;
+use cybermesh_effects::Account;
 use cybermesh_mempool::{Admission, HeldBatch};
 use cybermesh_proto::{BatchId, Code, Epoch, ItemId, ValidatorIndex};
 use proptest::prelude::*;
@@ -58,7 +58,7 @@ struct Ledger {
 }
 
 impl Ledger {
-    fn play(&mut self, node: &mut Node, people: &[Person], deed: Deed) {
+    fn play(&mut self, node: &mut Node, people: &[Account], deed: Deed) {
         match deed {
             Deed::Submit { who, seq, severity } => {
                 let item = node.book.check(small_event(&people[who], seq, severity)).unwrap();

@@ -4,14 +4,14 @@
 mod common;
 
 use common::{Node, event_of, ids, sensor, small_event};
-use cybermesh_effects::duties::{numbers, two_votes};
 use cybermesh_effects::items::governance;
-use cybermesh_effects::{Person, Setup, World};
+use cybermesh_effects::system_items::{parameters, two_votes};
+use cybermesh_effects::{Account, Setup, TestChain};
 use cybermesh_mempool::{Admission, HeldBatch, Left};
 use cybermesh_proto::event::Demand;
 use cybermesh_proto::{BatchSeq, Code, Epoch, Height, TimeUs, ValidatorIndex};
 
-fn who() -> Person {
+fn who() -> Account {
     sensor("sensor-1", "acme")
 }
 
@@ -70,7 +70,7 @@ fn as_much_is_packed_ahead_as_is_decided_in_time() {
 #[test]
 fn duties_are_packed_apart_from_events_and_while_events_may_not_be_packed() {
     let person = who();
-    let world = World::new(&Setup::default());
+    let world = TestChain::new(&Setup::default());
     let mut node = Node::new(&[&person]);
     // As many event batches as may be under way.
     for seq in 1..=32 {
@@ -81,8 +81,13 @@ fn duties_are_packed_apart_from_events_and_while_events_may_not_be_packed() {
     node.submit(small_event(&person, 33, 6));
     assert_eq!(node.pool.pack_at(), None);
     node.submit(two_votes(&world, 2, 0, 5));
-    let change =
-        governance(node.book.rules.chain, 2000, 1, numbers(&[("half_life_ms", 1)]), &["admin-1", "admin-2"]);
+    let change = governance(
+        node.book.rules.chain,
+        2000,
+        1,
+        parameters(&[("half_life_ms", 1)]),
+        &["admin-1", "admin-2"],
+    );
     node.submit(change);
     let batch = node.pack().unwrap();
     assert_eq!(batch.items().len(), 2);

@@ -6,8 +6,8 @@ mod common;
 use std::collections::BTreeMap;
 
 use common::{Node, event_of, sensor};
-use cybermesh_effects::duties::two_votes;
-use cybermesh_effects::{Person, Setup, World};
+use cybermesh_effects::system_items::two_votes;
+use cybermesh_effects::{Account, Setup, TestChain};
 use cybermesh_mempool::{Admission, Lane};
 use cybermesh_proto::{Code, Kid};
 
@@ -21,7 +21,7 @@ fn refusal(admission: &Admission) -> Option<Code> {
 }
 
 /// Submits events of 60,000 bytes until one is refused; gives how many were taken, and why no more.
-fn flood(node: &mut Node, person: &Person, severity: u32) -> (u64, Code) {
+fn flood(node: &mut Node, person: &Account, severity: u32) -> (u64, Code) {
     for seq in 1.. {
         if let Some(code) = refusal(&node.submit(event_of(person, seq, severity, 60_000))) {
             return (seq - 1, code);
@@ -117,7 +117,7 @@ fn lanes_share_by_urgency_and_the_lowest_is_never_starved() {
 
 #[test]
 fn evidence_without_end_against_one_liar_takes_little_room() {
-    let world = World::new(&Setup::default());
+    let world = TestChain::new(&Setup::default());
     let mut node = Node::new(&[]);
     let taken = |node: &mut Node, author| {
         let all = (1..=2000).map(|view| node.submit(two_votes(&world, author, 0, view)));

@@ -96,7 +96,7 @@ async fn ask(node: &Node, events: u64, cases: u64) {
     let mut client = Client::connect(&Channels::default(), &endpoint, node.chain_id()).await.unwrap();
     let (mut told, mut proven) = (Vec::new(), Vec::new());
     for question in 0..QUESTIONS {
-        let subject = Subject::read("ip", &address(scattered(question) % events)).unwrap();
+        let subject = Subject::parse("ip", &address(scattered(question) % events)).unwrap();
         let key = keys::subject(&subject);
         let begin = Instant::now();
         client.raw().row(pb::RowRequest { key: key.clone(), height: 0 }).await.unwrap();

@@ -46,7 +46,7 @@ pub fn choose_tls() {
 /// catches it.
 fn end_on_panic() {
     std::panic::set_hook(Box::new(|panic| {
-        if cybermesh_executor::panic_is_an_items() || cybermesh_ingest::kafka::panic_is_a_headers() {
+        if cybermesh_executor::is_executing_item() || cybermesh_ingest::kafka::panic_is_a_headers() {
             return;
         }
         // `println!` and `eprintln!` panic when the reader of a pipe has gone, as `head` does. That is not a fault.

@@ -15,7 +15,7 @@ use cybermesh::SetupError;
 use cybermesh::client::Endpoints;
 use cybermesh::home::open_keys;
 use cybermesh::produce::Producer;
-use cybermesh_executor::rows::CHUNK_PLACES;
+use cybermesh_executor::rows::CHUNK_SEQS;
 use cybermesh_executor::window::SPAN;
 use cybermesh_ingest::kafka::{Connection, Sender};
 use cybermesh_ingest::source::{Record, letter};
@@ -239,7 +239,7 @@ fn event_in_a_closed_gap_is_redriven(dev: &Dev, sender: &Sender, producer: &mut 
             .unwrap();
     };
     // The window leaves a chunk at once if half of its places are used. Place 1 stays unused.
-    for seqs in [2..=CHUNK_PLACES / 2 + 1, SPAN + 1..=SPAN + 1] {
+    for seqs in [2..=CHUNK_SEQS / 2 + 1, SPAN + 1..=SPAN + 1] {
         seqs.clone().for_each(|seq| send(seq, "198.51.100.3"));
         dev.until(&["state", "get", "stream", &stream], |answer| answer["highest_seq"] == *seqs.end());
     }

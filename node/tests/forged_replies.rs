@@ -154,7 +154,7 @@ fn node_with_blocks() -> Node {
 async fn a_changed_bit_never_changes_a_row_an_outcome_or_a_block() {
     let node = node_with_blocks();
     let id = node.event(1).identity().unwrap();
-    let key = keys::subject(&Subject::read("ip", "203.0.113.7").unwrap());
+    let key = keys::subject(&Subject::parse("ip", "203.0.113.7").unwrap());
     let mut proxied = ProxiedClient::new(&node).await;
     assert_bit_flips_harmless!(
         proxied,
@@ -182,7 +182,7 @@ async fn valid_reply_to_another_request_is_refused() {
     let node = node_with_blocks();
     let mut proxied = ProxiedClient::new(&node).await;
     let mut honest = ProxiedClient::new(&node).await;
-    let key = |ip| keys::subject(&Subject::read("ip", ip).unwrap());
+    let key = |ip| keys::subject(&Subject::parse("ip", ip).unwrap());
     let (one, other) = (key("203.0.113.7"), key("203.0.113.8"));
     // It knows the newest epoch: no lie is noticed for want of a handover.
     proxied.client.status().await.unwrap();
@@ -220,7 +220,7 @@ async fn valid_reply_to_another_request_is_refused() {
     proxied.replace_reply(Ok(answer));
     noticed.push(("a page that goes on at its last row", is_invalid(proxied.client.rows(epochs, 0).await)));
 
-    let [mine, theirs] = ["203.0.113.8", "203.0.113.7"].map(|value| Subject::read("ip", value).unwrap());
+    let [mine, theirs] = ["203.0.113.8", "203.0.113.7"].map(|value| Subject::parse("ip", value).unwrap());
     let (kind, value) = ("ip".to_owned(), theirs.value.as_str().to_owned());
     let rules = honest.client.raw().rules(pb::RulesRequest { kind, value, ..Default::default() }).await;
     proxied.replace_reply(rules);

@@ -6,14 +6,14 @@
 //! rows of the producers' streams: 0.2 of them for each event of a block of 5,000. Decoding is done ahead, on other threads.
 #![allow(clippy::unwrap_used, clippy::print_stdout, missing_docs, reason = "a bench prints its table")]
 
-use cybermesh_effects::clock::{Spent, measured, process_us};
+use cybermesh_effects::clock::{Elapsed, measured, process_us};
 use cybermesh_effects::load::{Load, Subjects, address_of};
-use cybermesh_effects::{AcceptAll, BEGIN_MS, Setup, World};
+use cybermesh_effects::{AcceptAll, BEGIN_MS, Setup, TestChain};
 use cybermesh_executor::applied::Writes;
-use cybermesh_executor::block::{Parent, ReadyBatch, apply};
-use cybermesh_executor::genesis::FirstState;
+use cybermesh_executor::block::{DecodedBatch, Parent, apply};
+use cybermesh_executor::genesis::GenesisState;
 use cybermesh_executor::rows::keys;
-use cybermesh_executor::score::{Backer, Record};
+use cybermesh_executor::score::{Contributor, ScoreRow};
 use cybermesh_executor::simulate::simulate;
 use cybermesh_executor::subject::Subject;
 use cybermesh_executor::tree;
@@ -32,7 +32,7 @@ const READS: u32 = 4000;
 struct Bench {
     _folder: TempDir,
     store: StateStore,
-    world: World,
+    world: TestChain,
     load: Load,
     subjects: u32,
     now_ms: u64,
@@ -41,24 +41,25 @@ struct Bench {
 /// What some blocks took.
 #[derive(Default)]
 struct Cost {
-    execute: Spent,
-    tree: Spent,
-    write: Spent,
+    execute: Elapsed,
+    tree: Elapsed,
+    write: Elapsed,
     keys: usize,
     events: usize,
 }
 
 fn row_of(rank: u32) -> Vec<u8> {
-    keys::subject(&Subject::read("ip", &address_of(rank)).unwrap())
+    keys::subject(&Subject::parse("ip", &address_of(rank)).unwrap())
 }
 
 /// The genesis, and so many subjects with one finding each.
-fn first(world: &World, load: &Load, subjects: u32) -> Writes {
-    let mut writes = FirstState::new(&world.trusted).unwrap().writes;
+fn first(world: &TestChain, load: &Load, subjects: u32) -> Writes {
+    let mut writes = GenesisState::new(&world.trusted).unwrap().writes;
     writes.extend((0..subjects).map(|rank| {
-        let person = &load.people[rank as usize % load.people.len()];
-        let backer = Backer { kid: person.kid(), tenant: person.key.tenant.clone(), denies_alone: false };
-        let mut record = Record::default();
+        let person = &load.accounts[rank as usize % load.accounts.len()];
+        let backer =
+            Contributor { kid: person.kid(), tenant: person.key.tenant.clone(), denies_alone: false };
+        let mut record = ScoreRow::default();
         record.add(backer, ItemId(Digest::new([7; 32])), 100, BEGIN_MS, BEGIN_MS, 3_600_000);
         (row_of(rank), Some(encode_canonical(&record)))
     }));
@@ -70,7 +71,7 @@ impl Bench {
     fn new(subjects: u32, hybrid: bool) -> Self {
         let folder = TempDir::new_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
         let load = Load::new(1000, hybrid, Subjects::Unscored);
-        let mut world = World::new(&Setup { people: load.people.clone(), ..Setup::default() });
+        let mut world = TestChain::new(&Setup { accounts: load.accounts.clone(), ..Setup::default() });
         let writes = first(&world, &load, subjects);
         let tree = tree::genesis(&writes).unwrap();
         world.parent.state_root = tree.root;
@@ -87,13 +88,13 @@ impl Bench {
         self.now_ms += 100;
         let batch = self.world.batch(self.load.items(events, self.now_ms, hybrid));
         let (id, author, batch_seq) = (batch.header.id(), batch.header.author, batch.header.batch_seq);
-        let ready = [ReadyBatch::new(batch).unwrap()];
+        let ready = [DecodedBatch::new(batch).unwrap()];
         let (chain, parent, header) = (&self.world.chain, self.world.parent, self.world.header(self.now_ms));
         let reader = self.store.reader();
         let (done, spent) =
             measured(|| simulate(reader, chain, &AcceptAll, &parent, &header, &ready).unwrap());
         cost.execute += spent;
-        let grow = || tree::grow(reader, header.height, &parent.state_root, &done.writes).unwrap();
+        let grow = || tree::next_version(reader, header.height, &parent.state_root, &done.writes).unwrap();
         cost.tree += measured(grow).1;
         let applied = apply(reader, chain, &AcceptAll, &parent, &header, &ready).unwrap();
         let commit = Commit {
@@ -111,14 +112,14 @@ impl Bench {
     }
 
     fn line(&mut self, what: &str, subjects: Subjects, events: usize, hybrid: bool) {
-        self.load.draw(subjects);
+        self.load.set_subjects(subjects);
         // The first block after a change reads what nobody has read for long.
         self.block(events, hybrid, &mut Cost::default());
         let (mut cost, process) = (Cost::default(), process_us());
         let ((), own) = measured(|| (0..BLOCKS).for_each(|_| self.block(events, hybrid, &mut cost)));
         let others = process_us() - process - own.cpu;
         let each = |time: f64| time / cost.events as f64;
-        let all = |pick: fn(&Spent) -> f64| pick(&cost.execute) + pick(&cost.tree) + pick(&cost.write);
+        let all = |pick: fn(&Elapsed) -> f64| pick(&cost.execute) + pick(&cost.tree) + pick(&cost.write);
         println!(
             "| {what} | {} | {events} | {:.2} | {:.1} | {:.1} | {:.1} | **{:.1}** | {:.1} | {:.1} | {:.1} |",
             self.subjects,
@@ -170,7 +171,7 @@ impl Bench {
 
     /// Stores events, and says what each took on disk.
     fn store(&mut self, events: usize) {
-        self.load.draw(Subjects::Unscored);
+        self.load.set_subjects(Subjects::Unscored);
         let before = self.bytes();
         (0..events / 5000).for_each(|_| self.block(5000, false, &mut Cost::default()));
         let bytes = self.bytes() - before;

@@ -33,7 +33,7 @@ fn read_everything(reader: &StateReader, blocks: &[Made]) -> Result<(), StateErr
         assert_eq!(reader.attestation(height)?.as_deref(), Some(b"attested".as_slice()));
         for item in &applied.items {
             assert_eq!(reader.positions_of(&item.id)?.len(), 1);
-            if let Some(found_by) = &item.found_by {
+            if let Some(found_by) = &item.search_keys {
                 assert!(!reader.by_correlation_id(&found_by.correlation, None, 100)?.positions.is_empty());
                 assert!(!reader.by_subject("ip", &found_by.value, None, 100)?.positions.is_empty());
             }

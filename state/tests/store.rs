@@ -151,7 +151,7 @@ fn items_are_found_by_identity_case_and_subject_in_order_and_by_pages() {
         for (index, item) in (0..).zip(&block.applied.items) {
             let place = ItemPosition { height, index };
             assert_eq!(store.reader().positions_of(&item.id).unwrap(), [place]);
-            if let Some(found_by) = &item.found_by {
+            if let Some(found_by) = &item.search_keys {
                 cases.entry(found_by.correlation.clone()).or_default().push(place);
                 subjects.entry(found_by.value.clone()).or_default().push(place);
             }
@@ -229,7 +229,7 @@ fn a_redrive_that_was_applied_comes_before_the_rejection_of_its_event() {
     let rejected = grow(&mut store, &Shape::default(), 1).remove(0).applied.items[4].id;
     let mut later = made::next(store.reader(), &owner(), &Shape::default()).unwrap();
     let redrive = &mut later.applied.items[2];
-    redrive.found_by.as_mut().unwrap().redriven = Some(rejected);
+    redrive.search_keys.as_mut().unwrap().redriven = Some(rejected);
     let own = redrive.id;
     store.commit(&later.commit()).unwrap();
     let place = |height, index| ItemPosition { height: Height::new(height), index };

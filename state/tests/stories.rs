@@ -5,10 +5,10 @@
 mod common;
 
 use common::memory;
-use cybermesh_effects::story::Story;
-use cybermesh_effects::{AcceptAll, World};
-use cybermesh_executor::block::{Parent, ReadyBatch, apply};
-use cybermesh_executor::genesis::FirstState;
+use cybermesh_effects::scenario::Scenario;
+use cybermesh_effects::{AcceptAll, TestChain};
+use cybermesh_executor::block::{DecodedBatch, Parent, apply};
+use cybermesh_executor::genesis::GenesisState;
 use cybermesh_executor::outbound::{leaf_of_item, name};
 use cybermesh_proto::Height;
 use cybermesh_proto::agree::{Batch, BatchRef, Decision, Header};
@@ -28,8 +28,8 @@ struct Told {
     now_ms: u64,
 }
 
-fn told(seed: u64, blocks: usize) -> (World, World, Vec<Told>) {
-    let (mut story, mut world) = Story::new(seed);
+fn told(seed: u64, blocks: usize) -> (TestChain, TestChain, Vec<Told>) {
+    let (mut story, mut world) = Scenario::new(seed);
     let first = world.clone();
     let mut all = Vec::new();
     for _ in 0..blocks {
@@ -47,10 +47,10 @@ struct Home {
 }
 
 impl Home {
-    fn new(world: &World) -> Self {
+    fn new(world: &TestChain) -> Self {
         let owner = Owner { chain: world.chain.id, instance: InstanceId([3; 16]) };
         let home = Self { folder: TempDir::new().unwrap(), owner };
-        let first = FirstState::new(&world.trusted).unwrap();
+        let first = GenesisState::new(&world.trusted).unwrap();
         let block = world.trusted.genesis().first_header().id();
         let first =
             InitialState { writes: &first.writes, tree: &first.tree, block, quarantines: &[], due: None };
@@ -68,8 +68,8 @@ fn reference(batch: &Batch) -> BatchRef {
 }
 
 /// Executes a block on what is on disk, and puts the result there.
-fn commit(store: &mut StateStore, world: &World, parent: &Parent, block: &Told) -> Decision {
-    let ready = [ReadyBatch::new(block.batch.clone()).unwrap()];
+fn commit(store: &mut StateStore, world: &TestChain, parent: &Parent, block: &Told) -> Decision {
+    let ready = [DecodedBatch::new(block.batch.clone()).unwrap()];
     let applied = apply(store.reader(), &world.chain, &AcceptAll, parent, &block.header, &ready).unwrap();
     let batches = [reference(&block.batch)];
     let commit = Commit {
@@ -125,7 +125,7 @@ fn every_row_is_proven_at_every_height_it_had() {
     let mut parent = first.parent;
     let mut keys: Vec<Vec<u8>> = vec![b"never".to_vec()];
     for block in &blocks {
-        let ready = [ReadyBatch::new(block.batch.clone()).unwrap()];
+        let ready = [DecodedBatch::new(block.batch.clone()).unwrap()];
         let applied =
             apply(store.reader(), &world.chain, &AcceptAll, &parent, &block.header, &ready).unwrap();
         keys.extend(applied.writes.iter().map(|(key, _)| key.clone()).step_by(5));

@@ -40,7 +40,7 @@ pub fn below(space: Space, end: Option<u64>) -> Bounds {
 /// The first key after this one. A walk goes on here: to search again from its beginning costs a look at every row that it
 /// deleted.
 #[must_use]
-pub fn behind(key: &[u8]) -> Key {
+pub fn successor(key: &[u8]) -> Key {
     [key, &[0]].concat()
 }
 
@@ -153,8 +153,8 @@ pub fn by_topic(space: Space, topic: u16) -> Key {
 
 /// A misdeed, by the epoch in which it was done: older ones are forgotten together.
 #[must_use]
-pub fn misdeed(epoch: Epoch, id: &ItemId) -> Key {
-    key_of(Space::Misdeeds, &[&epoch.get().to_be_bytes(), id.0.as_bytes()])
+pub fn offense(epoch: Epoch, id: &ItemId) -> Key {
+    key_of(Space::Offenses, &[&epoch.get().to_be_bytes(), id.0.as_bytes()])
 }
 
 /// A governance transaction that came to an end.
@@ -172,7 +172,7 @@ pub fn redriven(kid: &Kid, stream: u32, seq: u64) -> Key {
 /// The roots of a height; the rows of older heights are written over.
 #[must_use]
 pub fn recent(height: Height) -> Key {
-    let slot = height.get().checked_rem(super::Recent::KEPT).unwrap_or_default();
+    let slot = height.get().checked_rem(super::RecentRoots::KEPT).unwrap_or_default();
     key_of(Space::Recent, &[&slot.to_be_bytes()])
 }
 

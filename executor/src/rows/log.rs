@@ -62,7 +62,7 @@ pub struct Heads {
 
 /// What proofs of recent heights, and leaders, are checked against.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
-pub struct Recent {
+pub struct RecentRoots {
     /// The height.
     pub height: Height,
     /// Root over the decisions below it.
@@ -78,7 +78,7 @@ pub struct Recent {
     pub settled_ms: u64,
 }
 
-impl Recent {
+impl RecentRoots {
     /// 4,096 heights: minutes under load, half a day at rest; a proof is made and sent within seconds.
     pub const KEPT: u64 = 4096;
 }
@@ -88,4 +88,4 @@ const LOGS_BYTES: usize = 8 * 1024;
 
 row!(Logs, Logs, "logs row", LOGS_BYTES);
 row!(Heads, Heads, "heads row", 64 * 1024);
-row!(Recent, Recent, "recent row", 128);
+row!(RecentRoots, Recent, "recent row", 128);

@@ -11,14 +11,14 @@ mod rule;
 mod stream;
 
 pub use keys::Key;
-pub use log::{Heads, LogRow, Logs, Recent};
+pub use log::{Heads, LogRow, Logs, RecentRoots};
 pub use publisher::{Confirmed, ConfirmedEnd, Publisher, Reported, Runs};
 pub use registry::{
-    Administrators, Bundle, Conduct, EpochRow, KeyPart, KeyRow, Misdeed, Redriven, Seen, Terms,
+    Administrators, Bundle, Conduct, EpochRow, KeyPart, KeyRow, Offense, Redriven, SeenTransaction, Terms,
     ValidatorQuarantine,
 };
-pub use rule::{Due, Origin, RuleRow, Verb};
-pub use stream::{CHUNK_PLACES, Chunk, GROUP_PLACES, Marks, STREAMS_MAX, Stream};
+pub use rule::{Due, Origin, RuleAction, RuleRow};
+pub use stream::{CHUNK_SEQS, Chunk, GROUP_SEQS, Marks, STREAMS_MAX, Stream};
 
 use cybermesh_proto::wire::{Wire, decode_canonical};
 
@@ -55,7 +55,7 @@ pub enum Space {
     /// Validators in quarantine.
     Quarantines = 13,
     /// Misdeeds that were counted.
-    Misdeeds = 14,
+    Offenses = 14,
     /// Governance transactions that came to an end, by their last height.
     Seen = 15,
     /// Places that were redriven.
@@ -98,7 +98,7 @@ macro_rules! row {
 }
 pub(crate) use row;
 
-impl Row for crate::score::Record {
+impl Row for crate::score::ScoreRow {
     const SPACE: Space = Space::Subjects;
 }
 

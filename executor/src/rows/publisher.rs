@@ -23,7 +23,7 @@ pub struct Publisher {
     /// How long a partition may stand still, in ms; doubles with each fruitless term.
     pub stall_ms: u64,
     /// 1 once some partition advanced in this term.
-    pub fruitful: u8,
+    pub progressed: u8,
 }
 
 /// The newest report of a validator.

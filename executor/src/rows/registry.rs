@@ -124,19 +124,19 @@ pub struct ValidatorQuarantine {
     /// The first height whose result has it no longer.
     pub end: Height,
     /// Why.
-    pub misdeed: ItemId,
+    pub offense: ItemId,
 }
 
 /// A misdeed that was counted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
-pub struct Misdeed {
+pub struct Offense {
     /// When.
     pub height: Height,
 }
 
 /// A governance transaction that came to an end: applied, or refused for what it asks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
-pub struct Seen {
+pub struct SeenTransaction {
     /// When.
     pub height: Height,
 }
@@ -164,6 +164,6 @@ row!(Conduct, Conduct, "conduct row", 16);
 row!(Administrators, Administrators, "administrators row", ADMINISTRATORS_BYTES);
 row!(EpochRow, Epochs, "epoch row", EPOCH_BYTES);
 row!(ValidatorQuarantine, Quarantines, "quarantine row", 256);
-row!(Misdeed, Misdeeds, "misdeed row", 16);
-row!(Seen, Seen, "seen row", 16);
+row!(Offense, Offenses, "misdeed row", 16);
+row!(SeenTransaction, Seen, "seen row", 16);
 row!(Redriven, Redriven, "redriven row", 16);

@@ -41,7 +41,7 @@ macro_rules! numbered {
 
 numbered! {
     /// What a rule says.
-    Verb {
+    RuleAction {
         /// Refuse.
         Deny = 1,
         /// Let through.
@@ -61,10 +61,10 @@ numbered! {
     }
 }
 
-impl Verb {
+impl RuleAction {
     /// The word for people.
     #[must_use]
-    pub const fn word(self) -> &'static str {
+    pub const fn name(self) -> &'static str {
         match self {
             Self::Deny => "deny",
             Self::Allow => "allow",
@@ -81,7 +81,7 @@ pub struct RuleRow {
     /// What made it.
     pub origin: Origin,
     /// What it says.
-    pub verb: Verb,
+    pub action: RuleAction,
     /// Whom it binds: a tenant, or `*`.
     pub scope: Text<NAME_BYTES_MAX>,
     /// The larger wins.

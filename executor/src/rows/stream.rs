@@ -6,13 +6,13 @@ use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 use super::row;
 
 /// 1,024 places in one bitmap: 128 bytes, one row.
-pub const CHUNK_PLACES: u64 = 1024;
+pub const CHUNK_SEQS: u64 = 1024;
 
 /// 64 streams of one producer: one for each partition it writes to.
 pub const STREAMS_MAX: u16 = 64;
 
 /// 32 places have the marks of their events together: a row of some 170 bytes.
-pub const GROUP_PLACES: u64 = USERS_MAX as u64;
+pub const GROUP_SEQS: u64 = USERS_MAX as u64;
 /// 32 events use the places of a group.
 const USERS_MAX: usize = 32;
 
@@ -67,26 +67,26 @@ pub struct Chunk {
     /// Bit i of byte j is place `1024 c + 8 j + i + 1`.
     pub bits: Fixed<128>,
     /// Since when there is this bitmap, in ms: that is how old its holes are.
-    pub begun_ms: u64,
+    pub created_ms: u64,
 }
 
 impl Chunk {
     /// A bitmap that begins now, with the first places used.
     #[must_use]
-    pub fn begun(now_ms: u64, used: u64) -> Self {
-        let mut chunk = Self { bits: Fixed([0; 128]), begun_ms: now_ms };
+    pub fn new(now_ms: u64, used: u64) -> Self {
+        let mut chunk = Self { bits: Fixed([0; 128]), created_ms: now_ms };
         chunk.fill(used);
         chunk
     }
 
     /// Uses the first places.
     pub fn fill(&mut self, used: u64) {
-        (0..used.min(CHUNK_PLACES)).for_each(|place| self.set(place));
+        (0..used.min(CHUNK_SEQS)).for_each(|place| self.set(place));
     }
 
     /// Whether a place of this chunk (0–1,023) is used.
     #[must_use]
-    pub fn holds(&self, place: u64) -> bool {
+    pub fn contains(&self, place: u64) -> bool {
         self.byte(place).is_some_and(|byte| byte & bit(place) != 0)
     }
 
@@ -107,13 +107,13 @@ impl Chunk {
     /// Whether every place is used.
     #[must_use]
     pub fn is_full(&self) -> bool {
-        self.used() >= CHUNK_PLACES
+        self.used() >= CHUNK_SEQS
     }
 
     /// The first unused place at or above one, if any.
     #[must_use]
     pub fn first_hole(&self, from: u64) -> Option<u64> {
-        (from..CHUNK_PLACES).find(|place| !self.holds(*place))
+        (from..CHUNK_SEQS).find(|place| !self.contains(*place))
     }
 
     fn byte(&self, place: u64) -> Option<u8> {

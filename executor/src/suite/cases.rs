@@ -4,13 +4,13 @@ use cybermesh_proto::Height;
 use cybermesh_proto::state_proof::{EMPTY_STATE, key_hash};
 
 use super::SuiteStore;
-use super::play::{Fault, Play, demand, refused};
-use crate::tree::{genesis, grow, prove, root};
+use super::harness::{Play, SuiteError, demand, refused};
+use crate::tree::{genesis, next_version, prove, root};
 
 const FIRST: &[(&str, &str)] = &[("a", "1"), ("b", "2"), ("ba", "3"), ("c", "4"), ("d", "")];
 
 /// Heights come one after another, from 0 on, each once.
-pub fn heights_are_contiguous<S: SuiteStore>() -> Result<(), Fault> {
+pub fn heights_are_contiguous<S: SuiteStore>() -> Result<(), SuiteError> {
     let mut play = Play::<S>::begin(FIRST)?;
     let (writes, update) = play.next(&[("a", Some("5"))])?;
     let mut ahead = update.clone();
@@ -26,22 +26,26 @@ pub fn heights_are_contiguous<S: SuiteStore>() -> Result<(), Fault> {
 }
 
 /// A tree grows on nothing but the state of the parent.
-pub fn the_parents_root_is_demanded<S: SuiteStore>() -> Result<(), Fault> {
+pub fn the_parents_root_is_demanded<S: SuiteStore>() -> Result<(), SuiteError> {
     let mut play = Play::<S>::begin(FIRST)?;
     let before = play.root();
     play.step(&[("a", Some("5"))])?;
     let writes = vec![(b"b".to_vec(), Some(b"6".to_vec()))];
-    let other = refused(grow(play.store.tree(), Height::new(2), &before, &writes), "another parent's root")?;
+    let other =
+        refused(next_version(play.store.tree(), Height::new(2), &before, &writes), "another parent's root")?;
     demand(other.to_string().contains("has root"), || other.to_string())?;
-    let gap = refused(grow(play.store.tree(), Height::new(3), &play.root(), &writes), "a gap of one height")?;
+    let gap = refused(
+        next_version(play.store.tree(), Height::new(3), &play.root(), &writes),
+        "a gap of one height",
+    )?;
     demand(gap.to_string().contains("no tree of height 2"), || gap.to_string())?;
-    let first = grow(play.store.tree(), Height::ZERO, &before, &writes);
+    let first = next_version(play.store.tree(), Height::ZERO, &before, &writes);
     refused(first, "height 0 on something")?;
     play.demand_from(0)
 }
 
 /// An empty block has a version of its own with the root of the one before.
-pub fn an_empty_block_keeps_the_root<S: SuiteStore>() -> Result<(), Fault> {
+pub fn an_empty_block_keeps_the_root<S: SuiteStore>() -> Result<(), SuiteError> {
     let mut play = Play::<S>::begin(FIRST)?;
     let before = play.root();
     for _ in 0..3 {
@@ -55,7 +59,7 @@ pub fn an_empty_block_keeps_the_root<S: SuiteStore>() -> Result<(), Fault> {
 }
 
 /// A chain may begin with nothing, lose all it has, and go on.
-pub fn the_state_may_be_empty<S: SuiteStore>() -> Result<(), Fault> {
+pub fn the_state_may_be_empty<S: SuiteStore>() -> Result<(), SuiteError> {
     let mut play = Play::<S>::begin(&[])?;
     demand(play.root() == EMPTY_STATE, || format!("root {} of nothing", play.root()))?;
     play.step(&[])?;
@@ -72,7 +76,7 @@ pub fn the_state_may_be_empty<S: SuiteStore>() -> Result<(), Fault> {
 }
 
 /// A deleted row is gone from its height on, and can be written again.
-pub fn deleted_rows_are_gone_and_can_come_back<S: SuiteStore>() -> Result<(), Fault> {
+pub fn deleted_rows_are_gone_and_can_come_back<S: SuiteStore>() -> Result<(), SuiteError> {
     let mut play = Play::<S>::begin(FIRST)?;
     play.step(&[("b", None), ("d", None)])?;
     demand(play.store.view()?.get(b"b")?.is_none(), || "a deleted row is there".to_owned())?;
@@ -85,7 +89,7 @@ pub fn deleted_rows_are_gone_and_can_come_back<S: SuiteStore>() -> Result<(), Fa
 }
 
 /// Every kept height is read as it was, whatever came later.
-pub fn old_heights_are_read_as_they_were<S: SuiteStore>() -> Result<(), Fault> {
+pub fn old_heights_are_read_as_they_were<S: SuiteStore>() -> Result<(), SuiteError> {
     let mut play = Play::<S>::begin(FIRST)?;
     scramble(&mut play, 24)?;
     play.demand_from(0)?;
@@ -98,7 +102,7 @@ pub fn old_heights_are_read_as_they_were<S: SuiteStore>() -> Result<(), Fault> {
 }
 
 /// The proofs of keys that were deleted or never written say so, at every height.
-pub fn absence_is_proven<S: SuiteStore>() -> Result<(), Fault> {
+pub fn absence_is_proven<S: SuiteStore>() -> Result<(), SuiteError> {
     let mut play = Play::<S>::begin(FIRST)?;
     play.step(&[("c", None)])?;
     play.step(&[("z", Some("26"))])?;
@@ -112,7 +116,7 @@ pub fn absence_is_proven<S: SuiteStore>() -> Result<(), Fault> {
 }
 
 /// Heights below the horizon answer with an error that says why, never with wrong rows.
-pub fn pruned_heights_answer_clearly<S: SuiteStore>() -> Result<(), Fault> {
+pub fn pruned_heights_answer_clearly<S: SuiteStore>() -> Result<(), SuiteError> {
     let mut play = Play::<S>::begin(FIRST)?;
     scramble(&mut play, 5)?;
     play.store.prune(Height::new(3))?;
@@ -131,7 +135,7 @@ pub fn pruned_heights_answer_clearly<S: SuiteStore>() -> Result<(), Fault> {
 }
 
 /// After pruning to the newest height exactly its own tree and rows are left, whatever happened before.
-pub fn pruning_leaves_the_last_tree_whole<S: SuiteStore>() -> Result<(), Fault> {
+pub fn pruning_leaves_the_last_tree_whole<S: SuiteStore>() -> Result<(), SuiteError> {
     let mut play = Play::<S>::begin(FIRST)?;
     scramble(&mut play, 20)?;
     play.step(&[])?;
@@ -154,7 +158,7 @@ pub fn pruning_leaves_the_last_tree_whole<S: SuiteStore>() -> Result<(), Fault> 
 }
 
 /// The newest height is never pruned, nor one that is still to come.
-pub fn pruning_takes_no_height_that_is_not_there<S: SuiteStore>() -> Result<(), Fault> {
+pub fn pruning_takes_no_height_that_is_not_there<S: SuiteStore>() -> Result<(), SuiteError> {
     let mut play = Play::<S>::begin(FIRST)?;
     play.step(&[("a", Some("5"))])?;
     refused(play.store.prune(Height::new(2)), "pruning the newest height")?;
@@ -170,7 +174,7 @@ pub fn pruning_takes_no_height_that_is_not_there<S: SuiteStore>() -> Result<(), 
 type Found = Option<&'static [u8]>;
 
 /// `first` goes by the bytes of keys, from the lower end on, the upper one left out.
-pub fn rows_come_in_order<S: SuiteStore>() -> Result<(), Fault> {
+pub fn rows_come_in_order<S: SuiteStore>() -> Result<(), SuiteError> {
     let mut play = Play::<S>::begin(FIRST)?;
     play.step(&[("b", None)])?;
     let view = play.store.view()?;
@@ -194,7 +198,7 @@ pub fn rows_come_in_order<S: SuiteStore>() -> Result<(), Fault> {
 }
 
 /// Rows and tree of one height are of the same changes.
-pub fn rows_and_tree_belong_together<S: SuiteStore>() -> Result<(), Fault> {
+pub fn rows_and_tree_belong_together<S: SuiteStore>() -> Result<(), SuiteError> {
     let mut play = Play::<S>::begin(FIRST)?;
     let (writes, update) = play.next(&[("a", Some("5")), ("b", None)])?;
     let height = update.height;
@@ -203,11 +207,11 @@ pub fn rows_and_tree_belong_together<S: SuiteStore>() -> Result<(), Fault> {
     refused(play.store.apply(height, &other, &update), "a tree of more rows")?;
     let swapped: Vec<_> = writes.iter().map(|(key, _)| (key.clone(), Some(b"6".to_vec()))).collect();
     refused(play.store.apply(height, &swapped, &update), "a tree of other values")?;
-    play.store.apply(height, &writes, &update).map_err(Fault::from)
+    play.store.apply(height, &writes, &update).map_err(SuiteError::from)
 }
 
 /// A store that is opened again goes on where it was.
-pub fn nothing_is_lost_on_reopening<S: SuiteStore>() -> Result<(), Fault> {
+pub fn nothing_is_lost_on_reopening<S: SuiteStore>() -> Result<(), SuiteError> {
     let mut play = Play::<S>::begin(FIRST)?;
     scramble(&mut play, 6)?;
     play.store.prune(Height::new(2))?;
@@ -227,7 +231,7 @@ pub fn nothing_is_lost_on_reopening<S: SuiteStore>() -> Result<(), Fault> {
 }
 
 /// Heights of writes and deletions over forty keys, always the same ones.
-fn scramble<S: SuiteStore>(play: &mut Play<S>, heights: u64) -> Result<(), Fault> {
+fn scramble<S: SuiteStore>(play: &mut Play<S>, heights: u64) -> Result<(), SuiteError> {
     let keys: Vec<String> = (0..40).map(|number| format!("k{number}")).collect();
     for _ in 0..heights {
         let round = play.newest().get().wrapping_mul(7).wrapping_add(3);

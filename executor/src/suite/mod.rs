@@ -5,7 +5,7 @@
 //! order, roots and proofs. Only for tests; behind the feature `suite`.
 
 mod cases;
-mod play;
+mod harness;
 
 use cybermesh_proto::Height;
 
@@ -20,7 +20,7 @@ pub use cases::{
     pruning_takes_no_height_that_is_not_there, rows_and_tree_belong_together, rows_come_in_order,
     the_parents_root_is_demanded, the_state_may_be_empty,
 };
-pub use play::Fault;
+pub use harness::SuiteError;
 
 /// A store under test.
 pub trait SuiteStore: Sized {

@@ -8,11 +8,11 @@
 //!
 //! The tree is that of the `jmt` library, node for node; the tests hold `growth` to it.
 
-mod growth;
 mod key;
 mod node;
 mod prove;
 mod range;
+mod update;
 
 use cybermesh_proto::limits::{STATE_KEY_BYTES_MAX, STATE_VALUE_BYTES_MAX};
 use cybermesh_proto::state_proof::{key_hash, value_hash};
@@ -20,10 +20,10 @@ use cybermesh_proto::{Digest, Height};
 
 use crate::applied::Writes;
 use crate::view::ViewError;
-use growth::Growth;
 use node::{Shape, read};
 pub use prove::prove;
 pub use range::prove_range;
+use update::Growth;
 
 /// What a store must answer for the tree to grow and to give proofs.
 pub trait TreeStore {
@@ -55,7 +55,7 @@ pub fn genesis(writes: &Writes) -> Result<TreeUpdate, ViewError> {
 }
 
 /// The tree's next version after these writes.
-pub fn grow(
+pub fn next_version(
     store: &dyn TreeStore,
     height: Height,
     before: &Digest,
@@ -117,9 +117,9 @@ fn put(
     values.sort_unstable_by_key(|(key, _)| *key);
     let changes: Vec<_> =
         values.iter().map(|(key, value)| (*key, value.as_deref().map(value_hash))).collect();
-    let mut growth = Growth::new(store, height.get());
-    let root = growth.grow(before, &changes)?;
-    let Growth { mut nodes, stale: stale_nodes, .. } = growth;
+    let mut update = Growth::new(store, height.get());
+    let root = update.grow(before, &changes)?;
+    let Growth { mut nodes, stale: stale_nodes, .. } = update;
     nodes.sort_unstable();
     Ok(TreeUpdate { height, root, nodes, values, stale_nodes })
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use cybermesh_executor::applied::Writes;
 use cybermesh_executor::memory::MemoryStore;
-use cybermesh_executor::tree::{genesis, grow};
+use cybermesh_executor::tree::{genesis, next_version};
 use cybermesh_proto::{Digest, Height};
 
 use super::reference::Rows;
@@ -51,7 +51,7 @@ impl History {
         let next = height(self.heights.len());
         let update = match self.heights.last() {
             None => genesis(&writes),
-            Some((_, before)) => grow(&self.store, next, before, &writes),
+            Some((_, before)) => next_version(&self.store, next, before, &writes),
         };
         let update = update.unwrap();
         self.store.apply(next, &writes, &update).unwrap();

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use cybermesh_executor::applied::Writes;
 use cybermesh_executor::memory::MemoryStore;
-use cybermesh_executor::tree::{TreeStore, TreeUpdate, genesis, grow, root_key};
+use cybermesh_executor::tree::{TreeStore, TreeUpdate, genesis, next_version, root_key};
 use cybermesh_proto::state_proof::key_hash;
 use cybermesh_proto::{Digest, Height};
 use jmt::storage::{LeafNode, Node, NodeKey, TreeReader};
@@ -75,7 +75,8 @@ fn play(blocks: &[Changes], mut see: impl FnMut(&MemoryStore, Height, &Writes, &
         }
         writes.sort();
         let at = height(number);
-        let update = root.map_or_else(|| genesis(&writes), |root| grow(&store, at, &root, &writes)).unwrap();
+        let update =
+            root.map_or_else(|| genesis(&writes), |root| next_version(&store, at, &root, &writes)).unwrap();
         see(&store, at, &writes, &update);
         store.apply(at, &writes, &update).unwrap();
         root = Some(update.root);

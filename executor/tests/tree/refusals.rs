@@ -4,7 +4,7 @@ use std::cell::Cell;
 
 use cybermesh_executor::applied::Writes;
 use cybermesh_executor::memory::MemoryStore;
-use cybermesh_executor::tree::{TreeStore, TreeUpdate, genesis, grow, prove, root};
+use cybermesh_executor::tree::{TreeStore, TreeUpdate, genesis, next_version, prove, root};
 use cybermesh_executor::view::ViewError;
 use cybermesh_proto::{Digest, Height};
 
@@ -18,7 +18,7 @@ fn history() -> History {
 }
 
 fn next(history: &History, writes: &Writes) -> Result<TreeUpdate, ViewError> {
-    grow(&history.store, height(history.heights.len()), &history.heights.last().unwrap().1, writes)
+    next_version(&history.store, height(history.heights.len()), &history.heights.last().unwrap().1, writes)
 }
 
 #[track_caller]
@@ -145,7 +145,7 @@ fn a_store_that_fails_at_any_read_gives_an_error() {
         let failing = |fails_at| Failing { store: &history.store, reads: Cell::new(0), fails_at, lies };
         type Work<'a> = &'a dyn Fn(&Failing<'_>) -> Option<ViewError>;
         let work: [Work<'_>; 3] = [
-            &|store| grow(store, height(2), &before, &writes).err(),
+            &|store| next_version(store, height(2), &before, &writes).err(),
             &|store| prove(store, height(1), &key(3)).err(),
             &|store| root(store, height(1)).err(),
         ];

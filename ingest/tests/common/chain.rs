@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use cybermesh_effects::duties::{numbers, validators};
+use cybermesh_effects::accounts::validator;
 use cybermesh_effects::items::{event, governance, signed};
-use cybermesh_effects::people::validator;
-use cybermesh_effects::{Person, Setup, World};
+use cybermesh_effects::system_items::{parameters, validators};
+use cybermesh_effects::{Account, Setup, TestChain};
 use cybermesh_executor::applied::{Applied, OutboundBody};
 use cybermesh_executor::outbound::{heads, leaf_of_item, name};
 use cybermesh_executor::rows::{Confirmed, Publisher, Space, keys};
@@ -25,10 +25,10 @@ use cybermesh_verify::{Partition, Topics};
 use prost::Message as _;
 
 pub struct Chain {
-    pub world: World,
+    pub world: TestChain,
     pub topics: Topics,
     pub now_ms: u64,
-    det: Person,
+    det: Account,
     seq: u64,
     sent: BTreeMap<Height, Vec<Outgoing>>,
     places: BTreeMap<(Partition, u64), Height>,
@@ -40,11 +40,12 @@ pub struct Chain {
 
 impl Chain {
     pub fn new() -> Self {
-        let det = Person::producer("det-1", "acme");
-        let world = World::new(&Setup { people: vec![det.clone()], bus: Bus::Kafka, ..Setup::default() });
+        let det = Account::producer("det-1", "acme");
+        let world =
+            TestChain::new(&Setup { accounts: vec![det.clone()], bus: Bus::Kafka, ..Setup::default() });
         let topics = Topics::new(&world.trusted).unwrap();
         // Short terms: what goes wrong goes wrong between them.
-        let short = numbers(&[("stall_cap_ms", 6000), ("stall_ms", 2000), ("term_ms", 3000)]);
+        let short = parameters(&[("stall_cap_ms", 6000), ("stall_ms", 2000), ("term_ms", 3000)]);
         let short = governance(world.chain.id, 50, 1, short, &["admin-1", "admin-2"]);
         let mut chain = Self {
             world,

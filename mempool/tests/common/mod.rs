@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use cybermesh_effects::accounts::{bundle, validators};
 use cybermesh_effects::items::{event, signed, with_payload};
-use cybermesh_effects::people::{bundle, validators};
-use cybermesh_effects::{AcceptAll, BEGIN_MS, Person, Setup, genesis};
+use cybermesh_effects::{AcceptAll, Account, BEGIN_MS, Setup, genesis};
 use cybermesh_mempool::{
     Admission, CheckError, CheckedItem, Checker, Ended, HeldBatch, KnownKey, Parcel, PastCommittee, Payload,
     Pool, PoolSettings, Registry, Rules, Turn, Unreadable,
@@ -30,7 +30,7 @@ pub struct Book {
 
 impl Book {
     /// The chain of n validators with these people in its registry, 1,000 heights old.
-    pub fn new(people: &[&Person], n: usize) -> Self {
+    pub fn new(people: &[&Account], n: usize) -> Self {
         let setup = Setup { n, ..Setup::default() };
         let trusted = TrustedGenesis::own(genesis(&setup), &AcceptAll).unwrap();
         let first = PastCommittee { committee: Arc::new(trusted.committee()), ended: None };
@@ -46,7 +46,7 @@ impl Book {
         book
     }
 
-    pub fn register(&mut self, person: &Person, since: u64) {
+    pub fn register(&mut self, person: &Account, since: u64) {
         let key = &person.key;
         let known = KnownKey {
             since: Height::new(since),
@@ -64,7 +64,7 @@ impl Book {
         terms.push(Arc::new(key));
     }
 
-    pub fn end_key(&mut self, person: &Person, at: u64) {
+    pub fn end_key(&mut self, person: &Account, at: u64) {
         self.keys.get_mut(&person.kid()).unwrap().1 = Some(Height::new(at));
     }
 
@@ -149,7 +149,7 @@ impl Registry for Book {
 }
 
 /// An event of this severity with a payload of so many bytes.
-pub fn event_of(person: &Person, seq: u64, severity: u32, payload: usize) -> Item {
+pub fn event_of(person: &Account, seq: u64, severity: u32, payload: usize) -> Item {
     let mut event = event(person, 0, seq, BEGIN_MS, "ip", "203.0.113.7");
     event.severity_id = severity;
     if payload > 0 {
@@ -159,11 +159,11 @@ pub fn event_of(person: &Person, seq: u64, severity: u32, payload: usize) -> Ite
 }
 
 /// A sensor that owes Ed25519 alone: its events are small.
-pub fn sensor(name: &str, tenant: &str) -> Person {
-    Person::new(name, tenant, cybermesh_proto::genesis::Role::Producer, &["Anomaly.*"]).ed25519_only()
+pub fn sensor(name: &str, tenant: &str) -> Account {
+    Account::new(name, tenant, cybermesh_proto::genesis::Role::Producer, &["Anomaly.*"]).ed25519_only()
 }
 
-pub fn small_event(person: &Person, seq: u64, severity: u32) -> Item {
+pub fn small_event(person: &Account, seq: u64, severity: u32) -> Item {
     let event = event(person, 0, seq, BEGIN_MS, "ip", "203.0.113.7");
     let event = cybermesh_proto::message::pb::event::v1::Event { severity_id: severity, ..event };
     cybermesh_effects::items::signed_with(person, &event, &[cybermesh_proto::keys::Algorithm::Ed25519])
@@ -179,11 +179,11 @@ pub struct Node {
 }
 
 impl Node {
-    pub fn new(people: &[&Person]) -> Self {
+    pub fn new(people: &[&Account]) -> Self {
         Self::with(people, |_| {})
     }
 
-    pub fn with(people: &[&Person], change: impl FnOnce(&mut PoolSettings)) -> Self {
+    pub fn with(people: &[&Account], change: impl FnOnce(&mut PoolSettings)) -> Self {
         let book = Book::new(people, 4);
         let mut settings = PoolSettings::new(book.rules.limits);
         change(&mut settings);

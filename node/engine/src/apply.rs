@@ -14,7 +14,7 @@ use std::time::Instant;
 
 use cybermesh_consensus::{Execution, Input, Quarantine};
 use cybermesh_executor::applied::Applied;
-use cybermesh_executor::block::{Parent, ReadyBatch, apply};
+use cybermesh_executor::block::{DecodedBatch, Parent, apply};
 use cybermesh_keys::Fast;
 use cybermesh_mempool::Payload;
 use cybermesh_proto::agree::{Attestation, Batch, BatchRef, Block};
@@ -122,7 +122,7 @@ impl Applier {
         for one in block.batches.iter() {
             let batch = self.batch(one)?;
             bytes += batch.header.bytes.get();
-            batches.push(ReadyBatch::new(batch).map_err(|refusal| refusal.to_string())?);
+            batches.push(DecodedBatch::new(batch).map_err(|refusal| refusal.to_string())?);
         }
         let limits = &self.wires.chain.limits;
         let is_open = lag::payload(&self.wires, newest.height, lag::LEADER) == Payload::Any;

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock};
 
 use cybermesh_executor::administrators_at;
-use cybermesh_executor::registry::{end_of, known_at};
+use cybermesh_executor::registry::{active_key_at, end_of};
 use cybermesh_mempool::{KnownKey, PastCommittee, Registry, Unreadable};
 use cybermesh_proto::agree::Committee;
 use cybermesh_proto::genesis::AdministratorSet;
@@ -78,7 +78,7 @@ impl Registry for Registered<'_> {
         if let Some(known) = self.wires.keys.get(kid, reg) {
             return Ok(known);
         }
-        let known = known_at(&self.wires.state, kid, reg).map_err(|error| Unreadable(error.0))?;
+        let known = active_key_at(&self.wires.state, kid, reg).map_err(|error| Unreadable(error.0))?;
         let end = end_of(&self.wires.state, kid).map_err(|error| Unreadable(error.0))?;
         let known = known.map(|known| {
             Arc::new(KnownKey {

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 use cybermesh_consensus::Peer;
-use cybermesh_executor::genesis::FirstState;
+use cybermesh_executor::genesis::GenesisState;
 use cybermesh_keys::{Fast, Signer, sign_statement};
 use cybermesh_proto::agree::{
     Batch, BatchHeader, BatchRef, Block, Header, IndexSet, Item, ItemKind, Proposal, Qc, Validator,
@@ -196,7 +196,7 @@ fn stores(home: &Path, genesis: &TrustedGenesis) -> (PayloadStore, StateStore) {
     let owner = Owner { chain: genesis.chain(), instance: InstanceId([1; 16]) };
     let memory = MemoryBudget::new(8 * 1024 * 1024, 8 * 1024 * 1024);
     let (payload, state) = (home.join("payload"), home.join("state"));
-    let first = FirstState::new(genesis).unwrap();
+    let first = GenesisState::new(genesis).unwrap();
     let block = genesis.genesis().first_header().id();
     let first = InitialState { writes: &first.writes, tree: &first.tree, block, quarantines: &[], due: None };
     PayloadStore::create(&payload, &owner, &memory).unwrap();

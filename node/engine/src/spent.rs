@@ -8,7 +8,7 @@
 
 use cybermesh_executor::parameters::Parameters;
 use cybermesh_executor::rows::{
-    Conduct, KeyRow, Recent, Redriven, STREAMS_MAX, Seen, Space, Stream, keys, read,
+    Conduct, KeyRow, RecentRoots, Redriven, STREAMS_MAX, SeenTransaction, Space, Stream, keys, read,
 };
 use cybermesh_executor::window::{SPAN, is_used, moves_at_once};
 use cybermesh_mempool::CheckedItem;
@@ -62,7 +62,7 @@ fn outcome(state: &StateReader, item: &CheckedItem) -> Result<Option<Code>, Stat
             if until <= state.newest().height.get() {
                 Some(Code::GovernanceExpired)
             } else {
-                let seen = read::<Seen>(state, &keys::seen(until, &signed.id()))?;
+                let seen = read::<SeenTransaction>(state, &keys::seen(until, &signed.id()))?;
                 seen.map(|_| Code::GovernanceRepeated)
             }
         }
@@ -140,7 +140,8 @@ fn repeated_outcome(
         Some(Proof::Gap(proof)) => Height::new(proof.height.saturating_add(1)),
         None => return Ok(None),
     };
-    let is_unknown = read::<Recent>(state, &keys::recent(height))?.is_none_or(|roots| roots.height != height);
+    let is_unknown =
+        read::<RecentRoots>(state, &keys::recent(height))?.is_none_or(|roots| roots.height != height);
     Ok(is_unknown.then_some(Code::RedriveRootUnknown))
 }
 

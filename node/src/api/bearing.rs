@@ -36,7 +36,7 @@ fn covering(subject: &Subject) -> Vec<Subject> {
     };
     let most: u8 = if address.is_ipv4() { 32 } else { 128 };
     let wider = (0..length.unwrap_or(most)).rev();
-    let wider = wider.filter_map(|length| Subject::read("cidr", &format!("{address}/{length}")));
+    let wider = wider.filter_map(|length| Subject::parse("cidr", &format!("{address}/{length}")));
     std::iter::once(subject.clone()).chain(wider).collect()
 }
 
@@ -47,7 +47,7 @@ mod tests {
     #[test]
     fn an_address_is_covered_by_itself_and_all_its_prefixes() {
         let names = |kind, value| {
-            let all = covering(&Subject::read(kind, value).unwrap());
+            let all = covering(&Subject::parse(kind, value).unwrap());
             all.iter().map(|one| format!("{} {}", one.kind.as_str(), one.value.as_str())).collect::<Vec<_>>()
         };
         let address = names("ip", "10.0.0.5");

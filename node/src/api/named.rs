@@ -33,7 +33,7 @@ impl RowName {
             }
             "epoch" => value.parse().ok().map(|number: u64| Self::Epoch(Epoch::new(number))),
             "parameters" => value.is_empty().then_some(Self::Parameters),
-            _ => Subject::read(kind, value).map(Self::Subject),
+            _ => Subject::parse(kind, value).map(Self::Subject),
         }
     }
 

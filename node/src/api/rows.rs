@@ -51,7 +51,7 @@ impl CertifiedView {
 
     pub(super) fn rules(&self, request: &pb::RulesRequest) -> Result<pb::RowsReply, ReadError> {
         let note = || Refusal::new(Code::ApiArgument, "kind and value name no subject");
-        let subject = Subject::read(&request.kind, &request.value).ok_or_else(note)?;
+        let subject = Subject::parse(&request.kind, &request.value).ok_or_else(note)?;
         let height = self.height(request.height)?;
         let mut page = Page::default();
         let mut ranges = matching_rules(&subject);

@@ -6,7 +6,7 @@
 use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
-use cybermesh_executor::rows::{Origin, Verb, keys};
+use cybermesh_executor::rows::{Origin, RuleAction, keys};
 use cybermesh_executor::subject::Subject;
 use cybermesh_proto::Code;
 use cybermesh_proto::agree::ItemKind;
@@ -109,13 +109,13 @@ enum VerdictArg {
 }
 
 /// `cybermesh rule deny|allow|quarantine`
-pub(super) fn create(arguments: &Create, verb: Verb) -> Result<Answer, Failure> {
+pub(super) fn create(arguments: &Create, verb: RuleAction) -> Result<Answer, Failure> {
     let Create { request, ttl, priority, operator } = arguments;
     let subject = request.target.read()?;
     let event_type = match verb {
-        Verb::Deny => "Rule.Deny.v1",
-        Verb::Allow => "Rule.Allow.v1",
-        Verb::Quarantine => "Rule.Quarantine.v1",
+        RuleAction::Deny => "Rule.Deny.v1",
+        RuleAction::Allow => "Rule.Allow.v1",
+        RuleAction::Quarantine => "Rule.Quarantine.v1",
     };
     block_on(async {
         let mut sender = operator.connect().await?;
@@ -131,8 +131,8 @@ pub(super) fn create(arguments: &Create, verb: Verb) -> Result<Answer, Failure> 
             format_duration(*ttl)
         );
         let stronger = strongest(&mut sender.client, &subject, &payload.scope, |rule| {
-            rule.verb != verb
-                && (u32::from(rule.priority), precedence(rule.verb)) > (*priority, precedence(verb))
+            rule.action != verb
+                && (u32::from(rule.priority), precedence(rule.action)) > (*priority, precedence(verb))
         })
         .await;
         let answer = sender.send(rule_event(event_type, &subject, &payload)?, done).await?;
@@ -148,16 +148,16 @@ pub(super) fn lift(arguments: &Lift) -> Result<Answer, Failure> {
         let mut sender = arguments.operator.connect().await?;
         let mut payload = arguments.request.payload(&sender);
         let verb = match arguments.action {
-            Some(Action::Deny) => Verb::Deny,
-            Some(Action::Allow) => Verb::Allow,
-            Some(Action::Quarantine) => Verb::Quarantine,
+            Some(Action::Deny) => RuleAction::Deny,
+            Some(Action::Allow) => RuleAction::Allow,
+            Some(Action::Quarantine) => RuleAction::Quarantine,
             None => only_rule(&mut sender.client, &subject, &payload.scope).await?,
         };
         payload.action = u8::from(verb).into();
         let done = format!("rule lifted: {}", describe(verb, &subject, &payload.scope));
         let remaining = strongest(&mut sender.client, &subject, &payload.scope, |rule| {
             let is_same =
-                rule.subject == subject && rule.scope.as_str() == payload.scope && rule.verb == verb;
+                rule.subject == subject && rule.scope.as_str() == payload.scope && rule.action == verb;
             !is_same || rule.origin == Origin::Automatic
         })
         .await;
@@ -192,9 +192,9 @@ pub(super) fn judge(arguments: &Judge) -> Result<Answer, Failure> {
 }
 
 /// The action of the one requested rule that a subject has in a scope.
-async fn only_rule(client: &mut Client, subject: &Subject, scope: &str) -> Result<Verb, Failure> {
+async fn only_rule(client: &mut Client, subject: &Subject, scope: &str) -> Result<RuleAction, Failure> {
     let mut found = Vec::new();
-    for verb in [Verb::Deny, Verb::Allow, Verb::Quarantine] {
+    for verb in [RuleAction::Deny, RuleAction::Allow, RuleAction::Quarantine] {
         if client.row(keys::rule(subject, Some((scope, verb.into()))), 0).await?.proof.value.is_some() {
             found.push(verb);
         }
@@ -207,16 +207,16 @@ async fn only_rule(client: &mut Client, subject: &Subject, scope: &str) -> Resul
              with `cybermesh rule allow`",
         )),
         several => {
-            let words: Vec<_> = several.iter().map(|verb| verb.word()).collect();
+            let words: Vec<_> = several.iter().map(|verb| verb.name()).collect();
             let what = format!("{name} has several rules: {}", words.join(", "));
             Err(Failure::usage(what, "choose one with --action"))
         }
     }
 }
 
-fn describe(verb: Verb, subject: &Subject, scope: &str) -> String {
+fn describe(verb: RuleAction, subject: &Subject, scope: &str) -> String {
     let scope_label = super::rules::scope_label(scope);
-    format!("{} {} {}, for {scope_label}", verb.word(), subject.kind.as_str(), subject.value.as_str())
+    format!("{} {} {}, for {scope_label}", verb.name(), subject.kind.as_str(), subject.value.as_str())
 }
 
 fn rule_event(event_type: &str, subject: &Subject, request: &RuleRequest) -> Result<Event, Failure> {

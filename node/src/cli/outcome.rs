@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use cybermesh_executor::parameters::Parameters;
 use cybermesh_executor::rows::{Space, decode, keys};
-use cybermesh_executor::score::{Record, Standing as FindingVerdict, decayed};
+use cybermesh_executor::score::{ReviewStatus as FindingVerdict, ScoreRow, decayed};
 use cybermesh_executor::subject::Subject;
 use cybermesh_proto::agree::{Item, ItemKind};
 use cybermesh_proto::event::SignedEvent;
@@ -161,7 +161,7 @@ async fn decided(client: &mut Client, proven: ProvenItem, id: ItemId) -> Result<
             "producer",
             Digest::from_slice(&event.producer).map(|kid| kid.to_string()).unwrap_or_default(),
         );
-    match Subject::read(&event.entity_kind, &event.entity_value).filter(|one| one.kind().has_score()) {
+    match Subject::parse(&event.entity_kind, &event.entity_value).filter(|one| one.kind().has_score()) {
         Some(subject) if proven.verdict.outcome.class() == Class::Final => {
             weight(client, answer, &subject, id).await
         }
@@ -203,7 +203,7 @@ async fn weight(
 
 /// The score of a subject with what it rests on, proven.
 pub(super) struct Score {
-    pub(super) record: Record,
+    pub(super) record: ScoreRow,
     pub(super) parameters: Parameters,
     pub(super) now_ms: u64,
     pub(super) as_of: String,
@@ -223,7 +223,7 @@ pub(super) async fn score(client: &mut Client, subject: &Subject, height: u64) -
     let parameters = client.row(keys::single(Space::Parameters), height).await?;
     let record = match &proven_row.proof.value {
         Some(value) => decode(proven_row.proof.key.as_slice(), value.as_slice()),
-        None => Ok(Record::default()),
+        None => Ok(ScoreRow::default()),
     };
     let parameters = parameters
         .proof

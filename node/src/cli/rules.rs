@@ -2,7 +2,7 @@
 
 use clap::{Args, Subcommand};
 use cybermesh_executor::protected::Protected;
-use cybermesh_executor::rows::{Origin, RuleRow, Space, Verb, decode, keys};
+use cybermesh_executor::rows::{Origin, RuleAction, RuleRow, Space, decode, keys};
 use cybermesh_executor::score::Corroboration;
 use cybermesh_executor::subject::Subject;
 use cybermesh_proto::agree::Decision;
@@ -67,9 +67,9 @@ pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
     match command {
         Command::List(list) => list_rules(list),
         Command::Explain(explain) => explain_subject(explain),
-        Command::Deny(create) => operator::create(create, Verb::Deny),
-        Command::Allow(create) => operator::create(create, Verb::Allow),
-        Command::Quarantine(create) => operator::create(create, Verb::Quarantine),
+        Command::Deny(create) => operator::create(create, RuleAction::Deny),
+        Command::Allow(create) => operator::create(create, RuleAction::Allow),
+        Command::Quarantine(create) => operator::create(create, RuleAction::Quarantine),
         Command::Lift(lift) => operator::lift(lift),
     }
 }
@@ -111,20 +111,20 @@ fn explain_subject(explain: &Explain) -> Result<Answer, Failure> {
         let (decision, rows) = client.rules(&subject).await?;
         let mut rules = rows.iter().map(rule).collect::<Result<Vec<_>, _>>()?;
         rules.retain(|rule| binds(rule, explain));
-        rules.sort_by_key(|rule| std::cmp::Reverse((rule.priority, precedence(rule.verb))));
+        rules.sort_by_key(|rule| std::cmp::Reverse((rule.priority, precedence(rule.action))));
         // All that is said is of one height.
         let score = score(&mut client, &subject, decision.height.get()).await?;
         let named = format!("{kind} {value}");
         let Some(first) = rules.first() else {
             return explain_no_rule(&mut client, explain, &subject, &decision, &score).await;
         };
-        let effect = match first.verb {
-            Verb::Deny => "is blocked",
-            Verb::Allow => "is let through",
-            Verb::Quarantine => "is in quarantine",
+        let effect = match first.action {
+            RuleAction::Deny => "is blocked",
+            RuleAction::Allow => "is let through",
+            RuleAction::Quarantine => "is in quarantine",
         };
         let mut result = format!("{named} {effect}");
-        let differs = |rule: &RuleRow| rule.scope != first.scope && rule.verb != first.verb;
+        let differs = |rule: &RuleRow| rule.scope != first.scope && rule.action != first.action;
         if explain.tenant.is_none() && first.scope.as_str() != "*" && rules.iter().any(differs) {
             let tenant = first.scope.as_str();
             result = format!("{result} for tenant {tenant}; ask about another tenant with --tenant");
@@ -134,7 +134,7 @@ fn explain_subject(explain: &Explain) -> Result<Answer, Failure> {
                 "rule",
                 format!(
                     "{} {}, for {}",
-                    first.verb.word(),
+                    first.action.name(),
                     subject_label(first),
                     scope_label(first.scope.as_str())
                 ),
@@ -172,11 +172,11 @@ pub(super) async fn strongest(
     let rules = rows.iter().filter_map(|row| rule(row).ok());
     let rules =
         rules.filter(|rule| (scope == "*" || ["*", scope].contains(&rule.scope.as_str())) && wanted(rule));
-    let rule = rules.max_by_key(|rule| (rule.priority, precedence(rule.verb)))?;
+    let rule = rules.max_by_key(|rule| (rule.priority, precedence(rule.action)))?;
     let scope_label = scope_label(rule.scope.as_str());
     Some(format!(
         "{} {}, for {scope_label}, priority {}",
-        rule.verb.word(),
+        rule.action.name(),
         subject_label(&rule),
         rule.priority
     ))
@@ -285,7 +285,7 @@ impl Target {
     pub(super) fn read(&self) -> Result<Subject, Failure> {
         let text = self.subject.as_str();
         let guess = if text.contains('/') { "cidr" } else { "host" };
-        let subject = Subject::read(self.kind.as_deref().unwrap_or(guess), text);
+        let subject = Subject::parse(self.kind.as_deref().unwrap_or(guess), text);
         subject.ok_or_else(|| {
             let kind = self.kind.as_deref().unwrap_or("address, prefix or host name");
             Failure::usage(
@@ -297,16 +297,16 @@ impl Target {
 }
 
 /// Among rules of one priority.
-pub(super) const fn precedence(verb: Verb) -> u8 {
+pub(super) const fn precedence(verb: RuleAction) -> u8 {
     match verb {
-        Verb::Deny => 3,
-        Verb::Quarantine => 2,
-        Verb::Allow => 1,
+        RuleAction::Deny => 3,
+        RuleAction::Quarantine => 2,
+        RuleAction::Allow => 1,
     }
 }
 
 fn line(rule: &RuleRow) -> Vec<String> {
-    let (action, priority) = (rule.verb.word().to_owned(), rule.priority.to_string());
+    let (action, priority) = (rule.action.name().to_owned(), rule.priority.to_string());
     vec![
         subject_label(rule),
         action,

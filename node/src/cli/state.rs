@@ -3,7 +3,7 @@
 use clap::{Args, Subcommand};
 use cybermesh_executor::parameters::Parameters;
 use cybermesh_executor::rows::{Conduct, EpochRow, KeyRow, Row, Stream, decode};
-use cybermesh_executor::score::Record;
+use cybermesh_executor::score::ScoreRow;
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{Code, Refusal};
 
@@ -117,9 +117,10 @@ fn show(row: &RowName, answer: Answer, value: &[u8], now_ms: u64) -> Result<Answ
     })
 }
 
-fn record(answer: Answer, record: &Record, now_ms: u64) -> Answer {
+fn record(answer: Answer, record: &ScoreRow, now_ms: u64) -> Answer {
     let line = |one: &cybermesh_executor::score::Contribution| {
-        let producer = record.backers.get(usize::from(one.backer)).map(|backer| backer.kid.to_string());
+        let producer =
+            record.contributors.get(usize::from(one.contributor)).map(|backer| backer.kid.to_string());
         let producer = producer.unwrap_or_default().chars().take(16).collect();
         let age = super::nodes::format_duration(now_ms.saturating_sub(one.at_ms));
         vec![

@@ -5,7 +5,7 @@ use std::io::ErrorKind::NotFound;
 use std::path::Path;
 
 use cybermesh_consensus::record_file::Writer;
-use cybermesh_executor::genesis::FirstState;
+use cybermesh_executor::genesis::GenesisState;
 use cybermesh_executor::rows::{Space, keys};
 use cybermesh_proto::Code;
 use cybermesh_state::{
@@ -124,7 +124,7 @@ impl Home {
     }
 
     fn first_state(&self, place: &Path, owner: &Owner, memory: &MemoryBudget) -> Result<(), SetupError> {
-        let first = FirstState::new(&self.genesis).map_err(|error| {
+        let first = GenesisState::new(&self.genesis).map_err(|error| {
             SetupError::new(Code::ConfigHome, "the genesis has no first state", error.to_string())
         })?;
         let block = self.genesis.genesis().first_header().id();

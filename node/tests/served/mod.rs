@@ -7,9 +7,9 @@ use std::sync::Arc;
 use cybermesh::api::{ApiSettings, bind, serve};
 use cybermesh::client::Endpoint;
 use cybermesh_engine::{Certified, Door, Received, Standing, Status, Submission, Submissions};
-use cybermesh_executor::block::{Parent, ReadyBatch, apply};
+use cybermesh_executor::block::{DecodedBatch, Parent, apply};
 use cybermesh_executor::chain::Chain;
-use cybermesh_executor::genesis::FirstState;
+use cybermesh_executor::genesis::GenesisState;
 use cybermesh_keys::{Fast, Signer as _, sign_statement};
 use cybermesh_proto::agree::*;
 use cybermesh_proto::domain::Domain;
@@ -77,7 +77,7 @@ impl Node {
         let producer = producer("det-1", Algorithm::MlDsa44);
         let trusted = Arc::new(first(&members, &producer));
         let owner = Owner { chain: trusted.chain(), instance: InstanceId([1; 16]) };
-        let state = FirstState::new(&trusted).unwrap();
+        let state = GenesisState::new(&trusted).unwrap();
         let block = trusted.genesis().first_header().id();
         let first =
             InitialState { writes: &state.writes, tree: &state.tree, block, quarantines: &[], due: None };
@@ -194,7 +194,7 @@ impl Node {
         let encoded = encode_canonical(&block);
         payloads.extend([Payload::Block(id, &encoded), Payload::At(block.header.height, id)]);
         self.payload.put(Period(0), &payloads).unwrap();
-        let ready: Vec<_> = batches.into_iter().map(|batch| ReadyBatch::new(batch).unwrap()).collect();
+        let ready: Vec<_> = batches.into_iter().map(|batch| DecodedBatch::new(batch).unwrap()).collect();
         let applied =
             apply(self.store.reader(), &self.chain, &Fast, &self.parent, &block.header, &ready).unwrap();
         let (batches, attestation) = (references.as_slice(), None);

@@ -10,8 +10,8 @@ mod spoil;
 
 use std::collections::BTreeMap;
 
-use cybermesh_executor::applied::{Applied, Decided, FoundBy, OutboundBody, OutboundRow, Writes};
-use cybermesh_executor::tree::{TreeUpdate, genesis, grow};
+use cybermesh_executor::applied::{Applied, DecidedItem, OutboundBody, OutboundRow, SearchKeys, Writes};
+use cybermesh_executor::tree::{TreeUpdate, genesis, next_version};
 use cybermesh_executor::view::View;
 use cybermesh_proto::agree::{BatchRef, Decision, LogState, Outbox};
 use cybermesh_proto::merkle::{BlockTree, leaf_hash};
@@ -122,7 +122,7 @@ pub fn state_of(reader: &StateReader, shape: &Shape) -> Result<(Writes, TreeUpda
         writes.insert(key(subject), (!there).then(|| value(subject, height)));
     }
     let writes: Writes = writes.into_iter().collect();
-    let tree = grow(reader, height, &reader.newest().state_root, &writes)?;
+    let tree = next_version(reader, height, &reader.newest().state_root, &writes)?;
     Ok((writes, tree))
 }
 
@@ -185,12 +185,12 @@ pub fn with_state(
 }
 
 /// One of seven items is rejected, the first of every block is a copy that has no effect.
-fn decided(batches: &[MadeBatch], shape: &Shape, random: &mut Random) -> Vec<Decided> {
+fn decided(batches: &[MadeBatch], shape: &Shape, random: &mut Random) -> Vec<DecidedItem> {
     let mut items = Vec::new();
     for (number, batch) in (0..).zip(batches) {
         for (place, id) in (0..).zip(&batch.ids) {
             let subject = random.below(shape.subjects.max(1));
-            let found_by = FoundBy {
+            let found_by = SearchKeys {
                 redriven: None,
                 correlation: format!("case-{}", random.below(u64::from(shape.items) * 4)),
                 kind: "ip".to_owned(),
@@ -198,13 +198,19 @@ fn decided(batches: &[MadeBatch], shape: &Shape, random: &mut Random) -> Vec<Dec
             };
             let outcome = if random.below(7) == 0 { 3 } else { 1 };
             let found_by = (number + place > 0).then_some(found_by);
-            items.push(Decided { id: *id, outcome, batch: number, place, found_by });
+            items.push(DecidedItem {
+                id: *id,
+                outcome,
+                batch: number,
+                position: place,
+                search_keys: found_by,
+            });
         }
     }
     items
 }
 
-fn transactions(batches: &[MadeBatch], items: &[Decided]) -> LogState {
+fn transactions(batches: &[MadeBatch], items: &[DecidedItem]) -> LogState {
     let all = batches.iter().flat_map(|batch| batch.items.iter().map(|item| (batch.reference.author, item)));
     let leaves: Vec<_> = (0..)
         .zip(all.zip(items))
@@ -225,7 +231,7 @@ fn log(edge: &Edge, leaves: &[Digest]) -> LogState {
 }
 
 /// A leaf for every item on topic 1, and one small leaf of the block on topic 2.
-fn outbound(seqs: &BTreeMap<(u16, u32), u64>, height: Height, items: &[Decided]) -> Vec<OutboundRow> {
+fn outbound(seqs: &BTreeMap<(u16, u32), u64>, height: Height, items: &[DecidedItem]) -> Vec<OutboundRow> {
     let mut seqs = seqs.clone();
     let mut rows = Vec::new();
     let mut send = |topic, partition, bytes: Vec<u8>, index: Option<u32>| {

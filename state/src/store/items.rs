@@ -8,7 +8,7 @@
 //! Item n of the block is found by counting through the runs: a block of thousands in which everything was applied is one
 //! run for each batch.
 
-use cybermesh_executor::applied::Decided;
+use cybermesh_executor::applied::DecidedItem;
 use cybermesh_proto::Height;
 use cybermesh_proto::agree::BatchRef;
 use cybermesh_proto::limits::BLOCK_BATCHES_MAX;
@@ -49,18 +49,19 @@ struct Run {
 }
 
 /// The row of a block; nothing if there are more batches than a block can have.
-pub(super) fn encode(batches: &[BatchRef], items: &[Decided]) -> Option<Vec<u8>> {
+pub(super) fn encode(batches: &[BatchRef], items: &[DecidedItem]) -> Option<Vec<u8>> {
     let mut row = Vec::new();
     put_bytes(&mut row, &encode_canonical(&Batches(List::new(batches.to_vec())?)));
     let mut rest = items;
     while let Some(first) = rest.first() {
-        let alike = |(nth, item): (u32, &Decided)| {
+        let alike = |(nth, item): (u32, &DecidedItem)| {
             item.batch == first.batch
                 && item.outcome == first.outcome
-                && Some(item.place) == first.place.checked_add(nth)
+                && Some(item.position) == first.position.checked_add(nth)
         };
         let count = (0..).zip(rest).take_while(|pair| alike(*pair)).count();
-        for number in [u64::from(first.batch), u64::from(first.place), count as u64, u64::from(first.outcome)]
+        for number in
+            [u64::from(first.batch), u64::from(first.position), count as u64, u64::from(first.outcome)]
         {
             put_number(&mut row, number);
         }
@@ -169,12 +170,12 @@ mod tests {
             let batches: Vec<_> = (0..3).map(reference).collect();
             let decided: Vec<_> = items
                 .iter()
-                .map(|(batch, place, outcome)| Decided {
+                .map(|(batch, place, outcome)| DecidedItem {
                     id: ItemId(Digest::ZERO),
                     outcome: *outcome,
                     batch: *batch,
-                    place: *place,
-                    found_by: None,
+                    position: *place,
+                    search_keys: None,
                 })
                 .collect();
             let row = encode(&batches, &decided).unwrap();
@@ -195,7 +196,13 @@ mod tests {
 
     #[test]
     fn a_block_in_which_all_ended_alike_is_one_run() {
-        let item = |place| Decided { id: ItemId(Digest::ZERO), outcome: 1, batch: 0, place, found_by: None };
+        let item = |place| DecidedItem {
+            id: ItemId(Digest::ZERO),
+            outcome: 1,
+            batch: 0,
+            position: place,
+            search_keys: None,
+        };
         let row = encode(&[reference(1)], &(0..5000).map(item).collect::<Vec<_>>()).unwrap();
         assert!(row.len() < 64, "{} bytes", row.len());
     }

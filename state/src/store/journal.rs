@@ -6,7 +6,7 @@
 //! at once, however often an item was packed. Cases and subjects have one row for each of their values and block, with the
 //! places in the block as differences.
 
-use cybermesh_executor::applied::Decided;
+use cybermesh_executor::applied::DecidedItem;
 use cybermesh_proto::{Class, Code, Height, ItemId};
 
 use super::{CASES, EVENTS, SUBJECTS, StateReader, keys};
@@ -43,11 +43,11 @@ pub struct Page {
 }
 
 /// Writes what the items of a block can be found by.
-pub(super) fn put(batch: &mut Batch<'_>, height: Height, items: &[Decided]) {
+pub(super) fn put(batch: &mut Batch<'_>, height: Height, items: &[DecidedItem]) {
     // In order of their keys: neighbours find their places in the database's memory faster than strangers.
     let placed = || (0_u32..).zip(items).map(|(index, item)| (item, ItemPosition { height, index }));
     let redriven = placed().filter_map(|(item, place)| {
-        let event = item.found_by.as_ref()?.redriven?;
+        let event = item.search_keys.as_ref()?.redriven?;
         Some(key_of(&event, REDRIVEN, place))
     });
     let mut places: Vec<_> = placed().map(|(item, place)| identity(item, place)).chain(redriven).collect();
@@ -55,7 +55,7 @@ pub(super) fn put(batch: &mut Batch<'_>, height: Height, items: &[Decided]) {
     for key in places {
         batch.put(&EVENTS, &key, &[]);
     }
-    let found = || (0_u32..).zip(items).filter_map(|(index, item)| Some((index, item.found_by.as_ref()?)));
+    let found = || (0_u32..).zip(items).filter_map(|(index, item)| Some((index, item.search_keys.as_ref()?)));
     let cases = found().filter(|(_, found)| !found.correlation.is_empty());
     postings(batch, &CASES, height, cases.map(|(index, found)| (keys::text(&found.correlation), index)));
     postings(
@@ -72,7 +72,7 @@ pub fn is_final(outcome: u16) -> bool {
     Code::from_number(outcome).is_some_and(|code| code.class() == Class::Final)
 }
 
-fn identity(item: &Decided, place: ItemPosition) -> Vec<u8> {
+fn identity(item: &DecidedItem, place: ItemPosition) -> Vec<u8> {
     key_of(&item.id, if is_final(item.outcome) { FINAL } else { OPEN }, place)
 }
 

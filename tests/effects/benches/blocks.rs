@@ -4,13 +4,13 @@
 //! state, in processor time. Decoding is done ahead on other threads in a node; signatures are not checked here.
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "a bench prints its table")]
 
+use cybermesh_effects::chain::BEGIN_MS;
 use cybermesh_effects::clock::measured;
 use cybermesh_effects::load::{Load, Subjects};
-use cybermesh_effects::world::BEGIN_MS;
-use cybermesh_effects::{AcceptAll, Setup, World};
-use cybermesh_executor::block::{Parent, Ready, ReadyBatch, apply};
+use cybermesh_effects::{AcceptAll, Setup, TestChain};
+use cybermesh_executor::block::{DecodedBatch, DecodedItem, Parent, apply};
 use cybermesh_executor::simulate::simulate;
-use cybermesh_executor::tree::grow;
+use cybermesh_executor::tree::next_version;
 use cybermesh_proto::ValidatorIndex;
 
 struct Cost {
@@ -36,7 +36,7 @@ fn main() {
 
 fn row(subjects: Subjects, hybrid: bool, block: usize) {
     let mut load = Load::new(1000, hybrid, subjects);
-    let mut world = World::new(&Setup { people: load.people.clone(), ..Setup::default() });
+    let mut world = TestChain::new(&Setup { accounts: load.accounts.clone(), ..Setup::default() });
     let warm = if subjects == Subjects::Unscored { 2 } else { 20 };
     for number in 0..warm {
         let now = BEGIN_MS + number;
@@ -64,16 +64,18 @@ fn row(subjects: Subjects, hybrid: bool, block: usize) {
     );
 }
 
-fn cost_of(world: &mut World, load: &mut Load, now: u64, block: usize, hybrid: bool) -> Cost {
+fn cost_of(world: &mut TestChain, load: &mut Load, now: u64, block: usize, hybrid: bool) -> Cost {
     let items = load.items(block, now, hybrid);
-    let (items, decode) = measured(|| items.into_iter().map(|item| Ready::new(item).unwrap()).collect());
-    let ready = [ReadyBatch { author: ValidatorIndex::default(), items }];
+    let (items, decode) =
+        measured(|| items.into_iter().map(|item| DecodedItem::new(item).unwrap()).collect());
+    let ready = [DecodedBatch { author: ValidatorIndex::default(), items }];
     let header = world.header(now);
     let (executed, execute) = measured(|| {
         simulate(&world.store, &world.chain, &AcceptAll, &world.parent, &header, &ready).unwrap()
     });
-    let grow = || grow(&world.store, header.height, &world.parent.state_root, &executed.writes).unwrap();
-    let (_, tree) = measured(grow);
+    let grow =
+        || next_version(&world.store, header.height, &world.parent.state_root, &executed.writes).unwrap();
+    let (_, tree) = measured(next_version);
     let applied = apply(&world.store, &world.chain, &AcceptAll, &world.parent, &header, &ready).unwrap();
     world.store.apply(applied.decision.height, &applied.writes, &applied.tree).unwrap();
     world.parent = Parent::of(&applied.decision);

@@ -6,7 +6,7 @@
 use cybermesh_effects::clock::measured;
 use cybermesh_executor::applied::Writes;
 use cybermesh_executor::memory::MemoryStore;
-use cybermesh_executor::tree::{genesis, grow, prove};
+use cybermesh_executor::tree::{genesis, next_version, prove};
 use cybermesh_proto::{Digest, Height};
 
 /// Blocks measured for each line; the best one counts.
@@ -44,7 +44,7 @@ fn main() {
         let (store, root) = filled(rows);
         for count in [100, 1_000, 5_000] {
             let writes = changes(rows, count);
-            let cost = best(|| grow(&store, Height::new(1), &root, &writes).unwrap());
+            let cost = best(|| next_version(&store, Height::new(1), &root, &writes).unwrap());
             println!("| {rows:>9} | {count:>12} | {:>20.2} | {:>10.1} |", cost / 1e3, cost / count as f64);
         }
         let cost = best(|| (0..1000).for_each(|at| drop(prove(&store, Height::ZERO, &key(at)).unwrap())));

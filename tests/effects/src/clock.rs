@@ -9,14 +9,14 @@ use rustix::time::{ClockId, clock_gettime};
 
 /// What some work took, in µs.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
-pub struct Spent {
+pub struct Elapsed {
     /// The processor's time for this thread.
     pub cpu: f64,
     /// Time that went by.
     pub wall: f64,
 }
 
-impl std::ops::AddAssign for Spent {
+impl std::ops::AddAssign for Elapsed {
     fn add_assign(&mut self, other: Self) {
         self.cpu += other.cpu;
         self.wall += other.wall;
@@ -24,11 +24,11 @@ impl std::ops::AddAssign for Spent {
 }
 
 /// Does some work and says what it took.
-pub fn measured<T>(work: impl FnOnce() -> T) -> (T, Spent) {
+pub fn measured<T>(work: impl FnOnce() -> T) -> (T, Elapsed) {
     let (wall, cpu) = (Instant::now(), read(ClockId::ThreadCPUTime));
     let done = work();
     let cpu = read(ClockId::ThreadCPUTime) - cpu;
-    (done, Spent { cpu, wall: wall.elapsed().as_secs_f64() * 1e6 })
+    (done, Elapsed { cpu, wall: wall.elapsed().as_secs_f64() * 1e6 })
 }
 
 /// The processor's time for all threads of this process so far, in µs.

@@ -4,14 +4,14 @@ use std::fmt::Write as _;
 
 use cybermesh_proto::hash::sha256;
 
-use crate::story::Story;
+use crate::scenario::Scenario;
 
 /// One line for each of four stories: seed, height, decision, outbound leaves.
 #[must_use]
 pub fn lines() -> String {
     let mut lines = String::new();
     for seed in 1..=4 {
-        let (mut story, mut world) = Story::new(seed);
+        let (mut story, mut world) = Scenario::new(seed);
         let mut outbound = Vec::new();
         for _ in 0..60 {
             let items = story.block(&world, 60);

@@ -11,14 +11,14 @@ use cybermesh_proto::message::{RULE_REQUEST_TYPE, signature_list};
 use cybermesh_proto::{ChainId, ItemId};
 use prost::Message as _;
 
-use crate::people::{Person, bundle};
+use crate::accounts::{Account, bundle};
 
 /// The network of all worlds.
 pub const NETWORK: &str = "effects";
 
 /// An event, with everything but its signatures.
 #[must_use]
-pub fn event(person: &Person, stream: u32, seq: u64, now_ms: u64, kind: &str, value: &str) -> pb::Event {
+pub fn event(person: &Account, stream: u32, seq: u64, now_ms: u64, kind: &str, value: &str) -> pb::Event {
     pb::Event {
         r#type: "Anomaly.Found.v1".into(),
         schema_version: 1,
@@ -48,14 +48,14 @@ pub fn with_payload(mut event: pb::Event, content_type: &str, payload: Vec<u8>) 
 
 /// Makes an event ask for a rule.
 #[must_use]
-pub fn asking(mut event: pb::Event, event_type: &str, request: &pb::RuleRequest) -> pb::Event {
+pub fn with_rule_request(mut event: pb::Event, event_type: &str, request: &pb::RuleRequest) -> pb::Event {
     event.r#type = event_type.into();
     with_payload(event, RULE_REQUEST_TYPE, request.encode_to_vec())
 }
 
 /// Makes an event a verdict on another.
 #[must_use]
-pub fn judging(mut event: pb::Event, event_type: &str, about: ItemId) -> pb::Event {
+pub fn with_verdict(mut event: pb::Event, event_type: &str, about: ItemId) -> pb::Event {
     event.r#type = event_type.into();
     event.resource = format!("urn:cybermesh:event:{}", about.0);
     event
@@ -63,7 +63,7 @@ pub fn judging(mut event: pb::Event, event_type: &str, about: ItemId) -> pb::Eve
 
 /// Signs an event with halves of these algorithms, all zeros.
 #[must_use]
-pub fn signed_with(person: &Person, event: &pb::Event, algorithms: &[Algorithm]) -> Item {
+pub fn signed_with(person: &Account, event: &pb::Event, algorithms: &[Algorithm]) -> Item {
     let halves = algorithms.iter().map(|one| (*one, vec![0; one.signature_bytes()])).collect();
     let bytes = SignedEvent::assemble(event.encode_to_vec(), signature_list(person.kid(), halves));
     ItemKind::Event.item(bytes).unwrap()
@@ -71,7 +71,7 @@ pub fn signed_with(person: &Person, event: &pb::Event, algorithms: &[Algorithm])
 
 /// Signs an event with every key of its producer.
 #[must_use]
-pub fn signed(person: &Person, event: &pb::Event) -> Item {
+pub fn signed(person: &Account, event: &pb::Event) -> Item {
     let algorithms: Vec<_> = person.key.bundle.keys().iter().map(|key| key.algorithm).collect();
     signed_with(person, event, &algorithms)
 }

@@ -2,8 +2,8 @@
 
 use cybermesh_proto::agree::Item;
 
+use crate::accounts::Account;
 use crate::items::{event, signed, with_payload};
-use crate::people::Person;
 use crate::rng::Rng;
 
 /// How subjects are drawn.
@@ -18,7 +18,7 @@ pub enum Subjects {
 /// A load, item by item.
 pub struct Load {
     /// Who speaks.
-    pub people: Vec<Person>,
+    pub accounts: Vec<Account>,
     next: Vec<u64>,
     rng: Rng,
     subjects: Subjects,
@@ -32,12 +32,12 @@ impl Load {
     #[must_use]
     pub fn new(producers: usize, hybrid: bool, subjects: Subjects) -> Self {
         let person = |number: usize| {
-            let person =
-                Person::producer(&format!("load-{number}"), &format!("tenant-{}", number % 7)).standing(3000);
+            let person = Account::producer(&format!("load-{number}"), &format!("tenant-{}", number % 7))
+                .standing(3000);
             if hybrid { person } else { person.ed25519_only() }
         };
         Self {
-            people: (0..producers).map(person).collect(),
+            accounts: (0..producers).map(person).collect(),
             next: vec![1; producers],
             rng: Rng::new(1),
             subjects,
@@ -47,7 +47,7 @@ impl Load {
     }
 
     /// From now on subjects are drawn in another way.
-    pub fn draw(&mut self, subjects: Subjects) {
+    pub fn set_subjects(&mut self, subjects: Subjects) {
         (self.subjects, self.ranks) = (subjects, ranks(subjects));
     }
 
@@ -57,14 +57,14 @@ impl Load {
     }
 
     fn item(&mut self, now_ms: u64, hybrid: bool) -> Item {
-        let place = usize::try_from(self.rng.below(self.people.len() as u64)).unwrap();
+        let place = usize::try_from(self.rng.below(self.accounts.len() as u64)).unwrap();
         let seq = self.next[place];
         self.next[place] += 1;
         let (kind, value) = match self.subjects {
             Subjects::Unscored => ("flow", format!("flow-{}", self.rng.below(1 << 20))),
             Subjects::Zipf(_) => ("ip", self.address()),
         };
-        let person = &self.people[place];
+        let person = &self.accounts[place];
         let mut event = event(person, 0, seq, now_ms, kind, &value);
         event.severity_id = 2;
         let event = with_payload(event, "application/octet-stream", self.payload.clone());

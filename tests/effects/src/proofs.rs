@@ -12,13 +12,13 @@ use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{Count, Digest, ValidatorIndex};
 use prost::Message as _;
 
-use crate::people::Person;
-use crate::world::World;
+use crate::accounts::Account;
+use crate::chain::TestChain;
 
 /// A world whose past is kept.
 pub struct Archive {
     /// The world.
-    pub world: World,
+    pub fixture: TestChain,
     /// Decisions from height 1 on.
     pub decisions: Vec<Decision>,
     /// Transactions of each of those heights.
@@ -32,28 +32,29 @@ pub struct Archive {
 impl Archive {
     /// The past of a world that is at its beginning.
     #[must_use]
-    pub fn new(world: World) -> Self {
+    pub fn new(world: TestChain) -> Self {
         let mut history = Log::default();
         history.append(world.parent.decision.0.as_bytes());
         let (decisions, blocks, audit) = (Vec::new(), Vec::new(), Vec::new());
-        Self { world, decisions, blocks, audit, history, audit_log: Log::default() }
+        Self { fixture: world, decisions, blocks, audit, history, audit_log: Log::default() }
     }
 
     /// Decides a block and keeps what proves it.
     pub fn block(&mut self, now_ms: u64, items: Vec<Item>) -> Applied {
-        let applied = self.world.batches(now_ms, vec![items.clone()]);
-        self.keep(items, &applied);
+        let applied = self.fixture.batches(now_ms, vec![items.clone()]);
+        self.record(items, &applied);
         applied
     }
 
     /// Keeps what proves a block.
-    pub fn keep(&mut self, items: Vec<Item>, applied: &Applied) {
-        let leaf = |(index, (item, decided)): (u64, (Item, &cybermesh_executor::applied::Decided))| TxLeaf {
-            index: Count::new(index),
-            author: ValidatorIndex::default(),
-            outcome: decided.outcome,
-            item,
-        };
+    pub fn record(&mut self, items: Vec<Item>, applied: &Applied) {
+        let leaf =
+            |(index, (item, decided)): (u64, (Item, &cybermesh_executor::applied::DecidedItem))| TxLeaf {
+                index: Count::new(index),
+                author: ValidatorIndex::default(),
+                outcome: decided.outcome,
+                item,
+            };
         self.blocks.push((0..).zip(items.into_iter().zip(&applied.items)).map(leaf).collect());
         self.history.append(applied.decision.hash().0.as_bytes());
         self.decisions.push(applied.decision.clone());
@@ -95,9 +96,9 @@ impl Archive {
 
     /// An operator's redrive.
     #[must_use]
-    pub fn redrive(&self, operator: &Person, origin: &Item, attempt: u32, proof: Proof) -> Item {
+    pub fn redrive(&self, operator: &Account, origin: &Item, attempt: u32, proof: Proof) -> Item {
         let redrive = pb::Redrive {
-            chain: self.world.chain.id.0.as_bytes().to_vec(),
+            chain: self.fixture.chain.id.0.as_bytes().to_vec(),
             operator: operator.kid().0.as_bytes().to_vec(),
             origin: origin.bytes().to_vec(),
             attempt,
@@ -110,7 +111,7 @@ impl Archive {
 
 /// Signs a redrive, with halves of zeros.
 #[must_use]
-pub fn signed(operator: &Person, redrive: &pb::Redrive) -> Item {
+pub fn signed(operator: &Account, redrive: &pb::Redrive) -> Item {
     let keys = operator.key.bundle.keys().iter();
     let halves = keys.map(|key| (key.algorithm, vec![0; key.algorithm.signature_bytes()])).collect();
     let signatures = signature_list(operator.kid(), halves);

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use cybermesh_executor::applied::Applied;
 use cybermesh_executor::parameters::Parameters;
-use cybermesh_executor::rows::{CHUNK_PLACES, Chunk, Conduct, RuleRow, Space, Stream, decode, keys};
-use cybermesh_executor::score::{Record, Standing};
+use cybermesh_executor::rows::{CHUNK_SEQS, Chunk, Conduct, RuleRow, Space, Stream, decode, keys};
+use cybermesh_executor::score::{ReviewStatus, ScoreRow};
 use cybermesh_executor::window::SPAN;
 use cybermesh_proto::agree::Item;
 use cybermesh_proto::audit::{AuditEntry, AuditLeaf, Places};
@@ -17,12 +17,12 @@ use cybermesh_proto::wire::decode_canonical;
 use cybermesh_proto::{Digest, Kid};
 use serde_json::{Value, json};
 
-use crate::World;
-use crate::world::codes;
+use crate::TestChain;
+use crate::chain::codes;
 
 /// The line of a genesis.
 #[must_use]
-pub fn genesis(world: &World) -> Value {
+pub fn genesis(world: &TestChain) -> Value {
     let genesis = world.trusted.genesis();
     let protected =
         genesis.protected.iter().map(|one| json!({"kind": one.kind.as_str(), "value": one.value.as_str()}));
@@ -51,7 +51,7 @@ fn key(key: &RegisteredKey) -> Value {
 
 /// The line of a block that was just decided.
 #[must_use]
-pub fn block(world: &World, now_ms: u64, items: &[Item], applied: &Applied) -> Value {
+pub fn block(world: &TestChain, now_ms: u64, items: &[Item], applied: &Applied) -> Value {
     let items = items.iter().zip(codes(applied)).map(|(item, code)| {
         let mut line = self::item(item);
         line["outcome"] = code.name().into();
@@ -123,7 +123,7 @@ fn action(action: &Action) -> Value {
     }
 }
 
-fn after(world: &World, now_ms: u64, applied: &Applied) -> Value {
+fn after(world: &TestChain, now_ms: u64, applied: &Applied) -> Value {
     let (mut subjects, mut rules, mut conduct) = (Vec::new(), Vec::new(), Vec::new());
     let mut moved = BTreeSet::new();
     let numbers: Parameters = world.row(&keys::single(Space::Parameters)).unwrap();
@@ -152,16 +152,16 @@ fn after(world: &World, now_ms: u64, applied: &Applied) -> Value {
     json!({"subjects": subjects, "rules": rules, "conduct": conduct, "streams": streams, "audit": audit})
 }
 
-fn subject(key: &[u8], record: &Record, now_ms: u64, numbers: &Parameters) -> Value {
+fn subject(key: &[u8], record: &ScoreRow, now_ms: u64, numbers: &Parameters) -> Value {
     let (kind, value, _) = named(key);
     let corroboration = record.corroboration(now_ms, numbers.half_life_ms, numbers.corroboration_floor);
     let contributions = record.contributions.iter().map(|one| {
-        let backer = &record.backers[usize::from(one.backer)];
+        let backer = &record.contributors[usize::from(one.contributor)];
         let verdict = match one.verdict {
-            Standing::None => "none",
-            Standing::Confirmed => "confirmed",
-            Standing::Refuted => "refuted",
-            Standing::FalsePositive => "false_positive",
+            ReviewStatus::None => "none",
+            ReviewStatus::Confirmed => "confirmed",
+            ReviewStatus::Refuted => "refuted",
+            ReviewStatus::FalsePositive => "false_positive",
         };
         json!({
             "event": one.event.0.to_string(), "producer": hex(backer.kid.0.as_bytes()), "weight": one.weight,
@@ -189,7 +189,7 @@ fn rule(key: &[u8], row: Option<RuleRow>) -> Value {
     };
     let row = row.map(|row| {
         json!({
-            "scope": row.scope.as_str(), "action": row.verb.word(), "priority": row.priority, "made_ms": row.made_ms,
+            "scope": row.scope.as_str(), "action": row.action.name(), "priority": row.priority, "made_ms": row.made_ms,
             "expires_ms": row.expires_ms, "reason": String::from_utf8_lossy(row.reason.as_slice()),
             "rests_on": row.rests_on.iter().map(|event| event.0.to_string()).collect::<Vec<_>>(),
         })
@@ -200,18 +200,17 @@ fn rule(key: &[u8], row: Option<RuleRow>) -> Value {
     })
 }
 
-fn stream(world: &World, name: &[u8]) -> Value {
+fn stream(world: &TestChain, name: &[u8]) -> Value {
     let kid = Kid(Digest::from_slice(&name[..32]).unwrap());
     let number = u32::from_be_bytes(name[32..].try_into().unwrap());
     let row: Stream = world.row(&keys::stream(&kid, number)).unwrap();
-    let first = (row.low - 1) / CHUNK_PLACES;
-    let last = (row.low + SPAN - 1) / CHUNK_PLACES;
+    let first = (row.low - 1) / CHUNK_SEQS;
+    let last = (row.low + SPAN - 1) / CHUNK_SEQS;
     let mut used: Vec<[u64; 2]> = Vec::new();
     for chunk in first..=last {
         let Some(bits) = world.row::<Chunk>(&keys::chunk(&kid, number, chunk)) else { continue };
-        let places = (0..CHUNK_PLACES)
-            .filter(|place| bits.holds(*place))
-            .map(|place| chunk * CHUNK_PLACES + place + 1);
+        let places =
+            (0..CHUNK_SEQS).filter(|place| bits.contains(*place)).map(|place| chunk * CHUNK_SEQS + place + 1);
         for seq in places.filter(|seq| *seq >= row.low) {
             match used.last_mut() {
                 Some(run) if run[1] + 1 == seq => run[1] = seq,

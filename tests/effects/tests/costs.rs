@@ -3,11 +3,11 @@
 
 use std::cell::Cell;
 
-use cybermesh_effects::items::{asking, event, signed};
-use cybermesh_effects::world::BEGIN_MS;
-use cybermesh_effects::{AcceptAll, Person, Setup, World, codes};
+use cybermesh_effects::chain::BEGIN_MS;
+use cybermesh_effects::items::{event, signed, with_rule_request};
+use cybermesh_effects::{AcceptAll, Account, Setup, TestChain, codes};
 use cybermesh_executor::applied::Applied;
-use cybermesh_executor::block::{ReadyBatch, apply};
+use cybermesh_executor::block::{DecodedBatch, apply};
 use cybermesh_executor::memory::MemoryStore;
 use cybermesh_executor::rows::Space;
 use cybermesh_executor::tree::TreeStore;
@@ -52,9 +52,9 @@ impl TreeStore for Counted<'_> {
 }
 
 /// The result of a block, how often it searched, and how many bitmaps it asked for.
-fn count(world: &World, now_ms: u64, items: Vec<Item>) -> (Applied, usize, usize) {
+fn count(world: &TestChain, now_ms: u64, items: Vec<Item>) -> (Applied, usize, usize) {
     let counted = Counted { store: &world.store, searches: Cell::new(0), bitmaps: Cell::new(0) };
-    let batch = ReadyBatch::new(world.batch(items)).unwrap();
+    let batch = DecodedBatch::new(world.batch(items)).unwrap();
     let header = world.header(now_ms);
     let applied = apply(&counted, &world.chain, &AcceptAll, &world.parent, &header, &[batch]).unwrap();
     (applied, counted.searches.get(), counted.bitmaps.get())
@@ -63,13 +63,13 @@ fn count(world: &World, now_ms: u64, items: Vec<Item>) -> (Applied, usize, usize
 #[test]
 fn rules_that_end_together_take_a_few_searches_each() {
     const RULES: usize = 4096;
-    let operator = Person::operator("op", "acme");
-    let mut world = World::new(&Setup { people: vec![operator.clone()], ..Setup::default() });
+    let operator = Account::operator("op", "acme");
+    let mut world = TestChain::new(&Setup { accounts: vec![operator.clone()], ..Setup::default() });
     let request = RuleRequest { ttl_ms: HOUR, reason: "test".into(), ..RuleRequest::default() };
     let deny = |number: usize| {
         let address = format!("198.51.{}.{}", number / 250, number % 250);
         let event = event(&operator, 0, number as u64 + 1, NOW, "ip", &address);
-        signed(&operator, &asking(event, "Rule.Deny.v1", &request))
+        signed(&operator, &with_rule_request(event, "Rule.Deny.v1", &request))
     };
     world.block(NOW, (0..RULES).map(deny).collect());
     let (_, before, _) = count(&world, NOW + HOUR - 1, vec![]);
@@ -80,8 +80,8 @@ fn rules_that_end_together_take_a_few_searches_each() {
 
 #[test]
 fn events_far_beyond_a_stream_are_refused_without_a_look_at_its_bitmaps() {
-    let det = Person::producer("det", "acme");
-    let mut world = World::new(&Setup { people: vec![det.clone()], ..Setup::default() });
+    let det = Account::producer("det", "acme");
+    let mut world = TestChain::new(&Setup { accounts: vec![det.clone()], ..Setup::default() });
     let say = |seq| signed(&det, &event(&det, 0, seq, NOW, "mailbox", "x@y"));
     // A hole at the beginning, and something used in every second chunk.
     world.block(NOW, (0..128).map(|chunk| say(2048 * chunk + 2)).collect());

@@ -2,11 +2,11 @@
 //! on the way, on this machine or another.
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
-use cybermesh_effects::story::Story;
-use cybermesh_effects::world::BEGIN_MS;
-use cybermesh_effects::{AcceptAll, Person, Setup, World, codes};
+use cybermesh_effects::chain::BEGIN_MS;
+use cybermesh_effects::scenario::Scenario;
+use cybermesh_effects::{AcceptAll, Account, Setup, TestChain, codes};
 use cybermesh_executor::applied::Applied;
-use cybermesh_executor::block::{Parent, Ready, ReadyBatch, apply};
+use cybermesh_executor::block::{DecodedBatch, DecodedItem, Parent, apply};
 use cybermesh_executor::outbound::leaf_of_item;
 use cybermesh_executor::simulate::simulate;
 use cybermesh_proto::agree::Item;
@@ -17,8 +17,8 @@ use proptest::prelude::*;
 use prost::Message as _;
 
 /// A story as blocks of items.
-fn told(seed: u64, blocks: usize) -> (World, Vec<(u64, Vec<Item>)>) {
-    let (mut story, mut world) = Story::new(seed);
+fn told(seed: u64, blocks: usize) -> (TestChain, Vec<(u64, Vec<Item>)>) {
+    let (mut story, mut world) = Scenario::new(seed);
     let first = world.clone();
     let mut out = Vec::new();
     for _ in 0..blocks {
@@ -30,15 +30,15 @@ fn told(seed: u64, blocks: usize) -> (World, Vec<(u64, Vec<Item>)>) {
 }
 
 /// Decodes on several threads, last item first.
-fn decoded(items: Vec<Item>) -> ReadyBatch {
+fn decoded(items: Vec<Item>) -> DecodedBatch {
     let count = items.len();
-    let mut slots: Vec<Option<Ready>> = (0..count).map(|_| None).collect();
+    let mut slots: Vec<Option<DecodedItem>> = (0..count).map(|_| None).collect();
     std::thread::scope(|scope| {
         for (slot, item) in slots.iter_mut().zip(items).rev() {
-            scope.spawn(move || *slot = Some(Ready::new(item).unwrap()));
+            scope.spawn(move || *slot = Some(DecodedItem::new(item).unwrap()));
         }
     });
-    ReadyBatch { author: ValidatorIndex::default(), items: slots.into_iter().map(Option::unwrap).collect() }
+    DecodedBatch { author: ValidatorIndex::default(), items: slots.into_iter().map(Option::unwrap).collect() }
 }
 
 proptest! {
@@ -82,7 +82,7 @@ proptest! {
     }
 }
 
-fn check_outbound(world: &World, now: u64, items: &[Item], applied: &Applied) {
+fn check_outbound(world: &TestChain, now: u64, items: &[Item], applied: &Applied) {
     use cybermesh_executor::applied::OutboundBody;
     for row in &applied.outbound {
         let leaf = match &row.body {
@@ -113,10 +113,10 @@ fn golden_decisions_are_those_of_the_protocol_version() {
 
 #[test]
 fn another_order_of_items_is_another_result() {
-    let people = [Person::producer("a", "acme"), Person::producer("b", "acme")];
-    let mut world = World::new(&Setup { people: people.to_vec(), ..Setup::default() });
+    let people = [Account::producer("a", "acme"), Account::producer("b", "acme")];
+    let mut world = TestChain::new(&Setup { accounts: people.to_vec(), ..Setup::default() });
     let mut other = world.clone();
-    let say = |who: &Person| {
+    let say = |who: &Account| {
         let event = cybermesh_effects::items::event(who, 0, 1, BEGIN_MS, "user", "mallory");
         cybermesh_effects::items::signed(who, &event)
     };

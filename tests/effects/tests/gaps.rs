@@ -1,13 +1,13 @@
 //! Redrives of events whose places were closed unused: nobody has ever looked at them. `docs/governance.md`.
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
-use cybermesh_effects::duties::{decide, world_of};
+use cybermesh_effects::chain::{BEGIN_MS, genesis};
 use cybermesh_effects::items::{event, signed, signed_with, with_payload};
 use cybermesh_effects::proofs::Archive;
-use cybermesh_effects::world::{BEGIN_MS, genesis};
-use cybermesh_effects::{AcceptAll, Person, Setup, World, codes};
+use cybermesh_effects::system_items::{chain_of, decide};
+use cybermesh_effects::{AcceptAll, Account, Setup, TestChain, codes};
 use cybermesh_executor::rows::keys;
-use cybermesh_executor::score::Record;
+use cybermesh_executor::score::ScoreRow;
 use cybermesh_executor::subject::Subject;
 use cybermesh_proto::Code;
 use cybermesh_proto::agree::Item;
@@ -21,18 +21,18 @@ use cybermesh_proto::wire::{decode_canonical, encode_canonical};
 
 const NOW: u64 = BEGIN_MS + 1000;
 
-fn operator() -> Person {
-    Person::new("svc", "acme", Role::Service, &[])
+fn operator() -> Account {
+    Account::new("svc", "acme", Role::Service, &[])
 }
 
-fn archive(people: &[&Person]) -> Archive {
+fn archive(people: &[&Account]) -> Archive {
     let people = people.iter().map(|&one| one.clone()).collect();
-    Archive::new(World::new(&Setup { people, ..Setup::default() }))
+    Archive::new(TestChain::new(&Setup { accounts: people, ..Setup::default() }))
 }
 
 fn weighs(archive: &Archive) -> usize {
-    let subject = Subject::read("user", "mallory").unwrap();
-    archive.world.row::<Record>(&keys::subject(&subject)).map_or(0, |record| record.contributions.len())
+    let subject = Subject::parse("user", "mallory").unwrap();
+    archive.fixture.row::<ScoreRow>(&keys::subject(&subject)).map_or(0, |record| record.contributions.len())
 }
 
 fn code(archive: &mut Archive, now: u64, item: Item) -> Code {
@@ -41,8 +41,8 @@ fn code(archive: &mut Archive, now: u64, item: Item) -> Code {
 
 /// An archive whose stream has left places behind. Its audit leaves: holes of 1–1024 reported, 1–1024 closed with a
 /// bitmap (5 and 6 are used), 1025–2048 closed without one.
-fn with_gaps() -> (Archive, Person) {
-    let det = Person::producer("det-1", "acme");
+fn with_gaps() -> (Archive, Account) {
+    let det = Account::producer("det-1", "acme");
     let mut archive = archive(&[&det, &operator()]);
     let say = |seq, at| signed(&det, &event(&det, 0, seq, at, "mailbox", "x@y"));
     let far = 262_144 + 2048;
@@ -139,7 +139,7 @@ fn a_gap_proof_of_another_producer_or_an_altered_leaf_proves_nothing() {
         let redrive = archive.redrive(&operator(), &origin, 0, Proof::Gap(proof));
         assert_eq!(code(&mut archive, now, redrive), Code::RedriveRootUnknown);
     }
-    let stranger = Person::producer("det-2", "acme");
+    let stranger = Account::producer("det-2", "acme");
     let origin = signed(&stranger, &event(&stranger, 0, 7, now, "user", "mallory"));
     let redrive = archive.redrive(&operator(), &origin, 0, Proof::Gap(good));
     assert_eq!(code(&mut archive, now, redrive), Code::RedriveProof);
@@ -174,8 +174,8 @@ fn an_event_that_nobody_has_ever_checked_is_checked_now() {
     let half = signed_with(&det, &event(&det, 0, 8, now, "user", "mallory"), &[Algorithm::Ed25519]);
     let [full, lacking] =
         [&origin, &half].map(|one| archive.redrive(&operator(), one, 0, Proof::Gap(archive.gap(1))));
-    let header = archive.world.header(now);
-    let applied = decide(&mut archive.world.clone(), &header, vec![full.clone()], &NoPostQuantum).unwrap();
+    let header = archive.fixture.header(now);
+    let applied = decide(&mut archive.fixture.clone(), &header, vec![full.clone()], &NoPostQuantum).unwrap();
     assert_eq!(codes(&applied), [Code::RedriveRejected], "a forged half");
     assert_eq!(
         codes(&archive.block(now, vec![lacking, full])),
@@ -185,10 +185,10 @@ fn an_event_that_nobody_has_ever_checked_is_checked_now() {
 
 #[test]
 fn an_event_above_the_limit_of_the_chain_does_not_come_in_by_a_redrive() {
-    let det = Person::producer("det-1", "acme");
-    let mut genesis = genesis(&Setup { people: vec![det.clone(), operator()], ..Setup::default() });
+    let det = Account::producer("det-1", "acme");
+    let mut genesis = genesis(&Setup { accounts: vec![det.clone(), operator()], ..Setup::default() });
     genesis.limits.event_bytes = 1024;
-    let mut archive = Archive::new(world_of(genesis));
+    let mut archive = Archive::new(chain_of(genesis));
     let far = 262_144 + 2048;
     let say = |seq, at| signed(&det, &event(&det, 0, seq, at, "mailbox", "x@y"));
     archive.block(NOW, vec![say(far, NOW)]);

@@ -2,13 +2,15 @@
 //! all. `docs/governance.md`.
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
-use cybermesh_effects::duties::{administrators, amend, numbers, register, renew, revoke, validators};
+use cybermesh_effects::accounts::{bundle, validator};
+use cybermesh_effects::chain::BEGIN_MS;
 use cybermesh_effects::items::{event, governance, signed, signed_with};
-use cybermesh_effects::people::{bundle, validator};
-use cybermesh_effects::world::BEGIN_MS;
-use cybermesh_effects::{Person, Setup, World};
+use cybermesh_effects::system_items::{
+    administrators, amend, parameters, register, renew, revoke, validators,
+};
+use cybermesh_effects::{Account, Setup, TestChain};
 use cybermesh_executor::parameters::Parameters;
-use cybermesh_executor::rows::{Conduct, KeyRow, Seen, Space, keys};
+use cybermesh_executor::rows::{Conduct, KeyRow, SeenTransaction, Space, keys};
 use cybermesh_proto::agree::Item;
 use cybermesh_proto::genesis::Role;
 use cybermesh_proto::keys::{Algorithm, KeyBundle};
@@ -19,16 +21,16 @@ use cybermesh_proto::{Code, Height, Kid};
 const NOW: u64 = BEGIN_MS + 1000;
 const TWO: [&str; 2] = ["admin-1", "admin-2"];
 
-fn world(people: &[&Person]) -> World {
-    World::new(&Setup { people: people.iter().map(|&one| one.clone()).collect(), ..Setup::default() })
+fn world(people: &[&Account]) -> TestChain {
+    TestChain::new(&Setup { accounts: people.iter().map(|&one| one.clone()).collect(), ..Setup::default() })
 }
 
-fn next_ms(world: &World) -> u64 {
+fn next_ms(world: &TestChain) -> u64 {
     NOW + world.parent.height.get()
 }
 
 /// Decides a block of transactions, each by two administrators, valid for 100 heights.
-fn act(world: &mut World, nonce: u64, actions: &[Action]) -> Vec<Code> {
+fn act(world: &mut TestChain, nonce: u64, actions: &[Action]) -> Vec<Code> {
     let until = world.parent.height.get() + 100;
     let id = world.chain.id;
     let sign = |(nonce, action): (u64, &Action)| governance(id, until, nonce, action.clone(), &TWO);
@@ -36,15 +38,15 @@ fn act(world: &mut World, nonce: u64, actions: &[Action]) -> Vec<Code> {
     world.block(next_ms(world), items)
 }
 
-fn key_row(world: &World, kid: Kid) -> Option<KeyRow> {
+fn key_row(world: &TestChain, kid: Kid) -> Option<KeyRow> {
     world.row(&keys::by_kid(Space::Keys, &kid))
 }
 
-fn end_of(world: &World, kid: Kid) -> Option<u64> {
+fn end_of(world: &TestChain, kid: Kid) -> Option<u64> {
     key_row(world, kid).unwrap().end.map(Height::get)
 }
 
-fn seen(world: &World, item: &Item) -> Option<Seen> {
+fn seen(world: &TestChain, item: &Item) -> Option<SeenTransaction> {
     let signed = SignedGovernance::decode(item.bytes()).unwrap();
     world.row(&keys::seen(signed.transaction().valid_until_height, &signed.id()))
 }
@@ -55,7 +57,7 @@ fn mixed(classical: &KeyBundle, post_quantum: &KeyBundle) -> KeyBundle {
     KeyBundle::new(vec![half(classical, Algorithm::Ed25519), half(post_quantum, Algorithm::MlDsa44)]).unwrap()
 }
 
-fn with_bundle(person: &Person, bundle: KeyBundle) -> Person {
+fn with_bundle(person: &Account, bundle: KeyBundle) -> Account {
     let mut person = person.clone();
     person.key.bundle = bundle;
     person
@@ -64,8 +66,8 @@ fn with_bundle(person: &Person, bundle: KeyBundle) -> Person {
 #[test]
 fn a_transaction_takes_effect_once_and_up_to_its_last_height() {
     let mut world = world(&[]);
-    let item = governance(world.chain.id, 3, 1, numbers(&[("deny_score", 9000)]), &TWO);
-    let last = governance(world.chain.id, 3, 2, numbers(&[("deny_score", 9100)]), &TWO);
+    let item = governance(world.chain.id, 3, 1, parameters(&[("deny_score", 9000)]), &TWO);
+    let last = governance(world.chain.id, 3, 2, parameters(&[("deny_score", 9100)]), &TWO);
     let codes = world.block(NOW, vec![item.clone(), item.clone()]);
     assert_eq!(codes, [Code::GovernanceApplied, Code::GovernanceRepeated]);
     world.block(NOW + 1, vec![]);
@@ -83,7 +85,7 @@ fn a_transaction_takes_effect_once_and_up_to_its_last_height() {
 
 #[test]
 fn what_was_refused_takes_no_effect_when_it_is_packed_again_later() {
-    let late = Person::producer("late", "acme");
+    let late = Account::producer("late", "acme");
     let mut world = world(&[]);
     let too_early = governance(world.chain.id, 90, 1, revoke(late.kid()), &TWO);
     assert_eq!(world.block(NOW, vec![too_early.clone()]), [Code::GovernanceKeyUnknown]);
@@ -96,7 +98,7 @@ fn what_was_refused_takes_no_effect_when_it_is_packed_again_later() {
 fn a_transaction_dated_too_far_ahead_takes_no_effect_later_either() {
     let mut world = world(&[]);
     let change =
-        |until, nonce| governance(world.chain.id, until, nonce, numbers(&[("deny_score", 9000)]), &TWO);
+        |until, nonce| governance(world.chain.id, until, nonce, parameters(&[("deny_score", 9000)]), &TWO);
     let far = [change(1_000_002, 1), change(i64::MAX as u64, 2)];
     let nearly = change(1_000_001, 3);
     assert_eq!(world.block(NOW, far.to_vec()), [Code::GovernanceExpired; 2]);
@@ -107,10 +109,10 @@ fn a_transaction_dated_too_far_ahead_takes_no_effect_later_either() {
 
 #[test]
 fn what_is_refused_changes_nothing_but_the_memory_of_it() {
-    let det = Person::producer("det-1", "acme");
-    let spare = Person::new("svc", "acme", Role::Service, &[]).ed25519_only();
+    let det = Account::producer("det-1", "acme");
+    let spare = Account::new("svc", "acme", Role::Service, &[]).ed25519_only();
     let world = world(&[&det]);
-    let stranger = Person::producer("stranger", "acme").kid();
+    let stranger = Account::producer("stranger", "acme").kid();
     let cases = [
         (register(&det), Code::GovernanceKeyExists),
         (register(&spare), Code::GovernanceKeyUnsound),
@@ -120,8 +122,8 @@ fn what_is_refused_changes_nothing_but_the_memory_of_it() {
         (revoke(stranger), Code::GovernanceKeyUnknown),
         (validators(&["node-1"], &[]), Code::GovernanceSetUnsafe),
         (administrators(1, &[bundle("det-1")]), Code::GovernanceAdministratorsUnsafe),
-        (numbers(&[("conduct_gain", 7), ("nothing", 1)]), Code::GovernanceParameter),
-        (numbers(&[("conduct_gain", 7), ("deny_score", 10_001)]), Code::GovernanceParameter),
+        (parameters(&[("conduct_gain", 7), ("nothing", 1)]), Code::GovernanceParameter),
+        (parameters(&[("conduct_gain", 7), ("deny_score", 10_001)]), Code::GovernanceParameter),
     ];
     let plain = world.try_block(NOW, vec![vec![]]);
     for (action, code) in cases {
@@ -139,7 +141,7 @@ fn what_is_refused_changes_nothing_but_the_memory_of_it() {
 fn administrators_short_of_their_number_change_nothing_and_leave_no_trace() {
     let mut world = world(&[]);
     let change =
-        |signers: &[&str]| governance(world.chain.id, 50, 1, numbers(&[("deny_score", 9000)]), signers);
+        |signers: &[&str]| governance(world.chain.id, 50, 1, parameters(&[("deny_score", 9000)]), signers);
     let items =
         vec![change(&["admin-1"]), change(&["admin-1", "det-1"]), change(&["admin-1", "admin-2", "det-1"])];
     let complete = change(&["admin-3", "admin-1"]);
@@ -159,7 +161,7 @@ fn administrators_who_left_in_this_very_block_decide_nothing_in_it() {
     let mut world = world(&[]);
     let id = world.chain.id;
     let step = |nonce, value, signers: &[&str]| {
-        governance(id, 50, nonce, numbers(&[("deny_score", value)]), signers)
+        governance(id, 50, nonce, parameters(&[("deny_score", value)]), signers)
     };
     let new = administrators(1, &[bundle("admin-1"), bundle("admin-4")]);
     let codes = world.block(
@@ -179,7 +181,7 @@ fn administrators_who_left_in_this_very_block_decide_nothing_in_it() {
 
 #[test]
 fn a_public_key_serves_in_one_place_only() {
-    let det = Person::producer("det-1", "acme");
+    let det = Account::producer("det-1", "acme");
     let (admin, fresh, node) = (bundle("admin-1"), bundle("fresh"), validator("node-1"));
     let with_key = |key: &[u8]| {
         let half = (Algorithm::MlDsa44, fresh.key(Algorithm::MlDsa44).unwrap().to_vec());
@@ -201,8 +203,8 @@ fn a_public_key_serves_in_one_place_only() {
     ];
     for bundle in taken {
         let mut world = world(&[&det]);
-        let person = with_bundle(&Person::producer("x", "acme"), bundle.clone());
-        let admins = administrators(1, &[cybermesh_effects::people::bundle("admin-2"), bundle.clone()]);
+        let person = with_bundle(&Account::producer("x", "acme"), bundle.clone());
+        let admins = administrators(1, &[cybermesh_effects::accounts::bundle("admin-2"), bundle.clone()]);
         let codes = act(&mut world, 1, &[register(&person), renew(det.kid(), &bundle, 9), admins]);
         let (exists, unsafe_) = (Code::GovernanceKeyExists, Code::GovernanceAdministratorsUnsafe);
         assert_eq!(codes, [exists, exists, unsafe_]);
@@ -211,7 +213,7 @@ fn a_public_key_serves_in_one_place_only() {
 
 #[test]
 fn a_validator_joins_under_keys_of_its_own_only() {
-    let det = Person::producer("det-1", "acme");
+    let det = Account::producer("det-1", "acme");
     let of = |bundle: &KeyBundle, algorithm| bundle.key(algorithm).unwrap().to_vec();
     let mut cases = vec![validator("node-5"); 4];
     cases[0].ed25519.0 = of(&det.key.bundle, Algorithm::Ed25519).try_into().unwrap();
@@ -223,7 +225,7 @@ fn a_validator_joins_under_keys_of_its_own_only() {
         assert_eq!(act(&mut world, 1, &[validators(&[], &[one])]), [Code::GovernanceKeyExists]);
     }
     let mut world = world(&[&det]);
-    let inside = Person::producer("x", "acme");
+    let inside = Account::producer("x", "acme");
     let half = |key: &[u8]| {
         KeyBundle::new(vec![
             (Algorithm::Ed25519, key.to_vec()),
@@ -237,7 +239,7 @@ fn a_validator_joins_under_keys_of_its_own_only() {
 
 #[test]
 fn keys_that_were_in_use_once_never_come_back() {
-    let det = Person::producer("det-1", "acme");
+    let det = Account::producer("det-1", "acme");
     let mut world = world(&[&det]);
     let three = ["admin-1", "admin-2", "admin-4"].map(bundle);
     let codes = act(&mut world, 1, &[revoke(det.kid()), administrators(2, &three)]);
@@ -267,7 +269,7 @@ fn unsafe_administrators_are_refused() {
 
 #[test]
 fn an_overlap_never_lengthens_the_life_of_a_key() {
-    let det = Person::producer("det-1", "acme");
+    let det = Account::producer("det-1", "acme");
     let mut world = world(&[&det]);
     assert_eq!(act(&mut world, 1, &[renew(det.kid(), &bundle("det-1b"), 10)]), [Code::GovernanceApplied]);
     assert_eq!(end_of(&world, det.kid()), Some(11));
@@ -287,20 +289,20 @@ fn an_overlap_never_lengthens_the_life_of_a_key() {
 
 #[test]
 fn the_longest_overlap_is_ten_million_heights() {
-    let [a, b] = ["a", "b"].map(|name| Person::producer(name, "acme"));
+    let [a, b] = ["a", "b"].map(|name| Account::producer(name, "acme"));
     let mut world = world(&[&a, &b]);
-    let overlap = |who: &Person, name, heights| renew(who.kid(), &bundle(name), heights);
+    let overlap = |who: &Account, name, heights| renew(who.kid(), &bundle(name), heights);
     act(&mut world, 1, &[overlap(&a, "a2", i64::MAX as u64), overlap(&b, "b2", 10_000_000)]);
     assert_eq!((end_of(&world, a.kid()), end_of(&world, b.kid())), (Some(10_000_001), Some(10_000_001)));
 }
 
 #[test]
 fn a_renewed_key_inherits_what_its_holder_may_do_and_how_it_has_fared() {
-    let det = Person::producer("det-1", "acme").standing(4000).alone();
-    let analyst = Person::analyst("ana", "acme");
+    let det = Account::producer("det-1", "acme").standing(4000).denies_alone();
+    let analyst = Account::analyst("ana", "acme");
     let mut world = world(&[&det, &analyst]);
     let found = event(&det, 0, 1, NOW, "user", "mallory");
-    let verdict = cybermesh_effects::items::judging(
+    let verdict = cybermesh_effects::items::with_verdict(
         event(&analyst, 0, 1, NOW, "user", "mallory"),
         "Verdict.FalsePositive.v1",
         cybermesh_effects::items::id(&found),
@@ -324,11 +326,11 @@ fn a_renewed_key_inherits_what_its_holder_may_do_and_how_it_has_fared() {
 #[test]
 fn nobody_but_a_producer_is_spared_the_post_quantum_half() {
     let alone = KeyBundle::new(vec![(Algorithm::Ed25519, vec![9; 32])]).unwrap();
-    let small = with_bundle(&Person::producer("small", "acme").ed25519_only(), alone.clone());
-    let service = Person::new("svc", "acme", Role::Service, &[]);
+    let small = with_bundle(&Account::producer("small", "acme").ed25519_only(), alone.clone());
+    let service = Account::new("svc", "acme", Role::Service, &[]);
     let mut world = world(&[&small, &service]);
     let owing = with_bundle(
-        &Person::producer("x", "acme"),
+        &Account::producer("x", "acme"),
         KeyBundle::new(vec![(Algorithm::Ed25519, vec![8; 32])]).unwrap(),
     );
     let mut raised = amend(&small, 1);
@@ -358,7 +360,7 @@ fn nobody_but_a_producer_is_spared_the_post_quantum_half() {
 
 #[test]
 fn a_stricter_demand_holds_from_its_block_on() {
-    let det = Person::producer("det-1", "acme").ed25519_only();
+    let det = Account::producer("det-1", "acme").ed25519_only();
     let mut world = world(&[&det]);
     let half = |seq| signed_with(&det, &event(&det, 0, seq, NOW, "user", "mallory"), &[Algorithm::Ed25519]);
     let mut raised = amend(&det, 5000);

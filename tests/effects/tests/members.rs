@@ -2,11 +2,11 @@
 //! `docs/governance.md`.
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
-use cybermesh_effects::duties::{decide, numbers, two_votes, validators, world_of};
+use cybermesh_effects::accounts::validator;
+use cybermesh_effects::chain::{BEGIN_MS, genesis};
 use cybermesh_effects::items::governance;
-use cybermesh_effects::people::validator;
-use cybermesh_effects::world::{BEGIN_MS, genesis};
-use cybermesh_effects::{AcceptAll, Setup, World, codes};
+use cybermesh_effects::system_items::{chain_of, decide, parameters, two_votes, validators};
+use cybermesh_effects::{AcceptAll, Setup, TestChain, codes};
 use cybermesh_executor::applied::Applied;
 use cybermesh_executor::memory::MemoryStore;
 use cybermesh_executor::rows::{EpochRow, Space, ValidatorQuarantine, keys};
@@ -20,35 +20,35 @@ use cybermesh_proto::{Code, Epoch, Height, ValidatorIndex};
 const NOW: u64 = BEGIN_MS + 1000;
 
 /// A world of n validators that looks back 64 heights.
-fn short_world(n: usize) -> World {
+fn short_world(n: usize) -> TestChain {
     let mut genesis = genesis(&Setup { n, ..Setup::default() });
     (genesis.limits.anchor_lag, genesis.limits.registry_lag) = (8, 32);
-    world_of(genesis)
+    chain_of(genesis)
 }
 
-fn by_two(world: &World, nonce: u64, action: Action) -> Item {
+fn by_two(world: &TestChain, nonce: u64, action: Action) -> Item {
     governance(world.chain.id, world.parent.height.get() + 50, nonce, action, &["admin-1", "admin-2"])
 }
 
-fn block(world: &mut World, items: Vec<Item>) -> Applied {
+fn block(world: &mut TestChain, items: Vec<Item>) -> Applied {
     let now = NOW + world.parent.height.get();
     world.batches(now, vec![items])
 }
 
 /// A block whose header names this anchor.
-fn anchored(world: &mut World, anchor: u64, items: Vec<Item>) -> Applied {
+fn anchored(world: &mut TestChain, anchor: u64, items: Vec<Item>) -> Applied {
     let mut header = world.header(NOW + world.parent.height.get());
     header.anchor_height = Height::new(anchor);
     decide(world, &header, items, &AcceptAll).unwrap()
 }
 
-fn to_height(world: &mut World, height: u64) {
+fn to_height(world: &mut TestChain, height: u64) {
     while world.parent.height.get() < height {
         block(world, vec![]);
     }
 }
 
-fn code(world: &mut World, item: Item) -> Code {
+fn code(world: &mut TestChain, item: Item) -> Code {
     codes(&block(world, vec![item]))[0]
 }
 
@@ -163,7 +163,7 @@ fn sets_that_are_not_safe_are_refused() {
 #[test]
 fn a_misdeed_keeps_its_author_from_leading_for_exactly_so_many_heights() {
     let mut world = short_world(4);
-    let shorter = by_two(&world, 1, numbers(&[("quarantine_heights", 100)]));
+    let shorter = by_two(&world, 1, parameters(&[("quarantine_heights", 100)]));
     block(&mut world, vec![shorter]);
     let [first, second] = [7, 8].map(|view| two_votes(&world, 2, 0, view));
     let applied = block(&mut world, vec![first.clone(), second.clone()]);
@@ -196,7 +196,7 @@ fn evidence_that_a_liar_packs_against_itself_leaves_one_row_and_one_word() {
     let applied = block(&mut world, flood);
     let count = |code| codes(&applied).iter().filter(|one| **one == code).count();
     assert_eq!((count(Code::EvidenceApplied), count(Code::EvidenceRepeated)), (1, 2999));
-    assert_eq!((rows(&world.store, Space::Misdeeds), rows(&world.store, Space::Quarantines)), (1, 1));
+    assert_eq!((rows(&world.store, Space::Offenses), rows(&world.store, Space::Quarantines)), (1, 1));
     assert_eq!((applied.audit_leaves.len(), applied.outbound.len()), (1, 2));
 }
 
@@ -243,7 +243,7 @@ fn a_quarantine_follows_the_key_and_not_the_name() {
 #[test]
 fn a_quarantine_is_remembered_until_no_leader_can_depend_on_it() {
     let mut world = short_world(4);
-    let shorter = by_two(&world, 1, numbers(&[("quarantine_heights", 100)]));
+    let shorter = by_two(&world, 1, parameters(&[("quarantine_heights", 100)]));
     let misdeed = two_votes(&world, 2, 0, 3);
     anchored(&mut world, 0, vec![shorter, misdeed]);
     let remembered = |applied: &Applied| applied.quarantines.len();
@@ -273,18 +273,18 @@ fn misdeeds_and_sets_of_epochs_long_over_are_forgotten() {
     let change = by_two(&world, 1, validators(&[], &[validator("node-5")]));
     block(&mut world, vec![change]);
     to_height(&mut world, 66);
-    assert_eq!(rows(&world.store, Space::Misdeeds), 3, "64 heights after the end");
+    assert_eq!(rows(&world.store, Space::Offenses), 3, "64 heights after the end");
     to_height(&mut world, 67);
-    assert_eq!(rows(&world.store, Space::Misdeeds), 0);
+    assert_eq!(rows(&world.store, Space::Offenses), 0);
     assert_eq!(codes(&block(&mut world, items)), [Code::EvidenceEpoch; 3], "and nobody can bring them back");
     let fresh = two_votes(&world, 4, 1, 3);
     assert_eq!(code(&mut world, fresh), Code::EvidenceApplied);
     to_height(&mut world, 131);
     let change = by_two(&world, 2, validators(&[], &[validator("node-6")]));
     assert_eq!(code(&mut world, change), Code::GovernanceApplied);
-    let kept = |world: &World, epoch| world.row::<EpochRow>(&keys::epoch(Epoch::new(epoch))).is_some();
+    let kept = |world: &TestChain, epoch| world.row::<EpochRow>(&keys::epoch(Epoch::new(epoch))).is_some();
     assert!(!kept(&world, 0) && kept(&world, 1) && kept(&world, 2), "epoch 0 ended 130 heights ago");
-    assert_eq!(rows(&world.store, Space::Misdeeds), 1, "that of the epoch just over stays");
+    assert_eq!(rows(&world.store, Space::Offenses), 1, "that of the epoch just over stays");
 }
 
 #[test]
@@ -309,7 +309,7 @@ fn a_set_stays_known_as_long_as_evidence_of_its_epoch_counts() {
 
 #[test]
 fn more_liars_than_a_block_looks_at_stay_apart() {
-    let mut world = World::new(&Setup { n: 16, ..Setup::default() });
+    let mut world = TestChain::new(&Setup { n: 16, ..Setup::default() });
     let items = (0..16).map(|author| two_votes(&world, author, 0, 3)).collect();
     let applied = block(&mut world, items);
     assert_eq!(codes(&applied), [Code::EvidenceApplied; 16]);

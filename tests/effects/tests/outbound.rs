@@ -3,18 +3,18 @@
 
 use std::collections::BTreeMap;
 
-use cybermesh_effects::duties::{report, two_votes, validators};
-use cybermesh_effects::items::{event, governance, id, judging, signed};
-use cybermesh_effects::people::validator;
+use cybermesh_effects::accounts::validator;
+use cybermesh_effects::chain::BEGIN_MS;
+use cybermesh_effects::items::{event, governance, id, signed, with_verdict};
 use cybermesh_effects::proofs::Archive;
 use cybermesh_effects::rng::Rng;
-use cybermesh_effects::world::BEGIN_MS;
-use cybermesh_effects::{Person, Setup, World};
+use cybermesh_effects::system_items::{report, two_votes, validators};
+use cybermesh_effects::{Account, Setup, TestChain};
 use cybermesh_executor::applied::{Applied, OutboundBody};
 use cybermesh_executor::chain::TOPICS;
 use cybermesh_executor::outbound::{heads, leaf_of_item, name, partition};
 use cybermesh_executor::rows::keys;
-use cybermesh_executor::score::Record;
+use cybermesh_executor::score::ScoreRow;
 use cybermesh_executor::subject::Subject;
 use cybermesh_proto::agree::{Item, OutboxHeads};
 use cybermesh_proto::genesis::{Bus, Role};
@@ -45,16 +45,17 @@ fn leaf(items: &[Item], applied: &Applied, row: &cybermesh_executor::applied::Ou
 struct Tale {
     archive: Archive,
     rng: Rng,
-    det: Person,
+    det: Account,
     seq: u64,
     bad: Vec<(u64, usize, Item)>,
 }
 
 impl Tale {
     fn new(seed: u64) -> Self {
-        let det = Person::producer("det-1", "acme").alone();
+        let det = Account::producer("det-1", "acme").denies_alone();
         let people = vec![det.clone(), operator()];
-        let archive = Archive::new(World::new(&Setup { people, bus: Bus::Kafka, ..Setup::default() }));
+        let archive =
+            Archive::new(TestChain::new(&Setup { accounts: people, bus: Bus::Kafka, ..Setup::default() }));
         Self { archive, rng: Rng::new(seed), det, seq: 0, bad: Vec::new() }
     }
 
@@ -62,10 +63,10 @@ impl Tale {
         let mut items: Vec<_> = (0..self.rng.below(6)).map(|_| self.event(now)).collect();
         let height = self.archive.height() + 1;
         if self.rng.once_in(9) {
-            items.push(two_votes(&self.archive.world, 2, 0, height));
+            items.push(two_votes(&self.archive.fixture, 2, 0, height));
         }
         if self.rng.once_in(9) {
-            items.push(report(&self.archive.world, 0, height, &[]));
+            items.push(report(&self.archive.fixture, 0, height, &[]));
         }
         // Proven only once a later block stands on it.
         let ripe = self.bad.first().is_some_and(|(rejected, _, _)| rejected + 1 < height);
@@ -100,8 +101,8 @@ impl Tale {
     }
 }
 
-fn operator() -> Person {
-    Person::new("svc", "acme", Role::Service, &[])
+fn operator() -> Account {
+    Account::new("svc", "acme", Role::Service, &[])
 }
 
 #[test]
@@ -131,7 +132,7 @@ fn numbers_are_dense_and_heads_are_the_newest_of_them() {
             let outbox = &applied.decision.outbox;
             assert_eq!(outbox.count.get(), hashes.len() as u64);
             assert_eq!(outbox.root, BlockTree::of_hashes(&hashes).root());
-            let world = &tale.archive.world;
+            let world = &tale.archive.fixture;
             let heads = heads(&world.chain, &world.store, applied.decision.epoch).unwrap();
             assert_eq!(heads.hash(), outbox.heads_hash);
             check_heads(&heads, &newest, with_leaves);
@@ -218,8 +219,8 @@ fn the_record_of_an_event_holds_it_only_when_it_had_its_effect() {
 
 #[test]
 fn heads_count_heights_with_leaves_and_epochs() {
-    let mut world = World::new(&Setup { bus: Bus::Kafka, ..Setup::default() });
-    let of = |world: &World, topic: usize| {
+    let mut world = TestChain::new(&Setup { bus: Bus::Kafka, ..Setup::default() });
+    let of = |world: &TestChain, topic: usize| {
         heads(&world.chain, &world.store, world.epoch).unwrap().0[topic]
             .seqs
             .iter()
@@ -246,8 +247,8 @@ fn heads_count_heights_with_leaves_and_epochs() {
 
 #[test]
 fn without_a_bus_every_topic_has_one_partition_and_its_numbers() {
-    let det = Person::producer("det-1", "acme");
-    let mut world = World::new(&Setup { people: vec![det.clone()], ..Setup::default() });
+    let det = Account::producer("det-1", "acme");
+    let mut world = TestChain::new(&Setup { accounts: vec![det.clone()], ..Setup::default() });
     let say = |seq, value: &str| signed(&det, &event(&det, 0, seq, NOW, "mailbox", value));
     let applied = world.batches(NOW, vec![vec![say(1, "a"), say(2, "b"), say(3, "c")]]);
     let rows: Vec<_> = applied.outbound.iter().map(|row| (row.topic, row.partition, row.seq)).collect();
@@ -282,18 +283,19 @@ fn told<M: prost::Message + Default>(
 
 #[test]
 fn a_consumer_that_keeps_one_rule_for_each_key_ends_with_none_after_its_scope_changed_twice() {
-    let [acme, globex] = ["acme", "globex"].map(|tenant| Person::producer(tenant, tenant).alone());
-    let analyst = Person::analyst("ana", "globex");
+    let [acme, globex] = ["acme", "globex"].map(|tenant| Account::producer(tenant, tenant).denies_alone());
+    let analyst = Account::analyst("ana", "globex");
     let people = vec![acme.clone(), globex.clone(), analyst.clone()];
-    let mut world = World::new(&Setup { people, bus: Bus::Kafka, ..Setup::default() });
-    let finding = |person: &Person, seq, now| {
+    let mut world = TestChain::new(&Setup { accounts: people, bus: Bus::Kafka, ..Setup::default() });
+    let finding = |person: &Account, seq, now| {
         let mut event = event(person, 0, seq, now, "ip", "198.51.100.1");
         event.severity_id = 6;
         event
     };
     let (minute, hour) = (60_000, 3_600_000);
     let second = finding(&globex, 1, NOW + minute);
-    let refuted = judging(event(&analyst, 0, 1, NOW, "ip", "198.51.100.1"), "Verdict.Refute.v1", id(&second));
+    let refuted =
+        with_verdict(event(&analyst, 0, 1, NOW, "ip", "198.51.100.1"), "Verdict.Refute.v1", id(&second));
     let steps = [
         (NOW, Some(signed(&acme, &finding(&acme, 1, NOW)))),
         (NOW + minute, Some(signed(&globex, &second))),
@@ -323,15 +325,15 @@ fn a_consumer_that_keeps_one_rule_for_each_key_ends_with_none_after_its_scope_ch
 
 #[test]
 fn a_score_that_only_fades_is_known_from_its_last_record() {
-    let people = ["det-1", "det-2"].map(|name| Person::producer(name, "acme"));
-    let mut world = World::new(&Setup { people: people.to_vec(), ..Setup::default() });
+    let people = ["det-1", "det-2"].map(|name| Account::producer(name, "acme"));
+    let mut world = TestChain::new(&Setup { accounts: people.to_vec(), ..Setup::default() });
     let items: Vec<_> =
         people.iter().map(|person| signed(person, &event(person, 0, 1, NOW, "ip", "198.51.100.1"))).collect();
     let applied = world.batches(NOW, vec![items.clone()]);
     let [(_, told)] = &told::<Reputation>(&items, &applied, REPUTATION, NOW)[..] else {
         panic!("one record")
     };
-    let subject = Subject::read("ip", "198.51.100.1").unwrap();
+    let subject = Subject::parse("ip", "198.51.100.1").unwrap();
     let mut known = vec![told.score_bp];
     known.extend(&told.fading_bp);
     assert_eq!(known, [7500, 4375, 2343, 1210, 614]);
@@ -339,7 +341,7 @@ fn a_score_that_only_fades_is_known_from_its_last_record() {
         let now = NOW + halvings * told.half_life_ms;
         let applied = world.batches(now + 1, vec![vec![]]);
         assert_eq!(applied.outbound.len(), 0);
-        let record: Record = world.row(&keys::subject(&subject)).unwrap();
+        let record: ScoreRow = world.row(&keys::subject(&subject)).unwrap();
         assert_eq!(u32::from(record.score(now, told.half_life_ms)), known, "after {halvings} half-lives");
     }
 }

@@ -1,11 +1,11 @@
 //! Who publishes, what reports are worth, and how far the confirmed cursor has come. `docs/governance.md`.
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
-use cybermesh_effects::duties::{numbers, report, report_of, two_votes, validators};
+use cybermesh_effects::accounts::validator;
+use cybermesh_effects::chain::BEGIN_MS;
 use cybermesh_effects::items::{event, governance, signed};
-use cybermesh_effects::people::validator;
-use cybermesh_effects::world::BEGIN_MS;
-use cybermesh_effects::{Person, Setup, World, codes};
+use cybermesh_effects::system_items::{parameters, report, report_of, two_votes, validators};
+use cybermesh_effects::{Account, Setup, TestChain, codes};
 use cybermesh_executor::applied::Applied;
 use cybermesh_executor::chain::SOURCES_FROM;
 use cybermesh_executor::outbound::heads;
@@ -23,22 +23,22 @@ const COMMITS: u16 = 1;
 const EPOCHS: u16 = 3;
 const EVENTS: u16 = 4;
 
-fn kafka(people: &[&Person], n: usize) -> World {
+fn kafka(people: &[&Account], n: usize) -> TestChain {
     let people = people.iter().map(|&one| one.clone()).collect();
-    World::new(&Setup { people, bus: Bus::Kafka, n, ..Setup::default() })
+    TestChain::new(&Setup { accounts: people, bus: Bus::Kafka, n, ..Setup::default() })
 }
 
-fn term(world: &World) -> Publisher {
+fn term(world: &TestChain) -> Publisher {
     world.row(&keys::single(Space::Publisher)).unwrap()
 }
 
-fn confirmed(world: &World, topic: u16, partition: usize) -> u64 {
+fn confirmed(world: &TestChain, topic: u16, partition: usize) -> u64 {
     let row: Confirmed = world.row(&keys::by_topic(Space::Confirmed, topic)).unwrap_or_default();
     row.ends.get(partition).copied().unwrap_or_default().seq
 }
 
 /// The newest numbers of all partitions that have any, as ends of a report.
-fn all_heads(world: &World) -> Vec<(u16, u32, u64)> {
+fn all_heads(world: &TestChain) -> Vec<(u16, u32, u64)> {
     let heads = heads(&world.chain, &world.store, world.epoch).unwrap();
     let of = |topic: &cybermesh_proto::agree::TopicHeads| {
         let id = topic.topic;
@@ -48,8 +48,8 @@ fn all_heads(world: &World) -> Vec<(u16, u32, u64)> {
 }
 
 /// A world in which one partition of events has ten records: its place, too.
-fn ten_records() -> (World, u32) {
-    let det = Person::producer("det-1", "acme");
+fn ten_records() -> (TestChain, u32) {
+    let det = Account::producer("det-1", "acme");
     let mut world = kafka(&[&det], 4);
     let say = |seq| signed(&det, &event(&det, 0, seq, NOW, "mailbox", "x@y"));
     world.block(NOW, (1..=10).map(say).collect());
@@ -58,7 +58,7 @@ fn ten_records() -> (World, u32) {
     (world, place.1)
 }
 
-fn quiet(world: &mut World, now: u64) -> Applied {
+fn quiet(world: &mut TestChain, now: u64) -> Applied {
     world.batches(now, vec![vec![]])
 }
 
@@ -67,7 +67,7 @@ fn the_confirmed_cursor_is_what_f_and_one_reach_and_never_falls() {
     let (mut world, at) = ten_records();
     let mut told = 0;
     let mut now = NOW;
-    let mut say = |world: &mut World, author, seq, expected| {
+    let mut say = |world: &mut TestChain, author, seq, expected| {
         (told, now) = (told + 1, now + 1);
         let item = report(world, author, told, &[(EVENTS, at, seq)]);
         assert_eq!(world.block(now, vec![item]), [Code::ReportApplied]);
@@ -91,7 +91,7 @@ fn one_liar_moves_nothing_however_much_it_reports() {
     assert_eq!(codes(&applied), [Code::ReportApplied; 200]);
     let row = |topic| world.row::<Confirmed>(&keys::by_topic(Space::Confirmed, topic)).unwrap_or_default();
     assert!((0..8).all(|topic| row(topic).ends.iter().all(|end| end.seq == 0)));
-    assert_eq!(term(&world).fruitful, 0);
+    assert_eq!(term(&world).progressed, 0);
 }
 
 #[test]
@@ -106,7 +106,7 @@ fn reports_of_one_block_amount_to_what_they_would_in_many() {
     }
     other.block(NOW + 1, items);
     assert_eq!((confirmed(&one, EVENTS, at as usize), confirmed(&other, EVENTS, at as usize)), (9, 9));
-    assert_eq!(term(&one).fruitful, term(&other).fruitful);
+    assert_eq!(term(&one).progressed, term(&other).progressed);
 }
 
 #[test]
@@ -139,7 +139,7 @@ fn reports_above_the_head_or_of_no_partition_leave_no_trace() {
 
 #[test]
 fn records_of_this_very_block_cannot_have_been_seen_yet() {
-    let det = Person::producer("det-1", "acme");
+    let det = Account::producer("det-1", "acme");
     let (mut world, at) = ten_records();
     let eleventh = signed(&det, &event(&det, 0, 11, NOW, "mailbox", "x@y"));
     let items = vec![eleventh, report(&world, 0, 1, &[(EVENTS, at, 11)])];
@@ -151,7 +151,7 @@ fn records_of_this_very_block_cannot_have_been_seen_yet() {
 #[test]
 fn reports_grow_in_number_and_are_of_this_epoch_and_of_its_validators() {
     let (mut world, at) = ten_records();
-    let say = |world: &World, author, seq| report(world, author, seq, &[(EVENTS, at, 1)]);
+    let say = |world: &TestChain, author, seq| report(world, author, seq, &[(EVENTS, at, 1)]);
     let most = i64::MAX as u64;
     let items = vec![
         say(&world, 0, 0),
@@ -197,7 +197,7 @@ fn records_lost_in_front_of_the_cluster_are_a_finding_once_f_and_one_say_so() {
     assert_eq!(say(1, 500), gap(500));
     assert_eq!(say(1, 500), [], "once");
     assert_eq!(say(2, 700), gap(700));
-    assert_eq!(term(&world).fruitful, 0, "nothing was published by that");
+    assert_eq!(term(&world).progressed, 0, "nothing was published by that");
 }
 
 #[test]
@@ -229,7 +229,7 @@ fn a_term_ends_by_its_length_and_the_next_in_turn_publishes() {
 #[test]
 fn a_standstill_ends_the_term_and_each_fruitless_one_has_twice_the_patience() {
     let mut world = kafka(&[], 4);
-    let longer = numbers(&[("stall_cap_ms", 45_000), ("term_ms", 86_400_000)]);
+    let longer = parameters(&[("stall_cap_ms", 45_000), ("term_ms", 86_400_000)]);
     let item = governance(world.chain.id, 50, 1, longer, &["admin-1", "admin-2"]);
     world.block(NOW, vec![item]);
     let mut began = NOW;
@@ -246,13 +246,13 @@ fn a_standstill_ends_the_term_and_each_fruitless_one_has_twice_the_patience() {
     let ends = [(COMMITS, 0, 1)];
     let reports = [0, 1].map(|author| report(&world, author, 1, &ends));
     world.block(began + 5000, reports.to_vec());
-    assert_eq!((term(&world).fruitful, term(&world).stall_ms), (1, 10_000));
+    assert_eq!((term(&world).progressed, term(&world).stall_ms), (1, 10_000));
     quiet(&mut world, began + 9_999);
     assert_eq!(term(&world).term, 6);
     quiet(&mut world, began + 10_000);
     let row = term(&world);
     assert_eq!(
-        (row.term, row.stall_ms, row.fruitful),
+        (row.term, row.stall_ms, row.progressed),
         (7, 10_000, 0),
         "another partition stood still all along"
     );
@@ -260,10 +260,10 @@ fn a_standstill_ends_the_term_and_each_fruitless_one_has_twice_the_patience() {
 
 #[test]
 fn patience_counts_from_the_moment_at_which_a_head_gets_ahead() {
-    let det = Person::producer("det-1", "acme");
+    let det = Account::producer("det-1", "acme");
     let mut world = kafka(&[&det], 4);
     quiet(&mut world, NOW);
-    let reports = |world: &World, seq| {
+    let reports = |world: &TestChain, seq| {
         let ends = all_heads(world);
         [0, 1].map(|author| report(world, author, seq, &ends)).to_vec()
     };
@@ -312,7 +312,7 @@ fn validators_in_quarantine_do_not_publish() {
 #[test]
 fn a_new_epoch_begins_a_new_term_and_forgets_who_left() {
     let (mut world, at) = ten_records();
-    let all = |world: &World, author, seq| report(world, author, seq, &[(EVENTS, at, 10)]);
+    let all = |world: &TestChain, author, seq| report(world, author, seq, &[(EVENTS, at, 10)]);
     let items = vec![all(&world, 3, 1)];
     world.block(NOW + 1, items);
     let action = validators(&["node-4"], &[validator("node-5"), validator("node-6")]);
@@ -337,7 +337,7 @@ fn a_new_epoch_begins_a_new_term_and_forgets_who_left() {
 #[test]
 fn an_end_counts_for_the_validators_of_the_next_set_only() {
     let (mut world, at) = ten_records();
-    let say = |world: &World, author, seq, end| report(world, author, seq, &[(EVENTS, at, end)]);
+    let say = |world: &TestChain, author, seq, end| report(world, author, seq, &[(EVENTS, at, end)]);
     let action = validators(&["node-1", "node-2"], &[validator("node-5"), validator("node-6")]);
     let change = governance(world.chain.id, 50, 1, action, &["admin-1", "admin-2"]);
     let items = vec![say(&world, 0, 1, 10), say(&world, 1, 1, 10), change, say(&world, 2, 1, 3)];
@@ -347,7 +347,7 @@ fn an_end_counts_for_the_validators_of_the_next_set_only() {
 
 #[test]
 fn without_a_bus_there_are_no_terms_and_no_reports() {
-    let mut world = World::new(&Setup::default());
+    let mut world = TestChain::new(&Setup::default());
     let item = report(&world, 0, 1, &[]);
     let applied = world.batches(NOW, vec![vec![item]]);
     assert_eq!((codes(&applied)[0], applied.due, applied.audit_leaves.len()), (Code::ReportNoBus, None, 0));
@@ -358,7 +358,7 @@ fn without_a_bus_there_are_no_terms_and_no_reports() {
 #[test]
 fn the_backlog_is_what_the_heads_are_ahead() {
     let (mut world, at) = ten_records();
-    let ahead = |world: &World| backlog(&world.chain, &world.store, world.epoch).unwrap();
+    let ahead = |world: &TestChain| backlog(&world.chain, &world.store, world.epoch).unwrap();
     let all: u64 = all_heads(&world).iter().map(|(_, _, seq)| seq).sum();
     assert_eq!((ahead(&world), all), (12, 12), "ten events, the term's audit leaf, one height with leaves");
     let reports: Vec<Item> = [1, 2].map(|author| report(&world, author, 1, &[(EVENTS, at, 7)])).to_vec();

@@ -1,13 +1,13 @@
 //! Redrives: what proves that an event may be tried again, who may ask for it, and how often. `docs/governance.md`.
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
-use cybermesh_effects::duties::{amend, revoke, world_of};
-use cybermesh_effects::items::{asking, event, governance, id, judging, signed};
+use cybermesh_effects::chain::{BEGIN_MS, genesis};
+use cybermesh_effects::items::{event, governance, id, signed, with_rule_request, with_verdict};
 use cybermesh_effects::proofs::{Archive, signed as signed_redrive};
-use cybermesh_effects::world::{BEGIN_MS, genesis};
-use cybermesh_effects::{Person, Setup, World, codes};
+use cybermesh_effects::system_items::{amend, chain_of, revoke};
+use cybermesh_effects::{Account, Setup, TestChain, codes};
 use cybermesh_executor::rows::{Redriven, RuleRow, Space, Stream, keys};
-use cybermesh_executor::score::Record;
+use cybermesh_executor::score::ScoreRow;
 use cybermesh_executor::subject::Subject;
 use cybermesh_proto::Code;
 use cybermesh_proto::agree::{Decision, Item};
@@ -22,23 +22,23 @@ use cybermesh_proto::wire::{decode_canonical, encode_canonical};
 
 const NOW: u64 = BEGIN_MS + 1000;
 
-fn operator() -> Person {
-    Person::new("svc", "acme", Role::Service, &[])
+fn operator() -> Account {
+    Account::new("svc", "acme", Role::Service, &[])
 }
 
-fn archive(people: &[&Person]) -> Archive {
+fn archive(people: &[&Account]) -> Archive {
     let people = people.iter().map(|&one| one.clone()).collect();
-    Archive::new(World::new(&Setup { people, ..Setup::default() }))
+    Archive::new(TestChain::new(&Setup { accounts: people, ..Setup::default() }))
 }
 
 /// An event dated an hour ahead: rejected now, sound later.
-fn ahead(person: &Person, seq: u64) -> Event {
+fn ahead(person: &Account, seq: u64) -> Event {
     event(person, 0, seq, NOW + 3_600_000, "user", "mallory")
 }
 
 fn weighs(archive: &Archive) -> usize {
-    let subject = Subject::read("user", "mallory").unwrap();
-    archive.world.row::<Record>(&keys::subject(&subject)).map_or(0, |record| record.contributions.len())
+    let subject = Subject::parse("user", "mallory").unwrap();
+    archive.fixture.row::<ScoreRow>(&keys::subject(&subject)).map_or(0, |record| record.contributions.len())
 }
 
 fn code(archive: &mut Archive, now: u64, item: Item) -> Code {
@@ -47,8 +47,8 @@ fn code(archive: &mut Archive, now: u64, item: Item) -> Code {
 
 /// An archive in which one event of `det-1` was rejected at height 1.
 fn rejected() -> (Archive, Item) {
-    let det = Person::producer("det-1", "acme");
-    let mut archive = archive(&[&det, &operator(), &Person::new("svc-2", "globex", Role::Service, &[])]);
+    let det = Account::producer("det-1", "acme");
+    let mut archive = archive(&[&det, &operator(), &Account::new("svc-2", "globex", Role::Service, &[])]);
     let item = signed(&det, &ahead(&det, 1));
     assert_eq!(code(&mut archive, NOW, item.clone()), Code::EventDatedAhead);
     archive.block(NOW + 1, vec![]);
@@ -68,7 +68,7 @@ fn a_rejected_event_is_redriven_with_effect_once() {
     let redrive = archive.redrive(&operator(), &origin, 0, proof.clone());
     assert_eq!(weighs(&archive), 0);
     let streams = |archive: &Archive| {
-        archive.world.row::<Stream>(&keys::stream(&Person::producer("det-1", "acme").kid(), 0))
+        archive.fixture.row::<Stream>(&keys::stream(&Account::producer("det-1", "acme").kid(), 0))
     };
     let before = streams(&archive);
     let applied = archive.block(LATER, vec![redrive.clone(), redrive.clone()]);
@@ -97,14 +97,14 @@ fn five_attempts_one_after_the_other_and_no_more() {
         let redrive = archive.redrive(&operator(), &origin, attempt, proof.clone());
         assert_eq!(code(&mut archive, LATER, redrive), Code::RedriveAttempt, "{attempt}");
     }
-    let kid = Person::producer("det-1", "acme").kid();
-    let row: Redriven = archive.world.row(&keys::redriven(&kid, 0, 1)).unwrap();
+    let kid = Account::producer("det-1", "acme").kid();
+    let row: Redriven = archive.fixture.row(&keys::redriven(&kid, 0, 1)).unwrap();
     assert_eq!((row.attempts, row.applied, weighs(&archive)), (5, 0, 0));
 }
 
 #[test]
 fn what_had_its_effect_or_came_twice_is_no_rejection() {
-    let det = Person::producer("det-1", "acme");
+    let det = Account::producer("det-1", "acme");
     let mut archive = archive(&[&det, &operator()]);
     let [good, late] =
         [(1, NOW), (2, 0)].map(|(seq, at)| signed(&det, &event(&det, 0, seq, at, "user", "mallory")));
@@ -124,7 +124,7 @@ fn what_had_its_effect_or_came_twice_is_no_rejection() {
 
 #[test]
 fn an_event_whose_number_another_one_took_is_redriven_like_a_rejected_one() {
-    let det = Person::producer("det-1", "acme");
+    let det = Account::producer("det-1", "acme");
     let mut archive = archive(&[&det, &operator()]);
     let [first, second] = [NOW, NOW + 1].map(|at| signed(&det, &event(&det, 0, 1, at, "user", "mallory")));
     let applied = archive.block(NOW + 1, vec![first, second.clone()]);
@@ -138,7 +138,7 @@ fn an_event_whose_number_another_one_took_is_redriven_like_a_rejected_one() {
 #[test]
 fn a_proof_that_was_altered_in_any_part_proves_nothing() {
     let (mut archive, origin) = rejected();
-    let det = Person::producer("det-1", "acme");
+    let det = Account::producer("det-1", "acme");
     let others =
         vec![signed(&det, &ahead(&det, 2)), signed(&det, &ahead(&det, 3)), signed(&det, &ahead(&det, 4))];
     let height = archive.height() + 1;
@@ -193,7 +193,7 @@ fn a_proof_that_was_altered_in_any_part_proves_nothing() {
     for (why, proof) in cases {
         let one = if why == "another event" || why == "a forged decision" { &origin } else { &others[1] };
         let redrive = archive.redrive(&operator(), one, 0, Proof::Rejection(proof));
-        let applied = archive.world.try_block(LATER, vec![vec![redrive]]);
+        let applied = archive.fixture.try_block(LATER, vec![vec![redrive]]);
         assert_eq!(codes(&applied), [Code::RedriveProof], "{why}");
     }
     let redrive = archive.redrive(&operator(), &origin, 0, Proof::Rejection(good.clone()));
@@ -204,11 +204,11 @@ fn a_proof_that_was_altered_in_any_part_proves_nothing() {
 
 #[test]
 fn the_past_of_another_chain_proves_nothing() {
-    let det = Person::producer("det-1", "acme");
-    let setup = Setup { people: vec![det.clone(), operator()], ..Setup::default() };
+    let det = Account::producer("det-1", "acme");
+    let setup = Setup { accounts: vec![det.clone(), operator()], ..Setup::default() };
     let mut other = genesis(&setup);
     other.nonce = cybermesh_proto::wire::Fixed([8; 32]);
-    let (mut here, mut there) = (Archive::new(World::new(&setup)), Archive::new(world_of(other)));
+    let (mut here, mut there) = (Archive::new(TestChain::new(&setup)), Archive::new(chain_of(other)));
     let origin = signed(&det, &event(&det, 0, 1, NOW, "user", "mallory"));
     let rejected = signed(&det, &ahead(&det, 1));
     assert_eq!(code(&mut here, NOW, origin.clone()), Code::EventApplied);
@@ -234,21 +234,21 @@ fn a_root_is_known_for_4096_heights() {
         archive.redrive(&operator(), &origin, 0, Proof::Rejection(proof))
     };
     for redrive in [before, ahead(3), ahead(4098), ahead(i64::MAX as u64)] {
-        let applied = archive.world.try_block(NOW + 2, vec![vec![redrive]]);
+        let applied = archive.fixture.try_block(NOW + 2, vec![vec![redrive]]);
         assert_eq!(
             codes(&applied),
             [Code::RedriveRootUnknown],
             "no such height yet, or none that proves anything"
         );
     }
-    while archive.world.parent.height.get() < 4097 {
-        archive.world.block(NOW + archive.world.parent.height.get(), vec![]);
+    while archive.fixture.parent.height.get() < 4097 {
+        archive.fixture.block(NOW + archive.fixture.parent.height.get(), vec![]);
     }
     let now = NOW + 10_000;
-    let applied = archive.world.try_block(now, vec![vec![proof.clone()]]);
+    let applied = archive.fixture.try_block(now, vec![vec![proof.clone()]]);
     assert_eq!(codes(&applied), [Code::RedriveRejected], "height 4098 still knows height 2");
-    archive.world.block(now, vec![]);
-    let codes = archive.world.block(now + 1, vec![proof]);
+    archive.fixture.block(now, vec![]);
+    let codes = archive.fixture.block(now + 1, vec![proof]);
     assert_eq!(codes, [Code::RedriveRootUnknown], "height 4099 knows 4098 in its place");
 }
 
@@ -256,15 +256,15 @@ fn a_root_is_known_for_4096_heights() {
 fn only_a_service_of_the_events_tenant_may_ask() {
     let (mut archive, origin) = rejected();
     let proof = rejection(&archive);
-    let stranger = Person::new("svc-2", "globex", Role::Service, &[]);
-    let producer = Person::producer("det-1", "acme");
-    let nobody = Person::new("svc-9", "acme", Role::Service, &[]);
-    let ask = |who: &Person| archive.redrive(who, &origin, 0, proof.clone());
+    let stranger = Account::new("svc-2", "globex", Role::Service, &[]);
+    let producer = Account::producer("det-1", "acme");
+    let nobody = Account::new("svc-9", "acme", Role::Service, &[]);
+    let ask = |who: &Account| archive.redrive(who, &origin, 0, proof.clone());
     let items = vec![ask(&stranger), ask(&producer), ask(&nobody)];
     let expected = [Code::AuthzDenyTenant, Code::AuthnDenyRevoked, Code::AuthnDenyRevoked];
     let last = ask(&operator());
     assert_eq!(codes(&archive.block(LATER, items)), expected);
-    let end = governance(archive.world.chain.id, 50, 1, revoke(operator().kid()), &["admin-1", "admin-2"]);
+    let end = governance(archive.fixture.chain.id, 50, 1, revoke(operator().kid()), &["admin-1", "admin-2"]);
     let applied = archive.block(LATER + 1, vec![end, last]);
     assert_eq!(
         codes(&applied),
@@ -285,7 +285,7 @@ fn a_redrive_with_a_transform_is_refused_as_long_as_there_is_none() {
 
 #[test]
 fn the_registry_of_the_day_decides_about_a_redriven_event() {
-    let det = Person::producer("det-1", "acme");
+    let det = Account::producer("det-1", "acme");
     let amended = |change: &dyn Fn(&mut pb::AmendKey)| {
         let mut key = amend(&det, 10_000);
         change(&mut key);
@@ -294,7 +294,7 @@ fn the_registry_of_the_day_decides_about_a_redriven_event() {
     let cases = [revoke(det.kid()), amended(&|key| key.types = vec!["Other.*".into()])];
     for action in cases {
         let (mut archive, origin) = rejected();
-        let change = governance(archive.world.chain.id, 50, 1, action, &["admin-1", "admin-2"]);
+        let change = governance(archive.fixture.chain.id, 50, 1, action, &["admin-1", "admin-2"]);
         let redrive = archive.redrive(&operator(), &origin, 0, rejection(&archive));
         let applied = archive.block(LATER, vec![change, redrive]);
         assert_eq!(codes(&applied), [Code::GovernanceApplied, Code::RedriveRejected]);
@@ -304,14 +304,14 @@ fn the_registry_of_the_day_decides_about_a_redriven_event() {
 
 #[test]
 fn a_redriven_verdict_judges_and_a_redriven_request_makes_its_rule() {
-    let [det, boss] = [Person::producer("det-1", "acme"), Person::operator("op", "acme")];
-    let analyst = Person::analyst("ana", "acme");
+    let [det, boss] = [Account::producer("det-1", "acme"), Account::operator("op", "acme")];
+    let analyst = Account::analyst("ana", "acme");
     let mut archive = archive(&[&det, &boss, &analyst, &operator()]);
     let found = event(&det, 0, 1, NOW, "user", "mallory");
-    let early = judging(event(&analyst, 0, 1, NOW, "user", "mallory"), "Verdict.Refute.v1", id(&found));
+    let early = with_verdict(event(&analyst, 0, 1, NOW, "user", "mallory"), "Verdict.Refute.v1", id(&found));
     let request =
         RuleRequest { scope: "*".into(), ttl_ms: 9000, reason: "because".into(), ..Default::default() };
-    let wide = asking(event(&boss, 0, 1, NOW, "user", "mallory"), "Rule.Deny.v1", &request);
+    let wide = with_rule_request(event(&boss, 0, 1, NOW, "user", "mallory"), "Rule.Deny.v1", &request);
     let items = vec![signed(&analyst, &early), signed(&boss, &wide), signed(&det, &found)];
     let applied = archive.block(NOW, items.clone());
     assert_eq!(codes(&applied), [Code::VerdictUnknown, Code::RuleScope, Code::EventApplied]);
@@ -321,19 +321,22 @@ fn a_redriven_verdict_judges_and_a_redriven_request_makes_its_rule() {
     };
     let mut reach = amend(&boss, 10_000);
     reach.denies_alone = true;
-    let reach = governance(archive.world.chain.id, 50, 1, Action::AmendKey(reach), &["admin-1", "admin-2"]);
+    let reach = governance(archive.fixture.chain.id, 50, 1, Action::AmendKey(reach), &["admin-1", "admin-2"]);
     let items = vec![ask(0, 0), ask(0, 1), reach, ask(1, 1), ask(1, 0)];
     let applied = archive.block(NOW + 2, items);
     let (done, rejected) = (Code::RedriveApplied, Code::RedriveRejected);
     assert_eq!(codes(&applied), [done, rejected, Code::GovernanceApplied, done, Code::RedriveRepeated]);
-    let subject = Subject::read("user", "mallory").unwrap();
-    let row: RuleRow = archive.world.row(&keys::rule(&subject, Some(("*", 1)))).unwrap();
+    let subject = Subject::parse("user", "mallory").unwrap();
+    let row: RuleRow = archive.fixture.row(&keys::rule(&subject, Some(("*", 1)))).unwrap();
     assert_eq!(
         (row.by, row.made_ms, row.expires_ms),
         (Some(boss.kid()), NOW + 2, NOW + 9002),
         "it counts from now"
     );
-    assert_eq!(archive.world.row::<Record>(&keys::subject(&subject)).unwrap().score(NOW + 2, 86_400_000), 0);
+    assert_eq!(
+        archive.fixture.row::<ScoreRow>(&keys::subject(&subject)).unwrap().score(NOW + 2, 86_400_000),
+        0
+    );
 }
 
 #[test]
@@ -342,7 +345,7 @@ fn a_rejected_redrive_leaves_no_effect_but_its_count() {
     let redrive = archive.redrive(&operator(), &origin, 0, rejection(&archive));
     let now = NOW + 5;
     let (with, without) =
-        (archive.world.try_block(now, vec![vec![redrive]]), archive.world.try_block(now, vec![vec![]]));
+        (archive.fixture.try_block(now, vec![vec![redrive]]), archive.fixture.try_block(now, vec![vec![]]));
     assert_eq!(codes(&with), [Code::RedriveRejected], "dated ahead, still");
     let own = [Space::Redriven, Space::Heads, Space::Logs].map(|space| space as u8);
     let others = with.writes.iter().filter(|(key, _)| !own.contains(&key[0])).cloned().collect::<Vec<_>>();

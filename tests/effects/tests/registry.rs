@@ -4,14 +4,14 @@
 
 use std::collections::BTreeMap;
 
-use cybermesh_effects::duties::{administrators, amend, numbers, renew, revoke, world_of};
+use cybermesh_effects::accounts::bundle;
+use cybermesh_effects::chain::{BEGIN_MS, genesis};
 use cybermesh_effects::items::governance;
-use cybermesh_effects::people::bundle;
 use cybermesh_effects::rng::Rng;
-use cybermesh_effects::world::{BEGIN_MS, genesis};
-use cybermesh_effects::{Person, Setup, World};
+use cybermesh_effects::system_items::{administrators, amend, chain_of, parameters, renew, revoke};
+use cybermesh_effects::{Account, Setup, TestChain};
 use cybermesh_executor::administrators_at;
-use cybermesh_executor::registry::{Known, known_at};
+use cybermesh_executor::registry::{ActiveKey, active_key_at};
 use cybermesh_executor::rows::{Administrators, KeyRow, Space, keys};
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::{Code, Height, Kid};
@@ -19,15 +19,15 @@ use cybermesh_proto::{Code, Height, Kid};
 const NOW: u64 = BEGIN_MS + 1000;
 
 /// A world that looks back 64 heights only.
-fn world(people: &[&Person]) -> World {
-    let setup = Setup { people: people.iter().map(|&one| one.clone()).collect(), ..Setup::default() };
+fn world(people: &[&Account]) -> TestChain {
+    let setup = Setup { accounts: people.iter().map(|&one| one.clone()).collect(), ..Setup::default() };
     let mut genesis = genesis(&setup);
     (genesis.limits.anchor_lag, genesis.limits.registry_lag) = (8, 32);
-    world_of(genesis)
+    chain_of(genesis)
 }
 
 /// Decides a block of transactions, each by two administrators.
-fn act(world: &mut World, nonce: u64, actions: &[Action]) -> Vec<Code> {
+fn act(world: &mut TestChain, nonce: u64, actions: &[Action]) -> Vec<Code> {
     let until = world.parent.height.get() + 100;
     let id = world.chain.id;
     let sign = |(nonce, action): (u64, &Action)| {
@@ -37,7 +37,7 @@ fn act(world: &mut World, nonce: u64, actions: &[Action]) -> Vec<Code> {
     world.block(NOW + world.parent.height.get(), items)
 }
 
-fn empty_blocks(world: &mut World, count: u64) {
+fn empty_blocks(world: &mut TestChain, count: u64) {
     for _ in 0..count {
         world.block(NOW + world.parent.height.get(), vec![]);
     }
@@ -45,10 +45,10 @@ fn empty_blocks(world: &mut World, count: u64) {
 
 #[test]
 fn a_key_is_amended_only_as_often_as_its_history_can_be_told() {
-    let det = Person::producer("det-1", "acme");
+    let det = Account::producer("det-1", "acme");
     let mut world = world(&[&det]);
     let step =
-        |world: &mut World, nonce| act(world, nonce, &[Action::AmendKey(amend(&det, nonce as u32))])[0];
+        |world: &mut TestChain, nonce| act(world, nonce, &[Action::AmendKey(amend(&det, nonce as u32))])[0];
     let codes: Vec<_> = (1..=4).map(|nonce| step(&mut world, nonce)).collect();
     let (applied, often) = (Code::GovernanceApplied, Code::GovernanceTooOften);
     assert_eq!(codes, [applied, applied, applied, often], "heights 1 to 4");
@@ -78,7 +78,7 @@ fn administrators_change_only_as_often_as_their_history_can_be_told() {
     let (applied, often) = (Code::GovernanceApplied, Code::GovernanceTooOften);
     assert_eq!((&codes[..15], codes[15]), ([applied; 15].as_slice(), often));
     assert_eq!(
-        act(&mut world, 17, &[revoke(Person::producer("x", "y").kid())]),
+        act(&mut world, 17, &[revoke(Account::producer("x", "y").kid())]),
         [Code::GovernanceKeyUnknown]
     );
     empty_blocks(&mut world, 64);
@@ -93,10 +93,10 @@ fn the_registry_at_a_height_reads_the_same_from_every_later_state() {
     for seed in 0..2 {
         let mut rng = Rng::new(seed);
         let people: Vec<_> =
-            (0..6).map(|number| Person::producer(&format!("det-{number}"), "acme")).collect();
+            (0..6).map(|number| Account::producer(&format!("det-{number}"), "acme")).collect();
         let mut world = world(&people.iter().collect::<Vec<_>>());
-        let mut kids: Vec<_> = people.iter().map(Person::kid).collect();
-        let mut told: BTreeMap<u64, (Vec<Option<Known>>, Option<Administrators>)> = BTreeMap::new();
+        let mut kids: Vec<_> = people.iter().map(Account::kid).collect();
+        let mut told: BTreeMap<u64, (Vec<Option<ActiveKey>>, Option<Administrators>)> = BTreeMap::new();
         let mut counts = BTreeMap::new();
         for nonce in 1..250_u64 {
             let kid = kids[1 + rng.below(kids.len() as u64 - 1) as usize];
@@ -109,7 +109,7 @@ fn the_registry_at_a_height_reads_the_same_from_every_later_state() {
                     renew(kid, &new, rng.below(80))
                 }
                 3..16 => Action::AmendKey(key),
-                _ => numbers(&[("deny_score", 9000)]),
+                _ => parameters(&[("deny_score", 9000)]),
             };
             // One key, and the administrators, change as soon as they may again: at the very edge of what is told.
             let restless = Action::AmendKey(control_amend(people[0].kid(), rng.below(10_001) as u32));
@@ -119,7 +119,7 @@ fn the_registry_at_a_height_reads_the_same_from_every_later_state() {
             }
             let height = world.parent.height;
             let ask =
-                |at| kids.iter().map(|kid| known_at(&world.store, kid, at).unwrap()).collect::<Vec<_>>();
+                |at| kids.iter().map(|kid| active_key_at(&world.store, kid, at).unwrap()).collect::<Vec<_>>();
             told.insert(height.get(), (ask(height), administrators_at(&world.store, height).unwrap()));
             let far = 64.min(height.get() - 1);
             for back in (0..=far).filter(|back| nonce.is_multiple_of(8) || *back == far) {
@@ -137,7 +137,7 @@ fn the_registry_at_a_height_reads_the_same_from_every_later_state() {
 }
 
 fn control_amend(kid: Kid, standing_bp: u32) -> cybermesh_proto::message::pb::control::v1::AmendKey {
-    let mut key = amend(&Person::producer("anybody", "acme"), standing_bp);
+    let mut key = amend(&Account::producer("anybody", "acme"), standing_bp);
     key.kid = kid.0.as_bytes().to_vec();
     key
 }

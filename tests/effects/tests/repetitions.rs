@@ -1,9 +1,9 @@
 //! Used numbers: the same event again, and another one.
 #![allow(clippy::unwrap_used, missing_docs)]
 
+use cybermesh_effects::chain::BEGIN_MS;
 use cybermesh_effects::items::{event, signed};
-use cybermesh_effects::world::BEGIN_MS;
-use cybermesh_effects::{Person, Setup, World, codes};
+use cybermesh_effects::{Account, Setup, TestChain, codes};
 use cybermesh_executor::rows::{Space, keys};
 use cybermesh_executor::view::View as _;
 use cybermesh_proto::Code;
@@ -13,12 +13,12 @@ const NOW: u64 = BEGIN_MS + 1000;
 const EVENTS: u16 = 4;
 const DLQ: u16 = 2;
 
-fn detector() -> Person {
-    Person::producer("det", "acme")
+fn detector() -> Account {
+    Account::producer("det", "acme")
 }
 
-fn world() -> World {
-    World::new(&Setup { people: vec![detector()], ..Setup::default() })
+fn world() -> TestChain {
+    TestChain::new(&Setup { accounts: vec![detector()], ..Setup::default() })
 }
 
 /// An event about a subject with this number.
@@ -26,11 +26,11 @@ fn say(seq: u64, about: &str) -> Item {
     signed(&detector(), &event(&detector(), 0, seq, NOW, "mailbox", about))
 }
 
-fn marks(world: &World) -> usize {
+fn marks(world: &TestChain) -> usize {
     let (mut from, below) = keys::below(Space::Marks, None);
     let mut count = 0;
     while let Some((key, _)) = world.store.first(&from, &below).unwrap() {
-        from = keys::behind(&key);
+        from = keys::successor(&key);
         count += 1;
     }
     count

@@ -1,10 +1,10 @@
 //! No content of a block stops a block: what fails costs itself alone, and has a code.
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
+use cybermesh_effects::chain::BEGIN_MS;
 use cybermesh_effects::items::{event, signed};
-use cybermesh_effects::story::Story;
-use cybermesh_effects::world::BEGIN_MS;
-use cybermesh_effects::{Person, Setup, World, codes};
+use cybermesh_effects::scenario::Scenario;
+use cybermesh_effects::{Account, Setup, TestChain, codes};
 use cybermesh_proto::agree::{Evidence, Item, ItemKind, Pair, RunReportStatement, Signed, VoteStatement};
 use cybermesh_proto::audit::{AuditEntry, AuditLeaf};
 use cybermesh_proto::keys::ValidatorSignature;
@@ -15,7 +15,7 @@ use cybermesh_proto::{BlockId, Code, Count, Digest, Epoch, Height, ValidatorInde
 
 const NOW: u64 = BEGIN_MS + 1000;
 
-fn panicking(person: &Person, seq: u64) -> Event {
+fn panicking(person: &Account, seq: u64) -> Event {
     Event { r#type: "Planted.Panic.v1".into(), ..event(person, 0, seq, NOW, "user", "mallory") }
 }
 
@@ -24,7 +24,7 @@ fn with_planted_panics<T>(work: impl FnOnce() -> T) -> T {
     plant(Some(Fault::ReducerPanics));
     let before = std::panic::take_hook();
     std::panic::set_hook(Box::new(|info| {
-        assert!(cybermesh_executor::panic_is_an_items(), "a panic outside of any item: {info}");
+        assert!(cybermesh_executor::is_executing_item(), "a panic outside of any item: {info}");
     }));
     let out = work();
     std::panic::set_hook(before);
@@ -34,8 +34,8 @@ fn with_planted_panics<T>(work: impl FnOnce() -> T) -> T {
 
 #[test]
 fn a_panicking_item_costs_itself_alone_and_its_place_is_used() {
-    let det = Person::producer("det-1", "acme");
-    let world = World::new(&Setup { people: vec![det.clone()], ..Setup::default() });
+    let det = Account::producer("det-1", "acme");
+    let world = TestChain::new(&Setup { accounts: vec![det.clone()], ..Setup::default() });
     let normal = |seq| signed(&det, &event(&det, 0, seq, NOW, "user", "mallory"));
     let (mut hurt, mut well) = (world.clone(), world);
     let applied = with_planted_panics(|| {
@@ -48,9 +48,9 @@ fn a_panicking_item_costs_itself_alone_and_its_place_is_used() {
     let without = Event { severity_id: 1, confidence_bp: 0, ..panicking(&det, 2) };
     let without = Event { r#type: "Anomaly.Found.v1".into(), ..without };
     well.batches(NOW, vec![vec![normal(1), signed(&det, &without), normal(3)]]);
-    let subject = |world: &World| {
-        let name = cybermesh_executor::subject::Subject::read("user", "mallory").unwrap();
-        world.row::<cybermesh_executor::score::Record>(&cybermesh_executor::rows::keys::subject(&name))
+    let subject = |world: &TestChain| {
+        let name = cybermesh_executor::subject::Subject::parse("user", "mallory").unwrap();
+        world.row::<cybermesh_executor::score::ScoreRow>(&cybermesh_executor::rows::keys::subject(&name))
     };
     assert_eq!(subject(&hurt), subject(&well));
     let again =
@@ -60,8 +60,8 @@ fn a_panicking_item_costs_itself_alone_and_its_place_is_used() {
 
 #[test]
 fn a_block_full_of_panics_is_applied() {
-    let det = Person::producer("det-1", "acme");
-    let mut world = World::new(&Setup { people: vec![det.clone()], ..Setup::default() });
+    let det = Account::producer("det-1", "acme");
+    let mut world = TestChain::new(&Setup { accounts: vec![det.clone()], ..Setup::default() });
     let items = (1..=500).map(|seq| signed(&det, &panicking(&det, seq))).collect();
     let codes = with_planted_panics(|| world.block(NOW, items));
     assert_eq!(codes, [Code::ExecutorFault; 500]);
@@ -69,8 +69,8 @@ fn a_block_full_of_panics_is_applied() {
 
 #[test]
 fn numbers_at_their_limits_have_a_code_and_move_nothing_else() {
-    let det = Person::producer("det-1", "acme");
-    let mut world = World::new(&Setup { people: vec![det.clone()], ..Setup::default() });
+    let det = Account::producer("det-1", "acme");
+    let mut world = TestChain::new(&Setup { accounts: vec![det.clone()], ..Setup::default() });
     let most = i64::MAX as u64;
     let with = |stream, seq, at| signed(&det, &event(&det, stream, seq, at, "user", "mallory"));
     let items = vec![with(0, 1, NOW), with(0, most, NOW), with(u32::MAX, 1, 0), with(1, 1, (1 << 53) - 1)];
@@ -84,8 +84,8 @@ fn numbers_at_their_limits_have_a_code_and_move_nothing_else() {
 
 #[test]
 fn times_of_blocks_may_be_anything_that_grows() {
-    let det = Person::producer("det-1", "acme").alone();
-    let mut world = World::new(&Setup { people: vec![det.clone()], ..Setup::default() });
+    let det = Account::producer("det-1", "acme").denies_alone();
+    let mut world = TestChain::new(&Setup { accounts: vec![det.clone()], ..Setup::default() });
     let say = |seq, at| signed(&det, &Event { severity_id: 6, ..event(&det, 0, seq, at, "user", "mallory") });
     let far = ((1_u64 << 63) - 1) / 1000;
     for (seq, now) in [(1, 0), (2, 1), (3, NOW), (4, far)] {
@@ -96,7 +96,7 @@ fn times_of_blocks_may_be_anything_that_grows() {
 
 #[test]
 fn transactions_of_validators_that_mean_nothing_have_a_code() {
-    let mut world = World::new(&Setup::default());
+    let mut world = TestChain::new(&Setup::default());
     let chain = world.chain.id;
     let vote = |author: u16, epoch: u64, byte: u8| Signed {
         statement: VoteStatement {
@@ -139,7 +139,7 @@ fn transactions_of_validators_that_mean_nothing_have_a_code() {
 #[test]
 fn every_item_of_a_hostile_story_ends_with_a_code() {
     for seed in 900..904 {
-        let (mut story, mut world) = Story::new(seed);
+        let (mut story, mut world) = Scenario::new(seed);
         for _ in 0..40 {
             let items: Vec<Item> = story.block(&world, 50);
             let count = items.len();

@@ -5,7 +5,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use cybermesh_executor::genesis::FirstState;
+use cybermesh_executor::genesis::GenesisState;
 use cybermesh_mempool::Rules;
 use cybermesh_proto::TimeUs;
 use cybermesh_proto::agree::{Validator, ValidatorSet};
@@ -39,7 +39,7 @@ pub struct Setup {
     /// Those who hand in items.
     pub people: People,
     /// The state at height 0.
-    pub first: FirstState,
+    pub first: GenesisState,
     /// What the checks of items know from the genesis.
     pub rules: Rules,
     /// How they sign.
@@ -110,6 +110,6 @@ fn make(Shape { n, spares, anchor_lag, keys }: Shape) -> Setup {
         continues: None,
     };
     let genesis = TrustedGenesis::own(genesis, scheme.check()).expect("a sound genesis");
-    let first = FirstState::new(&genesis).expect("the state of a sound genesis");
+    let first = GenesisState::new(&genesis).expect("the state of a sound genesis");
     Setup { rules: Rules::new(&genesis), genesis, members, people, first, scheme }
 }

@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use cybermesh_consensus::{Build, Input, Peer};
-use cybermesh_executor::applied::Decided;
+use cybermesh_executor::applied::DecidedItem;
 use cybermesh_mempool::{CheckedItem, Ended, HeldBatch, Payload, Pool, Turn};
 use cybermesh_proto::agree::{Batch, BatchHeader, BatchRef, Block, Committee, Evidence};
 use cybermesh_proto::limits::BLOCK_BATCHES_MAX;
@@ -68,7 +68,7 @@ pub(crate) enum Desk {
     /// A block is executed, and its result not on disk yet.
     Executed(Arc<Block>),
     /// A block is applied; what its items came to.
-    Applied(Arc<Block>, Vec<Decided>),
+    Applied(Arc<Block>, Vec<DecidedItem>),
     /// The executor lacks these.
     Want(Vec<BatchRef>),
     /// A batch is on disk.
@@ -321,9 +321,9 @@ impl Clerkship {
         }
     }
 
-    fn applied(&mut self, block: &Block, items: &[Decided]) {
+    fn applied(&mut self, block: &Block, items: &[DecidedItem]) {
         let height = block.header.height;
-        let ended = |item: &Decided| {
+        let ended = |item: &DecidedItem| {
             Code::from_number(item.outcome).map(|code| Ended { id: item.id, code, batch: item.batch })
         };
         let ended: Vec<_> = items.iter().filter_map(ended).collect();

@@ -11,7 +11,7 @@ use cybermesh_consensus::{Config, Outbound, Peer, post};
 use cybermesh_engine::{
     Arrival, Certified, Ear, Engine, EngineError, Network, Parts, Submitter, Ticket, To, Verdict,
 };
-use cybermesh_executor::genesis::FirstState;
+use cybermesh_executor::genesis::GenesisState;
 use cybermesh_keys::{Fast, Signer, sign_statement};
 use cybermesh_proto::agree::{HeartbeatStatement, ItemKind, Validator};
 use cybermesh_proto::genesis::TrustedGenesis;
@@ -159,7 +159,7 @@ impl Cluster {
 
     fn make_state(&self, index: usize) {
         let (home, owner) = (self.home(index), self.owner(index));
-        let first = FirstState::new(&self.genesis).unwrap();
+        let first = GenesisState::new(&self.genesis).unwrap();
         let block = self.genesis.genesis().first_header().id();
         let first =
             InitialState { writes: &first.writes, tree: &first.tree, block, quarantines: &[], due: None };

@@ -167,7 +167,7 @@ async fn page(site: &Site, about: About) -> Result<Json, Problem> {
 /// A subject as the journal spells it.
 pub(super) fn spelled(kind: &str, value: &str) -> (String, String) {
     let as_it_is = || (kind.to_owned(), value.to_owned());
-    Subject::read(kind, value)
+    Subject::parse(kind, value)
         .map_or_else(as_it_is, |one| (one.kind.as_str().into(), one.value.as_str().into()))
 }
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use cybermesh_executor::rows::Verb;
+use cybermesh_executor::rows::RuleAction;
 use cybermesh_proto::agree::Decision;
 use cybermesh_proto::message::pb::control::v1::{EventRecord, PolicyRule};
 use cybermesh_proto::receipt::TxLeaf;
@@ -125,12 +125,12 @@ fn view(event: &EventRecord, item: Option<&TxLeaf>, data: &mut Value) -> Option<
 /// A rule with the field names of `/v1/rules`.
 fn rule_view(rule: PolicyRule) -> Value {
     let subject = rule.subject.unwrap_or_default();
-    let verb = u8::try_from(rule.action).ok().and_then(|action| Verb::try_from(action).ok());
+    let verb = u8::try_from(rule.action).ok().and_then(|action| RuleAction::try_from(action).ok());
     let rests_on = rule.rests_on.iter().filter_map(|id| Digest::from_slice(id));
     json!({
         "kind": subject.kind,
         "value": subject.value,
-        "says": verb.map(Verb::word),
+        "says": verb.map(RuleAction::name),
         "scope": rule.scope,
         "automatic": rule.automatic,
         "lifted": rule.lifted,

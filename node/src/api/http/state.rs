@@ -7,7 +7,7 @@ use axum::extract::{Path, Query, State};
 use cybermesh_executor::outbound::Topic;
 use cybermesh_executor::parameters::Parameters;
 use cybermesh_executor::rows::{Conduct, EpochRow, KeyRow, Row, RuleRow, Space, Stream, decode, keys};
-use cybermesh_executor::score::{Record, Standing};
+use cybermesh_executor::score::{ReviewStatus, ScoreRow};
 use cybermesh_proto::agree::Decision;
 use cybermesh_proto::state_proof::StateProof;
 use serde::Deserialize;
@@ -85,9 +85,12 @@ fn describe(row: &RowName, value: &[u8]) -> Option<Value> {
     }
     Some(match row {
         RowName::Subject(_) => {
-            let record: Record = read(value)?;
+            let record: ScoreRow = read(value)?;
             let finding = |one: &cybermesh_executor::score::Contribution| {
-                let backer = record.backers.get(usize::from(one.backer)).map(|backer| backer.kid.to_string());
+                let backer = record
+                    .contributors
+                    .get(usize::from(one.contributor))
+                    .map(|backer| backer.kid.to_string());
                 json!({
                     "event": one.event.to_string(),
                     "weight_bp": one.weight,
@@ -97,7 +100,7 @@ fn describe(row: &RowName, value: &[u8]) -> Option<Value> {
                 })
             };
             json!({
-                "published_bp": record.told.score(),
+                "published_bp": record.published.score(),
                 "findings": record.contributions.iter().map(finding).collect::<Vec<_>>(),
             })
         }
@@ -128,12 +131,12 @@ fn describe(row: &RowName, value: &[u8]) -> Option<Value> {
     })
 }
 
-const fn verdict(standing: Standing) -> &'static str {
+const fn verdict(standing: ReviewStatus) -> &'static str {
     match standing {
-        Standing::None => "none",
-        Standing::Confirmed => "confirmed",
-        Standing::Refuted => "refuted",
-        Standing::FalsePositive => "false_positive",
+        ReviewStatus::None => "none",
+        ReviewStatus::Confirmed => "confirmed",
+        ReviewStatus::Refuted => "refuted",
+        ReviewStatus::FalsePositive => "false_positive",
     }
 }
 
@@ -195,7 +198,7 @@ fn rule_view(rule: &RuleRow) -> Value {
     json!({
         "kind": rule.subject.kind.as_str(),
         "value": rule.subject.value.as_str(),
-        "says": rule.verb.word(),
+        "says": rule.action.name(),
         "scope": rule.scope.as_str(),
         "priority": rule.priority,
         "made_at_ms": rule.made_ms,

@@ -4,7 +4,7 @@
 use std::io::Write as _;
 
 use clap::Parser;
-use cybermesh_effects::story::Story;
+use cybermesh_effects::scenario::Scenario;
 use cybermesh_effects::trace;
 
 #[derive(Parser)]
@@ -22,7 +22,7 @@ struct Arguments {
 
 fn main() -> std::io::Result<()> {
     let arguments = Arguments::parse();
-    let (mut story, mut world) = Story::new(arguments.seed);
+    let (mut story, mut world) = Scenario::new(arguments.seed);
     let mut out = std::io::BufWriter::new(std::io::stdout().lock());
     writeln!(out, "{}", trace::genesis(&world))?;
     let mut told = 0;

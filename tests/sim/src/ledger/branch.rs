@@ -5,7 +5,7 @@ use std::fmt;
 use std::rc::Rc;
 
 use cybermesh_executor::applied::Writes;
-use cybermesh_executor::genesis::FirstState;
+use cybermesh_executor::genesis::GenesisState;
 use cybermesh_executor::memory::MemoryStore;
 use cybermesh_executor::tree::TreeUpdate;
 use cybermesh_executor::view::ViewError;
@@ -37,7 +37,7 @@ pub(super) fn at(branch: &Rc<RefCell<Branch>>, height: Height) -> Result<Rc<RefC
 
 impl Branch {
     /// The branch of a genesis.
-    pub(super) fn new(first: &FirstState) -> Self {
+    pub(super) fn new(first: &GenesisState) -> Self {
         let mut branch = Self { store: MemoryStore::default(), steps: Vec::new() };
         branch
             .grow(first.parent.decision, first.writes.clone(), first.tree.clone())

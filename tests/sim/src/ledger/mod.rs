@@ -11,10 +11,10 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use cybermesh_consensus::{Execution, Quarantine};
-use cybermesh_executor::applied::{Applied, Decided};
-use cybermesh_executor::block::{Parent, ReadyBatch, apply};
+use cybermesh_executor::applied::{Applied, DecidedItem};
+use cybermesh_executor::block::{DecodedBatch, Parent, apply};
 use cybermesh_executor::chain::Chain;
-use cybermesh_executor::genesis::FirstState;
+use cybermesh_executor::genesis::GenesisState;
 use cybermesh_executor::view::ViewError;
 use cybermesh_proto::agree::{Batch, BatchHeader, Block};
 use cybermesh_proto::genesis::TrustedGenesis;
@@ -43,7 +43,7 @@ pub struct Executed {
     /// The state afterwards.
     pub state: Rc<State>,
     /// How each item ended.
-    pub items: Vec<Decided>,
+    pub items: Vec<DecidedItem>,
     /// The batches of the block.
     pub batches: Vec<BatchId>,
     /// Their headers.
@@ -76,7 +76,7 @@ impl State {
 impl Ledger {
     /// The ledger of a chain that begins.
     #[must_use]
-    pub fn new(genesis: &TrustedGenesis, first: &FirstState) -> Self {
+    pub fn new(genesis: &TrustedGenesis, first: &GenesisState) -> Self {
         let branch = Rc::new(RefCell::new(Branch::new(first)));
         let first = Rc::new(State { branch, parent: first.parent, epoch: Epoch::ZERO });
         Self {
@@ -111,7 +111,7 @@ impl Ledger {
         let payload = batches.iter().map(|batch| batch.header.clone()).collect();
         let refused = |refusal| ViewError(format!("an item that nobody may hold: {refusal}"));
         let ready =
-            batches.into_iter().map(ReadyBatch::new).collect::<Result<Vec<_>, _>>().map_err(refused)?;
+            batches.into_iter().map(DecodedBatch::new).collect::<Result<Vec<_>, _>>().map_err(refused)?;
         let branch = branch::at(&before.branch, before.height())?;
         let applied =
             apply(branch.borrow().store(), &self.chain, signatures, &before.parent, &block.header, &ready)?;

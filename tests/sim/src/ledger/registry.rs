@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use cybermesh_executor::administrators_at;
-use cybermesh_executor::registry::{end_of, known_at};
+use cybermesh_executor::registry::{active_key_at, end_of};
 use cybermesh_executor::view::ViewError;
 use cybermesh_mempool::{
     CheckError, Checker, HeldBatch, KnownKey, PastCommittee, Registry, Rules, Unreadable,
@@ -58,7 +58,7 @@ impl Registry for Registered<'_> {
 
     fn key(&self, kid: &Kid, reg: Height) -> Result<Option<Arc<KnownKey>>, Unreadable> {
         let view = self.branch.store().at(self.height).map_err(unreadable)?;
-        let known = known_at(&view, kid, reg).map_err(unreadable)?;
+        let known = active_key_at(&view, kid, reg).map_err(unreadable)?;
         Ok(known.map(|known| {
             Arc::new(KnownKey {
                 since: known.terms.from,

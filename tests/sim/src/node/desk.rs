@@ -11,7 +11,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use cybermesh_consensus::{Build, Input, Peer};
-use cybermesh_executor::applied::Decided;
+use cybermesh_executor::applied::DecidedItem;
 use cybermesh_mempool::{Checker, Ended, HeldBatch, Payload, Pool, PoolSettings, Turn};
 use cybermesh_proto::agree::{Batch, Block, Committee};
 use cybermesh_proto::wire::Verified;
@@ -217,7 +217,7 @@ pub(super) fn now(env: &Env) -> TimeUs {
 }
 
 fn ended(executed: &Executed) -> Vec<Ended> {
-    let ended = |item: &Decided| {
+    let ended = |item: &DecidedItem| {
         Some(Ended { id: item.id, code: Code::from_number(item.outcome)?, batch: item.batch })
     };
     executed.items.iter().filter_map(ended).collect()

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use cybermesh_executor::applied::Decided;
+use cybermesh_executor::applied::DecidedItem;
 use cybermesh_proto::agree::Header;
 use cybermesh_proto::{BatchId, Class, Code, Epoch, Height, ItemId, View};
 
@@ -110,7 +110,7 @@ impl Judge {
 
     /// A node executed a block.
     pub fn executed(&mut self, node: u32, executed: &Executed) {
-        let convicts = |item: &Decided| item.outcome == Code::EvidenceApplied.number();
+        let convicts = |item: &DecidedItem| item.outcome == Code::EvidenceApplied.number();
         if !self.is_faulty(node) && executed.items.iter().any(convicts) {
             self.note("evidence applied".to_owned());
         }

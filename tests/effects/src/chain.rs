@@ -1,9 +1,9 @@
 //! One chain, its state in memory, and the blocks that are decided on it.
 
 use cybermesh_executor::applied::Applied;
-use cybermesh_executor::block::{Parent, ReadyBatch, apply};
+use cybermesh_executor::block::{DecodedBatch, Parent, apply};
 use cybermesh_executor::chain::Chain;
-use cybermesh_executor::genesis::FirstState;
+use cybermesh_executor::genesis::GenesisState;
 use cybermesh_executor::memory::MemoryStore;
 use cybermesh_executor::rows::{Row, read};
 use cybermesh_proto::agree::{Batch, BatchHeader, Header, IndexSet, Item};
@@ -17,8 +17,8 @@ use cybermesh_proto::{
     BatchSeq, Code, Count, DecisionHash, Digest, Epoch, Height, TimeUs, ValidatorIndex, View,
 };
 
+use crate::accounts::{AcceptAll, Account, bundle, validators};
 use crate::items::NETWORK;
-use crate::people::{AcceptAll, Person, bundle, validators};
 
 /// When worlds begin: in the year 2026, in ms.
 pub const BEGIN_MS: u64 = 1_790_000_000_000;
@@ -26,7 +26,7 @@ pub const BEGIN_MS: u64 = 1_790_000_000_000;
 /// How a world is made.
 pub struct Setup {
     /// Who is registered.
-    pub people: Vec<Person>,
+    pub accounts: Vec<Account>,
     /// Who is protected.
     pub protected: Vec<(&'static str, &'static str)>,
     /// Where records go.
@@ -37,13 +37,13 @@ pub struct Setup {
 
 impl Default for Setup {
     fn default() -> Self {
-        Self { people: Vec::new(), protected: Vec::new(), bus: Bus::None, n: 4 }
+        Self { accounts: Vec::new(), protected: Vec::new(), bus: Bus::None, n: 4 }
     }
 }
 
 /// A chain.
 #[derive(Clone)]
-pub struct World {
+pub struct TestChain {
     /// Its genesis.
     pub trusted: TrustedGenesis,
     /// What stays the same.
@@ -56,12 +56,12 @@ pub struct World {
     pub epoch: Epoch,
 }
 
-impl World {
+impl TestChain {
     /// A chain at its beginning.
     #[must_use]
     pub fn new(setup: &Setup) -> Self {
         let trusted = TrustedGenesis::own(genesis(setup), &AcceptAll).unwrap();
-        let first = FirstState::new(&trusted).unwrap();
+        let first = GenesisState::new(&trusted).unwrap();
         let mut store = MemoryStore::default();
         store.apply(Height::ZERO, &first.writes, &first.tree).unwrap();
         let chain = Chain::new(&trusted);
@@ -126,7 +126,7 @@ pub fn codes(applied: &Applied) -> Vec<Code> {
     applied.items.iter().map(|item| Code::from_number(item.outcome).unwrap()).collect()
 }
 
-impl World {
+impl TestChain {
     /// The batch of these items in the next block.
     #[must_use]
     pub fn batch(&self, items: Vec<Item>) -> Batch {
@@ -134,11 +134,11 @@ impl World {
     }
 }
 
-fn ready(world: &World, items: Vec<Item>) -> ReadyBatch {
-    ReadyBatch::new(batch(world, items)).unwrap()
+fn ready(world: &TestChain, items: Vec<Item>) -> DecodedBatch {
+    DecodedBatch::new(batch(world, items)).unwrap()
 }
 
-fn batch(world: &World, items: Vec<Item>) -> Batch {
+fn batch(world: &TestChain, items: Vec<Item>) -> Batch {
     let header = BatchHeader {
         chain: world.chain.id,
         author: ValidatorIndex::default(),
@@ -158,7 +158,7 @@ fn batch(world: &World, items: Vec<Item>) -> Batch {
 pub fn genesis(setup: &Setup) -> Genesis {
     let mut keys: Vec<_> = ["admin-1", "admin-2", "admin-3"].map(bundle).to_vec();
     keys.sort_by_key(|bundle| bundle.kid());
-    let mut registry: Vec<_> = setup.people.iter().map(|person| person.key.clone()).collect();
+    let mut registry: Vec<_> = setup.accounts.iter().map(|person| person.key.clone()).collect();
     registry.sort_by_key(|key| key.bundle.kid());
     let protect = |(kind, value): &(&str, &str)| Protected {
         kind: Text::new(kind).unwrap(),

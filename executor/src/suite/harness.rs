@@ -7,12 +7,12 @@ use thiserror::Error;
 
 use super::SuiteStore;
 use crate::applied::Writes;
-use crate::tree::{TreeUpdate, genesis, grow, prove, root};
+use crate::tree::{TreeUpdate, genesis, next_version, prove, root};
 use crate::view::{View, ViewError};
 
 /// What a store did wrong.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
-pub enum Fault {
+pub enum SuiteError {
     /// It does other than it must.
     #[error("{0}")]
     Wrong(String),
@@ -21,14 +21,14 @@ pub enum Fault {
     Failed(#[from] ViewError),
 }
 
-pub(super) fn demand(holds: bool, what: impl FnOnce() -> String) -> Result<(), Fault> {
-    if holds { Ok(()) } else { Err(Fault::Wrong(what())) }
+pub(super) fn demand(holds: bool, what: impl FnOnce() -> String) -> Result<(), SuiteError> {
+    if holds { Ok(()) } else { Err(SuiteError::Wrong(what())) }
 }
 
 /// Demands that an answer is an error, and gives it.
-pub(super) fn refused<T>(answer: Result<T, ViewError>, what: &str) -> Result<ViewError, Fault> {
+pub(super) fn refused<T>(answer: Result<T, ViewError>, what: &str) -> Result<ViewError, SuiteError> {
     match answer {
-        Ok(_) => Err(Fault::Wrong(format!("accepted: {what}"))),
+        Ok(_) => Err(SuiteError::Wrong(format!("accepted: {what}"))),
         Err(error) => Ok(error),
     }
 }
@@ -44,7 +44,7 @@ pub(super) struct Play<S> {
 
 impl<S: SuiteStore> Play<S> {
     /// A fresh store after a first height with these rows.
-    pub(super) fn begin(rows: &[(&str, &str)]) -> Result<Self, Fault> {
+    pub(super) fn begin(rows: &[(&str, &str)]) -> Result<Self, SuiteError> {
         let mut play = Self { store: S::open()?, heights: Vec::new() };
         let changes: Vec<_> = rows.iter().map(|(key, value)| (*key, Some(*value))).collect();
         play.step(&changes)?;
@@ -60,7 +60,7 @@ impl<S: SuiteStore> Play<S> {
     }
 
     /// The next height, made but not taken in. What changes nothing is left out.
-    pub(super) fn next(&self, changes: &[(&str, Option<&str>)]) -> Result<(Writes, TreeUpdate), Fault> {
+    pub(super) fn next(&self, changes: &[(&str, Option<&str>)]) -> Result<(Writes, TreeUpdate), SuiteError> {
         let rows = self.heights.last().map(|(rows, _)| rows.clone()).unwrap_or_default();
         let mut wanted = BTreeMap::new();
         for (key, value) in changes {
@@ -71,13 +71,13 @@ impl<S: SuiteStore> Play<S> {
         let update = if self.heights.is_empty() {
             genesis(&writes)?
         } else {
-            grow(self.store.tree(), self.newest().next(), &self.root(), &writes)?
+            next_version(self.store.tree(), self.newest().next(), &self.root(), &writes)?
         };
         Ok((writes, update))
     }
 
     /// Plays the next height.
-    pub(super) fn step(&mut self, changes: &[(&str, Option<&str>)]) -> Result<(), Fault> {
+    pub(super) fn step(&mut self, changes: &[(&str, Option<&str>)]) -> Result<(), SuiteError> {
         let (writes, update) = self.next(changes)?;
         self.store.apply(update.height, &writes, &update)?;
         let mut rows = self.heights.last().map(|(rows, _)| rows.clone()).unwrap_or_default();
@@ -92,7 +92,7 @@ impl<S: SuiteStore> Play<S> {
     }
 
     /// Demands that every height from this one on is there as it was: rows, order, root and proofs.
-    pub(super) fn demand_from(&self, lowest: u64) -> Result<(), Fault> {
+    pub(super) fn demand_from(&self, lowest: u64) -> Result<(), SuiteError> {
         let keys: Vec<_> = self.heights.iter().flat_map(|(rows, _)| rows.keys().cloned()).collect();
         for (height, (rows, expected)) in (0..).zip(&self.heights) {
             if height >= lowest {
@@ -109,7 +109,7 @@ impl<S: SuiteStore> Play<S> {
         rows: &Rows,
         expected: &Digest,
         keys: &[Vec<u8>],
-    ) -> Result<(), Fault> {
+    ) -> Result<(), SuiteError> {
         let found = root(self.store.tree(), height)?;
         demand(found == *expected, || format!("root {found} of {height}, not {expected}"))?;
         demand_rows(self.store.view_at(height)?.as_ref(), rows, keys, &format!("the view at {height}"))?;
@@ -119,7 +119,7 @@ impl<S: SuiteStore> Play<S> {
             demand(value.as_ref() == rows.get(key), || {
                 format!("the proof of {key:x?} at {height} has {value:x?}")
             })?;
-            let proven = proof.root().map_err(|refusal| Fault::Wrong(refusal.to_string()))?;
+            let proven = proof.root().map_err(|refusal| SuiteError::Wrong(refusal.to_string()))?;
             demand(proven == *expected, || format!("the proof of {key:x?} at {height} ends in {proven}"))?;
         }
         Ok(())
@@ -127,7 +127,7 @@ impl<S: SuiteStore> Play<S> {
 }
 
 /// Demands these rows: one by one, and all of them in order.
-fn demand_rows(view: &dyn View, rows: &Rows, keys: &[Vec<u8>], name: &str) -> Result<(), Fault> {
+fn demand_rows(view: &dyn View, rows: &Rows, keys: &[Vec<u8>], name: &str) -> Result<(), SuiteError> {
     for key in keys {
         let found = view.get(key)?;
         demand(found.as_ref() == rows.get(key), || format!("{name}: {key:x?} has {found:x?}"))?;

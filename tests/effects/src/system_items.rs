@@ -1,9 +1,9 @@
 //! What administrators and validators say: changes, evidence, reports; and blocks with headers of one's own.
 
 use cybermesh_executor::applied::Applied;
-use cybermesh_executor::block::{Parent, Ready, ReadyBatch, apply};
+use cybermesh_executor::block::{DecodedBatch, DecodedItem, Parent, apply};
 use cybermesh_executor::chain::Chain;
-use cybermesh_executor::genesis::FirstState;
+use cybermesh_executor::genesis::GenesisState;
 use cybermesh_executor::memory::MemoryStore;
 use cybermesh_executor::view::ViewError;
 use cybermesh_proto::agree::VoteStatement;
@@ -18,28 +18,28 @@ use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::wire::{List, encode_canonical};
 use cybermesh_proto::{BlockId, Count, Digest, Epoch, Height, Kid, ValidatorIndex, View};
 
-use crate::people::{AcceptAll, Person};
-use crate::world::World;
+use crate::accounts::{AcceptAll, Account};
+use crate::chain::TestChain;
 
 /// The chain of a genesis, at its beginning.
 #[must_use]
-pub fn world_of(genesis: Genesis) -> World {
+pub fn chain_of(genesis: Genesis) -> TestChain {
     let trusted = TrustedGenesis::own(genesis, &AcceptAll).unwrap();
-    let first = FirstState::new(&trusted).unwrap();
+    let first = GenesisState::new(&trusted).unwrap();
     let mut store = MemoryStore::default();
     store.apply(Height::ZERO, &first.writes, &first.tree).unwrap();
-    World { chain: Chain::new(&trusted), trusted, store, parent: first.parent, epoch: Epoch::ZERO }
+    TestChain { chain: Chain::new(&trusted), trusted, store, parent: first.parent, epoch: Epoch::ZERO }
 }
 
 /// Decides a block under a header of one's own, by a check of signatures of one's own.
 pub fn decide(
-    world: &mut World,
+    world: &mut TestChain,
     header: &Header,
     items: Vec<Item>,
     signatures: &dyn SignatureCheck,
 ) -> Result<Applied, ViewError> {
-    let items = items.into_iter().map(|item| Ready::new(item).unwrap()).collect();
-    let batch = ReadyBatch { author: ValidatorIndex::default(), items };
+    let items = items.into_iter().map(|item| DecodedItem::new(item).unwrap()).collect();
+    let batch = DecodedBatch { author: ValidatorIndex::default(), items };
     let applied = apply(&world.store, &world.chain, signatures, &world.parent, header, &[batch])?;
     world.store.apply(applied.decision.height, &applied.writes, &applied.tree)?;
     world.parent = Parent::of(&applied.decision);
@@ -51,7 +51,7 @@ pub fn decide(
 
 /// Registers somebody.
 #[must_use]
-pub fn register(person: &Person) -> Action {
+pub fn register(person: &Account) -> Action {
     let key = &person.key;
     Action::RegisterKey(control::RegisterKey {
         role: i32::from(u8::from(key.role)),
@@ -67,7 +67,7 @@ pub fn register(person: &Person) -> Action {
 
 /// Amends a key: another standing, everything else as it was.
 #[must_use]
-pub fn amend(person: &Person, standing_bp: u32) -> control::AmendKey {
+pub fn amend(person: &Account, standing_bp: u32) -> control::AmendKey {
     control::AmendKey {
         kid: bytes(person.kid()),
         types: person.key.types.iter().map(|one| one.as_str().to_owned()).collect(),
@@ -110,7 +110,7 @@ pub fn validators(remove: &[&str], add: &[Validator]) -> Action {
 
 /// Changes numbers.
 #[must_use]
-pub fn numbers(values: &[(&str, u64)]) -> Action {
+pub fn parameters(values: &[(&str, u64)]) -> Action {
     let parameters =
         values.iter().map(|&(name, value)| control::Parameter { name: name.into(), value }).collect();
     Action::ChangeParameters(control::ChangeParameters { parameters })
@@ -118,7 +118,7 @@ pub fn numbers(values: &[(&str, u64)]) -> Action {
 
 /// Two votes of one validator in one view.
 #[must_use]
-pub fn two_votes(world: &World, author: u16, epoch: u64, view: u64) -> Item {
+pub fn two_votes(world: &TestChain, author: u16, epoch: u64, view: u64) -> Item {
     let vote = |byte: u8| Signed {
         statement: VoteStatement {
             chain: world.chain.id,
@@ -136,14 +136,14 @@ pub fn two_votes(world: &World, author: u16, epoch: u64, view: u64) -> Item {
 
 /// A report of run ends, `(topic, partition, seq)`.
 #[must_use]
-pub fn report(world: &World, author: u16, report_seq: u64, ends: &[(u16, u32, u64)]) -> Item {
+pub fn report(world: &TestChain, author: u16, report_seq: u64, ends: &[(u16, u32, u64)]) -> Item {
     report_of(world, world.epoch, author, report_seq, ends)
 }
 
 /// A report in an epoch.
 #[must_use]
 pub fn report_of(
-    world: &World,
+    world: &TestChain,
     epoch: Epoch,
     author: u16,
     report_seq: u64,

@@ -13,15 +13,15 @@ use cybermesh_proto::message::pb::event::v1::{Encryption, Event, RuleRequest};
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{ItemId, Kid};
 
-use crate::items::{asking, event, governance, judging, signed, signed_with, with_payload};
-use crate::people::Person;
+use crate::accounts::Account;
+use crate::chain::{BEGIN_MS, Setup, TestChain};
+use crate::items::{event, governance, signed, signed_with, with_payload, with_rule_request, with_verdict};
 use crate::rng::Rng;
-use crate::world::{BEGIN_MS, Setup, World};
 
 /// A tale, told block by block.
-pub struct Story {
+pub struct Scenario {
     rng: Rng,
-    people: Vec<Person>,
+    people: Vec<Account>,
     next: BTreeMap<(Kid, u32), u64>,
     said: Vec<(ItemId, String, String)>,
     replay: Vec<Item>,
@@ -67,28 +67,28 @@ const SUBJECTS: [(&str, &str); 34] = [
     ("ip", "::1"),
 ];
 
-impl Story {
+impl Scenario {
     /// A tale of a seed, and the world it takes place in.
     #[must_use]
-    pub fn new(seed: u64) -> (Self, World) {
+    pub fn new(seed: u64) -> (Self, TestChain) {
         let mut rng = Rng::new(seed);
         let mut people = Vec::new();
         for (number, tenant) in (0..14).zip(["acme", "globex", "initech"].into_iter().cycle()) {
-            let person = Person::producer(&format!("det-{number}"), tenant);
+            let person = Account::producer(&format!("det-{number}"), tenant);
             let standing = *rng.pick(&[0, 2000, 5000, 8000, 10_000]);
             let person = person.standing(standing);
-            let person = if rng.once_in(6) { person.alone() } else { person };
+            let person = if rng.once_in(6) { person.denies_alone() } else { person };
             people.push(if rng.once_in(4) { person.ed25519_only() } else { person });
         }
         let all = ["Anomaly.*", "Rule.*", "Verdict.*"];
-        people.push(Person::new("both", "acme", Role::Producer, &all).alone());
+        people.push(Account::new("both", "acme", Role::Producer, &all).denies_alone());
         for tenant in ["acme", "globex"] {
-            people.push(Person::analyst(&format!("ana-{tenant}"), tenant));
-            people.push(Person::operator(&format!("op-{tenant}"), tenant));
+            people.push(Account::analyst(&format!("ana-{tenant}"), tenant));
+            people.push(Account::operator(&format!("op-{tenant}"), tenant));
         }
-        people.push(Person::operator("chief", "initech").alone());
+        people.push(Account::operator("chief", "initech").denies_alone());
         let protected = vec![("cidr", "192.0.2.0/24"), ("host", "vault.example"), ("user", "root")];
-        let world = World::new(&Setup { people: people.clone(), protected, ..Setup::default() });
+        let world = TestChain::new(&Setup { accounts: people.clone(), protected, ..Setup::default() });
         let story = Self {
             rng,
             people,
@@ -102,7 +102,7 @@ impl Story {
     }
 
     /// The items of the next block.
-    pub fn block(&mut self, world: &World, most: u64) -> Vec<Item> {
+    pub fn block(&mut self, world: &TestChain, most: u64) -> Vec<Item> {
         let step = [10, 1000, 60_000, 700_000, 7_200_000, 200_000_000];
         let places = [0, 0, 0, 1, 1, 1, 2, 3, 3, 4, 5];
         let place: usize = *self.rng.pick(&places);
@@ -111,7 +111,7 @@ impl Story {
         (0..count).map(|_| self.item(world)).collect()
     }
 
-    fn item(&mut self, world: &World) -> Item {
+    fn item(&mut self, world: &TestChain) -> Item {
         if self.rng.once_in(200) {
             return self.govern(world);
         }
@@ -190,7 +190,7 @@ impl Story {
     }
 
     /// Makes verdicts of analysts' events and rules of operators'.
-    fn shape(&mut self, person: &Person, event: Event) -> Event {
+    fn shape(&mut self, person: &Account, event: Event) -> Event {
         let may = |word: &str| person.key.types.iter().any(|pattern| pattern.as_str().starts_with(word));
         let judges = may("Verdict") && (!may("Anomaly") || self.rng.once_in(2));
         if judges && !self.said.is_empty() {
@@ -207,7 +207,7 @@ impl Story {
             (event.entity_kind, event.entity_value) = (kind, value);
         }
         let word = *self.rng.pick(&["Verdict.Confirm.v1", "Verdict.Refute.v1", "Verdict.FalsePositive.v1"]);
-        let mut event = judging(event, word, id);
+        let mut event = with_verdict(event, word, id);
         match self.rng.below(20) {
             0 => event.resource = event.resource.to_uppercase().replace("URN:", "urn:"),
             1 => event.resource = String::new(),
@@ -233,7 +233,7 @@ impl Story {
         if self.rng.once_in(10) {
             request.action = (self.rng.below(5)) as i32;
         }
-        let mut event = asking(event, word, &request);
+        let mut event = with_rule_request(event, word, &request);
         match self.rng.below(25) {
             0 => event.content_type = "text/plain".into(),
             1 => {
@@ -250,7 +250,7 @@ impl Story {
         event
     }
 
-    fn govern(&mut self, world: &World) -> Item {
+    fn govern(&mut self, world: &TestChain) -> Item {
         self.nonce += 1;
         let until = world.parent.height.get() + 10;
         let person = self.rng.pick(&self.people).clone();
@@ -272,7 +272,7 @@ impl Story {
 
     /// A new producer.
     fn join(&mut self) -> Action {
-        let person = Person::producer(&format!("new-{}", self.nonce), "initech");
+        let person = Account::producer(&format!("new-{}", self.nonce), "initech");
         let standing_bp = self.rng.below(10_001) as u32;
         let key = control::RegisterKey {
             role: control::Role::Producer.into(),

@@ -33,12 +33,12 @@ impl SignatureCheck for AcceptAll {
 
 /// Somebody with a key.
 #[derive(Clone, Debug)]
-pub struct Person {
+pub struct Account {
     /// As registered.
     pub key: RegisteredKey,
 }
 
-impl Person {
+impl Account {
     /// A producer with both halves that may sign everything but what binds others.
     #[must_use]
     pub fn producer(name: &str, tenant: &str) -> Self {
@@ -84,7 +84,7 @@ impl Person {
 
     /// Whose word goes alone.
     #[must_use]
-    pub fn alone(mut self) -> Self {
+    pub fn denies_alone(mut self) -> Self {
         self.key.reach = Reach::Alone;
         self
     }

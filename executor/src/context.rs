@@ -58,7 +58,7 @@ std::thread_local! {
 /// Whether a panic on this thread, now, would be that of one item, which ends as `executor_fault`: a hook that ends
 /// the process on panics asks this first.
 #[must_use]
-pub fn panic_is_an_items() -> bool {
+pub fn is_executing_item() -> bool {
     GUARDED.get()
 }
 
@@ -131,7 +131,7 @@ pub fn administrators_at(view: &dyn View, height: Height) -> Result<Option<Admin
     let mut newest = None;
     while let Some((key, value)) = view.first(&from, &below)? {
         newest = Some(crate::rows::decode(&key, &value)?);
-        from = keys::behind(&key);
+        from = keys::successor(&key);
     }
     Ok(newest)
 }
