@@ -89,7 +89,7 @@ fuzz: ## every decoder and verifier against made-up bytes (EVENTS=1000000)
 	@bash scripts/run.sh fuzz env CYBERMESH_FUZZ=$(or $(EVENTS),1000000) \
 	    cargo test -p cybermesh-world --test fuzz $(LOCKED) -- --nocapture
 
-sizes: ## how large receipts are, for 4, 7 and 31 validators and 0, 1 and 10 handovers
+sizes: ## how large receipts are, for 4, 7 and 31 validators and 0, 1 and 10 epoch changes
 	@bash scripts/run.sh sizes cargo run -q -p cybermesh-world --bin sizes $(LOCKED)
 
 differential: ## our trees and signatures against other people's, at full length

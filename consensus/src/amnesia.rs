@@ -15,7 +15,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use cybermesh_proto::agree::{
-    AmnesiaAsk, AmnesiaReport, AmnesiaReportStatement, Entry, OwnStatements, OwnStatementsAsk, Qc, Signed,
+    Entry, OwnStatements, OwnStatementsRequest, Qc, RecoveryReport, RecoveryReportStatement, RecoveryRequest,
+    Signed,
 };
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::planted::reached;
@@ -49,7 +50,7 @@ pub(crate) struct Standing {
 /// A report that waits for its signature.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 struct Draft {
-    statement: AmnesiaReportStatement,
+    statement: RecoveryReportStatement,
     entry: Option<Entry>,
     high_qc: Arc<Qc>,
 }
@@ -166,8 +167,8 @@ impl Core {
 
     fn send_own_question(&mut self) {
         let Some(asker) = self.me else { return };
-        let ask = OwnStatementsAsk { chain: self.committee.chain, epoch: self.epoch(), asker };
-        self.push(Effect::Send(To::All, Outbound::AskOwn(ask)));
+        let ask = OwnStatementsRequest { chain: self.committee.chain, epoch: self.epoch(), asker };
+        self.push(Effect::Send(To::All, Outbound::OwnStatementsRequest(ask)));
         self.tick();
     }
 
@@ -182,7 +183,10 @@ impl Core {
     fn send_report_question(&mut self) {
         let Some(asker) = self.me else { return };
         let (chain, epoch, nonce) = (self.committee.chain, self.epoch(), self.standing.nonce);
-        self.push(Effect::Send(To::All, Outbound::AskReport(AmnesiaAsk { chain, epoch, asker, nonce })));
+        self.push(Effect::Send(
+            To::All,
+            Outbound::RecoveryRequest(RecoveryRequest { chain, epoch, asker, nonce }),
+        ));
         self.tick();
     }
 
@@ -206,7 +210,7 @@ impl Core {
     }
 
     /// Another node starts: what this one holds of its signatures, at once and from memory.
-    pub(crate) fn on_ask_own(&mut self, from: Peer, ask: &OwnStatementsAsk) {
+    pub(crate) fn on_ask_own(&mut self, from: Peer, ask: &OwnStatementsRequest) {
         let place = (self.epoch(), self.view(), self.ledger.certified());
         if ask.chain != self.committee.chain
             || self.is_past(ask.epoch, from)
@@ -217,9 +221,9 @@ impl Core {
         let (proposal, vote, timeout) = self.tally.newest_of(ask.asker);
         let record = self.safety.record();
         let (high_qc, high_tc) = ((*record.high_qc).clone(), record.high_tc.as_deref().cloned());
-        let own = OwnStatements { proposal, vote, timeout, high_qc, high_tc, handover: None };
+        let own = OwnStatements { proposal, vote, timeout, high_qc, high_tc };
         if record.epoch == self.epoch() {
-            self.push(Effect::Send(To::Peer(from), Outbound::Own(Box::new(own))));
+            self.push(Effect::Send(To::Peer(from), Outbound::OwnStatements(Box::new(own))));
         }
     }
 
@@ -241,7 +245,7 @@ impl Core {
     }
 
     /// A node that forgot asks how far the views have come. Who forgot something itself gives no report.
-    pub(crate) fn on_ask_report(&mut self, from: Peer, by: ValidatorIndex, ask: &AmnesiaAsk) {
+    pub(crate) fn on_ask_report(&mut self, from: Peer, by: ValidatorIndex, ask: &RecoveryRequest) {
         if ask.chain != self.committee.chain || self.is_past(ask.epoch, from) {
             return;
         }
@@ -258,7 +262,7 @@ impl Core {
         self.tick();
         let record = self.safety.record();
         let high_qc = record.high_qc.clone();
-        let statement = AmnesiaReportStatement {
+        let statement = RecoveryReportStatement {
             chain: ask.chain,
             epoch: ask.epoch,
             asker: ask.asker,
@@ -281,7 +285,7 @@ impl Core {
     }
 
     /// A report is signed: it leaves with the certificates that back it.
-    pub(crate) fn report_signed(&mut self, report: Signed<AmnesiaReportStatement>) {
+    pub(crate) fn report_signed(&mut self, report: Signed<RecoveryReportStatement>) {
         let asker = report.statement.asker;
         let asked = |(_, draft): &(Peer, Draft)| draft.statement == report.statement;
         if !self.standing.reports.get(&asker).is_some_and(asked) {
@@ -292,12 +296,12 @@ impl Core {
             return;
         }
         let high_qc = (*draft.high_qc).clone();
-        let report = AmnesiaReport { report, entry: draft.entry, high_qc, handover: None };
-        self.push(Effect::Send(To::Peer(peer), Outbound::Report(Box::new(report))));
+        let report = RecoveryReport { report, entry: draft.entry, high_qc };
+        self.push(Effect::Send(To::Peer(peer), Outbound::RecoveryReport(Box::new(report))));
     }
 
     /// A report to this node.
-    pub(crate) fn on_report(&mut self, from: Peer, report: AmnesiaReport) {
+    pub(crate) fn on_report(&mut self, from: Peer, report: RecoveryReport) {
         let (said, author) = (report.report.statement, report.report.author);
         if self.is_past(said.epoch, from) {
             return;

@@ -375,8 +375,8 @@ impl Core {
         let Some(certified) = self.attest.in_reach().filter(|_| self.attest.storing.is_none()) else {
             return;
         };
-        let handover = self.handover_of(&certified).map(Box::new);
-        self.push(Effect::StoreCertificate(Box::new((*certified).clone()), handover));
+        let epoch_change = self.epoch_change_of(&certified).map(Box::new);
+        self.push(Effect::StoreCertificate(Box::new((*certified).clone()), epoch_change));
         self.attest.storing = Some(certified);
     }
 

@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use cybermesh_proto::agree::{Block, Branch, Newer, Position};
+use cybermesh_proto::agree::{Block, Branch, CatchUpResponse, Position};
 use cybermesh_proto::planted::{Fault, planted, reached};
 use cybermesh_proto::wire::Verified;
 use cybermesh_proto::{BlockId, Epoch, Height, ValidatorIndex, View};
@@ -34,8 +34,8 @@ const LACKS_TICKS: u32 = 64;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(crate) enum Topic {
     Statement,
-    Handover,
-    Newer,
+    EpochChange,
+    CatchUpResponse,
     Own,
 }
 
@@ -124,7 +124,7 @@ impl Core {
             return;
         }
         let position = self.position();
-        self.push(Effect::Send(To::Peer(peer), Outbound::AskNewer(position)));
+        self.push(Effect::Send(To::Peer(peer), Outbound::CatchUpRequest(position)));
         self.tick();
     }
 
@@ -133,7 +133,7 @@ impl Core {
         self.catch_up.turn = self.catch_up.turn.wrapping_add(1);
         if let Some(member) = self.another(self.catch_up.turn) {
             let position = self.position();
-            self.push(Effect::Send(To::Validator(member), Outbound::AskNewer(position)));
+            self.push(Effect::Send(To::Validator(member), Outbound::CatchUpRequest(position)));
         }
     }
 
@@ -192,7 +192,7 @@ impl Core {
                 To::Validator(member)
             }
         };
-        self.push(Effect::Send(to, Outbound::AskBlocks(branch)));
+        self.push(Effect::Send(to, Outbound::BlocksRequest(branch)));
     }
 
     /// Another member each time, starting behind this node's own place.
@@ -291,26 +291,26 @@ impl Core {
     }
 
     /// R16: what moved this node past a position.
-    pub(crate) fn on_ask_newer(&mut self, from: Peer, asked: Position) {
+    pub(crate) fn on_catch_up_request(&mut self, from: Peer, asked: Position) {
         if asked.chain != self.committee.chain {
             return;
         }
         if asked.epoch < self.epoch() {
             return self.answer_epoch(from, asked.epoch);
         }
-        if !self.may_answer(from, Topic::Newer, (asked.epoch, asked.view, asked.height)) {
+        if !self.may_answer(from, Topic::CatchUpResponse, (asked.epoch, asked.view, asked.height)) {
             return;
         }
         let newer = if asked.epoch == self.epoch() {
             self.newer_than(asked.view, asked.height)
         } else {
             self.ask(from);
-            Newer::default()
+            CatchUpResponse::default()
         };
-        self.push(Effect::Send(To::Peer(from), Outbound::Newer(Box::new(newer))));
+        self.push(Effect::Send(To::Peer(from), Outbound::CatchUpResponse(Box::new(newer))));
     }
 
-    fn newer_than(&self, view: View, height: Height) -> Newer {
+    fn newer_than(&self, view: View, height: Height) -> CatchUpResponse {
         let record = self.safety.record();
         let ours = record.epoch == self.epoch();
         let qc = (ours && record.high_qc.view >= view && record.high_qc.view > View::ZERO)
@@ -318,7 +318,7 @@ impl Core {
         let tc = record.high_tc.as_deref().filter(|tc| ours && tc.view >= view).cloned();
         let newest = self.attest.newest().filter(|(decision, _)| decision.epoch == self.epoch());
         let decision = newest.filter(|(decision, _)| decision.height > height).cloned();
-        Newer { qc, tc, decision, handover: None }
+        CatchUpResponse { qc, tc, decision, epoch_change: None }
     }
 
     /// R16: the answer to a statement of a view that is over.
@@ -339,17 +339,17 @@ impl Core {
         // R16
         reached(16);
         let newer = self.newer_than(view, height);
-        if newer != Newer::default() {
-            self.push(Effect::Send(To::Peer(to), Outbound::Newer(Box::new(newer))));
+        if newer != CatchUpResponse::default() {
+            self.push(Effect::Send(To::Peer(to), Outbound::CatchUpResponse(Box::new(newer))));
         }
     }
 
     /// R16: the answer to a statement of an epoch that is over.
     pub(crate) fn answer_epoch(&mut self, to: Peer, epoch: Epoch) {
         if !planted(Fault::LaggardsUnanswered)
-            && self.may_answer(to, Topic::Handover, (epoch, View::ZERO, Height::ZERO))
+            && self.may_answer(to, Topic::EpochChange, (epoch, View::ZERO, Height::ZERO))
         {
-            self.push(Effect::ServeHandover(to, epoch));
+            self.push(Effect::ServeEpochChange(to, epoch));
         }
     }
 
@@ -371,18 +371,19 @@ impl Core {
     }
 
     /// What is newer at a peer; verified with the keys of this epoch.
-    pub(crate) fn on_newer(&mut self, from: Peer, newer: Newer) {
+    pub(crate) fn on_catch_up_response(&mut self, from: Peer, newer: CatchUpResponse) {
         let asked = self.catch_up.open.remove(&from);
         let (before, known) = (self.position(), self.attest.known());
-        let Newer { qc, tc, decision, handover } = newer;
-        let nothing = qc.is_none() && tc.is_none() && decision.is_none() && handover.is_none();
+        let CatchUpResponse { qc, tc, decision, epoch_change } = newer;
+        let nothing = qc.is_none() && tc.is_none() && decision.is_none() && epoch_change.is_none();
         if let Some(qc) = qc {
             self.adopt_qc(&qc, Some(from));
         }
         if let Some(tc) = tc {
             self.adopt_tc(&tc, Some(from));
         }
-        let certified = decision.or(handover.map(|handover| (handover.decision, handover.certificate)));
+        let certified =
+            decision.or(epoch_change.map(|epoch_change| (epoch_change.decision, epoch_change.certificate)));
         if let Some((decision, certificate)) =
             certified.filter(|(decision, _)| decision.epoch == before.epoch)
             && before.epoch == self.epoch()

@@ -125,17 +125,17 @@ impl Core {
         match message {
             Message::Proposal(proposal) => self.on_proposal(from, proposal.into_inner()),
             Message::Vote(vote) => self.on_vote(from, vote.into_inner()),
-            Message::Timeout(view_change) => self.on_view_change(from, view_change.into_inner()),
+            Message::ViewChange(view_change) => self.on_view_change(from, view_change.into_inner()),
             Message::Attestation(attestation) => self.on_attestation(from, attestation.into_inner()),
             Message::Heartbeat(heartbeat) => self.on_heartbeat(from, heartbeat.get()),
             Message::Evidence(evidence) => self.on_evidence(evidence.into_inner()),
-            Message::AskNewer(position) => self.on_ask_newer(from, position),
-            Message::Newer(newer) => self.on_newer(from, newer.into_inner()),
+            Message::CatchUpRequest(position) => self.on_catch_up_request(from, position),
+            Message::CatchUpResponse(newer) => self.on_catch_up_response(from, newer.into_inner()),
             Message::Blocks(blocks) => self.on_blocks(from, blocks),
-            Message::AskOwn(ask) => self.on_ask_own(from, &ask),
-            Message::Own(by, own) => self.on_own(from, by, own.into_inner()),
-            Message::AskReport(by, ask) => self.on_ask_report(from, by, &ask),
-            Message::Report(report) => self.on_report(from, report.into_inner()),
+            Message::OwnStatementsRequest(ask) => self.on_ask_own(from, &ask),
+            Message::OwnStatements(by, own) => self.on_own(from, by, own.into_inner()),
+            Message::RecoveryRequest(by, ask) => self.on_ask_report(from, by, &ask),
+            Message::RecoveryReport(report) => self.on_report(from, report.into_inner()),
         }
     }
 

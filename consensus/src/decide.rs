@@ -85,7 +85,7 @@ impl Core {
         let Some(block) = block.filter(|_| fits) else {
             return self.halt(Halt::Invariant { rule: 7, what: "a result of another block than the next" });
         };
-        // A handover is valid only if its decision announces the next epoch. The node could not decode any other one again.
+        // An epoch change is valid only if its decision announces the next epoch. The node could not decode any other one again.
         if decision.ends_epoch() != next.is_some() {
             return self.halt(Halt::Invariant { rule: 10, what: "a result that ends its epoch only half" });
         }

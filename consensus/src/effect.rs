@@ -5,10 +5,10 @@ use std::sync::Arc;
 use core::time::Duration;
 
 use cybermesh_proto::agree::{
-    AmnesiaAsk, AmnesiaReport, AmnesiaReportStatement, Attestation, AttestationStatement, Block, Branch,
-    Committee, Decision, DecisionCertificate, Evidence, Handover, Heartbeat, HeartbeatStatement, Newer,
-    OwnStatements, OwnStatementsAsk, Position, Proposal, ProposalStatement, TimeoutStatement, ViewChange,
-    Vote, VoteStatement,
+    Attestation, AttestationStatement, Block, Branch, CatchUpResponse, Committee, Decision,
+    DecisionCertificate, EpochChange, Evidence, Heartbeat, HeartbeatStatement, OwnStatements,
+    OwnStatementsRequest, Position, Proposal, ProposalStatement, RecoveryReport, RecoveryReportStatement,
+    RecoveryRequest, TimeoutStatement, ViewChange, Vote, VoteStatement,
 };
 use cybermesh_proto::{BatchId, BlockId, DecisionHash, Epoch, Height, ValidatorIndex, View};
 
@@ -29,7 +29,7 @@ pub enum ToSign {
     /// A heartbeat.
     Heartbeat(HeartbeatStatement),
     /// A report to a node that forgot.
-    Report(AmnesiaReportStatement),
+    Report(RecoveryReportStatement),
 }
 
 /// Who a message goes to.
@@ -51,7 +51,7 @@ pub enum Outbound {
     /// This node's vote.
     Vote(Vote),
     /// This node's timeout.
-    Timeout(Box<ViewChange>),
+    ViewChange(Box<ViewChange>),
     /// A timeout of this view arrived and is counted: its author need not send it again.
     Acknowledged(Epoch, View),
     /// This node's attestation.
@@ -61,19 +61,19 @@ pub enum Outbound {
     /// Evidence found here.
     Evidence(Box<Evidence>),
     /// What moved you past this position?
-    AskNewer(Position),
+    CatchUpRequest(Position),
     /// An answer to that, or to a statement that shows its sender behind.
-    Newer(Box<Newer>),
+    CatchUpResponse(Box<CatchUpResponse>),
     /// The blocks up to one that this node lacks.
-    AskBlocks(Branch),
+    BlocksRequest(Branch),
     /// Which are the newest statements of mine that you hold?
-    AskOwn(OwnStatementsAsk),
+    OwnStatementsRequest(OwnStatementsRequest),
     /// The newest statements held of the one who asked.
-    Own(Box<OwnStatements>),
+    OwnStatements(Box<OwnStatements>),
     /// How far have the views come?
-    AskReport(AmnesiaAsk),
+    RecoveryRequest(RecoveryRequest),
     /// A report to a node that forgot.
-    Report(Box<AmnesiaReport>),
+    RecoveryReport(Box<RecoveryReport>),
 }
 
 /// An order for payload.
@@ -178,15 +178,15 @@ pub enum Effect {
     /// Write the result of this height in one synced batch, with the attestation; the answer is
     /// [`crate::Input::Committed`].
     Commit(Height, Option<Box<Attestation>>),
-    /// Write and sync a decision certificate, and the handover that it makes when it ends the epoch (never pruned); the
+    /// Write and sync a decision certificate, and the epoch change that it makes when it ends the epoch (never pruned); the
     /// answer is [`crate::Input::CertificateStored`].
-    StoreCertificate(Box<(Decision, DecisionCertificate)>, Option<Box<Handover>>),
+    StoreCertificate(Box<(Decision, DecisionCertificate)>, Option<Box<EpochChange>>),
     /// A height, and so every one below, is certified, on disk and may be published.
     Certified(Height),
     /// This node is in a new epoch: verify with this committee from here on.
     Entered(Box<Committee>),
-    /// The handover out of an older epoch, from the store, to a peer.
-    ServeHandover(Peer, Epoch),
+    /// The epoch change out of an older epoch, from the store, to a peer.
+    ServeEpochChange(Peer, Epoch),
     /// Everything that was lost is held again: the shell may forget that a store was lost ([`crate::Start::lost_store`]),
     /// and must not before.
     Whole,

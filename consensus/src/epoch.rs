@@ -10,7 +10,7 @@
 
 use std::sync::Arc;
 
-use cybermesh_proto::agree::{Decision, Handover, ValidatorSet};
+use cybermesh_proto::agree::{Decision, EpochChange, ValidatorSet};
 use cybermesh_proto::planted::{Fault, planted, reached};
 use cybermesh_proto::wire::Fixed;
 use cybermesh_proto::{Epoch, Height, ValidatorIndex, View};
@@ -52,11 +52,11 @@ impl Core {
         }
     }
 
-    /// The handover that a certificate makes, if it is of the epoch's last decision.
-    pub(crate) fn handover_of(&self, certified: &Certified) -> Option<Handover> {
+    /// The epoch change that a certificate makes, if it is of the epoch's last decision.
+    pub(crate) fn epoch_change_of(&self, certified: &Certified) -> Option<EpochChange> {
         let ended = self.ended.as_ref().filter(|ended| ended.height == certified.0.height)?;
         let (decision, certificate) = (certified.0.clone(), certified.1.clone());
-        Some(Handover { decision, certificate, next: ended.next.clone() })
+        Some(EpochChange { decision, certificate, next: ended.next.clone() })
     }
 
     /// R10: enters the next epoch, if the certificate of this one's last decision is on disk.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use cybermesh_proto::BlockId;
 use cybermesh_proto::agree::Block;
-use cybermesh_proto::limits::BLOCKS_ASKED_MAX;
+use cybermesh_proto::limits::RESPONSE_BLOCKS_MAX;
 
 use crate::core::Core;
 use crate::effect::Effect;
@@ -37,7 +37,7 @@ impl Core {
         let Some(parent) = self.tree.place(header.parent) else { return false };
         let fits = extends(header, &block.qc) && header.height == parent.height.next();
         // What was asked for fits beside the limit.
-        let taken = fits && header.epoch == self.epoch() && self.has_room(BLOCKS_ASKED_MAX);
+        let taken = fits && header.epoch == self.epoch() && self.has_room(RESPONSE_BLOCKS_MAX);
         if taken {
             self.insert(id, block, from);
         }

@@ -4,9 +4,9 @@
 //! comes from this node's own shell (signatures, syncs, results) is trusted.
 
 use cybermesh_proto::agree::{
-    AmnesiaAsk, AmnesiaReport, Attestation, BatchRef, Block, Decision, Evidence, Heartbeat, Newer,
-    OwnStatements, OwnStatementsAsk, Position, Proposal, ProposalStatement, Signed, TimeoutStatement,
-    ValidatorSet, ViewChange, Vote,
+    Attestation, BatchRef, Block, CatchUpResponse, Decision, Evidence, Heartbeat, OwnStatements,
+    OwnStatementsRequest, Position, Proposal, ProposalStatement, RecoveryReport, RecoveryRequest, Signed,
+    TimeoutStatement, ValidatorSet, ViewChange, Vote,
 };
 use cybermesh_proto::wire::Verified;
 use cybermesh_proto::{BlockId, Epoch, Height, TimeUs, ValidatorIndex, View};
@@ -26,7 +26,7 @@ pub enum Message {
     /// A vote.
     Vote(Verified<Vote>),
     /// A timeout with the certificates beside it.
-    Timeout(Box<Verified<ViewChange>>),
+    ViewChange(Box<Verified<ViewChange>>),
     /// An attestation.
     Attestation(Verified<Attestation>),
     /// A sign of life.
@@ -34,19 +34,19 @@ pub enum Message {
     /// Evidence that somebody found.
     Evidence(Box<Verified<Evidence>>),
     /// What moved you past this position?
-    AskNewer(Position),
+    CatchUpRequest(Position),
     /// The certificates that moved a peer past a position.
-    Newer(Box<Verified<Newer>>),
+    CatchUpResponse(Box<Verified<CatchUpResponse>>),
     /// Blocks of one chain, lowest first, with the certificates of their parents.
     Blocks(Vec<Verified<Block>>),
     /// Which are the newest statements of mine that you hold?
-    AskOwn(OwnStatementsAsk),
+    OwnStatementsRequest(OwnStatementsRequest),
     /// The newest statements of this node that a validator holds; the shell knows which one by its peer's key.
-    Own(ValidatorIndex, Box<Verified<OwnStatements>>),
+    OwnStatements(ValidatorIndex, Box<Verified<OwnStatements>>),
     /// How far have the views come? From a validator that forgot; the shell knows which one by its peer's key.
-    AskReport(ValidatorIndex, AmnesiaAsk),
+    RecoveryRequest(ValidatorIndex, RecoveryRequest),
     /// A signed report to this node, which forgot.
-    Report(Box<Verified<AmnesiaReport>>),
+    RecoveryReport(Box<Verified<RecoveryReport>>),
 }
 
 /// The timers of a core. Setting one again replaces it; one that no longer fits the state does nothing.
@@ -86,7 +86,7 @@ pub enum SignedStatement {
     /// A heartbeat.
     Heartbeat(Heartbeat),
     /// A report to a node that forgot.
-    Report(Signed<cybermesh_proto::agree::AmnesiaReportStatement>),
+    Report(Signed<cybermesh_proto::agree::RecoveryReportStatement>),
 }
 
 /// The result of one decided block.

@@ -8,8 +8,9 @@
 use std::sync::Arc;
 
 use cybermesh_proto::agree::{
-    AmnesiaAsk, AmnesiaReport, Answer, Ask, Attestation, Batch, Block, Branch, Committee, Evidence,
-    Heartbeat, Newer, OwnStatements, OwnStatementsAsk, Proposal, ViewChange, Vote,
+    Attestation, Batch, Block, BlocksResponse, Branch, CatchUpResponse, Committee, Evidence, Heartbeat,
+    OwnStatements, OwnStatementsRequest, Proposal, RecoveryReport, RecoveryRequest, SyncRequest, ViewChange,
+    Vote,
 };
 use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::peer::Kind;
@@ -34,17 +35,17 @@ pub enum Opened {
     /// A message for the core.
     Message(Message),
     /// Blocks up to one of them are asked for.
-    AskBlocks(Branch),
+    BlocksRequest(Branch),
     /// A batch is asked for.
-    AskBatch(BatchId),
+    BatchRequest(BatchId),
     /// A batch under its author's signature; its items are not checked yet.
     Batch(Arc<Verified<Batch>>),
     /// A timeout has arrived.
     Acknowledged(Epoch, View),
     /// Own statements; whose answer they are, the connection says.
-    Own(Box<Verified<OwnStatements>>),
+    OwnStatements(Box<Verified<OwnStatements>>),
     /// A question for a report; who asks, the connection says.
-    AskReport(AmnesiaAsk),
+    RecoveryRequest(RecoveryRequest),
     /// Of a later epoch: nobody here can verify it yet.
     Ahead,
     /// Of an epoch whose keys are not kept any more, or were never known: no fault of who delivered it.
@@ -59,20 +60,20 @@ pub fn seal(outbound: &Outbound) -> (Kind, Vec<u8>) {
     match outbound {
         Outbound::Proposal(one) => (Kind::Proposal, encode_canonical(&**one)),
         Outbound::Vote(one) => (Kind::Vote, encode_canonical(one)),
-        Outbound::Timeout(one) => (Kind::ViewChange, encode_canonical(&**one)),
+        Outbound::ViewChange(one) => (Kind::ViewChange, encode_canonical(&**one)),
         Outbound::Attestation(one) => (Kind::Attestation, encode_canonical(one)),
         Outbound::Acknowledged(epoch, view) => {
             (Kind::Acknowledgement, [epoch.get().to_be_bytes(), view.get().to_be_bytes()].concat())
         }
         Outbound::Heartbeat(one) => (Kind::Heartbeat, encode_canonical(one)),
         Outbound::Evidence(one) => (Kind::Evidence, encode_canonical(&**one)),
-        Outbound::AskNewer(one) => (Kind::Ask, encode_canonical(&Ask::Newer(*one))),
-        Outbound::Newer(one) => (Kind::NewView, encode_canonical(&**one)),
-        Outbound::AskBlocks(one) => (Kind::Ask, encode_canonical(&Ask::Blocks(*one))),
-        Outbound::AskOwn(one) => (Kind::AskOwn, encode_canonical(one)),
-        Outbound::Own(one) => (Kind::Own, encode_canonical(&**one)),
-        Outbound::AskReport(one) => (Kind::AskReport, encode_canonical(one)),
-        Outbound::Report(one) => (Kind::Report, encode_canonical(&**one)),
+        Outbound::CatchUpRequest(one) => (Kind::SyncRequest, encode_canonical(&SyncRequest::CatchUp(*one))),
+        Outbound::CatchUpResponse(one) => (Kind::CatchUpResponse, encode_canonical(&**one)),
+        Outbound::BlocksRequest(one) => (Kind::SyncRequest, encode_canonical(&SyncRequest::Blocks(*one))),
+        Outbound::OwnStatementsRequest(one) => (Kind::OwnStatementsRequest, encode_canonical(one)),
+        Outbound::OwnStatements(one) => (Kind::OwnStatements, encode_canonical(&**one)),
+        Outbound::RecoveryRequest(one) => (Kind::RecoveryRequest, encode_canonical(one)),
+        Outbound::RecoveryReport(one) => (Kind::RecoveryReport, encode_canonical(&**one)),
     }
 }
 
@@ -86,7 +87,7 @@ pub fn open(kind: Kind, bytes: &[u8], committees: &dyn Committees, check: &dyn S
         Kind::Vote => opening.verified(|one: &Vote| one.statement.epoch, |one| message(Message::Vote(one))),
         Kind::ViewChange => opening.verified(
             |one: &ViewChange| one.timeout.statement.epoch,
-            |one| message(Message::Timeout(Box::new(one))),
+            |one| message(Message::ViewChange(Box::new(one))),
         ),
         Kind::Attestation => opening
             .verified(|one: &Attestation| one.statement.epoch, |one| message(Message::Attestation(one))),
@@ -95,19 +96,22 @@ pub fn open(kind: Kind, bytes: &[u8], committees: &dyn Committees, check: &dyn S
         }
         Kind::Evidence => opening
             .verified(|one: &Evidence| one.offender().1, |one| message(Message::Evidence(Box::new(one)))),
-        Kind::NewView => opening.verified(epoch_of_newer, |one| message(Message::Newer(Box::new(one)))),
-        Kind::Own => {
-            opening.verified(|one: &OwnStatements| one.high_qc.epoch, |one| Opened::Own(Box::new(one)))
+        Kind::CatchUpResponse => {
+            opening.verified(epoch_of_response, |one| message(Message::CatchUpResponse(Box::new(one))))
         }
-        Kind::Report => opening.verified(
-            |one: &AmnesiaReport| one.report.statement.epoch,
-            |one| message(Message::Report(Box::new(one))),
+        Kind::OwnStatements => opening
+            .verified(|one: &OwnStatements| one.high_qc.epoch, |one| Opened::OwnStatements(Box::new(one))),
+        Kind::RecoveryReport => opening.verified(
+            |one: &RecoveryReport| one.report.statement.epoch,
+            |one| message(Message::RecoveryReport(Box::new(one))),
         ),
         Kind::Batch => opening.verified(|one: &Batch| one.header.epoch, |one| Opened::Batch(Arc::new(one))),
-        Kind::Blocks => opening.blocks(),
-        Kind::Ask => opening.ask(),
-        Kind::AskOwn => opening.plain(|ask: &OwnStatementsAsk| message(Message::AskOwn(ask.clone()))),
-        Kind::AskReport => opening.plain(|ask: &AmnesiaAsk| Opened::AskReport(ask.clone())),
+        Kind::BlocksResponse => opening.blocks(),
+        Kind::SyncRequest => opening.ask(),
+        Kind::OwnStatementsRequest => {
+            opening.plain(|ask: &OwnStatementsRequest| message(Message::OwnStatementsRequest(ask.clone())))
+        }
+        Kind::RecoveryRequest => opening.plain(|ask: &RecoveryRequest| Opened::RecoveryRequest(ask.clone())),
         Kind::Acknowledgement => acknowledgement(bytes),
     };
     opened.unwrap_or_else(Opened::Refused)
@@ -145,10 +149,8 @@ impl Opening<'_> {
     }
 
     fn blocks(&self) -> Result<Opened, Refusal> {
-        let decoded = self.decoded::<Answer>()?;
-        let Answer::Blocks(blocks) = decoded.untrusted() else {
-            return Err(Refusal::new(Code::WireMalformed, "an answer that is no blocks"));
-        };
+        let decoded = self.decoded::<BlocksResponse>()?;
+        let BlocksResponse(blocks) = decoded.untrusted();
         let Some(first) = blocks.first() else {
             return Ok(Opened::Message(Message::Blocks(Vec::new())));
         };
@@ -161,11 +163,10 @@ impl Opening<'_> {
     }
 
     fn ask(&self) -> Result<Opened, Refusal> {
-        self.decoded::<Ask>().and_then(|decoded| match decoded.untrusted() {
-            Ask::Newer(position) => Ok(Opened::Message(Message::AskNewer(*position))),
-            Ask::Blocks(branch) => Ok(Opened::AskBlocks(*branch)),
-            Ask::Batch(id) => Ok(Opened::AskBatch(*id)),
-            Ask::Handover(_) => Err(Refusal::new(Code::AskRange, "handovers go with what is newer")),
+        Ok(match self.decoded::<SyncRequest>()?.untrusted() {
+            SyncRequest::CatchUp(position) => Opened::Message(Message::CatchUpRequest(*position)),
+            SyncRequest::Blocks(branch) => Opened::BlocksRequest(*branch),
+            SyncRequest::Batch(id) => Opened::BatchRequest(*id),
         })
     }
 
@@ -175,12 +176,12 @@ impl Opening<'_> {
 }
 
 /// All its parts are of one epoch; nothing at all is of any.
-fn epoch_of_newer(newer: &Newer) -> Epoch {
+fn epoch_of_response(newer: &CatchUpResponse) -> Epoch {
     let qc = newer.qc.as_ref().map(|qc| qc.epoch);
     let tc = newer.tc.as_ref().map(|tc| tc.epoch);
     let decision = newer.decision.as_ref().map(|(decision, _)| decision.epoch);
-    let handover = newer.handover.as_ref().map(|handover| handover.decision.epoch);
-    qc.or(tc).or(decision).or(handover).unwrap_or_default()
+    let epoch_change = newer.epoch_change.as_ref().map(|epoch_change| epoch_change.decision.epoch);
+    qc.or(tc).or(decision).or(epoch_change).unwrap_or_default()
 }
 
 fn acknowledgement(bytes: &[u8]) -> Result<Opened, Refusal> {

@@ -173,7 +173,7 @@ impl Core {
             return;
         }
         let message = ViewChange { timeout: timeout.clone(), high_qc, entry };
-        self.push(Effect::Send(to, Outbound::Timeout(Box::new(message))));
+        self.push(Effect::Send(to, Outbound::ViewChange(Box::new(message))));
     }
 
     /// Whether a view is so far above that its statements are not kept.

@@ -167,7 +167,7 @@ fn said(solo: &Solo, world: &World) -> Vec<(char, u64, u64)> {
                 let name = world.proposals.iter().position(|one| one.header.id() == vote.statement.block);
                 said.push(('v', vote.statement.view.get(), name.unwrap() as u64));
             }
-            cybermesh_consensus::Outbound::Timeout(change) => {
+            cybermesh_consensus::Outbound::ViewChange(change) => {
                 let statement = &change.timeout.statement;
                 said.push(('t', statement.view.get(), statement.hqc_view.get()));
             }

@@ -8,7 +8,7 @@ use common::forge::{Forge, Solo};
 use common::{BEGINNING_US, CHAIN, Cluster, batch, first_start, result, set_of, sign, verified};
 use cybermesh_consensus::{Effect, Found, Input, Message, Misbehaviour, Outbound, Timer, To, ToSign};
 use cybermesh_proto::agree::{AttestationStatement, Header, ValidatorSet};
-use cybermesh_proto::limits::BLOCKS_ASKED_MAX;
+use cybermesh_proto::limits::RESPONSE_BLOCKS_MAX;
 use cybermesh_proto::{DecisionHash, Digest, Epoch, Height, TimeUs, View};
 
 fn epochs(cluster: &Cluster) -> Vec<u64> {
@@ -55,7 +55,8 @@ fn r10_the_epoch_ends_with_the_block_whose_result_names_another_set() {
 #[test]
 fn r10_without_a_certificate_of_the_last_decision_nobody_enters() {
     let mut cluster = reconfigured();
-    cluster.lost = Some(|_, _, message| matches!(message, Outbound::Attestation(_) | Outbound::Newer(_)));
+    cluster.lost =
+        Some(|_, _, message| matches!(message, Outbound::Attestation(_) | Outbound::CatchUpResponse(_)));
     cluster.run(30_000_000);
     assert_eq!(epochs(&cluster), [0; 5]);
     let delivered: Vec<_> = cluster.heights();
@@ -115,7 +116,8 @@ fn r10_an_attestation_of_the_old_epoch_takes_no_place_in_the_new_one() {
 #[test]
 fn blocks_after_reconfiguration_are_empty() {
     let mut cluster = reconfigured();
-    cluster.lost = Some(|_, _, message| matches!(message, Outbound::Attestation(_) | Outbound::Newer(_)));
+    cluster.lost =
+        Some(|_, _, message| matches!(message, Outbound::Attestation(_) | Outbound::CatchUpResponse(_)));
     cluster.run(12_000_000);
     for node in &mut cluster.nodes {
         node.payload.push(batch(1, 1));
@@ -128,7 +130,7 @@ fn blocks_after_reconfiguration_are_empty() {
 }
 
 #[test]
-fn laggard_is_answered_with_the_handover() {
+fn laggard_is_answered_with_the_epoch_change() {
     let mut cluster = reconfigured();
     cluster.cut.insert(2);
     cluster.run(25_000_000);
@@ -215,15 +217,16 @@ fn laggard_catches_up_from_resent_certificate() {
     solo.sent.clear();
     // Somebody still gives view 1 up: it gets the QC of view 1.
     solo.hear_timeout(&forge.view_change(3, 1, &forge.root_qc(), None));
-    let answers: Vec<_> = solo.sent.iter().filter(|sent| matches!(sent, Outbound::Newer(_))).collect();
-    let [Outbound::Newer(newer)] = answers[..] else { panic!("{answers:?}") };
+    let answers: Vec<_> =
+        solo.sent.iter().filter(|sent| matches!(sent, Outbound::CatchUpResponse(_))).collect();
+    let [Outbound::CatchUpResponse(newer)] = answers[..] else { panic!("{answers:?}") };
     assert_eq!(newer.qc.as_ref().unwrap().view, View::new(1));
     solo.hear_timeout(&forge.view_change(3, 1, &forge.root_qc(), None));
-    let answers = solo.sent.iter().filter(|sent| matches!(sent, Outbound::Newer(_))).count();
+    let answers = solo.sent.iter().filter(|sent| matches!(sent, Outbound::CatchUpResponse(_))).count();
     assert_eq!(answers, 1, "once, until the next tick");
     solo.input(Input::Timer(Timer::Ask));
     solo.hear_timeout(&forge.view_change(3, 1, &forge.root_qc(), None));
-    assert_eq!(solo.sent.iter().filter(|sent| matches!(sent, Outbound::Newer(_))).count(), 2);
+    assert_eq!(solo.sent.iter().filter(|sent| matches!(sent, Outbound::CatchUpResponse(_))).count(), 2);
 }
 
 #[test]
@@ -297,7 +300,7 @@ fn r16_a_node_outside_the_set_asks_around() {
     let mut asked = std::collections::BTreeSet::new();
     for _ in 0..8 {
         for effect in core.step(Input::Timer(Timer::Heartbeat)) {
-            if let Effect::Send(To::Validator(member), Outbound::AskNewer(_)) = effect {
+            if let Effect::Send(To::Validator(member), Outbound::CatchUpRequest(_)) = effect {
                 asked.insert(member);
             }
         }
@@ -319,7 +322,7 @@ fn r16_a_wanted_block_is_asked_of_every_member_in_turn() {
         for _ in 0..16 * n {
             let effects = solo.core.step(Input::Timer(Timer::Ask));
             asked.extend(effects.iter().filter_map(|effect| match effect {
-                Effect::Send(To::Validator(member), Outbound::AskBlocks(_)) => Some(*member),
+                Effect::Send(To::Validator(member), Outbound::BlocksRequest(_)) => Some(*member),
                 _ => None,
             }));
         }
@@ -385,12 +388,12 @@ fn r16_no_more_blocks_are_taken_than_execution_may_lag_behind() {
         solo.hear_blocks(1, &chain[some * 56..][..64.min(400 - some * 56)]);
     }
     let held = solo.core.load().decided;
-    let most = 4 * 32 + 2 * BLOCKS_ASKED_MAX;
+    let most = 4 * 32 + 2 * RESPONSE_BLOCKS_MAX;
     assert!((4 * 32..most).contains(&held), "{held} decided blocks wait for execution, at most {most}");
     let mut previous = DecisionHash(CHAIN.0);
     for block in &chain[..held] {
         previous = solo.execute(&block.header, previous, None).hash();
     }
-    solo.hear_blocks(1, &chain[held..][..BLOCKS_ASKED_MAX]);
+    solo.hear_blocks(1, &chain[held..][..RESPONSE_BLOCKS_MAX]);
     assert!(solo.core.load().decided > 0, "whoever has caught up takes more");
 }

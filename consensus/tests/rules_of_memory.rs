@@ -9,7 +9,7 @@ use common::{BEGINNING_US, Cluster, first_start, index, sign, verified};
 use cybermesh_consensus::{
     Effect, Found, Generation, Input, Memory, Message, Outbound, SafetyRecord, Timer, To,
 };
-use cybermesh_proto::agree::{AmnesiaAsk, AmnesiaReport, AmnesiaReportStatement};
+use cybermesh_proto::agree::{RecoveryReport, RecoveryReportStatement, RecoveryRequest};
 use cybermesh_proto::wire::Fixed;
 use cybermesh_proto::{DecisionHash, Epoch, TimeUs, View};
 
@@ -19,7 +19,11 @@ fn r15_nobody_signs_before_others_have_answered() {
     let mut start = first_start(4, 0);
     start.clock = TimeUs::new(BEGINNING_US + 1);
     let (mut core, effects) = cybermesh_consensus::Core::start(start);
-    assert!(effects.iter().any(|effect| matches!(effect, Effect::Send(To::All, Outbound::AskOwn(_)))));
+    assert!(
+        effects
+            .iter()
+            .any(|effect| matches!(effect, Effect::Send(To::All, Outbound::OwnStatementsRequest(_))))
+    );
     let proposal = forge.proposal(1, &forge.root_qc(), None);
     let proposal = Box::new(verified(&proposal, core.committee()));
     let from = cybermesh_consensus::Peer(1);
@@ -107,14 +111,14 @@ fn power_cut_between_the_syncs_fences_nobody() {
     assert!(cluster.nodes[0].core.is_ready());
 }
 
-fn report(solo: &Solo, author: usize, entered: u64) -> AmnesiaReport {
+fn report(solo: &Solo, author: usize, entered: u64) -> RecoveryReport {
     let forge = Forge::new(4);
     let asked = solo.sent.iter().rev().find_map(|sent| match sent {
-        Outbound::AskReport(ask) => Some(ask.clone()),
+        Outbound::RecoveryRequest(ask) => Some(ask.clone()),
         _ => None,
     });
     let asked = asked.unwrap();
-    let statement = AmnesiaReportStatement {
+    let statement = RecoveryReportStatement {
         chain: asked.chain,
         epoch: asked.epoch,
         asker: asked.asker,
@@ -125,7 +129,7 @@ fn report(solo: &Solo, author: usize, entered: u64) -> AmnesiaReport {
     };
     let tc = forge.tc(entered - 1, &[forge.root_qc()]);
     let entry = (entered > 1).then_some(cybermesh_proto::agree::Entry::Tc(tc));
-    AmnesiaReport { report: sign(statement, author), entry, high_qc: forge.root_qc(), handover: None }
+    RecoveryReport { report: sign(statement, author), entry, high_qc: forge.root_qc() }
 }
 
 fn amnesiac() -> Solo {
@@ -134,9 +138,9 @@ fn amnesiac() -> Solo {
     Solo::of(start, 0)
 }
 
-fn hear_report(solo: &mut Solo, author: usize, report: &AmnesiaReport) {
+fn hear_report(solo: &mut Solo, author: usize, report: &RecoveryReport) {
     let report = Box::new(verified(report, solo.core.committee()));
-    solo.hear(author, Message::Report(report));
+    solo.hear(author, Message::RecoveryReport(report));
 }
 
 #[test]
@@ -165,34 +169,34 @@ fn r15_the_fence_lies_above_the_highest_report_of_q_others() {
 }
 
 /// The question of validator 2, which forgot.
-fn question() -> AmnesiaAsk {
-    AmnesiaAsk { chain: common::CHAIN, epoch: Epoch::ZERO, asker: index(2), nonce: Fixed([5; 32]) }
+fn question() -> RecoveryRequest {
+    RecoveryRequest { chain: common::CHAIN, epoch: Epoch::ZERO, asker: index(2), nonce: Fixed([5; 32]) }
 }
 
 fn reports(solo: &Solo) -> usize {
-    solo.sent.iter().filter(|sent| matches!(sent, Outbound::Report(_))).count()
+    solo.sent.iter().filter(|sent| matches!(sent, Outbound::RecoveryReport(_))).count()
 }
 
 #[test]
 fn r15_who_forgot_gives_no_reports() {
     let mut solo = amnesiac();
     let ask = question();
-    solo.hear(2, Message::AskReport(index(2), ask.clone()));
+    solo.hear(2, Message::RecoveryRequest(index(2), ask.clone()));
     assert_eq!(reports(&solo), 0);
     let mut whole = Solo::ready(4, 0);
-    whole.hear(3, Message::AskReport(index(3), ask.clone()));
+    whole.hear(3, Message::RecoveryRequest(index(3), ask.clone()));
     assert_eq!(reports(&whole), 0, "nobody asks in another's name");
-    whole.hear(2, Message::AskReport(index(2), ask));
+    whole.hear(2, Message::RecoveryRequest(index(2), ask));
     assert_eq!(reports(&whole), 1);
 }
 
 #[test]
 fn r15_who_may_yet_learn_that_it_forgot_gives_no_reports() {
     let mut solo = Solo::asking(first_start(4, 0), 0);
-    solo.hear(2, Message::AskReport(index(2), question()));
+    solo.hear(2, Message::RecoveryRequest(index(2), question()));
     assert_eq!(reports(&solo), 0);
     solo.answer_start();
-    solo.hear(2, Message::AskReport(index(2), question()));
+    solo.hear(2, Message::RecoveryRequest(index(2), question()));
     assert_eq!(reports(&solo), 1);
 }
 
@@ -205,7 +209,7 @@ fn r15_who_is_fenced_gives_no_reports() {
     }
     assert!(solo.core.is_ready());
     solo.stuck = Some(|effect| matches!(effect, Effect::Sign(_)));
-    solo.hear(2, Message::AskReport(index(2), question()));
+    solo.hear(2, Message::RecoveryRequest(index(2), question()));
     assert!(!solo.other.iter().any(|effect| matches!(effect, Effect::Sign(_))), "nor is one signed");
 }
 

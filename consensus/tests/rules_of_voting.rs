@@ -331,7 +331,7 @@ fn r14_an_anchor_must_be_ones_own_certified_decision() {
     let mut solo = at_view_3().1;
     solo.hear_proposal(&forge.propose(ahead, &qc, None));
     assert_eq!((solo.votes().len(), solo.misdeeds()), (2, vec![]));
-    assert!(solo.sent.iter().any(|sent| matches!(sent, Outbound::AskNewer(_))));
+    assert!(solo.sent.iter().any(|sent| matches!(sent, Outbound::CatchUpRequest(_))));
 }
 
 #[test]

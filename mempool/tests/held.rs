@@ -204,7 +204,7 @@ fn an_event_above_the_limit_of_this_chain_is_refused() {
 fn a_batch_above_its_authors_part_of_a_block_is_refused_after_the_set_has_grown() {
     let person = sensor_7();
     let mut book = Book::new(&[&person], 4);
-    book.hand_over(900, 64);
+    book.change_epoch(900, 64);
     let items: Vec<_> = (1..=5).map(|seq| book.check(event_of(&person, seq, 4, 60_000)).unwrap()).collect();
     let batch = |epoch, items| book.received(&book.batch_of(epoch, 1, 1, 1000, items));
     let (old, new) = (book.committees[0].committee.epoch, book.committees[1].committee.epoch);
@@ -230,7 +230,7 @@ fn governance_takes_the_administrators_of_reg() {
 fn evidence_and_reports_count_from_the_beginning_of_their_epoch_until_a_registry_lag_after_its_end() {
     let world = TestChain::new(&Setup::default());
     let mut book = Book::new(&[], 4);
-    book.hand_over(900, 4);
+    book.change_epoch(900, 4);
     let (misdeed, words) = (two_votes(&world, 2, 0, 5), report(&world, 1, 1, &[(0, 0, 1)]));
     for item in [misdeed, words] {
         let at = |reg| book.checker().admit(vec![item.clone()], Height::new(reg)).pop().unwrap();

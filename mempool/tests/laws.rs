@@ -87,7 +87,7 @@ impl Ledger {
             Deed::Idle(heights) => (0..heights).for_each(|_| node.apply(&[], Code::EventApplied)),
             Deed::Enter => {
                 self.epoch = self.epoch.next();
-                node.book.hand_over(node.book.applied.get(), 4);
+                node.book.change_epoch(node.book.applied.get(), 4);
                 node.pool.entered(self.epoch, ValidatorIndex::new(0), 4);
             }
         }

@@ -185,7 +185,7 @@ fn items_of_undecided_batches_return_with_a_new_epoch_and_their_submitters_hear_
     node.submit(small_event(&person, 1, 4));
     let old = node.pack().unwrap();
     node.submit(small_event(&person, 2, 4));
-    node.book.hand_over(1000, 5);
+    node.book.change_epoch(1000, 5);
     node.pool.entered(Epoch::new(1), ValidatorIndex::new(3), 5);
     let parcel = node.pool.pack(node.now).unwrap();
     assert_eq!(
@@ -210,7 +210,7 @@ fn a_batch_that_was_signed_while_its_epoch_ended_gives_its_items_back() {
     node.submit(small_event(&person, 1, 4));
     let parcel = node.pool.pack(node.now).unwrap();
     let late = node.book.batch(0, 1, 1000, parcel.items);
-    node.book.hand_over(1000, 4);
+    node.book.change_epoch(1000, 4);
     node.pool.entered(Epoch::new(1), ValidatorIndex::new(0), 4);
     assert_eq!(node.pool.pack_at(), None);
     node.pool.packed(node.now, &late);

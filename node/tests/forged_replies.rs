@@ -74,7 +74,7 @@ forward_calls! {
     status: StatusRequest => StatusReply,
     peers: PeersRequest => PeersReply,
     genesis: GenesisRequest => GenesisReply,
-    handovers: HandoversRequest => HandoversReply,
+    epoch_changes: EpochChangesRequest => EpochChangesReply,
     block: BlockRequest => BlockReply,
     row: RowRequest => RowReply,
     rows: RowsRequest => RowsReply,
@@ -183,8 +183,9 @@ async fn valid_reply_to_another_request_is_refused() {
     let mut proxied = ProxiedClient::new(&node).await;
     let mut honest = ProxiedClient::new(&node).await;
     let key = |ip| keys::subject(&Subject::parse("ip", ip).unwrap());
-    let (one, other) = (key("203.0.113.7"), key("203.0.113.8"));
-    // It knows the newest epoch: no lie is noticed for want of a handover.
+    let one = key("203.0.113.7");
+    let other = key("203.0.113.8");
+    // It knows the newest epoch: no lie is noticed for want of an epoch change.
     proxied.client.status().await.unwrap();
     let mut noticed = Vec::new();
 
@@ -221,7 +222,8 @@ async fn valid_reply_to_another_request_is_refused() {
     noticed.push(("a page that goes on at its last row", is_invalid(proxied.client.rows(epochs, 0).await)));
 
     let [mine, theirs] = ["203.0.113.8", "203.0.113.7"].map(|value| Subject::parse("ip", value).unwrap());
-    let (kind, value) = ("ip".to_owned(), theirs.value.as_str().to_owned());
+    let kind = "ip".to_owned();
+    let value = theirs.value.as_str().to_owned();
     let rules = honest.client.raw().rules(pb::RulesRequest { kind, value, ..Default::default() }).await;
     proxied.replace_reply(rules);
     assert_eq!(proxied.client.rules(&theirs).await.unwrap().1.len(), 1);
@@ -267,9 +269,11 @@ async fn node_of_another_chain_is_refused_on_connect() {
 async fn rule_explain_reads_one_height_while_the_chain_advances() {
     let mut node = Node::new();
     node.decide(Vec::new());
-    let (chain, event, proxied) =
-        (node.chain_id().to_string(), node.event(1), ProxiedClient::new(&node).await);
-    let (node, answers) = (Mutex::new(node), AtomicUsize::new(0));
+    let chain = node.chain_id().to_string();
+    let event = node.event(1);
+    let proxied = ProxiedClient::new(&node).await;
+    let node = Mutex::new(node);
+    let answers = AtomicUsize::new(0);
     // After the genesis and the list of rules, a rule is made.
     proxied.forge(move |_| {
         if answers.fetch_add(1, Ordering::SeqCst) == 1 {

@@ -76,7 +76,7 @@ domains! {
     /// Hash that names a piece of evidence.
     EVIDENCE = "cybermesh/evidence/v1";
     /// Signature of a report to a node that lost its memory.
-    AMNESIA_REPORT = "cybermesh/amnesia-report/v1";
+    RECOVERY_REPORT = "cybermesh/amnesia-report/v1";
     /// Signature of a publisher's report.
     RUN_REPORT = "cybermesh/run-report/v1";
     /// Hash that names a publisher's report.

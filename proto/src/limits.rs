@@ -82,17 +82,17 @@ pub const PROOF_STEPS_MAX: usize = 64;
 /// 4 KiB for a decision: all its fields together take less than 1 KiB.
 pub const DECISION_BYTES_MAX: usize = 4 * 1024;
 
-/// 1 MiB for a handover: a decision, a certificate (80 KiB) and a set of 128 validators (440 KiB).
-pub const HANDOVER_BYTES_MAX: usize = 1024 * 1024;
+/// 1 MiB for an epoch change: a decision, a certificate (80 KiB) and a set of 128 validators (440 KiB).
+pub const EPOCH_CHANGE_BYTES_MAX: usize = 1024 * 1024;
 
-/// 1,024 handovers in a receipt: a change of members every week for 19 years.
-pub const HANDOVERS_MAX: usize = 1024;
+/// 1,024 epoch changes in a receipt: a change of members every week for 19 years.
+pub const EPOCH_CHANGES_MAX: usize = 1024;
 
-/// 64 MiB for a receipt: 1,024 handovers of 7 hybrid validators, or 350 of 31.
+/// 64 MiB for a receipt: 1,024 epoch changes of 7 hybrid validators, or 350 of 31.
 pub const RECEIPT_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// 64 heights in one request for blocks: an answer is paid for before the asker is known to be honest.
-pub const BLOCKS_ASKED_MAX: usize = 64;
+pub const RESPONSE_BLOCKS_MAX: usize = 64;
 
 /// 128 KiB for a governance transaction: a bundle or validator with all its keys, and 16 hybrid signatures.
 pub const GOVERNANCE_BYTES_MAX: usize = 128 * 1024;

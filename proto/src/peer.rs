@@ -4,8 +4,8 @@
 //! goes straight to its peer. Payload has a stream of its own, so that no vote waits behind a batch.
 
 use crate::agree::{
-    AmnesiaAsk, AmnesiaReport, Answer, Ask, Attestation, Batch, Evidence, Heartbeat, Newer, OwnStatements,
-    OwnStatementsAsk, Proposal, ViewChange, Vote,
+    Attestation, Batch, BlocksResponse, CatchUpResponse, Evidence, Heartbeat, OwnStatements,
+    OwnStatementsRequest, Proposal, RecoveryReport, RecoveryRequest, SyncRequest, ViewChange, Vote,
 };
 use crate::wire::Wire;
 
@@ -74,21 +74,21 @@ kinds! {
     /// Evidence against a validator.
     Evidence = 6, "evidence", Gossip, Evidence::BYTES_MAX;
     /// A question: what is newer, blocks, a batch.
-    Ask = 7, "ask", Direct, Ask::BYTES_MAX;
+    SyncRequest = 7, "sync-request", Direct, SyncRequest::BYTES_MAX;
     /// The certificates that moved a peer on.
-    NewView = 8, "newview", Direct, Newer::BYTES_MAX;
+    CatchUpResponse = 8, "catch-up-response", Direct, CatchUpResponse::BYTES_MAX;
     /// Blocks that were asked for.
-    Blocks = 9, "blocks", Payload, Answer::BYTES_MAX;
+    BlocksResponse = 9, "blocks-response", Payload, BlocksResponse::BYTES_MAX;
     /// A batch, pushed or asked for.
     Batch = 10, "batch", Payload, Batch::BYTES_MAX;
     /// A timeout has arrived: 16 bytes, epoch and view.
     Acknowledgement = 11, "acknowledgement", Direct, 16;
     /// A question for the newest statements of the one who asks.
-    AskOwn = 12, "ask-own", Direct, OwnStatementsAsk::BYTES_MAX;
+    OwnStatementsRequest = 12, "own-statements-request", Direct, OwnStatementsRequest::BYTES_MAX;
     /// The answer to it.
-    Own = 13, "own", Direct, OwnStatements::BYTES_MAX;
+    OwnStatements = 13, "own-statements", Direct, OwnStatements::BYTES_MAX;
     /// A question of a node that forgot what it signed.
-    AskReport = 14, "ask-report", Direct, AmnesiaAsk::BYTES_MAX;
+    RecoveryRequest = 14, "recovery-request", Direct, RecoveryRequest::BYTES_MAX;
     /// The signed report to it.
-    Report = 15, "report", Direct, AmnesiaReport::BYTES_MAX;
+    RecoveryReport = 15, "recovery-report", Direct, RecoveryReport::BYTES_MAX;
 }

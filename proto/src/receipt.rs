@@ -2,15 +2,15 @@
 //!
 //! ```text
 //! item, outcome ─▶ tx leaf ─▶ tx root in a decision ─▶ (history root in a newer decision) ─▶ certificate
-//!                                                                   genesis ─▶ handovers ──────┘
+//!                                                                   genesis ─▶ epoch changes ──────┘
 //! ```
 //!
 //! This module is the format. `cybermesh-verify` checks it.
 
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
-use crate::agree::{Decision, DecisionCertificate, Handover, Item};
-use crate::limits::{GENESIS_BYTES_MAX, HANDOVERS_MAX, ITEM_BYTES_MAX, RECEIPT_BYTES_MAX};
+use crate::agree::{Decision, DecisionCertificate, EpochChange, Item};
+use crate::limits::{EPOCH_CHANGES_MAX, GENESIS_BYTES_MAX, ITEM_BYTES_MAX, RECEIPT_BYTES_MAX};
 use crate::merkle::{BlockTree, Path};
 use crate::refusal::ensure;
 use crate::wire::{Blob, List, Wire, encode_canonical, union};
@@ -73,8 +73,8 @@ pub struct Receipt {
     pub version: u16,
     /// The canonical bytes of the genesis.
     pub genesis: Blob<GENESIS_BYTES_MAX>,
-    /// The handovers of epochs 0, 1, … in order.
-    pub handovers: List<Handover, HANDOVERS_MAX>,
+    /// The epoch changes of epochs 0, 1, … in order.
+    pub epoch_changes: List<EpochChange, EPOCH_CHANGES_MAX>,
     /// What was decided about.
     pub leaf: TxLeaf,
     /// The path from the leaf to the decision's tx root.
@@ -118,7 +118,7 @@ impl Wire for Receipt {
     fn check_shape(&self) -> Result<(), Refusal> {
         let known = self.version == Self::VERSION;
         ensure(known, Code::WireVersion, || format!("receipt version {}", self.version).into())?;
-        self.handovers.iter().try_for_each(Wire::check_shape)?;
+        self.epoch_changes.iter().try_for_each(Wire::check_shape)?;
         self.decision.check_shape()?;
         self.grounds.check_shape()
     }

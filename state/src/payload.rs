@@ -1,7 +1,7 @@
 //! The payload store: batches, blocks and their certificates, as they arrive.
 //!
 //! **Promise**: [`PayloadStore::put`] returns after everything handed to it is on disk, in one batch with one sync. What was
-//! put is found by its name until its period is dropped; handovers are kept for ever.
+//! put is found by its name until its period is dropped; epoch changes are kept for ever.
 //!
 //! **Periods.** Bodies are keyed by the period in which they arrived, so that old ones go by whole ranges and files, and names
 //! are mapped to periods. What is a period (an hour, a thousand heights) is the caller's choice; it only has to grow.
@@ -15,7 +15,7 @@ mod pieces;
 use std::path::Path;
 use std::sync::Mutex;
 
-use cybermesh_proto::agree::{Batch as BatchMessage, Block, DecisionCertificate, Handover, Item, Qc};
+use cybermesh_proto::agree::{Batch as BatchMessage, Block, DecisionCertificate, EpochChange, Item, Qc};
 use cybermesh_proto::wire::Wire;
 use cybermesh_proto::{BatchId, BlockId, Digest, Epoch, Height};
 
@@ -39,11 +39,22 @@ const PERIODS: Family = Family::new("periods", Shape::Hashes);
 const ARRIVALS: Family = Family::new("arrivals", Shape::Ordered);
 const HEIGHTS: Family = Family::new("heights", Shape::Ordered);
 const CERTIFICATES: Family = Family::new("certificates", Shape::Ordered);
-const HANDOVERS: Family = Family::new("handovers", Shape::Ordered);
+const EPOCH_CHANGES: Family = Family::new("handovers", Shape::Ordered);
 
 pub(crate) const KIND: Kind = Kind {
     name: NAME,
-    families: &[MARKS, BATCHES, BLOCKS, QCS, PERIODS, ARRIVALS, HEIGHTS, CERTIFICATES, HANDOVERS, DEFAULT],
+    families: &[
+        MARKS,
+        BATCHES,
+        BLOCKS,
+        QCS,
+        PERIODS,
+        ARRIVALS,
+        HEIGHTS,
+        CERTIFICATES,
+        EPOCH_CHANGES,
+        DEFAULT,
+    ],
     sync: Sync::Payload,
     before: Point::PayloadBefore,
     after: Point::PayloadAfter,
@@ -69,8 +80,8 @@ pub enum Payload<'a> {
     At(Height, BlockId),
     /// A decision certificate. A later one of that height replaces it.
     Certificate(Height, &'a [u8]),
-    /// The handover out of an epoch; kept for ever.
-    Handover(Epoch, &'a [u8]),
+    /// The epoch change out of an epoch; kept for ever.
+    EpochChange(Epoch, &'a [u8]),
 }
 
 /// Bodies by name: family, number in the index, limit.
@@ -135,9 +146,9 @@ impl PayloadStore {
                     within("a decision certificate", bytes.len(), DecisionCertificate::BYTES_MAX)?;
                     batch.put(&CERTIFICATES, &number_key(height.get()), bytes);
                 }
-                Payload::Handover(epoch, bytes) => {
-                    within("a handover", bytes.len(), Handover::BYTES_MAX)?;
-                    batch.put(&HANDOVERS, &number_key(epoch.get()), bytes);
+                Payload::EpochChange(epoch, bytes) => {
+                    within("an epoch change", bytes.len(), EpochChange::BYTES_MAX)?;
+                    batch.put(&EPOCH_CHANGES, &number_key(epoch.get()), bytes);
                 }
             }
             within("one put of payload", batch.size_in_bytes(), PUT_BYTES_MAX)?;
@@ -262,9 +273,9 @@ impl PayloadStore {
         numbered(&CERTIFICATES, row).map(|found| found.map(|(number, bytes)| (Height::new(number), bytes)))
     }
 
-    /// The handover out of an epoch.
-    pub fn handover(&self, epoch: Epoch) -> Result<Option<Vec<u8>>, StateError> {
-        self.db.get(&HANDOVERS, &number_key(epoch.get()))
+    /// The epoch change out of an epoch.
+    pub fn epoch_change(&self, epoch: Epoch) -> Result<Option<Vec<u8>>, StateError> {
+        self.db.get(&EPOCH_CHANGES, &number_key(epoch.get()))
     }
 
     /// The bytes of table files, by family.

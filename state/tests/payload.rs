@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use common::{memory, owner};
 use cybermesh_proto::agree::{Batch, Block};
 use cybermesh_proto::hash::sha256;
-use cybermesh_proto::limits::{HANDOVER_BYTES_MAX, QC_BYTES_MAX};
+use cybermesh_proto::limits::{EPOCH_CHANGE_BYTES_MAX, QC_BYTES_MAX};
 use cybermesh_proto::wire::{Wire as _, decode_canonical};
 use cybermesh_proto::{BatchId, BlockId, Digest, Epoch, Height};
 use cybermesh_state::made::{self, Random, Shape};
@@ -76,7 +76,7 @@ fn what_was_put_is_found_after_a_restart() {
         Payload::Qc(block, b"qc"),
         Payload::At(Height::new(5), block),
         Payload::Certificate(Height::new(5), b"certificate"),
-        Payload::Handover(Epoch::ZERO, b"handover"),
+        Payload::EpochChange(Epoch::ZERO, b"epoch change"),
     ];
     store.put(Period(3), &items).unwrap();
     drop(store);
@@ -87,7 +87,7 @@ fn what_was_put_is_found_after_a_restart() {
     assert_eq!(store.qc(&block).unwrap().as_deref(), Some(b"qc".as_slice()));
     assert_eq!(store.block_at(Height::new(5)).unwrap(), Some(block));
     assert_eq!(store.block_at(Height::new(6)).unwrap(), None);
-    assert_eq!(store.handover(Epoch::ZERO).unwrap().as_deref(), Some(b"handover".as_slice()));
+    assert_eq!(store.epoch_change(Epoch::ZERO).unwrap().as_deref(), Some(b"epoch change".as_slice()));
     let certificate = Some((Height::new(5), b"certificate".to_vec()));
     assert_eq!(store.certificate_from(Height::new(2)).unwrap(), certificate);
     assert_eq!(store.certificate_from(Height::new(6)).unwrap(), None);
@@ -115,7 +115,7 @@ fn periods_go_but_for_what_is_still_needed() {
             [Payload::Batch(BatchId(id(number)), b"a batch"), Payload::Qc(BlockId(id(number)), b"qc")];
         store.put(Period(number as u32 / 10), &items).unwrap();
     }
-    store.put(Period(0), &[Payload::Handover(Epoch::ZERO, b"handover")]).unwrap();
+    store.put(Period(0), &[Payload::EpochChange(Epoch::ZERO, b"epoch change")]).unwrap();
     let keep: BTreeSet<_> = [id(3), id(45)].into_iter().collect();
     store.drop_below(Period(6), &keep).unwrap();
     drop(store);
@@ -125,7 +125,7 @@ fn periods_go_but_for_what_is_still_needed() {
         assert_eq!(store.batch(&BatchId(id(number))).unwrap().is_some(), stays, "batch {number}");
         assert_eq!(store.qc(&BlockId(id(number))).unwrap().is_some(), stays, "certificate {number}");
     }
-    assert!(store.handover(Epoch::ZERO).unwrap().is_some());
+    assert!(store.epoch_change(Epoch::ZERO).unwrap().is_some());
     // What moved goes with the period it moved into.
     store.drop_below(Period(7), &BTreeSet::new()).unwrap();
     assert_eq!(store.batch(&BatchId(id(3))).unwrap(), None);
@@ -150,7 +150,7 @@ fn dropping_nine_periods_of_ten_gives_the_disk_back() {
 }
 
 #[test]
-fn certificates_below_a_height_go_and_handovers_stay() {
+fn certificates_below_a_height_go_and_epoch_changes_stay() {
     let (_folder, store) = fresh();
     for height in 1..=20 {
         let height = Height::new(height);
@@ -158,24 +158,24 @@ fn certificates_below_a_height_go_and_handovers_stay() {
             .put(Period(0), &[Payload::Certificate(height, b"c"), Payload::At(height, BlockId(id(1)))])
             .unwrap();
     }
-    store.put(Period(0), &[Payload::Handover(Epoch::ZERO, b"h")]).unwrap();
+    store.put(Period(0), &[Payload::EpochChange(Epoch::ZERO, b"h")]).unwrap();
     store.drop_heights_below(Height::new(15)).unwrap();
     assert_eq!(store.certificate_from(Height::ZERO).unwrap().unwrap().0, Height::new(15));
     assert_eq!(store.block_at(Height::new(14)).unwrap(), None);
     assert!(store.block_at(Height::new(15)).unwrap().is_some());
-    assert!(store.handover(Epoch::ZERO).unwrap().is_some());
+    assert!(store.epoch_change(Epoch::ZERO).unwrap().is_some());
 }
 
 #[test]
 fn what_is_larger_than_its_message_can_be_is_refused_and_nothing_of_the_put_stays() {
     let (_folder, store) = fresh();
     let fine = Payload::Batch(BatchId(id(0)), b"batch");
-    let large = vec![0; HANDOVER_BYTES_MAX + 1];
+    let large = vec![0; EPOCH_CHANGE_BYTES_MAX + 1];
     let qc = vec![0; QC_BYTES_MAX + 1];
     let block = vec![0; Block::BYTES_MAX + 1];
     let batch = vec![0; Batch::BYTES_MAX + 1];
     for item in [
-        Payload::Handover(Epoch::ZERO, &large),
+        Payload::EpochChange(Epoch::ZERO, &large),
         Payload::Qc(BlockId(id(0)), &qc),
         Payload::Certificate(Height::ZERO, &qc),
         Payload::Block(BlockId(id(0)), &block),

@@ -7,8 +7,8 @@ use cybermesh_consensus::{
     Config, Core, Effect, Execution, Found, Input, Message, Outbound, Peer, SafetyRecord, Start, Timer, To,
 };
 use cybermesh_proto::agree::{
-    Attestation, BatchRef, Block, Committee, Decision, DecisionCertificate, Handover, Header, Newer,
-    ValidatorSet,
+    Attestation, BatchRef, Block, CatchUpResponse, Committee, Decision, DecisionCertificate, EpochChange,
+    Header, ValidatorSet,
 };
 use cybermesh_proto::{BlockId, DecisionHash, Epoch, Height, TimeUs};
 
@@ -29,7 +29,7 @@ pub struct Node {
     pub results: Vec<Decision>,
     pub attestations: Vec<Attestation>,
     pub certified: Option<(Decision, DecisionCertificate)>,
-    pub handovers: BTreeMap<Epoch, Handover>,
+    pub epoch_changes: BTreeMap<Epoch, EpochChange>,
     /// The epoch that this node's results have ended.
     pub closed: Option<Epoch>,
     pub committees: Vec<Committee>,
@@ -55,7 +55,7 @@ impl Node {
             results: Vec::new(),
             attestations: Vec::new(),
             certified: None,
-            handovers: BTreeMap::new(),
+            epoch_changes: BTreeMap::new(),
             closed: None,
             sent: Vec::new(),
             notes: Vec::new(),
@@ -233,18 +233,19 @@ impl Cluster {
                 self.nodes[at].attestations.extend(attestation.map(|one| *one));
                 self.input(at, Input::Committed(height));
             }
-            Effect::StoreCertificate(pair, handover) => {
+            Effect::StoreCertificate(pair, epoch_change) => {
                 let height = pair.0.height;
-                let handover = handover.map(|handover| (handover.decision.epoch, *handover));
-                self.nodes[at].handovers.extend(handover);
+                let epoch_change =
+                    epoch_change.map(|epoch_change| (epoch_change.decision.epoch, *epoch_change));
+                self.nodes[at].epoch_changes.extend(epoch_change);
                 self.nodes[at].certified = Some(*pair);
                 self.input(at, Input::CertificateStored(height));
             }
-            Effect::ServeHandover(Peer(peer), epoch) => {
-                let handover = self.nodes[at].handovers.get(&epoch).cloned();
-                let newer = Newer { handover, ..Newer::default() };
+            Effect::ServeEpochChange(Peer(peer), epoch) => {
+                let epoch_change = self.nodes[at].epoch_changes.get(&epoch).cloned();
+                let newer = CatchUpResponse { epoch_change, ..CatchUpResponse::default() };
                 let to = usize::try_from(peer).unwrap();
-                self.queue.push_back((at, to, Outbound::Newer(Box::new(newer))));
+                self.queue.push_back((at, to, Outbound::CatchUpResponse(Box::new(newer))));
             }
             Effect::Entered(committee) => self.nodes[at].committees.push(*committee),
             other => self.nodes[at].notes.push(other),
@@ -278,17 +279,17 @@ impl Cluster {
             assert!(budget > 0, "the cluster never comes to rest");
             let lost = self.lost.is_some_and(|lost| lost(from, to, &message));
             if !lost && !self.cut.contains(&from) && !self.cut.contains(&to) {
-                self.hand_over(from, to, message);
+                self.change_epoch(from, to, message);
             }
         }
     }
 
-    fn hand_over(&mut self, from: usize, to: usize, message: Outbound) {
+    fn change_epoch(&mut self, from: usize, to: usize, message: Outbound) {
         let peer = Peer(u32::try_from(from).unwrap());
         if let Outbound::Acknowledged(epoch, view) = message {
             return self.input(to, Input::Acknowledged(index(from), epoch, view));
         }
-        if let Outbound::AskBlocks(branch) = &message {
+        if let Outbound::BlocksRequest(branch) = &message {
             let mut found = Vec::new();
             let mut at = branch.tip;
             while let Some(block) = self.nodes[to].blocks.get(&at).filter(|b| b.header.height > branch.above)

@@ -186,9 +186,8 @@ impl Solo {
             timeout: None,
             high_qc: Qc::of_root(&committee),
             high_tc: None,
-            handover: None,
         };
-        self.hear(by, Message::Own(index(by), Box::new(verified(&own, &committee))));
+        self.hear(by, Message::OwnStatements(index(by), Box::new(verified(&own, &committee))));
     }
 
     pub fn hear(&mut self, from: usize, message: Message) {
@@ -215,7 +214,7 @@ impl Solo {
 
     pub fn hear_timeout(&mut self, change: &ViewChange) {
         let from = change.timeout.author.as_usize();
-        self.hear(from, Message::Timeout(Box::new(verified(change, self.core.committee()))));
+        self.hear(from, Message::ViewChange(Box::new(verified(change, self.core.committee()))));
     }
 
     pub fn hear_attestation(&mut self, author: usize, decision: &Decision) {
@@ -290,7 +289,7 @@ impl Solo {
 
     pub fn timeouts(&self) -> Vec<ViewChange> {
         let timeouts = self.sent.iter().filter_map(|sent| match sent {
-            Outbound::Timeout(change) => Some((**change).clone()),
+            Outbound::ViewChange(change) => Some((**change).clone()),
             _ => None,
         });
         timeouts.collect()

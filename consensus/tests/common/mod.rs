@@ -117,17 +117,19 @@ pub fn inbound(
     let message = match message {
         Outbound::Proposal(one) => Message::Proposal(Box::new(check(&*one, committee, by)?)),
         Outbound::Vote(one) => Message::Vote(check(&one, committee, by)?),
-        Outbound::Timeout(one) => Message::Timeout(Box::new(check(&*one, committee, by)?)),
+        Outbound::ViewChange(one) => Message::ViewChange(Box::new(check(&*one, committee, by)?)),
         Outbound::Attestation(one) => Message::Attestation(check(&one, committee, by)?),
         Outbound::Heartbeat(one) => Message::Heartbeat(check(&one, committee, by)?),
         Outbound::Evidence(one) => Message::Evidence(Box::new(check(&*one, committee, by)?)),
-        Outbound::AskNewer(position) => Message::AskNewer(position),
-        Outbound::Newer(one) => Message::Newer(Box::new(check(&*one, committee, by)?)),
-        Outbound::AskOwn(ask) => Message::AskOwn(ask),
-        Outbound::Own(one) => Message::Own(index(from), Box::new(check(&*one, committee, by)?)),
-        Outbound::AskReport(ask) => Message::AskReport(index(from), ask),
-        Outbound::Report(one) => Message::Report(Box::new(check(&*one, committee, by)?)),
-        Outbound::AskBlocks(_) | Outbound::Acknowledged(..) => return None,
+        Outbound::CatchUpRequest(position) => Message::CatchUpRequest(position),
+        Outbound::CatchUpResponse(one) => Message::CatchUpResponse(Box::new(check(&*one, committee, by)?)),
+        Outbound::OwnStatementsRequest(ask) => Message::OwnStatementsRequest(ask),
+        Outbound::OwnStatements(one) => {
+            Message::OwnStatements(index(from), Box::new(check(&*one, committee, by)?))
+        }
+        Outbound::RecoveryRequest(ask) => Message::RecoveryRequest(index(from), ask),
+        Outbound::RecoveryReport(one) => Message::RecoveryReport(Box::new(check(&*one, committee, by)?)),
+        Outbound::BlocksRequest(_) | Outbound::Acknowledged(..) => return None,
     };
     Some(message)
 }

@@ -23,7 +23,7 @@ from vector_suites import SUITES
 HERE = Path(__file__).resolve().parent
 PROTO = HERE.parents[2] / "proto"
 VECTORS = PROTO / "vectors"
-PROTOCOL_VERSION = 2
+PROTOCOL_VERSION = 3
 SPLICE = {"base", "at", "remove", "insert"}
 # What a string literal must look like to be taken for a code.
 CODE = re.compile(r'"([a-z_]+(?:\.[a-z_]+)+)"')

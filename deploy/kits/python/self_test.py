@@ -55,7 +55,7 @@ def failures():
         yield f"ML-DSA, algorithm {algorithm}", _ml_dsa(algorithm)
     yield "a hybrid key set", _key_set()
     yield "a stream that breaks", _stream()
-    for name, (answers, expected) in HANDOVERS.items():
+    for name, (answers, expected) in EPOCH_CHANGES.items():
         yield f"a stream {name}", _next_node(answers, expected)
     left, right = trees.leaf_hash(b"left"), trees.leaf_hash(b"right")
     root = trees.node_hash(left, right)
@@ -97,7 +97,7 @@ def _stream():
 
 FIRST, SECOND = (b"id: %d-0\nevent: event\ndata: {}\n\n" % height for height in (1, 9))
 # The answers of two nodes in turn; then the ids that the client asks with, and what its caller gets.
-HANDOVERS = {
+EPOCH_CHANGES = {
     "that is ended": ([FIRST + b"event: ended\ndata: {}\n\n", SECOND], ([None, "1-0"], ["1-0", "9-0"])),
     "that is ended with an id": ([b"id: 4-0\nevent: ended\ndata: {}\n\n", SECOND], ([None, "4-0"], ["9-0"])),
     "that breaks before its first message": ([b": alive\nid: 4-7\n\n", SECOND], ([None, "4-7"], ["9-0"])),

@@ -248,7 +248,7 @@ def example(case) -> dict:
     chain, data, row = hexes([case["chain"], case["receipt"], case["state_proof"]])
     verdict = verify_receipt(data, chain)
     told, proof = decode_canonical(Receipt, data), decode_canonical(StateProof, row)
-    top, handover = told.grounds[1], told.handovers[0]
+    top, epoch_change = told.grounds[1], told.epoch_changes[0]
     check_state(proof, top.decision)
 
     def signed(decision):
@@ -270,9 +270,9 @@ def example(case) -> dict:
         "history node": (found := trees.node_hash(top.path[0], found)),
         "history path 1": top.path[1],
         "history root": trees.node_hash(found, top.path[1]),
-        "decision 2": handover.decision.hash(),
-        "signed 2": signed(handover.decision),
-        "set 1": handover.next.hash(),
+        "decision 2": epoch_change.decision.hash(),
+        "signed 2": signed(epoch_change.decision),
+        "set 1": epoch_change.next.hash(),
         "decision 4": top.decision.hash(),
         "signed 4": signed(top.decision),
         "key hash": hashes.sha256(b"a"),

@@ -26,7 +26,7 @@ pub trait Outbox {
     /// The first certified height from this one on that sends something.
     fn next(&self, from: Height) -> Result<Option<Height>, Unreadable>;
 
-    /// All that a height sends: the handover, if it ends an epoch; its commits record; the others in order of their numbers.
+    /// All that a height sends: the epoch change, if it ends an epoch; its commits record; the others in order of their numbers.
     fn records(&self, height: Height) -> Result<Vec<Outgoing>, Unreadable>;
 
     /// The certified height that sends this record; none if there is none yet.

@@ -11,7 +11,7 @@ use cybermesh_executor::outbound::{heads, leaf_of_item, name};
 use cybermesh_executor::rows::{Confirmed, Publisher, Space, keys};
 use cybermesh_ingest::relay::{Outbox, Outgoing, Unreadable};
 use cybermesh_proto::agree::{
-    AttestationStatement, Decision, DecisionCertificate, Handover, Item, Outbox as Roots, QuorumSignatures,
+    AttestationStatement, Decision, DecisionCertificate, EpochChange, Item, Outbox as Roots, QuorumSignatures,
 };
 use cybermesh_proto::commits::CommitsRecord;
 use cybermesh_proto::genesis::Bus;
@@ -35,7 +35,7 @@ pub struct Chain {
     pub roots: BTreeMap<Height, (DecisionHash, Roots)>,
     /// Term and confirmed cursor after each height.
     pub states: BTreeMap<Height, (Publisher, BTreeMap<Partition, u64>, u64)>,
-    pub handovers: Vec<(Height, Handover)>,
+    pub epoch_changes: Vec<(Height, EpochChange)>,
 }
 
 impl Chain {
@@ -57,7 +57,7 @@ impl Chain {
             places: BTreeMap::new(),
             roots: BTreeMap::new(),
             states: BTreeMap::new(),
-            handovers: Vec::new(),
+            epoch_changes: Vec::new(),
         };
         chain.block(1, vec![short]);
         chain
@@ -69,7 +69,7 @@ impl Chain {
         let until = self.height().get() + 50;
         let change = governance(self.world.chain.id, until, 2, action, &["admin-1", "admin-2"]);
         self.block(1, vec![change]);
-        assert_eq!(self.handovers.len(), 1);
+        assert_eq!(self.epoch_changes.len(), 1);
     }
 
     pub fn height(&self) -> Height {
@@ -94,10 +94,10 @@ impl Chain {
         let mut sent = Vec::new();
         if let Some(next) = &applied.next {
             let (decision, next) = (decision.clone(), next.clone());
-            let handover = Handover { certificate: certificate(&decision), decision, next };
+            let epoch_change = EpochChange { certificate: certificate(&decision), decision, next };
             let (partition, seq) = (self.topics.epochs(), epoch.next().get());
-            sent.push(Outgoing { partition, seq, key: Vec::new(), value: encode_canonical(&handover) });
-            self.handovers.push((height, handover));
+            sent.push(Outgoing { partition, seq, key: Vec::new(), value: encode_canonical(&epoch_change) });
+            self.epoch_changes.push((height, epoch_change));
         }
         if !applied.outbound.is_empty() {
             let heads = heads(&self.world.chain, &self.world.store, epoch).unwrap();

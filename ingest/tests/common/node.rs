@@ -62,10 +62,10 @@ impl Node {
     /// A node with these marks in its store.
     fn start(place: u16, chain: &Chain, seen: Height, marks: BTreeMap<Partition, Mark>) -> Self {
         let mut followed = Followed::new(chain.world.trusted.clone());
-        let known = chain.handovers.iter().filter(|(height, _)| *height <= seen);
+        let known = chain.epoch_changes.iter().filter(|(height, _)| *height <= seen);
         let epochs = marks.get(&chain.topics.epochs()).map_or(0, |mark| mark.seq.get());
-        for (_, handover) in known.take(usize::try_from(epochs).unwrap()) {
-            followed.enter(handover, &AcceptAll).unwrap();
+        for (_, epoch_change) in known.take(usize::try_from(epochs).unwrap()) {
+            followed.enter(epoch_change, &AcceptAll).unwrap();
         }
         let confirmed = chain.states.get(&seen).map(|state| state.1.clone()).unwrap_or_default();
         let last = |one: &Partition| {

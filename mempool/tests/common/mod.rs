@@ -69,7 +69,7 @@ impl Book {
     }
 
     /// Ends the present epoch at a height; n validators go on.
-    pub fn hand_over(&mut self, at: u64, n: usize) {
+    pub fn change_epoch(&mut self, at: u64, n: usize) {
         let last = self.committees.last_mut().unwrap();
         last.ended = Some(Height::new(at));
         let (chain, epoch) = (last.committee.chain, last.committee.epoch.next());

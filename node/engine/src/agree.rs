@@ -151,7 +151,7 @@ impl Agree {
             Effect::Send(to, outbound) => {
                 let (kind, bytes) = post::seal(&outbound);
                 let to = match outbound {
-                    Outbound::AskNewer(_) | Outbound::AskBlocks(_) => self.question(to),
+                    Outbound::CatchUpRequest(_) | Outbound::BlocksRequest(_) => self.question(to),
                     _ => self.address(to),
                 };
                 if let Some(to) = to {
@@ -166,12 +166,12 @@ impl Agree {
             Effect::Decide(block) => wires.apply.post(Apply::Decide(block)),
             Effect::Void(blocks) => wires.desk.post(Desk::Void(blocks)),
             Effect::Commit(height, attestation) => wires.apply.post(Apply::Commit(height, attestation)),
-            Effect::StoreCertificate(certified, handover) => {
-                wires.keeper.post(Keep::Certificate(certified, handover));
+            Effect::StoreCertificate(certified, epoch_change) => {
+                wires.keeper.post(Keep::Certificate(certified, epoch_change));
             }
             Effect::Certified(height) => self.certified(height),
             Effect::Entered(committee) => self.entered(*committee),
-            Effect::ServeHandover(peer, epoch) => wires.task(peer, Task::Handover(peer, epoch)),
+            Effect::ServeEpochChange(peer, epoch) => wires.task(peer, Task::EpochChange(peer, epoch)),
             Effect::Whole => {
                 if let Err(why) = (self.whole)() {
                     wires.fail(why);

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use cybermesh_consensus::record_file::Writer;
 use cybermesh_consensus::{Config, Found, Generation, Quarantine, SafetyRecord, Start};
 use cybermesh_proto::agree::{
-    Attestation, Block, Committee, Decision, DecisionCertificate, Handover, Header,
+    Attestation, Block, Committee, Decision, DecisionCertificate, EpochChange, Header,
 };
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::wire::{Fixed, Wire, decode_canonical};
@@ -66,14 +66,16 @@ impl Places<'_> {
         Ok(Beginning { start, writer, committees })
     }
 
-    /// The committees that the stored handovers lead to, as far as the state has come: beside one that was lost they lead further.
+    /// The committees that the stored epoch changes lead to, as far as the state has come: beside one that was lost they lead further.
     fn committees(&self) -> Result<Vec<Arc<Committee>>, EngineError> {
         let mut committees = vec![Arc::new(self.genesis.committee())];
         let (mut epoch, newest) = (Epoch::ZERO, self.state.newest().height);
-        while let Some(bytes) = self.payload.handover(epoch)? {
-            let handover: Handover = stored(&bytes)?;
-            let Some(old) = committees.last().filter(|_| handover.decision.height <= newest) else { break };
-            committees.push(Arc::new(old.after(&handover.decision, handover.next)));
+        while let Some(bytes) = self.payload.epoch_change(epoch)? {
+            let epoch_change: EpochChange = stored(&bytes)?;
+            let Some(old) = committees.last().filter(|_| epoch_change.decision.height <= newest) else {
+                break;
+            };
+            committees.push(Arc::new(old.after(&epoch_change.decision, epoch_change.next)));
             epoch = epoch.next();
         }
         Ok(committees)

@@ -35,8 +35,8 @@ pub(crate) enum Task {
     SendBatch(Peer, BatchId),
     /// A peer asks for blocks.
     SendBlocks(Peer, Branch),
-    /// A peer lacks the handover out of an epoch.
-    Handover(Peer, Epoch),
+    /// A peer lacks the epoch change out of an epoch.
+    EpochChange(Peer, Epoch),
 }
 
 impl Task {
@@ -45,7 +45,7 @@ impl Task {
         match self {
             Self::Open(letter) => letter.bytes.len(),
             Self::Hold(_) | Self::Reload(_) | Self::SendBatch(..) => BATCH,
-            Self::SendBlocks(..) | Self::Handover(..) => CHAIN,
+            Self::SendBlocks(..) | Self::EpochChange(..) => CHAIN,
         }
     }
 }
@@ -60,7 +60,7 @@ pub(crate) fn run(wires: &Wires) {
             Task::Reload(id) => reload(wires, &rules, id),
             Task::SendBatch(to, id) => serve::batch(wires, to, id),
             Task::SendBlocks(to, branch) => serve::blocks(wires, to, &branch),
-            Task::Handover(to, epoch) => serve::handover(wires, to, epoch),
+            Task::EpochChange(to, epoch) => serve::epoch_change(wires, to, epoch),
         }
     }
 }

@@ -261,7 +261,7 @@ mod tests {
         let hear = |from, kind, bytes| {
             ear.hear(Arrival::Message { from: Peer(from), kind, bytes: vec![0; bytes], ticket: None });
         };
-        (0..10_000).for_each(|_| hear(1, Kind::Ask, 100));
+        (0..10_000).for_each(|_| hear(1, Kind::SyncRequest, 100));
         (0..100).for_each(|_| hear(1, Kind::Batch, 4_000_000));
         hear(2, Kind::Vote, 100);
         hear(2, Kind::Batch, 100);

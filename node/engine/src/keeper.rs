@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use cybermesh_consensus::Input;
-use cybermesh_proto::agree::{Block, Decision, DecisionCertificate, Handover};
+use cybermesh_proto::agree::{Block, Decision, DecisionCertificate, EpochChange};
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{BatchId, BlockId, Epoch, Height};
 use cybermesh_state::{Payload, Period};
@@ -37,8 +37,8 @@ pub(crate) enum Keep {
     Block(Arc<Block>),
     /// A verified batch; the desk waits for it.
     Batch(BatchId, Arc<[u8]>),
-    /// A certificate with its decision, and the handover that it makes; the core waits for it.
-    Certificate(Box<(Decision, DecisionCertificate)>, Option<Box<Handover>>),
+    /// A certificate with its decision, and the epoch change that it makes; the core waits for it.
+    Certificate(Box<(Decision, DecisionCertificate)>, Option<Box<EpochChange>>),
     /// Batches to delete: no block has ordered them, and none ever will.
     Nothing(Vec<BatchId>),
 }
@@ -48,7 +48,7 @@ enum Row {
     Block(BlockId, Vec<u8>),
     Batch(BatchId, Arc<[u8]>),
     Certificate(Height, Vec<u8>),
-    Handover(Epoch, Vec<u8>),
+    EpochChange(Epoch, Vec<u8>),
 }
 
 impl Row {
@@ -57,13 +57,13 @@ impl Row {
             Self::Block(id, bytes) => Payload::Block(*id, bytes),
             Self::Batch(id, bytes) => Payload::Batch(*id, bytes),
             Self::Certificate(height, bytes) => Payload::Certificate(*height, bytes),
-            Self::Handover(epoch, bytes) => Payload::Handover(*epoch, bytes),
+            Self::EpochChange(epoch, bytes) => Payload::EpochChange(*epoch, bytes),
         }
     }
 
     fn len(&self) -> usize {
         match self {
-            Self::Block(_, bytes) | Self::Certificate(_, bytes) | Self::Handover(_, bytes) => bytes.len(),
+            Self::Block(_, bytes) | Self::Certificate(_, bytes) | Self::EpochChange(_, bytes) => bytes.len(),
             Self::Batch(_, bytes) => bytes.len(),
         }
     }
@@ -97,12 +97,13 @@ fn rows(keep: Keep, over: &mut Vec<BatchId>) -> Vec<Row> {
     match keep {
         Keep::Block(block) => vec![Row::Block(block.header.id(), encode_canonical(&*block))],
         Keep::Batch(id, bytes) => vec![Row::Batch(id, bytes)],
-        Keep::Certificate(certified, handover) => {
-            // The handover goes first in the same write: an epoch is entered with both or neither.
-            let handover =
-                handover.map(|handover| Row::Handover(handover.decision.epoch, encode_canonical(&*handover)));
+        Keep::Certificate(certified, epoch_change) => {
+            // The epoch change goes first in the same write: an epoch is entered with both or neither.
+            let epoch_change = epoch_change.map(|epoch_change| {
+                Row::EpochChange(epoch_change.decision.epoch, encode_canonical(&*epoch_change))
+            });
             let certificate = Row::Certificate(certified.0.height, encode_canonical(&certified.1));
-            handover.into_iter().chain([certificate]).collect()
+            epoch_change.into_iter().chain([certificate]).collect()
         }
         Keep::Nothing(batches) => {
             over.extend(batches);
@@ -119,6 +120,6 @@ fn tell(wires: &Wires, row: &Row) {
         }
         Row::Batch(id, _) => wires.desk.post(Desk::Stored(*id)),
         Row::Certificate(height, _) => wires.core.post(Input::CertificateStored(*height)),
-        Row::Handover(..) => {}
+        Row::EpochChange(..) => {}
     }
 }

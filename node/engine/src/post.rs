@@ -30,25 +30,29 @@ fn open_one(wires: &Wires, passing: &mut Passing, now: Instant, letter: &Letter)
     let present = || wires.committees.present().map(|committee| committee.epoch);
     let message = match open(letter.kind, &letter.bytes, &wires.committees, &wires.signatures) {
         Opened::Message(message) => message,
-        Opened::Own(own) => match present().and_then(|epoch| wires.committees.place_of(from, epoch)) {
-            Some(index) => Message::Own(index, own),
-            None => return Verdict::Unclear,
-        },
-        Opened::AskReport(ask) => match present().and_then(|epoch| wires.committees.place_of(from, epoch)) {
-            Some(index) => Message::AskReport(index, ask),
-            None => return Verdict::Unclear,
-        },
+        Opened::OwnStatements(own) => {
+            match present().and_then(|epoch| wires.committees.place_of(from, epoch)) {
+                Some(index) => Message::OwnStatements(index, own),
+                None => return Verdict::Unclear,
+            }
+        }
+        Opened::RecoveryRequest(ask) => {
+            match present().and_then(|epoch| wires.committees.place_of(from, epoch)) {
+                Some(index) => Message::RecoveryRequest(index, ask),
+                None => return Verdict::Unclear,
+            }
+        }
         Opened::Acknowledged(epoch, view) => {
             if let Some(index) = wires.committees.place_of(from, epoch) {
                 wires.tell_core(from, 0, Input::Acknowledged(index, epoch, view));
             }
             return Verdict::Unclear;
         }
-        Opened::AskBlocks(branch) => {
+        Opened::BlocksRequest(branch) => {
             wires.task(from, Task::SendBlocks(from, branch));
             return Verdict::Unclear;
         }
-        Opened::AskBatch(id) => {
+        Opened::BatchRequest(id) => {
             wires.task(from, Task::SendBatch(from, id));
             return Verdict::Unclear;
         }
@@ -79,7 +83,7 @@ fn open_one(wires: &Wires, passing: &mut Passing, now: Instant, letter: &Letter)
 fn said_by(message: &Message) -> Option<(ValidatorIndex, Epoch)> {
     match message {
         Message::Proposal(one) => Some((one.get().header.proposer, one.get().header.epoch)),
-        Message::Timeout(one) => Some((one.get().timeout.author, one.get().timeout.statement.epoch)),
+        Message::ViewChange(one) => Some((one.get().timeout.author, one.get().timeout.statement.epoch)),
         Message::Heartbeat(one) => Some((one.get().author, one.get().statement.epoch)),
         Message::Evidence(one) => Some(one.get().offender()),
         _ => None,

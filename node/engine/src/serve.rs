@@ -4,8 +4,8 @@
 //! link takes answers gets none: the network drops them.
 
 use cybermesh_consensus::{Outbound, Peer, post};
-use cybermesh_proto::agree::{Answer, Block, Branch, Handover, Newer};
-use cybermesh_proto::limits::BLOCKS_ASKED_MAX;
+use cybermesh_proto::agree::{Block, BlocksResponse, Branch, CatchUpResponse, EpochChange};
+use cybermesh_proto::limits::RESPONSE_BLOCKS_MAX;
 use cybermesh_proto::peer::Kind;
 use cybermesh_proto::wire::{List, decode_canonical, encode_canonical};
 use cybermesh_proto::{BatchId, Epoch};
@@ -35,8 +35,8 @@ pub(crate) fn blocks(wires: &Wires, to: Peer, branch: &Branch) {
         bytes += encode_canonical(block).len();
         bytes <= BLOCKS_BYTES
     });
-    let answer = Answer::Blocks(List::new(fitting.collect()).unwrap_or_default());
-    wires.network.send(To::Peer(to), Kind::Blocks, encode_canonical(&answer).into());
+    let answer = BlocksResponse(List::new(fitting.collect()).unwrap_or_default());
+    wires.network.send(To::Peer(to), Kind::BlocksResponse, encode_canonical(&answer).into());
 }
 
 /// The lowest blocks of the way. Undecided ones are found by their children, decided ones by their heights: however far behind
@@ -61,25 +61,25 @@ fn way(wires: &Wires, branch: &Branch) -> Option<Vec<Block>> {
             return None;
         }
         let mut height = branch.above.next();
-        while height <= top && way.len() < BLOCKS_ASKED_MAX {
+        while height <= top && way.len() < RESPONSE_BLOCKS_MAX {
             way.push(wires.block(decided(height)?)?);
             height = height.next();
         }
     }
-    let room = BLOCKS_ASKED_MAX.saturating_sub(way.len());
+    let room = RESPONSE_BLOCKS_MAX.saturating_sub(way.len());
     way.extend(undecided.into_iter().rev().take(room));
     Some(way)
 }
 
-/// Sends the handover out of an epoch, if there was one.
-pub(crate) fn handover(wires: &Wires, to: Peer, epoch: Epoch) {
-    let Some(Some(bytes)) = wires.sound(wires.payload.handover(epoch)) else { return };
-    match decode_canonical::<Handover>(&bytes) {
-        Ok(handover) => {
-            let newer = Newer { handover: Some(handover), ..Newer::default() };
-            let (kind, bytes) = post::seal(&Outbound::Newer(Box::new(newer)));
+/// Sends the epoch change out of an epoch, if there was one.
+pub(crate) fn epoch_change(wires: &Wires, to: Peer, epoch: Epoch) {
+    let Some(Some(bytes)) = wires.sound(wires.payload.epoch_change(epoch)) else { return };
+    match decode_canonical::<EpochChange>(&bytes) {
+        Ok(epoch_change) => {
+            let newer = CatchUpResponse { epoch_change: Some(epoch_change), ..CatchUpResponse::default() };
+            let (kind, bytes) = post::seal(&Outbound::CatchUpResponse(Box::new(newer)));
             wires.network.send(To::Peer(to), kind, bytes.into());
         }
-        Err(refusal) => wires.fail(format!("a stored handover: {refusal}")),
+        Err(refusal) => wires.fail(format!("a stored epoch change: {refusal}")),
     }
 }

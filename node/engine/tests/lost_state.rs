@@ -26,7 +26,7 @@ async fn a_lost_state_comes_back_through_an_end_of_an_epoch_and_a_restart_on_the
 
     cluster.stop_node(3);
     cluster.lose_state(3);
-    // Alone it comes as far as its own blocks lead: there it is ended once more, below its certificates and handovers.
+    // Alone it comes as far as its own blocks lead: there it is ended once more, below its certificates and epoch changes.
     cluster.cut(3, true);
     cluster.start_node(3);
     let status = cluster.node(3).door().status.clone();

@@ -148,10 +148,13 @@ mod tests {
     #[test]
     fn a_new_vote_takes_the_place_of_the_oldest_vote_when_there_is_no_room() {
         let queue = queue(Lane::Small);
-        for (kind, byte) in [(Kind::Ask, 1), (Kind::Vote, 2), (Kind::Vote, 3), (Kind::Vote, 4)] {
+        for (kind, byte) in [(Kind::SyncRequest, 1), (Kind::Vote, 2), (Kind::Vote, 3), (Kind::Vote, 4)] {
             queue.push(kind, vec![byte].into());
         }
-        assert_eq!(rest(&queue), [(Kind::Ask, vec![1]), (Kind::Vote, vec![3]), (Kind::Vote, vec![4])]);
+        assert_eq!(
+            rest(&queue),
+            [(Kind::SyncRequest, vec![1]), (Kind::Vote, vec![3]), (Kind::Vote, vec![4])]
+        );
     }
 
     #[test]
@@ -160,7 +163,7 @@ mod tests {
         for byte in 1..=3 {
             queue.push(Kind::Vote, vec![byte].into());
         }
-        queue.push(Kind::Ask, vec![9].into());
+        queue.push(Kind::SyncRequest, vec![9].into());
         assert_eq!(rest(&queue).len(), 3);
     }
 

@@ -1,4 +1,4 @@
-//! Who decides, and what was decided: status, handovers, blocks, decisions as they come.
+//! Who decides, and what was decided: status, epoch changes, blocks, decisions as they come.
 
 use cybermesh_engine::Standing;
 use cybermesh_proto::receipt::TxLeaf;
@@ -15,7 +15,7 @@ use super::reads::{CertifiedView, Cost, ReadError, Reads};
 
 /// 100 items of a block in an answer.
 const ITEMS_MAX: usize = 100;
-/// 2 MiB of items or handovers in an answer: the largest of each fits.
+/// 2 MiB of items or epoch changes in an answer: the largest of each fits.
 const ANSWER_BYTES: usize = 2 * 1024 * 1024;
 /// 1,000 decisions in a message: 600 KB.
 const DECISIONS_MAX: u64 = 1000;
@@ -52,16 +52,19 @@ impl CertifiedView {
         }
     }
 
-    pub(super) fn handovers(&self, request: &pb::HandoversRequest) -> Result<pb::HandoversReply, ReadError> {
-        let (mut handovers, mut bytes, mut epoch) = (Vec::new(), 0_usize, Epoch::new(request.from_epoch));
+    pub(super) fn epoch_changes(
+        &self,
+        request: &pb::EpochChangesRequest,
+    ) -> Result<pb::EpochChangesReply, ReadError> {
+        let (mut epoch_changes, mut bytes, mut epoch) = (Vec::new(), 0_usize, Epoch::new(request.from_epoch));
         while bytes < ANSWER_BYTES
-            && let Some(handover) = self.handover(epoch)?
+            && let Some(epoch_change) = self.epoch_change(epoch)?
         {
-            bytes = bytes.saturating_add(handover.len());
-            handovers.push(handover);
+            bytes = bytes.saturating_add(epoch_change.len());
+            epoch_changes.push(epoch_change);
             epoch = epoch.next();
         }
-        Ok(pb::HandoversReply { handovers })
+        Ok(pb::EpochChangesReply { epoch_changes })
     }
 
     pub(super) fn block(&self, request: &pb::BlockRequest) -> Result<pb::BlockReply, ReadError> {
@@ -98,7 +101,7 @@ impl CertifiedView {
             reply.decisions.push(encode_canonical(&decision));
             next = next.next();
             if decision.ends_epoch() {
-                reply.handover = self.handover(decision.epoch)?.unwrap_or_default();
+                reply.epoch_change = self.epoch_change(decision.epoch)?.unwrap_or_default();
                 break;
             }
         }

@@ -54,9 +54,12 @@ impl pb::node_server::Node for Service {
         Ok(Response::new(pb::GenesisReply { genesis: self.reads.genesis.to_vec() }))
     }
 
-    async fn handovers(&self, request: Request<pb::HandoversRequest>) -> Answer<pb::HandoversReply> {
+    async fn epoch_changes(
+        &self,
+        request: Request<pb::EpochChangesRequest>,
+    ) -> Answer<pb::EpochChangesReply> {
         let request = request.into_inner();
-        self.reads.run(Cost::Rows, move |as_of| as_of.handovers(&request)).await.map(Response::new)
+        self.reads.run(Cost::Rows, move |as_of| as_of.epoch_changes(&request)).await.map(Response::new)
     }
 
     async fn block(&self, request: Request<pb::BlockRequest>) -> Answer<pb::BlockReply> {

@@ -3,8 +3,8 @@
 //! A decision rests on its own certificate as long as its epoch lasts. After that, and where it has none, it rests on the
 //! newest certified one, through the history: a client then needs no trust in keys that were retired.
 
-use cybermesh_proto::agree::{Decision, DecisionCertificate, Handover, Item};
-use cybermesh_proto::limits::HANDOVERS_MAX;
+use cybermesh_proto::agree::{Decision, DecisionCertificate, EpochChange, Item};
+use cybermesh_proto::limits::EPOCH_CHANGES_MAX;
 use cybermesh_proto::receipt::{Grounds, HistoryProof, Receipt, TxLeaf};
 use cybermesh_proto::wire::{Blob, List, Wire, decode_canonical, encode_canonical};
 use cybermesh_proto::{Digest, Epoch, Height, ItemId};
@@ -69,11 +69,13 @@ impl CertifiedView {
         height: Height,
     ) -> Result<(Decision, Grounds), ReadError> {
         let decision = self.decision(height)?;
-        let Some(handover) = self.handover(decision.epoch)? else { return self.decision_with_proof(height) };
+        let Some(epoch_change) = self.epoch_change(decision.epoch)? else {
+            return self.decision_with_proof(height);
+        };
         if let Some(certificate) = self.certificate(height)? {
             return Ok((decision, Grounds::Certificate(certificate)));
         }
-        let Handover { decision: last, certificate, .. } = stored(&handover)?;
+        let EpochChange { decision: last, certificate, .. } = stored(&epoch_change)?;
         if height == last.height {
             return Ok((decision, Grounds::Certificate(certificate)));
         }
@@ -93,9 +95,9 @@ impl CertifiedView {
         found.map(|(_, bytes)| stored(&bytes)).transpose()
     }
 
-    /// The handover out of an epoch, as it is kept.
-    pub(crate) fn handover(&self, epoch: Epoch) -> Result<Option<Vec<u8>>, ReadError> {
-        Ok(self.engine.payload.handover(epoch)?)
+    /// The epoch change out of an epoch, as it is kept.
+    pub(crate) fn epoch_change(&self, epoch: Epoch) -> Result<Option<Vec<u8>>, ReadError> {
+        Ok(self.engine.payload.epoch_change(epoch)?)
     }
 
     /// Where an item ended, and with which code: its first final outcome, or the newest one that is its author's.
@@ -125,7 +127,7 @@ impl CertifiedView {
         let receipt = Receipt {
             version: Receipt::VERSION,
             genesis: Blob::new(self.genesis.to_vec()).unwrap_or_default(),
-            handovers: self.handovers_below(top)?,
+            epoch_changes: self.epoch_changes_below(top)?,
             leaf: proof.leaf,
             path: proof.path,
             decision,
@@ -134,11 +136,11 @@ impl CertifiedView {
         Ok(encode_canonical(&receipt))
     }
 
-    fn handovers_below(&self, epoch: Epoch) -> Result<List<Handover, HANDOVERS_MAX>, ReadError> {
-        let missing = |epoch| gone(format!("the handover out of epoch {epoch}"));
+    fn epoch_changes_below(&self, epoch: Epoch) -> Result<List<EpochChange, EPOCH_CHANGES_MAX>, ReadError> {
+        let missing = |epoch| gone(format!("the epoch change out of epoch {epoch}"));
         let one = |number| {
             let epoch = Epoch::new(number);
-            stored(&self.handover(epoch)?.ok_or_else(|| missing(epoch))?)
+            stored(&self.epoch_change(epoch)?.ok_or_else(|| missing(epoch))?)
         };
         let all = (0..epoch.get()).map(one).collect::<Result<Vec<_>, ReadError>>()?;
         List::new(all).ok_or_else(|| gone("a receipt over so many epochs"))

@@ -5,7 +5,7 @@ use cybermesh_executor::outbound::heads;
 use cybermesh_executor::rows::{Logs, Space, keys, read};
 use cybermesh_ingest::relay::{Outbox, Outgoing, Unreadable};
 use cybermesh_proto::Height;
-use cybermesh_proto::agree::Handover;
+use cybermesh_proto::agree::EpochChange;
 use cybermesh_proto::commits::CommitsRecord;
 use cybermesh_proto::wire::{decode_canonical, encode_canonical};
 use cybermesh_state::StateError;
@@ -50,8 +50,8 @@ impl Certified<'_> {
         let (decision, grounds) = self.as_of.decision_proven_within_epoch(height)?;
         let mut sent = Vec::new();
         if decision.ends_epoch() {
-            let missing = || missing(format!("the handover out of epoch {}", decision.epoch));
-            let value = self.as_of.handover(decision.epoch)?.ok_or_else(missing)?;
+            let missing = || missing(format!("the epoch change out of epoch {}", decision.epoch));
+            let value = self.as_of.epoch_change(decision.epoch)?.ok_or_else(missing)?;
             let (partition, seq) = (self.topics.epochs(), decision.epoch.next().get());
             sent.push(Outgoing { partition, seq, key: Vec::new(), value });
         }
@@ -93,8 +93,10 @@ impl Certified<'_> {
     /// The height that ends the epoch before this one.
     fn end_of_epoch(&self, epoch: u64) -> Result<Option<Height>, ReadError> {
         let Some(before) = epoch.checked_sub(1) else { return Ok(None) };
-        let Some(bytes) = self.as_of.handover(cybermesh_proto::Epoch::new(before))? else { return Ok(None) };
-        Ok(Some(decode_canonical::<Handover>(&bytes)?.decision.height))
+        let Some(bytes) = self.as_of.epoch_change(cybermesh_proto::Epoch::new(before))? else {
+            return Ok(None);
+        };
+        Ok(Some(decode_canonical::<EpochChange>(&bytes)?.decision.height))
     }
 }
 

@@ -3,7 +3,7 @@
 use cybermesh_engine::Door;
 use cybermesh_ingest::relay::Unreadable;
 use cybermesh_proto::ValidatorIndex;
-use cybermesh_proto::agree::{Committee, Handover};
+use cybermesh_proto::agree::{Committee, EpochChange};
 use cybermesh_proto::wire::decode_canonical;
 
 use super::unreadable;
@@ -20,12 +20,12 @@ impl Present {
         Self { committee: door.genesis.committee(), key: key.to_vec() }
     }
 
-    /// Goes on as far as the stored handovers lead; true if that is further.
+    /// Goes on as far as the stored epoch changes lead; true if that is further.
     pub(super) fn follow(&mut self, door: &Door) -> Result<bool, Unreadable> {
         let before = self.committee.epoch;
-        while let Some(bytes) = door.payload.handover(self.committee.epoch).map_err(unreadable)? {
-            let handover: Handover = decode_canonical(&bytes).map_err(unreadable)?;
-            self.committee = self.committee.after(&handover.decision, handover.next);
+        while let Some(bytes) = door.payload.epoch_change(self.committee.epoch).map_err(unreadable)? {
+            let epoch_change: EpochChange = decode_canonical(&bytes).map_err(unreadable)?;
+            self.committee = self.committee.after(&epoch_change.decision, epoch_change.next);
         }
         Ok(self.committee.epoch != before)
     }

@@ -10,7 +10,7 @@ use cybermesh_ingest::kafka::{Place, Relay, RelayError};
 use cybermesh_ingest::relay::{Follower, Mark, Term, Unreadable};
 use cybermesh_keys::{Fast, Signer as _};
 use cybermesh_proto::Height;
-use cybermesh_proto::agree::Handover;
+use cybermesh_proto::agree::EpochChange;
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::wire::{decode_canonical, encode_canonical};
 use cybermesh_verify::{Followed, Partition, Records};
@@ -109,8 +109,8 @@ fn follower(bus: &Bus, marks: &BTreeMap<Partition, Mark>) -> Result<Follower, Re
     let mut followed = Followed::new((*bus.door.genesis).clone());
     let entered = marks.get(&bus.topics.epochs()).map_or(0, |mark| mark.seq.get());
     for epoch in 0..entered {
-        let Some(bytes) = as_of.handover(cybermesh_proto::Epoch::new(epoch))? else { break };
-        followed.enter(&decode_canonical::<Handover>(&bytes)?, &Fast)?;
+        let Some(bytes) = as_of.epoch_change(cybermesh_proto::Epoch::new(epoch))? else { break };
+        followed.enter(&decode_canonical::<EpochChange>(&bytes)?, &Fast)?;
     }
     let confirmed = confirmed(bus, &as_of)?;
     let last = |one: Partition| {

@@ -5,7 +5,7 @@ use cybermesh_ingest::kafka::Wanted;
 use cybermesh_proto::genesis::TrustedGenesis;
 
 /// Whoever lacks one record of these can check nothing that comes later.
-const HANDOVERS: &str = "control.epochs.v1";
+const EPOCH_CHANGES: &str = "control.epochs.v1";
 /// Where events have their outcomes: sources get as many partitions.
 const OUTCOMES: &str = "control.events.v1";
 
@@ -15,7 +15,7 @@ pub(crate) fn outbound(genesis: &TrustedGenesis) -> Vec<Wanted> {
         name: one.topic.as_str().to_owned(),
         partitions: one.partitions,
         exactly: true,
-        forever: one.topic.as_str() == HANDOVERS,
+        forever: one.topic.as_str() == EPOCH_CHANGES,
     });
     wanted.collect()
 }

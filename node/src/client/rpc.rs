@@ -1,20 +1,20 @@
 //! Asking one node, and proving what it answers.
 
 use cybermesh_executor::subject::Subject;
-use cybermesh_proto::agree::{Block, Decision, Handover, Item, ItemKind};
+use cybermesh_proto::agree::{Block, Decision, EpochChange, Item, ItemKind};
 use cybermesh_proto::audit::AuditLeaf;
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::genesis::TrustedGenesis;
-use cybermesh_proto::merkle::verify_inclusion;
+use cybermesh_proto::merkle::{Path, verify_inclusion};
 use cybermesh_proto::message::SignedRedrive;
-use cybermesh_proto::receipt::{Grounds, Receipt, TxLeaf};
+use cybermesh_proto::receipt::{Grounds, HistoryProof, Receipt, TxLeaf};
 use cybermesh_proto::state_proof::StateProof;
-use cybermesh_proto::wire::decode_canonical;
+use cybermesh_proto::wire::{List, decode_canonical};
 use cybermesh_proto::{ChainId, Code, Digest, Height, ItemId, Refusal};
 use cybermesh_verify::{Followed, PureRust, Standing, Trust, Verdict, check_state, verify_receipt};
 use tonic::transport::Channel;
 
-use super::{Channels, ClientError, Endpoint, connect, proofs};
+use super::{Channels, ClientError, Endpoint, connect};
 use crate::api::pb::node_client::NodeClient;
 use crate::api::{ANSWER_BYTES_MAX, bearing, pb};
 
@@ -132,12 +132,14 @@ impl Client {
         if !ascending || !advances || !rows.iter().all(|row| is_inside(row, &range)) {
             return Err(self.mismatch("rows out of order or of another range"));
         }
-        Ok((decision, rows, Some(reply.next).filter(|next| !next.is_empty())))
+        let next = if reply.next.is_empty() { None } else { Some(reply.next) };
+        Ok((decision, rows, next))
     }
 
     /// The rules that bear on a subject, those of the narrowest one first. Each is proven; that none is missing is not.
     pub async fn rules(&mut self, subject: &Subject) -> Result<(Decision, Vec<StateProof>), ClientError> {
-        let (kind, value) = (subject.kind.as_str().to_owned(), subject.value.as_str().to_owned());
+        let kind = subject.kind.as_str().to_owned();
+        let value = subject.value.as_str().to_owned();
         let mut request = pb::RulesRequest { kind, value, ..pb::RulesRequest::default() };
         let ranges = bearing(subject);
         let position = |row: &StateProof| {
@@ -209,7 +211,7 @@ impl Client {
         let decision = self.prove(reply.decision.as_ref(), 0).await?;
         let leaves: Vec<AuditLeaf> =
             self.verified(reply.leaves.iter().map(|leaf| decode_canonical(leaf)).collect())?;
-        let path = self.verified(proofs::path(&reply.path))?;
+        let path = self.verified(decode_path(&reply.path))?;
         let log = &decision.audit_log;
         let index = from_index.saturating_add(leaves.len().saturating_sub(1) as u64);
         let included = match leaves.last() {
@@ -257,7 +259,8 @@ impl Client {
     pub async fn submit(&mut self, item: &Item) -> Result<ItemId, ClientError> {
         use pb::submit_request::Item as Sent;
         let refused = |refusal| ClientError::Refused { node: "this program".into(), refusal };
-        let (id, bytes) = (item.identity().map_err(refused)?, item.bytes().to_vec());
+        let id = item.identity().map_err(refused)?;
+        let bytes = item.bytes().to_vec();
         let sent = match item.kind() {
             ItemKind::Event => Sent::Event(bytes),
             ItemKind::Governance => Sent::Governance(bytes),
@@ -276,7 +279,7 @@ impl Client {
 
     /// Proves the decision of an answer from the genesis on, following the epochs as far as it takes.
     async fn prove(&mut self, proven: Option<&pb::Proven>, height: u64) -> Result<Decision, ClientError> {
-        let (decision, grounds) = self.verified(proofs::read(proven))?;
+        let (decision, grounds) = self.verified(decode_proven(proven))?;
         let top = match &grounds {
             Grounds::Certificate(_) => &decision,
             Grounds::History(proof) => &proof.decision,
@@ -296,7 +299,7 @@ impl Client {
         Ok(decision)
     }
 
-    /// Follows the handover of a proven decision that ends its epoch, so that the committee is the one that decides next.
+    /// Follows the epoch change of a proven decision that ends its epoch, so that the committee is the one that decides next.
     pub async fn follow_past(&mut self, decision: &Decision) -> Result<(), ClientError> {
         if decision.ends_epoch() && self.followed.epoch() == decision.epoch {
             self.follow().await?;
@@ -306,14 +309,14 @@ impl Client {
 
     async fn follow(&mut self) -> Result<(), ClientError> {
         let from_epoch = self.followed.epoch().get();
-        let answer = self.node.handovers(pb::HandoversRequest { from_epoch }).await;
-        let handovers = self.reply_of(answer)?.handovers;
-        if handovers.is_empty() {
-            return Err(self.mismatch("a decision of an epoch to which no handover leads"));
+        let answer = self.node.epoch_changes(pb::EpochChangesRequest { from_epoch }).await;
+        let epoch_changes = self.reply_of(answer)?.epoch_changes;
+        if epoch_changes.is_empty() {
+            return Err(self.mismatch("a decision of an epoch to which no epoch change leads"));
         }
-        for bytes in handovers {
-            let handover: Handover = self.verified(decode_canonical(&bytes))?;
-            let entered = self.followed.enter(&handover, &PureRust);
+        for bytes in epoch_changes {
+            let epoch_change: EpochChange = self.verified(decode_canonical(&bytes))?;
+            let entered = self.followed.enter(&epoch_change, &PureRust);
             self.verified(entered)?;
         }
         Ok(())
@@ -360,7 +363,8 @@ fn state_proof(bytes: &[u8], decision: &Decision) -> Result<StateProof, Refusal>
 
 fn leaf(item: &pb::ProvenItem, decision: &Decision) -> Result<TxLeaf, Refusal> {
     let leaf: TxLeaf = decode_canonical(&item.leaf)?;
-    let (tx, path) = (&decision.tx, proofs::path(&item.path)?);
+    let tx = &decision.tx;
+    let path = decode_path(&item.path)?;
     verify_inclusion(&leaf.hash(), leaf.index.get(), tx.size.get(), &path, &tx.root)?;
     Ok(leaf)
 }
@@ -372,4 +376,23 @@ fn block(bytes: &[u8], decision: &Decision) -> Result<Block, Refusal> {
     }
     let found: Digest = block.header.id().0;
     Err(Refusal::new(Code::ProposalParent, format!("block {found}, decided was {}", decision.block)))
+}
+
+/// A decision, and why it is to be believed; nobody has checked it.
+fn decode_proven(proven: Option<&pb::Proven>) -> Result<(Decision, Grounds), Refusal> {
+    let proven = proven.ok_or_else(|| Refusal::new(Code::WireMalformed, "an answer without a decision"))?;
+    let decision: Decision = decode_canonical(&proven.decision)?;
+    let certificate = decode_canonical(&proven.certificate)?;
+    if proven.newer.is_empty() {
+        return Ok((decision, Grounds::Certificate(certificate)));
+    }
+    let newer = decode_canonical(&proven.newer)?;
+    let path = decode_path(&proven.path)?;
+    Ok((decision, Grounds::History(Box::new(HistoryProof { decision: newer, certificate, path }))))
+}
+
+fn decode_path(steps: &[Vec<u8>]) -> Result<Path, Refusal> {
+    let steps: Option<Vec<_>> = steps.iter().map(|step| Digest::from_slice(step)).collect();
+    let path = steps.and_then(List::new);
+    path.ok_or_else(|| Refusal::new(Code::ProofLength, "a path that is too long, or a step that is no hash"))
 }

@@ -211,7 +211,7 @@ impl Node {
         self.qc = self.certified_block(&block.header);
         self.status.send_modify(|status| status.applied = applied.decision.height);
         if let Some(next) = applied.next {
-            self.hand_over(&applied.decision, next);
+            self.change_epoch(&applied.decision, next);
         }
         applied.decision
     }
@@ -227,11 +227,11 @@ impl Node {
         self.status.send_modify(|status| status.certified = height);
     }
 
-    fn hand_over(&mut self, decision: &Decision, next: ValidatorSet) {
+    fn change_epoch(&mut self, decision: &Decision, next: ValidatorSet) {
         let certificate = self.certificate(decision);
-        let handover = Handover { decision: decision.clone(), certificate, next: next.clone() };
-        let bytes = encode_canonical(&handover);
-        self.payload.put(Period(0), &[Payload::Handover(decision.epoch, &bytes)]).unwrap();
+        let epoch_change = EpochChange { decision: decision.clone(), certificate, next: next.clone() };
+        let bytes = encode_canonical(&epoch_change);
+        self.payload.put(Period(0), &[Payload::EpochChange(decision.epoch, &bytes)]).unwrap();
         self.committee = self.committee.after(decision, next);
         self.members = members("node", self.committee.set.n());
         self.qc = Qc::of_root(&self.committee);

@@ -2,16 +2,17 @@
 //!
 //! Answers prove themselves. None says more than the certificates in it, so nobody has to trust who answers.
 
+use serde::{Deserialize, Serialize};
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
 use super::proposal::check_block;
-use super::{BatchRef, Committee, Decision, DecisionCertificate, Handover, Header, Qc, Tc};
+use super::{BatchRef, Committee, Decision, DecisionCertificate, EpochChange, Header, Qc, Tc};
 use crate::keys::SignatureCheck;
-use crate::limits::{BLOCK_BATCHES_MAX, BLOCKS_ASKED_MAX, GOSSIP_BYTES_MAX, HANDOVER_BYTES_MAX};
+use crate::limits::{BLOCK_BATCHES_MAX, EPOCH_CHANGE_BYTES_MAX, GOSSIP_BYTES_MAX, RESPONSE_BLOCKS_MAX};
 use crate::planted::{Fault, planted};
 use crate::refusal::ensure;
 use crate::wire::{Checked, List, Wire, union};
-use crate::{BatchId, BlockId, ChainId, Code, Count, Epoch, Height, Refusal, View};
+use crate::{BatchId, BlockId, ChainId, Code, Epoch, Height, Refusal, View};
 
 /// Where a node stands.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
@@ -39,35 +40,32 @@ pub struct Branch {
 
 /// A question to the peer that delivered something newer.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub enum Ask {
+pub enum SyncRequest {
     /// What moved you past this position?
-    Newer(Position),
+    CatchUp(Position),
     /// The blocks up to one of them, decided or not.
     Blocks(Branch),
     /// A batch by its name.
     Batch(BatchId),
-    /// The handover out of an epoch.
-    Handover(Epoch),
 }
 
-union!(Ask {
-    1 => Newer(Position),
+union!(SyncRequest {
+    1 => CatchUp(Position),
     2 => Blocks(Branch),
     3 => Batch(BatchId),
-    4 => Handover(Epoch),
 });
 
 /// The certificates that moved a peer past the asked position; all absent when it holds nothing newer.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default, Serialize_tuple, Deserialize_tuple)]
-pub struct Newer {
+pub struct CatchUpResponse {
     /// A newer QC of the asked epoch.
     pub qc: Option<Qc>,
     /// A newer TC of the asked epoch.
     pub tc: Option<Tc>,
     /// The newest certified decision above the asked height.
     pub decision: Option<(Decision, DecisionCertificate)>,
-    /// The handover out of the asked epoch.
-    pub handover: Option<Handover>,
+    /// The epoch change out of the asked epoch.
+    pub epoch_change: Option<EpochChange>,
 }
 
 /// A block as it is synced: no leader or time rule binds it any more, so it carries no TC and no signature.
@@ -81,28 +79,13 @@ pub struct Block {
     pub batches: List<BatchRef, BLOCK_BATCHES_MAX>,
 }
 
-/// An answer.
-#[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub enum Answer {
-    /// What is newer.
-    Newer(Box<Newer>),
-    /// Blocks of the asked branch, lowest first and without gap; not all of them where a limit says so.
-    Blocks(List<Block, BLOCKS_ASKED_MAX>),
-    /// The encoded batch follows as a stream of this many bytes; 0 when this peer does not hold it.
-    Batch(Count),
-    /// The handover, if there was one.
-    Handover(Option<Box<Handover>>),
-}
+/// Blocks of the requested branch, lowest first and without a gap. A size limit may cut the list short.
+#[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct BlocksResponse(pub List<Block, RESPONSE_BLOCKS_MAX>);
 
-union!(Answer {
-    1 => Newer(Box<Newer>),
-    2 => Blocks(List<Block, BLOCKS_ASKED_MAX>),
-    3 => Batch(Count),
-    4 => Handover(Option<Box<Handover>>),
-});
-
-impl Wire for Ask {
-    const NAME: &'static str = "ask";
+impl Wire for SyncRequest {
+    const NAME: &'static str = "sync request";
     /// 128 bytes: a chain and three numbers.
     const BYTES_MAX: usize = 128;
 }
@@ -118,18 +101,13 @@ impl Wire for Block {
     }
 }
 
-impl Wire for Answer {
-    const NAME: &'static str = "answer";
+impl Wire for BlocksResponse {
+    const NAME: &'static str = "blocks response";
     /// 4 MiB: 64 blocks of small sets, or 16 of the largest.
-    const BYTES_MAX: usize = GOSSIP_BYTES_MAX + HANDOVER_BYTES_MAX + 4 * 1024 * 1024;
+    const BYTES_MAX: usize = GOSSIP_BYTES_MAX + EPOCH_CHANGE_BYTES_MAX + 4 * 1024 * 1024;
 
     fn check_shape(&self) -> Result<(), Refusal> {
-        match self {
-            Self::Newer(newer) => newer.check_shape(),
-            Self::Blocks(blocks) => check_blocks(blocks),
-            Self::Batch(_) => Ok(()),
-            Self::Handover(handover) => handover.as_ref().map_or(Ok(()), |handover| handover.check_shape()),
-        }
+        check_blocks(&self.0)
     }
 }
 
@@ -144,9 +122,9 @@ impl Checked for Block {
     }
 }
 
-impl Wire for Newer {
-    const NAME: &'static str = "newer";
-    const BYTES_MAX: usize = GOSSIP_BYTES_MAX + HANDOVER_BYTES_MAX;
+impl Wire for CatchUpResponse {
+    const NAME: &'static str = "catch-up response";
+    const BYTES_MAX: usize = GOSSIP_BYTES_MAX + EPOCH_CHANGE_BYTES_MAX;
 
     fn check_shape(&self) -> Result<(), Refusal> {
         self.qc.as_ref().map_or(Ok(()), Wire::check_shape)?;
@@ -155,18 +133,18 @@ impl Wire for Newer {
             decision.check_shape()?;
             certificate.check_shape()?;
         }
-        self.handover.as_ref().map_or(Ok(()), Wire::check_shape)
+        self.epoch_change.as_ref().map_or(Ok(()), Wire::check_shape)
     }
 }
 
-impl Checked for Newer {
+impl Checked for CatchUpResponse {
     fn check(&self, committee: &Committee, signatures: &dyn SignatureCheck) -> Result<(), Refusal> {
         self.qc.as_ref().map_or(Ok(()), |qc| qc.check(committee, signatures))?;
         self.tc.as_ref().map_or(Ok(()), |tc| tc.check(committee, signatures))?;
         if let Some((decision, certificate)) = &self.decision {
             certificate.check_decision(decision, committee, signatures)?;
         }
-        self.handover.as_ref().map_or(Ok(()), |handover| handover.check(committee, signatures))
+        self.epoch_change.as_ref().map_or(Ok(()), |epoch_change| epoch_change.check(committee, signatures))
     }
 }
 

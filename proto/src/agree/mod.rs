@@ -5,15 +5,14 @@
 //! signed in the domain of its kind, so none can be taken for another. Checks come in one order: shape, who,
 //! how many, how long, and only then arithmetic.
 
-mod amnesia;
 mod attestation;
 mod batch;
 mod catch_up;
 mod certificate;
 mod committee;
 mod decision;
+mod epoch_change;
 mod evidence;
-mod handover;
 mod header;
 mod heads;
 mod heartbeat;
@@ -23,23 +22,21 @@ mod proposal;
 mod quorum;
 #[cfg(test)]
 mod quorum_tests;
+mod recovery;
 mod report;
 mod statement;
 mod timeout;
 mod validator_set;
 mod vote;
 
-pub use amnesia::{
-    AmnesiaAsk, AmnesiaReport, AmnesiaReportStatement, Entry, OwnStatements, OwnStatementsAsk,
-};
 pub use attestation::{Attestation, AttestationStatement, DecisionCertificate};
 pub use batch::{Batch, BatchHeader, BatchRef};
-pub use catch_up::{Answer, Ask, Block, Branch, Newer, Position};
+pub use catch_up::{Block, BlocksResponse, Branch, CatchUpResponse, Position, SyncRequest};
 pub use certificate::QuorumSignatures;
 pub use committee::{Committee, EpochRoot};
 pub use decision::{Decision, LogState, Outbox};
+pub use epoch_change::EpochChange;
 pub use evidence::{Evidence, Pair};
-pub use handover::Handover;
 pub use header::{Anchor, Header};
 pub use heads::{OutboxHeads, TopicHeads};
 pub use heartbeat::{Heartbeat, HeartbeatStatement};
@@ -47,6 +44,9 @@ pub use index_set::IndexSet;
 pub use item::{Item, ItemKind};
 pub use proposal::{Proposal, ProposalStatement};
 pub use quorum::{check_quorum, faults, quorum};
+pub use recovery::{
+    Entry, OwnStatements, OwnStatementsRequest, RecoveryReport, RecoveryReportStatement, RecoveryRequest,
+};
 pub use report::{RunEnd, RunReport, RunReportStatement};
 pub use statement::{Signed, Slotted, Statement};
 pub use timeout::{Claim, Tc, TimeoutStatement, ViewChange};

@@ -185,7 +185,7 @@ impl Audit {
             // Who signed it cannot be known.
             Judged::Gap { after } if epochs => {
                 way.missing.entry(after.saturating_add(1)).or_insert(seq.saturating_sub(1));
-                (Some(seq), Refusal::new(Code::RecordUnproven, "the handover before it is missing"))
+                (Some(seq), Refusal::new(Code::RecordUnproven, "the epoch change before it is missing"))
             }
             Judged::Repeated if way.found(seq) => {
                 (Some(seq), Refusal::new(Code::RecordOrder, "it stands behind later ones"))

@@ -1,13 +1,13 @@
 //! The epochs a verifier knows: how each one ended, and what it remembers of that between two receipts.
 //!
-//! A chain of handovers is remembered by content. One that is neither prefix nor extension of it is refused:
+//! A chain of epoch changes is remembered by content. One that is neither prefix nor extension of it is refused:
 //! with honest validators there is only one. What a prefix leaves out still counts: an epoch that is known to
 //! have ended stays ended.
 
-use cybermesh_proto::agree::{Committee, Decision, Handover};
+use cybermesh_proto::agree::{Committee, Decision, EpochChange};
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::keys::SignatureCheck;
-use cybermesh_proto::limits::HANDOVERS_MAX;
+use cybermesh_proto::limits::EPOCH_CHANGES_MAX;
 use cybermesh_proto::wire::{List, Wire, decode_canonical, encode_canonical};
 use cybermesh_proto::{ChainId, Code, Count, DecisionHash, Epoch, Height, Refusal};
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
@@ -46,7 +46,7 @@ pub struct EpochMemory {
     /// The chain.
     pub chain: ChainId,
     /// The ends, in order.
-    pub ends: List<EpochEnd, HANDOVERS_MAX>,
+    pub ends: List<EpochEnd, EPOCH_CHANGES_MAX>,
 }
 
 impl EpochMemory {
@@ -104,36 +104,36 @@ impl KnownEpochs {
         Self { first: first.root.height, earlier: Vec::new(), newest: first, ends: Vec::new() }
     }
 
-    /// Follows the handovers from the genesis, checking each with the keys of the epoch it ends.
+    /// Follows the epoch changes from the genesis, checking each with the keys of the epoch it ends.
     ///
     /// What contradicts the memory is refused before the first signature is checked.
     pub(crate) fn follow(
         genesis: &TrustedGenesis,
-        handovers: &[Handover],
+        epoch_changes: &[EpochChange],
         memory: Option<&EpochMemory>,
         signatures: &dyn SignatureCheck,
     ) -> Result<Self, Refusal> {
         let mut known = Self::begin(genesis);
         known.ends = memory.map_or_else(Vec::new, |memory| memory.ends.to_vec());
-        let told = handovers.iter().map(|handover| EpochEnd::of(&handover.decision));
+        let told = epoch_changes.iter().map(|epoch_change| EpochEnd::of(&epoch_change.decision));
         if told.zip(&known.ends).any(|(told, remembered)| told != *remembered) {
             return Err(other_end());
         }
-        handovers.iter().try_for_each(|handover| known.extend(handover, signatures))?;
+        epoch_changes.iter().try_for_each(|epoch_change| known.extend(epoch_change, signatures))?;
         Ok(known)
     }
 
-    /// Goes on by the handover out of the newest epoch.
+    /// Goes on by the epoch change out of the newest epoch.
     pub(crate) fn extend(
         &mut self,
-        handover: &Handover,
+        epoch_change: &EpochChange,
         signatures: &dyn SignatureCheck,
     ) -> Result<(), Refusal> {
-        let (end, place) = (EpochEnd::of(&handover.decision), self.earlier.len());
+        let (end, place) = (EpochEnd::of(&epoch_change.decision), self.earlier.len());
         if self.ends.get(place).is_some_and(|known| *known != end) {
             return Err(other_end());
         }
-        let next = handover.follow(&self.newest, signatures)?;
+        let next = epoch_change.follow(&self.newest, signatures)?;
         if self.ends.len() == place {
             self.ends.push(end);
         }
@@ -141,12 +141,12 @@ impl KnownEpochs {
         Ok(())
     }
 
-    /// The newest committee to which the handovers lead.
+    /// The newest committee to which the epoch changes lead.
     pub(crate) const fn newest(&self) -> &Committee {
         &self.newest
     }
 
-    /// The committee of an epoch, if the handovers lead to it.
+    /// The committee of an epoch, if the epoch changes lead to it.
     pub(crate) fn committee(&self, epoch: Epoch) -> Result<&Committee, Refusal> {
         if epoch == self.newest.epoch {
             return Ok(&self.newest);
@@ -178,14 +178,14 @@ impl KnownEpochs {
         }
         // The last decision is the one that ends the epoch, and no other one does.
         if (height == end.height || decision.ends_epoch()) && EpochEnd::of(decision) != *end {
-            return Err(Refusal::new(Code::ReceiptHandoverFork, "another decision than the epoch's last"));
+            return Err(Refusal::new(Code::ReceiptEpochChangeFork, "another decision than the epoch's last"));
         }
         Ok(())
     }
 
     /// Takes note of a proven decision: the first one that is known to end its epoch ends it.
     pub(crate) fn learn(&mut self, decision: &Decision) {
-        let next = place(decision.epoch) == Some(self.ends.len()) && self.ends.len() < HANDOVERS_MAX;
+        let next = place(decision.epoch) == Some(self.ends.len()) && self.ends.len() < EPOCH_CHANGES_MAX;
         if decision.ends_epoch() && next {
             self.ends.push(EpochEnd::of(decision));
         }
@@ -213,11 +213,11 @@ impl KnownEpochs {
 }
 
 fn other_end() -> Refusal {
-    Refusal::new(Code::ReceiptHandoverFork, "an epoch ended otherwise")
+    Refusal::new(Code::ReceiptEpochChangeFork, "an epoch ended otherwise")
 }
 
 fn unknown(epoch: Epoch) -> Refusal {
-    Refusal::new(Code::ReceiptEpochUnknown, format!("no handover leads to epoch {epoch}"))
+    Refusal::new(Code::ReceiptEpochUnknown, format!("no epoch change leads to epoch {epoch}"))
 }
 
 fn place(epoch: Epoch) -> Option<usize> {

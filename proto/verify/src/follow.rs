@@ -1,6 +1,6 @@
 //! A chain that is followed from its genesis: what a client keeps between the answers of a node it does not trust.
 
-use cybermesh_proto::agree::{Committee, Decision, Handover};
+use cybermesh_proto::agree::{Committee, Decision, EpochChange};
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::receipt::Grounds;
@@ -12,7 +12,7 @@ use crate::ground::top;
 
 /// The epochs of a chain as far as they were shown, and how each one ended.
 ///
-/// **Promise**: what [`Self::prove`] accepts was decided by a quorum of a committee to which handovers lead from the genesis,
+/// **Promise**: what [`Self::prove`] accepts was decided by a quorum of a committee to which epoch changes lead from the genesis,
 /// and contradicts nothing that was accepted before. A refusal changes nothing.
 pub struct Followed {
     genesis: TrustedGenesis,
@@ -57,9 +57,13 @@ impl Followed {
         self.rests_on.filter(|epoch| self.known.has_ended(*epoch))
     }
 
-    /// Goes on to the next epoch by the handover out of the newest one.
-    pub fn enter(&mut self, handover: &Handover, signatures: &dyn SignatureCheck) -> Result<(), Refusal> {
-        self.known.extend(handover, signatures)
+    /// Goes on to the next epoch by the epoch change out of the newest one.
+    pub fn enter(
+        &mut self,
+        epoch_change: &EpochChange,
+        signatures: &dyn SignatureCheck,
+    ) -> Result<(), Refusal> {
+        self.known.extend(epoch_change, signatures)
     }
 
     /// Proves a decision.

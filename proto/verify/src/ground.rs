@@ -47,7 +47,7 @@ impl KnownEpochs {
         let both = [decision, top];
         both.iter().try_for_each(|decision| self.check_within(decision))?;
         certificate.check_decision(top, self.committee(top.epoch)?, signatures)?;
-        // Both are proven now: an epoch that one of them ends has ended, whether or not its handover is shown.
+        // Both are proven now: an epoch that one of them ends has ended, whether or not its epoch change is shown.
         let known = self.ends_known();
         both.iter().for_each(|decision| self.learn(decision));
         if let Err(refusal) = both.iter().try_for_each(|decision| self.check_within(decision)) {

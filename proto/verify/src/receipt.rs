@@ -1,4 +1,4 @@
-//! Checking a receipt: `event → tx leaf → decision → history → certificate → handovers → genesis`.
+//! Checking a receipt: `event → tx leaf → decision → history → certificate → epoch_changes → genesis`.
 //!
 //! The order is the one in which a lie is cheapest to find: size, encoding, genesis hash, contradiction with what
 //! is remembered, places and lengths; then tree hashes; signatures last. The verifier trusts the genesis hash
@@ -42,7 +42,7 @@ pub fn verify_receipt(
     let outcome = check_outcome(receipt.leaf.outcome)?;
     check_leaf(&receipt)?;
     let certified = top(&receipt.decision, &receipt.grounds, trust.chain)?;
-    let mut known = KnownEpochs::follow(&genesis, &receipt.handovers, trust.memory, signatures)?;
+    let mut known = KnownEpochs::follow(&genesis, &receipt.epoch_changes, trust.memory, signatures)?;
     let standing = known.prove(&receipt.decision, certified, signatures)?;
     let item = receipt.leaf.item.identity()?;
     let producer = check_producer(&receipt.leaf.item, trust.producer, signatures)?;

@@ -4,7 +4,7 @@
 //! itself: records are handed in as they stand in their partitions, in order of their offsets.
 //!
 //! ```text
-//!   epochs ─▶ handovers: whose signatures count ─┐
+//!   epochs ─▶ epoch changes: whose signatures count ─┐
 //!   commits ─▶ certified decisions ──────────────┴▶ outbox roots by height ─▶ every other record: in it? next in number?
 //! ```
 //!
@@ -18,7 +18,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use cybermesh_proto::agree::{Handover, Outbox, OutboxHeads};
+use cybermesh_proto::agree::{EpochChange, Outbox, OutboxHeads};
 use cybermesh_proto::commits::CommitsRecord;
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::keys::SignatureCheck;
@@ -248,7 +248,7 @@ impl Records {
     fn judge_next(&mut self, partition: Partition, signatures: &dyn SignatureCheck) -> Option<Read> {
         let front = self.streams.get_mut(&partition)?.waiting.pop_front()?;
         let verdict = if partition == self.topics.epochs {
-            self.handover(&front.value, signatures)
+            self.epoch_change(&front.value, signatures)
         } else if partition == self.topics.commits {
             self.commit(&front.value, signatures)
         } else {
@@ -271,14 +271,14 @@ impl Records {
         Some(Read { partition, offset: front.offset, seq, height, judged, value: front.value })
     }
 
-    fn handover(&mut self, value: &[u8], signatures: &dyn SignatureCheck) -> Verdict {
-        let handover: Handover = match decode_canonical(value) {
-            Ok(handover) => handover,
+    fn epoch_change(&mut self, value: &[u8], signatures: &dyn SignatureCheck) -> Verdict {
+        let epoch_change: EpochChange = match decode_canonical(value) {
+            Ok(epoch_change) => epoch_change,
             Err(refusal) => return Some(Err(refusal)),
         };
-        let (seq, height) = (handover.decision.epoch.next().get(), handover.decision.height);
-        let follows = handover.decision.epoch == self.followed.epoch();
-        let entered = if follows { self.followed.enter(&handover, signatures) } else { Ok(()) };
+        let (seq, height) = (epoch_change.decision.epoch.next().get(), epoch_change.decision.height);
+        let follows = epoch_change.decision.epoch == self.followed.epoch();
+        let entered = if follows { self.followed.enter(&epoch_change, signatures) } else { Ok(()) };
         Some(entered.map(|()| (seq, height)))
     }
 

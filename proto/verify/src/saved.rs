@@ -9,7 +9,7 @@ use cybermesh_proto::{Code, Refusal};
 
 /// 512 bytes: a topic's name has 249 at most.
 const HEAD_BYTES_MAX: usize = 512;
-/// 2 MiB: above a handover and a commits record.
+/// 2 MiB: above an epoch change and a commits record.
 const VALUE_BYTES_MAX: usize = 2 * 1024 * 1024;
 
 /// A record as it was saved.

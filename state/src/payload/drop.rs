@@ -80,7 +80,7 @@ impl PayloadStore {
         Ok(())
     }
 
-    /// Drops decision certificates and the blocks of heights below `height`. Handovers hold their own certificates.
+    /// Drops decision certificates and the blocks of heights below `height`. Epoch changes hold their own certificates.
     pub fn drop_heights_below(&self, height: Height) -> Result<(), StateError> {
         let below = number_key(height.get());
         self.db.drop_range(&CERTIFICATES, &[V], &below)?;

@@ -9,7 +9,7 @@ use std::collections::btree_map::Entry;
 use std::path::Path;
 
 use cybermesh_proto::agree::{
-    Attestation, Newer, Proposal, Qc, Slotted, Tc, ViewChange, Vote, VoteStatement,
+    Attestation, CatchUpResponse, Proposal, Qc, Slotted, Tc, ViewChange, Vote, VoteStatement,
 };
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::peer::Kind;
@@ -84,8 +84,8 @@ impl Heard {
                 let one: Attestation = read(bytes)?;
                 self.say("attestation", &one.statement, one.author);
             }
-            Kind::NewView => {
-                let one: Newer = read(bytes)?;
+            Kind::CatchUpResponse => {
+                let one: CatchUpResponse = read(bytes)?;
                 self.certificates(one.qc.as_ref(), one.tc.as_ref());
             }
             _ => {}

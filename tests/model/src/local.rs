@@ -183,7 +183,7 @@ impl Local {
             Effect::Commit(height, _) => Some(Input::Committed(height)),
             Effect::StoreCertificate(pair, _) => Some(Input::CertificateStored(pair.0.height)),
             Effect::Decide(block) => Some(self.decide(&block, around)),
-            Effect::Send(_, Outbound::AskBlocks(branch)) => {
+            Effect::Send(_, Outbound::BlocksRequest(branch)) => {
                 let tip = around.blocks.number(branch.tip);
                 Some(message(self.maker(around).branch(tip, branch.above)))
             }
@@ -214,7 +214,7 @@ impl Local {
                 Said::Proposed(block, tc_of(proposal, around.blocks))
             }
             Outbound::Vote(vote) => Said::Voted(around.blocks.number(vote.statement.block)),
-            Outbound::Timeout(change) => {
+            Outbound::ViewChange(change) => {
                 let statement = &change.timeout.statement;
                 let claim = claimed(statement.hqc_view, statement.hqc_block, around.blocks);
                 let entry = change.entry.as_ref().map(|tc| name(tc, around.blocks));

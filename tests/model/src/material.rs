@@ -9,9 +9,9 @@ use std::sync::Arc;
 
 use cybermesh_consensus::{Message, Start};
 use cybermesh_proto::agree::{
-    Anchor, Block, Claim, Committee, Decision, EpochRoot, Header, IndexSet, LogState, Newer, Outbox,
-    OwnStatements, Proposal, Qc, QuorumSignatures, Signed, Statement, Tc, TimeoutStatement, Validator,
-    ValidatorSet, ViewChange, VoteStatement,
+    Anchor, Block, CatchUpResponse, Claim, Committee, Decision, EpochRoot, Header, IndexSet, LogState,
+    Outbox, OwnStatements, Proposal, Qc, QuorumSignatures, Signed, Statement, Tc, TimeoutStatement,
+    Validator, ValidatorSet, ViewChange, VoteStatement,
 };
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::keys::{MlDsa, Scheme, SignatureCheck, ValidatorSignature, Zip215Item};
@@ -194,15 +194,15 @@ impl Maker<'_> {
     /// A quorum certificate by itself.
     #[must_use]
     pub fn certificate(&self, block: BlockNo) -> Message {
-        let newer = Newer { qc: Some(self.qc(block)), ..Newer::default() };
-        Message::Newer(Box::new(self.verified(&newer)))
+        let newer = CatchUpResponse { qc: Some(self.qc(block)), ..CatchUpResponse::default() };
+        Message::CatchUpResponse(Box::new(self.verified(&newer)))
     }
 
     /// A timeout certificate by itself.
     #[must_use]
     pub fn given_up(&self, tc: GivenUp) -> Message {
-        let newer = Newer { tc: Some(self.tc(tc)), ..Newer::default() };
-        Message::Newer(Box::new(self.verified(&newer)))
+        let newer = CatchUpResponse { tc: Some(self.tc(tc)), ..CatchUpResponse::default() };
+        Message::CatchUpResponse(Box::new(self.verified(&newer)))
     }
 
     /// A block as its leader proposes it.
@@ -241,7 +241,7 @@ impl Maker<'_> {
         };
         let (timeout, high_qc) = (sign(statement, author), self.qc(claim));
         let change = ViewChange { timeout, high_qc, entry: entry.map(|tc| self.tc(tc)) };
-        Message::Timeout(Box::new(self.verified(&change)))
+        Message::ViewChange(Box::new(self.verified(&change)))
     }
 
     /// The blocks above a height, up to one of them, lowest first.
@@ -263,15 +263,8 @@ impl Maker<'_> {
     #[must_use]
     pub fn nothing_of_yours(&self, by: usize) -> Message {
         let high_qc = Qc::of_root(self.committee);
-        let own = OwnStatements {
-            proposal: None,
-            vote: None,
-            timeout: None,
-            high_qc,
-            high_tc: None,
-            handover: None,
-        };
-        Message::Own(place(by), Box::new(self.verified(&own)))
+        let own = OwnStatements { proposal: None, vote: None, timeout: None, high_qc, high_tc: None };
+        Message::OwnStatements(place(by), Box::new(self.verified(&own)))
     }
 
     /// A header that a leader could make, and `variant` µs later.

@@ -7,9 +7,9 @@ use crate::tree::{assert_no_findings, files, root};
 /// A type of `proto`, and the words of `docs/wire.md` that its table or tuple follows.
 const LAYOUTS: &[(&str, &str)] = &[
     ("AdministratorSet", "| administrators |"),
-    ("AmnesiaAsk", "**amnesia ask**"),
-    ("AmnesiaReport", "**amnesia report**"),
-    ("AmnesiaReportStatement", "the statement (256) is"),
+    ("RecoveryRequest", "**recovery request**"),
+    ("RecoveryReport", "**recovery report**"),
+    ("RecoveryReportStatement", "the statement (256) is"),
     ("AttestationStatement", "**attestation**"),
     ("AuditLeaf", "**audit leaf**"),
     ("Batch", "**batch**"),
@@ -23,7 +23,7 @@ const LAYOUTS: &[(&str, &str)] = &[
     ("EpochMemory", "**epoch memory**"),
     ("EventLeaf", "**event leaf**"),
     ("Genesis", "**genesis**"),
-    ("Handover", "**handover**"),
+    ("EpochChange", "**epoch change**"),
     ("Header", "**header**"),
     ("HeartbeatStatement", "**heartbeat**"),
     ("Isolation", "| validator isolated |"),

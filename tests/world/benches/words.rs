@@ -112,13 +112,13 @@ fn certificates(criterion: &mut Criterion) {
 fn receipts(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("receipt/verify");
     group.sample_size(20);
-    for (name, scheme, n, handovers) in [
+    for (name, scheme, n, epoch_changes) in [
         ("Ed25519, n = 4", Scheme::Ed25519, 4, 0),
         ("hybrid, n = 4", Scheme::Hybrid, 4, 0),
-        ("hybrid, n = 4, 10 handovers", Scheme::Hybrid, 4, 10),
+        ("hybrid, n = 4, 10 epoch changes", Scheme::Hybrid, 4, 10),
         ("hybrid, n = 31", Scheme::Hybrid, 31, 0),
     ] {
-        let story = Story::new(scheme, n, handovers);
+        let story = Story::new(scheme, n, epoch_changes);
         let bytes = encode_canonical(&story.chain.receipt_under_newest(1, 0));
         let trust = Trust { chain: story.chain.genesis.chain(), memory: None, producer: None };
         let checks: [(&str, &dyn SignatureCheck); 2] = [("aws-lc", &Fast), ("pure Rust", &PureRust)];

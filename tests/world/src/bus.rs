@@ -43,10 +43,10 @@ pub struct Bus {
 }
 
 impl Bus {
-    /// Four validators; `heights` heights, each with two records of events in partition 3 and one of a rule; then `handovers`
+    /// Four validators; `heights` heights, each with two records of events in partition 3 and one of a rule; then `epoch_changes`
     /// times a change of all validators and one more such height.
     #[must_use]
-    pub fn new(heights: usize, handovers: usize) -> Self {
+    pub fn new(heights: usize, epoch_changes: usize) -> Self {
         let first = members("node", 4);
         let mut genesis = genesis(&first, Scheme::Ed25519, &[]);
         // As many as the small broker inside stock clients has.
@@ -60,10 +60,11 @@ impl Bus {
         let heads = OutboxHeads(List::new(heads.collect()).unwrap());
         let mut bus = Self { chain, kept: Vec::new(), heads };
         (0..heights).for_each(|_| bus.send());
-        for epoch in 1..=handovers {
-            let handover = encode_canonical(bus.chain.hand_over(members(&format!("epoch-{epoch}"), 4)));
+        for epoch in 1..=epoch_changes {
+            let epoch_change =
+                encode_canonical(bus.chain.change_epoch(members(&format!("epoch-{epoch}"), 4)));
             bus.next("control.epochs.v1", 0);
-            bus.keep("control.epochs.v1", 0, handover);
+            bus.keep("control.epochs.v1", 0, epoch_change);
             bus.send();
         }
         bus

@@ -1,11 +1,11 @@
-//! A decided chain in memory: real headers, votes, decisions, attestations and handovers; no executor.
+//! A decided chain in memory: real headers, votes, decisions, attestations and epoch changes; no executor.
 //!
 //! What an executor would compute (the state, the audit log) is stood in for by digests of the height. Everything
 //! that a receipt proves is real.
 
 use cybermesh_keys::sign_statement;
 use cybermesh_proto::agree::{
-    AttestationStatement, Committee, Decision, DecisionCertificate, EpochRoot, Handover, Header, IndexSet,
+    AttestationStatement, Committee, Decision, DecisionCertificate, EpochChange, EpochRoot, Header, IndexSet,
     Item, LogState, Outbox, Proposal, Qc, QuorumSignatures, Signed, Statement, VoteStatement,
 };
 use cybermesh_proto::genesis::{Genesis, TrustedGenesis};
@@ -52,8 +52,8 @@ pub struct Chain {
     pub high_qc: Qc,
     /// Decided blocks from height 1.
     pub blocks: Vec<Decided>,
-    /// The handovers so far.
-    pub handovers: Vec<Handover>,
+    /// The epoch changes so far.
+    pub epoch_changes: Vec<EpochChange>,
     history: Log,
     event_log: Frontier,
     view: View,
@@ -74,7 +74,7 @@ impl Chain {
             members,
             committee,
             blocks: Vec::new(),
-            handovers: Vec::new(),
+            epoch_changes: Vec::new(),
             history,
             event_log: Frontier::default(),
             view: View::ZERO,
@@ -94,24 +94,24 @@ impl Chain {
     }
 
     /// Decides a block that hands over to other members.
-    pub fn hand_over(&mut self, members: Vec<Member>) -> &Handover {
-        self.hand_over_with(members, Vec::new())
+    pub fn change_epoch(&mut self, members: Vec<Member>) -> &EpochChange {
+        self.change_epoch_with(members, Vec::new())
     }
 
     /// Decides a block of items that hands over to other members.
-    pub fn hand_over_with(&mut self, members: Vec<Member>, items: Vec<(Item, Code)>) -> &Handover {
+    pub fn change_epoch_with(&mut self, members: Vec<Member>, items: Vec<(Item, Code)>) -> &EpochChange {
         let next = set_of(&members);
         self.decide_with(items, next.hash());
         let last = self.blocks.last().unwrap();
         let (decision, certificate) = (last.decision.clone(), last.certificate.clone());
         let root = EpochRoot { height: decision.height, block: decision.block };
-        self.handovers.push(Handover { decision, certificate, next: next.clone() });
+        self.epoch_changes.push(EpochChange { decision, certificate, next: next.clone() });
         let old = &self.committee;
         self.committee = Committee::new(old.chain, old.epoch.next(), old.scheme, next, root);
         self.high_qc = Qc::of_root(&self.committee);
         self.members = members;
         self.view = View::ZERO;
-        self.handovers.last().unwrap()
+        self.epoch_changes.last().unwrap()
     }
 
     /// Decides a block whose decision names a next set, but goes on in the same epoch: only liars do.
@@ -257,7 +257,7 @@ impl Chain {
         &self.blocks[usize::try_from(height).unwrap() - 1]
     }
 
-    /// A receipt that rests on the certificate of its own decision, with all handovers up to that epoch.
+    /// A receipt that rests on the certificate of its own decision, with all epoch changes up to that epoch.
     #[must_use]
     pub fn receipt(&self, height: u64, index: usize) -> Receipt {
         let block = self.block(height);
@@ -265,7 +265,7 @@ impl Chain {
         Receipt {
             version: Receipt::VERSION,
             genesis: Blob::new(encode_canonical(self.genesis.genesis())).unwrap(),
-            handovers: List::new(self.handovers[..epoch].to_vec()).unwrap(),
+            epoch_changes: List::new(self.epoch_changes[..epoch].to_vec()).unwrap(),
             leaf: block.leaves[index].clone(),
             path: path(TxLeaf::tree(&block.leaves).path(index).unwrap()),
             decision: block.decision.clone(),
@@ -273,7 +273,7 @@ impl Chain {
         }
     }
 
-    /// A receipt that rests on the newest certificate, with every handover.
+    /// A receipt that rests on the newest certificate, with every epoch change.
     #[must_use]
     pub fn receipt_under_newest(&self, height: u64, index: usize) -> Receipt {
         let newest = self.blocks.last().unwrap();
@@ -284,7 +284,7 @@ impl Chain {
             path: path(self.history.inclusion(usize::try_from(height).unwrap(), size).unwrap()),
         };
         Receipt {
-            handovers: List::new(self.handovers.clone()).unwrap(),
+            epoch_changes: List::new(self.epoch_changes.clone()).unwrap(),
             grounds: Grounds::History(Box::new(proof)),
             ..self.receipt(height, index)
         }

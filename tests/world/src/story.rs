@@ -20,10 +20,10 @@ pub struct Story {
 }
 
 impl Story {
-    /// n validators; height 1 decides two events and a copy of the first; then `handovers` times a change of all
+    /// n validators; height 1 decides two events and a copy of the first; then `epoch_changes` times a change of all
     /// validators and an event; then one more event.
     #[must_use]
-    pub fn new(scheme: Scheme, n: usize, handovers: usize) -> Self {
+    pub fn new(scheme: Scheme, n: usize, epoch_changes: usize) -> Self {
         let producer = producer("det-1", Algorithm::MlDsa44);
         let first = members("node", n);
         let mut chain = Chain::new(genesis(&first, scheme, &[(producer.bundle(), "det-1")]), first);
@@ -33,8 +33,8 @@ impl Story {
             (event(2), Code::EventApplied),
             (event(1), Code::EventSeqUsed),
         ]);
-        for epoch in 1..=handovers {
-            chain.hand_over(members(&format!("epoch-{epoch}"), n));
+        for epoch in 1..=epoch_changes {
+            chain.change_epoch(members(&format!("epoch-{epoch}"), n));
             chain.decide(vec![(event(2 + u64::try_from(epoch).unwrap()), Code::EventApplied)]);
         }
         chain.decide(vec![(event(100), Code::EventDatedAhead)]);

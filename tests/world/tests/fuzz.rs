@@ -11,7 +11,7 @@ use cybermesh_keys::{
     Fast, KeyRole, KeySet, PublicKeys, Signer as _, key_text, open_key_text, public_from_json,
 };
 use cybermesh_proto::Digest;
-use cybermesh_proto::agree::{Evidence, Handover, Proposal, Qc, Tc};
+use cybermesh_proto::agree::{EpochChange, Evidence, Proposal, Qc, Tc};
 use cybermesh_proto::event::{Demand, SignedEvent, Signer};
 use cybermesh_proto::keys::{Algorithm, Scheme};
 use cybermesh_proto::merkle::{verify_consistency, verify_inclusion};
@@ -138,7 +138,7 @@ fn edited_certificates_are_never_believed() {
             "proposal" => verify::<Proposal>(&sample.bytes, &bytes),
             _ => verify::<Evidence>(&sample.bytes, &bytes),
         }
-        drop(Received::<Handover>::new(bytes).decode());
+        drop(Received::<EpochChange>::new(bytes).decode());
     });
 }
 

@@ -135,7 +135,7 @@ fn a_flipped_proposal_batch_or_timeout_is_refused() {
             "vote" => checked::<Vote>(committee, bytes),
             "heartbeat" => checked::<Heartbeat>(committee, bytes),
             "evidence" => checked::<Evidence>(committee, bytes),
-            "amnesia report" => checked::<AmnesiaReport>(committee, bytes),
+            "recovery report" => checked::<RecoveryReport>(committee, bytes),
             _ => Err("another kind"),
         };
         if judge(&sample.bytes) != Err("another kind") {
@@ -165,14 +165,14 @@ fn a_flipped_decision_or_header_has_no_certificate() {
 #[test]
 fn a_flipped_receipt_of_four_is_refused() {
     receipts(&Story::new(Scheme::Hybrid, 4, 0), "receipt of 4, hybrid", stride_at_four());
-    receipts(&Story::new(Scheme::Ed25519, 4, 1), "receipt of 4, Ed25519, one handover", stride_at_four());
+    receipts(&Story::new(Scheme::Ed25519, 4, 1), "receipt of 4, Ed25519, one epoch change", stride_at_four());
 }
 
 #[test]
 fn a_flipped_receipt_of_more_is_refused() {
-    receipts(&Story::new(Scheme::Hybrid, 7, 1), "receipt of 7, hybrid, one handover", STRIDE);
+    receipts(&Story::new(Scheme::Hybrid, 7, 1), "receipt of 7, hybrid, one epoch change", STRIDE);
     if full() {
-        receipts(&Story::new(Scheme::Hybrid, 31, 1), "receipt of 31, hybrid, one handover", STRIDE);
-        receipts(&Story::new(Scheme::Ed25519, 100, 1), "receipt of 100, Ed25519, one handover", STRIDE);
+        receipts(&Story::new(Scheme::Hybrid, 31, 1), "receipt of 31, hybrid, one epoch change", STRIDE);
+        receipts(&Story::new(Scheme::Ed25519, 100, 1), "receipt of 100, Ed25519, one epoch change", STRIDE);
     }
 }

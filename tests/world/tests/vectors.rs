@@ -253,11 +253,11 @@ fn certificates_are_refused_for_their_own_reason() {
                 "view change" => verified::<ViewChange>(&case, check),
                 "proposal" => verified::<Proposal>(&case, check),
                 "evidence" => verified::<Evidence>(&case, check),
-                "amnesia report" => verified::<AmnesiaReport>(&case, check),
+                "recovery report" => verified::<RecoveryReport>(&case, check),
                 "own statements" => verified::<OwnStatements>(&case, check),
                 "attestation" => verified::<Attestation>(&case, check),
                 "decision certificate" => verified::<DecisionCertificate>(&case, check),
-                "handover" => verified::<Handover>(&case, check),
+                "epoch change" => verified::<EpochChange>(&case, check),
                 other => panic!("unknown type {other}"),
             };
             expect(&case, &result);
@@ -364,7 +364,7 @@ fn the_wire_page_has_the_sizes_of_the_vectors() {
     for (row, suite, names) in [
         ("| genesis of 4 validators", "genesis", &["four hybrid validators"][..]),
         ("| receipt of one epoch", "receipt", &["Ed25519: applied", "hybrid: applied"]),
-        ("| handover: n = 4", "certificate", &["hybrid of 4, handover: honest"]),
+        ("| epoch change: n = 4", "certificate", &["hybrid of 4, epoch change: honest"]),
         ("| signed event with", "event", &["hybrid 44", "hybrid 65", "hybrid 87"]),
         ("| governance transaction, 2", "governance", &["a key ends"]),
     ] {

@@ -1,4 +1,4 @@
-"""What q validators prove together: certificates, validator sets, decisions, handovers.
+"""What q validators prove together: certificates, validator sets, decisions, epoch changes.
 
 Here is their form; who must have signed, `certificates` checks.
 """
@@ -10,7 +10,7 @@ from .keys import SCHEME_HYBRID, check_sound, check_sound_ml_dsa
 from .limits import (
     DECISION_BYTES_MAX,
     GOSSIP_BYTES_MAX,
-    HANDOVER_BYTES_MAX,
+    EPOCH_CHANGE_BYTES_MAX,
     HYBRID_VALIDATORS_MAX,
     KIB,
     NAME_BYTES_MAX,
@@ -233,10 +233,10 @@ class DecisionCertificate(Record):
         return AttestationStatement(chain=chain, epoch=self.epoch, height=self.height, decision=self.decision)
 
 
-class Handover(Record):
+class EpochChange(Record):
     """The last decision of an epoch, certified by the old set, and the validators it names."""
 
-    NAME, BYTES_MAX = "handover", HANDOVER_BYTES_MAX
+    NAME, BYTES_MAX = "epoch change", EPOCH_CHANGE_BYTES_MAX
     FIELDS = {"decision": Decision, "certificate": DecisionCertificate, "next": ValidatorSet}
 
     def check_shape(self) -> None:

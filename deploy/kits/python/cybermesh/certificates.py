@@ -12,7 +12,7 @@ from . import ed25519, mldsa
 from .agreement import (
     Decision,
     DecisionCertificate,
-    Handover,
+    EpochChange,
     Qc,
     QuorumSignatures,
     Tc,
@@ -23,7 +23,7 @@ from .agreement import (
 )
 from .keys import ML_DSA_65, SCHEME_BYTES, SCHEME_HYBRID
 from .payload import Batch, Proposal
-from .peers import AmnesiaReport, Evidence, OwnStatements
+from .peers import RecoveryReport, Evidence, OwnStatements
 from .refusal import ensure
 from .statements import Signed
 
@@ -103,11 +103,11 @@ def check_decision(certificate: DecisionCertificate, decision: Decision, committ
     check(certificate, committee)
 
 
-def follow(handover: Handover, old: Committee) -> Committee:
-    """Checks a handover with the keys of the epoch that ends, and gives the committee of the next one."""
-    check(handover, old)
-    last = handover.decision
-    return Committee(old.chain, following(old.epoch), old.scheme, handover.next, last.height, last.block)
+def follow(epoch_change: EpochChange, old: Committee) -> Committee:
+    """Checks an epoch change with the keys of the epoch that ends, and gives the committee of the next one."""
+    check(epoch_change, old)
+    last = epoch_change.decision
+    return Committee(old.chain, following(old.epoch), old.scheme, epoch_change.next, last.height, last.block)
 
 
 def _rule(rules: dict, message):
@@ -153,11 +153,11 @@ def _decision_certificate_form(certificate: DecisionCertificate, committee: Comm
     _quorum_form(certificate.attestations, committee)
 
 
-def _handover_form(handover: Handover, committee: Committee) -> None:
-    committee.check_place(handover.decision.chain, handover.decision.epoch)
-    above = handover.decision.height > committee.root_height
+def _epoch_change_form(epoch_change: EpochChange, committee: Committee) -> None:
+    committee.check_place(epoch_change.decision.chain, epoch_change.decision.epoch)
+    above = epoch_change.decision.height > committee.root_height
     ensure(above, "handover.decision", "an epoch that ends before it begins")
-    _form(handover.certificate, committee)
+    _form(epoch_change.certificate, committee)
 
 
 def _signature(signed: Signed, committee: Committee) -> None:
@@ -186,10 +186,10 @@ def _attestations(certificate: DecisionCertificate, committee: Committee) -> Non
     _quorum_signatures(certificate.attestations, message, committee)
 
 
-def _handover_signatures(handover: Handover, committee: Committee) -> None:
-    check_decision(handover.certificate, handover.decision, committee)
+def _epoch_change_signatures(epoch_change: EpochChange, committee: Committee) -> None:
+    check_decision(epoch_change.certificate, epoch_change.decision, committee)
     # A quorum may be trusted to name a safe set; a verifier still never works with an unsafe one.
-    handover.next.check(committee.scheme)
+    epoch_change.next.check(committee.scheme)
 
 
 def _parts(message):
@@ -199,8 +199,8 @@ def _parts(message):
             parts = (message.timeout, message.high_qc, message.entry)
         case Proposal():
             parts = (message.signed(), message.qc, message.tc)
-        case AmnesiaReport():
-            parts = (message.report, message.entry_certificate(), message.high_qc, message.handover)
+        case RecoveryReport():
+            parts = (message.report, message.entry_certificate(), message.high_qc)
         case OwnStatements():
             parts = [getattr(message, name) for name in message.FIELDS]
         case Evidence():
@@ -218,13 +218,13 @@ def _each(rule):
     return apply
 
 
-COMPOUND = (ViewChange, Proposal, AmnesiaReport, Evidence, Batch)
+COMPOUND = (ViewChange, Proposal, RecoveryReport, Evidence, Batch)
 FORMS = {
     Signed: _signed_form,
     Qc: _qc_form,
     Tc: _tc_form,
     DecisionCertificate: _decision_certificate_form,
-    Handover: _handover_form,
+    EpochChange: _epoch_change_form,
     COMPOUND: _each(_form),
     # Its parts are independent: each gets form and arithmetic before the next one.
     OwnStatements: lambda _message, _committee: None,
@@ -234,7 +234,7 @@ SIGNATURES = {
     Qc: _qc_signatures,
     Tc: _tc_signatures,
     DecisionCertificate: _attestations,
-    Handover: _handover_signatures,
+    EpochChange: _epoch_change_signatures,
     COMPOUND: _each(check),
     OwnStatements: _each(check),
 }

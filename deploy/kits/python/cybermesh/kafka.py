@@ -190,7 +190,7 @@ def follow_records(settings: dict, records: Records, tail: int | None = None):
     passes, announced = 0, {}
 
     def begin(place: tuple) -> int:
-        # Every handover is needed, however old it is.
+        # Every epoch change is needed, however old it is.
         if tail is None or place == EPOCHS:
             return client.OFFSET_BEGINNING
         low, high = _ends(client, watcher, parts[place])

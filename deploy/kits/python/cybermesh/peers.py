@@ -1,12 +1,12 @@
 """What peers say beside agreement: questions and answers, reports to a node that forgot, evidence."""
 
 from . import cbor, hashes
-from .agreement import Decision, DecisionCertificate, Handover, Qc, Tc, following
-from .limits import BLOCKS_ASKED_MAX, GOSSIP_BYTES_MAX, HANDOVER_BYTES_MAX, KIB, MIB
+from .agreement import Decision, DecisionCertificate, EpochChange, Qc, Tc, following
+from .limits import RESPONSE_BLOCKS_MAX, GOSSIP_BYTES_MAX, EPOCH_CHANGE_BYTES_MAX, KIB, MIB
 from .payload import Block
 from .refusal import ensure
 from .schema import HASH, INDEX, NUMBER, ListOf, Maybe, Record, Row, Tagged, Word
-from .statements import Attestation, SignedAmnesiaReport, SignedBatchHeader, SignedProposal, Timeout, Vote
+from .statements import Attestation, SignedRecoveryReport, SignedBatchHeader, SignedProposal, Timeout, Vote
 
 
 def check_shapes(*parts) -> None:
@@ -28,84 +28,80 @@ class Branch(Record):
     FIELDS = {"chain": HASH, "above": NUMBER, "tip": HASH}
 
 
-class Ask(Word):
-    """A question: what is newer (1), blocks (2), a batch (3), a handover (4)."""
+class SyncRequest(Word):
+    """A request for newer certificates (1), blocks (2) or a batch (3)."""
 
-    NAME, BYTES_MAX = "ask", 128
-    KIND = Tagged({1: Position, 2: Branch, 3: HASH, 4: NUMBER})
+    NAME, BYTES_MAX = "sync request", 128
+    KIND = Tagged({1: Position, 2: Branch, 3: HASH})
 
 
-class Newer(Record):
+class CatchUpResponse(Record):
     """The certificates that moved a peer past a position."""
 
+    NAME, BYTES_MAX = "catch-up response", GOSSIP_BYTES_MAX + EPOCH_CHANGE_BYTES_MAX
     FIELDS = {
         "qc": Maybe(Qc),
         "tc": Maybe(Tc),
         "decision": Maybe(Row(Decision, DecisionCertificate)),
-        "handover": Maybe(Handover),
+        "epoch_change": Maybe(EpochChange),
     }
 
     def check_shape(self) -> None:
-        check_shapes(self.qc, self.tc, *(self.decision or ()), self.handover)
+        check_shapes(self.qc, self.tc, *(self.decision or ()), self.epoch_change)
 
 
-class Answer(Word):
-    """An answer to the question of the same tag."""
+class BlocksResponse(Word):
+    """Blocks of a requested branch, lowest first."""
 
-    NAME, BYTES_MAX = "answer", GOSSIP_BYTES_MAX + HANDOVER_BYTES_MAX + 4 * MIB
-    KIND = Tagged({1: Newer, 2: ListOf(Block, BLOCKS_ASKED_MAX), 3: NUMBER, 4: Maybe(Handover)})
+    NAME, BYTES_MAX = "blocks response", GOSSIP_BYTES_MAX + EPOCH_CHANGE_BYTES_MAX + 4 * MIB
+    KIND = ListOf(Block, RESPONSE_BLOCKS_MAX)
 
     def check_shape(self) -> None:
-        tag, answer = self.content
-        if tag == 2:
-            check_shapes(*answer)
-            # By parents and not by heights: the root of an epoch is the parent of the next one's first block.
-            dense = all(a.header.id() == b.header.parent for a, b in zip(answer, answer[1:]))
-            ensure(dense, "ask.range", "blocks with a gap")
-        elif tag != 3:
-            check_shapes(answer)
+        blocks = self.content
+        check_shapes(*blocks)
+        # By parents and not by heights: the root of an epoch is the parent of the next one's first block.
+        dense = all(a.header.id() == b.header.parent for a, b in zip(blocks, blocks[1:]))
+        ensure(dense, "ask.range", "blocks with a gap")
 
 
-class OwnStatementsAsk(Record):
+class OwnStatementsRequest(Record):
     """A starting node asks for the newest statements that carry its own key."""
 
-    NAME, BYTES_MAX = "ask for own statements", 128
+    NAME, BYTES_MAX = "own statements request", 128
     FIELDS = {"chain": HASH, "epoch": NUMBER, "asker": INDEX}
 
 
 class OwnStatements(Record):
     """The newest of each kind that a peer holds, and its newest certificates."""
 
-    NAME, BYTES_MAX = "own statements", GOSSIP_BYTES_MAX + HANDOVER_BYTES_MAX
+    NAME, BYTES_MAX = "own statements", GOSSIP_BYTES_MAX
     FIELDS = {
         "proposal": Maybe(SignedProposal),
         "vote": Maybe(Vote),
         "timeout": Maybe(Timeout),
         "high_qc": Qc,
         "high_tc": Maybe(Tc),
-        "handover": Maybe(Handover),
     }
 
     def check_shape(self) -> None:
-        check_shapes(self.proposal, self.vote, self.timeout, self.high_qc, self.high_tc, self.handover)
+        check_shapes(self.proposal, self.vote, self.timeout, self.high_qc, self.high_tc)
 
 
-class AmnesiaAsk(Record):
+class RecoveryRequest(Record):
     """A node that forgot asks how far the views of an epoch have come."""
 
-    NAME, BYTES_MAX = "amnesia ask", 128
+    NAME, BYTES_MAX = "recovery request", 128
     FIELDS = {"chain": HASH, "epoch": NUMBER, "asker": INDEX, "nonce": HASH}
 
 
-class AmnesiaReport(Record):
+class RecoveryReport(Record):
     """The signed answer, with the certificates that back it. An entry is a QC (1) or a TC (2)."""
 
-    NAME, BYTES_MAX = "amnesia report", GOSSIP_BYTES_MAX + HANDOVER_BYTES_MAX
+    NAME, BYTES_MAX = "recovery report", GOSSIP_BYTES_MAX
     FIELDS = {
-        "report": SignedAmnesiaReport,
+        "report": SignedRecoveryReport,
         "entry": Maybe(Tagged({1: Qc, 2: Tc})),
         "high_qc": Qc,
-        "handover": Maybe(Handover),
     }
 
     def entry_certificate(self):
@@ -114,7 +110,7 @@ class AmnesiaReport(Record):
 
     def check_shape(self) -> None:
         said, entry = self.report.statement, self.entry_certificate()
-        check_shapes(said, self.high_qc, entry, self.handover)
+        check_shapes(said, self.high_qc, entry)
         if entry is None:
             backed = said.entered <= 1
         else:

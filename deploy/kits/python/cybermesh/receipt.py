@@ -2,12 +2,12 @@
 hash.
 
     item, outcome -> tx leaf -> tx root of a decision -> (history root of a newer one) -> certificate
-                                                        genesis -> handovers -------------'
+                                                        genesis -> epoch changes -------------'
 
 `verify_receipt` promises: what it accepts was decided by a quorum of that chain, or the verdict says on
 what weaker ground it rests. It checks in the order in which a lie is cheapest to find: size, encoding,
 genesis hash, outcome, tree hashes, contradiction with what is remembered, heights of epochs; signatures
-come with the handovers and last.
+come with the epoch changes and last.
 
 Refuses with `receipt.*`, or with the code of the part that does not hold.
 """
@@ -15,14 +15,14 @@ Refuses with `receipt.*`, or with the code of the part that does not hold.
 from dataclasses import dataclass
 
 from . import trees
-from .agreement import Decision, DecisionCertificate, Handover
+from .agreement import Decision, DecisionCertificate, EpochChange
 from .certificates import check_decision
 from .epochs import EpochMemory, KnownEpochs
 from .event import ED25519_ALONE, SignedEvent
 from .genesis import open_genesis
 from .items import identity
 from .keys import KeyBundle
-from .limits import GENESIS_BYTES_MAX, HANDOVERS_MAX, PROOF_STEPS_MAX, RECEIPT_BYTES_MAX
+from .limits import GENESIS_BYTES_MAX, EPOCH_CHANGES_MAX, PROOF_STEPS_MAX, RECEIPT_BYTES_MAX
 from .outcomes import OUTCOMES
 from .payload import EVENT, KINDS, Item, TxLeaf
 from .refusal import Refusal, ensure
@@ -58,7 +58,7 @@ class Receipt(Record):
     FIELDS = {
         "version": U16,
         "genesis": Blob(GENESIS_BYTES_MAX),
-        "handovers": ListOf(Handover, HANDOVERS_MAX),
+        "epoch_changes": ListOf(EpochChange, EPOCH_CHANGES_MAX),
         "leaf": TxLeaf,
         "path": PATH,
         "decision": Decision,
@@ -67,8 +67,8 @@ class Receipt(Record):
 
     def check_shape(self) -> None:
         ensure(self.version == self.VERSION, "wire.version", f"receipt version {self.version}")
-        for handover in self.handovers:
-            handover.check_shape()
+        for epoch_change in self.epoch_changes:
+            epoch_change.check_shape()
         self.decision.check_shape()
         check_grounds(self.grounds)
 
@@ -118,7 +118,7 @@ def verify_receipt(
         decision.tx.root,
     )
     certified = _certified(receipt, chain)
-    known = KnownEpochs(genesis, receipt.handovers, memory)
+    known = KnownEpochs(genesis, receipt.epoch_changes, memory)
     top = _prove(decision, certified, known)
     return Verdict(
         item=identity(leaf.item),
@@ -146,7 +146,7 @@ def _prove(decision: Decision, certified, known: KnownEpochs) -> Decision:
     for one in (decision, top):
         known.check_within(one)
     check_decision(certificate, top, known.committee(top.epoch))
-    # Both are proven now: an epoch that one of them ends has ended, whether or not its handover is shown.
+    # Both are proven now: an epoch that one of them ends has ended, whether or not its epoch change is shown.
     ends = list(known.ends)
     for one in (decision, top):
         known.learn(one)

@@ -1,6 +1,6 @@
 """The rule of whoever consumes `control.*`: a record is applied only if it is proven and its number follows.
 
-    epochs -> handovers: whose signatures count -.
+    epochs -> epoch changes: whose signatures count -.
     commits -> certified decisions --------------+-> outbox roots by height -> every other record
 
 `Records` reads nothing itself. Hand it the records of each partition in order; it says what became of each. One
@@ -15,7 +15,7 @@ from collections import deque
 from dataclasses import dataclass
 
 from . import hashes
-from .agreement import Decision, Handover
+from .agreement import Decision, EpochChange
 from .epochs import KnownEpochs
 from .genesis import open_genesis
 from .limits import DECISION_BYTES_MAX, KIB, PARTITIONS_MAX, QC_BYTES_MAX, TOPICS_MAX
@@ -146,10 +146,10 @@ class Records:
     def _prove(self, place: tuple, value: bytes):
         """Number, height and leaf; None while the proof may still come."""
         if place == EPOCHS:
-            handover = decode_canonical(Handover, value)
-            if handover.decision.epoch == len(self.known.committees) - 1:
-                self.known.extend(handover)
-            return handover.decision.epoch + 1, handover.decision.height, None
+            epoch_change = decode_canonical(EpochChange, value)
+            if epoch_change.decision.epoch == len(self.known.committees) - 1:
+                self.known.extend(epoch_change)
+            return epoch_change.decision.epoch + 1, epoch_change.decision.height, None
         if place == COMMITS:
             return self._commit(decode_canonical(CommitsRecord, value))
         record = record_from_bytes(value)

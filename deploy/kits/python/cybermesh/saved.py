@@ -140,7 +140,7 @@ class _Audit:
             self.strange[place].append(self.find(read, read.refusal))
         elif read.judged == GAP and place == EPOCHS:
             self.missing[place].setdefault(read.after + 1, number - 1)
-            self.find(read, Refusal("record.unproven", "the handover before it is missing"))
+            self.find(read, Refusal("record.unproven", "the epoch change before it is missing"))
         elif read.judged in (NEXT, GAP):
             if read.judged == GAP:
                 self.jump(place, read.after, number)

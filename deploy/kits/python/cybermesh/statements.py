@@ -120,11 +120,11 @@ class AttestationStatement(Statement):
     FIELDS = {"chain": HASH, "epoch": NUMBER, "height": NUMBER, "decision": HASH}
 
 
-class AmnesiaReportStatement(Statement):
+class RecoveryReportStatement(Statement):
     """How far the views of an epoch have come, for a node that forgot."""
 
-    NAME, SIGNED_NAME = "amnesia report statement", "signed amnesia report statement"
-    DOMAIN = hashes.AMNESIA_REPORT
+    NAME, SIGNED_NAME = "recovery report statement", "signed recovery report statement"
+    DOMAIN = hashes.RECOVERY_REPORT
     FIELDS = {
         "chain": HASH,
         "epoch": NUMBER,
@@ -191,7 +191,7 @@ Timeout = _signed(TimeoutStatement)
 Heartbeat = _signed(HeartbeatStatement)
 SignedBatchHeader = _signed(BatchHeader)
 Attestation = _signed(AttestationStatement)
-SignedAmnesiaReport = _signed(AmnesiaReportStatement)
+SignedRecoveryReport = _signed(RecoveryReportStatement)
 RunReport = _signed(RunReportStatement)
 
 STATEMENTS = (
@@ -201,7 +201,7 @@ STATEMENTS = (
     HeartbeatStatement,
     BatchHeader,
     AttestationStatement,
-    AmnesiaReportStatement,
+    RecoveryReportStatement,
     RunReportStatement,
 )
 SIGNED = (
@@ -211,6 +211,6 @@ SIGNED = (
     Heartbeat,
     SignedBatchHeader,
     Attestation,
-    SignedAmnesiaReport,
+    SignedRecoveryReport,
     RunReport,
 )

@@ -1,12 +1,21 @@
 """Every consensus message by its name: the names that vectors, logs and documents use."""
 
-from .agreement import Decision, DecisionCertificate, Handover, Qc, Tc, Validator, ValidatorSet, ViewChange
+from .agreement import Decision, DecisionCertificate, EpochChange, Qc, Tc, Validator, ValidatorSet, ViewChange
 from .epochs import EpochMemory
 from .genesis import Genesis
 from .keys import KeyBundle
 from .logs import AuditLeaf, EventLeaf
 from .payload import Batch, Block, Header, Item, Proposal, TxLeaf
-from .peers import AmnesiaAsk, AmnesiaReport, Answer, Ask, Evidence, OwnStatements, OwnStatementsAsk
+from .peers import (
+    BlocksResponse,
+    CatchUpResponse,
+    Evidence,
+    OwnStatements,
+    OwnStatementsRequest,
+    RecoveryReport,
+    RecoveryRequest,
+    SyncRequest,
+)
 from .receipt import Receipt
 from .records import CommitsRecord, OutboxHeads
 from .state import StateProof
@@ -25,18 +34,19 @@ WORDS = {
         ValidatorSet,
         Decision,
         DecisionCertificate,
-        Handover,
+        EpochChange,
         Item,
         Batch,
         Header,
         Proposal,
         Block,
-        Ask,
-        Answer,
-        OwnStatementsAsk,
+        SyncRequest,
+        CatchUpResponse,
+        BlocksResponse,
+        OwnStatementsRequest,
         OwnStatements,
-        AmnesiaAsk,
-        AmnesiaReport,
+        RecoveryRequest,
+        RecoveryReport,
         Evidence,
         KeyBundle,
         Genesis,

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use cybermesh_consensus::{Input, Peer};
 use cybermesh_mempool::{HeldBatch, Judgement, Turn};
-use cybermesh_proto::agree::{Ask, Batch, BatchHeader, BatchRef, Block};
+use cybermesh_proto::agree::{Batch, BatchHeader, BatchRef, Block, SyncRequest};
 use cybermesh_proto::peer::Kind;
 use cybermesh_proto::wire::{Verified, encode_canonical};
 use cybermesh_proto::{BatchId, BlockId, Height, ValidatorIndex};
@@ -98,7 +98,7 @@ impl Clerkship {
     }
 
     fn ask(&self, to: To, id: BatchId) {
-        self.wires.network.send(to, Kind::Ask, encode_canonical(&Ask::Batch(id)).into());
+        self.wires.network.send(to, Kind::SyncRequest, encode_canonical(&SyncRequest::Batch(id)).into());
     }
 
     /// The author first, then everybody in turn.

@@ -146,7 +146,7 @@ fn a_batch_that_was_just_made_is_waited_for_and_an_older_one_asked_for() {
     };
     let now = clock::rising().get();
     assert_eq!(asks_for(now), []);
-    assert_eq!(asks_for(now - 10_000_000), [Kind::Ask]);
+    assert_eq!(asks_for(now - 10_000_000), [Kind::SyncRequest]);
 }
 
 /// A block that orders this batch.

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use cybermesh_proto::agree::{
-    AmnesiaAsk, AmnesiaReport, AmnesiaReportStatement, OwnStatements, OwnStatementsAsk, Qc, Signed,
-    TimeoutStatement, ViewChange, Vote,
+    OwnStatements, OwnStatementsRequest, Qc, RecoveryReport, RecoveryReportStatement, RecoveryRequest,
+    Signed, TimeoutStatement, ViewChange, Vote,
 };
 use cybermesh_proto::wire::Fixed;
 use cybermesh_proto::{ValidatorIndex, View};
@@ -55,14 +55,14 @@ impl AmnesiaAbuser {
         let old = self.old.get(&site.index_of(to)?)?;
         let (vote, timeout) = (old.vote.clone(), old.timeout.clone());
         let high_qc = Qc::of_root(site.committee());
-        let own = OwnStatements { proposal: None, vote, timeout, high_qc, high_tc: None, handover: None };
-        Some(packed(Kind::Own, &own))
+        let own = OwnStatements { proposal: None, vote, timeout, high_qc, high_tc: None };
+        Some(packed(Kind::OwnStatements, &own))
     }
 
     /// "Nobody here ever left view 1."
-    fn low(site: &Site<'_>, ask: &AmnesiaAsk) -> Option<Rc<Packet>> {
+    fn low(site: &Site<'_>, ask: &RecoveryRequest) -> Option<Rc<Packet>> {
         let high_qc = Qc::of_root(site.committee());
-        let statement = AmnesiaReportStatement {
+        let statement = RecoveryReportStatement {
             chain: ask.chain,
             epoch: ask.epoch,
             asker: ask.asker,
@@ -72,7 +72,7 @@ impl AmnesiaAbuser {
             hqc_block: high_qc.block,
         };
         let report = site.sign(statement)?;
-        Some(packed(Kind::Report, &AmnesiaReport { report, entry: None, high_qc, handover: None }))
+        Some(packed(Kind::RecoveryReport, &RecoveryReport { report, entry: None, high_qc }))
     }
 }
 
@@ -84,10 +84,10 @@ impl Behaviour for AmnesiaAbuser {
     fn inbound(&mut self, site: &mut Site<'_>, from: u32, packet: &Rc<Packet>) -> Coming {
         self.hoard.see(site, packet);
         self.remember(packet);
-        if packet.kind != Kind::AskReport {
+        if packet.kind != Kind::RecoveryRequest {
             return Coming::Passed;
         }
-        match packet.decode::<AmnesiaAsk>().and_then(|ask| Self::low(site, &ask)) {
+        match packet.decode::<RecoveryRequest>().and_then(|ask| Self::low(site, &ask)) {
             Some(low) => {
                 site.send(from, &low);
                 site.inject("low-report");
@@ -98,7 +98,7 @@ impl Behaviour for AmnesiaAbuser {
     }
 
     fn outbound(&mut self, site: &mut Site<'_>, to: u32, packet: &Rc<Packet>) -> Leaving {
-        if packet.kind != Kind::Own {
+        if packet.kind != Kind::OwnStatements {
             return Leaving::AsItIs;
         }
         match self.shown(site, to) {
@@ -113,7 +113,7 @@ impl Behaviour for AmnesiaAbuser {
     fn timer(&mut self, site: &mut Site<'_>, _token: u64) {
         let (chain, epoch, asker) = (site.chain(), site.view().0, site.me());
         let nonce = Fixed(site.rng().bytes());
-        let ask = packed(Kind::AskReport, &AmnesiaAsk { chain, epoch, asker, nonce });
+        let ask = packed(Kind::RecoveryRequest, &RecoveryRequest { chain, epoch, asker, nonce });
         // For ten seconds one node alone is asked, then everybody, in turn.
         let turn = site.now() / 10_000_000;
         if turn.is_multiple_of(2) {
@@ -124,7 +124,7 @@ impl Behaviour for AmnesiaAbuser {
             site.send_all(&ask);
         }
         site.inject("report-asked");
-        site.send_all(&packed(Kind::AskOwn, &OwnStatementsAsk { chain, epoch, asker }));
+        site.send_all(&packed(Kind::OwnStatementsRequest, &OwnStatementsRequest { chain, epoch, asker }));
         for peer in site.peers() {
             if let Some(old) = self.shown(site, peer).filter(|_| site.rng().chance(0.2)) {
                 site.send(peer, &old);

@@ -6,7 +6,7 @@
 use std::rc::Rc;
 
 use cybermesh_proto::agree::{
-    Claim, Decision, DecisionCertificate, Newer, OwnStatements, Proposal, Qc, QuorumSignatures, Tc,
+    CatchUpResponse, Claim, Decision, DecisionCertificate, OwnStatements, Proposal, Qc, QuorumSignatures, Tc,
     ViewChange,
 };
 use cybermesh_proto::keys::ValidatorSignature;
@@ -110,7 +110,7 @@ impl Forger {
         let Some(own) = site.timeout(place.0, place.1, root) else { return };
         let Some(claims) = List::new(vec![claim(&own); site.q()]) else { return };
         let tc = Some(Tc { epoch: place.0, view: place.1, claims, high_qc });
-        site.send_all(&packed(Kind::NewView, &Newer { tc, ..Newer::default() }));
+        site.send_all(&packed(Kind::CatchUpResponse, &CatchUpResponse { tc, ..CatchUpResponse::default() }));
         site.inject("one-signer-tc");
     }
 
@@ -133,17 +133,23 @@ impl Forger {
     fn forge(&self, site: &mut Site<'_>) -> Option<Rc<Packet>> {
         let place = site.view();
         Some(match site.rng().below(7) {
-            0 => packed(Kind::NewView, &Newer { qc: Some(self.qc(site, place)?), ..Newer::default() }),
-            1 | 2 => packed(Kind::NewView, &Newer { tc: Some(self.tc(site, place)?), ..Newer::default() }),
+            0 => packed(
+                Kind::CatchUpResponse,
+                &CatchUpResponse { qc: Some(self.qc(site, place)?), ..CatchUpResponse::default() },
+            ),
+            1 | 2 => packed(
+                Kind::CatchUpResponse,
+                &CatchUpResponse { tc: Some(self.tc(site, place)?), ..CatchUpResponse::default() },
+            ),
             3 => {
                 let decision = Some(self.decision(site)?);
-                packed(Kind::NewView, &Newer { decision, ..Newer::default() })
+                packed(Kind::CatchUpResponse, &CatchUpResponse { decision, ..CatchUpResponse::default() })
             }
             4 => {
                 let (high_qc, high_tc) = (self.qc(site, place)?, self.tc(site, place));
-                let (proposal, vote, timeout, handover) = (None, None, None, None);
-                let own = OwnStatements { proposal, vote, timeout, high_qc, high_tc, handover };
-                packed(Kind::Own, &own)
+                let (proposal, vote, timeout) = (None, None, None);
+                let own = OwnStatements { proposal, vote, timeout, high_qc, high_tc };
+                packed(Kind::OwnStatements, &own)
             }
             5 => {
                 let entry = self.tc(site, place)?;

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use cybermesh_proto::agree::{
-    Attestation, Claim, IndexSet, Newer, Proposal, Qc, QuorumSignatures, Signed, Tc, TimeoutStatement,
-    ViewChange, Vote,
+    Attestation, CatchUpResponse, Claim, IndexSet, Proposal, Qc, QuorumSignatures, Signed, Tc,
+    TimeoutStatement, ViewChange, Vote,
 };
 use cybermesh_proto::wire::List;
 use cybermesh_proto::{Epoch, Height, View};
@@ -66,8 +66,8 @@ impl Hoard {
                     keep(&mut self.attestations, (one.statement.epoch, one.statement.height), one);
                 }
             }
-            Kind::NewView => {
-                if let Some(newer) = packet.decode::<Newer>() {
+            Kind::CatchUpResponse => {
+                if let Some(newer) = packet.decode::<CatchUpResponse>() {
                     newer.qc.iter().for_each(|qc| self.learn_qc(site, qc));
                     newer.tc.iter().for_each(|tc| self.learn_tc(site, tc));
                 }

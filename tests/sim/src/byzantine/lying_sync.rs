@@ -6,7 +6,9 @@
 
 use std::rc::Rc;
 
-use cybermesh_proto::agree::{Answer, Ask, Block, Branch, Header, Newer, Qc, QuorumSignatures};
+use cybermesh_proto::agree::{
+    Block, BlocksResponse, Branch, CatchUpResponse, Header, Qc, QuorumSignatures, SyncRequest,
+};
 use cybermesh_proto::keys::ValidatorSignature;
 use cybermesh_proto::wire::List;
 use cybermesh_proto::{BatchId, Epoch, Height, TimeUs, ValidatorIndex};
@@ -75,12 +77,12 @@ impl LyingSync {
         })
     }
 
-    fn newer(&self, site: &mut Site<'_>) -> Newer {
+    fn newer(&self, site: &mut Site<'_>) -> CatchUpResponse {
         let stale =
             site.state().all_applied().next().and_then(|one| site.state().certified(one.block.header.height));
         let decision = stale.map(|one| (one.decision.clone(), one.certificate.clone()));
         let decision = decision.filter(|_| site.rng().chance(0.5));
-        Newer { decision, ..Newer::default() }
+        CatchUpResponse { decision, ..CatchUpResponse::default() }
     }
 
     fn batch(&self, site: &mut Site<'_>, id: BatchId) -> Option<Rc<Packet>> {
@@ -101,17 +103,17 @@ impl Behaviour for LyingSync {
 
     fn inbound(&mut self, site: &mut Site<'_>, from: u32, packet: &Rc<Packet>) -> Coming {
         self.hoard.see(site, packet);
-        if packet.kind != Kind::Ask || site.rng().chance(0.2) {
+        if packet.kind != Kind::SyncRequest || site.rng().chance(0.2) {
             return Coming::Passed;
         }
-        let lie = match packet.decode::<Ask>() {
-            Some(Ask::Blocks(branch)) => {
+        let lie = match packet.decode::<SyncRequest>() {
+            Some(SyncRequest::Blocks(branch)) => {
                 let blocks = self.blocks(site, &branch).and_then(List::new);
-                blocks.map(|blocks| packed(Kind::Blocks, &Answer::Blocks(blocks)))
+                blocks.map(|blocks| packed(Kind::BlocksResponse, &BlocksResponse(blocks)))
             }
-            Some(Ask::Newer(_)) => Some(packed(Kind::NewView, &self.newer(site))),
-            Some(Ask::Batch(id)) => self.batch(site, id),
-            Some(Ask::Handover(_)) | None => None,
+            Some(SyncRequest::CatchUp(_)) => Some(packed(Kind::CatchUpResponse, &self.newer(site))),
+            Some(SyncRequest::Batch(id)) => self.batch(site, id),
+            None => None,
         };
         let Some(lie) = lie else { return Coming::Passed };
         site.send(from, &lie);
@@ -129,7 +131,7 @@ impl Behaviour for LyingSync {
         let above = Height::new(newest.saturating_sub(1 + site.rng().below(3)));
         let blocks = self.fork(site, above, 4).and_then(List::new);
         if let Some(blocks) = blocks {
-            site.send_all(&packed(Kind::Blocks, &Answer::Blocks(blocks)));
+            site.send_all(&packed(Kind::BlocksResponse, &BlocksResponse(blocks)));
             site.inject("unasked-fork");
         }
         site.after(PAUSE_US, 0);

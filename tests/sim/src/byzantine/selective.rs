@@ -53,7 +53,7 @@ impl Behaviour for Selective {
             Kind::Vote => plot.way < 4 && !alone,
             Kind::ViewChange => matches!(plot.way, 2 | 4) && !alone,
             Kind::Attestation => plot.way == 3 && !alone,
-            Kind::NewView => plot.way < 2 && !alone,
+            Kind::CatchUpResponse => plot.way < 2 && !alone,
             _ => false,
         };
         if kept {

@@ -4,7 +4,9 @@
 use std::collections::VecDeque;
 use std::rc::Rc;
 
-use cybermesh_proto::agree::{AmnesiaAsk, Answer, Ask, Block, Branch, OwnStatementsAsk, Position};
+use cybermesh_proto::agree::{
+    Block, BlocksResponse, Branch, OwnStatementsRequest, Position, RecoveryRequest, SyncRequest,
+};
 use cybermesh_proto::wire::{Fixed, List};
 use cybermesh_proto::{BatchId, Digest, Height, ValidatorIndex, View};
 
@@ -28,13 +30,13 @@ const KINDS: &[Kind] = &[
     Kind::Attestation,
     Kind::Heartbeat,
     Kind::Evidence,
-    Kind::Ask,
-    Kind::NewView,
-    Kind::Blocks,
-    Kind::AskOwn,
-    Kind::Own,
-    Kind::AskReport,
-    Kind::Report,
+    Kind::SyncRequest,
+    Kind::CatchUpResponse,
+    Kind::BlocksResponse,
+    Kind::OwnStatementsRequest,
+    Kind::OwnStatements,
+    Kind::RecoveryRequest,
+    Kind::RecoveryReport,
     Kind::Batch,
 ];
 
@@ -61,17 +63,17 @@ impl Spammer {
             }
             3 => {
                 let (view, height) = (View::new(site.rng().below(view.get() + 1)), Height::ZERO);
-                packed(Kind::Ask, &Ask::Newer(Position { chain, epoch, view, height }))
+                packed(Kind::SyncRequest, &SyncRequest::CatchUp(Position { chain, epoch, view, height }))
             }
             4 => {
                 let tip = self.hoard.newest_qc()?.block;
-                packed(Kind::Ask, &Ask::Blocks(Branch { chain, above: Height::ZERO, tip }))
+                packed(Kind::SyncRequest, &SyncRequest::Blocks(Branch { chain, above: Height::ZERO, tip }))
             }
-            5 => packed(Kind::Ask, &Ask::Batch(BatchId(Digest::new(site.rng().bytes())))),
-            6 => packed(Kind::AskOwn, &OwnStatementsAsk { chain, epoch, asker: someone }),
+            5 => packed(Kind::SyncRequest, &SyncRequest::Batch(BatchId(Digest::new(site.rng().bytes())))),
+            6 => packed(Kind::OwnStatementsRequest, &OwnStatementsRequest { chain, epoch, asker: someone }),
             _ => {
                 let nonce = Fixed(site.rng().bytes());
-                packed(Kind::AskReport, &AmnesiaAsk { chain, epoch, asker: someone, nonce })
+                packed(Kind::RecoveryRequest, &RecoveryRequest { chain, epoch, asker: someone, nonce })
             }
         })
     }
@@ -85,7 +87,7 @@ impl Spammer {
         let header = site.child_header(&parent, ahead, time, parent.left_out);
         let made = site.proposal(header, qc, None, Vec::new())?;
         let block = Block { header: made.header, qc: made.qc, batches: made.batches };
-        Some(packed(Kind::Blocks, &Answer::Blocks(List::new(vec![block])?)))
+        Some(packed(Kind::BlocksResponse, &BlocksResponse(List::new(vec![block])?)))
     }
 }
 

@@ -14,7 +14,7 @@
 
 use std::rc::Rc;
 
-use cybermesh_proto::agree::{Header, Newer, Proposal, Qc, Tc};
+use cybermesh_proto::agree::{CatchUpResponse, Header, Proposal, Qc, Tc};
 use cybermesh_proto::wire::List;
 use cybermesh_proto::{TimeUs, View};
 
@@ -129,7 +129,10 @@ impl SplitBrain {
         self.kept = None;
         let epoch = site.committee().epoch;
         if let Some(qc) = self.hoard.qc(site, epoch, view) {
-            site.send_all(&packed(Kind::NewView, &Newer { qc: Some(qc), ..Newer::default() }));
+            site.send_all(&packed(
+                Kind::CatchUpResponse,
+                &CatchUpResponse { qc: Some(qc), ..CatchUpResponse::default() },
+            ));
             site.inject("late-qc");
         }
     }

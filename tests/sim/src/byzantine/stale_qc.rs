@@ -6,7 +6,7 @@
 use std::rc::Rc;
 
 use cybermesh_proto::View;
-use cybermesh_proto::agree::{Header, Newer, Proposal, ViewChange};
+use cybermesh_proto::agree::{CatchUpResponse, Header, Proposal, ViewChange};
 
 use super::hoard::Hoard;
 use super::reach::{packed, timeout_packet};
@@ -76,10 +76,10 @@ impl Behaviour for StaleQc {
                 if next && to != chosen { Leaving::Nothing } else { self.swaps.vote(packet) }
             }
             Kind::ViewChange => self.hide(site, packet),
-            Kind::NewView => match packet.decode::<Newer>() {
+            Kind::CatchUpResponse => match packet.decode::<CatchUpResponse>() {
                 Some(newer) if newer.qc.is_some() => {
                     site.inject("hidden-qc");
-                    Leaving::Instead(packed(Kind::NewView, &Newer { qc: None, ..newer }))
+                    Leaving::Instead(packed(Kind::CatchUpResponse, &CatchUpResponse { qc: None, ..newer }))
                 }
                 _ => Leaving::AsItIs,
             },

@@ -4,7 +4,7 @@
 use std::rc::Rc;
 
 use cybermesh_proto::agree::{
-    Ask, AttestationStatement, Branch, HeartbeatStatement, Position, Qc, ViewChange,
+    AttestationStatement, Branch, HeartbeatStatement, Position, Qc, SyncRequest, ViewChange,
 };
 use cybermesh_proto::{BlockId, DecisionHash, Digest, Epoch, Height, View};
 
@@ -70,9 +70,9 @@ impl ViewJumper {
             }
             4 => {
                 let epoch = Epoch::new(far(site, epoch.get()));
-                packed(Kind::Ask, &Ask::Newer(Position { chain, epoch, view: up, height }))
+                packed(Kind::SyncRequest, &SyncRequest::CatchUp(Position { chain, epoch, view: up, height }))
             }
-            _ => packed(Kind::Ask, &Ask::Blocks(Branch { chain, above: height, tip: block })),
+            _ => packed(Kind::SyncRequest, &SyncRequest::Blocks(Branch { chain, above: height, tip: block })),
         })
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use cybermesh_consensus::Generation;
 use cybermesh_proto::Height;
-use cybermesh_proto::agree::{Attestation, Block, Decision, DecisionCertificate, Handover};
+use cybermesh_proto::agree::{Attestation, Block, Decision, DecisionCertificate, EpochChange};
 
 use crate::ledger::Executed;
 use crate::rng::Rng;
@@ -24,7 +24,7 @@ pub struct Applied {
     pub mirror: Generation,
 }
 
-/// A decision with its certificate, and the handover when it ends its epoch.
+/// A decision with its certificate, and the epoch change when it ends its epoch.
 #[derive(Clone, Debug)]
 pub struct Certified {
     /// The decision.
@@ -32,7 +32,7 @@ pub struct Certified {
     /// Its certificate.
     pub certificate: DecisionCertificate,
     /// The next validators.
-    pub handover: Option<Handover>,
+    pub epoch_change: Option<EpochChange>,
 }
 
 /// One write.
@@ -113,9 +113,9 @@ impl StateStore {
         self.certified.get(&height)
     }
 
-    /// The handovers, oldest first.
-    pub fn handovers(&self) -> impl Iterator<Item = &Handover> {
-        self.certified.values().filter_map(|certified| certified.handover.as_ref())
+    /// The epoch changes, oldest first.
+    pub fn epoch_changes(&self) -> impl Iterator<Item = &EpochChange> {
+        self.certified.values().filter_map(|certified| certified.epoch_change.as_ref())
     }
 
     /// The newest generation of the safety record that this store knows to have been on disk.

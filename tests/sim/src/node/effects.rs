@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use cybermesh_consensus::{Effect, Halt, SignedStatement, Timer, ToSign};
-use cybermesh_proto::agree::{Handover, Signed, Statement};
+use cybermesh_proto::agree::{EpochChange, Signed, Statement};
 use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::wire::{decode_canonical, encode_canonical};
 use cybermesh_proto::{Epoch, Refusal, ValidatorIndex};
@@ -59,15 +59,15 @@ impl Node {
                 self.forget(&ids);
             }
             Effect::Commit(height, attestation) => self.commit(env, height, attestation),
-            Effect::StoreCertificate(certified, handover) => {
+            Effect::StoreCertificate(certified, epoch_change) => {
                 let (decision, certificate) = *certified;
-                let handover = handover.map(|handover| *handover);
-                if let Some(Err(why)) = handover.as_ref().map(readable) {
-                    env.judge.fault(self.number, "stored-handovers-can-be-read", &why.to_string());
+                let epoch_change = epoch_change.map(|epoch_change| *epoch_change);
+                if let Some(Err(why)) = epoch_change.as_ref().map(readable) {
+                    env.judge.fault(self.number, "stored-epoch-changes-can-be-read", &why.to_string());
                 }
                 let committee = self.shell.committees.get(decision.epoch).cloned();
                 env.judge.certificate(self.number, &decision, &certificate, committee.as_deref());
-                let certified = Certified { decision, certificate, handover };
+                let certified = Certified { decision, certificate, epoch_change };
                 self.write_state(env, StateWrite::Certified(Rc::new(certified)));
             }
             Effect::Certified(height) => {
@@ -81,7 +81,7 @@ impl Node {
             }
             Effect::Entered(committee) => self.entered(env, &committee),
             Effect::Whole => self.disks.lost_store = false,
-            Effect::ServeHandover(peer, epoch) => self.serve_handover(env, peer, epoch),
+            Effect::ServeEpochChange(peer, epoch) => self.serve_epoch_change(env, peer, epoch),
             Effect::Evidence(evidence) => self.found(env, &evidence),
             Effect::Misbehaved(who, what) => {
                 let key = self.shell.committees.present().key(who);
@@ -213,9 +213,9 @@ impl Node {
     }
 }
 
-/// A node reads its handovers again when it serves them and when it starts.
-fn readable(handover: &Handover) -> Result<(), Refusal> {
-    decode_canonical::<Handover>(&encode_canonical(handover)).map(|_| ())
+/// A node reads its epoch changes again when it serves them and when it starts.
+fn readable(epoch_change: &EpochChange) -> Result<(), Refusal> {
+    decode_canonical::<EpochChange>(&encode_canonical(epoch_change)).map(|_| ())
 }
 
 /// Timers of one kind replace each other.

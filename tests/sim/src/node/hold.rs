@@ -7,7 +7,7 @@ use std::sync::Arc;
 use cybermesh_consensus::Peer;
 use cybermesh_consensus::post::Opened;
 use cybermesh_mempool::{CheckError, CheckedItem, HeldBatch, Judgement, Payload, Turn};
-use cybermesh_proto::agree::{Ask, Batch, BatchRef, Block};
+use cybermesh_proto::agree::{Batch, BatchRef, Block, SyncRequest};
 use cybermesh_proto::wire::{Verified, encode_canonical};
 use cybermesh_proto::{BatchId, BlockId, Height};
 
@@ -94,7 +94,7 @@ impl Node {
     }
 
     fn ask(&mut self, env: &mut Env, to: u32, id: BatchId) {
-        let packet = Packet::new(Kind::Ask, encode_canonical(&Ask::Batch(id)), None);
+        let packet = Packet::new(Kind::SyncRequest, encode_canonical(&SyncRequest::Batch(id)), None);
         self.transmit(env, to, &packet);
     }
 

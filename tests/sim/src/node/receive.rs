@@ -28,21 +28,21 @@ impl Node {
         let known = Known { committees: &self.shell.committees, check: setup.scheme.check() };
         match packet.open(&known) {
             Opened::Message(message) => self.message(env, from, message),
-            Opened::Own(own) => {
+            Opened::OwnStatements(own) => {
                 let key = env.key_of(from);
                 let index = self.shell.committees.present().index(&key);
                 if let Some(index) = index {
-                    self.message(env, from, Message::Own(index, own));
+                    self.message(env, from, Message::OwnStatements(index, own));
                 }
             }
-            Opened::AskReport(ask) => {
+            Opened::RecoveryRequest(ask) => {
                 let key = env.key_of(from);
                 if let Some(index) = self.shell.committees.present().index(&key) {
-                    self.message(env, from, Message::AskReport(index, ask));
+                    self.message(env, from, Message::RecoveryRequest(index, ask));
                 }
             }
-            Opened::AskBlocks(branch) => self.serve_blocks(env, from, &branch),
-            Opened::AskBatch(id) => self.serve_batch(env, from, id),
+            Opened::BlocksRequest(branch) => self.serve_blocks(env, from, &branch),
+            Opened::BatchRequest(id) => self.serve_batch(env, from, id),
             Opened::Batch(batch) => self.pushed(env, batch),
             Opened::Acknowledged(epoch, view) => {
                 let key = env.key_of(from);

@@ -83,7 +83,7 @@ fn place(outbound: &Outbound) -> Option<(Epoch, View)> {
     match outbound {
         Outbound::Proposal(one) => Some((one.header.epoch, one.header.view)),
         Outbound::Vote(one) => Some((one.statement.epoch, one.statement.view)),
-        Outbound::Timeout(one) => Some((one.timeout.statement.epoch, one.timeout.statement.view)),
+        Outbound::ViewChange(one) => Some((one.timeout.statement.epoch, one.timeout.statement.view)),
         Outbound::Acknowledged(epoch, view) => Some((*epoch, *view)),
         _ => None,
     }

@@ -1,8 +1,8 @@
-//! Blocks, batches and handovers for peers that ask, from the stores.
+//! Blocks, batches and epoch changes for peers that ask, from the stores.
 
 use cybermesh_consensus::{Outbound, Peer};
-use cybermesh_proto::agree::{Answer, Block, Branch, Newer};
-use cybermesh_proto::limits::BLOCKS_ASKED_MAX;
+use cybermesh_proto::agree::{Block, BlocksResponse, Branch, CatchUpResponse};
+use cybermesh_proto::limits::RESPONSE_BLOCKS_MAX;
 use cybermesh_proto::wire::{List, encode_canonical};
 use cybermesh_proto::{BatchId, Digest, Epoch};
 
@@ -26,20 +26,20 @@ impl Node {
             next = self.disks.payload.block(&block.header.parent);
         }
         way.reverse();
-        way.truncate(BLOCKS_ASKED_MAX);
+        way.truncate(RESPONSE_BLOCKS_MAX);
         let epoch = way.first().map(|block| block.header.epoch);
         way.retain(|block| Some(block.header.epoch) == epoch);
         let name = way.last().map_or(Digest::ZERO, |tip| tip.header.id().0);
-        let answer = Answer::Blocks(List::new(way).unwrap_or_default());
-        let packet = env.packets.get(name, Kind::Blocks, &encode_canonical(&answer));
+        let answer = BlocksResponse(List::new(way).unwrap_or_default());
+        let packet = env.packets.get(name, Kind::BlocksResponse, &encode_canonical(&answer));
         self.transmit(env, to, &packet);
     }
 
-    pub(crate) fn serve_handover(&mut self, env: &mut Env, to: Peer, epoch: Epoch) {
-        let handover = self.disks.state.handovers().find(|one| one.decision.epoch == epoch).cloned();
-        if handover.is_some() {
-            let newer = Newer { handover, ..Newer::default() };
-            self.release(env, cybermesh_consensus::To::Peer(to), &Outbound::Newer(Box::new(newer)));
+    pub(crate) fn serve_epoch_change(&mut self, env: &mut Env, to: Peer, epoch: Epoch) {
+        let epoch_change = self.disks.state.epoch_changes().find(|one| one.decision.epoch == epoch).cloned();
+        if epoch_change.is_some() {
+            let newer = CatchUpResponse { epoch_change, ..CatchUpResponse::default() };
+            self.release(env, cybermesh_consensus::To::Peer(to), &Outbound::CatchUpResponse(Box::new(newer)));
         }
     }
 }

@@ -37,7 +37,7 @@ impl Node {
                 continue;
             };
             let certified = self.disks.state.certified(execution.decision.height);
-            if certified.is_none_or(|one| one.handover.is_none()) {
+            if certified.is_none_or(|one| one.epoch_change.is_none()) {
                 start.next = Some(next.clone());
                 break;
             }

@@ -50,7 +50,7 @@ fn message_words(message: &Message) -> String {
             let said = &one.get().statement;
             format!("vote of {} e{} v{} {}", one.get().author, said.epoch, said.view, short(&said.block))
         }
-        Message::Timeout(one) => {
+        Message::ViewChange(one) => {
             let said = &one.get().timeout.statement;
             let author = one.get().timeout.author;
             format!("timeout of {author} e{} v{} claim v{}", said.epoch, said.view, said.hqc_view)
@@ -64,23 +64,25 @@ fn message_words(message: &Message) -> String {
             format!("heartbeat of {author} e{} v{} h{}", said.epoch, said.view, said.certified_height)
         }
         Message::Evidence(one) => format!("evidence against {:?}", one.get().offender()),
-        Message::AskNewer(one) => format!("what is newer than e{} v{} h{}?", one.epoch, one.view, one.height),
-        Message::Newer(one) => {
+        Message::CatchUpRequest(one) => {
+            format!("what is newer than e{} v{} h{}?", one.epoch, one.view, one.height)
+        }
+        Message::CatchUpResponse(one) => {
             let newer = one.get();
             format!(
-                "newer: qc {:?} tc {:?} decision {:?} handover {}",
+                "newer: qc {:?} tc {:?} decision {:?} epoch change {}",
                 newer.qc.as_ref().map(|qc| qc.view.get()),
                 newer.tc.as_ref().map(|tc| tc.view.get()),
                 newer.decision.as_ref().map(|(decision, _)| decision.height.get()),
-                newer.handover.is_some()
+                newer.epoch_change.is_some()
             )
         }
         Message::Blocks(blocks) => {
             let heights = blocks.iter().map(|block| block.get().header.height.get());
             format!("blocks {:?}", heights.collect::<Vec<_>>())
         }
-        Message::AskOwn(one) => format!("own statements of {}?", one.asker),
-        Message::Own(by, one) => {
+        Message::OwnStatementsRequest(one) => format!("own statements of {}?", one.asker),
+        Message::OwnStatements(by, one) => {
             let own = one.get();
             format!(
                 "own from {by}: proposal {:?} vote {:?} timeout {:?} qc v{}",
@@ -90,8 +92,8 @@ fn message_words(message: &Message) -> String {
                 own.high_qc.view
             )
         }
-        Message::AskReport(_, one) => format!("report to {}?", one.asker),
-        Message::Report(one) => {
+        Message::RecoveryRequest(_, one) => format!("report to {}?", one.asker),
+        Message::RecoveryReport(one) => {
             let said = &one.get().report.statement;
             format!("report of {}: e{} v{}", one.get().report.author, said.epoch, said.entered)
         }
@@ -128,8 +130,8 @@ pub(super) fn effect(effect: &Effect) -> String {
         Effect::Commit(height, attestation) => {
             format!("-> commit h{height}{}", if attestation.is_some() { ", attested" } else { "" })
         }
-        Effect::StoreCertificate(certified, handover) => {
-            format!("-> store certificate h{} handover {}", certified.0.height, handover.is_some())
+        Effect::StoreCertificate(certified, epoch_change) => {
+            format!("-> store certificate h{} epoch change {}", certified.0.height, epoch_change.is_some())
         }
         Effect::Entered(committee) => {
             format!("-> entered e{} with {} validators", committee.epoch, committee.set.n())
@@ -138,7 +140,7 @@ pub(super) fn effect(effect: &Effect) -> String {
         Effect::Schedule(..)
         | Effect::Certified(_)
         | Effect::Whole
-        | Effect::ServeHandover(..)
+        | Effect::ServeEpochChange(..)
         | Effect::Misbehaved(..)
         | Effect::Alarm(_)
         | Effect::Halt(_) => format!("-> {effect:?}"),
@@ -151,7 +153,7 @@ fn outbound_words(outbound: &Outbound) -> String {
             format!("proposal v{} h{} {}", one.header.view, one.header.height, short(&one.header.id()))
         }
         Outbound::Vote(one) => format!("vote v{} {}", one.statement.view, short(&one.statement.block)),
-        Outbound::Timeout(one) => {
+        Outbound::ViewChange(one) => {
             let said = &one.timeout.statement;
             let entry = one.entry.as_ref().map(|tc| tc.view.get());
             format!(
@@ -163,19 +165,21 @@ fn outbound_words(outbound: &Outbound) -> String {
         Outbound::Attestation(one) => format!("attestation h{}", one.statement.height),
         Outbound::Heartbeat(one) => format!("heartbeat v{}", one.statement.view),
         Outbound::Evidence(one) => format!("evidence against {:?}", one.offender()),
-        Outbound::AskNewer(one) => format!("ask newer than e{} v{} h{}", one.epoch, one.view, one.height),
-        Outbound::Newer(one) => format!(
-            "newer: qc {:?} tc {:?} decision {:?} handover {}",
+        Outbound::CatchUpRequest(one) => {
+            format!("ask newer than e{} v{} h{}", one.epoch, one.view, one.height)
+        }
+        Outbound::CatchUpResponse(one) => format!(
+            "newer: qc {:?} tc {:?} decision {:?} epoch change {}",
             one.qc.as_ref().map(|qc| qc.view.get()),
             one.tc.as_ref().map(|tc| tc.view.get()),
             one.decision.as_ref().map(|(decision, _)| decision.height.get()),
-            one.handover.is_some()
+            one.epoch_change.is_some()
         ),
-        Outbound::AskBlocks(one) => format!("ask blocks above h{} to {}", one.above, short(&one.tip)),
-        Outbound::AskOwn(_) => "ask own".to_owned(),
-        Outbound::Own(_) => "own".to_owned(),
-        Outbound::AskReport(_) => "ask report".to_owned(),
-        Outbound::Report(one) => format!("report v{}", one.report.statement.entered),
+        Outbound::BlocksRequest(one) => format!("ask blocks above h{} to {}", one.above, short(&one.tip)),
+        Outbound::OwnStatementsRequest(_) => "ask own".to_owned(),
+        Outbound::OwnStatements(_) => "own".to_owned(),
+        Outbound::RecoveryRequest(_) => "ask report".to_owned(),
+        Outbound::RecoveryReport(one) => format!("report v{}", one.report.statement.entered),
     }
 }
 

@@ -53,7 +53,7 @@ impl Judge {
                 }
             }
             Message::Vote(one) => self.heard(observer, 2, one.get(), committees),
-            Message::Timeout(one) => self.heard(observer, 3, &one.get().timeout, committees),
+            Message::ViewChange(one) => self.heard(observer, 3, &one.get().timeout, committees),
             Message::Evidence(one) => self.names_nobody_honest(node, one.get(), committees),
             _ => {}
         }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use cybermesh_consensus::{Load, Memory, Message, SafetyRecord};
-use cybermesh_proto::limits::BLOCKS_ASKED_MAX;
+use cybermesh_proto::limits::RESPONSE_BLOCKS_MAX;
 use cybermesh_proto::{Epoch, View};
 
 use super::Judge;
@@ -21,8 +21,8 @@ impl Judge {
     /// A message that shows a QC which its receiver must keep (R6), whatever else it thinks of the message.
     pub(super) fn shows(&mut self, node: u32, life: u32, present: Epoch, message: &Message) {
         let qc = match message {
-            Message::Timeout(one) => Some(&one.get().high_qc),
-            Message::Newer(one) => one.get().qc.as_ref(),
+            Message::ViewChange(one) => Some(&one.get().high_qc),
+            Message::CatchUpResponse(one) => one.get().qc.as_ref(),
             _ => None,
         };
         if let Some(qc) = qc.filter(|qc| qc.epoch == present) {
@@ -34,7 +34,7 @@ impl Judge {
     /// How much a core holds, in an epoch of n validators: whatever is sent to it, the bounds of its memory hold.
     pub fn loaded(&mut self, node: u32, n: usize, load: Load) {
         // Execution may lag behind by 4 K, and two answers of blocks more.
-        let decided = 4 * self.chain.anchor_lag as usize + 2 * BLOCKS_ASKED_MAX;
+        let decided = 4 * self.chain.anchor_lag as usize + 2 * RESPONSE_BLOCKS_MAX;
         let bounds = [
             ("statements", load.statements, VIEWS_KEPT * KINDS * n),
             ("candidates", load.candidates, n),

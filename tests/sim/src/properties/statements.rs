@@ -76,7 +76,7 @@ impl Judge {
                 self.payload_held(node, disks, statement);
                 self.dated(node, disks, statement, reading);
             }
-            Outbound::Timeout(change) => {
+            Outbound::ViewChange(change) => {
                 let statement = &change.timeout.statement;
                 self.said(node, key, TIMEOUT, statement);
                 self.locked(node, disks, statement);
@@ -96,13 +96,13 @@ impl Judge {
             Outbound::Acknowledged(..)
             | Outbound::Heartbeat(_)
             | Outbound::Evidence(_)
-            | Outbound::AskNewer(_)
-            | Outbound::Newer(_)
-            | Outbound::AskBlocks(_)
-            | Outbound::AskOwn(_)
-            | Outbound::Own(_)
-            | Outbound::AskReport(_)
-            | Outbound::Report(_) => {}
+            | Outbound::CatchUpRequest(_)
+            | Outbound::CatchUpResponse(_)
+            | Outbound::BlocksRequest(_)
+            | Outbound::OwnStatementsRequest(_)
+            | Outbound::OwnStatements(_)
+            | Outbound::RecoveryRequest(_)
+            | Outbound::RecoveryReport(_) => {}
         }
     }
 

@@ -1,4 +1,4 @@
-//! Lies about who may decide when: epochs and handovers.
+//! Lies about who may decide when: epochs and epoch changes.
 
 use cybermesh_proto::agree::*;
 use cybermesh_proto::receipt::Receipt;
@@ -14,10 +14,10 @@ impl Liar {
         let above = self.past.receipt(3, 0);
         let unknown = {
             let newest = self.truth.chain.receipt_under_newest(1, 0);
-            let handovers = List::new(newest.handovers[..1].to_vec()).unwrap();
-            Receipt { handovers, ..newest }
+            let epoch_changes = List::new(newest.epoch_changes[..1].to_vec()).unwrap();
+            Receipt { epoch_changes, ..newest }
         };
-        let last = self.with_true_handovers(self.past.receipt(2, 0));
+        let last = self.with_true_epoch_changes(self.past.receipt(2, 0));
         let before = {
             let mut receipt = self.truth.chain.receipt(3, 0);
             receipt.decision.height = Height::new(2);
@@ -34,23 +34,23 @@ impl Liar {
             ),
             self.lie(
                 "stolen keys of epoch 0 end it earlier than it ended",
-                Code::ReceiptHandoverFork,
-                &self.with_true_handovers(ended.receipt(1, 0)),
+                Code::ReceiptEpochChangeFork,
+                &self.with_true_epoch_changes(ended.receipt(1, 0)),
             ),
             self.lie(
-                "stolen keys of epoch 0 decide above its end, handovers shown",
+                "stolen keys of epoch 0 decide above its end, epoch changes shown",
                 Code::ReceiptEpochEnded,
-                &self.with_true_handovers(above.clone()),
+                &self.with_true_epoch_changes(above.clone()),
             ),
             self.remembering(self.lie(
-                "stolen keys of epoch 0 decide above its end, handovers hidden from one who knows them",
+                "stolen keys of epoch 0 decide above its end, epoch changes hidden from one who knows them",
                 Code::ReceiptEpochEnded,
                 &above,
             )),
-            self.lie("stolen keys of epoch 0 replace its last decision", Code::ReceiptHandoverFork, &last),
+            self.lie("stolen keys of epoch 0 replace its last decision", Code::ReceiptEpochChangeFork, &last),
             self.remembering(self.lie(
-                "stolen keys of epoch 0 replace its last decision, handovers hidden from one who knows them",
-                Code::ReceiptHandoverFork,
+                "stolen keys of epoch 0 replace its last decision, epoch changes hidden from one who knows them",
+                Code::ReceiptEpochChangeFork,
                 &self.past.receipt(2, 0),
             )),
             self.lie(
@@ -58,28 +58,30 @@ impl Liar {
                 Code::ReceiptEpochNotBegun,
                 &before,
             ),
-            self.lie("handovers cut short of the certificate's epoch", Code::ReceiptEpochUnknown, &unknown),
+            self.lie("epoch changes cut short of the certificate's epoch", Code::ReceiptEpochUnknown, &unknown),
         ]
     }
 
-    pub(super) fn about_handovers(&self) -> Vec<Lie> {
+    pub(super) fn about_epoch_changes(&self) -> Vec<Lie> {
         let newest = self.truth.chain.receipt_under_newest(1, 0);
-        let with =
-            |handovers: Vec<Handover>| Receipt { handovers: List::new(handovers).unwrap(), ..newest.clone() };
-        let true_ones = &self.truth.chain.handovers;
-        let changed = |change: &dyn Fn(&mut Handover)| {
-            let mut handovers = true_ones.clone();
-            change(&mut handovers[1]);
-            with(handovers)
+        let with = |epoch_changes: Vec<EpochChange>| Receipt {
+            epoch_changes: List::new(epoch_changes).unwrap(),
+            ..newest.clone()
+        };
+        let true_ones = &self.truth.chain.epoch_changes;
+        let changed = |change: &dyn Fn(&mut EpochChange)| {
+            let mut epoch_changes = true_ones.clone();
+            change(&mut epoch_changes[1]);
+            with(epoch_changes)
         };
         let mut forked = self.past.clone();
-        forked.hand_over(members("thief", 4));
+        forked.change_epoch(members("thief", 4));
         forked.decide(vec![(Self::invented(90), Code::EventApplied)]);
         let last = forked.height().get();
         let mut unsafe_set = self.past.clone();
-        unsafe_set.hand_over(members("thief", 3));
+        unsafe_set.change_epoch(members("thief", 3));
         let unsafe_set = Receipt {
-            handovers: List::new(unsafe_set.handovers.clone()).unwrap(),
+            epoch_changes: List::new(unsafe_set.epoch_changes.clone()).unwrap(),
             ..self.past.receipt(1, 0)
         };
         let swapped = vec![true_ones[1].clone(), true_ones[0].clone()];
@@ -87,7 +89,7 @@ impl Liar {
         vec![
             self.remembering(self.lie(
                 "stolen keys of epoch 0 hand over to the thief",
-                Code::ReceiptHandoverFork,
+                Code::ReceiptEpochChangeFork,
                 &forked.receipt(last, 0),
             )),
             self.lie(
@@ -95,26 +97,26 @@ impl Liar {
                 Code::ValidatorSetSize,
                 &unsafe_set,
             ),
-            self.lie("handovers in another order", Code::EpochOther, &with(swapped)),
-            self.lie("one handover twice", Code::EpochOther, &with(doubled)),
+            self.lie("epoch changes in another order", Code::EpochOther, &with(swapped)),
+            self.lie("one epoch change twice", Code::EpochOther, &with(doubled)),
             self.lie(
-                "a handover with other validators",
-                Code::HandoverSet,
-                &changed(&|handover| handover.next = set_of(&members("thief", 4))),
+                "an epoch change with other validators",
+                Code::EpochChangeSet,
+                &changed(&|epoch_change| epoch_change.next = set_of(&members("thief", 4))),
             ),
             self.lie(
-                "a handover by a decision that ends nothing",
-                Code::HandoverDecision,
-                &changed(&|handover| {
-                    handover.decision.next_validator_set_hash = handover.decision.validator_set_hash;
+                "an epoch change by a decision that ends nothing",
+                Code::EpochChangeDecision,
+                &changed(&|epoch_change| {
+                    epoch_change.decision.next_validator_set_hash = epoch_change.decision.validator_set_hash;
                 }),
             ),
             self.lie(
-                "a handover whose decision names other validators than were certified",
+                "an epoch change whose decision names other validators than were certified",
                 Code::CertificateDecision,
-                &changed(&|handover| {
-                    handover.next = set_of(&members("thief", 4));
-                    handover.decision.next_validator_set_hash = handover.next.hash();
+                &changed(&|epoch_change| {
+                    epoch_change.next = set_of(&members("thief", 4));
+                    epoch_change.decision.next_validator_set_hash = epoch_change.next.hash();
                 }),
             ),
         ]

@@ -37,7 +37,7 @@ pub struct Lie {
 struct Liar {
     /// The true chain: epochs 0, 1 and 2; epoch 0 ends at height 2, epoch 1 at height 4.
     truth: Story,
-    /// Another past of epoch 0, made with its retired keys: the same first block, then no handover.
+    /// Another past of epoch 0, made with its retired keys: the same first block, then no epoch change.
     past: Chain,
     /// What a reader remembers that has seen the newest receipt.
     memory: Vec<u8>,
@@ -48,7 +48,7 @@ struct Liar {
 pub fn lies() -> Vec<Lie> {
     let liar = Liar::new();
     let mut lies = liar.about_epochs();
-    lies.extend(liar.about_handovers());
+    lies.extend(liar.about_epoch_changes());
     lies.extend(liar.about_transactions());
     lies.extend(liar.about_decisions());
     lies.extend(liar.about_certificates());
@@ -89,8 +89,8 @@ impl Liar {
         Lie { memory: Some(self.memory.clone()), ..lie }
     }
 
-    fn with_true_handovers(&self, receipt: Receipt) -> Receipt {
-        Receipt { handovers: List::new(self.truth.chain.handovers.clone()).unwrap(), ..receipt }
+    fn with_true_epoch_changes(&self, receipt: Receipt) -> Receipt {
+        Receipt { epoch_changes: List::new(self.truth.chain.epoch_changes.clone()).unwrap(), ..receipt }
     }
 
     /// A changed decision, certified anew with the keys of an epoch that the liar holds.

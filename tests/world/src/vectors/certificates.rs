@@ -250,7 +250,7 @@ fn items(chain: &Chain, count: usize) -> Vec<Item> {
 
 fn reports(cases: &mut Cases<'_>) {
     let (chain, view) = (cases.chain, cases.view());
-    let statement = |entered: u64| AmnesiaReportStatement {
+    let statement = |entered: u64| RecoveryReportStatement {
         chain: chain.committee.chain,
         epoch: chain.committee.epoch,
         asker: ValidatorIndex::default(),
@@ -259,11 +259,10 @@ fn reports(cases: &mut Cases<'_>) {
         hqc_view: chain.high_qc.view,
         hqc_block: chain.high_qc.block,
     };
-    let report = |entered, entry| AmnesiaReport {
+    let report = |entered, entry| RecoveryReport {
         report: chain.sign(statement(entered), 1),
         entry,
         high_qc: chain.high_qc.clone(),
-        handover: None,
     };
     let by_qc = || Some(Entry::Qc(chain.high_qc.clone()));
     cases.push("entered by a QC", &report(view, by_qc()), "ok");
@@ -275,14 +274,11 @@ fn reports(cases: &mut Cases<'_>) {
     let mut other = report(view, by_qc());
     other.high_qc = Qc::of_root(&chain.committee);
     cases.push("another QC than reported", &other, "amnesia.report");
-    let handover = Some(chain.clone().hand_over(members("epoch-9", 4)).clone());
-    let name = "with the handover out of its epoch";
-    cases.push(name, &AmnesiaReport { handover: handover.clone(), ..report(0, None) }, "ok");
     let vote = Some(chain.sign(vote(chain, view, 1), 2));
     let high_qc = chain.high_qc.clone();
     cases.push(
-        name,
-        &OwnStatements { proposal: None, vote, timeout: None, high_qc, high_tc: None, handover },
+        "with a vote",
+        &OwnStatements { proposal: None, vote, timeout: None, high_qc, high_tc: None },
         "ok",
     );
 }
@@ -298,17 +294,17 @@ fn decisions(cases: &mut Cases<'_>) {
     let epoch = DecisionCertificate { epoch: Epoch::new(8), ..last.certificate.clone() };
     cases.push("of another epoch", &epoch, "epoch.other");
     let mut leaving = chain.clone();
-    let handover = leaving.hand_over(members("epoch-9", chain.members.len())).clone();
-    cases.push("honest", &handover, "ok");
-    let early = Handover {
-        decision: Decision { height: Height::ZERO, ..handover.decision.clone() },
-        ..handover.clone()
+    let epoch_change = leaving.change_epoch(members("epoch-9", chain.members.len())).clone();
+    cases.push("honest", &epoch_change, "ok");
+    let early = EpochChange {
+        decision: Decision { height: Height::ZERO, ..epoch_change.decision.clone() },
+        ..epoch_change.clone()
     };
     cases.push("before the epoch began", &early, "handover.decision");
     let mut twins = members("epoch-9", chain.members.len());
     twins[1].entry.ed25519 = twins[0].entry.ed25519;
-    cases.push("to a set with a key twice", chain.clone().hand_over(twins), "key.duplicate");
-    let mut swapped = handover;
+    cases.push("to a set with a key twice", chain.clone().change_epoch(twins), "key.duplicate");
+    let mut swapped = epoch_change;
     swapped.certificate = last.certificate.clone();
     cases.push("with the certificate of another decision", &swapped, "certificate.decision");
 }

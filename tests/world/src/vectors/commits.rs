@@ -1,4 +1,4 @@
-//! Commits records and handovers, judged one after the other by a live consumer.
+//! Commits records and epoch changes, judged one after the other by a live consumer.
 
 use cybermesh_proto::agree::Decision;
 use cybermesh_proto::commits::CommitsRecord;
@@ -14,7 +14,7 @@ use crate::chain::{Chain, path};
 pub(super) fn suite() -> Suite {
     // Epoch 0 sends at height 1 and ends at height 2. Epoch 1 sends at height 3.
     let bus = Bus::new(1, 1);
-    let (first, handover, second) = (&bus.kept[0], &bus.kept[4], &bus.kept[5]);
+    let (first, epoch_change, second) = (&bus.kept[0], &bus.kept[4], &bus.kept[5]);
     let retired = Bus::new(2, 0);
     let old = |change: fn(&mut Decision)| certified(first, &retired.chain, change);
     let case = |name: &str, records: &[(&Kept, &str)]| {
@@ -25,32 +25,38 @@ pub(super) fn suite() -> Suite {
             .bytes("bytes", &saved(&kept))
             .with("judged", records.iter().map(|(_, judged)| *judged).collect::<Vec<_>>())
     };
-    let after_handover =
-        |name: &str, kept: Kept, judged: &str| case(name, &[(handover, "next"), (&kept, judged)]);
+    let after_epoch_change =
+        |name: &str, kept: Kept, judged: &str| case(name, &[(epoch_change, "next"), (&kept, judged)]);
     let early = certified(second, &bus.chain, |decision| decision.height = Height::new(2));
     let rewritten = certified(&retired.kept[4], &retired.chain, |decision| decision.height = Height::new(1));
     let ending = old(|decision| decision.next_validator_set_hash = Digest::ZERO);
     let cases = vec![
-        case("two epochs", &[(first, "next"), (handover, "next"), (second, "next"), (second, "repeated")]),
-        case("the handover is missing", &[(first, "next"), (second, "record.unproven")]),
-        after_handover(
+        case(
+            "two epochs",
+            &[(first, "next"), (epoch_change, "next"), (second, "next"), (second, "repeated")],
+        ),
+        case("the epoch change is missing", &[(first, "next"), (second, "record.unproven")]),
+        after_epoch_change(
             "retired keys above the end of their epoch",
             old(|d| d.height = Height::new(3)),
             "receipt.epoch_ended",
         ),
-        after_handover(
+        after_epoch_change(
             "retired keys at the end of their epoch",
             old(|d| d.height = Height::new(2)),
             "receipt.handover_fork",
         ),
-        after_handover("new keys before their epoch", early, "receipt.epoch_not_begun"),
+        after_epoch_change("new keys before their epoch", early, "receipt.epoch_not_begun"),
         case("signed by other keys", &[(&certified(first, &bus.chain, |_| {}), "signature.invalid")]),
         case("of another chain", &[(&old(|d| d.chain.0 = Digest::ZERO), "chain.other")]),
         case("another heads_hash", &[(&old(|d| d.outbox.heads_hash = Digest::ZERO), "record.heads")]),
         case("a height that sends nothing", &[(&old(|d| d.outbox.count = Count::ZERO), "record.heads")]),
         case("height 0", &[(&old(|d| d.height = Height::ZERO), "record.order")]),
         case("a new number for a past height", &[(first, "next"), (&rewritten, "record.order")]),
-        case("a handover against a revealed end", &[(&ending, "next"), (handover, "receipt.handover_fork")]),
+        case(
+            "an epoch change against a revealed end",
+            &[(&ending, "next"), (epoch_change, "receipt.handover_fork")],
+        ),
         case("through the history", &[(&under_height_two(first, &retired.chain), "next")]),
         case(
             "a top above the end that the decision reveals",

@@ -23,7 +23,7 @@ pub(super) fn suite() -> Suite {
     let Grounds::History(top) = &mut receipt.grounds else { panic!("a proof through the history") };
     top.decision.state_root = subtree(&leaves(&rows), 0);
     top.certificate = chain.certify(&top.decision);
-    let end = &chain.handovers[0].decision;
+    let end = &chain.epoch_changes[0].decision;
     let tx_leaf = leaf_hash(&encode_canonical(&receipt.leaf));
     let history_leaf = leaf_hash(receipt.decision.hash().0.as_bytes());
     let row = StateLeaf::of(b"a", b"1");

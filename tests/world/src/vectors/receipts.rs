@@ -1,7 +1,7 @@
 //! Receipts that hold, with their verdicts, and every lie.
 
 use cybermesh_keys::Signer as _;
-use cybermesh_proto::agree::{Handover, Item, ItemKind};
+use cybermesh_proto::agree::{EpochChange, Item, ItemKind};
 use cybermesh_proto::keys::{KeyBundle, Scheme};
 use cybermesh_proto::message::pb::event::v1::SignedEvent;
 use cybermesh_proto::receipt::Receipt;
@@ -60,7 +60,7 @@ impl Good<'_> {
     fn case(&self, name: &str, expect: &str) -> Case {
         let chain = self.story.genesis.chain();
         let (leaf, decision) = (&self.receipt.leaf, &self.receipt.decision);
-        let ends: Vec<_> = self.story.handovers[..self.ends].iter().map(end).collect();
+        let ends: Vec<_> = self.story.epoch_changes[..self.ends].iter().map(end).collect();
         let after = EpochMemory { version: 1, chain, ends: cybermesh_proto::wire::List::new(ends).unwrap() };
         let remembered = self.memory.as_ref().map(EpochMemory::to_bytes);
         let case = Case::new(name)
@@ -83,8 +83,8 @@ impl Good<'_> {
     }
 }
 
-fn end(handover: &Handover) -> EpochEnd {
-    EpochEnd::of(&handover.decision)
+fn end(epoch_change: &EpochChange) -> EpochEnd {
+    EpochEnd::of(&epoch_change.decision)
 }
 
 fn identity(item: &Item) -> ItemId {
@@ -137,17 +137,17 @@ fn of_classical_halves() -> [Case; 3] {
     ]
 }
 
-/// The receipt of a transaction in an epoch's last block: the end shows even without the handover.
+/// The receipt of a transaction in an epoch's last block: the end shows even without the epoch change.
 fn last_decision() -> Case {
     let first = members("node", 4);
     let producer = crate::cluster::producer("det-1", cybermesh_proto::keys::Algorithm::MlDsa44);
     let mut chain = Chain::new(genesis(&first, Scheme::Ed25519, &[(producer.bundle(), "det-1")]), first);
     let event = crate::events::signed(&crate::events::anomaly(&producer, 1), &producer);
-    chain.hand_over_with(members("epoch-1", 4), vec![(item(ItemKind::Event, event), Code::EventApplied)]);
-    let receipt = Receipt { handovers: cybermesh_proto::wire::List::default(), ..chain.receipt(1, 0) };
+    chain.change_epoch_with(members("epoch-1", 4), vec![(item(ItemKind::Event, event), Code::EventApplied)]);
+    let receipt = Receipt { epoch_changes: cybermesh_proto::wire::List::default(), ..chain.receipt(1, 0) };
     let good =
         Good { story: &chain, receipt, height: 1, certified: (1, 0), ends: 1, memory: None, producer: None };
-    good.case("the last decision of an epoch, handover not shown", RETIRED)
+    good.case("the last decision of an epoch, epoch change not shown", RETIRED)
 }
 
 fn of_one_epoch(scheme: Scheme, name: &str) -> Vec<Case> {
@@ -181,7 +181,7 @@ fn of_three_epochs() -> Vec<Case> {
     let Story { chain, .. } = Story::new(Scheme::Ed25519, 4, 2);
     let newest = chain.height().get();
     let memory = |ends: usize| {
-        let ends: Vec<_> = chain.handovers[..ends].iter().map(end).collect();
+        let ends: Vec<_> = chain.epoch_changes[..ends].iter().map(end).collect();
         Some(EpochMemory {
             version: 1,
             chain: chain.genesis.chain(),
@@ -204,8 +204,8 @@ fn of_three_epochs() -> Vec<Case> {
         let mut past = Chain::new(chain.genesis.genesis().clone(), members("node", 4));
         let event = chain.block(newest).leaves[0].item.clone();
         past.decide(vec![(event, Code::EventApplied)]);
-        let handovers = cybermesh_proto::wire::List::new(chain.handovers.clone()).unwrap();
-        (Receipt { handovers, ..past.receipt(1, 0) }, past.receipt(1, 0))
+        let epoch_changes = cybermesh_proto::wire::List::new(chain.epoch_changes.clone()).unwrap();
+        (Receipt { epoch_changes, ..past.receipt(1, 0) }, past.receipt(1, 0))
     };
     vec![
         whole(1).case("three epochs: of epoch 0 under the newest", VERIFIED),
@@ -213,25 +213,28 @@ fn of_three_epochs() -> Vec<Case> {
         base(chain.receipt(newest, 0), newest, (newest, 2), 2).case("three epochs: of the newest", VERIFIED),
         Good { memory: memory(1), ..whole(1) }.case("three epochs: one remembered", VERIFIED),
         Good { memory: memory(2), ..whole(1) }.case("three epochs: both remembered", VERIFIED),
-        bare().case("three epochs: of epoch 0, made before the first handover, nothing remembered", VERIFIED),
+        bare().case(
+            "three epochs: of epoch 0, made before the first epoch change, nothing remembered",
+            VERIFIED,
+        ),
         Good { memory: memory(2), ends: 2, ..bare() }
-            .case("three epochs: of epoch 0, made before the first handover, both remembered", RETIRED),
+            .case("three epochs: of epoch 0, made before the first epoch change, both remembered", RETIRED),
         base(chain.receipt(3, 0), 3, (3, 1), 1)
             .case("three epochs: of epoch 1 when it was the newest", VERIFIED),
         base(
-            Receipt { handovers: chain.receipt_under_newest(1, 0).handovers, ..chain.receipt(3, 0) },
+            Receipt { epoch_changes: chain.receipt_under_newest(1, 0).epoch_changes, ..chain.receipt(3, 0) },
             3,
             (3, 1),
             2,
         )
-        .case("three epochs: of epoch 1 on its own certificate, handovers shown", RETIRED),
+        .case("three epochs: of epoch 1 on its own certificate, epoch changes shown", RETIRED),
         // What no verifier can refuse that knows the genesis alone: the threat model says so.
         base(forged.1.clone(), 1, (1, 0), 0).case(
-            "three epochs: another past made with stolen keys, handovers hidden, nothing remembered",
+            "three epochs: another past made with stolen keys, epoch changes hidden, nothing remembered",
             VERIFIED,
         ),
         Good { memory: memory(2), ends: 2, ..base(forged.1, 1, (1, 0), 0) }.case(
-            "three epochs: another past made with stolen keys, handovers hidden from one who knows",
+            "three epochs: another past made with stolen keys, epoch changes hidden from one who knows",
             RETIRED,
         ),
         base(forged.0, 1, (1, 0), 2)

@@ -64,13 +64,14 @@ kinds!(
     Decision,
     Attestation,
     DecisionCertificate,
-    Handover,
-    AmnesiaAsk,
-    AmnesiaReport,
-    OwnStatementsAsk,
+    EpochChange,
+    RecoveryRequest,
+    RecoveryReport,
+    OwnStatementsRequest,
     OwnStatements,
-    Ask,
-    Answer,
+    SyncRequest,
+    CatchUpResponse,
+    BlocksResponse,
     Block,
     RunReport,
     KeyBundle,
@@ -92,7 +93,7 @@ fn sample<T: Wire>(name: &str, value: &T) -> Sample {
     Sample { name: format!("{}: {name}", T::NAME), kind: T::NAME, bytes: encode_canonical(value) }
 }
 
-/// The story behind the samples: four validators, one handover. Classical signatures keep the file small; the
+/// The story behind the samples: four validators, one epoch change. Classical signatures keep the file small; the
 /// hybrid ones are in the suite of certificates.
 pub(super) fn story() -> &'static Story {
     static STORY: OnceLock<Story> = OnceLock::new();
@@ -230,7 +231,7 @@ fn agreement(chain: &Chain) -> Vec<Sample> {
         sample("a result", &chain.block(1).decision),
         sample("of a result", &chain.sign(AttestationStatement::of(&chain.block(1).decision), 0)),
         sample("of three attesters", &chain.block(1).certificate),
-        sample("to epoch 1", &chain.handovers[0]),
+        sample("to epoch 1", &chain.epoch_changes[0]),
     ]
 }
 
@@ -300,14 +301,14 @@ fn questions(chain: &Chain) -> Vec<Sample> {
     let branch = Branch { chain: id, above: Height::new(1), tip: chain.high_qc.block };
     let last = chain.blocks.last().unwrap();
     let view = chain.high_qc.view.next().get();
-    let newer = Newer {
+    let newer = CatchUpResponse {
         qc: Some(chain.high_qc.clone()),
         tc: Some(tc(chain, view)),
         decision: Some((last.decision.clone(), last.certificate.clone())),
-        handover: Some(chain.handovers[0].clone()),
+        epoch_change: Some(chain.epoch_changes[0].clone()),
     };
     let block = synced(chain, 1);
-    let report = AmnesiaReportStatement {
+    let report = RecoveryReportStatement {
         chain: id,
         epoch,
         asker,
@@ -316,11 +317,10 @@ fn questions(chain: &Chain) -> Vec<Sample> {
         hqc_view: chain.high_qc.view,
         hqc_block: chain.high_qc.block,
     };
-    let report = AmnesiaReport {
+    let report = RecoveryReport {
         report: chain.sign(report, 0),
         entry: Some(Entry::Tc(tc(chain, view))),
         high_qc: chain.high_qc.clone(),
-        handover: None,
     };
     let own = OwnStatements {
         proposal: Some(proposal(chain, None, Vec::new()).signed()),
@@ -328,26 +328,21 @@ fn questions(chain: &Chain) -> Vec<Sample> {
         timeout: Some(chain.sign(timeout(chain, view), 2)),
         high_qc: chain.high_qc.clone(),
         high_tc: None,
-        handover: None,
     };
     vec![
-        sample("of validator 2", &AmnesiaAsk { chain: id, epoch, asker, nonce: Fixed([9; 32]) }),
+        sample("of validator 2", &RecoveryRequest { chain: id, epoch, asker, nonce: Fixed([9; 32]) }),
         sample("entered by a TC", &report),
-        sample("of validator 2", &OwnStatementsAsk { chain: id, epoch, asker }),
+        sample("of validator 2", &OwnStatementsRequest { chain: id, epoch, asker }),
         sample("proposal, vote and timeout", &own),
-        sample("what is newer", &Ask::Newer(position)),
-        sample("blocks of a branch", &Ask::Blocks(branch)),
-        sample("a batch", &Ask::Batch(cybermesh_proto::BatchId(Digest::new([4; 32])))),
-        sample("a handover", &Ask::Handover(Epoch::ZERO)),
-        sample("everything newer", &Answer::Newer(Box::new(newer))),
-        sample("nothing newer", &Answer::Newer(Box::default())),
+        sample("catch-up", &SyncRequest::CatchUp(position)),
+        sample("blocks of a branch", &SyncRequest::Blocks(branch)),
+        sample("a batch", &SyncRequest::Batch(cybermesh_proto::BatchId(Digest::new([4; 32])))),
+        sample("with every part", &newer),
+        sample("empty", &CatchUpResponse::default()),
         sample(
             "four blocks across the end of an epoch",
-            &Answer::Blocks(List::new((1..=4).map(|height| synced(chain, height)).collect()).unwrap()),
+            &BlocksResponse(List::new((1..=4).map(|height| synced(chain, height)).collect()).unwrap()),
         ),
-        sample("a batch follows", &Answer::Batch(Count::new(4096))),
-        sample("a handover", &Answer::Handover(Some(Box::new(chain.handovers[0].clone())))),
-        sample("no handover", &Answer::Handover(None)),
         sample("as synced", &block),
     ]
 }

@@ -224,7 +224,7 @@ fn of_three_epochs() -> Vec<Case> {
             .with("part", true),
         case(
             &bus,
-            "three epochs: the first handover removed",
+            "three epochs: the first epoch change removed",
             &changed(&bus, (EPOCHS, 0, 0), |kept, at| drop(kept.remove(at))),
             "refused",
             &[

@@ -2,18 +2,18 @@
 
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
-use super::{Committee, Handover, ProposalStatement, Qc, Signed, Statement, Tc};
+use super::{Committee, ProposalStatement, Qc, Signed, Statement, Tc};
 use super::{TimeoutStatement, VoteStatement};
 use crate::domain::Domain;
 use crate::keys::SignatureCheck;
-use crate::limits::{GOSSIP_BYTES_MAX, HANDOVER_BYTES_MAX};
+use crate::limits::GOSSIP_BYTES_MAX;
 use crate::refusal::ensure;
 use crate::wire::{Checked, Fixed, Wire, union};
 use crate::{BlockId, ChainId, Code, Epoch, Refusal, ValidatorIndex, View};
 
 /// A starting node asks for the newest statements that carry its own key.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
-pub struct OwnStatementsAsk {
+pub struct OwnStatementsRequest {
     /// The chain.
     pub chain: ChainId,
     /// The newest epoch the asker knows.
@@ -37,13 +37,11 @@ pub struct OwnStatements {
     pub high_qc: Qc,
     /// Its newest TC of a view above that.
     pub high_tc: Option<Tc>,
-    /// The handover out of the asked epoch, when there was one.
-    pub handover: Option<Handover>,
 }
 
 /// A node that forgot asks how far the views of an epoch have come.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
-pub struct AmnesiaAsk {
+pub struct RecoveryRequest {
     /// The chain.
     pub chain: ChainId,
     /// The newest epoch the asker knows.
@@ -56,7 +54,7 @@ pub struct AmnesiaAsk {
 
 /// What the report of a validator signs.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
-pub struct AmnesiaReportStatement {
+pub struct RecoveryReportStatement {
     /// The chain.
     pub chain: ChainId,
     /// The epoch asked about.
@@ -89,15 +87,13 @@ union!(Entry {
 
 /// A report with the certificates that back it.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
-pub struct AmnesiaReport {
+pub struct RecoveryReport {
     /// The signed report.
-    pub report: Signed<AmnesiaReportStatement>,
+    pub report: Signed<RecoveryReportStatement>,
     /// What let its author into the highest view; none for views 0 and 1.
     pub entry: Option<Entry>,
     /// Its newest QC.
     pub high_qc: Qc,
-    /// The handover out of the asked epoch, when there was one.
-    pub handover: Option<Handover>,
 }
 
 impl Entry {
@@ -109,9 +105,9 @@ impl Entry {
     }
 }
 
-impl Statement for AmnesiaReportStatement {
-    const DOMAIN: Domain = Domain::AMNESIA_REPORT;
-    const SIGNED_NAME: &'static str = "signed amnesia report statement";
+impl Statement for RecoveryReportStatement {
+    const DOMAIN: Domain = Domain::RECOVERY_REPORT;
+    const SIGNED_NAME: &'static str = "signed recovery report statement";
 
     fn chain(&self) -> ChainId {
         self.chain
@@ -122,30 +118,29 @@ impl Statement for AmnesiaReportStatement {
     }
 }
 
-impl Wire for AmnesiaReportStatement {
-    const NAME: &'static str = "amnesia report statement";
+impl Wire for RecoveryReportStatement {
+    const NAME: &'static str = "recovery report statement";
     /// 256 bytes: seven fields, three of them hashes.
     const BYTES_MAX: usize = 256;
 }
 
-impl Wire for OwnStatementsAsk {
-    const NAME: &'static str = "ask for own statements";
+impl Wire for OwnStatementsRequest {
+    const NAME: &'static str = "own statements request";
     /// 128 bytes: three fields.
     const BYTES_MAX: usize = 128;
 }
 
 impl Wire for OwnStatements {
     const NAME: &'static str = "own statements";
-    /// Three signed statements, two certificates, a handover.
-    const BYTES_MAX: usize = GOSSIP_BYTES_MAX + HANDOVER_BYTES_MAX;
+    /// Three signed statements and two certificates.
+    const BYTES_MAX: usize = GOSSIP_BYTES_MAX;
 
     fn check_shape(&self) -> Result<(), Refusal> {
         self.proposal.as_ref().map_or(Ok(()), Wire::check_shape)?;
         self.vote.as_ref().map_or(Ok(()), Wire::check_shape)?;
         self.timeout.as_ref().map_or(Ok(()), Wire::check_shape)?;
         self.high_qc.check_shape()?;
-        self.high_tc.as_ref().map_or(Ok(()), Wire::check_shape)?;
-        self.handover.as_ref().map_or(Ok(()), Wire::check_shape)
+        self.high_tc.as_ref().map_or(Ok(()), Wire::check_shape)
     }
 }
 
@@ -155,21 +150,20 @@ impl Checked for OwnStatements {
         self.vote.as_ref().map_or(Ok(()), |said| said.check(committee, signatures))?;
         self.timeout.as_ref().map_or(Ok(()), |said| said.check(committee, signatures))?;
         self.high_qc.check(committee, signatures)?;
-        self.high_tc.as_ref().map_or(Ok(()), |tc| tc.check(committee, signatures))?;
-        self.handover.as_ref().map_or(Ok(()), |handover| handover.check(committee, signatures))
+        self.high_tc.as_ref().map_or(Ok(()), |tc| tc.check(committee, signatures))
     }
 }
 
-impl Wire for AmnesiaAsk {
-    const NAME: &'static str = "amnesia ask";
+impl Wire for RecoveryRequest {
+    const NAME: &'static str = "recovery request";
     /// 128 bytes: four fields, two of them of 32 bytes.
     const BYTES_MAX: usize = 128;
 }
 
-impl Wire for AmnesiaReport {
-    const NAME: &'static str = "amnesia report";
-    /// A signed statement, two certificates, a handover.
-    const BYTES_MAX: usize = GOSSIP_BYTES_MAX + HANDOVER_BYTES_MAX;
+impl Wire for RecoveryReport {
+    const NAME: &'static str = "recovery report";
+    /// A signed statement and two certificates.
+    const BYTES_MAX: usize = GOSSIP_BYTES_MAX;
 
     fn check_shape(&self) -> Result<(), Refusal> {
         let said = &self.report.statement;
@@ -180,18 +174,17 @@ impl Wire for AmnesiaReport {
             Some(Entry::Tc(tc)) => tc.check_shape()?,
             None => {}
         }
-        self.handover.as_ref().map_or(Ok(()), Wire::check_shape)?;
         let backed = match &self.entry {
             None => said.entered <= View::new(1),
             Some(entry) => entry.view() > View::ZERO && entry.view().next() == said.entered,
         };
-        ensure(backed, Code::AmnesiaReport, || "no certificate lets into the reported view".into())?;
+        ensure(backed, Code::RecoveryReport, || "no certificate lets into the reported view".into())?;
         let newest = self.high_qc.view == said.hqc_view && self.high_qc.block == said.hqc_block;
-        ensure(newest, Code::AmnesiaReport, || "the QC is not the reported one".into())
+        ensure(newest, Code::RecoveryReport, || "the QC is not the reported one".into())
     }
 }
 
-impl Checked for AmnesiaReport {
+impl Checked for RecoveryReport {
     fn check_form(&self, committee: &Committee) -> Result<(), Refusal> {
         self.report.check_form(committee)?;
         match &self.entry {
@@ -199,8 +192,7 @@ impl Checked for AmnesiaReport {
             Some(Entry::Tc(tc)) => tc.check_form(committee)?,
             None => {}
         }
-        self.high_qc.check_form(committee)?;
-        self.handover.as_ref().map_or(Ok(()), |handover| handover.check_form(committee))
+        self.high_qc.check_form(committee)
     }
 
     fn check(&self, committee: &Committee, signatures: &dyn SignatureCheck) -> Result<(), Refusal> {
@@ -210,7 +202,6 @@ impl Checked for AmnesiaReport {
             Some(Entry::Tc(tc)) => tc.check(committee, signatures)?,
             None => {}
         }
-        self.high_qc.check(committee, signatures)?;
-        self.handover.as_ref().map_or(Ok(()), |handover| handover.check(committee, signatures))
+        self.high_qc.check(committee, signatures)
     }
 }
