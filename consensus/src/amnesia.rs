@@ -25,9 +25,9 @@ use cybermesh_proto::{ValidatorIndex, View};
 
 use crate::catch_up::Topic;
 use crate::core::Core;
-use crate::effect::{Effect, Outbound, To, ToSign};
+use crate::effect::{Effect, Outbound, Recipient, ToSign};
 use crate::input::Peer;
-use crate::variables::{Generation, Memory};
+use crate::variables::{Generation, RecordState};
 
 /// 16 answers to nodes that forgot are being signed at most; more ask again.
 const REPORTS_MAX: usize = 16;
@@ -96,7 +96,7 @@ impl Core {
             return;
         }
         // R15
-        let forgot = self.safety.record().memory == Memory::Forgot;
+        let forgot = self.safety.record().state == RecordState::Lost;
         let quorum = self.committee.quorum();
         match &self.standing.step {
             Step::Asking(_) | Step::Filling if forgot => self.ask_reports(),
@@ -119,7 +119,7 @@ impl Core {
     fn become_ready(&mut self) {
         self.standing.step = Step::Ready;
         if core::mem::take(&mut self.standing.must_hold) {
-            self.push(Effect::Whole);
+            self.push(Effect::Recovered);
         }
         let record = self.safety.record().clone();
         // R5: own statements count here too: else all nodes, started at once, would be one short for ever.
@@ -143,9 +143,10 @@ impl Core {
         };
         let voted = record.last_vote.as_ref().map(|vote| &vote.statement);
         let behind = voted.is_none_or(|voted| {
-            voted.view <= record.high_qc.view || self.tree.get(voted.block).is_some_and(|node| node.held())
+            voted.view <= record.high_qc.view
+                || self.tree.get(voted.block).is_some_and(|node| node.is_available())
         });
-        behind && branch.iter().all(|node| node.held())
+        behind && branch.iter().all(|node| node.is_available())
     }
 
     /// Asks again, in another epoch or because nobody has answered.
@@ -155,10 +156,10 @@ impl Core {
         }
         self.standing.reports.clear();
         self.standing.waits = None;
-        match (&self.standing.step, self.safety.record().memory) {
-            (Step::Ready, Memory::Whole) => {}
-            (_, Memory::Forgot) => self.ask_reports(),
-            (_, Memory::Whole | Memory::Fenced) => {
+        match (&self.standing.step, self.safety.record().state) {
+            (Step::Ready, RecordState::Intact) => {}
+            (_, RecordState::Lost) => self.ask_reports(),
+            (_, RecordState::Intact | RecordState::Fenced) => {
                 self.standing.step = Step::Asking(BTreeSet::new());
                 self.send_own_question();
             }
@@ -168,7 +169,7 @@ impl Core {
     fn send_own_question(&mut self) {
         let Some(asker) = self.me else { return };
         let ask = OwnStatementsRequest { chain: self.committee.chain, epoch: self.epoch(), asker };
-        self.push(Effect::Send(To::All, Outbound::OwnStatementsRequest(ask)));
+        self.push(Effect::Send(Recipient::All, Outbound::OwnStatementsRequest(ask)));
         self.tick();
     }
 
@@ -184,7 +185,7 @@ impl Core {
         let Some(asker) = self.me else { return };
         let (chain, epoch, nonce) = (self.committee.chain, self.epoch(), self.standing.nonce);
         self.push(Effect::Send(
-            To::All,
+            Recipient::All,
             Outbound::RecoveryRequest(RecoveryRequest { chain, epoch, asker, nonce }),
         ));
         self.tick();
@@ -223,7 +224,7 @@ impl Core {
         let (high_qc, high_tc) = ((*record.high_qc).clone(), record.high_tc.as_deref().cloned());
         let own = OwnStatements { proposal, vote, timeout, high_qc, high_tc };
         if record.epoch == self.epoch() {
-            self.push(Effect::Send(To::Peer(from), Outbound::OwnStatements(Box::new(own))));
+            self.push(Effect::Send(Recipient::Peer(from), Outbound::OwnStatements(Box::new(own))));
         }
     }
 
@@ -253,7 +254,7 @@ impl Core {
         if by != ask.asker || Some(by) == self.me {
             return;
         }
-        let ready = self.may_sign() && self.safety.record().memory == Memory::Whole;
+        let ready = self.may_sign() && self.safety.record().state == RecordState::Intact;
         let room = self.standing.reports.len() < REPORTS_MAX;
         let known = self.committee.set.get(ask.asker).is_ok();
         if !ready || !room || !known || !self.standing.reported.insert(ask.asker) {
@@ -281,7 +282,7 @@ impl Core {
         let draft = Draft { statement: statement.clone(), entry, high_qc };
         self.standing.reports.insert(ask.asker, (from, draft));
         self.standing.waits = Some(self.view());
-        self.push(Effect::Sign(Box::new(ToSign::Report(statement))));
+        self.push(Effect::Sign(Box::new(ToSign::RecoveryReport(statement))));
     }
 
     /// A report is signed: it leaves with the certificates that back it.
@@ -292,12 +293,12 @@ impl Core {
             return;
         }
         let Some((peer, draft)) = self.standing.reports.remove(&asker) else { return };
-        if self.safety.record().memory != Memory::Whole {
+        if self.safety.record().state != RecordState::Intact {
             return;
         }
         let high_qc = (*draft.high_qc).clone();
         let report = RecoveryReport { report, entry: draft.entry, high_qc };
-        self.push(Effect::Send(To::Peer(peer), Outbound::RecoveryReport(Box::new(report))));
+        self.push(Effect::Send(Recipient::Peer(peer), Outbound::RecoveryReport(Box::new(report))));
     }
 
     /// A report to this node.

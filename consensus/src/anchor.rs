@@ -73,7 +73,7 @@ impl Ledger {
     }
 
     /// R14: whether an anchor is this node's own certified decision.
-    pub(crate) fn judge(&self, anchor: Anchor) -> Verdict {
+    pub(crate) fn check(&self, anchor: Anchor) -> Verdict {
         // R14
         if anchor.height > self.certified.min(self.applied) {
             return Verdict::Behind;

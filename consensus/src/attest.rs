@@ -21,7 +21,7 @@ use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::{DecisionHash, Height, ValidatorIndex};
 
 use crate::core::Core;
-use crate::effect::{Alarm, Effect, Halt, Outbound, To, ToSign};
+use crate::effect::{Alarm, Effect, Halt, Outbound, Recipient, ToSign};
 use crate::input::Peer;
 use crate::invariants::equivocates;
 
@@ -102,7 +102,7 @@ impl Attest {
     }
 
     /// What this node says of a height.
-    pub(crate) fn said(&self, height: Height) -> Option<&AttestationStatement> {
+    pub(crate) fn own_statement(&self, height: Height) -> Option<&AttestationStatement> {
         self.results.get(&height).map(|(_, said)| said)
     }
 
@@ -255,7 +255,7 @@ impl Core {
 
     pub(crate) fn send_attestation(&mut self, attestation: Attestation) {
         self.attest.own.insert(attestation.statement.height, attestation.clone());
-        self.push(Effect::Send(To::All, Outbound::Attestation(attestation.clone())));
+        self.push(Effect::Send(Recipient::All, Outbound::Attestation(attestation.clone())));
         self.resend_later();
         self.collect(attestation);
     }
@@ -267,7 +267,7 @@ impl Core {
         let heard = Height::new(certified.get().saturating_add(HEIGHTS_AHEAD));
         for height in BTreeSet::from([applied.min(heard), applied]) {
             let missing = height > certified && !self.attest.own.contains_key(&height) && self.me.is_some();
-            if let Some(said) = self.attest.said(height).filter(|_| missing).cloned() {
+            if let Some(said) = self.attest.own_statement(height).filter(|_| missing).cloned() {
                 self.push(Effect::Sign(Box::new(ToSign::Attestation(said))));
             }
         }
@@ -282,7 +282,7 @@ impl Core {
         let (lowest, newest) = (all.first().cloned(), all.last().cloned());
         let newest = newest.filter(|_| all.len() > 1);
         for attestation in lowest.into_iter().chain(newest) {
-            self.push(Effect::Send(To::All, Outbound::Attestation(attestation)));
+            self.push(Effect::Send(Recipient::All, Outbound::Attestation(attestation)));
         }
         !all.is_empty()
     }
@@ -301,7 +301,7 @@ impl Core {
         }
         // Whoever is that far ahead has decided what this node has not.
         if said.height.get() > self.tree.root().height.get().saturating_add(2) {
-            self.ask(from);
+            self.request_catch_up(from);
         }
         self.collect(attestation);
     }
@@ -323,7 +323,7 @@ impl Core {
             Some(_) => return,
         }
         // Whoever has no result of the height counts again when there is one.
-        let Some(own) = self.attest.said(said.height) else { return };
+        let Some(own) = self.attest.own_statement(said.height) else { return };
         if *own != said {
             self.compare_result(said.height);
         } else if self.attest.known().is_some_and(|known| known >= said.height) {
@@ -336,7 +336,7 @@ impl Core {
 
     /// More than f against this node's own result: one of them is honest. A person should look before q of them are.
     fn compare_result(&mut self, height: Height) {
-        let Some(own) = self.attest.said(height) else { return };
+        let Some(own) = self.attest.own_statement(height) else { return };
         let contradicted = self.attest.against(own) > self.committee.set.f();
         if contradicted && self.attest.contradicted < height {
             self.attest.contradicted = height;
@@ -392,7 +392,7 @@ impl Core {
     /// After a result: whether others have certified it already.
     fn count_again(&mut self, height: Height) {
         self.compare_result(height);
-        let Some(own) = self.attest.said(height).cloned() else { return };
+        let Some(own) = self.attest.own_statement(height).cloned() else { return };
         let said: Vec<_> = self.attest.of_height(height).map(|signed| signed.statement.clone()).collect();
         for statement in core::iter::once(own).chain(said) {
             if let Some(certificate) = self.attest.certificate(&statement, self.committee.quorum()) {

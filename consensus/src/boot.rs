@@ -22,9 +22,9 @@ use crate::pacemaker::Pacemaker;
 use crate::propose::Proposing;
 use crate::quorum::Tally;
 use crate::safety::{Released, Safety};
-use crate::start::{Found, Start};
+use crate::start::{Start, StoredRecord};
 use crate::tree::{Place, Tree};
-use crate::variables::{Generation, Memory, SafetyRecord};
+use crate::variables::{Generation, RecordState, SafetyRecord};
 
 impl Core {
     /// A core from what was found on disk, and its first effects.
@@ -40,8 +40,8 @@ impl Core {
         };
         let mut core = Self::idle(start, committee, safety);
         core.push(write);
-        if core.safety.record().memory == Memory::Forgot {
-            core.push(Effect::Alarm(Alarm::Amnesia));
+        if core.safety.record().state == RecordState::Lost {
+            core.push(Effect::Alarm(Alarm::SafetyRecordLost));
         }
         core.begin();
         let effects = core::mem::take(&mut core.out);
@@ -57,7 +57,7 @@ impl Core {
             start.past.iter().filter(|header| header.epoch == committee.epoch).cloned().collect();
         let view = view_of(record, &committee);
         let decided = root.view;
-        let fenced = record.memory != Memory::Whole;
+        let fenced = record.state != RecordState::Intact;
         let me = index_of(&committee.set, start.key);
         let height = start.applied.height;
         let newest = start.certified.map(|pair| Arc::new(*pair));
@@ -77,7 +77,7 @@ impl Core {
             ended: start.next.map(|next| Ended { height, next }),
             quarantines: start.quarantines,
             due: start.due,
-            work: false,
+            has_payload: false,
             unsettled: false,
             resends: None,
             standing: Standing::new(start.nonce, start.lost_store || fenced),
@@ -116,17 +116,22 @@ impl Core {
 
 /// The record to go on from.
 fn remembered(start: &Start, committee: &Committee) -> SafetyRecord {
-    let fresh = |memory, generation| SafetyRecord { memory, ..SafetyRecord::fresh(committee, generation) };
+    let fresh =
+        |memory, generation| SafetyRecord { state: memory, ..SafetyRecord::fresh(committee, generation) };
     match &start.record {
-        Found::FirstBoot if start.mirror == Generation::default() => fresh(Memory::Whole, start.mirror),
-        Found::Record(record) if record.chain == committee.chain => {
+        StoredRecord::FirstBoot if start.synced_generation == Generation::default() => {
+            fresh(RecordState::Intact, start.synced_generation)
+        }
+        StoredRecord::Record(record) if record.chain == committee.chain => {
             // R15: older than its mirror.
-            if record.generation >= start.mirror {
+            if record.generation >= start.synced_generation {
                 return unsaid((**record).clone());
             }
-            fresh(Memory::Forgot, start.mirror)
+            fresh(RecordState::Lost, start.synced_generation)
         }
-        Found::Record(_) | Found::FirstBoot | Found::Nothing => fresh(Memory::Forgot, start.mirror),
+        StoredRecord::Record(_) | StoredRecord::FirstBoot | StoredRecord::Missing => {
+            fresh(RecordState::Lost, start.synced_generation)
+        }
     }
 }
 

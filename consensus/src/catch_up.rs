@@ -16,7 +16,7 @@ use cybermesh_proto::wire::Verified;
 use cybermesh_proto::{BlockId, Epoch, Height, ValidatorIndex, View};
 
 use crate::core::Core;
-use crate::effect::{Effect, Outbound, To};
+use crate::effect::{Effect, Outbound, Recipient};
 use crate::input::{Peer, Timer};
 
 /// 256: every validator twice.
@@ -114,7 +114,7 @@ impl CatchUp {
 
 impl Core {
     /// R16: asks a peer what is newer.
-    pub(crate) fn ask(&mut self, peer: Peer) {
+    pub(crate) fn request_catch_up(&mut self, peer: Peer) {
         // R16
         let questions = &mut self.catch_up;
         if questions.open.len() >= PEERS_MAX
@@ -124,7 +124,7 @@ impl Core {
             return;
         }
         let position = self.position();
-        self.push(Effect::Send(To::Peer(peer), Outbound::CatchUpRequest(position)));
+        self.push(Effect::Send(Recipient::Peer(peer), Outbound::CatchUpRequest(position)));
         self.tick();
     }
 
@@ -133,7 +133,7 @@ impl Core {
         self.catch_up.turn = self.catch_up.turn.wrapping_add(1);
         if let Some(member) = self.another(self.catch_up.turn) {
             let position = self.position();
-            self.push(Effect::Send(To::Validator(member), Outbound::CatchUpRequest(position)));
+            self.push(Effect::Send(Recipient::Validator(member), Outbound::CatchUpRequest(position)));
         }
     }
 
@@ -144,7 +144,7 @@ impl Core {
 
     /// A block that a certificate names, and that is not here.
     pub(crate) fn want(&mut self, tip: BlockId, height: Height, from: Option<Peer>) {
-        let known = self.tree.place(tip).is_some() || height <= self.tree.root().height;
+        let known = self.tree.info(tip).is_some() || height <= self.tree.root().height;
         if known {
             return;
         }
@@ -183,13 +183,13 @@ impl Core {
         }
         let branch = Branch { chain: self.committee.chain, above, tip };
         let to = match peer {
-            Some(peer) => To::Peer(peer),
+            Some(peer) => Recipient::Peer(peer),
             None => {
                 let Some(want) = self.catch_up.wanted.get_mut(&tip) else { return };
                 let turn = want.asked;
                 want.asked = turn.wrapping_add(1);
                 let Some(member) = self.another(turn) else { return };
-                To::Validator(member)
+                Recipient::Validator(member)
             }
         };
         self.push(Effect::Send(to, Outbound::BlocksRequest(branch)));
@@ -208,7 +208,7 @@ impl Core {
     pub(crate) fn tick(&mut self) {
         if !self.catch_up.ticking {
             self.catch_up.ticking = true;
-            self.push(Effect::Schedule(Timer::Ask, self.config.ask));
+            self.push(Effect::Schedule(Timer::Retry, self.config.retry));
         }
     }
 
@@ -304,10 +304,10 @@ impl Core {
         let newer = if asked.epoch == self.epoch() {
             self.newer_than(asked.view, asked.height)
         } else {
-            self.ask(from);
+            self.request_catch_up(from);
             CatchUpResponse::default()
         };
-        self.push(Effect::Send(To::Peer(from), Outbound::CatchUpResponse(Box::new(newer))));
+        self.push(Effect::Send(Recipient::Peer(from), Outbound::CatchUpResponse(Box::new(newer))));
     }
 
     fn newer_than(&self, view: View, height: Height) -> CatchUpResponse {
@@ -340,7 +340,7 @@ impl Core {
         reached(16);
         let newer = self.newer_than(view, height);
         if newer != CatchUpResponse::default() {
-            self.push(Effect::Send(To::Peer(to), Outbound::CatchUpResponse(Box::new(newer))));
+            self.push(Effect::Send(Recipient::Peer(to), Outbound::CatchUpResponse(Box::new(newer))));
         }
     }
 

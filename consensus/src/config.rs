@@ -6,9 +6,9 @@ use core::time::Duration;
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Growth {
     /// Numerator.
-    pub times: u32,
+    pub numerator: u32,
     /// Denominator.
-    pub over: u32,
+    pub denominator: u32,
 }
 
 /// The settings of a core.
@@ -34,7 +34,7 @@ pub struct Config {
     /// 1 s: pause between heartbeats.
     pub heartbeat: Duration,
     /// 500 ms: first pause before a question is asked again; it doubles up to 16 of these.
-    pub ask: Duration,
+    pub retry: Duration,
     /// 2 s: how far ahead of the clock a header may be dated, and how far behind at the least.
     pub drift: Duration,
     /// 1 s: how old a due time gets before it counts as waiting work.
@@ -50,14 +50,14 @@ impl Default for Config {
         Self {
             base: Duration::from_millis(400),
             base_idle: Duration::from_secs(15),
-            growth: Growth { times: 3, over: 2 },
+            growth: Growth { numerator: 3, denominator: 2 },
             timeout_max: Duration::from_secs(20),
             idle_block: Duration::from_secs(10),
             settling_block: Duration::from_secs(1),
             busy_block: Duration::from_millis(100),
             resend: Duration::from_millis(250),
             heartbeat: Duration::from_secs(1),
-            ask: Duration::from_millis(500),
+            retry: Duration::from_millis(500),
             drift: Duration::from_secs(2),
             due_grace: Duration::from_secs(1),
             anchor_lag: 32,

@@ -52,7 +52,7 @@ pub struct Core {
     pub(crate) quarantines: Vec<Quarantine>,
     pub(crate) due: Option<TimeUs>,
     /// There is something to order, says the shell.
-    pub(crate) work: bool,
+    pub(crate) has_payload: bool,
     /// Something waits for further blocks, says the shell.
     pub(crate) unsettled: bool,
     /// While the resend timer runs: the certified height at its start.
@@ -80,7 +80,7 @@ pub struct Load {
     /// Proposals of the present view.
     pub candidates: usize,
     /// Questions, answers and wishes kept in mind.
-    pub questions: usize,
+    pub requests: usize,
     /// Statements that wait for the record to be on disk.
     pub waiting: usize,
 }
@@ -104,20 +104,20 @@ impl Core {
             Input::Clock(reading) => self.clock = reading,
             Input::Timer(timer) => self.on_timer(timer),
             Input::Message { from, message } => self.on_message(from, message),
-            Input::Ahead(peer) => self.ask(peer),
-            Input::Acknowledged(by, epoch, view) => self.pacemaker.acknowledge(by, epoch, view),
+            Input::FutureEpoch(peer) => self.request_catch_up(peer),
+            Input::TimeoutAck(by, epoch, view) => self.pacemaker.acknowledge(by, epoch, view),
             Input::Reconnected(who) => self.pacemaker.reconnected(who),
             Input::Stored(block) => self.on_stored(block),
-            Input::Held(block) => self.on_held(block),
+            Input::BatchesAvailable(block) => self.on_held(block),
             Input::Signed(signed) => self.on_signed(*signed),
             Input::Persisted(generation) => self.on_persisted(generation),
-            Input::Work(work) => self.on_work(work),
+            Input::PayloadAvailable(work) => self.on_work(work),
             Input::Unsettled(unsettled) => self.unsettled = unsettled,
             Input::Built(epoch, view, batches) => self.on_built(epoch, view, batches),
             Input::Executed(execution) => self.on_executed(*execution),
             Input::Committed(height) => self.on_committed(height),
             Input::CertificateStored(height) => self.on_certificate_stored(height),
-            Input::Broken(broken) => self.halt(Halt::Broken(broken)),
+            Input::Failed(broken) => self.halt(Halt::Failed(broken)),
         }
     }
 
@@ -141,15 +141,15 @@ impl Core {
 
     fn on_timer(&mut self, timer: Timer) {
         match timer {
-            Timer::View(epoch, view) | Timer::Work(epoch, view) => self.on_view_timer(epoch, view),
+            Timer::View(epoch, view) | Timer::BusyView(epoch, view) => self.on_view_timer(epoch, view),
             Timer::Propose(epoch, view) => self.on_propose_timer(epoch, view),
-            Timer::Repeat(epoch, view) => self.on_repeat_timer(epoch, view),
+            Timer::ResendProposal(epoch, view) => self.on_repeat_timer(epoch, view),
             Timer::Due => self.schedule_due(),
             // The settling that follows looks at the clock again.
-            Timer::Early => {}
+            Timer::EarlyProposal => {}
             Timer::Resend => self.on_resend(),
             Timer::Heartbeat => self.on_heartbeat_timer(),
-            Timer::Ask => self.on_ask_timer(),
+            Timer::Retry => self.on_ask_timer(),
         }
     }
 
@@ -208,9 +208,9 @@ impl Core {
 
     /// Whether it has come far enough to judge what is proposed on the newest certified block that it knows of.
     #[must_use]
-    pub fn follows(&self) -> bool {
+    pub fn is_caught_up(&self) -> bool {
         let newest = &self.safety.record().high_qc;
-        match self.tree.place(newest.block) {
+        match self.tree.info(newest.block) {
             Some(place) => place.anchor.height <= self.ledger.applied(),
             None => newest.height <= self.tree.root().height,
         }
@@ -218,7 +218,7 @@ impl Core {
 
     /// The height above which nobody sends the blocks that the others have decided.
     #[must_use]
-    pub fn lacks(&self) -> Option<Height> {
+    pub fn missing_blocks_above(&self) -> Option<Height> {
         self.catch_up.lacks()
     }
 
@@ -232,7 +232,7 @@ impl Core {
             decisions: self.ledger.len(),
             attestations: self.attest.len(),
             candidates: self.candidates.len(),
-            questions: self.catch_up.len(),
+            requests: self.catch_up.len(),
             waiting: self.safety.waiting(),
         }
     }

@@ -13,7 +13,7 @@ use crate::core::Core;
 use crate::effect::{Effect, Halt};
 use crate::input::Execution;
 use crate::invariants;
-use crate::variables::Memory;
+use crate::variables::RecordState;
 
 impl Core {
     /// There is a QC of a block of the tree: whatever R7 makes of it is decided.
@@ -27,7 +27,7 @@ impl Core {
         if planted(Fault::QcIsDecision) {
             return self.decide(id);
         }
-        let Some(parent) = self.tree.place(parent) else { return };
+        let Some(parent) = self.tree.info(parent) else { return };
         // The block's own QC certifies its parent.
         self.certify(parent.id);
         // R7
@@ -106,7 +106,7 @@ impl Core {
         // R15
         let record = self.safety.record();
         let above = block.header.view > record.fence || planted(Fault::MarkDroppedEarly);
-        if record.memory == Memory::Fenced && block.header.epoch == record.epoch && above {
+        if record.state == RecordState::Fenced && block.header.epoch == record.epoch && above {
             let write = self.safety.unfence();
             self.push(write);
         }

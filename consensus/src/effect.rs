@@ -29,12 +29,12 @@ pub enum ToSign {
     /// A heartbeat.
     Heartbeat(HeartbeatStatement),
     /// A report to a node that forgot.
-    Report(RecoveryReportStatement),
+    RecoveryReport(RecoveryReportStatement),
 }
 
 /// Who a message goes to.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub enum To {
+pub enum Recipient {
     /// Every other validator of this node's epoch, and of the one before while it lingers.
     All,
     /// One validator of this node's epoch.
@@ -53,7 +53,7 @@ pub enum Outbound {
     /// This node's timeout.
     ViewChange(Box<ViewChange>),
     /// A timeout of this view arrived and is counted: its author need not send it again.
-    Acknowledged(Epoch, View),
+    TimeoutAck(Epoch, View),
     /// This node's attestation.
     Attestation(Attestation),
     /// This node's sign of life.
@@ -95,7 +95,7 @@ pub struct Build {
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum Alarm {
     /// This node forgot what it signed, and fences itself.
-    Amnesia,
+    SafetyRecordLost,
     /// Another clock is far from this one.
     Clock(ValidatorIndex),
     /// No certificate for many heights.
@@ -108,7 +108,7 @@ pub enum Alarm {
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum Halt {
     /// A write, a sync or the signer failed.
-    Broken(crate::input::Broken),
+    Failed(crate::input::Failure),
     /// This node's result differs from the certified one: stop voting and serving, say what differs.
     Diverged {
         /// The height.
@@ -157,7 +157,7 @@ pub enum Effect {
     /// is still waiting.
     Persist(Box<SafetyRecord>),
     /// Send. What this depends on is on disk.
-    Send(To, Outbound),
+    Send(Recipient, Outbound),
     /// Start a timer.
     Schedule(Timer, Duration),
     /// Write and sync a block into the payload store; the answer is [`crate::Input::Stored`].
@@ -184,12 +184,12 @@ pub enum Effect {
     /// A height, and so every one below, is certified, on disk and may be published.
     Certified(Height),
     /// This node is in a new epoch: verify with this committee from here on.
-    Entered(Box<Committee>),
+    EnteredEpoch(Box<Committee>),
     /// The epoch change out of an older epoch, from the store, to a peer.
     ServeEpochChange(Peer, Epoch),
     /// Everything that was lost is held again: the shell may forget that a store was lost ([`crate::Start::lost_store`]),
     /// and must not before.
-    Whole,
+    Recovered,
     /// Pack this evidence as a transaction.
     Evidence(Box<Evidence>),
     /// Count this against a validator.

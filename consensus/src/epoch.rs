@@ -93,7 +93,7 @@ impl Core {
         self.candidates.clear();
         self.proposing = Proposing::default();
         self.catch_up.enter_epoch();
-        self.push(Effect::Entered(Box::new((*committee).clone())));
+        self.push(Effect::EnteredEpoch(Box::new((*committee).clone())));
         let view = view_of(self.safety.record(), &committee);
         self.pacemaker = Pacemaker::new(committee.epoch, view, View::ZERO);
         self.arm_view();
@@ -116,7 +116,7 @@ impl Core {
         if epoch < self.epoch() {
             self.answer_epoch(from, epoch);
         } else if epoch > self.epoch() {
-            self.ask(from);
+            self.request_catch_up(from);
         }
         epoch != self.epoch()
     }

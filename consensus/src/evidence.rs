@@ -14,7 +14,7 @@ use cybermesh_proto::planted::reached;
 use cybermesh_proto::{Epoch, ItemId, ValidatorIndex};
 
 use crate::core::Core;
-use crate::effect::{Effect, Misbehaviour, Outbound, To};
+use crate::effect::{Effect, Misbehaviour, Outbound, Recipient};
 
 /// 1,024: every member of the largest set, in each kind, and again as many.
 const SEEN_MAX: usize = 1024;
@@ -72,7 +72,7 @@ impl Core {
         if self.seen.find(&evidence) {
             let (offender, _) = evidence.offender();
             self.push(Effect::Misbehaved(offender, Misbehaviour::Equivocation));
-            self.push(Effect::Send(To::All, Outbound::Evidence(Box::new(evidence.clone()))));
+            self.push(Effect::Send(Recipient::All, Outbound::Evidence(Box::new(evidence.clone()))));
             self.push(Effect::Evidence(Box::new(evidence)));
         }
     }

@@ -5,7 +5,7 @@ use cybermesh_proto::hash::Digest;
 use cybermesh_proto::{DecisionHash, ValidatorIndex};
 
 use crate::core::Core;
-use crate::effect::{Alarm, Effect, Outbound, To, ToSign};
+use crate::effect::{Alarm, Effect, Outbound, Recipient, ToSign};
 use crate::input::{Peer, Timer};
 use crate::time::micros;
 
@@ -32,7 +32,7 @@ impl Core {
     }
 
     pub(crate) fn heartbeat_signed(&mut self, heartbeat: Heartbeat) {
-        self.push(Effect::Send(To::All, Outbound::Heartbeat(heartbeat)));
+        self.push(Effect::Send(Recipient::All, Outbound::Heartbeat(heartbeat)));
     }
 
     /// Another's sign of life.
@@ -48,7 +48,7 @@ impl Core {
         }
         // A view or two apart is nothing but the time that a message takes.
         if said.view > self.view().next() || said.certified_height > self.tree.root().height {
-            self.ask(from);
+            self.request_catch_up(from);
         } else if said.view.next() < self.view() {
             self.answer(from, said.view);
         } else if said.certified_height < self.attest_floor() {

@@ -34,7 +34,7 @@ impl Core {
     /// parent is not here, or too many wait for execution.
     pub(crate) fn insert_certified(&mut self, id: BlockId, block: Arc<Block>, from: Option<Peer>) -> bool {
         let header = &block.header;
-        let Some(parent) = self.tree.place(header.parent) else { return false };
+        let Some(parent) = self.tree.info(header.parent) else { return false };
         let fits = extends(header, &block.qc) && header.height == parent.height.next();
         // What was asked for fits beside the limit.
         let taken = fits && header.epoch == self.epoch() && self.has_room(RESPONSE_BLOCKS_MAX);

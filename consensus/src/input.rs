@@ -55,21 +55,21 @@ pub enum Timer {
     /// The view took too long.
     View(Epoch, View),
     /// Work waited too long in this view.
-    Work(Epoch, View),
+    BusyView(Epoch, View),
     /// This node leads the view and found nothing to propose so far.
     Propose(Epoch, View),
     /// This node's proposal may not have reached every validator.
-    Repeat(Epoch, View),
+    ResendProposal(Epoch, View),
     /// Something of the state falls due.
     Due,
     /// A header dated ahead may be judged again.
-    Early,
+    EarlyProposal,
     /// Send again what nobody has acknowledged.
     Resend,
     /// Say where this node stands.
     Heartbeat,
     /// Ask again.
-    Ask,
+    Retry,
 }
 
 /// A statement with its signature, as the signer gives it back.
@@ -86,7 +86,7 @@ pub enum SignedStatement {
     /// A heartbeat.
     Heartbeat(Heartbeat),
     /// A report to a node that forgot.
-    Report(Signed<cybermesh_proto::agree::RecoveryReportStatement>),
+    RecoveryReport(Signed<cybermesh_proto::agree::RecoveryReportStatement>),
 }
 
 /// The result of one decided block.
@@ -104,7 +104,7 @@ pub struct Execution {
 
 /// What can go wrong in the shell such that no promise can be kept any more.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub enum Broken {
+pub enum Failure {
     /// A write or sync failed.
     Storage,
     /// The signer failed.
@@ -126,21 +126,21 @@ pub enum Input {
         message: Message,
     },
     /// A peer delivered something of a later epoch, which nobody here can verify yet.
-    Ahead(Peer),
+    FutureEpoch(Peer),
     /// A validator has this node's timeout of this view.
-    Acknowledged(ValidatorIndex, Epoch, View),
+    TimeoutAck(ValidatorIndex, Epoch, View),
     /// The connection to a validator is a new one: it may have forgotten what it acknowledged.
     Reconnected(ValidatorIndex),
     /// A block is on disk.
     Stored(BlockId),
     /// All batches of a block are verified and on disk, and together they are what a block may order.
-    Held(BlockId),
+    BatchesAvailable(BlockId),
     /// The signer has signed.
     Signed(Box<SignedStatement>),
     /// The safety record of this generation, and so of every older one, is on disk.
     Persisted(Generation),
     /// Whether there is anything that an honest node wants ordered: read, admitted or batched, and not final.
-    Work(bool),
+    PayloadAvailable(bool),
     /// Whether something here waits for further blocks although there is nothing to order: records that are not published yet,
     /// events on the bus whose turn comes with later blocks.
     Unsettled(bool),
@@ -153,5 +153,5 @@ pub enum Input {
     /// The decision certificate of this height is on disk.
     CertificateStored(Height),
     /// A promise can no longer be kept.
-    Broken(Broken),
+    Failed(Failure),
 }

@@ -30,7 +30,7 @@ impl Core {
 
     /// R12: whether this node leads the present view on top of a block; not known without the block.
     pub(crate) fn leads_on(&self, parent: BlockId) -> Option<bool> {
-        if self.tree.place(parent)?.anchor.height > self.ledger.applied() {
+        if self.tree.info(parent)?.anchor.height > self.ledger.applied() {
             return None;
         }
         let left_out = self.left_out_on(parent, self.view())?;
@@ -50,7 +50,7 @@ impl Core {
         {
             return Some(newest.left_out);
         }
-        let chain = self.tree.led(parent)?;
+        let chain = self.tree.leader_history(parent)?;
         // R12
         Some(rotation::left_out(n, window, &chain, self.tree.epoch_root(), &self.quarantines))
     }

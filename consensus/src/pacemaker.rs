@@ -35,7 +35,7 @@ pub(crate) struct Pacemaker {
     /// The view of the newest decided block of this epoch.
     decided: View,
     /// Work waits in this view, and its timer runs; whether the leader knows of it, too.
-    work: Option<Waits>,
+    demand: Option<Waits>,
     /// The view timer ran out; the timeout could not be signed so far.
     expired: bool,
     acknowledged: BTreeSet<ValidatorIndex>,
@@ -49,7 +49,7 @@ impl Pacemaker {
             epoch,
             view,
             decided,
-            work: None,
+            demand: None,
             expired: false,
             acknowledged: BTreeSet::new(),
             unheard: BTreeMap::new(),
@@ -95,7 +95,7 @@ impl Pacemaker {
         }
         reached(6);
         self.view = view;
-        (self.work, self.expired) = (None, false);
+        (self.demand, self.expired) = (None, false);
         self.acknowledged.clear();
         true
     }
@@ -117,23 +117,23 @@ impl Pacemaker {
     /// R13: once it is known that work waits, the view takes `base` more at most. Work that the leader cannot know of
     /// gives it the time of an idle block first: else one who asks a single node in secret could cost honest leaders
     /// their views.
-    pub(crate) fn work(&mut self, config: &Config, waits: Waits) -> Option<Effect> {
+    pub(crate) fn demand(&mut self, config: &Config, waits: Waits) -> Option<Effect> {
         // R13
-        if self.work >= Some(waits) {
+        if self.demand >= Some(waits) {
             return None;
         }
         reached(13);
-        self.work = Some(waits);
+        self.demand = Some(waits);
         let patience = match waits {
             Waits::Private => config.settling_block.saturating_add(config.idle_block),
             Waits::Known => Duration::ZERO,
         };
         let length = self.length(config, config.base.saturating_add(patience));
-        Some(Effect::Schedule(Timer::Work(self.epoch, self.view), length))
+        Some(Effect::Schedule(Timer::BusyView(self.epoch, self.view), length))
     }
 
     pub(crate) fn work_is_known(&self) -> bool {
-        self.work == Some(Waits::Known)
+        self.demand == Some(Waits::Known)
     }
 
     /// The longest that this view may take: what a header's age is measured with.
@@ -148,8 +148,8 @@ impl Pacemaker {
             if length >= config.timeout_max {
                 break;
             }
-            let longer = length.saturating_mul(config.growth.times);
-            length = longer.checked_div(config.growth.over).unwrap_or(config.timeout_max);
+            let longer = length.saturating_mul(config.growth.numerator);
+            length = longer.checked_div(config.growth.denominator).unwrap_or(config.timeout_max);
         }
         length.min(config.timeout_max)
     }

@@ -15,7 +15,7 @@ use cybermesh_proto::wire::{Blob, List};
 use cybermesh_proto::{BlockId, Count, Epoch, TimeUs, ValidatorIndex, View};
 
 use crate::core::Core;
-use crate::effect::{Build, Effect, Outbound, To};
+use crate::effect::{Build, Effect, Outbound, Recipient};
 use crate::input::Timer;
 use crate::invariants;
 use crate::tree::Place;
@@ -61,8 +61,8 @@ impl Core {
         if !self.proposing.leads || !invariants::may_propose(self.safety.record(), self.view()) {
             return;
         }
-        let Some(parent) = self.tree.place(parent) else { return };
-        let wants_payload = self.work && self.payload_is_allowed(&parent);
+        let Some(parent) = self.tree.info(parent) else { return };
+        let wants_payload = self.has_payload && self.payload_is_allowed(&parent);
         if wants_payload && !self.proposing.barren {
             return self.ask_for_payload(&parent);
         }
@@ -111,7 +111,7 @@ impl Core {
 
     /// Something new to order: payload is asked for again.
     pub(crate) fn on_work(&mut self, work: bool) {
-        self.work = work;
+        self.has_payload = work;
         self.proposing.barren = false;
     }
 
@@ -143,7 +143,7 @@ impl Core {
             return;
         }
         self.proposing.building = false;
-        let Some(parent) = self.tree.place(self.safety.record().high_qc.block) else { return };
+        let Some(parent) = self.tree.info(self.safety.record().high_qc.block) else { return };
         // The newest QC may have changed meanwhile: what was excluded would be for another parent.
         if self.proposing.parent != Some(parent.id) || !self.may_sign() {
             return;
@@ -219,7 +219,7 @@ impl Core {
 
     /// This node's proposal is covered by the record on disk.
     pub(crate) fn release_proposal(&mut self, proposal: Arc<Proposal>) {
-        self.push(Effect::Send(To::All, Outbound::Proposal(proposal.clone())));
+        self.push(Effect::Send(Recipient::All, Outbound::Proposal(proposal.clone())));
         // R8: after a slow write this node may lead a later view, whose proposal is not on disk yet.
         if proposal.header.view == self.view() {
             self.repeat_later();
@@ -231,7 +231,7 @@ impl Core {
     fn repeat_later(&mut self) {
         let longer = 2_u32.saturating_pow(self.proposing.repeats.min(REPEATS_LONGER));
         let pause = self.config.resend.saturating_mul(longer);
-        self.push(Effect::Schedule(Timer::Repeat(self.epoch(), self.view()), pause));
+        self.push(Effect::Schedule(Timer::ResendProposal(self.epoch(), self.view()), pause));
     }
 
     /// R1: gossip may have lost the proposal on its way, or a liar kept it from a validator. So it goes to each validator that has
@@ -245,7 +245,7 @@ impl Core {
         for member in (0..self.n()).filter_map(ValidatorIndex::new) {
             // R1
             if Some(member) != self.me && !self.tally.has_voted(member, view) {
-                self.push(Effect::Send(To::Validator(member), Outbound::Proposal(proposal.clone())));
+                self.push(Effect::Send(Recipient::Validator(member), Outbound::Proposal(proposal.clone())));
             }
         }
         self.proposing.repeats = self.proposing.repeats.saturating_add(1);

@@ -10,7 +10,7 @@ use cybermesh_proto::planted::{Fault, planted};
 use crate::core::Core;
 use crate::effect::{Alarm, Effect};
 use crate::invariants::covers;
-use crate::variables::Memory;
+use crate::variables::RecordState;
 
 impl Core {
     pub(crate) fn recognise_proposal(&mut self, shown: &Signed<ProposalStatement>) {
@@ -60,12 +60,12 @@ impl Core {
 
     /// R15: there is something that the record does not cover.
     fn forget(&mut self) {
-        if planted(Fault::RejoinVotesAtOnce) || self.safety.record().memory == Memory::Forgot {
+        if planted(Fault::RejoinVotesAtOnce) || self.safety.record().state == RecordState::Lost {
             return;
         }
         let write = self.safety.forget();
         self.push(write);
-        self.push(Effect::Alarm(Alarm::Amnesia));
+        self.push(Effect::Alarm(Alarm::SafetyRecordLost));
         self.lose_memory();
     }
 }

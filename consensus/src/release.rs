@@ -10,7 +10,7 @@ impl Core {
         match signed {
             SignedStatement::Attestation(attestation) => self.attestation_signed(attestation),
             SignedStatement::Heartbeat(heartbeat) => self.heartbeat_signed(heartbeat),
-            SignedStatement::Report(report) => self.report_signed(report),
+            SignedStatement::RecoveryReport(report) => self.report_signed(report),
             SignedStatement::Proposal(_) | SignedStatement::Vote(_) | SignedStatement::Timeout(_) => {
                 let effects = self.safety.signed(signed);
                 self.out.extend(effects.into_iter().flatten());

@@ -22,7 +22,7 @@ use cybermesh_proto::planted::{Fault, planted, reached};
 use crate::effect::{Effect, ToSign};
 use crate::input::SignedStatement;
 use crate::invariants;
-use crate::variables::{Generation, Memory, SafetyRecord};
+use crate::variables::{Generation, RecordState, SafetyRecord};
 
 /// A statement that may leave.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
@@ -146,7 +146,9 @@ impl Safety {
                 self.record.last_proposal = Some(proposal.clone());
                 Released::Proposal(proposal)
             }
-            SignedStatement::Attestation(_) | SignedStatement::Heartbeat(_) | SignedStatement::Report(_) => {
+            SignedStatement::Attestation(_)
+            | SignedStatement::Heartbeat(_)
+            | SignedStatement::RecoveryReport(_) => {
                 return None;
             }
         };
@@ -173,8 +175,8 @@ impl Safety {
         if planted(Fault::ForgetLastVoted) {
             written.last_voted_view = View::ZERO;
         }
-        if planted(Fault::FenceNotInRecord) && written.memory == Memory::Fenced {
-            written.memory = Memory::Whole;
+        if planted(Fault::FenceNotInRecord) && written.state == RecordState::Fenced {
+            written.state = RecordState::Intact;
             written.fence = View::ZERO;
             written.last_voted_view = View::ZERO;
             written.highest_timeout_view = View::ZERO;
@@ -206,12 +208,12 @@ impl Safety {
     /// Another epoch, in one write (R10). What was signed for the old one and has not left never does. A node that
     /// forgot something in the old epoch may have signed in this one too: it asks again.
     pub(crate) fn enter(&mut self, committee: &Committee) -> Effect {
-        let memory = match self.record.memory {
-            Memory::Whole => Memory::Whole,
-            Memory::Forgot | Memory::Fenced => Memory::Forgot,
+        let memory = match self.record.state {
+            RecordState::Intact => RecordState::Intact,
+            RecordState::Lost | RecordState::Fenced => RecordState::Lost,
         };
         let generation = self.record.generation;
-        self.record = SafetyRecord { memory, ..SafetyRecord::fresh(committee, generation) };
+        self.record = SafetyRecord { state: memory, ..SafetyRecord::fresh(committee, generation) };
         (self.proposal, self.vote, self.timeout) = (None, None, None);
         self.waiting.clear();
         self.persist(Released::Record)
@@ -219,7 +221,7 @@ impl Safety {
 
     /// R15: this node forgot. Nothing is signed until it is fenced; what was being signed never leaves.
     pub(crate) fn forget(&mut self) -> Effect {
-        self.record.memory = Memory::Forgot;
+        self.record.state = RecordState::Lost;
         (self.proposal, self.vote, self.timeout) = (None, None, None);
         self.waiting.clear();
         self.persist(Released::Record)
@@ -229,7 +231,7 @@ impl Safety {
     pub(crate) fn fence(&mut self, reported: View) -> Effect {
         // R15: m may have been signed in, and m + 1 too by the one who forgot.
         let fence = if planted(Fault::RejoinVotesAtOnce) { View::ZERO } else { reported.next() };
-        self.record.memory = Memory::Fenced;
+        self.record.state = RecordState::Fenced;
         self.record.fence = fence;
         self.record.last_voted_view = fence;
         self.record.highest_timeout_view = fence;
@@ -241,7 +243,7 @@ impl Safety {
 
     /// R15: a block above the fence was applied; this node counts as one that remembers.
     pub(crate) fn unfence(&mut self) -> Effect {
-        self.record.memory = Memory::Whole;
+        self.record.state = RecordState::Intact;
         self.persist(Released::Record)
     }
 

@@ -15,13 +15,13 @@ use crate::variables::{Generation, SafetyRecord};
 
 /// What was found where the safety record should be.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub enum Found {
+pub enum StoredRecord {
     /// Nothing, and the marker of `init` that says so must be.
     FirstBoot,
     /// A record.
     Record(Box<SafetyRecord>),
     /// Nothing that can be trusted: missing, damaged in both slots, or left out of a backup.
-    Nothing,
+    Missing,
 }
 
 /// What a core starts from.
@@ -36,9 +36,9 @@ pub struct Start {
     /// The clock's reading.
     pub clock: TimeUs,
     /// The safety record.
-    pub record: Found,
+    pub record: StoredRecord,
     /// The newest generation that the state store knows to have been on disk.
-    pub mirror: Generation,
+    pub synced_generation: Generation,
     /// Whether the payload store or the state store was lost while the record is intact, and [`crate::Effect::Whole`] has
     /// not been seen since: the shell keeps a durable mark of it.
     pub lost_store: bool,
@@ -91,8 +91,8 @@ impl Start {
             key,
             nonce,
             clock,
-            record: Found::FirstBoot,
-            mirror: Generation::default(),
+            record: StoredRecord::FirstBoot,
+            synced_generation: Generation::default(),
             lost_store: false,
             committee,
             applied: root,

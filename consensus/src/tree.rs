@@ -33,7 +33,7 @@ pub(crate) struct Node {
 
 impl Node {
     /// Whether a vote may rest on it: block and batches on disk.
-    pub(crate) fn held(&self) -> bool {
+    pub(crate) fn is_available(&self) -> bool {
         self.stored && self.has_batches
     }
 
@@ -108,7 +108,7 @@ impl Tree {
     }
 
     /// Where a block stands: in the tree, or as its root.
-    pub(crate) fn place(&self, id: BlockId) -> Option<Place> {
+    pub(crate) fn info(&self, id: BlockId) -> Option<Place> {
         if id == self.root.id {
             return Some(self.root);
         }
@@ -117,7 +117,7 @@ impl Tree {
 
     /// Puts a block on its parent. False if it was there already or the parent is not.
     pub(crate) fn insert(&mut self, id: BlockId, block: Arc<Block>) -> bool {
-        if self.nodes.contains_key(&id) || self.place(block.header.parent).is_none() {
+        if self.nodes.contains_key(&id) || self.info(block.header.parent).is_none() {
             return false;
         }
         let has_batches = block.batches.is_empty();
@@ -139,7 +139,7 @@ impl Tree {
     }
 
     /// What the leaders on top of a block depend on, oldest first.
-    pub(crate) fn led(&self, tip: BlockId) -> Option<Vec<Led>> {
+    pub(crate) fn leader_history(&self, tip: BlockId) -> Option<Vec<Led>> {
         let branch = self.branch(tip)?;
         let undecided = branch.into_iter().map(|node| Led::from(&node.block.header));
         Some(self.past.values().copied().chain(undecided).collect())
@@ -156,7 +156,7 @@ impl Tree {
     /// Makes a block the root; gives the blocks decided by that, lowest first, and the names of those beaten.
     pub(crate) fn decide(&mut self, tip: BlockId, n: usize) -> Option<(Vec<Arc<Block>>, Vec<BlockId>)> {
         let decided: Vec<_> = self.branch(tip)?.into_iter().map(|node| node.block.clone()).collect();
-        self.root = self.place(tip)?;
+        self.root = self.info(tip)?;
         for block in &decided {
             self.past.insert(block.header.view, Led::from(&block.header));
         }

@@ -28,11 +28,11 @@ impl Generation {
 
 /// Whether this node remembers everything that it signed (R15).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
-pub enum Memory {
+pub enum RecordState {
     /// It does.
-    Whole,
+    Intact,
     /// It does not, and has no fence yet: it signs nothing.
-    Forgot,
+    Lost,
     /// It does not; it signs above its fence only, and still counts among the faulty.
     Fenced,
 }
@@ -67,7 +67,7 @@ pub struct SafetyRecord {
     /// The newest timeout.
     pub last_timeout: Option<Signed<TimeoutStatement>>,
     /// Whether this node remembers everything.
-    pub memory: Memory,
+    pub state: RecordState,
     /// m + 1 for a node that forgot, where m is the highest view reported to it: whatever carries its signature at or
     /// below this view of the epoch counts as covered. Else 0.
     pub fence: View,
@@ -94,7 +94,7 @@ impl SafetyRecord {
             last_proposal: None,
             last_vote: None,
             last_timeout: None,
-            memory: Memory::Whole,
+            state: RecordState::Intact,
             fence: View::ZERO,
         }
     }

@@ -8,7 +8,7 @@ use cybermesh_proto::planted::{Fault, planted, reached};
 use cybermesh_proto::{Epoch, View};
 
 use crate::core::Core;
-use crate::effect::{Effect, Outbound, To};
+use crate::effect::{Effect, Outbound, Recipient};
 use crate::input::Peer;
 use crate::quorum::Counted;
 
@@ -101,12 +101,12 @@ impl Core {
             return self.answer(from, view);
         }
         if self.is_far(timeout.statement.view) {
-            return self.ask(from);
+            return self.request_catch_up(from);
         }
         let said = (timeout.statement.epoch, timeout.statement.view);
         self.count_timeout(timeout);
         // Only now: what was dropped on the way must be sent again.
-        self.push(Effect::Send(To::Peer(from), Outbound::Acknowledged(said.0, said.1)));
+        self.push(Effect::Send(Recipient::Peer(from), Outbound::TimeoutAck(said.0, said.1)));
     }
 
     /// R5: counts a timeout; f + 1 pull this node along, q make a TC.
@@ -134,7 +134,7 @@ impl Core {
         if timeout.statement.view < self.view() {
             return;
         }
-        self.send_timeout(&timeout, To::All);
+        self.send_timeout(&timeout, Recipient::All);
         self.count_timeout(timeout);
         self.resend_later();
     }
@@ -150,7 +150,7 @@ impl Core {
         let others: Vec<_> = members.filter(|member| Some(*member) != self.me).collect();
         for member in others {
             if !self.pacemaker.has_acknowledged(member) {
-                self.send_timeout(&timeout, To::Validator(member));
+                self.send_timeout(&timeout, Recipient::Validator(member));
             }
         }
         true
@@ -164,7 +164,7 @@ impl Core {
     }
 
     /// R4: with the newest QC, and with the TC that let into the view unless that QC does.
-    fn send_timeout(&mut self, timeout: &Signed<TimeoutStatement>, to: To) {
+    fn send_timeout(&mut self, timeout: &Signed<TimeoutStatement>, to: Recipient) {
         let record = self.safety.record();
         let high_qc = (*record.high_qc).clone();
         let needs_tc = high_qc.view.next() < timeout.statement.view;

@@ -16,7 +16,7 @@ use cybermesh_proto::{BlockId, ValidatorIndex};
 
 use crate::anchor::Verdict;
 use crate::core::Core;
-use crate::effect::{Effect, Misbehaviour, Outbound, To};
+use crate::effect::{Effect, Misbehaviour, Outbound, Recipient};
 use crate::input::{Peer, Timer};
 use crate::invariants;
 use crate::quorum::Counted;
@@ -133,7 +133,7 @@ impl Core {
     fn judge(&mut self, candidate: &Candidate) -> Judgement {
         let (proposal, from) = (&candidate.proposal, candidate.from);
         let header = &proposal.header;
-        let Some(parent) = self.tree.place(header.parent) else {
+        let Some(parent) = self.tree.info(header.parent) else {
             self.want(header.parent, proposal.qc.height, from);
             return Judgement::Wait;
         };
@@ -162,7 +162,7 @@ impl Core {
         let early = invariants::early_by(header, parent.time, self.clock, micros(self.config.drift));
         if early > 0 {
             reached(9);
-            self.push(Effect::Schedule(Timer::Early, of_micros(early)));
+            self.push(Effect::Schedule(Timer::EarlyProposal, of_micros(early)));
             return Judgement::Wait;
         }
         Judgement::Accept
@@ -174,12 +174,12 @@ impl Core {
         if header.anchor_height < parent.anchor.height {
             return Judgement::Refuse(Misbehaviour::Anchor);
         }
-        match self.ledger.judge(header.anchor()) {
+        match self.ledger.check(header.anchor()) {
             Verdict::Same => {}
             Verdict::Foreign => return Judgement::Refuse(Misbehaviour::Anchor),
             Verdict::Behind => {
                 reached(14);
-                candidate.from.into_iter().for_each(|from| self.ask(from));
+                candidate.from.into_iter().for_each(|from| self.request_catch_up(from));
                 return Judgement::Wait;
             }
         }
@@ -198,7 +198,7 @@ impl Core {
         let header = &candidate.proposal.header;
         let Some(node) = self.tree.get(candidate.id) else { return true };
         // R2
-        let held = node.held() || planted(Fault::PayloadNotDurable);
+        let held = node.is_available() || planted(Fault::PayloadNotDurable);
         if !held || !self.may_sign() {
             return false;
         }
@@ -225,7 +225,7 @@ impl Core {
             return self.answer(from, view);
         }
         if view > self.view().next() {
-            self.ask(from);
+            self.request_catch_up(from);
         }
         if !self.is_far(view) {
             self.count_vote(vote);
@@ -252,7 +252,7 @@ impl Core {
 
     /// This node's vote is covered by the record on disk.
     pub(crate) fn release_vote(&mut self, vote: Vote) {
-        self.push(Effect::Send(To::All, Outbound::Vote(vote.clone())));
+        self.push(Effect::Send(Recipient::All, Outbound::Vote(vote.clone())));
         self.count_vote(vote);
     }
 }

@@ -16,10 +16,10 @@ impl Core {
             return;
         }
         let Some(waits) = self.waits() else { return };
-        if planted(Fault::NoIdleTimer) && !self.work {
+        if planted(Fault::NoIdleTimer) && !self.has_payload {
             return;
         }
-        let timer = self.pacemaker.work(&self.config, waits);
+        let timer = self.pacemaker.demand(&self.config, waits);
         self.out.extend(timer);
     }
 
@@ -61,7 +61,7 @@ impl Core {
 
     fn work_is_allowed(&self) -> bool {
         let tip = self.safety.record().high_qc.block;
-        self.work && self.tree.place(tip).is_some_and(|parent| self.payload_is_allowed(&parent))
+        self.has_payload && self.tree.info(tip).is_some_and(|parent| self.payload_is_allowed(&parent))
     }
 
     fn is_long_due(&self) -> bool {

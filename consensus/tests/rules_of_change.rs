@@ -6,7 +6,9 @@ mod common;
 
 use common::forge::{Forge, Solo};
 use common::{BEGINNING_US, CHAIN, Cluster, batch, first_start, result, set_of, sign, verified};
-use cybermesh_consensus::{Effect, Found, Input, Message, Misbehaviour, Outbound, Timer, To, ToSign};
+use cybermesh_consensus::{
+    Effect, Input, Message, Misbehaviour, Outbound, Recipient, StoredRecord, Timer, ToSign,
+};
 use cybermesh_proto::agree::{AttestationStatement, Header, ValidatorSet};
 use cybermesh_proto::limits::RESPONSE_BLOCKS_MAX;
 use cybermesh_proto::{DecisionHash, Digest, Epoch, Height, TimeUs, View};
@@ -122,7 +124,7 @@ fn blocks_after_reconfiguration_are_empty() {
     for node in &mut cluster.nodes {
         node.payload.push(batch(1, 1));
     }
-    (0..5).for_each(|at| cluster.input(at, Input::Work(true)));
+    (0..5).for_each(|at| cluster.input(at, Input::PayloadAvailable(true)));
     cluster.deliver();
     cluster.run(10_000_000);
     let ordered = cluster.nodes[0].blocks.values().filter(|block| !block.batches.is_empty()).count();
@@ -224,7 +226,7 @@ fn laggard_catches_up_from_resent_certificate() {
     solo.hear_timeout(&forge.view_change(3, 1, &forge.root_qc(), None));
     let answers = solo.sent.iter().filter(|sent| matches!(sent, Outbound::CatchUpResponse(_))).count();
     assert_eq!(answers, 1, "once, until the next tick");
-    solo.input(Input::Timer(Timer::Ask));
+    solo.input(Input::Timer(Timer::Retry));
     solo.hear_timeout(&forge.view_change(3, 1, &forge.root_qc(), None));
     assert_eq!(solo.sent.iter().filter(|sent| matches!(sent, Outbound::CatchUpResponse(_))).count(), 2);
 }
@@ -254,7 +256,7 @@ fn ones_own_attestation_counts_again_after_a_start() {
         _ => None,
     });
     let mut start = first_start(4, 0);
-    start.record = Found::Record(solo.record.clone().unwrap());
+    start.record = StoredRecord::Record(solo.record.clone().unwrap());
     start.applied = chain[0].clone();
     start.past.push(chain[0].clone());
     start.decisions.push((decision.height, decision.hash()));
@@ -300,7 +302,7 @@ fn r16_a_node_outside_the_set_asks_around() {
     let mut asked = std::collections::BTreeSet::new();
     for _ in 0..8 {
         for effect in core.step(Input::Timer(Timer::Heartbeat)) {
-            if let Effect::Send(To::Validator(member), Outbound::CatchUpRequest(_)) = effect {
+            if let Effect::Send(Recipient::Validator(member), Outbound::CatchUpRequest(_)) = effect {
                 asked.insert(member);
             }
         }
@@ -320,9 +322,9 @@ fn r16_a_wanted_block_is_asked_of_every_member_in_turn() {
         solo.other.clear();
         let mut asked = std::collections::BTreeSet::new();
         for _ in 0..16 * n {
-            let effects = solo.core.step(Input::Timer(Timer::Ask));
+            let effects = solo.core.step(Input::Timer(Timer::Retry));
             asked.extend(effects.iter().filter_map(|effect| match effect {
-                Effect::Send(To::Validator(member), Outbound::BlocksRequest(_)) => Some(*member),
+                Effect::Send(Recipient::Validator(member), Outbound::BlocksRequest(_)) => Some(*member),
                 _ => None,
             }));
         }
@@ -338,16 +340,16 @@ fn who_is_behind_what_the_others_keep_says_so() {
     let kept: Vec<_> = cluster.nodes.iter_mut().map(|node| core::mem::take(&mut node.blocks)).collect();
     cluster.cut.clear();
     cluster.run(60_000_000);
-    let lacking: Vec<_> = cluster.nodes.iter().map(|node| node.core.lacks()).collect();
+    let lacking: Vec<_> = cluster.nodes.iter().map(|node| node.core.missing_blocks_above()).collect();
     assert_eq!(lacking, [None, None, None, Some(Height::ZERO)]);
     assert_eq!(following(&cluster), [true, true, true, false]);
     cluster.nodes.iter_mut().zip(kept).for_each(|(node, kept)| node.blocks.extend(kept));
     cluster.run(20_000_000);
-    assert_eq!((cluster.nodes[3].core.lacks(), cluster.heights()[3] > 0), (None, true));
+    assert_eq!((cluster.nodes[3].core.missing_blocks_above(), cluster.heights()[3] > 0), (None, true));
 }
 
 fn following(cluster: &Cluster) -> Vec<bool> {
-    cluster.nodes.iter().map(|node| node.core.follows()).collect()
+    cluster.nodes.iter().map(|node| node.core.is_caught_up()).collect()
 }
 
 #[test]

@@ -7,7 +7,7 @@ mod common;
 use common::forge::{Forge, Solo};
 use common::{BEGINNING_US, Cluster, first_start, index, sign, verified};
 use cybermesh_consensus::{
-    Effect, Found, Generation, Input, Memory, Message, Outbound, SafetyRecord, Timer, To,
+    Effect, Generation, Input, Message, Outbound, Recipient, RecordState, SafetyRecord, StoredRecord, Timer,
 };
 use cybermesh_proto::agree::{RecoveryReport, RecoveryReportStatement, RecoveryRequest};
 use cybermesh_proto::wire::Fixed;
@@ -22,7 +22,7 @@ fn r15_nobody_signs_before_others_have_answered() {
     assert!(
         effects
             .iter()
-            .any(|effect| matches!(effect, Effect::Send(To::All, Outbound::OwnStatementsRequest(_))))
+            .any(|effect| matches!(effect, Effect::Send(Recipient::All, Outbound::OwnStatementsRequest(_))))
     );
     let proposal = forge.proposal(1, &forge.root_qc(), None);
     let proposal = Box::new(verified(&proposal, core.committee()));
@@ -57,7 +57,7 @@ fn r15_statement_not_covered_by_the_record_halts() {
     // A vote of its own key that it does not remember.
     solo.hear_vote(&forge.vote(0, &forge.header(2, &forge.qc(&first.header))));
     assert!(!solo.core.is_ready());
-    assert_eq!(solo.record.as_ref().unwrap().memory, Memory::Forgot, "and that is on disk");
+    assert_eq!(solo.record.as_ref().unwrap().state, RecordState::Lost, "and that is on disk");
     solo.expire();
     assert_eq!(solo.timeouts(), []);
 }
@@ -78,23 +78,23 @@ fn r15_a_record_older_than_its_mirror_is_a_memory_lost() {
     let record = SafetyRecord::fresh(&common::committee(4), Generation(7));
     let start = |mirror, found| {
         let mut start = first_start(4, 0);
-        (start.mirror, start.record) = (Generation(mirror), found);
+        (start.synced_generation, start.record) = (Generation(mirror), found);
         start
     };
-    let found = || Found::Record(Box::new(record.clone()));
+    let found = || StoredRecord::Record(Box::new(record.clone()));
     for (start, remembers) in [
         (start(7, found()), true),
         (start(6, found()), true),
         (start(8, found()), false),
-        (start(0, Found::Nothing), false),
-        (start(1, Found::FirstBoot), false),
+        (start(0, StoredRecord::Missing), false),
+        (start(1, StoredRecord::FirstBoot), false),
     ] {
-        let mirror = start.mirror;
+        let mirror = start.synced_generation;
         let solo = Solo::of(start, 0);
         assert_eq!(solo.core.is_ready(), remembers, "mirror {mirror:?}");
         if !remembers {
             let written = solo.record.unwrap();
-            assert!(written.memory == Memory::Forgot && written.generation > mirror);
+            assert!(written.state == RecordState::Lost && written.generation > mirror);
         }
     }
 }
@@ -106,7 +106,7 @@ fn power_cut_between_the_syncs_fences_nobody() {
     cluster.run(5_000_000);
     // The record is on disk, the block that would name it in its mirror is not.
     let newest = cluster.nodes[0].record.clone().unwrap().generation;
-    cluster.restart_with(0, |start| start.mirror = Generation(newest.0 - 1));
+    cluster.restart_with(0, |start| start.synced_generation = Generation(newest.0 - 1));
     cluster.deliver();
     assert!(cluster.nodes[0].core.is_ready());
 }
@@ -134,7 +134,7 @@ fn report(solo: &Solo, author: usize, entered: u64) -> RecoveryReport {
 
 fn amnesiac() -> Solo {
     let mut start = first_start(4, 0);
-    start.record = Found::Nothing;
+    start.record = StoredRecord::Missing;
     Solo::of(start, 0)
 }
 
@@ -161,8 +161,8 @@ fn r15_the_fence_lies_above_the_highest_report_of_q_others() {
     assert!(solo.core.is_ready());
     let record = solo.record.clone().unwrap();
     assert_eq!(
-        (record.memory, record.fence, record.last_voted_view),
-        (Memory::Fenced, View::new(6), View::new(6))
+        (record.state, record.fence, record.last_voted_view),
+        (RecordState::Fenced, View::new(6), View::new(6))
     );
     solo.expire();
     assert_eq!(solo.timeouts(), [], "view 5 lies below the fence");
@@ -237,16 +237,16 @@ fn r15_mark_stays_until_an_applied_block_of_view_m_plus_2() {
     let mut cluster = Cluster::new(4);
     cluster.deliver();
     cluster.run(3_000_000);
-    cluster.restart_with(0, |start| start.record = Found::Nothing);
+    cluster.restart_with(0, |start| start.record = StoredRecord::Missing);
     let mut fenced_above = None;
     for _ in 0..60 {
         cluster.run(200_000);
         let record = cluster.nodes[0].record.clone().unwrap();
         let newest = cluster.nodes[0].delivered.last().map_or(View::ZERO, |header| header.view);
-        match record.memory {
-            Memory::Forgot => {}
-            Memory::Fenced => assert!(newest <= record.fence, "an applied block of view {newest}"),
-            Memory::Whole => fenced_above = Some((newest, record.fence)),
+        match record.state {
+            RecordState::Lost => {}
+            RecordState::Fenced => assert!(newest <= record.fence, "an applied block of view {newest}"),
+            RecordState::Intact => fenced_above = Some((newest, record.fence)),
         }
     }
     let (newest, fence) = fenced_above.expect("the mark goes");
@@ -271,8 +271,8 @@ fn r15_mark_stays_when_a_block_of_view_m_or_m_plus_1_is_applied() {
     (1..4).for_each(|author| solo.hear_vote(&forge.vote(author, &own)));
     assert_eq!(solo.decided(), [1, 2, 3]);
     let mut newest = DecisionHash(common::CHAIN.0);
-    for (block, memory) in chain.iter().zip([Memory::Fenced, Memory::Fenced, Memory::Whole]) {
+    for (block, memory) in chain.iter().zip([RecordState::Fenced, RecordState::Fenced, RecordState::Intact]) {
         newest = solo.execute(&block.header, newest, None).hash();
-        assert_eq!(solo.record.as_ref().unwrap().memory, memory, "view {}", block.header.view);
+        assert_eq!(solo.record.as_ref().unwrap().state, memory, "view {}", block.header.view);
     }
 }

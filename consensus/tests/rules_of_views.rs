@@ -6,7 +6,7 @@ mod common;
 
 use common::forge::{Forge, Solo};
 use common::{CHAIN, Cluster, batch, first_start, index};
-use cybermesh_consensus::{Config, Effect, Found, Input, Outbound, Timer, ToSign};
+use cybermesh_consensus::{Config, Effect, Input, Outbound, StoredRecord, Timer, ToSign};
 use cybermesh_proto::{DecisionHash, Epoch, View};
 
 #[test]
@@ -31,7 +31,7 @@ fn r4_a_timeout_is_sent_again_until_it_is_acknowledged_or_the_view_ends() {
     assert_eq!(solo.timeouts().len(), 1);
     solo.input(Input::Timer(Timer::Resend));
     assert_eq!(solo.timeouts().len(), 4, "to each of three");
-    solo.input(Input::Acknowledged(index(1), Epoch::ZERO, View::new(1)));
+    solo.input(Input::TimeoutAck(index(1), Epoch::ZERO, View::new(1)));
     solo.input(Input::Timer(Timer::Resend));
     assert_eq!(solo.timeouts().len(), 6);
     // A new connection, or the next time that the view takes too long: acknowledged or not.
@@ -44,7 +44,7 @@ fn r4_a_timeout_is_sent_again_until_it_is_acknowledged_or_the_view_ends() {
 fn r4_an_acknowledgement_lapses_when_the_view_takes_too_long_again() {
     let mut solo = Solo::ready(4, 0);
     solo.expire();
-    (1..4).for_each(|by| solo.input(Input::Acknowledged(index(by), Epoch::ZERO, View::new(1))));
+    (1..4).for_each(|by| solo.input(Input::TimeoutAck(index(by), Epoch::ZERO, View::new(1))));
     solo.sent.clear();
     solo.input(Input::Timer(Timer::Resend));
     assert_eq!(solo.timeouts(), []);
@@ -183,7 +183,7 @@ fn silent_next_leader_cannot_undo_a_certified_block() {
 fn r13_a_view_timer_runs_from_the_start_and_a_shorter_one_once_work_waits() {
     let timers = |solo: &Solo| {
         let timers = solo.other.iter().filter_map(|effect| match effect {
-            Effect::Schedule(timer @ (Timer::View(..) | Timer::Work(..)), after) => {
+            Effect::Schedule(timer @ (Timer::View(..) | Timer::BusyView(..)), after) => {
                 Some((*timer, after.as_millis()))
             }
             _ => None,
@@ -193,8 +193,8 @@ fn r13_a_view_timer_runs_from_the_start_and_a_shorter_one_once_work_waits() {
     let mut solo = Solo::ready(4, 0);
     let (epoch, view) = (Epoch::ZERO, View::new(1));
     assert_eq!(timers(&solo), [(Timer::View(epoch, view), 3000)]);
-    solo.input(Input::Work(true));
-    assert_eq!(timers(&solo)[1..], [(Timer::Work(epoch, view), 400)]);
+    solo.input(Input::PayloadAvailable(true));
+    assert_eq!(timers(&solo)[1..], [(Timer::BusyView(epoch, view), 400)]);
 }
 
 #[test]
@@ -316,7 +316,7 @@ fn an_idle_cluster_wakes_up_for_one_batch() {
     cluster.deliver();
     cluster.run(20_000_000);
     (0..4).for_each(|at| cluster.nodes[at].payload.push(batch(2, 1)));
-    (0..4).for_each(|at| cluster.input(at, Input::Work(true)));
+    (0..4).for_each(|at| cluster.input(at, Input::PayloadAvailable(true)));
     cluster.deliver();
     cluster.run(1_000_000);
     let with_payload =
@@ -354,7 +354,7 @@ fn r4_a_timeout_that_never_left_is_made_anew_after_a_crash() {
     let written = written.unwrap();
     assert_eq!((written.highest_timeout_view, written.last_timeout.as_ref()), (View::new(1), None));
     let mut start = first_start(4, 0);
-    start.record = Found::Record(written);
+    start.record = StoredRecord::Record(written);
     let mut again = Solo::of(start, 0);
     again.expire();
     assert_eq!(again.timeouts().len(), 1);

@@ -30,7 +30,7 @@ fn r1_a_leader_proposes_once_in_a_view() {
     let pause = Timer::Propose(solo.core.committee().epoch, View::new(1));
     solo.input(Input::Timer(pause));
     solo.input(Input::Timer(pause));
-    solo.input(Input::Work(true));
+    solo.input(Input::PayloadAvailable(true));
     assert_eq!(solo.proposals().len(), 1);
     assert_eq!(solo.proposals()[0].qc, forge.root_qc());
 }
@@ -42,7 +42,7 @@ fn r1_a_proposal_goes_again_to_those_who_have_not_voted_and_ever_more_seldom() {
     let (epoch, view) = (solo.core.committee().epoch, View::new(1));
     solo.input(Input::Timer(Timer::Propose(epoch, view)));
     solo.hear_vote(&forge.vote(0, &solo.proposals()[0].header));
-    let repeat = Timer::Repeat(epoch, view);
+    let repeat = Timer::ResendProposal(epoch, view);
     solo.input(Input::Timer(repeat));
     assert_eq!(solo.proposals().len(), 1 + 2, "to all, then to the two that are silent");
     solo.input(Input::Timer(repeat));
@@ -70,7 +70,9 @@ fn r8_a_proposal_that_is_written_late_starts_no_resending_in_a_later_view() {
     solo.perform(slow_write);
     assert_eq!((solo.core.view(), solo.proposals().len()), (View::new(2), 1));
     // In a later view that this node leads, this timer would send the new proposal before it is on disk.
-    assert!(!solo.other.iter().any(|effect| matches!(effect, Effect::Schedule(Timer::Repeat(..), _))));
+    assert!(
+        !solo.other.iter().any(|effect| matches!(effect, Effect::Schedule(Timer::ResendProposal(..), _)))
+    );
 }
 
 #[test]
@@ -78,7 +80,7 @@ fn r1_nobody_proposes_out_of_turn() {
     for me in [0, 2, 3] {
         let mut solo = Solo::ready(4, me);
         solo.input(Input::Timer(Timer::Propose(solo.core.committee().epoch, View::new(1))));
-        solo.input(Input::Work(true));
+        solo.input(Input::PayloadAvailable(true));
         assert_eq!(solo.proposals(), [], "validator {me} leads no view 1");
     }
 }
@@ -171,7 +173,7 @@ fn r2_a_vote_waits_until_block_and_batches_are_on_disk() {
     header.batch_count = Count::new(2);
     let mut proposal = forge.propose(header.clone(), &forge.root_qc(), None);
     proposal.batches = List::new(batches).unwrap();
-    let mut inputs = [Input::Held(header.id()), Input::Stored(header.id())];
+    let mut inputs = [Input::BatchesAvailable(header.id()), Input::Stored(header.id())];
     // Each of them once as the last one.
     for _ in 0..2 {
         inputs.rotate_left(1);
@@ -251,7 +253,7 @@ fn r8_a_statement_waits_for_its_own_record_not_for_an_older_one() {
 #[test]
 fn storage_error_at_any_effect_halts() {
     let mut solo = at_view_3().1;
-    solo.input(Input::Broken(cybermesh_consensus::Broken::Storage));
+    solo.input(Input::Failed(cybermesh_consensus::Failure::Storage));
     assert!(matches!(solo.other.last(), Some(Effect::Halt(_))));
     let before = solo.core.clone();
     solo.expire();
@@ -283,7 +285,7 @@ fn r9_a_header_is_dated_after_its_parent_not_long_ago_and_held_while_ahead() {
     let mut early = tried(late + 2_000_001, late);
     assert_eq!((early.votes().len(), early.misdeeds().len()), (2, 0));
     early.now += 1;
-    early.input(Input::Timer(Timer::Early));
+    early.input(Input::Timer(Timer::EarlyProposal));
     assert_eq!(early.votes().len(), 3);
 }
 
@@ -385,7 +387,7 @@ fn r14_a_leader_orders_no_payload_above_its_anchor_and_k() {
         solo.stuck = Some(|effect| matches!(effect, Effect::Build(_)));
         solo.hear_chain(&forge, &chain);
         (1..4).for_each(|author| solo.hear_vote(&forge.vote(author, &chain[2].header)));
-        solo.input(Input::Work(true));
+        solo.input(Input::PayloadAvailable(true));
         let asked = solo.other.iter().any(|effect| matches!(effect, Effect::Build(_)));
         assert_eq!((solo.core.view(), asked), (View::new(4), orders), "K = {lag}");
     }

@@ -67,7 +67,7 @@ fn payload_is_decided_without_waiting_for_a_timer() {
     let before = cluster.heights();
     for node in 0..4 {
         cluster.nodes[node].payload.push(batch(0, 1));
-        cluster.input(node, Input::Work(true));
+        cluster.input(node, Input::PayloadAvailable(true));
     }
     let began = cluster.now;
     cluster.deliver();

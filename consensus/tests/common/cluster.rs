@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use cybermesh_consensus::{
-    Config, Core, Effect, Execution, Found, Input, Message, Outbound, Peer, SafetyRecord, Start, Timer, To,
+    Config, Core, Effect, Execution, Input, Message, Outbound, Peer, Recipient, SafetyRecord, Start,
+    StoredRecord, Timer,
 };
 use cybermesh_proto::agree::{
     Attestation, BatchRef, Block, CatchUpResponse, Committee, Decision, DecisionCertificate, EpochChange,
@@ -33,7 +34,7 @@ pub struct Node {
     /// The epoch that this node's results have ended.
     pub closed: Option<Epoch>,
     pub committees: Vec<Committee>,
-    pub sent: Vec<(To, Outbound)>,
+    pub sent: Vec<(Recipient, Outbound)>,
     pub notes: Vec<Effect>,
     /// Effects that are not performed: the disk, the signer or the network of this node stands still.
     pub stuck: Option<fn(&Effect) -> bool>,
@@ -159,7 +160,7 @@ impl Cluster {
         let past = node.delivered.iter().filter(|header| header.epoch == committee.epoch);
         let mut start = Start {
             clock: TimeUs::new(self.now),
-            record: node.record.clone().map_or(Found::FirstBoot, Found::Record),
+            record: node.record.clone().map_or(StoredRecord::FirstBoot, StoredRecord::Record),
             decisions: core::iter::once(genesis).chain(hashes).collect(),
             uncertified: node.results.iter().filter(|decision| above(decision.height)).cloned().collect(),
             certified: node.certified.clone().map(Box::new),
@@ -206,9 +207,9 @@ impl Cluster {
                 self.nodes[at].sent.push((to, message.clone()));
                 let n = self.nodes.len();
                 let targets: Vec<_> = match to {
-                    To::All => (0..n).filter(|other| *other != at).collect(),
-                    To::Validator(index) => vec![index.as_usize()],
-                    To::Peer(Peer(number)) => vec![usize::try_from(number).unwrap()],
+                    Recipient::All => (0..n).filter(|other| *other != at).collect(),
+                    Recipient::Validator(index) => vec![index.as_usize()],
+                    Recipient::Peer(Peer(number)) => vec![usize::try_from(number).unwrap()],
                 };
                 targets.into_iter().for_each(|target| self.queue.push_back((at, target, message.clone())));
             }
@@ -222,7 +223,7 @@ impl Cluster {
                 self.nodes[at].blocks.insert(id, block);
                 self.input(at, Input::Stored(id));
             }
-            Effect::Fetch(block, _) => self.input(at, Input::Held(block.header.id())),
+            Effect::Fetch(block, _) => self.input(at, Input::BatchesAvailable(block.header.id())),
             Effect::Build(build) => {
                 let free = |batch: &&BatchRef| !build.exclude.contains(&batch.id);
                 let chosen = self.nodes[at].payload.iter().filter(free).copied().collect();
@@ -247,7 +248,7 @@ impl Cluster {
                 let to = usize::try_from(peer).unwrap();
                 self.queue.push_back((at, to, Outbound::CatchUpResponse(Box::new(newer))));
             }
-            Effect::Entered(committee) => self.nodes[at].committees.push(*committee),
+            Effect::EnteredEpoch(committee) => self.nodes[at].committees.push(*committee),
             other => self.nodes[at].notes.push(other),
         }
     }
@@ -279,15 +280,15 @@ impl Cluster {
             assert!(budget > 0, "the cluster never comes to rest");
             let lost = self.lost.is_some_and(|lost| lost(from, to, &message));
             if !lost && !self.cut.contains(&from) && !self.cut.contains(&to) {
-                self.change_epoch(from, to, message);
+                self.hand_over(from, to, message);
             }
         }
     }
 
-    fn change_epoch(&mut self, from: usize, to: usize, message: Outbound) {
+    fn hand_over(&mut self, from: usize, to: usize, message: Outbound) {
         let peer = Peer(u32::try_from(from).unwrap());
-        if let Outbound::Acknowledged(epoch, view) = message {
-            return self.input(to, Input::Acknowledged(index(from), epoch, view));
+        if let Outbound::TimeoutAck(epoch, view) = message {
+            return self.input(to, Input::TimeoutAck(index(from), epoch, view));
         }
         if let Outbound::BlocksRequest(branch) = &message {
             let mut found = Vec::new();
@@ -315,7 +316,7 @@ impl Cluster {
         }
         match opened {
             Some(message) => self.input(to, Input::Message { from: peer, message }),
-            None => self.input(to, Input::Ahead(peer)),
+            None => self.input(to, Input::FutureEpoch(peer)),
         }
     }
 

@@ -265,7 +265,7 @@ impl Solo {
                 }
                 Effect::Send(_, message) => self.sent.push(message),
                 Effect::Store(block) => self.input(Input::Stored(block.header.id())),
-                Effect::Fetch(block, _) => self.input(Input::Held(block.header.id())),
+                Effect::Fetch(block, _) => self.input(Input::BatchesAvailable(block.header.id())),
                 Effect::Commit(height, _) => self.input(Input::Committed(height)),
                 Effect::StoreCertificate(pair, _) => self.input(Input::CertificateStored(pair.0.height)),
                 Effect::Build(build) => self.input(Input::Built(build.epoch, build.view, Vec::new())),

@@ -117,7 +117,9 @@ pub fn signed_with(what: ToSign, author: usize, keys: &dyn Keys) -> SignedStatem
         ToSign::Timeout(statement) => SignedStatement::Timeout(sign_with(statement, author, keys)),
         ToSign::Attestation(statement) => SignedStatement::Attestation(sign_with(statement, author, keys)),
         ToSign::Heartbeat(statement) => SignedStatement::Heartbeat(sign_with(statement, author, keys)),
-        ToSign::Report(statement) => SignedStatement::Report(sign_with(statement, author, keys)),
+        ToSign::RecoveryReport(statement) => {
+            SignedStatement::RecoveryReport(sign_with(statement, author, keys))
+        }
     }
 }
 

@@ -129,7 +129,7 @@ pub fn inbound(
         }
         Outbound::RecoveryRequest(ask) => Message::RecoveryRequest(index(from), ask),
         Outbound::RecoveryReport(one) => Message::RecoveryReport(Box::new(check(&*one, committee, by)?)),
-        Outbound::BlocksRequest(_) | Outbound::Acknowledged(..) => return None,
+        Outbound::BlocksRequest(_) | Outbound::TimeoutAck(..) => return None,
     };
     Some(message)
 }

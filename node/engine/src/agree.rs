@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 
 use cybermesh_consensus::record_file::Writer;
 use cybermesh_consensus::{
-    Alarm, Broken, Core, Effect, Halt, Input, Outbound, SafetyRecord, SignedStatement, To as CoreTo, ToSign,
-    post,
+    Alarm, Core, Effect, Failure, Halt, Input, Outbound, Recipient as CoreTo, SafetyRecord, SignedStatement,
+    ToSign, codec,
 };
 use cybermesh_keys::sign_statement;
 use cybermesh_proto::agree::{Committee, Signed, Statement, Validator};
@@ -149,7 +149,7 @@ impl Agree {
             // One that waits is replaced: writing the newest is enough.
             Effect::Persist(record) => self.record = Some(record),
             Effect::Send(to, outbound) => {
-                let (kind, bytes) = post::seal(&outbound);
+                let (kind, bytes) = codec::encode(&outbound);
                 let to = match outbound {
                     Outbound::CatchUpRequest(_) | Outbound::BlocksRequest(_) => self.question(to),
                     _ => self.address(to),
@@ -170,9 +170,9 @@ impl Agree {
                 wires.keeper.post(Keep::Certificate(certified, epoch_change));
             }
             Effect::Certified(height) => self.certified(height),
-            Effect::Entered(committee) => self.entered(*committee),
+            Effect::EnteredEpoch(committee) => self.entered(*committee),
             Effect::ServeEpochChange(peer, epoch) => wires.task(peer, Task::EpochChange(peer, epoch)),
-            Effect::Whole => {
+            Effect::Recovered => {
                 if let Err(why) = (self.whole)() {
                     wires.fail(why);
                 }
@@ -220,11 +220,11 @@ impl Agree {
             ToSign::Timeout(one) => self.signed(one).map(SignedStatement::Timeout),
             ToSign::Attestation(one) => self.signed(one).map(SignedStatement::Attestation),
             ToSign::Heartbeat(one) => self.signed(one).map(SignedStatement::Heartbeat),
-            ToSign::Report(one) => self.signed(one).map(SignedStatement::Report),
+            ToSign::RecoveryReport(one) => self.signed(one).map(SignedStatement::RecoveryReport),
         };
         self.answers.push_back(match signed {
             Some(signed) => Input::Signed(Box::new(signed)),
-            None => Input::Broken(Broken::Signer),
+            None => Input::Failed(Failure::Signer),
         });
     }
 
@@ -299,7 +299,7 @@ impl Agree {
         if present < needed {
             return Some(format!("sees {present} validators, itself among them; a decision takes {needed}"));
         }
-        if let Some(height) = self.core.lacks() {
+        if let Some(height) = self.core.missing_blocks_above() {
             return Some(format!(
                 "nobody sends it the blocks above height {height}: its peers may keep them no longer; connect it to one that \
                  keeps all blocks"
@@ -316,7 +316,7 @@ impl Agree {
 
     /// One that starts has to follow before it counts as taking part: who then stops the next node relies on it.
     fn is_astray(&mut self) -> bool {
-        if self.core.follows() {
+        if self.core.is_caught_up() {
             self.astray = None;
             return false;
         }
@@ -332,8 +332,8 @@ pub(crate) fn place(committee: &Committee, key: &Fixed<32>) -> Option<ValidatorI
 
 fn words(halt: &Halt) -> String {
     match halt {
-        Halt::Broken(Broken::Storage) => "a write or sync failed".into(),
-        Halt::Broken(Broken::Signer) => "the signer failed".into(),
+        Halt::Failed(Failure::Storage) => "a write or sync failed".into(),
+        Halt::Failed(Failure::Signer) => "the signer failed".into(),
         Halt::Diverged { height, own, certified } => format!(
             "at height {height} this node's result is {own}, the certified one is {certified}: its state cannot be trusted; \
              make its home anew and let it catch up"

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cybermesh_consensus::record_file::Writer;
-use cybermesh_consensus::{Config, Found, Generation, Quarantine, SafetyRecord, Start};
+use cybermesh_consensus::{Config, Generation, Quarantine, SafetyRecord, Start, StoredRecord};
 use cybermesh_proto::agree::{
     Attestation, Block, Committee, Decision, DecisionCertificate, EpochChange, Header,
 };
@@ -48,14 +48,14 @@ impl Places<'_> {
         getrandom::fill(&mut nonce).map_err(|cause| EngineError::Start(format!("no randomness: {cause}")))?;
         let mut start = Start::first(self.genesis, self.key, Fixed(nonce), clock::now());
         start.config = self.config.clone();
-        start.mirror = Generation(self.state.synced_generation());
+        start.synced_generation = Generation(self.state.synced_generation());
         start.lost_store = self.lost_store;
         let (record, writer) = Writer::open(&self.record.bytes);
         let blocks = record.as_deref().map(tips).unwrap_or_default();
         start.record = match record {
-            Some(record) => Found::Record(record),
-            None if self.record.first_boot => Found::FirstBoot,
-            None => Found::Nothing,
+            Some(record) => StoredRecord::Record(record),
+            None if self.record.first_boot => StoredRecord::FirstBoot,
+            None => StoredRecord::Missing,
         };
         let committees = self.committees()?;
         if let Some(present) = committees.last() {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use cybermesh_consensus::post::{Opened, open};
+use cybermesh_consensus::codec::{Inbound, decode_and_verify};
 use cybermesh_consensus::{Input, Peer};
 use cybermesh_keys::Fast;
 use cybermesh_mempool::{CheckError, Checker, Rules};
@@ -67,13 +67,13 @@ pub(crate) fn run(wires: &Wires) {
 
 fn open_one(wires: &Wires, letter: &Letter) {
     let (from, bytes) = (letter.from, letter.bytes.len());
-    match open(letter.kind, &letter.bytes, &wires.committees, &wires.signatures) {
-        Opened::Batch(batch) => {
+    match decode_and_verify(letter.kind, &letter.bytes, &wires.committees, &wires.signatures) {
+        Inbound::Batch(batch) => {
             wires.desk.offer(wires.committees.key_of(from), bytes, Desk::Pushed(batch));
         }
-        Opened::Message(message) => wires.tell_core(from, bytes, Input::Message { from, message }),
-        Opened::Ahead => wires.tell_core(from, 0, Input::Ahead(from)),
-        Opened::Refused(refusal) => drop(crate::post::refused(wires, letter, &refusal)),
+        Inbound::Message(message) => wires.tell_core(from, bytes, Input::Message { from, message }),
+        Inbound::FutureEpoch => wires.tell_core(from, 0, Input::FutureEpoch(from)),
+        Inbound::Refused(refusal) => drop(crate::post::refused(wires, letter, &refusal)),
         _ => {}
     }
 }
@@ -110,8 +110,8 @@ fn reload(wires: &Wires, rules: &Rules, id: BatchId) {
     let Some(Some(bytes)) = wires.sound(wires.payload.batch(&id)) else {
         return wires.desk.post(Desk::Refused(id));
     };
-    match open(Kind::Batch, &bytes, &wires.committees, &Fast) {
-        Opened::Batch(batch) => hold(wires, rules, batch),
+    match decode_and_verify(Kind::Batch, &bytes, &wires.committees, &Fast) {
+        Inbound::Batch(batch) => hold(wires, rules, batch),
         _ => wires.desk.post(Desk::Refused(id)),
     }
 }

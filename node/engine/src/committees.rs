@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock};
 
-use cybermesh_consensus::{Peer, post};
+use cybermesh_consensus::{Peer, codec};
 use cybermesh_proto::agree::{Committee, Validator};
 use cybermesh_proto::wire::Fixed;
 use cybermesh_proto::{Epoch, Height, ValidatorIndex};
@@ -108,7 +108,7 @@ impl Committees {
     }
 }
 
-impl post::Committees for Committees {
+impl codec::Committees for Committees {
     fn get(&self, epoch: Epoch) -> Option<Arc<Committee>> {
         self.of(epoch)
     }

@@ -4,7 +4,7 @@
 
 use std::time::Instant;
 
-use cybermesh_consensus::post::{Opened, open};
+use cybermesh_consensus::codec::{Inbound, decode_and_verify};
 use cybermesh_consensus::{Input, Message};
 use cybermesh_proto::{Code, Epoch, Refusal, ValidatorIndex};
 
@@ -28,41 +28,41 @@ pub(crate) fn run(wires: &Wires) {
 fn open_one(wires: &Wires, passing: &mut Passing, now: Instant, letter: &Letter) -> Verdict {
     let from = letter.from;
     let present = || wires.committees.present().map(|committee| committee.epoch);
-    let message = match open(letter.kind, &letter.bytes, &wires.committees, &wires.signatures) {
-        Opened::Message(message) => message,
-        Opened::OwnStatements(own) => {
+    let message = match decode_and_verify(letter.kind, &letter.bytes, &wires.committees, &wires.signatures) {
+        Inbound::Message(message) => message,
+        Inbound::OwnStatements(own) => {
             match present().and_then(|epoch| wires.committees.place_of(from, epoch)) {
                 Some(index) => Message::OwnStatements(index, own),
                 None => return Verdict::Unclear,
             }
         }
-        Opened::RecoveryRequest(ask) => {
+        Inbound::RecoveryRequest(ask) => {
             match present().and_then(|epoch| wires.committees.place_of(from, epoch)) {
                 Some(index) => Message::RecoveryRequest(index, ask),
                 None => return Verdict::Unclear,
             }
         }
-        Opened::Acknowledged(epoch, view) => {
+        Inbound::TimeoutAck(epoch, view) => {
             if let Some(index) = wires.committees.place_of(from, epoch) {
-                wires.tell_core(from, 0, Input::Acknowledged(index, epoch, view));
+                wires.tell_core(from, 0, Input::TimeoutAck(index, epoch, view));
             }
             return Verdict::Unclear;
         }
-        Opened::BlocksRequest(branch) => {
+        Inbound::BlocksRequest(branch) => {
             wires.task(from, Task::SendBlocks(from, branch));
             return Verdict::Unclear;
         }
-        Opened::BatchRequest(id) => {
+        Inbound::BatchRequest(id) => {
             wires.task(from, Task::SendBatch(from, id));
             return Verdict::Unclear;
         }
-        Opened::Ahead => {
-            wires.tell_core(from, 0, Input::Ahead(from));
+        Inbound::FutureEpoch => {
+            wires.tell_core(from, 0, Input::FutureEpoch(from));
             return Verdict::Unclear;
         }
-        Opened::Unclear(_) => return Verdict::Unclear,
-        Opened::Refused(refusal) => return refused(wires, letter, &refusal),
-        Opened::Batch(_) => {
+        Inbound::UnknownEpoch(_) => return Verdict::Unclear,
+        Inbound::Refused(refusal) => return refused(wires, letter, &refusal),
+        Inbound::Batch(_) => {
             return refused(wires, letter, &Refusal::new(Code::WireMalformed, "a batch among letters"));
         }
     };
@@ -134,7 +134,7 @@ mod tests {
     fn what_a_liar_signs_without_end_is_not_multiplied_by_honest_nodes() {
         let (rig, mut passing, now) = (Rig::new(), Passing::default(), Instant::now());
         let mut open = |time_us| open_one(&rig.wires, &mut passing, now, &heartbeat(&rig, time_us));
-        let first: Vec<_> = (0..3).map(&mut open).collect();
+        let first: Vec<_> = (0..3).map(&mut decode_and_verify).collect();
         assert_eq!(first, [Verdict::Good; 3]);
         assert!((3..100).map(&mut open).any(|verdict| verdict == Verdict::Unclear));
     }

@@ -3,7 +3,7 @@
 //! **Limits**: at most 64 blocks of one epoch in an answer, each answer within the bytes of its kind. Whoever asks faster than its
 //! link takes answers gets none: the network drops them.
 
-use cybermesh_consensus::{Outbound, Peer, post};
+use cybermesh_consensus::{Outbound, Peer, codec};
 use cybermesh_proto::agree::{Block, BlocksResponse, Branch, CatchUpResponse, EpochChange};
 use cybermesh_proto::limits::RESPONSE_BLOCKS_MAX;
 use cybermesh_proto::peer::Kind;
@@ -77,7 +77,7 @@ pub(crate) fn epoch_change(wires: &Wires, to: Peer, epoch: Epoch) {
     match decode_canonical::<EpochChange>(&bytes) {
         Ok(epoch_change) => {
             let newer = CatchUpResponse { epoch_change: Some(epoch_change), ..CatchUpResponse::default() };
-            let (kind, bytes) = post::seal(&Outbound::CatchUpResponse(Box::new(newer)));
+            let (kind, bytes) = codec::encode(&Outbound::CatchUpResponse(Box::new(newer)));
             wires.network.send(To::Peer(to), kind, bytes.into());
         }
         Err(refusal) => wires.fail(format!("a stored epoch change: {refusal}")),

@@ -11,14 +11,14 @@ pub(crate) struct Timers([Option<(Instant, Timer)>; 9]);
 const fn kind(timer: Timer) -> usize {
     match timer {
         Timer::View(..) => 0,
-        Timer::Work(..) => 1,
+        Timer::BusyView(..) => 1,
         Timer::Propose(..) => 2,
         Timer::Due => 3,
-        Timer::Early => 4,
+        Timer::EarlyProposal => 4,
         Timer::Resend => 5,
         Timer::Heartbeat => 6,
-        Timer::Ask => 7,
-        Timer::Repeat(..) => 8,
+        Timer::Retry => 7,
+        Timer::ResendProposal(..) => 8,
     }
 }
 

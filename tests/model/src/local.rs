@@ -103,7 +103,7 @@ impl Local {
             let nothing = local.maker(around).nothing_of_yours(other);
             local.hear(nothing, around);
         }
-        local.step(Input::Timer(Timer::Ask), around);
+        local.step(Input::Timer(Timer::Retry), around);
         assert!(local.core.is_ready(), "a validator that started is ready");
         plant(None);
         local
@@ -154,7 +154,7 @@ impl Local {
             if !asking {
                 return;
             }
-            let effects = self.core.step(Input::Timer(Timer::Ask));
+            let effects = self.core.step(Input::Timer(Timer::Retry));
             asking = self.perform(effects, around);
         }
     }
@@ -164,7 +164,7 @@ impl Local {
         let mut queue = VecDeque::from(effects);
         let mut asking = false;
         while let Some(effect) = queue.pop_front() {
-            asking |= matches!(effect, Effect::Schedule(Timer::Ask, _));
+            asking |= matches!(effect, Effect::Schedule(Timer::Retry, _));
             if let Some(input) = self.one(effect, around) {
                 queue.extend(self.core.step(input));
             }
@@ -258,6 +258,6 @@ fn signed(what: ToSign, author: usize) -> SignedStatement {
         ToSign::Timeout(statement) => SignedStatement::Timeout(sign(statement, author)),
         ToSign::Attestation(statement) => SignedStatement::Attestation(sign(statement, author)),
         ToSign::Heartbeat(statement) => SignedStatement::Heartbeat(sign(statement, author)),
-        ToSign::Report(statement) => SignedStatement::Report(sign(statement, author)),
+        ToSign::RecoveryReport(statement) => SignedStatement::RecoveryReport(sign(statement, author)),
     }
 }

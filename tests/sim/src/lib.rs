@@ -12,16 +12,16 @@
 // A test rig: what cannot happen in it ends the run with a message; nothing of it is built to ship.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
+pub mod accounts;
 pub mod byzantine;
 pub mod costs;
 pub mod disk;
-pub mod hunt;
+pub mod fault_search;
 pub mod keys;
 pub mod ledger;
 pub mod mark;
 pub mod net;
 pub mod node;
-pub mod people;
 pub mod plan;
 pub mod properties;
 pub mod real_keys;

@@ -5,10 +5,10 @@ use std::process::ExitCode;
 use clap::{Args, Parser, Subcommand};
 use cybermesh_proto::planted::Fault;
 use cybermesh_sim::costs;
-use cybermesh_sim::hunt::hunt;
+use cybermesh_sim::fault_search::hunt;
 use cybermesh_sim::keys::Keys;
 use cybermesh_sim::plan::{Plan, all, named};
-use cybermesh_sim::properties::Verdict;
+use cybermesh_sim::properties::RunStatus;
 use cybermesh_sim::run::{Options, Outcome, fault_named, run};
 use cybermesh_sim::sweep::{Row, sweep};
 use cybermesh_sim::twins::exhaustive;
@@ -204,12 +204,12 @@ fn one(plan: &str, seed: u64, trace: bool, rig: &Rig) -> Result<bool, String> {
     );
     println!("injected {:?}, noted {:?}", outcome.injected, outcome.noted);
     println!("trace {}", outcome.trace);
-    let good = outcome.verdict == Verdict::Pass;
+    let good = outcome.status == RunStatus::Pass;
     if !good {
         explain(&plan, &outcome, rig);
     }
     let word = if good { "pass" } else { "fail" };
-    println!("result: {word} sim: plan {}, seed {seed}, {:?}", plan.name, outcome.verdict);
+    println!("result: {word} sim: plan {}, seed {seed}, {:?}", plan.name, outcome.status);
     Ok(good)
 }
 
@@ -254,9 +254,9 @@ fn twins(depth: u64, only: Option<u64>, rig: &Rig) -> Result<bool, String> {
         outcome.lines.iter().for_each(|line| println!("{line}"));
         println!(
             "result: sim: twins of depth {depth}, schedule {number}, {:?} {:?}",
-            outcome.verdict, outcome.finding
+            outcome.status, outcome.violation
         );
-        return Ok(outcome.verdict == Verdict::Pass);
+        return Ok(outcome.status == RunStatus::Pass);
     }
     let row = sweep(&plan, 0, schedules, rig.options(false)?);
     print_row(&row);
@@ -298,11 +298,11 @@ fn print_row(row: &Row) {
 }
 
 fn explain(plan: &Plan, outcome: &Outcome, rig: &Rig) {
-    if let Some(finding) = &outcome.finding {
+    if let Some(finding) = &outcome.violation {
         let who = finding.node.map_or_else(String::new, |node| format!(" n{node}"));
         println!(
             "    seed {}: {:?} {}{who}: {}",
-            outcome.seed, finding.verdict, finding.property, finding.what
+            outcome.seed, finding.status, finding.property, finding.detail
         );
     }
     let (plan, seed, rig) = (&plan.name, outcome.seed, rig.arguments());

@@ -8,7 +8,7 @@ use cybermesh_proto::planted::{Fault, RULES, plant, take_reached};
 
 use crate::keys::Keys;
 use crate::plan::Plan;
-use crate::properties::{Finding, Verdict};
+use crate::properties::{RunStatus, Violation};
 use crate::world::World;
 
 /// What came of a run.
@@ -17,9 +17,9 @@ pub struct Outcome {
     /// The seed.
     pub seed: u64,
     /// How it ended.
-    pub verdict: Verdict,
+    pub status: RunStatus,
     /// The first broken property.
-    pub finding: Option<Finding>,
+    pub violation: Option<Violation>,
     /// What the plan wanted to have happened and did not: the run shows nothing.
     pub hollow: Option<String>,
     /// Heights applied.
@@ -68,21 +68,21 @@ pub fn run(plan: &Plan, seed: u64, options: Options) -> Outcome {
         let text = panic.downcast_ref::<String>().cloned();
         let text = text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()));
         let what = text.unwrap_or_else(|| "no message".to_owned());
-        world.env.judge.find(Verdict::Diverged, "nothing-panics", None, what);
+        world.env.checker.report(RunStatus::Diverged, "nothing-panics", None, what);
     }
     let env = &world.env;
-    let finding = env.judge.finding().cloned();
-    let (height, (epoch, view)) = (env.judge.height(), env.judge.reached().1);
+    let finding = env.checker.first_violation().cloned();
+    let (height, (epoch, view)) = (env.checker.height(), env.checker.reached().1);
     let mut outcome = Outcome {
         seed,
-        verdict: finding.as_ref().map_or(Verdict::Pass, |finding| finding.verdict),
-        finding,
+        status: finding.as_ref().map_or(RunStatus::Pass, |finding| finding.status),
+        violation: finding,
         hollow: None,
         decisions: height.get(),
         views: view.get(),
         epochs: epoch.get(),
         injected: env.injected.clone(),
-        noted: env.judge.noted.clone(),
+        noted: env.checker.noted.clone(),
         reached: take_reached(),
         events: world.events,
         time_us: env.now,
@@ -97,7 +97,7 @@ pub fn run(plan: &Plan, seed: u64, options: Options) -> Outcome {
 const DECISIONS_MIN: u64 = 20;
 
 fn hollow(plan: &Plan, outcome: &Outcome) -> Option<String> {
-    if outcome.verdict != Verdict::Pass {
+    if outcome.status != RunStatus::Pass {
         return None;
     }
     let least = plan.expect.decisions.max(DECISIONS_MIN);

@@ -12,8 +12,8 @@ use cybermesh_proto::agree::{Validator, ValidatorSet};
 use cybermesh_proto::genesis::{AdministratorSet, Bus, Genesis, Limits, TrustedGenesis};
 use cybermesh_proto::wire::{Fixed, List, Text};
 
+use crate::accounts::{NETWORK, People};
 use crate::keys::{Keys, SignScheme, Signer};
-use crate::people::{NETWORK, People};
 
 /// 2026-01-01T00:00:00Z in µs: virtual time 0.
 pub const BEGINNING_US: u64 = 1_767_225_600_000_000;
@@ -37,7 +37,7 @@ pub struct Setup {
     /// The validators of the genesis, then the spares.
     pub members: Vec<Member>,
     /// Those who hand in items.
-    pub people: People,
+    pub accounts: People,
     /// The state at height 0.
     pub first: GenesisState,
     /// What the checks of items know from the genesis.
@@ -111,5 +111,5 @@ fn make(Shape { n, spares, anchor_lag, keys }: Shape) -> Setup {
     };
     let genesis = TrustedGenesis::own(genesis, scheme.check()).expect("a sound genesis");
     let first = GenesisState::new(&genesis).expect("the state of a sound genesis");
-    Setup { rules: Rules::new(&genesis), genesis, members, people, first, scheme }
+    Setup { rules: Rules::new(&genesis), genesis, members, accounts: people, first, scheme }
 }

@@ -11,7 +11,7 @@ use std::thread;
 use cybermesh_proto::planted::RULES;
 
 use crate::plan::Plan;
-use crate::properties::Verdict;
+use crate::properties::RunStatus;
 use crate::run::{Options, Outcome, run};
 
 /// 2 threads: runs share nothing, and the machines that gate changes have two cores.
@@ -91,13 +91,13 @@ impl Row {
             *self.noted.entry(kind.clone()).or_default() += count;
         }
         self.reached.iter_mut().zip(outcome.reached).for_each(|(sum, count)| *sum += count);
-        match (outcome.verdict, &outcome.hollow) {
-            (Verdict::Pass, None) => self.pass += 1,
-            (Verdict::Pass, Some(why)) => {
+        match (outcome.status, &outcome.hollow) {
+            (RunStatus::Pass, None) => self.pass += 1,
+            (RunStatus::Pass, Some(why)) => {
                 self.hollow += 1;
                 self.why_hollow.get_or_insert_with(|| format!("seed {}: {why}", outcome.seed));
             }
-            (Verdict::Diverged | Verdict::NoProgress, _) => self.failures.push(outcome),
+            (RunStatus::Diverged | RunStatus::NoProgress, _) => self.failures.push(outcome),
         }
     }
 

@@ -3,7 +3,7 @@
 
 use cybermesh_sim::keys::Keys;
 use cybermesh_sim::plan::{Plan, named};
-use cybermesh_sim::properties::Verdict;
+use cybermesh_sim::properties::RunStatus;
 use cybermesh_sim::run::{Options, Outcome, run};
 
 /// A plan of four nodes, over after so many ms of virtual time: real signatures cost real time.
@@ -18,7 +18,7 @@ fn short(name: &str, ms: u64) -> Plan {
 fn signed_for_real(plan: &Plan, seed: u64) -> Outcome {
     let outcome = run(plan, seed, Options { keys: Keys::Real, ..Options::default() });
     println!("replay: cybermesh-sim run --plan {} --seed {seed} --trace --real-keys", plan.name);
-    assert_eq!(outcome.verdict, Verdict::Pass, "plan {}, seed {seed}: {:?}", plan.name, outcome.finding);
+    assert_eq!(outcome.status, RunStatus::Pass, "plan {}, seed {seed}: {:?}", plan.name, outcome.violation);
     outcome
 }
 

@@ -4,7 +4,7 @@
 
 use cybermesh_proto::planted::Fault;
 use cybermesh_sim::plan::{all, named};
-use cybermesh_sim::properties::Verdict;
+use cybermesh_sim::properties::RunStatus;
 use cybermesh_sim::run::{Options, Outcome, run};
 
 /// Plan and seed of runs that found a mistake once, in the core or in the simulator.
@@ -31,7 +31,13 @@ const FOUND: &[(&str, u64)] = &[
 
 fn must_pass(outcome: &Outcome, plan: &str) {
     println!("replay: cybermesh-sim run --plan {plan} --seed {} --trace", outcome.seed);
-    assert_eq!(outcome.verdict, Verdict::Pass, "plan {plan}, seed {}: {:?}", outcome.seed, outcome.finding);
+    assert_eq!(
+        outcome.status,
+        RunStatus::Pass,
+        "plan {plan}, seed {}: {:?}",
+        outcome.seed,
+        outcome.violation
+    );
 }
 
 #[test]
@@ -95,7 +101,7 @@ fn a_planted_fault_breaks_the_property_it_is_about() {
         let plan = named(name).unwrap();
         let options = Options { fault: Some(*fault), ..Options::default() };
         let found: Vec<_> = (0..*seeds)
-            .filter_map(|seed| run(&plan, seed, options).finding.map(|finding| finding.property))
+            .filter_map(|seed| run(&plan, seed, options).violation.map(|finding| finding.property))
             .collect();
         if !found.contains(property) {
             missed.push((fault, name, property, found));

@@ -74,7 +74,7 @@ fn record(n: usize, keys: &'static Real, decisions: u64) -> Tape {
     while cluster.heights()[0] < before + decisions {
         seq += 1;
         (0..n).for_each(|at| cluster.nodes[at].payload.push(batch(1, seq)));
-        (0..n).for_each(|at| cluster.input(at, Input::Work(true)));
+        (0..n).for_each(|at| cluster.input(at, Input::PayloadAvailable(true)));
         cluster.deliver();
         cluster.tick();
     }

@@ -52,7 +52,7 @@ impl Clerkship {
         match self.pool.judge(id, &turn, &block.batches) {
             Judgement::Fine => {
                 self.holding.remove(&id);
-                self.wires.core.post(Input::Held(id));
+                self.wires.core.post(Input::BatchesAvailable(id));
             }
             Judgement::Lacks(batches) => {
                 batches.into_iter().for_each(|batch| self.want(batch, Some(id), peer));

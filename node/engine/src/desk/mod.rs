@@ -358,7 +358,7 @@ impl Clerkship {
         let works = self.pool.works(&turn);
         if works != self.works {
             self.works = works;
-            self.wires.core.post(Input::Work(works));
+            self.wires.core.post(Input::PayloadAvailable(works));
         }
     }
 

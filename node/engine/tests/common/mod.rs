@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, RwLock};
 use std::time::Duration;
 
-use cybermesh_consensus::{Config, Outbound, Peer, post};
+use cybermesh_consensus::{Config, Outbound, Peer, codec};
 use cybermesh_engine::{
     Arrival, Certified, Ear, Engine, EngineError, Network, Parts, Submitter, Ticket, To, Verdict,
 };
@@ -283,7 +283,7 @@ impl Cluster {
         };
         let (index, signer) = (ValidatorIndex::new(author).unwrap(), &*self.members[author].signer);
         let signed = sign_statement(statement, index, Scheme::Hybrid, signer).unwrap();
-        post::seal(&Outbound::Heartbeat(signed))
+        codec::encode(&Outbound::Heartbeat(signed))
     }
 
     /// Whether some node has blamed another.

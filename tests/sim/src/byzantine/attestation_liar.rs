@@ -7,8 +7,8 @@ use cybermesh_proto::DecisionHash;
 use cybermesh_proto::agree::{Attestation, AttestationStatement};
 use cybermesh_proto::hash::sha256;
 
-use super::reach::packed;
-use super::{Behaviour, Leaving, Site};
+use super::toolkit::packed;
+use super::{Behaviour, Context, Outgoing};
 use crate::net::{Kind, Packet};
 
 /// The behaviour.
@@ -16,11 +16,11 @@ use crate::net::{Kind, Packet};
 pub struct AttestationLiar;
 
 impl Behaviour for AttestationLiar {
-    fn outbound(&mut self, site: &mut Site<'_>, to: u32, packet: &Rc<Packet>) -> Leaving {
+    fn outbound(&mut self, site: &mut Context<'_>, to: u32, packet: &Rc<Packet>) -> Outgoing {
         if packet.kind != Kind::Attestation {
-            return Leaving::AsItIs;
+            return Outgoing::Pass;
         }
-        let Some(honest) = packet.decode::<Attestation>() else { return Leaving::AsItIs };
+        let Some(honest) = packet.decode::<Attestation>() else { return Outgoing::Pass };
         let said = honest.statement;
         let height = said.height.get();
         let told = match site.common(height).below(4) {
@@ -29,15 +29,15 @@ impl Behaviour for AttestationLiar {
             _ => site.common(height << 8 | u64::from(to)).chance(0.5),
         };
         if !told {
-            return Leaving::AsItIs;
+            return Outgoing::Pass;
         }
         let decision = DecisionHash(sha256(&[b"another result", said.decision.0.as_bytes()]));
         match site.sign(AttestationStatement { decision, ..said }) {
             Some(lie) => {
                 site.inject("wrong-attestation");
-                Leaving::Instead(packed(Kind::Attestation, &lie))
+                Outgoing::Replace(packed(Kind::Attestation, &lie))
             }
-            None => Leaving::AsItIs,
+            None => Outgoing::Pass,
         }
     }
 }

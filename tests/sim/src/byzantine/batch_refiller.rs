@@ -9,9 +9,9 @@ use cybermesh_proto::agree::{Batch, BatchHeader, BatchRef, Item, Proposal};
 use cybermesh_proto::wire::List;
 use cybermesh_proto::{BatchId, Count};
 
-use super::reach::packed;
 use super::swaps::Swaps;
-use super::{Behaviour, Leaving, Site};
+use super::toolkit::packed;
+use super::{Behaviour, Context, Outgoing};
 use crate::net::{Kind, Packet};
 
 /// The behaviour.
@@ -22,7 +22,7 @@ pub struct BatchRefiller {
 }
 
 /// A batch of the same number with other items.
-fn refilled(site: &Site<'_>, batch: &Batch) -> Option<Rc<Packet>> {
+fn refilled(site: &Context<'_>, batch: &Batch) -> Option<Rc<Packet>> {
     let mut items: Vec<Item> = batch.items.to_vec();
     items.push(items.first()?.clone());
     let header = BatchHeader {
@@ -37,7 +37,7 @@ fn refilled(site: &Site<'_>, batch: &Batch) -> Option<Rc<Packet>> {
 }
 
 /// The honest block with a batch in it that is decided already.
-fn again(site: &mut Site<'_>, honest: &Proposal) -> Option<Proposal> {
+fn again(site: &mut Context<'_>, honest: &Proposal) -> Option<Proposal> {
     let decided: Vec<BatchRef> =
         site.state().all_applied().flat_map(|applied| applied.block.batches.to_vec()).collect();
     if decided.is_empty() || site.rng().chance(0.3) {
@@ -52,26 +52,26 @@ fn again(site: &mut Site<'_>, honest: &Proposal) -> Option<Proposal> {
 }
 
 impl Behaviour for BatchRefiller {
-    fn outbound(&mut self, site: &mut Site<'_>, to: u32, packet: &Rc<Packet>) -> Leaving {
+    fn outbound(&mut self, site: &mut Context<'_>, to: u32, packet: &Rc<Packet>) -> Outgoing {
         match packet.kind {
             Kind::Proposal => self.swaps.proposal(site, packet, again),
             Kind::Vote => self.swaps.vote(packet),
             Kind::Batch => {
                 let Some(batch) = packet.decode::<Batch>().filter(|one| one.header.author == site.me())
                 else {
-                    return Leaving::AsItIs;
+                    return Outgoing::Pass;
                 };
                 let other = self.second.entry(batch.header.id()).or_insert_with(|| refilled(site, &batch));
                 let told = site.common(batch.header.batch_seq.get() << 8 | u64::from(to)).chance(0.5);
                 match other.clone().filter(|_| told) {
                     Some(other) => {
                         site.inject("refilled-batch");
-                        Leaving::Instead(other)
+                        Outgoing::Replace(other)
                     }
-                    None => Leaving::AsItIs,
+                    None => Outgoing::Pass,
                 }
             }
-            _ => Leaving::AsItIs,
+            _ => Outgoing::Pass,
         }
     }
 }

@@ -8,7 +8,7 @@ use std::rc::Rc;
 use cybermesh_proto::BatchId;
 use cybermesh_proto::agree::{Batch, Proposal};
 
-use super::{Behaviour, Leaving, Site};
+use super::{Behaviour, Context, Outgoing};
 use crate::net::{Kind, Packet};
 
 /// The behaviour.
@@ -19,12 +19,12 @@ pub struct BatchWithholder {
 }
 
 impl Behaviour for BatchWithholder {
-    fn outbound(&mut self, site: &mut Site<'_>, to: u32, packet: &Rc<Packet>) -> Leaving {
+    fn outbound(&mut self, site: &mut Context<'_>, to: u32, packet: &Rc<Packet>) -> Outgoing {
         match packet.kind {
             Kind::Batch => {
-                let Some(batch) = packet.decode::<Batch>() else { return Leaving::AsItIs };
+                let Some(batch) = packet.decode::<Batch>() else { return Outgoing::Pass };
                 if batch.header.author != site.me() {
-                    return Leaving::AsItIs;
+                    return Outgoing::Pass;
                 }
                 let few = match site.common(batch.header.batch_seq.get()).below(4) {
                     0 => 0,
@@ -35,7 +35,7 @@ impl Behaviour for BatchWithholder {
                 let id = batch.header.id();
                 let given = self.given.entry(id);
                 let given = given.or_insert_with(|| site.others(&[]).into_iter().take(few).collect());
-                if given.contains(&to) { Leaving::AsItIs } else { Leaving::Nothing }
+                if given.contains(&to) { Outgoing::Pass } else { Outgoing::Drop }
             }
             Kind::Proposal => {
                 let named = packet.decode::<Proposal>().map(|proposal| proposal.batches.to_vec());
@@ -43,9 +43,9 @@ impl Behaviour for BatchWithholder {
                 if named.unwrap_or_default().iter().any(|one| keeps(&one.id)) {
                     site.inject("withheld-batch");
                 }
-                Leaving::AsItIs
+                Outgoing::Pass
             }
-            _ => Leaving::AsItIs,
+            _ => Outgoing::Pass,
         }
     }
 }

@@ -9,8 +9,8 @@ use std::rc::Rc;
 use cybermesh_proto::agree::{Proposal, Signed, TimeoutStatement, ViewChange};
 use cybermesh_proto::{BlockId, Digest, Epoch, View};
 
-use super::reach::timeout_packet;
-use super::{Behaviour, Leaving, Site};
+use super::toolkit::timeout_packet;
+use super::{Behaviour, Context, Outgoing};
 use crate::net::{Kind, Packet};
 
 /// The behaviour.
@@ -21,7 +21,7 @@ pub struct ClaimLiar {
 }
 
 impl ClaimLiar {
-    fn lie(&mut self, site: &mut Site<'_>, change: &ViewChange) -> Option<Rc<Packet>> {
+    fn lie(&mut self, site: &mut Context<'_>, change: &ViewChange) -> Option<Rc<Packet>> {
         let honest = &change.timeout.statement;
         let slot = (honest.epoch, honest.view);
         let high = site.common(u64::from(site.number())).chance(0.5);
@@ -47,7 +47,7 @@ impl ClaimLiar {
 
 impl ClaimLiar {
     /// Gives an own view up before anybody else does, so that its claim is in every TC of it.
-    fn give_up(&mut self, site: &mut Site<'_>, proposal: Proposal) {
+    fn give_up(&mut self, site: &mut Context<'_>, proposal: Proposal) {
         let header = &proposal.header;
         if self.said.contains_key(&(header.epoch, header.view)) {
             return;
@@ -62,20 +62,20 @@ impl ClaimLiar {
 }
 
 impl Behaviour for ClaimLiar {
-    fn outbound(&mut self, site: &mut Site<'_>, _to: u32, packet: &Rc<Packet>) -> Leaving {
-        let view = packet.place.map_or(0, |place| place.1.get());
+    fn outbound(&mut self, site: &mut Context<'_>, _to: u32, packet: &Rc<Packet>) -> Outgoing {
+        let view = packet.view.map_or(0, |place| place.1.get());
         match packet.kind {
             Kind::Proposal if site.common(view).chance(0.5) => {
                 if let Some(proposal) = packet.decode::<Proposal>() {
                     self.give_up(site, proposal);
                 }
-                Leaving::Nothing
+                Outgoing::Drop
             }
             Kind::ViewChange => {
                 let lie = packet.decode::<ViewChange>().and_then(|change| self.lie(site, &change));
-                lie.map_or(Leaving::AsItIs, Leaving::Instead)
+                lie.map_or(Outgoing::Pass, Outgoing::Replace)
             }
-            _ => Leaving::AsItIs,
+            _ => Outgoing::Pass,
         }
     }
 }

@@ -9,7 +9,7 @@ use cybermesh_proto::TimeUs;
 use cybermesh_proto::agree::{Header, Proposal};
 
 use super::swaps::Swaps;
-use super::{Behaviour, Coming, Leaving, Site};
+use super::{Behaviour, Context, Incoming, Outgoing};
 use crate::net::{Kind, Packet};
 use crate::world::micros;
 
@@ -20,13 +20,13 @@ pub struct ClockCheat {
 }
 
 /// Longer ago than any view lasts, and a second for clocks that differ: nobody may vote for such a block.
-fn is_long_ago(site: &Site<'_>, time: TimeUs) -> bool {
+fn is_long_ago(site: &Context<'_>, time: TimeUs) -> bool {
     let config = site.config();
     let tolerance = micros(config.drift.max(config.timeout_max)) + 1_000_000;
     time.get() + tolerance < site.clock().get()
 }
 
-fn dated(site: &mut Site<'_>, honest: &Proposal) -> Option<Proposal> {
+fn dated(site: &mut Context<'_>, honest: &Proposal) -> Option<Proposal> {
     let parent = site.header(&honest.header.parent)?;
     let early = site.common(u64::from(site.number())).chance(0.5) || is_long_ago(site, parent.time_us);
     let drift = micros(site.config().drift);
@@ -43,16 +43,16 @@ fn dated(site: &mut Site<'_>, honest: &Proposal) -> Option<Proposal> {
 }
 
 impl Behaviour for ClockCheat {
-    fn inbound(&mut self, site: &mut Site<'_>, from: u32, packet: &Rc<Packet>) -> Coming {
+    fn inbound(&mut self, site: &mut Context<'_>, from: u32, packet: &Rc<Packet>) -> Incoming {
         self.swaps.hear(site, from, packet);
-        Coming::Passed
+        Incoming::Pass
     }
 
-    fn outbound(&mut self, site: &mut Site<'_>, _to: u32, packet: &Rc<Packet>) -> Leaving {
+    fn outbound(&mut self, site: &mut Context<'_>, _to: u32, packet: &Rc<Packet>) -> Outgoing {
         match packet.kind {
             Kind::Proposal => {
                 let leaving = self.swaps.proposal(site, packet, dated);
-                if let Leaving::Instead(packet) = &leaving
+                if let Outgoing::Replace(packet) = &leaving
                     && let Some(made) = packet.decode::<Proposal>()
                     && is_long_ago(site, made.header.time_us)
                 {
@@ -62,7 +62,7 @@ impl Behaviour for ClockCheat {
                 leaving
             }
             Kind::Vote => self.swaps.vote(packet),
-            _ => Leaving::AsItIs,
+            _ => Outgoing::Pass,
         }
     }
 }

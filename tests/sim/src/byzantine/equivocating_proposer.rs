@@ -11,8 +11,8 @@ use std::rc::Rc;
 use cybermesh_proto::agree::{Proposal, Vote};
 use cybermesh_proto::{Epoch, TimeUs, View};
 
-use super::reach::{proposal_packet, vote_packet};
-use super::{Behaviour, Leaving, Site};
+use super::toolkit::{proposal_packet, vote_packet};
+use super::{Behaviour, Context, Outgoing};
 use crate::net::{Kind, Packet};
 
 /// Two blocks of one view.
@@ -32,7 +32,7 @@ pub struct EquivocatingProposer {
 }
 
 impl EquivocatingProposer {
-    fn split(&mut self, site: &mut Site<'_>, first: &Proposal) -> Option<()> {
+    fn split(&mut self, site: &mut Context<'_>, first: &Proposal) -> Option<()> {
         let mut header = first.header.clone();
         header.time_us = TimeUs::new(header.time_us.get() + 1);
         let mut batches = first.batches.to_vec();
@@ -59,34 +59,34 @@ impl EquivocatingProposer {
 }
 
 impl Behaviour for EquivocatingProposer {
-    fn outbound(&mut self, site: &mut Site<'_>, to: u32, packet: &Rc<Packet>) -> Leaving {
+    fn outbound(&mut self, site: &mut Context<'_>, to: u32, packet: &Rc<Packet>) -> Outgoing {
         match packet.kind {
             Kind::Proposal => {
-                let Some(first) = packet.decode::<Proposal>() else { return Leaving::AsItIs };
+                let Some(first) = packet.decode::<Proposal>() else { return Outgoing::Pass };
                 let slot = (first.header.epoch, first.header.view);
                 if !self.views.contains_key(&slot) && self.split(site, &first).is_none() {
-                    return Leaving::AsItIs;
+                    return Outgoing::Pass;
                 }
                 let second = &self.views[&slot];
                 if second.side.contains(&to) {
                     site.inject("two-proposals");
-                    return Leaving::Instead(Rc::clone(&second.proposal));
+                    return Outgoing::Replace(Rc::clone(&second.proposal));
                 }
-                Leaving::AsItIs
+                Outgoing::Pass
             }
             Kind::Vote => {
-                let Some(vote) = packet.decode::<Vote>() else { return Leaving::AsItIs };
+                let Some(vote) = packet.decode::<Vote>() else { return Outgoing::Pass };
                 let slot = (vote.statement.epoch, vote.statement.view);
                 match self.views.get(&slot) {
-                    Some(second) if second.side.contains(&to) => Leaving::Instead(Rc::clone(&second.vote)),
-                    _ => Leaving::AsItIs,
+                    Some(second) if second.side.contains(&to) => Outgoing::Replace(Rc::clone(&second.vote)),
+                    _ => Outgoing::Pass,
                 }
             }
-            _ => Leaving::AsItIs,
+            _ => Outgoing::Pass,
         }
     }
 
-    fn timer(&mut self, site: &mut Site<'_>, token: u64) {
+    fn timer(&mut self, site: &mut Context<'_>, token: u64) {
         let slot = (site.view().0, View::new(token));
         let Some(second) = self.views.get(&slot).filter(|second| second.later) else { return };
         let (proposal, vote) = (Rc::clone(&second.proposal), Rc::clone(&second.vote));

@@ -7,9 +7,9 @@ use std::rc::Rc;
 use cybermesh_proto::agree::{Proposal, ViewChange, Vote};
 use cybermesh_proto::{BlockId, Digest, Epoch, View};
 
-use super::hoard::Hoard;
-use super::reach::{timeout_packet, vote_packet};
-use super::{Behaviour, Coming, Leaving, Site};
+use super::observed::Hoard;
+use super::toolkit::{timeout_packet, vote_packet};
+use super::{Behaviour, Context, Incoming, Outgoing};
 use crate::net::{Kind, Packet};
 
 /// The behaviour.
@@ -25,12 +25,12 @@ pub struct EquivocatingVoter {
 }
 
 /// Whether a peer is told the other story in a view.
-fn is_told_otherwise(site: &Site<'_>, to: u32, view: View) -> bool {
+fn is_told_otherwise(site: &Context<'_>, to: u32, view: View) -> bool {
     site.common(view.get() << 8 | u64::from(to)).chance(0.5)
 }
 
 impl EquivocatingVoter {
-    fn other_vote(&self, site: &mut Site<'_>, vote: &Vote) -> Option<Rc<Packet>> {
+    fn other_vote(&self, site: &mut Context<'_>, vote: &Vote) -> Option<Rc<Packet>> {
         let said = &vote.statement;
         let mut seen = self.hoard.proposals(said.epoch, said.view).iter().map(|one| &one.header);
         let seen = seen.rfind(|header| header.id() != said.block);
@@ -41,7 +41,7 @@ impl EquivocatingVoter {
         site.vote_for(said.epoch, said.view, height, block).map(|vote| vote_packet(&vote))
     }
 
-    fn other_timeout(&self, site: &Site<'_>, change: &ViewChange) -> Option<Rc<Packet>> {
+    fn other_timeout(&self, site: &Context<'_>, change: &ViewChange) -> Option<Rc<Packet>> {
         let said = &change.timeout.statement;
         let older = self.hoard.qc_below(said.epoch, said.hqc_view);
         let claim = older.map(|qc| (qc.view, qc.block))?;
@@ -51,7 +51,7 @@ impl EquivocatingVoter {
 }
 
 impl Behaviour for EquivocatingVoter {
-    fn inbound(&mut self, site: &mut Site<'_>, _from: u32, packet: &Rc<Packet>) -> Coming {
+    fn inbound(&mut self, site: &mut Context<'_>, _from: u32, packet: &Rc<Packet>) -> Incoming {
         self.hoard.see(site, packet);
         let proposal = (packet.kind == Kind::Proposal).then(|| packet.decode::<Proposal>()).flatten();
         if let Some(proposal) = proposal.filter(|proposal| proposal.header.epoch == site.view().0) {
@@ -59,14 +59,14 @@ impl Behaviour for EquivocatingVoter {
             self.late.push(site.vote(&proposal.header));
             site.after(us, self.late.len() as u64 - 1);
         }
-        Coming::Passed
+        Incoming::Pass
     }
 
-    fn outbound(&mut self, site: &mut Site<'_>, to: u32, packet: &Rc<Packet>) -> Leaving {
+    fn outbound(&mut self, site: &mut Context<'_>, to: u32, packet: &Rc<Packet>) -> Outgoing {
         self.hoard.see(site, packet);
         let (slot, other) = match packet.kind {
             Kind::Vote => {
-                let Some(vote) = packet.decode::<Vote>() else { return Leaving::AsItIs };
+                let Some(vote) = packet.decode::<Vote>() else { return Outgoing::Pass };
                 let slot = (vote.statement.epoch, vote.statement.view);
                 self.said.entry(slot).or_default().0 = Some(vote.statement.block);
                 let key = (slot.0, slot.1, Kind::Vote);
@@ -77,23 +77,23 @@ impl Behaviour for EquivocatingVoter {
                 (slot, self.other[&key].clone())
             }
             Kind::ViewChange => {
-                let Some(change) = packet.decode::<ViewChange>() else { return Leaving::AsItIs };
+                let Some(change) = packet.decode::<ViewChange>() else { return Outgoing::Pass };
                 let slot = (change.timeout.statement.epoch, change.timeout.statement.view);
                 self.said.entry(slot).or_default().1 = true;
                 (slot, self.other_timeout(site, &change))
             }
-            _ => return Leaving::AsItIs,
+            _ => return Outgoing::Pass,
         };
         match other.filter(|_| is_told_otherwise(site, to, slot.1)) {
             Some(other) => {
                 site.inject(if packet.kind == Kind::Vote { "two-votes" } else { "two-timeouts" });
-                Leaving::Instead(other)
+                Outgoing::Replace(other)
             }
-            None => Leaving::AsItIs,
+            None => Outgoing::Pass,
         }
     }
 
-    fn timer(&mut self, site: &mut Site<'_>, token: u64) {
+    fn timer(&mut self, site: &mut Context<'_>, token: u64) {
         let Some(vote) = self.late.get_mut(token as usize).and_then(Option::take) else { return };
         let slot = (vote.statement.epoch, vote.statement.view);
         let (voted, gave_up) = self.said.get(&slot).copied().unwrap_or_default();

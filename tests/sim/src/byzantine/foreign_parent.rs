@@ -8,7 +8,7 @@ use std::rc::Rc;
 use cybermesh_proto::agree::{Header, Proposal};
 
 use super::swaps::Swaps;
-use super::{Behaviour, Coming, Leaving, Site};
+use super::{Behaviour, Context, Incoming, Outgoing};
 use crate::net::{Kind, Packet};
 
 /// The behaviour.
@@ -17,7 +17,7 @@ pub struct ForeignParent {
     swaps: Swaps,
 }
 
-fn forked(site: &mut Site<'_>, honest: &Proposal) -> Option<Proposal> {
+fn forked(site: &mut Context<'_>, honest: &Proposal) -> Option<Proposal> {
     let way = site.rng().below(6);
     let certified = site.header(&honest.header.parent)?;
     // 0 and 1: keep the turn, so that nobody leaves this node out.
@@ -34,23 +34,23 @@ fn forked(site: &mut Site<'_>, honest: &Proposal) -> Option<Proposal> {
     Some(made)
 }
 
-fn decided_below(site: &Site<'_>, certified: &Header) -> Option<Header> {
+fn decided_below(site: &Context<'_>, certified: &Header) -> Option<Header> {
     let height = certified.height.get().checked_sub(3)?;
     site.state().applied(cybermesh_proto::Height::new(height)).map(|applied| applied.block.header.clone())
 }
 
 impl Behaviour for ForeignParent {
-    fn inbound(&mut self, site: &mut Site<'_>, from: u32, packet: &Rc<Packet>) -> Coming {
+    fn inbound(&mut self, site: &mut Context<'_>, from: u32, packet: &Rc<Packet>) -> Incoming {
         self.swaps.hear(site, from, packet);
-        Coming::Passed
+        Incoming::Pass
     }
 
-    fn outbound(&mut self, site: &mut Site<'_>, _to: u32, packet: &Rc<Packet>) -> Leaving {
+    fn outbound(&mut self, site: &mut Context<'_>, _to: u32, packet: &Rc<Packet>) -> Outgoing {
         match packet.kind {
             Kind::Proposal => {
                 let leaving = self.swaps.proposal(site, packet, forked);
                 // The wire's shape check would not let this packet in: it is read without.
-                if let Leaving::Instead(_) = &leaving
+                if let Outgoing::Replace(_) = &leaving
                     && let Some(id) = self.swaps.shown(packet)
                 {
                     self.swaps.forbid(id, "the-parent-is-the-certified-block");
@@ -58,7 +58,7 @@ impl Behaviour for ForeignParent {
                 leaving
             }
             Kind::Vote => self.swaps.vote(packet),
-            _ => Leaving::AsItIs,
+            _ => Outgoing::Pass,
         }
     }
 }

@@ -13,9 +13,9 @@ use cybermesh_proto::keys::ValidatorSignature;
 use cybermesh_proto::wire::List;
 use cybermesh_proto::{BlockId, Digest, Epoch, ValidatorIndex, View};
 
-use super::hoard::{Hoard, claim};
-use super::reach::{packed, proposal_packet, timeout_packet};
-use super::{Behaviour, Coming, Leaving, Site};
+use super::observed::{Hoard, claim};
+use super::toolkit::{packed, proposal_packet, timeout_packet};
+use super::{Behaviour, Context, Incoming, Outgoing};
 use crate::net::{Kind, Packet};
 
 /// 120 ms between two forgeries.
@@ -29,7 +29,7 @@ pub struct Forger {
     ended: Option<(Epoch, View)>,
 }
 
-fn invented(site: &mut Site<'_>) -> ValidatorSignature {
+fn invented(site: &mut Context<'_>) -> ValidatorSignature {
     let mut bytes = vec![0; site.committee().scheme.signature_bytes()];
     site.rng().fill(&mut bytes[..32]);
     ValidatorSignature::new(bytes).expect("a signature of this scheme fits")
@@ -37,7 +37,7 @@ fn invented(site: &mut Site<'_>) -> ValidatorSignature {
 
 /// All signatures that there are, and invented ones up to a quorum.
 fn filled(
-    site: &mut Site<'_>,
+    site: &mut Context<'_>,
     mut real: Vec<(ValidatorIndex, ValidatorSignature)>,
 ) -> Option<QuorumSignatures> {
     let q = site.q();
@@ -54,7 +54,7 @@ fn filled(
 }
 
 impl Forger {
-    fn qc(&self, site: &mut Site<'_>, (epoch, view): (Epoch, View)) -> Option<Qc> {
+    fn qc(&self, site: &mut Context<'_>, (epoch, view): (Epoch, View)) -> Option<Qc> {
         let newest = self.hoard.newest_qc()?.clone();
         Some(match site.rng().below(4) {
             // One real signature short of a quorum.
@@ -81,7 +81,7 @@ impl Forger {
         })
     }
 
-    fn tc(&self, site: &mut Site<'_>, (epoch, view): (Epoch, View)) -> Option<Tc> {
+    fn tc(&self, site: &mut Context<'_>, (epoch, view): (Epoch, View)) -> Option<Tc> {
         let high_qc = self.hoard.qc_below(epoch, view).cloned()?;
         let root = (View::ZERO, site.committee().root.block);
         let own = claim(&site.timeout(epoch, view, root)?);
@@ -99,7 +99,7 @@ impl Forger {
     }
 
     /// Ends every view as it begins, with its own claim as often as a TC takes.
-    fn end_view(&mut self, site: &mut Site<'_>) {
+    fn end_view(&mut self, site: &mut Context<'_>) {
         let place = site.view();
         if self.ended >= Some(place) {
             return;
@@ -114,7 +114,7 @@ impl Forger {
         site.inject("one-signer-tc");
     }
 
-    fn decision(&self, site: &mut Site<'_>) -> Option<(Decision, DecisionCertificate)> {
+    fn decision(&self, site: &mut Context<'_>) -> Option<(Decision, DecisionCertificate)> {
         let newest = site.state().newest_certified()?;
         let (mut decision, mut certificate) = (newest.decision.clone(), newest.certificate.clone());
         if site.rng().chance(0.5) {
@@ -130,7 +130,7 @@ impl Forger {
         Some((decision, certificate))
     }
 
-    fn forge(&self, site: &mut Site<'_>) -> Option<Rc<Packet>> {
+    fn forge(&self, site: &mut Context<'_>) -> Option<Rc<Packet>> {
         let place = site.view();
         Some(match site.rng().below(7) {
             0 => packed(
@@ -162,7 +162,7 @@ impl Forger {
     }
 
     /// A proposal of a real header with a forged QC of its view or the view before.
-    fn proposal(&self, site: &mut Site<'_>) -> Option<Proposal> {
+    fn proposal(&self, site: &mut Context<'_>) -> Option<Proposal> {
         let (epoch, view) = site.view();
         let qc = self.qc(site, (epoch, View::new(view.get().saturating_sub(1))))?;
         let parent = site.header(&qc.block)?;
@@ -178,22 +178,22 @@ fn newest_hash(certificate: &DecisionCertificate) -> cybermesh_proto::DecisionHa
 }
 
 impl Behaviour for Forger {
-    fn start(&mut self, site: &mut Site<'_>) {
+    fn start(&mut self, site: &mut Context<'_>) {
         site.after(PAUSE_US, 0);
     }
 
-    fn inbound(&mut self, site: &mut Site<'_>, _from: u32, packet: &Rc<Packet>) -> Coming {
+    fn inbound(&mut self, site: &mut Context<'_>, _from: u32, packet: &Rc<Packet>) -> Incoming {
         self.hoard.see(site, packet);
         self.end_view(site);
-        Coming::Passed
+        Incoming::Pass
     }
 
-    fn outbound(&mut self, site: &mut Site<'_>, _to: u32, packet: &Rc<Packet>) -> Leaving {
+    fn outbound(&mut self, site: &mut Context<'_>, _to: u32, packet: &Rc<Packet>) -> Outgoing {
         self.hoard.see(site, packet);
-        Leaving::AsItIs
+        Outgoing::Pass
     }
 
-    fn timer(&mut self, site: &mut Site<'_>, _token: u64) {
+    fn timer(&mut self, site: &mut Context<'_>, _token: u64) {
         if let Some(packet) = self.forge(site) {
             site.send_all(&packet);
             site.inject("forged-certificate");

@@ -6,7 +6,7 @@ use std::rc::Rc;
 
 use cybermesh_proto::{Epoch, View};
 
-use super::{Behaviour, Coming, Leaving, Site};
+use super::{Behaviour, Context, Incoming, Outgoing};
 use crate::net::{Kind, Packet};
 use crate::world::micros;
 
@@ -23,7 +23,7 @@ pub struct LastMoment {
 }
 
 impl LastMoment {
-    fn note(&mut self, site: &Site<'_>) {
+    fn note(&mut self, site: &Context<'_>) {
         let (epoch, view) = site.view();
         if (epoch, view) > (self.entered.0, self.entered.1) {
             self.entered = (epoch, view, site.now());
@@ -32,7 +32,7 @@ impl LastMoment {
     }
 
     /// When the others are about to give up, in µs from now.
-    fn moment(&self, site: &mut Site<'_>) -> u64 {
+    fn moment(&self, site: &mut Context<'_>) -> u64 {
         let decided = site.record().map_or(0, |record| record.high_qc.view.get().saturating_sub(1));
         let since = self.entered.1.get().saturating_sub(decided).saturating_sub(2);
         let mut length = micros(site.config().base);
@@ -46,15 +46,15 @@ impl LastMoment {
 }
 
 impl Behaviour for LastMoment {
-    fn inbound(&mut self, site: &mut Site<'_>, _from: u32, _packet: &Rc<Packet>) -> Coming {
+    fn inbound(&mut self, site: &mut Context<'_>, _from: u32, _packet: &Rc<Packet>) -> Incoming {
         self.note(site);
-        Coming::Passed
+        Incoming::Pass
     }
 
-    fn outbound(&mut self, site: &mut Site<'_>, to: u32, packet: &Rc<Packet>) -> Leaving {
+    fn outbound(&mut self, site: &mut Context<'_>, to: u32, packet: &Rc<Packet>) -> Outgoing {
         self.note(site);
         if !matches!(packet.kind, Kind::Proposal | Kind::Vote) {
-            return Leaving::AsItIs;
+            return Outgoing::Pass;
         }
         let waits = self.known.iter().find(|(known, _)| Rc::ptr_eq(known, packet)).map(|(_, token)| *token);
         let token = waits.unwrap_or_else(|| {
@@ -65,10 +65,10 @@ impl Behaviour for LastMoment {
             self.tokens
         });
         self.held.entry(token).or_default().push((to, Rc::clone(packet)));
-        Leaving::Nothing
+        Outgoing::Drop
     }
 
-    fn timer(&mut self, site: &mut Site<'_>, token: u64) {
+    fn timer(&mut self, site: &mut Context<'_>, token: u64) {
         for (to, packet) in self.held.remove(&token).unwrap_or_default() {
             site.inject("last-moment");
             site.send(to, &packet);

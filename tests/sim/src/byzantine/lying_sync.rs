@@ -13,9 +13,9 @@ use cybermesh_proto::keys::ValidatorSignature;
 use cybermesh_proto::wire::List;
 use cybermesh_proto::{BatchId, Epoch, Height, TimeUs, ValidatorIndex};
 
-use super::hoard::Hoard;
-use super::reach::packed;
-use super::{Behaviour, Coming, Leaving, Site};
+use super::observed::Hoard;
+use super::toolkit::packed;
+use super::{Behaviour, Context, Incoming, Outgoing};
 use crate::net::{Kind, Packet};
 
 /// 250 ms between two forks that nobody asked for.
@@ -28,7 +28,7 @@ pub struct LyingSync {
 }
 
 /// A QC with signers who never signed.
-fn forged_qc(site: &Site<'_>, header: &Header) -> Option<Qc> {
+fn forged_qc(site: &Context<'_>, header: &Header) -> Option<Qc> {
     let signature = || ValidatorSignature::new(vec![0; 64]);
     let signers = (0..site.q()).filter_map(ValidatorIndex::new);
     let votes = QuorumSignatures::new(signers.filter_map(|one| Some((one, signature()?))).collect())?;
@@ -38,7 +38,7 @@ fn forged_qc(site: &Site<'_>, header: &Header) -> Option<Qc> {
 
 impl LyingSync {
     /// A chain of blocks on a real certified one that looks decided: consecutive views, a QC for each.
-    fn fork(&self, site: &mut Site<'_>, above: Height, length: usize) -> Option<Vec<Block>> {
+    fn fork(&self, site: &mut Context<'_>, above: Height, length: usize) -> Option<Vec<Block>> {
         let base = site.state().applied(above).map(|one| one.block.header.clone());
         let next = site.state().applied(above.next())?;
         let real = next.block.qc.clone();
@@ -56,9 +56,9 @@ impl LyingSync {
         Some(blocks)
     }
 
-    fn blocks(&self, site: &mut Site<'_>, branch: &Branch) -> Option<Vec<Block>> {
+    fn blocks(&self, site: &mut Context<'_>, branch: &Branch) -> Option<Vec<Block>> {
         let above = branch.above;
-        let real = |site: &Site<'_>| -> Vec<Block> {
+        let real = |site: &Context<'_>| -> Vec<Block> {
             let all = site.state().all_applied().filter(|one| one.block.header.height > above);
             all.take(64).map(|one| Block::clone(&one.block)).collect()
         };
@@ -77,7 +77,7 @@ impl LyingSync {
         })
     }
 
-    fn newer(&self, site: &mut Site<'_>) -> CatchUpResponse {
+    fn newer(&self, site: &mut Context<'_>) -> CatchUpResponse {
         let stale =
             site.state().all_applied().next().and_then(|one| site.state().certified(one.block.header.height));
         let decision = stale.map(|one| (one.decision.clone(), one.certificate.clone()));
@@ -85,26 +85,26 @@ impl LyingSync {
         CatchUpResponse { decision, ..CatchUpResponse::default() }
     }
 
-    fn batch(&self, site: &mut Site<'_>, id: BatchId) -> Option<Rc<Packet>> {
+    fn batch(&self, site: &mut Context<'_>, id: BatchId) -> Option<Rc<Packet>> {
         let others: Vec<_> = site.payload().batches().filter(|(one, _)| **one != id).collect();
         let others: Vec<_> = others.into_iter().map(|(_, packet)| Rc::clone(packet)).collect();
         (!others.is_empty()).then(|| Rc::clone(site.rng().pick(&others)))
     }
 }
 
-fn next_view(site: &mut Site<'_>, view: cybermesh_proto::View) -> cybermesh_proto::View {
+fn next_view(site: &mut Context<'_>, view: cybermesh_proto::View) -> cybermesh_proto::View {
     cybermesh_proto::View::new(view.get() + 1 + site.rng().below(3))
 }
 
 impl Behaviour for LyingSync {
-    fn start(&mut self, site: &mut Site<'_>) {
+    fn start(&mut self, site: &mut Context<'_>) {
         site.after(PAUSE_US, 0);
     }
 
-    fn inbound(&mut self, site: &mut Site<'_>, from: u32, packet: &Rc<Packet>) -> Coming {
+    fn inbound(&mut self, site: &mut Context<'_>, from: u32, packet: &Rc<Packet>) -> Incoming {
         self.hoard.see(site, packet);
         if packet.kind != Kind::SyncRequest || site.rng().chance(0.2) {
-            return Coming::Passed;
+            return Incoming::Pass;
         }
         let lie = match packet.decode::<SyncRequest>() {
             Some(SyncRequest::Blocks(branch)) => {
@@ -115,18 +115,18 @@ impl Behaviour for LyingSync {
             Some(SyncRequest::Batch(id)) => self.batch(site, id),
             None => None,
         };
-        let Some(lie) = lie else { return Coming::Passed };
+        let Some(lie) = lie else { return Incoming::Pass };
         site.send(from, &lie);
         site.inject("sync-lie");
-        Coming::Dropped
+        Incoming::Drop
     }
 
-    fn outbound(&mut self, site: &mut Site<'_>, _to: u32, packet: &Rc<Packet>) -> Leaving {
+    fn outbound(&mut self, site: &mut Context<'_>, _to: u32, packet: &Rc<Packet>) -> Outgoing {
         self.hoard.see(site, packet);
-        Leaving::AsItIs
+        Outgoing::Pass
     }
 
-    fn timer(&mut self, site: &mut Site<'_>, _token: u64) {
+    fn timer(&mut self, site: &mut Context<'_>, _token: u64) {
         let newest = site.state().newest().map_or(0, |one| one.block.header.height.get());
         let above = Height::new(newest.saturating_sub(1 + site.rng().below(3)));
         let blocks = self.fork(site, above, 4).and_then(List::new);

@@ -4,7 +4,6 @@
 //!
 //! A behaviour lives in a file of its own here and is listed in [`BEHAVIOURS`].
 
-mod amnesia_abuser;
 mod attestation_liar;
 mod batch_refiller;
 mod batch_withholder;
@@ -14,11 +13,11 @@ mod equivocating_proposer;
 mod equivocating_voter;
 mod foreign_parent;
 mod forger;
-mod hoard;
 mod last_moment;
 mod lying_sync;
 mod number_jumper;
-mod reach;
+mod observed;
+mod recovery_abuser;
 mod selective;
 mod silent;
 mod spammer;
@@ -27,6 +26,7 @@ mod stale_qc;
 mod stuffer;
 mod swaps;
 mod tail_forker;
+mod toolkit;
 mod view_jumper;
 
 use std::rc::Rc;
@@ -41,48 +41,48 @@ use crate::rng::Rng;
 use crate::world::{Env, Event};
 
 /// What becomes of a packet that leaves.
-pub enum Leaving {
+pub enum Outgoing {
     /// It leaves as it is.
-    AsItIs,
+    Pass,
     /// It does not leave.
-    Nothing,
+    Drop,
     /// Another one leaves.
-    Instead(Rc<Packet>),
+    Replace(Rc<Packet>),
 }
 
 /// What becomes of a packet that arrives.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Coming {
+pub enum Incoming {
     /// The honest node inside gets it.
-    Passed,
+    Pass,
     /// It does not.
-    Dropped,
+    Drop,
 }
 
 /// A way to lie.
 pub trait Behaviour {
     /// The process has started.
-    fn start(&mut self, _site: &mut Site<'_>) {}
+    fn start(&mut self, _site: &mut Context<'_>) {}
 
     /// A packet has arrived.
-    fn inbound(&mut self, _site: &mut Site<'_>, _from: u32, _packet: &Rc<Packet>) -> Coming {
-        Coming::Passed
+    fn inbound(&mut self, _site: &mut Context<'_>, _from: u32, _packet: &Rc<Packet>) -> Incoming {
+        Incoming::Pass
     }
 
     /// The honest node inside sends a packet to somebody; a broadcast comes here once for each.
-    fn outbound(&mut self, _site: &mut Site<'_>, _to: u32, _packet: &Rc<Packet>) -> Leaving {
-        Leaving::AsItIs
+    fn outbound(&mut self, _site: &mut Context<'_>, _to: u32, _packet: &Rc<Packet>) -> Outgoing {
+        Outgoing::Pass
     }
 
     /// A timer of this behaviour ran out.
-    fn timer(&mut self, _site: &mut Site<'_>, _token: u64) {}
+    fn timer(&mut self, _site: &mut Context<'_>, _token: u64) {}
 }
 
 /// Makes a behaviour.
-pub type Make = fn() -> Box<dyn Behaviour>;
+pub type Constructor = fn() -> Box<dyn Behaviour>;
 
 /// All behaviours by name.
-pub const BEHAVIOURS: &[(&str, Make)] = &[
+pub const BEHAVIOURS: &[(&str, Constructor)] = &[
     ("honest", || Box::new(Honest)),
     ("mute", || Box::new(Mute)),
     ("equivocating-proposer", || Box::<equivocating_proposer::EquivocatingProposer>::default()),
@@ -101,7 +101,7 @@ pub const BEHAVIOURS: &[(&str, Make)] = &[
     ("lying-sync", || Box::<lying_sync::LyingSync>::default()),
     ("clock-cheat", || Box::<clock_cheat::ClockCheat>::default()),
     ("tail-forker", || Box::<tail_forker::TailForker>::default()),
-    ("amnesia-abuser", || Box::<amnesia_abuser::AmnesiaAbuser>::default()),
+    ("amnesia-abuser", || Box::<recovery_abuser::AmnesiaAbuser>::default()),
     ("attestation-liar", || Box::<attestation_liar::AttestationLiar>::default()),
     ("stuffer", || Box::<stuffer::Stuffer>::default()),
     ("number-jumper", || Box::<number_jumper::NumberJumper>::default()),
@@ -110,7 +110,7 @@ pub const BEHAVIOURS: &[(&str, Make)] = &[
 
 /// A step of a liar's honest half, without the rule that a node stops over its own signatures (R15): what was signed
 /// behind its back must not disarm it.
-pub(crate) fn shameless<T>(step: impl FnOnce() -> T) -> T {
+pub(crate) fn without_signer_recovery<T>(step: impl FnOnce() -> T) -> T {
     let chosen = Fault::ALL.into_iter().find(|fault| planted(*fault));
     plant(Some(Fault::RejoinVotesAtOnce));
     let done = step();
@@ -133,18 +133,18 @@ impl Behaviour for Honest {}
 struct Mute;
 
 impl Behaviour for Mute {
-    fn outbound(&mut self, _site: &mut Site<'_>, _to: u32, _packet: &Rc<Packet>) -> Leaving {
-        Leaving::Nothing
+    fn outbound(&mut self, _site: &mut Context<'_>, _to: u32, _packet: &Rc<Packet>) -> Outgoing {
+        Outgoing::Drop
     }
 }
 
 /// What a behaviour sees and can do.
-pub struct Site<'a> {
+pub struct Context<'a> {
     node: &'a mut Node,
     env: &'a mut Env,
 }
 
-impl<'a> Site<'a> {
+impl<'a> Context<'a> {
     pub(crate) fn new(node: &'a mut Node, env: &'a mut Env) -> Self {
         Self { node, env }
     }
@@ -181,7 +181,7 @@ impl<'a> Site<'a> {
     /// The committee of the newest epoch that it knows.
     #[must_use]
     pub fn committee(&self) -> &Committee {
-        &self.node.shell.committees.present().committee
+        &self.node.shell.committees.current().committee
     }
 
     /// Its place in the set of an epoch.
@@ -193,7 +193,7 @@ impl<'a> Site<'a> {
     /// The nodes that run with the keys of the present set, without this one.
     #[must_use]
     pub fn peers(&self) -> Vec<u32> {
-        let keys = self.node.shell.committees.present().keys();
+        let keys = self.node.shell.committees.current().keys();
         let nodes = keys.filter_map(|key| self.env.running.get(&key)).flatten().copied();
         nodes.filter(|node| *node != self.node.number).collect()
     }

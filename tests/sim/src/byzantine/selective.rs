@@ -7,8 +7,8 @@ use std::rc::Rc;
 
 use cybermesh_proto::{Epoch, View};
 
-use super::reach::leader;
-use super::{Behaviour, Leaving, Site};
+use super::toolkit::leader;
+use super::{Behaviour, Context, Outgoing};
 use crate::net::{Kind, Packet};
 
 /// Who gets what in a view.
@@ -28,7 +28,7 @@ pub struct Selective {
 }
 
 impl Selective {
-    fn plot(&mut self, site: &mut Site<'_>, place: (Epoch, View)) -> &Plot {
+    fn plot(&mut self, site: &mut Context<'_>, place: (Epoch, View)) -> &Plot {
         self.plots.entry(place).or_insert_with(|| {
             let left_out = cybermesh_proto::agree::IndexSet::default();
             let next = leader(site.n(), place.1.next(), left_out).map(|index| site.nodes_of(index));
@@ -44,8 +44,8 @@ impl Selective {
 }
 
 impl Behaviour for Selective {
-    fn outbound(&mut self, site: &mut Site<'_>, to: u32, packet: &Rc<Packet>) -> Leaving {
-        let place = packet.place.unwrap_or_else(|| site.view());
+    fn outbound(&mut self, site: &mut Context<'_>, to: u32, packet: &Rc<Packet>) -> Outgoing {
+        let place = packet.view.unwrap_or_else(|| site.view());
         let plot = self.plot(site, place);
         let alone = to == plot.chosen;
         let kept = match packet.kind {
@@ -58,8 +58,8 @@ impl Behaviour for Selective {
         };
         if kept {
             site.inject("to-one");
-            return Leaving::Nothing;
+            return Outgoing::Drop;
         }
-        Leaving::AsItIs
+        Outgoing::Pass
     }
 }

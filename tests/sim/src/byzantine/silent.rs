@@ -9,7 +9,7 @@ use std::rc::Rc;
 use cybermesh_proto::agree::Proposal;
 use cybermesh_proto::{Epoch, View};
 
-use super::{Behaviour, Leaving, Site};
+use super::{Behaviour, Context, Outgoing};
 use crate::net::{Kind, Packet};
 
 /// The behaviour.
@@ -29,14 +29,14 @@ impl Silent {
             4 => statement,
             5 => !matches!(packet.kind, Kind::Heartbeat),
             // Votes for its own blocks, and gives up the views of all others at once with them.
-            6 => packet.kind == Kind::Vote && self.own != packet.place,
+            6 => packet.kind == Kind::Vote && self.own != packet.view,
             _ => false,
         }
     }
 }
 
 impl Behaviour for Silent {
-    fn outbound(&mut self, site: &mut Site<'_>, _to: u32, packet: &Rc<Packet>) -> Leaving {
+    fn outbound(&mut self, site: &mut Context<'_>, _to: u32, packet: &Rc<Packet>) -> Outgoing {
         if packet.kind == Kind::Proposal
             && let Some(proposal) = packet.decode::<Proposal>()
         {
@@ -46,8 +46,8 @@ impl Behaviour for Silent {
         let way = site.common(window << 8 | u64::from(site.number())).below(8);
         if self.keeps_back(way, packet) {
             site.inject("silence");
-            return Leaving::Nothing;
+            return Outgoing::Drop;
         }
-        Leaving::AsItIs
+        Outgoing::Pass
     }
 }

@@ -10,9 +10,9 @@ use cybermesh_proto::agree::{
 use cybermesh_proto::wire::{Fixed, List};
 use cybermesh_proto::{BatchId, Digest, Height, ValidatorIndex, View};
 
-use super::hoard::Hoard;
-use super::reach::packed;
-use super::{Behaviour, Coming, Site};
+use super::observed::Hoard;
+use super::toolkit::packed;
+use super::{Behaviour, Context, Incoming};
 use crate::net::{Kind, Packet};
 
 /// 20 ms between two bursts.
@@ -48,7 +48,7 @@ pub struct Spammer {
 }
 
 impl Spammer {
-    fn junk(&self, site: &mut Site<'_>) -> Option<Rc<Packet>> {
+    fn junk(&self, site: &mut Context<'_>) -> Option<Rc<Packet>> {
         let (chain, (epoch, view)) = (site.chain(), site.view());
         let n = site.n();
         let someone = ValidatorIndex::new(site.rng().place(n))?;
@@ -79,7 +79,7 @@ impl Spammer {
     }
 
     /// A block on the newest certified one that no leader ever made: its QC is real.
-    fn stray(&self, site: &mut Site<'_>) -> Option<Rc<Packet>> {
+    fn stray(&self, site: &mut Context<'_>) -> Option<Rc<Packet>> {
         let qc = self.hoard.newest_qc()?.clone();
         let parent = site.header(&qc.block)?;
         let ahead = View::new(qc.view.get() + 1 + site.rng().below(1_000));
@@ -92,20 +92,20 @@ impl Spammer {
 }
 
 impl Behaviour for Spammer {
-    fn start(&mut self, site: &mut Site<'_>) {
+    fn start(&mut self, site: &mut Context<'_>) {
         site.after(PAUSE_US, 0);
     }
 
-    fn inbound(&mut self, site: &mut Site<'_>, _from: u32, packet: &Rc<Packet>) -> Coming {
+    fn inbound(&mut self, site: &mut Context<'_>, _from: u32, packet: &Rc<Packet>) -> Incoming {
         self.hoard.see(site, packet);
         self.old.push_back(Rc::clone(packet));
         if self.old.len() > OLD_MAX {
             self.old.pop_front();
         }
-        Coming::Passed
+        Incoming::Pass
     }
 
-    fn timer(&mut self, site: &mut Site<'_>, _token: u64) {
+    fn timer(&mut self, site: &mut Context<'_>, _token: u64) {
         for _ in 0..BURST {
             if let Some(packet) = self.junk(site) {
                 site.send_all(&packet);

@@ -18,10 +18,10 @@ use cybermesh_proto::agree::{CatchUpResponse, Header, Proposal, Qc, Tc};
 use cybermesh_proto::wire::List;
 use cybermesh_proto::{TimeUs, View};
 
-use super::hoard::{Hoard, claim};
-use super::reach::{leader, packed};
+use super::observed::{Hoard, claim};
 use super::swaps::Swaps;
-use super::{Behaviour, Coming, Leaving, Site};
+use super::toolkit::{leader, packed};
+use super::{Behaviour, Context, Incoming, Outgoing};
 use crate::net::{Kind, Packet};
 
 /// Its name, by which the band find each other in the plan.
@@ -44,24 +44,24 @@ struct Plot {
     chosen: Option<u32>,
 }
 
-fn by_band(hoard: &Hoard, site: &Site<'_>, band: &[u32], view: View) -> bool {
+fn by_band(hoard: &Hoard, site: &Context<'_>, band: &[u32], view: View) -> bool {
     let leads = leader(site.n(), view, hoard.left_out(site, view)).map(|index| site.nodes_of(index));
     leads.is_some_and(|nodes| nodes.iter().any(|node| band.contains(node)))
 }
 
 /// How many views before this one were led by the band without a break.
-fn stage(hoard: &Hoard, site: &Site<'_>, view: View) -> u64 {
+fn stage(hoard: &Hoard, site: &Context<'_>, view: View) -> u64 {
     let band = site.band(NAME);
     (1..view.get()).take_while(|back| by_band(hoard, site, &band, View::new(view.get() - back))).count()
         as u64
 }
 
 /// Two liars, now and then: nobody gets the QC of this view until two views later.
-fn is_kept(site: &Site<'_>, band: &[u32], view: View) -> bool {
+fn is_kept(site: &Context<'_>, band: &[u32], view: View) -> bool {
     band.len() == 2 && site.common(view.get() << 8).chance(0.3)
 }
 
-fn plot(hoard: &Hoard, site: &Site<'_>, view: View) -> Option<Plot> {
+fn plot(hoard: &Hoard, site: &Context<'_>, view: View) -> Option<Plot> {
     let band = site.band(NAME);
     let last = band.len() >= 3 && stage(hoard, site, view) == 2;
     let hidden = by_band(hoard, site, &band, view) && (last || by_band(hoard, site, &band, view.next()));
@@ -77,7 +77,7 @@ fn plot(hoard: &Hoard, site: &Site<'_>, view: View) -> Option<Plot> {
 }
 
 /// An own turn that nothing hides: what is proposed instead of the honest block.
-fn instead(hoard: &Hoard, site: &mut Site<'_>, honest: &Proposal) -> Option<Proposal> {
+fn instead(hoard: &Hoard, site: &mut Context<'_>, honest: &Proposal) -> Option<Proposal> {
     let before = View::new(honest.header.view.get() - 1);
     plot(hoard, site, before)?;
     let certified = site.header(&honest.qc.block)?;
@@ -102,7 +102,7 @@ fn instead(hoard: &Hoard, site: &mut Site<'_>, honest: &Proposal) -> Option<Prop
 }
 
 /// The third of three: a block on the one that the first hid.
-fn over(hoard: &Hoard, site: &mut Site<'_>, honest: &Proposal) -> Option<Proposal> {
+fn over(hoard: &Hoard, site: &mut Context<'_>, honest: &Proposal) -> Option<Proposal> {
     let (epoch, view) = (honest.header.epoch, honest.header.view.get());
     if stage(hoard, site, honest.header.view) != 2 {
         return None;
@@ -114,7 +114,7 @@ fn over(hoard: &Hoard, site: &mut Site<'_>, honest: &Proposal) -> Option<Proposa
     Some(made)
 }
 
-fn on_top(site: &Site<'_>, honest: &Proposal, parent: &Qc, qc: Qc, tc: Tc) -> Option<Proposal> {
+fn on_top(site: &Context<'_>, honest: &Proposal, parent: &Qc, qc: Qc, tc: Tc) -> Option<Proposal> {
     let below = site.header(&parent.block)?;
     let time_us = TimeUs::new(honest.header.time_us.get().max(below.time_us.get() + 1));
     let header =
@@ -124,7 +124,7 @@ fn on_top(site: &Site<'_>, honest: &Proposal, parent: &Qc, qc: Qc, tc: Tc) -> Op
 
 impl SplitBrain {
     /// Shows the QC that was kept, when everybody has left the view after it.
-    fn show_late(&mut self, site: &mut Site<'_>, seen: View) {
+    fn show_late(&mut self, site: &mut Context<'_>, seen: View) {
         let Some(view) = self.kept.filter(|view| seen >= view.next().next()) else { return };
         self.kept = None;
         let epoch = site.committee().epoch;
@@ -137,12 +137,12 @@ impl SplitBrain {
         }
     }
 
-    fn propose(&mut self, site: &mut Site<'_>, packet: &Rc<Packet>, view: View) -> Leaving {
+    fn propose(&mut self, site: &mut Context<'_>, packet: &Rc<Packet>, view: View) -> Outgoing {
         let band = site.band(NAME);
         let before = View::new(view.get().saturating_sub(1));
         let follows = plot(&self.hoard, site, before).is_some();
         if follows && is_kept(site, &band, before) {
-            return Leaving::Nothing;
+            return Outgoing::Drop;
         }
         let (hoard, three) = (&self.hoard, band.len() >= 3);
         self.swaps.proposal(site, packet, |site, honest| {
@@ -152,27 +152,27 @@ impl SplitBrain {
 }
 
 impl Behaviour for SplitBrain {
-    fn inbound(&mut self, site: &mut Site<'_>, from: u32, packet: &Rc<Packet>) -> Coming {
+    fn inbound(&mut self, site: &mut Context<'_>, from: u32, packet: &Rc<Packet>) -> Incoming {
         self.hoard.see(site, packet);
-        if let Some((_, view)) = packet.place {
+        if let Some((_, view)) = packet.view {
             self.show_late(site, view);
         }
         // What the band's votes certify, its honest halves must not know: they would tell.
-        let view = packet.place.filter(|_| packet.kind == Kind::Vote).map(|place| place.1);
+        let view = packet.view.filter(|_| packet.kind == Kind::Vote).map(|place| place.1);
         let hidden = view.and_then(|view| plot(&self.hoard, site, view));
-        if hidden.is_some_and(|plot| plot.band.contains(&from)) { Coming::Dropped } else { Coming::Passed }
+        if hidden.is_some_and(|plot| plot.band.contains(&from)) { Incoming::Drop } else { Incoming::Pass }
     }
 
-    fn outbound(&mut self, site: &mut Site<'_>, to: u32, packet: &Rc<Packet>) -> Leaving {
+    fn outbound(&mut self, site: &mut Context<'_>, to: u32, packet: &Rc<Packet>) -> Outgoing {
         self.hoard.see(site, packet);
-        let Some((_, view)) = packet.place else { return Leaving::AsItIs };
+        let Some((_, view)) = packet.view else { return Outgoing::Pass };
         let plot = plot(&self.hoard, site, view);
         let keeps = |plot: &Plot| Some(to) != plot.chosen && !plot.band.contains(&to);
         match packet.kind {
             Kind::Proposal => {
                 if plot.is_some_and(|plot| !plot.shown.contains(&to) && !plot.band.contains(&to)) {
                     site.inject("shown-to-few");
-                    return Leaving::Nothing;
+                    return Outgoing::Drop;
                 }
                 self.propose(site, packet, view)
             }
@@ -180,9 +180,9 @@ impl Behaviour for SplitBrain {
                 if plot.as_ref().is_some_and(|plot| plot.chosen.is_none()) {
                     self.kept = Some(view);
                 }
-                if plot.as_ref().is_some_and(keeps) { Leaving::Nothing } else { self.swaps.vote(packet) }
+                if plot.as_ref().is_some_and(keeps) { Outgoing::Drop } else { self.swaps.vote(packet) }
             }
-            _ => Leaving::AsItIs,
+            _ => Outgoing::Pass,
         }
     }
 }

@@ -8,10 +8,10 @@ use std::rc::Rc;
 use cybermesh_proto::View;
 use cybermesh_proto::agree::{CatchUpResponse, Header, Proposal, ViewChange};
 
-use super::hoard::Hoard;
-use super::reach::{packed, timeout_packet};
+use super::observed::Hoard;
 use super::swaps::Swaps;
-use super::{Behaviour, Coming, Leaving, Site};
+use super::toolkit::{packed, timeout_packet};
+use super::{Behaviour, Context, Incoming, Outgoing};
 use crate::net::{Kind, Packet};
 
 /// The behaviour.
@@ -21,7 +21,7 @@ pub struct StaleQc {
     swaps: Swaps,
 }
 
-fn stale(hoard: &Hoard, site: &mut Site<'_>, honest: &Proposal) -> Option<Proposal> {
+fn stale(hoard: &Hoard, site: &mut Context<'_>, honest: &Proposal) -> Option<Proposal> {
     if site.rng().chance(0.2) {
         return None;
     }
@@ -37,14 +37,14 @@ fn stale(hoard: &Hoard, site: &mut Site<'_>, honest: &Proposal) -> Option<Propos
 
 impl StaleQc {
     /// A timeout that claims and shows an older QC than this node knows.
-    fn hide(&self, site: &mut Site<'_>, packet: &Rc<Packet>) -> Leaving {
-        let Some(change) = packet.decode::<ViewChange>() else { return Leaving::AsItIs };
+    fn hide(&self, site: &mut Context<'_>, packet: &Rc<Packet>) -> Outgoing {
+        let Some(change) = packet.decode::<ViewChange>() else { return Outgoing::Pass };
         let said = &change.timeout.statement;
         let Some(qc) = self.hoard.qc_below(said.epoch, said.hqc_view).cloned() else {
-            return Leaving::AsItIs;
+            return Outgoing::Pass;
         };
         let Some(timeout) = site.timeout(said.epoch, said.view, (qc.view, qc.block)) else {
-            return Leaving::AsItIs;
+            return Outgoing::Pass;
         };
         let entry = change.entry.clone().or_else(|| {
             let before = View::new(said.view.get() - 1);
@@ -52,17 +52,17 @@ impl StaleQc {
         });
         let high_qc = if entry.is_some() { qc } else { change.high_qc.clone() };
         site.inject("hidden-qc");
-        Leaving::Instead(timeout_packet(&ViewChange { timeout, high_qc, entry }))
+        Outgoing::Replace(timeout_packet(&ViewChange { timeout, high_qc, entry }))
     }
 }
 
 impl Behaviour for StaleQc {
-    fn inbound(&mut self, site: &mut Site<'_>, _from: u32, packet: &Rc<Packet>) -> Coming {
+    fn inbound(&mut self, site: &mut Context<'_>, _from: u32, packet: &Rc<Packet>) -> Incoming {
         self.hoard.see(site, packet);
-        Coming::Passed
+        Incoming::Pass
     }
 
-    fn outbound(&mut self, site: &mut Site<'_>, to: u32, packet: &Rc<Packet>) -> Leaving {
+    fn outbound(&mut self, site: &mut Context<'_>, to: u32, packet: &Rc<Packet>) -> Outgoing {
         self.hoard.see(site, packet);
         match packet.kind {
             Kind::Proposal => {
@@ -70,20 +70,20 @@ impl Behaviour for StaleQc {
                 self.swaps.proposal(site, packet, |site, honest| stale(hoard, site, honest))
             }
             Kind::Vote => {
-                let view = packet.place.map_or(View::ZERO, |place| place.1);
+                let view = packet.view.map_or(View::ZERO, |place| place.1);
                 let next = self.hoard.leads(site, view.next());
                 let chosen = *site.common(view.get()).pick(&site.peers());
-                if next && to != chosen { Leaving::Nothing } else { self.swaps.vote(packet) }
+                if next && to != chosen { Outgoing::Drop } else { self.swaps.vote(packet) }
             }
             Kind::ViewChange => self.hide(site, packet),
             Kind::CatchUpResponse => match packet.decode::<CatchUpResponse>() {
                 Some(newer) if newer.qc.is_some() => {
                     site.inject("hidden-qc");
-                    Leaving::Instead(packed(Kind::CatchUpResponse, &CatchUpResponse { qc: None, ..newer }))
+                    Outgoing::Replace(packed(Kind::CatchUpResponse, &CatchUpResponse { qc: None, ..newer }))
                 }
-                _ => Leaving::AsItIs,
+                _ => Outgoing::Pass,
             },
-            _ => Leaving::AsItIs,
+            _ => Outgoing::Pass,
         }
     }
 }

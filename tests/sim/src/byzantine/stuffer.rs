@@ -8,9 +8,9 @@ use cybermesh_proto::agree::{Batch, BatchHeader, BatchRef, Item, ItemKind, Propo
 use cybermesh_proto::wire::List;
 use cybermesh_proto::{BatchSeq, Count, Epoch, Height};
 
-use super::reach::packed;
 use super::swaps::Swaps;
-use super::{Behaviour, Coming, Leaving, Site};
+use super::toolkit::packed;
+use super::{Behaviour, Context, Incoming, Outgoing};
 use crate::net::{Kind, Packet};
 
 /// 300 ms between two batches.
@@ -31,14 +31,14 @@ pub struct Stuffer {
 }
 
 /// A large event that was in somebody's batch.
-fn large_event(site: &Site<'_>) -> Option<Item> {
+fn large_event(site: &Context<'_>) -> Option<Item> {
     let batches = site.payload().batches().filter_map(|(_, packet)| packet.decode::<Batch>());
     let mut events = batches.flat_map(|batch| batch.items.into_vec());
     events.find(|item| item.kind() == ItemKind::Event && item.bytes().len() >= LARGE)
 }
 
 /// A batch of one item, so often that nothing more fits.
-pub(super) fn full_batch(site: &Site<'_>, number: BatchSeq, item: &Item, bytes: usize) -> Option<Batch> {
+pub(super) fn full_batch(site: &Context<'_>, number: BatchSeq, item: &Item, bytes: usize) -> Option<Batch> {
     let items = vec![item.clone(); (bytes / item.bytes().len()).max(1)];
     let header = BatchHeader {
         chain: site.chain(),
@@ -55,7 +55,7 @@ pub(super) fn full_batch(site: &Site<'_>, number: BatchSeq, item: &Item, bytes: 
 }
 
 impl Stuffer {
-    fn give(&mut self, site: &mut Site<'_>) -> Option<()> {
+    fn give(&mut self, site: &mut Context<'_>) -> Option<()> {
         let room = site.limits().batch_bytes as usize;
         self.last = BatchSeq::new(site.clock().get().max(self.last.get() + 1));
         let filling = self.filling.take().or_else(|| large_event(site))?;
@@ -73,7 +73,7 @@ impl Stuffer {
     }
 
     /// What an honest leader would never name, and a word for it.
-    fn payload(&self, site: &mut Site<'_>, honest: &Proposal) -> Option<(Vec<BatchRef>, &'static str)> {
+    fn payload(&self, site: &mut Context<'_>, honest: &Proposal) -> Option<(Vec<BatchRef>, &'static str)> {
         let (header, limits) = (&honest.header, site.limits());
         let readable = |reg: Height| header.height.get() <= reg.get() + 2 * u64::from(limits.registry_lag);
         let of_epoch: Vec<_> = self.batches.iter().filter(|one| one.1 == header.epoch).collect();
@@ -102,16 +102,16 @@ impl Stuffer {
 }
 
 impl Behaviour for Stuffer {
-    fn start(&mut self, site: &mut Site<'_>) {
+    fn start(&mut self, site: &mut Context<'_>) {
         site.after(PAUSE_US, 0);
     }
 
-    fn inbound(&mut self, site: &mut Site<'_>, from: u32, packet: &Rc<Packet>) -> Coming {
+    fn inbound(&mut self, site: &mut Context<'_>, from: u32, packet: &Rc<Packet>) -> Incoming {
         self.swaps.hear(site, from, packet);
-        Coming::Passed
+        Incoming::Pass
     }
 
-    fn outbound(&mut self, site: &mut Site<'_>, _to: u32, packet: &Rc<Packet>) -> Leaving {
+    fn outbound(&mut self, site: &mut Context<'_>, _to: u32, packet: &Rc<Packet>) -> Outgoing {
         match packet.kind {
             Kind::Proposal => {
                 let mut swaps = std::mem::take(&mut self.swaps);
@@ -130,11 +130,11 @@ impl Behaviour for Stuffer {
                 leaving
             }
             Kind::Vote => self.swaps.vote(packet),
-            _ => Leaving::AsItIs,
+            _ => Outgoing::Pass,
         }
     }
 
-    fn timer(&mut self, site: &mut Site<'_>, _token: u64) {
+    fn timer(&mut self, site: &mut Context<'_>, _token: u64) {
         // Before anybody has sent an event there is nothing to fill a batch with.
         let _given = self.give(site);
         site.after(PAUSE_US, 0);

@@ -7,8 +7,8 @@ use std::rc::Rc;
 use cybermesh_proto::agree::{Proposal, Vote};
 use cybermesh_proto::{BlockId, Epoch, View};
 
-use super::reach::{proposal_packet, vote_packet};
-use super::{Leaving, Site};
+use super::toolkit::{proposal_packet, vote_packet};
+use super::{Context, Outgoing};
 use crate::net::{Kind, Packet};
 
 /// Proposals that were exchanged, by the view of the honest one.
@@ -30,11 +30,11 @@ impl Swaps {
     /// What leaves instead of an own proposal: made once for each view; `None` keeps the honest one.
     pub fn proposal(
         &mut self,
-        site: &mut Site<'_>,
+        site: &mut Context<'_>,
         packet: &Rc<Packet>,
-        make: impl FnOnce(&mut Site<'_>, &Proposal) -> Option<Proposal>,
-    ) -> Leaving {
-        let Some(honest) = packet.decode::<Proposal>() else { return Leaving::AsItIs };
+        make: impl FnOnce(&mut Context<'_>, &Proposal) -> Option<Proposal>,
+    ) -> Outgoing {
+        let Some(honest) = packet.decode::<Proposal>() else { return Outgoing::Pass };
         let slot = (honest.header.epoch, honest.header.view);
         let swap = self.made.entry(slot).or_insert_with(|| {
             let made = make(site, &honest)?;
@@ -46,8 +46,8 @@ impl Swaps {
             })
         });
         match swap {
-            Some(swap) => Leaving::Instead(Rc::clone(&swap.proposal)),
-            None => Leaving::AsItIs,
+            Some(swap) => Outgoing::Replace(Rc::clone(&swap.proposal)),
+            None => Outgoing::Pass,
         }
     }
 
@@ -59,11 +59,11 @@ impl Swaps {
     /// The block that others are shown instead of the one in this packet.
     #[must_use]
     pub fn shown(&self, packet: &Packet) -> Option<BlockId> {
-        self.made.get(&packet.place?)?.as_ref().map(|swap| swap.shown)
+        self.made.get(&packet.view?)?.as_ref().map(|swap| swap.shown)
     }
 
     /// Looks at a vote that comes in.
-    pub fn hear(&self, site: &mut Site<'_>, from: u32, packet: &Rc<Packet>) {
+    pub fn hear(&self, site: &mut Context<'_>, from: u32, packet: &Rc<Packet>) {
         if packet.kind != Kind::Vote || self.forbidden.is_empty() {
             return;
         }
@@ -75,13 +75,13 @@ impl Swaps {
 
     /// What leaves instead of an own vote.
     #[must_use]
-    pub fn vote(&self, packet: &Rc<Packet>) -> Leaving {
-        let Some(vote) = packet.decode::<Vote>() else { return Leaving::AsItIs };
+    pub fn vote(&self, packet: &Rc<Packet>) -> Outgoing {
+        let Some(vote) = packet.decode::<Vote>() else { return Outgoing::Pass };
         let swap = self.made.get(&(vote.statement.epoch, vote.statement.view)).and_then(Option::as_ref);
         let swap = swap.filter(|swap| swap.honest == vote.statement.block);
         match swap.map(|swap| swap.vote.clone()) {
-            Some(Some(vote)) => Leaving::Instead(vote),
-            _ => Leaving::AsItIs,
+            Some(Some(vote)) => Outgoing::Replace(vote),
+            _ => Outgoing::Pass,
         }
     }
 }

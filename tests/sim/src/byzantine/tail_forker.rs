@@ -8,9 +8,9 @@ use std::rc::Rc;
 use cybermesh_proto::agree::{Header, Proposal, ViewChange};
 use cybermesh_proto::{Epoch, View};
 
-use super::hoard::Hoard;
-use super::reach::{proposal_packet, timeout_packet, vote_packet};
-use super::{Behaviour, Coming, Leaving, Site};
+use super::observed::Hoard;
+use super::toolkit::{proposal_packet, timeout_packet, vote_packet};
+use super::{Behaviour, Context, Incoming, Outgoing};
 use crate::net::{Kind, Packet};
 
 /// 20 ms between two looks at what was collected.
@@ -29,7 +29,7 @@ pub struct TailForker {
 
 impl TailForker {
     /// The view before its own: gives it up as soon as it begins.
-    fn give_up(&mut self, site: &mut Site<'_>) {
+    fn give_up(&mut self, site: &mut Context<'_>) {
         let place = site.view();
         if self.gave_up >= Some(place) || !self.hoard.leads(site, place.1.next()) {
             return;
@@ -44,7 +44,7 @@ impl TailForker {
         }
     }
 
-    fn fork(&self, site: &Site<'_>, honest: &Proposal) -> Option<Proposal> {
+    fn fork(&self, site: &Context<'_>, honest: &Proposal) -> Option<Proposal> {
         let before = View::new(honest.header.view.get() - 1);
         let parent = site.header(&honest.qc.block)?;
         let older = (parent.view > View::ZERO).then(|| site.qc_in(&honest.qc.block)).flatten()?;
@@ -56,36 +56,34 @@ impl TailForker {
 }
 
 impl Behaviour for TailForker {
-    fn inbound(&mut self, site: &mut Site<'_>, _from: u32, packet: &Rc<Packet>) -> Coming {
+    fn inbound(&mut self, site: &mut Context<'_>, _from: u32, packet: &Rc<Packet>) -> Incoming {
         self.hoard.see(site, packet);
         self.give_up(site);
-        Coming::Passed
+        Incoming::Pass
     }
 
-    fn outbound(&mut self, site: &mut Site<'_>, _to: u32, packet: &Rc<Packet>) -> Leaving {
+    fn outbound(&mut self, site: &mut Context<'_>, _to: u32, packet: &Rc<Packet>) -> Outgoing {
         self.hoard.see(site, packet);
-        let Some(place) = packet.place else { return Leaving::AsItIs };
+        let Some(place) = packet.view else { return Outgoing::Pass };
         match packet.kind {
             Kind::Proposal => {
                 let honest = packet.decode::<Proposal>();
                 let tail = honest.is_some_and(|one| one.qc.view.next() == one.header.view);
                 if !tail {
-                    return Leaving::AsItIs;
+                    return Outgoing::Pass;
                 }
                 self.waiting.entry(place).or_insert_with(|| {
                     site.after(1_000, place.1.get());
                     (Rc::clone(packet), 0)
                 });
-                Leaving::Nothing
+                Outgoing::Drop
             }
-            Kind::Vote if self.gave_up == Some(place) || self.waiting.contains_key(&place) => {
-                Leaving::Nothing
-            }
-            _ => Leaving::AsItIs,
+            Kind::Vote if self.gave_up == Some(place) || self.waiting.contains_key(&place) => Outgoing::Drop,
+            _ => Outgoing::Pass,
         }
     }
 
-    fn timer(&mut self, site: &mut Site<'_>, token: u64) {
+    fn timer(&mut self, site: &mut Context<'_>, token: u64) {
         let place = (site.view().0, View::new(token));
         let Some((packet, looked)) = self.waiting.get_mut(&place) else { return };
         *looked += 1;

@@ -8,9 +8,9 @@ use cybermesh_proto::agree::{
 };
 use cybermesh_proto::{BlockId, DecisionHash, Digest, Epoch, Height, View};
 
-use super::hoard::Hoard;
-use super::reach::{packed, timeout_packet, vote_packet};
-use super::{Behaviour, Coming, Site};
+use super::observed::Hoard;
+use super::toolkit::{packed, timeout_packet, vote_packet};
+use super::{Behaviour, Context, Incoming};
 use crate::net::{Kind, Packet};
 
 /// 60 ms between two jumps.
@@ -22,7 +22,7 @@ pub struct ViewJumper {
     hoard: Hoard,
 }
 
-fn far(site: &mut Site<'_>, from: u64) -> u64 {
+fn far(site: &mut Context<'_>, from: u64) -> u64 {
     match site.rng().below(6) {
         0 => from + 2,
         1 => from + 15 + site.rng().below(4),
@@ -34,7 +34,7 @@ fn far(site: &mut Site<'_>, from: u64) -> u64 {
 }
 
 impl ViewJumper {
-    fn jump(&self, site: &mut Site<'_>) -> Option<Rc<Packet>> {
+    fn jump(&self, site: &mut Context<'_>) -> Option<Rc<Packet>> {
         let (epoch, view) = site.view();
         let up = View::new(far(site, view.get()));
         let height =
@@ -78,16 +78,16 @@ impl ViewJumper {
 }
 
 impl Behaviour for ViewJumper {
-    fn start(&mut self, site: &mut Site<'_>) {
+    fn start(&mut self, site: &mut Context<'_>) {
         site.after(PAUSE_US, 0);
     }
 
-    fn inbound(&mut self, site: &mut Site<'_>, _from: u32, packet: &Rc<Packet>) -> Coming {
+    fn inbound(&mut self, site: &mut Context<'_>, _from: u32, packet: &Rc<Packet>) -> Incoming {
         self.hoard.see(site, packet);
-        Coming::Passed
+        Incoming::Pass
     }
 
-    fn timer(&mut self, site: &mut Site<'_>, _token: u64) {
+    fn timer(&mut self, site: &mut Context<'_>, _token: u64) {
         if let Some(packet) = self.jump(site) {
             site.send_all(&packet);
             site.inject("far-future");

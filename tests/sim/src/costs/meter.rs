@@ -12,7 +12,7 @@ use cybermesh_proto::agree::{Header, IndexSet};
 use cybermesh_proto::keys::{Scheme, SignatureCheck};
 use cybermesh_proto::{Height, View};
 
-use crate::net::{Kind, Known, Packet};
+use crate::net::{Kind, Packet, VerifyContext};
 use crate::world::Committees;
 
 /// A hybrid signature in place of an Ed25519 one: its own bytes, and a longer length before them.
@@ -101,9 +101,9 @@ impl Meter {
             return;
         }
         if packet.checks() == 0 {
-            drop(packet.open(&Known { committees: &self.committees, check }));
+            drop(packet.decode_and_verify(&VerifyContext { committees: &self.committees, check }));
         }
-        match (packet.kind, packet.place) {
+        match (packet.kind, packet.view) {
             (Kind::Proposal, Some((_, view))) => drop(self.proposed.entry(view).or_insert(now)),
             (Kind::ViewChange, Some((_, view))) => drop(self.given_up.insert(view)),
             _ => {}

@@ -193,7 +193,7 @@ impl Run {
         }
         let mut committees = Committees::default();
         let committee = world.env.setup.genesis.committee();
-        committees.learn(world.env.register.intern(&committee));
+        committees.learn(world.env.interner.intern(&committee));
         let running = (0..case.n).filter(|node| !dead.contains(&(*node as u32))).collect();
         world.env.meter = Some(Meter::new(committees, dead));
         Ok(Self { world, running, fed: 0 })
@@ -207,8 +207,8 @@ impl Run {
         if !self.world.step() || self.world.events > EVENTS_MAX {
             return Err("the cluster does not get on".to_owned());
         }
-        if let Some(finding) = self.world.env.judge.finding() {
-            return Err(format!("{}: {}", finding.property, finding.what));
+        if let Some(finding) = self.world.env.checker.first_violation() {
+            return Err(format!("{}: {}", finding.property, finding.detail));
         }
         // Payload for the view after each one: it is packed and pushed before that begins.
         let led = self.meter()?.proposed.len();

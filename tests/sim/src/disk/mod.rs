@@ -12,7 +12,7 @@ pub use payload::{PayloadStore, PayloadWrite};
 pub use safety::SafetyFile;
 pub use state::{Applied, Certified, StateStore, StateWrite};
 
-use crate::plan::What;
+use crate::plan::Storage;
 use crate::rng::Rng;
 
 /// All that survives of a node.
@@ -43,28 +43,29 @@ impl Disks {
     }
 
     /// A node that is down loses something.
-    pub fn lose(&mut self, what: What) {
-        let everything = what == What::Everything;
-        if everything || what == What::Record {
+    pub fn lose(&mut self, what: Storage) {
+        let everything = what == Storage::Everything;
+        if everything || what == Storage::Record {
             self.safety = SafetyFile::lost();
         }
-        if everything || what == What::Payload {
+        if everything || what == Storage::Payload {
             self.payload = PayloadStore::default();
         }
-        if everything || what == What::State {
+        if everything || what == Storage::State {
             self.state = StateStore::default();
         }
         // The mark stays until the node says that it holds everything again.
-        self.lost_store = !everything && (self.lost_store || matches!(what, What::Payload | What::State));
+        self.lost_store =
+            !everything && (self.lost_store || matches!(what, Storage::Payload | Storage::State));
     }
 
     /// A node that is down gets an older copy back.
-    pub fn restore(&mut self, copy: &Self, what: What) {
+    pub fn restore(&mut self, copy: &Self, what: Storage) {
         match what {
-            What::Record => self.safety = copy.safety.clone(),
-            What::Payload => self.payload = copy.payload.clone(),
-            What::State => self.state = copy.state.clone(),
-            What::Everything => *self = copy.clone(),
+            Storage::Record => self.safety = copy.safety.clone(),
+            Storage::Payload => self.payload = copy.payload.clone(),
+            Storage::State => self.state = copy.state.clone(),
+            Storage::Everything => *self = copy.clone(),
         }
     }
 }

@@ -5,7 +5,7 @@
 //! process is killed, the next one reads what was written, and the disk may still hold something older.
 
 use cybermesh_consensus::record_file::{FILE_BYTES, SlotWrite, Writer};
-use cybermesh_consensus::{Found, Generation, SafetyRecord};
+use cybermesh_consensus::{Generation, SafetyRecord, StoredRecord};
 use cybermesh_proto::planted::{Fault, planted};
 
 use crate::rng::Rng;
@@ -178,11 +178,11 @@ impl SafetyFile {
 
     /// What a start finds.
     #[must_use]
-    pub fn found(&self) -> Found {
+    pub fn found(&self) -> StoredRecord {
         match &self.synced {
-            Some(record) => Found::Record(record.clone()),
-            None if self.marker => Found::FirstBoot,
-            None => Found::Nothing,
+            Some(record) => StoredRecord::Record(record.clone()),
+            None if self.marker => StoredRecord::FirstBoot,
+            None => StoredRecord::Missing,
         }
     }
 }

@@ -6,4 +6,4 @@ mod packet;
 
 pub use cybermesh_proto::peer::Kind;
 pub use links::{Network, Route};
-pub use packet::{Known, Packet, Packets};
+pub use packet::{Packet, PacketCache, VerifyContext};

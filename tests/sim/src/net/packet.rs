@@ -10,7 +10,7 @@ use std::fmt;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use cybermesh_consensus::post::{self, Opened};
+use cybermesh_consensus::codec::{self, Inbound};
 use cybermesh_proto::agree::{Batch, Committee};
 use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::peer::Kind;
@@ -22,7 +22,7 @@ use crate::mark::mark;
 use crate::world::Committees;
 
 /// What a node knows when it opens a packet.
-pub struct Known<'a> {
+pub struct VerifyContext<'a> {
     /// Its committees.
     pub committees: &'a Committees,
     /// The check of signatures.
@@ -36,13 +36,13 @@ pub struct Packet {
     /// Its bytes.
     pub bytes: Arc<[u8]>,
     /// Epoch and view that it belongs to, for partitions by view.
-    pub place: Option<(Epoch, View)>,
+    pub view: Option<(Epoch, View)>,
     /// A number that follows from all of its bytes: cheap, and good enough to tell two runs apart.
     pub mark: u64,
     /// How many signatures were checked when it was opened.
     checks: Cell<u64>,
     /// Committee and what came out.
-    opened: RefCell<Vec<(u32, Opened)>>,
+    opened: RefCell<Vec<(u32, Inbound)>>,
 }
 
 impl fmt::Debug for Packet {
@@ -62,7 +62,7 @@ impl Packet {
         Rc::new(Self {
             kind,
             bytes: bytes.into(),
-            place,
+            view: place,
             mark,
             checks: Cell::default(),
             opened: RefCell::default(),
@@ -79,8 +79,8 @@ impl Packet {
     /// The batch in it, without any trust.
     #[must_use]
     pub fn batch(&self) -> Option<Batch> {
-        let batch = |(_, opened): &(u32, Opened)| match opened {
-            Opened::Batch(batch) => Some(batch.get().clone()),
+        let batch = |(_, opened): &(u32, Inbound)| match opened {
+            Inbound::Batch(batch) => Some(batch.get().clone()),
             _ => None,
         };
         let known = self.opened.borrow().iter().find_map(batch);
@@ -89,15 +89,15 @@ impl Packet {
 
     /// Opens it with what a node knows.
     #[must_use]
-    pub fn open(&self, known: &Known<'_>) -> Opened {
+    pub fn decode_and_verify(&self, known: &VerifyContext<'_>) -> Inbound {
         let memory = self.opened.borrow();
-        let found = memory.iter().find(|(id, _)| *id == ANY || known.committees.holds(*id));
+        let found = memory.iter().find(|(id, _)| *id == ANY || known.committees.contains(*id));
         if let Some((_, opened)) = found {
             return opened.clone();
         }
         drop(memory);
         let counting = Counting::new(known.check);
-        let (id, opened) = self.open_anew(&Known { committees: known.committees, check: &counting });
+        let (id, opened) = self.open_anew(&VerifyContext { committees: known.committees, check: &counting });
         self.checks.set(counting.asked());
         if let Some(id) = id {
             self.opened.borrow_mut().push((id, opened.clone()));
@@ -112,11 +112,11 @@ impl Packet {
     }
 
     /// The committee that it was verified with, and what came out; none where it depends on what the node knows.
-    fn open_anew(&self, known: &Known<'_>) -> (Option<u32>, Opened) {
+    fn open_anew(&self, known: &VerifyContext<'_>) -> (Option<u32>, Inbound) {
         let asked = Asked { committees: known.committees, last: Cell::new(None) };
-        let opened = post::open(self.kind, &self.bytes, &asked, known.check);
+        let opened = codec::decode_and_verify(self.kind, &self.bytes, &asked, known.check);
         let id = match opened {
-            Opened::Ahead | Opened::Unclear(_) => None,
+            Inbound::FutureEpoch | Inbound::UnknownEpoch(_) => None,
             _ => Some(asked.last.get().unwrap_or(ANY)),
         };
         (id, opened)
@@ -126,9 +126,9 @@ impl Packet {
 /// Packets that several nodes make of the same bytes, from their disks: one for all of them, so that it is opened once. The
 /// newest of each name is kept.
 #[derive(Debug, Default)]
-pub struct Packets(BTreeMap<Digest, Rc<Packet>>);
+pub struct PacketCache(BTreeMap<Digest, Rc<Packet>>);
 
-impl Packets {
+impl PacketCache {
     /// The packet of these bytes. The name is for finding it; what counts is that all bytes are the same.
     pub fn get(&mut self, name: Digest, kind: Kind, bytes: &[u8]) -> Rc<Packet> {
         let known = self.0.get(&name).filter(|known| known.kind == kind && *known.bytes == *bytes);
@@ -147,7 +147,7 @@ struct Asked<'a> {
     last: Cell<Option<u32>>,
 }
 
-impl post::Committees for Asked<'_> {
+impl codec::Committees for Asked<'_> {
     fn get(&self, epoch: Epoch) -> Option<Arc<Committee>> {
         let found = self.committees.get(epoch)?;
         self.last.set(Some(found.id));

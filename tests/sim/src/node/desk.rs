@@ -58,7 +58,7 @@ impl Node {
 
     /// A desk that knows what is on disk: which batches were ordered, then the others.
     pub(crate) fn open_desk(&mut self, env: &mut Env) {
-        let present = Rc::clone(self.shell.committees.present());
+        let present = Rc::clone(self.shell.committees.current());
         let limits = env.setup.genesis.genesis().limits;
         let mut settings = PoolSettings::new(limits);
         if env.plan.load.pool_bytes > 0 {
@@ -144,7 +144,7 @@ impl Node {
         let works = desk.pool.works(&Turn { epoch, height, anchor, payload: Payload::Any });
         if works != desk.works {
             desk.works = works;
-            self.feed(env, Input::Work(works));
+            self.feed(env, Input::PayloadAvailable(works));
             if let Some(percent) = env.plan.core.unsettled_percent {
                 let unsettled = env.rng.between(1, 100) <= percent;
                 self.feed(env, Input::Unsettled(unsettled));

@@ -36,7 +36,7 @@ impl Node {
             Effect::Sign(statement) => self.sign(env, *statement),
             Effect::Persist(record) => {
                 let (before, executed) = (self.disks.safety.newest(), self.shell.executed);
-                env.judge.recorded(self.number, self.life, before, &record, executed);
+                env.checker.recorded(self.number, self.life, before, &record, executed);
                 if self.disks.safety.write(record) {
                     self.sync_safety(env);
                 }
@@ -54,7 +54,7 @@ impl Node {
             Effect::Build(build) => self.later(env, 20, Work::Build(Box::new(build))),
             Effect::Decide(block) => self.decide(env, block),
             Effect::Void(blocks) => {
-                env.judge.void(self.number, &blocks);
+                env.checker.void(self.number, &blocks);
                 let ids: Vec<_> = blocks.iter().map(|block| block.header.id()).collect();
                 self.forget(&ids);
             }
@@ -63,31 +63,31 @@ impl Node {
                 let (decision, certificate) = *certified;
                 let epoch_change = epoch_change.map(|epoch_change| *epoch_change);
                 if let Some(Err(why)) = epoch_change.as_ref().map(readable) {
-                    env.judge.fault(self.number, "stored-epoch-changes-can-be-read", &why.to_string());
+                    env.checker.violation(self.number, "stored-epoch-changes-can-be-read", &why.to_string());
                 }
                 let committee = self.shell.committees.get(decision.epoch).cloned();
-                env.judge.certificate(self.number, &decision, &certificate, committee.as_deref());
+                env.checker.certificate(self.number, &decision, &certificate, committee.as_deref());
                 let certified = Certified { decision, certificate, epoch_change };
                 self.write_state(env, StateWrite::Certified(Rc::new(certified)));
             }
             Effect::Certified(height) => {
                 self.shell.certified = self.shell.certified.max(height);
                 self.desk().pool.certified(height);
-                env.judge.certified(self.number, height);
+                env.checker.certified(self.number, height);
                 if let Some(meter) = &mut env.meter {
                     meter.certified(self.number, height, env.now);
                 }
                 self.turn_soon(env);
             }
-            Effect::Entered(committee) => self.entered(env, &committee),
-            Effect::Whole => self.disks.lost_store = false,
+            Effect::EnteredEpoch(committee) => self.entered(env, &committee),
+            Effect::Recovered => self.disks.lost_store = false,
             Effect::ServeEpochChange(peer, epoch) => self.serve_epoch_change(env, peer, epoch),
             Effect::Evidence(evidence) => self.found(env, &evidence),
             Effect::Misbehaved(who, what) => {
-                let key = self.shell.committees.present().key(who);
-                env.judge.blamed(self.number, key, what);
+                let key = self.shell.committees.current().key(who);
+                env.checker.accused(self.number, key, what);
             }
-            Effect::Alarm(alarm) => env.judge.alarm(self.number, &alarm),
+            Effect::Alarm(alarm) => env.checker.alarm(self.number, &alarm),
             Effect::Halt(halt) => self.halt(env, &halt),
         }
     }
@@ -104,7 +104,7 @@ impl Node {
             }
             self.shell.patience_us[1] = us;
             self.shell.view = self.shell.view.max((epoch, view));
-            env.judge.entered_view(self.number, epoch, view);
+            env.checker.entered_view(self.number, epoch, view);
             env.net.entered(self.number, view, env.now);
         }
         self.shell.timer_number += 1;
@@ -157,10 +157,10 @@ impl Node {
             ToSign::Timeout(one) => self.signed(one).map(SignedStatement::Timeout),
             ToSign::Attestation(one) => self.signed(one).map(SignedStatement::Attestation),
             ToSign::Heartbeat(one) => self.signed(one).map(SignedStatement::Heartbeat),
-            ToSign::Report(one) => self.signed(one).map(SignedStatement::Report),
+            ToSign::RecoveryReport(one) => self.signed(one).map(SignedStatement::RecoveryReport),
         };
         let Some(signed) = signed else {
-            return env.judge.fault(
+            return env.checker.violation(
                 self.number,
                 "sign-as-stranger",
                 "asked to sign in an epoch it is no part of",
@@ -185,17 +185,17 @@ impl Node {
     }
 
     fn entered(&mut self, env: &mut Env, committee: &cybermesh_proto::agree::Committee) {
-        let interned = env.register.intern(committee);
-        env.judge.entered_epoch(self.number, &interned);
-        self.shell.lingering = Some(Rc::clone(self.shell.committees.present()));
+        let interned = env.interner.intern(committee);
+        env.checker.entered_epoch(self.number, &interned);
+        self.shell.lingering = Some(Rc::clone(self.shell.committees.current()));
         self.shell.committees.learn(interned);
         self.desk_entered(env, committee);
     }
 
     fn halt(&mut self, env: &mut Env, halt: &Halt) {
         let down_us = self.breaks.take();
-        let expected = down_us.is_some() && matches!(halt, Halt::Broken(_));
-        env.judge.halted(self.number, halt, expected);
+        let expected = down_us.is_some() && matches!(halt, Halt::Failed(_));
+        env.checker.halted(self.number, halt, expected);
         self.crash(env);
         match down_us {
             Some(us) if expected => env.after(us, Event::Start(self.number)),
@@ -222,13 +222,13 @@ fn readable(epoch_change: &EpochChange) -> Result<(), Refusal> {
 fn kind(timer: Timer) -> u8 {
     match timer {
         Timer::View(..) => 0,
-        Timer::Work(..) => 1,
+        Timer::BusyView(..) => 1,
         Timer::Propose(..) => 2,
         Timer::Due => 3,
-        Timer::Early => 4,
+        Timer::EarlyProposal => 4,
         Timer::Resend => 5,
         Timer::Heartbeat => 6,
-        Timer::Ask => 7,
-        Timer::Repeat(..) => 8,
+        Timer::Retry => 7,
+        Timer::ResendProposal(..) => 8,
     }
 }

@@ -15,7 +15,7 @@ use crate::world::Env;
 impl Node {
     pub(crate) fn decide(&mut self, env: &mut Env, block: Arc<Block>) {
         let expected = self.shell.queue.back().map_or(self.head().height(), |last| last.header.height).next();
-        env.judge.decided(self.number, &block, expected);
+        env.checker.decided(self.number, &block, expected);
         if let Some(meter) = &mut env.meter {
             meter.decided(&block.header, env.now);
         }
@@ -57,7 +57,7 @@ impl Node {
         let Some(executed) = self.result(env, &block) else {
             return;
         };
-        env.judge.executed(self.number, &executed);
+        env.checker.executed(self.number, &executed);
         // Before the core forgets that these are ordered.
         self.desk_executed(&block);
         self.shell.head = Some(Rc::clone(&executed.state));
@@ -79,7 +79,11 @@ impl Node {
                 match env.ledger.execute(&head, block, batches, setup.scheme.check()) {
                     Ok(executed) => executed,
                     Err(error) => {
-                        env.judge.fault(self.number, "decided-blocks-can-be-executed", &error.to_string());
+                        env.checker.violation(
+                            self.number,
+                            "decided-blocks-can-be-executed",
+                            &error.to_string(),
+                        );
                         self.stopped = true;
                         self.crash(env);
                         return None;
@@ -96,7 +100,7 @@ impl Node {
 
     pub(crate) fn commit(&mut self, env: &mut Env, height: Height, attestation: Option<Box<Attestation>>) {
         let Some((block, executed)) = self.shell.results.remove(&height) else {
-            return env.judge.fault(self.number, "commit-unexecuted", &format!("height {height}"));
+            return env.checker.violation(self.number, "commit-unexecuted", &format!("height {height}"));
         };
         let attestation = attestation.map(|attestation| *attestation);
         let mirror = self.mirror();
@@ -106,9 +110,9 @@ impl Node {
 
     pub(crate) fn applied(&mut self, env: &mut Env, applied: &Rc<Applied>) {
         let header = &applied.block.header;
-        env.judge.applied(self.number, header, &applied.executed);
+        env.checker.applied(self.number, header, &applied.executed);
         if applied.attestation.is_none() && self.index_in(header.epoch).is_some() {
-            env.judge.unattested(self.number, header);
+            env.checker.unattested(self.number, header);
         }
         self.shell.applied = header.height;
         self.feed(env, Input::Committed(header.height));

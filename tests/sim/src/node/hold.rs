@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use cybermesh_consensus::Peer;
-use cybermesh_consensus::post::Opened;
+use cybermesh_consensus::codec::Inbound;
 use cybermesh_mempool::{CheckError, CheckedItem, HeldBatch, Judgement, Payload, Turn};
 use cybermesh_proto::agree::{Batch, BatchRef, Block, SyncRequest};
 use cybermesh_proto::wire::{Verified, encode_canonical};
@@ -13,7 +13,7 @@ use cybermesh_proto::{BatchId, BlockId, Height};
 
 use super::{Node, Work};
 use crate::disk::PayloadWrite;
-use crate::net::{Kind, Known, Packet};
+use crate::net::{Kind, Packet, VerifyContext};
 use crate::world::Env;
 
 /// 300 ms until somebody else is asked for a batch.
@@ -55,7 +55,7 @@ impl Node {
             Judgement::Refused(refusal) => {
                 self.desk().holding.remove(&id);
                 let proposer = self.shell.committees.get(epoch).and_then(|one| one.key(header.proposer));
-                env.judge.block_refused(self.number, proposer, height, &refusal);
+                env.checker.block_refused(self.number, proposer, height, &refusal);
             }
         }
     }
@@ -100,7 +100,7 @@ impl Node {
 
     /// The author first, then everybody in turn.
     fn ask_next(&mut self, env: &mut Env, id: BatchId) {
-        let present = Rc::clone(self.shell.committees.present());
+        let present = Rc::clone(self.shell.committees.current());
         let Some(want) = self.desk().wants.get_mut(&id) else { return };
         let turn = want.reference.author.as_usize() + want.asked;
         want.asked += 1;
@@ -159,10 +159,10 @@ impl Node {
                 self.desk().checking.remove(&id);
                 let header = &batch.get().header;
                 let author = self.shell.committees.get(header.epoch).and_then(|one| one.key(header.author));
-                env.judge.batch_refused(self.number, author, header, &refusal);
+                env.checker.batch_refused(self.number, author, header, &refusal);
             }
             Err(CheckError::Unreadable(why)) => {
-                env.judge.fault(self.number, "the-registry-can-be-read", &why.to_string());
+                env.checker.violation(self.number, "the-registry-can-be-read", &why.to_string());
             }
         }
     }
@@ -234,9 +234,9 @@ impl Node {
     }
 
     fn opened(&self, env: &Env, packet: &Packet) -> Option<Arc<Verified<Batch>>> {
-        let known = Known { committees: &self.shell.committees, check: env.setup.scheme.check() };
-        match packet.open(&known) {
-            Opened::Batch(batch) => Some(batch),
+        let known = VerifyContext { committees: &self.shell.committees, check: env.setup.scheme.check() };
+        match packet.decode_and_verify(&known) {
+            Inbound::Batch(batch) => Some(batch),
             _ => None,
         }
     }
@@ -266,7 +266,7 @@ impl Node {
         let own = self.index_in(header.epoch) == Some(header.author);
         match self.checked_batch(env, batch) {
             Ok(held) if own => {
-                env.judge.took_up(self.number, self.life, &held);
+                env.checker.took_up(self.number, self.life, &held);
                 let now = super::desk::now(env);
                 // Evidence was found when the second one came.
                 drop(self.desk().pool.packed(now, &held));

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use cybermesh_consensus::Core;
 
 use super::{Node, Shell};
-use crate::byzantine::Site;
+use crate::byzantine::Context;
 use crate::world::{Env, Event};
 
 /// 5 ms until a process that was killed is started again.
@@ -21,7 +21,7 @@ impl Node {
         self.shell = Shell::default();
         self.disks.safety.open();
         if self.disks.safety.has_forgotten() {
-            env.judge.fault(self.number, "synced-records-are-found", "the newest one is gone");
+            env.checker.violation(self.number, "synced-records-are-found", "the newest one is gone");
         }
         let start = self.found_on_disk(env);
         let newest = self.disks.state.newest();
@@ -32,7 +32,7 @@ impl Node {
             self.disks.state.newest_certified().map_or_else(Default::default, |one| one.decision.height);
         self.shell.head = Some(state);
         self.open_desk(env);
-        env.judge.started(self.number, self.life);
+        env.checker.started(self.number, self.life);
         env.trace.line(env.now, Some(self.number), || {
             format!(
                 "starts, life {}: height {}, record {:?}",
@@ -55,7 +55,7 @@ impl Node {
 
     fn start_behaviour(&mut self, env: &mut Env) {
         if let Some(mut behaviour) = self.behaviour.take() {
-            behaviour.start(&mut Site::new(self, env));
+            behaviour.start(&mut Context::new(self, env));
             self.behaviour = Some(behaviour);
         }
     }
@@ -71,7 +71,7 @@ impl Node {
             env.inject("torn-write");
         }
         self.shell = Shell::default();
-        env.judge.stopped(self.number);
+        env.checker.stopped(self.number);
     }
 
     /// The process is killed while it writes its record; its next life loses power at its own first write. False if it writes
@@ -84,7 +84,7 @@ impl Node {
         self.core = None;
         self.disks.kill();
         self.shell = Shell::default();
-        env.judge.stopped(self.number);
+        env.checker.stopped(self.number);
         self.cut_at_write = Some(down_us);
         env.after(KILLED_US, Event::Start(self.number));
         true
@@ -93,10 +93,10 @@ impl Node {
 
 fn record(start: &cybermesh_consensus::Start) -> String {
     match &start.record {
-        cybermesh_consensus::Found::FirstBoot => "of a first boot".into(),
-        cybermesh_consensus::Found::Nothing => "lost".into(),
-        cybermesh_consensus::Found::Record(record) => {
-            format!("{} (mirror {})", record.generation.0, start.mirror.0)
+        cybermesh_consensus::StoredRecord::FirstBoot => "of a first boot".into(),
+        cybermesh_consensus::StoredRecord::Missing => "lost".into(),
+        cybermesh_consensus::StoredRecord::Record(record) => {
+            format!("{} (mirror {})", record.generation.0, start.synced_generation.0)
         }
     }
 }

@@ -25,7 +25,7 @@ use cybermesh_consensus::{Core, Input};
 use cybermesh_proto::agree::Block;
 use cybermesh_proto::{Epoch, Height, ItemId, TimeUs, View};
 
-use crate::byzantine::{Behaviour, shameless};
+use crate::byzantine::{Behaviour, without_signer_recovery};
 use crate::disk::Disks;
 use crate::keys::Signer;
 use crate::ledger::{Executed, State};
@@ -167,10 +167,10 @@ impl Node {
         };
         env.trace.line(env.now, Some(self.number), || words::input(&input));
         let effects = match &self.behaviour {
-            Some(_) => shameless(|| core.step(input)),
+            Some(_) => without_signer_recovery(|| core.step(input)),
             None => core.step(input),
         };
-        env.judge.loaded(self.number, core.committee().set.n(), core.load());
+        env.checker.loaded(self.number, core.committee().set.n(), core.load());
         self.perform_all(env, effects);
     }
 }

@@ -34,12 +34,12 @@ impl Node {
             }
             Some(Err(CheckError::Refused(refusal))) => Admission::Refused(refusal),
             Some(Err(error)) => {
-                return env.judge.fault(self.number, "submissions-can-be-checked", &error.to_string());
+                return env.checker.violation(self.number, "submissions-can-be-checked", &error.to_string());
             }
             None => return,
         };
         if let Admission::Refused(refusal) = admission {
-            env.judge.turned_away(self.number, &refusal);
+            env.checker.turned_away(self.number, &refusal);
         }
         self.turn_soon(env);
     }
@@ -47,7 +47,7 @@ impl Node {
     /// Evidence becomes an item of this node's next batch.
     pub(crate) fn found(&mut self, env: &mut Env, evidence: &Evidence) {
         let committee = self.shell.committees.get(evidence.offender().1).cloned();
-        env.judge.evidence(self.number, evidence, committee.as_deref());
+        env.checker.evidence(self.number, evidence, committee.as_deref());
         if let Some(item) = ItemKind::Evidence.item(encode_canonical(evidence)) {
             self.admit(env, item);
         }
@@ -59,7 +59,7 @@ impl Node {
             let items: Vec<_> = parcel.items.iter().map(CheckedItem::id).collect();
             match self.make(env, &parcel) {
                 Some(batch) => {
-                    env.judge.packed(self.number, self.life, &batch);
+                    env.checker.packed(self.number, self.life, &batch);
                     self.keep(env, Rc::new(batch), true);
                 }
                 None => return self.desk().pool.unpacked(&items),
@@ -76,7 +76,7 @@ impl Node {
         let Drafted { draft, refused } = match self.checked(env, |checker| checker.draft(parcel, number)) {
             Ok(drafted) => drafted,
             Err(error) => {
-                env.judge.fault(self.number, "parcels-can-be-packed", &error.to_string());
+                env.checker.violation(self.number, "parcels-can-be-packed", &error.to_string());
                 return None;
             }
         };
@@ -100,7 +100,7 @@ impl Node {
         for left in self.desk().pool.left() {
             self.desk().answers_for.remove(&left.id);
             self.promised.remove(&left.id);
-            env.judge.left(self.number, self.life, &left);
+            env.checker.left(self.number, self.life, &left);
         }
     }
 }

@@ -2,12 +2,12 @@
 
 use std::rc::Rc;
 
-use cybermesh_consensus::post::Opened;
+use cybermesh_consensus::codec::Inbound;
 use cybermesh_consensus::{Input, Message, Peer, Timer};
 
 use super::Node;
-use crate::byzantine::{Coming, Site};
-use crate::net::{Known, Packet};
+use crate::byzantine::{Context, Incoming};
+use crate::net::{Packet, VerifyContext};
 use crate::world::Env;
 
 impl Node {
@@ -17,52 +17,52 @@ impl Node {
             return;
         }
         if let Some(mut behaviour) = self.behaviour.take() {
-            let mut site = Site::new(self, env);
+            let mut site = Context::new(self, env);
             let coming = behaviour.inbound(&mut site, from, packet);
             self.behaviour = Some(behaviour);
-            if coming == Coming::Dropped {
+            if coming == Incoming::Drop {
                 return;
             }
         }
         let setup = Rc::clone(&env.setup);
-        let known = Known { committees: &self.shell.committees, check: setup.scheme.check() };
-        match packet.open(&known) {
-            Opened::Message(message) => self.message(env, from, message),
-            Opened::OwnStatements(own) => {
+        let known = VerifyContext { committees: &self.shell.committees, check: setup.scheme.check() };
+        match packet.decode_and_verify(&known) {
+            Inbound::Message(message) => self.message(env, from, message),
+            Inbound::OwnStatements(own) => {
                 let key = env.key_of(from);
-                let index = self.shell.committees.present().index(&key);
+                let index = self.shell.committees.current().index(&key);
                 if let Some(index) = index {
                     self.message(env, from, Message::OwnStatements(index, own));
                 }
             }
-            Opened::RecoveryRequest(ask) => {
+            Inbound::RecoveryRequest(ask) => {
                 let key = env.key_of(from);
-                if let Some(index) = self.shell.committees.present().index(&key) {
+                if let Some(index) = self.shell.committees.current().index(&key) {
                     self.message(env, from, Message::RecoveryRequest(index, ask));
                 }
             }
-            Opened::BlocksRequest(branch) => self.serve_blocks(env, from, &branch),
-            Opened::BatchRequest(id) => self.serve_batch(env, from, id),
-            Opened::Batch(batch) => self.pushed(env, batch),
-            Opened::Acknowledged(epoch, view) => {
+            Inbound::BlocksRequest(branch) => self.serve_blocks(env, from, &branch),
+            Inbound::BatchRequest(id) => self.serve_batch(env, from, id),
+            Inbound::Batch(batch) => self.pushed(env, batch),
+            Inbound::TimeoutAck(epoch, view) => {
                 let key = env.key_of(from);
                 let index = self.shell.committees.get(epoch).and_then(|one| one.index(&key));
                 if let Some(index) = index {
-                    self.feed(env, Input::Acknowledged(index, epoch, view));
+                    self.feed(env, Input::TimeoutAck(index, epoch, view));
                 }
             }
-            Opened::Ahead => self.feed(env, Input::Ahead(Peer(from))),
-            Opened::Unclear(why) | Opened::Refused(why) => {
+            Inbound::FutureEpoch => self.feed(env, Input::FutureEpoch(Peer(from))),
+            Inbound::UnknownEpoch(why) | Inbound::Refused(why) => {
                 env.trace.line(env.now, Some(self.number), || {
                     format!("refuses {:?} of n{from}: {why}", packet.kind)
                 });
-                env.judge.refused(self.number, from, packet.kind, &why.to_string());
+                env.checker.refused(self.number, from, packet.kind, &why.to_string());
             }
         }
     }
 
     fn message(&mut self, env: &mut Env, from: u32, message: Message) {
-        env.judge.delivered(self.number, self.life, self.shell.view, &message, &self.shell.committees);
+        env.checker.delivered(self.number, self.life, self.shell.view, &message, &self.shell.committees);
         self.feed(env, Input::Message { from: Peer(from), message });
     }
 
@@ -78,7 +78,7 @@ impl Node {
         if self.core.is_none() {
             return;
         }
-        if let Some(index) = self.shell.committees.present().index(&env.key_of(peer)) {
+        if let Some(index) = self.shell.committees.current().index(&env.key_of(peer)) {
             self.feed(env, Input::Reconnected(index));
         }
     }

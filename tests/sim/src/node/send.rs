@@ -3,29 +3,29 @@
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
-use cybermesh_consensus::post::seal;
-use cybermesh_consensus::{Outbound, To};
+use cybermesh_consensus::codec::encode;
+use cybermesh_consensus::{Outbound, Recipient};
 use cybermesh_proto::{Epoch, View};
 
 use super::Node;
-use crate::byzantine::{Leaving, Site};
+use crate::byzantine::{Context, Outgoing};
 use crate::net::Packet;
-use crate::properties::Reading;
+use crate::properties::ClockReading;
 use crate::world::Env;
 
 impl Node {
     /// A message of the core leaves.
-    pub(crate) fn release(&mut self, env: &mut Env, to: To, outbound: &Outbound) {
-        let clock = Reading {
+    pub(crate) fn release(&mut self, env: &mut Env, to: Recipient, outbound: &Outbound) {
+        let clock = ClockReading {
             clock: self.clock(env.now),
             patience_us: self.shell.patience_us.into_iter().max().unwrap_or_default(),
         };
-        env.judge.released(self.number, self.key, outbound, &self.disks, clock);
+        env.checker.released(self.number, self.key, outbound, &self.disks, clock);
         let packet = packet(outbound);
         match to {
-            To::All => self.spread(env, &packet),
-            To::Validator(index) => {
-                let Some(key) = self.shell.committees.present().key(index) else {
+            Recipient::All => self.spread(env, &packet),
+            Recipient::Validator(index) => {
+                let Some(key) = self.shell.committees.current().key(index) else {
                     return;
                 };
                 let nodes = env.running.get(&key).cloned().unwrap_or_default();
@@ -35,13 +35,13 @@ impl Node {
                     }
                 }
             }
-            To::Peer(peer) => self.transmit(env, peer.0, &packet),
+            Recipient::Peer(peer) => self.transmit(env, peer.0, &packet),
         }
     }
 
     /// To every other validator of this epoch, and of the one before while its members are still talked to.
     pub(crate) fn spread(&mut self, env: &mut Env, packet: &Rc<Packet>) {
-        let present = Rc::clone(self.shell.committees.present());
+        let present = Rc::clone(self.shell.committees.current());
         if self.shell.certified > present.committee.root.height {
             self.shell.lingering = None;
         }
@@ -58,13 +58,13 @@ impl Node {
         let Some(mut behaviour) = self.behaviour.take() else {
             return env.send(self.number, to, packet);
         };
-        let mut site = Site::new(self, env);
+        let mut site = Context::new(self, env);
         let leaving = behaviour.outbound(&mut site, to, packet);
         self.behaviour = Some(behaviour);
         match leaving {
-            Leaving::AsItIs => env.send(self.number, to, packet),
-            Leaving::Nothing => env.inject("byzantine"),
-            Leaving::Instead(packet) => {
+            Outgoing::Pass => env.send(self.number, to, packet),
+            Outgoing::Drop => env.inject("byzantine"),
+            Outgoing::Replace(packet) => {
                 env.inject("byzantine");
                 env.send(self.number, to, &packet);
             }
@@ -75,7 +75,7 @@ impl Node {
 /// A message as a packet.
 #[must_use]
 pub fn packet(outbound: &Outbound) -> Rc<Packet> {
-    let (kind, bytes) = seal(outbound);
+    let (kind, bytes) = encode(outbound);
     Packet::new(kind, bytes, place(outbound))
 }
 
@@ -84,7 +84,7 @@ fn place(outbound: &Outbound) -> Option<(Epoch, View)> {
         Outbound::Proposal(one) => Some((one.header.epoch, one.header.view)),
         Outbound::Vote(one) => Some((one.statement.epoch, one.statement.view)),
         Outbound::ViewChange(one) => Some((one.timeout.statement.epoch, one.timeout.statement.view)),
-        Outbound::Acknowledged(epoch, view) => Some((*epoch, *view)),
+        Outbound::TimeoutAck(epoch, view) => Some((*epoch, *view)),
         _ => None,
     }
 }

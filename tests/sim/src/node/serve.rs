@@ -39,7 +39,11 @@ impl Node {
         let epoch_change = self.disks.state.epoch_changes().find(|one| one.decision.epoch == epoch).cloned();
         if epoch_change.is_some() {
             let newer = CatchUpResponse { epoch_change, ..CatchUpResponse::default() };
-            self.release(env, cybermesh_consensus::To::Peer(to), &Outbound::CatchUpResponse(Box::new(newer)));
+            self.release(
+                env,
+                cybermesh_consensus::Recipient::Peer(to),
+                &Outbound::CatchUpResponse(Box::new(newer)),
+            );
         }
     }
 }

@@ -21,7 +21,7 @@ impl Node {
         let mut start = Start::first(&env.setup.genesis, Some(Fixed(self.key)), nonce, clock);
         start.config = env.config.clone();
         start.record = self.disks.safety.found();
-        start.mirror = self.disks.state.mirror();
+        start.synced_generation = self.disks.state.mirror();
         start.lost_store = self.disks.lost_store;
         self.read_epochs(env, &mut start);
         self.read_state(&mut start);
@@ -30,7 +30,7 @@ impl Node {
     }
 
     fn read_epochs(&mut self, env: &mut Env, start: &mut Start) {
-        self.shell.committees.learn(env.register.intern(&start.committee));
+        self.shell.committees.learn(env.interner.intern(&start.committee));
         for applied in self.disks.state.all_applied() {
             let execution = &applied.executed.execution;
             let Some(next) = &execution.next else {
@@ -42,7 +42,7 @@ impl Node {
                 break;
             }
             start.committee = start.committee.after(&execution.decision, next.clone());
-            self.shell.committees.learn(env.register.intern(&start.committee));
+            self.shell.committees.learn(env.interner.intern(&start.committee));
         }
     }
 

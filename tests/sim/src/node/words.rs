@@ -14,19 +14,19 @@ pub(super) fn input(input: &Input) -> String {
             if execution.next.is_some() { ", ends the epoch" } else { "" }
         ),
         Input::Stored(id) => format!("<- stored {}", short(id)),
-        Input::Held(id) => format!("<- held {}", &id.to_string()[..6]),
+        Input::BatchesAvailable(id) => format!("<- held {}", &id.to_string()[..6]),
         Input::Built(epoch, view, batches) => format!("<- built e{epoch} v{view}: {} batches", batches.len()),
         Input::Clock(_)
         | Input::Timer(_)
-        | Input::Ahead(_)
-        | Input::Acknowledged(..)
+        | Input::FutureEpoch(_)
+        | Input::TimeoutAck(..)
         | Input::Reconnected(_)
         | Input::Persisted(_)
-        | Input::Work(_)
+        | Input::PayloadAvailable(_)
         | Input::Committed(_)
         | Input::CertificateStored(_)
         | Input::Unsettled(_)
-        | Input::Broken(_) => format!("<- {input:?}"),
+        | Input::Failed(_) => format!("<- {input:?}"),
     }
 }
 
@@ -113,7 +113,7 @@ pub(super) fn effect(effect: &Effect) -> String {
             record.high_tc.as_ref().map(|tc| tc.view.get()),
             record.highest_timeout_view,
             record.last_proposal_view,
-            record.memory
+            record.state
         ),
         Effect::Send(to, outbound) => format!("-> {to:?} {}", outbound_words(outbound)),
         Effect::Store(block) => format!("-> store h{} {}", block.header.height, short(&block.header.id())),
@@ -133,13 +133,13 @@ pub(super) fn effect(effect: &Effect) -> String {
         Effect::StoreCertificate(certified, epoch_change) => {
             format!("-> store certificate h{} epoch change {}", certified.0.height, epoch_change.is_some())
         }
-        Effect::Entered(committee) => {
+        Effect::EnteredEpoch(committee) => {
             format!("-> entered e{} with {} validators", committee.epoch, committee.set.n())
         }
         Effect::Evidence(evidence) => format!("-> evidence against {:?}", evidence.offender()),
         Effect::Schedule(..)
         | Effect::Certified(_)
-        | Effect::Whole
+        | Effect::Recovered
         | Effect::ServeEpochChange(..)
         | Effect::Misbehaved(..)
         | Effect::Alarm(_)
@@ -161,7 +161,7 @@ fn outbound_words(outbound: &Outbound) -> String {
                 said.view, said.hqc_view, one.high_qc.view
             )
         }
-        Outbound::Acknowledged(epoch, view) => format!("acknowledged e{epoch} v{view}"),
+        Outbound::TimeoutAck(epoch, view) => format!("acknowledged e{epoch} v{view}"),
         Outbound::Attestation(one) => format!("attestation h{}", one.statement.height),
         Outbound::Heartbeat(one) => format!("heartbeat v{}", one.statement.view),
         Outbound::Evidence(one) => format!("evidence against {:?}", one.offender()),
@@ -190,7 +190,7 @@ fn to_sign(statement: &ToSign) -> String {
         ToSign::Timeout(one) => format!("timeout v{} claim v{}", one.view, one.hqc_view),
         ToSign::Attestation(one) => format!("attestation h{}", one.height),
         ToSign::Heartbeat(one) => format!("heartbeat v{}", one.view),
-        ToSign::Report(one) => format!("report v{}", one.entered),
+        ToSign::RecoveryReport(one) => format!("report v{}", one.entered),
     }
 }
 
@@ -201,7 +201,7 @@ fn signed(statement: &SignedStatement) -> String {
         SignedStatement::Timeout(one) => format!("timeout v{}", one.statement.view),
         SignedStatement::Attestation(one) => format!("attestation h{}", one.statement.height),
         SignedStatement::Heartbeat(one) => format!("heartbeat v{}", one.statement.view),
-        SignedStatement::Report(one) => format!("report v{}", one.statement.entered),
+        SignedStatement::RecoveryReport(one) => format!("report v{}", one.statement.entered),
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use cybermesh_consensus::{Broken, Build, Input, SignedStatement};
+use cybermesh_consensus::{Build, Failure, Input, SignedStatement};
 use cybermesh_proto::BlockId;
 use cybermesh_proto::agree::{Batch, Item};
 use cybermesh_proto::wire::Verified;
@@ -69,8 +69,8 @@ impl Node {
     pub fn finish(&mut self, env: &mut Env, work: Work) {
         if work.is_sync() && self.breaks.is_some() {
             env.inject("storage-error");
-            env.judge.broke(self.number);
-            return self.feed(env, Input::Broken(Broken::Storage));
+            env.checker.storage_failed(self.number);
+            return self.feed(env, Input::Failed(Failure::Storage));
         }
         match work {
             Work::Signed(statement) => self.feed(env, Input::Signed(statement)),
@@ -78,7 +78,7 @@ impl Node {
             Work::PayloadSynced => self.payload_synced(env),
             Work::StateSynced => self.state_synced(env),
             Work::Stored(id) => self.feed(env, Input::Stored(id)),
-            Work::Held(id) => self.feed(env, Input::Held(id)),
+            Work::Held(id) => self.feed(env, Input::BatchesAvailable(id)),
             Work::Executed => self.executed(env),
             Work::Build(build) => self.build(env, &build),
             Work::Submitted(item) => self.admit(env, *item),

@@ -5,7 +5,7 @@ use serde::Deserialize;
 /// Which node.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Default)]
 #[serde(rename_all = "snake_case")]
-pub enum Who {
+pub enum Target {
     /// Drawn from the seed, never the same one twice while others are left.
     #[default]
     Any,
@@ -18,7 +18,7 @@ pub enum Who {
 /// What a node loses, or gets back from an old copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum What {
+pub enum Storage {
     /// The safety record.
     Record,
     /// The payload store.
@@ -51,7 +51,7 @@ pub enum Fault {
     Crash {
         /// Who.
         #[serde(default)]
-        who: Who,
+        who: Target,
         /// When, from this range.
         at_ms: [u64; 2],
         /// For how long, from this range.
@@ -61,7 +61,7 @@ pub enum Fault {
     KillThenCut {
         /// The affected node.
         #[serde(default)]
-        who: Who,
+        who: Target,
         /// When, from this range.
         at_ms: [u64; 2],
         /// For how long it is without power, from this range.
@@ -122,9 +122,9 @@ pub enum Fault {
     Lose {
         /// Who.
         #[serde(default)]
-        who: Who,
+        who: Target,
         /// What.
-        what: What,
+        what: Storage,
         /// When, from this range.
         at_ms: [u64; 2],
         /// For how long it is down, from this range.
@@ -134,9 +134,9 @@ pub enum Fault {
     Restore {
         /// Who.
         #[serde(default)]
-        who: Who,
+        who: Target,
         /// What: the record, or everything.
-        what: What,
+        what: Storage,
         /// When the copy is made, from this range.
         copy_ms: [u64; 2],
         /// When it is put back, from this range.
@@ -148,7 +148,7 @@ pub enum Fault {
     Twin {
         /// Of whom.
         #[serde(default)]
-        who: Who,
+        who: Target,
         /// When, from this range.
         at_ms: [u64; 2],
     },
@@ -156,7 +156,7 @@ pub enum Fault {
     SlowDisk {
         /// Who.
         #[serde(default)]
-        who: Who,
+        who: Target,
         /// How many times.
         times: u64,
     },
@@ -164,7 +164,7 @@ pub enum Fault {
     SlowExecutor {
         /// Who.
         #[serde(default)]
-        who: Who,
+        who: Target,
         /// How many times.
         times: u64,
     },
@@ -179,7 +179,7 @@ pub enum Fault {
     Jump {
         /// Whose.
         #[serde(default)]
-        who: Who,
+        who: Target,
         /// When, from this range.
         at_ms: [u64; 2],
         /// By how much at most, to either side.
@@ -198,7 +198,7 @@ pub enum Fault {
     StorageError {
         /// Where.
         #[serde(default)]
-        who: Who,
+        who: Target,
         /// When, from this range.
         at_ms: [u64; 2],
         /// For how long it is down, from this range.
@@ -208,7 +208,7 @@ pub enum Fault {
     SplitResult {
         /// Whose.
         #[serde(default)]
-        who: Who,
+        who: Target,
         /// From which height on.
         height: u64,
     },
@@ -237,7 +237,7 @@ pub enum Fault {
     Byzantine {
         /// Who.
         #[serde(default)]
-        who: Who,
+        who: Target,
         /// How.
         behaviour: String,
     },

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 
 use serde::Deserialize;
 
-pub use fault::{Change, Fault, What, Who};
+pub use fault::{Change, Fault, Storage, Target};
 pub use generate::generate;
 pub use library::{all, named};
 

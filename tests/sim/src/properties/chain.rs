@@ -7,7 +7,7 @@ use std::sync::Arc;
 use cybermesh_proto::agree::{Block, Decision, DecisionCertificate, Header};
 use cybermesh_proto::{BlockId, DecisionHash, Epoch, Height, ValidatorIndex};
 
-use super::Judge;
+use super::Checker;
 use cybermesh_proto::wire::Checked;
 
 use crate::ledger::Executed;
@@ -23,12 +23,12 @@ pub(super) struct Chain {
     checked: BTreeMap<Height, Vec<DecisionCertificate>>,
     /// Committees as the applied blocks name them.
     committees: BTreeMap<Epoch, Rc<Interned>>,
-    looked_at: BTreeSet<BlockId>,
+    checked_blocks: BTreeSet<BlockId>,
     pub(super) anchor_lag: u64,
     pub(super) proposers: BTreeMap<(Epoch, ValidatorIndex), u64>,
 }
 
-impl Judge {
+impl Checker {
     /// K of this run, and the first committee.
     pub fn begin(&mut self, anchor_lag: u64, committee: Rc<Interned>) {
         self.chain.anchor_lag = anchor_lag;
@@ -45,34 +45,34 @@ impl Judge {
         let place = (header.epoch, header.height);
         if header.height != expected {
             let what = format!("decided height {} where {expected} was next", header.height);
-            self.fault(node, "heights-are-dense", &what);
+            self.violation(node, "heights-are-dense", &what);
         }
         let first = *self.chain.decided.entry(place).or_insert(id);
         if first != id {
             let what = format!("height {} of epoch {}: {first} and {id}", header.height, header.epoch);
-            self.fault(node, "agreement", &what);
+            self.violation(node, "agreement", &what);
         }
         let most = header.anchor_height.get() + 2 * self.chain.anchor_lag;
         if header.batch_count.get() > 0 && header.height.get() > most {
             let what = format!("payload at {} with anchor {}", header.height, header.anchor_height);
-            self.fault(node, "ordering-is-bounded", &what);
+            self.violation(node, "ordering-is-bounded", &what);
         }
-        if self.chain.looked_at.insert(id) {
-            self.look_at(node, block);
+        if self.chain.checked_blocks.insert(id) {
+            self.check_certificates(node, block);
         }
         self.progressed(header);
     }
 
     /// The first time that anybody decides a block: its certificates hold, by this judge's own reckoning.
-    fn look_at(&mut self, node: u32, block: &Block) {
+    fn check_certificates(&mut self, node: u32, block: &Block) {
         let (header, qc) = (&block.header, &block.qc);
         let Some(committee) = self.chain.committees.get(&header.epoch).cloned() else {
-            return self.fault(node, "decided-chain-is-certified", "of an epoch that nobody entered");
+            return self.violation(node, "decided-chain-is-certified", "of an epoch that nobody entered");
         };
         let (n, root) = (committee.committee.set.n(), committee.committee.root);
         let f = (n - 1) / 3;
         if header.left_out.len() > f {
-            self.fault(node, "at-most-f-are-left-out", &format!("{:?}", header.left_out));
+            self.violation(node, "at-most-f-are-left-out", &format!("{:?}", header.left_out));
         }
         let tied = qc.block == header.parent && qc.height.next() == header.height && qc.view < header.view;
         let before = (header.epoch, qc.height);
@@ -87,7 +87,7 @@ impl Judge {
                 "height {}: tied {tied}, parent decided {parent}, quorum {quorum}, {holds:?}",
                 header.height
             );
-            self.fault(node, "decided-chain-is-certified", &what);
+            self.violation(node, "decided-chain-is-certified", &what);
         }
     }
 
@@ -96,7 +96,11 @@ impl Judge {
         for block in blocks {
             let id = block.header.id();
             if self.chain.applied.get(&block.header.height).is_some_and(|(applied, _)| *applied == id) {
-                self.fault(node, "void-blocks-are-not-applied", &format!("height {}", block.header.height));
+                self.violation(
+                    node,
+                    "void-blocks-are-not-applied",
+                    &format!("height {}", block.header.height),
+                );
             }
         }
     }
@@ -113,17 +117,17 @@ impl Judge {
             None => {
                 *self.chain.proposers.entry((header.epoch, header.proposer)).or_default() += 1;
                 self.payload_fits(header, executed);
-                self.happens_once(header, executed);
-                self.settled(header, executed);
+                self.check_uniqueness(header, executed);
+                self.record_outcomes(header, executed);
             }
             Some(first) if first != mine => {
                 let what = format!("height {}: {first:?} and {mine:?}", header.height);
-                self.fault(node, "equal-results", &what);
+                self.violation(node, "equal-results", &what);
             }
             Some(_) => {}
         }
         self.check_certified(node, header.height);
-        self.certifies(node, header.height);
+        self.check_certification_lag(node, header.height);
     }
 
     /// A validator applied a height without attesting it: then a certificate covers it, or so many have attested it that
@@ -138,7 +142,7 @@ impl Judge {
         let signers = committee.keys().filter(may_have).count();
         if !covered && signers < committee.committee.quorum() {
             let what = format!("height {}, {signers} others may have attested it", header.height);
-            self.fault(node, "every-applied-height-is-attested", &what);
+            self.violation(node, "every-applied-height-is-attested", &what);
         }
     }
 
@@ -154,13 +158,17 @@ impl Judge {
             return;
         }
         let Some(committee) = committee else {
-            return self.fault(node, "certificate-of-a-known-epoch", &format!("epoch {}", decision.epoch));
+            return self.violation(
+                node,
+                "certificate-of-a-known-epoch",
+                &format!("epoch {}", decision.epoch),
+            );
         };
         // Own arithmetic, so that a wrong quorum in the code under test is seen: 2q > n + f.
         let n = committee.committee.set.n();
         let (signers, f) = (certificate.attestations.signers.len(), (n - 1) / 3);
         if 2 * signers <= n + f {
-            self.fault(node, "certificate-has-a-quorum", &format!("{signers} of {n}"));
+            self.violation(node, "certificate-has-a-quorum", &format!("{signers} of {n}"));
         }
         let hash = decision.hash();
         let checked = self.chain.checked.entry(decision.height).or_default();
@@ -169,13 +177,13 @@ impl Judge {
             checked.push(certificate.clone());
             let check = self.scheme.check();
             if let Err(refusal) = certificate.check_decision(decision, &committee.committee, check) {
-                self.fault(node, "certificate-verifies", &refusal.to_string());
+                self.violation(node, "certificate-verifies", &refusal.to_string());
             }
         }
         let first = *self.chain.certified.entry(decision.height).or_insert(hash);
         if first != hash {
             let what = format!("two certified decisions of height {}", decision.height);
-            self.fault(node, "certified-chain", &what);
+            self.violation(node, "certified-chain", &what);
         }
         self.check_certified(node, decision.height);
     }
@@ -186,7 +194,7 @@ impl Judge {
         if let (Some(applied), Some(certified)) = (applied, certified)
             && applied != certified
         {
-            self.fault(node, "certified-chain", &format!("height {height}: applied is not certified"));
+            self.violation(node, "certified-chain", &format!("height {height}: applied is not certified"));
         }
     }
 
@@ -198,12 +206,16 @@ impl Judge {
         let epoch = committee.committee.epoch;
         let known = self.chain.committees.entry(epoch).or_insert_with(|| Rc::clone(committee));
         if known.id != committee.id {
-            self.fault(node, "equal-epochs", &format!("epoch {epoch}: two committees"));
+            self.violation(node, "equal-epochs", &format!("epoch {epoch}: two committees"));
         }
         let root = committee.committee.root;
         let certified = self.chain.certified.contains_key(&root.height);
         if !certified && epoch > Epoch::ZERO {
-            self.fault(node, "epoch-begins-certified", &format!("epoch {epoch} at height {}", root.height));
+            self.violation(
+                node,
+                "epoch-begins-certified",
+                &format!("epoch {epoch} at height {}", root.height),
+            );
         }
     }
 
@@ -236,7 +248,7 @@ impl Judge {
             .min();
         if least.is_some_and(|least| least * n * 2 < all) {
             let what = format!("blocks by proposer: {counts:?}");
-            self.find(super::Verdict::NoProgress, "leaders-are-fair", None, what);
+            self.report(super::RunStatus::NoProgress, "leaders-are-fair", None, what);
         }
     }
 }

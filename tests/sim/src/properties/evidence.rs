@@ -7,7 +7,7 @@ use cybermesh_proto::agree::{Evidence, Signed, Slotted};
 use cybermesh_proto::wire::{Checked, Wire};
 use cybermesh_proto::{Epoch, ValidatorIndex, View};
 
-use super::{Judge, Verdict};
+use super::{Checker, RunStatus};
 use crate::world::{Committees, Interned};
 
 /// 16 views ahead statements are kept, and one behind.
@@ -28,7 +28,7 @@ pub(super) struct Seen {
     found: BTreeSet<Slot>,
 }
 
-impl Judge {
+impl Checker {
     /// A node got a verified message.
     pub fn delivered(
         &mut self,
@@ -41,31 +41,31 @@ impl Judge {
         if self.is_faulty(node) {
             return;
         }
-        self.shows(node, life, committees.newest(), message);
+        self.observe_qc(node, life, committees.newest(), message);
         let observer = (node, life, view);
         match message {
             Message::Proposal(one) => {
                 let header = &one.get().header;
                 self.proposed(one.get());
                 // What is signed is dear to find.
-                if self.may_lie(header.epoch, header.proposer, committees).is_some() {
-                    self.heard(observer, 1, &one.get().signed(), committees);
+                if self.faulty_key(header.epoch, header.proposer, committees).is_some() {
+                    self.observe(observer, 1, &one.get().signed(), committees);
                 }
             }
-            Message::Vote(one) => self.heard(observer, 2, one.get(), committees),
-            Message::ViewChange(one) => self.heard(observer, 3, &one.get().timeout, committees),
-            Message::Evidence(one) => self.names_nobody_honest(node, one.get(), committees),
+            Message::Vote(one) => self.observe(observer, 2, one.get(), committees),
+            Message::ViewChange(one) => self.observe(observer, 3, &one.get().timeout, committees),
+            Message::Evidence(one) => self.check_offender_is_faulty(node, one.get(), committees),
             _ => {}
         }
     }
 
     /// The key of a validator, unless only honest nodes have it.
-    fn may_lie(&self, epoch: Epoch, who: ValidatorIndex, committees: &Committees) -> Option<[u8; 32]> {
+    fn faulty_key(&self, epoch: Epoch, who: ValidatorIndex, committees: &Committees) -> Option<[u8; 32]> {
         let key = committees.get(epoch).and_then(|committee| committee.key(who));
         key.filter(|key| !self.key_is_honest(key))
     }
 
-    fn heard<S: Slotted>(
+    fn observe<S: Slotted>(
         &mut self,
         (node, life, view): (u32, u32, (Epoch, View)),
         kind: u8,
@@ -73,7 +73,7 @@ impl Judge {
         committees: &Committees,
     ) {
         let said = &signed.statement;
-        let Some(key) = self.may_lie(said.epoch(), signed.author, committees) else {
+        let Some(key) = self.faulty_key(said.epoch(), signed.author, committees) else {
             return;
         };
         let kept =
@@ -89,12 +89,12 @@ impl Judge {
         }
     }
 
-    fn names_nobody_honest(&mut self, node: u32, evidence: &Evidence, committees: &Committees) {
+    fn check_offender_is_faulty(&mut self, node: u32, evidence: &Evidence, committees: &Committees) {
         let (offender, epoch) = evidence.offender();
         let key = committees.get(epoch).and_then(|committee| committee.key(offender));
         if key.is_some_and(|key| self.key_is_honest(&key)) {
             let what = format!("evidence against validator {offender} of epoch {epoch}");
-            self.fault(node, "nobody-honest-is-named", &what);
+            self.violation(node, "nobody-honest-is-named", &what);
         }
     }
 
@@ -105,12 +105,12 @@ impl Judge {
         }
         self.note("evidence".to_owned());
         let Some(committee) = committee else {
-            return self.fault(node, "evidence-of-a-known-epoch", "an epoch that it does not know");
+            return self.violation(node, "evidence-of-a-known-epoch", "an epoch that it does not know");
         };
         let check = self.scheme.check();
         let checked = evidence.check_shape().and_then(|()| evidence.check(&committee.committee, check));
         if let Err(refusal) = checked {
-            return self.fault(node, "evidence-verifies", &refusal.to_string());
+            return self.violation(node, "evidence-verifies", &refusal.to_string());
         }
         let (offender, epoch) = evidence.offender();
         let Some(key) = committee.key(offender) else {
@@ -118,7 +118,7 @@ impl Judge {
         };
         if self.key_is_honest(&key) {
             let what = format!("validator {offender} of epoch {epoch}: {evidence:?}");
-            self.fault(node, "nobody-honest-is-named", &what);
+            self.violation(node, "nobody-honest-is-named", &what);
         }
         let (kind, slot) = match evidence {
             Evidence::Proposals(pair) => (1, pair.first.statement.slot()),
@@ -137,7 +137,7 @@ impl Judge {
         let missing = self.seen.expected.iter().find(|(slot, _)| !self.seen.found.contains(slot));
         if let Some(((_, epoch, kind, slot), node)) = missing {
             let what = format!("n{node} saw both of kind {kind}, slot {slot} of epoch {epoch}");
-            self.find(Verdict::Diverged, "equivocation-becomes-evidence", Some(*node), what);
+            self.report(RunStatus::Diverged, "equivocation-becomes-evidence", Some(*node), what);
         }
     }
 }

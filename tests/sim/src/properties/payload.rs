@@ -8,7 +8,7 @@ use cybermesh_proto::agree::{BatchHeader, Header};
 use cybermesh_proto::genesis::Limits;
 use cybermesh_proto::{Epoch, Height, ItemId, Refusal};
 
-use super::{Judge, Verdict};
+use super::{Checker, RunStatus};
 use crate::ledger::Executed;
 
 /// What is known of batches.
@@ -25,7 +25,7 @@ impl Payload {
     }
 }
 
-impl Judge {
+impl Checker {
     /// An honest author packed a batch.
     pub fn packed(&mut self, node: u32, life: u32, batch: &HeldBatch) {
         if self.is_faulty(node) {
@@ -36,11 +36,11 @@ impl Judge {
         let duties = items.iter().filter(|item| item.lane() == Lane::Duty).count();
         if duties > 0 && duties < items.len() {
             let what = format!("{duties} of {} items are duties", items.len());
-            self.fault(node, "duties-have-batches-of-their-own", &what);
+            self.violation(node, "duties-have-batches-of-their-own", &what);
         }
         for id in items.iter().map(CheckedItem::id) {
             if self.stands(node, life, id, header) || self.is_final_at(id, header.reg) {
-                self.fault(node, "items-are-packed-once", &format!("item {id} again"));
+                self.violation(node, "items-are-packed-once", &format!("item {id} again"));
             }
         }
         self.took_up(node, life, batch);
@@ -85,7 +85,7 @@ impl Judge {
         self.note(format!("refused batch: {}", why.code.name()));
         if author.is_some_and(|key| self.key_is_honest(&key)) {
             let what = format!("batch {} of validator {}: {why}", header.batch_seq, header.author);
-            self.fault(node, "nothing-honest-is-refused", &what);
+            self.violation(node, "nothing-honest-is-refused", &what);
         }
     }
 
@@ -93,7 +93,7 @@ impl Judge {
     pub fn block_refused(&mut self, node: u32, proposer: Option<[u8; 32]>, height: Height, why: &Refusal) {
         self.note("refused block".to_owned());
         if proposer.is_some_and(|key| self.key_is_honest(&key)) {
-            self.fault(node, "nothing-honest-is-refused", &format!("block {height}: {why}"));
+            self.violation(node, "nothing-honest-is-refused", &format!("block {height}: {why}"));
         }
     }
 
@@ -115,7 +115,7 @@ impl Judge {
         };
         if let Some(what) = wrong {
             let what = format!("height {} of epoch {}: {what}", header.height, header.epoch);
-            self.find(Verdict::Diverged, "payload-is-bounded", None, what);
+            self.report(RunStatus::Diverged, "payload-is-bounded", None, what);
         }
     }
 }

@@ -6,7 +6,7 @@ use cybermesh_executor::applied::DecidedItem;
 use cybermesh_proto::agree::Header;
 use cybermesh_proto::{BatchId, Class, Code, Epoch, Height, ItemId, View};
 
-use super::{Judge, Verdict};
+use super::{Checker, RunStatus};
 use crate::ledger::Executed;
 
 /// How far the cluster has come.
@@ -44,7 +44,7 @@ impl Progress {
     }
 }
 
-impl Judge {
+impl Checker {
     /// A node entered a view.
     pub fn entered_view(&mut self, node: u32, epoch: Epoch, view: View) {
         if !self.is_faulty(node) {
@@ -75,7 +75,7 @@ impl Judge {
         let late = header.epoch == epoch && header.view.get() > view.get() + bound;
         if late && self.bounds.live {
             let what = format!("healed in view {view}, decided view {}; bound {bound}", header.view);
-            self.find(Verdict::NoProgress, "decision-after-healing", None, what);
+            self.report(RunStatus::NoProgress, "decision-after-healing", None, what);
         }
     }
 
@@ -86,7 +86,7 @@ impl Judge {
         }
     }
 
-    pub(super) fn settled(&mut self, header: &Header, executed: &Executed) {
+    pub(super) fn record_outcomes(&mut self, header: &Header, executed: &Executed) {
         let progress = &mut self.progress;
         for item in &executed.items {
             let code = Code::from_number(item.outcome).filter(|code| code.class() == Class::Final);
@@ -103,7 +103,7 @@ impl Judge {
             if epoch == header.epoch && header.view.get() > view.get() + bound {
                 let what =
                     format!("packed in view {view}, in a block of view {}; bound {bound}", header.view);
-                self.find(Verdict::NoProgress, "batches-are-included", None, what);
+                self.report(RunStatus::NoProgress, "batches-are-included", None, what);
             }
         }
     }
@@ -129,13 +129,13 @@ impl Judge {
     }
 
     /// Whoever comes past what was certified when it last certified something has to have certified that by now.
-    pub(super) fn certifies(&mut self, node: u32, height: Height) {
+    pub(super) fn check_certification_lag(&mut self, node: u32, height: Height) {
         let newest = self.progress.certified;
         let mark = *self.progress.certifies.entry(node).or_insert(newest);
         let most = self.bounds.uncertified_most;
         if !self.is_faulty(node) && most.is_some_and(|most| height.get() > mark.get() + most) {
             let what = format!("applied {height}, and certified nothing since anybody had certified {mark}");
-            self.find(Verdict::NoProgress, "whoever-applies-certifies", Some(node), what);
+            self.report(RunStatus::NoProgress, "whoever-applies-certifies", Some(node), what);
         }
     }
 
@@ -159,7 +159,7 @@ impl Judge {
 
     /// Whether a decision came after healing.
     #[must_use]
-    pub fn got_on(&self) -> bool {
+    pub fn decided_after_healing(&self) -> bool {
         self.progress.decided_since
     }
 
@@ -171,7 +171,7 @@ impl Judge {
         let height = self.height().get();
         if let Some(most) = self.bounds.heights_most.filter(|most| height > *most) {
             let what = format!("{height} heights where {most} are enough");
-            self.find(Verdict::NoProgress, "blocks-have-a-reason", None, what);
+            self.report(RunStatus::NoProgress, "blocks-have-a-reason", None, what);
         }
         if self.bounds.evidence {
             self.check_evidence();

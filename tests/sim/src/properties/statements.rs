@@ -6,7 +6,7 @@ use cybermesh_consensus::{Outbound, SafetyRecord};
 use cybermesh_proto::agree::{Header, Proposal, Slotted, TimeoutStatement, VoteStatement};
 use cybermesh_proto::{BlockId, Epoch, TimeUs, View};
 
-use super::Judge;
+use super::Checker;
 use crate::disk::Disks;
 
 const PROPOSAL: u8 = 1;
@@ -24,7 +24,7 @@ const SLACK_US: u64 = 3_000_000;
 
 /// What a node's clock says when it lets something out, and how long its views take.
 #[derive(Clone, Copy, Debug)]
-pub struct Reading {
+pub struct ClockReading {
     /// The clock.
     pub clock: TimeUs,
     /// The longer of the timeouts of the present view and the one before, in µs.
@@ -34,7 +34,7 @@ pub struct Reading {
 /// Everything that was ever said.
 #[derive(Debug, Default)]
 pub(super) struct Slots {
-    said: BTreeMap<Slot, Vec<u8>>,
+    contents: BTreeMap<Slot, Vec<u8>>,
     /// The newest view that each key said anything in.
     newest: BTreeMap<[u8; 32], (Epoch, View)>,
     /// The same when its holder forgot.
@@ -43,7 +43,7 @@ pub(super) struct Slots {
     claims: BTreeMap<BlockId, View>,
 }
 
-impl Judge {
+impl Checker {
     /// A message leaves a node.
     pub fn released(
         &mut self,
@@ -51,7 +51,7 @@ impl Judge {
         key: [u8; 32],
         outbound: &Outbound,
         disks: &Disks,
-        reading: Reading,
+        reading: ClockReading,
     ) {
         if self.is_faulty(node) {
             return;
@@ -59,41 +59,41 @@ impl Judge {
         match outbound {
             Outbound::Proposal(proposal) => {
                 let statement = proposal.signed().statement;
-                self.said(node, key, PROPOSAL, &statement);
+                self.check_slot(node, key, PROPOSAL, &statement);
                 self.proposed(proposal);
                 let view = statement.view;
-                self.covered(node, disks, (statement.epoch, view), "proposal", |record| {
+                self.check_persisted(node, disks, (statement.epoch, view), "proposal", |record| {
                     record.last_proposal_view >= view
                 });
             }
             Outbound::Vote(vote) => {
                 let statement = &vote.statement;
-                self.said(node, key, VOTE, statement);
+                self.check_slot(node, key, VOTE, statement);
                 let view = statement.view;
-                self.covered(node, disks, (statement.epoch, view), "vote", |record| {
+                self.check_persisted(node, disks, (statement.epoch, view), "vote", |record| {
                     record.last_voted_view >= view
                 });
-                self.payload_held(node, disks, statement);
-                self.dated(node, disks, statement, reading);
+                self.check_voted_block(node, disks, statement);
+                self.check_timestamp(node, disks, statement, reading);
             }
             Outbound::ViewChange(change) => {
                 let statement = &change.timeout.statement;
-                self.said(node, key, TIMEOUT, statement);
-                self.locked(node, disks, statement);
+                self.check_slot(node, key, TIMEOUT, statement);
+                self.check_lock(node, disks, statement);
                 let view = statement.view;
-                self.covered(node, disks, (statement.epoch, view), "timeout", |record| {
+                self.check_persisted(node, disks, (statement.epoch, view), "timeout", |record| {
                     record.highest_timeout_view >= view
                 });
             }
             Outbound::Attestation(attestation) => {
                 let statement = &attestation.statement;
-                self.said(node, key, ATTESTATION, statement);
+                self.check_slot(node, key, ATTESTATION, statement);
                 if disks.state.applied(statement.height).is_none() {
                     let what = format!("attestation of height {} before its result", statement.height);
-                    self.fault(node, "persist-then-release", &what);
+                    self.violation(node, "persist-then-release", &what);
                 }
             }
-            Outbound::Acknowledged(..)
+            Outbound::TimeoutAck(..)
             | Outbound::Heartbeat(_)
             | Outbound::Evidence(_)
             | Outbound::CatchUpRequest(_)
@@ -106,55 +106,55 @@ impl Judge {
         }
     }
 
-    fn said<S: Slotted>(&mut self, node: u32, key: [u8; 32], kind: u8, statement: &S) {
+    fn check_slot<S: Slotted>(&mut self, node: u32, key: [u8; 32], kind: u8, statement: &S) {
         let content = statement.content();
         let slot = (key, statement.epoch(), kind, statement.slot());
         if kind != ATTESTATION {
-            self.in_view(node, key, (statement.epoch(), View::new(statement.slot())));
+            self.check_view(node, key, (statement.epoch(), View::new(statement.slot())));
         }
-        let known = self.slots.said.entry(slot).or_insert_with(|| content.clone());
+        let known = self.slots.contents.entry(slot).or_insert_with(|| content.clone());
         if *known != content {
             let what = format!(
                 "two statements of kind {kind} in slot {} of epoch {}",
                 statement.slot(),
                 statement.epoch()
             );
-            self.fault(node, "one-statement-per-slot", &what);
+            self.violation(node, "one-statement-per-slot", &what);
         }
     }
 
     /// Whether the holder of a key has attested a height.
     pub(super) fn has_attested(&self, key: &[u8; 32], header: &Header) -> bool {
-        self.slots.said.contains_key(&(*key, header.epoch, ATTESTATION, header.height.get()))
+        self.slots.contents.contains_key(&(*key, header.epoch, ATTESTATION, header.height.get()))
     }
 
     /// A node loses its safety record: it must never sign in a view again that it may have signed in.
-    pub fn forgets(&mut self, key: [u8; 32]) {
+    pub fn record_lost(&mut self, key: [u8; 32]) {
         if let Some(newest) = self.slots.newest.get(&key) {
             self.slots.forgotten.insert(key, *newest);
         }
     }
 
     /// The newest view that the holder of a key signed in before it forgot.
-    pub(super) fn forgotten(&self, key: &[u8; 32]) -> Option<(Epoch, View)> {
+    pub(super) fn last_view_before_loss(&self, key: &[u8; 32]) -> Option<(Epoch, View)> {
         self.slots.forgotten.get(key).copied()
     }
 
-    fn in_view(&mut self, node: u32, key: [u8; 32], place: (Epoch, View)) {
+    fn check_view(&mut self, node: u32, key: [u8; 32], place: (Epoch, View)) {
         if let Some(forgotten) = self.slots.forgotten.get(&key).filter(|forgotten| place <= **forgotten) {
             let what = format!("signs in {place:?}, and signed in {forgotten:?} before it forgot");
-            self.fault(node, "forgotten-views-stay-unsigned", &what);
+            self.violation(node, "forgotten-views-stay-unsigned", &what);
         }
         let newest = self.slots.newest.entry(key).or_insert(place);
         *newest = (*newest).max(place);
     }
 
     /// A timeout claims no less than the lock that is on disk.
-    fn locked(&mut self, node: u32, disks: &Disks, timeout: &TimeoutStatement) {
+    fn check_lock(&mut self, node: u32, disks: &Disks, timeout: &TimeoutStatement) {
         let record = disks.safety.synced().filter(|record| record.epoch == timeout.epoch);
         if let Some(record) = record.filter(|record| record.lock_view > timeout.hqc_view) {
             let what = format!("timeout claims view {}, locked on {}", timeout.hqc_view, record.lock_view);
-            self.fault(node, "timeouts-claim-the-lock", &what);
+            self.violation(node, "timeouts-claim-the-lock", &what);
         }
     }
 
@@ -165,7 +165,7 @@ impl Judge {
         }
     }
 
-    fn covered(
+    fn check_persisted(
         &mut self,
         node: u32,
         disks: &Disks,
@@ -178,13 +178,13 @@ impl Judge {
             record.is_some_and(|record| record.epoch > epoch || (record.epoch == epoch && covers(record)));
         if !on_disk {
             let what = format!("{kind} of view {view} of epoch {epoch} before the record that covers it");
-            self.fault(node, "persist-then-release", &what);
+            self.violation(node, "persist-then-release", &what);
         }
     }
 
     /// R9 is about the moment of arrival; a vote comes a little later. A clock that jumped is not a lie, and a block that was judged
     /// right before all of them jumped may be voted for right after it.
-    fn dated(&mut self, node: u32, disks: &Disks, vote: &VoteStatement, reading: Reading) {
+    fn check_timestamp(&mut self, node: u32, disks: &Disks, vote: &VoteStatement, reading: ClockReading) {
         let Some(block) = disks.payload.block(&vote.block).filter(|_| !self.jumped.contains(&node)) else {
             return;
         };
@@ -199,14 +199,14 @@ impl Judge {
         let behind = BEHIND_US.max(reading.patience_us) + SLACK_US;
         if clock > time + behind || ahead {
             let what = format!("vote of view {} for a block of {time} at {clock}", vote.view);
-            self.fault(node, "votes-bound-the-time", &what);
+            self.violation(node, "votes-bound-the-time", &what);
         }
     }
 
-    fn payload_held(&mut self, node: u32, disks: &Disks, vote: &VoteStatement) {
+    fn check_voted_block(&mut self, node: u32, disks: &Disks, vote: &VoteStatement) {
         let Some(block) = disks.payload.block(&vote.block) else {
             let what = format!("vote of view {} before its block is on disk", vote.view);
-            return self.fault(node, "payload-is-durable", &what);
+            return self.violation(node, "payload-is-durable", &what);
         };
         let tied = block.qc.block == block.header.parent && block.qc.height.next() == block.header.height;
         let claim = self.slots.claims.get(&vote.block);
@@ -215,11 +215,11 @@ impl Judge {
         let missing = block.batches.iter().filter(|batch| disks.payload.batch(&batch.id).is_none()).count();
         if missing > 0 {
             let what = format!("vote of view {} with {missing} batches not on disk", vote.view);
-            self.fault(node, "payload-is-durable", &what);
+            self.violation(node, "payload-is-durable", &what);
         }
         if !tied || !follows {
             let what = format!("vote of view {} for a block on a QC of view {}", vote.view, block.qc.view);
-            self.fault(node, "votes-follow-certificates", &what);
+            self.violation(node, "votes-follow-certificates", &what);
         }
     }
 }

@@ -10,8 +10,8 @@ use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 
 use super::engine::World;
 use super::env::Event;
+use crate::accounts::{PRODUCERS, change_parameter, change_validators};
 use crate::node::Node;
-use crate::people::{PRODUCERS, change_parameter, change_validators};
 use crate::plan::Change;
 use crate::setup::BEGINNING_US;
 
@@ -93,7 +93,7 @@ impl World {
         self.env.inject("flood");
         for _ in 0..self.env.plan.load.flood {
             let now_ms = (BEGINNING_US + self.env.now) / 1_000;
-            let item = self.env.setup.people.flood(self.clients.seq(FLOODER), now_ms);
+            let item = self.env.setup.accounts.flood(self.clients.seq(FLOODER), now_ms);
             let Self { nodes, env, .. } = self;
             nodes.iter_mut().filter(|node| node.is_up()).for_each(|node| node.submit(env, item.clone()));
         }
@@ -117,7 +117,7 @@ impl World {
 
     /// The next event of a producer, or a request for a rule that ends so many ms later.
     pub fn event(&mut self, ttl_ms: Option<u64>) -> Item {
-        let (people, now_ms) = (&self.env.setup.people, (BEGINNING_US + self.env.now) / 1_000);
+        let (people, now_ms) = (&self.env.setup.accounts, (BEGINNING_US + self.env.now) / 1_000);
         match ttl_ms {
             Some(ttl_ms) => people.rule(self.clients.seq(PRODUCERS), now_ms, ttl_ms),
             None => {
@@ -170,13 +170,13 @@ impl World {
 
     fn transaction(&mut self, action: Action, change: Option<Change>) -> Rc<Submission> {
         let (setup, nonce) = (&self.env.setup, self.clients.items.len() as u64);
-        let item = setup.people.governance(setup.genesis.chain(), nonce, action);
+        let item = setup.accounts.governance(setup.genesis.chain(), nonce, action);
         self.clients.submission(item, change)
     }
 
     /// A client submits an item, for the n-th time.
     pub(super) fn submit(&mut self, submission: Rc<Submission>, attempt: u32) {
-        if self.env.judge.is_final(submission.id) {
+        if self.env.checker.is_final(submission.id) {
             return;
         }
         let retry = self.env.plan.load.retry_ms * 1_000;
@@ -211,6 +211,6 @@ impl World {
         let node = &self.nodes[number as usize];
         let desk = node.shell.desk.as_ref().filter(|_| node.life == life);
         let has = desk.is_some_and(|desk| desk.answers_for.contains(&submission.id));
-        !self.env.judge.is_faulty(number) && (has || node.promised.contains(&submission.id))
+        !self.env.checker.is_faulty(number) && (has || node.promised.contains(&submission.id))
     }
 }

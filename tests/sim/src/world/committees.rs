@@ -38,9 +38,9 @@ impl Interned {
 
 /// All committees of a run.
 #[derive(Debug, Default)]
-pub struct Register(Vec<Rc<Interned>>);
+pub struct Interner(Vec<Rc<Interned>>);
 
-impl Register {
+impl Interner {
     /// The committee with its number.
     pub fn intern(&mut self, committee: &Committee) -> Rc<Interned> {
         if let Some(known) = self.0.iter().find(|one| *one.committee == *committee) {
@@ -74,7 +74,7 @@ impl Committees {
 
     /// Whether the committee of this number is among them.
     #[must_use]
-    pub fn holds(&self, id: u32) -> bool {
+    pub fn contains(&self, id: u32) -> bool {
         self.0.values().any(|one| one.id == id)
     }
 
@@ -86,7 +86,7 @@ impl Committees {
 
     /// The committee of the newest epoch.
     #[must_use]
-    pub fn present(&self) -> &Rc<Interned> {
+    pub fn current(&self) -> &Rc<Interned> {
         self.0.last_key_value().map(|(_, committee)| committee).expect("a node knows the genesis")
     }
 }

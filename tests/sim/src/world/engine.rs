@@ -10,16 +10,16 @@ use cybermesh_proto::Height;
 use cybermesh_proto::agree::Committee;
 
 use super::clients::Clients;
-use super::committees::Register;
+use super::committees::Interner;
 use super::env::{Env, Event};
 use super::queue::Queue;
 use super::trace::Trace;
-use crate::byzantine::Site;
+use crate::byzantine::Context;
 use crate::ledger::Ledger;
-use crate::net::{Network, Packets};
+use crate::net::{Network, PacketCache};
 use crate::node::Node;
 use crate::plan::{Plan, generate};
-use crate::properties::{Judge, Standing, Verdict};
+use crate::properties::{Checker, Honesty, RunStatus};
 use crate::rng::Rng;
 use crate::run::Options;
 use crate::setup::{Shape, setup};
@@ -64,9 +64,9 @@ impl World {
             .collect();
         let running: BTreeMap<_, _> = nodes.iter().map(|node| (node.key, vec![node.number])).collect();
         let committee = setup.genesis.committee();
-        let mut register = Register::default();
+        let mut register = Interner::default();
         let config = config(&plan, u64::from(setup.genesis.genesis().limits.anchor_lag));
-        let mut judge = Judge::new(keys.clone(), n, plan.bounds.clone(), &setup);
+        let mut judge = Checker::new(keys.clone(), n, plan.bounds.clone(), &setup);
         judge.begin(config.anchor_lag, register.intern(&committee));
         let twins = 8;
         let net = Network::new(plan.links.clone(), keys.len() as u32 + twins, &mut rng);
@@ -76,15 +76,15 @@ impl World {
             queue: Queue::default(),
             rng,
             net,
-            packets: Packets::default(),
-            judge,
+            packets: PacketCache::default(),
+            checker: judge,
             trace: Trace::new(options.readable),
             plan,
             seed,
             config,
             setup,
             n,
-            register,
+            interner: register,
             keys,
             running,
             ledger,
@@ -118,18 +118,23 @@ impl World {
             if at > deadline || self.events > events_max {
                 let why = if at > deadline { "no time is left" } else { "too many events" };
                 let what = format!("{why}; {}", self.stuck());
-                return self.env.judge.find(Verdict::NoProgress, "comes-to-rest", None, what);
+                return self.env.checker.report(RunStatus::NoProgress, "comes-to-rest", None, what);
             }
-            let applied = self.env.judge.height();
+            let applied = self.env.checker.height();
             self.happen(event);
-            if self.env.judge.finding().is_some() {
+            if self.env.checker.first_violation().is_some() {
                 return;
             }
             if self.env.healed && self.may_rest(applied) && self.is_at_rest() {
-                return self.env.judge.finish();
+                return self.env.checker.finish();
             }
         }
-        self.env.judge.find(Verdict::NoProgress, "comes-to-rest", None, "nothing happens any more".into());
+        self.env.checker.report(
+            RunStatus::NoProgress,
+            "comes-to-rest",
+            None,
+            "nothing happens any more".into(),
+        );
     }
 
     /// The next event, whatever comes of it; false when there is none.
@@ -167,7 +172,7 @@ impl World {
                 if node.life == life && node.is_up() {
                     env.trace.note([4, env.now, u64::from(node.number), work.tag()]);
                     node.finish(env, work);
-                    env.judge.check_broken(node.number, node.is_up());
+                    env.checker.check_halted(node.number, node.is_up());
                 }
             }
             Event::Connected(node, peer) => nodes[node as usize].connected(env, peer),
@@ -175,7 +180,7 @@ impl World {
                 let node = &mut nodes[node as usize];
                 if let Some(mut behaviour) = node.behaviour.take().filter(|_| node.life == life) {
                     if node.is_up() {
-                        behaviour.timer(&mut Site::new(node, env), token);
+                        behaviour.timer(&mut Context::new(node, env), token);
                     }
                     node.behaviour = Some(behaviour);
                 }
@@ -184,27 +189,28 @@ impl World {
             Event::Flood => self.flood(),
             Event::NextClient => self.next_client(),
             Event::Submit(submission, attempt) => self.submit(submission, attempt),
-            Event::Act(act) => self.act(act),
+            Event::Injection(act) => self.act(act),
             Event::Heal => self.heal(),
         }
     }
 
     /// Worth asking: a height was applied, or the goal is set and only certificates are missing.
     fn may_rest(&self, applied_before: Height) -> bool {
-        self.goal.is_some() || applied_before != self.env.judge.height()
+        self.goal.is_some() || applied_before != self.env.checker.height()
     }
 
     /// Rest: clients are done and their transactions final; every honest node has certified what was applied by then.
     fn is_at_rest(&mut self) -> bool {
         let Some(goal) = self.goal else {
-            let over = self.env.now >= self.env.plan.load_until_ms() * 1_000 && self.env.judge.got_on();
-            if over && self.clients.items().all(|one| self.env.judge.is_final(one)) {
-                self.goal = Some(self.env.judge.height());
+            let over = self.env.now >= self.env.plan.load_until_ms() * 1_000
+                && self.env.checker.decided_after_healing();
+            if over && self.clients.items().all(|one| self.env.checker.is_final(one)) {
+                self.goal = Some(self.env.checker.height());
             }
             return false;
         };
-        let judge = &self.env.judge;
-        let honest = self.nodes.iter().filter(|node| judge.standing(node.number) != Standing::Faulty);
+        let judge = &self.env.checker;
+        let honest = self.nodes.iter().filter(|node| judge.honesty(node.number) != Honesty::Faulty);
         honest.into_iter().all(|node| {
             let member = self.env.running.contains_key(&node.key) && self.is_member(node);
             !member || (node.is_up() && node.shell.certified >= goal && node.shell.applied >= goal)
@@ -213,13 +219,13 @@ impl World {
 
     /// Whether a node is a validator of the newest epoch: others may stop somewhere on the way.
     fn is_member(&self, node: &Node) -> bool {
-        let newest = self.nodes.iter().filter(|one| one.is_up() && !self.env.judge.is_faulty(one.number));
+        let newest = self.nodes.iter().filter(|one| one.is_up() && !self.env.checker.is_faulty(one.number));
         let newest = newest.max_by_key(|one| one.shell.committees.newest());
-        newest.is_some_and(|one| one.shell.committees.present().index(&node.key).is_some())
+        newest.is_some_and(|one| one.shell.committees.current().index(&node.key).is_some())
     }
 
     fn stuck(&self) -> String {
-        let open = self.clients.items().filter(|one| !self.env.judge.is_final(*one)).count();
+        let open = self.clients.items().filter(|one| !self.env.checker.is_final(*one)).count();
         let node = |node: &Node| {
             format!(
                 "n{}{} e{} v{} applied {} certified {}",
@@ -239,9 +245,9 @@ impl World {
     /// The committee of the newest epoch that an honest node is in.
     #[must_use]
     pub fn newest_committee(&self) -> Option<&Committee> {
-        let up = self.nodes.iter().filter(|node| node.is_up() && !self.env.judge.is_faulty(node.number));
+        let up = self.nodes.iter().filter(|node| node.is_up() && !self.env.checker.is_faulty(node.number));
         let newest = up.max_by_key(|node| node.shell.committees.newest())?;
-        Some(&newest.shell.committees.present().committee)
+        Some(&newest.shell.committees.current().committee)
     }
 }
 

@@ -6,15 +6,15 @@ use std::rc::Rc;
 use core::time::Duration;
 
 use super::clients::Submission;
-use super::committees::Register;
+use super::committees::Interner;
 use super::queue::Queue;
 use super::trace::Trace;
 use crate::costs::Meter;
 use crate::ledger::Ledger;
-use crate::net::{Network, Packet, Packets, Route};
+use crate::net::{Network, Packet, PacketCache, Route};
 use crate::node::Work;
-use crate::plan::{Change, Plan, What};
-use crate::properties::Judge;
+use crate::plan::{Change, Plan, Storage};
+use crate::properties::Checker;
 use crate::rng::Rng;
 use crate::setup::Setup;
 use cybermesh_consensus::{Config, Timer};
@@ -42,14 +42,14 @@ pub enum Event {
     /// A client submits, for the n-th time.
     Submit(Rc<Submission>, u32),
     /// Something goes wrong, or is put right.
-    Act(Act),
+    Injection(Injection),
     /// Everything heals.
     Heal,
 }
 
 /// Something that is done to the cluster.
 #[derive(Clone, Debug)]
-pub enum Act {
+pub enum Injection {
     /// A power cut of these nodes, for so many µs.
     Crash(Vec<u32>, u64),
     /// A power cut of one of the nodes that are up, if few enough are down; and the next one.
@@ -65,11 +65,11 @@ pub enum Act {
     /// A partition that is drawn anew after a while.
     Flap([u64; 2]),
     /// A node goes down and loses something.
-    Lose(u32, What, u64),
+    Lose(u32, Storage, u64),
     /// A copy of the disks is made.
     Copy(u32),
     /// A node goes down and gets the copy back.
-    Restore(u32, What, u64),
+    Restore(u32, Storage, u64),
     /// A second process of a node starts as this other node.
     Twin(u32, u32),
     /// A process is killed as soon as it writes its record, then its power is cut for so many µs.
@@ -95,9 +95,9 @@ pub struct Env {
     /// The network.
     pub net: Network,
     /// What nodes send from their disks.
-    pub packets: Packets,
+    pub packets: PacketCache,
     /// The judge.
-    pub judge: Judge,
+    pub checker: Checker,
     /// The trace.
     pub trace: Trace,
     /// The plan.
@@ -111,7 +111,7 @@ pub struct Env {
     /// How many validators there are at first.
     pub n: usize,
     /// Committees.
-    pub register: Register,
+    pub interner: Interner,
     /// The key of each node.
     pub keys: Vec<[u8; 32]>,
     /// Which nodes run with a key.
@@ -148,7 +148,7 @@ impl Env {
         if let Some(meter) = &mut self.meter {
             meter.sent(self.now, to, packet, self.setup.scheme.check());
         }
-        match self.net.route(self.now, (from, to), packet.bytes.len(), packet.place, &mut self.rng) {
+        match self.net.route(self.now, (from, to), packet.bytes.len(), packet.view, &mut self.rng) {
             Route::Arrives(first, second) => {
                 self.queue.put(first, Event::Deliver(from, to, Rc::clone(packet)));
                 if let Some(second) = second {

@@ -3,11 +3,11 @@
 use std::rc::Rc;
 
 use super::engine::World;
-use super::env::{Act, Event};
+use super::env::{Event, Injection};
 use crate::byzantine::behaviour;
 use crate::node::Node;
-use crate::plan::{Fault, What, Who};
-use crate::properties::Standing;
+use crate::plan::{Fault, Storage, Target};
+use crate::properties::Honesty;
 
 /// Who was drawn already.
 #[derive(Default)]
@@ -23,15 +23,15 @@ impl World {
         counted.into_iter().chain(others).for_each(|fault| self.plan_fault(fault, &mut deck));
     }
 
-    fn draw(&mut self, who: &Who, deck: &mut Deck) -> Vec<u32> {
+    fn draw(&mut self, who: &Target, deck: &mut Deck) -> Vec<u32> {
         let n = self.env.n as u32;
         match who {
-            Who::Node(node) => {
+            Target::Node(node) => {
                 deck.0.push(*node);
                 vec![*node % n]
             }
-            Who::All => (0..n).collect(),
-            Who::Any => {
+            Target::All => (0..n).collect(),
+            Target::Any => {
                 let free: Vec<u32> = (0..n).filter(|node| !deck.0.contains(node)).collect();
                 let node = if free.is_empty() {
                     self.env.rng.below(u64::from(n)) as u32
@@ -44,9 +44,9 @@ impl World {
         }
     }
 
-    fn at(&mut self, ms: [u64; 2], act: Act) {
+    fn at(&mut self, ms: [u64; 2], act: Injection) {
         let at = self.env.rng.range(ms.map(|ms| ms * 1_000)).max(1);
-        self.env.after(at, Event::Act(act));
+        self.env.after(at, Event::Injection(act));
     }
 
     fn us(&mut self, ms: [u64; 2]) -> u64 {
@@ -58,16 +58,16 @@ impl World {
             Fault::Crash { who, at_ms, down_ms } => {
                 let nodes = self.draw(&who, deck);
                 let down = self.us(down_ms);
-                self.at(at_ms, Act::Crash(nodes, down));
+                self.at(at_ms, Injection::Crash(nodes, down));
             }
             Fault::KillThenCut { who, at_ms, down_ms } => {
                 for node in self.draw(&who, deck) {
                     let down = self.us(down_ms);
-                    self.at(at_ms, Act::KillThenCut(node, down));
+                    self.at(at_ms, Injection::KillThenCut(node, down));
                 }
             }
             Fault::CrashOften { every_ms, down_ms } => {
-                self.at([every_ms, 2 * every_ms], Act::CrashOften(every_ms, down_ms));
+                self.at([every_ms, 2 * every_ms], Injection::CrashOften(every_ms, down_ms));
             }
             Fault::CrashAtEffect { first, span, down_ms, times } => {
                 self.plan_crash_points(first, span, down_ms, times);
@@ -78,9 +78,9 @@ impl World {
             Fault::Partition { apart, at_ms, for_ms } => {
                 let part = self.draw_part(apart);
                 let (name, us) = (self.env.rng.any(), self.us(for_ms));
-                self.at(at_ms, Act::Part(name, part, us));
+                self.at(at_ms, Injection::Part(name, part, us));
             }
-            Fault::Flapping { every_ms } => self.at([100, 500], Act::Flap(every_ms)),
+            Fault::Flapping { every_ms } => self.at([100, 500], Injection::Flap(every_ms)),
             Fault::PartitionViews { from, to } => self.env.net.part_views(from, to),
             Fault::SlowDisk { who, times } => {
                 self.draw(&who, deck).into_iter().for_each(|node| self.nodes[node as usize].slow.0 = times);
@@ -94,18 +94,18 @@ impl World {
             Fault::Jump { who, at_ms, by_ms } => {
                 let by = self.env.rng.below(2 * by_ms.unsigned_abs() * 1_000) as i64 - by_ms * 1_000;
                 for node in self.draw(&who, deck) {
-                    self.at(at_ms, Act::Jump(node, by));
+                    self.at(at_ms, Injection::Jump(node, by));
                 }
             }
             Fault::Leap { at_ms, for_ms, by_ms } => {
                 let at = self.us(at_ms).max(1);
                 let back = at + self.us(for_ms);
-                self.env.after(at, Event::Act(Act::Leap(by_ms * 1_000)));
-                self.env.after(back, Event::Act(Act::Leap(-by_ms * 1_000)));
+                self.env.after(at, Event::Injection(Injection::Leap(by_ms * 1_000)));
+                self.env.after(back, Event::Injection(Injection::Leap(-by_ms * 1_000)));
             }
             Fault::Reconfigure { change, at_ms } => {
                 let number = self.env.rng.below(1_000);
-                self.at(at_ms, Act::Reconfigure(change, number));
+                self.at(at_ms, Injection::Reconfigure(change, number));
             }
             other => self.plan_counted(other, deck),
         }
@@ -117,39 +117,39 @@ impl World {
             Fault::Lose { who, what, at_ms, down_ms } => {
                 for node in self.draw(&who, deck) {
                     let down = self.us(down_ms);
-                    self.at(at_ms, Act::Lose(node, what, down));
+                    self.at(at_ms, Injection::Lose(node, what, down));
                 }
             }
             Fault::Restore { who, what, copy_ms, at_ms, down_ms } => {
                 for node in self.draw(&who, deck) {
-                    self.env.judge.set_standing(node, Standing::Faulty);
-                    self.at(copy_ms, Act::Copy(node));
+                    self.env.checker.set_honesty(node, Honesty::Faulty);
+                    self.at(copy_ms, Injection::Copy(node));
                     let down = self.us(down_ms);
-                    self.at(at_ms, Act::Restore(node, what, down));
+                    self.at(at_ms, Injection::Restore(node, what, down));
                 }
             }
             Fault::Twin { who, at_ms } => {
                 for node in self.draw(&who, deck) {
                     let twin = self.add_twin(node);
-                    self.at(at_ms, Act::Twin(node, twin));
+                    self.at(at_ms, Injection::Twin(node, twin));
                 }
             }
             Fault::StorageError { who, at_ms, down_ms } => {
                 for node in self.draw(&who, deck) {
                     let down = self.us(down_ms);
-                    self.at(at_ms, Act::StorageError(node, down));
+                    self.at(at_ms, Injection::StorageError(node, down));
                 }
             }
             Fault::SplitResult { who, height } => {
                 for node in self.draw(&who, deck) {
-                    self.env.judge.set_standing(node, Standing::Faulty);
+                    self.env.checker.set_honesty(node, Honesty::Faulty);
                     self.nodes[node as usize].splits_from = Some(height);
                 }
             }
             twins @ Fault::Twins { .. } => self.plan_twins(&twins),
             Fault::Byzantine { who, behaviour: name } => {
                 for node in self.draw(&who, deck) {
-                    self.env.judge.set_standing(node, Standing::Faulty);
+                    self.env.checker.set_honesty(node, Honesty::Faulty);
                     self.nodes[node as usize].behaviour = behaviour(&name);
                     assert!(self.nodes[node as usize].behaviour.is_some(), "no behaviour {name}");
                 }
@@ -176,8 +176,8 @@ impl World {
         let (from, to) = (from as u32, to as u32);
         let at = self.us(at_ms).max(1);
         let end = at + self.us(for_ms);
-        self.env.after(at, Event::Act(Act::Kill(from, to)));
-        self.env.after(end, Event::Act(Act::Revive(from, to)));
+        self.env.after(at, Event::Injection(Injection::Kill(from, to)));
+        self.env.after(end, Event::Injection(Injection::Revive(from, to)));
     }
 
     fn plan_drift(&mut self, offset_us: i64, rate_us: i64) {
@@ -210,39 +210,39 @@ impl World {
         twin.stopped = true; // Until its time comes.
         self.nodes.push(twin);
         self.env.keys.push(key);
-        self.env.judge.add_node(key);
-        self.env.judge.set_standing(of, Standing::Faulty);
+        self.env.checker.add_node(key);
+        self.env.checker.set_honesty(of, Honesty::Faulty);
         number
     }
 
     /// Does what was planned.
-    pub(super) fn act(&mut self, act: Act) {
+    pub(super) fn act(&mut self, act: Injection) {
         self.env.trace.line(self.env.now, None, || format!("{act:?}"));
         self.env.trace.note([6, self.env.now]);
         match act {
-            Act::Crash(nodes, down) => {
+            Injection::Crash(nodes, down) => {
                 self.env.inject(if nodes.len() > 1 { "crash-all" } else { "crash" });
                 nodes.into_iter().for_each(|node| self.crash_for(node, down));
             }
-            Act::CrashOften(every_ms, down_ms) => self.crash_one(every_ms, down_ms),
-            Act::Kill(from, to) => {
+            Injection::CrashOften(every_ms, down_ms) => self.crash_one(every_ms, down_ms),
+            Injection::Kill(from, to) => {
                 self.env.inject("one-way");
                 self.env.net.kill(from, to, true);
             }
-            Act::Revive(from, to) => self.env.net.kill(from, to, false),
-            Act::Part(name, part, us) => {
+            Injection::Revive(from, to) => self.env.net.kill(from, to, false),
+            Injection::Part(name, part, us) => {
                 self.env.inject("partition");
                 self.env.net.part(name, part);
-                self.env.after(us.max(1), Event::Act(Act::Unite(name)));
+                self.env.after(us.max(1), Event::Injection(Injection::Unite(name)));
             }
-            Act::Unite(name) => self.env.net.unite(name),
-            Act::Flap(every_ms) => self.flap(every_ms),
-            Act::Lose(node, what, down) => self.lose(node, what, down),
-            Act::Copy(node) => {
+            Injection::Unite(name) => self.env.net.unite(name),
+            Injection::Flap(every_ms) => self.flap(every_ms),
+            Injection::Lose(node, what, down) => self.lose(node, what, down),
+            Injection::Copy(node) => {
                 let node = &mut self.nodes[node as usize];
                 node.copy = Some(node.disks.clone());
             }
-            Act::Restore(node, what, down) => {
+            Injection::Restore(node, what, down) => {
                 self.crash_for(node, down);
                 let node = &mut self.nodes[node as usize];
                 if let Some(copy) = node.copy.take() {
@@ -250,26 +250,26 @@ impl World {
                     node.disks.restore(&copy, what);
                 }
             }
-            Act::Twin(node, twin) => self.start_twin(node, twin),
-            Act::Jump(node, by) => {
+            Injection::Twin(node, twin) => self.start_twin(node, twin),
+            Injection::Jump(node, by) => {
                 self.env.inject("jump");
-                self.env.judge.jumps(node);
+                self.env.checker.clock_jumped(node);
                 self.nodes[node as usize].clock_us.0 += by;
             }
-            Act::KillThenCut(node, down) => {
+            Injection::KillThenCut(node, down) => {
                 // It writes a record for each view: soon again.
                 if !self.nodes[node as usize].kill(&mut self.env, down.max(1)) && !self.env.healed {
-                    self.env.after(100, Event::Act(Act::KillThenCut(node, down)));
+                    self.env.after(100, Event::Injection(Injection::KillThenCut(node, down)));
                 }
             }
-            Act::Leap(by) => {
+            Injection::Leap(by) => {
                 self.env.inject("leap");
                 self.nodes.iter_mut().for_each(|node| node.clock_us.0 += by);
                 let clock = self.nodes.first().map(|node| node.clock(self.env.now));
-                self.env.judge.leaps(clock.unwrap_or_default());
+                self.env.checker.all_clocks_jumped(clock.unwrap_or_default());
             }
-            Act::Reconfigure(change, number) => self.reconfigure(change, number),
-            Act::StorageError(node, down) => self.nodes[node as usize].breaks = Some(down.max(1)),
+            Injection::Reconfigure(change, number) => self.reconfigure(change, number),
+            Injection::StorageError(node, down) => self.nodes[node as usize].breaks = Some(down.max(1)),
         }
     }
 
@@ -293,7 +293,7 @@ impl World {
             let (node, us) = (*self.env.rng.pick(&up), self.us(down_ms));
             self.crash_for(node, us);
         }
-        self.at([1, 2 * every_ms], Act::CrashOften(every_ms, down_ms));
+        self.at([1, 2 * every_ms], Injection::CrashOften(every_ms, down_ms));
     }
 
     fn flap(&mut self, every_ms: [u64; 2]) {
@@ -303,24 +303,24 @@ impl World {
         self.env.inject("partition");
         let part = self.draw_part(0);
         self.env.net.part(0, part);
-        self.at(every_ms, Act::Flap(every_ms));
+        self.at(every_ms, Injection::Flap(every_ms));
     }
 
-    fn lose(&mut self, node: u32, what: What, down: u64) {
+    fn lose(&mut self, node: u32, what: Storage, down: u64) {
         self.crash_for(node, down);
         self.env.inject(match what {
-            What::Record => "lost-record",
-            What::Payload => "lost-payload",
-            What::State => "lost-state",
-            What::Everything => "lost-everything",
+            Storage::Record => "lost-record",
+            Storage::Payload => "lost-payload",
+            Storage::State => "lost-state",
+            Storage::Everything => "lost-everything",
         });
-        if matches!(what, What::Record | What::Everything) {
-            self.env.judge.set_standing(node, Standing::Forgot);
-            self.env.judge.forgets(self.nodes[node as usize].key);
+        if matches!(what, Storage::Record | Storage::Everything) {
+            self.env.checker.set_honesty(node, Honesty::LostRecord);
+            self.env.checker.record_lost(self.nodes[node as usize].key);
         }
         let node = &mut self.nodes[node as usize];
         node.disks.lose(what);
-        if matches!(what, What::Payload | What::Everything) {
+        if matches!(what, Storage::Payload | Storage::Everything) {
             node.promised.clear();
         }
     }
@@ -342,7 +342,7 @@ impl World {
         self.env.trace.line(self.env.now, None, || "everything heals".to_owned());
         self.env.healed = true;
         self.env.net.heal();
-        self.env.judge.heal();
+        self.env.checker.heal();
         for node in &mut self.nodes {
             node.slow = (1, 1);
             node.clock_us = (0, 0);

@@ -13,5 +13,5 @@ mod trace;
 
 pub use committees::{Committees, Interned};
 pub use engine::World;
-pub use env::{Act, Env, Event, micros};
+pub use env::{Env, Event, Injection, micros};
 pub use trace::Trace;

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use cybermesh_consensus::{Load, Memory, Message, SafetyRecord};
+use cybermesh_consensus::{Load, Message, RecordState, SafetyRecord};
 use cybermesh_proto::limits::RESPONSE_BLOCKS_MAX;
 use cybermesh_proto::{Epoch, View};
 
-use super::Judge;
+use super::Checker;
 
 /// 18 views of statements are kept: one behind the present one, and 16 ahead.
 const VIEWS_KEPT: usize = 18;
@@ -15,11 +15,11 @@ const KINDS: usize = 4;
 
 /// Views of the newest QC that each node was shown in its present life, by epoch.
 #[derive(Debug, Default)]
-pub(super) struct Shown(BTreeMap<(u32, u32), (Epoch, View)>);
+pub(super) struct ReceivedQcs(BTreeMap<(u32, u32), (Epoch, View)>);
 
-impl Judge {
+impl Checker {
     /// A message that shows a QC which its receiver must keep (R6), whatever else it thinks of the message.
-    pub(super) fn shows(&mut self, node: u32, life: u32, present: Epoch, message: &Message) {
+    pub(super) fn observe_qc(&mut self, node: u32, life: u32, present: Epoch, message: &Message) {
         let qc = match message {
             Message::ViewChange(one) => Some(&one.get().high_qc),
             Message::CatchUpResponse(one) => one.get().qc.as_ref(),
@@ -43,7 +43,7 @@ impl Judge {
         ];
         for (what, held, most) in bounds {
             if held > most {
-                self.fault(node, "memory-is-bounded", &format!("{held} {what}, at most {most}"));
+                self.violation(node, "memory-is-bounded", &format!("{held} {what}, at most {most}"));
             }
         }
     }
@@ -60,29 +60,30 @@ impl Judge {
         let shown = self.shown.0.get(&(node, life)).filter(|shown| shown.0 == record.epoch);
         if let Some((_, view)) = shown.filter(|shown| shown.1 > record.high_qc.view) {
             let what = format!("was shown a QC of view {view}, records {}", record.high_qc.view);
-            self.fault(node, "the-newest-certificate-is-kept", &what);
+            self.violation(node, "the-newest-certificate-is-kept", &what);
         }
         let key = self.keys[node as usize];
-        if let Some((_, view)) = self.forgotten(&key).filter(|forgotten| forgotten.0 == record.epoch)
-            && record.memory == Memory::Fenced
+        if let Some((_, view)) =
+            self.last_view_before_loss(&key).filter(|forgotten| forgotten.0 == record.epoch)
+            && record.state == RecordState::Fenced
             && record.fence < view
         {
             let what = format!("fence {}, and it signed in view {view} before it forgot", record.fence);
-            self.fault(node, "who-forgot-is-fenced", &what);
+            self.violation(node, "who-forgot-is-fenced", &what);
         }
-        let Some(before) = before.filter(|before| before.memory != Memory::Whole) else {
+        let Some(before) = before.filter(|before| before.state != RecordState::Intact) else {
             return;
         };
-        if record.memory != Memory::Whole {
+        if record.state != RecordState::Intact {
             return;
         }
         // R15: only an executed block of this epoch above the fence ends it, never another epoch.
-        let ends = before.memory == Memory::Fenced
+        let ends = before.state == RecordState::Fenced
             && record.epoch == before.epoch
             && executed.is_some_and(|(epoch, view)| epoch == before.epoch && view > before.fence);
         if !ends {
-            let what = format!("the mark goes: fence {}, {:?} before", before.fence, before.memory);
-            self.fault(node, "who-forgot-stays-marked", &what);
+            let what = format!("the mark goes: fence {}, {:?} before", before.fence, before.state);
+            self.violation(node, "who-forgot-stays-marked", &what);
         }
     }
 }

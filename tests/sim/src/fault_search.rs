@@ -52,7 +52,7 @@ fn first(plans: &[&Plan], fault: Fault, seeds: u64) -> Option<Found> {
         for plan in plans {
             let row = sweep(plan, from, step.min(seeds - from), options);
             if let Some(outcome) = row.failures.first() {
-                let property = outcome.finding.as_ref().map_or("", |finding| finding.property);
+                let property = outcome.violation.as_ref().map_or("", |finding| finding.property);
                 return Some(Found { plan: plan.name.clone(), seed: outcome.seed, property });
             }
         }

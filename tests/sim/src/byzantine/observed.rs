@@ -12,8 +12,8 @@ use cybermesh_proto::agree::{
 use cybermesh_proto::wire::List;
 use cybermesh_proto::{Epoch, Height, View};
 
-use super::Site;
-use super::reach::leader;
+use super::Context;
+use super::toolkit::leader;
 use crate::net::{Kind, Packet};
 
 /// 48 views or heights are kept.
@@ -35,7 +35,7 @@ pub struct Hoard {
 
 impl Hoard {
     /// Looks at a packet that comes or goes.
-    pub fn see(&mut self, site: &Site<'_>, packet: &Rc<Packet>) {
+    pub fn see(&mut self, site: &Context<'_>, packet: &Rc<Packet>) {
         if self.last.as_ref().is_some_and(|last| Rc::ptr_eq(last, packet)) {
             return;
         }
@@ -77,7 +77,7 @@ impl Hoard {
     }
 
     /// Keeps a QC that holds.
-    pub fn learn_qc(&mut self, site: &Site<'_>, qc: &Qc) {
+    pub fn learn_qc(&mut self, site: &Context<'_>, qc: &Qc) {
         let slot = (qc.epoch, qc.view);
         if !self.qcs.contains_key(&slot) && site.is_sound(qc) {
             self.qcs.insert(slot, qc.clone());
@@ -85,7 +85,7 @@ impl Hoard {
         }
     }
 
-    fn learn_tc(&mut self, site: &Site<'_>, tc: &Tc) {
+    fn learn_tc(&mut self, site: &Context<'_>, tc: &Tc) {
         let slot = (tc.epoch, tc.view);
         if !self.tcs.contains_key(&slot) && site.is_sound(tc) {
             self.learn_qc(site, &tc.high_qc);
@@ -96,7 +96,7 @@ impl Hoard {
 
     /// A QC of this view, seen or made of votes.
     #[must_use]
-    pub fn qc(&self, site: &Site<'_>, epoch: Epoch, view: View) -> Option<Qc> {
+    pub fn qc(&self, site: &Context<'_>, epoch: Epoch, view: View) -> Option<Qc> {
         if let Some(qc) = self.qcs.get(&(epoch, view)) {
             return Some(qc.clone());
         }
@@ -113,7 +113,7 @@ impl Hoard {
 
     /// A TC of this view beside this QC, seen or made of timeouts that claim no more.
     #[must_use]
-    pub fn tc(&self, site: &Site<'_>, view: View, high_qc: &Qc) -> Option<Tc> {
+    pub fn tc(&self, site: &Context<'_>, view: View, high_qc: &Qc) -> Option<Tc> {
         let slot = (high_qc.epoch, view);
         if let Some(tc) = self.tcs.get(&slot).filter(|tc| tc.highest_claim() <= high_qc.view) {
             return Some(Tc { high_qc: high_qc.clone(), ..tc.clone() });
@@ -176,7 +176,7 @@ impl Hoard {
 
     /// Who is left out in a view, as far as the newest proposal of its window tells.
     #[must_use]
-    pub fn left_out(&self, site: &Site<'_>, view: View) -> IndexSet {
+    pub fn left_out(&self, site: &Context<'_>, view: View) -> IndexSet {
         let newest = self.proposals.last_key_value().and_then(|(_, all)| all.first());
         let window = 2 * site.n() as u64;
         let same = newest.filter(|one| one.header.view.get() / window == view.get() / window);
@@ -185,7 +185,7 @@ impl Hoard {
 
     /// Whether this node leads a view.
     #[must_use]
-    pub fn leads(&self, site: &Site<'_>, view: View) -> bool {
+    pub fn leads(&self, site: &Context<'_>, view: View) -> bool {
         leader(site.n(), view, self.left_out(site, view)) == Some(site.me())
     }
 }

@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use cybermesh_proto::agree::Header;
 use cybermesh_proto::{BatchId, Code, Height, ItemId};
 
-use super::{Judge, Verdict};
+use super::{Checker, RunStatus};
 use crate::ledger::Executed;
 
 /// Where each batch was ordered, and each item had its effect.
 #[derive(Debug, Default)]
-pub(super) struct Once {
+pub(super) struct Uniqueness {
     ordered: BTreeMap<BatchId, Height>,
     effects: BTreeMap<ItemId, Height>,
 }
@@ -27,25 +27,25 @@ const fn has_effect(code: Code) -> bool {
     )
 }
 
-impl Judge {
+impl Checker {
     /// A block was applied for the first time.
-    pub(super) fn happens_once(&mut self, header: &Header, executed: &Executed) {
+    pub(super) fn check_uniqueness(&mut self, header: &Header, executed: &Executed) {
         let height = header.height;
         let leader = self.key_at(header.epoch, header.proposer).filter(|key| self.key_is_honest(key));
         for id in &executed.batches {
-            if let Some(before) = self.once.ordered.insert(*id, height)
+            if let Some(before) = self.uniqueness.ordered.insert(*id, height)
                 && leader.is_some()
             {
                 let what = format!("validator {} orders {id} at {height}, as at {before}", header.proposer);
-                self.find(Verdict::Diverged, "batches-are-ordered-once", None, what);
+                self.report(RunStatus::Diverged, "batches-are-ordered-once", None, what);
             }
         }
         for item in &executed.items {
             if Code::from_number(item.outcome).is_some_and(has_effect)
-                && let Some(before) = self.once.effects.insert(item.id, height)
+                && let Some(before) = self.uniqueness.effects.insert(item.id, height)
             {
                 let what = format!("item {} at {before} and at {height}", item.id);
-                self.find(Verdict::Diverged, "effects-happen-once", None, what);
+                self.report(RunStatus::Diverged, "effects-happen-once", None, what);
             }
         }
     }

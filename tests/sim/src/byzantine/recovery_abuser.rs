@@ -11,9 +11,9 @@ use cybermesh_proto::agree::{
 use cybermesh_proto::wire::Fixed;
 use cybermesh_proto::{ValidatorIndex, View};
 
-use super::hoard::Hoard;
-use super::reach::packed;
-use super::{Behaviour, Coming, Leaving, Site};
+use super::observed::Hoard;
+use super::toolkit::packed;
+use super::{Behaviour, Context, Incoming, Outgoing};
 use crate::net::{Kind, Packet};
 
 /// 100 ms between two questions.
@@ -51,7 +51,7 @@ impl AmnesiaAbuser {
     }
 
     /// What it shows somebody of that one's own past.
-    fn shown(&self, site: &Site<'_>, to: u32) -> Option<Rc<Packet>> {
+    fn shown(&self, site: &Context<'_>, to: u32) -> Option<Rc<Packet>> {
         let old = self.old.get(&site.index_of(to)?)?;
         let (vote, timeout) = (old.vote.clone(), old.timeout.clone());
         let high_qc = Qc::of_root(site.committee());
@@ -60,7 +60,7 @@ impl AmnesiaAbuser {
     }
 
     /// "Nobody here ever left view 1."
-    fn low(site: &Site<'_>, ask: &RecoveryRequest) -> Option<Rc<Packet>> {
+    fn low(site: &Context<'_>, ask: &RecoveryRequest) -> Option<Rc<Packet>> {
         let high_qc = Qc::of_root(site.committee());
         let statement = RecoveryReportStatement {
             chain: ask.chain,
@@ -77,40 +77,40 @@ impl AmnesiaAbuser {
 }
 
 impl Behaviour for AmnesiaAbuser {
-    fn start(&mut self, site: &mut Site<'_>) {
+    fn start(&mut self, site: &mut Context<'_>) {
         site.after(PAUSE_US, 0);
     }
 
-    fn inbound(&mut self, site: &mut Site<'_>, from: u32, packet: &Rc<Packet>) -> Coming {
+    fn inbound(&mut self, site: &mut Context<'_>, from: u32, packet: &Rc<Packet>) -> Incoming {
         self.hoard.see(site, packet);
         self.remember(packet);
         if packet.kind != Kind::RecoveryRequest {
-            return Coming::Passed;
+            return Incoming::Pass;
         }
         match packet.decode::<RecoveryRequest>().and_then(|ask| Self::low(site, &ask)) {
             Some(low) => {
                 site.send(from, &low);
                 site.inject("low-report");
-                Coming::Dropped
+                Incoming::Drop
             }
-            None => Coming::Passed,
+            None => Incoming::Pass,
         }
     }
 
-    fn outbound(&mut self, site: &mut Site<'_>, to: u32, packet: &Rc<Packet>) -> Leaving {
+    fn outbound(&mut self, site: &mut Context<'_>, to: u32, packet: &Rc<Packet>) -> Outgoing {
         if packet.kind != Kind::OwnStatements {
-            return Leaving::AsItIs;
+            return Outgoing::Pass;
         }
         match self.shown(site, to) {
             Some(old) => {
                 site.inject("old-statements");
-                Leaving::Instead(old)
+                Outgoing::Replace(old)
             }
-            None => Leaving::AsItIs,
+            None => Outgoing::Pass,
         }
     }
 
-    fn timer(&mut self, site: &mut Site<'_>, _token: u64) {
+    fn timer(&mut self, site: &mut Context<'_>, _token: u64) {
         let (chain, epoch, asker) = (site.chain(), site.view().0, site.me());
         let nonce = Fixed(site.rng().bytes());
         let ask = packed(Kind::RecoveryRequest, &RecoveryRequest { chain, epoch, asker, nonce });

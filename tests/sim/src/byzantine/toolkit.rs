@@ -12,12 +12,12 @@ use cybermesh_proto::keys::ValidatorSignature;
 use cybermesh_proto::wire::{Blob, Checked, List, Wire, encode_canonical};
 use cybermesh_proto::{BlockId, ChainId, Count, Epoch, TimeUs, ValidatorIndex, View};
 
-use super::Site;
+use super::Context;
 use crate::net::{Kind, Packet};
-use crate::plan::{Fault, Who};
+use crate::plan::{Fault, Target};
 use crate::rng::Rng;
 
-impl Site<'_> {
+impl Context<'_> {
     /// The chain.
     #[must_use]
     pub fn chain(&self) -> ChainId {
@@ -69,19 +69,19 @@ impl Site<'_> {
     /// The nodes that run with the key of a validator.
     #[must_use]
     pub fn nodes_of(&self, index: ValidatorIndex) -> Vec<u32> {
-        let key = self.node.shell.committees.present().key(index);
+        let key = self.node.shell.committees.current().key(index);
         key.and_then(|key| self.env.running.get(&key)).cloned().unwrap_or_default()
     }
 
     /// The place of a node in the present set.
     #[must_use]
     pub fn index_of(&self, node: u32) -> Option<ValidatorIndex> {
-        self.node.shell.committees.present().index(&self.env.key_of(node))
+        self.node.shell.committees.current().index(&self.env.key_of(node))
     }
 
     /// A liar knows best when somebody believed what nobody honest may believe.
     pub fn accuse(&mut self, node: u32, property: &'static str, what: &str) {
-        self.env.judge.fault(node, property, what);
+        self.env.checker.violation(node, property, what);
     }
 
     /// The settings of every core.
@@ -100,7 +100,7 @@ impl Site<'_> {
     #[must_use]
     pub fn band(&self, name: &str) -> Vec<u32> {
         let named = |fault: &Fault| match fault {
-            Fault::Byzantine { who: Who::Node(node), behaviour } if behaviour == name => {
+            Fault::Byzantine { who: Target::Node(node), behaviour } if behaviour == name => {
                 Some(*node % self.env.n as u32)
             }
             _ => None,

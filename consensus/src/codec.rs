@@ -1,6 +1,6 @@
 //! Messages between peers as bytes: what leaves, and what an arrival comes to.
 //!
-//! **Promise**: nothing comes out of [`open`] but what was decoded in its one encoding and verified with the keys of its epoch.
+//! **Promise**: nothing comes out of [`decode_and_verify`] but what was decoded in its one encoding and verified with the keys of its epoch.
 //! Who has to be known by the connection (an answer about own statements, a question for a report) is left to the caller.
 //!
 //! **Limit**: the caller has refused more bytes than [`Kind::bytes_max`] before.
@@ -31,7 +31,7 @@ pub trait Committees {
 
 /// What opening a message came to.
 #[derive(Clone, Debug)]
-pub enum Opened {
+pub enum Inbound {
     /// A message for the core.
     Message(Message),
     /// Blocks up to one of them are asked for.
@@ -41,28 +41,28 @@ pub enum Opened {
     /// A batch under its author's signature; its items are not checked yet.
     Batch(Arc<Verified<Batch>>),
     /// A timeout has arrived.
-    Acknowledged(Epoch, View),
+    TimeoutAck(Epoch, View),
     /// Own statements; whose answer they are, the connection says.
     OwnStatements(Box<Verified<OwnStatements>>),
     /// A question for a report; who asks, the connection says.
     RecoveryRequest(RecoveryRequest),
     /// Of a later epoch: nobody here can verify it yet.
-    Ahead,
+    FutureEpoch,
     /// Of an epoch whose keys are not kept any more, or were never known: no fault of who delivered it.
-    Unclear(Refusal),
+    UnknownEpoch(Refusal),
     /// No honest node sends this.
     Refused(Refusal),
 }
 
 /// A message of the core as it travels.
 #[must_use]
-pub fn seal(outbound: &Outbound) -> (Kind, Vec<u8>) {
+pub fn encode(outbound: &Outbound) -> (Kind, Vec<u8>) {
     match outbound {
         Outbound::Proposal(one) => (Kind::Proposal, encode_canonical(&**one)),
         Outbound::Vote(one) => (Kind::Vote, encode_canonical(one)),
         Outbound::ViewChange(one) => (Kind::ViewChange, encode_canonical(&**one)),
         Outbound::Attestation(one) => (Kind::Attestation, encode_canonical(one)),
-        Outbound::Acknowledged(epoch, view) => {
+        Outbound::TimeoutAck(epoch, view) => {
             (Kind::Acknowledgement, [epoch.get().to_be_bytes(), view.get().to_be_bytes()].concat())
         }
         Outbound::Heartbeat(one) => (Kind::Heartbeat, encode_canonical(one)),
@@ -78,9 +78,14 @@ pub fn seal(outbound: &Outbound) -> (Kind, Vec<u8>) {
 }
 
 /// Opens a message: decodes it, finds the committee of its epoch, verifies it.
-pub fn open(kind: Kind, bytes: &[u8], committees: &dyn Committees, check: &dyn SignatureCheck) -> Opened {
+pub fn decode_and_verify(
+    kind: Kind,
+    bytes: &[u8],
+    committees: &dyn Committees,
+    check: &dyn SignatureCheck,
+) -> Inbound {
     let opening = Opening { bytes, committees, check };
-    let message = Opened::Message;
+    let message = Inbound::Message;
     let opened = match kind {
         Kind::Proposal => opening
             .verified(|one: &Proposal| one.header.epoch, |one| message(Message::Proposal(Box::new(one)))),
@@ -105,16 +110,16 @@ pub fn open(kind: Kind, bytes: &[u8], committees: &dyn Committees, check: &dyn S
             |one: &RecoveryReport| one.report.statement.epoch,
             |one| message(Message::RecoveryReport(Box::new(one))),
         ),
-        Kind::Batch => opening.verified(|one: &Batch| one.header.epoch, |one| Opened::Batch(Arc::new(one))),
+        Kind::Batch => opening.verified(|one: &Batch| one.header.epoch, |one| Inbound::Batch(Arc::new(one))),
         Kind::BlocksResponse => opening.blocks(),
         Kind::SyncRequest => opening.ask(),
         Kind::OwnStatementsRequest => {
             opening.plain(|ask: &OwnStatementsRequest| message(Message::OwnStatementsRequest(ask.clone())))
         }
-        Kind::RecoveryRequest => opening.plain(|ask: &RecoveryRequest| Opened::RecoveryRequest(ask.clone())),
+        Kind::RecoveryRequest => opening.plain(|ask: &RecoveryRequest| Inbound::RecoveryRequest(ask.clone())),
         Kind::Acknowledgement => acknowledgement(bytes),
     };
-    opened.unwrap_or_else(Opened::Refused)
+    opened.unwrap_or_else(Inbound::Refused)
 }
 
 struct Opening<'a> {
@@ -131,8 +136,8 @@ impl Opening<'_> {
     fn verified<T: Checked>(
         &self,
         epoch: impl Fn(&T) -> Epoch,
-        opened: impl Fn(Verified<T>) -> Opened,
-    ) -> Result<Opened, Refusal> {
+        opened: impl Fn(Verified<T>) -> Inbound,
+    ) -> Result<Inbound, Refusal> {
         let decoded = self.decoded::<T>()?;
         let epoch = epoch(decoded.untrusted());
         let Some(committee) = self.committees.get(epoch) else {
@@ -141,36 +146,39 @@ impl Opening<'_> {
         decoded.verify(&committee, self.check).map(opened)
     }
 
-    fn without_keys(&self, epoch: Epoch) -> Opened {
+    fn without_keys(&self, epoch: Epoch) -> Inbound {
         if epoch > self.committees.newest() {
-            return Opened::Ahead;
+            return Inbound::FutureEpoch;
         }
-        Opened::Unclear(Refusal::new(Code::EpochOther, format!("of epoch {epoch}, whose keys are not known")))
+        Inbound::UnknownEpoch(Refusal::new(
+            Code::EpochOther,
+            format!("of epoch {epoch}, whose keys are not known"),
+        ))
     }
 
-    fn blocks(&self) -> Result<Opened, Refusal> {
+    fn blocks(&self) -> Result<Inbound, Refusal> {
         let decoded = self.decoded::<BlocksResponse>()?;
         let BlocksResponse(blocks) = decoded.untrusted();
         let Some(first) = blocks.first() else {
-            return Ok(Opened::Message(Message::Blocks(Vec::new())));
+            return Ok(Inbound::Message(Message::Blocks(Vec::new())));
         };
         let Some(committee) = self.committees.get(first.header.epoch) else {
             return Ok(self.without_keys(first.header.epoch));
         };
         let verify = |block: &Block| Decoded::own(block)?.verify(&committee, self.check);
         let blocks = blocks.iter().map(verify).collect::<Result<Vec<_>, _>>()?;
-        Ok(Opened::Message(Message::Blocks(blocks)))
+        Ok(Inbound::Message(Message::Blocks(blocks)))
     }
 
-    fn ask(&self) -> Result<Opened, Refusal> {
+    fn ask(&self) -> Result<Inbound, Refusal> {
         Ok(match self.decoded::<SyncRequest>()?.untrusted() {
-            SyncRequest::CatchUp(position) => Opened::Message(Message::CatchUpRequest(*position)),
-            SyncRequest::Blocks(branch) => Opened::BlocksRequest(*branch),
-            SyncRequest::Batch(id) => Opened::BatchRequest(*id),
+            SyncRequest::CatchUp(position) => Inbound::Message(Message::CatchUpRequest(*position)),
+            SyncRequest::Blocks(branch) => Inbound::BlocksRequest(*branch),
+            SyncRequest::Batch(id) => Inbound::BatchRequest(*id),
         })
     }
 
-    fn plain<T: Wire>(&self, opened: impl Fn(&T) -> Opened) -> Result<Opened, Refusal> {
+    fn plain<T: Wire>(&self, opened: impl Fn(&T) -> Inbound) -> Result<Inbound, Refusal> {
         self.decoded::<T>().map(|decoded| opened(decoded.untrusted()))
     }
 }
@@ -184,12 +192,10 @@ fn epoch_of_response(newer: &CatchUpResponse) -> Epoch {
     qc.or(tc).or(decision).or(epoch_change).unwrap_or_default()
 }
 
-fn acknowledgement(bytes: &[u8]) -> Result<Opened, Refusal> {
+fn acknowledgement(bytes: &[u8]) -> Result<Inbound, Refusal> {
     let numbers = bytes.split_first_chunk::<8>().and_then(|(epoch, view)| {
         Some((u64::from_be_bytes(*epoch), u64::from_be_bytes(view.try_into().ok()?)))
     });
     let malformed = || Refusal::new(Code::WireMalformed, "an acknowledgement of other than 16 bytes");
-    numbers
-        .map(|(epoch, view)| Opened::Acknowledged(Epoch::new(epoch), View::new(view)))
-        .ok_or_else(malformed)
+    numbers.map(|(epoch, view)| Inbound::TimeoutAck(Epoch::new(epoch), View::new(view))).ok_or_else(malformed)
 }
