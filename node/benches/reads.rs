@@ -10,8 +10,8 @@
     reason = "a bench prints its table"
 )]
 
-#[path = "../tests/served/mod.rs"]
-mod served;
+#[path = "../tests/test_node/mod.rs"]
+mod test_node;
 
 use std::time::{Duration, Instant};
 
@@ -28,28 +28,28 @@ use cybermesh_proto::message::signature_list;
 use cybermesh_state::MemoryBudget;
 use cybermesh_world::events::anomaly;
 use prost::Message as _;
-use served::Node;
+use test_node::Node;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 /// 1,000 events in a block.
 const BLOCK: u64 = 1000;
 /// 100 events of each case, each in a block of its own.
-const OF_A_CASE: u64 = 100;
+const EVENTS_PER_CASE: u64 = 100;
 /// 65,536 addresses.
 const SUBJECTS: u64 = 1 << 16;
 /// 2,000 questions of each sort, about anything.
-const QUESTIONS: u64 = 2000;
+const QUERIES: u64 = 2000;
 
 fn main() {
     let events: u64 = std::env::var("EVENTS").ok().and_then(|text| text.parse().ok()).unwrap_or(100_000);
-    let cases = (events / OF_A_CASE).max(1);
+    let cases = (events / EVENTS_PER_CASE).max(1);
     let mut node = Node::with(&MemoryBudget::default());
     // The executor leaves signatures to those who admit events: one serves for all.
     let signatures = signature_list(node.producer.bundle().kid(), node.producer.sign(b"any").unwrap());
     for block in 0..events / BLOCK {
-        let event = |place| {
-            let number = block * BLOCK + place;
+        let event = |index| {
+            let number = block * BLOCK + index;
             let mut event = anomaly(&node.producer, number + 1);
             (event.severity_id, event.confidence_bp) = (1, 1000);
             event.entity_value = address(number);
@@ -60,7 +60,7 @@ fn main() {
         let items = (0..BLOCK).map(event).collect();
         node.decide(items);
     }
-    tokio::runtime::Runtime::new().unwrap().block_on(ask(&node, events, cases));
+    tokio::runtime::Runtime::new().unwrap().block_on(run_queries(&node, events, cases));
 }
 
 fn address(number: u64) -> String {
@@ -68,15 +68,15 @@ fn address(number: u64) -> String {
     format!("11.0.{}.{}", host >> 8, host & 0xff)
 }
 
-async fn ask(node: &Node, events: u64, cases: u64) {
+async fn run_queries(node: &Node, events: u64, cases: u64) {
     println!("| {events} events stored | median | 99 of 100 |\n|---|---:|---:|");
     let settings = ApiSettings { listen: "127.0.0.1:0".parse().unwrap(), tls: None };
     let listener = bind(&settings).await.unwrap();
     let at = listener.address();
-    tokio::spawn(serve(node.door.clone(), listener, std::future::pending()));
+    tokio::spawn(serve(node.engine.clone(), listener, std::future::pending()));
     let mut times = Vec::new();
-    for question in 0..QUESTIONS {
-        let case = scattered(question) % cases;
+    for query in 0..QUERIES {
+        let case = scattered(query) % cases;
         let begin = Instant::now();
         let mut link = TcpStream::connect(at).await.unwrap();
         let text = format!("GET /events/case-{case} HTTP/1.0\r\nhost: localhost\r\n\r\n");
@@ -86,26 +86,26 @@ async fn ask(node: &Node, events: u64, cases: u64) {
         times.push(begin.elapsed());
         assert_eq!(
             answer.matches(&format!("\"case-{case}\"")).count() as u64,
-            OF_A_CASE.min(events),
+            EVENTS_PER_CASE.min(events),
             "{answer}"
         );
     }
     line("timeline of a case, 100 events", times);
 
-    let (endpoint, _stop) = served::open(node.door.clone()).await;
+    let (endpoint, _stop) = test_node::serve_grpc(node.engine.clone()).await;
     let mut client = Client::connect(&Channels::default(), &endpoint, node.chain_id()).await.unwrap();
-    let (mut told, mut proven) = (Vec::new(), Vec::new());
-    for question in 0..QUESTIONS {
-        let subject = Subject::parse("ip", &address(scattered(question) % events)).unwrap();
+    let (mut fetched, mut proven) = (Vec::new(), Vec::new());
+    for query in 0..QUERIES {
+        let subject = Subject::parse("ip", &address(scattered(query) % events)).unwrap();
         let key = keys::subject(&subject);
         let begin = Instant::now();
         client.raw().row(pb::RowRequest { key: key.clone(), height: 0 }).await.unwrap();
-        told.push(begin.elapsed());
+        fetched.push(begin.elapsed());
         let begin = Instant::now();
         client.row(key, 0).await.unwrap();
         proven.push(begin.elapsed());
     }
-    line("row of a subject with its proof", told);
+    line("row of a subject with its proof", fetched);
     line("the same, and checking it", proven);
 }
 
@@ -117,5 +117,5 @@ const fn scattered(number: u64) -> u64 {
 fn line(what: &str, mut times: Vec<Duration>) {
     times.sort_unstable();
     let at = |part: usize| times[times.len() * part / 100].as_secs_f64() * 1000.0;
-    println!("| {what} | {:.2} ms | {:.2} ms |", at(50), at(99));
+    println!("| {what} | {:.2} ms | {:.2} ms |", endpoint_at(50), endpoint_at(99));
 }

@@ -1,7 +1,7 @@
 //! The API over a socket, on real stores: what was handed in comes back with its proof, and every limit holds.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
-mod served;
+mod test_node;
 
 use std::time::Duration;
 
@@ -18,11 +18,11 @@ use cybermesh_proto::wire::decode_canonical;
 use cybermesh_proto::{ChainId, Code, DecisionHash, Epoch, Height, ItemId};
 use cybermesh_verify::Standing as Ground;
 use prost::Message as _;
-use served::{Node, endpoint_at, serve_grpc};
+use test_node::{Node, endpoint_at, serve_grpc};
 use tokio::time::timeout;
 use tokio_stream::StreamExt as _;
 
-const SOON: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 async fn client(endpoint: &Endpoint, chain: ChainId) -> Client {
     Client::connect(&Channels::default(), endpoint, chain).await.unwrap()
@@ -37,22 +37,22 @@ fn refused<T>(result: Result<T, ClientError>) -> Code {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_sent_event_comes_back_applied_with_its_receipt() {
+async fn submitted_event_is_applied_with_receipt() {
     let node = Node::new();
     let (chain, event) = (node.chain_id(), node.event(1));
     let (endpoint, _stop) = serve_grpc(node.engine.clone()).await;
-    let (_quiet, _living) = node.spawn_deciding();
+    let (_stop_deciding, _deciding) = node.spawn_deciding();
     // The first one does not answer: the same bytes go to the next.
     let nodes = [endpoint_at("127.0.0.1:1"), endpoint];
-    let sent = send(&Channels::default(), &nodes, chain, &event, SOON).await.unwrap();
+    let sent = send(&Channels::default(), &nodes, chain, &event, TIMEOUT).await.unwrap();
     assert_eq!((sent.proven.verdict.outcome, sent.attempts), (Code::EventApplied, 2));
     assert_eq!(sent.proven.item, event);
-    let again = send(&Channels::default(), &nodes[1..], chain, &event, SOON).await.unwrap();
+    let again = send(&Channels::default(), &nodes[1..], chain, &event, TIMEOUT).await.unwrap();
     assert_eq!(again.proven.verdict.outcome, Code::EventApplied, "sent twice, it is still its first outcome");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rows_are_proven_at_every_height_and_so_is_their_absence() {
+async fn present_and_absent_rows_are_proven() {
     let mut node = Node::new();
     node.decide(Vec::new());
     node.decide(vec![node.event(1)]);
@@ -68,7 +68,7 @@ async fn rows_are_proven_at_every_height_and_so_is_their_absence() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_rule_about_an_address_names_the_event_it_rests_on() {
+async fn automatic_rule_lists_its_event() {
     let mut node = Node::new();
     let event = node.event(1);
     node.decide(vec![event.clone()]);
@@ -84,7 +84,7 @@ async fn a_rule_about_an_address_names_the_event_it_rests_on() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_rule_about_a_prefix_is_found_behind_a_full_page_about_the_address() {
+async fn prefix_rule_is_found_after_full_page_of_address_rules() {
     let mut node = Node::new();
     let rule = |seq: u64| {
         node.event_with(seq, |event| {
@@ -114,7 +114,7 @@ async fn a_rule_about_a_prefix_is_found_behind_a_full_page_about_the_address() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_goes_with_the_epochs_and_old_outcomes_rest_on_the_newest_one() {
+async fn old_outcome_is_proven_by_newest_epoch() {
     let mut node = Node::new();
     let event = node.event(1);
     node.decide(vec![event.clone()]);
@@ -135,7 +135,7 @@ async fn a_client_goes_with_the_epochs_and_old_outcomes_rest_on_the_newest_one()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn between_two_epochs_a_new_client_believes_what_the_old_one_decided() {
+async fn new_client_verifies_old_decision_at_epoch_boundary() {
     let mut node = Node::new();
     node.decide(vec![node.fifth_validator()]);
     let old = node.decide(vec![node.event(1)]);
@@ -147,7 +147,7 @@ async fn between_two_epochs_a_new_client_believes_what_the_old_one_decided() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_outcome_is_not_told_before_it_is_certified() {
+async fn uncertified_outcome_is_not_returned() {
     let mut node = Node::new();
     node.decide(Vec::new());
     let event = node.event(1);
@@ -163,12 +163,12 @@ async fn an_outcome_is_not_told_before_it_is_certified() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_load_is_told_what_became_of_each_event() {
+async fn load_reports_outcome_of_each_event() {
     let node = Node::new();
     let events: Vec<_> = (1..=300).map(|seq| node.event(seq).bytes().to_vec()).collect();
     let (endpoint, _stop) = serve_grpc(node.engine.clone()).await;
     let mut client = client(&endpoint, node.chain_id()).await;
-    let (_quiet, _living) = node.spawn_deciding();
+    let (_stop_deciding, _deciding) = node.spawn_deciding();
     let requests: Vec<_> = events
         .chunks(70)
         .map(|events| pb::LoadRequest { events: events.to_vec() })
@@ -191,60 +191,60 @@ async fn a_load_is_told_what_became_of_each_event() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_load_that_is_not_read_to_its_end_says_so() {
+async fn oversized_load_message_fails_call() {
     let node = Node::new();
     let (endpoint, _stop) = serve_grpc(node.engine.clone()).await;
     let mut client = client(&endpoint, node.chain_id()).await;
     let mut load = async |events| {
         let requests = tokio_stream::iter([pb::LoadRequest { events }]);
         let mut answers = client.raw().load(requests).await.unwrap().into_inner();
-        timeout(SOON, answers.message()).await.unwrap().unwrap_err().code()
+        timeout(TIMEOUT, answers.message()).await.unwrap().unwrap_err().code()
     };
     assert_eq!(load(vec![Vec::new(); 8193]).await, tonic::Code::InvalidArgument, "too many events");
     assert_eq!(load(vec![vec![0; 5 * 1024 * 1024]]).await, tonic::Code::OutOfRange, "too many bytes");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn loads_with_unread_answers_hold_up_no_other_client_and_not_the_bus() {
+async fn unread_loads_block_neither_other_clients_nor_bus() {
     let node = Node::new();
-    let (door, chain) = (node.engine.clone(), node.chain_id());
+    let (engine, chain) = (node.engine.clone(), node.chain_id());
     let events: Vec<_> = (1..=40).map(|seq| node.event(seq)).collect();
-    let (endpoint, _stop) = serve_grpc(door.clone()).await;
-    let (mut deaf, mut honest) = (client(&endpoint, chain).await, client(&endpoint, chain).await);
-    let (_quiet, _living) = node.spawn_deciding();
+    let (endpoint, _stop) = serve_grpc(engine.clone()).await;
+    let (mut stalled, mut honest) = (client(&endpoint, chain).await, client(&endpoint, chain).await);
+    let (_stop_deciding, _deciding) = node.spawn_deciding();
     let mut unread = Vec::new();
     for _ in 0..16 {
         let requests = vec![pb::LoadRequest { events: vec![vec![0]; 8192] }; 4];
         // The node may close this connection for the memory that it holds.
-        unread.push(deaf.raw().load(tokio_stream::iter(requests)).await);
+        unread.push(stalled.raw().load(tokio_stream::iter(requests)).await);
     }
     for pair in events.chunks(2) {
-        timeout(SOON, honest.submit(&pair[0])).await.unwrap().unwrap();
-        let from_kafka = door.submit(Submitter::Bus, ItemKind::Event, pair[1].bytes().to_vec());
-        timeout(SOON, from_kafka).await.unwrap().unwrap();
+        timeout(TIMEOUT, honest.submit(&pair[0])).await.unwrap().unwrap();
+        let from_kafka = engine.submit(Submitter::Bus, ItemKind::Event, pair[1].bytes().to_vec());
+        timeout(TIMEOUT, from_kafka).await.unwrap().unwrap();
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_load_with_a_closed_window_holds_no_place_in_the_queue() {
+async fn load_with_closed_window_does_not_block_queue() {
     let mut node = Node::new();
     let (endpoint, _stop) = serve_grpc(node.engine.clone()).await;
     let address = tonic::transport::Endpoint::from_shared(format!("http://{}", endpoint.grpc)).unwrap();
     let channel = address.initial_stream_window_size(0).connect().await.unwrap();
-    let mut deaf = pb::node_client::NodeClient::new(channel);
+    let mut stalled = pb::node_client::NodeClient::new(channel);
     // One message stays within the memory budget, so the node keeps the connection open.
     let request = pb::LoadRequest { events: vec![vec![0]; 8192] };
-    let _unread = deaf.load(tokio_stream::iter([request])).await.unwrap();
+    let _unread = stalled.load(tokio_stream::iter([request])).await.unwrap();
     for _ in 0..8192 {
-        timeout(SOON, node.admit_only()).await.unwrap();
+        timeout(TIMEOUT, node.admit_only()).await.unwrap();
     }
     let (event, mut honest) = (node.event(1), client(&endpoint, node.chain_id()).await);
-    let (_quiet, _living) = node.spawn_deciding();
-    timeout(SOON, honest.submit(&event)).await.unwrap().unwrap();
+    let (_stop_deciding, _deciding) = node.spawn_deciding();
+    timeout(TIMEOUT, honest.submit(&event)).await.unwrap().unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn decisions_come_without_gap_and_each_names_the_one_before() {
+async fn decision_stream_is_a_gapless_hash_chain() {
     let mut node = Node::new();
     for seq in 1..=3 {
         node.decide(vec![node.event(seq)]);
@@ -271,21 +271,21 @@ async fn decisions_come_without_gap_and_each_names_the_one_before() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_halted_says_so_and_nothing_else() {
+async fn halted_node_serves_only_status() {
     let mut node = Node::new();
     node.decide(vec![node.event(1)]);
     let (endpoint, _stop) = serve_grpc(node.engine.clone()).await;
     let mut client = client(&endpoint, node.chain_id()).await;
     node.status.send_modify(|status| status.standing = Standing::Halted("another result".into()));
     let (status, newest) = client.status().await.unwrap();
-    assert_eq!((status.standing(), status.reason.as_str()), (pb::Standing::Halted, "another result"));
+    assert_eq!((status.state(), status.reason.as_str()), (pb::NodeState::Halted, "another result"));
     assert!(newest.is_none());
     assert_eq!(refused(client.row(b"any".to_vec(), 0).await), Code::NodeHalted);
     assert_eq!(refused(client.block(1, 0, 0).await), Code::NodeHalted);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_beyond_a_limit_is_refused_or_cut() {
+async fn request_beyond_limit_is_refused_or_truncated() {
     let mut node = Node::new();
     let (endpoint, _stop) = serve_grpc(node.engine.clone()).await;
     let mut client = client(&endpoint, node.chain_id()).await;
@@ -302,7 +302,7 @@ async fn what_is_beyond_a_limit_is_refused_or_cut() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn tools_learn_what_a_node_speaks_and_whether_it_takes_part() {
+async fn health_and_reflection_are_served() {
     use tonic_health::pb::health_check_response::ServingStatus;
     use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
     use tonic_reflection::pb::v1::server_reflection_client::ServerReflectionClient;
@@ -315,11 +315,12 @@ async fn tools_learn_what_a_node_speaks_and_whether_it_takes_part() {
     let channel = tonic::transport::Endpoint::from_shared(address).unwrap().connect().await.unwrap();
     let mut health = HealthClient::new(channel.clone());
     let service = "cybermesh.api.v1.Node".to_owned();
-    let mut told = health.watch(HealthCheckRequest { service: service.clone() }).await.unwrap().into_inner();
-    let mut until = async |status| while told.message().await.unwrap().unwrap().status() != status {};
-    timeout(SOON, until(ServingStatus::Serving)).await.unwrap();
+    let mut updates =
+        health.watch(HealthCheckRequest { service: service.clone() }).await.unwrap().into_inner();
+    let mut until = async |status| while updates.message().await.unwrap().unwrap().status() != status {};
+    timeout(TIMEOUT, until(ServingStatus::Serving)).await.unwrap();
     node.status.send_modify(|status| status.standing = Standing::Waiting("sees nobody".into()));
-    timeout(SOON, until(ServingStatus::NotServing)).await.unwrap();
+    timeout(TIMEOUT, until(ServingStatus::NotServing)).await.unwrap();
 
     let question = MessageRequest::ListServices(String::new());
     let question = ServerReflectionRequest { host: String::new(), message_request: Some(question) };

@@ -1,7 +1,7 @@
 //! A client that makes the node hold requests or answers loses its connection, and other clients are served meanwhile.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
-mod served;
+mod test_node;
 
 use std::convert::Infallible;
 use std::future::{pending, poll_fn};
@@ -12,7 +12,7 @@ use axum::http::Request;
 use cybermesh::api::{ApiSettings, http, pb};
 use cybermesh::client::{Channels, Client};
 use futures::{StreamExt as _, stream};
-use served::{Node, open};
+use test_node::{Node, serve_grpc};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
@@ -20,7 +20,7 @@ use tokio::time::timeout;
 use tonic::codegen::Service as _;
 use tonic::transport::Endpoint;
 
-const SOON: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// A message with gRPC's prefix.
 fn framed(message: &impl prost::Message) -> Bytes {
@@ -30,7 +30,7 @@ fn framed(message: &impl prost::Message) -> Bytes {
 
 /// Makes 128 calls on each connection, with a receive window of zero, and requires that the node closes one of the connections.
 async fn attack(node: &Node, connections: usize, method: &str, request: Bytes) {
-    let (endpoint, _stop) = open(node.door.clone()).await;
+    let (endpoint, _stop) = serve_grpc(node.engine.clone()).await;
     let mut honest = Client::connect(&Channels::default(), &endpoint, node.chain_id()).await.unwrap();
     let from_now = pb::DecisionsRequest { from_height: 0 };
     let mut following = honest.raw().decisions(from_now).await.unwrap().into_inner();
@@ -47,8 +47,8 @@ async fn attack(node: &Node, connections: usize, method: &str, request: Bytes) {
             calls.spawn(async move { to_bytes(Body::new(answer.await.ok()?), usize::MAX).await.ok() });
         }
     }
-    timeout(SOON, honest.status()).await.unwrap().unwrap();
-    let ended = timeout(SOON, calls.join_next()).await.expect("the node keeps all calls in memory");
+    timeout(TIMEOUT, honest.status()).await.unwrap().unwrap();
+    let ended = timeout(TIMEOUT, calls.join_next()).await.expect("the node keeps all calls in memory");
     assert_eq!(ended.unwrap().unwrap(), None, "the call ends with its connection");
     tokio::select! {
         status = honest.status() => assert!(status.is_ok()),
@@ -67,8 +67,8 @@ async fn unread_decisions_close_only_the_connection_that_asked() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unfinished_requests_close_only_the_connection_that_sent_them() {
-    let whole = framed(&pb::LoadRequest { events: vec![vec![0; 4 * 1024 * 1024]] });
-    attack(&Node::new(), 1, "Load", whole.slice(..whole.len() - 1)).await;
+    let complete = framed(&pb::LoadRequest { events: vec![vec![0; 4 * 1024 * 1024]] });
+    attack(&Node::new(), 1, "Load", complete.slice(..complete.len() - 1)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -84,7 +84,7 @@ async fn unfinished_http_requests_close_only_connections_that_sent_them() {
     let settings = ApiSettings { listen: "127.0.0.1:0".parse().unwrap(), tls: None };
     let listener = http::bind(&settings).await.unwrap();
     let address = listener.address();
-    tokio::spawn(http::serve(node.door.clone(), listener, pending()));
+    tokio::spawn(http::serve(node.engine.clone(), listener, pending()));
     let mut requests = JoinSet::new();
     for _ in 0..390 {
         let mut socket = TcpStream::connect(address).await.unwrap();
@@ -92,7 +92,7 @@ async fn unfinished_http_requests_close_only_connections_that_sent_them() {
         socket.write_all(&BODY).await.unwrap();
         requests.spawn(async move { socket.read_u8().await });
     }
-    let first = timeout(SOON, requests.join_next()).await.unwrap().unwrap().unwrap();
+    let first = timeout(TIMEOUT, requests.join_next()).await.unwrap().unwrap().unwrap();
     assert!(first.is_err(), "the node kept all requests until they timed out");
     let mut honest = TcpStream::connect(address).await.unwrap();
     honest.write_all(b"GET /v1/status HTTP/1.1\r\n\r\n").await.unwrap();

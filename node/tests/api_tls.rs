@@ -1,7 +1,7 @@
 //! Who may listen where, and who is let in.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
 
-mod served;
+mod test_node;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use cybermesh::api::{ApiSettings, TlsSettings, bind, serve};
 use cybermesh::client::{Channels, Client};
 use cybermesh_proto::Code;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
-use served::{Node, at};
+use test_node::{Node, endpoint_at};
 
 /// An authority with a certificate for `127.0.0.1`, as files.
 fn identity(folder: &Path, name: &str) -> TlsSettings {
@@ -35,7 +35,7 @@ fn identity(folder: &Path, name: &str) -> TlsSettings {
 }
 
 #[tokio::test]
-async fn an_address_that_others_reach_takes_tls_with_an_authority_for_clients() {
+async fn non_loopback_address_requires_mutual_tls() {
     for open in ["0.0.0.0:0", "[::]:0", "192.0.2.1:7401"] {
         let refusal = bind(&ApiSettings { listen: open.parse().unwrap(), tls: None }).await.err().unwrap();
         assert_eq!(refusal.code, Code::ConfigUnsafe, "{open}");
@@ -49,26 +49,26 @@ async fn an_address_that_others_reach_takes_tls_with_an_authority_for_clients() 
 async fn only_clients_of_the_authority_are_served() {
     let (folder, mut node) = (tempfile::tempdir().unwrap(), Node::new());
     let decision = node.decide(Vec::new());
-    let (ours, strangers) = (identity(folder.path(), "ours"), identity(folder.path(), "strangers"));
+    let (ours, untrusted) = (identity(folder.path(), "ours"), identity(folder.path(), "untrusted"));
     let settings = ApiSettings { listen: "0.0.0.0:0".parse().unwrap(), tls: Some(ours.clone()) };
     let listener = bind(&settings).await.unwrap();
-    let endpoint = at(&format!("127.0.0.1:{}", listener.address().port()));
-    tokio::spawn(serve(node.door.clone(), Arc::new(Vec::new), listener, std::future::pending()));
+    let endpoint = endpoint_at(&format!("127.0.0.1:{}", listener.address().port()));
+    tokio::spawn(serve(node.engine.clone(), Arc::new(Vec::new), listener, std::future::pending()));
     let ask = async |tls: Option<&TlsSettings>| {
         Client::connect(&Channels::new(tls).unwrap(), &endpoint, node.chain_id()).await
     };
     let mut client = ask(Some(&ours)).await.unwrap();
     assert_eq!(client.status().await.unwrap().1, Some(decision));
     // Trusts the node, but shows a certificate of another authority.
-    let foreign = TlsSettings { authority: ours.authority.clone(), ..strangers.clone() };
+    let foreign = TlsSettings { authority: ours.authority.clone(), ..untrusted.clone() };
     assert!(ask(Some(&foreign)).await.is_err());
     // Does not trust the node.
-    assert!(ask(Some(&TlsSettings { authority: strangers.authority, ..ours.clone() })).await.is_err());
+    assert!(ask(Some(&TlsSettings { authority: untrusted.authority, ..ours.clone() })).await.is_err());
     assert!(ask(None).await.is_err());
 }
 
 #[test]
-fn a_file_without_pem_is_named() {
+fn invalid_pem_error_names_file() {
     let folder = tempfile::tempdir().unwrap();
     let ours = identity(folder.path(), "ours");
     std::fs::write(folder.path().join("empty"), "").unwrap();

@@ -1,7 +1,7 @@
 //! The commands that ask a node, as a person runs them.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
-mod served;
+mod test_node;
 
 use std::path::Path;
 use std::process::{Command, Output};
@@ -13,13 +13,13 @@ use cybermesh_proto::ChainId;
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_world::keys::seed;
 use serde_json::Value;
-use served::{Node, at, open};
 use tempfile::TempDir;
+use test_node::{Node, endpoint_at, serve_grpc};
 
 /// A folder with the endpoints of one node.
 fn folder(address: &str, genesis: ChainId) -> TempDir {
     let folder = tempfile::tempdir().unwrap();
-    Endpoints { genesis, nodes: vec![at(address)], brokers: Vec::new(), tls: None }
+    Endpoints { genesis, nodes: vec![endpoint_at(address)], brokers: Vec::new(), tls: None }
         .write(folder.path())
         .unwrap();
     folder
@@ -44,10 +44,11 @@ async fn answer(folder: &Path, arguments: &[&str]) -> Value {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_event_is_sent_explained_and_proven_offline() {
     let node = Node::new();
-    let (chain, event) = (node.chain_id(), node.event(1));
+    let chain = node.chain_id();
+    let event = node.event(1);
     let id = event.identity().unwrap().to_string();
-    let (endpoint, _stop) = open(node.door.clone()).await;
-    let (_quiet, _living) = node.live();
+    let (endpoint, _stop) = serve_grpc(node.engine.clone()).await;
+    let (_stop_deciding, _deciding) = node.spawn_deciding();
     let folder = folder(&endpoint.grpc, chain);
     let here = folder.path();
     std::fs::write(here.join("event.bin"), event.bytes()).unwrap();
@@ -82,7 +83,7 @@ async fn an_event_is_sent_explained_and_proven_offline() {
 async fn exit_codes_distinguish_unreachable_not_found_and_invalid() {
     let mut node = Node::new();
     node.decide(vec![node.event(1)]);
-    let (endpoint, _stop) = open(node.door.clone()).await;
+    let (endpoint, _stop) = serve_grpc(node.engine.clone()).await;
     let code = async |address: &str, genesis, arguments: &[&str]| {
         run(folder(address, genesis).path(), arguments).await.status.code().unwrap()
     };
@@ -99,9 +100,10 @@ async fn exit_codes_distinguish_unreachable_not_found_and_invalid() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_transaction_of_administrators_changes_the_validators() {
     let node = Node::new();
-    let (chain, transaction) = (node.chain_id(), node.fifth_validator());
-    let (endpoint, _stop) = open(node.door.clone()).await;
-    let (_quiet, _living) = node.live();
+    let chain = node.chain_id();
+    let transaction = node.fifth_validator();
+    let (endpoint, _stop) = serve_grpc(node.engine.clone()).await;
+    let (_stop_deciding, _deciding) = node.spawn_deciding();
     let folder = folder(&endpoint.grpc, chain);
     let here = folder.path();
     std::fs::write(here.join("fifth.gov"), transaction.bytes()).unwrap();
@@ -122,8 +124,8 @@ async fn reused_sequence_number_is_reported_as_seq_taken() {
     let first = node.event(1);
     let other = node.event_with(1, |event| event.entity_value = "203.0.113.9".into());
     let chain = node.chain_id();
-    let (endpoint, _stop) = open(node.door.clone()).await;
-    let (_quiet, _living) = node.live();
+    let (endpoint, _stop) = serve_grpc(node.engine.clone()).await;
+    let (_stop_deciding, _deciding) = node.spawn_deciding();
     let folder = folder(&endpoint.grpc, chain);
     let here = folder.path();
     std::fs::write(here.join("first.bin"), first.bytes()).unwrap();
@@ -138,8 +140,9 @@ async fn reused_sequence_number_is_reported_as_seq_taken() {
 async fn cybermesh_home_overrides_the_working_directory() {
     let mut node = Node::new();
     node.decide(vec![node.event(1)]);
-    let (endpoint, _stop) = open(node.door.clone()).await;
-    let (named, here) = (folder(&endpoint.grpc, node.chain_id()), folder("127.0.0.1:1", node.chain_id()));
+    let (endpoint, _stop) = serve_grpc(node.engine.clone()).await;
+    let named = folder(&endpoint.grpc, node.chain_id());
+    let here = folder("127.0.0.1:1", node.chain_id());
     let mut command = Command::new(env!("CARGO_BIN_EXE_cybermesh"));
     command.arg("validators").current_dir(here.path()).env("CYBERMESH_HOME", named.path());
     let output = tokio::task::spawn_blocking(move || command.output().unwrap()).await.unwrap();
@@ -150,10 +153,10 @@ async fn cybermesh_home_overrides_the_working_directory() {
 async fn bench_counts_every_event_and_leaves_the_default_stream_unused() {
     let mut node = Node::new();
     node.decide(Vec::new());
-    let (endpoint, _stop) = open(node.door.clone()).await;
+    let (endpoint, _stop) = serve_grpc(node.engine.clone()).await;
     let genesis = node.chain_id();
     let next = node.event(1);
-    let (_quiet, _living) = node.live();
+    let (_stop_deciding, _deciding) = node.spawn_deciding();
     let folder = tempfile::tempdir().unwrap();
     let here = folder.path();
     // The node is part of this process.
@@ -187,11 +190,11 @@ async fn without_a_quorum_the_sender_learns_that_the_event_was_accepted() {
     let mut node = Node::new();
     node.decide(Vec::new());
     node.status.send_modify(|status| status.standing = Standing::Waiting("sees 2 validators".into()));
-    let (endpoint, _stop) = open(node.door.clone()).await;
+    let (endpoint, _stop) = serve_grpc(node.engine.clone()).await;
     let folder = tempfile::tempdir().unwrap();
     let here = folder.path();
     // The time ends at one of the silent nodes.
-    let nodes = [vec![endpoint], vec![at("127.0.0.1:1"); 9]].concat();
+    let nodes = [vec![endpoint], vec![endpoint_at("127.0.0.1:1"); 9]].concat();
     Endpoints { genesis: node.chain_id(), nodes, brokers: Vec::new(), tls: None }.write(here).unwrap();
     std::fs::write(here.join("event.bin"), node.event(1).bytes()).unwrap();
     let admitting = tokio::spawn(async move {

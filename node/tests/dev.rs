@@ -1,8 +1,8 @@
 //! `cybermesh dev` as people use it: a cluster with a broker, asked by the commands that it names.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
 
-mod by_hand;
 mod common;
+mod walkthrough;
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;

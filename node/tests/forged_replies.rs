@@ -1,7 +1,7 @@
 //! Somebody between node and client changes answers: whatever a client gives out is what the quorum decided, or it refuses.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
-mod served;
+mod test_node;
 
 use std::process::Command;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -17,7 +17,7 @@ use cybermesh_proto::ChainId;
 use cybermesh_proto::state_proof::StateProof;
 use cybermesh_proto::wire::decode_canonical;
 use prost::Message;
-use served::{Node, at, open};
+use test_node::{Node, endpoint_at, serve_grpc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::server::TcpIncoming;
 use tonic::transport::{Channel, Server};
@@ -94,7 +94,7 @@ struct ProxiedClient {
 impl ProxiedClient {
     /// A client whose every answer comes through somebody else.
     async fn new(node: &Node) -> Self {
-        let (endpoint, stop) = open(node.door.clone()).await;
+        let (endpoint, stop) = serve_grpc(node.engine.clone()).await;
         let channel =
             Channel::from_shared(format!("http://{}", endpoint.grpc)).unwrap().connect().await.unwrap();
         let forgery = Arc::new(Mutex::new(None));
@@ -103,7 +103,8 @@ impl ProxiedClient {
         let incoming = TcpIncoming::bind("127.0.0.1:0".parse().unwrap()).unwrap().with_nodelay(Some(true));
         let address = incoming.local_addr().unwrap().to_string();
         tokio::spawn(Server::builder().serve_with_incoming(NodeServer::new(proxy), incoming));
-        let client = Client::connect(&Channels::default(), &at(&address), node.chain_id()).await.unwrap();
+        let client =
+            Client::connect(&Channels::default(), &endpoint_at(&address), node.chain_id()).await.unwrap();
         Self { address, client, forgery, _stop: stop }
     }
 
@@ -260,7 +261,7 @@ async fn dropped_swapped_or_altered_audit_leaves_are_refused() {
 #[tokio::test(flavor = "multi_thread")]
 async fn node_of_another_chain_is_refused_on_connect() {
     let node = node_with_blocks();
-    let (endpoint, _stop) = open(node.door.clone()).await;
+    let (endpoint, _stop) = serve_grpc(node.engine.clone()).await;
     let other = ChainId(cybermesh_proto::Digest::new([1; 32]));
     assert!(is_invalid(Client::connect(&Channels::default(), &endpoint, other).await));
 }

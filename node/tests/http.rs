@@ -1,7 +1,7 @@
 //! The API over HTTP, on real stores: every path of its document, refusals as problems, and streams that go on where they were.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
-mod served;
+mod test_node;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -15,25 +15,25 @@ use cybermesh_proto::message::{check_in_outbox, record_from_bytes};
 use cybermesh_proto::wire::decode_canonical;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::Value;
-use served::Node;
+use test_node::Node;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-const SOON: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-async fn open(door: Door) -> (SocketAddr, oneshot::Sender<()>) {
+async fn open(engine: Door) -> (SocketAddr, oneshot::Sender<()>) {
     let settings = ApiSettings { listen: "127.0.0.1:0".parse().unwrap(), tls: None };
     let listener = bind(&settings).await.unwrap();
     let (address, (stop, stopped)) = (listener.address(), oneshot::channel::<()>());
-    tokio::spawn(serve(door, listener, async move { drop(stopped.await) }));
+    tokio::spawn(serve(engine, listener, async move { drop(stopped.await) }));
     (address, stop)
 }
 
 /// Asks, and reads until the answer holds enough; HTTP/1.0 has no chunks.
-async fn ask(at: SocketAddr, head: &str, body: &[u8], enough: impl Fn(&str) -> bool) -> String {
-    let mut socket = TcpStream::connect(at).await.unwrap();
+async fn request(address: SocketAddr, head: &str, body: &[u8], enough: impl Fn(&str) -> bool) -> String {
+    let mut socket = TcpStream::connect(address).await.unwrap();
     let length = if body.is_empty() { String::new() } else { format!("Content-Length: {}\r\n", body.len()) };
     let host = if head.contains("Host:") { "" } else { "Host: localhost\r\n" };
     let request = format!("{head}\r\n{host}{length}\r\n");
@@ -49,24 +49,24 @@ async fn ask(at: SocketAddr, head: &str, body: &[u8], enough: impl Fn(&str) -> b
             }
         }
     };
-    timeout(SOON, read).await.unwrap();
+    timeout(TIMEOUT, read).await.unwrap();
     String::from_utf8_lossy(&answer).into_owned()
 }
 
-async fn get(at: SocketAddr, path: &str) -> (u16, Value) {
-    let answer = ask(at, &format!("GET {path} HTTP/1.0"), b"", |_| false).await;
+async fn get(address: SocketAddr, path: &str) -> (u16, Value) {
+    let answer = request(address, &format!("GET {path} HTTP/1.0"), b"", |_| false).await;
     let (head, body) = answer.split_once("\r\n\r\n").unwrap();
     (head[9..12].parse().unwrap(), serde_json::from_str(body).unwrap_or(Value::Null))
 }
 
 /// Ids and data of a stream, until there are so many.
-async fn stream(at: SocketAddr, path: &str, last: &str, count: usize) -> Vec<(String, Value)> {
+async fn stream(address: SocketAddr, path: &str, last: &str, count: usize) -> Vec<(String, Value)> {
     let head = format!(
         "GET {path} HTTP/1.0{}",
         if last.is_empty() { String::new() } else { format!("\r\nLast-Event-ID: {last}") }
     );
-    let whole = |text: &str| text.matches("\ndata: ").count() >= count && text.ends_with("\n\n");
-    let text = ask(at, &head, b"", whole).await;
+    let complete = |text: &str| text.matches("\ndata: ").count() >= count && text.ends_with("\n\n");
+    let text = request(address, &head, b"", complete).await;
     let event = |part: &str| {
         let id = part.lines().next()?.to_owned();
         let data = part.lines().find_map(|line| line.strip_prefix("data: "))?;
@@ -76,24 +76,24 @@ async fn stream(at: SocketAddr, path: &str, last: &str, count: usize) -> Vec<(St
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_path_of_the_document_is_there_and_no_other() {
+async fn openapi_paths_equal_routes() {
     let mut node = Node::new();
     let event = node.event(1);
     let id = event.identity().unwrap().to_string();
     node.decide(vec![event]);
-    let (at, _stop) = open(node.door.clone()).await;
+    let (address, _stop) = open(node.engine.clone()).await;
     let document: Value = serde_json::from_str(OPENAPI).unwrap();
-    let told: BTreeSet<_> = document["paths"].as_object().unwrap().keys().cloned().collect();
+    let documented: BTreeSet<_> = document["paths"].as_object().unwrap().keys().cloned().collect();
     let source = include_str!("../src/api/http/mod.rs");
     let routes =
         source.split(".route(\"").skip(1).map(|rest| rest.split('"').next().unwrap().replace("{*", "{"));
     let routes: BTreeSet<_> = routes.filter(|path| path != "/" && path != "/openapi.json").collect();
-    assert_eq!(told, routes);
-    for path in told.iter().filter(|path| !path.contains("stream")) {
+    assert_eq!(documented, routes);
+    for path in documented.iter().filter(|path| !path.contains("stream")) {
         let asked = path.replace("{height}", "1").replace("{id}", &id).replace("{correlation}", "none");
         let asked = asked.replace("{kind}/{value}", "ip/203.0.113.7").replace("{kind}", "parameters");
         let asked = if asked == "/v1/events" { format!("{asked}?kind=ip&value=203.0.113.7") } else { asked };
-        assert_eq!(get(at, &asked).await.0, 200, "{asked}");
+        assert_eq!(get(address, &asked).await.0, 200, "{asked}");
     }
 }
 
@@ -101,7 +101,7 @@ async fn every_path_of_the_document_is_there_and_no_other() {
 async fn refusals_are_problem_documents() {
     let mut node = Node::new();
     node.decide(Vec::new());
-    let (at, _stop) = open(node.door.clone()).await;
+    let (address, _stop) = open(node.engine.clone()).await;
     for (path, status, code) in [
         ("/nowhere", 404, "api.not_found"),
         ("/v1/blocks/99", 404, "api.not_found"),
@@ -116,7 +116,7 @@ async fn refusals_are_problem_documents() {
         ("/v1/decisions/stream?severity=5", 400, "api.argument"),
         ("/v1/rules?kind=ip&value=203.0.113.7&from=AAAA", 400, "api.argument"),
     ] {
-        let (found, problem) = get(at, path).await;
+        let (found, problem) = get(address, path).await;
         assert_eq!(
             (found, problem["code"].as_str(), problem["status"].as_u64()),
             (status, Some(code), Some(status.into())),
@@ -124,12 +124,15 @@ async fn refusals_are_problem_documents() {
         );
     }
     for host in ["evil.example:7402", "a{b.evil.example"] {
-        let rebound = ask(at, &format!("GET /v1/status HTTP/1.0\r\nHost: {host}"), b"", |_| false).await;
+        let rebound =
+            request(address, &format!("GET /v1/status HTTP/1.0\r\nHost: {host}"), b"", |_| false).await;
         assert!(rebound.starts_with("HTTP/1.0 400") && rebound.contains("api.host"), "{rebound}");
     }
     let post = async |head: &str, body: &[u8]| {
-        let answer =
-            ask(at, &format!("POST /v1/events HTTP/1.0{head}"), body, |text| text.contains("\r\n\r\n")).await;
+        let answer = request(address, &format!("POST /v1/events HTTP/1.0{head}"), body, |text| {
+            text.contains("\r\n\r\n")
+        })
+        .await;
         answer[9..12].to_owned()
     };
     assert_eq!(post("", &vec![0; 1_000_000]).await, "413");
@@ -138,7 +141,7 @@ async fn refusals_are_problem_documents() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stream_goes_on_behind_any_id_without_gap_or_repeat() {
+async fn stream_resumes_after_any_id_without_gap_or_repeat() {
     let mut node = Node::new();
     let mut seq = 0;
     let mut blocks = |node: &mut Node, count: u64| {
@@ -149,19 +152,19 @@ async fn a_stream_goes_on_behind_any_id_without_gap_or_repeat() {
         }
     };
     blocks(&mut node, 4);
-    let (at, _stop) = open(node.door.clone()).await;
-    let first = stream(at, "/v1/events/stream?from=start", "", 12).await;
+    let (address, _stop) = open(node.engine.clone()).await;
+    let first = stream(address, "/v1/events/stream?from=start", "", 12).await;
     assert_eq!(first.len(), 12);
     // Some of what comes is there already when it asks, some is not.
     let last = first[11].0.clone();
-    let live = tokio::spawn(async move { stream(at, "/events/stream", &last, 9).await });
+    let live = tokio::spawn(async move { stream(address, "/events/stream", &last, 9).await });
     blocks(&mut node, 3);
     let live = live.await.unwrap();
-    let all = stream(at, "/v1/events/stream?from=start", "", 21).await;
+    let all = stream(address, "/v1/events/stream?from=start", "", 21).await;
     assert_eq!([first, live].concat(), all);
-    for (place, (id, _)) in all.iter().enumerate().take(20) {
-        let rest = stream(at, "/v1/events/stream", id, 20 - place).await;
-        assert_eq!(rest, all[place + 1..], "behind {id}");
+    for (index, (id, _)) in all.iter().enumerate().take(20) {
+        let rest = stream(address, "/v1/events/stream", id, 20 - index).await;
+        assert_eq!(rest, all[index + 1..], "behind {id}");
     }
 }
 
@@ -169,18 +172,18 @@ async fn a_stream_goes_on_behind_any_id_without_gap_or_repeat() {
 async fn a_streamed_record_is_proven_by_the_decision_of_its_height() {
     let mut node = Node::new();
     node.decide(vec![node.event(1), node.event(2)]);
-    let (at, _stop) = open(node.door.clone()).await;
+    let (address, _stop) = open(node.engine.clone()).await;
     let bytes = |text: &Value| {
         use base64::Engine as _;
         base64::engine::general_purpose::STANDARD.decode(text.as_str().unwrap()).unwrap()
     };
-    let decisions = stream(at, "/v1/decisions/stream?from=start", "", 1).await;
+    let decisions = stream(address, "/v1/decisions/stream?from=start", "", 1).await;
     let decision: Decision = decode_canonical(&bytes(&decisions[0].1["proof"]["decision"])).unwrap();
-    let records = stream(at, "/v1/records/stream?topic=control.policy.v1&from=start", "", 1).await;
+    let records = stream(address, "/v1/records/stream?topic=control.policy.v1&from=start", "", 1).await;
     let record = record_from_bytes(&bytes(&records[0].1["record"])).unwrap();
     assert_eq!(record.height, decision.height.get());
     check_in_outbox(&record, &decision.outbox).unwrap();
-    let (streamed, stored) = (&records[0].1["rule"], get(at, "/v1/rules").await.1);
+    let (streamed, stored) = (&records[0].1["rule"], get(address, "/v1/rules").await.1);
     assert_eq!((&streamed["lifted"], &streamed["automatic"]), (&false.into(), &true.into()));
     for name in ["kind", "value", "says", "scope", "priority", "expires_at_ms"] {
         assert_eq!(streamed[name], stored["rules"][0]["rule"][name], "{name}");
@@ -191,8 +194,8 @@ async fn a_streamed_record_is_proven_by_the_decision_of_its_height() {
 struct Reader(BufReader<TcpStream>);
 
 impl Reader {
-    async fn open(at: SocketAddr, path: &str) -> Self {
-        let mut socket = TcpStream::connect(at).await.unwrap();
+    async fn open(address: SocketAddr, path: &str) -> Self {
+        let mut socket = TcpStream::connect(address).await.unwrap();
         socket.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).await.unwrap();
         let mut reader = Self(BufReader::new(socket));
         let head = reader.next("HTTP").await;
@@ -206,7 +209,7 @@ impl Reader {
         while !message.contains(wanted) {
             message.clear();
             while !message.ends_with("\n\n") && !message.ends_with("\r\n\r\n") {
-                let read = timeout(SOON, self.0.read_line(&mut message)).await;
+                let read = timeout(TIMEOUT, self.0.read_line(&mut message)).await;
                 assert_ne!(read.unwrap().unwrap(), 0, "the stream ended");
             }
         }
@@ -215,22 +218,22 @@ impl Reader {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stream_that_a_halt_ends_names_the_id_to_resume_from() {
+async fn halt_ends_stream_with_resume_id() {
     let mut node = Node::new();
-    let (at, _stop) = open(node.door.clone()).await;
-    let mut reader = Reader::open(at, "/v1/events/stream").await;
+    let (address, _stop) = open(node.engine.clone()).await;
+    let mut reader = Reader::open(address, "/v1/events/stream").await;
     node.status.send_modify(|status| status.standing = Standing::Halted("another result".into()));
     node.decide(vec![node.event(1)]);
     assert_eq!(reader.next("event: ").await, "id: 0-4294967295\nevent: ended\ndata: {}\n\n");
     node.status.send_modify(|status| status.standing = Standing::Ready);
-    assert_eq!(stream(at, "/v1/events/stream", "0-4294967295", 1).await[0].1["event"]["seq"], 1);
+    assert_eq!(stream(address, "/v1/events/stream", "0-4294967295", 1).await[0].1["event"]["seq"], 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_is_behind_keeps_the_readers_place_until_it_has_caught_up() {
+async fn lagging_node_keeps_stream_position_until_caught_up() {
     let mut node = Node::new();
-    let (at, _stop) = open(node.door.clone()).await;
-    let mut reader = Reader::open(at, "/v1/events/stream?after=100-3").await;
+    let (address, _stop) = open(node.engine.clone()).await;
+    let mut reader = Reader::open(address, "/v1/events/stream?after=100-3").await;
     assert_eq!(reader.next("id: ").await, "id: 100-3\nretry: 1000\n\n");
     node.decide(vec![node.event(1)]);
     for _ in 2..=100 {
@@ -252,7 +255,7 @@ async fn filters_match_rejected_events_and_rank_severity_99_as_low() {
     }));
     let ids: Vec<_> = items.iter().map(|item| item.identity().unwrap().to_string()).collect();
     node.decide(items);
-    let (at, _stop) = open(node.door.clone()).await;
+    let (address, _stop) = open(node.engine.clone()).await;
     for (filter, expected) in [
         ("correlationId=case-9", &[8][..]),
         ("type=Rule.Deny.v1", &[8]),
@@ -260,9 +263,9 @@ async fn filters_match_rejected_events_and_rank_severity_99_as_low() {
         ("severity=5", &[6, 7, 8]),
         ("severity=2", &[0, 3, 4, 5, 6, 7, 8]),
     ] {
-        let found = stream(at, &format!("/events/stream?from=start&{filter}"), "", expected.len()).await;
-        let place = |(_, data): &(String, Value)| ids.iter().position(|id| data["id"] == **id).unwrap();
-        assert_eq!(found.iter().map(place).collect::<Vec<_>>(), expected, "{filter}");
+        let found = stream(address, &format!("/events/stream?from=start&{filter}"), "", expected.len()).await;
+        let index = |(_, data): &(String, Value)| ids.iter().position(|id| data["id"] == **id).unwrap();
+        assert_eq!(found.iter().map(index).collect::<Vec<_>>(), expected, "{filter}");
         assert_eq!(found.last().unwrap().1["outcome"]["code"], "rule.request");
     }
 }
@@ -273,23 +276,26 @@ async fn posted_events_are_applied_and_appear_in_the_timeline_of_their_case() {
     let node = Node::new();
     let of_case = |seq| node.event_with(seq, |one| one.trace.as_mut().unwrap().correlation_id = "c".into());
     let events = [1, 2].map(of_case);
-    let (at, _stop) = open(node.door.clone()).await;
-    let (_quiet, _living) = node.live();
+    let (address, _stop) = open(node.engine.clone()).await;
+    let (_stop_deciding, _deciding) = node.spawn_deciding();
     let encoded = base64::engine::general_purpose::STANDARD.encode(events[1].bytes());
     let json = format!(r#"{{"signed_event": "{encoded}"}}"#);
     let bodies = [("octet-stream", events[0].bytes()), ("json", json.as_bytes())];
     for (event, (kind, body)) in events.iter().zip(bodies) {
         let head = format!("POST /v1/events HTTP/1.0\r\nContent-Type: application/{kind}");
-        let answer = ask(at, &head, body, |_| false).await;
+        let answer = request(address, &head, body, |_| false).await;
         let path = format!("/v1/events/{}", event.identity().unwrap());
         assert!(answer.starts_with("HTTP/1.0 202") && answer.contains(&path), "{answer}");
-        assert_eq!(get(at, &format!("{path}?wait_ms=30000")).await.1["outcome"]["code"], "event.applied");
+        assert_eq!(
+            get(address, &format!("{path}?wait_ms=30000")).await.1["outcome"]["code"],
+            "event.applied"
+        );
     }
-    let first = get(at, "/events/c?limit=1").await.1;
-    let second = get(at, &format!("/events/c?from={}", first["next"].as_str().unwrap())).await.1;
+    let first = get(address, "/events/c?limit=1").await.1;
+    let second = get(address, &format!("/events/c?from={}", first["next"].as_str().unwrap())).await.1;
     assert_eq!([&first, &second].map(|page| page["events"][0]["event"]["seq"].clone()), [1, 2]);
     assert_eq!(second["next"], Value::Null);
-    let findings = &get(at, "/v1/state/ip/203.0.113.7").await.1["content"]["findings"];
+    let findings = &get(address, "/v1/state/ip/203.0.113.7").await.1["content"]["findings"];
     assert_eq!(findings[0]["verdict"], "none");
 }
 
@@ -298,12 +304,12 @@ async fn one_stream_too_many_is_refused_with_api_full() {
     let files = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files }).unwrap();
     let node = Node::new();
-    let (at, _stop) = open(node.door.clone()).await;
+    let (address, _stop) = open(node.engine.clone()).await;
     let mut readers = Vec::new();
     for _ in 0..2000 {
-        readers.push(Reader::open(at, "/v1/events/stream").await);
+        readers.push(Reader::open(address, "/v1/events/stream").await);
     }
-    let (status, problem) = get(at, "/v1/events/stream").await;
+    let (status, problem) = get(address, "/v1/events/stream").await;
     assert_eq!((status, problem["code"].as_str()), (429, Some("api.full")));
-    assert_eq!(get(at, "/v1/status").await.0, 200);
+    assert_eq!(get(address, "/v1/status").await.0, 200);
 }

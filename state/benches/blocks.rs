@@ -30,7 +30,7 @@ const BLOCKS: u64 = 8;
 const READS: u32 = 4000;
 
 struct Bench {
-    _folder: TempDir,
+    _directory: TempDir,
     store: StateStore,
     world: TestChain,
     load: Load,
@@ -56,11 +56,11 @@ fn row_of(rank: u32) -> Vec<u8> {
 fn first(world: &TestChain, load: &Load, subjects: u32) -> Writes {
     let mut writes = GenesisState::new(&world.trusted).unwrap().writes;
     writes.extend((0..subjects).map(|rank| {
-        let person = &load.accounts[rank as usize % load.accounts.len()];
-        let backer =
-            Contributor { kid: person.kid(), tenant: person.key.tenant.clone(), denies_alone: false };
+        let account = &load.accounts[rank as usize % load.accounts.len()];
+        let contributor =
+            Contributor { kid: account.kid(), tenant: account.key.tenant.clone(), denies_alone: false };
         let mut record = ScoreRow::default();
-        record.add(backer, ItemId(Digest::new([7; 32])), 100, BEGIN_MS, BEGIN_MS, 3_600_000);
+        record.add(contributor, ItemId(Digest::new([7; 32])), 100, BEGIN_MS, BEGIN_MS, 3_600_000);
         (row_of(rank), Some(encode_canonical(&record)))
     }));
     writes.sort();
@@ -69,7 +69,7 @@ fn first(world: &TestChain, load: &Load, subjects: u32) -> Writes {
 
 impl Bench {
     fn new(subjects: u32, hybrid: bool) -> Self {
-        let folder = TempDir::new_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+        let directory = TempDir::new_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
         let load = Load::new(1000, hybrid, Subjects::Unscored);
         let mut world = TestChain::new(&Setup { accounts: load.accounts.clone(), ..Setup::default() });
         let writes = first(&world, &load, subjects);
@@ -78,10 +78,10 @@ impl Bench {
         let block = world.trusted.genesis().first_header().id();
         let first = InitialState { writes: &writes, tree: &tree, block, quarantines: &[], due: None };
         let owner = Owner { chain: world.chain.id, instance: InstanceId([1; 16]) };
-        let place = folder.path().join("state");
-        StateStore::create(&place, &owner, &MemoryBudget::default(), &first).unwrap();
-        let store = StateStore::open(&place, &owner, &MemoryBudget::default(), &[]).unwrap();
-        Self { _folder: folder, store, world, load, subjects, now_ms: BEGIN_MS }
+        let path = directory.path().join("state");
+        StateStore::create(&path, &owner, &MemoryBudget::default(), &first).unwrap();
+        let store = StateStore::open(&path, &owner, &MemoryBudget::default(), &[]).unwrap();
+        Self { _directory: directory, store, world, load, subjects, now_ms: BEGIN_MS }
     }
 
     fn block(&mut self, events: usize, hybrid: bool, cost: &mut Cost) {

@@ -9,21 +9,21 @@ use std::path::Path;
 use std::time::Instant;
 
 use cybermesh_proto::{ChainId, Digest, Height};
-use cybermesh_state::made::{self, Shape};
+use cybermesh_state::fixtures::{self, BlockShape};
 use cybermesh_state::{
     Cursor, Horizon, InstanceId, MemoryBudget, Owner, Payload, PayloadStore, Period, StateStore,
 };
 use tempfile::TempDir;
 
 /// 5,000 events in a block, 512 bytes each.
-const SHAPE: Shape = Shape {
+const SHAPE: BlockShape = BlockShape {
     seed: 7,
     items: 5000,
     batch_items: 1250,
     item_bytes: 512,
     rows: 1000,
     subjects: 100_000,
-    deleted_of: 0,
+    delete_one_in: 0,
 };
 /// Topic and partitions that the made blocks send to.
 const EVENTS_TOPIC: (u16, u32) = (1, 12);
@@ -32,17 +32,18 @@ const POLICY_TOPIC: (u16, u32) = (2, 1);
 fn main() {
     let events: u32 = std::env::var("EVENTS").ok().and_then(|text| text.parse().ok()).unwrap_or(100_000);
     let blocks = (events / SHAPE.items).max(10);
-    let folder = TempDir::new_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let directory = TempDir::new_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let owner = Owner { chain: ChainId(Digest::new([1; 32])), instance: InstanceId([1; 16]) };
-    let (at_state, at_payload) = (folder.path().join("state"), folder.path().join("payload"));
-    let (writes, tree) = made::first(SHAPE.subjects).unwrap();
-    StateStore::create(&at_state, &owner, &MemoryBudget::default(), &made::first_of(&writes, &tree)).unwrap();
+    let (at_state, at_payload) = (directory.path().join("state"), directory.path().join("payload"));
+    let (writes, tree) = fixtures::genesis_rows(SHAPE.subjects).unwrap();
+    StateStore::create(&at_state, &owner, &MemoryBudget::default(), &fixtures::initial_state(&writes, &tree))
+        .unwrap();
     PayloadStore::create(&at_payload, &owner, &MemoryBudget::default()).unwrap();
     let mut state = StateStore::open(&at_state, &owner, &MemoryBudget::default(), &[]).unwrap();
     let payload = PayloadStore::open(&at_payload, &owner, &MemoryBudget::default()).unwrap();
 
     for height in 1..=blocks {
-        let block = made::next(state.reader(), &owner, &SHAPE).unwrap();
+        let block = fixtures::next_block(state.reader(), &owner, &SHAPE).unwrap();
         let bodies: Vec<_> =
             block.batches.iter().map(|batch| Payload::Batch(batch.reference.id, &batch.bytes)).collect();
         payload.put(Period(height), &bodies).unwrap();
@@ -50,7 +51,8 @@ fn main() {
     }
     let all = SHAPE.items * blocks;
     println!("| {all} events | state store, MB | payload store, MB |\n|---|---:|---:|");
-    let line = |what: &str| println!("| {what} | {:.1} | {:.1} |", mega(&at_state), mega(&at_payload));
+    let line =
+        |what: &str| println!("| {what} | {:.1} | {:.1} |", megabytes(&at_state), megabytes(&at_payload));
     line("stored");
     state.compact().unwrap();
     payload.compact().unwrap();
@@ -75,7 +77,7 @@ fn main() {
 }
 
 /// What the files of a folder take.
-fn mega(folder: &Path) -> f64 {
-    let sizes = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().metadata().unwrap().len());
+fn megabytes(directory: &Path) -> f64 {
+    let sizes = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().metadata().unwrap().len());
     sizes.sum::<u64>() as f64 / 1e6
 }

@@ -3,7 +3,7 @@
 //! Reading is total: whatever the bytes are, it ends, and gives `None` when they are not what was written.
 
 /// Appends a number, least significant seven bits first.
-pub(crate) fn put_number(row: &mut Vec<u8>, mut number: u64) {
+pub(crate) fn put_varint(row: &mut Vec<u8>, mut number: u64) {
     while number >= 0x80 {
         row.push((number & 0x7f) as u8 | 0x80);
         number >>= 7;
@@ -13,7 +13,7 @@ pub(crate) fn put_number(row: &mut Vec<u8>, mut number: u64) {
 
 /// Appends a byte string behind its length.
 pub(crate) fn put_bytes(row: &mut Vec<u8>, bytes: &[u8]) {
-    put_number(row, bytes.len() as u64);
+    put_varint(row, bytes.len() as u64);
     row.extend_from_slice(bytes);
 }
 
@@ -39,7 +39,7 @@ impl<'a> Reader<'a> {
         self.take(N)?.try_into().ok()
     }
 
-    pub(crate) fn number(&mut self) -> Option<u64> {
+    pub(crate) fn varint(&mut self) -> Option<u64> {
         let mut number = 0_u64;
         // Ten groups of seven bits hold 64; the last one holds the top bit alone.
         for shift in (0..64).step_by(7) {
@@ -56,12 +56,12 @@ impl<'a> Reader<'a> {
         None
     }
 
-    pub(crate) fn small(&mut self) -> Option<u32> {
-        self.number()?.try_into().ok()
+    pub(crate) fn varint_u32(&mut self) -> Option<u32> {
+        self.varint()?.try_into().ok()
     }
 
     pub(crate) fn bytes(&mut self) -> Option<&'a [u8]> {
-        let length = usize::try_from(self.number()?).ok()?;
+        let length = usize::try_from(self.varint()?).ok()?;
         self.take(length)
     }
 }
@@ -70,28 +70,28 @@ impl<'a> Reader<'a> {
 mod tests {
     use proptest::prelude::*;
 
-    use super::{Reader, put_bytes, put_number};
+    use super::{Reader, put_bytes, put_varint};
 
     proptest! {
         #[test]
-        fn what_is_written_is_read(numbers: Vec<u64>, text: Vec<u8>) {
+        fn varints_and_strings_round_trip(numbers: Vec<u64>, text: Vec<u8>) {
             let mut row = Vec::new();
-            numbers.iter().for_each(|number| put_number(&mut row, *number));
+            numbers.iter().for_each(|number| put_varint(&mut row, *number));
             put_bytes(&mut row, &text);
             let mut reader = Reader::new(&row);
             for number in numbers {
-                prop_assert_eq!(reader.number(), Some(number));
+                prop_assert_eq!(reader.varint(), Some(number));
             }
             prop_assert_eq!(reader.bytes(), Some(text.as_slice()));
             prop_assert!(reader.is_empty());
         }
 
         #[test]
-        fn any_bytes_are_read_to_an_end(row: Vec<u8>) {
+        fn reader_terminates_on_arbitrary_bytes(row: Vec<u8>) {
             let mut reader = Reader::new(&row);
             while reader.bytes().is_some() && !reader.is_empty() {}
             let mut reader = Reader::new(&row);
-            while reader.number().is_some() && !reader.is_empty() {}
+            while reader.varint().is_some() && !reader.is_empty() {}
         }
     }
 }

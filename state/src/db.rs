@@ -18,23 +18,23 @@ use rocksdb::{
 };
 
 use crate::error::StateError;
-use crate::family::{self, Family, MemoryBudget, Shape};
-use crate::points::{self, Point, Sync};
-use crate::{folder, seal};
+use crate::failpoints::{self, Failpoint, SyncKind};
+use crate::family::{self, AccessPattern, Family, MemoryBudget};
+use crate::{checksum, directory};
 
 /// What tells two databases apart.
 #[derive(Clone, Copy)]
-pub(crate) struct Kind {
+pub(crate) struct DbSpec {
     pub(crate) name: &'static str,
     pub(crate) families: &'static [Family],
-    pub(crate) sync: Sync,
-    pub(crate) before: Point,
-    pub(crate) after: Point,
+    pub(crate) sync: SyncKind,
+    pub(crate) before: Failpoint,
+    pub(crate) after: Failpoint,
 }
 
 /// An open database.
 pub(crate) struct Db {
-    kind: Kind,
+    spec: DbSpec,
     inner: DB,
     cache: Cache,
     poison: OnceLock<String>,
@@ -50,118 +50,127 @@ pub(crate) struct Batch<'a> {
     /// The family that was written to last: rows come family by family.
     family: Option<(&'static str, &'a ColumnFamily)>,
     /// The value at work with its seal.
-    sealed: Vec<u8>,
+    stored: Vec<u8>,
     /// The first family that is missing; told when the batch is written.
     missing: Option<&'static str>,
 }
 
-fn is_made(kind: Kind, place: &Path) -> Result<(), StateError> {
-    let missing = || StateError::Missing { store: kind.name, location: place.display().to_string() };
-    if place.join("CURRENT").exists() { Ok(()) } else { Err(missing()) }
+fn check_exists(spec: DbSpec, path: &Path) -> Result<(), StateError> {
+    let missing = || StateError::Missing { store: spec.name, location: path.display().to_string() };
+    if path.join("CURRENT").exists() { Ok(()) } else { Err(missing()) }
 }
 
 impl Db {
     /// Makes a database with its first rows. What an attempt before left unfinished is removed.
     pub(crate) fn create(
-        kind: Kind,
-        place: &Path,
+        spec: DbSpec,
+        path: &Path,
         memory: &MemoryBudget,
         first: impl FnOnce(&mut Batch<'_>),
     ) -> Result<(), StateError> {
-        let fails = |cause: std::io::Error| StateError::disk(kind.name, "make the database", cause);
-        let making = unfinished(place);
-        if place.exists() {
-            return Err(StateError::disk(kind.name, "make the database", "something is at its place"));
+        let to_error = |cause: std::io::Error| StateError::disk(spec.name, "make the database", cause);
+        let staging = staging_path(path);
+        if path.exists() {
+            return Err(StateError::disk(spec.name, "make the database", "something is at its place"));
         }
-        if making.exists() {
-            fs::remove_dir_all(&making).map_err(fails)?;
+        if staging.exists() {
+            fs::remove_dir_all(&staging).map_err(to_error)?;
         }
-        fs::create_dir_all(&making).map_err(fails)?;
-        let db = Self::start(kind, &making, memory, true)?;
+        fs::create_dir_all(&staging).map_err(to_error)?;
+        let db = Self::open_writable(spec, &staging, memory, true)?;
         let mut batch = db.batch();
         first(&mut batch);
         db.write(batch)?;
         db.inner.cancel_all_background_work(true);
         drop(db);
-        fs::rename(&making, place).map_err(fails)?;
-        folder::sync_parent(place).map_err(fails)
+        fs::rename(&staging, path).map_err(to_error)?;
+        directory::sync_parent(path).map_err(to_error)
     }
 
     /// Opens a database that was made.
-    pub(crate) fn open(kind: Kind, place: &Path, memory: &MemoryBudget) -> Result<Self, StateError> {
-        is_made(kind, place)?;
-        Self::start(kind, place, memory, false)
+    pub(crate) fn open(spec: DbSpec, path: &Path, memory: &MemoryBudget) -> Result<Self, StateError> {
+        check_exists(spec, path)?;
+        Self::open_writable(spec, path, memory, false)
     }
 
     /// Opens one to look at it; no file of it changes.
-    pub(crate) fn look(kind: Kind, place: &Path, memory: &MemoryBudget) -> Result<Self, StateError> {
-        is_made(kind, place)?;
-        let families = kind.families.iter().map(|one| family::descriptor(one, memory));
-        let inner = DB::open_cf_descriptors_read_only(&family::database(memory), place, families, false)
-            .map_err(|cause| StateError::disk(kind.name, "open the database", cause))?;
-        Ok(Self { kind, inner, cache: memory.cache.clone(), poison: OnceLock::new() })
+    pub(crate) fn open_read_only(
+        spec: DbSpec,
+        path: &Path,
+        memory: &MemoryBudget,
+    ) -> Result<Self, StateError> {
+        check_exists(spec, path)?;
+        let families = spec.families.iter().map(|one| family::descriptor(one, memory));
+        let inner = DB::open_cf_descriptors_read_only(&family::database(memory), path, families, false)
+            .map_err(|cause| StateError::disk(spec.name, "open the database", cause))?;
+        Ok(Self { spec, inner, cache: memory.cache.clone(), poison: OnceLock::new() })
     }
 
-    fn start(kind: Kind, place: &Path, memory: &MemoryBudget, make: bool) -> Result<Self, StateError> {
+    fn open_writable(
+        spec: DbSpec,
+        path: &Path,
+        memory: &MemoryBudget,
+        create: bool,
+    ) -> Result<Self, StateError> {
         let mut options = family::database(memory);
-        options.create_if_missing(make);
-        options.create_missing_column_families(make);
-        let families = kind.families.iter().map(|one| family::descriptor(one, memory));
-        let inner = DB::open_cf_descriptors(&options, place, families)
-            .map_err(|cause| StateError::disk(kind.name, "open the database", cause))?;
-        Ok(Self { kind, inner, cache: memory.cache.clone(), poison: OnceLock::new() })
+        options.create_if_missing(create);
+        options.create_missing_column_families(create);
+        let families = spec.families.iter().map(|one| family::descriptor(one, memory));
+        let inner = DB::open_cf_descriptors(&options, path, families)
+            .map_err(|cause| StateError::disk(spec.name, "open the database", cause))?;
+        Ok(Self { spec, inner, cache: memory.cache.clone(), poison: OnceLock::new() })
     }
 
     /// Refuses everything after a failure.
-    pub(crate) fn sound(&self) -> Result<(), StateError> {
+    pub(crate) fn check_not_poisoned(&self) -> Result<(), StateError> {
         match self.poison.get() {
             None => Ok(()),
-            Some(cause) => Err(StateError::Poisoned { store: self.kind.name, cause: cause.clone() }),
+            Some(cause) => Err(StateError::Poisoned { store: self.spec.name, cause: cause.clone() }),
         }
     }
 
     fn poisoned(&self, cause: impl ToString) -> StateError {
         let cause = self.poison.get_or_init(|| cause.to_string()).clone();
-        StateError::Poisoned { store: self.kind.name, cause }
+        StateError::Poisoned { store: self.spec.name, cause }
     }
 
     fn handle(&self, name: &'static str) -> Result<&ColumnFamily, StateError> {
-        let missing = || StateError::disk(self.kind.name, "find a column family", name);
+        let missing = || StateError::disk(self.spec.name, "find a column family", name);
         self.inner.cf_handle(name).ok_or_else(missing)
     }
 
-    fn reading(&self, cause: rocksdb::Error) -> StateError {
-        StateError::disk(self.kind.name, "read", cause)
+    fn read_error(&self, cause: rocksdb::Error) -> StateError {
+        StateError::disk(self.spec.name, "read", cause)
     }
 
     pub(crate) fn batch(&self) -> Batch<'_> {
-        Batch { db: self, inner: WriteBatch::default(), family: None, sealed: Vec::new(), missing: None }
+        Batch { db: self, inner: WriteBatch::default(), family: None, stored: Vec::new(), missing: None }
     }
 
     /// The one commit path: returns after the batch is on disk.
     pub(crate) fn write(&self, batch: Batch<'_>) -> Result<(), StateError> {
-        self.sound()?;
+        self.check_not_poisoned()?;
         if let Some(name) = batch.missing {
-            return Err(StateError::disk(self.kind.name, "find a column family", name));
+            return Err(StateError::disk(self.spec.name, "find a column family", name));
         }
-        points::reach(self.kind.before);
+        failpoints::hit(self.spec.before);
         let mut options = WriteOptions::default();
-        options.set_sync(points::syncs(self.kind.sync));
+        options.set_sync(failpoints::sync_enabled(self.spec.sync));
         self.inner.write_opt(batch.inner, &options).map_err(|cause| self.poisoned(cause))?;
-        points::reach(self.kind.after);
+        failpoints::hit(self.spec.after);
         Ok(())
     }
 
     /// The value of a key.
     pub(crate) fn get(&self, family: &Family, key: &[u8]) -> Result<Option<Vec<u8>>, StateError> {
-        self.sound()?;
+        self.check_not_poisoned()?;
         let handle = self.handle(family.name)?;
-        let found = self.inner.get_pinned_cf(handle, key).map_err(|cause| self.reading(cause))?;
-        found.map(|sealed| opened(family, key, &sealed).map(<[u8]>::to_vec)).transpose()
+        let found = self.inner.get_pinned_cf(handle, key).map_err(|cause| self.read_error(cause))?;
+        found.map(|stored| verify_row(family, key, &stored).map(<[u8]>::to_vec)).transpose()
     }
 
     /// The value of a key that must be there.
-    pub(crate) fn must(&self, family: &Family, key: &[u8]) -> Result<Vec<u8>, StateError> {
+    pub(crate) fn get_required(&self, family: &Family, key: &[u8]) -> Result<Vec<u8>, StateError> {
         self.get(family, key)?.ok_or_else(|| StateError::damaged(family.name, key, "it is missing"))
     }
 
@@ -172,12 +181,12 @@ impl Db {
         from: &[u8],
         below: &[u8],
     ) -> Result<impl Iterator<Item = Result<Row, StateError>> + '_, StateError> {
-        self.walk(family, from, below, Walk::Upwards)
+        self.iterate(family, from, below, ScanOrder::Ascending)
     }
 
     /// The last row with `from <= key < below`.
     pub(crate) fn last(&self, family: &Family, from: &[u8], below: &[u8]) -> Result<Option<Row>, StateError> {
-        self.walk(family, from, below, Walk::Downwards)?.next().transpose()
+        self.iterate(family, from, below, ScanOrder::Descending)?.next().transpose()
     }
 
     /// The first row with `from <= key < below`.
@@ -187,17 +196,17 @@ impl Db {
         from: &[u8],
         below: &[u8],
     ) -> Result<Option<Row>, StateError> {
-        self.walk(family, from, below, Walk::Upwards)?.next().transpose()
+        self.iterate(family, from, below, ScanOrder::Ascending)?.next().transpose()
     }
 
-    fn walk(
+    fn iterate(
         &self,
         family: &Family,
         from: &[u8],
         below: &[u8],
-        walk: Walk,
+        order: ScanOrder,
     ) -> Result<impl Iterator<Item = Result<Row, StateError>> + '_, StateError> {
-        self.sound()?;
+        self.check_not_poisoned()?;
         let handle = self.handle(family.name)?;
         let below = below.max(from);
         let mut options = ReadOptions::default();
@@ -205,20 +214,22 @@ impl Db {
         options.set_iterate_upper_bound(below);
         match family.shape {
             // Inside one group the filter spares the read; across groups only the order of all keys is right.
-            Shape::Grouped(shared) if walk == Walk::Upwards && same_start(from, below, shared) => {
+            AccessPattern::Grouped(shared)
+                if order == ScanOrder::Ascending && same_prefix(from, below, shared) =>
+            {
                 options.set_prefix_same_as_start(true);
             }
             _ => options.set_total_order_seek(true),
         }
-        let mode = match walk {
-            Walk::Upwards => IteratorMode::From(from, Direction::Forward),
-            Walk::Downwards => IteratorMode::End,
+        let mode = match order {
+            ScanOrder::Ascending => IteratorMode::From(from, Direction::Forward),
+            ScanOrder::Descending => IteratorMode::End,
         };
         let family = *family;
         let rows = self.inner.iterator_cf_opt(handle, options, mode);
         Ok(rows.map(move |row| {
-            let (key, sealed) = row.map_err(|cause| self.reading(cause))?;
-            let value = opened(&family, &key, &sealed)?.to_vec();
+            let (key, stored) = row.map_err(|cause| self.read_error(cause))?;
+            let value = verify_row(&family, &key, &stored)?.to_vec();
             Ok((key.into_vec(), value))
         }))
     }
@@ -232,7 +243,7 @@ impl Db {
         batch.delete_range(family, from, below);
         // First the tombstone, durably: a file must not go while older rows below it would come back.
         self.write(batch)?;
-        points::reach(Point::RangeDropped);
+        failpoints::hit(Failpoint::RangeDropped);
         let handle = self.handle(family.name)?;
         let dropped = self.inner.delete_file_in_range_cf(handle, from, below);
         dropped.map_err(|cause| self.poisoned(cause))
@@ -240,10 +251,10 @@ impl Db {
 
     /// Gives the space of deleted rows back to the disk. Takes long; for quiet times and tests.
     pub(crate) fn compact(&self) -> Result<(), StateError> {
-        self.sound()?;
+        self.check_not_poisoned()?;
         let mut options = CompactOptions::default();
         options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
-        for family in self.kind.families {
+        for family in self.spec.families {
             let handle = self.handle(family.name)?;
             self.inner.flush_cf(handle).map_err(|cause| self.poisoned(cause))?;
             self.inner.compact_range_cf_opt(handle, None::<&[u8]>, None::<&[u8]>, &options);
@@ -253,13 +264,13 @@ impl Db {
     }
 
     /// The bytes of rows that are in logs only, and so in memory.
-    pub(crate) fn unwritten_bytes(&self) -> Result<u64, StateError> {
-        self.sound()?;
+    pub(crate) fn memtable_bytes(&self) -> Result<u64, StateError> {
+        self.check_not_poisoned()?;
         let of = |family: &Family| {
             let found = self.inner.property_int_value_cf(self.handle(family.name)?, CUR_SIZE_ALL_MEM_TABLES);
-            Ok(found.map_err(|cause| self.reading(cause))?.unwrap_or_default())
+            Ok(found.map_err(|cause| self.read_error(cause))?.unwrap_or_default())
         };
-        self.kind.families.iter().map(of).sum()
+        self.spec.families.iter().map(of).sum()
     }
 
     /// The bytes of table files that are kept in memory, by all stores that share them.
@@ -269,8 +280,8 @@ impl Db {
 
     /// The bytes of table files, by family.
     pub(crate) fn table_bytes(&self) -> Result<Vec<(&'static str, u64)>, StateError> {
-        self.sound()?;
-        self.kind
+        self.check_not_poisoned()?;
+        self.spec
             .families
             .iter()
             .map(|family| {
@@ -282,9 +293,9 @@ impl Db {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Walk {
-    Upwards,
-    Downwards,
+enum ScanOrder {
+    Ascending,
+    Descending,
 }
 
 impl<'a> Batch<'a> {
@@ -300,8 +311,8 @@ impl<'a> Batch<'a> {
 
     pub(crate) fn put(&mut self, family: &Family, key: &[u8], value: &[u8]) {
         if let Some(handle) = self.handle(family) {
-            seal::seal_into(&mut self.sealed, family.name, key, value);
-            self.inner.put_cf(handle, key, &self.sealed);
+            checksum::append_into(&mut self.stored, family.name, key, value);
+            self.inner.put_cf(handle, key, &self.stored);
         }
     }
 
@@ -322,17 +333,17 @@ impl<'a> Batch<'a> {
     }
 }
 
-fn opened<'a>(family: &Family, key: &[u8], sealed: &'a [u8]) -> Result<&'a [u8], StateError> {
-    seal::open(family.name, key, sealed)
+fn verify_row<'a>(family: &Family, key: &[u8], stored: &'a [u8]) -> Result<&'a [u8], StateError> {
+    checksum::verify(family.name, key, stored)
         .ok_or_else(|| StateError::damaged(family.name, key, "its checksum is another"))
 }
 
-fn same_start(from: &[u8], below: &[u8], shared: usize) -> bool {
+fn same_prefix(from: &[u8], below: &[u8], shared: usize) -> bool {
     from.get(..shared).is_some_and(|start| below.get(..shared) == Some(start))
 }
 
-fn unfinished(place: &Path) -> PathBuf {
-    let mut name = place.as_os_str().to_owned();
+fn staging_path(path: &Path) -> PathBuf {
+    let mut name = path.as_os_str().to_owned();
     name.push(".unfinished");
     PathBuf::from(name)
 }

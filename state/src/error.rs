@@ -123,7 +123,7 @@ impl From<ViewError> for StateError {
 }
 
 /// Equal, or the error that says what differs.
-pub(crate) fn same<T: PartialEq + std::fmt::Debug>(
+pub(crate) fn ensure_equal<T: PartialEq + std::fmt::Debug>(
     what: &'static str,
     expected: &T,
     found: &T,
@@ -135,7 +135,7 @@ pub(crate) fn same<T: PartialEq + std::fmt::Debug>(
 }
 
 /// Within the limit, or the error that says by how much it is not.
-pub(crate) const fn within(what: &'static str, size: usize, limit: usize) -> Result<(), StateError> {
+pub(crate) const fn ensure_within(what: &'static str, size: usize, limit: usize) -> Result<(), StateError> {
     if size <= limit { Ok(()) } else { Err(StateError::TooLarge { what, size, limit }) }
 }
 

@@ -30,7 +30,7 @@ const ARENA_BLOCK_BYTES: usize = 64 * 1024;
 
 /// How the rows of a family are read, and what that asks of its files.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Shape {
+pub(crate) enum AccessPattern {
     /// Hashes, found one by one.
     Hashes,
     /// Bodies, found one by one.
@@ -45,11 +45,11 @@ pub(crate) enum Shape {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Family {
     pub(crate) name: &'static str,
-    pub(crate) shape: Shape,
+    pub(crate) shape: AccessPattern,
 }
 
 impl Family {
-    pub(crate) const fn new(name: &'static str, shape: Shape) -> Self {
+    pub(crate) const fn new(name: &'static str, shape: AccessPattern) -> Self {
         Self { name, shape }
     }
 }
@@ -122,13 +122,13 @@ pub(crate) fn descriptor(family: &Family, memory: &MemoryBudget) -> ColumnFamily
     let mut options = Options::default();
     options.set_compression_type(DBCompressionType::None);
     match family.shape {
-        Shape::Hashes => table.set_bloom_filter(BLOOM_BITS, false),
-        Shape::Bodies => {
+        AccessPattern::Hashes => table.set_bloom_filter(BLOOM_BITS, false),
+        AccessPattern::Bodies => {
             table.set_bloom_filter(BLOOM_BITS, false);
             options.set_compression_type(DBCompressionType::Lz4);
         }
-        Shape::Ordered => options.set_compression_type(DBCompressionType::Lz4),
-        Shape::Grouped(shared) => {
+        AccessPattern::Ordered => options.set_compression_type(DBCompressionType::Lz4),
+        AccessPattern::Grouped(shared) => {
             table.set_bloom_filter(BLOOM_BITS, false);
             table.set_whole_key_filtering(false);
             options.set_prefix_extractor(SliceTransform::create_fixed_prefix(shared));

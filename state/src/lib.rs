@@ -2,7 +2,7 @@
 //!
 //! **Three places, three syncs**, so that a vote never waits behind a large commit: the [safety record](record)'s file, the
 //! [payload store](payload) (batches, blocks, certificates, as they arrive) and the [state store](store) (one batch for each
-//! decided block). All three carry one [owner](instance::Owner).
+//! decided block). All three carry one [owner](owner::Owner).
 //!
 //! **Promises**: what a call returned for is on disk; after a crash or a loss of power at any moment the stores open to a
 //! state they had promised, or refuse and say what differs; what was changed behind their back is found when it is read;
@@ -15,25 +15,25 @@
 //! `docs/storage.md` says what is assumed of the disk, and lists every family and key.
 
 mod bytes;
+mod checksum;
 mod db;
-mod edge;
+mod directory;
 pub mod error;
+pub mod failpoints;
 mod family;
-mod folder;
-pub mod instance;
-#[cfg(feature = "made")]
-pub mod made;
+#[cfg(feature = "fixtures")]
+pub mod fixtures;
+mod frontier;
+pub mod owner;
 pub mod payload;
-pub mod points;
 pub mod record;
-mod seal;
 pub mod store;
 
 pub use error::{StateError, end_process};
 pub use family::MemoryBudget;
-pub use instance::{InstanceId, Owner};
+pub use owner::{InstanceId, Owner};
 pub use payload::{Payload, PayloadStore, Period};
-pub use record::{FoundRecord, RecordFile, Remembers, remembers};
+pub use record::{FoundRecord, RecordFile, RecordStatus, record_status};
 pub use store::{
     Commit, Cursor, HeadSummary, Horizon, InitialState, ItemPosition, Page, Published, SOURCES_MAX,
     SourcePosition, StateReader, StateStore, is_final,

@@ -9,8 +9,8 @@
 //!
 //! **Bounds**: every body has the limit of its message, checked when it is put and when it is read.
 
+mod chunks;
 mod drop;
-mod pieces;
 
 use std::path::Path;
 use std::sync::Mutex;
@@ -19,29 +19,29 @@ use cybermesh_proto::agree::{Batch as BatchMessage, Block, DecisionCertificate, 
 use cybermesh_proto::wire::Wire;
 use cybermesh_proto::{BatchId, BlockId, Digest, Epoch, Height};
 
-use crate::db::{Batch, Db, Kind, Row};
-use crate::error::{StateError, within};
-use crate::family::{Family, MemoryBudget, Shape};
-use crate::instance::Owner;
-use crate::points::{Point, Sync};
+use crate::db::{Batch, Db, DbSpec, Row};
+use crate::error::{StateError, ensure_within};
+use crate::failpoints::{Failpoint, SyncKind};
+use crate::family::{AccessPattern, Family, MemoryBudget};
+use crate::owner::Owner;
 
 const NAME: &str = "payload store";
 /// The version of every key space here.
-const V: u8 = 2;
+const KEY_VERSION: u8 = 2;
 /// 64 MiB in one put: four full blocks.
 const PUT_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-const MARKS: Family = Family::new("marks", Shape::Ordered);
-const BATCHES: Family = Family::new("batches", Shape::Bodies);
-const BLOCKS: Family = Family::new("blocks", Shape::Bodies);
-const QCS: Family = Family::new("qcs", Shape::Bodies);
-const PERIODS: Family = Family::new("periods", Shape::Hashes);
-const ARRIVALS: Family = Family::new("arrivals", Shape::Ordered);
-const HEIGHTS: Family = Family::new("heights", Shape::Ordered);
-const CERTIFICATES: Family = Family::new("certificates", Shape::Ordered);
-const EPOCH_CHANGES: Family = Family::new("handovers", Shape::Ordered);
+const MARKS: Family = Family::new("marks", AccessPattern::Ordered);
+const BATCHES: Family = Family::new("batches", AccessPattern::Bodies);
+const BLOCKS: Family = Family::new("blocks", AccessPattern::Bodies);
+const QCS: Family = Family::new("qcs", AccessPattern::Bodies);
+const PERIODS: Family = Family::new("periods", AccessPattern::Hashes);
+const ARRIVALS: Family = Family::new("arrivals", AccessPattern::Ordered);
+const HEIGHTS: Family = Family::new("heights", AccessPattern::Ordered);
+const CERTIFICATES: Family = Family::new("certificates", AccessPattern::Ordered);
+const EPOCH_CHANGES: Family = Family::new("handovers", AccessPattern::Ordered);
 
-pub(crate) const KIND: Kind = Kind {
+pub(crate) const SPEC: DbSpec = DbSpec {
     name: NAME,
     families: &[
         MARKS,
@@ -55,13 +55,13 @@ pub(crate) const KIND: Kind = Kind {
         EPOCH_CHANGES,
         DEFAULT,
     ],
-    sync: Sync::Payload,
-    before: Point::PayloadBefore,
-    after: Point::PayloadAfter,
+    sync: SyncKind::Payload,
+    before: Failpoint::PayloadBefore,
+    after: Failpoint::PayloadAfter,
 };
 /// RocksDB always has it; nothing is kept in it.
-const DEFAULT: Family = Family::new("default", Shape::Ordered);
-const OWNER_KEY: &[u8] = &[V, b'o'];
+const DEFAULT: Family = Family::new("default", AccessPattern::Ordered);
+const OWNER_KEY: &[u8] = &[KEY_VERSION, b'o'];
 
 /// When a body arrived. Only ever grows.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -86,94 +86,98 @@ pub enum Payload<'a> {
 
 /// Bodies by name: family, number in the index, limit.
 #[derive(Clone, Copy)]
-struct Bodies {
+struct BodyKind {
     family: Family,
     number: u8,
     limit: usize,
 }
 
-const OF_BATCHES: Bodies = Bodies { family: BATCHES, number: 1, limit: BatchMessage::BYTES_MAX };
-const OF_BLOCKS: Bodies = Bodies { family: BLOCKS, number: 2, limit: Block::BYTES_MAX };
-const OF_QCS: Bodies = Bodies { family: QCS, number: 3, limit: Qc::BYTES_MAX };
-const ALL_BODIES: [Bodies; 3] = [OF_BATCHES, OF_BLOCKS, OF_QCS];
+const BATCH_KIND: BodyKind = BodyKind { family: BATCHES, number: 1, limit: BatchMessage::BYTES_MAX };
+const BLOCK_KIND: BodyKind = BodyKind { family: BLOCKS, number: 2, limit: Block::BYTES_MAX };
+const OF_QCS: BodyKind = BodyKind { family: QCS, number: 3, limit: Qc::BYTES_MAX };
+const BODY_KINDS: [BodyKind; 3] = [BATCH_KIND, BLOCK_KIND, OF_QCS];
 
 /// The open store.
 pub struct PayloadStore {
     db: Db,
     /// One writer at a time: a put looks before it writes.
-    writing: Mutex<()>,
+    write_lock: Mutex<()>,
 }
 
 impl PayloadStore {
     /// Makes an empty store; fails if something is at its place.
-    pub fn create(place: &Path, owner: &Owner, memory: &MemoryBudget) -> Result<(), StateError> {
-        Db::create(KIND, place, memory, |batch| batch.put(&MARKS, OWNER_KEY, &owner.to_bytes()))
+    pub fn create(path: &Path, owner: &Owner, memory: &MemoryBudget) -> Result<(), StateError> {
+        Db::create(SPEC, path, memory, |batch| batch.put(&MARKS, OWNER_KEY, &owner.to_bytes()))
     }
 
     /// Opens a store of this owner.
-    pub fn open(place: &Path, owner: &Owner, memory: &MemoryBudget) -> Result<Self, StateError> {
-        Self::of(Db::open(KIND, place, memory)?, owner)
+    pub fn open(path: &Path, owner: &Owner, memory: &MemoryBudget) -> Result<Self, StateError> {
+        Self::from_db(Db::open(SPEC, path, memory)?, owner)
     }
 
     /// Whether it would open. Changes nothing; nobody may work on it meanwhile.
-    pub fn check(place: &Path, owner: &Owner, memory: &MemoryBudget) -> Result<(), StateError> {
-        Self::of(Db::look(KIND, place, memory)?, owner).map(drop)
+    pub fn check(path: &Path, owner: &Owner, memory: &MemoryBudget) -> Result<(), StateError> {
+        Self::from_db(Db::open_read_only(SPEC, path, memory)?, owner).map(drop)
     }
 
-    fn of(db: Db, owner: &Owner) -> Result<Self, StateError> {
-        owner.check("the owner of the payload store", &db.must(&MARKS, OWNER_KEY)?)?;
-        Ok(Self { db, writing: Mutex::new(()) })
+    fn from_db(db: Db, owner: &Owner) -> Result<Self, StateError> {
+        owner.check("the owner of the payload store", &db.get_required(&MARKS, OWNER_KEY)?)?;
+        Ok(Self { db, write_lock: Mutex::new(()) })
     }
 
     /// The bytes of rows that no table file has yet: they are kept in memory.
     pub fn memtable_bytes(&self) -> Result<u64, StateError> {
-        self.db.unwritten_bytes()
+        self.db.memtable_bytes()
     }
 
     /// Keeps all of these; returns when they are on disk.
     pub fn put(&self, period: Period, payloads: &[Payload<'_>]) -> Result<(), StateError> {
-        let _writing = self.writing.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let _guard = self.write_lock.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         let mut batch = self.db.batch();
         for payload in payloads {
             match *payload {
-                Payload::Batch(id, bytes) => self.body(&mut batch, OF_BATCHES, period, &id.0, bytes)?,
-                Payload::Block(id, bytes) => self.body(&mut batch, OF_BLOCKS, period, &id.0, bytes)?,
-                Payload::Qc(id, bytes) => self.body(&mut batch, OF_QCS, period, &id.0, bytes)?,
+                Payload::Batch(id, bytes) => {
+                    self.put_if_absent(&mut batch, BATCH_KIND, period, &id.0, bytes)?
+                }
+                Payload::Block(id, bytes) => {
+                    self.put_if_absent(&mut batch, BLOCK_KIND, period, &id.0, bytes)?
+                }
+                Payload::Qc(id, bytes) => self.put_if_absent(&mut batch, OF_QCS, period, &id.0, bytes)?,
                 Payload::At(height, id) => {
                     batch.put(&HEIGHTS, &number_key(height.get()), id.0.as_bytes());
                 }
                 Payload::Certificate(height, bytes) => {
-                    within("a decision certificate", bytes.len(), DecisionCertificate::BYTES_MAX)?;
+                    ensure_within("a decision certificate", bytes.len(), DecisionCertificate::BYTES_MAX)?;
                     batch.put(&CERTIFICATES, &number_key(height.get()), bytes);
                 }
                 Payload::EpochChange(epoch, bytes) => {
-                    within("an epoch change", bytes.len(), EpochChange::BYTES_MAX)?;
+                    ensure_within("an epoch change", bytes.len(), EpochChange::BYTES_MAX)?;
                     batch.put(&EPOCH_CHANGES, &number_key(epoch.get()), bytes);
                 }
             }
-            within("one put of payload", batch.size_in_bytes(), PUT_BYTES_MAX)?;
+            ensure_within("one put of payload", batch.size_in_bytes(), PUT_BYTES_MAX)?;
         }
         self.db.write(batch)
     }
 
-    fn body(
+    fn put_if_absent(
         &self,
         batch: &mut Batch<'_>,
-        bodies: Bodies,
+        kind: BodyKind,
         period: Period,
         id: &Digest,
         bytes: &[u8],
     ) -> Result<(), StateError> {
-        within(bodies.family.name, bytes.len(), bodies.limit)?;
-        if self.period(bodies, id)?.is_none() {
-            place_body(batch, bodies, period, id, bytes);
+        ensure_within(kind.family.name, bytes.len(), kind.limit)?;
+        if self.period(kind, id)?.is_none() {
+            write_body(batch, kind, period, id, bytes);
         }
         Ok(())
     }
 
     /// The period under which a body stands.
-    fn period(&self, bodies: Bodies, id: &Digest) -> Result<Option<Period>, StateError> {
-        let key = index_key(bodies, id);
+    fn period(&self, kind: BodyKind, id: &Digest) -> Result<Option<Period>, StateError> {
+        let key = index_key(kind, id);
         let Some(found) = self.db.get(&PERIODS, &key)? else {
             return Ok(None);
         };
@@ -183,46 +187,46 @@ impl PayloadStore {
 
     /// A body that is dropped between the reads of its index and its bytes looks damaged. So a read that fails is repeated
     /// while no writer runs.
-    fn find(&self, bodies: Bodies, id: &Digest) -> Result<Option<Vec<u8>>, StateError> {
-        self.read(bodies, id).or_else(|_| {
-            let _writing = self.writing.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-            self.read(bodies, id)
+    fn find(&self, kind: BodyKind, id: &Digest) -> Result<Option<Vec<u8>>, StateError> {
+        self.read(kind, id).or_else(|_| {
+            let _guard = self.write_lock.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+            self.read(kind, id)
         })
     }
 
-    fn read(&self, bodies: Bodies, id: &Digest) -> Result<Option<Vec<u8>>, StateError> {
-        let Some(period) = self.period(bodies, id)? else {
+    fn read(&self, kind: BodyKind, id: &Digest) -> Result<Option<Vec<u8>>, StateError> {
+        let Some(period) = self.period(kind, id)? else {
             return Ok(None);
         };
-        let bytes = self.body_at(bodies, period, id)?;
-        within(bodies.family.name, bytes.len(), bodies.limit)?;
+        let bytes = self.body_at(kind, period, id)?;
+        ensure_within(kind.family.name, bytes.len(), kind.limit)?;
         Ok(Some(bytes))
     }
 
-    fn body_at(&self, bodies: Bodies, period: Period, id: &Digest) -> Result<Vec<u8>, StateError> {
+    fn body_at(&self, kind: BodyKind, period: Period, id: &Digest) -> Result<Vec<u8>, StateError> {
         let key = body_key(period, id);
-        if bodies.family == BATCHES {
-            pieces::read(&self.db, &key)
+        if kind.family == BATCHES {
+            chunks::read(&self.db, &key)
         } else {
-            self.db.must(&bodies.family, &key)
+            self.db.get_required(&kind.family, &key)
         }
     }
 
     /// The bytes of a batch.
     pub fn batch(&self, id: &BatchId) -> Result<Option<Vec<u8>>, StateError> {
-        self.find(OF_BATCHES, &id.0)
+        self.find(BATCH_KIND, &id.0)
     }
 
     /// One item of a batch, without reading the others; none if the batch is not held or has no such item.
-    pub fn item(&self, batch: &BatchId, place: u32) -> Result<Option<Item>, StateError> {
-        let Some(period) = self.period(OF_BATCHES, &batch.0)? else { return Ok(None) };
-        pieces::item(&self.db, &body_key(period, &batch.0), place)
+    pub fn item(&self, batch: &BatchId, index: u32) -> Result<Option<Item>, StateError> {
+        let Some(period) = self.period(BATCH_KIND, &batch.0)? else { return Ok(None) };
+        chunks::item(&self.db, &body_key(period, &batch.0), index)
     }
 
     /// The batches that arrived in a period.
     pub fn batches_of(&self, period: Period) -> Result<Vec<BatchId>, StateError> {
-        let from = [&[V], period.0.to_be_bytes().as_slice(), &[OF_BATCHES.number]].concat();
-        let below = [&[V], period.0.to_be_bytes().as_slice(), &[OF_BATCHES.number + 1]].concat();
+        let from = [&[KEY_VERSION], period.0.to_be_bytes().as_slice(), &[BATCH_KIND.number]].concat();
+        let below = [&[KEY_VERSION], period.0.to_be_bytes().as_slice(), &[BATCH_KIND.number + 1]].concat();
         let named = |row: Result<Row, StateError>| {
             let (key, _) = row?;
             let id = key.get(from.len()..).and_then(Digest::from_slice);
@@ -233,17 +237,17 @@ impl PayloadStore {
 
     /// Whether a batch is held, without reading it.
     pub fn contains_batch(&self, id: &BatchId) -> Result<bool, StateError> {
-        Ok(self.period(OF_BATCHES, &id.0)?.is_some())
+        Ok(self.period(BATCH_KIND, &id.0)?.is_some())
     }
 
     /// Whether a block is held, without reading it.
     pub fn contains_block(&self, id: &BlockId) -> Result<bool, StateError> {
-        Ok(self.period(OF_BLOCKS, &id.0)?.is_some())
+        Ok(self.period(BLOCK_KIND, &id.0)?.is_some())
     }
 
     /// The bytes of a block.
     pub fn block(&self, id: &BlockId) -> Result<Option<Vec<u8>>, StateError> {
-        self.find(OF_BLOCKS, &id.0)
+        self.find(BLOCK_KIND, &id.0)
     }
 
     /// The certificate of a block.
@@ -263,14 +267,16 @@ impl PayloadStore {
 
     /// The first decision certificate of this height or above: by the history it proves this height too.
     pub fn certificate_from(&self, height: Height) -> Result<Option<(Height, Vec<u8>)>, StateError> {
-        let row = self.db.first(&CERTIFICATES, &number_key(height.get()), &[V + 1])?;
-        numbered(&CERTIFICATES, row).map(|found| found.map(|(number, bytes)| (Height::new(number), bytes)))
+        let row = self.db.first(&CERTIFICATES, &number_key(height.get()), &[KEY_VERSION + 1])?;
+        parse_numbered_row(&CERTIFICATES, row)
+            .map(|found| found.map(|(number, bytes)| (Height::new(number), bytes)))
     }
 
     /// The newest decision certificate of this height or below.
     pub fn certificate_to(&self, height: Height) -> Result<Option<(Height, Vec<u8>)>, StateError> {
-        let row = self.db.last(&CERTIFICATES, &[V], &number_key(height.next().get()))?;
-        numbered(&CERTIFICATES, row).map(|found| found.map(|(number, bytes)| (Height::new(number), bytes)))
+        let row = self.db.last(&CERTIFICATES, &[KEY_VERSION], &number_key(height.next().get()))?;
+        parse_numbered_row(&CERTIFICATES, row)
+            .map(|found| found.map(|(number, bytes)| (Height::new(number), bytes)))
     }
 
     /// The epoch change out of an epoch.
@@ -289,38 +295,41 @@ impl PayloadStore {
     }
 }
 
-fn place_body(batch: &mut Batch<'_>, bodies: Bodies, period: Period, id: &Digest, bytes: &[u8]) {
+fn write_body(batch: &mut Batch<'_>, kind: BodyKind, period: Period, id: &Digest, bytes: &[u8]) {
     let key = body_key(period, id);
-    if bodies.family == BATCHES {
-        pieces::put(batch, &key, bytes);
+    if kind.family == BATCHES {
+        chunks::put(batch, &key, bytes);
     } else {
-        batch.put(&bodies.family, &key, bytes);
+        batch.put(&kind.family, &key, bytes);
     }
-    batch.put(&PERIODS, &index_key(bodies, id), &period.0.to_be_bytes());
-    batch.put(&ARRIVALS, &arrival_key(period, bodies, id), &[]);
+    batch.put(&PERIODS, &index_key(kind, id), &period.0.to_be_bytes());
+    batch.put(&ARRIVALS, &arrival_key(period, kind, id), &[]);
 }
 
 /// 37 bytes: version, period, id.
 fn body_key(period: Period, id: &Digest) -> Vec<u8> {
-    [&[V], period.0.to_be_bytes().as_slice(), id.as_bytes()].concat()
+    [&[KEY_VERSION], period.0.to_be_bytes().as_slice(), id.as_bytes()].concat()
 }
 
 /// 34 bytes: version, number of the kind, id.
-fn index_key(bodies: Bodies, id: &Digest) -> Vec<u8> {
-    [&[V, bodies.number], id.as_bytes().as_slice()].concat()
+fn index_key(kind: BodyKind, id: &Digest) -> Vec<u8> {
+    [&[KEY_VERSION, kind.number], id.as_bytes().as_slice()].concat()
 }
 
 /// 38 bytes: version, period, number of the kind, id.
-fn arrival_key(period: Period, bodies: Bodies, id: &Digest) -> Vec<u8> {
-    [&[V], period.0.to_be_bytes().as_slice(), &[bodies.number], id.as_bytes()].concat()
+fn arrival_key(period: Period, kind: BodyKind, id: &Digest) -> Vec<u8> {
+    [&[KEY_VERSION], period.0.to_be_bytes().as_slice(), &[kind.number], id.as_bytes()].concat()
 }
 
 /// 9 bytes: version, number.
 fn number_key(number: u64) -> Vec<u8> {
-    [&[V], number.to_be_bytes().as_slice()].concat()
+    [&[KEY_VERSION], number.to_be_bytes().as_slice()].concat()
 }
 
-fn numbered(family: &Family, row: Option<(Vec<u8>, Vec<u8>)>) -> Result<Option<(u64, Vec<u8>)>, StateError> {
+fn parse_numbered_row(
+    family: &Family,
+    row: Option<(Vec<u8>, Vec<u8>)>,
+) -> Result<Option<(u64, Vec<u8>)>, StateError> {
     let Some((key, bytes)) = row else {
         return Ok(None);
     };

@@ -12,7 +12,7 @@
 //!
 //! **Refuses**: a folder of another owner; everything after a failed write or sync.
 //!
-//! **Says, and does not judge**: which bytes were found and whether the marker stands. [`remembers`] is the judgement, from
+//! **Says, and does not judge**: which bytes were found and whether the marker stands. [`record_status`] is the judgement, from
 //! the generation that the codec found and the mirror of the state store.
 
 use std::fs::{self, File, OpenOptions};
@@ -20,10 +20,10 @@ use std::io::{self, Read as _, Write as _};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
-use crate::error::{StateError, within};
-use crate::instance::Owner;
-use crate::points::{self, Point, Sync};
-use crate::{folder, seal};
+use crate::error::{StateError, ensure_within};
+use crate::failpoints::{self, Failpoint, SyncKind};
+use crate::owner::Owner;
+use crate::{checksum, directory};
 
 const NAME: &str = "safety record";
 const OWNER_FILE: &str = "safety.owner";
@@ -46,11 +46,11 @@ pub struct FoundRecord {
 
 /// Whether a node remembers everything that it signed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Remembers {
+pub enum RecordStatus {
     /// It signed nothing yet.
     FirstBoot,
     /// The record is the newest one that anything was said upon.
-    Whole,
+    Intact,
     /// There is no whole record.
     RecordMissing,
     /// The record is older than one that was synced before.
@@ -58,94 +58,102 @@ pub enum Remembers {
         /// The generation found.
         found: u64,
         /// The generation that the state store knows to have been synced.
-        mirror: u64,
+        synced_generation: u64,
     },
 }
 
 /// Judges by the generation of the newest whole record and the mirror in the state store (R15).
 #[must_use]
-pub const fn remembers(generation: Option<u64>, mirror: u64, first_boot: bool) -> Remembers {
+pub const fn record_status(
+    generation: Option<u64>,
+    synced_generation: u64,
+    first_boot: bool,
+) -> RecordStatus {
     match generation {
-        Some(found) if found < mirror => Remembers::RecordOlder { found, mirror },
-        Some(_) => Remembers::Whole,
+        Some(found) if found < synced_generation => RecordStatus::RecordOlder { found, synced_generation },
+        Some(_) => RecordStatus::Intact,
         // A mirror was written, so a record was synced: the marker lies.
-        None if first_boot && mirror == 0 => Remembers::FirstBoot,
-        None => Remembers::RecordMissing,
+        None if first_boot && synced_generation == 0 => RecordStatus::FirstBoot,
+        None => RecordStatus::RecordMissing,
     }
 }
 
 /// The open file.
 pub struct RecordFile {
-    folder: PathBuf,
+    directory: PathBuf,
     /// None before the first write.
     file: Option<File>,
     /// Whether name and marker still have to be settled.
-    unsettled: bool,
+    first_write_pending: bool,
     poison: Option<String>,
 }
 
 impl RecordFile {
     /// Makes the marker of a first boot and the owner file, which comes last: without it, nothing was made and this may be
     /// called again. Refuses a folder that has an owner or a record.
-    pub fn create(folder: &Path, owner: &Owner) -> Result<(), StateError> {
-        Self::make(folder, owner, true)
+    pub fn create(directory: &Path, owner: &Owner) -> Result<(), StateError> {
+        Self::initialize(directory, owner, true)
     }
 
     /// The same after a loss, without the marker: nobody knows what this node said, so it is no first boot. A marker that
     /// stands there is taken away.
-    pub fn create_after_loss(folder: &Path, owner: &Owner) -> Result<(), StateError> {
-        Self::make(folder, owner, false)
+    pub fn create_after_loss(directory: &Path, owner: &Owner) -> Result<(), StateError> {
+        Self::initialize(directory, owner, false)
     }
 
-    fn make(folder: &Path, owner: &Owner, first_boot: bool) -> Result<(), StateError> {
+    fn initialize(directory: &Path, owner: &Owner, first_boot: bool) -> Result<(), StateError> {
         for name in [OWNER_FILE, RECORD_FILE] {
-            if folder.join(name).exists() {
+            if directory.join(name).exists() {
                 return Err(disk("make its folder", format!("{name} is there already")));
             }
         }
-        let make = || -> io::Result<()> {
-            fs::create_dir_all(folder)?;
-            folder::sync_parent(folder)?;
-            let marker = folder.join(MARKER_FILE);
+        let initialize = || -> io::Result<()> {
+            fs::create_dir_all(directory)?;
+            directory::sync_parent(directory)?;
+            let marker = directory.join(MARKER_FILE);
             if first_boot {
-                durable_file(&marker, &[])?;
+                write_synced(&marker, &[])?;
             } else if marker.exists() {
                 fs::remove_file(&marker)?;
-                folder::sync(folder)?;
+                directory::sync(directory)?;
             }
-            durable_file(&folder.join(OWNER_UNFINISHED), &seal::seal(NAME, &[], &owner.to_bytes()))?;
-            folder::sync(folder)?;
-            fs::rename(folder.join(OWNER_UNFINISHED), folder.join(OWNER_FILE))?;
-            folder::sync(folder)
+            write_synced(&directory.join(OWNER_UNFINISHED), &checksum::append(NAME, &[], &owner.to_bytes()))?;
+            directory::sync(directory)?;
+            fs::rename(directory.join(OWNER_UNFINISHED), directory.join(OWNER_FILE))?;
+            directory::sync(directory)
         };
-        make().map_err(|cause| disk("make its folder", cause))
+        initialize().map_err(|cause| disk("make its folder", cause))
     }
 
     /// Whether a start can open it, or may make it. Changes nothing.
-    pub fn check(folder: &Path, owner: &Owner) -> Result<(), StateError> {
-        if folder.join(OWNER_FILE).exists() {
-            return Self::open(folder, owner).map(drop);
+    pub fn check(directory: &Path, owner: &Owner) -> Result<(), StateError> {
+        if directory.join(OWNER_FILE).exists() {
+            return Self::open(directory, owner).map(drop);
         }
-        let alone = folder.join(RECORD_FILE).exists();
-        if alone { Err(disk("make its folder", format!("{RECORD_FILE} is there already"))) } else { Ok(()) }
+        let has_record = directory.join(RECORD_FILE).exists();
+        if has_record {
+            Err(disk("make its folder", format!("{RECORD_FILE} is there already")))
+        } else {
+            Ok(())
+        }
     }
 
     /// Opens the folder: the file, and what stood in it.
-    pub fn open(folder: &Path, owner: &Owner) -> Result<(Self, FoundRecord), StateError> {
-        let Some(sealed) = read(&folder.join(OWNER_FILE), OWNER_BYTES_MAX)? else {
-            return Err(StateError::Missing { store: NAME, location: folder.display().to_string() });
+    pub fn open(directory: &Path, owner: &Owner) -> Result<(Self, FoundRecord), StateError> {
+        let Some(stored) = read(&directory.join(OWNER_FILE), OWNER_BYTES_MAX)? else {
+            return Err(StateError::Missing { store: NAME, location: directory.display().to_string() });
         };
-        let found = seal::open(NAME, &[], &sealed)
+        let found = checksum::verify(NAME, &[], &stored)
             .ok_or_else(|| StateError::damaged(NAME, OWNER_FILE.as_bytes(), "its checksum is another"))?;
         owner.check("the owner of the safety record", found)?;
-        let first_boot = folder.join(MARKER_FILE).exists();
-        let bytes = read(&folder.join(RECORD_FILE), RECORD_BYTES_MAX)?;
+        let first_boot = directory.join(MARKER_FILE).exists();
+        let bytes = read(&directory.join(RECORD_FILE), RECORD_BYTES_MAX)?;
         let file = match bytes {
-            Some(_) => Some(open_synced(folder).map_err(|cause| disk("open", cause))?),
+            Some(_) => Some(open_synced(directory).map_err(|cause| disk("open", cause))?),
             None => None,
         };
         // The name of a file that is found may itself not be durable yet: the first write settles it.
-        let record = Self { folder: folder.to_owned(), file, unsettled: true, poison: None };
+        let record = Self { directory: directory.to_owned(), file, first_write_pending: true, poison: None };
         Ok((record, FoundRecord { bytes: bytes.unwrap_or_default(), first_boot }))
     }
 
@@ -154,7 +162,11 @@ impl RecordFile {
         if let Some(cause) = &self.poison {
             return Err(StateError::Poisoned { store: NAME, cause: cause.clone() });
         }
-        within("end of a write to the safety record", offset.saturating_add(bytes.len()), RECORD_BYTES_MAX)?;
+        ensure_within(
+            "end of a write to the safety record",
+            offset.saturating_add(bytes.len()),
+            RECORD_BYTES_MAX,
+        )?;
         self.write_and_sync(offset, bytes).map_err(|cause| {
             let cause = self.poison.get_or_insert_with(|| cause.to_string()).clone();
             StateError::Poisoned { store: NAME, cause }
@@ -162,69 +174,69 @@ impl RecordFile {
     }
 
     fn write_and_sync(&mut self, offset: usize, bytes: &[u8]) -> io::Result<()> {
-        points::reach(Point::RecordBefore);
+        failpoints::hit(Failpoint::RecordBefore);
         let file = match &mut self.file {
             Some(file) => file,
-            none => none.insert(open_record(&self.folder)?),
+            none => none.insert(open_record(&self.directory)?),
         };
         file.write_all_at(bytes, offset as u64)?;
-        points::reach(Point::RecordWritten);
-        if points::syncs(Sync::Record) {
+        failpoints::hit(Failpoint::RecordWritten);
+        if failpoints::sync_enabled(SyncKind::Record) {
             file.sync_data()?;
         }
-        points::reach(Point::RecordSynced);
-        if self.unsettled {
-            self.settle()?;
+        failpoints::hit(Failpoint::RecordSynced);
+        if self.first_write_pending {
+            self.finish_first_write()?;
         }
         Ok(())
     }
 
     /// The file's name on disk, then the marker gone from disk.
-    fn settle(&mut self) -> io::Result<()> {
-        folder::sync(&self.folder)?;
-        points::reach(Point::FolderSynced);
-        let marker = self.folder.join(MARKER_FILE);
+    fn finish_first_write(&mut self) -> io::Result<()> {
+        directory::sync(&self.directory)?;
+        failpoints::hit(Failpoint::DirectorySynced);
+        let marker = self.directory.join(MARKER_FILE);
         if marker.exists() {
             fs::remove_file(&marker)?;
-            points::reach(Point::MarkerRemoved);
-            folder::sync(&self.folder)?;
+            failpoints::hit(Failpoint::MarkerRemoved);
+            directory::sync(&self.directory)?;
         }
-        self.unsettled = false;
+        self.first_write_pending = false;
         Ok(())
     }
 }
 
 /// A process that was killed may have written the record without its sync. The next write goes over the record before that one:
 /// only when the found one is on disk can it stand in for it.
-fn open_synced(folder: &Path) -> io::Result<File> {
-    let file = open_record(folder)?;
-    if points::syncs(Sync::Found) {
+fn open_synced(directory: &Path) -> io::Result<File> {
+    let file = open_record(directory)?;
+    if failpoints::sync_enabled(SyncKind::Found) {
         file.sync_data()?;
     }
     Ok(file)
 }
 
-fn open_record(folder: &Path) -> io::Result<File> {
-    OpenOptions::new().read(true).write(true).create(true).truncate(false).open(folder.join(RECORD_FILE))
+fn open_record(directory: &Path) -> io::Result<File> {
+    OpenOptions::new().read(true).write(true).create(true).truncate(false).open(directory.join(RECORD_FILE))
 }
 
-fn durable_file(place: &Path, bytes: &[u8]) -> io::Result<()> {
-    let mut file = File::create(place)?;
+fn write_synced(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let mut file = File::create(path)?;
     file.write_all(bytes)?;
     file.sync_all()
 }
 
 /// A file of at most `limit` bytes; `None` when there is none.
-fn read(place: &Path, limit: usize) -> Result<Option<Vec<u8>>, StateError> {
-    let fails = |cause: io::Error| disk("read", cause);
-    let file = match File::open(place) {
+fn read(path: &Path, limit: usize) -> Result<Option<Vec<u8>>, StateError> {
+    let to_error = |cause: io::Error| disk("read", cause);
+    let file = match File::open(path) {
         Ok(file) => file,
         Err(cause) if cause.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(cause) => return Err(fails(cause)),
+        Err(cause) => return Err(to_error(cause)),
     };
     let mut bytes = Vec::new();
-    file.take(limit as u64 + 1).read_to_end(&mut bytes).map_err(fails)?;
-    within("a file of the safety record", bytes.len(), limit)?;
+    file.take(limit as u64 + 1).read_to_end(&mut bytes).map_err(to_error)?;
+    ensure_within("a file of the safety record", bytes.len(), limit)?;
     Ok(Some(bytes))
 }
 

@@ -11,19 +11,19 @@ use cybermesh_proto::hash::sha256;
 use cybermesh_proto::limits::{EPOCH_CHANGE_BYTES_MAX, QC_BYTES_MAX};
 use cybermesh_proto::wire::{Wire as _, decode_canonical};
 use cybermesh_proto::{BatchId, BlockId, Digest, Epoch, Height};
-use cybermesh_state::made::{self, Random, Shape};
+use cybermesh_state::fixtures::{self, BlockShape, Random};
 use cybermesh_state::{InstanceId, Owner, Payload, PayloadStore, Period, StateError, StateStore};
 use tempfile::TempDir;
 
 fn fresh() -> (TempDir, PayloadStore) {
-    let folder = TempDir::new().unwrap();
-    PayloadStore::create(&folder.path().join("payload"), &owner(), &memory()).unwrap();
-    let store = open(&folder);
-    (folder, store)
+    let directory = TempDir::new().unwrap();
+    PayloadStore::create(&directory.path().join("payload"), &owner(), &memory()).unwrap();
+    let store = open(&directory);
+    (directory, store)
 }
 
-fn open(folder: &TempDir) -> PayloadStore {
-    PayloadStore::open(&folder.path().join("payload"), &owner(), &memory()).unwrap()
+fn open(directory: &TempDir) -> PayloadStore {
+    PayloadStore::open(&directory.path().join("payload"), &owner(), &memory()).unwrap()
 }
 
 fn id(number: u64) -> Digest {
@@ -35,23 +35,23 @@ fn sum(sizes: Vec<(&'static str, u64)>) -> u64 {
 }
 
 #[test]
-fn single_batches_are_dropped_and_others_of_their_period_stay() {
-    let (folder, store) = fresh();
+fn dropping_one_batch_keeps_rest_of_period() {
+    let (directory, store) = fresh();
     let ids = [0, 1, 2].map(|number| BatchId(id(number)));
     store
         .put(Period(3), &ids[..2].iter().map(|id| Payload::Batch(*id, b"batch")).collect::<Vec<_>>())
         .unwrap();
     store.drop_batches(&[ids[0], ids[2]]).unwrap();
     drop(store);
-    let store = open(&folder);
+    let store = open(&directory);
     assert_eq!(store.batches_of(Period(3)).unwrap(), ids[1..2]);
     assert_eq!((store.batch(&ids[0]).unwrap(), store.contains_batch(&ids[0]).unwrap()), (None, false));
     assert_eq!(store.batch(&ids[1]).unwrap().as_deref(), Some(b"batch".as_slice()));
 }
 
 #[test]
-fn a_batch_that_is_dropped_while_it_is_read_is_not_reported_as_damaged() {
-    let (_folder, store) = fresh();
+fn batch_dropped_during_read_is_not_reported_as_damaged() {
+    let (_directory, store) = fresh();
     let batch = BatchId(id(1));
     std::thread::scope(|scope| {
         let writer = scope.spawn(|| {
@@ -67,8 +67,8 @@ fn a_batch_that_is_dropped_while_it_is_read_is_not_reported_as_damaged() {
 }
 
 #[test]
-fn what_was_put_is_found_after_a_restart() {
-    let (folder, store) = fresh();
+fn payloads_survive_restart() {
+    let (directory, store) = fresh();
     let block = BlockId(id(1));
     let items = [
         Payload::Batch(BatchId(id(0)), b"batch"),
@@ -80,7 +80,7 @@ fn what_was_put_is_found_after_a_restart() {
     ];
     store.put(Period(3), &items).unwrap();
     drop(store);
-    let store = open(&folder);
+    let store = open(&directory);
     assert_eq!(store.batch(&BatchId(id(0))).unwrap().as_deref(), Some(b"batch".as_slice()));
     assert!(store.contains_batch(&BatchId(id(0))).unwrap());
     assert_eq!(store.block(&block).unwrap().as_deref(), Some(b"block".as_slice()));
@@ -97,8 +97,8 @@ fn what_was_put_is_found_after_a_restart() {
 }
 
 #[test]
-fn what_was_put_twice_stays_where_it_was_first() {
-    let (_folder, store) = fresh();
+fn second_put_keeps_first_bytes_and_period() {
+    let (_directory, store) = fresh();
     let batch = BatchId(id(0));
     store.put(Period(1), &[Payload::Batch(batch, b"first")]).unwrap();
     store.put(Period(2), &[Payload::Batch(batch, b"again")]).unwrap();
@@ -108,8 +108,8 @@ fn what_was_put_twice_stays_where_it_was_first() {
 }
 
 #[test]
-fn periods_go_but_for_what_is_still_needed() {
-    let (folder, store) = fresh();
+fn dropping_periods_retains_listed_bodies() {
+    let (directory, store) = fresh();
     for number in 0..100_u64 {
         let items =
             [Payload::Batch(BatchId(id(number)), b"a batch"), Payload::Qc(BlockId(id(number)), b"qc")];
@@ -119,7 +119,7 @@ fn periods_go_but_for_what_is_still_needed() {
     let keep: BTreeSet<_> = [id(3), id(45)].into_iter().collect();
     store.drop_below(Period(6), &keep).unwrap();
     drop(store);
-    let store = open(&folder);
+    let store = open(&directory);
     for number in 0..100 {
         let stays = number >= 60 || number == 3 || number == 45;
         assert_eq!(store.batch(&BatchId(id(number))).unwrap().is_some(), stays, "batch {number}");
@@ -133,8 +133,8 @@ fn periods_go_but_for_what_is_still_needed() {
 }
 
 #[test]
-fn dropping_nine_periods_of_ten_gives_the_disk_back() {
-    let (_folder, store) = fresh();
+fn dropping_periods_frees_disk_space() {
+    let (_directory, store) = fresh();
     let mut random = Random::new(7);
     for number in 0..200_u64 {
         let body = random.bytes(50_000);
@@ -150,8 +150,8 @@ fn dropping_nine_periods_of_ten_gives_the_disk_back() {
 }
 
 #[test]
-fn certificates_below_a_height_go_and_epoch_changes_stay() {
-    let (_folder, store) = fresh();
+fn dropping_certificates_keeps_epoch_changes() {
+    let (_directory, store) = fresh();
     for height in 1..=20 {
         let height = Height::new(height);
         store
@@ -159,7 +159,7 @@ fn certificates_below_a_height_go_and_epoch_changes_stay() {
             .unwrap();
     }
     store.put(Period(0), &[Payload::EpochChange(Epoch::ZERO, b"h")]).unwrap();
-    store.drop_heights_below(Height::new(15)).unwrap();
+    store.drop_certificates_below(Height::new(15)).unwrap();
     assert_eq!(store.certificate_from(Height::ZERO).unwrap().unwrap().0, Height::new(15));
     assert_eq!(store.block_at(Height::new(14)).unwrap(), None);
     assert!(store.block_at(Height::new(15)).unwrap().is_some());
@@ -167,8 +167,8 @@ fn certificates_below_a_height_go_and_epoch_changes_stay() {
 }
 
 #[test]
-fn what_is_larger_than_its_message_can_be_is_refused_and_nothing_of_the_put_stays() {
-    let (_folder, store) = fresh();
+fn oversized_body_fails_entire_put() {
+    let (_directory, store) = fresh();
     let fine = Payload::Batch(BatchId(id(0)), b"batch");
     let large = vec![0; EPOCH_CHANGE_BYTES_MAX + 1];
     let qc = vec![0; QC_BYTES_MAX + 1];
@@ -187,8 +187,8 @@ fn what_is_larger_than_its_message_can_be_is_refused_and_nothing_of_the_put_stay
 }
 
 #[test]
-fn one_put_has_a_limit() {
-    let (_folder, store) = fresh();
+fn oversized_put_is_refused() {
+    let (_directory, store) = fresh();
     let batch = vec![0; Batch::BYTES_MAX];
     let items: Vec<_> = (0..16).map(|number| Payload::Batch(BatchId(id(number)), &batch)).collect();
     assert!(matches!(store.put(Period(0), &items), Err(StateError::TooLarge { .. })));
@@ -196,60 +196,60 @@ fn one_put_has_a_limit() {
 }
 
 #[test]
-fn a_store_of_another_instance_and_a_missing_one_are_told_apart() {
-    let (folder, store) = fresh();
+fn foreign_and_missing_stores_give_different_errors() {
+    let (directory, store) = fresh();
     drop(store);
-    let place = folder.path().join("payload");
+    let path = directory.path().join("payload");
     let other = Owner { instance: InstanceId([2; 16]), ..owner() };
-    assert!(matches!(PayloadStore::open(&place, &other, &memory()), Err(StateError::Mismatch { .. })));
-    let nowhere = folder.path().join("nowhere");
+    assert!(matches!(PayloadStore::open(&path, &other, &memory()), Err(StateError::Mismatch { .. })));
+    let nowhere = directory.path().join("nowhere");
     assert!(matches!(PayloadStore::open(&nowhere, &owner(), &memory()), Err(StateError::Missing { .. })));
     assert!(!nowhere.exists(), "a missing store was made in silence");
 }
 
 #[test]
-fn one_item_is_read_out_of_a_batch_of_many_pieces() {
-    let (folder, store) = fresh();
-    let (writes, tree) = made::first(10).unwrap();
-    let at = folder.path().join("state");
-    StateStore::create(&at, &owner(), &memory(), &made::first_of(&writes, &tree)).unwrap();
+fn single_item_is_read_from_chunked_batch() {
+    let (directory, store) = fresh();
+    let (writes, tree) = fixtures::genesis_rows(10).unwrap();
+    let at = directory.path().join("state");
+    StateStore::create(&at, &owner(), &memory(), &fixtures::initial_state(&writes, &tree)).unwrap();
     let state = StateStore::open(&at, &owner(), &memory(), &[]).unwrap();
-    let shape = Shape {
+    let shape = BlockShape {
         seed: 1,
         items: 500,
         batch_items: 500,
         item_bytes: 700,
         rows: 1,
         subjects: 10,
-        deleted_of: 0,
+        delete_one_in: 0,
     };
-    let made = &made::next(state.reader(), &owner(), &shape).unwrap().batches[0];
-    let (id, batch) = (made.reference.id, decode_canonical::<Batch>(&made.bytes).unwrap());
-    store.put(Period(1), &[Payload::Batch(id, &made.bytes)]).unwrap();
+    let generated = &fixtures::next_block(state.reader(), &owner(), &shape).unwrap().batches[0];
+    let (id, batch) = (generated.reference.id, decode_canonical::<Batch>(&generated.bytes).unwrap());
+    store.put(Period(1), &[Payload::Batch(id, &generated.bytes)]).unwrap();
     for period in [1, 2] {
-        assert_eq!(store.batch(&id).unwrap().as_ref(), Some(&made.bytes));
-        for (place, item) in (0..).zip(batch.items.iter()) {
-            assert_eq!(store.item(&id, place).unwrap().as_ref(), Some(item), "{place} in period {period}");
+        assert_eq!(store.batch(&id).unwrap().as_ref(), Some(&generated.bytes));
+        for (index, item) in (0..).zip(batch.items.iter()) {
+            assert_eq!(store.item(&id, index).unwrap().as_ref(), Some(item), "{index} in period {period}");
         }
         assert_eq!(store.item(&id, 500).unwrap(), None);
         store.drop_below(Period(2), &BTreeSet::from([id.0])).unwrap();
     }
     // Whichever piece is lost: the batch is refused, and each of its items is what it was, or refused.
     drop(store);
-    let at = folder.path().join("payload");
+    let at = directory.path().join("payload");
     for nth in [1, 0] {
-        made::lose_piece(&at, nth).unwrap();
-        let store = open(&folder);
+        fixtures::delete_chunk(&at, nth).unwrap();
+        let store = open(&directory);
         assert!(matches!(store.batch(&id), Err(StateError::Damaged { .. })));
-        let read = |place| store.item(&id, place);
-        let lost = (0..).zip(batch.items.iter()).filter(|(place, item)| match read(*place) {
+        let read = |index| store.item(&id, index);
+        let lost = (0..).zip(batch.items.iter()).filter(|(index, item)| match read(*index) {
             Ok(found) => found.as_ref() != Some(*item),
             Err(_) => false,
         });
         assert_eq!(lost.count(), 0);
-        assert!((0..500).any(|place| read(place).is_err()));
+        assert!((0..500).any(|index| read(index).is_err()));
     }
-    let store = open(&folder);
+    let store = open(&directory);
     store.drop_below(Period(3), &BTreeSet::new()).unwrap();
     assert_eq!((store.batch(&id).unwrap(), store.item(&id, 0).unwrap()), (None, None));
 }

@@ -6,10 +6,10 @@ mod common;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use common::{Home, grow};
+use common::{TestDir, commit_blocks};
 use cybermesh_executor::view::View as _;
 use cybermesh_proto::{Height, ItemId};
-use cybermesh_state::made::{Made, Shape};
+use cybermesh_state::fixtures::{BlockShape, TestBlock};
 use cybermesh_state::store::Log;
 use cybermesh_state::{Cursor, Horizon, StateError, StateStore};
 use proptest::prelude::*;
@@ -41,12 +41,12 @@ proptest! {
         steps in prop::collection::vec(1_u64..40, 1..4),
         quiet in 1_u32..4,
     ) {
-        let home = Home::new(40);
-        let mut store = home.open();
+        let dir = TestDir::new(40);
+        let mut store = dir.open();
         for block in 0..40 {
             // Blocks that change nothing copy the root: the trap of a tree that grows for ever.
             let rows = if block % (quiet + 1) == 0 { 6 } else { 0 };
-            grow(&mut store, &Shape { seed, rows, items: 3, subjects: 60, deleted_of: 3, ..Shape::default() }, 1);
+            commit_blocks(&mut store, &BlockShape { seed, rows, items: 3, subjects: 60, delete_one_in: 3, ..BlockShape::default() }, 1);
         }
         let before: Vec<_> = (0..=40).map(|height| rows(&store, height)).collect();
         let mut floor = 0;
@@ -67,9 +67,9 @@ proptest! {
             }
         }
         drop(store);
-        let mut store = home.open();
+        let mut store = dir.open();
         prop_assert_eq!(rows(&store, 40), before[40].clone());
-        grow(&mut store, &Shape { seed, rows: 6, subjects: 60, ..Shape::default() }, 2);
+        commit_blocks(&mut store, &BlockShape { seed, rows: 6, subjects: 60, ..BlockShape::default() }, 2);
         // What is left at the last height is one version of each row and its tree, and nothing else.
         store.prune(&horizon(42, 0)).unwrap();
         let kept = store.reader().count_rows("rows").unwrap();
@@ -82,10 +82,10 @@ proptest! {
 }
 
 #[test]
-fn nothing_above_the_newest_height_is_pruned() {
-    let home = Home::new(10);
-    let mut store = home.open();
-    grow(&mut store, &Shape::default(), 3);
+fn horizon_above_newest_height_is_refused() {
+    let dir = TestDir::new(10);
+    let mut store = dir.open();
+    commit_blocks(&mut store, &BlockShape::default(), 3);
     let ahead = StateError::Ahead { height: Height::new(4), newest: Height::new(3) };
     assert_eq!(store.prune(&horizon(4, 0)).unwrap_err(), ahead);
     assert_eq!(store.prune(&horizon(0, 4)).unwrap_err(), ahead);
@@ -93,26 +93,26 @@ fn nothing_above_the_newest_height_is_pruned() {
 }
 
 #[test]
-fn a_horizon_never_goes_back() {
-    let home = Home::new(10);
-    let mut store = home.open();
-    grow(&mut store, &Shape::default(), 5);
+fn lower_horizon_does_not_lower_floor() {
+    let dir = TestDir::new(10);
+    let mut store = dir.open();
+    commit_blocks(&mut store, &BlockShape::default(), 5);
     store.prune(&horizon(4, 3)).unwrap();
     store.prune(&horizon(1, 1)).unwrap();
     drop(store);
-    let store = home.open();
+    let store = dir.open();
     assert_eq!((store.reader().oldest(), store.reader().oldest_journal()), (Height::new(4), Height::new(3)));
 }
 
 #[test]
-fn the_journal_goes_below_its_horizon_and_the_logs_still_prove_what_is_above() {
-    let home = Home::new(10);
-    let mut store = home.open();
-    let shape = Shape { items: 120, rows: 1, ..Shape::default() };
-    let blocks = grow(&mut store, &shape, 12);
+fn pruned_journal_still_proves_retained_leaves() {
+    let dir = TestDir::new(10);
+    let mut store = dir.open();
+    let shape = BlockShape { items: 120, rows: 1, ..BlockShape::default() };
+    let blocks = commit_blocks(&mut store, &shape, 12);
     store.prune(&horizon(0, 9)).unwrap();
     drop(store);
-    let mut store = home.open();
+    let mut store = dir.open();
     let reader = store.reader();
     for block in &blocks {
         let height = block.applied.decision.height;
@@ -133,10 +133,10 @@ fn the_journal_goes_below_its_horizon_and_the_logs_still_prove_what_is_above() {
     assert!(matches!(reader.inclusion(Log::Events, 5, newest.size.get()), Err(StateError::Pruned { .. })));
     assert!(reader.consistency(Log::Events, 1024, newest.size.get()).unwrap().is_some());
     assert_eq!(reader.audit_leaves(0, 48).unwrap().len(), 48, "the audit log stays for ever");
-    grow(&mut store, &shape, 3);
+    commit_blocks(&mut store, &shape, 3);
 }
 
-fn cursors(blocks: &[Made]) -> Vec<Cursor> {
+fn cursors(blocks: &[TestBlock]) -> Vec<Cursor> {
     let mut newest: BTreeMap<(u16, u32), u64> = BTreeMap::new();
     for row in blocks.iter().flat_map(|block| &block.applied.outbound) {
         newest.insert((row.topic, row.partition), row.seq);
@@ -145,18 +145,18 @@ fn cursors(blocks: &[Made]) -> Vec<Cursor> {
 }
 
 #[test]
-fn rows_of_the_outbox_above_the_confirmed_cursor_are_never_pruned() {
-    let home = Home::new(10);
-    let mut store = home.open();
-    let blocks = grow(&mut store, &Shape::default(), 20);
+fn unconfirmed_outbox_rows_are_never_pruned() {
+    let dir = TestDir::new(10);
+    let mut store = dir.open();
+    let blocks = commit_blocks(&mut store, &BlockShape::default(), 20);
     store.prune(&horizon(20, 20)).unwrap();
     assert!((1..=20).all(|height| !store.reader().outbox(Height::new(height)).unwrap().is_empty()));
 
     // Everything up to height 12 is confirmed, but for one leaf of height 8.
     let mut confirmed = cursors(&blocks[..12]);
     let late = blocks[7].applied.outbound.last().unwrap();
-    let held = confirmed.iter_mut().find(|one| (one.topic, one.partition) == (late.topic, late.partition));
-    held.unwrap().seq = late.seq - 1;
+    let lagging = confirmed.iter_mut().find(|one| (one.topic, one.partition) == (late.topic, late.partition));
+    lagging.unwrap().seq = late.seq - 1;
     store.prune(&Horizon { confirmed: &confirmed, ..horizon(20, 20) }).unwrap();
     for height in 1..=20 {
         let kept = !store.reader().outbox(Height::new(height)).unwrap().is_empty();
@@ -171,18 +171,18 @@ fn rows_of_the_outbox_above_the_confirmed_cursor_are_never_pruned() {
     assert_eq!(store.reader().outbox_from(Height::ZERO).unwrap(), None);
     drop(store);
     // The seqs go on where they were, though no leaf is left.
-    let mut store = home.open();
+    let mut store = dir.open();
     assert!(all.iter().all(|one| store.reader().outbox_head(one.topic, one.partition) == one.seq));
-    grow(&mut store, &Shape::default(), 2);
+    commit_blocks(&mut store, &BlockShape::default(), 2);
     assert_eq!(store.reader().outbox_above(2, 0, 20, 10).unwrap().len(), 2);
 }
 
 #[test]
-fn a_height_that_is_pruned_while_it_is_read_says_so() {
-    let home = Home::new(40);
-    let mut store = home.open();
-    let shape = Shape { items: 6, rows: 10, subjects: 40, ..Shape::default() };
-    grow(&mut store, &shape, 3);
+fn height_pruned_during_read_returns_pruned() {
+    let dir = TestDir::new(40);
+    let mut store = dir.open();
+    let shape = BlockShape { items: 6, rows: 10, subjects: 40, ..BlockShape::default() };
+    commit_blocks(&mut store, &shape, 3);
     let reader = store.reader().clone();
     let done = AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -206,7 +206,7 @@ fn a_height_that_is_pruned_while_it_is_read_says_so() {
             read
         });
         for height in 4..60 {
-            grow(&mut store, &shape, 1);
+            commit_blocks(&mut store, &shape, 1);
             store.prune(&horizon(height - 1, height - 1)).unwrap();
         }
         done.store(true, Ordering::SeqCst);
@@ -215,12 +215,12 @@ fn a_height_that_is_pruned_while_it_is_read_says_so() {
 }
 
 #[test]
-fn a_key_that_went_again_after_the_horizon_is_still_named() {
-    let home = Home::new(1);
-    let mut store = home.open();
+fn key_deleted_again_above_horizon_is_still_scanned() {
+    let dir = TestDir::new(1);
+    let mut store = dir.open();
     // The same key goes, comes back, goes again: the first end is pruned, the second is not.
-    let shape = Shape { items: 1, rows: 1, subjects: 1, deleted_of: 1, ..Shape::default() };
-    grow(&mut store, &shape, 3);
+    let shape = BlockShape { items: 1, rows: 1, subjects: 1, delete_one_in: 1, ..BlockShape::default() };
+    commit_blocks(&mut store, &shape, 3);
     let ends: Vec<_> = (0..=3).map(|height| store.reader().at(Height::new(height)).unwrap()).collect();
     let there: Vec<_> = ends.iter().map(|at| at.first(b"subject/", b"subject0").unwrap().is_some()).collect();
     assert_eq!(there, [true, false, true, false]);
@@ -234,10 +234,10 @@ fn a_key_that_went_again_after_the_horizon_is_still_named() {
 
 #[test]
 fn pruning_nine_tenths_shrinks_the_disk_in_proportion() {
-    let home = Home::new(500);
-    let mut store = home.open();
-    let shape = Shape { items: 200, rows: 100, subjects: 500, ..Shape::default() };
-    let blocks = grow(&mut store, &shape, 100);
+    let dir = TestDir::new(500);
+    let mut store = dir.open();
+    let shape = BlockShape { items: 200, rows: 100, subjects: 500, ..BlockShape::default() };
+    let blocks = commit_blocks(&mut store, &shape, 100);
     store.compact().unwrap();
     let size = |store: &StateStore, names: &[&str]| -> u64 {
         let all = store.reader().table_bytes().unwrap();

@@ -3,28 +3,28 @@
 
 mod common;
 
-use common::{Home, grow};
+use common::{TestDir, commit_blocks};
 use cybermesh_proto::agree::Decision;
 use cybermesh_proto::wire::{decode_canonical, encode_canonical};
 use cybermesh_proto::{Count, Digest};
 use cybermesh_state::StateError;
-use cybermesh_state::made::{self, Shape};
+use cybermesh_state::fixtures::{self, BlockShape};
 
 const BLOCKS: usize = 5;
 /// The second of the singletons, by name: what stands before it is `a`.
 const HEAD: usize = 1;
 
-fn played() -> Home {
-    let home = Home::new(20);
-    grow(&mut home.open(), &Shape { items: 4, rows: 3, ..Shape::default() }, BLOCKS);
-    home
+fn filled_store() -> TestDir {
+    let dir = TestDir::new(20);
+    commit_blocks(&mut dir.open(), &BlockShape { items: 4, rows: 3, ..BlockShape::default() }, BLOCKS);
+    dir
 }
 
 /// What the start says after a row was forged.
-fn start(family: &'static str, nth: usize, change: impl FnOnce(&mut Vec<u8>)) -> String {
-    let home = played();
-    made::forge(&home.place(), family, nth, change).unwrap();
-    match home.try_open() {
+fn open_error(family: &'static str, nth: usize, change: impl FnOnce(&mut Vec<u8>)) -> String {
+    let dir = filled_store();
+    fixtures::forge(&dir.path(), family, nth, change).unwrap();
+    match dir.try_open() {
         Err(StateError::Mismatch { what, .. }) => what.to_owned(),
         Err(other) => other.to_string(),
         Ok(_) => panic!("row {nth} of {family} was forged and served"),
@@ -41,81 +41,82 @@ fn decision(change: impl FnOnce(&mut Decision)) -> impl FnOnce(&mut Vec<u8>) {
 }
 
 #[test]
-fn a_head_that_is_not_the_newest_is_found() {
+fn forged_head_fails_open() {
     // One height too low: rows stand above it.
-    assert!(start("marks", HEAD, |row| row[7] -= 1).contains("the newest decision"));
+    assert!(open_error("marks", HEAD, |row| row[7] -= 1).contains("the newest decision"));
     // One too high: its decision is missing.
-    assert!(start("marks", HEAD, |row| row[7] += 1).contains("it is missing"));
-    assert_eq!(start("marks", HEAD, |row| row[8] ^= 1), "the newest decision");
-    assert_eq!(start("marks", HEAD, |row| row[40] ^= 1), "block of the newest decision");
-    assert_eq!(start("marks", HEAD, |row| row[72] ^= 1), "state of the newest decision");
-    assert!(start("marks", HEAD, |row| row.push(0)).contains("no height and hashes"));
+    assert!(open_error("marks", HEAD, |row| row[7] += 1).contains("it is missing"));
+    assert_eq!(open_error("marks", HEAD, |row| row[8] ^= 1), "the newest decision");
+    assert_eq!(open_error("marks", HEAD, |row| row[40] ^= 1), "block of the newest decision");
+    assert_eq!(open_error("marks", HEAD, |row| row[72] ^= 1), "state of the newest decision");
+    assert!(open_error("marks", HEAD, |row| row.push(0)).contains("no height and hashes"));
 }
 
 #[test]
-fn a_decision_that_is_not_the_newest_is_found() {
+fn forged_newest_decision_fails_open() {
     let newest = BLOCKS - 1;
     let events = decision(|one| one.event_log.size = Count::new(3));
-    assert_eq!(start("decisions", newest, events), "the newest decision");
+    assert_eq!(open_error("decisions", newest, events), "the newest decision");
     let height = decision(|one| one.height = cybermesh_proto::Height::new(4));
-    assert_eq!(start("decisions", newest, height), "height of a decision");
+    assert_eq!(open_error("decisions", newest, height), "height of a decision");
     let chain = decision(|one| one.chain.0 = Digest::ZERO);
-    assert_eq!(start("decisions", newest, chain), "chain of the newest decision");
-    assert!(start("decisions", newest, Vec::clear).contains("no decision"));
+    assert_eq!(open_error("decisions", newest, chain), "chain of the newest decision");
+    assert!(open_error("decisions", newest, Vec::clear).contains("no decision"));
 }
 
 #[test]
-fn leaves_that_are_not_those_of_the_decision_are_found() {
+fn forged_log_leaves_fail_open() {
     // One row for each block and log, and the genesis in the history: events, audit, history.
     let rows = |log: usize, block: usize| log * BLOCKS + block;
-    assert_eq!(start("tiles", rows(0, 2), |row| row[3] ^= 1), "event log");
-    assert_eq!(start("tiles", rows(1, 4), |row| row[40] ^= 1), "audit log");
-    assert_eq!(start("tiles", rows(2, 2), |row| row[3] ^= 1), "root of the history");
+    assert_eq!(open_error("tiles", rows(0, 2), |row| row[3] ^= 1), "event log");
+    assert_eq!(open_error("tiles", rows(1, 4), |row| row[40] ^= 1), "audit log");
+    assert_eq!(open_error("tiles", rows(2, 2), |row| row[3] ^= 1), "root of the history");
     // The newest leaf stands above the root that the newest decision names.
-    assert_eq!(start("tiles", rows(2, BLOCKS), |row| row[3] ^= 1), "newest leaf of the history");
+    assert_eq!(open_error("tiles", rows(2, BLOCKS), |row| row[3] ^= 1), "newest leaf of the history");
     // A leaf more than there is.
     for log in [0, 1] {
-        assert_eq!(start("tiles", rows(log, 4), |row| row.extend([7; 32])), "leaves of a log");
+        assert_eq!(open_error("tiles", rows(log, 4), |row| row.extend([7; 32])), "leaves of a log");
     }
-    assert_eq!(start("tiles", rows(2, BLOCKS), |row| row.extend([7; 32])), "leaves of a log");
+    assert_eq!(open_error("tiles", rows(2, BLOCKS), |row| row.extend([7; 32])), "leaves of a log");
     // A row shorter or longer than its place.
-    assert!(start("tiles", rows(0, 2), |row| row.truncate(32)).contains("does not follow"));
+    assert!(open_error("tiles", rows(0, 2), |row| row.truncate(32)).contains("does not follow"));
 }
 
 #[test]
-fn a_tree_that_is_not_the_decisions_is_found() {
-    let home = Home::new(20);
-    let mut store = home.open();
-    let blocks = grow(&mut store, &Shape { items: 4, rows: 3, ..Shape::default() }, BLOCKS);
+fn forged_tree_root_fails_open() {
+    let dir = TestDir::new(20);
+    let mut store = dir.open();
+    let blocks =
+        commit_blocks(&mut store, &BlockShape { items: 4, rows: 3, ..BlockShape::default() }, BLOCKS);
     // The root is the first node of its height, and the newest height comes last.
     let newest = blocks.last().unwrap().applied.tree.nodes.len();
     let root = store.reader().count_rows("nodes").unwrap() - newest;
     drop(store);
     // Inside the hash of the first child.
-    made::forge(&home.place(), "nodes", root, |node| node[12] ^= 1).unwrap();
-    let found = home.try_open().err().unwrap();
+    fixtures::forge(&dir.path(), "nodes", root, |node| node[12] ^= 1).unwrap();
+    let found = dir.try_open().err().unwrap();
     assert!(matches!(found, StateError::Mismatch { what: "root of the tree", .. }), "{found}");
 }
 
 #[test]
-fn a_store_of_the_first_height_has_the_genesis_as_its_decision() {
-    let home = Home::new(20);
-    made::forge(&home.place(), "marks", HEAD, |row| row[8] ^= 1).unwrap();
-    let found = home.try_open().err().unwrap();
+fn forged_genesis_hash_fails_open() {
+    let dir = TestDir::new(20);
+    fixtures::forge(&dir.path(), "marks", HEAD, |row| row[8] ^= 1).unwrap();
+    let found = dir.try_open().err().unwrap();
     assert!(matches!(found, StateError::Mismatch { what: "decision of the first height", .. }));
 }
 
 #[test]
-fn a_proof_that_does_not_end_in_the_decisions_root_is_not_given_out() {
-    let home = played();
+fn proof_with_wrong_root_is_not_returned() {
+    let dir = filled_store();
     // The state of the chain's beginning is not looked at by the start.
-    let store = home.open();
+    let store = dir.open();
     let height = cybermesh_proto::Height::new(2);
-    let sound = store.reader().proof(height, b"subject/00000003").unwrap();
+    let valid = store.reader().proof(height, b"subject/00000003").unwrap();
     drop(store);
-    made::forge(&home.place(), "decisions", 1, decision(|one| one.state_root = Digest::ZERO)).unwrap();
-    let store = home.open();
+    fixtures::forge(&dir.path(), "decisions", 1, decision(|one| one.state_root = Digest::ZERO)).unwrap();
+    let store = dir.open();
     let refused = store.reader().proof(height, b"subject/00000003").err().unwrap();
     assert!(matches!(refused, StateError::Mismatch { what: "root of a proof", .. }));
-    assert!(sound.root().is_ok());
+    assert!(valid.root().is_ok());
 }

@@ -5,30 +5,30 @@ mod common;
 
 use std::collections::BTreeMap;
 
-use common::{Home, grow, owner};
+use common::{TestDir, commit_blocks, owner};
 use cybermesh_executor::view::View as _;
 use cybermesh_proto::merkle::{leaf_hash, verify_consistency, verify_inclusion};
 use cybermesh_proto::state_proof::StateProof;
 use cybermesh_proto::{Code, Height, ItemId};
-use cybermesh_state::made::{self, Made, Shape};
+use cybermesh_state::fixtures::{self, BlockShape, TestBlock};
 use cybermesh_state::store::Log;
 use cybermesh_state::{Commit, ItemPosition, Published, SourcePosition, StateError, StateReader};
 
 const BLOCKS: usize = 30;
 
 /// A store of some blocks, opened again, and the blocks.
-fn played() -> (Home, cybermesh_state::StateStore, Vec<Made>) {
-    let home = Home::new(100);
-    let mut store = home.open();
-    let blocks = grow(&mut store, &Shape::default(), BLOCKS);
+fn filled_store() -> (TestDir, cybermesh_state::StateStore, Vec<TestBlock>) {
+    let dir = TestDir::new(100);
+    let mut store = dir.open();
+    let blocks = commit_blocks(&mut store, &BlockShape::default(), BLOCKS);
     drop(store);
-    let store = home.open();
-    (home, store, blocks)
+    let store = dir.open();
+    (dir, store, blocks)
 }
 
 /// The rows after each height, by the writes alone.
-fn model(blocks: &[Made]) -> Vec<BTreeMap<Vec<u8>, Vec<u8>>> {
-    let (writes, _) = made::first(100).unwrap();
+fn model(blocks: &[TestBlock]) -> Vec<BTreeMap<Vec<u8>, Vec<u8>>> {
+    let (writes, _) = fixtures::genesis_rows(100).unwrap();
     let mut rows: BTreeMap<_, _> = writes.into_iter().map(|(key, value)| (key, value.unwrap())).collect();
     let mut heights = vec![rows.clone()];
     for block in blocks {
@@ -50,7 +50,7 @@ fn root(reader: &StateReader, proof: &StateProof, height: Height) {
 
 #[test]
 fn rows_of_every_height_are_read_and_proven() {
-    let (_home, store, blocks) = played();
+    let (_dir, store, blocks) = filled_store();
     let heights = model(&blocks);
     let keys: Vec<_> = (0..200).map(|subject| format!("subject/{subject:08}").into_bytes()).collect();
     assert!(blocks.iter().flat_map(|block| &block.applied.writes).any(|(_, value)| value.is_none()));
@@ -74,10 +74,10 @@ fn rows_of_every_height_are_read_and_proven() {
 
 #[test]
 fn every_log_proves_every_leaf_at_every_size() {
-    let home = Home::new(10);
-    let mut store = home.open();
-    let shape = Shape { items: 90, rows: 1, ..Shape::default() };
-    let blocks = grow(&mut store, &shape, 8);
+    let dir = TestDir::new(10);
+    let mut store = dir.open();
+    let shape = BlockShape { items: 90, rows: 1, ..BlockShape::default() };
+    let blocks = commit_blocks(&mut store, &shape, 8);
     let reader = store.reader();
     let leaves: Vec<_> = blocks.iter().flat_map(|block| block.applied.event_leaves.clone()).collect();
     assert_eq!(reader.log_size(Log::Events), 720, "more than two whole tiles");
@@ -106,13 +106,13 @@ fn every_log_proves_every_leaf_at_every_size() {
 }
 
 #[test]
-fn a_long_history_crosses_tiles_and_levels() {
-    let home = Home::new(1);
-    let mut store = home.open();
-    let shape = Shape { items: 1, rows: 0, ..Shape::default() };
-    let blocks = grow(&mut store, &shape, 600);
+fn long_history_is_proven_across_tiles_and_levels() {
+    let dir = TestDir::new(1);
+    let mut store = dir.open();
+    let shape = BlockShape { items: 1, rows: 0, ..BlockShape::default() };
+    let blocks = commit_blocks(&mut store, &shape, 600);
     drop(store);
-    let store = home.open();
+    let store = dir.open();
     let newest = blocks.last().unwrap().applied.decision.clone();
     for block in blocks.iter().step_by(41) {
         let old = &block.applied.decision;
@@ -130,7 +130,7 @@ fn a_long_history_crosses_tiles_and_levels() {
 
 #[test]
 fn audit_leaves_are_kept_and_proven() {
-    let (_home, store, blocks) = played();
+    let (_dir, store, blocks) = filled_store();
     let reader = store.reader();
     let all: Vec<_> = blocks.iter().flat_map(|block| block.applied.audit_leaves.clone()).collect();
     assert_eq!(reader.audit_leaves(0, 1000).unwrap(), all);
@@ -142,38 +142,38 @@ fn audit_leaves_are_kept_and_proven() {
 }
 
 #[test]
-fn items_are_found_by_identity_case_and_subject_in_order_and_by_pages() {
-    let (_home, store, blocks) = played();
+fn journal_finds_items_by_id_case_and_subject() {
+    let (_dir, store, blocks) = filled_store();
     let mut cases: BTreeMap<String, Vec<ItemPosition>> = BTreeMap::new();
     let mut subjects: BTreeMap<String, Vec<ItemPosition>> = BTreeMap::new();
     for block in &blocks {
         let height = block.applied.decision.height;
         for (index, item) in (0..).zip(&block.applied.items) {
-            let place = ItemPosition { height, index };
-            assert_eq!(store.reader().positions_of(&item.id).unwrap(), [place]);
+            let position = ItemPosition { height, index };
+            assert_eq!(store.reader().positions_of(&item.id).unwrap(), [position]);
             if let Some(found_by) = &item.search_keys {
-                cases.entry(found_by.correlation.clone()).or_default().push(place);
-                subjects.entry(found_by.value.clone()).or_default().push(place);
+                cases.entry(found_by.correlation.clone()).or_default().push(position);
+                subjects.entry(found_by.value.clone()).or_default().push(position);
             }
         }
     }
-    assert!(subjects.values().any(|places| places.len() > 6));
+    assert!(subjects.values().any(|positions| positions.len() > 6));
     for (name, expected) in &cases {
         let page = store.reader().by_correlation_id(name, None, 1000).unwrap();
         assert_eq!((&page.positions, page.next), (expected, None));
     }
     for (name, expected) in &subjects {
-        let (mut places, mut from) = (Vec::new(), None);
+        let (mut positions, mut from) = (Vec::new(), None);
         loop {
             let page = store.reader().by_subject("ip", name, from, 3).unwrap();
             assert!(page.positions.len() <= 3);
-            places.extend(page.positions);
+            positions.extend(page.positions);
             from = page.next;
             if from.is_none() {
                 break;
             }
         }
-        assert_eq!(&places, expected);
+        assert_eq!(&positions, expected);
     }
     assert_eq!(
         store.reader().by_subject("ip", "10.0.0", None, 10).unwrap().positions,
@@ -185,30 +185,36 @@ fn items_are_found_by_identity_case_and_subject_in_order_and_by_pages() {
 }
 
 #[test]
-fn an_item_decided_again_leaves_its_first_place_first() {
-    let home = Home::new(10);
-    let mut store = home.open();
-    let first = grow(&mut store, &Shape::default(), 1).remove(0).applied.items[4].id;
-    let mut again = made::next(store.reader(), &owner(), &Shape::default()).unwrap();
+fn duplicate_item_is_listed_after_original() {
+    let dir = TestDir::new(10);
+    let mut store = dir.open();
+    let first = commit_blocks(&mut store, &BlockShape::default(), 1).remove(0).applied.items[4].id;
+    let mut again = fixtures::next_block(store.reader(), &owner(), &BlockShape::default()).unwrap();
     again.applied.items[2].id = first;
     store.commit(&again.commit()).unwrap();
-    let places = store.reader().positions_of(&first).unwrap();
+    let positions = store.reader().positions_of(&first).unwrap();
     let expected =
         [(1, 4), (2, 2)].map(|(height, index)| ItemPosition { height: Height::new(height), index });
-    assert_eq!(places, expected);
+    assert_eq!(positions, expected);
 }
 
 #[test]
-fn the_final_outcome_of_an_item_comes_first_however_often_it_was_tried() {
-    let home = Home::new(10);
-    let mut store = home.open();
-    let shape = Shape { items: 1, rows: 1, ..Shape::default() };
+fn final_outcome_is_listed_before_earlier_attempts() {
+    let dir = TestDir::new(10);
+    let mut store = dir.open();
+    let shape = BlockShape { items: 1, rows: 1, ..BlockShape::default() };
     let id = ItemId(cybermesh_proto::Digest::new([7; 32]));
     let mut again = |outcome: Code| {
-        let mut made = made::next(store.reader(), &owner(), &shape).unwrap();
-        (made.applied.items[0].id, made.applied.items[0].outcome) = (id, outcome.number());
-        store.commit(&made.commit()).unwrap();
-        store.reader().positions_of(&id).unwrap().iter().map(|place| place.height.get()).collect::<Vec<_>>()
+        let mut generated = fixtures::next_block(store.reader(), &owner(), &shape).unwrap();
+        (generated.applied.items[0].id, generated.applied.items[0].outcome) = (id, outcome.number());
+        store.commit(&generated.commit()).unwrap();
+        store
+            .reader()
+            .positions_of(&id)
+            .unwrap()
+            .iter()
+            .map(|position| position.height.get())
+            .collect::<Vec<_>>()
     };
     for height in 1..=20_u64 {
         let newest: Vec<_> = (1..=height).rev().take(16).collect();
@@ -223,23 +229,23 @@ fn the_final_outcome_of_an_item_comes_first_however_often_it_was_tried() {
 }
 
 #[test]
-fn a_redrive_that_was_applied_comes_before_the_rejection_of_its_event() {
-    let home = Home::new(10);
-    let mut store = home.open();
-    let rejected = grow(&mut store, &Shape::default(), 1).remove(0).applied.items[4].id;
-    let mut later = made::next(store.reader(), &owner(), &Shape::default()).unwrap();
+fn applied_redrive_is_listed_before_rejection() {
+    let dir = TestDir::new(10);
+    let mut store = dir.open();
+    let rejected = commit_blocks(&mut store, &BlockShape::default(), 1).remove(0).applied.items[4].id;
+    let mut later = fixtures::next_block(store.reader(), &owner(), &BlockShape::default()).unwrap();
     let redrive = &mut later.applied.items[2];
     redrive.search_keys.as_mut().unwrap().redriven = Some(rejected);
     let own = redrive.id;
     store.commit(&later.commit()).unwrap();
-    let place = |height, index| ItemPosition { height: Height::new(height), index };
-    assert_eq!(store.reader().positions_of(&rejected).unwrap(), [place(2, 2), place(1, 4)]);
-    assert_eq!(store.reader().positions_of(&own).unwrap(), [place(2, 2)]);
+    let position = |height, index| ItemPosition { height: Height::new(height), index };
+    assert_eq!(store.reader().positions_of(&rejected).unwrap(), [position(2, 2), position(1, 4)]);
+    assert_eq!(store.reader().positions_of(&own).unwrap(), [position(2, 2)]);
 }
 
 #[test]
-fn receipts_are_made_from_batches_and_outcomes() {
-    let (_home, store, blocks) = played();
+fn receipts_are_rebuilt_from_batches_and_outcomes() {
+    let (_dir, store, blocks) = filled_store();
     let block = &blocks[11];
     let height = block.applied.decision.height;
     let load = |wanted: &cybermesh_proto::agree::BatchRef| {
@@ -261,13 +267,13 @@ fn receipts_are_made_from_batches_and_outcomes() {
 }
 
 #[test]
-fn an_outcome_that_was_changed_makes_no_receipt() {
-    let (home, store, blocks) = played();
+fn forged_outcome_yields_no_receipt() {
+    let (dir, store, blocks) = filled_store();
     drop(store);
     // The last number of the row is the outcome of the last run; with a checksum of its own, only the root tells.
     let change = |row: &mut Vec<u8>| *row.last_mut().unwrap() = 2;
-    made::forge(&home.place(), "items", 11, change).unwrap();
-    let store = home.open();
+    fixtures::forge(&dir.path(), "items", 11, change).unwrap();
+    let store = dir.open();
     let block = &blocks[11];
     let load = |wanted: &cybermesh_proto::agree::BatchRef| {
         let found = block.batches.iter().find(|batch| batch.reference == *wanted);
@@ -279,7 +285,7 @@ fn an_outcome_that_was_changed_makes_no_receipt() {
 
 #[test]
 fn outbound_leaves_are_rebuilt_in_order_and_proven() {
-    let (_home, store, blocks) = played();
+    let (_dir, store, blocks) = filled_store();
     let reader = store.reader();
     let sent: Vec<_> = blocks
         .iter()
@@ -293,7 +299,7 @@ fn outbound_leaves_are_rebuilt_in_order_and_proven() {
         assert_eq!(found.len(), expected.len());
         for (leaf, (decision, row)) in found.iter().zip(expected) {
             assert_eq!((leaf.height, &leaf.row), (decision.height, *row));
-            let make = |index| Ok::<_, StateError>(made::leaf_bytes(leaf.height, index));
+            let make = |index| Ok::<_, StateError>(fixtures::leaf_bytes(leaf.height, index));
             let bytes = reader.outbox_bytes(leaf, make).unwrap();
             let path = reader.outbox_path(leaf.height, leaf.position).unwrap().unwrap();
             let (hash, position) = (leaf_hash(&bytes), u64::from(leaf.position));
@@ -310,10 +316,10 @@ fn outbound_leaves_are_rebuilt_in_order_and_proven() {
 }
 
 #[test]
-fn what_belongs_to_this_node_comes_back() {
-    let home = Home::new(10);
-    let mut store = home.open();
-    let made = made::next(store.reader(), &owner(), &Shape::default()).unwrap();
+fn node_metadata_survives_restart() {
+    let dir = TestDir::new(10);
+    let mut store = dir.open();
+    let generated = fixtures::next_block(store.reader(), &owner(), &BlockShape::default()).unwrap();
     let positions = [SourcePosition { source: b"ai.anomalies.v1/3".to_vec(), position: b"17".to_vec() }];
     let published = [Published { sink: 1, topic: 2, partition: 3, seq: 4 }];
     let commit = Commit {
@@ -321,11 +327,11 @@ fn what_belongs_to_this_node_comes_back() {
         synced_generation: 12,
         positions: &positions,
         published: &published,
-        ..made.commit()
+        ..generated.commit()
     };
     store.commit(&commit).unwrap();
     drop(store);
-    let store = home.open();
+    let store = dir.open();
     let reader = store.reader();
     assert_eq!(reader.synced_generation(), 12);
     assert_eq!(reader.attestation(Height::new(1)).unwrap().as_deref(), Some(b"attested".as_slice()));
@@ -333,13 +339,13 @@ fn what_belongs_to_this_node_comes_back() {
     assert_eq!(reader.source_position(b"ai.anomalies.v1/3").unwrap().as_deref(), Some(b"17".as_slice()));
     assert_eq!(reader.source_positions().unwrap(), positions);
     assert_eq!((reader.published(1, 2, 3).unwrap(), reader.published(1, 2, 4).unwrap()), (4, 0));
-    assert_eq!(reader.newest().decision, made.applied.decision.hash());
+    assert_eq!(reader.newest().decision, generated.applied.decision.hash());
     assert_eq!(reader.consensus_context().unwrap(), cybermesh_state::store::ConsensusContext::default());
 }
 
 #[test]
-fn a_height_that_is_not_there_is_said_to_be_above() {
-    let (_home, store, _) = played();
+fn future_height_returns_ahead() {
+    let (_dir, store, _) = filled_store();
     let ahead = StateError::Ahead { height: Height::new(31), newest: Height::new(30) };
     assert_eq!(store.reader().decision(Height::new(31)).unwrap_err(), ahead);
     assert_eq!(store.reader().items(Height::new(31)).unwrap_err(), ahead);

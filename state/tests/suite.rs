@@ -10,13 +10,13 @@ use cybermesh_executor::suite::SuiteStore;
 use cybermesh_executor::tree::{TreeStore, TreeUpdate};
 use cybermesh_executor::view::{View, ViewError};
 use cybermesh_proto::Height;
-use cybermesh_state::made::{self, Shape};
+use cybermesh_state::fixtures::{self, BlockShape};
 use cybermesh_state::{Horizon, StateStore};
 use tempfile::TempDir;
 
 /// The store is made with its first height.
 struct OnDisk {
-    folder: TempDir,
+    directory: TempDir,
     store: Option<StateStore>,
 }
 
@@ -26,9 +26,9 @@ impl OnDisk {
     }
 
     fn begin(&mut self, writes: &Writes, update: &TreeUpdate) -> Result<(), ViewError> {
-        let place = self.folder.path().join("state");
-        StateStore::create(&place, &owner(), &memory(), &made::first_of(writes, update))?;
-        self.store = Some(StateStore::open(&place, &owner(), &memory(), &[])?);
+        let path = self.directory.path().join("state");
+        StateStore::create(&path, &owner(), &memory(), &fixtures::initial_state(writes, update))?;
+        self.store = Some(StateStore::open(&path, &owner(), &memory(), &[])?);
         Ok(())
     }
 }
@@ -57,7 +57,7 @@ impl View for Empty {
 
 impl SuiteStore for OnDisk {
     fn open() -> Result<Self, ViewError> {
-        Ok(Self { folder: TempDir::new().unwrap(), store: None })
+        Ok(Self { directory: TempDir::new().unwrap(), store: None })
     }
 
     fn apply(&mut self, height: Height, writes: &Writes, update: &TreeUpdate) -> Result<(), ViewError> {
@@ -68,10 +68,11 @@ impl SuiteStore for OnDisk {
                 Err(ViewError("the first height is 0".to_owned()))
             };
         };
-        let shape = Shape { items: 2, ..Shape::default() };
-        let mut made = made::with_state(store.reader(), &owner(), &shape, writes.clone(), update.clone());
-        made.applied.decision.height = height;
-        Ok(store.commit(&made.commit())?)
+        let shape = BlockShape { items: 2, ..BlockShape::default() };
+        let mut generated =
+            fixtures::block_with_state(store.reader(), &owner(), &shape, writes.clone(), update.clone());
+        generated.applied.decision.height = height;
+        Ok(store.commit(&generated.commit())?)
     }
 
     fn tree(&self) -> &dyn TreeStore {
@@ -106,8 +107,8 @@ impl SuiteStore for OnDisk {
     fn reopen(mut self) -> Result<Self, ViewError> {
         if let Some(store) = self.store.take() {
             drop(store);
-            let place = self.folder.path().join("state");
-            self.store = Some(StateStore::open(&place, &owner(), &memory(), &[])?);
+            let path = self.directory.path().join("state");
+            self.store = Some(StateStore::open(&path, &owner(), &memory(), &[])?);
         }
         Ok(self)
     }

@@ -33,7 +33,7 @@ async fn metrics(State(registry): State<Registry>) -> Response {
 async fn ready(State((status, peers)): State<(watch::Receiver<Status>, PeerList)>) -> Response {
     let status = status.borrow().clone();
     let missing = peers().into_iter().map(pb::Peer::from).filter(|peer| peer.link.is_none());
-    let missing: BTreeMap<_, _> = missing.map(|peer| (peer.name, peer.trouble)).collect();
+    let missing: BTreeMap<_, _> = missing.map(|peer| (peer.name, peer.last_error)).collect();
     let (code, word, reason) = match status.standing {
         Standing::Ready => (StatusCode::OK, "ready", None),
         Standing::Waiting(reason) => (StatusCode::SERVICE_UNAVAILABLE, "waiting", Some(reason)),

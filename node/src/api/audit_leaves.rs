@@ -4,7 +4,7 @@ use cybermesh_proto::agree::Decision;
 use cybermesh_state::store::Log;
 
 use super::pb;
-use super::proven::{steps, stored};
+use super::proven::{decode_stored, path_bytes};
 use super::reads::{CertifiedView, ReadError};
 
 /// 256 leaves in a page: at most 256 KiB.
@@ -16,7 +16,7 @@ impl CertifiedView {
         request: &pb::AuditLeavesRequest,
     ) -> Result<pb::AuditLeavesReply, ReadError> {
         let proven = self.proven(self.height(request.height)?)?;
-        let size = stored::<Decision>(&proven.decision)?.audit_log.size.get();
+        let size = decode_stored::<Decision>(&proven.decision)?.audit_log.size.get();
         let limit = match request.limit as usize {
             0 => LEAVES_MAX,
             limit => limit.min(LEAVES_MAX),
@@ -25,6 +25,6 @@ impl CertifiedView {
         let leaves = self.engine.state.audit_leaves(request.from_index, limit.min(left))?;
         let last = request.from_index.saturating_add(leaves.len().saturating_sub(1) as u64);
         let path = self.engine.state.inclusion(Log::Audit, last, size)?.unwrap_or_default();
-        Ok(pb::AuditLeavesReply { decision: Some(proven), leaves, path: steps(&path) })
+        Ok(pb::AuditLeavesReply { decision: Some(proven), leaves, path: path_bytes(&path) })
     }
 }

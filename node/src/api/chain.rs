@@ -10,8 +10,8 @@ use tonic::Status;
 
 use super::budget::Charge;
 use super::pb;
-use super::proven::{item_bytes, steps};
-use super::reads::{CertifiedView, Cost, ReadError, Reads};
+use super::proven::{item_bytes, path_bytes};
+use super::reads::{CertifiedView, Cost, ReadError, ReadPool};
 
 /// 100 items of a block in an answer.
 const ITEMS_MAX: usize = 100;
@@ -24,21 +24,21 @@ impl CertifiedView {
     pub(super) fn status(&self) -> Result<pb::StatusReply, ReadError> {
         let height = self.certified.height;
         let newest = if height == Height::ZERO { None } else { Some(self.proven(height)?) };
-        Ok(pb::StatusReply { newest, ..self.own_word() })
+        Ok(pb::StatusReply { newest, ..self.local_status() })
     }
 
     /// What the node says of itself.
-    pub(super) fn own_word(&self) -> pb::StatusReply {
+    pub(super) fn local_status(&self) -> pb::StatusReply {
         let status = self.engine.status.borrow().clone();
-        let (standing, reason) = match status.standing {
-            Standing::Ready => (pb::Standing::Ready, String::new()),
-            Standing::Waiting(why) => (pb::Standing::Waiting, why),
-            Standing::Halted(why) => (pb::Standing::Halted, why),
+        let (state, reason) = match status.standing {
+            Standing::Ready => (pb::NodeState::Ready, String::new()),
+            Standing::Waiting(why) => (pb::NodeState::Waiting, why),
+            Standing::Halted(why) => (pb::NodeState::Halted, why),
         };
         pb::StatusReply {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             chain: self.engine.genesis.chain().0.as_bytes().to_vec(),
-            standing: standing.into(),
+            state: state.into(),
             reason,
             epoch: status.epoch.get(),
             view: status.view.get(),
@@ -80,12 +80,12 @@ impl CertifiedView {
         let leaves = self.leaves(height)?;
         let tree = TxLeaf::tree(&leaves);
         let (mut items, mut bytes) = (Vec::new(), 0_usize);
-        for (place, leaf) in leaves.iter().enumerate().skip(from as usize).take(wanted) {
+        for (index, leaf) in leaves.iter().enumerate().skip(from as usize).take(wanted) {
             bytes = bytes.saturating_add(item_bytes(&leaf.item));
             if bytes > ANSWER_BYTES {
                 break;
             }
-            let path = steps(&tree.path(place).unwrap_or_default());
+            let path = path_bytes(&tree.path(index).unwrap_or_default());
             items.push(pb::ProvenItem { leaf: encode_canonical(leaf), path });
         }
         Ok(items)
@@ -113,12 +113,12 @@ impl CertifiedView {
 }
 
 /// Sends decisions until the asker or the node goes.
-pub(super) async fn follow(
-    reads: &Reads,
+pub(super) async fn stream_decisions(
+    reads: &ReadPool,
     from: u64,
     answers: &mpsc::Sender<Result<pb::DecisionsReply, Status>>,
     mut unread: Charge,
-    mut ending: watch::Receiver<bool>,
+    mut shutdown: watch::Receiver<bool>,
 ) {
     let mut certified = reads.engine.certified.clone();
     let mut next = match Height::new(from) {
@@ -131,7 +131,7 @@ pub(super) async fn follow(
         let newest = certified.borrow_and_update().height;
         if next <= newest {
             let from = next;
-            let found = reads.run(Cost::Rows, move |as_of| as_of.decisions(from)).await;
+            let found = reads.run(Cost::Rows, move |view| view.decisions(from)).await;
             let (answer, ended) = match found {
                 Ok((reply, after)) => {
                     next = after;
@@ -148,7 +148,7 @@ pub(super) async fn follow(
         }
         tokio::select! {
             changed = certified.changed() => if changed.is_err() { return },
-            _ = ending.wait_for(|ending| *ending) => return,
+            _ = shutdown.wait_for(|shutdown| *shutdown) => return,
         }
     }
 }

@@ -8,14 +8,14 @@ use tonic_health::server::HealthReporter;
 use super::pb::node_server::SERVICE_NAME;
 
 /// Says so of the node and of its service, until the engine is gone.
-pub(super) async fn tell(reporter: HealthReporter, mut status: watch::Receiver<Status>) {
-    let mut told = None;
+pub(super) async fn report(reporter: HealthReporter, mut status: watch::Receiver<Status>) {
+    let mut reported = None;
     loop {
         let ready = status.borrow_and_update().standing == Standing::Ready;
-        if told.replace(ready) != Some(ready) {
-            let word = if ready { ServingStatus::Serving } else { ServingStatus::NotServing };
+        if reported.replace(ready) != Some(ready) {
+            let serving = if ready { ServingStatus::Serving } else { ServingStatus::NotServing };
             for service in ["", SERVICE_NAME] {
-                reporter.set_service_status(service, word).await;
+                reporter.set_service_status(service, serving).await;
             }
         }
         if status.changed().await.is_err() {

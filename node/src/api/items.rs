@@ -10,14 +10,14 @@ use tokio::sync::broadcast::{self, error::RecvError};
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
-use super::reads::{Cost, Reads};
+use super::reads::{Cost, ReadPool};
 use super::{pb, status};
 
 /// 30 s of waiting in one call: shorter than the patience of proxies; who still waits asks again.
 pub(super) const WAIT_MS_MAX: u32 = 30_000;
 
 pub(super) async fn submit(
-    reads: &Reads,
+    reads: &ReadPool,
     client: Submitter,
     request: pb::SubmitRequest,
 ) -> Result<pb::SubmitReply, Status> {
@@ -34,45 +34,45 @@ pub(super) async fn submit(
 }
 
 /// Looks an item up, again after each certified decision until it is final or the time is over.
-pub(super) async fn find(reads: &Reads, request: &pb::ItemRequest) -> Result<pb::ItemReply, Status> {
+pub(super) async fn find(reads: &ReadPool, request: &pb::ItemRequest) -> Result<pb::ItemReply, Status> {
     let id = Digest::from_slice(&request.id).map(ItemId);
     let id =
         id.ok_or_else(|| status::from_refusal(&Refusal::new(Code::ApiArgument, "id: 32 bytes are needed")))?;
     let wait = Duration::from_millis(request.wait_ms.min(WAIT_MS_MAX).into());
     let until = Instant::now() + wait;
-    let (mut certified, mut left) = (reads.engine.certified.clone(), reads.engine.left());
+    let (mut certified, mut dropped) = (reads.engine.certified.clone(), reads.engine.left());
     loop {
         certified.borrow_and_update();
         let found =
-            reads.run(Cost::Rows, move |as_of| Ok((as_of.certified_outcome(&id)?, as_of.certified.height)));
+            reads.run(Cost::Rows, move |view| Ok((view.certified_outcome(&id)?, view.certified.height)));
         let (found, newest) = found.await?;
-        let over = found.is_some_and(|(_, outcome)| is_final(outcome)) || Instant::now() >= until;
-        if !over {
+        let finished = found.is_some_and(|(_, outcome)| is_final(outcome)) || Instant::now() >= until;
+        if !finished {
             tokio::select! {
                 changed = timeout_at(until, certified.changed()) => if matches!(changed, Ok(Ok(()))) { continue },
-                why = gone(&mut left, id) => return Err(status::from_refusal(&why)),
+                why = wait_dropped(&mut dropped, id) => return Err(status::from_refusal(&why)),
             }
         }
-        let mut reply = pb::ItemReply { certified: newest.get(), ended: None };
-        if let Some((place, outcome)) = found {
+        let mut reply = pb::ItemReply { certified: newest.get(), decided: None };
+        if let Some((position, outcome)) = found {
             let receipt = if request.receipt {
                 let by_newest = request.by_newest;
-                reads.run(Cost::Block, move |as_of| as_of.receipt(place, by_newest)).await?
+                reads.run(Cost::Block, move |view| view.receipt(position, by_newest)).await?
             } else {
                 Vec::new()
             };
-            let (height, index, outcome) = (place.height.get(), place.index, outcome.into());
-            reply.ended = Some(pb::Ended { height, index, outcome, receipt });
+            let (height, index, outcome) = (position.height.get(), position.index, outcome.into());
+            reply.decided = Some(pb::ItemOutcome { height, index, outcome, receipt });
         }
         return Ok(reply);
     }
 }
 
 /// Waits until this node has given an item up, and says why.
-async fn gone(left: &mut broadcast::Receiver<Left>, id: ItemId) -> Refusal {
+async fn wait_dropped(dropped: &mut broadcast::Receiver<Left>, id: ItemId) -> Refusal {
     loop {
-        match left.recv().await {
-            Ok(left) if left.id == id => return left.why,
+        match dropped.recv().await {
+            Ok(dropped) if dropped.id == id => return dropped.why,
             // Who missed some finds no outcome, and sends again.
             Ok(_) | Err(RecvError::Lagged(_)) => {}
             Err(RecvError::Closed) => std::future::pending().await,

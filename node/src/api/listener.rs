@@ -12,14 +12,14 @@ use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 
 use super::TlsSettings;
-use super::link::Incoming;
+use super::acceptor::Acceptor;
+use super::connection::Incoming;
 use super::tls::PROTOCOL;
-use super::welcome::Porter;
 use crate::audit::Refusals;
 
 /// What is served at an address.
 #[derive(Clone, Copy)]
-pub(crate) struct Service {
+pub(crate) struct ServiceLimits {
     /// The setting that names the address.
     pub(crate) setting: &'static str,
     /// So many connections at once.
@@ -31,13 +31,13 @@ pub(crate) struct Service {
 }
 
 /// 256 connections: every process of a large site, with one each.
-pub(super) const GRPC: Service =
-    Service { setting: "api.listen", connections: 256, share: 64, protocols: &[PROTOCOL] };
+pub(super) const GRPC: ServiceLimits =
+    ServiceLimits { setting: "api.listen", connections: 256, share: 64, protocols: &[PROTOCOL] };
 
 /// 256 KiB that a client has not read; the system alone would keep 4 MiB for each.
-const UNREAD: u32 = 256 * 1024;
+const SEND_BUFFER_BYTES: u32 = 256 * 1024;
 /// 1,024 connections that the system holds until they are looked at.
-const QUEUE: u32 = 1024;
+const BACKLOG: u32 = 1024;
 
 /// Where the API listens, and by which keys.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -64,24 +64,28 @@ impl ApiSettings {
 pub struct Listener {
     tcp: TcpListener,
     address: SocketAddr,
-    service: Service,
+    service: ServiceLimits,
     tls: Option<TlsAcceptor>,
     refusals: Refusals,
 }
 
 /// Takes the address, so that a bad setting ends a start before anything else has begun.
 pub async fn bind(settings: &ApiSettings) -> Result<Listener, Refusal> {
-    take(settings, &GRPC).await
+    bind_service(settings, &GRPC).await
 }
 
 /// The same for any service.
-pub(crate) async fn take(settings: &ApiSettings, service: &Service) -> Result<Listener, Refusal> {
+pub(crate) async fn bind_service(
+    settings: &ApiSettings,
+    service: &ServiceLimits,
+) -> Result<Listener, Refusal> {
     let (listen, setting) = (settings.listen, service.setting);
     settings.check(setting)?;
     let tls = settings.tls.as_ref().map(|tls| tls.server(service.protocols)).transpose()?;
-    let taken = |cause: io::Error| Refusal::new(Code::ConfigField, format!("{setting} {listen}: {cause}"));
-    let tcp = open(listen).map_err(taken)?;
-    let address = tcp.local_addr().map_err(taken)?;
+    let bind_error =
+        |cause: io::Error| Refusal::new(Code::ConfigField, format!("{setting} {listen}: {cause}"));
+    let tcp = open(listen).map_err(bind_error)?;
+    let address = tcp.local_addr().map_err(bind_error)?;
     let tls = tls.map(|config| TlsAcceptor::from(Arc::new(config)));
     Ok(Listener { tcp, address, service: *service, tls, refusals: Refusals::default() })
 }
@@ -89,9 +93,9 @@ pub(crate) async fn take(settings: &ApiSettings, service: &Service) -> Result<Li
 fn open(listen: SocketAddr) -> io::Result<TcpListener> {
     let socket = if listen.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     socket.set_reuseaddr(true)?;
-    socket.set_send_buffer_size(UNREAD)?;
+    socket.set_send_buffer_size(SEND_BUFFER_BYTES)?;
     socket.bind(listen)?;
-    socket.listen(QUEUE)
+    socket.listen(BACKLOG)
 }
 
 impl Listener {
@@ -108,7 +112,7 @@ impl Listener {
     }
 
     /// Whether it takes whoever is on this machine.
-    pub(super) const fn is_open(&self) -> bool {
+    pub(super) const fn is_plaintext(&self) -> bool {
         self.tls.is_none()
     }
 
@@ -120,9 +124,9 @@ impl Listener {
     /// Connections of those who were let in. Nothing listens any more once this is dropped.
     pub(super) fn accept(self) -> Incoming {
         // 16 links between porter and server: it takes them at once.
-        let (done, links) = mpsc::channel(16);
-        let (mut work, porter) = (JoinSet::new(), Porter::new(self.service, self.tls, self.refusals));
-        work.spawn(porter.work(self.tcp, done));
-        Incoming { links, _porter: work }
+        let (accepted, connections) = mpsc::channel(16);
+        let (mut tasks, acceptor) = (JoinSet::new(), Acceptor::new(self.service, self.tls, self.refusals));
+        tasks.spawn(acceptor.run(self.tcp, accepted));
+        Incoming { connections, _acceptor: tasks }
     }
 }

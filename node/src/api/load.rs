@@ -19,11 +19,11 @@ use tokio::sync::{broadcast, mpsc, watch};
 use tonic::{Status, Streaming};
 
 use super::budget::Account;
-use super::reads::{CertifiedView, Cost, ReadError, Reads};
+use super::reads::{CertifiedView, Cost, ReadError, ReadPool};
 use super::{pb, status};
 
 /// 32,768 events of one call under way: a second and a half at 20,000 a second.
-const UNDER_WAY_MAX: usize = 32 * 1024;
+const IN_FLIGHT_MAX: usize = 32 * 1024;
 /// 8 MiB of them not admitted yet, each counted as in its client's queue: with one more full message they fit into that queue. The mempool
 /// bounds the admitted ones.
 const BYTES_MAX: usize = 8 * 1024 * 1024;
@@ -36,38 +36,38 @@ const RESULTS_MAX: usize = 256;
 
 /// What one call has handed in.
 #[derive(Default)]
-struct Load {
+struct LoadState {
     /// Whether the caller has said that nothing more comes.
-    whole: bool,
+    input_closed: bool,
     /// Events that are not admitted yet, and their bytes.
-    handed_in: usize,
+    submitted: usize,
     bytes: usize,
     /// Admitted, without a final outcome, by number.
     waiting: BTreeMap<u64, ItemId>,
     next: u64,
     /// The newest height in which one of them ended.
-    ended: Height,
+    last_outcome_height: Height,
     /// The newest certified height that the caller was told.
-    told: Height,
+    reported_height: Height,
     /// The height that was looked at last; none when one came that may have ended before.
-    seen: Option<Height>,
+    checked_height: Option<Height>,
 }
 
 /// Waits until the server ends. What the wait gives back may not be kept while others run.
-async fn ended(ending: &mut watch::Receiver<bool>) {
-    drop(ending.wait_for(|ending| *ending).await);
+async fn wait_shutdown(shutdown: &mut watch::Receiver<bool>) {
+    drop(shutdown.wait_for(|shutdown| *shutdown).await);
 }
 
 pub(super) async fn run(
-    reads: Arc<Reads>,
+    reads: Arc<ReadPool>,
     account: Arc<Account>,
     mut requests: Streaming<pb::LoadRequest>,
     answers: mpsc::Sender<Result<pb::LoadReply, Status>>,
-    mut ending: watch::Receiver<bool>,
+    mut shutdown: watch::Receiver<bool>,
 ) {
     let (mut status, mut certified) = (reads.engine.status.clone(), reads.engine.certified.clone());
-    let mut left = reads.engine.left();
-    let (mut handing_in, mut load) = (FuturesUnordered::new(), Load::default());
+    let mut dropped_rx = reads.engine.left();
+    let (mut admissions, mut load) = (FuturesUnordered::new(), LoadState::default());
     let mut charge = account.charge(0);
     while !load.is_done() {
         charge.set(load.waiting.len().saturating_mul(WAITING_BYTES).saturating_add(load.bytes));
@@ -75,31 +75,31 @@ pub(super) async fn run(
             // In this order: what was admitted before a block was applied is known when the block is looked at.
             biased;
             () = answers.closed() => return,
-            () = ended(&mut ending) => {
+            () = wait_shutdown(&mut shutdown) => {
                 Err(status::from_refusal(&Refusal::new(Code::NodeStopping, "send what has no outcome to another node")))
             }
-            Some(first) = handing_in.next(), if !handing_in.is_empty() => {
-                let ready = std::iter::from_fn(|| handing_in.next().now_or_never().flatten());
+            Some(first) = admissions.next(), if !admissions.is_empty() => {
+                let ready = std::iter::from_fn(|| admissions.next().now_or_never().flatten());
                 let results = std::iter::once(first).chain(ready).take(RESULTS_MAX);
-                let refused = results.filter_map(|(number, bytes, answer)| load.take(number, bytes, answer));
+                let refused = results.filter_map(|(number, bytes, answer)| load.on_admission(number, bytes, answer));
                 let Some(reply) = refusals(refused.collect()) else { continue };
                 Ok(reply)
             }
-            Ok(gone) = left.recv() => {
-                let Some(reply) = refusals(load.give_up(gone, &mut left)) else { continue };
+            Ok(dropped) = dropped_rx.recv() => {
+                let Some(reply) = refusals(load.on_dropped(dropped, &mut dropped_rx)) else { continue };
                 Ok(reply)
             }
             Ok(()) = status.changed() => {
                 let applied = status.borrow_and_update().applied;
-                match load.settle(&reads, applied).await {
+                match load.collect_outcomes(&reads, applied).await {
                     Ok(applied) if applied.is_empty() => continue,
                     applied => applied.map(|applied| pb::LoadReply { applied, ..pb::LoadReply::default() }),
                 }
             }
             Ok(()) = certified.changed() => Ok(pb::LoadReply::default()),
             // Other calls may fill this client's queue or the budget: while they do, an answer to this call is a reason to look again.
-            request = requests.message(), if load.has_room()
-                && (load.handed_in == 0 || (reads.engine.has_room(account.client) && account.can_spare(0)))
+            request = requests.message(), if load.can_read()
+                && (load.submitted == 0 || (reads.engine.has_room(account.client) && account.can_spare(0)))
             => match request {
                 Ok(Some(request)) if request.events.len() > EVENTS_MAX => {
                     let note = format!("events: at most {EVENTS_MAX} in a message");
@@ -108,10 +108,10 @@ pub(super) async fn run(
                 Ok(Some(request)) => {
                     for event in request.events {
                         let bytes = event.len().saturating_add(SUBMISSION_BYTES);
-                        let number = load.number(bytes);
+                        let number = load.register(bytes);
                         // From here on the event is in the queue, whether this call goes on or not.
                         let answered = reads.engine.hand_in(account.client, ItemKind::Event, event);
-                        handing_in.push(async move {
+                        admissions.push(async move {
                             let received = match answered {
                                 Ok(answered) => cybermesh_engine::answer(answered).await,
                                 Err(refusal) => Err(refusal),
@@ -122,50 +122,58 @@ pub(super) async fn run(
                     continue;
                 }
                 Ok(None) => {
-                    load.whole = true;
+                    load.input_closed = true;
                     continue;
                 }
                 // Not the end: the caller would take what was not read for handed in.
-                Err(broken) => Err(broken),
+                Err(status) => Err(status),
             }
         };
-        let broken = answer.is_err();
-        load.told = certified.borrow_and_update().height;
-        let answer = answer.map(|reply| pb::LoadReply { certified: load.told.get(), ..reply });
-        if answers.send(answer).await.is_err() || broken {
+        let failed = answer.is_err();
+        load.reported_height = certified.borrow_and_update().height;
+        let answer = answer.map(|reply| pb::LoadReply { certified: load.reported_height.get(), ..reply });
+        if answers.send(answer).await.is_err() || failed {
             return;
         }
     }
 }
 
-impl Load {
+impl LoadState {
     /// Whether more may be read.
-    fn has_room(&self) -> bool {
-        let under_way = self.handed_in.saturating_add(self.waiting.len());
-        !self.whole && under_way < UNDER_WAY_MAX && self.bytes < BYTES_MAX
+    fn can_read(&self) -> bool {
+        let in_flight = self.submitted.saturating_add(self.waiting.len());
+        !self.input_closed && in_flight < IN_FLIGHT_MAX && self.bytes < BYTES_MAX
     }
 
     /// Whether each event has its outcome, and the caller knows that it is certified.
     fn is_done(&self) -> bool {
-        self.whole && self.handed_in == 0 && self.waiting.is_empty() && self.told >= self.ended
+        self.input_closed
+            && self.submitted == 0
+            && self.waiting.is_empty()
+            && self.reported_height >= self.last_outcome_height
     }
 
     /// The number of the next event, which begins to wait for its admission.
-    const fn number(&mut self, bytes: usize) -> u64 {
-        self.handed_in = self.handed_in.saturating_add(1);
+    const fn register(&mut self, bytes: usize) -> u64 {
+        self.submitted = self.submitted.saturating_add(1);
         self.bytes = self.bytes.saturating_add(bytes);
         let number = self.next;
         self.next = self.next.saturating_add(1);
         number
     }
 
-    fn take(&mut self, number: u64, bytes: usize, answer: Result<Received, Refusal>) -> Option<pb::Refused> {
-        self.handed_in = self.handed_in.saturating_sub(1);
+    fn on_admission(
+        &mut self,
+        number: u64,
+        bytes: usize,
+        answer: Result<Received, Refusal>,
+    ) -> Option<pb::Refused> {
+        self.submitted = self.submitted.saturating_sub(1);
         self.bytes = self.bytes.saturating_sub(bytes);
         match answer {
             Ok(received) => {
                 self.waiting.insert(number, received.id);
-                self.seen = self.seen.filter(|_| !received.known);
+                self.checked_height = self.checked_height.filter(|_| !received.known);
                 None
             }
             Err(refusal) => Some(refused(number, refusal)),
@@ -173,12 +181,12 @@ impl Load {
     }
 
     /// Forgets those that left without an outcome, this one and all that are known to have.
-    fn give_up(&mut self, first: Left, left: &mut broadcast::Receiver<Left>) -> Vec<pb::Refused> {
-        let mut gone = BTreeMap::from([(first.id, first.why)]);
-        while let Ok(next) = left.try_recv() {
-            gone.insert(next.id, next.why);
+    fn on_dropped(&mut self, first: Left, dropped_rx: &mut broadcast::Receiver<Left>) -> Vec<pb::Refused> {
+        let mut dropped = BTreeMap::from([(first.id, first.why)]);
+        while let Ok(next) = dropped_rx.try_recv() {
+            dropped.insert(next.id, next.why);
         }
-        let ours = self.waiting.iter().filter_map(|(number, id)| Some((*number, gone.get(id)?.clone())));
+        let ours = self.waiting.iter().filter_map(|(number, id)| Some((*number, dropped.get(id)?.clone())));
         let refused: Vec<_> = ours.map(|(number, why)| refused(number, why)).collect();
         for one in &refused {
             self.waiting.remove(&one.number);
@@ -187,19 +195,23 @@ impl Load {
     }
 
     /// Finds those that have ended up to this height, by the journal, and forgets them.
-    async fn settle(&mut self, reads: &Reads, applied: Height) -> Result<Vec<pb::Applied>, Status> {
-        if self.waiting.is_empty() || self.seen.replace(applied) == Some(applied) {
+    async fn collect_outcomes(
+        &mut self,
+        reads: &ReadPool,
+        applied: Height,
+    ) -> Result<Vec<pb::Applied>, Status> {
+        if self.waiting.is_empty() || self.checked_height.replace(applied) == Some(applied) {
             return Ok(Vec::new());
         }
         let waiting: Vec<_> = self.waiting.iter().map(|(number, id)| (*number, *id)).collect();
-        let ended = reads.run(Cost::Rows, move |as_of| as_of.ended_of(&waiting)).await?;
-        for applied in &ended {
-            self.ended = self.ended.max(Height::new(applied.height));
+        let outcomes = reads.run(Cost::Rows, move |view| view.final_outcomes(&waiting)).await?;
+        for applied in &outcomes {
+            self.last_outcome_height = self.last_outcome_height.max(Height::new(applied.height));
             for number in &applied.numbers {
                 self.waiting.remove(number);
             }
         }
-        Ok(ended)
+        Ok(outcomes)
     }
 }
 
@@ -217,26 +229,28 @@ fn refused(number: u64, Refusal { code, note }: Refusal) -> pb::Refused {
 
 impl CertifiedView {
     /// Those of these items that have a final outcome, whether it is certified or not, by height.
-    fn ended_of(&self, waiting: &[(u64, ItemId)]) -> Result<Vec<pb::Applied>, ReadError> {
-        let (state, mut blocks, mut ended) = (&self.engine.state, BTreeMap::new(), BTreeMap::new());
+    fn final_outcomes(&self, waiting: &[(u64, ItemId)]) -> Result<Vec<pb::Applied>, ReadError> {
+        let (state, mut blocks, mut outcomes) = (&self.engine.state, BTreeMap::new(), BTreeMap::new());
         // The journal has a block a moment before its height is the newest.
         let newest = state.newest().height;
         for (number, id) in waiting {
-            let places = state.positions_of(id)?;
-            let Some(place) = places.into_iter().find(|place| place.height <= newest) else { continue };
-            let items = match blocks.entry(place.height) {
-                Entry::Occupied(known) => known.into_mut(),
-                Entry::Vacant(new) => new.insert(state.items(place.height)?),
+            let positions = state.positions_of(id)?;
+            let Some(position) = positions.into_iter().find(|position| position.height <= newest) else {
+                continue;
             };
-            let item = items.get(place.index as usize);
+            let items = match blocks.entry(position.height) {
+                Entry::Occupied(known) => known.into_mut(),
+                Entry::Vacant(new) => new.insert(state.items(position.height)?),
+            };
+            let item = items.get(position.index as usize);
             let Some(item) = item.filter(|item| is_final(item.outcome)) else { continue };
-            let height = place.height.get();
-            let applied: &mut pb::Applied = ended.entry(height).or_default();
+            let height = position.height.get();
+            let applied: &mut pb::Applied = outcomes.entry(height).or_default();
             applied.height = height;
             applied.numbers.push(*number);
             applied.outcomes.push(item.outcome.into());
         }
-        Ok(ended.into_values().collect())
+        Ok(outcomes.into_values().collect())
     }
 }
 
@@ -247,26 +261,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_have_a_bound_until_they_are_admitted_and_events_until_they_ended() {
-        let mut load = Load::default();
+    fn reading_pauses_at_byte_and_event_limits() {
+        let mut load = LoadState::default();
         let received = Received { id: ItemId(Digest::ZERO), known: false };
-        assert_eq!([load.number(BYTES_MAX - 1), load.number(1)], [0, 1]);
-        assert!(!load.has_room(), "8 MiB wait to be admitted");
-        assert!(load.take(0, BYTES_MAX - 1, Ok(received)).is_none());
-        assert!(load.has_room());
-        for number in 2..UNDER_WAY_MAX as u64 {
-            assert!(load.has_room());
-            assert_eq!(load.number(0), number);
-            load.take(number, 0, Ok(received));
+        assert_eq!([load.register(BYTES_MAX - 1), load.register(1)], [0, 1]);
+        assert!(!load.can_read(), "8 MiB wait to be admitted");
+        assert!(load.on_admission(0, BYTES_MAX - 1, Ok(received)).is_none());
+        assert!(load.can_read());
+        for number in 2..IN_FLIGHT_MAX as u64 {
+            assert!(load.can_read());
+            assert_eq!(load.register(0), number);
+            load.on_admission(number, 0, Ok(received));
         }
-        assert!(!load.has_room(), "32,768 events have no outcome");
+        assert!(!load.can_read(), "32,768 events have no outcome");
     }
 
     #[test]
-    fn a_call_ends_when_its_caller_was_told_the_height_of_the_last_outcome() {
-        let mut load = Load { whole: true, ended: Height::new(7), told: Height::new(6), ..Load::default() };
+    fn call_ends_after_last_outcome_is_reported_certified() {
+        let mut load = LoadState {
+            input_closed: true,
+            last_outcome_height: Height::new(7),
+            reported_height: Height::new(6),
+            ..LoadState::default()
+        };
         assert!(!load.is_done());
-        load.told = Height::new(7);
+        load.reported_height = Height::new(7);
         assert!(load.is_done());
     }
 }

@@ -17,37 +17,37 @@
 //!                                             └▶ door ─▶ engine        what is handed in
 //! ```
 
+mod acceptor;
 mod audit_leaves;
-mod bearing;
 mod budget;
 mod certificate;
 mod chain;
+mod connection;
 mod health;
 pub mod http;
 mod items;
 pub(crate) mod limiter;
-mod link;
 mod listener;
 mod load;
+mod matching_rules;
 mod metered;
-mod named;
-mod node;
 mod outbound;
 mod peers;
 mod proven;
 mod reads;
+mod row_name;
 mod rows;
 mod serve;
+mod service;
 pub(crate) mod status;
 pub(crate) mod tls;
-mod welcome;
 
-pub(crate) use bearing::matching_rules;
 pub(crate) use certificate::Certificate;
 pub use listener::{ApiSettings, Listener, bind};
-pub(crate) use named::RowName;
+pub(crate) use matching_rules::matching_rules;
 pub use peers::PeerList;
 pub(crate) use reads::{CertifiedView, ReadError};
+pub(crate) use row_name::RowName;
 pub(crate) use serve::ANSWER_BYTES_MAX;
 pub use serve::{ServeError, serve};
 pub use tls::TlsSettings;

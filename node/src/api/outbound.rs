@@ -8,7 +8,7 @@ use cybermesh_proto::message::pb::control::v1::{ControlRecord, Leaf};
 use cybermesh_proto::receipt::TxLeaf;
 use prost::Message as _;
 
-use super::proven::{gone, steps};
+use super::proven::{missing_data, path_bytes};
 use super::reads::{CertifiedView, ReadError};
 
 /// A record as it leaves.
@@ -45,16 +45,16 @@ impl CertifiedView {
         for (index, stored) in leaves.iter().enumerate() {
             let row = &stored.row;
             let make = |item: u32| {
-                let lost = || gone(format!("item {item} of height {height}"));
+                let lost = || missing_data(format!("item {item} of height {height}"));
                 let leaf = items.get(item as usize).ok_or_else(lost)?;
                 let made = leaf_of_item(row.topic, &leaf.item, leaf.outcome, decided_at_ms);
                 let (key, value) = made.ok_or_else(lost)?;
                 let (topic, partition, seq) = (name(row.topic).into(), row.partition, row.seq);
                 Ok::<_, ReadError>(Leaf { topic, partition, seq, key, value }.encode_to_vec())
             };
-            let lost = || gone(format!("outbound leaf {index} of height {height}"));
+            let lost = || missing_data(format!("outbound leaf {index} of height {height}"));
             let leaf = Leaf::decode(state.outbox_bytes(stored, make)?.as_slice()).map_err(|_| lost())?;
-            let path = steps(&tree.path(index).ok_or_else(lost)?);
+            let path = path_bytes(&tree.path(index).ok_or_else(lost)?);
             let record =
                 ControlRecord { leaf: Some(leaf.clone()), height: height.get(), index: index as u64, path };
             let item = if let OutboundBody::Item { index, .. } = row.body { Some(index) } else { None };

@@ -15,10 +15,10 @@ impl From<PeerState> for pb::Peer {
         Self {
             name: peer.name,
             key: peer.key.0.to_vec(),
-            standing: peer.standing.name().to_owned(),
+            role: peer.standing.name().to_owned(),
             address: peer.address.unwrap_or_default(),
             link: peer.link.map(pb::Link::from),
-            trouble: peer.trouble.map(words).unwrap_or_default(),
+            last_error: peer.trouble.map(describe).unwrap_or_default(),
         }
     }
 }
@@ -36,8 +36,8 @@ impl From<LinkState> for pb::Link {
     }
 }
 
-fn words(trouble: Trouble) -> String {
-    match trouble {
+fn describe(error: Trouble) -> String {
+    match error {
         Trouble::Unreachable => "does not answer".into(),
         Trouble::Refused(code) => format!("refused: {code}"),
         Trouble::RefusedByPeer(code) => format!("refuses us: {code}"),

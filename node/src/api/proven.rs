@@ -27,7 +27,7 @@ impl CertifiedView {
                 decision,
                 certificate: encode_canonical(&proof.certificate),
                 newer: encode_canonical(&proof.decision),
-                path: steps(&proof.path),
+                path: path_bytes(&proof.path),
             },
         })
     }
@@ -54,7 +54,7 @@ impl CertifiedView {
     fn decision_proven_by_newest(&self, height: Height) -> Result<(Decision, Grounds), ReadError> {
         let (decision, above) = (self.decision(height)?, self.certified.height);
         let newer = self.decision(above)?;
-        let missing = |what: &str| gone(format!("{what} of height {above}"));
+        let missing = |what: &str| missing_data(format!("{what} of height {above}"));
         let certificate = self.certificate(above)?.ok_or_else(|| missing("the certificate"))?;
         let path = self.engine.state.history_path(height, above)?.and_then(List::new);
         let path = path.ok_or_else(|| missing("the history"))?;
@@ -75,24 +75,27 @@ impl CertifiedView {
         if let Some(certificate) = self.certificate(height)? {
             return Ok((decision, Grounds::Certificate(certificate)));
         }
-        let EpochChange { decision: last, certificate, .. } = stored(&epoch_change)?;
+        let EpochChange { decision: last, certificate, .. } = decode_stored(&epoch_change)?;
         if height == last.height {
             return Ok((decision, Grounds::Certificate(certificate)));
         }
         let path = self.engine.state.history_path(height, last.height)?.and_then(List::new);
-        let path = path.ok_or_else(|| gone(format!("the history of height {height}")))?;
+        let path = path.ok_or_else(|| missing_data(format!("the history of height {height}")))?;
         let proof = HistoryProof { decision: last, certificate, path };
         Ok((decision, Grounds::History(Box::new(proof))))
     }
 
     fn decision(&self, height: Height) -> Result<Decision, ReadError> {
-        self.engine.state.decision(height)?.ok_or_else(|| gone(format!("the decision of height {height}")))
+        self.engine
+            .state
+            .decision(height)?
+            .ok_or_else(|| missing_data(format!("the decision of height {height}")))
     }
 
     /// The certificate of exactly this height.
     fn certificate(&self, height: Height) -> Result<Option<DecisionCertificate>, ReadError> {
         let found = self.engine.payload.certificate_from(height)?.filter(|(at, _)| *at == height);
-        found.map(|(_, bytes)| stored(&bytes)).transpose()
+        found.map(|(_, bytes)| decode_stored(&bytes)).transpose()
     }
 
     /// The epoch change out of an epoch, as it is kept.
@@ -102,23 +105,26 @@ impl CertifiedView {
 
     /// Where an item ended, and with which code: its first final outcome, or the newest one that is its author's.
     pub(crate) fn certified_outcome(&self, id: &ItemId) -> Result<Option<(ItemPosition, u16)>, ReadError> {
-        let places = self.engine.state.positions_of(id)?;
-        let Some(place) = places.into_iter().find(|place| place.height <= self.certified.height) else {
+        let positions = self.engine.state.positions_of(id)?;
+        let Some(position) = positions.into_iter().find(|position| position.height <= self.certified.height)
+        else {
             return Ok(None);
         };
-        let item = self.engine.state.item(place.height, place.index)?;
-        let item = item.ok_or_else(|| gone(format!("item {id}")))?;
-        Ok(Some((place, item.outcome)))
+        let item = self.engine.state.item(position.height, position.index)?;
+        let item = item.ok_or_else(|| missing_data(format!("item {id}")))?;
+        Ok(Some((position, item.outcome)))
     }
 
     /// The receipt of the item at a place; `by_newest`: resting on a newer decision, if there is one.
-    pub(super) fn receipt(&self, place: ItemPosition, by_newest: bool) -> Result<Vec<u8>, ReadError> {
-        let proof = self.engine.state.tx_proof(place.height, place.index, |batch| self.load(&batch.id))?;
-        let proof = proof.ok_or_else(|| gone(format!("item {} of height {}", place.index, place.height)))?;
-        let (decision, grounds) = if by_newest && place.height < self.certified.height {
-            self.decision_proven_by_newest(place.height)?
+    pub(super) fn receipt(&self, position: ItemPosition, by_newest: bool) -> Result<Vec<u8>, ReadError> {
+        let proof =
+            self.engine.state.tx_proof(position.height, position.index, |batch| self.load(&batch.id))?;
+        let proof = proof
+            .ok_or_else(|| missing_data(format!("item {} of height {}", position.index, position.height)))?;
+        let (decision, grounds) = if by_newest && position.height < self.certified.height {
+            self.decision_proven_by_newest(position.height)?
         } else {
-            self.decision_with_proof(place.height)?
+            self.decision_with_proof(position.height)?
         };
         let top = match &grounds {
             Grounds::Certificate(_) => decision.epoch,
@@ -137,13 +143,13 @@ impl CertifiedView {
     }
 
     fn epoch_changes_below(&self, epoch: Epoch) -> Result<List<EpochChange, EPOCH_CHANGES_MAX>, ReadError> {
-        let missing = |epoch| gone(format!("the epoch change out of epoch {epoch}"));
+        let missing = |epoch| missing_data(format!("the epoch change out of epoch {epoch}"));
         let one = |number| {
             let epoch = Epoch::new(number);
-            stored(&self.epoch_change(epoch)?.ok_or_else(|| missing(epoch))?)
+            decode_stored(&self.epoch_change(epoch)?.ok_or_else(|| missing(epoch))?)
         };
         let all = (0..epoch.get()).map(one).collect::<Result<Vec<_>, ReadError>>()?;
-        List::new(all).ok_or_else(|| gone("a receipt over so many epochs"))
+        List::new(all).ok_or_else(|| missing_data("a receipt over so many epochs"))
     }
 
     /// The items of a block with their outcomes.
@@ -169,11 +175,11 @@ pub(super) fn stored<T: Wire>(bytes: &[u8]) -> Result<T, ReadError> {
 }
 
 /// The steps of a path as they travel.
-pub(super) fn steps(path: &[Digest]) -> Vec<Vec<u8>> {
+pub(super) fn path_bytes(path: &[Digest]) -> Vec<Vec<u8>> {
     path.iter().map(|step| step.as_bytes().to_vec()).collect()
 }
 
-pub(super) fn gone(what: impl Into<String>) -> ReadError {
+pub(super) fn missing_data(what: impl Into<String>) -> ReadError {
     ReadError::State(StateError::Missing { store: "this node", location: what.into() })
 }
 

@@ -34,14 +34,14 @@ pub(crate) enum ReadError {
 }
 
 /// The way to the stores.
-pub(super) struct Reads {
+pub(super) struct ReadPool {
     pub(super) engine: Door,
     /// The canonical bytes of the genesis.
     pub(super) genesis: Arc<[u8]>,
     rows: Arc<Semaphore>,
     trees: Arc<Semaphore>,
     /// The first fatal error of a store: who serves ends by it.
-    broken: watch::Sender<Option<StateError>>,
+    fatal_error: watch::Sender<Option<StateError>>,
 }
 
 /// The stores, as of the newest certified height when the read began.
@@ -51,11 +51,11 @@ pub(crate) struct CertifiedView {
     pub(crate) certified: Certified,
 }
 
-impl Reads {
-    pub(super) fn new(engine: Door, broken: watch::Sender<Option<StateError>>) -> Self {
+impl ReadPool {
+    pub(super) fn new(engine: Door, fatal_error: watch::Sender<Option<StateError>>) -> Self {
         let genesis = cybermesh_proto::wire::encode_canonical(engine.genesis.genesis()).into();
         let (rows, trees) = (Arc::new(Semaphore::new(READS_MAX)), Arc::new(Semaphore::new(TREES_MAX)));
-        Self { engine, genesis, rows, trees, broken }
+        Self { engine, genesis, rows, trees, fatal_error }
     }
 
     /// Runs a read on a thread that may wait for the disk. Dropping the future gives up the answer, not the read.
@@ -64,34 +64,34 @@ impl Reads {
         cost: Cost,
         read: impl FnOnce(&CertifiedView) -> Result<T, ReadError> + Send + 'static,
     ) -> Result<T, Status> {
-        let room = match cost {
+        let semaphore = match cost {
             Cost::Rows => &self.rows,
             Cost::Block => &self.trees,
         };
-        let place = Arc::clone(room).acquire_owned().await.map_err(|_| stopping())?;
+        let permit = Arc::clone(semaphore).acquire_owned().await.map_err(|_| stopping())?;
         if let Standing::Halted(why) = &self.engine.status.borrow().standing {
             return Err(status::from_refusal(&Refusal::new(Code::NodeHalted, why.clone())));
         }
         let (engine, genesis) = (self.engine.clone(), Arc::clone(&self.genesis));
         let certified = *engine.certified.borrow();
-        let as_of = CertifiedView { engine, genesis, certified };
+        let view = CertifiedView { engine, genesis, certified };
         let done = tokio::task::spawn_blocking(move || {
-            let _place = place;
-            read(&as_of)
+            let _permit = permit;
+            read(&view)
         });
-        done.await.map_err(|_| stopping())?.map_err(|trouble| self.judge(trouble))
+        done.await.map_err(|_| stopping())?.map_err(|error| self.error_status(error))
     }
 
     /// The status of a node that has halted; nothing is read for it.
-    pub(super) fn halted(&self) -> super::pb::StatusReply {
+    pub(super) fn local_status(&self) -> super::pb::StatusReply {
         let (engine, genesis) = (self.engine.clone(), Arc::clone(&self.genesis));
         let certified = *engine.certified.borrow();
-        CertifiedView { engine, genesis, certified }.own_word()
+        CertifiedView { engine, genesis, certified }.local_status()
     }
 
     /// What was changed behind the store's back ends the node; everything else is the asker's affair.
-    fn judge(&self, trouble: ReadError) -> Status {
-        let refusal = match trouble {
+    fn error_status(&self, error: ReadError) -> Status {
+        let refusal = match error {
             ReadError::Refused(refusal) => refusal,
             ReadError::State(error) => match &error {
                 StateError::Pruned { .. } | StateError::Missing { .. } => {
@@ -105,9 +105,9 @@ impl Reads {
                 | StateError::Mismatch { .. }
                 | StateError::Tree(_) => {
                     let refusal = Refusal::new(Code::NodeHalted, "a store is damaged");
-                    self.broken.send_if_modified(|broken| {
-                        let first = broken.is_none();
-                        broken.get_or_insert(error);
+                    self.fatal_error.send_if_modified(|fatal_error| {
+                        let first = fatal_error.is_none();
+                        fatal_error.get_or_insert(error);
                         first
                     });
                     refusal
@@ -126,12 +126,12 @@ impl CertifiedView {
     }
 
     /// The height that is asked for: the newest certified one for 0, none that is not certified.
-    pub(super) fn height(&self, asked: u64) -> Result<Height, ReadError> {
+    pub(super) fn height(&self, requested: u64) -> Result<Height, ReadError> {
         let newest = self.certified.height;
         if newest == Height::ZERO {
             return Err(Refusal::new(Code::NodeNotReady, "no decision is certified yet").into());
         }
-        match Height::new(asked) {
+        match Height::new(requested) {
             Height::ZERO => Ok(newest),
             height if height <= newest => Ok(height),
             height => {

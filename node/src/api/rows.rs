@@ -6,7 +6,7 @@ use cybermesh_proto::limits::STATE_KEY_BYTES_MAX;
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{Code, Height, Refusal};
 
-use super::bearing::matching_rules;
+use super::matching_rules::matching_rules;
 use super::pb;
 use super::reads::{CertifiedView, ReadError};
 
@@ -23,7 +23,7 @@ struct Page {
 }
 
 impl Page {
-    fn has_room(&self, limit: usize) -> bool {
+    fn has_capacity(&self, limit: usize) -> bool {
         self.proofs.len() < limit && self.bytes < PAGE_BYTES
     }
 }
@@ -45,7 +45,7 @@ impl CertifiedView {
             limit => limit.min(ROWS_MAX),
         };
         let mut page = Page::default();
-        let next = self.walk(height, (&request.from, &request.below), limit, &mut page)?;
+        let next = self.scan_into(height, (&request.from, &request.below), limit, &mut page)?;
         Ok(pb::RowsReply { decision: Some(self.proven(height)?), proofs: page.proofs, next })
     }
 
@@ -67,7 +67,7 @@ impl CertifiedView {
         }
         let mut next = Vec::new();
         for (from, below) in ranges {
-            next = self.walk(height, (&from, &below), ROWS_MAX, &mut page)?;
+            next = self.scan_into(height, (&from, &below), ROWS_MAX, &mut page)?;
             if !next.is_empty() {
                 break;
             }
@@ -77,7 +77,7 @@ impl CertifiedView {
     }
 
     /// Adds the rows of a range while there is room; gives the key at which the next page begins, or nothing.
-    fn walk(
+    fn scan_into(
         &self,
         height: Height,
         (from, below): (&[u8], &[u8]),
@@ -90,7 +90,7 @@ impl CertifiedView {
         let fault = |cause: ViewError| state.at(height).err().unwrap_or_else(|| cause.into());
         let mut from = from.to_vec();
         while let Some((key, _)) = rows.first(&from, below).map_err(fault)? {
-            if !page.has_room(limit) {
+            if !page.has_capacity(limit) {
                 return Ok(key);
             }
             let proof = encode_canonical(&state.proof(height, &key)?);

@@ -16,9 +16,9 @@ use super::PeerList;
 use super::items::WAIT_MS_MAX;
 use super::listener::Listener;
 use super::metered::{Protocol, meter};
-use super::node::Service;
 use super::pb::node_server::NodeServer;
-use super::reads::Reads;
+use super::reads::ReadPool;
+use super::service::Service;
 use super::{health, pb};
 
 /// 4 MiB and 64 KiB for a request: a full load of events, and what stands around them.
@@ -37,14 +37,14 @@ const HEADERS_MAX: u32 = 16 * 1024;
 /// 64 streams reset by a client before the server has looked at them; beyond that it is a flood.
 const RESETS_MAX: usize = 64;
 /// A call that waits for an outcome, and 10 s.
-const CALL: Duration = Duration::from_millis(WAIT_MS_MAX as u64 + 10_000);
+const CALL_TIMEOUT: Duration = Duration::from_millis(WAIT_MS_MAX as u64 + 10_000);
 /// 30 s of silence, then a question; 10 s for its answer.
-const SILENCE: Duration = Duration::from_secs(30);
-const ANSWER: Duration = Duration::from_secs(10);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
+const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// 1 h, then the client connects anew: certificates are looked at again.
-pub(super) const AGE: Duration = Duration::from_secs(3600);
+pub(super) const CONNECTION_AGE_MAX: Duration = Duration::from_secs(3600);
 /// 5 s for open calls when the service ends.
-const LAST_CALLS: Duration = Duration::from_secs(5);
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(5);
 
 /// Why the service ended without being asked to.
 #[derive(Debug, Error)]
@@ -62,28 +62,28 @@ pub enum ServeError {
 
 /// Serves until `stop` is done and open calls have ended.
 pub async fn serve(
-    door: Door,
+    engine: Door,
     peers: PeerList,
     listener: Listener,
     stop: impl Future<Output = ()> + Send + 'static,
 ) -> Result<(), ServeError> {
-    let (broken, mut breaks) = watch::channel(None::<StateError>);
-    let (end, ending) = watch::channel(false);
-    let status = door.status.clone();
-    let reads = Arc::new(Reads::new(door, broken));
-    let service = Service { reads, peers, ending: ending.clone() };
+    let (fatal_error, mut fatal_error_rx) = watch::channel(None::<StateError>);
+    let (shutdown_tx, shutdown) = watch::channel(false);
+    let status = engine.status.clone();
+    let reads = Arc::new(ReadPool::new(engine, fatal_error));
+    let service = Service { reads, peers, shutdown: shutdown.clone() };
     let service = NodeServer::new(service)
         .max_decoding_message_size(REQUEST_BYTES_MAX)
         .max_encoding_message_size(ANSWER_BYTES_MAX);
     let (reporter, health) = tonic_health::server::health_reporter();
-    tokio::spawn(health::tell(reporter, status));
+    tokio::spawn(health::report(reporter, status));
     let reflection = tonic_reflection::server::Builder::configure()
         .register_encoded_file_descriptor_set(pb::DESCRIPTORS)
         .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
         .build_v1()?;
     let stopped = async move {
         stop.await;
-        end.send_replace(true);
+        shutdown_tx.send_replace(true);
     };
     let routes = Routes::new(service)
         .add_service(health.max_decoding_message_size(TOOL_REQUEST_BYTES_MAX))
@@ -92,23 +92,23 @@ pub async fn serve(
     let services = limits().add_routes(routes.into());
     let serving = services.serve_with_incoming_shutdown(listener.accept(), stopped);
     tokio::pin!(serving);
-    let mut ends = ending;
+    let mut shutdown_rx = shutdown;
     tokio::select! {
         result = &mut serving => return Ok(result?),
-        found = breaks.wait_for(Option::is_some) => {
+        found = fatal_error_rx.wait_for(Option::is_some) => {
             if let Some(error) = found.ok().and_then(|found| found.clone()) {
                 return Err(error.into());
             }
         }
-        _ = ends.wait_for(|ending| *ending) => {}
+        _ = shutdown_rx.wait_for(|shutdown| *shutdown) => {}
     }
     // Whoever is not done by then has no outcome, and sends again.
-    timeout(LAST_CALLS, serving).await.map_or(Ok(()), |result| Ok(result?))
+    timeout(SHUTDOWN_GRACE, serving).await.map_or(Ok(()), |result| Ok(result?))
 }
 
 fn limits() -> Server {
     Server::builder()
-        .timeout(CALL)
+        .timeout(CALL_TIMEOUT)
         .load_shed(true)
         .concurrency_limit_per_connection(CALLS_MAX as usize)
         .max_concurrent_streams(CALLS_MAX)
@@ -116,8 +116,8 @@ fn limits() -> Server {
         .initial_connection_window_size(CONNECTION_WINDOW)
         .http2_max_header_list_size(HEADERS_MAX)
         .http2_max_pending_accept_reset_streams(Some(RESETS_MAX))
-        .http2_keepalive_interval(Some(SILENCE))
-        .http2_keepalive_timeout(Some(ANSWER))
-        .max_connection_age(AGE)
-        .max_connection_age_grace(CALL)
+        .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
+        .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
+        .max_connection_age(CONNECTION_AGE_MAX)
+        .max_connection_age_grace(CALL_TIMEOUT)
 }

@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_code_comes_back_with_its_note() {
+    fn every_refusal_round_trips() {
         for code in Code::ALL {
             let refusal = Refusal::new(*code, "because");
             assert_eq!(to_refusal(&from_refusal(&refusal)), Some(refusal));
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn a_status_of_another_origin_is_no_refusal() {
+    fn foreign_status_is_not_a_refusal() {
         assert_eq!(to_refusal(&Status::unavailable("the connection broke")), None);
         assert_eq!(to_refusal(&Status::with_details(tonic::Code::Ok, "", vec![0xff, 1].into())), None);
     }

@@ -27,7 +27,7 @@ pub(super) fn check(
     keep: usize,
 ) -> io::Result<CheckReport> {
     let mut tree = Frontier::default();
-    let mut checked = CheckReport { newest: Vec::new(), lines: 0, root: tree.root(), broken: None };
+    let mut report = CheckReport { newest: Vec::new(), lines: 0, root: tree.root(), broken: None };
     let mut line = Vec::new();
     // One byte more than a line may have shows that it is too long.
     while log.by_ref().take(LINE_MAX as u64 + 1).read_until(b'\n', &mut line)? > 0 {
@@ -43,22 +43,22 @@ pub(super) fn check(
             Some(Ok(leaf)) => Ok(leaf),
         };
         match found {
-            Ok(leaf) => checked.newest.push(leaf),
+            Ok(leaf) => report.newest.push(leaf),
             Err(why) => {
-                checked.broken = Some((checked.lines + 1, why));
+                report.broken = Some((report.lines + 1, why));
                 break;
             }
         }
-        let surplus = checked.newest.len().saturating_sub(keep);
-        checked.newest.drain(..surplus);
+        let surplus = report.newest.len().saturating_sub(keep);
+        report.newest.drain(..surplus);
         let text = text.unwrap_or_default();
         previous = Some(leaf_hash(text));
         tree.append(text);
-        checked.lines += 1;
+        report.lines += 1;
         line.clear();
     }
-    checked.root = tree.root();
-    Ok(checked)
+    report.root = tree.root();
+    Ok(report)
 }
 
 #[cfg(test)]
@@ -68,57 +68,57 @@ mod tests {
 
     use cybermesh_proto::{Code, Refusal};
 
-    use super::super::{FIRST, Log, Rotation, Seen};
+    use super::super::{INITIAL_HASH, Log, RefusalCount, Rotation};
     use super::*;
 
     const NEVER: Rotation = Rotation { file_bytes: u64::MAX, files_kept: 1 };
 
     /// A line of every note is as long as any may be, and no line breaks another.
-    fn seen(number: usize) -> Seen {
+    fn count(number: usize) -> RefusalCount {
         let refusal = Refusal::new(Code::AuthnDenyCertificate, "\u{7}\"\n".repeat(number));
         let from = Some(Ipv4Addr::LOCALHOST.into());
-        Seen { listener: "api.listen", from, refusal, times: u64::MAX, last_ms: 0 }
+        RefusalCount { listener: "api.listen", from, refusal, times: u64::MAX, last_ms: 0 }
     }
 
-    fn look(text: &[u8]) -> CheckReport {
-        check(text, Some(FIRST), 2).unwrap()
+    fn check_text(text: &[u8]) -> CheckReport {
+        check(text, Some(INITIAL_HASH), 2).unwrap()
     }
 
     #[test]
-    fn a_log_goes_on_after_a_cut_and_every_change_is_found() {
-        let folder = tempfile::tempdir().unwrap();
-        let place = folder.path().join("log");
+    fn log_recovers_from_torn_line_and_detects_tampering() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("log");
         for number in 0..8 {
-            Log::open(&place, NEVER).unwrap().add(&[seen(number), seen(1000)]).unwrap();
-            let whole = fs::read(&place).unwrap();
+            Log::open(&path, NEVER).unwrap().add(&[count(number), count(1000)]).unwrap();
+            let complete = fs::read(&path).unwrap();
             // A crash left a part of a line.
             let part =
-                whole.get(..number * 40).unwrap_or(&whole).split(|byte| *byte == b'\n').next().unwrap();
-            fs::write(&place, [whole.as_slice(), part].concat()).unwrap();
+                complete.get(..number * 40).unwrap_or(&complete).split(|byte| *byte == b'\n').next().unwrap();
+            fs::write(&path, [complete.as_slice(), part].concat()).unwrap();
         }
-        fs::write(&place, [&fs::read(&place).unwrap(), &b"{\"version\":1"[..]].concat()).unwrap();
+        fs::write(&path, [&fs::read(&path).unwrap(), &b"{\"version\":1"[..]].concat()).unwrap();
         assert!(
-            look(&fs::read(&place).unwrap()).broken.is_none(),
+            check_text(&fs::read(&path).unwrap()).broken.is_none(),
             "a line that is being written is no change"
         );
-        drop(Log::open(&place, NEVER).unwrap());
-        let text = fs::read(&place).unwrap();
-        let whole = look(&text);
-        assert!(whole.broken.is_none() && whole.lines == 16 && whole.newest.len() == 2);
+        drop(Log::open(&path, NEVER).unwrap());
+        let text = fs::read(&path).unwrap();
+        let complete = check_text(&text);
+        assert!(complete.broken.is_none() && complete.lines == 16 && complete.newest.len() == 2);
 
         let lines: Vec<_> = text.split_inclusive(|byte| *byte == b'\n').collect();
-        let without = |gone: usize| {
-            let rest = lines.iter().enumerate().filter(|(place, _)| *place != gone);
+        let without = |removed: usize| {
+            let rest = lines.iter().enumerate().filter(|(index, _)| *index != removed);
             rest.flat_map(|(_, line)| line.to_vec()).collect::<Vec<_>>()
         };
-        for gone in 0..15 {
-            assert_eq!(look(&without(gone)).broken.unwrap().0, gone as u64 + 1);
+        for removed in 0..15 {
+            assert_eq!(check_text(&without(removed)).broken.unwrap().0, removed as u64 + 1);
         }
         let mut changed = text.clone();
         *changed.iter_mut().find(|byte| **byte == b'6').unwrap() = b'7';
-        assert!(look(&changed).broken.is_some());
+        assert!(check_text(&changed).broken.is_some());
         // Nothing follows the last line: whoever has the root of before finds out.
-        let shorter = look(&without(15));
-        assert!(shorter.broken.is_none() && shorter.root != whole.root);
+        let shorter = check_text(&without(15));
+        assert!(shorter.broken.is_none() && shorter.root != complete.root);
     }
 }

@@ -8,16 +8,16 @@ use cybermesh_proto::Digest;
 use cybermesh_proto::merkle::leaf_hash;
 use serde::{Deserialize, Serialize};
 
-use super::Seen;
+use super::RefusalCount;
 use super::rotation::{Rotation, full_files};
-use crate::cli::utc_from_ms;
+use crate::time::utc_from_ms;
 
 /// 1 KiB for a line.
 pub(super) const LINE_MAX: usize = 1024;
 /// 256 characters of a reason: others have a part in it.
 const NOTE_MAX: usize = 256;
 /// What the first line has for the one before it.
-pub(crate) const FIRST: Digest = Digest::ZERO;
+pub(crate) const INITIAL_HASH: Digest = Digest::ZERO;
 
 /// A line.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -43,35 +43,35 @@ pub(crate) struct Leaf {
 pub struct Log {
     file: File,
     previous: Digest,
-    place: PathBuf,
+    path: PathBuf,
     rotation: Rotation,
 }
 
 impl Log {
     /// Goes on with a file, or begins it.
-    pub fn open(place: &Path, rotation: Rotation) -> io::Result<Self> {
+    pub fn open(path: &Path, rotation: Rotation) -> io::Result<Self> {
         let open = |file: &Path| OpenOptions::new().create(true).read(true).append(true).open(file);
-        let file = open(place)?;
+        let file = open(path)?;
         // The name of a new file is on disk before its lines count as written.
-        File::open(place.with_file_name("."))?.sync_all()?;
+        File::open(path.with_file_name("."))?.sync_all()?;
         let mut previous = recover(&file)?;
         if previous.is_none()
-            && let Some((_, newest)) = full_files(place)?.last()
+            && let Some((_, newest)) = full_files(path)?.last()
         {
             previous = recover(&open(newest)?)?;
         }
-        Ok(Self { file, previous: previous.unwrap_or(FIRST), place: place.to_owned(), rotation })
+        Ok(Self { file, previous: previous.unwrap_or(INITIAL_HASH), path: path.to_owned(), rotation })
     }
 
     /// Adds a line for each; on disk when this returns.
-    pub(crate) fn add(&mut self, all: &[Seen]) -> io::Result<()> {
+    pub(crate) fn add(&mut self, all: &[RefusalCount]) -> io::Result<()> {
         if self.file.metadata()?.len() >= self.rotation.file_bytes {
-            self.rotation.rotate(&self.place)?;
-            *self = Self::open(&self.place, self.rotation)?;
+            self.rotation.rotate(&self.path)?;
+            *self = Self::open(&self.path, self.rotation)?;
         }
         let mut text = Vec::new();
-        for seen in all {
-            let line = serde_json::to_vec(&self.leaf(seen))?;
+        for count in all {
+            let line = serde_json::to_vec(&self.leaf(count))?;
             self.previous = leaf_hash(&line);
             text.extend_from_slice(&line);
             text.push(b'\n');
@@ -80,18 +80,18 @@ impl Log {
         self.file.sync_data()
     }
 
-    fn leaf(&self, seen: &Seen) -> Leaf {
-        let plain = |letter: char| if letter.is_ascii_graphic() || letter == ' ' { letter } else { '?' };
+    fn leaf(&self, count: &RefusalCount) -> Leaf {
+        let plain = |c: char| if c.is_ascii_graphic() || c == ' ' { c } else { '?' };
         Leaf {
             version: 1,
             previous: self.previous.to_string(),
-            at: utc_from_ms(seen.last_ms),
+            at: utc_from_ms(count.last_ms),
             what: "refused".into(),
-            listener: seen.listener.into(),
-            from: seen.from.map_or_else(|| "others".into(), |from| from.to_string()),
-            code: seen.refusal.code.name().into(),
-            note: seen.refusal.note.chars().take(NOTE_MAX).map(plain).collect(),
-            times: seen.times,
+            listener: count.listener.into(),
+            from: count.from.map_or_else(|| "others".into(), |from| from.to_string()),
+            code: count.refusal.code.name().into(),
+            note: count.refusal.note.chars().take(NOTE_MAX).map(plain).collect(),
+            times: count.times,
         }
     }
 }
@@ -107,12 +107,12 @@ fn recover(mut file: &File) -> io::Result<Option<Digest>> {
         tail.clear();
         file.read_to_end(&mut tail)?;
     }
-    let whole = tail.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);
-    if whole < tail.len() {
-        file.set_len(begin + whole as u64)?;
+    let complete = tail.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);
+    if complete < tail.len() {
+        file.set_len(begin + complete as u64)?;
         file.sync_all()?;
     }
-    let lines = tail.get(..whole.saturating_sub(1)).unwrap_or_default();
-    let last = lines.rsplit(|byte| *byte == b'\n').next().filter(|_| whole > 0);
+    let lines = tail.get(..complete.saturating_sub(1)).unwrap_or_default();
+    let last = lines.rsplit(|byte| *byte == b'\n').next().filter(|_| complete > 0);
     Ok(last.map(leaf_hash))
 }

@@ -17,8 +17,8 @@ mod rotation;
 
 pub(crate) use check::CheckReport;
 pub use log::Log;
-pub(crate) use log::{FIRST, Leaf};
-pub(crate) use refusals::Seen;
+pub(crate) use log::{INITIAL_HASH, Leaf};
+pub(crate) use refusals::RefusalCount;
 pub use refusals::{ENTRIES_MAX, Refusals, run_writer};
 pub use rotation::Rotation;
 pub(crate) use rotation::check_files;

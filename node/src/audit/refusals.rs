@@ -16,19 +16,19 @@ use super::Log;
 /// 64 places at once; further ones are counted together.
 pub const ENTRIES_MAX: usize = 64;
 /// 1 s until the first lines.
-const SOON: Duration = Duration::from_secs(1);
+const FLUSH_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// 60 s between lines while somebody goes on.
-const LATER: Duration = Duration::from_secs(60);
+const FLUSH_INTERVAL_MAX: Duration = Duration::from_secs(60);
 
 /// 20 ms between two looks whether the last listener is gone.
-const LAST: Duration = Duration::from_millis(20);
+const SHUTDOWN_POLL: Duration = Duration::from_millis(20);
 
 /// Where, from where, why.
-type Kind = (&'static str, Option<IpAddr>, Code);
+type CountKey = (&'static str, Option<IpAddr>, Code);
 
 /// What a line counts.
 #[derive(Clone, Debug)]
-pub(crate) struct Seen {
+pub(crate) struct RefusalCount {
     /// The setting of the address that was asked.
     pub(crate) listener: &'static str,
     /// None for places beyond the bound.
@@ -42,7 +42,7 @@ pub(crate) struct Seen {
 
 /// Takes word of refusals, from whoever refuses.
 #[derive(Clone, Debug, Default)]
-pub struct Refusals(Arc<Mutex<BTreeMap<Kind, Seen>>>);
+pub struct Refusals(Arc<Mutex<BTreeMap<CountKey, RefusalCount>>>);
 
 impl Refusals {
     /// Counts one.
@@ -52,11 +52,11 @@ impl Refusals {
         let kind = (listener, Some(from.to_canonical()), refusal.code);
         let known = all.contains_key(&kind) || all.len() < ENTRIES_MAX;
         let kind = if known { kind } else { (listener, None, refusal.code) };
-        let times = all.get(&kind).map_or(0, |seen| seen.times).saturating_add(1);
-        all.insert(kind, Seen { listener, from: kind.1, refusal, times, last_ms });
+        let times = all.get(&kind).map_or(0, |count| count.times).saturating_add(1);
+        all.insert(kind, RefusalCount { listener, from: kind.1, refusal, times, last_ms });
     }
 
-    fn take(&self) -> Vec<Seen> {
+    fn take(&self) -> Vec<RefusalCount> {
         std::mem::take(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner)).into_values().collect()
     }
 }
@@ -71,28 +71,38 @@ pub async fn run_writer(
     let about = Opts::new("cybermesh_refused_total", "Connections and requests that were turned away.");
     let counter = IntCounterVec::new(about, &["listener", "code"]).map_err(|error| error.to_string())?;
     registry.register(Box::new(counter.clone())).map_err(|error| error.to_string())?;
-    let (mut pause, mut last, mut ends) = (SOON, None::<Instant>, false);
+    let (mut pause, mut last, mut stopping) = (FLUSH_INTERVAL_MIN, None::<Instant>, false);
     loop {
-        let stop = timeout(if ends { LAST } else { SOON }, stopped.wait_for(|stop| *stop && !ends));
-        ends |= stop.await.is_ok();
+        let stop = timeout(
+            if stopping { SHUTDOWN_POLL } else { FLUSH_INTERVAL_MIN },
+            stopped.wait_for(|stop| *stop && !stopping),
+        );
+        stopping |= stop.await.is_ok();
         // Whoever can still refuse has a copy.
-        let over = ends && Arc::strong_count(&refusals.0) == 1;
-        let since = last.map_or(LATER, |last| last.elapsed());
-        if !over && (ends || since < pause) {
+        let finished = stopping && Arc::strong_count(&refusals.0) == 1;
+        let since = last.map_or(FLUSH_INTERVAL_MAX, |last| last.elapsed());
+        if !finished && (stopping || since < pause) {
             continue;
         }
-        let seen = refusals.take();
-        for one in &seen {
+        let count = refusals.take();
+        for one in &count {
             counter.with_label_values(&[one.listener, one.refusal.code.name()]).inc_by(one.times);
         }
-        if !seen.is_empty() {
+        if !count.is_empty() {
             // Only silence brings the next line at once.
-            (pause, last) = (if since < LATER { LATER.min(pause * 2) } else { SOON }, Some(Instant::now()));
-            let written = spawn_blocking(move || log.add(&seen).map(|()| log)).await;
+            (pause, last) = (
+                if since < FLUSH_INTERVAL_MAX {
+                    FLUSH_INTERVAL_MAX.min(pause * 2)
+                } else {
+                    FLUSH_INTERVAL_MIN
+                },
+                Some(Instant::now()),
+            );
+            let written = spawn_blocking(move || log.add(&count).map(|()| log)).await;
             let written = written.map_err(|error| error.to_string())?;
             log = written.map_err(|error| format!("the log of refusals cannot be written: {error}"))?;
         }
-        if over {
+        if finished {
             return Ok(());
         }
     }
@@ -103,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn many_places_are_counted_together_and_none_is_forgotten() {
+    fn addresses_beyond_limit_share_one_count() {
         let refusals = Refusals::default();
         for host in 0..1000_u32 {
             for _ in 0..3 {
@@ -111,9 +121,9 @@ mod tests {
                 refusals.add("api.listen", IpAddr::from(host.to_be_bytes()), refusal);
             }
         }
-        let seen = refusals.take();
-        assert_eq!(seen.len(), ENTRIES_MAX + 1);
-        assert_eq!(seen.iter().map(|one| one.times).sum::<u64>(), 3000);
+        let count = refusals.take();
+        assert_eq!(count.len(), ENTRIES_MAX + 1);
+        assert_eq!(count.iter().map(|one| one.times).sum::<u64>(), 3000);
         assert!(refusals.take().is_empty());
     }
 }

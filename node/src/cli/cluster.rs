@@ -1,7 +1,6 @@
 //! `cybermesh status`, `peers`, `validators`, `block`: how the cluster stands, and what it decided.
 
 use std::collections::BTreeMap;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use clap::Args;
 use cybermesh_executor::rows::{Space, ValidatorQuarantine, decode, keys};
@@ -12,10 +11,11 @@ use cybermesh_proto::{Code, Height, ValidatorIndex};
 use futures::future::join_all;
 
 use super::failure::{Exit, Failure};
-use super::nodes::{Cluster, NodeArgs, as_of, block_on, format_duration};
-use super::output::{Answer, utc_from_ms};
+use super::nodes::{Cluster, NodeArgs, as_of, block_on};
+use super::output::Answer;
 use crate::api::pb;
 use crate::client::{Client, ClientError, Endpoint};
+use crate::time::{format_duration, now_ms, utc_from_ms};
 
 #[derive(Args)]
 pub(super) struct Block {
@@ -81,8 +81,10 @@ pub(super) fn status(nodes: &NodeArgs) -> Result<Answer, Failure> {
         }
         None => format!("{ready} of {all} nodes ready; nothing is certified yet"),
     };
-    let answer = Answer::new(headline).field("chain", cluster.chain.0.to_string());
-    let answer = newest.map(as_of).into_iter().fold(answer, |answer, text| answer.field("proven", text));
+    let mut answer = Answer::new(headline).field("chain", cluster.chain.0.to_string());
+    if let Some(newest) = newest {
+        answer = answer.field("proven", as_of(newest));
+    }
     let columns = ["node", "standing", "certified", "applied", "epoch", "view", "waiting", "links", "note"];
     let answer = answer.table("nodes", &columns, reports.iter().map(line).chain(unlisted).collect());
     if conflict || ready < all { Ok(answer.with_exit(Exit::Unhealthy)) } else { Ok(answer) }
@@ -104,18 +106,18 @@ fn line_without_answer(node: String, state: &str, note: String) -> Vec<String> {
 }
 
 fn is_ready(report: &NodeReport) -> bool {
-    report.answer.as_ref().is_ok_and(|(status, ..)| status.standing() == pb::Standing::Ready)
+    report.answer.as_ref().is_ok_and(|(status, ..)| status.state() == pb::NodeState::Ready)
 }
 
 fn line(report: &NodeReport) -> Vec<String> {
     let node = report.node.clone();
     match &report.answer {
         Ok((status, _, links)) => {
-            let state = match status.standing() {
-                pb::Standing::Ready => "ready",
-                pb::Standing::Waiting => "waiting",
-                pb::Standing::Halted => "HALTED",
-                pb::Standing::Unspecified => "unknown",
+            let state = match status.state() {
+                pb::NodeState::Ready => "ready",
+                pb::NodeState::Waiting => "waiting",
+                pb::NodeState::Halted => "HALTED",
+                pb::NodeState::Unspecified => "unknown",
             };
             let numbers = [status.certified, status.applied, status.epoch, status.view, status.waiting];
             let links = format!(
@@ -149,18 +151,19 @@ pub(super) fn peers(nodes: &NodeArgs) -> Result<Answer, Failure> {
 }
 
 fn link(node: &str, peer: &pb::Peer) -> Vec<String> {
-    let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
     let [key_exchange, round_trip, since] = match &peer.link {
         Some(link) => {
-            let (us, age) = (link.round_trip_us, now_ms.saturating_sub(link.since_ms.into()));
+            let us = link.round_trip_us;
+            let age = now_ms().saturating_sub(link.since_ms);
             let round_trip =
                 if us == 0 { "–".into() } else { format!("{}.{:02} ms", us / 1000, us % 1000 / 10) };
-            [link.key_exchange.clone(), round_trip, format_duration(u64::try_from(age).unwrap_or(u64::MAX))]
+            [link.key_exchange.clone(), round_trip, format_duration(age)]
         }
         None => ["none".into(), "–".into(), "–".into()],
     };
-    let (name, state) = (peer.name.clone(), peer.standing.clone());
-    vec![node.to_owned(), name, state, key_exchange, round_trip, since, peer.trouble.clone()]
+    let name = peer.name.clone();
+    let state = peer.role.clone();
+    vec![node.to_owned(), name, state, key_exchange, round_trip, since, peer.last_error.clone()]
 }
 
 /// `cybermesh validators`

@@ -16,7 +16,7 @@ use tonic::transport::Channel;
 
 use super::{Channels, ClientError, Endpoint, connect};
 use crate::api::pb::node_client::NodeClient;
-use crate::api::{ANSWER_BYTES_MAX, bearing, pb};
+use crate::api::{ANSWER_BYTES_MAX, matching_rules, pb};
 
 /// A node that is asked, and the chain as far as it was proven.
 pub struct Client {
@@ -141,7 +141,7 @@ impl Client {
         let kind = subject.kind.as_str().to_owned();
         let value = subject.value.as_str().to_owned();
         let mut request = pb::RulesRequest { kind, value, ..pb::RulesRequest::default() };
-        let ranges = bearing(subject);
+        let ranges = matching_rules(subject);
         let position = |row: &StateProof| {
             let range = ranges.iter().position(|range| is_inside(row, range))?;
             Some((range, row.key.as_slice().to_vec()))
@@ -241,7 +241,7 @@ impl Client {
         id: ItemId,
     ) -> Result<Option<ProvenItem>, ClientError> {
         let answer = self.node.item(request).await;
-        let Some(ended) = self.reply_of(answer)?.ended else {
+        let Some(ended) = self.reply_of(answer)?.decided else {
             return Ok(None);
         };
         let trust = Trust { chain: self.followed.genesis().chain(), memory: None, producer: None };

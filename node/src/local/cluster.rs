@@ -2,26 +2,30 @@
 
 use std::fs::{File, OpenOptions};
 use std::io;
+use std::net::{Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 
 use cybermesh_ingest::kafka::{Connection, Embedded};
-use cybermesh_proto::genesis::TrustedGenesis;
+use cybermesh_proto::event::Demand;
+use cybermesh_proto::genesis::{Reach, TrustedGenesis};
 use cybermesh_proto::{ChainId, Code};
 
-use super::demo::with_detectors;
-use super::ports::free;
 use crate::SetupError;
 use crate::api::pb;
 use crate::bus::{inbound, outbound};
 use crate::client::{Channels, Client, Endpoint, Endpoints};
-use crate::home::{Cluster, ClusterPlan, NodePlan, make_cluster};
+use crate::home::{Cluster, ClusterPlan, NodePlan, ProducerPlan, make_cluster};
 use crate::produce::SignatureMode;
 
 /// The name of the file with a node's own words, in its home.
 const LOG_FILE: &str = "node.log";
 /// 2 partitions of each topic: enough to see that there are several.
 const PARTITIONS: u32 = 2;
+/// 10 ports for a node, of which four are used.
+const PORTS_PER_NODE: u16 = 10;
+/// 400 ports to the next try: clusters of some nodes stay apart.
+const PORT_STEP: u16 = 400;
 
 /// A node of a local cluster.
 pub struct LocalNode {
@@ -84,7 +88,7 @@ impl LocalCluster {
         signatures: SignatureMode,
         broker: Option<&Embedded>,
     ) -> Result<Self, SetupError> {
-        let port = free(port, nodes).ok_or_else(|| {
+        let port = free_ports(port, nodes).ok_or_else(|| {
             SetupError::new(Code::ConfigField, "no free ports on this machine", "name others by --port")
         })?;
         let mut plan = with_detectors(ClusterPlan::local(nodes, port), signatures.demand());
@@ -115,7 +119,7 @@ impl LocalCluster {
         for index in 0..self.nodes.len() {
             let Some(mut client) = self.client(index).await else { return false };
             let Ok((status, _)) = client.status().await else { return false };
-            if status.standing() != pb::Standing::Ready || status.certified == 0 {
+            if status.state() != pb::NodeState::Ready || status.certified == 0 {
                 return false;
             }
         }
@@ -241,4 +245,30 @@ impl Drop for LocalCluster {
 pub(crate) fn current_exe() -> Result<PathBuf, SetupError> {
     std::env::current_exe()
         .map_err(|error| SetupError::new(Code::ConfigHome, "this program cannot be found", error.to_string()))
+}
+
+/// The plan of the tour's cluster: three detectors of two tenants, none of which can block anybody alone, and what their events owe.
+fn with_detectors(plan: ClusterPlan, demand: Demand) -> ClusterPlan {
+    let detector = |name: &str, tenant: &str| ProducerPlan {
+        demand,
+        reach: Reach::Together,
+        ..ProducerPlan::detector(name, tenant)
+    };
+    let producers =
+        vec![detector("edge-1", "acme"), detector("edge-2", "acme"), detector("mail-1", "globex")];
+    ClusterPlan { producers, operator_tenant: Some("acme".to_owned()), ..plan }
+}
+
+/// The first of enough free ports for so many nodes, from a wish on. Somebody else may take them before the nodes do; their start
+/// then says so.
+pub fn free_ports(preferred: u16, nodes: u16) -> Option<u16> {
+    let count = nodes.checked_mul(PORTS_PER_NODE)?;
+    let tries = (0..20_u16).filter_map(|number| preferred.checked_add(number.checked_mul(PORT_STEP)?));
+    tries.filter(|first| first.checked_add(count).is_some()).find(|first| {
+        (0..count).filter(|offset| offset % PORTS_PER_NODE < 4).all(|offset| is_free(first + offset))
+    })
+}
+
+fn is_free(port: u16) -> bool {
+    TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok()
 }

@@ -48,33 +48,33 @@ impl NodeCache {
             return Some(Arc::clone(node));
         }
         let (name, node) = generations.old.remove_entry(name)?;
-        generations.keep(name, Arc::clone(&node), self.bytes_max);
+        generations.insert(name, Arc::clone(&node), self.bytes_max);
         Some(node)
     }
 
     /// Forgets nodes that were replaced, and those that were pruned: a height that is gone must not be answered from memory.
-    pub(super) fn forget(&self, names: &[Vec<u8>]) {
+    pub(super) fn remove(&self, names: &[Vec<u8>]) {
         let mut generations = self.lock();
-        names.iter().for_each(|name| generations.forget(name));
+        names.iter().for_each(|name| generations.remove(name));
     }
 
-    pub(super) fn keep<'a>(&self, nodes: impl Iterator<Item = (&'a [u8], &'a [u8])>) {
+    pub(super) fn insert<'a>(&self, nodes: impl Iterator<Item = (&'a [u8], &'a [u8])>) {
         let mut generations = self.lock();
         for (name, node) in nodes {
-            generations.keep(name.to_vec(), Arc::from(node), self.bytes_max);
+            generations.insert(name.to_vec(), Arc::from(node), self.bytes_max);
         }
     }
 }
 
 impl Generations {
-    fn forget(&mut self, name: &[u8]) {
+    fn remove(&mut self, name: &[u8]) {
         if let Some(node) = self.young.remove(name) {
             self.young_bytes = self.young_bytes.saturating_sub(name.len() + node.len() + ENTRY_BYTES);
         }
         self.old.remove(name);
     }
 
-    fn keep(&mut self, name: Vec<u8>, node: Arc<[u8]>, limit: usize) {
+    fn insert(&mut self, name: Vec<u8>, node: Arc<[u8]>, limit: usize) {
         self.young_bytes += name.len() + node.len() + ENTRY_BYTES;
         self.young.insert(name, node);
         if self.young_bytes > limit / 2 {
@@ -91,12 +91,12 @@ mod tests {
     use super::Generations;
 
     #[test]
-    fn it_never_holds_more_than_its_limit() {
+    fn cache_stays_within_byte_limit() {
         let mut generations = Generations::default();
         for number in 0..10_000_u32 {
-            generations.keep(number.to_be_bytes().to_vec(), Arc::from([0; 100].as_slice()), 20_000);
-            let held = generations.young.len() + generations.old.len();
-            assert!(held * 200 <= 20_000 + 200, "{held} nodes after {number}");
+            generations.insert(number.to_be_bytes().to_vec(), Arc::from([0; 100].as_slice()), 20_000);
+            let cached = generations.young.len() + generations.old.len();
+            assert!(cached * 200 <= 20_000 + 200, "{cached} nodes after {number}");
         }
         assert!(generations.young.len() + generations.old.len() > 40);
     }

@@ -14,10 +14,10 @@ use super::{
     ATTESTATIONS, AUDIT, DECISIONS, GONE, ITEMS, Log, MARKS, NODES, ROWS, STALE, StateStore, VALUES, check,
     items, journal, outbox, tiles,
 };
-use crate::bytes::{put_bytes, put_number};
+use crate::bytes::{put_bytes, put_varint};
 use crate::db::Batch;
 use crate::error::StateError;
-use crate::instance::Owner;
+use crate::owner::Owner;
 
 /// 1,024 entries in a part of the stale list: what pruning reads at once.
 const STALE_PART: usize = 1024;
@@ -80,12 +80,12 @@ impl StateStore {
     /// Checks that the result follows the newest one, writes all of it, and returns when it is on disk.
     pub fn commit(&mut self, commit: &Commit<'_>) -> Result<(), StateError> {
         let reader = &self.reader;
-        reader.db.sound()?;
-        let added = check::next(reader.chain, &reader.head(), commit)?;
+        reader.db.check_not_poisoned()?;
+        let added = check::validate(reader.chain, &reader.head(), commit)?;
         let mut batch = reader.db.batch();
         let applied = commit.applied;
         let height = applied.decision.height;
-        state(&mut batch, height, &applied.writes, &applied.tree);
+        put_state(&mut batch, height, &applied.writes, &applied.tree);
         tiles::put(&mut batch, Log::Events, added.events);
         tiles::put(&mut batch, Log::Audit, added.audit);
         tiles::put(&mut batch, Log::History, added.history);
@@ -102,28 +102,28 @@ impl StateStore {
         })?;
         batch.put(&ITEMS, &keys::at(height), &items);
         batch.put(&DECISIONS, &keys::at(height), &encode_canonical(&applied.decision));
-        beside(&mut batch, commit)?;
+        put_node_metadata(&mut batch, commit)?;
         batch.put(&MARKS, keys::HEAD, &added.next.newest().to_bytes());
         reader.db.write(batch)?;
         // Only a look at an older height would read them again.
-        reader.nodes.forget(&applied.tree.stale_nodes);
-        reader.nodes.keep(applied.tree.nodes.iter().map(|(name, node)| (name.as_slice(), node.as_slice())));
+        reader.nodes.remove(&applied.tree.stale_nodes);
+        reader.nodes.insert(applied.tree.nodes.iter().map(|(name, node)| (name.as_slice(), node.as_slice())));
         reader.set_head(added.next);
         Ok(())
     }
 }
 
 /// What belongs to this node alone, and what agreement goes on from.
-fn beside(batch: &mut Batch<'_>, commit: &Commit<'_>) -> Result<(), StateError> {
+fn put_node_metadata(batch: &mut Batch<'_>, commit: &Commit<'_>) -> Result<(), StateError> {
     let applied = commit.applied;
-    let after = ConsensusContext::of(applied.next.as_ref(), &applied.quarantines, applied.due);
-    let after = after.ok_or(StateError::TooLarge {
+    let context = ConsensusContext::of(applied.next.as_ref(), &applied.quarantines, applied.due);
+    let context = context.ok_or(StateError::TooLarge {
         what: "quarantines",
         size: applied.quarantines.len(),
         limit: super::reads::QUARANTINES_MAX,
     })?;
-    batch.put(&MARKS, keys::AFTER, &encode_canonical(&after));
-    batch.put(&MARKS, keys::MIRROR, &commit.synced_generation.to_be_bytes());
+    batch.put(&MARKS, keys::CONSENSUS_CONTEXT, &encode_canonical(&context));
+    batch.put(&MARKS, keys::SYNCED_GENERATION, &commit.synced_generation.to_be_bytes());
     if let Some(attestation) = commit.attestation {
         batch.put(&ATTESTATIONS, &keys::at(applied.decision.height), attestation);
     }
@@ -138,14 +138,14 @@ fn beside(batch: &mut Batch<'_>, commit: &Commit<'_>) -> Result<(), StateError> 
 }
 
 /// The first rows of a store.
-pub(super) fn first(batch: &mut Batch<'_>, owner: &Owner, first: &InitialState<'_>) {
+pub(super) fn put_initial(batch: &mut Batch<'_>, owner: &Owner, first: &InitialState<'_>) {
     let genesis = DecisionHash(owner.chain.0);
-    state(batch, Height::ZERO, first.writes, first.tree);
+    put_state(batch, Height::ZERO, first.writes, first.tree);
     tiles::put(batch, Log::History, vec![(0, 0, leaf_hash(genesis.0.as_bytes()))]);
     // A genesis that quarantines more validators than there can be was refused where it was read.
-    let after = ConsensusContext::of(None, first.quarantines, first.due).unwrap_or_default();
-    batch.put(&MARKS, keys::AFTER, &encode_canonical(&after));
-    batch.put(&MARKS, keys::MIRROR, &0_u64.to_be_bytes());
+    let context = ConsensusContext::of(None, first.quarantines, first.due).unwrap_or_default();
+    batch.put(&MARKS, keys::CONSENSUS_CONTEXT, &encode_canonical(&context));
+    batch.put(&MARKS, keys::SYNCED_GENERATION, &0_u64.to_be_bytes());
     for floor in [keys::FLOOR_STATE, keys::FLOOR_JOURNAL] {
         batch.put(&MARKS, floor, &0_u64.to_be_bytes());
     }
@@ -160,7 +160,7 @@ pub(super) fn first(batch: &mut Batch<'_>, owner: &Owner, first: &InitialState<'
 }
 
 /// Rows, their versions, the tree, and what all this made stale.
-fn state(batch: &mut Batch<'_>, height: Height, writes: &Writes, tree: &TreeUpdate) {
+fn put_state(batch: &mut Batch<'_>, height: Height, writes: &Writes, tree: &TreeUpdate) {
     for (name, value) in writes {
         match value {
             Some(value) => batch.put(&ROWS, &key(&[name]), value),
@@ -180,18 +180,18 @@ fn state(batch: &mut Batch<'_>, height: Height, writes: &Writes, tree: &TreeUpda
     for (name, node) in &tree.nodes {
         batch.put(&NODES, &key(&[name]), node);
     }
-    stale(batch, height, writes, tree);
+    put_stale_list(batch, height, writes, tree);
 }
 
 /// The stale list: nodes, and the keys whose older versions no height from this one on sees.
-fn stale(batch: &mut Batch<'_>, height: Height, writes: &Writes, tree: &TreeUpdate) {
+fn put_stale_list(batch: &mut Batch<'_>, height: Height, writes: &Writes, tree: &TreeUpdate) {
     let nodes = tree.stale_nodes.iter().map(|node| (0, node.as_slice()));
     let rows = writes.iter().map(|(name, value)| (if value.is_some() { 1 } else { 2 }, name.as_slice()));
     let entries: Vec<_> = nodes.chain(rows).collect();
     for (part, entries) in (0..).zip(entries.chunks(STALE_PART)) {
         let mut row = Vec::new();
         for (kind, bytes) in entries {
-            put_number(&mut row, *kind);
+            put_varint(&mut row, *kind);
             put_bytes(&mut row, bytes);
         }
         batch.put(&STALE, &keys::stale(height, part), &row);

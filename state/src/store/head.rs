@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use cybermesh_proto::{BlockId, DecisionHash, Digest, Height};
 
 use crate::bytes::Reader;
-use crate::edge::Edge;
+use crate::frontier::Frontier;
 
 /// The newest height, and what stands there.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -27,14 +27,14 @@ pub(crate) struct Head {
     pub(crate) decision: DecisionHash,
     pub(crate) block: BlockId,
     pub(crate) state_root: Digest,
-    pub(crate) events: Edge,
-    pub(crate) audit: Edge,
+    pub(crate) events: Frontier,
+    pub(crate) audit: Frontier,
     /// Decisions 0 … height.
-    pub(crate) history: Edge,
+    pub(crate) history: Frontier,
     /// The newest seq of each outbound (topic, partition).
     pub(crate) seqs: BTreeMap<(u16, u32), u64>,
     /// The newest synced generation of the safety record.
-    pub(crate) mirror: u64,
+    pub(crate) synced_generation: u64,
 }
 
 impl HeadSummary {

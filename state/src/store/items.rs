@@ -15,8 +15,8 @@ use cybermesh_proto::limits::BLOCK_BATCHES_MAX;
 use cybermesh_proto::wire::{List, Wire, decode_canonical, encode_canonical};
 use serde::{Deserialize, Serialize};
 
-use super::{ITEMS, StateReader, kept, keys};
-use crate::bytes::{Reader, put_bytes, put_number};
+use super::{ITEMS, StateReader, check_height, keys};
+use crate::bytes::{Reader, put_bytes, put_varint};
 use crate::error::StateError;
 
 /// Where an item stands, and what it ended with.
@@ -41,7 +41,7 @@ impl Wire for Batches {
 }
 
 /// Neighbours in one batch that ended alike.
-struct Run {
+struct OutcomeRun {
     batch: u32,
     first_index: u32,
     count: u32,
@@ -54,32 +54,32 @@ pub(super) fn encode(batches: &[BatchRef], items: &[DecidedItem]) -> Option<Vec<
     put_bytes(&mut row, &encode_canonical(&Batches(List::new(batches.to_vec())?)));
     let mut rest = items;
     while let Some(first) = rest.first() {
-        let alike = |(nth, item): (u32, &DecidedItem)| {
+        let continues_run = |(nth, item): (u32, &DecidedItem)| {
             item.batch == first.batch
                 && item.outcome == first.outcome
                 && Some(item.position) == first.position.checked_add(nth)
         };
-        let count = (0..).zip(rest).take_while(|pair| alike(*pair)).count();
+        let count = (0..).zip(rest).take_while(|pair| continues_run(*pair)).count();
         for number in
             [u64::from(first.batch), u64::from(first.position), count as u64, u64::from(first.outcome)]
         {
-            put_number(&mut row, number);
+            put_varint(&mut row, number);
         }
         rest = rest.get(count..).unwrap_or_default();
     }
     Some(row)
 }
 
-fn run(reader: &mut Reader<'_>) -> Option<Run> {
-    Some(Run {
-        batch: reader.small()?,
-        first_index: reader.small()?,
-        count: reader.small()?,
-        outcome: reader.small()?.try_into().ok()?,
+fn run(reader: &mut Reader<'_>) -> Option<OutcomeRun> {
+    Some(OutcomeRun {
+        batch: reader.varint_u32()?,
+        first_index: reader.varint_u32()?,
+        count: reader.varint_u32()?,
+        outcome: reader.varint_u32()?.try_into().ok()?,
     })
 }
 
-fn decode(row: &[u8]) -> Option<(Vec<BatchRef>, Vec<Run>)> {
+fn decode(row: &[u8]) -> Option<(Vec<BatchRef>, Vec<OutcomeRun>)> {
     let mut reader = Reader::new(row);
     let batches: Batches = decode_canonical(reader.bytes()?).ok()?;
     let mut runs = Vec::new();
@@ -90,7 +90,7 @@ fn decode(row: &[u8]) -> Option<(Vec<BatchRef>, Vec<Run>)> {
 }
 
 /// The item at a place, counted through the runs.
-fn find(batches: &[BatchRef], runs: &[Run], mut index: u32) -> Option<ItemEntry> {
+fn find(batches: &[BatchRef], runs: &[OutcomeRun], mut index: u32) -> Option<ItemEntry> {
     for run in runs {
         if index < run.count {
             let batch = *batches.get(run.batch as usize)?;
@@ -116,8 +116,8 @@ impl StateReader {
         for run in runs {
             let damaged = || StateError::damaged(ITEMS.name, &keys::at(height), "no such batch");
             let batch = batches.get(run.batch as usize).ok_or_else(damaged)?;
-            let places = (0..run.count).map(|nth| run.first_index.saturating_add(nth));
-            items.extend(places.map(|place| ItemEntry {
+            let indices = (0..run.count).map(|nth| run.first_index.saturating_add(nth));
+            items.extend(indices.map(|place| ItemEntry {
                 batch: *batch,
                 index_in_batch: place,
                 outcome: run.outcome,
@@ -137,15 +137,16 @@ impl StateReader {
         Ok(self.runs(height)?.0)
     }
 
-    fn runs(&self, height: Height) -> Result<(Vec<BatchRef>, Vec<Run>), StateError> {
-        kept(height, self.oldest_journal(), self.head().height)?;
+    fn runs(&self, height: Height) -> Result<(Vec<BatchRef>, Vec<OutcomeRun>), StateError> {
+        check_height(height, self.oldest_journal(), self.head().height)?;
         let key = keys::at(height);
-        let row = self.db.must(&ITEMS, &key).map_err(|cause| self.or_journal_pruned(height, cause))?;
+        let row =
+            self.db.get_required(&ITEMS, &key).map_err(|cause| self.or_journal_pruned(height, cause))?;
         decode(&row).ok_or_else(|| StateError::damaged(ITEMS.name, &key, "no items"))
     }
 
     pub(super) fn or_journal_pruned(&self, height: Height, cause: StateError) -> StateError {
-        kept(height, self.oldest_journal(), self.head().height).err().unwrap_or(cause)
+        check_height(height, self.oldest_journal(), self.head().height).err().unwrap_or(cause)
     }
 }
 
@@ -166,7 +167,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn runs_give_every_item_back(items in prop::collection::vec((0_u32..3, 0_u32..6, 0_u16..3), 0..60)) {
+        fn items_round_trip(items in prop::collection::vec((0_u32..3, 0_u32..6, 0_u16..3), 0..60)) {
             let batches: Vec<_> = (0..3).map(reference).collect();
             let decided: Vec<_> = items
                 .iter()
@@ -195,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn a_block_in_which_all_ended_alike_is_one_run() {
+    fn equal_outcomes_encode_as_one_run() {
         let item = |place| DecidedItem {
             id: ItemId(Digest::ZERO),
             outcome: 1,

@@ -10,9 +10,9 @@ use cybermesh_executor::applied::DecidedItem;
 use cybermesh_proto::{Class, Code, Height, ItemId};
 
 use super::{CASES, EVENTS, SUBJECTS, StateReader, keys};
-use crate::bytes::{Reader, put_number};
+use crate::bytes::{Reader, put_varint};
 use crate::db::Batch;
-use crate::error::{StateError, within};
+use crate::error::{StateError, ensure_within};
 use crate::family::Family;
 
 /// 1,000 places in a page: an answer of some kilobytes.
@@ -45,14 +45,15 @@ pub struct Page {
 /// Writes what the items of a block can be found by.
 pub(super) fn put(batch: &mut Batch<'_>, height: Height, items: &[DecidedItem]) {
     // In order of their keys: neighbours find their places in the database's memory faster than strangers.
-    let placed = || (0_u32..).zip(items).map(|(index, item)| (item, ItemPosition { height, index }));
-    let redriven = placed().filter_map(|(item, place)| {
+    let positioned = || (0_u32..).zip(items).map(|(index, item)| (item, ItemPosition { height, index }));
+    let redriven = positioned().filter_map(|(item, position)| {
         let event = item.search_keys.as_ref()?.redriven?;
-        Some(key_of(&event, REDRIVEN, place))
+        Some(key_of(&event, REDRIVEN, position))
     });
-    let mut places: Vec<_> = placed().map(|(item, place)| identity(item, place)).chain(redriven).collect();
-    places.sort_unstable();
-    for key in places {
+    let mut positions: Vec<_> =
+        positioned().map(|(item, position)| identity(item, position)).chain(redriven).collect();
+    positions.sort_unstable();
+    for key in positions {
         batch.put(&EVENTS, &key, &[]);
     }
     let found = || (0_u32..).zip(items).filter_map(|(index, item)| Some((index, item.search_keys.as_ref()?)));
@@ -72,8 +73,8 @@ pub fn is_final(outcome: u16) -> bool {
     Code::from_number(outcome).is_some_and(|code| code.class() == Class::Final)
 }
 
-fn identity(item: &DecidedItem, place: ItemPosition) -> Vec<u8> {
-    key_of(&item.id, if is_final(item.outcome) { FINAL } else { OPEN }, place)
+fn identity(item: &DecidedItem, position: ItemPosition) -> Vec<u8> {
+    key_of(&item.id, if is_final(item.outcome) { FINAL } else { OPEN }, position)
 }
 
 fn key_of(id: &ItemId, kind: u8, ItemPosition { height, index }: ItemPosition) -> Vec<u8> {
@@ -106,7 +107,7 @@ fn encode(indices: impl Iterator<Item = u32>) -> Vec<u8> {
     let mut row = Vec::new();
     let mut last = 0;
     for index in indices {
-        put_number(&mut row, u64::from(index - last));
+        put_varint(&mut row, u64::from(index - last));
         last = index;
     }
     row
@@ -116,7 +117,7 @@ fn decode(row: &[u8]) -> Option<Vec<u32>> {
     let mut reader = Reader::new(row);
     let (mut last, mut indices) = (0_u32, Vec::new());
     while !reader.is_empty() {
-        last = last.checked_add(reader.small()?)?;
+        last = last.checked_add(reader.varint_u32()?)?;
         indices.push(last);
     }
     Some(indices)
@@ -128,12 +129,12 @@ impl StateReader {
     pub fn positions_of(&self, id: &ItemId) -> Result<Vec<ItemPosition>, StateError> {
         let from = keys::key(&[id.0.as_bytes()]);
         let below = keys::key(&[id.0.as_bytes(), &[OPEN + 1]]);
-        let mut places = Vec::new();
+        let mut positions = Vec::new();
         for row in self.db.scan(&EVENTS, &from, &below)?.take(COPIES_MAX) {
             let (key, _) = row?;
-            places.push(place(&key).ok_or_else(|| StateError::damaged(EVENTS.name, &key, "no place"))?);
+            positions.push(position(&key).ok_or_else(|| StateError::damaged(EVENTS.name, &key, "no place"))?);
         }
-        Ok(places)
+        Ok(positions)
     }
 
     /// Whether an item came to its end in a block that the journal still has.
@@ -170,7 +171,7 @@ impl StateReader {
         from: Option<ItemPosition>,
         limit: usize,
     ) -> Result<Page, StateError> {
-        within("places in a page", limit, PAGE_MAX)?;
+        ensure_within("places in a page", limit, PAGE_MAX)?;
         let from = from.unwrap_or(ItemPosition { height: Height::ZERO, index: 0 });
         let first = keys::key(&[name, &from.height.get().to_be_bytes()]);
         let below = keys::key(&[name, &[0xff; 8]]);
@@ -181,15 +182,15 @@ impl StateReader {
             let height = key.get(name.len() + 1..).and_then(|height| height.try_into().ok());
             let height = Height::new(u64::from_be_bytes(height.ok_or_else(damaged)?));
             for index in decode(&list).ok_or_else(damaged)? {
-                let place = ItemPosition { height, index };
-                if place < from {
+                let position = ItemPosition { height, index };
+                if position < from {
                     continue;
                 }
                 if page.positions.len() == limit {
-                    page.next = Some(place);
+                    page.next = Some(position);
                     return Ok(page);
                 }
-                page.positions.push(place);
+                page.positions.push(position);
             }
         }
         Ok(page)
@@ -197,9 +198,9 @@ impl StateReader {
 }
 
 /// The place at the end of an identity's key.
-pub(super) fn place(key: &[u8]) -> Option<ItemPosition> {
-    let (kind, place) = key.get(33..)?.split_first()?;
-    let (height, index) = place.split_first_chunk::<8>()?;
+pub(super) fn position(key: &[u8]) -> Option<ItemPosition> {
+    let (kind, position) = key.get(33..)?.split_first()?;
+    let (height, index) = position.split_first_chunk::<8>()?;
     let (height, index) = (u64::from_be_bytes(*height), u32::from_be_bytes(index.try_into().ok()?));
     match *kind {
         REDRIVEN | FINAL => Some(ItemPosition { height: Height::new(height), index }),
@@ -216,7 +217,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn lists_of_places_come_back(set: std::collections::BTreeSet<u32>, noise: Vec<u8>) {
+        fn index_lists_round_trip(set: std::collections::BTreeSet<u32>, noise: Vec<u8>) {
             let list: Vec<_> = set.into_iter().collect();
             prop_assert_eq!(decode(&encode(list.iter().copied())), Some(list));
             // Total on anything.

@@ -4,28 +4,28 @@
 use cybermesh_proto::{Digest, Height};
 
 /// The version of every key space.
-pub(crate) const V: u8 = 1;
+pub(crate) const KEY_VERSION: u8 = 1;
 /// Below every key of another version.
-pub(crate) const END: &[u8] = &[V + 1];
+pub(crate) const END: &[u8] = &[KEY_VERSION + 1];
 /// In front of all keys.
-pub(crate) const START: &[u8] = &[V];
+pub(crate) const START: &[u8] = &[KEY_VERSION];
 
 /// Singletons, by name.
-pub(crate) const OWNER: &[u8] = &[V, 0, b'o'];
-pub(crate) const HEAD: &[u8] = &[V, 0, b'h'];
-pub(crate) const MIRROR: &[u8] = &[V, 0, b'm'];
-pub(crate) const AFTER: &[u8] = &[V, 0, b'a'];
-pub(crate) const FLOOR_STATE: &[u8] = &[V, 0, b's'];
-pub(crate) const FLOOR_JOURNAL: &[u8] = &[V, 0, b'j'];
+pub(crate) const OWNER: &[u8] = &[KEY_VERSION, 0, b'o'];
+pub(crate) const HEAD: &[u8] = &[KEY_VERSION, 0, b'h'];
+pub(crate) const SYNCED_GENERATION: &[u8] = &[KEY_VERSION, 0, b'm'];
+pub(crate) const CONSENSUS_CONTEXT: &[u8] = &[KEY_VERSION, 0, b'a'];
+pub(crate) const FLOOR_STATE: &[u8] = &[KEY_VERSION, 0, b's'];
+pub(crate) const FLOOR_JOURNAL: &[u8] = &[KEY_VERSION, 0, b'j'];
 /// Positions of sources, by source.
-pub(crate) const POSITIONS: &[u8] = &[V, 1];
+pub(crate) const POSITIONS: &[u8] = &[KEY_VERSION, 1];
 /// Cursors of sinks, by sink, topic and partition.
-pub(crate) const PUBLISHED: &[u8] = &[V, 2];
+pub(crate) const PUBLISHED: &[u8] = &[KEY_VERSION, 2];
 
 /// Some parts in a row, behind the version.
 pub(crate) fn key(parts: &[&[u8]]) -> Vec<u8> {
     let mut key = Vec::with_capacity(1 + parts.iter().map(|part| part.len()).sum::<usize>());
-    key.push(V);
+    key.push(KEY_VERSION);
     parts.iter().for_each(|part| key.extend_from_slice(part));
     key
 }
@@ -79,7 +79,7 @@ pub(crate) fn partition(topic: u16, partition: u32) -> Vec<u8> {
 }
 
 /// The bytes right behind all keys that begin with these.
-pub(crate) fn behind(start: &[u8]) -> Vec<u8> {
+pub(crate) fn prefix_end(start: &[u8]) -> Vec<u8> {
     let mut end = start.to_vec();
     while let Some(last) = end.pop() {
         if last < 0xff {

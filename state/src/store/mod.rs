@@ -19,7 +19,7 @@ mod head;
 mod items;
 mod journal;
 pub(crate) mod keys;
-mod opening;
+mod open;
 mod outbox;
 mod prune;
 mod reads;
@@ -33,11 +33,11 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 use cybermesh_proto::{ChainId, Height};
 
-use crate::db::{Db, Kind};
+use crate::db::{Db, DbSpec};
 use crate::error::StateError;
-use crate::family::{Family, MemoryBudget, Shape};
-use crate::instance::Owner;
-use crate::points::{Point, Sync};
+use crate::failpoints::{Failpoint, SyncKind};
+use crate::family::{AccessPattern, Family, MemoryBudget};
+use crate::owner::Owner;
 
 pub use check::SOURCES_MAX;
 pub use commit::{Commit, InitialState, Published, SourcePosition};
@@ -55,26 +55,26 @@ pub(crate) use head::Head;
 
 const NAME: &str = "state store";
 
-pub(crate) const MARKS: Family = Family::new("marks", Shape::Ordered);
-pub(crate) const DECISIONS: Family = Family::new("decisions", Shape::Ordered);
-pub(crate) const ROWS: Family = Family::new("rows", Shape::Bodies);
-pub(crate) const GONE: Family = Family::new("gone", Shape::Ordered);
-pub(crate) const NODES: Family = Family::new("nodes", Shape::Hashes);
-pub(crate) const VALUES: Family = Family::new("values", Shape::Grouped(33));
-pub(crate) const STALE: Family = Family::new("stale", Shape::Ordered);
-pub(crate) const TILES: Family = Family::new("tiles", Shape::Hashes);
-pub(crate) const AUDIT: Family = Family::new("audit", Shape::Ordered);
-pub(crate) const ITEMS: Family = Family::new("items", Shape::Ordered);
-pub(crate) const EVENTS: Family = Family::new("events", Shape::Grouped(33));
-pub(crate) const CASES: Family = Family::new("cases", Shape::Ordered);
-pub(crate) const SUBJECTS: Family = Family::new("subjects", Shape::Ordered);
-pub(crate) const OUTBOX: Family = Family::new("outbox", Shape::Ordered);
-pub(crate) const RUNS: Family = Family::new("runs", Shape::Ordered);
-pub(crate) const ATTESTATIONS: Family = Family::new("attestations", Shape::Ordered);
+pub(crate) const MARKS: Family = Family::new("marks", AccessPattern::Ordered);
+pub(crate) const DECISIONS: Family = Family::new("decisions", AccessPattern::Ordered);
+pub(crate) const ROWS: Family = Family::new("rows", AccessPattern::Bodies);
+pub(crate) const GONE: Family = Family::new("gone", AccessPattern::Ordered);
+pub(crate) const NODES: Family = Family::new("nodes", AccessPattern::Hashes);
+pub(crate) const VALUES: Family = Family::new("values", AccessPattern::Grouped(33));
+pub(crate) const STALE: Family = Family::new("stale", AccessPattern::Ordered);
+pub(crate) const TILES: Family = Family::new("tiles", AccessPattern::Hashes);
+pub(crate) const AUDIT: Family = Family::new("audit", AccessPattern::Ordered);
+pub(crate) const ITEMS: Family = Family::new("items", AccessPattern::Ordered);
+pub(crate) const EVENTS: Family = Family::new("events", AccessPattern::Grouped(33));
+pub(crate) const CASES: Family = Family::new("cases", AccessPattern::Ordered);
+pub(crate) const SUBJECTS: Family = Family::new("subjects", AccessPattern::Ordered);
+pub(crate) const OUTBOX: Family = Family::new("outbox", AccessPattern::Ordered);
+pub(crate) const RUNS: Family = Family::new("runs", AccessPattern::Ordered);
+pub(crate) const ATTESTATIONS: Family = Family::new("attestations", AccessPattern::Ordered);
 /// RocksDB always has it; nothing is kept in it.
-const DEFAULT: Family = Family::new("default", Shape::Ordered);
+const DEFAULT: Family = Family::new("default", AccessPattern::Ordered);
 
-pub(crate) const KIND: Kind = Kind {
+pub(crate) const SPEC: DbSpec = DbSpec {
     name: NAME,
     families: &[
         MARKS,
@@ -95,9 +95,9 @@ pub(crate) const KIND: Kind = Kind {
         ATTESTATIONS,
         DEFAULT,
     ],
-    sync: Sync::State,
-    before: Point::StateBefore,
-    after: Point::StateAfter,
+    sync: SyncKind::State,
+    before: Failpoint::StateBefore,
+    after: Failpoint::StateAfter,
 };
 
 /// The store, for its one writer.
@@ -126,36 +126,36 @@ struct Floors {
 impl StateStore {
     /// Makes a store that holds the state of the genesis, at height 0.
     pub fn create(
-        place: &Path,
+        path: &Path,
         owner: &Owner,
         memory: &MemoryBudget,
         first: &InitialState<'_>,
     ) -> Result<(), StateError> {
-        check::first(first)?;
-        Db::create(KIND, place, memory, |batch| commit::first(batch, owner, first))
+        check::check_initial(first)?;
+        Db::create(SPEC, path, memory, |batch| commit::put_initial(batch, owner, first))
     }
 
     /// Opens the store of this owner, after the checks of the start. `singletons` are rows whose flat copy is compared with
     /// the tree.
     pub fn open(
-        place: &Path,
+        path: &Path,
         owner: &Owner,
         memory: &MemoryBudget,
         singletons: &[&[u8]],
     ) -> Result<Self, StateError> {
-        let reader = opening::open(Arc::new(Db::open(KIND, place, memory)?), owner, memory)?;
+        let reader = open::open(Arc::new(Db::open(SPEC, path, memory)?), owner, memory)?;
         reader.verify_rows(singletons)?;
         Ok(Self { reader })
     }
 
     /// Whether it would open. Changes nothing; nobody may work on it meanwhile.
     pub fn check(
-        place: &Path,
+        path: &Path,
         owner: &Owner,
         memory: &MemoryBudget,
         singletons: &[&[u8]],
     ) -> Result<(), StateError> {
-        opening::open(Arc::new(Db::look(KIND, place, memory)?), owner, memory)?.verify_rows(singletons)
+        open::open(Arc::new(Db::open_read_only(SPEC, path, memory)?), owner, memory)?.verify_rows(singletons)
     }
 
     /// For whoever reads; to be cloned.
@@ -192,14 +192,14 @@ impl StateReader {
     }
 
     /// Refuses heights that are pruned or not there yet.
-    fn check_kept(&self, height: Height) -> Result<(), StateError> {
-        kept(height, self.oldest(), self.head().height)
+    fn check_retained(&self, height: Height) -> Result<(), StateError> {
+        check_height(height, self.oldest(), self.head().height)
     }
 
     /// What is kept in memory, in bytes: rows that no table file has yet, blocks of table files (of all stores of the node), nodes of
     /// the tree.
     pub fn memory_usage(&self) -> Result<[u64; 3], StateError> {
-        Ok([self.db.unwritten_bytes()?, self.db.cached_bytes(), self.nodes.bytes()])
+        Ok([self.db.memtable_bytes()?, self.db.cached_bytes(), self.nodes.bytes()])
     }
 
     /// The bytes of table files, by family.
@@ -208,7 +208,7 @@ impl StateReader {
     }
 }
 
-fn kept(height: Height, oldest: Height, newest: Height) -> Result<(), StateError> {
+fn check_height(height: Height, oldest: Height, newest: Height) -> Result<(), StateError> {
     if height < oldest {
         return Err(StateError::Pruned { height, oldest });
     }
@@ -218,11 +218,11 @@ fn kept(height: Height, oldest: Height, newest: Height) -> Result<(), StateError
     Ok(())
 }
 
-#[cfg(feature = "made")]
+#[cfg(feature = "fixtures")]
 impl StateReader {
     /// How many rows a family has, each of them read and checked; for tests.
     pub fn count_rows(&self, name: &str) -> Result<usize, StateError> {
-        let family = KIND.families.iter().find(|family| family.name == name);
+        let family = SPEC.families.iter().find(|family| family.name == name);
         let family = family.ok_or_else(|| StateError::disk(NAME, "count rows", "no such family"))?;
         let mut rows = 0;
         for row in self.db.scan(family, &[], &[0xff])? {

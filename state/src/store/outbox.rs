@@ -12,10 +12,10 @@ use cybermesh_proto::{Digest, Height};
 
 use super::journal::PAGE_MAX;
 use super::{OUTBOX, RUNS, StateReader, keys};
-use crate::bytes::{Reader, put_bytes, put_number};
+use crate::bytes::{Reader, put_bytes, put_varint};
 use crate::db::Batch;
-use crate::edge;
-use crate::error::{StateError, same, within};
+use crate::error::{StateError, ensure_equal, ensure_within};
+use crate::frontier;
 
 /// A leaf of the outbox and where it stands.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -45,16 +45,16 @@ pub(super) fn put(batch: &mut Batch<'_>, height: Height, leaves: &[OutboundRow])
 }
 
 /// The seqs that a block sends to a partition.
-pub(super) struct Run {
+pub(super) struct SeqRange {
     pub(super) height: Height,
     pub(super) last: u64,
 }
 
-pub(super) fn run(key: &[u8], row: &[u8]) -> Result<Run, StateError> {
+pub(super) fn run(key: &[u8], row: &[u8]) -> Result<SeqRange, StateError> {
     let mut reader = Reader::new(row);
     let run = reader.array().zip(reader.array()).filter(|_| reader.is_empty());
     let (height, last) = run.ok_or_else(|| StateError::damaged(RUNS.name, key, "no run of seqs"))?;
-    Ok(Run { height: Height::new(u64::from_be_bytes(height)), last: u64::from_be_bytes(last) })
+    Ok(SeqRange { height: Height::new(u64::from_be_bytes(height)), last: u64::from_be_bytes(last) })
 }
 
 pub(super) fn run_key(topic: u16, partition: u32, first: u64) -> Vec<u8> {
@@ -64,9 +64,9 @@ pub(super) fn run_key(topic: u16, partition: u32, first: u64) -> Vec<u8> {
 fn encode(leaves: &[OutboundRow]) -> Vec<u8> {
     let mut row = Vec::new();
     for leaf in leaves {
-        put_number(&mut row, u64::from(leaf.topic));
-        put_number(&mut row, u64::from(leaf.partition));
-        put_number(&mut row, leaf.seq);
+        put_varint(&mut row, u64::from(leaf.topic));
+        put_varint(&mut row, u64::from(leaf.partition));
+        put_varint(&mut row, leaf.seq);
         row.extend_from_slice(leaf.leaf_hash.as_bytes());
         match &leaf.body {
             OutboundBody::Inline(bytes) => {
@@ -75,7 +75,7 @@ fn encode(leaves: &[OutboundRow]) -> Vec<u8> {
             }
             OutboundBody::Item { index } => {
                 row.push(1);
-                put_number(&mut row, u64::from(*index));
+                put_varint(&mut row, u64::from(*index));
             }
         }
     }
@@ -83,12 +83,12 @@ fn encode(leaves: &[OutboundRow]) -> Vec<u8> {
 }
 
 fn leaf(reader: &mut Reader<'_>) -> Option<OutboundRow> {
-    let topic = reader.small()?.try_into().ok()?;
-    let (partition, seq) = (reader.small()?, reader.number()?);
+    let topic = reader.varint_u32()?.try_into().ok()?;
+    let (partition, seq) = (reader.varint_u32()?, reader.varint()?);
     let leaf_hash = Digest::new(reader.array()?);
     let body = match reader.array::<1>()? {
         [0] => OutboundBody::Inline(reader.bytes()?.to_vec()),
-        [1] => OutboundBody::Item { index: reader.small()? },
+        [1] => OutboundBody::Item { index: reader.varint_u32()? },
         _ => return None,
     };
     Some(OutboundRow { topic, partition, seq, leaf_hash, body })
@@ -135,7 +135,7 @@ impl StateReader {
         seq: u64,
         limit: usize,
     ) -> Result<Vec<OutboxLeaf>, StateError> {
-        within("leaves of the outbox", limit, PAGE_MAX)?;
+        ensure_within("leaves of the outbox", limit, PAGE_MAX)?;
         let (start, end) = (keys::partition(topic, partition), run_key(topic, partition, u64::MAX));
         let wanted = run_key(topic, partition, seq.saturating_add(2));
         // The wanted seq may stand in the middle of a block.
@@ -164,20 +164,20 @@ impl StateReader {
     /// The path from a leaf to the outbox root of its block's decision.
     pub fn outbox_path(&self, height: Height, position: u32) -> Result<Option<Vec<Digest>>, StateError> {
         let hashes: Vec<_> = self.outbox(height)?.iter().map(|leaf| leaf.row.leaf_hash).collect();
-        Ok(edge::path_in(&hashes, position as usize))
+        Ok(frontier::path_in(&hashes, position as usize))
     }
 
     /// The bytes of a leaf: the stored ones, or what `make` makes of the item; compared with the leaf's hash.
     pub fn outbox_bytes<E: From<StateError>>(
         &self,
         leaf: &OutboxLeaf,
-        make: impl FnOnce(u32) -> Result<Vec<u8>, E>,
+        rebuild: impl FnOnce(u32) -> Result<Vec<u8>, E>,
     ) -> Result<Vec<u8>, E> {
         let bytes = match &leaf.row.body {
             OutboundBody::Inline(bytes) => bytes.clone(),
-            OutboundBody::Item { index } => make(*index)?,
+            OutboundBody::Item { index } => rebuild(*index)?,
         };
-        same("hash of an outbound leaf", &leaf.row.leaf_hash, &leaf_hash(&bytes))?;
+        ensure_equal("hash of an outbound leaf", &leaf.row.leaf_hash, &leaf_hash(&bytes))?;
         Ok(bytes)
     }
 }

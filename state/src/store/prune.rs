@@ -24,8 +24,8 @@ use super::{
 use crate::bytes::Reader;
 use crate::db::Batch;
 use crate::error::StateError;
+use crate::failpoints::{self, Failpoint};
 use crate::family::Family;
-use crate::points::{self, Point};
 
 /// 4,096 deletions in one batch: no commit waits long behind it.
 const STEP_ROWS: usize = 4096;
@@ -60,13 +60,13 @@ pub struct Pruned {
     /// Versions of values.
     pub versions: u64,
     /// Rows of the journal.
-    pub places: u64,
+    pub journal_rows: u64,
     /// Blocks of the outbox.
     pub outbox: u64,
 }
 
 /// Deletions that are written whenever enough have come together.
-struct Steps<'a> {
+struct DeleteBatcher<'a> {
     store: &'a StateStore,
     batch: Batch<'a>,
     rows: usize,
@@ -74,7 +74,7 @@ struct Steps<'a> {
     nodes: Vec<Vec<u8>>,
 }
 
-impl<'a> Steps<'a> {
+impl<'a> DeleteBatcher<'a> {
     fn new(store: &'a StateStore) -> Self {
         Self { store, batch: store.reader.db.batch(), rows: 0, nodes: Vec::new() }
     }
@@ -89,8 +89,8 @@ impl<'a> Steps<'a> {
         let db = &self.store.reader.db;
         self.rows = 0;
         db.write(std::mem::replace(&mut self.batch, db.batch()))?;
-        self.store.reader.nodes.forget(&std::mem::take(&mut self.nodes));
-        points::reach(Point::Pruning);
+        self.store.reader.nodes.remove(&std::mem::take(&mut self.nodes));
+        failpoints::hit(Failpoint::Pruning);
         Ok(())
     }
 }
@@ -105,7 +105,7 @@ impl StateStore {
             }
         }
         let mut pruned = Pruned::default();
-        self.raise(horizon)?;
+        self.raise_floors(horizon)?;
         self.prune_state(&mut pruned)?;
         self.prune_journal(&mut pruned)?;
         self.prune_outbox(horizon.confirmed, &mut pruned)?;
@@ -113,7 +113,7 @@ impl StateStore {
     }
 
     /// Floors only rise: first for readers, then on disk.
-    fn raise(&self, horizon: &Horizon<'_>) -> Result<(), StateError> {
+    fn raise_floors(&self, horizon: &Horizon<'_>) -> Result<(), StateError> {
         let floors = &self.reader.floors;
         floors.state.fetch_max(horizon.state.get(), Ordering::SeqCst);
         floors.journal.fetch_max(horizon.journal.get(), Ordering::SeqCst);
@@ -126,7 +126,7 @@ impl StateStore {
     /// Everything that was stale at the floor: no height from it on refers to it.
     fn prune_state(&self, pruned: &mut Pruned) -> Result<(), StateError> {
         let below = keys::at(self.reader.oldest().next());
-        let mut steps = Steps::new(self);
+        let mut deletes = DeleteBatcher::new(self);
         for row in self.reader.db.scan(&STALE, keys::START, &below)? {
             let (name, list) = row?;
             let damaged = || StateError::damaged(STALE.name, &name, "no list of what is stale");
@@ -134,30 +134,30 @@ impl StateStore {
             let height = Height::new(u64::from_be_bytes(height));
             let mut reader = Reader::new(&list);
             while !reader.is_empty() {
-                let (kind, bytes) = reader.number().zip(reader.bytes()).ok_or_else(damaged)?;
+                let (kind, bytes) = reader.varint().zip(reader.bytes()).ok_or_else(damaged)?;
                 match kind {
                     0 => {
-                        steps.nodes.push(bytes.to_vec());
-                        steps.delete(&NODES, &key(&[bytes]))?;
+                        deletes.nodes.push(bytes.to_vec());
+                        deletes.delete(&NODES, &key(&[bytes]))?;
                         pruned.nodes += 1;
                     }
-                    1 => pruned.versions += self.prune_versions(&mut steps, bytes, height, false)?,
-                    2 => pruned.versions += self.prune_versions(&mut steps, bytes, height, true)?,
+                    1 => pruned.versions += self.prune_versions(&mut deletes, bytes, height, false)?,
+                    2 => pruned.versions += self.prune_versions(&mut deletes, bytes, height, true)?,
                     _ => return Err(damaged()),
                 }
             }
-            steps.delete(&STALE, &name)?;
+            deletes.delete(&STALE, &name)?;
         }
-        steps.write()
+        deletes.write()
     }
 
     /// The versions of a key before the one of `height`, and that one too if it only says that there is none.
     fn prune_versions(
         &self,
-        steps: &mut Steps<'_>,
+        deletes: &mut DeleteBatcher<'_>,
         name: &[u8],
         height: Height,
-        is_end: bool,
+        is_tombstone: bool,
     ) -> Result<u64, StateError> {
         let hashed = key_hash(name);
         let mut versions = 0;
@@ -165,19 +165,19 @@ impl StateStore {
         let from = keys::value(&hashed, height);
         for row in self.reader.db.scan(&VALUES, &from, &keys::value_end(&hashed))? {
             let (version, _) = row?;
-            if version != from || is_end {
-                steps.delete(&VALUES, &version)?;
+            if version != from || is_tombstone {
+                deletes.delete(&VALUES, &version)?;
                 versions += 1;
             }
         }
-        if is_end && self.is_gone_since(&hashed, height)? {
-            steps.delete(&GONE, &key(&[name]))?;
+        if is_tombstone && self.is_deleted_since(&hashed, height)? {
+            deletes.delete(&GONE, &key(&[name]))?;
         }
         Ok(versions)
     }
 
     /// Whether a key that ended at a height never came back.
-    fn is_gone_since(&self, hashed: &cybermesh_proto::Digest, height: Height) -> Result<bool, StateError> {
+    fn is_deleted_since(&self, hashed: &cybermesh_proto::Digest, height: Height) -> Result<bool, StateError> {
         let newest = self.reader.db.first(&VALUES, &key(&[hashed.as_bytes()]), &keys::value_end(hashed))?;
         Ok(newest.is_none_or(|(version, _)| keys::value_since(&version).is_some_and(|since| since <= height)))
     }
@@ -198,8 +198,9 @@ impl StateStore {
             );
             db.drop_range(&TILES, &from, &below)?;
         }
-        let mut steps = Steps::new(self);
-        let of_identity: fn(&[u8]) -> Option<Height> = |key| journal::place(key).map(|place| place.height);
+        let mut deletes = DeleteBatcher::new(self);
+        let of_identity: fn(&[u8]) -> Option<Height> =
+            |key| journal::position(key).map(|position| position.height);
         let of_posting: fn(&[u8]) -> Option<Height> = |key| {
             let height = key.get(key.len().checked_sub(8)?..)?.try_into().ok()?;
             Some(Height::new(u64::from_be_bytes(height)))
@@ -210,12 +211,12 @@ impl StateStore {
                 let height =
                     height_of(&name).ok_or_else(|| StateError::damaged(family.name, &name, "no height"))?;
                 if height < floor {
-                    steps.delete(family, &name)?;
-                    pruned.places += 1;
+                    deletes.delete(family, &name)?;
+                    pruned.journal_rows += 1;
                 }
             }
         }
-        steps.write()
+        deletes.write()
     }
 
     fn prune_outbox(&self, confirmed: &[Cursor], pruned: &mut Pruned) -> Result<(), StateError> {
@@ -235,10 +236,10 @@ impl StateStore {
             }
             pruned.outbox += 1;
         }
-        let mut steps = Steps::new(self);
+        let mut deletes = DeleteBatcher::new(self);
         for (topic, partition) in self.reader.head().seqs.keys() {
             let start = keys::partition(*topic, *partition);
-            let end = keys::behind(&start);
+            let end = keys::prefix_end(&start);
             // The newest run of a partition stays: it says where the seqs go on.
             let Some((last, _)) = db.last(&RUNS, &start, &end)? else {
                 continue;
@@ -248,10 +249,10 @@ impl StateStore {
                 if outbox::run(&name, &run)?.height >= floor {
                     break;
                 }
-                steps.delete(&RUNS, &name)?;
+                deletes.delete(&RUNS, &name)?;
             }
         }
-        steps.write()?;
+        deletes.write()?;
         db.drop_range(&OUTBOX, keys::START, &keys::at(floor))
     }
 }

@@ -9,8 +9,8 @@ use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
 use super::head::HeadSummary;
 use super::journal::PAGE_MAX;
-use super::{ATTESTATIONS, AUDIT, DECISIONS, Log, MARKS, SourcePosition, StateReader, kept, keys};
-use crate::error::{StateError, same, within};
+use super::{ATTESTATIONS, AUDIT, DECISIONS, Log, MARKS, SourcePosition, StateReader, check_height, keys};
+use crate::error::{StateError, ensure_equal, ensure_within};
 
 /// What the newest block leaves for agreement to go on from.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize_tuple, Deserialize_tuple)]
@@ -54,20 +54,20 @@ impl StateReader {
     /// The newest synced generation of the safety record, as the newest block's batch knew it.
     #[must_use]
     pub fn synced_generation(&self) -> u64 {
-        self.head().mirror
+        self.head().synced_generation
     }
 
     /// The decision of a height; there is none at height 0.
     pub fn decision(&self, height: Height) -> Result<Option<Decision>, StateError> {
-        kept(height, Height::ZERO, self.head().height)?;
+        check_height(height, Height::ZERO, self.head().height)?;
         if height == Height::ZERO {
             return Ok(None);
         }
         let key = keys::at(height);
-        let row = self.db.must(&DECISIONS, &key)?;
+        let row = self.db.get_required(&DECISIONS, &key)?;
         let decision: Decision =
             decode_canonical(&row).map_err(|_| StateError::damaged(DECISIONS.name, &key, "no decision"))?;
-        same("height of a decision", &height, &decision.height)?;
+        ensure_equal("height of a decision", &height, &decision.height)?;
         Ok(Some(decision))
     }
 
@@ -86,9 +86,9 @@ impl StateReader {
 
     /// Audit leaves from an index on, at most `limit`.
     pub fn audit_leaves(&self, from: u64, limit: usize) -> Result<Vec<Vec<u8>>, StateError> {
-        within("audit leaves", limit, PAGE_MAX)?;
+        ensure_within("audit leaves", limit, PAGE_MAX)?;
         let below = from.saturating_add(limit as u64).min(self.log_size(Log::Audit));
-        (from..below).map(|index| self.db.must(&AUDIT, &keys::number(index))).collect()
+        (from..below).map(|index| self.db.get_required(&AUDIT, &keys::number(index))).collect()
     }
 
     /// This node's own attestation of a height.
@@ -120,8 +120,9 @@ impl StateReader {
 
     /// What the newest block leaves for agreement to go on from.
     pub fn consensus_context(&self) -> Result<ConsensusContext, StateError> {
-        let row = self.db.must(&MARKS, keys::AFTER)?;
-        decode_canonical(&row).map_err(|_| StateError::damaged(MARKS.name, keys::AFTER, "not readable"))
+        let row = self.db.get_required(&MARKS, keys::CONSENSUS_CONTEXT)?;
+        decode_canonical(&row)
+            .map_err(|_| StateError::damaged(MARKS.name, keys::CONSENSUS_CONTEXT, "not readable"))
     }
 }
 

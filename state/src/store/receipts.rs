@@ -13,7 +13,7 @@ use cybermesh_proto::wire::{List, decode_canonical};
 use cybermesh_proto::{BatchId, Count, Height};
 
 use super::{ITEMS, StateReader, keys};
-use crate::error::{StateError, same};
+use crate::error::{StateError, ensure_equal};
 
 /// An item with its outcome, proven under a decision.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -66,7 +66,7 @@ impl StateReader {
         };
         let leaves = self.tx_leaves(height, load)?;
         let tree = TxLeaf::tree(&leaves);
-        same("root of the block's transactions", &decision.tx.root, &tree.root())?;
+        ensure_equal("root of the block's transactions", &decision.tx.root, &tree.root())?;
         let path = tree.path(index as usize).and_then(List::new);
         let leaf = leaves.into_iter().nth(index as usize);
         Ok(leaf.zip(path).map(|(leaf, path)| TxProof { leaf, path, decision }))
@@ -83,6 +83,6 @@ fn batch(
         bytes.ok_or_else(|| StateError::damaged(ITEMS.name, key, "a batch of the block is missing"))?;
     let batch: Batch = decode_canonical(&bytes)
         .map_err(|_| StateError::damaged(ITEMS.name, key, "a batch of the block is not readable"))?;
-    same("name of a batch", &reference.id, &batch.header.id())?;
+    ensure_equal("name of a batch", &reference.id, &batch.header.id())?;
     Ok(batch)
 }

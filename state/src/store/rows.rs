@@ -10,7 +10,7 @@ use cybermesh_proto::state_proof::{StateProof, key_hash};
 use cybermesh_proto::{Digest, Height};
 
 use super::{GONE, NODES, ROWS, StateReader, VALUES, keys};
-use crate::error::{StateError, same};
+use crate::error::{StateError, ensure_equal};
 
 /// The rows after a height.
 pub struct AtHeight<'a> {
@@ -21,23 +21,23 @@ pub struct AtHeight<'a> {
 impl StateReader {
     /// The rows after a height that is kept.
     pub fn at(&self, height: Height) -> Result<AtHeight<'_>, StateError> {
-        self.check_kept(height)?;
+        self.check_retained(height)?;
         Ok(AtHeight { reader: self, height })
     }
 
     /// A row with its proof after a height, compared with the root of that height's decision before it is given out.
     pub fn proof(&self, height: Height, key: &[u8]) -> Result<StateProof, StateError> {
-        self.check_kept(height)?;
+        self.check_retained(height)?;
         let proof = tree::prove(self, height, key).map_err(|cause| self.or_pruned(height, cause.into()))?;
         let root = proof.root().map_err(|refusal| StateError::Tree(refusal.to_string()))?;
         let decided = self.state_root(height).map_err(|cause| self.or_pruned(height, cause))?;
-        same("root of a proof", &decided, &root)?;
+        ensure_equal("root of a proof", &decided, &root)?;
         Ok(proof)
     }
 
     /// A height may be pruned while it is read: then a row that is missing is not a lost one.
     pub(super) fn or_pruned(&self, height: Height, cause: StateError) -> StateError {
-        self.check_kept(height).err().unwrap_or(cause)
+        self.check_retained(height).err().unwrap_or(cause)
     }
 
     /// Compares rows of the flat copy with the tree of the newest height.
@@ -46,7 +46,7 @@ impl StateReader {
         for key in wanted {
             let proven = self.proof(height, key)?.value;
             let flat = self.row(key)?;
-            same(
+            ensure_equal(
                 "a row and its leaf in the tree",
                 &proven.as_ref().map(|value| value.as_slice()),
                 &flat.as_deref(),
@@ -100,7 +100,7 @@ impl View for StateReader {
 impl View for AtHeight<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ViewError> {
         let found = self.reader.version(&key_hash(key), self.height)?;
-        self.reader.check_kept(self.height)?;
+        self.reader.check_retained(self.height)?;
         Ok(found)
     }
 
@@ -114,26 +114,26 @@ impl View for AtHeight<'_> {
             from = key;
             from.push(0);
         }
-        self.reader.check_kept(self.height)?;
+        self.reader.check_retained(self.height)?;
         Ok(None)
     }
 }
 
 impl TreeStore for StateReader {
     fn node(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ViewError> {
-        self.db.sound()?;
+        self.db.check_not_poisoned()?;
         if let Some(node) = self.nodes.get(key) {
             return Ok(Some(node.to_vec()));
         }
         let found = self.db.get(&NODES, &keys::key(&[key]))?;
-        self.nodes.keep(found.iter().map(|node| (key, node.as_slice())));
+        self.nodes.insert(found.iter().map(|node| (key, node.as_slice())));
         Ok(found)
     }
 
     fn value(&self, key: &Digest, at: Height) -> Result<Option<Vec<u8>>, ViewError> {
-        self.check_kept(at)?;
+        self.check_retained(at)?;
         let found = self.version(key, at)?;
-        self.check_kept(at)?;
+        self.check_retained(at)?;
         Ok(found)
     }
 }

@@ -9,8 +9,8 @@ use cybermesh_proto::merkle::{node_hash, root_of};
 
 use super::{StateReader, TILES, keys};
 use crate::db::Batch;
-use crate::edge::{Edge, TILE_BITS, TileHash, half};
 use crate::error::StateError;
+use crate::frontier::{Frontier, TILE_BITS, TileHash, split_point};
 
 /// 256 hashes in a tile.
 pub(super) const TILE: u64 = 1 << TILE_BITS;
@@ -31,10 +31,10 @@ pub(super) fn put(batch: &mut Batch<'_>, log: Log, mut added: Vec<TileHash>) {
     added.sort_unstable_by_key(|(level, index, _)| (*level, *index));
     let mut rest = added.as_slice();
     while let Some((level, first, _)) = rest.first() {
-        let same = |(place, hash): (u64, &TileHash)| {
-            hash.0 == *level && hash.1 == first + place && hash.1 / TILE == first / TILE
+        let same_row = |(index, hash): (u64, &TileHash)| {
+            hash.0 == *level && hash.1 == first + index && hash.1 / TILE == first / TILE
         };
-        let count = (0..).zip(rest).take_while(|pair| same(*pair)).count();
+        let count = (0..).zip(rest).take_while(|pair| same_row(*pair)).count();
         let (row, later) = rest.split_at(count);
         let bytes: Vec<u8> = row.iter().flat_map(|(_, _, hash)| *hash.as_bytes()).collect();
         batch.put(&TILES, &keys::tile(log as u8, *level, *first), &bytes);
@@ -56,25 +56,25 @@ impl StateReader {
 
     /// The root over the first `size` leaves.
     pub fn log_root(&self, log: Log, size: u64) -> Result<Digest, StateError> {
-        self.log_has(log, size)?;
-        Ok(self.edge(log, size)?.root())
+        self.check_log_size(log, size)?;
+        Ok(self.frontier(log, size)?.root())
     }
 
     /// The path from leaf `index` to the root over the first `size` leaves; none if the leaf is not among them.
     pub fn inclusion(&self, log: Log, index: u64, size: u64) -> Result<Option<Vec<Digest>>, StateError> {
-        self.log_has(log, size)?;
+        self.check_log_size(log, size)?;
         if index >= size {
             return Ok(None);
         }
         let (mut low, mut high) = (0, size);
         let mut path = Vec::new();
         while high - low > 1 {
-            let middle = low + half(high - low);
+            let middle = low + split_point(high - low);
             if index < middle {
-                path.push(self.range(log, middle, high)?);
+                path.push(self.range_root(log, middle, high)?);
                 high = middle;
             } else {
-                path.push(self.range(log, low, middle)?);
+                path.push(self.range_root(log, low, middle)?);
                 low = middle;
             }
         }
@@ -84,7 +84,7 @@ impl StateReader {
 
     /// The proof that the first `old` leaves are a prefix of the first `new` ones; none if `old` is larger.
     pub fn consistency(&self, log: Log, old: u64, new: u64) -> Result<Option<Vec<Digest>>, StateError> {
-        self.log_has(log, new)?;
+        self.check_log_size(log, new)?;
         if old > new {
             return Ok(None);
         }
@@ -93,26 +93,26 @@ impl StateReader {
             return Ok(Some(path));
         }
         // The old tree's root is known to who asks as long as it is a whole left part.
-        let (mut low, mut high, mut whole) = (0, new, true);
+        let (mut low, mut high, mut old_root_known) = (0, new, true);
         while high > old {
-            let middle = low + half(high - low);
+            let middle = low + split_point(high - low);
             if old > middle {
-                path.push(self.range(log, low, middle)?);
+                path.push(self.range_root(log, low, middle)?);
                 low = middle;
-                whole = false;
+                old_root_known = false;
             } else {
-                path.push(self.range(log, middle, high)?);
+                path.push(self.range_root(log, middle, high)?);
                 high = middle;
             }
         }
-        if !whole {
-            path.push(self.range(log, low, high)?);
+        if !old_root_known {
+            path.push(self.range_root(log, low, high)?);
         }
         path.reverse();
         Ok(Some(path))
     }
 
-    fn log_has(&self, log: Log, size: u64) -> Result<(), StateError> {
+    fn check_log_size(&self, log: Log, size: u64) -> Result<(), StateError> {
         let found = self.log_size(log);
         if size <= found {
             return Ok(());
@@ -125,29 +125,29 @@ impl StateReader {
     }
 
     /// The right edge of a log at a size, from its tiles.
-    pub(super) fn edge(&self, log: Log, size: u64) -> Result<Edge, StateError> {
+    pub(super) fn frontier(&self, log: Log, size: u64) -> Result<Frontier, StateError> {
         let (mut low, mut peaks) = (0, Vec::new());
         while low < size {
             let bits = (size - low).ilog2();
-            peaks.push(self.perfect(log, bits, low >> bits)?);
+            peaks.push(self.perfect_root(log, bits, low >> bits)?);
             low += 1 << bits;
         }
-        Ok(Edge::new(size, peaks))
+        Ok(Frontier::new(size, peaks))
     }
 
     /// The root over leaves `low … high`, a subtree of some tree.
-    fn range(&self, log: Log, low: u64, high: u64) -> Result<Digest, StateError> {
+    fn range_root(&self, log: Log, low: u64, high: u64) -> Result<Digest, StateError> {
         let size = high - low;
         if size.is_power_of_two() {
             let bits = size.ilog2();
-            return self.perfect(log, bits, low >> bits);
+            return self.perfect_root(log, bits, low >> bits);
         }
-        let middle = low + half(size);
-        Ok(node_hash(&self.range(log, low, middle)?, &self.range(log, middle, high)?))
+        let middle = low + split_point(size);
+        Ok(node_hash(&self.range_root(log, low, middle)?, &self.range_root(log, middle, high)?))
     }
 
     /// The root of the perfect subtree of 2^bits leaves, by its index among its like.
-    fn perfect(&self, log: Log, bits: u32, index: u64) -> Result<Digest, StateError> {
+    fn perfect_root(&self, log: Log, bits: u32, index: u64) -> Result<Digest, StateError> {
         let (level, inside) = ((bits / TILE_BITS) as u8, bits % TILE_BITS);
         let (low, high) = (index << inside, (index + 1) << inside);
         Ok(root_of(&self.hashes(log, level, low, high)?))
@@ -167,11 +167,11 @@ impl StateReader {
             found.extend(bytes.chunks_exact(32).filter_map(Digest::from_slice));
         }
         let wanted = found.get((low - start) as usize..(high - start) as usize);
-        wanted.map(<[Digest]>::to_vec).ok_or_else(|| self.no_hashes(log, level, low))
+        wanted.map(<[Digest]>::to_vec).ok_or_else(|| self.missing_hashes_error(log, level, low))
     }
 
     /// Leaves of events go with the journal; everything else must be there.
-    fn no_hashes(&self, log: Log, level: u8, index: u64) -> StateError {
+    fn missing_hashes_error(&self, log: Log, level: u8, index: u64) -> StateError {
         let (height, oldest) = (self.oldest_journal(), self.oldest_journal());
         if log == Log::Events && level == 0 && height.get() > 0 {
             return StateError::Pruned { height, oldest };

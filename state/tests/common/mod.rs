@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use cybermesh_proto::{ChainId, Digest};
-use cybermesh_state::made::{self, Made, Shape};
+use cybermesh_state::fixtures::{self, BlockShape, TestBlock};
 use cybermesh_state::{InstanceId, MemoryBudget, Owner, StateError, StateStore};
 use tempfile::TempDir;
 
@@ -17,40 +17,41 @@ pub fn memory() -> MemoryBudget {
     MemoryBudget::new(8 * 1024 * 1024, 8 * 1024 * 1024)
 }
 
-pub struct Home {
-    folder: TempDir,
+pub struct TestDir {
+    directory: TempDir,
 }
 
-impl Home {
+impl TestDir {
     /// A folder with a new state store.
     pub fn new(rows: u64) -> Self {
-        let home = Self { folder: TempDir::new().unwrap() };
-        let (writes, tree) = made::first(rows).unwrap();
-        StateStore::create(&home.place(), &owner(), &memory(), &made::first_of(&writes, &tree)).unwrap();
-        home
+        let dir = Self { directory: TempDir::new().unwrap() };
+        let (writes, tree) = fixtures::genesis_rows(rows).unwrap();
+        StateStore::create(&dir.path(), &owner(), &memory(), &fixtures::initial_state(&writes, &tree))
+            .unwrap();
+        dir
     }
 
     /// A folder with a copy of a closed store.
     pub fn copy(other: &Self) -> Self {
-        let home = Self { folder: TempDir::new().unwrap() };
-        std::fs::create_dir(home.place()).unwrap();
-        for file in std::fs::read_dir(other.place()).unwrap() {
+        let dir = Self { directory: TempDir::new().unwrap() };
+        std::fs::create_dir(dir.path()).unwrap();
+        for file in std::fs::read_dir(other.path()).unwrap() {
             let file = file.unwrap();
-            std::fs::copy(file.path(), home.place().join(file.file_name())).unwrap();
+            std::fs::copy(file.path(), dir.path().join(file.file_name())).unwrap();
         }
-        home
+        dir
     }
 
-    pub fn folder(&self) -> &Path {
-        self.folder.path()
+    pub fn directory(&self) -> &Path {
+        self.directory.path()
     }
 
-    pub fn place(&self) -> PathBuf {
-        self.folder.path().join("state")
+    pub fn path(&self) -> PathBuf {
+        self.directory.path().join("state")
     }
 
     pub fn try_open(&self) -> Result<StateStore, StateError> {
-        StateStore::open(&self.place(), &owner(), &memory(), &[])
+        StateStore::open(&self.path(), &owner(), &memory(), &[])
     }
 
     pub fn open(&self) -> StateStore {
@@ -59,12 +60,12 @@ impl Home {
 }
 
 /// Commits so many blocks, and gives them.
-pub fn grow(store: &mut StateStore, shape: &Shape, blocks: usize) -> Vec<Made> {
+pub fn commit_blocks(store: &mut StateStore, shape: &BlockShape, blocks: usize) -> Vec<TestBlock> {
     (0..blocks)
         .map(|_| {
-            let made = made::next(store.reader(), &owner(), shape).unwrap();
-            store.commit(&made.commit()).unwrap();
-            made
+            let generated = fixtures::next_block(store.reader(), &owner(), shape).unwrap();
+            store.commit(&generated.commit()).unwrap();
+            generated
         })
         .collect()
 }

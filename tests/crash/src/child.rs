@@ -5,23 +5,23 @@ use std::io::Write as _;
 use std::path::Path;
 
 use cybermesh_proto::{BlockId, Height};
-use cybermesh_state::made::{self, Made};
+use cybermesh_state::fixtures::{self, TestBlock};
 use cybermesh_state::{
     Commit, Cursor, Horizon, MemoryBudget, Payload, Published, SourcePosition, StateError,
 };
 
-use crate::places::{Places, block, owner, period, record, shape};
-use crate::promises::Promise;
-use crate::{Fault, demand};
+use crate::acks::Ack;
+use crate::stores::{Stores, block, owner, period, record, shape};
+use crate::{CrashError, ensure};
 
 /// Prunes every so many heights, and keeps so many.
 const PRUNED_EVERY: u64 = 6;
 /// Heights whose payload and state stay.
-pub const KEPT: u64 = 8;
+pub const RETAINED_HEIGHTS: u64 = 8;
 
-fn say(promise: Promise) -> Result<(), Fault> {
+fn print_ack(ack: Ack) -> Result<(), CrashError> {
     // The line is whole in the pipe before anything else happens: what was said was promised.
-    let mut line = promise.to_string();
+    let mut line = ack.to_string();
     line.push('\n');
     let mut out = std::io::stdout().lock();
     out.write_all(line.as_bytes())?;
@@ -29,70 +29,75 @@ fn say(promise: Promise) -> Result<(), Fault> {
 }
 
 /// Runs until it is killed, or for so many heights.
-pub fn run(folder: &Path, seed: u64, heights: u64) -> Result<(), Fault> {
-    Places::init(folder)?;
-    work(&mut Places::open(folder)?, seed, heights)
+pub fn run(directory: &Path, seed: u64, heights: u64) -> Result<(), CrashError> {
+    Stores::init(directory)?;
+    run_heights(&mut Stores::open(directory)?, seed, heights)
 }
 
 /// Runs until the state store fails, and demands that it then refuses everything.
-pub fn run_until_full(folder: &Path, seed: u64) -> Result<(), Fault> {
-    Places::init(folder)?;
-    let mut places = Places::open_with(folder, &MemoryBudget::new(8 * 1024 * 1024, 64 * 1024 * 1024))?;
+pub fn run_until_full(directory: &Path, seed: u64) -> Result<(), CrashError> {
+    Stores::init(directory)?;
+    let mut stores = Stores::open_with(directory, &MemoryBudget::new(8 * 1024 * 1024, 64 * 1024 * 1024))?;
     let poisoned = |result: Result<(), StateError>| matches!(result, Err(StateError::Poisoned { .. }));
-    let failed = work(&mut places, seed, u64::MAX);
-    let failed = matches!(failed, Err(Fault::Store(StateError::Poisoned { .. })));
-    demand(failed, || "the store took everything".to_owned())?;
-    let reader = places.state.reader();
+    let failed = run_heights(&mut stores, seed, u64::MAX);
+    let failed = matches!(failed, Err(CrashError::Store(StateError::Poisoned { .. })));
+    ensure(failed, || "the store took everything".to_owned())?;
+    let reader = stores.state.reader();
     let refuses = poisoned(reader.decision(Height::new(1)).map(drop))
         && poisoned(reader.source_positions().map(drop))
-        && poisoned(places.state.compact());
-    demand(refuses, || "it answers after a failed write".to_owned())?;
-    println!("{}", crate::rounds::REFUSES);
+        && poisoned(stores.state.compact());
+    ensure(refuses, || "it answers after a failed write".to_owned())?;
+    println!("{}", crate::kill::POISONED_LINE);
     Ok(())
 }
 
-fn work(places: &mut Places, seed: u64, heights: u64) -> Result<(), Fault> {
-    let mut generation = places.generation().unwrap_or(0);
+fn run_heights(stores: &mut Stores, seed: u64, heights: u64) -> Result<(), CrashError> {
+    let mut generation = stores.generation().unwrap_or(0);
     // As the core does: what was read may never have been synced, so it is written once more before anything leaves.
-    generation = vote(places, generation, 0)?;
+    generation = vote(stores, generation, 0)?;
     for _ in 0..heights {
-        let made = made::next(places.state.reader(), &owner(), &shape(seed))?;
-        let height = made.applied.decision.height.get();
-        put(places, seed, height, &made)?;
-        generation = vote(places, generation, height)?;
-        commit(places, generation, height, &made)?;
-        if height.is_multiple_of(PRUNED_EVERY) && height > KEPT {
-            prune(places, seed, height - KEPT)?;
+        let generated = fixtures::next_block(stores.state.reader(), &owner(), &shape(seed))?;
+        let height = generated.applied.decision.height.get();
+        put(stores, seed, height, &generated)?;
+        generation = vote(stores, generation, height)?;
+        commit(stores, generation, height, &generated)?;
+        if height.is_multiple_of(PRUNED_EVERY) && height > RETAINED_HEIGHTS {
+            prune(stores, seed, height - RETAINED_HEIGHTS)?;
         }
     }
     Ok(())
 }
 
-fn put(places: &Places, seed: u64, height: u64, made: &Made) -> Result<(), Fault> {
+fn put(stores: &Stores, seed: u64, height: u64, generated: &TestBlock) -> Result<(), CrashError> {
     let id = block(seed, height);
-    let names: Vec<u8> = made.references.iter().flat_map(|one| *one.id.0.as_bytes()).collect();
+    let names: Vec<u8> = generated.references.iter().flat_map(|one| *one.id.0.as_bytes()).collect();
     let mut payloads: Vec<_> =
-        made.batches.iter().map(|batch| Payload::Batch(batch.reference.id, &batch.bytes)).collect();
+        generated.batches.iter().map(|batch| Payload::Batch(batch.reference.id, &batch.bytes)).collect();
     payloads.extend([
         Payload::Block(id, &names),
         Payload::Qc(id, b"certificate"),
         Payload::At(Height::new(height), id),
     ]);
-    places.payload.put(period(height), &payloads)?;
-    say(Promise::Payload(height))
+    stores.payload.put(period(height), &payloads)?;
+    print_ack(Ack::Payload(height))
 }
 
-fn vote(places: &mut Places, generation: u64, height: u64) -> Result<u64, Fault> {
+fn vote(stores: &mut Stores, generation: u64, height: u64) -> Result<u64, CrashError> {
     let next = generation + 1;
-    let record = record(next, height).ok_or_else(|| Fault::Broken("no record".to_owned()))?;
-    let slot = places.writer.write(&record);
-    places.file.write(slot.offset, &slot.bytes)?;
-    places.writer.synced();
-    say(Promise::Record(next))?;
+    let record = record(next, height).ok_or_else(|| CrashError::Violation("no record".to_owned()))?;
+    let slot = stores.writer.write(&record);
+    stores.file.write(slot.offset, &slot.bytes)?;
+    stores.writer.synced();
+    print_ack(Ack::Record(next))?;
     Ok(next)
 }
 
-fn commit(places: &mut Places, generation: u64, height: u64, made: &Made) -> Result<(), Fault> {
+fn commit(
+    stores: &mut Stores,
+    generation: u64,
+    height: u64,
+    generated: &TestBlock,
+) -> Result<(), CrashError> {
     let positions = [SourcePosition { source: b"source".to_vec(), position: height.to_be_bytes().to_vec() }];
     let published = [Published { sink: 1, topic: 1, partition: 0, seq: height }];
     let attestation = attestation(height);
@@ -101,10 +106,10 @@ fn commit(places: &mut Places, generation: u64, height: u64, made: &Made) -> Res
         synced_generation: generation,
         positions: &positions,
         published: &published,
-        ..made.commit()
+        ..generated.commit()
     };
-    places.state.commit(&commit)?;
-    say(Promise::State(height))
+    stores.state.commit(&commit)?;
+    print_ack(Ack::State(height))
 }
 
 /// What this node attests of a height.
@@ -114,10 +119,10 @@ pub fn attestation(height: u64) -> Vec<u8> {
 }
 
 /// Lets go of everything below a height, but for the outbox of the newest heights.
-fn prune(places: &mut Places, seed: u64, below: u64) -> Result<(), Fault> {
-    let reader = places.state.reader();
+fn prune(stores: &mut Stores, seed: u64, below: u64) -> Result<(), CrashError> {
+    let reader = stores.state.reader();
     let last = reader.outbox(Height::new(below))?;
-    demand(!last.is_empty(), || format!("the outbox of {below} is gone"))?;
+    ensure(!last.is_empty(), || format!("the outbox of {below} is gone"))?;
     let mut confirmed: Vec<Cursor> = Vec::new();
     for leaf in last {
         let (topic, partition, seq) = (leaf.row.topic, leaf.row.partition, leaf.row.seq);
@@ -125,15 +130,15 @@ fn prune(places: &mut Places, seed: u64, below: u64) -> Result<(), Fault> {
         confirmed.push(Cursor { topic, partition, seq });
     }
     let height = Height::new(below);
-    places.state.prune(&Horizon { state: height, journal: height, confirmed: &confirmed })?;
+    stores.state.prune(&Horizon { state: height, journal: height, confirmed: &confirmed })?;
     let mut keep = BTreeSet::new();
-    for height in below..=places.state.reader().newest().height.get() + 1 {
+    for height in below..=stores.state.reader().newest().height.get() + 1 {
         let BlockId(id) = block(seed, height);
         keep.insert(id);
-        if let Some(names) = places.payload.block(&BlockId(id))? {
+        if let Some(names) = stores.payload.block(&BlockId(id))? {
             keep.extend(names.chunks_exact(32).filter_map(cybermesh_proto::Digest::from_slice));
         }
     }
-    places.payload.drop_below(period(below + KEPT / 2), &keep)?;
-    Ok(places.payload.drop_heights_below(height)?)
+    stores.payload.drop_below(period(below + RETAINED_HEIGHTS / 2), &keep)?;
+    Ok(stores.payload.drop_certificates_below(height)?)
 }

@@ -10,7 +10,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-pub use cybermesh_state::made::Random;
+pub use cybermesh_state::fixtures::Random;
 
 use crate::trace::Step;
 
@@ -22,7 +22,7 @@ type Id = usize;
 #[derive(Clone, Debug)]
 enum Node {
     File(File),
-    Folder(Folder),
+    Directory(Directory),
 }
 
 #[derive(Clone, Debug, Default)]
@@ -38,26 +38,26 @@ enum Change {
 }
 
 #[derive(Clone, Debug, Default)]
-struct Folder {
+struct Directory {
     synced: BTreeMap<String, Id>,
     now: BTreeMap<String, Id>,
-    pending: Vec<Naming>,
+    pending: Vec<EntryChange>,
 }
 
 /// A change of names that happens whole or not at all.
 #[derive(Clone, Debug)]
-struct Naming {
+struct EntryChange {
     gone: Option<String>,
     set: Option<(String, Id)>,
 }
 
 /// How much of what was not synced is kept.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Keeps {
+pub enum Survival {
     /// Nothing.
     Nothing,
     /// Everything before a random moment, for each file and folder.
-    Beginning,
+    Prefix,
     /// Any part, torn at sectors.
     AnyPart,
 }
@@ -74,7 +74,7 @@ impl Disk {
     /// What stands in a folder, all of it synced.
     pub fn load(root: &Path) -> io::Result<Self> {
         let mut disk = Self { root: root.to_owned(), nodes: Vec::new(), open: BTreeMap::new() };
-        disk.load_folder(root)?;
+        disk.load_directory(root)?;
         Ok(disk)
     }
 
@@ -83,27 +83,27 @@ impl Disk {
         self.nodes.len() - 1
     }
 
-    fn load_folder(&mut self, place: &Path) -> io::Result<Id> {
-        let id = self.add(Node::Folder(Folder::default()));
+    fn load_directory(&mut self, path: &Path) -> io::Result<Id> {
+        let id = self.add(Node::Directory(Directory::default()));
         let mut names = BTreeMap::new();
-        for entry in fs::read_dir(place)? {
+        for entry in fs::read_dir(path)? {
             let entry = entry?;
             let node = if entry.file_type()?.is_dir() {
-                self.load_folder(&entry.path())?
+                self.load_directory(&entry.path())?
             } else {
                 let synced = fs::read(entry.path())?;
                 self.add(Node::File(File { synced, pending: Vec::new() }))
             };
             names.insert(entry.file_name().to_string_lossy().into_owned(), node);
         }
-        if let Some(Node::Folder(folder)) = self.nodes.get_mut(id) {
-            *folder = Folder { synced: names.clone(), now: names, pending: Vec::new() };
+        if let Some(Node::Directory(directory)) = self.nodes.get_mut(id) {
+            *directory = Directory { synced: names.clone(), now: names, pending: Vec::new() };
         }
         Ok(id)
     }
 
     /// Plays the trace of a process, which has nothing open at first.
-    pub fn play(&mut self, steps: Vec<Step>) {
+    pub fn replay(&mut self, steps: Vec<Step>) {
         self.open.clear();
         for step in steps {
             // Files that the C library made by itself (RocksDB's own log) are unknown here; they hold no promise.
@@ -121,20 +121,20 @@ impl Disk {
                     let pending = std::mem::take(&mut file.pending);
                     pending.iter().for_each(|change| change.apply(&mut file.synced));
                 }
-                Node::Folder(folder) => {
-                    folder.synced = folder.now.clone();
-                    folder.pending.clear();
+                Node::Directory(directory) => {
+                    directory.synced = directory.now.clone();
+                    directory.pending.clear();
                 }
             },
             Step::Rename { from, to } => self.rename(&from, &to)?,
-            Step::Unlink(path) | Step::RemoveFolder(path) => {
-                let (folder, name) = self.parent(&path)?;
-                folder.change(Naming { gone: Some(name), set: None });
+            Step::Unlink(path) | Step::RemoveDirectory(path) => {
+                let (directory, name) = self.parent(&path)?;
+                directory.change(EntryChange { gone: Some(name), set: None });
             }
-            Step::MakeFolder(path) => {
-                let id = self.add(Node::Folder(Folder::default()));
-                let (folder, name) = self.parent(&path)?;
-                folder.change(Naming { gone: None, set: Some((name, id)) });
+            Step::CreateDirectory(path) => {
+                let id = self.add(Node::Directory(Directory::default()));
+                let (directory, name) = self.parent(&path)?;
+                directory.change(EntryChange { gone: None, set: Some((name, id)) });
             }
         }
         Some(())
@@ -146,8 +146,8 @@ impl Disk {
             Some(id) => id,
             None if create => {
                 let id = self.add(Node::File(File::default()));
-                let (folder, name) = self.parent(path)?;
-                folder.change(Naming { gone: None, set: Some((name, id)) });
+                let (directory, name) = self.parent(path)?;
+                directory.change(EntryChange { gone: None, set: Some((name, id)) });
                 id
             }
             None => return None,
@@ -162,55 +162,55 @@ impl Disk {
     fn file(&mut self, fd: i32) -> Option<&mut File> {
         match self.nodes.get_mut(*self.open.get(&fd)?)? {
             Node::File(file) => Some(file),
-            Node::Folder(_) => None,
+            Node::Directory(_) => None,
         }
     }
 
     fn find(&self, path: &Path) -> Option<Id> {
         let mut id = 0;
         for part in path.strip_prefix(&self.root).ok()? {
-            let Node::Folder(folder) = self.nodes.get(id)? else { return None };
-            id = *folder.now.get(part.to_str()?)?;
+            let Node::Directory(directory) = self.nodes.get(id)? else { return None };
+            id = *directory.now.get(part.to_str()?)?;
         }
         Some(id)
     }
 
-    fn parent(&mut self, path: &Path) -> Option<(&mut Folder, String)> {
+    fn parent(&mut self, path: &Path) -> Option<(&mut Directory, String)> {
         let name = path.file_name()?.to_str()?.to_owned();
         let id = self.find(path.parent()?)?;
         match self.nodes.get_mut(id)? {
-            Node::Folder(folder) => Some((folder, name)),
+            Node::Directory(directory) => Some((directory, name)),
             Node::File(_) => None,
         }
     }
 
     fn rename(&mut self, from: &Path, to: &Path) -> Option<()> {
         let id = self.find(from)?;
-        let (folder, old) = self.parent(from)?;
+        let (directory, old) = self.parent(from)?;
         if from.parent() == to.parent() {
             let name = to.file_name()?.to_str()?.to_owned();
-            folder.change(Naming { gone: Some(old), set: Some((name, id)) });
+            directory.change(EntryChange { gone: Some(old), set: Some((name, id)) });
             return Some(());
         }
-        folder.change(Naming { gone: Some(old), set: None });
-        let (folder, name) = self.parent(to)?;
-        folder.change(Naming { gone: None, set: Some((name, id)) });
+        directory.change(EntryChange { gone: Some(old), set: None });
+        let (directory, name) = self.parent(to)?;
+        directory.change(EntryChange { gone: None, set: Some((name, id)) });
         Some(())
     }
 
     /// The power goes: what is left is written to an empty folder.
-    pub fn cut(&self, keeps: Keeps, random: &mut Random, to: &Path) -> io::Result<()> {
-        self.write(0, keeps, random, to)
+    pub fn cut(&self, survival: Survival, random: &mut Random, to: &Path) -> io::Result<()> {
+        self.write(0, survival, random, to)
     }
 
-    fn write(&self, id: Id, keeps: Keeps, random: &mut Random, to: &Path) -> io::Result<()> {
+    fn write(&self, id: Id, survival: Survival, random: &mut Random, to: &Path) -> io::Result<()> {
         match self.nodes.get(id) {
             None => Ok(()),
-            Some(Node::File(file)) => fs::write(to, file.left(keeps, random)),
-            Some(Node::Folder(folder)) => {
+            Some(Node::File(file)) => fs::write(to, file.surviving(survival, random)),
+            Some(Node::Directory(directory)) => {
                 fs::create_dir_all(to)?;
-                for (name, id) in folder.left(keeps, random) {
-                    self.write(id, keeps, random, &to.join(name))?;
+                for (name, id) in directory.surviving(survival, random) {
+                    self.write(id, survival, random, &to.join(name))?;
                 }
                 Ok(())
             }
@@ -249,15 +249,15 @@ fn put(content: &mut Vec<u8>, offset: usize, bytes: &[u8]) {
 }
 
 impl File {
-    fn left(&self, keeps: Keeps, random: &mut Random) -> Vec<u8> {
+    fn surviving(&self, survival: Survival, random: &mut Random) -> Vec<u8> {
         let mut content = self.synced.clone();
-        match keeps {
-            Keeps::Nothing => {}
-            Keeps::Beginning => {
+        match survival {
+            Survival::Nothing => {}
+            Survival::Prefix => {
                 let kept = random.below(self.pending.len() as u64 + 1) as usize;
                 self.pending[..kept].iter().for_each(|change| change.apply(&mut content));
             }
-            Keeps::AnyPart => {
+            Survival::AnyPart => {
                 for change in &self.pending {
                     match random.below(3) {
                         0 => change.apply(&mut content),
@@ -271,24 +271,24 @@ impl File {
     }
 }
 
-impl Folder {
-    fn change(&mut self, naming: Naming) {
-        naming.apply(&mut self.now);
-        self.pending.push(naming);
+impl Directory {
+    fn change(&mut self, change: EntryChange) {
+        change.apply(&mut self.now);
+        self.pending.push(change);
     }
 
-    fn left(&self, keeps: Keeps, random: &mut Random) -> BTreeMap<String, Id> {
-        let kept = match keeps {
-            Keeps::Nothing => 0,
-            Keeps::Beginning | Keeps::AnyPart => random.below(self.pending.len() as u64 + 1) as usize,
+    fn surviving(&self, survival: Survival, random: &mut Random) -> BTreeMap<String, Id> {
+        let kept = match survival {
+            Survival::Nothing => 0,
+            Survival::Prefix | Survival::AnyPart => random.below(self.pending.len() as u64 + 1) as usize,
         };
         let mut names = self.synced.clone();
-        self.pending[..kept].iter().for_each(|naming| naming.apply(&mut names));
+        self.pending[..kept].iter().for_each(|change| change.apply(&mut names));
         names
     }
 }
 
-impl Naming {
+impl EntryChange {
     fn apply(&self, names: &mut BTreeMap<String, Id>) {
         if let Some(gone) = &self.gone {
             names.remove(gone);

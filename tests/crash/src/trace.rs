@@ -47,23 +47,23 @@ pub enum Step {
     /// A file's name was taken away.
     Unlink(PathBuf),
     /// A folder was made.
-    MakeFolder(PathBuf),
+    CreateDirectory(PathBuf),
     /// A folder was removed.
-    RemoveFolder(PathBuf),
+    RemoveDirectory(PathBuf),
 }
 
 /// The whole records of a trace; a torn last one is of a call that never returned.
 #[must_use]
 pub fn read(mut trace: &[u8]) -> Vec<Step> {
     let mut steps = Vec::new();
-    while let Some((step, rest)) = one(trace) {
+    while let Some((step, rest)) = parse_step(trace) {
         steps.push(step);
         trace = rest;
     }
     steps
 }
 
-fn one(trace: &[u8]) -> Option<(Step, &[u8])> {
+fn parse_step(trace: &[u8]) -> Option<(Step, &[u8])> {
     let (operation, rest) = trace.split_first()?;
     let (fd, rest) = rest.split_first_chunk::<4>()?;
     let (offset, rest) = rest.split_first_chunk::<8>()?;
@@ -83,8 +83,8 @@ fn one(trace: &[u8]) -> Option<(Step, &[u8])> {
             Step::Rename { from: from.into(), to: to.into() }
         }
         6 => Step::Unlink(path()?),
-        7 => Step::MakeFolder(path()?),
-        8 => Step::RemoveFolder(path()?),
+        7 => Step::CreateDirectory(path()?),
+        8 => Step::RemoveDirectory(path()?),
         _ => return None,
     };
     Some((step, rest))

@@ -31,7 +31,7 @@ async fn wrong(rig: &mut Rig) -> Result<String, Fault> {
     rig.start_node(index)?;
     let mut said = String::new();
     rig.until("the node says that its clock is wrong", async |rig| {
-        let status = rig.status(index).await.filter(|status| status.standing() == pb::Standing::Waiting);
+        let status = rig.status(index).await.filter(|status| status.state() == pb::NodeState::Waiting);
         said = status.map(|status| status.reason).unwrap_or_default();
         said.contains("clock")
     })

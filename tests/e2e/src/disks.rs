@@ -80,7 +80,7 @@ async fn lose(rig: &mut Rig, loss: Loss) -> Result<String, Fault> {
     rig.start_node(index)?;
     rig.ready().await?;
     takes_part(rig, index).await?;
-    let lost = if matches!(loss, Loss::Wiped | Loss::OldCopy) { "Amnesia" } else { "store_lost" };
+    let lost = if matches!(loss, Loss::Wiped | Loss::OldCopy) { "SafetyRecordLost" } else { "store_lost" };
     demand(rig.said(index, lost) > 0, || format!("{} never noticed what it lost", rig.name(index)))?;
     rig.settle(&load.finish().await?).await?;
     Ok(said)
@@ -114,7 +114,7 @@ async fn refuses(rig: &mut Rig, index: usize, word: &str) -> Result<String, Faul
         let served = rig
             .status(index)
             .await
-            .is_some_and(|status| status.standing() == cybermesh::api::pb::Standing::Ready);
+            .is_some_and(|status| status.state() == cybermesh::api::pb::NodeState::Ready);
         demand(!served, || format!("{} serves from such a store", rig.name(index)))?;
         demand(begin.elapsed() < PATIENCE, || format!("{} neither serves nor ends", rig.name(index)))?;
         cybermesh::client::Backoff::default().wait().await;

@@ -81,7 +81,7 @@ async fn validators(rig: &mut Rig) -> Result<Vec<String>, Fault> {
     decide(rig, &["gov", "propose", "change-validators", "--add", &format!("node-5={key}")]).await?;
     rig.start_node(index)?;
     rig.until("five take part in epoch 1", async |rig| {
-        rig.all(|one| one.standing() == cybermesh::api::pb::Standing::Ready && one.epoch == 1).await
+        rig.all(|one| one.state() == cybermesh::api::pb::NodeState::Ready && one.epoch == 1).await
     })
     .await?;
     seen.push(applied(says(rig, &mut speaker).await?, "registered")?);

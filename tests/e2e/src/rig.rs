@@ -261,8 +261,7 @@ impl Rig {
 
     /// Waits until all nodes take part.
     pub async fn ready(&mut self) -> Result<(), Fault> {
-        let ready =
-            |status: pb::StatusReply| status.standing() == pb::Standing::Ready && status.certified > 0;
+        let ready = |status: pb::StatusReply| status.state() == pb::NodeState::Ready && status.certified > 0;
         self.until("all nodes take part", async |rig| rig.all(ready).await).await
     }
 
@@ -337,7 +336,7 @@ impl Rig {
         let mut account = Account::read(&mut self.client().await?, newest.height.get()).await?;
         account.settle(sent)?;
         for index in 0..self.n() {
-            let lost = ["Amnesia", "store_lost"].iter().filter(|_| self.robbed != Some(index));
+            let lost = ["SafetyRecordLost", "store_lost"].iter().filter(|_| self.robbed != Some(index));
             for what in lost.chain(&["misbehaved"]) {
                 let times = self.said(index, what);
                 demand(times == 0, || format!("{} says {times} times: {what}", self.name(index)))?;

@@ -9,14 +9,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use cybermesh_proto::Height;
 use tokio::sync::OnceCell;
 
-use super::feed::Told;
+use super::feed::FeedEntry;
 use super::problem::Problem;
 use crate::api::budget::{Account, Charge};
 
 /// 64 MiB of lines are kept: streams that are at the tip never read the disk.
-const KEPT_BYTES: usize = 64 * 1024 * 1024;
+const CACHE_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-type Lines = Arc<[Told]>;
+type Lines = Arc<[FeedEntry]>;
 
 #[derive(Default)]
 pub(super) struct Cache(Mutex<Entries>);
@@ -39,7 +39,7 @@ struct Entry {
 /// The height that one stream holds, and the account that pays for it.
 pub(super) struct Cursor {
     pub(super) account: Arc<Account>,
-    pub(super) held: Option<(Height, Lines, Charge)>,
+    pub(super) pinned: Option<(Height, Lines, Charge)>,
 }
 
 impl Cache {
@@ -48,10 +48,10 @@ impl Cache {
         &self,
         height: Height,
         cursor: &mut Cursor,
-        read: impl Future<Output = Result<Vec<Told>, Problem>>,
+        read: impl Future<Output = Result<Vec<FeedEntry>, Problem>>,
     ) -> Result<Lines, Problem> {
-        if let Some((held, lines, _)) = &cursor.held
-            && *held == height
+        if let Some((pinned, lines, _)) = &cursor.pinned
+            && *pinned == height
         {
             return Ok(Arc::clone(lines));
         }
@@ -59,9 +59,9 @@ impl Cache {
         let fill = async {
             let lines: Lines = read.await?.into();
             let bytes = lines.iter().map(|one| one.data.len()).sum();
-            self.lock().keep(height, &cell, bytes);
+            self.lock().insert(height, &cell, bytes);
             if cursor.account.can_spare(bytes) {
-                cursor.held = Some((height, Arc::clone(&lines), cursor.account.charge(bytes)));
+                cursor.pinned = Some((height, Arc::clone(&lines), cursor.account.charge(bytes)));
             }
             Ok(lines)
         };
@@ -82,13 +82,13 @@ impl Entries {
     }
 
     /// Counts a height that was just read, and makes room for it.
-    fn keep(&mut self, height: Height, lines: &Arc<OnceCell<Lines>>, bytes: usize) {
+    fn insert(&mut self, height: Height, lines: &Arc<OnceCell<Lines>>, bytes: usize) {
         let entry = self.touch(height);
         // The entry may have been dropped during the read.
         entry.lines = Arc::clone(lines);
         let before = std::mem::replace(&mut entry.bytes, bytes);
         self.bytes = self.bytes.saturating_sub(before).saturating_add(bytes);
-        while self.bytes > KEPT_BYTES {
+        while self.bytes > CACHE_BYTES_MAX {
             let others = self.heights.iter().rev().skip(1).filter(|(other, _)| **other != height);
             let Some((&unused, entry)) = others.min_by_key(|(_, entry)| entry.used) else { break };
             self.bytes = self.bytes.saturating_sub(entry.bytes);
@@ -109,14 +109,14 @@ mod tests {
             Budget::new("http.listen", std::sync::Weak::new()).open(None, [0; 4].into());
         // The first and the last stream find no room in the budget, and depend on the cache.
         let mut streams = [(9, 100), (1, 40), (2, 40), (3, 40)]
-            .map(|(height, mib)| (height, mib, Cursor { account: Arc::clone(&account), held: None }));
+            .map(|(height, mib)| (height, mib, Cursor { account: Arc::clone(&account), pinned: None }));
         let mut reads = Vec::new();
         for _part in 0..3 {
             for (height, mib, cursor) in &mut streams {
                 let read = async {
                     reads.push(*height);
                     let data = " ".repeat(*mib << 20);
-                    Ok(vec![Told { index: None, topic: String::new(), event: None, data }])
+                    Ok(vec![FeedEntry { index: None, topic: String::new(), event: None, data }])
                 };
                 cache.get(Height::new(*height), cursor, read).await.unwrap();
             }

@@ -12,11 +12,11 @@ use cybermesh_proto::receipt::TxLeaf;
 use serde::Deserialize;
 use serde_json::json;
 
-use super::Site;
+use super::AppState;
 use super::problem::Problem;
-use super::views::{self, Json, lasting};
+use super::views::{self, Json, with_etag};
 use crate::api::pb;
-use crate::api::proven::stored;
+use crate::api::proven::decode_stored;
 use crate::api::reads::{Cost, ReadError};
 
 /// The newest certified height by name.
@@ -28,19 +28,19 @@ pub(super) fn height(text: &str) -> Result<u64, Problem> {
     number.ok_or_else(|| Problem::argument(format!("{text} is no height: a number from 1, or {NEWEST}")))
 }
 
-pub(super) async fn status(State(site): State<Arc<Site>>) -> Result<Json, Problem> {
+pub(super) async fn status(State(app): State<Arc<AppState>>) -> Result<Json, Problem> {
     // A node that has halted says so: nothing is read for it.
-    let status = site.reads.halted();
-    let standing = match status.standing() {
-        pb::Standing::Ready => "ready",
-        pb::Standing::Waiting => "waiting",
-        pb::Standing::Halted => "halted",
-        pb::Standing::Unspecified => "unknown",
+    let status = app.reads.local_status();
+    let state = match status.state() {
+        pb::NodeState::Ready => "ready",
+        pb::NodeState::Waiting => "waiting",
+        pb::NodeState::Halted => "halted",
+        pb::NodeState::Unspecified => "unknown",
     };
     Ok(Json(json!({
         "version": status.version,
-        "chain": site.reads.engine.genesis.chain().to_string(),
-        "standing": standing,
+        "chain": app.reads.engine.genesis.chain().to_string(),
+        "state": state,
         "reason": status.reason,
         "epoch": status.epoch,
         "view": status.view,
@@ -53,17 +53,17 @@ pub(super) async fn status(State(site): State<Arc<Site>>) -> Result<Json, Proble
     })))
 }
 
-pub(super) async fn genesis(State(site): State<Arc<Site>>) -> Response {
-    ([(header::CONTENT_TYPE, "application/octet-stream")], site.reads.genesis.to_vec()).into_response()
+pub(super) async fn genesis(State(app): State<Arc<AppState>>) -> Response {
+    ([(header::CONTENT_TYPE, "application/octet-stream")], app.reads.genesis.to_vec()).into_response()
 }
 
-pub(super) async fn validators(State(site): State<Arc<Site>>) -> Result<Json, Problem> {
-    let read = |as_of: &crate::api::CertifiedView| {
-        let newest = as_of.engine.state.decision(as_of.certified.height)?;
+pub(super) async fn validators(State(app): State<Arc<AppState>>) -> Result<Json, Problem> {
+    let read = |view: &crate::api::CertifiedView| {
+        let newest = view.engine.state.decision(view.certified.height)?;
         let epoch = newest.map(|decision| decision.epoch).unwrap_or_default();
-        Ok((as_of.row(&pb::RowRequest { key: keys::epoch(epoch), height: 0 })?, epoch))
+        Ok((view.row(&pb::RowRequest { key: keys::epoch(epoch), height: 0 })?, epoch))
     };
-    let (reply, epoch) = site.reads.run(Cost::Rows, read).await?;
+    let (reply, epoch) = app.reads.run(Cost::Rows, read).await?;
     let (decision, row) = super::state::proven_row(&reply)?;
     let row = row.value.map(|value| decode::<EpochRow>(&[], value.as_slice())).transpose();
     let set = row.ok().flatten().map(|row| row.set);
@@ -74,44 +74,47 @@ pub(super) async fn validators(State(site): State<Arc<Site>>) -> Result<Json, Pr
 }
 
 pub(super) async fn decision(
-    State(site): State<Arc<Site>>,
+    State(app): State<Arc<AppState>>,
     path: Result<Path<String>, PathRejection>,
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
     let wanted = height(&path?.0)?;
-    let read = move |as_of: &crate::api::CertifiedView| as_of.proven(as_of.height(wanted)?);
-    let proven = site.reads.run(Cost::Rows, read).await?;
-    let decision: Decision = understood(&proven.decision)?;
+    let read = move |view: &crate::api::CertifiedView| view.proven(view.height(wanted)?);
+    let proven = app.reads.run(Cost::Rows, read).await?;
+    let decision: Decision = decode_or_problem(&proven.decision)?;
     let body = json!({ "decision": views::decision(&decision), "proof": views::proof(&proven) });
-    Ok(lasting(&headers, &body))
+    Ok(with_etag(&headers, &body))
 }
 
 /// Which items of a block.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Items {
+pub(super) struct ItemsQuery {
     #[serde(default)]
     from: u32,
-    #[serde(default = "twenty")]
+    #[serde(default = "default_items")]
     items: u32,
 }
 
-const fn twenty() -> u32 {
+const fn default_items() -> u32 {
     20
 }
 
 pub(super) async fn block(
-    State(site): State<Arc<Site>>,
+    State(app): State<Arc<AppState>>,
     path: Result<Path<String>, PathRejection>,
-    query: Result<Query<Items>, QueryRejection>,
+    query: Result<Query<ItemsQuery>, QueryRejection>,
 ) -> Result<Json, Problem> {
-    let (height, Query(Items { from, items })) = (height(&path?.0)?, query?);
+    let (height, Query(ItemsQuery { from, items })) = (height(&path?.0)?, query?);
     let request = pb::BlockRequest { height, from_item: from, items };
-    let reply = site.reads.run(Cost::Block, move |as_of| as_of.block(&request)).await?;
+    let reply = app.reads.run(Cost::Block, move |view| view.block(&request)).await?;
     let proven = reply.decision.unwrap_or_default();
-    let decision: Decision = understood(&proven.decision)?;
-    let leaves =
-        reply.items.iter().map(|item| understood::<TxLeaf>(&item.leaf)).collect::<Result<Vec<_>, _>>()?;
+    let decision: Decision = decode_or_problem(&proven.decision)?;
+    let leaves = reply
+        .items
+        .iter()
+        .map(|item| decode_or_problem::<TxLeaf>(&item.leaf))
+        .collect::<Result<Vec<_>, _>>()?;
     Ok(Json(json!({
         "decision": views::decision(&decision),
         "proof": views::proof(&proven),
@@ -121,8 +124,8 @@ pub(super) async fn block(
 }
 
 /// What this node wrote itself.
-pub(super) fn understood<T: cybermesh_proto::wire::Wire>(bytes: &[u8]) -> Result<T, Problem> {
-    stored(bytes).map_err(|trouble| match trouble {
+pub(super) fn decode_or_problem<T: cybermesh_proto::wire::Wire>(bytes: &[u8]) -> Result<T, Problem> {
+    decode_stored(bytes).map_err(|error| match error {
         ReadError::Refused(refusal) => refusal.into(),
         ReadError::State(error) => Problem::argument(error.to_string()),
     })

@@ -12,12 +12,12 @@ use serde_json::{Value, json};
 use tokio::sync::Mutex;
 
 use super::cache::{Cache, Cursor};
-use super::events::spelled;
+use super::events::normalize_subject;
 use super::problem::Problem;
 use super::views::{self, base64};
 use crate::api::outbound::Outbound;
-use crate::api::proven::{gone, stored};
-use crate::api::reads::{CertifiedView, Cost, ReadError, Reads};
+use crate::api::proven::{decode_stored, missing_data};
+use crate::api::reads::{CertifiedView, Cost, ReadError, ReadPool};
 
 /// A stream that is more than 64 heights behind replays history: 1.5 s under full load.
 const LIVE_HEIGHTS: u64 = 64;
@@ -27,19 +27,19 @@ const POLICY: &str = "control.policy.v1";
 pub(super) const EVENTS: &str = "control.events.v1";
 
 /// One thing that happened.
-pub(super) struct Told {
+pub(super) struct FeedEntry {
     /// Its place among what the height sent out; the decision itself comes first, and has none.
     pub(super) index: Option<u32>,
     /// Its topic; empty for a decision.
     pub(super) topic: String,
     /// What streams filter by: an event's type, subject, case, tenant and severity.
-    pub(super) event: Option<Traits>,
+    pub(super) event: Option<FilterFields>,
     /// Its line of data.
     pub(super) data: String,
 }
 
 /// What an event can be found by.
-pub(super) struct Traits {
+pub(super) struct FilterFields {
     pub(super) r#type: String,
     pub(super) kind: String,
     pub(super) value: String,
@@ -49,46 +49,46 @@ pub(super) struct Traits {
 
 /// The heights, as streams want them.
 pub(super) struct Feed {
-    reads: Arc<Reads>,
+    reads: Arc<ReadPool>,
     cache: Cache,
     /// Streams that replay history read one block at a time. The other read of whole blocks stays free for new heights and receipts.
     replay: Mutex<()>,
 }
 
 impl Feed {
-    pub(super) fn new(reads: Arc<Reads>) -> Self {
+    pub(super) fn new(reads: Arc<ReadPool>) -> Self {
         Self { reads, cache: Cache::default(), replay: Mutex::new(()) }
     }
 
     /// What happened at a certified height.
-    pub(super) async fn at(&self, height: Height, cursor: &mut Cursor) -> Result<Arc<[Told]>, Problem> {
+    pub(super) async fn at(&self, height: Height, cursor: &mut Cursor) -> Result<Arc<[FeedEntry]>, Problem> {
         let read = async {
             let behind = self.reads.engine.certified.borrow().height.get().saturating_sub(height.get());
-            let _turn = if behind > LIVE_HEIGHTS { Some(self.replay.lock().await) } else { None };
-            Ok(self.reads.run(Cost::Block, move |as_of| told(as_of, height)).await?)
+            let _guard = if behind > LIVE_HEIGHTS { Some(self.replay.lock().await) } else { None };
+            Ok(self.reads.run(Cost::Block, move |view| read_entries(view, height)).await?)
         };
         self.cache.get(height, cursor, read).await
     }
 }
 
-fn told(as_of: &CertifiedView, height: Height) -> Result<Vec<Told>, ReadError> {
-    let proven = as_of.proven(height)?;
-    let decision: Decision = stored(&proven.decision)?;
+fn read_entries(view: &CertifiedView, height: Height) -> Result<Vec<FeedEntry>, ReadError> {
+    let proven = view.proven(height)?;
+    let decision: Decision = decode_stored(&proven.decision)?;
     let data = json!({ "decision": views::decision(&decision), "proof": views::proof(&proven) }).to_string();
-    let mut told = vec![Told { index: None, topic: String::new(), event: None, data }];
+    let mut entries = vec![FeedEntry { index: None, topic: String::new(), event: None, data }];
     let time_ms = decision.time_us.get() / 1000;
-    let (sent, items) = as_of.outbound_with_items(height, time_ms)?;
+    let (sent, items) = view.outbound_with_items(height, time_ms)?;
     if sent.len() as u64 != decision.outbox.count.get() {
-        return Err(gone(format!("what height {height} sent out")));
+        return Err(missing_data(format!("what height {height} sent out")));
     }
     for (index, sent) in (0..).zip(sent) {
-        let item = sent.item.and_then(|place| items.get(place as usize));
-        told.push(record(height, time_ms, index, &sent, item));
+        let item = sent.item.and_then(|position| items.get(position as usize));
+        entries.push(record(height, time_ms, index, &sent, item));
     }
-    Ok(told)
+    Ok(entries)
 }
 
-fn record(height: Height, time_ms: u64, index: u32, sent: &Outbound, item: Option<&TxLeaf>) -> Told {
+fn record(height: Height, time_ms: u64, index: u32, sent: &Outbound, item: Option<&TxLeaf>) -> FeedEntry {
     let leaf = &sent.leaf;
     let mut data = json!({
         "topic": leaf.topic,
@@ -99,27 +99,27 @@ fn record(height: Height, time_ms: u64, index: u32, sent: &Outbound, item: Optio
         "record": base64(&sent.record),
     });
     let event = (leaf.topic == EVENTS).then(|| EventRecord::decode(leaf.value.as_slice()).ok()).flatten();
-    let event = event.and_then(|event| view(&event, item, &mut data));
+    let event = event.and_then(|event| add_event_fields(&event, item, &mut data));
     if leaf.topic == POLICY {
         data["rule"] = PolicyRule::decode(leaf.value.as_slice()).ok().map(rule_view).into();
     }
-    Told { index: Some(index), topic: leaf.topic.clone(), event, data: data.to_string() }
+    FeedEntry { index: Some(index), topic: leaf.topic.clone(), event, data: data.to_string() }
 }
 
 /// Adds what an event's record says; only what was applied is told in full. The traits come from the item, so filters match rejected
 /// events, too.
-fn view(event: &EventRecord, item: Option<&TxLeaf>, data: &mut Value) -> Option<Traits> {
+fn add_event_fields(event: &EventRecord, item: Option<&TxLeaf>, data: &mut Value) -> Option<FilterFields> {
     data["id"] = Digest::from_slice(&event.event_id).map(|id| id.to_string()).into();
     data["outcome"] = views::outcome(u16::try_from(event.outcome).unwrap_or_default());
     let signed = views::event_of(&item?.item)?;
     if !event.signed_event.is_empty() {
         data["event"] = views::event(&signed);
     }
-    let told = signed.event();
-    let (kind, value) = spelled(&told.entity_kind, &told.entity_value);
-    let correlation = told.trace.as_ref().map(|trace| trace.correlation_id.clone()).unwrap_or_default();
-    let (r#type, severity) = (told.r#type.clone(), told.severity_id);
-    Some(Traits { r#type, kind, value, correlation, severity })
+    let fields = signed.event();
+    let (kind, value) = normalize_subject(&fields.entity_kind, &fields.entity_value);
+    let correlation = fields.trace.as_ref().map(|trace| trace.correlation_id.clone()).unwrap_or_default();
+    let (r#type, severity) = (fields.r#type.clone(), fields.severity_id);
+    Some(FilterFields { r#type, kind, value, correlation, severity })
 }
 
 /// A rule with the field names of `/v1/rules`.

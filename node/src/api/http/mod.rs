@@ -38,7 +38,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
 
 use super::metered::{Protocol, meter};
-use super::reads::Reads;
+use super::reads::ReadPool;
 use crate::audit::Refusals;
 use feed::Feed;
 use problem::Problem;
@@ -54,23 +54,23 @@ const BODY_MAX: usize = ITEM_BYTES_MAX / 3 * 4 + 1024;
 const STREAMS_MAX: usize = 2000;
 
 /// What every call needs.
-pub(super) struct Site {
-    reads: Arc<Reads>,
+pub(super) struct AppState {
+    reads: Arc<ReadPool>,
     feed: Feed,
     streams: Arc<Semaphore>,
     /// Whether the service ends.
-    ending: watch::Receiver<bool>,
+    shutdown: watch::Receiver<bool>,
 }
 
-impl Site {
-    fn new(reads: Arc<Reads>, ending: watch::Receiver<bool>) -> Self {
+impl AppState {
+    fn new(reads: Arc<ReadPool>, shutdown: watch::Receiver<bool>) -> Self {
         let feed = Feed::new(Arc::clone(&reads));
-        Self { reads, feed, streams: Arc::new(Semaphore::new(STREAMS_MAX)), ending }
+        Self { reads, feed, streams: Arc::new(Semaphore::new(STREAMS_MAX)), shutdown }
     }
 }
 
 /// `own`: whoever is on this machine may ask, but no page that a browser has from elsewhere; those are counted there.
-fn routes(site: Arc<Site>, own: Option<Refusals>) -> Router {
+fn routes(app: Arc<AppState>, loopback: Option<Refusals>) -> Router {
     let answers = Router::new()
         .route("/v1/status", get(chain::status))
         .route("/v1/genesis", get(chain::genesis))
@@ -80,11 +80,11 @@ fn routes(site: Arc<Site>, own: Option<Refusals>) -> Router {
         .route("/v1/rules", get(state::rules))
         .route("/v1/state/{kind}", get(state::single))
         .route("/v1/state/{kind}/{*value}", get(state::row))
-        .route("/v1/events", post(events::submit).get(events::about))
+        .route("/v1/events", post(events::submit).get(events::search))
         .route("/v1/events/{id}", get(events::find))
         .route("/events/{correlation}", get(events::case))
         .layer(DefaultBodyLimit::max(BODY_MAX))
-        .layer(from_fn(in_time));
+        .layer(from_fn(limit_request));
     let streams = Router::new()
         .route("/v1/decisions/stream", get(stream::decisions))
         .route("/v1/records/stream", get(stream::records))
@@ -95,9 +95,9 @@ fn routes(site: Arc<Site>, own: Option<Refusals>) -> Router {
         .route("/openapi.json", get(|| async { ([(header::CONTENT_TYPE, "application/json")], OPENAPI) }));
     let unknown =
         || async { Problem::from(Refusal::new(Code::ApiNotFound, "no such path: see /openapi.json")) };
-    let all = answers.merge(streams).with_state(site).merge(documents).fallback(unknown);
+    let all = answers.merge(streams).with_state(app).merge(documents).fallback(unknown);
     let all = all.layer(from_fn_with_state(Protocol::Http, meter));
-    match own {
+    match loopback {
         Some(refusals) => all.layer(from_fn_with_state(("http.listen", refusals), check_host_header)),
         None => all,
     }
@@ -110,12 +110,12 @@ pub(crate) async fn check_host_header(
     next: Next,
 ) -> Response {
     let Some(host) = request.headers().get(header::HOST).cloned() else { return next.run(request).await };
-    let is_own = |host: &Authority| {
+    let is_local = |host: &Authority| {
         let name = host.host().trim_matches(['[', ']']);
         name == "localhost" || name.parse::<IpAddr>().is_ok()
     };
     let host = host.to_str().unwrap_or_default();
-    if host.parse::<Authority>().is_ok_and(|host| is_own(&host)) {
+    if host.parse::<Authority>().is_ok_and(|host| is_local(&host)) {
         return next.run(request).await;
     }
     let refusal = Refusal::new(Code::ApiHost, host.to_owned());
@@ -124,11 +124,11 @@ pub(crate) async fn check_host_header(
 }
 
 /// Ends calls that take too long, and refuses what would grow when opened.
-async fn in_time(request: Request, next: Next) -> Response {
+async fn limit_request(request: Request, next: Next) -> Response {
     if request.headers().contains_key(header::CONTENT_ENCODING) {
         return Problem::from(Refusal::new(Code::ApiArgument, "compressed bodies are not taken"))
             .into_response();
     }
     let late = || Problem::from(Refusal::new(Code::NodeNotReady, "no answer in time")).into_response();
-    timeout(server::CALL, next.run(request)).await.unwrap_or_else(|_| late())
+    timeout(server::CALL_TIMEOUT, next.run(request)).await.unwrap_or_else(|_| late())
 }

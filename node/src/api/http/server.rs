@@ -16,50 +16,50 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_stream::StreamExt as _;
 
-use super::{Site, routes};
+use super::{AppState, routes};
 use crate::api::items::WAIT_MS_MAX;
-use crate::api::listener::{ApiSettings, Listener, Service, take};
-use crate::api::reads::Reads;
-use crate::api::serve::AGE;
+use crate::api::listener::{ApiSettings, Listener, ServiceLimits, bind_service};
+use crate::api::reads::ReadPool;
+use crate::api::serve::CONNECTION_AGE_MAX;
 
 /// 2,048 connections: a thousand streams and those who ask. HTTP/1.1 alone: in HTTP/2 a reader can stall without stalling its
 /// connection, and hold a hundred answers on each.
-const HTTP: Service =
-    Service { setting: "http.listen", connections: 2048, share: 1024, protocols: &[b"http/1.1"] };
+const HTTP: ServiceLimits =
+    ServiceLimits { setting: "http.listen", connections: 2048, share: 1024, protocols: &[b"http/1.1"] };
 /// A call that waits for an outcome, and 10 s.
-pub(super) const CALL: Duration = Duration::from_millis(WAIT_MS_MAX as u64 + 10_000);
+pub(super) const CALL_TIMEOUT: Duration = Duration::from_millis(WAIT_MS_MAX as u64 + 10_000);
 /// 10 s for the headers of a request.
-const HEADERS: Duration = Duration::from_secs(10);
+const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 /// 64 KiB of them, and of what waits to be written.
-const HEAD_MAX: usize = 64 * 1024;
+const BUFFER_BYTES_MAX: usize = 64 * 1024;
 /// 5 s for open calls when the service ends.
-const LAST_CALLS: Duration = Duration::from_secs(5);
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(5);
 
 /// Takes the address, so that a bad setting ends a start before anything else has begun.
 pub async fn bind(settings: &ApiSettings) -> Result<Listener, Refusal> {
-    take(settings, &HTTP).await
+    bind_service(settings, &HTTP).await
 }
 
 /// Serves until `stop` is done; an error is a damaged store.
 pub async fn serve(
-    door: Door,
+    engine: Door,
     listener: Listener,
     stop: impl Future<Output = ()> + Send + 'static,
 ) -> Result<(), StateError> {
-    let (broken, mut breaks) = watch::channel(None::<StateError>);
-    let (end, ending) = watch::channel(false);
-    let site = Arc::new(Site::new(Arc::new(Reads::new(door, broken)), ending.clone()));
-    let router = routes(site, listener.is_open().then(|| listener.refusals().clone()));
-    let (mut links, mut open) = (listener.accept(), JoinSet::new());
+    let (fatal_error, mut fatal_error_rx) = watch::channel(None::<StateError>);
+    let (shutdown_tx, shutdown) = watch::channel(false);
+    let app = Arc::new(AppState::new(Arc::new(ReadPool::new(engine, fatal_error)), shutdown.clone()));
+    let router = routes(app, listener.is_plaintext().then(|| listener.refusals().clone()));
+    let (mut connections, mut open) = (listener.accept(), JoinSet::new());
     tokio::pin!(stop);
     loop {
         tokio::select! {
-            Some(Ok(link)) = links.next() => {
+            Some(Ok(connection)) = connections.next() => {
                 while open.try_join_next().is_some() {}
-                let router = router.clone().layer(Extension(Arc::clone(&link.account)));
-                open.spawn(one(link, router, ending.clone(), AGE, CALL));
+                let router = router.clone().layer(Extension(Arc::clone(&connection.account)));
+                open.spawn(serve_connection(connection, router, shutdown.clone(), CONNECTION_AGE_MAX, CALL_TIMEOUT));
             }
-            found = breaks.wait_for(Option::is_some) => {
+            found = fatal_error_rx.wait_for(Option::is_some) => {
                 if let Some(error) = found.ok().and_then(|found| found.clone()) {
                     return Err(error);
                 }
@@ -67,32 +67,32 @@ pub async fn serve(
             () = &mut stop => break,
         }
     }
-    end.send_replace(true);
-    drop(links);
+    shutdown_tx.send_replace(true);
+    drop(connections);
     // Whoever is not done by then asks another node.
-    timeout(LAST_CALLS, open.join_all()).await.map(drop).unwrap_or_default();
+    timeout(SHUTDOWN_GRACE, open.join_all()).await.map(drop).unwrap_or_default();
     Ok(())
 }
 
 /// Serves one connection. After `age` it takes no further request, so that the client has to show its certificate again. A stream that
 /// is still open after `grace` is cut, and its reader resumes it by id.
-async fn one(
-    link: impl AsyncRead + AsyncWrite + Unpin,
+async fn serve_connection(
+    connection: impl AsyncRead + AsyncWrite + Unpin,
     router: Router,
-    mut ending: watch::Receiver<bool>,
+    mut shutdown: watch::Receiver<bool>,
     age: Duration,
     grace: Duration,
 ) {
     let mut builder = Builder::new();
-    builder.timer(TokioTimer::new()).header_read_timeout(HEADERS).max_buf_size(HEAD_MAX);
+    builder.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT).max_buf_size(BUFFER_BYTES_MAX);
     // Without this, hyper may copy an answer into a buffer that the budget does not see.
     builder.writev(true);
-    let served = builder.serve_connection(TokioIo::new(link), TowerToHyperService::new(router));
+    let served = builder.serve_connection(TokioIo::new(connection), TowerToHyperService::new(router));
     tokio::pin!(served);
     let ended = tokio::select! {
         biased;
         ended = &mut served => ended,
-        () = async { drop(timeout(age, ending.wait_for(|ending| *ending)).await) } => {
+        () = async { drop(timeout(age, shutdown.wait_for(|shutdown| *shutdown)).await) } => {
             served.as_mut().graceful_shutdown();
             timeout(grace, served).await.unwrap_or(Ok(()))
         }
@@ -112,11 +112,17 @@ mod tests {
     #[tokio::test]
     async fn a_connection_with_an_endless_stream_ends_at_its_age() {
         let endless = || async { Body::from_stream(tokio_stream::pending::<std::io::Result<String>>()) };
-        let (mut client, link) = duplex(1024);
+        let (mut client, connection) = duplex(1024);
         client.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
-        let (_end, ending) = watch::channel(false);
-        let served = one(link, Router::new().fallback(endless), ending, Duration::ZERO, Duration::ZERO);
-        timeout(CALL, served).await.unwrap();
+        let (_end, shutdown) = watch::channel(false);
+        let served = serve_connection(
+            connection,
+            Router::new().fallback(endless),
+            shutdown,
+            Duration::ZERO,
+            Duration::ZERO,
+        );
+        timeout(CALL_TIMEOUT, served).await.unwrap();
         let mut answer = String::new();
         client.read_to_string(&mut answer).await.unwrap();
         assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");

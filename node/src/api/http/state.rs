@@ -13,8 +13,8 @@ use cybermesh_proto::state_proof::StateProof;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::Site;
-use super::chain::understood;
+use super::AppState;
+use super::chain::decode_or_problem;
 use super::problem::Problem;
 use super::views::{self, Json, base64};
 use crate::api::reads::Cost;
@@ -23,7 +23,7 @@ use crate::api::{RowName, pb};
 /// After which height, and whether the proof is wanted.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct At {
+pub(super) struct RowQuery {
     #[serde(default)]
     height: u64,
     #[serde(default)]
@@ -32,27 +32,27 @@ pub(super) struct At {
 
 /// A row that has no value in its name, such as `parameters`.
 pub(super) async fn single(
-    site: State<Arc<Site>>,
+    app: State<Arc<AppState>>,
     path: Result<Path<String>, PathRejection>,
-    query: Result<Query<At>, QueryRejection>,
+    query: Result<Query<RowQuery>, QueryRejection>,
 ) -> Result<Json, Problem> {
-    named(&site, &path?.0, "", &query?.0).await
+    read_row(&app, &path?.0, "", &query?.0).await
 }
 
 pub(super) async fn row(
-    site: State<Arc<Site>>,
+    app: State<Arc<AppState>>,
     path: Result<Path<(String, String)>, PathRejection>,
-    query: Result<Query<At>, QueryRejection>,
+    query: Result<Query<RowQuery>, QueryRejection>,
 ) -> Result<Json, Problem> {
     let Path((kind, value)) = path?;
-    named(&site, &kind, &value, &query?.0).await
+    read_row(&app, &kind, &value, &query?.0).await
 }
 
-async fn named(site: &Site, kind: &str, value: &str, at: &At) -> Result<Json, Problem> {
+async fn read_row(app: &AppState, kind: &str, value: &str, params: &RowQuery) -> Result<Json, Problem> {
     let row = RowName::parse(kind, value);
     let row = row.ok_or_else(|| Problem::argument(format!("no row is named {kind}/{value}")))?;
-    let request = pb::RowRequest { key: row.key(), height: at.height };
-    let reply = site.reads.run(Cost::Rows, move |as_of| as_of.row(&request)).await?;
+    let request = pb::RowRequest { key: row.key(), height: params.height };
+    let reply = app.reads.run(Cost::Rows, move |view| view.row(&request)).await?;
     let (decision, found) = proven_row(&reply)?;
     let content = found.value.as_ref().and_then(|value| describe(&row, value.as_slice()));
     let mut body = json!({
@@ -61,7 +61,7 @@ async fn named(site: &Site, kind: &str, value: &str, at: &At) -> Result<Json, Pr
         "value": found.value.as_ref().map(|value| base64(value.as_slice())),
         "content": content,
     });
-    if at.proof {
+    if params.proof {
         let decision = reply.decision.as_ref().map(views::proof);
         body["proof"] = json!({ "row": base64(&reply.proof), "decision": decision });
     }
@@ -70,11 +70,12 @@ async fn named(site: &Site, kind: &str, value: &str, at: &At) -> Result<Json, Pr
 
 /// The decision that a row rests on, as JSON, and the row.
 pub(super) fn proven_row(reply: &pb::RowReply) -> Result<(Value, StateProof), Problem> {
-    Ok((as_of(reply.decision.as_ref())?, understood(&reply.proof)?))
+    Ok((height_and_time(reply.decision.as_ref())?, decode_or_problem(&reply.proof)?))
 }
 
-fn as_of(proven: Option<&pb::Proven>) -> Result<Value, Problem> {
-    let decision: Decision = understood(proven.map(|one| one.decision.as_slice()).unwrap_or_default())?;
+fn height_and_time(proven: Option<&pb::Proven>) -> Result<Value, Problem> {
+    let decision: Decision =
+        decode_or_problem(proven.map(|one| one.decision.as_slice()).unwrap_or_default())?;
     Ok(json!({ "height": decision.height.get(), "time_ms": decision.time_us.get() / 1000 }))
 }
 
@@ -123,16 +124,16 @@ fn describe(row: &RowName, value: &[u8]) -> Option<Value> {
             json!({ "validators": epoch.set.iter().map(|one| one.name.as_str().to_owned()).collect::<Vec<_>>() })
         }
         RowName::Parameters => {
-            let numbers: Parameters = read(value)?;
+            let parameters: Parameters = read(value)?;
             Value::Object(
-                numbers.list().into_iter().map(|(name, value)| (name.to_owned(), value.into())).collect(),
+                parameters.list().into_iter().map(|(name, value)| (name.to_owned(), value.into())).collect(),
             )
         }
     })
 }
 
-const fn verdict(standing: ReviewStatus) -> &'static str {
-    match standing {
+const fn verdict(status: ReviewStatus) -> &'static str {
+    match status {
         ReviewStatus::None => "none",
         ReviewStatus::Confirmed => "confirmed",
         ReviewStatus::Refuted => "refuted",
@@ -143,7 +144,7 @@ const fn verdict(standing: ReviewStatus) -> &'static str {
 /// Which rules: all, in pages, or those that bear on a subject.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Which {
+pub(super) struct RulesQuery {
     kind: Option<String>,
     value: Option<String>,
     #[serde(default)]
@@ -153,40 +154,40 @@ pub(super) struct Which {
 }
 
 pub(super) async fn rules(
-    State(site): State<Arc<Site>>,
-    query: Result<Query<Which>, QueryRejection>,
+    State(app): State<Arc<AppState>>,
+    query: Result<Query<RulesQuery>, QueryRejection>,
 ) -> Result<Json, Problem> {
-    let Query(Which { kind, value, height, from }) = query?;
+    let Query(RulesQuery { kind, value, height, from }) = query?;
     let from = from.map(|from| views::from_base64(&from).ok_or_else(|| Problem::argument("from: no base64")));
     let from = from.transpose()?;
     let reply = match (kind, value) {
         (Some(kind), Some(value)) => {
             let request = pb::RulesRequest { kind, value, height, from: from.unwrap_or_default() };
-            site.reads.run(Cost::Rows, move |as_of| as_of.rules(&request)).await?
+            app.reads.run(Cost::Rows, move |view| view.rules(&request)).await?
         }
         (None, None) => {
             let (first, below) = keys::below(Space::Rules, None);
             let from = from.unwrap_or(first);
             let request = pb::RowsRequest { from, below, height, limit: 0 };
-            site.reads.run(Cost::Rows, move |as_of| as_of.rows(&request)).await?
+            app.reads.run(Cost::Rows, move |view| view.rows(&request)).await?
         }
         _ => return Err(Problem::argument("kind and value belong together")),
     };
     // An agent goes on in `control.policy.v1` behind the records that these rules include.
     let decision: Decision =
-        understood(reply.decision.as_ref().map(|one| one.decision.as_slice()).unwrap_or_default())?;
+        decode_or_problem(reply.decision.as_ref().map(|one| one.decision.as_slice()).unwrap_or_default())?;
     let request = pb::RowRequest {
         key: keys::by_topic(Space::Heads, Topic::Policy as u16),
         height: decision.height.get(),
     };
-    let heads = site.reads.run(Cost::Rows, move |as_of| as_of.row(&request)).await?;
+    let heads = app.reads.run(Cost::Rows, move |view| view.row(&request)).await?;
     let rules = reply.proofs.iter().map(|proof| {
-        let row: StateProof = understood(proof)?;
+        let row: StateProof = decode_or_problem(proof)?;
         let rule = row.value.and_then(|value| decode::<RuleRow>(&[], value.as_slice()).ok());
         Ok(json!({ "rule": rule.as_ref().map(rule_view), "proof": base64(proof) }))
     });
     Ok(Json(json!({
-        "as_of": as_of(reply.decision.as_ref())?,
+        "as_of": height_and_time(reply.decision.as_ref())?,
         "rules": rules.collect::<Result<Vec<_>, Problem>>()?,
         "heads": base64(&heads.proof),
         "next": (!reply.next.is_empty()).then(|| base64(&reply.next)),

@@ -24,23 +24,23 @@ use serde::Deserialize;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio::time::{Instant, timeout};
 
-use super::Site;
+use super::AppState;
 use super::cache::Cursor;
-use super::events::{place, spelled};
-use super::feed::{EVENTS, Told};
+use super::events::{normalize_subject, parse_position};
+use super::feed::{EVENTS, FeedEntry};
 use super::problem::Problem;
 use crate::api::budget::Account;
 
 /// What these would tell is told by decisions.
-const OWN: [&str; 2] = ["control.commits.v1", "control.epochs.v1"];
+const DECISION_TOPICS: [&str; 2] = ["control.commits.v1", "control.epochs.v1"];
 /// 15 s without news, then a comment: proxies end what is silent.
-const ALIVE: Duration = Duration::from_secs(15);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 /// 30 s for what was sent at once.
-const SLOW: Duration = Duration::from_secs(30);
+const LAG_TIMEOUT: Duration = Duration::from_secs(30);
 /// 256 KiB at once.
-const AT_ONCE: usize = 256 * 1024;
+const CHUNK_BYTES: usize = 256 * 1024;
 /// 16 KiB at once while the memory budget is nearly used up.
-const AT_ONCE_SPARING: usize = 16 * 1024;
+const LOW_MEMORY_CHUNK_BYTES: usize = 16 * 1024;
 /// Severity 99 means "other". It ranks like 2, "low", whose default weight it has.
 const SEVERITY_OTHER: u32 = 99;
 const SEVERITY_LOW: u32 = 2;
@@ -48,7 +48,7 @@ const SEVERITY_LOW: u32 = 2;
 /// What of all that happens.
 #[derive(Clone, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Wanted {
+pub(super) struct StreamQuery {
     topic: Option<String>,
     #[serde(rename = "correlationId")]
     correlation: Option<String>,
@@ -63,7 +63,7 @@ pub(super) struct Wanted {
     from: Option<String>,
 }
 
-impl Wanted {
+impl StreamQuery {
     const fn has_filter(&self) -> bool {
         self.entity.is_some()
             || self.correlation.is_some()
@@ -71,18 +71,19 @@ impl Wanted {
             || self.severity.is_some()
     }
 
-    fn takes(&self, told: &Told) -> bool {
-        let Some(topic) = &self.topic else { return told.index.is_none() };
-        if told.index.is_none() || told.topic != *topic {
+    fn matches(&self, entry: &FeedEntry) -> bool {
+        let Some(topic) = &self.topic else { return entry.index.is_none() };
+        if entry.index.is_none() || entry.topic != *topic {
             return false;
         }
         let entity = self.entity.as_ref().map(|entity| entity.split_once(':').unwrap_or(("", entity)));
         if !self.has_filter() {
             return true;
         }
-        let Some(event) = &told.event else { return false };
+        let Some(event) = &entry.event else { return false };
         let severity = if event.severity == SEVERITY_OTHER { SEVERITY_LOW } else { event.severity };
-        let same = |wanted: &Option<String>, found: &String| wanted.as_ref().is_none_or(|one| one == found);
+        let same =
+            |params: &Option<String>, found: &String| params.as_ref().is_none_or(|entry| entry == found);
         same(&self.correlation, &event.correlation)
             && same(&self.r#type, &event.r#type)
             && entity.is_none_or(|(kind, value)| kind == event.kind && value == event.value)
@@ -91,71 +92,86 @@ impl Wanted {
 }
 
 pub(super) async fn decisions(
-    site: State<Arc<Site>>,
+    app: State<Arc<AppState>>,
     Extension(account): Extension<Arc<Account>>,
     headers: HeaderMap,
-    query: Result<Query<Wanted>, QueryRejection>,
+    query: Result<Query<StreamQuery>, QueryRejection>,
 ) -> Result<Response, Problem> {
-    let Query(wanted) = query?;
-    open(site.0, account, &headers, Wanted { topic: None, ..wanted }, "decision")
+    let Query(params) = query?;
+    open(app.0, account, &headers, StreamQuery { topic: None, ..params }, "decision")
 }
 
 pub(super) async fn events(
-    site: State<Arc<Site>>,
+    app: State<Arc<AppState>>,
     Extension(account): Extension<Arc<Account>>,
     headers: HeaderMap,
-    query: Result<Query<Wanted>, QueryRejection>,
+    query: Result<Query<StreamQuery>, QueryRejection>,
 ) -> Result<Response, Problem> {
-    let Query(wanted) = query?;
-    open(site.0, account, &headers, Wanted { topic: Some(EVENTS.into()), ..wanted }, "event")
+    let Query(params) = query?;
+    open(app.0, account, &headers, StreamQuery { topic: Some(EVENTS.into()), ..params }, "event")
 }
 
 pub(super) async fn records(
-    site: State<Arc<Site>>,
+    app: State<Arc<AppState>>,
     Extension(account): Extension<Arc<Account>>,
     headers: HeaderMap,
-    query: Result<Query<Wanted>, QueryRejection>,
+    query: Result<Query<StreamQuery>, QueryRejection>,
 ) -> Result<Response, Problem> {
-    let Query(wanted) = query?;
-    let has_records = |topic: &String| !OWN.contains(&topic.as_str()) && TOPICS.contains(&topic.as_str());
-    if !wanted.topic.as_ref().is_some_and(has_records) {
+    let Query(params) = query?;
+    let has_records =
+        |topic: &String| !DECISION_TOPICS.contains(&topic.as_str()) && TOPICS.contains(&topic.as_str());
+    if !params.topic.as_ref().is_some_and(has_records) {
         let note = "topic: control.events.v1, control.policy.v1 and their like; /v1/decisions/stream has what proves them";
         return Err(Problem::argument(note));
     }
-    open(site.0, account, &headers, wanted, "record")
+    open(app.0, account, &headers, params, "record")
 }
 
 fn open(
-    site: Arc<Site>,
+    app: Arc<AppState>,
     account: Arc<Account>,
     headers: &HeaderMap,
-    wanted: Wanted,
+    params: StreamQuery,
     name: &'static str,
 ) -> Result<Response, Problem> {
-    if has_halted(&site) {
+    if has_halted(&app) {
         return Err(Refusal::new(Code::NodeHalted, "ask another node").into());
     }
-    if wanted.has_filter() && wanted.topic.as_deref() != Some(EVENTS) {
+    if params.has_filter() && params.topic.as_deref() != Some(EVENTS) {
         let note = "correlationId, entity, type and severity filter only events: leave them out";
         return Err(Problem::argument(note));
     }
-    let entity = wanted.entity.as_deref().map(|entity| {
+    let entity = params.entity.as_deref().map(|entity| {
         let (kind, value) = entity.split_once(':').ok_or_else(|| Problem::argument("entity: kind:value"))?;
-        let (kind, value) = spelled(kind, value);
+        let (kind, value) = normalize_subject(kind, value);
         Ok::<_, Problem>(format!("{kind}:{value}"))
     });
-    let wanted = Wanted { entity: entity.transpose()?, ..wanted };
+    let params = StreamQuery { entity: entity.transpose()?, ..params };
     let full = || Refusal::new(Code::ApiFull, "as many streams as this node has are open");
-    let room = Arc::clone(&site.streams).try_acquire_owned().map_err(|_| full())?;
-    let certified = site.reads.engine.certified.clone();
+    let permit = Arc::clone(&app.streams).try_acquire_owned().map_err(|_| full())?;
+    let certified = app.reads.engine.certified.clone();
     let last = headers.get("last-event-id").map(|id| id.to_str().unwrap_or("-").to_owned());
-    let next =
-        begin(&site, certified.borrow().height, last.or(wanted.after.clone()), wanted.from.as_deref())?;
-    let ending = site.ending.clone();
-    let cursor = Cursor { account, held: None };
-    let follow =
-        Follow { site, cursor, wanted, name, next, certified, ending, sent: None, over: false, _room: room };
-    let body = Body::from_stream(unfold(follow, Follow::step));
+    let next = start_position(
+        &app,
+        certified.borrow().height,
+        last.or(params.after.clone()),
+        params.from.as_deref(),
+    )?;
+    let shutdown = app.shutdown.clone();
+    let cursor = Cursor { account, pinned: None };
+    let subscription = Subscription {
+        app,
+        cursor,
+        params,
+        name,
+        next,
+        certified,
+        shutdown,
+        sent: None,
+        finished: false,
+        _permit: permit,
+    };
+    let body = Body::from_stream(unfold(subscription, Subscription::step));
     let head = [
         (header::CONTENT_TYPE, "text/event-stream"),
         (header::CACHE_CONTROL, "no-store"),
@@ -165,13 +181,13 @@ fn open(
 }
 
 /// The first place that is wanted.
-fn begin(
-    site: &Site,
+fn start_position(
+    app: &AppState,
     newest: Height,
     after: Option<String>,
     from: Option<&str>,
 ) -> Result<ItemPosition, Problem> {
-    let oldest = site.reads.engine.state.oldest_journal().max(Height::new(1));
+    let oldest = app.reads.engine.state.oldest_journal().max(Height::new(1));
     let tail = ItemPosition { height: newest.next(), index: 0 };
     let Some(after) = after else {
         return match from {
@@ -180,7 +196,7 @@ fn begin(
             Some(_) => Err(Problem::argument("from: tail or start")),
         };
     };
-    let after = place(&after).ok_or_else(|| Problem::argument("an id is <height>-<index>"))?;
+    let after = parse_position(&after).ok_or_else(|| Problem::argument("an id is <height>-<index>"))?;
     let next = match after.index.checked_add(1) {
         Some(index) => ItemPosition { height: after.height, index },
         None => ItemPosition { height: after.height.next(), index: 0 },
@@ -193,36 +209,36 @@ fn begin(
 }
 
 /// Whether the node keeps no promise any more.
-fn has_halted(site: &Site) -> bool {
-    matches!(site.reads.engine.status.borrow().standing, Standing::Halted(_))
+fn has_halted(app: &AppState) -> bool {
+    matches!(app.reads.engine.status.borrow().standing, Standing::Halted(_))
 }
 
 /// One reader.
-struct Follow {
-    site: Arc<Site>,
+struct Subscription {
+    app: Arc<AppState>,
     cursor: Cursor,
-    wanted: Wanted,
+    params: StreamQuery,
     name: &'static str,
     next: ItemPosition,
     certified: watch::Receiver<Certified>,
-    ending: watch::Receiver<bool>,
+    shutdown: watch::Receiver<bool>,
     /// When it was given the last part.
     sent: Option<Instant>,
-    over: bool,
-    _room: OwnedSemaphorePermit,
+    finished: bool,
+    _permit: OwnedSemaphorePermit,
 }
 
-type Part = Result<Bytes, Infallible>;
+type Chunk = Result<Bytes, Infallible>;
 
-impl Follow {
-    async fn step(mut self) -> Option<(Part, Self)> {
-        if self.over {
+impl Subscription {
+    async fn step(mut self) -> Option<(Chunk, Self)> {
+        if self.finished {
             return None;
         }
         let text = match self.sent {
             // At once, so that a reader knows that it stands.
             None => self.with_id("retry: 1000"),
-            Some(sent) if sent.elapsed() > SLOW => self.end("lagged"),
+            Some(sent) if sent.elapsed() > LAG_TIMEOUT => self.end("lagged"),
             Some(_) => self.wait().await?,
         };
         self.sent = Some(Instant::now());
@@ -231,14 +247,14 @@ impl Follow {
 
     /// The next part: something that happened, or that nothing did.
     async fn wait(&mut self) -> Option<String> {
-        let until = Instant::now() + ALIVE;
+        let until = Instant::now() + KEEPALIVE_INTERVAL;
         let mut text = String::new();
         loop {
             let newest = self.certified.borrow_and_update().height;
-            while self.next.height <= newest && text.len() < self.part_bytes() && Instant::now() < until {
-                match self.site.feed.at(self.next.height, &mut self.cursor).await {
-                    Ok(told) if !self.write(&told, &mut text) => return Some(text),
-                    Ok(_) => self.cursor.held = None,
+            while self.next.height <= newest && text.len() < self.chunk_bytes() && Instant::now() < until {
+                match self.app.feed.at(self.next.height, &mut self.cursor).await {
+                    Ok(entries) if !self.write(&entries, &mut text) => return Some(text),
+                    Ok(_) => self.cursor.pinned = None,
                     Err(problem) => {
                         tracing::info!(event = "stream_ended", ?problem);
                         return Some(text + &self.end("ended"));
@@ -250,24 +266,24 @@ impl Follow {
                 return Some(text);
             }
             let Some(rest) = until.checked_duration_since(Instant::now()) else {
-                return Some(self.alive());
+                return Some(self.keepalive());
             };
             tokio::select! {
                 // Late is no error: the loop says that nothing happened.
                 changed = timeout(rest, self.certified.changed()) => if matches!(changed, Ok(Err(_))) { return None },
-                _ = self.ending.wait_for(|ending| *ending) => return None,
+                _ = self.shutdown.wait_for(|shutdown| *shutdown) => return None,
             }
         }
     }
 
     /// That nothing happened, and how far that goes: an id without data moves the reader's place and says nothing else.
-    fn alive(&mut self) -> String {
-        if has_halted(&self.site) { self.end("ended") } else { self.with_id(": alive") }
+    fn keepalive(&mut self) -> String {
+        if has_halted(&self.app) { self.end("ended") } else { self.with_id(": alive") }
     }
 
     /// The last message of the stream.
     fn end(&mut self, event: &str) -> String {
-        self.over = true;
+        self.finished = true;
         self.with_id(&format!("event: {event}\ndata: {{}}"))
     }
 
@@ -280,17 +296,17 @@ impl Follow {
         format!("id: {height}-{index}\n{lines}\n\n")
     }
 
-    fn part_bytes(&self) -> usize {
-        if self.cursor.account.can_spare(AT_ONCE) { AT_ONCE } else { AT_ONCE_SPARING }
+    fn chunk_bytes(&self) -> usize {
+        if self.cursor.account.can_spare(CHUNK_BYTES) { CHUNK_BYTES } else { LOW_MEMORY_CHUNK_BYTES }
     }
 
     /// Adds what a height has for this reader; false if it is enough for now.
-    fn write(&mut self, told: &[Told], text: &mut String) -> bool {
+    fn write(&mut self, entries: &[FeedEntry], text: &mut String) -> bool {
         let (height, name) = (self.next.height, self.name);
-        let limit = self.part_bytes();
-        for one in told.iter().skip(self.next.index as usize) {
-            let index = one.index.unwrap_or(0);
-            if index < self.next.index || !self.wanted.takes(one) {
+        let limit = self.chunk_bytes();
+        for entry in entries.iter().skip(self.next.index as usize) {
+            let index = entry.index.unwrap_or(0);
+            if index < self.next.index || !self.params.matches(entry) {
                 continue;
             }
             if text.len() >= limit {
@@ -298,7 +314,7 @@ impl Follow {
                 return false;
             }
             // Writing to a string cannot fail.
-            let _written = write!(text, "id: {height}-{index}\nevent: {name}\ndata: {}\n\n", one.data);
+            let _written = write!(text, "id: {height}-{index}\nevent: {name}\ndata: {}\n\n", entry.data);
         }
         true
     }

@@ -24,7 +24,7 @@ impl IntoResponse for Json {
 }
 
 /// An answer that stays as it is, but for its proof, which may come to rest on newer keys: who has it already is told so.
-pub(super) fn lasting(headers: &HeaderMap, body: &Value) -> Response {
+pub(super) fn with_etag(headers: &HeaderMap, body: &Value) -> Response {
     let tag = format!("\"{}\"", sha256(&[body.to_string().as_bytes()]));
     let known = headers.get(header::IF_NONE_MATCH).is_some_and(|known| known.as_bytes() == tag.as_bytes());
     let tag = [(header::ETAG, tag)];

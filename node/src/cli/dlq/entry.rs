@@ -12,10 +12,9 @@ use cybermesh_proto::{Code, ItemId};
 use futures::{StreamExt as _, stream};
 use prost::Message as _;
 
-use super::BrokerArgs;
 use crate::api::pb;
 use crate::cli::failure::Failure;
-use crate::cli::nodes::{Cluster, block_on};
+use crate::cli::nodes::{BrokerArgs, Cluster, block_on};
 
 /// Letters about records that no block took.
 pub(super) const INBOUND_DLQ_TOPICS: [&str; 3] =
@@ -88,11 +87,11 @@ impl Filter {
             ));
         }
         scan(&connection, &topics, |topic_partition, record| {
-            let entry = DlqEntry::read(topic_partition, record);
-            entry
-                .filter(|one| self.code.is_empty() || self.code.contains(&one.code))
-                .into_iter()
-                .for_each(&mut take);
+            if let Some(entry) = DlqEntry::read(topic_partition, record)
+                && (self.code.is_empty() || self.code.contains(&entry.code))
+            {
+                take(entry);
+            }
         })?;
         Ok(())
     }
@@ -101,7 +100,9 @@ impl Filter {
 impl DlqEntry {
     /// Reads a letter; what is none is passed over.
     pub(super) fn read(topic_partition: &Place, record: Record) -> Option<Self> {
-        let (topic_partition, offset, time_ms) = (topic_partition.clone(), record.offset, record.time_ms);
+        let topic_partition = topic_partition.clone();
+        let offset = record.offset;
+        let time_ms = record.time_ms;
         if topic_partition.topic != REJECTED_TOPIC {
             let dead_letter = open_letter(record)?;
             // Whoever writes letters does not choose where they are written again.
@@ -128,7 +129,8 @@ impl DlqEntry {
         let code = u16::try_from(dead_letter.outcome).ok().and_then(Code::from_number)?;
         let event = SignedEvent::decode(&dead_letter.original).ok();
         let (code, note) = (code.name().to_owned(), code.meaning().to_owned());
-        let (time_ms, source) = (dead_letter.decided_at_ms, Source::Rejected(dead_letter.original));
+        let time_ms = dead_letter.decided_at_ms;
+        let source = Source::Rejected(dead_letter.original);
         Some(Self { topic_partition, offset, time_ms, code, note, event, source })
     }
 
@@ -165,7 +167,7 @@ pub(super) fn outcomes(
         let node = cluster.client().await?.raw().clone();
         let one = async |event: ItemId| {
             let request = pb::ItemRequest { id: event.0.as_bytes().to_vec(), ..pb::ItemRequest::default() };
-            let ended = node.clone().item(request).await.ok()?.into_inner().ended?;
+            let ended = node.clone().item(request).await.ok()?.into_inner().decided?;
             Some((event, Code::from_number(ended.outcome.try_into().ok()?)?))
         };
         Ok(stream::iter(events)

@@ -8,7 +8,7 @@ use cybermesh_proto::Kid;
 use cybermesh_proto::event::{SignedEvent, event_signing_bytes};
 use cybermesh_proto::message::signature_list;
 
-use crate::api::Named;
+use crate::api::RowName;
 use crate::cli::failure::Failure;
 use crate::cli::nodes::{Cluster, block_on};
 
@@ -25,7 +25,7 @@ impl KeySigner {
         let asked = block_on(async {
             let mut client = self.cluster.client().await?;
             let network = client.followed().genesis().genesis().network.as_str().to_owned();
-            Ok((network, client.row(Named::Key(kid).key(), 0).await?))
+            Ok((network, client.row(RowName::Key(kid).key(), 0).await?))
         });
         let (network, proven_row) = match asked {
             Ok(answer) => answer,
@@ -66,7 +66,7 @@ impl Notary for KeySigner {
     }
 
     fn top(&mut self, stream: u32) -> Result<u64, String> {
-        let row = Named::Stream(self.producer(), stream).key();
+        let row = RowName::Stream(self.producer(), stream).key();
         let proven_row = block_on(async { Ok(self.cluster.client().await?.row(row, 0).await?) });
         let Some(value) = proven_row.map_err(|failure| failure.to_string())?.proof.value else {
             return Ok(0);

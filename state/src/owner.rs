@@ -5,7 +5,7 @@
 
 use cybermesh_proto::ChainId;
 
-use crate::error::{StateError, same};
+use crate::error::{StateError, ensure_equal};
 
 /// The name of an installation; random, chosen once by `init`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -28,7 +28,7 @@ impl Owner {
 
     /// Refuses a store of somebody else.
     pub(crate) fn check(self, what: &'static str, found: &[u8]) -> Result<(), StateError> {
-        same(what, &hex(&self.to_bytes()), &hex(found))
+        ensure_equal(what, &hex(&self.to_bytes()), &hex(found))
     }
 }
 

@@ -8,12 +8,12 @@ use cybermesh_proto::agree::{Committee, EpochRoot, Signed, ValidatorSet, VoteSta
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::keys::{Scheme, ValidatorSignature};
 use cybermesh_proto::{BlockId, ChainId, Digest, Epoch, Height, ValidatorIndex, View};
-use cybermesh_state::made::{self, Shape};
+use cybermesh_state::fixtures::{self, BlockShape};
 use cybermesh_state::{
     InstanceId, MemoryBudget, Owner, PayloadStore, Period, RecordFile, StateError, StateStore,
 };
 
-use crate::Fault;
+use crate::CrashError;
 
 /// 8 heights arrive in one period.
 const PERIOD_HEIGHTS: u64 = 8;
@@ -35,8 +35,8 @@ pub fn memory() -> MemoryBudget {
 
 /// What blocks look like; their batches are stored in two pieces.
 #[must_use]
-pub fn shape(seed: u64) -> Shape {
-    Shape { seed, items: 24, batch_items: 8, item_bytes: 2600, rows: 12, subjects: 80, deleted_of: 5 }
+pub fn shape(seed: u64) -> BlockShape {
+    BlockShape { seed, items: 24, batch_items: 8, item_bytes: 2600, rows: 12, subjects: 80, delete_one_in: 5 }
 }
 
 /// The period in which a height arrives.
@@ -71,7 +71,7 @@ pub fn record(generation: u64, height: u64) -> Option<SafetyRecord> {
 }
 
 /// All three, open.
-pub struct Places {
+pub struct Stores {
     /// The file of the safety record.
     pub file: RecordFile,
     /// Its codec.
@@ -86,20 +86,20 @@ pub struct Places {
     pub state: StateStore,
 }
 
-fn places(folder: &Path) -> [PathBuf; 3] {
-    [folder.join("safety"), folder.join("payload"), folder.join("state")]
+fn paths(directory: &Path) -> [PathBuf; 3] {
+    [directory.join("safety"), directory.join("payload"), directory.join("state")]
 }
 
-impl Places {
+impl Stores {
     /// Makes what is missing of the three, once: `init`, which can be called again when it was interrupted.
-    pub fn init(folder: &Path) -> Result<(), Fault> {
-        let [safety, payload, state] = places(folder);
+    pub fn init(directory: &Path) -> Result<(), CrashError> {
+        let [safety, payload, state] = paths(directory);
         if !payload.exists() {
             PayloadStore::create(&payload, &owner(), &memory())?;
         }
         if !state.exists() {
-            let (writes, tree) = made::first(FIRST_ROWS)?;
-            StateStore::create(&state, &owner(), &memory(), &made::first_of(&writes, &tree))?;
+            let (writes, tree) = fixtures::genesis_rows(FIRST_ROWS)?;
+            StateStore::create(&state, &owner(), &memory(), &fixtures::initial_state(&writes, &tree))?;
         }
         if !safety.join("safety.owner").exists() {
             RecordFile::create(&safety, &owner())?;
@@ -108,13 +108,13 @@ impl Places {
     }
 
     /// Opens all three.
-    pub fn open(folder: &Path) -> Result<Self, StateError> {
-        Self::open_with(folder, &memory())
+    pub fn open(directory: &Path) -> Result<Self, StateError> {
+        Self::open_with(directory, &memory())
     }
 
     /// Opens all three with this memory.
-    pub fn open_with(folder: &Path, memory: &MemoryBudget) -> Result<Self, StateError> {
-        let [safety, payload, state] = places(folder);
+    pub fn open_with(directory: &Path, memory: &MemoryBudget) -> Result<Self, StateError> {
+        let [safety, payload, state] = paths(directory);
         let (file, found) = RecordFile::open(&safety, &owner())?;
         let (record, writer) = Writer::open(&found.bytes);
         Ok(Self {

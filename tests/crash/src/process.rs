@@ -6,8 +6,8 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::time::{Duration, Instant};
 
-use crate::Fault;
-use crate::promises::{Promise, Promises};
+use crate::CrashError;
+use crate::acks::{Ack, Acks};
 
 /// 1,024 lines wait to be heard; a child that is not heard waits too.
 const LINES_MAX: usize = 1024;
@@ -24,9 +24,9 @@ pub enum Kill {
 }
 
 /// What to run.
-pub struct Run<'a> {
+pub struct ChildRun<'a> {
     /// The folder of the three places.
-    pub folder: &'a Path,
+    pub directory: &'a Path,
     /// The seed of the blocks.
     pub seed: u64,
     /// Heights after which the child ends by itself.
@@ -37,54 +37,54 @@ pub struct Run<'a> {
     pub kill: Kill,
 }
 
-impl Run<'_> {
+impl ChildRun<'_> {
     /// Runs, takes in every promise that was said, and tells how the child ended.
-    pub fn run(&self, promises: &mut Promises) -> Result<ExitStatus, Fault> {
+    pub fn run(&self, acks: &mut Acks) -> Result<ExitStatus, CrashError> {
         let mut command = Command::new(std::env::current_exe()?);
-        command.arg("child").arg(self.folder).arg(self.seed.to_string()).arg(self.heights.to_string());
+        command.arg("child").arg(self.directory).arg(self.seed.to_string()).arg(self.heights.to_string());
         command.envs(self.variables.iter().map(|(name, value)| (name, value)));
         let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?;
-        let lines = listen(&mut child)?;
-        let heard = self.hear(&lines, &mut child, promises);
+        let lines = spawn_reader(&mut child)?;
+        let result = self.read_acks(&lines, &mut child, acks);
         child.kill()?;
         // What it said before it died is still in the pipe.
         while let Ok(line) = lines.recv() {
-            take(&line, promises);
+            record_line(&line, acks);
         }
         let status = child.wait()?;
-        heard.map(|()| status)
+        result.map(|()| status)
     }
 
-    fn hear(
+    fn read_acks(
         &self,
         lines: &Receiver<String>,
         child: &mut Child,
-        promises: &mut Promises,
-    ) -> Result<(), Fault> {
-        let mut said = 0;
+        acks: &mut Acks,
+    ) -> Result<(), CrashError> {
+        let mut received = 0;
         loop {
             if let Kill::After(count, delay) = self.kill
-                && said >= count
+                && received >= count
             {
-                listen_for(lines, delay, promises);
+                read_acks_for(lines, delay, acks);
                 return Ok(());
             }
             match lines.recv_timeout(SILENCE_MAX) {
-                Ok(line) => said += u64::from(take(&line, promises)),
+                Ok(line) => received += u64::from(record_line(&line, acks)),
                 Err(RecvTimeoutError::Disconnected) => {
                     child.wait()?;
                     return Ok(());
                 }
                 Err(RecvTimeoutError::Timeout) => {
-                    return Err(Fault::Broken(format!("nothing was said for {SILENCE_MAX:?}")));
+                    return Err(CrashError::Violation(format!("nothing was said for {SILENCE_MAX:?}")));
                 }
             }
         }
     }
 }
 
-fn listen(child: &mut Child) -> Result<Receiver<String>, Fault> {
-    let out = child.stdout.take().ok_or_else(|| Fault::Broken("no pipe".to_owned()))?;
+fn spawn_reader(child: &mut Child) -> Result<Receiver<String>, CrashError> {
+    let out = child.stdout.record_line().ok_or_else(|| CrashError::Violation("no pipe".to_owned()))?;
     let (send, lines) = sync_channel(LINES_MAX);
     std::thread::spawn(move || {
         // A line without an end was not said.
@@ -99,15 +99,15 @@ fn listen(child: &mut Child) -> Result<Receiver<String>, Fault> {
     Ok(lines)
 }
 
-fn listen_for(lines: &Receiver<String>, delay: Duration, promises: &mut Promises) {
+fn read_acks_for(lines: &Receiver<String>, delay: Duration, acks: &mut Acks) {
     let end = Instant::now() + delay;
     while let Ok(line) = lines.recv_timeout(end.saturating_duration_since(Instant::now())) {
-        take(&line, promises);
+        record_line(&line, acks);
     }
 }
 
-fn take(line: &str, promises: &mut Promises) -> bool {
-    let promise = Promise::read(line.trim_end());
-    promise.into_iter().for_each(|promise| promises.hear(promise));
-    promise.is_some()
+fn record_line(line: &str, acks: &mut Acks) -> bool {
+    let ack = Ack::read(line.trim_end());
+    ack.into_iter().for_each(|ack| acks.add(ack));
+    ack.is_some()
 }

@@ -17,43 +17,43 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 use tokio_rustls::TlsAcceptor;
 
 use super::budget::Budget;
+use super::connection::{Connection, Slot, Socket};
 use super::limiter::ConnectionLimiter;
-use super::link::{Link, Place, Socket};
-use super::listener::Service;
+use super::listener::ServiceLimits;
 use crate::audit::Refusals;
 
 /// 256 strangers at once: each has as long as so many others take to come.
-const STRANGERS: usize = 256;
+const PENDING_MAX: usize = 256;
 /// 5 s for a handshake: many times that of a slow link.
-const HANDSHAKE: Duration = Duration::from_secs(5);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// 5 s for somebody to go, where all places are taken.
-const FULL: Duration = Duration::from_secs(5);
+const SLOT_TIMEOUT: Duration = Duration::from_secs(5);
 /// 100 ms between attempts to accept after a failed one: a process without free descriptors must not spin.
-const PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Who lets people in.
-pub(super) struct Porter {
-    service: Service,
+pub(super) struct Acceptor {
+    service: ServiceLimits,
     tls: Option<TlsAcceptor>,
-    places: Arc<Semaphore>,
+    slots: Arc<Semaphore>,
     /// What each client may have of them, by its certificate.
     shares: Mutex<BTreeMap<Digest, Arc<Semaphore>>>,
     budget: Arc<Budget>,
     refusals: Arc<Refusals>,
 }
 
-impl Porter {
-    pub(super) fn new(service: Service, tls: Option<TlsAcceptor>, refusals: Refusals) -> Self {
-        let places = Arc::new(Semaphore::new(service.connections));
+impl Acceptor {
+    pub(super) fn new(service: ServiceLimits, tls: Option<TlsAcceptor>, refusals: Refusals) -> Self {
+        let slots = Arc::new(Semaphore::new(service.connections));
         let refusals = Arc::new(refusals);
         let budget = Budget::new(service.setting, Arc::downgrade(&refusals));
-        Self { service, tls, places, shares: Mutex::default(), budget, refusals }
+        Self { service, tls, slots, shares: Mutex::default(), budget, refusals }
     }
 
     /// Lets people in until nobody takes them any more.
-    pub(super) async fn work(self, tcp: TcpListener, done: mpsc::Sender<Link>) {
-        let (porter, mut strangers, mut pause) =
-            (Arc::new(self), ConnectionLimiter::new(STRANGERS), interval(PAUSE));
+    pub(super) async fn run(self, tcp: TcpListener, accepted: mpsc::Sender<Connection>) {
+        let (acceptor, mut pending, mut pause) =
+            (Arc::new(self), ConnectionLimiter::new(PENDING_MAX), interval(ACCEPT_RETRY_DELAY));
         pause.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let (socket, from) = match tcp.accept().await {
@@ -64,27 +64,28 @@ impl Porter {
                     continue;
                 }
             };
-            let (inner, done) = (Arc::clone(&porter), done.clone());
-            let gone = strangers.spawn(from, async move { inner.let_in(socket, from, &done).await });
-            if let Some(gone) = gone {
-                porter.refuse(gone, Refusal::new(Code::ApiSilent, "others came"));
+            let (inner, accepted) = (Arc::clone(&acceptor), accepted.clone());
+            let evicted = pending.spawn(from, async move { inner.accept(socket, from, &accepted).await });
+            if let Some(evicted) = evicted {
+                acceptor.refuse(evicted, Refusal::new(Code::ApiSilent, "others came"));
             }
         }
     }
 
-    async fn let_in(&self, socket: TcpStream, from: IpAddr, done: &mpsc::Sender<Link>) {
+    async fn accept(&self, socket: TcpStream, from: IpAddr, accepted: &mpsc::Sender<Connection>) {
         let late = |_| Refusal::new(Code::ApiSilent, "no handshake in time");
-        let greeted = timeout(HANDSHAKE, self.greet(socket)).await.map_err(late).flatten();
-        let link = match greeted {
+        let authenticated = timeout(HANDSHAKE_TIMEOUT, self.handshake(socket)).await.map_err(late).flatten();
+        let connection = match authenticated {
             // Somebody looked whether the port is there.
             Ok(None) => return,
-            Ok(Some((socket, client))) => {
-                self.place(client).await.map(|place| Link::new(socket, self.budget.open(client, from), place))
-            }
+            Ok(Some((socket, client))) => self
+                .acquire_slot(client)
+                .await
+                .map(|slot| Connection::new(socket, self.budget.open(client, from), slot)),
             Err(refusal) => Err(refusal),
         };
-        match link {
-            Ok(link) => drop(done.send(link).await),
+        match connection {
+            Ok(connection) => drop(accepted.send(connection).await),
             Err(refusal) => self.refuse(from, refusal),
         }
     }
@@ -94,28 +95,28 @@ impl Porter {
     }
 
     /// What it is said over, and by which certificate; none where nothing is said.
-    async fn greet(&self, socket: TcpStream) -> Result<Option<(Socket, Option<Digest>)>, Refusal> {
+    async fn handshake(&self, socket: TcpStream) -> Result<Option<(Socket, Option<Digest>)>, Refusal> {
         // Small answers leave at once.
         if socket.set_nodelay(true).is_err() || !matches!(socket.peek(&mut [0]).await, Ok(1..)) {
             return Ok(None);
         }
         let Some(tls) = &self.tls else { return Ok(Some((Box::new(socket), None))) };
-        let link = tls.accept(socket).await.map_err(|cause| why(&cause))?;
-        let shown = link.get_ref().1;
-        let group = shown.negotiated_key_exchange_group().map(|group| group.name());
+        let connection = tls.accept(socket).await.map_err(|cause| handshake_refusal(&cause))?;
+        let session = connection.get_ref().1;
+        let group = session.negotiated_key_exchange_group().map(|group| group.name());
         tracing::debug!(event = "api_link", key_exchange = ?group);
-        let client = shown.peer_certificates().and_then(|chain| chain.first());
+        let client = session.peer_certificates().and_then(|chain| chain.first());
         let client = client.map(|certificate| sha256(&[certificate]));
-        Ok(Some((Box::new(link), client)))
+        Ok(Some((Box::new(connection), client)))
     }
 
     /// One of the client's own places, and one of all.
-    async fn place(&self, client: Option<Digest>) -> Result<Place, Refusal> {
-        let full = |whose: &'static str| Refusal::new(Code::ApiFull, whose);
+    async fn acquire_slot(&self, client: Option<Digest>) -> Result<Slot, Refusal> {
+        let full = |note: &'static str| Refusal::new(Code::ApiFull, note);
         let own = client.map(|client| self.share(client).try_acquire_owned()).transpose();
         let own = own.map_err(|_| full("this client has its share"))?;
-        match timeout(FULL, Arc::clone(&self.places).acquire_owned()).await {
-            Ok(Ok(place)) => Ok((place, own)),
+        match timeout(SLOT_TIMEOUT, Arc::clone(&self.slots).acquire_owned()).await {
+            Ok(Ok(slot)) => Ok((slot, own)),
             _ => Err(full("nobody went")),
         }
     }
@@ -130,7 +131,7 @@ impl Porter {
 }
 
 /// Why a handshake failed, by whose mistake it was.
-fn why(cause: &io::Error) -> Refusal {
+fn handshake_refusal(cause: &io::Error) -> Refusal {
     let tls = cause.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>());
     let code = match tls {
         Some(rustls::Error::NoCertificatesPresented) => Code::AuthnDenyNoCertificate,

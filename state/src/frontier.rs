@@ -11,7 +11,7 @@ pub(crate) const TILE_BITS: u32 = 8;
 
 /// The roots of a log's perfect subtrees, largest first, and its size.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Edge {
+pub(crate) struct Frontier {
     size: u64,
     peaks: Vec<Digest>,
 }
@@ -19,7 +19,7 @@ pub(crate) struct Edge {
 /// A hash that takes its place in a tile: level, index, hash.
 pub(crate) type TileHash = (u8, u64, Digest);
 
-impl Edge {
+impl Frontier {
     /// From what was read; the peaks are one for each bit of the size.
     pub(crate) const fn new(size: u64, peaks: Vec<Digest>) -> Self {
         Self { size, peaks }
@@ -55,7 +55,7 @@ impl Edge {
 }
 
 /// The largest power of two below a size of at least 2.
-pub(crate) const fn half(size: u64) -> u64 {
+pub(crate) const fn split_point(size: u64) -> u64 {
     size.next_power_of_two() / 2
 }
 
@@ -67,7 +67,7 @@ pub(crate) fn path_in(leaves: &[Digest], index: usize) -> Option<Vec<Digest>> {
     }
     let mut path = Vec::new();
     while part.len() > 1 {
-        let (left, right) = part.split_at(half(part.len() as u64) as usize);
+        let (left, right) = part.split_at(split_point(part.len() as u64) as usize);
         if index < left.len() {
             path.push(root_of(right));
             part = left;

@@ -8,17 +8,17 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::budget::Account;
-use super::reads::{Cost, Reads};
+use super::reads::{Cost, ReadPool};
 use super::{PeerList, chain, items, load, pb};
 
 /// One answer of a stream that its reader has not taken: then the stream waits.
 const UNREAD_MAX: usize = 1;
 
 pub(super) struct Service {
-    pub(super) reads: Arc<Reads>,
+    pub(super) reads: Arc<ReadPool>,
     pub(super) peers: PeerList,
     /// Becomes true when streams have to end.
-    pub(super) ending: watch::Receiver<bool>,
+    pub(super) shutdown: watch::Receiver<bool>,
 }
 
 /// The account of the connection that a request came over.
@@ -26,96 +26,99 @@ fn account<T>(request: &Request<T>) -> Result<Arc<Account>, Status> {
     request.extensions().get().cloned().ok_or_else(|| Status::internal("the connection has no account"))
 }
 
-type Answer<T> = Result<Response<T>, Status>;
-type Answers<T> = ReceiverStream<Result<T, Status>>;
+type RpcResult<T> = Result<Response<T>, Status>;
+type ReplyStream<T> = ReceiverStream<Result<T, Status>>;
 
 #[tonic::async_trait]
 impl pb::node_server::Node for Service {
-    type DecisionsStream = Answers<pb::DecisionsReply>;
-    type LoadStream = Answers<pb::LoadReply>;
+    type DecisionsStream = ReplyStream<pb::DecisionsReply>;
+    type LoadStream = ReplyStream<pb::LoadReply>;
 
-    async fn status(&self, _: Request<pb::StatusRequest>) -> Answer<pb::StatusReply> {
+    async fn status(&self, _: Request<pb::StatusRequest>) -> RpcResult<pb::StatusReply> {
         let halted = matches!(self.reads.engine.status.borrow().standing, Standing::Halted(_));
         // A node that has halted says so, and reads nothing for it.
         let status = if halted {
-            self.reads.halted()
+            self.reads.local_status()
         } else {
             self.reads.run(Cost::Rows, super::reads::CertifiedView::status).await?
         };
         Ok(Response::new(status))
     }
 
-    async fn peers(&self, _: Request<pb::PeersRequest>) -> Answer<pb::PeersReply> {
+    async fn peers(&self, _: Request<pb::PeersRequest>) -> RpcResult<pb::PeersReply> {
         let peers = (self.peers)().into_iter().map(pb::Peer::from).collect();
         Ok(Response::new(pb::PeersReply { peers }))
     }
 
-    async fn genesis(&self, _: Request<pb::GenesisRequest>) -> Answer<pb::GenesisReply> {
+    async fn genesis(&self, _: Request<pb::GenesisRequest>) -> RpcResult<pb::GenesisReply> {
         Ok(Response::new(pb::GenesisReply { genesis: self.reads.genesis.to_vec() }))
     }
 
     async fn epoch_changes(
         &self,
         request: Request<pb::EpochChangesRequest>,
-    ) -> Answer<pb::EpochChangesReply> {
+    ) -> RpcResult<pb::EpochChangesReply> {
         let request = request.into_inner();
-        self.reads.run(Cost::Rows, move |as_of| as_of.epoch_changes(&request)).await.map(Response::new)
+        self.reads.run(Cost::Rows, move |view| view.epoch_changes(&request)).await.map(Response::new)
     }
 
-    async fn block(&self, request: Request<pb::BlockRequest>) -> Answer<pb::BlockReply> {
+    async fn block(&self, request: Request<pb::BlockRequest>) -> RpcResult<pb::BlockReply> {
         let request = request.into_inner();
         let cost = if request.items == 0 { Cost::Rows } else { Cost::Block };
-        self.reads.run(cost, move |as_of| as_of.block(&request)).await.map(Response::new)
+        self.reads.run(cost, move |view| view.block(&request)).await.map(Response::new)
     }
 
-    async fn decisions(&self, request: Request<pb::DecisionsRequest>) -> Answer<Self::DecisionsStream> {
+    async fn decisions(&self, request: Request<pb::DecisionsRequest>) -> RpcResult<Self::DecisionsStream> {
         let (answers, stream) = mpsc::channel(UNREAD_MAX);
-        let (reads, ending) = (Arc::clone(&self.reads), self.ending.clone());
+        let (reads, shutdown) = (Arc::clone(&self.reads), self.shutdown.clone());
         let unread = account(&request)?.charge(0);
         let from = request.into_inner().from_height;
         // Ends with its reader, or with the service.
         tokio::spawn(async move {
             tokio::select! {
-                () = chain::follow(&reads, from, &answers, unread, ending) => {}
+                () = chain::stream_decisions(&reads, from, &answers, unread, shutdown) => {}
                 () = answers.closed() => {}
             }
         });
         Ok(Response::new(ReceiverStream::new(stream)))
     }
 
-    async fn audit_leaves(&self, request: Request<pb::AuditLeavesRequest>) -> Answer<pb::AuditLeavesReply> {
+    async fn audit_leaves(
+        &self,
+        request: Request<pb::AuditLeavesRequest>,
+    ) -> RpcResult<pb::AuditLeavesReply> {
         let request = request.into_inner();
-        self.reads.run(Cost::Rows, move |as_of| as_of.audit_leaves(&request)).await.map(Response::new)
+        self.reads.run(Cost::Rows, move |view| view.audit_leaves(&request)).await.map(Response::new)
     }
 
-    async fn row(&self, request: Request<pb::RowRequest>) -> Answer<pb::RowReply> {
+    async fn row(&self, request: Request<pb::RowRequest>) -> RpcResult<pb::RowReply> {
         let request = request.into_inner();
-        self.reads.run(Cost::Rows, move |as_of| as_of.row(&request)).await.map(Response::new)
+        self.reads.run(Cost::Rows, move |view| view.row(&request)).await.map(Response::new)
     }
 
-    async fn rows(&self, request: Request<pb::RowsRequest>) -> Answer<pb::RowsReply> {
+    async fn rows(&self, request: Request<pb::RowsRequest>) -> RpcResult<pb::RowsReply> {
         let request = request.into_inner();
-        self.reads.run(Cost::Rows, move |as_of| as_of.rows(&request)).await.map(Response::new)
+        self.reads.run(Cost::Rows, move |view| view.rows(&request)).await.map(Response::new)
     }
 
-    async fn rules(&self, request: Request<pb::RulesRequest>) -> Answer<pb::RowsReply> {
+    async fn rules(&self, request: Request<pb::RulesRequest>) -> RpcResult<pb::RowsReply> {
         let request = request.into_inner();
-        self.reads.run(Cost::Rows, move |as_of| as_of.rules(&request)).await.map(Response::new)
+        self.reads.run(Cost::Rows, move |view| view.rules(&request)).await.map(Response::new)
     }
 
-    async fn item(&self, request: Request<pb::ItemRequest>) -> Answer<pb::ItemReply> {
+    async fn item(&self, request: Request<pb::ItemRequest>) -> RpcResult<pb::ItemReply> {
         items::find(&self.reads, request.get_ref()).await.map(Response::new)
     }
 
-    async fn submit(&self, request: Request<pb::SubmitRequest>) -> Answer<pb::SubmitReply> {
+    async fn submit(&self, request: Request<pb::SubmitRequest>) -> RpcResult<pb::SubmitReply> {
         items::submit(&self.reads, account(&request)?.client, request.into_inner()).await.map(Response::new)
     }
 
-    async fn load(&self, request: Request<Streaming<pb::LoadRequest>>) -> Answer<Self::LoadStream> {
+    async fn load(&self, request: Request<Streaming<pb::LoadRequest>>) -> RpcResult<Self::LoadStream> {
         let (answers, stream) = mpsc::channel(UNREAD_MAX);
-        let (reads, ending) = (Arc::clone(&self.reads), self.ending.clone());
+        let (reads, shutdown) = (Arc::clone(&self.reads), self.shutdown.clone());
         // Ends with its reader, or with the service.
-        tokio::spawn(load::run(reads, account(&request)?, request.into_inner(), answers, ending));
+        tokio::spawn(load::run(reads, account(&request)?, request.into_inner(), answers, shutdown));
         Ok(Response::new(ReceiverStream::new(stream)))
     }
 }

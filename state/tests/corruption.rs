@@ -6,17 +6,17 @@ mod common;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use common::{Home, owner};
+use common::{TestDir, owner};
 use cybermesh_executor::view::View as _;
 use cybermesh_proto::Height;
-use cybermesh_state::made::{self, Made, Random, Shape};
+use cybermesh_state::fixtures::{self, BlockShape, Random, TestBlock};
 use cybermesh_state::store::Log;
 use cybermesh_state::{StateError, StateReader, StateStore};
 
 const BLOCKS: usize = 12;
 
 /// Everything that can be asked, and compared with what was committed. An error is an answer; another value is not.
-fn read_everything(reader: &StateReader, blocks: &[Made]) -> Result<(), StateError> {
+fn read_everything(reader: &StateReader, blocks: &[TestBlock]) -> Result<(), StateError> {
     let newest = reader.newest().height;
     reader.consensus_context()?;
     reader.source_positions()?;
@@ -69,27 +69,27 @@ fn read_state(reader: &StateReader, height: Height) -> Result<(), StateError> {
 }
 
 /// A closed store of some blocks.
-fn closed() -> (Home, Vec<Made>) {
-    let home = Home::new(30);
-    let mut store = home.open();
-    let shape = Shape { items: 12, rows: 8, subjects: 40, ..Shape::default() };
+fn closed_store() -> (TestDir, Vec<TestBlock>) {
+    let dir = TestDir::new(30);
+    let mut store = dir.open();
+    let shape = BlockShape { items: 12, rows: 8, subjects: 40, ..BlockShape::default() };
     let mut blocks = Vec::new();
     for _ in 0..BLOCKS {
-        let made = made::next(store.reader(), &owner(), &shape).unwrap();
+        let generated = fixtures::next_block(store.reader(), &owner(), &shape).unwrap();
         let positions = [cybermesh_state::SourcePosition { source: b"s".to_vec(), position: b"p".to_vec() }];
         let commit = cybermesh_state::Commit {
             attestation: Some(b"attested"),
             positions: &positions,
-            ..made.commit()
+            ..generated.commit()
         };
         store.commit(&commit).unwrap();
-        blocks.push(made);
+        blocks.push(generated);
     }
-    (home, blocks)
+    (dir, blocks)
 }
 
-fn files(place: &Path, wanted: impl Fn(&str) -> bool) -> Vec<PathBuf> {
-    let mut files: Vec<_> = fs::read_dir(place)
+fn files(path: &Path, wanted: impl Fn(&str) -> bool) -> Vec<PathBuf> {
+    let mut files: Vec<_> = fs::read_dir(path)
         .unwrap()
         .map(|entry| entry.unwrap().path())
         .filter(|path| wanted(path.file_name().unwrap().to_str().unwrap()))
@@ -100,8 +100,8 @@ fn files(place: &Path, wanted: impl Fn(&str) -> bool) -> Vec<PathBuf> {
 }
 
 /// Opens and reads all of it; says whether damage was found.
-fn found(home: &Home, blocks: &[Made], must_hold: u64) -> bool {
-    let store: StateStore = match home.try_open() {
+fn detects_corruption(dir: &TestDir, blocks: &[TestBlock], min_height: u64) -> bool {
+    let store: StateStore = match dir.try_open() {
         Ok(store) => store,
         Err(error) => {
             assert!(!error.to_string().is_empty());
@@ -109,12 +109,12 @@ fn found(home: &Home, blocks: &[Made], must_hold: u64) -> bool {
         }
     };
     let height = store.reader().newest().height;
-    assert!(height >= Height::new(must_hold), "height {height} of {must_hold} was served");
+    assert!(height >= Height::new(min_height), "height {height} of {min_height} was served");
     read_everything(store.reader(), blocks).is_err()
 }
 
 #[test]
-fn a_value_changed_in_any_family_is_found() {
+fn corrupt_value_is_detected_in_every_family() {
     let families = [
         "marks",
         "decisions",
@@ -133,13 +133,13 @@ fn a_value_changed_in_any_family_is_found() {
         "runs",
         "attestations",
     ];
-    let (home, blocks) = closed();
+    let (dir, blocks) = closed_store();
     for family in families {
-        let rows = home.open().reader().count_rows(family).unwrap();
+        let rows = dir.open().reader().count_rows(family).unwrap();
         assert!(rows > 0, "{family} holds nothing");
         for row in [0, rows / 2, rows - 1] {
-            let undo = cybermesh_state::made::spoil(&home.place(), family, row).unwrap();
-            let found = home.try_open().map_or_else(
+            let undo = cybermesh_state::fixtures::corrupt(&dir.path(), family, row).unwrap();
+            let found = dir.try_open().map_or_else(
                 |_| true,
                 |store| {
                     let read = read_everything(store.reader(), &blocks);
@@ -148,98 +148,98 @@ fn a_value_changed_in_any_family_is_found() {
                 },
             );
             assert!(found, "row {row} of {family} was changed and served");
-            undo.undo(&home.place()).unwrap();
+            undo.undo(&dir.path()).unwrap();
         }
     }
-    let store = home.open();
+    let store = dir.open();
     read_everything(store.reader(), &blocks).unwrap();
 }
 
 #[test]
-fn a_table_file_with_a_changed_byte_is_never_served() {
-    let (home, blocks) = closed();
-    let store = home.open();
+fn corrupt_table_file_is_never_served() {
+    let (dir, blocks) = closed_store();
+    let store = dir.open();
     store.compact().unwrap();
     drop(store);
-    let tables = files(&home.place(), |name| name.ends_with(".sst"));
+    let tables = files(&dir.path(), |name| name.ends_with(".sst"));
     assert!(tables.len() >= 15, "one for each family: {tables:?}");
     let mut random = Random::new(11);
     let mut found_at = 0;
     for table in &tables {
-        let sound = fs::read(table).unwrap();
+        let valid = fs::read(table).unwrap();
         for _ in 0..6 {
-            let mut bytes = sound.clone();
+            let mut bytes = valid.clone();
             let at = random.below(bytes.len() as u64) as usize;
             bytes[at] ^= 1 << random.below(8);
             fs::write(table, &bytes).unwrap();
             // Bytes that nobody reads (padding, statistics) may change without harm; no answer may.
-            found_at += usize::from(found(&home, &blocks, BLOCKS as u64));
+            found_at += usize::from(detects_corruption(&dir, &blocks, BLOCKS as u64));
         }
-        fs::write(table, &sound[..sound.len() / 2]).unwrap();
-        assert!(found(&home, &blocks, BLOCKS as u64), "half of {table:?} was enough");
+        fs::write(table, &valid[..valid.len() / 2]).unwrap();
+        assert!(detects_corruption(&dir, &blocks, BLOCKS as u64), "half of {table:?} was enough");
         fs::remove_file(table).unwrap();
-        assert!(found(&home, &blocks, BLOCKS as u64), "{table:?} was missed by nobody");
-        fs::write(table, &sound).unwrap();
+        assert!(detects_corruption(&dir, &blocks, BLOCKS as u64), "{table:?} was missed by nobody");
+        fs::write(table, &valid).unwrap();
     }
     assert!(found_at * 2 > tables.len() * 6, "only {found_at} changes mattered");
-    assert!(!found(&home, &blocks, BLOCKS as u64));
+    assert!(!detects_corruption(&dir, &blocks, BLOCKS as u64));
 }
 
 #[test]
-fn a_manifest_with_a_changed_byte_is_found_or_harmless() {
-    let (home, blocks) = closed();
-    home.open().compact().unwrap();
-    let manifests = files(&home.place(), |name| name.starts_with("MANIFEST"));
+fn corrupt_manifest_is_detected_or_harmless() {
+    let (dir, blocks) = closed_store();
+    dir.open().compact().unwrap();
+    let manifests = files(&dir.path(), |name| name.starts_with("MANIFEST"));
     let mut random = Random::new(12);
     let mut refused = 0;
     for manifest in &manifests {
-        let sound = fs::read(manifest).unwrap();
+        let valid = fs::read(manifest).unwrap();
         for _ in 0..40 {
-            let mut bytes = sound.clone();
+            let mut bytes = valid.clone();
             let at = random.below(bytes.len() as u64) as usize;
             bytes[at] ^= 1 << random.below(8);
             // A store that is opened is changed by it: each try has a copy of its own.
-            let copy = Home::copy(&home);
-            fs::write(copy.place().join(manifest.file_name().unwrap()), &bytes).unwrap();
-            refused += usize::from(found(&copy, &blocks, BLOCKS as u64));
+            let copy = TestDir::copy(&dir);
+            fs::write(copy.path().join(manifest.file_name().unwrap()), &bytes).unwrap();
+            refused += usize::from(detects_corruption(&copy, &blocks, BLOCKS as u64));
         }
     }
     assert!(refused >= 30 * manifests.len(), "only {refused} of {} were found", 40 * manifests.len());
 }
 
 #[test]
-fn a_log_damaged_in_its_middle_refuses_and_never_forgets() {
-    let (home, blocks) = closed();
-    let logs = files(&home.place(), |name| name.ends_with(".log"));
+fn corruption_in_middle_of_wal_is_detected() {
+    let (dir, blocks) = closed_store();
+    let logs = files(&dir.path(), |name| name.ends_with(".log"));
     let log = logs.last().unwrap();
-    let sound = fs::read(log).unwrap();
+    let valid = fs::read(log).unwrap();
     let mut random = Random::new(13);
     let mut refused = 0;
     for _ in 0..60 {
         // The newest record is what an unfinished write looks like: there damage cannot be told from a crash.
-        let at = random.below(sound.len() as u64 * 3 / 4) as usize;
-        let mut bytes = sound.clone();
+        let at = random.below(valid.len() as u64 * 3 / 4) as usize;
+        let mut bytes = valid.clone();
         bytes[at] ^= 1 << random.below(8);
         // A store that is opened is changed by it: each try has a copy of its own.
-        let copy = Home::copy(&home);
-        fs::write(copy.place().join(log.file_name().unwrap()), &bytes).unwrap();
-        refused += usize::from(found(&copy, &blocks, BLOCKS as u64));
+        let copy = TestDir::copy(&dir);
+        fs::write(copy.path().join(log.file_name().unwrap()), &bytes).unwrap();
+        refused += usize::from(detects_corruption(&copy, &blocks, BLOCKS as u64));
     }
     assert_eq!(refused, 60, "damage in the middle of the log was served");
 }
 
 #[test]
-fn a_log_cut_at_any_place_gives_whole_blocks() {
-    let (home, blocks) = closed();
-    let logs = files(&home.place(), |name| name.ends_with(".log"));
+fn truncated_wal_yields_only_complete_blocks() {
+    let (dir, blocks) = closed_store();
+    let logs = files(&dir.path(), |name| name.ends_with(".log"));
     let log = logs.last().unwrap();
-    let sound = fs::read(log).unwrap();
+    let valid = fs::read(log).unwrap();
     let mut heights = std::collections::BTreeSet::new();
     for part in 0..40 {
         // A store that is opened is changed by it: each try has a copy of its own.
-        let copy = Home::copy(&home);
-        let kept = sound.len() * part / 40;
-        fs::write(copy.place().join(log.file_name().unwrap()), &sound[..kept]).unwrap();
+        let copy = TestDir::copy(&dir);
+        let kept = valid.len() * part / 40;
+        fs::write(copy.path().join(log.file_name().unwrap()), &valid[..kept]).unwrap();
         let store = copy.open();
         read_everything(store.reader(), &blocks).unwrap();
         heights.insert(store.reader().newest().height);
@@ -248,27 +248,27 @@ fn a_log_cut_at_any_place_gives_whole_blocks() {
 }
 
 #[test]
-fn a_flat_row_that_is_not_the_trees_is_found_at_the_start() {
-    let (home, blocks) = closed();
+fn flat_row_differing_from_tree_fails_open() {
+    let (dir, blocks) = closed_store();
     let key =
         blocks.last().unwrap().applied.writes.iter().find(|(_, value)| value.is_some()).unwrap().0.clone();
-    let open = || StateStore::open(&home.place(), &owner(), &common::memory(), &[&key]);
+    let open = || StateStore::open(&dir.path(), &owner(), &common::memory(), &[&key]);
     drop(open().unwrap());
     // With a checksum of its own: only the tree tells.
-    made::forge_row(&home.place(), &key, b"forged").unwrap();
+    fixtures::forge_row(&dir.path(), &key, b"forged").unwrap();
     assert!(matches!(open(), Err(StateError::Mismatch { .. })));
 }
 
 #[test]
-fn a_family_that_is_missing_is_not_made_anew() {
-    let (home, _) = closed();
-    made::drop_family(&home.place(), "audit").unwrap();
-    assert!(matches!(home.try_open(), Err(StateError::Disk { .. })));
+fn missing_family_fails_open() {
+    let (dir, _) = closed_store();
+    fixtures::drop_family(&dir.path(), "audit").unwrap();
+    assert!(matches!(dir.try_open(), Err(StateError::Disk { .. })));
 }
 
 #[test]
-fn blocks_of_another_store_behind_the_newest_one_are_found() {
-    let (home, _) = closed();
-    made::forge_above(&home.place(), Height::new(BLOCKS as u64 + 1)).unwrap();
-    assert!(matches!(home.try_open(), Err(StateError::Damaged { .. })));
+fn row_above_newest_height_fails_open() {
+    let (dir, _) = closed_store();
+    fixtures::forge_above(&dir.path(), Height::new(BLOCKS as u64 + 1)).unwrap();
+    assert!(matches!(dir.try_open(), Err(StateError::Damaged { .. })));
 }

@@ -11,9 +11,9 @@ use crate::db::{Batch, Db};
 use crate::error::StateError;
 
 /// 16 KiB, and the rest of the last item: as much as RocksDB reads at once anyway.
-const PIECE: usize = 16 * 1024;
+const CHUNK_BYTES: usize = 16 * 1024;
 /// The place of the items in a batch.
-const ITEMS: usize = 2;
+const ITEMS_FIELD: usize = 2;
 
 fn key(body: &[u8], first: u32) -> Vec<u8> {
     [body, &first.to_be_bytes()].concat()
@@ -24,19 +24,19 @@ pub(super) fn put(batch: &mut Batch<'_>, body: &[u8], bytes: &[u8]) {
     let (mut begin, mut first) = (0_usize, 0);
     // The first piece says how long the whole is: so a lost one is missed.
     let length = u32::try_from(bytes.len()).unwrap_or(u32::MAX).to_be_bytes();
-    let mut keep = |first: u32, piece: &[u8]| {
+    let mut put_chunk = |first: u32, chunk: &[u8]| {
         let before = if first == 0 { length.as_slice() } else { &[] };
-        batch.put(&BATCHES, &key(body, first), &[before, piece].concat());
+        batch.put(&BATCHES, &key(body, first), &[before, chunk].concat());
     };
     // What has no items stays whole; nobody asks for one of them.
-    let items = ends(bytes, ITEMS).unwrap_or_default();
+    let items = ends(bytes, ITEMS_FIELD).unwrap_or_default();
     for (next, end) in (1..).zip(items) {
-        if end.saturating_sub(begin) >= PIECE && end < bytes.len() {
-            keep(first, bytes.get(begin..end).unwrap_or_default());
+        if end.saturating_sub(begin) >= CHUNK_BYTES && end < bytes.len() {
+            put_chunk(first, bytes.get(begin..end).unwrap_or_default());
             (begin, first) = (end, next);
         }
     }
-    keep(first, bytes.get(begin..).unwrap_or_default());
+    put_chunk(first, bytes.get(begin..).unwrap_or_default());
 }
 
 /// Takes a batch away piece by piece: a table full of deleted rows is compacted before its turn.
@@ -53,33 +53,33 @@ pub(super) fn read(db: &Db, body: &[u8]) -> Result<Vec<u8>, StateError> {
     for row in db.scan(&BATCHES, body, &below)? {
         bytes.extend_from_slice(&row?.1);
     }
-    let whole = bytes
+    let complete = bytes
         .split_first_chunk()
         .filter(|(length, rest)| u32::from_be_bytes(**length) as usize == rest.len());
     let damaged = || StateError::damaged(BATCHES.name, body, "a piece of the batch is missing");
-    whole.map(|(_, rest)| rest.to_vec()).ok_or_else(damaged)
+    complete.map(|(_, rest)| rest.to_vec()).ok_or_else(damaged)
 }
 
 /// One item of a batch; none if it has no such item.
-pub(super) fn item(db: &Db, body: &[u8], place: u32) -> Result<Option<Item>, StateError> {
-    let found = match db.last(&BATCHES, body, &key(body, place.saturating_add(1)))? {
-        Some((found, piece)) => inside(body, &found, &piece, place).map(<[u8]>::to_vec),
+pub(super) fn item(db: &Db, body: &[u8], index: u32) -> Result<Option<Item>, StateError> {
+    let found = match db.last(&BATCHES, body, &key(body, index.saturating_add(1)))? {
+        Some((found, chunk)) => item_in_chunk(body, &found, &chunk, index).map(<[u8]>::to_vec),
         None => None,
     };
     let encoded = match found {
         Some(encoded) => Some(encoded),
         // Either there is none, or a piece is missing: whoever reads all of it finds out.
-        None => part(&read(db, body)?, &[ITEMS, place as usize]).map(<[u8]>::to_vec),
+        None => part(&read(db, body)?, &[ITEMS_FIELD, index as usize]).map(<[u8]>::to_vec),
     };
     let damaged = |_| StateError::damaged(BATCHES.name, body, "an item is none");
     encoded.map(|encoded| decode_canonical(&encoded)).transpose().map_err(damaged)
 }
 
 /// The encoding of an item in the piece where it should be.
-fn inside<'a>(body: &[u8], found: &[u8], piece: &'a [u8], place: u32) -> Option<&'a [u8]> {
+fn item_in_chunk<'a>(body: &[u8], found: &[u8], chunk: &'a [u8], index: u32) -> Option<&'a [u8]> {
     let first = u32::from_be_bytes(found.get(body.len()..)?.try_into().ok()?);
     match first {
-        0 => part(piece.get(4..)?, &[ITEMS, place as usize]),
-        _ => nth(piece, place.checked_sub(first)? as usize),
+        0 => part(chunk.get(4..)?, &[ITEMS_FIELD, index as usize]),
+        _ => nth(chunk, index.checked_sub(first)? as usize),
     }
 }

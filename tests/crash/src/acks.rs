@@ -4,7 +4,7 @@ use std::fmt;
 
 /// The newest of each kind; 0 if there was none.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Promises {
+pub struct Acks {
     /// The payload of every height up to this one is on disk.
     pub payload: u64,
     /// The safety record of this generation is on disk, and a statement has left upon it.
@@ -15,7 +15,7 @@ pub struct Promises {
 
 /// One promise.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Promise {
+pub enum Ack {
     /// Of the payload store.
     Payload(u64),
     /// Of the safety record.
@@ -24,7 +24,7 @@ pub enum Promise {
     State(u64),
 }
 
-impl fmt::Display for Promise {
+impl fmt::Display for Ack {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Payload(height) => write!(formatter, "payload {height}"),
@@ -34,7 +34,7 @@ impl fmt::Display for Promise {
     }
 }
 
-impl Promise {
+impl Ack {
     /// A line, if it is a whole one.
     #[must_use]
     pub fn read(line: &str) -> Option<Self> {
@@ -49,13 +49,13 @@ impl Promise {
     }
 }
 
-impl Promises {
+impl Acks {
     /// Takes in one more.
-    pub fn hear(&mut self, promise: Promise) {
-        match promise {
-            Promise::Payload(height) => self.payload = self.payload.max(height),
-            Promise::Record(generation) => self.record = self.record.max(generation),
-            Promise::State(height) => self.state = self.state.max(height),
+    pub fn add(&mut self, ack: Ack) {
+        match ack {
+            Ack::Payload(height) => self.payload = self.payload.max(height),
+            Ack::Record(generation) => self.record = self.record.max(generation),
+            Ack::State(height) => self.state = self.state.max(height),
         }
     }
 

@@ -21,45 +21,45 @@ use prost::Message as _;
 use tempfile::TempDir;
 
 /// A block as it was decided, and what it came to in memory.
-struct Told {
+struct RecordedBlock {
     header: Header,
     batch: Batch,
     decision: Decision,
     now_ms: u64,
 }
 
-fn told(seed: u64, blocks: usize) -> (TestChain, TestChain, Vec<Told>) {
-    let (mut story, mut world) = Scenario::new(seed);
+fn record_scenario(seed: u64, blocks: usize) -> (TestChain, TestChain, Vec<RecordedBlock>) {
+    let (mut scenario, mut world) = Scenario::new(seed);
     let first = world.clone();
     let mut all = Vec::new();
     for _ in 0..blocks {
-        let items = story.block(&world, 30);
-        let (header, batch) = (world.header(story.now_ms), world.batch(items.clone()));
-        let decision = world.batches(story.now_ms, vec![items]).decision;
-        all.push(Told { header, batch, decision, now_ms: story.now_ms });
+        let items = scenario.block(&world, 30);
+        let (header, batch) = (world.header(scenario.now_ms), world.batch(items.clone()));
+        let decision = world.batches(scenario.now_ms, vec![items]).decision;
+        all.push(RecordedBlock { header, batch, decision, now_ms: scenario.now_ms });
     }
     (first, world, all)
 }
 
-struct Home {
-    folder: TempDir,
+struct TestDir {
+    directory: TempDir,
     owner: Owner,
 }
 
-impl Home {
+impl TestDir {
     fn new(world: &TestChain) -> Self {
         let owner = Owner { chain: world.chain.id, instance: InstanceId([3; 16]) };
-        let home = Self { folder: TempDir::new().unwrap(), owner };
+        let dir = Self { directory: TempDir::new().unwrap(), owner };
         let first = GenesisState::new(&world.trusted).unwrap();
         let block = world.trusted.genesis().first_header().id();
         let first =
             InitialState { writes: &first.writes, tree: &first.tree, block, quarantines: &[], due: None };
-        StateStore::create(&home.folder.path().join("state"), &home.owner, &memory(), &first).unwrap();
-        home
+        StateStore::create(&dir.directory.path().join("state"), &dir.owner, &memory(), &first).unwrap();
+        dir
     }
 
     fn open(&self) -> StateStore {
-        StateStore::open(&self.folder.path().join("state"), &self.owner, &memory(), &[]).unwrap()
+        StateStore::open(&self.directory.path().join("state"), &self.owner, &memory(), &[]).unwrap()
     }
 }
 
@@ -68,7 +68,7 @@ fn reference(batch: &Batch) -> BatchRef {
 }
 
 /// Executes a block on what is on disk, and puts the result there.
-fn commit(store: &mut StateStore, world: &TestChain, parent: &Parent, block: &Told) -> Decision {
+fn commit(store: &mut StateStore, world: &TestChain, parent: &Parent, block: &RecordedBlock) -> Decision {
     let ready = [DecodedBatch::new(block.batch.clone()).unwrap()];
     let applied = apply(store.reader(), &world.chain, &AcceptAll, parent, &block.header, &ready).unwrap();
     let batches = [reference(&block.batch)];
@@ -85,16 +85,16 @@ fn commit(store: &mut StateStore, world: &TestChain, parent: &Parent, block: &To
 }
 
 #[test]
-fn the_store_on_disk_comes_to_the_results_of_the_store_in_memory() {
+fn disk_and_memory_stores_yield_equal_decisions() {
     for seed in [11, 12] {
-        let (first, _, blocks) = told(seed, 25);
-        let home = Home::new(&first);
-        let mut store = home.open();
+        let (first, _, blocks) = record_scenario(seed, 25);
+        let dir = TestDir::new(&first);
+        let mut store = dir.open();
         let mut parent = first.parent;
         for (number, block) in blocks.iter().enumerate() {
             if number % 7 == 6 {
                 drop(store);
-                store = home.open();
+                store = dir.open();
             }
             let decision = commit(&mut store, &first, &parent, block);
             assert_eq!(decision, block.decision, "seed {seed}, height {}", block.header.height);
@@ -104,11 +104,11 @@ fn the_store_on_disk_comes_to_the_results_of_the_store_in_memory() {
 }
 
 #[test]
-fn a_store_that_was_lost_comes_to_the_same_from_the_blocks() {
-    let (first, _, blocks) = told(21, 12);
-    let (one, other) = (Home::new(&first), Home::new(&first));
-    for home in [&one, &other] {
-        let mut store = home.open();
+fn replay_into_new_store_yields_same_decision() {
+    let (first, _, blocks) = record_scenario(21, 12);
+    let (one, other) = (TestDir::new(&first), TestDir::new(&first));
+    for dir in [&one, &other] {
+        let mut store = dir.open();
         let mut parent = first.parent;
         for block in &blocks {
             parent = Parent::of(&commit(&mut store, &first, &parent, block));
@@ -118,10 +118,10 @@ fn a_store_that_was_lost_comes_to_the_same_from_the_blocks() {
 }
 
 #[test]
-fn every_row_is_proven_at_every_height_it_had() {
-    let (first, world, blocks) = told(31, 10);
-    let home = Home::new(&first);
-    let mut store = home.open();
+fn rows_are_proven_at_every_height() {
+    let (first, world, blocks) = record_scenario(31, 10);
+    let dir = TestDir::new(&first);
+    let mut store = dir.open();
     let mut parent = first.parent;
     let mut keys: Vec<Vec<u8>> = vec![b"never".to_vec()];
     for block in &blocks {
@@ -143,10 +143,10 @@ fn every_row_is_proven_at_every_height_it_had() {
 }
 
 #[test]
-fn parts_of_receipts_and_records_are_made_from_what_is_stored() {
-    let (first, _, blocks) = told(41, 8);
-    let home = Home::new(&first);
-    let mut store = home.open();
+fn receipt_and_record_proofs_verify() {
+    let (first, _, blocks) = record_scenario(41, 8);
+    let dir = TestDir::new(&first);
+    let mut store = dir.open();
     let mut parent = first.parent;
     for block in &blocks {
         parent = Parent::of(&commit(&mut store, &first, &parent, block));

@@ -23,23 +23,23 @@ pub(super) trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 
 /// One of all, and one of the client's own.
-pub(super) type Place = (OwnedSemaphorePermit, Option<OwnedSemaphorePermit>);
+pub(super) type Slot = (OwnedSemaphorePermit, Option<OwnedSemaphorePermit>);
 
 /// 60 s for a client that does not read from its socket.
-const STALL: Duration = Duration::from_secs(60);
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// One connection; its place is free again when it is dropped.
-pub(super) struct Link {
+pub(super) struct Connection {
     socket: Socket,
     pub(super) account: Arc<Account>,
     evicted: Evicted,
     stalled: Option<Pin<Box<Timeout<Pending<()>>>>>,
-    _place: Place,
+    _slot: Slot,
 }
 
-impl Link {
-    pub(super) fn new(socket: Socket, (account, evicted): (Arc<Account>, Evicted), place: Place) -> Self {
-        Self { socket, account, evicted, stalled: None, _place: place }
+impl Connection {
+    pub(super) fn new(socket: Socket, (account, evicted): (Arc<Account>, Evicted), slot: Slot) -> Self {
+        Self { socket, account, evicted, stalled: None, _slot: slot }
     }
 
     fn check_evicted(&mut self, context: &mut Context<'_>) -> io::Result<()> {
@@ -49,31 +49,35 @@ impl Link {
         }
     }
 
-    fn judge<T>(&mut self, context: &mut Context<'_>, polled: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+    fn check_stalled<T>(
+        &mut self,
+        context: &mut Context<'_>,
+        polled: Poll<io::Result<T>>,
+    ) -> Poll<io::Result<T>> {
         if polled.is_ready() {
             self.stalled = None;
             return polled;
         }
-        let stalled = self.stalled.get_or_insert_with(|| Box::pin(timeout(STALL, pending())));
+        let stalled = self.stalled.get_or_insert_with(|| Box::pin(timeout(STALL_TIMEOUT, pending())));
         stalled.as_mut().poll(context).map(|_late| Err(io::ErrorKind::TimedOut.into()))
     }
 }
 
 /// All connections, as they come.
 pub(super) struct Incoming {
-    pub(super) links: mpsc::Receiver<Link>,
-    pub(super) _porter: JoinSet<()>,
+    pub(super) connections: mpsc::Receiver<Connection>,
+    pub(super) _acceptor: JoinSet<()>,
 }
 
 impl Stream for Incoming {
-    type Item = io::Result<Link>;
+    type Item = io::Result<Connection>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        self.links.poll_recv(context).map(|link| link.map(Ok))
+        self.connections.poll_recv(context).map(|connection| connection.map(Ok))
     }
 }
 
-impl Connected for Link {
+impl Connected for Connection {
     type ConnectInfo = Arc<Account>;
 
     fn connect_info(&self) -> Arc<Account> {
@@ -81,7 +85,7 @@ impl Connected for Link {
     }
 }
 
-impl AsyncRead for Link {
+impl AsyncRead for Connection {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -92,7 +96,7 @@ impl AsyncRead for Link {
     }
 }
 
-impl AsyncWrite for Link {
+impl AsyncWrite for Connection {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -100,7 +104,7 @@ impl AsyncWrite for Link {
     ) -> Poll<io::Result<usize>> {
         self.check_evicted(context)?;
         let polled = Pin::new(&mut self.socket).poll_write(context, bytes);
-        self.judge(context, polled)
+        self.check_stalled(context, polled)
     }
 
     fn poll_write_vectored(
@@ -110,7 +114,7 @@ impl AsyncWrite for Link {
     ) -> Poll<io::Result<usize>> {
         self.check_evicted(context)?;
         let polled = Pin::new(&mut self.socket).poll_write_vectored(context, parts);
-        self.judge(context, polled)
+        self.check_stalled(context, polled)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -120,12 +124,12 @@ impl AsyncWrite for Link {
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.check_evicted(context)?;
         let polled = Pin::new(&mut self.socket).poll_flush(context);
-        self.judge(context, polled)
+        self.check_stalled(context, polled)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.check_evicted(context)?;
         let polled = Pin::new(&mut self.socket).poll_shutdown(context);
-        self.judge(context, polled)
+        self.check_stalled(context, polled)
     }
 }

@@ -12,31 +12,31 @@ use super::cache::NodeCache;
 use super::head::{Head, HeadSummary};
 use super::{DECISIONS, Floors, ITEMS, Log, MARKS, RUNS, STALE, StateReader, TILES, keys, outbox};
 use crate::db::Db;
-use crate::edge::Edge;
-use crate::error::{StateError, same};
+use crate::error::{StateError, ensure_equal};
 use crate::family::{Family, MemoryBudget};
-use crate::instance::Owner;
+use crate::frontier::Frontier;
+use crate::owner::Owner;
 
 /// Opens and checks: owner, head, decision, tree, logs, outbox.
 pub(super) fn open(db: Arc<Db>, owner: &Owner, memory: &MemoryBudget) -> Result<StateReader, StateError> {
-    owner.check("the owner of the state store", &db.must(&MARKS, keys::OWNER)?)?;
-    let row = db.must(&MARKS, keys::HEAD)?;
+    owner.check("the owner of the state store", &db.get_required(&MARKS, keys::OWNER)?)?;
+    let row = db.get_required(&MARKS, keys::HEAD)?;
     let newest = HeadSummary::from_bytes(&row)
         .ok_or_else(|| StateError::damaged(MARKS.name, keys::HEAD, "no height and hashes"))?;
     let floors = Floors {
-        state: AtomicU64::new(mark(&db, keys::FLOOR_STATE)?),
-        journal: AtomicU64::new(mark(&db, keys::FLOOR_JOURNAL)?),
+        state: AtomicU64::new(read_u64_mark(&db, keys::FLOOR_STATE)?),
+        journal: AtomicU64::new(read_u64_mark(&db, keys::FLOOR_JOURNAL)?),
     };
     let head = Head {
         height: newest.height,
         decision: newest.decision,
         block: newest.block,
         state_root: newest.state_root,
-        events: Edge::default(),
-        audit: Edge::default(),
-        history: Edge::new(newest.height.next().get(), Vec::new()),
+        events: Frontier::default(),
+        audit: Frontier::default(),
+        history: Frontier::new(newest.height.next().get(), Vec::new()),
         seqs: BTreeMap::new(),
-        mirror: mark(&db, keys::MIRROR)?,
+        synced_generation: read_u64_mark(&db, keys::SYNCED_GENERATION)?,
     };
     let reader = StateReader {
         db,
@@ -54,8 +54,8 @@ pub(super) fn open(db: Arc<Db>, owner: &Owner, memory: &MemoryBudget) -> Result<
     Ok(reader)
 }
 
-fn mark(db: &Db, key: &[u8]) -> Result<u64, StateError> {
-    let row = db.must(&MARKS, key)?;
+fn read_u64_mark(db: &Db, key: &[u8]) -> Result<u64, StateError> {
+    let row = db.get_required(&MARKS, key)?;
     let number = row.try_into().map_err(|_| StateError::damaged(MARKS.name, key, "no number"))?;
     Ok(u64::from_be_bytes(number))
 }
@@ -64,12 +64,12 @@ impl StateReader {
     fn check_decision(&self, newest: &HeadSummary) -> Result<Option<Decision>, StateError> {
         let decision = self.decision(newest.height)?;
         match &decision {
-            None => same("decision of the first height", &self.chain.0, &newest.decision.0)?,
+            None => ensure_equal("decision of the first height", &self.chain.0, &newest.decision.0)?,
             Some(decision) => {
-                same("chain of the newest decision", &self.chain, &decision.chain)?;
-                same("the newest decision", &newest.decision, &decision.hash())?;
-                same("block of the newest decision", &newest.block, &decision.block)?;
-                same("state of the newest decision", &newest.state_root, &decision.state_root)?;
+                ensure_equal("chain of the newest decision", &self.chain, &decision.chain)?;
+                ensure_equal("the newest decision", &newest.decision, &decision.hash())?;
+                ensure_equal("block of the newest decision", &newest.block, &decision.block)?;
+                ensure_equal("state of the newest decision", &newest.state_root, &decision.state_root)?;
             }
         }
         Ok(decision)
@@ -77,7 +77,7 @@ impl StateReader {
 
     fn check_tree(&self, newest: &HeadSummary) -> Result<(), StateError> {
         let root = tree::root(self, newest.height)?;
-        same("root of the tree", &newest.state_root, &root)?;
+        ensure_equal("root of the tree", &newest.state_root, &root)?;
         // Whatever the horizon, its root must be there to be read.
         tree::root(self, self.oldest())?;
         Ok(())
@@ -102,34 +102,34 @@ impl StateReader {
         head.events = self.log_at(Log::Events, "event log", events)?;
         head.audit = self.log_at(Log::Audit, "audit log", audit)?;
         if let Some(decision) = decision {
-            let below = self.edge(Log::History, decision.height.get())?;
-            same("root of the history", &decision.history_root, &below.root())?;
+            let below = self.frontier(Log::History, decision.height.get())?;
+            ensure_equal("root of the history", &decision.history_root, &below.root())?;
         }
         let size = head.height.next().get();
         let newest = self.hashes(Log::History, 0, size - 1, size)?;
         let leaf = cybermesh_proto::merkle::leaf_hash(head.decision.0.as_bytes());
-        same("newest leaf of the history", &Some(&leaf), &newest.first())?;
-        head.history = self.edge(Log::History, size)?;
+        ensure_equal("newest leaf of the history", &Some(&leaf), &newest.first())?;
+        head.history = self.frontier(Log::History, size)?;
         self.check_no_leaf_above(Log::History, size)?;
         Ok(head)
     }
 
-    fn log_at(&self, log: Log, what: &'static str, decided: LogState) -> Result<Edge, StateError> {
-        let edge = self.edge(log, decided.size.get())?;
-        same(what, &decided.root, &edge.root())?;
+    fn log_at(&self, log: Log, what: &'static str, decided: LogState) -> Result<Frontier, StateError> {
+        let frontier = self.frontier(log, decided.size.get())?;
+        ensure_equal(what, &decided.root, &frontier.root())?;
         self.check_no_leaf_above(log, decided.size.get())?;
-        Ok(edge)
+        Ok(frontier)
     }
 
     /// The last row of leaves ends where the log does.
     fn check_no_leaf_above(&self, log: Log, size: u64) -> Result<(), StateError> {
         let (from, below) = (keys::tile(log as u8, 0, 0), keys::tile(log as u8, 1, 0));
         let Some((key, hashes)) = self.db.last(&TILES, &from, &below)? else {
-            return same("leaves of a log", &size, &0);
+            return ensure_equal("leaves of a log", &size, &0);
         };
         let first = key.get(3..).and_then(|first| first.try_into().ok()).map(u64::from_be_bytes);
         let end = first.map(|first| first + (hashes.len() / size_of::<Digest>()) as u64);
-        same("leaves of a log", &Some(size), &end)
+        ensure_equal("leaves of a log", &Some(size), &end)
     }
 
     /// The newest seq of every partition, from the last row of each and the block that it names.
@@ -139,7 +139,7 @@ impl StateReader {
         while let Some((key, _)) = self.db.first(&RUNS, &from, keys::END)? {
             let (topic, partition) = partition_of(&RUNS, &key)?;
             let start = keys::partition(topic, partition);
-            let end = keys::behind(&start);
+            let end = keys::prefix_end(&start);
             if let Some((last, row)) = self.db.last(&RUNS, &start, &end)? {
                 let run = outbox::run(&last, &row)?;
                 seqs.insert((topic, partition), run.last);

@@ -1,15 +1,15 @@
 //! The places at which a crash hurts most, by number.
 //!
-//! What ships knows them as nothing: the functions are constants. With the feature `write-points`, which only the crash rig
+//! What ships knows them as nothing: the functions are constants. With the feature `failpoints`, which only the crash rig
 //! asks for, two variables of the environment choose what happens, once for a process:
 //!
-//! - `CYBERMESH_WRITE_POINT=<point>:<times>` ends the process the n-th time it comes to a point;
-//! - `CYBERMESH_LEAVE_OUT=<sync>` leaves one kind of sync out, to show that the rig finds it.
+//! - `CYBERMESH_FAILPOINT=<point>:<times>` ends the process the n-th time it comes to a point;
+//! - `CYBERMESH_SKIP_SYNC=<sync>` leaves one kind of sync out, to show that the rig finds it.
 
 /// A place right before or after something becomes durable.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
-pub enum Point {
+pub enum Failpoint {
     /// Before a batch of the payload store.
     PayloadBefore = 0,
     /// After it.
@@ -25,7 +25,7 @@ pub enum Point {
     /// After the sync.
     RecordSynced = 6,
     /// After the sync of the record's folder, before the marker of the first boot goes.
-    FolderSynced = 7,
+    DirectorySynced = 7,
     /// Between the removal of the marker and the sync of the folder.
     MarkerRemoved = 8,
     /// Between two batches of pruning.
@@ -34,7 +34,7 @@ pub enum Point {
     RangeDropped = 10,
 }
 
-impl Point {
+impl Failpoint {
     /// All of them, by number.
     pub const ALL: [Self; 11] = [
         Self::PayloadBefore,
@@ -44,7 +44,7 @@ impl Point {
         Self::RecordBefore,
         Self::RecordWritten,
         Self::RecordSynced,
-        Self::FolderSynced,
+        Self::DirectorySynced,
         Self::MarkerRemoved,
         Self::Pruning,
         Self::RangeDropped,
@@ -53,7 +53,7 @@ impl Point {
 
 /// A kind of sync.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Sync {
+pub enum SyncKind {
     /// Of a batch of the payload store.
     Payload,
     /// Of a batch of the state store.
@@ -63,50 +63,50 @@ pub enum Sync {
     /// Of the safety record that a start finds.
     Found,
     /// Of a folder.
-    Folder,
+    Directory,
 }
 
-#[cfg(not(feature = "write-points"))]
-mod chosen {
-    use super::{Point, Sync};
+#[cfg(not(feature = "failpoints"))]
+mod hooks {
+    use super::{Failpoint, SyncKind};
 
-    pub(crate) const fn reach(_: Point) {}
+    pub(crate) const fn hit(_: Failpoint) {}
 
-    pub(crate) const fn syncs(_: Sync) -> bool {
+    pub(crate) const fn sync_enabled(_: SyncKind) -> bool {
         true
     }
 }
 
-#[cfg(feature = "write-points")]
-mod chosen {
+#[cfg(feature = "failpoints")]
+mod hooks {
     use std::sync::OnceLock;
     use std::sync::atomic::{AtomicU64, Ordering};
 
-    use super::{Point, Sync};
+    use super::{Failpoint, SyncKind};
 
     static CRASH: OnceLock<Option<(u8, u64)>> = OnceLock::new();
-    static LEFT_OUT: OnceLock<Option<String>> = OnceLock::new();
-    static TIMES: AtomicU64 = AtomicU64::new(0);
+    static SKIPPED_SYNC: OnceLock<Option<String>> = OnceLock::new();
+    static HITS: AtomicU64 = AtomicU64::new(0);
 
-    fn crash() -> Option<(u8, u64)> {
-        let text = std::env::var("CYBERMESH_WRITE_POINT").ok()?;
+    fn crash_request() -> Option<(u8, u64)> {
+        let text = std::env::var("CYBERMESH_FAILPOINT").ok()?;
         let (point, times) = text.split_once(':')?;
         Some((point.parse().ok()?, times.parse().ok()?))
     }
 
-    pub(crate) fn reach(point: Point) {
-        let Some((number, times)) = *CRASH.get_or_init(crash) else {
+    pub(crate) fn hit(point: Failpoint) {
+        let Some((number, times)) = *CRASH.get_or_init(crash_request) else {
             return;
         };
-        if number == point as u8 && TIMES.fetch_add(1, Ordering::Relaxed) + 1 == times {
+        if number == point as u8 && HITS.fetch_add(1, Ordering::Relaxed) + 1 == times {
             std::process::abort();
         }
     }
 
-    pub(crate) fn syncs(sync: Sync) -> bool {
-        let left_out = LEFT_OUT.get_or_init(|| std::env::var("CYBERMESH_LEAVE_OUT").ok());
-        left_out.as_deref() != Some(&format!("{sync:?}").to_lowercase())
+    pub(crate) fn sync_enabled(sync: SyncKind) -> bool {
+        let skipped_sync = SKIPPED_SYNC.get_or_init(|| std::env::var("CYBERMESH_SKIP_SYNC").ok());
+        skipped_sync.as_deref() != Some(&format!("{sync:?}").to_lowercase())
     }
 }
 
-pub(crate) use chosen::{reach, syncs};
+pub(crate) use hooks::{hit, sync_enabled};

@@ -4,16 +4,16 @@ use std::fs::File;
 use std::io;
 use std::path::Path;
 
-use crate::points::{self, Sync};
+use crate::failpoints::{self, SyncKind};
 
 /// Syncs a folder.
-pub(crate) fn sync(folder: &Path) -> io::Result<()> {
-    if points::syncs(Sync::Folder) { File::open(folder)?.sync_all() } else { Ok(()) }
+pub(crate) fn sync(directory: &Path) -> io::Result<()> {
+    if failpoints::sync_enabled(SyncKind::Directory) { File::open(directory)?.sync_all() } else { Ok(()) }
 }
 
 /// Syncs the folder that holds a name.
-pub(crate) fn sync_parent(place: &Path) -> io::Result<()> {
-    match place.parent() {
+pub(crate) fn sync_parent(path: &Path) -> io::Result<()> {
+    match path.parent() {
         Some(parent) if !parent.as_os_str().is_empty() => sync(parent),
         _ => sync(Path::new(".")),
     }

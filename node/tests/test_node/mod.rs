@@ -1,0 +1,378 @@
+//! A node without peers: real stores, real executor, real keys; what is handed in is decided at once, by validators who all
+//! live here.
+#![allow(dead_code)] // Each test binary uses its own part.
+
+use std::sync::Arc;
+
+use cybermesh::api::{ApiSettings, bind, serve};
+use cybermesh::client::Endpoint;
+use cybermesh_engine::{Certified, Door, Received, Standing, Status, Submission, Submissions};
+use cybermesh_executor::block::{DecodedBatch, Parent, apply};
+use cybermesh_executor::chain::Chain;
+use cybermesh_executor::genesis::GenesisState;
+use cybermesh_keys::{Fast, Signer as _, sign_statement};
+use cybermesh_proto::agree::*;
+use cybermesh_proto::domain::Domain;
+use cybermesh_proto::genesis::{Bus, Genesis, Reach, TrustedGenesis};
+use cybermesh_proto::keys::{Algorithm, Scheme};
+use cybermesh_proto::message::pb::control::v1 as control;
+use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
+use cybermesh_proto::message::pb::event::v1::Event;
+use cybermesh_proto::message::signature_list;
+use cybermesh_proto::pae::pae;
+use cybermesh_proto::wire::{List, Text, encode_canonical};
+use cybermesh_proto::{BatchSeq, ChainId, Count, DecisionHash, Epoch, Height, TimeUs, ValidatorIndex, View};
+use cybermesh_state::{
+    Commit, InitialState, InstanceId, MemoryBudget, Owner, Payload, PayloadStore, Period, StateStore,
+};
+use cybermesh_world::cluster::{Member, genesis, members, producer};
+use cybermesh_world::events::{anomaly, signed};
+use cybermesh_world::keys::Named;
+use prometheus::IntCounter;
+use prost::Message as _;
+use tempfile::TempDir;
+use tokio::sync::{mpsc, oneshot, watch};
+
+/// Everything that decides, and the stores it writes.
+pub struct Node {
+    pub genesis: Arc<TrustedGenesis>,
+    pub producer: Named,
+    pub payload: Arc<PayloadStore>,
+    chain: Chain,
+    members: Vec<Member>,
+    committee: Committee,
+    qc: Qc,
+    parent: Parent,
+    anchor: Certified,
+    store: StateStore,
+    certified: watch::Sender<Certified>,
+    pub status: watch::Sender<Status>,
+    submissions: mpsc::Receiver<Submission>,
+    pub engine: Door,
+    _folder: TempDir,
+}
+
+/// A genesis whose one producer needs nobody to agree.
+fn first(members: &[Member], producer: &Named) -> TrustedGenesis {
+    let plain = genesis(members, Scheme::Ed25519, &[(producer.bundle(), "det-1")]);
+    let registry = plain.registry.iter().cloned().map(|mut key| {
+        key.standing_bp = 10_000;
+        key.reach = Reach::Alone;
+        key.types = List::new(["Anomaly.*", "Rule.*"].map(|one| Text::new(one).unwrap()).to_vec()).unwrap();
+        key
+    });
+    let registry = List::new(registry.collect()).unwrap();
+    TrustedGenesis::own(Genesis { bus: Bus::None, topics: List::default(), registry, ..plain }, &Fast)
+        .unwrap()
+}
+
+impl Node {
+    pub fn new() -> Self {
+        Self::with(&MemoryBudget::new(8 * 1024 * 1024, 8 * 1024 * 1024))
+    }
+
+    /// One with this much memory for its stores.
+    pub fn with(memory: &MemoryBudget) -> Self {
+        let (folder, members) = (TempDir::new().unwrap(), members("node", 4));
+        let producer = producer("det-1", Algorithm::MlDsa44);
+        let trusted = Arc::new(first(&members, &producer));
+        let owner = Owner { chain: trusted.chain(), instance: InstanceId([1; 16]) };
+        let state = GenesisState::new(&trusted).unwrap();
+        let block = trusted.genesis().first_header().id();
+        let first =
+            InitialState { writes: &state.writes, tree: &state.tree, block, quarantines: &[], due: None };
+        let (endpoint_at, payload_path) = (folder.path().join("state"), folder.path().join("payload"));
+        StateStore::create(&endpoint_at, &owner, memory, &first).unwrap();
+        PayloadStore::create(&payload_path, &owner, memory).unwrap();
+        let store = StateStore::open(&endpoint_at, &owner, memory, &[]).unwrap();
+        let payload = Arc::new(PayloadStore::open(&payload_path, &owner, memory).unwrap());
+        let anchor = Certified {
+            height: Height::ZERO,
+            decision: DecisionHash(trusted.chain().0),
+            time_us: trusted.genesis().time_us,
+        };
+        let (certified, newest) = watch::channel(anchor);
+        let (status, status_rx) = watch::channel(Status {
+            standing: Standing::Ready,
+            epoch: Epoch::ZERO,
+            view: View::ZERO,
+            applied: Height::ZERO,
+            certified: Height::ZERO,
+            waiting: 0,
+            linked: vec![members[1].entry.libp2p.0],
+        });
+        let queue = Submissions::new(IntCounter::new("refused", "Refused items").unwrap());
+        let (reader, store_of_payload) = (store.reader().clone(), Arc::clone(&payload));
+        let engine =
+            Door::new(Arc::clone(&trusted), reader, store_of_payload, newest, status_rx, queue.clone());
+        Self {
+            chain: Chain::new(&trusted),
+            committee: trusted.committee(),
+            qc: Qc::of_root(&trusted.committee()),
+            parent: state.parent,
+            genesis: trusted,
+            producer,
+            payload,
+            members,
+            anchor,
+            store,
+            certified,
+            status,
+            submissions: forwarded(queue),
+            engine,
+            _folder: folder,
+        }
+    }
+
+    pub fn chain_id(&self) -> ChainId {
+        self.genesis.chain()
+    }
+
+    /// The n-th event of the producer: critical, and about one address.
+    pub fn event(&self, seq: u64) -> Item {
+        self.event_with(seq, |_| {})
+    }
+
+    pub fn event_with(&self, seq: u64, change: impl Fn(&mut Event)) -> Item {
+        let mut event = anomaly(&self.producer, seq);
+        (event.severity_id, event.confidence_bp) = (6, 10_000);
+        event.entity_value = "203.0.113.7".into();
+        event.created_at_ms = cybermesh_world::cluster::BEGINNING_US / 1000 + seq;
+        change(&mut event);
+        ItemKind::Event.item(signed(&event, &self.producer)).unwrap()
+    }
+
+    /// What two of three administrators agree to.
+    pub fn governance_item(&self, action: Action) -> Item {
+        let transaction = control::GovernanceTransaction {
+            chain: self.chain_id().0.as_bytes().to_vec(),
+            valid_until_height: 1000,
+            nonce: vec![7; 16],
+            reason: "a larger cluster".into(),
+            action: Some(action),
+        };
+        let transaction = transaction.encode_to_vec();
+        let message = pae(Domain::GOVERNANCE, &transaction);
+        let signatures_of = |name: &str| {
+            let named = Named::validator(name);
+            signature_list(named.bundle().kid(), named.sign(&message).unwrap())
+        };
+        let mut signatures: Vec<_> = ["admin-1", "admin-2"].into_iter().flat_map(signatures_of).collect();
+        signatures.sort_by(|a, b| (&a.kid, a.alg).cmp(&(&b.kid, b.alg)));
+        ItemKind::Governance
+            .item(control::SignedGovernance { transaction, signatures }.encode_to_vec())
+            .unwrap()
+    }
+
+    /// A transaction after which `node-5` decides too.
+    pub fn fifth_validator(&self) -> Item {
+        self.next_validator(5)
+    }
+
+    /// A transaction after which the next one decides too, and they are `n`.
+    pub fn next_validator(&self, n: usize) -> Item {
+        let add = vec![encode_canonical(&members("node", n)[n - 1].entry)];
+        self.governance_item(Action::ChangeValidators(control::ChangeValidators { remove: Vec::new(), add }))
+    }
+
+    /// Decides a block of these items and certifies it.
+    pub fn decide(&mut self, items: Vec<Item>) -> Decision {
+        let decision = self.apply(items);
+        self.certify(&decision);
+        decision
+    }
+
+    /// Decides a block and applies it; nobody has attested it yet.
+    pub fn apply(&mut self, items: Vec<Item>) -> Decision {
+        let batches = self.batches(items);
+        let references: Vec<_> = batches.iter().map(reference).collect();
+        let header = self.header(&references);
+        let block = Block { header, qc: self.qc.clone(), batches: List::new(references.clone()).unwrap() };
+        let id = block.header.id();
+        let bytes: Vec<_> =
+            batches.iter().map(|batch| (batch.header.id(), encode_canonical(batch))).collect();
+        let mut payloads: Vec<_> = bytes.iter().map(|(id, bytes)| Payload::Batch(*id, bytes)).collect();
+        let encoded = encode_canonical(&block);
+        payloads.extend([Payload::Block(id, &encoded), Payload::At(block.header.height, id)]);
+        self.payload.put(Period(0), &payloads).unwrap();
+        let ready: Vec<_> = batches.into_iter().map(|batch| DecodedBatch::new(batch).unwrap()).collect();
+        let applied =
+            apply(self.store.reader(), &self.chain, &Fast, &self.parent, &block.header, &ready).unwrap();
+        let (batches, attestation) = (references.as_slice(), None);
+        let commit = Commit {
+            applied: &applied,
+            batches,
+            attestation,
+            synced_generation: 0,
+            positions: &[],
+            published: &[],
+        };
+        self.store.commit(&commit).unwrap();
+        self.parent = Parent::of(&applied.decision);
+        self.qc = self.certified_block(&block.header);
+        self.status.send_modify(|status| status.applied = applied.decision.height);
+        if let Some(next) = applied.next {
+            self.change_epoch(&applied.decision, next);
+        }
+        applied.decision
+    }
+
+    /// Puts the certificate of a decision on disk and says so.
+    pub fn certify(&mut self, decision: &Decision) {
+        let certificate = self.certificate(decision);
+        let bytes = encode_canonical(&certificate);
+        self.payload.put(Period(0), &[Payload::Certificate(decision.height, &bytes)]).unwrap();
+        let (height, time_us) = (decision.height, decision.time_us);
+        self.anchor = Certified { height, decision: decision.hash(), time_us };
+        self.certified.send_replace(self.anchor);
+        self.status.send_modify(|status| status.certified = height);
+    }
+
+    fn change_epoch(&mut self, decision: &Decision, next: ValidatorSet) {
+        let certificate = self.certificate(decision);
+        let epoch_change = EpochChange { decision: decision.clone(), certificate, next: next.clone() };
+        let bytes = encode_canonical(&epoch_change);
+        self.payload.put(Period(0), &[Payload::EpochChange(decision.epoch, &bytes)]).unwrap();
+        self.committee = self.committee.after(decision, next);
+        self.members = members("node", self.committee.set.n());
+        self.qc = Qc::of_root(&self.committee);
+        self.status.send_modify(|status| status.epoch = decision.epoch.next());
+    }
+
+    /// By the members of the decision's epoch, this one or the last: the first ones of today's.
+    fn certificate(&self, decision: &Decision) -> DecisionCertificate {
+        let statement = AttestationStatement::of(decision);
+        // Each epoch has one member more.
+        let n = self.members.len() - usize::from(decision.epoch != self.committee.epoch);
+        let attestations = self.quorum(&statement, n);
+        DecisionCertificate {
+            epoch: decision.epoch,
+            height: decision.height,
+            decision: decision.hash(),
+            attestations,
+        }
+    }
+
+    fn certified_block(&self, header: &Header) -> Qc {
+        let (chain, epoch, view, height, block) =
+            (header.chain, header.epoch, header.view, header.height, header.id());
+        let votes = self.quorum(&VoteStatement { chain, epoch, view, height, block }, self.members.len());
+        Qc { epoch, view, height, block, votes }
+    }
+
+    fn quorum<S: Statement + Clone>(&self, statement: &S, n: usize) -> QuorumSignatures {
+        let signature = |index: usize| {
+            let author = ValidatorIndex::new(index).unwrap();
+            let signer = &*self.members[index].signer;
+            (author, sign_statement(statement.clone(), author, Scheme::Ed25519, signer).unwrap().signature)
+        };
+        QuorumSignatures::new((0..quorum(n)).map(signature).collect()).unwrap()
+    }
+
+    fn batches(&self, items: Vec<Item>) -> Vec<Batch> {
+        if items.is_empty() {
+            return Vec::new();
+        }
+        let header = BatchHeader {
+            chain: self.chain_id(),
+            author: ValidatorIndex::default(),
+            epoch: self.committee.epoch,
+            batch_seq: BatchSeq::new(self.parent.height.get() + 1),
+            reg: self.anchor.height,
+            count: Count::new(items.len() as u64),
+            bytes: Batch::item_bytes(&items),
+            root: Batch::root(&items),
+        };
+        let signer = &*self.members[0].signer;
+        let signed = sign_statement(header.clone(), header.author, Scheme::Ed25519, signer).unwrap();
+        vec![Batch { header, signature: signed.signature, items: List::new(items).unwrap() }]
+    }
+
+    fn header(&self, batches: &[BatchRef]) -> Header {
+        let height = self.parent.height.next();
+        Header {
+            version: Header::VERSION,
+            chain: self.chain_id(),
+            epoch: self.committee.epoch,
+            height,
+            view: self.qc.view.next(),
+            parent: self.qc.block,
+            qc_hash: self.qc.hash(self.chain_id()),
+            proposer: ValidatorIndex::default(),
+            time_us: TimeUs::new(self.genesis.genesis().time_us.get() + 1_000_000 * height.get()),
+            payload_root: Proposal::payload_root(batches),
+            batch_count: Count::new(batches.len() as u64),
+            anchor_height: self.anchor.height,
+            anchor_hash: self.anchor.decision,
+            left_out: IndexSet::default(),
+        }
+    }
+
+    /// Admits the next item and never decides it, like a node without a quorum.
+    pub async fn admit_only(&mut self) {
+        admit(self.submissions.recv().await.unwrap());
+    }
+
+    /// Decides what is handed in from now on, until told to stop; gives the node back.
+    pub fn spawn_deciding(mut self) -> (oneshot::Sender<()>, tokio::task::JoinHandle<Self>) {
+        let (stop, mut stopped) = oneshot::channel();
+        let task = tokio::spawn(async move {
+            loop {
+                let first = tokio::select! {
+                    first = self.submissions.recv() => first.unwrap(),
+                    _ = &mut stopped => return self,
+                };
+                let mut all = vec![first];
+                while let Ok(next) = self.submissions.try_recv() {
+                    all.push(next);
+                }
+                let items: Vec<_> = all.into_iter().filter_map(admit).collect();
+                if !items.is_empty() {
+                    self.decide(items);
+                }
+            }
+        });
+        (stop, task)
+    }
+}
+
+/// The queues of the door, for a task that waits for several things.
+fn forwarded(queue: Submissions) -> mpsc::Receiver<Submission> {
+    let (forward, submissions) = mpsc::channel(64);
+    std::thread::spawn(move || {
+        while let Some(next) = queue.take() {
+            if forward.blocking_send(next).is_err() {
+                return;
+            }
+        }
+    });
+    submissions
+}
+
+/// Every item that is one is admitted.
+fn admit(submission: Submission) -> Option<Item> {
+    let item = submission.kind.item(submission.bytes).unwrap();
+    let id = item.identity();
+    let admitted = id.is_ok();
+    // Who asked may be gone.
+    drop(submission.answer.send(id.map(|id| Received { id, known: false })));
+    admitted.then_some(item)
+}
+
+fn reference(batch: &Batch) -> BatchRef {
+    BatchRef { id: batch.header.id(), author: batch.header.author, batch_seq: batch.header.batch_seq }
+}
+
+/// The API of a door on a free port; ends with the returned sender.
+pub async fn serve_grpc(engine: Door) -> (Endpoint, oneshot::Sender<()>) {
+    let settings = ApiSettings { listen: "127.0.0.1:0".parse().unwrap(), tls: None };
+    let listener = bind(&settings).await.unwrap();
+    let endpoint = endpoint_at(&listener.address().to_string());
+    let (stop, stopped) = oneshot::channel::<()>();
+    tokio::spawn(serve(engine, Arc::new(Vec::new), listener, async move { drop(stopped.await) }));
+    (endpoint, stop)
+}
+
+pub fn endpoint_at(address: &str) -> Endpoint {
+    Endpoint { name: "node-1".into(), grpc: address.into(), http: None, admin: None, p2p: None, pid: None }
+}

@@ -1,0 +1,137 @@
+//! A newcomer's first commands after the demo, all on one cluster.
+
+use std::time::Instant;
+
+use serde_json::Value;
+
+use super::{Dev, TIMEOUT};
+
+const SUBJECT: &str = "203.0.113.7";
+
+impl Dev {
+    fn line(&self, line: &str) -> Value {
+        self.ask(&line.split_whitespace().collect::<Vec<_>>())
+    }
+
+    #[track_caller]
+    fn expect(&self, line: &str, field: &str, part: &str) -> Value {
+        let answer = self.line(line);
+        assert!(answer[field].as_str().is_some_and(|text| text.contains(part)), "{line}: {answer}");
+        answer
+    }
+
+    /// The answer of a command that every node refuses. It must not stand still until its own time is over.
+    fn refusal(&self, line: &str) -> String {
+        let begun = Instant::now();
+        let answer = self.line(&format!("{line} --within {}", TIMEOUT.as_secs()));
+        assert!(begun.elapsed() < TIMEOUT, "{line} kept trying: {answer}");
+        answer.to_string()
+    }
+
+    /// Signs and sends the event of the README.
+    fn report(&self, producer: &str, tenant: &str) -> String {
+        let (_, rest) = include_str!("../../../README.md").split_once("<<'JSON'\n").unwrap();
+        let event = rest.split_once("\nJSON").unwrap().0.replace("acme", tenant);
+        std::fs::write(self.path("event.json"), event).unwrap();
+        let sign = format!("event sign event.json --key producers/{producer}.key --out event.bin --force");
+        let signed = self.expect(&sign, "result", "signed");
+        let sent = self.expect("event send event.bin", "outcome", "event.applied");
+        assert_eq!(sent["event_id"], signed["event_id"]);
+        sent["event_id"].as_str().unwrap().to_owned()
+    }
+}
+
+#[test]
+fn operator_creates_rules_and_reviews_findings_after_demo() {
+    let dev = Dev::start_with("22600", &["--demo"]);
+    for part in ["  decisions  ", "  records    ", "records on Kafka, 0 lost", "export PATH="] {
+        assert!(dev.printed.contains(part), "{}", dev.printed);
+    }
+    // The genesis hash comes from CYBERMESH_GENESIS.
+    dev.expect("verify receipt event.cmr", "result", "verified");
+    suggested_commands_have_an_answer(&dev);
+    rules_are_created_and_lifted(&dev);
+    mistakes_are_explained(&dev);
+    concurrent_commands_all_take_effect(&dev);
+    false_positive_lowers_score(&dev);
+}
+
+fn suggested_commands_have_an_answer(dev: &Dev) {
+    let suggested = dev.printed.lines().filter_map(|line| line.strip_prefix("  cybermesh rule "));
+    let run = |line: &str| dev.line(&format!("rule {}", line.split("  ").next().unwrap()))["result"].clone();
+    let expected = [
+        "rule made: deny ip 198.51.100.7, for tenant acme, ends in 60 min",
+        "ip 198.51.100.7 is blocked",
+        "rule lifted: deny ip 198.51.100.7, for tenant acme",
+    ];
+    assert_eq!(suggested.map(run).collect::<Vec<_>>(), expected);
+    dev.expect("rule explain 198.51.100.7", "result", "no rule");
+}
+
+fn rules_are_created_and_lifted(dev: &Dev) {
+    dev.expect("rule quarantine eve --kind user --tenant * --ttl 2d --reason theft", "result", "made");
+    let rule = dev.expect("rule explain eve --kind user --tenant globex", "result", "in quarantine");
+    assert_eq!(rule["until"].as_u64().unwrap() - rule["since"].as_u64().unwrap(), 2 * 86_400_000);
+    assert_eq!(rule["reason"], "theft");
+    dev.expect("rule lift eve --kind user --tenant * --reason done", "result", "lifted: quarantine");
+
+    // The attacker of the demo has an automatic rule.
+    dev.expect("rule lift 203.0.113.66 --reason ours", "do", "rule allow");
+    let allowed = dev.expect("rule allow 203.0.113.66 --reason ours", "result", "made");
+    assert!(allowed["overridden_by"].is_null(), "{allowed}");
+    dev.expect("rule deny 203.0.113.66 --priority 499 --reason weaker", "overridden_by", "allow ip");
+    dev.expect("rule explain 203.0.113.66", "result", "is let through for tenant acme");
+    dev.expect("rule explain 203.0.113.66 --tenant globex", "result", "is blocked");
+    dev.expect("rule lift 203.0.113.66 --reason done", "do", "--action");
+    dev.expect("rule lift 203.0.113.66 --action allow --reason done", "still_in_force", "priority 499");
+    dev.expect("rule explain 203.0.113.66", "result", "is blocked");
+}
+
+fn mistakes_are_explained(dev: &Dev) {
+    dev.expect("rule explain 203.0.113.300", "error", "not a valid address");
+    dev.expect("event send endpoints.json", "do", "event sign");
+    dev.expect("event why 09db24380a14cc9e", "do", "64 hex digits");
+    dev.expect("rule deny 127.0.0.1 --reason test", "result", "ended with rule.protected");
+    dev.expect("rule deny 192.0.2.1 --reason test --ttl 31d", "error", "at most 30 days");
+    dev.expect("rule deny 192.0.2.1 --reason=", "error", "reason");
+    let detector = dev.refusal("rule deny 192.0.2.1 --reason test --key producers/edge-1.key");
+    assert!(detector.contains("authz.deny.type"), "{detector}");
+}
+
+fn concurrent_commands_all_take_effect(dev: &Dev) {
+    std::thread::scope(|scope| {
+        for net in 1..=3 {
+            let line = format!("rule deny 10.{net}.0.0/16 --reason test");
+            scope.spawn(move || dev.expect(&line, "result", "rule made: deny cidr"));
+        }
+    });
+}
+
+fn false_positive_lowers_score(dev: &Dev) {
+    let explain = format!("rule explain {SUBJECT}");
+    // The demo signed with the same key, and has left number 1 of stream 0 unused.
+    let first = dev.report("edge-1", "acme");
+    dev.expect(&explain, "because", "1 producer, 2 of 3 points");
+    // A used number is reported at once, however long the sender would wait, and although one node is silent.
+    let mut endpoints = dev.endpoints.clone();
+    endpoints.nodes.last_mut().unwrap().grpc = "127.0.0.1:1".into();
+    endpoints.write(&dev.path("")).unwrap();
+    dev.line("event sign event.json --key producers/edge-1.key --out again.bin");
+    let again = dev.refusal("event send again.bin");
+    assert!(again.contains("event.seq_"), "{again}");
+    dev.report("edge-2", "acme");
+    dev.report("mail-1", "globex");
+    dev.expect(&format!("event judge {first} false-positive"), "result", "is a false positive");
+    dev.expect(&format!("event why {first}"), "weighs", "nothing");
+    let rule = dev.expect(&explain, "support_now", "2 producers");
+    let listed = rule["rests_on"].as_array().unwrap().iter().find(|one| one["event"] == first.as_str());
+    assert_eq!(listed.unwrap()["verdict"], "false positive");
+    let state = dev.get(&format!("/v1/state/ip/{SUBJECT}"));
+    let findings = state["content"]["findings"].as_array().unwrap();
+    let judged = findings.iter().find(|one| one["event"] == first.as_str());
+    assert_eq!(judged.unwrap()["verdict"], "false_positive", "{state}");
+
+    let height = rule["proven"].as_str().unwrap().split([' ', ',']).nth(1).unwrap();
+    let get = format!("state get ip {SUBJECT} --at-height {height}");
+    dev.expect(&get, "score", rule["score"].as_str().unwrap());
+}

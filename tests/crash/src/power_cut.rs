@@ -1,0 +1,149 @@
+//! Cuts of power: a run under the preloaded library, its trace played onto a harsh disk, and what is left checked.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use cybermesh_state::failpoints::Failpoint;
+use cybermesh_state::fixtures::Random;
+use tempfile::TempDir;
+
+use crate::acks::Acks;
+use crate::check::check;
+use crate::disk::{Disk, Survival};
+use crate::process::{ChildRun, Kill};
+use crate::trace;
+use crate::{CrashError, ensure};
+
+/// A disk lives through so many cuts.
+const CUTS_PER_DISK: u64 = 8;
+/// A sync that is left out is found within so many cuts.
+const CUTS_TO_DETECT: u64 = 64;
+/// The syncs that can be left out.
+pub const SYNCS: [&str; 5] = ["payload", "state", "record", "found", "directory"];
+/// One cut in 3 follows a kill between the write of a record and its sync, and comes at the same point of the next process.
+const KILLED_BEFORE: u64 = 3;
+
+/// What a run of cuts came to.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Summary {
+    /// Cuts after which everything promised was there.
+    pub cuts: u64,
+    /// Writes, syncs and names in all traces.
+    pub steps: u64,
+    /// Promises held against what was left.
+    pub acks: u64,
+}
+
+/// Builds the library that is preloaded.
+pub fn library(directory: &Path) -> Result<PathBuf, CrashError> {
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../powerloss/powerloss.c");
+    let library = directory.join("powerloss.so");
+    let mut cc = Command::new("cc");
+    cc.args(["-shared", "-fPIC", "-O2", "-o"]).arg(&library).arg(source).args(["-ldl", "-lpthread"]);
+    ensure(cc.status()?.success(), || "the library does not compile".to_owned())?;
+    Ok(library)
+}
+
+struct Installation {
+    /// Always a fresh folder: what the disk kept of the one before.
+    directory: TempDir,
+    seed: u64,
+    acks: Acks,
+    cuts: u64,
+}
+
+/// Cuts so many times.
+pub fn run(cuts: u64, seed: u64, skipped_sync: Option<&str>) -> Result<Summary, CrashError> {
+    let tools = TempDir::new()?;
+    let library = library(tools.path())?;
+    let mut random = Random::new(seed);
+    let mut summary = Summary::default();
+    let mut installation = Installation { directory: TempDir::new()?, seed, acks: Acks::default(), cuts: 0 };
+    for round in 0..cuts {
+        if installation.cuts == CUTS_PER_DISK {
+            let seed = seed ^ round;
+            installation = Installation { directory: TempDir::new()?, seed, acks: Acks::default(), cuts: 0 };
+        }
+        installation.cuts += 1;
+        let before = installation.acks;
+        let mut acknowledged = before;
+        // A folder's sync matters most when things are made; the others are left out of stores that were made well.
+        let skipped_sync = skipped_sync.filter(|sync| installation.cuts > 1 || *sync == "directory");
+        let (directory, steps) =
+            cut_once(&installation, &library, skipped_sync, &mut random, &mut acknowledged)?;
+        installation.directory = directory;
+        summary.steps += steps;
+        let checked = check(installation.directory.path(), installation.seed, &acknowledged);
+        installation.acks = checked.map_err(|error| {
+            CrashError::Violation(format!("cut {round} of seed {seed}, {acknowledged:?}: {error}"))
+        })?;
+        summary.acks += installation.acks.sum() - before.sum();
+        summary.cuts += 1;
+    }
+    ensure(summary.steps > 0, || "nothing was traced: the library was not preloaded".to_owned())?;
+    Ok(summary)
+}
+
+/// One run with its cut: the folder that the disk kept.
+fn cut_once(
+    installation: &Installation,
+    library: &Path,
+    skipped_sync: Option<&str>,
+    random: &mut Random,
+    acks: &mut Acks,
+) -> Result<(TempDir, u64), CrashError> {
+    let path = installation.directory.path();
+    let traces = TempDir::new()?;
+    let mut disk = Disk::load(path)?;
+    let text = |path: &Path| path.display().to_string();
+    let mut count = 0;
+    let mut process = |number: &str, point: Option<u64>, kill: Kill| -> Result<(), CrashError> {
+        let trace = traces.path().join(number);
+        let mut variables = vec![
+            ("LD_PRELOAD", text(library)),
+            ("POWERLOSS_FOLDER", text(path)),
+            ("POWERLOSS_TRACE", text(&trace)),
+        ];
+        variables.extend(skipped_sync.map(|sync| ("CYBERMESH_SKIP_SYNC", sync.to_owned())));
+        let written = Failpoint::RecordWritten as u8;
+        variables.extend(point.map(|times| ("CYBERMESH_FAILPOINT", format!("{written}:{times}"))));
+        ChildRun { directory: path, seed: installation.seed, heights: u64::MAX, variables: &variables, kill }
+            .run(acks)?;
+        // A child that was killed at once has left no trace.
+        let steps = if trace.exists() { trace::read(&std::fs::read(&trace)?) } else { Vec::new() };
+        count += steps.len() as u64;
+        disk.replay(steps);
+        Ok(())
+    };
+    let killed_before =
+        installation.cuts > 1 && (skipped_sync == Some("found") || random.below(KILLED_BEFORE) == 0);
+    if killed_before {
+        process("killed", Some(2 + random.below(4)), Kill::Never)?;
+        process("cut", Some(1), Kill::Never)?;
+    } else {
+        let kill = Kill::After(random.below(40), Duration::from_micros(random.below(8_000)));
+        process("cut", None, kill)?;
+    }
+    let survival = match random.below(3) {
+        _ if killed_before => Survival::AnyPart,
+        0 => Survival::Nothing,
+        1 => Survival::Prefix,
+        _ => Survival::AnyPart,
+    };
+    let left = TempDir::new()?;
+    disk.cut(survival, random, left.path())?;
+    Ok((left, count))
+}
+
+/// Leaves one sync out and demands that a cut shows it: after how many, and how.
+pub fn detect_skipped_sync(sync: &str, seed: u64) -> Result<(u64, String), CrashError> {
+    for try_number in 1..=CUTS_TO_DETECT / CUTS_PER_DISK {
+        match run(CUTS_PER_DISK, seed.wrapping_add(try_number), Some(sync)) {
+            Ok(_) => {}
+            Err(CrashError::Violation(how)) => return Ok((try_number, how)),
+            Err(error) => return Err(error),
+        }
+    }
+    Err(CrashError::Violation(format!("{CUTS_TO_DETECT} cuts without the sync of {sync} broke nothing")))
+}
