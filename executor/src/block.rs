@@ -15,9 +15,9 @@ use cybermesh_proto::{
 
 use crate::applied::{Applied, DecidedItem, OutboundRow, Quarantined, SearchKeys, Writes};
 use crate::chain::Chain;
-use crate::context::{Logged, Run};
-use crate::event::Spoken;
-use crate::outbound::{Sent, Topic};
+use crate::context::{BlockContext, EventLogEntry};
+use crate::event::DecodedEvent;
+use crate::outbound::{PendingRecord, Topic};
 use crate::rows::{LogRow, Logs, RecentRoots, Space, keys};
 use crate::tree::{TreeStore, next_version};
 use crate::view::{View, ViewError};
@@ -31,7 +31,7 @@ pub struct DecodedItem {
 }
 
 enum Content {
-    Event(Box<Spoken>),
+    Event(Box<DecodedEvent>),
     Governance(Box<SignedGovernance>),
     Evidence(Box<Evidence>),
     Report(Box<RunReport>),
@@ -62,7 +62,7 @@ impl DecodedItem {
     pub fn new(item: Item) -> Result<Self, Refusal> {
         let bytes = item.bytes();
         let content = match &item {
-            Item::Event(_) => Content::Event(Box::new(Spoken::new(SignedEvent::decode(bytes)?))),
+            Item::Event(_) => Content::Event(Box::new(DecodedEvent::new(SignedEvent::decode(bytes)?))),
             Item::Governance(_) => Content::Governance(Box::new(SignedGovernance::decode(bytes)?)),
             Item::Redrive(_) => Content::Redrive(Box::new(SignedRedrive::decode(bytes)?)),
             Item::Evidence(_) => Content::Evidence(Box::new(decode_canonical(bytes)?)),
@@ -167,100 +167,104 @@ pub(crate) fn execute(
     header: &Header,
     batches: &[DecodedBatch],
 ) -> Result<Executed, ViewError> {
-    let mut run = Run::new(chain, signatures, view, header)?;
-    members::check_epoch(&mut run)?;
-    rule::expire(&mut run)?;
-    publisher::turn(&mut run)?;
-    governance::forget(&mut run)?;
-    let (items, tx) = run_items(&mut run, batches)?;
-    publish_scores(&mut run)?;
-    finish(run, parent, batches, items, tx)
+    let mut ctx = BlockContext::new(chain, signatures, view, header)?;
+    members::check_epoch(&mut ctx)?;
+    rule::expire(&mut ctx)?;
+    publisher::rotate_term(&mut ctx)?;
+    governance::prune(&mut ctx)?;
+    let (items, tx) = execute_items(&mut ctx, batches)?;
+    publish_scores(&mut ctx)?;
+    finish(ctx, parent, batches, items, tx)
 }
 
-fn run_items(run: &mut Run<'_>, batches: &[DecodedBatch]) -> Result<(Vec<DecidedItem>, LogState), ViewError> {
+fn execute_items(
+    ctx: &mut BlockContext<'_>,
+    batches: &[DecodedBatch],
+) -> Result<(Vec<DecidedItem>, LogState), ViewError> {
     let mut decided = Vec::new();
     let mut leaves = Vec::new();
     for (batch, number) in batches.iter().zip(0..) {
-        for (ready, place) in batch.items.iter().zip(0..) {
-            let code = run_item(run, ready)?;
-            let index = Count::new(run.index.into());
-            leaves.push(leaf_hash_of(&(index, batch.author, code.number(), &ready.item)));
-            let (id, outcome, found_by) = (ready.id, code.number(), found_by(ready, code));
-            decided.push(DecidedItem { id, outcome, batch: number, position: place, search_keys: found_by });
-            run.index = run.index.saturating_add(1);
+        for (item, position) in batch.items.iter().zip(0..) {
+            let code = execute_item(ctx, item)?;
+            let index = Count::new(ctx.index.into());
+            leaves.push(leaf_hash_of(&(index, batch.author, code.number(), &item.item)));
+            let (id, outcome, search_keys) = (item.id, code.number(), search_keys(item, code));
+            decided.push(DecidedItem { id, outcome, batch: number, position, search_keys });
+            ctx.index = ctx.index.saturating_add(1);
         }
     }
-    let size = Count::new(run.index.into());
+    let size = Count::new(ctx.index.into());
     Ok((decided, LogState { size, root: root_of(&leaves) }))
 }
 
-fn run_item(run: &mut Run<'_>, ready: &DecodedItem) -> Result<Code, ViewError> {
-    let done = run.guarded(|run| {
-        let code = match &ready.content {
-            Content::Event(event) => event::decide(run, event)?,
-            Content::Governance(transaction) => governance::apply(run, transaction)?,
-            Content::Evidence(evidence) => members::count_misdeed(run, evidence, ready.item.bytes())?,
-            Content::Report(report) => publisher::count(run, report)?,
-            Content::Redrive(redrive) => redrive::apply(run, redrive)?,
+fn execute_item(ctx: &mut BlockContext<'_>, item: &DecodedItem) -> Result<Code, ViewError> {
+    let done = ctx.run_atomically(|ctx| {
+        let code = match &item.content {
+            Content::Event(event) => event::apply(ctx, event)?,
+            Content::Governance(transaction) => governance::apply(ctx, transaction)?,
+            Content::Evidence(evidence) => members::apply_evidence(ctx, evidence, item.item.bytes())?,
+            Content::Report(report) => publisher::apply_report(ctx, report)?,
+            Content::Redrive(redrive) => redrive::apply(ctx, redrive)?,
         };
-        tell(run, ready, code);
+        record_outcome(ctx, item, code);
         Ok(code)
     })?;
     match done {
         Some(code) => Ok(code),
-        None => fault(run, ready),
+        None => record_fault(ctx, item),
     }
 }
 
 /// Executing the item failed: its place is used all the same, or it would come again and fail again.
-fn fault(run: &mut Run<'_>, ready: &DecodedItem) -> Result<Code, ViewError> {
-    run.guarded(|run| {
-        if let Content::Event(event) = &ready.content {
-            event::use_place(run, &event.signed)?;
+fn record_fault(ctx: &mut BlockContext<'_>, item: &DecodedItem) -> Result<Code, ViewError> {
+    ctx.run_atomically(|ctx| {
+        if let Content::Event(event) = &item.content {
+            event::consume_seq(ctx, &event.signed)?;
         }
         Ok(())
     })?;
-    run.audit.push(AuditEntry::Fault(ready.id));
-    tell(run, ready, Code::ExecutorFault);
+    ctx.audit.push(AuditEntry::Fault(item.id));
+    record_outcome(ctx, item, Code::ExecutorFault);
     Ok(Code::ExecutorFault)
 }
 
 /// The entry of the event log, and the leaves about the outcome.
-fn tell(run: &mut Run<'_>, ready: &DecodedItem, code: Code) {
-    let index = Count::new(run.index.into());
-    match &ready.content {
+fn record_outcome(ctx: &mut BlockContext<'_>, item: &DecodedItem, code: Code) {
+    let index = Count::new(ctx.index.into());
+    match &item.content {
         Content::Event(_) => {
             let topics = event::topics(code);
             if !topics.is_empty() {
-                run.logged.push(Logged { id: ready.id, code, index });
+                ctx.event_log.push(EventLogEntry { id: item.id, code, index });
             }
-            run.sent.extend(topics.iter().map(|topic| Sent::Item { topic: *topic, index: run.index }));
+            ctx.records
+                .extend(topics.iter().map(|topic| PendingRecord::Item { topic: *topic, index: ctx.index }));
         }
         Content::Redrive(redrive) if code == Code::RedriveApplied => {
-            let origin = redrive.origin().map_or(ready.id, |origin| origin.id());
-            run.logged.push(Logged { id: origin, code, index });
+            let origin = redrive.origin().map_or(item.id, |origin| origin.id());
+            ctx.event_log.push(EventLogEntry { id: origin, code, index });
         }
         _ => {}
     }
 }
 
-fn found_by(ready: &DecodedItem, code: Code) -> Option<SearchKeys> {
-    match &ready.content {
+fn search_keys(item: &DecodedItem, code: Code) -> Option<SearchKeys> {
+    match &item.content {
         Content::Event(event) if code.class() == Class::Final && code != Code::EventSeqUsed => {
-            Some(named_by(event, None))
+            Some(search_keys_of_event(event, None))
         }
         Content::Redrive(redrive) if code == Code::RedriveApplied => {
-            let event = Spoken::new(redrive.origin().ok()?);
-            Some(named_by(&event, Some(event.id)))
+            let event = DecodedEvent::new(redrive.origin().ok()?);
+            Some(search_keys_of_event(&event, Some(event.id)))
         }
         _ => None,
     }
 }
 
-fn named_by(spoken: &Spoken, redriven: Option<ItemId>) -> SearchKeys {
-    let event = spoken.signed.event();
+fn search_keys_of_event(decoded: &DecodedEvent, redriven: Option<ItemId>) -> SearchKeys {
+    let event = decoded.signed.event();
     let correlation = event.trace.as_ref().map(|trace| trace.correlation_id.clone()).unwrap_or_default();
-    let (kind, value) = match &spoken.subject {
+    let (kind, value) = match &decoded.subject {
         Some(subject) => (subject.kind.as_str().to_owned(), subject.value.as_str().to_owned()),
         None => (event.entity_kind.clone(), event.entity_value.clone()),
     };
@@ -268,54 +272,54 @@ fn named_by(spoken: &Spoken, redriven: Option<ItemId>) -> SearchKeys {
 }
 
 /// Sends out the scores that consumers would take for others.
-fn publish_scores(run: &mut Run<'_>) -> Result<(), ViewError> {
-    for subject in std::mem::take(&mut run.touched) {
-        crate::finding::publish(run, &subject)?;
+fn publish_scores(ctx: &mut BlockContext<'_>) -> Result<(), ViewError> {
+    for subject in std::mem::take(&mut ctx.touched) {
+        crate::finding::publish(ctx, &subject)?;
     }
     Ok(())
 }
 
 fn finish(
-    mut run: Run<'_>,
+    mut ctx: BlockContext<'_>,
     parent: &Parent,
     batches: &[DecodedBatch],
     items: Vec<DecidedItem>,
     tx: LogState,
 ) -> Result<Executed, ViewError> {
-    let mut logs: Logs = run.state.need::<Logs>(&keys::single(Space::Logs))?.clone();
+    let mut logs: Logs = ctx.state.get_required::<Logs>(&keys::single(Space::Logs))?.clone();
     let (mut history, mut events, mut audit) =
         (frontier(&logs.history)?, frontier(&logs.events)?, frontier(&logs.audit)?);
     history.append(parent.decision.0.as_bytes());
     let before = log_state(&audit);
-    let event_leaves = log_events(&run, &mut events, &mut logs.events.last);
-    let audit_leaves = log_audit(&mut run, &mut audit, &mut logs.audit.last);
+    let event_leaves = log_events(&ctx, &mut events, &mut logs.events.last);
+    let audit_leaves = log_audit(&mut ctx, &mut audit, &mut logs.audit.last);
     let recent = RecentRoots {
-        height: run.height,
+        height: ctx.height,
         history_root: history.root(),
         audit_size: before.size.get(),
         audit_root: before.root,
-        anchor: run.anchor,
-        settled_ms: run.settled_ms,
+        anchor: ctx.anchor,
+        settled_ms: ctx.settled_ms,
     };
-    run.state.put(keys::recent(run.height), recent)?;
+    ctx.state.put(keys::recent(ctx.height), recent)?;
     logs.history = LogRow::of(&history, parent.decision.0);
     logs.events = LogRow::of(&events, logs.events.last);
     logs.audit = LogRow::of(&audit, logs.audit.last);
-    run.state.put(keys::single(Space::Logs), logs)?;
+    ctx.state.put(keys::single(Space::Logs), logs)?;
 
-    let sent = std::mem::take(&mut run.sent);
-    let (now_ms, epoch) = (run.now_ms, run.epoch);
+    let records = std::mem::take(&mut ctx.records);
+    let (now_ms, epoch) = (ctx.now_ms, ctx.epoch);
     let item_leaf = |topic, index| item_leaf(batches, &items, topic, index, now_ms);
-    let numbered = outbound::number(run.chain, &mut run.state, epoch, sent, item_leaf)?;
-    let heads = publisher::plain(&numbered.heads);
-    let heads_before = publisher::seqs_of(run.chain, run.state.view, epoch)?;
-    publisher::note_heads(&mut run, &heads_before, &heads)?;
+    let numbered = outbound::number_leaves(ctx.chain, &mut ctx.state, epoch, records, item_leaf)?;
+    let heads = publisher::to_seqs(&numbered.heads);
+    let heads_before = publisher::seqs_of(ctx.chain, ctx.state.view, epoch)?;
+    publisher::update_cursors(&mut ctx, &heads_before, &heads)?;
 
-    let set = members::set_of(&mut run, epoch)?.map(|row| row.set);
+    let set = members::set_of(&mut ctx, epoch)?.map(|row| row.set);
     let set = set.ok_or_else(|| ViewError(format!("the state has no validators of epoch {epoch}")))?;
-    let next = members::successors(&mut run, &set)?;
-    let quarantines = members::isolated(&mut run, next.as_ref().unwrap_or(&set))?;
-    let due = earliest(rule::next_due(&mut run)?, publisher::next_due(&mut run, &heads)?);
+    let next = members::next_set(&mut ctx, &set)?;
+    let quarantines = members::prune_and_list_quarantines(&mut ctx, next.as_ref().unwrap_or(&set))?;
+    let due = earliest(rule::next_due(&mut ctx)?, publisher::next_due(&mut ctx, &heads)?);
     Ok(Executed {
         items,
         next,
@@ -330,7 +334,7 @@ fn finish(
         outbound: numbered.rows,
         quarantines,
         due,
-        writes: run.state.writes(),
+        writes: ctx.state.writes(),
     })
 }
 
@@ -347,7 +351,7 @@ fn item_leaf(
         Content::Event(event) => outbound::leaf_of_event(topic as u16, event, decided.outcome, now_ms),
         Content::Redrive(redrive) => outbound::leaf_of_event(
             topic as u16,
-            &Spoken::new(redrive.origin().ok()?),
+            &DecodedEvent::new(redrive.origin().ok()?),
             decided.outcome,
             now_ms,
         ),
@@ -355,10 +359,10 @@ fn item_leaf(
     }
 }
 
-fn log_events(run: &Run<'_>, log: &mut Frontier, last: &mut Digest) -> Vec<Digest> {
-    let mut hashes = Vec::with_capacity(run.logged.len());
-    for one in &run.logged {
-        let (id, outcome, height, index) = (one.id, one.code.number(), run.height, one.index);
+fn log_events(ctx: &BlockContext<'_>, log: &mut Frontier, last: &mut Digest) -> Vec<Digest> {
+    let mut hashes = Vec::with_capacity(ctx.event_log.len());
+    for one in &ctx.event_log {
+        let (id, outcome, height, index) = (one.id, one.code.number(), ctx.height, one.index);
         *last = leaf_hash_of(&EventLeaf { previous: *last, id, outcome, height, index });
         log.append_hash(*last);
         hashes.push(*last);
@@ -367,13 +371,13 @@ fn log_events(run: &Run<'_>, log: &mut Frontier, last: &mut Digest) -> Vec<Diges
 }
 
 /// Chains the audit leaves, and sends them out.
-fn log_audit(run: &mut Run<'_>, log: &mut Frontier, last: &mut Digest) -> Vec<Vec<u8>> {
-    let mut leaves = Vec::with_capacity(run.audit.len());
-    for entry in std::mem::take(&mut run.audit) {
-        let (height, time_us) = (run.height, run.time_us);
+fn log_audit(ctx: &mut BlockContext<'_>, log: &mut Frontier, last: &mut Digest) -> Vec<Vec<u8>> {
+    let mut leaves = Vec::with_capacity(ctx.audit.len());
+    for entry in std::mem::take(&mut ctx.audit) {
+        let (height, time_us) = (ctx.height, ctx.time_us);
         let leaf = AuditLeaf { version: AuditLeaf::VERSION, previous: *last, height, time_us, entry };
         let leaf = encode_canonical(&leaf);
-        run.sent.push(outbound::audit(log.size(), &leaf));
+        ctx.records.push(outbound::audit_record(log.size(), &leaf));
         *last = leaf_hash(&leaf);
         log.append_hash(*last);
         leaves.push(leaf);

@@ -9,7 +9,7 @@ use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::{Code, Count, Epoch, Height, ItemId, TimeUs};
 
 use crate::chain::Chain;
-use crate::outbound::Sent;
+use crate::outbound::PendingRecord;
 use crate::parameters::Parameters;
 use crate::rows::keys;
 use crate::rows::{Administrators, Space};
@@ -18,17 +18,17 @@ use crate::subject::Subject;
 use crate::view::{View, ViewError};
 
 /// How an item ended; an error is ours and ends the block.
-pub(crate) type Ended = Result<Code, ViewError>;
+pub(crate) type ItemResult = Result<Code, ViewError>;
 
 /// An entry of the event log to be.
-pub(crate) struct Logged {
+pub(crate) struct EventLogEntry {
     pub(crate) id: ItemId,
     pub(crate) code: Code,
     pub(crate) index: Count,
 }
 
 /// A block in execution.
-pub(crate) struct Run<'a> {
+pub(crate) struct BlockContext<'a> {
     pub(crate) chain: &'a Chain,
     pub(crate) signatures: &'a dyn SignatureCheck,
     pub(crate) state: State<'a>,
@@ -37,14 +37,14 @@ pub(crate) struct Run<'a> {
     pub(crate) anchor: Height,
     pub(crate) time_us: TimeUs,
     pub(crate) now_ms: u64,
-    pub(crate) numbers: Parameters,
+    pub(crate) parameters: Parameters,
     /// No rule is left that ended by this time.
     pub(crate) settled_ms: u64,
     /// The place in the block of the item at work.
     pub(crate) index: u32,
-    pub(crate) sent: Vec<Sent>,
+    pub(crate) records: Vec<PendingRecord>,
     pub(crate) audit: Vec<AuditEntry>,
-    pub(crate) logged: Vec<Logged>,
+    pub(crate) event_log: Vec<EventLogEntry>,
     /// Subjects whose score may have moved.
     pub(crate) touched: BTreeSet<Subject>,
     /// Topics and partitions whose confirmed cursor may have moved.
@@ -52,17 +52,17 @@ pub(crate) struct Run<'a> {
 }
 
 std::thread_local! {
-    static GUARDED: core::cell::Cell<bool> = const { core::cell::Cell::new(false) };
+    static EXECUTING_ITEM: core::cell::Cell<bool> = const { core::cell::Cell::new(false) };
 }
 
 /// Whether a panic on this thread, now, would be that of one item, which ends as `executor_fault`: a hook that ends
 /// the process on panics asks this first.
 #[must_use]
 pub fn is_executing_item() -> bool {
-    GUARDED.get()
+    EXECUTING_ITEM.get()
 }
 
-impl<'a> Run<'a> {
+impl<'a> BlockContext<'a> {
     /// A block at its beginning.
     pub(crate) fn new(
         chain: &'a Chain,
@@ -71,7 +71,7 @@ impl<'a> Run<'a> {
         header: &Header,
     ) -> Result<Self, ViewError> {
         let mut state = State::new(view);
-        let numbers = state.numbers()?;
+        let parameters = state.parameters()?;
         Ok(Self {
             chain,
             signatures,
@@ -81,35 +81,35 @@ impl<'a> Run<'a> {
             anchor: header.anchor_height,
             time_us: header.time_us,
             now_ms: header.time_us.get() / 1000,
-            numbers,
+            parameters,
             settled_ms: 0,
             index: 0,
-            sent: Vec::new(),
+            records: Vec::new(),
             audit: Vec::new(),
-            logged: Vec::new(),
+            event_log: Vec::new(),
             touched: BTreeSet::new(),
             reported: BTreeSet::new(),
         })
     }
 
     /// Runs the work of one item: all of it takes place, or, if it panics, nothing (`None`).
-    pub(crate) fn guarded<T>(
+    pub(crate) fn run_atomically<T>(
         &mut self,
         work: impl FnOnce(&mut Self) -> Result<T, ViewError>,
     ) -> Result<Option<T>, ViewError> {
         self.state.begin();
-        let (sent, audit, logged) = (self.sent.len(), self.audit.len(), self.logged.len());
-        GUARDED.set(true);
+        let (records, audit, event_log) = (self.records.len(), self.audit.len(), self.event_log.len());
+        EXECUTING_ITEM.set(true);
         let done = catch_unwind(AssertUnwindSafe(|| work(self)));
-        GUARDED.set(false);
+        EXECUTING_ITEM.set(false);
         if let Ok(done) = done {
             return done.map(Some);
         }
         self.state.roll_back();
-        self.sent.truncate(sent);
+        self.records.truncate(records);
         self.audit.truncate(audit);
-        self.logged.truncate(logged);
-        self.numbers = self.state.numbers()?;
+        self.event_log.truncate(event_log);
+        self.parameters = self.state.parameters()?;
         Ok(None)
     }
 

@@ -8,18 +8,18 @@ use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::wire::Text;
 use cybermesh_proto::{Code, ItemId, Kid};
 
-use crate::context::{Ended, Run};
+use crate::context::{BlockContext, ItemResult};
 use crate::outbound::{self, Topic};
 use crate::rows::{Bundle, KeyRow, RuleAction, Space, Terms, keys};
 use crate::score::ReviewStatus;
 use crate::subject::Subject;
 use crate::view::ViewError;
-use crate::window::{self, Place};
-use crate::{finding, request, verdict};
+use crate::window::{self, SeqClaim};
+use crate::{finding, rule, verdict};
 
 /// Who speaks: what the registry says of the producer at this height.
 #[derive(Clone, Debug)]
-pub(crate) struct Speaker {
+pub(crate) struct Producer {
     pub(crate) kid: Kid,
     pub(crate) tenant: Text<64>,
     pub(crate) demand: Demand,
@@ -28,7 +28,7 @@ pub(crate) struct Speaker {
 }
 
 /// An event with what its bytes alone say: worked out once, ahead of the block.
-pub(crate) struct Spoken {
+pub(crate) struct DecodedEvent {
     pub(crate) signed: SignedEvent,
     pub(crate) id: ItemId,
     /// Nothing if its text is not what its kind says.
@@ -36,13 +36,13 @@ pub(crate) struct Spoken {
 }
 
 /// An event at work.
-pub(crate) struct Heard<'e> {
+pub(crate) struct EventContext<'e> {
     pub(crate) signed: &'e SignedEvent,
     pub(crate) id: ItemId,
     pub(crate) subject: &'e Subject,
 }
 
-impl Spoken {
+impl DecodedEvent {
     /// What an event says.
     pub(crate) fn new(signed: SignedEvent) -> Self {
         let event = signed.event();
@@ -52,7 +52,7 @@ impl Spoken {
 }
 
 /// What an event's type makes of it.
-enum Meaning {
+enum EventKind {
     Finding,
     Evidence,
     Verdict(ReviewStatus),
@@ -62,57 +62,61 @@ enum Meaning {
 }
 
 /// Decides an event in its place.
-pub(crate) fn decide(run: &mut Run<'_>, spoken: &Spoken) -> Ended {
-    let speaker = match speaker(run, &spoken.signed)? {
-        Ok(speaker) => speaker,
+pub(crate) fn apply(ctx: &mut BlockContext<'_>, decoded: &DecodedEvent) -> ItemResult {
+    let producer = match authorize_producer(ctx, &decoded.signed)? {
+        Ok(producer) => producer,
         Err(code) => return Ok(code),
     };
-    let event = spoken.signed.event();
-    match window::take(run, speaker.kid, event.stream, event.seq, spoken.id)? {
-        Place::Used if !planted(Fault::PlaceUsedAgain) => return Ok(Code::EventSeqUsed),
-        Place::UsedByAnother => return Ok(Code::EventSeqTaken),
-        Place::Taken | Place::Used => {}
-        Place::Beyond => return Ok(Code::EventBeyondSpan),
-        Place::TooManyStreams => return Ok(Code::EventTooManyStreams),
+    let event = decoded.signed.event();
+    match window::claim(ctx, producer.kid, event.stream, event.seq, decoded.id)? {
+        SeqClaim::Used if !planted(Fault::PlaceUsedAgain) => return Ok(Code::EventSeqUsed),
+        SeqClaim::UsedByAnother => return Ok(Code::EventSeqTaken),
+        SeqClaim::Granted | SeqClaim::Used => {}
+        SeqClaim::BeyondWindow => return Ok(Code::EventBeyondSpan),
+        SeqClaim::TooManyStreams => return Ok(Code::EventTooManyStreams),
     }
-    effect(run, spoken, &speaker)
+    apply_effect(ctx, decoded, &producer)
 }
 
 /// Uses the place of an event that made the executor fail, so that it does not come again.
-pub(crate) fn use_place(run: &mut Run<'_>, signed: &SignedEvent) -> Result<(), ViewError> {
-    if let Ok(speaker) = speaker(run, signed)? {
-        window::take(run, speaker.kid, signed.event().stream, signed.event().seq, signed.id())?;
+pub(crate) fn consume_seq(ctx: &mut BlockContext<'_>, signed: &SignedEvent) -> Result<(), ViewError> {
+    if let Ok(producer) = authorize_producer(ctx, signed)? {
+        window::claim(ctx, producer.kid, signed.event().stream, signed.event().seq, signed.id())?;
     }
     Ok(())
 }
 
 /// What an event does once its place is settled; a redrive comes in here.
-pub(crate) fn effect(run: &mut Run<'_>, spoken: &Spoken, speaker: &Speaker) -> Ended {
-    let event = spoken.signed.event();
-    if event.created_at_ms > run.now_ms.saturating_add(run.numbers.ahead_ms) {
+pub(crate) fn apply_effect(
+    ctx: &mut BlockContext<'_>,
+    decoded: &DecodedEvent,
+    producer: &Producer,
+) -> ItemResult {
+    let event = decoded.signed.event();
+    if event.created_at_ms > ctx.now_ms.saturating_add(ctx.parameters.ahead_ms) {
         return Ok(Code::EventDatedAhead);
     }
-    let meaning = meaning(&event.r#type);
-    if matches!(meaning, Meaning::Unknown) {
+    let kind = kind_of(&event.r#type);
+    if matches!(kind, EventKind::Unknown) {
         return Ok(Code::EventTypeReserved);
     }
-    let Some(subject) = &spoken.subject else { return Ok(Code::EventSubject) };
-    let heard = Heard { signed: &spoken.signed, id: spoken.id, subject };
-    let code = match meaning {
-        Meaning::Finding => finding::weigh(run, &heard, speaker)?,
-        Meaning::Evidence => {
-            outbound::evidence_of_event(run, &heard);
+    let Some(subject) = &decoded.subject else { return Ok(Code::EventSubject) };
+    let input = EventContext { signed: &decoded.signed, id: decoded.id, subject };
+    let code = match kind {
+        EventKind::Finding => finding::apply(ctx, &input, producer)?,
+        EventKind::Evidence => {
+            outbound::emit_evidence_event(ctx, &input);
             Code::EventApplied
         }
-        Meaning::Verdict(verdict) => verdict::pass(run, &heard, speaker, verdict)?,
-        Meaning::Request(verb) => request::make(run, &heard, speaker, verb)?,
-        Meaning::Lift => request::lift(run, &heard, speaker)?,
-        Meaning::Unknown => Code::EventTypeReserved,
+        EventKind::Verdict(verdict) => verdict::apply(ctx, &input, producer, verdict)?,
+        EventKind::Request(action) => rule::apply_request(ctx, &input, producer, action)?,
+        EventKind::Lift => rule::apply_lift(ctx, &input, producer)?,
+        EventKind::Unknown => Code::EventTypeReserved,
     };
     if planted(Fault::ReducerPanics) && event.r#type == "Planted.Panic.v1" {
         planted_panic();
     }
-    let late = run.now_ms.saturating_sub(event.created_at_ms) > run.numbers.max_age_ms;
+    let late = ctx.now_ms.saturating_sub(event.created_at_ms) > ctx.parameters.max_age_ms;
     Ok(if code == Code::EventApplied && late { Code::EventAppliedLate } else { code })
 }
 
@@ -122,52 +126,59 @@ fn planted_panic() {
 }
 
 /// The producer as the registry has it now, or the author's outcome.
-pub(crate) fn speaker(run: &mut Run<'_>, signed: &SignedEvent) -> Result<Result<Speaker, Code>, ViewError> {
+pub(crate) fn authorize_producer(
+    ctx: &mut BlockContext<'_>,
+    signed: &SignedEvent,
+) -> Result<Result<Producer, Code>, ViewError> {
     let (kid, event) = (signed.producer(), signed.event());
-    let height = run.height;
-    let Some(row) = run.state.get::<KeyRow>(&keys::by_kid(Space::Keys, &kid))? else {
+    let height = ctx.height;
+    let Some(row) = ctx.state.get::<KeyRow>(&keys::by_kid(Space::Keys, &kid))? else {
         return Ok(Err(Code::AuthnDenyRevoked));
     };
     let Some(terms) = row.at(height).filter(|_| row.role == Role::Producer) else {
         return Ok(Err(Code::AuthnDenyRevoked));
     };
     let allowed = terms.allows(&event.r#type);
-    let at_home = event.tenant == row.tenant.as_str() && event.network == run.chain.network;
+    let same_tenant = event.tenant == row.tenant.as_str() && event.network == ctx.chain.network;
     let Terms { demand, standing_bp, reach, .. } = *terms;
-    let speaker = Speaker { kid, tenant: row.tenant.clone(), demand, standing_bp, reach };
-    if demand == Demand::WholeBundle && !is_whole(run, signed, &kid)? {
+    let producer = Producer { kid, tenant: row.tenant.clone(), demand, standing_bp, reach };
+    if demand == Demand::WholeBundle && !has_all_signatures(ctx, signed, &kid)? {
         return Ok(Err(Code::AuthnDenyDemandRaised));
     }
     if !allowed {
         return Ok(Err(Code::AuthzDenyType));
     }
-    Ok(if at_home { Ok(speaker) } else { Err(Code::AuthzDenyTenant) })
+    Ok(if same_tenant { Ok(producer) } else { Err(Code::AuthzDenyTenant) })
 }
 
 /// Whether an event carries a half for each key of its bundle.
-fn is_whole(run: &mut Run<'_>, signed: &SignedEvent, kid: &Kid) -> Result<bool, ViewError> {
-    let bundle: &Bundle = run.state.need(&keys::by_kid(Space::Bundles, kid))?;
-    let owed = bundle.0.keys().iter().map(|key| key.algorithm);
-    Ok(owed.eq(signed.algorithms()) || holds_all(bundle, signed))
+fn has_all_signatures(
+    ctx: &mut BlockContext<'_>,
+    signed: &SignedEvent,
+    kid: &Kid,
+) -> Result<bool, ViewError> {
+    let bundle: &Bundle = ctx.state.get_required(&keys::by_kid(Space::Bundles, kid))?;
+    let required = bundle.0.keys().iter().map(|key| key.algorithm);
+    Ok(required.eq(signed.algorithms()) || covers_bundle(bundle, signed))
 }
 
-fn holds_all(bundle: &Bundle, signed: &SignedEvent) -> bool {
+fn covers_bundle(bundle: &Bundle, signed: &SignedEvent) -> bool {
     let has = |algorithm: Algorithm| signed.algorithms().any(|one| one == algorithm);
     bundle.0.keys().iter().all(|key| has(key.algorithm))
 }
 
-fn meaning(event_type: &str) -> Meaning {
+fn kind_of(event_type: &str) -> EventKind {
     match event_type {
-        "Verdict.Confirm.v1" => Meaning::Verdict(ReviewStatus::Confirmed),
-        "Verdict.Refute.v1" => Meaning::Verdict(ReviewStatus::Refuted),
-        "Verdict.FalsePositive.v1" => Meaning::Verdict(ReviewStatus::FalsePositive),
-        "Rule.Deny.v1" => Meaning::Request(RuleAction::Deny),
-        "Rule.Allow.v1" => Meaning::Request(RuleAction::Allow),
-        "Rule.Quarantine.v1" => Meaning::Request(RuleAction::Quarantine),
-        "Rule.Lift.v1" => Meaning::Lift,
-        other if is_reserved(other) => Meaning::Unknown,
-        other if other.starts_with("Evidence.") => Meaning::Evidence,
-        _ => Meaning::Finding,
+        "Verdict.Confirm.v1" => EventKind::Verdict(ReviewStatus::Confirmed),
+        "Verdict.Refute.v1" => EventKind::Verdict(ReviewStatus::Refuted),
+        "Verdict.FalsePositive.v1" => EventKind::Verdict(ReviewStatus::FalsePositive),
+        "Rule.Deny.v1" => EventKind::Request(RuleAction::Deny),
+        "Rule.Allow.v1" => EventKind::Request(RuleAction::Allow),
+        "Rule.Quarantine.v1" => EventKind::Request(RuleAction::Quarantine),
+        "Rule.Lift.v1" => EventKind::Lift,
+        other if is_reserved(other) => EventKind::Unknown,
+        other if other.starts_with("Evidence.") => EventKind::Evidence,
+        _ => EventKind::Finding,
     }
 }
 

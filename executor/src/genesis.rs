@@ -37,9 +37,9 @@ pub struct GenesisState {
 }
 
 /// A state without any row.
-struct Nothing;
+struct EmptyView;
 
-impl View for Nothing {
+impl View for EmptyView {
     fn get(&self, _key: &[u8]) -> Result<Option<Vec<u8>>, ViewError> {
         Ok(None)
     }
@@ -56,16 +56,16 @@ impl GenesisState {
         if genesis.continues.is_some() {
             return Err(GenesisError::Continues);
         }
-        let mut state = State::new(&Nothing);
+        let mut state = State::new(&EmptyView);
         let first = Height::ZERO;
         state.put(keys::single(Space::Parameters), Parameters::default())?;
         state.put(keys::single(Space::Logs), Logs::default())?;
         let (threshold, list) = (genesis.administrators.threshold, genesis.administrators.keys.clone());
         let parts: Vec<_> = list.iter().flat_map(registry::parts_of).collect();
-        registry::take_parts(&mut state, first, &parts)?;
+        registry::reserve_parts(&mut state, first, &parts)?;
         state.put(keys::administrators(first), Administrators { threshold, keys: list })?;
         let parts: Vec<_> = genesis.validators.iter().flat_map(registry::parts_of_validator).collect();
-        registry::take_parts(&mut state, first, &parts)?;
+        registry::reserve_parts(&mut state, first, &parts)?;
         let row = EpochRow { root: first, set: genesis.validators.clone() };
         state.put(keys::epoch(cybermesh_proto::Epoch::ZERO), row)?;
         for key in genesis.registry.iter() {

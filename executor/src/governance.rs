@@ -10,7 +10,7 @@ use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::wire::{Blob, List, Text, decode_canonical};
 use cybermesh_proto::{Code, Digest, Height, Kid};
 
-use crate::context::{Ended, Run};
+use crate::context::{BlockContext, ItemResult};
 use crate::members;
 use crate::registry::{self, Candidate};
 use crate::rows::{Bundle, KeyRow, SeenTransaction, Space, Terms, keys};
@@ -23,35 +23,35 @@ pub const VALID_MAX: u64 = 1_000_000;
 const OVERLAP_MAX: u64 = 10_000_000;
 
 /// 64 remembered identities are dropped in one block.
-const FORGOTTEN_MAX: usize = 64;
+const PRUNED_MAX: usize = 64;
 
 /// `Ok(None)`: done; `Ok(Some)`: why not.
-pub(crate) type Refused = Result<Option<Code>, ViewError>;
+pub(crate) type ActionResult = Result<Option<Code>, ViewError>;
 
 /// Applies a transaction.
-pub(crate) fn apply(run: &mut Run<'_>, signed: &SignedGovernance) -> Ended {
+pub(crate) fn apply(ctx: &mut BlockContext<'_>, signed: &SignedGovernance) -> ItemResult {
     let transaction = signed.transaction();
-    let (height, until) = (run.height.get(), transaction.valid_until_height);
+    let (height, until) = (ctx.height.get(), transaction.valid_until_height);
     if until < height {
         return Ok(Code::GovernanceExpired);
     }
     let seen = keys::seen(until, &signed.id());
-    if run.state.get::<SeenTransaction>(&seen)?.is_some() {
+    if ctx.state.get::<SeenTransaction>(&seen)?.is_some() {
         return Ok(Code::GovernanceRepeated);
     }
-    if !is_agreed(run, signed)? {
+    if !has_quorum(ctx, signed)? {
         return Ok(Code::GovernanceQuorumLost);
     }
     // From here on the end is final: refused today, it must not take effect when somebody packs it again tomorrow.
-    run.state.put(seen, SeenTransaction { height: run.height })?;
+    ctx.state.put(seen, SeenTransaction { height: ctx.height })?;
     if until > height.saturating_add(VALID_MAX) {
         return Ok(Code::GovernanceExpired);
     }
-    let (action, refused) = act(run, transaction)?;
+    let (action, refused) = apply_action(ctx, transaction)?;
     if let Some(code) = refused {
         return Ok(code);
     }
-    run.audit.push(AuditEntry::Change(Change {
+    ctx.audit.push(AuditEntry::Change(Change {
         id: signed.id(),
         action: Text::new(action).unwrap_or_default(),
         reason: Blob::new(transaction.reason.clone().into_bytes()).unwrap_or_default(),
@@ -60,46 +60,46 @@ pub(crate) fn apply(run: &mut Run<'_>, signed: &SignedGovernance) -> Ended {
 }
 
 /// Who signed was checked with the administrators of the batch's registry height; they may have changed.
-fn is_agreed(run: &mut Run<'_>, signed: &SignedGovernance) -> Result<bool, ViewError> {
-    let administrators = run.administrators()?;
+fn has_quorum(ctx: &mut BlockContext<'_>, signed: &SignedGovernance) -> Result<bool, ViewError> {
+    let administrators = ctx.administrators()?;
     let signers = signed.signers();
     let known = signers.iter().all(|kid| administrators.keys.iter().any(|bundle| bundle.kid() == *kid));
     Ok(known && signers.len() >= usize::from(administrators.threshold))
 }
 
 /// Drops what can make no difference any more: transactions past their last height, misdeeds of epochs long over.
-pub(crate) fn forget(run: &mut Run<'_>) -> Result<(), ViewError> {
-    let (mut from, below) = keys::below(Space::Seen, Some(run.height.get()));
-    for _ in 0..FORGOTTEN_MAX {
-        let Some(key) = run.state.first::<SeenTransaction>((&from, &below))? else { break };
+pub(crate) fn prune(ctx: &mut BlockContext<'_>) -> Result<(), ViewError> {
+    let (mut from, below) = keys::below(Space::Seen, Some(ctx.height.get()));
+    for _ in 0..PRUNED_MAX {
+        let Some(key) = ctx.state.first::<SeenTransaction>((&from, &below))? else { break };
         from = keys::successor(&key);
-        run.state.delete::<SeenTransaction>(key)?;
+        ctx.state.delete::<SeenTransaction>(key)?;
     }
-    members::forget_misdeeds(run)
+    members::prune_offenses(ctx)
 }
 
-fn act(
-    run: &mut Run<'_>,
+fn apply_action(
+    ctx: &mut BlockContext<'_>,
     transaction: &pb::GovernanceTransaction,
 ) -> Result<(&'static str, Option<Code>), ViewError> {
     Ok(match &transaction.action {
-        Some(Action::RegisterKey(key)) => ("register_key", register(run, key)?),
-        Some(Action::RenewKey(key)) => ("renew_key", renew(run, key)?),
-        Some(Action::RevokeKey(key)) => ("revoke_key", end(run, &key.kid, 0)?),
-        Some(Action::AmendKey(key)) => ("amend_key", amend(run, key)?),
+        Some(Action::RegisterKey(key)) => ("register_key", register(ctx, key)?),
+        Some(Action::RenewKey(key)) => ("renew_key", renew(ctx, key)?),
+        Some(Action::RevokeKey(key)) => ("revoke_key", end(ctx, &key.kid, 0)?),
+        Some(Action::AmendKey(key)) => ("amend_key", amend(ctx, key)?),
         Some(Action::ChangeValidators(change)) => {
-            ("change_validators", members::change_validators(run, change)?)
+            ("change_validators", members::change_validators(ctx, change)?)
         }
         Some(Action::ChangeAdministrators(change)) => {
-            ("change_administrators", members::change_administrators(run, change)?)
+            ("change_administrators", members::change_administrators(ctx, change)?)
         }
-        Some(Action::ChangeParameters(change)) => ("change_parameters", change_parameters(run, change)?),
+        Some(Action::ChangeParameters(change)) => ("change_parameters", change_parameters(ctx, change)?),
         // Decoding demands an action.
         None => ("none", Some(Code::ExecutorFault)),
     })
 }
 
-fn register(run: &mut Run<'_>, key: &pb::RegisterKey) -> Refused {
+fn register(ctx: &mut BlockContext<'_>, key: &pb::RegisterKey) -> ActionResult {
     let role = u8::try_from(key.role).ok().and_then(|role| Role::try_from(role).ok());
     let parts = (role, decode_canonical::<KeyBundle>(&key.bundle).ok(), types(&key.types));
     let (Some(role), Some(bundle), Some(types)) = parts else { return Ok(Some(Code::GovernanceKeyUnsound)) };
@@ -108,15 +108,15 @@ fn register(run: &mut Run<'_>, key: &pb::RegisterKey) -> Refused {
     };
     let (demand, reach) = (demand(key.ed25519_only), reach(key.denies_alone));
     let standing_bp = u16::try_from(key.standing_bp).unwrap_or(u16::MAX);
-    registry::register(run, Candidate { role, tenant, subject, bundle, types, demand, standing_bp, reach })
+    registry::register(ctx, Candidate { role, tenant, subject, bundle, types, demand, standing_bp, reach })
 }
 
-fn renew(run: &mut Run<'_>, key: &pb::RenewKey) -> Refused {
+fn renew(ctx: &mut BlockContext<'_>, key: &pb::RenewKey) -> ActionResult {
     let bundle = decode_canonical::<KeyBundle>(&key.bundle).ok();
     let (Some(kid), Some(bundle)) = (kid(&key.kid), bundle) else {
         return Ok(Some(Code::GovernanceKeyUnknown));
     };
-    let Some(old) = registry::live(run, &kid)? else { return Ok(Some(Code::GovernanceKeyUnknown)) };
+    let Some(old) = registry::live(ctx, &kid)? else { return Ok(Some(Code::GovernanceKeyUnknown)) };
     let Some(terms) = old.terms.last().cloned() else { return Ok(Some(Code::GovernanceKeyUnknown)) };
     let new = bundle.kid();
     let candidate = Candidate {
@@ -129,63 +129,63 @@ fn renew(run: &mut Run<'_>, key: &pb::RenewKey) -> Refused {
         standing_bp: terms.standing_bp,
         reach: terms.reach,
     };
-    if let Some(code) = registry::register(run, candidate)? {
+    if let Some(code) = registry::register(ctx, candidate)? {
         return Ok(Some(code));
     }
-    registry::inherit_conduct(run, &kid, &new)?;
-    end(run, &key.kid, key.overlap_heights.min(OVERLAP_MAX))
+    registry::inherit_conduct(ctx, &kid, &new)?;
+    end(ctx, &key.kid, key.overlap_heights.min(OVERLAP_MAX))
 }
 
 /// Ends a key after so many heights; never later than it would have ended.
-fn end(run: &mut Run<'_>, key: &[u8], after: u64) -> Refused {
+fn end(ctx: &mut BlockContext<'_>, key: &[u8], after: u64) -> ActionResult {
     let Some(kid) = kid(key) else { return Ok(Some(Code::GovernanceKeyUnknown)) };
-    let Some(row) = registry::live(run, &kid)? else { return Ok(Some(Code::GovernanceKeyUnknown)) };
-    let end = Height::new(run.height.get().saturating_add(after));
+    let Some(row) = registry::live(ctx, &kid)? else { return Ok(Some(Code::GovernanceKeyUnknown)) };
+    let end = Height::new(ctx.height.get().saturating_add(after));
     let end = row.end.map_or(end, |before| before.min(end));
-    run.state.put(keys::by_kid(Space::Keys, &kid), KeyRow { end: Some(end), ..row })?;
+    ctx.state.put(keys::by_kid(Space::Keys, &kid), KeyRow { end: Some(end), ..row })?;
     Ok(None)
 }
 
-fn amend(run: &mut Run<'_>, key: &pb::AmendKey) -> Refused {
+fn amend(ctx: &mut BlockContext<'_>, key: &pb::AmendKey) -> ActionResult {
     let Some(kid) = kid(&key.kid) else { return Ok(Some(Code::GovernanceKeyUnknown)) };
-    let Some(mut row) = registry::live(run, &kid)? else { return Ok(Some(Code::GovernanceKeyUnknown)) };
-    let speaks = row.role != Role::Producer || !key.types.is_empty();
+    let Some(mut row) = registry::live(ctx, &kid)? else { return Ok(Some(Code::GovernanceKeyUnknown)) };
+    let has_types = row.role != Role::Producer || !key.types.is_empty();
     // Whoever owes the whole bundle has a whole one; only producers may be spared.
-    let sound = if key.ed25519_only {
+    let valid = if key.ed25519_only {
         row.role == Role::Producer
     } else {
-        registry::is_hybrid(&run.state.need::<Bundle>(&keys::by_kid(Space::Bundles, &kid))?.0)
+        registry::is_hybrid(&ctx.state.get_required::<Bundle>(&keys::by_kid(Space::Bundles, &kid))?.0)
     };
-    let Some(types) = types(&key.types).filter(|_| speaks && sound) else {
+    let Some(types) = types(&key.types).filter(|_| has_types && valid) else {
         return Ok(Some(Code::GovernanceKeyUnsound));
     };
     let new = Terms {
-        from: run.height,
+        from: ctx.height,
         types,
         demand: demand(key.ed25519_only),
         standing_bp: u16::try_from(key.standing_bp).unwrap_or(u16::MAX),
         reach: reach(key.denies_alone),
     };
     // A batch may be judged by the terms of an older height: those stay as long as one can ask for them.
-    let kept = run.height.get().saturating_sub(u64::from(run.chain.limits.registry_lag).saturating_mul(2));
+    let kept = ctx.height.get().saturating_sub(u64::from(ctx.chain.limits.registry_lag).saturating_mul(2));
     let mut terms = row.terms.into_vec();
-    terms.retain(|one| one.from != run.height);
+    terms.retain(|one| one.from != ctx.height);
     let newest_old = terms.iter().rposition(|one| one.from.get() <= kept).unwrap_or(0);
     terms.drain(..newest_old);
     terms.push(new);
     let Some(terms) = List::new(terms) else { return Ok(Some(Code::GovernanceTooOften)) };
     row.terms = terms;
-    run.state.put(keys::by_kid(Space::Keys, &kid), row)?;
+    ctx.state.put(keys::by_kid(Space::Keys, &kid), row)?;
     Ok(None)
 }
 
-fn change_parameters(run: &mut Run<'_>, change: &pb::ChangeParameters) -> Refused {
-    let mut numbers = run.state.numbers()?;
-    if !change.parameters.iter().all(|one| numbers.set(&one.name, one.value)) {
+fn change_parameters(ctx: &mut BlockContext<'_>, change: &pb::ChangeParameters) -> ActionResult {
+    let mut parameters = ctx.state.parameters()?;
+    if !change.parameters.iter().all(|one| parameters.set(&one.name, one.value)) {
         return Ok(Some(Code::GovernanceParameter));
     }
-    run.numbers = numbers;
-    run.state.put(keys::single(Space::Parameters), numbers)?;
+    ctx.parameters = parameters;
+    ctx.state.put(keys::single(Space::Parameters), parameters)?;
     Ok(None)
 }
 

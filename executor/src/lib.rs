@@ -45,7 +45,8 @@ pub mod protected;
 pub mod publisher;
 pub mod redrive;
 pub mod registry;
-mod request;
+
+pub mod published;
 pub mod rows;
 mod rule;
 pub mod score;
@@ -55,7 +56,6 @@ pub mod subject;
 #[cfg(any(test, feature = "suite"))]
 pub mod suite;
 mod table;
-pub mod told;
 pub mod tree;
 mod verdict;
 pub mod view;

@@ -16,18 +16,18 @@ use crate::view::{Row, View, ViewError};
 /// Rows, values and nodes of all heights from the horizon on.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryStore {
-    kept: Arc<Kept>,
+    inner: Arc<Inner>,
 }
 
 /// The rows after one height.
 #[derive(Clone, Copy, Debug)]
 pub struct HistoricalView<'a> {
-    kept: &'a Kept,
+    inner: &'a Inner,
     height: Height,
 }
 
 #[derive(Clone, Debug, Default)]
-struct Kept {
+struct Inner {
     newest: Option<Height>,
     /// The lowest height that can be read.
     horizon: Height,
@@ -55,7 +55,7 @@ impl Versions {
     }
 
     /// Forgets what only heights below this one see; says whether anything is left.
-    fn forget(&mut self, below: Height) -> bool {
+    fn prune_versions(&mut self, below: Height) -> bool {
         let older = self.0.iter().filter(|(since, _)| *since <= below).count();
         self.0.drain(..older.saturating_sub(1));
         if self.0.first().is_some_and(|(since, value)| *since <= below && value.is_none()) {
@@ -68,7 +68,7 @@ impl Versions {
 impl MemoryStore {
     /// Takes in the result of the next height.
     pub fn apply(&mut self, height: Height, writes: &Writes, update: &TreeUpdate) -> Result<(), ViewError> {
-        let due = self.kept.newest.map_or(Height::ZERO, Height::next);
+        let due = self.inner.newest.map_or(Height::ZERO, Height::next);
         if height != due || update.height != height {
             return Err(ViewError(format!("height {due} is due, not {height} (tree {})", update.height)));
         }
@@ -77,29 +77,29 @@ impl MemoryStore {
         if !hashed.into_iter().eq(update.values.iter().map(|(key, value)| (*key, value))) {
             return Err(ViewError(format!("rows and tree of {height} do not belong together")));
         }
-        Arc::make_mut(&mut self.kept).apply(height, writes, update);
+        Arc::make_mut(&mut self.inner).apply(height, writes, update);
         Ok(())
     }
 
     /// The newest height, if there is any.
     #[must_use]
     pub fn newest(&self) -> Option<Height> {
-        self.kept.newest
+        self.inner.newest
     }
 
     /// The rows after a height that is kept.
     pub fn at(&self, height: Height) -> Result<HistoricalView<'_>, ViewError> {
-        self.kept.check_kept(height)?;
-        Ok(HistoricalView { kept: &self.kept, height })
+        self.inner.check_stored(height)?;
+        Ok(HistoricalView { inner: &self.inner, height })
     }
 
     /// Forgets all heights below this one. The newest always stays.
     pub fn prune(&mut self, below: Height) -> Result<(), ViewError> {
-        if self.kept.newest.is_none_or(|newest| below > newest) {
+        if self.inner.newest.is_none_or(|newest| below > newest) {
             return Err(ViewError(format!("height {below} cannot be the lowest: it is not there yet")));
         }
-        if below > self.kept.horizon {
-            Arc::make_mut(&mut self.kept).prune(below);
+        if below > self.inner.horizon {
+            Arc::make_mut(&mut self.inner).prune(below);
         }
         Ok(())
     }
@@ -107,18 +107,18 @@ impl MemoryStore {
     /// How many nodes it keeps.
     #[must_use]
     pub fn nodes(&self) -> usize {
-        self.kept.nodes.len()
+        self.inner.nodes.len()
     }
 
     /// How many versions of rows it keeps.
     #[must_use]
     pub fn versions(&self) -> usize {
-        self.kept.rows.values().map(|versions| versions.0.len()).sum()
+        self.inner.rows.values().map(|versions| versions.0.len()).sum()
     }
 }
 
-impl Kept {
-    fn check_kept(&self, height: Height) -> Result<(), ViewError> {
+impl Inner {
+    fn check_stored(&self, height: Height) -> Result<(), ViewError> {
         if height < self.horizon {
             return Err(ViewError(format!("height {height} is pruned; the lowest kept is {}", self.horizon)));
         }
@@ -152,8 +152,8 @@ impl Kept {
                 self.nodes.remove(&node);
             }
             for row in stale.rows {
-                forget(&mut self.values, &key_hash(&row), below);
-                forget(&mut self.rows, &row, below);
+                prune_versions(&mut self.values, &key_hash(&row), below);
+                prune_versions(&mut self.rows, &row, below);
             }
         }
         self.horizon = below;
@@ -174,40 +174,40 @@ impl Kept {
     }
 }
 
-fn forget<K: Ord>(from: &mut BTreeMap<K, Versions>, key: &K, below: Height) {
-    if from.get_mut(key).is_some_and(|versions| !versions.forget(below)) {
+fn prune_versions<K: Ord>(from: &mut BTreeMap<K, Versions>, key: &K, below: Height) {
+    if from.get_mut(key).is_some_and(|versions| !versions.prune_versions(below)) {
         from.remove(key);
     }
 }
 
 impl View for HistoricalView<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ViewError> {
-        Ok(self.kept.get(key, self.height))
+        Ok(self.inner.get(key, self.height))
     }
 
     fn first(&self, from: &[u8], below: &[u8]) -> Result<Option<Row>, ViewError> {
-        Ok(self.kept.first(from, below, self.height))
+        Ok(self.inner.first(from, below, self.height))
     }
 }
 
 /// The rows after the newest height; none before the first.
 impl View for MemoryStore {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ViewError> {
-        Ok(self.kept.newest.and_then(|newest| self.kept.get(key, newest)))
+        Ok(self.inner.newest.and_then(|newest| self.inner.get(key, newest)))
     }
 
     fn first(&self, from: &[u8], below: &[u8]) -> Result<Option<Row>, ViewError> {
-        Ok(self.kept.newest.and_then(|newest| self.kept.first(from, below, newest)))
+        Ok(self.inner.newest.and_then(|newest| self.inner.first(from, below, newest)))
     }
 }
 
 impl TreeStore for MemoryStore {
     fn node(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ViewError> {
-        Ok(self.kept.nodes.get(key).map(|node| node.to_vec()))
+        Ok(self.inner.nodes.get(key).map(|node| node.to_vec()))
     }
 
     fn value(&self, key: &Digest, at: Height) -> Result<Option<Vec<u8>>, ViewError> {
-        self.kept.check_kept(at)?;
-        Ok(self.kept.values.get(key).and_then(|versions| versions.at(at)).map(<[u8]>::to_vec))
+        self.inner.check_stored(at)?;
+        Ok(self.inner.values.get(key).and_then(|versions| versions.at(at)).map(<[u8]>::to_vec))
     }
 }

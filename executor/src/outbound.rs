@@ -14,8 +14,8 @@ use cybermesh_proto::{Code, Count, Epoch, ItemId};
 
 use crate::applied::{OutboundBody, OutboundRow};
 use crate::chain::{Chain, TOPICS};
-use crate::context::Run;
-use crate::event::{Heard, Spoken};
+use crate::context::BlockContext;
+use crate::event::{DecodedEvent, EventContext};
 use crate::rows::{Heads, Origin, RuleRow, Space, keys};
 use crate::score::ScoreRow;
 use crate::state::State;
@@ -48,7 +48,7 @@ pub(crate) const COMMITS: u16 = 1;
 pub(crate) const EPOCHS: u16 = 3;
 
 /// A leaf to be.
-pub(crate) enum Sent {
+pub(crate) enum PendingRecord {
     /// With its content.
     Inline { topic: Topic, key: Vec<u8>, value: Vec<u8> },
     /// About the item at this place.
@@ -79,11 +79,11 @@ pub fn leaf_of_item(topic: u16, item: &Item, outcome: u16, decided_at_ms: u64) -
     match item {
         Item::Event(bytes) => {
             let signed = SignedEvent::decode(bytes.as_slice()).ok()?;
-            leaf_of_event(topic, &Spoken::new(signed), outcome, decided_at_ms)
+            leaf_of_event(topic, &DecodedEvent::new(signed), outcome, decided_at_ms)
         }
         Item::Redrive(bytes) => {
             let redrive = SignedRedrive::decode(bytes.as_slice()).ok()?;
-            leaf_of_event(topic, &Spoken::new(redrive.origin().ok()?), outcome, decided_at_ms)
+            leaf_of_event(topic, &DecodedEvent::new(redrive.origin().ok()?), outcome, decided_at_ms)
         }
         _ => None,
     }
@@ -92,11 +92,11 @@ pub fn leaf_of_item(topic: u16, item: &Item, outcome: u16, decided_at_ms: u64) -
 /// Key and value of a leaf that tells of an event.
 pub(crate) fn leaf_of_event(
     topic: u16,
-    spoken: &Spoken,
+    decoded: &DecodedEvent,
     outcome: u16,
     decided_at_ms: u64,
 ) -> Option<(Vec<u8>, Vec<u8>)> {
-    let Spoken { signed, id, subject } = spoken;
+    let DecodedEvent { signed, id, subject } = decoded;
     let event = signed.event();
     let entity = subject.as_ref().map_or(event.entity_value.as_str(), |subject| subject.value.as_str());
     let key = key(&event.tenant, entity);
@@ -132,12 +132,12 @@ fn subject_message(subject: &Subject) -> pb::Subject {
 }
 
 /// Says that evidence for other events came in.
-pub(crate) fn evidence_of_event(run: &mut Run<'_>, _heard: &Heard<'_>) {
-    run.sent.push(Sent::Item { topic: Topic::Evidence, index: run.index });
+pub(crate) fn emit_evidence_event(ctx: &mut BlockContext<'_>, _input: &EventContext<'_>) {
+    ctx.records.push(PendingRecord::Item { topic: Topic::Evidence, index: ctx.index });
 }
 
 /// Says that a validator's misdeed is proven.
-pub(crate) fn misdeed(run: &mut Run<'_>, id: &ItemId, item: &[u8], validator: &str) {
+pub(crate) fn emit_offense(ctx: &mut BlockContext<'_>, id: &ItemId, item: &[u8], validator: &str) {
     let record = pb::EvidenceRecord {
         item_id: id.0.as_bytes().to_vec(),
         outcome: Code::EvidenceApplied.number().into(),
@@ -145,12 +145,12 @@ pub(crate) fn misdeed(run: &mut Run<'_>, id: &ItemId, item: &[u8], validator: &s
         validator: validator.into(),
     };
     let (key, value) = (key("", validator), record.encode_to_vec());
-    run.sent.push(Sent::Inline { topic: Topic::Evidence, key, value });
+    ctx.records.push(PendingRecord::Inline { topic: Topic::Evidence, key, value });
 }
 
 /// Says that a rule was made or lifted.
-pub(crate) fn rule(run: &mut Run<'_>, row: &RuleRow, lifted: Option<&str>) {
-    let said = String::from_utf8_lossy(row.reason.as_slice()).into_owned();
+pub(crate) fn emit_rule(ctx: &mut BlockContext<'_>, row: &RuleRow, lifted: Option<&str>) {
+    let reason = String::from_utf8_lossy(row.reason.as_slice()).into_owned();
     let record = pb::PolicyRule {
         subject: Some(subject_message(&row.subject)),
         action: u8::from(row.action).into(),
@@ -160,57 +160,57 @@ pub(crate) fn rule(run: &mut Run<'_>, row: &RuleRow, lifted: Option<&str>) {
         priority: row.priority.into(),
         made_at_ms: row.made_ms,
         expires_at_ms: row.expires_ms,
-        reason: lifted.map_or(said, str::to_owned),
+        reason: lifted.map_or(reason, str::to_owned),
         rests_on: row.rests_on.iter().map(|event| event.0.as_bytes().to_vec()).collect(),
     };
     let (key, value) = (key(row.scope.as_str(), row.subject.value.as_str()), record.encode_to_vec());
-    run.sent.push(Sent::Inline { topic: Topic::Policy, key, value });
+    ctx.records.push(PendingRecord::Inline { topic: Topic::Policy, key, value });
 }
 
 /// Says what a subject's score is now, and how it fades if nothing more is found.
-pub(crate) fn reputation(run: &mut Run<'_>, subject: &Subject, record: &ScoreRow) {
-    let (now, half_life) = (run.now_ms, run.numbers.half_life_ms);
+pub(crate) fn emit_reputation(ctx: &mut BlockContext<'_>, subject: &Subject, record: &ScoreRow) {
+    let (now, half_life) = (ctx.now_ms, ctx.parameters.half_life_ms);
     let record = pb::Reputation {
         subject: Some(subject_message(subject)),
         score_bp: record.score(now, half_life).into(),
         at_ms: now,
-        corroboration: record.corroboration(now, half_life, run.numbers.corroboration_floor).points,
+        corroboration: record.corroboration(now, half_life, ctx.parameters.corroboration_floor).points,
         contributions: u32::try_from(record.contributions.len()).unwrap_or(u32::MAX),
         half_life_ms: half_life,
         fading_bp: record.published.scores.iter().skip(1).map(|score| u32::from(*score)).collect(),
     };
     let (key, value) = (key("", subject.value.as_str()), record.encode_to_vec());
-    run.sent.push(Sent::Inline { topic: Topic::Reputation, key, value });
+    ctx.records.push(PendingRecord::Inline { topic: Topic::Reputation, key, value });
 }
 
 /// A leaf of the audit log, as it goes out.
-pub(crate) fn audit(index: u64, leaf: &[u8]) -> Sent {
+pub(crate) fn audit_record(index: u64, leaf: &[u8]) -> PendingRecord {
     let value = pb::AuditRecord { index, leaf: leaf.to_vec() }.encode_to_vec();
-    Sent::Inline { topic: Topic::Audit, key: vec![0], value }
+    PendingRecord::Inline { topic: Topic::Audit, key: vec![0], value }
 }
 
 /// The outbound leaves of a block, numbered.
-pub(crate) struct Numbered {
+pub(crate) struct NumberedLeaves {
     pub(crate) rows: Vec<OutboundRow>,
     pub(crate) outbox: Outbox,
     pub(crate) heads: OutboxHeads,
 }
 
 /// Gives every leaf its partition and number, and hashes them.
-pub(crate) fn number(
+pub(crate) fn number_leaves(
     chain: &Chain,
     state: &mut State<'_>,
     epoch: Epoch,
-    sent: Vec<Sent>,
+    records: Vec<PendingRecord>,
     item_leaf: impl Fn(Topic, u32) -> Option<(Vec<u8>, Vec<u8>)>,
-) -> Result<Numbered, ViewError> {
+) -> Result<NumberedLeaves, ViewError> {
     let mut heads = read_heads(chain, state)?;
-    let mut rows = Vec::with_capacity(sent.len());
-    for one in sent {
+    let mut rows = Vec::with_capacity(records.len());
+    for one in records {
         let lost = || ViewError("an outbound leaf about an item that is none".into());
         let (topic, key, value, body) = match one {
-            Sent::Inline { topic, key, value } => (topic, key, value, None),
-            Sent::Item { topic, index } => {
+            PendingRecord::Inline { topic, key, value } => (topic, key, value, None),
+            PendingRecord::Item { topic, index } => {
                 let (key, value) = item_leaf(topic, index).ok_or_else(lost)?;
                 (topic, key, value, Some(OutboundBody::Item { index }))
             }
@@ -228,14 +228,14 @@ pub(crate) fn number(
     let count = Count::new(u64::try_from(rows.len()).unwrap_or(u64::MAX));
     let heads = all_heads(&heads, commits, epoch);
     let outbox = Outbox { count, root: root_of(&hashes), heads_hash: heads.hash() };
-    Ok(Numbered { rows, outbox, heads })
+    Ok(NumberedLeaves { rows, outbox, heads })
 }
 
 /// The newest numbers of all topics as of a view: what `heads_hash` covers.
 pub fn heads(chain: &Chain, view: &dyn crate::view::View, epoch: Epoch) -> Result<OutboxHeads, ViewError> {
     let mut state = State::new(view);
     let heads = read_heads(chain, &mut state)?;
-    let commits = state.need::<crate::rows::Logs>(&keys::single(Space::Logs))?.commits;
+    let commits = state.get_required::<crate::rows::Logs>(&keys::single(Space::Logs))?.commits;
     Ok(all_heads(&heads, commits, epoch))
 }
 

@@ -5,7 +5,7 @@ use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 use crate::rows::row;
 
 macro_rules! parameters {
-    ($($(#[$doc:meta])+ $name:ident: $default:literal in $least:literal..=$most:literal,)+) => {
+    ($($(#[$doc:meta])+ $name:ident: $default:literal in $min:literal..=$max:literal,)+) => {
         /// The numbers in force.
         #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
         pub struct Parameters { $($(#[$doc])+ pub $name: u64,)+ }
@@ -19,13 +19,13 @@ macro_rules! parameters {
         impl Parameters {
             /// Name, default, least and most of each.
             pub const TABLE: &'static [(&'static str, u64, u64, u64)] =
-                &[$((stringify!($name), $default, $least, $most),)+];
+                &[$((stringify!($name), $default, $min, $max),)+];
 
             /// Changes one; `false` if there is none of this name or the value is out of its bounds.
             #[must_use]
             pub fn set(&mut self, name: &str, value: u64) -> bool {
                 match name {
-                    $(stringify!($name) if ($least..=$most).contains(&value) => { self.$name = value; true })+
+                    $(stringify!($name) if ($min..=$max).contains(&value) => { self.$name = value; true })+
                     _ => false,
                 }
             }

@@ -32,15 +32,15 @@ const ALWAYS: [&str; 9] = [
 ];
 
 /// The places of IPv4 in IPv6.
-const PLACES: [Place; 4] = [
-    Place { bits: 0xffff << 32, length: 96 },
-    Place { bits: 0, length: 96 },
-    Place { bits: 0x0064_ff9b << 96, length: 96 },
-    Place { bits: 0x2002 << 112, length: 16 },
+const EMBEDDINGS: [Embedding; 4] = [
+    Embedding { bits: 0xffff << 32, length: 96 },
+    Embedding { bits: 0, length: 96 },
+    Embedding { bits: 0x0064_ff9b << 96, length: 96 },
+    Embedding { bits: 0x2002 << 112, length: 16 },
 ];
 
 /// Where in IPv6 an IPv4 address may stand: behind these bits.
-struct Place {
+struct Embedding {
     bits: u128,
     length: u8,
 }
@@ -71,7 +71,7 @@ impl Protected {
         let always = ALWAYS.iter().filter_map(|text| Subject::parse("cidr", text));
         for subject in entries.iter().map(read).chain(always) {
             match subject.net() {
-                Some(net) => nets.extend(spellings(net)),
+                Some(net) => nets.extend(equivalents(net)),
                 None => exact.push(subject),
             }
         }
@@ -86,7 +86,7 @@ impl Protected {
     #[must_use]
     pub fn covers(&self, subject: &Subject) -> bool {
         match subject.net() {
-            Some(net) => is_too_wide(net) || spellings(net).into_iter().any(|net| self.overlaps(net)),
+            Some(net) => is_too_wide(net) || equivalents(net).into_iter().any(|net| self.overlaps(net)),
             None => subject.kind() == Kind::Validator || self.exact.binary_search(subject).is_ok(),
         }
     }
@@ -99,7 +99,7 @@ impl Protected {
     }
 }
 
-impl Place {
+impl Embedding {
     fn net(&self) -> Net {
         Net::new(self.bits, self.length)
     }
@@ -111,9 +111,9 @@ impl Place {
         inside.then_some(Net4 { bits, length: net.length.saturating_sub(self.length).min(32) })
     }
 
-    fn spell(&self, ipv4: Net4) -> Net {
-        let behind = 96_u32.saturating_sub(self.length.into());
-        let bits = self.bits | u128::from(ipv4.bits).checked_shl(behind).unwrap_or(0);
+    fn embed(&self, ipv4: Net4) -> Net {
+        let shift = 96_u32.saturating_sub(self.length.into());
+        let bits = self.bits | u128::from(ipv4.bits).checked_shl(shift).unwrap_or(0);
         Net::new(bits, ipv4.length.saturating_add(self.length))
     }
 }
@@ -124,12 +124,13 @@ fn read(entry: &genesis::Protected) -> Subject {
 }
 
 fn ipv4(net: Net) -> Option<Net4> {
-    PLACES.iter().find_map(|place| place.ipv4(net))
+    EMBEDDINGS.iter().find_map(|embedding| embedding.ipv4(net))
 }
 
 /// The prefix in every spelling; as it is when it stands for no IPv4 addresses.
-fn spellings(net: Net) -> Vec<Net> {
-    ipv4(net).map_or_else(|| vec![net], |ipv4| PLACES.iter().map(|place| place.spell(ipv4)).collect())
+fn equivalents(net: Net) -> Vec<Net> {
+    ipv4(net)
+        .map_or_else(|| vec![net], |ipv4| EMBEDDINGS.iter().map(|embedding| embedding.embed(ipv4)).collect())
 }
 
 fn is_too_wide(net: Net) -> bool {

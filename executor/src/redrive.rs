@@ -15,9 +15,9 @@ use cybermesh_proto::receipt::TxLeaf;
 use cybermesh_proto::wire::decode_canonical;
 use cybermesh_proto::{Class, Code, Digest, Height, Kid};
 
-use crate::context::{Ended, Run};
-use crate::event::{self, Spoken};
-use crate::outbound::{Sent, Topic};
+use crate::context::{BlockContext, ItemResult};
+use crate::event::{self, DecodedEvent};
+use crate::outbound::{PendingRecord, Topic};
 use crate::registry::active_key_at;
 use crate::rows::{CHUNK_SEQS, KeyRow, RecentRoots, Redriven, Space, keys};
 use crate::view::ViewError;
@@ -26,10 +26,10 @@ use crate::view::ViewError;
 pub const ATTEMPTS_MAX: u32 = 5;
 
 /// Tries an event again.
-pub(crate) fn apply(run: &mut Run<'_>, signed: &SignedRedrive) -> Ended {
+pub(crate) fn apply(ctx: &mut BlockContext<'_>, signed: &SignedRedrive) -> ItemResult {
     let redrive = signed.redrive();
     let Ok(origin) = signed.origin() else { return Ok(Code::RedriveProof) };
-    if let Some(code) = check_operator(run, redrive, &origin)? {
+    if let Some(code) = check_operator(ctx, redrive, &origin)? {
         return Ok(code);
     }
     if !redrive.transform.is_empty() {
@@ -37,33 +37,33 @@ pub(crate) fn apply(run: &mut Run<'_>, signed: &SignedRedrive) -> Ended {
     }
     let (kid, stream, seq) = (origin.producer(), origin.event().stream, origin.event().seq);
     let key = keys::redriven(&kid, stream, seq);
-    let before: Redriven = run.state.get_or_default(&key)?;
+    let before: Redriven = ctx.state.get_or_default(&key)?;
     if before.applied != 0 {
         return Ok(Code::RedriveRepeated);
     }
     if redrive.attempt != before.attempts || before.attempts >= ATTEMPTS_MAX {
         return Ok(Code::RedriveAttempt);
     }
-    if let Some(code) = check_proof(run, redrive, &origin)? {
+    if let Some(code) = check_proof(ctx, redrive, &origin)? {
         return Ok(code);
     }
-    let applied = attempt(run, &origin)?;
+    let applied = attempt(ctx, &origin)?;
     let attempts = before.attempts.saturating_add(1);
-    run.state.put(key, Redriven { attempts, applied: applied.into() })?;
-    run.sent.push(Sent::Item { topic: Topic::Events, index: run.index });
+    ctx.state.put(key, Redriven { attempts, applied: applied.into() })?;
+    ctx.records.push(PendingRecord::Item { topic: Topic::Events, index: ctx.index });
     Ok(if applied { Code::RedriveApplied } else { Code::RedriveRejected })
 }
 
 fn check_operator(
-    run: &mut Run<'_>,
+    ctx: &mut BlockContext<'_>,
     redrive: &pb::Redrive,
     origin: &SignedEvent,
 ) -> Result<Option<Code>, ViewError> {
     let Some(kid) = Digest::from_slice(&redrive.operator).map(Kid) else {
         return Ok(Some(Code::AuthnDenyRevoked));
     };
-    let height = run.height;
-    let row = run.state.get::<KeyRow>(&keys::by_kid(Space::Keys, &kid))?;
+    let height = ctx.height;
+    let row = ctx.state.get::<KeyRow>(&keys::by_kid(Space::Keys, &kid))?;
     let Some(row) = row.filter(|row| row.role == Role::Service && row.at(height).is_some()) else {
         return Ok(Some(Code::AuthnDenyRevoked));
     };
@@ -71,52 +71,52 @@ fn check_operator(
 }
 
 /// Whether it had its effect this time.
-fn attempt(run: &mut Run<'_>, origin: &SignedEvent) -> Result<bool, ViewError> {
-    let Ok(speaker) = event::speaker(run, origin)? else { return Ok(false) };
+fn attempt(ctx: &mut BlockContext<'_>, origin: &SignedEvent) -> Result<bool, ViewError> {
+    let Ok(producer) = event::authorize_producer(ctx, origin)? else { return Ok(false) };
     // A key of this very block has signed nothing that was rejected before.
-    let Some(known) = active_key_at(run.state.view, &speaker.kid, run.height)? else { return Ok(false) };
-    if origin.event_bytes().len() > usize::try_from(run.chain.limits.event_bytes).unwrap_or(usize::MAX) {
+    let Some(known) = active_key_at(ctx.state.view, &producer.kid, ctx.height)? else { return Ok(false) };
+    if origin.event_bytes().len() > usize::try_from(ctx.chain.limits.event_bytes).unwrap_or(usize::MAX) {
         return Ok(false);
     }
-    let signer = Signer { bundle: &known.bundle, demand: speaker.demand };
-    if origin.clone().verify(signer, run.signatures).is_err() {
+    let signer = Signer { bundle: &known.bundle, demand: producer.demand };
+    if origin.clone().verify(signer, ctx.signatures).is_err() {
         return Ok(false);
     }
-    let code = event::effect(run, &Spoken::new(origin.clone()), &speaker)?;
+    let code = event::apply_effect(ctx, &DecodedEvent::new(origin.clone()), &producer)?;
     Ok(matches!(code, Code::EventApplied | Code::EventAppliedLate))
 }
 
 fn check_proof(
-    run: &mut Run<'_>,
+    ctx: &mut BlockContext<'_>,
     redrive: &pb::Redrive,
     origin: &SignedEvent,
 ) -> Result<Option<Code>, ViewError> {
     match &redrive.proof {
         Some(Proof::Rejection(proof)) => {
-            let Some(recent) = recent(run, proof.history_size)? else {
+            let Some(recent) = recent(ctx, proof.history_size)? else {
                 return Ok(Some(Code::RedriveRootUnknown));
             };
-            Ok((!shows_rejection(proof, origin, &recent)).then_some(Code::RedriveProof))
+            Ok((!proves_rejection(proof, origin, &recent)).then_some(Code::RedriveProof))
         }
         Some(Proof::Gap(proof)) => {
             // What stands before the next height is the log after this one.
-            let Some(recent) = recent(run, proof.height.saturating_add(1))? else {
+            let Some(recent) = recent(ctx, proof.height.saturating_add(1))? else {
                 return Ok(Some(Code::RedriveRootUnknown));
             };
-            Ok((!shows_gap(proof, origin, &recent)).then_some(Code::RedriveProof))
+            Ok((!proves_gap(proof, origin, &recent)).then_some(Code::RedriveProof))
         }
         None => Ok(Some(Code::RedriveProof)),
     }
 }
 
 /// The roots of a height, if it is one of the newest.
-fn recent(run: &mut Run<'_>, height: u64) -> Result<Option<RecentRoots>, ViewError> {
+fn recent(ctx: &mut BlockContext<'_>, height: u64) -> Result<Option<RecentRoots>, ViewError> {
     let height = Height::new(height);
-    let row = run.state.get::<RecentRoots>(&keys::recent(height))?;
+    let row = ctx.state.get::<RecentRoots>(&keys::recent(height))?;
     Ok(row.filter(|row| row.height == height).copied())
 }
 
-fn shows_rejection(proof: &pb::RejectionProof, origin: &SignedEvent, recent: &RecentRoots) -> bool {
+fn proves_rejection(proof: &pb::RejectionProof, origin: &SignedEvent, recent: &RecentRoots) -> bool {
     let parts = (decode_canonical::<TxLeaf>(&proof.leaf), decode_canonical::<Decision>(&proof.decision));
     let (Ok(leaf), Ok(decision)) = parts else { return false };
     let (Some(tx_path), Some(history_path)) = (path(&proof.tx_path), path(&proof.history_path)) else {
@@ -140,27 +140,27 @@ fn is_rejection(outcome: u16) -> bool {
     })
 }
 
-fn shows_gap(proof: &pb::GapProof, origin: &SignedEvent, recent: &RecentRoots) -> bool {
+fn proves_gap(proof: &pb::GapProof, origin: &SignedEvent, recent: &RecentRoots) -> bool {
     let Ok(leaf) = decode_canonical::<AuditLeaf>(&proof.leaf) else { return false };
     let Some(path) = path(&proof.path) else { return false };
-    let AuditEntry::GapClosed(places) = &leaf.entry else { return false };
+    let AuditEntry::GapClosed(range) = &leaf.entry else { return false };
     let hash = leaf_hash(&proof.leaf);
     let in_log = verify_inclusion(&hash, proof.index, recent.audit_size, &path, &recent.audit_root).is_ok();
-    in_log && was_unused(places, origin)
+    in_log && was_unused(range, origin)
 }
 
 /// Whether these closed places hold that of an event, and no event had used it.
 #[must_use]
-pub fn was_unused(places: &Places, origin: &SignedEvent) -> bool {
+pub fn was_unused(range: &Places, origin: &SignedEvent) -> bool {
     let event = origin.event();
-    let within = (places.first.get()..=places.last.get()).contains(&event.seq);
-    let here = places.kid == origin.producer() && places.stream == event.stream && within;
-    let place = event.seq.saturating_sub(1) % CHUNK_SEQS;
+    let within = (range.first.get()..=range.last.get()).contains(&event.seq);
+    let here = range.kid == origin.producer() && range.stream == event.stream && within;
+    let offset = event.seq.saturating_sub(1) % CHUNK_SEQS;
     let used = |bits: &[u8; 128]| {
-        let byte = usize::try_from(place >> 3).ok().and_then(|at| bits.get(at)).copied().unwrap_or(u8::MAX);
-        byte & (1 << (place & 7)) != 0
+        let byte = usize::try_from(offset >> 3).ok().and_then(|at| bits.get(at)).copied().unwrap_or(u8::MAX);
+        byte & (1 << (offset & 7)) != 0
     };
-    here && !places.bitmap.as_ref().is_some_and(|bitmap| used(&bitmap.0))
+    here && !range.bitmap.as_ref().is_some_and(|bitmap| used(&bitmap.0))
 }
 
 fn path(steps: &[Vec<u8>]) -> Option<Vec<Digest>> {

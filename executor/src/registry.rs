@@ -7,7 +7,7 @@ use cybermesh_proto::keys::{Algorithm, KeyBundle, SignatureCheck};
 use cybermesh_proto::wire::{List, Text};
 use cybermesh_proto::{Code, Height, Kid};
 
-use crate::context::Run;
+use crate::context::BlockContext;
 use crate::rows::{Bundle, Conduct, KeyPart, KeyRow, Space, Terms, keys};
 use crate::state::State;
 use crate::view::{View, ViewError};
@@ -54,14 +54,14 @@ pub(crate) struct Candidate {
 }
 
 /// Registers a key, or says why not.
-pub(crate) fn register(run: &mut Run<'_>, key: Candidate) -> Result<Option<Code>, ViewError> {
-    if !is_sound(&key, run.signatures) {
+pub(crate) fn register(ctx: &mut BlockContext<'_>, key: Candidate) -> Result<Option<Code>, ViewError> {
+    if !is_valid(&key, ctx.signatures) {
         return Ok(Some(Code::GovernanceKeyUnsound));
     }
-    if any_in_use(&mut run.state, &parts_of(&key.bundle))? {
+    if any_in_use(&mut ctx.state, &parts_of(&key.bundle))? {
         return Ok(Some(Code::GovernanceKeyExists));
     }
-    put(&mut run.state, run.height, key)?;
+    put(&mut ctx.state, ctx.height, key)?;
     Ok(None)
 }
 
@@ -77,32 +77,32 @@ pub(crate) fn put(state: &mut State<'_>, height: Height, key: Candidate) -> Resu
     };
     let terms = List::new(vec![terms]).unwrap_or_default();
     let row = KeyRow { role: key.role, tenant: key.tenant, subject: key.subject, terms, end: None };
-    take_parts(state, height, &parts_of(&key.bundle))?;
+    reserve_parts(state, height, &parts_of(&key.bundle))?;
     state.put(keys::by_kid(Space::Keys, &kid), row)?;
     state.put(keys::by_kid(Space::Bundles, &kid), Bundle(key.bundle))
 }
 
 /// The row of a key that has not ended.
-pub(crate) fn live(run: &mut Run<'_>, kid: &Kid) -> Result<Option<KeyRow>, ViewError> {
-    let height = run.height;
-    let row = run.state.get::<KeyRow>(&keys::by_kid(Space::Keys, kid))?;
+pub(crate) fn live(ctx: &mut BlockContext<'_>, kid: &Kid) -> Result<Option<KeyRow>, ViewError> {
+    let height = ctx.height;
+    let row = ctx.state.get::<KeyRow>(&keys::by_kid(Space::Keys, kid))?;
     Ok(row.filter(|row| row.end.is_none_or(|end| end > height)).cloned())
 }
 
 /// Gives a key's successor the conduct that the key has come to.
-pub(crate) fn inherit_conduct(run: &mut Run<'_>, old: &Kid, new: &Kid) -> Result<(), ViewError> {
-    let Conduct { bp, .. } = run.state.get_or_default(&keys::by_kid(Space::Conduct, old))?;
+pub(crate) fn inherit_conduct(ctx: &mut BlockContext<'_>, old: &Kid, new: &Kid) -> Result<(), ViewError> {
+    let Conduct { bp, .. } = ctx.state.get_or_default(&keys::by_kid(Space::Conduct, old))?;
     let conduct = Conduct { bp, ..Conduct::default() };
     if conduct == Conduct::default() {
         Ok(())
     } else {
-        run.state.put(keys::by_kid(Space::Conduct, new), conduct)
+        ctx.state.put(keys::by_kid(Space::Conduct, new), conduct)
     }
 }
 
 /// Whether a bundle may stand for what it is meant for: no weak key, and a post-quantum half unless it is spared;
 /// only producers are.
-fn is_sound(key: &Candidate, signatures: &dyn SignatureCheck) -> bool {
+fn is_valid(key: &Candidate, signatures: &dyn SignatureCheck) -> bool {
     let enough = match key.demand {
         Demand::WholeBundle => is_hybrid(&key.bundle),
         Demand::Ed25519 => key.role == Role::Producer,
@@ -139,6 +139,10 @@ pub(crate) fn any_in_use(state: &mut State<'_>, parts: &[Vec<u8>]) -> Result<boo
     Ok(false)
 }
 
-pub(crate) fn take_parts(state: &mut State<'_>, since: Height, parts: &[Vec<u8>]) -> Result<(), ViewError> {
+pub(crate) fn reserve_parts(
+    state: &mut State<'_>,
+    since: Height,
+    parts: &[Vec<u8>],
+) -> Result<(), ViewError> {
     parts.iter().try_for_each(|part| state.put(part.clone(), KeyPart { since }))
 }

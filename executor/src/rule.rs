@@ -1,84 +1,92 @@
 //! Rules as they are made, renewed and lifted: the row, its due time, the record that goes out, the audit leaf.
 
-use cybermesh_proto::Height;
 use cybermesh_proto::audit::{AuditEntry, RuleMoved};
-use cybermesh_proto::wire::Blob;
+use cybermesh_proto::genesis::Reach;
+use cybermesh_proto::message::pb::event::v1::RuleRequest;
+use cybermesh_proto::message::{RULE_REQUEST_TYPE, rule_request};
+use cybermesh_proto::wire::{Blob, List, Text};
+use cybermesh_proto::{Code, Height};
 
-use crate::context::Run;
+use crate::context::{BlockContext, ItemResult};
+use crate::event::{EventContext, Producer};
 use crate::finding::producer_of;
 use crate::outbound;
-use crate::rows::{Conduct, Due, Key, Origin, RecentRoots, RuleRow, Space, keys};
+use crate::rows::{Conduct, Due, Key, Origin, RecentRoots, RuleAction, RuleRow, Space, keys};
 use crate::view::ViewError;
 
 /// 4,096 expiries are worked off in one block: a flood of rules that end at once cannot hold a block up.
 const EXPIRIES_MAX: usize = 4096;
 
 /// Makes a rule, in place of the one that stood under this key.
-pub(crate) fn make(run: &mut Run<'_>, key: Key, row: RuleRow) -> Result<(), ViewError> {
-    if let Some(before) = run.state.get::<RuleRow>(&key)?.cloned() {
-        run.state.delete::<Due>(keys::due(before.expires_ms, &key))?;
+pub(crate) fn put(ctx: &mut BlockContext<'_>, key: Key, row: RuleRow) -> Result<(), ViewError> {
+    if let Some(before) = ctx.state.get::<RuleRow>(&key)?.cloned() {
+        ctx.state.delete::<Due>(keys::due(before.expires_ms, &key))?;
         // The records of another scope have another key: without this one, the old rule would stand there for ever.
         if before.scope != row.scope {
-            tell(run, &before, Some("its scope changed"));
+            record_change(ctx, &before, Some("its scope changed"));
         }
     }
     let due = Due { at_ms: row.expires_ms, rule: Blob::new(key.clone()).unwrap_or_default() };
-    run.state.put(keys::due(row.expires_ms, &key), due)?;
-    isolate(run, &row, true)?;
-    tell(run, &row, None);
-    run.state.put(key, row)
+    ctx.state.put(keys::due(row.expires_ms, &key), due)?;
+    set_producer_quarantine(ctx, &row, true)?;
+    record_change(ctx, &row, None);
+    ctx.state.put(key, row)
 }
 
 /// Lifts a rule.
-pub(crate) fn lift(run: &mut Run<'_>, key: &Key, row: &RuleRow, why: &str) -> Result<(), ViewError> {
-    run.state.delete::<Due>(keys::due(row.expires_ms, key))?;
-    isolate(run, row, false)?;
-    tell(run, row, Some(why));
-    run.state.delete::<RuleRow>(key.clone())
+pub(crate) fn lift(ctx: &mut BlockContext<'_>, key: &Key, row: &RuleRow, why: &str) -> Result<(), ViewError> {
+    ctx.state.delete::<Due>(keys::due(row.expires_ms, key))?;
+    set_producer_quarantine(ctx, row, false)?;
+    record_change(ctx, row, Some(why));
+    ctx.state.delete::<RuleRow>(key.clone())
 }
 
 /// Lifts the rules whose time has come, oldest first.
-pub(crate) fn expire(run: &mut Run<'_>) -> Result<(), ViewError> {
-    let parent = Height::new(run.height.get().saturating_sub(1));
-    let settled = run.state.get::<RecentRoots>(&keys::recent(parent))?.map_or(0, |row| row.settled_ms);
+pub(crate) fn expire(ctx: &mut BlockContext<'_>) -> Result<(), ViewError> {
+    let parent = Height::new(ctx.height.get().saturating_sub(1));
+    let settled = ctx.state.get::<RecentRoots>(&keys::recent(parent))?.map_or(0, |row| row.settled_ms);
     let mut from = keys::due_from(settled.saturating_add(1));
-    let below = keys::due_from(run.now_ms.saturating_add(1));
-    run.settled_ms = settled;
+    let below = keys::due_from(ctx.now_ms.saturating_add(1));
+    ctx.settled_ms = settled;
     for _ in 0..EXPIRIES_MAX {
-        let Some(key) = run.state.first::<Due>((&from, &below))? else {
-            run.settled_ms = settled.max(run.now_ms);
+        let Some(key) = ctx.state.first::<Due>((&from, &below))? else {
+            ctx.settled_ms = settled.max(ctx.now_ms);
             return Ok(());
         };
         from = keys::successor(&key);
-        let due = run.state.need::<Due>(&key)?.clone();
+        let due = ctx.state.get_required::<Due>(&key)?.clone();
         // Others may end in the same millisecond.
-        run.settled_ms = due.at_ms.saturating_sub(1);
+        ctx.settled_ms = due.at_ms.saturating_sub(1);
         let about = due.rule.as_slice().to_vec();
-        let row = run.state.need::<RuleRow>(&about)?.clone();
-        lift(run, &about, &row, "its time is over")?;
+        let row = ctx.state.get_required::<RuleRow>(&about)?.clone();
+        lift(ctx, &about, &row, "its time is over")?;
     }
     Ok(())
 }
 
 /// The earliest moment at which a rule ends, in ms.
-pub(crate) fn next_due(run: &mut Run<'_>) -> Result<Option<u64>, ViewError> {
-    let (from, below) = (keys::due_from(run.settled_ms.saturating_add(1)), keys::below(Space::Due, None).1);
-    let Some(key) = run.state.first::<Due>((&from, &below))? else { return Ok(None) };
-    Ok(Some(run.state.need::<Due>(&key)?.at_ms))
+pub(crate) fn next_due(ctx: &mut BlockContext<'_>) -> Result<Option<u64>, ViewError> {
+    let (from, below) = (keys::due_from(ctx.settled_ms.saturating_add(1)), keys::below(Space::Due, None).1);
+    let Some(key) = ctx.state.first::<Due>((&from, &below))? else { return Ok(None) };
+    Ok(Some(ctx.state.get_required::<Due>(&key)?.at_ms))
 }
 
 /// A producer under an automatic quarantine is in quarantine.
-fn isolate(run: &mut Run<'_>, row: &RuleRow, stands: bool) -> Result<(), ViewError> {
+fn set_producer_quarantine(
+    ctx: &mut BlockContext<'_>,
+    row: &RuleRow,
+    quarantined: bool,
+) -> Result<(), ViewError> {
     let Some(kid) = producer_of(&row.subject).filter(|_| row.origin == Origin::Automatic) else {
         return Ok(());
     };
     let key = keys::by_kid(Space::Conduct, &kid);
-    let conduct: Conduct = run.state.get_or_default(&key)?;
-    run.state.put(key, Conduct { quarantined: stands.into(), ..conduct })
+    let conduct: Conduct = ctx.state.get_or_default(&key)?;
+    ctx.state.put(key, Conduct { quarantined: quarantined.into(), ..conduct })
 }
 
-fn tell(run: &mut Run<'_>, row: &RuleRow, lifted: Option<&str>) {
-    run.audit.push(AuditEntry::Rule(RuleMoved {
+fn record_change(ctx: &mut BlockContext<'_>, row: &RuleRow, lifted: Option<&str>) {
+    ctx.audit.push(AuditEntry::Rule(RuleMoved {
         kind: row.subject.kind.clone(),
         value: row.subject.value.clone(),
         action: row.action.into(),
@@ -86,5 +94,81 @@ fn tell(run: &mut Run<'_>, row: &RuleRow, lifted: Option<&str>) {
         origin: row.origin.into(),
         change: if lifted.is_some() { 2 } else { 1 },
     }));
-    outbound::rule(run, row, lifted);
+    outbound::emit_rule(ctx, row, lifted);
+}
+
+/// Makes a rule, or makes it anew.
+pub(crate) fn apply_request(
+    ctx: &mut BlockContext<'_>,
+    input: &EventContext<'_>,
+    operator: &Producer,
+    action: RuleAction,
+) -> ItemResult {
+    let (request, scope) = match validate_request(ctx, input, operator, false)? {
+        Ok(valid) => valid,
+        Err(code) => return Ok(code),
+    };
+    if action != RuleAction::Allow && ctx.chain.protected.covers(input.subject) {
+        return Ok(Code::RuleProtected);
+    }
+    let row = RuleRow {
+        subject: input.subject.clone(),
+        origin: Origin::Requested,
+        action,
+        scope: scope.clone(),
+        priority: u16::try_from(request.priority).unwrap_or(u16::MAX),
+        made_ms: ctx.now_ms,
+        expires_ms: ctx.now_ms.saturating_add(request.ttl_ms),
+        reason: Blob::new(request.reason.into_bytes()).unwrap_or_default(),
+        rests_on: List::new(vec![input.id]).unwrap_or_default(),
+        by: Some(operator.kid),
+    };
+    put(ctx, keys::rule(input.subject, Some((scope.as_str(), action.into()))), row)?;
+    Ok(Code::EventApplied)
+}
+
+/// Lifts a rule that was asked for.
+pub(crate) fn apply_lift(
+    ctx: &mut BlockContext<'_>,
+    input: &EventContext<'_>,
+    operator: &Producer,
+) -> ItemResult {
+    let (request, scope) = match validate_request(ctx, input, operator, true)? {
+        Ok(valid) => valid,
+        Err(code) => return Ok(code),
+    };
+    let action = u8::try_from(request.action).unwrap_or_default();
+    let key = keys::rule(input.subject, Some((scope.as_str(), action)));
+    let Some(row) = ctx.state.get::<RuleRow>(&key)?.cloned() else { return Ok(Code::RuleUnknown) };
+    lift(ctx, &key, &row, &request.reason)?;
+    Ok(Code::EventApplied)
+}
+
+type ValidatedRequest = Result<Result<(RuleRequest, Text<64>), Code>, ViewError>;
+
+fn validate_request(
+    ctx: &mut BlockContext<'_>,
+    input: &EventContext<'_>,
+    operator: &Producer,
+    lift: bool,
+) -> ValidatedRequest {
+    let conduct: Conduct = ctx.state.get_or_default(&keys::by_kid(Space::Conduct, &operator.kid))?;
+    if conduct.quarantined != 0 {
+        return Ok(Err(Code::ProducerQuarantined));
+    }
+    let event = input.signed.event();
+    let plain = event.content_type == RULE_REQUEST_TYPE && event.encryption.is_none();
+    let request = if plain { rule_request(&event.payload, lift).ok() } else { None };
+    let Some(request) = request.filter(|one| one.ttl_ms <= ctx.parameters.requested_ttl_max_ms) else {
+        return Ok(Err(Code::RuleRequest));
+    };
+    let scope = if request.scope.is_empty() { operator.tenant.as_str() } else { request.scope.as_str() };
+    let Some(scope) = Text::<64>::new(scope) else { return Ok(Err(Code::RuleRequest)) };
+    if scope != operator.tenant && operator.reach != Reach::Alone {
+        return Ok(Err(Code::RuleScope));
+    }
+    if !input.subject.kind().takes_rules() {
+        return Ok(Err(Code::RuleSubject));
+    }
+    Ok(Ok((request, scope)))
 }

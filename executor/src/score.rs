@@ -16,7 +16,7 @@ use cybermesh_proto::{Code, ItemId, Kid, Refusal};
 use serde::{Deserialize, Deserializer};
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
-use crate::told::PublishedScore;
+use crate::published::PublishedScore;
 
 /// 64 findings for a subject: enough for a dozen producers with their last five each, and a row below 10 KiB.
 pub const CONTRIBUTIONS_MAX: usize = 64;
@@ -24,9 +24,9 @@ pub const CONTRIBUTIONS_MAX: usize = 64;
 pub const REASONS_MAX: usize = 16;
 
 /// 10,000 basis points.
-const WHOLE: u64 = 10_000;
+const BP_SCALE: u64 = 10_000;
 /// A whole of a whole: the product over the producers is kept in this unit.
-const WHOLE_OF_WHOLE: u64 = WHOLE * WHOLE;
+const BP_SCALE_SQUARED: u64 = BP_SCALE * BP_SCALE;
 /// After 14 half-lives nothing of 10,000 is left.
 const HALVINGS_MAX: u64 = 14;
 
@@ -117,8 +117,8 @@ struct Peak {
 /// What a finding weighs when it is new. Each number is in basis points.
 #[must_use]
 pub fn weight(severity_weight: u64, confidence_bp: u64, registered_bp: u64, conduct_bp: u64) -> u16 {
-    let standing = registered_bp.saturating_mul(conduct_bp) / WHOLE;
-    let weight = severity_weight.saturating_mul(confidence_bp).saturating_mul(standing) / WHOLE_OF_WHOLE;
+    let standing = registered_bp.saturating_mul(conduct_bp) / BP_SCALE;
+    let weight = severity_weight.saturating_mul(confidence_bp).saturating_mul(standing) / BP_SCALE_SQUARED;
     basis_points(weight)
 }
 
@@ -141,7 +141,7 @@ impl ScoreRow {
     /// Adds a finding; one of those here is folded first when there is no room.
     pub fn add(
         &mut self,
-        backer: Contributor,
+        contributor: Contributor,
         event: ItemId,
         weight: u16,
         at_ms: u64,
@@ -151,9 +151,9 @@ impl ScoreRow {
         if self.contributions.len() >= CONTRIBUTIONS_MAX {
             self.fold(now_ms, half_life_ms);
         }
-        let (backer, at_ms) = (self.seat(backer), at_ms.min(now_ms));
+        let (contributor, at_ms) = (self.insert_contributor(contributor), at_ms.min(now_ms));
         self.contributions.push(Contribution {
-            contributor: backer,
+            contributor,
             event,
             weight,
             at_ms,
@@ -165,11 +165,12 @@ impl ScoreRow {
     #[must_use]
     pub fn score(&self, now_ms: u64, half_life_ms: u64) -> u16 {
         let peaks = self.peaks(now_ms, half_life_ms);
-        let doubt = peaks.iter().take(self.contributors.len()).fold(WHOLE_OF_WHOLE, |doubt, peak| {
-            doubt.saturating_mul(WHOLE.saturating_sub(peak.weight.into())) / WHOLE
-        });
-        let combined = basis_points(WHOLE_OF_WHOLE.saturating_sub(doubt) / WHOLE);
-        combined.max(self.residue_left(now_ms, half_life_ms))
+        let complement =
+            peaks.iter().take(self.contributors.len()).fold(BP_SCALE_SQUARED, |complement, peak| {
+                complement.saturating_mul(BP_SCALE.saturating_sub(peak.weight.into())) / BP_SCALE
+            });
+        let combined = basis_points(BP_SCALE_SQUARED.saturating_sub(complement) / BP_SCALE);
+        combined.max(self.decayed_residue(now_ms, half_life_ms))
     }
 
     /// Which producers count, those of at least this weight, and what they come to.
@@ -177,16 +178,16 @@ impl ScoreRow {
     pub fn corroboration(&self, now_ms: u64, half_life_ms: u64, floor: u64) -> Corroboration {
         let peaks = self.peaks(now_ms, half_life_ms);
         let mut found = Corroboration { points: 0, alone: false, tenants: Vec::new(), counting: Vec::new() };
-        for (backer, peak) in self.contributors.iter().zip(peaks) {
+        for (contributor, peak) in self.contributors.iter().zip(peaks) {
             let Some(event) = peak.event.filter(|_| u64::from(peak.weight) >= floor) else { continue };
-            let first = found.tenants.binary_search(&backer.tenant);
-            if let Err(place) = first {
-                found.tenants.insert(place, backer.tenant.clone());
+            let first = found.tenants.binary_search(&contributor.tenant);
+            if let Err(position) = first {
+                found.tenants.insert(position, contributor.tenant.clone());
             }
             let points = 1_u32.saturating_add(first.is_err().into()).saturating_add(peak.confirmed.into());
             found.points = found.points.saturating_add(points);
-            found.alone |= backer.denies_alone;
-            found.counting.push((peak.weight, event, backer.kid));
+            found.alone |= contributor.denies_alone;
+            found.counting.push((peak.weight, event, contributor.kid));
         }
         found
             .counting
@@ -202,17 +203,17 @@ impl ScoreRow {
 
     /// Whose contribution stands at this place.
     #[must_use]
-    pub fn contributor_of(&self, place: usize) -> Option<&Contributor> {
-        self.contributors.get(usize::from(self.contributions.get(place)?.contributor))
+    pub fn contributor_of(&self, position: usize) -> Option<&Contributor> {
+        self.contributors.get(usize::from(self.contributions.get(position)?.contributor))
     }
 
     /// Sets what analysts say of the contribution at this place, and gives what they said before.
-    pub fn set_verdict(&mut self, place: usize, verdict: ReviewStatus) -> Option<ReviewStatus> {
-        let contribution = self.contributions.get_mut(place)?;
+    pub fn set_verdict(&mut self, position: usize, verdict: ReviewStatus) -> Option<ReviewStatus> {
+        let contribution = self.contributions.get_mut(position)?;
         Some(core::mem::replace(&mut contribution.verdict, verdict))
     }
 
-    fn residue_left(&self, now_ms: u64, half_life_ms: u64) -> u16 {
+    fn decayed_residue(&self, now_ms: u64, half_life_ms: u64) -> u16 {
         decayed(self.residue, now_ms.saturating_sub(self.residue_at_ms), half_life_ms)
     }
 
@@ -226,7 +227,7 @@ impl ScoreRow {
             if contribution.weight <= peak.weight {
                 continue;
             }
-            let left = contribution.left(now_ms, half_life_ms);
+            let left = contribution.decayed_weight(now_ms, half_life_ms);
             if left > peak.weight {
                 (peak.weight, peak.event) = (left, Some(contribution.event));
             }
@@ -235,24 +236,24 @@ impl ScoreRow {
     }
 
     /// The place of a backer among those here, made for it if it has none.
-    fn seat(&mut self, backer: Contributor) -> u8 {
-        let found = self.contributors.binary_search_by(|other| other.kid.cmp(&backer.kid));
-        let place = found.unwrap_or_else(|place| place);
+    fn insert_contributor(&mut self, contributor: Contributor) -> u8 {
+        let found = self.contributors.binary_search_by(|other| other.kid.cmp(&contributor.kid));
+        let position = found.unwrap_or_else(|position| position);
         // There are no more backers than contributions.
-        let seat = u8::try_from(place).unwrap_or(u8::MAX);
-        if self.contributors.get(place) == Some(&backer) {
-            return seat;
+        let index = u8::try_from(position).unwrap_or(u8::MAX);
+        if self.contributors.get(position) == Some(&contributor) {
+            return index;
         }
-        let backers = Arc::make_mut(&mut self.contributors);
-        if let Some(known) = backers.get_mut(place).filter(|_| found.is_ok()) {
-            *known = backer;
-            return seat;
+        let contributors = Arc::make_mut(&mut self.contributors);
+        if let Some(known) = contributors.get_mut(position).filter(|_| found.is_ok()) {
+            *known = contributor;
+            return index;
         }
-        backers.insert(place, backer);
-        for contribution in self.contributions.iter_mut().filter(|one| one.contributor >= seat) {
+        contributors.insert(position, contributor);
+        for contribution in self.contributions.iter_mut().filter(|one| one.contributor >= index) {
             contribution.contributor = contribution.contributor.saturating_add(1);
         }
-        seat
+        index
     }
 
     /// Lets the oldest contribution go of those whose producers have the most.
@@ -265,30 +266,30 @@ impl ScoreRow {
         }
         let most = counts.into_iter().max();
         let count = |one: &Contribution| counts.get(usize::from(one.contributor)).copied();
-        let Some(place) = self.contributions.iter().position(|one| count(one) == most) else { return };
-        let gone = self.contributions.remove(place);
-        let left = if gone.verdict.refutes() { 0 } else { gone.left(now_ms, half_life_ms) };
-        if left > self.residue_left(now_ms, half_life_ms) {
+        let Some(position) = self.contributions.iter().position(|one| count(one) == most) else { return };
+        let evicted = self.contributions.remove(position);
+        let left = if evicted.verdict.refutes() { 0 } else { evicted.decayed_weight(now_ms, half_life_ms) };
+        if left > self.decayed_residue(now_ms, half_life_ms) {
             (self.residue, self.residue_at_ms) = (left, now_ms);
         }
         self.folded = true;
         if most == Some(1) {
-            self.unseat(gone.contributor);
+            self.remove_contributor(evicted.contributor);
         }
     }
 
-    fn unseat(&mut self, seat: u8) {
-        if usize::from(seat) < self.contributors.len() {
-            Arc::make_mut(&mut self.contributors).remove(seat.into());
+    fn remove_contributor(&mut self, index: u8) {
+        if usize::from(index) < self.contributors.len() {
+            Arc::make_mut(&mut self.contributors).remove(index.into());
         }
-        for contribution in self.contributions.iter_mut().filter(|one| one.contributor > seat) {
+        for contribution in self.contributions.iter_mut().filter(|one| one.contributor > index) {
             contribution.contributor = contribution.contributor.saturating_sub(1);
         }
     }
 }
 
 impl Contribution {
-    fn left(&self, now_ms: u64, half_life_ms: u64) -> u16 {
+    fn decayed_weight(&self, now_ms: u64, half_life_ms: u64) -> u16 {
         decayed(self.weight, now_ms.saturating_sub(self.at_ms), half_life_ms)
     }
 }
@@ -315,10 +316,10 @@ impl Wire for ScoreRow {
 
     fn check_shape(&self) -> Result<(), Refusal> {
         let ascending = self.contributors.is_sorted_by(|a, b| a.kid < b.kid);
-        let seated =
+        let in_range =
             self.contributions.iter().all(|one| usize::from(one.contributor) < self.contributors.len());
-        let sound = ascending && seated;
-        if sound { Ok(()) } else { Err(Refusal::new(Code::WireMalformed, "backers out of order or missing")) }
+        let valid = ascending && in_range;
+        if valid { Ok(()) } else { Err(Refusal::new(Code::WireMalformed, "backers out of order or missing")) }
     }
 }
 
@@ -351,5 +352,5 @@ fn shared<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Re
 }
 
 fn basis_points(number: u64) -> u16 {
-    u16::try_from(number.min(WHOLE)).unwrap_or(u16::MAX)
+    u16::try_from(number.min(BP_SCALE)).unwrap_or(u16::MAX)
 }

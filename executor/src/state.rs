@@ -47,7 +47,7 @@ macro_rules! state {
             }
         }
 
-        $(impl Holds<$row> for State<'_> {
+        $(impl HasTable<$row> for State<'_> {
             fn table(&mut self) -> (&dyn View, &mut Table<$row>) {
                 (self.view, &mut self.$field)
             }
@@ -56,7 +56,7 @@ macro_rules! state {
 }
 
 /// That a state has rows of a kind.
-pub(crate) trait Holds<R> {
+pub(crate) trait HasTable<R> {
     fn table(&mut self) -> (&dyn View, &mut Table<R>);
 }
 
@@ -91,7 +91,7 @@ impl State<'_> {
     /// The row of a key.
     pub(crate) fn get<R: Row>(&mut self, key: &[u8]) -> Result<Option<&R>, ViewError>
     where
-        Self: Holds<R>,
+        Self: HasTable<R>,
     {
         let (view, table) = self.table();
         table.get(view, key)
@@ -100,15 +100,15 @@ impl State<'_> {
     /// The row of a key, or what stands for none.
     pub(crate) fn get_or_default<R: Row + Default>(&mut self, key: &[u8]) -> Result<R, ViewError>
     where
-        Self: Holds<R>,
+        Self: HasTable<R>,
     {
         Ok(self.get(key)?.cloned().unwrap_or_default())
     }
 
     /// A row that must be there.
-    pub(crate) fn need<R: Row>(&mut self, key: &[u8]) -> Result<&R, ViewError>
+    pub(crate) fn get_required<R: Row>(&mut self, key: &[u8]) -> Result<&R, ViewError>
     where
-        Self: Holds<R>,
+        Self: HasTable<R>,
     {
         let missing = || ViewError(format!("the state has no {}", <R as Wire>::NAME));
         self.get(key)?.ok_or_else(missing)
@@ -117,7 +117,7 @@ impl State<'_> {
     /// Writes a row.
     pub(crate) fn put<R: Row>(&mut self, key: Key, row: R) -> Result<(), ViewError>
     where
-        Self: Holds<R>,
+        Self: HasTable<R>,
     {
         let (view, table) = self.table();
         table.put(view, &key, Some(row))
@@ -126,7 +126,7 @@ impl State<'_> {
     /// Deletes a row.
     pub(crate) fn delete<R: Row>(&mut self, key: Key) -> Result<(), ViewError>
     where
-        Self: Holds<R>,
+        Self: HasTable<R>,
     {
         let (view, table) = self.table();
         table.put(view, &key, None)
@@ -135,14 +135,14 @@ impl State<'_> {
     /// The key of the first row in a range.
     pub(crate) fn first<R: Row>(&mut self, (from, below): (&[u8], &[u8])) -> Result<Option<Key>, ViewError>
     where
-        Self: Holds<R>,
+        Self: HasTable<R>,
     {
         let (view, table) = self.table();
         table.first(view, from, below)
     }
 
     /// The numbers in force.
-    pub(crate) fn numbers(&mut self) -> Result<Parameters, ViewError> {
-        Ok(*self.need::<Parameters>(&single(Parameters::SPACE))?)
+    pub(crate) fn parameters(&mut self) -> Result<Parameters, ViewError> {
+        Ok(*self.get_required::<Parameters>(&single(Parameters::SPACE))?)
     }
 }

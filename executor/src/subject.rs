@@ -103,15 +103,15 @@ impl Subject {
     #[must_use]
     pub fn parse(kind: &str, value: &str) -> Option<Self> {
         match Kind::of(kind) {
-            Kind::Ip => Net::read_address(value).and_then(Self::of),
-            Kind::Cidr => Net::read_prefix(value).and_then(Self::of),
-            Kind::Host => read_host(value),
-            Kind::File => read_hex(kind, value, &FILE_DIGITS),
-            Kind::Producer => read_hex(kind, value, &KID_DIGITS),
+            Kind::Ip => Net::parse_address(value).and_then(Self::of),
+            Kind::Cidr => Net::parse_prefix(value).and_then(Self::of),
+            Kind::Host => parse_host(value),
+            Kind::File => parse_hex(kind, value, &FILE_DIGITS),
+            Kind::Producer => parse_hex(kind, value, &KID_DIGITS),
             Kind::User | Kind::Service | Kind::Process | Kind::Device | Kind::Validator => {
-                Self::spelled(kind, value.trim_matches(' '))
+                Self::from_parts(kind, value.trim_matches(' '))
             }
-            Kind::Other => Self::spelled(kind, value),
+            Kind::Other => Self::from_parts(kind, value),
         }
     }
 
@@ -124,17 +124,17 @@ impl Subject {
     /// The addresses that it stands for, if it stands for any.
     pub(crate) fn net(&self) -> Option<Net> {
         match self.kind() {
-            Kind::Ip => Net::read_address(self.value.as_str()),
-            Kind::Cidr => Net::read_prefix(self.value.as_str()),
+            Kind::Ip => Net::parse_address(self.value.as_str()),
+            Kind::Cidr => Net::parse_prefix(self.value.as_str()),
             _ => None,
         }
     }
 
     fn of(net: Net) -> Option<Self> {
-        Self::spelled(if net.length == 128 { "ip" } else { "cidr" }, &net.to_string())
+        Self::from_parts(if net.length == 128 { "ip" } else { "cidr" }, &net.to_string())
     }
 
-    fn spelled(kind: &str, value: &str) -> Option<Self> {
+    fn from_parts(kind: &str, value: &str) -> Option<Self> {
         let named = !kind.is_empty() && !value.is_empty();
         named.then_some(Self { kind: Text::new(kind)?, value: Text::new(value)? })
     }
@@ -157,15 +157,15 @@ impl Net {
         self.bits | !mask(self.length)
     }
 
-    fn read_address(text: &str) -> Option<Self> {
+    fn parse_address(text: &str) -> Option<Self> {
         Some(Self::new(bits(text.parse().ok()?), 128))
     }
 
-    fn read_prefix(text: &str) -> Option<Self> {
+    fn parse_prefix(text: &str) -> Option<Self> {
         let (address, length) = text.split_once('/')?;
         let address: IpAddr = address.parse().ok()?;
         let (before, most) = if address.is_ipv4() { (96, 32) } else { (0, 128) };
-        let length = read_length(length).filter(|length| *length <= most)?;
+        let length = parse_length(length).filter(|length| *length <= most)?;
         Some(Self::new(bits(address), length.saturating_add(before)))
     }
 }
@@ -173,13 +173,17 @@ impl Net {
 impl fmt::Display for Net {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let address = Ipv6Addr::from_bits(self.bits);
-        let (address, before, whole) = match address.to_ipv4_mapped() {
+        let (address, before, full_length) = match address.to_ipv4_mapped() {
             // A mapped one is at least /96: behind its length all bits are zero.
             Some(address) => (IpAddr::V4(address), 96, 32),
             _ => (IpAddr::V6(address), 0, 128),
         };
         let length = self.length.saturating_sub(before);
-        if length == whole { write!(formatter, "{address}") } else { write!(formatter, "{address}/{length}") }
+        if length == full_length {
+            write!(formatter, "{address}")
+        } else {
+            write!(formatter, "{address}/{length}")
+        }
     }
 }
 
@@ -195,21 +199,21 @@ fn bits(address: IpAddr) -> u128 {
 }
 
 /// Numbers are parsed with a plus sign and with leading zeros, too; a length has one spelling.
-fn read_length(text: &str) -> Option<u8> {
+fn parse_length(text: &str) -> Option<u8> {
     let plain = text.bytes().all(|byte| byte.is_ascii_digit()) && (text == "0" || !text.starts_with('0'));
     text.parse().ok().filter(|_| plain)
 }
 
-fn read_host(text: &str) -> Option<Subject> {
+fn parse_host(text: &str) -> Option<Subject> {
     let text = text.strip_suffix('.').unwrap_or(text).to_ascii_lowercase();
-    if let Some(address) = Net::read_address(&text) {
+    if let Some(address) = Net::parse_address(&text) {
         return Subject::of(address);
     }
     let fits = text.len() <= HOST_BYTES_MAX && text.split('.').all(is_label);
     // Resolvers read such a name as an IPv4 address, in spellings that we do not.
     let last = text.rsplit('.').next().unwrap_or_default();
     let number = last.starts_with("0x") || last.bytes().all(|byte| byte.is_ascii_digit());
-    if fits && !number { Subject::spelled("host", &text) } else { None }
+    if fits && !number { Subject::from_parts("host", &text) } else { None }
 }
 
 fn is_label(label: &str) -> bool {
@@ -217,7 +221,7 @@ fn is_label(label: &str) -> bool {
         && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_')
 }
 
-fn read_hex(kind: &str, text: &str, digits: &[usize]) -> Option<Subject> {
+fn parse_hex(kind: &str, text: &str, digits: &[usize]) -> Option<Subject> {
     let fits = digits.contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-    if fits { Subject::spelled(kind, &text.to_ascii_lowercase()) } else { None }
+    if fits { Subject::from_parts(kind, &text.to_ascii_lowercase()) } else { None }
 }

@@ -21,30 +21,30 @@ struct Slot<R> {
 /// Rows of one kind.
 pub(crate) struct Table<R> {
     /// Where the slot of a key is: one look for reading and changing, and none for taking back.
-    places: BTreeMap<Key, usize>,
+    indices: BTreeMap<Key, usize>,
     slots: Vec<Slot<R>>,
     undo: Vec<(usize, Option<R>)>,
 }
 
 impl<R> Default for Table<R> {
     fn default() -> Self {
-        Self { places: BTreeMap::new(), slots: Vec::new(), undo: Vec::new() }
+        Self { indices: BTreeMap::new(), slots: Vec::new(), undo: Vec::new() }
     }
 }
 
 impl<R: Row> Table<R> {
     /// The row as it is now.
     pub(crate) fn get(&mut self, view: &dyn View, key: &[u8]) -> Result<Option<&R>, ViewError> {
-        let place = self.place(view, key)?;
-        Ok(self.slots.get(place).and_then(|slot| slot.now.as_ref()))
+        let index = self.slot_index(view, key)?;
+        Ok(self.slots.get(index).and_then(|slot| slot.now.as_ref()))
     }
 
     /// Writes or deletes a row.
     pub(crate) fn put(&mut self, view: &dyn View, key: &[u8], row: Option<R>) -> Result<(), ViewError> {
-        let place = self.place(view, key)?;
-        if let Some(slot) = self.slots.get_mut(place) {
+        let index = self.slot_index(view, key)?;
+        if let Some(slot) = self.slots.get_mut(index) {
             slot.changed = true;
-            self.undo.push((place, std::mem::replace(&mut slot.now, row)));
+            self.undo.push((index, std::mem::replace(&mut slot.now, row)));
         }
         Ok(())
     }
@@ -61,10 +61,10 @@ impl<R: Row> Table<R> {
             return Ok(None);
         }
         let mut from = from.to_vec();
-        let is_there = |place: &usize| self.slots.get(*place).is_some_and(|slot| slot.now.is_some());
+        let is_there = |index: &usize| self.slots.get(*index).is_some_and(|slot| slot.now.is_some());
         // Found once: rows that were deleted are passed without another look at all of them.
-        let mut known = self.places.range(from.clone()..below.to_vec());
-        let added = known.find(|(_, place)| is_there(place)).map(|(key, _)| key.clone());
+        let mut known = self.indices.range(from.clone()..below.to_vec());
+        let added = known.find(|(_, index)| is_there(index)).map(|(key, _)| key.clone());
         loop {
             let stored = view.first(&from, below)?.map(|(key, _)| key);
             match stored {
@@ -87,8 +87,8 @@ impl<R: Row> Table<R> {
 
     /// Takes back all changes since [`Self::begin`].
     pub(crate) fn roll_back(&mut self) {
-        while let Some((place, before)) = self.undo.pop() {
-            if let Some(slot) = self.slots.get_mut(place) {
+        while let Some((index, before)) = self.undo.pop() {
+            if let Some(slot) = self.slots.get_mut(index) {
                 slot.now = before;
             }
         }
@@ -96,8 +96,8 @@ impl<R: Row> Table<R> {
 
     /// What has to be written, ascending by key; nothing that came out as it was.
     pub(crate) fn writes(self, out: &mut Writes) {
-        for (key, place) in self.places {
-            let Some(slot) = self.slots.get(place).filter(|slot| slot.changed) else { continue };
+        for (key, index) in self.indices {
+            let Some(slot) = self.slots.get(index).filter(|slot| slot.changed) else { continue };
             let bytes = slot.now.as_ref().map(encode_canonical);
             let is_readable = |bytes: &Vec<u8>| decode::<R>(&key, bytes).is_ok();
             debug_assert!(
@@ -112,15 +112,15 @@ impl<R: Row> Table<R> {
     }
 
     /// Where the slot of a key is; the row is read when it is asked for the first time.
-    fn place(&mut self, view: &dyn View, key: &[u8]) -> Result<usize, ViewError> {
-        if let Some(place) = self.places.get(key) {
-            return Ok(*place);
+    fn slot_index(&mut self, view: &dyn View, key: &[u8]) -> Result<usize, ViewError> {
+        if let Some(index) = self.indices.get(key) {
+            return Ok(*index);
         }
         let stored = view.get(key)?;
         let now = stored.as_deref().map(|bytes| decode(key, bytes)).transpose()?;
-        let place = self.slots.len();
+        let index = self.slots.len();
         self.slots.push(Slot { now, stored, changed: false });
-        self.places.insert(key.to_vec(), place);
-        Ok(place)
+        self.indices.insert(key.to_vec(), index);
+        Ok(index)
     }
 }

@@ -40,8 +40,8 @@ impl PublishedScore {
             return 0;
         };
         let after = |halvings: u64| {
-            let place = usize::try_from(halvings).unwrap_or(usize::MAX);
-            u64::from(self.scores.get(place).copied().unwrap_or_default())
+            let index = usize::try_from(halvings).unwrap_or(usize::MAX);
+            u64::from(self.scores.get(index).copied().unwrap_or_default())
         };
         let (before, next) = (after(halvings), after(halvings.saturating_add(1)));
         let lost =

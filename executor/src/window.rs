@@ -3,8 +3,8 @@
 use cybermesh_proto::audit::{AuditEntry, Places};
 use cybermesh_proto::{Count, ItemId, Kid};
 
-use crate::context::Run;
-use crate::marks::Marked;
+use crate::context::BlockContext;
+use crate::marks::StreamMarks;
 use crate::rows::{CHUNK_SEQS, Chunk, Conduct, STREAMS_MAX, Space, Stream, keys, read};
 use crate::view::{View, ViewError};
 
@@ -15,19 +15,19 @@ pub const SPAN: u64 = 1 << 18;
 const CHUNKS_MAX: u64 = SPAN / CHUNK_SEQS + 1;
 
 /// 4 chunks are looked at for holes at each event.
-const LOOKED_AT: u32 = 4;
+const CHUNKS_SCANNED_MAX: u32 = 4;
 
 /// What became of a place.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Place {
+pub(crate) enum SeqClaim {
     /// It was free, and is used now.
-    Taken,
+    Granted,
     /// It was used by this very event, or used or closed so long ago that its mark is gone.
     Used,
     /// It was used by another event.
     UsedByAnother,
     /// The window has not come this far, and does not move yet.
-    Beyond,
+    BeyondWindow,
     /// The producer may not begin another stream.
     TooManyStreams,
 }
@@ -38,8 +38,8 @@ pub fn is_used(view: &dyn View, kid: &Kid, stream: u32, seq: u64) -> Result<bool
     if seq < window.low || seq > window.top {
         return Ok(seq < window.low);
     }
-    let (chunk, place) = split(seq);
-    Ok(read::<Chunk>(view, &keys::chunk(kid, stream, chunk))?.is_some_and(|chunk| chunk.contains(place)))
+    let (chunk, offset) = split(seq);
+    Ok(read::<Chunk>(view, &keys::chunk(kid, stream, chunk))?.is_some_and(|chunk| chunk.contains(offset)))
 }
 
 /// Whether a place beyond the window moves it without a wait: half of the places that it would leave behind are used.
@@ -69,57 +69,57 @@ pub fn moves_at_once(
 
 /// One stream at work.
 struct Window<'r, 'a> {
-    run: &'r mut Run<'a>,
+    ctx: &'r mut BlockContext<'a>,
     kid: Kid,
     number: u32,
     stream: Stream,
 }
 
 /// Uses a place for an event.
-pub(crate) fn take(
-    run: &mut Run<'_>,
+pub(crate) fn claim(
+    ctx: &mut BlockContext<'_>,
     kid: Kid,
     number: u32,
     seq: u64,
     event: ItemId,
-) -> Result<Place, ViewError> {
-    let stream = match run.state.get(&keys::stream(&kid, number))?.cloned() {
+) -> Result<SeqClaim, ViewError> {
+    let stream = match ctx.state.get(&keys::stream(&kid, number))?.cloned() {
         Some(stream) => stream,
-        None if begin_stream(run, &kid)? => Stream::default(),
-        None => return Ok(Place::TooManyStreams),
+        None if begin_stream(ctx, &kid)? => Stream::default(),
+        None => return Ok(SeqClaim::TooManyStreams),
     };
     let top = stream.top;
-    let mut window = Window { run, kid, number, stream };
-    let mut place = window.take(seq)?;
-    if place == Place::Taken {
+    let mut window = Window { ctx, kid, number, stream };
+    let mut claim = window.claim(seq)?;
+    if claim == SeqClaim::Granted {
         window.report_gaps()?;
     }
     let mut stream = window.stream;
-    let mut marked = Marked { kid, number, stream: &mut stream };
-    match place {
-        Place::Taken => marked.leave(run, top, seq, event)?,
-        Place::Used if marked.is_another(run, seq, event)? => place = Place::UsedByAnother,
+    let mut marks = StreamMarks { kid, number, stream: &mut stream };
+    match claim {
+        SeqClaim::Granted => marks.record(ctx, top, seq, event)?,
+        SeqClaim::Used if marks.record_conflict(ctx, seq, event)? => claim = SeqClaim::UsedByAnother,
         _ => {}
     }
-    run.state.put(keys::stream(&kid, number), stream)?;
-    Ok(place)
+    ctx.state.put(keys::stream(&kid, number), stream)?;
+    Ok(claim)
 }
 
-fn begin_stream(run: &mut Run<'_>, kid: &Kid) -> Result<bool, ViewError> {
+fn begin_stream(ctx: &mut BlockContext<'_>, kid: &Kid) -> Result<bool, ViewError> {
     let key = keys::by_kid(Space::Conduct, kid);
-    let mut conduct: Conduct = run.state.get_or_default(&key)?;
+    let mut conduct: Conduct = ctx.state.get_or_default(&key)?;
     if conduct.streams >= STREAMS_MAX {
         return Ok(false);
     }
     conduct.streams = conduct.streams.saturating_add(1);
-    run.state.put(key, conduct)?;
+    ctx.state.put(key, conduct)?;
     Ok(true)
 }
 
 /// The chunk of a place, and its place there.
 const fn split(seq: u64) -> (u64, u64) {
-    let place = seq.saturating_sub(1);
-    (place / CHUNK_SEQS, place % CHUNK_SEQS)
+    let offset = seq.saturating_sub(1);
+    (offset / CHUNK_SEQS, offset % CHUNK_SEQS)
 }
 
 /// The first place of a chunk.
@@ -128,121 +128,121 @@ const fn start(chunk: u64) -> u64 {
 }
 
 impl Window<'_, '_> {
-    fn take(&mut self, seq: u64) -> Result<Place, ViewError> {
+    fn claim(&mut self, seq: u64) -> Result<SeqClaim, ViewError> {
         if seq < self.stream.low {
-            return Ok(Place::Used);
+            return Ok(SeqClaim::Used);
         }
-        if seq >= self.stream.low.saturating_add(SPAN) && !self.make_room(seq)? {
-            return Ok(Place::Beyond);
+        if seq >= self.stream.low.saturating_add(SPAN) && !self.try_advance(seq)? {
+            return Ok(SeqClaim::BeyondWindow);
         }
-        let (number, place) = split(seq);
+        let (number, offset) = split(seq);
         if seq > self.stream.low {
-            let mut chunk = self.seen(number)?.unwrap_or_else(|| Chunk::new(self.run.now_ms, 0));
-            if chunk.contains(place) {
-                return Ok(Place::Used);
+            let mut chunk = self.used_in(number)?.unwrap_or_else(|| Chunk::new(self.ctx.now_ms, 0));
+            if chunk.contains(offset) {
+                return Ok(SeqClaim::Used);
             }
-            chunk.set(place);
+            chunk.set(offset);
             self.stream.above = self.stream.above.saturating_add(1);
-            self.run.state.put(self.key(number), chunk)?;
+            self.ctx.state.put(self.key(number), chunk)?;
         } else if self.stream.top < seq {
             // In order and without holes, which is almost always: `low` alone tells it.
             self.move_to(seq.saturating_add(1));
             self.stream.top = seq;
-            return Ok(Place::Taken);
+            return Ok(SeqClaim::Granted);
         } else {
-            self.pass(number, place)?;
+            self.skip_one(number, offset)?;
         }
         self.stream.top = self.stream.top.max(seq);
-        self.grow()?;
-        Ok(Place::Taken)
+        self.advance_low()?;
+        Ok(SeqClaim::Granted)
     }
 
     /// Lets `low` pass one place, and forgets the bitmap of a chunk that is behind it then.
-    fn pass(&mut self, number: u64, place: u64) -> Result<(), ViewError> {
+    fn skip_one(&mut self, number: u64, offset: u64) -> Result<(), ViewError> {
         self.move_to(self.stream.low.saturating_add(1));
-        let behind = place.saturating_add(1) >= CHUNK_SEQS;
-        if behind { self.forget(number) } else { Ok(()) }
+        let behind = offset.saturating_add(1) >= CHUNK_SEQS;
+        if behind { self.delete_chunk(number) } else { Ok(()) }
     }
 
     /// Moves the window so far that a place beyond it fits, if the time has come.
-    fn make_room(&mut self, seq: u64) -> Result<bool, ViewError> {
+    fn try_advance(&mut self, seq: u64) -> Result<bool, ViewError> {
         let first = split(self.stream.low).0;
         let new_start = seq.saturating_sub(SPAN).div_ceil(CHUNK_SEQS);
-        let since = *self.stream.beyond_since_ms.get_or_insert(self.run.now_ms);
-        let waited = self.run.now_ms >= since.saturating_add(self.run.numbers.gap_ms);
-        let (state, key) = (&mut self.run.state, |chunk| keys::chunk(&self.kid, self.number, chunk));
+        let since = *self.stream.beyond_since_ms.get_or_insert(self.ctx.now_ms);
+        let waited = self.ctx.now_ms >= since.saturating_add(self.ctx.parameters.gap_ms);
+        let (state, key) = (&mut self.ctx.state, |chunk| keys::chunk(&self.kid, self.number, chunk));
         if !waited && !moves_at_once(&self.stream, seq, |chunk| Ok(state.get(&key(chunk))?.cloned()))? {
             return Ok(false);
         }
-        self.leave(first, new_start)?;
+        self.close_chunks(first, new_start)?;
         self.move_to(start(new_start));
         Ok(true)
     }
 
     /// Closes the places of the chunks from `first` up to `end`.
-    fn leave(&mut self, first: u64, end: u64) -> Result<(), ViewError> {
+    fn close_chunks(&mut self, first: u64, end: u64) -> Result<(), ViewError> {
         let mut empty_from = first;
         let mut used = 0_u64;
         for number in first..end.min(first.saturating_add(CHUNKS_MAX)) {
-            let Some(chunk) = self.seen(number)? else { continue };
+            let Some(chunk) = self.used_in(number)? else { continue };
             used = used.saturating_add(chunk.used());
             self.close_empty(empty_from, number);
             empty_from = number.saturating_add(1);
             if !chunk.is_full() {
-                let places = self.places(number, empty_from, Some(&chunk));
-                self.run.audit.push(AuditEntry::GapClosed(places));
+                let range = self.seq_range(number, empty_from, Some(&chunk));
+                self.ctx.audit.push(AuditEntry::GapClosed(range));
             }
-            self.forget(number)?;
+            self.delete_chunk(number)?;
         }
         self.close_empty(empty_from, end);
         // Those below `low` are not among the places above it.
-        let gone = used.saturating_sub(split(self.stream.low).1);
-        self.stream.above = self.stream.above.saturating_sub(gone);
+        let closed = used.saturating_sub(split(self.stream.low).1);
+        self.stream.above = self.stream.above.saturating_sub(closed);
         Ok(())
     }
 
     /// Notes that no place of these chunks was ever used.
     fn close_empty(&mut self, first: u64, end: u64) {
         if first < end {
-            let places = self.places(first, end, None);
-            self.run.audit.push(AuditEntry::GapClosed(places));
+            let range = self.seq_range(first, end, None);
+            self.ctx.audit.push(AuditEntry::GapClosed(range));
         }
     }
 
     /// Lets `low` pass what is used; then bitmaps are kept only while there are holes, and that of `low` with them.
-    fn grow(&mut self) -> Result<(), ViewError> {
+    fn advance_low(&mut self) -> Result<(), ViewError> {
         loop {
-            let (number, place) = split(self.stream.low);
+            let (number, offset) = split(self.stream.low);
             let holes = self.stream.top >= self.stream.low;
             let Some(chunk) = self.chunk(number)? else {
-                if holes && place > 0 {
-                    self.run.state.put(self.key(number), Chunk::new(self.run.now_ms, place))?;
+                if holes && offset > 0 {
+                    self.ctx.state.put(self.key(number), Chunk::new(self.ctx.now_ms, offset))?;
                 }
                 return Ok(());
             };
             if !holes {
-                return self.forget(number);
+                return self.delete_chunk(number);
             }
-            if let Some(hole) = chunk.first_hole(place) {
-                self.pass_used(start(number).saturating_add(hole));
+            if let Some(hole) = chunk.first_hole(offset) {
+                self.skip_used(start(number).saturating_add(hole));
                 return Ok(());
             }
-            self.pass_used(start(number.saturating_add(1)));
-            self.forget(number)?;
+            self.skip_used(start(number.saturating_add(1)));
+            self.delete_chunk(number)?;
         }
     }
 
-    fn forget(&mut self, number: u64) -> Result<(), ViewError> {
+    fn delete_chunk(&mut self, number: u64) -> Result<(), ViewError> {
         let key = self.key(number);
-        if self.run.state.get::<Chunk>(&key)?.is_some() {
-            self.run.state.delete::<Chunk>(key)
+        if self.ctx.state.get::<Chunk>(&key)?.is_some() {
+            self.ctx.state.delete::<Chunk>(key)
         } else {
             Ok(())
         }
     }
 
     /// Lets `low` pass places that were used above it.
-    fn pass_used(&mut self, low: u64) {
+    fn skip_used(&mut self, low: u64) {
         let passed = low.saturating_sub(self.stream.low);
         self.stream.above = self.stream.above.saturating_sub(passed);
         self.move_to(low);
@@ -259,20 +259,20 @@ impl Window<'_, '_> {
     fn report_gaps(&mut self) -> Result<(), ViewError> {
         let newest = split(self.stream.top).0;
         let mut number = self.stream.unreported.max(split(self.stream.low).0);
-        for _ in 0..LOOKED_AT {
+        for _ in 0..CHUNKS_SCANNED_MAX {
             if number > newest {
                 break;
             }
-            if let Some(chunk) = self.seen(number)? {
+            if let Some(chunk) = self.used_in(number)? {
                 let seq = |hole: u64| start(number).saturating_add(hole);
                 let holes = chunk.first_hole(0).is_some_and(|hole| seq(hole) < self.stream.top);
-                let due = chunk.created_ms.saturating_add(self.run.numbers.max_age_ms);
-                if holes && self.run.now_ms < due {
+                let due = chunk.created_ms.saturating_add(self.ctx.parameters.max_age_ms);
+                if holes && self.ctx.now_ms < due {
                     break;
                 }
                 if holes {
-                    let places = self.places(number, number.saturating_add(1), Some(&chunk));
-                    self.run.audit.push(AuditEntry::Gap(places));
+                    let range = self.seq_range(number, number.saturating_add(1), Some(&chunk));
+                    self.ctx.audit.push(AuditEntry::Gap(range));
                 } else if number == newest {
                     break;
                 }
@@ -285,7 +285,7 @@ impl Window<'_, '_> {
         Ok(())
     }
 
-    fn places(&self, first: u64, end: u64, chunk: Option<&Chunk>) -> Places {
+    fn seq_range(&self, first: u64, end: u64, chunk: Option<&Chunk>) -> Places {
         Places {
             kid: self.kid,
             stream: self.number,
@@ -297,16 +297,16 @@ impl Window<'_, '_> {
 
     fn chunk(&mut self, number: u64) -> Result<Option<Chunk>, ViewError> {
         let key = self.key(number);
-        Ok(self.run.state.get::<Chunk>(&key)?.cloned())
+        Ok(self.ctx.state.get::<Chunk>(&key)?.cloned())
     }
 
     /// The used places of a chunk, if there are any: its bitmap, and what `low` says.
-    fn seen(&mut self, number: u64) -> Result<Option<Chunk>, ViewError> {
+    fn used_in(&mut self, number: u64) -> Result<Option<Chunk>, ViewError> {
         let (at, below) = split(self.stream.low);
         let used = if number == at { below } else { 0 };
         let mut chunk = self.chunk(number)?;
         if used > 0 {
-            chunk.get_or_insert_with(|| Chunk::new(self.run.now_ms, 0)).fill(used);
+            chunk.get_or_insert_with(|| Chunk::new(self.ctx.now_ms, 0)).fill(used);
         }
         Ok(chunk)
     }

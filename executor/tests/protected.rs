@@ -26,38 +26,38 @@ fn assert_covers(protected: &Protected, values: &[&str]) {
     values.iter().for_each(|value| assert!(covers(protected, value), "{value} is not protected"));
 }
 
-fn assert_leaves(protected: &Protected, values: &[&str]) {
+fn assert_not_covered(protected: &Protected, values: &[&str]) {
     values.iter().for_each(|value| assert!(!covers(protected, value), "{value} is protected"));
 }
 
 #[test]
-fn addresses_that_no_network_can_do_without_are_protected() {
+fn special_purpose_addresses_are_protected() {
     let none = protecting(&[]);
     assert_covers(&none, &["0.0.0.0", "127.0.0.0", "127.255.255.255", "169.254.0.0", "169.254.255.255"]);
-    assert_leaves(&none, &["0.0.0.2", "126.255.255.255", "128.0.0.0", "169.253.255.255", "169.255.0.0"]);
+    assert_not_covered(&none, &["0.0.0.2", "126.255.255.255", "128.0.0.0", "169.253.255.255", "169.255.0.0"]);
     assert_covers(&none, &["224.0.0.0", "239.255.255.255", "255.255.255.255"]);
-    assert_leaves(&none, &["223.255.255.255", "240.0.0.0", "255.255.255.254", "192.0.2.1", "10.0.0.1"]);
+    assert_not_covered(&none, &["223.255.255.255", "240.0.0.0", "255.255.255.254", "192.0.2.1", "10.0.0.1"]);
     assert_covers(&none, &["::", "::1", "fe80::", "febf:ffff::1", "ff00::", "ff02::1"]);
-    assert_leaves(&none, &["fe7f::1", "fec0::1", "feff::1", "fdff::1", "2001:db8::1"]);
+    assert_not_covered(&none, &["fe7f::1", "fec0::1", "feff::1", "fdff::1", "2001:db8::1"]);
 }
 
 #[test]
-fn prefixes_too_wide_to_be_meant_are_protected() {
+fn very_wide_prefixes_are_protected() {
     let none = protecting(&[]);
     assert_covers(&none, &["0.0.0.0/0", "16.0.0.0/7", "64.0.0.0/4", "::/0", "2001:db0::/31", "4000::/3"]);
-    assert_leaves(&none, &["16.0.0.0/8", "64.0.0.0/9", "2001:db8::/32", "4000::/32"]);
+    assert_not_covered(&none, &["16.0.0.0/8", "64.0.0.0/9", "2001:db8::/32", "4000::/32"]);
     // 16.0.0.0/7 in other spellings.
     assert_covers(&none, &["64:ff9b::1000:0/103", "::1000:0/103", "2002:1000::/23", "2002:1000::/31"]);
-    assert_leaves(&none, &["64:ff9b::1000:0/104", "::1000:0/104", "2002:1000::/32"]);
+    assert_not_covered(&none, &["64:ff9b::1000:0/104", "::1000:0/104", "2002:1000::/32"]);
 }
 
 #[test]
 fn prefix_that_contains_a_protected_address_is_protected() {
     let protected = protecting(&[("ip", "192.0.2.77"), ("ip", "2001:db8::77")]);
     assert_covers(&protected, &["192.0.2.77", "192.0.2.76/31", "192.0.2.0/24", "192.0.0.0/8"]);
-    assert_leaves(&protected, &["192.0.2.76", "192.0.2.78/31", "192.0.2.80/28", "192.0.3.0/24"]);
+    assert_not_covered(&protected, &["192.0.2.76", "192.0.2.78/31", "192.0.2.80/28", "192.0.3.0/24"]);
     assert_covers(&protected, &["2001:db8::77", "2001:db8::70/124", "2001:db8::/32"]);
-    assert_leaves(&protected, &["2001:db8::78", "2001:db8::80/121", "2001:db8:1::/48"]);
+    assert_not_covered(&protected, &["2001:db8::78", "2001:db8::80/121", "2001:db8:1::/48"]);
 }
 
 #[test]
@@ -65,7 +65,7 @@ fn address_inside_a_protected_prefix_is_protected() {
     let protected =
         protecting(&[("cidr", "192.0.2.64/26"), ("cidr", "2001:db8:1::/48"), ("cidr", "4000::/3")]);
     assert_covers(&protected, &["192.0.2.64", "192.0.2.127", "192.0.2.96/27", "2001:db8:1:2::3", "5fff::"]);
-    assert_leaves(&protected, &["192.0.2.63", "192.0.2.128", "2001:db8::", "2001:db8:2::", "6000::"]);
+    assert_not_covered(&protected, &["192.0.2.63", "192.0.2.128", "2001:db8::", "2001:db8:2::", "6000::"]);
 }
 
 #[test]
@@ -79,14 +79,17 @@ fn mapped_nat64_6to4_and_compatible_spellings_are_protected() {
         let protected = protecting(&[("ip", entry)]);
         assert_covers(&protected, &spellings);
         assert_covers(&protected, &wider);
-        assert_leaves(&protected, &beside);
+        assert_not_covered(&protected, &beside);
     }
     let prefix = protecting(&[("cidr", "192.0.2.0/24")]);
     assert_covers(
         &prefix,
         &["::192.0.2.9", "64:ff9b::192.0.2.9", "2002:c000:209:7::/64", "2002:c000:200::/40"],
     );
-    assert_leaves(&prefix, &["::192.0.3.9", "64:ff9b::192.0.3.9", "2002:c000:309:7::/64", "2001:c000:209::"]);
+    assert_not_covered(
+        &prefix,
+        &["::192.0.3.9", "64:ff9b::192.0.3.9", "2002:c000:309:7::/64", "2001:c000:209::"],
+    );
 }
 
 #[test]
@@ -100,7 +103,7 @@ fn loopback_is_protected_in_every_spelling() {
 }
 
 #[test]
-fn ipv6_that_holds_every_ipv4_address_protects_them_all() {
+fn ipv6_prefix_containing_an_embedding_protects_all_of_ipv4() {
     assert_covers(&protecting(&[("cidr", "2002::/16")]), &["192.0.2.1", "64:ff9b::192.0.2.1"]);
     assert_covers(&protecting(&[("cidr", "64:ff9b::/64")]), &["192.0.2.1", "2002:c000:201::"]);
 }
@@ -122,7 +125,7 @@ fn validators_are_protected_and_other_subjects_by_name() {
 }
 
 #[test]
-fn entry_that_reads_as_no_subject_protects_its_exact_text() {
+fn malformed_entry_protects_its_exact_text() {
     let protected = protecting(&[("ip", "192.0.2.05")]);
     let text = |value| Subject { kind: Text::new("ip").unwrap(), value: Text::new(value).unwrap() };
     assert!(protected.covers(&text("192.0.2.05")));
@@ -149,11 +152,12 @@ fn text((bits, length): (u128, u8)) -> String {
 
 /// The page's rule, bit by bit: the IPv4 prefix a prefix stands for, as its bits and their number.
 fn ipv4(bits: u128, length: u8) -> Option<(u32, u8)> {
-    let places = [(0xffff_u128 << 32, 96_u8), (0, 96), (0x64_ff9b << 96, 96), (0x2002 << 112, 16)];
-    let place =
-        places.iter().find(|(place, before)| length >= *before && (bits ^ place) >> (128 - before) == 0)?;
-    let low = (bits << place.1 >> 96) as u32;
-    let length = (length - place.1).min(32);
+    let embeddings = [(0xffff_u128 << 32, 96_u8), (0, 96), (0x64_ff9b << 96, 96), (0x2002 << 112, 16)];
+    let embedding = embeddings
+        .iter()
+        .find(|(embedding, before)| length >= *before && (bits ^ embedding) >> (128 - before) == 0)?;
+    let low = (bits << embedding.1 >> 96) as u32;
+    let length = (length - embedding.1).min(32);
     Some((if length == 0 { 0 } else { low >> (32 - length) << (32 - length) }, length))
 }
 
@@ -166,14 +170,14 @@ fn all_spellings(bits: u128, length: u8) -> Vec<(u128, u8)> {
     all
 }
 
-fn meet(a: (u128, u8), b: (u128, u8)) -> bool {
+fn overlap(a: (u128, u8), b: (u128, u8)) -> bool {
     let shared = a.1.min(b.1);
     shared == 0 || (a.0 ^ b.0) >> (128 - shared) == 0
 }
 
 proptest! {
     #[test]
-    fn the_list_answers_like_a_comparison_of_every_pair(
+    fn lookup_matches_pairwise_comparison(
         entries in prop::collection::vec(prefix(), 0..12),
         asked in prefix(),
     ) {
@@ -189,12 +193,12 @@ proptest! {
         let all = entries.iter().copied().chain(always).chain(six).flat_map(|(bits, length)| all_spellings(bits, length));
         let all: Vec<_> = all.collect();
         let wide = asked.1 < 32 || ipv4(asked.0, asked.1).is_some_and(|(_, length)| length < 8);
-        let met = all_spellings(asked.0, asked.1).iter().any(|one| all.iter().any(|other| meet(*one, *other)));
+        let met = all_spellings(asked.0, asked.1).iter().any(|one| all.iter().any(|other| overlap(*one, *other)));
         prop_assert_eq!(covers(&listed, &text(asked)), wide || met);
     }
 
     #[test]
-    fn what_holds_a_protected_prefix_or_lies_in_it_is_protected(entry in prefix(), length in 0..=128_u8, low in any::<u128>()) {
+    fn supernets_and_members_of_a_protected_prefix_are_protected(entry in prefix(), length in 0..=128_u8, low in any::<u128>()) {
         let protected = protecting(&[("cidr", &text(entry))]);
         prop_assert!(covers(&protected, &text((entry.0, length.min(entry.1)))));
         let inside = entry.0 ^ low.checked_shr(entry.1.into()).unwrap_or(0);

@@ -3,10 +3,10 @@
 
 use std::sync::Arc;
 
+use cybermesh_executor::replay::PublishedScore;
 use cybermesh_executor::score::{
     CONTRIBUTIONS_MAX, Contribution, Contributor, REASONS_MAX, ReviewStatus, ScoreRow, decayed, weight,
 };
-use cybermesh_executor::told::PublishedScore;
 use cybermesh_proto::wire::{Text, Wire, decode_canonical, encode_canonical};
 use cybermesh_proto::{Digest, ItemId, Kid};
 
@@ -45,13 +45,14 @@ fn score(record: &ScoreRow) -> u16 {
 
 /// What a record counts for each producer, by the producer's number.
 fn counts(record: &ScoreRow) -> Vec<(u8, usize)> {
-    let of =
-        |seat: usize| record.contributions.iter().filter(|one| usize::from(one.contributor) == seat).count();
+    let of = |index: usize| {
+        record.contributions.iter().filter(|one| usize::from(one.contributor) == index).count()
+    };
     record
         .contributors
         .iter()
         .enumerate()
-        .map(|(seat, backer)| (backer.kid.0.as_bytes()[0], of(seat)))
+        .map(|(index, contributor)| (contributor.kid.0.as_bytes()[0], of(index)))
         .collect()
 }
 
@@ -149,7 +150,7 @@ fn refutation_leaves_the_score_as_if_the_event_had_weighed_nothing() {
 }
 
 #[test]
-fn event_is_found_only_while_its_contribution_stands() {
+fn event_is_found_until_its_contribution_is_folded() {
     let mut record = fresh(&[(2, 7, 1_000), (1, 8, 0)]);
     assert_eq!(
         (record.find(event(7)), record.find(event(8)), record.find(event(9))),
@@ -175,7 +176,7 @@ fn flood_displaces_only_its_own_findings() {
 }
 
 #[test]
-fn of_those_with_the_most_the_one_with_the_oldest_loses_it() {
+fn fold_evicts_oldest_contribution_of_the_largest_contributors() {
     let mut record = ScoreRow::default();
     record.add(producer(9, "t"), event(0), 1_000, 0, 0, HALF_LIFE_MS);
     let of = |id: u64| if id % 2 == 1 { 5 } else { 3 };
@@ -199,18 +200,18 @@ fn producer_without_findings_is_forgotten() {
     (0..64).for_each(|id| record.add(producer(200 - id, "t"), event(id.into()), 1, 0, 0, HALF_LIFE_MS));
     record.add(producer(1, "t"), event(64), 1_000, 0, 0, HALF_LIFE_MS);
     assert_eq!((record.contributors.len(), record.find(event(0))), (64, None));
-    assert!(record.contributors.iter().all(|backer| backer.kid != kid(200)));
-    for (place, id) in (1..64).enumerate() {
+    assert!(record.contributors.iter().all(|contributor| contributor.kid != kid(200)));
+    for (position, id) in (1..64).enumerate() {
         assert_eq!(
-            (record.find(event(id)), record.contributor_of(place).unwrap().kid),
-            (Some(place), kid(200 - id as u8))
+            (record.find(event(id)), record.contributor_of(position).unwrap().kid),
+            (Some(position), kid(200 - id as u8))
         );
     }
     assert_eq!(record.contributor_of(63).unwrap().kid, kid(1));
 }
 
 #[test]
-fn strongest_of_what_was_folded_remains_as_residue() {
+fn strongest_folded_contribution_remains_as_residue() {
     let mut record = fresh(&[(1, 0, 9_000), (1, 1, 5_000)]);
     (2..64).for_each(|id| record.add(producer(1, "t"), event(id), 100, 0, 0, HALF_LIFE_MS));
     record.add(producer(1, "t"), event(64), 100, 0, HALF_LIFE_MS, HALF_LIFE_MS);
@@ -223,7 +224,7 @@ fn strongest_of_what_was_folded_remains_as_residue() {
 }
 
 #[test]
-fn residue_gives_way_only_to_what_is_stronger_now() {
+fn residue_is_replaced_only_by_a_larger_decayed_weight() {
     let mut record = fresh(&[(1, 0, 4_000), (1, 1, 2_000), (1, 2, 2_001)]);
     (3..64).for_each(|id| record.add(producer(1, "t"), event(id), 0, 0, 0, HALF_LIFE_MS));
     record.add(producer(1, "t"), event(64), 0, 0, 0, HALF_LIFE_MS);
@@ -245,7 +246,7 @@ fn refuted_finding_folds_as_nothing() {
 }
 
 #[test]
-fn first_of_a_tenant_has_two_points_and_each_further_one() {
+fn first_producer_of_a_tenant_scores_two_points_and_others_one() {
     let mut record = ScoreRow::default();
     let mut points = Vec::new();
     for (number, tenant) in [(5, "b"), (4, "b"), (3, "a"), (2, "b"), (1, "a")] {
@@ -281,7 +282,7 @@ fn confirmation_is_one_point_for_each_producer_that_counts() {
 }
 
 #[test]
-fn who_denies_alone_is_as_registered_at_the_last_contribution() {
+fn denies_alone_follows_the_latest_contribution() {
     let mut record = fresh(&[(1, 1, 600)]);
     let alone = |record: &ScoreRow, floor| record.corroboration(0, HALF_LIFE_MS, floor).alone;
     assert!(!alone(&record, FLOOR));
@@ -308,7 +309,7 @@ fn reasons_are_the_strongest_of_each_heaviest_first_then_by_event() {
 }
 
 #[test]
-fn among_equals_the_older_is_the_one_applied_first() {
+fn equal_weights_prefer_the_contribution_applied_first() {
     let mut record = ScoreRow::default();
     record.add(producer(1, "t"), event(2), 600, HALF_LIFE_MS, HALF_LIFE_MS, HALF_LIFE_MS);
     record.add(producer(1, "t"), event(1), 1_200, 0, HALF_LIFE_MS, HALF_LIFE_MS);
@@ -317,7 +318,7 @@ fn among_equals_the_older_is_the_one_applied_first() {
 }
 
 #[test]
-fn reason_is_the_strongest_that_stands() {
+fn reason_is_the_strongest_unrefuted_finding() {
     let mut record = fresh(&[(1, 1, 900), (1, 2, 700)]);
     record.set_verdict(0, ReviewStatus::Refuted);
     assert_eq!(record.corroboration(0, HALF_LIFE_MS, FLOOR).counting, [(700, event(2), kid(1))]);
@@ -333,7 +334,7 @@ fn row_is_read_as_it_was_written() {
     assert_eq!(decode_canonical::<ScoreRow>(&encode_canonical(&record)).unwrap(), record);
     let largest = ScoreRow {
         contributors: Arc::new((0..64).map(|number| producer(number, &"t".repeat(64))).collect()),
-        contributions: (0..64).map(|seat| contribution(seat, u64::MAX)).collect(),
+        contributions: (0..64).map(|index| contribution(index, u64::MAX)).collect(),
         residue: u16::MAX,
         residue_at_ms: u64::MAX,
         folded: true,
@@ -342,9 +343,9 @@ fn row_is_read_as_it_was_written() {
     assert_eq!(decode_canonical::<ScoreRow>(&encode_canonical(&largest)).unwrap(), largest);
 }
 
-fn contribution(backer: u8, at_ms: u64) -> Contribution {
+fn contribution(contributor: u8, at_ms: u64) -> Contribution {
     Contribution {
-        contributor: backer,
+        contributor,
         event: event(1),
         weight: u16::MAX,
         at_ms,
@@ -353,24 +354,24 @@ fn contribution(backer: u8, at_ms: u64) -> Contribution {
 }
 
 #[test]
-fn row_that_no_executor_wrote_is_refused() {
+fn malformed_row_is_refused() {
     let refused = |record: &ScoreRow| decode_canonical::<ScoreRow>(&encode_canonical(record)).is_err();
-    let sound = fresh(&[(2, 1, 900), (1, 2, 700)]);
-    assert!(!refused(&sound));
-    let mut unseated = sound.clone();
-    unseated.contributions[0].contributor = 2;
-    assert!(refused(&unseated), "a contribution of nobody");
-    let mut disordered = sound.clone();
+    let valid = fresh(&[(2, 1, 900), (1, 2, 700)]);
+    assert!(!refused(&valid));
+    let mut dangling = valid.clone();
+    dangling.contributions[0].contributor = 2;
+    assert!(refused(&dangling), "a contribution of nobody");
+    let mut disordered = valid.clone();
     Arc::make_mut(&mut disordered.contributors).reverse();
     assert!(refused(&disordered));
-    let mut crowded = sound.clone();
-    crowded.contributions = vec![contribution(0, 0); CONTRIBUTIONS_MAX + 1];
-    assert!(refused(&crowded));
-    crowded.contributions.pop();
-    assert!(!refused(&crowded));
-    let mut backed = sound;
-    backed.contributors = Arc::new((0..65).map(|number| producer(number, "t")).collect());
-    assert!(refused(&backed));
+    let mut oversized = valid.clone();
+    oversized.contributions = vec![contribution(0, 0); CONTRIBUTIONS_MAX + 1];
+    assert!(refused(&oversized));
+    oversized.contributions.pop();
+    assert!(!refused(&oversized));
+    let mut too_many = valid;
+    too_many.contributors = Arc::new((0..65).map(|number| producer(number, "t")).collect());
+    assert!(refused(&too_many));
     assert_eq!(ReviewStatus::try_from(4), Err("unknown standing of a finding"));
     assert!(encode_canonical(&ScoreRow::default()).len() < ScoreRow::BYTES_MAX);
 }

@@ -29,9 +29,9 @@ fn finding() -> impl Strategy<Value = Finding> {
     let producer = prop_oneof![3 => 0..4_u8, 1 => 0..90_u8];
     let weight = prop_oneof![1 => 0..=10_000_u16, 1 => prop::sample::select(vec![0, 1, 500, 5_000, 10_000])];
     let times = (prop_oneof![Just(0), 0..20_000_u64, 0..900_000_u64], prop_oneof![Just(0), 0..200_000_u64]);
-    let standing =
+    let statuses =
         [ReviewStatus::None, ReviewStatus::Confirmed, ReviewStatus::Refuted, ReviewStatus::FalsePositive];
-    let verdict = prop::option::of((any::<usize>(), prop::sample::select(standing.to_vec())));
+    let verdict = prop::option::of((any::<usize>(), prop::sample::select(statuses.to_vec())));
     (producer, weight, times, any::<bool>(), verdict).prop_map(|(producer, weight, times, alone, verdict)| {
         Finding { producer, weight, wait_ms: times.0, age_ms: times.1, alone, verdict }
     })
@@ -57,12 +57,12 @@ fn tenant(producer: u8) -> Text<64> {
 
 fn add(record: &mut ScoreRow, number: usize, finding: &Finding, now_ms: u64) {
     let Finding { producer, weight, age_ms, alone, .. } = *finding;
-    let backer = Contributor { kid: kid(producer), tenant: tenant(producer), denies_alone: alone };
-    record.add(backer, event(number), weight, now_ms.saturating_sub(age_ms), now_ms, HALF_LIFE_MS);
+    let contributor = Contributor { kid: kid(producer), tenant: tenant(producer), denies_alone: alone };
+    record.add(contributor, event(number), weight, now_ms.saturating_sub(age_ms), now_ms, HALF_LIFE_MS);
 }
 
 /// Applies a history without its verdicts; gives the record and the time.
-fn told(history: &[Finding]) -> (ScoreRow, u64) {
+fn replay(history: &[Finding]) -> (ScoreRow, u64) {
     let (mut record, mut now_ms) = (ScoreRow::default(), 1_000_000);
     for (number, finding) in history.iter().enumerate() {
         now_ms += finding.wait_ms;
@@ -96,7 +96,7 @@ impl Model {
     fn add(&mut self, number: usize, finding: &Finding, now_ms: u64) {
         if self.findings.len() == 64 {
             let most = (0..=u8::MAX).map(|producer| self.count(producer)).max().unwrap();
-            let oldest = (0..64).find(|place| self.count(self.findings[*place].0) == most).unwrap();
+            let oldest = (0..64).find(|position| self.count(self.findings[*position].0) == most).unwrap();
             let left = self.left(oldest, now_ms);
             if left > self.residue(now_ms) {
                 self.residue = (left, now_ms);
@@ -114,8 +114,8 @@ impl Model {
 
     /// The first of the strongest findings of a producer, with its decayed weight.
     fn strongest(&self, producer: u8, now_ms: u64) -> (u16, usize) {
-        let own = (0..self.findings.len()).filter(|place| self.findings[*place].0 == producer);
-        let lefts = own.map(|place| (self.left(place, now_ms), self.findings[place].1));
+        let own = (0..self.findings.len()).filter(|position| self.findings[*position].0 == producer);
+        let lefts = own.map(|position| (self.left(position, now_ms), self.findings[position].1));
         lefts.reduce(|best, next| if next.0 > best.0 { next } else { best }).unwrap()
     }
 
@@ -154,16 +154,16 @@ impl Model {
 
 proptest! {
     #[test]
-    fn a_record_says_what_the_plain_model_says(history in history(), floor in 1..2_000_u16, later_ms in 0..300_000_u64) {
+    fn score_row_matches_the_reference_model(history in history(), floor in 1..2_000_u16, later_ms in 0..300_000_u64) {
         let (mut record, mut model, mut now_ms) = (ScoreRow::default(), Model::default(), 1_000_000);
         for (number, finding) in history.iter().enumerate() {
             now_ms += finding.wait_ms;
             add(&mut record, number, finding, now_ms);
             model.add(number, finding, now_ms);
             if let Some((choice, verdict)) = finding.verdict {
-                let place = choice % model.findings.len();
-                model.findings[place].4 = verdict;
-                prop_assert!(record.set_verdict(record.find(event(model.findings[place].1)).unwrap(), verdict).is_some());
+                let position = choice % model.findings.len();
+                model.findings[position].4 = verdict;
+                prop_assert!(record.set_verdict(record.find(event(model.findings[position].1)).unwrap(), verdict).is_some());
             }
             prop_assert_eq!(record.score(now_ms, HALF_LIFE_MS), model.score(now_ms));
         }
@@ -178,19 +178,19 @@ proptest! {
     }
 
     #[test]
-    fn refuting_any_events_gives_the_world_in_which_they_weighed_nothing(
+    fn refuted_events_score_like_events_of_weight_zero(
         history in history(), more in history(), refuted in any::<u64>(),
     ) {
-        let (mut record, mut now_ms) = told(&history);
-        let place = |number: usize| record.find(event(number));
-        let chosen: Vec<_> = (0..history.len()).filter(|number| place(*number).is_some_and(|at| refuted >> at & 1 == 1)).collect();
+        let (mut record, mut now_ms) = replay(&history);
+        let position = |number: usize| record.find(event(number));
+        let chosen: Vec<_> = (0..history.len()).filter(|number| position(*number).is_some_and(|at| refuted >> at & 1 == 1)).collect();
         for (order, number) in chosen.iter().enumerate() {
             let verdict = if order % 2 == 0 { ReviewStatus::Refuted } else { ReviewStatus::FalsePositive };
             record.set_verdict(record.find(event(*number)).unwrap(), verdict);
         }
         let mut other_history = history.clone();
         chosen.iter().for_each(|number| other_history[*number].weight = 0);
-        let (mut other, _) = told(&other_history);
+        let (mut other, _) = replay(&other_history);
         prop_assert_eq!(record.score(now_ms, HALF_LIFE_MS), other.score(now_ms, HALF_LIFE_MS));
         for (number, finding) in more.iter().enumerate() {
             now_ms += finding.wait_ms;
@@ -215,8 +215,8 @@ proptest! {
     }
 
     #[test]
-    fn a_score_is_at_most_the_whole_and_falls_with_time(history in history(), later in 0..2_000_000_u64) {
-        let (record, now_ms) = told(&history);
+    fn score_is_at_most_10000_and_falls_with_time(history in history(), later in 0..2_000_000_u64) {
+        let (record, now_ms) = replay(&history);
         let score = record.score(now_ms, HALF_LIFE_MS);
         prop_assert!(score <= 10_000);
         prop_assert!(record.score(now_ms + later, HALF_LIFE_MS) <= score);
@@ -227,16 +227,16 @@ proptest! {
     fn a_heavier_finding_never_lowers_the_score(
         history in prop::collection::vec(finding(), 1..65), which in any::<prop::sample::Index>(), heavier in 0..=10_000_u16,
     ) {
-        let (record, now_ms) = told(&history);
+        let (record, now_ms) = replay(&history);
         let mut heavy_history = history.clone();
         let finding = &mut heavy_history[which.index(history.len())];
         finding.weight = finding.weight.max(heavier);
-        let (heavy, _) = told(&heavy_history);
+        let (heavy, _) = replay(&heavy_history);
         prop_assert!(heavy.score(now_ms, HALF_LIFE_MS) >= record.score(now_ms, HALF_LIFE_MS));
     }
 
     #[test]
-    fn only_those_with_the_most_findings_lose_one(history in prop::collection::vec(finding(), 0..300)) {
+    fn only_producers_with_the_most_findings_lose_one(history in prop::collection::vec(finding(), 0..300)) {
         let (mut record, mut now_ms) = (ScoreRow::default(), 1_000_000);
         for (number, finding) in history.iter().enumerate() {
             now_ms += finding.wait_ms;
@@ -245,7 +245,7 @@ proptest! {
             prop_assert!(record.contributions.len() <= CONTRIBUTIONS_MAX);
             prop_assert_eq!(record.contributions.len(), (number + 1).min(CONTRIBUTIONS_MAX));
             let lost: Vec<_> = before.contributions.iter().filter(|one| record.find(one.event).is_none()).collect();
-            let size = |seat: u8| before.contributions.iter().filter(|one| one.contributor == seat).count();
+            let size = |index: u8| before.contributions.iter().filter(|one| one.contributor == index).count();
             prop_assert!(lost.iter().all(|one| before.contributions.iter().all(|other| size(other.contributor) <= size(one.contributor))));
             prop_assert!(lost.len() == usize::from(before.contributions.len() == CONTRIBUTIONS_MAX));
         }
@@ -254,7 +254,7 @@ proptest! {
     #[test]
     fn a_flood_never_costs_another_producer_its_strongest_finding(others in prop::collection::vec(finding(), 0..32), flood in 64..200_usize) {
         let others: Vec<_> = others.into_iter().map(|finding| Finding { producer: finding.producer % 90, ..finding }).collect();
-        let (mut record, now_ms) = told(&others);
+        let (mut record, now_ms) = replay(&others);
         let flooder = Finding { producer: 200, weight: 10_000, wait_ms: 0, age_ms: 0, alone: false, verdict: None };
         (0..flood).for_each(|number| add(&mut record, 1_000 + number, &flooder, now_ms));
         prop_assert!((0..others.len()).all(|number| record.find(event(number)).is_some()));

@@ -8,7 +8,7 @@ fn read(kind: &str, value: &str) -> Option<(String, String)> {
     Subject::parse(kind, value).map(|read| (read.kind.as_str().to_owned(), read.value.as_str().to_owned()))
 }
 
-fn assert_spelled(kind: &str, table: &[(&str, &str, &str)]) {
+fn assert_normalized(kind: &str, table: &[(&str, &str, &str)]) {
     for (value, kind_read, value_read) in table {
         let expected = Some(((*kind_read).to_owned(), (*value_read).to_owned()));
         assert_eq!(read(kind, value), expected, "{kind} {value:?}");
@@ -22,8 +22,8 @@ fn assert_refused(kind: &str, values: &[&str]) {
 }
 
 #[test]
-fn an_address_has_one_spelling() {
-    assert_spelled(
+fn addresses_are_normalized() {
+    assert_normalized(
         "ip",
         &[
             ("192.0.2.1", "ip", "192.0.2.1"),
@@ -48,7 +48,7 @@ fn an_address_has_one_spelling() {
 }
 
 #[test]
-fn what_is_no_address_is_refused() {
+fn invalid_address_is_refused() {
     let dotted =
         ["192.0.2.01", "192.0.2", "192.0.2.256", "192.0.2.1.", "192.0.2.1.1", "0xc0.0.2.1", "3221225985"];
     assert_refused("ip", &dotted);
@@ -59,8 +59,8 @@ fn what_is_no_address_is_refused() {
 }
 
 #[test]
-fn a_prefix_has_one_spelling() {
-    assert_spelled(
+fn prefixes_are_normalized() {
+    assert_normalized(
         "cidr",
         &[
             ("192.0.2.129/25", "cidr", "192.0.2.128/25"),
@@ -81,7 +81,7 @@ fn a_prefix_has_one_spelling() {
 }
 
 #[test]
-fn what_is_no_prefix_is_refused() {
+fn invalid_prefix_is_refused() {
     assert_refused("cidr", &["192.0.2.0", "192.0.2.0/", "/24", "", "/", "192.0.2.0/33", "192.0.2.0/128"]);
     assert_refused(
         "cidr",
@@ -95,11 +95,11 @@ fn what_is_no_prefix_is_refused() {
 }
 
 #[test]
-fn a_host_has_one_spelling() {
+fn hosts_are_normalized() {
     let label = "a".repeat(63);
     let longest = format!("{label}.{label}.{label}.{}", "a".repeat(61));
     assert_eq!(longest.len(), 253);
-    assert_spelled(
+    assert_normalized(
         "host",
         &[
             ("Example.COM", "host", "example.com"),
@@ -120,7 +120,7 @@ fn a_host_has_one_spelling() {
 }
 
 #[test]
-fn what_is_no_host_is_refused() {
+fn invalid_host_is_refused() {
     let label = "a".repeat(63);
     let too_long = format!("{label}.{label}.{label}.{}", "a".repeat(62));
     assert_refused("host", &[&too_long, &format!("{label}a.example"), &format!("example.{label}a")]);
@@ -141,11 +141,11 @@ fn host_that_a_resolver_would_read_as_an_address_is_refused() {
 fn hashes_are_hex_digits_in_lower_case() {
     for digits in [32, 40, 64, 96, 128] {
         let value = "aB".repeat(digits / 2);
-        assert_spelled("file", &[(&value, "file", &value.to_lowercase())]);
+        assert_normalized("file", &[(&value, "file", &value.to_lowercase())]);
         assert_refused("file", &[&value[1..], &format!("{value}0"), &value.replace('a', "g")]);
     }
     let kid = "0F".repeat(32);
-    assert_spelled("producer", &[(&kid, "producer", &kid.to_lowercase())]);
+    assert_normalized("producer", &[(&kid, "producer", &kid.to_lowercase())]);
     assert_refused("producer", &[&"0f".repeat(16), &"0f".repeat(64), &kid[1..], &kid.replace('F', "x"), ""]);
     assert_refused("file", &["", &format!(" {}", "a".repeat(31)), &format!("0x{}", "a".repeat(30))]);
 }
@@ -153,21 +153,21 @@ fn hashes_are_hex_digits_in_lower_case() {
 #[test]
 fn names_are_kept_as_given_without_spaces_around() {
     for kind in ["user", "service", "process", "device", "validator"] {
-        assert_spelled(kind, &[("  Domain\\J. Doe ", kind, "Domain\\J. Doe"), ("root", kind, "root")]);
+        assert_normalized(kind, &[("  Domain\\J. Doe ", kind, "Domain\\J. Doe"), ("root", kind, "root")]);
         assert_refused(kind, &["", " ", "a\tb", "b\u{fc}cher"]);
     }
 }
 
 #[test]
 fn other_kinds_are_kept_as_given() {
-    assert_spelled("registry_key", &[(" HKLM ", "registry_key", " HKLM "), (" ", "registry_key", " ")]);
+    assert_normalized("registry_key", &[(" HKLM ", "registry_key", " HKLM "), (" ", "registry_key", " ")]);
     assert_refused("registry_key", &["", "\n", &"x".repeat(257)]);
     assert_refused("", &["x"]);
     assert_refused(&"k".repeat(33), &["x"]);
 }
 
 #[test]
-fn kinds_say_what_can_be_done_about_them() {
+fn kind_determines_scoring_and_rule_support() {
     let sample = |kind: &str| match kind {
         "ip" => "192.0.2.1".to_owned(),
         "cidr" => "192.0.2.0/24".to_owned(),
@@ -218,7 +218,7 @@ fn value() -> impl Strategy<Value = String> {
 
 proptest! {
     #[test]
-    fn a_spelling_read_again_is_itself(kind in kind(), value in value()) {
+    fn normalization_is_idempotent(kind in kind(), value in value()) {
         if let Some(read) = Subject::parse(&kind, &value) {
             prop_assert_eq!(Subject::parse(read.kind.as_str(), read.value.as_str()), Some(read));
         }
@@ -227,8 +227,8 @@ proptest! {
     #[test]
     fn every_spelling_of_an_address_is_one_subject(groups in any::<[u16; 8]>(), zeros in any::<u8>()) {
         let mut groups = groups;
-        for (place, group) in groups.iter_mut().enumerate() {
-            if zeros >> place & 1 == 1 { *group = 0; }
+        for (position, group) in groups.iter_mut().enumerate() {
+            if zeros >> position & 1 == 1 { *group = 0; }
         }
         let long: Vec<_> = groups.iter().map(|group| format!("{group:04X}")).collect();
         let short: Vec<_> = groups.iter().map(|group| format!("{group:x}")).collect();

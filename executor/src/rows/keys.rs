@@ -96,15 +96,17 @@ pub fn marks(kid: &Kid, stream: u32, group: u64) -> Key {
 /// The score of a subject.
 #[must_use]
 pub fn subject(subject: &Subject) -> Key {
-    key_of(Space::Subjects, &[&named(subject)])
+    key_of(Space::Subjects, &[&subject_bytes(subject)])
 }
 
 /// A rule: the automatic one of a subject, or a requested one by scope and action.
 #[must_use]
 pub fn rule(subject: &Subject, requested: Option<(&str, u8)>) -> Key {
     match requested {
-        None => key_of(Space::Rules, &[&named(subject), &[0, 1]]),
-        Some((scope, action)) => key_of(Space::Rules, &[&named(subject), &[0, 2, action], scope.as_bytes()]),
+        None => key_of(Space::Rules, &[&subject_bytes(subject), &[0, 1]]),
+        Some((scope, action)) => {
+            key_of(Space::Rules, &[&subject_bytes(subject), &[0, 2, action], scope.as_bytes()])
+        }
     }
 }
 
@@ -177,6 +179,6 @@ pub fn recent(height: Height) -> Key {
 }
 
 /// Kind, a zero byte, value: neither holds a zero byte.
-fn named(subject: &Subject) -> Vec<u8> {
+fn subject_bytes(subject: &Subject) -> Vec<u8> {
     [subject.kind.as_str().as_bytes(), &[0], subject.value.as_str().as_bytes()].concat()
 }

@@ -109,11 +109,12 @@ pub fn read<R: Row>(view: &dyn View, key: &[u8]) -> Result<Option<R>, ViewError>
 
 /// Decodes the value of a row. Our own rows always decode; anything else is damage.
 pub fn decode<R: Row>(key: &[u8], bytes: &[u8]) -> Result<R, ViewError> {
-    decode_canonical(bytes)
-        .map_err(|refusal| ViewError(format!("the row {} is no {}: {}", cut(key), R::NAME, refusal.note)))
+    decode_canonical(bytes).map_err(|refusal| {
+        ViewError(format!("the row {} is no {}: {}", hex_prefix(key), R::NAME, refusal.note))
+    })
 }
 
 /// A key for people: the beginning of its hex digits.
-fn cut(key: &[u8]) -> String {
+fn hex_prefix(key: &[u8]) -> String {
     key.iter().take(40).map(|byte| format!("{byte:02x}")).collect()
 }

@@ -81,21 +81,21 @@ impl Chunk {
 
     /// Uses the first places.
     pub fn fill(&mut self, used: u64) {
-        (0..used.min(CHUNK_SEQS)).for_each(|place| self.set(place));
+        (0..used.min(CHUNK_SEQS)).for_each(|offset| self.set(offset));
     }
 
     /// Whether a place of this chunk (0–1,023) is used.
     #[must_use]
-    pub fn contains(&self, place: u64) -> bool {
-        self.byte(place).is_some_and(|byte| byte & bit(place) != 0)
+    pub fn contains(&self, offset: u64) -> bool {
+        self.byte(offset).is_some_and(|byte| byte & bit(offset) != 0)
     }
 
     /// Uses a place.
-    pub fn set(&mut self, place: u64) {
-        let Some(byte) = usize::try_from(place >> 3).ok().and_then(|at| self.bits.0.get_mut(at)) else {
+    pub fn set(&mut self, offset: u64) {
+        let Some(byte) = usize::try_from(offset >> 3).ok().and_then(|at| self.bits.0.get_mut(at)) else {
             return;
         };
-        *byte |= bit(place);
+        *byte |= bit(offset);
     }
 
     /// How many places are used.
@@ -113,16 +113,16 @@ impl Chunk {
     /// The first unused place at or above one, if any.
     #[must_use]
     pub fn first_hole(&self, from: u64) -> Option<u64> {
-        (from..CHUNK_SEQS).find(|place| !self.contains(*place))
+        (from..CHUNK_SEQS).find(|offset| !self.contains(*offset))
     }
 
-    fn byte(&self, place: u64) -> Option<u8> {
-        self.bits.0.get(usize::try_from(place >> 3).ok()?).copied()
+    fn byte(&self, offset: u64) -> Option<u8> {
+        self.bits.0.get(usize::try_from(offset >> 3).ok()?).copied()
     }
 }
 
-const fn bit(place: u64) -> u8 {
-    1 << (place & 7)
+const fn bit(offset: u64) -> u8 {
+    1 << (offset & 7)
 }
 
 row!(Stream, Streams, "stream row", 640);

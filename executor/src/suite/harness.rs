@@ -21,12 +21,12 @@ pub enum SuiteError {
     Failed(#[from] ViewError),
 }
 
-pub(super) fn demand(holds: bool, what: impl FnOnce() -> String) -> Result<(), SuiteError> {
-    if holds { Ok(()) } else { Err(SuiteError::Wrong(what())) }
+pub(super) fn ensure(condition: bool, what: impl FnOnce() -> String) -> Result<(), SuiteError> {
+    if condition { Ok(()) } else { Err(SuiteError::Wrong(what())) }
 }
 
 /// Demands that an answer is an error, and gives it.
-pub(super) fn refused<T>(answer: Result<T, ViewError>, what: &str) -> Result<ViewError, SuiteError> {
+pub(super) fn expect_error<T>(answer: Result<T, ViewError>, what: &str) -> Result<ViewError, SuiteError> {
     match answer {
         Ok(_) => Err(SuiteError::Wrong(format!("accepted: {what}"))),
         Err(error) => Ok(error),
@@ -36,19 +36,19 @@ pub(super) fn refused<T>(answer: Result<T, ViewError>, what: &str) -> Result<Vie
 pub(super) type Rows = BTreeMap<Vec<u8>, Vec<u8>>;
 
 /// A store, and what it must hold.
-pub(super) struct Play<S> {
+pub(super) struct Harness<S> {
     pub store: S,
     /// What each height must hold; with its root.
     pub heights: Vec<(Rows, Digest)>,
 }
 
-impl<S: SuiteStore> Play<S> {
+impl<S: SuiteStore> Harness<S> {
     /// A fresh store after a first height with these rows.
     pub(super) fn begin(rows: &[(&str, &str)]) -> Result<Self, SuiteError> {
-        let mut play = Self { store: S::open()?, heights: Vec::new() };
+        let mut harness = Self { store: S::open()?, heights: Vec::new() };
         let changes: Vec<_> = rows.iter().map(|(key, value)| (*key, Some(*value))).collect();
-        play.step(&changes)?;
-        Ok(play)
+        harness.step(&changes)?;
+        Ok(harness)
     }
 
     pub(super) fn newest(&self) -> Height {
@@ -92,18 +92,18 @@ impl<S: SuiteStore> Play<S> {
     }
 
     /// Demands that every height from this one on is there as it was: rows, order, root and proofs.
-    pub(super) fn demand_from(&self, lowest: u64) -> Result<(), SuiteError> {
+    pub(super) fn verify_from(&self, lowest: u64) -> Result<(), SuiteError> {
         let keys: Vec<_> = self.heights.iter().flat_map(|(rows, _)| rows.keys().cloned()).collect();
         for (height, (rows, expected)) in (0..).zip(&self.heights) {
             if height >= lowest {
-                self.demand_height(Height::new(height), rows, expected, &keys)?;
+                self.verify_height(Height::new(height), rows, expected, &keys)?;
             }
         }
         let Some((rows, _)) = self.heights.last() else { return Ok(()) };
-        demand_rows(self.store.view()?.as_ref(), rows, &keys, "the newest view")
+        verify_rows(self.store.view()?.as_ref(), rows, &keys, "the newest view")
     }
 
-    fn demand_height(
+    fn verify_height(
         &self,
         height: Height,
         rows: &Rows,
@@ -111,35 +111,35 @@ impl<S: SuiteStore> Play<S> {
         keys: &[Vec<u8>],
     ) -> Result<(), SuiteError> {
         let found = root(self.store.tree(), height)?;
-        demand(found == *expected, || format!("root {found} of {height}, not {expected}"))?;
-        demand_rows(self.store.view_at(height)?.as_ref(), rows, keys, &format!("the view at {height}"))?;
+        ensure(found == *expected, || format!("root {found} of {height}, not {expected}"))?;
+        verify_rows(self.store.view_at(height)?.as_ref(), rows, keys, &format!("the view at {height}"))?;
         for key in keys.iter().map(Vec::as_slice).chain([b"never written".as_slice()]) {
             let proof = prove(self.store.tree(), height, key)?;
             let value = proof.value.as_ref().map(|value| value.as_slice().to_vec());
-            demand(value.as_ref() == rows.get(key), || {
+            ensure(value.as_ref() == rows.get(key), || {
                 format!("the proof of {key:x?} at {height} has {value:x?}")
             })?;
             let proven = proof.root().map_err(|refusal| SuiteError::Wrong(refusal.to_string()))?;
-            demand(proven == *expected, || format!("the proof of {key:x?} at {height} ends in {proven}"))?;
+            ensure(proven == *expected, || format!("the proof of {key:x?} at {height} ends in {proven}"))?;
         }
         Ok(())
     }
 }
 
 /// Demands these rows: one by one, and all of them in order.
-fn demand_rows(view: &dyn View, rows: &Rows, keys: &[Vec<u8>], name: &str) -> Result<(), SuiteError> {
+fn verify_rows(view: &dyn View, rows: &Rows, keys: &[Vec<u8>], name: &str) -> Result<(), SuiteError> {
     for key in keys {
         let found = view.get(key)?;
-        demand(found.as_ref() == rows.get(key), || format!("{name}: {key:x?} has {found:x?}"))?;
+        ensure(found.as_ref() == rows.get(key), || format!("{name}: {key:x?} has {found:x?}"))?;
     }
     let mut from = Vec::new();
     for (key, value) in rows {
         let found = view.first(&from, &[0xff; 8])?;
         let is_next = found.as_ref().is_some_and(|(k, v)| k == key && v == value);
-        demand(is_next, || format!("{name}: first from {from:x?} is {found:x?}, not {key:x?}"))?;
+        ensure(is_next, || format!("{name}: first from {from:x?} is {found:x?}, not {key:x?}"))?;
         from.clone_from(key);
         from.push(0);
     }
     let rest = view.first(&from, &[0xff; 8])?;
-    demand(rest.is_none(), || format!("{name}: {rest:x?} behind the last row"))
+    ensure(rest.is_none(), || format!("{name}: {rest:x?} behind the last row"))
 }

@@ -15,10 +15,10 @@ use crate::view::{View, ViewError};
 
 pub use cases::{
     absence_is_proven, an_empty_block_keeps_the_root, deleted_rows_are_gone_and_can_come_back,
-    heights_are_contiguous, nothing_is_lost_on_reopening, old_heights_are_read_as_they_were,
-    pruned_heights_answer_clearly, pruning_leaves_the_last_tree_whole,
-    pruning_takes_no_height_that_is_not_there, rows_and_tree_belong_together, rows_come_in_order,
-    the_parents_root_is_demanded, the_state_may_be_empty,
+    heights_are_contiguous, mismatched_rows_and_tree_are_refused, nothing_is_lost_on_reopening,
+    old_heights_are_read_as_they_were, pruning_beyond_the_newest_height_is_refused,
+    pruning_leaves_exactly_the_newest_tree, reading_a_pruned_height_fails, rows_come_in_order,
+    the_state_may_be_empty, wrong_parent_root_is_refused,
 };
 pub use harness::SuiteError;
 
@@ -57,17 +57,17 @@ pub trait SuiteStore: Sized {
 macro_rules! store_suite {
     ($store:ty) => {
         $crate::store_suite! { $store:
-            heights_are_contiguous, the_parents_root_is_demanded, an_empty_block_keeps_the_root,
+            heights_are_contiguous, wrong_parent_root_is_refused, an_empty_block_keeps_the_root,
             the_state_may_be_empty, deleted_rows_are_gone_and_can_come_back, old_heights_are_read_as_they_were,
-            absence_is_proven, pruned_heights_answer_clearly, pruning_leaves_the_last_tree_whole,
-            pruning_takes_no_height_that_is_not_there, rows_come_in_order, rows_and_tree_belong_together,
+            absence_is_proven, reading_a_pruned_height_fails, pruning_leaves_exactly_the_newest_tree,
+            pruning_beyond_the_newest_height_is_refused, rows_come_in_order, mismatched_rows_and_tree_are_refused,
             nothing_is_lost_on_reopening,
         }
     };
     ($store:ty: $($case:ident),+ $(,)?) => {
         $(
             #[test]
-            fn $case() -> Result<(), $crate::suite::Fault> {
+            fn $case() -> Result<(), $crate::suite::SuiteError> {
                 $crate::suite::$case::<$store>()
             }
         )+

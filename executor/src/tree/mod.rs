@@ -20,10 +20,10 @@ use cybermesh_proto::{Digest, Height};
 
 use crate::applied::Writes;
 use crate::view::ViewError;
-use node::{Shape, read};
+use node::{Node, read};
 pub use prove::prove;
 pub use range::prove_range;
-use update::Growth;
+use update::Updater;
 
 /// What a store must answer for the tree to grow and to give proofs.
 pub trait TreeStore {
@@ -51,7 +51,7 @@ pub struct TreeUpdate {
 
 /// The first version of a tree, that of height 0.
 pub fn genesis(writes: &Writes) -> Result<TreeUpdate, ViewError> {
-    put(&Nothing, Height::ZERO, Shape::Empty, writes)
+    put(&EmptyStore, Height::ZERO, Node::Empty, writes)
 }
 
 /// The tree's next version after these writes.
@@ -85,7 +85,7 @@ pub fn root_key(height: Height) -> Vec<u8> {
     key::root(height)
 }
 
-fn at_height(store: &dyn TreeStore, height: Height) -> Result<Shape, ViewError> {
+fn at_height(store: &dyn TreeStore, height: Height) -> Result<Node, ViewError> {
     read(store, &key::root(height))?.ok_or_else(|| ViewError(format!("no tree of height {height} is kept")))
 }
 
@@ -95,10 +95,10 @@ fn check_writes(writes: &Writes) -> Result<(), ViewError> {
     if !ascending {
         return Err(ViewError("writes are not in ascending order, each key once".to_owned()));
     }
-    let sound = |key: &[u8], value: usize| {
+    let valid = |key: &[u8], value: usize| {
         !key.is_empty() && key.len() <= STATE_KEY_BYTES_MAX && value <= STATE_VALUE_BYTES_MAX
     };
-    match writes.iter().find(|(key, value)| !sound(key, value.as_ref().map_or(0, Vec::len))) {
+    match writes.iter().find(|(key, value)| !valid(key, value.as_ref().map_or(0, Vec::len))) {
         None => Ok(()),
         Some((key, _)) => {
             Err(ViewError(format!("a write of a key of {} bytes breaks its bounds", key.len())))
@@ -109,7 +109,7 @@ fn check_writes(writes: &Writes) -> Result<(), ViewError> {
 fn put(
     store: &dyn TreeStore,
     height: Height,
-    before: Shape,
+    before: Node,
     writes: &Writes,
 ) -> Result<TreeUpdate, ViewError> {
     check_writes(writes)?;
@@ -117,17 +117,17 @@ fn put(
     values.sort_unstable_by_key(|(key, _)| *key);
     let changes: Vec<_> =
         values.iter().map(|(key, value)| (*key, value.as_deref().map(value_hash))).collect();
-    let mut update = Growth::new(store, height.get());
-    let root = update.grow(before, &changes)?;
-    let Growth { mut nodes, stale: stale_nodes, .. } = update;
+    let mut update = Updater::new(store, height.get());
+    let root = update.update(before, &changes)?;
+    let Updater { mut nodes, stale: stale_nodes, .. } = update;
     nodes.sort_unstable();
     Ok(TreeUpdate { height, root, nodes, values, stale_nodes })
 }
 
 /// The store before the first version.
-struct Nothing;
+struct EmptyStore;
 
-impl TreeStore for Nothing {
+impl TreeStore for EmptyStore {
     fn node(&self, _key: &[u8]) -> Result<Option<Vec<u8>>, ViewError> {
         Ok(None)
     }

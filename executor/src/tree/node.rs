@@ -38,7 +38,7 @@ pub(super) type Children = [Option<Child>; 16];
 
 /// What stands under a name: four levels of the tree at once, or a leaf.
 #[derive(Clone, Debug)]
-pub(super) enum Shape {
+pub(super) enum Node {
     Empty,
     Leaf(StateLeaf),
     Inner(Box<Children>),
@@ -58,7 +58,7 @@ impl Child {
     }
 }
 
-impl Shape {
+impl Node {
     /// The hash of the node.
     pub(super) fn hash(&self) -> Digest {
         match self {
@@ -80,7 +80,7 @@ impl Shape {
     /// The node that was stored, or `None` if these bytes are none.
     fn decode(bytes: &[u8]) -> Option<Self> {
         let (kind, rest) = bytes.split_first()?;
-        let mut rest = Rest(rest);
+        let mut rest = Reader(rest);
         let shape = match *kind {
             EMPTY => Self::Empty,
             LEAF => Self::Leaf(StateLeaf { key: rest.digest()?, value: rest.digest()? }),
@@ -113,15 +113,15 @@ fn encode_inner(children: &Children) -> Vec<u8> {
     bytes
 }
 
-fn decode_inner(rest: &mut Rest<'_>) -> Option<Box<Children>> {
+fn decode_inner(rest: &mut Reader<'_>) -> Option<Box<Children>> {
     let mut children = Box::new([None; 16]);
-    for place in children.iter_mut() {
+    for slot in children.iter_mut() {
         if !rest.flag()? {
             continue;
         }
         let (hash, version) = (rest.digest()?, rest.number()?);
         let leaves = if rest.flag()? { rest.number().filter(|leaves| *leaves > 1)? } else { 1 };
-        *place = Some(Child { hash, version, leaves });
+        *slot = Some(Child { hash, version, leaves });
     }
     (sums(&children) == (rest.number()?, rest.number()?)).then_some(children)
 }
@@ -135,9 +135,9 @@ fn sums(children: &Children) -> (u64, u64) {
 }
 
 /// What is left to decode.
-struct Rest<'a>(&'a [u8]);
+struct Reader<'a>(&'a [u8]);
 
-impl Rest<'_> {
+impl Reader<'_> {
     fn take<const N: usize>(&mut self) -> Option<[u8; N]> {
         let (head, rest) = self.0.split_first_chunk()?;
         self.0 = rest;
@@ -163,10 +163,10 @@ impl Rest<'_> {
 
 /// What these neighbouring children are together; their number is a power of two.
 pub(super) fn part(children: &[Option<Child>]) -> Part {
-    let mut present = (0_u8..).zip(children).filter_map(|(place, child)| child.map(|child| (place, child)));
+    let mut present = (0_u8..).zip(children).filter_map(|(slot, child)| child.map(|child| (slot, child)));
     match (present.next(), present.next()) {
         (None, _) => Part::Empty,
-        (Some((place, child)), None) if child.is_leaf() || children.len() == 1 => Part::One(place, child),
+        (Some((slot, child)), None) if child.is_leaf() || children.len() == 1 => Part::One(slot, child),
         _ => Part::Several,
     }
 }
@@ -184,13 +184,13 @@ pub(super) fn fold(children: &[Option<Child>]) -> Digest {
 }
 
 /// The node under a name.
-pub(super) fn read(store: &dyn TreeStore, name: &[u8]) -> Result<Option<Shape>, ViewError> {
+pub(super) fn read(store: &dyn TreeStore, name: &[u8]) -> Result<Option<Node>, ViewError> {
     let Some(bytes) = store.node(name)? else { return Ok(None) };
     let damaged = || ViewError(format!("a damaged node of the tree: {name:02x?}"));
-    Shape::decode(&bytes).map(Some).ok_or_else(damaged)
+    Node::decode(&bytes).map(Some).ok_or_else(damaged)
 }
 
 /// The node that must stand under a name.
-pub(super) fn must_read(store: &dyn TreeStore, name: &[u8]) -> Result<Shape, ViewError> {
+pub(super) fn read_required(store: &dyn TreeStore, name: &[u8]) -> Result<Node, ViewError> {
     read(store, name)?.ok_or_else(|| ViewError(format!("the tree lacks its node {name:02x?}")))
 }

@@ -4,7 +4,7 @@ use cybermesh_proto::state_proof::{StateKey, StateLeaf, StateProof, StateValue, 
 use cybermesh_proto::wire::List;
 use cybermesh_proto::{Digest, Height};
 
-use super::node::{Child, Part, Shape, fold, must_read, part};
+use super::node::{Child, Node, Part, fold, part, read_required};
 use super::{TreeStore, at_height, key};
 use crate::view::ViewError;
 
@@ -26,8 +26,8 @@ pub fn prove(store: &dyn TreeStore, height: Height, key: &[u8]) -> Result<StateP
 /// The value of a leaf. It has to be the one that the leaf was made of: a proof is not given out unproven.
 fn value(store: &dyn TreeStore, height: Height, leaf: &StateLeaf) -> Result<StateValue, ViewError> {
     let found = store.value(&leaf.key, height)?;
-    let sound = found.filter(|value| value_hash(value) == leaf.value).and_then(StateValue::new);
-    sound.ok_or_else(|| ViewError(format!("no value of the key {} fits the tree of {height}", leaf.key)))
+    let valid = found.filter(|value| value_hash(value) == leaf.value).and_then(StateValue::new);
+    valid.ok_or_else(|| ViewError(format!("no value of the key {} fits the tree of {height}", leaf.key)))
 }
 
 /// The leaf that a path ends in, and the other halves on the way, the nearest to the leaf first.
@@ -37,20 +37,20 @@ fn walk(
     hashed: &Digest,
 ) -> Result<(Option<StateLeaf>, Vec<Digest>), ViewError> {
     let mut siblings = Vec::new();
-    let mut trodden = Vec::new();
+    let mut path = Vec::new();
     let mut nibbles = key::nibbles(hashed);
     let mut shape = at_height(store, height)?;
     let found = loop {
         let children = match shape {
-            Shape::Empty => break None,
-            Shape::Leaf(leaf) => break Some(leaf),
-            Shape::Inner(children) => children,
+            Node::Empty => break None,
+            Node::Leaf(leaf) => break Some(leaf),
+            Node::Inner(children) => children,
         };
         // 64 nibbles end every path; a longer one is a circle in a damaged store.
         let nibble = nibbles.next().ok_or_else(|| ViewError("a path without an end".to_owned()))?;
-        let Some((place, version)) = descend(children.as_slice(), nibble, &mut siblings) else { break None };
-        trodden.push(place);
-        shape = must_read(store, &key::encode(version, trodden.iter().copied()))?;
+        let Some((slot, version)) = descend(children.as_slice(), nibble, &mut siblings) else { break None };
+        path.push(slot);
+        shape = read_required(store, &key::encode(version, path.iter().copied()))?;
     };
     siblings.reverse();
     Ok((found, siblings))
@@ -72,7 +72,7 @@ fn descend(children: &[Option<Child>], nibble: u8, siblings: &mut Vec<Digest>) -
         }
         match part(own) {
             Part::Empty => return None,
-            Part::One(place, child) => return Some((first | place, child.version)),
+            Part::One(slot, child) => return Some((first | slot, child.version)),
             Part::Several => {}
         }
     }

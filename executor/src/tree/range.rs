@@ -6,7 +6,7 @@ use cybermesh_proto::state_range::{Span, StateRange};
 use cybermesh_proto::wire::{Blob, List};
 use cybermesh_proto::{Digest, Height};
 
-use super::node::{Child, Part, Shape, fold, must_read, part};
+use super::node::{Child, Node, Part, fold, part, read_required};
 use super::{TreeStore, at_height, key};
 use crate::view::ViewError;
 
@@ -16,21 +16,21 @@ pub fn prove_range(
     store: &dyn TreeStore,
     height: Height,
     from: &Digest,
-    most: usize,
+    limit: usize,
 ) -> Result<StateRange, ViewError> {
     // Two more may stand beside the range.
-    if most == 0 || most > STATE_RANGE_LEAVES_MAX.saturating_sub(2) {
-        return Err(ViewError(format!("a range of {most} leaves")));
+    if limit == 0 || limit > STATE_RANGE_LEAVES_MAX.saturating_sub(2) {
+        return Err(ViewError(format!("a range of {limit} leaves")));
     }
     let mut writer = Writer {
         store,
         from: *from,
         to: Digest::new([0xff; 32]),
-        most,
+        limit,
         shape: Vec::new(),
         leaves: Vec::new(),
         outside: Vec::new(),
-        trodden: Vec::new(),
+        path: Vec::new(),
     };
     writer.node(at_height(store, height)?, Span::ALL)?;
     let parts = Blob::new(writer.shape).zip(List::new(writer.leaves)).zip(List::new(writer.outside));
@@ -45,28 +45,28 @@ struct Writer<'a> {
     from: Digest,
     /// Drawn in when there are enough leaves: all that comes later lies to the right, and is outside then.
     to: Digest,
-    most: usize,
+    limit: usize,
     shape: Vec<u8>,
     leaves: Vec<StateLeaf>,
     outside: Vec<Digest>,
-    trodden: Vec<u8>,
+    path: Vec<u8>,
 }
 
 impl Writer<'_> {
-    fn node(&mut self, shape: Shape, span: Span) -> Result<(), ViewError> {
+    fn node(&mut self, shape: Node, span: Span) -> Result<(), ViewError> {
         match shape {
-            Shape::Empty => self.shape.push(StateRange::EMPTY),
-            Shape::Leaf(leaf) => {
+            Node::Empty => self.shape.push(StateRange::EMPTY),
+            Node::Leaf(leaf) => {
                 self.shape.push(StateRange::LEAF);
                 self.leaves.push(leaf);
                 if leaf.key >= self.from && leaf.key <= self.to {
-                    self.most = self.most.saturating_sub(1);
-                    if self.most == 0 {
+                    self.limit = self.limit.saturating_sub(1);
+                    if self.limit == 0 {
                         self.to = leaf.key;
                     }
                 }
             }
-            Shape::Inner(children) => self.children(children.as_slice(), 0, span)?,
+            Node::Inner(children) => self.children(children.as_slice(), 0, span)?,
         }
         Ok(())
     }
@@ -78,11 +78,12 @@ impl Writer<'_> {
         }
         match part(children) {
             Part::Empty => self.shape.push(StateRange::EMPTY),
-            Part::One(place, child) => {
-                self.trodden.push(first | place);
-                let shape = must_read(self.store, &key::encode(child.version, self.trodden.iter().copied()))?;
+            Part::One(slot, child) => {
+                self.path.push(first | slot);
+                let shape =
+                    read_required(self.store, &key::encode(child.version, self.path.iter().copied()))?;
                 self.node(shape, span)?;
-                self.trodden.pop();
+                self.path.pop();
             }
             Part::Several => {
                 self.shape.push(StateRange::INNER);

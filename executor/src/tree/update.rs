@@ -13,7 +13,7 @@
 use cybermesh_proto::Digest;
 use cybermesh_proto::state_proof::StateLeaf;
 
-use super::node::{Child, Children, Shape, must_read};
+use super::node::{Child, Children, Node, read_required};
 use super::{TreeStore, key};
 use crate::view::{Row, ViewError};
 
@@ -21,7 +21,7 @@ use crate::view::{Row, ViewError};
 pub(super) type Change = (Digest, Option<Digest>);
 
 /// A version in the making.
-pub(super) struct Growth<'a> {
+pub(super) struct Updater<'a> {
     store: &'a dyn TreeStore,
     version: u64,
     /// The way to the node at work.
@@ -33,8 +33,8 @@ pub(super) struct Growth<'a> {
 }
 
 /// What a subtree has become.
-enum Became {
-    Nothing,
+enum Subtree {
+    Empty,
     /// Not written yet.
     Leaf(StateLeaf),
     Inner(Child),
@@ -47,44 +47,44 @@ struct Inner {
     fresh: Vec<(u8, StateLeaf)>,
 }
 
-impl<'a> Growth<'a> {
+impl<'a> Updater<'a> {
     pub(super) fn new(store: &'a dyn TreeStore, version: u64) -> Self {
         Self { store, version, path: Vec::with_capacity(64), nodes: Vec::new(), stale: Vec::new() }
     }
 
     /// Grows the tree from the root before it, and gives the new root's hash. The changes ascend, each key once.
-    pub(super) fn grow(&mut self, before: Shape, changes: &[Change]) -> Result<Digest, ViewError> {
+    pub(super) fn update(&mut self, before: Node, changes: &[Change]) -> Result<Digest, ViewError> {
         let root = match self.change(before, changes)? {
-            Became::Inner(root) => return Ok(root.hash),
-            Became::Nothing => Shape::Empty,
-            Became::Leaf(leaf) => Shape::Leaf(leaf),
+            Subtree::Inner(root) => return Ok(root.hash),
+            Subtree::Empty => Node::Empty,
+            Subtree::Leaf(leaf) => Node::Leaf(leaf),
         };
         self.write(&root);
         Ok(root.hash())
     }
 
     /// The node at the end of the path, with the changes below it.
-    fn change(&mut self, node: Shape, changes: &[Change]) -> Result<Became, ViewError> {
+    fn change(&mut self, node: Node, changes: &[Change]) -> Result<Subtree, ViewError> {
         let children = match node {
-            Shape::Empty => return self.build(&merged(None, changes)?),
-            Shape::Leaf(leaf) => {
+            Node::Empty => return self.build(&merged(None, changes)?),
+            Node::Leaf(leaf) => {
                 if !key::nibbles(&leaf.key).take(self.path.len()).eq(self.path.iter().copied()) {
                     return Err(ViewError(format!("the leaf {} stands in a foreign place", leaf.key)));
                 }
                 return self.build(&merged(Some(leaf), changes)?);
             }
-            Shape::Inner(children) => children,
+            Node::Inner(children) => children,
         };
         let mut inner = Inner { children, fresh: Vec::new() };
         self.each_nibble(
             changes,
             |(key, _)| key,
-            |growth, nibble, own| {
+            |updater, nibble, own| {
                 let before = match inner.child(nibble) {
-                    Some(child) => growth.supersede(&child)?,
-                    None => Shape::Empty,
+                    Some(child) => updater.supersede(&child)?,
+                    None => Node::Empty,
                 };
-                inner.put(nibble, growth.change(before, own)?, growth.version);
+                inner.put(nibble, updater.change(before, own)?, updater.version);
                 Ok(())
             },
         )?;
@@ -92,18 +92,18 @@ impl<'a> Growth<'a> {
     }
 
     /// New nodes over these leaves.
-    fn build(&mut self, leaves: &[StateLeaf]) -> Result<Became, ViewError> {
+    fn build(&mut self, leaves: &[StateLeaf]) -> Result<Subtree, ViewError> {
         match leaves {
-            [] => return Ok(Became::Nothing),
-            [leaf] => return Ok(Became::Leaf(*leaf)),
+            [] => return Ok(Subtree::Empty),
+            [leaf] => return Ok(Subtree::Leaf(*leaf)),
             _ => {}
         }
         let mut inner = Inner { children: Box::new([None; 16]), fresh: Vec::new() };
         self.each_nibble(
             leaves,
             |leaf| &leaf.key,
-            |growth, nibble, own| {
-                inner.put(nibble, growth.build(own)?, growth.version);
+            |updater, nibble, own| {
+                inner.put(nibble, updater.build(own)?, updater.version);
                 Ok(())
             },
         )?;
@@ -121,10 +121,10 @@ impl<'a> Growth<'a> {
         let (depth, mut rest) = (self.path.len(), keyed);
         while let Some(first) = rest.first() {
             // 64 nibbles end every path; a longer one is a circle in a damaged store.
-            let place = nibble(first, depth).ok_or_else(|| ViewError("a path without an end".to_owned()))?;
-            let (own, others) = rest.split_at(rest.partition_point(|one| nibble(one, depth) <= Some(place)));
-            self.path.push(place);
-            work(self, place, own)?;
+            let slot = nibble(first, depth).ok_or_else(|| ViewError("a path without an end".to_owned()))?;
+            let (own, others) = rest.split_at(rest.partition_point(|one| nibble(one, depth) <= Some(slot)));
+            self.path.push(slot);
+            work(self, slot, own)?;
             self.path.pop();
             rest = others;
         }
@@ -132,66 +132,66 @@ impl<'a> Growth<'a> {
     }
 
     /// What an inner node has become. One with a single leaf below it gives way to that leaf.
-    fn finish(&mut self, inner: Inner) -> Result<Became, ViewError> {
+    fn finish(&mut self, inner: Inner) -> Result<Subtree, ViewError> {
         let leaves = inner.children.iter().flatten().map(|child| child.leaves).fold(0, u64::saturating_add);
         match leaves {
-            0 => return Ok(Became::Nothing),
-            1 => return self.lone(&inner).map(Became::Leaf),
+            0 => return Ok(Subtree::Empty),
+            1 => return self.only_leaf(&inner).map(Subtree::Leaf),
             _ => {}
         }
-        for (place, leaf) in inner.fresh {
-            self.path.push(place);
-            self.write(&Shape::Leaf(leaf));
+        for (slot, leaf) in inner.fresh {
+            self.path.push(slot);
+            self.write(&Node::Leaf(leaf));
             self.path.pop();
         }
-        let node = Shape::Inner(inner.children);
+        let node = Node::Inner(inner.children);
         self.write(&node);
-        Ok(Became::Inner(Child { hash: node.hash(), version: self.version, leaves }))
+        Ok(Subtree::Inner(Child { hash: node.hash(), version: self.version, leaves }))
     }
 
     /// The one leaf that an inner node has left.
-    fn lone(&mut self, inner: &Inner) -> Result<StateLeaf, ViewError> {
+    fn only_leaf(&mut self, inner: &Inner) -> Result<StateLeaf, ViewError> {
         if let Some((_, leaf)) = inner.fresh.first() {
             return Ok(*leaf);
         }
-        let found = (0_u8..).zip(inner.children.iter()).find_map(|(place, child)| Some((place, (*child)?)));
+        let found = (0_u8..).zip(inner.children.iter()).find_map(|(slot, child)| Some((slot, (*child)?)));
         let lost = || ViewError("an inner node of the tree has no leaf where it names one".to_owned());
-        let (place, child) = found.ok_or_else(lost)?;
-        self.path.push(place);
+        let (slot, child) = found.ok_or_else(lost)?;
+        self.path.push(slot);
         let node = self.supersede(&child)?;
         self.path.pop();
-        if let Shape::Leaf(leaf) = node { Ok(leaf) } else { Err(lost()) }
+        if let Node::Leaf(leaf) = node { Ok(leaf) } else { Err(lost()) }
     }
 
     /// The node at the end of the path as it was; from this version on it is no part of the tree.
-    fn supersede(&mut self, child: &Child) -> Result<Shape, ViewError> {
+    fn supersede(&mut self, child: &Child) -> Result<Node, ViewError> {
         let name = key::encode(child.version, self.path.iter().copied());
-        let node = must_read(self.store, &name)?;
+        let node = read_required(self.store, &name)?;
         self.stale.push(name);
         Ok(node)
     }
 
     /// Writes the node at the end of the path.
-    fn write(&mut self, node: &Shape) {
+    fn write(&mut self, node: &Node) {
         self.nodes.push((key::encode(self.version, self.path.iter().copied()), node.encode()));
     }
 }
 
 impl Inner {
-    fn child(&self, place: u8) -> Option<Child> {
-        self.children.get(usize::from(place)).copied().flatten()
+    fn child(&self, slot: u8) -> Option<Child> {
+        self.children.get(usize::from(slot)).copied().flatten()
     }
 
-    fn put(&mut self, place: u8, became: Became, version: u64) {
-        let child = match became {
-            Became::Nothing => None,
-            Became::Inner(child) => Some(child),
-            Became::Leaf(leaf) => {
-                self.fresh.push((place, leaf));
+    fn put(&mut self, slot: u8, subtree: Subtree, version: u64) {
+        let child = match subtree {
+            Subtree::Empty => None,
+            Subtree::Inner(child) => Some(child),
+            Subtree::Leaf(leaf) => {
+                self.fresh.push((slot, leaf));
                 Some(Child { hash: leaf.hash(), version, leaves: 1 })
             }
         };
-        if let Some(own) = self.children.get_mut(usize::from(place)) {
+        if let Some(own) = self.children.get_mut(usize::from(slot)) {
             *own = child;
         }
     }

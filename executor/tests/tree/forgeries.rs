@@ -41,13 +41,13 @@ fn decision(height: Height, state_root: Digest) -> Decision {
 }
 
 /// A proof with the decision of its height, and what is true there.
-struct Told {
+struct Case {
     proof: StateProof,
     decision: Decision,
     rows: Rows,
 }
 
-impl Told {
+impl Case {
     fn check(&self, proof: &StateProof) -> Result<(), Refusal> {
         check_state(proof, &self.decision)
     }
@@ -67,27 +67,27 @@ impl Told {
 }
 
 /// Proofs of all forms: present, absent beside another leaf, absent where nothing is.
-fn told() -> Vec<Told> {
+fn cases() -> Vec<Case> {
     let history = history();
-    let mut told = Vec::new();
+    let mut cases = Vec::new();
     for number in 0..3 {
         let (rows, root) = &history.heights[number];
         for at in 0..90 {
             let proof = prove(&history.store, height(number), &key(at)).unwrap();
             let decision = decision(height(number), *root);
-            told.push(Told { proof, decision, rows: rows.clone() });
+            cases.push(Case { proof, decision, rows: rows.clone() });
         }
     }
-    let forms = |form: &dyn Fn(&StateProof) -> bool| told.iter().filter(|one| form(&one.proof)).count();
+    let forms = |form: &dyn Fn(&StateProof) -> bool| cases.iter().filter(|one| form(&one.proof)).count();
     assert!(forms(&|proof| proof.value.is_some()) > 20);
     assert!(forms(&|proof| proof.neighbour.is_some()) > 20);
     assert!(forms(&|proof| proof.value.is_none() && proof.neighbour.is_none()) > 5);
-    told
+    cases
 }
 
 /// Fewer than all, with all forms among them.
-fn some() -> impl Iterator<Item = Told> {
-    told().into_iter().step_by(7)
+fn sample() -> impl Iterator<Item = Case> {
+    cases().into_iter().step_by(7)
 }
 
 fn digests(proof: &StateProof, change: impl FnOnce(&mut Vec<Digest>)) -> StateProof {
@@ -97,9 +97,9 @@ fn digests(proof: &StateProof, change: impl FnOnce(&mut Vec<Digest>)) -> StatePr
 }
 
 #[test]
-fn no_flipped_bit_makes_a_lie_hold() {
-    let mut held = 0;
-    for one in some() {
+fn flipped_bit_never_proves_a_false_claim() {
+    let mut accepted = 0;
+    for one in sample() {
         let bytes = encode_canonical(&one.proof);
         for bit in 0..bytes.len() * 8 {
             let mut flipped = bytes.clone();
@@ -109,16 +109,16 @@ fn no_flipped_bit_makes_a_lie_hold() {
                 // Another key may be absent for the same reason; nothing else can change and hold.
                 assert!(one.is_true(&proof) && proof.value.is_none(), "{proof:?}");
                 assert_eq!(StateProof { key: one.proof.key.clone(), ..proof }, one.proof);
-                held += 1;
+                accepted += 1;
             }
         }
     }
-    assert!(held > 0, "no other key is absent for the same reason: the exception is dead");
+    assert!(accepted > 0, "no other key is absent for the same reason: the exception is dead");
 }
 
 #[test]
 fn siblings_that_are_left_out_doubled_or_swapped_are_refused() {
-    for one in some() {
+    for one in sample() {
         for at in 0..one.proof.siblings.len() {
             let without = digests(&one.proof, |siblings| {
                 siblings.remove(at);
@@ -136,8 +136,8 @@ fn siblings_that_are_left_out_doubled_or_swapped_are_refused() {
 }
 
 #[test]
-fn a_proof_speaks_for_its_own_key_height_and_value_alone() {
-    let all = told();
+fn proof_is_bound_to_its_key_height_and_value() {
+    let all = cases();
     for (one, next) in all.iter().zip(all.iter().skip(1)) {
         for change in [
             |proof: &mut StateProof, next: &StateProof| proof.key = next.key.clone(),
@@ -154,16 +154,16 @@ fn a_proof_speaks_for_its_own_key_height_and_value_alone() {
 }
 
 #[test]
-fn a_leaf_that_stands_elsewhere_is_no_evidence_of_absence() {
-    let all = told();
+fn leaf_on_another_path_does_not_prove_absence() {
+    let all = cases();
     let at = |number: usize| all.iter().filter(move |one| one.proof.height == height(number));
     let mut tried = 0;
-    for lie in at(0).filter(|one| one.proof.value.is_some()) {
+    for target in at(0).filter(|one| one.proof.value.is_some()) {
         // The whole path of another leaf, and the key's own leaf: both end in the right root.
         for honest in at(0).filter(|one| one.proof.value.is_some()) {
             let value = honest.proof.value.as_ref().unwrap();
             let leaf = StateLeaf::of(honest.proof.key.as_slice(), value.as_slice());
-            lie.refused(
+            target.refused(
                 |proof| {
                     proof.value = None;
                     proof.neighbour = Some(leaf);
@@ -178,8 +178,8 @@ fn a_leaf_that_stands_elsewhere_is_no_evidence_of_absence() {
 }
 
 #[test]
-fn forms_that_no_honest_proof_has_are_refused() {
-    let all = told();
+fn malformed_proofs_are_refused() {
+    let all = cases();
     let present = all.iter().find(|one| one.proof.value.is_some()).unwrap();
     let leaf = StateLeaf { key: key_hash(b"x"), value: Digest::ZERO };
     present.refused(|proof| proof.neighbour = Some(leaf), Code::StateProofForm);

@@ -118,7 +118,7 @@ proptest! {
     }
 
     #[test]
-    fn with_deletions_only_leaves_that_jmt_moved_to_and_fro_differ(
+    fn with_deletions_only_leaves_that_jmt_rewrote_differ(
         blocks in vec(btree_map(0_u16..60, values(), 0..60), 1..12),
     ) {
         play(&blocks, |store, at, writes, ours| {

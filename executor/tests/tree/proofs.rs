@@ -32,7 +32,7 @@ proptest! {
     }
 
     #[test]
-    fn every_proof_holds_for_its_own_root_and_for_no_other(blocks in blocks(), pruned in 0_usize..8) {
+    fn proof_verifies_only_against_its_own_root(blocks in blocks(), pruned in 0_usize..8) {
         let mut history = History::of(&blocks);
         let lowest = pruned.min(history.heights.len() - 1);
         history.store.prune(height(lowest)).unwrap();

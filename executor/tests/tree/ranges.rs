@@ -46,7 +46,7 @@ fn histories() -> [History; 4] {
 }
 
 #[test]
-fn ranges_one_after_another_are_the_whole_state() {
+fn consecutive_ranges_cover_the_state() {
     for history in histories() {
         for (number, (rows, root)) in history.heights.iter().enumerate() {
             for most in [1, 2, 7, 1000] {
@@ -71,7 +71,7 @@ fn a_range_with_one_change_is_refused_or_true() {
     let [history, ..] = histories();
     let (rows, root) = &history.heights[1];
     let all = leaves(rows);
-    let mut held = 0;
+    let mut accepted = 0;
     for (begin, most) in
         [(Digest::ZERO, 5), (all[8].key, 1), (next(&all[8].key).unwrap(), 4), (all[20].key, 1000)]
     {
@@ -86,11 +86,11 @@ fn a_range_with_one_change_is_refused_or_true() {
                 // Only where the range ends can be moved, and the height is told by the decision.
                 let ends = StateRange { from: honest.from, to: honest.to, height: honest.height, ..range };
                 assert_eq!(ends, honest);
-                held += 1;
+                accepted += 1;
             }
         }
     }
-    assert!(held > 0, "no end of a range can be moved: the exception is dead");
+    assert!(accepted > 0, "no end of a range can be moved: the exception is dead");
 }
 
 #[test]

@@ -74,7 +74,7 @@ fn a_write_that_changes_nothing_is_refused() {
 }
 
 #[test]
-fn an_update_names_what_it_makes_stale_and_nothing_it_needs() {
+fn update_lists_only_superseded_nodes_as_stale() {
     let history = history();
     let update =
         next(&history, &vec![(key(1), None), (key(2), Some(vec![5])), (key(777), Some(vec![5]))]).unwrap();
@@ -92,13 +92,13 @@ struct Failing<'a> {
     store: &'a MemoryStore,
     reads: Cell<usize>,
     fails_at: usize,
-    lies: bool,
+    loses_data: bool,
 }
 
 impl Failing<'_> {
     fn read<T>(&self, answer: Result<Option<T>, ViewError>) -> Result<Option<T>, ViewError> {
         self.reads.set(self.reads.get() + 1);
-        match (self.reads.get() > self.fails_at, self.lies) {
+        match (self.reads.get() > self.fails_at, self.loses_data) {
             (false, _) => answer,
             (true, true) => Ok(None),
             (true, false) => Err(ViewError("the disk is gone".to_owned())),
@@ -130,7 +130,7 @@ impl TreeStore for Swapped<'_> {
 }
 
 #[test]
-fn no_proof_is_given_out_with_a_value_that_it_does_not_prove() {
+fn value_that_mismatches_its_leaf_yields_no_proof() {
     let history = history();
     refused(prove(&Swapped(&history.store), height(1), &key(3)), "no value");
     assert!(prove(&Swapped(&history.store), height(1), &key(4)).is_ok());
@@ -141,8 +141,8 @@ fn a_store_that_fails_at_any_read_gives_an_error() {
     let history = history();
     let before = history.heights[1].1;
     let writes: Writes = vec![(key(1), None), (key(10), Some(vec![5])), (key(3), Some(vec![5]))];
-    for lies in [false, true] {
-        let failing = |fails_at| Failing { store: &history.store, reads: Cell::new(0), fails_at, lies };
+    for loses_data in [false, true] {
+        let failing = |fails_at| Failing { store: &history.store, reads: Cell::new(0), fails_at, loses_data };
         type Work<'a> = &'a dyn Fn(&Failing<'_>) -> Option<ViewError>;
         let work: [Work<'_>; 3] = [
             &|store| next_version(store, height(2), &before, &writes).err(),
@@ -150,11 +150,11 @@ fn a_store_that_fails_at_any_read_gives_an_error() {
             &|store| root(store, height(1)).err(),
         ];
         for one in work {
-            let sound = failing(usize::MAX);
-            assert_eq!(one(&sound), None);
-            for fails_at in 0..sound.reads.get() {
+            let valid = failing(usize::MAX);
+            assert_eq!(one(&valid), None);
+            for fails_at in 0..valid.reads.get() {
                 let error = one(&failing(fails_at)).expect("an error");
-                assert!(lies || error.to_string().contains("the disk is gone"), "{error}");
+                assert!(loses_data || error.to_string().contains("the disk is gone"), "{error}");
             }
         }
     }

@@ -36,15 +36,15 @@ fn main() {
 
 fn row(subjects: Subjects, hybrid: bool, block: usize) {
     let mut load = Load::new(1000, hybrid, subjects);
-    let mut world = TestChain::new(&Setup { accounts: load.accounts.clone(), ..Setup::default() });
+    let mut fixture = TestChain::new(&Setup { accounts: load.accounts.clone(), ..Setup::default() });
     let warm = if subjects == Subjects::Unscored { 2 } else { 20 };
     for number in 0..warm {
         let now = BEGIN_MS + number;
         let items = load.items(5000, now, hybrid);
-        world.batches(now, vec![items]);
+        fixture.batches(now, vec![items]);
     }
     let costs: Vec<_> = (0..5)
-        .map(|number| cost_of(&mut world, &mut load, BEGIN_MS + 1000 + number, block, hybrid))
+        .map(|number| cost_of(&mut fixture, &mut load, BEGIN_MS + 1000 + number, block, hybrid))
         .collect();
     let best = costs.iter().min_by(|a, b| (a.execute + a.tree).total_cmp(&(b.execute + b.tree))).unwrap();
     let each = |time: f64| time / block as f64;
@@ -64,21 +64,22 @@ fn row(subjects: Subjects, hybrid: bool, block: usize) {
     );
 }
 
-fn cost_of(world: &mut TestChain, load: &mut Load, now: u64, block: usize, hybrid: bool) -> Cost {
+fn cost_of(fixture: &mut TestChain, load: &mut Load, now: u64, block: usize, hybrid: bool) -> Cost {
     let items = load.items(block, now, hybrid);
     let (items, decode) =
         measured(|| items.into_iter().map(|item| DecodedItem::new(item).unwrap()).collect());
-    let ready = [DecodedBatch { author: ValidatorIndex::default(), items }];
-    let header = world.header(now);
+    let decoded = [DecodedBatch { author: ValidatorIndex::default(), items }];
+    let header = fixture.header(now);
     let (executed, execute) = measured(|| {
-        simulate(&world.store, &world.chain, &AcceptAll, &world.parent, &header, &ready).unwrap()
+        simulate(&fixture.store, &fixture.chain, &AcceptAll, &fixture.parent, &header, &decoded).unwrap()
     });
     let grow =
-        || next_version(&world.store, header.height, &world.parent.state_root, &executed.writes).unwrap();
+        || next_version(&fixture.store, header.height, &fixture.parent.state_root, &executed.writes).unwrap();
     let (_, tree) = measured(next_version);
-    let applied = apply(&world.store, &world.chain, &AcceptAll, &world.parent, &header, &ready).unwrap();
-    world.store.apply(applied.decision.height, &applied.writes, &applied.tree).unwrap();
-    world.parent = Parent::of(&applied.decision);
+    let applied =
+        apply(&fixture.store, &fixture.chain, &AcceptAll, &fixture.parent, &header, &decoded).unwrap();
+    fixture.store.apply(applied.decision.height, &applied.writes, &applied.tree).unwrap();
+    fixture.parent = Parent::of(&applied.decision);
     let bytes = |row: &(Vec<u8>, Option<Vec<u8>>)| row.0.len() + row.1.as_ref().map_or(0, Vec::len);
     let state_bytes = applied.writes.iter().map(bytes).sum();
     let (decode, execute, tree) = (decode.cpu, execute.cpu, tree.cpu);

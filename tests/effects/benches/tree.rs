@@ -27,8 +27,8 @@ fn filled(rows: u64) -> (MemoryStore, Digest) {
 
 /// New values for keys all over the state, three of four that are there and one that is new.
 fn changes(rows: u64, count: u64) -> Writes {
-    let spread = |place: u64| if place % 4 == 3 { rows + place } else { place * (rows / count) };
-    let mut writes: Writes = (0..count).map(|place| (key(spread(place)), Some(vec![2; 100]))).collect();
+    let spread = |index: u64| if index % 4 == 3 { rows + index } else { index * (rows / count) };
+    let mut writes: Writes = (0..count).map(|index| (key(spread(index)), Some(vec![2; 100]))).collect();
     writes.sort();
     writes
 }

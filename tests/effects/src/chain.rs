@@ -93,8 +93,8 @@ impl TestChain {
     /// What the next block would come to, without keeping it.
     #[must_use]
     pub fn try_block(&self, now_ms: u64, batches: Vec<Vec<Item>>) -> Applied {
-        let ready: Vec<_> = batches.into_iter().map(|items| ready(self, items)).collect();
-        apply(&self.store, &self.chain, &AcceptAll, &self.parent, &self.header(now_ms), &ready).unwrap()
+        let decoded: Vec<_> = batches.into_iter().map(|items| decoded(self, items)).collect();
+        apply(&self.store, &self.chain, &AcceptAll, &self.parent, &self.header(now_ms), &decoded).unwrap()
     }
 
     /// Decides a block of several batches.
@@ -134,17 +134,17 @@ impl TestChain {
     }
 }
 
-fn ready(world: &TestChain, items: Vec<Item>) -> DecodedBatch {
-    DecodedBatch::new(batch(world, items)).unwrap()
+fn decoded(fixture: &TestChain, items: Vec<Item>) -> DecodedBatch {
+    DecodedBatch::new(batch(fixture, items)).unwrap()
 }
 
-fn batch(world: &TestChain, items: Vec<Item>) -> Batch {
+fn batch(fixture: &TestChain, items: Vec<Item>) -> Batch {
     let header = BatchHeader {
-        chain: world.chain.id,
+        chain: fixture.chain.id,
         author: ValidatorIndex::default(),
-        epoch: world.epoch,
+        epoch: fixture.epoch,
         batch_seq: BatchSeq::ZERO,
-        reg: world.parent.height,
+        reg: fixture.parent.height,
         count: Count::new(items.len() as u64),
         bytes: Batch::item_bytes(&items),
         root: Batch::root(&items),
@@ -158,7 +158,7 @@ fn batch(world: &TestChain, items: Vec<Item>) -> Batch {
 pub fn genesis(setup: &Setup) -> Genesis {
     let mut keys: Vec<_> = ["admin-1", "admin-2", "admin-3"].map(bundle).to_vec();
     keys.sort_by_key(|bundle| bundle.kid());
-    let mut registry: Vec<_> = setup.accounts.iter().map(|person| person.key.clone()).collect();
+    let mut registry: Vec<_> = setup.accounts.iter().map(|account| account.key.clone()).collect();
     registry.sort_by_key(|key| key.bundle.kid());
     let protect = |(kind, value): &(&str, &str)| Protected {
         kind: Text::new(kind).unwrap(),

@@ -11,14 +11,14 @@ use crate::scenario::Scenario;
 pub fn lines() -> String {
     let mut lines = String::new();
     for seed in 1..=4 {
-        let (mut story, mut world) = Scenario::new(seed);
+        let (mut scenario, mut fixture) = Scenario::new(seed);
         let mut outbound = Vec::new();
         for _ in 0..60 {
-            let items = story.block(&world, 60);
-            let applied = world.batches(story.now_ms, vec![items]);
+            let items = scenario.block(&fixture, 60);
+            let applied = fixture.batches(scenario.now_ms, vec![items]);
             outbound.extend(applied.outbound.iter().flat_map(|row| *row.leaf_hash.as_bytes()));
         }
-        let (height, decision) = (world.parent.height, world.parent.decision);
+        let (height, decision) = (fixture.parent.height, fixture.parent.decision);
         writeln!(lines, "{seed} {height} {decision} {}", sha256(&[&outbound])).unwrap();
     }
     lines

@@ -18,13 +18,13 @@ pub const NETWORK: &str = "effects";
 
 /// An event, with everything but its signatures.
 #[must_use]
-pub fn event(person: &Account, stream: u32, seq: u64, now_ms: u64, kind: &str, value: &str) -> pb::Event {
+pub fn event(account: &Account, stream: u32, seq: u64, now_ms: u64, kind: &str, value: &str) -> pb::Event {
     pb::Event {
         r#type: "Anomaly.Found.v1".into(),
         schema_version: 1,
         network: NETWORK.into(),
-        tenant: person.tenant().into(),
-        producer: person.kid().0.as_bytes().to_vec(),
+        tenant: account.tenant().into(),
+        producer: account.kid().0.as_bytes().to_vec(),
         stream,
         seq,
         created_at_ms: now_ms,
@@ -63,17 +63,17 @@ pub fn with_verdict(mut event: pb::Event, event_type: &str, about: ItemId) -> pb
 
 /// Signs an event with halves of these algorithms, all zeros.
 #[must_use]
-pub fn signed_with(person: &Account, event: &pb::Event, algorithms: &[Algorithm]) -> Item {
+pub fn signed_with(account: &Account, event: &pb::Event, algorithms: &[Algorithm]) -> Item {
     let halves = algorithms.iter().map(|one| (*one, vec![0; one.signature_bytes()])).collect();
-    let bytes = SignedEvent::assemble(event.encode_to_vec(), signature_list(person.kid(), halves));
+    let bytes = SignedEvent::assemble(event.encode_to_vec(), signature_list(account.kid(), halves));
     ItemKind::Event.item(bytes).unwrap()
 }
 
 /// Signs an event with every key of its producer.
 #[must_use]
-pub fn signed(person: &Account, event: &pb::Event) -> Item {
-    let algorithms: Vec<_> = person.key.bundle.keys().iter().map(|key| key.algorithm).collect();
-    signed_with(person, event, &algorithms)
+pub fn signed(account: &Account, event: &pb::Event) -> Item {
+    let algorithms: Vec<_> = account.key.bundle.keys().iter().map(|key| key.algorithm).collect();
+    signed_with(account, event, &algorithms)
 }
 
 /// The identity of an event.

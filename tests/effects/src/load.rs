@@ -31,13 +31,13 @@ impl Load {
     /// A load of so many producers; with both halves, or Ed25519 alone.
     #[must_use]
     pub fn new(producers: usize, hybrid: bool, subjects: Subjects) -> Self {
-        let person = |number: usize| {
-            let person = Account::producer(&format!("load-{number}"), &format!("tenant-{}", number % 7))
+        let account = |number: usize| {
+            let account = Account::producer(&format!("load-{number}"), &format!("tenant-{}", number % 7))
                 .standing(3000);
-            if hybrid { person } else { person.ed25519_only() }
+            if hybrid { account } else { account.ed25519_only() }
         };
         Self {
-            accounts: (0..producers).map(person).collect(),
+            accounts: (0..producers).map(account).collect(),
             next: vec![1; producers],
             rng: Rng::new(1),
             subjects,
@@ -57,21 +57,21 @@ impl Load {
     }
 
     fn item(&mut self, now_ms: u64, hybrid: bool) -> Item {
-        let place = usize::try_from(self.rng.below(self.accounts.len() as u64)).unwrap();
-        let seq = self.next[place];
-        self.next[place] += 1;
+        let index = usize::try_from(self.rng.below(self.accounts.len() as u64)).unwrap();
+        let seq = self.next[index];
+        self.next[index] += 1;
         let (kind, value) = match self.subjects {
             Subjects::Unscored => ("flow", format!("flow-{}", self.rng.below(1 << 20))),
             Subjects::Zipf(_) => ("ip", self.address()),
         };
-        let person = &self.accounts[place];
-        let mut event = event(person, 0, seq, now_ms, kind, &value);
+        let account = &self.accounts[index];
+        let mut event = event(account, 0, seq, now_ms, kind, &value);
         event.severity_id = 2;
         let event = with_payload(event, "application/octet-stream", self.payload.clone());
         if hybrid {
-            return signed(person, &event);
+            return signed(account, &event);
         }
-        crate::items::signed_with(person, &event, &[cybermesh_proto::keys::Algorithm::Ed25519])
+        crate::items::signed_with(account, &event, &[cybermesh_proto::keys::Algorithm::Ed25519])
     }
 
     fn address(&mut self) -> String {

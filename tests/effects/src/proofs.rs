@@ -32,11 +32,11 @@ pub struct Archive {
 impl Archive {
     /// The past of a world that is at its beginning.
     #[must_use]
-    pub fn new(world: TestChain) -> Self {
+    pub fn new(fixture: TestChain) -> Self {
         let mut history = Log::default();
-        history.append(world.parent.decision.0.as_bytes());
+        history.append(fixture.parent.decision.0.as_bytes());
         let (decisions, blocks, audit) = (Vec::new(), Vec::new(), Vec::new());
-        Self { fixture: world, decisions, blocks, audit, history, audit_log: Log::default() }
+        Self { fixture, decisions, blocks, audit, history, audit_log: Log::default() }
     }
 
     /// Decides a block and keeps what proves it.

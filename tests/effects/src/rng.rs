@@ -32,8 +32,8 @@ impl Rng {
 
     /// One of a list.
     pub fn pick<'a, T>(&mut self, list: &'a [T]) -> &'a T {
-        let place = usize::try_from(self.below(list.len() as u64)).unwrap();
-        &list[place]
+        let index = usize::try_from(self.below(list.len() as u64)).unwrap();
+        &list[index]
     }
 
     /// Bytes.

@@ -21,9 +21,9 @@ use crate::rng::Rng;
 /// A tale, told block by block.
 pub struct Scenario {
     rng: Rng,
-    people: Vec<Account>,
+    accounts: Vec<Account>,
     next: BTreeMap<(Kid, u32), u64>,
-    said: Vec<(ItemId, String, String)>,
+    past_events: Vec<(ItemId, String, String)>,
     replay: Vec<Item>,
     nonce: u64,
     /// The time of the next block, in ms.
@@ -72,74 +72,74 @@ impl Scenario {
     #[must_use]
     pub fn new(seed: u64) -> (Self, TestChain) {
         let mut rng = Rng::new(seed);
-        let mut people = Vec::new();
+        let mut accounts = Vec::new();
         for (number, tenant) in (0..14).zip(["acme", "globex", "initech"].into_iter().cycle()) {
-            let person = Account::producer(&format!("det-{number}"), tenant);
+            let account = Account::producer(&format!("det-{number}"), tenant);
             let standing = *rng.pick(&[0, 2000, 5000, 8000, 10_000]);
-            let person = person.standing(standing);
-            let person = if rng.once_in(6) { person.denies_alone() } else { person };
-            people.push(if rng.once_in(4) { person.ed25519_only() } else { person });
+            let account = account.standing(standing);
+            let account = if rng.once_in(6) { account.denies_alone() } else { account };
+            accounts.push(if rng.once_in(4) { account.ed25519_only() } else { account });
         }
         let all = ["Anomaly.*", "Rule.*", "Verdict.*"];
-        people.push(Account::new("both", "acme", Role::Producer, &all).denies_alone());
+        accounts.push(Account::new("both", "acme", Role::Producer, &all).denies_alone());
         for tenant in ["acme", "globex"] {
-            people.push(Account::analyst(&format!("ana-{tenant}"), tenant));
-            people.push(Account::operator(&format!("op-{tenant}"), tenant));
+            accounts.push(Account::analyst(&format!("ana-{tenant}"), tenant));
+            accounts.push(Account::operator(&format!("op-{tenant}"), tenant));
         }
-        people.push(Account::operator("chief", "initech").denies_alone());
+        accounts.push(Account::operator("chief", "initech").denies_alone());
         let protected = vec![("cidr", "192.0.2.0/24"), ("host", "vault.example"), ("user", "root")];
-        let world = TestChain::new(&Setup { accounts: people.clone(), protected, ..Setup::default() });
-        let story = Self {
+        let fixture = TestChain::new(&Setup { accounts: accounts.clone(), protected, ..Setup::default() });
+        let scenario = Self {
             rng,
-            people,
+            accounts,
             next: BTreeMap::new(),
-            said: Vec::new(),
+            past_events: Vec::new(),
             replay: Vec::new(),
             nonce: 0,
             now_ms: BEGIN_MS,
         };
-        (story, world)
+        (scenario, fixture)
     }
 
     /// The items of the next block.
-    pub fn block(&mut self, world: &TestChain, most: u64) -> Vec<Item> {
+    pub fn block(&mut self, fixture: &TestChain, most: u64) -> Vec<Item> {
         let step = [10, 1000, 60_000, 700_000, 7_200_000, 200_000_000];
-        let places = [0, 0, 0, 1, 1, 1, 2, 3, 3, 4, 5];
-        let place: usize = *self.rng.pick(&places);
-        self.now_ms += 1 + self.rng.below(step[place]);
+        let indices = [0, 0, 0, 1, 1, 1, 2, 3, 3, 4, 5];
+        let index: usize = *self.rng.pick(&indices);
+        self.now_ms += 1 + self.rng.below(step[index]);
         let count = self.rng.below(most) + 1;
-        (0..count).map(|_| self.item(world)).collect()
+        (0..count).map(|_| self.item(fixture)).collect()
     }
 
-    fn item(&mut self, world: &TestChain) -> Item {
+    fn item(&mut self, fixture: &TestChain) -> Item {
         if self.rng.once_in(200) {
-            return self.govern(world);
+            return self.govern(fixture);
         }
         if !self.replay.is_empty() && self.rng.once_in(15) {
             return self.rng.pick(&self.replay).clone();
         }
-        let among = if self.rng.once_in(3) { 14..20 } else { 0..self.people.len() };
-        let person = self.rng.pick(&self.people[among]).clone();
+        let among = if self.rng.once_in(3) { 14..20 } else { 0..self.accounts.len() };
+        let account = self.rng.pick(&self.accounts[among]).clone();
         let (mut kind, mut value) = *self.rng.pick(&SUBJECTS);
         if self.rng.once_in(8) {
             (kind, value) = SUBJECTS[0];
         }
         let stream = if self.rng.once_in(12) { self.rng.below(70) as u32 } else { 0 };
-        let seq = self.seq(person.kid(), stream);
-        let mut event = event(&person, stream, seq, self.now_ms, kind, value);
+        let seq = self.seq(account.kid(), stream);
+        let mut event = event(&account, stream, seq, self.now_ms, kind, value);
         if self.rng.once_in(40) {
             event.entity_kind = "producer".into();
-            event.entity_value = self.rng.pick(&self.people).kid().0.to_string();
+            event.entity_value = self.rng.pick(&self.accounts).kid().0.to_string();
         }
         self.vary(&mut event);
-        let event = self.shape(&person, event);
+        let event = self.shape(&account, event);
         let id = crate::items::id(&event);
-        self.said.push((id, event.entity_kind.clone(), event.entity_value.clone()));
+        self.past_events.push((id, event.entity_kind.clone(), event.entity_value.clone()));
         let both = [Algorithm::Ed25519, Algorithm::MlDsa44];
         let item = if self.rng.once_in(20) {
-            signed_with(&person, &event, &both[..1])
+            signed_with(&account, &event, &both[..1])
         } else {
-            signed(&person, &event)
+            signed(&account, &event)
         };
         if self.rng.once_in(4) {
             self.replay.push(item.clone());
@@ -190,19 +190,19 @@ impl Scenario {
     }
 
     /// Makes verdicts of analysts' events and rules of operators'.
-    fn shape(&mut self, person: &Account, event: Event) -> Event {
-        let may = |word: &str| person.key.types.iter().any(|pattern| pattern.as_str().starts_with(word));
-        let judges = may("Verdict") && (!may("Anomaly") || self.rng.once_in(2));
-        if judges && !self.said.is_empty() {
-            return self.judge(event);
+    fn shape(&mut self, account: &Account, event: Event) -> Event {
+        let may = |word: &str| account.key.types.iter().any(|pattern| pattern.as_str().starts_with(word));
+        let is_verdict = may("Verdict") && (!may("Anomaly") || self.rng.once_in(2));
+        if is_verdict && !self.past_events.is_empty() {
+            return self.verdict(event);
         }
         let asks = may("Rule") && (!may("Anomaly") || self.rng.once_in(2));
-        if asks { self.ask(event) } else { event }
+        if asks { self.rule_request(event) } else { event }
     }
 
-    fn judge(&mut self, mut event: Event) -> Event {
-        let from = self.said.len().saturating_sub(25);
-        let (id, kind, value) = self.rng.pick(&self.said[from..]).clone();
+    fn verdict(&mut self, mut event: Event) -> Event {
+        let from = self.past_events.len().saturating_sub(25);
+        let (id, kind, value) = self.rng.pick(&self.past_events[from..]).clone();
         if !self.rng.once_in(8) {
             (event.entity_kind, event.entity_value) = (kind, value);
         }
@@ -216,7 +216,7 @@ impl Scenario {
         event
     }
 
-    fn ask(&mut self, event: Event) -> Event {
+    fn rule_request(&mut self, event: Event) -> Event {
         let word = *self.rng.pick(&["Rule.Deny.v1", "Rule.Allow.v1", "Rule.Quarantine.v1", "Rule.Lift.v1"]);
         let lift = word == "Rule.Lift.v1";
         let mut request = RuleRequest {
@@ -250,46 +250,46 @@ impl Scenario {
         event
     }
 
-    fn govern(&mut self, world: &TestChain) -> Item {
+    fn govern(&mut self, fixture: &TestChain) -> Item {
         self.nonce += 1;
-        let until = world.parent.height.get() + 10;
-        let person = self.rng.pick(&self.people).clone();
-        let kid = person.kid().0.as_bytes().to_vec();
+        let until = fixture.parent.height.get() + 10;
+        let account = self.rng.pick(&self.accounts).clone();
+        let kid = account.kid().0.as_bytes().to_vec();
         let action = match self.rng.below(10) {
             0 => Action::RevokeKey(control::RevokeKey { kid }),
             1..4 => Action::AmendKey(control::AmendKey {
                 kid,
-                types: person.key.types.iter().map(|one| one.as_str().to_owned()).collect(),
+                types: account.key.types.iter().map(|one| one.as_str().to_owned()).collect(),
                 ed25519_only: self.rng.once_in(3),
                 standing_bp: self.rng.below(10_001) as u32,
                 denies_alone: self.rng.once_in(5),
             }),
             4..6 => self.join(),
-            _ => Action::ChangeParameters(control::ChangeParameters { parameters: self.numbers() }),
+            _ => Action::ChangeParameters(control::ChangeParameters { parameters: self.parameters() }),
         };
-        governance(world.chain.id, until, self.nonce, action, &["admin-1", "admin-2"])
+        governance(fixture.chain.id, until, self.nonce, action, &["admin-1", "admin-2"])
     }
 
     /// A new producer.
     fn join(&mut self) -> Action {
-        let person = Account::producer(&format!("new-{}", self.nonce), "initech");
+        let account = Account::producer(&format!("new-{}", self.nonce), "initech");
         let standing_bp = self.rng.below(10_001) as u32;
         let key = control::RegisterKey {
             role: control::Role::Producer.into(),
-            bundle: encode_canonical(&person.key.bundle),
-            tenant: person.tenant().into(),
+            bundle: encode_canonical(&account.key.bundle),
+            tenant: account.tenant().into(),
             subject: "new".into(),
             types: vec!["*".into()],
             ed25519_only: false,
             standing_bp,
             denies_alone: false,
         };
-        self.people.push(person);
+        self.accounts.push(account);
         Action::RegisterKey(key)
     }
 
     /// One or two numbers, some of them out of bounds.
-    fn numbers(&mut self) -> Vec<control::Parameter> {
+    fn parameters(&mut self) -> Vec<control::Parameter> {
         let (name, _, least, most) = *self.rng.pick(Parameters::TABLE);
         let span = (most - least).min(1 << 40);
         let value = if self.rng.once_in(5) { most + 1 } else { least + self.rng.below(span + 1) };

@@ -33,26 +33,26 @@ pub fn chain_of(genesis: Genesis) -> TestChain {
 
 /// Decides a block under a header of one's own, by a check of signatures of one's own.
 pub fn decide(
-    world: &mut TestChain,
+    fixture: &mut TestChain,
     header: &Header,
     items: Vec<Item>,
     signatures: &dyn SignatureCheck,
 ) -> Result<Applied, ViewError> {
     let items = items.into_iter().map(|item| DecodedItem::new(item).unwrap()).collect();
     let batch = DecodedBatch { author: ValidatorIndex::default(), items };
-    let applied = apply(&world.store, &world.chain, signatures, &world.parent, header, &[batch])?;
-    world.store.apply(applied.decision.height, &applied.writes, &applied.tree)?;
-    world.parent = Parent::of(&applied.decision);
+    let applied = apply(&fixture.store, &fixture.chain, signatures, &fixture.parent, header, &[batch])?;
+    fixture.store.apply(applied.decision.height, &applied.writes, &applied.tree)?;
+    fixture.parent = Parent::of(&applied.decision);
     if applied.next.is_some() {
-        world.epoch = world.epoch.next();
+        fixture.epoch = fixture.epoch.next();
     }
     Ok(applied)
 }
 
 /// Registers somebody.
 #[must_use]
-pub fn register(person: &Account) -> Action {
-    let key = &person.key;
+pub fn register(account: &Account) -> Action {
+    let key = &account.key;
     Action::RegisterKey(control::RegisterKey {
         role: i32::from(u8::from(key.role)),
         bundle: encode_canonical(&key.bundle),
@@ -67,13 +67,13 @@ pub fn register(person: &Account) -> Action {
 
 /// Amends a key: another standing, everything else as it was.
 #[must_use]
-pub fn amend(person: &Account, standing_bp: u32) -> control::AmendKey {
+pub fn amend(account: &Account, standing_bp: u32) -> control::AmendKey {
     control::AmendKey {
-        kid: bytes(person.kid()),
-        types: person.key.types.iter().map(|one| one.as_str().to_owned()).collect(),
-        ed25519_only: person.key.demand == Demand::Ed25519,
+        kid: bytes(account.kid()),
+        types: account.key.types.iter().map(|one| one.as_str().to_owned()).collect(),
+        ed25519_only: account.key.demand == Demand::Ed25519,
         standing_bp,
-        denies_alone: person.key.reach == Reach::Alone,
+        denies_alone: account.key.reach == Reach::Alone,
     }
 }
 
@@ -118,10 +118,10 @@ pub fn parameters(values: &[(&str, u64)]) -> Action {
 
 /// Two votes of one validator in one view.
 #[must_use]
-pub fn two_votes(world: &TestChain, author: u16, epoch: u64, view: u64) -> Item {
+pub fn two_votes(fixture: &TestChain, author: u16, epoch: u64, view: u64) -> Item {
     let vote = |byte: u8| Signed {
         statement: VoteStatement {
-            chain: world.chain.id,
+            chain: fixture.chain.id,
             epoch: Epoch::new(epoch),
             view: View::new(view),
             height: Height::new(3),
@@ -136,14 +136,14 @@ pub fn two_votes(world: &TestChain, author: u16, epoch: u64, view: u64) -> Item 
 
 /// A report of run ends, `(topic, partition, seq)`.
 #[must_use]
-pub fn report(world: &TestChain, author: u16, report_seq: u64, ends: &[(u16, u32, u64)]) -> Item {
-    report_of(world, world.epoch, author, report_seq, ends)
+pub fn report(fixture: &TestChain, author: u16, report_seq: u64, ends: &[(u16, u32, u64)]) -> Item {
+    report_of(fixture, fixture.epoch, author, report_seq, ends)
 }
 
 /// A report in an epoch.
 #[must_use]
 pub fn report_of(
-    world: &TestChain,
+    fixture: &TestChain,
     epoch: Epoch,
     author: u16,
     report_seq: u64,
@@ -151,7 +151,7 @@ pub fn report_of(
 ) -> Item {
     let end = |&(topic, partition, seq): &(u16, u32, u64)| RunEnd { topic, partition, seq: Count::new(seq) };
     let statement = RunReportStatement {
-        chain: world.chain.id,
+        chain: fixture.chain.id,
         epoch,
         report_seq: Count::new(report_seq),
         term: Count::ZERO,

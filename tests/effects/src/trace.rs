@@ -22,18 +22,18 @@ use crate::chain::codes;
 
 /// The line of a genesis.
 #[must_use]
-pub fn genesis(world: &TestChain) -> Value {
-    let genesis = world.trusted.genesis();
+pub fn genesis(fixture: &TestChain) -> Value {
+    let genesis = fixture.trusted.genesis();
     let protected =
         genesis.protected.iter().map(|one| json!({"kind": one.kind.as_str(), "value": one.value.as_str()}));
-    let numbers: Vec<_> = Parameters::default().list();
-    let numbers: serde_json::Map<_, _> =
-        numbers.into_iter().map(|(name, value)| (name.into(), value.into())).collect();
+    let parameters: Vec<_> = Parameters::default().list();
+    let parameters: serde_json::Map<_, _> =
+        parameters.into_iter().map(|(name, value)| (name.into(), value.into())).collect();
     json!({"genesis": {
         "network": genesis.network.as_str(),
         "protected": protected.collect::<Vec<_>>(),
         "keys": genesis.registry.iter().map(key).collect::<Vec<_>>(),
-        "parameters": numbers,
+        "parameters": parameters,
     }})
 }
 
@@ -51,7 +51,7 @@ fn key(key: &RegisteredKey) -> Value {
 
 /// The line of a block that was just decided.
 #[must_use]
-pub fn block(world: &TestChain, now_ms: u64, items: &[Item], applied: &Applied) -> Value {
+pub fn block(fixture: &TestChain, now_ms: u64, items: &[Item], applied: &Applied) -> Value {
     let items = items.iter().zip(codes(applied)).map(|(item, code)| {
         let mut line = self::item(item);
         line["outcome"] = code.name().into();
@@ -61,7 +61,7 @@ pub fn block(world: &TestChain, now_ms: u64, items: &[Item], applied: &Applied) 
         "height": applied.decision.height.get(),
         "now_ms": now_ms,
         "items": items.collect::<Vec<_>>(),
-        "after": after(world, now_ms, applied),
+        "after": after(fixture, now_ms, applied),
     }})
 }
 
@@ -116,22 +116,22 @@ fn action(action: &Action) -> Value {
             })
         }
         Action::ChangeParameters(change) => {
-            let numbers = change.parameters.iter().map(|one| (one.name.clone(), one.value.into()));
-            json!({"action": "change_parameters", "parameters": numbers.collect::<serde_json::Map<_, Value>>()})
+            let parameters = change.parameters.iter().map(|one| (one.name.clone(), one.value.into()));
+            json!({"action": "change_parameters", "parameters": parameters.collect::<serde_json::Map<_, Value>>()})
         }
         other => panic!("no such action in a trace: {other:?}"),
     }
 }
 
-fn after(world: &TestChain, now_ms: u64, applied: &Applied) -> Value {
+fn after(fixture: &TestChain, now_ms: u64, applied: &Applied) -> Value {
     let (mut subjects, mut rules, mut conduct) = (Vec::new(), Vec::new(), Vec::new());
     let mut moved = BTreeSet::new();
-    let numbers: Parameters = world.row(&keys::single(Space::Parameters)).unwrap();
+    let parameters: Parameters = fixture.row(&keys::single(Space::Parameters)).unwrap();
     for (key, value) in &applied.writes {
         let value = value.as_deref();
         match key[0] {
             space if space == Space::Subjects as u8 => {
-                subjects.push(subject(key, &decode(key, value.unwrap()).unwrap(), now_ms, &numbers));
+                subjects.push(subject(key, &decode(key, value.unwrap()).unwrap(), now_ms, &parameters));
             }
             space if space == Space::Rules as u8 => {
                 rules.push(rule(key, value.map(|value| decode(key, value).unwrap())))
@@ -147,14 +147,14 @@ fn after(world: &TestChain, now_ms: u64, applied: &Applied) -> Value {
             _ => {}
         }
     }
-    let streams: Vec<_> = moved.iter().map(|name| stream(world, name)).collect();
+    let streams: Vec<_> = moved.iter().map(|name| stream(fixture, name)).collect();
     let audit: Vec<_> = applied.audit_leaves.iter().filter_map(|leaf| gap(leaf)).collect();
     json!({"subjects": subjects, "rules": rules, "conduct": conduct, "streams": streams, "audit": audit})
 }
 
-fn subject(key: &[u8], record: &ScoreRow, now_ms: u64, numbers: &Parameters) -> Value {
+fn subject(key: &[u8], record: &ScoreRow, now_ms: u64, parameters: &Parameters) -> Value {
     let (kind, value, _) = named(key);
-    let corroboration = record.corroboration(now_ms, numbers.half_life_ms, numbers.corroboration_floor);
+    let corroboration = record.corroboration(now_ms, parameters.half_life_ms, parameters.corroboration_floor);
     let contributions = record.contributions.iter().map(|one| {
         let backer = &record.contributors[usize::from(one.contributor)];
         let verdict = match one.verdict {
@@ -169,7 +169,7 @@ fn subject(key: &[u8], record: &ScoreRow, now_ms: u64, numbers: &Parameters) -> 
         })
     });
     json!({
-        "kind": kind, "value": value, "score": record.score(now_ms, numbers.half_life_ms),
+        "kind": kind, "value": value, "score": record.score(now_ms, parameters.half_life_ms),
         "points": corroboration.points, "contributions": contributions.collect::<Vec<_>>(),
         "residue": record.residue, "residue_at_ms": record.residue_at_ms, "folded": record.folded,
     })
@@ -200,18 +200,18 @@ fn rule(key: &[u8], row: Option<RuleRow>) -> Value {
     })
 }
 
-fn stream(world: &TestChain, name: &[u8]) -> Value {
+fn stream(fixture: &TestChain, name: &[u8]) -> Value {
     let kid = Kid(Digest::from_slice(&name[..32]).unwrap());
     let number = u32::from_be_bytes(name[32..].try_into().unwrap());
-    let row: Stream = world.row(&keys::stream(&kid, number)).unwrap();
+    let row: Stream = fixture.row(&keys::stream(&kid, number)).unwrap();
     let first = (row.low - 1) / CHUNK_SEQS;
     let last = (row.low + SPAN - 1) / CHUNK_SEQS;
     let mut used: Vec<[u64; 2]> = Vec::new();
     for chunk in first..=last {
-        let Some(bits) = world.row::<Chunk>(&keys::chunk(&kid, number, chunk)) else { continue };
-        let places =
-            (0..CHUNK_SEQS).filter(|place| bits.contains(*place)).map(|place| chunk * CHUNK_SEQS + place + 1);
-        for seq in places.filter(|seq| *seq >= row.low) {
+        let Some(bits) = fixture.row::<Chunk>(&keys::chunk(&kid, number, chunk)) else { continue };
+        let range =
+            (0..CHUNK_SEQS).filter(|index| bits.contains(*index)).map(|index| chunk * CHUNK_SEQS + index + 1);
+        for seq in range.filter(|seq| *seq >= row.low) {
             match used.last_mut() {
                 Some(run) if run[1] + 1 == seq => run[1] = seq,
                 _ => used.push([seq, seq]),
@@ -225,14 +225,14 @@ fn stream(world: &TestChain, name: &[u8]) -> Value {
 
 fn gap(leaf: &[u8]) -> Option<Value> {
     let leaf: AuditLeaf = decode_canonical(leaf).unwrap();
-    let (word, places): (_, Places) = match leaf.entry {
-        AuditEntry::Gap(places) => ("gap", places),
-        AuditEntry::GapClosed(places) => ("gap_closed", places),
+    let (word, range): (_, Places) = match leaf.entry {
+        AuditEntry::Gap(range) => ("gap", range),
+        AuditEntry::GapClosed(range) => ("gap_closed", range),
         _ => return None,
     };
     Some(json!({
-        "kind": word, "kid": hex(places.kid.0.as_bytes()), "stream": places.stream, "first": places.first.get(),
-        "last": places.last.get(), "bitmap": places.bitmap.map(|bitmap| hex(&bitmap.0)),
+        "kind": word, "kid": hex(range.kid.0.as_bytes()), "stream": range.stream, "first": range.first.get(),
+        "last": range.last.get(), "bitmap": range.bitmap.map(|bitmap| hex(&bitmap.0)),
     }))
 }
 

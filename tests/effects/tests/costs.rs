@@ -52,11 +52,11 @@ impl TreeStore for Counted<'_> {
 }
 
 /// The result of a block, how often it searched, and how many bitmaps it asked for.
-fn count(world: &TestChain, now_ms: u64, items: Vec<Item>) -> (Applied, usize, usize) {
-    let counted = Counted { store: &world.store, searches: Cell::new(0), bitmaps: Cell::new(0) };
-    let batch = DecodedBatch::new(world.batch(items)).unwrap();
-    let header = world.header(now_ms);
-    let applied = apply(&counted, &world.chain, &AcceptAll, &world.parent, &header, &[batch]).unwrap();
+fn count(fixture: &TestChain, now_ms: u64, items: Vec<Item>) -> (Applied, usize, usize) {
+    let counted = Counted { store: &fixture.store, searches: Cell::new(0), bitmaps: Cell::new(0) };
+    let batch = DecodedBatch::new(fixture.batch(items)).unwrap();
+    let header = fixture.header(now_ms);
+    let applied = apply(&counted, &fixture.chain, &AcceptAll, &fixture.parent, &header, &[batch]).unwrap();
     (applied, counted.searches.get(), counted.bitmaps.get())
 }
 
@@ -64,29 +64,29 @@ fn count(world: &TestChain, now_ms: u64, items: Vec<Item>) -> (Applied, usize, u
 fn rules_that_end_together_take_a_few_searches_each() {
     const RULES: usize = 4096;
     let operator = Account::operator("op", "acme");
-    let mut world = TestChain::new(&Setup { accounts: vec![operator.clone()], ..Setup::default() });
+    let mut fixture = TestChain::new(&Setup { accounts: vec![operator.clone()], ..Setup::default() });
     let request = RuleRequest { ttl_ms: HOUR, reason: "test".into(), ..RuleRequest::default() };
     let deny = |number: usize| {
         let address = format!("198.51.{}.{}", number / 250, number % 250);
         let event = event(&operator, 0, number as u64 + 1, NOW, "ip", &address);
         signed(&operator, &with_rule_request(event, "Rule.Deny.v1", &request))
     };
-    world.block(NOW, (0..RULES).map(deny).collect());
-    let (_, before, _) = count(&world, NOW + HOUR - 1, vec![]);
-    let (applied, searches, _) = count(&world, NOW + HOUR, vec![]);
+    fixture.block(NOW, (0..RULES).map(deny).collect());
+    let (_, before, _) = count(&fixture, NOW + HOUR - 1, vec![]);
+    let (applied, searches, _) = count(&fixture, NOW + HOUR, vec![]);
     assert_eq!((applied.audit_leaves.len(), applied.due), (RULES, None), "all of them ended");
     assert!(searches <= before + 3 * RULES, "{searches} searches for {RULES} rules");
 }
 
 #[test]
-fn events_far_beyond_a_stream_are_refused_without_a_look_at_its_bitmaps() {
+fn events_far_beyond_the_window_read_no_bitmaps() {
     let det = Account::producer("det", "acme");
-    let mut world = TestChain::new(&Setup { accounts: vec![det.clone()], ..Setup::default() });
-    let say = |seq| signed(&det, &event(&det, 0, seq, NOW, "mailbox", "x@y"));
+    let mut fixture = TestChain::new(&Setup { accounts: vec![det.clone()], ..Setup::default() });
+    let item_for = |seq| signed(&det, &event(&det, 0, seq, NOW, "mailbox", "x@y"));
     // A hole at the beginning, and something used in every second chunk.
-    world.block(NOW, (0..128).map(|chunk| say(2048 * chunk + 2)).collect());
-    let beyond = (0..200).map(|number| say(2 * SPAN + 1000 * number)).collect();
-    let (applied, _, bitmaps) = count(&world, NOW + 1, beyond);
+    fixture.block(NOW, (0..128).map(|chunk| item_for(2048 * chunk + 2)).collect());
+    let beyond = (0..200).map(|number| item_for(2 * SPAN + 1000 * number)).collect();
+    let (applied, _, bitmaps) = count(&fixture, NOW + 1, beyond);
     assert_eq!(codes(&applied), [Code::EventBeyondSpan; 200]);
     assert_eq!(bitmaps, 0);
 }

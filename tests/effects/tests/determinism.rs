@@ -17,14 +17,14 @@ use proptest::prelude::*;
 use prost::Message as _;
 
 /// A story as blocks of items.
-fn told(seed: u64, blocks: usize) -> (TestChain, Vec<(u64, Vec<Item>)>) {
-    let (mut story, mut world) = Scenario::new(seed);
-    let first = world.clone();
+fn generate(seed: u64, blocks: usize) -> (TestChain, Vec<(u64, Vec<Item>)>) {
+    let (mut scenario, mut fixture) = Scenario::new(seed);
+    let first = fixture.clone();
     let mut out = Vec::new();
     for _ in 0..blocks {
-        let items = story.block(&world, 40);
-        world.block(story.now_ms, items.clone());
-        out.push((story.now_ms, items));
+        let items = scenario.block(&fixture, 40);
+        fixture.block(scenario.now_ms, items.clone());
+        out.push((scenario.now_ms, items));
     }
     (first, out)
 }
@@ -46,7 +46,7 @@ proptest! {
 
     #[test]
     fn two_instances_agree_in_every_byte(seed in any::<u64>(), blocks in 1_usize..12) {
-        let (first, blocks) = told(seed, blocks);
+        let (first, blocks) = generate(seed, blocks);
         let (mut one, mut other) = (first.clone(), first);
         for (now, items) in blocks {
             let expected = one.batches(now, vec![items.clone()]);
@@ -61,28 +61,28 @@ proptest! {
 
     #[test]
     fn a_simulation_gives_the_outcome_that_consensus_gives(seed in any::<u64>()) {
-        let (mut world, blocks) = told(seed, 6);
+        let (mut fixture, blocks) = generate(seed, 6);
         for (now, items) in blocks {
             let ready = [decoded(items.clone())];
-            let header = world.header(now);
-            let foretold = simulate(&world.store, &world.chain, &AcceptAll, &world.parent, &header, &ready).unwrap();
-            let applied = world.batches(now, vec![items]);
-            prop_assert_eq!(foretold.codes, codes(&applied));
-            prop_assert_eq!(foretold.writes, applied.writes);
+            let header = fixture.header(now);
+            let simulated = simulate(&fixture.store, &fixture.chain, &AcceptAll, &fixture.parent, &header, &ready).unwrap();
+            let applied = fixture.batches(now, vec![items]);
+            prop_assert_eq!(simulated.codes, codes(&applied));
+            prop_assert_eq!(simulated.writes, applied.writes);
         }
     }
 
     #[test]
-    fn outbound_leaves_are_made_anew_from_what_is_stored(seed in any::<u64>()) {
-        let (mut world, blocks) = told(seed, 6);
+    fn outbound_leaves_can_be_rebuilt_from_stored_items(seed in any::<u64>()) {
+        let (mut fixture, blocks) = generate(seed, 6);
         for (now, items) in blocks {
-            let applied = world.batches(now, vec![items.clone()]);
-            check_outbound(&world, now, &items, &applied);
+            let applied = fixture.batches(now, vec![items.clone()]);
+            check_outbound(&fixture, now, &items, &applied);
         }
     }
 }
 
-fn check_outbound(world: &TestChain, now: u64, items: &[Item], applied: &Applied) {
+fn check_outbound(fixture: &TestChain, now: u64, items: &[Item], applied: &Applied) {
     use cybermesh_executor::applied::OutboundBody;
     for row in &applied.outbound {
         let leaf = match &row.body {
@@ -97,7 +97,7 @@ fn check_outbound(world: &TestChain, now: u64, items: &[Item], applied: &Applied
         assert_eq!(cybermesh_proto::merkle::leaf_hash(&leaf), row.leaf_hash);
     }
     let heads =
-        cybermesh_executor::outbound::heads(&world.chain, &world.store, applied.decision.epoch).unwrap();
+        cybermesh_executor::outbound::heads(&fixture.chain, &fixture.store, applied.decision.epoch).unwrap();
     assert_eq!(heads.hash(), applied.decision.outbox.heads_hash);
 }
 
@@ -113,17 +113,17 @@ fn golden_decisions_are_those_of_the_protocol_version() {
 
 #[test]
 fn another_order_of_items_is_another_result() {
-    let people = [Account::producer("a", "acme"), Account::producer("b", "acme")];
-    let mut world = TestChain::new(&Setup { accounts: people.to_vec(), ..Setup::default() });
-    let mut other = world.clone();
-    let say = |who: &Account| {
-        let event = cybermesh_effects::items::event(who, 0, 1, BEGIN_MS, "user", "mallory");
-        cybermesh_effects::items::signed(who, &event)
+    let accounts = [Account::producer("a", "acme"), Account::producer("b", "acme")];
+    let mut fixture = TestChain::new(&Setup { accounts: accounts.to_vec(), ..Setup::default() });
+    let mut other = fixture.clone();
+    let item_for = |account: &Account| {
+        let event = cybermesh_effects::items::event(account, 0, 1, BEGIN_MS, "user", "mallory");
+        cybermesh_effects::items::signed(account, &event)
     };
-    let items = vec![say(&people[0]), say(&people[1])];
+    let items = vec![item_for(&accounts[0]), item_for(&accounts[1])];
     let reversed: Vec<_> = items.iter().rev().cloned().collect();
-    assert_eq!(SignedEvent::decode(items[0].bytes()).unwrap().producer(), people[0].kid());
-    let one = world.batches(BEGIN_MS + 1, vec![items]);
+    assert_eq!(SignedEvent::decode(items[0].bytes()).unwrap().producer(), accounts[0].kid());
+    let one = fixture.batches(BEGIN_MS + 1, vec![items]);
     let two = other.batches(BEGIN_MS + 1, vec![reversed]);
     assert_eq!((codes(&one), codes(&two)), (vec![Code::EventApplied; 2], vec![Code::EventApplied; 2]));
     assert_ne!(one.decision.tx.root, two.decision.tx.root, "the quorum signs the order");

@@ -25,12 +25,12 @@ fn operator() -> Account {
     Account::new("svc", "acme", Role::Service, &[])
 }
 
-fn archive(people: &[&Account]) -> Archive {
-    let people = people.iter().map(|&one| one.clone()).collect();
-    Archive::new(TestChain::new(&Setup { accounts: people, ..Setup::default() }))
+fn archive(accounts: &[&Account]) -> Archive {
+    let accounts = accounts.iter().map(|&one| one.clone()).collect();
+    Archive::new(TestChain::new(&Setup { accounts, ..Setup::default() }))
 }
 
-fn weighs(archive: &Archive) -> usize {
+fn contribution_count(archive: &Archive) -> usize {
     let subject = Subject::parse("user", "mallory").unwrap();
     archive.fixture.row::<ScoreRow>(&keys::subject(&subject)).map_or(0, |record| record.contributions.len())
 }
@@ -44,12 +44,12 @@ fn code(archive: &mut Archive, now: u64, item: Item) -> Code {
 fn with_gaps() -> (Archive, Account) {
     let det = Account::producer("det-1", "acme");
     let mut archive = archive(&[&det, &operator()]);
-    let say = |seq, at| signed(&det, &event(&det, 0, seq, at, "mailbox", "x@y"));
+    let item_for = |seq, at| signed(&det, &event(&det, 0, seq, at, "mailbox", "x@y"));
     let far = 262_144 + 2048;
-    let first = archive.block(NOW, vec![say(5, NOW), say(far, NOW)]);
+    let first = archive.block(NOW, vec![item_for(5, NOW), item_for(far, NOW)]);
     assert_eq!(codes(&first), [Code::EventApplied, Code::EventBeyondSpan]);
     for (seq, after) in [(6, 400_000), (far, 600_000)] {
-        let applied = archive.block(NOW + after, vec![say(seq, NOW + after)]);
+        let applied = archive.block(NOW + after, vec![item_for(seq, NOW + after)]);
         assert_eq!(codes(&applied), [Code::EventApplied]);
     }
     archive.block(NOW + 600_001, vec![]);
@@ -61,7 +61,7 @@ fn entries(archive: &Archive) -> Vec<AuditEntry> {
 }
 
 #[test]
-fn a_place_that_was_closed_unused_can_be_redriven_and_a_used_one_cannot() {
+fn closed_seq_can_be_redriven_only_if_unused() {
     let (mut archive, det) = with_gaps();
     let entries = entries(&archive);
     assert_eq!(entries.len(), 3, "{entries:?}");
@@ -97,11 +97,11 @@ fn a_place_that_was_closed_unused_can_be_redriven_and_a_used_one_cannot() {
         let redrive = archive.redrive(&operator(), &origin, 0, Proof::Gap(archive.gap(leaf)));
         assert_eq!(code(&mut archive, now, redrive), expected, "leaf {leaf}, stream {stream}, place {seq}");
     }
-    assert_eq!(weighs(&archive), 6);
+    assert_eq!(contribution_count(&archive), 6);
 }
 
 #[test]
-fn a_closed_place_takes_one_event_whichever_it_is() {
+fn closed_seq_accepts_only_the_first_redrive() {
     let (mut archive, det) = with_gaps();
     let now = NOW + 1_300_000;
     let origins = ["mallory", "eve"].map(|name| signed(&det, &event(&det, 0, 7, now, "user", name)));
@@ -122,8 +122,8 @@ fn a_gap_proof_of_another_producer_or_an_altered_leaf_proves_nothing() {
     let good = archive.gap(1);
     let forged = {
         let mut leaf: AuditLeaf = decode_canonical(&good.leaf).unwrap();
-        let AuditEntry::GapClosed(places) = &mut leaf.entry else { panic!() };
-        places.bitmap = None;
+        let AuditEntry::GapClosed(range) = &mut leaf.entry else { panic!() };
+        range.bitmap = None;
         pb::GapProof { leaf: encode_canonical(&leaf), ..good.clone() }
     };
     let wrong_index = pb::GapProof { index: 2, ..good.clone() };
@@ -139,8 +139,8 @@ fn a_gap_proof_of_another_producer_or_an_altered_leaf_proves_nothing() {
         let redrive = archive.redrive(&operator(), &origin, 0, Proof::Gap(proof));
         assert_eq!(code(&mut archive, now, redrive), Code::RedriveRootUnknown);
     }
-    let stranger = Account::producer("det-2", "acme");
-    let origin = signed(&stranger, &event(&stranger, 0, 7, now, "user", "mallory"));
+    let outsider = Account::producer("det-2", "acme");
+    let origin = signed(&outsider, &event(&outsider, 0, 7, now, "user", "mallory"));
     let redrive = archive.redrive(&operator(), &origin, 0, Proof::Gap(good));
     assert_eq!(code(&mut archive, now, redrive), Code::RedriveProof);
 }
@@ -167,7 +167,7 @@ impl SignatureCheck for NoPostQuantum {
 }
 
 #[test]
-fn an_event_that_nobody_has_ever_checked_is_checked_now() {
+fn gap_redrive_verifies_the_event_signatures() {
     let (mut archive, det) = with_gaps();
     let now = NOW + 1_300_000;
     let origin = signed(&det, &event(&det, 0, 7, now, "user", "mallory"));
@@ -190,9 +190,9 @@ fn an_event_above_the_limit_of_the_chain_does_not_come_in_by_a_redrive() {
     genesis.limits.event_bytes = 1024;
     let mut archive = Archive::new(chain_of(genesis));
     let far = 262_144 + 2048;
-    let say = |seq, at| signed(&det, &event(&det, 0, seq, at, "mailbox", "x@y"));
-    archive.block(NOW, vec![say(far, NOW)]);
-    archive.block(NOW + 600_000, vec![say(far, NOW)]);
+    let item_for = |seq, at| signed(&det, &event(&det, 0, seq, at, "mailbox", "x@y"));
+    archive.block(NOW, vec![item_for(far, NOW)]);
+    archive.block(NOW + 600_000, vec![item_for(far, NOW)]);
     archive.block(NOW + 600_001, vec![]);
     let sized = |payload: usize| {
         with_payload(event(&det, 0, 7, NOW, "user", "mallory"), "text/plain", vec![b'x'; payload])

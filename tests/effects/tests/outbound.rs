@@ -42,7 +42,7 @@ fn leaf(items: &[Item], applied: &Applied, row: &cybermesh_executor::applied::Ou
 }
 
 /// Everything that can make a leaf, by seed: events good and bad, rules, misdeeds, redrives, terms, reports.
-struct Tale {
+struct Generator {
     archive: Archive,
     rng: Rng,
     det: Account,
@@ -50,12 +50,11 @@ struct Tale {
     bad: Vec<(u64, usize, Item)>,
 }
 
-impl Tale {
+impl Generator {
     fn new(seed: u64) -> Self {
         let det = Account::producer("det-1", "acme").denies_alone();
-        let people = vec![det.clone(), operator()];
-        let archive =
-            Archive::new(TestChain::new(&Setup { accounts: people, bus: Bus::Kafka, ..Setup::default() }));
+        let accounts = vec![det.clone(), operator()];
+        let archive = Archive::new(TestChain::new(&Setup { accounts, bus: Bus::Kafka, ..Setup::default() }));
         Self { archive, rng: Rng::new(seed), det, seq: 0, bad: Vec::new() }
     }
 
@@ -106,14 +105,14 @@ fn operator() -> Account {
 }
 
 #[test]
-fn numbers_are_dense_and_heads_are_the_newest_of_them() {
+fn record_seqs_have_no_gaps_and_match_the_heads() {
     for seed in 0..3 {
-        let mut tale = Tale::new(seed);
+        let mut generator = Generator::new(seed);
         let mut newest: BTreeMap<(u16, u32), u64> = BTreeMap::new();
         let (mut with_leaves, mut codes) = (0, std::collections::BTreeSet::new());
         for step in 0..120 {
             let now = NOW + step * 7000;
-            let (items, applied) = tale.block(now);
+            let (items, applied) = generator.block(now);
             codes.extend(applied.items.iter().map(|item| item.outcome));
             for row in &applied.outbound {
                 let last = newest.entry((row.topic, row.partition)).or_insert(0);
@@ -132,8 +131,8 @@ fn numbers_are_dense_and_heads_are_the_newest_of_them() {
             let outbox = &applied.decision.outbox;
             assert_eq!(outbox.count.get(), hashes.len() as u64);
             assert_eq!(outbox.root, BlockTree::of_hashes(&hashes).root());
-            let world = &tale.archive.fixture;
-            let heads = heads(&world.chain, &world.store, applied.decision.epoch).unwrap();
+            let fixture = &generator.archive.fixture;
+            let heads = heads(&fixture.chain, &fixture.store, applied.decision.epoch).unwrap();
             assert_eq!(heads.hash(), outbox.heads_hash);
             check_heads(&heads, &newest, with_leaves);
         }
@@ -154,7 +153,7 @@ fn check_heads(heads: &OutboxHeads, newest: &BTreeMap<(u16, u32), u64>, with_lea
         let expected: Vec<_> = match topic.topic {
             1 => vec![with_leaves],
             3 => vec![0],
-            topic => (0..12).map(|place| newest.get(&(topic, place)).copied().unwrap_or(0)).collect(),
+            topic => (0..12).map(|partition| newest.get(&(topic, partition)).copied().unwrap_or(0)).collect(),
         };
         assert_eq!(
             topic.seqs.iter().map(|seq| seq.get()).collect::<Vec<_>>(),
@@ -167,30 +166,30 @@ fn check_heads(heads: &OutboxHeads, newest: &BTreeMap<(u16, u32), u64>, with_lea
 
 #[test]
 fn audit_records_are_in_the_order_of_the_log_in_one_partition() {
-    let mut tale = Tale::new(9);
-    let (mut next, mut places) = (0, std::collections::BTreeSet::new());
+    let mut generator = Generator::new(9);
+    let (mut next, mut partitions) = (0, std::collections::BTreeSet::new());
     for step in 0..100 {
         let now = NOW + step * 7000;
-        let (items, applied) = tale.block(now);
+        let (items, applied) = generator.block(now);
         let mut leaves = applied.audit_leaves.iter();
         for row in applied.outbound.iter().filter(|row| row.topic == 0) {
             let record = AuditRecord::decode(leaf(&items, &applied, row, now).value.as_slice()).unwrap();
             assert_eq!((record.index, &record.leaf), (next, leaves.next().unwrap()));
-            places.insert(row.partition);
+            partitions.insert(row.partition);
             next += 1;
         }
         assert_eq!((leaves.next(), applied.decision.audit_log.size.get()), (None, next));
     }
-    assert_eq!(places.len(), 1);
+    assert_eq!(partitions.len(), 1);
 }
 
 #[test]
-fn the_record_of_an_event_holds_it_only_when_it_had_its_effect() {
-    let mut tale = Tale::new(4);
+fn event_record_contains_the_event_only_if_applied() {
+    let mut generator = Generator::new(4);
     let mut seen = std::collections::BTreeSet::new();
     for step in 0..60 {
         let now = NOW + step * 7000;
-        let (items, applied) = tale.block(now);
+        let (items, applied) = generator.block(now);
         for row in applied.outbound.iter().filter(|row| row.topic == EVENTS) {
             let OutboundBody::Item { index } = row.body else { panic!("events are references") };
             let record = EventRecord::decode(leaf(&items, &applied, row, now).value.as_slice()).unwrap();
@@ -219,28 +218,28 @@ fn the_record_of_an_event_holds_it_only_when_it_had_its_effect() {
 
 #[test]
 fn heads_count_heights_with_leaves_and_epochs() {
-    let mut world = TestChain::new(&Setup { bus: Bus::Kafka, ..Setup::default() });
-    let of = |world: &TestChain, topic: usize| {
-        heads(&world.chain, &world.store, world.epoch).unwrap().0[topic]
+    let mut fixture = TestChain::new(&Setup { bus: Bus::Kafka, ..Setup::default() });
+    let of = |fixture: &TestChain, topic: usize| {
+        heads(&fixture.chain, &fixture.store, fixture.epoch).unwrap().0[topic]
             .seqs
             .iter()
             .map(|seq| seq.get())
             .collect::<Vec<_>>()
     };
-    assert_eq!((of(&world, 1), of(&world, 3)), (vec![0], vec![0]));
-    let applied = world.batches(NOW, vec![vec![]]);
-    assert_eq!((applied.outbound.len(), of(&world, 1)), (1, vec![1]), "the first term has its audit leaf");
-    let applied = world.batches(NOW + 1, vec![vec![]]);
-    assert_eq!((applied.outbound.len(), of(&world, 1)), (0, vec![1]), "an empty height has none");
+    assert_eq!((of(&fixture, 1), of(&fixture, 3)), (vec![0], vec![0]));
+    let applied = fixture.batches(NOW, vec![vec![]]);
+    assert_eq!((applied.outbound.len(), of(&fixture, 1)), (1, vec![1]), "the first term has its audit leaf");
+    let applied = fixture.batches(NOW + 1, vec![vec![]]);
+    assert_eq!((applied.outbound.len(), of(&fixture, 1)), (0, vec![1]), "an empty height has none");
     let action = validators(&[], &[validator("node-5")]);
-    let change = governance(world.chain.id, 50, 1, action, &["admin-1", "admin-2"]);
-    let ending = world.batches(NOW + 2, vec![vec![change]]);
-    let epoch_before = heads(&world.chain, &world.store, ending.decision.epoch).unwrap();
+    let change = governance(fixture.chain.id, 50, 1, action, &["admin-1", "admin-2"]);
+    let ending = fixture.batches(NOW + 2, vec![vec![change]]);
+    let epoch_before = heads(&fixture.chain, &fixture.store, ending.decision.epoch).unwrap();
     assert_eq!(ending.decision.outbox.heads_hash, epoch_before.hash(), "a decision tells of its own epoch");
-    let applied = world.batches(NOW + 3, vec![vec![]]);
-    let now = heads(&world.chain, &world.store, applied.decision.epoch).unwrap();
+    let applied = fixture.batches(NOW + 3, vec![vec![]]);
+    let now = heads(&fixture.chain, &fixture.store, applied.decision.epoch).unwrap();
     assert_eq!(
-        (now.hash(), of(&world, 1), of(&world, 3)),
+        (now.hash(), of(&fixture, 1), of(&fixture, 3)),
         (applied.decision.outbox.heads_hash, vec![3], vec![1])
     );
 }
@@ -248,15 +247,15 @@ fn heads_count_heights_with_leaves_and_epochs() {
 #[test]
 fn without_a_bus_every_topic_has_one_partition_and_its_numbers() {
     let det = Account::producer("det-1", "acme");
-    let mut world = TestChain::new(&Setup { accounts: vec![det.clone()], ..Setup::default() });
-    let say = |seq, value: &str| signed(&det, &event(&det, 0, seq, NOW, "mailbox", value));
-    let applied = world.batches(NOW, vec![vec![say(1, "a"), say(2, "b"), say(3, "c")]]);
+    let mut fixture = TestChain::new(&Setup { accounts: vec![det.clone()], ..Setup::default() });
+    let item_for = |seq, value: &str| signed(&det, &event(&det, 0, seq, NOW, "mailbox", value));
+    let applied = fixture.batches(NOW, vec![vec![item_for(1, "a"), item_for(2, "b"), item_for(3, "c")]]);
     let rows: Vec<_> = applied.outbound.iter().map(|row| (row.topic, row.partition, row.seq)).collect();
     assert_eq!(rows, [(EVENTS, 0, 1), (EVENTS, 0, 2), (EVENTS, 0, 3)]);
 }
 
 #[test]
-fn partitions_of_keys_are_those_of_the_wire_page() {
+fn partitioning_matches_the_wire_specification() {
     // The first eight bytes of SHA-256, big-endian, modulo the count.
     let hash = cybermesh_proto::hash::sha256(&[b"acme\0x@y"]);
     let number = u64::from_be_bytes(hash.as_bytes()[..8].try_into().unwrap());
@@ -267,7 +266,7 @@ fn partitions_of_keys_are_those_of_the_wire_page() {
 }
 
 /// The decoded records of a topic, with their keys.
-fn told<M: prost::Message + Default>(
+fn records<M: prost::Message + Default>(
     items: &[Item],
     applied: &Applied,
     topic: u16,
@@ -282,13 +281,13 @@ fn told<M: prost::Message + Default>(
 }
 
 #[test]
-fn a_consumer_that_keeps_one_rule_for_each_key_ends_with_none_after_its_scope_changed_twice() {
+fn scope_change_lifts_the_rule_of_the_old_scope() {
     let [acme, globex] = ["acme", "globex"].map(|tenant| Account::producer(tenant, tenant).denies_alone());
     let analyst = Account::analyst("ana", "globex");
-    let people = vec![acme.clone(), globex.clone(), analyst.clone()];
-    let mut world = TestChain::new(&Setup { accounts: people, bus: Bus::Kafka, ..Setup::default() });
-    let finding = |person: &Account, seq, now| {
-        let mut event = event(person, 0, seq, now, "ip", "198.51.100.1");
+    let accounts = vec![acme.clone(), globex.clone(), analyst.clone()];
+    let mut fixture = TestChain::new(&Setup { accounts, bus: Bus::Kafka, ..Setup::default() });
+    let finding = |account: &Account, seq, now| {
+        let mut event = event(account, 0, seq, now, "ip", "198.51.100.1");
         event.severity_id = 6;
         event
     };
@@ -303,16 +302,16 @@ fn a_consumer_that_keeps_one_rule_for_each_key_ends_with_none_after_its_scope_ch
         (NOW + hour - minute, Some(signed(&acme, &finding(&acme, 2, NOW + hour - minute)))),
         (NOW + 3 * hour, None),
     ];
-    let (mut standing, mut scopes) = (BTreeMap::new(), Vec::new());
+    let (mut active, mut scopes) = (BTreeMap::new(), Vec::new());
     for (now, item) in steps {
         let items: Vec<_> = item.into_iter().collect();
-        let applied = world.batches(now, vec![items.clone()]);
-        for (key, rule) in told::<PolicyRule>(&items, &applied, POLICY, now) {
+        let applied = fixture.batches(now, vec![items.clone()]);
+        for (key, rule) in records::<PolicyRule>(&items, &applied, POLICY, now) {
             scopes.push((rule.scope.clone(), rule.lifted));
             if rule.lifted {
-                standing.remove(&key)
+                active.remove(&key)
             } else {
-                standing.insert(key, rule)
+                active.insert(key, rule)
             };
         }
     }
@@ -320,28 +319,34 @@ fn a_consumer_that_keeps_one_rule_for_each_key_ends_with_none_after_its_scope_ch
     let lifted = |scope: &str| (scope.to_owned(), true);
     let expected = [made("acme"), lifted("acme"), made("*"), lifted("*"), made("acme"), lifted("acme")];
     assert_eq!(scopes, expected);
-    assert_eq!(standing, BTreeMap::new());
+    assert_eq!(active, BTreeMap::new());
 }
 
 #[test]
 fn a_score_that_only_fades_is_known_from_its_last_record() {
-    let people = ["det-1", "det-2"].map(|name| Account::producer(name, "acme"));
-    let mut world = TestChain::new(&Setup { accounts: people.to_vec(), ..Setup::default() });
-    let items: Vec<_> =
-        people.iter().map(|person| signed(person, &event(person, 0, 1, NOW, "ip", "198.51.100.1"))).collect();
-    let applied = world.batches(NOW, vec![items.clone()]);
-    let [(_, told)] = &told::<Reputation>(&items, &applied, REPUTATION, NOW)[..] else {
+    let accounts = ["det-1", "det-2"].map(|name| Account::producer(name, "acme"));
+    let mut fixture = TestChain::new(&Setup { accounts: accounts.to_vec(), ..Setup::default() });
+    let items: Vec<_> = accounts
+        .iter()
+        .map(|account| signed(account, &event(account, 0, 1, NOW, "ip", "198.51.100.1")))
+        .collect();
+    let applied = fixture.batches(NOW, vec![items.clone()]);
+    let [(_, reputation)] = &records::<Reputation>(&items, &applied, REPUTATION, NOW)[..] else {
         panic!("one record")
     };
     let subject = Subject::parse("ip", "198.51.100.1").unwrap();
-    let mut known = vec![told.score_bp];
-    known.extend(&told.fading_bp);
+    let mut known = vec![reputation.score_bp];
+    known.extend(&reputation.fading_bp);
     assert_eq!(known, [7500, 4375, 2343, 1210, 614]);
     for (halvings, known) in (0..).zip(known) {
-        let now = NOW + halvings * told.half_life_ms;
-        let applied = world.batches(now + 1, vec![vec![]]);
+        let now = NOW + halvings * reputation.half_life_ms;
+        let applied = fixture.batches(now + 1, vec![vec![]]);
         assert_eq!(applied.outbound.len(), 0);
-        let record: ScoreRow = world.row(&keys::subject(&subject)).unwrap();
-        assert_eq!(u32::from(record.score(now, told.half_life_ms)), known, "after {halvings} half-lives");
+        let record: ScoreRow = fixture.row(&keys::subject(&subject)).unwrap();
+        assert_eq!(
+            u32::from(record.score(now, reputation.half_life_ms)),
+            known,
+            "after {halvings} half-lives"
+        );
     }
 }

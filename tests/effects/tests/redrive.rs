@@ -26,17 +26,17 @@ fn operator() -> Account {
     Account::new("svc", "acme", Role::Service, &[])
 }
 
-fn archive(people: &[&Account]) -> Archive {
-    let people = people.iter().map(|&one| one.clone()).collect();
-    Archive::new(TestChain::new(&Setup { accounts: people, ..Setup::default() }))
+fn archive(accounts: &[&Account]) -> Archive {
+    let accounts = accounts.iter().map(|&one| one.clone()).collect();
+    Archive::new(TestChain::new(&Setup { accounts, ..Setup::default() }))
 }
 
 /// An event dated an hour ahead: rejected now, sound later.
-fn ahead(person: &Account, seq: u64) -> Event {
-    event(person, 0, seq, NOW + 3_600_000, "user", "mallory")
+fn ahead(account: &Account, seq: u64) -> Event {
+    event(account, 0, seq, NOW + 3_600_000, "user", "mallory")
 }
 
-fn weighs(archive: &Archive) -> usize {
+fn contribution_count(archive: &Archive) -> usize {
     let subject = Subject::parse("user", "mallory").unwrap();
     archive.fixture.row::<ScoreRow>(&keys::subject(&subject)).map_or(0, |record| record.contributions.len())
 }
@@ -66,23 +66,23 @@ fn a_rejected_event_is_redriven_with_effect_once() {
     let (mut archive, origin) = rejected();
     let proof = rejection(&archive);
     let redrive = archive.redrive(&operator(), &origin, 0, proof.clone());
-    assert_eq!(weighs(&archive), 0);
+    assert_eq!(contribution_count(&archive), 0);
     let streams = |archive: &Archive| {
         archive.fixture.row::<Stream>(&keys::stream(&Account::producer("det-1", "acme").kid(), 0))
     };
     let before = streams(&archive);
     let applied = archive.block(LATER, vec![redrive.clone(), redrive.clone()]);
     assert_eq!(codes(&applied), [Code::RedriveApplied, Code::RedriveRepeated]);
-    assert_eq!((weighs(&archive), streams(&archive)), (1, before), "it uses no place");
+    assert_eq!((contribution_count(&archive), streams(&archive)), (1, before), "it uses no place");
     assert_eq!(applied.event_leaves.len(), 1, "the event log tells of it");
     let second = archive.redrive(&operator(), &origin, 1, proof);
     assert_eq!(codes(&archive.block(LATER + 1, vec![redrive, second])), [Code::RedriveRepeated; 2]);
     assert_eq!(code(&mut archive, LATER + 2, origin), Code::EventSeqUsed);
-    assert_eq!(weighs(&archive), 1);
+    assert_eq!(contribution_count(&archive), 1);
 }
 
 #[test]
-fn five_attempts_one_after_the_other_and_no_more() {
+fn attempts_are_consecutive_and_limited_to_five() {
     let (mut archive, origin) = rejected();
     for (attempt, now) in (0..5).zip(NOW + 10..) {
         let proof = rejection(&archive);
@@ -99,11 +99,11 @@ fn five_attempts_one_after_the_other_and_no_more() {
     }
     let kid = Account::producer("det-1", "acme").kid();
     let row: Redriven = archive.fixture.row(&keys::redriven(&kid, 0, 1)).unwrap();
-    assert_eq!((row.attempts, row.applied, weighs(&archive)), (5, 0, 0));
+    assert_eq!((row.attempts, row.applied, contribution_count(&archive)), (5, 0, 0));
 }
 
 #[test]
-fn what_had_its_effect_or_came_twice_is_no_rejection() {
+fn applied_or_duplicate_event_cannot_be_redriven() {
     let det = Account::producer("det-1", "acme");
     let mut archive = archive(&[&det, &operator()]);
     let [good, late] =
@@ -119,7 +119,7 @@ fn what_had_its_effect_or_came_twice_is_no_rejection() {
         let redrive = archive.redrive(&operator(), origin, 0, proof);
         assert_eq!(code(&mut archive, NOW + 9, redrive), Code::RedriveProof, "{index}");
     }
-    assert_eq!(weighs(&archive), 2);
+    assert_eq!(contribution_count(&archive), 2);
 }
 
 #[test]
@@ -132,7 +132,10 @@ fn an_event_whose_number_another_one_took_is_redriven_like_a_rejected_one() {
     archive.block(NOW + 2, vec![]);
     let proof = Proof::Rejection(archive.rejection(1, 1));
     let redrive = archive.redrive(&operator(), &second, 0, proof);
-    assert_eq!((code(&mut archive, NOW + 3, redrive), weighs(&archive)), (Code::RedriveApplied, 2));
+    assert_eq!(
+        (code(&mut archive, NOW + 3, redrive), contribution_count(&archive)),
+        (Code::RedriveApplied, 2)
+    );
 }
 
 #[test]
@@ -203,7 +206,7 @@ fn a_proof_that_was_altered_in_any_part_proves_nothing() {
 }
 
 #[test]
-fn the_past_of_another_chain_proves_nothing() {
+fn proof_from_another_chain_is_refused() {
     let det = Account::producer("det-1", "acme");
     let setup = Setup { accounts: vec![det.clone(), operator()], ..Setup::default() };
     let mut other = genesis(&setup);
@@ -217,7 +220,7 @@ fn the_past_of_another_chain_proves_nothing() {
     there.block(NOW + 1, vec![]);
     let redrive = here.redrive(&operator(), &rejected, 0, rejection(&there));
     assert_eq!(code(&mut here, LATER, redrive), Code::RedriveProof);
-    assert_eq!(weighs(&here), 1);
+    assert_eq!(contribution_count(&here), 1);
 }
 
 #[test]
@@ -253,14 +256,14 @@ fn a_root_is_known_for_4096_heights() {
 }
 
 #[test]
-fn only_a_service_of_the_events_tenant_may_ask() {
+fn only_a_service_of_the_events_tenant_may_redrive() {
     let (mut archive, origin) = rejected();
     let proof = rejection(&archive);
-    let stranger = Account::new("svc-2", "globex", Role::Service, &[]);
+    let outsider = Account::new("svc-2", "globex", Role::Service, &[]);
     let producer = Account::producer("det-1", "acme");
-    let nobody = Account::new("svc-9", "acme", Role::Service, &[]);
-    let ask = |who: &Account| archive.redrive(who, &origin, 0, proof.clone());
-    let items = vec![ask(&stranger), ask(&producer), ask(&nobody)];
+    let unregistered = Account::new("svc-9", "acme", Role::Service, &[]);
+    let ask = |account: &Account| archive.redrive(account, &origin, 0, proof.clone());
+    let items = vec![ask(&outsider), ask(&producer), ask(&unregistered)];
     let expected = [Code::AuthzDenyTenant, Code::AuthnDenyRevoked, Code::AuthnDenyRevoked];
     let last = ask(&operator());
     assert_eq!(codes(&archive.block(LATER, items)), expected);
@@ -274,7 +277,7 @@ fn only_a_service_of_the_events_tenant_may_ask() {
 }
 
 #[test]
-fn a_redrive_with_a_transform_is_refused_as_long_as_there_is_none() {
+fn redrive_with_a_transform_is_refused() {
     let (mut archive, origin) = rejected();
     let good = archive.redrive(&operator(), &origin, 0, rejection(&archive));
     let mut redrive = SignedRedrive::decode(good.bytes()).unwrap().redrive().clone();
@@ -284,7 +287,7 @@ fn a_redrive_with_a_transform_is_refused_as_long_as_there_is_none() {
 }
 
 #[test]
-fn the_registry_of_the_day_decides_about_a_redriven_event() {
+fn redriven_event_is_checked_against_the_current_registry() {
     let det = Account::producer("det-1", "acme");
     let amended = |change: &dyn Fn(&mut pb::AmendKey)| {
         let mut key = amend(&det, 10_000);
@@ -298,28 +301,28 @@ fn the_registry_of_the_day_decides_about_a_redriven_event() {
         let redrive = archive.redrive(&operator(), &origin, 0, rejection(&archive));
         let applied = archive.block(LATER, vec![change, redrive]);
         assert_eq!(codes(&applied), [Code::GovernanceApplied, Code::RedriveRejected]);
-        assert_eq!(weighs(&archive), 0);
+        assert_eq!(contribution_count(&archive), 0);
     }
 }
 
 #[test]
-fn a_redriven_verdict_judges_and_a_redriven_request_makes_its_rule() {
-    let [det, boss] = [Account::producer("det-1", "acme"), Account::operator("op", "acme")];
+fn redriven_verdicts_and_rule_requests_take_effect() {
+    let [det, requester] = [Account::producer("det-1", "acme"), Account::operator("op", "acme")];
     let analyst = Account::analyst("ana", "acme");
-    let mut archive = archive(&[&det, &boss, &analyst, &operator()]);
+    let mut archive = archive(&[&det, &requester, &analyst, &operator()]);
     let found = event(&det, 0, 1, NOW, "user", "mallory");
     let early = with_verdict(event(&analyst, 0, 1, NOW, "user", "mallory"), "Verdict.Refute.v1", id(&found));
     let request =
         RuleRequest { scope: "*".into(), ttl_ms: 9000, reason: "because".into(), ..Default::default() };
-    let wide = with_rule_request(event(&boss, 0, 1, NOW, "user", "mallory"), "Rule.Deny.v1", &request);
-    let items = vec![signed(&analyst, &early), signed(&boss, &wide), signed(&det, &found)];
+    let wide = with_rule_request(event(&requester, 0, 1, NOW, "user", "mallory"), "Rule.Deny.v1", &request);
+    let items = vec![signed(&analyst, &early), signed(&requester, &wide), signed(&det, &found)];
     let applied = archive.block(NOW, items.clone());
     assert_eq!(codes(&applied), [Code::VerdictUnknown, Code::RuleScope, Code::EventApplied]);
     archive.block(NOW + 1, vec![]);
     let ask = |attempt, index: usize| {
         archive.redrive(&operator(), &items[index], attempt, Proof::Rejection(archive.rejection(1, index)))
     };
-    let mut reach = amend(&boss, 10_000);
+    let mut reach = amend(&requester, 10_000);
     reach.denies_alone = true;
     let reach = governance(archive.fixture.chain.id, 50, 1, Action::AmendKey(reach), &["admin-1", "admin-2"]);
     let items = vec![ask(0, 0), ask(0, 1), reach, ask(1, 1), ask(1, 0)];
@@ -330,7 +333,7 @@ fn a_redriven_verdict_judges_and_a_redriven_request_makes_its_rule() {
     let row: RuleRow = archive.fixture.row(&keys::rule(&subject, Some(("*", 1)))).unwrap();
     assert_eq!(
         (row.by, row.made_ms, row.expires_ms),
-        (Some(boss.kid()), NOW + 2, NOW + 9002),
+        (Some(requester.kid()), NOW + 2, NOW + 9002),
         "it counts from now"
     );
     assert_eq!(

@@ -15,8 +15,8 @@ use cybermesh_proto::{BlockId, Code, Count, Digest, Epoch, Height, ValidatorInde
 
 const NOW: u64 = BEGIN_MS + 1000;
 
-fn panicking(person: &Account, seq: u64) -> Event {
-    Event { r#type: "Planted.Panic.v1".into(), ..event(person, 0, seq, NOW, "user", "mallory") }
+fn panicking(account: &Account, seq: u64) -> Event {
+    Event { r#type: "Planted.Panic.v1".into(), ..event(account, 0, seq, NOW, "user", "mallory") }
 }
 
 /// Runs with a fault planted and a hook that stays quiet about panics of items only.
@@ -33,13 +33,13 @@ fn with_planted_panics<T>(work: impl FnOnce() -> T) -> T {
 }
 
 #[test]
-fn a_panicking_item_costs_itself_alone_and_its_place_is_used() {
+fn panicking_event_is_rolled_back_and_consumes_its_seq() {
     let det = Account::producer("det-1", "acme");
-    let world = TestChain::new(&Setup { accounts: vec![det.clone()], ..Setup::default() });
+    let fixture = TestChain::new(&Setup { accounts: vec![det.clone()], ..Setup::default() });
     let normal = |seq| signed(&det, &event(&det, 0, seq, NOW, "user", "mallory"));
-    let (mut hurt, mut well) = (world.clone(), world);
+    let (mut faulty, mut healthy) = (fixture.clone(), fixture);
     let applied = with_planted_panics(|| {
-        hurt.batches(NOW, vec![vec![normal(1), signed(&det, &panicking(&det, 2)), normal(3)]])
+        faulty.batches(NOW, vec![vec![normal(1), signed(&det, &panicking(&det, 2)), normal(3)]])
     });
     assert_eq!(codes(&applied), [Code::EventApplied, Code::ExecutorFault, Code::EventApplied]);
     let leaf: AuditLeaf = decode_canonical(&applied.audit_leaves[0]).unwrap();
@@ -47,57 +47,62 @@ fn a_panicking_item_costs_itself_alone_and_its_place_is_used() {
     // What it had written before it failed is gone: the subject weighs what the two others make it weigh.
     let without = Event { severity_id: 1, confidence_bp: 0, ..panicking(&det, 2) };
     let without = Event { r#type: "Anomaly.Found.v1".into(), ..without };
-    well.batches(NOW, vec![vec![normal(1), signed(&det, &without), normal(3)]]);
-    let subject = |world: &TestChain| {
+    healthy.batches(NOW, vec![vec![normal(1), signed(&det, &without), normal(3)]]);
+    let subject = |fixture: &TestChain| {
         let name = cybermesh_executor::subject::Subject::parse("user", "mallory").unwrap();
-        world.row::<cybermesh_executor::score::ScoreRow>(&cybermesh_executor::rows::keys::subject(&name))
+        fixture.row::<cybermesh_executor::score::ScoreRow>(&cybermesh_executor::rows::keys::subject(&name))
     };
-    assert_eq!(subject(&hurt), subject(&well));
+    assert_eq!(subject(&faulty), subject(&healthy));
     let again =
-        with_planted_panics(|| hurt.block(NOW + 1, vec![signed(&det, &panicking(&det, 2)), normal(4)]));
+        with_planted_panics(|| faulty.block(NOW + 1, vec![signed(&det, &panicking(&det, 2)), normal(4)]));
     assert_eq!(again, [Code::EventSeqUsed, Code::EventApplied], "it does not come again");
 }
 
 #[test]
 fn a_block_full_of_panics_is_applied() {
     let det = Account::producer("det-1", "acme");
-    let mut world = TestChain::new(&Setup { accounts: vec![det.clone()], ..Setup::default() });
+    let mut fixture = TestChain::new(&Setup { accounts: vec![det.clone()], ..Setup::default() });
     let items = (1..=500).map(|seq| signed(&det, &panicking(&det, seq))).collect();
-    let codes = with_planted_panics(|| world.block(NOW, items));
+    let codes = with_planted_panics(|| fixture.block(NOW, items));
     assert_eq!(codes, [Code::ExecutorFault; 500]);
 }
 
 #[test]
 fn numbers_at_their_limits_have_a_code_and_move_nothing_else() {
     let det = Account::producer("det-1", "acme");
-    let mut world = TestChain::new(&Setup { accounts: vec![det.clone()], ..Setup::default() });
+    let mut fixture = TestChain::new(&Setup { accounts: vec![det.clone()], ..Setup::default() });
     let most = i64::MAX as u64;
     let with = |stream, seq, at| signed(&det, &event(&det, stream, seq, at, "user", "mallory"));
     let items = vec![with(0, 1, NOW), with(0, most, NOW), with(u32::MAX, 1, 0), with(1, 1, (1 << 53) - 1)];
-    let applied = world.batches(NOW, vec![items]);
+    let applied = fixture.batches(NOW, vec![items]);
     let expected = [Code::EventApplied, Code::EventBeyondSpan, Code::EventAppliedLate, Code::EventDatedAhead];
     assert_eq!(codes(&applied), expected);
     let later = NOW + 600_000;
-    assert_eq!(world.block(later, vec![with(0, most, later)]), [Code::EventApplied], "the window has moved");
-    assert_eq!(world.block(later, vec![with(0, most, later), with(0, 2, later)]), [Code::EventSeqUsed; 2]);
+    assert_eq!(
+        fixture.block(later, vec![with(0, most, later)]),
+        [Code::EventApplied],
+        "the window has moved"
+    );
+    assert_eq!(fixture.block(later, vec![with(0, most, later), with(0, 2, later)]), [Code::EventSeqUsed; 2]);
 }
 
 #[test]
-fn times_of_blocks_may_be_anything_that_grows() {
+fn extreme_block_times_are_accepted() {
     let det = Account::producer("det-1", "acme").denies_alone();
-    let mut world = TestChain::new(&Setup { accounts: vec![det.clone()], ..Setup::default() });
-    let say = |seq, at| signed(&det, &Event { severity_id: 6, ..event(&det, 0, seq, at, "user", "mallory") });
+    let mut fixture = TestChain::new(&Setup { accounts: vec![det.clone()], ..Setup::default() });
+    let item_for =
+        |seq, at| signed(&det, &Event { severity_id: 6, ..event(&det, 0, seq, at, "user", "mallory") });
     let far = ((1_u64 << 63) - 1) / 1000;
     for (seq, now) in [(1, 0), (2, 1), (3, NOW), (4, far)] {
-        let codes = world.block(now, vec![say(seq, now.min((1 << 53) - 1))]);
+        let codes = fixture.block(now, vec![item_for(seq, now.min((1 << 53) - 1))]);
         assert!(matches!(codes[0], Code::EventApplied | Code::EventAppliedLate), "{now}: {codes:?}");
     }
 }
 
 #[test]
-fn transactions_of_validators_that_mean_nothing_have_a_code() {
-    let mut world = TestChain::new(&Setup::default());
-    let chain = world.chain.id;
+fn meaningless_system_items_end_with_a_code() {
+    let mut fixture = TestChain::new(&Setup::default());
+    let chain = fixture.chain.id;
     let vote = |author: u16, epoch: u64, byte: u8| Signed {
         statement: VoteStatement {
             chain,
@@ -133,17 +138,17 @@ fn transactions_of_validators_that_mean_nothing_have_a_code() {
         Code::EvidenceEpoch,
         Code::ReportNoBus,
     ];
-    assert_eq!(world.block(NOW, items), expected);
+    assert_eq!(fixture.block(NOW, items), expected);
 }
 
 #[test]
-fn every_item_of_a_hostile_story_ends_with_a_code() {
+fn every_item_of_a_hostile_scenario_ends_with_a_code() {
     for seed in 900..904 {
-        let (mut story, mut world) = Scenario::new(seed);
+        let (mut scenario, mut fixture) = Scenario::new(seed);
         for _ in 0..40 {
-            let items: Vec<Item> = story.block(&world, 50);
+            let items: Vec<Item> = scenario.block(&fixture, 50);
             let count = items.len();
-            let applied = world.batches(story.now_ms, vec![items]);
+            let applied = fixture.batches(scenario.now_ms, vec![items]);
             assert_eq!((applied.items.len(), applied.decision.tx.size.get()), (count, count as u64));
             assert!(!codes(&applied).contains(&Code::ExecutorFault), "seed {seed}");
         }

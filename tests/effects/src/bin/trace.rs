@@ -22,15 +22,15 @@ struct Arguments {
 
 fn main() -> std::io::Result<()> {
     let arguments = Arguments::parse();
-    let (mut story, mut world) = Scenario::new(arguments.seed);
+    let (mut scenario, mut fixture) = Scenario::new(arguments.seed);
     let mut out = std::io::BufWriter::new(std::io::stdout().lock());
-    writeln!(out, "{}", trace::genesis(&world))?;
-    let mut told = 0;
-    while told < arguments.events {
-        let items = story.block(&world, arguments.block);
-        told += items.len();
-        let applied = world.batches(story.now_ms, vec![items.clone()]);
-        writeln!(out, "{}", trace::block(&world, story.now_ms, &items, &applied))?;
+    writeln!(out, "{}", trace::genesis(&fixture))?;
+    let mut written = 0;
+    while written < arguments.events {
+        let items = scenario.block(&fixture, arguments.block);
+        written += items.len();
+        let applied = fixture.batches(scenario.now_ms, vec![items.clone()]);
+        writeln!(out, "{}", trace::block(&fixture, scenario.now_ms, &items, &applied))?;
     }
     out.flush()
 }

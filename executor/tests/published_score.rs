@@ -1,8 +1,8 @@
 //! Consumers can compute a score that only fades.
 #![allow(clippy::unwrap_used, missing_docs)]
 
+use cybermesh_executor::published::PublishedScore;
 use cybermesh_executor::score::{Contributor, ScoreRow};
-use cybermesh_executor::told::PublishedScore;
 use cybermesh_proto::wire::Text;
 use cybermesh_proto::{Digest, ItemId, Kid};
 use proptest::prelude::*;
@@ -11,7 +11,7 @@ const HALF_LIFE_MS: u64 = 1_000_000;
 
 proptest! {
     #[test]
-    fn consumers_expect_a_score_within_a_band_of_what_it_is(
+    fn extrapolated_score_stays_within_one_band(
         findings in prop::collection::vec((0_u8..12, 0_u16..=10_000, 0..HALF_LIFE_MS), 1..40),
         age in 0..16 * HALF_LIFE_MS,
     ) {
@@ -19,21 +19,21 @@ proptest! {
         let mut record = ScoreRow::default();
         for (number, (producer, weight, before)) in (0..).zip(findings) {
             let kid = Kid(Digest::new([producer; 32]));
-            let backer = Contributor { kid, tenant: Text::new("acme").unwrap(), denies_alone: false };
-            record.add(backer, ItemId(Digest::new([number; 32])), weight, now - before, now, HALF_LIFE_MS);
+            let contributor = Contributor { kid, tenant: Text::new("acme").unwrap(), denies_alone: false };
+            record.add(contributor, ItemId(Digest::new([number; 32])), weight, now - before, now, HALF_LIFE_MS);
         }
         let score = |at| record.score(at, HALF_LIFE_MS);
-        let told = PublishedScore::new(now, HALF_LIFE_MS, score);
-        let expected = told.expected(now + age, HALF_LIFE_MS);
+        let published = PublishedScore::new(now, HALF_LIFE_MS, score);
+        let expected = published.expected(now + age, HALF_LIFE_MS);
         prop_assert!(expected.abs_diff(score(now + age)) < 500, "{expected}, it is {}", score(now + age));
-        prop_assert!(!told.is_outdated(score(now), now, HALF_LIFE_MS));
+        prop_assert!(!published.is_outdated(score(now), now, HALF_LIFE_MS));
     }
 }
 
 #[test]
 fn a_finding_that_renews_a_faded_score_is_sent_out() {
-    let told = PublishedScore::new(0, HALF_LIFE_MS, |at| if at == 0 { 9_000 } else { 4_500 });
-    assert!(!told.is_outdated(9_000, 0, HALF_LIFE_MS));
-    assert!(!told.is_outdated(6_750, HALF_LIFE_MS / 2, HALF_LIFE_MS), "it has only faded");
-    assert!(told.is_outdated(9_000, HALF_LIFE_MS / 2, HALF_LIFE_MS), "it is back where it was");
+    let published = PublishedScore::new(0, HALF_LIFE_MS, |at| if at == 0 { 9_000 } else { 4_500 });
+    assert!(!published.is_outdated(9_000, 0, HALF_LIFE_MS));
+    assert!(!published.is_outdated(6_750, HALF_LIFE_MS / 2, HALF_LIFE_MS), "it has only faded");
+    assert!(published.is_outdated(9_000, HALF_LIFE_MS / 2, HALF_LIFE_MS), "it is back where it was");
 }
