@@ -30,16 +30,16 @@ const LACKING_MAX: usize = 32;
 
 /// What a block may order.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Payload {
+pub enum PayloadPolicy {
     /// Anything.
     Any,
     /// Governance, evidence and reports: the outbound topics are too far behind for more events.
-    Duties,
+    SystemOnly,
 }
 
 /// The block that is made or judged. All of it stands in its header, or in the state at its anchor.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Turn {
+pub struct BlockParams {
     /// Its epoch.
     pub epoch: Epoch,
     /// Its height.
@@ -47,16 +47,16 @@ pub struct Turn {
     /// The height of its anchor.
     pub anchor: Height,
     /// What it may order.
-    pub payload: Payload,
+    pub policy: PayloadPolicy,
 }
 
 /// What a voter makes of the batches of a block.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Judgement {
+pub enum Availability {
     /// All of them are held, and a block may order them together.
-    Fine,
+    Available,
     /// These are not held. Fetch them, and judge again whenever one has come: perhaps nothing more has to be fetched.
-    Lacks(Vec<BatchRef>),
+    Missing(Vec<BatchRef>),
     /// No honest leader names these.
     Refused(Refusal),
 }
@@ -66,7 +66,7 @@ pub(crate) fn choose(
     shelf: &Shelf,
     limits: &Limits,
     n: usize,
-    turn: &Turn,
+    turn: &BlockParams,
     exclude: &[BatchId],
 ) -> Vec<BatchRef> {
     let exclude: BTreeSet<_> = exclude.iter().collect();
@@ -89,12 +89,12 @@ pub(crate) fn choose(
 }
 
 /// Whether a leader may order this batch, now or as soon as its anchor has come up to it.
-pub(crate) fn may_order(limits: &Limits, turn: &Turn, known: &Known) -> bool {
+pub(crate) fn may_order(limits: &Limits, turn: &BlockParams, known: &Known) -> bool {
     let header = known.header();
     known.stage == Stage::Open
         && header.epoch == turn.epoch
         && turn.height <= fresh_until(limits, header.reg)
-        && (known.duty || turn.payload == Payload::Any)
+        && (known.duty || turn.policy == PayloadPolicy::Any)
 }
 
 /// A block in the making.
@@ -135,7 +135,12 @@ impl Filling {
 }
 
 /// Judges the batches of somebody's block.
-pub(crate) fn judge(shelf: &Shelf, limits: &Limits, turn: &Turn, batches: &[BatchRef]) -> Judgement {
+pub(crate) fn judge(
+    shelf: &Shelf,
+    limits: &Limits,
+    turn: &BlockParams,
+    batches: &[BatchRef],
+) -> Availability {
     let (mut lacking, mut names, mut bytes) = (Vec::new(), BTreeSet::new(), 0_u64);
     for one in batches {
         if !names.insert(one.id) {
@@ -155,7 +160,7 @@ pub(crate) fn judge(shelf: &Shelf, limits: &Limits, turn: &Turn, batches: &[Batc
         if header.reg > turn.anchor || turn.height > readable_until(limits, header.reg) {
             return refused("a batch checked against a registry that is too old, or newer than the anchor");
         }
-        if !known.duty && turn.payload == Payload::Duties {
+        if !known.duty && turn.policy == PayloadPolicy::SystemOnly {
             return refused("events, while outbound records are too far behind");
         }
         bytes = bytes.saturating_add(header.bytes.get());
@@ -164,9 +169,9 @@ pub(crate) fn judge(shelf: &Shelf, limits: &Limits, turn: &Turn, batches: &[Batc
         }
     }
     lacking.truncate(LACKING_MAX);
-    if lacking.is_empty() { Judgement::Fine } else { Judgement::Lacks(lacking) }
+    if lacking.is_empty() { Availability::Available } else { Availability::Missing(lacking) }
 }
 
-fn refused(note: &'static str) -> Judgement {
-    Judgement::Refused(Refusal::new(Code::BlockShare, note))
+fn refused(note: &'static str) -> Availability {
+    Availability::Refused(Refusal::new(Code::BlockShare, note))
 }

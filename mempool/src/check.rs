@@ -28,7 +28,7 @@ use cybermesh_proto::message::{Administrators, SignedGovernance, SignedRedrive};
 use cybermesh_proto::wire::{Checked, Decoded, Received, Text, Verified};
 use cybermesh_proto::{Code, Digest, Epoch, Height, Kid, Refusal};
 
-use crate::checked::{CheckedItem, Facts, HeldBatch, Holder, Place};
+use crate::checked::{CheckedBatch, CheckedItem, Facts, Holder, StreamPosition};
 use crate::lane::Lane;
 use crate::registry::{KnownKey, PastCommittee, Registry, Unreadable};
 use crate::rules::{Rules, batch_bytes_max, bytes, fresh_until, item_bytes_max, readable_until};
@@ -75,7 +75,7 @@ impl<'a> Checker<'a> {
     /// Checks items that are handed in here, against the registry of a certified height. The verdicts stand in the order of
     /// the items, and each is the one that the item would get alone; but signatures are cheaper by the hundred.
     #[must_use]
-    pub fn admit(&self, items: Vec<Item>, reg: Height) -> Vec<Result<CheckedItem, CheckError>> {
+    pub fn check_items(&self, items: Vec<Item>, reg: Height) -> Vec<Result<CheckedItem, CheckError>> {
         let mut verdicts = Vec::with_capacity(items.len());
         match self.ground(reg) {
             Ok(mut ground) => {
@@ -90,7 +90,7 @@ impl<'a> Checker<'a> {
     }
 
     /// The held-check of a batch: all of its items, and that it is no larger than its author's part of a block.
-    pub fn hold(&self, batch: Verified<Batch>) -> Result<HeldBatch, CheckError> {
+    pub fn check_batch(&self, batch: Verified<Batch>) -> Result<CheckedBatch, CheckError> {
         let header = &batch.get().header;
         let mut ground = self.ground(header.reg)?;
         let Some(PastCommittee { committee, .. }) = self.registry.committee(header.epoch) else {
@@ -107,7 +107,7 @@ impl<'a> Checker<'a> {
                 facts.push(verdict.map_err(|error| at_item(error, number))?);
             }
         }
-        Ok(HeldBatch::received(batch, facts))
+        Ok(CheckedBatch::received(batch, facts))
     }
 
     /// The state after `reg`, if it can be read.
@@ -240,7 +240,7 @@ impl Ground<'_> {
             id: signed.id(),
             lane: Lane::of(ItemKind::Event, event.severity_id),
             holder: Holder::Key(key.tenant.clone(), producer),
-            place: Some(Place { producer, stream: event.stream, seq: event.seq }),
+            position: Some(StreamPosition { producer, stream: event.stream, seq: event.seq }),
             has_holders,
             reg: self.reg,
         })
@@ -273,7 +273,14 @@ impl Ground<'_> {
         let administrators = Administrators { threshold: set.threshold.into(), keys: &set.keys };
         signed.verify(self.checker.rules.chain, administrators, self.checker.signatures)?;
         let (id, lane) = (signed.id(), Lane::of(ItemKind::Governance, 0));
-        Ok(Facts { id, lane, holder: Holder::Administrators, place: None, has_holders: false, reg: self.reg })
+        Ok(Facts {
+            id,
+            lane,
+            holder: Holder::Administrators,
+            position: None,
+            has_holders: false,
+            reg: self.reg,
+        })
     }
 
     fn redrive(&mut self, bytes: &[u8]) -> Result<Facts, CheckError> {
@@ -289,7 +296,7 @@ impl Ground<'_> {
         // An event that was rejected was in a batch, and checked with it; its holders' keys may have ended since.
         let is_new = matches!(signed.redrive().proof, Some(Proof::Gap(_)));
         let has_holders = is_new && self.check_custody(&origin)?;
-        Ok(Facts { id: signed.id(), lane, holder, place: None, has_holders, reg: self.reg })
+        Ok(Facts { id: signed.id(), lane, holder, position: None, has_holders, reg: self.reg })
     }
 
     /// Checks what validators signed with the keys of its epoch: one that `reg` knows, and that did not end long before.
@@ -308,7 +315,7 @@ impl Ground<'_> {
 
     fn duty(&self, item: &Item, holder: Holder) -> Result<Facts, CheckError> {
         let lane = Lane::of(item.kind(), 0);
-        Ok(Facts { id: item.identity()?, lane, holder, place: None, has_holders: false, reg: self.reg })
+        Ok(Facts { id: item.identity()?, lane, holder, position: None, has_holders: false, reg: self.reg })
     }
 
     /// A key registered for this role.

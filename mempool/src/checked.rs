@@ -25,7 +25,7 @@ pub(crate) struct Facts {
     pub(crate) id: ItemId,
     pub(crate) lane: Lane,
     pub(crate) holder: Holder,
-    pub(crate) place: Option<Place>,
+    pub(crate) position: Option<StreamPosition>,
     /// Whether its chain of custody rests on further keys.
     pub(crate) has_holders: bool,
     /// The height whose registry it was checked against.
@@ -45,7 +45,7 @@ pub(crate) enum Holder {
 
 /// The place of an event: used once.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct Place {
+pub struct StreamPosition {
     /// Its producer.
     pub producer: Kid,
     /// The producer's stream.
@@ -56,7 +56,7 @@ pub struct Place {
 
 /// A batch whose author's signature and every item held. Whether it is on disk is for whoever has it to know.
 #[derive(Clone, Debug)]
-pub struct HeldBatch {
+pub struct CheckedBatch {
     id: BatchId,
     batch: Batch,
     bytes: Vec<u8>,
@@ -92,8 +92,8 @@ impl CheckedItem {
 
     /// The place of an event, `None` for anything else.
     #[must_use]
-    pub fn place(&self) -> Option<Place> {
-        self.0.facts.place
+    pub fn position(&self) -> Option<StreamPosition> {
+        self.0.facts.position
     }
 
     /// Its length in bytes.
@@ -103,7 +103,7 @@ impl CheckedItem {
     }
 }
 
-impl HeldBatch {
+impl CheckedBatch {
     /// A batch of others, after its check.
     pub(crate) fn received(batch: Verified<Batch>, facts: Vec<Facts>) -> Self {
         let bytes = batch.bytes().to_vec();
@@ -158,6 +158,6 @@ impl HeldBatch {
 
     /// Whether it holds nothing but duties.
     pub(crate) fn is_duty(&self) -> bool {
-        self.facts.iter().all(|facts| facts.lane == Lane::Duty)
+        self.facts.iter().all(|facts| facts.lane == Lane::System)
     }
 }

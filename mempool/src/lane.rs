@@ -7,7 +7,7 @@ use cybermesh_proto::agree::ItemKind;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Lane {
     /// Governance, evidence and reports.
-    Duty,
+    System,
     /// Severity 5 (critical) and 6 (fatal).
     Critical,
     /// Severity 4, and redrives.
@@ -20,13 +20,13 @@ pub enum Lane {
 
 impl Lane {
     /// All of them.
-    pub const ALL: [Self; 5] = [Self::Duty, Self::Critical, Self::High, Self::Normal, Self::Low];
+    pub const ALL: [Self; 5] = [Self::System, Self::Critical, Self::High, Self::Normal, Self::Low];
 
     /// The word used in metrics and documents.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
-            Self::Duty => "duty",
+            Self::System => "duty",
             Self::Critical => "critical",
             Self::High => "high",
             Self::Normal => "normal",
@@ -37,7 +37,7 @@ impl Lane {
     /// The lane of an item, by its kind and, for an event, by its OCSF severity.
     pub(crate) const fn of(kind: ItemKind, severity: u32) -> Self {
         match (kind, severity) {
-            (ItemKind::Governance | ItemKind::Evidence | ItemKind::Report, _) => Self::Duty,
+            (ItemKind::Governance | ItemKind::Evidence | ItemKind::Report, _) => Self::System,
             (ItemKind::Redrive, _) | (ItemKind::Event, 4) => Self::High,
             (ItemKind::Event, 5 | 6) => Self::Critical,
             (ItemKind::Event, 1 | 2) => Self::Low,
@@ -48,7 +48,7 @@ impl Lane {
     /// Its part of a batch while all lanes wait: 8 to 4 to 2 to 1. The lowest gets a fifteenth, so that nothing starves.
     pub(crate) const fn weight(self) -> u32 {
         match self {
-            Self::Duty | Self::Critical => 8,
+            Self::System | Self::Critical => 8,
             Self::High => 4,
             Self::Normal => 2,
             Self::Low => 1,
@@ -58,7 +58,7 @@ impl Lane {
     /// How many eighths of the pool this lane and the less urgent ones may fill together: what is urgent finds room.
     pub(crate) const fn eighths(self) -> u64 {
         match self {
-            Self::Duty | Self::Critical => 8,
+            Self::System | Self::Critical => 8,
             Self::High => 7,
             Self::Normal => 6,
             Self::Low => 4,

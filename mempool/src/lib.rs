@@ -1,7 +1,7 @@
 //! The mempool room: from received bytes to batches, and from batches to the payload of a block.
 //!
 //! **Promises**
-//! - Nothing unchecked gets in: only [`Checker`] makes a [`CheckedItem`] or a [`HeldBatch`], and the pool takes nothing
+//! - Nothing unchecked gets in: only [`Checker`] makes a [`CheckedItem`] or a [`CheckedBatch`], and the pool takes nothing
 //!   else. Its verdict on a batch is a function of the batch's bytes and of the state at the `reg` of its header, so that
 //!   all replicas come to the same one.
 //! - What was taken leaves with a final outcome, or its submitter is told ([`Pool::left`]). Room is kept free for what is
@@ -57,13 +57,13 @@ mod settings;
 mod shelf;
 mod turns;
 
-pub use block::{Judgement, Payload, Turn};
+pub use block::{Availability, BlockParams, PayloadPolicy};
 pub use check::{CheckError, Checker};
-pub use checked::{CheckedItem, HeldBatch, Place};
+pub use checked::{CheckedBatch, CheckedItem, StreamPosition};
 pub use lane::Lane;
-pub use own::{Admission, Left, Parcel};
-pub use pool::{Ended, Pool, PoolLoad};
+pub use own::{Admission, BatchDraft, DroppedItem};
+pub use pool::{ItemOutcome, Pool, PoolLoad};
 pub use registry::{KnownKey, PastCommittee, Registry, Unreadable};
-pub use renew::{Draft, Drafted};
+pub use renew::{Rechecked, UnsignedBatch};
 pub use rules::Rules;
 pub use settings::PoolSettings;

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::{BatchId, Code, Epoch, Height, ItemId, Refusal, TimeUs, ValidatorIndex};
 
-use crate::checked::{CheckedItem, HeldBatch};
+use crate::checked::{CheckedBatch, CheckedItem};
 use crate::lane::Lane;
 use crate::queue::{Number, Queue, Ticket};
 use crate::room::Room;
@@ -28,7 +28,7 @@ const WINDOW_FIRST: u64 = 512 * 1024;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Admission {
     /// This node will have it decided, or say why not.
-    Taken,
+    Accepted,
     /// It was taken before, or has been decided lately.
     Known,
     /// There is no room for it now.
@@ -37,16 +37,16 @@ pub enum Admission {
 
 /// An item that was taken, and left without a final outcome. Its submitter may send it again.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Left {
+pub struct DroppedItem {
     /// Which.
     pub id: ItemId,
     /// Why; the code may be the author's outcome that it was decided with.
-    pub why: Refusal,
+    pub reason: Refusal,
 }
 
 /// Items for one batch of this node.
 #[derive(Clone, Debug)]
-pub struct Parcel {
+pub struct BatchDraft {
     /// The epoch it is packed in.
     pub epoch: Epoch,
     /// This node in that epoch.
@@ -104,7 +104,7 @@ pub(crate) struct Own {
     window: u64,
     numbers: Number,
     lanes: BTreeMap<Lane, (u64, u64)>,
-    left: Vec<Left>,
+    left: Vec<DroppedItem>,
 }
 
 impl Own {
@@ -115,12 +115,12 @@ impl Own {
         if self.left.len() >= UNTOLD_MAX {
             return Admission::Refused(Refusal::new(Code::MempoolFull, "too many submitters are to be told"));
         }
-        let most = if item.lane() == Lane::Duty { settings.duty_bytes_max } else { settings.bytes_max };
+        let most = if item.lane() == Lane::System { settings.duty_bytes_max } else { settings.bytes_max };
         if let Err(refusal) = self.room(item.lane()).check(most, &item) {
             return Admission::Refused(refusal);
         }
         self.insert(now, item, Stage::Waiting);
-        Admission::Taken
+        Admission::Accepted
     }
 
     fn insert(&mut self, now: TimeUs, item: CheckedItem, stage: Stage) {
@@ -136,7 +136,7 @@ impl Own {
     }
 
     fn room(&mut self, lane: Lane) -> &mut Room {
-        if lane == Lane::Duty { &mut self.duties } else { &mut self.events }
+        if lane == Lane::System { &mut self.duties } else { &mut self.events }
     }
 
     fn number(&mut self) -> Number {
@@ -175,7 +175,7 @@ impl Own {
     pub(crate) fn batched(
         &mut self,
         now: TimeUs,
-        batch: &HeldBatch,
+        batch: &CheckedBatch,
         pause: u64,
         open: impl Fn(&ItemId) -> bool,
     ) {
@@ -279,7 +279,7 @@ impl Own {
     /// An item leaves without a final outcome.
     pub(crate) fn leave(&mut self, id: ItemId, why: Refusal) {
         if self.remove(&id) {
-            self.left.push(Left { id, why });
+            self.left.push(DroppedItem { id, reason: why });
         }
     }
 
@@ -307,7 +307,7 @@ impl Own {
         waiting.into_iter().for_each(|id| self.leave(id, why.clone()));
     }
 
-    pub(crate) fn left(&mut self) -> Vec<Left> {
+    pub(crate) fn left(&mut self) -> Vec<DroppedItem> {
         std::mem::take(&mut self.left)
     }
 

@@ -16,10 +16,10 @@ use cybermesh_proto::{
     BatchId, BlockId, Class, Code, Epoch, Height, ItemId, Refusal, TimeUs, ValidatorIndex,
 };
 
-use crate::block::{Judgement, Payload, Turn, choose, judge, may_order};
-use crate::checked::{CheckedItem, HeldBatch};
+use crate::block::{Availability, BlockParams, PayloadPolicy, choose, judge, may_order};
+use crate::checked::{CheckedBatch, CheckedItem};
 use crate::lane::Lane;
-use crate::own::{Admission, Left, Own, Parcel, later};
+use crate::own::{Admission, BatchDraft, DroppedItem, Own, later};
 use crate::recent::Recent;
 use crate::rules::{batch_bytes_max, foreseen, fresh_until};
 use crate::settings::{PoolSettings, micros};
@@ -43,7 +43,7 @@ const OFFER_PAUSES: u64 = 32;
 
 /// How one item of an applied block ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Ended {
+pub struct ItemOutcome {
     /// Which.
     pub id: ItemId,
     /// Its outcome.
@@ -82,9 +82,9 @@ pub struct Pool {
 }
 
 impl Pool {
-    /// An empty pool, which takes nothing yet. Before anything else it is told where this node stands, by [`Pool::entered`]
+    /// An empty pool, which takes nothing yet. Before anything else it is told where this node stands, by [`Pool::enter_epoch`]
     /// and [`Pool::certified`]; then, by [`Pool::applied`], which batches the blocks of the last two registry lags ordered;
-    /// and then it gets the others that are on disk, by [`Pool::packed`] and [`Pool::hold`].
+    /// and then it gets the others that are on disk, by [`Pool::add_own_batch`] and [`Pool::add_batch`].
     #[must_use]
     pub fn new(settings: PoolSettings) -> Self {
         Self {
@@ -126,14 +126,14 @@ impl Pool {
     }
 
     /// Items for the next batch of this node, if one is due. To be asked until there are none. What is given out comes back by
-    /// exactly one of [`Pool::packed`], [`Pool::refused`] and [`Pool::unpacked`].
-    pub fn pack(&mut self, now: TimeUs) -> Option<Parcel> {
+    /// exactly one of [`Pool::add_own_batch`], [`Pool::refused`] and [`Pool::requeue`].
+    pub fn pack(&mut self, now: TimeUs) -> Option<BatchDraft> {
         self.own.expire(now, micros(self.settings.ttl));
         let author = self.me?;
         let duty = [true, false].into_iter().find(|duty| self.due(*duty).is_some_and(|due| due <= now))?;
         let most = (BATCH_ITEMS_MAX, batch_bytes_max(&self.settings.limits, self.n));
         let items = self.own.pack(duty, most, |tenant| self.settings.weight(tenant));
-        (!items.is_empty()).then_some(Parcel { epoch: self.epoch, author, reg: self.certified, items })
+        (!items.is_empty()).then_some(BatchDraft { epoch: self.epoch, author, reg: self.certified, items })
     }
 
     /// When a batch of duties, or of events, is due.
@@ -165,15 +165,15 @@ impl Pool {
 
     /// An own batch is signed and on disk; also one that was found there at the start, whose items are taken up with it. If it
     /// can be ordered no more, its items wait for the next one.
-    pub fn packed(&mut self, now: TimeUs, batch: &HeldBatch) -> Option<Evidence> {
-        let (id, evidence) = (batch.id(), self.hold(batch));
+    pub fn add_own_batch(&mut self, now: TimeUs, batch: &CheckedBatch) -> Option<Evidence> {
+        let (id, evidence) = (batch.id(), self.add_batch(batch));
         if self.ordered.contains(&id) {
             let items: Vec<_> = batch.facts().iter().map(|facts| facts.id).collect();
-            self.unpacked(&items);
+            self.requeue(&items);
             return evidence;
         }
         let finals = &self.finals;
-        self.own.batched(now, batch, micros(self.settings.offer), |item| !finals.contains(item));
+        self.own.batched(now, batch, micros(self.settings.resend), |item| !finals.contains(item));
         self.take_back();
         evidence
     }
@@ -189,7 +189,7 @@ impl Pool {
     }
 
     /// Nothing came of a parcel, or of what was left of it: its items wait again, in their old place.
-    pub fn unpacked(&mut self, items: &[ItemId]) {
+    pub fn requeue(&mut self, items: &[ItemId]) {
         self.own.unpacked(items);
         self.take_back();
     }
@@ -201,18 +201,18 @@ impl Pool {
 
     /// Items that left without a final outcome since the last call. To be asked after every other call.
     #[must_use]
-    pub fn left(&mut self) -> Vec<Left> {
+    pub fn take_dropped(&mut self) -> Vec<DroppedItem> {
         self.own.left()
     }
 
     /// Own undecided batches that are due to be pushed once more, to peers that may have missed them.
-    pub fn offers(&mut self, now: TimeUs) -> Vec<BatchId> {
-        self.own.offers(now, OFFERS_MAX, micros(self.settings.offer).saturating_mul(OFFER_PAUSES))
+    pub fn due_resends(&mut self, now: TimeUs) -> Vec<BatchId> {
+        self.own.offers(now, OFFERS_MAX, micros(self.settings.resend).saturating_mul(OFFER_PAUSES))
     }
 
     /// Whether a pushed batch is worth its check: wanted by a live block, or within its author's window.
     #[must_use]
-    pub fn takes(&self, pushed: &Verified<Batch>) -> bool {
+    pub fn accepts_push(&self, pushed: &Verified<Batch>) -> bool {
         let header = &pushed.get().header;
         let (id, limits) = (header.id(), &self.settings.limits);
         if self.shelf.get(&id).is_some_and(crate::shelf::Known::is_held) {
@@ -232,12 +232,12 @@ impl Pool {
     }
 
     /// Remembers the header of a batch that is not taken: with another of the same number it convicts their author.
-    pub fn note(&mut self, batch: &Verified<Batch>) -> Option<Evidence> {
+    pub fn record_header(&mut self, batch: &Verified<Batch>) -> Option<Evidence> {
         self.shelf.put(batch.get().signed(), false, Stage::Noted)
     }
 
     /// A batch of another author is on disk.
-    pub fn hold(&mut self, batch: &HeldBatch) -> Option<Evidence> {
+    pub fn add_batch(&mut self, batch: &CheckedBatch) -> Option<Evidence> {
         let header = &batch.batch().header;
         let stage = if header.epoch < self.epoch {
             Stage::Noted
@@ -253,17 +253,19 @@ impl Pool {
 
     /// The batches for a block of this node, without those that its chain has already.
     #[must_use]
-    pub fn choose(&self, turn: &Turn, exclude: &[BatchId]) -> Vec<BatchRef> {
+    pub fn choose(&self, turn: &BlockParams, exclude: &[BatchId]) -> Vec<BatchRef> {
         choose(&self.shelf, &self.settings.limits, self.n, turn, exclude)
     }
 
     /// Judges the batches of a block. Unless they are refused, they stay until the block is applied or [`Pool::forget`] names
     /// it: a vote relies on them.
-    pub fn judge(&mut self, block: BlockId, turn: &Turn, batches: &[BatchRef]) -> Judgement {
+    pub fn validate(&mut self, block: BlockId, turn: &BlockParams, batches: &[BatchRef]) -> Availability {
         let judgement = judge(&self.shelf, &self.settings.limits, turn, batches);
         match &judgement {
-            Judgement::Fine | Judgement::Lacks(_) => self.shelf.rely(block, turn.height, batches),
-            Judgement::Refused(_) => self.shelf.release(&[block]),
+            Availability::Available | Availability::Missing(_) => {
+                self.shelf.rely(block, turn.height, batches)
+            }
+            Availability::Refused(_) => self.shelf.release(&[block]),
         }
         judgement
     }
@@ -278,7 +280,7 @@ impl Pool {
 
     /// A block was applied. Whatever ended for good is done with; a copy that failed through its packing goes back to its
     /// submitter if it was this node's, and changes nothing if it was another's.
-    pub fn applied(&mut self, height: Height, batches: &[BatchRef], ended: &[Ended]) {
+    pub fn applied(&mut self, height: Height, batches: &[BatchRef], ended: &[ItemOutcome]) {
         for one in ended {
             if one.code.class() == Class::Final {
                 self.finals.insert(one.id);
@@ -290,7 +292,7 @@ impl Pool {
             }
         }
         for batch in batches.iter().filter(|_| !planted(Fault::OrderedForgotten)) {
-            self.own.decided(&batch.id, micros(self.settings.offer));
+            self.own.decided(&batch.id, micros(self.settings.resend));
             self.ordered.insert(batch.id);
             self.shelf.close(&batch.id);
         }
@@ -307,7 +309,7 @@ impl Pool {
 
     /// This node is in an epoch, as this member of n or as none. Undecided batches of older epochs leave; the items of this
     /// node's wait again, or leave with it.
-    pub fn entered(&mut self, epoch: Epoch, me: Option<ValidatorIndex>, n: usize) {
+    pub fn enter_epoch(&mut self, epoch: Epoch, me: Option<ValidatorIndex>, n: usize) {
         (self.epoch, self.me, self.n) = (epoch, me, n.max(1));
         self.shelf.enter(epoch);
         self.take_back();
@@ -315,9 +317,9 @@ impl Pool {
 
     /// R13 (b): whether there is anything here that such a block may order, now or after the next certificates.
     #[must_use]
-    pub fn works(&self, turn: &Turn) -> bool {
+    pub fn has_payload(&self, turn: &BlockParams) -> bool {
         self.own.waits(true)
-            || (turn.payload == Payload::Any && self.own.waits(false))
+            || (turn.policy == PayloadPolicy::Any && self.own.waits(false))
             || self.shelf.open().any(|(_, known)| may_order(&self.settings.limits, turn, known))
     }
 

@@ -10,13 +10,13 @@ use cybermesh_proto::wire::{List, encode_canonical};
 use cybermesh_proto::{BatchSeq, Count, ItemId, Refusal};
 
 use crate::check::{CheckError, Checker, Ground, Purpose};
-use crate::checked::{CheckedItem, Facts, HeldBatch, Holder};
-use crate::own::Parcel;
+use crate::checked::{CheckedBatch, CheckedItem, Facts, Holder};
+use crate::own::BatchDraft;
 use crate::rules::bytes;
 
 /// A batch that its author has not signed yet.
 #[derive(Clone, Debug)]
-pub struct Draft {
+pub struct UnsignedBatch {
     header: BatchHeader,
     items: Vec<Item>,
     facts: Vec<Facts>,
@@ -24,16 +24,16 @@ pub struct Draft {
 
 /// What came of a parcel.
 #[derive(Clone, Debug)]
-pub struct Drafted {
+pub struct Rechecked {
     /// The batch to be signed, if anything is left for it.
-    pub draft: Option<Draft>,
+    pub unsigned: Option<UnsignedBatch>,
     /// Items that the newer registry refuses: for [`crate::Pool::refused`].
     pub refused: Vec<(ItemId, Refusal)>,
 }
 
 impl Checker<'_> {
     /// Makes the header for a parcel. The number is above every one that this author ever used.
-    pub fn draft(&self, parcel: &Parcel, number: BatchSeq) -> Result<Drafted, CheckError> {
+    pub fn recheck(&self, parcel: &BatchDraft, number: BatchSeq) -> Result<Rechecked, CheckError> {
         let mut ground = self.ground(parcel.reg)?;
         let (mut items, mut facts, mut refused) = (Vec::new(), Vec::new(), Vec::new());
         for item in &parcel.items {
@@ -56,8 +56,8 @@ impl Checker<'_> {
             bytes: Batch::item_bytes(&items),
             root: Batch::root(&items),
         };
-        let draft = (!items.is_empty()).then_some(Draft { header, items, facts });
-        Ok(Drafted { draft, refused })
+        let draft = (!items.is_empty()).then_some(UnsignedBatch { header, items, facts });
+        Ok(Rechecked { unsigned: draft, refused })
     }
 }
 
@@ -76,7 +76,7 @@ impl Ground<'_> {
     }
 }
 
-impl Draft {
+impl UnsignedBatch {
     /// What its author signs.
     #[must_use]
     pub const fn header(&self) -> &BatchHeader {
@@ -85,12 +85,12 @@ impl Draft {
 
     /// The batch, once its header is signed; `None` if another one was.
     #[must_use]
-    pub fn signed(self, signed: Signed<BatchHeader>) -> Option<HeldBatch> {
+    pub fn signed(self, signed: Signed<BatchHeader>) -> Option<CheckedBatch> {
         if signed.statement != self.header {
             return None;
         }
         let batch = Batch { header: self.header, signature: signed.signature, items: List::new(self.items)? };
         let bytes = encode_canonical(&batch);
-        Some(HeldBatch::new(batch, bytes, self.facts))
+        Some(CheckedBatch::new(batch, bytes, self.facts))
     }
 }

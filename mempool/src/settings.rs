@@ -30,7 +30,7 @@ pub struct PoolSettings {
     /// How long an item may wait before it is packed.
     pub ttl: Duration,
     /// How long after a push an undecided batch is offered again.
-    pub offer: Duration,
+    pub resend: Duration,
     /// Tenants with another weight than 1, by name.
     pub weights: BTreeMap<String, u32>,
 }
@@ -45,7 +45,7 @@ impl PoolSettings {
             duty_bytes_max: DUTY_BYTES_MAX,
             linger: LINGER,
             ttl: TTL,
-            offer: OFFER,
+            resend: OFFER,
             weights: BTreeMap::new(),
         }
     }

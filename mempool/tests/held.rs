@@ -7,7 +7,7 @@ use common::{Book, admins, code, event_of, sensor, small_event};
 use cybermesh_effects::items::{event, governance, signed, signed_with};
 use cybermesh_effects::system_items::{administrators, report, two_votes};
 use cybermesh_effects::{Account, BEGIN_MS, Setup, TestChain};
-use cybermesh_mempool::{CheckError, Lane, Parcel};
+use cybermesh_mempool::{BatchDraft, CheckError, Lane};
 use cybermesh_proto::agree::Item;
 use cybermesh_proto::genesis::Role;
 use cybermesh_proto::keys::Algorithm;
@@ -26,9 +26,9 @@ fn a_registry_that_is_not_applied_here_yet_is_waited_for() {
     let item = book.check(event_of(&person, 1, 4, 0)).unwrap();
     let batch = book.received(&book.batch(1, 1, 1000, vec![item]));
     book.applied = Height::new(999);
-    assert_eq!(book.checker().hold(batch.clone()).unwrap_err(), CheckError::Wait(Height::new(1000)));
+    assert_eq!(book.checker().check_batch(batch.clone()).unwrap_err(), CheckError::Wait(Height::new(1000)));
     book.applied = Height::new(1000);
-    assert!(book.checker().hold(batch).is_ok());
+    assert!(book.checker().check_batch(batch).is_ok());
 }
 
 #[test]
@@ -41,10 +41,10 @@ fn a_batch_is_judged_by_its_registry_and_not_by_the_height_of_who_judges() {
     book.end_key(&person, 1001);
     for applied in [1000, 1001, 1255] {
         book.applied = Height::new(applied);
-        assert!(book.checker().hold(batch.clone()).is_ok(), "{applied}");
+        assert!(book.checker().check_batch(batch.clone()).is_ok(), "{applied}");
     }
     book.applied = Height::new(1256);
-    assert_eq!(code(book.checker().hold(batch)), Code::BatchRegistryAge);
+    assert_eq!(code(book.checker().check_batch(batch)), Code::BatchRegistryAge);
 }
 
 #[test]
@@ -54,7 +54,7 @@ fn a_key_that_had_ended_at_reg_convicts_the_author() {
     let item = book.check(event_of(&person, 1, 4, 0)).unwrap();
     let batch = book.received(&book.batch(1, 1, 1000, vec![item]));
     book.end_key(&person, 1000);
-    assert_eq!(code(book.checker().hold(batch)), Code::AuthnDenyRevoked);
+    assert_eq!(code(book.checker().check_batch(batch)), Code::AuthnDenyRevoked);
 }
 
 #[test]
@@ -65,7 +65,7 @@ fn one_bad_item_refuses_the_whole_batch_and_is_named() {
     let items = items.map(|item| both.check(item).unwrap()).to_vec();
     let batch = both.batch(1, 1, 1000, items);
     let book = Book::new(&[&person], 4);
-    match book.checker().hold(book.received(&batch)) {
+    match book.checker().check_batch(book.received(&batch)) {
         Err(CheckError::Refused(refusal)) => {
             assert_eq!(refusal.code, Code::AuthnDenyUnknownKey);
             assert!(refusal.note.starts_with("item 1:"), "{refusal}");
@@ -101,9 +101,9 @@ fn what_the_executor_would_refuse_is_refused_at_the_door_but_not_in_a_batch() {
     let liar = Account::new("sensor-7", "acme", Role::Producer, &["*", "Verdict.*"]);
     let item = Book::new(&[&liar], 4).check(verdict).unwrap();
     let batch = Book::new(&[&liar], 4).batch(1, 1, 1000, vec![item]);
-    assert!(book.checker().hold(book.received(&batch)).is_ok());
+    assert!(book.checker().check_batch(book.received(&batch)).is_ok());
     book.broken = true;
-    assert!(matches!(book.checker().hold(book.received(&batch)), Err(CheckError::Unreadable(_))));
+    assert!(matches!(book.checker().check_batch(book.received(&batch)), Err(CheckError::Unreadable(_))));
 }
 
 /// An event that a holder of evidence has signed, too, at a time that may be before that of the hop before.
@@ -128,7 +128,7 @@ fn every_replica_refuses_a_batch_with_a_broken_chain_of_custody() {
     let (person, holder) = (sensor_7(), sensor("archive", "acme"));
     let book = Book::new(&[&person, &holder], 4);
     let sound = book.check(in_custody(&person, &holder, [1, 2])).unwrap();
-    assert!(book.checker().hold(book.received(&book.batch(1, 1, 1000, vec![sound]))).is_ok());
+    assert!(book.checker().check_batch(book.received(&book.batch(1, 1, 1000, vec![sound]))).is_ok());
     assert_eq!(code(book.check(in_custody(&person, &holder, [2, 1]))), Code::EventCustody);
 
     // A dishonest author checks nothing: here, it knows a holder that no other replica knows.
@@ -136,7 +136,7 @@ fn every_replica_refuses_a_batch_with_a_broken_chain_of_custody() {
     let liar = Book::new(&[&person, &stranger], 4);
     let forged = liar.check(in_custody(&person, &stranger, [1, 2])).unwrap();
     let batch = liar.batch(1, 1, 1000, vec![forged]);
-    assert_eq!(code(book.checker().hold(book.received(&batch))), Code::EventCustody);
+    assert_eq!(code(book.checker().check_batch(book.received(&batch))), Code::EventCustody);
 }
 
 #[test]
@@ -147,9 +147,9 @@ fn an_event_whose_holder_ended_while_it_waited_taints_no_batch() {
     book.end_key(&holder, 1001);
     book.applied = Height::new(1001);
     let (epoch, author) = (Epoch::ZERO, ValidatorIndex::default());
-    let parcel = Parcel { epoch, author, reg: book.applied, items: vec![item] };
-    let drafted = book.checker().draft(&parcel, BatchSeq::new(1)).unwrap();
-    assert!(drafted.draft.is_none());
+    let parcel = BatchDraft { epoch, author, reg: book.applied, items: vec![item] };
+    let drafted = book.checker().recheck(&parcel, BatchSeq::new(1)).unwrap();
+    assert!(drafted.unsigned.is_none());
     assert_eq!(drafted.refused[0].1.code, Code::EventCustody);
 }
 
@@ -187,7 +187,7 @@ fn a_batch_whose_administrators_are_not_kept_any_more_is_too_old() {
     let item = book.check(governance(book.rules.chain, 2000, 1, action, &["admin-1", "admin-2"])).unwrap();
     let batch = book.received(&book.batch(1, 1, 1000, vec![item]));
     book.administrators = None;
-    assert_eq!(code(book.checker().hold(batch)), Code::BatchRegistryAge);
+    assert_eq!(code(book.checker().check_batch(batch)), Code::BatchRegistryAge);
 }
 
 #[test]
@@ -204,14 +204,14 @@ fn an_event_above_the_limit_of_this_chain_is_refused() {
 fn a_batch_above_its_authors_part_of_a_block_is_refused_after_the_set_has_grown() {
     let person = sensor_7();
     let mut book = Book::new(&[&person], 4);
-    book.change_epoch(900, 64);
+    book.hand_over(900, 64);
     let items: Vec<_> = (1..=5).map(|seq| book.check(event_of(&person, seq, 4, 60_000)).unwrap()).collect();
     let batch = |epoch, items| book.received(&book.batch_of(epoch, 1, 1, 1000, items));
     let (old, new) = (book.committees[0].committee.epoch, book.committees[1].committee.epoch);
     // One of 64 may have 256 KiB, one of 4 a whole MiB.
-    assert!(book.checker().hold(batch(old, items.clone())).is_ok());
-    assert_eq!(code(book.checker().hold(batch(new, items.clone()))), Code::BatchItems);
-    assert!(book.checker().hold(batch(new, items[..4].to_vec())).is_ok());
+    assert!(book.checker().check_batch(batch(old, items.clone())).is_ok());
+    assert_eq!(code(book.checker().check_batch(batch(new, items.clone()))), Code::BatchItems);
+    assert!(book.checker().check_batch(batch(new, items[..4].to_vec())).is_ok());
 }
 
 #[test]
@@ -219,7 +219,7 @@ fn governance_takes_the_administrators_of_reg() {
     let mut book = Book::new(&[], 4);
     let action = administrators(2, &["admin-1", "admin-2"].map(cybermesh_effects::accounts::bundle));
     let transaction = governance(book.rules.chain, 2000, 1, action, &["admin-1", "admin-2"]);
-    assert_eq!(book.check(transaction.clone()).unwrap().lane(), Lane::Duty);
+    assert_eq!(book.check(transaction.clone()).unwrap().lane(), Lane::System);
     book.administrators = admins(&["admin-1", "admin-2", "admin-3"], 3);
     assert_eq!(code(book.check(transaction.clone())), Code::GovernanceQuorum);
     book.administrators = admins(&["admin-1", "admin-4"], 1);
@@ -230,18 +230,20 @@ fn governance_takes_the_administrators_of_reg() {
 fn evidence_and_reports_count_from_the_beginning_of_their_epoch_until_a_registry_lag_after_its_end() {
     let world = TestChain::new(&Setup::default());
     let mut book = Book::new(&[], 4);
-    book.change_epoch(900, 4);
+    book.hand_over(900, 4);
     let (misdeed, words) = (two_votes(&world, 2, 0, 5), report(&world, 1, 1, &[(0, 0, 1)]));
     for item in [misdeed, words] {
-        let at = |reg| book.checker().admit(vec![item.clone()], Height::new(reg)).pop().unwrap();
-        assert_eq!(at(1000).unwrap().lane(), Lane::Duty);
+        let at = |reg| book.checker().check_items(vec![item.clone()], Height::new(reg)).pop().unwrap();
+        assert_eq!(at(1000).unwrap().lane(), Lane::System);
         assert!(at(1000).is_ok());
     }
     book.applied = Height::new(1029);
-    let late = |reg| book.checker().admit(vec![two_votes(&world, 2, 0, 5)], Height::new(reg)).pop().unwrap();
+    let late =
+        |reg| book.checker().check_items(vec![two_votes(&world, 2, 0, 5)], Height::new(reg)).pop().unwrap();
     assert!(late(1028).is_ok());
     assert_eq!(code(late(1029)), Code::BatchEvidenceAge);
-    let early = |reg| book.checker().admit(vec![two_votes(&world, 2, 1, 5)], Height::new(reg)).pop().unwrap();
+    let early =
+        |reg| book.checker().check_items(vec![two_votes(&world, 2, 1, 5)], Height::new(reg)).pop().unwrap();
     assert!(early(900).is_ok());
     assert_eq!(code(early(899)), Code::EpochOther);
 }

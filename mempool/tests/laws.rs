@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use common::{Node, ids, sensor, small_event};
 use cybermesh_effects::Account;
-use cybermesh_mempool::{Admission, HeldBatch};
+use cybermesh_mempool::{Admission, CheckedBatch};
 use cybermesh_proto::{BatchId, Code, Epoch, ItemId, ValidatorIndex};
 use proptest::prelude::*;
 
@@ -53,7 +53,7 @@ fn deeds() -> impl Strategy<Value = Vec<Deed>> {
 struct Ledger {
     open: BTreeSet<ItemId>,
     done: BTreeSet<ItemId>,
-    batches: BTreeMap<BatchId, HeldBatch>,
+    batches: BTreeMap<BatchId, CheckedBatch>,
     epoch: Epoch,
 }
 
@@ -66,7 +66,7 @@ impl Ledger {
                 let known = self.open.contains(&id) || self.done.contains(&id);
                 let admission = node.pool.admit(node.now, item);
                 assert_eq!(admission == Admission::Known, known, "{admission:?}");
-                self.open.extend((admission == Admission::Taken).then_some(id));
+                self.open.extend((admission == Admission::Accepted).then_some(id));
             }
             Deed::Wait(us) => node.wait(us),
             Deed::Pack { works: true } => {
@@ -80,18 +80,18 @@ impl Ledger {
             }
             Deed::Pack { works: false } => {
                 if let Some(parcel) = node.pool.pack(node.now) {
-                    node.pool.unpacked(&parcel.items.iter().map(|item| item.id()).collect::<Vec<_>>());
+                    node.pool.requeue(&parcel.items.iter().map(|item| item.id()).collect::<Vec<_>>());
                 }
             }
             Deed::Decide(code) => self.decide(node, code),
             Deed::Idle(heights) => (0..heights).for_each(|_| node.apply(&[], Code::EventApplied)),
             Deed::Enter => {
                 self.epoch = self.epoch.next();
-                node.book.change_epoch(node.book.applied.get(), 4);
-                node.pool.entered(self.epoch, ValidatorIndex::new(0), 4);
+                node.book.hand_over(node.book.applied.get(), 4);
+                node.pool.enter_epoch(self.epoch, ValidatorIndex::new(0), 4);
             }
         }
-        for left in node.pool.left() {
+        for left in node.pool.take_dropped() {
             assert!(self.open.remove(&left.id), "told once, and only of what was open");
         }
     }

@@ -7,7 +7,7 @@ use common::{Node, event_of, ids, sensor, small_event};
 use cybermesh_effects::items::governance;
 use cybermesh_effects::system_items::{parameters, two_votes};
 use cybermesh_effects::{Account, Setup, TestChain};
-use cybermesh_mempool::{Admission, HeldBatch, Left};
+use cybermesh_mempool::{Admission, CheckedBatch, DroppedItem};
 use cybermesh_proto::event::Demand;
 use cybermesh_proto::{BatchSeq, Code, Epoch, Height, TimeUs, ValidatorIndex};
 
@@ -20,7 +20,7 @@ fn an_idle_node_packs_a_single_event_at_once() {
     let person = who();
     let mut node = Node::new(&[&person]);
     assert_eq!(node.pool.pack_at(), None);
-    assert_eq!(node.submit(small_event(&person, 1, 4)), Admission::Taken);
+    assert_eq!(node.submit(small_event(&person, 1, 4)), Admission::Accepted);
     assert_eq!(node.pool.pack_at(), Some(node.now));
     assert_eq!(node.pack().unwrap().batch().items.len(), 1);
     assert_eq!(node.pool.pack_at(), None);
@@ -53,7 +53,7 @@ fn as_much_is_packed_ahead_as_is_decided_in_time() {
     let mut node = Node::new(&[&person]);
     (1..=200).for_each(|seq| drop(node.submit(event_of(&person, seq, 4, 60_000))));
     let pack_all = |node: &mut Node| -> Vec<_> { std::iter::from_fn(|| node.pack()).collect() };
-    let decide = |node: &mut Node, batches: &[HeldBatch]| {
+    let decide = |node: &mut Node, batches: &[CheckedBatch]| {
         node.apply(&batches.iter().collect::<Vec<_>>(), Code::EventApplied);
     };
     let first = pack_all(&mut node);
@@ -62,7 +62,7 @@ fn as_much_is_packed_ahead_as_is_decided_in_time() {
     let second = pack_all(&mut node);
     assert_eq!(second.len(), 2);
     node.wait(2_000_000);
-    assert!(!node.pool.offers(node.now).is_empty(), "it takes long");
+    assert!(!node.pool.due_resends(node.now).is_empty(), "it takes long");
     decide(&mut node, &second);
     assert_eq!(pack_all(&mut node).len(), 1);
 }
@@ -103,7 +103,7 @@ fn what_came_to_nothing_waits_again_in_its_old_place() {
     let before: Vec<_> = parcel.items.iter().map(|item| item.id()).collect();
     assert_eq!(node.submit(small_event(&person, 1, 4)), Admission::Known);
     node.submit(small_event(&person, 4, 4));
-    node.pool.unpacked(&before);
+    node.pool.requeue(&before);
     let batch = node.pack().unwrap();
     assert_eq!(ids(&batch)[..3], before);
     assert_eq!(batch.items().len(), 4);
@@ -119,17 +119,17 @@ fn a_key_that_ended_while_its_event_waited_is_told_and_taints_no_batch() {
     node.apply(&[], Code::EventApplied);
     let parcel = node.pool.pack(node.now).unwrap();
     assert_eq!((parcel.items.len(), parcel.reg), (2, Height::new(1001)));
-    let drafted = node.book.checker().draft(&parcel, BatchSeq::new(1)).unwrap();
-    assert_eq!(drafted.draft.unwrap().header().count.get(), 1);
+    let drafted = node.book.checker().recheck(&parcel, BatchSeq::new(1)).unwrap();
+    assert_eq!(drafted.unsigned.unwrap().header().count.get(), 1);
     assert_eq!(drafted.refused.len(), 1);
     let id = drafted.refused[0].0;
     node.pool.refused(drafted.refused);
-    let left = node.pool.left();
+    let left = node.pool.take_dropped();
     assert_eq!(
-        left.iter().map(|left| (left.id, left.why.code)).collect::<Vec<_>>(),
+        left.iter().map(|left| (left.id, left.reason.code)).collect::<Vec<_>>(),
         [(id, Code::AuthnDenyRevoked)]
     );
-    assert_eq!(node.pool.left(), []);
+    assert_eq!(node.pool.take_dropped(), []);
 }
 
 #[test]
@@ -143,8 +143,8 @@ fn a_key_that_owes_more_since_its_event_came_is_asked_again() {
     node.book.register(&stricter, 1001);
     node.apply(&[], Code::EventApplied);
     let parcel = node.pool.pack(node.now).unwrap();
-    let drafted = node.book.checker().draft(&parcel, BatchSeq::new(1)).unwrap();
-    assert!(drafted.draft.is_none());
+    let drafted = node.book.checker().recheck(&parcel, BatchSeq::new(1)).unwrap();
+    assert!(drafted.unsigned.is_none());
     assert_eq!(drafted.refused[0].1.code, Code::AuthnDenyHalfMissing);
 }
 
@@ -155,14 +155,14 @@ fn an_authors_outcome_goes_back_to_the_submitter_only_from_this_nodes_own_copy()
     node.submit(small_event(&person, 1, 4));
     let copy = node.book.check(small_event(&person, 1, 4)).unwrap();
     let foreign = node.book.batch(2, 1, 1000, vec![copy.clone()]);
-    node.pool.hold(&foreign);
+    node.pool.add_batch(&foreign);
     node.apply(&[&foreign], Code::EventBeyondSpan);
-    assert_eq!(node.pool.left(), []);
+    assert_eq!(node.pool.take_dropped(), []);
     let own = node.pack().expect("the item still waits");
     node.apply(&[&own], Code::EventBeyondSpan);
-    let told = |left: &[Left]| left.iter().map(|left| (left.id, left.why.code)).collect::<Vec<_>>();
-    assert_eq!(told(&node.pool.left()), [(copy.id(), Code::EventBeyondSpan)]);
-    assert_eq!(node.submit(small_event(&person, 1, 4)), Admission::Taken, "it may come again");
+    let told = |left: &[DroppedItem]| left.iter().map(|left| (left.id, left.reason.code)).collect::<Vec<_>>();
+    assert_eq!(told(&node.pool.take_dropped()), [(copy.id(), Code::EventBeyondSpan)]);
+    assert_eq!(node.submit(small_event(&person, 1, 4)), Admission::Accepted, "it may come again");
 }
 
 #[test]
@@ -175,7 +175,7 @@ fn what_another_node_had_decided_is_not_packed_again() {
     node.apply(&[&foreign], Code::EventApplied);
     assert_eq!(node.pool.pack_at(), None);
     assert_eq!(node.submit(small_event(&person, 1, 4)), Admission::Known);
-    assert_eq!(node.pool.left(), []);
+    assert_eq!(node.pool.take_dropped(), []);
 }
 
 #[test]
@@ -185,8 +185,8 @@ fn items_of_undecided_batches_return_with_a_new_epoch_and_their_submitters_hear_
     node.submit(small_event(&person, 1, 4));
     let old = node.pack().unwrap();
     node.submit(small_event(&person, 2, 4));
-    node.book.change_epoch(1000, 5);
-    node.pool.entered(Epoch::new(1), ValidatorIndex::new(3), 5);
+    node.book.hand_over(1000, 5);
+    node.pool.enter_epoch(Epoch::new(1), ValidatorIndex::new(3), 5);
     let parcel = node.pool.pack(node.now).unwrap();
     assert_eq!(
         (parcel.epoch, parcel.author, parcel.items.len()),
@@ -194,11 +194,11 @@ fn items_of_undecided_batches_return_with_a_new_epoch_and_their_submitters_hear_
     );
     assert_eq!(parcel.items[0].id(), ids(&old)[0]);
 
-    node.pool.entered(Epoch::new(2), None, 5);
-    node.pool.unpacked(&parcel.items.iter().map(|item| item.id()).collect::<Vec<_>>());
-    let left = node.pool.left();
+    node.pool.enter_epoch(Epoch::new(2), None, 5);
+    node.pool.requeue(&parcel.items.iter().map(|item| item.id()).collect::<Vec<_>>());
+    let left = node.pool.take_dropped();
     assert_eq!(left.len(), 2);
-    assert!(left.iter().all(|left| left.why.code == Code::NodeNotReady));
+    assert!(left.iter().all(|left| left.reason.code == Code::NodeNotReady));
     let refused = node.submit(small_event(&person, 3, 4));
     assert!(matches!(refused, Admission::Refused(refusal) if refusal.code == Code::NodeNotReady));
 }
@@ -210,10 +210,10 @@ fn a_batch_that_was_signed_while_its_epoch_ended_gives_its_items_back() {
     node.submit(small_event(&person, 1, 4));
     let parcel = node.pool.pack(node.now).unwrap();
     let late = node.book.batch(0, 1, 1000, parcel.items);
-    node.book.change_epoch(1000, 4);
-    node.pool.entered(Epoch::new(1), ValidatorIndex::new(0), 4);
+    node.book.hand_over(1000, 4);
+    node.pool.enter_epoch(Epoch::new(1), ValidatorIndex::new(0), 4);
     assert_eq!(node.pool.pack_at(), None);
-    node.pool.packed(node.now, &late);
+    node.pool.add_own_batch(node.now, &late);
     assert_eq!(ids(&node.pack().unwrap()), ids(&late));
 }
 
@@ -230,7 +230,7 @@ fn own_undecided_batches_found_at_the_start_come_back_with_their_items() {
 
     let mut node = Node::new(&[&person]);
     node.pool.applied(Height::new(1000), &[batches[0].reference()], &[]);
-    batches.iter().for_each(|batch| drop(node.pool.packed(node.now, batch)));
+    batches.iter().for_each(|batch| drop(node.pool.add_own_batch(node.now, batch)));
     assert_eq!(node.pool.choose(&node.turn(), &[]).len(), 2);
     // Nothing decides them: too old in the end, their items are packed anew.
     for _ in 0..128 {
@@ -253,7 +253,7 @@ fn without_certificates_nothing_is_packed_that_would_be_too_old_at_once() {
     assert!(node.pool.pack_at().is_some());
     node.pool.applied(Height::new(1065), &[], &[]);
     assert_eq!(node.pool.pack_at(), None);
-    assert!(node.pool.works(&node.turn()));
+    assert!(node.pool.has_payload(&node.turn()));
     node.pool.certified(Height::new(1065));
     assert!(node.pool.pack_at().is_some());
 }
@@ -268,7 +268,7 @@ fn an_item_that_waited_too_long_leaves_and_one_in_a_batch_does_not() {
     let second = node.book.check(small_event(&person, 2, 4)).unwrap().id();
     node.wait(15 * 60 * 1_000_000);
     assert!(node.pack().is_none());
-    let left = node.pool.left();
+    let left = node.pool.take_dropped();
     assert_eq!(left.iter().map(|left| left.id).collect::<Vec<_>>(), [second]);
     assert_eq!(node.submit(small_event(&person, 1, 4)), Admission::Known);
 }
@@ -282,10 +282,10 @@ fn an_undecided_batch_is_offered_again_after_ever_longer_pauses() {
     let mut offered = Vec::new();
     for second in 1..=70 {
         node.wait(1_000_000);
-        offered.extend(node.pool.offers(node.now).into_iter().map(|id| (second, id)));
+        offered.extend(node.pool.due_resends(node.now).into_iter().map(|id| (second, id)));
     }
     assert_eq!(offered, [1, 3, 7, 15, 31, 63].map(|second| (second, batch.id())));
     node.apply(&[&batch], Code::EventApplied);
     node.wait(60_000_000);
-    assert_eq!(node.pool.offers(node.now), []);
+    assert_eq!(node.pool.due_resends(node.now), []);
 }

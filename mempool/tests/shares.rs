@@ -16,7 +16,7 @@ const MIB: u64 = 1024 * 1024;
 fn refusal(admission: &Admission) -> Option<Code> {
     match admission {
         Admission::Refused(refusal) => Some(refusal.code),
-        Admission::Taken | Admission::Known => None,
+        Admission::Accepted | Admission::Known => None,
     }
 }
 
@@ -62,7 +62,7 @@ fn what_is_urgent_finds_room_when_nothing_else_does() {
     for severity in [3, 4, 5] {
         assert_eq!(
             node.submit(event_of(&people[6], 2000 + u64::from(severity), severity, 60_000)),
-            Admission::Taken
+            Admission::Accepted
         );
     }
 }
@@ -72,7 +72,7 @@ fn a_flood_of_critical_events_leaves_room_for_the_low_ones_of_others() {
     let (loud, quiet) = (sensor("loud", "loud"), sensor("quiet", "quiet"));
     let mut node = Node::with(&[&loud, &quiet], |settings| settings.bytes_max = 8 * MIB);
     flood(&mut node, &loud, 5);
-    assert_eq!(node.submit(event_of(&quiet, 1, 1, 60_000)), Admission::Taken);
+    assert_eq!(node.submit(event_of(&quiet, 1, 1, 60_000)), Admission::Accepted);
 }
 
 #[test]
@@ -83,7 +83,7 @@ fn in_one_batch_producers_share_evenly_however_much_each_has_sent() {
     (1..=6).for_each(|seq| drop(node.submit(event_of(&quiet, seq, 4, 60_000))));
     let batch = node.pack().unwrap();
     let mut counts: BTreeMap<Kid, usize> = BTreeMap::new();
-    batch.items().iter().for_each(|item| *counts.entry(item.place().unwrap().producer).or_default() += 1);
+    batch.items().iter().for_each(|item| *counts.entry(item.position().unwrap().producer).or_default() += 1);
     assert_eq!((counts[&loud.kid()], counts[&quiet.kid()]), (10, 6));
 }
 
@@ -96,7 +96,7 @@ fn tenants_share_by_weight() {
         node.submit(event_of(&light, seq, 4, 60_000));
     }
     let items = node.pack().unwrap().items();
-    let heavy = items.iter().filter(|item| item.place().unwrap().producer == heavy.kid()).count();
+    let heavy = items.iter().filter(|item| item.position().unwrap().producer == heavy.kid()).count();
     assert_eq!((heavy, items.len()), (12, 16));
 }
 
@@ -121,7 +121,7 @@ fn evidence_without_end_against_one_liar_takes_little_room() {
     let mut node = Node::new(&[]);
     let taken = |node: &mut Node, author| {
         let all = (1..=2000).map(|view| node.submit(two_votes(&world, author, 0, view)));
-        all.filter(|admission| *admission == Admission::Taken).count()
+        all.filter(|admission| *admission == Admission::Accepted).count()
     };
     assert_eq!(taken(&mut node, 1), 4);
     assert_eq!(taken(&mut node, 2), 4, "the other liar is convicted all the same");
@@ -137,7 +137,7 @@ fn a_decided_event_makes_room_again() {
     assert!(refusal(&node.submit(event_of(&person, 99, 1, 60_000))).is_some());
     node.apply(&[&batch], Code::EventApplied);
     assert_eq!(node.submit(event_of(&person, 1, 5, 60_000)), Admission::Known);
-    assert_eq!(node.submit(event_of(&person, 99, 1, 60_000)), Admission::Taken);
+    assert_eq!(node.submit(event_of(&person, 99, 1, 60_000)), Admission::Accepted);
     let load = node.pool.load();
     assert_eq!(load.lanes[&Lane::Critical], (0, 0));
     assert_eq!(load.refused[&Code::MempoolShare], 2);

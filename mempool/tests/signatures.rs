@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use common::Book;
 use cybermesh_keys::{Fast, Signer, sign_statement};
-use cybermesh_mempool::{CheckError, Checker, HeldBatch, KnownKey, Parcel, PastCommittee, Rules};
+use cybermesh_mempool::{BatchDraft, CheckError, CheckedBatch, Checker, KnownKey, PastCommittee, Rules};
 use cybermesh_proto::agree::{Batch, Item, ItemKind};
 use cybermesh_proto::event::{Demand, SignedEvent, event_signing_bytes};
 use cybermesh_proto::genesis::{Role, TrustedGenesis};
@@ -52,20 +52,20 @@ impl Real {
     }
 
     /// A batch by somebody who does not care whether its events hold: nobody but a liar checks nothing.
-    fn batch(&self, items: Vec<Item>) -> HeldBatch {
+    fn batch(&self, items: Vec<Item>) -> CheckedBatch {
         let items = items.into_iter().map(|item| self.book.check(item).unwrap()).collect();
         let author = ValidatorIndex::new(1).unwrap();
-        let parcel = Parcel { epoch: Epoch::ZERO, author, reg: Height::new(1000), items };
-        let draft = self.book.checker().draft(&parcel, BatchSeq::new(1)).unwrap().draft.unwrap();
+        let parcel = BatchDraft { epoch: Epoch::ZERO, author, reg: Height::new(1000), items };
+        let draft = self.book.checker().recheck(&parcel, BatchSeq::new(1)).unwrap().unsigned.unwrap();
         let signer = &*self.members[1].signer;
         let signed = sign_statement(draft.header().clone(), author, Scheme::Hybrid, signer).unwrap();
         draft.signed(signed).unwrap()
     }
 
-    fn hold(&self, batch: &HeldBatch) -> Result<HeldBatch, CheckError> {
+    fn hold(&self, batch: &CheckedBatch) -> Result<CheckedBatch, CheckError> {
         let committee = &self.book.committees[0].committee;
         let received = Received::<Batch>::new(batch.bytes().to_vec()).decode().unwrap();
-        self.checker().hold(received.verify(committee, &Fast).unwrap())
+        self.checker().check_batch(received.verify(committee, &Fast).unwrap())
     }
 }
 
@@ -117,10 +117,10 @@ fn among_many_each_item_gets_the_verdict_it_would_get_alone() {
     let reg = Height::new(1000);
     let alone: Vec<_> = items
         .iter()
-        .map(|item| real.checker().admit(vec![item.clone()], reg).pop().unwrap())
+        .map(|item| real.checker().check_items(vec![item.clone()], reg).pop().unwrap())
         .map(code)
         .collect();
-    let together: Vec<_> = real.checker().admit(items, reg).into_iter().map(code).collect();
+    let together: Vec<_> = real.checker().check_items(items, reg).into_iter().map(code).collect();
     assert_eq!(together, alone);
     let bad = Some(Code::AuthnDenySignature);
     let expected = [None, bad, Some(Code::AuthnDenyUnknownKey), None, Some(Code::EventMalformed), bad, None];

@@ -8,8 +8,8 @@ use cybermesh_effects::accounts::{bundle, validators};
 use cybermesh_effects::items::{event, signed, with_payload};
 use cybermesh_effects::{AcceptAll, Account, BEGIN_MS, Setup, genesis};
 use cybermesh_mempool::{
-    Admission, CheckError, CheckedItem, Checker, Ended, HeldBatch, KnownKey, Parcel, PastCommittee, Payload,
-    Pool, PoolSettings, Registry, Rules, Turn, Unreadable,
+    Admission, BatchDraft, BlockParams, CheckError, CheckedBatch, CheckedItem, Checker, ItemOutcome,
+    KnownKey, PastCommittee, PayloadPolicy, Pool, PoolSettings, Registry, Rules, Unreadable,
 };
 use cybermesh_proto::agree::{Batch, BatchRef, Committee, EpochRoot, Item, Signed};
 use cybermesh_proto::genesis::{AdministratorSet, Limits, TrustedGenesis};
@@ -69,7 +69,7 @@ impl Book {
     }
 
     /// Ends the present epoch at a height; n validators go on.
-    pub fn change_epoch(&mut self, at: u64, n: usize) {
+    pub fn hand_over(&mut self, at: u64, n: usize) {
         let last = self.committees.last_mut().unwrap();
         last.ended = Some(Height::new(at));
         let (chain, epoch) = (last.committee.chain, last.committee.epoch.next());
@@ -84,11 +84,11 @@ impl Book {
 
     /// Checks one item at the newest height.
     pub fn check(&self, item: Item) -> Result<CheckedItem, CheckError> {
-        self.checker().admit(vec![item], self.applied).pop().unwrap()
+        self.checker().check_items(vec![item], self.applied).pop().unwrap()
     }
 
     /// A batch as any author may make it, with a signature that counts as good.
-    pub fn batch(&self, author: u16, number: u64, reg: u64, items: Vec<CheckedItem>) -> HeldBatch {
+    pub fn batch(&self, author: u16, number: u64, reg: u64, items: Vec<CheckedItem>) -> CheckedBatch {
         self.batch_of(Epoch::ZERO, author, number, reg, items)
     }
 
@@ -99,18 +99,18 @@ impl Book {
         number: u64,
         reg: u64,
         items: Vec<CheckedItem>,
-    ) -> HeldBatch {
+    ) -> CheckedBatch {
         let author = ValidatorIndex::try_from(author).unwrap();
-        let parcel = Parcel { epoch, author, reg: Height::new(reg), items };
-        let drafted = self.checker().draft(&parcel, BatchSeq::new(number)).unwrap();
+        let parcel = BatchDraft { epoch, author, reg: Height::new(reg), items };
+        let drafted = self.checker().recheck(&parcel, BatchSeq::new(number)).unwrap();
         assert_eq!(drafted.refused, []);
-        let draft = drafted.draft.unwrap();
+        let draft = drafted.unsigned.unwrap();
         let signed = Signed { statement: draft.header().clone(), author, signature: signature() };
         draft.signed(signed).unwrap()
     }
 
     /// The same batch as a peer gets it.
-    pub fn received(&self, batch: &HeldBatch) -> Verified<Batch> {
+    pub fn received(&self, batch: &CheckedBatch) -> Verified<Batch> {
         let epoch = batch.batch().header.epoch;
         let committee = self.committee(epoch).unwrap().committee;
         let received = Received::<Batch>::new(batch.bytes().to_vec());
@@ -175,7 +175,7 @@ pub struct Node {
     pub pool: Pool,
     pub now: TimeUs,
     pub number: u64,
-    pub batches: BTreeMap<cybermesh_proto::BatchId, HeldBatch>,
+    pub batches: BTreeMap<cybermesh_proto::BatchId, CheckedBatch>,
 }
 
 impl Node {
@@ -188,7 +188,7 @@ impl Node {
         let mut settings = PoolSettings::new(book.rules.limits);
         change(&mut settings);
         let mut pool = Pool::new(settings);
-        pool.entered(Epoch::ZERO, ValidatorIndex::new(0), 4);
+        pool.enter_epoch(Epoch::ZERO, ValidatorIndex::new(0), 4);
         pool.applied(book.applied, &[], &[]);
         pool.certified(book.applied);
         Self { book, pool, now: TimeUs::new(1_000_000), number: 0, batches: BTreeMap::new() }
@@ -209,28 +209,28 @@ impl Node {
     }
 
     /// What is due now becomes a batch: signed, on disk, told to the pool.
-    pub fn pack(&mut self) -> Option<HeldBatch> {
+    pub fn pack(&mut self) -> Option<CheckedBatch> {
         let parcel = self.pool.pack(self.now)?;
         self.number += 1;
         let (author, reg) = (u16::from(parcel.author), parcel.reg.get());
         let batch = self.book.batch_of(parcel.epoch, author, self.number, reg, parcel.items);
-        self.pool.packed(self.now, &batch);
+        self.pool.add_own_batch(self.now, &batch);
         self.batches.insert(batch.id(), batch.clone());
         Some(batch)
     }
 
     /// The next block, with everything allowed.
-    pub fn turn(&self) -> Turn {
+    pub fn turn(&self) -> BlockParams {
         let anchor = self.book.applied;
-        Turn { epoch: Epoch::ZERO, height: anchor.next(), anchor, payload: Payload::Any }
+        BlockParams { epoch: Epoch::ZERO, height: anchor.next(), anchor, policy: PayloadPolicy::Any }
     }
 
     /// Applies a block of these batches, every item with this outcome, and certifies it.
-    pub fn apply(&mut self, batches: &[&HeldBatch], code: Code) {
+    pub fn apply(&mut self, batches: &[&CheckedBatch], code: Code) {
         let references: Vec<BatchRef> = batches.iter().map(|batch| batch.reference()).collect();
         let mut ended = Vec::new();
         for (batch, number) in batches.iter().zip(0..) {
-            ended.extend(batch.items().iter().map(|item| Ended { id: item.id(), code, batch: number }));
+            ended.extend(batch.items().iter().map(|item| ItemOutcome { id: item.id(), code, batch: number }));
         }
         self.book.applied = self.book.applied.next();
         self.pool.applied(self.book.applied, &references, &ended);
@@ -238,7 +238,7 @@ impl Node {
     }
 }
 
-pub fn ids(batch: &HeldBatch) -> Vec<ItemId> {
+pub fn ids(batch: &CheckedBatch) -> Vec<ItemId> {
     batch.items().iter().map(CheckedItem::id).collect()
 }
 

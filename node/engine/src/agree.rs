@@ -26,7 +26,7 @@ use cybermesh_state::RecordFile;
 use crate::apply::Apply;
 use crate::clerk::Task;
 use crate::clock;
-use crate::desk::Desk;
+use crate::desk::MempoolMsg;
 use crate::door::Standing;
 use crate::keeper::Keep;
 use crate::mailbox::Taken;
@@ -160,11 +160,11 @@ impl Agree {
             }
             Effect::Schedule(timer, after) => self.timers.start(timer, after),
             Effect::Store(block) => wires.keeper.post(Keep::Block(block)),
-            Effect::Fetch(block, peer) => wires.desk.post(Desk::Fetch(block, peer)),
-            Effect::Forget(blocks) => wires.desk.post(Desk::Forget(blocks)),
-            Effect::Build(build) => wires.desk.post(Desk::Build(build)),
+            Effect::Fetch(block, peer) => wires.desk.post(MempoolMsg::Fetch(block, peer)),
+            Effect::Forget(blocks) => wires.desk.post(MempoolMsg::Forget(blocks)),
+            Effect::Build(build) => wires.desk.post(MempoolMsg::Build(build)),
             Effect::Decide(block) => wires.apply.post(Apply::Decide(block)),
-            Effect::Void(blocks) => wires.desk.post(Desk::Void(blocks)),
+            Effect::Void(blocks) => wires.desk.post(MempoolMsg::Void(blocks)),
             Effect::Commit(height, attestation) => wires.apply.post(Apply::Commit(height, attestation)),
             Effect::StoreCertificate(certified, epoch_change) => {
                 wires.keeper.post(Keep::Certificate(certified, epoch_change));
@@ -177,7 +177,7 @@ impl Agree {
                     wires.fail(why);
                 }
             }
-            Effect::Evidence(evidence) => wires.desk.post(Desk::Evidence(evidence)),
+            Effect::Evidence(evidence) => wires.desk.post(MempoolMsg::Evidence(evidence)),
             Effect::Misbehaved(who, what) => {
                 wires.metrics.misbehaved.inc();
                 tracing::warn!(event = "misbehaved", validator = %who, what = ?what);
@@ -252,7 +252,7 @@ impl Agree {
         self.wires.certified_height.store(height.get(), Ordering::Release);
         self.wires.metrics.certified.set(i64::try_from(height.get()).unwrap_or(i64::MAX));
         self.wires.apply.post(Apply::Certified(height));
-        self.wires.desk.post(Desk::Certified(height));
+        self.wires.desk.post(MempoolMsg::Certified(height));
     }
 
     fn entered(&self, committee: Committee) {
@@ -260,7 +260,7 @@ impl Agree {
         tracing::info!(event = "epoch", epoch = %committee.epoch, validators = committee.set.n());
         self.wires.committees.learn(Arc::clone(&committee));
         self.wires.network.members(self.wires.committees.members());
-        self.wires.desk.post(Desk::Entered(committee));
+        self.wires.desk.post(MempoolMsg::Entered(committee));
     }
 
     /// Says where the core stands; seldom, since people and health checks read it.

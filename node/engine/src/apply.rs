@@ -16,14 +16,14 @@ use cybermesh_consensus::{Execution, Input, Quarantine};
 use cybermesh_executor::applied::Applied;
 use cybermesh_executor::block::{DecodedBatch, Parent, apply};
 use cybermesh_keys::Fast;
-use cybermesh_mempool::Payload;
+use cybermesh_mempool::PayloadPolicy;
 use cybermesh_proto::agree::{Attestation, Batch, BatchRef, Block};
 use cybermesh_proto::wire::{decode_canonical, encode_canonical};
 use cybermesh_proto::{Code, Epoch, Height};
 use cybermesh_state::{Commit, StateStore, is_final};
 
 use crate::clock;
-use crate::desk::{Desk, lag};
+use crate::desk::{MempoolMsg, lag};
 use crate::door::Certified;
 use crate::edge::{Edge, News};
 use crate::mailbox::Taken;
@@ -62,7 +62,7 @@ impl Applier {
         while let Taken::Item(next) = self.wires.apply.take(None) {
             match next {
                 Apply::Decide(block) => {
-                    self.wires.desk.post(Desk::Decided(Arc::clone(&block)));
+                    self.wires.desk.post(MempoolMsg::Decided(Arc::clone(&block)));
                     self.decided.push_back(block);
                 }
                 Apply::Commit(height, attestation) => self.commit(height, attestation.as_deref()),
@@ -87,7 +87,7 @@ impl Applier {
         };
         let Some(missing) = self.missing(&block) else { return };
         if !missing.is_empty() {
-            return self.wires.desk.post(Desk::Want(missing));
+            return self.wires.desk.post(MempoolMsg::Want(missing));
         }
         self.decided.pop_front();
         let begin = Instant::now();
@@ -95,7 +95,7 @@ impl Applier {
             Ok((applied, had_room)) => {
                 self.wires.metrics.execute.observe(begin.elapsed().as_secs_f64());
                 // Before the core forgets that these are ordered: no leader here may name them again.
-                self.wires.desk.post(Desk::Executed(Arc::clone(&block)));
+                self.wires.desk.post(MempoolMsg::Executed(Arc::clone(&block)));
                 self.wires.core.post(Input::Executed(Box::new(execution(&applied))));
                 self.result = Some((block, applied, had_room));
             }
@@ -125,7 +125,7 @@ impl Applier {
             batches.push(DecodedBatch::new(batch).map_err(|refusal| refusal.to_string())?);
         }
         let limits = &self.wires.chain.limits;
-        let is_open = lag::payload(&self.wires, newest.height, lag::LEADER) == Payload::Any;
+        let is_open = lag::payload(&self.wires, newest.height, lag::LEADER) == PayloadPolicy::Any;
         let had_room = is_open && bytes + u64::from(limits.batch_bytes) <= u64::from(limits.block_bytes);
         let applied = apply(reader, &self.wires.chain, &Fast, &parent, &block.header, &batches);
         Ok((applied.map_err(|error| error.to_string())?, had_room))
@@ -174,7 +174,7 @@ impl Applier {
         self.edge.tell(|| news(&applied, had_room));
         self.wires.core.post(Input::Committed(height));
         self.wires.status.send_modify(|status| status.applied = height);
-        self.wires.desk.post(Desk::Applied(block, applied.items));
+        self.wires.desk.post(MempoolMsg::Applied(block, applied.items));
     }
 
     /// Tells whoever waits for outcomes.

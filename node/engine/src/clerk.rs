@@ -12,7 +12,7 @@ use cybermesh_proto::peer::Kind;
 use cybermesh_proto::wire::Verified;
 use cybermesh_proto::{BatchId, Code, Epoch};
 
-use crate::desk::Desk;
+use crate::desk::MempoolMsg;
 use crate::mailbox::Taken;
 use crate::registry::Registered;
 use crate::serve;
@@ -69,7 +69,7 @@ fn open_one(wires: &Wires, letter: &Letter) {
     let (from, bytes) = (letter.from, letter.bytes.len());
     match decode_and_verify(letter.kind, &letter.bytes, &wires.committees, &wires.signatures) {
         Inbound::Batch(batch) => {
-            wires.desk.offer(wires.committees.key_of(from), bytes, Desk::Pushed(batch));
+            wires.desk.offer(wires.committees.key_of(from), bytes, MempoolMsg::Pushed(batch));
         }
         Inbound::Message(message) => wires.tell_core(from, bytes, Input::Message { from, message }),
         Inbound::FutureEpoch => wires.tell_core(from, 0, Input::FutureEpoch(from)),
@@ -83,11 +83,11 @@ fn hold(wires: &Wires, rules: &Rules, batch: Arc<Verified<Batch>>) {
     let registry = Registered::new(wires);
     let checker = Checker { rules, registry: &registry, signatures: &Fast };
     let begin = Instant::now();
-    let held = checker.hold(Verified::clone(&batch));
+    let held = checker.check_batch(Verified::clone(&batch));
     wires.metrics.check.observe(begin.elapsed().as_secs_f64());
     match held {
-        Ok(held) => wires.desk.post(Desk::Held(Box::new(held))),
-        Err(CheckError::Wait(height)) => wires.desk.post(Desk::Early(batch, height)),
+        Ok(held) => wires.desk.post(MempoolMsg::Held(Box::new(held))),
+        Err(CheckError::Wait(height)) => wires.desk.post(MempoolMsg::Early(batch, height)),
         Err(CheckError::Refused(refusal)) => {
             let (author, epoch) = (batch.get().header.author, batch.get().header.epoch);
             wires.metrics.refused.with_label_values(&["batch", refusal.code.name()]).inc();
@@ -100,7 +100,7 @@ fn hold(wires: &Wires, rules: &Rules, batch: Arc<Verified<Batch>>) {
             {
                 wires.network.blame(author);
             }
-            wires.desk.post(Desk::Refused(id));
+            wires.desk.post(MempoolMsg::Refused(id));
         }
         Err(CheckError::Unreadable(why)) => wires.fail(why.0),
     }
@@ -108,11 +108,11 @@ fn hold(wires: &Wires, rules: &Rules, batch: Arc<Verified<Batch>>) {
 
 fn reload(wires: &Wires, rules: &Rules, id: BatchId) {
     let Some(Some(bytes)) = wires.sound(wires.payload.batch(&id)) else {
-        return wires.desk.post(Desk::Refused(id));
+        return wires.desk.post(MempoolMsg::Refused(id));
     };
     match decode_and_verify(Kind::Batch, &bytes, &wires.committees, &Fast) {
         Inbound::Batch(batch) => hold(wires, rules, batch),
-        _ => wires.desk.post(Desk::Refused(id)),
+        _ => wires.desk.post(MempoolMsg::Refused(id)),
     }
 }
 

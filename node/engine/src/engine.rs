@@ -21,7 +21,7 @@ use crate::apply::Applier;
 use crate::begin::{Beginning, Places};
 use crate::clerk::{self, Task};
 use crate::committees::Committees;
-use crate::desk::Clerkship;
+use crate::desk::MempoolTask;
 use crate::door::{Certified, Door, Standing, Status};
 use crate::error::EngineError;
 use crate::metrics::Metrics;
@@ -110,7 +110,7 @@ impl Engine {
         let (core, effects) = Core::start(start);
         let agree = Agree::new(Arc::clone(&wires), core, parts.record.0, writer, parts.whole, heartbeat);
         let limits = wires.genesis.genesis().limits;
-        let pool = Pool::new(PoolSettings { offer: OFFER, linger: LINGER, ..PoolSettings::new(limits) });
+        let pool = Pool::new(PoolSettings { resend: OFFER, linger: LINGER, ..PoolSettings::new(limits) });
         let door = Door::new(
             Arc::clone(&wires.genesis),
             wires.state.clone(),
@@ -120,7 +120,7 @@ impl Engine {
             wires.submissions.clone(),
         );
         let desk =
-            Clerkship::new(Arc::clone(&wires), pool, &committee, door.left.clone(), Arc::clone(&door.edge));
+            MempoolTask::new(Arc::clone(&wires), pool, &committee, door.left.clone(), Arc::clone(&door.edge));
         let applier = Applier::new(Arc::clone(&wires), parts.state, epoch, Arc::clone(&door.edge));
         let mut engine = Self { wires, door, threads: Vec::new() };
         engine.launch(agree, effects, desk, applier, parts.clerks)?;
@@ -131,7 +131,7 @@ impl Engine {
         &mut self,
         agree: Agree,
         effects: Vec<Effect>,
-        desk: Clerkship,
+        desk: MempoolTask,
         applier: Applier,
         clerks: usize,
     ) -> Result<(), EngineError> {

@@ -5,7 +5,7 @@ use cybermesh_mempool::{CheckError, CheckedItem, Checker, Rules};
 use cybermesh_proto::{Code, Refusal};
 use tokio::sync::oneshot;
 
-use crate::desk::Desk;
+use crate::desk::MempoolMsg;
 use crate::door::Received;
 use crate::registry::Registered;
 use crate::spent::{self, Spent};
@@ -31,7 +31,7 @@ pub(crate) fn run(wires: &Wires) {
         if let Some(previous) = at_desk.replace(handled) {
             drop(previous.blocking_recv());
         }
-        wires.desk.post(Desk::Admit(admitted, done));
+        wires.desk.post(MempoolMsg::Admit(admitted, done));
     }
 }
 
@@ -66,7 +66,7 @@ fn check(wires: &Wires, rules: &Rules, first: Submission) -> Vec<(CheckedItem, A
     let registry = Registered::new(wires);
     let checker = Checker { rules, registry: &registry, signatures: &Fast };
     let mut admitted = Vec::new();
-    for (checked, answer) in checker.admit(items, wires.certified_height()).into_iter().zip(answers) {
+    for (checked, answer) in checker.check_items(items, wires.certified_height()).into_iter().zip(answers) {
         let refusal = match checked {
             Ok(item) => match wires.sound(spent::look(&wires.state, &item)) {
                 Some(Spent::No) => {

@@ -12,7 +12,7 @@ use cybermesh_proto::{BatchId, BlockId, Epoch, Height};
 use cybermesh_state::{Payload, Period};
 
 use crate::apply::Apply;
-use crate::desk::Desk;
+use crate::desk::MempoolMsg;
 use crate::mailbox::Taken;
 use crate::wires::Wires;
 
@@ -118,7 +118,7 @@ fn tell(wires: &Wires, row: &Row) {
             wires.core.post(Input::Stored(*id));
             wires.apply.post(Apply::Came);
         }
-        Row::Batch(id, _) => wires.desk.post(Desk::Stored(*id)),
+        Row::Batch(id, _) => wires.desk.post(MempoolMsg::Stored(*id)),
         Row::Certificate(height, _) => wires.core.post(Input::CertificateStored(*height)),
         Row::EpochChange(..) => {}
     }

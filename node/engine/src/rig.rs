@@ -25,7 +25,7 @@ use tokio::sync::watch;
 
 use crate::apply::{Applier, Apply};
 use crate::committees::Committees;
-use crate::desk::Desk;
+use crate::desk::MempoolMsg;
 use crate::door::{Certified, Standing, Status};
 use crate::edge::Edge;
 use crate::mailbox::Taken;
@@ -156,7 +156,7 @@ impl Rig {
         wires.apply.post(Apply::Commit(Height::new(1), None));
         std::thread::scope(|scope| {
             scope.spawn(|| applier.run());
-            while !matches!(wires.desk.take(None), Taken::Item(Desk::Applied(..)) | Taken::Closed) {}
+            while !matches!(wires.desk.take(None), Taken::Item(MempoolMsg::Applied(..)) | Taken::Closed) {}
             wires.close();
         });
     }

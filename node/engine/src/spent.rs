@@ -34,7 +34,7 @@ pub(crate) fn look(state: &StateReader, item: &CheckedItem) -> Result<Spent, Sta
     if state.has_final_outcome(&item.id())? {
         return Ok(Spent::Decided);
     }
-    let note = match (code, item.place()) {
+    let note = match (code, item.position()) {
         (Code::EventBeyondSpan, _) => {
             "a block had this event already, and the window of its stream cannot take it yet".into()
         }
@@ -84,7 +84,7 @@ fn outcome(state: &StateReader, item: &CheckedItem) -> Result<Option<Code>, Stat
 
 /// The outcome of an event that cannot use its place.
 fn event_outcome(state: &StateReader, item: &CheckedItem) -> Result<Option<Code>, StateError> {
-    let Some(place) = item.place() else { return Ok(None) };
+    let Some(place) = item.position() else { return Ok(None) };
     let Some(stream) = read::<Stream>(state, &keys::stream(&place.producer, place.stream))? else {
         let conduct = read::<Conduct>(state, &keys::by_kid(Space::Conduct, &place.producer))?;
         let is_full = conduct.is_some_and(|conduct| conduct.streams >= STREAMS_MAX);
@@ -168,7 +168,7 @@ mod tests {
     fn checked(rig: &Rig, item: Item) -> CheckedItem {
         let (registry, rules) = (Registered::new(&rig.wires), Rules::new(&rig.wires.genesis));
         let checker = Checker { rules: &rules, registry: &registry, signatures: &Fast };
-        checker.admit(vec![item], Height::ZERO).pop().unwrap().unwrap()
+        checker.check_items(vec![item], Height::ZERO).pop().unwrap().unwrap()
     }
 
     fn answer(rig: &Rig, item: Item) -> &'static str {

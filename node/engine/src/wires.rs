@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use crate::apply::Apply;
 use crate::clerk::Task;
 use crate::committees::Committees;
-use crate::desk::Desk;
+use crate::desk::MempoolMsg;
 use crate::door::{Certified, Standing, Status};
 use crate::keeper::Keep;
 use crate::mailbox::Mailbox;
@@ -55,7 +55,7 @@ pub(crate) struct Wires {
     pub(crate) core: Mailbox<Input>,
     pub(crate) post: Mailbox<Letter>,
     pub(crate) clerks: Mailbox<Task>,
-    pub(crate) desk: Mailbox<Desk>,
+    pub(crate) desk: Mailbox<MempoolMsg>,
     pub(crate) keeper: Mailbox<Keep>,
     pub(crate) apply: Mailbox<Apply>,
 

@@ -13,7 +13,7 @@ use cybermesh_proto::BatchId;
 use cybermesh_proto::agree::{Batch, Block};
 use cybermesh_proto::wire::Verified;
 
-use super::Clerkship;
+use super::MempoolTask;
 use crate::keeper::Keep;
 
 /// 256 batches are wanted at once; the executor asks for those of its next block by itself.
@@ -21,7 +21,7 @@ const WANTS_MAX: usize = 256;
 /// 32 MiB on their way to the disk: two full blocks.
 const BYTES_MAX: usize = 32 * 1024 * 1024;
 
-impl Clerkship {
+impl MempoolTask {
     /// No vote rests on its batches any more: they are wanted for the executor.
     pub(super) fn decided(&mut self, block: &Block) {
         let Some((_, peer)) = self.holding.remove(&block.header.id()) else { return };

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use cybermesh_consensus::{Input, Peer};
-use cybermesh_mempool::{HeldBatch, Judgement, Turn};
+use cybermesh_mempool::{Availability, BlockParams, CheckedBatch};
 use cybermesh_proto::agree::{Batch, BatchHeader, BatchRef, Block, SyncRequest};
 use cybermesh_proto::peer::Kind;
 use cybermesh_proto::wire::{Verified, encode_canonical};
 use cybermesh_proto::{BatchId, BlockId, Height, ValidatorIndex};
 
-use super::{Clerkship, lag};
+use super::{MempoolTask, lag};
 use crate::apply::Apply;
 use crate::clerk::Task;
 use crate::clock;
@@ -36,7 +36,7 @@ pub(crate) struct Want {
     at: Instant,
 }
 
-impl Clerkship {
+impl MempoolTask {
     pub(super) fn fetch(&mut self, block: Arc<Block>, peer: Option<Peer>) {
         let id = block.header.id();
         self.holding.insert(id, (block, peer));
@@ -48,16 +48,17 @@ impl Clerkship {
         let Some((block, peer)) = self.holding.get(&id).cloned() else { return };
         let header = &block.header;
         let (epoch, height, anchor) = (header.epoch, header.height, header.anchor_height);
-        let turn = Turn { epoch, height, anchor, payload: lag::payload(&self.wires, anchor, lag::VOTER) };
-        match self.pool.judge(id, &turn, &block.batches) {
-            Judgement::Fine => {
+        let turn =
+            BlockParams { epoch, height, anchor, policy: lag::payload(&self.wires, anchor, lag::VOTER) };
+        match self.pool.validate(id, &turn, &block.batches) {
+            Availability::Available => {
                 self.holding.remove(&id);
                 self.wires.core.post(Input::BatchesAvailable(id));
             }
-            Judgement::Lacks(batches) => {
+            Availability::Missing(batches) => {
                 batches.into_iter().for_each(|batch| self.want(batch, Some(id), peer));
             }
-            Judgement::Refused(refusal) => {
+            Availability::Refused(refusal) => {
                 self.wires.metrics.refused.with_label_values(&["block", refusal.code.name()]).inc();
                 tracing::warn!(event = "block_refused", height = %height, refusal = %refusal);
                 self.forget(&[id]);
@@ -138,8 +139,8 @@ impl Clerkship {
             return self.keep_decided(batch);
         }
         if !self.wants.contains_key(&id) {
-            if !self.pool.takes(&batch) || !self.unordered.has_room(&batch.get().header) {
-                if let Some(evidence) = self.pool.note(&batch) {
+            if !self.pool.accepts_push(&batch) || !self.unordered.has_room(&batch.get().header) {
+                if let Some(evidence) = self.pool.record_header(&batch) {
                     self.convict(&evidence);
                 }
                 return;
@@ -180,7 +181,7 @@ impl Clerkship {
     }
 
     /// A checked batch goes to the disk, or is known to be there.
-    pub(super) fn keep(&mut self, batch: HeldBatch, own: bool) {
+    pub(super) fn keep(&mut self, batch: CheckedBatch, own: bool) {
         let id = batch.id();
         self.checking.remove(&id);
         if own {
@@ -202,7 +203,7 @@ impl Clerkship {
         }
         let Some((batch, own)) = self.storing.remove(&id) else { return };
         let now = clock::rising();
-        let evidence = if own { self.pool.packed(now, &batch) } else { self.pool.hold(&batch) };
+        let evidence = if own { self.pool.add_own_batch(now, &batch) } else { self.pool.add_batch(&batch) };
         if own {
             self.wires.network.send(To::All, Kind::Batch, batch.bytes().into());
         }

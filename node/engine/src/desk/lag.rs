@@ -3,7 +3,7 @@
 use cybermesh_executor::parameters::Parameters;
 use cybermesh_executor::publisher::backlog;
 use cybermesh_executor::rows::{Space, keys, read};
-use cybermesh_mempool::Payload;
+use cybermesh_mempool::PayloadPolicy;
 use cybermesh_proto::Height;
 use cybermesh_proto::genesis::Bus;
 use cybermesh_state::StateError;
@@ -17,19 +17,19 @@ pub(super) const VOTER: u64 = 2;
 
 /// Whether every record that was decided up to a height is published, and confirmed by the reports of f+1 nodes.
 pub(super) fn is_published(wires: &Wires, height: Height) -> bool {
-    payload(wires, height, 0) == Payload::Any
+    payload(wires, height, 0) == PayloadPolicy::Any
 }
 
 /// What a block may order by the state of a height, with so many times the bound.
-pub(crate) fn payload(wires: &Wires, height: Height, times: u64) -> Payload {
+pub(crate) fn payload(wires: &Wires, height: Height, times: u64) -> PayloadPolicy {
     if wires.chain.bus == Bus::None {
-        return Payload::Any;
+        return PayloadPolicy::Any;
     }
     match lags(wires, height, times) {
-        Ok(true) => Payload::Duties,
+        Ok(true) => PayloadPolicy::SystemOnly,
         // A node that has not come so far, or keeps no state as old, cannot tell; enough others can.
-        Ok(false) | Err(StateError::Ahead { .. } | StateError::Pruned { .. }) => Payload::Any,
-        Err(error) => wires.sound(Err(error)).unwrap_or(Payload::Any),
+        Ok(false) | Err(StateError::Ahead { .. } | StateError::Pruned { .. }) => PayloadPolicy::Any,
+        Err(error) => wires.sound(Err(error)).unwrap_or(PayloadPolicy::Any),
     }
 }
 
@@ -53,7 +53,10 @@ mod tests {
         // The first block begins a publisher's term, and says so on a topic that nobody has read yet.
         rig.apply_first(&Arc::default());
         let by = |height, times| payload(&rig.wires, Height::new(height), times);
-        assert_eq!((by(0, 0), by(1, 0), by(1, LEADER)), (Payload::Any, Payload::Duties, Payload::Any));
-        assert_eq!(by(2, 0), Payload::Any, "a height that is not applied here");
+        assert_eq!(
+            (by(0, 0), by(1, 0), by(1, LEADER)),
+            (PayloadPolicy::Any, PayloadPolicy::SystemOnly, PayloadPolicy::Any)
+        );
+        assert_eq!(by(2, 0), PayloadPolicy::Any, "a height that is not applied here");
     }
 }

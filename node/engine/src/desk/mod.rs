@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 
 use cybermesh_consensus::{Build, Input, Peer};
 use cybermesh_executor::applied::DecidedItem;
-use cybermesh_mempool::{CheckedItem, Ended, HeldBatch, Payload, Pool, Turn};
+use cybermesh_mempool::{BlockParams, CheckedBatch, CheckedItem, ItemOutcome, PayloadPolicy, Pool};
 use cybermesh_proto::agree::{Batch, BatchHeader, BatchRef, Block, Committee, Evidence};
 use cybermesh_proto::limits::BLOCK_BATCHES_MAX;
 use cybermesh_proto::wire::{List, Verified, decode_canonical};
@@ -48,7 +48,7 @@ use unordered::Unordered;
 const TICK: Duration = Duration::from_millis(100);
 
 /// What the desk is told.
-pub(crate) enum Desk {
+pub(crate) enum MempoolMsg {
     /// The core relies on this block from now on; the peer delivered it.
     Fetch(Arc<Block>, Option<Peer>),
     /// It no longer relies on these.
@@ -78,7 +78,7 @@ pub(crate) enum Desk {
     /// A peer delivered a batch; its author's signature holds.
     Pushed(Arc<Verified<Batch>>),
     /// All items of a batch passed.
-    Held(Box<HeldBatch>),
+    Held(Box<CheckedBatch>),
     /// A batch was checked against a registry that this node does not have yet.
     Early(Arc<Verified<Batch>>, Height),
     /// A batch came to nothing.
@@ -86,20 +86,20 @@ pub(crate) enum Desk {
 }
 
 /// The thread's own.
-pub(crate) struct Clerkship {
+pub(crate) struct MempoolTask {
     wires: Arc<Wires>,
     pool: Pool,
     left: broadcast::Sender<Left>,
     epoch: Epoch,
     applied: Height,
     /// What this node orders where it leads.
-    payload: Payload,
+    payload: PayloadPolicy,
     /// Batches that are asked for.
     wants: BTreeMap<BatchId, Want>,
     /// Blocks that lack a batch, with the peer that delivered them.
     holding: BTreeMap<BlockId, (Arc<Block>, Option<Peer>)>,
     /// Checked, on their way to the disk; true for own ones.
-    storing: BTreeMap<BatchId, (HeldBatch, bool)>,
+    storing: BTreeMap<BatchId, (CheckedBatch, bool)>,
     /// Of decided blocks, on their way to the disk.
     unchecked: BTreeMap<BatchId, Arc<Verified<Batch>>>,
     /// Batches of the executed block whose result is being written.
@@ -188,7 +188,7 @@ fn newest_number(
     ordered.chain(found.map(|header| header.batch_seq)).max().unwrap_or_default()
 }
 
-impl Clerkship {
+impl MempoolTask {
     pub(crate) fn new(
         wires: Arc<Wires>,
         mut pool: Pool,
@@ -197,7 +197,7 @@ impl Clerkship {
         edge: Arc<Edge>,
     ) -> Self {
         let applied = wires.state.newest().height;
-        pool.entered(committee.epoch, place(committee, &wires.key), committee.set.n());
+        pool.enter_epoch(committee.epoch, place(committee, &wires.key), committee.set.n());
         let lately = ordered_lately(&wires, applied);
         let ordered: BTreeSet<_> =
             lately.iter().flat_map(|one| one.batches.iter().map(|one| one.id)).collect();
@@ -276,55 +276,60 @@ impl Clerkship {
         pack.map_or(tick, |pack| pack.max(self.rests_until).min(tick))
     }
 
-    fn handle(&mut self, next: Desk) {
+    fn handle(&mut self, next: MempoolMsg) {
         match next {
-            Desk::Fetch(block, peer) => self.fetch(block, peer),
-            Desk::Forget(blocks) => self.forget(&blocks),
-            Desk::Decided(block) => {
+            MempoolMsg::Fetch(block, peer) => self.fetch(block, peer),
+            MempoolMsg::Forget(blocks) => self.forget(&blocks),
+            MempoolMsg::Decided(block) => {
                 block.batches.iter().for_each(|one| self.unordered.remove(&one.id));
                 self.decided(&block);
             }
-            Desk::Void(blocks) => self.void(&blocks),
-            Desk::Build(build) => {
+            MempoolMsg::Void(blocks) => self.void(&blocks),
+            MempoolMsg::Build(build) => {
                 // What voters would refuse is not proposed, however much was confirmed since.
                 let payload = match self.payload {
-                    Payload::Any => lag::payload(&self.wires, build.anchor, lag::VOTER),
-                    Payload::Duties => Payload::Duties,
+                    PayloadPolicy::Any => lag::payload(&self.wires, build.anchor, lag::VOTER),
+                    PayloadPolicy::SystemOnly => PayloadPolicy::SystemOnly,
                 };
-                let turn = Turn { epoch: build.epoch, height: build.height, anchor: build.anchor, payload };
+                let turn = BlockParams {
+                    epoch: build.epoch,
+                    height: build.height,
+                    anchor: build.anchor,
+                    policy: payload,
+                };
                 let exclude = [build.exclude, self.executed.clone()].concat();
                 let chosen = self.pool.choose(&turn, &exclude);
                 self.wires.core.post(Input::Built(build.epoch, build.view, chosen));
             }
-            Desk::Evidence(evidence) => self.convict(&evidence),
-            Desk::Certified(height) => self.pool.certified(height),
-            Desk::Entered(committee) => {
+            MempoolMsg::Evidence(evidence) => self.convict(&evidence),
+            MempoolMsg::Certified(height) => self.pool.certified(height),
+            MempoolMsg::Entered(committee) => {
                 self.epoch = committee.epoch;
                 let me = place(&committee, &self.wires.key);
-                self.pool.entered(committee.epoch, me, committee.set.n());
+                self.pool.enter_epoch(committee.epoch, me, committee.set.n());
             }
-            Desk::Executed(block) => self.executed = block.batches.iter().map(|one| one.id).collect(),
-            Desk::Applied(block, items) => self.applied(&block, &items),
-            Desk::Want(batches) => batches.into_iter().for_each(|batch| self.want(batch, None, None)),
-            Desk::Stored(id) => self.stored(id),
-            Desk::Admit(items, _done) => self.admit(items),
-            Desk::Pushed(batch) => self.pushed(batch),
-            Desk::Held(batch) => {
+            MempoolMsg::Executed(block) => self.executed = block.batches.iter().map(|one| one.id).collect(),
+            MempoolMsg::Applied(block, items) => self.applied(&block, &items),
+            MempoolMsg::Want(batches) => batches.into_iter().for_each(|batch| self.want(batch, None, None)),
+            MempoolMsg::Stored(id) => self.stored(id),
+            MempoolMsg::Admit(items, _done) => self.admit(items),
+            MempoolMsg::Pushed(batch) => self.pushed(batch),
+            MempoolMsg::Held(batch) => {
                 // An own one comes back from the disk after a start, perhaps of an epoch in which this node had another place.
                 let header = &batch.batch().header;
                 let committee = self.wires.committees.of(header.epoch);
                 let own = committee.and_then(|one| place(&one, &self.wires.key)) == Some(header.author);
                 self.keep(*batch, own);
             }
-            Desk::Early(batch, height) => self.wait_for(batch, height),
-            Desk::Refused(id) => drop(self.checking.remove(&id)),
+            MempoolMsg::Early(batch, height) => self.wait_for(batch, height),
+            MempoolMsg::Refused(id) => drop(self.checking.remove(&id)),
         }
     }
 
     fn applied(&mut self, block: &Block, items: &[DecidedItem]) {
         let height = block.header.height;
         let ended = |item: &DecidedItem| {
-            Code::from_number(item.outcome).map(|code| Ended { id: item.id, code, batch: item.batch })
+            Code::from_number(item.outcome).map(|code| ItemOutcome { id: item.id, code, batch: item.batch })
         };
         let ended: Vec<_> = items.iter().filter_map(ended).collect();
         self.pool.applied(height, &block.batches, &ended);
@@ -349,13 +354,13 @@ impl Clerkship {
 
     /// Tells the core whenever it is worth asking for payload, and once when it is not any more.
     fn say_whether_work_waits(&mut self) {
-        let turn = Turn {
+        let turn = BlockParams {
             epoch: self.epoch,
             height: self.applied.next(),
             anchor: self.wires.certified_height(),
-            payload: self.payload,
+            policy: self.payload,
         };
-        let works = self.pool.works(&turn);
+        let works = self.pool.has_payload(&turn);
         if works != self.works {
             self.works = works;
             self.wires.core.post(Input::PayloadAvailable(works));

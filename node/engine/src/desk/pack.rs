@@ -5,13 +5,13 @@ use std::time::Instant;
 use cybermesh_executor::rows::keys;
 use cybermesh_executor::view::View as _;
 use cybermesh_keys::{Fast, sign_statement};
-use cybermesh_mempool::{Admission, CheckedItem, Checker, Drafted, HeldBatch, Parcel, Rules};
+use cybermesh_mempool::{Admission, BatchDraft, CheckedBatch, CheckedItem, Checker, Rechecked, Rules};
 use cybermesh_proto::BatchSeq;
 use cybermesh_proto::agree::{Evidence, ItemKind};
 use cybermesh_proto::peer::Kind;
 use cybermesh_proto::wire::encode_canonical;
 
-use super::{Clerkship, TICK};
+use super::{MempoolTask, TICK};
 use crate::clock;
 use crate::door::{Left, Received};
 use crate::gate::refuse;
@@ -20,13 +20,13 @@ use crate::network::To;
 use crate::registry::Registered;
 use crate::submissions::Answer;
 
-impl Clerkship {
+impl MempoolTask {
     pub(super) fn admit(&mut self, items: Vec<(CheckedItem, Answer)>) {
         let now = clock::rising();
         for (item, answer) in items {
             let id = item.id();
             let known = match self.pool.admit(now, item) {
-                Admission::Taken => false,
+                Admission::Accepted => false,
                 Admission::Known => true,
                 Admission::Refused(refusal) => {
                     refuse(&self.wires, answer, refusal);
@@ -49,7 +49,7 @@ impl Clerkship {
         let registry = Registered::new(&self.wires);
         let rules = Rules::new(&self.wires.genesis);
         let checker = Checker { rules: &rules, registry: &registry, signatures: &Fast };
-        for checked in checker.admit(vec![item], self.wires.certified_height()) {
+        for checked in checker.check_items(vec![item], self.wires.certified_height()) {
             match checked {
                 Ok(item) => drop(self.pool.admit(clock::rising(), item)),
                 Err(error) => tracing::warn!(event = "evidence_unfit", error = ?error),
@@ -79,7 +79,7 @@ impl Clerkship {
                 Some(batch) => self.keep_own(batch),
                 None => {
                     self.rests_until = Instant::now() + TICK;
-                    return self.pool.unpacked(&items);
+                    return self.pool.requeue(&items);
                 }
             }
         }
@@ -87,7 +87,7 @@ impl Clerkship {
 
     /// Writes a new own batch, and then deletes the own ones that no block can order any more. They stay until now, so that a start
     /// finds the highest number that this node has used.
-    fn keep_own(&mut self, batch: HeldBatch) {
+    fn keep_own(&mut self, batch: CheckedBatch) {
         let mut expired = self.own_unordered.over(self.applied);
         // A worker is still reading these after a start. They stay until pruning.
         expired.retain(|id| !self.is_under_way(id));
@@ -99,13 +99,13 @@ impl Clerkship {
     }
 
     /// A signed batch of a parcel.
-    fn make(&mut self, parcel: Parcel) -> Option<HeldBatch> {
+    fn make(&mut self, parcel: BatchDraft) -> Option<CheckedBatch> {
         // The number exceeds all known ones. It also follows the clock, so that a node with a lost store repeats none.
         self.last_seq = BatchSeq::new(clock::rising().get().max(self.last_seq.get().saturating_add(1)));
         let registry = Registered::new(&self.wires);
         let rules = Rules::new(&self.wires.genesis);
         let checker = Checker { rules: &rules, registry: &registry, signatures: &Fast };
-        let Drafted { draft, refused } = match checker.draft(&parcel, self.last_seq) {
+        let Rechecked { unsigned: draft, refused } = match checker.recheck(&parcel, self.last_seq) {
             Ok(drafted) => drafted,
             Err(error) => {
                 tracing::warn!(event = "parcel_unfit", error = ?error);
@@ -128,7 +128,7 @@ impl Clerkship {
 
     /// Own batches that are still undecided go out again.
     pub(super) fn offer(&mut self) {
-        for id in self.pool.offers(clock::rising()) {
+        for id in self.pool.due_resends(clock::rising()) {
             if let Some(Some(bytes)) = self.wires.sound(self.wires.payload.batch(&id)) {
                 self.wires.network.send(To::All, Kind::Batch, bytes.into());
             }
@@ -156,10 +156,10 @@ impl Clerkship {
 
     /// Items that leave without an outcome: their submitters hear so.
     pub(super) fn tell_left(&mut self) {
-        for left in self.pool.left() {
-            tracing::debug!(event = "left", id = %left.id, refusal = %left.why);
+        for left in self.pool.take_dropped() {
+            tracing::debug!(event = "left", id = %left.id, refusal = %left.reason);
             // Nobody may be listening.
-            drop(self.left.send(Left { id: left.id, why: left.why }));
+            drop(self.left.send(Left { id: left.id, why: left.reason }));
         }
     }
 }

@@ -175,13 +175,13 @@ impl<'a> Context<'a> {
     /// The newest view that the honest node inside has entered.
     #[must_use]
     pub fn view(&self) -> (Epoch, View) {
-        self.node.shell.view
+        self.node.process.view
     }
 
     /// The committee of the newest epoch that it knows.
     #[must_use]
     pub fn committee(&self) -> &Committee {
-        &self.node.shell.committees.current().committee
+        &self.node.process.committees.current().committee
     }
 
     /// Its place in the set of an epoch.
@@ -193,7 +193,7 @@ impl<'a> Context<'a> {
     /// The nodes that run with the keys of the present set, without this one.
     #[must_use]
     pub fn peers(&self) -> Vec<u32> {
-        let keys = self.node.shell.committees.current().keys();
+        let keys = self.node.process.committees.current().keys();
         let nodes = keys.filter_map(|key| self.env.running.get(&key)).flatten().copied();
         nodes.filter(|node| *node != self.node.number).collect()
     }
@@ -229,6 +229,6 @@ impl<'a> Context<'a> {
 
     /// Starts a timer.
     pub fn after(&mut self, us: u64, token: u64) {
-        self.env.after(us.max(1), Event::Behaviour(self.node.number, self.node.life, token));
+        self.env.after(us.max(1), Event::Behaviour(self.node.number, self.node.incarnation, token));
     }
 }

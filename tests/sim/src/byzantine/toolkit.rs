@@ -69,14 +69,14 @@ impl Context<'_> {
     /// The nodes that run with the key of a validator.
     #[must_use]
     pub fn nodes_of(&self, index: ValidatorIndex) -> Vec<u32> {
-        let key = self.node.shell.committees.current().key(index);
+        let key = self.node.process.committees.current().key(index);
         key.and_then(|key| self.env.running.get(&key)).cloned().unwrap_or_default()
     }
 
     /// The place of a node in the present set.
     #[must_use]
     pub fn index_of(&self, node: u32) -> Option<ValidatorIndex> {
-        self.node.shell.committees.current().index(&self.env.key_of(node))
+        self.node.process.committees.current().index(&self.env.key_of(node))
     }
 
     /// A liar knows best when somebody believed what nobody honest may believe.

@@ -10,7 +10,7 @@ mod state;
 
 pub use payload::{PayloadStore, PayloadWrite};
 pub use safety::SafetyFile;
-pub use state::{Applied, Certified, StateStore, StateWrite};
+pub use state::{Applied, StateStore, StateWrite, StoredCertificate};
 
 use crate::plan::Storage;
 use crate::rng::Rng;

@@ -36,11 +36,11 @@ impl PayloadStore {
     /// The oldest write is synced.
     pub fn sync(&mut self) -> Option<PayloadWrite> {
         let write = self.pending.pop_front()?;
-        self.keep(write.clone());
+        self.apply(write.clone());
         Some(write)
     }
 
-    fn keep(&mut self, write: PayloadWrite) {
+    fn apply(&mut self, write: PayloadWrite) {
         match write {
             PayloadWrite::Block(id, block) => drop(self.blocks.insert(id, block)),
             PayloadWrite::Batch(id, batch) => drop(self.batches.insert(id, batch)),
@@ -51,7 +51,7 @@ impl PayloadStore {
     pub fn crash(&mut self, rng: &mut Rng) -> u64 {
         let pending = std::mem::take(&mut self.pending);
         let (count, kept) = (pending.len(), rng.place(pending.len() + 1));
-        pending.into_iter().take(kept).for_each(|write| self.keep(write));
+        pending.into_iter().take(kept).for_each(|write| self.apply(write));
         count as u64
     }
 

@@ -24,9 +24,9 @@ pub struct SafetyFile {
     /// Waits for that sync; a newer one replaces it.
     waiting: Option<Box<SafetyRecord>>,
     /// The newest generation that was asked to be written.
-    asked: Generation,
+    requested: Generation,
     /// The newest generation whose sync has ever returned: the disk owes it.
-    owed: Generation,
+    durable: Generation,
     /// The bytes that the disk may hold in place of `synced`, which a killed process wrote and did not sync.
     unsynced: Option<Older>,
 }
@@ -62,8 +62,8 @@ impl Default for SafetyFile {
             synced: None,
             writing: None,
             waiting: None,
-            asked: Generation::default(),
-            owed: Generation::default(),
+            requested: Generation::default(),
+            durable: Generation::default(),
             unsynced: None,
         }
     }
@@ -79,7 +79,7 @@ impl SafetyFile {
     /// Takes a record; true if its write begins now.
     #[must_use]
     pub fn write(&mut self, record: Box<SafetyRecord>) -> bool {
-        self.asked = record.generation;
+        self.requested = record.generation;
         if self.writing.is_some() {
             self.waiting = Some(record);
             return false;
@@ -92,7 +92,7 @@ impl SafetyFile {
     pub fn sync(&mut self) -> Option<(Generation, bool)> {
         let record = self.writing.take()?;
         let generation = record.generation;
-        self.owed = self.owed.max(generation);
+        self.durable = self.durable.max(generation);
         self.unsynced = None;
         self.older = self.synced.replace(record);
         self.marker = false;
@@ -120,8 +120,8 @@ impl SafetyFile {
 
     /// The newest generation that was asked to be written.
     #[must_use]
-    pub fn asked(&self) -> Generation {
-        self.asked
+    pub fn requested(&self) -> Generation {
+        self.requested
     }
 
     /// The process is killed: the next one finds what was written, whether it reached the disk or not.
@@ -142,8 +142,8 @@ impl SafetyFile {
 
     /// Whether a record that was synced is gone.
     #[must_use]
-    pub fn has_forgotten(&self) -> bool {
-        self.generation() < self.owed
+    pub fn lost_synced_record(&self) -> bool {
+        self.generation() < self.durable
     }
 
     /// Whether a record is being written.

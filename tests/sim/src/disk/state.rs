@@ -21,12 +21,12 @@ pub struct Applied {
     /// This node's attestation, unless it needed none.
     pub attestation: Option<Attestation>,
     /// The newest generation of the safety record that was on disk when the batch was built.
-    pub mirror: Generation,
+    pub synced_generation: Generation,
 }
 
 /// A decision with its certificate, and the epoch change when it ends its epoch.
 #[derive(Clone, Debug)]
-pub struct Certified {
+pub struct StoredCertificate {
     /// The decision.
     pub decision: Decision,
     /// Its certificate.
@@ -41,14 +41,14 @@ pub enum StateWrite {
     /// A height.
     Applied(Rc<Applied>),
     /// A certificate.
-    Certified(Rc<Certified>),
+    StoredCertificate(Rc<StoredCertificate>),
 }
 
 /// The store.
 #[derive(Clone, Debug, Default)]
 pub struct StateStore {
     applied: BTreeMap<Height, Rc<Applied>>,
-    certified: BTreeMap<Height, Rc<Certified>>,
+    certified: BTreeMap<Height, Rc<StoredCertificate>>,
     pending: VecDeque<StateWrite>,
 }
 
@@ -61,16 +61,16 @@ impl StateStore {
     /// The oldest write is synced.
     pub fn sync(&mut self) -> Option<StateWrite> {
         let write = self.pending.pop_front()?;
-        self.keep(write.clone());
+        self.apply(write.clone());
         Some(write)
     }
 
-    fn keep(&mut self, write: StateWrite) {
+    fn apply(&mut self, write: StateWrite) {
         match write {
             StateWrite::Applied(applied) => {
                 drop(self.applied.insert(applied.block.header.height, applied));
             }
-            StateWrite::Certified(certified) => {
+            StateWrite::StoredCertificate(certified) => {
                 drop(self.certified.insert(certified.decision.height, certified));
             }
         }
@@ -80,7 +80,7 @@ impl StateStore {
     pub fn crash(&mut self, rng: &mut Rng) -> u64 {
         let pending = std::mem::take(&mut self.pending);
         let (count, kept) = (pending.len(), rng.place(pending.len() + 1));
-        pending.into_iter().take(kept).for_each(|write| self.keep(write));
+        pending.into_iter().take(kept).for_each(|write| self.apply(write));
         count as u64
     }
 
@@ -103,13 +103,13 @@ impl StateStore {
 
     /// The newest certificate.
     #[must_use]
-    pub fn newest_certified(&self) -> Option<&Rc<Certified>> {
+    pub fn newest_certified(&self) -> Option<&Rc<StoredCertificate>> {
         self.certified.last_key_value().map(|(_, certified)| certified)
     }
 
     /// The certificate of a height.
     #[must_use]
-    pub fn certified(&self, height: Height) -> Option<&Rc<Certified>> {
+    pub fn certified(&self, height: Height) -> Option<&Rc<StoredCertificate>> {
         self.certified.get(&height)
     }
 
@@ -120,7 +120,7 @@ impl StateStore {
 
     /// The newest generation of the safety record that this store knows to have been on disk.
     #[must_use]
-    pub fn mirror(&self) -> Generation {
-        self.newest().map_or(Generation::default(), |applied| applied.mirror)
+    pub fn synced_generation(&self) -> Generation {
+        self.newest().map_or(Generation::default(), |applied| applied.synced_generation)
     }
 }

@@ -23,8 +23,8 @@ use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::{BatchId, BlockId, DecisionHash, Epoch, Height};
 
 use branch::Branch;
-pub use registry::{Bench, Registered};
-use registry::{Place, Verdict};
+use registry::{CachedCheck, CheckKey};
+pub use registry::{CheckContext, StateRegistry};
 
 /// The state after one height.
 #[derive(Clone, Debug)]
@@ -55,8 +55,8 @@ pub struct Ledger {
     chain: Chain,
     first: Rc<State>,
     results: BTreeMap<(DecisionHash, BlockId), Rc<Executed>>,
-    verdicts: BTreeMap<Place, Verdict>,
-    asked: u64,
+    checks: BTreeMap<CheckKey, CachedCheck>,
+    check_count: u64,
 }
 
 impl State {
@@ -83,8 +83,8 @@ impl Ledger {
             chain: Chain::new(genesis),
             first,
             results: BTreeMap::new(),
-            verdicts: BTreeMap::new(),
-            asked: 0,
+            checks: BTreeMap::new(),
+            check_count: 0,
         }
     }
 
@@ -96,7 +96,7 @@ impl Ledger {
 
     /// The result of a block on a state, if somebody came to it before.
     #[must_use]
-    pub fn known(&self, before: &State, block: BlockId) -> Option<&Rc<Executed>> {
+    pub fn cached(&self, before: &State, block: BlockId) -> Option<&Rc<Executed>> {
         self.results.get(&(before.decision(), block))
     }
 
@@ -134,7 +134,7 @@ impl Ledger {
 impl Executed {
     /// What a broken machine comes to: the same with another state root.
     #[must_use]
-    pub fn spoilt(&self, salt: u32) -> Self {
+    pub fn corrupted(&self, salt: u32) -> Self {
         let mut execution = self.execution.clone();
         let root = &mut execution.decision.state_root;
         *root = sha256(&[root.as_bytes(), &salt.to_be_bytes()]);

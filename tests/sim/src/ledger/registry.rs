@@ -11,7 +11,7 @@ use cybermesh_executor::administrators_at;
 use cybermesh_executor::registry::{active_key_at, end_of};
 use cybermesh_executor::view::ViewError;
 use cybermesh_mempool::{
-    CheckError, Checker, HeldBatch, KnownKey, PastCommittee, Registry, Rules, Unreadable,
+    CheckError, CheckedBatch, Checker, KnownKey, PastCommittee, Registry, Rules, Unreadable,
 };
 use cybermesh_proto::agree::Batch;
 use cybermesh_proto::genesis::AdministratorSet;
@@ -24,22 +24,22 @@ use super::{Ledger, State};
 use crate::world::Committees;
 
 /// 1 in 32 verdicts that are known is found again.
-const AGAIN: u64 = 32;
+const RECHECK_EVERY: u64 = 32;
 
 /// A verdict on a batch, with the signature that its author gave.
-pub(super) type Verdict = (Vec<u8>, Result<Rc<HeldBatch>, Refusal>);
+pub(super) type CachedCheck = (Vec<u8>, Result<Rc<CheckedBatch>, Refusal>);
 
 /// Where a verdict belongs: the batch, and the decision of its `reg`.
-pub(super) type Place = (BatchId, DecisionHash);
+pub(super) type CheckKey = (BatchId, DecisionHash);
 
 /// The state of a node as the mempool's checks read it.
-pub struct Registered<'a> {
+pub struct StateRegistry<'a> {
     branch: Ref<'a, Branch>,
     height: Height,
     committees: &'a Committees,
 }
 
-impl<'a> Registered<'a> {
+impl<'a> StateRegistry<'a> {
     /// The registry of a node that has come to this state and knows these committees.
     #[must_use]
     pub fn new(state: &'a State, committees: &'a Committees) -> Self {
@@ -51,7 +51,7 @@ fn unreadable(error: ViewError) -> Unreadable {
     Unreadable(error.0)
 }
 
-impl Registry for Registered<'_> {
+impl Registry for StateRegistry<'_> {
     fn applied(&self) -> Height {
         self.height
     }
@@ -92,7 +92,7 @@ impl Registry for Registered<'_> {
 
 /// What a node checks with.
 #[derive(Clone, Copy)]
-pub struct Bench<'a> {
+pub struct CheckContext<'a> {
     /// The chain's rules.
     pub rules: &'a Rules,
     /// The committees that the node knows.
@@ -103,16 +103,16 @@ pub struct Bench<'a> {
 
 impl Ledger {
     /// The held-check of a batch by a node that has come to this state.
-    pub fn hold(
+    pub fn check_batch(
         &mut self,
         state: &State,
-        bench: Bench<'_>,
+        bench: CheckContext<'_>,
         batch: &Verified<Batch>,
-    ) -> Result<Rc<HeldBatch>, CheckError> {
+    ) -> Result<Rc<CheckedBatch>, CheckError> {
         let check = || {
-            let registry = Registered::new(state, bench.committees);
+            let registry = StateRegistry::new(state, bench.committees);
             let checker = Checker { rules: bench.rules, registry: &registry, signatures: bench.signatures };
-            checker.hold(batch.clone()).map(Rc::new)
+            checker.check_batch(batch.clone()).map(Rc::new)
         };
         let (header, lag) = (&batch.get().header, u64::from(bench.rules.limits.registry_lag));
         let readable = header.reg <= state.height() && state.height().get() < header.reg.get() + 2 * lag;
@@ -121,11 +121,11 @@ impl Ledger {
         let Some(decision) = decision else { return check() };
         let place = (header.id(), decision);
         let signature = batch.get().signature.0.as_slice();
-        self.asked += 1;
-        let known = self.verdicts.get(&place).filter(|(signed, _)| signed == signature);
+        self.check_count += 1;
+        let known = self.checks.get(&place).filter(|(signed, _)| signed == signature);
         if let Some((_, verdict)) = known {
             let verdict = verdict.clone().map_err(CheckError::Refused);
-            if self.asked.is_multiple_of(AGAIN) {
+            if self.check_count.is_multiple_of(RECHECK_EVERY) {
                 let again = check();
                 let same = again.as_ref().map(|held| held.id()) == verdict.as_ref().map(|held| held.id());
                 assert!(same, "two verdicts on one batch: {again:?} and {verdict:?}");
@@ -137,7 +137,7 @@ impl Ledger {
             Err(CheckError::Refused(refusal)) => Err(refusal),
             Err(other) => return Err(other),
         };
-        self.verdicts.insert(place, (signature.to_vec(), verdict.clone()));
+        self.checks.insert(place, (signature.to_vec(), verdict.clone()));
         verdict.map_err(CheckError::Refused)
     }
 }

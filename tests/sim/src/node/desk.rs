@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use cybermesh_consensus::{Build, Input, Peer};
 use cybermesh_executor::applied::DecidedItem;
-use cybermesh_mempool::{Checker, Ended, HeldBatch, Payload, Pool, PoolSettings, Turn};
+use cybermesh_mempool::{BlockParams, CheckedBatch, Checker, ItemOutcome, PayloadPolicy, Pool, PoolSettings};
 use cybermesh_proto::agree::{Batch, Block, Committee};
 use cybermesh_proto::wire::Verified;
 use cybermesh_proto::{BatchId, BatchSeq, BlockId, Code, Height, ItemId, TimeUs};
@@ -20,7 +20,7 @@ use cybermesh_proto::{BatchId, BatchSeq, BlockId, Code, Height, ItemId, TimeUs};
 use super::hold::Want;
 use super::{Node, Work};
 use crate::disk::Applied;
-use crate::ledger::{Bench, Executed, Registered, State};
+use crate::ledger::{CheckContext, Executed, State, StateRegistry};
 use crate::world::Env;
 
 /// 100 ms between two looks at what is overdue.
@@ -34,7 +34,7 @@ pub(crate) struct Desk {
     /// Blocks that lack a batch, with the peer that delivered them.
     pub(super) holding: BTreeMap<BlockId, (Arc<Block>, Option<Peer>)>,
     /// Checked, on their way to the disk; true for own ones.
-    pub(super) storing: BTreeMap<BatchId, (Rc<HeldBatch>, bool)>,
+    pub(super) storing: BTreeMap<BatchId, (Rc<CheckedBatch>, bool)>,
     /// Batches of executed blocks whose results are being written: the core does not name them any more.
     executed: BTreeSet<BatchId>,
     /// Under their check.
@@ -53,25 +53,25 @@ pub(crate) struct Desk {
 impl Node {
     /// The desk of the running process.
     pub(crate) fn desk(&mut self) -> &mut Desk {
-        self.shell.desk.as_mut().expect("a running process has a desk")
+        self.process.desk.as_mut().expect("a running process has a desk")
     }
 
     /// A desk that knows what is on disk: which batches were ordered, then the others.
     pub(crate) fn open_desk(&mut self, env: &mut Env) {
-        let present = Rc::clone(self.shell.committees.current());
+        let present = Rc::clone(self.process.committees.current());
         let limits = env.setup.genesis.genesis().limits;
         let mut settings = PoolSettings::new(limits);
         if env.plan.load.pool_bytes > 0 {
             settings.bytes_max = env.plan.load.pool_bytes;
         }
         let mut pool = Pool::new(settings);
-        pool.entered(present.committee.epoch, present.index(&self.key), present.committee.set.n());
-        pool.certified(self.shell.certified);
-        let oldest = self.shell.applied.get().saturating_sub(2 * u64::from(limits.registry_lag));
+        pool.enter_epoch(present.committee.epoch, present.index(&self.key), present.committee.set.n());
+        pool.certified(self.process.certified);
+        let oldest = self.process.applied.get().saturating_sub(2 * u64::from(limits.registry_lag));
         let applied = self.disks.state.all_applied().filter(|one| one.block.header.height.get() > oldest);
         applied
             .for_each(|one| pool.applied(one.block.header.height, &one.block.batches, &ended(&one.executed)));
-        self.shell.desk = Some(Desk {
+        self.process.desk = Some(Desk {
             pool,
             wants: BTreeMap::new(),
             holding: BTreeMap::new(),
@@ -138,10 +138,10 @@ impl Node {
 
     /// Tells the core whenever it is worth asking for payload, and once when it is not any more.
     fn say_whether_work_waits(&mut self, env: &mut Env) {
-        let epoch = self.shell.committees.newest();
-        let (height, anchor) = (self.shell.applied.next(), self.shell.certified);
+        let epoch = self.process.committees.newest();
+        let (height, anchor) = (self.process.applied.next(), self.process.certified);
         let desk = self.desk();
-        let works = desk.pool.works(&Turn { epoch, height, anchor, payload: Payload::Any });
+        let works = desk.pool.has_payload(&BlockParams { epoch, height, anchor, policy: PayloadPolicy::Any });
         if works != desk.works {
             desk.works = works;
             self.feed(env, Input::PayloadAvailable(works));
@@ -154,7 +154,8 @@ impl Node {
 
     pub(crate) fn build(&mut self, env: &mut Env, build: &Build) {
         let Build { epoch, view, height, anchor, exclude } = build;
-        let turn = Turn { epoch: *epoch, height: *height, anchor: *anchor, payload: Payload::Any };
+        let turn =
+            BlockParams { epoch: *epoch, height: *height, anchor: *anchor, policy: PayloadPolicy::Any };
         let desk = self.desk();
         let exclude: Vec<_> = exclude.iter().chain(&desk.executed).copied().collect();
         let chosen = desk.pool.choose(&turn, &exclude);
@@ -163,7 +164,7 @@ impl Node {
 
     pub(crate) fn desk_entered(&mut self, env: &mut Env, committee: &Committee) {
         let me = self.index_in(committee.epoch);
-        self.desk().pool.entered(committee.epoch, me, committee.set.n());
+        self.desk().pool.enter_epoch(committee.epoch, me, committee.set.n());
         self.turn_soon(env);
     }
 
@@ -190,7 +191,7 @@ impl Node {
 
     /// Checks by the state and the committees that this node has come to.
     pub(crate) fn checked<T>(&self, env: &Env, check: impl FnOnce(Checker<'_>) -> T) -> T {
-        let registry = Registered::new(self.committed(env), &self.shell.committees);
+        let registry = StateRegistry::new(self.committed(env), &self.process.committees);
         let (rules, signatures) = (&env.setup.rules, env.setup.scheme.check());
         check(Checker { rules, registry: &registry, signatures })
     }
@@ -200,14 +201,14 @@ impl Node {
         &self,
         env: &mut Env,
         batch: &Verified<Batch>,
-    ) -> Result<Rc<HeldBatch>, cybermesh_mempool::CheckError> {
+    ) -> Result<Rc<CheckedBatch>, cybermesh_mempool::CheckError> {
         let (setup, state) = (Rc::clone(&env.setup), Rc::clone(self.committed(env)));
-        let bench = Bench {
+        let bench = CheckContext {
             rules: &setup.rules,
-            committees: &self.shell.committees,
+            committees: &self.process.committees,
             signatures: setup.scheme.check(),
         };
-        env.ledger.hold(&state, bench, batch)
+        env.ledger.check_batch(&state, bench, batch)
     }
 }
 
@@ -216,9 +217,9 @@ pub(super) fn now(env: &Env) -> TimeUs {
     TimeUs::new(env.now)
 }
 
-fn ended(executed: &Executed) -> Vec<Ended> {
+fn ended(executed: &Executed) -> Vec<ItemOutcome> {
     let ended = |item: &DecidedItem| {
-        Some(Ended { id: item.id, code: Code::from_number(item.outcome)?, batch: item.batch })
+        Some(ItemOutcome { id: item.id, code: Code::from_number(item.outcome)?, batch: item.batch })
     };
     executed.items.iter().filter_map(ended).collect()
 }

@@ -8,19 +8,19 @@ use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::wire::{decode_canonical, encode_canonical};
 use cybermesh_proto::{Epoch, Refusal, ValidatorIndex};
 
-use super::{Node, Work, words};
-use crate::disk::{Certified, PayloadWrite, StateWrite};
+use super::{Node, Work, describe};
+use crate::disk::{PayloadWrite, StateWrite, StoredCertificate};
 use crate::world::{Env, Event, micros};
 
 impl Node {
     /// Performs the effects of one step.
     pub(crate) fn perform_all(&mut self, env: &mut Env, effects: Vec<Effect>) {
-        let life = self.life;
+        let life = self.incarnation;
         for effect in effects {
-            if self.core.is_none() || self.life != life {
+            if self.core.is_none() || self.incarnation != life {
                 return;
             }
-            env.trace.line(env.now, Some(self.number), || words::effect(&effect));
+            env.trace.line(env.now, Some(self.number), || describe::effect(&effect));
             self.perform(env, effect);
             self.effects += 1;
             if let Some(down_us) = self.crash_points.remove(&self.effects) {
@@ -35,8 +35,8 @@ impl Node {
         match effect {
             Effect::Sign(statement) => self.sign(env, *statement),
             Effect::Persist(record) => {
-                let (before, executed) = (self.disks.safety.newest(), self.shell.executed);
-                env.checker.recorded(self.number, self.life, before, &record, executed);
+                let (before, executed) = (self.disks.safety.newest(), self.process.executed);
+                env.checker.recorded(self.number, self.incarnation, before, &record, executed);
                 if self.disks.safety.write(record) {
                     self.sync_safety(env);
                 }
@@ -65,13 +65,13 @@ impl Node {
                 if let Some(Err(why)) = epoch_change.as_ref().map(readable) {
                     env.checker.violation(self.number, "stored-epoch-changes-can-be-read", &why.to_string());
                 }
-                let committee = self.shell.committees.get(decision.epoch).cloned();
+                let committee = self.process.committees.get(decision.epoch).cloned();
                 env.checker.certificate(self.number, &decision, &certificate, committee.as_deref());
-                let certified = Certified { decision, certificate, epoch_change };
-                self.write_state(env, StateWrite::Certified(Rc::new(certified)));
+                let certified = StoredCertificate { decision, certificate, epoch_change };
+                self.write_state(env, StateWrite::StoredCertificate(Rc::new(certified)));
             }
             Effect::Certified(height) => {
-                self.shell.certified = self.shell.certified.max(height);
+                self.process.certified = self.process.certified.max(height);
                 self.desk().pool.certified(height);
                 env.checker.certified(self.number, height);
                 if let Some(meter) = &mut env.meter {
@@ -84,7 +84,7 @@ impl Node {
             Effect::ServeEpochChange(peer, epoch) => self.serve_epoch_change(env, peer, epoch),
             Effect::Evidence(evidence) => self.found(env, &evidence),
             Effect::Misbehaved(who, what) => {
-                let key = self.shell.committees.current().key(who);
+                let key = self.process.committees.current().key(who);
                 env.checker.accused(self.number, key, what);
             }
             Effect::Alarm(alarm) => env.checker.alarm(self.number, &alarm),
@@ -94,28 +94,28 @@ impl Node {
 
     /// The answer to something, in so many µs.
     pub(crate) fn later(&self, env: &mut Env, us: u64, work: Work) {
-        env.after(us.max(1), Event::Work(self.number, self.life, work));
+        env.after(us.max(1), Event::Work(self.number, self.incarnation, work));
     }
 
     fn schedule(&mut self, env: &mut Env, timer: Timer, us: u64) {
         if let Timer::View(epoch, view) = timer {
-            if (epoch, view) > self.shell.view {
-                self.shell.patience_us[0] = self.shell.patience_us[1];
+            if (epoch, view) > self.process.view {
+                self.process.view_timeouts_us[0] = self.process.view_timeouts_us[1];
             }
-            self.shell.patience_us[1] = us;
-            self.shell.view = self.shell.view.max((epoch, view));
+            self.process.view_timeouts_us[1] = us;
+            self.process.view = self.process.view.max((epoch, view));
             env.checker.entered_view(self.number, epoch, view);
             env.net.entered(self.number, view, env.now);
         }
-        self.shell.timer_number += 1;
-        let number = self.shell.timer_number;
-        self.shell.timers.insert(kind(timer), number);
-        env.after(us.max(1), Event::Timer(self.number, self.life, timer, number));
+        self.process.timer_number += 1;
+        let number = self.process.timer_number;
+        self.process.timers.insert(kind(timer), number);
+        env.after(us.max(1), Event::Timer(self.number, self.incarnation, timer, number));
     }
 
     /// Whether a timer that ran out is still the newest of its kind.
-    pub(crate) fn timer_counts(&mut self, timer: Timer, number: u64) -> bool {
-        self.shell.timers.get(&kind(timer)) == Some(&number)
+    pub(crate) fn is_current_timer(&mut self, timer: Timer, number: u64) -> bool {
+        self.process.timers.get(&kind(timer)) == Some(&number)
     }
 
     pub(crate) fn sync_safety(&mut self, env: &mut Env) {
@@ -126,16 +126,16 @@ impl Node {
     pub(crate) fn write_payload(&mut self, env: &mut Env, write: PayloadWrite) {
         self.disks.payload.write(write);
         let us = env.rng.range(env.plan.disk.payload_us) * self.slow.0;
-        let done = (env.now + us.max(1)).max(self.shell.busy_until.0);
-        self.shell.busy_until.0 = done;
+        let done = (env.now + us.max(1)).max(self.process.busy_until.0);
+        self.process.busy_until.0 = done;
         self.later(env, done - env.now, Work::PayloadSynced);
     }
 
     pub(crate) fn write_state(&mut self, env: &mut Env, write: StateWrite) {
         self.disks.state.write(write);
         let us = env.rng.range(env.plan.disk.state_us) * self.slow.0;
-        let done = (env.now + us.max(1)).max(self.shell.busy_until.1);
-        self.shell.busy_until.1 = done;
+        let done = (env.now + us.max(1)).max(self.process.busy_until.1);
+        self.process.busy_until.1 = done;
         self.later(env, done - env.now, Work::StateSynced);
     }
 
@@ -181,19 +181,19 @@ impl Node {
 
     /// The place of this node in the set of an epoch.
     pub(crate) fn index_in(&self, epoch: Epoch) -> Option<ValidatorIndex> {
-        self.shell.committees.get(epoch)?.index(&self.key)
+        self.process.committees.get(epoch)?.index(&self.key)
     }
 
     fn entered(&mut self, env: &mut Env, committee: &cybermesh_proto::agree::Committee) {
         let interned = env.interner.intern(committee);
         env.checker.entered_epoch(self.number, &interned);
-        self.shell.lingering = Some(Rc::clone(self.shell.committees.current()));
-        self.shell.committees.learn(interned);
+        self.process.previous_committee = Some(Rc::clone(self.process.committees.current()));
+        self.process.committees.learn(interned);
         self.desk_entered(env, committee);
     }
 
     fn halt(&mut self, env: &mut Env, halt: &Halt) {
-        let down_us = self.breaks.take();
+        let down_us = self.fail_next_sync.take();
         let expected = down_us.is_some() && matches!(halt, Halt::Failed(_));
         env.checker.halted(self.number, halt, expected);
         self.crash(env);
@@ -204,9 +204,9 @@ impl Node {
     }
 
     /// The generation that a write batch of the state store names as on disk.
-    pub(crate) fn mirror(&self) -> cybermesh_consensus::Generation {
+    pub(crate) fn synced_generation(&self) -> cybermesh_consensus::Generation {
         if planted(Fault::MirrorBeforeSync) {
-            self.disks.safety.asked()
+            self.disks.safety.requested()
         } else {
             self.disks.safety.generation()
         }

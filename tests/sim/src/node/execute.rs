@@ -14,26 +14,27 @@ use crate::world::Env;
 
 impl Node {
     pub(crate) fn decide(&mut self, env: &mut Env, block: Arc<Block>) {
-        let expected = self.shell.queue.back().map_or(self.head().height(), |last| last.header.height).next();
+        let expected =
+            self.process.queue.back().map_or(self.head().height(), |last| last.header.height).next();
         env.checker.decided(self.number, &block, expected);
         if let Some(meter) = &mut env.meter {
             meter.decided(&block.header, env.now);
         }
-        self.shell.queue.push_back(block);
+        self.process.queue.push_back(block);
         self.execute_next(env);
     }
 
     /// Starts on the next block, if its batches are at hand.
     pub(crate) fn execute_next(&mut self, env: &mut Env) {
-        if self.shell.executing || self.core.is_none() {
+        if self.process.executing || self.core.is_none() {
             return;
         }
         let epoch = self.head().epoch;
         // What was decided after the last block of an epoch is never executed.
-        while self.shell.queue.front().is_some_and(|block| block.header.epoch < epoch) {
-            self.shell.queue.pop_front();
+        while self.process.queue.front().is_some_and(|block| block.header.epoch < epoch) {
+            self.process.queue.pop_front();
         }
-        let Some(block) = self.shell.queue.front().cloned() else {
+        let Some(block) = self.process.queue.front().cloned() else {
             return;
         };
         if self.asks_to_execute() {
@@ -44,14 +45,14 @@ impl Node {
         if !missing.is_empty() {
             return missing.into_iter().for_each(|batch| self.want(env, batch, None, None));
         }
-        self.shell.executing = true;
+        self.process.executing = true;
         let us = env.rng.range(env.plan.executor.delay_us) * self.slow.1;
         self.later(env, us, Work::Executed);
     }
 
     pub(crate) fn executed(&mut self, env: &mut Env) {
-        self.shell.executing = false;
-        let Some(block) = self.shell.queue.pop_front() else {
+        self.process.executing = false;
+        let Some(block) = self.process.queue.pop_front() else {
             return;
         };
         let Some(executed) = self.result(env, &block) else {
@@ -60,9 +61,9 @@ impl Node {
         env.checker.executed(self.number, &executed);
         // Before the core forgets that these are ordered.
         self.desk_executed(&block);
-        self.shell.head = Some(Rc::clone(&executed.state));
-        self.shell.executed = Some((block.header.epoch, block.header.view));
-        self.shell.results.insert(block.header.height, (block, Rc::clone(&executed)));
+        self.process.head = Some(Rc::clone(&executed.state));
+        self.process.executed = Some((block.header.epoch, block.header.view));
+        self.process.results.insert(block.header.height, (block, Rc::clone(&executed)));
         self.feed(env, Input::Executed(Box::new(executed.execution.clone())));
         self.execute_next(env);
     }
@@ -70,7 +71,7 @@ impl Node {
     /// The result of a block. None when there is none: then no node may go on.
     fn result(&mut self, env: &mut Env, block: &Block) -> Option<Rc<Executed>> {
         let head = Rc::clone(self.head());
-        let executed = match env.ledger.known(&head, block.header.id()) {
+        let executed = match env.ledger.cached(&head, block.header.id()) {
             Some(known) => Rc::clone(known),
             None => {
                 let batch = |one: &BatchRef| self.disks.payload.batch(&one.id)?.batch();
@@ -91,20 +92,20 @@ impl Node {
                 }
             }
         };
-        if self.splits_from.is_some_and(|height| block.header.height.get() >= height) {
+        if self.diverges_from.is_some_and(|height| block.header.height.get() >= height) {
             env.inject("split-result");
-            return Some(Rc::new(executed.spoilt(self.number)));
+            return Some(Rc::new(executed.corrupted(self.number)));
         }
         Some(executed)
     }
 
     pub(crate) fn commit(&mut self, env: &mut Env, height: Height, attestation: Option<Box<Attestation>>) {
-        let Some((block, executed)) = self.shell.results.remove(&height) else {
+        let Some((block, executed)) = self.process.results.remove(&height) else {
             return env.checker.violation(self.number, "commit-unexecuted", &format!("height {height}"));
         };
         let attestation = attestation.map(|attestation| *attestation);
-        let mirror = self.mirror();
-        let applied = Applied { block, executed, attestation, mirror };
+        let mirror = self.synced_generation();
+        let applied = Applied { block, executed, attestation, synced_generation: mirror };
         self.write_state(env, StateWrite::Applied(Rc::new(applied)));
     }
 
@@ -114,7 +115,7 @@ impl Node {
         if applied.attestation.is_none() && self.index_in(header.epoch).is_some() {
             env.checker.unattested(self.number, header);
         }
-        self.shell.applied = header.height;
+        self.process.applied = header.height;
         self.feed(env, Input::Committed(header.height));
         if self.core.is_some() {
             self.desk_applied(env, applied);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use cybermesh_consensus::Peer;
 use cybermesh_consensus::codec::Inbound;
-use cybermesh_mempool::{CheckError, CheckedItem, HeldBatch, Judgement, Payload, Turn};
+use cybermesh_mempool::{Availability, BlockParams, CheckError, CheckedBatch, CheckedItem, PayloadPolicy};
 use cybermesh_proto::agree::{Batch, BatchRef, Block, SyncRequest};
 use cybermesh_proto::wire::{Verified, encode_canonical};
 use cybermesh_proto::{BatchId, BlockId, Height};
@@ -43,18 +43,18 @@ impl Node {
         let Some((block, peer)) = self.desk().holding.get(&id).cloned() else { return };
         let header = &block.header;
         let (epoch, height, anchor) = (header.epoch, header.height, header.anchor_height);
-        let turn = Turn { epoch, height, anchor, payload: Payload::Any };
-        match self.desk().pool.judge(id, &turn, &block.batches) {
-            Judgement::Fine => {
+        let turn = BlockParams { epoch, height, anchor, policy: PayloadPolicy::Any };
+        match self.desk().pool.validate(id, &turn, &block.batches) {
+            Availability::Available => {
                 self.desk().holding.remove(&id);
                 self.later(env, 1, Work::Held(id));
             }
-            Judgement::Lacks(batches) => {
+            Availability::Missing(batches) => {
                 batches.into_iter().for_each(|batch| self.want(env, batch, Some(id), peer));
             }
-            Judgement::Refused(refusal) => {
+            Availability::Refused(refusal) => {
                 self.desk().holding.remove(&id);
-                let proposer = self.shell.committees.get(epoch).and_then(|one| one.key(header.proposer));
+                let proposer = self.process.committees.get(epoch).and_then(|one| one.key(header.proposer));
                 env.checker.block_refused(self.number, proposer, height, &refusal);
             }
         }
@@ -100,7 +100,7 @@ impl Node {
 
     /// The author first, then everybody in turn.
     fn ask_next(&mut self, env: &mut Env, id: BatchId) {
-        let present = Rc::clone(self.shell.committees.current());
+        let present = Rc::clone(self.process.committees.current());
         let Some(want) = self.desk().wants.get_mut(&id) else { return };
         let turn = want.reference.author.as_usize() + want.asked;
         want.asked += 1;
@@ -130,8 +130,8 @@ impl Node {
             return;
         }
         if !desk.wants.contains_key(&id) {
-            if !desk.pool.takes(&batch) {
-                if let Some(evidence) = desk.pool.note(&batch) {
+            if !desk.pool.accepts_push(&batch) {
+                if let Some(evidence) = desk.pool.record_header(&batch) {
                     self.found(env, &evidence);
                 }
                 return;
@@ -158,7 +158,7 @@ impl Node {
             Err(CheckError::Refused(refusal)) => {
                 self.desk().checking.remove(&id);
                 let header = &batch.get().header;
-                let author = self.shell.committees.get(header.epoch).and_then(|one| one.key(header.author));
+                let author = self.process.committees.get(header.epoch).and_then(|one| one.key(header.author));
                 env.checker.batch_refused(self.number, author, header, &refusal);
             }
             Err(CheckError::Unreadable(why)) => {
@@ -169,7 +169,7 @@ impl Node {
 
     /// Its registry is not applied here yet.
     fn wait_for(&mut self, env: &mut Env, batch: Arc<Verified<Batch>>, height: Height) {
-        let applied = self.shell.applied;
+        let applied = self.process.applied;
         let desk = self.desk();
         desk.checking.remove(&batch.get().header.id());
         if height <= applied {
@@ -181,7 +181,7 @@ impl Node {
     }
 
     /// A checked batch goes to the disk.
-    pub(crate) fn keep(&mut self, env: &mut Env, batch: Rc<HeldBatch>, own: bool) {
+    pub(crate) fn keep(&mut self, env: &mut Env, batch: Rc<CheckedBatch>, own: bool) {
         let id = batch.id();
         let packet = env.packets.get(id.0, Kind::Batch, batch.bytes());
         self.desk().checking.remove(&id);
@@ -194,12 +194,12 @@ impl Node {
         let now = super::desk::now(env);
         let desk = self.desk();
         let Some((batch, own)) = desk.storing.remove(&id) else { return };
-        let evidence = if own { desk.pool.packed(now, &batch) } else { desk.pool.hold(&batch) };
+        let evidence = if own { desk.pool.add_own_batch(now, &batch) } else { desk.pool.add_batch(&batch) };
         // Something new to order: the core asks again, even if it knew of other work.
         desk.works = false;
         if own {
             self.promised.extend(batch.items().iter().map(CheckedItem::id));
-            self.spread(env, packet);
+            self.broadcast(env, packet);
         }
         if let Some(evidence) = evidence {
             self.found(env, &evidence);
@@ -234,7 +234,7 @@ impl Node {
     }
 
     fn opened(&self, env: &Env, packet: &Packet) -> Option<Arc<Verified<Batch>>> {
-        let known = VerifyContext { committees: &self.shell.committees, check: env.setup.scheme.check() };
+        let known = VerifyContext { committees: &self.process.committees, check: env.setup.scheme.check() };
         match packet.decode_and_verify(&known) {
             Inbound::Batch(batch) => Some(batch),
             _ => None,
@@ -266,12 +266,12 @@ impl Node {
         let own = self.index_in(header.epoch) == Some(header.author);
         match self.checked_batch(env, batch) {
             Ok(held) if own => {
-                env.checker.took_up(self.number, self.life, &held);
+                env.checker.took_up(self.number, self.incarnation, &held);
                 let now = super::desk::now(env);
                 // Evidence was found when the second one came.
-                drop(self.desk().pool.packed(now, &held));
+                drop(self.desk().pool.add_own_batch(now, &held));
             }
-            Ok(held) => drop(self.desk().pool.hold(&held)),
+            Ok(held) => drop(self.desk().pool.add_batch(&held)),
             // Too old for any block: its items come again.
             Err(_) if own => batch.get().items.iter().for_each(|item| self.submit(env, item.clone())),
             Err(_) => {}

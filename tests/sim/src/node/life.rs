@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use cybermesh_consensus::Core;
 
-use super::{Node, Shell};
+use super::{Node, Process};
 use crate::byzantine::Context;
 use crate::world::{Env, Event};
 
@@ -17,26 +17,26 @@ impl Node {
         if self.core.is_some() || self.stopped {
             return;
         }
-        self.life += 1;
-        self.shell = Shell::default();
+        self.incarnation += 1;
+        self.process = Process::default();
         self.disks.safety.open();
-        if self.disks.safety.has_forgotten() {
+        if self.disks.safety.lost_synced_record() {
             env.checker.violation(self.number, "synced-records-are-found", "the newest one is gone");
         }
-        let start = self.found_on_disk(env);
+        let start = self.recover(env);
         let newest = self.disks.state.newest();
         let state = newest.map_or_else(|| env.ledger.first(), |applied| &applied.executed.state);
         let state = Rc::clone(state);
-        self.shell.applied = state.height();
-        self.shell.certified =
+        self.process.applied = state.height();
+        self.process.certified =
             self.disks.state.newest_certified().map_or_else(Default::default, |one| one.decision.height);
-        self.shell.head = Some(state);
+        self.process.head = Some(state);
         self.open_desk(env);
-        env.checker.started(self.number, self.life);
+        env.checker.started(self.number, self.incarnation);
         env.trace.line(env.now, Some(self.number), || {
             format!(
                 "starts, life {}: height {}, record {:?}",
-                self.life,
+                self.incarnation,
                 start.applied.height,
                 record(&start)
             )
@@ -70,7 +70,7 @@ impl Node {
         if torn > 0 {
             env.inject("torn-write");
         }
-        self.shell = Shell::default();
+        self.process = Process::default();
         env.checker.stopped(self.number);
     }
 
@@ -83,7 +83,7 @@ impl Node {
         env.trace.line(env.now, Some(self.number), || "is killed".to_owned());
         self.core = None;
         self.disks.kill();
-        self.shell = Shell::default();
+        self.process = Process::default();
         env.checker.stopped(self.number);
         self.cut_at_write = Some(down_us);
         env.after(KILLED_US, Event::Start(self.number));

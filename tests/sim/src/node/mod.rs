@@ -3,6 +3,7 @@
 //! **Promises**: an answer comes only after what it stands for is on the simulated disk; a crash may fall between any
 //! two effects; what the process knew dies with it, and a start sees the disks only.
 
+mod describe;
 mod desk;
 mod effects;
 mod execute;
@@ -13,7 +14,6 @@ mod receive;
 mod send;
 mod serve;
 mod start;
-mod words;
 mod work;
 
 use std::cell::Cell;
@@ -46,15 +46,15 @@ pub struct Node {
     /// How many signatures it made: no two are alike.
     pub signatures: Cell<u64>,
     /// How often it was started.
-    pub life: u32,
+    pub incarnation: u32,
     /// The core, while the process runs.
     pub core: Option<Core>,
     /// What dies with the process.
-    pub shell: Shell,
+    pub process: Process,
     /// What does not.
     pub disks: Disks,
     /// An old copy of that.
-    pub copy: Option<Disks>,
+    pub backup: Option<Disks>,
     /// Items in own batches on its disk, which it has not handed back: a start must not forget them.
     pub promised: BTreeSet<ItemId>,
     /// How its clock goes wrong: µs now, and µs in each second.
@@ -62,9 +62,9 @@ pub struct Node {
     /// How many times slower disk and executor are.
     pub slow: (u64, u64),
     /// From this height on its results are wrong.
-    pub splits_from: Option<u64>,
+    pub diverges_from: Option<u64>,
     /// The next sync fails; it starts again after so many µs.
-    pub breaks: Option<u64>,
+    pub fail_next_sync: Option<u64>,
     /// The power goes off at the next write of the record, for so many µs.
     pub cut_at_write: Option<u64>,
     /// How many effects it has performed in all its lives.
@@ -79,16 +79,16 @@ pub struct Node {
 
 /// What dies with the process.
 #[derive(Default)]
-pub struct Shell {
+pub struct Process {
     pub(crate) committees: Committees,
     /// The epoch before, while its validators are still talked to.
-    pub(crate) lingering: Option<Rc<Interned>>,
+    pub(crate) previous_committee: Option<Rc<Interned>>,
     pub(crate) timers: BTreeMap<u8, u64>,
     pub(crate) timer_number: u64,
     /// The newest view entered.
     pub(crate) view: (Epoch, View),
     /// How long the present view and the one before may take, in µs.
-    pub(crate) patience_us: [u64; 2],
+    pub(crate) view_timeouts_us: [u64; 2],
     pub(crate) clock: Option<TimeUs>,
     /// There while the process runs.
     pub(crate) desk: Option<Desk>,
@@ -113,16 +113,16 @@ impl Node {
             key,
             signer,
             signatures: Cell::new(u64::from(number) << 32),
-            life: 0,
+            incarnation: 0,
             core: None,
-            shell: Shell::default(),
+            process: Process::default(),
             disks: Disks::default(),
-            copy: None,
+            backup: None,
             promised: BTreeSet::new(),
             clock_us: (0, 0),
             slow: (1, 1),
-            splits_from: None,
-            breaks: None,
+            diverges_from: None,
+            fail_next_sync: None,
             cut_at_write: None,
             effects: 0,
             crash_points: BTreeMap::new(),
@@ -148,14 +148,14 @@ impl Node {
     /// The state after the newest block that it has executed.
     #[must_use]
     pub fn head(&self) -> &Rc<State> {
-        self.shell.head.as_ref().expect("a running node has a state")
+        self.process.head.as_ref().expect("a running node has a state")
     }
 
     /// The core's reading of the clock, then an input, with all that follows.
     pub fn feed(&mut self, env: &mut Env, input: Input) {
         let clock = self.clock(env.now);
-        if self.shell.clock != Some(clock) {
-            self.shell.clock = Some(clock);
+        if self.process.clock != Some(clock) {
+            self.process.clock = Some(clock);
             self.step(env, Input::Clock(clock));
         }
         self.step(env, input);
@@ -165,7 +165,7 @@ impl Node {
         let Some(core) = &mut self.core else {
             return;
         };
-        env.trace.line(env.now, Some(self.number), || words::input(&input));
+        env.trace.line(env.now, Some(self.number), || describe::input(&input));
         let effects = match &self.behaviour {
             Some(_) => without_signer_recovery(|| core.step(input)),
             None => core.step(input),

@@ -25,19 +25,19 @@ impl Node {
             }
         }
         let setup = Rc::clone(&env.setup);
-        let known = VerifyContext { committees: &self.shell.committees, check: setup.scheme.check() };
+        let known = VerifyContext { committees: &self.process.committees, check: setup.scheme.check() };
         match packet.decode_and_verify(&known) {
             Inbound::Message(message) => self.message(env, from, message),
             Inbound::OwnStatements(own) => {
                 let key = env.key_of(from);
-                let index = self.shell.committees.current().index(&key);
+                let index = self.process.committees.current().index(&key);
                 if let Some(index) = index {
                     self.message(env, from, Message::OwnStatements(index, own));
                 }
             }
             Inbound::RecoveryRequest(ask) => {
                 let key = env.key_of(from);
-                if let Some(index) = self.shell.committees.current().index(&key) {
+                if let Some(index) = self.process.committees.current().index(&key) {
                     self.message(env, from, Message::RecoveryRequest(index, ask));
                 }
             }
@@ -46,7 +46,7 @@ impl Node {
             Inbound::Batch(batch) => self.pushed(env, batch),
             Inbound::TimeoutAck(epoch, view) => {
                 let key = env.key_of(from);
-                let index = self.shell.committees.get(epoch).and_then(|one| one.index(&key));
+                let index = self.process.committees.get(epoch).and_then(|one| one.index(&key));
                 if let Some(index) = index {
                     self.feed(env, Input::TimeoutAck(index, epoch, view));
                 }
@@ -62,13 +62,19 @@ impl Node {
     }
 
     fn message(&mut self, env: &mut Env, from: u32, message: Message) {
-        env.checker.delivered(self.number, self.life, self.shell.view, &message, &self.shell.committees);
+        env.checker.delivered(
+            self.number,
+            self.incarnation,
+            self.process.view,
+            &message,
+            &self.process.committees,
+        );
         self.feed(env, Input::Message { from: Peer(from), message });
     }
 
     /// A timer of the core ran out.
     pub fn timer(&mut self, env: &mut Env, timer: Timer, number: u64) {
-        if self.core.is_some() && self.timer_counts(timer, number) {
+        if self.core.is_some() && self.is_current_timer(timer, number) {
             self.feed(env, Input::Timer(timer));
         }
     }
@@ -78,7 +84,7 @@ impl Node {
         if self.core.is_none() {
             return;
         }
-        if let Some(index) = self.shell.committees.current().index(&env.key_of(peer)) {
+        if let Some(index) = self.process.committees.current().index(&env.key_of(peer)) {
             self.feed(env, Input::Reconnected(index));
         }
     }

@@ -18,14 +18,14 @@ impl Node {
     pub(crate) fn release(&mut self, env: &mut Env, to: Recipient, outbound: &Outbound) {
         let clock = ClockReading {
             clock: self.clock(env.now),
-            patience_us: self.shell.patience_us.into_iter().max().unwrap_or_default(),
+            patience_us: self.process.view_timeouts_us.into_iter().max().unwrap_or_default(),
         };
         env.checker.released(self.number, self.key, outbound, &self.disks, clock);
         let packet = packet(outbound);
         match to {
-            Recipient::All => self.spread(env, &packet),
+            Recipient::All => self.broadcast(env, &packet),
             Recipient::Validator(index) => {
-                let Some(key) = self.shell.committees.current().key(index) else {
+                let Some(key) = self.process.committees.current().key(index) else {
                     return;
                 };
                 let nodes = env.running.get(&key).cloned().unwrap_or_default();
@@ -40,12 +40,12 @@ impl Node {
     }
 
     /// To every other validator of this epoch, and of the one before while its members are still talked to.
-    pub(crate) fn spread(&mut self, env: &mut Env, packet: &Rc<Packet>) {
-        let present = Rc::clone(self.shell.committees.current());
-        if self.shell.certified > present.committee.root.height {
-            self.shell.lingering = None;
+    pub(crate) fn broadcast(&mut self, env: &mut Env, packet: &Rc<Packet>) {
+        let present = Rc::clone(self.process.committees.current());
+        if self.process.certified > present.committee.root.height {
+            self.process.previous_committee = None;
         }
-        let lingering = self.shell.lingering.clone();
+        let lingering = self.process.previous_committee.clone();
         let keys = present.keys().chain(lingering.iter().flat_map(|old| old.keys()));
         let others = keys.filter(|key| *key != self.key);
         let nodes: BTreeSet<u32> =
@@ -76,10 +76,10 @@ impl Node {
 #[must_use]
 pub fn packet(outbound: &Outbound) -> Rc<Packet> {
     let (kind, bytes) = encode(outbound);
-    Packet::new(kind, bytes, place(outbound))
+    Packet::new(kind, bytes, epoch_and_view(outbound))
 }
 
-fn place(outbound: &Outbound) -> Option<(Epoch, View)> {
+fn epoch_and_view(outbound: &Outbound) -> Option<(Epoch, View)> {
     match outbound {
         Outbound::Proposal(one) => Some((one.header.epoch, one.header.view)),
         Outbound::Vote(one) => Some((one.statement.epoch, one.statement.view)),

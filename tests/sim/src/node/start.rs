@@ -15,13 +15,13 @@ const WINDOWS: u64 = 11;
 
 impl Node {
     /// Reads the disks, and learns the committees that they prove.
-    pub(crate) fn found_on_disk(&mut self, env: &mut Env) -> Start {
+    pub(crate) fn recover(&mut self, env: &mut Env) -> Start {
         let clock = self.clock(env.now);
         let nonce = Fixed(env.rng.bytes());
         let mut start = Start::first(&env.setup.genesis, Some(Fixed(self.key)), nonce, clock);
         start.config = env.config.clone();
         start.record = self.disks.safety.found();
-        start.synced_generation = self.disks.state.mirror();
+        start.synced_generation = self.disks.state.synced_generation();
         start.lost_store = self.disks.lost_store;
         self.read_epochs(env, &mut start);
         self.read_state(&mut start);
@@ -30,7 +30,7 @@ impl Node {
     }
 
     fn read_epochs(&mut self, env: &mut Env, start: &mut Start) {
-        self.shell.committees.learn(env.interner.intern(&start.committee));
+        self.process.committees.learn(env.interner.intern(&start.committee));
         for applied in self.disks.state.all_applied() {
             let execution = &applied.executed.execution;
             let Some(next) = &execution.next else {
@@ -42,7 +42,7 @@ impl Node {
                 break;
             }
             start.committee = start.committee.after(&execution.decision, next.clone());
-            self.shell.committees.learn(env.interner.intern(&start.committee));
+            self.process.committees.learn(env.interner.intern(&start.committee));
         }
     }
 

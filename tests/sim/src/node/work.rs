@@ -67,7 +67,7 @@ impl Work {
 impl Node {
     /// Something is finished.
     pub fn finish(&mut self, env: &mut Env, work: Work) {
-        if work.is_sync() && self.breaks.is_some() {
+        if work.is_sync() && self.fail_next_sync.is_some() {
             env.inject("storage-error");
             env.checker.storage_failed(self.number);
             return self.feed(env, Input::Failed(Failure::Storage));
@@ -109,7 +109,7 @@ impl Node {
     fn state_synced(&mut self, env: &mut Env) {
         match self.disks.state.sync() {
             Some(StateWrite::Applied(applied)) => self.applied(env, &applied),
-            Some(StateWrite::Certified(certified)) => {
+            Some(StateWrite::StoredCertificate(certified)) => {
                 self.feed(env, Input::CertificateStored(certified.decision.height));
             }
             None => {}

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use cybermesh_mempool::{CheckedItem, HeldBatch, Lane, Left};
+use cybermesh_mempool::{CheckedBatch, CheckedItem, DroppedItem, Lane};
 use cybermesh_proto::agree::{BatchHeader, Header};
 use cybermesh_proto::genesis::Limits;
 use cybermesh_proto::{Epoch, Height, ItemId, Refusal};
@@ -27,13 +27,13 @@ impl Payload {
 
 impl Checker {
     /// An honest author packed a batch.
-    pub fn packed(&mut self, node: u32, life: u32, batch: &HeldBatch) {
+    pub fn packed(&mut self, node: u32, life: u32, batch: &CheckedBatch) {
         if self.is_faulty(node) {
             return;
         }
         self.expect_included(batch.id());
         let (items, header) = (batch.items(), &batch.batch().header);
-        let duties = items.iter().filter(|item| item.lane() == Lane::Duty).count();
+        let duties = items.iter().filter(|item| item.lane() == Lane::System).count();
         if duties > 0 && duties < items.len() {
             let what = format!("{duties} of {} items are duties", items.len());
             self.violation(node, "duties-have-batches-of-their-own", &what);
@@ -54,7 +54,7 @@ impl Checker {
     }
 
     /// A node answers for an own batch, a new one or one that it found on its disk.
-    pub fn took_up(&mut self, node: u32, life: u32, batch: &HeldBatch) {
+    pub fn took_up(&mut self, node: u32, life: u32, batch: &CheckedBatch) {
         let header = &batch.batch().header;
         for item in batch.items() {
             self.payload.places.insert((node, life, item.id()), (header.epoch, header.reg));
@@ -62,9 +62,9 @@ impl Checker {
     }
 
     /// A node handed back an item that it had taken.
-    pub fn left(&mut self, node: u32, life: u32, left: &Left) {
+    pub fn left(&mut self, node: u32, life: u32, left: &DroppedItem) {
         self.payload.places.remove(&(node, life, left.id));
-        self.turned_away(node, &left.why);
+        self.turned_away(node, &left.reason);
     }
 
     /// A node did not take an item, or handed it back.

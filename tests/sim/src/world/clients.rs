@@ -161,7 +161,7 @@ impl World {
         for action in actions {
             let submission = self.transaction(action, None);
             if let Some(node) = up.and_then(|place| self.nodes.get_mut(place)) {
-                submission.given.set(Some((node.number, node.life)));
+                submission.given.set(Some((node.number, node.incarnation)));
                 node.admit(&mut self.env, submission.item.clone());
             }
             self.submit(submission, 0);
@@ -197,7 +197,7 @@ impl World {
         self.env.trace.note([5, self.env.now, submission.number, node as u64]);
         let node = &mut self.nodes[node];
         if node.is_up() {
-            submission.given.set(Some((node.number, node.life)));
+            submission.given.set(Some((node.number, node.incarnation)));
             node.submit(&mut self.env, submission.item.clone());
         }
         let pause = if node.is_up() { retry * u64::from(attempt + 1).min(4) } else { 50_000 };
@@ -209,7 +209,7 @@ impl World {
     fn is_answered_for(&self, submission: &Submission) -> bool {
         let Some((number, life)) = submission.given.get() else { return false };
         let node = &self.nodes[number as usize];
-        let desk = node.shell.desk.as_ref().filter(|_| node.life == life);
+        let desk = node.process.desk.as_ref().filter(|_| node.incarnation == life);
         let has = desk.is_some_and(|desk| desk.answers_for.contains(&submission.id));
         !self.env.checker.is_faulty(number) && (has || node.promised.contains(&submission.id))
     }

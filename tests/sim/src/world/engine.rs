@@ -162,14 +162,14 @@ impl World {
             }
             Event::Timer(node, life, timer, number) => {
                 let node = &mut nodes[node as usize];
-                if node.life == life && node.is_up() {
+                if node.incarnation == life && node.is_up() {
                     env.trace.note([3, env.now, u64::from(node.number), number]);
                     node.timer(env, timer, number);
                 }
             }
             Event::Work(node, life, work) => {
                 let node = &mut nodes[node as usize];
-                if node.life == life && node.is_up() {
+                if node.incarnation == life && node.is_up() {
                     env.trace.note([4, env.now, u64::from(node.number), work.tag()]);
                     node.finish(env, work);
                     env.checker.check_halted(node.number, node.is_up());
@@ -178,7 +178,7 @@ impl World {
             Event::Connected(node, peer) => nodes[node as usize].connected(env, peer),
             Event::Behaviour(node, life, token) => {
                 let node = &mut nodes[node as usize];
-                if let Some(mut behaviour) = node.behaviour.take().filter(|_| node.life == life) {
+                if let Some(mut behaviour) = node.behaviour.take().filter(|_| node.incarnation == life) {
                     if node.is_up() {
                         behaviour.timer(&mut Context::new(node, env), token);
                     }
@@ -213,15 +213,15 @@ impl World {
         let honest = self.nodes.iter().filter(|node| judge.honesty(node.number) != Honesty::Faulty);
         honest.into_iter().all(|node| {
             let member = self.env.running.contains_key(&node.key) && self.is_member(node);
-            !member || (node.is_up() && node.shell.certified >= goal && node.shell.applied >= goal)
+            !member || (node.is_up() && node.process.certified >= goal && node.process.applied >= goal)
         })
     }
 
     /// Whether a node is a validator of the newest epoch: others may stop somewhere on the way.
     fn is_member(&self, node: &Node) -> bool {
         let newest = self.nodes.iter().filter(|one| one.is_up() && !self.env.checker.is_faulty(one.number));
-        let newest = newest.max_by_key(|one| one.shell.committees.newest());
-        newest.is_some_and(|one| one.shell.committees.current().index(&node.key).is_some())
+        let newest = newest.max_by_key(|one| one.process.committees.newest());
+        newest.is_some_and(|one| one.process.committees.current().index(&node.key).is_some())
     }
 
     fn stuck(&self) -> String {
@@ -231,10 +231,10 @@ impl World {
                 "n{}{} e{} v{} applied {} certified {}",
                 node.number,
                 if node.is_up() { "" } else { " (down)" },
-                node.shell.view.0,
-                node.shell.view.1,
-                node.shell.applied,
-                node.shell.certified
+                node.process.view.0,
+                node.process.view.1,
+                node.process.applied,
+                node.process.certified
             )
         };
         let nodes: Vec<_> = self.nodes.iter().map(node).collect();
@@ -246,8 +246,8 @@ impl World {
     #[must_use]
     pub fn newest_committee(&self) -> Option<&Committee> {
         let up = self.nodes.iter().filter(|node| node.is_up() && !self.env.checker.is_faulty(node.number));
-        let newest = up.max_by_key(|node| node.shell.committees.newest())?;
-        Some(&newest.shell.committees.current().committee)
+        let newest = up.max_by_key(|node| node.process.committees.newest())?;
+        Some(&newest.process.committees.current().committee)
     }
 }
 

@@ -143,7 +143,7 @@ impl World {
             Fault::SplitResult { who, height } => {
                 for node in self.draw(&who, deck) {
                     self.env.checker.set_honesty(node, Honesty::Faulty);
-                    self.nodes[node as usize].splits_from = Some(height);
+                    self.nodes[node as usize].diverges_from = Some(height);
                 }
             }
             twins @ Fault::Twins { .. } => self.plan_twins(&twins),
@@ -240,12 +240,12 @@ impl World {
             Injection::Lose(node, what, down) => self.lose(node, what, down),
             Injection::Copy(node) => {
                 let node = &mut self.nodes[node as usize];
-                node.copy = Some(node.disks.clone());
+                node.backup = Some(node.disks.clone());
             }
             Injection::Restore(node, what, down) => {
                 self.crash_for(node, down);
                 let node = &mut self.nodes[node as usize];
-                if let Some(copy) = node.copy.take() {
+                if let Some(copy) = node.backup.take() {
                     self.env.inject("restore");
                     node.disks.restore(&copy, what);
                 }
@@ -269,7 +269,9 @@ impl World {
                 self.env.checker.all_clocks_jumped(clock.unwrap_or_default());
             }
             Injection::Reconfigure(change, number) => self.reconfigure(change, number),
-            Injection::StorageError(node, down) => self.nodes[node as usize].breaks = Some(down.max(1)),
+            Injection::StorageError(node, down) => {
+                self.nodes[node as usize].fail_next_sync = Some(down.max(1))
+            }
         }
     }
 
