@@ -80,18 +80,18 @@ bench: ## all benchmarks (EVENTS=100000 stored before the stores are measured ag
 
 mutate: ## bit flips and false receipts, at full length
 	@bash scripts/run.sh mutate env CYBERMESH_FULL=1 \
-	    cargo test -p cybermesh-world --test mutation --test lies $(LOCKED) -- --nocapture
+	    cargo test -p cybermesh-fixtures --test mutation --test forgeries $(LOCKED) -- --nocapture
 
 mutants: ## each rule of the Python verifier left out once: a vector has to notice it
 	@bash scripts/mutants.sh
 
 fuzz: ## every decoder and verifier against made-up bytes (EVENTS=1000000)
 	@bash scripts/run.sh fuzz env CYBERMESH_FUZZ=$(or $(EVENTS),1000000) \
-	    cargo test -p cybermesh-world --test fuzz $(LOCKED) -- --nocapture
+	    cargo test -p cybermesh-fixtures --test fuzz $(LOCKED) -- --nocapture
 
 sizes: ## how large receipts are, for 4, 7 and 31 validators and 0, 1 and 10 epoch changes
-	@bash scripts/run.sh sizes cargo run -q -p cybermesh-world --bin sizes $(LOCKED)
+	@bash scripts/run.sh sizes cargo run -q -p cybermesh-fixtures --bin sizes $(LOCKED)
 
 differential: ## our trees and signatures against other people's, at full length
 	@bash scripts/run.sh differential env CYBERMESH_FULL=1 \
-	    cargo test -p cybermesh-world --test differential $(LOCKED) -- --nocapture
+	    cargo test -p cybermesh-fixtures --test differential $(LOCKED) -- --nocapture

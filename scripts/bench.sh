@@ -6,8 +6,8 @@ begin bench
 export EVENTS=${EVENTS:-100000}
 bench() { cargo bench -q $LOCKED "$@"; }
 
-step words bench -p cybermesh-world --bench words
-step agreement bench -p cybermesh-world --bench agreement
+step messages bench -p cybermesh-fixtures --bench messages
+step consensus bench -p cybermesh-fixtures --bench consensus
 step tree bench -p cybermesh-effects --bench tree
 step effects bench -p cybermesh-effects --bench blocks
 step blocks bench -p cybermesh-state --bench blocks

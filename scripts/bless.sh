@@ -6,7 +6,7 @@ commands() {
     local page
     page=$(cargo run -q -p cybermesh $LOCKED -- man) && printf '%s\n' "$page" >docs/reference.md
 }
-step vectors cargo run -q -p cybermesh-world --bin bless $LOCKED
+step vectors cargo run -q -p cybermesh-fixtures --bin bless $LOCKED
 step golden cargo run -q -p cybermesh-effects --bin golden $LOCKED -- tests/effects/tests/golden.txt
 step commands commands
 finish

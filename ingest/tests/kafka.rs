@@ -9,8 +9,9 @@ use std::time::{Duration, Instant};
 use common::chain::Chain;
 use common::decides::{Decides, PATIENCE};
 use common::raw;
+use cybermesh_effects::Account;
 use cybermesh_effects::items::{event, signed};
-use cybermesh_effects::{AcceptAll, Account};
+use cybermesh_fixtures::fake::AcceptAll;
 use cybermesh_ingest::kafka::{
     Connection, Place, Polled, Reader, Relay, Sender, Sources, Wanted, Writer, prepare, purge, read_at, scan,
 };

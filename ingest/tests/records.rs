@@ -4,7 +4,7 @@
 mod common;
 
 use common::chain::{Chain, certificate};
-use cybermesh_effects::AcceptAll;
+use cybermesh_fixtures::fake::AcceptAll;
 use cybermesh_proto::agree::OutboxHeads;
 use cybermesh_proto::commits::CommitsRecord;
 use cybermesh_proto::receipt::Grounds;

@@ -8,10 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use common::bus::Bus;
 use common::chain::Chain;
 use common::node::Node;
-use cybermesh_effects::AcceptAll;
-use cybermesh_effects::rng::Rng;
 use cybermesh_effects::system_items::report;
 use cybermesh_executor::publisher::backlog;
+use cybermesh_fixtures::fake::AcceptAll;
+use cybermesh_fixtures::rng::Rng;
 use cybermesh_proto::planted::{Fault, plant};
 use cybermesh_verify::{Followed, Judged, Partition, Records};
 

@@ -183,7 +183,7 @@ fn a_revoked_key_is_told_from_one_that_was_never_registered() {
 #[test]
 fn a_batch_whose_administrators_are_not_kept_any_more_is_too_old() {
     let mut book = Book::new(&[], 4);
-    let action = administrators(2, &["admin-1", "admin-2"].map(cybermesh_effects::accounts::bundle));
+    let action = administrators(2, &["admin-1", "admin-2"].map(cybermesh_fixtures::fake::bundle));
     let item = book.check(governance(book.rules.chain, 2000, 1, action, &["admin-1", "admin-2"])).unwrap();
     let batch = book.received(&book.batch(1, 1, 1000, vec![item]));
     book.administrators = None;
@@ -217,7 +217,7 @@ fn a_batch_above_its_authors_part_of_a_block_is_refused_after_the_set_has_grown(
 #[test]
 fn governance_takes_the_administrators_of_reg() {
     let mut book = Book::new(&[], 4);
-    let action = administrators(2, &["admin-1", "admin-2"].map(cybermesh_effects::accounts::bundle));
+    let action = administrators(2, &["admin-1", "admin-2"].map(cybermesh_fixtures::fake::bundle));
     let transaction = governance(book.rules.chain, 2000, 1, action, &["admin-1", "admin-2"]);
     assert_eq!(book.check(transaction.clone()).unwrap().lane(), Lane::System);
     book.administrators = admins(&["admin-1", "admin-2", "admin-3"], 3);

@@ -6,6 +6,9 @@ mod common;
 use std::sync::Arc;
 
 use common::Book;
+use cybermesh_fixtures::cluster::{Member, genesis, members, producer};
+use cybermesh_fixtures::events::{anomaly, signed};
+use cybermesh_fixtures::keys::Named;
 use cybermesh_keys::{Fast, Signer, sign_statement};
 use cybermesh_mempool::{BatchDraft, CheckError, CheckedBatch, Checker, KnownKey, PastCommittee, Rules};
 use cybermesh_proto::agree::{Batch, Item, ItemKind};
@@ -15,9 +18,6 @@ use cybermesh_proto::keys::{Algorithm, Scheme};
 use cybermesh_proto::message::signature_list;
 use cybermesh_proto::wire::{List, Received, Text};
 use cybermesh_proto::{BatchSeq, Code, Epoch, Height, ValidatorIndex};
-use cybermesh_world::cluster::{Member, genesis, members, producer};
-use cybermesh_world::events::{anomaly, signed};
-use cybermesh_world::keys::Named;
 use prost::Message as _;
 
 struct Real {

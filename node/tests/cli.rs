@@ -6,10 +6,10 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
+use cybermesh_fixtures::bus::{Bus, saved};
+use cybermesh_fixtures::scenario::Scenario;
 use cybermesh_proto::keys::Scheme;
 use cybermesh_proto::wire::encode_canonical;
-use cybermesh_world::bus::{Bus, saved};
-use cybermesh_world::scenario::Story;
 use serde_json::Value;
 
 const PASSPHRASE: &str = "four words at least please";
@@ -201,8 +201,8 @@ fn an_event_that_breaks_a_rule_is_not_signed() {
     assert!(!home.path("event.bin").exists());
 }
 
-fn with_receipts(home: &Home) -> (Story, String) {
-    let scenario = Story::new(Scheme::Hybrid, 4, 1);
+fn with_receipts(home: &Home) -> (Scenario, String) {
+    let scenario = Scenario::new(Scheme::Hybrid, 4, 1);
     fs::write(home.path("old.cmr"), encode_canonical(&scenario.chain.receipt(1, 0))).unwrap();
     fs::write(home.path("new.cmr"), encode_canonical(&scenario.chain.receipt_under_newest(1, 0))).unwrap();
     let chain = scenario.chain.genesis.chain().to_string();
@@ -258,7 +258,8 @@ fn memory_turns_an_old_receipt_into_one_that_rests_on_retired_keys() {
 
 #[test]
 fn saved_records_verify_and_tampering_is_reported() {
-    let (home, bus) = (Home::new(), Bus::new(3, 0));
+    let home = Home::new();
+    let bus = Bus::new(3, 0);
     let chain = bus.chain.genesis.chain().to_string();
     fs::write(home.path("genesis.cbor"), encode_canonical(bus.chain.genesis.genesis())).unwrap();
     let (commits, others): (Vec<_>, Vec<_>) =

@@ -8,10 +8,10 @@ use std::process::{Command, Output};
 
 use cybermesh::client::{Endpoint, Endpoints};
 use cybermesh_engine::Standing;
+use cybermesh_fixtures::keys::seed;
 use cybermesh_keys::{KeyRole, KeySet, write_key_file};
 use cybermesh_proto::ChainId;
 use cybermesh_proto::keys::Algorithm;
-use cybermesh_world::keys::seed;
 use serde_json::Value;
 use tempfile::TempDir;
 use test_node::{Node, endpoint_at, serve_grpc};

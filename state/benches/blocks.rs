@@ -8,7 +8,7 @@
 
 use cybermesh_effects::clock::{Elapsed, measured, process_us};
 use cybermesh_effects::load::{Load, Subjects, address_of};
-use cybermesh_effects::{AcceptAll, BEGIN_MS, Setup, TestChain};
+use cybermesh_effects::{BEGIN_MS, Setup, TestChain};
 use cybermesh_executor::applied::Writes;
 use cybermesh_executor::block::{DecodedBatch, Parent, apply};
 use cybermesh_executor::genesis::GenesisState;
@@ -18,6 +18,7 @@ use cybermesh_executor::simulate::simulate;
 use cybermesh_executor::subject::Subject;
 use cybermesh_executor::tree;
 use cybermesh_executor::view::View as _;
+use cybermesh_fixtures::fake::AcceptAll;
 use cybermesh_proto::agree::BatchRef;
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{Digest, ItemId};

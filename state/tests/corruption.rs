@@ -8,8 +8,9 @@ use std::path::{Path, PathBuf};
 
 use common::{TestDir, owner};
 use cybermesh_executor::view::View as _;
+use cybermesh_fixtures::rng::Rng;
 use cybermesh_proto::Height;
-use cybermesh_state::fixtures::{self, BlockShape, Random, TestBlock};
+use cybermesh_state::fixtures::{self, BlockShape, TestBlock};
 use cybermesh_state::store::Log;
 use cybermesh_state::{StateError, StateReader, StateStore};
 
@@ -163,7 +164,7 @@ fn corrupt_table_file_is_never_served() {
     drop(store);
     let tables = files(&dir.path(), |name| name.ends_with(".sst"));
     assert!(tables.len() >= 15, "one for each family: {tables:?}");
-    let mut random = Random::new(11);
+    let mut random = Rng::new(11);
     let mut found_at = 0;
     for table in &tables {
         let valid = fs::read(table).unwrap();
@@ -190,7 +191,7 @@ fn corrupt_manifest_is_detected_or_harmless() {
     let (dir, blocks) = closed_store();
     dir.open().compact().unwrap();
     let manifests = files(&dir.path(), |name| name.starts_with("MANIFEST"));
-    let mut random = Random::new(12);
+    let mut random = Rng::new(12);
     let mut refused = 0;
     for manifest in &manifests {
         let valid = fs::read(manifest).unwrap();
@@ -213,7 +214,7 @@ fn corruption_in_middle_of_wal_is_detected() {
     let logs = files(&dir.path(), |name| name.ends_with(".log"));
     let log = logs.last().unwrap();
     let valid = fs::read(log).unwrap();
-    let mut random = Random::new(13);
+    let mut random = Rng::new(13);
     let mut refused = 0;
     for _ in 0..60 {
         // The newest record is what an unfinished write looks like: there damage cannot be told from a crash.

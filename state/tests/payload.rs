@@ -6,12 +6,13 @@ mod common;
 use std::collections::BTreeSet;
 
 use common::{memory, owner};
+use cybermesh_fixtures::rng::Rng;
 use cybermesh_proto::agree::{Batch, Block};
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::limits::{EPOCH_CHANGE_BYTES_MAX, QC_BYTES_MAX};
 use cybermesh_proto::wire::{Wire as _, decode_canonical};
 use cybermesh_proto::{BatchId, BlockId, Digest, Epoch, Height};
-use cybermesh_state::fixtures::{self, BlockShape, Random};
+use cybermesh_state::fixtures::{self, BlockShape};
 use cybermesh_state::{InstanceId, Owner, Payload, PayloadStore, Period, StateError, StateStore};
 use tempfile::TempDir;
 
@@ -135,7 +136,7 @@ fn dropping_periods_retains_listed_bodies() {
 #[test]
 fn dropping_periods_frees_disk_space() {
     let (_directory, store) = fresh();
-    let mut random = Random::new(7);
+    let mut random = Rng::new(7);
     for number in 0..200_u64 {
         let body = random.bytes(50_000);
         store.put(Period(number as u32 / 20), &[Payload::Batch(BatchId(id(number)), &body)]).unwrap();

@@ -5,11 +5,12 @@
 mod common;
 
 use common::memory;
+use cybermesh_effects::TestChain;
 use cybermesh_effects::scenario::Scenario;
-use cybermesh_effects::{AcceptAll, TestChain};
 use cybermesh_executor::block::{DecodedBatch, Parent, apply};
 use cybermesh_executor::genesis::GenesisState;
 use cybermesh_executor::outbound::{leaf_of_item, name};
+use cybermesh_fixtures::fake::AcceptAll;
 use cybermesh_proto::Height;
 use cybermesh_proto::agree::{Batch, BatchRef, Decision, Header};
 use cybermesh_proto::merkle::{leaf_hash, verify_inclusion};

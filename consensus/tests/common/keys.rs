@@ -1,34 +1,14 @@
 //! Keys and signatures of test clusters: fake ones by default, for these tests are not about signatures.
 
 use cybermesh_consensus::{SignedStatement, ToSign};
+use cybermesh_fixtures::fake;
+pub use cybermesh_fixtures::fake::{AcceptAll, sign, signature};
 use cybermesh_proto::Epoch;
 use cybermesh_proto::agree::{Committee, EpochRoot, Signed, Statement, Validator, ValidatorSet};
-use cybermesh_proto::hash::sha256;
-use cybermesh_proto::keys::{MlDsa, Scheme, SignatureCheck, ValidatorSignature, Zip215Item};
-use cybermesh_proto::wire::{Fixed, Text};
+use cybermesh_proto::keys::{Scheme, SignatureCheck, ValidatorSignature};
+use cybermesh_proto::wire::Fixed;
 
 use super::{CHAIN, first_header, index};
-
-/// Accepts every signature: lengths, counts, shapes and places are still checked.
-pub struct AcceptAll;
-
-impl SignatureCheck for AcceptAll {
-    fn ed25519_zip215(&self, _item: Zip215Item<'_>) -> bool {
-        true
-    }
-
-    fn ed25519_strict(&self, _key: &[u8; 32], _message: &[u8], _signature: &[u8; 64]) -> bool {
-        true
-    }
-
-    fn ml_dsa(&self, _level: MlDsa, _key: &[u8], _message: &[u8], _signature: &[u8]) -> bool {
-        true
-    }
-
-    fn ed25519_key_is_sound(&self, _key: &[u8; 32]) -> bool {
-        true
-    }
-}
 
 /// The keys of a cluster.
 pub trait Keys {
@@ -60,27 +40,11 @@ impl Keys for Fake {
 }
 
 pub fn key(number: usize) -> Fixed<32> {
-    Fixed(*sha256(&[b"key", &number.to_le_bytes()]).as_bytes())
-}
-
-/// Bytes that pass for a sound post-quantum key.
-fn noise<const BYTES: usize>(seed: usize) -> [u8; BYTES] {
-    let mut bytes = [0; BYTES];
-    for (place, chunk) in bytes.chunks_mut(32).enumerate() {
-        let hash = sha256(&[&seed.to_le_bytes(), &place.to_le_bytes()]);
-        chunk.copy_from_slice(&hash.as_bytes()[..chunk.len()]);
-    }
-    bytes
+    member(number).ed25519
 }
 
 fn member(number: usize) -> Validator {
-    Validator {
-        name: Text::new(&format!("v{number}")).unwrap(),
-        ed25519: key(number),
-        ml_dsa_65: Fixed(noise(number)),
-        ml_dsa_44: Fixed(noise(number + 1000)),
-        libp2p: key(number + 1000),
-    }
+    fake::validator(&format!("v{number}"))
 }
 
 pub fn set_of(numbers: impl IntoIterator<Item = usize>) -> ValidatorSet {
@@ -96,14 +60,6 @@ pub fn committee_with(n: usize, keys: &dyn Keys) -> Committee {
     let root = EpochRoot { height: header.height, block: header.id() };
     let set = ValidatorSet::new((0..n).map(|number| keys.member(number)).collect()).unwrap();
     Committee::new(CHAIN, Epoch::ZERO, keys.scheme(), set, root)
-}
-
-pub fn signature() -> ValidatorSignature {
-    ValidatorSignature::new(vec![1; 64]).unwrap()
-}
-
-pub fn sign<S: Statement>(statement: S, author: usize) -> Signed<S> {
-    Signed { statement, author: index(author), signature: signature() }
 }
 
 pub fn signed(what: ToSign, author: usize) -> SignedStatement {

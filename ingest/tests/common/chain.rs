@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use cybermesh_effects::accounts::validator;
 use cybermesh_effects::items::{event, governance, signed};
 use cybermesh_effects::system_items::{parameters, validators};
 use cybermesh_effects::{Account, Setup, TestChain};
 use cybermesh_executor::applied::{Applied, OutboundBody};
 use cybermesh_executor::outbound::{heads, leaf_of_item, name};
 use cybermesh_executor::rows::{Confirmed, Publisher, Space, keys};
+use cybermesh_fixtures::fake::validator;
 use cybermesh_ingest::relay::{Outbox, Outgoing, Unreadable};
 use cybermesh_proto::agree::{
     AttestationStatement, Decision, DecisionCertificate, EpochChange, Item, Outbox as Roots, QuorumSignatures,

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use cybermesh_effects::AcceptAll;
-use cybermesh_effects::rng::Rng;
+use cybermesh_fixtures::fake::AcceptAll;
+use cybermesh_fixtures::rng::Rng;
 use cybermesh_ingest::relay::{Act, Failure, Follower, Heard, Mark, Outgoing, Publisher, Term};
 use cybermesh_proto::Height;
 use cybermesh_proto::agree::RunEnd;

@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use cybermesh_effects::accounts::{bundle, validators};
 use cybermesh_effects::items::{event, signed, with_payload};
-use cybermesh_effects::{AcceptAll, Account, BEGIN_MS, Setup, genesis};
+use cybermesh_effects::{Account, BEGIN_MS, Setup, genesis};
+use cybermesh_fixtures::fake::{AcceptAll, bundle, validators};
 use cybermesh_mempool::{
     Admission, BatchDraft, BlockParams, CheckError, CheckedBatch, CheckedItem, Checker, ItemOutcome,
     KnownKey, PastCommittee, PayloadPolicy, Pool, PoolSettings, Registry, Rules, Unreadable,

@@ -120,8 +120,8 @@ fn reload(wires: &Wires, rules: &Rules, id: BatchId) {
 mod tests {
     use super::*;
     use crate::rig::Rig;
+    use cybermesh_fixtures::keys::Named;
     use cybermesh_proto::keys::Algorithm;
-    use cybermesh_world::keys::Named;
 
     #[test]
     fn who_signed_a_batch_that_does_not_hold_is_blamed_and_nobody_else() {

@@ -99,11 +99,11 @@ fn check(wires: &Wires, rules: &Rules, first: Submission) -> Vec<(CheckedItem, A
 mod tests {
     use std::time::{Duration, Instant};
 
+    use cybermesh_fixtures::events::{anomaly, signed};
     use cybermesh_keys::sign_statement;
     use cybermesh_proto::agree::{ItemKind, RunReportStatement};
     use cybermesh_proto::wire::{List, encode_canonical};
     use cybermesh_proto::{Count, Epoch, ValidatorIndex};
-    use cybermesh_world::events::{anomaly, signed};
 
     use super::*;
     use crate::mailbox::Taken;

@@ -5,6 +5,9 @@ use std::sync::{Arc, Mutex};
 
 use cybermesh_consensus::Peer;
 use cybermesh_executor::genesis::GenesisState;
+use cybermesh_fixtures::cluster::{self, Member};
+use cybermesh_fixtures::events;
+use cybermesh_fixtures::keys::Named;
 use cybermesh_keys::{Fast, Signer, sign_statement};
 use cybermesh_proto::agree::{
     Batch, BatchHeader, BatchRef, Block, Header, IndexSet, Item, ItemKind, Proposal, Qc, Validator,
@@ -17,9 +20,6 @@ use cybermesh_proto::{BatchSeq, Count, Epoch, Height, TimeUs, ValidatorIndex, Vi
 use cybermesh_state::{
     InitialState, InstanceId, MemoryBudget, Owner, Payload, PayloadStore, Period, StateStore,
 };
-use cybermesh_world::cluster::{self, Member};
-use cybermesh_world::events;
-use cybermesh_world::keys::Named;
 use tempfile::TempDir;
 use tokio::sync::watch;
 

@@ -149,12 +149,12 @@ fn repeated_outcome(
 mod tests {
     use std::sync::Arc;
 
+    use cybermesh_fixtures::events::{anomaly, signed, signed_redrive};
     use cybermesh_keys::{Fast, Signer as _};
     use cybermesh_mempool::{Checker, Rules};
     use cybermesh_proto::agree::ItemKind;
     use cybermesh_proto::message::pb::control::v1::{GapProof, Redrive};
     use cybermesh_proto::message::pb::event::v1::Event;
-    use cybermesh_world::events::{anomaly, signed, signed_redrive};
 
     use super::*;
     use crate::registry::Registered;

@@ -5,6 +5,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cybermesh_fixtures::keys::validator_keys as keys;
 use cybermesh_keys::{KeyRole, KeySet};
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::peer::Kind;
@@ -88,10 +89,6 @@ pub(crate) fn gossiped(topic: &str, bytes: &[u8]) -> Vec<u8> {
     let subscription = [[8, 1].as_slice(), &field(2, topic.as_bytes())].concat();
     let message = [field(2, bytes), field(4, topic.as_bytes())].concat();
     counted(&[field(1, &subscription), field(2, &message)].concat())
-}
-
-fn keys(seed: u8) -> KeySet {
-    KeySet::from_seeds(KeyRole::Validator, Algorithm::MlDsa65, |_| [seed; 32]).unwrap()
 }
 
 fn members() -> Vec<Member> {

@@ -10,6 +10,9 @@ use cybermesh_engine::{Certified, Door, Received, Standing, Status, Submission, 
 use cybermesh_executor::block::{DecodedBatch, Parent, apply};
 use cybermesh_executor::chain::Chain;
 use cybermesh_executor::genesis::GenesisState;
+use cybermesh_fixtures::cluster::{Member, genesis, members, producer};
+use cybermesh_fixtures::events::{anomaly, signed};
+use cybermesh_fixtures::keys::Named;
 use cybermesh_keys::{Fast, Signer as _, sign_statement};
 use cybermesh_proto::agree::*;
 use cybermesh_proto::domain::Domain;
@@ -25,9 +28,6 @@ use cybermesh_proto::{BatchSeq, ChainId, Count, DecisionHash, Epoch, Height, Tim
 use cybermesh_state::{
     Commit, InitialState, InstanceId, MemoryBudget, Owner, Payload, PayloadStore, Period, StateStore,
 };
-use cybermesh_world::cluster::{Member, genesis, members, producer};
-use cybermesh_world::events::{anomaly, signed};
-use cybermesh_world::keys::Named;
 use prometheus::IntCounter;
 use prost::Message as _;
 use tempfile::TempDir;
@@ -137,7 +137,7 @@ impl Node {
         let mut event = anomaly(&self.producer, seq);
         (event.severity_id, event.confidence_bp) = (6, 10_000);
         event.entity_value = "203.0.113.7".into();
-        event.created_at_ms = cybermesh_world::cluster::BEGINNING_US / 1000 + seq;
+        event.created_at_ms = cybermesh_fixtures::cluster::BEGINNING_US / 1000 + seq;
         change(&mut event);
         ItemKind::Event.item(signed(&event, &self.producer)).unwrap()
     }

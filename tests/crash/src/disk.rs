@@ -10,7 +10,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-pub use cybermesh_state::fixtures::Random;
+use cybermesh_fixtures::rng::Rng;
 
 use crate::trace::Step;
 
@@ -199,11 +199,11 @@ impl Disk {
     }
 
     /// The power goes: what is left is written to an empty folder.
-    pub fn cut(&self, survival: Survival, random: &mut Random, to: &Path) -> io::Result<()> {
+    pub fn cut(&self, survival: Survival, random: &mut Rng, to: &Path) -> io::Result<()> {
         self.write(0, survival, random, to)
     }
 
-    fn write(&self, id: Id, survival: Survival, random: &mut Random, to: &Path) -> io::Result<()> {
+    fn write(&self, id: Id, survival: Survival, random: &mut Rng, to: &Path) -> io::Result<()> {
         match self.nodes.get(id) {
             None => Ok(()),
             Some(Node::File(file)) => fs::write(to, file.surviving(survival, random)),
@@ -227,7 +227,7 @@ impl Change {
     }
 
     /// Applies some sectors of a write.
-    fn apply_torn(&self, content: &mut Vec<u8>, random: &mut Random) {
+    fn apply_torn(&self, content: &mut Vec<u8>, random: &mut Rng) {
         let Self::Write(offset, bytes) = self else { return self.apply(content) };
         let mut at = 0;
         while at < bytes.len() {
@@ -249,7 +249,7 @@ fn put(content: &mut Vec<u8>, offset: usize, bytes: &[u8]) {
 }
 
 impl File {
-    fn surviving(&self, survival: Survival, random: &mut Random) -> Vec<u8> {
+    fn surviving(&self, survival: Survival, random: &mut Rng) -> Vec<u8> {
         let mut content = self.synced.clone();
         match survival {
             Survival::Nothing => {}
@@ -277,7 +277,7 @@ impl Directory {
         self.pending.push(change);
     }
 
-    fn surviving(&self, survival: Survival, random: &mut Random) -> BTreeMap<String, Id> {
+    fn surviving(&self, survival: Survival, random: &mut Rng) -> BTreeMap<String, Id> {
         let kept = match survival {
             Survival::Nothing => 0,
             Survival::Prefix | Survival::AnyPart => random.below(self.pending.len() as u64 + 1) as usize,

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::process::Command;
 use std::time::Duration;
 
+use cybermesh_fixtures::rng::Rng;
 use cybermesh_state::failpoints::Failpoint;
-use cybermesh_state::fixtures::Random;
 use tempfile::TempDir;
 
 use crate::acks::{Ack, Acks};
@@ -48,7 +48,7 @@ impl Installation {
 
 /// Kills so many times. Every third time at a write point, by turns.
 pub fn run(kills: u64, seed: u64) -> Result<Summary, CrashError> {
-    let mut random = Random::new(seed);
+    let mut random = Rng::new(seed);
     let mut summary = Summary::default();
     let mut installation = Installation::new(seed)?;
     for round in 0..kills {
@@ -96,7 +96,7 @@ fn at_point(
     installation: &mut Installation,
     point: Failpoint,
     first_boot: bool,
-    random: &mut Random,
+    random: &mut Rng,
     summary: &mut Summary,
 ) -> Result<(), CrashError> {
     let times = if first_boot { 1 } else { 1 + random.below(5) };
@@ -141,7 +141,7 @@ pub fn failed_write(seed: u64) -> Result<Acks, CrashError> {
     check(installation.directory.path(), seed, &acks)
 }
 
-fn at_random(installation: &mut Installation, random: &mut Random) -> Result<(), CrashError> {
+fn at_random(installation: &mut Installation, random: &mut Rng) -> Result<(), CrashError> {
     let lines = random.below(25);
     let delay = Duration::from_micros(random.below(8_000));
     let run = ChildRun {

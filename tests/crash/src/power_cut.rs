@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+use cybermesh_fixtures::rng::Rng;
 use cybermesh_state::failpoints::Failpoint;
-use cybermesh_state::fixtures::Random;
 use tempfile::TempDir;
 
 use crate::acks::Acks;
@@ -57,7 +57,7 @@ struct Installation {
 pub fn run(cuts: u64, seed: u64, skipped_sync: Option<&str>) -> Result<Summary, CrashError> {
     let tools = TempDir::new()?;
     let library = library(tools.path())?;
-    let mut random = Random::new(seed);
+    let mut random = Rng::new(seed);
     let mut summary = Summary::default();
     let mut installation = Installation { directory: TempDir::new()?, seed, acks: Acks::default(), cuts: 0 };
     for round in 0..cuts {
@@ -90,7 +90,7 @@ fn cut_once(
     installation: &Installation,
     library: &Path,
     skipped_sync: Option<&str>,
-    random: &mut Random,
+    random: &mut Rng,
     acks: &mut Acks,
 ) -> Result<(TempDir, u64), CrashError> {
     let path = installation.directory.path();

@@ -8,8 +8,9 @@ use std::io;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
-use cybermesh_crash::disk::{Disk, Keeps, Random};
+use cybermesh_crash::disk::{Disk, Keeps};
 use cybermesh_crash::{cut, trace};
+use cybermesh_fixtures::rng::Rng;
 
 use crate::Fault;
 
@@ -19,7 +20,7 @@ const TRACE: &str = "trace";
 /// The disks of all nodes, as they were when each was started.
 pub struct Power {
     disks: Vec<Option<Disk>>,
-    random: Random,
+    random: Rng,
 }
 
 impl Power {
@@ -41,7 +42,7 @@ impl Power {
     /// So many disks, nothing on them yet.
     #[must_use]
     pub fn new(nodes: usize, seed: u64) -> Self {
-        Self { disks: vec![None; nodes], random: Random::new(seed) }
+        Self { disks: vec![None; nodes], random: Rng::new(seed) }
     }
 
     /// A node is about to start: everything there is on its disk.

@@ -9,13 +9,12 @@ use cybermesh::client::{Channels, Client};
 use cybermesh::home::{ClusterPlan, ProducerPlan, open_keys};
 use cybermesh::local::{LocalCluster, LocalNode};
 use cybermesh::produce::{Producer, SignatureMode};
+use cybermesh_fixtures::rng::Rng;
 use cybermesh_ingest::kafka::Connection;
 use cybermesh_proto::Code;
 use cybermesh_proto::agree::Decision;
 use cybermesh_proto::event::Demand;
 use cybermesh_proto::genesis::Reach;
-use rand_chacha::ChaCha8Rng;
-use rand_core::{Rng as _, SeedableRng as _};
 use tempfile::TempDir;
 use tokio::time::interval;
 
@@ -81,7 +80,7 @@ pub struct Rig {
     pub(crate) brokers: Option<Connection>,
     /// Somebody else writes to that bus, and no record of his is anybody's fault.
     pub(crate) lied_to: bool,
-    random: ChaCha8Rng,
+    random: Rng,
     folder: TempDir,
 }
 
@@ -129,7 +128,7 @@ impl Rig {
             cluster.nodes.iter().try_for_each(|node| lets_in(node, password))?;
         }
         let heard = Heard::new(cluster.chain);
-        let random = ChaCha8Rng::seed_from_u64(plan.seed);
+        let random = Rng::chacha(plan.seed);
         let kills = vec![0; usize::from(plan.nodes)];
         let program = plan.program.clone();
         let brokers = plan.brokers.clone();
@@ -163,7 +162,7 @@ impl Rig {
 
     /// A number below a bound.
     pub fn below(&mut self, bound: u64) -> u64 {
-        self.random.next_u64().checked_rem(bound).unwrap_or_default()
+        self.random.below(bound)
     }
 
     /// The producers of the genesis, to be shared out once.

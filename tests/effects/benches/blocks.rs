@@ -7,10 +7,11 @@
 use cybermesh_effects::chain::BEGIN_MS;
 use cybermesh_effects::clock::measured;
 use cybermesh_effects::load::{Load, Subjects};
-use cybermesh_effects::{AcceptAll, Setup, TestChain};
+use cybermesh_effects::{Setup, TestChain};
 use cybermesh_executor::block::{DecodedBatch, DecodedItem, Parent, apply};
 use cybermesh_executor::simulate::simulate;
 use cybermesh_executor::tree::next_version;
+use cybermesh_fixtures::fake::AcceptAll;
 use cybermesh_proto::ValidatorIndex;
 
 struct Cost {

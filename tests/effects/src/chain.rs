@@ -6,6 +6,7 @@ use cybermesh_executor::chain::Chain;
 use cybermesh_executor::genesis::GenesisState;
 use cybermesh_executor::memory::MemoryStore;
 use cybermesh_executor::rows::{Row, read};
+use cybermesh_fixtures::fake::{AcceptAll, bundle, validators};
 use cybermesh_proto::agree::{Batch, BatchHeader, Header, IndexSet, Item};
 use cybermesh_proto::genesis::{
     AdministratorSet, Bus, Genesis, Limits, Protected, TopicPartitions, TrustedGenesis,
@@ -17,7 +18,7 @@ use cybermesh_proto::{
     BatchSeq, Code, Count, DecisionHash, Digest, Epoch, Height, TimeUs, ValidatorIndex, View,
 };
 
-use crate::accounts::{AcceptAll, Account, bundle, validators};
+use crate::accounts::Account;
 use crate::items::NETWORK;
 
 /// When worlds begin: in the year 2026, in ms.
@@ -185,7 +186,8 @@ pub fn genesis(setup: &Setup) -> Genesis {
         topics: List::new(topics(setup.bus)).unwrap(),
         registry: List::new(registry).unwrap(),
         protected: List::new(protected).unwrap(),
-        protocol_version: cybermesh_proto::PROTOCOL_VERSION,
+        // The last version that changed the rules of execution. The golden decisions depend on this number.
+        protocol_version: 2,
         continues: None,
     }
 }

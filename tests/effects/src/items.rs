@@ -1,5 +1,6 @@
 //! Items of batches: events and transactions, with signatures of the right shape.
 
+use cybermesh_fixtures::fake::bundle;
 use cybermesh_proto::agree::{Item, ItemKind};
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::hash::sha256;
@@ -11,7 +12,7 @@ use cybermesh_proto::message::{RULE_REQUEST_TYPE, signature_list};
 use cybermesh_proto::{ChainId, ItemId};
 use prost::Message as _;
 
-use crate::accounts::{Account, bundle};
+use crate::accounts::Account;
 
 /// The network of all worlds.
 pub const NETWORK: &str = "effects";

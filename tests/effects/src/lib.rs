@@ -16,12 +16,11 @@ pub mod golden;
 pub mod items;
 pub mod load;
 pub mod proofs;
-pub mod rng;
 pub mod scenario;
 pub mod system_items;
 pub mod trace;
 
 pub mod chain;
 
-pub use accounts::{AcceptAll, Account};
+pub use accounts::Account;
 pub use chain::{BEGIN_MS, Setup, TestChain, codes, genesis};

@@ -1,10 +1,10 @@
 //! The load that speed is measured by: a thousand producers, 512 bytes of payload, and subjects either few or many.
 
+use cybermesh_fixtures::rng::Rng;
 use cybermesh_proto::agree::Item;
 
 use crate::accounts::Account;
 use crate::items::{event, signed, with_payload};
-use crate::rng::Rng;
 
 /// How subjects are drawn.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use cybermesh_executor::parameters::Parameters;
+use cybermesh_fixtures::rng::Rng;
 use cybermesh_proto::agree::Item;
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::genesis::Role;
@@ -16,7 +17,6 @@ use cybermesh_proto::{ItemId, Kid};
 use crate::accounts::Account;
 use crate::chain::{BEGIN_MS, Setup, TestChain};
 use crate::items::{event, governance, signed, signed_with, with_payload, with_rule_request, with_verdict};
-use crate::rng::Rng;
 
 /// A tale, told block by block.
 pub struct Scenario {

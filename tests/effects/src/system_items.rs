@@ -6,6 +6,7 @@ use cybermesh_executor::chain::Chain;
 use cybermesh_executor::genesis::GenesisState;
 use cybermesh_executor::memory::MemoryStore;
 use cybermesh_executor::view::ViewError;
+use cybermesh_fixtures::fake::AcceptAll;
 use cybermesh_proto::agree::VoteStatement;
 use cybermesh_proto::agree::{
     Evidence, Header, Item, ItemKind, Pair, RunEnd, RunReportStatement, Signed, Validator,
@@ -18,7 +19,7 @@ use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::wire::{List, encode_canonical};
 use cybermesh_proto::{BlockId, Count, Digest, Epoch, Height, Kid, ValidatorIndex, View};
 
-use crate::accounts::{AcceptAll, Account};
+use crate::accounts::Account;
 use crate::chain::TestChain;
 
 /// The chain of a genesis, at its beginning.

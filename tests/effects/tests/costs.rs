@@ -5,7 +5,7 @@ use std::cell::Cell;
 
 use cybermesh_effects::chain::BEGIN_MS;
 use cybermesh_effects::items::{event, signed, with_rule_request};
-use cybermesh_effects::{AcceptAll, Account, Setup, TestChain, codes};
+use cybermesh_effects::{Account, Setup, TestChain, codes};
 use cybermesh_executor::applied::Applied;
 use cybermesh_executor::block::{DecodedBatch, apply};
 use cybermesh_executor::memory::MemoryStore;
@@ -13,6 +13,7 @@ use cybermesh_executor::rows::Space;
 use cybermesh_executor::tree::TreeStore;
 use cybermesh_executor::view::{Row, View, ViewError};
 use cybermesh_executor::window::SPAN;
+use cybermesh_fixtures::fake::AcceptAll;
 use cybermesh_proto::agree::Item;
 use cybermesh_proto::message::pb::event::v1::RuleRequest;
 use cybermesh_proto::{Code, Digest, Height};

@@ -4,11 +4,12 @@
 
 use cybermesh_effects::chain::BEGIN_MS;
 use cybermesh_effects::scenario::Scenario;
-use cybermesh_effects::{AcceptAll, Account, Setup, TestChain, codes};
+use cybermesh_effects::{Account, Setup, TestChain, codes};
 use cybermesh_executor::applied::Applied;
 use cybermesh_executor::block::{DecodedBatch, DecodedItem, Parent, apply};
 use cybermesh_executor::outbound::leaf_of_item;
 use cybermesh_executor::simulate::simulate;
+use cybermesh_fixtures::fake::AcceptAll;
 use cybermesh_proto::agree::Item;
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::message::pb::control::v1::Leaf;

@@ -2,7 +2,6 @@
 //! all. `docs/governance.md`.
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
-use cybermesh_effects::accounts::{bundle, validator};
 use cybermesh_effects::chain::BEGIN_MS;
 use cybermesh_effects::items::{event, governance, signed, signed_with};
 use cybermesh_effects::system_items::{
@@ -11,6 +10,7 @@ use cybermesh_effects::system_items::{
 use cybermesh_effects::{Account, Setup, TestChain};
 use cybermesh_executor::parameters::Parameters;
 use cybermesh_executor::rows::{Conduct, KeyRow, SeenTransaction, Space, keys};
+use cybermesh_fixtures::fake::{bundle, validator};
 use cybermesh_proto::agree::Item;
 use cybermesh_proto::genesis::Role;
 use cybermesh_proto::keys::{Algorithm, KeyBundle};
@@ -207,7 +207,7 @@ fn reused_public_key_is_refused() {
     for bundle in taken {
         let mut fixture = fixture(&[&det]);
         let account = with_bundle(&Account::producer("x", "acme"), bundle.clone());
-        let admins = administrators(1, &[cybermesh_effects::accounts::bundle("admin-2"), bundle.clone()]);
+        let admins = administrators(1, &[cybermesh_fixtures::fake::bundle("admin-2"), bundle.clone()]);
         let codes = act(&mut fixture, 1, &[register(&account), renew(det.kid(), &bundle, 9), admins]);
         let (exists, unsafe_) = (Code::GovernanceKeyExists, Code::GovernanceAdministratorsUnsafe);
         assert_eq!(codes, [exists, exists, unsafe_]);

@@ -2,15 +2,15 @@
 //! `docs/governance.md`.
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
-use cybermesh_effects::accounts::validator;
 use cybermesh_effects::chain::{BEGIN_MS, genesis};
 use cybermesh_effects::items::governance;
 use cybermesh_effects::system_items::{chain_of, decide, parameters, two_votes, validators};
-use cybermesh_effects::{AcceptAll, Setup, TestChain, codes};
+use cybermesh_effects::{Setup, TestChain, codes};
 use cybermesh_executor::applied::Applied;
 use cybermesh_executor::memory::MemoryStore;
 use cybermesh_executor::rows::{EpochRow, Space, ValidatorQuarantine, keys};
 use cybermesh_executor::view::View as _;
+use cybermesh_fixtures::fake::{AcceptAll, validator};
 use cybermesh_proto::agree::{Item, ValidatorSet};
 use cybermesh_proto::audit::{AuditEntry, AuditLeaf};
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;

@@ -3,11 +3,9 @@
 
 use std::collections::BTreeMap;
 
-use cybermesh_effects::accounts::validator;
 use cybermesh_effects::chain::BEGIN_MS;
 use cybermesh_effects::items::{event, governance, id, signed, with_verdict};
 use cybermesh_effects::proofs::Archive;
-use cybermesh_effects::rng::Rng;
 use cybermesh_effects::system_items::{report, two_votes, validators};
 use cybermesh_effects::{Account, Setup, TestChain};
 use cybermesh_executor::applied::{Applied, OutboundBody};
@@ -16,6 +14,8 @@ use cybermesh_executor::outbound::{heads, leaf_of_item, name, partition};
 use cybermesh_executor::rows::keys;
 use cybermesh_executor::score::ScoreRow;
 use cybermesh_executor::subject::Subject;
+use cybermesh_fixtures::fake::validator;
+use cybermesh_fixtures::rng::Rng;
 use cybermesh_proto::agree::{Item, OutboxHeads};
 use cybermesh_proto::genesis::{Bus, Role};
 use cybermesh_proto::merkle::{BlockTree, leaf_hash};

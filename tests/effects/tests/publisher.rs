@@ -1,7 +1,6 @@
 //! Who publishes, what reports are worth, and how far the confirmed cursor has come. `docs/governance.md`.
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
-use cybermesh_effects::accounts::validator;
 use cybermesh_effects::chain::BEGIN_MS;
 use cybermesh_effects::items::{event, governance, signed};
 use cybermesh_effects::system_items::{parameters, report, report_of, two_votes, validators};
@@ -11,6 +10,7 @@ use cybermesh_executor::chain::SOURCES_FROM;
 use cybermesh_executor::outbound::heads;
 use cybermesh_executor::publisher::backlog;
 use cybermesh_executor::rows::{Confirmed, Publisher, Reported, Runs, Space, keys};
+use cybermesh_fixtures::fake::validator;
 use cybermesh_proto::agree::Item;
 use cybermesh_proto::audit::{AuditEntry, AuditLeaf};
 use cybermesh_proto::genesis::Bus;

@@ -4,15 +4,15 @@
 
 use std::collections::BTreeMap;
 
-use cybermesh_effects::accounts::bundle;
 use cybermesh_effects::chain::{BEGIN_MS, genesis};
 use cybermesh_effects::items::governance;
-use cybermesh_effects::rng::Rng;
 use cybermesh_effects::system_items::{administrators, amend, chain_of, parameters, renew, revoke};
 use cybermesh_effects::{Account, Setup, TestChain};
 use cybermesh_executor::administrators_at;
 use cybermesh_executor::registry::{ActiveKey, active_key_at};
 use cybermesh_executor::rows::{Administrators, KeyRow, Space, keys};
+use cybermesh_fixtures::fake::bundle;
+use cybermesh_fixtures::rng::Rng;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::{Code, Height, Kid};
 

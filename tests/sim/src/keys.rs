@@ -10,14 +10,14 @@
 use std::fmt;
 use std::rc::Rc;
 
+use cybermesh_fixtures::fake;
+use cybermesh_fixtures::rng::Rng;
 use cybermesh_proto::agree::Validator;
 use cybermesh_proto::keys::{Algorithm, MlDsa, Scheme, SignatureCheck, ValidatorSignature, Zip215Item};
-use cybermesh_proto::wire::{Fixed, Text};
 use sha2::{Digest as _, Sha256};
 
-use crate::mark::mark;
+use crate::fingerprint::fingerprint;
 use crate::real_keys::RealKeys;
-use crate::rng::Rng;
 
 /// Signs with the key of one validator.
 pub trait Signer {
@@ -96,19 +96,8 @@ impl SignScheme for KeyedHash {
     }
 
     fn validator(&self, name: &str) -> (Validator, Rc<dyn Signer>) {
-        let secret: [u8; 32] = Sha256::digest(format!("simulated validator {name}")).into();
-        // Bytes that pass for post-quantum keys; nothing is ever signed with them.
-        let mut filler = Rng::new(u64::from_le_bytes(secret[..8].try_into().expect("8 bytes")));
-        let (mut ml_dsa_65, mut ml_dsa_44) = ([0; 1952], [0; 1312]);
-        filler.fill(&mut ml_dsa_65);
-        filler.fill(&mut ml_dsa_44);
-        let entry = Validator {
-            name: Text::new(name).expect("a short name"),
-            ed25519: Fixed(secret),
-            ml_dsa_65: Fixed(ml_dsa_65),
-            ml_dsa_44: Fixed(ml_dsa_44),
-            libp2p: Fixed(filler.bytes()),
-        };
+        let entry = fake::validator(name);
+        let secret = entry.ed25519.0;
         (entry, Rc::new(KeyedSigner(secret)))
     }
 
@@ -117,7 +106,7 @@ impl SignScheme for KeyedHash {
         let mut public = secret.to_vec();
         // Longer keys are filled with bytes that pass for one.
         let mut filler = vec![0; algorithm.key_bytes() - secret.len()];
-        Rng::new(u64::from_le_bytes(secret[..8].try_into().expect("8 bytes"))).fill(&mut filler);
+        Rng::chacha(u64::from_le_bytes(secret[..8].try_into().expect("8 bytes"))).fill(&mut filler);
         public.extend(filler);
         let sign = move |message: &[u8]| {
             let mut signature = keyed(&secret, &[0; 32], message).to_vec();
@@ -156,7 +145,7 @@ impl SignatureCheck for KeyedHash {
 }
 
 fn keyed(secret: &[u8; 32], salt: &[u8], message: &[u8]) -> [u8; 32] {
-    let number = [secret, salt, message].into_iter().fold(0, mark);
+    let number = [secret, salt, message].into_iter().fold(0, fingerprint);
     let mut hash = [0; 32];
     hash[..8].copy_from_slice(&number.to_le_bytes());
     hash

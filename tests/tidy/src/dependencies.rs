@@ -9,11 +9,13 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("cybermesh-proto", &[]),
     ("cybermesh-verify", &["cybermesh-proto"]),
     ("cybermesh-keys", &["cybermesh-proto"]),
+    ("cybermesh-fixtures", &["cybermesh-proto", "cybermesh-verify", "cybermesh-keys"]),
     ("cybermesh-consensus", &["cybermesh-proto"]),
     ("cybermesh-mempool", &["cybermesh-proto"]),
     ("cybermesh-executor", &["cybermesh-proto"]),
     // The executor defines the trait for reading state, and the mempool the trait for admission.
-    ("cybermesh-state", &["cybermesh-proto", "cybermesh-executor"]),
+    // The stores use the fixtures only under their test feature `fixtures`.
+    ("cybermesh-state", &["cybermesh-fixtures", "cybermesh-proto", "cybermesh-executor"]),
     ("cybermesh-ingest", &["cybermesh-proto", "cybermesh-verify", "cybermesh-mempool"]),
     // The network authenticates peers and carries bytes. The engine verifies the messages.
     ("cybermesh-net", &["cybermesh-proto", "cybermesh-keys"]),
@@ -48,6 +50,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     (
         "cybermesh-sim",
         &[
+            "cybermesh-fixtures",
             "cybermesh-proto",
             "cybermesh-verify",
             "cybermesh-consensus",
@@ -56,17 +59,26 @@ const ALLOWED: &[(&str, &[&str])] = &[
         ],
     ),
     // The model checker explores the consensus core alone.
-    ("cybermesh-model", &["cybermesh-proto", "cybermesh-consensus"]),
+    ("cybermesh-model", &["cybermesh-fixtures", "cybermesh-proto", "cybermesh-consensus"]),
     // The test chain of the executor also serves the tests of the stores.
-    ("cybermesh-effects", &["cybermesh-proto", "cybermesh-executor"]),
+    ("cybermesh-effects", &["cybermesh-fixtures", "cybermesh-proto", "cybermesh-executor"]),
     // The crash tests encode the safety record with the codec of the consensus core, as a node does.
-    ("cybermesh-crash", &["cybermesh-proto", "cybermesh-consensus", "cybermesh-executor", "cybermesh-state"]),
+    (
+        "cybermesh-crash",
+        &[
+            "cybermesh-fixtures",
+            "cybermesh-proto",
+            "cybermesh-consensus",
+            "cybermesh-executor",
+            "cybermesh-state",
+        ],
+    ),
     ("cybermesh-tidy", &[]),
-    ("cybermesh-world", &["cybermesh-proto", "cybermesh-verify", "cybermesh-keys"]),
     // End-to-end tests run the binary, act as its clients, and use the disks of the crash tests.
     (
         "cybermesh-e2e",
         &[
+            "cybermesh-fixtures",
             "cybermesh-proto",
             "cybermesh-verify",
             "cybermesh-keys",
@@ -129,4 +141,10 @@ fn every_dependency_is_allowed() {
         &findings,
         "Define a trait in the lower crate, or change the list in tests/tidy/src/dependencies.rs.",
     );
+}
+
+#[test]
+fn binary_does_not_link_the_fixtures() {
+    let packages = crate::shipped::packages("cybermesh", &["normal"]);
+    assert!(packages.iter().all(|package| package.name != "cybermesh-fixtures"));
 }

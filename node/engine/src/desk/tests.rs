@@ -1,5 +1,8 @@
 //! The desk by itself: no other thread runs, and what it asks of them stays in their queues.
 
+use cybermesh_fixtures::cluster::{self, set_of};
+use cybermesh_fixtures::events;
+use cybermesh_fixtures::keys::Named;
 use cybermesh_keys::Fast;
 use cybermesh_mempool::{Admission, Checker, Lane, PoolSettings, Rules};
 use cybermesh_proto::agree::{ItemKind, Pair};
@@ -8,9 +11,6 @@ use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::peer::Kind;
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_state::Payload;
-use cybermesh_world::cluster::{self, set_of};
-use cybermesh_world::events;
-use cybermesh_world::keys::Named;
 
 use super::*;
 use crate::apply::Apply;

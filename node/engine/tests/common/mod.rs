@@ -12,6 +12,9 @@ use cybermesh_engine::{
     Arrival, Certified, Ear, Engine, EngineError, Network, Parts, Submitter, Ticket, To, Verdict,
 };
 use cybermesh_executor::genesis::GenesisState;
+use cybermesh_fixtures::cluster::{self, Member};
+use cybermesh_fixtures::keys::Named;
+use cybermesh_fixtures::vectors::governed;
 use cybermesh_keys::{Fast, Signer, sign_statement};
 use cybermesh_proto::agree::{HeartbeatStatement, ItemKind, Validator};
 use cybermesh_proto::genesis::TrustedGenesis;
@@ -22,9 +25,6 @@ use cybermesh_proto::peer::Kind;
 use cybermesh_proto::wire::{Fixed, encode_canonical};
 use cybermesh_proto::{DecisionHash, Epoch, Height, TimeUs, ValidatorIndex, View};
 use cybermesh_state::{InitialState, InstanceId, MemoryBudget, Owner, PayloadStore, RecordFile, StateStore};
-use cybermesh_world::cluster::{self, Member};
-use cybermesh_world::keys::Named;
-use cybermesh_world::vectors::governed;
 use tempfile::TempDir;
 
 /// 60 s for anything to happen: it only ever reports a hang.
@@ -297,9 +297,9 @@ impl Cluster {
 
     /// A signed event of the producer, dated now.
     pub fn event(&self, seq: u64) -> Vec<u8> {
-        let mut event = cybermesh_world::events::anomaly(&self.producer, seq);
+        let mut event = cybermesh_fixtures::events::anomaly(&self.producer, seq);
         event.created_at_ms = now().get() / 1000;
-        cybermesh_world::events::signed(&event, &self.producer)
+        cybermesh_fixtures::events::signed(&event, &self.producer)
     }
 
     /// Submits an event at a node; its identity.

@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     fn keys(seed: u8) -> (KeySet, Member) {
-        let keys = KeySet::from_seeds(KeyRole::Validator, Algorithm::MlDsa65, |_| [seed; 32]).unwrap();
+        let keys = cybermesh_fixtures::keys::validator_keys(seed);
         let member = Member::from(&keys.validator("somebody").unwrap());
         (keys, member)
     }

@@ -6,6 +6,7 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
+pub use cybermesh_fixtures::keys::validator_keys as keys;
 use cybermesh_keys::{KeyRole, KeySet};
 use cybermesh_net::{Address, Arrival, Arrivals, Links, Member, PeerNumber, PeerState, Settings, start};
 use cybermesh_proto::keys::Algorithm;
@@ -82,13 +83,6 @@ impl Plan {
         within(node.links.until(|_| !node.links.listening().is_empty())).await;
         node
     }
-}
-
-pub fn keys(name: u8) -> KeySet {
-    KeySet::from_seeds(KeyRole::Validator, Algorithm::MlDsa65, |n| {
-        [name * 8 + u8::try_from(n).unwrap() + 1; 32]
-    })
-    .unwrap()
 }
 
 pub fn member(name: u8) -> Member {

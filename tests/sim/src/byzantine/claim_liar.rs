@@ -17,63 +17,63 @@ use crate::net::{Kind, Packet};
 #[derive(Default)]
 pub struct ClaimLiar {
     /// One lie for each view: it is no equivocator.
-    said: BTreeMap<(Epoch, View), Signed<TimeoutStatement>>,
+    signed: BTreeMap<(Epoch, View), Signed<TimeoutStatement>>,
 }
 
 impl ClaimLiar {
-    fn lie(&mut self, site: &mut Context<'_>, change: &ViewChange) -> Option<Rc<Packet>> {
+    fn forgery(&mut self, context: &mut Context<'_>, change: &ViewChange) -> Option<Rc<Packet>> {
         let honest = &change.timeout.statement;
         let slot = (honest.epoch, honest.view);
-        let high = site.common(u64::from(site.number())).chance(0.5);
-        let timeout = match self.said.get(&slot) {
-            Some(said) => said.clone(),
+        let high = context.shared_rng(u64::from(context.number())).chance(0.5);
+        let timeout = match self.signed.get(&slot) {
+            Some(statement) => statement.clone(),
             None => {
                 let claim = if high {
-                    (View::new(honest.view.get() - 1), BlockId(Digest::new(site.rng().bytes())))
+                    (View::new(honest.view.get() - 1), BlockId(Digest::new(context.rng().array())))
                 } else {
-                    (View::ZERO, site.committee().root.block)
+                    (View::ZERO, context.committee().root.block)
                 };
-                site.timeout(honest.epoch, honest.view, claim)?
+                context.timeout(honest.epoch, honest.view, claim)?
             }
         };
-        self.said.insert(slot, timeout.clone());
+        self.signed.insert(slot, timeout.clone());
         if timeout.statement == *honest {
             return None;
         }
-        site.inject(if high { "claim-high" } else { "claim-low" });
+        context.inject(if high { "claim-high" } else { "claim-low" });
         Some(timeout_packet(&ViewChange { timeout, ..change.clone() }))
     }
 }
 
 impl ClaimLiar {
     /// Gives an own view up before anybody else does, so that its claim is in every TC of it.
-    fn give_up(&mut self, site: &mut Context<'_>, proposal: Proposal) {
+    fn time_out(&mut self, context: &mut Context<'_>, proposal: Proposal) {
         let header = &proposal.header;
-        if self.said.contains_key(&(header.epoch, header.view)) {
+        if self.signed.contains_key(&(header.epoch, header.view)) {
             return;
         }
         let claim = (proposal.qc.view, proposal.qc.block);
-        let Some(timeout) = site.timeout(header.epoch, header.view, claim) else { return };
+        let Some(timeout) = context.timeout(header.epoch, header.view, claim) else { return };
         let change = ViewChange { timeout, high_qc: proposal.qc, entry: proposal.tc };
-        if let Some(lie) = self.lie(site, &change) {
-            site.send_all(&lie);
+        if let Some(forgery) = self.forgery(context, &change) {
+            context.send_all(&forgery);
         }
     }
 }
 
 impl Behaviour for ClaimLiar {
-    fn outbound(&mut self, site: &mut Context<'_>, _to: u32, packet: &Rc<Packet>) -> Outgoing {
-        let view = packet.view.map_or(0, |place| place.1.get());
+    fn outbound(&mut self, context: &mut Context<'_>, _to: u32, packet: &Rc<Packet>) -> Outgoing {
+        let view = packet.view.map_or(0, |slot| slot.1.get());
         match packet.kind {
-            Kind::Proposal if site.common(view).chance(0.5) => {
+            Kind::Proposal if context.shared_rng(view).chance(0.5) => {
                 if let Some(proposal) = packet.decode::<Proposal>() {
-                    self.give_up(site, proposal);
+                    self.time_out(context, proposal);
                 }
                 Outgoing::Drop
             }
             Kind::ViewChange => {
-                let lie = packet.decode::<ViewChange>().and_then(|change| self.lie(site, &change));
-                lie.map_or(Outgoing::Pass, Outgoing::Replace)
+                let forgery = packet.decode::<ViewChange>().and_then(|change| self.forgery(context, &change));
+                forgery.map_or(Outgoing::Pass, Outgoing::Replace)
             }
             _ => Outgoing::Pass,
         }

@@ -31,13 +31,13 @@ mod view_jumper;
 
 use std::rc::Rc;
 
+use cybermesh_fixtures::rng::Rng;
 use cybermesh_proto::agree::{Committee, Signed, Statement};
 use cybermesh_proto::planted::{Fault, plant, planted};
 use cybermesh_proto::{Epoch, TimeUs, ValidatorIndex, View};
 
 use crate::net::Packet;
 use crate::node::Node;
-use crate::rng::Rng;
 use crate::world::{Env, Event};
 
 /// What becomes of a packet that leaves.
@@ -101,7 +101,7 @@ pub const BEHAVIOURS: &[(&str, Constructor)] = &[
     ("lying-sync", || Box::<lying_sync::LyingSync>::default()),
     ("clock-cheat", || Box::<clock_cheat::ClockCheat>::default()),
     ("tail-forker", || Box::<tail_forker::TailForker>::default()),
-    ("amnesia-abuser", || Box::<recovery_abuser::AmnesiaAbuser>::default()),
+    ("amnesia-abuser", || Box::<recovery_abuser::RecoveryAbuser>::default()),
     ("attestation-liar", || Box::<attestation_liar::AttestationLiar>::default()),
     ("stuffer", || Box::<stuffer::Stuffer>::default()),
     ("number-jumper", || Box::<number_jumper::NumberJumper>::default()),
@@ -184,7 +184,7 @@ impl<'a> Context<'a> {
         &self.node.process.committees.current().committee
     }
 
-    /// Its place in the set of an epoch.
+    /// Its slot in the set of an epoch.
     #[must_use]
     pub fn index(&self, epoch: Epoch) -> Option<ValidatorIndex> {
         self.node.index_in(epoch)

@@ -11,8 +11,8 @@ use cybermesh_proto::agree::{
 use cybermesh_proto::wire::Fixed;
 use cybermesh_proto::{ValidatorIndex, View};
 
-use super::observed::Hoard;
-use super::toolkit::packed;
+use super::observed::Observed;
+use super::toolkit::packet_of;
 use super::{Behaviour, Context, Incoming, Outgoing};
 use crate::net::{Kind, Packet};
 
@@ -28,12 +28,12 @@ struct Old {
 
 /// The behaviour.
 #[derive(Default)]
-pub struct AmnesiaAbuser {
-    hoard: Hoard,
+pub struct RecoveryAbuser {
+    observed: Observed,
     old: BTreeMap<ValidatorIndex, Old>,
 }
 
-impl AmnesiaAbuser {
+impl RecoveryAbuser {
     fn remember(&mut self, packet: &Rc<Packet>) {
         match packet.kind {
             Kind::Vote => {
@@ -51,17 +51,17 @@ impl AmnesiaAbuser {
     }
 
     /// What it shows somebody of that one's own past.
-    fn shown(&self, site: &Context<'_>, to: u32) -> Option<Rc<Packet>> {
-        let old = self.old.get(&site.index_of(to)?)?;
+    fn shown(&self, context: &Context<'_>, to: u32) -> Option<Rc<Packet>> {
+        let old = self.old.get(&context.index_of(to)?)?;
         let (vote, timeout) = (old.vote.clone(), old.timeout.clone());
-        let high_qc = Qc::of_root(site.committee());
+        let high_qc = Qc::of_root(context.committee());
         let own = OwnStatements { proposal: None, vote, timeout, high_qc, high_tc: None };
-        Some(packed(Kind::OwnStatements, &own))
+        Some(packet_of(Kind::OwnStatements, &own))
     }
 
     /// "Nobody here ever left view 1."
-    fn low(site: &Context<'_>, ask: &RecoveryRequest) -> Option<Rc<Packet>> {
-        let high_qc = Qc::of_root(site.committee());
+    fn low(context: &Context<'_>, ask: &RecoveryRequest) -> Option<Rc<Packet>> {
+        let high_qc = Qc::of_root(context.committee());
         let statement = RecoveryReportStatement {
             chain: ask.chain,
             epoch: ask.epoch,
@@ -71,66 +71,66 @@ impl AmnesiaAbuser {
             hqc_view: high_qc.view,
             hqc_block: high_qc.block,
         };
-        let report = site.sign(statement)?;
-        Some(packed(Kind::RecoveryReport, &RecoveryReport { report, entry: None, high_qc }))
+        let report = context.sign(statement)?;
+        Some(packet_of(Kind::RecoveryReport, &RecoveryReport { report, entry: None, high_qc }))
     }
 }
 
-impl Behaviour for AmnesiaAbuser {
-    fn start(&mut self, site: &mut Context<'_>) {
-        site.after(PAUSE_US, 0);
+impl Behaviour for RecoveryAbuser {
+    fn start(&mut self, context: &mut Context<'_>) {
+        context.after(PAUSE_US, 0);
     }
 
-    fn inbound(&mut self, site: &mut Context<'_>, from: u32, packet: &Rc<Packet>) -> Incoming {
-        self.hoard.see(site, packet);
+    fn inbound(&mut self, context: &mut Context<'_>, from: u32, packet: &Rc<Packet>) -> Incoming {
+        self.observed.observe(context, packet);
         self.remember(packet);
         if packet.kind != Kind::RecoveryRequest {
             return Incoming::Pass;
         }
-        match packet.decode::<RecoveryRequest>().and_then(|ask| Self::low(site, &ask)) {
+        match packet.decode::<RecoveryRequest>().and_then(|ask| Self::low(context, &ask)) {
             Some(low) => {
-                site.send(from, &low);
-                site.inject("low-report");
+                context.send(from, &low);
+                context.inject("low-report");
                 Incoming::Drop
             }
             None => Incoming::Pass,
         }
     }
 
-    fn outbound(&mut self, site: &mut Context<'_>, to: u32, packet: &Rc<Packet>) -> Outgoing {
+    fn outbound(&mut self, context: &mut Context<'_>, to: u32, packet: &Rc<Packet>) -> Outgoing {
         if packet.kind != Kind::OwnStatements {
             return Outgoing::Pass;
         }
-        match self.shown(site, to) {
+        match self.shown(context, to) {
             Some(old) => {
-                site.inject("old-statements");
+                context.inject("old-statements");
                 Outgoing::Replace(old)
             }
             None => Outgoing::Pass,
         }
     }
 
-    fn timer(&mut self, site: &mut Context<'_>, _token: u64) {
-        let (chain, epoch, asker) = (site.chain(), site.view().0, site.me());
-        let nonce = Fixed(site.rng().bytes());
-        let ask = packed(Kind::RecoveryRequest, &RecoveryRequest { chain, epoch, asker, nonce });
+    fn timer(&mut self, context: &mut Context<'_>, _token: u64) {
+        let (chain, epoch, asker) = (context.chain(), context.view().0, context.me());
+        let nonce = Fixed(context.rng().array());
+        let ask = packet_of(Kind::RecoveryRequest, &RecoveryRequest { chain, epoch, asker, nonce });
         // For ten seconds one node alone is asked, then everybody, in turn.
-        let turn = site.now() / 10_000_000;
+        let turn = context.now() / 10_000_000;
         if turn.is_multiple_of(2) {
-            let peers = site.peers();
-            let one = *site.common(turn).pick(&peers);
-            site.send(one, &ask);
+            let peers = context.peers();
+            let one = *context.shared_rng(turn).pick(&peers);
+            context.send(one, &ask);
         } else {
-            site.send_all(&ask);
+            context.send_all(&ask);
         }
-        site.inject("report-asked");
-        site.send_all(&packed(Kind::OwnStatementsRequest, &OwnStatementsRequest { chain, epoch, asker }));
-        for peer in site.peers() {
-            if let Some(old) = self.shown(site, peer).filter(|_| site.rng().chance(0.2)) {
-                site.send(peer, &old);
-                site.inject("old-statements");
+        context.inject("report-asked");
+        context.send_all(&packet_of(Kind::OwnStatementsRequest, &OwnStatementsRequest { chain, epoch, asker }));
+        for peer in context.peers() {
+            if let Some(old) = self.shown(context, peer).filter(|_| context.rng().chance(0.2)) {
+                context.send(peer, &old);
+                context.inject("old-statements");
             }
         }
-        site.after(PAUSE_US, 0);
+        context.after(PAUSE_US, 0);
     }
 }

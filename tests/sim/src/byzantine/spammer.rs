@@ -10,8 +10,8 @@ use cybermesh_proto::agree::{
 use cybermesh_proto::wire::{Fixed, List};
 use cybermesh_proto::{BatchId, Digest, Height, ValidatorIndex, View};
 
-use super::observed::Hoard;
-use super::toolkit::packed;
+use super::observed::Observed;
+use super::toolkit::packet_of;
 use super::{Behaviour, Context, Incoming};
 use crate::net::{Kind, Packet};
 
@@ -43,61 +43,61 @@ const KINDS: &[Kind] = &[
 /// The behaviour.
 #[derive(Default)]
 pub struct Spammer {
-    hoard: Hoard,
+    observed: Observed,
     old: VecDeque<Rc<Packet>>,
 }
 
 impl Spammer {
-    fn junk(&self, site: &mut Context<'_>) -> Option<Rc<Packet>> {
-        let (chain, (epoch, view)) = (site.chain(), site.view());
-        let n = site.n();
-        let someone = ValidatorIndex::new(site.rng().place(n))?;
-        Some(match site.rng().below(8) {
-            0 | 1 => Rc::clone(self.old.get(site.rng().place(self.old.len()))?),
+    fn junk(&self, context: &mut Context<'_>) -> Option<Rc<Packet>> {
+        let (chain, (epoch, view)) = (context.chain(), context.view());
+        let n = context.n();
+        let someone = ValidatorIndex::new(context.rng().index(n))?;
+        Some(match context.rng().below(8) {
+            0 | 1 => Rc::clone(self.old.get(context.rng().index(self.old.len()))?),
             2 => {
-                let kind = *site.rng().pick(KINDS);
-                let length = site.rng().place(600);
+                let kind = *context.rng().pick(KINDS);
+                let length = context.rng().index(600);
                 let mut bytes = vec![0; length];
-                site.rng().fill(&mut bytes);
+                context.rng().fill(&mut bytes);
                 Packet::new(kind, bytes, Some((epoch, view)))
             }
             3 => {
-                let (view, height) = (View::new(site.rng().below(view.get() + 1)), Height::ZERO);
-                packed(Kind::SyncRequest, &SyncRequest::CatchUp(Position { chain, epoch, view, height }))
+                let (view, height) = (View::new(context.rng().below(view.get() + 1)), Height::ZERO);
+                packet_of(Kind::SyncRequest, &SyncRequest::CatchUp(Position { chain, epoch, view, height }))
             }
             4 => {
-                let tip = self.hoard.newest_qc()?.block;
-                packed(Kind::SyncRequest, &SyncRequest::Blocks(Branch { chain, above: Height::ZERO, tip }))
+                let tip = self.observed.newest_qc()?.block;
+                packet_of(Kind::SyncRequest, &SyncRequest::Blocks(Branch { chain, above: Height::ZERO, tip }))
             }
-            5 => packed(Kind::SyncRequest, &SyncRequest::Batch(BatchId(Digest::new(site.rng().bytes())))),
-            6 => packed(Kind::OwnStatementsRequest, &OwnStatementsRequest { chain, epoch, asker: someone }),
+            5 => packet_of(Kind::SyncRequest, &SyncRequest::Batch(BatchId(Digest::new(context.rng().array())))),
+            6 => packet_of(Kind::OwnStatementsRequest, &OwnStatementsRequest { chain, epoch, asker: someone }),
             _ => {
-                let nonce = Fixed(site.rng().bytes());
-                packed(Kind::RecoveryRequest, &RecoveryRequest { chain, epoch, asker: someone, nonce })
+                let nonce = Fixed(context.rng().array());
+                packet_of(Kind::RecoveryRequest, &RecoveryRequest { chain, epoch, asker: someone, nonce })
             }
         })
     }
 
     /// A block on the newest certified one that no leader ever made: its QC is real.
-    fn stray(&self, site: &mut Context<'_>) -> Option<Rc<Packet>> {
-        let qc = self.hoard.newest_qc()?.clone();
-        let parent = site.header(&qc.block)?;
-        let ahead = View::new(qc.view.get() + 1 + site.rng().below(1_000));
-        let time = cybermesh_proto::TimeUs::new(parent.time_us.get() + 1 + site.rng().below(1_000_000));
-        let header = site.child_header(&parent, ahead, time, parent.left_out);
-        let made = site.proposal(header, qc, None, Vec::new())?;
-        let block = Block { header: made.header, qc: made.qc, batches: made.batches };
-        Some(packed(Kind::BlocksResponse, &BlocksResponse(List::new(vec![block])?)))
+    fn stray(&self, context: &mut Context<'_>) -> Option<Rc<Packet>> {
+        let qc = self.observed.newest_qc()?.clone();
+        let parent = context.header(&qc.block)?;
+        let ahead = View::new(qc.view.get() + 1 + context.rng().below(1_000));
+        let time = cybermesh_proto::TimeUs::new(parent.time_us.get() + 1 + context.rng().below(1_000_000));
+        let header = context.child_header(&parent, ahead, time, parent.left_out);
+        let forged = context.proposal(header, qc, None, Vec::new())?;
+        let block = Block { header: forged.header, qc: forged.qc, batches: forged.batches };
+        Some(packet_of(Kind::BlocksResponse, &BlocksResponse(List::new(vec![block])?)))
     }
 }
 
 impl Behaviour for Spammer {
-    fn start(&mut self, site: &mut Context<'_>) {
-        site.after(PAUSE_US, 0);
+    fn start(&mut self, context: &mut Context<'_>) {
+        context.after(PAUSE_US, 0);
     }
 
-    fn inbound(&mut self, site: &mut Context<'_>, _from: u32, packet: &Rc<Packet>) -> Incoming {
-        self.hoard.see(site, packet);
+    fn inbound(&mut self, context: &mut Context<'_>, _from: u32, packet: &Rc<Packet>) -> Incoming {
+        self.observed.observe(context, packet);
         self.old.push_back(Rc::clone(packet));
         if self.old.len() > OLD_MAX {
             self.old.pop_front();
@@ -105,17 +105,17 @@ impl Behaviour for Spammer {
         Incoming::Pass
     }
 
-    fn timer(&mut self, site: &mut Context<'_>, _token: u64) {
+    fn timer(&mut self, context: &mut Context<'_>, _token: u64) {
         for _ in 0..BURST {
-            if let Some(packet) = self.junk(site) {
-                site.send_all(&packet);
-                site.inject("spam");
+            if let Some(packet) = self.junk(context) {
+                context.send_all(&packet);
+                context.inject("spam");
             }
         }
-        if let Some(stray) = self.stray(site) {
-            site.send_all(&stray);
-            site.inject("stray-block");
+        if let Some(stray) = self.stray(context) {
+            context.send_all(&stray);
+            context.inject("stray-block");
         }
-        site.after(PAUSE_US, 0);
+        context.after(PAUSE_US, 0);
     }
 }

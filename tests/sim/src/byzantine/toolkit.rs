@@ -3,6 +3,7 @@
 use std::rc::Rc;
 
 use cybermesh_consensus::{Config, SafetyRecord};
+use cybermesh_fixtures::rng::Rng;
 use cybermesh_proto::agree::{
     Anchor, BatchRef, Header, IndexSet, Proposal, Qc, Signed, Tc, TimeoutStatement, ViewChange, Vote,
     VoteStatement,
@@ -15,7 +16,6 @@ use cybermesh_proto::{BlockId, ChainId, Count, Epoch, TimeUs, ValidatorIndex, Vi
 use super::Context;
 use crate::net::{Kind, Packet};
 use crate::plan::{Fault, Target};
-use crate::rng::Rng;
 
 impl Context<'_> {
     /// The chain.
@@ -50,7 +50,7 @@ impl Context<'_> {
 
     /// Whether anybody would take this.
     #[must_use]
-    pub fn is_sound<T: Checked>(&self, what: &T) -> bool {
+    pub fn is_valid<T: Checked>(&self, what: &T) -> bool {
         what.check_shape().is_ok() && what.check(self.committee(), self.env.setup.scheme.check()).is_ok()
     }
 
@@ -60,7 +60,7 @@ impl Context<'_> {
         self.node.disks.safety.synced()
     }
 
-    /// Its place in the present set.
+    /// Its slot in the present set.
     #[must_use]
     pub fn me(&self) -> ValidatorIndex {
         self.index(self.committee().epoch).unwrap_or_default()
@@ -73,7 +73,7 @@ impl Context<'_> {
         key.and_then(|key| self.env.running.get(&key)).cloned().unwrap_or_default()
     }
 
-    /// The place of a node in the present set.
+    /// The slot of a node in the present set.
     #[must_use]
     pub fn index_of(&self, node: u32) -> Option<ValidatorIndex> {
         self.node.process.committees.current().index(&self.env.key_of(node))
@@ -92,13 +92,13 @@ impl Context<'_> {
 
     /// Chance that liars share without talking: the same for the same seed and question.
     #[must_use]
-    pub fn common(&self, question: u64) -> Rng {
-        Rng::new(self.env.seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ question)
+    pub fn shared_rng(&self, salt: u64) -> Rng {
+        Rng::chacha(self.env.seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ salt)
     }
 
     /// Nodes that the plan names as liars of this behaviour, itself included.
     #[must_use]
-    pub fn band(&self, name: &str) -> Vec<u32> {
+    pub fn coalition(&self, name: &str) -> Vec<u32> {
         let named = |fault: &Fault| match fault {
             Fault::Byzantine { who: Target::Node(node), behaviour } if behaviour == name => {
                 Some(*node % self.env.n as u32)
@@ -205,29 +205,29 @@ impl Context<'_> {
 
 /// A message of any content as a packet.
 #[must_use]
-pub fn packed<T: Wire>(kind: Kind, message: &T) -> Rc<Packet> {
+pub fn packet_of<T: Wire>(kind: Kind, message: &T) -> Rc<Packet> {
     Packet::new(kind, encode_canonical(message), None)
 }
 
 /// A proposal as a packet.
 #[must_use]
 pub fn proposal_packet(proposal: &Proposal) -> Rc<Packet> {
-    let place = (proposal.header.epoch, proposal.header.view);
-    Packet::new(Kind::Proposal, encode_canonical(proposal), Some(place))
+    let slot = (proposal.header.epoch, proposal.header.view);
+    Packet::new(Kind::Proposal, encode_canonical(proposal), Some(slot))
 }
 
 /// A vote as a packet.
 #[must_use]
 pub fn vote_packet(vote: &Vote) -> Rc<Packet> {
-    let place = (vote.statement.epoch, vote.statement.view);
-    Packet::new(Kind::Vote, encode_canonical(vote), Some(place))
+    let slot = (vote.statement.epoch, vote.statement.view);
+    Packet::new(Kind::Vote, encode_canonical(vote), Some(slot))
 }
 
 /// A timeout as a packet.
 #[must_use]
 pub fn timeout_packet(change: &ViewChange) -> Rc<Packet> {
-    let place = (change.timeout.statement.epoch, change.timeout.statement.view);
-    Packet::new(Kind::ViewChange, encode_canonical(change), Some(place))
+    let slot = (change.timeout.statement.epoch, change.timeout.statement.view);
+    Packet::new(Kind::ViewChange, encode_canonical(change), Some(slot))
 }
 
 /// Who leads a view where these are left out.

@@ -8,8 +8,8 @@ use cybermesh_proto::agree::{
 };
 use cybermesh_proto::{BlockId, DecisionHash, Digest, Epoch, Height, View};
 
-use super::observed::Hoard;
-use super::toolkit::{packed, timeout_packet, vote_packet};
+use super::observed::Observed;
+use super::toolkit::{packet_of, timeout_packet, vote_packet};
 use super::{Behaviour, Context, Incoming};
 use crate::net::{Kind, Packet};
 
@@ -19,13 +19,13 @@ const PAUSE_US: u64 = 60_000;
 /// The behaviour.
 #[derive(Default)]
 pub struct ViewJumper {
-    hoard: Hoard,
+    observed: Observed,
 }
 
-fn far(site: &mut Context<'_>, from: u64) -> u64 {
-    match site.rng().below(6) {
+fn far(context: &mut Context<'_>, from: u64) -> u64 {
+    match context.rng().below(6) {
         0 => from + 2,
-        1 => from + 15 + site.rng().below(4),
+        1 => from + 15 + context.rng().below(4),
         2 => from + 1_000_000,
         3 => u64::MAX,
         4 => u64::MAX - 1,
@@ -34,27 +34,27 @@ fn far(site: &mut Context<'_>, from: u64) -> u64 {
 }
 
 impl ViewJumper {
-    fn jump(&self, site: &mut Context<'_>) -> Option<Rc<Packet>> {
-        let (epoch, view) = site.view();
-        let up = View::new(far(site, view.get()));
+    fn jump(&self, context: &mut Context<'_>) -> Option<Rc<Packet>> {
+        let (epoch, view) = context.view();
+        let up = View::new(far(context, view.get()));
         let height =
-            Height::new(far(site, site.state().newest().map_or(0, |one| one.block.header.height.get())));
-        let block = BlockId(Digest::new(site.rng().bytes()));
-        let chain = site.chain();
-        Some(match site.rng().below(6) {
-            0 => vote_packet(&site.vote_for(epoch, up, height, block)?),
+            Height::new(far(context, context.state().newest().map_or(0, |one| one.block.header.height.get())));
+        let block = BlockId(Digest::new(context.rng().array()));
+        let chain = context.chain();
+        Some(match context.rng().below(6) {
+            0 => vote_packet(&context.vote_for(epoch, up, height, block)?),
             1 => {
                 let high_qc =
-                    self.hoard.newest_qc().cloned().unwrap_or_else(|| Qc::of_root(site.committee()));
-                let timeout = site.timeout(epoch, up, (high_qc.view, high_qc.block))?;
-                let entry = self.hoard.newest_tc().cloned();
+                    self.observed.newest_qc().cloned().unwrap_or_else(|| Qc::of_root(context.committee()));
+                let timeout = context.timeout(epoch, up, (high_qc.view, high_qc.block))?;
+                let entry = self.observed.newest_tc().cloned();
                 timeout_packet(&ViewChange { timeout, high_qc, entry })
             }
             2 => {
                 let decision = DecisionHash(block.0);
-                packed(
+                packet_of(
                     Kind::Attestation,
-                    &site.sign(AttestationStatement { chain, epoch, height, decision })?,
+                    &context.sign(AttestationStatement { chain, epoch, height, decision })?,
                 )
             }
             3 => {
@@ -64,35 +64,35 @@ impl ViewJumper {
                     view: up,
                     certified_height: height,
                     certified_hash: DecisionHash(block.0),
-                    time_us: site.clock(),
+                    time_us: context.clock(),
                 };
-                packed(Kind::Heartbeat, &site.sign(statement)?)
+                packet_of(Kind::Heartbeat, &context.sign(statement)?)
             }
             4 => {
-                let epoch = Epoch::new(far(site, epoch.get()));
-                packed(Kind::SyncRequest, &SyncRequest::CatchUp(Position { chain, epoch, view: up, height }))
+                let epoch = Epoch::new(far(context, epoch.get()));
+                packet_of(Kind::SyncRequest, &SyncRequest::CatchUp(Position { chain, epoch, view: up, height }))
             }
-            _ => packed(Kind::SyncRequest, &SyncRequest::Blocks(Branch { chain, above: height, tip: block })),
+            _ => packet_of(Kind::SyncRequest, &SyncRequest::Blocks(Branch { chain, above: height, tip: block })),
         })
     }
 }
 
 impl Behaviour for ViewJumper {
-    fn start(&mut self, site: &mut Context<'_>) {
-        site.after(PAUSE_US, 0);
+    fn start(&mut self, context: &mut Context<'_>) {
+        context.after(PAUSE_US, 0);
     }
 
-    fn inbound(&mut self, site: &mut Context<'_>, _from: u32, packet: &Rc<Packet>) -> Incoming {
-        self.hoard.see(site, packet);
+    fn inbound(&mut self, context: &mut Context<'_>, _from: u32, packet: &Rc<Packet>) -> Incoming {
+        self.observed.observe(context, packet);
         Incoming::Pass
     }
 
-    fn timer(&mut self, site: &mut Context<'_>, _token: u64) {
-        if let Some(packet) = self.jump(site) {
-            site.send_all(&packet);
-            site.inject("far-future");
+    fn timer(&mut self, context: &mut Context<'_>, _token: u64) {
+        if let Some(packet) = self.jump(context) {
+            context.send_all(&packet);
+            context.inject("far-future");
         }
-        let us = site.rng().between(PAUSE_US / 2, PAUSE_US);
-        site.after(us, 0);
+        let us = context.rng().between(PAUSE_US / 2, PAUSE_US);
+        context.after(us, 0);
     }
 }

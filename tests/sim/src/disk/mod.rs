@@ -4,6 +4,8 @@
 //! in a crash, by chance: from the record's file the newest slot or the one before, from a store with a log the first
 //! so many writes. No order holds between the three.
 
+use cybermesh_fixtures::rng::Rng;
+
 mod payload;
 mod safety;
 mod state;
@@ -13,7 +15,6 @@ pub use safety::SafetyFile;
 pub use state::{Applied, StateStore, StateWrite, StoredCertificate};
 
 use crate::plan::Storage;
-use crate::rng::Rng;
 
 /// All that survives of a node.
 #[derive(Clone, Debug, Default)]

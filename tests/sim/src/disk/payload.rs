@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use std::sync::Arc;
 
+use cybermesh_fixtures::rng::Rng;
 use cybermesh_proto::agree::Block;
 use cybermesh_proto::{BatchId, BlockId};
 
 use crate::net::Packet;
-use crate::rng::Rng;
 
 /// One write.
 #[derive(Clone, Debug)]
@@ -50,7 +50,7 @@ impl PayloadStore {
     /// The power goes off: the log is whole up to some write.
     pub fn crash(&mut self, rng: &mut Rng) -> u64 {
         let pending = std::mem::take(&mut self.pending);
-        let (count, kept) = (pending.len(), rng.place(pending.len() + 1));
+        let (count, kept) = (pending.len(), rng.index(pending.len() + 1));
         pending.into_iter().take(kept).for_each(|write| self.apply(write));
         count as u64
     }

@@ -6,9 +6,8 @@
 
 use cybermesh_consensus::record_file::{FILE_BYTES, SlotWrite, Writer};
 use cybermesh_consensus::{Generation, SafetyRecord, StoredRecord};
+use cybermesh_fixtures::rng::Rng;
 use cybermesh_proto::planted::{Fault, planted};
-
-use crate::rng::Rng;
 
 /// The file.
 #[derive(Clone, Debug)]

@@ -5,11 +5,11 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use cybermesh_consensus::Generation;
+use cybermesh_fixtures::rng::Rng;
 use cybermesh_proto::Height;
 use cybermesh_proto::agree::{Attestation, Block, Decision, DecisionCertificate, EpochChange};
 
 use crate::ledger::Executed;
-use crate::rng::Rng;
 
 /// The write batch of one height.
 #[derive(Clone, Debug)]
@@ -79,7 +79,7 @@ impl StateStore {
     /// The power goes off: the log is whole up to some write.
     pub fn crash(&mut self, rng: &mut Rng) -> u64 {
         let pending = std::mem::take(&mut self.pending);
-        let (count, kept) = (pending.len(), rng.place(pending.len() + 1));
+        let (count, kept) = (pending.len(), rng.index(pending.len() + 1));
         pending.into_iter().take(kept).for_each(|write| self.apply(write));
         count as u64
     }

@@ -4,10 +4,10 @@
 
 use std::collections::BTreeMap;
 
+use cybermesh_fixtures::rng::Rng;
 use cybermesh_proto::{Epoch, View};
 
 use crate::plan::Links;
-use crate::rng::Rng;
 use crate::twins::Schedule;
 
 /// What became of a message.
@@ -46,7 +46,7 @@ impl Network {
     #[must_use]
     pub fn new(links: Links, nodes: u32, rng: &mut Rng) -> Self {
         let base_us: Vec<_> = (0..nodes * nodes).map(|_| rng.range(links.base_us)).collect();
-        let seed = rng.any();
+        let seed = rng.next_u64();
         Self {
             links,
             healed: false,
@@ -89,12 +89,12 @@ impl Network {
     }
 
     /// A partition ends.
-    pub fn unite(&mut self, name: u64) {
+    pub fn end_partition(&mut self, name: u64) {
         self.parts.remove(&name);
     }
 
     /// Messages of these views stay within parts.
-    pub fn part_views(&mut self, from: u64, to: u64) {
+    pub fn partition_views(&mut self, from: u64, to: u64) {
         self.views.push((from, to));
     }
 
@@ -116,13 +116,13 @@ impl Network {
         now: u64,
         (from, to): (u32, u32),
         bytes: usize,
-        place: Option<(Epoch, View)>,
+        position: Option<(Epoch, View)>,
         rng: &mut Rng,
     ) -> Route {
-        if self.is_cut(from, to) || place.is_some_and(|place| self.is_cut_by_view(from, to, place)) {
+        if self.is_cut(from, to) || position.is_some_and(|position| self.is_cut_by_view(from, to, position)) {
             return Route::Cut;
         }
-        let view = place.map(|place| place.1);
+        let view = position.map(|position| position.1);
         if self.schedule.as_ref().is_some_and(|schedule| schedule.cuts(now, (from, to), view)) {
             return Route::Cut;
         }
@@ -152,12 +152,12 @@ impl Network {
     /// Each node's part follows from seed and view, so that no state is needed.
     fn is_cut_by_view(&self, from: u32, to: u32, (epoch, view): (Epoch, View)) -> bool {
         let view = view.get();
-        let held = self.views.iter().any(|(first, end)| (*first..*end).contains(&view));
+        let partitioned = self.views.iter().any(|(first, end)| (*first..*end).contains(&view));
         let side = |node: u32| {
             let mixed = (self.seed ^ (view << 20) ^ (epoch.get() << 50) ^ u64::from(node))
                 .wrapping_mul(0x9e37_79b9_7f4a_7c15);
             (mixed >> 40) & 1
         };
-        held && side(from) != side(to)
+        partitioned && side(from) != side(to)
     }
 }

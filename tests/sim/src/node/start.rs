@@ -17,7 +17,7 @@ impl Node {
     /// Reads the disks, and learns the committees that they prove.
     pub(crate) fn recover(&mut self, env: &mut Env) -> Start {
         let clock = self.clock(env.now);
-        let nonce = Fixed(env.rng.bytes());
+        let nonce = Fixed(env.rng.array());
         let mut start = Start::first(&env.setup.genesis, Some(Fixed(self.key)), nonce, clock);
         start.config = env.config.clone();
         start.record = self.disks.safety.found();

@@ -3,15 +3,16 @@
 //! At most f nodes are faulty at a time in a way that counts among the f (lost or rolled-back disks, another result);
 //! the network and power cuts may be as bad as they like until everything heals.
 
+use cybermesh_fixtures::rng::Rng;
+
 use super::{Fault, Plan, Storage, Target};
 use crate::byzantine::BEHAVIOURS;
-use crate::rng::Rng;
 
 /// Fills a plan whose faults are left to the seed.
 pub fn generate(plan: &mut Plan, n: usize, rng: &mut Rng) {
     draw_links(plan, rng);
     for _ in 0..rng.between(1, 4) {
-        let fault = draw_weather(plan.heal_ms, rng);
+        let fault = draw_benign(plan.heal_ms, rng);
         plan.faults.push(fault);
     }
     if rng.chance(0.5) {
@@ -32,7 +33,7 @@ fn draw_links(plan: &mut Plan, rng: &mut Rng) {
     links.base_us = [base, base * rng.between(1, 5)];
     links.jitter_us = rng.between(0, 30_000);
     if rng.chance(0.4) {
-        links.loss = [0.01, 0.05, 0.2][rng.place(3)];
+        links.loss = [0.01, 0.05, 0.2][rng.index(3)];
     }
     if rng.chance(0.3) {
         links.duplicate = 0.1;
@@ -43,7 +44,7 @@ fn draw_links(plan: &mut Plan, rng: &mut Rng) {
 }
 
 /// What touches no promise of the disks: any number of nodes.
-fn draw_weather(heal_ms: u64, rng: &mut Rng) -> Fault {
+fn draw_benign(heal_ms: u64, rng: &mut Rng) -> Fault {
     let at_ms = [200, heal_ms.saturating_sub(500).max(200)];
     let down_ms = [50, 2_000];
     match rng.below(9) {

@@ -19,11 +19,11 @@
 
 use std::collections::BTreeMap;
 
+use cybermesh_fixtures::rng::Rng;
 use cybermesh_proto::View;
 
 use crate::byzantine::behaviour;
 use crate::plan::{Fault, Plan};
-use crate::rng::Rng;
 use crate::world::World;
 
 /// Who hears whom, view by view.
@@ -57,7 +57,7 @@ impl Schedule {
     #[must_use]
     pub fn drawn(first: u64, depth: u64, processes: usize, hold_us: u64, rng: &mut Rng) -> Self {
         let group = |rng: &mut Rng| {
-            let ways = [1, 2, 2, 2, 2, 3][rng.place(6)];
+            let ways = [1, 2, 2, 2, 2, 3][rng.index(6)];
             (0..processes).map(|_| rng.below(ways) as u8).collect()
         };
         let groups = (0..depth).map(|_| group(rng)).collect();

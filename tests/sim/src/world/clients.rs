@@ -13,10 +13,10 @@ use super::env::Event;
 use crate::accounts::{PRODUCERS, change_parameter, change_validators};
 use crate::node::Node;
 use crate::plan::Change;
-use crate::setup::BEGINNING_US;
+use crate::setup::START_US;
 
 /// After two attempts at any node a client goes through all of them: bad luck alone must not keep it from a validator.
-const PATIENCE: u32 = 2;
+const RANDOM_ATTEMPTS: u32 = 2;
 
 /// Whoever floods comes after the producers and the operator.
 const FLOODER: usize = PRODUCERS + 1;
@@ -59,9 +59,9 @@ impl Clients {
         self.items.iter().copied()
     }
 
-    fn seq(&mut self, whose: usize) -> u64 {
-        let seq = self.seqs[whose];
-        self.seqs[whose] += 1;
+    fn seq(&mut self, account: usize) -> u64 {
+        let seq = self.seqs[account];
+        self.seqs[account] += 1;
         seq
     }
 
@@ -92,7 +92,7 @@ impl World {
         }
         self.env.inject("flood");
         for _ in 0..self.env.plan.load.flood {
-            let now_ms = (BEGINNING_US + self.env.now) / 1_000;
+            let now_ms = (START_US + self.env.now) / 1_000;
             let item = self.env.setup.accounts.flood(self.clients.seq(FLOODER), now_ms);
             let Self { nodes, env, .. } = self;
             nodes.iter_mut().filter(|node| node.is_up()).for_each(|node| node.submit(env, item.clone()));
@@ -117,14 +117,14 @@ impl World {
 
     /// The next event of a producer, or a request for a rule that ends so many ms later.
     pub fn event(&mut self, ttl_ms: Option<u64>) -> Item {
-        let (people, now_ms) = (&self.env.setup.accounts, (BEGINNING_US + self.env.now) / 1_000);
+        let (accounts, now_ms) = (&self.env.setup.accounts, (START_US + self.env.now) / 1_000);
         match ttl_ms {
-            Some(ttl_ms) => people.rule(self.clients.seq(PRODUCERS), now_ms, ttl_ms),
+            Some(ttl_ms) => accounts.rule(self.clients.seq(PRODUCERS), now_ms, ttl_ms),
             None => {
                 let producer = self.clients.items.len() % PRODUCERS;
                 let seq = self.clients.seq(producer);
                 let payload = if seq.is_multiple_of(3) { self.env.plan.load.payload_bytes } else { 0 };
-                people.finding(producer, seq, now_ms, payload)
+                accounts.finding(producer, seq, now_ms, payload)
             }
         }
     }
@@ -191,9 +191,9 @@ impl World {
                 Change::Cancel => "cancel",
             });
         }
-        let drawn = self.env.rng.place(self.nodes.len());
+        let drawn = self.env.rng.index(self.nodes.len());
         let turn = submission.number.wrapping_add(attempt.into()) as usize % self.nodes.len();
-        let node = if attempt < PATIENCE { drawn } else { turn };
+        let node = if attempt < RANDOM_ATTEMPTS { drawn } else { turn };
         self.env.trace.note([5, self.env.now, submission.number, node as u64]);
         let node = &mut self.nodes[node];
         if node.is_up() {
@@ -207,9 +207,9 @@ impl World {
     /// Whether an honest node must see to an item: it took it, has neither stopped since nor handed it back; or it has it in a
     /// batch on its disk.
     fn is_answered_for(&self, submission: &Submission) -> bool {
-        let Some((number, life)) = submission.given.get() else { return false };
+        let Some((number, incarnation)) = submission.given.get() else { return false };
         let node = &self.nodes[number as usize];
-        let desk = node.process.desk.as_ref().filter(|_| node.incarnation == life);
+        let desk = node.process.desk.as_ref().filter(|_| node.incarnation == incarnation);
         let has = desk.is_some_and(|desk| desk.answers_for.contains(&submission.id));
         !self.env.checker.is_faulty(number) && (has || node.promised.contains(&submission.id))
     }

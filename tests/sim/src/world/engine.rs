@@ -5,6 +5,7 @@ use std::rc::Rc;
 
 use core::time::Duration;
 
+use cybermesh_fixtures::rng::{Rng};
 use cybermesh_consensus::Config;
 use cybermesh_proto::Height;
 use cybermesh_proto::agree::Committee;
@@ -20,7 +21,6 @@ use crate::net::{Network, PacketCache};
 use crate::node::Node;
 use crate::plan::{Plan, generate};
 use crate::properties::{Checker, Honesty, RunStatus};
-use crate::rng::Rng;
 use crate::run::Options;
 use crate::setup::{Shape, setup};
 
@@ -48,7 +48,7 @@ impl World {
     #[must_use]
     pub fn new(plan: &Plan, seed: u64, options: Options) -> Self {
         let mut plan = plan.clone();
-        let mut rng = Rng::new(seed);
+        let mut rng = Rng::chacha(seed);
         let n = *rng.pick(&plan.nodes);
         if plan.generate {
             generate(&mut plan, n, &mut rng);
@@ -64,10 +64,10 @@ impl World {
             .collect();
         let running: BTreeMap<_, _> = nodes.iter().map(|node| (node.key, vec![node.number])).collect();
         let committee = setup.genesis.committee();
-        let mut register = Interner::default();
+        let mut interner = Interner::default();
         let config = config(&plan, u64::from(setup.genesis.genesis().limits.anchor_lag));
-        let mut judge = Checker::new(keys.clone(), n, plan.bounds.clone(), &setup);
-        judge.begin(config.anchor_lag, register.intern(&committee));
+        let mut checker = Checker::new(keys.clone(), n, plan.bounds.clone(), &setup);
+        checker.begin(config.anchor_lag, interner.intern(&committee));
         let twins = 8;
         let net = Network::new(plan.links.clone(), keys.len() as u32 + twins, &mut rng);
         let ledger = Ledger::new(&setup.genesis, &setup.first);
@@ -77,14 +77,14 @@ impl World {
             rng,
             net,
             packets: PacketCache::default(),
-            checker: judge,
+            checker: checker,
             trace: Trace::new(options.readable),
             plan,
             seed,
             config,
             setup,
             n,
-            interner: register,
+            interner: interner,
             keys,
             running,
             ledger,
@@ -121,11 +121,11 @@ impl World {
                 return self.env.checker.report(RunStatus::NoProgress, "comes-to-rest", None, what);
             }
             let applied = self.env.checker.height();
-            self.happen(event);
+            self.handle(event);
             if self.env.checker.first_violation().is_some() {
                 return;
             }
-            if self.env.healed && self.may_rest(applied) && self.is_at_rest() {
+            if self.env.healed && self.may_be_quiescent(applied) && self.is_quiescent() {
                 return self.env.checker.finish();
             }
         }
@@ -144,11 +144,11 @@ impl World {
         };
         self.env.now = at;
         self.events += 1;
-        self.happen(event);
+        self.handle(event);
         true
     }
 
-    fn happen(&mut self, event: Event) {
+    fn handle(&mut self, event: Event) {
         let Self { nodes, env, .. } = self;
         match event {
             Event::Start(node) => {
@@ -157,28 +157,28 @@ impl World {
             }
             Event::Deliver(from, to, packet) => {
                 let ends = (u64::from(from) << 32) | u64::from(to);
-                env.trace.note([2, env.now, ends, packet.kind as u64, packet.mark]);
+                env.trace.note([2, env.now, ends, packet.kind as u64, packet.fingerprint]);
                 nodes[to as usize].receive(env, from, &packet);
             }
-            Event::Timer(node, life, timer, number) => {
+            Event::Timer(node, incarnation, timer, number) => {
                 let node = &mut nodes[node as usize];
-                if node.incarnation == life && node.is_up() {
+                if node.incarnation == incarnation && node.is_up() {
                     env.trace.note([3, env.now, u64::from(node.number), number]);
                     node.timer(env, timer, number);
                 }
             }
-            Event::Work(node, life, work) => {
+            Event::Work(node, incarnation, work) => {
                 let node = &mut nodes[node as usize];
-                if node.incarnation == life && node.is_up() {
+                if node.incarnation == incarnation && node.is_up() {
                     env.trace.note([4, env.now, u64::from(node.number), work.tag()]);
                     node.finish(env, work);
                     env.checker.check_halted(node.number, node.is_up());
                 }
             }
             Event::Connected(node, peer) => nodes[node as usize].connected(env, peer),
-            Event::Behaviour(node, life, token) => {
+            Event::Behaviour(node, incarnation, token) => {
                 let node = &mut nodes[node as usize];
-                if let Some(mut behaviour) = node.behaviour.take().filter(|_| node.incarnation == life) {
+                if let Some(mut behaviour) = node.behaviour.take().filter(|_| node.incarnation == incarnation) {
                     if node.is_up() {
                         behaviour.timer(&mut Context::new(node, env), token);
                     }
@@ -189,18 +189,18 @@ impl World {
             Event::Flood => self.flood(),
             Event::NextClient => self.next_client(),
             Event::Submit(submission, attempt) => self.submit(submission, attempt),
-            Event::Injection(act) => self.act(act),
+            Event::Injection(injection) => self.apply_injection(injection),
             Event::Heal => self.heal(),
         }
     }
 
     /// Worth asking: a height was applied, or the goal is set and only certificates are missing.
-    fn may_rest(&self, applied_before: Height) -> bool {
+    fn may_be_quiescent(&self, applied_before: Height) -> bool {
         self.goal.is_some() || applied_before != self.env.checker.height()
     }
 
     /// Rest: clients are done and their transactions final; every honest node has certified what was applied by then.
-    fn is_at_rest(&mut self) -> bool {
+    fn is_quiescent(&mut self) -> bool {
         let Some(goal) = self.goal else {
             let over = self.env.now >= self.env.plan.load_until_ms() * 1_000
                 && self.env.checker.decided_after_healing();
@@ -209,8 +209,8 @@ impl World {
             }
             return false;
         };
-        let judge = &self.env.checker;
-        let honest = self.nodes.iter().filter(|node| judge.honesty(node.number) != Honesty::Faulty);
+        let checker = &self.env.checker;
+        let honest = self.nodes.iter().filter(|node| checker.honesty(node.number) != Honesty::Faulty);
         honest.into_iter().all(|node| {
             let member = self.env.running.contains_key(&node.key) && self.is_member(node);
             !member || (node.is_up() && node.process.certified >= goal && node.process.applied >= goal)

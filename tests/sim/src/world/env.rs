@@ -15,8 +15,8 @@ use crate::net::{Network, Packet, PacketCache, Route};
 use crate::node::Work;
 use crate::plan::{Change, Plan, Storage};
 use crate::properties::Checker;
-use crate::rng::Rng;
 use crate::setup::Setup;
+use cybermesh_fixtures::rng::{Rng};
 use cybermesh_consensus::{Config, Timer};
 
 /// What can happen in the world.
@@ -25,13 +25,13 @@ pub enum Event {
     Start(u32),
     /// A packet arrives.
     Deliver(u32, u32, Rc<Packet>),
-    /// A timer of a core runs out: node, life, timer, its number.
+    /// A timer of a core runs out: node, incarnation, timer, its number.
     Timer(u32, u32, Timer, u64),
-    /// The shell of a node has finished something: node, life, what.
+    /// The shell of a node has finished something: node, incarnation, what.
     Work(u32, u32, Work),
     /// A new connection: who notices, who is new.
     Connected(u32, u32),
-    /// The timer of a behaviour: node, life, token.
+    /// The timer of a behaviour: node, incarnation, token.
     Behaviour(u32, u32, u64),
     /// Clients begin to come.
     FirstClient,
@@ -59,9 +59,9 @@ pub enum Injection {
     /// It lives again.
     Revive(u32, u32),
     /// A partition begins, for so many µs.
-    Part(u64, Vec<u32>, u64),
+    Partition(u64, Vec<u32>, u64),
     /// It ends.
-    Unite(u64),
+    EndPartition(u64),
     /// A partition that is drawn anew after a while.
     Flap([u64; 2]),
     /// A node goes down and loses something.

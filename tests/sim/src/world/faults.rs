@@ -11,57 +11,57 @@ use crate::properties::Honesty;
 
 /// Who was drawn already.
 #[derive(Default)]
-struct Deck(Vec<u32>);
+struct DrawnNodes(Vec<u32>);
 
 impl World {
     /// Draws what the plan leaves open and puts it into the queue.
     pub(super) fn plan_faults(&mut self) {
-        let mut deck = Deck::default();
+        let mut drawn = DrawnNodes::default();
         let faults = self.env.plan.faults.clone();
         // Those that count among the f draw first, so that no node is drawn twice while others are left.
         let (counted, others): (Vec<_>, Vec<_>) = faults.into_iter().partition(counts);
-        counted.into_iter().chain(others).for_each(|fault| self.plan_fault(fault, &mut deck));
+        counted.into_iter().chain(others).for_each(|fault| self.plan_fault(fault, &mut drawn));
     }
 
-    fn draw(&mut self, who: &Target, deck: &mut Deck) -> Vec<u32> {
+    fn draw(&mut self, who: &Target, drawn: &mut DrawnNodes) -> Vec<u32> {
         let n = self.env.n as u32;
         match who {
             Target::Node(node) => {
-                deck.0.push(*node);
+                drawn.0.push(*node);
                 vec![*node % n]
             }
             Target::All => (0..n).collect(),
             Target::Any => {
-                let free: Vec<u32> = (0..n).filter(|node| !deck.0.contains(node)).collect();
+                let free: Vec<u32> = (0..n).filter(|node| !drawn.0.contains(node)).collect();
                 let node = if free.is_empty() {
                     self.env.rng.below(u64::from(n)) as u32
                 } else {
                     *self.env.rng.pick(&free)
                 };
-                deck.0.push(node);
+                drawn.0.push(node);
                 vec![node]
             }
         }
     }
 
-    fn at(&mut self, ms: [u64; 2], act: Injection) {
+    fn at(&mut self, ms: [u64; 2], injection: Injection) {
         let at = self.env.rng.range(ms.map(|ms| ms * 1_000)).max(1);
-        self.env.after(at, Event::Injection(act));
+        self.env.after(at, Event::Injection(injection));
     }
 
     fn us(&mut self, ms: [u64; 2]) -> u64 {
         self.env.rng.range(ms.map(|ms| ms * 1_000))
     }
 
-    fn plan_fault(&mut self, fault: Fault, deck: &mut Deck) {
+    fn plan_fault(&mut self, fault: Fault, drawn: &mut DrawnNodes) {
         match fault {
             Fault::Crash { who, at_ms, down_ms } => {
-                let nodes = self.draw(&who, deck);
+                let nodes = self.draw(&who, drawn);
                 let down = self.us(down_ms);
                 self.at(at_ms, Injection::Crash(nodes, down));
             }
             Fault::KillThenCut { who, at_ms, down_ms } => {
-                for node in self.draw(&who, deck) {
+                for node in self.draw(&who, drawn) {
                     let down = self.us(down_ms);
                     self.at(at_ms, Injection::KillThenCut(node, down));
                 }
@@ -77,23 +77,23 @@ impl World {
             }
             Fault::Partition { apart, at_ms, for_ms } => {
                 let part = self.draw_part(apart);
-                let (name, us) = (self.env.rng.any(), self.us(for_ms));
-                self.at(at_ms, Injection::Part(name, part, us));
+                let (name, us) = (self.env.rng.next_u64(), self.us(for_ms));
+                self.at(at_ms, Injection::Partition(name, part, us));
             }
             Fault::Flapping { every_ms } => self.at([100, 500], Injection::Flap(every_ms)),
-            Fault::PartitionViews { from, to } => self.env.net.part_views(from, to),
+            Fault::PartitionViews { from, to } => self.env.net.partition_views(from, to),
             Fault::SlowDisk { who, times } => {
-                self.draw(&who, deck).into_iter().for_each(|node| self.nodes[node as usize].slow.0 = times);
+                self.draw(&who, drawn).into_iter().for_each(|node| self.nodes[node as usize].slow.0 = times);
                 self.env.inject("slow-disk");
             }
             Fault::SlowExecutor { who, times } => {
-                self.draw(&who, deck).into_iter().for_each(|node| self.nodes[node as usize].slow.1 = times);
+                self.draw(&who, drawn).into_iter().for_each(|node| self.nodes[node as usize].slow.1 = times);
                 self.env.inject("slow-executor");
             }
             Fault::Drift { offset_us, rate_us } => self.plan_drift(offset_us, rate_us),
             Fault::Jump { who, at_ms, by_ms } => {
                 let by = self.env.rng.below(2 * by_ms.unsigned_abs() * 1_000) as i64 - by_ms * 1_000;
-                for node in self.draw(&who, deck) {
+                for node in self.draw(&who, drawn) {
                     self.at(at_ms, Injection::Jump(node, by));
                 }
             }
@@ -107,21 +107,21 @@ impl World {
                 let number = self.env.rng.below(1_000);
                 self.at(at_ms, Injection::Reconfigure(change, number));
             }
-            other => self.plan_counted(other, deck),
+            other => self.plan_counted(other, drawn),
         }
     }
 
     /// Faults that make their node one of the f.
-    fn plan_counted(&mut self, fault: Fault, deck: &mut Deck) {
+    fn plan_counted(&mut self, fault: Fault, drawn: &mut DrawnNodes) {
         match fault {
             Fault::Lose { who, what, at_ms, down_ms } => {
-                for node in self.draw(&who, deck) {
+                for node in self.draw(&who, drawn) {
                     let down = self.us(down_ms);
                     self.at(at_ms, Injection::Lose(node, what, down));
                 }
             }
             Fault::Restore { who, what, copy_ms, at_ms, down_ms } => {
-                for node in self.draw(&who, deck) {
+                for node in self.draw(&who, drawn) {
                     self.env.checker.set_honesty(node, Honesty::Faulty);
                     self.at(copy_ms, Injection::Copy(node));
                     let down = self.us(down_ms);
@@ -129,26 +129,26 @@ impl World {
                 }
             }
             Fault::Twin { who, at_ms } => {
-                for node in self.draw(&who, deck) {
+                for node in self.draw(&who, drawn) {
                     let twin = self.add_twin(node);
                     self.at(at_ms, Injection::Twin(node, twin));
                 }
             }
             Fault::StorageError { who, at_ms, down_ms } => {
-                for node in self.draw(&who, deck) {
+                for node in self.draw(&who, drawn) {
                     let down = self.us(down_ms);
                     self.at(at_ms, Injection::StorageError(node, down));
                 }
             }
             Fault::SplitResult { who, height } => {
-                for node in self.draw(&who, deck) {
+                for node in self.draw(&who, drawn) {
                     self.env.checker.set_honesty(node, Honesty::Faulty);
                     self.nodes[node as usize].diverges_from = Some(height);
                 }
             }
             twins @ Fault::Twins { .. } => self.plan_twins(&twins),
             Fault::Byzantine { who, behaviour: name } => {
-                for node in self.draw(&who, deck) {
+                for node in self.draw(&who, drawn) {
                     self.env.checker.set_honesty(node, Honesty::Faulty);
                     self.nodes[node as usize].behaviour = behaviour(&name);
                     assert!(self.nodes[node as usize].behaviour.is_some(), "no behaviour {name}");
@@ -216,10 +216,10 @@ impl World {
     }
 
     /// Does what was planned.
-    pub(super) fn act(&mut self, act: Injection) {
-        self.env.trace.line(self.env.now, None, || format!("{act:?}"));
+    pub(super) fn apply_injection(&mut self, injection: Injection) {
+        self.env.trace.line(self.env.now, None, || format!("{injection:?}"));
         self.env.trace.note([6, self.env.now]);
-        match act {
+        match injection {
             Injection::Crash(nodes, down) => {
                 self.env.inject(if nodes.len() > 1 { "crash-all" } else { "crash" });
                 nodes.into_iter().for_each(|node| self.crash_for(node, down));
@@ -230,12 +230,12 @@ impl World {
                 self.env.net.kill(from, to, true);
             }
             Injection::Revive(from, to) => self.env.net.kill(from, to, false),
-            Injection::Part(name, part, us) => {
+            Injection::Partition(name, part, us) => {
                 self.env.inject("partition");
                 self.env.net.part(name, part);
-                self.env.after(us.max(1), Event::Injection(Injection::Unite(name)));
+                self.env.after(us.max(1), Event::Injection(Injection::EndPartition(name)));
             }
-            Injection::Unite(name) => self.env.net.unite(name),
+            Injection::EndPartition(name) => self.env.net.end_partition(name),
             Injection::Flap(every_ms) => self.flap(every_ms),
             Injection::Lose(node, what, down) => self.lose(node, what, down),
             Injection::Copy(node) => {
