@@ -34,91 +34,97 @@ const REPORTS_MAX: usize = 16;
 
 /// How far this node is on its way to sign.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub(crate) struct Standing {
-    step: Step,
+pub(crate) struct SignerRecovery {
+    phase: Phase,
     nonce: Fixed<32>,
     /// Something was lost: nothing is signed before the chain of the newest QC is held.
-    must_hold: bool,
+    needs_chain: bool,
     /// Reports being signed for others, with the certificates that back them, and who asked.
-    reports: BTreeMap<ValidatorIndex, (Peer, Draft)>,
+    reports: BTreeMap<ValidatorIndex, (Peer, UnsignedReport)>,
     /// Who was given a report since the last tick.
     reported: BTreeSet<ValidatorIndex>,
     /// The view reported to somebody who forgot, until this node is two views further.
-    waits: Option<View>,
+    reported_view: Option<View>,
 }
 
 /// A report that waits for its signature.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-struct Draft {
+struct UnsignedReport {
     statement: RecoveryReportStatement,
     entry: Option<Entry>,
     high_qc: Arc<Qc>,
 }
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-enum Step {
+enum Phase {
     /// Asks what others hold of its signatures.
-    Asking(BTreeSet<ValidatorIndex>),
+    QueryingStatements(BTreeSet<ValidatorIndex>),
     /// Forgot, and asks how far the views have come.
-    Forgot(BTreeMap<ValidatorIndex, View>),
+    CollectingReports(BTreeMap<ValidatorIndex, View>),
     /// Fenced; the record that says so is being written.
     Fencing(Generation),
     /// Waits until it holds the chain of its newest QC.
-    Filling,
+    FetchingChain,
     Ready,
 }
 
-impl Standing {
-    pub(crate) fn new(nonce: Fixed<32>, must_hold: bool) -> Self {
-        let step = Step::Asking(BTreeSet::new());
+impl SignerRecovery {
+    pub(crate) fn new(nonce: Fixed<32>, needs_chain: bool) -> Self {
+        let phase = Phase::QueryingStatements(BTreeSet::new());
         let (reports, reported) = (BTreeMap::new(), BTreeSet::new());
-        Self { step, nonce, must_hold, reports, reported, waits: None }
+        Self { phase, nonce, needs_chain, reports, reported, reported_view: None }
     }
 }
 
 impl Core {
     /// Whether this node may sign a proposal, a vote or a timeout.
     pub(crate) fn may_sign(&self) -> bool {
-        let one_epoch = self.safety.record().epoch == self.epoch();
-        self.me.is_some() && one_epoch && self.standing.step == Step::Ready
+        let same_epoch = self.safety.record().epoch == self.epoch();
+        self.me.is_some() && same_epoch && self.recovery.phase == Phase::Ready
     }
 
     /// Whether a view timer matters to somebody who waits for this node's views to pass.
-    pub(crate) fn amnesiac_waits(&self) -> bool {
-        self.standing.waits.is_some_and(|view| self.view() < view.next().next())
+    pub(crate) fn peer_is_recovering(&self) -> bool {
+        self.recovery.reported_view.is_some_and(|view| self.view() < view.next().next())
     }
 
     /// R15: from one step to the next, as soon as it may be.
-    pub(crate) fn settle_standing(&mut self) {
+    pub(crate) fn advance_recovery(&mut self) {
         // In an epoch that the record is ahead of nothing is asked or answered for it.
-        let one_epoch = self.safety.record().epoch == self.epoch();
-        if matches!(self.standing.step, Step::Ready) || self.me.is_none() || !one_epoch {
+        let same_epoch = self.safety.record().epoch == self.epoch();
+        if matches!(self.recovery.phase, Phase::Ready) || self.me.is_none() || !same_epoch {
             return;
         }
         // R15
-        let forgot = self.safety.record().state == RecordState::Lost;
+        let lost = self.safety.record().state == RecordState::Lost;
         let quorum = self.committee.quorum();
-        match &self.standing.step {
-            Step::Asking(_) | Step::Filling if forgot => self.ask_reports(),
-            Step::Asking(answered) if answered.len() >= quorum.saturating_sub(1) => {
-                self.standing.step = Step::Filling;
+        match &self.recovery.phase {
+            Phase::QueryingStatements(_) | Phase::FetchingChain if lost => self.begin_collecting_reports(),
+            Phase::QueryingStatements(answered) if answered.len() >= quorum.saturating_sub(1) => {
+                self.recovery.phase = Phase::FetchingChain;
             }
-            Step::Forgot(reports) if reports.len() >= quorum => self.fence(),
-            Step::Filling if self.safety.waiting() == 0 && self.chain_is_held() => self.become_ready(),
-            Step::Asking(_) | Step::Forgot(_) | Step::Fencing(_) | Step::Filling | Step::Ready => {}
+            Phase::CollectingReports(reports) if reports.len() >= quorum => self.fence(),
+            Phase::FetchingChain if self.safety.waiting() == 0 && self.chain_is_available() => {
+                self.become_ready()
+            }
+            Phase::QueryingStatements(_)
+            | Phase::CollectingReports(_)
+            | Phase::Fencing(_)
+            | Phase::FetchingChain
+            | Phase::Ready => {}
         }
     }
 
     /// R15: nothing is signed or reported any more; the way back begins with a question.
-    pub(crate) fn lose_memory(&mut self) {
-        self.standing.must_hold = true;
-        self.standing.reports.clear();
-        self.ask_reports();
+    pub(crate) fn restart_recovery(&mut self) {
+        self.recovery.needs_chain = true;
+        self.recovery.reports.clear();
+        self.begin_collecting_reports();
     }
 
     fn become_ready(&mut self) {
-        self.standing.step = Step::Ready;
-        if core::mem::take(&mut self.standing.must_hold) {
+        self.recovery.phase = Phase::Ready;
+        if core::mem::take(&mut self.recovery.needs_chain) {
             self.push(Effect::Recovered);
         }
         let record = self.safety.record().clone();
@@ -133,93 +139,93 @@ impl Core {
     }
 
     /// A node that lost something votes again once it holds what a vote of its own may have rested on.
-    fn chain_is_held(&self) -> bool {
+    fn chain_is_available(&self) -> bool {
         let record = self.safety.record();
-        if !self.standing.must_hold {
+        if !self.recovery.needs_chain {
             return true;
         }
         let Some(branch) = self.tree.branch(record.high_qc.block) else {
             return record.high_qc.height <= self.tree.root().height;
         };
         let voted = record.last_vote.as_ref().map(|vote| &vote.statement);
-        let behind = voted.is_none_or(|voted| {
+        let vote_available = voted.is_none_or(|voted| {
             voted.view <= record.high_qc.view
                 || self.tree.get(voted.block).is_some_and(|node| node.is_available())
         });
-        behind && branch.iter().all(|node| node.is_available())
+        vote_available && branch.iter().all(|node| node.is_available())
     }
 
     /// Asks again, in another epoch or because nobody has answered.
-    pub(crate) fn ask_own_again(&mut self) {
+    pub(crate) fn begin_recovery_check(&mut self) {
         if self.me.is_none() {
             return;
         }
-        self.standing.reports.clear();
-        self.standing.waits = None;
-        match (&self.standing.step, self.safety.record().state) {
-            (Step::Ready, RecordState::Intact) => {}
-            (_, RecordState::Lost) => self.ask_reports(),
+        self.recovery.reports.clear();
+        self.recovery.reported_view = None;
+        match (&self.recovery.phase, self.safety.record().state) {
+            (Phase::Ready, RecordState::Intact) => {}
+            (_, RecordState::Lost) => self.begin_collecting_reports(),
             (_, RecordState::Intact | RecordState::Fenced) => {
-                self.standing.step = Step::Asking(BTreeSet::new());
-                self.send_own_question();
+                self.recovery.phase = Phase::QueryingStatements(BTreeSet::new());
+                self.request_own_statements();
             }
         }
     }
 
-    fn send_own_question(&mut self) {
+    fn request_own_statements(&mut self) {
         let Some(asker) = self.me else { return };
-        let ask = OwnStatementsRequest { chain: self.committee.chain, epoch: self.epoch(), asker };
-        self.push(Effect::Send(Recipient::All, Outbound::OwnStatementsRequest(ask)));
-        self.tick();
+        let request = OwnStatementsRequest { chain: self.committee.chain, epoch: self.epoch(), asker };
+        self.push(Effect::Send(Recipient::All, Outbound::OwnStatementsRequest(request)));
+        self.schedule_retry();
     }
 
     /// R15: asks with a fresh nonce, so that no older report answers.
-    fn ask_reports(&mut self) {
-        let nonce = sha256(&[b"next", &self.standing.nonce.0]);
-        self.standing.nonce = Fixed(*nonce.as_bytes());
-        self.standing.step = Step::Forgot(BTreeMap::new());
-        self.send_report_question();
+    fn begin_collecting_reports(&mut self) {
+        let nonce = sha256(&[b"next", &self.recovery.nonce.0]);
+        self.recovery.nonce = Fixed(*nonce.as_bytes());
+        self.recovery.phase = Phase::CollectingReports(BTreeMap::new());
+        self.request_reports();
     }
 
-    fn send_report_question(&mut self) {
+    fn request_reports(&mut self) {
         let Some(asker) = self.me else { return };
-        let (chain, epoch, nonce) = (self.committee.chain, self.epoch(), self.standing.nonce);
+        let (chain, epoch, nonce) = (self.committee.chain, self.epoch(), self.recovery.nonce);
         self.push(Effect::Send(
             Recipient::All,
             Outbound::RecoveryRequest(RecoveryRequest { chain, epoch, asker, nonce }),
         ));
-        self.tick();
+        self.schedule_retry();
     }
 
     /// Whether something of the way to signing is still open.
-    pub(crate) fn is_asking(&self) -> bool {
-        self.me.is_some() && !matches!(self.standing.step, Step::Fencing(_) | Step::Ready)
+    pub(crate) fn recovery_is_pending(&self) -> bool {
+        self.me.is_some() && !matches!(self.recovery.phase, Phase::Fencing(_) | Phase::Ready)
     }
 
     /// Asks again what has not been answered.
-    pub(crate) fn repeat_questions(&mut self) {
-        match self.standing.step {
-            Step::Asking(_) => self.send_own_question(),
-            Step::Forgot(_) => self.send_report_question(),
-            Step::Filling | Step::Fencing(_) | Step::Ready => {}
+    pub(crate) fn repeat_recovery_requests(&mut self) {
+        match self.recovery.phase {
+            Phase::QueryingStatements(_) => self.request_own_statements(),
+            Phase::CollectingReports(_) => self.request_reports(),
+            Phase::FetchingChain | Phase::Fencing(_) | Phase::Ready => {}
         }
     }
 
     /// Others may ask for a report again.
-    pub(crate) fn forget_reported(&mut self) {
-        self.standing.reported.clear();
+    pub(crate) fn reset_report_limit(&mut self) {
+        self.recovery.reported.clear();
     }
 
     /// Another node starts: what this one holds of its signatures, at once and from memory.
-    pub(crate) fn on_ask_own(&mut self, from: Peer, ask: &OwnStatementsRequest) {
-        let place = (self.epoch(), self.view(), self.ledger.certified());
-        if ask.chain != self.committee.chain
-            || self.is_past(ask.epoch, from)
-            || !self.may_answer(from, Topic::Own, place)
+    pub(crate) fn on_own_statements_request(&mut self, from: Peer, request: &OwnStatementsRequest) {
+        let progress = (self.epoch(), self.view(), self.ledger.certified());
+        if request.chain != self.committee.chain
+            || self.handle_other_epoch(request.epoch, from)
+            || !self.may_answer(from, Topic::OwnStatements, progress)
         {
             return;
         }
-        let (proposal, vote, timeout) = self.tally.newest_of(ask.asker);
+        let (proposal, vote, timeout) = self.tally.newest_of(request.asker);
         let record = self.safety.record();
         let (high_qc, high_tc) = ((*record.high_qc).clone(), record.high_tc.as_deref().cloned());
         let own = OwnStatements { proposal, vote, timeout, high_qc, high_tc };
@@ -229,45 +235,45 @@ impl Core {
     }
 
     /// What a validator holds of this node's signatures.
-    pub(crate) fn on_own(&mut self, from: Peer, by: ValidatorIndex, own: OwnStatements) {
-        if self.is_past(own.high_qc.epoch, from) || Some(by) == self.me {
+    pub(crate) fn on_own_statements(&mut self, from: Peer, by: ValidatorIndex, own: OwnStatements) {
+        if self.handle_other_epoch(own.high_qc.epoch, from) || Some(by) == self.me {
             return;
         }
-        own.proposal.iter().for_each(|shown| self.recognise_proposal(shown));
-        own.vote.iter().for_each(|shown| self.recognise_vote(shown));
-        own.timeout.iter().for_each(|shown| self.recognise_timeout(shown));
+        own.proposal.iter().for_each(|shown| self.check_own_proposal(shown));
+        own.vote.iter().for_each(|shown| self.check_own_vote(shown));
+        own.timeout.iter().for_each(|shown| self.check_own_timeout(shown));
         self.adopt_qc(&own.high_qc, Some(from));
         if let Some(tc) = own.high_tc {
             self.adopt_tc(&tc, Some(from));
         }
-        if let Step::Asking(answered) = &mut self.standing.step {
+        if let Phase::QueryingStatements(answered) = &mut self.recovery.phase {
             answered.insert(by);
         }
     }
 
     /// A node that forgot asks how far the views have come. Who forgot something itself gives no report.
-    pub(crate) fn on_ask_report(&mut self, from: Peer, by: ValidatorIndex, ask: &RecoveryRequest) {
-        if ask.chain != self.committee.chain || self.is_past(ask.epoch, from) {
+    pub(crate) fn on_recovery_request(&mut self, from: Peer, by: ValidatorIndex, request: &RecoveryRequest) {
+        if request.chain != self.committee.chain || self.handle_other_epoch(request.epoch, from) {
             return;
         }
         // Nobody asks in another's name, or the answer to that other would be taken for given.
-        if by != ask.asker || Some(by) == self.me {
+        if by != request.asker || Some(by) == self.me {
             return;
         }
         let ready = self.may_sign() && self.safety.record().state == RecordState::Intact;
-        let room = self.standing.reports.len() < REPORTS_MAX;
-        let known = self.committee.set.get(ask.asker).is_ok();
-        if !ready || !room || !known || !self.standing.reported.insert(ask.asker) {
+        let has_capacity = self.recovery.reports.len() < REPORTS_MAX;
+        let known = self.committee.set.get(request.asker).is_ok();
+        if !ready || !has_capacity || !known || !self.recovery.reported.insert(request.asker) {
             return;
         }
-        self.tick();
+        self.schedule_retry();
         let record = self.safety.record();
         let high_qc = record.high_qc.clone();
         let statement = RecoveryReportStatement {
-            chain: ask.chain,
-            epoch: ask.epoch,
-            asker: ask.asker,
-            nonce: ask.nonce,
+            chain: request.chain,
+            epoch: request.epoch,
+            asker: request.asker,
+            nonce: request.nonce,
             entered: self.view(),
             hqc_view: high_qc.view,
             hqc_block: high_qc.block,
@@ -279,20 +285,20 @@ impl Core {
         } else {
             record.high_tc.as_deref().cloned().map(Entry::Tc)
         };
-        let draft = Draft { statement: statement.clone(), entry, high_qc };
-        self.standing.reports.insert(ask.asker, (from, draft));
-        self.standing.waits = Some(self.view());
+        let draft = UnsignedReport { statement: statement.clone(), entry, high_qc };
+        self.recovery.reports.insert(request.asker, (from, draft));
+        self.recovery.reported_view = Some(self.view());
         self.push(Effect::Sign(Box::new(ToSign::RecoveryReport(statement))));
     }
 
     /// A report is signed: it leaves with the certificates that back it.
     pub(crate) fn report_signed(&mut self, report: Signed<RecoveryReportStatement>) {
         let asker = report.statement.asker;
-        let asked = |(_, draft): &(Peer, Draft)| draft.statement == report.statement;
-        if !self.standing.reports.get(&asker).is_some_and(asked) {
+        let asked = |(_, draft): &(Peer, UnsignedReport)| draft.statement == report.statement;
+        if !self.recovery.reports.get(&asker).is_some_and(asked) {
             return;
         }
-        let Some((peer, draft)) = self.standing.reports.remove(&asker) else { return };
+        let Some((peer, draft)) = self.recovery.reports.remove(&asker) else { return };
         if self.safety.record().state != RecordState::Intact {
             return;
         }
@@ -302,9 +308,9 @@ impl Core {
     }
 
     /// A report to this node.
-    pub(crate) fn on_report(&mut self, from: Peer, report: RecoveryReport) {
-        let (said, author) = (report.report.statement, report.report.author);
-        if self.is_past(said.epoch, from) {
+    pub(crate) fn on_recovery_report(&mut self, from: Peer, report: RecoveryReport) {
+        let (statement, author) = (report.report.statement, report.report.author);
+        if self.handle_other_epoch(statement.epoch, from) {
             return;
         }
         self.adopt_qc(&report.high_qc, Some(from));
@@ -313,31 +319,31 @@ impl Core {
             Some(Entry::Tc(tc)) => self.adopt_tc(&tc, Some(from)),
             None => {}
         }
-        let mine = Some(said.asker) == self.me && said.nonce == self.standing.nonce;
-        if let Step::Forgot(reports) = &mut self.standing.step
+        let mine = Some(statement.asker) == self.me && statement.nonce == self.recovery.nonce;
+        if let Phase::CollectingReports(reports) = &mut self.recovery.phase
             && mine
             && Some(author) != self.me
         {
             let highest = reports.entry(author).or_default();
-            *highest = said.entered.max(*highest);
+            *highest = statement.entered.max(*highest);
         }
     }
 
     /// R15: q others have reported.
     fn fence(&mut self) {
-        let Step::Forgot(reports) = &self.standing.step else { return };
+        let Phase::CollectingReports(reports) = &self.recovery.phase else { return };
         let highest = reports.values().copied().max().unwrap_or_default();
         let reported = highest.max(self.safety.record().high_qc.view).max(self.view());
         reached(15);
         let write = self.safety.fence(reported);
         self.push(write);
-        self.standing.step = Step::Fencing(self.safety.record().generation);
+        self.recovery.phase = Phase::Fencing(self.safety.record().generation);
     }
 
     /// R15: the record is on disk; a fence counts from here on.
     pub(crate) fn fence_persisted(&mut self, generation: Generation) {
-        if matches!(self.standing.step, Step::Fencing(awaited) if awaited <= generation) {
-            self.standing.step = Step::Filling;
+        if matches!(self.recovery.phase, Phase::Fencing(awaited) if awaited <= generation) {
+            self.recovery.phase = Phase::FetchingChain;
         }
     }
 }

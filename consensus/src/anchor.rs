@@ -23,7 +23,7 @@ pub(crate) struct Ledger {
 
 /// What a voter finds about another's anchor.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Verdict {
+pub(crate) enum AnchorCheck {
     /// It is this node's own certified decision.
     Same,
     /// This node has not come so far.
@@ -73,15 +73,15 @@ impl Ledger {
     }
 
     /// R14: whether an anchor is this node's own certified decision.
-    pub(crate) fn check(&self, anchor: Anchor) -> Verdict {
+    pub(crate) fn check(&self, anchor: Anchor) -> AnchorCheck {
         // R14
         if anchor.height > self.certified.min(self.applied) {
-            return Verdict::Behind;
+            return AnchorCheck::Behind;
         }
         match self.decisions.get(&anchor.height) {
-            Some(own) if *own == anchor.decision => Verdict::Same,
-            Some(_) => Verdict::Foreign,
-            None => Verdict::Behind,
+            Some(own) if *own == anchor.decision => AnchorCheck::Same,
+            Some(_) => AnchorCheck::Foreign,
+            None => AnchorCheck::Behind,
         }
     }
 

@@ -29,11 +29,11 @@ use crate::invariants::equivocates;
 const HEIGHTS_AHEAD: u64 = 128;
 
 /// A decision with its certificate.
-pub(crate) type Certified = Arc<(Decision, DecisionCertificate)>;
+pub(crate) type SharedCertificate = Arc<(Decision, DecisionCertificate)>;
 
 /// A result on its way to the state's writer, which takes them in the order of heights.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-enum Slot {
+enum PendingCommit {
     /// Its attestation is being signed.
     Signing,
     /// It may be written, with its attestation or without one.
@@ -42,11 +42,11 @@ enum Slot {
 
 /// Results that are not certified yet, and what is known of the others' results.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
-pub(crate) struct Attest {
+pub(crate) struct Attestations {
     /// Executed, and no certificate known of it or above it; with what this node says of each.
     results: BTreeMap<Height, (Decision, AttestationStatement)>,
     /// Executed, not handed to the state's writer.
-    uncommitted: BTreeMap<Height, Slot>,
+    uncommitted: BTreeMap<Height, PendingCommit>,
     /// The newest height whose result is on disk.
     committed: Height,
     /// Own attestations on disk, above the newest certificate.
@@ -55,19 +55,19 @@ pub(crate) struct Attest {
     /// The newest height of each author that was certified here before its attestation came.
     late: BTreeMap<ValidatorIndex, Height>,
     /// The newest certificate on disk.
-    newest: Option<Certified>,
+    newest: Option<SharedCertificate>,
     /// The newest certificate known, above that.
-    target: Option<Certified>,
+    target: Option<SharedCertificate>,
     /// The first one known above that. It stays until this node has come so far: one that is behind and waited for the
     /// newest alone would wait for another each time, and certify nothing.
-    next: Option<Certified>,
+    next: Option<SharedCertificate>,
     /// The certificate that is being written.
-    storing: Option<Certified>,
+    storing: Option<SharedCertificate>,
     /// The newest height at which too many came to another result.
     contradicted: Height,
 }
 
-impl Attest {
+impl Attestations {
     /// Whether an attestation of this node has no certificate yet.
     pub(crate) fn awaits_certificate(&self) -> bool {
         !self.own.is_empty()
@@ -77,13 +77,13 @@ impl Attest {
         committed: Height,
         results: Vec<Decision>,
         own: Vec<Attestation>,
-        newest: Option<Certified>,
+        newest: Option<SharedCertificate>,
     ) -> Self {
-        let said = |decision: Decision| {
+        let entry = |decision: Decision| {
             let statement = AttestationStatement::of(&decision);
             (decision.height, (decision, statement))
         };
-        let results = results.into_iter().map(said).collect();
+        let results = results.into_iter().map(entry).collect();
         let own = own.into_iter().map(|attestation| (attestation.statement.height, attestation)).collect();
         Self { results, committed, own, newest, ..Self::default() }
     }
@@ -103,7 +103,7 @@ impl Attest {
 
     /// What this node says of a height.
     pub(crate) fn own_statement(&self, height: Height) -> Option<&AttestationStatement> {
-        self.results.get(&height).map(|(_, said)| said)
+        self.results.get(&height).map(|(_, statement)| statement)
     }
 
     pub(crate) fn own(&self) -> impl Iterator<Item = &Attestation> {
@@ -117,14 +117,14 @@ impl Attest {
     }
 
     /// Another decision than this one, certified at the same height.
-    fn against_certified(&self, height: Height, own: DecisionHash) -> Option<DecisionHash> {
+    fn conflicting_decision(&self, height: Height, own: DecisionHash) -> Option<DecisionHash> {
         let known = self.next.iter().chain(&self.target).map(|one| &one.1);
         let other = known.filter(|one| one.height == height && one.decision != own);
         other.map(|one| one.decision).next()
     }
 
     /// The newest certificate that this node has come to.
-    fn in_reach(&self) -> Option<Certified> {
+    fn storable_certificate(&self) -> Option<SharedCertificate> {
         let known = self.target.iter().chain(&self.next);
         known.filter(|one| one.0.height <= self.committed).max_by_key(|one| one.0.height).cloned()
     }
@@ -160,19 +160,19 @@ impl Attest {
 
     /// Whether an author sends again what was too late already. The first time it will have the certificate soon, like
     /// everybody; the second time it lacks it.
-    fn is_repeated(&mut self, said: &Attestation) -> bool {
-        let (author, height) = (said.author, said.statement.height);
-        self.late.insert(author, height).is_some_and(|before| before >= height)
+    fn is_repeated(&mut self, attestation: &Attestation) -> bool {
+        let height = attestation.statement.height;
+        self.late.insert(attestation.author, height).is_some_and(|before| before >= height)
     }
 
     /// How many say something else of a height than this.
-    fn against(&self, own: &AttestationStatement) -> usize {
+    fn count_conflicting(&self, own: &AttestationStatement) -> usize {
         self.of_height(own.height).filter(|signed| signed.statement != *own).count()
     }
 
     /// A certificate of this height is on disk.
     fn stored(&mut self, height: Height) {
-        let is_stored = |one: &mut Certified| one.0.height <= height;
+        let is_stored = |one: &mut SharedCertificate| one.0.height <= height;
         if let Some(stored) = self.storing.take_if(is_stored) {
             self.newest = Some(stored);
         }
@@ -190,23 +190,23 @@ impl Core {
     pub(crate) fn attest_result(&mut self, decision: Decision) {
         let (height, statement) = (decision.height, AttestationStatement::of(&decision));
         let own = statement.decision;
-        if let Some(certified) = self.attest.against_certified(height, own) {
+        if let Some(certified) = self.attestations.conflicting_decision(height, own) {
             return self.diverge(height, own, certified);
         }
-        let covered = self.attest.known().is_some_and(|known| known >= height);
+        let covered = self.attestations.known().is_some_and(|known| known >= height);
         let skipped = planted(Fault::AttestOnlyLive) && self.catch_up.is_behind();
-        self.attest.results.insert(height, (decision, statement.clone()));
+        self.attestations.results.insert(height, (decision, statement.clone()));
         if covered || skipped || self.me.is_none() {
-            self.attest.uncommitted.insert(height, Slot::Ready(None));
+            self.attestations.uncommitted.insert(height, PendingCommit::Ready(None));
             self.commit();
         } else {
-            self.attest.uncommitted.insert(height, Slot::Signing);
+            self.attestations.uncommitted.insert(height, PendingCommit::Signing);
             self.push(Effect::Sign(Box::new(ToSign::Attestation(statement))));
         }
-        self.count_again(height);
+        self.recount(height);
         if covered {
             // Nothing is certified from it any more, and whoever catches up has many.
-            self.attest.results.remove(&height);
+            self.attestations.results.remove(&height);
         }
         let lag = height.get().saturating_sub(self.ledger.certified().get());
         if !covered && lag.checked_rem(self.config.anchor_lag.max(1)) == Some(0) {
@@ -218,27 +218,27 @@ impl Core {
     /// after a start has its result on disk already.
     pub(crate) fn attestation_signed(&mut self, attestation: Attestation) {
         let height = attestation.statement.height;
-        if height <= self.attest.committed {
+        if height <= self.attestations.committed {
             if height > self.ledger.certified() {
                 self.send_attestation(attestation);
             }
             return;
         }
-        if let Some(slot) = self.attest.uncommitted.get_mut(&height) {
-            *slot = Slot::Ready(Some(attestation));
+        if let Some(slot) = self.attestations.uncommitted.get_mut(&height) {
+            *slot = PendingCommit::Ready(Some(attestation));
         }
         self.commit();
     }
 
     /// Hands over what is ready, lowest height first.
     fn commit(&mut self) {
-        while let Some(entry) = self.attest.uncommitted.first_entry() {
-            if *entry.get() == Slot::Signing {
+        while let Some(entry) = self.attestations.uncommitted.first_entry() {
+            if *entry.get() == PendingCommit::Signing {
                 return;
             }
-            let (height, Slot::Ready(attestation)) = entry.remove_entry() else { return };
+            let (height, PendingCommit::Ready(attestation)) = entry.remove_entry() else { return };
             if let Some(attestation) = &attestation {
-                self.attest.own.insert(height, attestation.clone());
+                self.attestations.own.insert(height, attestation.clone());
             }
             self.push(Effect::Commit(height, attestation.map(Box::new)));
         }
@@ -246,15 +246,15 @@ impl Core {
 
     /// A result is on disk: its attestation may leave.
     pub(crate) fn on_committed(&mut self, height: Height) {
-        self.attest.committed = self.attest.committed.max(height);
-        if let Some(own) = self.attest.own.get(&height).cloned() {
+        self.attestations.committed = self.attestations.committed.max(height);
+        if let Some(own) = self.attestations.own.get(&height).cloned() {
             self.send_attestation(own);
         }
         self.store_certificate();
     }
 
     pub(crate) fn send_attestation(&mut self, attestation: Attestation) {
-        self.attest.own.insert(attestation.statement.height, attestation.clone());
+        self.attestations.own.insert(attestation.statement.height, attestation.clone());
         self.push(Effect::Send(Recipient::All, Outbound::Attestation(attestation.clone())));
         self.resend_later();
         self.collect(attestation);
@@ -264,11 +264,12 @@ impl Core {
     /// The newest one is said again, and the newest one that those can count who have not come as far.
     pub(crate) fn attest_again(&mut self) {
         let (certified, applied) = (self.ledger.certified(), self.ledger.applied());
-        let heard = Height::new(certified.get().saturating_add(HEIGHTS_AHEAD));
-        for height in BTreeSet::from([applied.min(heard), applied]) {
-            let missing = height > certified && !self.attest.own.contains_key(&height) && self.me.is_some();
-            if let Some(said) = self.attest.own_statement(height).filter(|_| missing).cloned() {
-                self.push(Effect::Sign(Box::new(ToSign::Attestation(said))));
+        let window_end = Height::new(certified.get().saturating_add(HEIGHTS_AHEAD));
+        for height in BTreeSet::from([applied.min(window_end), applied]) {
+            let missing =
+                height > certified && !self.attestations.own.contains_key(&height) && self.me.is_some();
+            if let Some(statement) = self.attestations.own_statement(height).filter(|_| missing).cloned() {
+                self.push(Effect::Sign(Box::new(ToSign::Attestation(statement))));
             }
         }
     }
@@ -276,8 +277,8 @@ impl Core {
     /// The lowest height without a certificate is one that everybody has come to, or has a certificate above; the
     /// newest one that others keep is where the cluster stands.
     pub(crate) fn resend_attestations(&mut self) -> bool {
-        let heard = Height::new(self.ledger.certified().get().saturating_add(HEIGHTS_AHEAD));
-        let on_disk = self.attest.own.range(..=self.attest.committed.min(heard));
+        let window_end = Height::new(self.ledger.certified().get().saturating_add(HEIGHTS_AHEAD));
+        let on_disk = self.attestations.own.range(..=self.attestations.committed.min(window_end));
         let all: Vec<_> = on_disk.map(|(_, attestation)| attestation.clone()).collect();
         let (lowest, newest) = (all.first().cloned(), all.last().cloned());
         let newest = newest.filter(|_| all.len() > 1);
@@ -289,100 +290,102 @@ impl Core {
 
     /// A peer's attestation.
     pub(crate) fn on_attestation(&mut self, from: Peer, attestation: Attestation) {
-        let said = &attestation.statement;
-        if self.is_past(said.epoch, from) {
+        let statement = &attestation.statement;
+        if self.handle_other_epoch(statement.epoch, from) {
             return;
         }
-        if said.height <= self.ledger.certified() {
-            if self.attest.is_repeated(&attestation) {
-                self.answer_height(from, said.height);
+        if statement.height <= self.ledger.certified() {
+            if self.attestations.is_repeated(&attestation) {
+                self.answer_old_height(from, statement.height);
             }
             return;
         }
         // Whoever is that far ahead has decided what this node has not.
-        if said.height.get() > self.tree.root().height.get().saturating_add(2) {
+        if statement.height.get() > self.tree.root().height.get().saturating_add(2) {
             self.request_catch_up(from);
         }
         self.collect(attestation);
     }
 
     pub(crate) fn collect(&mut self, attestation: Attestation) {
-        let said = attestation.statement.clone();
+        let statement = attestation.statement.clone();
         let floor = self.ledger.certified().get();
-        if said.height.get() <= floor || said.height.get() > floor.saturating_add(HEIGHTS_AHEAD) {
+        if statement.height.get() <= floor || statement.height.get() > floor.saturating_add(HEIGHTS_AHEAD) {
             return;
         }
-        let slot = (said.height, attestation.author);
-        match self.attest.collected.get(&slot) {
-            None => drop(self.attest.collected.insert(slot, attestation)),
+        let slot = (statement.height, attestation.author);
+        match self.attestations.collected.get(&slot) {
+            None => drop(self.attestations.collected.insert(slot, attestation)),
             // R11
             Some(first) if equivocates(first, &attestation) => {
                 let pair = Pair::new(first.clone(), attestation);
-                return self.convict(Evidence::Attestations(pair));
+                return self.report_equivocation(Evidence::Attestations(pair));
             }
             Some(_) => return,
         }
         // Whoever has no result of the height counts again when there is one.
-        let Some(own) = self.attest.own_statement(said.height) else { return };
-        if *own != said {
-            self.compare_result(said.height);
-        } else if self.attest.known().is_some_and(|known| known >= said.height) {
+        let Some(own) = self.attestations.own_statement(statement.height) else { return };
+        if *own != statement {
+            self.compare_result(statement.height);
+        } else if self.attestations.known().is_some_and(|known| known >= statement.height) {
             return;
         }
-        if let Some(certificate) = self.attest.certificate(&said, self.committee.quorum()) {
-            self.certificate_made(certificate);
+        if let Some(certificate) = self.attestations.certificate(&statement, self.committee.quorum()) {
+            self.on_attestation_quorum(certificate);
         }
     }
 
     /// More than f against this node's own result: one of them is honest. A person should look before q of them are.
     fn compare_result(&mut self, height: Height) {
-        let Some(own) = self.attest.own_statement(height) else { return };
-        let contradicted = self.attest.against(own) > self.committee.set.f();
-        if contradicted && self.attest.contradicted < height {
-            self.attest.contradicted = height;
+        let Some(own) = self.attestations.own_statement(height) else { return };
+        let contradicted = self.attestations.count_conflicting(own) > self.committee.set.f();
+        if contradicted && self.attestations.contradicted < height {
+            self.attestations.contradicted = height;
             self.push(Effect::Alarm(Alarm::Contradicted(height)));
         }
     }
 
     /// q say the same of a height. A node without this result learns it by and by; one with another result is wrong.
-    fn certificate_made(&mut self, certificate: DecisionCertificate) {
-        let Some((decision, said)) = self.attest.results.get(&certificate.height) else { return };
-        if said.decision != certificate.decision {
-            return self.diverge(certificate.height, said.decision, certificate.decision);
+    fn on_attestation_quorum(&mut self, certificate: DecisionCertificate) {
+        let Some((decision, statement)) = self.attestations.results.get(&certificate.height) else { return };
+        if statement.decision != certificate.decision {
+            return self.diverge(certificate.height, statement.decision, certificate.decision);
         }
         let certified = Arc::new((decision.clone(), certificate));
-        self.take_certificate(certified);
+        self.adopt_certificate(certified);
     }
 
     /// A decision with a verified certificate, from a peer or made here.
-    pub(crate) fn take_certificate(&mut self, certified: Certified) {
+    pub(crate) fn adopt_certificate(&mut self, certified: SharedCertificate) {
         let DecisionCertificate { height, decision, .. } = certified.1;
-        if self.attest.known().is_some_and(|known| known >= height) {
+        if self.attestations.known().is_some_and(|known| known >= height) {
             return;
         }
         if let Some(own) = self.ledger.decision(height).filter(|own| *own != decision) {
             return self.diverge(height, own, decision);
         }
-        self.attest.next.take_if(|_| planted(Fault::NewestAwaited));
-        self.attest.next.get_or_insert_with(|| Arc::clone(&certified));
-        self.attest.target = Some(certified);
+        self.attestations.next.take_if(|_| planted(Fault::NewestAwaited));
+        self.attestations.next.get_or_insert_with(|| Arc::clone(&certified));
+        self.attestations.target = Some(certified);
         self.decide_target();
         self.store_certificate();
     }
 
     /// Writes a certificate once the result that it certifies is on disk.
     fn store_certificate(&mut self) {
-        let Some(certified) = self.attest.in_reach().filter(|_| self.attest.storing.is_none()) else {
+        let Some(certified) =
+            self.attestations.storable_certificate().filter(|_| self.attestations.storing.is_none())
+        else {
             return;
         };
         let epoch_change = self.epoch_change_of(&certified).map(Box::new);
         self.push(Effect::StoreCertificate(Box::new((*certified).clone()), epoch_change));
-        self.attest.storing = Some(certified);
+        self.attestations.storing = Some(certified);
     }
 
     pub(crate) fn on_certificate_stored(&mut self, height: Height) {
         self.ledger.certify(height);
-        self.attest.stored(height);
+        self.attestations.stored(height);
         self.push(Effect::Certified(height));
         self.enter_next_epoch();
         // What was collected before this node had come so far may be enough by now.
@@ -390,13 +393,14 @@ impl Core {
     }
 
     /// After a result: whether others have certified it already.
-    fn count_again(&mut self, height: Height) {
+    fn recount(&mut self, height: Height) {
         self.compare_result(height);
-        let Some(own) = self.attest.own_statement(height).cloned() else { return };
-        let said: Vec<_> = self.attest.of_height(height).map(|signed| signed.statement.clone()).collect();
-        for statement in core::iter::once(own).chain(said) {
-            if let Some(certificate) = self.attest.certificate(&statement, self.committee.quorum()) {
-                return self.certificate_made(certificate);
+        let Some(own) = self.attestations.own_statement(height).cloned() else { return };
+        let others: Vec<_> =
+            self.attestations.of_height(height).map(|signed| signed.statement.clone()).collect();
+        for statement in core::iter::once(own).chain(others) {
+            if let Some(certificate) = self.attestations.certificate(&statement, self.committee.quorum()) {
+                return self.on_attestation_quorum(certificate);
             }
         }
     }

@@ -9,21 +9,21 @@ use std::sync::Arc;
 use cybermesh_proto::View;
 use cybermesh_proto::agree::{Anchor, Committee};
 
-use crate::amnesia::Standing;
+use crate::amnesia::SignerRecovery;
 use crate::anchor::Ledger;
-use crate::attest::Attest;
+use crate::attestations::Attestations;
 use crate::catch_up::CatchUp;
 use crate::core::Core;
 use crate::effect::{Alarm, Effect};
-use crate::epoch::{Ended, index_of};
-use crate::evidence::Seen;
+use crate::epoch::{EpochEnd, index_of};
+use crate::evidence::ReportedEvidence;
 use crate::input::Timer;
 use crate::pacemaker::Pacemaker;
 use crate::propose::Proposing;
 use crate::quorum::Tally;
 use crate::safety::{Released, Safety};
 use crate::start::{Start, StoredRecord};
-use crate::tree::{Place, Tree};
+use crate::tree::{BlockInfo, Tree};
 use crate::variables::{Generation, RecordState, SafetyRecord};
 
 impl Core {
@@ -31,14 +31,14 @@ impl Core {
     #[must_use]
     pub fn start(start: Start) -> (Self, Vec<Effect>) {
         let committee = Arc::new(start.committee.clone());
-        let mut safety = Safety::new(remembered(&start, &committee));
+        let mut safety = Safety::new(initial_record(&start, &committee));
         // R8: what was read may never have been synced, and R10: the epoch may have changed since.
         let write = if safety.record().epoch < committee.epoch {
             safety.enter(&committee)
         } else {
             safety.persist(Released::Record)
         };
-        let mut core = Self::idle(start, committee, safety);
+        let mut core = Self::from_disk(start, committee, safety);
         core.push(write);
         if core.safety.record().state == RecordState::Lost {
             core.push(Effect::Alarm(Alarm::SafetyRecordLost));
@@ -48,7 +48,7 @@ impl Core {
         (core, effects)
     }
 
-    fn idle(start: Start, committee: Arc<Committee>, safety: Safety) -> Self {
+    fn from_disk(start: Start, committee: Arc<Committee>, safety: Safety) -> Self {
         let record = safety.record();
         let certified = start.certified.as_ref().map_or(committee.root.height, |pair| pair.0.height);
         let ledger = Ledger::new(&start.decisions, start.applied.height, certified);
@@ -73,16 +73,16 @@ impl Core {
             proposing: Proposing::default(),
             decided: BTreeMap::new(),
             ledger,
-            attest: Attest::new(height, start.uncertified, start.attestations, newest),
-            ended: start.next.map(|next| Ended { height, next }),
+            attestations: Attestations::new(height, start.uncertified, start.attestations, newest),
+            epoch_end: start.next.map(|next| EpochEnd { height, next }),
             quarantines: start.quarantines,
             due: start.due,
             has_payload: false,
             unsettled: false,
             resends: None,
-            standing: Standing::new(start.nonce, start.lost_store || fenced),
+            recovery: SignerRecovery::new(start.nonce, start.lost_store || fenced),
             catch_up: CatchUp::default(),
-            seen: Seen::default(),
+            evidence: ReportedEvidence::default(),
             halted: false,
             out: Vec::new(),
             config: start.config,
@@ -105,19 +105,18 @@ impl Core {
         self.schedule_due();
         self.attest_again();
         // A node counts its own attestations, or all nodes, started at once, would be one short for ever.
-        for own in self.attest.own().cloned().collect::<Vec<_>>() {
+        for own in self.attestations.own().cloned().collect::<Vec<_>>() {
             self.collect(own);
         }
-        self.ask_own_again();
+        self.begin_recovery_check();
         let high_qc = self.safety.record().high_qc.clone();
         self.want(high_qc.block, high_qc.height, None);
     }
 }
 
 /// The record to go on from.
-fn remembered(start: &Start, committee: &Committee) -> SafetyRecord {
-    let fresh =
-        |memory, generation| SafetyRecord { state: memory, ..SafetyRecord::fresh(committee, generation) };
+fn initial_record(start: &Start, committee: &Committee) -> SafetyRecord {
+    let fresh = |state, generation| SafetyRecord { state, ..SafetyRecord::fresh(committee, generation) };
     match &start.record {
         StoredRecord::FirstBoot if start.synced_generation == Generation::default() => {
             fresh(RecordState::Intact, start.synced_generation)
@@ -125,7 +124,7 @@ fn remembered(start: &Start, committee: &Committee) -> SafetyRecord {
         StoredRecord::Record(record) if record.chain == committee.chain => {
             // R15: older than its mirror.
             if record.generation >= start.synced_generation {
-                return unsaid((**record).clone());
+                return without_unsent_statements((**record).clone());
             }
             fresh(RecordState::Lost, start.synced_generation)
         }
@@ -137,7 +136,7 @@ fn remembered(start: &Start, committee: &Committee) -> SafetyRecord {
 
 /// A timeout or proposal whose bytes are not in the record never left, however the record got its number: it may be made
 /// anew. Else a view in which this node neither voted nor timed out would be lost to it for ever.
-fn unsaid(mut record: SafetyRecord) -> SafetyRecord {
+fn without_unsent_statements(mut record: SafetyRecord) -> SafetyRecord {
     let timeout = record.last_timeout.as_ref().map_or(View::ZERO, |timeout| timeout.statement.view);
     let proposal = record.last_proposal.as_ref().map_or(View::ZERO, |proposal| proposal.header.view);
     record.highest_timeout_view = record.fence.max(timeout);
@@ -146,13 +145,13 @@ fn unsaid(mut record: SafetyRecord) -> SafetyRecord {
 }
 
 /// The newest applied block; the epoch's root counts as view 0 and is its own anchor.
-fn root(start: &Start, committee: &Committee, ledger: &Ledger) -> Place {
-    let applied = Place::of(&start.applied);
+fn root(start: &Start, committee: &Committee, ledger: &Ledger) -> BlockInfo {
+    let applied = BlockInfo::of(&start.applied);
     if applied.id != committee.root.block {
         return applied;
     }
     let decision = ledger.decision(applied.height).unwrap_or(start.applied.anchor_hash);
-    Place { view: View::ZERO, anchor: Anchor { height: applied.height, decision }, ..applied }
+    BlockInfo { view: View::ZERO, anchor: Anchor { height: applied.height, decision }, ..applied }
 }
 
 /// The view after the newest certificate; the first one in an epoch that the record does not know.

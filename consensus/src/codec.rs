@@ -84,51 +84,53 @@ pub fn decode_and_verify(
     committees: &dyn Committees,
     check: &dyn SignatureCheck,
 ) -> Inbound {
-    let opening = Opening { bytes, committees, check };
+    let decoder = Decoder { bytes, committees, check };
     let message = Inbound::Message;
-    let opened = match kind {
-        Kind::Proposal => opening
+    let inbound = match kind {
+        Kind::Proposal => decoder
             .verified(|one: &Proposal| one.header.epoch, |one| message(Message::Proposal(Box::new(one)))),
-        Kind::Vote => opening.verified(|one: &Vote| one.statement.epoch, |one| message(Message::Vote(one))),
-        Kind::ViewChange => opening.verified(
+        Kind::Vote => decoder.verified(|one: &Vote| one.statement.epoch, |one| message(Message::Vote(one))),
+        Kind::ViewChange => decoder.verified(
             |one: &ViewChange| one.timeout.statement.epoch,
             |one| message(Message::ViewChange(Box::new(one))),
         ),
-        Kind::Attestation => opening
+        Kind::Attestation => decoder
             .verified(|one: &Attestation| one.statement.epoch, |one| message(Message::Attestation(one))),
         Kind::Heartbeat => {
-            opening.verified(|one: &Heartbeat| one.statement.epoch, |one| message(Message::Heartbeat(one)))
+            decoder.verified(|one: &Heartbeat| one.statement.epoch, |one| message(Message::Heartbeat(one)))
         }
-        Kind::Evidence => opening
+        Kind::Evidence => decoder
             .verified(|one: &Evidence| one.offender().1, |one| message(Message::Evidence(Box::new(one)))),
         Kind::CatchUpResponse => {
-            opening.verified(epoch_of_response, |one| message(Message::CatchUpResponse(Box::new(one))))
+            decoder.verified(epoch_of_response, |one| message(Message::CatchUpResponse(Box::new(one))))
         }
-        Kind::OwnStatements => opening
+        Kind::OwnStatements => decoder
             .verified(|one: &OwnStatements| one.high_qc.epoch, |one| Opened::OwnStatements(Box::new(one))),
-        Kind::RecoveryReport => opening.verified(
+        Kind::RecoveryReport => decoder.verified(
             |one: &RecoveryReport| one.report.statement.epoch,
             |one| message(Message::RecoveryReport(Box::new(one))),
         ),
-        Kind::Batch => opening.verified(|one: &Batch| one.header.epoch, |one| Inbound::Batch(Arc::new(one))),
-        Kind::BlocksResponse => opening.blocks(),
-        Kind::SyncRequest => opening.ask(),
-        Kind::OwnStatementsRequest => {
-            opening.plain(|ask: &OwnStatementsRequest| message(Message::OwnStatementsRequest(ask.clone())))
+        Kind::Batch => decoder.verified(|one: &Batch| one.header.epoch, |one| Inbound::Batch(Arc::new(one))),
+        Kind::BlocksResponse => decoder.blocks(),
+        Kind::SyncRequest => decoder.request(),
+        Kind::OwnStatementsRequest => decoder.unsigned(|request: &OwnStatementsRequest| {
+            message(Message::OwnStatementsRequest(request.clone()))
+        }),
+        Kind::RecoveryRequest => {
+            decoder.unsigned(|request: &RecoveryRequest| Inbound::RecoveryRequest(request.clone()))
         }
-        Kind::RecoveryRequest => opening.plain(|ask: &RecoveryRequest| Inbound::RecoveryRequest(ask.clone())),
         Kind::Acknowledgement => acknowledgement(bytes),
     };
-    opened.unwrap_or_else(Inbound::Refused)
+    inbound.unwrap_or_else(Inbound::Refused)
 }
 
-struct Opening<'a> {
+struct Decoder<'a> {
     bytes: &'a [u8],
     committees: &'a dyn Committees,
     check: &'a dyn SignatureCheck,
 }
 
-impl Opening<'_> {
+impl Decoder<'_> {
     fn decoded<T: Wire>(&self) -> Result<Decoded<T>, Refusal> {
         Received::new(self.bytes.to_vec()).decode()
     }
@@ -136,14 +138,14 @@ impl Opening<'_> {
     fn verified<T: Checked>(
         &self,
         epoch: impl Fn(&T) -> Epoch,
-        opened: impl Fn(Verified<T>) -> Inbound,
+        inbound: impl Fn(Verified<T>) -> Inbound,
     ) -> Result<Inbound, Refusal> {
         let decoded = self.decoded::<T>()?;
         let epoch = epoch(decoded.untrusted());
         let Some(committee) = self.committees.get(epoch) else {
             return Ok(self.without_keys(epoch));
         };
-        decoded.verify(&committee, self.check).map(opened)
+        decoded.verify(&committee, self.check).map(inbound)
     }
 
     fn without_keys(&self, epoch: Epoch) -> Inbound {
@@ -170,7 +172,7 @@ impl Opening<'_> {
         Ok(Inbound::Message(Message::Blocks(blocks)))
     }
 
-    fn ask(&self) -> Result<Inbound, Refusal> {
+    fn request(&self) -> Result<Inbound, Refusal> {
         Ok(match self.decoded::<SyncRequest>()?.untrusted() {
             SyncRequest::CatchUp(position) => Inbound::Message(Message::CatchUpRequest(*position)),
             SyncRequest::Blocks(branch) => Inbound::BlocksRequest(*branch),
@@ -178,17 +180,17 @@ impl Opening<'_> {
         })
     }
 
-    fn plain<T: Wire>(&self, opened: impl Fn(&T) -> Inbound) -> Result<Inbound, Refusal> {
-        self.decoded::<T>().map(|decoded| opened(decoded.untrusted()))
+    fn unsigned<T: Wire>(&self, inbound: impl Fn(&T) -> Inbound) -> Result<Inbound, Refusal> {
+        self.decoded::<T>().map(|decoded| inbound(decoded.untrusted()))
     }
 }
 
 /// All its parts are of one epoch; nothing at all is of any.
-fn epoch_of_response(newer: &CatchUpResponse) -> Epoch {
-    let qc = newer.qc.as_ref().map(|qc| qc.epoch);
-    let tc = newer.tc.as_ref().map(|tc| tc.epoch);
-    let decision = newer.decision.as_ref().map(|(decision, _)| decision.epoch);
-    let epoch_change = newer.epoch_change.as_ref().map(|epoch_change| epoch_change.decision.epoch);
+fn epoch_of_response(response: &CatchUpResponse) -> Epoch {
+    let qc = response.qc.as_ref().map(|qc| qc.epoch);
+    let tc = response.tc.as_ref().map(|tc| tc.epoch);
+    let decision = response.decision.as_ref().map(|(decision, _)| decision.epoch);
+    let epoch_change = response.epoch_change.as_ref().map(|epoch_change| epoch_change.decision.epoch);
     qc.or(tc).or(decision).or(epoch_change).unwrap_or_default()
 }
 

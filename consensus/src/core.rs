@@ -10,14 +10,14 @@ use cybermesh_proto::agree::{Block, Committee};
 use cybermesh_proto::wire::Fixed;
 use cybermesh_proto::{Epoch, Height, TimeUs, ValidatorIndex, View};
 
-use crate::amnesia::Standing;
+use crate::amnesia::SignerRecovery;
 use crate::anchor::Ledger;
-use crate::attest::Attest;
+use crate::attestations::Attestations;
 use crate::catch_up::CatchUp;
 use crate::config::Config;
 use crate::effect::{Effect, Halt};
-use crate::epoch::Ended;
-use crate::evidence::Seen;
+use crate::epoch::EpochEnd;
+use crate::evidence::ReportedEvidence;
 use crate::input::{Input, Message, Peer, Timer};
 use crate::pacemaker::Pacemaker;
 use crate::propose::Proposing;
@@ -46,9 +46,9 @@ pub struct Core {
     /// Decided, not executed.
     pub(crate) decided: BTreeMap<Height, Arc<Block>>,
     pub(crate) ledger: Ledger,
-    pub(crate) attest: Attest,
+    pub(crate) attestations: Attestations,
     /// The end of the epoch, once this node has executed it.
-    pub(crate) ended: Option<Ended>,
+    pub(crate) epoch_end: Option<EpochEnd>,
     pub(crate) quarantines: Vec<Quarantine>,
     pub(crate) due: Option<TimeUs>,
     /// There is something to order, says the shell.
@@ -57,9 +57,9 @@ pub struct Core {
     pub(crate) unsettled: bool,
     /// While the resend timer runs: the certified height at its start.
     pub(crate) resends: Option<Height>,
-    pub(crate) standing: Standing,
+    pub(crate) recovery: SignerRecovery,
     pub(crate) catch_up: CatchUp,
-    pub(crate) seen: Seen,
+    pub(crate) evidence: ReportedEvidence,
     pub(crate) halted: bool,
     pub(crate) out: Vec<Effect>,
 }
@@ -94,7 +94,7 @@ impl Core {
         }
         self.handle(input);
         if !self.halted {
-            self.settle();
+            self.make_progress();
         }
         core::mem::take(&mut self.out)
     }
@@ -108,16 +108,16 @@ impl Core {
             Input::TimeoutAck(by, epoch, view) => self.pacemaker.acknowledge(by, epoch, view),
             Input::Reconnected(who) => self.pacemaker.reconnected(who),
             Input::Stored(block) => self.on_stored(block),
-            Input::BatchesAvailable(block) => self.on_held(block),
+            Input::BatchesAvailable(block) => self.on_batches_available(block),
             Input::Signed(signed) => self.on_signed(*signed),
             Input::Persisted(generation) => self.on_persisted(generation),
-            Input::PayloadAvailable(work) => self.on_work(work),
+            Input::PayloadAvailable(work) => self.on_payload_available(work),
             Input::Unsettled(unsettled) => self.unsettled = unsettled,
             Input::Built(epoch, view, batches) => self.on_built(epoch, view, batches),
             Input::Executed(execution) => self.on_executed(*execution),
             Input::Committed(height) => self.on_committed(height),
             Input::CertificateStored(height) => self.on_certificate_stored(height),
-            Input::Failed(broken) => self.halt(Halt::Failed(broken)),
+            Input::Failed(failure) => self.halt(Halt::Failed(failure)),
         }
     }
 
@@ -132,10 +132,10 @@ impl Core {
             Message::CatchUpRequest(position) => self.on_catch_up_request(from, position),
             Message::CatchUpResponse(newer) => self.on_catch_up_response(from, newer.into_inner()),
             Message::Blocks(blocks) => self.on_blocks(from, blocks),
-            Message::OwnStatementsRequest(ask) => self.on_ask_own(from, &ask),
-            Message::OwnStatements(by, own) => self.on_own(from, by, own.into_inner()),
-            Message::RecoveryRequest(by, ask) => self.on_ask_report(from, by, &ask),
-            Message::RecoveryReport(report) => self.on_report(from, report.into_inner()),
+            Message::OwnStatementsRequest(ask) => self.on_own_statements_request(from, &ask),
+            Message::OwnStatements(by, own) => self.on_own_statements(from, by, own.into_inner()),
+            Message::RecoveryRequest(by, ask) => self.on_recovery_request(from, by, &ask),
+            Message::RecoveryReport(report) => self.on_recovery_report(from, report.into_inner()),
         }
     }
 
@@ -143,23 +143,23 @@ impl Core {
         match timer {
             Timer::View(epoch, view) | Timer::BusyView(epoch, view) => self.on_view_timer(epoch, view),
             Timer::Propose(epoch, view) => self.on_propose_timer(epoch, view),
-            Timer::ResendProposal(epoch, view) => self.on_repeat_timer(epoch, view),
+            Timer::ResendProposal(epoch, view) => self.on_resend_proposal_timer(epoch, view),
             Timer::Due => self.schedule_due(),
             // The settling that follows looks at the clock again.
             Timer::EarlyProposal => {}
-            Timer::Resend => self.on_resend(),
+            Timer::Resend => self.on_resend_timer(),
             Timer::Heartbeat => self.on_heartbeat_timer(),
-            Timer::Retry => self.on_ask_timer(),
+            Timer::Retry => self.on_retry_timer(),
         }
     }
 
     /// Whatever may be done by now is done.
-    fn settle(&mut self) {
-        self.settle_standing();
-        self.settle_timeout();
-        self.settle_votes();
-        self.settle_proposal();
-        self.settle_work();
+    fn make_progress(&mut self) {
+        self.advance_recovery();
+        self.try_timeout();
+        self.try_vote();
+        self.try_propose();
+        self.arm_busy_timer();
         for released in self.safety.released_early() {
             self.release(released);
         }
@@ -211,7 +211,7 @@ impl Core {
     pub fn is_caught_up(&self) -> bool {
         let newest = &self.safety.record().high_qc;
         match self.tree.info(newest.block) {
-            Some(place) => place.anchor.height <= self.ledger.applied(),
+            Some(info) => info.anchor.height <= self.ledger.applied(),
             None => newest.height <= self.tree.root().height,
         }
     }
@@ -219,7 +219,7 @@ impl Core {
     /// The height above which nobody sends the blocks that the others have decided.
     #[must_use]
     pub fn missing_blocks_above(&self) -> Option<Height> {
-        self.catch_up.lacks()
+        self.catch_up.stalled_at()
     }
 
     /// How much it holds.
@@ -230,7 +230,7 @@ impl Core {
             blocks: self.tree.len(),
             decided: self.decided.len(),
             decisions: self.ledger.len(),
-            attestations: self.attest.len(),
+            attestations: self.attestations.len(),
             candidates: self.candidates.len(),
             requests: self.catch_up.len(),
             waiting: self.safety.waiting(),

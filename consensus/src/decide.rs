@@ -23,7 +23,7 @@ impl Core {
             return;
         }
         let header = &node.block.header;
-        let (parent, place) = (header.parent, (header.height, header.view));
+        let (parent, child) = (header.parent, (header.height, header.view));
         if planted(Fault::QcIsDecision) {
             return self.decide(id);
         }
@@ -31,7 +31,7 @@ impl Core {
         // The block's own QC certifies its parent.
         self.certify(parent.id);
         // R7
-        let decides = invariants::decides((parent.height, parent.view), place);
+        let decides = invariants::decides((parent.height, parent.view), child);
         if decides {
             reached(7);
         }
@@ -42,16 +42,16 @@ impl Core {
 
     /// A decided block, with every undecided ancestor.
     pub(crate) fn decide(&mut self, tip: BlockId) {
-        let Some((mut decided, beaten)) = self.tree.decide(tip, self.committee.set.n()) else { return };
+        let Some((mut decided, abandoned)) = self.tree.decide(tip, self.committee.set.n()) else { return };
         if planted(Fault::AncestorsOutOfOrder) {
             decided.reverse();
         }
         self.pacemaker.decided(self.tree.root().view);
-        if !beaten.is_empty() {
-            self.push(Effect::Forget(beaten));
+        if !abandoned.is_empty() {
+            self.push(Effect::Forget(abandoned));
         }
         // R10: what was ordered after the epoch's last block is void.
-        if self.ended.is_some() {
+        if self.epoch_end.is_some() {
             return self.push(Effect::Void(decided));
         }
         // R7: lowest height first.
@@ -64,7 +64,7 @@ impl Core {
     /// The newest decision that others have certified: its block is decided, however it got here.
     pub(crate) fn decide_target(&mut self) {
         let Some((block, height)) =
-            self.attest.target().map(|(decision, _)| (decision.block, decision.height))
+            self.attestations.target().map(|(decision, _)| (decision.block, decision.height))
         else {
             return;
         };

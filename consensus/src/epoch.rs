@@ -15,7 +15,7 @@ use cybermesh_proto::planted::{Fault, planted, reached};
 use cybermesh_proto::wire::Fixed;
 use cybermesh_proto::{Epoch, Height, ValidatorIndex, View};
 
-use crate::attest::Certified;
+use crate::attestations::SharedCertificate;
 use crate::boot::view_of;
 use crate::core::Core;
 use crate::effect::Effect;
@@ -23,11 +23,11 @@ use crate::input::Peer;
 use crate::pacemaker::Pacemaker;
 use crate::propose::Proposing;
 use crate::quorum::Tally;
-use crate::tree::{Place, Tree};
+use crate::tree::{BlockInfo, Tree};
 
 /// The end of an epoch, as this node's own result has it.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub(crate) struct Ended {
+pub(crate) struct EpochEnd {
     pub(crate) height: Height,
     pub(crate) next: ValidatorSet,
 }
@@ -42,7 +42,7 @@ impl Core {
     /// R10: the epoch ends at this block; what was ordered after it is void.
     pub(crate) fn end_epoch(&mut self, decision: &Decision, next: ValidatorSet) {
         // R10
-        self.ended = Some(Ended { height: decision.height, next });
+        self.epoch_end = Some(EpochEnd { height: decision.height, next });
         let void: Vec<_> = core::mem::take(&mut self.decided).into_values().collect();
         if !void.is_empty() {
             self.push(Effect::Void(void));
@@ -53,26 +53,26 @@ impl Core {
     }
 
     /// The epoch change that a certificate makes, if it is of the epoch's last decision.
-    pub(crate) fn epoch_change_of(&self, certified: &Certified) -> Option<EpochChange> {
-        let ended = self.ended.as_ref().filter(|ended| ended.height == certified.0.height)?;
+    pub(crate) fn epoch_change_of(&self, certified: &SharedCertificate) -> Option<EpochChange> {
+        let epoch_end = self.epoch_end.as_ref().filter(|epoch_end| epoch_end.height == certified.0.height)?;
         let (decision, certificate) = (certified.0.clone(), certified.1.clone());
-        Some(EpochChange { decision, certificate, next: ended.next.clone() })
+        Some(EpochChange { decision, certificate, next: epoch_end.next.clone() })
     }
 
     /// R10: enters the next epoch, if the certificate of this one's last decision is on disk.
     pub(crate) fn enter_next_epoch(&mut self) {
         // R10
-        let Some(ended) = &self.ended else { return };
-        let Some(decision) = self.attest.newest().map(|(decision, _)| decision.clone()) else { return };
-        if decision.height == ended.height && self.ledger.certified() >= ended.height {
+        let Some(epoch_end) = &self.epoch_end else { return };
+        let Some(decision) = self.attestations.newest().map(|(decision, _)| decision.clone()) else { return };
+        if decision.height == epoch_end.height && self.ledger.certified() >= epoch_end.height {
             self.enter_after(&decision);
         }
     }
 
     fn enter_after(&mut self, last: &Decision) {
-        let Some(ended) = self.ended.take() else { return };
+        let Some(epoch_end) = self.epoch_end.take() else { return };
         reached(10);
-        let committee = Arc::new(self.committee.after(last, ended.next));
+        let committee = Arc::new(self.committee.after(last, epoch_end.next));
         self.me = index_of(&committee.set, self.key);
         // A record that is ahead of the state was written before the state was lost: it stays as it is.
         if self.safety.record().epoch < committee.epoch {
@@ -82,14 +82,14 @@ impl Core {
         self.drop_undecided();
         let anchor = cybermesh_proto::agree::Anchor { height: last.height, decision: last.hash() };
         let root =
-            Place { id: last.block, height: last.height, view: View::ZERO, time: last.time_us, anchor };
+            BlockInfo { id: last.block, height: last.height, view: View::ZERO, time: last.time_us, anchor };
         self.tree = Tree::new(root, last.height, &[]);
         self.committee = committee.clone();
         if !planted(Fault::EpochlessStatements) {
             self.tally = Tally::default();
         }
-        self.attest.enter_epoch();
-        self.seen.enter_epoch(committee.epoch);
+        self.attestations.enter_epoch();
+        self.evidence.enter_epoch(committee.epoch);
         self.candidates.clear();
         self.proposing = Proposing::default();
         self.catch_up.enter_epoch();
@@ -97,24 +97,24 @@ impl Core {
         let view = view_of(self.safety.record(), &committee);
         self.pacemaker = Pacemaker::new(committee.epoch, view, View::ZERO);
         self.arm_view();
-        self.ask_own_again();
+        self.begin_recovery_check();
         self.want_missing();
     }
 
     /// Undecided blocks of the old epoch will never be decided: their items return.
     fn drop_undecided(&mut self) {
-        let names: Vec<_> = self.tree.names().collect();
-        if !names.is_empty() {
-            self.push(Effect::Forget(names));
+        let ids: Vec<_> = self.tree.ids().collect();
+        if !ids.is_empty() {
+            self.push(Effect::Forget(ids));
         }
     }
 
     /// R16: whether a statement is of an older epoch, or of one that nobody here can judge yet; its sender is helped,
     /// or asked.
-    pub(crate) fn is_past(&mut self, epoch: Epoch, from: Peer) -> bool {
+    pub(crate) fn handle_other_epoch(&mut self, epoch: Epoch, from: Peer) -> bool {
         // R16
         if epoch < self.epoch() {
-            self.answer_epoch(from, epoch);
+            self.answer_old_epoch(from, epoch);
         } else if epoch > self.epoch() {
             self.request_catch_up(from);
         }

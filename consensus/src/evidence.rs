@@ -23,34 +23,34 @@ const REPORTS_MAX: usize = 4;
 
 /// Misdeeds that were reported.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
-pub(crate) struct Seen {
+pub(crate) struct ReportedEvidence {
     /// Found here, oldest first.
     own: VecDeque<ItemId>,
     /// Found by others.
-    others: BTreeMap<(Epoch, ValidatorIndex, u8), BTreeSet<ItemId>>,
+    received: BTreeMap<(Epoch, ValidatorIndex, u8), BTreeSet<ItemId>>,
 }
 
-impl Seen {
-    fn find(&mut self, evidence: &Evidence) -> bool {
-        let misdeed = evidence.identity();
-        if self.own.contains(&misdeed) {
+impl ReportedEvidence {
+    fn insert_own(&mut self, evidence: &Evidence) -> bool {
+        let identity = evidence.identity();
+        if self.own.contains(&identity) {
             return false;
         }
-        self.own.push_back(misdeed);
+        self.own.push_back(identity);
         if self.own.len() > SEEN_MAX {
             self.own.pop_front();
         }
         true
     }
 
-    fn hear(&mut self, evidence: &Evidence) -> bool {
-        let (misdeed, (offender, epoch)) = (evidence.identity(), evidence.offender());
-        let misdeeds = self.others.entry((epoch, offender, kind(evidence))).or_default();
-        !self.own.contains(&misdeed) && misdeeds.len() < REPORTS_MAX && misdeeds.insert(misdeed)
+    fn insert_received(&mut self, evidence: &Evidence) -> bool {
+        let (identity, (offender, epoch)) = (evidence.identity(), evidence.offender());
+        let identities = self.received.entry((epoch, offender, kind(evidence))).or_default();
+        !self.own.contains(&identity) && identities.len() < REPORTS_MAX && identities.insert(identity)
     }
 
     pub(crate) fn enter_epoch(&mut self, epoch: Epoch) {
-        self.others.retain(|(of, _, _), _| of.next() >= epoch);
+        self.received.retain(|(of, _, _), _| of.next() >= epoch);
     }
 }
 
@@ -66,10 +66,10 @@ fn kind(evidence: &Evidence) -> u8 {
 
 impl Core {
     /// R11: this node found somebody out.
-    pub(crate) fn convict(&mut self, evidence: Evidence) {
+    pub(crate) fn report_equivocation(&mut self, evidence: Evidence) {
         // R11
         reached(11);
-        if self.seen.find(&evidence) {
+        if self.evidence.insert_own(&evidence) {
             let (offender, _) = evidence.offender();
             self.push(Effect::Misbehaved(offender, Misbehaviour::Equivocation));
             self.push(Effect::Send(Recipient::All, Outbound::Evidence(Box::new(evidence.clone()))));
@@ -79,7 +79,7 @@ impl Core {
 
     /// Somebody else found it out; verified with the keys of its epoch.
     pub(crate) fn on_evidence(&mut self, evidence: Evidence) {
-        if self.seen.hear(&evidence) {
+        if self.evidence.insert_received(&evidence) {
             self.push(Effect::Evidence(Box::new(evidence)));
         }
     }

@@ -15,7 +15,7 @@ impl Core {
         self.want_missing();
         if self.me.is_none() {
             // Nobody sends to a node outside the set unasked.
-            return self.ask_around();
+            return self.poll_next_validator();
         }
         let members = (0..self.n()).filter_map(ValidatorIndex::new);
         self.pacemaker.heartbeat_due(members.filter(|member| Some(*member) != self.me));
@@ -37,22 +37,22 @@ impl Core {
 
     /// Another's sign of life.
     pub(crate) fn on_heartbeat(&mut self, from: Peer, heartbeat: &Heartbeat) {
-        let said = &heartbeat.statement;
-        if self.is_past(said.epoch, from) {
+        let statement = &heartbeat.statement;
+        if self.handle_other_epoch(statement.epoch, from) {
             return;
         }
         self.pacemaker.heartbeat_received(heartbeat.author);
-        let apart = said.time_us.get().abs_diff(self.clock.get());
+        let apart = statement.time_us.get().abs_diff(self.clock.get());
         if apart > micros(self.config.drift) {
             self.push(Effect::Alarm(Alarm::Clock(heartbeat.author)));
         }
         // A view or two apart is nothing but the time that a message takes.
-        if said.view > self.view().next() || said.certified_height > self.tree.root().height {
+        if statement.view > self.view().next() || statement.certified_height > self.tree.root().height {
             self.request_catch_up(from);
-        } else if said.view.next() < self.view() {
-            self.answer(from, said.view);
-        } else if said.certified_height < self.attest_floor() {
-            self.answer_height(from, said.certified_height.next());
+        } else if statement.view.next() < self.view() {
+            self.answer_old_view(from, statement.view);
+        } else if statement.certified_height < self.attest_floor() {
+            self.answer_old_height(from, statement.certified_height.next());
         }
     }
 

@@ -37,7 +37,7 @@ impl Core {
         let Some(parent) = self.tree.info(header.parent) else { return false };
         let fits = extends(header, &block.qc) && header.height == parent.height.next();
         // What was asked for fits beside the limit.
-        let taken = fits && header.epoch == self.epoch() && self.has_room(RESPONSE_BLOCKS_MAX);
+        let taken = fits && header.epoch == self.epoch() && self.has_execution_capacity(RESPONSE_BLOCKS_MAX);
         if taken {
             self.insert(id, block, from);
         }
@@ -50,7 +50,7 @@ impl Core {
         }
     }
 
-    pub(crate) fn on_held(&mut self, id: BlockId) {
+    pub(crate) fn on_batches_available(&mut self, id: BlockId) {
         if let Some(node) = self.tree.get_mut(id) {
             node.has_batches = true;
         }

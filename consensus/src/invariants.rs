@@ -34,11 +34,11 @@ use crate::variables::SafetyRecord;
 /// R1: a view is proposed in once, and only on the certificate that lets into it.
 pub(crate) fn may_propose(record: &SafetyRecord, view: View) -> bool {
     // R1: (1) never twice; (2) on a QC or TC of the view before.
-    view > record.last_proposal_view && let_in(record, view)
+    view > record.last_proposal_view && is_justified(record, view)
 }
 
 /// Whether the newest QC or the newest TC is of the view before.
-fn let_in(record: &SafetyRecord, view: View) -> bool {
+fn is_justified(record: &SafetyRecord, view: View) -> bool {
     let by_tc = record.high_tc.as_ref().is_some_and(|tc| tc.view.next() == view);
     by_tc || record.high_qc.view.next() == view
 }
@@ -77,7 +77,7 @@ pub(crate) fn may_time_out(record: &SafetyRecord, view: View) -> bool {
     // R4: (1) once; (2) never below a vote; (3) only a view that was entered; (4) no claim below the lock.
     let once = view > record.highest_timeout_view;
     once && view >= record.last_voted_view
-        && let_in(record, view)
+        && is_justified(record, view)
         && (record.high_qc.view >= record.lock_view || planted(Fault::TimeoutSkipsLock))
 }
 

@@ -9,16 +9,16 @@ use cybermesh_proto::{BlockId, ValidatorIndex, View};
 use crate::core::Core;
 use crate::effect::Misbehaviour;
 use crate::rotation;
-use crate::tree::Place;
+use crate::tree::BlockInfo;
 
 impl Core {
     /// R12: the leader that the block's own chain names, and the set that it leaves out.
-    pub(crate) fn judge_leader(
+    pub(crate) fn validate_leader(
         &self,
         view: View,
         proposer: ValidatorIndex,
         left_out: IndexSet,
-        parent: &Place,
+        parent: &BlockInfo,
     ) -> Option<Misbehaviour> {
         let expected = self.left_out_on(parent.id, view)?;
         if left_out != expected {
@@ -45,7 +45,7 @@ impl Core {
         if planted(Fault::LeaderFromLocal) {
             return Some(self.left_out_locally());
         }
-        if let Some(newest) = self.tree.newest_led(parent)
+        if let Some(newest) = self.tree.newest_leader_record(parent)
             && rotation::window(n, newest.view) == window
         {
             return Some(newest.left_out);
@@ -57,11 +57,11 @@ impl Core {
 
     /// The planted mistake: whoever this node has not heard of in the last view is taken for dead.
     fn left_out_locally(&self) -> IndexSet {
-        let mut heard = BTreeMap::new();
+        let mut voted = BTreeMap::new();
         for member in (0..self.n()).filter_map(ValidatorIndex::new) {
-            heard.insert(member, self.tally.newest_of(member).1.is_some());
+            voted.insert(member, self.tally.newest_of(member).1.is_some());
         }
-        let silent = heard.iter().filter(|(member, heard)| !**heard && Some(**member) != self.me);
+        let silent = voted.iter().filter(|(member, voted)| !**voted && Some(**member) != self.me);
         silent.map(|(member, _)| *member).take(self.committee.set.f()).collect()
     }
 }

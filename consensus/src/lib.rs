@@ -84,7 +84,7 @@
 
 mod amnesia;
 mod anchor;
-mod attest;
+mod attestations;
 mod boot;
 mod catch_up;
 pub mod codec;

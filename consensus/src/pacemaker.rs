@@ -20,11 +20,11 @@ const SILENT_AFTER: u8 = 3;
 
 /// Why a view may not take long.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub(crate) enum Waits {
+pub(crate) enum Demand {
     /// The leader need not know.
-    Private,
+    Local,
     /// Everybody knows, or is being told.
-    Known,
+    Shared,
 }
 
 /// Where this node is in time.
@@ -35,12 +35,12 @@ pub(crate) struct Pacemaker {
     /// The view of the newest decided block of this epoch.
     decided: View,
     /// Work waits in this view, and its timer runs; whether the leader knows of it, too.
-    demand: Option<Waits>,
+    demand: Option<Demand>,
     /// The view timer ran out; the timeout could not be signed so far.
     expired: bool,
     acknowledged: BTreeSet<ValidatorIndex>,
     /// For each other validator: this node's heartbeats since the last one of that validator.
-    unheard: BTreeMap<ValidatorIndex, u8>,
+    missed_heartbeats: BTreeMap<ValidatorIndex, u8>,
 }
 
 impl Pacemaker {
@@ -52,25 +52,25 @@ impl Pacemaker {
             demand: None,
             expired: false,
             acknowledged: BTreeSet::new(),
-            unheard: BTreeMap::new(),
+            missed_heartbeats: BTreeMap::new(),
         }
     }
 
     /// Counts one period of heartbeats for each of the other validators.
     pub(crate) fn heartbeat_due(&mut self, others: impl Iterator<Item = ValidatorIndex>) {
         for validator in others {
-            let periods = self.unheard.entry(validator).or_default();
+            let periods = self.missed_heartbeats.entry(validator).or_default();
             *periods = periods.saturating_add(1).min(SILENT_AFTER);
         }
     }
 
     pub(crate) fn heartbeat_received(&mut self, author: ValidatorIndex) {
-        self.unheard.remove(&author);
+        self.missed_heartbeats.remove(&author);
     }
 
     /// Whether the heartbeats of a validator have stopped.
     pub(crate) fn is_silent(&self, validator: ValidatorIndex) -> bool {
-        self.unheard.get(&validator) == Some(&SILENT_AFTER)
+        self.missed_heartbeats.get(&validator) == Some(&SILENT_AFTER)
     }
 
     pub(crate) fn view(&self) -> View {
@@ -117,28 +117,28 @@ impl Pacemaker {
     /// R13: once it is known that work waits, the view takes `base` more at most. Work that the leader cannot know of
     /// gives it the time of an idle block first: else one who asks a single node in secret could cost honest leaders
     /// their views.
-    pub(crate) fn demand(&mut self, config: &Config, waits: Waits) -> Option<Effect> {
+    pub(crate) fn demand(&mut self, config: &Config, demand: Demand) -> Option<Effect> {
         // R13
-        if self.demand >= Some(waits) {
+        if self.demand >= Some(demand) {
             return None;
         }
         reached(13);
-        self.demand = Some(waits);
-        let patience = match waits {
-            Waits::Private => config.settling_block.saturating_add(config.idle_block),
-            Waits::Known => Duration::ZERO,
+        self.demand = Some(demand);
+        let grace = match demand {
+            Demand::Local => config.settling_block.saturating_add(config.idle_block),
+            Demand::Shared => Duration::ZERO,
         };
-        let length = self.length(config, config.base.saturating_add(patience));
+        let length = self.length(config, config.base.saturating_add(grace));
         Some(Effect::Schedule(Timer::BusyView(self.epoch, self.view), length))
     }
 
-    pub(crate) fn work_is_known(&self) -> bool {
-        self.demand == Some(Waits::Known)
+    pub(crate) fn demand_is_shared(&self) -> bool {
+        self.demand == Some(Demand::Shared)
     }
 
     /// The longest that this view may take: what a header's age is measured with.
-    pub(crate) fn in_force(&self, config: &Config) -> Duration {
-        self.length(config, if self.work_is_known() { config.base } else { config.base_idle })
+    pub(crate) fn current_timeout(&self, config: &Config) -> Duration {
+        self.length(config, if self.demand_is_shared() { config.base } else { config.base_idle })
     }
 
     fn length(&self, config: &Config, base: Duration) -> Duration {
@@ -162,11 +162,11 @@ impl Pacemaker {
     }
 
     /// A validator may have forgotten what it acknowledged.
-    pub(crate) fn reconnected(&mut self, who: ValidatorIndex) {
-        self.acknowledged.remove(&who);
+    pub(crate) fn reconnected(&mut self, validator: ValidatorIndex) {
+        self.acknowledged.remove(&validator);
     }
 
-    pub(crate) fn has_acknowledged(&self, who: ValidatorIndex) -> bool {
-        self.acknowledged.contains(&who)
+    pub(crate) fn has_acknowledged(&self, validator: ValidatorIndex) -> bool {
+        self.acknowledged.contains(&validator)
     }
 }

@@ -18,10 +18,10 @@ use crate::core::Core;
 use crate::effect::{Build, Effect, Outbound, Recipient};
 use crate::input::Timer;
 use crate::invariants;
-use crate::tree::Place;
+use crate::tree::BlockInfo;
 
 /// 6 times twice as long, 16 s: nearly as long as any view may take.
-const REPEATS_LONGER: u32 = 6;
+const BACKOFF_STEPS_MAX: u32 = 6;
 
 /// How far the proposal of the present view has come.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
@@ -32,13 +32,13 @@ pub(crate) struct Proposing {
     /// Payload was asked for and has not come.
     building: bool,
     /// Payload was asked for, and there was none that is not in the chain already.
-    barren: bool,
+    nothing_to_order: bool,
     /// The pause is running that ends in an empty block: this one.
-    pausing: Option<Duration>,
+    pause: Option<Duration>,
     /// Something has waited for a block since this view began.
     hurried: bool,
     /// The pause is over.
-    paused: bool,
+    pause_over: bool,
     done: bool,
     /// How often the proposal was sent again.
     repeats: u32,
@@ -46,7 +46,7 @@ pub(crate) struct Proposing {
 
 impl Core {
     /// R1: proposes, if it is this node's turn and there is reason to.
-    pub(crate) fn settle_proposal(&mut self) {
+    pub(crate) fn try_propose(&mut self) {
         if self.proposing.done || self.proposing.building || !self.may_sign() {
             return;
         }
@@ -55,7 +55,7 @@ impl Core {
             let Some(leads) = self.leads_on(parent) else { return };
             self.proposing.parent = Some(parent);
             self.proposing.leads = leads;
-            self.proposing.barren = false;
+            self.proposing.nothing_to_order = false;
         }
         // R1
         if !self.proposing.leads || !invariants::may_propose(self.safety.record(), self.view()) {
@@ -63,10 +63,10 @@ impl Core {
         }
         let Some(parent) = self.tree.info(parent) else { return };
         let wants_payload = self.has_payload && self.payload_is_allowed(&parent);
-        if wants_payload && !self.proposing.barren {
-            return self.ask_for_payload(&parent);
+        if wants_payload && !self.proposing.nothing_to_order {
+            return self.request_payload(&parent);
         }
-        if self.proposing.paused || self.must_propose(&parent) {
+        if self.proposing.pause_over || self.must_propose(&parent) {
             return self.propose(&parent, Vec::new());
         }
         self.pause();
@@ -74,9 +74,9 @@ impl Core {
 
     /// R13: waits for a reason to propose, and not for ever.
     fn pause(&mut self) {
-        let works = self.pacemaker.work_is_known() || self.waits().is_some();
-        self.proposing.hurried |= works || self.unsettled;
-        let pause = if works {
+        let has_payload = self.pacemaker.demand_is_shared() || self.demand().is_some();
+        self.proposing.hurried |= has_payload || self.unsettled;
+        let pause = if has_payload {
             self.config.busy_block
         } else if self.is_settled() {
             self.config.idle_block
@@ -85,12 +85,12 @@ impl Core {
         };
         // The certificate of the last block comes after the view has begun: then the pause gets longer. It does so only once,
         // or a client that submits again and again could delay this leader's block until its view is over.
-        let running = self.proposing.pausing;
+        let running = self.proposing.pause;
         let replaces = |running| pause < running || (pause > running && !self.proposing.hurried);
         if !running.is_none_or(replaces) {
             return;
         }
-        self.proposing.pausing = Some(pause);
+        self.proposing.pause = Some(pause);
         self.push(Effect::Schedule(Timer::Propose(self.epoch(), self.view()), pause));
     }
 
@@ -98,35 +98,35 @@ impl Core {
     /// epoch without a decided block has yet to show that it gets on.
     fn is_settled(&self) -> bool {
         let root = self.tree.root();
-        let begun = root.view > View::ZERO && self.ended.is_none();
+        let begun = root.view > View::ZERO && self.epoch_end.is_none();
         begun && !self.unsettled && self.ledger.certified() >= root.height
     }
 
     pub(crate) fn on_propose_timer(&mut self, epoch: Epoch, view: View) {
         if (epoch, view) == (self.epoch(), self.view()) {
-            self.proposing.paused = true;
-            self.proposing.barren = false;
+            self.proposing.pause_over = true;
+            self.proposing.nothing_to_order = false;
         }
     }
 
     /// Something new to order: payload is asked for again.
-    pub(crate) fn on_work(&mut self, work: bool) {
-        self.has_payload = work;
-        self.proposing.barren = false;
+    pub(crate) fn on_payload_available(&mut self, has_payload: bool) {
+        self.has_payload = has_payload;
+        self.proposing.nothing_to_order = false;
     }
 
     /// R14: leaders put no payload above anchor + K, and none after the epoch's last block.
-    pub(crate) fn payload_is_allowed(&self, parent: &Place) -> bool {
+    pub(crate) fn payload_is_allowed(&self, parent: &BlockInfo) -> bool {
         // R14
         let anchor = self.anchor_on(parent).height;
         let fits = invariants::payload_fits(parent.height.next(), anchor, self.config.anchor_lag);
         if !fits {
             reached(14);
         }
-        fits && self.ended.is_none()
+        fits && self.epoch_end.is_none()
     }
 
-    fn ask_for_payload(&mut self, parent: &Place) {
+    fn request_payload(&mut self, parent: &BlockInfo) {
         let Some(branch) = self.tree.branch(parent.id) else { return };
         let below = branch.iter().flat_map(|node| node.block.batches.iter().map(|batch| batch.id));
         let decided = self.decided.values().flat_map(|block| block.batches.iter().map(|batch| batch.id));
@@ -148,21 +148,21 @@ impl Core {
         if self.proposing.parent != Some(parent.id) || !self.may_sign() {
             return;
         }
-        if !batches.is_empty() || self.proposing.paused || self.must_propose(&parent) {
+        if !batches.is_empty() || self.proposing.pause_over || self.must_propose(&parent) {
             return self.propose(&parent, batches);
         }
-        self.proposing.barren = true;
+        self.proposing.nothing_to_order = true;
         self.pause();
     }
 
     /// R13: an empty block is due at once when it decides payload, or when something falls due.
-    fn must_propose(&self, parent: &Place) -> bool {
+    fn must_propose(&self, parent: &BlockInfo) -> bool {
         // R13
         let Some(branch) = self.tree.branch(parent.id) else { return false };
-        if self.ended.is_none() && branch.iter().any(|node| node.has_payload()) {
+        if self.epoch_end.is_none() && branch.iter().any(|node| node.has_payload()) {
             return true;
         }
-        let Some(due) = self.due.filter(|due| *due <= self.clock && self.ended.is_none()) else {
+        let Some(due) = self.due.filter(|due| *due <= self.clock && self.epoch_end.is_none()) else {
             return false;
         };
         if planted(Fault::DueUnbounded) {
@@ -174,7 +174,7 @@ impl Core {
     }
 
     /// R1: makes the proposal and asks for its signature.
-    fn propose(&mut self, parent: &Place, batches: Vec<BatchRef>) {
+    fn propose(&mut self, parent: &BlockInfo, batches: Vec<BatchRef>) {
         let view = self.view();
         let record = self.safety.record();
         let qc = (*record.high_qc).clone();
@@ -212,7 +212,7 @@ impl Core {
     }
 
     /// R14: the newest certified decision that this node has applied; a node behind its parent's copies that.
-    fn anchor_on(&self, parent: &Place) -> cybermesh_proto::agree::Anchor {
+    fn anchor_on(&self, parent: &BlockInfo) -> cybermesh_proto::agree::Anchor {
         // R14
         self.ledger.newest().filter(|own| own.height >= parent.anchor.height).unwrap_or(parent.anchor)
     }
@@ -222,21 +222,21 @@ impl Core {
         self.push(Effect::Send(Recipient::All, Outbound::Proposal(proposal.clone())));
         // R8: after a slow write this node may lead a later view, whose proposal is not on disk yet.
         if proposal.header.view == self.view() {
-            self.repeat_later();
+            self.schedule_proposal_resend();
         }
-        self.consider(proposal, None, true);
+        self.add_candidate(proposal, None, true);
     }
 
     /// Twice as long each time: a proposal may be large, and a validator that is down has no use for it.
-    fn repeat_later(&mut self) {
-        let longer = 2_u32.saturating_pow(self.proposing.repeats.min(REPEATS_LONGER));
+    fn schedule_proposal_resend(&mut self) {
+        let longer = 2_u32.saturating_pow(self.proposing.repeats.min(BACKOFF_STEPS_MAX));
         let pause = self.config.resend.saturating_mul(longer);
         self.push(Effect::Schedule(Timer::ResendProposal(self.epoch(), self.view()), pause));
     }
 
     /// R1: gossip may have lost the proposal on its way, or a liar kept it from a validator. So it goes to each validator that has
     /// not voted, directly: no other peer relays such a message.
-    pub(crate) fn on_repeat_timer(&mut self, epoch: Epoch, view: View) {
+    pub(crate) fn on_resend_proposal_timer(&mut self, epoch: Epoch, view: View) {
         // A leader that has given its view up cannot vote for its block any more.
         if (epoch, view) != (self.epoch(), self.view()) || self.pacemaker.expired() {
             return;
@@ -249,7 +249,7 @@ impl Core {
             }
         }
         self.proposing.repeats = self.proposing.repeats.saturating_add(1);
-        self.repeat_later();
+        self.schedule_proposal_resend();
     }
 
     /// The proposal of this view, if it was signed.

@@ -40,30 +40,36 @@ pub(crate) struct Tally {
 
 impl Tally {
     pub(crate) fn proposal(&mut self, signed: Signed<ProposalStatement>) -> Counted {
-        newer(&mut self.newest.entry(signed.author).or_default().0, &signed);
+        keep_newest(&mut self.newest.entry(signed.author).or_default().0, &signed);
         count(&mut self.proposals, signed.statement.view, signed, Evidence::Proposals)
     }
 
     pub(crate) fn vote(&mut self, vote: Vote) -> Counted {
-        newer(&mut self.newest.entry(vote.author).or_default().1, &vote);
+        keep_newest(&mut self.newest.entry(vote.author).or_default().1, &vote);
         count(&mut self.votes, vote.statement.view, vote, Evidence::Votes)
     }
 
     pub(crate) fn timeout(&mut self, timeout: Signed<TimeoutStatement>) -> Counted {
-        newer(&mut self.newest.entry(timeout.author).or_default().2, &timeout);
+        keep_newest(&mut self.newest.entry(timeout.author).or_default().2, &timeout);
         count(&mut self.timeouts, timeout.statement.view, timeout, Evidence::Timeouts)
     }
 
     /// The QC of these votes, once there are q for one block.
-    pub(crate) fn qc(&self, said: &VoteStatement, committee: &Committee) -> Option<Qc> {
+    pub(crate) fn qc(&self, statement: &VoteStatement, committee: &Committee) -> Option<Qc> {
         let quorum = committee.quorum();
-        let same = || view(&self.votes, said.view).filter(|vote| vote.statement == *said);
+        let same = || of_view(&self.votes, statement.view).filter(|vote| vote.statement == *statement);
         if same().count() < quorum {
             return None;
         }
         let signed = same().take(quorum).map(|vote| (vote.author, vote.signature.clone())).collect();
         let votes = QuorumSignatures::new(signed)?;
-        Some(Qc { epoch: said.epoch, view: said.view, height: said.height, block: said.block, votes })
+        Some(Qc {
+            epoch: statement.epoch,
+            view: statement.view,
+            height: statement.height,
+            block: statement.block,
+            votes,
+        })
     }
 
     /// Whether a validator has voted in a view.
@@ -72,17 +78,17 @@ impl Tally {
     }
 
     /// How many gave this view up.
-    pub(crate) fn given_up(&self, given_up: View) -> usize {
-        view(&self.timeouts, given_up).count()
+    pub(crate) fn timeout_count(&self, view: View) -> usize {
+        of_view(&self.timeouts, view).count()
     }
 
     /// The TC of a view, once q gave it up whose claims this QC covers.
-    pub(crate) fn tc(&self, given_up: View, high_qc: &Qc, committee: &Committee) -> Option<Tc> {
+    pub(crate) fn tc(&self, view: View, high_qc: &Qc, committee: &Committee) -> Option<Tc> {
         // R5: a timeout counts once a QC of its claim or a newer one is known.
         let covered = |timeout: &&Signed<TimeoutStatement>| {
             timeout.statement.hqc_view <= high_qc.view || planted(Fault::TcWithoutQc)
         };
-        let counted: Vec<_> = view(&self.timeouts, given_up).filter(covered).collect();
+        let counted: Vec<_> = of_view(&self.timeouts, view).filter(covered).collect();
         let claims = counted.get(..committee.quorum())?.iter().map(|timeout| Claim {
             author: timeout.author,
             hqc_view: timeout.statement.hqc_view,
@@ -90,7 +96,7 @@ impl Tally {
             signature: timeout.signature.clone(),
         });
         let claims = List::new(claims.collect())?;
-        Some(Tc { epoch: high_qc.epoch, view: given_up, claims, high_qc: high_qc.clone() })
+        Some(Tc { epoch: high_qc.epoch, view, claims, high_qc: high_qc.clone() })
     }
 
     /// The newest statements of one author: what a node that starts asks others about itself.
@@ -99,8 +105,8 @@ impl Tally {
     }
 
     /// Forgets what lies more than one view behind.
-    pub(crate) fn prune(&mut self, present: View) {
-        let oldest = View::new(present.get().saturating_sub(1));
+    pub(crate) fn prune(&mut self, current: View) {
+        let oldest = View::new(current.get().saturating_sub(1));
         self.proposals.retain(|(view, _), _| *view >= oldest);
         self.votes.retain(|(view, _), _| *view >= oldest);
         self.timeouts.retain(|(view, _), _| *view >= oldest);
@@ -133,12 +139,12 @@ fn count<S: Slotted + Clone>(
     if planted(Fault::DuplicateSigner) { Counted::New } else { Counted::Known }
 }
 
-fn view<S>(slots: &Slots<S>, view: View) -> impl Iterator<Item = &Signed<S>> {
+fn of_view<S>(slots: &Slots<S>, view: View) -> impl Iterator<Item = &Signed<S>> {
     let first = ValidatorIndex::default();
     slots.range((view, first)..(view.next(), first)).map(|(_, signed)| signed)
 }
 
-fn newer<S: Slotted + Clone>(newest: &mut Option<Signed<S>>, signed: &Signed<S>) {
+fn keep_newest<S: Slotted + Clone>(newest: &mut Option<Signed<S>>, signed: &Signed<S>) {
     if newest.as_ref().is_none_or(|newest| newest.statement.slot() < signed.statement.slot()) {
         *newest = Some(signed.clone());
     }

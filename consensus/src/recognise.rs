@@ -13,59 +13,59 @@ use crate::invariants::covers;
 use crate::variables::RecordState;
 
 impl Core {
-    pub(crate) fn recognise_proposal(&mut self, shown: &Signed<ProposalStatement>) {
+    pub(crate) fn check_own_proposal(&mut self, signed: &Signed<ProposalStatement>) {
         let record = self.safety.record();
         let newest = record.last_proposal.as_ref().map(|proposal| proposal.signed().statement);
-        if Some(shown.author) == self.me && !covers(record, &shown.statement, newest.as_ref()) {
-            self.forget();
+        if Some(signed.author) == self.me && !covers(record, &signed.statement, newest.as_ref()) {
+            self.on_unknown_own_signature();
         }
     }
 
-    pub(crate) fn recognise_vote(&mut self, shown: &Vote) {
+    pub(crate) fn check_own_vote(&mut self, signed: &Vote) {
         let record = self.safety.record();
         let newest = record.last_vote.as_ref().map(|vote| &vote.statement);
-        if Some(shown.author) == self.me && !covers(record, &shown.statement, newest) {
-            self.forget();
+        if Some(signed.author) == self.me && !covers(record, &signed.statement, newest) {
+            self.on_unknown_own_signature();
         }
     }
 
-    pub(crate) fn recognise_timeout(&mut self, shown: &Signed<TimeoutStatement>) {
+    pub(crate) fn check_own_timeout(&mut self, signed: &Signed<TimeoutStatement>) {
         let record = self.safety.record();
         let newest = record.last_timeout.as_ref().map(|timeout| &timeout.statement);
-        if Some(shown.author) == self.me && !covers(record, &shown.statement, newest) {
-            self.forget();
+        if Some(signed.author) == self.me && !covers(record, &signed.statement, newest) {
+            self.on_unknown_own_signature();
         }
     }
 
     /// R15: this node's own signature inside a certificate shows what it signed, too.
-    pub(crate) fn recognise_vote_in(&mut self, qc: &Qc) {
+    pub(crate) fn check_own_vote_in_qc(&mut self, qc: &Qc) {
         if !self.me.is_some_and(|me| qc.votes.signers.contains(me)) {
             return;
         }
         let record = self.safety.record();
         let newest = record.last_vote.as_ref().map(|vote| &vote.statement);
         if !covers(record, &qc.statement(self.committee.chain), newest) {
-            self.forget();
+            self.on_unknown_own_signature();
         }
     }
 
-    pub(crate) fn recognise_timeout_in(&mut self, tc: &Tc) {
+    pub(crate) fn check_own_timeout_in_tc(&mut self, tc: &Tc) {
         let Some(claim) = tc.claims.iter().find(|claim| Some(claim.author) == self.me) else { return };
         let record = self.safety.record();
         let newest = record.last_timeout.as_ref().map(|timeout| &timeout.statement);
         if !covers(record, &tc.statement(self.committee.chain, claim), newest) {
-            self.forget();
+            self.on_unknown_own_signature();
         }
     }
 
     /// R15: there is something that the record does not cover.
-    fn forget(&mut self) {
+    fn on_unknown_own_signature(&mut self) {
         if planted(Fault::RejoinVotesAtOnce) || self.safety.record().state == RecordState::Lost {
             return;
         }
-        let write = self.safety.forget();
+        let write = self.safety.mark_lost();
         self.push(write);
         self.push(Effect::Alarm(Alarm::SafetyRecordLost));
-        self.lose_memory();
+        self.restart_recovery();
     }
 }

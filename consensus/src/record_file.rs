@@ -63,11 +63,11 @@ impl Writer {
     /// first boot or a memory lost, the marker beside the file says.
     #[must_use]
     pub fn open(file: &[u8]) -> (Option<Box<SafetyRecord>>, Self) {
-        let whole = slots(file).into_iter().enumerate().filter_map(|(number, slot)| match slot {
+        let intact = slots(file).into_iter().enumerate().filter_map(|(number, slot)| match slot {
             Slot::Record(record) => Some((number, record)),
             Slot::Empty | Slot::Damaged => None,
         });
-        match whole.max_by_key(|(_, record)| record.generation) {
+        match intact.max_by_key(|(_, record)| record.generation) {
             Some((newest, record)) => (Some(record), Self { newest }),
             None => (None, Self::default()),
         }
@@ -106,13 +106,13 @@ fn slot(bytes: &[u8], number: u32) -> Slot {
     if head.iter().all(|byte| *byte == 0) {
         return Slot::Empty;
     }
-    match whole(head, rest, number) {
+    match decode_slot(head, rest, number) {
         Some(record) => Slot::Record(record),
         None => Slot::Damaged,
     }
 }
 
-fn whole(head: &[u8], rest: &[u8], number: u32) -> Option<Box<SafetyRecord>> {
+fn decode_slot(head: &[u8], rest: &[u8], number: u32) -> Option<Box<SafetyRecord>> {
     let (magic, head) = head.split_first_chunk::<8>()?;
     let (slot, head) = head.split_first_chunk::<4>()?;
     let (generation, head) = head.split_first_chunk::<8>()?;

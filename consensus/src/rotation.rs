@@ -36,14 +36,14 @@ pub struct Quarantine {
 
 /// What the leaders of later windows depend on in one block.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub(crate) struct Led {
+pub(crate) struct LeaderRecord {
     pub(crate) view: View,
     pub(crate) proposer: ValidatorIndex,
     pub(crate) left_out: IndexSet,
     pub(crate) anchor: Height,
 }
 
-impl From<&Header> for Led {
+impl From<&Header> for LeaderRecord {
     fn from(header: &Header) -> Self {
         let (view, proposer, left_out) = (header.view, header.proposer, header.left_out);
         Self { view, proposer, left_out, anchor: header.anchor_height }
@@ -73,16 +73,16 @@ pub(crate) fn leader(n: usize, view: View, left_out: IndexSet) -> Option<Validat
 pub(crate) fn left_out(
     n: usize,
     window: u64,
-    chain: &[Led],
+    chain: &[LeaderRecord],
     root: Height,
     quarantines: &[Quarantine],
 ) -> IndexSet {
     // R12: quarantined first, then who missed their turns; never more than f.
     let most = if planted(Fault::ExclusionUncapped) { n.saturating_sub(1) } else { faults(n) };
     let quarantined = quarantined(n, window, chain, root, quarantines);
-    let missing = missing(n, window, chain);
+    let inactive = inactive(n, window, chain);
     let mut out = IndexSet::default();
-    for member in quarantined.into_iter().chain(missing) {
+    for member in quarantined.into_iter().chain(inactive) {
         if out.len() < most {
             reached(12);
             out.insert(member);
@@ -95,36 +95,37 @@ pub(crate) fn left_out(
 fn quarantined(
     n: usize,
     window: u64,
-    chain: &[Led],
+    chain: &[LeaderRecord],
     root: Height,
     quarantines: &[Quarantine],
 ) -> Vec<ValidatorIndex> {
     let end = window.saturating_sub(1).saturating_mul(window_views(n));
     let last = chain.iter().rev().find(|block| block.view.get() < end);
     let at = last.map_or(root, |block| block.anchor);
-    let holds = |one: &&Quarantine| one.begin <= at && one.end.is_none_or(|end| at < end);
-    let mut found: Vec<_> = quarantines.iter().filter(holds).map(|one| (one.begin, one.validator)).collect();
+    let applies = |one: &&Quarantine| one.begin <= at && one.end.is_none_or(|end| at < end);
+    let mut found: Vec<_> =
+        quarantines.iter().filter(applies).map(|one| (one.begin, one.validator)).collect();
     found.sort_unstable();
     found.into_iter().map(|(_, member)| member).filter(|member| member.as_usize() < n).collect()
 }
 
 /// Those without a block for half of their views in the newest judged window in which they led; most missed first.
-fn missing(n: usize, window: u64, chain: &[Led]) -> Vec<ValidatorIndex> {
-    let mut judged = IndexSet::default();
+fn inactive(n: usize, window: u64, chain: &[LeaderRecord]) -> Vec<ValidatorIndex> {
+    let mut assessed = IndexSet::default();
     let mut found = Vec::new();
     for distance in NEWEST..=OLDEST {
         let Some(window) = window.checked_sub(distance) else { break };
         let Some((left_out, blocks)) = blocks_of(n, window, chain) else { continue };
         let led = led(n, window, left_out);
-        for member in members(n).filter(|member| !judged.contains(*member)).collect::<Vec<_>>() {
+        for member in members(n).filter(|member| !assessed.contains(*member)).collect::<Vec<_>>() {
             let count = |list: &[ValidatorIndex]| list.iter().filter(|one| **one == member).count();
-            let (led, made) = (count(&led), count(&blocks));
+            let (led, proposed) = (count(&led), count(&blocks));
             if led == 0 {
                 continue;
             }
-            judged.insert(member);
-            if made.saturating_mul(2) <= led {
-                found.push((core::cmp::Reverse(led.saturating_sub(made)), member));
+            assessed.insert(member);
+            if proposed.saturating_mul(2) <= led {
+                found.push((core::cmp::Reverse(led.saturating_sub(proposed)), member));
             }
         }
     }
@@ -133,8 +134,8 @@ fn missing(n: usize, window: u64, chain: &[Led]) -> Vec<ValidatorIndex> {
 }
 
 /// The set left out in a window, and the proposers of the chain's blocks in it; none when it has no block there.
-fn blocks_of(n: usize, window: u64, chain: &[Led]) -> Option<(IndexSet, Vec<ValidatorIndex>)> {
-    let within = |block: &&Led| self::window(n, block.view) == window;
+fn blocks_of(n: usize, window: u64, chain: &[LeaderRecord]) -> Option<(IndexSet, Vec<ValidatorIndex>)> {
+    let within = |block: &&LeaderRecord| self::window(n, block.view) == window;
     let left_out = chain.iter().find(within)?.left_out;
     Some((left_out, chain.iter().filter(within).map(|block| block.proposer).collect()))
 }

@@ -3,14 +3,14 @@
 use cybermesh_proto::agree::{IndexSet, faults};
 use cybermesh_proto::{Height, ValidatorIndex, View};
 
-use super::{Led, Quarantine, leader, left_out, window, window_views};
+use super::{LeaderRecord, Quarantine, leader, left_out, window, window_views};
 
 fn index(number: usize) -> ValidatorIndex {
     ValidatorIndex::new(number).unwrap()
 }
 
 /// The chain of a cluster in which some never propose, window by window with the sets that follow.
-fn chain(n: usize, windows: u64, silent: &[usize]) -> (Vec<Led>, Vec<IndexSet>) {
+fn chain(n: usize, windows: u64, silent: &[usize]) -> (Vec<LeaderRecord>, Vec<IndexSet>) {
     let (mut blocks, mut sets) = (Vec::new(), Vec::new());
     for number in 0..windows {
         let out = left_out(n, number, &blocks, Height::ZERO, &[]);
@@ -19,7 +19,7 @@ fn chain(n: usize, windows: u64, silent: &[usize]) -> (Vec<Led>, Vec<IndexSet>) 
             let proposer = leader(n, View::new(view), out).unwrap();
             if !silent.contains(&proposer.as_usize()) {
                 let anchor = Height::new(view);
-                blocks.push(Led { view: View::new(view), proposer, left_out: out, anchor });
+                blocks.push(LeaderRecord { view: View::new(view), proposer, left_out: out, anchor });
             }
         }
     }
@@ -27,7 +27,7 @@ fn chain(n: usize, windows: u64, silent: &[usize]) -> (Vec<Led>, Vec<IndexSet>) 
 }
 
 #[test]
-fn r12_everybody_leads_in_turn_while_nobody_is_missing() {
+fn r12_active_validators_lead_in_turn() {
     for n in [4, 5, 7, 10, 31, 100] {
         let (blocks, sets) = chain(n, 6, &[]);
         assert!(sets.iter().all(IndexSet::is_empty), "n = {n}");

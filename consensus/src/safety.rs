@@ -208,19 +208,19 @@ impl Safety {
     /// Another epoch, in one write (R10). What was signed for the old one and has not left never does. A node that
     /// forgot something in the old epoch may have signed in this one too: it asks again.
     pub(crate) fn enter(&mut self, committee: &Committee) -> Effect {
-        let memory = match self.record.state {
+        let state = match self.record.state {
             RecordState::Intact => RecordState::Intact,
             RecordState::Lost | RecordState::Fenced => RecordState::Lost,
         };
         let generation = self.record.generation;
-        self.record = SafetyRecord { state: memory, ..SafetyRecord::fresh(committee, generation) };
+        self.record = SafetyRecord { state, ..SafetyRecord::fresh(committee, generation) };
         (self.proposal, self.vote, self.timeout) = (None, None, None);
         self.waiting.clear();
         self.persist(Released::Record)
     }
 
     /// R15: this node forgot. Nothing is signed until it is fenced; what was being signed never leaves.
-    pub(crate) fn forget(&mut self) -> Effect {
+    pub(crate) fn mark_lost(&mut self) -> Effect {
         self.record.state = RecordState::Lost;
         (self.proposal, self.vote, self.timeout) = (None, None, None);
         self.waiting.clear();
@@ -249,8 +249,8 @@ impl Safety {
 
     /// The newest timeout, if the record with its bytes is on disk (R8).
     pub(crate) fn timeout_on_disk(&self) -> Option<&Signed<TimeoutStatement>> {
-        let waits = self.waiting.iter().any(|(_, released)| matches!(released, Released::Timeout(_)));
-        self.record.last_timeout.as_ref().filter(|_| !waits)
+        let pending = self.waiting.iter().any(|(_, released)| matches!(released, Released::Timeout(_)));
+        self.record.last_timeout.as_ref().filter(|_| !pending)
     }
 
     pub(crate) fn waiting(&self) -> usize {
@@ -258,6 +258,6 @@ impl Safety {
     }
 }
 
-fn sign(what: ToSign) -> Effect {
-    Effect::Sign(Box::new(what))
+fn sign(statement: ToSign) -> Effect {
+    Effect::Sign(Box::new(statement))
 }

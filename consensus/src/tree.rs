@@ -17,7 +17,7 @@ use std::sync::Arc;
 use cybermesh_proto::agree::{Anchor, Block, Header};
 use cybermesh_proto::{BlockId, Height, TimeUs, View};
 
-use crate::rotation::{Led, WINDOWS_KEPT, window_views};
+use crate::rotation::{LeaderRecord, WINDOWS_KEPT, window_views};
 
 /// A block and what this node has of it.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
@@ -44,7 +44,7 @@ impl Node {
 
 /// What a child must know of its parent.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub(crate) struct Place {
+pub(crate) struct BlockInfo {
     pub(crate) id: BlockId,
     pub(crate) height: Height,
     pub(crate) view: View,
@@ -52,7 +52,7 @@ pub(crate) struct Place {
     pub(crate) anchor: Anchor,
 }
 
-impl Place {
+impl BlockInfo {
     pub(crate) fn of(header: &Header) -> Self {
         Self::named(header.id(), header)
     }
@@ -67,22 +67,22 @@ impl Place {
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub(crate) struct Tree {
     /// The newest decided block; the epoch's root, as view 0, before there is one.
-    root: Place,
+    root: BlockInfo,
     /// The height of the epoch's root.
     epoch_root: Height,
     nodes: BTreeMap<BlockId, Node>,
     /// Decided blocks of this epoch, as far as leaders depend on them.
-    past: BTreeMap<View, Led>,
+    past: BTreeMap<View, LeaderRecord>,
 }
 
 impl Tree {
     /// A tree on top of a decided block. In its own epoch that block counts as view 0.
-    pub(crate) fn new(root: Place, epoch_root: Height, past: &[Header]) -> Self {
-        let past = past.iter().map(|header| (header.view, Led::from(header))).collect();
+    pub(crate) fn new(root: BlockInfo, epoch_root: Height, past: &[Header]) -> Self {
+        let past = past.iter().map(|header| (header.view, LeaderRecord::from(header))).collect();
         Self { root, epoch_root, nodes: BTreeMap::new(), past }
     }
 
-    pub(crate) fn root(&self) -> Place {
+    pub(crate) fn root(&self) -> BlockInfo {
         self.root
     }
 
@@ -103,16 +103,16 @@ impl Tree {
     }
 
     /// The names of all blocks.
-    pub(crate) fn names(&self) -> impl Iterator<Item = BlockId> {
+    pub(crate) fn ids(&self) -> impl Iterator<Item = BlockId> {
         self.nodes.keys().copied()
     }
 
     /// Where a block stands: in the tree, or as its root.
-    pub(crate) fn info(&self, id: BlockId) -> Option<Place> {
+    pub(crate) fn info(&self, id: BlockId) -> Option<BlockInfo> {
         if id == self.root.id {
             return Some(self.root);
         }
-        self.nodes.get(&id).map(|node| Place::named(id, &node.block.header))
+        self.nodes.get(&id).map(|node| BlockInfo::named(id, &node.block.header))
     }
 
     /// Puts a block on its parent. False if it was there already or the parent is not.
@@ -139,16 +139,16 @@ impl Tree {
     }
 
     /// What the leaders on top of a block depend on, oldest first.
-    pub(crate) fn leader_history(&self, tip: BlockId) -> Option<Vec<Led>> {
+    pub(crate) fn leader_history(&self, tip: BlockId) -> Option<Vec<LeaderRecord>> {
         let branch = self.branch(tip)?;
-        let undecided = branch.into_iter().map(|node| Led::from(&node.block.header));
+        let undecided = branch.into_iter().map(|node| LeaderRecord::from(&node.block.header));
         Some(self.past.values().copied().chain(undecided).collect())
     }
 
     /// The newest block of the chain up to `tip`.
-    pub(crate) fn newest_led(&self, tip: BlockId) -> Option<Led> {
+    pub(crate) fn newest_leader_record(&self, tip: BlockId) -> Option<LeaderRecord> {
         if let Some(node) = self.nodes.get(&tip) {
-            return Some(Led::from(&node.block.header));
+            return Some(LeaderRecord::from(&node.block.header));
         }
         self.past.values().next_back().copied().filter(|_| tip == self.root.id)
     }
@@ -158,32 +158,32 @@ impl Tree {
         let decided: Vec<_> = self.branch(tip)?.into_iter().map(|node| node.block.clone()).collect();
         self.root = self.info(tip)?;
         for block in &decided {
-            self.past.insert(block.header.view, Led::from(&block.header));
+            self.past.insert(block.header.view, LeaderRecord::from(&block.header));
         }
         self.forget_past(n);
         let on_top = self.nodes.keys().filter(|id| self.branch(**id).is_some()).copied();
         let on_top: BTreeSet<_> = on_top.collect();
-        let mut beaten = Vec::new();
-        let names: BTreeSet<_> = self.names_below(tip);
+        let mut abandoned = Vec::new();
+        let ids: BTreeSet<_> = self.ancestor_ids(tip);
         self.nodes.retain(|id, _| {
             let kept = on_top.contains(id) && *id != tip;
-            if !kept && !names.contains(id) {
-                beaten.push(*id);
+            if !kept && !ids.contains(id) {
+                abandoned.push(*id);
             }
             kept
         });
-        Some((decided, beaten))
+        Some((decided, abandoned))
     }
 
     /// The names on the way from a block down, as far as they are in the tree.
-    fn names_below(&self, tip: BlockId) -> BTreeSet<BlockId> {
-        let mut names = BTreeSet::new();
+    fn ancestor_ids(&self, tip: BlockId) -> BTreeSet<BlockId> {
+        let mut ids = BTreeSet::new();
         let mut at = tip;
         while let Some(node) = self.nodes.get(&at) {
-            names.insert(at);
+            ids.insert(at);
             at = node.block.header.parent;
         }
-        names
+        ids
     }
 
     /// Keeps the windows that count and the newest block before them.

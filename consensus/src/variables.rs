@@ -30,8 +30,10 @@ impl Generation {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub enum RecordState {
     /// It does.
+    #[serde(rename = "Whole")]
     Intact,
     /// It does not, and has no fence yet: it signs nothing.
+    #[serde(rename = "Forgot")]
     Lost,
     /// It does not; it signs above its fence only, and still counts among the faulty.
     Fenced,
@@ -94,7 +96,8 @@ impl SafetyRecord {
             last_proposal: None,
             last_vote: None,
             last_timeout: None,
-            state: RecordState::Intact,
+            state: RecordState::#[serde(rename = "Whole")]
+    Intact,
             fence: View::ZERO,
         }
     }

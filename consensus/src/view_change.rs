@@ -18,7 +18,7 @@ impl Core {
         if qc.epoch != self.epoch() {
             return;
         }
-        self.recognise_vote_in(qc);
+        self.check_own_vote_in_qc(qc);
         if planted(Fault::IgnoreLateQc) && qc.view.next() < self.view() {
             return;
         }
@@ -37,7 +37,7 @@ impl Core {
         if tc.epoch != self.epoch() {
             return;
         }
-        self.recognise_timeout_in(tc);
+        self.check_own_timeout_in_tc(tc);
         if !planted(Fault::IgnoreTcQc) {
             self.adopt_qc(&tc.high_qc, from);
         }
@@ -73,7 +73,7 @@ impl Core {
     }
 
     /// R4: gives the view up, as soon as that may be signed.
-    pub(crate) fn settle_timeout(&mut self) {
+    pub(crate) fn try_timeout(&mut self) {
         if self.pacemaker.expired() && self.may_sign() {
             // R4
             let asked = self.safety.time_out(self.pacemaker.view());
@@ -84,10 +84,10 @@ impl Core {
     /// A peer's timeout with the certificates beside it.
     pub(crate) fn on_view_change(&mut self, from: Peer, view_change: ViewChange) {
         let ViewChange { timeout, high_qc, entry } = view_change;
-        if self.is_past(timeout.statement.epoch, from) {
+        if self.handle_other_epoch(timeout.statement.epoch, from) {
             return;
         }
-        self.recognise_timeout(&timeout);
+        self.check_own_timeout(&timeout);
         self.adopt_qc(&high_qc, Some(from));
         if let Some(entry) = entry {
             self.adopt_tc(&entry, Some(from));
@@ -98,15 +98,15 @@ impl Core {
             if view.next() == self.view() {
                 self.count_timeout(timeout);
             }
-            return self.answer(from, view);
+            return self.answer_old_view(from, view);
         }
-        if self.is_far(timeout.statement.view) {
+        if self.is_too_far_ahead(timeout.statement.view) {
             return self.request_catch_up(from);
         }
-        let said = (timeout.statement.epoch, timeout.statement.view);
+        let statement = (timeout.statement.epoch, timeout.statement.view);
         self.count_timeout(timeout);
         // Only now: what was dropped on the way must be sent again.
-        self.push(Effect::Send(Recipient::Peer(from), Outbound::TimeoutAck(said.0, said.1)));
+        self.push(Effect::Send(Recipient::Peer(from), Outbound::TimeoutAck(statement.0, statement.1)));
     }
 
     /// R5: counts a timeout; f + 1 pull this node along, q make a TC.
@@ -115,10 +115,10 @@ impl Core {
         match self.tally.timeout(timeout) {
             Counted::New => {}
             Counted::Known => return,
-            Counted::Equivocation(evidence) => return self.convict(*evidence),
+            Counted::Equivocation(evidence) => return self.report_equivocation(*evidence),
         }
         // R5
-        if view == self.view() && self.tally.given_up(view) > self.committee.set.f() {
+        if view == self.view() && self.tally.timeout_count(view) > self.committee.set.f() {
             self.pacemaker.expire();
         }
         let high_qc = self.safety.record().high_qc.clone();
@@ -159,8 +159,8 @@ impl Core {
     /// The timeout of this view, if it was signed and is on disk.
     pub(crate) fn stored_timeout(&self) -> Option<Signed<TimeoutStatement>> {
         let stored = self.safety.timeout_on_disk()?;
-        let said = &stored.statement;
-        ((said.epoch, said.view) == (self.epoch(), self.view())).then(|| stored.clone())
+        let statement = &stored.statement;
+        ((statement.epoch, statement.view) == (self.epoch(), self.view())).then(|| stored.clone())
     }
 
     /// R4: with the newest QC, and with the TC that let into the view unless that QC does.
@@ -177,7 +177,7 @@ impl Core {
     }
 
     /// Whether a view is so far above that its statements are not kept.
-    pub(crate) fn is_far(&self, view: View) -> bool {
+    pub(crate) fn is_too_far_ahead(&self, view: View) -> bool {
         view.get() > self.view().get().saturating_add(self.config.views_ahead)
     }
 }

@@ -14,14 +14,14 @@ use cybermesh_proto::agree::{Block, Proposal, Vote, VoteStatement};
 use cybermesh_proto::planted::{Fault, planted, reached};
 use cybermesh_proto::{BlockId, ValidatorIndex};
 
-use crate::anchor::Verdict;
+use crate::anchor::AnchorCheck;
 use crate::core::Core;
 use crate::effect::{Effect, Misbehaviour, Outbound, Recipient};
 use crate::input::{Peer, Timer};
 use crate::invariants;
 use crate::quorum::Counted;
 use crate::time::{micros, of_micros};
-use crate::tree::Place;
+use crate::tree::BlockInfo;
 
 /// A proposal of the present view that may still be voted for.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
@@ -39,7 +39,7 @@ impl Candidate {
 }
 
 /// What is to be done with a candidate.
-enum Judgement {
+enum Validation {
     Accept,
     Wait,
     Refuse(Misbehaviour),
@@ -48,30 +48,30 @@ enum Judgement {
 impl Core {
     /// A leader's proposal.
     pub(crate) fn on_proposal(&mut self, from: Peer, proposal: Proposal) {
-        if self.is_past(proposal.header.epoch, from) {
+        if self.handle_other_epoch(proposal.header.epoch, from) {
             return;
         }
         let signed = proposal.signed();
-        self.recognise_proposal(&signed);
+        self.check_own_proposal(&signed);
         let view = proposal.header.view;
         if view.next() < self.view() {
-            self.answer(from, view);
-        } else if !self.is_far(view)
+            self.answer_old_view(from, view);
+        } else if !self.is_too_far_ahead(view)
             && let Counted::Equivocation(evidence) = self.tally.proposal(signed)
         {
-            self.convict(*evidence);
+            self.report_equivocation(*evidence);
         }
         // R9: judged once, at arrival, by the timeout in force before its certificates are adopted.
-        let tolerance = self.config.drift.max(self.pacemaker.in_force(&self.config));
+        let tolerance = self.config.drift.max(self.pacemaker.current_timeout(&self.config));
         let recent = invariants::is_recent(&proposal.header, self.clock, micros(tolerance));
         if !recent {
             reached(9);
         }
-        self.consider(Arc::new(proposal), Some(from), recent);
+        self.add_candidate(Arc::new(proposal), Some(from), recent);
     }
 
     /// Adopts what a proposal carries, then takes it as a candidate of its view.
-    pub(crate) fn consider(&mut self, proposal: Arc<Proposal>, from: Option<Peer>, recent: bool) {
+    pub(crate) fn add_candidate(&mut self, proposal: Arc<Proposal>, from: Option<Peer>, recent: bool) {
         self.adopt_qc(&proposal.qc, from);
         if let Some(tc) = &proposal.tc {
             self.adopt_tc(tc, from);
@@ -87,13 +87,13 @@ impl Core {
     }
 
     /// Judges candidates again, and votes for one that is held.
-    pub(crate) fn settle_votes(&mut self) {
+    pub(crate) fn try_vote(&mut self) {
         let view = self.view();
         if self.candidates.is_empty() {
             return;
         }
         let mut candidates = core::mem::take(&mut self.candidates);
-        candidates.retain(|author, candidate| self.advance(*author, candidate));
+        candidates.retain(|author, candidate| self.advance_candidate(*author, candidate));
         // Judging may have entered another view: what was for the old one is gone.
         if self.view() == view {
             self.candidates = candidates;
@@ -108,19 +108,19 @@ impl Core {
     }
 
     /// One candidate's next step; false when it is done with.
-    fn advance(&mut self, author: ValidatorIndex, candidate: &mut Candidate) -> bool {
+    fn advance_candidate(&mut self, author: ValidatorIndex, candidate: &mut Candidate) -> bool {
         if candidate.proposal.header.view != self.view() {
             return false;
         }
         if !candidate.accepted {
-            match self.judge(candidate) {
-                Judgement::Accept => {
+            match self.validate(candidate) {
+                Validation::Accept => {
                     candidate.accepted = true;
                     let block = block_of(&candidate.proposal);
                     self.insert(candidate.id, block, candidate.from);
                 }
-                Judgement::Wait => return true,
-                Judgement::Refuse(reason) => {
+                Validation::Wait => return true,
+                Validation::Refuse(reason) => {
                     self.push(Effect::Misbehaved(author, reason));
                     return false;
                 }
@@ -130,57 +130,57 @@ impl Core {
     }
 
     /// R2 but for what takes time: signature and certificates were verified before.
-    fn judge(&mut self, candidate: &Candidate) -> Judgement {
+    fn validate(&mut self, candidate: &Candidate) -> Validation {
         let (proposal, from) = (&candidate.proposal, candidate.from);
         let header = &proposal.header;
         let Some(parent) = self.tree.info(header.parent) else {
             self.want(header.parent, proposal.qc.height, from);
-            return Judgement::Wait;
+            return Validation::Wait;
         };
         // R2
         if !invariants::extends(header, &proposal.qc)
             || (header.height != parent.height.next() && !planted(Fault::ParentUntied))
         {
-            return Judgement::Refuse(Misbehaviour::Parent);
+            return Validation::Refuse(Misbehaviour::Parent);
         }
         if !invariants::follows(header, &proposal.qc, proposal.tc.as_ref()) {
-            return Judgement::Refuse(Misbehaviour::Claim);
+            return Validation::Refuse(Misbehaviour::Claim);
         }
         // R14 before R12: leaders depend on results up to the anchor, which must be known here.
-        match self.judge_anchor(candidate, &parent) {
-            Judgement::Accept => {}
+        match self.validate_anchor(candidate, &parent) {
+            Validation::Accept => {}
             other => return other,
         }
-        if let Some(reason) = self.judge_leader(header.view, header.proposer, header.left_out, &parent) {
-            return Judgement::Refuse(reason);
+        if let Some(reason) = self.validate_leader(header.view, header.proposer, header.left_out, &parent) {
+            return Validation::Refuse(reason);
         }
         // R9
         if header.time_us <= parent.time {
             reached(9);
-            return Judgement::Refuse(Misbehaviour::Time);
+            return Validation::Refuse(Misbehaviour::Time);
         }
         let early = invariants::early_by(header, parent.time, self.clock, micros(self.config.drift));
         if early > 0 {
             reached(9);
             self.push(Effect::Schedule(Timer::EarlyProposal, of_micros(early)));
-            return Judgement::Wait;
+            return Validation::Wait;
         }
-        Judgement::Accept
+        Validation::Accept
     }
 
     /// R14
-    fn judge_anchor(&mut self, candidate: &Candidate, parent: &Place) -> Judgement {
+    fn validate_anchor(&mut self, candidate: &Candidate, parent: &BlockInfo) -> Validation {
         let header = &candidate.proposal.header;
         if header.anchor_height < parent.anchor.height {
-            return Judgement::Refuse(Misbehaviour::Anchor);
+            return Validation::Refuse(Misbehaviour::Anchor);
         }
         match self.ledger.check(header.anchor()) {
-            Verdict::Same => {}
-            Verdict::Foreign => return Judgement::Refuse(Misbehaviour::Anchor),
-            Verdict::Behind => {
+            AnchorCheck::Same => {}
+            AnchorCheck::Foreign => return Validation::Refuse(Misbehaviour::Anchor),
+            AnchorCheck::Behind => {
                 reached(14);
                 candidate.from.into_iter().for_each(|from| self.request_catch_up(from));
-                return Judgement::Wait;
+                return Validation::Wait;
             }
         }
         let lag = self.config.anchor_lag.saturating_mul(2);
@@ -188,9 +188,9 @@ impl Core {
         let fits = invariants::payload_fits(header.height, header.anchor_height, lag);
         if !candidate.proposal.batches.is_empty() && !fits {
             reached(14);
-            return Judgement::Refuse(Misbehaviour::Ordering);
+            return Validation::Refuse(Misbehaviour::Ordering);
         }
-        Judgement::Accept
+        Validation::Accept
     }
 
     /// R2, the last condition: everything of it is on disk. True when nothing is left to do for it.
@@ -198,8 +198,8 @@ impl Core {
         let header = &candidate.proposal.header;
         let Some(node) = self.tree.get(candidate.id) else { return true };
         // R2
-        let held = node.is_available() || planted(Fault::PayloadNotDurable);
-        if !held || !self.may_sign() {
+        let available = node.is_available() || planted(Fault::PayloadNotDurable);
+        if !available || !self.may_sign() {
             return false;
         }
         let statement = VoteStatement {
@@ -216,18 +216,18 @@ impl Core {
 
     /// A peer's vote.
     pub(crate) fn on_vote(&mut self, from: Peer, vote: Vote) {
-        if self.is_past(vote.statement.epoch, from) {
+        if self.handle_other_epoch(vote.statement.epoch, from) {
             return;
         }
-        self.recognise_vote(&vote);
+        self.check_own_vote(&vote);
         let view = vote.statement.view;
         if view.next() < self.view() {
-            return self.answer(from, view);
+            return self.answer_old_view(from, view);
         }
         if view > self.view().next() {
             self.request_catch_up(from);
         }
-        if !self.is_far(view) {
+        if !self.is_too_far_ahead(view) {
             self.count_vote(vote);
         }
     }
@@ -238,7 +238,7 @@ impl Core {
         match self.tally.vote(vote) {
             Counted::New => {}
             Counted::Known => return,
-            Counted::Equivocation(evidence) => return self.convict(*evidence),
+            Counted::Equivocation(evidence) => return self.report_equivocation(*evidence),
         }
         let record = self.safety.record();
         let known = record.high_qc.view == statement.view && record.high_qc.epoch == statement.epoch;

@@ -5,32 +5,32 @@ use cybermesh_proto::planted::{Fault, planted};
 use crate::core::Core;
 use crate::effect::Effect;
 use crate::input::Timer;
-use crate::pacemaker::Waits;
+use crate::pacemaker::Demand;
 use crate::rotation;
 use crate::time::{micros, of_micros};
 
 impl Core {
     /// R13: once work is known to wait, the short timer runs.
-    pub(crate) fn settle_work(&mut self) {
-        if self.pacemaker.work_is_known() {
+    pub(crate) fn arm_busy_timer(&mut self) {
+        if self.pacemaker.demand_is_shared() {
             return;
         }
-        let Some(waits) = self.waits() else { return };
+        let Some(demand) = self.demand() else { return };
         if planted(Fault::NoIdleTimer) && !self.has_payload {
             return;
         }
-        let timer = self.pacemaker.demand(&self.config, waits);
+        let timer = self.pacemaker.demand(&self.config, demand);
         self.out.extend(timer);
     }
 
     /// R13: whether work waits.
-    pub(crate) fn waits(&self) -> Option<Waits> {
+    pub(crate) fn demand(&self) -> Option<Demand> {
         // R13: (a) undecided payload, (b) something to order, (c) something long due, (d) a silent leader, (e) a node that forgot.
-        let payload = self.payload_is_undecided() || self.work_is_allowed();
-        if payload || self.is_long_due() || self.waits_for_silent_leader() {
-            return Some(Waits::Known);
+        let payload = self.payload_is_undecided() || self.has_orderable_payload();
+        if payload || self.is_overdue() || self.waits_for_silent_leader() {
+            return Some(Demand::Shared);
         }
-        self.amnesiac_waits().then_some(Waits::Private)
+        self.peer_is_recovering().then_some(Demand::Local)
     }
 
     /// R13: whether something waits for further blocks while the leader's heartbeats have stopped. Other nodes take over a dead
@@ -50,7 +50,7 @@ impl Core {
     }
 
     fn payload_is_undecided(&self) -> bool {
-        if self.ended.is_some() {
+        if self.epoch_end.is_some() {
             return false;
         }
         let tip = self.safety.record().high_qc.block;
@@ -59,17 +59,17 @@ impl Core {
         on_chain || self.candidates.values().any(crate::vote::Candidate::has_payload)
     }
 
-    fn work_is_allowed(&self) -> bool {
+    fn has_orderable_payload(&self) -> bool {
         let tip = self.safety.record().high_qc.block;
         self.has_payload && self.tree.info(tip).is_some_and(|parent| self.payload_is_allowed(&parent))
     }
 
-    fn is_long_due(&self) -> bool {
+    fn is_overdue(&self) -> bool {
         let grace = micros(self.config.due_grace);
         let long = |due: &cybermesh_proto::TimeUs| {
             due.get().saturating_add(grace) <= self.clock.get() && self.tree.root().time < *due
         };
-        self.ended.is_none() && self.due.as_ref().is_some_and(long)
+        self.epoch_end.is_none() && self.due.as_ref().is_some_and(long)
     }
 
     /// The clock is looked at again when the next due time has come, and when it is long past.
@@ -91,11 +91,12 @@ impl Core {
     }
 
     /// Sends again what nobody has acknowledged or certified yet.
-    pub(crate) fn on_resend(&mut self) {
+    pub(crate) fn on_resend_timer(&mut self) {
         // Attestations are sent again only when certification stands still: otherwise they are merely under way.
         let stalled = self.resends.take().is_none_or(|certified| certified == self.ledger.certified());
         let timeout = self.resend_timeout();
-        let attestation = if stalled { self.resend_attestations() } else { self.attest.awaits_certificate() };
+        let attestation =
+            if stalled { self.resend_attestations() } else { self.attestations.awaits_certificate() };
         if timeout || attestation {
             self.resend_later();
         }

@@ -10,7 +10,7 @@ mod common;
 
 use std::collections::BTreeSet;
 
-use common::forge::{Forge, Solo};
+use common::forge::{Forge, Replica};
 use cybermesh_proto::agree::{Proposal, Qc};
 use cybermesh_proto::{TimeUs, View};
 
@@ -19,7 +19,7 @@ const DEPTH: usize = 5;
 
 /// A block as the reference sees it: numbers only.
 #[derive(Clone, Copy)]
-struct Plain {
+struct ModelBlock {
     name: usize,
     parent: Option<usize>,
     view: u64,
@@ -41,7 +41,7 @@ struct Reference {
     known: BTreeSet<usize>,
     candidate: Option<usize>,
     view: u64,
-    said: Vec<(char, u64, u64)>,
+    signed: Vec<(char, u64, u64)>,
 }
 
 impl Reference {
@@ -60,7 +60,7 @@ impl Reference {
         self.enter();
     }
 
-    fn hear(&mut self, block: &Plain, blocks: &[Plain]) {
+    fn receive(&mut self, block: &ModelBlock, blocks: &[ModelBlock]) {
         self.adopt(block.qc, block.parent);
         if let Some((view, _, high)) = block.tc {
             self.adopt(
@@ -83,11 +83,11 @@ impl Reference {
         self.wanted.remove(&block);
     }
 
-    fn parent_is_known(&self, block: &Plain) -> bool {
+    fn parent_is_known(&self, block: &ModelBlock) -> bool {
         block.parent.is_none_or(|parent| self.known.contains(&parent))
     }
 
-    fn settle(&mut self, blocks: &[Plain]) {
+    fn settle(&mut self, blocks: &[ModelBlock]) {
         let Some(block) = self.candidate.map(|name| blocks[name]) else { return };
         if !self.parent_is_known(&block) {
             self.wanted.extend(block.parent);
@@ -105,30 +105,30 @@ impl Reference {
         if block.view > self.voted {
             self.voted = block.view;
             self.lock = self.lock.max(block.qc);
-            self.said.push(('v', block.view, block.name as u64));
+            self.signed.push(('v', block.view, block.name as u64));
         }
     }
 
-    fn expire(&mut self, blocks: &[Plain]) {
+    fn expire(&mut self, blocks: &[ModelBlock]) {
         let view = self.view;
         if view > self.timed_out && view >= self.voted && self.high_qc >= self.lock {
             self.timed_out = view;
             self.voted = self.voted.max(view);
-            self.said.push(('t', view, self.high_qc));
+            self.signed.push(('t', view, self.high_qc));
         }
         self.settle(blocks);
     }
 }
 
 struct World {
-    plain: Vec<Plain>,
+    plain: Vec<ModelBlock>,
     proposals: Vec<Proposal>,
 }
 
 fn world() -> World {
     let forge = Forge::new(4);
     let root = forge.root_qc();
-    let (mut plain, mut proposals): (Vec<Plain>, Vec<Proposal>) = (Vec::new(), Vec::new());
+    let (mut plain, mut proposals): (Vec<ModelBlock>, Vec<Proposal>) = (Vec::new(), Vec::new());
     let mut add = |view: u64, parent: Option<usize>, tc: Option<(u64, &[Option<usize>])>| {
         let name = plain.len();
         let qc_of = |block: Option<usize>| -> Qc {
@@ -142,7 +142,7 @@ fn world() -> World {
             let highest = claims.iter().map(|one| view_of(*one)).max().unwrap();
             (view, highest, highest)
         });
-        plain.push(Plain { name, parent, view, qc: view_of(parent), tc: numbers });
+        plain.push(ModelBlock { name, parent, view, qc: view_of(parent), tc: numbers });
         let mut header = forge.header(view, &qc);
         header.time_us = TimeUs::new(header.time_us.get() + 10 * name as u64);
         proposals.push(forge.propose(header, &qc, made));
@@ -159,61 +159,61 @@ fn world() -> World {
     World { plain, proposals }
 }
 
-fn said(solo: &Solo, world: &World) -> Vec<(char, u64, u64)> {
-    let mut said = Vec::new();
-    for message in &solo.sent {
+fn signed(replica: &Replica, world: &World) -> Vec<(char, u64, u64)> {
+    let mut signed = Vec::new();
+    for message in &replica.sent {
         match message {
             cybermesh_consensus::Outbound::Vote(vote) => {
                 let name = world.proposals.iter().position(|one| one.header.id() == vote.statement.block);
-                said.push(('v', vote.statement.view.get(), name.unwrap() as u64));
+                signed.push(('v', vote.statement.view.get(), name.unwrap() as u64));
             }
             cybermesh_consensus::Outbound::ViewChange(change) => {
                 let statement = &change.timeout.statement;
-                said.push(('t', statement.view.get(), statement.hqc_view.get()));
+                signed.push(('t', statement.view.get(), statement.hqc_view.get()));
             }
             _ => {}
         }
     }
-    said
+    signed
 }
 
 /// Goes through all histories that begin like this one.
 fn explore(
     world: &World,
-    solo: &Solo,
+    replica: &Replica,
     reference: &Reference,
     history: &mut Vec<usize>,
     histories: &mut usize,
 ) {
     *histories += 1;
-    assert_eq!(said(solo, world), reference.said, "after {history:?}");
+    assert_eq!(signed(replica, world), reference.signed, "after {history:?}");
     if history.len() == DEPTH {
         return;
     }
     for block in 0..=world.plain.len() {
-        let (mut solo, mut reference) = (solo.clone(), reference.clone());
+        let (mut replica, mut reference) = (replica.clone(), reference.clone());
         if let Some(proposal) = world.proposals.get(block) {
-            solo.hear_proposal(proposal);
-            reference.hear(&world.plain[block], &world.plain);
+            replica.receive_proposal(proposal);
+            reference.receive(&world.plain[block], &world.plain);
         } else {
-            solo.expire();
+            replica.expire();
             reference.expire(&world.plain);
         }
-        assert_eq!(solo.core.view(), View::new(reference.view), "after {block}");
+        assert_eq!(replica.core.view(), View::new(reference.view), "after {block}");
         history.push(block);
-        explore(world, &solo, &reference, history, histories);
+        explore(world, &replica, &reference, history, histories);
         history.pop();
     }
 }
 
 #[test]
-fn every_short_history_ends_as_the_rules_say() {
+fn every_short_history_matches_the_reference() {
     let world = world();
-    let mut solo = Solo::ready(4, 0);
-    solo.now += 100;
+    let mut replica = Replica::ready(4, 0);
+    replica.now += 100;
     let reference = Reference { view: 1, ..Reference::default() };
     let mut histories = 0;
-    explore(&world, &solo, &reference, &mut Vec::new(), &mut histories);
+    explore(&world, &replica, &reference, &mut Vec::new(), &mut histories);
     println!("{histories} histories");
     assert!(histories > 30_000);
 }

@@ -31,7 +31,7 @@ fn recovered(file: &[u8]) -> Option<u64> {
 }
 
 #[test]
-fn the_newest_whole_record_is_recovered() {
+fn the_newest_intact_record_is_recovered() {
     assert_eq!(recovered(&[]), None);
     assert_eq!(slots(&vec![0; FILE_BYTES]), [Slot::Empty, Slot::Empty]);
     for generations in [&[1][..], &[1, 2], &[1, 2, 3], &[3, 4, 6], &[1, 5, 9, 10]] {
@@ -68,9 +68,9 @@ fn no_flipped_bit_goes_unnoticed() {
     assert_ne!(writer, Writer::default());
     for position in write.offset..write.offset + write.bytes.len() {
         for bit in 0..8 {
-            let mut rotten = file.clone();
-            rotten[position] ^= 1 << bit;
-            assert_eq!(recovered(&rotten), None, "byte {position}, bit {bit}");
+            let mut corrupt = file.clone();
+            corrupt[position] ^= 1 << bit;
+            assert_eq!(recovered(&corrupt), None, "byte {position}, bit {bit}");
         }
     }
 }

@@ -25,7 +25,7 @@ fn heights_in(cluster: &mut Cluster, seconds: u64) -> u64 {
 
 #[test]
 fn blocks_come_every_ten_seconds_and_every_second_while_something_is_not_settled() {
-    let mut cluster = Cluster::at_pace(4, &Fake, Config::default());
+    let mut cluster = Cluster::with_config(4, &Fake, Config::default());
     cluster.deliver();
     cluster.run(20_000_000);
     assert!((8..=10).contains(&heights_in(&mut cluster, 100)));
@@ -38,9 +38,9 @@ fn blocks_come_every_ten_seconds_and_every_second_while_something_is_not_settled
 }
 
 #[test]
-fn r13_a_dead_leader_holds_up_waiting_events_for_less_than_an_idle_view() {
+fn r13_dead_leader_delays_waiting_events_for_less_than_an_idle_view() {
     for dead in 1..4 {
-        let mut cluster = Cluster::at_pace(4, &Fake, Config::default());
+        let mut cluster = Cluster::with_config(4, &Fake, Config::default());
         cluster.deliver();
         cluster.run(20_000_000);
         cluster.cut.insert(dead);
@@ -52,7 +52,7 @@ fn r13_a_dead_leader_holds_up_waiting_events_for_less_than_an_idle_view() {
 
 #[test]
 fn r13_a_live_leader_keeps_its_idle_view_although_the_others_wait() {
-    let mut cluster = Cluster::at_pace(4, &Fake, Config::default());
+    let mut cluster = Cluster::with_config(4, &Fake, Config::default());
     cluster.deliver();
     (0..3).for_each(|node| cluster.input(node, Input::Unsettled(true)));
     cluster.run(60_000_000);

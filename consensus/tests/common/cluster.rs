@@ -14,7 +14,7 @@ use cybermesh_proto::agree::{
 use cybermesh_proto::{BlockId, DecisionHash, Epoch, Height, TimeUs};
 
 use super::{
-    BEGINNING_US, CHAIN, Fake, Keys, Taped, first_header, first_start, first_start_with, inbound, index,
+    CHAIN, Fake, Keys, Recorded, START_US, first_header, first_start, first_start_with, inbound, index,
     result, signed_with, verified,
 };
 
@@ -39,7 +39,7 @@ pub struct Node {
     /// Effects that are not performed: the disk, the signer or the network of this node stands still.
     pub stuck: Option<fn(&Effect) -> bool>,
     /// What was not performed.
-    pub undone: Vec<Effect>,
+    pub deferred: Vec<Effect>,
 }
 
 impl Node {
@@ -61,7 +61,7 @@ impl Node {
             sent: Vec::new(),
             notes: Vec::new(),
             stuck: None,
-            undone: Vec::new(),
+            deferred: Vec::new(),
         }
     }
 }
@@ -79,7 +79,7 @@ pub struct Cluster {
     pub reconfigure: Option<(Height, ValidatorSet)>,
     pub keys: &'static dyn Keys,
     /// What happens to node 0, if somebody wants to know.
-    pub tape: Option<Vec<Taped>>,
+    pub recording: Option<Vec<Recorded>>,
 }
 
 impl Cluster {
@@ -88,19 +88,19 @@ impl Cluster {
     }
 
     pub fn with(n: usize, keys: &'static dyn Keys) -> Self {
-        Self::at_pace(n, keys, super::brisk())
+        Self::with_config(n, keys, super::fast_config())
     }
 
-    pub fn at_pace(n: usize, keys: &'static dyn Keys, config: Config) -> Self {
+    pub fn with_config(n: usize, keys: &'static dyn Keys, config: Config) -> Self {
         let mut cluster = Self {
             nodes: Vec::new(),
             queue: VecDeque::new(),
-            now: BEGINNING_US + 1,
+            now: START_US + 1,
             cut: BTreeSet::new(),
             lost: None,
             reconfigure: None,
             keys,
-            tape: None,
+            recording: None,
         };
         let mut first = Vec::new();
         for number in 0..n {
@@ -116,10 +116,10 @@ impl Cluster {
     }
 
     pub fn input(&mut self, node: usize, input: Input) {
-        if let Some(tape) = self.tape.as_mut().filter(|_| node == 0) {
-            tape.push(Taped::Own(Input::Clock(TimeUs::new(self.now))));
+        if let Some(recording) = self.recording.as_mut().filter(|_| node == 0) {
+            recording.push(Recorded::Own(Input::Clock(TimeUs::new(self.now))));
             if !matches!(input, Input::Message { .. }) {
-                tape.push(Taped::Own(input.clone()));
+                recording.push(Recorded::Own(input.clone()));
             }
         }
         let mut effects = self.nodes[node].core.step(Input::Clock(TimeUs::new(self.now)));
@@ -136,8 +136,8 @@ impl Cluster {
     /// Performs what was not performed.
     pub fn unstick(&mut self, at: usize) {
         self.nodes[at].stuck = None;
-        let undone = core::mem::take(&mut self.nodes[at].undone);
-        self.perform(at, undone);
+        let deferred = core::mem::take(&mut self.nodes[at].deferred);
+        self.perform(at, deferred);
     }
 
     /// The process ends, and starts again from its disks. What it did not perform is lost.
@@ -182,7 +182,7 @@ impl Cluster {
         node.core = core;
         node.timers.clear();
         node.stuck = None;
-        node.undone.clear();
+        node.deferred.clear();
         for other in (0..self.nodes.len()).filter(|other| *other != at) {
             self.input(other, Input::Reconnected(index(at)));
         }
@@ -191,7 +191,7 @@ impl Cluster {
 
     fn one(&mut self, at: usize, effect: Effect) {
         if self.nodes[at].stuck.is_some_and(|stuck| stuck(&effect)) {
-            return self.nodes[at].undone.push(effect);
+            return self.nodes[at].deferred.push(effect);
         }
         match effect {
             Effect::Sign(what) => {
@@ -280,12 +280,12 @@ impl Cluster {
             assert!(budget > 0, "the cluster never comes to rest");
             let lost = self.lost.is_some_and(|lost| lost(from, to, &message));
             if !lost && !self.cut.contains(&from) && !self.cut.contains(&to) {
-                self.hand_over(from, to, message);
+                self.deliver_one(from, to, message);
             }
         }
     }
 
-    fn hand_over(&mut self, from: usize, to: usize, message: Outbound) {
+    fn deliver_one(&mut self, from: usize, to: usize, message: Outbound) {
         let peer = Peer(u32::try_from(from).unwrap());
         if let Outbound::TimeoutAck(epoch, view) = message {
             return self.input(to, Input::TimeoutAck(index(from), epoch, view));
@@ -311,8 +311,8 @@ impl Cluster {
         let check = self.keys.check();
         let opened =
             committees.filter_map(|committee| inbound(message.clone(), from, committee, check)).next();
-        if let Some(tape) = self.tape.as_mut().filter(|_| to == 0) {
-            tape.push(Taped::Wire(from, message));
+        if let Some(recording) = self.recording.as_mut().filter(|_| to == 0) {
+            recording.push(Recorded::Wire(from, message));
         }
         match opened {
             Some(message) => self.input(to, Input::Message { from: peer, message }),
@@ -327,12 +327,12 @@ impl Cluster {
         let passed = due.saturating_sub(self.now);
         self.now = self.now.max(due);
         for at in 0..self.nodes.len() {
-            let ripe: Vec<_> = {
+            let expired: Vec<_> = {
                 let timers = &self.nodes[at].timers;
-                let ripe = timers.iter().filter(|(_, (when, _))| *when <= due);
-                ripe.map(|(name, (_, timer))| (name.clone(), *timer)).collect()
+                let expired = timers.iter().filter(|(_, (when, _))| *when <= due);
+                expired.map(|(name, (_, timer))| (name.clone(), *timer)).collect()
             };
-            for (name, timer) in ripe {
+            for (name, timer) in expired {
                 self.nodes[at].timers.remove(&name);
                 self.input(at, Input::Timer(timer));
             }

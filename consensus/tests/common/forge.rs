@@ -9,7 +9,7 @@ use cybermesh_proto::keys::ValidatorSignature;
 use cybermesh_proto::wire::List;
 use cybermesh_proto::{Count, DecisionHash, Height, TimeUs, View};
 
-use super::{BEGINNING_US, CHAIN, committee, first_start, index, result, sign, signature, verified};
+use super::{CHAIN, START_US, committee, first_start, index, result, sign, signature, verified};
 
 /// Makes what the members of a set of n would.
 pub struct Forge {
@@ -40,7 +40,7 @@ impl Forge {
             parent: qc.block,
             qc_hash: qc.hash(CHAIN),
             proposer: index(usize::try_from(view).unwrap() % self.n()),
-            time_us: TimeUs::new(BEGINNING_US + view),
+            time_us: TimeUs::new(START_US + view),
             payload_root: Proposal::payload_root(&[]),
             batch_count: Count::ZERO,
             anchor_height: Height::ZERO,
@@ -137,7 +137,7 @@ impl Forge {
 
 #[derive(Clone)]
 /// One core, whose disks and signer answer at once; what it sends is collected.
-pub struct Solo {
+pub struct Replica {
     pub core: Core,
     pub me: usize,
     pub sent: Vec<Outbound>,
@@ -148,25 +148,26 @@ pub struct Solo {
     pub now: u64,
 }
 
-impl Solo {
+impl Replica {
     /// Validator `me` of n, ready to sign.
     pub fn ready(n: usize, me: usize) -> Self {
         Self::of(first_start(n, me), me)
     }
 
     pub fn of(start: Start, me: usize) -> Self {
-        let mut solo = Self::asking(start, me);
-        solo.answer_start();
-        solo
+        let mut replica = Self::asking(start, me);
+        replica.answer_start();
+        replica
     }
 
     /// The same before anybody has answered its first question.
     pub fn asking(start: Start, me: usize) -> Self {
         let now = start.clock.get();
         let (core, effects) = Core::start(start);
-        let mut solo = Self { core, me, sent: Vec::new(), other: Vec::new(), record: None, stuck: None, now };
-        solo.perform(effects);
-        solo
+        let mut replica =
+            Self { core, me, sent: Vec::new(), other: Vec::new(), record: None, stuck: None, now };
+        replica.perform(effects);
+        replica
     }
 
     /// The others hold nothing of its signatures.
@@ -187,45 +188,45 @@ impl Solo {
             high_qc: Qc::of_root(&committee),
             high_tc: None,
         };
-        self.hear(by, Message::OwnStatements(index(by), Box::new(verified(&own, &committee))));
+        self.receive(by, Message::OwnStatements(index(by), Box::new(verified(&own, &committee))));
     }
 
-    pub fn hear(&mut self, from: usize, message: Message) {
+    pub fn receive(&mut self, from: usize, message: Message) {
         let from = Peer(u32::try_from(from).unwrap());
         self.input(Input::Message { from, message });
     }
 
-    pub fn hear_proposal(&mut self, proposal: &Proposal) {
+    pub fn receive_proposal(&mut self, proposal: &Proposal) {
         let from = proposal.header.proposer.as_usize();
         let proposal = Box::new(verified(proposal, self.core.committee()));
-        self.hear(from, Message::Proposal(proposal));
+        self.receive(from, Message::Proposal(proposal));
     }
 
     /// The proposals that made these blocks.
-    pub fn hear_chain(&mut self, forge: &Forge, chain: &[Block]) {
+    pub fn receive_chain(&mut self, forge: &Forge, chain: &[Block]) {
         for block in chain {
-            self.hear_proposal(&forge.propose(block.header.clone(), &block.qc, None));
+            self.receive_proposal(&forge.propose(block.header.clone(), &block.qc, None));
         }
     }
 
-    pub fn hear_vote(&mut self, vote: &Vote) {
-        self.hear(vote.author.as_usize(), Message::Vote(verified(vote, self.core.committee())));
+    pub fn receive_vote(&mut self, vote: &Vote) {
+        self.receive(vote.author.as_usize(), Message::Vote(verified(vote, self.core.committee())));
     }
 
-    pub fn hear_timeout(&mut self, change: &ViewChange) {
+    pub fn receive_timeout(&mut self, change: &ViewChange) {
         let from = change.timeout.author.as_usize();
-        self.hear(from, Message::ViewChange(Box::new(verified(change, self.core.committee()))));
+        self.receive(from, Message::ViewChange(Box::new(verified(change, self.core.committee()))));
     }
 
-    pub fn hear_attestation(&mut self, author: usize, decision: &Decision) {
+    pub fn receive_attestation(&mut self, author: usize, decision: &Decision) {
         let attestation = sign(AttestationStatement::of(decision), author);
-        self.hear(author, Message::Attestation(verified(&attestation, self.core.committee())));
+        self.receive(author, Message::Attestation(verified(&attestation, self.core.committee())));
     }
 
-    pub fn hear_blocks(&mut self, from: usize, blocks: &[Block]) {
+    pub fn receive_blocks(&mut self, from: usize, blocks: &[Block]) {
         let committee = self.core.committee().clone();
         let blocks = blocks.iter().map(|block| verified(block, &committee)).collect();
-        self.hear(from, Message::Blocks(blocks));
+        self.receive(from, Message::Blocks(blocks));
     }
 
     /// The result of the next decided block, which may name the validators of the next epoch.
@@ -312,11 +313,11 @@ impl Solo {
         decided.collect()
     }
 
-    pub fn misdeeds(&self) -> Vec<cybermesh_consensus::Misbehaviour> {
-        let misdeeds = self.other.iter().filter_map(|effect| match effect {
+    pub fn misbehaviours(&self) -> Vec<cybermesh_consensus::Misbehaviour> {
+        let misbehaviours = self.other.iter().filter_map(|effect| match effect {
             Effect::Misbehaved(_, what) => Some(*what),
             _ => None,
         });
-        misdeeds.collect()
+        misbehaviours.collect()
     }
 }

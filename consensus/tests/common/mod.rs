@@ -27,13 +27,13 @@ pub use keys::*;
 
 /// What happened to a node: a message as it came, or an answer of its own shell.
 #[derive(Clone)]
-pub enum Taped {
+pub enum Recorded {
     Wire(usize, Outbound),
     Own(Input),
 }
 
 pub const CHAIN: ChainId = ChainId(Digest::new([7; 32]));
-pub const BEGINNING_US: u64 = 1_000_000_000;
+pub const START_US: u64 = 1_000_000_000;
 
 pub fn index(number: usize) -> ValidatorIndex {
     ValidatorIndex::new(number).unwrap()
@@ -49,7 +49,7 @@ pub fn first_header() -> Header {
         parent: BlockId(Digest::ZERO),
         qc_hash: Digest::ZERO,
         proposer: ValidatorIndex::default(),
-        time_us: TimeUs::new(BEGINNING_US),
+        time_us: TimeUs::new(START_US),
         payload_root: empty_root(),
         batch_count: Count::ZERO,
         anchor_height: Height::ZERO,
@@ -66,13 +66,13 @@ pub fn first_start(n: usize, number: usize) -> Start {
 pub fn first_start_with(n: usize, number: usize, keys: &dyn Keys) -> Start {
     let (key, nonce) = (keys.member(number).ed25519, Fixed([u8::try_from(number).unwrap(); 32]));
     let anchor = Anchor { height: Height::ZERO, decision: DecisionHash(CHAIN.0) };
-    let clock = TimeUs::new(BEGINNING_US + 1);
+    let clock = TimeUs::new(START_US + 1);
     let start = Start::at_root(committee_with(n, keys), first_header(), anchor, Some(key), nonce, clock);
-    Start { config: brisk(), ..start }
+    Start { config: fast_config(), ..start }
 }
 
 /// Idle blocks every second keep the tests short.
-pub fn brisk() -> Config {
+pub fn fast_config() -> Config {
     let (base_idle, idle_block) = (Duration::from_secs(3), Duration::from_secs(1));
     Config { base_idle, idle_block, ..Config::default() }
 }

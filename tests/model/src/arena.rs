@@ -7,8 +7,8 @@ use cybermesh_proto::agree::Committee;
 use cybermesh_proto::planted::{Fault, plant};
 
 use crate::blocks::Blocks;
-use crate::local::{Around, Event, Local};
-use crate::material::committee;
+use crate::local::{Event, Local, StepContext};
+use crate::messages::committee;
 use crate::setting::Setting;
 
 /// The number of a local state.
@@ -48,14 +48,14 @@ impl Arena {
         };
         let mut first = Vec::new();
         for member in setting.honest() {
-            let local = Local::first(member, &mut arena.around());
+            let local = Local::first(member, &mut arena.context());
             first.push(arena.number(local));
         }
         (arena, first)
     }
 
-    fn around(&mut self) -> Around<'_> {
-        Around { committee: &self.committee, blocks: &mut self.blocks, fault: self.fault }
+    fn context(&mut self) -> StepContext<'_> {
+        StepContext { committee: &self.committee, blocks: &mut self.blocks, fault: self.fault }
     }
 
     fn number(&mut self, local: Local) -> LocalNo {
@@ -99,7 +99,7 @@ impl Arena {
             return *known;
         }
         let local = self.get(from).clone();
-        let next = local.after(event, &mut self.around());
+        let next = local.after(event, &mut self.context());
         let next = self.number(next);
         self.steps.insert((from, event), next);
         next
@@ -115,11 +115,12 @@ impl Arena {
         &mut self,
         parent: crate::blocks::BlockNo,
         view: u8,
-        liar: usize,
+        faulty: usize,
         variant: u8,
     ) -> crate::blocks::BlockNo {
-        let make = crate::material::Maker { committee: &self.committee, blocks: &self.blocks, to: liar };
-        let header = make.header(parent, view, liar, variant);
+        let make =
+            crate::messages::MessageBuilder { committee: &self.committee, blocks: &self.blocks, to: faulty };
+        let header = make.header(parent, view, faulty, variant);
         self.blocks.add(&header, variant)
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use cybermesh_proto::BlockId;
 use cybermesh_proto::agree::Header;
 
-use crate::material::first_header;
+use crate::messages::first_header;
 
 /// The number of a block.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -22,7 +22,7 @@ impl BlockNo {
 
 /// A timeout certificate, by what counts in it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct GivenUp {
+pub struct TcSummary {
     /// The view given up.
     pub view: u8,
     /// The block of its highest claim; its quorum certificate is the one inside.
@@ -31,7 +31,7 @@ pub struct GivenUp {
 
 /// A block that somebody made.
 #[derive(Clone, Debug)]
-pub struct Made {
+pub struct BlockEntry {
     /// Its name.
     pub id: BlockId,
     /// Its header.
@@ -47,7 +47,7 @@ pub struct Made {
 /// All of them.
 #[derive(Debug)]
 pub struct Blocks {
-    made: Vec<Made>,
+    entry: Vec<BlockEntry>,
     by_id: BTreeMap<BlockId, BlockNo>,
 }
 
@@ -55,16 +55,16 @@ impl Default for Blocks {
     fn default() -> Self {
         let header = first_header();
         let id = header.id();
-        let root = Made { id, header, parent: BlockNo::ROOT, view: 0, variant: 0 };
-        Self { made: vec![root], by_id: BTreeMap::from([(id, BlockNo::ROOT)]) }
+        let root = BlockEntry { id, header, parent: BlockNo::ROOT, view: 0, variant: 0 };
+        Self { entry: vec![root], by_id: BTreeMap::from([(id, BlockNo::ROOT)]) }
     }
 }
 
 impl Blocks {
     /// A block by its number.
     #[must_use]
-    pub fn get(&self, number: BlockNo) -> &Made {
-        &self.made[usize::from(number.0)]
+    pub fn get(&self, number: BlockNo) -> &BlockEntry {
+        &self.entry[usize::from(number.0)]
     }
 
     /// The number of a block that is known.
@@ -79,9 +79,9 @@ impl Blocks {
         if let Some(known) = self.by_id.get(&id) {
             return *known;
         }
-        let number = BlockNo(u16::try_from(self.made.len()).unwrap());
+        let number = BlockNo(u16::try_from(self.entry.len()).unwrap());
         let (parent, view) = (self.number(header.parent), u8::try_from(header.view.get()).unwrap());
-        self.made.push(Made { id, header: header.clone(), parent, view, variant });
+        self.entry.push(BlockEntry { id, header: header.clone(), parent, view, variant });
         self.by_id.insert(id, number);
         number
     }
@@ -110,8 +110,8 @@ impl Blocks {
         if number == BlockNo::ROOT {
             return "root".to_owned();
         }
-        let made = self.get(number);
-        let letter = if made.variant == 0 { "" } else { "'" };
-        format!("b{}{letter}<{}", made.view, self.name(made.parent))
+        let entry = self.get(number);
+        let letter = if entry.variant == 0 { "" } else { "'" };
+        format!("b{}{letter}<{}", entry.view, self.name(entry.parent))
     }
 }

@@ -10,8 +10,8 @@
 use std::sync::Arc;
 
 use crate::arena::LocalNo;
-use crate::blocks::{BlockNo, Blocks, GivenUp};
-use crate::local::{Local, Said};
+use crate::blocks::{BlockNo, Blocks, TcSummary};
+use crate::local::{Local, Sent};
 use crate::pool::Pool;
 use crate::setting::Setting;
 use crate::steps::{Turn, turn_of};
@@ -20,7 +20,7 @@ use crate::steps::{Turn, turn_of};
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Key {
     /// Every local state, and the turn.
-    Whole(Vec<LocalNo>, Turn),
+    Full(Vec<LocalNo>, Turn),
     /// What the rest can depend on.
     Short(Vec<u16>),
 }
@@ -63,7 +63,7 @@ pub fn short(
     key.push(END);
     key.extend(pool.claims_of(view, blocks).into_iter().map(u16::from));
     key.push(END);
-    key.extend(pool.given_up(view.saturating_sub(1), blocks).into_iter().map(|tc| tc.claim.raw()));
+    key.extend(pool.tcs_of(view.saturating_sub(1), blocks).into_iter().map(|tc| tc.claim.raw()));
     key
 }
 
@@ -79,22 +79,22 @@ fn of_validator(setting: &Setting, local: &Local, turn: Turn, blocks: &Blocks) -
     let decided = local.decided.last().map_or(NONE, |block| block.raw());
     let mut key = vec![status, leads.map_or(NONE, u16::from), local.newest.raw(), decided];
     if status == ACTING {
-        local.said.iter().for_each(|said| of_statement(*said, view, blocks, &mut key));
+        local.sent.iter().for_each(|sent| of_statement(*sent, view, blocks, &mut key));
     }
     key
 }
 
-fn of_statement(said: Said, view: u8, blocks: &Blocks, key: &mut Vec<u16>) {
-    match said {
-        Said::Proposed(block, tc) if blocks.view(block) == view => key.extend([0, block.raw(), entry(tc)]),
-        Said::Voted(block) if blocks.view(block) == view => key.extend([1, block.raw()]),
-        Said::TimedOut(timeout) if timeout.view == view => {
+fn of_statement(sent: Sent, view: u8, blocks: &Blocks, key: &mut Vec<u16>) {
+    match sent {
+        Sent::Proposed(block, tc) if blocks.view(block) == view => key.extend([0, block.raw(), entry(tc)]),
+        Sent::Voted(block) if blocks.view(block) == view => key.extend([1, block.raw()]),
+        Sent::TimedOut(timeout) if timeout.view == view => {
             key.extend([2, timeout.claim.raw(), entry(timeout.entry)]);
         }
-        Said::Proposed(..) | Said::Voted(_) | Said::TimedOut(_) => {}
+        Sent::Proposed(..) | Sent::Voted(_) | Sent::TimedOut(_) => {}
     }
 }
 
-fn entry(tc: Option<GivenUp>) -> u16 {
+fn entry(tc: Option<TcSummary>) -> u16 {
     tc.map_or(NONE, |tc| BlockNo::raw(tc.claim))
 }

@@ -11,12 +11,12 @@
 
 pub mod arena;
 pub mod blocks;
-pub mod judge;
 pub mod keys;
 pub mod local;
-pub mod material;
+pub mod messages;
 pub mod model;
 pub mod pool;
+pub mod properties;
 pub mod run;
 pub mod setting;
 pub mod steps;

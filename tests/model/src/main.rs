@@ -56,7 +56,7 @@ fn print(outcome: &Outcome) {
         outcome.states,
         outcome.locals,
         outcome.depth,
-        outcome.verdict()
+        outcome.summary()
     );
     outcome.schedule.iter().for_each(|line| println!("     {line}"));
 }

@@ -6,10 +6,10 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use stateright::{Model, Property};
 
 use crate::arena::{Arena, LocalNo};
-use crate::judge::{self, Finding};
 use crate::keys::{Key, short};
 use crate::local::Local;
 use crate::pool::Pool;
+use crate::properties::{self, Finding};
 use crate::setting::{Setting, States};
 use crate::steps::{Finder, Step, Turn};
 
@@ -64,8 +64,8 @@ impl World {
 
     /// The same validators in the same states, explored in another way: numbers mean the same in both.
     #[must_use]
-    pub fn beside(&self, setting: Setting) -> Self {
-        let same = |setting: &Setting| (setting.n, setting.liars.clone(), setting.fault);
+    pub fn with_setting(&self, setting: Setting) -> Self {
+        let same = |setting: &Setting| (setting.n, setting.byzantine.clone(), setting.fault);
         assert_eq!(same(&setting), same(&self.setting), "another world altogether");
         Self { setting, arena: self.arena.clone(), first: self.first.clone() }
     }
@@ -78,9 +78,9 @@ impl World {
     fn state(&self, arena: &Arena, locals: Vec<LocalNo>, turn: Turn) -> State {
         let all = resolved(arena, &locals);
         let pool = Pool::of(&self.setting, arena.quorum, &all);
-        let findings = judge::judge(&all, &pool, &arena.blocks);
+        let findings = properties::evaluate(&all, &pool, &arena.blocks);
         let key = match self.setting.states {
-            States::Whole => Key::Whole(locals.clone(), turn),
+            States::Full => Key::Full(locals.clone(), turn),
             States::Short => Key::Short(short(&self.setting, &all, turn, &pool, &arena.blocks, findings)),
         };
         State { locals, turn, key, findings }

@@ -6,15 +6,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::blocks::{BlockNo, Blocks, GivenUp};
-use crate::local::{Local, Said, Timeout};
+use crate::blocks::{BlockNo, Blocks, TcSummary};
+use crate::local::{Local, Sent, Timeout};
 use crate::setting::{Claims, Setting};
 
 /// What was said.
 #[derive(Debug, Default)]
 pub struct Pool {
     /// Proposals of the honest.
-    pub proposed: BTreeSet<(BlockNo, Option<GivenUp>)>,
+    pub proposed: BTreeSet<(BlockNo, Option<TcSummary>)>,
     /// Honest voters of each block.
     pub votes: BTreeMap<BlockNo, BTreeSet<usize>>,
     /// Timeouts of the honest.
@@ -29,14 +29,14 @@ impl Pool {
     /// What these validators have said. `quorum` is what the code takes for one.
     #[must_use]
     pub fn of(setting: &Setting, quorum: usize, locals: &[Arc<Local>]) -> Self {
-        let needed = quorum.saturating_sub(setting.liars.len());
+        let needed = quorum.saturating_sub(setting.byzantine.len());
         let mut pool = Self { needed, claims: Some(setting.claims), ..Self::default() };
         for local in locals {
-            for said in &local.said {
-                match *said {
-                    Said::Proposed(block, tc) => drop(pool.proposed.insert((block, tc))),
-                    Said::Voted(block) => drop(pool.votes.entry(block).or_default().insert(local.me)),
-                    Said::TimedOut(timeout) => drop(pool.timeouts.insert((local.me, timeout))),
+            for sent in &local.sent {
+                match *sent {
+                    Sent::Proposed(block, tc) => drop(pool.proposed.insert((block, tc))),
+                    Sent::Voted(block) => drop(pool.votes.entry(block).or_default().insert(local.me)),
+                    Sent::TimedOut(timeout) => drop(pool.timeouts.insert((local.me, timeout))),
                 }
             }
         }
@@ -60,7 +60,7 @@ impl Pool {
 
     /// The timeout certificates of a view: any q timeouts make one, those of liars with any claim that is backed.
     #[must_use]
-    pub fn given_up(&self, view: u8, blocks: &Blocks) -> Vec<GivenUp> {
+    pub fn tcs_of(&self, view: u8, blocks: &Blocks) -> Vec<TcSummary> {
         let claims = self.claims_of(view, blocks);
         let Some(least) = claims.get(self.needed.saturating_sub(1)).copied() else { return Vec::new() };
         let backed = self.certified.iter().filter(|block| {
@@ -68,6 +68,6 @@ impl Pool {
             let fits = claim == least || self.claims == Some(Claims::Every);
             fits && claim >= least && claim < view
         });
-        backed.map(|claim| GivenUp { view, claim: *claim }).collect()
+        backed.map(|claim| TcSummary { view, claim: *claim }).collect()
     }
 }

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use stateright::{Checker, HasDiscoveries, Model};
 
-use crate::judge::Finding;
 use crate::model::World;
+use crate::properties::Finding;
 use crate::setting::{Expected, Setting};
 use crate::trace;
 
@@ -51,7 +51,7 @@ impl Outcome {
 
     /// What was found that must never be.
     #[must_use]
-    pub fn verdict(&self) -> String {
+    pub fn summary(&self) -> String {
         let broken: Vec<_> = Finding::NEVER.iter().filter(|finding| self.found.contains(finding)).collect();
         if !broken.is_empty() {
             let names: Vec<_> = broken.iter().map(|finding| finding.name()).collect();

@@ -30,7 +30,7 @@ pub enum Claims {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum States {
     /// When every honest core is in the same state.
-    Whole,
+    Full,
     /// When nothing differs that the rest of a schedule can depend on; by view only.
     Short,
 }
@@ -56,7 +56,7 @@ pub struct Setting {
     /// The number of validators.
     pub n: usize,
     /// The places of those that lie.
-    pub liars: Vec<usize>,
+    pub byzantine: Vec<usize>,
     /// Statements are made in views 1 to this one.
     pub views: u8,
     /// The mistake that is put in on purpose.
@@ -70,7 +70,7 @@ pub struct Setting {
     /// How many blocks a liar proposes on one parent in one view.
     pub variants: u8,
     /// Whether these go by the order in which they are voted for: then their names make no difference.
-    pub alike: bool,
+    pub symmetric: bool,
     /// The longest schedule, in steps; no limit explores all of them.
     pub depth: Option<usize>,
     /// What it is to come to.
@@ -80,20 +80,20 @@ pub struct Setting {
 impl Setting {
     /// A world without planted mistakes, explored by view to its end.
     #[must_use]
-    pub fn new(n: usize, liars: &[usize], views: u8) -> Self {
+    pub fn new(n: usize, byzantine: &[usize], views: u8) -> Self {
         assert!(views <= VIEWS_MAX && n >= 4, "leaders are counted in the first window only");
-        assert!(liars.iter().all(|liar| *liar < n), "a liar is one of the validators");
+        assert!(byzantine.iter().all(|faulty| *faulty < n), "a liar is one of the validators");
         Self {
-            name: format!("n={n}, liars {liars:?}, {views} views"),
+            name: format!("n={n}, liars {byzantine:?}, {views} views"),
             n,
-            liars: liars.to_vec(),
+            byzantine: byzantine.to_vec(),
             views,
             fault: None,
             search: Search::ByView,
             states: States::Short,
             claims: Claims::Every,
             variants: 2,
-            alike: true,
+            symmetric: true,
             depth: None,
             expected: Expected::Safe,
         }
@@ -118,7 +118,7 @@ impl Setting {
     #[must_use]
     pub fn in_any_order(mut self, depth: usize) -> Self {
         self.name = format!("{}, any order, message by message", self.name);
-        (self.search, self.states) = (Search::Any, States::Whole);
+        (self.search, self.states) = (Search::Any, States::Full);
         (self.depth, self.expected) = (Some(depth), Expected::Unbroken);
         self
     }
@@ -126,7 +126,7 @@ impl Setting {
     /// Who tells the truth, by place.
     #[must_use]
     pub fn honest(&self) -> Vec<usize> {
-        (0..self.n).filter(|member| !self.liars.contains(member)).collect()
+        (0..self.n).filter(|member| !self.byzantine.contains(member)).collect()
     }
 
     /// Who leads a view of the first window: nobody is left out in it.

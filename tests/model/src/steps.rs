@@ -8,7 +8,7 @@
 //! says. For the same reason what can be decided is learned after everything was said.
 
 use crate::arena::{Arena, LocalNo};
-use crate::blocks::{BlockNo, GivenUp};
+use crate::blocks::{BlockNo, TcSummary};
 use crate::local::{Event, Timeout};
 use crate::pool::Pool;
 use crate::setting::{Search, Setting};
@@ -86,15 +86,15 @@ impl Finder<'_> {
                 continue;
             }
             for (block, tc) in self.proposals(view, local.me) {
-                self.try_saying(who, vec![Event::Proposal(block, tc)], turn, steps);
+                self.try_sending(who, vec![Event::Proposal(block, tc)], turn, steps);
             }
             for mut events in self.ways_into(view) {
                 if self.setting.leader(view) == local.me {
                     let events = [events.as_slice(), &[Event::ProposeTimer]].concat();
-                    self.try_saying(who, events, turn, steps);
+                    self.try_sending(who, events, turn, steps);
                 }
                 events.push(Event::ViewTimer);
-                self.try_saying(who, events, turn, steps);
+                self.try_sending(who, events, turn, steps);
             }
         }
         self.try_deciding(who, steps);
@@ -109,22 +109,22 @@ impl Finder<'_> {
             self.pool.certified.iter().filter(fits).copied()
         };
         ways.extend(certified(view).map(|block| vec![Event::Certificate(block)]));
-        for tc in self.pool.given_up(view.saturating_sub(1), &self.arena.blocks) {
+        for tc in self.pool.tcs_of(view.saturating_sub(1), &self.arena.blocks) {
             let claim = self.arena.blocks.view(tc.claim);
-            ways.push(vec![Event::GivenUp(tc)]);
+            ways.push(vec![Event::Tc(tc)]);
             let newer = certified(view).filter(|block| self.arena.blocks.view(*block) > claim);
-            ways.extend(newer.map(|block| vec![Event::Certificate(block), Event::GivenUp(tc)]));
+            ways.extend(newer.map(|block| vec![Event::Certificate(block), Event::Tc(tc)]));
         }
         ways
     }
 
     /// A step after which the validator is in the view of its turn, and has said something new.
-    fn try_saying(&mut self, who: usize, events: Vec<Event>, turn: Turn, steps: &mut Vec<Step>) {
+    fn try_sending(&mut self, who: usize, events: Vec<Event>, turn: Turn, steps: &mut Vec<Step>) {
         let from = self.locals[who];
         let to = self.arena.after_all(from, &events);
         let (before, after) = (self.arena.get(from), self.arena.get(to));
-        let said = after.said.len() > before.said.len() || after.stopped;
-        if said && after.view() == turn.view && steps.iter().all(|step| (step.who, step.to) != (who, to)) {
+        let sent = after.sent.len() > before.sent.len() || after.stopped;
+        if sent && after.view() == turn.view && steps.iter().all(|step| (step.who, step.to) != (who, to)) {
             steps.push(Step { who, events, to, turn });
         }
     }
@@ -149,16 +149,16 @@ impl Finder<'_> {
     }
 
     /// The proposals of a view: an honest leader's, or whatever a liar can make.
-    fn proposals(&mut self, view: u8, to: usize) -> Vec<(BlockNo, Option<GivenUp>)> {
+    fn proposals(&mut self, view: u8, to: usize) -> Vec<(BlockNo, Option<TcSummary>)> {
         let leader = self.setting.leader(view);
         if leader == to {
             return Vec::new();
         }
-        if !self.setting.liars.contains(&leader) {
+        if !self.setting.byzantine.contains(&leader) {
             let of_view = |block: BlockNo| self.arena.blocks.view(block) == view;
             return self.pool.proposed.iter().filter(|(block, _)| of_view(*block)).copied().collect();
         }
-        let entries = self.pool.given_up(view.saturating_sub(1), &self.arena.blocks);
+        let entries = self.pool.tcs_of(view.saturating_sub(1), &self.arena.blocks);
         let mut found = Vec::new();
         for parent in self.pool.certified.clone() {
             let at = self.arena.blocks.view(parent);
@@ -173,7 +173,7 @@ impl Finder<'_> {
                     found.extend(entries.iter().map(|tc| (block, Some(*tc))));
                 }
                 // Equal but for their names: the first one is the first that somebody votes for.
-                if self.setting.alike && !self.pool.votes.contains_key(&block) {
+                if self.setting.symmetric && !self.pool.votes.contains_key(&block) {
                     break;
                 }
             }
@@ -195,7 +195,7 @@ impl Finder<'_> {
             events.extend(
                 self.proposals(view, local.me).into_iter().map(|(block, tc)| Event::Proposal(block, tc)),
             );
-            events.extend(self.pool.given_up(view, &self.arena.blocks).into_iter().map(Event::GivenUp));
+            events.extend(self.pool.tcs_of(view, &self.arena.blocks).into_iter().map(Event::Tc));
         }
         let certified = self.pool.certified.iter().filter(|block| **block != BlockNo::ROOT);
         events.extend(certified.map(|block| Event::Certificate(*block)));
@@ -212,17 +212,19 @@ impl Finder<'_> {
 
     /// Statements one by one: those of the honest, and any that a liar can make.
     fn votes_and_timeouts(&self, me: usize, events: &mut Vec<Event>) {
-        let member = |place: &usize| u8::try_from(*place).unwrap_or(u8::MAX);
+        let member = |index: &usize| u8::try_from(*index).unwrap_or(u8::MAX);
         for (block, voters) in &self.pool.votes {
             let honest = voters.iter().filter(|voter| **voter != me);
-            let all = honest.chain(&self.setting.liars);
+            let all = honest.chain(&self.setting.byzantine);
             events.extend(all.map(|voter| Event::Vote(member(voter), *block)));
         }
         let others = self.pool.timeouts.iter().filter(|(author, _)| *author != me);
         events.extend(others.map(|(author, timeout)| Event::Timeout(member(author), *timeout)));
         for view in 1..=self.setting.views {
             for timeout in self.forged_timeouts(view) {
-                events.extend(self.setting.liars.iter().map(|liar| Event::Timeout(member(liar), timeout)));
+                events.extend(
+                    self.setting.byzantine.iter().map(|faulty| Event::Timeout(member(faulty), timeout)),
+                );
             }
         }
     }
@@ -230,13 +232,13 @@ impl Finder<'_> {
     /// Timeouts with any claim that is backed, and any certificate that lets into the view.
     fn forged_timeouts(&self, view: u8) -> Vec<Timeout> {
         let blocks = &self.arena.blocks;
-        let entries = self.pool.given_up(view.saturating_sub(1), blocks);
+        let entries = self.pool.tcs_of(view.saturating_sub(1), blocks);
         let mut found = Vec::new();
         for claim in self.pool.certified.iter().filter(|block| blocks.view(**block) < view) {
             if blocks.view(*claim).saturating_add(1) == view {
                 found.push(Timeout { view, claim: *claim, entry: None });
             } else {
-                let with = |entry: &GivenUp| Timeout { view, claim: *claim, entry: Some(*entry) };
+                let with = |entry: &TcSummary| Timeout { view, claim: *claim, entry: Some(*entry) };
                 found.extend(entries.iter().map(with));
             }
         }

@@ -6,7 +6,7 @@ use crate::setting::{Expected, Setting};
 
 /// Worlds in which nothing may break, explored to their end; in each another validator lies, and so leads another view.
 fn safe(views: u8) -> Vec<Setting> {
-    (0..4).map(|liar| Setting::new(4, &[liar], views)).collect()
+    (0..4).map(|faulty| Setting::new(4, &[faulty], views)).collect()
 }
 
 /// Worlds that must fork: or the check would prove nothing.
@@ -19,7 +19,7 @@ pub fn forks() -> Vec<Setting> {
 
 /// Mistakes in single rules that must be found.
 #[must_use]
-pub fn mistakes() -> Vec<Setting> {
+pub fn planted_faults() -> Vec<Setting> {
     let three = Setting::new(4, &[1], 3);
     vec![
         three.clone().planted(Fault::ForgetLastVoted, Expected::Broken),
@@ -39,7 +39,7 @@ pub fn short() -> Vec<Setting> {
     worlds.push(Setting::new(4, &[1], 2).in_any_order(6));
     worlds.push(Setting::new(4, &[2], 3).in_any_order(5));
     worlds.extend(forks());
-    worlds.extend(mistakes());
+    worlds.extend(planted_faults());
     worlds
 }
 
@@ -48,8 +48,8 @@ pub fn short() -> Vec<Setting> {
 pub fn deep() -> Vec<Setting> {
     let mut worlds = short();
     worlds.extend(safe(5));
-    worlds.extend((0..5).map(|liar| Setting::new(5, &[liar], 4)));
+    worlds.extend((0..5).map(|faulty| Setting::new(5, &[faulty], 4)));
     worlds.push(Setting::new(7, &[2, 3], 3));
-    worlds.extend((1..4).map(|liar| Setting::new(4, &[liar], 3).in_any_order(6)));
+    worlds.extend((1..4).map(|faulty| Setting::new(4, &[faulty], 3).in_any_order(6)));
     worlds
 }

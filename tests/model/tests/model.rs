@@ -7,7 +7,7 @@ use std::hash::Hash;
 use std::sync::{Arc, Mutex};
 
 use cybermesh_model::keys::short;
-use cybermesh_model::local::{Local, Said};
+use cybermesh_model::local::{Local, Sent};
 use cybermesh_model::model::{State, World};
 use cybermesh_model::pool::Pool;
 use cybermesh_model::run::explore;
@@ -17,45 +17,45 @@ use cybermesh_model::worlds;
 use stateright::{Checker, Model, Property};
 
 #[test]
-fn four_validators_with_one_liar_never_fork() {
-    for liar in 0..4 {
-        let outcome = explore(&Setting::new(4, &[liar], 3));
-        assert!(outcome.passed() && outcome.complete, "{}\n{:#?}", outcome.verdict(), outcome.schedule);
+fn four_validators_with_one_byzantine_never_fork() {
+    for faulty in 0..4 {
+        let outcome = explore(&Setting::new(4, &[faulty], 3));
+        assert!(outcome.passed() && outcome.complete, "{}\n{:#?}", outcome.summary(), outcome.schedule);
     }
 }
 
 #[test]
 fn message_by_message_in_any_order_nothing_breaks() {
     let outcome = explore(&Setting::new(4, &[1], 2).in_any_order(5));
-    assert!(outcome.passed(), "{}\n{:#?}", outcome.verdict(), outcome.schedule);
+    assert!(outcome.passed(), "{}\n{:#?}", outcome.summary(), outcome.schedule);
 }
 
 #[test]
-fn too_many_liars_and_too_small_a_quorum_fork() {
+fn too_many_byzantine_validators_or_too_small_a_quorum_fork() {
     for world in worlds::forks() {
         let outcome = explore(&world);
-        assert!(outcome.passed(), "{}: {}", world.name, outcome.verdict());
+        assert!(outcome.passed(), "{}: {}", world.name, outcome.summary());
         let fork = outcome.schedule.iter().filter(|line| line.contains("DECIDES")).count();
         assert!(fork >= 2, "{}: {:#?}", world.name, outcome.schedule);
     }
 }
 
 #[test]
-fn a_mistake_in_a_rule_is_found() {
-    for world in worlds::mistakes() {
+fn planted_faults_are_found() {
+    for world in worlds::planted_faults() {
         let outcome = explore(&world);
-        assert!(outcome.passed() && !outcome.schedule.is_empty(), "{}: {}", world.name, outcome.verdict());
+        assert!(outcome.passed() && !outcome.schedule.is_empty(), "{}: {}", world.name, outcome.summary());
     }
 }
 
 /// A world that notes something of each state it comes to.
-struct Noting<T> {
+struct Recording<T> {
     world: World,
     note: fn(&World, &State) -> T,
     seen: Arc<Mutex<HashSet<T>>>,
 }
 
-impl<T: Hash + Eq> Model for Noting<T> {
+impl<T: Hash + Eq> Model for Recording<T> {
     type State = State;
     type Action = Step;
 
@@ -81,10 +81,10 @@ impl<T: Hash + Eq> Model for Noting<T> {
     }
 }
 
-fn noted<T: Hash + Eq + Send + 'static>(world: World, note: fn(&World, &State) -> T) -> HashSet<T> {
+fn recorded<T: Hash + Eq + Send + 'static>(world: World, note: fn(&World, &State) -> T) -> HashSet<T> {
     let seen = Arc::new(Mutex::new(HashSet::new()));
     let depth = world.setting.depth;
-    let mut builder = Noting { world, note, seen: seen.clone() }.checker();
+    let mut builder = Recording { world, note, seen: seen.clone() }.checker();
     if let Some(depth) = depth {
         builder = builder.target_max_depth(depth + 2);
     }
@@ -104,40 +104,40 @@ fn short_key(world: &World, state: &State) -> Vec<u16> {
     short(&world.setting, &locals, state.turn, &pool, &arena.blocks, 0)
 }
 
-fn said(world: &World, state: &State) -> Vec<Vec<Said>> {
-    locals(world, state).iter().map(|local| local.said.clone()).collect()
+fn sent(world: &World, state: &State) -> Vec<Vec<Sent>> {
+    locals(world, state).iter().map(|local| local.sent.clone()).collect()
 }
 
 #[test]
-fn states_taken_for_one_have_the_same_future() {
-    for liar in [0, 1, 2] {
-        let shortened = Setting::new(4, &[liar], 2);
-        let whole = Setting { states: States::Whole, ..shortened.clone() };
+fn state_reduction_reaches_the_same_keys() {
+    for faulty in [0, 1, 2] {
+        let shortened = Setting::new(4, &[faulty], 2);
+        let full = Setting { states: States::Full, ..shortened.clone() };
         let world = World::new(shortened);
-        let by_whole = noted(world.beside(whole), short_key);
-        let by_short = noted(world, short_key);
-        assert!(by_short.len() > 100 && by_short == by_whole, "{} and {}", by_short.len(), by_whole.len());
+        let by_full = recorded(world.with_setting(full), short_key);
+        let by_short = recorded(world, short_key);
+        assert!(by_short.len() > 100 && by_short == by_full, "{} and {}", by_short.len(), by_full.len());
     }
 }
 
 #[test]
-fn the_order_by_view_loses_nothing_that_is_said() {
+fn order_by_view_reaches_all_sent_statements() {
     // One view, to the end: the very same is said.
-    for liar in [0, 2, 3] {
-        let by_view = Setting { states: States::Whole, ..Setting::new(4, &[liar], 1) };
+    for faulty in [0, 2, 3] {
+        let by_view = Setting { states: States::Full, ..Setting::new(4, &[faulty], 1) };
         let any = Setting { search: Search::AnyCertified, ..by_view.clone() };
         let world = World::new(by_view);
-        let (in_any_order, in_order) = (noted(world.beside(any), said), noted(world, said));
+        let (in_any_order, in_order) = (recorded(world.with_setting(any), sent), recorded(world, sent));
         assert!(in_order.len() > 20 && in_order == in_any_order, "{} sayings", in_order.len());
     }
     // Two views, as far as it goes: nothing else is said.
-    let by_view = Setting { states: States::Whole, alike: false, ..Setting::new(4, &[1], 2) };
-    let any = Setting { alike: false, ..by_view.clone().in_any_order(5) };
+    let by_view = Setting { states: States::Full, symmetric: false, ..Setting::new(4, &[1], 2) };
+    let any = Setting { symmetric: false, ..by_view.clone().in_any_order(5) };
     let certified = Setting { search: Search::AnyCertified, depth: Some(6), ..any.clone() };
     let world = World::new(by_view);
-    let mut in_any_order = noted(world.beside(any), said);
-    in_any_order.extend(noted(world.beside(certified), said));
-    let in_order = noted(world, said);
+    let mut in_any_order = recorded(world.with_setting(any), sent);
+    in_any_order.extend(recorded(world.with_setting(certified), sent));
+    let in_order = recorded(world, sent);
     let new = in_any_order.difference(&in_order).next();
     assert!(in_any_order.len() > 1000 && new.is_none(), "{} sayings, new is {new:?}", in_any_order.len());
 }

@@ -27,7 +27,7 @@ pub const PRODUCERS: usize = 4;
 const VALID_HEIGHTS: u64 = 1_000_000;
 
 /// Somebody with a bundle of keys.
-pub struct Person {
+pub struct Account {
     tenant: &'static str,
     name: String,
     keys: Vec<KeyPair>,
@@ -35,14 +35,14 @@ pub struct Person {
 }
 
 /// All of them.
-pub struct People {
-    producers: Vec<Person>,
-    operator: Person,
-    flooder: Person,
-    administrator: Person,
+pub struct Accounts {
+    producers: Vec<Account>,
+    operator: Account,
+    flooder: Account,
+    administrator: Account,
 }
 
-impl Person {
+impl Account {
     fn new(scheme: &dyn SignScheme, name: &str, tenant: &'static str, algorithms: &[Algorithm]) -> Self {
         let keys: Vec<_> = algorithms.iter().map(|one| scheme.pair(name, *one)).collect();
         let public = keys.iter().map(|key| (key.algorithm, key.public.clone())).collect();
@@ -87,20 +87,20 @@ impl Person {
     }
 }
 
-impl People {
+impl Accounts {
     /// Everybody, with keys of a scheme.
     #[must_use]
     pub fn new(scheme: &dyn SignScheme) -> Self {
         let producer = |number: usize| {
             let tenant = ["acme", "globex"][number % 2];
-            Person::new(scheme, &format!("detector-{number}"), tenant, &[Algorithm::Ed25519])
+            Account::new(scheme, &format!("detector-{number}"), tenant, &[Algorithm::Ed25519])
         };
         let both = [Algorithm::Ed25519, Algorithm::MlDsa65];
         Self {
             producers: (0..PRODUCERS).map(producer).collect(),
-            operator: Person::new(scheme, "operator", "acme", &[Algorithm::Ed25519]),
-            flooder: Person::new(scheme, "flooder", "acme", &[Algorithm::Ed25519]),
-            administrator: Person::new(scheme, "administrator", "", &both),
+            operator: Account::new(scheme, "operator", "acme", &[Algorithm::Ed25519]),
+            flooder: Account::new(scheme, "flooder", "acme", &[Algorithm::Ed25519]),
+            administrator: Account::new(scheme, "administrator", "", &both),
         }
     }
 

@@ -12,22 +12,22 @@ use crate::run::Options;
 use crate::sweep::sweep;
 
 /// Plans that draw what they do from the seed and know of no mistake.
-const BLIND: [&str; 3] = ["generic", "twins-drawn", "crash-everywhere"];
+const GENERIC_PLANS: [&str; 3] = ["generic", "twins-drawn", "crash-everywhere"];
 
 /// What a hunt came to.
 #[derive(Debug)]
-pub struct Hunt {
+pub struct FaultSearch {
     /// The mistake.
     pub fault: Fault,
     /// Who found it first.
-    pub first: Option<Found>,
+    pub first: Option<Detection>,
     /// Who found it first of those who know nothing of it.
-    pub blindly: Option<Found>,
+    pub generic: Option<Detection>,
 }
 
 /// A run that broke.
 #[derive(Debug)]
-pub struct Found {
+pub struct Detection {
     /// Its plan.
     pub plan: String,
     /// Its seed.
@@ -38,13 +38,14 @@ pub struct Found {
 
 /// Hunts a mistake over so many seeds of each plan.
 #[must_use]
-pub fn hunt(plans: &[Plan], fault: Fault, seeds: u64) -> Hunt {
-    let blind: Vec<_> = plans.iter().filter(|plan| BLIND.contains(&plan.name.as_str())).collect();
+pub fn search(plans: &[Plan], fault: Fault, seeds: u64) -> FaultSearch {
+    let generic_plans: Vec<_> =
+        plans.iter().filter(|plan| GENERIC_PLANS.contains(&plan.name.as_str())).collect();
     let all: Vec<_> = plans.iter().collect();
-    Hunt { fault, first: first(&all, fault, seeds), blindly: first(&blind, fault, seeds) }
+    FaultSearch { fault, first: first(&all, fault, seeds), generic: first(&generic_plans, fault, seeds) }
 }
 
-fn first(plans: &[&Plan], fault: Fault, seeds: u64) -> Option<Found> {
+fn first(plans: &[&Plan], fault: Fault, seeds: u64) -> Option<Detection> {
     let options = Options { fault: Some(fault), ..Options::default() };
     // 4, then 8, 16 …: most mistakes show at once in the right plan.
     let (mut from, mut step) = (0, 4);
@@ -52,8 +53,8 @@ fn first(plans: &[&Plan], fault: Fault, seeds: u64) -> Option<Found> {
         for plan in plans {
             let row = sweep(plan, from, step.min(seeds - from), options);
             if let Some(outcome) = row.failures.first() {
-                let property = outcome.violation.as_ref().map_or("", |finding| finding.property);
-                return Some(Found { plan: plan.name.clone(), seed: outcome.seed, property });
+                let property = outcome.violation.as_ref().map_or("", |violation| violation.property);
+                return Some(Detection { plan: plan.name.clone(), seed: outcome.seed, property });
             }
         }
         (from, step) = (from + step, step * 2);
@@ -61,17 +62,17 @@ fn first(plans: &[&Plan], fault: Fault, seeds: u64) -> Option<Found> {
     None
 }
 
-impl fmt::Display for Hunt {
+impl fmt::Display for FaultSearch {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = format!("{:?}", self.fault);
         match &self.first {
             Some(found) => {
-                let Found { plan, seed, property } = found;
+                let Detection { plan, seed, property } = found;
                 write!(formatter, "{name:<20} {plan:<28} {seed:>5}  {property:<34}")?;
             }
             None => write!(formatter, "{name:<20} {:<28} {:>5}  {:<34}", "missed", "", "")?,
         }
-        match &self.blindly {
+        match &self.generic {
             Some(found) => write!(formatter, " {} {} ({})", found.plan, found.seed, found.property),
             None => write!(formatter, " -"),
         }

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use clap::{Args, Parser, Subcommand};
 use cybermesh_proto::planted::Fault;
 use cybermesh_sim::costs;
-use cybermesh_sim::fault_search::hunt;
+use cybermesh_sim::fault_search::search;
 use cybermesh_sim::keys::Keys;
 use cybermesh_sim::plan::{Plan, all, named};
 use cybermesh_sim::properties::RunStatus;
@@ -23,7 +23,7 @@ struct Arguments {
 
 /// What is done to a run beside its plan.
 #[derive(Args)]
-struct Rig {
+struct RunArgs {
     /// Put in a mistake on purpose.
     #[arg(long)]
     fault: Option<String>,
@@ -35,7 +35,7 @@ struct Rig {
     nodes: Option<usize>,
 }
 
-impl Rig {
+impl RunArgs {
     fn options(&self, readable: bool) -> Result<Options, String> {
         let keys = if self.real_keys { Keys::Real } else { Keys::Hashed };
         Ok(Options { readable, keys, fault: self.fault.as_deref().map(planted_fault).transpose()? })
@@ -74,7 +74,7 @@ enum Command {
         #[arg(long)]
         trace: bool,
         #[command(flatten)]
-        rig: Rig,
+        args: RunArgs,
     },
     /// Many runs of each plan.
     Sweep {
@@ -88,7 +88,7 @@ enum Command {
         #[arg(long)]
         plan: Option<String>,
         #[command(flatten)]
-        rig: Rig,
+        args: RunArgs,
     },
     /// Puts in every known mistake, one after the other, and says which plan finds it first.
     Faults {
@@ -108,7 +108,7 @@ enum Command {
         #[arg(long)]
         only: Option<u64>,
         #[command(flatten)]
-        rig: Rig,
+        args: RunArgs,
     },
     /// What a decision costs in messages, bytes, signatures and delays.
     Costs {
@@ -122,10 +122,10 @@ enum Command {
 
 fn main() -> ExitCode {
     let done = match Arguments::parse().command {
-        Command::Run { plan, seed, trace, rig } => one(&plan, seed, trace, &rig),
-        Command::Sweep { seeds, first, plan, rig } => many(plan.as_deref(), first, seeds, &rig),
+        Command::Run { plan, seed, trace, args } => run_one(&plan, seed, trace, &args),
+        Command::Sweep { seeds, first, plan, args } => run_sweep(plan.as_deref(), first, seeds, &args),
         Command::Faults { seeds, fault } => faults(seeds, fault.as_deref()),
-        Command::Twins { depth, only, rig } => twins(depth, only, &rig),
+        Command::Twins { depth, only, args } => twins(depth, only, &args),
         Command::Costs { write } => print_costs(write),
         Command::Plans => list(),
     };
@@ -150,22 +150,22 @@ fn faults(seeds: u64, only: Option<&str>) -> Result<bool, String> {
         "{:<20} {:<28} {:>5}  {:<34} by plans that know nothing of it",
         "planted fault", "found first by plan", "seed", "broken property"
     );
-    let (mut missed, mut blindly, mut all_of_them) = (Vec::new(), 0, 0);
+    let (mut missed, mut generic, mut total) = (Vec::new(), 0, 0);
     for fault in Fault::ALL.into_iter().filter(|fault| only.is_none_or(|only| only == *fault)) {
-        let hunt = hunt(&plans, fault, seeds);
-        println!("{hunt}");
-        all_of_them += 1;
-        blindly += u64::from(hunt.blindly.is_some());
-        if hunt.first.is_none() {
+        let search = search(&plans, fault, seeds);
+        println!("{search}");
+        total += 1;
+        generic += u64::from(search.generic.is_some());
+        if search.first.is_none() {
             missed.push(format!("{fault:?}"));
         }
     }
-    println!("{blindly} of {all_of_them} found by plans that know nothing of them");
-    let good = missed.is_empty() && blindly * 2 >= all_of_them;
+    println!("{generic} of {total} found by plans that know nothing of them");
+    let good = missed.is_empty() && generic * 2 >= total;
     if good {
         println!("result: pass faults: every planted fault is found");
     } else {
-        println!("result: fail faults: missed {}, {blindly} found blindly", missed.join(", "));
+        println!("result: fail faults: missed {}, {generic} found blindly", missed.join(", "));
     }
     Ok(good)
 }
@@ -189,10 +189,10 @@ fn list() -> Result<bool, String> {
     Ok(true)
 }
 
-fn one(plan: &str, seed: u64, trace: bool, rig: &Rig) -> Result<bool, String> {
-    let plan = rig.shape(named(plan)?);
+fn run_one(plan: &str, seed: u64, trace: bool, args: &RunArgs) -> Result<bool, String> {
+    let plan = args.shape(named(plan)?);
     println!("seed {seed}");
-    let outcome = run(&plan, seed, rig.options(trace)?);
+    let outcome = run(&plan, seed, args.options(trace)?);
     outcome.lines.iter().for_each(|line| println!("{line}"));
     println!(
         "{} decisions, view {} of epoch {}, {} events, {:.3} s of virtual time",
@@ -206,19 +206,19 @@ fn one(plan: &str, seed: u64, trace: bool, rig: &Rig) -> Result<bool, String> {
     println!("trace {}", outcome.trace);
     let good = outcome.status == RunStatus::Pass;
     if !good {
-        explain(&plan, &outcome, rig);
+        explain(&plan, &outcome, args);
     }
     let word = if good { "pass" } else { "fail" };
     println!("result: {word} sim: plan {}, seed {seed}, {:?}", plan.name, outcome.status);
     Ok(good)
 }
 
-fn many(plan: Option<&str>, first: u64, seeds: u64, rig: &Rig) -> Result<bool, String> {
+fn run_sweep(plan: Option<&str>, first: u64, seeds: u64, args: &RunArgs) -> Result<bool, String> {
     let plans = match plan {
         Some(name) => vec![named(name)?],
         None => all()?,
     };
-    let plans: Vec<_> = plans.into_iter().map(|plan| rig.shape(plan)).collect();
+    let plans: Vec<_> = plans.into_iter().map(|plan| args.shape(plan)).collect();
     println!(
         "{seeds} seeds from {first} on that count: those with enough decisions and their faults in them"
     );
@@ -228,10 +228,10 @@ fn many(plan: Option<&str>, first: u64, seeds: u64, rig: &Rig) -> Result<bool, S
     );
     let (mut failed, mut rows, mut sum) = (Vec::new(), Vec::new(), Row::default());
     for plan in &plans {
-        let row = sweep(plan, first, seeds, rig.options(false)?);
+        let row = sweep(plan, first, seeds, args.options(false)?);
         print_row(&row);
         sum.add(&row);
-        row.failures.iter().take(3).for_each(|outcome| explain(plan, outcome, rig));
+        row.failures.iter().take(3).for_each(|outcome| explain(plan, outcome, args));
         if !row.is_good() {
             failed.push(plan.name.clone());
         }
@@ -247,10 +247,10 @@ fn many(plan: Option<&str>, first: u64, seeds: u64, rig: &Rig) -> Result<bool, S
     Ok(failed.is_empty())
 }
 
-fn twins(depth: u64, only: Option<u64>, rig: &Rig) -> Result<bool, String> {
+fn twins(depth: u64, only: Option<u64>, args: &RunArgs) -> Result<bool, String> {
     let (plan, schedules) = exhaustive(named("twins-all")?, depth)?;
     if let Some(number) = only {
-        let outcome = run(&plan, number, rig.options(true)?);
+        let outcome = run(&plan, number, args.options(true)?);
         outcome.lines.iter().for_each(|line| println!("{line}"));
         println!(
             "result: sim: twins of depth {depth}, schedule {number}, {:?} {:?}",
@@ -258,10 +258,10 @@ fn twins(depth: u64, only: Option<u64>, rig: &Rig) -> Result<bool, String> {
         );
         return Ok(outcome.status == RunStatus::Pass);
     }
-    let row = sweep(&plan, 0, schedules, rig.options(false)?);
+    let row = sweep(&plan, 0, schedules, args.options(false)?);
     print_row(&row);
     for outcome in row.failures.iter().take(3) {
-        explain(&plan, outcome, rig);
+        explain(&plan, outcome, args);
         println!("    which is: cybermesh-sim twins --depth {depth} --only {}", outcome.seed);
     }
     let word = if row.failures.is_empty() { "pass" } else { "fail" };
@@ -281,30 +281,30 @@ fn print_rules(rows: &[Row], sum: &Row) {
 }
 
 fn print_row(row: &Row) {
-    let verdict = if row.is_good() { "pass" } else { "FAIL" };
+    let status = if row.is_good() { "pass" } else { "FAIL" };
     println!(
-        "{:<18} {verdict:>8} {:>6} {:>6} {:>6} {:>10} {:>10}  {}",
+        "{:<18} {status:>8} {:>6} {:>6} {:>6} {:>10} {:>10}  {}",
         row.plan,
         row.seeds,
         row.pass,
-        row.hollow,
+        row.vacuous,
         row.decisions,
         row.views,
         row.injections()
     );
-    if let Some(why) = &row.why_hollow {
+    if let Some(why) = &row.why_vacuous {
         println!("    hollow: {why}");
     }
 }
 
-fn explain(plan: &Plan, outcome: &Outcome, rig: &Rig) {
-    if let Some(finding) = &outcome.violation {
-        let who = finding.node.map_or_else(String::new, |node| format!(" n{node}"));
+fn explain(plan: &Plan, outcome: &Outcome, args: &RunArgs) {
+    if let Some(violation) = &outcome.violation {
+        let who = violation.node.map_or_else(String::new, |node| format!(" n{node}"));
         println!(
             "    seed {}: {:?} {}{who}: {}",
-            outcome.seed, finding.status, finding.property, finding.detail
+            outcome.seed, violation.status, violation.property, violation.detail
         );
     }
-    let (plan, seed, rig) = (&plan.name, outcome.seed, rig.arguments());
-    println!("    replay: cybermesh-sim run --plan {plan} --seed {seed} --trace{rig}");
+    let (plan, seed, args) = (&plan.name, outcome.seed, args.arguments());
+    println!("    replay: cybermesh-sim run --plan {plan} --seed {seed} --trace{args}");
 }

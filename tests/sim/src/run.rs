@@ -21,7 +21,7 @@ pub struct Outcome {
     /// The first broken property.
     pub violation: Option<Violation>,
     /// What the plan wanted to have happened and did not: the run shows nothing.
-    pub hollow: Option<String>,
+    pub vacuous: Option<String>,
     /// Heights applied.
     pub decisions: u64,
     /// The newest view, summed over nothing: of the newest epoch.
@@ -71,13 +71,13 @@ pub fn run(plan: &Plan, seed: u64, options: Options) -> Outcome {
         world.env.checker.report(RunStatus::Diverged, "nothing-panics", None, what);
     }
     let env = &world.env;
-    let finding = env.checker.first_violation().cloned();
+    let violation = env.checker.first_violation().cloned();
     let (height, (epoch, view)) = (env.checker.height(), env.checker.reached().1);
     let mut outcome = Outcome {
         seed,
-        status: finding.as_ref().map_or(RunStatus::Pass, |finding| finding.status),
-        violation: finding,
-        hollow: None,
+        status: violation.as_ref().map_or(RunStatus::Pass, |violation| violation.status),
+        violation,
+        vacuous: None,
         decisions: height.get(),
         views: view.get(),
         epochs: epoch.get(),
@@ -89,14 +89,14 @@ pub fn run(plan: &Plan, seed: u64, options: Options) -> Outcome {
         trace: env.trace.hash(),
         lines: env.trace.lines().to_vec(),
     };
-    outcome.hollow = hollow(plan, &outcome);
+    outcome.vacuous = vacuous(plan, &outcome);
     outcome
 }
 
 /// 20 decisions: what a run must come to for counting at all.
 const DECISIONS_MIN: u64 = 20;
 
-fn hollow(plan: &Plan, outcome: &Outcome) -> Option<String> {
+fn vacuous(plan: &Plan, outcome: &Outcome) -> Option<String> {
     if outcome.status != RunStatus::Pass {
         return None;
     }

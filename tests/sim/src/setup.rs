@@ -12,11 +12,11 @@ use cybermesh_proto::agree::{Validator, ValidatorSet};
 use cybermesh_proto::genesis::{AdministratorSet, Bus, Genesis, Limits, TrustedGenesis};
 use cybermesh_proto::wire::{Fixed, List, Text};
 
-use crate::accounts::{NETWORK, People};
+use crate::accounts::{Accounts, NETWORK};
 use crate::keys::{Keys, SignScheme, Signer};
 
 /// 2026-01-01T00:00:00Z in µs: virtual time 0.
-pub const BEGINNING_US: u64 = 1_767_225_600_000_000;
+pub const START_US: u64 = 1_767_225_600_000_000;
 
 /// 128 KiB in a batch: the least that a genesis allows.
 const BATCH_BYTES: u32 = 128 * 1024;
@@ -37,7 +37,7 @@ pub struct Setup {
     /// The validators of the genesis, then the spares.
     pub members: Vec<Member>,
     /// Those who hand in items.
-    pub accounts: People,
+    pub accounts: Accounts,
     /// The state at height 0.
     pub first: GenesisState,
     /// What the checks of items know from the genesis.
@@ -60,16 +60,16 @@ pub struct Shape {
 }
 
 thread_local! {
-    static MADE: RefCell<BTreeMap<Shape, Rc<Setup>>> = const { RefCell::new(BTreeMap::new()) };
+    static CACHE: RefCell<BTreeMap<Shape, Rc<Setup>>> = const { RefCell::new(BTreeMap::new()) };
 }
 
 /// The setup of this shape.
 #[must_use]
 pub fn setup(shape: Shape) -> Rc<Setup> {
-    let known = MADE.with_borrow(|made| made.get(&shape).cloned());
+    let known = CACHE.with_borrow(|made| made.get(&shape).cloned());
     known.unwrap_or_else(|| {
         let made = Rc::new(make(shape));
-        MADE.with_borrow_mut(|all| all.insert(shape, Rc::clone(&made)));
+        CACHE.with_borrow_mut(|all| all.insert(shape, Rc::clone(&made)));
         made
     })
 }
@@ -82,18 +82,18 @@ fn make(Shape { n, spares, anchor_lag, keys }: Shape) -> Setup {
     };
     let members: Vec<Member> = (0..n + spares).map(member).collect();
     let validators = members[..n].iter().map(|member| member.entry.clone()).collect();
-    let people = People::new(&*scheme);
+    let accounts = Accounts::new(&*scheme);
     let genesis = Genesis {
         version: Genesis::VERSION,
         network: Text::new(NETWORK).expect("short"),
         nonce: Fixed([7; 32]),
-        time_us: TimeUs::new(BEGINNING_US - 1_000_000),
+        time_us: TimeUs::new(START_US - 1_000_000),
         scheme: scheme.scheme(),
         bus: Bus::None,
         validators: ValidatorSet::new(validators).expect("a small set"),
         administrators: AdministratorSet {
             threshold: 1,
-            keys: List::new(vec![people.administrator().clone()]).expect("one"),
+            keys: List::new(vec![accounts.administrator().clone()]).expect("one"),
         },
         limits: Limits {
             event_bytes: 9 * 1024,
@@ -104,12 +104,12 @@ fn make(Shape { n, spares, anchor_lag, keys }: Shape) -> Setup {
             registry_lag: 4 * anchor_lag,
         },
         topics: List::default(),
-        registry: List::new(people.registry()).expect("a few"),
+        registry: List::new(accounts.registry()).expect("a few"),
         protected: List::default(),
         protocol_version: cybermesh_proto::PROTOCOL_VERSION,
         continues: None,
     };
     let genesis = TrustedGenesis::own(genesis, scheme.check()).expect("a sound genesis");
     let first = GenesisState::new(&genesis).expect("the state of a sound genesis");
-    Setup { rules: Rules::new(&genesis), genesis, members, accounts: people, first, scheme }
+    Setup { rules: Rules::new(&genesis), genesis, members, accounts, first, scheme }
 }

@@ -29,7 +29,7 @@ pub struct Row {
     /// Runs that passed and showed something.
     pub pass: u64,
     /// Runs that passed and showed nothing.
-    pub hollow: u64,
+    pub vacuous: u64,
     /// Sums over all runs.
     pub decisions: u64,
     /// Sums over all runs.
@@ -43,7 +43,7 @@ pub struct Row {
     /// Runs that failed, by seed.
     pub failures: Vec<Outcome>,
     /// The first reason of an empty run.
-    pub why_hollow: Option<String>,
+    pub why_vacuous: Option<String>,
 }
 
 /// Runs seeds from `first` on until `count` of them count.
@@ -66,7 +66,7 @@ pub fn sweep(plan: &Plan, first: u64, count: u64, options: Options) -> Row {
                         return;
                     }
                     let outcome = run(plan, seed, options);
-                    if outcome.hollow.is_some() {
+                    if outcome.vacuous.is_some() {
                         counted.fetch_sub(1, Ordering::SeqCst);
                     }
                     row.lock().expect("no run panics while it counts").count(outcome);
@@ -91,11 +91,11 @@ impl Row {
             *self.noted.entry(kind.clone()).or_default() += count;
         }
         self.reached.iter_mut().zip(outcome.reached).for_each(|(sum, count)| *sum += count);
-        match (outcome.status, &outcome.hollow) {
+        match (outcome.status, &outcome.vacuous) {
             (RunStatus::Pass, None) => self.pass += 1,
             (RunStatus::Pass, Some(why)) => {
-                self.hollow += 1;
-                self.why_hollow.get_or_insert_with(|| format!("seed {}: {why}", outcome.seed));
+                self.vacuous += 1;
+                self.why_vacuous.get_or_insert_with(|| format!("seed {}: {why}", outcome.seed));
             }
             (RunStatus::Diverged | RunStatus::NoProgress, _) => self.failures.push(outcome),
         }
@@ -111,7 +111,7 @@ impl Row {
     pub fn add(&mut self, other: &Self) {
         (self.seeds, self.pass) = (self.seeds + other.seeds, self.pass + other.pass);
         (self.decisions, self.views) = (self.decisions + other.decisions, self.views + other.views);
-        self.hollow += other.hollow;
+        self.vacuous += other.vacuous;
         self.reached.iter_mut().zip(other.reached).for_each(|(sum, count)| *sum += count);
     }
 

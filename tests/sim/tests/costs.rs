@@ -22,7 +22,7 @@ fn delays(blocks: &[Times], us: impl Fn(&Times) -> u64) -> Vec<u64> {
 #[test]
 fn without_faults_a_block_is_decided_four_delays_after_its_proposal_and_certified_after_five() {
     let calm = measured(Situation::Calm, 20, 60);
-    assert_eq!((calm.views, calm.given_up, calm.blocks.len()), (40, 0, 40), "a block in every view");
+    assert_eq!((calm.views, calm.timed_out, calm.blocks.len()), (40, 0, 40), "a block in every view");
     for (name, all) in [
         ("first", delays(&calm.blocks, |times| times.first_decided - times.proposed)),
         ("last", delays(&calm.blocks, |times| times.decided - times.proposed)),
@@ -39,7 +39,7 @@ fn without_faults_a_view_costs_one_proposal_and_votes_and_attestations_from_all_
     let decisions = calm.blocks.len() as u64;
     let (n, q) = (4, 3);
     assert_eq!(calm.sums.messages, decisions * ((n - 1) + 2 * n * (n - 1)));
-    assert_eq!(calm.sums.made, decisions * (1 + 2 * n));
+    assert_eq!(calm.sums.signed, decisions * (1 + 2 * n));
     let certificates = (n - 1) * (1 + q);
     assert_eq!(calm.sums.checked, decisions * (certificates + 2 * n * (n - 1)));
 }
@@ -56,5 +56,5 @@ fn a_dead_leader_leads_in_two_windows_of_eleven() {
         "windows in which it leads; window 0 is the other one of its first two"
     );
     assert!(dead.led.windows(11).all(|eleven| eleven.iter().filter(|led| **led).count() == 2));
-    assert_eq!(dead.given_up, 6 * 2, "two turns in each of them, and no other view is lost");
+    assert_eq!(dead.timed_out, 6 * 2, "two turns in each of them, and no other view is lost");
 }

@@ -8,7 +8,7 @@ use cybermesh_sim::properties::RunStatus;
 use cybermesh_sim::run::{Options, Outcome, run};
 
 /// Plan and seed of runs that found a mistake once, in the core or in the simulator.
-const FOUND: &[(&str, u64)] = &[
+const REGRESSION_SEEDS: &[(&str, u64)] = &[
     // A timeout was sent again by its timer before the record that covers it was on disk.
     ("slow-disk", 43),
     ("lossy", 33),
@@ -63,8 +63,8 @@ fn every_plan_passes_on_its_first_seeds() {
 }
 
 #[test]
-fn seeds_that_found_something_pass() {
-    for (name, seed) in FOUND {
+fn regression_seeds_pass() {
+    for (name, seed) in REGRESSION_SEEDS {
         must_pass(&run(&named(name).unwrap(), *seed, Options::default()), name);
     }
 }
@@ -79,12 +79,12 @@ const PLANTED: &[(Fault, &str, u64, &str)] = &[
     (Fault::ExclusionUncapped, "lossy", 5, "at-most-f-are-left-out"),
     (Fault::OrderingUnbounded, "slow-executor", 3, "ordering-is-bounded"),
     (Fault::SetFromUndecided, "reconfigure", 3, "epoch-begins-certified"),
-    (Fault::MirrorBeforeSync, "power-cut", 5, "nobody-is-fenced-without-cause"),
+    (Fault::MirrorBeforeSync, "power-cut", 5, "no-fence-without-cause"),
     (Fault::FoundNotSynced, "kill-then-cut", 5, "synced-records-are-found"),
-    (Fault::MarkDroppedEarly, "lost-record", 3, "who-forgot-stays-marked"),
-    (Fault::RejoinVotesAtOnce, "lost-record", 3, "who-forgot-is-fenced"),
+    (Fault::MarkDroppedEarly, "lost-record", 3, "fence-is-not-lifted-early"),
+    (Fault::RejoinVotesAtOnce, "lost-record", 3, "fence-covers-signed-views"),
     (Fault::AttestOnlyLive, "byz-two-selective", 3, "every-applied-height-is-attested"),
-    (Fault::NewestAwaited, "slow-straggler", 1, "whoever-applies-certifies"),
+    (Fault::NewestAwaited, "slow-straggler", 1, "certification-keeps-up"),
     (Fault::NoLowerTimeBound, "byz-clock-stall", 10, "votes-bound-the-time"),
     (Fault::CompareSignatures, "twin", 3, "evidence-verifies"),
     (Fault::PayloadUnbounded, "byz-stuffer", 3, "payload-is-bounded"),
@@ -101,7 +101,7 @@ fn a_planted_fault_breaks_the_property_it_is_about() {
         let plan = named(name).unwrap();
         let options = Options { fault: Some(*fault), ..Options::default() };
         let found: Vec<_> = (0..*seeds)
-            .filter_map(|seed| run(&plan, seed, options).violation.map(|finding| finding.property))
+            .filter_map(|seed| run(&plan, seed, options).violation.map(|violation| violation.property))
             .collect();
         if !found.contains(property) {
             missed.push((fault, name, property, found));

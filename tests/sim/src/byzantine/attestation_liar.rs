@@ -7,7 +7,7 @@ use cybermesh_proto::DecisionHash;
 use cybermesh_proto::agree::{Attestation, AttestationStatement};
 use cybermesh_proto::hash::sha256;
 
-use super::toolkit::packed;
+use super::toolkit::packet_of;
 use super::{Behaviour, Context, Outgoing};
 use crate::net::{Kind, Packet};
 
@@ -16,26 +16,26 @@ use crate::net::{Kind, Packet};
 pub struct AttestationLiar;
 
 impl Behaviour for AttestationLiar {
-    fn outbound(&mut self, site: &mut Context<'_>, to: u32, packet: &Rc<Packet>) -> Outgoing {
+    fn outbound(&mut self, context: &mut Context<'_>, to: u32, packet: &Rc<Packet>) -> Outgoing {
         if packet.kind != Kind::Attestation {
             return Outgoing::Pass;
         }
         let Some(honest) = packet.decode::<Attestation>() else { return Outgoing::Pass };
-        let said = honest.statement;
-        let height = said.height.get();
-        let told = match site.common(height).below(4) {
+        let statement = honest.statement;
+        let height = statement.height.get();
+        let targeted = match context.shared_rng(height).below(4) {
             0 => false,
             1 => true,
-            _ => site.common(height << 8 | u64::from(to)).chance(0.5),
+            _ => context.shared_rng(height << 8 | u64::from(to)).chance(0.5),
         };
-        if !told {
+        if !targeted {
             return Outgoing::Pass;
         }
-        let decision = DecisionHash(sha256(&[b"another result", said.decision.0.as_bytes()]));
-        match site.sign(AttestationStatement { decision, ..said }) {
-            Some(lie) => {
-                site.inject("wrong-attestation");
-                Outgoing::Replace(packed(Kind::Attestation, &lie))
+        let decision = DecisionHash(sha256(&[b"another result", statement.decision.0.as_bytes()]));
+        match context.sign(AttestationStatement { decision, ..statement }) {
+            Some(forgery) => {
+                context.inject("wrong-attestation");
+                Outgoing::Replace(packet_of(Kind::Attestation, &forgery))
             }
             None => Outgoing::Pass,
         }

@@ -10,7 +10,7 @@ use cybermesh_proto::wire::List;
 use cybermesh_proto::{BatchId, Count};
 
 use super::swaps::Swaps;
-use super::toolkit::packed;
+use super::toolkit::packet_of;
 use super::{Behaviour, Context, Outgoing};
 use crate::net::{Kind, Packet};
 
@@ -22,7 +22,7 @@ pub struct BatchRefiller {
 }
 
 /// A batch of the same number with other items.
-fn refilled(site: &Context<'_>, batch: &Batch) -> Option<Rc<Packet>> {
+fn refilled(context: &Context<'_>, batch: &Batch) -> Option<Rc<Packet>> {
     let mut items: Vec<Item> = batch.items.to_vec();
     items.push(items.first()?.clone());
     let header = BatchHeader {
@@ -31,41 +31,42 @@ fn refilled(site: &Context<'_>, batch: &Batch) -> Option<Rc<Packet>> {
         root: Batch::root(&items),
         ..batch.header.clone()
     };
-    let signed = site.sign(header)?;
+    let signed = context.sign(header)?;
     let batch = Batch { header: signed.statement, signature: signed.signature, items: List::new(items)? };
-    Some(packed(Kind::Batch, &batch))
+    Some(packet_of(Kind::Batch, &batch))
 }
 
 /// The honest block with a batch in it that is decided already.
-fn again(site: &mut Context<'_>, honest: &Proposal) -> Option<Proposal> {
+fn again(context: &mut Context<'_>, honest: &Proposal) -> Option<Proposal> {
     let decided: Vec<BatchRef> =
-        site.state().all_applied().flat_map(|applied| applied.block.batches.to_vec()).collect();
-    if decided.is_empty() || site.rng().chance(0.3) {
+        context.state().all_applied().flat_map(|applied| applied.block.batches.to_vec()).collect();
+    if decided.is_empty() || context.rng().chance(0.3) {
         return None;
     }
     let mut batches = honest.batches.to_vec();
-    let old = *site.rng().pick(&decided);
+    let old = *context.rng().pick(&decided);
     batches.push(old);
-    let made = site.proposal(honest.header.clone(), honest.qc.clone(), honest.tc.clone(), batches)?;
-    site.inject("batch-again");
-    Some(made)
+    let forged = context.proposal(honest.header.clone(), honest.qc.clone(), honest.tc.clone(), batches)?;
+    context.inject("batch-again");
+    Some(forged)
 }
 
 impl Behaviour for BatchRefiller {
-    fn outbound(&mut self, site: &mut Context<'_>, to: u32, packet: &Rc<Packet>) -> Outgoing {
+    fn outbound(&mut self, context: &mut Context<'_>, to: u32, packet: &Rc<Packet>) -> Outgoing {
         match packet.kind {
-            Kind::Proposal => self.swaps.proposal(site, packet, again),
+            Kind::Proposal => self.swaps.proposal(context, packet, again),
             Kind::Vote => self.swaps.vote(packet),
             Kind::Batch => {
-                let Some(batch) = packet.decode::<Batch>().filter(|one| one.header.author == site.me())
+                let Some(batch) = packet.decode::<Batch>().filter(|one| one.header.author == context.me())
                 else {
                     return Outgoing::Pass;
                 };
-                let other = self.second.entry(batch.header.id()).or_insert_with(|| refilled(site, &batch));
-                let told = site.common(batch.header.batch_seq.get() << 8 | u64::from(to)).chance(0.5);
-                match other.clone().filter(|_| told) {
+                let other = self.second.entry(batch.header.id()).or_insert_with(|| refilled(context, &batch));
+                let targeted =
+                    context.shared_rng(batch.header.batch_seq.get() << 8 | u64::from(to)).chance(0.5);
+                match other.clone().filter(|_| targeted) {
                     Some(other) => {
-                        site.inject("refilled-batch");
+                        context.inject("refilled-batch");
                         Outgoing::Replace(other)
                     }
                     None => Outgoing::Pass,

@@ -19,29 +19,29 @@ pub struct BatchWithholder {
 }
 
 impl Behaviour for BatchWithholder {
-    fn outbound(&mut self, site: &mut Context<'_>, to: u32, packet: &Rc<Packet>) -> Outgoing {
+    fn outbound(&mut self, context: &mut Context<'_>, to: u32, packet: &Rc<Packet>) -> Outgoing {
         match packet.kind {
             Kind::Batch => {
                 let Some(batch) = packet.decode::<Batch>() else { return Outgoing::Pass };
-                if batch.header.author != site.me() {
+                if batch.header.author != context.me() {
                     return Outgoing::Pass;
                 }
-                let few = match site.common(batch.header.batch_seq.get()).below(4) {
+                let few = match context.shared_rng(batch.header.batch_seq.get()).below(4) {
                     0 => 0,
                     1 => 1,
-                    2 => site.q() - site.f(),
-                    _ => site.q() - 1,
+                    2 => context.q() - context.f(),
+                    _ => context.q() - 1,
                 };
                 let id = batch.header.id();
                 let given = self.given.entry(id);
-                let given = given.or_insert_with(|| site.others(&[]).into_iter().take(few).collect());
+                let given = given.or_insert_with(|| context.others(&[]).into_iter().take(few).collect());
                 if given.contains(&to) { Outgoing::Pass } else { Outgoing::Drop }
             }
             Kind::Proposal => {
                 let named = packet.decode::<Proposal>().map(|proposal| proposal.batches.to_vec());
                 let keeps = |id: &BatchId| self.given.get(id).is_some_and(|given| !given.contains(&to));
                 if named.unwrap_or_default().iter().any(|one| keeps(&one.id)) {
-                    site.inject("withheld-batch");
+                    context.inject("withheld-batch");
                 }
                 Outgoing::Pass
             }

@@ -20,46 +20,47 @@ pub struct ClockCheat {
 }
 
 /// Longer ago than any view lasts, and a second for clocks that differ: nobody may vote for such a block.
-fn is_long_ago(site: &Context<'_>, time: TimeUs) -> bool {
-    let config = site.config();
+fn is_long_ago(context: &Context<'_>, time: TimeUs) -> bool {
+    let config = context.config();
     let tolerance = micros(config.drift.max(config.timeout_max)) + 1_000_000;
-    time.get() + tolerance < site.clock().get()
+    time.get() + tolerance < context.clock().get()
 }
 
-fn dated(site: &mut Context<'_>, honest: &Proposal) -> Option<Proposal> {
-    let parent = site.header(&honest.header.parent)?;
-    let early = site.common(u64::from(site.number())).chance(0.5) || is_long_ago(site, parent.time_us);
-    let drift = micros(site.config().drift);
+fn dated(context: &mut Context<'_>, honest: &Proposal) -> Option<Proposal> {
+    let parent = context.header(&honest.header.parent)?;
+    let early =
+        context.shared_rng(u64::from(context.number())).chance(0.5) || is_long_ago(context, parent.time_us);
+    let drift = micros(context.config().drift);
     let time_us = if early {
-        site.inject("frozen-time");
+        context.inject("frozen-time");
         parent.time_us.next()
     } else {
-        let more = if site.rng().chance(0.2) { site.rng().below(drift) } else { 0 };
-        site.inject("pushed-time");
-        TimeUs::new((site.clock().get() + drift + more).max(parent.time_us.get() + 1))
+        let more = if context.rng().chance(0.2) { context.rng().below(drift) } else { 0 };
+        context.inject("pushed-time");
+        TimeUs::new((context.clock().get() + drift + more).max(parent.time_us.get() + 1))
     };
     let header = Header { time_us, ..honest.header.clone() };
-    site.proposal(header, honest.qc.clone(), honest.tc.clone(), honest.batches.to_vec())
+    context.proposal(header, honest.qc.clone(), honest.tc.clone(), honest.batches.to_vec())
 }
 
 impl Behaviour for ClockCheat {
-    fn inbound(&mut self, site: &mut Context<'_>, from: u32, packet: &Rc<Packet>) -> Incoming {
-        self.swaps.hear(site, from, packet);
+    fn inbound(&mut self, context: &mut Context<'_>, from: u32, packet: &Rc<Packet>) -> Incoming {
+        self.swaps.check_vote(context, from, packet);
         Incoming::Pass
     }
 
-    fn outbound(&mut self, site: &mut Context<'_>, _to: u32, packet: &Rc<Packet>) -> Outgoing {
+    fn outbound(&mut self, context: &mut Context<'_>, _to: u32, packet: &Rc<Packet>) -> Outgoing {
         match packet.kind {
             Kind::Proposal => {
-                let leaving = self.swaps.proposal(site, packet, dated);
-                if let Outgoing::Replace(packet) = &leaving
-                    && let Some(made) = packet.decode::<Proposal>()
-                    && is_long_ago(site, made.header.time_us)
+                let outgoing = self.swaps.proposal(context, packet, dated);
+                if let Outgoing::Replace(packet) = &outgoing
+                    && let Some(forged) = packet.decode::<Proposal>()
+                    && is_long_ago(context, forged.header.time_us)
                 {
-                    self.swaps.forbid(made.header.id(), "blocks-are-recent");
-                    site.inject("dated-long-ago");
+                    self.swaps.forbid(forged.header.id(), "blocks-are-recent");
+                    context.inject("dated-long-ago");
                 }
-                leaving
+                outgoing
             }
             Kind::Vote => self.swaps.vote(packet),
             _ => Outgoing::Pass,

@@ -32,17 +32,17 @@ pub struct EquivocatingProposer {
 }
 
 impl EquivocatingProposer {
-    fn split(&mut self, site: &mut Context<'_>, first: &Proposal) -> Option<()> {
+    fn split(&mut self, context: &mut Context<'_>, first: &Proposal) -> Option<()> {
         let mut header = first.header.clone();
         header.time_us = TimeUs::new(header.time_us.get() + 1);
         let mut batches = first.batches.to_vec();
-        if site.rng().chance(0.5) {
+        if context.rng().chance(0.5) {
             batches.pop();
         }
-        let second = site.proposal(header, first.qc.clone(), first.tc.clone(), batches)?;
-        let vote = vote_packet(&site.vote(&second.header)?);
-        let others = site.others(&[]);
-        let (half, later) = match site.rng().below(4) {
+        let second = context.proposal(header, first.qc.clone(), first.tc.clone(), batches)?;
+        let vote = vote_packet(&context.vote(&second.header)?);
+        let others = context.others(&[]);
+        let (half, later) = match context.rng().below(4) {
             0 => (1, false),
             1 => (0, true),
             _ => (others.len().div_ceil(2), false),
@@ -50,8 +50,8 @@ impl EquivocatingProposer {
         let side = others.into_iter().take(half).collect();
         let slot = (first.header.epoch, first.header.view);
         if later {
-            let us = site.rng().between(3_000, 60_000);
-            site.after(us, first.header.view.get());
+            let us = context.rng().between(3_000, 60_000);
+            context.after(us, first.header.view.get());
         }
         self.views.insert(slot, Second { proposal: proposal_packet(&second), vote, side, later });
         Some(())
@@ -59,17 +59,17 @@ impl EquivocatingProposer {
 }
 
 impl Behaviour for EquivocatingProposer {
-    fn outbound(&mut self, site: &mut Context<'_>, to: u32, packet: &Rc<Packet>) -> Outgoing {
+    fn outbound(&mut self, context: &mut Context<'_>, to: u32, packet: &Rc<Packet>) -> Outgoing {
         match packet.kind {
             Kind::Proposal => {
                 let Some(first) = packet.decode::<Proposal>() else { return Outgoing::Pass };
                 let slot = (first.header.epoch, first.header.view);
-                if !self.views.contains_key(&slot) && self.split(site, &first).is_none() {
+                if !self.views.contains_key(&slot) && self.split(context, &first).is_none() {
                     return Outgoing::Pass;
                 }
                 let second = &self.views[&slot];
                 if second.side.contains(&to) {
-                    site.inject("two-proposals");
+                    context.inject("two-proposals");
                     return Outgoing::Replace(Rc::clone(&second.proposal));
                 }
                 Outgoing::Pass
@@ -86,12 +86,12 @@ impl Behaviour for EquivocatingProposer {
         }
     }
 
-    fn timer(&mut self, site: &mut Context<'_>, token: u64) {
-        let slot = (site.view().0, View::new(token));
+    fn timer(&mut self, context: &mut Context<'_>, token: u64) {
+        let slot = (context.view().0, View::new(token));
         let Some(second) = self.views.get(&slot).filter(|second| second.later) else { return };
         let (proposal, vote) = (Rc::clone(&second.proposal), Rc::clone(&second.vote));
-        site.send_all(&proposal);
-        site.send_all(&vote);
-        site.inject("two-proposals");
+        context.send_all(&proposal);
+        context.send_all(&vote);
+        context.inject("two-proposals");
     }
 }

@@ -17,45 +17,45 @@ pub struct ForeignParent {
     swaps: Swaps,
 }
 
-fn forked(site: &mut Context<'_>, honest: &Proposal) -> Option<Proposal> {
-    let way = site.rng().below(6);
-    let certified = site.header(&honest.header.parent)?;
+fn forked(context: &mut Context<'_>, honest: &Proposal) -> Option<Proposal> {
+    let mode = context.rng().below(6);
+    let certified = context.header(&honest.header.parent)?;
     // 0 and 1: keep the turn, so that nobody leaves this node out.
-    let (parent, follows_qc) = match way {
+    let (parent, follows_qc) = match mode {
         0 | 1 => return None,
-        2 | 3 => (site.header(&certified.parent)?, false),
-        4 => (site.header(&certified.parent)?, true),
-        _ => (decided_below(site, &certified)?, false),
+        2 | 3 => (context.header(&certified.parent)?, false),
+        4 => (context.header(&certified.parent)?, true),
+        _ => (decided_below(context, &certified)?, false),
     };
     let height = if follows_qc { honest.header.height } else { parent.height.next() };
     let header = Header { parent: parent.id(), height, ..honest.header.clone() };
-    let made = site.proposal(header, honest.qc.clone(), honest.tc.clone(), honest.batches.to_vec())?;
-    site.inject("foreign-parent");
-    Some(made)
+    let forged = context.proposal(header, honest.qc.clone(), honest.tc.clone(), honest.batches.to_vec())?;
+    context.inject("foreign-parent");
+    Some(forged)
 }
 
-fn decided_below(site: &Context<'_>, certified: &Header) -> Option<Header> {
+fn decided_below(context: &Context<'_>, certified: &Header) -> Option<Header> {
     let height = certified.height.get().checked_sub(3)?;
-    site.state().applied(cybermesh_proto::Height::new(height)).map(|applied| applied.block.header.clone())
+    context.state().applied(cybermesh_proto::Height::new(height)).map(|applied| applied.block.header.clone())
 }
 
 impl Behaviour for ForeignParent {
-    fn inbound(&mut self, site: &mut Context<'_>, from: u32, packet: &Rc<Packet>) -> Incoming {
-        self.swaps.hear(site, from, packet);
+    fn inbound(&mut self, context: &mut Context<'_>, from: u32, packet: &Rc<Packet>) -> Incoming {
+        self.swaps.check_vote(context, from, packet);
         Incoming::Pass
     }
 
-    fn outbound(&mut self, site: &mut Context<'_>, _to: u32, packet: &Rc<Packet>) -> Outgoing {
+    fn outbound(&mut self, context: &mut Context<'_>, _to: u32, packet: &Rc<Packet>) -> Outgoing {
         match packet.kind {
             Kind::Proposal => {
-                let leaving = self.swaps.proposal(site, packet, forked);
+                let outgoing = self.swaps.proposal(context, packet, forked);
                 // The wire's shape check would not let this packet in: it is read without.
-                if let Outgoing::Replace(_) = &leaving
+                if let Outgoing::Replace(_) = &outgoing
                     && let Some(id) = self.swaps.shown(packet)
                 {
                     self.swaps.forbid(id, "the-parent-is-the-certified-block");
                 }
-                leaving
+                outgoing
             }
             Kind::Vote => self.swaps.vote(packet),
             _ => Outgoing::Pass,

@@ -16,43 +16,43 @@ pub struct LastMoment {
     /// The newest view, and when this node saw it first.
     entered: (Epoch, View, u64),
     /// What waits: for the proposal's moment and the vote's.
-    held: BTreeMap<u64, Vec<(u32, Rc<Packet>)>>,
+    deferred: BTreeMap<u64, Vec<(u32, Rc<Packet>)>>,
     tokens: u64,
     /// Packets with the token that they wait for.
     known: Vec<(Rc<Packet>, u64)>,
 }
 
 impl LastMoment {
-    fn note(&mut self, site: &Context<'_>) {
-        let (epoch, view) = site.view();
+    fn note(&mut self, context: &Context<'_>) {
+        let (epoch, view) = context.view();
         if (epoch, view) > (self.entered.0, self.entered.1) {
-            self.entered = (epoch, view, site.now());
+            self.entered = (epoch, view, context.now());
             self.known.clear();
         }
     }
 
     /// When the others are about to give up, in µs from now.
-    fn moment(&self, site: &mut Context<'_>) -> u64 {
-        let decided = site.record().map_or(0, |record| record.high_qc.view.get().saturating_sub(1));
+    fn moment(&self, context: &mut Context<'_>) -> u64 {
+        let decided = context.record().map_or(0, |record| record.high_qc.view.get().saturating_sub(1));
         let since = self.entered.1.get().saturating_sub(decided).saturating_sub(2);
-        let mut length = micros(site.config().base);
+        let mut length = micros(context.config().base);
         for _ in 0..since.min(10) {
             length = length * 3 / 2;
         }
         // Short of it by a latency or two; sometimes too late.
-        let end = length.saturating_sub(site.rng().between(0, 30_000));
-        (self.entered.2 + end).saturating_sub(site.now()).max(1)
+        let end = length.saturating_sub(context.rng().between(0, 30_000));
+        (self.entered.2 + end).saturating_sub(context.now()).max(1)
     }
 }
 
 impl Behaviour for LastMoment {
-    fn inbound(&mut self, site: &mut Context<'_>, _from: u32, _packet: &Rc<Packet>) -> Incoming {
-        self.note(site);
+    fn inbound(&mut self, context: &mut Context<'_>, _from: u32, _packet: &Rc<Packet>) -> Incoming {
+        self.note(context);
         Incoming::Pass
     }
 
-    fn outbound(&mut self, site: &mut Context<'_>, to: u32, packet: &Rc<Packet>) -> Outgoing {
-        self.note(site);
+    fn outbound(&mut self, context: &mut Context<'_>, to: u32, packet: &Rc<Packet>) -> Outgoing {
+        self.note(context);
         if !matches!(packet.kind, Kind::Proposal | Kind::Vote) {
             return Outgoing::Pass;
         }
@@ -60,18 +60,18 @@ impl Behaviour for LastMoment {
         let token = waits.unwrap_or_else(|| {
             self.tokens += 1;
             self.known.push((Rc::clone(packet), self.tokens));
-            let us = self.moment(site);
-            site.after(us, self.tokens);
+            let us = self.moment(context);
+            context.after(us, self.tokens);
             self.tokens
         });
-        self.held.entry(token).or_default().push((to, Rc::clone(packet)));
+        self.deferred.entry(token).or_default().push((to, Rc::clone(packet)));
         Outgoing::Drop
     }
 
-    fn timer(&mut self, site: &mut Context<'_>, token: u64) {
-        for (to, packet) in self.held.remove(&token).unwrap_or_default() {
-            site.inject("last-moment");
-            site.send(to, &packet);
+    fn timer(&mut self, context: &mut Context<'_>, token: u64) {
+        for (to, packet) in self.deferred.remove(&token).unwrap_or_default() {
+            context.inject("last-moment");
+            context.send(to, &packet);
         }
     }
 }

@@ -13,8 +13,8 @@ use cybermesh_proto::keys::ValidatorSignature;
 use cybermesh_proto::wire::List;
 use cybermesh_proto::{BatchId, Epoch, Height, TimeUs, ValidatorIndex};
 
-use super::observed::Hoard;
-use super::toolkit::packed;
+use super::observed::Observed;
+use super::toolkit::packet_of;
 use super::{Behaviour, Context, Incoming, Outgoing};
 use crate::net::{Kind, Packet};
 
@@ -24,13 +24,13 @@ const PAUSE_US: u64 = 250_000;
 /// The behaviour.
 #[derive(Default)]
 pub struct LyingSync {
-    hoard: Hoard,
+    observed: Observed,
 }
 
 /// A QC with signers who never signed.
-fn forged_qc(site: &Context<'_>, header: &Header) -> Option<Qc> {
+fn forged_qc(context: &Context<'_>, header: &Header) -> Option<Qc> {
     let signature = || ValidatorSignature::new(vec![0; 64]);
-    let signers = (0..site.q()).filter_map(ValidatorIndex::new);
+    let signers = (0..context.q()).filter_map(ValidatorIndex::new);
     let votes = QuorumSignatures::new(signers.filter_map(|one| Some((one, signature()?))).collect())?;
     let (epoch, view, height) = (header.epoch, header.view, header.height);
     Some(Qc { epoch, view, height, block: header.id(), votes })
@@ -38,102 +38,105 @@ fn forged_qc(site: &Context<'_>, header: &Header) -> Option<Qc> {
 
 impl LyingSync {
     /// A chain of blocks on a real certified one that looks decided: consecutive views, a QC for each.
-    fn fork(&self, site: &mut Context<'_>, above: Height, length: usize) -> Option<Vec<Block>> {
-        let base = site.state().applied(above).map(|one| one.block.header.clone());
-        let next = site.state().applied(above.next())?;
+    fn fork(&self, context: &mut Context<'_>, above: Height, length: usize) -> Option<Vec<Block>> {
+        let base = context.state().applied(above).map(|one| one.block.header.clone());
+        let next = context.state().applied(above.next())?;
         let real = next.block.qc.clone();
-        let mut parent = base.or_else(|| site.header(&real.block))?;
+        let mut parent = base.or_else(|| context.header(&real.block))?;
         let (mut qc, mut blocks) = (real, Vec::new());
         for step in 0..length as u64 {
-            let time = TimeUs::new(parent.time_us.get() + 1 + site.rng().below(1_000));
-            let view = if step == 0 { next_view(site, qc.view) } else { parent.view.next() };
-            let header = site.child_header(&parent, view, time, parent.left_out);
-            let made = site.proposal(header, qc, None, Vec::new())?;
-            qc = forged_qc(site, &made.header)?;
-            parent = made.header.clone();
-            blocks.push(Block { header: made.header, qc: made.qc, batches: made.batches });
+            let time = TimeUs::new(parent.time_us.get() + 1 + context.rng().below(1_000));
+            let view = if step == 0 { next_view(context, qc.view) } else { parent.view.next() };
+            let header = context.child_header(&parent, view, time, parent.left_out);
+            let forged = context.proposal(header, qc, None, Vec::new())?;
+            qc = forged_qc(context, &forged.header)?;
+            parent = forged.header.clone();
+            blocks.push(Block { header: forged.header, qc: forged.qc, batches: forged.batches });
         }
         Some(blocks)
     }
 
-    fn blocks(&self, site: &mut Context<'_>, branch: &Branch) -> Option<Vec<Block>> {
+    fn blocks(&self, context: &mut Context<'_>, branch: &Branch) -> Option<Vec<Block>> {
         let above = branch.above;
-        let real = |site: &Context<'_>| -> Vec<Block> {
-            let all = site.state().all_applied().filter(|one| one.block.header.height > above);
+        let real = |context: &Context<'_>| -> Vec<Block> {
+            let all = context.state().all_applied().filter(|one| one.block.header.height > above);
             all.take(64).map(|one| Block::clone(&one.block)).collect()
         };
-        Some(match site.rng().below(7) {
-            0 | 1 => self.fork(site, above, 4)?,
-            2 => self.fork(site, above, 64)?,
+        Some(match context.rng().below(7) {
+            0 | 1 => self.fork(context, above, 4)?,
+            2 => self.fork(context, above, 64)?,
             3 => Vec::new(),
-            4 => real(site).into_iter().take(1).collect(),
+            4 => real(context).into_iter().take(1).collect(),
             5 => {
-                let mut blocks = real(site);
+                let mut blocks = real(context);
                 blocks.iter_mut().for_each(|block| block.header.epoch = Epoch::new(7));
                 blocks
             }
             // The way to a block that was not asked for.
-            _ => real(site).into_iter().take(3).collect(),
+            _ => real(context).into_iter().take(3).collect(),
         })
     }
 
-    fn newer(&self, site: &mut Context<'_>) -> CatchUpResponse {
-        let stale =
-            site.state().all_applied().next().and_then(|one| site.state().certified(one.block.header.height));
+    fn newer(&self, context: &mut Context<'_>) -> CatchUpResponse {
+        let stale = context
+            .state()
+            .all_applied()
+            .next()
+            .and_then(|one| context.state().certified(one.block.header.height));
         let decision = stale.map(|one| (one.decision.clone(), one.certificate.clone()));
-        let decision = decision.filter(|_| site.rng().chance(0.5));
+        let decision = decision.filter(|_| context.rng().chance(0.5));
         CatchUpResponse { decision, ..CatchUpResponse::default() }
     }
 
-    fn batch(&self, site: &mut Context<'_>, id: BatchId) -> Option<Rc<Packet>> {
-        let others: Vec<_> = site.payload().batches().filter(|(one, _)| **one != id).collect();
+    fn batch(&self, context: &mut Context<'_>, id: BatchId) -> Option<Rc<Packet>> {
+        let others: Vec<_> = context.payload().batches().filter(|(one, _)| **one != id).collect();
         let others: Vec<_> = others.into_iter().map(|(_, packet)| Rc::clone(packet)).collect();
-        (!others.is_empty()).then(|| Rc::clone(site.rng().pick(&others)))
+        (!others.is_empty()).then(|| Rc::clone(context.rng().pick(&others)))
     }
 }
 
-fn next_view(site: &mut Context<'_>, view: cybermesh_proto::View) -> cybermesh_proto::View {
-    cybermesh_proto::View::new(view.get() + 1 + site.rng().below(3))
+fn next_view(context: &mut Context<'_>, view: cybermesh_proto::View) -> cybermesh_proto::View {
+    cybermesh_proto::View::new(view.get() + 1 + context.rng().below(3))
 }
 
 impl Behaviour for LyingSync {
-    fn start(&mut self, site: &mut Context<'_>) {
-        site.after(PAUSE_US, 0);
+    fn start(&mut self, context: &mut Context<'_>) {
+        context.after(PAUSE_US, 0);
     }
 
-    fn inbound(&mut self, site: &mut Context<'_>, from: u32, packet: &Rc<Packet>) -> Incoming {
-        self.hoard.see(site, packet);
-        if packet.kind != Kind::SyncRequest || site.rng().chance(0.2) {
+    fn inbound(&mut self, context: &mut Context<'_>, from: u32, packet: &Rc<Packet>) -> Incoming {
+        self.observed.observe(context, packet);
+        if packet.kind != Kind::SyncRequest || context.rng().chance(0.2) {
             return Incoming::Pass;
         }
-        let lie = match packet.decode::<SyncRequest>() {
+        let forgery = match packet.decode::<SyncRequest>() {
             Some(SyncRequest::Blocks(branch)) => {
-                let blocks = self.blocks(site, &branch).and_then(List::new);
-                blocks.map(|blocks| packed(Kind::BlocksResponse, &BlocksResponse(blocks)))
+                let blocks = self.blocks(context, &branch).and_then(List::new);
+                blocks.map(|blocks| packet_of(Kind::BlocksResponse, &BlocksResponse(blocks)))
             }
-            Some(SyncRequest::CatchUp(_)) => Some(packed(Kind::CatchUpResponse, &self.newer(site))),
-            Some(SyncRequest::Batch(id)) => self.batch(site, id),
+            Some(SyncRequest::CatchUp(_)) => Some(packet_of(Kind::CatchUpResponse, &self.newer(context))),
+            Some(SyncRequest::Batch(id)) => self.batch(context, id),
             None => None,
         };
-        let Some(lie) = lie else { return Incoming::Pass };
-        site.send(from, &lie);
-        site.inject("sync-lie");
+        let Some(forgery) = forgery else { return Incoming::Pass };
+        context.send(from, &forgery);
+        context.inject("sync-lie");
         Incoming::Drop
     }
 
-    fn outbound(&mut self, site: &mut Context<'_>, _to: u32, packet: &Rc<Packet>) -> Outgoing {
-        self.hoard.see(site, packet);
+    fn outbound(&mut self, context: &mut Context<'_>, _to: u32, packet: &Rc<Packet>) -> Outgoing {
+        self.observed.observe(context, packet);
         Outgoing::Pass
     }
 
-    fn timer(&mut self, site: &mut Context<'_>, _token: u64) {
-        let newest = site.state().newest().map_or(0, |one| one.block.header.height.get());
-        let above = Height::new(newest.saturating_sub(1 + site.rng().below(3)));
-        let blocks = self.fork(site, above, 4).and_then(List::new);
+    fn timer(&mut self, context: &mut Context<'_>, _token: u64) {
+        let newest = context.state().newest().map_or(0, |one| one.block.header.height.get());
+        let above = Height::new(newest.saturating_sub(1 + context.rng().below(3)));
+        let blocks = self.fork(context, above, 4).and_then(List::new);
         if let Some(blocks) = blocks {
-            site.send_all(&packed(Kind::BlocksResponse, &BlocksResponse(blocks)));
-            site.inject("unasked-fork");
+            context.send_all(&packet_of(Kind::BlocksResponse, &BlocksResponse(blocks)));
+            context.inject("unasked-fork");
         }
-        site.after(PAUSE_US, 0);
+        context.after(PAUSE_US, 0);
     }
 }

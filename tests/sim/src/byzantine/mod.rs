@@ -101,7 +101,7 @@ pub const BEHAVIOURS: &[(&str, Constructor)] = &[
     ("lying-sync", || Box::<lying_sync::LyingSync>::default()),
     ("clock-cheat", || Box::<clock_cheat::ClockCheat>::default()),
     ("tail-forker", || Box::<tail_forker::TailForker>::default()),
-    ("amnesia-abuser", || Box::<recovery_abuser::RecoveryAbuser>::default()),
+    ("recovery-abuser", || Box::<recovery_abuser::RecoveryAbuser>::default()),
     ("attestation-liar", || Box::<attestation_liar::AttestationLiar>::default()),
     ("stuffer", || Box::<stuffer::Stuffer>::default()),
     ("number-jumper", || Box::<number_jumper::NumberJumper>::default()),

@@ -7,7 +7,7 @@ use cybermesh_proto::BatchSeq;
 use cybermesh_proto::agree::{Batch, Item, ItemKind};
 
 use super::stuffer::full_batch;
-use super::toolkit::packed;
+use super::toolkit::packet_of;
 use super::{Behaviour, Context, Incoming};
 use crate::net::{Kind, Packet};
 
@@ -23,24 +23,25 @@ pub struct NumberJumper {
 }
 
 impl NumberJumper {
-    fn jump(&self, site: &mut Context<'_>) -> Option<()> {
+    fn jump(&self, context: &mut Context<'_>) -> Option<()> {
         let [first, second] = self.events.get(..2)?.first_chunk()?;
-        let now = site.clock().get();
-        let batch =
-            |site: &Context<'_>, number: u64, item: &Item| full_batch(site, BatchSeq::new(number), item, 0);
-        site.send_all(&packed(Kind::Batch, &batch(site, now, first)?));
+        let now = context.clock().get();
+        let batch = |context: &Context<'_>, number: u64, item: &Item| {
+            full_batch(context, BatchSeq::new(number), item, 0)
+        };
+        context.send_all(&packet_of(Kind::Batch, &batch(context, now, first)?));
         for number in 1..=BETWEEN {
-            site.send_all(&packed(Kind::Batch, &batch(site, (1 << 60) + now + number, second)?));
+            context.send_all(&packet_of(Kind::Batch, &batch(context, (1 << 60) + now + number, second)?));
         }
-        site.send_all(&packed(Kind::Batch, &batch(site, now, second)?));
-        site.inject("number-jump");
+        context.send_all(&packet_of(Kind::Batch, &batch(context, now, second)?));
+        context.inject("number-jump");
         Some(())
     }
 }
 
 impl Behaviour for NumberJumper {
-    fn start(&mut self, site: &mut Context<'_>) {
-        site.after(PAUSE_US, 0);
+    fn start(&mut self, context: &mut Context<'_>) {
+        context.after(PAUSE_US, 0);
     }
 
     fn inbound(&mut self, _site: &mut Context<'_>, _from: u32, packet: &Rc<Packet>) -> Incoming {
@@ -53,9 +54,9 @@ impl Behaviour for NumberJumper {
         Incoming::Pass
     }
 
-    fn timer(&mut self, site: &mut Context<'_>, _token: u64) {
+    fn timer(&mut self, context: &mut Context<'_>, _token: u64) {
         // Two events must have been seen first.
-        let _jumped = self.jump(site);
-        site.after(PAUSE_US, 0);
+        let _jumped = self.jump(context);
+        context.after(PAUSE_US, 0);
     }
 }

@@ -23,7 +23,7 @@ type Slot = (Epoch, View);
 
 /// What was seen.
 #[derive(Default)]
-pub struct Hoard {
+pub struct Observed {
     proposals: BTreeMap<Slot, Vec<Proposal>>,
     votes: BTreeMap<Slot, Vec<Vote>>,
     timeouts: BTreeMap<Slot, Vec<Signed<TimeoutStatement>>>,
@@ -33,9 +33,9 @@ pub struct Hoard {
     last: Option<Rc<Packet>>,
 }
 
-impl Hoard {
+impl Observed {
     /// Looks at a packet that comes or goes.
-    pub fn see(&mut self, site: &Context<'_>, packet: &Rc<Packet>) {
+    pub fn observe(&mut self, context: &Context<'_>, packet: &Rc<Packet>) {
         if self.last.as_ref().is_some_and(|last| Rc::ptr_eq(last, packet)) {
             return;
         }
@@ -43,33 +43,34 @@ impl Hoard {
         match packet.kind {
             Kind::Proposal => {
                 if let Some(proposal) = packet.decode::<Proposal>() {
-                    self.learn_qc(site, &proposal.qc);
-                    proposal.tc.iter().for_each(|tc| self.learn_tc(site, tc));
+                    self.learn_qc(context, &proposal.qc);
+                    proposal.tc.iter().for_each(|tc| self.learn_tc(context, tc));
                     keep(&mut self.proposals, (proposal.header.epoch, proposal.header.view), proposal);
                 }
             }
             Kind::Vote => {
-                if let Some(vote) = packet.decode::<Vote>().filter(|vote| site.is_sound(vote)) {
+                if let Some(vote) = packet.decode::<Vote>().filter(|vote| context.is_valid(vote)) {
                     keep(&mut self.votes, (vote.statement.epoch, vote.statement.view), vote);
                 }
             }
             Kind::ViewChange => {
-                if let Some(change) = packet.decode::<ViewChange>().filter(|change| site.is_sound(change)) {
-                    self.learn_qc(site, &change.high_qc);
-                    change.entry.iter().for_each(|tc| self.learn_tc(site, tc));
-                    let said = &change.timeout.statement;
-                    keep(&mut self.timeouts, (said.epoch, said.view), change.timeout);
+                if let Some(change) = packet.decode::<ViewChange>().filter(|change| context.is_valid(change))
+                {
+                    self.learn_qc(context, &change.high_qc);
+                    change.entry.iter().for_each(|tc| self.learn_tc(context, tc));
+                    let statement = &change.timeout.statement;
+                    keep(&mut self.timeouts, (statement.epoch, statement.view), change.timeout);
                 }
             }
             Kind::Attestation => {
-                if let Some(one) = packet.decode::<Attestation>().filter(|one| site.is_sound(one)) {
+                if let Some(one) = packet.decode::<Attestation>().filter(|one| context.is_valid(one)) {
                     keep(&mut self.attestations, (one.statement.epoch, one.statement.height), one);
                 }
             }
             Kind::CatchUpResponse => {
                 if let Some(newer) = packet.decode::<CatchUpResponse>() {
-                    newer.qc.iter().for_each(|qc| self.learn_qc(site, qc));
-                    newer.tc.iter().for_each(|tc| self.learn_tc(site, tc));
+                    newer.qc.iter().for_each(|qc| self.learn_qc(context, qc));
+                    newer.tc.iter().for_each(|tc| self.learn_tc(context, tc));
                 }
             }
             _ => {}
@@ -77,18 +78,18 @@ impl Hoard {
     }
 
     /// Keeps a QC that holds.
-    pub fn learn_qc(&mut self, site: &Context<'_>, qc: &Qc) {
+    pub fn learn_qc(&mut self, context: &Context<'_>, qc: &Qc) {
         let slot = (qc.epoch, qc.view);
-        if !self.qcs.contains_key(&slot) && site.is_sound(qc) {
+        if !self.qcs.contains_key(&slot) && context.is_valid(qc) {
             self.qcs.insert(slot, qc.clone());
             trim(&mut self.qcs);
         }
     }
 
-    fn learn_tc(&mut self, site: &Context<'_>, tc: &Tc) {
+    fn learn_tc(&mut self, context: &Context<'_>, tc: &Tc) {
         let slot = (tc.epoch, tc.view);
-        if !self.tcs.contains_key(&slot) && site.is_sound(tc) {
-            self.learn_qc(site, &tc.high_qc);
+        if !self.tcs.contains_key(&slot) && context.is_valid(tc) {
+            self.learn_qc(context, &tc.high_qc);
             self.tcs.insert(slot, tc.clone());
             trim(&mut self.tcs);
         }
@@ -96,7 +97,7 @@ impl Hoard {
 
     /// A QC of this view, seen or made of votes.
     #[must_use]
-    pub fn qc(&self, site: &Context<'_>, epoch: Epoch, view: View) -> Option<Qc> {
+    pub fn qc(&self, context: &Context<'_>, epoch: Epoch, view: View) -> Option<Qc> {
         if let Some(qc) = self.qcs.get(&(epoch, view)) {
             return Some(qc.clone());
         }
@@ -104,16 +105,16 @@ impl Hoard {
         votes.iter().find_map(|vote| {
             let same = votes.iter().filter(|one| one.statement == vote.statement);
             let signed: BTreeMap<_, _> = same.map(|one| (one.author, one.signature.clone())).collect();
-            let said = &vote.statement;
-            let votes = QuorumSignatures::new(signed.into_iter().take(site.q()).collect())?;
-            let qc = Qc { epoch, view, height: said.height, block: said.block, votes };
-            site.is_sound(&qc).then_some(qc)
+            let statement = &vote.statement;
+            let votes = QuorumSignatures::new(signed.into_iter().take(context.q()).collect())?;
+            let qc = Qc { epoch, view, height: statement.height, block: statement.block, votes };
+            context.is_valid(&qc).then_some(qc)
         })
     }
 
     /// A TC of this view beside this QC, seen or made of timeouts that claim no more.
     #[must_use]
-    pub fn tc(&self, site: &Context<'_>, view: View, high_qc: &Qc) -> Option<Tc> {
+    pub fn tc(&self, context: &Context<'_>, view: View, high_qc: &Qc) -> Option<Tc> {
         let slot = (high_qc.epoch, view);
         if let Some(tc) = self.tcs.get(&slot).filter(|tc| tc.highest_claim() <= high_qc.view) {
             return Some(Tc { high_qc: high_qc.clone(), ..tc.clone() });
@@ -121,9 +122,9 @@ impl Hoard {
         let timeouts = self.timeouts.get(&slot)?;
         let low = timeouts.iter().filter(|one| one.statement.hqc_view <= high_qc.view);
         let by_author: BTreeMap<_, _> = low.map(|one| (one.author, one)).collect();
-        let claims = by_author.values().take(site.q()).map(|one| claim(one)).collect();
+        let claims = by_author.values().take(context.q()).map(|one| claim(one)).collect();
         let tc = Tc { epoch: high_qc.epoch, view, claims: List::new(claims)?, high_qc: high_qc.clone() };
-        site.is_sound(&tc).then_some(tc)
+        context.is_valid(&tc).then_some(tc)
     }
 
     /// A TC of this view as it was seen.
@@ -176,17 +177,17 @@ impl Hoard {
 
     /// Who is left out in a view, as far as the newest proposal of its window tells.
     #[must_use]
-    pub fn left_out(&self, site: &Context<'_>, view: View) -> IndexSet {
+    pub fn left_out(&self, context: &Context<'_>, view: View) -> IndexSet {
         let newest = self.proposals.last_key_value().and_then(|(_, all)| all.first());
-        let window = 2 * site.n() as u64;
+        let window = 2 * context.n() as u64;
         let same = newest.filter(|one| one.header.view.get() / window == view.get() / window);
         same.map_or_else(IndexSet::default, |one| one.header.left_out)
     }
 
     /// Whether this node leads a view.
     #[must_use]
-    pub fn leads(&self, site: &Context<'_>, view: View) -> bool {
-        leader(site.n(), view, self.left_out(site, view)) == Some(site.me())
+    pub fn leads(&self, context: &Context<'_>, view: View) -> bool {
+        leader(context.n(), view, self.left_out(context, view)) == Some(context.me())
     }
 }
 

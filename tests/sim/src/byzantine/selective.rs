@@ -12,52 +12,52 @@ use super::{Behaviour, Context, Outgoing};
 use crate::net::{Kind, Packet};
 
 /// Who gets what in a view.
-struct Plot {
+struct Tactic {
     /// Who sees the block.
     shown: Vec<u32>,
     /// Who gets everything that only one gets.
     chosen: u32,
     /// What only one gets: votes, timeouts, both, attestations, proposals.
-    way: u64,
+    mode: u64,
 }
 
 /// The behaviour.
 #[derive(Default)]
 pub struct Selective {
-    plots: BTreeMap<(Epoch, View), Plot>,
+    tactics: BTreeMap<(Epoch, View), Tactic>,
 }
 
 impl Selective {
-    fn plot(&mut self, site: &mut Context<'_>, place: (Epoch, View)) -> &Plot {
-        self.plots.entry(place).or_insert_with(|| {
+    fn tactic(&mut self, context: &mut Context<'_>, slot: (Epoch, View)) -> &Tactic {
+        self.tactics.entry(slot).or_insert_with(|| {
             let left_out = cybermesh_proto::agree::IndexSet::default();
-            let next = leader(site.n(), place.1.next(), left_out).map(|index| site.nodes_of(index));
-            let mut others = site.others(&[]);
+            let next = leader(context.n(), slot.1.next(), left_out).map(|index| context.nodes_of(index));
+            let mut others = context.others(&[]);
             // The one who knows should not lead next: it would tell everybody.
             others.sort_by_key(|one| next.as_ref().is_some_and(|next| next.contains(one)));
             let chosen = others[0];
-            others.truncate(site.q() - 1);
-            let way = site.rng().below(6);
-            Plot { shown: others, chosen, way }
+            others.truncate(context.q() - 1);
+            let mode = context.rng().below(6);
+            Tactic { shown: others, chosen, mode }
         })
     }
 }
 
 impl Behaviour for Selective {
-    fn outbound(&mut self, site: &mut Context<'_>, to: u32, packet: &Rc<Packet>) -> Outgoing {
-        let place = packet.view.unwrap_or_else(|| site.view());
-        let plot = self.plot(site, place);
-        let alone = to == plot.chosen;
-        let kept = match packet.kind {
-            Kind::Proposal => !plot.shown.contains(&to) && plot.way < 4,
-            Kind::Vote => plot.way < 4 && !alone,
-            Kind::ViewChange => matches!(plot.way, 2 | 4) && !alone,
-            Kind::Attestation => plot.way == 3 && !alone,
-            Kind::CatchUpResponse => plot.way < 2 && !alone,
+    fn outbound(&mut self, context: &mut Context<'_>, to: u32, packet: &Rc<Packet>) -> Outgoing {
+        let slot = packet.view.unwrap_or_else(|| context.view());
+        let tactic = self.tactic(context, slot);
+        let alone = to == tactic.chosen;
+        let withheld = match packet.kind {
+            Kind::Proposal => !tactic.shown.contains(&to) && tactic.mode < 4,
+            Kind::Vote => tactic.mode < 4 && !alone,
+            Kind::ViewChange => matches!(tactic.mode, 2 | 4) && !alone,
+            Kind::Attestation => tactic.mode == 3 && !alone,
+            Kind::CatchUpResponse => tactic.mode < 2 && !alone,
             _ => false,
         };
-        if kept {
-            site.inject("to-one");
+        if withheld {
+            context.inject("to-one");
             return Outgoing::Drop;
         }
         Outgoing::Pass

@@ -1,4 +1,4 @@
-//! Says nothing of one kind for a while: no proposals, no votes, no timeouts, nothing but signs of life, or
+//! Says nothing of one kind for a while: no proposals, no votes, no timeouts, nothing but signs of incarnation, or
 //! votes for its own blocks alone. Attacks R12 and R13: a silent leader is left out, and a silent voter stops
 //! nobody.
 //!
@@ -19,10 +19,10 @@ pub struct Silent {
 }
 
 impl Silent {
-    fn keeps_back(&self, way: u64, packet: &Packet) -> bool {
+    fn withholds(&self, mode: u64, packet: &Packet) -> bool {
         let statement =
             matches!(packet.kind, Kind::Proposal | Kind::Vote | Kind::ViewChange | Kind::Attestation);
-        match way {
+        match mode {
             0 | 1 => packet.kind == Kind::Proposal,
             2 => packet.kind == Kind::Vote,
             3 => packet.kind == Kind::ViewChange,
@@ -36,16 +36,16 @@ impl Silent {
 }
 
 impl Behaviour for Silent {
-    fn outbound(&mut self, site: &mut Context<'_>, _to: u32, packet: &Rc<Packet>) -> Outgoing {
+    fn outbound(&mut self, context: &mut Context<'_>, _to: u32, packet: &Rc<Packet>) -> Outgoing {
         if packet.kind == Kind::Proposal
             && let Some(proposal) = packet.decode::<Proposal>()
         {
             self.own = Some((proposal.header.epoch, proposal.header.view));
         }
-        let window = site.view().1.get() / (2 * site.n() as u64);
-        let way = site.common(window << 8 | u64::from(site.number())).below(8);
-        if self.keeps_back(way, packet) {
-            site.inject("silence");
+        let window = context.view().1.get() / (2 * context.n() as u64);
+        let mode = context.shared_rng(window << 8 | u64::from(context.number())).below(8);
+        if self.withholds(mode, packet) {
+            context.inject("silence");
             return Outgoing::Drop;
         }
         Outgoing::Pass

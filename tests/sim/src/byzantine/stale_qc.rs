@@ -8,78 +8,81 @@ use std::rc::Rc;
 use cybermesh_proto::View;
 use cybermesh_proto::agree::{CatchUpResponse, Header, Proposal, ViewChange};
 
-use super::observed::Hoard;
+use super::observed::Observed;
 use super::swaps::Swaps;
-use super::toolkit::{packed, timeout_packet};
+use super::toolkit::{packet_of, timeout_packet};
 use super::{Behaviour, Context, Incoming, Outgoing};
 use crate::net::{Kind, Packet};
 
 /// The behaviour.
 #[derive(Default)]
 pub struct StaleQc {
-    hoard: Hoard,
+    observed: Observed,
     swaps: Swaps,
 }
 
-fn stale(hoard: &Hoard, site: &mut Context<'_>, honest: &Proposal) -> Option<Proposal> {
-    if site.rng().chance(0.2) {
+fn stale(observed: &Observed, context: &mut Context<'_>, honest: &Proposal) -> Option<Proposal> {
+    if context.rng().chance(0.2) {
         return None;
     }
-    let parent = site.header(&honest.qc.block)?;
-    let qc = if parent.view > View::ZERO { site.qc_in(&honest.qc.block)? } else { return None };
-    let older = site.header(&qc.block)?;
+    let parent = context.header(&honest.qc.block)?;
+    let qc = if parent.view > View::ZERO { context.qc_in(&honest.qc.block)? } else { return None };
+    let older = context.header(&qc.block)?;
     let before = View::new(honest.header.view.get() - 1);
-    let tc = honest.tc.clone().or_else(|| hoard.tc(site, before, &qc));
+    let tc = honest.tc.clone().or_else(|| observed.tc(context, before, &qc));
     let header = Header { parent: qc.block, height: older.height.next(), ..honest.header.clone() };
-    site.inject(if tc.is_some() { "stale-qc-with-tc" } else { "stale-qc" });
-    site.proposal(header, qc, tc, honest.batches.to_vec())
+    context.inject(if tc.is_some() { "stale-qc-with-tc" } else { "stale-qc" });
+    context.proposal(header, qc, tc, honest.batches.to_vec())
 }
 
 impl StaleQc {
     /// A timeout that claims and shows an older QC than this node knows.
-    fn hide(&self, site: &mut Context<'_>, packet: &Rc<Packet>) -> Outgoing {
+    fn hide(&self, context: &mut Context<'_>, packet: &Rc<Packet>) -> Outgoing {
         let Some(change) = packet.decode::<ViewChange>() else { return Outgoing::Pass };
-        let said = &change.timeout.statement;
-        let Some(qc) = self.hoard.qc_below(said.epoch, said.hqc_view).cloned() else {
+        let statement = &change.timeout.statement;
+        let Some(qc) = self.observed.qc_below(statement.epoch, statement.hqc_view).cloned() else {
             return Outgoing::Pass;
         };
-        let Some(timeout) = site.timeout(said.epoch, said.view, (qc.view, qc.block)) else {
+        let Some(timeout) = context.timeout(statement.epoch, statement.view, (qc.view, qc.block)) else {
             return Outgoing::Pass;
         };
         let entry = change.entry.clone().or_else(|| {
-            let before = View::new(said.view.get() - 1);
-            self.hoard.seen_tc(said.epoch, before).cloned()
+            let before = View::new(statement.view.get() - 1);
+            self.observed.seen_tc(statement.epoch, before).cloned()
         });
         let high_qc = if entry.is_some() { qc } else { change.high_qc.clone() };
-        site.inject("hidden-qc");
+        context.inject("hidden-qc");
         Outgoing::Replace(timeout_packet(&ViewChange { timeout, high_qc, entry }))
     }
 }
 
 impl Behaviour for StaleQc {
-    fn inbound(&mut self, site: &mut Context<'_>, _from: u32, packet: &Rc<Packet>) -> Incoming {
-        self.hoard.see(site, packet);
+    fn inbound(&mut self, context: &mut Context<'_>, _from: u32, packet: &Rc<Packet>) -> Incoming {
+        self.observed.observe(context, packet);
         Incoming::Pass
     }
 
-    fn outbound(&mut self, site: &mut Context<'_>, to: u32, packet: &Rc<Packet>) -> Outgoing {
-        self.hoard.see(site, packet);
+    fn outbound(&mut self, context: &mut Context<'_>, to: u32, packet: &Rc<Packet>) -> Outgoing {
+        self.observed.observe(context, packet);
         match packet.kind {
             Kind::Proposal => {
-                let hoard = &self.hoard;
-                self.swaps.proposal(site, packet, |site, honest| stale(hoard, site, honest))
+                let observed = &self.observed;
+                self.swaps.proposal(context, packet, |context, honest| stale(observed, context, honest))
             }
             Kind::Vote => {
-                let view = packet.view.map_or(View::ZERO, |place| place.1);
-                let next = self.hoard.leads(site, view.next());
-                let chosen = *site.common(view.get()).pick(&site.peers());
+                let view = packet.view.map_or(View::ZERO, |slot| slot.1);
+                let next = self.observed.leads(context, view.next());
+                let chosen = *context.shared_rng(view.get()).pick(&context.peers());
                 if next && to != chosen { Outgoing::Drop } else { self.swaps.vote(packet) }
             }
-            Kind::ViewChange => self.hide(site, packet),
+            Kind::ViewChange => self.hide(context, packet),
             Kind::CatchUpResponse => match packet.decode::<CatchUpResponse>() {
                 Some(newer) if newer.qc.is_some() => {
-                    site.inject("hidden-qc");
-                    Outgoing::Replace(packed(Kind::CatchUpResponse, &CatchUpResponse { qc: None, ..newer }))
+                    context.inject("hidden-qc");
+                    Outgoing::Replace(packet_of(
+                        Kind::CatchUpResponse,
+                        &CatchUpResponse { qc: None, ..newer },
+                    ))
                 }
                 _ => Outgoing::Pass,
             },

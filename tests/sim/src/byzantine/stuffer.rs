@@ -9,7 +9,7 @@ use cybermesh_proto::wire::List;
 use cybermesh_proto::{BatchSeq, Count, Epoch, Height};
 
 use super::swaps::Swaps;
-use super::toolkit::packed;
+use super::toolkit::packet_of;
 use super::{Behaviour, Context, Incoming, Outgoing};
 use crate::net::{Kind, Packet};
 
@@ -31,35 +31,40 @@ pub struct Stuffer {
 }
 
 /// A large event that was in somebody's batch.
-fn large_event(site: &Context<'_>) -> Option<Item> {
-    let batches = site.payload().batches().filter_map(|(_, packet)| packet.decode::<Batch>());
+fn large_event(context: &Context<'_>) -> Option<Item> {
+    let batches = context.payload().batches().filter_map(|(_, packet)| packet.decode::<Batch>());
     let mut events = batches.flat_map(|batch| batch.items.into_vec());
     events.find(|item| item.kind() == ItemKind::Event && item.bytes().len() >= LARGE)
 }
 
 /// A batch of one item, so often that nothing more fits.
-pub(super) fn full_batch(site: &Context<'_>, number: BatchSeq, item: &Item, bytes: usize) -> Option<Batch> {
+pub(super) fn full_batch(
+    context: &Context<'_>,
+    number: BatchSeq,
+    item: &Item,
+    bytes: usize,
+) -> Option<Batch> {
     let items = vec![item.clone(); (bytes / item.bytes().len()).max(1)];
     let header = BatchHeader {
-        chain: site.chain(),
-        author: site.me(),
-        epoch: site.committee().epoch,
+        chain: context.chain(),
+        author: context.me(),
+        epoch: context.committee().epoch,
         batch_seq: number,
-        reg: site.state().newest_certified().map_or(Height::ZERO, |newest| newest.decision.height),
+        reg: context.state().newest_certified().map_or(Height::ZERO, |newest| newest.decision.height),
         count: Count::new(items.len() as u64),
         bytes: Batch::item_bytes(&items),
         root: Batch::root(&items),
     };
-    let signed = site.sign(header)?;
+    let signed = context.sign(header)?;
     Some(Batch { header: signed.statement, signature: signed.signature, items: List::new(items)? })
 }
 
 impl Stuffer {
-    fn give(&mut self, site: &mut Context<'_>) -> Option<()> {
-        let room = site.limits().batch_bytes as usize;
-        self.last = BatchSeq::new(site.clock().get().max(self.last.get() + 1));
-        let filling = self.filling.take().or_else(|| large_event(site))?;
-        let batch = full_batch(site, self.last, &filling, room - room / 8)?;
+    fn give(&mut self, context: &mut Context<'_>) -> Option<()> {
+        let capacity = context.limits().batch_bytes as usize;
+        self.last = BatchSeq::new(context.clock().get().max(self.last.get() + 1));
+        let filling = self.filling.take().or_else(|| large_event(context))?;
+        let batch = full_batch(context, self.last, &filling, capacity - capacity / 8)?;
         self.filling = Some(filling);
         let header = &batch.header;
         let reference = BatchRef { id: header.id(), author: header.author, batch_seq: header.batch_seq };
@@ -67,14 +72,14 @@ impl Stuffer {
         if self.batches.len() > KEPT {
             self.batches.remove(1);
         }
-        site.send_all(&packed(Kind::Batch, &batch));
-        site.inject("full-batch");
+        context.send_all(&packet_of(Kind::Batch, &batch));
+        context.inject("full-batch");
         Some(())
     }
 
     /// What an honest leader would never name, and a word for it.
-    fn payload(&self, site: &mut Context<'_>, honest: &Proposal) -> Option<(Vec<BatchRef>, &'static str)> {
-        let (header, limits) = (&honest.header, site.limits());
+    fn payload(&self, context: &mut Context<'_>, honest: &Proposal) -> Option<(Vec<BatchRef>, &'static str)> {
+        let (header, limits) = (&honest.header, context.limits());
         let readable = |reg: Height| header.height.get() <= reg.get() + 2 * u64::from(limits.registry_lag);
         let of_epoch: Vec<_> = self.batches.iter().filter(|one| one.1 == header.epoch).collect();
         let fresh = of_epoch.iter().filter(|one| one.2 <= header.anchor_height && readable(one.2));
@@ -82,11 +87,11 @@ impl Stuffer {
         let first = fresh.first().copied();
         // An epoch changes seldom, and then only for a while is there anything old to name.
         let old = self.batches.iter().find(|one| one.1 < header.epoch);
-        if let Some(old) = old.filter(|_| site.rng().chance(0.5)) {
+        if let Some(old) = old.filter(|_| context.rng().chance(0.5)) {
             return Some((vec![old.0], "batch-of-old-epoch"));
         }
         let too_many = limits.block_bytes as usize / (limits.batch_bytes as usize * 3 / 4) + 1;
-        Some(match site.rng().below(8) {
+        Some(match context.rng().below(8) {
             0 => (vec![of_epoch.iter().find(|one| !readable(one.2))?.0], "old-batch"),
             1 => (vec![first?, first?], "batch-twice"),
             2 => {
@@ -102,41 +107,41 @@ impl Stuffer {
 }
 
 impl Behaviour for Stuffer {
-    fn start(&mut self, site: &mut Context<'_>) {
-        site.after(PAUSE_US, 0);
+    fn start(&mut self, context: &mut Context<'_>) {
+        context.after(PAUSE_US, 0);
     }
 
-    fn inbound(&mut self, site: &mut Context<'_>, from: u32, packet: &Rc<Packet>) -> Incoming {
-        self.swaps.hear(site, from, packet);
+    fn inbound(&mut self, context: &mut Context<'_>, from: u32, packet: &Rc<Packet>) -> Incoming {
+        self.swaps.check_vote(context, from, packet);
         Incoming::Pass
     }
 
-    fn outbound(&mut self, site: &mut Context<'_>, _to: u32, packet: &Rc<Packet>) -> Outgoing {
+    fn outbound(&mut self, context: &mut Context<'_>, _to: u32, packet: &Rc<Packet>) -> Outgoing {
         match packet.kind {
             Kind::Proposal => {
                 let mut swaps = std::mem::take(&mut self.swaps);
-                let mut made = None;
-                let leaving = swaps.proposal(site, packet, |site, honest| {
-                    let (batches, word) = self.payload(site, honest)?;
-                    site.inject(word);
+                let mut forged = None;
+                let outgoing = swaps.proposal(context, packet, |context, honest| {
+                    let (batches, label) = self.payload(context, honest)?;
+                    context.inject(label);
                     let (qc, tc) = (honest.qc.clone(), honest.tc.clone());
-                    made = site.proposal(honest.header.clone(), qc, tc, batches);
-                    made.clone()
+                    forged = context.proposal(honest.header.clone(), qc, tc, batches);
+                    forged.clone()
                 });
-                if let Some(made) = made {
-                    swaps.forbid(made.header.id(), "payload-is-bounded");
+                if let Some(forged) = forged {
+                    swaps.forbid(forged.header.id(), "payload-is-bounded");
                 }
                 self.swaps = swaps;
-                leaving
+                outgoing
             }
             Kind::Vote => self.swaps.vote(packet),
             _ => Outgoing::Pass,
         }
     }
 
-    fn timer(&mut self, site: &mut Context<'_>, _token: u64) {
+    fn timer(&mut self, context: &mut Context<'_>, _token: u64) {
         // Before anybody has sent an event there is nothing to fill a batch with.
-        let _given = self.give(site);
-        site.after(PAUSE_US, 0);
+        let _given = self.give(context);
+        context.after(PAUSE_US, 0);
     }
 }

@@ -14,7 +14,7 @@ use crate::net::{Kind, Packet};
 /// Proposals that were exchanged, by the view of the honest one.
 #[derive(Default)]
 pub struct Swaps {
-    made: BTreeMap<(Epoch, View), Option<Swap>>,
+    forged: BTreeMap<(Epoch, View), Option<Swap>>,
     /// Blocks that nobody honest may vote for, and the property that a vote breaks.
     forbidden: BTreeMap<BlockId, &'static str>,
 }
@@ -30,19 +30,19 @@ impl Swaps {
     /// What leaves instead of an own proposal: made once for each view; `None` keeps the honest one.
     pub fn proposal(
         &mut self,
-        site: &mut Context<'_>,
+        context: &mut Context<'_>,
         packet: &Rc<Packet>,
         make: impl FnOnce(&mut Context<'_>, &Proposal) -> Option<Proposal>,
     ) -> Outgoing {
         let Some(honest) = packet.decode::<Proposal>() else { return Outgoing::Pass };
         let slot = (honest.header.epoch, honest.header.view);
-        let swap = self.made.entry(slot).or_insert_with(|| {
-            let made = make(site, &honest)?;
+        let swap = self.forged.entry(slot).or_insert_with(|| {
+            let forged = make(context, &honest)?;
             Some(Swap {
                 honest: honest.header.id(),
-                shown: made.header.id(),
-                proposal: proposal_packet(&made),
-                vote: site.vote(&made.header).map(|vote| vote_packet(&vote)),
+                shown: forged.header.id(),
+                proposal: proposal_packet(&forged),
+                vote: context.vote(&forged.header).map(|vote| vote_packet(&vote)),
             })
         });
         match swap {
@@ -59,17 +59,17 @@ impl Swaps {
     /// The block that others are shown instead of the one in this packet.
     #[must_use]
     pub fn shown(&self, packet: &Packet) -> Option<BlockId> {
-        self.made.get(&packet.view?)?.as_ref().map(|swap| swap.shown)
+        self.forged.get(&packet.view?)?.as_ref().map(|swap| swap.shown)
     }
 
     /// Looks at a vote that comes in.
-    pub fn hear(&self, site: &mut Context<'_>, from: u32, packet: &Rc<Packet>) {
+    pub fn check_vote(&self, context: &mut Context<'_>, from: u32, packet: &Rc<Packet>) {
         if packet.kind != Kind::Vote || self.forbidden.is_empty() {
             return;
         }
         let Some(vote) = packet.decode::<Vote>() else { return };
         if let Some(property) = self.forbidden.get(&vote.statement.block) {
-            site.accuse(from, property, &format!("voted in view {}", vote.statement.view));
+            context.accuse(from, property, &format!("voted in view {}", vote.statement.view));
         }
     }
 
@@ -77,7 +77,7 @@ impl Swaps {
     #[must_use]
     pub fn vote(&self, packet: &Rc<Packet>) -> Outgoing {
         let Some(vote) = packet.decode::<Vote>() else { return Outgoing::Pass };
-        let swap = self.made.get(&(vote.statement.epoch, vote.statement.view)).and_then(Option::as_ref);
+        let swap = self.forged.get(&(vote.statement.epoch, vote.statement.view)).and_then(Option::as_ref);
         let swap = swap.filter(|swap| swap.honest == vote.statement.block);
         match swap.map(|swap| swap.vote.clone()) {
             Some(Some(vote)) => Outgoing::Replace(vote),

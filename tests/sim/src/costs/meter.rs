@@ -28,7 +28,7 @@ pub struct Sums {
     /// The same with hybrid signatures.
     pub hybrid_bytes: u64,
     /// Signatures made.
-    pub made: u64,
+    pub signed: u64,
     /// Signatures to check in all that reaches running nodes.
     pub checked: u64,
 }
@@ -41,7 +41,7 @@ impl Sums {
             messages: self.messages - earlier.messages,
             bytes: self.bytes - earlier.bytes,
             hybrid_bytes: self.hybrid_bytes - earlier.hybrid_bytes,
-            made: self.made - earlier.made,
+            signed: self.signed - earlier.signed,
             checked: self.checked - earlier.checked,
         }
     }
@@ -73,7 +73,7 @@ pub struct Meter {
     /// When each view was led.
     pub proposed: BTreeMap<View, u64>,
     /// Views that somebody gave up.
-    pub given_up: BTreeSet<View>,
+    pub timed_out: BTreeSet<View>,
     /// Blocks by height.
     pub blocks: BTreeMap<Height, Times>,
     /// The newest certified height of each node.
@@ -89,7 +89,7 @@ impl Meter {
             dead,
             sums: Sums::default(),
             proposed: BTreeMap::new(),
-            given_up: BTreeSet::new(),
+            timed_out: BTreeSet::new(),
             blocks: BTreeMap::new(),
             certified: BTreeMap::new(),
         }
@@ -105,7 +105,7 @@ impl Meter {
         }
         match (packet.kind, packet.view) {
             (Kind::Proposal, Some((_, view))) => drop(self.proposed.entry(view).or_insert(now)),
-            (Kind::ViewChange, Some((_, view))) => drop(self.given_up.insert(view)),
+            (Kind::ViewChange, Some((_, view))) => drop(self.timed_out.insert(view)),
             _ => {}
         }
         let (bytes, checks) = (packet.bytes.len() as u64, packet.checks());
@@ -120,7 +120,7 @@ impl Meter {
     /// A node signs.
     pub fn signs(&mut self, statement: &ToSign) {
         if !matches!(statement, ToSign::Heartbeat(_)) {
-            self.sums.made += 1;
+            self.sums.signed += 1;
         }
     }
 
@@ -135,8 +135,8 @@ impl Meter {
     /// A height, and with it every lower one, is certified at a node.
     pub fn certified(&mut self, node: u32, height: Height, now: u64) {
         let before = self.certified.insert(node, height).unwrap_or_default();
-        let news = self.blocks.range_mut(before.next()..=height.max(before));
-        news.for_each(|(_, times)| times.certified = now);
+        let newly_certified = self.blocks.range_mut(before.next()..=height.max(before));
+        newly_certified.for_each(|(_, times)| times.certified = now);
     }
 
     /// The newest block that anybody decided.

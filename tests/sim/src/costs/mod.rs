@@ -61,7 +61,7 @@ pub struct Measured {
     /// Views passed.
     pub views: u64,
     /// Views given up among them.
-    pub given_up: u64,
+    pub timed_out: u64,
     /// The blocks decided, lowest first.
     pub blocks: Vec<Times>,
     /// All that was sent and signed.
@@ -119,7 +119,7 @@ impl Case {
 
 /// Measures one case.
 pub fn measure(case: Case) -> Result<Measured, String> {
-    let mut run = Run::new(case)?;
+    let mut run = Measurement::new(case)?;
     run.until(|meter| newest_view(meter) >= case.from)?;
     run.pause()?;
     let (first, before) = run.mark();
@@ -134,7 +134,7 @@ pub fn measure(case: Case) -> Result<Measured, String> {
     Ok(Measured {
         case,
         views,
-        given_up: meter.given_up.range(passed).count() as u64,
+        timed_out: meter.timed_out.range(passed).count() as u64,
         blocks: meter.blocks.range(first.0.next()..=last.0).map(|(_, times)| *times).collect(),
         sums: after.since(&before),
         led: led(case, meter),
@@ -161,15 +161,15 @@ pub fn measure_all() -> Result<Vec<Measured>, String> {
     thread::scope(|scope| {
         for _ in 0..THREADS {
             scope.spawn(|| {
-                while let Some(place) = cases.len().checked_sub(next.fetch_add(1, Ordering::Relaxed) + 1) {
-                    let measured = measure(cases[place]);
-                    done.lock().expect("no measurement panics while it is kept").push((place, measured));
+                while let Some(index) = cases.len().checked_sub(next.fetch_add(1, Ordering::Relaxed) + 1) {
+                    let measured = measure(cases[index]);
+                    done.lock().expect("no measurement panics while it is kept").push((index, measured));
                 }
             });
         }
     });
     let mut done = done.into_inner().expect("all threads have ended");
-    done.sort_by_key(|(place, _)| *place);
+    done.sort_by_key(|(index, _)| *index);
     done.into_iter().map(|(_, measured)| measured).collect()
 }
 
@@ -178,13 +178,13 @@ fn newest_view(meter: &Meter) -> u64 {
 }
 
 /// A cluster that is fed a batch for each view.
-struct Run {
+struct Measurement {
     world: World,
     running: Vec<usize>,
     fed: usize,
 }
 
-impl Run {
+impl Measurement {
     fn new(case: Case) -> Result<Self, String> {
         let mut world = World::new(&case.plan()?, 0, Options::default());
         let dead = case.dead();
@@ -207,8 +207,8 @@ impl Run {
         if !self.world.step() || self.world.events > EVENTS_MAX {
             return Err("the cluster does not get on".to_owned());
         }
-        if let Some(finding) = self.world.env.checker.first_violation() {
-            return Err(format!("{}: {}", finding.property, finding.detail));
+        if let Some(violation) = self.world.env.checker.first_violation() {
+            return Err(format!("{}: {}", violation.property, violation.detail));
         }
         // Payload for the view after each one: it is packed and pushed before that begins.
         let led = self.meter()?.proposed.len();

@@ -62,7 +62,7 @@ fn amounts(page: &mut String, one: &Measured) {
         short(each(sums.messages) / running),
         short(each(sums.bytes) / 1e3),
         hybrid,
-        short(each(sums.made)),
+        short(each(sums.signed)),
         short(each(sums.checked) / running),
     ];
     page.push_str(&format!("| {n} | {} | {} |\n", situation(one), cells.join(" | ")));
@@ -77,7 +77,7 @@ fn times(page: &mut String, one: &Measured) {
     let cells = [
         one.views.to_string(),
         format!("{:.2}", one.views as f64 / one.blocks.len().max(1) as f64),
-        format!("{:.1} %", 100.0 * one.given_up as f64 / one.views.max(1) as f64),
+        format!("{:.1} %", 100.0 * one.timed_out as f64 / one.views.max(1) as f64),
         windows,
         spread(&one.blocks, |times| times.decided - times.proposed),
         spread(&one.blocks, |times| times.certified - times.proposed),
@@ -97,7 +97,7 @@ fn situation(one: &Measured) -> String {
 fn spread(blocks: &[Times], us: impl Fn(&Times) -> u64) -> String {
     let mut all: Vec<u64> = blocks.iter().map(us).collect();
     all.sort_unstable();
-    let at = |place: usize| all.get(place).map_or(0.0, |us| *us as f64 / DELAY_US as f64);
+    let at = |index: usize| all.get(index).map_or(0.0, |us| *us as f64 / DELAY_US as f64);
     format!("{:.2} | {:.2}", at(all.len() / 2), at(all.len().saturating_sub(1)))
 }
 
@@ -111,8 +111,8 @@ fn short(number: f64) -> String {
 fn grouped(number: f64) -> String {
     let digits = format!("{:.0}", number.round());
     let mut text = String::new();
-    for (place, digit) in digits.chars().enumerate() {
-        if place > 0 && (digits.len() - place) % 3 == 0 {
+    for (index, digit) in digits.chars().enumerate() {
+        if index > 0 && (digits.len() - index) % 3 == 0 {
             text.push(',');
         }
         text.push(digit);

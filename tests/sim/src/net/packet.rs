@@ -18,7 +18,7 @@ use cybermesh_proto::wire::{Received, Wire};
 use cybermesh_proto::{Digest, Epoch, View};
 
 use super::counting::Counting;
-use crate::mark::mark;
+use crate::fingerprint::fingerprint;
 use crate::world::Committees;
 
 /// What a node knows when it opens a packet.
@@ -38,11 +38,11 @@ pub struct Packet {
     /// Epoch and view that it belongs to, for partitions by view.
     pub view: Option<(Epoch, View)>,
     /// A number that follows from all of its bytes: cheap, and good enough to tell two runs apart.
-    pub mark: u64,
+    pub fingerprint: u64,
     /// How many signatures were checked when it was opened.
     checks: Cell<u64>,
     /// Committee and what came out.
-    opened: RefCell<Vec<(u32, Inbound)>>,
+    results: RefCell<Vec<(u32, Inbound)>>,
 }
 
 impl fmt::Debug for Packet {
@@ -57,15 +57,15 @@ const ANY: u32 = u32::MAX;
 impl Packet {
     /// A packet of these bytes.
     #[must_use]
-    pub fn new(kind: Kind, bytes: Vec<u8>, place: Option<(Epoch, View)>) -> Rc<Self> {
-        let mark = mark(0, &bytes);
+    pub fn new(kind: Kind, bytes: Vec<u8>, view: Option<(Epoch, View)>) -> Rc<Self> {
+        let fingerprint = fingerprint(0, &bytes);
         Rc::new(Self {
             kind,
             bytes: bytes.into(),
-            view: place,
-            mark,
+            view,
+            fingerprint,
             checks: Cell::default(),
-            opened: RefCell::default(),
+            results: RefCell::default(),
         })
     }
 
@@ -79,30 +79,31 @@ impl Packet {
     /// The batch in it, without any trust.
     #[must_use]
     pub fn batch(&self) -> Option<Batch> {
-        let batch = |(_, opened): &(u32, Inbound)| match opened {
+        let batch = |(_, results): &(u32, Inbound)| match results {
             Inbound::Batch(batch) => Some(batch.get().clone()),
             _ => None,
         };
-        let known = self.opened.borrow().iter().find_map(batch);
+        let known = self.results.borrow().iter().find_map(batch);
         known.or_else(|| self.decode())
     }
 
     /// Opens it with what a node knows.
     #[must_use]
     pub fn decode_and_verify(&self, known: &VerifyContext<'_>) -> Inbound {
-        let memory = self.opened.borrow();
-        let found = memory.iter().find(|(id, _)| *id == ANY || known.committees.contains(*id));
-        if let Some((_, opened)) = found {
-            return opened.clone();
+        let cache = self.results.borrow();
+        let found = cache.iter().find(|(id, _)| *id == ANY || known.committees.contains(*id));
+        if let Some((_, results)) = found {
+            return results.clone();
         }
-        drop(memory);
+        drop(cache);
         let counting = Counting::new(known.check);
-        let (id, opened) = self.open_anew(&VerifyContext { committees: known.committees, check: &counting });
+        let (id, results) =
+            self.verify_uncached(&VerifyContext { committees: known.committees, check: &counting });
         self.checks.set(counting.asked());
         if let Some(id) = id {
-            self.opened.borrow_mut().push((id, opened.clone()));
+            self.results.borrow_mut().push((id, results.clone()));
         }
-        opened
+        results
     }
 
     /// How many signatures are checked by whoever opens it and has seen nothing of it before; 0 before anybody did.
@@ -112,14 +113,14 @@ impl Packet {
     }
 
     /// The committee that it was verified with, and what came out; none where it depends on what the node knows.
-    fn open_anew(&self, known: &VerifyContext<'_>) -> (Option<u32>, Inbound) {
-        let asked = Asked { committees: known.committees, last: Cell::new(None) };
-        let opened = codec::decode_and_verify(self.kind, &self.bytes, &asked, known.check);
-        let id = match opened {
+    fn verify_uncached(&self, known: &VerifyContext<'_>) -> (Option<u32>, Inbound) {
+        let asked = TrackedCommittees { committees: known.committees, last: Cell::new(None) };
+        let results = codec::decode_and_verify(self.kind, &self.bytes, &asked, known.check);
+        let id = match results {
             Inbound::FutureEpoch | Inbound::UnknownEpoch(_) => None,
             _ => Some(asked.last.get().unwrap_or(ANY)),
         };
-        (id, opened)
+        (id, results)
     }
 }
 
@@ -142,12 +143,12 @@ impl PacketCache {
 }
 
 /// The committees of a node, remembering which one was asked for.
-struct Asked<'a> {
+struct TrackedCommittees<'a> {
     committees: &'a Committees,
     last: Cell<Option<u32>>,
 }
 
-impl codec::Committees for Asked<'_> {
+impl codec::Committees for TrackedCommittees<'_> {
     fn get(&self, epoch: Epoch) -> Option<Arc<Committee>> {
         let found = self.committees.get(epoch)?;
         self.last.set(Some(found.id));

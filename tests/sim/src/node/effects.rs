@@ -15,9 +15,9 @@ use crate::world::{Env, Event, micros};
 impl Node {
     /// Performs the effects of one step.
     pub(crate) fn perform_all(&mut self, env: &mut Env, effects: Vec<Effect>) {
-        let life = self.incarnation;
+        let incarnation = self.incarnation;
         for effect in effects {
-            if self.core.is_none() || self.incarnation != life {
+            if self.core.is_none() || self.incarnation != incarnation {
                 return;
             }
             env.trace.line(env.now, Some(self.number), || describe::effect(&effect));

@@ -35,7 +35,7 @@ impl Node {
         env.checker.started(self.number, self.incarnation);
         env.trace.line(env.now, Some(self.number), || {
             format!(
-                "starts, life {}: height {}, record {:?}",
+                "starts, incarnation {}: height {}, record {:?}",
                 self.incarnation,
                 start.applied.height,
                 record(&start)
@@ -74,7 +74,7 @@ impl Node {
         env.checker.stopped(self.number);
     }
 
-    /// The process is killed while it writes its record; its next life loses power at its own first write. False if it writes
+    /// The process is killed while it writes its record; its next incarnation loses power at its own first write. False if it writes
     /// none at the moment.
     pub fn kill(&mut self, env: &mut Env, down_us: u64) -> bool {
         if self.core.is_none() || !self.disks.safety.is_writing() {

@@ -29,7 +29,7 @@ use crate::byzantine::{Behaviour, without_signer_recovery};
 use crate::disk::Disks;
 use crate::keys::Signer;
 use crate::ledger::{Executed, State};
-use crate::setup::BEGINNING_US;
+use crate::setup::START_US;
 use crate::world::{Committees, Env, Interned};
 
 use desk::Desk;
@@ -96,7 +96,7 @@ pub struct Process {
     pub(crate) executing: bool,
     pub(crate) head: Option<Rc<State>>,
     pub(crate) results: BTreeMap<Height, (Arc<Block>, Rc<Executed>)>,
-    /// Epoch and view of the newest block executed in this life.
+    /// Epoch and view of the newest block executed in this incarnation.
     pub(crate) executed: Option<(Epoch, View)>,
     pub(crate) applied: Height,
     pub(crate) certified: Height,
@@ -142,7 +142,7 @@ impl Node {
     pub fn clock(&self, now: u64) -> TimeUs {
         let (offset, rate) = self.clock_us;
         let wrong = offset + (i128::from(rate) * i128::from(now) / 1_000_000) as i64;
-        TimeUs::new((BEGINNING_US + now).saturating_add_signed(wrong))
+        TimeUs::new((START_US + now).saturating_add_signed(wrong))
     }
 
     /// The state after the newest block that it has executed.

@@ -17,10 +17,10 @@ impl Node {
             return;
         }
         if let Some(mut behaviour) = self.behaviour.take() {
-            let mut site = Context::new(self, env);
-            let coming = behaviour.inbound(&mut site, from, packet);
+            let mut context = Context::new(self, env);
+            let incoming = behaviour.inbound(&mut context, from, packet);
             self.behaviour = Some(behaviour);
-            if coming == Incoming::Drop {
+            if incoming == Incoming::Drop {
                 return;
             }
         }

@@ -58,10 +58,10 @@ impl Node {
         let Some(mut behaviour) = self.behaviour.take() else {
             return env.send(self.number, to, packet);
         };
-        let mut site = Context::new(self, env);
-        let leaving = behaviour.outbound(&mut site, to, packet);
+        let mut context = Context::new(self, env);
+        let outgoing = behaviour.outbound(&mut context, to, packet);
         self.behaviour = Some(behaviour);
-        match leaving {
+        match outgoing {
             Outgoing::Pass => env.send(self.number, to, packet),
             Outgoing::Drop => env.inject("byzantine"),
             Outgoing::Replace(packet) => {

@@ -43,7 +43,7 @@ plans!(
     "idle-bus-waits",
     "due-times",
     "due-slow-executor",
-    "byz-amnesia-abuser",
+    "byz-recovery-abuser",
     "byz-attestation-liar",
     "byz-batch-refiller",
     "byz-batch-withholder",

@@ -51,27 +51,27 @@ impl Checker {
     /// A core raised an alarm.
     pub fn alarm(&mut self, node: u32, alarm: &Alarm) {
         let text = match alarm {
-            Alarm::SafetyRecordLost => "alarm: amnesia",
+            Alarm::SafetyRecordLost => "alarm: safety record lost",
             Alarm::Clock(_) => "alarm: clock",
             Alarm::Uncertified(_) => "alarm: uncertified",
             Alarm::Contradicted(_) => "alarm: contradicted",
         };
         self.note(text.to_owned());
         if *alarm == Alarm::SafetyRecordLost && self.honesty(node) == Honesty::Honest {
-            self.violation(node, "nobody-is-fenced-without-cause", "it believes that it forgot");
+            self.violation(node, "no-fence-without-cause", "it believes that it forgot");
         }
     }
 
     /// A node counts something against the holder of a key.
     pub fn accused(&mut self, node: u32, key: Option<[u8; 32]>, what: Misbehaviour) {
-        self.note(format!("blame: {what:?}"));
+        self.note(format!("misbehaviour: {what:?}"));
         let Some(key) = key else {
             return;
         };
         // A clock that jumped dates blocks wrongly without a lie.
         if what != Misbehaviour::Time && self.key_is_honest(&key) {
             let who = self.keys.iter().position(|one| *one == key).unwrap_or_default();
-            self.violation(node, "nobody-honest-is-blamed", &format!("{what:?} of n{who}"));
+            self.violation(node, "no-honest-node-is-accused", &format!("{what:?} of n{who}"));
         }
     }
 
@@ -79,8 +79,8 @@ impl Checker {
     pub fn refused(&mut self, node: u32, from: u32, kind: Kind, why: &str) {
         self.note(format!("refused: {kind:?}"));
         // One that starts anew may not know the keys of an epoch that is long over.
-        let stranger = why.contains("keys are not known");
-        if !stranger && !self.is_faulty(from) {
+        let unknown_epoch = why.contains("keys are not known");
+        if !unknown_epoch && !self.is_faulty(from) {
             self.violation(node, "nothing-honest-is-refused", &format!("{kind:?} of n{from}: {why}"));
         }
     }

@@ -42,12 +42,12 @@ impl Checker {
         }
         let header = &block.header;
         let id = header.id();
-        let place = (header.epoch, header.height);
+        let position = (header.epoch, header.height);
         if header.height != expected {
             let what = format!("decided height {} where {expected} was next", header.height);
             self.violation(node, "heights-are-dense", &what);
         }
-        let first = *self.chain.decided.entry(place).or_insert(id);
+        let first = *self.chain.decided.entry(position).or_insert(id);
         if first != id {
             let what = format!("height {} of epoch {}: {first} and {id}", header.height, header.epoch);
             self.violation(node, "agreement", &what);
@@ -81,10 +81,10 @@ impl Checker {
             None => header.parent == root.block,
         };
         let quorum = qc.view.get() == 0 || 2 * qc.votes.signers.len() > n + f;
-        let holds = qc.check(&committee.committee, self.scheme.check());
-        if !tied || !parent || !quorum || holds.is_err() {
+        let valid = qc.check(&committee.committee, self.scheme.check());
+        if !tied || !parent || !quorum || valid.is_err() {
             let what = format!(
-                "height {}: tied {tied}, parent decided {parent}, quorum {quorum}, {holds:?}",
+                "height {}: tied {tied}, parent decided {parent}, quorum {quorum}, {valid:?}",
                 header.height
             );
             self.violation(node, "decided-chain-is-certified", &what);

@@ -21,8 +21,8 @@ type Slot = ([u8; 32], Epoch, u8, u64);
 
 /// What was seen, and what was found.
 #[derive(Debug, Default)]
-pub(super) struct Seen {
-    /// By observer and its life: the contents seen in a slot of a faulty author.
+pub(super) struct Equivocations {
+    /// By observer and its incarnation: the contents seen in a slot of a faulty author.
     contents: BTreeMap<(u32, u32, Slot), Vec<u8>>,
     expected: BTreeMap<Slot, u32>,
     found: BTreeSet<Slot>,
@@ -33,7 +33,7 @@ impl Checker {
     pub fn delivered(
         &mut self,
         node: u32,
-        life: u32,
+        incarnation: u32,
         view: (Epoch, View),
         message: &Message,
         committees: &Committees,
@@ -41,8 +41,8 @@ impl Checker {
         if self.is_faulty(node) {
             return;
         }
-        self.observe_qc(node, life, committees.newest(), message);
-        let observer = (node, life, view);
+        self.observe_qc(node, incarnation, committees.newest(), message);
+        let observer = (node, incarnation, view);
         match message {
             Message::Proposal(one) => {
                 let header = &one.get().header;
@@ -67,25 +67,27 @@ impl Checker {
 
     fn observe<S: Slotted>(
         &mut self,
-        (node, life, view): (u32, u32, (Epoch, View)),
+        (node, incarnation, view): (u32, u32, (Epoch, View)),
         kind: u8,
         signed: &Signed<S>,
         committees: &Committees,
     ) {
-        let said = &signed.statement;
-        let Some(key) = self.faulty_key(said.epoch(), signed.author, committees) else {
+        let statement = &signed.statement;
+        let Some(key) = self.faulty_key(statement.epoch(), signed.author, committees) else {
             return;
         };
-        let kept =
-            said.epoch() == view.0 && said.slot() + 1 >= view.1.get() && said.slot() <= view.1.get() + AHEAD;
+        let kept = statement.epoch() == view.0
+            && statement.slot() + 1 >= view.1.get()
+            && statement.slot() <= view.1.get() + AHEAD;
         if !kept {
             return;
         }
-        let slot = (key, said.epoch(), kind, said.slot());
-        let content = said.content();
-        let known = self.seen.contents.entry((node, life, slot)).or_insert_with(|| content.clone());
+        let slot = (key, statement.epoch(), kind, statement.slot());
+        let content = statement.content();
+        let known =
+            self.equivocations.contents.entry((node, incarnation, slot)).or_insert_with(|| content.clone());
         if *known != content {
-            self.seen.expected.entry(slot).or_insert(node);
+            self.equivocations.expected.entry(slot).or_insert(node);
         }
     }
 
@@ -94,7 +96,7 @@ impl Checker {
         let key = committees.get(epoch).and_then(|committee| committee.key(offender));
         if key.is_some_and(|key| self.key_is_honest(&key)) {
             let what = format!("evidence against validator {offender} of epoch {epoch}");
-            self.violation(node, "nobody-honest-is-named", &what);
+            self.violation(node, "no-evidence-against-honest-nodes", &what);
         }
     }
 
@@ -118,7 +120,7 @@ impl Checker {
         };
         if self.key_is_honest(&key) {
             let what = format!("validator {offender} of epoch {epoch}: {evidence:?}");
-            self.violation(node, "nobody-honest-is-named", &what);
+            self.violation(node, "no-evidence-against-honest-nodes", &what);
         }
         let (kind, slot) = match evidence {
             Evidence::Proposals(pair) => (1, pair.first.statement.slot()),
@@ -130,11 +132,12 @@ impl Checker {
         if kind == BATCHES {
             self.note("evidence: batches".to_owned());
         }
-        self.seen.found.insert((key, epoch, kind, slot));
+        self.equivocations.found.insert((key, epoch, kind, slot));
     }
 
     pub(super) fn check_evidence(&mut self) {
-        let missing = self.seen.expected.iter().find(|(slot, _)| !self.seen.found.contains(slot));
+        let missing =
+            self.equivocations.expected.iter().find(|(slot, _)| !self.equivocations.found.contains(slot));
         if let Some(((_, epoch, kind, slot), node)) = missing {
             let what = format!("n{node} saw both of kind {kind}, slot {slot} of epoch {epoch}");
             self.report(RunStatus::Diverged, "equivocation-becomes-evidence", Some(*node), what);

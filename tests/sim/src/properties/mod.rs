@@ -23,7 +23,7 @@ use crate::plan::Bounds;
 use crate::setup::Setup;
 
 use chain::Chain;
-use evidence::Seen;
+use evidence::Equivocations;
 use payload::Payload;
 use progress::Progress;
 use retention::ReceivedQcs;
@@ -82,7 +82,7 @@ pub struct Checker {
     leapt: Option<TimeUs>,
     chain: Chain,
     slots: Slots,
-    seen: Seen,
+    equivocations: Equivocations,
     shown: ReceivedQcs,
     uniqueness: Uniqueness,
     payload: Payload,
@@ -106,7 +106,7 @@ impl Checker {
             leapt: None,
             chain: Chain::default(),
             slots: Slots::default(),
-            seen: Seen::default(),
+            equivocations: Equivocations::default(),
             shown: ReceivedQcs::default(),
             uniqueness: Uniqueness::default(),
             payload: Payload::new(setup.genesis.genesis().limits),
@@ -122,9 +122,9 @@ impl Checker {
     }
 
     /// Says what a node is; it never gets better.
-    pub fn set_honesty(&mut self, node: u32, standing: Honesty) {
+    pub fn set_honesty(&mut self, node: u32, honesty: Honesty) {
         let place = &mut self.honesty[node as usize];
-        *place = (*place).max(standing);
+        *place = (*place).max(honesty);
     }
 
     /// What a node is.
@@ -140,7 +140,7 @@ impl Checker {
     /// Whether every node with this key is honest, or forgot at most.
     pub(crate) fn key_is_honest(&self, key: &[u8; 32]) -> bool {
         let mut nodes = self.keys.iter().zip(&self.honesty).filter(|(one, _)| *one == key);
-        nodes.all(|(_, standing)| *standing != Honesty::Faulty)
+        nodes.all(|(_, honesty)| *honesty != Honesty::Faulty)
     }
 
     /// The first broken property.
@@ -157,9 +157,9 @@ impl Checker {
     }
 
     /// A property is broken.
-    pub fn report(&mut self, verdict: RunStatus, property: &'static str, node: Option<u32>, what: String) {
+    pub fn report(&mut self, status: RunStatus, property: &'static str, node: Option<u32>, what: String) {
         if self.first_violation.is_none() {
-            self.first_violation = Some(Violation { status: verdict, property, node, detail: what });
+            self.first_violation = Some(Violation { status, property, node, detail: what });
         }
     }
 

@@ -15,7 +15,7 @@ use crate::ledger::Executed;
 #[derive(Debug)]
 pub(super) struct Payload {
     limits: Limits,
-    /// Where each item of an honest author stands, by node and life: epoch and `reg` of its newest batch.
+    /// Where each item of an honest author stands, by node and incarnation: epoch and `reg` of its newest batch.
     places: BTreeMap<(u32, u32, ItemId), (Epoch, Height)>,
 }
 
@@ -27,7 +27,7 @@ impl Payload {
 
 impl Checker {
     /// An honest author packed a batch.
-    pub fn packed(&mut self, node: u32, life: u32, batch: &CheckedBatch) {
+    pub fn packed(&mut self, node: u32, incarnation: u32, batch: &CheckedBatch) {
         if self.is_faulty(node) {
             return;
         }
@@ -39,31 +39,31 @@ impl Checker {
             self.violation(node, "duties-have-batches-of-their-own", &what);
         }
         for id in items.iter().map(CheckedItem::id) {
-            if self.stands(node, life, id, header) || self.is_final_at(id, header.reg) {
+            if self.stands(node, incarnation, id, header) || self.is_final_at(id, header.reg) {
                 self.violation(node, "items-are-packed-once", &format!("item {id} again"));
             }
         }
-        self.took_up(node, life, batch);
+        self.took_up(node, incarnation, batch);
     }
 
     /// Whether an item is in another batch of this node that blocks may still name: that is not too old, and its epoch not over.
-    fn stands(&self, node: u32, life: u32, id: ItemId, header: &BatchHeader) -> bool {
+    fn stands(&self, node: u32, incarnation: u32, id: ItemId, header: &BatchHeader) -> bool {
         let lag = u64::from(self.payload.limits.registry_lag);
-        let before = self.payload.places.get(&(node, life, id));
+        let before = self.payload.places.get(&(node, incarnation, id));
         before.is_some_and(|(epoch, reg)| *epoch == header.epoch && reg.get() + lag > self.height().get())
     }
 
     /// A node answers for an own batch, a new one or one that it found on its disk.
-    pub fn took_up(&mut self, node: u32, life: u32, batch: &CheckedBatch) {
+    pub fn took_up(&mut self, node: u32, incarnation: u32, batch: &CheckedBatch) {
         let header = &batch.batch().header;
         for item in batch.items() {
-            self.payload.places.insert((node, life, item.id()), (header.epoch, header.reg));
+            self.payload.places.insert((node, incarnation, item.id()), (header.epoch, header.reg));
         }
     }
 
     /// A node handed back an item that it had taken.
-    pub fn left(&mut self, node: u32, life: u32, left: &DroppedItem) {
-        self.payload.places.remove(&(node, life, left.id));
+    pub fn left(&mut self, node: u32, incarnation: u32, left: &DroppedItem) {
+        self.payload.places.remove(&(node, incarnation, left.id));
         self.turned_away(node, &left.reason);
     }
 

@@ -135,7 +135,7 @@ impl Checker {
         let most = self.bounds.uncertified_most;
         if !self.is_faulty(node) && most.is_some_and(|most| height.get() > mark.get() + most) {
             let what = format!("applied {height}, and certified nothing since anybody had certified {mark}");
-            self.report(RunStatus::NoProgress, "whoever-applies-certifies", Some(node), what);
+            self.report(RunStatus::NoProgress, "certification-keeps-up", Some(node), what);
         }
     }
 

@@ -13,20 +13,20 @@ const VIEWS_KEPT: usize = 18;
 /// 4 kinds of statements at most in a view: proposal, vote, timeout, and one to spare.
 const KINDS: usize = 4;
 
-/// Views of the newest QC that each node was shown in its present life, by epoch.
+/// Views of the newest QC that each node was shown in its present incarnation, by epoch.
 #[derive(Debug, Default)]
 pub(super) struct ReceivedQcs(BTreeMap<(u32, u32), (Epoch, View)>);
 
 impl Checker {
     /// A message that shows a QC which its receiver must keep (R6), whatever else it thinks of the message.
-    pub(super) fn observe_qc(&mut self, node: u32, life: u32, present: Epoch, message: &Message) {
+    pub(super) fn observe_qc(&mut self, node: u32, incarnation: u32, current: Epoch, message: &Message) {
         let qc = match message {
             Message::ViewChange(one) => Some(&one.get().high_qc),
             Message::CatchUpResponse(one) => one.get().qc.as_ref(),
             _ => None,
         };
-        if let Some(qc) = qc.filter(|qc| qc.epoch == present) {
-            let shown = self.shown.0.entry((node, life)).or_insert((qc.epoch, qc.view));
+        if let Some(qc) = qc.filter(|qc| qc.epoch == current) {
+            let shown = self.shown.0.entry((node, incarnation)).or_insert((qc.epoch, qc.view));
             *shown = (*shown).max((qc.epoch, qc.view));
         }
     }
@@ -41,9 +41,9 @@ impl Checker {
             ("waiting", load.waiting, 16),
             ("decided blocks", load.decided, decided),
         ];
-        for (what, held, most) in bounds {
-            if held > most {
-                self.violation(node, "memory-is-bounded", &format!("{held} {what}, at most {most}"));
+        for (what, count, most) in bounds {
+            if count > most {
+                self.violation(node, "memory-is-bounded", &format!("{count} {what}, at most {most}"));
             }
         }
     }
@@ -52,12 +52,12 @@ impl Checker {
     pub fn recorded(
         &mut self,
         node: u32,
-        life: u32,
+        incarnation: u32,
         before: Option<&SafetyRecord>,
         record: &SafetyRecord,
         executed: Option<(Epoch, View)>,
     ) {
-        let shown = self.shown.0.get(&(node, life)).filter(|shown| shown.0 == record.epoch);
+        let shown = self.shown.0.get(&(node, incarnation)).filter(|shown| shown.0 == record.epoch);
         if let Some((_, view)) = shown.filter(|shown| shown.1 > record.high_qc.view) {
             let what = format!("was shown a QC of view {view}, records {}", record.high_qc.view);
             self.violation(node, "the-newest-certificate-is-kept", &what);
@@ -69,7 +69,7 @@ impl Checker {
             && record.fence < view
         {
             let what = format!("fence {}, and it signed in view {view} before it forgot", record.fence);
-            self.violation(node, "who-forgot-is-fenced", &what);
+            self.violation(node, "fence-covers-signed-views", &what);
         }
         let Some(before) = before.filter(|before| before.state != RecordState::Intact) else {
             return;
@@ -83,7 +83,7 @@ impl Checker {
             && executed.is_some_and(|(epoch, view)| epoch == before.epoch && view > before.fence);
         if !ends {
             let what = format!("the mark goes: fence {}, {:?} before", before.fence, before.state);
-            self.violation(node, "who-forgot-stays-marked", &what);
+            self.violation(node, "fence-is-not-lifted-early", &what);
         }
     }
 }

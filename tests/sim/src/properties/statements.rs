@@ -140,13 +140,13 @@ impl Checker {
         self.slots.forgotten.get(key).copied()
     }
 
-    fn check_view(&mut self, node: u32, key: [u8; 32], place: (Epoch, View)) {
-        if let Some(forgotten) = self.slots.forgotten.get(&key).filter(|forgotten| place <= **forgotten) {
-            let what = format!("signs in {place:?}, and signed in {forgotten:?} before it forgot");
-            self.violation(node, "forgotten-views-stay-unsigned", &what);
+    fn check_view(&mut self, node: u32, key: [u8; 32], position: (Epoch, View)) {
+        if let Some(forgotten) = self.slots.forgotten.get(&key).filter(|forgotten| position <= **forgotten) {
+            let what = format!("signs in {position:?}, and signed in {forgotten:?} before it forgot");
+            self.violation(node, "lost-views-stay-unsigned", &what);
         }
-        let newest = self.slots.newest.entry(key).or_insert(place);
-        *newest = (*newest).max(place);
+        let newest = self.slots.newest.entry(key).or_insert(position);
+        *newest = (*newest).max(position);
     }
 
     /// A timeout claims no less than the lock that is on disk.

@@ -14,14 +14,14 @@ pub struct Interned {
     pub id: u32,
     /// The committee.
     pub committee: Arc<Committee>,
-    places: BTreeMap<[u8; 32], ValidatorIndex>,
+    indexes: BTreeMap<[u8; 32], ValidatorIndex>,
 }
 
 impl Interned {
     /// The place of a key.
     #[must_use]
     pub fn index(&self, key: &[u8; 32]) -> Option<ValidatorIndex> {
-        self.places.get(key).copied()
+        self.indexes.get(key).copied()
     }
 
     /// The key at a place.
@@ -46,11 +46,11 @@ impl Interner {
         if let Some(known) = self.0.iter().find(|one| *one.committee == *committee) {
             return Rc::clone(known);
         }
-        let index = |(place, key): (usize, [u8; 32])| Some((key, ValidatorIndex::new(place)?));
+        let index = |(position, key): (usize, [u8; 32])| Some((key, ValidatorIndex::new(position)?));
         let keys = committee.set.iter().map(|validator| validator.ed25519.0);
-        let places = keys.enumerate().filter_map(index).collect();
+        let indexes = keys.enumerate().filter_map(index).collect();
         let id = u32::try_from(self.0.len()).expect("few committees");
-        let interned = Rc::new(Interned { id, committee: Arc::new(committee.clone()), places });
+        let interned = Rc::new(Interned { id, committee: Arc::new(committee.clone()), indexes });
         self.0.push(Rc::clone(&interned));
         interned
     }

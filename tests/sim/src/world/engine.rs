@@ -5,8 +5,8 @@ use std::rc::Rc;
 
 use core::time::Duration;
 
-use cybermesh_fixtures::rng::{Rng};
 use cybermesh_consensus::Config;
+use cybermesh_fixtures::rng::Rng;
 use cybermesh_proto::Height;
 use cybermesh_proto::agree::Committee;
 
@@ -77,14 +77,14 @@ impl World {
             rng,
             net,
             packets: PacketCache::default(),
-            checker: checker,
+            checker,
             trace: Trace::new(options.readable),
             plan,
             seed,
             config,
             setup,
             n,
-            interner: interner,
+            interner,
             keys,
             running,
             ledger,
@@ -118,7 +118,7 @@ impl World {
             if at > deadline || self.events > events_max {
                 let why = if at > deadline { "no time is left" } else { "too many events" };
                 let what = format!("{why}; {}", self.stuck());
-                return self.env.checker.report(RunStatus::NoProgress, "comes-to-rest", None, what);
+                return self.env.checker.report(RunStatus::NoProgress, "run-completes", None, what);
             }
             let applied = self.env.checker.height();
             self.handle(event);
@@ -131,7 +131,7 @@ impl World {
         }
         self.env.checker.report(
             RunStatus::NoProgress,
-            "comes-to-rest",
+            "run-completes",
             None,
             "nothing happens any more".into(),
         );
@@ -178,7 +178,8 @@ impl World {
             Event::Connected(node, peer) => nodes[node as usize].connected(env, peer),
             Event::Behaviour(node, incarnation, token) => {
                 let node = &mut nodes[node as usize];
-                if let Some(mut behaviour) = node.behaviour.take().filter(|_| node.incarnation == incarnation) {
+                if let Some(mut behaviour) = node.behaviour.take().filter(|_| node.incarnation == incarnation)
+                {
                     if node.is_up() {
                         behaviour.timer(&mut Context::new(node, env), token);
                     }

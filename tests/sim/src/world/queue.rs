@@ -20,19 +20,19 @@ impl<E> Default for Queue<E> {
 impl<E> Queue<E> {
     /// Puts an event in.
     pub fn put(&mut self, at: u64, event: E) {
-        let shelf = self.free.pop().unwrap_or_else(|| {
+        let slot = self.free.pop().unwrap_or_else(|| {
             self.events.push(None);
             self.events.len() - 1
         });
-        self.events[shelf] = Some(event);
-        self.order.push(Reverse((at, self.number, shelf)));
+        self.events[slot] = Some(event);
+        self.order.push(Reverse((at, self.number, slot)));
         self.number += 1;
     }
 
     /// Takes the next one out, with its time.
     pub fn take(&mut self) -> Option<(u64, E)> {
-        let Reverse((at, _, shelf)) = self.order.pop()?;
-        self.free.push(shelf);
-        self.events[shelf].take().map(|event| (at, event))
+        let Reverse((at, _, slot)) = self.order.pop()?;
+        self.free.push(slot);
+        self.events[slot].take().map(|event| (at, event))
     }
 }

@@ -4,8 +4,8 @@
 
 mod common;
 
-use common::forge::{Forge, Solo};
-use common::{BEGINNING_US, CHAIN, Cluster, batch, first_start, result, set_of, sign, verified};
+use common::forge::{Forge, Replica};
+use common::{CHAIN, Cluster, START_US, batch, first_start, result, set_of, sign, verified};
 use cybermesh_consensus::{
     Effect, Input, Message, Misbehaviour, Outbound, Recipient, StoredRecord, Timer, ToSign,
 };
@@ -26,13 +26,13 @@ fn reconfigured() -> Cluster {
 }
 
 /// Validator 0 of 4 with blocks of views 1 to 3, of which the first one is decided.
-fn one_decided() -> (Forge, Solo, Vec<Header>) {
+fn one_decided() -> (Forge, Replica, Vec<Header>) {
     let forge = Forge::new(4);
-    let mut solo = Solo::ready(4, 0);
+    let mut replica = Replica::ready(4, 0);
     let chain = forge.chain(3);
-    solo.hear_chain(&forge, &chain);
-    assert_eq!(solo.decided(), [1]);
-    (forge, solo, chain.into_iter().map(|block| block.header).collect())
+    replica.receive_chain(&forge, &chain);
+    assert_eq!(replica.decided(), [1]);
+    (forge, replica, chain.into_iter().map(|block| block.header).collect())
 }
 
 /// Another set of four: validator 4 comes to the place of validator 3, who leaves.
@@ -55,7 +55,7 @@ fn r10_the_epoch_ends_with_the_block_whose_result_names_another_set() {
 }
 
 #[test]
-fn r10_without_a_certificate_of_the_last_decision_nobody_enters() {
+fn r10_next_epoch_waits_for_the_certificate_of_the_last_decision() {
     let mut cluster = reconfigured();
     cluster.lost =
         Some(|_, _, message| matches!(message, Outbound::Attestation(_) | Outbound::CatchUpResponse(_)));
@@ -71,28 +71,29 @@ fn r10_without_a_certificate_of_the_last_decision_nobody_enters() {
 #[test]
 fn r10_blocks_after_the_last_one_are_void_whenever_they_are_decided() {
     for result_first in [true, false] {
-        let (forge, mut solo, chain) = one_decided();
-        let end = |solo: &mut Solo| solo.execute(&chain[0], DecisionHash(CHAIN.0), Some(successors()));
+        let (forge, mut replica, chain) = one_decided();
+        let end =
+            |replica: &mut Replica| replica.execute(&chain[0], DecisionHash(CHAIN.0), Some(successors()));
         if result_first {
-            end(&mut solo);
+            end(&mut replica);
         }
         // The QC of the third block decides the second one.
-        (1..4).for_each(|author| solo.hear_vote(&forge.vote(author, &chain[2])));
+        (1..4).for_each(|author| replica.receive_vote(&forge.vote(author, &chain[2])));
         if !result_first {
-            end(&mut solo);
+            end(&mut replica);
         }
-        let void = solo.other.iter().filter_map(|effect| match effect {
+        let void = replica.other.iter().filter_map(|effect| match effect {
             Effect::Void(blocks) => Some(blocks.iter().map(|block| block.header.height.get())),
             _ => None,
         });
         assert_eq!(void.flatten().collect::<Vec<_>>(), [2]);
-        assert_eq!(solo.decided().contains(&2), !result_first);
+        assert_eq!(replica.decided().contains(&2), !result_first);
     }
 }
 
 #[test]
-fn r10_an_attestation_of_the_old_epoch_takes_no_place_in_the_new_one() {
-    let (_, mut solo, chain) = one_decided();
+fn r10_attestation_of_the_old_epoch_occupies_no_slot_in_the_new_one() {
+    let (_, mut replica, chain) = one_decided();
     // Of a height that comes after the epoch, by one who leaves with it.
     let false_result = AttestationStatement {
         chain: CHAIN,
@@ -100,19 +101,19 @@ fn r10_an_attestation_of_the_old_epoch_takes_no_place_in_the_new_one() {
         height: Height::new(2),
         decision: DecisionHash(Digest::new([9; 32])),
     };
-    let attestation = verified(&sign(false_result, 3), solo.core.committee());
-    solo.hear(3, Message::Attestation(attestation));
-    let last = solo.execute(&chain[0], DecisionHash(CHAIN.0), Some(successors()));
-    [1, 2].into_iter().for_each(|author| solo.hear_attestation(author, &last));
-    assert_eq!(solo.core.committee().epoch, Epoch::new(1));
-    let forge = Forge { committee: solo.core.committee().as_ref().clone() };
+    let attestation = verified(&sign(false_result, 3), replica.core.committee());
+    replica.receive(3, Message::Attestation(attestation));
+    let last = replica.execute(&chain[0], DecisionHash(CHAIN.0), Some(successors()));
+    [1, 2].into_iter().for_each(|author| replica.receive_attestation(author, &last));
+    assert_eq!(replica.core.committee().epoch, Epoch::new(1));
+    let forge = Forge { committee: replica.core.committee().as_ref().clone() };
     let chain = forge.chain(2);
-    solo.hear_timeout(&forge.view_change(1, 3, &forge.qc(&chain[1].header), None));
-    solo.hear_blocks(1, &chain);
-    let decision = solo.execute(&chain[0].header, last.hash(), None);
+    replica.receive_timeout(&forge.view_change(1, 3, &forge.qc(&chain[1].header), None));
+    replica.receive_blocks(1, &chain);
+    let decision = replica.execute(&chain[0].header, last.hash(), None);
     // Index 3 is an honest member now, and the third of a quorum.
-    [1, 3].into_iter().for_each(|author| solo.hear_attestation(author, &decision));
-    assert_eq!(solo.core.certified(), decision.height);
+    [1, 3].into_iter().for_each(|author| replica.receive_attestation(author, &decision));
+    assert_eq!(replica.core.certified(), decision.height);
 }
 
 #[test]
@@ -146,43 +147,43 @@ fn laggard_is_answered_with_the_epoch_change() {
 #[test]
 fn r11_second_statement_is_evidence() {
     let forge = Forge::new(4);
-    let mut solo = Solo::ready(4, 0);
+    let mut replica = Replica::ready(4, 0);
     let one = forge.header(1, &forge.root_qc());
-    let other = Header { time_us: TimeUs::new(BEGINNING_US + 9), ..one.clone() };
-    solo.hear_vote(&forge.vote(2, &one));
-    solo.hear_vote(&forge.vote(2, &one));
-    assert_eq!(solo.misdeeds(), []);
-    solo.hear_vote(&forge.vote(2, &other));
-    solo.hear_vote(&forge.vote(2, &other));
-    assert_eq!(solo.misdeeds(), [Misbehaviour::Equivocation], "one misdeed once");
-    let reports = solo.sent.iter().filter(|sent| matches!(sent, Outbound::Evidence(_))).count();
+    let other = Header { time_us: TimeUs::new(START_US + 9), ..one.clone() };
+    replica.receive_vote(&forge.vote(2, &one));
+    replica.receive_vote(&forge.vote(2, &one));
+    assert_eq!(replica.misbehaviours(), []);
+    replica.receive_vote(&forge.vote(2, &other));
+    replica.receive_vote(&forge.vote(2, &other));
+    assert_eq!(replica.misbehaviours(), [Misbehaviour::Equivocation], "one misdeed once");
+    let reports = replica.sent.iter().filter(|sent| matches!(sent, Outbound::Evidence(_))).count();
     assert_eq!(reports, 1);
 }
 
 #[test]
 fn r11_a_vote_and_then_a_timeout_in_one_view_are_legal() {
     let forge = Forge::new(4);
-    let mut solo = Solo::ready(4, 0);
-    solo.hear_vote(&forge.vote(2, &forge.header(1, &forge.root_qc())));
-    solo.hear_timeout(&forge.view_change(2, 1, &forge.root_qc(), None));
-    assert_eq!(solo.misdeeds(), []);
+    let mut replica = Replica::ready(4, 0);
+    replica.receive_vote(&forge.vote(2, &forge.header(1, &forge.root_qc())));
+    replica.receive_timeout(&forge.view_change(2, 1, &forge.root_qc(), None));
+    assert_eq!(replica.misbehaviours(), []);
 }
 
 #[test]
 fn r11_other_signature_bytes_over_equal_content_are_no_evidence() {
     let forge = Forge::new(4);
-    let mut solo = Solo::ready(4, 0);
+    let mut replica = Replica::ready(4, 0);
     let vote = forge.vote(2, &forge.header(1, &forge.root_qc()));
     let mut again = vote.clone();
     again.signature = cybermesh_proto::keys::ValidatorSignature::new(vec![2; 64]).unwrap();
-    solo.hear_vote(&vote);
-    solo.hear_vote(&again);
-    assert_eq!(solo.misdeeds(), []);
+    replica.receive_vote(&vote);
+    replica.receive_vote(&again);
+    assert_eq!(replica.misbehaviours(), []);
 }
 
 #[test]
 fn r11_two_results_attested_for_one_height_are_evidence() {
-    let mut solo = Solo::ready(4, 0);
+    let mut replica = Replica::ready(4, 0);
     for result in [1, 2] {
         let statement = AttestationStatement {
             chain: common::CHAIN,
@@ -190,14 +191,14 @@ fn r11_two_results_attested_for_one_height_are_evidence() {
             height: Height::new(1),
             decision: DecisionHash(Digest::new([result; 32])),
         };
-        let attestation = verified(&sign(statement, 3), solo.core.committee());
-        solo.hear(3, Message::Attestation(attestation));
+        let attestation = verified(&sign(statement, 3), replica.core.committee());
+        replica.receive(3, Message::Attestation(attestation));
     }
-    assert_eq!(solo.misdeeds(), [Misbehaviour::Equivocation]);
+    assert_eq!(replica.misbehaviours(), [Misbehaviour::Equivocation]);
 }
 
 #[test]
-fn r16_a_laggard_is_answered_with_what_moved_the_others_on() {
+fn r16_reconnected_replica_catches_up() {
     let mut cluster = Cluster::new(4);
     cluster.cut.insert(3);
     cluster.deliver();
@@ -212,23 +213,23 @@ fn r16_a_laggard_is_answered_with_what_moved_the_others_on() {
 #[test]
 fn laggard_catches_up_from_resent_certificate() {
     let forge = Forge::new(4);
-    let mut solo = Solo::ready(4, 0);
+    let mut replica = Replica::ready(4, 0);
     let first = forge.proposal(1, &forge.root_qc(), None);
-    solo.hear_proposal(&first);
-    (1..4).for_each(|author| solo.hear_vote(&forge.vote(author, &first.header)));
-    solo.sent.clear();
+    replica.receive_proposal(&first);
+    (1..4).for_each(|author| replica.receive_vote(&forge.vote(author, &first.header)));
+    replica.sent.clear();
     // Somebody still gives view 1 up: it gets the QC of view 1.
-    solo.hear_timeout(&forge.view_change(3, 1, &forge.root_qc(), None));
+    replica.receive_timeout(&forge.view_change(3, 1, &forge.root_qc(), None));
     let answers: Vec<_> =
-        solo.sent.iter().filter(|sent| matches!(sent, Outbound::CatchUpResponse(_))).collect();
+        replica.sent.iter().filter(|sent| matches!(sent, Outbound::CatchUpResponse(_))).collect();
     let [Outbound::CatchUpResponse(newer)] = answers[..] else { panic!("{answers:?}") };
     assert_eq!(newer.qc.as_ref().unwrap().view, View::new(1));
-    solo.hear_timeout(&forge.view_change(3, 1, &forge.root_qc(), None));
-    let answers = solo.sent.iter().filter(|sent| matches!(sent, Outbound::CatchUpResponse(_))).count();
+    replica.receive_timeout(&forge.view_change(3, 1, &forge.root_qc(), None));
+    let answers = replica.sent.iter().filter(|sent| matches!(sent, Outbound::CatchUpResponse(_))).count();
     assert_eq!(answers, 1, "once, until the next tick");
-    solo.input(Input::Timer(Timer::Retry));
-    solo.hear_timeout(&forge.view_change(3, 1, &forge.root_qc(), None));
-    assert_eq!(solo.sent.iter().filter(|sent| matches!(sent, Outbound::CatchUpResponse(_))).count(), 2);
+    replica.input(Input::Timer(Timer::Retry));
+    replica.receive_timeout(&forge.view_change(3, 1, &forge.root_qc(), None));
+    assert_eq!(replica.sent.iter().filter(|sent| matches!(sent, Outbound::CatchUpResponse(_))).count(), 2);
 }
 
 #[test]
@@ -248,30 +249,30 @@ fn synced_block_is_attested_too() {
 }
 
 #[test]
-fn ones_own_attestation_counts_again_after_a_start() {
-    let (_, mut solo, chain) = one_decided();
-    let decision = solo.execute(&chain[0], DecisionHash(CHAIN.0), None);
-    let own = solo.sent.iter().find_map(|sent| match sent {
+fn own_attestation_counts_after_restart() {
+    let (_, mut replica, chain) = one_decided();
+    let decision = replica.execute(&chain[0], DecisionHash(CHAIN.0), None);
+    let own = replica.sent.iter().find_map(|sent| match sent {
         Outbound::Attestation(own) => Some(own.clone()),
         _ => None,
     });
     let mut start = first_start(4, 0);
-    start.record = StoredRecord::Record(solo.record.clone().unwrap());
+    start.record = StoredRecord::Record(replica.record.clone().unwrap());
     start.applied = chain[0].clone();
     start.past.push(chain[0].clone());
     start.decisions.push((decision.height, decision.hash()));
     start.uncertified.push(decision.clone());
     start.attestations.extend(own);
-    let mut again = Solo::of(start, 0);
-    again.hear_attestation(1, &decision);
+    let mut again = Replica::of(start, 0);
+    again.receive_attestation(1, &decision);
     assert_eq!(again.core.certified(), Height::ZERO);
     // With its own that is a quorum: else nodes that start all at once would be one short for ever.
-    again.hear_attestation(2, &decision);
+    again.receive_attestation(2, &decision);
     assert_eq!(again.core.certified(), decision.height);
 }
 
 #[test]
-fn results_without_an_attestation_are_said_again_where_the_others_can_count_them() {
+fn restart_attests_unattested_results_within_the_peers_window() {
     let (mut start, set) = (first_start(4, 0), first_start(4, 0).committee.set);
     let mut previous = DecisionHash(CHAIN.0);
     for block in Forge::new(4).chain(195) {
@@ -283,18 +284,18 @@ fn results_without_an_attestation_are_said_again_where_the_others_can_count_them
     }
     // The certificate that covered them was never on disk.
     let (_, effects) = cybermesh_consensus::Core::start(start);
-    let said = effects.iter().filter_map(|effect| match effect {
+    let signed = effects.iter().filter_map(|effect| match effect {
         Effect::Sign(what) => match &**what {
-            ToSign::Attestation(said) => Some(said.height.get()),
+            ToSign::Attestation(signed) => Some(signed.height.get()),
             _ => None,
         },
         _ => None,
     });
-    assert_eq!(said.collect::<Vec<_>>(), [128, 195]);
+    assert_eq!(signed.collect::<Vec<_>>(), [128, 195]);
 }
 
 #[test]
-fn r16_a_node_outside_the_set_asks_around() {
+fn r16_observer_polls_every_validator() {
     let mut start = first_start(4, 0);
     start.key = None;
     let (mut core, effects) = cybermesh_consensus::Core::start(start);
@@ -311,18 +312,18 @@ fn r16_a_node_outside_the_set_asks_around() {
 }
 
 #[test]
-fn r16_a_wanted_block_is_asked_of_every_member_in_turn() {
+fn r16_missing_block_is_requested_from_every_validator_in_turn() {
     for n in [4, 5, 7, 9, 17] {
         let forge = Forge::new(n);
-        let mut solo = Solo::ready(n, 0);
+        let mut replica = Replica::ready(n, 0);
         let first = forge.header(1, &forge.root_qc());
         // The QC of a block that never comes.
         let second = forge.proposal(2, &forge.qc(&first), None);
-        solo.hear_proposal(&second);
-        solo.other.clear();
+        replica.receive_proposal(&second);
+        replica.other.clear();
         let mut asked = std::collections::BTreeSet::new();
         for _ in 0..16 * n {
-            let effects = solo.core.step(Input::Timer(Timer::Retry));
+            let effects = replica.core.step(Input::Timer(Timer::Retry));
             asked.extend(effects.iter().filter_map(|effect| match effect {
                 Effect::Send(Recipient::Validator(member), Outbound::BlocksRequest(_)) => Some(*member),
                 _ => None,
@@ -333,7 +334,7 @@ fn r16_a_wanted_block_is_asked_of_every_member_in_turn() {
 }
 
 #[test]
-fn who_is_behind_what_the_others_keep_says_so() {
+fn replica_reports_blocks_that_no_peer_serves() {
     let mut cluster = Cluster::new(4);
     cluster.cut.insert(3);
     cluster.run(10_000_000);
@@ -342,60 +343,60 @@ fn who_is_behind_what_the_others_keep_says_so() {
     cluster.run(60_000_000);
     let lacking: Vec<_> = cluster.nodes.iter().map(|node| node.core.missing_blocks_above()).collect();
     assert_eq!(lacking, [None, None, None, Some(Height::ZERO)]);
-    assert_eq!(following(&cluster), [true, true, true, false]);
+    assert_eq!(caught_up(&cluster), [true, true, true, false]);
     cluster.nodes.iter_mut().zip(kept).for_each(|(node, kept)| node.blocks.extend(kept));
     cluster.run(20_000_000);
     assert_eq!((cluster.nodes[3].core.missing_blocks_above(), cluster.heights()[3] > 0), (None, true));
 }
 
-fn following(cluster: &Cluster) -> Vec<bool> {
+fn caught_up(cluster: &Cluster) -> Vec<bool> {
     cluster.nodes.iter().map(|node| node.core.is_caught_up()).collect()
 }
 
 #[test]
-fn who_executes_late_does_not_follow_until_its_results_are_there() {
+fn replica_with_stalled_execution_is_not_caught_up() {
     let mut cluster = Cluster::new(4);
     cluster.run(3_000_000);
     cluster.nodes[3].stuck = Some(|effect| matches!(effect, Effect::Decide(_)));
     cluster.run(10_000_000);
-    assert_eq!(following(&cluster), [true, true, true, false]);
+    assert_eq!(caught_up(&cluster), [true, true, true, false]);
     cluster.unstick(3);
     cluster.run(1_000_000);
-    assert_eq!(following(&cluster), [true; 4]);
+    assert_eq!(caught_up(&cluster), [true; 4]);
 }
 
 #[test]
 fn r16_a_block_is_taken_only_if_a_certificate_names_it() {
     let forge = Forge::new(4);
-    let mut solo = Solo::ready(4, 0);
+    let mut replica = Replica::ready(4, 0);
     let chain = forge.chain(2);
     // Anybody can make a block on top of a certified one.
-    solo.hear_blocks(1, &chain[..1]);
-    assert_eq!(solo.core.load().blocks, 0);
+    replica.receive_blocks(1, &chain[..1]);
+    assert_eq!(replica.core.load().blocks, 0);
     // The second one holds a QC of the first; nothing names the second.
-    solo.hear_blocks(1, &chain);
-    assert_eq!(solo.core.load().blocks, 1);
-    solo.hear_timeout(&forge.view_change(1, 3, &forge.qc(&chain[1].header), None));
-    solo.hear_blocks(1, &chain[1..]);
-    assert_eq!(solo.decided(), [1]);
+    replica.receive_blocks(1, &chain);
+    assert_eq!(replica.core.load().blocks, 1);
+    replica.receive_timeout(&forge.view_change(1, 3, &forge.qc(&chain[1].header), None));
+    replica.receive_blocks(1, &chain[1..]);
+    assert_eq!(replica.decided(), [1]);
 }
 
 #[test]
 fn r16_no_more_blocks_are_taken_than_execution_may_lag_behind() {
     let forge = Forge::new(4);
-    let mut solo = Solo::ready(4, 0);
+    let mut replica = Replica::ready(4, 0);
     let chain = forge.chain(400);
     // The true chain, which nobody asked for, as one who wishes ill sends it: all of it is certified.
     for some in 0..7 {
-        solo.hear_blocks(1, &chain[some * 56..][..64.min(400 - some * 56)]);
+        replica.receive_blocks(1, &chain[some * 56..][..64.min(400 - some * 56)]);
     }
-    let held = solo.core.load().decided;
+    let pending = replica.core.load().decided;
     let most = 4 * 32 + 2 * RESPONSE_BLOCKS_MAX;
-    assert!((4 * 32..most).contains(&held), "{held} decided blocks wait for execution, at most {most}");
+    assert!((4 * 32..most).contains(&pending), "{pending} decided blocks wait for execution, at most {most}");
     let mut previous = DecisionHash(CHAIN.0);
-    for block in &chain[..held] {
-        previous = solo.execute(&block.header, previous, None).hash();
+    for block in &chain[..pending] {
+        previous = replica.execute(&block.header, previous, None).hash();
     }
-    solo.hear_blocks(1, &chain[held..][..RESPONSE_BLOCKS_MAX]);
-    assert!(solo.core.load().decided > 0, "whoever has caught up takes more");
+    replica.receive_blocks(1, &chain[pending..][..RESPONSE_BLOCKS_MAX]);
+    assert!(replica.core.load().decided > 0, "whoever has caught up takes more");
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::blocks::{BlockNo, Blocks};
-use crate::local::{Local, Said};
+use crate::local::{Local, Sent};
 use crate::pool::Pool;
 
 /// What can be found in a state.
@@ -55,12 +55,12 @@ impl Finding {
 
 /// Everything that is found in a state, as bits.
 #[must_use]
-pub fn judge(locals: &[Arc<Local>], pool: &Pool, blocks: &Blocks) -> u16 {
+pub fn evaluate(locals: &[Arc<Local>], pool: &Pool, blocks: &Blocks) -> u16 {
     let all = locals.iter().all(|local| !local.decided.is_empty());
     let after_timeout = |local: &Arc<Local>| {
         local.decided.iter().any(|block| {
-            let made = blocks.get(*block);
-            blocks.view(made.parent).saturating_add(1) < made.view
+            let entry = blocks.get(*block);
+            blocks.view(entry.parent).saturating_add(1) < entry.view
         })
     };
     let found = [
@@ -84,31 +84,31 @@ fn forked(locals: &[Arc<Local>]) -> bool {
 
 fn votes_twice(local: &Local, blocks: &Blocks) -> bool {
     let mut newest = 0;
-    let mut given_up = 0;
-    local.said.iter().any(|said| match said {
-        Said::Voted(block) => {
+    let mut timed_out = 0;
+    local.sent.iter().any(|sent| match sent {
+        Sent::Voted(block) => {
             let view = blocks.view(*block);
-            let again = view <= newest || view <= given_up;
+            let again = view <= newest || view <= timed_out;
             newest = newest.max(view);
             again
         }
-        Said::TimedOut(timeout) => {
-            given_up = given_up.max(timeout.view);
+        Sent::TimedOut(timeout) => {
+            timed_out = timed_out.max(timeout.view);
             false
         }
-        Said::Proposed(..) => false,
+        Sent::Proposed(..) => false,
     })
 }
 
 fn loses_lock(local: &Local, blocks: &Blocks) -> bool {
     let mut lock = 0;
-    local.said.iter().any(|said| match said {
-        Said::Voted(block) => {
+    local.sent.iter().any(|sent| match sent {
+        Sent::Voted(block) => {
             lock = lock.max(blocks.view(blocks.get(*block).parent));
             false
         }
-        Said::TimedOut(timeout) => blocks.view(timeout.claim) < lock,
-        Said::Proposed(..) => false,
+        Sent::TimedOut(timeout) => blocks.view(timeout.claim) < lock,
+        Sent::Proposed(..) => false,
     })
 }
 
@@ -116,9 +116,9 @@ fn loses_lock(local: &Local, blocks: &Blocks) -> bool {
 /// block of a view above B0's that does not extend B0.
 fn overruled(pool: &Pool, blocks: &Blocks) -> bool {
     let consecutive = |upper: &BlockNo| {
-        let made = blocks.get(*upper);
-        let below = made.parent;
-        let follows = blocks.view(below).saturating_add(1) == made.view;
+        let entry = blocks.get(*upper);
+        let below = entry.parent;
+        let follows = blocks.view(below).saturating_add(1) == entry.view;
         (follows && below != BlockNo::ROOT && pool.certified.contains(&below)).then_some(below)
     };
     let decidable = pool.certified.iter().filter_map(consecutive);

@@ -1,0 +1,246 @@
+//! What messages are made of: real ones, of the real types, through all checks of shape, count and length. Only the
+//! arithmetic of signatures is left out.
+//!
+//! Certificates name the first q validators other than whoever they are shown to. Which q it was changes nothing but
+//! whether a validator recognises itself; so that memory (R15) stays out of this world, and certificates that differ
+//! in nothing else are one.
+
+use std::sync::Arc;
+
+use cybermesh_consensus::{Message, Start};
+use cybermesh_fixtures::fake::{AcceptAll, sign, signature, validators};
+use cybermesh_proto::agree::{
+    Anchor, Block, CatchUpResponse, Claim, Committee, Decision, EpochRoot, Header, IndexSet, LogState,
+    Outbox, OwnStatements, Proposal, Qc, QuorumSignatures, Tc, TimeoutStatement, ValidatorSet, ViewChange,
+    VoteStatement,
+};
+use cybermesh_proto::hash::sha256;
+use cybermesh_proto::keys::Scheme;
+use cybermesh_proto::merkle::empty_root;
+use cybermesh_proto::wire::{Checked, Decoded, Fixed, List, Verified};
+use cybermesh_proto::{
+    BlockId, ChainId, Count, DecisionHash, Digest, Epoch, Height, TimeUs, ValidatorIndex, View,
+};
+
+use crate::blocks::{BlockNo, Blocks, TcSummary};
+
+const CHAIN: ChainId = ChainId(Digest::new([7; 32]));
+const START_US: u64 = 1_000_000_000;
+
+/// The clock of everybody, for ever: rules on time are no part of safety.
+pub const CLOCK: TimeUs = TimeUs::new(START_US + 1);
+
+/// A validator's place.
+#[must_use]
+pub fn index(member: usize) -> ValidatorIndex {
+    ValidatorIndex::new(member).unwrap()
+}
+
+/// The header that the chain grows from.
+#[must_use]
+pub fn first_header() -> Header {
+    Header {
+        version: Header::VERSION,
+        chain: CHAIN,
+        epoch: Epoch::ZERO,
+        height: Height::ZERO,
+        view: View::ZERO,
+        parent: BlockId(Digest::ZERO),
+        qc_hash: Digest::ZERO,
+        proposer: ValidatorIndex::default(),
+        time_us: TimeUs::new(START_US),
+        payload_root: empty_root(),
+        batch_count: Count::ZERO,
+        anchor_height: Height::ZERO,
+        anchor_hash: DecisionHash(Digest::ZERO),
+        left_out: IndexSet::default(),
+    }
+}
+
+/// The committee of `n` validators.
+#[must_use]
+pub fn committee(n: usize) -> Committee {
+    let header = first_header();
+    let set = validators(n);
+    let root = EpochRoot { height: header.height, block: header.id() };
+    Committee::new(CHAIN, Epoch::ZERO, Scheme::Ed25519, set, root)
+}
+
+/// The hash that stands where a decision of the root would.
+#[must_use]
+pub fn first_decision() -> DecisionHash {
+    DecisionHash(CHAIN.0)
+}
+
+/// The first start of a validator.
+#[must_use]
+pub fn start(committee: &Committee, member: usize) -> Start {
+    let anchor = Anchor { height: Height::ZERO, decision: first_decision() };
+    let key = committee.set.get(ValidatorIndex::new(member).unwrap()).unwrap().ed25519;
+    let nonce = Fixed([0; 32]);
+    Start::at_root(committee.clone(), first_header(), anchor, Some(key), nonce, CLOCK)
+}
+
+/// What executing an empty block comes to.
+#[must_use]
+pub fn result(header: &Header, previous: DecisionHash, set: &ValidatorSet) -> Decision {
+    let none = LogState { size: Count::ZERO, root: empty_root() };
+    Decision {
+        version: Decision::VERSION,
+        chain: CHAIN,
+        epoch: header.epoch,
+        height: header.height,
+        block: header.id(),
+        time_us: header.time_us,
+        previous,
+        history_root: Digest::ZERO,
+        tx: none,
+        state_root: Digest::ZERO,
+        event_log: none,
+        audit_log: none,
+        outbox: Outbox { count: Count::ZERO, root: empty_root(), heads_hash: Digest::ZERO },
+        validator_set_hash: set.hash(),
+        next_validator_set_hash: set.hash(),
+        protocol_version: 1,
+    }
+}
+
+/// Makes messages for one validator.
+pub struct MessageBuilder<'a> {
+    /// The committee.
+    pub committee: &'a Arc<Committee>,
+    /// The blocks that there are.
+    pub blocks: &'a Blocks,
+    /// Who the messages are for.
+    pub to: usize,
+}
+
+impl MessageBuilder<'_> {
+    fn verified<T: Checked>(&self, value: &T) -> Verified<T> {
+        Decoded::own(value).unwrap().verify(self.committee, &AcceptAll).unwrap()
+    }
+
+    fn others(&self) -> impl Iterator<Item = ValidatorIndex> {
+        let n = self.committee.set.n();
+        (0..n).filter(|member| *member != self.to).take(self.committee.quorum()).map(index)
+    }
+
+    fn qc(&self, block: BlockNo) -> Qc {
+        if block == BlockNo::ROOT {
+            return Qc::of_root(self.committee);
+        }
+        let entry = self.blocks.get(block);
+        let votes = QuorumSignatures::new(self.others().map(|other| (other, signature())).collect()).unwrap();
+        let (view, height) = (entry.header.view, entry.header.height);
+        Qc { epoch: Epoch::ZERO, view, height, block: entry.id, votes }
+    }
+
+    fn tc(&self, tc: TcSummary) -> Tc {
+        let highest = self.blocks.get(tc.claim);
+        let root = self.blocks.get(BlockNo::ROOT);
+        let claims = self.others().enumerate().map(|(at, author)| {
+            let claimed = if at == 0 { highest } else { root };
+            let (hqc_view, hqc_block) = (claimed.header.view, claimed.id);
+            Claim { author, hqc_view, hqc_block, signature: signature() }
+        });
+        Tc {
+            epoch: Epoch::ZERO,
+            view: View::new(tc.view.into()),
+            claims: List::new(claims.collect()).unwrap(),
+            high_qc: self.qc(tc.claim),
+        }
+    }
+
+    /// A quorum certificate by itself.
+    #[must_use]
+    pub fn certificate(&self, block: BlockNo) -> Message {
+        let newer = CatchUpResponse { qc: Some(self.qc(block)), ..CatchUpResponse::default() };
+        Message::CatchUpResponse(Box::new(self.verified(&newer)))
+    }
+
+    /// A timeout certificate by itself.
+    #[must_use]
+    pub fn timeout_certificate(&self, tc: TcSummary) -> Message {
+        let newer = CatchUpResponse { tc: Some(self.tc(tc)), ..CatchUpResponse::default() };
+        Message::CatchUpResponse(Box::new(self.verified(&newer)))
+    }
+
+    /// A block as its leader proposes it.
+    #[must_use]
+    pub fn proposal(&self, block: BlockNo, tc: Option<TcSummary>) -> Message {
+        let entry = self.blocks.get(block);
+        let proposal = Proposal {
+            header: entry.header.clone(),
+            qc: self.qc(entry.parent),
+            tc: tc.map(|tc| self.tc(tc)),
+            batches: List::default(),
+            signature: signature(),
+        };
+        Message::Proposal(Box::new(self.verified(&proposal)))
+    }
+
+    /// A vote.
+    #[must_use]
+    pub fn vote(&self, author: usize, block: BlockNo) -> Message {
+        let entry = self.blocks.get(block);
+        let (view, height) = (entry.header.view, entry.header.height);
+        let sent = VoteStatement { chain: CHAIN, epoch: Epoch::ZERO, view, height, block: entry.id };
+        Message::Vote(self.verified(&sign(sent, author)))
+    }
+
+    /// A timeout with the certificates beside it.
+    #[must_use]
+    pub fn timeout(&self, author: usize, view: u8, claim: BlockNo, entry: Option<TcSummary>) -> Message {
+        let claimed = self.blocks.get(claim);
+        let statement = TimeoutStatement {
+            chain: CHAIN,
+            epoch: Epoch::ZERO,
+            view: View::new(view.into()),
+            hqc_view: claimed.header.view,
+            hqc_block: claimed.id,
+        };
+        let (timeout, high_qc) = (sign(statement, author), self.qc(claim));
+        let change = ViewChange { timeout, high_qc, entry: entry.map(|tc| self.tc(tc)) };
+        Message::ViewChange(Box::new(self.verified(&change)))
+    }
+
+    /// The blocks above a height, up to one of them, lowest first.
+    #[must_use]
+    pub fn branch(&self, tip: BlockNo, above: Height) -> Message {
+        let mut numbers = vec![tip];
+        numbers.extend(self.blocks.below(tip));
+        numbers.retain(|number| self.blocks.get(*number).header.height > above);
+        numbers.reverse();
+        let block = |number: BlockNo| {
+            let entry = self.blocks.get(number);
+            let qc = self.qc(entry.parent);
+            self.verified(&Block { header: entry.header.clone(), qc, batches: List::default() })
+        };
+        Message::Blocks(numbers.into_iter().map(block).collect())
+    }
+
+    /// What another validator holds of this one's signatures at the start: nothing.
+    #[must_use]
+    pub fn empty_own_statements(&self, by: usize) -> Message {
+        let high_qc = Qc::of_root(self.committee);
+        let own = OwnStatements { proposal: None, vote: None, timeout: None, high_qc, high_tc: None };
+        Message::OwnStatements(index(by), Box::new(self.verified(&own)))
+    }
+
+    /// A header that a leader could make, and `variant` µs later.
+    #[must_use]
+    pub fn header(&self, parent: BlockNo, view: u8, proposer: usize, variant: u8) -> Header {
+        let below = &self.blocks.get(parent).header;
+        let time = CLOCK.get().max(below.time_us.get() + 1) + u64::from(variant);
+        Header {
+            height: below.height.next(),
+            view: View::new(view.into()),
+            parent: self.blocks.get(parent).id,
+            qc_hash: self.qc(parent).hash(CHAIN),
+            proposer: index(proposer),
+            time_us: TimeUs::new(time),
+            anchor_hash: first_decision(),
+            ..first_header()
+        }
+    }
+}
