@@ -22,11 +22,11 @@ use cybermesh_proto::limits::BLOCK_BATCHES_MAX;
 use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::{BatchId, Code, Epoch, Height, Refusal, ValidatorIndex};
 
+use crate::index::{BatchIndex, IndexEntry, Status};
 use crate::rules::{block_share, fresh_until, readable_until};
-use crate::shelf::{Known, Shelf, Stage};
 
 /// 32 batches that a voter asks for at once, 128 MiB at worst: a liar can name 512 that nobody could order together.
-const LACKING_MAX: usize = 32;
+const MISSING_MAX: usize = 32;
 
 /// What a block may order.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -63,19 +63,19 @@ pub enum Availability {
 
 /// Chooses the batches for a block: first by the shares of their authors, then whatever still fits.
 pub(crate) fn choose(
-    shelf: &Shelf,
+    index: &BatchIndex,
     limits: &Limits,
     n: usize,
-    turn: &BlockParams,
+    params: &BlockParams,
     exclude: &[BatchId],
 ) -> Vec<BatchRef> {
     let exclude: BTreeSet<_> = exclude.iter().collect();
-    let fits = |id: &BatchId, known: &Known| {
-        may_order(limits, turn, known) && known.header().reg <= turn.anchor && !exclude.contains(id)
+    let fits = |id: &BatchId, entry: &IndexEntry| {
+        may_order(limits, params, entry) && entry.header().reg <= params.anchor && !exclude.contains(id)
     };
-    let waiting: Vec<_> = shelf.open().filter(|(id, known)| fits(id, known)).collect();
-    let mut block = Filling {
-        room: limits.block_bytes.into(),
+    let waiting: Vec<_> = index.open().filter(|(id, entry)| fits(id, entry)).collect();
+    let mut block = BlockBuilder {
+        free: limits.block_bytes.into(),
         share: block_share(limits, n),
         count: (BLOCK_BATCHES_MAX.checked_div(n).unwrap_or(0)).max(1),
         authors: BTreeMap::new(),
@@ -83,23 +83,23 @@ pub(crate) fn choose(
         names: BTreeSet::new(),
     };
     for shared in [true, false] {
-        waiting.iter().for_each(|(id, known)| block.offer(*id, known, shared));
+        waiting.iter().for_each(|(id, entry)| block.offer(*id, entry, shared));
     }
     block.chosen
 }
 
 /// Whether a leader may order this batch, now or as soon as its anchor has come up to it.
-pub(crate) fn may_order(limits: &Limits, turn: &BlockParams, known: &Known) -> bool {
-    let header = known.header();
-    known.stage == Stage::Open
-        && header.epoch == turn.epoch
-        && turn.height <= fresh_until(limits, header.reg)
-        && (known.duty || turn.policy == PayloadPolicy::Any)
+pub(crate) fn may_order(limits: &Limits, params: &BlockParams, entry: &IndexEntry) -> bool {
+    let header = entry.header();
+    entry.status == Status::Open
+        && header.epoch == params.epoch
+        && params.height <= fresh_until(limits, header.reg)
+        && (entry.system || params.policy == PayloadPolicy::Any)
 }
 
 /// A block in the making.
-struct Filling {
-    room: u64,
+struct BlockBuilder {
+    free: u64,
     share: u64,
     count: usize,
     /// What each author has in it; `None` once something of it had to wait, so that its order stays.
@@ -108,13 +108,13 @@ struct Filling {
     names: BTreeSet<BatchId>,
 }
 
-impl Filling {
-    fn offer(&mut self, id: BatchId, known: &Known, shared: bool) {
-        let (author, bytes) = (known.signed.author, known.header().bytes.get());
+impl BlockBuilder {
+    fn offer(&mut self, id: BatchId, entry: &IndexEntry, shared: bool) {
+        let (author, bytes) = (entry.signed.author, entry.header().bytes.get());
         if self.names.contains(&id) {
             return;
         }
-        let fits = bytes <= self.room && self.chosen.len() < BLOCK_BATCHES_MAX;
+        let fits = bytes <= self.free && self.chosen.len() < BLOCK_BATCHES_MAX;
         if shared {
             let part = self.authors.entry(author).or_insert(Some((0, 0)));
             let Some((count, sum)) = *part else { return };
@@ -128,39 +128,41 @@ impl Filling {
         } else if !fits {
             return;
         }
-        self.room = self.room.saturating_sub(bytes);
+        self.free = self.free.saturating_sub(bytes);
         self.names.insert(id);
-        self.chosen.push(BatchRef { id, author, batch_seq: known.header().batch_seq });
+        self.chosen.push(BatchRef { id, author, batch_seq: entry.header().batch_seq });
     }
 }
 
 /// Judges the batches of somebody's block.
-pub(crate) fn judge(
-    shelf: &Shelf,
+pub(crate) fn validate(
+    index: &BatchIndex,
     limits: &Limits,
-    turn: &BlockParams,
+    params: &BlockParams,
     batches: &[BatchRef],
 ) -> Availability {
-    let (mut lacking, mut names, mut bytes) = (Vec::new(), BTreeSet::new(), 0_u64);
+    let mut missing = Vec::new();
+    let mut names = BTreeSet::new();
+    let mut bytes = 0_u64;
     for one in batches {
         if !names.insert(one.id) {
             return refused("a batch twice");
         }
-        let Some(known) = shelf.get(&one.id).filter(|known| known.is_held()) else {
-            lacking.push(*one);
+        let Some(entry) = index.get(&one.id).filter(|entry| entry.is_available()) else {
+            missing.push(*one);
             continue;
         };
-        let header = known.header();
+        let header = entry.header();
         if (header.author, header.batch_seq) != (one.author, one.batch_seq) {
             return refused("a batch under another author or number");
         }
-        if header.epoch != turn.epoch {
+        if header.epoch != params.epoch {
             return refused("a batch of another epoch");
         }
-        if header.reg > turn.anchor || turn.height > readable_until(limits, header.reg) {
+        if header.reg > params.anchor || params.height > readable_until(limits, header.reg) {
             return refused("a batch checked against a registry that is too old, or newer than the anchor");
         }
-        if !known.duty && turn.policy == PayloadPolicy::SystemOnly {
+        if !entry.system && params.policy == PayloadPolicy::SystemOnly {
             return refused("events, while outbound records are too far behind");
         }
         bytes = bytes.saturating_add(header.bytes.get());
@@ -168,8 +170,8 @@ pub(crate) fn judge(
             return refused("more bytes than a block may have");
         }
     }
-    lacking.truncate(LACKING_MAX);
-    if lacking.is_empty() { Availability::Available } else { Availability::Missing(lacking) }
+    missing.truncate(MISSING_MAX);
+    if missing.is_empty() { Availability::Available } else { Availability::Missing(missing) }
 }
 
 fn refused(note: &'static str) -> Availability {

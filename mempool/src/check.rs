@@ -17,7 +17,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use cybermesh_proto::agree::{Batch, Evidence, Item, ItemKind, RunReport};
+use cybermesh_proto::agree::{Batch, BatchHeader, Evidence, Item, ItemKind, RunReport};
 use cybermesh_proto::event::{SignedEvent, Signer, verify_batch};
 use cybermesh_proto::event_type::is_covered;
 use cybermesh_proto::genesis::Role;
@@ -26,15 +26,18 @@ use cybermesh_proto::message::pb::control::v1::redrive::Proof;
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::message::{Administrators, SignedGovernance, SignedRedrive};
 use cybermesh_proto::wire::{Checked, Decoded, Received, Text, Verified};
-use cybermesh_proto::{Code, Digest, Epoch, Height, Kid, Refusal};
+use cybermesh_proto::{BatchSeq, Code, Count, Digest, Epoch, Height, Kid, Refusal};
 
-use crate::checked::{CheckedBatch, CheckedItem, Facts, Holder, StreamPosition};
-use crate::lane::Lane;
-use crate::registry::{KnownKey, PastCommittee, Registry, Unreadable};
-use crate::rules::{Rules, batch_bytes_max, bytes, fresh_until, item_bytes_max, readable_until};
+use crate::checked::{
+    BatchDraft, CheckedBatch, CheckedItem, ItemInfo, Lane, Owner, Rechecked, StreamPosition, UnsignedBatch,
+};
+use crate::rules::{
+    KnownKey, PastCommittee, Registry, Rules, Unreadable, batch_bytes_max, bytes, fresh_until,
+    item_bytes_max, readable_until,
+};
 
 /// 256 items at once: larger batches of signatures gain nothing more, and decoded events take several times their bytes.
-const TOGETHER: usize = 256;
+const CHUNK_ITEMS: usize = 256;
 
 /// Why there is no checked item or batch.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -64,11 +67,11 @@ pub struct Checker<'a> {
 
 /// Who asks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Purpose {
+enum Purpose {
     /// Somebody hands an item in here.
     Admission,
     /// A replica holds a batch.
-    Holding,
+    Batch,
 }
 
 impl<'a> Checker<'a> {
@@ -76,42 +79,70 @@ impl<'a> Checker<'a> {
     /// the items, and each is the one that the item would get alone; but signatures are cheaper by the hundred.
     #[must_use]
     pub fn check_items(&self, items: Vec<Item>, reg: Height) -> Vec<Result<CheckedItem, CheckError>> {
-        let mut verdicts = Vec::with_capacity(items.len());
-        match self.ground(reg) {
-            Ok(mut ground) => {
-                for some in items.chunks(TOGETHER) {
-                    verdicts.extend(ground.judge(some, Purpose::Admission));
+        let mut results = Vec::with_capacity(items.len());
+        match self.view(reg) {
+            Ok(mut view) => {
+                for chunk in items.chunks(CHUNK_ITEMS) {
+                    results.extend(view.check_chunk(chunk, Purpose::Admission));
                 }
             }
-            Err(error) => verdicts.resize(items.len(), Err(error)),
+            Err(error) => results.resize(items.len(), Err(error)),
         }
-        let pairs = items.into_iter().zip(verdicts);
-        pairs.map(|(item, facts)| Ok(CheckedItem::new(item, facts?))).collect()
+        let pairs = items.into_iter().zip(results);
+        pairs.map(|(item, info)| Ok(CheckedItem::new(item, info?))).collect()
     }
 
     /// The held-check of a batch: all of its items, and that it is no larger than its author's part of a block.
     pub fn check_batch(&self, batch: Verified<Batch>) -> Result<CheckedBatch, CheckError> {
         let header = &batch.get().header;
-        let mut ground = self.ground(header.reg)?;
+        let mut view = self.view(header.reg)?;
         let Some(PastCommittee { committee, .. }) = self.registry.committee(header.epoch) else {
             return Err(refused(Code::EpochOther, format!("a batch of epoch {}", header.epoch)));
         };
-        let most = batch_bytes_max(&self.rules.limits, committee.set.n());
-        if header.bytes.get() > most {
-            return Err(refused(Code::BatchItems, format!("{} bytes, it may have {most}", header.bytes)));
+        let max = batch_bytes_max(&self.rules.limits, committee.set.n());
+        if header.bytes.get() > max {
+            return Err(refused(Code::BatchItems, format!("{} bytes, it may have {max}", header.bytes)));
         }
-        let mut facts = Vec::with_capacity(batch.get().items.len());
-        for some in batch.get().items.chunks(TOGETHER) {
-            for verdict in ground.judge(some, Purpose::Holding) {
-                let number = facts.len();
-                facts.push(verdict.map_err(|error| at_item(error, number))?);
+        let mut info = Vec::with_capacity(batch.get().items.len());
+        for chunk in batch.get().items.chunks(CHUNK_ITEMS) {
+            for result in view.check_chunk(chunk, Purpose::Batch) {
+                let number = info.len();
+                info.push(result.map_err(|error| at_item(error, number))?);
             }
         }
-        Ok(CheckedBatch::received(batch, facts))
+        Ok(CheckedBatch::received(batch, info))
+    }
+
+    /// Makes the header for a parcel. The number is above every one that this author ever used.
+    pub fn recheck(&self, draft: &BatchDraft, number: BatchSeq) -> Result<Rechecked, CheckError> {
+        let mut view = self.view(draft.reg)?;
+        let (mut items, mut info, mut refused) = (Vec::new(), Vec::new(), Vec::new());
+        for item in &draft.items {
+            match view.recheck(item) {
+                Ok(current) => {
+                    items.push(item.item().clone());
+                    info.push(current);
+                }
+                Err(CheckError::Refused(refusal)) => refused.push((item.id(), refusal)),
+                Err(error) => return Err(error),
+            }
+        }
+        let header = BatchHeader {
+            chain: self.rules.chain,
+            author: draft.author,
+            epoch: draft.epoch,
+            batch_seq: number,
+            reg: draft.reg,
+            count: Count::new(bytes(items.len())),
+            bytes: Batch::item_bytes(&items),
+            root: Batch::root(&items),
+        };
+        let draft = (!items.is_empty()).then_some(UnsignedBatch { header, items, info });
+        Ok(Rechecked { unsigned: draft, refused })
     }
 
     /// The state after `reg`, if it can be read.
-    pub(crate) fn ground(&self, reg: Height) -> Result<Ground<'a>, CheckError> {
+    fn view(&self, reg: Height) -> Result<RegistryView<'a>, CheckError> {
         let applied = self.registry.applied();
         if reg > applied {
             return Err(CheckError::Wait(reg));
@@ -123,36 +154,45 @@ impl<'a> Checker<'a> {
                 format!("the registry of {reg} at height {applied}"),
             ));
         }
-        Ok(Ground { checker: *self, reg, keys: BTreeMap::new() })
+        Ok(RegistryView { checker: *self, reg, keys: BTreeMap::new() })
     }
 }
 
 /// The state after one height, with the keys asked for so far.
-pub(crate) struct Ground<'a> {
+struct RegistryView<'a> {
     checker: Checker<'a>,
     reg: Height,
     keys: BTreeMap<Kid, Option<Arc<KnownKey>>>,
 }
 
 /// An item before the arithmetic of events, which is done for many together.
-enum Opened {
-    Done(Facts),
+enum Prechecked {
+    Done(ItemInfo),
     Event(Box<SignedEvent>, Arc<KnownKey>),
 }
 
-impl Ground<'_> {
-    pub(crate) const fn reg(&self) -> Height {
-        self.reg
+impl RegistryView<'_> {
+    fn recheck(&mut self, item: &CheckedItem) -> Result<ItemInfo, CheckError> {
+        let info = item.info();
+        if let Owner::Key(_, kid) = &info.owner
+            && !info.has_custody
+            && info.reg <= self.reg
+            && self.find(*kid)?.is_some_and(|key| key.since <= info.reg)
+        {
+            return Ok(info.clone());
+        }
+        let result = self.check_chunk(std::slice::from_ref(item.item()), Purpose::Admission).pop();
+        result.unwrap_or_else(|| Ok(info.clone()))
     }
 
-    pub(crate) fn judge(&mut self, items: &[Item], purpose: Purpose) -> Vec<Result<Facts, CheckError>> {
-        let opened: Vec<_> = items.iter().map(|item| self.open(item, purpose)).collect();
+    fn check_chunk(&mut self, items: &[Item], purpose: Purpose) -> Vec<Result<ItemInfo, CheckError>> {
+        let prechecked: Vec<_> = items.iter().map(|item| self.precheck(item, purpose)).collect();
         let (mut events, mut keys) = (Vec::new(), Vec::new());
         let mut done = Vec::with_capacity(items.len());
-        for one in opened {
+        for one in prechecked {
             done.push(match one {
-                Ok(Opened::Done(facts)) => Ok(Some(facts)),
-                Ok(Opened::Event(event, key)) => {
+                Ok(Prechecked::Done(info)) => Ok(Some(info)),
+                Ok(Prechecked::Event(event, key)) => {
                     events.push(*event);
                     keys.push(key);
                     Ok(None)
@@ -164,40 +204,40 @@ impl Ground<'_> {
         let verified = verify_batch(events.into_iter().zip(signers).collect(), self.checker.signatures);
         let mut verified = verified.into_iter().zip(&keys);
         let mut event = || match verified.next() {
-            Some((verdict, key)) => self.event_facts(&verdict?, key),
+            Some((result, key)) => self.event_info(&result?, key),
             None => Err(Unreadable("an event without a verdict".into()).into()),
         };
         done.into_iter().map(|one| one?.map_or_else(&mut event, Ok)).collect()
     }
 
-    fn open(&mut self, item: &Item, purpose: Purpose) -> Result<Opened, CheckError> {
+    fn precheck(&mut self, item: &Item, purpose: Purpose) -> Result<Prechecked, CheckError> {
         let (kind, length) = (item.kind(), bytes(item.bytes().len()));
-        if !self.checker.rules.knows(kind) {
+        if !self.checker.rules.supports(kind) {
             return Err(refused(Code::BatchKind, kind.name()));
         }
         if length > item_bytes_max(&self.checker.rules.limits) {
             return Err(refused(too_large(kind), format!("{length} bytes")));
         }
         match item {
-            Item::Event(bytes) => self.open_event(bytes.as_slice(), purpose),
-            Item::Governance(bytes) => self.governance(bytes.as_slice()).map(Opened::Done),
-            Item::Redrive(bytes) => self.redrive(bytes.as_slice()).map(Opened::Done),
+            Item::Event(bytes) => self.precheck_event(bytes.as_slice(), purpose),
+            Item::Governance(bytes) => self.governance(bytes.as_slice()).map(Prechecked::Done),
+            Item::Redrive(bytes) => self.redrive(bytes.as_slice()).map(Prechecked::Done),
             Item::Evidence(bytes) => {
                 let evidence = Received::<Evidence>::new(bytes.as_slice().to_vec()).decode()?;
                 let (author, epoch) = evidence.untrusted().offender();
                 self.verify(evidence, epoch)?;
-                Ok(Opened::Done(self.duty(item, Holder::Validator(epoch, author))?))
+                Ok(Prechecked::Done(self.system_info(item, Owner::Validator(epoch, author))?))
             }
             Item::Report(bytes) => {
                 let report = Received::<RunReport>::new(bytes.as_slice().to_vec()).decode()?;
                 let (author, epoch) = (report.untrusted().author, report.untrusted().statement.epoch);
                 self.verify(report, epoch)?;
-                Ok(Opened::Done(self.duty(item, Holder::Validator(epoch, author))?))
+                Ok(Prechecked::Done(self.system_info(item, Owner::Validator(epoch, author))?))
             }
         }
     }
 
-    fn open_event(&mut self, bytes: &[u8], purpose: Purpose) -> Result<Opened, CheckError> {
+    fn precheck_event(&mut self, bytes: &[u8], purpose: Purpose) -> Result<Prechecked, CheckError> {
         let signed = SignedEvent::decode(bytes)?;
         self.check_event_size(&signed)?;
         let key = self.key(signed.producer(), Role::Producer)?;
@@ -207,14 +247,14 @@ impl Ground<'_> {
                 return Err(refused(Code::AuthzDenyType, "the key may not sign this type"));
             }
             if event.tenant != *key.tenant || event.network != self.checker.rules.network {
-                return Err(refused(Code::AuthzDenyTenant, self.elsewhere(event, &key.tenant)));
+                return Err(refused(Code::AuthzDenyTenant, self.describe_mismatch(event, &key.tenant)));
             }
         }
-        Ok(Opened::Event(Box::new(signed), key))
+        Ok(Prechecked::Event(Box::new(signed), key))
     }
 
     /// Names the tenant or network of an event, and the one that its key allows.
-    fn elsewhere(&self, event: &Event, tenant: &str) -> String {
+    fn describe_mismatch(&self, event: &Event, tenant: &str) -> String {
         let network = &self.checker.rules.network;
         if event.network == *network {
             format!("the event names tenant \"{}\", its key is of tenant \"{tenant}\"", event.tenant)
@@ -224,24 +264,24 @@ impl Ground<'_> {
     }
 
     fn check_event_size(&self, signed: &SignedEvent) -> Result<(), CheckError> {
-        let (length, most) =
+        let (length, max) =
             (bytes(signed.event_bytes().len()), u64::from(self.checker.rules.limits.event_bytes));
-        if length > most {
-            return Err(refused(Code::EventTooLarge, format!("{length} bytes, this chain takes {most}")));
+        if length > max {
+            return Err(refused(Code::EventTooLarge, format!("{length} bytes, this chain takes {max}")));
         }
         Ok(())
     }
 
-    fn event_facts(&mut self, signed: &Verified<SignedEvent>, key: &KnownKey) -> Result<Facts, CheckError> {
+    fn event_info(&mut self, signed: &Verified<SignedEvent>, key: &KnownKey) -> Result<ItemInfo, CheckError> {
         let (signed, event) = (signed.get(), signed.get().event());
-        let has_holders = self.check_custody(signed)?;
+        let has_custody = self.check_custody(signed)?;
         let producer = signed.producer();
-        Ok(Facts {
+        Ok(ItemInfo {
             id: signed.id(),
             lane: Lane::of(ItemKind::Event, event.severity_id),
-            holder: Holder::Key(key.tenant.clone(), producer),
+            owner: Owner::Key(key.tenant.clone(), producer),
             position: Some(StreamPosition { producer, stream: event.stream, seq: event.seq }),
-            has_holders,
+            has_custody,
             reg: self.reg,
         })
     }
@@ -265,7 +305,7 @@ impl Ground<'_> {
         Ok(true)
     }
 
-    fn governance(&self, bytes: &[u8]) -> Result<Facts, CheckError> {
+    fn governance(&self, bytes: &[u8]) -> Result<ItemInfo, CheckError> {
         let signed = SignedGovernance::decode(bytes)?;
         // The state keeps them for as long as a batch can name `reg`, and a block that was applied during this check may have ended that.
         let missing = || refused(Code::BatchRegistryAge, format!("no administrators of height {}", self.reg));
@@ -273,17 +313,17 @@ impl Ground<'_> {
         let administrators = Administrators { threshold: set.threshold.into(), keys: &set.keys };
         signed.verify(self.checker.rules.chain, administrators, self.checker.signatures)?;
         let (id, lane) = (signed.id(), Lane::of(ItemKind::Governance, 0));
-        Ok(Facts {
+        Ok(ItemInfo {
             id,
             lane,
-            holder: Holder::Administrators,
+            owner: Owner::Administrators,
             position: None,
-            has_holders: false,
+            has_custody: false,
             reg: self.reg,
         })
     }
 
-    fn redrive(&mut self, bytes: &[u8]) -> Result<Facts, CheckError> {
+    fn redrive(&mut self, bytes: &[u8]) -> Result<ItemInfo, CheckError> {
         let signed = SignedRedrive::decode(bytes)?;
         let origin = signed.origin()?;
         self.check_event_size(&origin)?;
@@ -291,12 +331,12 @@ impl Ground<'_> {
         let operator = Digest::from_slice(&signed.redrive().operator).map(Kid).ok_or_else(unknown)?;
         let key = self.key(operator, Role::Service)?;
         signed.verify(self.checker.rules.chain, &key.bundle, self.checker.signatures)?;
-        let holder = Holder::Key(key.tenant.clone(), operator);
+        let owner = Owner::Key(key.tenant.clone(), operator);
         let lane = Lane::of(ItemKind::Redrive, 0);
         // An event that was rejected was in a batch, and checked with it; its holders' keys may have ended since.
         let is_new = matches!(signed.redrive().proof, Some(Proof::Gap(_)));
-        let has_holders = is_new && self.check_custody(&origin)?;
-        Ok(Facts { id: signed.id(), lane, holder, position: None, has_holders, reg: self.reg })
+        let has_custody = is_new && self.check_custody(&origin)?;
+        Ok(ItemInfo { id: signed.id(), lane, owner, position: None, has_custody, reg: self.reg })
     }
 
     /// Checks what validators signed with the keys of its epoch: one that `reg` knows, and that did not end long before.
@@ -313,9 +353,9 @@ impl Ground<'_> {
         Ok(())
     }
 
-    fn duty(&self, item: &Item, holder: Holder) -> Result<Facts, CheckError> {
+    fn system_info(&self, item: &Item, owner: Owner) -> Result<ItemInfo, CheckError> {
         let lane = Lane::of(item.kind(), 0);
-        Ok(Facts { id: item.identity()?, lane, holder, position: None, has_holders: false, reg: self.reg })
+        Ok(ItemInfo { id: item.identity()?, lane, owner, position: None, has_custody: false, reg: self.reg })
     }
 
     /// A key registered for this role.
@@ -328,7 +368,7 @@ impl Ground<'_> {
         Err(refused(code, format!("{kid} at height {}", self.reg)))
     }
 
-    pub(crate) fn find(&mut self, kid: Kid) -> Result<Option<Arc<KnownKey>>, Unreadable> {
+    fn find(&mut self, kid: Kid) -> Result<Option<Arc<KnownKey>>, Unreadable> {
         if let Some(known) = self.keys.get(&kid) {
             return Ok(known.clone());
         }

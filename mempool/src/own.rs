@@ -9,16 +9,14 @@
 use std::collections::BTreeMap;
 
 use cybermesh_proto::planted::{Fault, planted};
-use cybermesh_proto::{BatchId, Code, Epoch, Height, ItemId, Refusal, TimeUs, ValidatorIndex};
+use cybermesh_proto::{BatchId, Code, ItemId, Refusal, TimeUs};
 
-use crate::checked::{CheckedBatch, CheckedItem};
-use crate::lane::Lane;
-use crate::queue::{Number, Queue, Ticket};
-use crate::room::Room;
-use crate::settings::PoolSettings;
+use crate::checked::{CheckedBatch, CheckedItem, Lane};
+use crate::queue::{Arrival, Queue, QueueEntry};
+use crate::quota::{PoolSettings, Quota};
 
 /// 65,536 items whose submitters were not told yet: whoever owns the pool asks after every call, or nothing more is taken.
-const UNTOLD_MAX: usize = 64 * 1024;
+const DROPPED_MAX: usize = 64 * 1024;
 
 /// 512 KiB of events are under way at first, some hundred to a thousand. What is packed is decided in the order in which it was packed, so
 /// whoever comes later waits behind it: turns are shared out among those that wait here.
@@ -44,30 +42,17 @@ pub struct DroppedItem {
     pub reason: Refusal,
 }
 
-/// Items for one batch of this node.
-#[derive(Clone, Debug)]
-pub struct BatchDraft {
-    /// The epoch it is packed in.
-    pub epoch: Epoch,
-    /// This node in that epoch.
-    pub author: ValidatorIndex,
-    /// The newest certified height: the batch is judged by the registry of then.
-    pub reg: Height,
-    /// In the order of their turns.
-    pub items: Vec<CheckedItem>,
-}
-
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Stage {
     Waiting,
-    Packing(Number),
+    Packing(Arrival),
     Batched(BatchId),
 }
 
 #[derive(Clone, Debug)]
 struct Entry {
     item: CheckedItem,
-    number: Number,
+    number: Arrival,
     since: TimeUs,
     stage: Stage,
 }
@@ -76,47 +61,47 @@ struct Entry {
 #[derive(Clone, Debug)]
 struct OwnBatch {
     items: Vec<ItemId>,
-    duty: bool,
+    system: bool,
     bytes: u64,
     /// When it is pushed again, and after how long once more.
-    offer_at: TimeUs,
+    resend_at: TimeUs,
     pause: u64,
 }
 
 /// What is under way of one kind of batches.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct UnderWay {
+pub(crate) struct InFlight {
     pub(crate) batches: usize,
     pub(crate) bytes: u64,
 }
 
 /// The items of this node.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Own {
+pub(crate) struct OwnItems {
     entries: BTreeMap<ItemId, Entry>,
     pub(crate) queue: Queue,
-    events: Room,
-    duties: Room,
+    events: Quota,
+    system: Quota,
     /// Parcels that are being made into batches: whether of duties, and how many items are out.
-    parcels: BTreeMap<Number, (bool, usize)>,
+    drafts: BTreeMap<Arrival, (bool, usize)>,
     batches: BTreeMap<BatchId, OwnBatch>,
     /// How many bytes of events may be under way beyond [`WINDOW_FIRST`].
     window: u64,
-    numbers: Number,
+    numbers: Arrival,
     lanes: BTreeMap<Lane, (u64, u64)>,
-    left: Vec<DroppedItem>,
+    dropped: Vec<DroppedItem>,
 }
 
-impl Own {
+impl OwnItems {
     pub(crate) fn admit(&mut self, now: TimeUs, item: CheckedItem, settings: &PoolSettings) -> Admission {
         if self.entries.contains_key(&item.id()) {
             return Admission::Known;
         }
-        if self.left.len() >= UNTOLD_MAX {
+        if self.dropped.len() >= DROPPED_MAX {
             return Admission::Refused(Refusal::new(Code::MempoolFull, "too many submitters are to be told"));
         }
-        let most = if item.lane() == Lane::System { settings.duty_bytes_max } else { settings.bytes_max };
-        if let Err(refusal) = self.room(item.lane()).check(most, &item) {
+        let max = if item.lane() == Lane::System { settings.system_bytes_max } else { settings.bytes_max };
+        if let Err(refusal) = self.quota(item.lane()).check(max, &item) {
             return Admission::Refused(refusal);
         }
         self.insert(now, item, Stage::Waiting);
@@ -124,22 +109,23 @@ impl Own {
     }
 
     fn insert(&mut self, now: TimeUs, item: CheckedItem, stage: Stage) {
-        let (id, number) = (item.id(), self.number());
-        self.room(item.lane()).take(&item);
+        let id = item.id();
+        let number = self.number();
+        self.quota(item.lane()).charge(&item);
         let (items, bytes) = self.lanes.entry(item.lane()).or_default();
         *items = items.saturating_add(1);
         *bytes = bytes.saturating_add(item.bytes());
         if stage == Stage::Waiting {
-            self.queue.push(item.facts(), Ticket { number, id, bytes: item.bytes() });
+            self.queue.push(item.info(), QueueEntry { number, id, bytes: item.bytes() });
         }
         self.entries.insert(id, Entry { item, number, since: now, stage });
     }
 
-    fn room(&mut self, lane: Lane) -> &mut Room {
-        if lane == Lane::System { &mut self.duties } else { &mut self.events }
+    fn quota(&mut self, lane: Lane) -> &mut Quota {
+        if lane == Lane::System { &mut self.system } else { &mut self.events }
     }
 
-    fn number(&mut self) -> Number {
+    fn number(&mut self) -> Arrival {
         self.numbers = self.numbers.saturating_add(1);
         self.numbers
     }
@@ -147,32 +133,33 @@ impl Own {
     /// Takes items out of the queue, at most so many and of so many bytes.
     pub(crate) fn pack(
         &mut self,
-        duty: bool,
+        system: bool,
         (count, bytes): (usize, u64),
         weight: impl Fn(&str) -> u32,
     ) -> Vec<CheckedItem> {
-        let parcel = self.number();
-        let (mut items, mut room) = (Vec::new(), bytes);
+        let draft = self.number();
+        let mut items = Vec::new();
+        let mut free = bytes;
         while items.len() < count {
-            let mut next = if duty { self.queue.pop_duty(room) } else { self.queue.pop(room, &weight) };
+            let mut next = if system { self.queue.pop_system(free) } else { self.queue.pop(free, &weight) };
             if next.is_none() && planted(Fault::DutiesBehindEvents) {
-                next = self.queue.pop(room, &weight);
+                next = self.queue.pop(free, &weight);
             }
-            let Some(ticket) = next else { break };
-            room = room.saturating_sub(ticket.bytes);
-            if let Some(entry) = self.entries.get_mut(&ticket.id) {
-                entry.stage = Stage::Packing(parcel);
+            let Some(queued) = next else { break };
+            free = free.saturating_sub(queued.bytes);
+            if let Some(entry) = self.entries.get_mut(&queued.id) {
+                entry.stage = Stage::Packing(draft);
                 items.push(entry.item.clone());
             }
         }
         if !items.is_empty() {
-            self.parcels.insert(parcel, (duty, items.len()));
+            self.drafts.insert(draft, (system, items.len()));
         }
         items
     }
 
     /// An own batch is on disk. Items that are not known here come from before a start.
-    pub(crate) fn batched(
+    pub(crate) fn add_batch(
         &mut self,
         now: TimeUs,
         batch: &CheckedBatch,
@@ -183,30 +170,30 @@ impl Own {
         if self.batches.contains_key(&id) {
             return;
         }
-        let ids: Vec<_> = batch.facts().iter().map(|facts| facts.id).collect();
-        let mut strangers = false;
+        let ids: Vec<_> = batch.info().iter().map(|info| info.id).collect();
+        let mut has_unknown = false;
         for item in &ids {
-            strangers |= !self.move_to(item, Stage::Batched(id));
+            has_unknown |= !self.move_to(item, Stage::Batched(id));
         }
-        if strangers {
+        if has_unknown {
             for item in batch.items() {
                 if !self.entries.contains_key(&item.id()) && open(&item.id()) {
                     self.insert(now, item, Stage::Batched(id));
                 }
             }
         }
-        let offer_at = later(now, pause);
-        let (duty, bytes) = (batch.is_duty(), batch.batch().header.bytes.get());
-        self.batches.insert(id, OwnBatch { items: ids, duty, bytes, offer_at, pause });
+        let resend_at = later(now, pause);
+        let (system, bytes) = (batch.is_system(), batch.batch().header.bytes.get());
+        self.batches.insert(id, OwnBatch { items: ids, system, bytes, resend_at, pause });
     }
 
     /// An own batch was decided. If as much was under way as may be, twice as much may be from then on; and as little as at first, if it
     /// took so long that it was pushed again.
     pub(crate) fn decided(&mut self, id: &BatchId, pause: u64) {
-        let Some(batch) = self.batches.get(id).filter(|batch| !batch.duty) else { return };
+        let Some(batch) = self.batches.get(id).filter(|batch| !batch.system) else { return };
         if batch.pause > pause {
             self.window = 0;
-        } else if self.under_way(false).bytes >= self.window() / 2 {
+        } else if self.in_flight(false).bytes >= self.window() / 2 {
             self.window = self.window.saturating_add(batch.bytes);
         }
     }
@@ -217,7 +204,7 @@ impl Own {
     }
 
     /// An own batch will not be decided any more, or was: those of its items that are still here wait again.
-    pub(crate) fn unbatched(&mut self, id: &BatchId) {
+    pub(crate) fn release_batch(&mut self, id: &BatchId) {
         let Some(batch) = self.batches.remove(id) else { return };
         for item in &batch.items {
             if self.entries.get(item).is_some_and(|entry| entry.stage == Stage::Batched(*id)) {
@@ -227,7 +214,7 @@ impl Own {
     }
 
     /// Nothing came of a parcel: its items wait again.
-    pub(crate) fn unpacked(&mut self, items: &[ItemId]) {
+    pub(crate) fn requeue(&mut self, items: &[ItemId]) {
         for item in items {
             if self.entries.get(item).is_some_and(|entry| matches!(entry.stage, Stage::Packing(_))) {
                 self.move_to(item, Stage::Waiting);
@@ -239,24 +226,24 @@ impl Own {
     fn move_to(&mut self, id: &ItemId, stage: Stage) -> bool {
         let Some(entry) = self.entries.get_mut(id) else { return false };
         let before = std::mem::replace(&mut entry.stage, stage);
-        let ticket = Ticket { number: entry.number, id: *id, bytes: entry.item.bytes() };
+        let queued = QueueEntry { number: entry.number, id: *id, bytes: entry.item.bytes() };
         if before != Stage::Waiting && stage == Stage::Waiting {
-            self.queue.push(entry.item.facts(), ticket);
+            self.queue.push(entry.item.info(), queued);
         }
         if before == Stage::Waiting && stage != Stage::Waiting {
-            self.queue.remove(entry.item.facts(), ticket.number);
+            self.queue.remove(entry.item.info(), queued.number);
         }
-        self.out_of(before);
+        self.leave_stage(before);
         true
     }
 
-    fn out_of(&mut self, stage: Stage) {
-        if let Stage::Packing(parcel) = stage
-            && let Some((_, items)) = self.parcels.get_mut(&parcel)
+    fn leave_stage(&mut self, stage: Stage) {
+        if let Stage::Packing(draft) = stage
+            && let Some((_, items)) = self.drafts.get_mut(&draft)
         {
             *items = items.saturating_sub(1);
             if *items == 0 {
-                self.parcels.remove(&parcel);
+                self.drafts.remove(&draft);
             }
         }
     }
@@ -264,30 +251,30 @@ impl Own {
     /// An item has a final outcome, or leaves: nothing of it stays.
     pub(crate) fn remove(&mut self, id: &ItemId) -> bool {
         let Some(entry) = self.entries.remove(id) else { return false };
-        let facts = entry.item.facts();
+        let info = entry.item.info();
         if entry.stage == Stage::Waiting {
-            self.queue.remove(facts, entry.number);
+            self.queue.remove(info, entry.number);
         }
-        self.room(facts.lane).give_back(&entry.item);
-        let (items, bytes) = self.lanes.entry(facts.lane).or_default();
+        self.quota(info.lane).release(&entry.item);
+        let (items, bytes) = self.lanes.entry(info.lane).or_default();
         *items = items.saturating_sub(1);
         *bytes = bytes.saturating_sub(entry.item.bytes());
-        self.out_of(entry.stage);
+        self.leave_stage(entry.stage);
         true
     }
 
     /// An item leaves without a final outcome.
-    pub(crate) fn leave(&mut self, id: ItemId, why: Refusal) {
+    pub(crate) fn drop_item(&mut self, id: ItemId, reason: Refusal) {
         if self.remove(&id) {
-            self.left.push(DroppedItem { id, reason: why });
+            self.dropped.push(DroppedItem { id, reason });
         }
     }
 
     /// The copy in this batch was decided with an author's outcome: only if it is this node's own is the item done with.
-    pub(crate) fn failed(&mut self, id: ItemId, batch: Option<BatchId>, why: Refusal) {
+    pub(crate) fn failed(&mut self, id: ItemId, batch: Option<BatchId>, reason: Refusal) {
         let own = self.entries.get(&id).is_some_and(|entry| batch.map(Stage::Batched) == Some(entry.stage));
         if own {
-            self.leave(id, why);
+            self.drop_item(id, reason);
         }
     }
 
@@ -296,19 +283,19 @@ impl Own {
         while let Some(id) = self.queue.oldest()
             && self.entries.get(&id).is_some_and(|entry| later(entry.since, ttl) <= now)
         {
-            self.leave(id, Refusal::new(Code::MempoolFull, "it waited too long for its turn"));
+            self.drop_item(id, Refusal::new(Code::MempoolFull, "it waited too long for its turn"));
         }
     }
 
     /// Everything that waits leaves.
-    pub(crate) fn dismiss(&mut self, why: &Refusal) {
-        let waits = |(id, entry): (&ItemId, &Entry)| (entry.stage == Stage::Waiting).then_some(*id);
-        let waiting: Vec<_> = self.entries.iter().filter_map(waits).collect();
-        waiting.into_iter().for_each(|id| self.leave(id, why.clone()));
+    pub(crate) fn drop_waiting(&mut self, reason: &Refusal) {
+        let has_waiting = |(id, entry): (&ItemId, &Entry)| (entry.stage == Stage::Waiting).then_some(*id);
+        let waiting: Vec<_> = self.entries.iter().filter_map(has_waiting).collect();
+        waiting.into_iter().for_each(|id| self.drop_item(id, reason.clone()));
     }
 
-    pub(crate) fn left(&mut self) -> Vec<DroppedItem> {
-        std::mem::take(&mut self.left)
+    pub(crate) fn take_dropped(&mut self) -> Vec<DroppedItem> {
+        std::mem::take(&mut self.dropped)
     }
 
     /// Since when an item has been here.
@@ -317,10 +304,10 @@ impl Own {
     }
 
     /// Parcels and own batches of duties, or of events.
-    pub(crate) fn under_way(&self, duty: bool) -> UnderWay {
-        let parcels = self.parcels.values().filter(|(of_duties, _)| *of_duties == duty).count();
-        let batches = self.batches.values().filter(|batch| batch.duty == duty);
-        batches.fold(UnderWay { batches: parcels, bytes: 0 }, |sum, batch| UnderWay {
+    pub(crate) fn in_flight(&self, system: bool) -> InFlight {
+        let drafts = self.drafts.values().filter(|(is_system, _)| *is_system == system).count();
+        let batches = self.batches.values().filter(|batch| batch.system == system);
+        batches.fold(InFlight { batches: drafts, bytes: 0 }, |sum, batch| InFlight {
             batches: sum.batches.saturating_add(1),
             bytes: sum.bytes.saturating_add(batch.bytes),
         })
@@ -332,11 +319,11 @@ impl Own {
     }
 
     /// Own batches that are due to be pushed again, at most so many; each waits twice as long for the next time.
-    pub(crate) fn offers(&mut self, now: TimeUs, most: usize, longest: u64) -> Vec<BatchId> {
-        let due = self.batches.iter_mut().filter(|(_, batch)| batch.offer_at <= now).take(most);
+    pub(crate) fn due_resends(&mut self, now: TimeUs, max: usize, longest: u64) -> Vec<BatchId> {
+        let due = self.batches.iter_mut().filter(|(_, batch)| batch.resend_at <= now).take(max);
         due.map(|(id, batch)| {
             batch.pause = batch.pause.saturating_mul(2).min(longest);
-            batch.offer_at = later(now, batch.pause);
+            batch.resend_at = later(now, batch.pause);
             *id
         })
         .collect()
@@ -348,9 +335,9 @@ impl Own {
     }
 
     /// Whether items wait that are in no batch yet: duties, or others.
-    pub(crate) fn waits(&self, duty: bool) -> bool {
-        let queued = if duty { self.queue.oldest_duty() } else { self.queue.oldest() };
-        queued.is_some() || self.parcels.values().any(|(of_duties, _)| *of_duties == duty)
+    pub(crate) fn has_waiting(&self, system: bool) -> bool {
+        let queued = if system { self.queue.oldest_system() } else { self.queue.oldest() };
+        queued.is_some() || self.drafts.values().any(|(is_system, _)| *is_system == system)
     }
 }
 

@@ -16,19 +16,17 @@ use cybermesh_proto::{
     BatchId, BlockId, Class, Code, Epoch, Height, ItemId, Refusal, TimeUs, ValidatorIndex,
 };
 
-use crate::block::{Availability, BlockParams, PayloadPolicy, choose, judge, may_order};
-use crate::checked::{CheckedBatch, CheckedItem};
-use crate::lane::Lane;
-use crate::own::{Admission, BatchDraft, DroppedItem, Own, later};
-use crate::recent::Recent;
-use crate::rules::{batch_bytes_max, foreseen, fresh_until};
-use crate::settings::{PoolSettings, micros};
-use crate::shelf::{Shelf, Stage};
+use crate::block::{Availability, BlockParams, PayloadPolicy, choose, may_order, validate};
+use crate::checked::{BatchDraft, CheckedBatch, CheckedItem, Lane};
+use crate::index::{BatchIndex, RecentIds, Status};
+use crate::own::{Admission, DroppedItem, OwnItems, later};
+use crate::quota::{PoolSettings, micros};
+use crate::rules::{batch_bytes_max, fresh_until, push_horizon};
 
 /// 32 own batches of events under way: half of the window that others keep for this node, so that it is never full there.
 const EVENT_BATCHES_MAX: usize = 32;
 /// 4 own batches of duties under way, whatever becomes of events.
-const DUTY_BATCHES_MAX: usize = 4;
+const SYSTEM_BATCHES_MAX: usize = 4;
 /// 64 undecided batches of one author are taken from pushes; further ones when a block names them.
 const WINDOW_BATCHES: usize = 64;
 /// Undecided pushes of one author may have as many bytes as 2 blocks; its own rule is 1.
@@ -37,9 +35,9 @@ const WINDOW_BLOCKS: u64 = 2;
 /// finds them in the state.
 const DECIDED_MAX: usize = 64 * 1024;
 /// 8 batches offered again at once.
-const OFFERS_MAX: usize = 8;
+const RESENDS_MAX: usize = 8;
 /// 32 times the first pause between two offers of a batch is the longest.
-const OFFER_PAUSES: u64 = 32;
+const RESEND_BACKOFF_MAX: u64 = 32;
 
 /// How one item of an applied block ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -74,10 +72,10 @@ pub struct Pool {
     n: usize,
     applied: Height,
     certified: Height,
-    own: Own,
-    shelf: Shelf,
-    finals: Recent<ItemId>,
-    ordered: Recent<BatchId>,
+    own: OwnItems,
+    index: BatchIndex,
+    finals: RecentIds<ItemId>,
+    ordered: RecentIds<BatchId>,
     refused: BTreeMap<Code, u64>,
 }
 
@@ -94,10 +92,10 @@ impl Pool {
             n: 1,
             applied: Height::ZERO,
             certified: Height::ZERO,
-            own: Own::default(),
-            shelf: Shelf::default(),
-            finals: Recent::new(DECIDED_MAX),
-            ordered: Recent::new(DECIDED_MAX),
+            own: OwnItems::default(),
+            index: BatchIndex::default(),
+            finals: RecentIds::new(DECIDED_MAX),
+            ordered: RecentIds::new(DECIDED_MAX),
             refused: BTreeMap::new(),
         }
     }
@@ -110,7 +108,7 @@ impl Pool {
         }
         let admission = match self.me {
             Some(_) => self.own.admit(now, item, &self.settings),
-            None => Admission::Refused(no_validator()),
+            None => Admission::Refused(not_a_validator()),
         };
         if let Admission::Refused(refusal) = &admission {
             let count = self.refused.entry(refusal.code).or_default();
@@ -130,28 +128,29 @@ impl Pool {
     pub fn pack(&mut self, now: TimeUs) -> Option<BatchDraft> {
         self.own.expire(now, micros(self.settings.ttl));
         let author = self.me?;
-        let duty = [true, false].into_iter().find(|duty| self.due(*duty).is_some_and(|due| due <= now))?;
-        let most = (BATCH_ITEMS_MAX, batch_bytes_max(&self.settings.limits, self.n));
-        let items = self.own.pack(duty, most, |tenant| self.settings.weight(tenant));
+        let system =
+            [true, false].into_iter().find(|system| self.due(*system).is_some_and(|due| due <= now))?;
+        let max = (BATCH_ITEMS_MAX, batch_bytes_max(&self.settings.limits, self.n));
+        let items = self.own.pack(system, max, |tenant| self.settings.weight(tenant));
         (!items.is_empty()).then_some(BatchDraft { epoch: self.epoch, author, reg: self.certified, items })
     }
 
     /// When a batch of duties, or of events, is due.
-    fn due(&self, duty: bool) -> Option<TimeUs> {
+    fn due(&self, system: bool) -> Option<TimeUs> {
         let limits = &self.settings.limits;
         // Without certificates for half the time that a batch has, it would be too old before it is ordered.
-        let stands_still = fresh_until(limits, self.certified).get().saturating_sub(self.applied.get())
+        let is_stalled = fresh_until(limits, self.certified).get().saturating_sub(self.applied.get())
             < u64::from(limits.registry_lag / 2);
-        if self.me.is_none() || stands_still {
+        if self.me.is_none() || is_stalled {
             return None;
         }
-        let under_way = self.own.under_way(duty);
-        if duty {
-            let since = self.own.since(self.own.queue.oldest_duty()?)?;
-            return (under_way.batches < DUTY_BATCHES_MAX).then_some(since);
+        let in_flight = self.own.in_flight(system);
+        if system {
+            let since = self.own.since(self.own.queue.oldest_system()?)?;
+            return (in_flight.batches < SYSTEM_BATCHES_MAX).then_some(since);
         }
         let window = self.own.window().min(limits.block_bytes.into());
-        if under_way.batches >= EVENT_BATCHES_MAX || under_way.bytes >= window {
+        if in_flight.batches >= EVENT_BATCHES_MAX || in_flight.bytes >= window {
             return None;
         }
         let since = self.own.since(self.own.queue.oldest()?)?;
@@ -159,73 +158,79 @@ impl Pool {
         if count >= BATCH_ITEMS_MAX || bytes >= batch_bytes_max(limits, self.n) {
             return Some(since);
         }
-        let others = u64::try_from(under_way.batches).unwrap_or(u64::MAX);
+        let others = u64::try_from(in_flight.batches).unwrap_or(u64::MAX);
         Some(later(since, micros(self.settings.linger).saturating_mul(others)))
     }
 
     /// An own batch is signed and on disk; also one that was found there at the start, whose items are taken up with it. If it
     /// can be ordered no more, its items wait for the next one.
     pub fn add_own_batch(&mut self, now: TimeUs, batch: &CheckedBatch) -> Option<Evidence> {
-        let (id, evidence) = (batch.id(), self.add_batch(batch));
+        let id = batch.id();
+        let evidence = self.add_batch(batch);
         if self.ordered.contains(&id) {
-            let items: Vec<_> = batch.facts().iter().map(|facts| facts.id).collect();
+            let items: Vec<_> = batch.info().iter().map(|info| info.id).collect();
             self.requeue(&items);
             return evidence;
         }
         let finals = &self.finals;
-        self.own.batched(now, batch, micros(self.settings.resend), |item| !finals.contains(item));
-        self.take_back();
+        self.own.add_batch(now, batch, micros(self.settings.resend), |item| !finals.contains(item));
+        self.requeue_closed();
         evidence
     }
 
     /// An own batch that may not be ordered any more gives back what of its items is not final.
-    fn take_back(&mut self) {
-        let is_open = |id: &BatchId| self.shelf.get(id).is_some_and(|known| known.stage == Stage::Open);
+    fn requeue_closed(&mut self) {
+        let is_open = |id: &BatchId| self.index.get(id).is_some_and(|entry| entry.status == Status::Open);
         let lost: Vec<_> = self.own.batches().filter(|id| !is_open(id)).collect();
-        lost.iter().for_each(|id| self.own.unbatched(id));
+        lost.iter().for_each(|id| self.own.release_batch(id));
         if self.me.is_none() {
-            self.own.dismiss(&no_validator());
+            self.own.drop_waiting(&not_a_validator());
         }
     }
 
     /// Nothing came of a parcel, or of what was left of it: its items wait again, in their old place.
     pub fn requeue(&mut self, items: &[ItemId]) {
-        self.own.unpacked(items);
-        self.take_back();
+        self.own.requeue(items);
+        self.requeue_closed();
     }
 
     /// Items that a newer registry refuses leave.
     pub fn refused(&mut self, items: Vec<(ItemId, Refusal)>) {
-        items.into_iter().for_each(|(id, why)| self.own.leave(id, why));
+        items.into_iter().for_each(|(id, reason)| self.own.drop_item(id, reason));
     }
 
     /// Items that left without a final outcome since the last call. To be asked after every other call.
     #[must_use]
     pub fn take_dropped(&mut self) -> Vec<DroppedItem> {
-        self.own.left()
+        self.own.take_dropped()
     }
 
     /// Own undecided batches that are due to be pushed once more, to peers that may have missed them.
     pub fn due_resends(&mut self, now: TimeUs) -> Vec<BatchId> {
-        self.own.offers(now, OFFERS_MAX, micros(self.settings.resend).saturating_mul(OFFER_PAUSES))
+        self.own.due_resends(
+            now,
+            RESENDS_MAX,
+            micros(self.settings.resend).saturating_mul(RESEND_BACKOFF_MAX),
+        )
     }
 
     /// Whether a pushed batch is worth its check: wanted by a live block, or within its author's window.
     #[must_use]
     pub fn accepts_push(&self, pushed: &Verified<Batch>) -> bool {
         let header = &pushed.get().header;
-        let (id, limits) = (header.id(), &self.settings.limits);
-        if self.shelf.get(&id).is_some_and(crate::shelf::Known::is_held) {
+        let id = header.id();
+        let limits = &self.settings.limits;
+        if self.index.get(&id).is_some_and(crate::index::IndexEntry::is_available) {
             return false;
         }
-        if self.shelf.is_relied_on(&id) {
+        if self.index.is_pinned(&id) {
             return true;
         }
-        let (count, bytes) = self.shelf.window(header.author);
+        let (count, bytes) = self.index.window(header.author);
         header.epoch == self.epoch
             && Some(header.author) != self.me
             && fresh_until(limits, header.reg) > self.applied
-            && header.reg <= foreseen(limits, self.applied)
+            && header.reg <= push_horizon(limits, self.applied)
             && count < WINDOW_BATCHES
             && bytes.saturating_add(header.bytes.get())
                 <= u64::from(limits.block_bytes).saturating_mul(WINDOW_BLOCKS)
@@ -233,73 +238,73 @@ impl Pool {
 
     /// Remembers the header of a batch that is not taken: with another of the same number it convicts their author.
     pub fn record_header(&mut self, batch: &Verified<Batch>) -> Option<Evidence> {
-        self.shelf.put(batch.get().signed(), false, Stage::Noted)
+        self.index.put(batch.get().signed(), false, Status::HeaderOnly)
     }
 
     /// A batch of another author is on disk.
     pub fn add_batch(&mut self, batch: &CheckedBatch) -> Option<Evidence> {
         let header = &batch.batch().header;
-        let stage = if header.epoch < self.epoch {
-            Stage::Noted
+        let status = if header.epoch < self.epoch {
+            Status::HeaderOnly
         } else if self.ordered.contains(&batch.id())
             || fresh_until(&self.settings.limits, header.reg) <= self.applied
         {
-            Stage::Closed
+            Status::Closed
         } else {
-            Stage::Open
+            Status::Open
         };
-        self.shelf.put(batch.batch().signed(), batch.is_duty(), stage)
+        self.index.put(batch.batch().signed(), batch.is_system(), status)
     }
 
     /// The batches for a block of this node, without those that its chain has already.
     #[must_use]
-    pub fn choose(&self, turn: &BlockParams, exclude: &[BatchId]) -> Vec<BatchRef> {
-        choose(&self.shelf, &self.settings.limits, self.n, turn, exclude)
+    pub fn choose(&self, params: &BlockParams, exclude: &[BatchId]) -> Vec<BatchRef> {
+        choose(&self.index, &self.settings.limits, self.n, params, exclude)
     }
 
     /// Judges the batches of a block. Unless they are refused, they stay until the block is applied or [`Pool::forget`] names
     /// it: a vote relies on them.
-    pub fn validate(&mut self, block: BlockId, turn: &BlockParams, batches: &[BatchRef]) -> Availability {
-        let judgement = judge(&self.shelf, &self.settings.limits, turn, batches);
-        match &judgement {
+    pub fn validate(&mut self, block: BlockId, params: &BlockParams, batches: &[BatchRef]) -> Availability {
+        let availability = validate(&self.index, &self.settings.limits, params, batches);
+        match &availability {
             Availability::Available | Availability::Missing(_) => {
-                self.shelf.rely(block, turn.height, batches)
+                self.index.pin(block, params.height, batches)
             }
-            Availability::Refused(_) => self.shelf.release(&[block]),
+            Availability::Refused(_) => self.index.release(&[block]),
         }
-        judgement
+        availability
     }
 
     /// Blocks that will not be applied: another one was decided, or the epoch was over.
     pub fn forget(&mut self, blocks: &[BlockId]) {
         if planted(Fault::ItemsReturnTwice) {
-            self.shelf.named_by(blocks).iter().for_each(|batch| self.own.unbatched(batch));
+            self.index.named_by(blocks).iter().for_each(|batch| self.own.release_batch(batch));
         }
-        self.shelf.release(blocks);
+        self.index.release(blocks);
     }
 
     /// A block was applied. Whatever ended for good is done with; a copy that failed through its packing goes back to its
     /// submitter if it was this node's, and changes nothing if it was another's.
-    pub fn applied(&mut self, height: Height, batches: &[BatchRef], ended: &[ItemOutcome]) {
-        for one in ended {
+    pub fn applied(&mut self, height: Height, batches: &[BatchRef], outcomes: &[ItemOutcome]) {
+        for one in outcomes {
             if one.code.class() == Class::Final {
                 self.finals.insert(one.id);
                 self.own.remove(&one.id);
             } else {
                 let batch = usize::try_from(one.batch).ok().and_then(|batch| batches.get(batch));
-                let why = Refusal::new(one.code, "decided without effect, through its packing");
-                self.own.failed(one.id, batch.map(|batch| batch.id), why);
+                let reason = Refusal::new(one.code, "decided without effect, through its packing");
+                self.own.failed(one.id, batch.map(|batch| batch.id), reason);
             }
         }
         for batch in batches.iter().filter(|_| !planted(Fault::OrderedForgotten)) {
             self.own.decided(&batch.id, micros(self.settings.resend));
             self.ordered.insert(batch.id);
-            self.shelf.close(&batch.id);
+            self.index.close(&batch.id);
         }
         self.applied = self.applied.max(height);
-        self.shelf.release_up_to(height);
-        self.shelf.age(&self.settings.limits, self.applied);
-        self.take_back();
+        self.index.release_up_to(height);
+        self.index.close_stale(&self.settings.limits, self.applied);
+        self.requeue_closed();
     }
 
     /// The newest height that is certified and applied here: the next batches are judged by its registry.
@@ -311,31 +316,31 @@ impl Pool {
     /// node's wait again, or leave with it.
     pub fn enter_epoch(&mut self, epoch: Epoch, me: Option<ValidatorIndex>, n: usize) {
         (self.epoch, self.me, self.n) = (epoch, me, n.max(1));
-        self.shelf.enter(epoch);
-        self.take_back();
+        self.index.enter(epoch);
+        self.requeue_closed();
     }
 
     /// R13 (b): whether there is anything here that such a block may order, now or after the next certificates.
     #[must_use]
-    pub fn has_payload(&self, turn: &BlockParams) -> bool {
-        self.own.waits(true)
-            || (turn.policy == PayloadPolicy::Any && self.own.waits(false))
-            || self.shelf.open().any(|(_, known)| may_order(&self.settings.limits, turn, known))
+    pub fn has_payload(&self, params: &BlockParams) -> bool {
+        self.own.has_waiting(true)
+            || (params.policy == PayloadPolicy::Any && self.own.has_waiting(false))
+            || self.index.open().any(|(_, entry)| may_order(&self.settings.limits, params, entry))
     }
 
     /// What is in here.
     #[must_use]
     pub fn load(&self) -> PoolLoad {
-        let own = [true, false].map(|duty| self.own.under_way(duty).batches);
+        let own = [true, false].map(|system| self.own.in_flight(system).batches);
         PoolLoad {
             lanes: self.own.lanes().clone(),
             own_batches: own.into_iter().fold(0, usize::saturating_add),
-            open_batches: self.shelf.open().count(),
+            open_batches: self.index.open().count(),
             refused: self.refused.clone(),
         }
     }
 }
 
-fn no_validator() -> Refusal {
+fn not_a_validator() -> Refusal {
     Refusal::new(Code::NodeNotReady, "this node is no validator of the present epoch")
 }

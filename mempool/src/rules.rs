@@ -1,9 +1,16 @@
 //! What a genesis says of items and batches.
 
-use cybermesh_proto::agree::ItemKind;
-use cybermesh_proto::genesis::{Limits, TrustedGenesis};
-use cybermesh_proto::limits::{GOVERNANCE_BYTES_MAX, SIGNED_EVENT_OVERHEAD_MAX};
-use cybermesh_proto::{ChainId, Height};
+use std::sync::Arc;
+
+use cybermesh_proto::agree::{Committee, ItemKind};
+use cybermesh_proto::event::Demand;
+use cybermesh_proto::genesis::{AdministratorSet, Limits, Role, TrustedGenesis};
+use cybermesh_proto::keys::KeyBundle;
+use cybermesh_proto::limits::{
+    EVENT_TEXT_MAX, GOVERNANCE_BYTES_MAX, KEY_TYPES_MAX, SIGNED_EVENT_OVERHEAD_MAX,
+};
+use cybermesh_proto::wire::{List, Text};
+use cybermesh_proto::{ChainId, Epoch, Height, Kid};
 
 /// 32 KiB around the two copies of its event that a redrive holds: proofs and signatures.
 const REDRIVE_OVERHEAD: u64 = 32 * 1024;
@@ -35,7 +42,7 @@ impl Rules {
     }
 
     /// Whether the protocol version has items of this kind.
-    pub(crate) const fn knows(&self, kind: ItemKind) -> bool {
+    pub(crate) const fn supports(&self, kind: ItemKind) -> bool {
         let since = match kind {
             ItemKind::Event
             | ItemKind::Governance
@@ -77,11 +84,63 @@ pub(crate) fn readable_until(limits: &Limits, reg: Height) -> Height {
 
 /// The highest registry that the author of a pushed batch may know while this height is applied here: further ahead, this node
 /// has blocks to fetch, and their batches with them.
-pub(crate) fn foreseen(limits: &Limits, applied: Height) -> Height {
+pub(crate) fn push_horizon(limits: &Limits, applied: Height) -> Height {
     Height::new(applied.get().saturating_add(u64::from(limits.anchor_lag).saturating_mul(2)))
 }
 
 /// A length as it is counted on the wire.
 pub(crate) fn bytes(length: usize) -> u64 {
     u64::try_from(length).unwrap_or(u64::MAX)
+}
+
+/// A registered key as it was after a height.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct KnownKey {
+    /// The height from which it has been so: at every height between the two, the answer is the same.
+    pub since: Height,
+    /// What it is for.
+    pub role: Role,
+    /// The tenant it speaks for.
+    pub tenant: Arc<str>,
+    /// The event types it may sign.
+    pub types: List<Text<EVENT_TEXT_MAX>, KEY_TYPES_MAX>,
+    /// Which halves it owes.
+    pub demand: Demand,
+    /// Its public keys.
+    pub bundle: Arc<KeyBundle>,
+}
+
+/// The committee of an epoch that has begun.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct PastCommittee {
+    /// Its validators, and what the epoch grows from.
+    pub committee: Arc<Committee>,
+    /// The height whose decision ended it, if that is known.
+    pub ended: Option<Height>,
+}
+
+/// The store could not be read: a fault of this node, and nobody's misdeed.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("the state cannot be read: {0}")]
+pub struct Unreadable(pub String);
+
+/// The state, as far as the checks depend on it. All answers come from one state: that after `applied`.
+///
+/// A key is asked for once in every call of a check, and calls are many: whoever answers from disk keeps what was decoded
+/// until governance changes it.
+pub trait Registry {
+    /// The newest height that this state holds the result of.
+    fn applied(&self) -> Height;
+
+    /// A key as of the state after `reg`, which is at most two registry lags old.
+    fn key(&self, kid: &Kid, reg: Height) -> Result<Option<Arc<KnownKey>>, Unreadable>;
+
+    /// Whether a key was registered once and had ended by `reg`. Only the wording of a refusal depends on it.
+    fn has_ended(&self, kid: &Kid, reg: Height) -> Result<bool, Unreadable>;
+
+    /// The administrators as of the state after `reg`.
+    fn administrators(&self, reg: Height) -> Result<Option<Arc<AdministratorSet>>, Unreadable>;
+
+    /// The committee of any epoch that has begun, unless it ended more than three registry lags ago.
+    fn committee(&self, epoch: Epoch) -> Option<PastCommittee>;
 }

@@ -33,7 +33,7 @@ fn under_load_events_wait_for_company_and_a_full_batch_waits_for_nothing() {
     for seq in 1..=3 {
         node.submit(small_event(&person, seq, 4));
         let due = node.pool.pack_at().unwrap();
-        assert_eq!(due.get() - node.now.get(), 2_000 * (seq - 1), "one pause for each batch under way");
+        assert_eq!(due.get() - node.now.get(), 10_000 * (seq - 1), "one pause for each batch under way");
         assert!(node.pool.pack(TimeUs::new(due.get() - 1)).is_none());
         node.now = due;
         assert!(node.pack().is_some());
@@ -61,7 +61,7 @@ fn as_much_is_packed_ahead_as_is_decided_in_time() {
     decide(&mut node, &first);
     let second = pack_all(&mut node);
     assert_eq!(second.len(), 2);
-    node.wait(2_000_000);
+    node.wait(20_000_000);
     assert!(!node.pool.due_resends(node.now).is_empty(), "it takes long");
     decide(&mut node, &second);
     assert_eq!(pack_all(&mut node).len(), 1);
@@ -280,12 +280,12 @@ fn an_undecided_batch_is_offered_again_after_ever_longer_pauses() {
     node.submit(small_event(&person, 1, 4));
     let batch = node.pack().unwrap();
     let mut offered = Vec::new();
-    for second in 1..=70 {
+    for second in 1..=700 {
         node.wait(1_000_000);
         offered.extend(node.pool.due_resends(node.now).into_iter().map(|id| (second, id)));
     }
-    assert_eq!(offered, [1, 3, 7, 15, 31, 63].map(|second| (second, batch.id())));
+    assert_eq!(offered, [10, 30, 70, 150, 310, 630].map(|second| (second, batch.id())));
     node.apply(&[&batch], Code::EventApplied);
-    node.wait(60_000_000);
+    node.wait(600_000_000);
     assert_eq!(node.pool.due_resends(node.now), []);
 }

@@ -1,0 +1,156 @@
+//! The numbers of a pool that a node may choose. None of them is anybody else's business: no replica depends on them.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use cybermesh_proto::genesis::Limits;
+use cybermesh_proto::{Code, Refusal};
+
+use crate::checked::{CheckedItem, Lane, Owner};
+
+/// 64 MiB of items that are under way here: some seconds of full load.
+const BYTES_MAX: u64 = 64 * 1024 * 1024;
+/// 8 MiB of duties: 60 of the largest transactions, or hundreds of reports.
+const SYSTEM_BYTES_MAX: u64 = 8 * 1024 * 1024;
+/// 2 ms for each own batch under way: two or three ride in every block, and an idle node waits for nothing.
+const LINGER: Duration = Duration::from_millis(10);
+/// 15 minutes: what a cluster could not order in that time should be sent to another node.
+const TTL: Duration = Duration::from_secs(15 * 60);
+/// 1 s until an undecided batch is pushed again, doubled each time.
+const RESEND: Duration = Duration::from_secs(10);
+
+/// How much a pool takes, and how long things wait in it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct PoolSettings {
+    /// The chain's limits.
+    pub limits: Limits,
+    /// Bytes of events and redrives taken here that are not final, in batches or not; each counts 512 bytes more than it has.
+    pub bytes_max: u64,
+    /// The same for duties.
+    pub system_bytes_max: u64,
+    /// How long a batch waits for company, for each own batch that is not decided.
+    pub linger: Duration,
+    /// How long an item may wait before it is packed.
+    pub ttl: Duration,
+    /// How long after a push an undecided batch is offered again.
+    pub resend: Duration,
+    /// Tenants with another weight than 1, by name.
+    pub weights: BTreeMap<String, u32>,
+}
+
+impl PoolSettings {
+    /// The usual ones.
+    #[must_use]
+    pub const fn new(limits: Limits) -> Self {
+        Self {
+            limits,
+            bytes_max: BYTES_MAX,
+            system_bytes_max: SYSTEM_BYTES_MAX,
+            linger: LINGER,
+            ttl: TTL,
+            resend: RESEND,
+            weights: BTreeMap::new(),
+        }
+    }
+
+    pub(crate) fn weight(&self, tenant: &str) -> u32 {
+        // A weight of nought would never be served.
+        self.weights.get(tenant).copied().unwrap_or(1).max(1)
+    }
+}
+
+/// A span in µs.
+pub(crate) fn micros(span: Duration) -> u64 {
+    u64::try_from(span.as_micros()).unwrap_or(u64::MAX)
+}
+
+/// 512 bytes around each item: its names, its place in the queue, what was learned of it.
+const ITEM_OVERHEAD: u64 = 512;
+/// A tenant may hold twice what one producer may: two thirds of the pool, if it is alone.
+const TENANT_PARTS: u64 = 2;
+/// 16 KiB that reports and evidence count at least, whatever the signatures take.
+const SYSTEM_BYTES_MIN: u64 = 16 * 1024;
+/// 80 KiB of reports by one validator and evidence against it: two of the largest of the one, four of the other. More of
+/// either says nothing new, and a liar can make any number.
+const VALIDATOR_BYTES_MAX: u64 = 80 * 1024;
+
+/// What is taken, by urgency and by whom.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Quota {
+    lanes: BTreeMap<Lane, u64>,
+    owners: BTreeMap<Owner, u64>,
+    tenants: BTreeMap<Arc<str>, u64>,
+}
+
+/// What an item takes.
+fn cost(item: &CheckedItem) -> u64 {
+    let least = if matches!(item.info().owner, Owner::Validator(..)) { SYSTEM_BYTES_MIN } else { 0 };
+    item.bytes().max(least).saturating_add(ITEM_OVERHEAD)
+}
+
+impl Quota {
+    /// Whether an item finds room, in a pool of so many bytes.
+    pub(crate) fn check(&self, max: u64, item: &CheckedItem) -> Result<(), Refusal> {
+        let (info, cost) = (item.info(), cost(item));
+        let lane_limit = (max / 8).saturating_mul(info.lane.eighths());
+        let below = self.lanes.range(info.lane..).map(|(_, bytes)| bytes).sum();
+        let used = self.lanes.values().sum();
+        let free = lane_limit.saturating_sub(below).min(max.saturating_sub(used));
+        if cost > free {
+            return Err(Refusal::new(Code::MempoolFull, format!("{free} bytes are free")));
+        }
+        let owner = self.owners.get(&info.owner).copied().unwrap_or(0).saturating_add(cost);
+        let share = match &info.owner {
+            Owner::Validator(..) => free.min(VALIDATOR_BYTES_MAX),
+            Owner::Key(..) | Owner::Administrators => free,
+        };
+        if owner > share {
+            return Err(Refusal::new(Code::MempoolShare, format!("{owner} bytes, {share} are its share")));
+        }
+        let tenant = self.tenant(&info.owner).saturating_add(cost);
+        if tenant > free.saturating_mul(TENANT_PARTS) {
+            return Err(Refusal::new(Code::MempoolShare, format!("{tenant} bytes of one tenant")));
+        }
+        Ok(())
+    }
+
+    pub(crate) fn charge(&mut self, item: &CheckedItem) {
+        let (owner, cost) = (&item.info().owner, cost(item));
+        add(&mut self.lanes, &item.lane(), cost);
+        add(&mut self.owners, owner, cost);
+        if let Owner::Key(tenant, _) = owner {
+            add(&mut self.tenants, tenant, cost);
+        }
+    }
+
+    pub(crate) fn release(&mut self, item: &CheckedItem) {
+        let (owner, cost) = (&item.info().owner, cost(item));
+        subtract(&mut self.lanes, &item.lane(), cost);
+        subtract(&mut self.owners, owner, cost);
+        if let Owner::Key(tenant, _) = owner {
+            subtract(&mut self.tenants, tenant, cost);
+        }
+    }
+
+    fn tenant(&self, owner: &Owner) -> u64 {
+        match owner {
+            Owner::Key(tenant, _) => self.tenants.get(tenant).copied().unwrap_or(0),
+            Owner::Administrators | Owner::Validator(..) => 0,
+        }
+    }
+}
+
+fn add<K: Ord + Clone>(counts: &mut BTreeMap<K, u64>, key: &K, cost: u64) {
+    let count = counts.entry(key.clone()).or_default();
+    *count = count.saturating_add(cost);
+}
+
+fn subtract<K: Ord + Clone>(counts: &mut BTreeMap<K, u64>, key: &K, cost: u64) {
+    if let Some(count) = counts.get_mut(key) {
+        *count = count.saturating_sub(cost);
+        if *count == 0 {
+            counts.remove(key);
+        }
+    }
+}
