@@ -1,7 +1,7 @@
-# Four validators, Apache Kafka, Prometheus and Grafana on one machine: `make up` fills in what stands in ${…}.
+# Four validators, Apache Kafka, Prometheus and Grafana on one machine. `make up` sets the variables.
 #
-# All of it listens on this machine's loopback alone, at the ports of `cybermesh dev`: that is what host networking is for here. Across
-# machines each node takes TLS with client certificates (docs/configuration.md).
+# The services use host networking and listen only on loopback, at the ports of `cybermesh dev`. Nodes on several
+# machines need TLS with client certificates (docs/configuration.md).
 version: "3.8"
 
 x-node: &node

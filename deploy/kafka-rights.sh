@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# Gives the principal of one node what it needs at Apache Kafka, and no more. For somebody who may give rights there:
+# Grants the principal of one node the minimal Kafka ACLs. The caller must be allowed to manage ACLs:
 #
 #   deploy/kafka-rights.sh node-1 User:node-1 --bootstrap-server kafka-1:9093 --command-config admin.properties
 #
-# MAKES_TOPICS=1 also lets it make the topics that are missing. KAFKA_ACLS names the tool that does it, where Apache Kafka's
-# kafka-acls.sh is not on the PATH.
+# MAKES_TOPICS=1 also lets the node create missing topics. KAFKA_ACLS names kafka-acls.sh if that tool is not on the
+# PATH.
 set -euo pipefail
 [ $# -ge 4 ] || { sed -n '2,7s/^# \{0,1\}//p' "$0"; exit 2; }
 node=$1 principal=$2
@@ -25,4 +25,4 @@ grant --operation Read --operation DescribeConfigs ${MAKES_TOPICS:+--operation C
 grant --operation Write "${letters[@]}" "${out[@]}"
 grant --operation Write --transactional-id cybermesh-publisher
 grant --operation Read --group "cybermesh-$node"
-echo "$principal may do what $node needs"
+echo "$principal has the permissions that $node needs"

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# make bench: what words, agreement, effects, tree and stores cost, and questions to a node. EVENTS (100000) events
-# stored before the stores are measured again, before anybody asks, and before nine of ten are pruned.
+# `make bench` measures signatures, consensus, execution, the tree, the stores and API reads. EVENTS (100000) is the
+# number of events that are stored before the benchmarks of stores, reads and pruning.
 . "$(dirname "$0")/steps.sh"
 begin bench
 export EVENTS=${EVENTS:-100000}

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# make bless: vectors, the pages of codes and commands, golden roots.
+# `make bless` regenerates the vectors, the pages of codes and commands, and the golden roots.
 . "$(dirname "$0")/steps.sh"
 begin bless
 commands() {

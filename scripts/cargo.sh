@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# cargo in the shared target directory, for work by hand: `scripts/cargo.sh test -p cybermesh-proto`.
+# Runs cargo in the shared target directory, for example `scripts/cargo.sh test -p cybermesh-proto`.
 set -uo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.." || exit 1
 . scripts/env.sh

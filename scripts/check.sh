@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# make check: what holds without running the product. Every step runs, so that one look shows all.
+# `make check` runs the static checks. A failed step does not stop the later steps.
 . "$(dirname "$0")/steps.sh"
 begin check
 
@@ -7,7 +7,7 @@ deny_version=0.20.2
 tools=$CYBERMESH_CACHE/tools
 deny() { "$tools/bin/cargo-deny" $LOCKED "$@"; }
 
-# Known duplicates are named in one line each; what is refused is shown in full.
+# Prints one line for each known duplicate, or the full output after a failure.
 supply() {
     deny check --hide-inclusion-graph bans licenses sources >"$log_dir/supply.log" 2>&1 || {
         cat "$log_dir/supply.log"
@@ -21,8 +21,8 @@ docs() { RUSTDOCFLAGS=-Dwarnings cargo doc --workspace --no-deps $LOCKED; }
 get_deny() {
     [ "$("$tools/bin/cargo-deny" --version 2>/dev/null)" = "cargo-deny $deny_version" ] && return 0
     echo "installing cargo-deny $deny_version into $tools: some minutes, once"
-    # A target folder of its own: cargo install would otherwise keep its products among ours. Without optimization it is compiled
-    # in a third of the time, and needs a second for our crates.
+    # A separate target directory keeps the tool's build products apart from ours. A debug build compiles three times
+    # faster and checks our crates in a second.
     CARGO_TARGET_DIR=$tools/build \
         cargo install cargo-deny --debug --locked --version "$deny_version" --root "$tools" && rm -rf "$tools/build"
 }
@@ -30,8 +30,8 @@ get_deny() {
 step format cargo fmt --all --check
 step clippy cargo clippy --workspace --all-targets $LOCKED -- -D warnings
 step docs docs
-step house cargo test -p cybermesh-tidy $LOCKED -- --nocapture
-step 'verdict of the gate' bash scripts/gate-test.sh
+step tidy cargo test -p cybermesh-tidy $LOCKED -- --nocapture
+step 'result of the gate' bash scripts/gate-test.sh
 if promtool=$(command -v promtool) || promtool=$(bash scripts/prometheus.sh)/usr/bin/promtool; then
     step 'alert rules' "$promtool" test rules deploy/prometheus/rules.test.yml
 else

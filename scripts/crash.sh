@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# make crash: the three places of a node under kills and cuts of power. KILLS (60) rounds of kills, at random moments and at
-# write points by turns; CUTS (a third of them) cuts of power; every kind of sync left out once; a write that
-# fails; SEED (1).
+# `make crash` tests the three stores of a node. KILLS (60) rounds kill the process, at random moments and at failpoints
+# in turn. CUTS (a third of KILLS) rounds cut the power. Further runs omit each kind of sync once and fail a write. SEED
+# defaults to 1.
 . "$(dirname "$0")/steps.sh"
 begin crash
 kills=${KILLS:-60} seed=${SEED:-1}

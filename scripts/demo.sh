@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# make demo: four validators on this machine, shown at work. DEMO_EXIT=1 ends after the tour; otherwise the cluster goes on
-# until Ctrl-C. The exit code is the verdict; only a demo that did not come to its end closes with `result: fail`.
+# `make demo` shows four local validators at work. The cluster runs until Ctrl-C, or with DEMO_EXIT=1 until the last
+# step. A demo that fails ends with `result: fail` and a non-zero exit code.
 . "$(dirname "$0")/steps.sh"
 announce debug/cybermesh 7
 begin demo program

@@ -1,9 +1,10 @@
 #!/usr/bin/env bash
-# make effects: the second implementation's own tests, then random stories told by the executor and judged by it.
-# SEEDS (8) stories of EVENTS (3000) items each, from seed FIRST (1) on. `make test` calls compare_effects alone.
+# `make effects` runs the tests of the Python implementation, then compares it with the executor on random scenarios.
+# The run has SEEDS (8) scenarios of EVENTS (3000) items, starting at seed FIRST (1). `make test` calls only
+# compare_effects.
 . "$(dirname "${BASH_SOURCE[0]}")/steps.sh"
 
-# The executor tells a story. BINARIES names a folder of programs that are built already.
+# Writes the executor's trace of one scenario. BINARIES names a folder of prebuilt programs.
 tell() {
     if [ -n "${BINARIES:-}" ]; then "$BINARIES/trace" "$@"; else cargo run -q -p cybermesh-effects --bin trace $LOCKED -- "$@"; fi
 }
@@ -19,7 +20,7 @@ compare_effects() {
         events=$((events + $(sed -n 's/^agree: \([0-9]*\) events.*/\1/p' <<<"$line")))
     done
     rm -f "$trace"
-    echo "effects: $events events of ${SEEDS:-8} stories, and the two implementations agree"
+    echo "effects: $events events of ${SEEDS:-8} scenarios, and the two implementations agree"
 }
 
 if [ "${BASH_SOURCE[0]}" = "$0" ]; then

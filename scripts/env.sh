@@ -1,4 +1,4 @@
-# Where things are kept; sourced by every script, by the Makefile and by .ci/run, never run.
+# Defines the cache locations. Every script, the Makefile and .ci/run source this file.
 #
 # CYBERMESH_CACHE   venv, tools and logs, outside the clone so that clones share them
 # CYBERMESH_TARGET  build products; C++ libraries are then compiled once per machine

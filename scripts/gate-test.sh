@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Tests the gate's verdict when a mirror is unreachable. The gate runs in a copy where setup, make, Java and Maven are stubs.
+# Tests the gate's result when a mirror is unreachable. The gate runs in a copy where setup, make, Java and Maven are stubs.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 

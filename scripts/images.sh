@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Images of other people's programs that deploy/compose.yaml names. Where no registry of images is to be had, they are made under the same
-# names, of Debian's packages and the official artifacts (as root; debootstrap), and this says so.
+# Provides the third-party images that deploy/compose.yaml names. If no image registry is reachable, the script builds
+# substitutes from Debian's packages and the official artifacts. That build needs root and debootstrap.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 . scripts/env.sh
@@ -37,7 +37,7 @@ kafka() {
 
 make_own() {
     have "$1" && return
-    echo "images: $1 cannot be had; a stand-in of that name is made of Debian's packages"
+    echo "images: $1 could not be pulled; building a substitute from Debian's packages"
     "$2" "$1"
 }
 

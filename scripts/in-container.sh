@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# The program of the image, on this folder as if it were here:
+# Runs the image's program with the current folder mounted:
 #
 #   PROGRAM_UNDER_TEST=$PWD/scripts/in-container.sh cargo test --workspace --test operators_home
 #
-# `make image` makes the image. What tests put into the environment goes along.
+# `make image` builds the image. The container inherits the variables that tests set.
 set -euo pipefail
 variables=()
 while IFS='=' read -r name _; do

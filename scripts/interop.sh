@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Two implementations, one file format: keys made by one open in the other, what one signs the other accepts,
-# and what is altered both refuse. Called by `make test`; $1 is the Python to use.
+# Tests Rust against Python. Each implementation must open the other's keys, accept its signatures, and refuse altered
+# files. `make test` calls this script with the Python interpreter as $1.
 set -uo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.." || exit 1
 
@@ -9,7 +9,7 @@ work=$(mktemp -d) || exit 1
 trap 'rm -rf "$work"' EXIT
 passed=0 failed=0
 
-expect() { # expect <exit code> <what it shows> <command…>
+expect() { # expect <exit code> <description> <command…>
     local code=$1 what=$2 found
     shift 2
     "$@" >"$work/out" 2>&1
@@ -24,7 +24,7 @@ expect() { # expect <exit code> <what it shows> <command…>
 in_python() { PYTHONPATH=$kit "$python" -m cybermesh "$@"; }
 in_rust() { CYBERMESH_PASSPHRASE_FILE=$work/passphrase "$binary" "$@"; }
 
-# With BINARIES, a folder of programs, it is built already.
+# BINARIES names a folder that contains the prebuilt program.
 [ -n "${BINARIES:-}" ] || cargo build -q -p cybermesh ${CI:+--locked} || exit 1
 cd "$work" || exit 1
 echo 'four words that two programs know' >passphrase

@@ -1,7 +1,7 @@
-# What `make up` and `make up-local` have in common: the program, its chain in deploy/net, when it is ready, what one does then; sourced
-# in the clone (bash). Both say how a node is asked, `health <node>`, and what it said, `log <node>`.
+# Shared bash functions of `make up` and `make up-local`: build the program, create the chain in deploy/net, wait for
+# the nodes, print instructions. The caller defines `health <node>` and `log <node>`.
 #
-# PROFILE (release): how the program is built · BINARIES: a folder that has it already
+# PROFILE (release) is the build profile. BINARIES names a folder that contains the prebuilt program.
 
 . scripts/env.sh
 deploy=$PWD/deploy net=$PWD/deploy/net
@@ -12,7 +12,7 @@ build_program() {
     [ -n "${BINARIES:-}" ] || cargo build -p cybermesh --profile "$profile" $LOCKED
 }
 
-# Keys, homes and a genesis, once. The command sees the new folder before anybody uses it.
+# Creates keys, homes and genesis on the first run. The given command runs on the new folder before the nodes start.
 begin_chain() { # begin_chain <command…>
     [ -e "$net/endpoints.json" ] && return
     mkdir -p "$net" && chmod 700 "$net"
@@ -23,7 +23,7 @@ begin_chain() { # begin_chain <command…>
         "$@" && mv "$net"/new/* "$net"/ && rmdir "$net/new"
 }
 
-# Each node takes part, and reads events from Kafka: by then it has made the topics.
+# Waits until every node is ready and reads from Kafka. The topics exist by then.
 ready() {
     local until=$((SECONDS + 300)) node
     for node in node-1 node-2 node-3 node-4; do

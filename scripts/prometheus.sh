@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Prometheus and promtool from Debian's package, unpacked into the cache: nothing is installed, nothing starts by itself. Prints the folder.
+# Unpacks Prometheus and promtool from Debian's package into the cache, without installing a service. Prints the folder.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 . scripts/env.sh

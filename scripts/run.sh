@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# run.sh <target> <command…>: one command as a make target, with its verdict.
+# `run.sh <target> <command…>` runs one command as a make target and prints the result line.
 . "$(dirname "$0")/steps.sh"
 begin "$1"
 step "$@"

@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
-"""What is in the image, as CycloneDX: `sbom.py PROGRAM` prints it.
+"""`sbom.py PROGRAM` prints the image's bill of materials as CycloneDX.
 
-The crates of the program that ships, as cargo resolves it alone, with the hashes of Cargo.lock; and the system's libraries that it
-loads, by their Debian packages where it has them.
+The list contains the crates of the shipped program, with the hashes of Cargo.lock. The list also contains the system
+libraries that the program loads, with their Debian packages if known.
 """
 
 import json
@@ -52,7 +52,7 @@ def libraries(program: str) -> list[dict]:
 def package_of(path: str) -> list[str] | None:
     if not shutil.which("dpkg"):
         return None
-    # It knows the file by one of the two names of its folder.
+    # dpkg knows the file under only one of the two names of its folder.
     real = os.path.realpath(path).removeprefix("/usr")
     known = subprocess.run(["dpkg", "-S", real, "/usr" + real], text=True, capture_output=True).stdout
     return said("dpkg-query", "-W", "-f", "${Package} ${Version}\n", known.split(": ")[0]).split()[:2] if known else None

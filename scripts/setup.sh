@@ -1,12 +1,12 @@
 #!/bin/sh
-# Installs what a fresh Debian or Ubuntu lacks to build and test CyberMesh, and says what it does.
+# Installs the packages and tools that a fresh Debian or Ubuntu needs to build and test CyberMesh.
 #
 #   setup.sh           everything that `make test` and `make check` need
-#   setup.sh program   only what compiles the program
+#   setup.sh program   only the tools that compile the program
 #   setup.sh broker    everything, and Maven with Java, which fetch and run Apache Kafka
 #
-# Each need is looked for by what it can do, not by a package's name, so a compiler or a Python that came
-# another way counts too. Nothing missing: no network, no root, well under a second.
+# The script probes for each tool and not for a package name, so a compiler or Python from another source counts. If
+# nothing is missing, the script needs no network and no root.
 set -eu
 cd "$(dirname "$0")/.."
 . scripts/env.sh
@@ -20,7 +20,7 @@ rust_min=$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)
 did_something=
 
 say() { echo "setup: $*"; }
-die() { # die <what failed> <what to do>
+die() { # die <failure> <remedy>
     echo "setup: FAILED: $1" >&2
     echo "setup: what to do: $2" >&2
     exit 1
@@ -91,7 +91,7 @@ install_packages() {
 
 rust_version() { rustc --version 2>/dev/null | sed -n 's/^rustc \([0-9][0-9]*\.[0-9][0-9]*\).*/\1/p'; }
 
-rust_lack() { # what the active toolchain lacks; nothing if it will do
+rust_lack() { # Prints the defect of the active toolchain, if any.
     v=$(rust_version)
     [ -n "$v" ] || { echo "no rustc"; return; }
     oldest=$(printf '%s\n%s\n' "$rust_min" "$v" | sort -V | head -n 1)
@@ -121,7 +121,7 @@ install_rust() {
         . scripts/env.sh
     fi
     lack=$(rust_lack)
-    [ -z "$lack" ] || die "the active Rust toolchain will not do: $lack" \
+    [ -z "$lack" ] || die "the active Rust toolchain is not sufficient: $lack" \
         "make a toolchain from $rust_min on the active one, for example: rustup default stable"
     say "Rust $(rust_version) is ready"
 }
@@ -147,7 +147,7 @@ make_venv() {
     "$PY" -m pip install --quiet --disable-pip-version-check -r "$pins" >>"$log" 2>&1 ||
         die "pip could not install what $pins names" "look at $log (is the Python package index reachable?)"
     "$PY" -c 'import cryptography' || die "the Python package cryptography does not load" "look at $log"
-    cksum <"$pins" >"$VENV/.pins" # last, so that a half-made one is made again
+    cksum <"$pins" >"$VENV/.pins" # The marker comes last, so that an interrupted setup runs again.
     say "Python environment is ready"
 }
 

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# make sim: every plan over many seeds, and the large sets. SEEDS (10) seeds of each plan at n ≤ 10, LARGE (1) of each
-# of some plans at n = 31 and 100, all Twins schedules of DEPTH (1) views.
+# `make sim` runs SEEDS (10) seeds of every plan at n ≤ 10, LARGE (1) seeds of selected plans at n = 31 and 100, and all
+# Twins schedules of DEPTH (1) views.
 . "$(dirname "$0")/steps.sh"
 begin sim
 seeds=${SEEDS:-10} large=${LARGE:-1} depth=${DEPTH:-1}
@@ -11,7 +11,7 @@ step plans sim sweep --seeds "$seeds"
 for nodes in 31 100; do
     for plan in calm lossy partition crash-random reconfigure byz-equivocating-proposer generic; do
         step "$plan-$nodes" sim sweep --plan "$plan" --nodes "$nodes" --seeds "$large"
-        # The smallest run of the largest set says enough in the short form.
+        # The short form runs only one plan at n = 100.
         [ "$large" = 1 ] && [ "$nodes" = 100 ] && break
     done
 done

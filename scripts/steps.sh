@@ -1,8 +1,8 @@
-# Steps with a table and a verdict; sourced by the scripts behind the make targets (bash).
+# Bash functions that run the steps of a make target and print a table of their results.
 #
 #   announce <product> <minutes>   say how long the first run takes, unless the target directory holds that product
 #   begin <target> [<need>]    enter the clone and install what is missing (needs: see setup.sh)
-#   step <name> <command…>     run it, remember how it ended; the next step runs whatever came out
+#   step <name> <command…>     run the command and record its result; later steps run even after a failure
 #   not_run <name> <reason>    a step that could not run: the table and the closing line name it, and so does the gate
 #   finish [<words>]           the table, then the one closing line; its exit code is the script's
 
@@ -21,7 +21,7 @@ begin() {
     target=$1 rows=() failed=0 passed=0 skipped='' began=$SECONDS
     sh scripts/setup.sh "${2:-}" || { echo "result: fail $target: setup did not finish"; exit 1; }
     claim || { echo "result: fail $target: the target directory is taken"; exit 1; }
-    # One folder per run, because two clones share the cache; a week is long enough to look.
+    # Each run has its own log folder, because clones share the cache. Logs are kept for a week.
     mkdir -p "$CYBERMESH_CACHE/log"
     find "$CYBERMESH_CACHE/log" -mindepth 1 -maxdepth 1 -mtime +7 -exec rm -rf {} +
     log_dir=$(mktemp -d "$CYBERMESH_CACHE/log/$target.XXXXXX") || exit 1
@@ -56,7 +56,7 @@ closing() {
          /^test result:/ && $4 + $6 + $8 > 0 { print suite ": " $0 }' "$1"
 }
 
-# The same, summed up.
+# Prints the totals of all suites.
 tally() {
     closing "$1" | sed 's/.*test result:/test result:/' |
         awk '{ ok += $4; bad += $6; off += $8 }

@@ -1,30 +1,29 @@
-# One target directory for all clones on a machine, without mixing them up; sourced (bash).
+# Bash functions that let all clones on a machine share one target directory safely.
 #
-# cargo names the products of our own crates by their place inside the clone, not by the clone, and calls
-# them fresh by time. So once a newer clone has built, an older one would run the newer one's tests and
-# never know. Hence the directory has an owner. Whoever is not waits until no run of the owner is left,
-# removes the products of our crates (what comes from elsewhere stays) and is the owner from then on.
+# cargo identifies our crates by their path inside the clone, and decides freshness by file times. An older clone could
+# therefore silently run the tests of a newer clone. To prevent that, one clone owns the directory. Another clone waits
+# for the owner's runs to end, removes the products of our crates, and becomes the owner.
 
-# 2 h: the longest run of another clone worth waiting for; CYBERMESH_TARGET names a directory of one's own.
+# The longest wait for another clone, 2 hours. CYBERMESH_TARGET selects a separate directory.
 CLAIM_WAIT_S=7200
 
 claim() {
     local owner=$CARGO_TARGET_DIR/.owner me
-    me="$PWD $(ls -di . | awk '{ print $1 }')" # a clone made anew at the same place is another one
+    me="$PWD $(ls -di . | awk '{ print $1 }')" # The inode tells a new clone at the same path apart.
     mkdir -p "$CARGO_TARGET_DIR"
-    exec 8>>"$owner.lock" # held, shared, by every command of this run, until the last one has ended
-    until hold -s && [ "$(cat "$owner" 2>/dev/null)" = "$me" ]; do
-        hold -u
-        hold -n -x || {
+    exec 8>>"$owner.lock" # Every command of this run inherits the shared lock.
+    until lock -s && [ "$(cat "$owner" 2>/dev/null)" = "$me" ]; do
+        lock -u
+        lock -n -x || {
             echo "target: waiting for a run in $(cut -d ' ' -f 1 "$owner" 2>/dev/null) to end"
-            hold -w "$CLAIM_WAIT_S" -x || {
-                echo "target: it did not end; set CYBERMESH_TARGET to a folder of your own" >&2
+            lock -w "$CLAIM_WAIT_S" -x || {
+                echo "target: the other run did not end; set CYBERMESH_TARGET to a folder of your own" >&2
                 return 1
             }
         }
         take_over "$owner" || return 1
         echo "$me" >"$owner"
-        hold -u
+        lock -u
     done
 }
 
@@ -32,10 +31,10 @@ take_over() { # take_over <owner file>
     [ -e "$1" ] || [ -e "$CARGO_TARGET_DIR/debug" ] || return 0
     echo "target: another clone built here last; our own crates are compiled anew"
     rm -f "$1"
-    # By cargo's own knowledge, and by name for crates that only the other clone has.
+    # cargo removes the crates of this clone, and `rm` removes crates that only the other clone has.
     cargo clean --quiet --workspace && cargo clean --quiet --workspace --release &&
         rm -rf "$CARGO_TARGET_DIR"/*/.fingerprint/cybermesh*
 }
 
 # Where there is no flock (macOS), two clones must not build at the same time.
-hold() { ! command -v flock >/dev/null || flock "$@" 8; }
+lock() { ! command -v flock >/dev/null || flock "$@" 8; }

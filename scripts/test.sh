@@ -1,6 +1,5 @@
 #!/usr/bin/env bash
-# make test: every test of the workspace, then the second implementation against the same vectors,
-# then both against each other.
+# `make test` runs the Rust tests, the simulator and the Python tests, and compares the two implementations.
 . "$(dirname "$0")/steps.sh"
 . "$(dirname "$0")/effects.sh"
 announce debug/cybermesh-sim 20
@@ -10,11 +9,11 @@ step rust cargo test --workspace --no-fail-fast $LOCKED
 # A run that tested nothing must not look like one that found nothing.
 [ -n "$(closing "$log_dir/rust.log")" ] || step 'tests found' false
 
-# From here on binaries of this very build are run: asked for one by one, or without the tests, cargo would compile what they need once
-# more, with other features.
+# The later steps run the binaries of this build. `--workspace --tests` keeps the same features, so cargo compiles no
+# dependency again.
 step binaries cargo build -q --workspace --bins --tests $LOCKED
 export BINARIES=$CARGO_TARGET_DIR/debug
-# A fixed, small number here; `make sim` runs as many as one likes.
+# This step runs only a few seeds. `make sim` runs more.
 step plans "$BINARIES/cybermesh-sim" sweep --seeds 5
 
 step python "$PY" deploy/kits/python/run_vectors.py proto/vectors

@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
-# make up-local: what deploy/compose.yaml describes, without containers: the same programs, settings, ports and homes (deploy/net), until
-# Ctrl-C. Kafka needs Java 17 and Maven, Prometheus Debian's package. Logs are in deploy/net/log.
+# `make up-local` runs the cluster of deploy/compose.yaml without containers, until Ctrl-C. Programs, settings, ports
+# and homes are the same. Kafka needs Java 17 and Maven, and Prometheus comes from Debian's package. Logs go to
+# deploy/net/log.
 #
-# PROFILE, BINARIES: as net.sh says
+# net.sh explains PROFILE and BINARIES.
 cd "$(dirname "$0")/.." || exit 1
 . scripts/steps.sh
 . scripts/net.sh
@@ -17,7 +18,7 @@ start() { # start <name> <command…>
     "$@" >"$log" 2>&1 &
 }
 
-# As the container would start it, with the same settings.
+# Starts the broker with the settings of its container.
 broker() {
     local settings
     settings=$(sed -n 's/^ *\(KAFKA_[A-Z_]*\): "*\([^"]*\)"*$/\1=\2/p' "$deploy/compose.yaml")
@@ -28,12 +29,12 @@ kafka_version=$(sed -n 's|.*image: apache/kafka:||p' "$deploy/compose.yaml")
 
 begin up-local
 [ ! -e "$net/endpoints.json" ] || [ -d "$net/kafka" ] ||
-    refuse "deploy/net is that of \`make up\`, whose Kafka has its records; \`make down ALL=1\` removes both"
+    refuse "deploy/net belongs to \`make up\` and its Kafka container; \`make down ALL=1\` removes both"
 mkdir -p "$net"/{kafka,log}
 step program build_program || finish
 step kafka env KAFKA_VERSION="$kafka_version" bash scripts/kafka.sh fetch || finish
 step chain begin_chain true || finish
-! health node-1 >/dev/null 2>&1 || refuse "it runs already"
+! health node-1 >/dev/null 2>&1 || refuse "the cluster is already running"
 
 trap 'kill $(jobs -p) 2>/dev/null; wait' EXIT
 start kafka broker
@@ -42,11 +43,11 @@ if prometheus=$(command -v prometheus || echo "$(bash scripts/prometheus.sh)/usr
     start prometheus "$prometheus" --config.file="$deploy/prometheus/prometheus.yml" --storage.tsdb.path="$net/prometheus" \
         --web.listen-address=127.0.0.1:9090
 else
-    not_run prometheus "Debian's package cannot be had"
+    not_run prometheus "Debian's package could not be downloaded"
 fi
 step ready ready || finish
 say_how
-echo '  Ctrl-C ends all of it; what it has stays in deploy/net'
+echo '  Ctrl-C stops the cluster; its data stays in deploy/net'
 trap finish INT TERM
 wait
 finish

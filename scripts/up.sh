@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
 # make up|down|logs|image: the cluster of deploy/compose.yaml. Homes, keys and the producer's key are in deploy/net.
 #
-# PROFILE, BINARIES: as net.sh says · ALL=1 with down: removes homes and volumes, too
+# net.sh explains PROFILE and BINARIES. `make down ALL=1` also removes homes and volumes.
 cd "$(dirname "$0")/.." || exit 1
 . scripts/steps.sh
 . scripts/net.sh
 
-# Nobody runs as root in a container, whoever starts it.
+# Containers never run as root, even if root starts them.
 owner=$(id -u):$(id -g)
 [ "$owner" != 0:0 ] || owner=65532:65532
 [ ! -e "$net/endpoints.json" ] || owner=$(stat -c %u:%g "$net")
@@ -40,7 +40,7 @@ make_image() {
     docker build -q -t cybermesh:latest "$place" && rm -rf "$place"
 }
 
-# A container has the passphrase as a secret, and its user the homes.
+# The container's user must own the homes. The passphrase arrives as a secret.
 for_containers() {
     sed -i 's|^passphrase_file = .*|passphrase_file = "/run/secrets/passphrase"|' "$net"/new/node-*/config.toml &&
         { [ "$(id -u)" != 0 ] || chown -R "$owner" "$net"; }
@@ -55,7 +55,7 @@ case $1 in
         [ -n "${BINARIES:-}" ] || announce "${program#"$CARGO_TARGET_DIR"/}" 14
         begin up
         need_docker
-        [ ! -d "$net/kafka" ] || { echo "up: deploy/net is that of \`make up-local\`; remove it to begin anew" >&2; exit 1; }
+        [ ! -d "$net/kafka" ] || { echo "up: deploy/net belongs to \`make up-local\`; remove it to start again" >&2; exit 1; }
         step image make_image || finish
         step 'images of others' bash scripts/images.sh || finish
         step chain begin_chain for_containers || finish
@@ -66,7 +66,8 @@ case $1 in
     image)
         begin image
         need_docker
-        # An image that goes elsewhere has RocksDB compiled in. Its folder of its own keeps the next `make up` from compiling anew.
+        # An image for distribution has RocksDB compiled in. A separate target directory spares the next `make up` a
+        # rebuild.
         if [ -z "${BINARIES:-}" ]; then
             export ROCKSDB_COMPILE=1 CARGO_TARGET_DIR=$CARGO_TARGET_DIR/image
             program=$CARGO_TARGET_DIR/${profile/#dev/debug}/cybermesh

@@ -1,4 +1,5 @@
-# One program and the libraries it loads, as scripts/up.sh puts them together. No shell, no package manager, nobody's user.
+# The image contains the program and its libraries, as scripts/up.sh collects them. The image has no shell and no
+# package manager, and runs as an unprivileged user.
 FROM scratch
 COPY root/ /
 USER 65532:65532

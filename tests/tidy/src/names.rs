@@ -92,7 +92,6 @@ const ITEMS: &[(&str, &str)] = &[
     ("Ticket", "MessageId"),
     ("To", "Recipient"),
     ("Turns", "FairQueue"),
-    ("ViewChange", "Timeout"),
     ("Wires", "Shared"),
     ("edge", "frontier"),
     ("gate", "admission, handshake"),
