@@ -4,9 +4,7 @@ use cybermesh_proto::agree::{Decision, ValidatorSet};
 use cybermesh_proto::{Digest, Height, ItemId, TimeUs, ValidatorIndex};
 
 use crate::tree::TreeUpdate;
-
-/// Rows to write (`Some`) and to delete (`None`), ascending by key, each key once, none that changes nothing.
-pub type Writes = Vec<(Vec<u8>, Option<Vec<u8>>)>;
+pub use crate::view::Writes;
 
 /// One decided item, for the journal. Its bytes stay in its batch.
 #[derive(Clone, PartialEq, Eq, Debug)]

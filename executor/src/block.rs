@@ -1,50 +1,21 @@
 //! Applying one decided block: its items in order, then what follows for state, logs, outbox and decision.
 
-use cybermesh_proto::agree::{
-    Batch, Decision, Evidence, Header, Item, LogState, Outbox, RunReport, ValidatorSet,
-};
+use cybermesh_proto::agree::{Decision, Header, LogState, Outbox, ValidatorSet};
 use cybermesh_proto::audit::{AuditEntry, AuditLeaf, EventLeaf};
-use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::merkle::{Frontier, leaf_hash, leaf_hash_of, root_of};
-use cybermesh_proto::message::{SignedGovernance, SignedRedrive};
-use cybermesh_proto::wire::{decode_canonical, encode_canonical};
-use cybermesh_proto::{
-    Class, Code, Count, DecisionHash, Digest, Height, ItemId, Refusal, TimeUs, ValidatorIndex,
-};
+use cybermesh_proto::wire::encode_canonical;
+use cybermesh_proto::{Class, Code, Count, DecisionHash, Digest, Height, ItemId, TimeUs};
 
 use crate::applied::{Applied, DecidedItem, OutboundRow, Quarantined, SearchKeys, Writes};
-use crate::chain::Chain;
-use crate::context::{BlockContext, EventLogEntry};
-use crate::event::DecodedEvent;
-use crate::outbound::{PendingRecord, Topic};
+use crate::chain::{Chain, Topic};
+use crate::context::{BlockContext, EventLogEntry, PendingRecord};
+use crate::decoded::{Content, DecodedEvent};
+pub use crate::decoded::{DecodedBatch, DecodedItem};
 use crate::rows::{LogRow, Logs, RecentRoots, Space, keys};
 use crate::tree::{TreeStore, next_version};
 use crate::view::{View, ViewError};
-use crate::{event, governance, members, outbound, publisher, redrive, rule};
-
-/// What an item says, decoded ahead: a function of its bytes alone, on whatever thread there is time.
-pub struct DecodedItem {
-    item: Item,
-    id: ItemId,
-    content: Content,
-}
-
-enum Content {
-    Event(Box<DecodedEvent>),
-    Governance(Box<SignedGovernance>),
-    Evidence(Box<Evidence>),
-    Report(Box<RunReport>),
-    Redrive(Box<SignedRedrive>),
-}
-
-/// A batch, decoded ahead.
-pub struct DecodedBatch {
-    /// Who packed it.
-    pub author: ValidatorIndex,
-    /// Its items.
-    pub items: Vec<DecodedItem>,
-}
+use crate::{event, finding, governance, members, outbound, publisher, redrive, rule};
 
 /// What the block stands on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -55,36 +26,6 @@ pub struct Parent {
     pub decision: DecisionHash,
     /// Root of the state after it.
     pub state_root: Digest,
-}
-
-impl DecodedItem {
-    /// Decodes an item.
-    pub fn new(item: Item) -> Result<Self, Refusal> {
-        let bytes = item.bytes();
-        let content = match &item {
-            Item::Event(_) => Content::Event(Box::new(DecodedEvent::new(SignedEvent::decode(bytes)?))),
-            Item::Governance(_) => Content::Governance(Box::new(SignedGovernance::decode(bytes)?)),
-            Item::Redrive(_) => Content::Redrive(Box::new(SignedRedrive::decode(bytes)?)),
-            Item::Evidence(_) => Content::Evidence(Box::new(decode_canonical(bytes)?)),
-            Item::Report(_) => Content::Report(Box::new(decode_canonical(bytes)?)),
-        };
-        let id = match &content {
-            Content::Event(event) => event.id,
-            Content::Governance(transaction) => transaction.id(),
-            Content::Redrive(redrive) => redrive.id(),
-            Content::Evidence(_) | Content::Report(_) => item.identity()?,
-        };
-        Ok(Self { item, id, content })
-    }
-}
-
-impl DecodedBatch {
-    /// Decodes a batch that was held: every item of it decodes, or it would not have been.
-    pub fn new(batch: Batch) -> Result<Self, Refusal> {
-        let author = batch.header.author;
-        let items = batch.items.into_vec().into_iter().map(DecodedItem::new).collect::<Result<_, _>>()?;
-        Ok(Self { author, items })
-    }
 }
 
 impl Parent {
@@ -141,10 +82,33 @@ pub fn apply<S: View + TreeStore>(
     })
 }
 
+/// The outcome that an item would have.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Simulated {
+    /// The codes of the items, in order.
+    pub codes: Vec<Code>,
+    /// The rows that the block would change.
+    pub writes: Writes,
+}
+
+/// Executes a block that nobody decided, on the state as it is: the very code that decides, and nothing is kept.
+pub fn simulate(
+    view: &dyn View,
+    chain: &Chain,
+    signatures: &dyn SignatureCheck,
+    parent: &Parent,
+    header: &Header,
+    batches: &[DecodedBatch],
+) -> Result<Simulated, ViewError> {
+    let executed = execute(view, chain, signatures, parent, header, batches)?;
+    let codes = executed.items.iter().filter_map(|item| Code::from_number(item.outcome)).collect();
+    Ok(Simulated { codes, writes: executed.writes })
+}
+
 /// Everything about a block but the tree.
-pub(crate) struct Executed {
-    pub(crate) items: Vec<DecidedItem>,
-    pub(crate) writes: Writes,
+struct Executed {
+    items: Vec<DecidedItem>,
+    writes: Writes,
     next: Option<ValidatorSet>,
     set_hash: Digest,
     history_root: Digest,
@@ -159,7 +123,7 @@ pub(crate) struct Executed {
     due: Option<TimeUs>,
 }
 
-pub(crate) fn execute(
+fn execute(
     view: &dyn View,
     chain: &Chain,
     signatures: &dyn SignatureCheck,
@@ -187,8 +151,10 @@ fn execute_items(
         for (item, position) in batch.items.iter().zip(0..) {
             let code = execute_item(ctx, item)?;
             let index = Count::new(ctx.index.into());
-            leaves.push(leaf_hash_of(&(index, batch.author, code.number(), &item.item)));
-            let (id, outcome, search_keys) = (item.id, code.number(), search_keys(item, code));
+            leaves.push(leaf_hash_of(&(index, batch.author, code.number(), &item.raw)));
+            let id = item.id;
+            let outcome = code.number();
+            let search_keys = search_keys(item, code);
             decided.push(DecidedItem { id, outcome, batch: number, position, search_keys });
             ctx.index = ctx.index.saturating_add(1);
         }
@@ -202,7 +168,7 @@ fn execute_item(ctx: &mut BlockContext<'_>, item: &DecodedItem) -> Result<Code, 
         let code = match &item.content {
             Content::Event(event) => event::apply(ctx, event)?,
             Content::Governance(transaction) => governance::apply(ctx, transaction)?,
-            Content::Evidence(evidence) => members::apply_evidence(ctx, evidence, item.item.bytes())?,
+            Content::Evidence(evidence) => members::apply_evidence(ctx, evidence, item.raw.bytes())?,
             Content::Report(report) => publisher::apply_report(ctx, report)?,
             Content::Redrive(redrive) => redrive::apply(ctx, redrive)?,
         };
@@ -274,7 +240,7 @@ fn search_keys_of_event(decoded: &DecodedEvent, redriven: Option<ItemId>) -> Sea
 /// Sends out the scores that consumers would take for others.
 fn publish_scores(ctx: &mut BlockContext<'_>) -> Result<(), ViewError> {
     for subject in std::mem::take(&mut ctx.touched) {
-        crate::finding::publish(ctx, &subject)?;
+        finding::publish(ctx, &subject)?;
     }
     Ok(())
 }
@@ -287,8 +253,9 @@ fn finish(
     tx: LogState,
 ) -> Result<Executed, ViewError> {
     let mut logs: Logs = ctx.state.get_required::<Logs>(&keys::single(Space::Logs))?.clone();
-    let (mut history, mut events, mut audit) =
-        (frontier(&logs.history)?, frontier(&logs.events)?, frontier(&logs.audit)?);
+    let mut history = frontier(&logs.history)?;
+    let mut events = frontier(&logs.events)?;
+    let mut audit = frontier(&logs.audit)?;
     history.append(parent.decision.0.as_bytes());
     let before = log_state(&audit);
     let event_leaves = log_events(&ctx, &mut events, &mut logs.events.last);
@@ -308,7 +275,8 @@ fn finish(
     ctx.state.put(keys::single(Space::Logs), logs)?;
 
     let records = std::mem::take(&mut ctx.records);
-    let (now_ms, epoch) = (ctx.now_ms, ctx.epoch);
+    let now_ms = ctx.now_ms;
+    let epoch = ctx.epoch;
     let item_leaf = |topic, index| item_leaf(batches, &items, topic, index, now_ms);
     let numbered = outbound::number_leaves(ctx.chain, &mut ctx.state, epoch, records, item_leaf)?;
     let heads = publisher::to_seqs(&numbered.heads);
@@ -362,7 +330,10 @@ fn item_leaf(
 fn log_events(ctx: &BlockContext<'_>, log: &mut Frontier, last: &mut Digest) -> Vec<Digest> {
     let mut hashes = Vec::with_capacity(ctx.event_log.len());
     for one in &ctx.event_log {
-        let (id, outcome, height, index) = (one.id, one.code.number(), ctx.height, one.index);
+        let id = one.id;
+        let outcome = one.code.number();
+        let height = ctx.height;
+        let index = one.index;
         *last = leaf_hash_of(&EventLeaf { previous: *last, id, outcome, height, index });
         log.append_hash(*last);
         hashes.push(*last);
@@ -374,7 +345,8 @@ fn log_events(ctx: &BlockContext<'_>, log: &mut Frontier, last: &mut Digest) -> 
 fn log_audit(ctx: &mut BlockContext<'_>, log: &mut Frontier, last: &mut Digest) -> Vec<Vec<u8>> {
     let mut leaves = Vec::with_capacity(ctx.audit.len());
     for entry in std::mem::take(&mut ctx.audit) {
-        let (height, time_us) = (ctx.height, ctx.time_us);
+        let height = ctx.height;
+        let time_us = ctx.time_us;
         let leaf = AuditLeaf { version: AuditLeaf::VERSION, previous: *last, height, time_us, entry };
         let leaf = encode_canonical(&leaf);
         ctx.records.push(outbound::audit_record(log.size(), &leaf));

@@ -85,3 +85,27 @@ fn partitions(genesis: &Genesis, topic: &str) -> u32 {
     let found = genesis.topics.iter().find(|one| one.topic.as_str() == topic);
     found.map_or(1, |one| one.partitions.max(1))
 }
+
+/// Topics that have leaves, by their place in the genesis.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[repr(u16)]
+pub enum Topic {
+    /// The audit log.
+    Audit = 0,
+    /// Decided events that were rejected.
+    Dlq = 2,
+    /// Outcomes of events.
+    Events = 4,
+    /// Evidence, of misdeeds and for events.
+    Evidence = 5,
+    /// Rules.
+    Policy = 6,
+    /// Scores.
+    Reputation = 7,
+}
+
+/// Place of `control.commits.v1`, whose records prove themselves.
+pub(crate) const COMMITS: u16 = 1;
+
+/// Place of `control.epochs.v1`, whose records prove themselves; their number is the epoch.
+pub(crate) const EPOCHS: u16 = 3;

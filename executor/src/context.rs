@@ -5,11 +5,13 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use cybermesh_proto::agree::Header;
 use cybermesh_proto::audit::AuditEntry;
+use cybermesh_proto::event::{Demand, SignedEvent};
+use cybermesh_proto::genesis::Reach;
 use cybermesh_proto::keys::SignatureCheck;
-use cybermesh_proto::{Code, Count, Epoch, Height, ItemId, TimeUs};
+use cybermesh_proto::wire::Text;
+use cybermesh_proto::{Code, Count, Epoch, Height, ItemId, Kid, TimeUs};
 
-use crate::chain::Chain;
-use crate::outbound::PendingRecord;
+use crate::chain::{Chain, Topic};
 use crate::parameters::Parameters;
 use crate::rows::keys;
 use crate::rows::{Administrators, Space};
@@ -19,6 +21,34 @@ use crate::view::{View, ViewError};
 
 /// How an item ended; an error is ours and ends the block.
 pub(crate) type ItemResult = Result<Code, ViewError>;
+
+/// `Ok(None)`: done; `Ok(Some)`: why not.
+pub(crate) type ActionResult = Result<Option<Code>, ViewError>;
+
+/// A leaf to be.
+pub(crate) enum PendingRecord {
+    /// With its content.
+    Inline { topic: Topic, key: Vec<u8>, value: Vec<u8> },
+    /// About the item at this place.
+    Item { topic: Topic, index: u32 },
+}
+
+/// Who speaks: what the registry says of the producer at this height.
+#[derive(Clone, Debug)]
+pub(crate) struct Producer {
+    pub(crate) kid: Kid,
+    pub(crate) tenant: Text<64>,
+    pub(crate) demand: Demand,
+    pub(crate) standing_bp: u16,
+    pub(crate) reach: Reach,
+}
+
+/// An event at work.
+pub(crate) struct EventContext<'e> {
+    pub(crate) signed: &'e SignedEvent,
+    pub(crate) id: ItemId,
+    pub(crate) subject: &'e Subject,
+}
 
 /// An entry of the event log to be.
 pub(crate) struct EventLogEntry {
@@ -98,7 +128,9 @@ impl<'a> BlockContext<'a> {
         work: impl FnOnce(&mut Self) -> Result<T, ViewError>,
     ) -> Result<Option<T>, ViewError> {
         self.state.begin();
-        let (records, audit, event_log) = (self.records.len(), self.audit.len(), self.event_log.len());
+        let records = self.records.len();
+        let audit = self.audit.len();
+        let event_log = self.event_log.len();
         EXECUTING_ITEM.set(true);
         let done = catch_unwind(AssertUnwindSafe(|| work(self)));
         EXECUTING_ITEM.set(false);
@@ -115,12 +147,11 @@ impl<'a> BlockContext<'a> {
 
     /// The administrators as of now, with the height from which they are.
     pub(crate) fn administrators(&mut self) -> Result<Administrators, ViewError> {
-        administrators_at(self.state.view, self.height).and_then(|found| {
-            // Those of this very block stand in no view yet.
-            let key = keys::administrators(self.height);
-            let fresh = self.state.get::<Administrators>(&key)?.cloned();
-            fresh.or(found).ok_or_else(|| ViewError("the state has no administrators".into()))
-        })
+        let found = administrators_at(self.state.view, self.height)?;
+        // Those of this very block stand in no view yet.
+        let key = keys::administrators(self.height);
+        let fresh = self.state.get::<Administrators>(&key)?.cloned();
+        fresh.or(found).ok_or_else(|| ViewError("the state has no administrators".into()))
     }
 }
 

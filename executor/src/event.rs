@@ -2,54 +2,19 @@
 
 use cybermesh_proto::event::{Demand, SignedEvent};
 use cybermesh_proto::event_type::is_reserved;
-use cybermesh_proto::genesis::{Reach, Role};
+use cybermesh_proto::genesis::Role;
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::planted::{Fault, planted};
-use cybermesh_proto::wire::Text;
-use cybermesh_proto::{Code, ItemId, Kid};
+use cybermesh_proto::{Class, Code, Kid};
 
-use crate::context::{BlockContext, ItemResult};
-use crate::outbound::{self, Topic};
+use crate::chain::Topic;
+use crate::context::{BlockContext, EventContext, ItemResult, PendingRecord, Producer};
+use crate::decoded::DecodedEvent;
 use crate::rows::{Bundle, KeyRow, RuleAction, Space, Terms, keys};
 use crate::score::ReviewStatus;
-use crate::subject::Subject;
 use crate::view::ViewError;
 use crate::window::{self, SeqClaim};
-use crate::{finding, rule, verdict};
-
-/// Who speaks: what the registry says of the producer at this height.
-#[derive(Clone, Debug)]
-pub(crate) struct Producer {
-    pub(crate) kid: Kid,
-    pub(crate) tenant: Text<64>,
-    pub(crate) demand: Demand,
-    pub(crate) standing_bp: u16,
-    pub(crate) reach: Reach,
-}
-
-/// An event with what its bytes alone say: worked out once, ahead of the block.
-pub(crate) struct DecodedEvent {
-    pub(crate) signed: SignedEvent,
-    pub(crate) id: ItemId,
-    /// Nothing if its text is not what its kind says.
-    pub(crate) subject: Option<Subject>,
-}
-
-/// An event at work.
-pub(crate) struct EventContext<'e> {
-    pub(crate) signed: &'e SignedEvent,
-    pub(crate) id: ItemId,
-    pub(crate) subject: &'e Subject,
-}
-
-impl DecodedEvent {
-    /// What an event says.
-    pub(crate) fn new(signed: SignedEvent) -> Self {
-        let event = signed.event();
-        let subject = Subject::parse(&event.entity_kind, &event.entity_value);
-        Self { id: signed.id(), subject, signed }
-    }
-}
+use crate::{finding, rule};
 
 /// What an event's type makes of it.
 enum EventKind {
@@ -105,10 +70,10 @@ pub(crate) fn apply_effect(
     let code = match kind {
         EventKind::Finding => finding::apply(ctx, &input, producer)?,
         EventKind::Evidence => {
-            outbound::emit_evidence_event(ctx, &input);
+            ctx.records.push(PendingRecord::Item { topic: Topic::Evidence, index: ctx.index });
             Code::EventApplied
         }
-        EventKind::Verdict(verdict) => verdict::apply(ctx, &input, producer, verdict)?,
+        EventKind::Verdict(verdict) => finding::apply_verdict(ctx, &input, producer, verdict)?,
         EventKind::Request(action) => rule::apply_request(ctx, &input, producer, action)?,
         EventKind::Lift => rule::apply_lift(ctx, &input, producer)?,
         EventKind::Unknown => Code::EventTypeReserved,
@@ -130,12 +95,13 @@ pub(crate) fn authorize_producer(
     ctx: &mut BlockContext<'_>,
     signed: &SignedEvent,
 ) -> Result<Result<Producer, Code>, ViewError> {
-    let (kid, event) = (signed.producer(), signed.event());
+    let kid = signed.producer();
+    let event = signed.event();
     let height = ctx.height;
     let Some(row) = ctx.state.get::<KeyRow>(&keys::by_kid(Space::Keys, &kid))? else {
         return Ok(Err(Code::AuthnDenyRevoked));
     };
-    let Some(terms) = row.at(height).filter(|_| row.role == Role::Producer) else {
+    let (Some(terms), Role::Producer) = (row.at(height), row.role) else {
         return Ok(Err(Code::AuthnDenyRevoked));
     };
     let allowed = terms.allows(&event.r#type);
@@ -184,7 +150,6 @@ fn kind_of(event_type: &str) -> EventKind {
 
 /// The topics that tell of an event's outcome: none for a copy that changed nothing.
 pub(crate) fn topics(code: Code) -> &'static [Topic] {
-    use cybermesh_proto::Class;
     match code {
         Code::EventSeqUsed => &[],
         Code::EventApplied | Code::EventAppliedLate => &[Topic::Events],

@@ -1,24 +1,25 @@
 //! Findings: what they add to a subject's score, and the automatic rule that follows from it. `docs/effects.md`,
 //! sections 4 and 7.
 
+use cybermesh_proto::audit::{AuditEntry, Judgement};
 use cybermesh_proto::genesis::Reach;
 use cybermesh_proto::wire::{Blob, List, Text};
-use cybermesh_proto::{Code, Digest, Kid};
+use cybermesh_proto::{Code, Digest, ItemId, Kid};
 
-use crate::context::{BlockContext, ItemResult};
-use crate::event::{EventContext, Producer};
-use crate::published::PublishedScore;
+use crate::context::{BlockContext, EventContext, ItemResult, Producer};
 use crate::rows::{Conduct, Origin, RuleAction, RuleRow, Space, keys};
-use crate::score::{Contributor, Corroboration, ScoreRow, weight};
+use crate::score::{BP_SCALE, Contributor, Corroboration, PublishedScore, ReviewStatus, ScoreRow, weight};
 use crate::subject::{Kind, Subject};
 use crate::view::ViewError;
 use crate::{outbound, rule};
+
+const URN: &str = "urn:cybermesh:event:";
 
 /// Adds a finding to its subject.
 pub(crate) fn apply(ctx: &mut BlockContext<'_>, input: &EventContext<'_>, producer: &Producer) -> ItemResult {
     let event = input.signed.event();
     let conduct: Conduct = ctx.state.get_or_default(&keys::by_kid(Space::Conduct, &producer.kid))?;
-    let about_itself = producer_of(input.subject) == Some(producer.kid);
+    let about_itself = input.subject.producer() == Some(producer.kid);
     let severity = ctx.parameters.severity(event.severity_id);
     let standing = u64::from(producer.standing_bp);
     let weight = weight(severity, event.confidence_bp.into(), standing, conduct.bp.into());
@@ -42,7 +43,7 @@ pub(crate) fn apply(ctx: &mut BlockContext<'_>, input: &EventContext<'_>, produc
 }
 
 /// Makes, renews or lifts the automatic rule of a subject whose record has just changed.
-pub(crate) fn update_automatic_rule(
+fn update_automatic_rule(
     ctx: &mut BlockContext<'_>,
     subject: &Subject,
     record: &ScoreRow,
@@ -50,17 +51,18 @@ pub(crate) fn update_automatic_rule(
     if !ctx.touched.contains(subject) {
         ctx.touched.insert(subject.clone());
     }
-    let (now, parameters) = (ctx.now_ms, ctx.parameters);
+    let now = ctx.now_ms;
+    let parameters = ctx.parameters;
     let score = u64::from(record.score(now, parameters.half_life_ms));
     let key = keys::rule(subject, None);
-    let standing = ctx.state.get::<RuleRow>(&key)?.cloned();
-    if standing.is_none() && score < parameters.deny_score {
+    let existing = ctx.state.get::<RuleRow>(&key)?.cloned();
+    if existing.is_none() && score < parameters.deny_score {
         return Ok(());
     }
     let found = record.corroboration(now, parameters.half_life_ms, parameters.corroboration_floor);
     let corroborated = found.alone || u64::from(found.points) >= parameters.corroboration;
     let qualifies = score >= parameters.deny_score && corroborated && !ctx.chain.protected.covers(subject);
-    match standing {
+    match existing {
         Some(row) if qualifies => {
             let scope = scope(&found);
             let aging = row.expires_ms.saturating_sub(now) < parameters.rule_ttl_ms / 2;
@@ -91,7 +93,8 @@ fn automatic(
     scope: Text<64>,
 ) -> RuleRow {
     let denies = matches!(subject.kind(), Kind::Ip | Kind::Cidr);
-    let (producers, tenants) = (found.counting.len(), found.tenants.len());
+    let producers = found.counting.len();
+    let tenants = found.tenants.len();
     let reason = format!("score {score} of 10000, by {producers} producers of {tenants} tenants");
     RuleRow {
         subject: subject.clone(),
@@ -115,15 +118,11 @@ fn scope(found: &Corroboration) -> Text<64> {
     }
 }
 
-/// The key that a subject of kind `producer` names.
-pub(crate) fn producer_of(subject: &Subject) -> Option<Kid> {
-    (subject.kind() == Kind::Producer).then(|| Digest::from_hex(subject.value.as_str())).flatten().map(Kid)
-}
-
 /// Sends out a subject's score if consumers would take it for another one.
 pub(crate) fn publish(ctx: &mut BlockContext<'_>, subject: &Subject) -> Result<(), ViewError> {
     let key = keys::subject(subject);
-    let (now, half_life) = (ctx.now_ms, ctx.parameters.half_life_ms);
+    let now = ctx.now_ms;
+    let half_life = ctx.parameters.half_life_ms;
     let Some(record) = ctx.state.get::<ScoreRow>(&key)? else { return Ok(()) };
     if !record.published.is_outdated(record.score(now, half_life), now, half_life) {
         return Ok(());
@@ -132,4 +131,69 @@ pub(crate) fn publish(ctx: &mut BlockContext<'_>, subject: &Subject) -> Result<(
     let record = ScoreRow { published, ..record.clone() };
     outbound::emit_reputation(ctx, subject, &record);
     ctx.state.put(key, record)
+}
+
+/// Passes a verdict on an event.
+pub(crate) fn apply_verdict(
+    ctx: &mut BlockContext<'_>,
+    input: &EventContext<'_>,
+    analyst: &Producer,
+    verdict: ReviewStatus,
+) -> ItemResult {
+    let conduct: Conduct = ctx.state.get_or_default(&keys::by_kid(Space::Conduct, &analyst.kid))?;
+    if conduct.quarantined != 0 {
+        return Ok(Code::ProducerQuarantined);
+    }
+    let Some(event) = event_of_resource(&input.signed.event().resource) else {
+        return Ok(Code::VerdictResource);
+    };
+    let key = keys::subject(input.subject);
+    let mut record: ScoreRow = ctx.state.get_or_default(&key)?;
+    let Some(position) = record.find(event) else {
+        return Ok(if record.folded { Code::VerdictTooOld } else { Code::VerdictUnknown });
+    };
+    let missing = || ViewError("a contribution without its producer".into());
+    let contributor = record.contributor_of(position).cloned().ok_or_else(missing)?;
+    if contributor.kid == analyst.kid {
+        return Ok(Code::VerdictOwn);
+    }
+    if contributor.tenant != analyst.tenant {
+        return Ok(Code::VerdictTenant);
+    }
+    if record.set_verdict(position, verdict) == Some(verdict) {
+        return Ok(Code::VerdictRepeated);
+    }
+    update_conduct(ctx, &contributor.kid, verdict)?;
+    ctx.audit.push(AuditEntry::Judgement(Judgement { event, analyst: analyst.kid, verdict: verdict.into() }));
+    update_automatic_rule(ctx, input.subject, &record)?;
+    ctx.state.put(key, record)?;
+    Ok(Code::EventApplied)
+}
+
+fn update_conduct(
+    ctx: &mut BlockContext<'_>,
+    producer: &Kid,
+    verdict: ReviewStatus,
+) -> Result<(), ViewError> {
+    let key = keys::by_kid(Space::Conduct, producer);
+    let conduct: Conduct = ctx.state.get_or_default(&key)?;
+    let bp = u64::from(conduct.bp);
+    let share = |of: u64, rate: u64| of.saturating_mul(rate) / BP_SCALE;
+    let bp = match verdict {
+        ReviewStatus::Confirmed => {
+            bp.saturating_add(share(BP_SCALE.saturating_sub(bp), ctx.parameters.conduct_gain))
+        }
+        ReviewStatus::Refuted => bp.saturating_sub(share(bp, ctx.parameters.conduct_loss)),
+        ReviewStatus::FalsePositive => bp.saturating_sub(share(bp, ctx.parameters.conduct_loss_false)),
+        ReviewStatus::None => bp,
+    };
+    let bp = u16::try_from(bp).unwrap_or(u16::MAX);
+    ctx.state.put(key, Conduct { bp, ..conduct })
+}
+
+/// The event that a resource names.
+fn event_of_resource(resource: &str) -> Option<ItemId> {
+    let hex = resource.strip_prefix(URN)?;
+    let lower = hex.bytes().all(|byte| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte));
+    if lower { Digest::from_hex(hex).map(ItemId) } else { None }
 }

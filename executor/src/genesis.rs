@@ -4,7 +4,6 @@ use cybermesh_proto::Height;
 use cybermesh_proto::genesis::{RegisteredKey, TrustedGenesis};
 use thiserror::Error;
 
-use crate::applied::Writes;
 use crate::block::Parent;
 use crate::chain::Chain;
 use crate::parameters::Parameters;
@@ -12,7 +11,7 @@ use crate::registry::{self, Candidate};
 use crate::rows::{Administrators, EpochRow, Logs, Space, keys};
 use crate::state::State;
 use crate::tree::{self, TreeUpdate};
-use crate::view::{Row, View, ViewError};
+use crate::view::{Row, View, ViewError, Writes};
 
 /// Why there is no first state.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
@@ -60,7 +59,8 @@ impl GenesisState {
         let first = Height::ZERO;
         state.put(keys::single(Space::Parameters), Parameters::default())?;
         state.put(keys::single(Space::Logs), Logs::default())?;
-        let (threshold, list) = (genesis.administrators.threshold, genesis.administrators.keys.clone());
+        let threshold = genesis.administrators.threshold;
+        let list = genesis.administrators.keys.clone();
         let parts: Vec<_> = list.iter().flat_map(registry::parts_of).collect();
         registry::reserve_parts(&mut state, first, &parts)?;
         state.put(keys::administrators(first), Administrators { threshold, keys: list })?;

@@ -10,7 +10,7 @@ use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::wire::{Blob, List, Text, decode_canonical};
 use cybermesh_proto::{Code, Digest, Height, Kid};
 
-use crate::context::{BlockContext, ItemResult};
+use crate::context::{ActionResult, BlockContext, ItemResult};
 use crate::members;
 use crate::registry::{self, Candidate};
 use crate::rows::{Bundle, KeyRow, SeenTransaction, Space, Terms, keys};
@@ -25,13 +25,11 @@ const OVERLAP_MAX: u64 = 10_000_000;
 /// 64 remembered identities are dropped in one block.
 const PRUNED_MAX: usize = 64;
 
-/// `Ok(None)`: done; `Ok(Some)`: why not.
-pub(crate) type ActionResult = Result<Option<Code>, ViewError>;
-
 /// Applies a transaction.
 pub(crate) fn apply(ctx: &mut BlockContext<'_>, signed: &SignedGovernance) -> ItemResult {
     let transaction = signed.transaction();
-    let (height, until) = (ctx.height.get(), transaction.valid_until_height);
+    let height = ctx.height.get();
+    let until = transaction.valid_until_height;
     if until < height {
         return Ok(Code::GovernanceExpired);
     }
@@ -106,7 +104,8 @@ fn register(ctx: &mut BlockContext<'_>, key: &pb::RegisterKey) -> ActionResult {
     let (Some(tenant), Some(subject)) = (Text::new(&key.tenant), Text::new(&key.subject)) else {
         return Ok(Some(Code::GovernanceKeyUnsound));
     };
-    let (demand, reach) = (demand(key.ed25519_only), reach(key.denies_alone));
+    let demand = demand(key.ed25519_only);
+    let reach = reach(key.denies_alone);
     let standing_bp = u16::try_from(key.standing_bp).unwrap_or(u16::MAX);
     registry::register(ctx, Candidate { role, tenant, subject, bundle, types, demand, standing_bp, reach })
 }

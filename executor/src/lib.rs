@@ -32,6 +32,7 @@ pub mod applied;
 pub mod block;
 pub mod chain;
 mod context;
+mod decoded;
 mod event;
 mod finding;
 pub mod genesis;
@@ -45,19 +46,14 @@ pub mod protected;
 pub mod publisher;
 pub mod redrive;
 pub mod registry;
-
-pub mod published;
 pub mod rows;
 mod rule;
 pub mod score;
-pub mod simulate;
 mod state;
 pub mod subject;
 #[cfg(any(test, feature = "suite"))]
 pub mod suite;
-mod table;
 pub mod tree;
-mod verdict;
 pub mod view;
 pub mod window;
 

@@ -42,7 +42,8 @@ impl StreamMarks<'_> {
         seq: u64,
         event: ItemId,
     ) -> Result<(), ViewError> {
-        let ((group, offset), newest) = (split(seq), split(top).0);
+        let (group, offset) = split(seq);
+        let newest = split(top).0;
         if group > newest {
             let full = std::mem::take(&mut self.stream.newest);
             if full != Marks::default() {
@@ -69,7 +70,8 @@ impl StreamMarks<'_> {
         seq: u64,
         event: ItemId,
     ) -> Result<bool, ViewError> {
-        let ((group, offset), mark) = (split(seq), mark(event));
+        let (group, offset) = split(seq);
+        let mark = mark(event);
         let Some(mut marks) = self.read(ctx, group)? else { return Ok(false) };
         if marks.users.get(offset) == Some(&mark) || marks.others.contains(&mark) {
             return Ok(false);

@@ -8,12 +8,13 @@ use cybermesh_proto::wire::{List, decode_canonical};
 use cybermesh_proto::{Code, Epoch, Height, ValidatorIndex};
 
 use crate::applied::Quarantined;
-use crate::context::{BlockContext, ItemResult};
-use crate::governance::ActionResult;
+use crate::chain::{SOURCES, SOURCES_FROM, TOPICS};
+use crate::context::{ActionResult, BlockContext, ItemResult};
 use crate::outbound;
-use crate::publisher;
 use crate::registry::{any_in_use, parts_of, parts_of_validator, reserve_parts};
-use crate::rows::{Administrators, EpochRow, Offense, RecentRoots, Space, ValidatorQuarantine, keys};
+use crate::rows::{
+    Administrators, EpochRow, Offense, RecentRoots, Reported, Runs, Space, ValidatorQuarantine, keys,
+};
 use crate::view::ViewError;
 
 /// 4,096 rows of quarantines are looked at: 128 validators with 32 each that still count, and no set has a third
@@ -75,8 +76,10 @@ fn member_of(
 pub(crate) fn check_epoch(ctx: &mut BlockContext<'_>) -> Result<(), ViewError> {
     let begun = ctx.state.get::<EpochRow>(&keys::epoch(ctx.epoch))?.is_some();
     let over = ctx.state.get::<EpochRow>(&keys::epoch(ctx.epoch.next()))?.is_some();
-    let not_now = || ViewError(format!("no block of epoch {} can stand on this state", ctx.epoch));
-    (begun && !over).then_some(()).ok_or_else(not_now)
+    if !begun || over {
+        return Err(ViewError(format!("no block of epoch {} can stand on this state", ctx.epoch)));
+    }
+    Ok(())
 }
 
 /// Changes the validators; the epoch ends with this block.
@@ -99,7 +102,7 @@ pub(crate) fn change_validators(ctx: &mut BlockContext<'_>, change: &pb::ChangeV
     }
     reserve_parts(&mut ctx.state, ctx.height, &parts)?;
     ctx.state.put(keys::epoch(ctx.epoch.next()), EpochRow { root: ctx.height, set: next })?;
-    leaving.into_iter().try_for_each(|one| publisher::delete_reports(ctx, one))?;
+    leaving.into_iter().try_for_each(|one| delete_reports(ctx, one))?;
     prune_epochs(ctx)?;
     Ok(None)
 }
@@ -306,4 +309,13 @@ fn oldest_anchor(ctx: &mut BlockContext<'_>) -> Result<Height, ViewError> {
     };
     let row = ctx.state.get::<RecentRoots>(&keys::recent(height))?.filter(|row| row.height == height);
     Ok(row.map_or(Height::ZERO, |row| row.anchor))
+}
+
+/// Forgets what a validator that leaves has reported.
+fn delete_reports(ctx: &mut BlockContext<'_>, validator: &Validator) -> Result<(), ViewError> {
+    ctx.state.delete::<Reported>(keys::by_validator(Space::Reported, validator))?;
+    let topics = (0_u16..).zip(TOPICS).chain((SOURCES_FROM..).zip(SOURCES));
+    topics
+        .map(|(topic, _)| topic)
+        .try_for_each(|topic| ctx.state.delete::<Runs>(keys::runs(validator, topic)))
 }

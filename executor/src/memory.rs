@@ -9,9 +9,8 @@ use std::sync::Arc;
 use cybermesh_proto::state_proof::key_hash;
 use cybermesh_proto::{Digest, Height};
 
-use crate::applied::Writes;
 use crate::tree::{TreeStore, TreeUpdate};
-use crate::view::{Row, View, ViewError};
+use crate::view::{Row, View, ViewError, Writes};
 
 /// Rows, values and nodes of all heights from the horizon on.
 #[derive(Clone, Debug, Default)]

@@ -13,47 +13,16 @@ use cybermesh_proto::wire::List;
 use cybermesh_proto::{Code, Count, Epoch, ItemId};
 
 use crate::applied::{OutboundBody, OutboundRow};
-use crate::chain::{Chain, TOPICS};
-use crate::context::BlockContext;
-use crate::event::{DecodedEvent, EventContext};
-use crate::rows::{Heads, Origin, RuleRow, Space, keys};
+use crate::chain::{COMMITS, Chain, EPOCHS, TOPICS, Topic};
+use crate::context::{BlockContext, PendingRecord};
+use crate::decoded::DecodedEvent;
+use crate::rows::{Heads, Logs, Origin, RuleRow, Space, keys};
 use crate::score::ScoreRow;
 use crate::state::State;
 use crate::subject::Subject;
-use crate::view::ViewError;
+use crate::view::{View, ViewError};
 
 use prost::Message as _;
-
-/// Topics that have leaves, by their place in the genesis.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[repr(u16)]
-pub enum Topic {
-    /// The audit log.
-    Audit = 0,
-    /// Decided events that were rejected.
-    Dlq = 2,
-    /// Outcomes of events.
-    Events = 4,
-    /// Evidence, of misdeeds and for events.
-    Evidence = 5,
-    /// Rules.
-    Policy = 6,
-    /// Scores.
-    Reputation = 7,
-}
-
-/// Place of `control.commits.v1`, whose records prove themselves.
-pub(crate) const COMMITS: u16 = 1;
-/// Place of `control.epochs.v1`, whose records prove themselves; their number is the epoch.
-pub(crate) const EPOCHS: u16 = 3;
-
-/// A leaf to be.
-pub(crate) enum PendingRecord {
-    /// With its content.
-    Inline { topic: Topic, key: Vec<u8>, value: Vec<u8> },
-    /// About the item at this place.
-    Item { topic: Topic, index: u32 },
-}
 
 /// The topic's name.
 #[must_use]
@@ -112,7 +81,8 @@ pub(crate) fn leaf_of_event(
         let original = signed.received().to_vec();
         pb::DeadLetter { event_id, outcome: outcome_number, decided_at_ms, original }.encode_to_vec()
     } else {
-        let (item_id, item) = (event_id, signed.received().to_vec());
+        let item_id = event_id;
+        let item = signed.received().to_vec();
         let validator = String::new();
         pb::EvidenceRecord { item_id, outcome: outcome_number, item, validator }.encode_to_vec()
     };
@@ -131,11 +101,6 @@ fn subject_message(subject: &Subject) -> pb::Subject {
     pb::Subject { kind: subject.kind.as_str().into(), value: subject.value.as_str().into() }
 }
 
-/// Says that evidence for other events came in.
-pub(crate) fn emit_evidence_event(ctx: &mut BlockContext<'_>, _input: &EventContext<'_>) {
-    ctx.records.push(PendingRecord::Item { topic: Topic::Evidence, index: ctx.index });
-}
-
 /// Says that a validator's misdeed is proven.
 pub(crate) fn emit_offense(ctx: &mut BlockContext<'_>, id: &ItemId, item: &[u8], validator: &str) {
     let record = pb::EvidenceRecord {
@@ -144,7 +109,8 @@ pub(crate) fn emit_offense(ctx: &mut BlockContext<'_>, id: &ItemId, item: &[u8],
         item: item.to_vec(),
         validator: validator.into(),
     };
-    let (key, value) = (key("", validator), record.encode_to_vec());
+    let key = key("", validator);
+    let value = record.encode_to_vec();
     ctx.records.push(PendingRecord::Inline { topic: Topic::Evidence, key, value });
 }
 
@@ -163,13 +129,15 @@ pub(crate) fn emit_rule(ctx: &mut BlockContext<'_>, row: &RuleRow, lifted: Optio
         reason: lifted.map_or(reason, str::to_owned),
         rests_on: row.rests_on.iter().map(|event| event.0.as_bytes().to_vec()).collect(),
     };
-    let (key, value) = (key(row.scope.as_str(), row.subject.value.as_str()), record.encode_to_vec());
+    let key = key(row.scope.as_str(), row.subject.value.as_str());
+    let value = record.encode_to_vec();
     ctx.records.push(PendingRecord::Inline { topic: Topic::Policy, key, value });
 }
 
 /// Says what a subject's score is now, and how it fades if nothing more is found.
 pub(crate) fn emit_reputation(ctx: &mut BlockContext<'_>, subject: &Subject, record: &ScoreRow) {
-    let (now, half_life) = (ctx.now_ms, ctx.parameters.half_life_ms);
+    let now = ctx.now_ms;
+    let half_life = ctx.parameters.half_life_ms;
     let record = pb::Reputation {
         subject: Some(subject_message(subject)),
         score_bp: record.score(now, half_life).into(),
@@ -179,7 +147,8 @@ pub(crate) fn emit_reputation(ctx: &mut BlockContext<'_>, subject: &Subject, rec
         half_life_ms: half_life,
         fading_bp: record.published.scores.iter().skip(1).map(|score| u32::from(*score)).collect(),
     };
-    let (key, value) = (key("", subject.value.as_str()), record.encode_to_vec());
+    let key = key("", subject.value.as_str());
+    let value = record.encode_to_vec();
     ctx.records.push(PendingRecord::Inline { topic: Topic::Reputation, key, value });
 }
 
@@ -232,10 +201,10 @@ pub(crate) fn number_leaves(
 }
 
 /// The newest numbers of all topics as of a view: what `heads_hash` covers.
-pub fn heads(chain: &Chain, view: &dyn crate::view::View, epoch: Epoch) -> Result<OutboxHeads, ViewError> {
+pub fn heads(chain: &Chain, view: &dyn View, epoch: Epoch) -> Result<OutboxHeads, ViewError> {
     let mut state = State::new(view);
     let heads = read_heads(chain, &mut state)?;
-    let commits = state.get_required::<crate::rows::Logs>(&keys::single(Space::Logs))?.commits;
+    let commits = state.get_required::<Logs>(&keys::single(Space::Logs))?.commits;
     Ok(all_heads(&heads, commits, epoch))
 }
 
@@ -267,7 +236,7 @@ fn write_heads(state: &mut State<'_>, heads: &TopicSeqs, sends: bool) -> Result<
         state.put(keys::by_topic(Space::Heads, *topic), Heads { seqs })?;
     }
     let key = keys::single(Space::Logs);
-    let mut logs: crate::rows::Logs = state.get_or_default(&key)?;
+    let mut logs: Logs = state.get_or_default(&key)?;
     logs.commits = logs.commits.saturating_add(sends.into());
     let commits = logs.commits;
     state.put(key, logs)?;

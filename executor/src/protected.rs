@@ -67,7 +67,8 @@ impl Protected {
     /// An entry that is not what its kind says protects a subject of exactly that text.
     #[must_use]
     pub fn new(entries: &[genesis::Protected]) -> Self {
-        let (mut nets, mut exact) = (Vec::new(), Vec::new());
+        let mut nets = Vec::new();
+        let mut exact = Vec::new();
         let always = ALWAYS.iter().filter_map(|text| Subject::parse("cidr", text));
         for subject in entries.iter().map(read).chain(always) {
             match subject.net() {

@@ -7,7 +7,7 @@ use cybermesh_proto::genesis::Bus;
 use cybermesh_proto::wire::{List, Text};
 use cybermesh_proto::{Code, Count, ValidatorIndex};
 
-use crate::chain::{Chain, SOURCES, SOURCES_FROM, TOPICS, source};
+use crate::chain::{COMMITS, Chain, EPOCHS, TOPICS, source};
 use crate::context::{BlockContext, ItemResult};
 use crate::members::{is_quarantined, member, newest_set, set_of};
 use crate::outbound;
@@ -57,8 +57,8 @@ fn head(ctx: &mut BlockContext<'_>, end: &RunEnd) -> Result<Option<u64>, ViewErr
         return Ok(None);
     }
     match end.topic {
-        outbound::COMMITS => Ok(Some(ctx.state.get_required::<Logs>(&keys::single(Space::Logs))?.commits)),
-        outbound::EPOCHS => Ok(Some(ctx.epoch.get())),
+        COMMITS => Ok(Some(ctx.state.get_required::<Logs>(&keys::single(Space::Logs))?.commits)),
+        EPOCHS => Ok(Some(ctx.epoch.get())),
         topic if usize::from(topic) < TOPICS.len() => {
             let row = ctx.state.get::<Heads>(&keys::by_topic(Space::Heads, topic))?;
             let index = usize::try_from(end.partition).unwrap_or(usize::MAX);
@@ -97,15 +97,6 @@ fn find_gaps(ctx: &mut BlockContext<'_>, topic: u16, name: &str, moved: &[u32]) 
         ctx.audit.push(AuditEntry::SourceGap(SourceGap { topic, partition, until: Count::new(until) }));
     }
     Ok(())
-}
-
-/// Forgets what a validator that leaves has reported.
-pub(crate) fn delete_reports(ctx: &mut BlockContext<'_>, validator: &Validator) -> Result<(), ViewError> {
-    ctx.state.delete::<Reported>(keys::by_validator(Space::Reported, validator))?;
-    let topics = (0_u16..).zip(TOPICS).chain((SOURCES_FROM..).zip(SOURCES));
-    topics
-        .map(|(topic, _)| topic)
-        .try_for_each(|topic| ctx.state.delete::<Runs>(keys::runs(validator, topic)))
 }
 
 /// Confirms what the reports of this block amount to: once for all of them, however many there are.

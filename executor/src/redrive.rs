@@ -15,9 +15,10 @@ use cybermesh_proto::receipt::TxLeaf;
 use cybermesh_proto::wire::decode_canonical;
 use cybermesh_proto::{Class, Code, Digest, Height, Kid};
 
-use crate::context::{BlockContext, ItemResult};
-use crate::event::{self, DecodedEvent};
-use crate::outbound::{PendingRecord, Topic};
+use crate::chain::Topic;
+use crate::context::{BlockContext, ItemResult, PendingRecord};
+use crate::decoded::DecodedEvent;
+use crate::event;
 use crate::registry::active_key_at;
 use crate::rows::{CHUNK_SEQS, KeyRow, RecentRoots, Redriven, Space, keys};
 use crate::view::ViewError;
@@ -35,7 +36,9 @@ pub(crate) fn apply(ctx: &mut BlockContext<'_>, signed: &SignedRedrive) -> ItemR
     if !redrive.transform.is_empty() {
         return Ok(Code::RedriveTransform);
     }
-    let (kid, stream, seq) = (origin.producer(), origin.event().stream, origin.event().seq);
+    let kid = origin.producer();
+    let stream = origin.event().stream;
+    let seq = origin.event().seq;
     let key = keys::redriven(&kid, stream, seq);
     let before: Redriven = ctx.state.get_or_default(&key)?;
     if before.applied != 0 {
@@ -124,9 +127,11 @@ fn proves_rejection(proof: &pb::RejectionProof, origin: &SignedEvent, recent: &R
     };
     let same = matches!(&leaf.item, Item::Event(bytes)
         if SignedEvent::decode(bytes.as_slice()).is_ok_and(|event| event.id() == origin.id()));
-    let (index, tx) = (leaf.index.get(), &decision.tx);
+    let index = leaf.index.get();
+    let tx = &decision.tx;
     let in_block = verify_inclusion(&leaf.hash(), index, tx.size.get(), &tx_path, &tx.root).is_ok();
-    let (hash, at) = (leaf_hash(decision.hash().0.as_bytes()), decision.height.get());
+    let hash = leaf_hash(decision.hash().0.as_bytes());
+    let at = decision.height.get();
     let in_history =
         verify_inclusion(&hash, at, recent.height.get(), &history_path, &recent.history_root).is_ok();
     same && is_rejection(leaf.outcome) && in_block && in_history

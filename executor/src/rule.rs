@@ -7,9 +7,7 @@ use cybermesh_proto::message::{RULE_REQUEST_TYPE, rule_request};
 use cybermesh_proto::wire::{Blob, List, Text};
 use cybermesh_proto::{Code, Height};
 
-use crate::context::{BlockContext, ItemResult};
-use crate::event::{EventContext, Producer};
-use crate::finding::producer_of;
+use crate::context::{BlockContext, EventContext, ItemResult, Producer};
 use crate::outbound;
 use crate::rows::{Conduct, Due, Key, Origin, RecentRoots, RuleAction, RuleRow, Space, keys};
 use crate::view::ViewError;
@@ -77,7 +75,7 @@ fn set_producer_quarantine(
     row: &RuleRow,
     quarantined: bool,
 ) -> Result<(), ViewError> {
-    let Some(kid) = producer_of(&row.subject).filter(|_| row.origin == Origin::Automatic) else {
+    let (Some(kid), Origin::Automatic) = (row.subject.producer(), row.origin) else {
         return Ok(());
     };
     let key = keys::by_kid(Space::Conduct, &kid);

@@ -16,19 +16,21 @@ use cybermesh_proto::{Code, ItemId, Kid, Refusal};
 use serde::{Deserialize, Deserializer};
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
-use crate::published::PublishedScore;
-
 /// 64 findings for a subject: enough for a dozen producers with their last five each, and a row below 10 KiB.
 pub const CONTRIBUTIONS_MAX: usize = 64;
 /// 16 findings are named as the reasons of an automatic rule.
 pub const REASONS_MAX: usize = 16;
 
 /// 10,000 basis points.
-const BP_SCALE: u64 = 10_000;
+pub(crate) const BP_SCALE: u64 = 10_000;
 /// A whole of a whole: the product over the producers is kept in this unit.
 const BP_SCALE_SQUARED: u64 = BP_SCALE * BP_SCALE;
 /// After 14 half-lives nothing of 10,000 is left.
 const HALVINGS_MAX: u64 = 14;
+/// 500 basis points: consumers are never further from the score than a band of this width.
+const BAND: u16 = 500;
+/// 16 scores: after 14 half-lives nothing is left.
+const SCORES_MAX: usize = 16;
 
 /// A producer with a finding here, as it was registered when it last contributed.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
@@ -151,7 +153,8 @@ impl ScoreRow {
         if self.contributions.len() >= CONTRIBUTIONS_MAX {
             self.fold(now_ms, half_life_ms);
         }
-        let (contributor, at_ms) = (self.insert_contributor(contributor), at_ms.min(now_ms));
+        let contributor = self.insert_contributor(contributor);
+        let at_ms = at_ms.min(now_ms);
         self.contributions.push(Contribution {
             contributor,
             event,
@@ -306,6 +309,57 @@ impl ReviewStatus {
     #[must_use]
     pub fn refutes(self) -> bool {
         matches!(self, Self::Refuted | Self::FalsePositive)
+    }
+}
+
+/// A score as it was last published.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize_tuple, Deserialize_tuple)]
+pub struct PublishedScore {
+    /// When, in ms.
+    pub at_ms: u64,
+    /// The score at that time, and after each half-life since. Behind the last one it is below 500 basis points.
+    pub scores: List<u16, SCORES_MAX>,
+}
+
+impl PublishedScore {
+    /// How a score stands now, and how it fades if nothing more is found. `score_at` gives it for a time in ms.
+    #[must_use]
+    pub fn new(now_ms: u64, half_life_ms: u64, score_at: impl Fn(u64) -> u16) -> Self {
+        let after = |halvings: u64| now_ms.saturating_add(half_life_ms.saturating_mul(halvings));
+        let scores = (0..).take(SCORES_MAX).map(|halvings| score_at(after(halvings)));
+        let scores = scores.take_while(|score| *score >= BAND).collect();
+        Self { at_ms: now_ms, scores: List::new(scores).unwrap_or_default() }
+    }
+
+    /// The score that consumers compute now: between two half-lives it falls along a straight line.
+    #[must_use]
+    pub fn expected(&self, now_ms: u64, half_life_ms: u64) -> u16 {
+        let age = now_ms.saturating_sub(self.at_ms);
+        let (Some(halvings), Some(rest)) = (age.checked_div(half_life_ms), age.checked_rem(half_life_ms))
+        else {
+            return 0;
+        };
+        let after = |halvings: u64| {
+            let index = usize::try_from(halvings).unwrap_or(usize::MAX);
+            u64::from(self.scores.get(index).copied().unwrap_or_default())
+        };
+        let before = after(halvings);
+        let next = after(halvings.saturating_add(1));
+        let lost =
+            before.saturating_sub(next).saturating_mul(rest).checked_div(half_life_ms).unwrap_or(before);
+        u16::try_from(before.saturating_sub(lost)).unwrap_or(u16::MAX)
+    }
+
+    /// Whether a score has to be sent out: it lies in another band than the one that consumers expect.
+    #[must_use]
+    pub fn is_outdated(&self, score: u16, now_ms: u64, half_life_ms: u64) -> bool {
+        score / BAND != self.expected(now_ms, half_life_ms) / BAND
+    }
+
+    /// The score as it was last sent out.
+    #[must_use]
+    pub fn score(&self) -> u16 {
+        self.scores.first().copied().unwrap_or_default()
     }
 }
 

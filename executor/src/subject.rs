@@ -12,6 +12,7 @@ use core::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use cybermesh_proto::wire::Text;
+use cybermesh_proto::{Digest, Kid};
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
 /// 253 bytes: the longest name that DNS can ask for.
@@ -119,6 +120,14 @@ impl Subject {
     #[must_use]
     pub fn kind(&self) -> Kind {
         Kind::of(self.kind.as_str())
+    }
+
+    /// Returns the key id that a subject of kind `producer` names.
+    pub(crate) fn producer(&self) -> Option<Kid> {
+        match self.kind() {
+            Kind::Producer => Digest::from_hex(self.value.as_str()).map(Kid),
+            _ => None,
+        }
     }
 
     /// The addresses that it stands for, if it stands for any.

@@ -32,3 +32,6 @@ impl<V: View + ?Sized> View for &V {
         (**self).first(from, below)
     }
 }
+
+/// Rows to write (`Some`) and to delete (`None`), ascending by key, each key once, none that changes nothing.
+pub type Writes = Vec<(Vec<u8>, Option<Vec<u8>>)>;

@@ -170,7 +170,8 @@ impl Window<'_, '_> {
         let new_start = seq.saturating_sub(SPAN).div_ceil(CHUNK_SEQS);
         let since = *self.stream.beyond_since_ms.get_or_insert(self.ctx.now_ms);
         let waited = self.ctx.now_ms >= since.saturating_add(self.ctx.parameters.gap_ms);
-        let (state, key) = (&mut self.ctx.state, |chunk| keys::chunk(&self.kid, self.number, chunk));
+        let state = &mut self.ctx.state;
+        let key = |chunk| keys::chunk(&self.kid, self.number, chunk);
         if !waited && !moves_at_once(&self.stream, seq, |chunk| Ok(state.get(&key(chunk))?.cloned()))? {
             return Ok(false);
         }

@@ -1,8 +1,7 @@
 //! Consumers can compute a score that only fades.
 #![allow(clippy::unwrap_used, missing_docs)]
 
-use cybermesh_executor::published::PublishedScore;
-use cybermesh_executor::score::{Contributor, ScoreRow};
+use cybermesh_executor::score::{Contributor, PublishedScore, ScoreRow};
 use cybermesh_proto::wire::Text;
 use cybermesh_proto::{Digest, ItemId, Kid};
 use proptest::prelude::*;

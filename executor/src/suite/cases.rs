@@ -147,7 +147,8 @@ pub fn pruning_leaves_exactly_the_newest_tree<S: SuiteStore>() -> Result<(), Sui
     let Some((rows, last)) = harness.heights.last() else { return Ok(()) };
     let alone = genesis(&rows.iter().map(|(key, value)| (key.clone(), Some(value.clone()))).collect())?;
     ensure(alone.root == *last, || format!("the root depends on the past: {last}, afresh {}", alone.root))?;
-    let (left, needed) = (harness.store.node_count()?, alone.nodes.len());
+    let left = harness.store.node_count()?;
+    let needed = alone.nodes.len();
     ensure(left == needed && left < before, || {
         format!("{left} nodes of {before} are left, {needed} needed")
     })?;

@@ -6,9 +6,8 @@ use cybermesh_proto::{Digest, Height};
 use thiserror::Error;
 
 use super::SuiteStore;
-use crate::applied::Writes;
 use crate::tree::{TreeUpdate, genesis, next_version, prove, root};
-use crate::view::{View, ViewError};
+use crate::view::{View, ViewError, Writes};
 
 /// What a store did wrong.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]

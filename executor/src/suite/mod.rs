@@ -9,9 +9,8 @@ mod harness;
 
 use cybermesh_proto::Height;
 
-use crate::applied::Writes;
 use crate::tree::{TreeStore, TreeUpdate};
-use crate::view::{View, ViewError};
+use crate::view::{View, ViewError, Writes};
 
 pub use cases::{
     absence_is_proven, an_empty_block_keeps_the_root, deleted_rows_are_gone_and_can_come_back,

@@ -7,7 +7,8 @@ use cybermesh_proto::{Digest, Height};
 
 /// The name of a node under its path.
 pub(super) fn encode(version: u64, nibbles: impl Iterator<Item = u8>) -> Vec<u8> {
-    let (mut path, mut count) = (Vec::with_capacity(32), 0_u8);
+    let mut path = Vec::with_capacity(32);
+    let mut count = 0_u8;
     for nibble in nibbles {
         match path.last_mut() {
             Some(last) if count % 2 == 1 => *last |= nibble,

@@ -11,18 +11,16 @@
 mod key;
 mod node;
 mod prove;
-mod range;
 mod update;
 
 use cybermesh_proto::limits::{STATE_KEY_BYTES_MAX, STATE_VALUE_BYTES_MAX};
 use cybermesh_proto::state_proof::{key_hash, value_hash};
 use cybermesh_proto::{Digest, Height};
 
-use crate::applied::Writes;
-use crate::view::ViewError;
+use crate::view::{ViewError, Writes};
 use node::{Node, read};
-pub use prove::prove;
-pub use range::prove_range;
+pub use prove::{prove, prove_range};
+
 use update::Updater;
 
 /// What a store must answer for the tree to grow and to give proofs.

@@ -119,7 +119,8 @@ fn decode_inner(rest: &mut Reader<'_>) -> Option<Box<Children>> {
         if !rest.flag()? {
             continue;
         }
-        let (hash, version) = (rest.digest()?, rest.number()?);
+        let hash = rest.digest()?;
+        let version = rest.number()?;
         let leaves = if rest.flag()? { rest.number().filter(|leaves| *leaves > 1)? } else { 1 };
         *slot = Some(Child { hash, version, leaves });
     }

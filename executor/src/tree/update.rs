@@ -118,7 +118,8 @@ impl<'a> Updater<'a> {
         mut work: impl FnMut(&mut Self, u8, &[T]) -> Result<(), ViewError>,
     ) -> Result<(), ViewError> {
         let nibble = |one: &T, depth: usize| key::nibble(key(one), depth);
-        let (depth, mut rest) = (self.path.len(), keyed);
+        let depth = self.path.len();
+        let mut rest = keyed;
         while let Some(first) = rest.first() {
             // 64 nibbles end every path; a longer one is a circle in a damaged store.
             let slot = nibble(first, depth).ok_or_else(|| ViewError("a path without an end".to_owned()))?;

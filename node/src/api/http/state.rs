@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use axum::extract::rejection::{PathRejection, QueryRejection};
 use axum::extract::{Path, Query, State};
-use cybermesh_executor::outbound::Topic;
+use cybermesh_executor::chain::Topic;
 use cybermesh_executor::parameters::Parameters;
 use cybermesh_executor::rows::{Conduct, EpochRow, KeyRow, Row, RuleRow, Space, Stream, decode, keys};
 use cybermesh_executor::score::{ReviewStatus, ScoreRow};

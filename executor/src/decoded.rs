@@ -1,0 +1,79 @@
+//! Decoded batches and items.
+
+use cybermesh_proto::agree::{Batch, Evidence, Item, RunReport};
+use cybermesh_proto::event::SignedEvent;
+use cybermesh_proto::message::{SignedGovernance, SignedRedrive};
+use cybermesh_proto::wire::decode_canonical;
+use cybermesh_proto::{ItemId, Refusal, ValidatorIndex};
+
+use crate::subject::Subject;
+
+/// A batch, decoded ahead.
+pub struct DecodedBatch {
+    /// Who packed it.
+    pub author: ValidatorIndex,
+    /// Its items.
+    pub items: Vec<DecodedItem>,
+}
+
+/// What an item says, decoded ahead: a function of its bytes alone, on whatever thread there is time.
+pub struct DecodedItem {
+    pub(crate) raw: Item,
+    pub(crate) id: ItemId,
+    pub(crate) content: Content,
+}
+
+pub(crate) enum Content {
+    Event(Box<DecodedEvent>),
+    Governance(Box<SignedGovernance>),
+    Evidence(Box<Evidence>),
+    Report(Box<RunReport>),
+    Redrive(Box<SignedRedrive>),
+}
+
+/// An event with what its bytes alone say: worked out once, ahead of the block.
+pub(crate) struct DecodedEvent {
+    pub(crate) signed: SignedEvent,
+    pub(crate) id: ItemId,
+    /// Nothing if its text is not what its kind says.
+    pub(crate) subject: Option<Subject>,
+}
+
+impl DecodedBatch {
+    /// Decodes a batch that was held: every item of it decodes, or it would not have been.
+    pub fn new(batch: Batch) -> Result<Self, Refusal> {
+        let author = batch.header.author;
+        let items = batch.items.into_vec().into_iter().map(DecodedItem::new).collect::<Result<_, _>>()?;
+        Ok(Self { author, items })
+    }
+}
+
+impl DecodedItem {
+    /// Decodes an item.
+    pub fn new(item: Item) -> Result<Self, Refusal> {
+        let bytes = item.bytes();
+        let content = match &item {
+            Item::Event(_) => Content::Event(Box::new(DecodedEvent::new(SignedEvent::decode(bytes)?))),
+            Item::Governance(_) => Content::Governance(Box::new(SignedGovernance::decode(bytes)?)),
+            Item::Redrive(_) => Content::Redrive(Box::new(SignedRedrive::decode(bytes)?)),
+            Item::Evidence(_) => Content::Evidence(Box::new(decode_canonical(bytes)?)),
+            Item::Report(_) => Content::Report(Box::new(decode_canonical(bytes)?)),
+        };
+        let id = match &content {
+            Content::Event(event) => event.id,
+            Content::Governance(transaction) => transaction.id(),
+            Content::Redrive(redrive) => redrive.id(),
+            Content::Evidence(_) | Content::Report(_) => item.identity()?,
+        };
+        Ok(Self { raw: item, id, content })
+    }
+}
+
+impl DecodedEvent {
+    /// What an event says.
+    pub(crate) fn new(signed: SignedEvent) -> Self {
+        let event = signed.event();
+        let subject = Subject::parse(&event.entity_kind, &event.entity_value);
+        Self { id: signed.id(), subject, signed }
+    }
+}
