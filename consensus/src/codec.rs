@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use cybermesh_proto::agree::{
     Attestation, Batch, Block, BlocksResponse, Branch, CatchUpResponse, Committee, Evidence, Heartbeat,
-    OwnStatements, OwnStatementsRequest, Proposal, RecoveryReport, RecoveryRequest, SyncRequest, ViewChange,
+    OwnStatements, OwnStatementsRequest, Proposal, RecoveryReport, RecoveryRequest, SyncRequest, Timeout,
     Vote,
 };
 use cybermesh_proto::keys::SignatureCheck;
@@ -60,7 +60,7 @@ pub fn encode(outbound: &Outbound) -> (Kind, Vec<u8>) {
     match outbound {
         Outbound::Proposal(one) => (Kind::Proposal, encode_canonical(&**one)),
         Outbound::Vote(one) => (Kind::Vote, encode_canonical(one)),
-        Outbound::ViewChange(one) => (Kind::ViewChange, encode_canonical(&**one)),
+        Outbound::Timeout(one) => (Kind::Timeout, encode_canonical(&**one)),
         Outbound::Attestation(one) => (Kind::Attestation, encode_canonical(one)),
         Outbound::TimeoutAck(epoch, view) => {
             (Kind::Acknowledgement, [epoch.get().to_be_bytes(), view.get().to_be_bytes()].concat())
@@ -90,9 +90,9 @@ pub fn decode_and_verify(
         Kind::Proposal => decoder
             .verified(|one: &Proposal| one.header.epoch, |one| message(Message::Proposal(Box::new(one)))),
         Kind::Vote => decoder.verified(|one: &Vote| one.statement.epoch, |one| message(Message::Vote(one))),
-        Kind::ViewChange => decoder.verified(
-            |one: &ViewChange| one.timeout.statement.epoch,
-            |one| message(Message::ViewChange(Box::new(one))),
+        Kind::Timeout => decoder.verified(
+            |one: &Timeout| one.timeout.statement.epoch,
+            |one| message(Message::Timeout(Box::new(one))),
         ),
         Kind::Attestation => decoder
             .verified(|one: &Attestation| one.statement.epoch, |one| message(Message::Attestation(one))),

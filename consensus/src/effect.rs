@@ -8,12 +8,12 @@ use cybermesh_proto::agree::{
     Attestation, AttestationStatement, Block, Branch, CatchUpResponse, Committee, Decision,
     DecisionCertificate, EpochChange, Evidence, Heartbeat, HeartbeatStatement, OwnStatements,
     OwnStatementsRequest, Position, Proposal, ProposalStatement, RecoveryReport, RecoveryReportStatement,
-    RecoveryRequest, TimeoutStatement, ViewChange, Vote, VoteStatement,
+    RecoveryRequest, Timeout, TimeoutStatement, Vote, VoteStatement,
 };
 use cybermesh_proto::{BatchId, BlockId, DecisionHash, Epoch, Height, ValidatorIndex, View};
 
 use crate::input::{Peer, Timer};
-use crate::variables::SafetyRecord;
+use crate::record::SafetyRecord;
 
 /// A statement to be signed with this validator's key.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
@@ -51,7 +51,7 @@ pub enum Outbound {
     /// This node's vote.
     Vote(Vote),
     /// This node's timeout.
-    ViewChange(Box<ViewChange>),
+    Timeout(Box<Timeout>),
     /// A timeout of this view arrived and is counted: its author need not send it again.
     TimeoutAck(Epoch, View),
     /// This node's attestation.

@@ -6,13 +6,13 @@
 use cybermesh_proto::agree::{
     Attestation, BatchRef, Block, CatchUpResponse, Decision, Evidence, Heartbeat, OwnStatements,
     OwnStatementsRequest, Position, Proposal, ProposalStatement, RecoveryReport, RecoveryRequest, Signed,
-    TimeoutStatement, ValidatorSet, ViewChange, Vote,
+    Timeout, TimeoutStatement, ValidatorSet, Vote,
 };
 use cybermesh_proto::wire::Verified;
 use cybermesh_proto::{BlockId, Epoch, Height, TimeUs, ValidatorIndex, View};
 
+use crate::record::Generation;
 use crate::rotation::Quarantine;
-use crate::variables::Generation;
 
 /// A connection to somebody, as the shell numbers them. Answers go to the peer that delivered, never to an author.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -26,7 +26,7 @@ pub enum Message {
     /// A vote.
     Vote(Verified<Vote>),
     /// A timeout with the certificates beside it.
-    ViewChange(Box<Verified<ViewChange>>),
+    Timeout(Box<Verified<Timeout>>),
     /// An attestation.
     Attestation(Verified<Attestation>),
     /// A sign of life.

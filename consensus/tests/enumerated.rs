@@ -167,7 +167,7 @@ fn signed(replica: &Replica, world: &World) -> Vec<(char, u64, u64)> {
                 let name = world.proposals.iter().position(|one| one.header.id() == vote.statement.block);
                 signed.push(('v', vote.statement.view.get(), name.unwrap() as u64));
             }
-            cybermesh_consensus::Outbound::ViewChange(change) => {
+            cybermesh_consensus::Outbound::Timeout(change) => {
                 let statement = &change.timeout.statement;
                 signed.push(('t', statement.view.get(), statement.hqc_view.get()));
             }

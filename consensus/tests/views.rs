@@ -261,7 +261,7 @@ fn restart_after_tc_enters_the_view_after_it() {
 fn crash_after_persist_before_send_resends_timeout() {
     let mut cluster = Cluster::new(4);
     cluster.deliver();
-    cluster.nodes[0].stuck = Some(|effect| matches!(effect, Effect::Send(_, Outbound::ViewChange(_))));
+    cluster.nodes[0].stuck = Some(|effect| matches!(effect, Effect::Send(_, Outbound::Timeout(_))));
     cluster.cut.insert(1);
     cluster.run(3_100_000);
     let stored = cluster.nodes[0].record.clone().unwrap().last_timeout.unwrap();
@@ -270,7 +270,7 @@ fn crash_after_persist_before_send_resends_timeout() {
     cluster.restart(0);
     cluster.deliver();
     let sent = cluster.nodes[0].sent.iter().any(|(_, message)| match message {
-        Outbound::ViewChange(change) => change.timeout == stored,
+        Outbound::Timeout(change) => change.timeout == stored,
         _ => false,
     });
     let passed = cluster.nodes[0].core.view() > stored.statement.view;
@@ -297,8 +297,7 @@ fn lossy_links_form_a_tc_by_resending() {
     let mut cluster = Cluster::new(4);
     cluster.cut.insert(3);
     // The first timeout of everybody is lost; only single re-sends arrive.
-    cluster.lost =
-        Some(|from, to, message| matches!(message, Outbound::ViewChange(_)) && (from + to) % 2 == 1);
+    cluster.lost = Some(|from, to, message| matches!(message, Outbound::Timeout(_)) && (from + to) % 2 == 1);
     cluster.deliver();
     cluster.run(4_000_000);
     cluster.lost = None;

@@ -5,7 +5,7 @@
 
 use crate::agree::{
     Attestation, Batch, BlocksResponse, CatchUpResponse, Evidence, Heartbeat, OwnStatements,
-    OwnStatementsRequest, Proposal, RecoveryReport, RecoveryRequest, SyncRequest, ViewChange, Vote,
+    OwnStatementsRequest, Proposal, RecoveryReport, RecoveryRequest, SyncRequest, Timeout, Vote,
 };
 use crate::wire::Wire;
 
@@ -66,7 +66,7 @@ kinds! {
     /// A vote.
     Vote = 2, "vote", Direct, Vote::BYTES_MAX;
     /// A timeout, with the certificates beside it.
-    ViewChange = 3, "viewchange", Gossip, ViewChange::BYTES_MAX;
+    Timeout = 3, "viewchange", Gossip, Timeout::BYTES_MAX;
     /// An attestation of a decision.
     Attestation = 4, "attest", Direct, Attestation::BYTES_MAX;
     /// A sign of life.

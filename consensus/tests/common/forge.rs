@@ -3,7 +3,7 @@
 use cybermesh_consensus::{Core, Effect, Execution, Input, Message, Outbound, Peer, Start};
 use cybermesh_proto::agree::{
     AttestationStatement, Block, Claim, Committee, Decision, Header, IndexSet, OwnStatements, Proposal, Qc,
-    QuorumSignatures, Signed, Tc, TimeoutStatement, ValidatorSet, ViewChange, Vote, VoteStatement,
+    QuorumSignatures, Signed, Tc, Timeout, TimeoutStatement, ValidatorSet, Vote, VoteStatement,
 };
 use cybermesh_proto::keys::ValidatorSignature;
 use cybermesh_proto::wire::List;
@@ -113,8 +113,8 @@ impl Forge {
         sign(statement, author)
     }
 
-    pub fn view_change(&self, author: usize, view: u64, qc: &Qc, entry: Option<Tc>) -> ViewChange {
-        ViewChange { timeout: self.timeout(author, view, qc), high_qc: qc.clone(), entry }
+    pub fn view_change(&self, author: usize, view: u64, qc: &Qc, entry: Option<Tc>) -> Timeout {
+        Timeout { timeout: self.timeout(author, view, qc), high_qc: qc.clone(), entry }
     }
 
     /// The TC of a view whose authors claim the views of these QCs; it carries the newest of them.
@@ -213,9 +213,9 @@ impl Replica {
         self.receive(vote.author.as_usize(), Message::Vote(verified(vote, self.core.committee())));
     }
 
-    pub fn receive_timeout(&mut self, change: &ViewChange) {
+    pub fn receive_timeout(&mut self, change: &Timeout) {
         let from = change.timeout.author.as_usize();
-        self.receive(from, Message::ViewChange(Box::new(verified(change, self.core.committee()))));
+        self.receive(from, Message::Timeout(Box::new(verified(change, self.core.committee()))));
     }
 
     pub fn receive_attestation(&mut self, author: usize, decision: &Decision) {
@@ -288,9 +288,9 @@ impl Replica {
         votes.collect()
     }
 
-    pub fn timeouts(&self) -> Vec<ViewChange> {
+    pub fn timeouts(&self) -> Vec<Timeout> {
         let timeouts = self.sent.iter().filter_map(|sent| match sent {
-            Outbound::ViewChange(change) => Some((**change).clone()),
+            Outbound::Timeout(change) => Some((**change).clone()),
             _ => None,
         });
         timeouts.collect()

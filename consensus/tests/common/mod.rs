@@ -117,7 +117,7 @@ pub fn inbound(
     let message = match message {
         Outbound::Proposal(one) => Message::Proposal(Box::new(check(&*one, committee, by)?)),
         Outbound::Vote(one) => Message::Vote(check(&one, committee, by)?),
-        Outbound::ViewChange(one) => Message::ViewChange(Box::new(check(&*one, committee, by)?)),
+        Outbound::Timeout(one) => Message::Timeout(Box::new(check(&*one, committee, by)?)),
         Outbound::Attestation(one) => Message::Attestation(check(&one, committee, by)?),
         Outbound::Heartbeat(one) => Message::Heartbeat(check(&one, committee, by)?),
         Outbound::Evidence(one) => Message::Evidence(Box::new(check(&*one, committee, by)?)),

@@ -83,7 +83,7 @@ fn open_one(wires: &Wires, passing: &mut Passing, now: Instant, letter: &Letter)
 fn said_by(message: &Message) -> Option<(ValidatorIndex, Epoch)> {
     match message {
         Message::Proposal(one) => Some((one.get().header.proposer, one.get().header.epoch)),
-        Message::ViewChange(one) => Some((one.get().timeout.author, one.get().timeout.statement.epoch)),
+        Message::Timeout(one) => Some((one.get().timeout.author, one.get().timeout.statement.epoch)),
         Message::Heartbeat(one) => Some((one.get().author, one.get().statement.epoch)),
         Message::Evidence(one) => Some(one.get().offender()),
         _ => None,

@@ -49,6 +49,6 @@ pub use recovery::{
 };
 pub use report::{RunEnd, RunReport, RunReportStatement};
 pub use statement::{Signed, Slotted, Statement};
-pub use timeout::{Claim, Tc, TimeoutStatement, ViewChange};
+pub use timeout::{Claim, Tc, Timeout, TimeoutStatement};
 pub use validator_set::{Validator, ValidatorSet};
 pub use vote::{Qc, Vote, VoteStatement};

@@ -1,4 +1,4 @@
-//! Timeouts (`ViewChange`), and the timeout certificate (TC) that q of them make.
+//! Timeouts (`Timeout`), and the timeout certificate (TC) that q of them make.
 
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
@@ -31,7 +31,7 @@ pub struct TimeoutStatement {
 ///
 /// The certificates are not part of what was signed: they prove themselves, and newer ones may replace them.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
-pub struct ViewChange {
+pub struct Timeout {
     /// The signed timeout.
     pub timeout: Signed<TimeoutStatement>,
     /// A QC of at least the claimed view.
@@ -83,7 +83,7 @@ impl Tc {
 
 impl Statement for TimeoutStatement {
     const DOMAIN: Domain = Domain::TIMEOUT;
-    const SIGNED_NAME: &'static str = "timeout";
+    const SIGNED_NAME: &'static str = "signed timeout statement";
 
     fn chain(&self) -> ChainId {
         self.chain
@@ -111,8 +111,8 @@ impl Wire for TimeoutStatement {
     }
 }
 
-impl Wire for ViewChange {
-    const NAME: &'static str = "view change";
+impl Wire for Timeout {
+    const NAME: &'static str = "timeout";
     const BYTES_MAX: usize = GOSSIP_BYTES_MAX;
 
     fn check_shape(&self) -> Result<(), Refusal> {
@@ -132,7 +132,7 @@ impl Wire for ViewChange {
     }
 }
 
-impl Checked for ViewChange {
+impl Checked for Timeout {
     fn check_form(&self, committee: &Committee) -> Result<(), Refusal> {
         self.timeout.check_form(committee)?;
         self.high_qc.check_form(committee)?;

@@ -9,7 +9,7 @@ use std::collections::btree_map::Entry;
 use std::path::Path;
 
 use cybermesh_proto::agree::{
-    Attestation, CatchUpResponse, Proposal, Qc, Slotted, Tc, ViewChange, Vote, VoteStatement,
+    Attestation, CatchUpResponse, Proposal, Qc, Slotted, Tc, Timeout, Vote, VoteStatement,
 };
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::peer::Kind;
@@ -75,8 +75,8 @@ impl Heard {
                 let one: Vote = read(bytes)?;
                 self.say("vote", &one.statement, one.author);
             }
-            Kind::ViewChange => {
-                let one: ViewChange = read(bytes)?;
+            Kind::Timeout => {
+                let one: Timeout = read(bytes)?;
                 self.say("timeout", &one.timeout.statement, one.timeout.author);
                 self.certificates(Some(&one.high_qc), one.entry.as_ref());
             }

@@ -215,7 +215,7 @@ impl Local {
                 Sent::Proposed(block, tc_of(proposal, context.blocks))
             }
             Outbound::Vote(vote) => Sent::Voted(context.blocks.number(vote.statement.block)),
-            Outbound::ViewChange(change) => {
+            Outbound::Timeout(change) => {
                 let statement = &change.timeout.statement;
                 let claim = claimed(statement.hqc_view, statement.hqc_block, context.blocks);
                 let entry = change.entry.as_ref().map(|tc| name(tc, context.blocks));

@@ -11,7 +11,7 @@ use cybermesh_consensus::{Message, Start};
 use cybermesh_fixtures::fake::{AcceptAll, sign, signature, validators};
 use cybermesh_proto::agree::{
     Anchor, Block, CatchUpResponse, Claim, Committee, Decision, EpochRoot, Header, IndexSet, LogState,
-    Outbox, OwnStatements, Proposal, Qc, QuorumSignatures, Tc, TimeoutStatement, ValidatorSet, ViewChange,
+    Outbox, OwnStatements, Proposal, Qc, QuorumSignatures, Tc, Timeout, TimeoutStatement, ValidatorSet,
     VoteStatement,
 };
 use cybermesh_proto::hash::sha256;
@@ -200,8 +200,8 @@ impl MessageBuilder<'_> {
             hqc_block: claimed.id,
         };
         let (timeout, high_qc) = (sign(statement, author), self.qc(claim));
-        let change = ViewChange { timeout, high_qc, entry: entry.map(|tc| self.tc(tc)) };
-        Message::ViewChange(Box::new(self.verified(&change)))
+        let change = Timeout { timeout, high_qc, entry: entry.map(|tc| self.tc(tc)) };
+        Message::Timeout(Box::new(self.verified(&change)))
     }
 
     /// The blocks above a height, up to one of them, lowest first.

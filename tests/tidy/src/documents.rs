@@ -44,10 +44,10 @@ const LAYOUTS: &[(&str, &str)] = &[
     ("StateRange", "**state range**"),
     ("Tc", "**timeout certificate**"),
     ("Term", "| publisher's term |"),
-    ("TimeoutStatement", "**timeout**"),
+    ("TimeoutStatement", "**timeout statement**"),
     ("TxLeaf", "**tx leaf**"),
     ("Validator", "**validator**"),
-    ("ViewChange", "**view change**"),
+    ("Timeout", "**timeout**"),
     ("VoteStatement", "**vote**"),
 ];
 

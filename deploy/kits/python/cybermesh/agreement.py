@@ -22,7 +22,7 @@ from .limits import (
 )
 from .refusal import ensure
 from .schema import HASH, INDEX, NUMBER, U16, U32, Bits, Fixed, ListOf, Maybe, Record, Text, Word, ascending
-from .statements import SIGNATURE, AttestationStatement, Timeout, TimeoutStatement, VoteStatement
+from .statements import SIGNATURE, AttestationStatement, SignedTimeout, TimeoutStatement, VoteStatement
 
 # Reads alike everywhere: in tables, metrics and the cosigner lines of checkpoints.
 LABEL = re.compile(r"[a-z0-9._-]+\Z")
@@ -101,11 +101,11 @@ class Tc(Record):
         )
 
 
-class ViewChange(Record):
+class Timeout(Record):
     """A timeout with the certificates that bring a laggard up to it; those prove themselves."""
 
-    NAME, BYTES_MAX = "view change", GOSSIP_BYTES_MAX
-    FIELDS = {"timeout": Timeout, "high_qc": Qc, "entry": Maybe(Tc)}
+    NAME, BYTES_MAX = "timeout", GOSSIP_BYTES_MAX
+    FIELDS = {"timeout": SignedTimeout, "high_qc": Qc, "entry": Maybe(Tc)}
 
     def check_shape(self) -> None:
         said = self.timeout.statement

@@ -17,7 +17,7 @@ from .agreement import (
     QuorumSignatures,
     Tc,
     ValidatorSet,
-    ViewChange,
+    Timeout,
     following,
     quorum,
 )
@@ -195,7 +195,7 @@ def _epoch_change_signatures(epoch_change: EpochChange, committee: Committee) ->
 def _parts(message):
     """The parts of a message that carry signatures of their own, in the order of checks."""
     match message:
-        case ViewChange():
+        case Timeout():
             parts = (message.timeout, message.high_qc, message.entry)
         case Proposal():
             parts = (message.signed(), message.qc, message.tc)
@@ -218,7 +218,7 @@ def _each(rule):
     return apply
 
 
-COMPOUND = (ViewChange, Proposal, RecoveryReport, Evidence, Batch)
+COMPOUND = (Timeout, Proposal, RecoveryReport, Evidence, Batch)
 FORMS = {
     Signed: _signed_form,
     Qc: _qc_form,

@@ -6,7 +6,7 @@ from .limits import RESPONSE_BLOCKS_MAX, GOSSIP_BYTES_MAX, EPOCH_CHANGE_BYTES_MA
 from .payload import Block
 from .refusal import ensure
 from .schema import HASH, INDEX, NUMBER, ListOf, Maybe, Record, Row, Tagged, Word
-from .statements import Attestation, SignedRecoveryReport, SignedBatchHeader, SignedProposal, Timeout, Vote
+from .statements import Attestation, SignedRecoveryReport, SignedBatchHeader, SignedProposal, SignedTimeout, Vote
 
 
 def check_shapes(*parts) -> None:
@@ -78,7 +78,7 @@ class OwnStatements(Record):
     FIELDS = {
         "proposal": Maybe(SignedProposal),
         "vote": Maybe(Vote),
-        "timeout": Maybe(Timeout),
+        "timeout": Maybe(SignedTimeout),
         "high_qc": Qc,
         "high_tc": Maybe(Tc),
     }
@@ -149,7 +149,7 @@ class Evidence(Word):
         {
             1: _pair(SignedProposal),
             2: _pair(Vote),
-            3: _pair(Timeout),
+            3: _pair(SignedTimeout),
             4: _pair(Attestation),
             5: _pair(SignedBatchHeader),
         }

@@ -72,7 +72,7 @@ class VoteStatement(Statement):
 class TimeoutStatement(Statement):
     """A view given up, with the newest QC its author knew."""
 
-    NAME, SIGNED_NAME = "timeout statement", "timeout"
+    NAME, SIGNED_NAME = "timeout statement", "signed timeout statement"
     DOMAIN, SLOT = hashes.TIMEOUT, "view"
     FIELDS = {"chain": HASH, "epoch": NUMBER, "view": NUMBER, "hqc_view": NUMBER, "hqc_block": HASH}
 
@@ -187,7 +187,7 @@ def _signed(statement):
 
 SignedProposal = _signed(ProposalStatement)
 Vote = _signed(VoteStatement)
-Timeout = _signed(TimeoutStatement)
+SignedTimeout = _signed(TimeoutStatement)
 Heartbeat = _signed(HeartbeatStatement)
 SignedBatchHeader = _signed(BatchHeader)
 Attestation = _signed(AttestationStatement)
@@ -207,7 +207,7 @@ STATEMENTS = (
 SIGNED = (
     SignedProposal,
     Vote,
-    Timeout,
+    SignedTimeout,
     Heartbeat,
     SignedBatchHeader,
     Attestation,

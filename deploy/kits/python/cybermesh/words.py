@@ -1,6 +1,6 @@
 """Every consensus message by its name: the names that vectors, logs and documents use."""
 
-from .agreement import Decision, DecisionCertificate, EpochChange, Qc, Tc, Validator, ValidatorSet, ViewChange
+from .agreement import Decision, DecisionCertificate, EpochChange, Qc, Tc, Validator, ValidatorSet, Timeout
 from .epochs import EpochMemory
 from .genesis import Genesis
 from .keys import KeyBundle
@@ -29,7 +29,7 @@ WORDS = {
         *SIGNED,
         Qc,
         Tc,
-        ViewChange,
+        Timeout,
         Validator,
         ValidatorSet,
         Decision,

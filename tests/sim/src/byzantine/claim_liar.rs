@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use cybermesh_proto::agree::{Proposal, Signed, TimeoutStatement, ViewChange};
+use cybermesh_proto::agree::{Proposal, Signed, Timeout, TimeoutStatement};
 use cybermesh_proto::{BlockId, Digest, Epoch, View};
 
 use super::toolkit::timeout_packet;
@@ -21,7 +21,7 @@ pub struct ClaimLiar {
 }
 
 impl ClaimLiar {
-    fn forgery(&mut self, context: &mut Context<'_>, change: &ViewChange) -> Option<Rc<Packet>> {
+    fn forgery(&mut self, context: &mut Context<'_>, change: &Timeout) -> Option<Rc<Packet>> {
         let honest = &change.timeout.statement;
         let slot = (honest.epoch, honest.view);
         let high = context.shared_rng(u64::from(context.number())).chance(0.5);
@@ -41,7 +41,7 @@ impl ClaimLiar {
             return None;
         }
         context.inject(if high { "claim-high" } else { "claim-low" });
-        Some(timeout_packet(&ViewChange { timeout, ..change.clone() }))
+        Some(timeout_packet(&Timeout { timeout, ..change.clone() }))
     }
 }
 
@@ -54,7 +54,7 @@ impl ClaimLiar {
         }
         let claim = (proposal.qc.view, proposal.qc.block);
         let Some(timeout) = context.timeout(header.epoch, header.view, claim) else { return };
-        let change = ViewChange { timeout, high_qc: proposal.qc, entry: proposal.tc };
+        let change = Timeout { timeout, high_qc: proposal.qc, entry: proposal.tc };
         if let Some(forgery) = self.forgery(context, &change) {
             context.send_all(&forgery);
         }
@@ -71,8 +71,8 @@ impl Behaviour for ClaimLiar {
                 }
                 Outgoing::Drop
             }
-            Kind::ViewChange => {
-                let forgery = packet.decode::<ViewChange>().and_then(|change| self.forgery(context, &change));
+            Kind::Timeout => {
+                let forgery = packet.decode::<Timeout>().and_then(|change| self.forgery(context, &change));
                 forgery.map_or(Outgoing::Pass, Outgoing::Replace)
             }
             _ => Outgoing::Pass,

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use cybermesh_proto::agree::{Proposal, ViewChange, Vote};
+use cybermesh_proto::agree::{Proposal, Timeout, Vote};
 use cybermesh_proto::{BlockId, Digest, Epoch, View};
 
 use super::observed::Observed;
@@ -41,12 +41,12 @@ impl EquivocatingVoter {
         context.vote_for(statement.epoch, statement.view, height, block).map(|vote| vote_packet(&vote))
     }
 
-    fn other_timeout(&self, context: &Context<'_>, change: &ViewChange) -> Option<Rc<Packet>> {
+    fn other_timeout(&self, context: &Context<'_>, change: &Timeout) -> Option<Rc<Packet>> {
         let statement = &change.timeout.statement;
         let older = self.observed.qc_below(statement.epoch, statement.hqc_view);
         let claim = older.map(|qc| (qc.view, qc.block))?;
         let timeout = context.timeout(statement.epoch, statement.view, claim)?;
-        Some(timeout_packet(&ViewChange { timeout, ..change.clone() }))
+        Some(timeout_packet(&Timeout { timeout, ..change.clone() }))
     }
 }
 
@@ -76,8 +76,8 @@ impl Behaviour for EquivocatingVoter {
                 }
                 (slot, self.other[&key].clone())
             }
-            Kind::ViewChange => {
-                let Some(change) = packet.decode::<ViewChange>() else { return Outgoing::Pass };
+            Kind::Timeout => {
+                let Some(change) = packet.decode::<Timeout>() else { return Outgoing::Pass };
                 let slot = (change.timeout.statement.epoch, change.timeout.statement.view);
                 self.signed.entry(slot).or_default().1 = true;
                 (slot, self.other_timeout(context, &change))

@@ -7,7 +7,7 @@ use std::rc::Rc;
 
 use cybermesh_proto::agree::{
     CatchUpResponse, Claim, Decision, DecisionCertificate, OwnStatements, Proposal, Qc, QuorumSignatures, Tc,
-    ViewChange,
+    Timeout,
 };
 use cybermesh_proto::keys::ValidatorSignature;
 use cybermesh_proto::wire::List;
@@ -110,7 +110,10 @@ impl Forger {
         let Some(own) = context.timeout(slot.0, slot.1, root) else { return };
         let Some(claims) = List::new(vec![claim(&own); context.q()]) else { return };
         let tc = Some(Tc { epoch: slot.0, view: slot.1, claims, high_qc });
-        context.send_all(&packet_of(Kind::CatchUpResponse, &CatchUpResponse { tc, ..CatchUpResponse::default() }));
+        context.send_all(&packet_of(
+            Kind::CatchUpResponse,
+            &CatchUpResponse { tc, ..CatchUpResponse::default() },
+        ));
         context.inject("one-signer-tc");
     }
 
@@ -155,7 +158,7 @@ impl Forger {
                 let entry = self.tc(context, slot)?;
                 let high_qc = entry.high_qc.clone();
                 let timeout = context.timeout(slot.0, slot.1.next(), (high_qc.view, high_qc.block))?;
-                timeout_packet(&ViewChange { timeout, high_qc, entry: Some(entry) })
+                timeout_packet(&Timeout { timeout, high_qc, entry: Some(entry) })
             }
             _ => proposal_packet(&self.proposal(context)?),
         })

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use cybermesh_proto::agree::{
-    Attestation, CatchUpResponse, Claim, IndexSet, Proposal, Qc, QuorumSignatures, Signed, Tc,
-    TimeoutStatement, ViewChange, Vote,
+    Attestation, CatchUpResponse, Claim, IndexSet, Proposal, Qc, QuorumSignatures, Signed, Tc, Timeout,
+    TimeoutStatement, Vote,
 };
 use cybermesh_proto::wire::List;
 use cybermesh_proto::{Epoch, Height, View};
@@ -53,9 +53,8 @@ impl Observed {
                     keep(&mut self.votes, (vote.statement.epoch, vote.statement.view), vote);
                 }
             }
-            Kind::ViewChange => {
-                if let Some(change) = packet.decode::<ViewChange>().filter(|change| context.is_valid(change))
-                {
+            Kind::Timeout => {
+                if let Some(change) = packet.decode::<Timeout>().filter(|change| context.is_valid(change)) {
                     self.learn_qc(context, &change.high_qc);
                     change.entry.iter().for_each(|tc| self.learn_tc(context, tc));
                     let statement = &change.timeout.statement;

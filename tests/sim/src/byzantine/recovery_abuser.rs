@@ -6,7 +6,7 @@ use std::rc::Rc;
 
 use cybermesh_proto::agree::{
     OwnStatements, OwnStatementsRequest, Qc, RecoveryReport, RecoveryReportStatement, RecoveryRequest,
-    Signed, TimeoutStatement, ViewChange, Vote,
+    Signed, Timeout, TimeoutStatement, Vote,
 };
 use cybermesh_proto::wire::Fixed;
 use cybermesh_proto::{ValidatorIndex, View};
@@ -41,8 +41,8 @@ impl RecoveryAbuser {
                     self.old.entry(vote.author).or_default().vote.get_or_insert(vote);
                 }
             }
-            Kind::ViewChange => {
-                if let Some(change) = packet.decode::<ViewChange>() {
+            Kind::Timeout => {
+                if let Some(change) = packet.decode::<Timeout>() {
                     self.old.entry(change.timeout.author).or_default().timeout.get_or_insert(change.timeout);
                 }
             }
@@ -124,7 +124,8 @@ impl Behaviour for RecoveryAbuser {
             context.send_all(&ask);
         }
         context.inject("report-asked");
-        context.send_all(&packet_of(Kind::OwnStatementsRequest, &OwnStatementsRequest { chain, epoch, asker }));
+        context
+            .send_all(&packet_of(Kind::OwnStatementsRequest, &OwnStatementsRequest { chain, epoch, asker }));
         for peer in context.peers() {
             if let Some(old) = self.shown(context, peer).filter(|_| context.rng().chance(0.2)) {
                 context.send(peer, &old);

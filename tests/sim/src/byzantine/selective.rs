@@ -51,7 +51,7 @@ impl Behaviour for Selective {
         let withheld = match packet.kind {
             Kind::Proposal => !tactic.shown.contains(&to) && tactic.mode < 4,
             Kind::Vote => tactic.mode < 4 && !alone,
-            Kind::ViewChange => matches!(tactic.mode, 2 | 4) && !alone,
+            Kind::Timeout => matches!(tactic.mode, 2 | 4) && !alone,
             Kind::Attestation => tactic.mode == 3 && !alone,
             Kind::CatchUpResponse => tactic.mode < 2 && !alone,
             _ => false,

@@ -21,11 +21,11 @@ pub struct Silent {
 impl Silent {
     fn withholds(&self, mode: u64, packet: &Packet) -> bool {
         let statement =
-            matches!(packet.kind, Kind::Proposal | Kind::Vote | Kind::ViewChange | Kind::Attestation);
+            matches!(packet.kind, Kind::Proposal | Kind::Vote | Kind::Timeout | Kind::Attestation);
         match mode {
             0 | 1 => packet.kind == Kind::Proposal,
             2 => packet.kind == Kind::Vote,
-            3 => packet.kind == Kind::ViewChange,
+            3 => packet.kind == Kind::Timeout,
             4 => statement,
             5 => !matches!(packet.kind, Kind::Heartbeat),
             // Votes for its own blocks, and gives up the views of all others at once with them.

@@ -26,7 +26,7 @@ const OLD_MAX: usize = 64;
 const KINDS: &[Kind] = &[
     Kind::Proposal,
     Kind::Vote,
-    Kind::ViewChange,
+    Kind::Timeout,
     Kind::Attestation,
     Kind::Heartbeat,
     Kind::Evidence,
@@ -69,8 +69,12 @@ impl Spammer {
                 let tip = self.observed.newest_qc()?.block;
                 packet_of(Kind::SyncRequest, &SyncRequest::Blocks(Branch { chain, above: Height::ZERO, tip }))
             }
-            5 => packet_of(Kind::SyncRequest, &SyncRequest::Batch(BatchId(Digest::new(context.rng().array())))),
-            6 => packet_of(Kind::OwnStatementsRequest, &OwnStatementsRequest { chain, epoch, asker: someone }),
+            5 => {
+                packet_of(Kind::SyncRequest, &SyncRequest::Batch(BatchId(Digest::new(context.rng().array()))))
+            }
+            6 => {
+                packet_of(Kind::OwnStatementsRequest, &OwnStatementsRequest { chain, epoch, asker: someone })
+            }
             _ => {
                 let nonce = Fixed(context.rng().array());
                 packet_of(Kind::RecoveryRequest, &RecoveryRequest { chain, epoch, asker: someone, nonce })

@@ -6,7 +6,7 @@
 use std::rc::Rc;
 
 use cybermesh_proto::View;
-use cybermesh_proto::agree::{CatchUpResponse, Header, Proposal, ViewChange};
+use cybermesh_proto::agree::{CatchUpResponse, Header, Proposal, Timeout};
 
 use super::observed::Observed;
 use super::swaps::Swaps;
@@ -38,7 +38,7 @@ fn stale(observed: &Observed, context: &mut Context<'_>, honest: &Proposal) -> O
 impl StaleQc {
     /// A timeout that claims and shows an older QC than this node knows.
     fn hide(&self, context: &mut Context<'_>, packet: &Rc<Packet>) -> Outgoing {
-        let Some(change) = packet.decode::<ViewChange>() else { return Outgoing::Pass };
+        let Some(change) = packet.decode::<Timeout>() else { return Outgoing::Pass };
         let statement = &change.timeout.statement;
         let Some(qc) = self.observed.qc_below(statement.epoch, statement.hqc_view).cloned() else {
             return Outgoing::Pass;
@@ -52,7 +52,7 @@ impl StaleQc {
         });
         let high_qc = if entry.is_some() { qc } else { change.high_qc.clone() };
         context.inject("hidden-qc");
-        Outgoing::Replace(timeout_packet(&ViewChange { timeout, high_qc, entry }))
+        Outgoing::Replace(timeout_packet(&Timeout { timeout, high_qc, entry }))
     }
 }
 
@@ -75,7 +75,7 @@ impl Behaviour for StaleQc {
                 let chosen = *context.shared_rng(view.get()).pick(&context.peers());
                 if next && to != chosen { Outgoing::Drop } else { self.swaps.vote(packet) }
             }
-            Kind::ViewChange => self.hide(context, packet),
+            Kind::Timeout => self.hide(context, packet),
             Kind::CatchUpResponse => match packet.decode::<CatchUpResponse>() {
                 Some(newer) if newer.qc.is_some() => {
                     context.inject("hidden-qc");

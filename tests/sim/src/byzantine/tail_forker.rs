@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use cybermesh_proto::agree::{Header, Proposal, ViewChange};
+use cybermesh_proto::agree::{Header, Proposal, Timeout};
 use cybermesh_proto::{Epoch, View};
 
 use super::observed::Observed;
@@ -38,7 +38,7 @@ impl TailForker {
         let Some(qc) = self.observed.qc_below(slot.0, slot.1).cloned() else { return };
         let entry = self.observed.seen_tc(slot.0, View::new(slot.1.get() - 1)).cloned();
         if let Some(timeout) = context.timeout(slot.0, slot.1, (qc.view, qc.block)) {
-            let packet = timeout_packet(&ViewChange { timeout, high_qc: qc, entry });
+            let packet = timeout_packet(&Timeout { timeout, high_qc: qc, entry });
             self.observed.observe(context, &packet);
             context.send_all(&packet);
         }

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use cybermesh_consensus::{Config, SafetyRecord};
 use cybermesh_fixtures::rng::Rng;
 use cybermesh_proto::agree::{
-    Anchor, BatchRef, Header, IndexSet, Proposal, Qc, Signed, Tc, TimeoutStatement, ViewChange, Vote,
+    Anchor, BatchRef, Header, IndexSet, Proposal, Qc, Signed, Tc, Timeout, TimeoutStatement, Vote,
     VoteStatement,
 };
 use cybermesh_proto::genesis::Limits;
@@ -225,9 +225,9 @@ pub fn vote_packet(vote: &Vote) -> Rc<Packet> {
 
 /// A timeout as a packet.
 #[must_use]
-pub fn timeout_packet(change: &ViewChange) -> Rc<Packet> {
+pub fn timeout_packet(change: &Timeout) -> Rc<Packet> {
     let slot = (change.timeout.statement.epoch, change.timeout.statement.view);
-    Packet::new(Kind::ViewChange, encode_canonical(change), Some(slot))
+    Packet::new(Kind::Timeout, encode_canonical(change), Some(slot))
 }
 
 /// Who leads a view where these are left out.

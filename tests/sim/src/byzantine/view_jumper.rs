@@ -4,7 +4,7 @@
 use std::rc::Rc;
 
 use cybermesh_proto::agree::{
-    AttestationStatement, Branch, HeartbeatStatement, Position, Qc, SyncRequest, ViewChange,
+    AttestationStatement, Branch, HeartbeatStatement, Position, Qc, SyncRequest, Timeout,
 };
 use cybermesh_proto::{BlockId, DecisionHash, Digest, Epoch, Height, View};
 
@@ -37,8 +37,10 @@ impl ViewJumper {
     fn jump(&self, context: &mut Context<'_>) -> Option<Rc<Packet>> {
         let (epoch, view) = context.view();
         let up = View::new(far(context, view.get()));
-        let height =
-            Height::new(far(context, context.state().newest().map_or(0, |one| one.block.header.height.get())));
+        let height = Height::new(far(
+            context,
+            context.state().newest().map_or(0, |one| one.block.header.height.get()),
+        ));
         let block = BlockId(Digest::new(context.rng().array()));
         let chain = context.chain();
         Some(match context.rng().below(6) {
@@ -48,7 +50,7 @@ impl ViewJumper {
                     self.observed.newest_qc().cloned().unwrap_or_else(|| Qc::of_root(context.committee()));
                 let timeout = context.timeout(epoch, up, (high_qc.view, high_qc.block))?;
                 let entry = self.observed.newest_tc().cloned();
-                timeout_packet(&ViewChange { timeout, high_qc, entry })
+                timeout_packet(&Timeout { timeout, high_qc, entry })
             }
             2 => {
                 let decision = DecisionHash(block.0);
@@ -70,9 +72,15 @@ impl ViewJumper {
             }
             4 => {
                 let epoch = Epoch::new(far(context, epoch.get()));
-                packet_of(Kind::SyncRequest, &SyncRequest::CatchUp(Position { chain, epoch, view: up, height }))
+                packet_of(
+                    Kind::SyncRequest,
+                    &SyncRequest::CatchUp(Position { chain, epoch, view: up, height }),
+                )
             }
-            _ => packet_of(Kind::SyncRequest, &SyncRequest::Blocks(Branch { chain, above: height, tip: block })),
+            _ => packet_of(
+                Kind::SyncRequest,
+                &SyncRequest::Blocks(Branch { chain, above: height, tip: block }),
+            ),
         })
     }
 }

@@ -105,7 +105,7 @@ impl Meter {
         }
         match (packet.kind, packet.view) {
             (Kind::Proposal, Some((_, view))) => drop(self.proposed.entry(view).or_insert(now)),
-            (Kind::ViewChange, Some((_, view))) => drop(self.timed_out.insert(view)),
+            (Kind::Timeout, Some((_, view))) => drop(self.timed_out.insert(view)),
             _ => {}
         }
         let (bytes, checks) = (packet.bytes.len() as u64, packet.checks());

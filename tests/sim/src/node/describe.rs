@@ -50,7 +50,7 @@ fn message_words(message: &Message) -> String {
             let said = &one.get().statement;
             format!("vote of {} e{} v{} {}", one.get().author, said.epoch, said.view, short(&said.block))
         }
-        Message::ViewChange(one) => {
+        Message::Timeout(one) => {
             let said = &one.get().timeout.statement;
             let author = one.get().timeout.author;
             format!("timeout of {author} e{} v{} claim v{}", said.epoch, said.view, said.hqc_view)
@@ -153,7 +153,7 @@ fn outbound_words(outbound: &Outbound) -> String {
             format!("proposal v{} h{} {}", one.header.view, one.header.height, short(&one.header.id()))
         }
         Outbound::Vote(one) => format!("vote v{} {}", one.statement.view, short(&one.statement.block)),
-        Outbound::ViewChange(one) => {
+        Outbound::Timeout(one) => {
             let said = &one.timeout.statement;
             let entry = one.entry.as_ref().map(|tc| tc.view.get());
             format!(

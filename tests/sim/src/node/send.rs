@@ -8,7 +8,7 @@ use cybermesh_consensus::{Outbound, Recipient};
 use cybermesh_proto::{Epoch, View};
 
 use super::Node;
-use crate::byzantine::{Context, Outgoing};
+use super::behaviour::{Context, Outgoing};
 use crate::net::Packet;
 use crate::properties::ClockReading;
 use crate::world::Env;
@@ -83,7 +83,7 @@ fn epoch_and_view(outbound: &Outbound) -> Option<(Epoch, View)> {
     match outbound {
         Outbound::Proposal(one) => Some((one.header.epoch, one.header.view)),
         Outbound::Vote(one) => Some((one.statement.epoch, one.statement.view)),
-        Outbound::ViewChange(one) => Some((one.timeout.statement.epoch, one.timeout.statement.view)),
+        Outbound::Timeout(one) => Some((one.timeout.statement.epoch, one.timeout.statement.view)),
         Outbound::TimeoutAck(epoch, view) => Some((*epoch, *view)),
         _ => None,
     }

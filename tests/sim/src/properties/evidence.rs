@@ -53,7 +53,7 @@ impl Checker {
                 }
             }
             Message::Vote(one) => self.observe(observer, 2, one.get(), committees),
-            Message::ViewChange(one) => self.observe(observer, 3, &one.get().timeout, committees),
+            Message::Timeout(one) => self.observe(observer, 3, &one.get().timeout, committees),
             Message::Evidence(one) => self.check_offender_is_faulty(node, one.get(), committees),
             _ => {}
         }

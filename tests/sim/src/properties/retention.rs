@@ -21,7 +21,7 @@ impl Checker {
     /// A message that shows a QC which its receiver must keep (R6), whatever else it thinks of the message.
     pub(super) fn observe_qc(&mut self, node: u32, incarnation: u32, current: Epoch, message: &Message) {
         let qc = match message {
-            Message::ViewChange(one) => Some(&one.get().high_qc),
+            Message::Timeout(one) => Some(&one.get().high_qc),
             Message::CatchUpResponse(one) => one.get().qc.as_ref(),
             _ => None,
         };

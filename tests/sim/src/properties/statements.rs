@@ -76,7 +76,7 @@ impl Checker {
                 self.check_voted_block(node, disks, statement);
                 self.check_timestamp(node, disks, statement, reading);
             }
-            Outbound::ViewChange(change) => {
+            Outbound::Timeout(change) => {
                 let statement = &change.timeout.statement;
                 self.check_slot(node, key, TIMEOUT, statement);
                 self.check_lock(node, disks, statement);

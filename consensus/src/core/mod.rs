@@ -1,0 +1,310 @@
+//! The state machine: one input at a time, and the effects that follow from it.
+//!
+//! Each kind of input has its handler in the file of its idea. After every input the core *settles*: whatever may be
+//! signed by now is, whatever leads on is asked for. So no handler has to know what it might have made possible.
+
+mod attest;
+mod catch_up;
+mod decide;
+mod epoch;
+mod propose;
+mod signer_recovery;
+mod start;
+mod timers;
+mod view_change;
+mod vote;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use cybermesh_proto::agree::{Block, Committee, Evidence};
+use cybermesh_proto::planted::reached;
+use cybermesh_proto::wire::Fixed;
+use cybermesh_proto::{Epoch, Height, TimeUs, ValidatorIndex, View};
+
+use self::catch_up::CatchUp;
+use self::decide::Ledger;
+use self::epoch::EpochEnd;
+use self::propose::Proposing;
+use self::signer_recovery::SignerRecovery;
+pub use self::start::{Start, StoredRecord};
+use self::vote::Candidate;
+use crate::attestations::Attestations;
+use crate::config::Config;
+use crate::effect::{Effect, Halt, Misbehaviour, Outbound, Recipient};
+use crate::input::{Input, Message, Peer, SignedStatement, Timer};
+use crate::pacemaker::Pacemaker;
+use crate::record::{Generation, SafetyRecord};
+use crate::rotation::Quarantine;
+use crate::safety::{Released, Safety};
+use crate::tally::{ReportedEvidence, Tally};
+use crate::tree::Tree;
+
+/// One validator's, or observer's, part in agreement.
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+pub struct Core {
+    config: Config,
+    key: Option<Fixed<32>>,
+    clock: TimeUs,
+    committee: Arc<Committee>,
+    /// This node's place in the committee.
+    me: Option<ValidatorIndex>,
+    safety: Safety,
+    pacemaker: Pacemaker,
+    tally: Tally,
+    tree: Tree,
+    /// Proposals of the present view, one per author, until voted for or refused.
+    candidates: BTreeMap<ValidatorIndex, Candidate>,
+    proposing: Proposing,
+    /// Decided, not executed.
+    decided: BTreeMap<Height, Arc<Block>>,
+    ledger: Ledger,
+    attestations: Attestations,
+    /// The end of the epoch, once this node has executed it.
+    epoch_end: Option<EpochEnd>,
+    quarantines: Vec<Quarantine>,
+    due: Option<TimeUs>,
+    /// There is something to order, says the shell.
+    has_payload: bool,
+    /// Something waits for further blocks, says the shell.
+    unsettled: bool,
+    /// While the resend timer runs: the certified height at its start.
+    resends: Option<Height>,
+    recovery: SignerRecovery,
+    catch_up: CatchUp,
+    evidence: ReportedEvidence,
+    halted: bool,
+    out: Vec<Effect>,
+}
+
+/// How much a core holds: what the bounds of its memory are tested with.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Load {
+    /// Statements of near views.
+    pub statements: usize,
+    /// Undecided blocks.
+    pub blocks: usize,
+    /// Decided blocks that were not executed.
+    pub decided: usize,
+    /// Hashes of decisions.
+    pub decisions: usize,
+    /// Attestations collected.
+    pub attestations: usize,
+    /// Proposals of the present view.
+    pub candidates: usize,
+    /// Questions, answers and wishes kept in mind.
+    pub requests: usize,
+    /// Statements that wait for the record to be on disk.
+    pub waiting: usize,
+}
+
+impl Core {
+    /// The core's whole behaviour: what happens, and what follows.
+    #[must_use]
+    pub fn step(&mut self, input: Input) -> Vec<Effect> {
+        if self.halted {
+            return Vec::new();
+        }
+        self.handle(input);
+        if !self.halted {
+            self.make_progress();
+        }
+        core::mem::take(&mut self.out)
+    }
+
+    fn handle(&mut self, input: Input) {
+        match input {
+            Input::Clock(reading) => self.clock = reading,
+            Input::Timer(timer) => self.on_timer(timer),
+            Input::Message { from, message } => self.on_message(from, message),
+            Input::FutureEpoch(peer) => self.request_catch_up(peer),
+            Input::TimeoutAck(by, epoch, view) => self.pacemaker.acknowledge(by, epoch, view),
+            Input::Reconnected(who) => self.pacemaker.reconnected(who),
+            Input::Stored(block) => self.on_stored(block),
+            Input::BatchesAvailable(block) => self.on_batches_available(block),
+            Input::Signed(signed) => self.on_signed(*signed),
+            Input::Persisted(generation) => self.on_persisted(generation),
+            Input::PayloadAvailable(work) => self.on_payload_available(work),
+            Input::Unsettled(unsettled) => self.unsettled = unsettled,
+            Input::Built(epoch, view, batches) => self.on_built(epoch, view, batches),
+            Input::Executed(execution) => self.on_executed(*execution),
+            Input::Committed(height) => self.on_committed(height),
+            Input::CertificateStored(height) => self.on_certificate_stored(height),
+            Input::Failed(failure) => self.halt(Halt::Failed(failure)),
+        }
+    }
+
+    fn on_message(&mut self, from: Peer, message: Message) {
+        match message {
+            Message::Proposal(proposal) => self.on_proposal(from, proposal.into_inner()),
+            Message::Vote(vote) => self.on_vote(from, vote.into_inner()),
+            Message::Timeout(view_change) => self.on_view_change(from, view_change.into_inner()),
+            Message::Attestation(attestation) => self.on_attestation(from, attestation.into_inner()),
+            Message::Heartbeat(heartbeat) => self.on_heartbeat(from, heartbeat.get()),
+            Message::Evidence(evidence) => self.on_evidence(evidence.into_inner()),
+            Message::CatchUpRequest(position) => self.on_catch_up_request(from, position),
+            Message::CatchUpResponse(newer) => self.on_catch_up_response(from, newer.into_inner()),
+            Message::Blocks(blocks) => self.on_blocks(from, blocks),
+            Message::OwnStatementsRequest(ask) => self.on_own_statements_request(from, &ask),
+            Message::OwnStatements(by, own) => self.on_own_statements(from, by, own.into_inner()),
+            Message::RecoveryRequest(by, ask) => self.on_recovery_request(from, by, &ask),
+            Message::RecoveryReport(report) => self.on_recovery_report(from, report.into_inner()),
+        }
+    }
+
+    fn on_timer(&mut self, timer: Timer) {
+        match timer {
+            Timer::View(epoch, view) | Timer::BusyView(epoch, view) => self.on_view_timer(epoch, view),
+            Timer::Propose(epoch, view) => self.on_propose_timer(epoch, view),
+            Timer::ResendProposal(epoch, view) => self.on_resend_proposal_timer(epoch, view),
+            Timer::Due => self.schedule_due(),
+            // The settling that follows looks at the clock again.
+            Timer::EarlyProposal => {}
+            Timer::Resend => self.on_resend_timer(),
+            Timer::Heartbeat => self.on_heartbeat_timer(),
+            Timer::Retry => self.on_retry_timer(),
+        }
+    }
+
+    /// Whatever may be done by now is done.
+    fn make_progress(&mut self) {
+        self.advance_recovery();
+        self.try_timeout();
+        self.try_vote();
+        self.try_propose();
+        self.arm_busy_timer();
+        for released in self.safety.released_early() {
+            self.release(released);
+        }
+    }
+
+    fn push(&mut self, effect: Effect) {
+        self.out.push(effect);
+    }
+
+    fn halt(&mut self, halt: Halt) {
+        self.halted = true;
+        self.push(Effect::Halt(halt));
+    }
+
+    fn epoch(&self) -> Epoch {
+        self.committee.epoch
+    }
+
+    fn n(&self) -> usize {
+        self.committee.set.n()
+    }
+
+    /// The committee of the present epoch: messages of this epoch are verified with it.
+    #[must_use]
+    pub fn committee(&self) -> &Arc<Committee> {
+        &self.committee
+    }
+
+    /// The present view.
+    #[must_use]
+    pub fn view(&self) -> View {
+        self.pacemaker.view()
+    }
+
+    /// The newest height that a certificate on disk covers.
+    #[must_use]
+    pub fn certified(&self) -> Height {
+        self.ledger.certified()
+    }
+
+    /// Whether this node may sign statements of agreement.
+    #[must_use]
+    pub fn is_ready(&self) -> bool {
+        self.may_sign()
+    }
+
+    /// Whether it has come far enough to judge what is proposed on the newest certified block that it knows of.
+    #[must_use]
+    pub fn is_caught_up(&self) -> bool {
+        let newest = &self.safety.record().high_qc;
+        match self.tree.info(newest.block) {
+            Some(info) => info.anchor.height <= self.ledger.applied(),
+            None => newest.height <= self.tree.root().height,
+        }
+    }
+
+    /// The height above which nobody sends the blocks that the others have decided.
+    #[must_use]
+    pub fn missing_blocks_above(&self) -> Option<Height> {
+        self.catch_up.stalled_at()
+    }
+
+    /// How much it holds.
+    #[must_use]
+    pub fn load(&self) -> Load {
+        Load {
+            statements: self.tally.len(),
+            blocks: self.tree.len(),
+            decided: self.decided.len(),
+            decisions: self.ledger.len(),
+            attestations: self.attestations.len(),
+            candidates: self.candidates.len(),
+            requests: self.catch_up.len(),
+            waiting: self.safety.waiting(),
+        }
+    }
+
+    /// R11: this node found somebody out.
+    fn report_equivocation(&mut self, evidence: Evidence) {
+        // R11
+        reached(11);
+        if self.evidence.insert_own(&evidence) {
+            let (offender, _) = evidence.offender();
+            self.push(Effect::Misbehaved(offender, Misbehaviour::Equivocation));
+            self.push(Effect::Send(Recipient::All, Outbound::Evidence(Box::new(evidence.clone()))));
+            self.push(Effect::Evidence(Box::new(evidence)));
+        }
+    }
+
+    /// Somebody else found it out; verified with the keys of its epoch.
+    fn on_evidence(&mut self, evidence: Evidence) {
+        if self.evidence.insert_received(&evidence) {
+            self.push(Effect::Evidence(Box::new(evidence)));
+        }
+    }
+
+    fn on_signed(&mut self, signed: SignedStatement) {
+        match signed {
+            SignedStatement::Attestation(attestation) => self.attestation_signed(attestation),
+            SignedStatement::Heartbeat(heartbeat) => self.heartbeat_signed(heartbeat),
+            SignedStatement::RecoveryReport(report) => self.report_signed(report),
+            SignedStatement::Proposal(_) | SignedStatement::Vote(_) | SignedStatement::Timeout(_) => {
+                let effects = self.safety.signed(signed);
+                self.out.extend(effects.into_iter().flatten());
+            }
+        }
+    }
+
+    /// R8: what waited for this record may leave.
+    fn on_persisted(&mut self, generation: Generation) {
+        // R8
+        for released in self.safety.persisted(generation) {
+            self.release(released);
+        }
+        self.fence_persisted(generation);
+    }
+
+    /// What the record waited for may leave, and counts here.
+    fn release(&mut self, released: Released) {
+        match released {
+            Released::Proposal(proposal) => self.release_proposal(proposal),
+            Released::Vote(vote) => self.release_vote(vote),
+            Released::Timeout(timeout) => self.release_timeout(timeout),
+            Released::Record => {}
+        }
+    }
+}
+
+/// The view after the newest certificate; the first one in an epoch that the record does not know.
+fn view_of(record: &SafetyRecord, committee: &Committee) -> View {
+    if record.epoch != committee.epoch {
+        return View::ZERO.next();
+    }
+    record.high_tc.as_ref().map_or(View::ZERO, |tc| tc.view).max(record.high_qc.view).next()
+}
