@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use cybermesh::api::pb;
 use cybermesh::client::{Channels, Client, ClientError, Endpoint, send};
-use cybermesh_engine::{Standing, Submitter};
+use cybermesh_engine::{NodeState, Submitter};
 use cybermesh_executor::rows::{RuleAction, RuleRow, Space, decode, keys};
 use cybermesh_executor::subject::Subject;
 use cybermesh_proto::agree::{Decision, DecisionCertificate, ItemKind};
@@ -276,7 +276,7 @@ async fn halted_node_serves_only_status() {
     node.decide(vec![node.event(1)]);
     let (endpoint, _stop) = serve_grpc(node.engine.clone()).await;
     let mut client = client(&endpoint, node.chain_id()).await;
-    node.status.send_modify(|status| status.standing = Standing::Halted("another result".into()));
+    node.status.send_modify(|status| status.state = NodeState::Halted("another result".into()));
     let (status, newest) = client.status().await.unwrap();
     assert_eq!((status.state(), status.reason.as_str()), (pb::NodeState::Halted, "another result"));
     assert!(newest.is_none());
@@ -319,7 +319,7 @@ async fn health_and_reflection_are_served() {
         health.watch(HealthCheckRequest { service: service.clone() }).await.unwrap().into_inner();
     let mut until = async |status| while updates.message().await.unwrap().unwrap().status() != status {};
     timeout(TIMEOUT, until(ServingStatus::Serving)).await.unwrap();
-    node.status.send_modify(|status| status.standing = Standing::Waiting("sees nobody".into()));
+    node.status.send_modify(|status| status.state = NodeState::Waiting("sees nobody".into()));
     timeout(TIMEOUT, until(ServingStatus::NotServing)).await.unwrap();
 
     let question = MessageRequest::ListServices(String::new());

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::{Command, Output};
 
 use cybermesh::client::{Endpoint, Endpoints};
-use cybermesh_engine::Standing;
+use cybermesh_engine::NodeState;
 use cybermesh_fixtures::keys::seed;
 use cybermesh_keys::{KeyRole, KeySet, write_key_file};
 use cybermesh_proto::ChainId;
@@ -189,7 +189,7 @@ async fn bench_counts_every_event_and_leaves_the_default_stream_unused() {
 async fn without_a_quorum_the_sender_learns_that_the_event_was_accepted() {
     let mut node = Node::new();
     node.decide(Vec::new());
-    node.status.send_modify(|status| status.standing = Standing::Waiting("sees 2 validators".into()));
+    node.status.send_modify(|status| status.state = NodeState::Waiting("sees 2 validators".into()));
     let (endpoint, _stop) = serve_grpc(node.engine.clone()).await;
     let folder = tempfile::tempdir().unwrap();
     let here = folder.path();

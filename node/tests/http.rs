@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use cybermesh::api::ApiSettings;
 use cybermesh::api::http::{OPENAPI, bind, serve};
-use cybermesh_engine::{Door, Standing};
+use cybermesh_engine::{EngineHandle, NodeState};
 use cybermesh_proto::agree::Decision;
 use cybermesh_proto::message::{check_in_outbox, record_from_bytes};
 use cybermesh_proto::wire::decode_canonical;
@@ -23,7 +23,7 @@ use tokio::time::timeout;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-async fn open(engine: Door) -> (SocketAddr, oneshot::Sender<()>) {
+async fn open(engine: EngineHandle) -> (SocketAddr, oneshot::Sender<()>) {
     let settings = ApiSettings { listen: "127.0.0.1:0".parse().unwrap(), tls: None };
     let listener = bind(&settings).await.unwrap();
     let (address, (stop, stopped)) = (listener.address(), oneshot::channel::<()>());
@@ -222,10 +222,10 @@ async fn halt_ends_stream_with_resume_id() {
     let mut node = Node::new();
     let (address, _stop) = open(node.engine.clone()).await;
     let mut reader = Reader::open(address, "/v1/events/stream").await;
-    node.status.send_modify(|status| status.standing = Standing::Halted("another result".into()));
+    node.status.send_modify(|status| status.state = NodeState::Halted("another result".into()));
     node.decide(vec![node.event(1)]);
     assert_eq!(reader.next("event: ").await, "id: 0-4294967295\nevent: ended\ndata: {}\n\n");
-    node.status.send_modify(|status| status.standing = Standing::Ready);
+    node.status.send_modify(|status| status.state = NodeState::Ready);
     assert_eq!(stream(address, "/v1/events/stream", "0-4294967295", 1).await[0].1["event"]["seq"], 1);
 }
 

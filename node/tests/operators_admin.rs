@@ -7,8 +7,8 @@ use std::sync::Arc;
 use cybermesh::admin;
 use cybermesh::api::PeerList;
 use cybermesh::audit::Refusals;
-use cybermesh_engine::{Standing, Status};
-use cybermesh_net::{PeerState, Trouble};
+use cybermesh_engine::{NodeState, Status};
+use cybermesh_net::{LinkError, PeerState};
 use cybermesh_proto::wire::Fixed;
 use cybermesh_proto::{Code, Epoch, Height, View};
 use prometheus::{IntCounter, Registry};
@@ -16,9 +16,9 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::sync::{oneshot, watch};
 
-fn status(standing: Standing) -> Status {
+fn status(standing: NodeState) -> Status {
     Status {
-        standing,
+        state: standing,
         epoch: Epoch::ZERO,
         view: View::new(9),
         applied: Height::new(7),
@@ -33,11 +33,11 @@ fn missing() -> PeerList {
     let peer = || PeerState {
         name: "node-3".into(),
         key: Fixed([3; 32]),
-        standing: cybermesh_net::Standing::Member,
+        role: cybermesh_net::PeerRole::Member,
         address: None,
         link: None,
-        blame: 0.0,
-        trouble: Some(Trouble::Refused(Code::PeerClassical)),
+        penalty: 0.0,
+        last_error: Some(LinkError::Refused(Code::PeerClassical)),
     };
     Arc::new(move || vec![peer()])
 }
@@ -62,7 +62,7 @@ async fn metrics_health_and_readiness_are_answered_until_the_node_stops() {
     let counter = IntCounter::new("cybermesh_test_total", "A test.").unwrap();
     registry.register(Box::new(counter.clone())).unwrap();
     counter.inc_by(3);
-    let (standing, status_now) = watch::channel(status(Standing::Waiting("no links".into())));
+    let (standing, status_now) = watch::channel(status(NodeState::Waiting("no links".into())));
     let listener = admin::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
     let at = listener.local_addr().unwrap();
     let (stop, stopped) = oneshot::channel::<()>();
@@ -77,9 +77,9 @@ async fn metrics_health_and_readiness_are_answered_until_the_node_stops() {
     assert_eq!(code, 503);
     assert!(text.contains(r#""reason":"no links""#) && text.contains(r#""links":3"#), "{text}");
     assert!(text.contains(r#""missing":{"node-3":"refused: peer.classical"}"#), "{text}");
-    standing.send(status(Standing::Ready)).unwrap();
+    standing.send(status(NodeState::Ready)).unwrap();
     assert_eq!(get(at, "/readyz").await.0, 200);
-    standing.send(status(Standing::Halted("another result".into()))).unwrap();
+    standing.send(status(NodeState::Halted("another result".into()))).unwrap();
     assert_eq!(get(at, "/readyz").await.0, 503);
     assert_eq!(get(at, "/livez").await.0, 200, "it is up to say why");
     assert_eq!(get(at, "/startupz").await.0, 200);
@@ -102,7 +102,7 @@ async fn a_taken_port_is_named_in_one_line() {
 async fn idle_connections_do_not_block_new_clients() {
     let listener = admin::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
     let at = listener.local_addr().unwrap();
-    let (_standing, status) = watch::channel(status(Standing::Ready));
+    let (_standing, status) = watch::channel(status(NodeState::Ready));
     let served = tokio::spawn(admin::serve(
         listener,
         Registry::new(),

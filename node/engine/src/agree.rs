@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use cybermesh_consensus::record_file::Writer;
+use cybermesh_consensus::record::Writer;
 use cybermesh_consensus::{
     Alarm, Core, Effect, Failure, Halt, Input, Outbound, Recipient as CoreTo, SafetyRecord, SignedStatement,
     ToSign, codec,
@@ -27,7 +27,7 @@ use crate::apply::Apply;
 use crate::clerk::Task;
 use crate::clock;
 use crate::desk::MempoolMsg;
-use crate::door::Standing;
+use crate::door::NodeState;
 use crate::keeper::Keep;
 use crate::mailbox::Taken;
 use crate::network::To;
@@ -274,15 +274,15 @@ impl Agree {
         self.apart.retain(|_, seen| seen.elapsed() < self.heartbeat * APART_BEATS);
         let waits = self.waits(&linked);
         self.wires.status.send_if_modified(|status| {
-            let standing = match &status.standing {
-                Standing::Halted(why) => Standing::Halted(why.clone()),
-                _ => waits.map_or(Standing::Ready, Standing::Waiting),
+            let standing = match &status.state {
+                NodeState::Halted(why) => NodeState::Halted(why.clone()),
+                _ => waits.map_or(NodeState::Ready, NodeState::Waiting),
             };
             let certified = self.core.certified();
-            let changed = (status.epoch, status.view, status.certified, &status.standing, &status.linked)
+            let changed = (status.epoch, status.view, status.certified, &status.state, &status.linked)
                 != (epoch, view, certified, &standing, &linked);
             (status.epoch, status.view, status.certified) = (epoch, view, certified);
-            (status.standing, status.linked) = (standing, linked);
+            (status.state, status.linked) = (standing, linked);
             changed
         });
     }
@@ -321,7 +321,7 @@ impl Agree {
             return false;
         }
         let since = *self.astray.get_or_insert_with(Instant::now);
-        self.wires.status.borrow().standing != Standing::Ready || since.elapsed() >= ASTRAY
+        self.wires.status.borrow().state != NodeState::Ready || since.elapsed() >= ASTRAY
     }
 }
 

@@ -24,8 +24,8 @@ use cybermesh_state::{Commit, StateStore, is_final};
 
 use crate::clock;
 use crate::desk::{MempoolMsg, lag};
-use crate::door::Certified;
-use crate::edge::{Edge, News};
+use crate::door::CertifiedHead;
+use crate::edge::{AppliedBlock, BusFeed};
 use crate::mailbox::Taken;
 use crate::wires::Wires;
 
@@ -46,14 +46,14 @@ pub(crate) struct Applier {
     wires: Arc<Wires>,
     store: StateStore,
     epoch: Epoch,
-    edge: Arc<Edge>,
+    edge: Arc<BusFeed>,
     decided: VecDeque<Arc<Block>>,
     /// Executed, not written yet; and whether the block had room for more.
     result: Option<(Arc<Block>, Applied, bool)>,
 }
 
 impl Applier {
-    pub(crate) fn new(wires: Arc<Wires>, store: StateStore, epoch: Epoch, edge: Arc<Edge>) -> Self {
+    pub(crate) fn new(wires: Arc<Wires>, store: StateStore, epoch: Epoch, edge: Arc<BusFeed>) -> Self {
         Self { wires, store, epoch, edge, decided: VecDeque::new(), result: None }
     }
 
@@ -158,7 +158,7 @@ impl Applier {
             batches: &block.batches,
             attestation: attestation.as_deref(),
             synced_generation: self.wires.synced.load(Ordering::Acquire),
-            positions: &self.edge.take_marks(),
+            positions: &self.edge.take_positions(),
             published: &[],
         });
         if self.wires.sound(written).is_none() {
@@ -171,7 +171,7 @@ impl Applier {
         if applied.next.is_some() {
             self.epoch = applied.decision.epoch.next();
         }
-        self.edge.tell(|| news(&applied, had_room));
+        self.edge.push(|| news(&applied, had_room));
         self.wires.core.post(Input::Committed(height));
         self.wires.status.send_modify(|status| status.applied = height);
         self.wires.desk.post(MempoolMsg::Applied(block, applied.items));
@@ -182,14 +182,14 @@ impl Applier {
         let Some(decision) = self.wires.sound(self.wires.state.decision(height)).flatten() else { return };
         let (decision, time_us) = (decision.hash(), decision.time_us);
         tracing::debug!(event = "certified", height = height.get(), at_us = clock::now().get());
-        self.wires.certified.send_replace(Certified { height, decision, time_us });
+        self.wires.certified.send_replace(CertifiedHead { height, decision, time_us });
     }
 }
 
-fn news(applied: &Applied, had_room: bool) -> News {
+fn news(applied: &Applied, had_room: bool) -> AppliedBlock {
     let (height, time_us) = (applied.decision.height, applied.decision.time_us);
     let ended = applied.items.iter().filter(|item| is_final(item.outcome)).map(|item| item.id).collect();
-    News { height, time_us, had_room, ended }
+    AppliedBlock { height, time_us, had_capacity: had_room, finalized: ended }
 }
 
 fn execution(applied: &Applied) -> Execution {

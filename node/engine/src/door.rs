@@ -8,12 +8,12 @@ use cybermesh_proto::{Code, DecisionHash, Epoch, Height, ItemId, Refusal, TimeUs
 use cybermesh_state::{PayloadStore, StateReader};
 use tokio::sync::{broadcast, oneshot, watch};
 
-use crate::edge::Edge;
+use crate::edge::BusFeed;
 use crate::submissions::{Submission, Submissions, Submitter};
 
 /// The newest certified decision.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Certified {
+pub struct CertifiedHead {
     /// Its height.
     pub height: Height,
     /// Its hash.
@@ -24,7 +24,7 @@ pub struct Certified {
 
 /// What an engine can do now.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Standing {
+pub enum NodeState {
     /// It takes part.
     Ready,
     /// It is not ready yet, or not any more for a while, and why.
@@ -37,7 +37,7 @@ pub enum Standing {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Status {
     /// What it can do.
-    pub standing: Standing,
+    pub state: NodeState,
     /// Its epoch.
     pub epoch: Epoch,
     /// Its view.
@@ -54,7 +54,7 @@ pub struct Status {
 
 /// That an item was admitted: every check before a block was passed, and this node will have it decided.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Received {
+pub struct Admitted {
     /// Its identity: its outcome is found by it.
     pub id: ItemId,
     /// Whether it was known already: admitted, or decided.
@@ -63,18 +63,18 @@ pub struct Received {
 
 /// An admitted item that leaves this node without an outcome: it may be handed in again, here or elsewhere.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Left {
+pub struct Dropped {
     /// Which one.
     pub id: ItemId,
     /// Why.
-    pub why: Refusal,
+    pub reason: Refusal,
 }
 
 /// Where the answer to an item comes that was handed in.
-pub type Answered = oneshot::Receiver<Result<Received, Refusal>>;
+pub type PendingAdmission = oneshot::Receiver<Result<Admitted, Refusal>>;
 
 /// Waits for the answer to an item that was handed in.
-pub async fn answer(answered: Answered) -> Result<Received, Refusal> {
+pub async fn answer(answered: PendingAdmission) -> Result<Admitted, Refusal> {
     answered.await.map_err(|_| Refusal::new(Code::NodeStopping, "the engine has ended"))?
 }
 
@@ -83,7 +83,7 @@ const LEFT: usize = 4096;
 
 /// The way into a running engine; to be cloned.
 #[derive(Clone)]
-pub struct Door {
+pub struct EngineHandle {
     /// The chain.
     pub genesis: Arc<TrustedGenesis>,
     /// The state, its proofs and logs.
@@ -91,38 +91,43 @@ pub struct Door {
     /// Batches, blocks and certificates.
     pub payload: Arc<PayloadStore>,
     /// The newest certified decision; changes when one is on disk.
-    pub certified: watch::Receiver<Certified>,
+    pub certified: watch::Receiver<CertifiedHead>,
     /// Where the engine stands.
     pub status: watch::Receiver<Status>,
     /// What the bus edge and the writer of the state tell each other.
-    pub edge: Arc<Edge>,
-    pub(crate) left: broadcast::Sender<Left>,
+    pub bus_feed: Arc<BusFeed>,
+    pub(crate) dropped: broadcast::Sender<Dropped>,
     pub(crate) submissions: Submissions,
 }
 
-impl Door {
+impl EngineHandle {
     /// A door to whoever takes the submissions.
     #[must_use]
     pub fn new(
         genesis: Arc<TrustedGenesis>,
         state: StateReader,
         payload: Arc<PayloadStore>,
-        certified: watch::Receiver<Certified>,
+        certified: watch::Receiver<CertifiedHead>,
         status: watch::Receiver<Status>,
         submissions: Submissions,
     ) -> Self {
         let (edge, left) = (Arc::default(), broadcast::channel(LEFT).0);
-        Self { genesis, state, payload, certified, status, edge, left, submissions }
+        Self { genesis, state, payload, certified, status, bus_feed: edge, dropped: left, submissions }
     }
 
     /// Hands an item in and waits until it is admitted or refused. If the future is dropped, the item may still be admitted.
-    pub async fn submit(&self, from: Submitter, kind: ItemKind, bytes: Vec<u8>) -> Result<Received, Refusal> {
-        answer(self.hand_in(from, kind, bytes)?).await
+    pub async fn submit(&self, from: Submitter, kind: ItemKind, bytes: Vec<u8>) -> Result<Admitted, Refusal> {
+        answer(self.enqueue(from, kind, bytes)?).await
     }
 
     /// Hands an item in without waiting: [`answer`] has the answer later. Answers to one submitter come in the order of its calls,
     /// except that refusals may come before.
-    pub fn hand_in(&self, from: Submitter, kind: ItemKind, bytes: Vec<u8>) -> Result<Answered, Refusal> {
+    pub fn enqueue(
+        &self,
+        from: Submitter,
+        kind: ItemKind,
+        bytes: Vec<u8>,
+    ) -> Result<PendingAdmission, Refusal> {
         let (answer, answered) = oneshot::channel();
         self.submissions.put(from, Submission { kind, bytes, answer })?;
         Ok(answered)
@@ -130,13 +135,13 @@ impl Door {
 
     /// Whether a submitter that has much more to hand in should go on: half of its queue is free.
     #[must_use]
-    pub fn has_room(&self, from: Submitter) -> bool {
+    pub fn has_capacity(&self, from: Submitter) -> bool {
         self.submissions.is_half_free(from)
     }
 
     /// Items that leave without an outcome from now on. Who reads too slowly misses some, and finds no outcome either.
     #[must_use]
-    pub fn left(&self) -> broadcast::Receiver<Left> {
-        self.left.subscribe()
+    pub fn dropped(&self) -> broadcast::Receiver<Dropped> {
+        self.dropped.subscribe()
     }
 }

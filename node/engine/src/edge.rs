@@ -14,20 +14,20 @@ const ITEMS_MAX: usize = 1 << 20;
 
 /// A decided block, for whoever waits for what is in it.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct News {
+pub struct AppliedBlock {
     /// Its height.
     pub height: Height,
     /// Its time.
     pub time_us: TimeUs,
     /// Whether it could have taken more.
-    pub had_room: bool,
+    pub had_capacity: bool,
     /// Items that have their final outcome by it.
-    pub ended: Vec<ItemId>,
+    pub finalized: Vec<ItemId>,
 }
 
 /// Between the bus edge and the thread that writes the state.
 #[derive(Default)]
-pub struct Edge(Mutex<Inner>);
+pub struct BusFeed(Mutex<Inner>);
 
 #[derive(Default)]
 struct Inner {
@@ -37,66 +37,66 @@ struct Inner {
     /// The bus edge has read what is not final yet.
     waits: bool,
     /// None while nobody listens.
-    news: Option<VecDeque<News>>,
+    news: Option<VecDeque<AppliedBlock>>,
     items: usize,
 }
 
-impl Edge {
+impl BusFeed {
     fn lock(&self) -> MutexGuard<'_, Inner> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// How far a source is done: written with one of the next blocks, in place of what was said of it before.
-    pub fn mark(&self, source: Vec<u8>, position: Vec<u8>) {
+    pub fn set_position(&self, source: Vec<u8>, position: Vec<u8>) {
         self.lock().marks.insert(source, position);
     }
 
     /// Whether something that was read waits for further blocks: until it does not, the chain keeps its fast pace.
-    pub fn wait(&self, waits: bool) {
+    pub fn set_pending(&self, waits: bool) {
         self.lock().waits = waits;
     }
 
-    pub(crate) fn waits(&self) -> bool {
+    pub(crate) fn has_pending(&self) -> bool {
         self.lock().waits
     }
 
     /// From now on there is news.
-    pub fn listen(&self) {
+    pub fn subscribe(&self) {
         self.lock().news.get_or_insert_default();
     }
 
     /// Blocks up to a certified height that were not told yet.
-    pub fn news(&self, certified: Height) -> Vec<News> {
+    pub fn take_certified(&self, certified: Height) -> Vec<AppliedBlock> {
         let mut inner = self.lock();
         let mut told = Vec::new();
         while let Some(news) =
             inner.news.as_mut().and_then(|news| news.pop_front_if(|one| one.height <= certified))
         {
-            inner.items -= news.ended.len();
+            inner.items -= news.finalized.len();
             told.push(news);
         }
         told
     }
 
     /// A block is written.
-    pub(crate) fn tell(&self, news: impl FnOnce() -> News) {
+    pub(crate) fn push(&self, news: impl FnOnce() -> AppliedBlock) {
         let mut inner = self.lock();
         let Some(waiting) = &mut inner.news else { return };
         let news = news();
-        let mut items = news.ended.len();
+        let mut items = news.finalized.len();
         waiting.push_back(news);
         items += inner.items;
         while items > ITEMS_MAX
             && let Some(missed) = inner.news.as_mut().and_then(VecDeque::pop_front)
         {
-            items -= missed.ended.len();
+            items -= missed.finalized.len();
         }
         inner.items = items;
     }
 
     /// The marks for a block that is written now: no more than the state takes with one. Sources take turns, so that those
     /// that move with every block keep no other one waiting.
-    pub(crate) fn take_marks(&self) -> Vec<SourcePosition> {
+    pub(crate) fn take_positions(&self) -> Vec<SourcePosition> {
         let Inner { marks, taken, .. } = &mut *self.lock();
         let mut next = marks.split_off(taken);
         let mut positions = Vec::new();
@@ -119,55 +119,60 @@ mod tests {
     use super::*;
     use cybermesh_proto::Digest;
 
-    fn news(height: u64, items: usize) -> News {
+    fn news(height: u64, items: usize) -> AppliedBlock {
         let ended = vec![ItemId(Digest::ZERO); items];
-        News { height: Height::new(height), time_us: TimeUs::new(height), had_room: true, ended }
+        AppliedBlock {
+            height: Height::new(height),
+            time_us: TimeUs::new(height),
+            had_capacity: true,
+            finalized: ended,
+        }
     }
 
-    fn heights(edge: &Edge, certified: u64) -> Vec<u64> {
-        edge.news(Height::new(certified)).iter().map(|one| one.height.get()).collect()
+    fn heights(edge: &BusFeed, certified: u64) -> Vec<u64> {
+        edge.take_certified(Height::new(certified)).iter().map(|one| one.height.get()).collect()
     }
 
     #[test]
     fn blocks_are_told_once_they_are_certified_and_once_only() {
-        let edge = Edge::default();
-        edge.tell(|| news(1, 1));
-        edge.listen();
-        (2..=4).for_each(|height| edge.tell(|| news(height, 1)));
+        let edge = BusFeed::default();
+        edge.push(|| news(1, 1));
+        edge.subscribe();
+        (2..=4).for_each(|height| edge.push(|| news(height, 1)));
         assert_eq!((heights(&edge, 3), heights(&edge, 3), heights(&edge, 9)), (vec![2, 3], vec![], vec![4]));
     }
 
     #[test]
     fn marks_are_written_with_a_block_and_once() {
-        let (mut rig, edge) = (crate::rig::Rig::new(), std::sync::Arc::new(Edge::default()));
-        edge.listen();
-        edge.mark(b"a topic/0".to_vec(), vec![1]);
-        edge.mark(b"a topic/0".to_vec(), vec![2]);
+        let (mut rig, edge) = (crate::rig::Rig::new(), std::sync::Arc::new(BusFeed::default()));
+        edge.subscribe();
+        edge.set_position(b"a topic/0".to_vec(), vec![1]);
+        edge.set_position(b"a topic/0".to_vec(), vec![2]);
         rig.apply_first(&edge);
         assert_eq!(rig.wires.state.source_position(b"a topic/0").unwrap(), Some(vec![2]));
-        assert_eq!((edge.take_marks(), heights(&edge, 1)), (vec![], vec![1]));
+        assert_eq!((edge.take_positions(), heights(&edge, 1)), (vec![], vec![1]));
     }
 
     #[test]
     fn more_sources_than_a_block_takes_are_written_by_turns() {
-        let (mut rig, edge) = (crate::rig::Rig::new(), std::sync::Arc::new(Edge::default()));
+        let (mut rig, edge) = (crate::rig::Rig::new(), std::sync::Arc::new(BusFeed::default()));
         let name = |number: usize| format!("{number:04}").into_bytes();
-        let mark_all = || (0..=SOURCES_MAX).for_each(|number| edge.mark(name(number), vec![1]));
+        let mark_all = || (0..=SOURCES_MAX).for_each(|number| edge.set_position(name(number), vec![1]));
         mark_all();
         rig.apply_first(&edge);
         let position = |number| rig.wires.state.source_position(&name(number)).unwrap();
         assert_eq!((position(SOURCES_MAX - 1), position(SOURCES_MAX)), (Some(vec![1]), None));
         mark_all();
-        let second = edge.take_marks();
+        let second = edge.take_positions();
         assert_eq!((second.len(), &second[0].source), (SOURCES_MAX, &name(SOURCES_MAX)));
-        assert_eq!((edge.take_marks().len(), edge.take_marks().len()), (1, 0));
+        assert_eq!((edge.take_positions().len(), edge.take_positions().len()), (1, 0));
     }
 
     #[test]
     fn who_never_reads_costs_no_more_than_the_bound() {
-        let edge = Edge::default();
-        edge.listen();
-        (1..=5).for_each(|height| edge.tell(|| news(height, ITEMS_MAX / 2)));
+        let edge = BusFeed::default();
+        edge.subscribe();
+        (1..=5).for_each(|height| edge.push(|| news(height, ITEMS_MAX / 2)));
         assert_eq!(heights(&edge, 9), [4, 5]);
     }
 }

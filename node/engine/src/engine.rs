@@ -22,7 +22,7 @@ use crate::begin::{Beginning, Places};
 use crate::clerk::{self, Task};
 use crate::committees::Committees;
 use crate::desk::MempoolTask;
-use crate::door::{Certified, Door, Standing, Status};
+use crate::door::{CertifiedHead, EngineHandle, NodeState, Status};
 use crate::error::EngineError;
 use crate::metrics::Metrics;
 use crate::network::{Arrival, Network, Verdict};
@@ -36,7 +36,7 @@ const OFFER: Duration = Duration::from_secs(10);
 const LINGER: Duration = Duration::from_millis(10);
 
 /// What an engine is made of.
-pub struct Parts {
+pub struct EngineParts {
     /// The chain.
     pub genesis: Arc<TrustedGenesis>,
     /// The validator's key.
@@ -48,7 +48,7 @@ pub struct Parts {
     /// Whether a store was lost, and how to forget that once everything is held again.
     pub lost_store: bool,
     /// Called when everything that was lost is held again; its error ends the engine.
-    pub whole: Box<dyn FnMut() -> Result<(), String> + Send>,
+    pub on_recovered: Box<dyn FnMut() -> Result<(), String> + Send>,
     /// Batches, blocks, certificates.
     pub payload: PayloadStore,
     /// The state.
@@ -56,7 +56,7 @@ pub struct Parts {
     /// The network.
     pub network: Arc<dyn Network>,
     /// How many threads check batches; 1 where several nodes share a machine.
-    pub clerks: usize,
+    pub workers: usize,
     /// Where metrics are registered.
     pub metrics: prometheus::Registry,
 }
@@ -64,13 +64,13 @@ pub struct Parts {
 /// A running engine.
 pub struct Engine {
     wires: Arc<Wires>,
-    door: Door,
+    handle: EngineHandle,
     threads: Vec<(&'static str, JoinHandle<()>)>,
 }
 
 impl Engine {
     /// Reads what the stores hold and starts the threads.
-    pub fn start(parts: Parts) -> Result<Self, EngineError> {
+    pub fn start(parts: EngineParts) -> Result<Self, EngineError> {
         let key = parts.signer.bundle().key(Algorithm::Ed25519).and_then(|key| key.try_into().ok());
         let key = Fixed(key.ok_or_else(|| EngineError::Start("the signer has no Ed25519 key".into()))?);
         let metrics =
@@ -108,10 +108,11 @@ impl Engine {
         }));
         wires.network.members(wires.committees.members());
         let (core, effects) = Core::start(start);
-        let agree = Agree::new(Arc::clone(&wires), core, parts.record.0, writer, parts.whole, heartbeat);
+        let agree =
+            Agree::new(Arc::clone(&wires), core, parts.record.0, writer, parts.on_recovered, heartbeat);
         let limits = wires.genesis.genesis().limits;
         let pool = Pool::new(PoolSettings { resend: OFFER, linger: LINGER, ..PoolSettings::new(limits) });
-        let door = Door::new(
+        let door = EngineHandle::new(
             Arc::clone(&wires.genesis),
             wires.state.clone(),
             Arc::clone(&wires.payload),
@@ -119,11 +120,16 @@ impl Engine {
             wires.status.subscribe(),
             wires.submissions.clone(),
         );
-        let desk =
-            MempoolTask::new(Arc::clone(&wires), pool, &committee, door.left.clone(), Arc::clone(&door.edge));
-        let applier = Applier::new(Arc::clone(&wires), parts.state, epoch, Arc::clone(&door.edge));
-        let mut engine = Self { wires, door, threads: Vec::new() };
-        engine.launch(agree, effects, desk, applier, parts.clerks)?;
+        let desk = MempoolTask::new(
+            Arc::clone(&wires),
+            pool,
+            &committee,
+            door.dropped.clone(),
+            Arc::clone(&door.bus_feed),
+        );
+        let applier = Applier::new(Arc::clone(&wires), parts.state, epoch, Arc::clone(&door.bus_feed));
+        let mut engine = Self { wires, handle: door, threads: Vec::new() };
+        engine.launch(agree, effects, desk, applier, parts.workers)?;
         Ok(engine)
     }
 
@@ -160,14 +166,14 @@ impl Engine {
 
     /// The way in for readers and submitters.
     #[must_use]
-    pub const fn door(&self) -> &Door {
-        &self.door
+    pub const fn handle(&self) -> &EngineHandle {
+        &self.handle
     }
 
     /// For the network: what it has to tell. Never waits.
     #[must_use]
-    pub fn ear(&self) -> Ear {
-        Ear(Arc::clone(&self.wires))
+    pub fn inbound_sink(&self) -> InboundSink {
+        InboundSink(Arc::clone(&self.wires))
     }
 
     /// Ends all threads and waits for them. What was not on disk is as if the power had gone: nothing that left depends on it.
@@ -189,11 +195,11 @@ impl Engine {
 
 /// Where a network brings what it has.
 #[derive(Clone)]
-pub struct Ear(Arc<Wires>);
+pub struct InboundSink(Arc<Wires>);
 
-impl Ear {
+impl InboundSink {
     /// Takes an arrival; what finds no room is dropped and counted.
-    pub fn hear(&self, arrival: Arrival) {
+    pub fn on_event(&self, arrival: Arrival) {
         let wires = &self.0;
         match arrival {
             Arrival::Message { from, kind, bytes, ticket } => {
@@ -225,18 +231,24 @@ impl Ear {
     }
 }
 
-fn certified(chain: ChainId, state: &StateReader, height: Option<Height>) -> Result<Certified, EngineError> {
+fn certified(
+    chain: ChainId,
+    state: &StateReader,
+    height: Option<Height>,
+) -> Result<CertifiedHead, EngineError> {
     let height = height.unwrap_or(Height::ZERO);
     Ok(match state.decision(height)? {
-        Some(decision) => Certified { height, decision: decision.hash(), time_us: decision.time_us },
+        Some(decision) => CertifiedHead { height, decision: decision.hash(), time_us: decision.time_us },
         // Nothing is certified yet: the genesis stands for it.
-        None => Certified { height: Height::ZERO, decision: DecisionHash(chain.0), time_us: TimeUs::ZERO },
+        None => {
+            CertifiedHead { height: Height::ZERO, decision: DecisionHash(chain.0), time_us: TimeUs::ZERO }
+        }
     })
 }
 
 fn first_status(state: &StateReader, committee: &Committee) -> Status {
     Status {
-        standing: Standing::Waiting("starts".into()),
+        state: NodeState::Waiting("starts".into()),
         epoch: committee.epoch,
         view: View::ZERO,
         applied: state.newest().height,
@@ -257,9 +269,9 @@ mod tests {
     #[test]
     fn a_flood_of_one_peer_drops_no_vote_and_no_batch_of_others() {
         let rig = Rig::new();
-        let ear = Ear(Arc::clone(&rig.wires));
+        let ear = InboundSink(Arc::clone(&rig.wires));
         let hear = |from, kind, bytes| {
-            ear.hear(Arrival::Message { from: Peer(from), kind, bytes: vec![0; bytes], ticket: None });
+            ear.on_event(Arrival::Message { from: Peer(from), kind, bytes: vec![0; bytes], ticket: None });
         };
         (0..10_000).for_each(|_| hear(1, Kind::SyncRequest, 100));
         (0..100).for_each(|_| hear(1, Kind::Batch, 4_000_000));
@@ -274,10 +286,10 @@ mod tests {
     #[test]
     fn gossip_that_finds_no_room_is_judged_all_the_same() {
         let rig = Rig::new();
-        let ear = Ear(Arc::clone(&rig.wires));
+        let ear = InboundSink(Arc::clone(&rig.wires));
         for ticket in 0..10_000 {
             let (bytes, ticket) = (vec![0; 100], Some(Ticket(ticket)));
-            ear.hear(Arrival::Message { from: Peer(1), kind: Kind::Heartbeat, bytes, ticket });
+            ear.on_event(Arrival::Message { from: Peer(1), kind: Kind::Heartbeat, bytes, ticket });
         }
         let judged = rig.told.judged.lock().unwrap();
         assert_eq!(judged.len() + rig.wires.post.depth(), 10_000);

@@ -6,7 +6,7 @@ use cybermesh_proto::{Code, Refusal};
 use tokio::sync::oneshot;
 
 use crate::desk::MempoolMsg;
-use crate::door::Received;
+use crate::door::Admitted;
 use crate::registry::Registered;
 use crate::spent::{self, Spent};
 use crate::submissions::{Answer, Submission};
@@ -75,7 +75,7 @@ fn check(wires: &Wires, rules: &Rules, first: Submission) -> Vec<(CheckedItem, A
                 }
                 // The submitter may have gone.
                 Some(Spent::Decided) => {
-                    drop(answer.send(Ok(Received { id: item.id(), known: true })));
+                    drop(answer.send(Ok(Admitted { id: item.id(), known: true })));
                     continue;
                 }
                 Some(Spent::Refused(refusal)) => refusal,

@@ -4,7 +4,7 @@
 //! votes wait behind no payload; every queue is bounded; a storage error, a broken rule or another result than the certified
 //! one ends the node's part, and [`Status`] says why.
 //!
-//! **Knows nothing of**: libp2p, gRPC, files of configuration. Peers come in through [`Network`], readers through [`Door`].
+//! **Knows nothing of**: libp2p, gRPC, files of configuration. Peers come in through [`Network`], readers through [`EngineHandle`].
 //!
 //! ```text
 //!              Ear ─▶ post ───────────▶ agree ◀──▶ apply ─▶ state store
@@ -55,9 +55,9 @@ mod submissions;
 mod timers;
 mod wires;
 
-pub use door::{Answered, Certified, Door, Left, Received, Standing, Status, answer};
-pub use edge::{Edge, News};
-pub use engine::{Ear, Engine, Parts};
+pub use door::{Admitted, CertifiedHead, Dropped, EngineHandle, NodeState, PendingAdmission, Status, answer};
+pub use edge::{AppliedBlock, BusFeed};
+pub use engine::{Engine, EngineParts, InboundSink};
 pub use error::EngineError;
 pub use network::{Arrival, Network, Ticket, To, Verdict};
 pub use submissions::{SUBMISSION_BYTES, Submission, Submissions, Submitter};

@@ -26,8 +26,8 @@ use tokio::sync::watch;
 use crate::apply::{Applier, Apply};
 use crate::committees::Committees;
 use crate::desk::MempoolMsg;
-use crate::door::{Certified, Standing, Status};
-use crate::edge::Edge;
+use crate::door::{CertifiedHead, NodeState, Status};
+use crate::edge::BusFeed;
 use crate::mailbox::Taken;
 use crate::metrics::Metrics;
 use crate::network::{Network, Ticket, To, Verdict};
@@ -133,12 +133,12 @@ impl Rig {
     }
 
     /// Lets the thread of the state apply the first block.
-    pub(crate) fn apply_first(&mut self, edge: &Arc<Edge>) {
+    pub(crate) fn apply_first(&mut self, edge: &Arc<BusFeed>) {
         self.apply_first_with(edge, &[]);
     }
 
     /// The same, with these batches in it.
-    pub(crate) fn apply_first_with(&mut self, edge: &Arc<Edge>, batches: &[Arc<Verified<Batch>>]) {
+    pub(crate) fn apply_first_with(&mut self, edge: &Arc<BusFeed>, batches: &[Arc<Verified<Batch>>]) {
         let (wires, mut block) = (&self.wires, Arc::unwrap_or_clone(self.chain(1).remove(0)));
         let named = batches.iter().map(|batch| {
             let header = &batch.get().header;
@@ -205,14 +205,14 @@ fn stores(home: &Path, genesis: &TrustedGenesis) -> (PayloadStore, StateStore) {
     (payload, StateStore::open(&state, &owner, &memory, &[]).unwrap())
 }
 
-fn first(genesis: &TrustedGenesis) -> Certified {
+fn first(genesis: &TrustedGenesis) -> CertifiedHead {
     let decision = cybermesh_proto::DecisionHash(genesis.chain().0);
-    Certified { height: Height::ZERO, decision, time_us: TimeUs::ZERO }
+    CertifiedHead { height: Height::ZERO, decision, time_us: TimeUs::ZERO }
 }
 
 fn starts() -> Status {
     Status {
-        standing: Standing::Ready,
+        state: NodeState::Ready,
         epoch: Epoch::ZERO,
         view: View::ZERO,
         applied: Height::ZERO,

@@ -16,7 +16,7 @@ use cybermesh_proto::{Code, Digest, Refusal};
 use prometheus::IntCounter;
 use tokio::sync::oneshot;
 
-use crate::door::Received;
+use crate::door::Admitted;
 use crate::mailbox::{Mailbox, Taken};
 
 /// 1 KiB that each item counts besides its bytes: its place in the queue and the way back for its answer. 24,576 tiny items fill a queue.
@@ -40,7 +40,7 @@ pub enum Submitter {
 }
 
 /// Where the answer to a submission goes.
-pub(crate) type Answer = oneshot::Sender<Result<Received, Refusal>>;
+pub(crate) type Answer = oneshot::Sender<Result<Admitted, Refusal>>;
 
 /// An item handed in, and where the answer goes.
 pub struct Submission {
@@ -49,7 +49,7 @@ pub struct Submission {
     /// Its bytes as they came.
     pub bytes: Vec<u8>,
     /// Where the answer goes.
-    pub answer: oneshot::Sender<Result<Received, Refusal>>,
+    pub answer: oneshot::Sender<Result<Admitted, Refusal>>,
 }
 
 /// All queues of submitters; to be cloned.

@@ -16,7 +16,7 @@ use crate::apply::Apply;
 use crate::clerk::Task;
 use crate::committees::Committees;
 use crate::desk::MempoolMsg;
-use crate::door::{Certified, Standing, Status};
+use crate::door::{CertifiedHead, NodeState, Status};
 use crate::keeper::Keep;
 use crate::mailbox::Mailbox;
 use crate::metrics::Metrics;
@@ -59,7 +59,7 @@ pub(crate) struct Wires {
     pub(crate) keeper: Mailbox<Keep>,
     pub(crate) apply: Mailbox<Apply>,
 
-    pub(crate) certified: watch::Sender<Certified>,
+    pub(crate) certified: watch::Sender<CertifiedHead>,
     pub(crate) status: watch::Sender<Status>,
     /// The newest generation of the safety record whose sync has returned.
     pub(crate) synced: AtomicU64,
@@ -77,7 +77,7 @@ pub(crate) struct Ends {
     pub(crate) state: StateReader,
     pub(crate) payload: Arc<PayloadStore>,
     pub(crate) metrics: Metrics,
-    pub(crate) certified: watch::Sender<Certified>,
+    pub(crate) certified: watch::Sender<CertifiedHead>,
     pub(crate) status: watch::Sender<Status>,
 }
 
@@ -135,7 +135,7 @@ impl Wires {
     pub(crate) fn fail(&self, why: impl std::fmt::Display) {
         let why = why.to_string();
         tracing::error!(event = "halt", why);
-        self.status.send_modify(|status| status.standing = Standing::Halted(why));
+        self.status.send_modify(|status| status.state = NodeState::Halted(why));
         self.close();
     }
 

@@ -5,7 +5,7 @@
 mod common;
 
 use common::{CLIENT, Cluster, now};
-use cybermesh_engine::{Standing, Submitter};
+use cybermesh_engine::{NodeState, Submitter};
 use cybermesh_proto::agree::ItemKind;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::message::pb::control::v1::{ChangeParameters, Parameter};
@@ -29,14 +29,14 @@ fn events_submitted_anywhere_are_applied_everywhere_with_one_result() {
         }
         let mut top = Height::ZERO;
         for index in 0..4 {
-            let state = cluster.node(index).door().state.clone();
+            let state = cluster.node(index).handle().state.clone();
             let all = || ids.iter().all(|id| !state.positions_of(id).unwrap().is_empty());
             top = top.max(cluster.until(index, |_| all()).await.height);
         }
         let mut results = Vec::new();
         for index in 0..4 {
             cluster.until(index, |certified| certified.height >= top).await;
-            results.push(cluster.node(index).door().state.decision(top).unwrap().unwrap());
+            results.push(cluster.node(index).handle().state.decision(top).unwrap().unwrap());
         }
         assert!(results.windows(2).all(|pair| pair[0] == pair[1]));
     });
@@ -47,7 +47,7 @@ fn no_batch_is_ordered_twice_while_results_are_written() {
     run(async |cluster| {
         let mut submitting = tokio::task::JoinSet::new();
         for seq in 1..=1000 {
-            let door = cluster.node(usize::try_from(seq % 4).unwrap()).door().clone();
+            let door = cluster.node(usize::try_from(seq % 4).unwrap()).handle().clone();
             let event = cluster.event(seq);
             submitting.spawn(async move { door.submit(CLIENT, ItemKind::Event, event).await.unwrap().id });
             if seq % 25 == 0 {
@@ -55,7 +55,7 @@ fn no_batch_is_ordered_twice_while_results_are_written() {
             }
         }
         let ids = submitting.join_all().await;
-        let state = cluster.node(0).door().state.clone();
+        let state = cluster.node(0).handle().state.clone();
         let all = || ids.iter().all(|id| !state.positions_of(id).unwrap().is_empty());
         let top = cluster.until(0, |_| all()).await.height;
         let heights = (1..=top.get()).map(Height::new);
@@ -74,16 +74,16 @@ fn decided_items_that_are_handed_in_again_are_known_and_come_into_no_block() {
         let events: Vec<_> = (1..=50).map(|seq| cluster.event(seq)).collect();
         let mut ids = vec![governed];
         for event in &events {
-            let door = cluster.node(0).door();
+            let door = cluster.node(0).handle();
             ids.push(door.submit(CLIENT, ItemKind::Event, event.clone()).await.unwrap().id);
         }
-        let state = cluster.node(0).door().state.clone();
+        let state = cluster.node(0).handle().state.clone();
         cluster.until(0, |_| ids.iter().all(|id| !state.positions_of(id).unwrap().is_empty())).await;
         drop(state);
         // After a start a mempool remembers no decided item, like one that has seen 65,536 others since.
         cluster.stop_node(0);
         cluster.start_node(0);
-        let (door, stranger) = (cluster.node(0).door().clone(), Submitter::Connection(1));
+        let (door, stranger) = (cluster.node(0).handle().clone(), Submitter::Connection(1));
         for event in &events {
             assert!(door.submit(stranger, ItemKind::Event, event.clone()).await.unwrap().known);
         }
@@ -108,11 +108,11 @@ fn one_that_was_away_comes_back_and_catches_up() {
             cluster.submit(0, seq).await;
         }
         let id = cluster.submit(1, 21).await;
-        let state = cluster.node(1).door().state.clone();
+        let state = cluster.node(1).handle().state.clone();
         let goal = cluster.until(1, |_| !state.positions_of(&id).unwrap().is_empty()).await;
         cluster.start_node(3);
         cluster.until(3, |certified| certified.height >= goal.height).await;
-        let result = |index: usize| cluster.node(index).door().state.decision(goal.height).unwrap();
+        let result = |index: usize| cluster.node(index).handle().state.decision(goal.height).unwrap();
         assert_eq!(result(3), result(1));
     });
 }
@@ -123,13 +123,13 @@ fn what_a_node_took_in_alone_is_decided_after_its_restart() {
         cluster.until(0, |certified| certified.height >= Height::new(1)).await;
         cluster.cut(0, true);
         let id = cluster.submit(0, 1).await;
-        let payload = cluster.node(0).door().payload.clone();
+        let payload = cluster.node(0).handle().payload.clone();
         cluster.until_that(|| !payload.batches_of(Period(0)).unwrap().is_empty()).await;
         drop(payload);
         cluster.stop_node(0);
         cluster.cut(0, false);
         cluster.start_node(0);
-        let state = cluster.node(1).door().state.clone();
+        let state = cluster.node(1).handle().state.clone();
         cluster.until(1, |_| !state.positions_of(&id).unwrap().is_empty()).await;
     });
 }
@@ -137,8 +137,8 @@ fn what_a_node_took_in_alone_is_decided_after_its_restart() {
 #[test]
 fn a_clock_ten_minutes_from_the_others_makes_a_node_not_ready_until_it_is_right() {
     run(async |cluster| {
-        let status = cluster.node(0).door().status.clone();
-        cluster.until_that(|| status.borrow().standing == Standing::Ready).await;
+        let status = cluster.node(0).handle().status.clone();
+        cluster.until_that(|| status.borrow().state == NodeState::Ready).await;
         let then = TimeUs::new(now().get() + 600_000_000);
         // More than f of them: one of them may lie.
         let others = [1, 2].map(|author| (author, cluster.heartbeat(author, then)));
@@ -150,10 +150,10 @@ fn a_clock_ten_minutes_from_the_others_makes_a_node_not_ready_until_it_is_right(
         cluster
             .until_that(|| {
                 hear();
-                matches!(&status.borrow().standing, Standing::Waiting(why) if why.contains("clock"))
+                matches!(&status.borrow().state, NodeState::Waiting(why) if why.contains("clock"))
             })
             .await;
-        cluster.until_that(|| status.borrow().standing == Standing::Ready).await;
+        cluster.until_that(|| status.borrow().state == NodeState::Ready).await;
     });
 }
 
@@ -169,13 +169,13 @@ fn a_thread_that_panicked_is_heard_of_when_its_engine_stops() {
 #[test]
 fn who_sees_too_few_others_for_a_decision_is_not_ready_and_says_so() {
     run(async |cluster| {
-        let standing = || cluster.node(0).door().status.borrow().standing.clone();
-        cluster.until_that(|| standing() == Standing::Ready).await;
+        let standing = || cluster.node(0).handle().status.borrow().state.clone();
+        cluster.until_that(|| standing() == NodeState::Ready).await;
         [1, 2].into_iter().for_each(|other| cluster.link(0, other, false));
         let alone =
-            |standing| matches!(standing, Standing::Waiting(why) if why.starts_with("sees 2 validators"));
+            |standing| matches!(standing, NodeState::Waiting(why) if why.starts_with("sees 2 validators"));
         cluster.until_that(|| alone(standing())).await;
         cluster.link(0, 1, true);
-        cluster.until_that(|| standing() == Standing::Ready).await;
+        cluster.until_that(|| standing() == NodeState::Ready).await;
     });
 }

@@ -14,12 +14,12 @@ async fn a_lost_state_comes_back_through_an_end_of_an_epoch_and_a_restart_on_the
     let mut cluster = Cluster::start_of(5);
     for seq in 1..=3 {
         cluster.submit(0, seq).await;
-        let before = cluster.node(3).door().certified.borrow().height;
+        let before = cluster.node(3).handle().certified.borrow().height;
         cluster.until(3, |certified| certified.height > before.next()).await;
     }
     let remove = vec!["engine-5".into()];
     cluster.govern(Action::ChangeValidators(ChangeValidators { remove, add: Vec::new() })).await;
-    let status = cluster.node(3).door().status.clone();
+    let status = cluster.node(3).handle().status.clone();
     cluster.until_that(|| status.borrow().epoch == Epoch::new(1)).await;
     let ended = status.borrow().applied;
     let goal = cluster.until(3, |certified| certified.height > ended.next()).await;
@@ -29,7 +29,7 @@ async fn a_lost_state_comes_back_through_an_end_of_an_epoch_and_a_restart_on_the
     // Alone it comes as far as its own blocks lead: there it is ended once more, below its certificates and epoch changes.
     cluster.cut(3, true);
     cluster.start_node(3);
-    let status = cluster.node(3).door().status.clone();
+    let status = cluster.node(3).handle().status.clone();
     cluster.until_that(|| status.borrow().applied > Height::new(1)).await;
     assert!(status.borrow().applied < ended);
     cluster.stop_node(3);
@@ -37,7 +37,7 @@ async fn a_lost_state_comes_back_through_an_end_of_an_epoch_and_a_restart_on_the
     cluster.start_node(3);
 
     cluster.until(3, |certified| certified.height >= goal.height).await;
-    let result = |index: usize| cluster.node(index).door().state.decision(goal.height).unwrap();
+    let result = |index: usize| cluster.node(index).handle().state.decision(goal.height).unwrap();
     assert_eq!(result(3), result(0));
     cluster.until_that(|| !cluster.lacks(3)).await;
     cluster.stop();
@@ -74,12 +74,12 @@ async fn after_all_validators_were_replaced_a_node_that_knows_none_of_the_new_on
     let change = ChangeValidators { remove: remove.collect(), add: add.collect() };
     cluster.govern(Action::ChangeValidators(change)).await;
     for index in 4..8 {
-        let status = cluster.node(index).door().status.clone();
+        let status = cluster.node(index).handle().status.clone();
         cluster.until_that(|| status.borrow().epoch == Epoch::new(1)).await;
     }
     (0..4).for_each(|index| cluster.stop_node(index));
     cluster.submit(4, 2).await;
-    let begun = cluster.node(4).door().certified.borrow().height;
+    let begun = cluster.node(4).handle().certified.borrow().height;
     let goal = cluster.until(4, |certified| certified.height > begun.next()).await;
     cluster.start_node(8);
     cluster.until(8, |certified| certified.height >= goal.height).await;

@@ -11,7 +11,7 @@ use cybermesh_proto::wire::Fixed;
 use tokio::sync::{Notify, mpsc};
 
 use crate::link::Lane;
-use crate::{PeerNumber, Standing, Ticket};
+use crate::{PeerNumber, PeerRole, Ticket};
 
 /// 256 messages that came straight: some views of 31 members; at most 1.25 MiB each, most have 4 KiB.
 pub(crate) const SMALL_MAX: usize = 256;
@@ -41,14 +41,14 @@ pub enum Arrival {
         /// The proven network key.
         key: Fixed<32>,
         /// What the peer is to this node.
-        standing: Standing,
+        standing: PeerRole,
     },
     /// The link is gone. What the peer had sent before may still come.
     Gone(PeerNumber),
 }
 
 /// The end that listens.
-pub struct Arrivals {
+pub struct EventReceiver {
     news: Arc<News>,
     small: mpsc::Receiver<Arrival>,
     payload: mpsc::Receiver<Arrival>,
@@ -77,16 +77,16 @@ struct News {
     arrived: Notify,
 }
 
-pub(crate) fn arrivals() -> (Inbox, Arrivals) {
+pub(crate) fn arrivals() -> (Inbox, EventReceiver) {
     let news = Arc::new(News::default());
     let (small, small_end) = mpsc::channel(SMALL_MAX);
     let (payload, payload_end) = mpsc::channel(PAYLOAD_MAX);
     let (gossip, gossip_end) = mpsc::channel(GOSSIP_MAX);
     let inbox = Inbox { news: news.clone(), small, payload, gossip };
-    (inbox, Arrivals { news, small: small_end, payload: payload_end, gossip: gossip_end, held: None })
+    (inbox, EventReceiver { news, small: small_end, payload: payload_end, gossip: gossip_end, held: None })
 }
 
-impl Arrivals {
+impl EventReceiver {
     /// Waits for the next arrival; `None` when the network has ended. May be dropped while it waits: nothing is lost.
     pub async fn next(&mut self) -> Option<Arrival> {
         loop {
@@ -122,7 +122,7 @@ async fn next_of(
 }
 
 impl Inbox {
-    pub(crate) fn connected(&self, peer: PeerNumber, key: Fixed<32>, standing: Standing) {
+    pub(crate) fn connected(&self, peer: PeerNumber, key: Fixed<32>, standing: PeerRole) {
         self.news.tell(Arrival::Connected { peer, key, standing });
     }
 
@@ -176,11 +176,11 @@ mod tests {
     use super::*;
 
     fn connected(peer: u32) -> Arrival {
-        Arrival::Connected { peer: PeerNumber(peer), key: Fixed([7; 32]), standing: Standing::Member }
+        Arrival::Connected { peer: PeerNumber(peer), key: Fixed([7; 32]), standing: PeerRole::Member }
     }
 
     fn tell(inbox: &Inbox, peer: u32) {
-        inbox.connected(PeerNumber(peer), Fixed([7; 32]), Standing::Member);
+        inbox.connected(PeerNumber(peer), Fixed([7; 32]), PeerRole::Member);
     }
 
     #[tokio::test]

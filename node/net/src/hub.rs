@@ -36,7 +36,7 @@ use crate::peer::network_key;
 use crate::redial::{Book, look_up};
 use crate::score::Score;
 use crate::settings::Place;
-use crate::{LinkState, Member, PeerState, Standing};
+use crate::{LinkState, Member, PeerRole, PeerState};
 
 /// 1 s between looks at what changes by time alone: blame that fades, connections given up; and at whom the gate has refused.
 const TICK: Duration = Duration::from_secs(1);
@@ -165,7 +165,7 @@ impl Hub {
     /// A node that starts after all validators that it knows were replaced finds none of them. Any known peer can tell it what came
     /// since. Once enough members are found, the others are let go again.
     fn seek(&mut self, now: Instant) {
-        let linked = self.links.values().filter(|link| link.standing == Standing::Member).count();
+        let linked = self.links.values().filter(|link| link.standing == PeerRole::Member).count();
         let liars = self.guests.members().saturating_sub(1) / 3;
         let alone = if linked > liars { None } else { Some(*self.alone.get_or_insert(now)) };
         self.alone = alone;
@@ -218,11 +218,11 @@ impl Hub {
         Some(PeerState {
             name,
             key,
-            standing: invitation.standing(),
+            role: invitation.standing(),
             address: self.book.address(peer),
-            trouble: self.guests.trouble(peer).filter(|_| link.is_none()),
+            last_error: self.guests.trouble(peer).filter(|_| link.is_none()),
             link,
-            blame: self.scores.get(peer).map_or(0.0, |score| score.points(now)),
+            penalty: self.scores.get(peer).map_or(0.0, |score| score.points(now)),
         })
     }
 

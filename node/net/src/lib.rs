@@ -2,10 +2,10 @@
 //!
 //! **Promises**: nothing passes on a link before both sides have proven their keys over it (`gate/hello.rs`); votes wait behind
 //! no batch, but for what a connection has taken already, and nobody behind a peer that does not read; a lost link is made
-//! again; no call of [`Links`] waits.
+//! again; no call of [`NetworkHandle`] waits.
 //!
 //! **Refuses**: strangers, other chains, classical key exchange where it is told to, messages longer than their kind allows,
-//! before they are read. Whoever is refused is told a stable code, and [`Links::peers`] shows it.
+//! before they are read. Whoever is refused is told a stable code, and [`NetworkHandle::peers`] shows it.
 //!
 //! **Does not promise** delivery: what finds no room is dropped and counted, and whatever matters is sent again by the rules of
 //! agreement. Nothing here survives a restart, bans included.
@@ -22,7 +22,7 @@
 //!
 //! | task | owner | ends with |
 //! |---|---|---|
-//! | hub: connections, gossip, dialling | [`start`] | [`Links::stop`], or the last [`Links`] |
+//! | hub: connections, gossip, dialling | [`start`] | [`NetworkHandle::stop`], or the last [`NetworkHandle`] |
 //! | writer, one for each stream going out | hub | its connection, or when another one takes over |
 //! | reader, one for each stream coming in | hub | its connection |
 //! | look-up of an address | hub | the answer |
@@ -30,14 +30,14 @@
 //!
 //! | channel | from → to | capacity | when it is full |
 //! |---|---|---|---|
-//! | calls | [`Links`] → hub | `links::CALLS_MAX` | gossip goes straight, a verdict or blame is dropped; counted |
-//! | outbox, small | [`Links`] → writer | `outbox::SMALL` for each peer | the oldest of the same kind is dropped; counted |
-//! | outbox, payload | [`Links`] → writer | `outbox::PAYLOAD` for each peer | the new one is dropped; counted |
-//! | small arrivals | readers → [`Arrivals`] | `arrivals::SMALL_MAX` | readers wait, and so do the peers behind them |
-//! | payload arrivals | readers → [`Arrivals`] | `arrivals::PAYLOAD_MAX` | readers wait |
-//! | gossip arrivals | hub → [`Arrivals`] | `arrivals::GOSSIP_MAX` | the message is dropped, not passed on; counted |
-//! | news of links | hub → [`Arrivals`] | two for each peer | cannot be: a link that came and went unseen leaves no news |
-//! | members, board | [`Links`] → hub → [`Links`] | the newest value | it is replaced |
+//! | calls | [`NetworkHandle`] → hub | `links::CALLS_MAX` | gossip goes straight, a verdict or blame is dropped; counted |
+//! | outbox, small | [`NetworkHandle`] → writer | `outbox::SMALL` for each peer | the oldest of the same kind is dropped; counted |
+//! | outbox, payload | [`NetworkHandle`] → writer | `outbox::PAYLOAD` for each peer | the new one is dropped; counted |
+//! | small arrivals | readers → [`EventReceiver`] | `arrivals::SMALL_MAX` | readers wait, and so do the peers behind them |
+//! | payload arrivals | readers → [`EventReceiver`] | `arrivals::PAYLOAD_MAX` | readers wait |
+//! | gossip arrivals | hub → [`EventReceiver`] | `arrivals::GOSSIP_MAX` | the message is dropped, not passed on; counted |
+//! | news of links | hub → [`EventReceiver`] | two for each peer | cannot be: a link that came and went unseen leaves no news |
+//! | members, board | [`NetworkHandle`] → hub → [`NetworkHandle`] | the newest value | it is replaced |
 //!
 //! libp2p's own: a stream buffers what its window allows, gossip for a slow peer `hub::gossip::WAITING_MAX` messages.
 
@@ -57,11 +57,11 @@ mod score;
 mod settings;
 mod start;
 
-pub use arrivals::{Arrival, Arrivals};
+pub use arrivals::{Arrival, EventReceiver};
 pub use error::NetError;
 pub use gate::KeyExchange;
-pub use hub::crowd::place;
-pub use links::{Links, Ticket, To, Verdict};
-pub use peer::{LinkState, PeerNumber, PeerState, Standing, Trouble};
-pub use settings::{Address, Member, Settings};
+pub use hub::crowd::address_range;
+pub use links::{Destination, NetworkHandle, Ticket, Verdict};
+pub use peer::{LinkError, LinkState, PeerNumber, PeerRole, PeerState};
+pub use settings::{Member, PeerAddress, Settings};
 pub use start::start;

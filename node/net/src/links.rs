@@ -10,14 +10,14 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::metrics::Metrics;
 use crate::outbox::Outbox;
-use crate::{Member, PeerNumber, PeerState, Standing};
+use crate::{Member, PeerNumber, PeerRole, PeerState};
 
 /// 1,024 calls: the hub takes one within microseconds; this many wait only when it gets no processor.
 pub(crate) const CALLS_MAX: usize = 1024;
 
 /// Who a message goes to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum To {
+pub enum Destination {
     /// Every member; gossip reaches those without a link, too.
     All,
     /// The peer with this network key.
@@ -62,7 +62,7 @@ pub(crate) struct Directory(RwLock<BTreeMap<PeerNumber, Entry>>);
 
 pub(crate) struct Entry {
     pub key: Fixed<32>,
-    pub standing: Standing,
+    pub standing: PeerRole,
     pub outbox: Arc<Outbox>,
 }
 
@@ -92,10 +92,10 @@ impl Directory {
     }
 }
 
-/// The handle of a running network; to be cloned. No call but [`Self::until`] and [`Self::stop`] waits. The network ends with its
+/// The handle of a running network; to be cloned. No call but [`Self::wait_until`] and [`Self::stop`] waits. The network ends with its
 /// last handle.
 #[derive(Clone)]
-pub struct Links {
+pub struct NetworkHandle {
     pub(crate) calls: mpsc::Sender<Call>,
     pub(crate) members: Arc<watch::Sender<Vec<Member>>>,
     pub(crate) board: watch::Receiver<Board>,
@@ -103,21 +103,21 @@ pub struct Links {
     pub(crate) metrics: Metrics,
 }
 
-impl Links {
+impl NetworkHandle {
     /// Sends a message. What is longer than its kind allows, or has no peer to go to, is dropped and counted.
-    pub fn send(&self, to: To, kind: Kind, bytes: Arc<[u8]>) {
+    pub fn send(&self, to: Destination, kind: Kind, bytes: Arc<[u8]>) {
         if bytes.len() > kind.bytes_max() {
             self.metrics.dropped(kind, "too_long");
             return;
         }
         let sent = match to {
-            To::All => {
+            Destination::All => {
                 let gossip = kind.way() == Way::Gossip;
                 (gossip && self.calls.try_send(Call::Publish(kind, bytes.clone())).is_ok())
-                    || self.directory.post(kind, &bytes, |_, entry| entry.standing == Standing::Member)
+                    || self.directory.post(kind, &bytes, |_, entry| entry.standing == PeerRole::Member)
             }
-            To::Member(key) => self.directory.post(kind, &bytes, |_, entry| entry.key == key),
-            To::Peer(peer) => self.directory.post(kind, &bytes, |number, _| number == peer),
+            Destination::Member(key) => self.directory.post(kind, &bytes, |_, entry| entry.key == key),
+            Destination::Peer(peer) => self.directory.post(kind, &bytes, |number, _| number == peer),
         };
         if !sent {
             self.metrics.dropped(kind, "no_link");
@@ -153,7 +153,7 @@ impl Links {
     }
 
     /// Waits until the peers stand as asked; `false` when the network ends before.
-    pub async fn until(&self, mut holds: impl FnMut(&[PeerState]) -> bool) -> bool {
+    pub async fn wait_until(&self, mut holds: impl FnMut(&[PeerState]) -> bool) -> bool {
         self.board.clone().wait_for(|board| holds(&board.peers)).await.is_ok()
     }
 

@@ -4,7 +4,7 @@ use cybermesh_proto::peer::Kind;
 use prometheus::{IntCounter, IntCounterVec, IntGaugeVec, Opts, Registry};
 
 use crate::link::Lane;
-use crate::{KeyExchange, Standing};
+use crate::{KeyExchange, PeerRole};
 
 /// What a network counts; clones count together.
 #[derive(Clone)]
@@ -59,7 +59,7 @@ impl Metrics {
         })
     }
 
-    pub(crate) fn link(&self, key_exchange: KeyExchange, standing: Standing, change: i64) {
+    pub(crate) fn link(&self, key_exchange: KeyExchange, standing: PeerRole, change: i64) {
         self.links.with_label_values(&[key_exchange.name(), standing.name()]).add(change);
     }
 

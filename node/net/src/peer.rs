@@ -15,14 +15,14 @@ pub struct PeerNumber(pub u32);
 
 /// What a peer is to this node.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub enum Standing {
+pub enum PeerRole {
     /// A validator of this epoch, its keys proven.
     Member,
     /// A peer of the configuration; only its network key is proven.
     Observer,
 }
 
-impl Standing {
+impl PeerRole {
     /// The word used in metrics and logs.
     #[must_use]
     pub const fn name(self) -> &'static str {
@@ -35,7 +35,7 @@ impl Standing {
 
 /// Why there was no link at the last attempt.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Trouble {
+pub enum LinkError {
     /// Nobody answered, or what answered does not speak our protocol.
     Unreachable,
     /// This node refused the peer.
@@ -52,15 +52,15 @@ pub struct PeerState {
     /// Its network key.
     pub key: Fixed<32>,
     /// What it is to this node.
-    pub standing: Standing,
+    pub role: PeerRole,
     /// Where it is dialled, if this node knows.
     pub address: Option<String>,
     /// The link, if there is one.
     pub link: Option<LinkState>,
     /// Points of blame; they decay.
-    pub blame: f64,
+    pub penalty: f64,
     /// Why there was no link at the last attempt.
-    pub trouble: Option<Trouble>,
+    pub last_error: Option<LinkError>,
 }
 
 /// A link to a peer.

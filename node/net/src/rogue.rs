@@ -23,7 +23,7 @@ use crate::metrics::Metrics;
 use crate::peer::peer_id;
 use crate::redial::multiaddr;
 use crate::start::swarm;
-use crate::{Arrivals, Links, Member, Settings, start};
+use crate::{EventReceiver, Member, NetworkHandle, Settings, start};
 
 /// What a peer has to speak, or it is left.
 const PROTOCOLS: [&str; 4] =
@@ -96,7 +96,7 @@ fn members() -> Vec<Member> {
 }
 
 /// An honest node, which has the first keys; and where it is.
-async fn host(registry: &Registry) -> (Links, Arrivals, PeerId, Multiaddr) {
+async fn host(registry: &Registry) -> (NetworkHandle, EventReceiver, PeerId, Multiaddr) {
     rustls::crypto::aws_lc_rs::default_provider().install_default().ok();
     let settings = Settings {
         chain: ChainId(Digest::new([1; 32])),
@@ -108,7 +108,7 @@ async fn host(registry: &Registry) -> (Links, Arrivals, PeerId, Multiaddr) {
         require_post_quantum: true,
     };
     let (links, arrivals) = start(settings, registry, members()).unwrap();
-    assert!(links.until(|_| !links.listening().is_empty()).await);
+    assert!(links.wait_until(|_| !links.listening().is_empty()).await);
     let address = multiaddr(links.listening()[0]);
     (links, arrivals, peer_id(&members()[0].network).unwrap(), address)
 }
@@ -141,7 +141,7 @@ async fn is_blamed_for(protocol: &'static str, bytes: Vec<u8>) {
     let mut rogue = rogue(protocol);
     rogue.behaviour_mut().send_request_with_addresses(&host, bytes, vec![address]);
     tokio::spawn(async move { while rogue.next().await.is_some() {} });
-    assert!(within(links.until(|peers| peers.iter().any(|peer| peer.blame > 0.0))).await);
+    assert!(within(links.wait_until(|peers| peers.iter().any(|peer| peer.penalty > 0.0))).await);
 }
 
 #[tokio::test]

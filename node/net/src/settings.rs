@@ -26,7 +26,7 @@ pub struct Settings {
     /// Signs hellos with the validator keys. May block: it is called on a thread for that.
     pub signer: Arc<dyn Signer>,
     /// Where peers are found. One without an address here has to dial.
-    pub known: Vec<Address>,
+    pub known: Vec<PeerAddress>,
     /// Network keys of peers that are no members, and are let in.
     pub observers: Vec<Fixed<32>>,
     /// Whether links without a post-quantum key exchange are refused.
@@ -35,7 +35,7 @@ pub struct Settings {
 
 /// A peer and where it is found.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Address {
+pub struct PeerAddress {
     /// Its network key.
     pub key: Fixed<32>,
     /// `host:port`, or a multiaddr such as `/dns4/node-1/tcp/7400`.

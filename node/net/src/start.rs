@@ -25,7 +25,7 @@ use crate::links::{Board, CALLS_MAX, Directory};
 use crate::metrics::Metrics;
 use crate::peer::{network_key, peer_id};
 use crate::redial::{Book, multiaddr};
-use crate::{Arrivals, Links, Member, NetError, Settings};
+use crate::{EventReceiver, Member, NetError, NetworkHandle, Settings};
 
 /// 10 s for a connection to become a link: a little more than the gate gives itself, which knows why it refuses.
 const CONNECT_MAX: Duration = Duration::from_secs(10);
@@ -40,7 +40,7 @@ pub fn start(
     settings: Settings,
     registry: &Registry,
     members: Vec<Member>,
-) -> Result<(Links, Arrivals), NetError> {
+) -> Result<(NetworkHandle, EventReceiver), NetError> {
     if CryptoProvider::get_default().is_none() {
         return Err(NetError::Provider);
     }
@@ -108,7 +108,7 @@ pub fn start(
     };
     // Its end closes the arrivals: whoever listens notices.
     tokio::spawn(hub.run());
-    Ok((Links { calls, members: Arc::new(members), board: board_end, directory, metrics }, arrivals))
+    Ok((NetworkHandle { calls, members: Arc::new(members), board: board_end, directory, metrics }, arrivals))
 }
 
 /// Connections that pass the gate, and what runs on them.

@@ -5,7 +5,7 @@
 mod common;
 
 use common::{Node, Plan};
-use cybermesh_net::{To, Verdict};
+use cybermesh_net::{Destination, Verdict};
 use cybermesh_proto::peer::Kind;
 
 /// Three in a row: the first and the last have no link.
@@ -23,7 +23,7 @@ async fn row() -> [Node; 3] {
 async fn until_gossiped(first: &Node, middle: &mut Node, verdict: Verdict, number: &mut u8) -> u8 {
     loop {
         *number += 1;
-        first.links.send(To::All, Kind::Proposal, vec![*number].into());
+        first.links.send(Destination::All, Kind::Proposal, vec![*number].into());
         if let (_, _, bytes, Some(ticket)) = middle.message().await {
             middle.links.judged(ticket, verdict);
             return bytes[0];
@@ -41,7 +41,7 @@ async fn only_what_was_judged_good_is_passed_on() {
     let (from, kind, bytes, _) = last.message().await;
     assert_eq!((from, kind), (last.number(1), Kind::Proposal));
     assert_eq!(bytes, [good], "{unclear} was unclear and {bad} bad");
-    middle.until(|peers| peers.iter().any(|peer| peer.blame > 0.0)).await;
+    middle.until(|peers| peers.iter().any(|peer| peer.penalty > 0.0)).await;
 }
 
 #[tokio::test]
@@ -49,7 +49,7 @@ async fn the_same_bytes_sent_again_go_straight() {
     let [first, mut middle, _last] = row().await;
     let mut number = 0;
     let known = until_gossiped(&first, &mut middle, Verdict::Good, &mut number).await;
-    first.links.send(To::All, Kind::Proposal, vec![known].into());
+    first.links.send(Destination::All, Kind::Proposal, vec![known].into());
     let (_, _, bytes, ticket) = middle.message().await;
     assert_eq!((bytes, ticket), (vec![known], None));
 }
@@ -58,7 +58,7 @@ async fn the_same_bytes_sent_again_go_straight() {
 async fn a_heartbeat_arrives_by_gossip_and_straight_from_its_author() {
     let [first, mut middle, _last] = row().await;
     until_gossiped(&first, &mut middle, Verdict::Good, &mut 0).await;
-    first.links.send(To::All, Kind::Heartbeat, vec![0].into());
+    first.links.send(Destination::All, Kind::Heartbeat, vec![0].into());
     let mut gossiped = [middle.message().await.3.is_some(), middle.message().await.3.is_some()];
     gossiped.sort_unstable();
     assert_eq!(gossiped, [false, true]);
@@ -71,7 +71,7 @@ async fn what_follows_on_the_heels_of_a_message_of_full_length_arrives() {
     for round in 0..8 {
         let lengths = [Kind::Proposal.bytes_max(), 4000, 4001, 4002, 4003];
         for length in lengths {
-            first.links.send(To::All, Kind::Proposal, vec![round; length].into());
+            first.links.send(Destination::All, Kind::Proposal, vec![round; length].into());
         }
         for length in lengths {
             let (_, _, bytes, ticket) = middle.message().await;
@@ -88,10 +88,10 @@ async fn gossip_of_a_doubted_peer_is_not_taken_and_what_it_sends_straight_is() {
     for _ in 0..3 {
         middle.links.blame(middle.number(0));
     }
-    middle.until(|peers| peers.iter().any(|peer| peer.blame > 2.5)).await;
+    middle.until(|peers| peers.iter().any(|peer| peer.penalty > 2.5)).await;
     let bytes = vec![number + 1];
     for _ in 0..2 {
-        first.links.send(To::All, Kind::Proposal, bytes.clone().into());
+        first.links.send(Destination::All, Kind::Proposal, bytes.clone().into());
     }
     let (_, _, arrived, ticket) = middle.message().await;
     assert_eq!((arrived, ticket), (bytes, None));

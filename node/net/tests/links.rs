@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::net::TcpListener;
 
 use common::{Node, Plan, cluster, member, until, within};
-use cybermesh_net::{Arrival, KeyExchange, Standing, To};
+use cybermesh_net::{Arrival, Destination, KeyExchange, PeerRole};
 use cybermesh_proto::peer::{Kind, Way};
 
 /// A message of this kind, as long as it may be.
@@ -37,7 +37,7 @@ async fn every_kind_arrives_at_its_full_length() {
     // The heartbeat comes last, because it can arrive twice.
     for kind in Kind::ALL.iter().filter(|kind| **kind != Kind::Heartbeat).chain([&Kind::Heartbeat]) {
         let bytes = longest(*kind);
-        sender.send(To::All, *kind, bytes.clone().into());
+        sender.send(Destination::All, *kind, bytes.clone().into());
         let (from, arrived, content, _) = receiver.message().await;
         assert_eq!((from, arrived), (receiver.number(0), *kind));
         assert!(content == bytes, "{kind:?} has changed on its way");
@@ -48,9 +48,9 @@ async fn every_kind_arrives_at_its_full_length() {
 async fn a_message_goes_to_the_member_or_the_peer_it_is_meant_for() {
     let mut nodes = cluster(0..3).await;
     let links = nodes[0].links.clone();
-    links.send(To::Member(member(1).network), Kind::Vote, vec![1].into());
-    links.send(To::Peer(nodes[0].number(2)), Kind::Vote, vec![2].into());
-    links.send(To::All, Kind::Vote, vec![3].into());
+    links.send(Destination::Member(member(1).network), Kind::Vote, vec![1].into());
+    links.send(Destination::Peer(nodes[0].number(2)), Kind::Vote, vec![2].into());
+    links.send(Destination::All, Kind::Vote, vec![3].into());
     for (node, first) in [(1, 1), (2, 2)] {
         assert_eq!(nodes[node].message().await.2, [first]);
         assert_eq!(nodes[node].message().await.2, [3]);
@@ -60,8 +60,8 @@ async fn a_message_goes_to_the_member_or_the_peer_it_is_meant_for() {
 #[tokio::test]
 async fn a_message_too_long_or_without_a_peer_is_dropped_and_counted() {
     let node = Plan::new(0).start().await;
-    node.links.send(To::All, Kind::Vote, vec![0; Kind::Vote.bytes_max() + 1].into());
-    node.links.send(To::All, Kind::Vote, vec![0].into());
+    node.links.send(Destination::All, Kind::Vote, vec![0; Kind::Vote.bytes_max() + 1].into());
+    node.links.send(Destination::All, Kind::Vote, vec![0].into());
     assert_eq!(node.count("dropped_total", &["vote", "too_long"]), 1.0);
     assert_eq!(node.count("dropped_total", &["vote", "no_link"]), 1.0);
 }
@@ -72,11 +72,11 @@ async fn a_vote_arrives_while_batches_wait_for_a_reader() {
     let (sender, receiver) = (&nodes[0], &nodes[1]);
     let batch: std::sync::Arc<[u8]> = longest(Kind::Batch).into();
     for _ in 0..14 {
-        sender.links.send(To::All, Kind::Batch, batch.clone());
+        sender.links.send(Destination::All, Kind::Batch, batch.clone());
     }
     // Eight wait for the listener and one for room: from here on the stream of batches stands still.
     until(|| receiver.count("messages_total", &["batch", "in"]) >= 9.0).await;
-    sender.links.send(To::All, Kind::Vote, vec![1].into());
+    sender.links.send(Destination::All, Kind::Vote, vec![1].into());
     until(|| receiver.count("messages_total", &["vote", "in"]) == 1.0).await;
     assert_eq!(receiver.count("messages_total", &["batch", "in"]), 9.0);
 }
@@ -91,8 +91,8 @@ async fn a_peer_that_never_reads_holds_up_nobody_else() {
     let mut rounds = 0_u8;
     while !dropped() {
         rounds += 1;
-        sender.links.send(To::All, Kind::Batch, batch.clone());
-        sender.links.send(To::All, Kind::Vote, vec![rounds].into());
+        sender.links.send(Destination::All, Kind::Batch, batch.clone());
+        sender.links.send(Destination::All, Kind::Vote, vec![rounds].into());
         let arrived = [reader.message().await.1, reader.message().await.1];
         assert_eq!(BTreeSet::from(arrived), BTreeSet::from([Kind::Vote, Kind::Batch]));
     }
@@ -139,7 +139,7 @@ async fn two_that_dial_each_other_have_one_link_and_lose_nothing() {
     one.linked(1).await;
     two.linked(1).await;
     let exchange = async |from: &Node, to: &mut Node, byte: u8| {
-        from.links.send(To::All, Kind::Vote, vec![byte].into());
+        from.links.send(Destination::All, Kind::Vote, vec![byte].into());
         loop {
             match to.next().await {
                 Arrival::Message { bytes, .. } => return assert_eq!(bytes, [byte]),
@@ -161,7 +161,7 @@ async fn kinds_that_are_gossiped_need_a_verdict_and_others_have_none() {
         // Until the peer has said that it takes gossip, the message comes straight.
         let gossiped = loop {
             let unique = nodes[0].count("messages_total", &["out"]).to_le_bytes();
-            nodes[0].links.send(To::All, kind, unique.to_vec().into());
+            nodes[0].links.send(Destination::All, kind, unique.to_vec().into());
             let (_, arrived, _, ticket) = nodes[1].message().await;
             if arrived == kind && (ticket.is_some() || kind.way() == Way::Direct) {
                 break ticket.is_some();
@@ -176,9 +176,8 @@ async fn a_node_that_finds_no_known_member_is_linked_to_known_peers_until_it_doe
     let present = Plan { members: vec![4, 5, 6, 7], observers: vec![9], ..Plan::new(4) }.start().await;
     let late = Plan::new(9).knows([&present]).start().await;
     late.linked(1).await;
-    assert_eq!(late.peer(4).standing, Standing::Observer);
+    assert_eq!(late.peer(4).role, PeerRole::Observer);
     // The node learns the present members through that link.
     late.links.members([4, 5, 6, 7].map(member).into());
-    late.until(|peers| peers.iter().any(|peer| peer.standing == Standing::Member && peer.link.is_some()))
-        .await;
+    late.until(|peers| peers.iter().any(|peer| peer.role == PeerRole::Member && peer.link.is_some())).await;
 }

@@ -5,7 +5,7 @@
 mod common;
 
 use common::{Plan, keys};
-use cybermesh_net::Trouble;
+use cybermesh_net::LinkError;
 use cybermesh_proto::Code;
 use futures::{AsyncReadExt as _, AsyncWriteExt as _};
 use libp2p::core::upgrade::{InboundConnectionUpgrade as _, OutboundConnectionUpgrade as _};
@@ -54,7 +54,7 @@ async fn whoever_passes_on_the_hellos_of_two_others_links_them_to_nobody() {
     let heard = |peers: &[cybermesh_net::PeerState]| {
         peers
             .iter()
-            .any(|peer| peer.link.is_some() || peer.trouble == Some(Trouble::Refused(Code::PeerHello)))
+            .any(|peer| peer.link.is_some() || peer.last_error == Some(LinkError::Refused(Code::PeerHello)))
     };
     caller.until(heard).await;
     assert!(caller.links.peers().iter().chain(&host.links.peers()).all(|peer| peer.link.is_none()));

@@ -5,16 +5,16 @@
 mod common;
 
 use common::{Node, Plan, keys, member, until, within};
-use cybermesh_net::{Arrival, Standing, To, Trouble};
+use cybermesh_net::{Arrival, Destination, LinkError, PeerRole};
 use cybermesh_proto::Code;
 use cybermesh_proto::peer::Kind;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpSocket, TcpStream};
 
 /// Starts a node that knows the host, and waits until it is told this.
-async fn told(host: &Node, plan: Plan, trouble: Trouble) -> Node {
+async fn told(host: &Node, plan: Plan, trouble: LinkError) -> Node {
     let guest = plan.knows([host]).start().await;
-    guest.until(|peers| peers.iter().any(|peer| peer.trouble == Some(trouble))).await;
+    guest.until(|peers| peers.iter().any(|peer| peer.last_error == Some(trouble))).await;
     assert!(guest.peer(host.name).link.is_none());
     assert!(host.links.peers().iter().all(|peer| peer.link.is_none()));
     guest
@@ -23,19 +23,19 @@ async fn told(host: &Node, plan: Plan, trouble: Trouble) -> Node {
 #[tokio::test]
 async fn a_member_of_the_next_epoch_is_a_stranger_until_that_begins() {
     let host = Plan { members: vec![0, 1], ..Plan::new(0) }.start().await;
-    let guest = told(&host, Plan::new(2), Trouble::RefusedByPeer(Code::PeerStranger)).await;
+    let guest = told(&host, Plan::new(2), LinkError::RefusedByPeer(Code::PeerStranger)).await;
     until(|| host.count("refused_total", &["peer.stranger", "us"]) >= 1.0).await;
     host.links.members(vec![member(0), member(2)]);
     guest.linked(1).await;
     host.linked(1).await;
     host.links.members(vec![member(0), member(1)]);
-    guest.until(|peers| peers.iter().any(|peer| peer.trouble.is_some())).await;
+    guest.until(|peers| peers.iter().any(|peer| peer.last_error.is_some())).await;
 }
 
 #[tokio::test]
 async fn whoever_has_the_network_key_and_not_the_validator_keys_is_refused() {
     let host = Plan::new(0).start().await;
-    told(&host, Plan { signs_as: 2, ..Plan::new(1) }, Trouble::RefusedByPeer(Code::PeerHello)).await;
+    told(&host, Plan { signs_as: 2, ..Plan::new(1) }, LinkError::RefusedByPeer(Code::PeerHello)).await;
     until(|| host.count("refused_total", &["peer.hello", "us"]) >= 1.0).await;
 }
 
@@ -47,14 +47,14 @@ async fn a_member_whose_validator_keys_change_has_to_prove_the_new_ones() {
     let mut renewed = member(1);
     (renewed.ed25519, renewed.ml_dsa_65) = (member(2).ed25519, member(2).ml_dsa_65);
     host.links.members(vec![member(0), renewed]);
-    let refused = Some(Trouble::RefusedByPeer(Code::PeerHello));
-    guest.until(|peers| peers.iter().any(|peer| peer.trouble == refused)).await;
+    let refused = Some(LinkError::RefusedByPeer(Code::PeerHello));
+    guest.until(|peers| peers.iter().any(|peer| peer.last_error == refused)).await;
 }
 
 #[tokio::test]
 async fn a_peer_of_another_chain_is_refused() {
     let host = Plan::new(0).start().await;
-    told(&host, Plan { chain: 2, ..Plan::new(1) }, Trouble::Refused(Code::ChainOther)).await;
+    told(&host, Plan { chain: 2, ..Plan::new(1) }, LinkError::Refused(Code::ChainOther)).await;
     until(|| host.count("refused_total", &["chain.other", "us"]) >= 1.0).await;
 }
 
@@ -63,9 +63,9 @@ async fn another_peer_than_expected_at_an_address_is_no_link() {
     let host = Plan::new(0).start().await;
     let known = vec![(2, host.address())];
     let guest = Plan { known, ..Plan::new(1) }.start().await;
-    let found_out = Some(Trouble::Refused(Code::PeerHello));
+    let found_out = Some(LinkError::Refused(Code::PeerHello));
     guest
-        .until(|peers| peers.iter().any(|peer| peer.key == member(2).network && peer.trouble == found_out))
+        .until(|peers| peers.iter().any(|peer| peer.key == member(2).network && peer.last_error == found_out))
         .await;
     assert!(guest.links.peers().iter().all(|peer| peer.link.is_none()));
 }
@@ -77,10 +77,10 @@ async fn an_observer_of_the_list_is_let_in_without_validator_keys_and_marked() {
     observer.linked(1).await;
     host.linked(1).await;
     let expected =
-        Arrival::Connected { peer: host.number(2), key: observer.key(), standing: Standing::Observer };
+        Arrival::Connected { peer: host.number(2), key: observer.key(), standing: PeerRole::Observer };
     assert_eq!(host.next().await, expected);
     // What is for all members is not for it.
-    host.links.send(To::All, Kind::Vote, vec![1].into());
+    host.links.send(Destination::All, Kind::Vote, vec![1].into());
     assert_eq!(host.count("dropped_total", &["vote", "no_link"]), 1.0);
 }
 
@@ -93,8 +93,8 @@ async fn a_peer_blamed_again_and_again_is_shut_out_and_comes_back() {
     for _ in 0..10 {
         host.links.blame(host.number(1));
     }
-    let shut_out = Some(Trouble::RefusedByPeer(Code::PeerShutOut));
-    guest.until(|peers| peers.iter().any(|peer| peer.trouble == shut_out)).await;
+    let shut_out = Some(LinkError::RefusedByPeer(Code::PeerShutOut));
+    guest.until(|peers| peers.iter().any(|peer| peer.last_error == shut_out)).await;
     assert_eq!(host.count("shut_out_total", &[]), 1.0);
     guest.linked(1).await;
 }
@@ -112,7 +112,7 @@ async fn blame_for_an_earlier_link_reaches_a_peer_that_has_come_back() {
     }
     for points in [1.0, 2.0, 3.0] {
         host.links.blame(numbers.remove(0));
-        host.until(|peers| peers.iter().any(|peer| peer.blame > points - 0.5)).await;
+        host.until(|peers| peers.iter().any(|peer| peer.penalty > points - 0.5)).await;
     }
 }
 

@@ -7,7 +7,7 @@ use axum::extract::State;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use cybermesh_engine::{Standing, Status};
+use cybermesh_engine::{NodeState, Status};
 use prometheus::{Encoder as _, Registry, TextEncoder};
 use serde_json::json;
 use tokio::sync::watch;
@@ -34,10 +34,10 @@ async fn ready(State((status, peers)): State<(watch::Receiver<Status>, PeerList)
     let status = status.borrow().clone();
     let missing = peers().into_iter().map(pb::Peer::from).filter(|peer| peer.link.is_none());
     let missing: BTreeMap<_, _> = missing.map(|peer| (peer.name, peer.last_error)).collect();
-    let (code, word, reason) = match status.standing {
-        Standing::Ready => (StatusCode::OK, "ready", None),
-        Standing::Waiting(reason) => (StatusCode::SERVICE_UNAVAILABLE, "waiting", Some(reason)),
-        Standing::Halted(reason) => (StatusCode::SERVICE_UNAVAILABLE, "halted", Some(reason)),
+    let (code, word, reason) = match status.state {
+        NodeState::Ready => (StatusCode::OK, "ready", None),
+        NodeState::Waiting(reason) => (StatusCode::SERVICE_UNAVAILABLE, "waiting", Some(reason)),
+        NodeState::Halted(reason) => (StatusCode::SERVICE_UNAVAILABLE, "halted", Some(reason)),
     };
     let answer = json!({
         "standing": word,

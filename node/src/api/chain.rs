@@ -1,6 +1,6 @@
 //! Who decides, and what was decided: status, epoch changes, blocks, decisions as they come.
 
-use cybermesh_engine::Standing;
+use cybermesh_engine::NodeState;
 use cybermesh_proto::receipt::TxLeaf;
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{Epoch, Height};
@@ -30,10 +30,10 @@ impl CertifiedView {
     /// What the node says of itself.
     pub(super) fn local_status(&self) -> pb::StatusReply {
         let status = self.engine.status.borrow().clone();
-        let (state, reason) = match status.standing {
-            Standing::Ready => (pb::NodeState::Ready, String::new()),
-            Standing::Waiting(why) => (pb::NodeState::Waiting, why),
-            Standing::Halted(why) => (pb::NodeState::Halted, why),
+        let (state, reason) = match status.state {
+            NodeState::Ready => (pb::NodeState::Ready, String::new()),
+            NodeState::Waiting(why) => (pb::NodeState::Waiting, why),
+            NodeState::Halted(why) => (pb::NodeState::Halted, why),
         };
         pb::StatusReply {
             version: env!("CARGO_PKG_VERSION").to_owned(),

@@ -1,6 +1,6 @@
 //! gRPC's own question for health: whether this node takes part.
 
-use cybermesh_engine::{Standing, Status};
+use cybermesh_engine::{NodeState, Status};
 use tokio::sync::watch;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
@@ -11,7 +11,7 @@ use super::pb::node_server::SERVICE_NAME;
 pub(super) async fn report(reporter: HealthReporter, mut status: watch::Receiver<Status>) {
     let mut reported = None;
     loop {
-        let ready = status.borrow_and_update().standing == Standing::Ready;
+        let ready = status.borrow_and_update().state == NodeState::Ready;
         if reported.replace(ready) != Some(ready) {
             let serving = if ready { ServingStatus::Serving } else { ServingStatus::NotServing };
             for service in ["", SERVICE_NAME] {

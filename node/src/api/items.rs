@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use cybermesh_engine::{Left, Submitter};
+use cybermesh_engine::{Dropped, Submitter};
 use cybermesh_proto::agree::ItemKind;
 use cybermesh_proto::{Code, Digest, ItemId, Refusal};
 use cybermesh_state::is_final;
@@ -40,7 +40,7 @@ pub(super) async fn find(reads: &ReadPool, request: &pb::ItemRequest) -> Result<
         id.ok_or_else(|| status::from_refusal(&Refusal::new(Code::ApiArgument, "id: 32 bytes are needed")))?;
     let wait = Duration::from_millis(request.wait_ms.min(WAIT_MS_MAX).into());
     let until = Instant::now() + wait;
-    let (mut certified, mut dropped) = (reads.engine.certified.clone(), reads.engine.left());
+    let (mut certified, mut dropped) = (reads.engine.certified.clone(), reads.engine.dropped());
     loop {
         certified.borrow_and_update();
         let found =
@@ -69,10 +69,10 @@ pub(super) async fn find(reads: &ReadPool, request: &pb::ItemRequest) -> Result<
 }
 
 /// Waits until this node has given an item up, and says why.
-async fn wait_dropped(dropped: &mut broadcast::Receiver<Left>, id: ItemId) -> Refusal {
+async fn wait_dropped(dropped: &mut broadcast::Receiver<Dropped>, id: ItemId) -> Refusal {
     loop {
         match dropped.recv().await {
-            Ok(dropped) if dropped.id == id => return dropped.why,
+            Ok(dropped) if dropped.id == id => return dropped.reason,
             // Who missed some finds no outcome, and sends again.
             Ok(_) | Err(RecvError::Lagged(_)) => {}
             Err(RecvError::Closed) => std::future::pending().await,

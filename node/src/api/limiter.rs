@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
 
-use cybermesh_net::place;
+use cybermesh_net::address_range;
 use tokio::task::{AbortHandle, JoinSet};
 
 /// Those who are there, the oldest first. All of them go with it.
@@ -29,7 +29,7 @@ impl ConnectionLimiter {
             self.order.retain(|(task, _)| !task.is_finished());
         }
         let evicted = if self.order.len() < self.capacity { None } else { self.evict() };
-        self.order.push_back((self.tasks.spawn(task), place(from)));
+        self.order.push_back((self.tasks.spawn(task), address_range(from)));
         evicted
     }
 

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
-use cybermesh_engine::{Left, Received, SUBMISSION_BYTES};
+use cybermesh_engine::{Admitted, Dropped, SUBMISSION_BYTES};
 use cybermesh_proto::agree::ItemKind;
 use cybermesh_proto::{Code, Height, ItemId, Refusal};
 use cybermesh_state::is_final;
@@ -66,7 +66,7 @@ pub(super) async fn run(
     mut shutdown: watch::Receiver<bool>,
 ) {
     let (mut status, mut certified) = (reads.engine.status.clone(), reads.engine.certified.clone());
-    let mut dropped_rx = reads.engine.left();
+    let mut dropped_rx = reads.engine.dropped();
     let (mut admissions, mut load) = (FuturesUnordered::new(), LoadState::default());
     let mut charge = account.charge(0);
     while !load.is_done() {
@@ -99,7 +99,7 @@ pub(super) async fn run(
             Ok(()) = certified.changed() => Ok(pb::LoadReply::default()),
             // Other calls may fill this client's queue or the budget: while they do, an answer to this call is a reason to look again.
             request = requests.message(), if load.can_read()
-                && (load.submitted == 0 || (reads.engine.has_room(account.client) && account.can_spare(0)))
+                && (load.submitted == 0 || (reads.engine.has_capacity(account.client) && account.can_spare(0)))
             => match request {
                 Ok(Some(request)) if request.events.len() > EVENTS_MAX => {
                     let note = format!("events: at most {EVENTS_MAX} in a message");
@@ -110,7 +110,7 @@ pub(super) async fn run(
                         let bytes = event.len().saturating_add(SUBMISSION_BYTES);
                         let number = load.register(bytes);
                         // From here on the event is in the queue, whether this call goes on or not.
-                        let answered = reads.engine.hand_in(account.client, ItemKind::Event, event);
+                        let answered = reads.engine.enqueue(account.client, ItemKind::Event, event);
                         admissions.push(async move {
                             let received = match answered {
                                 Ok(answered) => cybermesh_engine::answer(answered).await,
@@ -166,7 +166,7 @@ impl LoadState {
         &mut self,
         number: u64,
         bytes: usize,
-        answer: Result<Received, Refusal>,
+        answer: Result<Admitted, Refusal>,
     ) -> Option<pb::Refused> {
         self.submitted = self.submitted.saturating_sub(1);
         self.bytes = self.bytes.saturating_sub(bytes);
@@ -181,10 +181,14 @@ impl LoadState {
     }
 
     /// Forgets those that left without an outcome, this one and all that are known to have.
-    fn on_dropped(&mut self, first: Left, dropped_rx: &mut broadcast::Receiver<Left>) -> Vec<pb::Refused> {
-        let mut dropped = BTreeMap::from([(first.id, first.why)]);
+    fn on_dropped(
+        &mut self,
+        first: Dropped,
+        dropped_rx: &mut broadcast::Receiver<Dropped>,
+    ) -> Vec<pb::Refused> {
+        let mut dropped = BTreeMap::from([(first.id, first.reason)]);
         while let Ok(next) = dropped_rx.try_recv() {
-            dropped.insert(next.id, next.why);
+            dropped.insert(next.id, next.reason);
         }
         let ours = self.waiting.iter().filter_map(|(number, id)| Some((*number, dropped.get(id)?.clone())));
         let refused: Vec<_> = ours.map(|(number, why)| refused(number, why)).collect();
@@ -263,7 +267,7 @@ mod tests {
     #[test]
     fn reading_pauses_at_byte_and_event_limits() {
         let mut load = LoadState::default();
-        let received = Received { id: ItemId(Digest::ZERO), known: false };
+        let received = Admitted { id: ItemId(Digest::ZERO), known: false };
         assert_eq!([load.register(BYTES_MAX - 1), load.register(1)], [0, 1]);
         assert!(!load.can_read(), "8 MiB wait to be admitted");
         assert!(load.on_admission(0, BYTES_MAX - 1, Ok(received)).is_none());

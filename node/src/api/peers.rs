@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 
-use cybermesh_net::{LinkState, PeerState, Trouble};
+use cybermesh_net::{LinkError, LinkState, PeerState};
 
 use super::pb;
 
@@ -15,10 +15,10 @@ impl From<PeerState> for pb::Peer {
         Self {
             name: peer.name,
             key: peer.key.0.to_vec(),
-            role: peer.standing.name().to_owned(),
+            role: peer.role.name().to_owned(),
             address: peer.address.unwrap_or_default(),
             link: peer.link.map(pb::Link::from),
-            last_error: peer.trouble.map(describe).unwrap_or_default(),
+            last_error: peer.last_error.map(describe).unwrap_or_default(),
         }
     }
 }
@@ -36,10 +36,10 @@ impl From<LinkState> for pb::Link {
     }
 }
 
-fn describe(error: Trouble) -> String {
+fn describe(error: LinkError) -> String {
     match error {
-        Trouble::Unreachable => "does not answer".into(),
-        Trouble::Refused(code) => format!("refused: {code}"),
-        Trouble::RefusedByPeer(code) => format!("refuses us: {code}"),
+        LinkError::Unreachable => "does not answer".into(),
+        LinkError::Refused(code) => format!("refused: {code}"),
+        LinkError::RefusedByPeer(code) => format!("refuses us: {code}"),
     }
 }

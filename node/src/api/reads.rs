@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use cybermesh_engine::{Certified, Door, Standing};
+use cybermesh_engine::{CertifiedHead, EngineHandle, NodeState};
 use cybermesh_proto::{Code, Height, Refusal};
 use cybermesh_state::StateError;
 use tokio::sync::{Semaphore, watch};
@@ -35,7 +35,7 @@ pub(crate) enum ReadError {
 
 /// The way to the stores.
 pub(super) struct ReadPool {
-    pub(super) engine: Door,
+    pub(super) engine: EngineHandle,
     /// The canonical bytes of the genesis.
     pub(super) genesis: Arc<[u8]>,
     rows: Arc<Semaphore>,
@@ -46,13 +46,13 @@ pub(super) struct ReadPool {
 
 /// The stores, as of the newest certified height when the read began.
 pub(crate) struct CertifiedView {
-    pub(crate) engine: Door,
+    pub(crate) engine: EngineHandle,
     pub(super) genesis: Arc<[u8]>,
-    pub(crate) certified: Certified,
+    pub(crate) certified: CertifiedHead,
 }
 
 impl ReadPool {
-    pub(super) fn new(engine: Door, fatal_error: watch::Sender<Option<StateError>>) -> Self {
+    pub(super) fn new(engine: EngineHandle, fatal_error: watch::Sender<Option<StateError>>) -> Self {
         let genesis = cybermesh_proto::wire::encode_canonical(engine.genesis.genesis()).into();
         let (rows, trees) = (Arc::new(Semaphore::new(READS_MAX)), Arc::new(Semaphore::new(TREES_MAX)));
         Self { engine, genesis, rows, trees, fatal_error }
@@ -69,7 +69,7 @@ impl ReadPool {
             Cost::Block => &self.trees,
         };
         let permit = Arc::clone(semaphore).acquire_owned().await.map_err(|_| stopping())?;
-        if let Standing::Halted(why) = &self.engine.status.borrow().standing {
+        if let NodeState::Halted(why) = &self.engine.status.borrow().state {
             return Err(status::from_refusal(&Refusal::new(Code::NodeHalted, why.clone())));
         }
         let (engine, genesis) = (self.engine.clone(), Arc::clone(&self.genesis));
@@ -120,7 +120,7 @@ impl ReadPool {
 
 impl CertifiedView {
     /// For other parts of this process, which make no receipts.
-    pub(crate) fn now(engine: &Door) -> Self {
+    pub(crate) fn now(engine: &EngineHandle) -> Self {
         let certified = *engine.certified.borrow();
         Self { engine: engine.clone(), genesis: Arc::default(), certified }
     }

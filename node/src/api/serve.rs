@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::middleware::from_fn_with_state;
-use cybermesh_engine::Door;
+use cybermesh_engine::EngineHandle;
 use cybermesh_state::StateError;
 use thiserror::Error;
 use tokio::sync::watch;
@@ -62,7 +62,7 @@ pub enum ServeError {
 
 /// Serves until `stop` is done and open calls have ended.
 pub async fn serve(
-    engine: Door,
+    engine: EngineHandle,
     peers: PeerList,
     listener: Listener,
     stop: impl Future<Output = ()> + Send + 'static,

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use cybermesh_engine::Standing;
+use cybermesh_engine::NodeState;
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
@@ -35,7 +35,7 @@ impl pb::node_server::Node for Service {
     type LoadStream = ReplyStream<pb::LoadReply>;
 
     async fn status(&self, _: Request<pb::StatusRequest>) -> RpcResult<pb::StatusReply> {
-        let halted = matches!(self.reads.engine.status.borrow().standing, Standing::Halted(_));
+        let halted = matches!(self.reads.engine.status.borrow().state, NodeState::Halted(_));
         // A node that has halted says so, and reads nothing for it.
         let status = if halted {
             self.reads.local_status()

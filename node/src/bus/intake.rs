@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, PoisonError};
 use std::time::Instant;
 
-use cybermesh_engine::{Answered, Left, Received, Standing, Submitter};
+use cybermesh_engine::{Admitted, Dropped, NodeState, PendingAdmission, Submitter};
 use cybermesh_executor::chain::{SOURCES, SOURCES_FROM};
 use cybermesh_executor::parameters::Parameters;
 use cybermesh_executor::rows::{Space, keys, read};
@@ -30,9 +30,9 @@ pub(super) struct Node {
     present: Present,
     takeover: Takeover,
     begun: Instant,
-    left: broadcast::Receiver<Left>,
+    left: broadcast::Receiver<Dropped>,
     /// Handed in; answers come in this order.
-    handed_in: VecDeque<(Place, u64, ItemId, Answered)>,
+    handed_in: VecDeque<(Place, u64, ItemId, PendingAdmission)>,
     /// Not even taken at the door.
     refused: Vec<News>,
     lost: Lost,
@@ -40,13 +40,13 @@ pub(super) struct Node {
 
 impl Node {
     pub(super) fn new(bus: &Bus, present: Present) -> Self {
-        bus.door.edge.listen();
+        bus.door.bus_feed.subscribe();
         Self {
             as_of: CertifiedView::now(&bus.door),
             present,
             takeover: Takeover::default(),
             begun: Instant::now(),
-            left: bus.door.left(),
+            left: bus.door.dropped(),
             handed_in: VecDeque::new(),
             refused: Vec::new(),
             lost: Arc::clone(&bus.lost),
@@ -70,7 +70,7 @@ impl Node {
             let Some((place, offset, id, _)) = self.handed_in.pop_front() else { break };
             news.push(News::Answered(place.clone()));
             match answer {
-                Ok(Received { known: false, .. }) => {}
+                Ok(Admitted { known: false, .. }) => {}
                 // It may have been decided before anybody here asked, and news may have been missed: the state tells.
                 _ if self.is_ended(&id)? => news.push(News::All(Input::Decided(id))),
                 Ok(_) => {}
@@ -79,16 +79,16 @@ impl Node {
         }
         loop {
             match self.left.try_recv() {
-                Ok(Left { id, why }) => news.push(News::All(Input::Left(id, why))),
+                Ok(Dropped { id, reason: why }) => news.push(News::All(Input::Left(id, why))),
                 // What was missed is handed in once more after a while.
                 Err(TryRecvError::Lagged(_)) => {}
                 Err(TryRecvError::Empty | TryRecvError::Closed) => break,
             }
         }
         let now_ms = u64::try_from(self.begun.elapsed().as_millis()).unwrap_or(u64::MAX);
-        for block in self.as_of.engine.edge.news(self.as_of.certified.height) {
-            news.extend(block.ended.into_iter().map(|id| News::All(Input::Decided(id))));
-            let now = self.takeover.block(block.time_us, block.had_room, now_ms);
+        for block in self.as_of.engine.bus_feed.take_certified(self.as_of.certified.height) {
+            news.extend(block.finalized.into_iter().map(|id| News::All(Input::Decided(id))));
+            let now = self.takeover.block(block.time_us, block.had_capacity, now_ms);
             news.push(News::All(Input::Block(now)));
         }
         Ok(news)
@@ -96,7 +96,7 @@ impl Node {
 
     /// A node that is behind does not know the newest keys: then it only takes nothing yet.
     fn of_now(&self, refusal: Refusal) -> Refusal {
-        let behind = self.as_of.engine.status.borrow().standing != Standing::Ready;
+        let behind = self.as_of.engine.status.borrow().state != NodeState::Ready;
         if refusal.code == Code::AuthnDenyUnknownKey && behind {
             return Refusal::new(Code::NodeNotReady, "this node may not know that key yet");
         }
@@ -123,7 +123,7 @@ impl Node {
 
 impl Intake for Node {
     fn submit(&mut self, place: &Place, offset: u64, id: ItemId, event: Vec<u8>) {
-        match self.as_of.engine.hand_in(Submitter::Bus, ItemKind::Event, event) {
+        match self.as_of.engine.enqueue(Submitter::Bus, ItemKind::Event, event) {
             Ok(answer) => self.handed_in.push_back((place.clone(), offset, id, answer)),
             Err(refusal) => {
                 let answered = News::Answered(place.clone());
@@ -144,7 +144,7 @@ impl Intake for Node {
     }
 
     fn moved(&mut self, place: &Place, position: Position) {
-        self.as_of.engine.edge.mark(key(place), encode_canonical(&position));
+        self.as_of.engine.bus_feed.set_position(key(place), encode_canonical(&position));
     }
 
     fn strange(&mut self, place: &Place, strange: Strange) {

@@ -24,7 +24,7 @@ mod wanted;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use cybermesh_engine::Door;
+use cybermesh_engine::EngineHandle;
 use cybermesh_ingest::kafka::{Connection, KafkaError, Place, Wanted, is_embedded, missing_rights, prepare};
 use cybermesh_ingest::relay::Unreadable;
 use cybermesh_keys::{KeySet, Signer as _};
@@ -50,7 +50,7 @@ const END: Duration = Duration::from_secs(5);
 #[derive(Clone)]
 pub(crate) struct Bus {
     connection: Connection,
-    door: Door,
+    door: EngineHandle,
     topics: Topics,
     keys: Arc<KeySet>,
     /// Under which name tools see this node's positions.
@@ -69,7 +69,7 @@ impl Bus {
     pub(crate) fn new(
         home: &Home,
         embedded: bool,
-        door: &Door,
+        door: &EngineHandle,
         registry: &Registry,
         stopped: watch::Receiver<bool>,
     ) -> Result<Option<Self>, SetupError> {

@@ -1,6 +1,6 @@
 //! Whose turn it is: the committee of the present epoch, and this node's place in it.
 
-use cybermesh_engine::Door;
+use cybermesh_engine::EngineHandle;
 use cybermesh_ingest::relay::Unreadable;
 use cybermesh_proto::ValidatorIndex;
 use cybermesh_proto::agree::{Committee, EpochChange};
@@ -16,12 +16,12 @@ pub(super) struct Present {
 
 impl Present {
     /// That of the first epoch, for the holder of an Ed25519 key.
-    pub(super) fn new(door: &Door, key: &[u8]) -> Self {
+    pub(super) fn new(door: &EngineHandle, key: &[u8]) -> Self {
         Self { committee: door.genesis.committee(), key: key.to_vec() }
     }
 
     /// Goes on as far as the stored epoch changes lead; true if that is further.
-    pub(super) fn follow(&mut self, door: &Door) -> Result<bool, Unreadable> {
+    pub(super) fn follow(&mut self, door: &EngineHandle) -> Result<bool, Unreadable> {
         let before = self.committee.epoch;
         while let Some(bytes) = door.payload.epoch_change(self.committee.epoch).map_err(unreadable)? {
             let epoch_change: EpochChange = decode_canonical(&bytes).map_err(unreadable)?;

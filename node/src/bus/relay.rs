@@ -69,7 +69,7 @@ pub(super) fn run(bus: Bus) -> Result<(), Unreadable> {
             Err(RelayError::Outbox(error)) => return Err(error),
         }
         for (partition, mark) in relay.follower().marks() {
-            bus.door.edge.mark(key(&place(&bus, partition)), encode_canonical(&mark));
+            bus.door.bus_feed.set_position(key(&place(&bus, partition)), encode_canonical(&mark));
         }
     }
     Ok(())

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use cybermesh_engine::{Answered, Submitter};
+use cybermesh_engine::{PendingAdmission, Submitter};
 use cybermesh_executor::rows::{Reported, Space, keys, read};
 use cybermesh_ingest::relay::{Follower, Unreadable};
 use cybermesh_keys::{KeySet, sign_statement};
@@ -21,7 +21,7 @@ const EVERY: Duration = Duration::from_millis(500);
 const PATIENCE: Duration = Duration::from_secs(10);
 
 enum Stage {
-    Waits(Answered),
+    Waits(PendingAdmission),
     Admitted(ItemId),
 }
 
@@ -60,7 +60,7 @@ impl Reports {
         self.made = Instant::now();
         tracing::debug!(event = "publisher", step = "report", term);
         let bytes = sign(ends, as_of, present, term, keys).map_err(unreadable)?;
-        match as_of.engine.hand_in(Submitter::Reports, ItemKind::Report, bytes) {
+        match as_of.engine.enqueue(Submitter::Reports, ItemKind::Report, bytes) {
             Ok(answer) => self.under_way = Some(Stage::Waits(answer)),
             Err(_) => follower.unreported(),
         }

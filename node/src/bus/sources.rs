@@ -29,7 +29,7 @@ pub(super) fn run(bus: Bus) -> Result<(), Unreadable> {
         match sources.round(&node.news()?, &position, &mut node) {
             Ok(()) => {
                 let figures = sources.figures();
-                bus.door.edge.wait(figures.under_way > 0);
+                bus.door.bus_feed.set_pending(figures.under_way > 0);
                 bus.metrics.sources(&figures);
             }
             Err(RelayError::Kafka(error)) => bus.pause(&error),

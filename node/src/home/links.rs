@@ -1,6 +1,6 @@
 //! How a node reaches its peers, and who may reach it.
 
-use cybermesh_net::{Address, Member, Settings};
+use cybermesh_net::{Member, PeerAddress, Settings};
 use cybermesh_proto::Code;
 use cybermesh_proto::wire::Fixed;
 
@@ -26,7 +26,7 @@ impl Home {
             listen: vec![network.listen],
             network_key: seed,
             signer: self.keys.clone(),
-            known: self.peers()?.into_iter().map(|(key, address)| Address { key, address }).collect(),
+            known: self.peers()?.into_iter().map(|(key, address)| PeerAddress { key, address }).collect(),
             observers: network.observers.iter().map(|key| Fixed(key.0)).collect(),
             require_post_quantum: network.require_post_quantum,
         })

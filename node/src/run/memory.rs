@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use cybermesh_engine::Door;
+use cybermesh_engine::EngineHandle;
 use cybermesh_state::{PayloadStore, StateReader};
 use prometheus::core::{Collector, Desc};
 use prometheus::proto::MetricFamily;
@@ -16,7 +16,7 @@ pub(super) struct StoresMemory {
 }
 
 impl StoresMemory {
-    pub(super) fn new(door: &Door) -> Result<Self, prometheus::Error> {
+    pub(super) fn new(door: &EngineHandle) -> Result<Self, prometheus::Error> {
         let options =
             Opts::new("cybermesh_stores_memory_bytes", "What the stores keep in memory, by what it is");
         Ok(Self {

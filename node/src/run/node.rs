@@ -7,8 +7,8 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use cybermesh_engine::{Engine, Parts, Standing};
-use cybermesh_net::Links;
+use cybermesh_engine::{Engine, EngineParts, NodeState};
+use cybermesh_net::NetworkHandle;
 use cybermesh_proto::Code;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::sync::watch;
@@ -38,7 +38,7 @@ pub enum Ended {
 /// A running node.
 pub struct Running {
     engine: Engine,
-    links: Links,
+    links: NetworkHandle,
     tasks: JoinSet<Result<(), String>>,
     stop: watch::Sender<bool>,
     _lock: HomeLock,
@@ -70,22 +70,22 @@ pub async fn start(folder: &Path, flags: &[(String, String)], embedded: bool) ->
     let log = home.audit()?;
     let (links, arrivals) = cybermesh_net::start(home.links()?, &registry, home.members())
         .map_err(|error| SetupError::new(Code::ConfigField, "the network cannot start", error.to_string()))?;
-    let engine = Engine::start(Parts {
+    let engine = Engine::start(EngineParts {
         genesis: Arc::clone(&home.genesis),
         signer: home.keys.clone(),
         core: home.core_settings(),
         record: (record, found),
         lost_store: lost.stands(),
-        whole: Box::new(move || lost.clear().map_err(|error| error.to_string())),
+        on_recovered: Box::new(move || lost.clear().map_err(|error| error.to_string())),
         payload,
         state,
         network: Arc::new(Peers(links.clone())),
-        clerks: usize::try_from(home.config.core.clerks.get()).unwrap_or(1),
+        workers: usize::try_from(home.config.core.clerks.get()).unwrap_or(1),
         metrics: registry.clone(),
     })
     .map_err(|error| SetupError::new(Code::ConfigHome, "the node cannot start", error.to_string()))?;
 
-    let stores = StoresMemory::new(engine.door()).and_then(|stores| registry.register(Box::new(stores)));
+    let stores = StoresMemory::new(engine.handle()).and_then(|stores| registry.register(Box::new(stores)));
     stores.map_err(|error| {
         SetupError::new(Code::ConfigHome, "the node cannot be measured", error.to_string())
     })?;
@@ -96,27 +96,27 @@ pub async fn start(folder: &Path, flags: &[(String, String)], embedded: bool) ->
         stopped.wait_for(|stop| *stop).await.map(drop).unwrap_or_default();
     };
     let mut tasks = JoinSet::new();
-    let ear = engine.ear();
+    let ear = engine.inbound_sink();
     tasks.spawn(async move {
         listen(arrivals, ear, capture).await;
         Ok(())
     });
-    let (door, told) = (engine.door().clone(), links.clone());
+    let (door, told) = (engine.handle().clone(), links.clone());
     let peers: PeerList = Arc::new(move || told.peers());
     let (told, end) = (Arc::clone(&peers), ended(stopped.clone()));
     tasks.spawn(
         async move { api::serve(door, told, api_listener, end).await.map_err(|error| error.to_string()) },
     );
-    let (door, end) = (engine.door().clone(), ended(stopped.clone()));
+    let (door, end) = (engine.handle().clone(), ended(stopped.clone()));
     tasks.spawn(async move {
         api::http::serve(door, http_listener, end).await.map_err(|error| error.to_string())
     });
-    if let Some(bus) = Bus::new(&home, embedded, engine.door(), &registry, stopped.clone())? {
+    if let Some(bus) = Bus::new(&home, embedded, engine.handle(), &registry, stopped.clone())? {
         tasks.spawn(bus.clone().read());
         tasks.spawn(bus.relay());
     }
     tasks.spawn(audit::run_writer(log, refusals.clone(), registry.clone(), stopped.clone()));
-    let status = engine.door().status.clone();
+    let status = engine.handle().status.clone();
     let end = ended(stopped);
     tasks.spawn(async move {
         admin::serve(admin_listener, registry, status, peers, refusals, end).await;
@@ -129,12 +129,12 @@ pub async fn start(folder: &Path, flags: &[(String, String)], embedded: bool) ->
 impl Running {
     /// Runs until `asked` is done, or until the engine halts.
     pub async fn until(mut self, asked: impl Future<Output = ()>) -> Ended {
-        let mut status = self.engine.door().status.clone();
+        let mut status = self.engine.handle().status.clone();
         let halted = async move {
-            let halts = |status: &cybermesh_engine::Status| matches!(status.standing, Standing::Halted(_));
+            let halts = |status: &cybermesh_engine::Status| matches!(status.state, NodeState::Halted(_));
             match status.wait_for(halts).await {
-                Ok(status) => match &status.standing {
-                    Standing::Halted(why) => why.clone(),
+                Ok(status) => match &status.state {
+                    NodeState::Halted(why) => why.clone(),
                     _ => String::new(),
                 },
                 Err(_) => "the engine is gone".to_owned(),

@@ -3,22 +3,22 @@
 use std::sync::Arc;
 
 use cybermesh_consensus::Peer;
-use cybermesh_engine::{Arrival, Ear, Network, Ticket, To, Verdict};
-use cybermesh_net::{Arrivals, Links, Member, PeerNumber};
+use cybermesh_engine::{Arrival, InboundSink, Network, Ticket, To, Verdict};
+use cybermesh_net::{EventReceiver, Member, NetworkHandle, PeerNumber};
 use cybermesh_proto::agree::Validator;
 use cybermesh_proto::peer::Kind;
 
 use super::capture::Capture;
 
 /// The links as the engine uses them.
-pub(super) struct Peers(pub(super) Links);
+pub(super) struct Peers(pub(super) NetworkHandle);
 
 impl Network for Peers {
     fn send(&self, to: To, kind: Kind, bytes: Arc<[u8]>) {
         let to = match to {
-            To::All => cybermesh_net::To::All,
-            To::Member(key) => cybermesh_net::To::Member(key),
-            To::Peer(peer) => cybermesh_net::To::Peer(PeerNumber(peer.0)),
+            To::All => cybermesh_net::Destination::All,
+            To::Member(key) => cybermesh_net::Destination::Member(key),
+            To::Peer(peer) => cybermesh_net::Destination::Peer(PeerNumber(peer.0)),
         };
         self.0.send(to, kind, bytes);
     }
@@ -42,13 +42,13 @@ impl Network for Peers {
 }
 
 /// Brings the engine whatever arrives, until the network ends.
-pub(super) async fn listen(mut arrivals: Arrivals, ear: Ear, mut capture: Option<Capture>) {
+pub(super) async fn listen(mut arrivals: EventReceiver, ear: InboundSink, mut capture: Option<Capture>) {
     while let Some(arrival) = arrivals.next().await {
         if let (Some(capture), cybermesh_net::Arrival::Message { kind, bytes, .. }) = (&mut capture, &arrival)
         {
             capture.keep(*kind, bytes);
         }
-        ear.hear(match arrival {
+        ear.on_event(match arrival {
             cybermesh_net::Arrival::Message { from, kind, bytes, ticket } => Arrival::Message {
                 from: Peer(from.0),
                 kind,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use cybermesh::api::{ApiSettings, bind, serve};
 use cybermesh::client::Endpoint;
-use cybermesh_engine::{Certified, Door, Received, Standing, Status, Submission, Submissions};
+use cybermesh_engine::{Admitted, CertifiedHead, EngineHandle, NodeState, Status, Submission, Submissions};
 use cybermesh_executor::block::{DecodedBatch, Parent, apply};
 use cybermesh_executor::chain::Chain;
 use cybermesh_executor::genesis::GenesisState;
@@ -43,12 +43,12 @@ pub struct Node {
     committee: Committee,
     qc: Qc,
     parent: Parent,
-    anchor: Certified,
+    anchor: CertifiedHead,
     store: StateStore,
-    certified: watch::Sender<Certified>,
+    certified: watch::Sender<CertifiedHead>,
     pub status: watch::Sender<Status>,
     submissions: mpsc::Receiver<Submission>,
-    pub engine: Door,
+    pub engine: EngineHandle,
     _folder: TempDir,
 }
 
@@ -86,14 +86,14 @@ impl Node {
         PayloadStore::create(&payload_path, &owner, memory).unwrap();
         let store = StateStore::open(&endpoint_at, &owner, memory, &[]).unwrap();
         let payload = Arc::new(PayloadStore::open(&payload_path, &owner, memory).unwrap());
-        let anchor = Certified {
+        let anchor = CertifiedHead {
             height: Height::ZERO,
             decision: DecisionHash(trusted.chain().0),
             time_us: trusted.genesis().time_us,
         };
         let (certified, newest) = watch::channel(anchor);
         let (status, status_rx) = watch::channel(Status {
-            standing: Standing::Ready,
+            state: NodeState::Ready,
             epoch: Epoch::ZERO,
             view: View::ZERO,
             applied: Height::ZERO,
@@ -103,8 +103,14 @@ impl Node {
         });
         let queue = Submissions::new(IntCounter::new("refused", "Refused items").unwrap());
         let (reader, store_of_payload) = (store.reader().clone(), Arc::clone(&payload));
-        let engine =
-            Door::new(Arc::clone(&trusted), reader, store_of_payload, newest, status_rx, queue.clone());
+        let engine = EngineHandle::new(
+            Arc::clone(&trusted),
+            reader,
+            store_of_payload,
+            newest,
+            status_rx,
+            queue.clone(),
+        );
         Self {
             chain: Chain::new(&trusted),
             committee: trusted.committee(),
@@ -223,7 +229,7 @@ impl Node {
         let bytes = encode_canonical(&certificate);
         self.payload.put(Period(0), &[Payload::Certificate(decision.height, &bytes)]).unwrap();
         let (height, time_us) = (decision.height, decision.time_us);
-        self.anchor = Certified { height, decision: decision.hash(), time_us };
+        self.anchor = CertifiedHead { height, decision: decision.hash(), time_us };
         self.certified.send_replace(self.anchor);
         self.status.send_modify(|status| status.certified = height);
     }
@@ -355,7 +361,7 @@ fn admit(submission: Submission) -> Option<Item> {
     let id = item.identity();
     let admitted = id.is_ok();
     // Who asked may be gone.
-    drop(submission.answer.send(id.map(|id| Received { id, known: false })));
+    drop(submission.answer.send(id.map(|id| Admitted { id, known: false })));
     admitted.then_some(item)
 }
 
@@ -364,7 +370,7 @@ fn reference(batch: &Batch) -> BatchRef {
 }
 
 /// The API of a door on a free port; ends with the returned sender.
-pub async fn serve_grpc(engine: Door) -> (Endpoint, oneshot::Sender<()>) {
+pub async fn serve_grpc(engine: EngineHandle) -> (Endpoint, oneshot::Sender<()>) {
     let settings = ApiSettings { listen: "127.0.0.1:0".parse().unwrap(), tls: None };
     let listener = bind(&settings).await.unwrap();
     let endpoint = endpoint_at(&listener.address().to_string());

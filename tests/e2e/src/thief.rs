@@ -6,7 +6,7 @@ use std::time::Duration;
 use cybermesh::client::{Channels, Client};
 use cybermesh::home::Home;
 use cybermesh_keys::sign_statement;
-use cybermesh_net::{Links, To};
+use cybermesh_net::{Destination, NetworkHandle};
 use cybermesh_proto::agree::VoteStatement;
 use cybermesh_proto::peer::Kind;
 use cybermesh_proto::wire::encode_canonical;
@@ -49,13 +49,13 @@ pub(crate) fn begin(rig: &Rig, index: usize) -> Result<JoinHandle<()>, Fault> {
 }
 
 /// Votes for two blocks in one view.
-fn lie(links: &Links, home: &Home, author: ValidatorIndex, view: View, height: Height) {
+fn lie(links: &NetworkHandle, home: &Home, author: ValidatorIndex, view: View, height: Height) {
     for block in 1..=2 {
         let block = BlockId(Digest::new([block; 32]));
         let statement =
             VoteStatement { chain: home.genesis.chain(), epoch: Epoch::ZERO, view, height, block };
         let signed = sign_statement(statement, author, home.genesis.genesis().scheme, &*home.keys);
         let Ok(vote) = signed else { return };
-        links.send(To::All, Kind::Vote, Arc::from(encode_canonical(&vote)));
+        links.send(Destination::All, Kind::Vote, Arc::from(encode_canonical(&vote)));
     }
 }

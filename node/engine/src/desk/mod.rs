@@ -34,8 +34,8 @@ use tokio::sync::{broadcast, oneshot};
 use crate::agree::place;
 use crate::clerk::Task;
 use crate::clock;
-use crate::door::Left;
-use crate::edge::Edge;
+use crate::door::Dropped;
+use crate::edge::BusFeed;
 use crate::keeper::{Keep, begin_of, period_of};
 use crate::mailbox::Taken;
 use crate::submissions::Answer;
@@ -89,7 +89,7 @@ pub(crate) enum MempoolMsg {
 pub(crate) struct MempoolTask {
     wires: Arc<Wires>,
     pool: Pool,
-    left: broadcast::Sender<Left>,
+    left: broadcast::Sender<Dropped>,
     epoch: Epoch,
     applied: Height,
     /// What this node orders where it leads.
@@ -116,7 +116,7 @@ pub(crate) struct MempoolTask {
     convicted: BTreeSet<(ValidatorIndex, Epoch)>,
     last_seq: BatchSeq,
     works: bool,
-    edge: Arc<Edge>,
+    edge: Arc<BusFeed>,
     /// Items that were taken here are not final yet.
     waiting: bool,
     /// All records of the state are published.
@@ -193,8 +193,8 @@ impl MempoolTask {
         wires: Arc<Wires>,
         mut pool: Pool,
         committee: &Committee,
-        left: broadcast::Sender<Left>,
-        edge: Arc<Edge>,
+        left: broadcast::Sender<Dropped>,
+        edge: Arc<BusFeed>,
     ) -> Self {
         let applied = wires.state.newest().height;
         pool.enter_epoch(committee.epoch, place(committee, &wires.key), committee.set.n());
@@ -369,7 +369,7 @@ impl MempoolTask {
 
     /// Tells the core whether only blocks at the fast pace bring everything that was submitted to its end.
     fn say_whether_all_is_settled(&mut self) {
-        let unsettled = self.waiting || !self.published || self.edge.waits();
+        let unsettled = self.waiting || !self.published || self.edge.has_pending();
         if unsettled != self.unsettled {
             self.unsettled = unsettled;
             self.wires.core.post(Input::Unsettled(unsettled));

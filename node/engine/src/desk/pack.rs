@@ -13,7 +13,7 @@ use cybermesh_proto::wire::encode_canonical;
 
 use super::{MempoolTask, TICK};
 use crate::clock;
-use crate::door::{Left, Received};
+use crate::door::{Admitted, Dropped};
 use crate::gate::refuse;
 use crate::keeper::Keep;
 use crate::network::To;
@@ -34,7 +34,7 @@ impl MempoolTask {
                 }
             };
             // Whoever asked may have gone: the item is admitted all the same.
-            drop(answer.send(Ok(Received { id, known })));
+            drop(answer.send(Ok(Admitted { id, known })));
         }
     }
 
@@ -159,7 +159,7 @@ impl MempoolTask {
         for left in self.pool.take_dropped() {
             tracing::debug!(event = "left", id = %left.id, refusal = %left.reason);
             // Nobody may be listening.
-            drop(self.left.send(Left { id: left.id, why: left.reason }));
+            drop(self.left.send(Dropped { id: left.id, reason: left.reason }));
         }
     }
 }

@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use cybermesh_consensus::{Config, Outbound, Peer, codec};
 use cybermesh_engine::{
-    Arrival, Certified, Ear, Engine, EngineError, Network, Parts, Submitter, Ticket, To, Verdict,
+    Arrival, CertifiedHead, Engine, EngineError, EngineParts, InboundSink, Network, Submitter, Ticket, To,
+    Verdict,
 };
 use cybermesh_executor::genesis::GenesisState;
 use cybermesh_fixtures::cluster::{self, Member};
@@ -36,7 +37,7 @@ pub const CLIENT: Submitter = Submitter::Connection(0);
 /// Who is where, and who is cut off.
 #[derive(Default)]
 pub struct Hub {
-    ears: RwLock<Vec<Option<Ear>>>,
+    ears: RwLock<Vec<Option<InboundSink>>>,
     keys: Vec<Fixed<32>>,
     cut: Mutex<BTreeSet<usize>>,
     /// Somebody was blamed, and the thread that did so has panicked.
@@ -59,7 +60,7 @@ impl Hub {
         assert!(bytes.len() <= kind.bytes_max(), "{} bytes of {}", bytes.len(), kind.name());
         if let Some(Some(ear)) = self.ears.read().unwrap().get(to) {
             let from = Peer(u32::try_from(from).unwrap());
-            ear.hear(Arrival::Message { from, kind, bytes: bytes.to_vec(), ticket: None });
+            ear.on_event(Arrival::Message { from, kind, bytes: bytes.to_vec(), ticket: None });
         }
     }
 }
@@ -205,7 +206,7 @@ impl Cluster {
         let (home, owner) = (self.home(index), self.owner(index));
         let open = |name: &str| -> std::path::PathBuf { Path::new(&home).join(name) };
         let lost = Arc::clone(&self.lost[index]);
-        let engine = Engine::start(Parts {
+        let engine = Engine::start(EngineParts {
             genesis: Arc::clone(&self.genesis),
             signer: self.members[index].signer.clone(),
             // Idle blocks every second keep the tests short.
@@ -216,22 +217,22 @@ impl Cluster {
             },
             record: RecordFile::open(&open("safety"), &owner).unwrap(),
             lost_store: self.lacks(index),
-            whole: Box::new(move || {
+            on_recovered: Box::new(move || {
                 lost.store(false, Ordering::Release);
                 Ok(())
             }),
             payload: PayloadStore::open(&open("payload"), &owner, &memory()).unwrap(),
             state: StateStore::open(&open("state"), &owner, &memory(), &[]).unwrap(),
             network: Arc::new(Wire { hub: Arc::clone(&self.hub), me: index }),
-            clerks: 1,
+            workers: 1,
             metrics: prometheus::Registry::new(),
         })?;
-        self.hub.ears.write().unwrap()[index] = Some(engine.ear());
+        self.hub.ears.write().unwrap()[index] = Some(engine.inbound_sink());
         for other in 0..self.members.len() {
             let link = |at: usize| Arrival::Connected(Peer(u32::try_from(at).unwrap()), self.hub.keys[at]);
             if let Some(there) = &self.nodes[other] {
-                there.ear().hear(link(index));
-                engine.ear().hear(link(other));
+                there.inbound_sink().on_event(link(index));
+                engine.inbound_sink().on_event(link(other));
             }
         }
         self.nodes[index] = Some(engine);
@@ -263,7 +264,7 @@ impl Cluster {
     pub fn link(&self, at: usize, other: usize, there: bool) {
         let peer = Peer(u32::try_from(other).unwrap());
         let change = if there { Arrival::Connected(peer, self.hub.keys[other]) } else { Arrival::Gone(peer) };
-        self.node(at).ear().hear(change);
+        self.node(at).inbound_sink().on_event(change);
     }
 
     /// One node says something to another, whatever it is.
@@ -304,7 +305,7 @@ impl Cluster {
 
     /// Submits an event at a node; its identity.
     pub async fn submit(&self, index: usize, seq: u64) -> cybermesh_proto::ItemId {
-        let door = self.node(index).door().clone();
+        let door = self.node(index).handle().clone();
         door.submit(CLIENT, ItemKind::Event, self.event(seq)).await.unwrap().id
     }
 
@@ -318,15 +319,15 @@ impl Cluster {
             action: Some(action),
         };
         let signed = governed(&transaction, &["admin-1", "admin-2"]);
-        self.node(0).door().submit(CLIENT, ItemKind::Governance, signed).await.unwrap().id
+        self.node(0).handle().submit(CLIENT, ItemKind::Governance, signed).await.unwrap().id
     }
 
     /// Waits until a node has certified something that holds.
-    pub async fn until(&self, index: usize, mut holds: impl FnMut(&Certified) -> bool) -> Certified {
-        let mut certified = self.node(index).door().certified.clone();
+    pub async fn until(&self, index: usize, mut holds: impl FnMut(&CertifiedHead) -> bool) -> CertifiedHead {
+        let mut certified = self.node(index).handle().certified.clone();
         let waited = tokio::time::timeout(PATIENCE, certified.wait_for(|one| holds(one))).await;
         *waited
-            .unwrap_or_else(|_| panic!("node {index} hangs: {:?}", self.node(index).door().status.borrow()))
+            .unwrap_or_else(|_| panic!("node {index} hangs: {:?}", self.node(index).handle().status.borrow()))
             .unwrap()
     }
 

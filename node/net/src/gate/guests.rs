@@ -13,7 +13,7 @@ use cybermesh_proto::wire::Fixed;
 use libp2p::PeerId;
 
 use crate::peer::peer_id;
-use crate::{KeyExchange, Member, Standing, Trouble};
+use crate::{KeyExchange, LinkError, Member, PeerRole};
 
 /// What a guest has to prove.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -25,10 +25,10 @@ pub(crate) enum Invitation {
 }
 
 impl Invitation {
-    pub(crate) fn standing(&self) -> Standing {
+    pub(crate) fn standing(&self) -> PeerRole {
         match self {
-            Self::Member(_) => Standing::Member,
-            Self::Observer => Standing::Observer,
+            Self::Member(_) => PeerRole::Member,
+            Self::Observer => PeerRole::Observer,
         }
     }
 }
@@ -53,7 +53,7 @@ struct Lists {
 /// Why a peer has not passed.
 #[derive(Clone, Copy, Debug)]
 struct Noted {
-    trouble: Trouble,
+    trouble: LinkError,
     /// Whether that was at an earlier dial than the newest.
     old: bool,
 }
@@ -135,7 +135,7 @@ impl Guests {
     }
 
     /// Notes why a peer has not, if it is a known one. Answers whether it is.
-    pub(crate) fn failed(&self, peer: PeerId, trouble: Trouble) -> bool {
+    pub(crate) fn failed(&self, peer: PeerId, trouble: LinkError) -> bool {
         let mut lists = self.lists();
         let known = lists.invitation(&peer).is_some();
         if known {
@@ -155,7 +155,7 @@ impl Guests {
     pub(crate) fn unreachable(&self, peer: PeerId) {
         let known = self.lists().trouble.get(&peer).is_some_and(|noted| !noted.old);
         if !known {
-            self.failed(peer, Trouble::Unreachable);
+            self.failed(peer, LinkError::Unreachable);
         }
     }
 
@@ -163,7 +163,7 @@ impl Guests {
         self.lists().key_exchange.get(peer).copied().unwrap_or(KeyExchange::Other)
     }
 
-    pub(crate) fn trouble(&self, peer: &PeerId) -> Option<Trouble> {
+    pub(crate) fn trouble(&self, peer: &PeerId) -> Option<LinkError> {
         self.lists().trouble.get(peer).map(|noted| noted.trouble)
     }
 }

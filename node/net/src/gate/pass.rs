@@ -20,7 +20,7 @@ use super::hello::{Claim, GREETING, SIGNATURE_MAX, Side, greeted, greeting};
 use super::{Guests, Invitation, KeyExchange};
 use crate::metrics::Metrics;
 use crate::peer::network_key;
-use crate::{NetError, Trouble};
+use crate::{LinkError, NetError};
 
 /// 8 s for TLS and hello: three round trips around the world on a loaded machine, many times over.
 const PASS_MAX: Duration = Duration::from_secs(8);
@@ -71,11 +71,11 @@ impl NotPassed {
         }
     }
 
-    fn trouble(&self) -> Trouble {
+    fn trouble(&self) -> LinkError {
         match self {
-            Self::Tls(_) | Self::Broken(_) | Self::Slow => Trouble::Unreachable,
-            Self::Refused(code) => Trouble::Refused(*code),
-            Self::RefusedByPeer(code) => Trouble::RefusedByPeer(*code),
+            Self::Tls(_) | Self::Broken(_) | Self::Slow => LinkError::Unreachable,
+            Self::Refused(code) => LinkError::Refused(*code),
+            Self::RefusedByPeer(code) => LinkError::RefusedByPeer(*code),
         }
     }
 }

@@ -16,7 +16,7 @@ use crate::links::Entry;
 use crate::outbox::Outbox;
 use crate::peer::network_key;
 use crate::score::{BAD_STREAM, Score};
-use crate::{PeerNumber, Trouble};
+use crate::{LinkError, PeerNumber};
 
 impl Hub {
     pub(super) fn on_connection(&mut self, event: SwarmEvent<BehaviourEvent>) {
@@ -196,7 +196,7 @@ impl Hub {
         match error {
             DialError::WrongPeerId { obtained, .. } => {
                 tracing::warn!(event = "other_peer_at_address", %peer, found = %obtained);
-                self.guests.failed(peer, Trouble::Refused(cybermesh_proto::Code::PeerHello));
+                self.guests.failed(peer, LinkError::Refused(cybermesh_proto::Code::PeerHello));
             }
             // The gate has noted more than this, if the peer got that far.
             _ => self.guests.unreachable(peer),

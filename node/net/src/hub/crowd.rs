@@ -47,25 +47,25 @@ impl Waiting {
             self.evict();
         }
         let (stop, stopped) = oneshot::channel();
-        self.0.push_back((stop, place(from)));
+        self.0.push_back((stop, address_range(from)));
         (stopped, is_full)
     }
 
     fn evict(&mut self) {
         let mut places = BTreeMap::new();
         for (_, place) in &self.0 {
-            *places.entry(*place).or_insert(0_usize) += 1;
+            *places.entry(*address_range).or_insert(0_usize) += 1;
         }
         let most = places.values().copied().max();
         // Of several that are equally busy, the one with the oldest connection.
-        let oldest = self.0.iter().position(|(_, place)| places.get(place).copied() == most);
+        let oldest = self.0.iter().position(|(_, place)| places.get(address_range).copied() == most);
         drop(oldest.and_then(|oldest| self.0.remove(oldest)));
     }
 }
 
 /// Where somebody comes from: whoever has one address of IPv6 has the 2^64 of its network.
 #[must_use]
-pub fn place(address: IpAddr) -> IpAddr {
+pub fn address_range(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
         address => address,

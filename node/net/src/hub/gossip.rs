@@ -19,7 +19,7 @@ use libp2p::gossipsub::{
 use super::Hub;
 use super::topics::{Known, gossiped, kind_of, topic};
 use crate::score::BAD_MESSAGE;
-use crate::{NetError, Standing, Ticket, Verdict};
+use crate::{NetError, PeerRole, Ticket, Verdict};
 
 /// Up to 8 members each message goes to all of them at once: one hop, and seven copies at most.
 const FLOOD_MAX: usize = 8;
@@ -139,7 +139,7 @@ impl Hub {
     pub(super) fn publish(&mut self, kind: Kind, bytes: &Arc<[u8]>) {
         let published = self.gossip(kind, bytes);
         let now = Instant::now();
-        for link in self.links.values().filter(|link| link.standing == Standing::Member) {
+        for link in self.links.values().filter(|link| link.standing == PeerRole::Member) {
             let reached = published && link.takes.contains(&kind) && !self.is_doubted(&link.peer, now);
             if !reached || kind == Kind::Heartbeat {
                 link.outbox.push(kind, bytes.clone());

@@ -15,7 +15,7 @@ use tokio::sync::oneshot;
 
 use super::{Lane, Place, Writer};
 use crate::outbox::Outbox;
-use crate::{KeyExchange, PeerNumber, Standing};
+use crate::{KeyExchange, PeerNumber, PeerRole};
 
 /// 10 s: a dial, TLS and a hello take no longer, so connections further apart were not made at once.
 const DUEL_MAX: Duration = Duration::from_secs(10);
@@ -26,7 +26,7 @@ const GRACE: Duration = Duration::from_secs(2);
 pub(crate) struct Link {
     pub peer: PeerId,
     pub number: PeerNumber,
-    pub standing: Standing,
+    pub standing: PeerRole,
     pub key_exchange: KeyExchange,
     pub since: SystemTime,
     pub round_trip: Option<Duration>,
@@ -76,7 +76,7 @@ impl Link {
     pub(crate) fn new(
         peer: PeerId,
         number: PeerNumber,
-        standing: Standing,
+        standing: PeerRole,
         key_exchange: KeyExchange,
         outbox: Arc<Outbox>,
     ) -> Self {
@@ -156,7 +156,7 @@ mod tests {
     fn link() -> Link {
         let metrics = Metrics::new(&prometheus::Registry::new()).unwrap();
         let outbox = Arc::new(Outbox::new(&metrics));
-        Link::new(PeerId::random(), PeerNumber(1), Standing::Member, KeyExchange::X25519MlKem768, outbox)
+        Link::new(PeerId::random(), PeerNumber(1), PeerRole::Member, KeyExchange::X25519MlKem768, outbox)
     }
 
     fn connection(id: usize, by_lower: bool, since: Instant) -> Connection {

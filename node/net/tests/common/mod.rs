@@ -8,7 +8,9 @@ use std::time::Duration;
 
 pub use cybermesh_fixtures::keys::validator_keys as keys;
 use cybermesh_keys::{KeyRole, KeySet};
-use cybermesh_net::{Address, Arrival, Arrivals, Links, Member, PeerNumber, PeerState, Settings, start};
+use cybermesh_net::{
+    Arrival, EventReceiver, Member, NetworkHandle, PeerAddress, PeerNumber, PeerState, Settings, start,
+};
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::peer::Kind;
 use cybermesh_proto::wire::Fixed;
@@ -21,8 +23,8 @@ const HANGS: Duration = Duration::from_secs(120);
 /// A running network and who listens to it.
 pub struct Node {
     pub name: u8,
-    pub links: Links,
-    pub arrivals: Arrivals,
+    pub links: NetworkHandle,
+    pub arrivals: EventReceiver,
     pub registry: Registry,
 }
 
@@ -72,7 +74,7 @@ impl Plan {
             known: self
                 .known
                 .iter()
-                .map(|(name, at)| Address { key: key(name), address: at.clone() })
+                .map(|(name, at)| PeerAddress { key: key(name), address: at.clone() })
                 .collect(),
             observers: self.observers.iter().map(key).collect(),
             require_post_quantum: self.require_post_quantum,
@@ -80,7 +82,7 @@ impl Plan {
         let members = self.members.iter().map(|name| member(*name)).collect();
         let (links, arrivals) = start(settings, &registry, members).unwrap();
         let node = Node { name: self.name, links, arrivals, registry };
-        within(node.links.until(|_| !node.links.listening().is_empty())).await;
+        within(node.links.wait_until(|_| !node.links.listening().is_empty())).await;
         node
     }
 }
@@ -141,7 +143,7 @@ impl Node {
     }
 
     pub async fn until(&self, holds: impl FnMut(&[PeerState]) -> bool) {
-        assert!(within(self.links.until(holds)).await, "the network has ended");
+        assert!(within(self.links.wait_until(holds)).await, "the network has ended");
     }
 
     pub async fn next(&mut self) -> Arrival {

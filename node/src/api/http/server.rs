@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::{Extension, Router};
-use cybermesh_engine::Door;
+use cybermesh_engine::EngineHandle;
 use cybermesh_proto::Refusal;
 use cybermesh_state::StateError;
 use hyper::server::conn::http1::Builder;
@@ -42,7 +42,7 @@ pub async fn bind(settings: &ApiSettings) -> Result<Listener, Refusal> {
 
 /// Serves until `stop` is done; an error is a damaged store.
 pub async fn serve(
-    engine: Door,
+    engine: EngineHandle,
     listener: Listener,
     stop: impl Future<Output = ()> + Send + 'static,
 ) -> Result<(), StateError> {

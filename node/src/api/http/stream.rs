@@ -15,7 +15,7 @@ use axum::extract::rejection::QueryRejection;
 use axum::extract::{Extension, Query, State};
 use axum::http::{HeaderMap, header};
 use axum::response::{IntoResponse, Response};
-use cybermesh_engine::{Certified, Standing};
+use cybermesh_engine::{CertifiedHead, NodeState};
 use cybermesh_executor::chain::TOPICS;
 use cybermesh_proto::{Code, Height, Refusal};
 use cybermesh_state::ItemPosition;
@@ -210,7 +210,7 @@ fn start_position(
 
 /// Whether the node keeps no promise any more.
 fn has_halted(app: &AppState) -> bool {
-    matches!(app.reads.engine.status.borrow().standing, Standing::Halted(_))
+    matches!(app.reads.engine.status.borrow().state, NodeState::Halted(_))
 }
 
 /// One reader.
@@ -220,7 +220,7 @@ struct Subscription {
     params: StreamQuery,
     name: &'static str,
     next: ItemPosition,
-    certified: watch::Receiver<Certified>,
+    certified: watch::Receiver<CertifiedHead>,
     shutdown: watch::Receiver<bool>,
     /// When it was given the last part.
     sent: Option<Instant>,
