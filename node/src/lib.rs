@@ -19,6 +19,7 @@ pub mod logs;
 pub mod produce;
 pub mod run;
 mod setup;
+mod time;
 
 use std::io::Write as _;
 use std::process::ExitCode;

@@ -26,9 +26,9 @@ use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
 use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
-use crate::cli::utc_from_ms;
 use crate::config::{Levels, Log, LogFormat};
 use crate::setup::SetupError;
+use crate::time::utc_from_ms;
 
 /// 512 letters of one field: an error with its causes; a payload is longer.
 pub const TEXT_MAX: usize = 512;

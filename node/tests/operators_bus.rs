@@ -21,7 +21,8 @@ fn chain_with_a_bus_requires_brokers() {
 
 #[test]
 fn inline_secret_is_refused_and_secret_file_is_accepted() {
-    let (workspace, brokers) = (workspace(), ("CYBERMESH_KAFKA__BROKERS", "kafka-1:9092,kafka-2:9092"));
+    let workspace = workspace();
+    let brokers = ("CYBERMESH_KAFKA__BROKERS", "kafka-1:9092,kafka-2:9092");
     let secret = ("CYBERMESH_KAFKA__CLIENT", "sasl.username=node-1,sasl.password=hunter2");
     let (_, line, code) = workspace.fails(&CHECK, &[brokers, secret]);
     assert_eq!((line.as_str(), code.as_str()), ("kafka.client has sasl.password", "config.unsafe"));
@@ -57,7 +58,8 @@ fn init_makes_a_chain_with_a_bus() {
 
 #[test]
 fn embedded_broker_is_refused_outside_dev() {
-    let (workspace, broker) = (workspace(), Embedded::start().unwrap());
+    let workspace = workspace();
+    let broker = Embedded::start().unwrap();
     let listeners = ["api.listen", "http.listen", "admin.listen", "network.listen"]
         .map(|listener| format!("{listener}=127.0.0.1:0"));
     let brokers = format!("kafka.brokers={}", broker.address());

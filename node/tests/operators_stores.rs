@@ -8,7 +8,7 @@ use std::path::PathBuf;
 
 use common::{Workspace, copy};
 use cybermesh::home::{Home, Stores};
-use cybermesh_consensus::record_file::Writer;
+use cybermesh_consensus::record::Writer;
 use cybermesh_consensus::{Generation, SafetyRecord};
 use cybermesh_proto::agree::{Signed, VoteStatement};
 use cybermesh_proto::keys::ValidatorSignature;
@@ -135,7 +135,8 @@ fn stores_of_another_installation_are_named_and_left_alone() {
     let other = Home::open(&node.workspace.home(2), &[]).unwrap();
     drop((node.home.stores().unwrap(), other.stores().unwrap()));
     for name in ["payload", "state", "safety"] {
-        let (ours, kept) = (node.data(name), node.data("kept"));
+        let ours = node.data(name);
+        let kept = node.data("kept");
         fs::rename(&ours, &kept).unwrap();
         copy(&other.folder.join("data").join(name), &ours);
         let line = node.refused();
@@ -150,7 +151,8 @@ fn stores_of_another_installation_are_named_and_left_alone() {
 
 #[test]
 fn stores_of_another_chain_and_damaged_ones_are_named() {
-    let (node, other) = (Node::new(), Node::new());
+    let node = Node::new();
+    let other = Node::new();
     drop((node.home.stores().unwrap(), other.home.stores().unwrap()));
     fs::remove_dir_all(node.data("state")).unwrap();
     copy(&other.data("state"), &node.data("state"));

@@ -77,7 +77,8 @@ async fn connect_tls(at: &str, client: Arc<ClientConfig>) -> std::io::Result<Tls
 /// Whether a node answers a request over HTTP, with whatever.
 async fn over_http(link: std::io::Result<TlsStream<TcpStream>>, request: &str) -> bool {
     let Ok(mut link) = link else { return false };
-    let (mut answer, question) = (String::new(), format!("{request} HTTP/1.0\r\n\r\n"));
+    let mut answer = String::new();
+    let question = format!("{request} HTTP/1.0\r\n\r\n");
     let asked = link.write_all(question.as_bytes()).await.is_ok();
     asked && BufReader::new(link).read_line(&mut answer).await.is_ok() && answer.starts_with("HTTP/1.0 ")
 }
@@ -117,7 +118,8 @@ fn expired_certificate(net: &Path, folder: &Path) -> TlsSettings {
     let read = |name: &str| fs::read_to_string(net.join("administrators").join(name)).unwrap();
     let authority = KeyPair::from_pem(&read("ca.key")).unwrap();
     let issuer = Issuer::from_ca_cert_pem(&read("ca.crt"), authority).unwrap();
-    let (key, mut wanted) = (KeyPair::generate().unwrap(), CertificateParams::default());
+    let key = KeyPair::generate().unwrap();
+    let mut wanted = CertificateParams::default();
     wanted.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
     wanted.not_after = date_time_ymd(2026, 1, 1);
     fs::write(&files.certificate, wanted.signed_by(&key, &issuer).unwrap().pem()).unwrap();
@@ -145,7 +147,8 @@ async fn client_without_valid_certificate_is_refused_and_audited() {
     assert_eq!(doctor.status.code(), Some(3), "a node without a quorum is not well: {doctor:?}");
 
     let endpoints = Endpoints::from_json(&fs::read(net.join("endpoints.json")).unwrap()).unwrap();
-    let (first, folder) = (&endpoints.nodes[0], net.join(endpoints.tls.unwrap()));
+    let first = &endpoints.nodes[0];
+    let folder = net.join(endpoints.tls.unwrap());
     let known = TlsSettings::in_directory(&folder);
     // They trust the node. What a node serves by lets nobody in.
     let trusting = |files| TlsSettings { authority: known.authority.clone(), ..files };

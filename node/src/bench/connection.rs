@@ -61,7 +61,8 @@ async fn send(events: Vec<ScheduledEvent>, start: Instant, messages: mpsc::Sende
         ticker.tick().await;
         let now = start.elapsed();
         loop {
-            let (mut due, mut bytes) = (Vec::new(), 0);
+            let mut due = Vec::new();
+            let mut bytes = 0;
             while bytes < MESSAGE_BYTES
                 && let Some(next) = events.next_if(|next| next.at <= now)
             {

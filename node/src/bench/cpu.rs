@@ -2,11 +2,21 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::time::{Duration, Instant};
+
+use cybermesh_keys::{Fast, Signer as _};
+use cybermesh_proto::event::{Demand, SignedEvent, Signer, verify_batch};
+
+use crate::produce::Producer;
 
 /// 100 ticks a second in /proc, on every Linux.
 const TICK_US: u64 = 10_000;
 /// What belongs to no thread that is still there.
 const ENDED_THREADS: &str = "others";
+/// 256 events at once, as the nodes check them.
+pub(super) const VERIFY_BATCH: usize = 256;
+/// 500 ms: fifty of the steps in which Linux counts.
+const MEASURE_FOR: Duration = Duration::from_millis(500);
 
 /// A process on this machine.
 #[derive(Clone)]
@@ -57,7 +67,7 @@ impl CpuTime {
 }
 
 /// µs that this program has used; 0 where nobody counts.
-pub(super) fn own_us() -> u64 {
+fn own_us() -> u64 {
     processor_us("self").unwrap_or_default()
 }
 
@@ -89,6 +99,26 @@ fn parse(stat: &str) -> Option<(String, u64)> {
     let (user, system): (u64, u64) = (fields.next()?.parse().ok()?, fields.next()?.parse().ok()?);
     let name = head.split_once('(')?.1.to_owned();
     Some((name, user.saturating_add(system).saturating_mul(TICK_US)))
+}
+
+/// ns of one core for the signatures of an event like these; 0 where that cannot be told.
+pub(super) fn signature_ns<'a>(events: impl Iterator<Item = &'a [u8]>, producers: &[Producer]) -> u64 {
+    let bundles: BTreeMap<_, _> =
+        producers.iter().map(|one| (one.keys.bundle().kid(), one.keys.bundle())).collect();
+    let events = events.filter_map(|bytes| SignedEvent::decode(bytes).ok());
+    // Every half that is there is checked, whatever is owed.
+    let signer = |event: &SignedEvent| {
+        Some(Signer { bundle: *bundles.get(&event.producer())?, demand: Demand::Ed25519 })
+    };
+    let events: Vec<_> =
+        events.filter_map(|event| signer(&event).map(|signer| (event, signer))).take(VERIFY_BATCH).collect();
+    let begin = Instant::now();
+    let before = own_us();
+    let mut valid = 0;
+    while begin.elapsed() < MEASURE_FOR {
+        valid += verify_batch(events.clone(), &Fast).iter().filter(|result| result.is_ok()).count() as u64;
+    }
+    own_us().saturating_sub(before).saturating_mul(1000).checked_div(valid).unwrap_or_default()
 }
 
 #[cfg(test)]

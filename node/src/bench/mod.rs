@@ -9,10 +9,8 @@
 //!
 //! **Not measured here**: what a node says was applied or certified is its word; receipts prove it, one by one.
 
-mod ceiling;
 mod connection;
 mod cpu;
-mod events;
 mod rounds;
 mod stats;
 

@@ -1,17 +1,18 @@
 //! Rounds of load: one at a given rate, or several that look for the highest one the cluster keeps up with.
 
 use std::thread::available_parallelism;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
+use cybermesh_proto::message::pb::event::v1::Event;
 use futures::future::try_join_all;
 use tokio::time::Instant;
 
 use super::connection::{self, ScheduledEvent};
-use super::events::event;
-use super::{CpuMeter, CpuTime, Process, Stats, ceiling};
+use super::{CpuMeter, CpuTime, Process, Stats, cpu};
 use crate::cli::Failure;
 use crate::client::{Backoff, Client};
-use crate::produce::{Producer, SignatureMode};
+use crate::produce::{BENCH_STREAM, Producer, SignatureMode};
+use crate::time::now_ms;
 
 /// 500 ms between signing and the first event: all connections are open by then.
 const START_DELAY: Duration = Duration::from_millis(500);
@@ -25,6 +26,8 @@ const BYTES_MAX: u64 = 2 * 1024 * 1024 * 1024;
 const SUSTAINED_P99_US: u64 = 1_000_000;
 /// 6 halvings: the highest rate to about 1 %.
 const BISECTIONS: u32 = 6;
+/// An odd number: steps through all addresses of a /8 before one comes twice.
+const STRIDE: u64 = 7_919;
 
 /// What a round is made of.
 #[derive(Clone, Copy)]
@@ -72,12 +75,12 @@ pub(crate) async fn round(
     nodes: &[Process],
 ) -> Result<Round, Failure> {
     let connections = sign(clients, producers, load)?;
-    let per_sample = ceiling::VERIFY_BATCH.div_ceil(connections.len().max(1));
+    let per_sample = cpu::VERIFY_BATCH.div_ceil(connections.len().max(1));
     let events = connections
         .iter()
         .flat_map(|connection| connection.iter().take(per_sample))
         .map(|due| due.event.as_slice());
-    let signature_ns = ceiling::signature_ns(events, producers);
+    let signature_ns = cpu::signature_ns(events, producers);
     let start = Instant::now() + START_DELAY;
     let meter = CpuMeter::start(nodes);
     let work = clients.iter_mut().zip(connections).map(async |(client, events)| {
@@ -119,8 +122,7 @@ fn sign(
         ));
     }
     let payload = vec![0x5a; load.payload];
-    let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |now| now.as_millis());
-    let now_ms = u64::try_from(now_ms).unwrap_or(u64::MAX);
+    let now_ms = now_ms();
     let mut connections: Vec<Vec<ScheduledEvent>> = clients.iter().map(|_| Vec::new()).collect();
     let producer_count = producers.len().max(1);
     for nth in 0..count {
@@ -137,7 +139,8 @@ fn sign(
 
 /// Waits until what an earlier round left behind is done, or does not get less within reason.
 async fn wait_until_drained(clients: &mut [Client]) -> Result<(), Failure> {
-    let (until, mut backoff) = (Instant::now() + DRAIN_TIMEOUT, Backoff::default());
+    let until = Instant::now() + DRAIN_TIMEOUT;
+    let mut backoff = Backoff::default();
     while Instant::now() < until {
         let mut has_backlog = false;
         for client in clients.iter_mut() {
@@ -159,7 +162,10 @@ pub(crate) async fn highest(
     load: Load,
     nodes: &[Process],
 ) -> Result<Vec<Round>, Failure> {
-    let (mut sustained, mut failed, mut rate, mut rounds) = (0, None::<u64>, load.rate, Vec::new());
+    let mut sustained = 0;
+    let mut failed = None::<u64>;
+    let mut rate = load.rate;
+    let mut rounds = Vec::new();
     for _ in 0..BISECTIONS + 10 {
         let round = round(clients, producers, Load { rate, ..load }, nodes).await?;
         if round.is_sustained() {
@@ -178,4 +184,21 @@ pub(crate) async fn highest(
         rate = sustained.midpoint(failed);
     }
     Ok(rounds)
+}
+
+/// The n-th event: about one of many addresses, at a moment that is to come.
+fn event(nth: u64, at_ms: u64, payload: Vec<u8>) -> Event {
+    let host = nth.wrapping_mul(STRIDE) % (1 << 24);
+    Event {
+        r#type: "Anomaly.Load.v1".into(),
+        stream: BENCH_STREAM,
+        created_at_ms: at_ms,
+        entity_kind: "ip".into(),
+        entity_value: format!("11.{}.{}.{}", host >> 16, (host >> 8) & 0xff, host & 0xff),
+        severity_id: 1,
+        confidence_bp: 1000,
+        content_type: "application/octet-stream".into(),
+        payload,
+        ..Event::default()
+    }
 }

@@ -28,7 +28,8 @@ pub(crate) struct Stats {
 impl Stats {
     pub(crate) fn new() -> Result<Self, hdrhistogram::CreationError> {
         let histogram = || Histogram::new_with_bounds(1, LATENCY_US_MAX, 3);
-        let (decided, certified) = (histogram()?, histogram()?);
+        let decided = histogram()?;
+        let certified = histogram()?;
         Ok(Self { decided, certified, by_code: BTreeMap::new(), sent: 0, uncertified: BTreeMap::new() })
     }
 

@@ -38,7 +38,8 @@ pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
         Command::Query(Query { log, newest }) => {
             let checked = read(log, *newest)?;
             let rows = checked.newest.iter().map(|leaf| {
-                let (times, note) = (leaf.times.to_string(), &leaf.note);
+                let times = leaf.times.to_string();
+                let note = &leaf.note;
                 let cells = [&leaf.at, &times, &leaf.from, &leaf.listener, &leaf.code, note];
                 cells.into_iter().cloned().collect()
             });

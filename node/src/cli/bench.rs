@@ -7,10 +7,10 @@ use clap::Args;
 use hdrhistogram::Histogram;
 
 use super::failure::{Exit, Failure};
-use super::keys::PassphraseFile;
 use super::nodes::{Cluster, NodeArgs, block_on};
 use super::output::Answer;
-use super::producer::registered;
+use super::passphrase::PassphraseFile;
+use super::rows::registered;
 use crate::bench::{Load, Process, Round, highest, round};
 use crate::client::{Client, Endpoint};
 use crate::produce::{BENCH_STREAM, Producer, SignatureMode};
@@ -181,7 +181,9 @@ fn costs(answer: Answer, round: &Round) -> Answer {
 
 fn line(round: &Round) -> Vec<String> {
     let stats = &round.stats;
-    let (sent, applied, answered) = (stats.sent, stats.applied(), stats.answered());
+    let sent = stats.sent;
+    let applied = stats.applied();
+    let answered = stats.answered();
     let per_event = |us: u64| format!("{}", us / applied.max(1));
     let nodes = match round.nodes.len() as u64 {
         0 => "unknown".into(),

@@ -88,7 +88,8 @@ pub(super) fn show(home: &Path, flags: &[(String, String)]) -> Result<Answer, Fa
 fn check(flags: &HomeFlags) -> Result<Answer, Failure> {
     let home = flags.open()?;
     let genesis = home.genesis.genesis();
-    let (n, q) = (genesis.validators.n(), genesis.validators.q());
+    let n = genesis.validators.n();
+    let q = genesis.validators.q();
     let name = home.member().map_or("no validator of the genesis", |member| member.name.as_str());
     let peers: Map<String, Value> =
         home.config.network.peers.0.iter().map(|(name, at)| (name.clone(), at.clone().into())).collect();

@@ -10,9 +10,10 @@ use serde_json::{Value, json};
 
 use super::failure::Failure;
 use super::node_home::NodeHome;
-use super::output::{Answer, utc_from_ms};
+use super::output::Answer;
 use super::{config, doctor, files, health};
 use crate::config::Config;
+use crate::time::{now_ms, utc_from_ms};
 
 #[derive(Subcommand)]
 pub(super) enum Command {
@@ -35,10 +36,9 @@ pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
     // Without settings there is still something to tell: that, and why, is what the checks say.
     let admin = Config::load(&home.join("config.toml"), &[]).ok().map(|config| config.admin.listen);
     let metrics = admin.and_then(|admin| health::get(admin, "/metrics").ok()).unwrap_or_default();
-    let now = std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis();
     let bundle = json!({
         "version": env!("CARGO_PKG_VERSION"),
-        "written": utc_from_ms(u64::try_from(now).unwrap_or_default()),
+        "written": utc_from_ms(now_ms()),
         "system": {
             "os": std::env::consts::OS,
             "architecture": std::env::consts::ARCH,

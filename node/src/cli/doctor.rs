@@ -6,7 +6,7 @@
 use std::fmt::Display;
 use std::net::{TcpListener, TcpStream, ToSocketAddrs as _};
 use std::path::Path;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use clap::Args;
 use cybermesh_ingest::kafka::is_embedded;
@@ -16,9 +16,10 @@ use rustix::process::{Resource, getrlimit};
 use super::failure::{Exit, Failure};
 use super::health;
 use super::node_home::NodeHome;
-use super::output::{Answer, utc_from_ms};
+use super::output::Answer;
 use crate::home::Home;
 use crate::run::FILES;
+use crate::time::{now_ms, utc_from_ms};
 
 /// 2 s for a peer to take a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -205,7 +206,7 @@ fn check_bus(home: &Home) -> Option<CheckResult> {
 fn certificate(home: &Home) -> Option<CheckResult> {
     let certificate = home.certificate().ok()??;
     let end = Duration::from_millis(certificate.expires_ms);
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let now = Duration::from_millis(now_ms());
     let detail =
         format!("for {}, until {}", certificate.names.join(", "), utc_from_ms(certificate.expires_ms));
     let remedy = "make another (cybermesh keys certificate), put it in place of this one and start again";
@@ -245,7 +246,8 @@ fn failed(check: impl Into<String>, detail: impl Display, remedy: &str) -> Check
 
 fn answer(results: &[CheckResult]) -> Answer {
     let count = |severity| results.iter().filter(|one| one.severity == severity).count();
-    let (failed, warning) = (count(Severity::Error), count(Severity::Warning));
+    let failed = count(Severity::Error);
+    let warning = count(Severity::Warning);
     let headline = match (failed, warning) {
         (0, 0) => "all is well".to_owned(),
         (0, warning) => format!("nothing is wrong; worth a look: {warning}"),

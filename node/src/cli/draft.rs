@@ -3,14 +3,13 @@
 //! What follows from the rest is filled in: the producer from the key, the content hash from the payload, the time
 //! from the clock where it is not given. The Python kit reads the same files; its `event_files.json` tests both.
 
-use std::time::{SystemTime, UNIX_EPOCH};
-
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::message::pb::event::v1::{Event, Tlp, Trace};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
 use super::failure::Failure;
+use crate::time::now_ms;
 
 /// An event to be signed.
 #[derive(Deserialize)]
@@ -148,11 +147,6 @@ fn marking(word: &str) -> Result<Tlp, Failure> {
     let unknown =
         || Failure::usage(format!("unknown marking {word}"), "clear, green, amber, amber_strict or red");
     Tlp::from_str_name(&name).ok_or_else(unknown)
-}
-
-pub(super) fn now_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

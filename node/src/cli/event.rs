@@ -14,10 +14,11 @@ use prost::Message as _;
 use super::draft::Draft;
 use super::failure::Failure;
 use super::files;
-use super::keys::PassphraseFile;
 use super::operator;
 use super::outcome;
-use super::output::{Answer, utc_from_ms};
+use super::output::Answer;
+use super::passphrase::PassphraseFile;
+use crate::time::utc_from_ms;
 
 /// A record on `ai.*` is never larger.
 const RECORD_BYTES_MAX: usize = EVENT_BYTES_MAX + SIGNED_EVENT_OVERHEAD_MAX;

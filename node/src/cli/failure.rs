@@ -1,13 +1,9 @@
 //! How a command fails: what happened, to what, why, what to do next.
 
-use std::process::ExitCode;
-
 use cybermesh_ingest::kafka::KafkaError;
 use cybermesh_keys::{KeyError, SignError};
 use cybermesh_proto::{Code, Refusal};
-use serde_json::json;
 
-use super::output::Format;
 use crate::client::ClientError;
 use crate::setup::SetupError;
 
@@ -30,10 +26,10 @@ pub(super) enum Exit {
 /// A command that could not do its work, or whose answer is no.
 #[derive(Debug)]
 pub(crate) struct Failure {
-    exit: Exit,
-    what: String,
-    because: Option<Refusal>,
-    remedy: Option<String>,
+    pub(super) exit: Exit,
+    pub(super) what: String,
+    pub(super) because: Option<Refusal>,
+    pub(super) remedy: Option<String>,
 }
 
 impl Failure {
@@ -82,32 +78,6 @@ impl Failure {
             because: None,
             remedy: Some(remedy.into()),
         }
-    }
-
-    /// Prints the failure and gives its exit code.
-    pub(super) fn report(&self, format: Format) -> ExitCode {
-        let code = self.refusal_code();
-        let remedy = self.remedy.as_deref().or(code.map(Code::remedy)).unwrap_or_default();
-        match format {
-            _ if self.exit == Exit::ClosedPipe => {}
-            Format::Table => {
-                eprintln!("error: {}", self.what);
-                if let Some(refusal) = &self.because {
-                    eprintln!("  code     {} ({})", refusal.code, refusal.code.number());
-                    eprintln!("  meaning  {}", refusal.code.meaning());
-                    eprintln!("  because  {}", refusal.note);
-                }
-                if !remedy.is_empty() {
-                    eprintln!("  do       {remedy}");
-                }
-            }
-            Format::Json => {
-                let note = self.because.as_ref().map(|refusal| refusal.note.as_ref());
-                let code = code.map(Code::name);
-                eprintln!("{}", json!({ "error": self.what, "code": code, "because": note, "do": remedy }));
-            }
-        }
-        ExitCode::from(self.exit as u8)
     }
 }
 

@@ -7,12 +7,12 @@ use clap::{Args, ValueEnum};
 use cybermesh_proto::genesis::Reach;
 use cybermesh_proto::keys::Scheme;
 use cybermesh_proto::limits::GENESIS_BYTES_MAX;
-use cybermesh_proto::{ChainId, Digest};
 
 use super::failure::Failure;
 use super::files;
-use super::keys::{PassphraseFile, new_seal};
+use super::nodes::parse_genesis;
 use super::output::Answer;
+use super::passphrase::{PassphraseFile, new_seal};
 use crate::client::{Endpoint, Endpoints};
 use crate::config::{Host, Setting as _};
 use crate::home::{
@@ -212,7 +212,8 @@ fn endpoints_with(folder: &Path, plan: &JoinPlan) -> Result<Endpoints, Failure> 
 /// What client commands need to find the nodes, and what to trust.
 fn write_endpoints(folder: &Path, cluster: &Cluster, brokers: &[String]) -> Result<(), Failure> {
     let nodes = cluster.nodes.iter().map(|made| endpoint(&made.node)).collect();
-    let (genesis, tls) = (cluster.genesis.chain(), cluster.client.clone());
+    let genesis = cluster.genesis.chain();
+    let tls = cluster.client.clone();
     let endpoints = Endpoints { genesis, nodes, brokers: brokers.to_vec(), tls };
     endpoints.write(folder).map_err(|error| Failure::file(folder, &error))
 }
@@ -259,9 +260,7 @@ fn answer(folder: &Path, cluster: &Cluster, plan: &ClusterPlan) -> Answer {
 }
 
 fn join(init: &Init, genesis: &Path, seal: &Seal) -> Result<Answer, Failure> {
-    let malformed =
-        || Failure::usage("the genesis hash is not 64 hex digits", "copy it from a source you trust");
-    let chain = init.genesis.as_deref().and_then(Digest::from_hex).map(ChainId).ok_or_else(malformed)?;
+    let chain = parse_genesis(init.genesis.as_deref().unwrap_or_default())?;
     let local = NodePlan { name: init.name.clone(), ..NodePlan::local(0, init.port) };
     let plan = JoinPlan {
         genesis: files::read(genesis, GENESIS_BYTES_MAX)?,
@@ -311,8 +310,10 @@ fn brokers(brokers: &[String]) -> Result<Vec<(String, String)>, Failure> {
     if let Some(wrong) = brokers.iter().find(|one| Host::parse(one).is_none()) {
         return Err(Failure::usage(format!("--broker {wrong}"), "write --broker host:port"));
     }
-    let setting = |brokers: String| ("kafka.brokers".to_owned(), brokers);
-    Ok((!brokers.is_empty()).then(|| setting(brokers.join(","))).into_iter().collect())
+    if brokers.is_empty() {
+        return Ok(Vec::new());
+    }
+    Ok(vec![("kafka.brokers".to_owned(), brokers.join(","))])
 }
 
 fn pairs(texts: &[String], flag: &str, form: &str) -> Result<Vec<(String, String)>, Failure> {

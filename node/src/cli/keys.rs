@@ -1,18 +1,17 @@
 //! `cybermesh keys`: make and look at keys.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueEnum};
-use cybermesh_keys::{KeyRole, KeySet, PublicKeys, Signer as _, read_public_file};
+use cybermesh_keys::{KeyRole, PublicKeys, read_public_file};
 use cybermesh_proto::keys::Algorithm;
 use serde_json::Value;
 
-use super::certificate::Certificate;
 use super::failure::Failure;
-use super::files;
 use super::gov::{self, Proposed};
 use super::output::Answer;
-use crate::home::{Seal, new_keys, open_keys};
+use super::passphrase::PassphraseFile;
+use crate::home::{Authority, Seal, new_keys};
 
 #[derive(Subcommand)]
 pub(super) enum Command {
@@ -55,14 +54,6 @@ pub(super) struct Show {
     passphrase: PassphraseFile,
 }
 
-/// Where the passphrase of a key file comes from.
-#[derive(Args)]
-pub(super) struct PassphraseFile {
-    /// File whose first line is the passphrase; asked for at the terminal otherwise.
-    #[arg(long, env = "CYBERMESH_PASSPHRASE_FILE")]
-    passphrase_file: Option<PathBuf>,
-}
-
 #[derive(Clone, Copy, ValueEnum)]
 enum RoleArg {
     Producer,
@@ -81,11 +72,6 @@ enum LevelArg {
     #[value(name = "87")]
     L87,
 }
-
-/// 12 characters: below that, the dearest key derivation does not help.
-const PASSPHRASE_MIN: usize = 12;
-/// 4 KiB is no passphrase any more.
-const PASSPHRASE_BYTES_MAX: usize = 4096;
 
 pub(super) fn run(command: Command) -> Result<Answer, Failure> {
     match command {
@@ -127,71 +113,6 @@ fn describe(answer: Answer, public: &PublicKeys) -> Answer {
     answer.field("kid", public.kid.clone()).field_as("keys", algorithms.join(", "), list)
 }
 
-impl PassphraseFile {
-    /// Falls back on the file `passphrase` in a cluster's folder, which `make up` writes.
-    pub(super) fn or_of_cluster(&self, folder: &Path) -> Self {
-        let file = folder.join("passphrase");
-        if self.passphrase_file.is_none() && file.exists() {
-            return Self { passphrase_file: Some(file) };
-        }
-        Self { passphrase_file: self.passphrase_file.clone() }
-    }
-
-    /// Opens a key file, with the passphrase if it is sealed.
-    pub(super) fn open(&self, file: &Path) -> Result<KeySet, Failure> {
-        std::fs::metadata(file).map_err(|error| Failure::file(file, &error))?;
-        let keys = open_keys(file, || self.read(file))?;
-        debug_assert!(!keys.bundle().keys().is_empty());
-        Ok(keys)
-    }
-
-    /// The passphrase of a file that is there.
-    pub(super) fn read(&self, file: &Path) -> Result<String, Failure> {
-        match &self.passphrase_file {
-            Some(path) => from_file(path),
-            None => prompt(&format!("Passphrase of {}: ", file.display()), "--passphrase-file"),
-        }
-    }
-
-    /// How new keys are to rest.
-    pub(super) fn seal(&self) -> Result<Seal, Failure> {
-        new_seal(self.passphrase_file.as_deref(), "New passphrase: ", "--passphrase-file")
-    }
-}
-
-/// Reads a new passphrase from a file, or else asks for it at the terminal. `flag` is the option that names the file.
-pub(super) fn new_seal(file: Option<&Path>, question: &str, flag: &str) -> Result<Seal, Failure> {
-    let text = match file {
-        Some(path) => from_file(path)?,
-        None => {
-            let text = prompt(question, flag)?;
-            if prompt("Once more: ", flag)? != text {
-                return Err(Failure::usage("the two passphrases differ", "try again"));
-            }
-            text
-        }
-    };
-    if text.chars().count() < PASSPHRASE_MIN {
-        let what = format!("a passphrase of fewer than {PASSPHRASE_MIN} characters");
-        return Err(Failure::usage(what, "take four words at least"));
-    }
-    Ok(Seal::Passphrase { text, file: file.map(Path::to_owned) })
-}
-
-fn from_file(path: &Path) -> Result<String, Failure> {
-    let bytes = files::read(path, PASSPHRASE_BYTES_MAX)?;
-    let text = String::from_utf8(bytes).ok();
-    let line = text.as_deref().and_then(|text| text.lines().next()).filter(|line| !line.is_empty());
-    let nothing = || Failure::usage(format!("{}: no passphrase", path.display()), "put it on the first line");
-    line.map(str::to_owned).ok_or_else(nothing)
-}
-
-fn prompt(question: &str, flag: &str) -> Result<String, Failure> {
-    let remedy = format!("give {flag} where there is no terminal");
-    rpassword::prompt_password(question)
-        .map_err(|error| Failure::usage(format!("no passphrase: {error}"), remedy))
-}
-
 impl From<RoleArg> for KeyRole {
     fn from(word: RoleArg) -> Self {
         match word {
@@ -211,5 +132,38 @@ impl From<LevelArg> for Algorithm {
             LevelArg::L65 => Self::MlDsa65,
             LevelArg::L87 => Self::MlDsa87,
         }
+    }
+}
+
+#[derive(Args)]
+pub(super) struct Certificate {
+    /// Who it is for.
+    name: String,
+    /// For a node: host name or address by which clients reach it; may be given again. A client has none.
+    #[arg(long)]
+    host: Vec<String>,
+    /// The authority's key, which `cybermesh init` made; its certificate is beside it.
+    #[arg(long, value_name = "FILE", default_value = "administrators/ca.key")]
+    ca: PathBuf,
+    /// Where certificate, key and the authority's certificate go: a folder that is missing or empty; by default NAME, for a node NAME-tls.
+    #[arg(long)]
+    dir: Option<PathBuf>,
+    #[command(flatten)]
+    passphrase: PassphraseFile,
+}
+
+impl Certificate {
+    pub(super) fn make(&self) -> Result<Answer, Failure> {
+        // A folder with the name of a node is usually its home.
+        let suffix = if self.host.is_empty() { "" } else { "-tls" };
+        let folder = self.dir.clone().unwrap_or_else(|| format!("{}{suffix}", self.name).into());
+        let authority = Authority::open(&self.ca, || self.passphrase.read(&self.ca))?;
+        authority.issue(&folder, &self.name, &self.host)?;
+        let answer = Answer::new(format!("a certificate for {} in {}", self.name, folder.display()));
+        Ok(if self.host.is_empty() {
+            answer.field("next", "give it to its holder, whose endpoints.json names the folder as `tls`")
+        } else {
+            answer.field("next", "put it in place of tls/ in the node's home, and start the node again")
+        })
     }
 }

@@ -110,7 +110,8 @@ fn section(name: &str, command: &Command) -> String {
         }
     }
     let more = if more.is_empty() { String::new() } else { format!("\nAlso takes: {}.\n", more.join(", ")) };
-    let (about, own) = (sentence(&about), table(&own));
+    let about = sentence(&about);
+    let own = table(&own);
     format!("\n## {name}\n\n{about}\n\n```sh\ncybermesh {name}{needed}\n```\n{own}{more}")
 }
 

@@ -2,7 +2,6 @@
 
 mod audit;
 mod bench;
-mod certificate;
 mod cluster;
 mod config;
 mod debug;
@@ -14,7 +13,6 @@ mod failure;
 mod files;
 mod gateway;
 mod gov;
-mod governed;
 mod health;
 mod init;
 mod keys;
@@ -24,8 +22,10 @@ mod nodes;
 mod operator;
 mod outcome;
 mod output;
-mod producer;
+mod passphrase;
 mod records;
+mod rows;
+mod rule_rows;
 mod rules;
 mod run;
 mod state;
@@ -38,8 +38,6 @@ use std::process::ExitCode;
 use clap::{CommandFactory as _, Parser, Subcommand};
 
 use output::Format;
-
-pub(crate) use output::utc_from_ms;
 
 /// A BFT-replicated security control plane whose every decision can be checked offline.
 #[derive(Parser)]
@@ -153,6 +151,6 @@ pub(crate) fn run(arguments: Arguments) -> ExitCode {
     };
     match result.and_then(|answer| answer.print(format).map(|()| answer.exit())) {
         Ok(exit) => exit,
-        Err(failure) => failure.report(format),
+        Err(failure) => output::print_failure(&failure, format),
     }
 }

@@ -1,17 +1,17 @@
 //! Which nodes a command asks, and what it trusts: a genesis hash, never a node.
 
 use std::path::{Path, PathBuf};
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use clap::Args;
+use cybermesh_ingest::kafka::Connection;
 use cybermesh_proto::agree::Decision;
 use cybermesh_proto::{ChainId, Digest};
 
 use super::failure::Failure;
 use super::files;
-use super::output::utc_from_ms;
 use crate::api::TlsSettings;
 use crate::client::{Channels, Client, ClientError, Endpoint, Endpoints};
+use crate::time::{format_duration, now_ms, utc_from_ms};
 
 /// Where the nodes are found. Without options: `endpoints.json` in $CYBERMESH_HOME, or in this folder.
 #[derive(Args, Clone)]
@@ -50,7 +50,7 @@ impl NodeArgs {
     pub(super) fn find(&self) -> Result<Cluster, Failure> {
         let (folder, known) = read_endpoints()?;
         let genesis = match &self.genesis {
-            Some(text) => Some(ChainId(Digest::from_hex(text).ok_or_else(invalid_hash)?)),
+            Some(text) => Some(parse_genesis(text)?),
             None => known.as_ref().map(|known| known.genesis),
         };
         let chain = genesis.ok_or_else(|| {
@@ -110,7 +110,7 @@ impl Cluster {
 }
 
 /// Runs what talks to nodes.
-pub(super) fn block_on<T>(work: impl Future<Answer = Result<T, Failure>>) -> Result<T, Failure> {
+pub(super) fn block_on<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.map_err(|error| Failure::file(Path::new("sockets of this process"), &error))?.block_on(work)
 }
@@ -118,20 +118,8 @@ pub(super) fn block_on<T>(work: impl Future<Answer = Result<T, Failure>>) -> Res
 /// The height and age of what an answer rests on: no proof says that there is nothing newer.
 pub(super) fn as_of(decision: &Decision) -> String {
     let made_ms = decision.time_us.get() / 1000;
-    let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |now| now.as_millis());
-    let age = u64::try_from(now_ms).unwrap_or(u64::MAX).saturating_sub(made_ms);
+    let age = now_ms().saturating_sub(made_ms);
     format!("height {}, {} ({} ago)", decision.height, utc_from_ms(made_ms), format_duration(age))
-}
-
-/// A span of time as people say it.
-pub(super) fn format_duration(ms: u64) -> String {
-    match ms {
-        0..1000 => format!("{ms} ms"),
-        1000..120_000 => format!("{} s", ms / 1000),
-        120_000..7_200_000 => format!("{} min", ms / 60_000),
-        7_200_000..172_800_000 => format!("{} h", ms / 3_600_000),
-        _ => format!("{} days", ms / 86_400_000),
-    }
 }
 
 fn read_endpoints() -> Result<(PathBuf, Option<Endpoints>), Failure> {
@@ -149,22 +137,59 @@ fn read_endpoints() -> Result<(PathBuf, Option<Endpoints>), Failure> {
 }
 
 fn endpoint_at(address: &str) -> Endpoint {
-    let (name, grpc) = (address.to_owned(), address.to_owned());
+    let name = address.to_owned();
+    let grpc = address.to_owned();
     Endpoint { name, grpc, http: None, admin: None, p2p: None, pid: None }
 }
 
-fn invalid_hash() -> Failure {
-    Failure::usage("the genesis hash is not 64 hex digits", "copy it from a source you trust")
+/// 64 KiB: a few settings, some with a key in them.
+const SETTINGS_BYTES_MAX: usize = 64 * 1024;
+
+/// Where the brokers are found. Without options: as endpoints.json says.
+#[derive(Args)]
+pub(super) struct BrokerArgs {
+    /// A broker of Apache Kafka; may be given again.
+    #[arg(long, value_name = "HOST:PORT")]
+    broker: Vec<String>,
+    /// File with more settings of its client, one `name=value` on each line, by librdkafka's names: security above all.
+    #[arg(long, env = "CYBERMESH_KAFKA_SETTINGS", value_name = "FILE")]
+    kafka_settings: Option<PathBuf>,
 }
 
-#[cfg(test)]
-mod tests {
-    use super::format_duration;
-
-    #[test]
-    fn durations_use_a_readable_unit() {
-        for (ms, text) in [(7, "7 ms"), (61_000, "61 s"), (180_000, "3 min"), (90_000_000, "25 h")] {
-            assert_eq!(format_duration(ms), text);
+impl BrokerArgs {
+    /// The way to them.
+    pub(super) fn find(&self, cluster: &Cluster) -> Result<Connection, Failure> {
+        let brokers = if self.broker.is_empty() { &cluster.brokers } else { &self.broker };
+        if brokers.is_empty() {
+            return Err(Failure::usage(
+                "no broker to ask",
+                "give --broker, or go where endpoints.json names one",
+            ));
         }
+        let text = match &self.kafka_settings {
+            Some(file) => String::from_utf8_lossy(&files::read(file, SETTINGS_BYTES_MAX)?).into_owned(),
+            None => String::new(),
+        };
+        let lines = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
+        let setting = |line: &str| {
+            let pair =
+                line.split_once('=').map(|(name, value)| (name.trim().to_owned(), value.trim().to_owned()));
+            // Never the line itself: it may hold a secret.
+            pair.ok_or_else(|| Failure::usage("a line of --kafka-settings is no setting", "write name=value"))
+        };
+        let more = lines.map(setting).collect::<Result<_, _>>()?;
+        Ok(Connection { bootstrap: brokers.join(","), more, embedded: false })
     }
+
+    /// Whether some are known at all.
+    pub(super) fn are_known(&self, cluster: &Cluster) -> bool {
+        !self.broker.is_empty() || !cluster.brokers.is_empty()
+    }
+}
+
+/// Parses the value of `--genesis`.
+pub(super) fn parse_genesis(hash: &str) -> Result<ChainId, Failure> {
+    let malformed =
+        || Failure::usage("the genesis hash is not 64 hex digits", "copy it from a source you trust");
+    Ok(ChainId(Digest::from_hex(hash).ok_or_else(malformed)?))
 }

@@ -14,17 +14,17 @@ use cybermesh_proto::message::pb::event::v1::{Event, RuleRequest};
 use cybermesh_proto::message::{RULE_REQUEST_TYPE, rule_request};
 use prost::Message as _;
 
-use super::draft::now_ms;
 use super::failure::Failure;
-use super::keys::PassphraseFile;
-use super::nodes::{Cluster, NodeArgs, block_on, format_duration};
+use super::nodes::{Cluster, NodeArgs, block_on};
 use super::outcome;
 use super::output::Answer;
-use super::producer::{next_seq, registered};
-use super::rules::{Target, precedence, strongest};
+use super::passphrase::PassphraseFile;
+use super::rows::{next_seq, registered, score};
+use super::rule_rows::{Target, precedence, strongest};
 use crate::client::Client;
 use crate::home::OPERATOR_KEY;
 use crate::produce::{OPERATOR_STREAM, Producer};
+use crate::time::{format_duration, now_ms};
 
 /// 8 sequence numbers are tried for one event: so many commands can use one key at the same time.
 const ATTEMPTS_MAX: u32 = 8;
@@ -119,7 +119,7 @@ pub(super) fn create(arguments: &Create, verb: RuleAction) -> Result<Answer, Fai
     };
     block_on(async {
         let mut sender = operator.connect().await?;
-        let ttl_max = outcome::score(&mut sender.client, &subject, 0).await?.parameters.requested_ttl_max_ms;
+        let ttl_max = score(&mut sender.client, &subject, 0).await?.parameters.requested_ttl_max_ms;
         if *ttl > ttl_max {
             let what = format!("a rule of this chain stands for at most {}", format_duration(ttl_max));
             return Err(Failure::usage(what, "choose a shorter --ttl"));
@@ -215,7 +215,7 @@ async fn only_rule(client: &mut Client, subject: &Subject, scope: &str) -> Resul
 }
 
 fn describe(verb: RuleAction, subject: &Subject, scope: &str) -> String {
-    let scope_label = super::rules::scope_label(scope);
+    let scope_label = super::rule_rows::scope_label(scope);
     format!("{} {} {}, for {scope_label}", verb.name(), subject.kind.as_str(), subject.value.as_str())
 }
 

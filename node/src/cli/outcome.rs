@@ -5,9 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use cybermesh_executor::parameters::Parameters;
-use cybermesh_executor::rows::{Space, decode, keys};
-use cybermesh_executor::score::{ReviewStatus as FindingVerdict, ScoreRow, decayed};
+use cybermesh_executor::score::{ReviewStatus as FindingVerdict, decayed};
 use cybermesh_executor::subject::Subject;
 use cybermesh_proto::agree::{Item, ItemKind};
 use cybermesh_proto::event::SignedEvent;
@@ -15,12 +13,14 @@ use cybermesh_proto::limits::ITEM_BYTES_MAX;
 use cybermesh_proto::{Class, Code, Digest, ItemId, Refusal};
 use cybermesh_verify::Standing;
 
-use super::dlq::{self, BrokerArgs};
+use super::dlq;
 use super::failure::{Exit, Failure};
 use super::files;
-use super::nodes::{Cluster, NodeArgs, as_of, block_on};
-use super::output::{Answer, utc_from_ms};
+use super::nodes::{BrokerArgs, Cluster, NodeArgs, block_on};
+use super::output::Answer;
+use super::rows::{points, score};
 use crate::client::{Client, ProvenItem, Sent, send};
+use crate::time::utc_from_ms;
 
 /// A year of waiting at most: a deadline must fit the clock.
 const WITHIN_S_MAX: u64 = 365 * 86_400;
@@ -113,7 +113,8 @@ pub(super) async fn deliver(
 
 /// `cybermesh receipt`
 pub(super) fn receipt(arguments: &Receipt) -> Result<Answer, Failure> {
-    let (cluster, id) = (arguments.nodes.find()?, identity(&arguments.item)?);
+    let cluster = arguments.nodes.find()?;
+    let id = identity(&arguments.item)?;
     let proven = block_on(async { find(&mut cluster.client().await?, id).await })?;
     files::create(&arguments.out, &proven.receipt)?;
     if arguments.out == Path::new("-") {
@@ -129,7 +130,8 @@ pub(super) fn receipt(arguments: &Receipt) -> Result<Answer, Failure> {
 
 /// `cybermesh event why`
 pub(super) fn why(arguments: &Why) -> Result<Answer, Failure> {
-    let (cluster, id) = (arguments.nodes.find()?, identity(&arguments.event)?);
+    let cluster = arguments.nodes.find()?;
+    let id = identity(&arguments.event)?;
     let decided = block_on(async {
         let mut client = cluster.client().await?;
         match client.item(id, 0).await? {
@@ -201,46 +203,6 @@ async fn weight(
         .field("as of", score.as_of))
 }
 
-/// The score of a subject with what it rests on, proven.
-pub(super) struct Score {
-    pub(super) record: ScoreRow,
-    pub(super) parameters: Parameters,
-    pub(super) now_ms: u64,
-    pub(super) as_of: String,
-}
-
-impl Score {
-    /// The score when the block was made.
-    pub(super) fn points(&self) -> u16 {
-        self.record.score(self.now_ms, self.parameters.half_life_ms)
-    }
-}
-
-/// After a height; 0 is the newest certified one.
-pub(super) async fn score(client: &mut Client, subject: &Subject, height: u64) -> Result<Score, Failure> {
-    let proven_row = client.row(keys::subject(subject), height).await?;
-    let (height, now_ms) = (proven_row.decision.height.get(), proven_row.decision.time_us.get() / 1000);
-    let parameters = client.row(keys::single(Space::Parameters), height).await?;
-    let record = match &proven_row.proof.value {
-        Some(value) => decode(proven_row.proof.key.as_slice(), value.as_slice()),
-        None => Ok(ScoreRow::default()),
-    };
-    let parameters = parameters
-        .proof
-        .value
-        .map_or_else(|| Ok(Parameters::default()), |value| decode(&[], value.as_slice()));
-    let unknown = |error: cybermesh_executor::view::ViewError| {
-        Failure::refused("a row of a later version", Refusal::new(Code::WireVersion, error.to_string()))
-    };
-    let (record, parameters) = (record.map_err(unknown)?, parameters.map_err(unknown)?);
-    Ok(Score { record, parameters, now_ms, as_of: as_of(&proven_row.decision) })
-}
-
-/// Basis points as a part of one.
-pub(super) fn points(basis_points: u16) -> String {
-    format!("{}.{:04}", basis_points / 10_000, basis_points % 10_000)
-}
-
 pub(super) async fn find(client: &mut Client, id: ItemId) -> Result<ProvenItem, Failure> {
     client.item(id, 0).await?.ok_or_else(|| no_outcome(client, id))
 }
@@ -270,19 +232,10 @@ pub(super) fn with_id(answer: Answer, kind: ItemKind, id: ItemId) -> Answer {
     if kind == ItemKind::Event { answer.json_field("event_id", id.to_string()) } else { answer }
 }
 
-/// A verdict in a table.
-pub(super) const fn verdict_label(verdict: FindingVerdict) -> &'static str {
-    match verdict {
-        FindingVerdict::None => "none",
-        FindingVerdict::Confirmed => "confirmed",
-        FindingVerdict::Refuted => "refuted",
-        FindingVerdict::FalsePositive => "false positive",
-    }
-}
-
 pub(super) fn describe(proven: &ProvenItem) -> Answer {
     let verdict = &proven.verdict;
-    let (outcome, redriven) = (verdict.outcome, proven.redriven.as_ref().map(SignedEvent::id));
+    let outcome = verdict.outcome;
+    let redriven = proven.redriven.as_ref().map(SignedEvent::id);
     let (kind, item) = match redriven {
         Some(event) => (ItemKind::Event, event),
         None => (verdict.kind, verdict.item),

@@ -4,7 +4,8 @@ use std::io::Write as _;
 use std::process::ExitCode;
 
 use clap::ValueEnum;
-use serde_json::{Map, Value};
+use cybermesh_proto::Code;
+use serde_json::{Map, Value, json};
 
 use super::failure::{Exit, Failure};
 
@@ -165,30 +166,35 @@ fn field_name(label: &str) -> String {
     words.filter(|word| !word.is_empty()).collect::<Vec<_>>().join("_")
 }
 
-/// A moment in UTC as people read it: `2026-11-21T11:54:22.629Z`.
-pub(crate) fn utc_from_ms(ms: u64) -> String {
-    const DAY_MS: u64 = 86_400_000;
-    let (days, in_day) = (ms / DAY_MS, ms % DAY_MS);
-    let (year, month, day) = civil_from_days(days);
-    let (hour, minute, second) = (in_day / 3_600_000, in_day / 60_000 % 60, in_day / 1000 % 60);
-    format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{:03}Z", ms % 1000)
-}
-
-/// Days since 1970-01-01 as a date, by eras of 400 years that begin in March, so that leap days come last.
-fn civil_from_days(days: u64) -> (u64, u64, u64) {
-    let from_era = days + 719_468;
-    let (era, day_of_era) = (from_era / 146_097, from_era % 146_097);
-    let year_of_era = (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let shifted = (5 * day_of_year + 2) / 153;
-    let (day, month) =
-        (day_of_year - (153 * shifted + 2) / 5 + 1, if shifted < 10 { shifted + 3 } else { shifted - 9 });
-    (year_of_era + era * 400 + u64::from(month <= 2), month, day)
+/// Prints the failure and gives its exit code.
+pub(super) fn print_failure(failure: &Failure, format: Format) -> ExitCode {
+    let code = failure.refusal_code();
+    let remedy = failure.remedy.as_deref().or(code.map(Code::remedy)).unwrap_or_default();
+    match format {
+        _ if failure.exit == Exit::ClosedPipe => {}
+        Format::Table => {
+            eprintln!("error: {}", failure.what);
+            if let Some(refusal) = &failure.because {
+                eprintln!("  code     {} ({})", refusal.code, refusal.code.number());
+                eprintln!("  meaning  {}", refusal.code.meaning());
+                eprintln!("  because  {}", refusal.note);
+            }
+            if !remedy.is_empty() {
+                eprintln!("  do       {remedy}");
+            }
+        }
+        Format::Json => {
+            let note = failure.because.as_ref().map(|refusal| refusal.note.as_ref());
+            let code = code.map(Code::name);
+            eprintln!("{}", json!({ "error": failure.what, "code": code, "because": note, "do": remedy }));
+        }
+    }
+    ExitCode::from(failure.exit as u8)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Answer, utc_from_ms};
+    use super::Answer;
 
     #[test]
     fn table_is_aligned_in_text_and_a_list_in_json() {
@@ -208,19 +214,6 @@ mod tests {
             ("keys.passphrase_file", "keys.passphrase_file"),
         ] {
             assert_eq!(Answer::new("one").field(label, "1").to_json()[name], "1");
-        }
-    }
-
-    #[test]
-    fn timestamps_format_as_utc_across_leap_days() {
-        for (ms, text) in [
-            (0, "1970-01-01T00:00:00.000Z"),
-            (951_782_399_999, "2000-02-28T23:59:59.999Z"),
-            (951_782_400_000, "2000-02-29T00:00:00.000Z"),
-            (1_795_262_062_629, "2026-11-21T11:54:22.629Z"),
-            (4_107_542_400_000, "2100-03-01T00:00:00.000Z"),
-        ] {
-            assert_eq!(utc_from_ms(ms), text);
         }
     }
 }

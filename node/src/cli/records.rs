@@ -141,6 +141,7 @@ fn answer(report: &Report, arguments: &Records) -> Answer {
 fn row(finding: &Finding) -> Vec<String> {
     let Finding { topic, partition, offset, number, refusal } = finding;
     let or_dash = |number: &Option<u64>| number.map_or_else(|| "-".into(), |number| number.to_string());
-    let (code, note) = (refusal.code.name().into(), refusal.note.to_string());
+    let code = refusal.code.name().into();
+    let note = refusal.note.to_string();
     vec![topic.clone(), partition.to_string(), or_dash(offset), or_dash(number), code, note]
 }

@@ -2,19 +2,21 @@
 
 use clap::{Args, Subcommand};
 use cybermesh_executor::protected::Protected;
-use cybermesh_executor::rows::{Origin, RuleAction, RuleRow, Space, decode, keys};
+use cybermesh_executor::rows::{Origin, RuleAction, RuleRow, Space, keys};
 use cybermesh_executor::score::Corroboration;
 use cybermesh_executor::subject::Subject;
 use cybermesh_proto::agree::Decision;
-use cybermesh_proto::state_proof::StateProof;
 use cybermesh_proto::{Code, ItemId, Refusal};
 
 use super::failure::Failure;
-use super::nodes::{NodeArgs, as_of, block_on, format_duration};
+use super::nodes::{NodeArgs, as_of, block_on};
 use super::operator;
-use super::outcome::{Score, event_of, points, score, verdict_label};
-use super::output::{Answer, utc_from_ms};
+use super::outcome::event_of;
+use super::output::Answer;
+use super::rows::{Score, points, score, verdict_label};
+use super::rule_rows::{Target, creator, line, precedence, reason, rule, scope_label, subject_label, until};
 use crate::client::{Client, ClientError};
+use crate::time::utc_from_ms;
 
 /// 10,000 rules in a list: more are for programs, which page by themselves.
 const RULES_MAX: usize = 10_000;
@@ -44,15 +46,6 @@ pub(super) struct List {
 }
 
 #[derive(Args)]
-pub(super) struct Target {
-    /// Such as 10.0.0.5, 10.0.0.0/24 or evil.example.
-    subject: String,
-    /// The kind of the subject, if its text does not show it: user, service, process, file, device.
-    #[arg(long)]
-    kind: Option<String>,
-}
-
-#[derive(Args)]
 pub(super) struct Explain {
     #[command(flatten)]
     target: Target,
@@ -79,7 +72,9 @@ fn list_rules(list: &List) -> Result<Answer, Failure> {
     block_on(async {
         let mut client = cluster.client().await?;
         let (mut from, below) = keys::below(Space::Rules, None);
-        let (mut rules, mut height, mut decision) = (Vec::new(), 0, None);
+        let mut rules = Vec::new();
+        let mut height = 0;
+        let mut decision = None;
         while rules.len() < RULES_MAX {
             let (at, rows, next) = client.rows((from, below.clone()), height).await?;
             rules.extend(rows.iter().map(rule).collect::<Result<Vec<_>, _>>()?);
@@ -90,8 +85,10 @@ fn list_rules(list: &List) -> Result<Answer, Failure> {
             from = next;
         }
         let lines = rules.iter().map(line).collect();
-        let answer = Answer::new(format!("{} rules stand", rules.len()));
-        let answer = decision.iter().fold(answer, |answer, decision| answer.field("proven", as_of(decision)));
+        let mut answer = Answer::new(format!("{} rules stand", rules.len()));
+        if let Some(decision) = &decision {
+            answer = answer.field("proven", as_of(decision));
+        }
         let answer =
             answer.field("not proven", format!("that the list is complete: so says {}", client.name()));
         Ok(answer.table(
@@ -104,7 +101,8 @@ fn list_rules(list: &List) -> Result<Answer, Failure> {
 
 fn explain_subject(explain: &Explain) -> Result<Answer, Failure> {
     let subject = explain.target.read()?;
-    let (kind, value) = (subject.kind.as_str(), subject.value.as_str());
+    let kind = subject.kind.as_str();
+    let value = subject.value.as_str();
     let cluster = explain.nodes.find()?;
     block_on(async {
         let mut client = cluster.client().await?;
@@ -158,28 +156,6 @@ fn explain_subject(explain: &Explain) -> Result<Answer, Failure> {
             others,
         ))
     })
-}
-
-/// Describes the strongest of the `wanted` rules that cover a subject in a scope. The text is only a hint, so a failed query
-/// gives `None` and does not stop the operator's command.
-pub(super) async fn strongest(
-    client: &mut Client,
-    subject: &Subject,
-    scope: &str,
-    wanted: impl Fn(&RuleRow) -> bool,
-) -> Option<String> {
-    let (_, rows) = client.rules(subject).await.ok()?;
-    let rules = rows.iter().filter_map(|row| rule(row).ok());
-    let rules =
-        rules.filter(|rule| (scope == "*" || ["*", scope].contains(&rule.scope.as_str())) && wanted(rule));
-    let rule = rules.max_by_key(|rule| (rule.priority, precedence(rule.action)))?;
-    let scope_label = scope_label(rule.scope.as_str());
-    Some(format!(
-        "{} {}, for {scope_label}, priority {}",
-        rule.action.name(),
-        subject_label(&rule),
-        rule.priority
-    ))
 }
 
 /// That there is no rule by the score is proven; that nobody asked for one is what the node says.
@@ -261,7 +237,8 @@ async fn event(client: &mut Client, id: ItemId, score: &Score) -> Result<Vec<Str
     };
     let Some(event) = event_of(&found)? else { return Ok(vec![id.to_string(), "not an event".into()]) };
     let finding = score.record.contributions.iter().find(|one| one.event == id);
-    let (height, producer) = (found.verdict.height, event.producer().to_string());
+    let height = found.verdict.height;
+    let producer = event.producer().to_string();
     let short = producer.chars().take(16).collect();
     let event = event.event();
     Ok(vec![
@@ -272,78 +249,4 @@ async fn event(client: &mut Client, id: ItemId, score: &Score) -> Result<Vec<Str
         format!("height {height}"),
         finding.map_or("–", |one| verdict_label(one.verdict)).to_owned(),
     ])
-}
-
-fn rule(proof: &StateProof) -> Result<RuleRow, Failure> {
-    let value = proof.value.as_ref().map(|value| value.as_slice()).unwrap_or_default();
-    decode(proof.key.as_slice(), value).map_err(|error| {
-        Failure::refused("a rule of a later version", Refusal::new(Code::WireVersion, error.to_string()))
-    })
-}
-
-impl Target {
-    pub(super) fn read(&self) -> Result<Subject, Failure> {
-        let text = self.subject.as_str();
-        let guess = if text.contains('/') { "cidr" } else { "host" };
-        let subject = Subject::parse(self.kind.as_deref().unwrap_or(guess), text);
-        subject.ok_or_else(|| {
-            let kind = self.kind.as_deref().unwrap_or("address, prefix or host name");
-            Failure::usage(
-                format!("{text} is not a valid {kind}"),
-                "correct it, or name its kind with --kind",
-            )
-        })
-    }
-}
-
-/// Among rules of one priority.
-pub(super) const fn precedence(verb: RuleAction) -> u8 {
-    match verb {
-        RuleAction::Deny => 3,
-        RuleAction::Quarantine => 2,
-        RuleAction::Allow => 1,
-    }
-}
-
-fn line(rule: &RuleRow) -> Vec<String> {
-    let (action, priority) = (rule.action.name().to_owned(), rule.priority.to_string());
-    vec![
-        subject_label(rule),
-        action,
-        scope_label(rule.scope.as_str()),
-        priority,
-        creator(rule),
-        utc_from_ms(rule.expires_ms),
-        reason(rule),
-    ]
-}
-
-fn subject_label(rule: &RuleRow) -> String {
-    format!("{} {}", rule.subject.kind.as_str(), rule.subject.value.as_str())
-}
-
-pub(super) fn scope_label(scope: &str) -> String {
-    if scope == "*" { "everybody".into() } else { format!("tenant {scope}") }
-}
-
-fn creator(rule: &RuleRow) -> String {
-    match (rule.origin, rule.by) {
-        (Origin::Automatic, _) => "the score of its subject".into(),
-        (Origin::Requested, Some(kid)) => {
-            format!("operator {}", kid.to_string().chars().take(16).collect::<String>())
-        }
-        (Origin::Requested, None) => "an operator".into(),
-    }
-}
-
-fn reason(rule: &RuleRow) -> String {
-    String::from_utf8_lossy(rule.reason.as_slice()).into_owned()
-}
-
-fn until(rule: &RuleRow, now_ms: u64) -> String {
-    format!(
-        "{} (in {})",
-        utc_from_ms(rule.expires_ms),
-        format_duration(rule.expires_ms.saturating_sub(now_ms))
-    )
 }

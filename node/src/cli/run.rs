@@ -201,7 +201,8 @@ fn print_suggestions(cluster: &LocalCluster) {
 
 /// Waits until every node takes part and something is certified.
 async fn ready(cluster: &mut LocalCluster) -> Result<(), SetupError> {
-    let (begin, mut ticker) = (Instant::now(), interval(POLL_INTERVAL));
+    let begin = Instant::now();
+    let mut ticker = interval(POLL_INTERVAL);
     loop {
         ticker.tick().await;
         check_alive(cluster)?;

@@ -2,16 +2,16 @@
 
 use clap::{Args, Subcommand};
 use cybermesh_executor::parameters::Parameters;
-use cybermesh_executor::rows::{Conduct, EpochRow, KeyRow, Row, Stream, decode};
+use cybermesh_executor::rows::{Conduct, EpochRow, KeyRow, Stream};
 use cybermesh_executor::score::ScoreRow;
 use cybermesh_proto::wire::encode_canonical;
-use cybermesh_proto::{Code, Refusal};
 
 use super::failure::{Exit, Failure};
 use super::nodes::{NodeArgs, as_of, block_on};
-use super::outcome::{points, score, verdict_label};
 use super::output::Answer;
+use super::rows::{points, read, score, verdict_label};
 use crate::api::RowName;
+use crate::time::format_duration;
 
 #[derive(Subcommand)]
 pub(super) enum Command {
@@ -47,7 +47,8 @@ pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
         Failure::usage(what, "see `cybermesh state get --help`")
     };
     let wanted = RowName::parse(&get.kind, &get.value).ok_or_else(unknown)?;
-    let (cluster, name) = (get.nodes.find()?, format!("{} {}", get.kind, get.value));
+    let cluster = get.nodes.find()?;
+    let name = format!("{} {}", get.kind, get.value);
     let (proven_row, answer) = block_on(async {
         let mut client = cluster.client().await?;
         let proven_row = client.row(wanted.key(), get.at_height).await?;
@@ -122,7 +123,7 @@ fn record(answer: Answer, record: &ScoreRow, now_ms: u64) -> Answer {
         let producer =
             record.contributors.get(usize::from(one.contributor)).map(|backer| backer.kid.to_string());
         let producer = producer.unwrap_or_default().chars().take(16).collect();
-        let age = super::nodes::format_duration(now_ms.saturating_sub(one.at_ms));
+        let age = format_duration(now_ms.saturating_sub(one.at_ms));
         vec![
             one.event.to_string(),
             points(one.weight),
@@ -155,12 +156,6 @@ fn key(answer: Answer, row: &KeyRow) -> Answer {
         &["from height", "may sign", "standing", "signatures"],
         row.terms.iter().map(line).collect(),
     )
-}
-
-pub(super) fn read<R: Row>(value: &[u8]) -> Result<R, Failure> {
-    decode(&[], value).map_err(|error| {
-        Failure::refused("a row of a later version", Refusal::new(Code::WireVersion, error.to_string()))
-    })
 }
 
 fn hex(bytes: &[u8]) -> String {

@@ -4,15 +4,17 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use cybermesh_keys::read_public_file;
+use cybermesh_proto::ChainId;
 use cybermesh_proto::limits::RECEIPT_BYTES_MAX;
 use cybermesh_proto::wire::Wire as _;
-use cybermesh_proto::{ChainId, Digest};
 use cybermesh_verify::{EpochMemory, ProducerCheck, PureRust, Standing, Trust, Verdict, verify_receipt};
 
 use super::failure::{Exit, Failure};
 use super::files;
-use super::output::{Answer, utc_from_ms};
+use super::nodes::parse_genesis;
+use super::output::Answer;
 use super::records::{self, Records};
+use crate::time::utc_from_ms;
 
 #[derive(Subcommand)]
 pub(super) enum Command {
@@ -49,18 +51,12 @@ pub(super) struct Receipt {
 pub(super) fn run(command: Command) -> Result<Answer, Failure> {
     match command {
         Command::Receipt(receipt) => check(&receipt),
-        Command::Records(records) => records::check(&records, chain(&records.genesis)?),
+        Command::Records(records) => records::check(&records, parse_genesis(&records.genesis)?),
     }
 }
 
-fn chain(hash: &str) -> Result<ChainId, Failure> {
-    let malformed =
-        || Failure::usage("the genesis hash is not 64 hex digits", "copy it from a source you trust");
-    Ok(ChainId(Digest::from_hex(hash).ok_or_else(malformed)?))
-}
-
 fn check(arguments: &Receipt) -> Result<Answer, Failure> {
-    let chain = chain(&arguments.genesis)?;
+    let chain = parse_genesis(&arguments.genesis)?;
     let memory = remembered(arguments, chain)?;
     let producer = arguments.producer.as_ref().map(|path| read_public_file(path)?.bundle()).transpose()?;
     let trust = Trust { chain, memory: memory.as_ref(), producer: producer.as_ref() };

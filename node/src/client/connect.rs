@@ -107,10 +107,10 @@ impl Service<Uri> for TlsChannelConnector {
             let host = address.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
             let tcp = TcpStream::connect((host.as_str(), address.port_u16().unwrap_or_default())).await?;
             tcp.set_nodelay(true)?;
-            let name = ServerName::try_from(host).map_err(io::Error::mismatch)?;
+            let name = ServerName::try_from(host).map_err(io::Error::other)?;
             let mut link = tls.connect(name, tcp).await?;
             // With TLS 1.3 the node says only now what it thinks of our certificate; otherwise it speaks first in HTTP/2.
-            let refused = |cause| io::Error::mismatch(format!("it does not take our certificate: {cause}"));
+            let refused = |cause| io::Error::other(format!("it does not take our certificate: {cause}"));
             link.fill_buf().await.map_err(refused)?;
             Ok(TokioIo::new(link))
         })

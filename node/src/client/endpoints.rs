@@ -62,7 +62,7 @@ impl Endpoints {
     /// Writes the file into a folder, in place of the one there: whoever reads it finds the old or the new one.
     pub fn write(&self, folder: &Path) -> std::io::Result<()> {
         let temporary = folder.join("endpoints.json.new");
-        let text = serde_json::to_string_pretty(self).map_err(std::io::Error::misspelt)?;
+        let text = serde_json::to_string_pretty(self).map_err(std::io::Error::other)?;
         std::fs::write(&temporary, text + "\n")?;
         std::fs::File::open(&temporary)?.sync_all()?;
         std::fs::rename(temporary, folder.join(Self::FILE))

@@ -11,14 +11,11 @@
 mod connect;
 mod endpoints;
 mod error;
-mod proofs;
-mod retry;
 mod rpc;
 mod send;
 
 pub use connect::{Channels, connect};
 pub use endpoints::{Endpoint, Endpoints};
 pub use error::ClientError;
-pub use retry::Backoff;
 pub use rpc::{Client, ProvenBlock, ProvenItem, ProvenRow};
-pub use send::{Sent, send};
+pub use send::{Backoff, Sent, send};

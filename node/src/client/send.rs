@@ -9,10 +9,14 @@ use cybermesh_proto::agree::Item;
 use cybermesh_proto::{ChainId, Class, Code};
 use tokio::time::Instant;
 
-use super::{Backoff, Channels, Client, ClientError, Endpoint, ProvenItem};
+use super::{Channels, Client, ClientError, Endpoint, ProvenItem};
 
 /// 5 s for one node to have it decided; after that another one gets it too.
 const OUTCOME_WAIT_MS: u32 = 5000;
+/// 50 ms before the second attempt.
+const BACKOFF_MIN: Duration = Duration::from_millis(50);
+/// 2 s at most.
+const BACKOFF_MAX: Duration = Duration::from_secs(2);
 
 /// An item that has an outcome.
 pub struct Sent {
@@ -33,7 +37,8 @@ pub async fn send(
     item: &Item,
     within: Duration,
 ) -> Result<Sent, ClientError> {
-    let (until, mut backoff) = (Instant::now() + within, Backoff::default());
+    let until = Instant::now() + within;
+    let mut backoff = Backoff::default();
     // Attempts in a row that ended with a refusal, and with a refusal or silence.
     let mut refusals = 0;
     let mut failures = 0;
@@ -99,4 +104,45 @@ fn is_permanent_refusal<T>(attempt: &Result<T, ClientError>) -> bool {
     matches!(code, Code::EventSeqUsed | Code::EventTooManyStreams)
         || code.name().starts_with("auth")
         || (code.class() == Class::NotInBlock && !code.name().starts_with("mempool"))
+}
+
+/// The next pause.
+#[derive(Clone, Copy, Debug)]
+pub struct Backoff(Duration);
+
+impl Default for Backoff {
+    fn default() -> Self {
+        Self(BACKOFF_MIN)
+    }
+}
+
+impl Backoff {
+    /// Waits, and doubles the next pause.
+    #[allow(clippy::disallowed_methods, reason = "this is where attempts wait")]
+    pub async fn wait(&mut self) {
+        let pause = self.0;
+        self.0 = pause.saturating_mul(2).min(BACKOFF_MAX);
+        tokio::time::sleep(jittered(pause)).await;
+    }
+}
+
+/// Between half and the whole of a pause.
+fn jittered(pause: Duration) -> Duration {
+    let mut random = [0; 1];
+    // Without randomness all wait the whole of it.
+    let part = if getrandom::fill(&mut random).is_ok() { u32::from(random[0]) } else { 255 };
+    pause / 2 + pause / 510 * part
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn jitter_stays_between_half_and_full_delay() {
+        for _ in 0..100 {
+            let pause = jittered(BACKOFF_MAX);
+            assert!(pause >= BACKOFF_MAX / 2 && pause <= BACKOFF_MAX, "{pause:?}");
+        }
+    }
 }

@@ -9,8 +9,6 @@ use std::time::{Duration, Instant};
 
 use cybermesh_executor::rows::{Stream, decode, keys};
 use cybermesh_keys::Signer as _;
-use cybermesh_proto::event::Demand;
-use cybermesh_proto::genesis::Reach;
 use cybermesh_proto::{Code, ItemId, Kid, Refusal};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -20,7 +18,7 @@ use super::LocalCluster;
 use super::demo_load::{Counters, stream};
 use crate::SetupError;
 use crate::client::Client;
-use crate::home::{ClusterPlan, ProducerPlan, open_keys};
+use crate::home::open_keys;
 use crate::produce::{DEMO_STREAM, Producer};
 
 /// Who is attacked from, in the tour: an address that documents may use.
@@ -29,18 +27,6 @@ const ATTACKER: &str = "203.0.113.66";
 const TIMEOUT: Duration = Duration::from_secs(90);
 /// 100 ms between two looks.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-
-/// The plan of the tour's cluster: three detectors of two tenants, none of which can block anybody alone, and what their events owe.
-pub(super) fn with_detectors(plan: ClusterPlan, demand: Demand) -> ClusterPlan {
-    let detector = |name: &str, tenant: &str| ProducerPlan {
-        demand,
-        reach: Reach::Together,
-        ..ProducerPlan::detector(name, tenant)
-    };
-    let producers =
-        vec![detector("edge-1", "acme"), detector("edge-2", "acme"), detector("mail-1", "globex")];
-    ClusterPlan { producers, operator_tenant: Some("acme".to_owned()), ..plan }
-}
 
 /// The events that go on meanwhile.
 struct Background {
@@ -140,8 +126,9 @@ fn begin(cluster: &LocalCluster) -> Result<Background, SetupError> {
     let kids = producers.iter().map(|producer| producer.keys.bundle().kid()).collect();
     let count = Arc::new(Counters::default());
     let (end, ended) = watch::channel(false);
-    let (bus, genesis, counted) =
-        (cluster.embedded.clone().unwrap_or_default(), cluster.genesis.clone(), Arc::clone(&count));
+    let bus = cluster.embedded.clone().unwrap_or_default();
+    let genesis = cluster.genesis.clone();
+    let counted = Arc::clone(&count);
     let stream = move || stream(&bus, &genesis, producers, ATTACKER, &counted, &ended);
     let task = tokio::task::spawn_blocking(stream);
     Ok(Background { producers: kids, count, end, task })

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use cybermesh_ingest::kafka::{Connection, Consumer, Sender, outcome};
 use cybermesh_ingest::source::Record;
@@ -17,6 +17,7 @@ use tokio::sync::watch;
 
 use crate::SetupError;
 use crate::produce::{DEMO_STREAM, Producer};
+use crate::time::now_ms;
 
 /// Where it is written to.
 const TOPIC: &str = "ai.anomalies.v1";
@@ -52,7 +53,9 @@ pub(super) fn stream(
     let sender = Sender::new(bus).map_err(|error| broken(&error))?;
     let mut consumer =
         Consumer::new(bus, "cybermesh-demo", genesis.clone(), topics).map_err(|error| broken(&error))?;
-    let (mut open, mut first, mut stopped_at) = (BTreeSet::new(), None, None);
+    let mut open = BTreeSet::new();
+    let mut first = None;
+    let mut stopped_at = None;
     for number in 0_usize.. {
         if end.has_changed().is_err() {
             // Nobody waits for the outcomes any more.
@@ -77,8 +80,13 @@ pub(super) fn stream(
             written.map_err(|error| broken(&error))?;
         }
         for read in consumer.read(SEND_INTERVAL, &Fast).map_err(|error| broken(&error))? {
-            let proven = (read.judged == Judged::Next).then(|| outcome(&read.value)).flatten();
-            let Some((_, code)) = proven.filter(|(id, _)| open.remove(id)) else { continue };
+            if read.judged != Judged::Next {
+                continue;
+            }
+            let Some((id, code)) = outcome(&read.value) else { continue };
+            if !open.remove(&id) {
+                continue;
+            }
             let applied = matches!(code, Code::EventApplied | Code::EventAppliedLate);
             (if applied { &count.published } else { &count.lost }).fetch_add(1, Ordering::Relaxed);
         }
@@ -88,11 +96,10 @@ pub(super) fn stream(
 }
 
 fn finding(subject: &str) -> Event {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     Event {
         r#type: "Anomaly.BruteForce.v1".into(),
         stream: DEMO_STREAM,
-        created_at_ms: u64::try_from(now.as_millis()).unwrap_or(u64::MAX),
+        created_at_ms: now_ms(),
         entity_kind: "ip".into(),
         entity_value: subject.to_owned(),
         severity_id: 5,

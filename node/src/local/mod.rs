@@ -6,9 +6,7 @@
 mod cluster;
 mod demo;
 mod demo_load;
-mod ports;
 
 pub use crate::bench::processor_us;
-pub use cluster::{LocalCluster, LocalNode};
+pub use cluster::{LocalCluster, LocalNode, free_ports};
 pub use demo::demo;
-pub use ports::free as free_ports;

@@ -6,12 +6,12 @@ use clap::Args;
 use cybermesh_ingest::kafka::{Place, read_at};
 use cybermesh_proto::Code;
 
-use super::BrokerArgs;
 use super::entry::{DlqEntry, Source};
 use crate::cli::failure::Failure;
 use crate::cli::files;
-use crate::cli::nodes::{Cluster, NodeArgs, block_on};
-use crate::cli::output::{Answer, utc_from_ms};
+use crate::cli::nodes::{BrokerArgs, Cluster, NodeArgs, block_on};
+use crate::cli::output::Answer;
+use crate::time::utc_from_ms;
 
 #[derive(Args)]
 pub(in crate::cli) struct Inspect {
@@ -35,7 +35,8 @@ pub(super) fn inspect(arguments: &Inspect) -> Result<Answer, Failure> {
     );
     let answer = match &entry.event {
         Some(event) => {
-            let (id, fields) = (event.id(), event.event());
+            let id = event.id();
+            let fields = event.event();
             let now = block_on(async { Ok(cluster.client().await?.item(id, 0).await?) })?;
             let now = now.map_or_else(
                 || "no block has an outcome of it".to_owned(),

@@ -6,25 +6,23 @@
 // Numbers come from a broker here, and an overflow would end the process.
 #![deny(clippy::arithmetic_side_effects, clippy::indexing_slicing)]
 
-mod brokers;
 mod entry;
 mod inspect;
 mod redrive;
 mod retry;
 
 use std::collections::BTreeMap;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use clap::{Args, Subcommand};
 use cybermesh_ingest::kafka::{is_embedded, purge};
 
-pub(super) use brokers::BrokerArgs;
 pub(super) use entry::{DlqEntry, find_by_event};
 pub(super) use inspect::describe;
 
 use super::failure::Failure;
-use super::nodes::{NodeArgs, block_on};
-use super::output::{Answer, utc_from_ms};
+use super::nodes::{BrokerArgs, NodeArgs, block_on};
+use super::output::Answer;
+use crate::time::{now_ms, utc_from_ms};
 use entry::{Filter, INBOUND_DLQ_TOPICS, outcomes};
 
 #[derive(Subcommand)]
@@ -136,8 +134,7 @@ fn purge_old(arguments: &Purge) -> Result<Answer, Failure> {
             "use Apache Kafka for this; the letters of this broker go when `dev` ends",
         ));
     }
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
-    let before = u64::try_from(now).unwrap_or(u64::MAX).saturating_sub(arguments.older_than);
+    let before = now_ms().saturating_sub(arguments.older_than);
     let topics = INBOUND_DLQ_TOPICS.map(str::to_owned);
     let count = block_on(async { Ok(purge(&connection, &topics, before).await?) })?;
     Ok(Answer::new(format!("{count} letters older than {} are deleted", utc_from_ms(before))))

@@ -66,7 +66,8 @@ pub(super) async fn build(
 ) -> Result<Option<Item>, Failure> {
     let refused = |refusal| Failure::refused("this event cannot be tried again", refusal);
     let event = &candidate.event;
-    let (stream, seq) = (event.event().stream, event.event().seq);
+    let stream = event.event().stream;
+    let seq = event.event().seq;
     let tried = client.row(keys::redriven(&event.producer(), stream, seq), 0).await?.proof.value;
     let tried = tried.map_or_else(|| Ok(Redriven::default()), |row| decode::<Redriven>(&[], row.as_slice()));
     let tried = tried.map_err(|error| refused(Refusal::new(Code::WireVersion, error.to_string())))?;
@@ -102,7 +103,7 @@ pub(super) async fn build(
 pub(super) async fn denial(cluster: &Cluster, event: &SignedEvent) -> Result<Option<Code>, Failure> {
     let proven_row = cluster.client().await?.row(keys::by_kid(Space::Keys, &event.producer()), 0).await?;
     let Some(row) = proven_row.proof.value else { return Ok(Some(Code::AuthnDenyUnknownKey)) };
-    let row: KeyRow = crate::cli::state::read(row.as_slice())?;
+    let row: KeyRow = crate::cli::rows::read(row.as_slice())?;
     Ok(match row.at(proven_row.decision.height) {
         None => Some(Code::AuthnDenyRevoked),
         Some(terms) if !terms.allows(&event.event().r#type) => Some(Code::AuthzDenyType),

@@ -18,9 +18,9 @@ use super::entry::{DlqEntry, Filter, Source, outcomes};
 use super::redrive::Candidate;
 use super::{inspect, redrive};
 use crate::cli::failure::Failure;
-use crate::cli::keys::PassphraseFile;
 use crate::cli::nodes::{Cluster, NodeArgs, block_on};
 use crate::cli::output::Answer;
+use crate::cli::passphrase::PassphraseFile;
 use crate::client::send;
 
 /// How often a record was tried again.
@@ -54,7 +54,8 @@ pub(in crate::cli) struct Retry {
 }
 
 pub(super) fn retry(arguments: &Retry) -> Result<Answer, Failure> {
-    let (cluster, filter) = (arguments.nodes.find()?, &arguments.filter);
+    let cluster = arguments.nodes.find()?;
+    let filter = &arguments.filter;
     // Before anything is written.
     let keys =
         arguments.key.as_deref().map(|file| open_service_keys(file, &arguments.passphrase)).transpose()?;
@@ -75,7 +76,8 @@ pub(super) fn retry(arguments: &Retry) -> Result<Answer, Failure> {
     for name in &arguments.dead_letters {
         retries.take(inspect::read_by_name(name, &filter.brokers, &cluster)?);
     }
-    let (written, rejected) = (retries.written()?, std::mem::take(&mut retries.rejected));
+    let written = retries.written()?;
+    let rejected = std::mem::take(&mut retries.rejected);
     let answer = Answer::new(format!("records written again: {written}"));
     let answer = match keys {
         _ if rejected.is_empty() => answer,

@@ -7,7 +7,6 @@ mod serve;
 mod signer;
 
 use std::path::{Path, PathBuf};
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use clap::{Args, Subcommand};
 use cybermesh_ingest::gateway::{Author, Settings, Source, Stream};
@@ -15,12 +14,12 @@ use cybermesh_ingest::source::Record;
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::{Digest, Kid, Refusal};
 
-use super::dlq::BrokerArgs;
 use super::failure::Failure;
 use super::files;
-use super::keys::PassphraseFile;
-use super::nodes::NodeArgs;
-use super::output::{Answer, utc_from_ms};
+use super::nodes::{BrokerArgs, NodeArgs};
+use super::output::Answer;
+use super::passphrase::PassphraseFile;
+use crate::time::{now_ms, utc_from_ms};
 
 /// 1 MiB: thousands of rules.
 const CONFIG_BYTES_MAX: usize = 1024 * 1024;
@@ -93,8 +92,7 @@ fn check(arguments: &Check) -> Result<Answer, Failure> {
     let source =
         source.ok_or_else(|| Failure::usage("which topic?", format!("name one by --topic: {}", topics())))?;
     let value = files::read(&arguments.record, RECORD_BYTES_MAX)?;
-    let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
-    let time_ms = u64::try_from(now_ms).unwrap_or(u64::MAX);
+    let time_ms = now_ms();
     let dead_letter =
         |refusal| Failure::refused(format!("no event: it would go to {}", source.letters()), refusal);
     show(source, &Record { value: Some(value), time_ms, ..Record::default() }).map_err(dead_letter)

@@ -13,7 +13,7 @@ use cybermesh_proto::wire::decode_canonical;
 use crate::cli::output::Answer;
 
 /// The change in one line.
-pub(in crate::cli) fn headline(proposal: &SignedGovernance) -> String {
+pub(super) fn headline(proposal: &SignedGovernance) -> String {
     match &proposal.transaction().action {
         Some(Action::RegisterKey(key)) => format!("register the key of {} for {}", key.subject, key.tenant),
         Some(Action::RenewKey(key)) => format!("replace the key {}", hex(&key.kid)),

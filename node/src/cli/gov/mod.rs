@@ -7,15 +7,14 @@ mod change;
 mod describe;
 mod propose;
 mod sign;
+mod submit;
 
 use clap::Subcommand;
 
 use super::failure::Failure;
-use super::governed;
 use super::output::Answer;
 
 pub(super) use change::{RegisterKey, RenewKey, RevokeKey};
-pub(super) use describe::headline;
 pub(super) use propose::Proposed;
 
 #[derive(Subcommand)]
@@ -28,7 +27,7 @@ pub(super) enum Command {
     /// Say what a proposal changes and who has signed it.
     Show(sign::Show),
     #[command(flatten)]
-    Online(governed::Command),
+    Online(submit::Command),
 }
 
 pub(super) fn run(command: Command) -> Result<Answer, Failure> {
@@ -36,6 +35,6 @@ pub(super) fn run(command: Command) -> Result<Answer, Failure> {
         Command::Propose(propose) => propose.write(),
         Command::Sign(sign) => sign::sign(&sign),
         Command::Show(show) => sign::show(&show),
-        Command::Online(command) => governed::run(&command),
+        Command::Online(command) => submit::run(&command),
     }
 }

@@ -3,7 +3,6 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use cybermesh_proto::Digest;
 use cybermesh_proto::message::SignedGovernance;
 use cybermesh_proto::message::pb::control::v1::{GovernanceTransaction, SignedGovernance as Message};
 use prost::Message as _;
@@ -15,6 +14,7 @@ use super::change::{
 use super::describe;
 use crate::cli::failure::Failure;
 use crate::cli::files;
+use crate::cli::nodes::parse_genesis;
 use crate::cli::output::Answer;
 
 /// What can be changed.
@@ -79,9 +79,7 @@ impl Propose {
 impl<T: Args + Change> Proposed<T> {
     /// Writes the proposal, without any signature.
     pub(in crate::cli) fn write(&self) -> Result<Answer, Failure> {
-        let malformed =
-            || Failure::usage("the genesis hash is not 64 hex digits", "copy it from a source you trust");
-        let chain = Digest::from_hex(&self.terms.genesis).ok_or_else(malformed)?;
+        let chain = parse_genesis(&self.terms.genesis)?.0;
         let mut nonce = vec![0; 16];
         getrandom::fill(&mut nonce).map_err(|error| {
             Failure::usage(format!("the system gives no randomness: {error}"), "try again")

@@ -12,8 +12,8 @@ use cybermesh_proto::{ChainId, Code, Digest};
 use super::describe;
 use crate::cli::failure::Failure;
 use crate::cli::files;
-use crate::cli::keys::PassphraseFile;
 use crate::cli::output::Answer;
+use crate::cli::passphrase::PassphraseFile;
 
 #[derive(Args)]
 pub(in crate::cli) struct Sign {

@@ -9,16 +9,16 @@ use cybermesh_proto::limits::GOVERNANCE_BYTES_MAX;
 use cybermesh_proto::message::SignedGovernance;
 use cybermesh_proto::{Code, Digest, ItemId, Refusal};
 
-use super::failure::Failure;
-use super::files;
-use super::gov::headline;
-use super::nodes::{NodeArgs, as_of, block_on};
-use super::outcome::submit_item;
-use super::output::Answer;
+use super::describe::headline;
+use crate::cli::failure::Failure;
+use crate::cli::files;
+use crate::cli::nodes::{NodeArgs, as_of, block_on};
+use crate::cli::outcome::submit_item;
+use crate::cli::output::Answer;
 use crate::client::Client;
 
 #[derive(Subcommand)]
-pub(super) enum Command {
+pub(in crate::cli) enum Command {
     /// Hand in a transaction that enough administrators have signed, and wait until it has an outcome.
     Submit(Submit),
     /// List the transactions of late, and what became of them.
@@ -26,7 +26,7 @@ pub(super) enum Command {
 }
 
 #[derive(Args)]
-pub(super) struct Submit {
+pub(in crate::cli) struct Submit {
     /// The transaction with its signatures.
     transaction: PathBuf,
     /// How long to go on trying, in seconds.
@@ -37,12 +37,12 @@ pub(super) struct Submit {
 }
 
 #[derive(Args)]
-pub(super) struct List {
+pub(in crate::cli) struct List {
     #[command(flatten)]
     nodes: NodeArgs,
 }
 
-pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
+pub(in crate::cli) fn run(command: &Command) -> Result<Answer, Failure> {
     match command {
         Command::Submit(arguments) => submit(arguments),
         Command::List(arguments) => list(arguments),
@@ -101,7 +101,8 @@ async fn transaction(client: &mut Client, id: ItemId) -> Result<Vec<String>, Fai
     let signed = SignedGovernance::decode(found.item.bytes());
     let signed =
         signed.map_err(|refusal| Failure::refused("a decided transaction is not understood", refusal))?;
-    let (verdict, transaction) = (&found.verdict, signed.transaction());
+    let verdict = &found.verdict;
+    let transaction = signed.transaction();
     Ok(vec![
         verdict.height.to_string(),
         headline(&signed),

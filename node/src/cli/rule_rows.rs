@@ -1,0 +1,117 @@
+//! Parses the subject of a `rule` command, and decodes, ranks and formats rules.
+
+use clap::Args;
+use cybermesh_executor::rows::{Origin, RuleAction, RuleRow, decode};
+use cybermesh_executor::subject::Subject;
+use cybermesh_proto::state_proof::StateProof;
+use cybermesh_proto::{Code, Refusal};
+
+use super::failure::Failure;
+use crate::client::Client;
+use crate::time::{format_duration, utc_from_ms};
+
+#[derive(Args)]
+pub(super) struct Target {
+    /// Such as 10.0.0.5, 10.0.0.0/24 or evil.example.
+    subject: String,
+    /// The kind of the subject, if its text does not show it: user, service, process, file, device.
+    #[arg(long)]
+    kind: Option<String>,
+}
+
+impl Target {
+    pub(super) fn read(&self) -> Result<Subject, Failure> {
+        let text = self.subject.as_str();
+        let guess = if text.contains('/') { "cidr" } else { "host" };
+        let subject = Subject::parse(self.kind.as_deref().unwrap_or(guess), text);
+        subject.ok_or_else(|| {
+            let kind = self.kind.as_deref().unwrap_or("address, prefix or host name");
+            Failure::usage(
+                format!("{text} is not a valid {kind}"),
+                "correct it, or name its kind with --kind",
+            )
+        })
+    }
+}
+
+pub(super) fn rule(proof: &StateProof) -> Result<RuleRow, Failure> {
+    let value = proof.value.as_ref().map(|value| value.as_slice()).unwrap_or_default();
+    decode(proof.key.as_slice(), value).map_err(|error| {
+        Failure::refused("a rule of a later version", Refusal::new(Code::WireVersion, error.to_string()))
+    })
+}
+
+/// Among rules of one priority.
+pub(super) const fn precedence(verb: RuleAction) -> u8 {
+    match verb {
+        RuleAction::Deny => 3,
+        RuleAction::Quarantine => 2,
+        RuleAction::Allow => 1,
+    }
+}
+
+/// Describes the strongest of the `wanted` rules that cover a subject in a scope. The text is only a hint, so a failed query
+/// gives `None` and does not stop the operator's command.
+pub(super) async fn strongest(
+    client: &mut Client,
+    subject: &Subject,
+    scope: &str,
+    wanted: impl Fn(&RuleRow) -> bool,
+) -> Option<String> {
+    let (_, rows) = client.rules(subject).await.ok()?;
+    let rules = rows.iter().filter_map(|row| rule(row).ok());
+    let rules =
+        rules.filter(|rule| (scope == "*" || ["*", scope].contains(&rule.scope.as_str())) && wanted(rule));
+    let rule = rules.max_by_key(|rule| (rule.priority, precedence(rule.action)))?;
+    let scope_label = scope_label(rule.scope.as_str());
+    Some(format!(
+        "{} {}, for {scope_label}, priority {}",
+        rule.action.name(),
+        subject_label(&rule),
+        rule.priority
+    ))
+}
+
+pub(super) fn line(rule: &RuleRow) -> Vec<String> {
+    let action = rule.action.name().to_owned();
+    let priority = rule.priority.to_string();
+    vec![
+        subject_label(rule),
+        action,
+        scope_label(rule.scope.as_str()),
+        priority,
+        creator(rule),
+        utc_from_ms(rule.expires_ms),
+        reason(rule),
+    ]
+}
+
+pub(super) fn subject_label(rule: &RuleRow) -> String {
+    format!("{} {}", rule.subject.kind.as_str(), rule.subject.value.as_str())
+}
+
+pub(super) fn scope_label(scope: &str) -> String {
+    if scope == "*" { "everybody".into() } else { format!("tenant {scope}") }
+}
+
+pub(super) fn creator(rule: &RuleRow) -> String {
+    match (rule.origin, rule.by) {
+        (Origin::Automatic, _) => "the score of its subject".into(),
+        (Origin::Requested, Some(kid)) => {
+            format!("operator {}", kid.to_string().chars().take(16).collect::<String>())
+        }
+        (Origin::Requested, None) => "an operator".into(),
+    }
+}
+
+pub(super) fn reason(rule: &RuleRow) -> String {
+    String::from_utf8_lossy(rule.reason.as_slice()).into_owned()
+}
+
+pub(super) fn until(rule: &RuleRow, now_ms: u64) -> String {
+    format!(
+        "{} (in {})",
+        utc_from_ms(rule.expires_ms),
+        format_duration(rule.expires_ms.saturating_sub(now_ms))
+    )
+}
