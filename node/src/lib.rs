@@ -10,6 +10,7 @@ pub mod api;
 pub mod audit;
 mod bench;
 mod bus;
+mod chain;
 mod cli;
 pub mod client;
 pub mod config;

@@ -103,7 +103,6 @@ impl Bench {
             attestation: None,
             synced_generation: 0,
             positions: &[],
-            published: &[],
         };
         cost.write += measured(|| self.store.commit(&commit).unwrap()).1;
         cost.keys += applied.writes.len();

@@ -27,6 +27,8 @@ use crate::{checksum, directory};
 pub(crate) struct DbSpec {
     pub(crate) name: &'static str,
     pub(crate) families: &'static [Family],
+    /// Unused families that a database of an earlier layout may contain. They are never created, read or written.
+    pub(crate) obsolete_families: &'static [&'static str],
     pub(crate) sync: SyncKind,
     pub(crate) before: Failpoint,
     pub(crate) after: Failpoint,
@@ -115,9 +117,19 @@ impl Db {
         let mut options = family::database(memory);
         options.create_if_missing(create);
         options.create_missing_column_families(create);
-        let families = spec.families.iter().map(|one| family::descriptor(one, memory));
-        let inner = DB::open_cf_descriptors(&options, path, families)
-            .map_err(|cause| StateError::disk(spec.name, "open the database", cause))?;
+        let to_error = |cause| StateError::disk(spec.name, "open the database", cause);
+        let mut families = spec.families.to_vec();
+        if !create {
+            // RocksDB opens a database for writing only if the caller lists every family in it.
+            let existing = DB::list_cf(&options, path).map_err(to_error)?;
+            for name in spec.obsolete_families {
+                if existing.iter().any(|found| found == name) {
+                    families.push(Family::new(name, AccessPattern::Ordered));
+                }
+            }
+        }
+        let descriptors = families.iter().map(|one| family::descriptor(one, memory));
+        let inner = DB::open_cf_descriptors(&options, path, descriptors).map_err(to_error)?;
         Ok(Self { spec, inner, cache: memory.cache.clone(), poison: OnceLock::new() })
     }
 
@@ -300,12 +312,16 @@ enum ScanOrder {
 
 impl<'a> Batch<'a> {
     fn handle(&mut self, family: &Family) -> Option<&'a ColumnFamily> {
-        if let Some((_, handle)) = self.family.filter(|(name, _)| *name == family.name) {
+        if let Some((name, handle)) = self.family
+            && name == family.name
+        {
             return Some(handle);
         }
         let found = self.db.inner.cf_handle(family.name);
         self.family = found.map(|handle| (family.name, handle));
-        self.missing = self.missing.or(found.is_none().then_some(family.name));
+        if found.is_none() {
+            self.missing.get_or_insert(family.name);
+        }
         found
     }
 

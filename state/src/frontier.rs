@@ -61,7 +61,8 @@ pub(crate) const fn split_point(size: u64) -> u64 {
 
 /// The path from one of a list of leaf hashes to the root over all.
 pub(crate) fn path_in(leaves: &[Digest], index: usize) -> Option<Vec<Digest>> {
-    let (mut part, mut index) = (leaves, index);
+    let mut part = leaves;
+    let mut index = index;
     if index >= part.len() {
         return None;
     }

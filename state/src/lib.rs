@@ -35,6 +35,6 @@ pub use owner::{InstanceId, Owner};
 pub use payload::{Payload, PayloadStore, Period};
 pub use record::{FoundRecord, RecordFile, RecordStatus, record_status};
 pub use store::{
-    Commit, Cursor, HeadSummary, Horizon, InitialState, ItemPosition, Page, Published, SOURCES_MAX,
-    SourcePosition, StateReader, StateStore, is_final,
+    Commit, Cursor, HeadSummary, Horizon, InitialState, ItemPosition, Page, SOURCES_MAX, SourcePosition,
+    StateReader, StateStore, is_final,
 };

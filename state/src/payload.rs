@@ -15,7 +15,7 @@ mod drop;
 use std::path::Path;
 use std::sync::Mutex;
 
-use cybermesh_proto::agree::{Batch as BatchMessage, Block, DecisionCertificate, EpochChange, Item, Qc};
+use cybermesh_proto::agree::{Batch as BatchMessage, Block, DecisionCertificate, EpochChange, Item};
 use cybermesh_proto::wire::Wire;
 use cybermesh_proto::{BatchId, BlockId, Digest, Epoch, Height};
 
@@ -34,27 +34,15 @@ const PUT_BYTES_MAX: usize = 64 * 1024 * 1024;
 const MARKS: Family = Family::new("marks", AccessPattern::Ordered);
 const BATCHES: Family = Family::new("batches", AccessPattern::Bodies);
 const BLOCKS: Family = Family::new("blocks", AccessPattern::Bodies);
-const QCS: Family = Family::new("qcs", AccessPattern::Bodies);
 const PERIODS: Family = Family::new("periods", AccessPattern::Hashes);
 const ARRIVALS: Family = Family::new("arrivals", AccessPattern::Ordered);
-const HEIGHTS: Family = Family::new("heights", AccessPattern::Ordered);
 const CERTIFICATES: Family = Family::new("certificates", AccessPattern::Ordered);
 const EPOCH_CHANGES: Family = Family::new("handovers", AccessPattern::Ordered);
 
 pub(crate) const SPEC: DbSpec = DbSpec {
     name: NAME,
-    families: &[
-        MARKS,
-        BATCHES,
-        BLOCKS,
-        QCS,
-        PERIODS,
-        ARRIVALS,
-        HEIGHTS,
-        CERTIFICATES,
-        EPOCH_CHANGES,
-        DEFAULT,
-    ],
+    families: &[MARKS, BATCHES, BLOCKS, PERIODS, ARRIVALS, CERTIFICATES, EPOCH_CHANGES, DEFAULT],
+    obsolete_families: &["qcs", "heights"],
     sync: SyncKind::Payload,
     before: Failpoint::PayloadBefore,
     after: Failpoint::PayloadAfter,
@@ -74,10 +62,6 @@ pub enum Payload<'a> {
     Batch(BatchId, &'a [u8]),
     /// A block.
     Block(BlockId, &'a [u8]),
-    /// A certificate of a block. The first one put stays.
-    Qc(BlockId, &'a [u8]),
-    /// The block of a height, once it is certified or decided. A later one replaces it.
-    At(Height, BlockId),
     /// A decision certificate. A later one of that height replaces it.
     Certificate(Height, &'a [u8]),
     /// The epoch change out of an epoch; kept for ever.
@@ -94,8 +78,7 @@ struct BodyKind {
 
 const BATCH_KIND: BodyKind = BodyKind { family: BATCHES, number: 1, limit: BatchMessage::BYTES_MAX };
 const BLOCK_KIND: BodyKind = BodyKind { family: BLOCKS, number: 2, limit: Block::BYTES_MAX };
-const OF_QCS: BodyKind = BodyKind { family: QCS, number: 3, limit: Qc::BYTES_MAX };
-const BODY_KINDS: [BodyKind; 3] = [BATCH_KIND, BLOCK_KIND, OF_QCS];
+const BODY_KINDS: [BodyKind; 2] = [BATCH_KIND, BLOCK_KIND];
 
 /// The open store.
 pub struct PayloadStore {
@@ -141,10 +124,6 @@ impl PayloadStore {
                 }
                 Payload::Block(id, bytes) => {
                     self.put_if_absent(&mut batch, BLOCK_KIND, period, &id.0, bytes)?
-                }
-                Payload::Qc(id, bytes) => self.put_if_absent(&mut batch, OF_QCS, period, &id.0, bytes)?,
-                Payload::At(height, id) => {
-                    batch.put(&HEIGHTS, &number_key(height.get()), id.0.as_bytes());
                 }
                 Payload::Certificate(height, bytes) => {
                     ensure_within("a decision certificate", bytes.len(), DecisionCertificate::BYTES_MAX)?;
@@ -248,21 +227,6 @@ impl PayloadStore {
     /// The bytes of a block.
     pub fn block(&self, id: &BlockId) -> Result<Option<Vec<u8>>, StateError> {
         self.find(BLOCK_KIND, &id.0)
-    }
-
-    /// The certificate of a block.
-    pub fn qc(&self, id: &BlockId) -> Result<Option<Vec<u8>>, StateError> {
-        self.find(OF_QCS, &id.0)
-    }
-
-    /// The certified or decided block of a height.
-    pub fn block_at(&self, height: Height) -> Result<Option<BlockId>, StateError> {
-        let key = number_key(height.get());
-        let Some(found) = self.db.get(&HEIGHTS, &key)? else {
-            return Ok(None);
-        };
-        let id = Digest::from_slice(&found);
-        id.map(|id| Some(BlockId(id))).ok_or_else(|| StateError::damaged(HEIGHTS.name, &key, "no block id"))
     }
 
     /// The first decision certificate of this height or above: by the history it proves this height too.

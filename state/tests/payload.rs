@@ -74,8 +74,6 @@ fn payloads_survive_restart() {
     let items = [
         Payload::Batch(BatchId(id(0)), b"batch"),
         Payload::Block(block, b"block"),
-        Payload::Qc(block, b"qc"),
-        Payload::At(Height::new(5), block),
         Payload::Certificate(Height::new(5), b"certificate"),
         Payload::EpochChange(Epoch::ZERO, b"epoch change"),
     ];
@@ -85,9 +83,6 @@ fn payloads_survive_restart() {
     assert_eq!(store.batch(&BatchId(id(0))).unwrap().as_deref(), Some(b"batch".as_slice()));
     assert!(store.contains_batch(&BatchId(id(0))).unwrap());
     assert_eq!(store.block(&block).unwrap().as_deref(), Some(b"block".as_slice()));
-    assert_eq!(store.qc(&block).unwrap().as_deref(), Some(b"qc".as_slice()));
-    assert_eq!(store.block_at(Height::new(5)).unwrap(), Some(block));
-    assert_eq!(store.block_at(Height::new(6)).unwrap(), None);
     assert_eq!(store.epoch_change(Epoch::ZERO).unwrap().as_deref(), Some(b"epoch change".as_slice()));
     let certificate = Some((Height::new(5), b"certificate".to_vec()));
     assert_eq!(store.certificate_from(Height::new(2)).unwrap(), certificate);
@@ -112,8 +107,10 @@ fn second_put_keeps_first_bytes_and_period() {
 fn dropping_periods_retains_listed_bodies() {
     let (directory, store) = fresh();
     for number in 0..100_u64 {
-        let items =
-            [Payload::Batch(BatchId(id(number)), b"a batch"), Payload::Qc(BlockId(id(number)), b"qc")];
+        let items = [
+            Payload::Batch(BatchId(id(number)), b"a batch"),
+            Payload::Block(BlockId(id(number)), b"a block"),
+        ];
         store.put(Period(number as u32 / 10), &items).unwrap();
     }
     store.put(Period(0), &[Payload::EpochChange(Epoch::ZERO, b"epoch change")]).unwrap();
@@ -124,7 +121,7 @@ fn dropping_periods_retains_listed_bodies() {
     for number in 0..100 {
         let stays = number >= 60 || number == 3 || number == 45;
         assert_eq!(store.batch(&BatchId(id(number))).unwrap().is_some(), stays, "batch {number}");
-        assert_eq!(store.qc(&BlockId(id(number))).unwrap().is_some(), stays, "certificate {number}");
+        assert_eq!(store.block(&BlockId(id(number))).unwrap().is_some(), stays, "block {number}");
     }
     assert!(store.epoch_change(Epoch::ZERO).unwrap().is_some());
     // What moved goes with the period it moved into.
@@ -155,15 +152,11 @@ fn dropping_certificates_keeps_epoch_changes() {
     let (_directory, store) = fresh();
     for height in 1..=20 {
         let height = Height::new(height);
-        store
-            .put(Period(0), &[Payload::Certificate(height, b"c"), Payload::At(height, BlockId(id(1)))])
-            .unwrap();
+        store.put(Period(0), &[Payload::Certificate(height, b"c")]).unwrap();
     }
     store.put(Period(0), &[Payload::EpochChange(Epoch::ZERO, b"h")]).unwrap();
     store.drop_certificates_below(Height::new(15)).unwrap();
     assert_eq!(store.certificate_from(Height::ZERO).unwrap().unwrap().0, Height::new(15));
-    assert_eq!(store.block_at(Height::new(14)).unwrap(), None);
-    assert!(store.block_at(Height::new(15)).unwrap().is_some());
     assert!(store.epoch_change(Epoch::ZERO).unwrap().is_some());
 }
 
@@ -172,13 +165,12 @@ fn oversized_body_fails_entire_put() {
     let (_directory, store) = fresh();
     let fine = Payload::Batch(BatchId(id(0)), b"batch");
     let large = vec![0; EPOCH_CHANGE_BYTES_MAX + 1];
-    let qc = vec![0; QC_BYTES_MAX + 1];
+    let certificate = vec![0; QC_BYTES_MAX + 1];
     let block = vec![0; Block::BYTES_MAX + 1];
     let batch = vec![0; Batch::BYTES_MAX + 1];
     for item in [
         Payload::EpochChange(Epoch::ZERO, &large),
-        Payload::Qc(BlockId(id(0)), &qc),
-        Payload::Certificate(Height::ZERO, &qc),
+        Payload::Certificate(Height::ZERO, &certificate),
         Payload::Block(BlockId(id(0)), &block),
         Payload::Batch(BatchId(id(1)), &batch),
     ] {
@@ -253,4 +245,24 @@ fn single_item_is_read_from_chunked_batch() {
     let store = open(&directory);
     store.drop_below(Period(3), &BTreeSet::new()).unwrap();
     assert_eq!((store.batch(&id).unwrap(), store.item(&id, 0).unwrap()), (None, None));
+}
+
+#[test]
+fn store_with_obsolete_families_still_opens() {
+    let (directory, store) = fresh();
+    let batch = BatchId(id(0));
+    store.put(Period(0), &[Payload::Batch(batch, b"batch")]).unwrap();
+    drop(store);
+
+    let path = directory.path().join("payload");
+    let options = rocksdb::Options::default();
+    let families = rocksdb::DB::list_cf(&options, &path).unwrap();
+    let mut db = rocksdb::DB::open_cf(&options, &path, families).unwrap();
+    for name in ["qcs", "heights"] {
+        db.create_cf(name, &options).unwrap();
+    }
+    drop(db);
+
+    PayloadStore::check(&path, &owner(), &memory()).unwrap();
+    assert_eq!(open(&directory).batch(&batch).unwrap().as_deref(), Some(b"batch".as_slice()));
 }

@@ -6,7 +6,7 @@ mod common;
 use std::fs;
 
 use common::owner;
-use cybermesh_consensus::record_file::{SLOT_BYTES, Writer};
+use cybermesh_consensus::record::{SLOT_BYTES, Writer};
 use cybermesh_consensus::{Generation, SafetyRecord};
 use cybermesh_proto::agree::{Committee, EpochRoot, ValidatorSet};
 use cybermesh_proto::keys::Scheme;

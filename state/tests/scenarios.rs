@@ -79,7 +79,6 @@ fn commit(store: &mut StateStore, world: &TestChain, parent: &Parent, block: &Re
         attestation: None,
         synced_generation: 0,
         positions: &[],
-        published: &[],
     };
     store.commit(&commit).unwrap();
     applied.decision

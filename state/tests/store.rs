@@ -12,7 +12,7 @@ use cybermesh_proto::state_proof::StateProof;
 use cybermesh_proto::{Code, Height, ItemId};
 use cybermesh_state::fixtures::{self, BlockShape, TestBlock};
 use cybermesh_state::store::Log;
-use cybermesh_state::{Commit, ItemPosition, Published, SourcePosition, StateError, StateReader};
+use cybermesh_state::{Commit, ItemPosition, SourcePosition, StateError, StateReader};
 
 const BLOCKS: usize = 30;
 
@@ -321,12 +321,10 @@ fn node_metadata_survives_restart() {
     let mut store = dir.open();
     let generated = fixtures::next_block(store.reader(), &owner(), &BlockShape::default()).unwrap();
     let positions = [SourcePosition { source: b"ai.anomalies.v1/3".to_vec(), position: b"17".to_vec() }];
-    let published = [Published { sink: 1, topic: 2, partition: 3, seq: 4 }];
     let commit = Commit {
         attestation: Some(b"attested"),
         synced_generation: 12,
         positions: &positions,
-        published: &published,
         ..generated.commit()
     };
     store.commit(&commit).unwrap();
@@ -338,7 +336,6 @@ fn node_metadata_survives_restart() {
     assert_eq!(reader.attestation(Height::new(2)).unwrap(), None);
     assert_eq!(reader.source_position(b"ai.anomalies.v1/3").unwrap().as_deref(), Some(b"17".as_slice()));
     assert_eq!(reader.source_positions().unwrap(), positions);
-    assert_eq!((reader.published(1, 2, 3).unwrap(), reader.published(1, 2, 4).unwrap()), (4, 0));
     assert_eq!(reader.newest().decision, generated.applied.decision.hash());
     assert_eq!(reader.consensus_context().unwrap(), cybermesh_state::store::ConsensusContext::default());
 }

@@ -159,7 +159,6 @@ impl Applier {
             attestation: attestation.as_deref(),
             synced_generation: self.wires.synced.load(Ordering::Acquire),
             positions: &self.edge.take_positions(),
-            published: &[],
         });
         if self.wires.sound(written).is_none() {
             return;

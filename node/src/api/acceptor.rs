@@ -19,7 +19,6 @@ use tokio_rustls::TlsAcceptor;
 use super::budget::Budget;
 use super::connection::{Connection, Slot, Socket};
 use super::limiter::ConnectionLimiter;
-use super::listener::ServiceLimits;
 use crate::audit::Refusals;
 
 /// 256 strangers at once: each has as long as so many others take to come.
@@ -30,6 +29,19 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 const SLOT_TIMEOUT: Duration = Duration::from_secs(5);
 /// 100 ms between attempts to accept after a failed one: a process without free descriptors must not spin.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// What is served at an address.
+#[derive(Clone, Copy)]
+pub(crate) struct ServiceLimits {
+    /// The setting that names the address.
+    pub(crate) setting: &'static str,
+    /// So many connections at once.
+    pub(crate) connections: usize,
+    /// So many of them for one certificate.
+    pub(crate) share: usize,
+    /// What TLS lets a client choose from.
+    pub(crate) protocols: &'static [&'static [u8]],
+}
 
 /// Who lets people in.
 pub(super) struct Acceptor {
@@ -52,8 +64,9 @@ impl Acceptor {
 
     /// Lets people in until nobody takes them any more.
     pub(super) async fn run(self, tcp: TcpListener, accepted: mpsc::Sender<Connection>) {
-        let (acceptor, mut pending, mut pause) =
-            (Arc::new(self), ConnectionLimiter::new(PENDING_MAX), interval(ACCEPT_RETRY_DELAY));
+        let acceptor = Arc::new(self);
+        let mut pending = ConnectionLimiter::new(PENDING_MAX);
+        let mut pause = interval(ACCEPT_RETRY_DELAY);
         pause.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let (socket, from) = match tcp.accept().await {
@@ -64,7 +77,8 @@ impl Acceptor {
                     continue;
                 }
             };
-            let (inner, accepted) = (Arc::clone(&acceptor), accepted.clone());
+            let inner = Arc::clone(&acceptor);
+            let accepted = accepted.clone();
             let evicted = pending.spawn(from, async move { inner.accept(socket, from, &accepted).await });
             if let Some(evicted) = evicted {
                 acceptor.refuse(evicted, Refusal::new(Code::ApiSilent, "others came"));

@@ -1,26 +1,48 @@
 //! Who decides, and what was decided: status, epoch changes, blocks, decisions as they come.
 
 use cybermesh_engine::NodeState;
-use cybermesh_proto::receipt::TxLeaf;
+use cybermesh_proto::agree::Decision;
+use cybermesh_proto::receipt::{Grounds, TxLeaf};
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{Epoch, Height};
+use cybermesh_state::store::Log;
 use prost::Message as _;
 use tokio::sync::{mpsc, watch};
 use tonic::Status;
 
 use super::budget::Charge;
 use super::pb;
-use super::proven::{item_bytes, path_bytes};
-use super::reads::{CertifiedView, Cost, ReadError, ReadPool};
+use super::reads::{Cost, ReadPool};
+use crate::chain::{CertifiedView, ReadError, decode_stored, path_bytes};
 
 /// 100 items of a block in an answer.
 const ITEMS_MAX: usize = 100;
+/// 256 leaves in a page: at most 256 KiB.
+const LEAVES_MAX: usize = 256;
 /// 2 MiB of items or epoch changes in an answer: the largest of each fits.
 const ANSWER_BYTES: usize = 2 * 1024 * 1024;
 /// 1,000 decisions in a message: 600 KB.
 const DECISIONS_MAX: u64 = 1000;
 
 impl CertifiedView {
+    /// The decision of a height, as a message.
+    pub(super) fn proven(&self, height: Height) -> Result<pb::Proven, ReadError> {
+        let (decision, grounds) = self.decision_with_proof(height)?;
+        let decision = encode_canonical(&decision);
+        Ok(match grounds {
+            Grounds::Certificate(certificate) => {
+                let certificate = encode_canonical(&certificate);
+                pb::Proven { decision, certificate, ..pb::Proven::default() }
+            }
+            Grounds::History(proof) => pb::Proven {
+                decision,
+                certificate: encode_canonical(&proof.certificate),
+                newer: encode_canonical(&proof.decision),
+                path: path_bytes(&proof.path),
+            },
+        })
+    }
+
     pub(super) fn status(&self) -> Result<pb::StatusReply, ReadError> {
         let height = self.certified.height;
         let newest = if height == Height::ZERO { None } else { Some(self.proven(height)?) };
@@ -56,7 +78,9 @@ impl CertifiedView {
         &self,
         request: &pb::EpochChangesRequest,
     ) -> Result<pb::EpochChangesReply, ReadError> {
-        let (mut epoch_changes, mut bytes, mut epoch) = (Vec::new(), 0_usize, Epoch::new(request.from_epoch));
+        let mut epoch_changes = Vec::new();
+        let mut bytes = 0_usize;
+        let mut epoch = Epoch::new(request.from_epoch);
         while bytes < ANSWER_BYTES
             && let Some(epoch_change) = self.epoch_change(epoch)?
         {
@@ -79,9 +103,10 @@ impl CertifiedView {
     fn items(&self, height: Height, from: u32, wanted: usize) -> Result<Vec<pb::ProvenItem>, ReadError> {
         let leaves = self.leaves(height)?;
         let tree = TxLeaf::tree(&leaves);
-        let (mut items, mut bytes) = (Vec::new(), 0_usize);
+        let mut items = Vec::new();
+        let mut bytes = 0_usize;
         for (index, leaf) in leaves.iter().enumerate().skip(from as usize).take(wanted) {
-            bytes = bytes.saturating_add(item_bytes(&leaf.item));
+            bytes = bytes.saturating_add(leaf.item.bytes().len());
             if bytes > ANSWER_BYTES {
                 break;
             }
@@ -89,6 +114,23 @@ impl CertifiedView {
             items.push(pb::ProvenItem { leaf: encode_canonical(leaf), path });
         }
         Ok(items)
+    }
+
+    pub(super) fn audit_leaves(
+        &self,
+        request: &pb::AuditLeavesRequest,
+    ) -> Result<pb::AuditLeavesReply, ReadError> {
+        let proven = self.proven(self.height(request.height)?)?;
+        let size = decode_stored::<Decision>(&proven.decision)?.audit_log.size.get();
+        let limit = match request.limit as usize {
+            0 => LEAVES_MAX,
+            limit => limit.min(LEAVES_MAX),
+        };
+        let left = usize::try_from(size.saturating_sub(request.from_index)).unwrap_or(usize::MAX);
+        let leaves = self.engine.state.audit_leaves(request.from_index, limit.min(left))?;
+        let last = request.from_index.saturating_add(leaves.len().saturating_sub(1) as u64);
+        let path = self.engine.state.inclusion(Log::Audit, last, size)?.unwrap_or_default();
+        Ok(pb::AuditLeavesReply { decision: Some(proven), leaves, path: path_bytes(&path) })
     }
 
     /// Decisions from a height on: to the end of its epoch, to the newest certified one, or as many as fit.

@@ -40,7 +40,8 @@ pub(super) async fn find(reads: &ReadPool, request: &pb::ItemRequest) -> Result<
         id.ok_or_else(|| status::from_refusal(&Refusal::new(Code::ApiArgument, "id: 32 bytes are needed")))?;
     let wait = Duration::from_millis(request.wait_ms.min(WAIT_MS_MAX).into());
     let until = Instant::now() + wait;
-    let (mut certified, mut dropped) = (reads.engine.certified.clone(), reads.engine.dropped());
+    let mut certified = reads.engine.certified.clone();
+    let mut dropped = reads.engine.dropped();
     loop {
         certified.borrow_and_update();
         let found =
@@ -61,7 +62,9 @@ pub(super) async fn find(reads: &ReadPool, request: &pb::ItemRequest) -> Result<
             } else {
                 Vec::new()
             };
-            let (height, index, outcome) = (position.height.get(), position.index, outcome.into());
+            let height = position.height.get();
+            let index = position.index;
+            let outcome = outcome.into();
             reply.decided = Some(pb::ItemOutcome { height, index, outcome, receipt });
         }
         return Ok(reply);

@@ -12,23 +12,10 @@ use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 
 use super::TlsSettings;
-use super::acceptor::Acceptor;
+use super::acceptor::{Acceptor, ServiceLimits};
 use super::connection::Incoming;
 use super::tls::PROTOCOL;
 use crate::audit::Refusals;
-
-/// What is served at an address.
-#[derive(Clone, Copy)]
-pub(crate) struct ServiceLimits {
-    /// The setting that names the address.
-    pub(crate) setting: &'static str,
-    /// So many connections at once.
-    pub(crate) connections: usize,
-    /// So many of them for one certificate.
-    pub(crate) share: usize,
-    /// What TLS lets a client choose from.
-    pub(crate) protocols: &'static [&'static [u8]],
-}
 
 /// 256 connections: every process of a large site, with one each.
 pub(super) const GRPC: ServiceLimits =
@@ -79,7 +66,8 @@ pub(crate) async fn bind_service(
     settings: &ApiSettings,
     service: &ServiceLimits,
 ) -> Result<Listener, Refusal> {
-    let (listen, setting) = (settings.listen, service.setting);
+    let listen = settings.listen;
+    let setting = service.setting;
     settings.check(setting)?;
     let tls = settings.tls.as_ref().map(|tls| tls.server(service.protocols)).transpose()?;
     let bind_error =
@@ -125,7 +113,8 @@ impl Listener {
     pub(super) fn accept(self) -> Incoming {
         // 16 links between porter and server: it takes them at once.
         let (accepted, connections) = mpsc::channel(16);
-        let (mut tasks, acceptor) = (JoinSet::new(), Acceptor::new(self.service, self.tls, self.refusals));
+        let mut tasks = JoinSet::new();
+        let acceptor = Acceptor::new(self.service, self.tls, self.refusals);
         tasks.spawn(acceptor.run(self.tcp, accepted));
         Incoming { connections, _acceptor: tasks }
     }

@@ -19,8 +19,9 @@ use tokio::sync::{broadcast, mpsc, watch};
 use tonic::{Status, Streaming};
 
 use super::budget::Account;
-use super::reads::{CertifiedView, Cost, ReadError, ReadPool};
+use super::reads::{Cost, ReadPool};
 use super::{pb, status};
+use crate::chain::{CertifiedView, ReadError};
 
 /// 32,768 events of one call under way: a second and a half at 20,000 a second.
 const IN_FLIGHT_MAX: usize = 32 * 1024;
@@ -65,9 +66,11 @@ pub(super) async fn run(
     answers: mpsc::Sender<Result<pb::LoadReply, Status>>,
     mut shutdown: watch::Receiver<bool>,
 ) {
-    let (mut status, mut certified) = (reads.engine.status.clone(), reads.engine.certified.clone());
+    let mut status = reads.engine.status.clone();
+    let mut certified = reads.engine.certified.clone();
     let mut dropped_rx = reads.engine.dropped();
-    let (mut admissions, mut load) = (FuturesUnordered::new(), LoadState::default());
+    let mut admissions = FuturesUnordered::new();
+    let mut load = LoadState::default();
     let mut charge = account.charge(0);
     while !load.is_done() {
         charge.set(load.waiting.len().saturating_mul(WAITING_BYTES).saturating_add(load.bytes));
@@ -234,7 +237,9 @@ fn refused(number: u64, Refusal { code, note }: Refusal) -> pb::Refused {
 impl CertifiedView {
     /// Those of these items that have a final outcome, whether it is certified or not, by height.
     fn final_outcomes(&self, waiting: &[(u64, ItemId)]) -> Result<Vec<pb::Applied>, ReadError> {
-        let (state, mut blocks, mut outcomes) = (&self.engine.state, BTreeMap::new(), BTreeMap::new());
+        let state = &self.engine.state;
+        let mut blocks = BTreeMap::new();
+        let mut outcomes = BTreeMap::new();
         // The journal has a block a moment before its height is the newest.
         let newest = state.newest().height;
         for (number, id) in waiting {

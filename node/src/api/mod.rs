@@ -18,38 +18,27 @@
 //! ```
 
 mod acceptor;
-mod audit_leaves;
 mod budget;
-mod certificate;
 mod chain;
 mod connection;
-mod health;
 pub mod http;
 mod items;
 pub(crate) mod limiter;
 mod listener;
 mod load;
-mod matching_rules;
 mod metered;
-mod outbound;
-mod peers;
-mod proven;
 mod reads;
-mod row_name;
 mod rows;
 mod serve;
 mod service;
 pub(crate) mod status;
 pub(crate) mod tls;
 
-pub(crate) use certificate::Certificate;
 pub use listener::{ApiSettings, Listener, bind};
-pub(crate) use matching_rules::matching_rules;
-pub use peers::PeerList;
-pub(crate) use reads::{CertifiedView, ReadError};
-pub(crate) use row_name::RowName;
 pub(crate) use serve::ANSWER_BYTES_MAX;
 pub use serve::{ServeError, serve};
+pub use service::PeerList;
+pub(crate) use tls::Certificate;
 pub use tls::TlsSettings;
 
 /// The generated messages and service, as the `.proto` files document them.

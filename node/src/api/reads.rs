@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
-use cybermesh_engine::{CertifiedHead, EngineHandle, NodeState};
-use cybermesh_proto::{Code, Height, Refusal};
+use cybermesh_engine::{EngineHandle, NodeState};
+use cybermesh_proto::{Code, Refusal};
 use cybermesh_state::StateError;
 use tokio::sync::{Semaphore, watch};
 use tonic::Status;
 
 use super::status;
+use crate::chain::{CertifiedView, ReadError};
 
 /// 16 reads at once: point reads are short, and the disk answers no faster to more.
 pub(super) const READS_MAX: usize = 16;
@@ -24,15 +25,6 @@ pub(super) enum Cost {
     Block,
 }
 
-/// Why a read gave no answer.
-#[derive(Debug)]
-pub(crate) enum ReadError {
-    /// The store could not.
-    State(StateError),
-    /// It was asked for something that there is not.
-    Refused(Refusal),
-}
-
 /// The way to the stores.
 pub(super) struct ReadPool {
     pub(super) engine: EngineHandle,
@@ -44,17 +36,11 @@ pub(super) struct ReadPool {
     fatal_error: watch::Sender<Option<StateError>>,
 }
 
-/// The stores, as of the newest certified height when the read began.
-pub(crate) struct CertifiedView {
-    pub(crate) engine: EngineHandle,
-    pub(super) genesis: Arc<[u8]>,
-    pub(crate) certified: CertifiedHead,
-}
-
 impl ReadPool {
     pub(super) fn new(engine: EngineHandle, fatal_error: watch::Sender<Option<StateError>>) -> Self {
         let genesis = cybermesh_proto::wire::encode_canonical(engine.genesis.genesis()).into();
-        let (rows, trees) = (Arc::new(Semaphore::new(READS_MAX)), Arc::new(Semaphore::new(TREES_MAX)));
+        let rows = Arc::new(Semaphore::new(READS_MAX));
+        let trees = Arc::new(Semaphore::new(TREES_MAX));
         Self { engine, genesis, rows, trees, fatal_error }
     }
 
@@ -72,9 +58,7 @@ impl ReadPool {
         if let NodeState::Halted(why) = &self.engine.status.borrow().state {
             return Err(status::from_refusal(&Refusal::new(Code::NodeHalted, why.clone())));
         }
-        let (engine, genesis) = (self.engine.clone(), Arc::clone(&self.genesis));
-        let certified = *engine.certified.borrow();
-        let view = CertifiedView { engine, genesis, certified };
+        let view = self.view();
         let done = tokio::task::spawn_blocking(move || {
             let _permit = permit;
             read(&view)
@@ -82,11 +66,14 @@ impl ReadPool {
         done.await.map_err(|_| stopping())?.map_err(|error| self.error_status(error))
     }
 
+    fn view(&self) -> CertifiedView {
+        let certified = *self.engine.certified.borrow();
+        CertifiedView { engine: self.engine.clone(), genesis: Arc::clone(&self.genesis), certified }
+    }
+
     /// The status of a node that has halted; nothing is read for it.
     pub(super) fn local_status(&self) -> super::pb::StatusReply {
-        let (engine, genesis) = (self.engine.clone(), Arc::clone(&self.genesis));
-        let certified = *engine.certified.borrow();
-        CertifiedView { engine, genesis, certified }.local_status()
+        self.view().local_status()
     }
 
     /// What was changed behind the store's back ends the node; everything else is the asker's affair.
@@ -115,48 +102,6 @@ impl ReadPool {
             },
         };
         status::from_refusal(&refusal)
-    }
-}
-
-impl CertifiedView {
-    /// For other parts of this process, which make no receipts.
-    pub(crate) fn now(engine: &EngineHandle) -> Self {
-        let certified = *engine.certified.borrow();
-        Self { engine: engine.clone(), genesis: Arc::default(), certified }
-    }
-
-    /// The height that is asked for: the newest certified one for 0, none that is not certified.
-    pub(super) fn height(&self, requested: u64) -> Result<Height, ReadError> {
-        let newest = self.certified.height;
-        if newest == Height::ZERO {
-            return Err(Refusal::new(Code::NodeNotReady, "no decision is certified yet").into());
-        }
-        match Height::new(requested) {
-            Height::ZERO => Ok(newest),
-            height if height <= newest => Ok(height),
-            height => {
-                let note = format!("height {height} is above the newest certified one, {newest}");
-                Err(Refusal::new(Code::ApiNotFound, note).into())
-            }
-        }
-    }
-}
-
-impl From<StateError> for ReadError {
-    fn from(error: StateError) -> Self {
-        Self::State(error)
-    }
-}
-
-impl From<Refusal> for ReadError {
-    fn from(refusal: Refusal) -> Self {
-        Self::Refused(refusal)
-    }
-}
-
-impl From<cybermesh_executor::view::ViewError> for ReadError {
-    fn from(error: cybermesh_executor::view::ViewError) -> Self {
-        Self::State(error.into())
     }
 }
 

@@ -6,9 +6,8 @@ use cybermesh_proto::limits::STATE_KEY_BYTES_MAX;
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{Code, Height, Refusal};
 
-use super::matching_rules::matching_rules;
 use super::pb;
-use super::reads::{CertifiedView, ReadError};
+use crate::chain::{CertifiedView, ReadError, matching_rules};
 
 /// 200 rows in a page: some hundred kilobytes with their proofs.
 const ROWS_MAX: usize = 200;

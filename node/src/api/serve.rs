@@ -4,22 +4,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::middleware::from_fn_with_state;
-use cybermesh_engine::EngineHandle;
+use cybermesh_engine::{EngineHandle, NodeState, Status};
 use cybermesh_state::StateError;
 use thiserror::Error;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tonic::service::Routes;
 use tonic::transport::Server;
+use tonic_health::ServingStatus;
+use tonic_health::server::HealthReporter;
 
-use super::PeerList;
 use super::items::WAIT_MS_MAX;
 use super::listener::Listener;
 use super::metered::{Protocol, meter};
-use super::pb::node_server::NodeServer;
+use super::pb::node_server::{NodeServer, SERVICE_NAME};
 use super::reads::ReadPool;
 use super::service::Service;
-use super::{health, pb};
+use super::{PeerList, pb};
 
 /// 4 MiB and 64 KiB for a request: a full load of events, and what stands around them.
 const REQUEST_BYTES_MAX: usize = 4 * 1024 * 1024 + 64 * 1024;
@@ -76,7 +77,7 @@ pub async fn serve(
         .max_decoding_message_size(REQUEST_BYTES_MAX)
         .max_encoding_message_size(ANSWER_BYTES_MAX);
     let (reporter, health) = tonic_health::server::health_reporter();
-    tokio::spawn(health::report(reporter, status));
+    tokio::spawn(report_health(reporter, status));
     let reflection = tonic_reflection::server::Builder::configure()
         .register_encoded_file_descriptor_set(pb::DESCRIPTORS)
         .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
@@ -120,4 +121,21 @@ fn limits() -> Server {
         .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
         .max_connection_age(CONNECTION_AGE_MAX)
         .max_connection_age_grace(CALL_TIMEOUT)
+}
+
+/// Says so of the node and of its service, until the engine is gone.
+async fn report_health(reporter: HealthReporter, mut status: watch::Receiver<Status>) {
+    let mut reported = None;
+    loop {
+        let ready = status.borrow_and_update().state == NodeState::Ready;
+        if reported.replace(ready) != Some(ready) {
+            let serving = if ready { ServingStatus::Serving } else { ServingStatus::NotServing };
+            for service in ["", SERVICE_NAME] {
+                reporter.set_service_status(service, serving).await;
+            }
+        }
+        if status.changed().await.is_err() {
+            return;
+        }
+    }
 }

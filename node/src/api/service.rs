@@ -1,15 +1,18 @@
 //! The calls of the service, each handed to the module that answers it.
 
 use std::sync::Arc;
+use std::time::UNIX_EPOCH;
 
 use cybermesh_engine::NodeState;
+use cybermesh_net::{LinkError, LinkState, PeerState};
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::budget::Account;
 use super::reads::{Cost, ReadPool};
-use super::{PeerList, chain, items, load, pb};
+use super::{chain, items, load, pb};
+use crate::chain::CertifiedView;
 
 /// One answer of a stream that its reader has not taken: then the stream waits.
 const UNREAD_MAX: usize = 1;
@@ -40,7 +43,7 @@ impl pb::node_server::Node for Service {
         let status = if halted {
             self.reads.local_status()
         } else {
-            self.reads.run(Cost::Rows, super::reads::CertifiedView::status).await?
+            self.reads.run(Cost::Rows, CertifiedView::status).await?
         };
         Ok(Response::new(status))
     }
@@ -70,7 +73,8 @@ impl pb::node_server::Node for Service {
 
     async fn decisions(&self, request: Request<pb::DecisionsRequest>) -> RpcResult<Self::DecisionsStream> {
         let (answers, stream) = mpsc::channel(UNREAD_MAX);
-        let (reads, shutdown) = (Arc::clone(&self.reads), self.shutdown.clone());
+        let reads = Arc::clone(&self.reads);
+        let shutdown = self.shutdown.clone();
         let unread = account(&request)?.charge(0);
         let from = request.into_inner().from_height;
         // Ends with its reader, or with the service.
@@ -116,9 +120,47 @@ impl pb::node_server::Node for Service {
 
     async fn load(&self, request: Request<Streaming<pb::LoadRequest>>) -> RpcResult<Self::LoadStream> {
         let (answers, stream) = mpsc::channel(UNREAD_MAX);
-        let (reads, shutdown) = (Arc::clone(&self.reads), self.shutdown.clone());
+        let reads = Arc::clone(&self.reads);
+        let shutdown = self.shutdown.clone();
         // Ends with its reader, or with the service.
         tokio::spawn(load::run(reads, account(&request)?, request.into_inner(), answers, shutdown));
         Ok(Response::new(ReceiverStream::new(stream)))
+    }
+}
+
+/// Gives the peers as they are now.
+pub type PeerList = Arc<dyn Fn() -> Vec<PeerState> + Send + Sync>;
+
+impl From<PeerState> for pb::Peer {
+    fn from(peer: PeerState) -> Self {
+        Self {
+            name: peer.name,
+            key: peer.key.0.to_vec(),
+            role: peer.role.name().to_owned(),
+            address: peer.address.unwrap_or_default(),
+            link: peer.link.map(pb::Link::from),
+            last_error: peer.last_error.map(describe).unwrap_or_default(),
+        }
+    }
+}
+
+impl From<LinkState> for pb::Link {
+    fn from(link: LinkState) -> Self {
+        let since = link.since.duration_since(UNIX_EPOCH).unwrap_or_default();
+        let round_trip = link.round_trip.unwrap_or_default();
+        Self {
+            key_exchange: link.key_exchange.name().to_owned(),
+            remote: link.remote,
+            since_ms: u64::try_from(since.as_millis()).unwrap_or(u64::MAX),
+            round_trip_us: u64::try_from(round_trip.as_micros()).unwrap_or(u64::MAX),
+        }
+    }
+}
+
+fn describe(error: LinkError) -> String {
+    match error {
+        LinkError::Unreachable => "does not answer".into(),
+        LinkError::Refused(code) => format!("refused: {code}"),
+        LinkError::RefusedByPeer(code) => format!("refuses us: {code}"),
     }
 }

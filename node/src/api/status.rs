@@ -48,7 +48,8 @@ pub(crate) fn from_refusal(refusal: &Refusal) -> Status {
     let metadata = metadata.into_iter().map(|(key, value)| (key.to_owned(), value)).collect();
     let info = ErrorInfo { reason: code.name().to_owned(), domain: DOMAIN.to_owned(), metadata };
     let details = vec![Any { type_url: ERROR_INFO.to_owned(), value: info.encode_to_vec() }];
-    let (grpc, message) = (kind(code), refusal.note.to_string());
+    let grpc = kind(code);
+    let message = refusal.note.to_string();
     let details = Details { code: grpc as i32, message: message.clone(), details };
     Status::with_details(grpc, message, details.encode_to_vec().into())
 }

@@ -1,5 +1,6 @@
 //! TLS of the API: both sides show a certificate, and the key exchange is hybrid wherever the client can.
 
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -9,8 +10,8 @@ use rustls::pki_types::pem::{self, PemObject as _};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::{RootCertStore, ServerConfig};
-
-use super::certificate::Certificate;
+use x509_parser::extensions::GeneralName;
+use x509_parser::parse_x509_certificate;
 
 /// By which files a side proves who it is, and whom it trusts. All are PEM.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -86,4 +87,35 @@ fn unreadable(path: &Path, cause: &pem::Error) -> Refusal {
 
 pub(crate) fn invalid_file(path: &Path, cause: &dyn std::fmt::Display) -> Refusal {
     Refusal::new(Code::ConfigField, format!("{}: {cause}", path.display()))
+}
+
+/// A certificate as a person looks at it. Nothing of it is verified.
+pub(crate) struct Certificate {
+    /// Host names and addresses.
+    pub(crate) names: Vec<String>,
+    /// When it ends, in ms since 1970.
+    pub(crate) expires_ms: u64,
+}
+
+impl Certificate {
+    /// Reads the first of a chain, which is its holder's own.
+    fn read(chain: &[CertificateDer<'_>]) -> Result<Self, String> {
+        let der = chain.first().ok_or("it holds no certificate")?;
+        let (_, certificate) = parse_x509_certificate(der).map_err(|cause| cause.to_string())?;
+        let names = certificate.subject_alternative_name().map_err(|cause| cause.to_string())?;
+        let names = names.iter().flat_map(|names| &names.value.general_names).filter_map(host).collect();
+        let end_s = u64::try_from(certificate.validity().not_after.timestamp()).unwrap_or_default();
+        Ok(Self { names, expires_ms: end_s.saturating_mul(1000) })
+    }
+}
+
+fn host(name: &GeneralName<'_>) -> Option<String> {
+    match name {
+        GeneralName::DNSName(name) => Some((*name).to_owned()),
+        GeneralName::IPAddress(bytes) => {
+            let four = <[u8; 4]>::try_from(*bytes).map(IpAddr::from);
+            four.or_else(|_| <[u8; 16]>::try_from(*bytes).map(IpAddr::from)).ok().map(|ip| ip.to_string())
+        }
+        _ => None,
+    }
 }

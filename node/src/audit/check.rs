@@ -1,12 +1,13 @@
 //! Whether a log is whole.
 
-use std::io::{self, BufRead, Read as _};
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, Read};
+use std::path::Path;
 
 use cybermesh_proto::Digest;
 use cybermesh_proto::merkle::{Frontier, leaf_hash};
 
-use super::Leaf;
-use super::log::LINE_MAX;
+use super::log::{INITIAL_HASH, LINE_MAX, Leaf, full_files};
 
 /// What a log holds.
 pub(crate) struct CheckReport {
@@ -19,13 +20,27 @@ pub(crate) struct CheckReport {
     pub(crate) broken: Option<(u64, String)>,
 }
 
+/// Checks all files of a log as one chain, and keeps so many of the newest lines.
+pub(crate) fn check_files(path: &Path, keep: usize) -> io::Result<CheckReport> {
+    let full = full_files(path)?;
+    let mut log: Box<dyn Read> = match File::open(path) {
+        // A crash or a full disk ended the node between the rename and the new file.
+        Err(error) if error.kind() == io::ErrorKind::NotFound && !full.is_empty() => Box::new(io::empty()),
+        file => Box::new(file?),
+    };
+    for (_, file) in full.iter().rev() {
+        log = Box::new(File::open(file)?.chain(log));
+    }
+    if full_files(path)? != full {
+        return Err(io::Error::other("the node began a new file meanwhile; try again"));
+    }
+    let pruned = full.first().is_some_and(|(number, _)| *number > 1);
+    check(BufReader::new(log), if pruned { None } else { Some(INITIAL_HASH) }, keep)
+}
+
 /// Reads a log from its first line on, and keeps so many of the newest. `previous` is the hash that the first line must name,
 /// or `None` if older lines were deleted.
-pub(super) fn check(
-    mut log: impl BufRead,
-    mut previous: Option<Digest>,
-    keep: usize,
-) -> io::Result<CheckReport> {
+fn check(mut log: impl BufRead, mut previous: Option<Digest>, keep: usize) -> io::Result<CheckReport> {
     let mut tree = Frontier::default();
     let mut report = CheckReport { newest: Vec::new(), lines: 0, root: tree.root(), broken: None };
     let mut line = Vec::new();
@@ -68,8 +83,8 @@ mod tests {
 
     use cybermesh_proto::{Code, Refusal};
 
-    use super::super::{INITIAL_HASH, Log, RefusalCount, Rotation};
     use super::*;
+    use crate::audit::log::{Log, RefusalCount, Rotation};
 
     const NEVER: Rotation = Rotation { file_bytes: u64::MAX, files_kept: 1 };
 
@@ -120,5 +135,32 @@ mod tests {
         // Nothing follows the last line: whoever has the root of before finds out.
         let shorter = check_text(&without(15));
         assert!(shorter.broken.is_none() && shorter.root != complete.root);
+    }
+
+    #[test]
+    fn rotation_bounds_the_files_and_keeps_the_chain_across_a_crash() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("audit");
+        let rotation = Rotation { file_bytes: 1, files_kept: 3 };
+        let count = |times| {
+            let refusal = Refusal::new(Code::AuthnDenyTls, "");
+            [RefusalCount { listener: "api.listen", from: None, refusal, times, last_ms: 0 }]
+        };
+        let mut log = Log::open(&path, rotation).unwrap();
+        for times in 1..=11 {
+            log.add(&count(times)).unwrap();
+            assert!(check_files(&path, 0).unwrap().broken.is_none());
+        }
+        // The node dies between the rename and the first line of the new file.
+        rotation.rotate(&path).unwrap();
+        assert_eq!(check_files(&path, 0).unwrap().lines, 3);
+        Log::open(&path, rotation).unwrap().add(&count(12)).unwrap();
+        let report = check_files(&path, 20).unwrap();
+        assert!(report.broken.is_none());
+        assert_eq!(report.newest.iter().map(|leaf| leaf.times).collect::<Vec<_>>(), [9, 10, 11, 12]);
+        assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 4);
+
+        fs::remove_file(path.with_extension("10")).unwrap();
+        assert_eq!(check_files(&path, 0).unwrap().broken.unwrap().0, 2);
     }
 }

@@ -1,15 +1,14 @@
 //! The file: lines are added to its end, and nowhere else.
 
-use std::fs::{File, OpenOptions};
+use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use cybermesh_proto::Digest;
 use cybermesh_proto::merkle::leaf_hash;
+use cybermesh_proto::{Digest, Refusal};
 use serde::{Deserialize, Serialize};
 
-use super::RefusalCount;
-use super::rotation::{Rotation, full_files};
 use crate::time::utc_from_ms;
 
 /// 1 KiB for a line.
@@ -18,6 +17,20 @@ pub(super) const LINE_MAX: usize = 1024;
 const NOTE_MAX: usize = 256;
 /// What the first line has for the one before it.
 pub(crate) const INITIAL_HASH: Digest = Digest::ZERO;
+
+/// What a line counts.
+#[derive(Clone, Debug)]
+pub(crate) struct RefusalCount {
+    /// The setting of the address that was asked.
+    pub(crate) listener: &'static str,
+    /// None for places beyond the bound.
+    pub(crate) from: Option<IpAddr>,
+    /// Why the last of them was refused.
+    pub(crate) refusal: Refusal,
+    pub(crate) times: u64,
+    /// When that was, in ms since 1970.
+    pub(crate) last_ms: u64,
+}
 
 /// A line.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -99,7 +112,8 @@ impl Log {
 /// Removes a half-written line from the end of a file, and returns the hash of the last whole line.
 fn recover(mut file: &File) -> io::Result<Option<Digest>> {
     let length = file.metadata()?.len();
-    let (mut tail, mut begin) = (Vec::new(), length);
+    let mut tail = Vec::new();
+    let mut begin = length;
     // Two lines, as one may be half written, and more where a loss of power left anything else behind them.
     while begin > 0 && tail.iter().filter(|byte| **byte == b'\n').count() < 2 {
         begin = begin.saturating_sub((2 * LINE_MAX).max(tail.len()) as u64);
@@ -115,4 +129,44 @@ fn recover(mut file: &File) -> io::Result<Option<Digest>> {
     let lines = tail.get(..complete.saturating_sub(1)).unwrap_or_default();
     let last = lines.rsplit(|byte| *byte == b'\n').next().filter(|_| complete > 0);
     Ok(last.map(leaf_hash))
+}
+
+/// Bounds the disk space of a log.
+#[derive(Clone, Copy, Debug)]
+pub struct Rotation {
+    /// A file of so many bytes is full. The last write may exceed this size.
+    pub file_bytes: u64,
+    /// So many full files are kept: at least one, because the chain of hashes continues from it.
+    pub files_kept: u64,
+}
+
+impl Rotation {
+    /// Gives the current file the next number, and deletes the oldest files.
+    pub(super) fn rotate(self, path: &Path) -> io::Result<()> {
+        let full = full_files(path)?;
+        let next = full.last().map_or(1, |(number, _)| number.saturating_add(1));
+        fs::rename(path, path.with_extension(next.to_string()))?;
+        for (number, file) in full {
+            if next - number >= self.files_kept {
+                fs::remove_file(file)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Lists the full files with their numbers, the oldest first.
+pub(super) fn full_files(path: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
+    let mut full = Vec::new();
+    for entry in fs::read_dir(path.with_file_name("."))? {
+        let file = entry?.path();
+        let number = file.extension().and_then(|number| number.to_str()?.parse::<u64>().ok());
+        if let Some(number) = number
+            && file.file_stem() == path.file_name()
+        {
+            full.push((number, file));
+        }
+    }
+    full.sort();
+    Ok(full)
 }

@@ -13,12 +13,8 @@
 mod check;
 mod log;
 mod refusals;
-mod rotation;
 
-pub(crate) use check::CheckReport;
-pub use log::Log;
-pub(crate) use log::{INITIAL_HASH, Leaf};
-pub(crate) use refusals::RefusalCount;
+pub(crate) use check::{CheckReport, check_files};
+pub(crate) use log::Leaf;
+pub use log::{Log, Rotation};
 pub use refusals::{ENTRIES_MAX, Refusals, run_writer};
-pub use rotation::Rotation;
-pub(crate) use rotation::check_files;

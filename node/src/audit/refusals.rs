@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout};
 
-use super::Log;
+use super::log::{Log, RefusalCount};
 
 /// 64 places at once; further ones are counted together.
 pub const ENTRIES_MAX: usize = 64;
@@ -25,20 +25,6 @@ const SHUTDOWN_POLL: Duration = Duration::from_millis(20);
 
 /// Where, from where, why.
 type CountKey = (&'static str, Option<IpAddr>, Code);
-
-/// What a line counts.
-#[derive(Clone, Debug)]
-pub(crate) struct RefusalCount {
-    /// The setting of the address that was asked.
-    pub(crate) listener: &'static str,
-    /// None for places beyond the bound.
-    pub(crate) from: Option<IpAddr>,
-    /// Why the last of them was refused.
-    pub(crate) refusal: Refusal,
-    pub(crate) times: u64,
-    /// When that was, in ms since 1970.
-    pub(crate) last_ms: u64,
-}
 
 /// Takes word of refusals, from whoever refuses.
 #[derive(Clone, Debug, Default)]
@@ -71,7 +57,9 @@ pub async fn run_writer(
     let about = Opts::new("cybermesh_refused_total", "Connections and requests that were turned away.");
     let counter = IntCounterVec::new(about, &["listener", "code"]).map_err(|error| error.to_string())?;
     registry.register(Box::new(counter.clone())).map_err(|error| error.to_string())?;
-    let (mut pause, mut last, mut stopping) = (FLUSH_INTERVAL_MIN, None::<Instant>, false);
+    let mut pause = FLUSH_INTERVAL_MIN;
+    let mut last = None::<Instant>;
+    let mut stopping = false;
     loop {
         let stop = timeout(
             if stopping { SHUTDOWN_POLL } else { FLUSH_INTERVAL_MIN },

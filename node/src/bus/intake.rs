@@ -22,7 +22,7 @@ use tokio::sync::oneshot;
 
 use super::present::Present;
 use super::{Bus, Lost, key, unreadable};
-use crate::api::{CertifiedView, ReadError};
+use crate::chain::{CertifiedView, ReadError};
 
 /// The node as its sources see it.
 pub(super) struct Node {

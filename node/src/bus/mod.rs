@@ -30,15 +30,16 @@ use cybermesh_ingest::relay::Unreadable;
 use cybermesh_keys::{KeySet, Signer as _};
 use cybermesh_proto::Code;
 use cybermesh_verify::{Partition, Topics};
+use metrics::Metrics;
 use prometheus::Registry;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
 use crate::SetupError;
-use crate::api::ReadError;
+use crate::chain::ReadError;
 use crate::home::Home;
-use metrics::Metrics;
+
 pub(crate) use wanted::{inbound, outbound};
 
 /// 1 s between two tries at a broker that is away.

@@ -12,7 +12,7 @@ use cybermesh_state::StateError;
 use cybermesh_verify::{Partition, Topics};
 
 use super::unreadable;
-use crate::api::{CertifiedView, ReadError};
+use crate::chain::{CertifiedView, ReadError};
 
 /// The outbox as of the newest certified height.
 pub(super) struct Certified<'a> {

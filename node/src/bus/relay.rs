@@ -20,7 +20,7 @@ use super::outbox::Certified;
 use super::present::Present;
 use super::reports::Reports;
 use super::{Bus, key, now_us, outbound, unreadable};
-use crate::api::{CertifiedView, ReadError};
+use crate::chain::{CertifiedView, ReadError};
 
 /// The one name under which all nodes publish: whoever took it last is the only one who writes.
 const PUBLISHER: &str = "cybermesh-publisher";

@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 
 use super::present::Present;
 use super::{now_us, unreadable};
-use crate::api::{CertifiedView, ReadError};
+use crate::chain::{CertifiedView, ReadError};
 
 /// 500 ms between two reports: a term that stands still is over after 10 s.
 const EVERY: Duration = Duration::from_millis(500);

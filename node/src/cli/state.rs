@@ -10,7 +10,7 @@ use super::failure::{Exit, Failure};
 use super::nodes::{NodeArgs, as_of, block_on};
 use super::output::Answer;
 use super::rows::{points, read, score, verdict_label};
-use crate::api::RowName;
+use crate::chain::RowName;
 use crate::time::format_duration;
 
 #[derive(Subcommand)]

@@ -16,7 +16,8 @@ use tonic::transport::Channel;
 
 use super::{Channels, ClientError, Endpoint, connect};
 use crate::api::pb::node_client::NodeClient;
-use crate::api::{ANSWER_BYTES_MAX, matching_rules, pb};
+use crate::api::{ANSWER_BYTES_MAX, pb};
+use crate::chain::matching_rules;
 
 /// A node that is asked, and the chain as far as it was proven.
 pub struct Client {

@@ -199,20 +199,13 @@ impl Node {
             batches.iter().map(|batch| (batch.header.id(), encode_canonical(batch))).collect();
         let mut payloads: Vec<_> = bytes.iter().map(|(id, bytes)| Payload::Batch(*id, bytes)).collect();
         let encoded = encode_canonical(&block);
-        payloads.extend([Payload::Block(id, &encoded), Payload::At(block.header.height, id)]);
+        payloads.push(Payload::Block(id, &encoded));
         self.payload.put(Period(0), &payloads).unwrap();
         let ready: Vec<_> = batches.into_iter().map(|batch| DecodedBatch::new(batch).unwrap()).collect();
         let applied =
             apply(self.store.reader(), &self.chain, &Fast, &self.parent, &block.header, &ready).unwrap();
         let (batches, attestation) = (references.as_slice(), None);
-        let commit = Commit {
-            applied: &applied,
-            batches,
-            attestation,
-            synced_generation: 0,
-            positions: &[],
-            published: &[],
-        };
+        let commit = Commit { applied: &applied, batches, attestation, synced_generation: 0, positions: &[] };
         self.store.commit(&commit).unwrap();
         self.parent = Parent::of(&applied.decision);
         self.qc = self.certified_block(&block.header);

@@ -21,7 +21,8 @@ fn key(body: &[u8], first: u32) -> Vec<u8> {
 
 /// Keeps a batch.
 pub(super) fn put(batch: &mut Batch<'_>, body: &[u8], bytes: &[u8]) {
-    let (mut begin, mut first) = (0_usize, 0);
+    let mut begin = 0_usize;
+    let mut first = 0;
     // The first piece says how long the whole is: so a lost one is missed.
     let length = u32::try_from(bytes.len()).unwrap_or(u32::MAX).to_be_bytes();
     let mut put_chunk = |first: u32, chunk: &[u8]| {

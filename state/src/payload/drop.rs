@@ -5,10 +5,9 @@ use std::collections::BTreeSet;
 use cybermesh_proto::{BatchId, Digest, Height};
 
 use super::{
-    ARRIVALS, BATCH_KIND, BODY_KINDS, BodyKind, CERTIFICATES, HEIGHTS, KEY_VERSION, PERIODS, PayloadStore,
-    Period,
+    ARRIVALS, BATCH_KIND, BODY_KINDS, BodyKind, CERTIFICATES, KEY_VERSION, PERIODS, PayloadStore, Period,
+    arrival_key, body_key, chunks, index_key, number_key, write_body,
 };
-use super::{arrival_key, body_key, chunks, index_key, number_key, write_body};
 use crate::db::Batch;
 use crate::error::StateError;
 use crate::failpoints::{self, Failpoint};
@@ -83,9 +82,7 @@ impl PayloadStore {
 
     /// Drops decision certificates and the blocks of heights below `height`. Epoch changes hold their own certificates.
     pub fn drop_certificates_below(&self, height: Height) -> Result<(), StateError> {
-        let below = number_key(height.get());
-        self.db.drop_range(&CERTIFICATES, &[KEY_VERSION], &below)?;
-        self.db.drop_range(&HEIGHTS, &[KEY_VERSION], &below)
+        self.db.drop_range(&CERTIFICATES, &[KEY_VERSION], &number_key(height.get()))
     }
 }
 

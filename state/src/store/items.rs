@@ -8,16 +8,21 @@
 //! Item n of the block is found by counting through the runs: a block of thousands in which everything was applied is one
 //! run for each batch.
 
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+
 use cybermesh_executor::applied::DecidedItem;
-use cybermesh_proto::Height;
-use cybermesh_proto::agree::BatchRef;
+use cybermesh_proto::agree::{Batch, BatchRef, Decision};
 use cybermesh_proto::limits::BLOCK_BATCHES_MAX;
+use cybermesh_proto::merkle::Path;
+use cybermesh_proto::receipt::TxLeaf;
 use cybermesh_proto::wire::{List, Wire, decode_canonical, encode_canonical};
+use cybermesh_proto::{BatchId, Count, Height};
 use serde::{Deserialize, Serialize};
 
 use super::{ITEMS, StateReader, check_height, keys};
 use crate::bytes::{Reader, put_bytes, put_varint};
-use crate::error::StateError;
+use crate::error::{StateError, ensure_equal};
 
 /// Where an item stands, and what it ended with.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -148,6 +153,78 @@ impl StateReader {
     pub(super) fn or_journal_pruned(&self, height: Height, cause: StateError) -> StateError {
         check_height(height, self.oldest_journal(), self.head().height).err().unwrap_or(cause)
     }
+}
+
+/// An item with its outcome, proven under a decision.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct TxProof {
+    /// The item and what it ended with.
+    pub leaf: TxLeaf,
+    /// The path to the decision's root of transactions.
+    pub path: Path,
+    /// The decision.
+    pub decision: Decision,
+}
+
+impl StateReader {
+    /// The leaves of a block's transactions. `load` gives a batch's bytes.
+    pub fn tx_leaves(
+        &self,
+        height: Height,
+        load: impl Fn(&BatchRef) -> Result<Option<Vec<u8>>, StateError>,
+    ) -> Result<Vec<TxLeaf>, StateError> {
+        let key = keys::at(height);
+        let mut batches: BTreeMap<BatchId, Batch> = BTreeMap::new();
+        let mut leaves = Vec::new();
+        for (index, item) in (0..).zip(self.items(height)?) {
+            let from = match batches.entry(item.batch.id) {
+                Entry::Occupied(known) => known.into_mut(),
+                Entry::Vacant(new) => new.insert(load_batch(&key, &item.batch, &load)?),
+            };
+            let found = from.items.get(item.index_in_batch as usize);
+            let found =
+                found.ok_or_else(|| StateError::damaged(ITEMS.name, &key, "no such item in its batch"))?;
+            leaves.push(TxLeaf {
+                index: Count::new(index),
+                author: item.batch.author,
+                outcome: item.outcome,
+                item: found.clone(),
+            });
+        }
+        Ok(leaves)
+    }
+
+    /// An item of a block with its proof; none if the block has no such item.
+    pub fn tx_proof(
+        &self,
+        height: Height,
+        index: u32,
+        load: impl Fn(&BatchRef) -> Result<Option<Vec<u8>>, StateError>,
+    ) -> Result<Option<TxProof>, StateError> {
+        let Some(decision) = self.decision(height)? else {
+            return Ok(None);
+        };
+        let leaves = self.tx_leaves(height, load)?;
+        let tree = TxLeaf::tree(&leaves);
+        ensure_equal("root of the block's transactions", &decision.tx.root, &tree.root())?;
+        let path = tree.path(index as usize).and_then(List::new);
+        let leaf = leaves.into_iter().nth(index as usize);
+        Ok(leaf.zip(path).map(|(leaf, path)| TxProof { leaf, path, decision }))
+    }
+}
+
+fn load_batch(
+    key: &[u8],
+    reference: &BatchRef,
+    load: impl Fn(&BatchRef) -> Result<Option<Vec<u8>>, StateError>,
+) -> Result<Batch, StateError> {
+    let bytes = load(reference)?;
+    let bytes =
+        bytes.ok_or_else(|| StateError::damaged(ITEMS.name, key, "a batch of the block is missing"))?;
+    let batch: Batch = decode_canonical(&bytes)
+        .map_err(|_| StateError::damaged(ITEMS.name, key, "a batch of the block is not readable"))?;
+    ensure_equal("name of a batch", &reference.id, &batch.header.id())?;
+    Ok(batch)
 }
 
 #[cfg(test)]

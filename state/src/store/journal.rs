@@ -115,7 +115,8 @@ fn encode(indices: impl Iterator<Item = u32>) -> Vec<u8> {
 
 fn decode(row: &[u8]) -> Option<Vec<u32>> {
     let mut reader = Reader::new(row);
-    let (mut last, mut indices) = (0_u32, Vec::new());
+    let mut last = 0_u32;
+    let mut indices = Vec::new();
     while !reader.is_empty() {
         last = last.checked_add(reader.varint_u32()?)?;
         indices.push(last);
@@ -201,7 +202,8 @@ impl StateReader {
 pub(super) fn position(key: &[u8]) -> Option<ItemPosition> {
     let (kind, position) = key.get(33..)?.split_first()?;
     let (height, index) = position.split_first_chunk::<8>()?;
-    let (height, index) = (u64::from_be_bytes(*height), u32::from_be_bytes(index.try_into().ok()?));
+    let height = u64::from_be_bytes(*height);
+    let index = u32::from_be_bytes(index.try_into().ok()?);
     match *kind {
         REDRIVEN | FINAL => Some(ItemPosition { height: Height::new(height), index }),
         OPEN => Some(ItemPosition { height: Height::new(!height), index: !index }),

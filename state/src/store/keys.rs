@@ -19,8 +19,6 @@ pub(crate) const FLOOR_STATE: &[u8] = &[KEY_VERSION, 0, b's'];
 pub(crate) const FLOOR_JOURNAL: &[u8] = &[KEY_VERSION, 0, b'j'];
 /// Positions of sources, by source.
 pub(crate) const POSITIONS: &[u8] = &[KEY_VERSION, 1];
-/// Cursors of sinks, by sink, topic and partition.
-pub(crate) const PUBLISHED: &[u8] = &[KEY_VERSION, 2];
 
 /// Some parts in a row, behind the version.
 pub(crate) fn key(parts: &[&[u8]]) -> Vec<u8> {

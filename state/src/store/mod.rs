@@ -13,7 +13,6 @@
 //! `docs/storage.md` has the table of all families and keys.
 
 mod cache;
-mod check;
 mod commit;
 mod head;
 mod items;
@@ -23,7 +22,6 @@ mod open;
 mod outbox;
 mod prune;
 mod reads;
-mod receipts;
 mod rows;
 mod tiles;
 
@@ -39,15 +37,13 @@ use crate::failpoints::{Failpoint, SyncKind};
 use crate::family::{AccessPattern, Family, MemoryBudget};
 use crate::owner::Owner;
 
-pub use check::SOURCES_MAX;
-pub use commit::{Commit, InitialState, Published, SourcePosition};
+pub use commit::{Commit, InitialState, SOURCES_MAX};
 pub use head::HeadSummary;
-pub use items::ItemEntry;
+pub use items::{ItemEntry, TxProof};
 pub use journal::{ItemPosition, Page, is_final};
 pub use outbox::OutboxLeaf;
 pub use prune::{Cursor, Horizon, Pruned};
-pub use reads::ConsensusContext;
-pub use receipts::TxProof;
+pub use reads::{ConsensusContext, SourcePosition};
 pub use rows::AtHeight;
 pub use tiles::Log;
 
@@ -95,6 +91,7 @@ pub(crate) const SPEC: DbSpec = DbSpec {
         ATTESTATIONS,
         DEFAULT,
     ],
+    obsolete_families: &[],
     sync: SyncKind::State,
     before: Failpoint::StateBefore,
     after: Failpoint::StateAfter,
@@ -131,7 +128,7 @@ impl StateStore {
         memory: &MemoryBudget,
         first: &InitialState<'_>,
     ) -> Result<(), StateError> {
-        check::check_initial(first)?;
+        commit::check_initial(first)?;
         Db::create(SPEC, path, memory, |batch| commit::put_initial(batch, owner, first))
     }
 

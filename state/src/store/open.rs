@@ -123,7 +123,8 @@ impl StateReader {
 
     /// The last row of leaves ends where the log does.
     fn check_no_leaf_above(&self, log: Log, size: u64) -> Result<(), StateError> {
-        let (from, below) = (keys::tile(log as u8, 0, 0), keys::tile(log as u8, 1, 0));
+        let from = keys::tile(log as u8, 0, 0);
+        let below = keys::tile(log as u8, 1, 0);
         let Some((key, hashes)) = self.db.last(&TILES, &from, &below)? else {
             return ensure_equal("leaves of a log", &size, &0);
         };

@@ -84,7 +84,8 @@ fn encode(leaves: &[OutboundRow]) -> Vec<u8> {
 
 fn leaf(reader: &mut Reader<'_>) -> Option<OutboundRow> {
     let topic = reader.varint_u32()?.try_into().ok()?;
-    let (partition, seq) = (reader.varint_u32()?, reader.varint()?);
+    let partition = reader.varint_u32()?;
+    let seq = reader.varint()?;
     let leaf_hash = Digest::new(reader.array()?);
     let body = match reader.array::<1>()? {
         [0] => OutboundBody::Inline(reader.bytes()?.to_vec()),
@@ -136,7 +137,8 @@ impl StateReader {
         limit: usize,
     ) -> Result<Vec<OutboxLeaf>, StateError> {
         ensure_within("leaves of the outbox", limit, PAGE_MAX)?;
-        let (start, end) = (keys::partition(topic, partition), run_key(topic, partition, u64::MAX));
+        let start = keys::partition(topic, partition);
+        let end = run_key(topic, partition, u64::MAX);
         let wanted = run_key(topic, partition, seq.saturating_add(2));
         // The wanted seq may stand in the middle of a block.
         let first = self.db.last(&RUNS, &start, &wanted)?.map_or(start, |(key, _)| key);

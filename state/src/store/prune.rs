@@ -192,10 +192,8 @@ impl StateStore {
         {
             // Whole tiles only: the one in which the floor lies is still read.
             let leaves = decision?.map_or(0, |decision| decision.event_log.size.get());
-            let (from, below) = (
-                keys::tile(Log::Events as u8, 0, 0),
-                keys::tile(Log::Events as u8, 0, leaves - leaves % TILE),
-            );
+            let from = keys::tile(Log::Events as u8, 0, 0);
+            let below = keys::tile(Log::Events as u8, 0, leaves - leaves % TILE);
             db.drop_range(&TILES, &from, &below)?;
         }
         let mut deletes = DeleteBatcher::new(self);

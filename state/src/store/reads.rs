@@ -9,8 +9,17 @@ use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
 use super::head::HeadSummary;
 use super::journal::PAGE_MAX;
-use super::{ATTESTATIONS, AUDIT, DECISIONS, Log, MARKS, SourcePosition, StateReader, check_height, keys};
+use super::{ATTESTATIONS, AUDIT, DECISIONS, Log, MARKS, StateReader, check_height, keys};
 use crate::error::{StateError, ensure_equal, ensure_within};
+
+/// How far a source was read; both parts mean something to the bus edge alone.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct SourcePosition {
+    /// Which source.
+    pub source: Vec<u8>,
+    /// How far.
+    pub position: Vec<u8>,
+}
 
 /// What the newest block leaves for agreement to go on from.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize_tuple, Deserialize_tuple)]
@@ -103,19 +112,9 @@ impl StateReader {
 
     /// Where all sources were.
     pub fn source_positions(&self) -> Result<Vec<SourcePosition>, StateError> {
-        let rows = self.db.scan(&MARKS, keys::POSITIONS, keys::PUBLISHED)?;
+        let rows = self.db.scan(&MARKS, keys::POSITIONS, &keys::prefix_end(keys::POSITIONS))?;
         let source = |key: Vec<u8>| key.get(2..).unwrap_or_default().to_vec();
         rows.map(|row| row.map(|(key, position)| SourcePosition { source: source(key), position })).collect()
-    }
-
-    /// How far a sink was with a partition.
-    pub fn published(&self, sink: u8, topic: u16, partition: u32) -> Result<u64, StateError> {
-        let key = published_key(sink, topic, partition);
-        let Some(row) = self.db.get(&MARKS, &key)? else {
-            return Ok(0);
-        };
-        let seq = row.try_into().map_err(|_| StateError::damaged(MARKS.name, &key, "no seq"))?;
-        Ok(u64::from_be_bytes(seq))
     }
 
     /// What the newest block leaves for agreement to go on from.
@@ -124,8 +123,4 @@ impl StateReader {
         decode_canonical(&row)
             .map_err(|_| StateError::damaged(MARKS.name, keys::CONSENSUS_CONTEXT, "not readable"))
     }
-}
-
-pub(super) fn published_key(sink: u8, topic: u16, partition: u32) -> Vec<u8> {
-    [keys::PUBLISHED, &[sink], &topic.to_be_bytes(), &partition.to_be_bytes()].concat()
 }

@@ -61,7 +61,8 @@ impl StateReader {
 
     /// The newest version of a value at or below a height; a version may say that there is none.
     fn version(&self, hashed: &Digest, at: Height) -> Result<Option<Vec<u8>>, StateError> {
-        let (from, below) = (keys::value(hashed, at), keys::value_end(hashed));
+        let from = keys::value(hashed, at);
+        let below = keys::value_end(hashed);
         let Some((key, version)) = self.db.first(&VALUES, &from, &below)? else {
             return Ok(None);
         };
@@ -74,7 +75,8 @@ impl StateReader {
 
     /// The first key with a row or a past in `from <= key < below`.
     fn candidate(&self, from: &[u8], below: &[u8]) -> Result<Option<Vec<u8>>, StateError> {
-        let (from, below) = (keys::key(&[from]), keys::key(&[below]));
+        let from = keys::key(&[from]);
+        let below = keys::key(&[below]);
         let row = self.db.first(&ROWS, &from, &below)?.map(|(key, _)| key);
         let gone = self.db.first(&GONE, &from, &below)?.map(|(key, _)| key);
         let first = match (row, gone) {

@@ -66,7 +66,8 @@ impl StateReader {
         if index >= size {
             return Ok(None);
         }
-        let (mut low, mut high) = (0, size);
+        let mut low = 0;
+        let mut high = size;
         let mut path = Vec::new();
         while high - low > 1 {
             let middle = low + split_point(high - low);
@@ -93,7 +94,9 @@ impl StateReader {
             return Ok(Some(path));
         }
         // The old tree's root is known to who asks as long as it is a whole left part.
-        let (mut low, mut high, mut old_root_known) = (0, new, true);
+        let mut low = 0;
+        let mut high = new;
+        let mut old_root_known = true;
         while high > old {
             let middle = low + split_point(high - low);
             if old > middle {
@@ -126,7 +129,8 @@ impl StateReader {
 
     /// The right edge of a log at a size, from its tiles.
     pub(super) fn frontier(&self, log: Log, size: u64) -> Result<Frontier, StateError> {
-        let (mut low, mut peaks) = (0, Vec::new());
+        let mut low = 0;
+        let mut peaks = Vec::new();
         while low < size {
             let bits = (size - low).ilog2();
             peaks.push(self.perfect_root(log, bits, low >> bits)?);
@@ -148,15 +152,18 @@ impl StateReader {
 
     /// The root of the perfect subtree of 2^bits leaves, by its index among its like.
     fn perfect_root(&self, log: Log, bits: u32, index: u64) -> Result<Digest, StateError> {
-        let (level, inside) = ((bits / TILE_BITS) as u8, bits % TILE_BITS);
-        let (low, high) = (index << inside, (index + 1) << inside);
+        let level = (bits / TILE_BITS) as u8;
+        let inside = bits % TILE_BITS;
+        let low = index << inside;
+        let high = (index + 1) << inside;
         Ok(root_of(&self.hashes(log, level, low, high)?))
     }
 
     /// Hashes `low … high` of a level, within one tile.
     pub(super) fn hashes(&self, log: Log, level: u8, low: u64, high: u64) -> Result<Vec<Digest>, StateError> {
         let start = low - low % TILE;
-        let (from, below) = (keys::tile(log as u8, level, start), keys::tile(log as u8, level, high));
+        let from = keys::tile(log as u8, level, start);
+        let below = keys::tile(log as u8, level, high);
         let mut found: Vec<Digest> = Vec::new();
         for row in self.db.scan(&TILES, &from, &below)? {
             let (key, bytes) = row?;
@@ -172,7 +179,8 @@ impl StateReader {
 
     /// Leaves of events go with the journal; everything else must be there.
     fn missing_hashes_error(&self, log: Log, level: u8, index: u64) -> StateError {
-        let (height, oldest) = (self.oldest_journal(), self.oldest_journal());
+        let height = self.oldest_journal();
+        let oldest = self.oldest_journal();
         if log == Log::Events && level == 0 && height.get() > 0 {
             return StateError::Pruned { height, oldest };
         }

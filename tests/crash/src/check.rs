@@ -62,8 +62,9 @@ fn payload(stores: &Stores, seed: u64, acknowledged: u64) -> Result<(), CrashErr
         let missing = |what: &str| format!("{what} of height {height} of {acknowledged}");
         let names = stores.payload.block(&id)?;
         let names = names.ok_or_else(|| CrashError::Violation(missing("the block")))?;
-        ensure(stores.payload.qc(&id)?.is_some(), || missing("the certificate"))?;
-        ensure(stores.payload.block_at(Height::new(height))? == Some(id), || missing("the name"))?;
+        let certificate = stores.payload.certificate_from(Height::new(height))?;
+        let expected = (Height::new(height), id.0.as_bytes().to_vec());
+        ensure(certificate == Some(expected), || missing("the certificate"))?;
         for name in names.chunks_exact(32).filter_map(Digest::from_slice) {
             ensure(stores.payload.batch(&BatchId(name))?.is_some(), || missing("a batch"))?;
         }
@@ -98,7 +99,6 @@ fn block_complete(stores: &Stores, height: Height) -> Result<(), CrashError> {
         ensure(reader.source_position(b"source")?.as_deref() == Some(&position), || {
             format!("position at {height}")
         })?;
-        ensure(reader.published(1, 1, 0)? == height.get(), || format!("published at {height}"))?;
         let all: Vec<_> = (0..80).map(|subject| format!("subject/{subject:08}").into_bytes()).collect();
         reader.verify_rows(&all.iter().map(Vec::as_slice).collect::<Vec<_>>())?;
     }

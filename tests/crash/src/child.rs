@@ -6,9 +6,7 @@ use std::path::Path;
 
 use cybermesh_proto::{BlockId, Height};
 use cybermesh_state::fixtures::{self, TestBlock};
-use cybermesh_state::{
-    Commit, Cursor, Horizon, MemoryBudget, Payload, Published, SourcePosition, StateError,
-};
+use cybermesh_state::{Commit, Cursor, Horizon, MemoryBudget, Payload, SourcePosition, StateError};
 
 use crate::acks::Ack;
 use crate::stores::{Stores, block, owner, period, record, shape};
@@ -18,6 +16,9 @@ use crate::{CrashError, ensure};
 const PRUNED_EVERY: u64 = 6;
 /// Heights whose payload and state stay.
 pub const RETAINED_HEIGHTS: u64 = 8;
+
+/// What a child prints when a store refused everything after its first failed write.
+pub const POISONED_LINE: &str = "refuses";
 
 fn print_ack(ack: Ack) -> Result<(), CrashError> {
     // The line is whole in the pipe before anything else happens: what was said was promised.
@@ -47,7 +48,7 @@ pub fn run_until_full(directory: &Path, seed: u64) -> Result<(), CrashError> {
         && poisoned(reader.source_positions().map(drop))
         && poisoned(stores.state.compact());
     ensure(refuses, || "it answers after a failed write".to_owned())?;
-    println!("{}", crate::kill::POISONED_LINE);
+    println!("{POISONED_LINE}");
     Ok(())
 }
 
@@ -73,11 +74,7 @@ fn put(stores: &Stores, seed: u64, height: u64, generated: &TestBlock) -> Result
     let names: Vec<u8> = generated.references.iter().flat_map(|one| *one.id.0.as_bytes()).collect();
     let mut payloads: Vec<_> =
         generated.batches.iter().map(|batch| Payload::Batch(batch.reference.id, &batch.bytes)).collect();
-    payloads.extend([
-        Payload::Block(id, &names),
-        Payload::Qc(id, b"certificate"),
-        Payload::At(Height::new(height), id),
-    ]);
+    payloads.extend([Payload::Block(id, &names), Payload::Certificate(Height::new(height), id.0.as_bytes())]);
     stores.payload.put(period(height), &payloads)?;
     print_ack(Ack::Payload(height))
 }
@@ -99,13 +96,11 @@ fn commit(
     generated: &TestBlock,
 ) -> Result<(), CrashError> {
     let positions = [SourcePosition { source: b"source".to_vec(), position: height.to_be_bytes().to_vec() }];
-    let published = [Published { sink: 1, topic: 1, partition: 0, seq: height }];
     let attestation = attestation(height);
     let commit = Commit {
         attestation: Some(&attestation),
         synced_generation: generation,
         positions: &positions,
-        published: &published,
         ..generated.commit()
     };
     stores.state.commit(&commit)?;
@@ -125,7 +120,9 @@ fn prune(stores: &mut Stores, seed: u64, below: u64) -> Result<(), CrashError> {
     ensure(!last.is_empty(), || format!("the outbox of {below} is gone"))?;
     let mut confirmed: Vec<Cursor> = Vec::new();
     for leaf in last {
-        let (topic, partition, seq) = (leaf.row.topic, leaf.row.partition, leaf.row.seq);
+        let topic = leaf.row.topic;
+        let partition = leaf.row.partition;
+        let seq = leaf.row.seq;
         confirmed.retain(|one| (one.topic, one.partition) != (topic, partition));
         confirmed.push(Cursor { topic, partition, seq });
     }

@@ -10,6 +10,7 @@ use tempfile::TempDir;
 
 use crate::acks::{Ack, Acks};
 use crate::check::check;
+use crate::child::POISONED_LINE;
 use crate::process::{ChildRun, Kill};
 use crate::{CrashError, ensure};
 
@@ -116,9 +117,6 @@ fn at_point(
     }
     Ok(())
 }
-
-/// What a child prints when a store refused everything after its first failed write.
-pub const POISONED_LINE: &str = "refuses";
 
 /// Files cannot grow any more: the first write that fails must be the last one, and nothing promised before is lost.
 pub fn failed_write(seed: u64) -> Result<Acks, CrashError> {

@@ -53,7 +53,9 @@ fn run(arguments: &[&str]) -> Result<(), CrashError> {
         ["cuts", cuts, seed] => {
             println!("seed {seed}");
             let summary = power_cut::run(number(cuts)?, number(seed)?, None)?;
-            let (cuts, steps, acks) = (summary.cuts, summary.steps, summary.acks);
+            let cuts = summary.cuts;
+            let steps = summary.steps;
+            let acks = summary.acks;
             let seconds = began.elapsed().as_secs();
             println!("cuts: {cuts} of power, {steps} writes and syncs, {acks} promises held, {seconds} s");
             Ok(())

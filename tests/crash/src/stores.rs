@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use cybermesh_consensus::record_file::Writer;
+use cybermesh_consensus::record::Writer;
 use cybermesh_consensus::{Generation, SafetyRecord};
 use cybermesh_proto::agree::{Committee, EpochRoot, Signed, ValidatorSet, VoteStatement};
 use cybermesh_proto::hash::sha256;

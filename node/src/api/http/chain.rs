@@ -13,11 +13,11 @@ use serde::Deserialize;
 use serde_json::json;
 
 use super::AppState;
-use super::problem::Problem;
+use super::problem::{Problem, decode_or_problem};
 use super::views::{self, Json, with_etag};
 use crate::api::pb;
-use crate::api::proven::decode_stored;
-use crate::api::reads::{Cost, ReadError};
+use crate::api::reads::Cost;
+use crate::chain::CertifiedView;
 
 /// The newest certified height by name.
 const NEWEST: &str = "newest";
@@ -58,7 +58,7 @@ pub(super) async fn genesis(State(app): State<Arc<AppState>>) -> Response {
 }
 
 pub(super) async fn validators(State(app): State<Arc<AppState>>) -> Result<Json, Problem> {
-    let read = |view: &crate::api::CertifiedView| {
+    let read = |view: &CertifiedView| {
         let newest = view.engine.state.decision(view.certified.height)?;
         let epoch = newest.map(|decision| decision.epoch).unwrap_or_default();
         Ok((view.row(&pb::RowRequest { key: keys::epoch(epoch), height: 0 })?, epoch))
@@ -79,7 +79,7 @@ pub(super) async fn decision(
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
     let wanted = height(&path?.0)?;
-    let read = move |view: &crate::api::CertifiedView| view.proven(view.height(wanted)?);
+    let read = move |view: &CertifiedView| view.proven(view.height(wanted)?);
     let proven = app.reads.run(Cost::Rows, read).await?;
     let decision: Decision = decode_or_problem(&proven.decision)?;
     let body = json!({ "decision": views::decision(&decision), "proof": views::proof(&proven) });
@@ -121,12 +121,4 @@ pub(super) async fn block(
         "block": (!reply.block.is_empty()).then(|| views::base64(&reply.block)),
         "items": leaves.iter().map(views::item).collect::<Vec<_>>(),
     })))
-}
-
-/// What this node wrote itself.
-pub(super) fn decode_or_problem<T: cybermesh_proto::wire::Wire>(bytes: &[u8]) -> Result<T, Problem> {
-    decode_stored(bytes).map_err(|error| match error {
-        ReadError::Refused(refusal) => refusal.into(),
-        ReadError::State(error) => Problem::argument(error.to_string()),
-    })
 }

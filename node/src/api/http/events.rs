@@ -19,9 +19,9 @@ use super::AppState;
 use super::problem::Problem;
 use super::views::{self, Json, base64, from_base64, with_etag};
 use crate::api::budget::Account;
-use crate::api::proven::missing_data;
-use crate::api::reads::{CertifiedView, Cost, ReadError};
+use crate::api::reads::Cost;
 use crate::api::{items, pb};
+use crate::chain::{CertifiedView, ReadError, missing_data};
 
 /// 100 items in a page.
 const PAGE_MAX: u32 = 100;

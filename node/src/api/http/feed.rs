@@ -1,6 +1,7 @@
 //! What happened at each height, made into lines once for all streams.
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use cybermesh_executor::rows::RuleAction;
 use cybermesh_proto::agree::Decision;
@@ -9,16 +10,17 @@ use cybermesh_proto::receipt::TxLeaf;
 use cybermesh_proto::{Digest, Height};
 use prost::Message as _;
 use serde_json::{Value, json};
-use tokio::sync::Mutex;
+use tokio::sync::OnceCell;
 
-use super::cache::{Cache, Cursor};
 use super::events::normalize_subject;
 use super::problem::Problem;
 use super::views::{self, base64};
-use crate::api::outbound::Outbound;
-use crate::api::proven::{decode_stored, missing_data};
-use crate::api::reads::{CertifiedView, Cost, ReadError, ReadPool};
+use crate::api::budget::{Account, Charge};
+use crate::api::reads::{Cost, ReadPool};
+use crate::chain::{CertifiedView, OutboundRecord, ReadError, decode_stored, missing_data};
 
+/// 64 MiB of lines are kept: streams that are at the tip never read the disk.
+const CACHE_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// A stream that is more than 64 heights behind replays history: 1.5 s under full load.
 const LIVE_HEIGHTS: u64 = 64;
 /// The topic whose records are rules.
@@ -52,12 +54,12 @@ pub(super) struct Feed {
     reads: Arc<ReadPool>,
     cache: Cache,
     /// Streams that replay history read one block at a time. The other read of whole blocks stays free for new heights and receipts.
-    replay: Mutex<()>,
+    replay: tokio::sync::Mutex<()>,
 }
 
 impl Feed {
     pub(super) fn new(reads: Arc<ReadPool>) -> Self {
-        Self { reads, cache: Cache::default(), replay: Mutex::new(()) }
+        Self { reads, cache: Cache::default(), replay: tokio::sync::Mutex::new(()) }
     }
 
     /// What happened at a certified height.
@@ -88,7 +90,13 @@ fn read_entries(view: &CertifiedView, height: Height) -> Result<Vec<FeedEntry>, 
     Ok(entries)
 }
 
-fn record(height: Height, time_ms: u64, index: u32, sent: &Outbound, item: Option<&TxLeaf>) -> FeedEntry {
+fn record(
+    height: Height,
+    time_ms: u64,
+    index: u32,
+    sent: &OutboundRecord,
+    item: Option<&TxLeaf>,
+) -> FeedEntry {
     let leaf = &sent.leaf;
     let mut data = json!({
         "topic": leaf.topic,
@@ -118,7 +126,8 @@ fn add_event_fields(event: &EventRecord, item: Option<&TxLeaf>, data: &mut Value
     let fields = signed.event();
     let (kind, value) = normalize_subject(&fields.entity_kind, &fields.entity_value);
     let correlation = fields.trace.as_ref().map(|trace| trace.correlation_id.clone()).unwrap_or_default();
-    let (r#type, severity) = (fields.r#type.clone(), fields.severity_id);
+    let r#type = fields.r#type.clone();
+    let severity = fields.severity_id;
     Some(FilterFields { r#type, kind, value, correlation, severity })
 }
 
@@ -140,4 +149,114 @@ fn rule_view(rule: PolicyRule) -> Value {
         "reason": rule.reason,
         "rests_on": rests_on.map(|id| id.to_string()).collect::<Vec<_>>(),
     })
+}
+
+type Entries = Arc<[FeedEntry]>;
+
+#[derive(Default)]
+pub(super) struct Cache(Mutex<CacheState>);
+
+#[derive(Default)]
+struct CacheState {
+    heights: BTreeMap<Height, CachedHeight>,
+    bytes: usize,
+    /// Counts the lookups.
+    clock: u64,
+}
+
+#[derive(Default)]
+struct CachedHeight {
+    entries: Arc<OnceCell<Entries>>,
+    bytes: usize,
+    used: u64,
+}
+
+/// The height that one stream holds, and the account that pays for it.
+pub(super) struct Cursor {
+    pub(super) account: Arc<Account>,
+    pub(super) pinned: Option<(Height, Entries, Charge)>,
+}
+
+impl Cache {
+    /// The lines of a height. `read` runs only if neither the cursor nor the cache has them.
+    pub(super) async fn get(
+        &self,
+        height: Height,
+        cursor: &mut Cursor,
+        read: impl Future<Output = Result<Vec<FeedEntry>, Problem>>,
+    ) -> Result<Entries, Problem> {
+        if let Some((pinned, entries, _)) = &cursor.pinned
+            && *pinned == height
+        {
+            return Ok(Arc::clone(entries));
+        }
+        let cell = Arc::clone(&self.lock().touch(height).entries);
+        let fill = async {
+            let entries: Entries = read.await?.into();
+            let bytes = entries.iter().map(|one| one.data.len()).sum();
+            self.lock().insert(height, &cell, bytes);
+            if cursor.account.can_spare(bytes) {
+                cursor.pinned = Some((height, Arc::clone(&entries), cursor.account.charge(bytes)));
+            }
+            Ok(entries)
+        };
+        cell.get_or_try_init(|| fill).await.cloned()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, CacheState> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl CacheState {
+    fn touch(&mut self, height: Height) -> &mut CachedHeight {
+        self.clock = self.clock.saturating_add(1);
+        let entry = self.heights.entry(height).or_default();
+        entry.used = self.clock;
+        entry
+    }
+
+    /// Counts a height that was just read, and makes room for it.
+    fn insert(&mut self, height: Height, entries: &Arc<OnceCell<Entries>>, bytes: usize) {
+        let entry = self.touch(height);
+        // The entry may have been dropped during the read.
+        entry.entries = Arc::clone(entries);
+        let before = std::mem::replace(&mut entry.bytes, bytes);
+        self.bytes = self.bytes.saturating_sub(before).saturating_add(bytes);
+        while self.bytes > CACHE_BYTES_MAX {
+            let others = self.heights.iter().rev().skip(1).filter(|(other, _)| **other != height);
+            let Some((&unused, entry)) = others.min_by_key(|(_, entry)| entry.used) else { break };
+            self.bytes = self.bytes.saturating_sub(entry.bytes);
+            self.heights.remove(&unused);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::budget::Budget;
+
+    #[tokio::test]
+    async fn large_old_blocks_and_an_oversized_newest_one_are_read_once() {
+        let cache = Cache::default();
+        let (account, _evicted) =
+            Budget::new("http.listen", std::sync::Weak::new()).open(None, [0; 4].into());
+        // The first and the last stream find no room in the budget, and depend on the cache.
+        let mut streams = [(9, 100), (1, 40), (2, 40), (3, 40)]
+            .map(|(height, mib)| (height, mib, Cursor { account: Arc::clone(&account), pinned: None }));
+        let mut reads = Vec::new();
+        for _part in 0..3 {
+            for (height, mib, cursor) in &mut streams {
+                let read = async {
+                    reads.push(*height);
+                    let data = " ".repeat(*mib << 20);
+                    Ok(vec![FeedEntry { index: None, topic: String::new(), event: None, data }])
+                };
+                cache.get(Height::new(*height), cursor, read).await.unwrap();
+            }
+        }
+        assert_eq!(reads, [9, 1, 2, 3]);
+        assert_eq!(cache.lock().heights.len(), 2);
+    }
 }

@@ -12,7 +12,6 @@
 //!
 //! `openapi.json` lists every path; a test holds it to the routes below.
 
-mod cache;
 mod chain;
 mod events;
 mod feed;

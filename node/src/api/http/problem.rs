@@ -8,6 +8,7 @@ use serde_json::json;
 use tonic::Status;
 
 use crate::api::status;
+use crate::chain::{ReadError, decode_stored};
 
 /// Why there is no answer.
 #[derive(Debug)]
@@ -82,6 +83,14 @@ impl From<BytesRejection> for Problem {
         let code = if too_large { Code::WireTooLarge } else { Code::ApiArgument };
         Self(Refusal::new(code, rejection.body_text()))
     }
+}
+
+/// What this node wrote itself.
+pub(super) fn decode_or_problem<T: cybermesh_proto::wire::Wire>(bytes: &[u8]) -> Result<T, Problem> {
+    decode_stored(bytes).map_err(|error| match error {
+        ReadError::Refused(refusal) => refusal.into(),
+        ReadError::State(error) => Problem::argument(error.to_string()),
+    })
 }
 
 #[cfg(test)]

@@ -17,8 +17,9 @@ use tokio::time::timeout;
 use tokio_stream::StreamExt as _;
 
 use super::{AppState, routes};
+use crate::api::acceptor::ServiceLimits;
 use crate::api::items::WAIT_MS_MAX;
-use crate::api::listener::{ApiSettings, Listener, ServiceLimits, bind_service};
+use crate::api::listener::{ApiSettings, Listener, bind_service};
 use crate::api::reads::ReadPool;
 use crate::api::serve::CONNECTION_AGE_MAX;
 
@@ -50,7 +51,8 @@ pub async fn serve(
     let (shutdown_tx, shutdown) = watch::channel(false);
     let app = Arc::new(AppState::new(Arc::new(ReadPool::new(engine, fatal_error)), shutdown.clone()));
     let router = routes(app, listener.is_plaintext().then(|| listener.refusals().clone()));
-    let (mut connections, mut open) = (listener.accept(), JoinSet::new());
+    let mut connections = listener.accept();
+    let mut open = JoinSet::new();
     tokio::pin!(stop);
     loop {
         tokio::select! {

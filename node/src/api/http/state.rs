@@ -14,11 +14,11 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::AppState;
-use super::chain::decode_or_problem;
-use super::problem::Problem;
+use super::problem::{Problem, decode_or_problem};
 use super::views::{self, Json, base64};
+use crate::api::pb;
 use crate::api::reads::Cost;
-use crate::api::{RowName, pb};
+use crate::chain::RowName;
 
 /// After which height, and whether the proof is wanted.
 #[derive(Deserialize)]

@@ -25,9 +25,8 @@ use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio::time::{Instant, timeout};
 
 use super::AppState;
-use super::cache::Cursor;
 use super::events::{normalize_subject, parse_position};
-use super::feed::{EVENTS, FeedEntry};
+use super::feed::{Cursor, EVENTS, FeedEntry};
 use super::problem::Problem;
 use crate::api::budget::Account;
 
@@ -302,7 +301,8 @@ impl Subscription {
 
     /// Adds what a height has for this reader; false if it is enough for now.
     fn write(&mut self, entries: &[FeedEntry], text: &mut String) -> bool {
-        let (height, name) = (self.next.height, self.name);
+        let height = self.next.height;
+        let name = self.name;
         let limit = self.chunk_bytes();
         for entry in entries.iter().skip(self.next.index as usize) {
             let index = entry.index.unwrap_or(0);

@@ -8,7 +8,7 @@ use cybermesh_proto::Kid;
 use cybermesh_proto::event::{SignedEvent, event_signing_bytes};
 use cybermesh_proto::message::signature_list;
 
-use crate::api::RowName;
+use crate::chain::RowName;
 use crate::cli::failure::Failure;
 use crate::cli::nodes::{Cluster, block_on};
 

@@ -3,48 +3,27 @@
 //! A decision rests on its own certificate as long as its epoch lasts. After that, and where it has none, it rests on the
 //! newest certified one, through the history: a client then needs no trust in keys that were retired.
 
-use cybermesh_proto::agree::{Decision, DecisionCertificate, EpochChange, Item};
+use cybermesh_proto::agree::{Decision, DecisionCertificate, EpochChange};
 use cybermesh_proto::limits::EPOCH_CHANGES_MAX;
 use cybermesh_proto::receipt::{Grounds, HistoryProof, Receipt, TxLeaf};
 use cybermesh_proto::wire::{Blob, List, Wire, decode_canonical, encode_canonical};
-use cybermesh_proto::{Digest, Epoch, Height, ItemId};
+use cybermesh_proto::{Epoch, Height, ItemId};
 use cybermesh_state::{ItemPosition, StateError};
 
-use super::pb;
-use super::reads::{CertifiedView, ReadError};
+use super::{CertifiedView, ReadError};
 
 impl CertifiedView {
-    /// The decision of a height, as a message.
-    pub(super) fn proven(&self, height: Height) -> Result<pb::Proven, ReadError> {
-        let (decision, grounds) = self.decision_with_proof(height)?;
-        let decision = encode_canonical(&decision);
-        Ok(match grounds {
-            Grounds::Certificate(certificate) => {
-                let certificate = encode_canonical(&certificate);
-                pb::Proven { decision, certificate, ..pb::Proven::default() }
-            }
-            Grounds::History(proof) => pb::Proven {
-                decision,
-                certificate: encode_canonical(&proof.certificate),
-                newer: encode_canonical(&proof.decision),
-                path: path_bytes(&proof.path),
-            },
-        })
-    }
-
     /// The decision of a certified height, and why it is to be believed.
     pub(crate) fn decision_with_proof(&self, height: Height) -> Result<(Decision, Grounds), ReadError> {
         let decision = self.decision(height)?;
-        let newest = if height == self.certified.height {
-            None
+        let keys_retired = if height == self.certified.height {
+            false
         } else {
-            // Behind the last decision of an epoch a client knows the next one already: the epoch's own keys are retired.
-            let is_over = |newest: &Decision| newest.epoch != decision.epoch || newest.ends_epoch();
-            Some(self.decision(self.certified.height)?).filter(is_over)
+            // A client that has seen the last decision of an epoch already treats that epoch's keys as retired.
+            let newest = self.decision(self.certified.height)?;
+            newest.epoch != decision.epoch || newest.ends_epoch()
         };
-        if newest.is_none()
-            && let Some(certificate) = self.certificate(height)?
-        {
+        if !keys_retired && let Some(certificate) = self.certificate(height)? {
             return Ok((decision, Grounds::Certificate(certificate)));
         }
         self.decision_proven_by_newest(height)
@@ -52,7 +31,8 @@ impl CertifiedView {
 
     /// The same, resting on the newest certified decision, which is another one.
     fn decision_proven_by_newest(&self, height: Height) -> Result<(Decision, Grounds), ReadError> {
-        let (decision, above) = (self.decision(height)?, self.certified.height);
+        let decision = self.decision(height)?;
+        let above = self.certified.height;
         let newer = self.decision(above)?;
         let missing = |what: &str| missing_data(format!("{what} of height {above}"));
         let certificate = self.certificate(above)?.ok_or_else(|| missing("the certificate"))?;
@@ -116,7 +96,7 @@ impl CertifiedView {
     }
 
     /// The receipt of the item at a place; `by_newest`: resting on a newer decision, if there is one.
-    pub(super) fn receipt(&self, position: ItemPosition, by_newest: bool) -> Result<Vec<u8>, ReadError> {
+    pub(crate) fn receipt(&self, position: ItemPosition, by_newest: bool) -> Result<Vec<u8>, ReadError> {
         let proof =
             self.engine.state.tx_proof(position.height, position.index, |batch| self.load(&batch.id))?;
         let proof = proof
@@ -167,23 +147,10 @@ impl CertifiedView {
 }
 
 /// What this node wrote itself is readable, or the store is damaged.
-pub(super) fn stored<T: Wire>(bytes: &[u8]) -> Result<T, ReadError> {
+pub(crate) fn stored<T: Wire>(bytes: &[u8]) -> Result<T, ReadError> {
     decode_canonical(bytes).map_err(|refusal| {
-        let (expected, found) = ("readable".to_owned(), refusal.to_string());
+        let expected = "readable".to_owned();
+        let found = refusal.to_string();
         ReadError::State(StateError::Mismatch { what: T::NAME, expected, found })
     })
-}
-
-/// The steps of a path as they travel.
-pub(super) fn path_bytes(path: &[Digest]) -> Vec<Vec<u8>> {
-    path.iter().map(|step| step.as_bytes().to_vec()).collect()
-}
-
-pub(super) fn missing_data(what: impl Into<String>) -> ReadError {
-    ReadError::State(StateError::Missing { store: "this node", location: what.into() })
-}
-
-/// Items of any kind, for messages that hold one.
-pub(super) fn item_bytes(item: &Item) -> usize {
-    item.bytes().len()
 }

@@ -8,11 +8,10 @@ use cybermesh_proto::message::pb::control::v1::{ControlRecord, Leaf};
 use cybermesh_proto::receipt::TxLeaf;
 use prost::Message as _;
 
-use super::proven::{missing_data, path_bytes};
-use super::reads::{CertifiedView, ReadError};
+use super::{CertifiedView, ReadError, missing_data, path_bytes};
 
 /// A record as it leaves.
-pub(crate) struct Outbound {
+pub(crate) struct OutboundRecord {
     /// Its topic, by the place in the genesis.
     pub(crate) topic: u16,
     /// Topic, partition, number, key and content.
@@ -20,21 +19,25 @@ pub(crate) struct Outbound {
     /// The whole record.
     pub(crate) record: Vec<u8>,
     /// The place in the block of the item that the record is about.
-    pub(super) item: Option<u32>,
+    pub(crate) item: Option<u32>,
 }
 
 impl CertifiedView {
     /// The records that a height sends out, in their order.
-    pub(crate) fn outbound(&self, height: Height, decided_at_ms: u64) -> Result<Vec<Outbound>, ReadError> {
+    pub(crate) fn outbound(
+        &self,
+        height: Height,
+        decided_at_ms: u64,
+    ) -> Result<Vec<OutboundRecord>, ReadError> {
         Ok(self.outbound_with_items(height, decided_at_ms)?.0)
     }
 
     /// The same, and the items of the block if any record is about one.
-    pub(super) fn outbound_with_items(
+    pub(crate) fn outbound_with_items(
         &self,
         height: Height,
         decided_at_ms: u64,
-    ) -> Result<(Vec<Outbound>, Vec<TxLeaf>), ReadError> {
+    ) -> Result<(Vec<OutboundRecord>, Vec<TxLeaf>), ReadError> {
         let state = &self.engine.state;
         let leaves = state.outbox(height)?;
         let hashes: Vec<_> = leaves.iter().map(|leaf| leaf.row.leaf_hash).collect();
@@ -49,7 +52,9 @@ impl CertifiedView {
                 let leaf = items.get(item as usize).ok_or_else(lost)?;
                 let made = leaf_of_item(row.topic, &leaf.item, leaf.outcome, decided_at_ms);
                 let (key, value) = made.ok_or_else(lost)?;
-                let (topic, partition, seq) = (name(row.topic).into(), row.partition, row.seq);
+                let topic = name(row.topic).into();
+                let partition = row.partition;
+                let seq = row.seq;
                 Ok::<_, ReadError>(Leaf { topic, partition, seq, key, value }.encode_to_vec())
             };
             let lost = || missing_data(format!("outbound leaf {index} of height {height}"));
@@ -58,7 +63,7 @@ impl CertifiedView {
             let record =
                 ControlRecord { leaf: Some(leaf.clone()), height: height.get(), index: index as u64, path };
             let item = if let OutboundBody::Item { index, .. } = row.body { Some(index) } else { None };
-            sent.push(Outbound { topic: row.topic, leaf, record: record.encode_to_vec(), item });
+            sent.push(OutboundRecord { topic: row.topic, leaf, record: record.encode_to_vec(), item });
         }
         Ok((sent, items))
     }

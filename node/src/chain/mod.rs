@@ -1,0 +1,88 @@
+//! Read access to the certified chain, shared by the API, the bus and the commands.
+//!
+//! A [`CertifiedView`] fixes the newest certified height when it is created, so all proofs in one response refer to the same height.
+//! Its methods block on disk reads and never write. They return an error for pruned or corrupt data.
+//!
+//! - `proofs` builds proofs of decisions, and receipts.
+//! - `outbound` rebuilds the outbound records of a block.
+//! - `keys` maps row names and subjects to state keys.
+
+mod keys;
+mod outbound;
+mod proofs;
+
+use std::sync::Arc;
+
+use cybermesh_engine::{CertifiedHead, EngineHandle};
+use cybermesh_proto::{Code, Digest, Height, Refusal};
+use cybermesh_state::StateError;
+
+pub(crate) use keys::{RowName, matching_rules};
+pub(crate) use outbound::OutboundRecord;
+
+/// The stores, as of the newest certified height when the read began.
+pub(crate) struct CertifiedView {
+    pub(crate) engine: EngineHandle,
+    pub(crate) genesis: Arc<[u8]>,
+    pub(crate) certified: CertifiedHead,
+}
+
+impl CertifiedView {
+    /// For other parts of this process, which make no receipts.
+    pub(crate) fn now(engine: &EngineHandle) -> Self {
+        let certified = *engine.certified.borrow();
+        Self { engine: engine.clone(), genesis: Arc::default(), certified }
+    }
+
+    /// The height that is asked for: the newest certified one for 0, none that is not certified.
+    pub(crate) fn height(&self, requested: u64) -> Result<Height, ReadError> {
+        let newest = self.certified.height;
+        if newest == Height::ZERO {
+            return Err(Refusal::new(Code::NodeNotReady, "no decision is certified yet").into());
+        }
+        match Height::new(requested) {
+            Height::ZERO => Ok(newest),
+            height if height <= newest => Ok(height),
+            height => {
+                let note = format!("height {height} is above the newest certified one, {newest}");
+                Err(Refusal::new(Code::ApiNotFound, note).into())
+            }
+        }
+    }
+}
+
+/// Why a read gave no answer.
+#[derive(Debug)]
+pub(crate) enum ReadError {
+    /// The store could not.
+    State(StateError),
+    /// It was asked for something that there is not.
+    Refused(Refusal),
+}
+
+impl From<StateError> for ReadError {
+    fn from(error: StateError) -> Self {
+        Self::State(error)
+    }
+}
+
+impl From<Refusal> for ReadError {
+    fn from(refusal: Refusal) -> Self {
+        Self::Refused(refusal)
+    }
+}
+
+impl From<cybermesh_executor::view::ViewError> for ReadError {
+    fn from(error: cybermesh_executor::view::ViewError) -> Self {
+        Self::State(error.into())
+    }
+}
+
+/// The steps of a path as they travel.
+pub(crate) fn path_bytes(path: &[Digest]) -> Vec<Vec<u8>> {
+    path.iter().map(|step| step.as_bytes().to_vec()).collect()
+}
+
+pub(crate) fn missing_data(what: impl Into<String>) -> ReadError {
+    ReadError::State(StateError::Missing { store: "this node", location: what.into() })
+}
