@@ -8,15 +8,12 @@ use cybermesh_proto::agree::{
     OwnStatementsRequest, Position, Proposal, ProposalStatement, RecoveryReport, RecoveryRequest, Signed,
     Timeout, TimeoutStatement, ValidatorSet, Vote,
 };
+pub use cybermesh_proto::network::Peer;
 use cybermesh_proto::wire::Verified;
 use cybermesh_proto::{BlockId, Epoch, Height, TimeUs, ValidatorIndex, View};
 
 use crate::record::Generation;
 use crate::rotation::Quarantine;
-
-/// A connection to somebody, as the shell numbers them. Answers go to the peer that delivered, never to an author.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct Peer(pub u32);
 
 /// What a peer delivered.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]

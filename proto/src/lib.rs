@@ -40,6 +40,7 @@ pub mod keys;
 pub mod limits;
 pub mod merkle;
 pub mod message;
+pub mod network;
 pub mod pae;
 pub mod peer;
 pub mod planted;

@@ -22,52 +22,40 @@ use cybermesh_proto::wire::{decode_canonical, encode_canonical};
 use cybermesh_proto::{Code, Epoch, Height};
 use cybermesh_state::{Commit, StateStore, is_final};
 
+use crate::bus_feed::{AppliedBlock, BusFeed};
 use crate::clock;
-use crate::desk::{MempoolMsg, lag};
-use crate::door::CertifiedHead;
-use crate::edge::{AppliedBlock, BusFeed};
+use crate::handle::CertifiedHead;
 use crate::mailbox::Taken;
-use crate::wires::Wires;
-
-/// What the thread is told.
-pub(crate) enum Apply {
-    /// This block is decided; it follows the one told before.
-    Decide(Arc<Block>),
-    /// The result of this height may be written, with this attestation.
-    Commit(Height, Option<Box<Attestation>>),
-    /// A block, or a batch that was missing, is on disk.
-    Came,
-    /// A height, and every one below, is certified.
-    Certified(Height),
-}
+use crate::mempool::{MempoolMsg, lag};
+use crate::shared::Shared;
 
 /// The writer.
 pub(crate) struct Applier {
-    wires: Arc<Wires>,
+    shared: Arc<Shared>,
     store: StateStore,
     epoch: Epoch,
-    edge: Arc<BusFeed>,
+    bus_feed: Arc<BusFeed>,
     decided: VecDeque<Arc<Block>>,
     /// Executed, not written yet; and whether the block had room for more.
     result: Option<(Arc<Block>, Applied, bool)>,
 }
 
 impl Applier {
-    pub(crate) fn new(wires: Arc<Wires>, store: StateStore, epoch: Epoch, edge: Arc<BusFeed>) -> Self {
-        Self { wires, store, epoch, edge, decided: VecDeque::new(), result: None }
+    pub(crate) fn new(shared: Arc<Shared>, store: StateStore, epoch: Epoch, bus_feed: Arc<BusFeed>) -> Self {
+        Self { shared, store, epoch, bus_feed, decided: VecDeque::new(), result: None }
     }
 
     /// Applies until the end.
     pub(crate) fn run(mut self) {
-        while let Taken::Item(next) = self.wires.apply.take(None) {
+        while let Taken::Item(next) = self.shared.apply.take(None) {
             match next {
-                Apply::Decide(block) => {
-                    self.wires.desk.post(MempoolMsg::Decided(Arc::clone(&block)));
+                ApplyMsg::Decide(block) => {
+                    self.shared.mempool.send(MempoolMsg::Decided(Arc::clone(&block)));
                     self.decided.push_back(block);
                 }
-                Apply::Commit(height, attestation) => self.commit(height, attestation.as_deref()),
-                Apply::Came => {}
-                Apply::Certified(height) => self.certified(height),
+                ApplyMsg::Commit(height, attestation) => self.commit(height, attestation.as_deref()),
+                ApplyMsg::PayloadStored => {}
+                ApplyMsg::Certified(height) => self.certified(height),
             }
             self.execute_next();
         }
@@ -82,31 +70,33 @@ impl Applier {
         }
         let Some(block) = self.decided.front().cloned() else { return };
         // Who catches up decides blocks that are still on their way to the disk.
-        let Some(true) = self.wires.sound(self.wires.payload.contains_block(&block.header.id())) else {
+        let Some(true) = self.shared.or_halt(self.shared.payload.contains_block(&block.header.id())) else {
             return;
         };
         let Some(missing) = self.missing(&block) else { return };
         if !missing.is_empty() {
-            return self.wires.desk.post(MempoolMsg::Want(missing));
+            return self.shared.mempool.send(MempoolMsg::Want(missing));
         }
         self.decided.pop_front();
         let begin = Instant::now();
         match self.execute(&block) {
-            Ok((applied, had_room)) => {
-                self.wires.metrics.execute.observe(begin.elapsed().as_secs_f64());
+            Ok((applied, had_capacity)) => {
+                self.shared.metrics.execute.observe(begin.elapsed().as_secs_f64());
                 // Before the core forgets that these are ordered: no leader here may name them again.
-                self.wires.desk.post(MempoolMsg::Executed(Arc::clone(&block)));
-                self.wires.core.post(Input::Executed(Box::new(execution(&applied))));
-                self.result = Some((block, applied, had_room));
+                self.shared.mempool.send(MempoolMsg::Executed(Arc::clone(&block)));
+                self.shared.consensus.send(Input::Executed(Box::new(execution(&applied))));
+                self.result = Some((block, applied, had_capacity));
             }
-            Err(why) => self.wires.fail(format!("height {} cannot be executed: {why}", block.header.height)),
+            Err(reason) => {
+                self.shared.halt(format!("height {} cannot be executed: {reason}", block.header.height))
+            }
         }
     }
 
     fn missing(&self, block: &Block) -> Option<Vec<BatchRef>> {
         let mut missing = Vec::new();
         for one in block.batches.iter() {
-            if !self.wires.sound(self.wires.payload.contains_batch(&one.id))? {
+            if !self.shared.or_halt(self.shared.payload.contains_batch(&one.id))? {
                 missing.push(*one);
             }
         }
@@ -124,71 +114,73 @@ impl Applier {
             bytes += batch.header.bytes.get();
             batches.push(DecodedBatch::new(batch).map_err(|refusal| refusal.to_string())?);
         }
-        let limits = &self.wires.chain.limits;
-        let is_open = lag::payload(&self.wires, newest.height, lag::LEADER) == PayloadPolicy::Any;
-        let had_room = is_open && bytes + u64::from(limits.batch_bytes) <= u64::from(limits.block_bytes);
-        let applied = apply(reader, &self.wires.chain, &Fast, &parent, &block.header, &batches);
-        Ok((applied.map_err(|error| error.to_string())?, had_room))
+        let limits = &self.shared.chain.limits;
+        let is_open = lag::payload(&self.shared, newest.height, lag::LEADER) == PayloadPolicy::Any;
+        let had_capacity = is_open && bytes + u64::from(limits.batch_bytes) <= u64::from(limits.block_bytes);
+        let applied = apply(reader, &self.shared.chain, &Fast, &parent, &block.header, &batches);
+        Ok((applied.map_err(|error| error.to_string())?, had_capacity))
     }
 
     /// A batch of the block, from memory or from disk.
     fn batch(&self, one: &BatchRef) -> Result<Batch, String> {
-        if let Some(batch) = self.wires.recent.take(&one.id) {
+        if let Some(batch) = self.shared.batch_cache.take(&one.id) {
             return Ok(Arc::unwrap_or_clone(batch));
         }
-        let bytes = self.wires.payload.batch(&one.id).map_err(|error| error.to_string())?;
+        let bytes = self.shared.payload.batch(&one.id).map_err(|error| error.to_string())?;
         let bytes = bytes.ok_or("a batch went from the disk")?;
         decode_canonical(&bytes).map_err(|refusal| refusal.to_string())
     }
 
     fn commit(&mut self, height: Height, attestation: Option<&Attestation>) {
-        let Some((block, applied, had_room)) =
+        let Some((block, applied, had_capacity)) =
             self.result.take().filter(|one| one.1.decision.height == height)
         else {
-            return self.wires.fail(format!("no result of height {height} to write"));
+            return self.shared.halt(format!("no result of height {height} to write"));
         };
         let attestation = attestation.map(encode_canonical);
         // Before anybody can read this height: what was read of the registry may be another now.
         if applied.items.iter().any(|item| item.outcome == Code::GovernanceApplied.number()) {
-            self.wires.keys.changed(height);
+            self.shared.keys.changed(height);
         }
         let begin = Instant::now();
         let written = self.store.commit(&Commit {
             applied: &applied,
             batches: &block.batches,
             attestation: attestation.as_deref(),
-            synced_generation: self.wires.synced.load(Ordering::Acquire),
-            positions: &self.edge.take_positions(),
+            synced_generation: self.shared.synced.load(Ordering::Acquire),
+            positions: &self.bus_feed.take_positions(),
         });
-        if self.wires.sound(written).is_none() {
+        if self.shared.or_halt(written).is_none() {
             return;
         }
-        let metrics = &self.wires.metrics;
+        let metrics = &self.shared.metrics;
         metrics.state_sync.observe(begin.elapsed().as_secs_f64());
         metrics.applied.set(i64::try_from(height.get()).unwrap_or(i64::MAX));
         metrics.items.inc_by(applied.items.len() as u64);
         if applied.next.is_some() {
             self.epoch = applied.decision.epoch.next();
         }
-        self.edge.push(|| news(&applied, had_room));
-        self.wires.core.post(Input::Committed(height));
-        self.wires.status.send_modify(|status| status.applied = height);
-        self.wires.desk.post(MempoolMsg::Applied(block, applied.items));
+        self.bus_feed.push(|| applied_block(&applied, had_capacity));
+        self.shared.consensus.send(Input::Committed(height));
+        self.shared.status.send_modify(|status| status.applied = height);
+        self.shared.mempool.send(MempoolMsg::Applied(block, applied.items));
     }
 
     /// Tells whoever waits for outcomes.
     fn certified(&self, height: Height) {
-        let Some(decision) = self.wires.sound(self.wires.state.decision(height)).flatten() else { return };
+        let Some(decision) = self.shared.or_halt(self.shared.state.decision(height)).flatten() else {
+            return;
+        };
         let (decision, time_us) = (decision.hash(), decision.time_us);
         tracing::debug!(event = "certified", height = height.get(), at_us = clock::now().get());
-        self.wires.certified.send_replace(CertifiedHead { height, decision, time_us });
+        self.shared.certified.send_replace(CertifiedHead { height, decision, time_us });
     }
 }
 
-fn news(applied: &Applied, had_room: bool) -> AppliedBlock {
+fn applied_block(applied: &Applied, had_capacity: bool) -> AppliedBlock {
     let (height, time_us) = (applied.decision.height, applied.decision.time_us);
-    let ended = applied.items.iter().filter(|item| is_final(item.outcome)).map(|item| item.id).collect();
-    AppliedBlock { height, time_us, had_capacity: had_room, finalized: ended }
+    let finalized = applied.items.iter().filter(|item| is_final(item.outcome)).map(|item| item.id).collect();
+    AppliedBlock { height, time_us, had_capacity, finalized }
 }
 
 fn execution(applied: &Applied) -> Execution {
@@ -208,24 +200,24 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::keeper::{self, Keep};
-    use crate::rig::Rig;
+    use crate::payload_writer::{self, PayloadWrite};
+    use crate::test_node::TestNode;
 
     #[test]
     fn no_block_is_executed_before_it_is_on_disk() {
-        let mut rig = Rig::new();
-        let (wires, store) = (Arc::clone(&rig.wires), rig.state.take().unwrap());
-        let block = rig.chain(1).remove(0);
-        let mut applier = Applier::new(Arc::clone(&wires), store, Epoch::ZERO, Arc::default());
+        let mut node = TestNode::new();
+        let (shared, store) = (Arc::clone(&node.shared), node.state.take().unwrap());
+        let block = node.chain(1).remove(0);
+        let mut applier = Applier::new(Arc::clone(&shared), store, Epoch::ZERO, Arc::default());
         applier.decided.push_back(Arc::clone(&block));
         applier.execute_next();
         assert!(applier.result.is_none());
-        wires.keeper.post(Keep::Block(block));
+        shared.payload_writer.send(PayloadWrite::Block(block));
         std::thread::scope(|scope| {
-            scope.spawn(|| keeper::run(&wires));
-            let told = wires.apply.take(Some(Instant::now() + Duration::from_secs(60)));
-            wires.keeper.close();
-            assert!(matches!(told, Taken::Item(Apply::Came)));
+            scope.spawn(|| payload_writer::run(&shared));
+            let received = shared.apply.take(Some(Instant::now() + Duration::from_secs(60)));
+            shared.payload_writer.close();
+            assert!(matches!(received, Taken::Item(ApplyMsg::PayloadStored)));
         });
         applier.execute_next();
         assert!(applier.result.is_some());

@@ -7,7 +7,7 @@ use cybermesh_proto::TimeUs;
 
 /// The wall clock of the first call, and the time that has passed since. Pauses and ages are counted with it: the mempool would
 /// stand still after the wall clock was set back, and give up items after it was set forward.
-pub(crate) fn rising() -> TimeUs {
+pub(crate) fn monotonic() -> TimeUs {
     static BEGIN: LazyLock<(TimeUs, Instant)> = LazyLock::new(|| (now(), Instant::now()));
     let (wall, begin) = *BEGIN;
     let passed = u64::try_from(begin.elapsed().as_micros()).unwrap_or(u64::MAX);

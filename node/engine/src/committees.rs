@@ -3,12 +3,11 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock};
 
-use cybermesh_consensus::{Peer, codec};
+use cybermesh_consensus::codec;
 use cybermesh_proto::agree::{Committee, Validator};
+use cybermesh_proto::network::{Destination, Peer};
 use cybermesh_proto::wire::Fixed;
 use cybermesh_proto::{Epoch, Height, ValidatorIndex};
-
-use crate::network::To;
 
 /// 64 epochs before the present one: evidence and certificates of older ones are judged by nobody here.
 const EPOCHS_KEPT: usize = 64;
@@ -31,7 +30,7 @@ impl Committees {
     }
 
     /// A new epoch has begun.
-    pub(crate) fn learn(&self, committee: Arc<Committee>) {
+    pub(crate) fn insert(&self, committee: Arc<Committee>) {
         let mut epochs = self.epochs.write().unwrap_or_else(PoisonError::into_inner);
         epochs.insert(committee.epoch, committee);
         while epochs.len() > EPOCHS_KEPT {
@@ -45,7 +44,7 @@ impl Committees {
     }
 
     /// The committee of the present epoch.
-    pub(crate) fn present(&self) -> Option<Arc<Committee>> {
+    pub(crate) fn current(&self) -> Option<Arc<Committee>> {
         self.read().last_key_value().map(|(_, committee)| Arc::clone(committee))
     }
 
@@ -63,12 +62,12 @@ impl Committees {
     }
 
     /// A link to the holder of a network key.
-    pub(crate) fn linked(&self, peer: Peer, key: Fixed<32>) {
+    pub(crate) fn on_connected(&self, peer: Peer, key: Fixed<32>) {
         self.links.write().unwrap_or_else(PoisonError::into_inner).insert(peer, key);
     }
 
     /// The link is gone.
-    pub(crate) fn gone(&self, peer: Peer) {
+    pub(crate) fn on_disconnected(&self, peer: Peer) {
         self.links.write().unwrap_or_else(PoisonError::into_inner).remove(&peer);
     }
 
@@ -84,24 +83,24 @@ impl Committees {
 
     /// Where a question for a validator goes: to itself, or else to any peer that there is a link to, another one in each turn. All validators
     /// that this node knows may have been replaced since; any linked peer can answer as well.
-    pub(crate) fn way_to(&self, key: Fixed<32>, turn: usize) -> To {
+    pub(crate) fn destination_for(&self, key: Fixed<32>, turn: usize) -> Destination {
         let links = self.links.read().unwrap_or_else(PoisonError::into_inner);
-        if links.values().any(|holder| *holder == key) {
-            return To::Member(key);
+        if links.values().any(|linked_key| *linked_key == key) {
+            return Destination::Member(key);
         }
-        let other = turn.checked_rem(links.len()).and_then(|place| links.keys().nth(place));
-        other.map_or(To::Member(key), |peer| To::Peer(*peer))
+        let other = turn.checked_rem(links.len()).and_then(|index| links.keys().nth(index));
+        other.map_or(Destination::Member(key), |peer| Destination::Peer(*peer))
     }
 
     /// The newest link to a validator of an epoch.
-    pub(crate) fn link_to(&self, who: ValidatorIndex, epoch: Epoch) -> Option<Peer> {
-        let key = self.of(epoch)?.set.get(who).ok()?.libp2p;
+    pub(crate) fn link_to(&self, validator: ValidatorIndex, epoch: Epoch) -> Option<Peer> {
+        let key = self.of(epoch)?.set.get(validator).ok()?.libp2p;
         let links = self.links.read().unwrap_or_else(PoisonError::into_inner);
-        links.iter().rfind(|(_, holder)| **holder == key).map(|(peer, _)| *peer)
+        links.iter().rfind(|(_, linked_key)| **linked_key == key).map(|(peer, _)| *peer)
     }
 
     /// The place that the holder of a link has in an epoch.
-    pub(crate) fn place_of(&self, peer: Peer, epoch: Epoch) -> Option<ValidatorIndex> {
+    pub(crate) fn index_of(&self, peer: Peer, epoch: Epoch) -> Option<ValidatorIndex> {
         let key = self.key_of(peer)?;
         let committee = self.of(epoch)?;
         committee.set.iter().position(|member| member.libp2p == key).and_then(ValidatorIndex::new)
@@ -116,4 +115,9 @@ impl codec::Committees for Committees {
     fn newest(&self) -> Epoch {
         self.read().last_key_value().map_or(Epoch::ZERO, |(epoch, _)| *epoch)
     }
+}
+
+/// The place of a key in a committee.
+pub(crate) fn validator_index(committee: &Committee, key: &Fixed<32>) -> Option<ValidatorIndex> {
+    committee.set.iter().position(|member| member.ed25519 == *key).and_then(ValidatorIndex::new)
 }

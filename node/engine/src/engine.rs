@@ -10,24 +10,23 @@ use cybermesh_mempool::{Pool, PoolSettings};
 use cybermesh_proto::agree::Committee;
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::keys::Algorithm;
+use cybermesh_proto::network::{MessageAcceptance, Network, NetworkEvent, RawMessage};
 use cybermesh_proto::peer::Way;
 use cybermesh_proto::wire::Fixed;
 use cybermesh_proto::{ChainId, DecisionHash, Height, TimeUs, View};
 use cybermesh_state::{FoundRecord, PayloadStore, RecordFile, StateReader, StateStore};
 use tokio::sync::watch;
 
-use crate::agree::Agree;
 use crate::apply::Applier;
-use crate::begin::{Beginning, Places};
-use crate::clerk::{self, Task};
 use crate::committees::Committees;
-use crate::desk::MempoolTask;
-use crate::door::{CertifiedHead, EngineHandle, NodeState, Status};
+use crate::consensus::ConsensusTask;
 use crate::error::EngineError;
+use crate::handle::{CertifiedHead, EngineHandle, NodeState, Status};
+use crate::mempool::MempoolTask;
 use crate::metrics::Metrics;
-use crate::network::{Arrival, Network, Verdict};
-use crate::wires::{Ends, Letter, Wires};
-use crate::{gate, keeper, post};
+use crate::recovery::{Recovered, Recovery};
+use crate::shared::{Shared, SharedParts};
+use crate::{admission, payload_writer, verifier};
 
 /// 10 s until an undecided batch is pushed again: who missed it asks for it sooner, and a busy cluster has enough to carry.
 const OFFER: Duration = Duration::from_secs(10);
@@ -63,7 +62,7 @@ pub struct EngineParts {
 
 /// A running engine.
 pub struct Engine {
-    wires: Arc<Wires>,
+    shared: Arc<Shared>,
     handle: EngineHandle,
     threads: Vec<(&'static str, JoinHandle<()>)>,
 }
@@ -77,7 +76,7 @@ impl Engine {
             Metrics::new(&parts.metrics).map_err(|error| EngineError::Start(format!("metrics: {error}")))?;
         let reader = parts.state.reader().clone();
         let heartbeat = parts.core.heartbeat;
-        let places = Places {
+        let recovery = Recovery {
             genesis: &parts.genesis,
             key: Some(key),
             config: parts.core,
@@ -86,7 +85,7 @@ impl Engine {
             state: &reader,
             payload: &parts.payload,
         };
-        let Beginning { start, writer, committees } = places.read()?;
+        let Recovered { start, writer, committees } = recovery.read()?;
         let committee = start.committee.clone();
         // After the last decision of an epoch nothing more of it is executed.
         let epoch = if start.next.is_some() { committee.epoch.next() } else { committee.epoch };
@@ -94,7 +93,7 @@ impl Engine {
             certified(parts.genesis.chain(), &reader, start.certified.as_ref().map(|pair| pair.0.height))?;
         let (certified, _) = watch::channel(certified);
         let (status, _) = watch::channel(first_status(&reader, &committee));
-        let wires = Arc::new(Wires::new(Ends {
+        let shared = Arc::new(Shared::new(SharedParts {
             genesis: parts.genesis,
             signer: parts.signer,
             key,
@@ -106,62 +105,67 @@ impl Engine {
             certified,
             status,
         }));
-        wires.network.members(wires.committees.members());
+        shared.network.set_members(shared.committees.members());
         let (core, effects) = Core::start(start);
-        let agree =
-            Agree::new(Arc::clone(&wires), core, parts.record.0, writer, parts.on_recovered, heartbeat);
-        let limits = wires.genesis.genesis().limits;
-        let pool = Pool::new(PoolSettings { resend: OFFER, linger: LINGER, ..PoolSettings::new(limits) });
-        let door = EngineHandle::new(
-            Arc::clone(&wires.genesis),
-            wires.state.clone(),
-            Arc::clone(&wires.payload),
-            wires.certified.subscribe(),
-            wires.status.subscribe(),
-            wires.submissions.clone(),
+        let consensus = ConsensusTask::new(
+            Arc::clone(&shared),
+            core,
+            parts.record.0,
+            writer,
+            parts.on_recovered,
+            heartbeat,
         );
-        let desk = MempoolTask::new(
-            Arc::clone(&wires),
+        let limits = shared.genesis.genesis().limits;
+        let pool = Pool::new(PoolSettings { resend: OFFER, linger: LINGER, ..PoolSettings::new(limits) });
+        let handle = EngineHandle::new(
+            Arc::clone(&shared.genesis),
+            shared.state.clone(),
+            Arc::clone(&shared.payload),
+            shared.certified.subscribe(),
+            shared.status.subscribe(),
+            shared.submissions.clone(),
+        );
+        let mempool = MempoolTask::new(
+            Arc::clone(&shared),
             pool,
             &committee,
-            door.dropped.clone(),
-            Arc::clone(&door.bus_feed),
+            handle.dropped.clone(),
+            Arc::clone(&handle.bus_feed),
         );
-        let applier = Applier::new(Arc::clone(&wires), parts.state, epoch, Arc::clone(&door.bus_feed));
-        let mut engine = Self { wires, handle: door, threads: Vec::new() };
-        engine.launch(agree, effects, desk, applier, parts.workers)?;
+        let applier = Applier::new(Arc::clone(&shared), parts.state, epoch, Arc::clone(&handle.bus_feed));
+        let mut engine = Self { shared, handle, threads: Vec::new() };
+        engine.launch(consensus, effects, mempool, applier, parts.workers)?;
         Ok(engine)
     }
 
     fn launch(
         &mut self,
-        agree: Agree,
+        consensus: ConsensusTask,
         effects: Vec<Effect>,
-        desk: MempoolTask,
+        mempool: MempoolTask,
         applier: Applier,
-        clerks: usize,
+        workers: usize,
     ) -> Result<(), EngineError> {
-        let wires = &self.wires;
+        let shared = &self.shared;
         let threads = &mut self.threads;
         let mut thread = |name: &'static str, work: Box<dyn FnOnce() + Send>| {
             let handle = std::thread::Builder::new().name(name.into()).spawn(work)?;
             threads.push((name, handle));
             Ok::<_, EngineError>(())
         };
-        let shared = || Arc::clone(wires);
-        let keeper = shared();
-        thread("keeper", Box::new(move || keeper::run(&keeper)))?;
+        let payload_writer = Arc::clone(shared);
+        thread("payload_writer", Box::new(move || payload_writer::run(&payload_writer)))?;
         thread("apply", Box::new(move || applier.run()))?;
-        thread("desk", Box::new(move || desk.run()))?;
-        for _ in 0..clerks.max(1) {
-            let clerk = shared();
-            thread("clerk", Box::new(move || clerk::run(&clerk)))?;
+        thread("mempool", Box::new(move || mempool.run()))?;
+        for _ in 0..workers.max(1) {
+            let worker = Arc::clone(shared);
+            thread("worker", Box::new(move || verifier::run_worker(&worker)))?;
         }
-        let letters = shared();
-        thread("post", Box::new(move || post::run(&letters)))?;
-        let gate = shared();
-        thread("gate", Box::new(move || gate::run(&gate)))?;
-        thread("agree", Box::new(move || agree.run(effects)))
+        let verifier = Arc::clone(shared);
+        thread("verifier", Box::new(move || verifier::run(&verifier)))?;
+        let admission = Arc::clone(shared);
+        thread("admission", Box::new(move || admission::run(&admission)))?;
+        thread("consensus", Box::new(move || consensus.run(effects)))
     }
 
     /// The way in for readers and submitters.
@@ -173,13 +177,13 @@ impl Engine {
     /// For the network: what it has to tell. Never waits.
     #[must_use]
     pub fn inbound_sink(&self) -> InboundSink {
-        InboundSink(Arc::clone(&self.wires))
+        InboundSink(Arc::clone(&self.shared))
     }
 
     /// Ends all threads and waits for them. What was not on disk is as if the power had gone: nothing that left depends on it.
     /// If a thread had panicked, this goes on with its panic.
     pub fn stop(self) {
-        self.wires.close();
+        self.shared.close();
         let mut panicked = None;
         for (name, thread) in self.threads {
             if let Err(panic) = thread.join() {
@@ -189,44 +193,6 @@ impl Engine {
         }
         if let Some(panic) = panicked {
             std::panic::resume_unwind(panic);
-        }
-    }
-}
-
-/// Where a network brings what it has.
-#[derive(Clone)]
-pub struct InboundSink(Arc<Wires>);
-
-impl InboundSink {
-    /// Takes an arrival; what finds no room is dropped and counted.
-    pub fn on_event(&self, arrival: Arrival) {
-        let wires = &self.0;
-        match arrival {
-            Arrival::Message { from, kind, bytes, ticket } => {
-                self.letter(Letter { from, kind, bytes, ticket })
-            }
-            Arrival::Connected(peer, key) => {
-                wires.committees.linked(peer, key);
-                let present = wires.committees.present();
-                let index = present.and_then(|present| wires.committees.place_of(peer, present.epoch));
-                if let Some(index) = index {
-                    wires.core.post(cybermesh_consensus::Input::Reconnected(index));
-                }
-            }
-            Arrival::Gone(peer) => wires.committees.gone(peer),
-        }
-    }
-
-    fn letter(&self, letter: Letter) {
-        let wires = &self.0;
-        if letter.kind.way() == Way::Payload {
-            return wires.task(letter.from, Task::Open(letter));
-        }
-        let (from, bytes, ticket) = (wires.committees.key_of(letter.from), letter.bytes.len(), letter.ticket);
-        if !wires.post.offer(from, bytes, letter)
-            && let Some(ticket) = ticket
-        {
-            wires.network.judged(ticket, Verdict::Unclear);
         }
     }
 }
@@ -260,39 +226,49 @@ fn first_status(state: &StateReader, committee: &Committee) -> Status {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::network::Ticket;
-    use crate::rig::Rig;
-    use cybermesh_consensus::Peer;
+    use cybermesh_proto::network::{MessageId, Peer};
     use cybermesh_proto::peer::Kind;
+
+    use super::*;
+    use crate::test_node::TestNode;
 
     #[test]
     fn a_flood_of_one_peer_drops_no_vote_and_no_batch_of_others() {
-        let rig = Rig::new();
-        let ear = InboundSink(Arc::clone(&rig.wires));
-        let hear = |from, kind, bytes| {
-            ear.on_event(Arrival::Message { from: Peer(from), kind, bytes: vec![0; bytes], ticket: None });
+        let node = TestNode::new();
+        let sink = InboundSink(Arc::clone(&node.shared));
+        let deliver = |from, kind, bytes| {
+            sink.on_event(NetworkEvent::Message(RawMessage {
+                from: Peer(from),
+                kind,
+                bytes: vec![0; bytes],
+                gossip_id: None,
+            }));
         };
-        (0..10_000).for_each(|_| hear(1, Kind::SyncRequest, 100));
-        (0..100).for_each(|_| hear(1, Kind::Batch, 4_000_000));
-        hear(2, Kind::Vote, 100);
-        hear(2, Kind::Batch, 100);
-        let letters: Vec<_> = std::iter::from_fn(|| rig.wires.post.try_take()).take(2).collect();
-        assert!(letters.iter().any(|letter| letter.from == Peer(2)));
-        let mut tasks = std::iter::from_fn(|| rig.wires.clerks.try_take()).take(2);
-        assert!(tasks.any(|task| matches!(task, Task::Open(letter) if letter.from == Peer(2))));
+        (0..10_000).for_each(|_| deliver(1, Kind::SyncRequest, 100));
+        (0..100).for_each(|_| deliver(1, Kind::Batch, 4_000_000));
+        deliver(2, Kind::Vote, 100);
+        deliver(2, Kind::Batch, 100);
+        let messages: Vec<_> = std::iter::from_fn(|| node.shared.verifier.try_take()).take(2).collect();
+        assert!(messages.iter().any(|raw| raw.from == Peer(2)));
+        let mut tasks = std::iter::from_fn(|| node.shared.workers.try_take()).take(2);
+        assert!(tasks.any(|task| matches!(task, WorkerTask::Verify(raw) if raw.from == Peer(2))));
     }
 
     #[test]
     fn gossip_that_finds_no_room_is_judged_all_the_same() {
-        let rig = Rig::new();
-        let ear = InboundSink(Arc::clone(&rig.wires));
-        for ticket in 0..10_000 {
-            let (bytes, ticket) = (vec![0; 100], Some(Ticket(ticket)));
-            ear.on_event(Arrival::Message { from: Peer(1), kind: Kind::Heartbeat, bytes, ticket });
+        let node = TestNode::new();
+        let sink = InboundSink(Arc::clone(&node.shared));
+        for gossip_id in 0..10_000 {
+            let (bytes, gossip_id) = (vec![0; 100], Some(MessageId(gossip_id)));
+            sink.on_event(NetworkEvent::Message(RawMessage {
+                from: Peer(1),
+                kind: Kind::Heartbeat,
+                bytes,
+                gossip_id,
+            }));
         }
-        let judged = rig.told.judged.lock().unwrap();
-        assert_eq!(judged.len() + rig.wires.post.depth(), 10_000);
-        assert_eq!(judged.last(), Some(&(Ticket(9_999), Verdict::Unclear)));
+        let validations = node.network.validations.lock().unwrap();
+        assert_eq!(validations.len() + node.shared.verifier.depth(), 10_000);
+        assert_eq!(validations.last(), Some(&(MessageId(9_999), MessageAcceptance::Ignore)));
     }
 }

@@ -26,38 +26,38 @@
 //!
 //! Peers and submitters are served in turn, by bytes: a flood delays only its sender.
 
-mod agree;
+mod admission;
 mod apply;
-mod begin;
-mod clerk;
+mod batch_cache;
+mod bus_feed;
 mod clock;
 mod committees;
-mod desk;
-mod door;
-mod edge;
+mod consensus;
 mod engine;
 mod error;
-mod gate;
-mod keeper;
+mod gossip_limiter;
+mod handle;
 mod mailbox;
+mod mempool;
 mod metrics;
-mod network;
 mod once;
-mod passing;
-mod post;
-mod recent;
+mod payload_writer;
+mod recovery;
 mod registry;
-#[cfg(test)]
-mod rig;
 mod serve;
+mod shared;
 mod spent;
 mod submissions;
+#[cfg(test)]
+mod test_node;
 mod timers;
-mod wires;
+mod verifier;
+mod worker;
 
-pub use door::{Admitted, CertifiedHead, Dropped, EngineHandle, NodeState, PendingAdmission, Status, answer};
-pub use edge::{AppliedBlock, BusFeed};
+pub use bus_feed::{AppliedBlock, BusFeed};
 pub use engine::{Engine, EngineParts, InboundSink};
 pub use error::EngineError;
-pub use network::{Arrival, Network, Ticket, To, Verdict};
+pub use handle::{
+    Admitted, CertifiedHead, Dropped, EngineHandle, NodeState, PendingAdmission, Status, answer,
+};
 pub use submissions::{SUBMISSION_BYTES, Submission, Submissions, Submitter};

@@ -15,11 +15,11 @@ use cybermesh_proto::wire::Fixed;
 use prometheus::IntCounter;
 
 /// 24 MiB of one sender: all batches that one author may have under way, or 1,536 small messages.
-const ROOM: usize = 24 * 1024 * 1024;
+const QUEUE_BYTES_MAX: usize = 24 * 1024 * 1024;
 /// 16 KiB that every item of a peer counts besides its length: a signature takes as long to check as so many bytes to read.
-const EACH: usize = 16 * 1024;
+const ITEM_COST: usize = 16 * 1024;
 /// 256 lines, twice the largest validator set: beyond that, empty lines are dropped although they have had more than others.
-const LINES_KEPT: usize = 256;
+const QUEUES_KEPT: usize = 256;
 
 /// Who offers: the holder of a network key, so that no new link gives a new line. Those whose link is gone share one.
 pub(crate) type Sender = Option<Fixed<32>>;
@@ -30,7 +30,7 @@ pub(crate) enum Taken<T> {
     /// The next item.
     Item(T),
     /// The time was over first.
-    Late,
+    TimedOut,
     /// Nothing comes any more.
     Closed,
 }
@@ -39,14 +39,14 @@ pub(crate) enum Taken<T> {
 pub(crate) struct Mailbox<T, S = Sender> {
     inner: Mutex<Inner<T, S>>,
     /// The bytes that every item counts besides its length.
-    each: usize,
-    news: Condvar,
+    item_cost: usize,
+    available: Condvar,
     refused: IntCounter,
 }
 
 struct Inner<T, S> {
-    posted: VecDeque<T>,
-    lines: BTreeMap<S, Line<T>>,
+    internal: VecDeque<T>,
+    queues: BTreeMap<S, SenderQueue<T>>,
     /// How far the line had been served that was served last: whoever comes anew starts there.
     served: u64,
     /// Threads that wait for an item.
@@ -55,7 +55,7 @@ struct Inner<T, S> {
 }
 
 /// What one sender offered.
-struct Line<T> {
+struct SenderQueue<T> {
     waiting: VecDeque<(usize, T)>,
     bytes: usize,
     served: u64,
@@ -63,52 +63,55 @@ struct Line<T> {
 
 impl<T, S: Ord> Inner<T, S> {
     fn next(&mut self) -> Option<T> {
-        if let Some(item) = self.posted.pop_front() {
+        if let Some(item) = self.internal.pop_front() {
             return Some(item);
         }
-        let waiting = self.lines.values_mut().filter(|line| !line.waiting.is_empty());
-        let line = waiting.min_by_key(|line| line.served)?;
-        let (bytes, item) = line.waiting.pop_front()?;
-        self.served = self.served.max(line.served);
-        line.served += bytes as u64;
-        line.bytes -= bytes;
+        let waiting = self.queues.values_mut().filter(|queue| !queue.waiting.is_empty());
+        let queue = waiting.min_by_key(|queue| queue.served)?;
+        let (bytes, item) = queue.waiting.pop_front()?;
+        self.served = self.served.max(queue.served);
+        queue.served += bytes as u64;
+        queue.bytes -= bytes;
         Some(item)
     }
 
-    fn line(&mut self, from: S) -> &mut Line<T> {
-        let is_new = !self.lines.contains_key(&from);
-        if is_new && self.lines.len() >= LINES_KEPT {
+    fn queue(&mut self, from: S) -> &mut SenderQueue<T> {
+        let is_new = !self.queues.contains_key(&from);
+        if is_new && self.queues.len() >= QUEUES_KEPT {
             // Senders that come once each never move the starting point: they would pile up, and always be served first.
-            let empty = self.lines.values().filter(|line| line.waiting.is_empty());
-            self.served = empty.map(|line| line.served).fold(self.served, u64::max);
+            let empty = self.queues.values().filter(|queue| queue.waiting.is_empty());
+            self.served = empty.map(|queue| queue.served).fold(self.served, u64::max);
         }
         let served = self.served;
         if is_new {
             // A sender that was served more than others is remembered until they have caught up.
-            self.lines.retain(|_, line| !line.waiting.is_empty() || line.served > served);
+            self.queues.retain(|_, queue| !queue.waiting.is_empty() || queue.served > served);
         }
-        let line =
-            self.lines.entry(from).or_insert_with(|| Line { waiting: VecDeque::new(), bytes: 0, served });
-        if line.waiting.is_empty() {
-            line.served = line.served.max(served);
+        let queue = self.queues.entry(from).or_insert_with(|| SenderQueue {
+            waiting: VecDeque::new(),
+            bytes: 0,
+            served,
+        });
+        if queue.waiting.is_empty() {
+            queue.served = queue.served.max(served);
         }
-        line
+        queue
     }
 }
 
 impl<T> Mailbox<T> {
     /// An empty queue for what peers cause, and where it counts what it refuses.
     pub(crate) fn new(refused: IntCounter) -> Self {
-        Self::counting(EACH, refused)
+        Self::with_item_cost(ITEM_COST, refused)
     }
 }
 
 impl<T, S: Ord> Mailbox<T, S> {
     /// An empty queue in which every item counts so many bytes besides its length.
-    pub(crate) fn counting(each: usize, refused: IntCounter) -> Self {
+    pub(crate) fn with_item_cost(item_cost: usize, refused: IntCounter) -> Self {
         let inner =
-            Inner { posted: VecDeque::new(), lines: BTreeMap::new(), served: 0, idle: 0, closed: false };
-        Self { inner: Mutex::new(inner), each, news: Condvar::new(), refused }
+            Inner { internal: VecDeque::new(), queues: BTreeMap::new(), served: 0, idle: 0, closed: false };
+        Self { inner: Mutex::new(inner), item_cost, available: Condvar::new(), refused }
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner<T, S>> {
@@ -120,15 +123,15 @@ impl<T, S: Ord> Mailbox<T, S> {
         let waits = inner.idle > 0;
         drop(inner);
         if waits {
-            self.news.notify_one();
+            self.available.notify_one();
         }
     }
 
     /// Hands in what must not be lost. After the end it goes nowhere.
-    pub(crate) fn post(&self, item: T) {
+    pub(crate) fn send(&self, item: T) {
         let mut inner = self.lock();
         if !inner.closed {
-            inner.posted.push_back(item);
+            inner.internal.push_back(item);
             self.wake(inner);
         }
     }
@@ -139,13 +142,13 @@ impl<T, S: Ord> Mailbox<T, S> {
         if inner.closed {
             return false;
         }
-        let (line, bytes) = (inner.line(from), bytes + self.each);
-        if line.bytes + bytes > ROOM {
+        let (queue, bytes) = (inner.queue(from), bytes + self.item_cost);
+        if queue.bytes + bytes > QUEUE_BYTES_MAX {
             self.refused.inc();
             return false;
         }
-        line.bytes += bytes;
-        line.waiting.push_back((bytes, item));
+        queue.bytes += bytes;
+        queue.waiting.push_back((bytes, item));
         self.wake(inner);
         true
     }
@@ -166,14 +169,16 @@ impl<T, S: Ord> Mailbox<T, S> {
             if let Some(item) = inner.next() {
                 return Taken::Item(item);
             }
-            let left = until.map(|until| until.saturating_duration_since(Instant::now()));
-            if left.is_some_and(|left| left.is_zero()) {
-                return Taken::Late;
+            let remaining = until.map(|until| until.saturating_duration_since(Instant::now()));
+            if remaining.is_some_and(|remaining| remaining.is_zero()) {
+                return Taken::TimedOut;
             }
             inner.idle += 1;
-            inner = match left {
-                None => self.news.wait(inner).unwrap_or_else(PoisonError::into_inner),
-                Some(left) => self.news.wait_timeout(inner, left).unwrap_or_else(PoisonError::into_inner).0,
+            inner = match remaining {
+                None => self.available.wait(inner).unwrap_or_else(PoisonError::into_inner),
+                Some(remaining) => {
+                    self.available.wait_timeout(inner, remaining).unwrap_or_else(PoisonError::into_inner).0
+                }
             };
             inner.idle -= 1;
         }
@@ -183,30 +188,30 @@ impl<T, S: Ord> Mailbox<T, S> {
     pub(crate) fn close(&self) {
         let mut inner = self.lock();
         inner.closed = true;
-        inner.posted.clear();
-        inner.lines.clear();
-        self.news.notify_all();
+        inner.internal.clear();
+        inner.queues.clear();
+        self.available.notify_all();
     }
 
     /// Drops the offered items that are not wanted any more, if all lines together hold more than so many bytes. Frees the memory
     /// that lines have kept from longer times.
     pub(crate) fn sweep(&self, tolerated: usize, is_wanted: impl Fn(&T) -> bool) {
         let mut inner = self.lock();
-        let total: usize = inner.lines.values().map(|line| line.bytes).sum();
-        for line in inner.lines.values_mut() {
+        let total: usize = inner.queues.values().map(|queue| queue.bytes).sum();
+        for queue in inner.queues.values_mut() {
             if total > tolerated {
-                let before = line.waiting.len();
-                line.waiting.retain(|(_, item)| is_wanted(item));
-                line.bytes = line.waiting.iter().map(|(bytes, _)| bytes).sum();
-                self.refused.inc_by((before - line.waiting.len()) as u64);
+                let before = queue.waiting.len();
+                queue.waiting.retain(|(_, item)| is_wanted(item));
+                queue.bytes = queue.waiting.iter().map(|(bytes, _)| bytes).sum();
+                self.refused.inc_by((before - queue.waiting.len()) as u64);
             }
-            line.waiting.shrink_to_fit();
+            queue.waiting.shrink_to_fit();
         }
     }
 
     /// Whether half of a sender's line is free.
     pub(crate) fn is_half_free(&self, from: &S) -> bool {
-        self.lock().lines.get(from).is_none_or(|line| line.bytes <= ROOM / 2)
+        self.lock().queues.get(from).is_none_or(|queue| queue.bytes <= QUEUE_BYTES_MAX / 2)
     }
 
     /// Whether nothing is taken any more.
@@ -217,7 +222,7 @@ impl<T, S: Ord> Mailbox<T, S> {
     /// How many items wait.
     pub(crate) fn depth(&self) -> usize {
         let inner = self.lock();
-        inner.posted.len() + inner.lines.values().map(|line| line.waiting.len()).sum::<usize>()
+        inner.internal.len() + inner.queues.values().map(|queue| queue.waiting.len()).sum::<usize>()
     }
 }
 
@@ -226,7 +231,7 @@ mod tests {
     use super::*;
 
     const MIB: usize = 1024 * 1024;
-    const LIAR: Sender = Some(Fixed([1; 32]));
+    const FLOODER: Sender = Some(Fixed([1; 32]));
     const HONEST: Sender = Some(Fixed([2; 32]));
 
     fn mailbox<T>() -> Mailbox<T> {
@@ -241,7 +246,7 @@ mod tests {
     fn what_is_posted_comes_first_and_is_never_refused() {
         let mailbox = mailbox();
         assert!(mailbox.offer(HONEST, 0, 0));
-        (1..10_000).for_each(|item| mailbox.post(item));
+        (1..10_000).for_each(|item| mailbox.send(item));
         assert_eq!(mailbox.depth(), 10_000);
         assert_eq!(all(&mailbox), (1..10_000).chain([0]).collect::<Vec<_>>());
     }
@@ -249,21 +254,21 @@ mod tests {
     #[test]
     fn a_flood_finds_its_own_line_full_and_nobody_elses() {
         let mailbox = mailbox();
-        let taken = (0..5000).filter(|_| mailbox.offer(LIAR, 0, "ask")).count();
+        let taken = (0..5000).filter(|_| mailbox.offer(FLOODER, 0, "ask")).count();
         assert_eq!((taken, mailbox.refused.get()), (1536, 5000 - 1536));
         assert!(mailbox.offer(HONEST, 0, "vote"));
         assert!(all(&mailbox)[..2].contains(&"vote"));
-        let taken = (0..5000).filter(|_| mailbox.offer(LIAR, 4 * MIB, "batch")).count();
+        let taken = (0..5000).filter(|_| mailbox.offer(FLOODER, 4 * MIB, "batch")).count();
         assert_eq!(taken, 5);
     }
 
     #[test]
     fn lines_are_served_by_bytes_and_a_large_item_is_paid_for_when_its_line_is_empty() {
         let mailbox = mailbox();
-        assert!(mailbox.offer(LIAR, 4 * MIB, "large"));
+        assert!(mailbox.offer(FLOODER, 4 * MIB, "large"));
         assert_eq!(mailbox.try_take(), Some("large"));
         (0..100).for_each(|_| assert!(mailbox.offer(HONEST, 0, "small")));
-        assert!(mailbox.offer(LIAR, 4 * MIB, "large"));
+        assert!(mailbox.offer(FLOODER, 4 * MIB, "large"));
         assert_eq!(all(&mailbox).iter().position(|item| *item == "large"), Some(100));
     }
 
@@ -272,19 +277,20 @@ mod tests {
         let mailbox = mailbox();
         (0..500).for_each(|_| assert!(mailbox.offer(HONEST, 0, "honest")));
         assert!((0..400).all(|_| mailbox.try_take().is_some()));
-        (0..100).for_each(|_| assert!(mailbox.offer(LIAR, 0, "liar")));
+        (0..100).for_each(|_| assert!(mailbox.offer(FLOODER, 0, "liar")));
         assert!(all(&mailbox)[..100].iter().filter(|item| **item == "honest").count() >= 49);
     }
 
     #[test]
     fn a_new_sender_for_each_item_neither_piles_up_nor_starves_a_steady_sender() {
-        let mailbox = Mailbox::counting(EACH, IntCounter::new("refused", "Refused items").unwrap());
+        let mailbox =
+            Mailbox::with_item_cost(ITEM_COST, IntCounter::new("refused", "Refused items").unwrap());
         (0..3).for_each(|_| assert!(mailbox.offer(0, 0, "bus")));
-        for connection in 1..=10 * LINES_KEPT {
+        for connection in 1..=10 * QUEUES_KEPT {
             assert!(mailbox.offer(connection, 0, "client"));
             assert!(mailbox.try_take().is_some());
         }
-        assert!(mailbox.lock().lines.len() <= LINES_KEPT);
+        assert!(mailbox.lock().queues.len() <= QUEUES_KEPT);
         assert_eq!(all(&mailbox), ["client"; 3]);
     }
 
@@ -295,13 +301,13 @@ mod tests {
         let answered = std::thread::scope(|scope| {
             scope.spawn(|| {
                 while let Taken::Item(number) = there.take(None) {
-                    back.post(number);
+                    back.send(number);
                 }
             });
             // Each waits for the other in every round.
             let round = |number: &u32| {
                 if number.is_multiple_of(2) {
-                    there.post(*number);
+                    there.send(*number);
                 } else if !there.offer(HONEST, 0, *number) {
                     return false;
                 }

@@ -29,7 +29,7 @@ pub(crate) enum Spent {
 }
 
 /// Asks the state about an item whose signatures hold.
-pub(crate) fn look(state: &StateReader, item: &CheckedItem) -> Result<Spent, StateError> {
+pub(crate) fn check(state: &StateReader, item: &CheckedItem) -> Result<Spent, StateError> {
     let Some(code) = outcome(state, item)? else { return Ok(Spent::No) };
     if state.has_final_outcome(&item.id())? {
         return Ok(Spent::Decided);
@@ -42,10 +42,10 @@ pub(crate) fn look(state: &StateReader, item: &CheckedItem) -> Result<Spent, Sta
         (Code::RedriveRootUnknown | Code::AuthzDenyTenant, _) => {
             "a block had this redrive already, and it would fail again".into()
         }
-        (_, Some(place)) => format!(
+        (_, Some(slot)) => format!(
             "seq {} of stream {} is used or closed, and no outcome of this event is kept; if the event is new, sign it again \
              with an unused seq",
-            place.seq, place.stream
+            slot.seq, slot.stream
         ),
         (_, None) => format!("{} would have no effect, and no outcome of it is kept", item.id()),
     };
@@ -84,23 +84,23 @@ fn outcome(state: &StateReader, item: &CheckedItem) -> Result<Option<Code>, Stat
 
 /// The outcome of an event that cannot use its place.
 fn event_outcome(state: &StateReader, item: &CheckedItem) -> Result<Option<Code>, StateError> {
-    let Some(place) = item.position() else { return Ok(None) };
-    let Some(stream) = read::<Stream>(state, &keys::stream(&place.producer, place.stream))? else {
-        let conduct = read::<Conduct>(state, &keys::by_kid(Space::Conduct, &place.producer))?;
+    let Some(slot) = item.position() else { return Ok(None) };
+    let Some(stream) = read::<Stream>(state, &keys::stream(&slot.producer, slot.stream))? else {
+        let conduct = read::<Conduct>(state, &keys::by_kid(Space::Conduct, &slot.producer))?;
         let is_full = conduct.is_some_and(|conduct| conduct.streams >= STREAMS_MAX);
         // A block may have begun this very stream between the two reads.
         let is_refused =
-            is_full && read::<Stream>(state, &keys::stream(&place.producer, place.stream))?.is_none();
+            is_full && read::<Stream>(state, &keys::stream(&slot.producer, slot.stream))?.is_none();
         return Ok(is_refused.then_some(Code::EventTooManyStreams));
     };
-    if place.seq >= stream.low.saturating_add(SPAN) {
+    if slot.seq >= stream.low.saturating_add(SPAN) {
         let is_early = time_ms(state, state.newest().height)? < next_try_ms(state, &item.id(), &stream)?;
-        let bitmap = |chunk| read(state, &keys::chunk(&place.producer, place.stream, chunk));
-        let must_wait = is_early && !moves_at_once(&stream, place.seq, bitmap)?;
+        let bitmap = |chunk| read(state, &keys::chunk(&slot.producer, slot.stream, chunk));
+        let must_wait = is_early && !moves_at_once(&stream, slot.seq, bitmap)?;
         return Ok(must_wait.then_some(Code::EventBeyondSpan));
     }
-    let is_new = place.seq > stream.top && place.seq >= stream.low;
-    let used = !is_new && is_used(state, &place.producer, place.stream, place.seq)?;
+    let is_new = slot.seq > stream.top && slot.seq >= stream.low;
+    let used = !is_new && is_used(state, &slot.producer, slot.stream, slot.seq)?;
     Ok(used.then_some(Code::EventSeqUsed))
 }
 
@@ -110,8 +110,8 @@ fn next_try_ms(state: &StateReader, id: &ItemId, stream: &Stream) -> Result<u64,
     let Some(last) = state.positions_of(id)?.first().copied() else { return Ok(0) };
     // The journal has a block a moment before its height is the newest.
     let tried_ms = time_ms(state, last.height.min(state.newest().height))?;
-    let numbers = read::<Parameters>(state, &keys::single(Space::Parameters))?.unwrap_or_default();
-    Ok(stream.beyond_since_ms.unwrap_or(tried_ms).saturating_add(numbers.gap_ms))
+    let parameters = read::<Parameters>(state, &keys::single(Space::Parameters))?.unwrap_or_default();
+    Ok(stream.beyond_since_ms.unwrap_or(tried_ms).saturating_add(parameters.gap_ms))
 }
 
 fn time_ms(state: &StateReader, height: Height) -> Result<u64, StateError> {
@@ -157,47 +157,48 @@ mod tests {
     use cybermesh_proto::message::pb::event::v1::Event;
 
     use super::*;
-    use crate::registry::Registered;
-    use crate::rig::Rig;
+    use crate::registry::StateRegistry;
+    use crate::test_node::TestNode;
 
-    fn decide(rig: &mut Rig, items: &[Item]) {
-        let batch = rig.batch_of(1, 1, items.to_vec());
-        rig.apply_first_with(&Arc::default(), &[batch]);
+    fn decide(node: &mut TestNode, items: &[Item]) {
+        let batch = node.batch_of(1, 1, items.to_vec());
+        node.apply_first_with(&Arc::default(), &[batch]);
     }
 
-    fn checked(rig: &Rig, item: Item) -> CheckedItem {
-        let (registry, rules) = (Registered::new(&rig.wires), Rules::new(&rig.wires.genesis));
+    fn checked(node: &TestNode, item: Item) -> CheckedItem {
+        let (registry, rules) = (StateRegistry::new(&node.shared), Rules::new(&node.shared.genesis));
         let checker = Checker { rules: &rules, registry: &registry, signatures: &Fast };
         checker.check_items(vec![item], Height::ZERO).pop().unwrap().unwrap()
     }
 
-    fn answer(rig: &Rig, item: Item) -> &'static str {
-        match look(&rig.wires.state, &checked(rig, item)).unwrap() {
+    fn answer(node: &TestNode, item: Item) -> &'static str {
+        match check(&node.shared.state, &checked(node, item)).unwrap() {
             Spent::No => "admitted",
             Spent::Decided => "known",
             Spent::Refused(refusal) => refusal.code.name(),
         }
     }
 
-    fn event(rig: &Rig, stream: u32, seq: u64) -> Item {
-        ItemKind::Event.item(signed(&Event { stream, ..anomaly(&rig.producer, seq) }, &rig.producer)).unwrap()
+    fn event(node: &TestNode, stream: u32, seq: u64) -> Item {
+        ItemKind::Event
+            .item(signed(&Event { stream, ..anomaly(&node.producer, seq) }, &node.producer))
+            .unwrap()
     }
 
     #[test]
     fn a_decided_event_that_used_no_place_is_admitted_again_only_when_it_can_use_one() {
-        let mut rig = Rig::new();
+        let mut node = TestNode::new();
         // The first event of stream 1 moves its window, and so resets the time since which it waits.
-        let places =
-            [(0, 2 * SPAN), (1, 2 * SPAN), (1, SPAN + 1)].into_iter().chain((1..=64).map(|n| (n, 1)));
-        let events: Vec<_> = places.map(|(stream, seq)| event(&rig, stream, seq)).collect();
-        decide(&mut rig, &events);
-        let again = |(stream, seq)| answer(&rig, event(&rig, stream, seq));
+        let slots = [(0, 2 * SPAN), (1, 2 * SPAN), (1, SPAN + 1)].into_iter().chain((1..=64).map(|n| (n, 1)));
+        let events: Vec<_> = slots.map(|(stream, seq)| event(&node, stream, seq)).collect();
+        decide(&mut node, &events);
+        let again = |(stream, seq)| answer(&node, event(&node, stream, seq));
         let expected = ["event.beyond_span", "event.beyond_span", "event.too_many_streams"];
         assert_eq!([(0, 2 * SPAN), (1, 2 * SPAN), (64, 1)].map(again), expected);
         assert_eq!(again((1, SPAN + 1)), "admitted", "the window has reached it");
         assert_eq!(again((0, 3 * SPAN)), "admitted", "no block had it yet");
 
-        let (state, id) = (&rig.wires.state, checked(&rig, events[0].clone()).id());
+        let (state, id) = (&node.shared.state, checked(&node, events[0].clone()).id());
         let next_try =
             |beyond_since_ms| next_try_ms(state, &id, &Stream { beyond_since_ms, ..Stream::default() });
         let gap_ms = Parameters::default().gap_ms;
@@ -207,25 +208,28 @@ mod tests {
 
     #[test]
     fn an_event_beyond_the_window_is_admitted_again_once_half_of_the_first_chunk_is_used() {
-        let mut rig = Rig::new();
-        let events: Vec<_> = [SPAN + 1].into_iter().chain(2..=513).map(|seq| event(&rig, 0, seq)).collect();
-        decide(&mut rig, &events);
-        assert_eq!(answer(&rig, event(&rig, 0, SPAN + 1)), "admitted");
+        let mut node = TestNode::new();
+        let events: Vec<_> = [SPAN + 1].into_iter().chain(2..=513).map(|seq| event(&node, 0, seq)).collect();
+        decide(&mut node, &events);
+        assert_eq!(answer(&node, event(&node, 0, SPAN + 1)), "admitted");
     }
 
     #[test]
     fn a_decided_redrive_that_used_no_attempt_is_admitted_again_only_when_its_root_has_come() {
-        let mut rig = Rig::new();
+        let mut node = TestNode::new();
         let redrive = |tenant: &str, transform: &str, height| {
             let redrive = Redrive {
-                chain: rig.wires.genesis.chain().0.as_bytes().to_vec(),
-                operator: rig.service.bundle().kid().0.as_bytes().to_vec(),
-                origin: signed(&Event { tenant: tenant.into(), ..anomaly(&rig.producer, 1) }, &rig.producer),
+                chain: node.shared.genesis.chain().0.as_bytes().to_vec(),
+                operator: node.service.bundle().kid().0.as_bytes().to_vec(),
+                origin: signed(
+                    &Event { tenant: tenant.into(), ..anomaly(&node.producer, 1) },
+                    &node.producer,
+                ),
                 attempt: 0,
                 transform: transform.into(),
                 proof: Some(Proof::Gap(GapProof { height, index: 1, ..GapProof::default() })),
             };
-            ItemKind::Redrive.item(signed_redrive(&redrive, &rig.service)).unwrap()
+            ItemKind::Redrive.item(signed_redrive(&redrive, &node.service)).unwrap()
         };
         let decided = [
             redrive("acme", "x", 0),
@@ -234,9 +238,9 @@ mod tests {
             redrive("acme", "", 0),
         ];
         let new = redrive("acme", "", 1);
-        decide(&mut rig, &decided);
+        decide(&mut node, &decided);
         let expected = ["known", "authz.deny.tenant", "redrive.root_unknown", "admitted"];
-        assert_eq!(decided.map(|item| answer(&rig, item)), expected);
-        assert_eq!(answer(&rig, new), "admitted");
+        assert_eq!(decided.map(|item| answer(&node, item)), expected);
+        assert_eq!(answer(&node, new), "admitted");
     }
 }

@@ -162,7 +162,7 @@ fn a_clock_ten_minutes_from_the_others_makes_a_node_not_ready_until_it_is_right(
 fn a_thread_that_panicked_is_heard_of_when_its_engine_stops() {
     run(async |cluster| {
         cluster.say(0, 3, Kind::Vote, b"no vote");
-        cluster.until_that(|| cluster.blamed()).await;
+        cluster.until_that(|| cluster.penalized()).await;
     });
 }
 

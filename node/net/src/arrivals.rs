@@ -1,17 +1,17 @@
 //! What a network tells, and how it reaches whoever listens.
 //!
-//! News of links are never lost and come first: nobody gets a message of a peer before its [`Arrival::Connected`]. Small
+//! News of links are never lost and come first: nobody gets a message of a peer before its [`NetworkEvent::Connected`]. Small
 //! messages, gossip and payload have a channel each, emptied in turn, so that a flood in one holds up none of the others.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use cybermesh_proto::network::{MessageId, NetworkEvent, Peer, RawMessage};
 use cybermesh_proto::peer::Kind;
 use cybermesh_proto::wire::Fixed;
 use tokio::sync::{Notify, mpsc};
 
 use crate::link::Lane;
-use crate::{PeerNumber, PeerRole, Ticket};
 
 /// 256 messages that came straight: some views of 31 members; at most 1.25 MiB each, most have 4 KiB.
 pub(crate) const SMALL_MAX: usize = 256;
@@ -20,50 +20,23 @@ pub(crate) const PAYLOAD_MAX: usize = 8;
 /// 256 gossiped messages: 64 MiB at most, most have 16 KiB.
 pub(crate) const GOSSIP_MAX: usize = 256;
 
-/// What a network tells.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Arrival {
-    /// A peer delivered a message, not longer than its kind allows.
-    Message {
-        /// Who delivered it; for gossip rarely its author.
-        from: PeerNumber,
-        /// What it claims to be.
-        kind: Kind,
-        /// Its bytes, as they came.
-        bytes: Vec<u8>,
-        /// For gossip: passed on only after [`Links::judged`](crate::Links::judged).
-        ticket: Option<Ticket>,
-    },
-    /// A new link.
-    Connected {
-        /// Its number.
-        peer: PeerNumber,
-        /// The proven network key.
-        key: Fixed<32>,
-        /// What the peer is to this node.
-        standing: PeerRole,
-    },
-    /// The link is gone. What the peer had sent before may still come.
-    Gone(PeerNumber),
-}
-
 /// The end that listens.
 pub struct EventReceiver {
     news: Arc<News>,
-    small: mpsc::Receiver<Arrival>,
-    payload: mpsc::Receiver<Arrival>,
-    gossip: mpsc::Receiver<Arrival>,
+    small: mpsc::Receiver<NetworkEvent>,
+    payload: mpsc::Receiver<NetworkEvent>,
+    gossip: mpsc::Receiver<NetworkEvent>,
     /// A message that was taken when news came: they go first.
-    held: Option<Arrival>,
+    held: Option<NetworkEvent>,
 }
 
 /// The end that tells; each reader has one.
 #[derive(Clone)]
 pub(crate) struct Inbox {
     news: Arc<News>,
-    small: mpsc::Sender<Arrival>,
-    payload: mpsc::Sender<Arrival>,
-    gossip: mpsc::Sender<Arrival>,
+    small: mpsc::Sender<NetworkEvent>,
+    payload: mpsc::Sender<NetworkEvent>,
+    gossip: mpsc::Sender<NetworkEvent>,
 }
 
 /// Nobody listens any more.
@@ -73,7 +46,7 @@ pub(crate) struct Deaf;
 /// News of links: at most two for each peer, because one that came and went unseen leaves none.
 #[derive(Default)]
 struct News {
-    waiting: Mutex<VecDeque<Arrival>>,
+    waiting: Mutex<VecDeque<NetworkEvent>>,
     arrived: Notify,
 }
 
@@ -88,7 +61,7 @@ pub(crate) fn arrivals() -> (Inbox, EventReceiver) {
 
 impl EventReceiver {
     /// Waits for the next arrival; `None` when the network has ended. May be dropped while it waits: nothing is lost.
-    pub async fn next(&mut self) -> Option<Arrival> {
+    pub async fn next(&mut self) -> Option<NetworkEvent> {
         loop {
             if let Some(news) = self.news.take() {
                 return Some(news);
@@ -109,10 +82,10 @@ impl EventReceiver {
 }
 
 async fn next_of(
-    small: &mut mpsc::Receiver<Arrival>,
-    payload: &mut mpsc::Receiver<Arrival>,
-    gossip: &mut mpsc::Receiver<Arrival>,
-) -> Option<Arrival> {
+    small: &mut mpsc::Receiver<NetworkEvent>,
+    payload: &mut mpsc::Receiver<NetworkEvent>,
+    gossip: &mut mpsc::Receiver<NetworkEvent>,
+) -> Option<NetworkEvent> {
     tokio::select! {
         Some(message) = small.recv() => Some(message),
         Some(message) = payload.recv() => Some(message),
@@ -122,40 +95,39 @@ async fn next_of(
 }
 
 impl Inbox {
-    pub(crate) fn connected(&self, peer: PeerNumber, key: Fixed<32>, standing: PeerRole) {
-        self.news.tell(Arrival::Connected { peer, key, standing });
+    pub(crate) fn connected(&self, peer: Peer, key: Fixed<32>) {
+        self.news.tell(NetworkEvent::Connected(peer, key));
     }
 
-    pub(crate) fn gone(&self, peer: PeerNumber) {
-        self.news.tell(Arrival::Gone(peer));
+    pub(crate) fn gone(&self, peer: Peer) {
+        self.news.tell(NetworkEvent::Disconnected(peer));
     }
 
     /// Puts in what came straight; waits for room.
-    pub(crate) async fn put(
-        &self,
-        lane: Lane,
-        from: PeerNumber,
-        kind: Kind,
-        bytes: Vec<u8>,
-    ) -> Result<(), Deaf> {
+    pub(crate) async fn put(&self, lane: Lane, from: Peer, kind: Kind, bytes: Vec<u8>) -> Result<(), Deaf> {
         let channel = match lane {
             Lane::Small => &self.small,
             Lane::Payload => &self.payload,
         };
-        channel.send(Arrival::Message { from, kind, bytes, ticket: None }).await.map_err(|_| Deaf)
+        channel
+            .send(NetworkEvent::Message(RawMessage { from, kind, bytes, gossip_id: None }))
+            .await
+            .map_err(|_| Deaf)
     }
 
     /// Puts in what came by gossip, if there is room: the hub waits for nobody.
-    pub(crate) fn put_gossip(&self, from: PeerNumber, kind: Kind, bytes: Vec<u8>, ticket: Ticket) -> bool {
-        self.gossip.try_send(Arrival::Message { from, kind, bytes, ticket: Some(ticket) }).is_ok()
+    pub(crate) fn put_gossip(&self, from: Peer, kind: Kind, bytes: Vec<u8>, gossip_id: MessageId) -> bool {
+        self.gossip
+            .try_send(NetworkEvent::Message(RawMessage { from, kind, bytes, gossip_id: Some(gossip_id) }))
+            .is_ok()
     }
 }
 
 impl News {
-    fn tell(&self, arrival: Arrival) {
+    fn tell(&self, arrival: NetworkEvent) {
         let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
         let unseen = waiting.iter().position(|earlier| match (earlier, &arrival) {
-            (Arrival::Connected { peer, .. }, Arrival::Gone(gone)) => peer == gone,
+            (NetworkEvent::Connected(peer, _), NetworkEvent::Disconnected(gone)) => peer == gone,
             _ => false,
         });
         match unseen {
@@ -166,7 +138,7 @@ impl News {
         self.arrived.notify_one();
     }
 
-    fn take(&self) -> Option<Arrival> {
+    fn take(&self) -> Option<NetworkEvent> {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner).pop_front()
     }
 }
@@ -175,21 +147,21 @@ impl News {
 mod tests {
     use super::*;
 
-    fn connected(peer: u32) -> Arrival {
-        Arrival::Connected { peer: PeerNumber(peer), key: Fixed([7; 32]), standing: PeerRole::Member }
+    fn connected(peer: u32) -> NetworkEvent {
+        NetworkEvent::Connected(Peer(peer), Fixed([7; 32]))
     }
 
     fn tell(inbox: &Inbox, peer: u32) {
-        inbox.connected(PeerNumber(peer), Fixed([7; 32]), PeerRole::Member);
+        inbox.connected(Peer(peer), Fixed([7; 32]));
     }
 
     #[tokio::test]
     async fn a_link_is_told_before_the_messages_that_were_there_first() {
         let (inbox, mut arrivals) = arrivals();
-        inbox.put(Lane::Small, PeerNumber(1), Kind::Vote, vec![1]).await.unwrap();
+        inbox.put(Lane::Small, Peer(1), Kind::Vote, vec![1]).await.unwrap();
         tell(&inbox, 1);
         assert_eq!(arrivals.next().await, Some(connected(1)));
-        assert!(matches!(arrivals.next().await, Some(Arrival::Message { .. })));
+        assert!(matches!(arrivals.next().await, Some(NetworkEvent::Message(..))));
     }
 
     #[tokio::test]
@@ -197,11 +169,11 @@ mod tests {
         let (inbox, mut arrivals) = arrivals();
         tell(&inbox, 1);
         tell(&inbox, 2);
-        inbox.gone(PeerNumber(1));
+        inbox.gone(Peer(1));
         assert_eq!(arrivals.next().await, Some(connected(2)));
-        inbox.gone(PeerNumber(2));
+        inbox.gone(Peer(2));
         drop(inbox);
-        assert_eq!(arrivals.next().await, Some(Arrival::Gone(PeerNumber(2))));
+        assert_eq!(arrivals.next().await, Some(NetworkEvent::Disconnected(Peer(2))));
         assert_eq!(arrivals.next().await, None);
     }
 
@@ -209,12 +181,14 @@ mod tests {
     async fn a_full_lane_of_payload_holds_up_no_vote() {
         let (inbox, mut arrivals) = arrivals();
         for _ in 0..PAYLOAD_MAX {
-            inbox.put(Lane::Payload, PeerNumber(1), Kind::Batch, vec![0]).await.unwrap();
+            inbox.put(Lane::Payload, Peer(1), Kind::Batch, vec![0]).await.unwrap();
         }
-        inbox.put(Lane::Small, PeerNumber(1), Kind::Vote, vec![1]).await.unwrap();
+        inbox.put(Lane::Small, Peer(1), Kind::Vote, vec![1]).await.unwrap();
         let mut kinds = Vec::new();
         while !kinds.contains(&Kind::Vote) {
-            let Some(Arrival::Message { kind, .. }) = arrivals.next().await else { panic!("no message") };
+            let Some(NetworkEvent::Message(RawMessage { kind, .. })) = arrivals.next().await else {
+                panic!("no message")
+            };
             kinds.push(kind);
         }
         assert!(kinds.len() <= PAYLOAD_MAX + 1);

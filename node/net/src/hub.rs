@@ -22,11 +22,6 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{MissedTickBehavior, interval};
 
-pub(crate) use behaviour::Behaviour;
-use behaviour::BehaviourEvent;
-pub(crate) use blame::Former;
-pub(crate) use gossip::{Said, Tickets};
-
 use crate::arrivals::Inbox;
 use crate::gate::{Guests, Invitation};
 use crate::link::{End, Link};
@@ -37,6 +32,11 @@ use crate::redial::{Book, look_up};
 use crate::score::Score;
 use crate::settings::Place;
 use crate::{LinkState, Member, PeerRole, PeerState};
+use behaviour::BehaviourEvent;
+
+pub(crate) use behaviour::Behaviour;
+pub(crate) use blame::Former;
+pub(crate) use gossip::{Said, Tickets};
 
 /// 1 s between looks at what changes by time alone: blame that fades, connections given up; and at whom the gate has refused.
 const TICK: Duration = Duration::from_secs(1);
@@ -122,7 +122,7 @@ impl Hub {
             Turn::Call(None) => return Err(Ended::Told(None)),
             Turn::Call(Some(Call::Stop(answer))) => return Err(Ended::Told(Some(answer))),
             Turn::Call(Some(Call::Publish(kind, bytes))) => self.publish(kind, &bytes),
-            Turn::Call(Some(Call::Judged(ticket, verdict))) => self.judged(ticket, verdict),
+            Turn::Call(Some(Call::Judged(gossip_id, verdict))) => self.report_validation(gossip_id, verdict),
             Turn::Call(Some(Call::Blame(number))) => self.blame_number(number),
             Turn::Members => self.on_members(),
             Turn::Done(Err(error)) => return Err(Ended::Broken(error)),

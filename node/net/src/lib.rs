@@ -57,11 +57,11 @@ mod score;
 mod settings;
 mod start;
 
-pub use arrivals::{Arrival, EventReceiver};
+pub use arrivals::EventReceiver;
 pub use error::NetError;
 pub use gate::KeyExchange;
 pub use hub::crowd::address_range;
-pub use links::{Destination, NetworkHandle, Ticket, Verdict};
-pub use peer::{LinkError, LinkState, PeerNumber, PeerRole, PeerState};
+pub use links::NetworkHandle;
+pub use peer::{LinkError, LinkState, PeerRole, PeerState};
 pub use settings::{Member, PeerAddress, Settings};
 pub use start::start;

@@ -4,48 +4,24 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, PoisonError, RwLock};
 
+use cybermesh_proto::agree::Validator;
+use cybermesh_proto::network::{Destination, MessageAcceptance, MessageId, Network, Peer};
 use cybermesh_proto::peer::{Kind, Way};
 use cybermesh_proto::wire::Fixed;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::metrics::Metrics;
 use crate::outbox::Outbox;
-use crate::{Member, PeerNumber, PeerRole, PeerState};
+use crate::{Member, PeerRole, PeerState};
 
 /// 1,024 calls: the hub takes one within microseconds; this many wait only when it gets no processor.
 pub(crate) const CALLS_MAX: usize = 1024;
 
-/// Who a message goes to.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Destination {
-    /// Every member; gossip reaches those without a link, too.
-    All,
-    /// The peer with this network key.
-    Member(Fixed<32>),
-    /// The peer behind a link.
-    Peer(PeerNumber),
-}
-
-/// The name of a gossiped message until it is judged.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct Ticket(pub u64);
-
-/// What came of the check of a gossiped message.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Verdict {
-    /// It holds: pass it on.
-    Good,
-    /// It cannot be judged here, or is of no use any more: drop it, blame nobody.
-    Unclear,
-    /// No honest peer passes this on: drop it, and blame the one who did.
-    Bad,
-}
-
 /// What the hub is asked for.
 pub(crate) enum Call {
     Publish(Kind, Arc<[u8]>),
-    Judged(Ticket, Verdict),
-    Blame(PeerNumber),
+    Judged(MessageId, MessageAcceptance),
+    Blame(Peer),
     Stop(oneshot::Sender<()>),
 }
 
@@ -58,7 +34,7 @@ pub(crate) struct Board {
 
 /// The outboxes of all links, written by the hub alone.
 #[derive(Default)]
-pub(crate) struct Directory(RwLock<BTreeMap<PeerNumber, Entry>>);
+pub(crate) struct Directory(RwLock<BTreeMap<Peer, Entry>>);
 
 pub(crate) struct Entry {
     pub key: Fixed<32>,
@@ -67,21 +43,16 @@ pub(crate) struct Entry {
 }
 
 impl Directory {
-    pub(crate) fn add(&self, number: PeerNumber, entry: Entry) {
+    pub(crate) fn add(&self, number: Peer, entry: Entry) {
         self.0.write().unwrap_or_else(PoisonError::into_inner).insert(number, entry);
     }
 
-    pub(crate) fn remove(&self, number: PeerNumber) {
+    pub(crate) fn remove(&self, number: Peer) {
         self.0.write().unwrap_or_else(PoisonError::into_inner).remove(&number);
     }
 
     /// Puts a message into the outbox of each peer that is meant; counts it as dropped when there is none.
-    pub(crate) fn post(
-        &self,
-        kind: Kind,
-        bytes: &Arc<[u8]>,
-        meant: impl Fn(PeerNumber, &Entry) -> bool,
-    ) -> bool {
+    pub(crate) fn post(&self, kind: Kind, bytes: &Arc<[u8]>, meant: impl Fn(Peer, &Entry) -> bool) -> bool {
         let entries = self.0.read().unwrap_or_else(PoisonError::into_inner);
         let mut found = false;
         for (_, entry) in entries.iter().filter(|(number, entry)| meant(**number, entry)) {
@@ -103,9 +74,8 @@ pub struct NetworkHandle {
     pub(crate) metrics: Metrics,
 }
 
-impl NetworkHandle {
-    /// Sends a message. What is longer than its kind allows, or has no peer to go to, is dropped and counted.
-    pub fn send(&self, to: Destination, kind: Kind, bytes: Arc<[u8]>) {
+impl Network for NetworkHandle {
+    fn send(&self, to: Destination, kind: Kind, bytes: Arc<[u8]>) {
         if bytes.len() > kind.bytes_max() {
             self.metrics.dropped(kind, "too_long");
             return;
@@ -124,22 +94,20 @@ impl NetworkHandle {
         }
     }
 
-    /// Says what came of the check of a gossiped message. Without an answer it is not passed on.
-    pub fn judged(&self, ticket: Ticket, verdict: Verdict) {
-        self.call(Call::Judged(ticket, verdict));
+    fn report_validation(&self, gossip_id: MessageId, verdict: MessageAcceptance) {
+        self.call(Call::Judged(gossip_id, verdict));
     }
 
-    /// Puts the members of a new epoch in place: others are dialled and let in from now on. Whoever is none any more, or has other
-    /// keys to prove, loses its link.
-    pub fn members(&self, members: Vec<Member>) {
-        self.members.send_replace(members);
+    fn set_members(&self, members: Vec<Validator>) {
+        self.members.send_replace(members.iter().map(Member::from).collect());
     }
 
-    /// A peer delivered what no honest one sends. Also for one that has left since.
-    pub fn blame(&self, peer: PeerNumber) {
+    fn penalize(&self, peer: Peer) {
         self.call(Call::Blame(peer));
     }
+}
 
+impl NetworkHandle {
     /// How all known peers stand, linked or not.
     #[must_use]
     pub fn peers(&self) -> Vec<PeerState> {

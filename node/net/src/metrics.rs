@@ -94,7 +94,7 @@ impl Metrics {
         self.calls_dropped.inc();
     }
 
-    pub(crate) fn blamed(&self, shut_out: bool) {
+    pub(crate) fn penalized(&self, shut_out: bool) {
         self.blames.inc();
         if shut_out {
             self.shut_out.inc();

@@ -3,15 +3,12 @@
 use std::time::{Duration, SystemTime};
 
 use cybermesh_proto::Code;
+use cybermesh_proto::network::Peer;
 use cybermesh_proto::wire::Fixed;
 use libp2p::PeerId;
 use libp2p::identity::{PublicKey, ed25519};
 
 use crate::KeyExchange;
-
-/// The number of a link to somebody. A peer that comes back gets another one.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct PeerNumber(pub u32);
 
 /// What a peer is to this node.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -67,7 +64,7 @@ pub struct PeerState {
 #[derive(Clone, PartialEq, Debug)]
 pub struct LinkState {
     /// Its number.
-    pub number: PeerNumber,
+    pub number: Peer,
     /// The key exchange of its newest connection.
     pub key_exchange: KeyExchange,
     /// Where the peer is, as this node sees it.

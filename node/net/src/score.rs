@@ -51,7 +51,7 @@ impl Score {
     }
 
     /// Adds points; answers for how long the peer is shut out, if it is.
-    pub(crate) fn blame(&mut self, points: f64, now: Instant) -> Option<Duration> {
+    pub(crate) fn penalize(&mut self, points: f64, now: Instant) -> Option<Duration> {
         let before = self.points(now);
         if before == 0.0 {
             self.terms = 0;
@@ -76,11 +76,12 @@ mod tests {
     fn one_bad_message_is_forgotten_and_ten_shut_out() {
         let now = Instant::now();
         let mut score = Score::new(now);
-        assert_eq!(score.blame(BAD_MESSAGE, now), None);
+        assert_eq!(score.penalize(BAD_MESSAGE, now), None);
         assert!(!score.is_doubted(now));
         assert!(score.points(now + 5 * HALF_LIFE) == 0.0);
         let second = Duration::from_secs(1);
-        let terms: Vec<_> = (0..9).filter_map(|n| score.blame(BAD_MESSAGE, now + second * n / 9)).collect();
+        let terms: Vec<_> =
+            (0..9).filter_map(|n| score.penalize(BAD_MESSAGE, now + second * n / 9)).collect();
         assert_eq!(terms, [FIRST_TERM]);
         assert!(score.is_doubted(now));
     }
@@ -89,11 +90,11 @@ mod tests {
     fn whoever_goes_on_is_shut_out_longer_and_never_for_good() {
         let now = Instant::now();
         let mut score = Score::new(now);
-        let terms: Vec<_> = (0..40).filter_map(|_| score.blame(BAD_STREAM, now)).collect();
+        let terms: Vec<_> = (0..40).filter_map(|_| score.penalize(BAD_STREAM, now)).collect();
         assert_eq!(terms.len(), 40);
         assert_eq!(terms[..3], [FIRST_TERM, 2 * FIRST_TERM, 4 * FIRST_TERM]);
         assert_eq!(terms.last(), Some(&LONGEST_TERM));
         let after_a_calm = now + 10 * HALF_LIFE;
-        assert_eq!(score.blame(BAD_STREAM, after_a_calm), Some(FIRST_TERM));
+        assert_eq!(score.penalize(BAD_STREAM, after_a_calm), Some(FIRST_TERM));
     }
 }

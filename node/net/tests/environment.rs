@@ -7,10 +7,11 @@ mod common;
 use std::process::Command;
 use std::sync::Arc;
 
-use common::keys;
 use cybermesh_net::{NetError, Settings, start};
 use cybermesh_proto::{ChainId, Digest};
 use prometheus::Registry;
+
+use common::keys;
 
 const NAME: &str = "a_process_without_a_tls_provider_or_with_a_key_log_starts_no_network";
 

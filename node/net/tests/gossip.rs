@@ -4,9 +4,10 @@
 
 mod common;
 
-use common::{Node, Plan};
-use cybermesh_net::{Destination, Verdict};
+use cybermesh_proto::network::{Destination, MessageAcceptance, Network as _};
 use cybermesh_proto::peer::Kind;
+
+use common::{Node, Plan};
 
 /// Three in a row: the first and the last have no link.
 async fn row() -> [Node; 3] {
@@ -20,12 +21,12 @@ async fn row() -> [Node; 3] {
 }
 
 /// Sends messages with growing numbers from the first on, until one has come by gossip and not straight; answers its number.
-async fn until_gossiped(first: &Node, middle: &mut Node, verdict: Verdict, number: &mut u8) -> u8 {
+async fn until_gossiped(first: &Node, middle: &mut Node, verdict: MessageAcceptance, number: &mut u8) -> u8 {
     loop {
         *number += 1;
         first.links.send(Destination::All, Kind::Proposal, vec![*number].into());
-        if let (_, _, bytes, Some(ticket)) = middle.message().await {
-            middle.links.judged(ticket, verdict);
+        if let (_, _, bytes, Some(gossip_id)) = middle.message().await {
+            middle.links.report_validation(gossip_id, verdict);
             return bytes[0];
         }
     }
@@ -35,9 +36,9 @@ async fn until_gossiped(first: &Node, middle: &mut Node, verdict: Verdict, numbe
 async fn only_what_was_judged_good_is_passed_on() {
     let [first, mut middle, mut last] = row().await;
     let mut number = 0;
-    let unclear = until_gossiped(&first, &mut middle, Verdict::Unclear, &mut number).await;
-    let bad = until_gossiped(&first, &mut middle, Verdict::Bad, &mut number).await;
-    let good = until_gossiped(&first, &mut middle, Verdict::Good, &mut number).await;
+    let unclear = until_gossiped(&first, &mut middle, MessageAcceptance::Ignore, &mut number).await;
+    let bad = until_gossiped(&first, &mut middle, MessageAcceptance::Reject, &mut number).await;
+    let good = until_gossiped(&first, &mut middle, MessageAcceptance::Accept, &mut number).await;
     let (from, kind, bytes, _) = last.message().await;
     assert_eq!((from, kind), (last.number(1), Kind::Proposal));
     assert_eq!(bytes, [good], "{unclear} was unclear and {bad} bad");
@@ -48,16 +49,16 @@ async fn only_what_was_judged_good_is_passed_on() {
 async fn the_same_bytes_sent_again_go_straight() {
     let [first, mut middle, _last] = row().await;
     let mut number = 0;
-    let known = until_gossiped(&first, &mut middle, Verdict::Good, &mut number).await;
+    let known = until_gossiped(&first, &mut middle, MessageAcceptance::Accept, &mut number).await;
     first.links.send(Destination::All, Kind::Proposal, vec![known].into());
-    let (_, _, bytes, ticket) = middle.message().await;
-    assert_eq!((bytes, ticket), (vec![known], None));
+    let (_, _, bytes, gossip_id) = middle.message().await;
+    assert_eq!((bytes, gossip_id), (vec![known], None));
 }
 
 #[tokio::test]
 async fn a_heartbeat_arrives_by_gossip_and_straight_from_its_author() {
     let [first, mut middle, _last] = row().await;
-    until_gossiped(&first, &mut middle, Verdict::Good, &mut 0).await;
+    until_gossiped(&first, &mut middle, MessageAcceptance::Accept, &mut 0).await;
     first.links.send(Destination::All, Kind::Heartbeat, vec![0].into());
     let mut gossiped = [middle.message().await.3.is_some(), middle.message().await.3.is_some()];
     gossiped.sort_unstable();
@@ -67,15 +68,15 @@ async fn a_heartbeat_arrives_by_gossip_and_straight_from_its_author() {
 #[tokio::test]
 async fn what_follows_on_the_heels_of_a_message_of_full_length_arrives() {
     let [first, mut middle, _last] = row().await;
-    until_gossiped(&first, &mut middle, Verdict::Unclear, &mut 0).await;
+    until_gossiped(&first, &mut middle, MessageAcceptance::Ignore, &mut 0).await;
     for round in 0..8 {
         let lengths = [Kind::Proposal.bytes_max(), 4000, 4001, 4002, 4003];
         for length in lengths {
             first.links.send(Destination::All, Kind::Proposal, vec![round; length].into());
         }
         for length in lengths {
-            let (_, _, bytes, ticket) = middle.message().await;
-            assert_eq!((bytes.len(), ticket.is_some()), (length, true));
+            let (_, _, bytes, gossip_id) = middle.message().await;
+            assert_eq!((bytes.len(), gossip_id.is_some()), (length, true));
         }
     }
 }
@@ -84,15 +85,15 @@ async fn what_follows_on_the_heels_of_a_message_of_full_length_arrives() {
 async fn gossip_of_a_doubted_peer_is_not_taken_and_what_it_sends_straight_is() {
     let [first, mut middle, _last] = row().await;
     let mut number = 0;
-    until_gossiped(&first, &mut middle, Verdict::Good, &mut number).await;
+    until_gossiped(&first, &mut middle, MessageAcceptance::Accept, &mut number).await;
     for _ in 0..3 {
-        middle.links.blame(middle.number(0));
+        middle.links.penalize(middle.number(0));
     }
     middle.until(|peers| peers.iter().any(|peer| peer.penalty > 2.5)).await;
     let bytes = vec![number + 1];
     for _ in 0..2 {
         first.links.send(Destination::All, Kind::Proposal, bytes.clone().into());
     }
-    let (_, _, arrived, ticket) = middle.message().await;
-    assert_eq!((arrived, ticket), (bytes, None));
+    let (_, _, arrived, gossip_id) = middle.message().await;
+    assert_eq!((arrived, gossip_id), (bytes, None));
 }

@@ -7,9 +7,11 @@ mod common;
 use std::collections::BTreeSet;
 use std::net::TcpListener;
 
-use common::{Node, Plan, cluster, member, until, within};
-use cybermesh_net::{Arrival, Destination, KeyExchange, PeerRole};
+use cybermesh_net::{KeyExchange, PeerRole};
+use cybermesh_proto::network::{Destination, Network as _, NetworkEvent, RawMessage};
 use cybermesh_proto::peer::{Kind, Way};
+
+use common::{Node, Plan, cluster, member, until, validator, within};
 
 /// A message of this kind, as long as it may be.
 fn longest(kind: Kind) -> Vec<u8> {
@@ -103,7 +105,7 @@ async fn a_node_that_comes_back_is_linked_again_under_another_number() {
     let mut nodes = cluster(0..2).await;
     let (mut caller, gone) = (nodes.remove(1), nodes.remove(0));
     let (before, port) = (caller.number(0), gone.links.listening()[0].port());
-    assert!(matches!(caller.next().await, Arrival::Connected { peer, .. } if peer == before));
+    assert!(matches!(caller.next().await, NetworkEvent::Connected(peer, _) if peer == before));
     within(gone.links.stop()).await;
     caller.linked(0).await;
     let back = Plan { port, ..Plan::new(0) }.start().await;
@@ -115,8 +117,8 @@ async fn a_node_that_comes_back_is_linked_again_under_another_number() {
     let mut told = Vec::new();
     while told.last() != Some(&after) {
         told.push(match caller.next().await {
-            Arrival::Connected { peer, .. } | Arrival::Gone(peer) => peer,
-            Arrival::Message { .. } => panic!("nobody sent anything"),
+            NetworkEvent::Connected(peer, _) | NetworkEvent::Disconnected(peer) => peer,
+            NetworkEvent::Message(..) => panic!("nobody sent anything"),
         });
     }
     assert_eq!(told, [before, after]);
@@ -142,9 +144,9 @@ async fn two_that_dial_each_other_have_one_link_and_lose_nothing() {
         from.links.send(Destination::All, Kind::Vote, vec![byte].into());
         loop {
             match to.next().await {
-                Arrival::Message { bytes, .. } => return assert_eq!(bytes, [byte]),
-                Arrival::Connected { .. } => assert_eq!(byte, 0, "linked twice"),
-                Arrival::Gone(_) => panic!("the link was lost"),
+                NetworkEvent::Message(RawMessage { bytes, .. }) => return assert_eq!(bytes, [byte]),
+                NetworkEvent::Connected(..) => assert_eq!(byte, 0, "linked twice"),
+                NetworkEvent::Disconnected(_) => panic!("the link was lost"),
             }
         }
     };
@@ -162,9 +164,9 @@ async fn kinds_that_are_gossiped_need_a_verdict_and_others_have_none() {
         let gossiped = loop {
             let unique = nodes[0].count("messages_total", &["out"]).to_le_bytes();
             nodes[0].links.send(Destination::All, kind, unique.to_vec().into());
-            let (_, arrived, _, ticket) = nodes[1].message().await;
-            if arrived == kind && (ticket.is_some() || kind.way() == Way::Direct) {
-                break ticket.is_some();
+            let (_, arrived, _, gossip_id) = nodes[1].message().await;
+            if arrived == kind && (gossip_id.is_some() || kind.way() == Way::Direct) {
+                break gossip_id.is_some();
             }
         };
         assert_eq!(gossiped, kind.way() == Way::Gossip);
@@ -178,6 +180,6 @@ async fn a_node_that_finds_no_known_member_is_linked_to_known_peers_until_it_doe
     late.linked(1).await;
     assert_eq!(late.peer(4).role, PeerRole::Observer);
     // The node learns the present members through that link.
-    late.links.members([4, 5, 6, 7].map(member).into());
+    late.links.set_members([4, 5, 6, 7].map(validator).into());
     late.until(|peers| peers.iter().any(|peer| peer.role == PeerRole::Member && peer.link.is_some())).await;
 }

@@ -4,7 +4,6 @@
 
 mod common;
 
-use common::{Plan, keys};
 use cybermesh_net::LinkError;
 use cybermesh_proto::Code;
 use futures::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -13,6 +12,8 @@ use libp2p::identity::Keypair;
 use libp2p::tcp::tokio::TcpStream;
 use libp2p::tls;
 use tokio::net::TcpListener;
+
+use common::{Plan, keys};
 
 /// What both sides say before TLS.
 const WORDS: &[u8] = b"\x13/multistream/1.0.0\n\x12/cybermesh/gate/1\n";

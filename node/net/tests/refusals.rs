@@ -4,12 +4,14 @@
 
 mod common;
 
-use common::{Node, Plan, keys, member, until, within};
-use cybermesh_net::{Arrival, Destination, LinkError, PeerRole};
+use cybermesh_net::{LinkError, PeerRole};
 use cybermesh_proto::Code;
+use cybermesh_proto::network::{Destination, Network as _, NetworkEvent};
 use cybermesh_proto::peer::Kind;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpSocket, TcpStream};
+
+use common::{Node, Plan, keys, member, until, validator, within};
 
 /// Starts a node that knows the host, and waits until it is told this.
 async fn told(host: &Node, plan: Plan, trouble: LinkError) -> Node {
@@ -25,10 +27,10 @@ async fn a_member_of_the_next_epoch_is_a_stranger_until_that_begins() {
     let host = Plan { members: vec![0, 1], ..Plan::new(0) }.start().await;
     let guest = told(&host, Plan::new(2), LinkError::RefusedByPeer(Code::PeerStranger)).await;
     until(|| host.count("refused_total", &["peer.stranger", "us"]) >= 1.0).await;
-    host.links.members(vec![member(0), member(2)]);
+    host.links.set_members(vec![validator(0), validator(2)]);
     guest.linked(1).await;
     host.linked(1).await;
-    host.links.members(vec![member(0), member(1)]);
+    host.links.set_members(vec![validator(0), validator(1)]);
     guest.until(|peers| peers.iter().any(|peer| peer.last_error.is_some())).await;
 }
 
@@ -44,9 +46,9 @@ async fn a_member_whose_validator_keys_change_has_to_prove_the_new_ones() {
     let host = Plan::new(0).start().await;
     let guest = Plan::new(1).knows([&host]).start().await;
     host.linked(1).await;
-    let mut renewed = member(1);
-    (renewed.ed25519, renewed.ml_dsa_65) = (member(2).ed25519, member(2).ml_dsa_65);
-    host.links.members(vec![member(0), renewed]);
+    let mut renewed = validator(1);
+    (renewed.ed25519, renewed.ml_dsa_65) = (validator(2).ed25519, validator(2).ml_dsa_65);
+    host.links.set_members(vec![validator(0), renewed]);
     let refused = Some(LinkError::RefusedByPeer(Code::PeerHello));
     guest.until(|peers| peers.iter().any(|peer| peer.last_error == refused)).await;
 }
@@ -76,9 +78,9 @@ async fn an_observer_of_the_list_is_let_in_without_validator_keys_and_marked() {
     let observer = Plan { signs_as: 3, members: vec![0, 1], ..Plan::new(2) }.knows([&host]).start().await;
     observer.linked(1).await;
     host.linked(1).await;
-    let expected =
-        Arrival::Connected { peer: host.number(2), key: observer.key(), standing: PeerRole::Observer };
+    let expected = NetworkEvent::Connected(host.number(2), observer.key());
     assert_eq!(host.next().await, expected);
+    assert_eq!(host.peer(2).role, PeerRole::Observer);
     // What is for all members is not for it.
     host.links.send(Destination::All, Kind::Vote, vec![1].into());
     assert_eq!(host.count("dropped_total", &["vote", "no_link"]), 1.0);
@@ -91,7 +93,7 @@ async fn a_peer_blamed_again_and_again_is_shut_out_and_comes_back() {
     host.linked(1).await;
     guest.linked(1).await;
     for _ in 0..10 {
-        host.links.blame(host.number(1));
+        host.links.penalize(host.number(1));
     }
     let shut_out = Some(LinkError::RefusedByPeer(Code::PeerShutOut));
     guest.until(|peers| peers.iter().any(|peer| peer.last_error == shut_out)).await;
@@ -111,7 +113,7 @@ async fn blame_for_an_earlier_link_reaches_a_peer_that_has_come_back() {
         host.linked(0).await;
     }
     for points in [1.0, 2.0, 3.0] {
-        host.links.blame(numbers.remove(0));
+        host.links.penalize(numbers.remove(0));
         host.until(|peers| peers.iter().any(|peer| peer.penalty > points - 0.5)).await;
     }
 }

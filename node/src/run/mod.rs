@@ -7,7 +7,6 @@
 mod capture;
 mod memory;
 mod node;
-mod peers;
 
 pub(crate) use node::FILES;
 pub use node::{Ended, Running, start};

@@ -7,16 +7,16 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use cybermesh_engine::{Engine, EngineParts, NodeState};
-use cybermesh_net::NetworkHandle;
+use cybermesh_engine::{Engine, EngineParts, InboundSink, NodeState};
+use cybermesh_net::{EventReceiver, NetworkHandle};
 use cybermesh_proto::Code;
+use cybermesh_proto::network::NetworkEvent;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::capture::Capture;
 use super::memory::StoresMemory;
-use super::peers::{Peers, listen};
 use crate::api::{self, ApiSettings, PeerList};
 use crate::audit::{self, Refusals};
 use crate::bus::Bus;
@@ -79,7 +79,7 @@ pub async fn start(folder: &Path, flags: &[(String, String)], embedded: bool) ->
         on_recovered: Box::new(move || lost.clear().map_err(|error| error.to_string())),
         payload,
         state,
-        network: Arc::new(Peers(links.clone())),
+        network: Arc::new(links.clone()),
         workers: usize::try_from(home.config.core.clerks.get()).unwrap_or(1),
         metrics: registry.clone(),
     })
@@ -98,7 +98,7 @@ pub async fn start(folder: &Path, flags: &[(String, String)], embedded: bool) ->
     let mut tasks = JoinSet::new();
     let ear = engine.inbound_sink();
     tasks.spawn(async move {
-        listen(arrivals, ear, capture).await;
+        forward_events(arrivals, ear, capture).await;
         Ok(())
     });
     let (door, told) = (engine.handle().clone(), links.clone());
@@ -189,4 +189,14 @@ fn raise_files() {
 fn capture(home: &Home) -> Result<Option<Capture>, SetupError> {
     let place = home.config.log.capture.as_ref().map(|file| home.folder.join(file));
     place.map(|place| Capture::open(&place).map_err(|error| SetupError::file(&place, &error))).transpose()
+}
+
+/// Forwards the events of the network to the engine until the network stops.
+async fn forward_events(mut events: EventReceiver, sink: InboundSink, mut capture: Option<Capture>) {
+    while let Some(event) = events.next().await {
+        if let (Some(capture), NetworkEvent::Message(message)) = (&mut capture, &event) {
+            capture.keep(message.kind, &message.bytes);
+        }
+        sink.on_event(event);
+    }
 }

@@ -7,11 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, RwLock};
 use std::time::Duration;
 
-use cybermesh_consensus::{Config, Outbound, Peer, codec};
-use cybermesh_engine::{
-    Arrival, CertifiedHead, Engine, EngineError, EngineParts, InboundSink, Network, Submitter, Ticket, To,
-    Verdict,
-};
+use cybermesh_consensus::{Config, Outbound, codec};
+use cybermesh_engine::{CertifiedHead, Engine, EngineError, EngineParts, InboundSink, Submitter};
 use cybermesh_executor::genesis::GenesisState;
 use cybermesh_fixtures::cluster::{self, Member};
 use cybermesh_fixtures::keys::Named;
@@ -22,6 +19,9 @@ use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::keys::{Algorithm, Scheme};
 use cybermesh_proto::message::pb::control::v1::GovernanceTransaction;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
+use cybermesh_proto::network::{
+    Destination, MessageAcceptance, MessageId, Network, NetworkEvent, Peer, RawMessage,
+};
 use cybermesh_proto::peer::Kind;
 use cybermesh_proto::wire::{Fixed, encode_canonical};
 use cybermesh_proto::{DecisionHash, Epoch, Height, TimeUs, ValidatorIndex, View};
@@ -41,7 +41,7 @@ pub struct Hub {
     keys: Vec<Fixed<32>>,
     cut: Mutex<BTreeSet<usize>>,
     /// Somebody was blamed, and the thread that did so has panicked.
-    blamed: AtomicBool,
+    penalized: AtomicBool,
 }
 
 /// One node's side of the hub.
@@ -60,30 +60,35 @@ impl Hub {
         assert!(bytes.len() <= kind.bytes_max(), "{} bytes of {}", bytes.len(), kind.name());
         if let Some(Some(ear)) = self.ears.read().unwrap().get(to) {
             let from = Peer(u32::try_from(from).unwrap());
-            ear.on_event(Arrival::Message { from, kind, bytes: bytes.to_vec(), ticket: None });
+            ear.on_event(NetworkEvent::Message(RawMessage {
+                from,
+                kind,
+                bytes: bytes.to_vec(),
+                gossip_id: None,
+            }));
         }
     }
 }
 
 impl Network for Wire {
-    fn send(&self, to: To, kind: Kind, bytes: Arc<[u8]>) {
+    fn send(&self, to: Destination, kind: Kind, bytes: Arc<[u8]>) {
         let n = self.hub.keys.len();
         match to {
-            To::All => (0..n).for_each(|to| self.hub.deliver(self.me, to, kind, &bytes)),
-            To::Peer(peer) => self.hub.deliver(self.me, peer.0 as usize, kind, &bytes),
-            To::Member(key) => {
+            Destination::All => (0..n).for_each(|to| self.hub.deliver(self.me, to, kind, &bytes)),
+            Destination::Peer(peer) => self.hub.deliver(self.me, peer.0 as usize, kind, &bytes),
+            Destination::Member(key) => {
                 let found = self.hub.keys.iter().position(|one| *one == key);
                 found.into_iter().for_each(|to| self.hub.deliver(self.me, to, kind, &bytes));
             }
         }
     }
 
-    fn judged(&self, _: Ticket, _: Verdict) {}
+    fn report_validation(&self, _: MessageId, _: MessageAcceptance) {}
 
-    fn members(&self, _: Vec<Validator>) {}
+    fn set_members(&self, _: Vec<Validator>) {}
 
-    fn blame(&self, peer: Peer) {
-        self.hub.blamed.store(true, Ordering::Release);
+    fn penalize(&self, peer: Peer) {
+        self.hub.penalized.store(true, Ordering::Release);
         panic!("node {} blames {peer:?}", self.me);
     }
 }
@@ -229,7 +234,8 @@ impl Cluster {
         })?;
         self.hub.ears.write().unwrap()[index] = Some(engine.inbound_sink());
         for other in 0..self.members.len() {
-            let link = |at: usize| Arrival::Connected(Peer(u32::try_from(at).unwrap()), self.hub.keys[at]);
+            let link =
+                |at: usize| NetworkEvent::Connected(Peer(u32::try_from(at).unwrap()), self.hub.keys[at]);
             if let Some(there) = &self.nodes[other] {
                 there.inbound_sink().on_event(link(index));
                 engine.inbound_sink().on_event(link(other));
@@ -263,7 +269,11 @@ impl Cluster {
     /// A node hears that its link to another is gone, or there.
     pub fn link(&self, at: usize, other: usize, there: bool) {
         let peer = Peer(u32::try_from(other).unwrap());
-        let change = if there { Arrival::Connected(peer, self.hub.keys[other]) } else { Arrival::Gone(peer) };
+        let change = if there {
+            NetworkEvent::Connected(peer, self.hub.keys[other])
+        } else {
+            NetworkEvent::Disconnected(peer)
+        };
         self.node(at).inbound_sink().on_event(change);
     }
 
@@ -288,8 +298,8 @@ impl Cluster {
     }
 
     /// Whether some node has blamed another.
-    pub fn blamed(&self) -> bool {
-        self.hub.blamed.load(Ordering::Acquire)
+    pub fn penalized(&self) -> bool {
+        self.hub.penalized.load(Ordering::Acquire)
     }
 
     pub fn node(&self, index: usize) -> &Engine {

@@ -3,10 +3,10 @@
 use std::collections::VecDeque;
 use std::time::Instant;
 
+use cybermesh_proto::network::Peer;
 use libp2p::PeerId;
 
 use super::Hub;
-use crate::PeerNumber;
 use crate::score::BAD_MESSAGE;
 
 /// 1,024 links that ended: a peer would have to come back that often before the check of its message is done.
@@ -14,29 +14,29 @@ const FORMER_MAX: usize = 1024;
 
 /// Whose the links were that have ended, the newest first: blame comes later than the message, and follows the peer.
 #[derive(Default)]
-pub(crate) struct Former(VecDeque<(PeerNumber, PeerId)>);
+pub(crate) struct Former(VecDeque<(Peer, PeerId)>);
 
 impl Former {
-    pub(super) fn note(&mut self, number: PeerNumber, peer: PeerId) {
+    pub(super) fn note(&mut self, number: Peer, peer: PeerId) {
         self.0.truncate(FORMER_MAX - 1);
         self.0.push_front((number, peer));
     }
 }
 
 impl Hub {
-    pub(super) fn blame_number(&mut self, number: PeerNumber) {
+    pub(super) fn blame_number(&mut self, number: Peer) {
         let present = self.links.values().map(|link| (link.number, link.peer));
         let peer = present.chain(self.former.0.iter().copied()).find(|(other, _)| *other == number);
         if let Some((_, peer)) = peer {
-            self.blame(peer, BAD_MESSAGE);
+            self.penalize(peer, BAD_MESSAGE);
         }
     }
 
-    pub(super) fn blame(&mut self, peer: PeerId, points: f64) {
+    pub(super) fn penalize(&mut self, peer: PeerId, points: f64) {
         let now = Instant::now();
         let Some(score) = self.scores.get_mut(&peer) else { return };
-        let term = score.blame(points, now);
-        self.metrics.blamed(term.is_some());
+        let term = score.penalize(points, now);
+        self.metrics.penalized(term.is_some());
         tracing::warn!(event = "peer_blamed", %peer, points = score.points(now), shut_out_s = term.map(|term| term.as_secs()));
         if let Some(term) = term {
             self.guests.shut_out(peer, now + term);
@@ -49,9 +49,9 @@ impl Hub {
 
     /// Lets blame fade where there is some.
     pub(super) fn forgive(&mut self, now: Instant) {
-        let blamed: Vec<_> =
+        let penalized: Vec<_> =
             self.scores.iter().filter(|(_, score)| score.points(now) > 0.0).map(|(peer, _)| *peer).collect();
-        for peer in blamed {
+        for peer in penalized {
             self.tell_gossip(&peer, now);
         }
     }

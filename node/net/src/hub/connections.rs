@@ -4,6 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Instant;
 
+use cybermesh_proto::network::Peer;
 use libp2p::core::ConnectedPoint;
 use libp2p::multiaddr::Protocol;
 use libp2p::swarm::dial_opts::{DialOpts, PeerCondition};
@@ -11,12 +12,12 @@ use libp2p::swarm::{ConnectionId, DialError, ListenError, SwarmEvent};
 use libp2p::{Multiaddr, PeerId, ping};
 
 use super::{BehaviourEvent, Done, Hub};
+use crate::LinkError;
 use crate::link::{Connection, End, Happening, Link, Reader, StreamEvent};
 use crate::links::Entry;
 use crate::outbox::Outbox;
 use crate::peer::network_key;
 use crate::score::{BAD_STREAM, Score};
-use crate::{LinkError, PeerNumber};
 
 impl Hub {
     pub(super) fn on_connection(&mut self, event: SwarmEvent<BehaviourEvent>) {
@@ -61,14 +62,14 @@ impl Hub {
         let remote = endpoint.get_remote_address();
         let remote = socket_address(remote).map_or_else(|| remote.to_string(), |address| address.to_string());
         if !self.links.contains_key(&peer) {
-            let number = PeerNumber(self.next);
+            let number = Peer(self.next);
             self.next = self.next.wrapping_add(1);
             let (standing, key_exchange) = (invitation.standing(), self.guests.key_exchange(&peer));
             let outbox = Arc::new(Outbox::new(&self.metrics));
             self.links.insert(peer, Link::new(peer, number, standing, key_exchange, outbox.clone()));
             self.scores.entry(peer).or_insert_with(|| Score::new(now));
             self.metrics.link(key_exchange, standing, 1);
-            self.inbox.connected(number, key, standing);
+            self.inbox.connected(number, key);
             self.directory.add(number, Entry { key, standing, outbox });
             tracing::info!(event = "linked", %peer, remote, standing = standing.name(), key_exchange = key_exchange.name());
         }
@@ -144,7 +145,7 @@ impl Hub {
             End::Violated(place, violation) => {
                 tracing::warn!(event = "stream_violated", peer = %place.peer, %violation);
                 self.swarm.close_connection(place.connection);
-                self.blame(place.peer, BAD_STREAM);
+                self.penalize(place.peer, BAD_STREAM);
             }
         }
     }

@@ -9,17 +9,18 @@ use std::time::{Duration, Instant};
 
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::limits::GOSSIP_BYTES_MAX;
+use cybermesh_proto::network::{MessageAcceptance, MessageId};
 use cybermesh_proto::peer::Kind;
 use libp2p::PeerId;
 use libp2p::gossipsub::{
-    Behaviour, ConfigBuilder, Event, Message, MessageAcceptance, MessageAuthenticity, MessageId,
-    PeerScoreParams, PeerScoreThresholds, TopicHash, ValidationMode,
+    self, Behaviour, ConfigBuilder, Event, Message, MessageAuthenticity, PeerScoreParams,
+    PeerScoreThresholds, TopicHash, ValidationMode,
 };
 
 use super::Hub;
 use super::topics::{Known, gossiped, kind_of, topic};
 use crate::score::BAD_MESSAGE;
-use crate::{NetError, PeerRole, Ticket, Verdict};
+use crate::{NetError, PeerRole};
 
 /// Up to 8 members each message goes to all of them at once: one hop, and seven copies at most.
 const FLOOD_MAX: usize = 8;
@@ -46,39 +47,39 @@ const THRESHOLD: f64 = -1.0;
 #[derive(Default)]
 pub(crate) struct Tickets {
     next: u64,
-    open: BTreeMap<Ticket, (MessageId, PeerId)>,
+    open: BTreeMap<MessageId, (gossipsub::MessageId, PeerId)>,
 }
 
 impl Tickets {
-    fn open(&mut self, message: MessageId, source: PeerId) -> Ticket {
-        let ticket = Ticket(self.next);
+    fn open(&mut self, message: gossipsub::MessageId, source: PeerId) -> MessageId {
+        let gossip_id = MessageId(self.next);
         self.next = self.next.wrapping_add(1);
-        self.open.insert(ticket, (message, source));
+        self.open.insert(gossip_id, (message, source));
         if self.open.len() > TICKETS_MAX {
             self.open.pop_first();
         }
-        ticket
+        gossip_id
     }
 }
 
 /// What this node has gossiped: the same bytes again would be refused, with a warning for each.
 #[derive(Default)]
-pub(crate) struct Said(VecDeque<MessageId>);
+pub(crate) struct Said(VecDeque<gossipsub::MessageId>);
 
 impl Said {
-    fn note(&mut self, id: MessageId) {
+    fn note(&mut self, id: gossipsub::MessageId) {
         self.0.truncate(SAID_MAX - 1);
         self.0.push_front(id);
     }
 }
 
-fn message_id(message: &Message) -> MessageId {
+fn message_id(message: &Message) -> gossipsub::MessageId {
     id(&message.topic, &message.data)
 }
 
-pub(super) fn id(topic: &TopicHash, bytes: &[u8]) -> MessageId {
+pub(super) fn id(topic: &TopicHash, bytes: &[u8]) -> gossipsub::MessageId {
     let hash = sha256(&[topic.as_str().as_bytes(), &[0], bytes]);
-    MessageId::new(hash.as_bytes().first_chunk::<20>().map_or(&[], |id| id))
+    gossipsub::MessageId::new(hash.as_bytes().first_chunk::<20>().map_or(&[], |id| id))
 }
 
 /// Gossip that knows our topics alone.
@@ -188,39 +189,44 @@ impl Hub {
         }
     }
 
-    fn on_message(&mut self, source: PeerId, id: MessageId, message: Message) {
+    fn on_message(&mut self, source: PeerId, id: gossipsub::MessageId, message: Message) {
         let (Some(kind), Some(link)) = (kind_of(&message.topic), self.links.get(&source)) else {
-            self.report(&id, &source, MessageAcceptance::Ignore);
+            self.report(&id, &source, gossipsub::MessageAcceptance::Ignore);
             return;
         };
         let number = link.number;
         self.metrics.received(kind, message.data.len());
         if message.data.len() > kind.bytes_max() {
-            self.report(&id, &source, MessageAcceptance::Reject);
-            self.blame(source, BAD_MESSAGE);
+            self.report(&id, &source, gossipsub::MessageAcceptance::Reject);
+            self.penalize(source, BAD_MESSAGE);
             return;
         }
-        let ticket = self.tickets.open(id.clone(), source);
-        if !self.inbox.put_gossip(number, kind, message.data, ticket) {
+        let gossip_id = self.tickets.open(id.clone(), source);
+        if !self.inbox.put_gossip(number, kind, message.data, gossip_id) {
             self.metrics.dropped(kind, "listener_busy");
-            self.tickets.open.remove(&ticket);
-            self.report(&id, &source, MessageAcceptance::Ignore);
+            self.tickets.open.remove(&gossip_id);
+            self.report(&id, &source, gossipsub::MessageAcceptance::Ignore);
         }
     }
 
-    pub(super) fn judged(&mut self, ticket: Ticket, verdict: Verdict) {
-        let Some((id, source)) = self.tickets.open.remove(&ticket) else { return };
+    pub(super) fn report_validation(&mut self, gossip_id: MessageId, verdict: MessageAcceptance) {
+        let Some((id, source)) = self.tickets.open.remove(&gossip_id) else { return };
         match verdict {
-            Verdict::Good => self.report(&id, &source, MessageAcceptance::Accept),
-            Verdict::Unclear => self.report(&id, &source, MessageAcceptance::Ignore),
-            Verdict::Bad => {
-                self.report(&id, &source, MessageAcceptance::Reject);
-                self.blame(source, BAD_MESSAGE);
+            MessageAcceptance::Accept => self.report(&id, &source, gossipsub::MessageAcceptance::Accept),
+            MessageAcceptance::Ignore => self.report(&id, &source, gossipsub::MessageAcceptance::Ignore),
+            MessageAcceptance::Reject => {
+                self.report(&id, &source, gossipsub::MessageAcceptance::Reject);
+                self.penalize(source, BAD_MESSAGE);
             }
         }
     }
 
-    fn report(&mut self, id: &MessageId, source: &PeerId, acceptance: MessageAcceptance) {
+    fn report(
+        &mut self,
+        id: &gossipsub::MessageId,
+        source: &PeerId,
+        acceptance: gossipsub::MessageAcceptance,
+    ) {
         if !self.swarm.behaviour_mut().gossip.report_message_validation_result(id, source, acceptance) {
             tracing::debug!(event = "gossip_judged_late", peer = %source);
         }

@@ -3,6 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
+use cybermesh_proto::network::Peer;
 use futures::AsyncWriteExt as _;
 use futures::io::{BufReader, BufWriter};
 use libp2p::swarm::ConnectionId;
@@ -11,7 +12,6 @@ use tokio::sync::oneshot;
 
 use super::frame::{self, Unread};
 use super::{Lane, Violation};
-use crate::PeerNumber;
 use crate::arrivals::Inbox;
 use crate::metrics::Metrics;
 use crate::outbox::Outbox;
@@ -84,7 +84,7 @@ async fn write_all(
 /// Reads a stream into the inbox. Waits when that is full, and so does the peer.
 pub(crate) struct Reader {
     pub place: Place,
-    pub number: PeerNumber,
+    pub number: Peer,
     pub stream: Stream,
     pub inbox: Inbox,
     pub metrics: Metrics,

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use cybermesh_proto::network::Peer;
 use cybermesh_proto::peer::Kind;
 use libp2p::swarm::ConnectionId;
 use libp2p::{PeerId, Stream};
@@ -15,7 +16,7 @@ use tokio::sync::oneshot;
 
 use super::{Lane, Place, Writer};
 use crate::outbox::Outbox;
-use crate::{KeyExchange, PeerNumber, PeerRole};
+use crate::{KeyExchange, PeerRole};
 
 /// 10 s: a dial, TLS and a hello take no longer, so connections further apart were not made at once.
 const DUEL_MAX: Duration = Duration::from_secs(10);
@@ -25,7 +26,7 @@ const GRACE: Duration = Duration::from_secs(2);
 /// The link to one peer.
 pub(crate) struct Link {
     pub peer: PeerId,
-    pub number: PeerNumber,
+    pub number: Peer,
     pub standing: PeerRole,
     pub key_exchange: KeyExchange,
     pub since: SystemTime,
@@ -75,7 +76,7 @@ impl Connection {
 impl Link {
     pub(crate) fn new(
         peer: PeerId,
-        number: PeerNumber,
+        number: Peer,
         standing: PeerRole,
         key_exchange: KeyExchange,
         outbox: Arc<Outbox>,
@@ -156,7 +157,7 @@ mod tests {
     fn link() -> Link {
         let metrics = Metrics::new(&prometheus::Registry::new()).unwrap();
         let outbox = Arc::new(Outbox::new(&metrics));
-        Link::new(PeerId::random(), PeerNumber(1), PeerRole::Member, KeyExchange::X25519MlKem768, outbox)
+        Link::new(PeerId::random(), Peer(1), PeerRole::Member, KeyExchange::X25519MlKem768, outbox)
     }
 
     fn connection(id: usize, by_lower: bool, since: Instant) -> Connection {

@@ -6,16 +6,17 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use cybermesh_fixtures::keys::validator_keys as keys;
 use cybermesh_keys::{KeyRole, KeySet};
-use cybermesh_net::{
-    Arrival, EventReceiver, Member, NetworkHandle, PeerAddress, PeerNumber, PeerState, Settings, start,
-};
+use cybermesh_net::{EventReceiver, Member, NetworkHandle, PeerAddress, PeerState, Settings, start};
+use cybermesh_proto::agree::Validator;
 use cybermesh_proto::keys::Algorithm;
+use cybermesh_proto::network::{MessageId, NetworkEvent, Peer, RawMessage};
 use cybermesh_proto::peer::Kind;
 use cybermesh_proto::wire::Fixed;
 use cybermesh_proto::{ChainId, Digest};
 use prometheus::Registry;
+
+pub use cybermesh_fixtures::keys::validator_keys as keys;
 
 /// Ends a test that hangs. No test asserts how long anything takes.
 const HANGS: Duration = Duration::from_secs(120);
@@ -87,8 +88,12 @@ impl Plan {
     }
 }
 
+pub fn validator(name: u8) -> Validator {
+    keys(name).validator(&format!("node-{name}")).unwrap()
+}
+
 pub fn member(name: u8) -> Member {
-    Member::from(&keys(name).validator(&format!("node-{name}")).unwrap())
+    Member::from(&validator(name))
 }
 
 /// Nodes of one set, each knowing those before it.
@@ -133,7 +138,7 @@ impl Node {
         self.links.peers().into_iter().find(|peer| peer.key == key).unwrap()
     }
 
-    pub fn number(&self, name: u8) -> PeerNumber {
+    pub fn number(&self, name: u8) -> Peer {
         self.peer(name).link.unwrap().number
     }
 
@@ -146,15 +151,15 @@ impl Node {
         assert!(within(self.links.wait_until(holds)).await, "the network has ended");
     }
 
-    pub async fn next(&mut self) -> Arrival {
+    pub async fn next(&mut self) -> NetworkEvent {
         within(self.arrivals.next()).await.expect("the network has ended")
     }
 
     /// The next message, past news of links: who, what, and the ticket of gossip.
-    pub async fn message(&mut self) -> (PeerNumber, Kind, Vec<u8>, Option<cybermesh_net::Ticket>) {
+    pub async fn message(&mut self) -> (Peer, Kind, Vec<u8>, Option<MessageId>) {
         loop {
-            if let Arrival::Message { from, kind, bytes, ticket } = self.next().await {
-                return (from, kind, bytes, ticket);
+            if let NetworkEvent::Message(RawMessage { from, kind, bytes, gossip_id }) = self.next().await {
+                return (from, kind, bytes, gossip_id);
             }
         }
     }

@@ -4,19 +4,19 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use cybermesh_consensus::{Input, Peer};
+use cybermesh_consensus::Input;
 use cybermesh_mempool::{Availability, BlockParams, CheckedBatch};
 use cybermesh_proto::agree::{Batch, BatchHeader, BatchRef, Block, SyncRequest};
+use cybermesh_proto::network::{Destination, Peer};
 use cybermesh_proto::peer::Kind;
 use cybermesh_proto::wire::{Verified, encode_canonical};
 use cybermesh_proto::{BatchId, BlockId, Height, ValidatorIndex};
 
 use super::{MempoolTask, lag};
-use crate::apply::Apply;
-use crate::clerk::Task;
+use crate::apply::ApplyMsg;
 use crate::clock;
-use crate::keeper::Keep;
-use crate::network::To;
+use crate::payload_writer::PayloadWrite;
+use crate::verifier::WorkerTask;
 
 /// 300 ms until somebody else is asked for a batch, twice as long before each further one, up to 4.8 s: what was asked for may
 /// wait to be opened here.
@@ -49,17 +49,17 @@ impl MempoolTask {
         let header = &block.header;
         let (epoch, height, anchor) = (header.epoch, header.height, header.anchor_height);
         let turn =
-            BlockParams { epoch, height, anchor, policy: lag::payload(&self.wires, anchor, lag::VOTER) };
+            BlockParams { epoch, height, anchor, policy: lag::payload(&self.shared, anchor, lag::VOTER) };
         match self.pool.validate(id, &turn, &block.batches) {
             Availability::Available => {
                 self.holding.remove(&id);
-                self.wires.core.post(Input::BatchesAvailable(id));
+                self.shared.consensus.send(Input::BatchesAvailable(id));
             }
             Availability::Missing(batches) => {
                 batches.into_iter().for_each(|batch| self.want(batch, Some(id), peer));
             }
             Availability::Refused(refusal) => {
-                self.wires.metrics.refused.with_label_values(&["block", refusal.code.name()]).inc();
+                self.shared.metrics.refused.with_label_values(&["block", refusal.code.name()]).inc();
                 tracing::warn!(event = "block_refused", height = %height, refusal = %refusal);
                 self.forget(&[id]);
             }
@@ -81,38 +81,38 @@ impl MempoolTask {
         if self.is_under_way(&id) {
             return;
         }
-        let is_young = clock::rising().get() < reference.batch_seq.get().saturating_add(YOUNG_US);
-        match self.wires.sound(self.wires.payload.contains_batch(&id)) {
+        let is_young = clock::monotonic().get() < reference.batch_seq.get().saturating_add(YOUNG_US);
+        match self.shared.or_halt(self.shared.payload.contains_batch(&id)) {
             Some(true) if for_apply => self.came(id),
             // It was checked before it was stored; the pool needs to know it again.
             Some(true) => {
                 self.checking.insert(id);
-                self.wires.clerks.post(Task::Reload(id));
+                self.shared.workers.send(WorkerTask::Reload(id));
             }
             Some(false) if is_young => {}
             Some(false) => match peer {
-                Some(peer) => self.ask(To::Peer(peer), id),
+                Some(peer) => self.ask(Destination::Peer(peer), id),
                 None => self.ask_next(id),
             },
             None => {}
         }
     }
 
-    fn ask(&self, to: To, id: BatchId) {
-        self.wires.network.send(to, Kind::SyncRequest, encode_canonical(&SyncRequest::Batch(id)).into());
+    fn ask(&self, to: Destination, id: BatchId) {
+        self.shared.network.send(to, Kind::SyncRequest, encode_canonical(&SyncRequest::Batch(id)).into());
     }
 
     /// The author first, then everybody in turn.
     fn ask_next(&mut self, id: BatchId) {
-        let Some(committee) = self.wires.committees.present() else { return };
+        let Some(committee) = self.shared.committees.current() else { return };
         let Some(want) = self.wants.get_mut(&id) else { return };
         let turn = want.reference.author.as_usize() + want.asked as usize;
         want.at = Instant::now() + ASK_AGAIN * (1 << want.asked.min(PAUSES_MAX));
         want.asked += 1;
         let member = ValidatorIndex::new(turn % committee.set.n().max(1));
         let member = member.and_then(|index| committee.set.get(index).ok());
-        if let Some(member) = member.filter(|member| member.ed25519 != self.wires.key) {
-            self.ask(self.wires.committees.way_to(member.libp2p, turn), id);
+        if let Some(member) = member.filter(|member| member.ed25519 != self.shared.key) {
+            self.ask(self.shared.committees.destination_for(member.libp2p, turn), id);
         }
     }
 
@@ -145,7 +145,7 @@ impl MempoolTask {
                 }
                 return;
             }
-            if self.wires.sound(self.wires.payload.contains_batch(&id)) != Some(false) {
+            if self.shared.or_halt(self.shared.payload.contains_batch(&id)) != Some(false) {
                 return;
             }
         }
@@ -155,12 +155,12 @@ impl MempoolTask {
     pub(super) fn check(&mut self, batch: Arc<Verified<Batch>>) {
         self.count_unordered(&batch.get().header);
         self.checking.insert(batch.get().header.id());
-        self.wires.clerks.post(Task::Hold(batch));
+        self.shared.workers.send(WorkerTask::CheckBatch(batch));
     }
 
     /// Counts a batch against its author's limit, unless it is on disk: then a block may have ordered it already.
     fn count_unordered(&mut self, header: &BatchHeader) {
-        if self.wires.sound(self.wires.payload.contains_batch(&header.id())) == Some(false) {
+        if self.shared.or_halt(self.shared.payload.contains_batch(&header.id())) == Some(false) {
             self.unordered.put(header);
         }
     }
@@ -193,7 +193,7 @@ impl MempoolTask {
         }
         let bytes: Arc<[u8]> = batch.bytes().into();
         self.storing.insert(id, (batch, own));
-        self.wires.keeper.post(Keep::Batch(id, bytes));
+        self.shared.payload_writer.send(PayloadWrite::Batch(id, bytes));
     }
 
     /// A batch is on disk: it may be ordered, and whoever waited for it goes on.
@@ -202,12 +202,12 @@ impl MempoolTask {
             return;
         }
         let Some((batch, own)) = self.storing.remove(&id) else { return };
-        let now = clock::rising();
+        let now = clock::monotonic();
         let evidence = if own { self.pool.add_own_batch(now, &batch) } else { self.pool.add_batch(&batch) };
         if own {
-            self.wires.network.send(To::All, Kind::Batch, batch.bytes().into());
+            self.shared.network.send(Destination::All, Kind::Batch, batch.bytes().into());
         }
-        self.wires.recent.put(id, Arc::new(batch.into_batch()));
+        self.shared.batch_cache.put(id, Arc::new(batch.into_batch()));
         if let Some(evidence) = evidence {
             self.convict(&evidence);
         }
@@ -219,7 +219,7 @@ impl MempoolTask {
     pub(super) fn came(&mut self, id: BatchId) {
         if let Some(want) = self.wants.remove(&id) {
             if want.for_apply {
-                self.wires.apply.post(Apply::Came);
+                self.shared.apply.send(ApplyMsg::PayloadStored);
             }
             want.blocks.into_iter().for_each(|block| self.judge(block));
         }

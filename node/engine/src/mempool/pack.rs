@@ -8,28 +8,28 @@ use cybermesh_keys::{Fast, sign_statement};
 use cybermesh_mempool::{Admission, BatchDraft, CheckedBatch, CheckedItem, Checker, Rechecked, Rules};
 use cybermesh_proto::BatchSeq;
 use cybermesh_proto::agree::{Evidence, ItemKind};
+use cybermesh_proto::network::Destination;
 use cybermesh_proto::peer::Kind;
 use cybermesh_proto::wire::encode_canonical;
 
 use super::{MempoolTask, TICK};
+use crate::admission::refuse;
 use crate::clock;
-use crate::door::{Admitted, Dropped};
-use crate::gate::refuse;
-use crate::keeper::Keep;
-use crate::network::To;
-use crate::registry::Registered;
+use crate::handle::{Admitted, Dropped};
+use crate::payload_writer::PayloadWrite;
+use crate::registry::StateRegistry;
 use crate::submissions::Answer;
 
 impl MempoolTask {
     pub(super) fn admit(&mut self, items: Vec<(CheckedItem, Answer)>) {
-        let now = clock::rising();
+        let now = clock::monotonic();
         for (item, answer) in items {
             let id = item.id();
             let known = match self.pool.admit(now, item) {
                 Admission::Accepted => false,
                 Admission::Known => true,
                 Admission::Refused(refusal) => {
-                    refuse(&self.wires, answer, refusal);
+                    refuse(&self.shared, answer, refusal);
                     continue;
                 }
             };
@@ -46,12 +46,12 @@ impl MempoolTask {
             return;
         }
         let Some(item) = ItemKind::Evidence.item(encode_canonical(evidence)) else { return };
-        let registry = Registered::new(&self.wires);
-        let rules = Rules::new(&self.wires.genesis);
+        let registry = StateRegistry::new(&self.shared);
+        let rules = Rules::new(&self.shared.genesis);
         let checker = Checker { rules: &rules, registry: &registry, signatures: &Fast };
-        for checked in checker.check_items(vec![item], self.wires.certified_height()) {
+        for checked in checker.check_items(vec![item], self.shared.certified_height()) {
             match checked {
-                Ok(item) => drop(self.pool.admit(clock::rising(), item)),
+                Ok(item) => drop(self.pool.admit(clock::monotonic(), item)),
                 Err(error) => tracing::warn!(event = "evidence_unfit", error = ?error),
             }
         }
@@ -59,13 +59,13 @@ impl MempoolTask {
 
     fn is_isolated(&self, evidence: &Evidence) -> bool {
         let (index, epoch) = evidence.offender();
-        let committee = self.wires.committees.of(epoch);
+        let committee = self.shared.committees.of(epoch);
         let Some(key) = committee.and_then(|one| Some(one.set.get(index).ok()?.ed25519)) else {
             return false;
         };
         let (from, below) = keys::quarantines_after(&key.0, self.applied.next());
         // Where the state cannot be read, its writer ends the engine.
-        self.wires.state.first(&from, &below).is_ok_and(|row| row.is_some())
+        self.shared.state.first(&from, &below).is_ok_and(|row| row.is_some())
     }
 
     /// Packs whatever is due.
@@ -73,7 +73,7 @@ impl MempoolTask {
         if self.rests_until > Instant::now() {
             return;
         }
-        while let Some(parcel) = self.pool.pack(clock::rising()) {
+        while let Some(parcel) = self.pool.pack(clock::monotonic()) {
             let items: Vec<_> = parcel.items.iter().map(CheckedItem::id).collect();
             match self.make(parcel) {
                 Some(batch) => self.keep_own(batch),
@@ -94,16 +94,16 @@ impl MempoolTask {
         self.own_unordered.put(&batch.batch().header);
         self.keep(batch, true);
         if !expired.is_empty() {
-            self.wires.keeper.post(Keep::Nothing(expired));
+            self.shared.payload_writer.send(PayloadWrite::DeleteBatches(expired));
         }
     }
 
     /// A signed batch of a parcel.
     fn make(&mut self, parcel: BatchDraft) -> Option<CheckedBatch> {
         // The number exceeds all known ones. It also follows the clock, so that a node with a lost store repeats none.
-        self.last_seq = BatchSeq::new(clock::rising().get().max(self.last_seq.get().saturating_add(1)));
-        let registry = Registered::new(&self.wires);
-        let rules = Rules::new(&self.wires.genesis);
+        self.last_seq = BatchSeq::new(clock::monotonic().get().max(self.last_seq.get().saturating_add(1)));
+        let registry = StateRegistry::new(&self.shared);
+        let rules = Rules::new(&self.shared.genesis);
         let checker = Checker { rules: &rules, registry: &registry, signatures: &Fast };
         let Rechecked { unsigned: draft, refused } = match checker.recheck(&parcel, self.last_seq) {
             Ok(drafted) => drafted,
@@ -114,13 +114,13 @@ impl MempoolTask {
         };
         self.pool.refused(refused);
         let draft = draft?;
-        let committee = self.wires.committees.of(draft.header().epoch)?;
+        let committee = self.shared.committees.of(draft.header().epoch)?;
         let (author, scheme) = (draft.header().author, committee.scheme);
-        let signed = sign_statement(draft.header().clone(), author, scheme, &*self.wires.signer);
+        let signed = sign_statement(draft.header().clone(), author, scheme, &*self.shared.signer);
         match signed {
             Ok(signed) => draft.signed(signed),
             Err(error) => {
-                self.wires.fail(error);
+                self.shared.halt(error);
                 None
             }
         }
@@ -128,9 +128,9 @@ impl MempoolTask {
 
     /// Own batches that are still undecided go out again.
     pub(super) fn offer(&mut self) {
-        for id in self.pool.due_resends(clock::rising()) {
-            if let Some(Some(bytes)) = self.wires.sound(self.wires.payload.batch(&id)) {
-                self.wires.network.send(To::All, Kind::Batch, bytes.into());
+        for id in self.pool.due_resends(clock::monotonic()) {
+            if let Some(Some(bytes)) = self.shared.or_halt(self.shared.payload.batch(&id)) {
+                self.shared.network.send(Destination::All, Kind::Batch, bytes.into());
             }
         }
     }
@@ -138,7 +138,7 @@ impl MempoolTask {
     /// What the mempool holds, for metrics and status.
     pub(super) fn measure(&mut self) {
         let load = self.pool.load();
-        let pool = &self.wires.metrics.pool;
+        let pool = &self.shared.metrics.pool;
         let set = |what: &str, number: u64| {
             pool.with_label_values(&[what]).set(i64::try_from(number).unwrap_or(i64::MAX));
         };
@@ -148,7 +148,7 @@ impl MempoolTask {
         set("bytes", load.lanes.values().map(|(_, bytes)| bytes).sum());
         set("own_batches", load.own_batches as u64);
         set("open_batches", load.open_batches as u64);
-        self.wires.status.send_if_modified(|status| {
+        self.shared.status.send_if_modified(|status| {
             status.waiting = waiting;
             false
         });

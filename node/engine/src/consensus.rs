@@ -15,81 +15,80 @@ use std::time::{Duration, Instant};
 use cybermesh_consensus::record::Writer;
 use cybermesh_consensus::{
     Alarm, Core, Effect, Failure, Halt, Input, Outbound, Recipient as CoreTo, SafetyRecord, SignedStatement,
-    ToSign, codec,
+    Timer, ToSign, codec,
 };
 use cybermesh_keys::sign_statement;
 use cybermesh_proto::agree::{Committee, Signed, Statement, Validator};
-use cybermesh_proto::wire::Fixed;
+use cybermesh_proto::network::Destination;
 use cybermesh_proto::{Height, TimeUs, ValidatorIndex};
 use cybermesh_state::RecordFile;
 
-use crate::apply::Apply;
-use crate::clerk::Task;
+use crate::apply::ApplyMsg;
 use crate::clock;
-use crate::desk::MempoolMsg;
-use crate::door::NodeState;
-use crate::keeper::Keep;
+use crate::committees::validator_index;
+use crate::handle::NodeState;
 use crate::mailbox::Taken;
-use crate::network::To;
-use crate::timers::Timers;
-use crate::wires::Wires;
+use crate::mempool::MempoolMsg;
+use crate::payload_writer::PayloadWrite;
+use crate::shared::Shared;
+use crate::verifier::WorkerTask;
 
 /// 32 inputs between two syncs of the record: more would make the first of them wait.
 const BURST: usize = 32;
 /// 50 ms between two looks at where the core stands.
 const STATUS_EVERY: Duration = Duration::from_millis(50);
 /// 4 heartbeats: how long a clock that was far from this one counts as such.
-const APART_BEATS: u32 = 4;
+const SKEW_HEARTBEATS: u32 = 4;
 /// 1 s without following the chain until a node that took part counts as left behind: blocks overtake each other all the time.
-const ASTRAY: Duration = Duration::from_secs(1);
+const BEHIND_GRACE: Duration = Duration::from_secs(1);
 
 /// The core with what only its thread may touch.
-pub(crate) struct Agree {
-    pub(crate) wires: Arc<Wires>,
+pub(crate) struct ConsensusTask {
+    pub(crate) shared: Arc<Shared>,
     pub(crate) core: Core,
     pub(crate) file: RecordFile,
     pub(crate) writer: Writer,
     /// Called when everything that was lost is held again.
-    pub(crate) whole: Box<dyn FnMut() -> Result<(), String> + Send>,
+    pub(crate) on_recovered: Box<dyn FnMut() -> Result<(), String> + Send>,
     /// The newest record that is not on disk.
     record: Option<Box<SafetyRecord>>,
-    answers: VecDeque<Input>,
+    local_inputs: VecDeque<Input>,
     timers: Timers,
     clock: TimeUs,
     /// Whose clock was far from this one, and when.
-    apart: BTreeMap<ValidatorIndex, Instant>,
+    skewed: BTreeMap<ValidatorIndex, Instant>,
     /// Since when it has not followed the chain.
-    astray: Option<Instant>,
+    behind_since: Option<Instant>,
     heartbeat: Duration,
     /// How many questions were asked.
-    questions: usize,
-    told: Option<Instant>,
+    requests: usize,
+    status_updated: Option<Instant>,
 }
 
-impl Agree {
+impl ConsensusTask {
     pub(crate) fn new(
-        wires: Arc<Wires>,
+        shared: Arc<Shared>,
         core: Core,
         file: RecordFile,
         writer: Writer,
-        whole: Box<dyn FnMut() -> Result<(), String> + Send>,
+        on_recovered: Box<dyn FnMut() -> Result<(), String> + Send>,
         heartbeat: Duration,
     ) -> Self {
         Self {
-            wires,
+            shared,
             core,
             file,
             writer,
-            whole,
+            on_recovered,
             record: None,
-            answers: VecDeque::new(),
+            local_inputs: VecDeque::new(),
             timers: Timers::default(),
             clock: clock::now(),
-            apart: BTreeMap::new(),
-            astray: None,
+            skewed: BTreeMap::new(),
+            behind_since: None,
             heartbeat,
-            questions: 0,
-            told: None,
+            requests: 0,
+            status_updated: None,
         }
     }
 
@@ -98,16 +97,16 @@ impl Agree {
         self.perform_all(first);
         let mut since_sync = 0;
         loop {
-            if let Some(answer) = self.answers.pop_front() {
-                self.step(answer);
+            if let Some(input) = self.local_inputs.pop_front() {
+                self.step(input);
                 continue;
             }
-            if let Some(timer) = self.timers.run_out() {
+            if let Some(timer) = self.timers.take_expired() {
                 self.step(Input::Timer(timer));
                 continue;
             }
             if since_sync < BURST
-                && let Some(input) = self.wires.core.try_take()
+                && let Some(input) = self.shared.consensus.try_take()
             {
                 since_sync += 1;
                 self.step(input);
@@ -115,13 +114,13 @@ impl Agree {
             }
             since_sync = 0;
             if let Some(record) = self.record.take() {
-                self.write(&record);
+                self.persist(&record);
                 continue;
             }
-            self.tell();
-            match self.wires.core.take(self.timers.next()) {
+            self.update_status();
+            match self.shared.consensus.take(self.timers.next()) {
                 Taken::Item(input) => self.step(input),
-                Taken::Late => {}
+                Taken::TimedOut => {}
                 Taken::Closed => return,
             }
         }
@@ -143,7 +142,7 @@ impl Agree {
     }
 
     fn perform(&mut self, effect: Effect) {
-        let wires = Arc::clone(&self.wires);
+        let shared = Arc::clone(&self.shared);
         match effect {
             Effect::Sign(statement) => self.sign(*statement),
             // One that waits is replaced: writing the newest is enough.
@@ -151,63 +150,65 @@ impl Agree {
             Effect::Send(to, outbound) => {
                 let (kind, bytes) = codec::encode(&outbound);
                 let to = match outbound {
-                    Outbound::CatchUpRequest(_) | Outbound::BlocksRequest(_) => self.question(to),
-                    _ => self.address(to),
+                    Outbound::CatchUpRequest(_) | Outbound::BlocksRequest(_) => self.request_destination(to),
+                    _ => self.destination(to),
                 };
                 if let Some(to) = to {
-                    wires.network.send(to, kind, bytes.into());
+                    shared.network.send(to, kind, bytes.into());
                 }
             }
             Effect::Schedule(timer, after) => self.timers.start(timer, after),
-            Effect::Store(block) => wires.keeper.post(Keep::Block(block)),
-            Effect::Fetch(block, peer) => wires.desk.post(MempoolMsg::Fetch(block, peer)),
-            Effect::Forget(blocks) => wires.desk.post(MempoolMsg::Forget(blocks)),
-            Effect::Build(build) => wires.desk.post(MempoolMsg::Build(build)),
-            Effect::Decide(block) => wires.apply.post(Apply::Decide(block)),
-            Effect::Void(blocks) => wires.desk.post(MempoolMsg::Void(blocks)),
-            Effect::Commit(height, attestation) => wires.apply.post(Apply::Commit(height, attestation)),
+            Effect::Store(block) => shared.payload_writer.send(PayloadWrite::Block(block)),
+            Effect::Fetch(block, peer) => shared.mempool.send(MempoolMsg::Fetch(block, peer)),
+            Effect::Forget(blocks) => shared.mempool.send(MempoolMsg::Forget(blocks)),
+            Effect::Build(build) => shared.mempool.send(MempoolMsg::Build(build)),
+            Effect::Decide(block) => shared.apply.send(ApplyMsg::Decide(block)),
+            Effect::Void(blocks) => shared.mempool.send(MempoolMsg::Void(blocks)),
+            Effect::Commit(height, attestation) => shared.apply.send(ApplyMsg::Commit(height, attestation)),
             Effect::StoreCertificate(certified, epoch_change) => {
-                wires.keeper.post(Keep::Certificate(certified, epoch_change));
+                shared.payload_writer.send(PayloadWrite::Certificate(certified, epoch_change));
             }
-            Effect::Certified(height) => self.certified(height),
-            Effect::EnteredEpoch(committee) => self.entered(*committee),
-            Effect::ServeEpochChange(peer, epoch) => wires.task(peer, Task::EpochChange(peer, epoch)),
+            Effect::Certified(height) => self.on_certified(height),
+            Effect::EnteredEpoch(committee) => self.on_epoch_entered(*committee),
+            Effect::ServeEpochChange(peer, epoch) => {
+                shared.offer_task(peer, WorkerTask::EpochChange(peer, epoch))
+            }
             Effect::Recovered => {
-                if let Err(why) = (self.whole)() {
-                    wires.fail(why);
+                if let Err(reason) = (self.on_recovered)() {
+                    shared.halt(reason);
                 }
             }
-            Effect::Evidence(evidence) => wires.desk.post(MempoolMsg::Evidence(evidence)),
-            Effect::Misbehaved(who, what) => {
-                wires.metrics.misbehaved.inc();
-                tracing::warn!(event = "misbehaved", validator = %who, what = ?what);
+            Effect::Evidence(evidence) => shared.mempool.send(MempoolMsg::Evidence(evidence)),
+            Effect::Misbehaved(validator, what) => {
+                shared.metrics.misbehaved.inc();
+                tracing::warn!(event = "misbehaved", validator = %validator, what = ?what);
             }
             Effect::Alarm(alarm) => {
                 if let Alarm::Clock(author) = alarm {
-                    self.apart.insert(author, Instant::now());
+                    self.skewed.insert(author, Instant::now());
                 }
-                wires.metrics.alarms.inc();
+                shared.metrics.alarms.inc();
                 tracing::error!(event = "alarm", what = ?alarm);
             }
-            Effect::Halt(halt) => wires.fail(words(&halt)),
+            Effect::Halt(halt) => shared.halt(halt_reason(&halt)),
         }
     }
 
-    fn address(&self, to: CoreTo) -> Option<To> {
+    fn destination(&self, to: CoreTo) -> Option<Destination> {
         Some(match to {
-            CoreTo::All => To::All,
+            CoreTo::All => Destination::All,
             CoreTo::Validator(index) => {
-                To::Member(self.core.committee().set.get(index).ok().map(|member| member.libp2p)?)
+                Destination::Member(self.core.committee().set.get(index).ok().map(|member| member.libp2p)?)
             }
-            CoreTo::Peer(peer) => To::Peer(peer),
+            CoreTo::Peer(peer) => Destination::Peer(peer),
         })
     }
 
     /// Chooses the receiver of a request that any peer can answer.
-    fn question(&mut self, to: CoreTo) -> Option<To> {
-        self.questions = self.questions.wrapping_add(1);
-        match self.address(to)? {
-            To::Member(key) => Some(self.wires.committees.way_to(key, self.questions)),
+    fn request_destination(&mut self, to: CoreTo) -> Option<Destination> {
+        self.requests = self.requests.wrapping_add(1);
+        match self.destination(to)? {
+            Destination::Member(key) => Some(self.shared.committees.destination_for(key, self.requests)),
             other => Some(other),
         }
     }
@@ -222,82 +223,85 @@ impl Agree {
             ToSign::Heartbeat(one) => self.signed(one).map(SignedStatement::Heartbeat),
             ToSign::RecoveryReport(one) => self.signed(one).map(SignedStatement::RecoveryReport),
         };
-        self.answers.push_back(match signed {
+        self.local_inputs.push_back(match signed {
             Some(signed) => Input::Signed(Box::new(signed)),
             None => Input::Failed(Failure::Signer),
         });
     }
 
     fn signed<S: Statement>(&self, statement: S) -> Option<Signed<S>> {
-        let committee = self.wires.committees.of(statement.epoch())?;
-        let author = place(&committee, &self.wires.key)?;
-        let signed = sign_statement(statement, author, committee.scheme, &*self.wires.signer);
+        let committee = self.shared.committees.of(statement.epoch())?;
+        let author = validator_index(&committee, &self.shared.key)?;
+        let signed = sign_statement(statement, author, committee.scheme, &*self.shared.signer);
         signed.map_err(|error| tracing::error!(event = "signer_failed", %error)).ok()
     }
 
     /// One write, one sync, then the core may go on.
-    fn write(&mut self, record: &SafetyRecord) {
+    fn persist(&mut self, record: &SafetyRecord) {
         let slot = self.writer.write(record);
         let begin = Instant::now();
-        if self.wires.sound(self.file.write(slot.offset, &slot.bytes)).is_none() {
+        if self.shared.or_halt(self.file.write(slot.offset, &slot.bytes)).is_none() {
             return;
         }
-        self.wires.metrics.record_sync.observe(begin.elapsed().as_secs_f64());
+        self.shared.metrics.record_sync.observe(begin.elapsed().as_secs_f64());
         self.writer.synced();
-        self.wires.synced.store(record.generation.0, Ordering::Release);
-        self.answers.push_back(Input::Persisted(record.generation));
+        self.shared.synced.store(record.generation.0, Ordering::Release);
+        self.local_inputs.push_back(Input::Persisted(record.generation));
     }
 
-    fn certified(&self, height: Height) {
-        self.wires.certified_height.store(height.get(), Ordering::Release);
-        self.wires.metrics.certified.set(i64::try_from(height.get()).unwrap_or(i64::MAX));
-        self.wires.apply.post(Apply::Certified(height));
-        self.wires.desk.post(MempoolMsg::Certified(height));
+    fn on_certified(&self, height: Height) {
+        self.shared.certified_height.store(height.get(), Ordering::Release);
+        self.shared.metrics.certified.set(i64::try_from(height.get()).unwrap_or(i64::MAX));
+        self.shared.apply.send(ApplyMsg::Certified(height));
+        self.shared.mempool.send(MempoolMsg::Certified(height));
     }
 
-    fn entered(&self, committee: Committee) {
+    fn on_epoch_entered(&self, committee: Committee) {
         let committee = Arc::new(committee);
         tracing::info!(event = "epoch", epoch = %committee.epoch, validators = committee.set.n());
-        self.wires.committees.learn(Arc::clone(&committee));
-        self.wires.network.members(self.wires.committees.members());
-        self.wires.desk.post(MempoolMsg::Entered(committee));
+        self.shared.committees.insert(Arc::clone(&committee));
+        self.shared.network.set_members(self.shared.committees.members());
+        self.shared.mempool.send(MempoolMsg::Entered(committee));
     }
 
     /// Says where the core stands; seldom, since people and health checks read it.
-    fn tell(&mut self) {
-        if self.told.is_some_and(|told| told.elapsed() < STATUS_EVERY) {
+    fn update_status(&mut self) {
+        if self.status_updated.is_some_and(|status_updated| status_updated.elapsed() < STATUS_EVERY) {
             return;
         }
-        self.told = Some(Instant::now());
+        self.status_updated = Some(Instant::now());
         let (epoch, view) = (self.core.committee().epoch, self.core.view());
-        let linked = self.wires.committees.links();
-        self.apart.retain(|_, seen| seen.elapsed() < self.heartbeat * APART_BEATS);
-        let waits = self.waits(&linked);
-        self.wires.status.send_if_modified(|status| {
-            let standing = match &status.state {
-                NodeState::Halted(why) => NodeState::Halted(why.clone()),
-                _ => waits.map_or(NodeState::Ready, NodeState::Waiting),
+        let linked = self.shared.committees.links();
+        self.skewed.retain(|_, seen| seen.elapsed() < self.heartbeat * SKEW_HEARTBEATS);
+        let not_ready_reason = self.not_ready_reason(&linked);
+        self.shared.status.send_if_modified(|status| {
+            let state = match &status.state {
+                NodeState::Halted(reason) => NodeState::Halted(reason.clone()),
+                _ => not_ready_reason.map_or(NodeState::Ready, NodeState::Waiting),
             };
             let certified = self.core.certified();
             let changed = (status.epoch, status.view, status.certified, &status.state, &status.linked)
-                != (epoch, view, certified, &standing, &linked);
+                != (epoch, view, certified, &state, &linked);
             (status.epoch, status.view, status.certified) = (epoch, view, certified);
-            (status.state, status.linked) = (standing, linked);
+            (status.state, status.linked) = (state, linked);
             changed
         });
     }
 
     /// Why this node cannot take part now.
-    fn waits(&mut self, linked: &[[u8; 32]]) -> Option<String> {
+    fn not_ready_reason(&mut self, linked: &[[u8; 32]]) -> Option<String> {
         let set = &self.core.committee().set;
         // One of more than f is honest, and its clock right: this one is wrong, and votes for nobody's blocks.
-        if self.apart.len() > set.f() {
+        if self.skewed.len() > set.f() {
             return Some("its clock is far from the others'".into());
         }
-        let there = |one: &&Validator| one.ed25519 == self.wires.key || linked.contains(&one.libp2p.0);
-        let (present, needed) = (set.iter().filter(there).count(), set.q());
-        if present < needed {
-            return Some(format!("sees {present} validators, itself among them; a decision takes {needed}"));
+        let is_reachable =
+            |one: &&Validator| one.ed25519 == self.shared.key || linked.contains(&one.libp2p.0);
+        let (reachable, needed) = (set.iter().filter(is_reachable).count(), set.q());
+        if reachable < needed {
+            return Some(format!(
+                "sees {reachable} validators, itself among them; a decision takes {needed}"
+            ));
         }
         if let Some(height) = self.core.missing_blocks_above() {
             return Some(format!(
@@ -305,32 +309,27 @@ impl Agree {
                  keeps all blocks"
             ));
         }
-        if place(self.core.committee(), &self.wires.key).is_none() {
+        if validator_index(self.core.committee(), &self.shared.key).is_none() {
             return Some("is no validator of this epoch".into());
         }
         if !self.core.is_ready() {
             return Some("asks the others what it signed before".into());
         }
-        self.is_astray().then(|| "catches up with the others: it cannot judge new blocks yet".into())
+        self.is_behind().then(|| "catches up with the others: it cannot judge new blocks yet".into())
     }
 
     /// One that starts has to follow before it counts as taking part: who then stops the next node relies on it.
-    fn is_astray(&mut self) -> bool {
+    fn is_behind(&mut self) -> bool {
         if self.core.is_caught_up() {
-            self.astray = None;
+            self.behind_since = None;
             return false;
         }
-        let since = *self.astray.get_or_insert_with(Instant::now);
-        self.wires.status.borrow().state != NodeState::Ready || since.elapsed() >= ASTRAY
+        let since = *self.behind_since.get_or_insert_with(Instant::now);
+        self.shared.status.borrow().state != NodeState::Ready || since.elapsed() >= BEHIND_GRACE
     }
 }
 
-/// The place of a key in a committee.
-pub(crate) fn place(committee: &Committee, key: &Fixed<32>) -> Option<ValidatorIndex> {
-    committee.set.iter().position(|member| member.ed25519 == *key).and_then(ValidatorIndex::new)
-}
-
-fn words(halt: &Halt) -> String {
+fn halt_reason(halt: &Halt) -> String {
     match halt {
         Halt::Failed(Failure::Storage) => "a write or sync failed".into(),
         Halt::Failed(Failure::Signer) => "the signer failed".into(),
@@ -339,5 +338,44 @@ fn words(halt: &Halt) -> String {
              make its home anew and let it catch up"
         ),
         Halt::Invariant { rule, what } => format!("rule R{rule} is broken in this node's own state: {what}"),
+    }
+}
+
+/// Nine kinds.
+#[derive(Default)]
+pub(crate) struct Timers([Option<(Instant, Timer)>; 9]);
+
+const fn kind(timer: Timer) -> usize {
+    match timer {
+        Timer::View(..) => 0,
+        Timer::BusyView(..) => 1,
+        Timer::Propose(..) => 2,
+        Timer::Due => 3,
+        Timer::EarlyProposal => 4,
+        Timer::Resend => 5,
+        Timer::Heartbeat => 6,
+        Timer::Retry => 7,
+        Timer::ResendProposal(..) => 8,
+    }
+}
+
+impl Timers {
+    /// Starts a timer.
+    pub(crate) fn start(&mut self, timer: Timer, after: Duration) {
+        if let Some(slot) = self.0.get_mut(kind(timer)) {
+            *slot = Instant::now().checked_add(after).map(|at| (at, timer));
+        }
+    }
+
+    /// When the next one runs out.
+    pub(crate) fn next(&self) -> Option<Instant> {
+        self.0.iter().flatten().map(|(at, _)| *at).min()
+    }
+
+    /// Takes one that has run out.
+    pub(crate) fn take_expired(&mut self) -> Option<Timer> {
+        let now = Instant::now();
+        let slot = self.0.iter_mut().find(|slot| slot.is_some_and(|(at, _)| at <= now))?;
+        slot.take().map(|(_, timer)| timer)
     }
 }

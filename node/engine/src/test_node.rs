@@ -3,7 +3,6 @@
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
-use cybermesh_consensus::Peer;
 use cybermesh_executor::genesis::GenesisState;
 use cybermesh_fixtures::cluster::{self, Member};
 use cybermesh_fixtures::events;
@@ -14,6 +13,7 @@ use cybermesh_proto::agree::{
 };
 use cybermesh_proto::genesis::{Role, TrustedGenesis};
 use cybermesh_proto::keys::{Algorithm, Scheme};
+use cybermesh_proto::network::{Destination, MessageAcceptance, MessageId, Network, Peer};
 use cybermesh_proto::peer::Kind;
 use cybermesh_proto::wire::{List, Received, Verified, encode_canonical};
 use cybermesh_proto::{BatchSeq, Count, Epoch, Height, TimeUs, ValidatorIndex, View};
@@ -23,44 +23,43 @@ use cybermesh_state::{
 use tempfile::TempDir;
 use tokio::sync::watch;
 
-use crate::apply::{Applier, Apply};
+use crate::apply::{Applier, ApplyMsg};
+use crate::bus_feed::BusFeed;
 use crate::committees::Committees;
-use crate::desk::MempoolMsg;
-use crate::door::{CertifiedHead, NodeState, Status};
-use crate::edge::BusFeed;
+use crate::handle::{CertifiedHead, NodeState, Status};
 use crate::mailbox::Taken;
+use crate::mempool::MempoolMsg;
 use crate::metrics::Metrics;
-use crate::network::{Network, Ticket, To, Verdict};
-use crate::wires::{Ends, Wires};
+use crate::shared::{Shared, SharedParts};
 
 /// What the engine told the network.
 #[derive(Default)]
-pub(crate) struct Told {
+pub(crate) struct RecordingNetwork {
     pub(crate) sent: Mutex<Vec<Kind>>,
-    pub(crate) judged: Mutex<Vec<(Ticket, Verdict)>>,
-    pub(crate) blamed: Mutex<Vec<Peer>>,
+    pub(crate) validations: Mutex<Vec<(MessageId, MessageAcceptance)>>,
+    pub(crate) penalized: Mutex<Vec<Peer>>,
 }
 
-impl Network for Told {
-    fn send(&self, _: To, kind: Kind, _: Arc<[u8]>) {
+impl Network for RecordingNetwork {
+    fn send(&self, _: Destination, kind: Kind, _: Arc<[u8]>) {
         self.sent.lock().unwrap().push(kind);
     }
 
-    fn judged(&self, ticket: Ticket, verdict: Verdict) {
-        self.judged.lock().unwrap().push((ticket, verdict));
+    fn report_validation(&self, gossip_id: MessageId, acceptance: MessageAcceptance) {
+        self.validations.lock().unwrap().push((gossip_id, acceptance));
     }
 
-    fn members(&self, _: Vec<Validator>) {}
+    fn set_members(&self, _: Vec<Validator>) {}
 
-    fn blame(&self, peer: Peer) {
-        self.blamed.lock().unwrap().push(peer);
+    fn penalize(&self, peer: Peer) {
+        self.penalized.lock().unwrap().push(peer);
     }
 }
 
 /// The first of four validators; the number of each is that of the link to it.
-pub(crate) struct Rig {
-    pub(crate) wires: Arc<Wires>,
-    pub(crate) told: Arc<Told>,
+pub(crate) struct TestNode {
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) network: Arc<RecordingNetwork>,
     pub(crate) members: Vec<Member>,
     pub(crate) producer: Named,
     /// Signs redrives.
@@ -70,9 +69,9 @@ pub(crate) struct Rig {
     _home: TempDir,
 }
 
-impl Rig {
+impl TestNode {
     pub(crate) fn new() -> Self {
-        let members = cluster::members("rig", 4);
+        let members = cluster::members("test", 4);
         let producer = Named::new("detector", &[Algorithm::Ed25519, Algorithm::MlDsa44]);
         let service = Named::validator("service");
         let keys = [(producer.bundle(), "detector"), (service.bundle(), "service")];
@@ -86,22 +85,30 @@ impl Rig {
         let (payload, state) = stores(home.path(), &genesis);
         let committees = Committees::new(vec![Arc::new(genesis.committee())]);
         for (member, number) in members.iter().zip(0..) {
-            committees.linked(Peer(number), member.entry.libp2p);
+            committees.on_connected(Peer(number), member.entry.libp2p);
         }
-        let told = Arc::new(Told::default());
-        let wires = Wires::new(Ends {
+        let network = Arc::new(RecordingNetwork::default());
+        let shared = Shared::new(SharedParts {
             signer: members[0].signer.clone(),
             key: members[0].entry.ed25519,
-            network: told.clone(),
+            network: network.clone(),
             committees,
             state: state.reader().clone(),
             payload: Arc::new(payload),
             metrics: Metrics::new(&prometheus::Registry::new()).unwrap(),
             certified: watch::channel(first(&genesis)).0,
-            status: watch::channel(starts()).0,
+            status: watch::channel(ready_status()).0,
             genesis,
         });
-        Self { wires: Arc::new(wires), told, members, producer, service, state: Some(state), _home: home }
+        Self {
+            shared: Arc::new(shared),
+            network,
+            members,
+            producer,
+            service,
+            state: Some(state),
+            _home: home,
+        }
     }
 
     /// A batch of a validator with one event of this producer, as a peer delivers it.
@@ -112,11 +119,11 @@ impl Rig {
 
     /// The same with these items.
     pub(crate) fn batch_of(&self, author: usize, number: u64, items: Vec<Item>) -> Arc<Verified<Batch>> {
-        let (place, committee) =
-            (ValidatorIndex::new(author).unwrap(), self.wires.committees.present().unwrap());
+        let (index, committee) =
+            (ValidatorIndex::new(author).unwrap(), self.shared.committees.current().unwrap());
         let header = BatchHeader {
             chain: committee.chain,
-            author: place,
+            author: index,
             epoch: committee.epoch,
             batch_seq: BatchSeq::new(number),
             reg: Height::ZERO,
@@ -125,7 +132,7 @@ impl Rig {
             root: Batch::root(&items),
         };
         let signer = &*self.members[author].signer;
-        let signed = sign_statement(header, place, committee.scheme, signer).unwrap();
+        let signed = sign_statement(header, index, committee.scheme, signer).unwrap();
         let batch =
             Batch { header: signed.statement, signature: signed.signature, items: List::new(items).unwrap() };
         let received = Received::<Batch>::new(encode_canonical(&batch));
@@ -133,37 +140,38 @@ impl Rig {
     }
 
     /// Lets the thread of the state apply the first block.
-    pub(crate) fn apply_first(&mut self, edge: &Arc<BusFeed>) {
-        self.apply_first_with(edge, &[]);
+    pub(crate) fn apply_first(&mut self, bus_feed: &Arc<BusFeed>) {
+        self.apply_first_with(bus_feed, &[]);
     }
 
     /// The same, with these batches in it.
-    pub(crate) fn apply_first_with(&mut self, edge: &Arc<BusFeed>, batches: &[Arc<Verified<Batch>>]) {
-        let (wires, mut block) = (&self.wires, Arc::unwrap_or_clone(self.chain(1).remove(0)));
+    pub(crate) fn apply_first_with(&mut self, bus_feed: &Arc<BusFeed>, batches: &[Arc<Verified<Batch>>]) {
+        let (shared, mut block) = (&self.shared, Arc::unwrap_or_clone(self.chain(1).remove(0)));
         let named = batches.iter().map(|batch| {
             let header = &batch.get().header;
-            wires.payload.put(Period(0), &[Payload::Batch(header.id(), batch.bytes())]).unwrap();
+            shared.payload.put(Period(0), &[Payload::Batch(header.id(), batch.bytes())]).unwrap();
             BatchRef { id: header.id(), author: header.author, batch_seq: header.batch_seq }
         });
         block.batches = List::new(named.collect()).unwrap();
         block.header.payload_root = Proposal::payload_root(&block.batches);
         block.header.batch_count = Count::new(batches.len() as u64);
         let (block, bytes) = (Arc::new(block.clone()), encode_canonical(&block));
-        wires.payload.put(Period(0), &[Payload::Block(block.header.id(), &bytes)]).unwrap();
+        shared.payload.put(Period(0), &[Payload::Block(block.header.id(), &bytes)]).unwrap();
         let store = self.state.take().unwrap();
-        let applier = Applier::new(Arc::clone(wires), store, Epoch::ZERO, Arc::clone(edge));
-        wires.apply.post(Apply::Decide(block));
-        wires.apply.post(Apply::Commit(Height::new(1), None));
+        let applier = Applier::new(Arc::clone(shared), store, Epoch::ZERO, Arc::clone(bus_feed));
+        shared.apply.send(ApplyMsg::Decide(block));
+        shared.apply.send(ApplyMsg::Commit(Height::new(1), None));
         std::thread::scope(|scope| {
             scope.spawn(|| applier.run());
-            while !matches!(wires.desk.take(None), Taken::Item(MempoolMsg::Applied(..)) | Taken::Closed) {}
-            wires.close();
+            while !matches!(shared.mempool.take(None), Taken::Item(MempoolMsg::Applied(..)) | Taken::Closed) {
+            }
+            shared.close();
         });
     }
 
     /// The first blocks of the chain, all of them empty; nobody signed anything.
     pub(crate) fn chain(&self, length: u64) -> Vec<Arc<Block>> {
-        let genesis = &self.wires.genesis;
+        let genesis = &self.shared.genesis;
         let (chain, committee, genesis) = (genesis.chain(), genesis.committee(), genesis.genesis());
         let (anchor, mut qc) = (genesis.first_anchor(), Qc::of_root(&committee));
         let block = |height| {
@@ -210,7 +218,7 @@ fn first(genesis: &TrustedGenesis) -> CertifiedHead {
     CertifiedHead { height: Height::ZERO, decision, time_us: TimeUs::ZERO }
 }
 
-fn starts() -> Status {
+fn ready_status() -> Status {
     Status {
         state: NodeState::Ready,
         epoch: Epoch::ZERO,

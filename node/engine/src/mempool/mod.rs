@@ -21,25 +21,26 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use cybermesh_consensus::{Build, Input, Peer};
+use cybermesh_consensus::{Build, Input};
 use cybermesh_executor::applied::DecidedItem;
 use cybermesh_mempool::{BlockParams, CheckedBatch, CheckedItem, ItemOutcome, PayloadPolicy, Pool};
 use cybermesh_proto::agree::{Batch, BatchHeader, BatchRef, Block, Committee, Evidence};
 use cybermesh_proto::limits::BLOCK_BATCHES_MAX;
+use cybermesh_proto::network::Peer;
 use cybermesh_proto::wire::{List, Verified, decode_canonical};
 use cybermesh_proto::{BatchId, BatchSeq, BlockId, Code, Epoch, Height, ValidatorIndex};
 use cybermesh_state::Period;
 use tokio::sync::{broadcast, oneshot};
 
-use crate::agree::place;
-use crate::clerk::Task;
+use crate::bus_feed::BusFeed;
 use crate::clock;
-use crate::door::Dropped;
-use crate::edge::BusFeed;
-use crate::keeper::{Keep, begin_of, period_of};
+use crate::consensus::place;
+use crate::handle::Dropped;
 use crate::mailbox::Taken;
+use crate::payload_writer::{PayloadWrite, first_height_of, period_of};
+use crate::shared::Shared;
 use crate::submissions::Answer;
-use crate::wires::Wires;
+use crate::verifier::WorkerTask;
 use early::Early;
 use hold::Want;
 use unordered::Unordered;
@@ -47,47 +48,9 @@ use unordered::Unordered;
 /// 100 ms between two looks at what is overdue.
 const TICK: Duration = Duration::from_millis(100);
 
-/// What the desk is told.
-pub(crate) enum MempoolMsg {
-    /// The core relies on this block from now on; the peer delivered it.
-    Fetch(Arc<Block>, Option<Peer>),
-    /// It no longer relies on these.
-    Forget(Vec<BlockId>),
-    /// A block is decided.
-    Decided(Arc<Block>),
-    /// These were ordered after the end of an epoch.
-    Void(Vec<Arc<Block>>),
-    /// Payload is wanted for a proposal.
-    Build(Build),
-    /// Somebody said two things in one slot.
-    Evidence(Box<Evidence>),
-    /// A height is certified.
-    Certified(Height),
-    /// An epoch has begun.
-    Entered(Arc<Committee>),
-    /// A block is executed, and its result not on disk yet.
-    Executed(Arc<Block>),
-    /// A block is applied; what its items came to.
-    Applied(Arc<Block>, Vec<DecidedItem>),
-    /// The executor lacks these.
-    Want(Vec<BatchRef>),
-    /// A batch is on disk.
-    Stored(BatchId),
-    /// Submissions that passed every check, and who waits for an answer. The gate sends the next ones when the sender is dropped.
-    Admit(Vec<(CheckedItem, Answer)>, oneshot::Sender<()>),
-    /// A peer delivered a batch; its author's signature holds.
-    Pushed(Arc<Verified<Batch>>),
-    /// All items of a batch passed.
-    Held(Box<CheckedBatch>),
-    /// A batch was checked against a registry that this node does not have yet.
-    Early(Arc<Verified<Batch>>, Height),
-    /// A batch came to nothing.
-    Refused(BatchId),
-}
-
 /// The thread's own.
 pub(crate) struct MempoolTask {
-    wires: Arc<Wires>,
+    shared: Arc<Shared>,
     pool: Pool,
     left: broadcast::Sender<Dropped>,
     epoch: Epoch,
@@ -116,7 +79,7 @@ pub(crate) struct MempoolTask {
     convicted: BTreeSet<(ValidatorIndex, Epoch)>,
     last_seq: BatchSeq,
     works: bool,
-    edge: Arc<BusFeed>,
+    bus_feed: Arc<BusFeed>,
     /// Items that were taken here are not final yet.
     waiting: bool,
     /// All records of the state are published.
@@ -142,31 +105,31 @@ struct Ordered {
 }
 
 /// The batches that blocks of late have ordered: offered again, or found on disk, they are not ordered again.
-fn ordered_lately(wires: &Wires, applied: Height) -> Vec<Ordered> {
-    let lag = u64::from(wires.genesis.genesis().limits.registry_lag).saturating_mul(2);
-    let first = applied.get().saturating_sub(lag).min(begin_of(late_periods(applied)[0]).get());
+fn ordered_lately(shared: &Shared, applied: Height) -> Vec<Ordered> {
+    let lag = u64::from(shared.genesis.genesis().limits.registry_lag).saturating_mul(2);
+    let first = applied.get().saturating_sub(lag).min(first_height_of(late_periods(applied)[0]).get());
     let heights = (first..=applied.get()).map(Height::new);
     let batches = |height| {
-        let decision = wires.sound(wires.state.decision(height)).flatten();
+        let decision = shared.or_halt(shared.state.decision(height)).flatten();
         let epoch = decision.as_ref().map(|decision| decision.epoch).unwrap_or_default();
-        let block = decision.and_then(|decision| wires.block(decision.block));
+        let block = decision.and_then(|decision| shared.block(decision.block));
         Ordered { height, epoch, batches: block.map(|block| block.batches).unwrap_or_default() }
     };
     heights.map(batches).collect()
 }
 
 /// Batches on disk that no block of late has ordered, this node's own among them: whoever handed their items in counts on it.
-fn undecided(wires: &Wires, applied: Height, ordered: &BTreeSet<BatchId>) -> BTreeSet<BatchId> {
+fn undecided(shared: &Shared, applied: Height, ordered: &BTreeSet<BatchId>) -> BTreeSet<BatchId> {
     let found = late_periods(applied)
         .into_iter()
-        .flat_map(|period| wires.sound(wires.payload.batches_of(period)).unwrap_or_default());
+        .flat_map(|period| shared.or_halt(shared.payload.batches_of(period)).unwrap_or_default());
     found.filter(|id| !ordered.contains(id)).collect()
 }
 
 /// Reads the headers of batches on disk.
-fn headers(wires: &Wires, batches: &BTreeSet<BatchId>) -> Vec<BatchHeader> {
+fn headers(shared: &Shared, batches: &BTreeSet<BatchId>) -> Vec<BatchHeader> {
     let header = |id| {
-        let bytes = wires.sound(wires.payload.batch(id))??;
+        let bytes = shared.or_halt(shared.payload.batch(id))??;
         // One that cannot be decoded is refused when it is taken up again.
         Some(decode_canonical::<Batch>(&bytes).ok()?.header)
     };
@@ -190,36 +153,38 @@ fn newest_number(
 
 impl MempoolTask {
     pub(crate) fn new(
-        wires: Arc<Wires>,
+        shared: Arc<Shared>,
         mut pool: Pool,
         committee: &Committee,
         left: broadcast::Sender<Dropped>,
-        edge: Arc<BusFeed>,
+        bus_feed: Arc<BusFeed>,
     ) -> Self {
-        let applied = wires.state.newest().height;
-        pool.enter_epoch(committee.epoch, place(committee, &wires.key), committee.set.n());
-        let lately = ordered_lately(&wires, applied);
+        let applied = shared.state.newest().height;
+        pool.enter_epoch(committee.epoch, validator_index(committee, &shared.key), committee.set.n());
+        let lately = ordered_lately(&shared, applied);
         let ordered: BTreeSet<_> =
             lately.iter().flat_map(|one| one.batches.iter().map(|one| one.id)).collect();
         for one in &lately {
             pool.applied(one.height, &one.batches, &[]);
         }
-        pool.certified(wires.certified_height());
-        let published = lag::is_published(&wires, applied);
-        let checking = undecided(&wires, applied, &ordered);
-        let found = headers(&wires, &checking);
-        let own = |epoch| wires.committees.of(epoch).and_then(|committee| place(&committee, &wires.key));
+        pool.certified(shared.certified_height());
+        let published = lag::is_published(&shared, applied);
+        let checking = undecided(&shared, applied, &ordered);
+        let found = headers(&shared, &checking);
+        let own = |epoch| {
+            shared.committees.of(epoch).and_then(|committee| validator_index(&committee, &shared.key))
+        };
         let last_seq = newest_number(&lately, &found, own);
-        let mut unordered = Unordered::new(&wires.genesis.genesis().limits);
-        let mut own_unordered = Unordered::new(&wires.genesis.genesis().limits);
+        let mut unordered = Unordered::new(&shared.genesis.genesis().limits);
+        let mut own_unordered = Unordered::new(&shared.genesis.genesis().limits);
         for header in &found {
             let is_own = own(header.epoch) == Some(header.author);
             if is_own { own_unordered.put(header) } else { unordered.put(header) }
         }
-        checking.iter().for_each(|id| wires.clerks.post(Task::Reload(*id)));
+        checking.iter().for_each(|id| shared.workers.send(WorkerTask::Reload(*id)));
         Self {
-            payload: lag::payload(&wires, applied, lag::LEADER),
-            wires,
+            payload: lag::payload(&shared, applied, lag::LEADER),
+            shared,
             pool,
             left,
             epoch: committee.epoch,
@@ -236,7 +201,7 @@ impl MempoolTask {
             convicted: BTreeSet::new(),
             last_seq,
             works: false,
-            edge,
+            bus_feed,
             waiting: false,
             published,
             unsettled: false,
@@ -248,13 +213,13 @@ impl MempoolTask {
     /// Works until the end.
     pub(crate) fn run(mut self) {
         loop {
-            match self.wires.desk.take(Some(self.next())) {
+            match self.shared.mempool.take(Some(self.next())) {
                 Taken::Item(next) => self.handle(next),
-                Taken::Late => {}
+                Taken::TimedOut => {}
                 Taken::Closed => return,
             }
             // What came together is packed together.
-            while let Some(next) = self.wires.desk.try_take() {
+            while let Some(next) = self.shared.mempool.try_take() {
                 self.handle(next);
             }
             self.pack();
@@ -270,7 +235,7 @@ impl MempoolTask {
     fn next(&self) -> Instant {
         let tick = self.ticked + TICK;
         let pack = self.pool.pack_at().map(|at| {
-            let wait = at.get().saturating_sub(clock::rising().get());
+            let wait = at.get().saturating_sub(clock::monotonic().get());
             Instant::now() + Duration::from_micros(wait)
         });
         pack.map_or(tick, |pack| pack.max(self.rests_until).min(tick))
@@ -288,7 +253,7 @@ impl MempoolTask {
             MempoolMsg::Build(build) => {
                 // What voters would refuse is not proposed, however much was confirmed since.
                 let payload = match self.payload {
-                    PayloadPolicy::Any => lag::payload(&self.wires, build.anchor, lag::VOTER),
+                    PayloadPolicy::Any => lag::payload(&self.shared, build.anchor, lag::VOTER),
                     PayloadPolicy::SystemOnly => PayloadPolicy::SystemOnly,
                 };
                 let turn = BlockParams {
@@ -299,13 +264,13 @@ impl MempoolTask {
                 };
                 let exclude = [build.exclude, self.executed.clone()].concat();
                 let chosen = self.pool.choose(&turn, &exclude);
-                self.wires.core.post(Input::Built(build.epoch, build.view, chosen));
+                self.shared.consensus.send(Input::Built(build.epoch, build.view, chosen));
             }
             MempoolMsg::Evidence(evidence) => self.convict(&evidence),
             MempoolMsg::Certified(height) => self.pool.certified(height),
             MempoolMsg::Entered(committee) => {
                 self.epoch = committee.epoch;
-                let me = place(&committee, &self.wires.key);
+                let me = validator_index(&committee, &self.shared.key);
                 self.pool.enter_epoch(committee.epoch, me, committee.set.n());
             }
             MempoolMsg::Executed(block) => self.executed = block.batches.iter().map(|one| one.id).collect(),
@@ -317,8 +282,9 @@ impl MempoolTask {
             MempoolMsg::Held(batch) => {
                 // An own one comes back from the disk after a start, perhaps of an epoch in which this node had another place.
                 let header = &batch.batch().header;
-                let committee = self.wires.committees.of(header.epoch);
-                let own = committee.and_then(|one| place(&one, &self.wires.key)) == Some(header.author);
+                let committee = self.shared.committees.of(header.epoch);
+                let own =
+                    committee.and_then(|one| validator_index(&one, &self.shared.key)) == Some(header.author);
                 self.keep(*batch, own);
             }
             MempoolMsg::Early(batch, height) => self.wait_for(batch, height),
@@ -335,16 +301,16 @@ impl MempoolTask {
         self.pool.applied(height, &block.batches, &ended);
         self.executed.retain(|id| !block.batches.iter().any(|one| one.id == *id));
         // The executor may have read them from disk a moment before they got in there.
-        block.batches.iter().for_each(|one| drop(self.wires.recent.take(&one.id)));
+        block.batches.iter().for_each(|one| drop(self.shared.batch_cache.take(&one.id)));
         block.batches.iter().for_each(|one| self.unordered.remove(&one.id));
         block.batches.iter().for_each(|one| self.own_unordered.remove(&one.id));
         let over = self.unordered.over(height);
         if !over.is_empty() {
-            self.wires.keeper.post(Keep::Nothing(over));
+            self.shared.payload_writer.send(PayloadWrite::DeleteBatches(over));
         }
         self.applied = height;
-        self.payload = lag::payload(&self.wires, height, lag::LEADER);
-        self.published = lag::is_published(&self.wires, height);
+        self.payload = lag::payload(&self.shared, height, lag::LEADER);
+        self.published = lag::is_published(&self.shared, height);
         // No other block of these heights is ever decided, whatever its leader named.
         let over = self.holding.iter().filter(|(_, (held, _))| held.header.height <= height);
         let over: Vec<_> = over.map(|(id, _)| *id).collect();
@@ -357,22 +323,22 @@ impl MempoolTask {
         let turn = BlockParams {
             epoch: self.epoch,
             height: self.applied.next(),
-            anchor: self.wires.certified_height(),
+            anchor: self.shared.certified_height(),
             policy: self.payload,
         };
         let works = self.pool.has_payload(&turn);
         if works != self.works {
             self.works = works;
-            self.wires.core.post(Input::PayloadAvailable(works));
+            self.shared.consensus.send(Input::PayloadAvailable(works));
         }
     }
 
     /// Tells the core whether only blocks at the fast pace bring everything that was submitted to its end.
     fn say_whether_all_is_settled(&mut self) {
-        let unsettled = self.waiting || !self.published || self.edge.has_pending();
+        let unsettled = self.waiting || !self.published || self.bus_feed.has_pending();
         if unsettled != self.unsettled {
             self.unsettled = unsettled;
-            self.wires.core.post(Input::Unsettled(unsettled));
+            self.shared.consensus.send(Input::Unsettled(unsettled));
         }
     }
 
@@ -381,19 +347,19 @@ impl MempoolTask {
         self.convicted.clear();
         self.ask_again();
         self.offer();
-        let wires = &self.wires;
+        let shared = &self.shared;
         let depths = [
-            ("gate", wires.submissions.depth()),
-            ("core", wires.core.depth()),
-            ("post", wires.post.depth()),
-            ("clerks", wires.clerks.depth()),
-            ("desk", wires.desk.depth()),
-            ("keeper", wires.keeper.depth()),
-            ("apply", wires.apply.depth()),
+            ("admission", shared.submissions.depth()),
+            ("consensus", shared.consensus.depth()),
+            ("verifier", shared.verifier.depth()),
+            ("workers", shared.workers.depth()),
+            ("mempool", shared.mempool.depth()),
+            ("payload_writer", shared.payload_writer.depth()),
+            ("apply", shared.apply.depth()),
         ];
         for (queue, depth) in depths {
             let depth = i64::try_from(depth).unwrap_or(i64::MAX);
-            wires.metrics.depth.with_label_values(&[queue]).set(depth);
+            shared.metrics.depth.with_label_values(&[queue]).set(depth);
         }
         self.measure();
     }

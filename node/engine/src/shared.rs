@@ -3,39 +3,31 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use cybermesh_consensus::{Input, Peer};
+use cybermesh_consensus::Input;
 use cybermesh_executor::chain::Chain;
 use cybermesh_keys::Signer;
 use cybermesh_proto::genesis::TrustedGenesis;
+use cybermesh_proto::network::{MessageId, Network, Peer};
 use cybermesh_proto::wire::Fixed;
 use cybermesh_proto::{BlockId, Height};
 use cybermesh_state::{PayloadStore, StateError, StateReader, end_process};
 use tokio::sync::watch;
 
-use crate::apply::Apply;
-use crate::clerk::Task;
+use crate::apply::ApplyMsg;
+use crate::caches::BatchCache;
+use crate::caches::SignatureCache;
 use crate::committees::Committees;
-use crate::desk::MempoolMsg;
-use crate::door::{CertifiedHead, NodeState, Status};
-use crate::keeper::Keep;
+use crate::handle::{CertifiedHead, NodeState, Status};
 use crate::mailbox::Mailbox;
+use crate::mempool::MempoolMsg;
 use crate::metrics::Metrics;
-use crate::network::{Network, Ticket};
-use crate::once::Once;
-use crate::recent::Recent;
-use crate::registry::KnownKeys;
+use crate::payload_writer::PayloadWrite;
+use crate::registry::KeyCache;
 use crate::submissions::Submissions;
-
-/// A small message of a peer, as it arrived.
-pub(crate) struct Letter {
-    pub(crate) from: Peer,
-    pub(crate) kind: cybermesh_proto::peer::Kind,
-    pub(crate) bytes: Vec<u8>,
-    pub(crate) ticket: Option<Ticket>,
-}
+use crate::verifier::WorkerTask;
 
 /// Everything that more than one thread uses.
-pub(crate) struct Wires {
+pub(crate) struct Shared {
     pub(crate) genesis: Arc<TrustedGenesis>,
     pub(crate) chain: Chain,
     pub(crate) signer: Arc<dyn Signer>,
@@ -45,19 +37,19 @@ pub(crate) struct Wires {
     pub(crate) committees: Committees,
     pub(crate) state: StateReader,
     pub(crate) payload: Arc<PayloadStore>,
-    pub(crate) recent: Recent,
-    pub(crate) keys: KnownKeys,
+    pub(crate) batch_cache: BatchCache,
+    pub(crate) keys: KeyCache,
     /// How signatures of validators are checked.
-    pub(crate) signatures: Once,
+    pub(crate) signatures: SignatureCache,
     pub(crate) metrics: Metrics,
 
     pub(crate) submissions: Submissions,
-    pub(crate) core: Mailbox<Input>,
-    pub(crate) post: Mailbox<Letter>,
-    pub(crate) clerks: Mailbox<Task>,
-    pub(crate) desk: Mailbox<MempoolMsg>,
-    pub(crate) keeper: Mailbox<Keep>,
-    pub(crate) apply: Mailbox<Apply>,
+    pub(crate) consensus: Mailbox<Input>,
+    pub(crate) verifier: Mailbox<RawMessage>,
+    pub(crate) workers: Mailbox<WorkerTask>,
+    pub(crate) mempool: Mailbox<MempoolMsg>,
+    pub(crate) payload_writer: Mailbox<PayloadWrite>,
+    pub(crate) apply: Mailbox<ApplyMsg>,
 
     pub(crate) certified: watch::Sender<CertifiedHead>,
     pub(crate) status: watch::Sender<Status>,
@@ -68,7 +60,7 @@ pub(crate) struct Wires {
 }
 
 /// The parts that are not made here.
-pub(crate) struct Ends {
+pub(crate) struct SharedParts {
     pub(crate) genesis: Arc<TrustedGenesis>,
     pub(crate) signer: Arc<dyn Signer>,
     pub(crate) key: Fixed<32>,
@@ -81,36 +73,36 @@ pub(crate) struct Ends {
     pub(crate) status: watch::Sender<Status>,
 }
 
-impl Wires {
-    pub(crate) fn new(ends: Ends) -> Self {
-        let height = ends.certified.borrow().height.get();
+impl Shared {
+    pub(crate) fn new(parts: SharedParts) -> Self {
+        let height = parts.certified.borrow().height.get();
         // What stands already stands from the start on, for whoever watches.
-        ends.metrics.certified.set(i64::try_from(height).unwrap_or(i64::MAX));
-        let dropped = ends.metrics.dropped.clone();
+        parts.metrics.certified.set(i64::try_from(height).unwrap_or(i64::MAX));
+        let dropped = parts.metrics.dropped.clone();
         let dropped = |queue: &str| dropped.with_label_values(&[queue]);
         Self {
-            chain: Chain::new(&ends.genesis),
-            genesis: ends.genesis,
-            signer: ends.signer,
-            key: ends.key,
-            network: ends.network,
-            committees: ends.committees,
-            synced: AtomicU64::new(ends.state.synced_generation()),
-            keys: KnownKeys::new(&ends.state),
-            state: ends.state,
-            payload: ends.payload,
-            recent: Recent::default(),
-            signatures: Once::default(),
-            metrics: ends.metrics,
-            submissions: Submissions::new(dropped("gate")),
-            core: Mailbox::new(dropped("core")),
-            post: Mailbox::new(dropped("post")),
-            clerks: Mailbox::new(dropped("clerks")),
-            desk: Mailbox::new(dropped("desk")),
-            keeper: Mailbox::new(dropped("keeper")),
+            chain: Chain::new(&parts.genesis),
+            genesis: parts.genesis,
+            signer: parts.signer,
+            key: parts.key,
+            network: parts.network,
+            committees: parts.committees,
+            synced: AtomicU64::new(parts.state.synced_generation()),
+            keys: KeyCache::new(&parts.state),
+            state: parts.state,
+            payload: parts.payload,
+            batch_cache: BatchCache::default(),
+            signatures: SignatureCache::default(),
+            metrics: parts.metrics,
+            submissions: Submissions::new(dropped("admission")),
+            consensus: Mailbox::new(dropped("consensus")),
+            verifier: Mailbox::new(dropped("verifier")),
+            workers: Mailbox::new(dropped("workers")),
+            mempool: Mailbox::new(dropped("mempool")),
+            payload_writer: Mailbox::new(dropped("payload_writer")),
             apply: Mailbox::new(dropped("apply")),
-            certified: ends.certified,
-            status: ends.status,
+            certified: parts.certified,
+            status: parts.status,
             certified_height: AtomicU64::new(height),
         }
     }
@@ -121,43 +113,43 @@ impl Wires {
     }
 
     /// Tells the core something that a peer caused, in a message of so many bytes.
-    pub(crate) fn tell_core(&self, from: Peer, bytes: usize, input: Input) {
-        self.core.offer(self.committees.key_of(from), bytes, input);
+    pub(crate) fn offer_input(&self, from: Peer, bytes: usize, input: Input) {
+        self.consensus.offer(self.committees.key_of(from), bytes, input);
     }
 
     /// Hands the clerks something that a peer caused.
-    pub(crate) fn task(&self, from: Peer, task: Task) {
-        self.clerks.offer(self.committees.key_of(from), task.bytes(), task);
+    pub(crate) fn offer_task(&self, from: Peer, task: WorkerTask) {
+        self.workers.offer(self.committees.key_of(from), task.bytes(), task);
     }
 
     /// A promise can be kept no more: nothing further leaves this node, and whoever runs it is told why. Not for a store that
-    /// failed: see [`Self::sound`].
-    pub(crate) fn fail(&self, why: impl std::fmt::Display) {
-        let why = why.to_string();
-        tracing::error!(event = "halt", why);
-        self.status.send_modify(|status| status.state = NodeState::Halted(why));
+    /// failed: see [`Self::or_halt`].
+    pub(crate) fn halt(&self, reason: impl std::fmt::Display) {
+        let reason = reason.to_string();
+        tracing::error!(event = "halt", reason);
+        self.status.send_modify(|status| status.state = NodeState::Halted(reason));
         self.close();
     }
 
     /// Ends every thread.
     pub(crate) fn close(&self) {
         self.submissions.close();
-        self.core.close();
-        self.post.close();
-        self.clerks.close();
-        self.desk.close();
-        self.keeper.close();
+        self.consensus.close();
+        self.verifier.close();
+        self.workers.close();
+        self.mempool.close();
+        self.payload_writer.close();
         self.apply.close();
     }
 
     /// The value. A store that failed ends the process here and now: nobody knows what is on disk, and closing the store would
     /// write more. Other errors end the engine.
-    pub(crate) fn sound<T>(&self, result: Result<T, StateError>) -> Option<T> {
+    pub(crate) fn or_halt<T>(&self, result: Result<T, StateError>) -> Option<T> {
         match result {
             Ok(value) => Some(value),
             Err(error) if error.is_fatal() => end_process(&error),
             Err(error) => {
-                self.fail(error);
+                self.halt(error);
                 None
             }
         }
@@ -165,8 +157,8 @@ impl Wires {
 
     /// The bytes of a stored block, decoded.
     pub(crate) fn block(&self, id: BlockId) -> Option<cybermesh_proto::agree::Block> {
-        let bytes = self.sound(self.payload.block(&id))??;
+        let bytes = self.or_halt(self.payload.block(&id))??;
         let decoded = cybermesh_proto::wire::decode_canonical(&bytes);
-        decoded.map_err(|refusal| self.fail(format!("a stored block: {refusal}"))).ok()
+        decoded.map_err(|refusal| self.halt(format!("a stored block: {refusal}"))).ok()
     }
 }

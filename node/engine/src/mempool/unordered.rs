@@ -31,7 +31,7 @@ type Noted = (Height, Author, u64);
 /// The batches that no block has ordered.
 pub(super) struct Unordered {
     batches: BTreeMap<BatchId, Noted>,
-    ends: BTreeSet<(Height, BatchId)>,
+    parts: BTreeSet<(Height, BatchId)>,
     bytes: BTreeMap<Author, u64>,
     most: u64,
     /// For so many heights after its registry a batch may be named.
@@ -45,9 +45,9 @@ const fn cost(header: &BatchHeader) -> u64 {
 impl Unordered {
     /// Nothing yet.
     pub(super) fn new(limits: &Limits) -> Self {
-        let (batches, ends, bytes) = (BTreeMap::new(), BTreeSet::new(), BTreeMap::new());
+        let (batches, parts, bytes) = (BTreeMap::new(), BTreeSet::new(), BTreeMap::new());
         let most = u64::from(limits.block_bytes) * BLOCKS;
-        Self { batches, ends, bytes, most, life: u64::from(limits.registry_lag) * 2 }
+        Self { batches, parts, bytes, most, life: u64::from(limits.registry_lag) * 2 }
     }
 
     /// Whether a pushed batch finds room.
@@ -62,7 +62,7 @@ impl Unordered {
         let end = Height::new(header.reg.get().saturating_add(self.life));
         if let Entry::Vacant(place) = self.batches.entry(id) {
             place.insert((end, author, bytes));
-            self.ends.insert((end, id));
+            self.parts.insert((end, id));
             *self.bytes.entry(author).or_default() += bytes;
         }
     }
@@ -70,7 +70,7 @@ impl Unordered {
     /// A batch was ordered, or is this node's own.
     pub(super) fn remove(&mut self, id: &BatchId) {
         let Some((end, author, bytes)) = self.batches.remove(id) else { return };
-        self.ends.remove(&(end, *id));
+        self.parts.remove(&(end, *id));
         if let Some(sum) = self.bytes.get_mut(&author) {
             *sum = sum.saturating_sub(bytes);
             if *sum == 0 {
@@ -81,7 +81,7 @@ impl Unordered {
 
     /// Takes out what no block above this height can name.
     pub(super) fn over(&mut self, applied: Height) -> Vec<BatchId> {
-        let over = self.ends.iter().take_while(|(end, _)| *end <= applied);
+        let over = self.parts.iter().take_while(|(end, _)| *end <= applied);
         let over: Vec<_> = over.map(|(_, id)| *id).collect();
         over.iter().for_each(|id| self.remove(id));
         over

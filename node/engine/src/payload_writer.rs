@@ -11,10 +11,10 @@ use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{BatchId, BlockId, Epoch, Height};
 use cybermesh_state::{Payload, Period};
 
-use crate::apply::Apply;
-use crate::desk::MempoolMsg;
+use crate::apply::ApplyMsg;
 use crate::mailbox::Taken;
-use crate::wires::Wires;
+use crate::mempool::MempoolMsg;
+use crate::shared::Shared;
 
 /// 16 MiB in one write: a full block's batches; then whoever waits is told.
 const WRITE_BYTES: usize = 16 * 1024 * 1024;
@@ -27,20 +27,8 @@ pub(crate) fn period_of(height: Height) -> Period {
 }
 
 /// The height with which a period begins.
-pub(crate) fn begin_of(period: Period) -> Height {
+pub(crate) fn first_height_of(period: Period) -> Height {
     Height::new(u64::from(period.0).saturating_mul(PERIOD_HEIGHTS))
-}
-
-/// Something to keep.
-pub(crate) enum Keep {
-    /// A block; the core and the executor wait for it.
-    Block(Arc<Block>),
-    /// A verified batch; the desk waits for it.
-    Batch(BatchId, Arc<[u8]>),
-    /// A certificate with its decision, and the epoch change that it makes; the core waits for it.
-    Certificate(Box<(Decision, DecisionCertificate)>, Option<Box<EpochChange>>),
-    /// Batches to delete: no block has ordered them, and none ever will.
-    Nothing(Vec<BatchId>),
 }
 
 /// What is written, and who is told.
@@ -70,34 +58,34 @@ impl Row {
 }
 
 /// Writes until the end.
-pub(crate) fn run(wires: &Wires) {
-    while let Taken::Item(first) = wires.keeper.take(None) {
-        let mut over = Vec::new();
-        let mut rows = rows(first, &mut over);
+pub(crate) fn run(shared: &Shared) {
+    while let Taken::Item(first) = shared.payload_writer.take(None) {
+        let mut expired = Vec::new();
+        let mut rows = rows(first, &mut expired);
         while rows.iter().map(Row::len).sum::<usize>() < WRITE_BYTES
-            && let Some(next) = wires.keeper.try_take()
+            && let Some(next) = shared.payload_writer.try_take()
         {
-            rows.extend(self::rows(next, &mut over));
+            rows.extend(self::rows(next, &mut expired));
         }
         let payloads: Vec<_> = rows.iter().map(Row::payload).collect();
-        let period = period_of(wires.state.newest().height);
+        let period = period_of(shared.state.newest().height);
         let begin = Instant::now();
-        if wires.sound(wires.payload.put(period, &payloads)).is_none() {
+        if shared.or_halt(shared.payload.put(period, &payloads)).is_none() {
             return;
         }
-        wires.metrics.payload_sync.observe(begin.elapsed().as_secs_f64());
-        rows.iter().for_each(|row| tell(wires, row));
-        if !over.is_empty() && wires.sound(wires.payload.drop_batches(&over)).is_none() {
+        shared.metrics.payload_sync.observe(begin.elapsed().as_secs_f64());
+        rows.iter().for_each(|row| notify(shared, row));
+        if !expired.is_empty() && shared.or_halt(shared.payload.drop_batches(&expired)).is_none() {
             return;
         }
     }
 }
 
-fn rows(keep: Keep, over: &mut Vec<BatchId>) -> Vec<Row> {
-    match keep {
-        Keep::Block(block) => vec![Row::Block(block.header.id(), encode_canonical(&*block))],
-        Keep::Batch(id, bytes) => vec![Row::Batch(id, bytes)],
-        Keep::Certificate(certified, epoch_change) => {
+fn rows(write: PayloadWrite, expired: &mut Vec<BatchId>) -> Vec<Row> {
+    match write {
+        PayloadWrite::Block(block) => vec![Row::Block(block.header.id(), encode_canonical(&*block))],
+        PayloadWrite::Batch(id, bytes) => vec![Row::Batch(id, bytes)],
+        PayloadWrite::Certificate(certified, epoch_change) => {
             // The epoch change goes first in the same write: an epoch is entered with both or neither.
             let epoch_change = epoch_change.map(|epoch_change| {
                 Row::EpochChange(epoch_change.decision.epoch, encode_canonical(&*epoch_change))
@@ -105,21 +93,21 @@ fn rows(keep: Keep, over: &mut Vec<BatchId>) -> Vec<Row> {
             let certificate = Row::Certificate(certified.0.height, encode_canonical(&certified.1));
             epoch_change.into_iter().chain([certificate]).collect()
         }
-        Keep::Nothing(batches) => {
-            over.extend(batches);
+        PayloadWrite::DeleteBatches(batches) => {
+            expired.extend(batches);
             Vec::new()
         }
     }
 }
 
-fn tell(wires: &Wires, row: &Row) {
+fn notify(shared: &Shared, row: &Row) {
     match row {
         Row::Block(id, _) => {
-            wires.core.post(Input::Stored(*id));
-            wires.apply.post(Apply::Came);
+            shared.consensus.send(Input::Stored(*id));
+            shared.apply.send(ApplyMsg::PayloadStored);
         }
-        Row::Batch(id, _) => wires.desk.post(MempoolMsg::Stored(*id)),
-        Row::Certificate(height, _) => wires.core.post(Input::CertificateStored(*height)),
+        Row::Batch(id, _) => shared.mempool.send(MempoolMsg::Stored(*id)),
+        Row::Certificate(height, _) => shared.consensus.send(Input::CertificateStored(*height)),
         Row::EpochChange(..) => {}
     }
 }

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use cybermesh_consensus::record_file::Writer;
+use cybermesh_consensus::record::Writer;
 use cybermesh_consensus::{Config, Generation, Quarantine, SafetyRecord, Start, StoredRecord};
 use cybermesh_proto::agree::{
     Attestation, Block, Committee, Decision, DecisionCertificate, EpochChange, Header,
@@ -24,7 +24,7 @@ const WINDOWS: u64 = 11;
 const BLOCKS_ABOVE_MAX: usize = 1024;
 
 /// Where a start is read from.
-pub(crate) struct Places<'a> {
+pub(crate) struct Recovery<'a> {
     pub(crate) genesis: &'a TrustedGenesis,
     pub(crate) key: Option<Fixed<32>>,
     pub(crate) config: Config,
@@ -35,15 +35,15 @@ pub(crate) struct Places<'a> {
 }
 
 /// What was found: the start, the file's writer, and every committee on the way.
-pub(crate) struct Beginning {
+pub(crate) struct Recovered {
     pub(crate) start: Start,
     pub(crate) writer: Writer,
     pub(crate) committees: Vec<Arc<Committee>>,
 }
 
-impl Places<'_> {
+impl Recovery<'_> {
     /// Reads everything.
-    pub(crate) fn read(&self) -> Result<Beginning, EngineError> {
+    pub(crate) fn read(&self) -> Result<Recovered, EngineError> {
         let mut nonce = [0; 32];
         getrandom::fill(&mut nonce).map_err(|cause| EngineError::Start(format!("no randomness: {cause}")))?;
         let mut start = Start::first(self.genesis, self.key, Fixed(nonce), clock::now());
@@ -58,12 +58,12 @@ impl Places<'_> {
             None => StoredRecord::Missing,
         };
         let committees = self.committees()?;
-        if let Some(present) = committees.last() {
-            start.committee = (**present).clone();
+        if let Some(current) = committees.last() {
+            start.committee = (**current).clone();
         }
-        self.results(&mut start)?;
+        self.read_results(&mut start)?;
         start.blocks = self.blocks_above(start.applied.height, blocks)?;
-        Ok(Beginning { start, writer, committees })
+        Ok(Recovered { start, writer, committees })
     }
 
     /// The committees that the stored epoch changes lead to, as far as the state has come: beside one that was lost they lead further.
@@ -71,7 +71,7 @@ impl Places<'_> {
         let mut committees = vec![Arc::new(self.genesis.committee())];
         let (mut epoch, newest) = (Epoch::ZERO, self.state.newest().height);
         while let Some(bytes) = self.payload.epoch_change(epoch)? {
-            let epoch_change: EpochChange = stored(&bytes)?;
+            let epoch_change: EpochChange = decode_stored(&bytes)?;
             let Some(old) = committees.last().filter(|_| epoch_change.decision.height <= newest) else {
                 break;
             };
@@ -82,7 +82,7 @@ impl Places<'_> {
     }
 
     /// What was applied, what of it is certified, and what leaders depend on.
-    fn results(&self, start: &mut Start) -> Result<(), EngineError> {
+    fn read_results(&self, start: &mut Start) -> Result<(), EngineError> {
         let (newest, after) = (self.state.newest(), self.state.consensus_context()?);
         start.quarantines = after
             .quarantines
@@ -113,7 +113,7 @@ impl Places<'_> {
     fn certified(&self, start: &mut Start, newest: Height) -> Result<(), EngineError> {
         let mut certified = Height::ZERO;
         if let Some((height, bytes)) = self.payload.certificate_to(newest)? {
-            let certificate: DecisionCertificate = stored(&bytes)?;
+            let certificate: DecisionCertificate = decode_stored(&bytes)?;
             let decision = self.state.decision(height)?;
             start.certified = decision.map(|decision| Box::new((decision, certificate)));
             certified = height;
@@ -121,7 +121,7 @@ impl Places<'_> {
         start.uncertified = self.decisions(certified.next(), newest)?;
         for decision in &start.uncertified {
             if let Some(bytes) = self.state.attestation(decision.height)? {
-                start.attestations.push(stored::<Attestation>(&bytes)?);
+                start.attestations.push(decode_stored::<Attestation>(&bytes)?);
             }
         }
         Ok(())
@@ -159,8 +159,8 @@ impl Places<'_> {
             let mut next = tip;
             while let Some(block) = self.block(next)?.filter(|block| block.header.height > height) {
                 next = block.header.parent;
-                let place = (block.header.height, block.header.epoch, block.header.view);
-                if found.insert(place, Arc::new(block)).is_some() {
+                let key = (block.header.height, block.header.epoch, block.header.view);
+                if found.insert(key, Arc::new(block)).is_some() {
                     break;
                 }
                 if found.len() > BLOCKS_ABOVE_MAX {
@@ -176,7 +176,7 @@ impl Places<'_> {
     }
 
     fn block(&self, id: BlockId) -> Result<Option<Block>, EngineError> {
-        self.payload.block(&id)?.map(|bytes| stored(&bytes)).transpose()
+        self.payload.block(&id)?.map(|bytes| decode_stored(&bytes)).transpose()
     }
 }
 
@@ -188,7 +188,7 @@ fn tips(record: &SafetyRecord) -> Vec<BlockId> {
 }
 
 /// What this node wrote itself decodes, or the store is damaged.
-fn stored<T: Wire>(bytes: &[u8]) -> Result<T, EngineError> {
+fn decode_stored<T: Wire>(bytes: &[u8]) -> Result<T, EngineError> {
     decode_canonical(bytes).map_err(|refusal| EngineError::Start(format!("a stored {}: {refusal}", T::NAME)))
 }
 
@@ -198,26 +198,26 @@ mod tests {
     use cybermesh_state::{Payload, Period};
 
     use super::*;
-    use crate::rig::Rig;
+    use crate::test_node::TestNode;
 
     #[test]
     fn a_start_holds_no_more_blocks_than_its_bound() {
-        let rig = Rig::new();
-        let (wires, chain) = (&rig.wires, rig.chain(BLOCKS_ABOVE_MAX as u64 + 1));
+        let node = TestNode::new();
+        let (shared, chain) = (&node.shared, node.chain(BLOCKS_ABOVE_MAX as u64 + 1));
         let ids: Vec<_> = chain.iter().map(|block| block.header.id()).collect();
         let bytes: Vec<_> = chain.iter().map(|block| encode_canonical(&**block)).collect();
         let payloads: Vec<_> = ids.iter().zip(&bytes).map(|(id, bytes)| Payload::Block(*id, bytes)).collect();
-        wires.payload.put(Period(0), &payloads).unwrap();
-        let places = Places {
-            genesis: &wires.genesis,
+        shared.payload.put(Period(0), &payloads).unwrap();
+        let recovery = Recovery {
+            genesis: &shared.genesis,
             key: None,
             config: Config::default(),
             record: &FoundRecord { bytes: Vec::new(), first_boot: true },
             lost_store: false,
-            state: &wires.state,
-            payload: &wires.payload,
+            state: &shared.state,
+            payload: &shared.payload,
         };
-        let above = |tip: usize| places.blocks_above(Height::ZERO, vec![ids[tip - 1]]).unwrap();
+        let above = |tip: usize| recovery.blocks_above(Height::ZERO, vec![ids[tip - 1]]).unwrap();
         assert_eq!(above(BLOCKS_ABOVE_MAX), chain[..BLOCKS_ABOVE_MAX]);
         assert!(above(BLOCKS_ABOVE_MAX + 1).is_empty());
     }

@@ -31,13 +31,13 @@ pub struct BusFeed(Mutex<Inner>);
 
 #[derive(Default)]
 struct Inner {
-    marks: BTreeMap<Vec<u8>, Vec<u8>>,
+    positions: BTreeMap<Vec<u8>, Vec<u8>>,
     /// The source whose mark was taken last: the ones behind it are next.
-    taken: Vec<u8>,
+    next_source: Vec<u8>,
     /// The bus edge has read what is not final yet.
-    waits: bool,
+    pending: bool,
     /// None while nobody listens.
-    news: Option<VecDeque<AppliedBlock>>,
+    applied: Option<VecDeque<AppliedBlock>>,
     items: usize,
 }
 
@@ -48,46 +48,46 @@ impl BusFeed {
 
     /// How far a source is done: written with one of the next blocks, in place of what was said of it before.
     pub fn set_position(&self, source: Vec<u8>, position: Vec<u8>) {
-        self.lock().marks.insert(source, position);
+        self.lock().positions.insert(source, position);
     }
 
     /// Whether something that was read waits for further blocks: until it does not, the chain keeps its fast pace.
-    pub fn set_pending(&self, waits: bool) {
-        self.lock().waits = waits;
+    pub fn set_pending(&self, pending: bool) {
+        self.lock().pending = pending;
     }
 
     pub(crate) fn has_pending(&self) -> bool {
-        self.lock().waits
+        self.lock().pending
     }
 
     /// From now on there is news.
     pub fn subscribe(&self) {
-        self.lock().news.get_or_insert_default();
+        self.lock().applied.get_or_insert_default();
     }
 
     /// Blocks up to a certified height that were not told yet.
     pub fn take_certified(&self, certified: Height) -> Vec<AppliedBlock> {
         let mut inner = self.lock();
-        let mut told = Vec::new();
-        while let Some(news) =
-            inner.news.as_mut().and_then(|news| news.pop_front_if(|one| one.height <= certified))
+        let mut blocks = Vec::new();
+        while let Some(applied) =
+            inner.applied.as_mut().and_then(|applied| applied.pop_front_if(|one| one.height <= certified))
         {
-            inner.items -= news.finalized.len();
-            told.push(news);
+            inner.items -= applied.finalized.len();
+            blocks.push(applied);
         }
-        told
+        blocks
     }
 
     /// A block is written.
-    pub(crate) fn push(&self, news: impl FnOnce() -> AppliedBlock) {
+    pub(crate) fn push(&self, applied: impl FnOnce() -> AppliedBlock) {
         let mut inner = self.lock();
-        let Some(waiting) = &mut inner.news else { return };
-        let news = news();
-        let mut items = news.finalized.len();
-        waiting.push_back(news);
+        let Some(waiting) = &mut inner.applied else { return };
+        let applied = applied();
+        let mut items = applied.finalized.len();
+        waiting.push_back(applied);
         items += inner.items;
         while items > ITEMS_MAX
-            && let Some(missed) = inner.news.as_mut().and_then(VecDeque::pop_front)
+            && let Some(missed) = inner.applied.as_mut().and_then(VecDeque::pop_front)
         {
             items -= missed.finalized.len();
         }
@@ -97,20 +97,20 @@ impl BusFeed {
     /// The marks for a block that is written now: no more than the state takes with one. Sources take turns, so that those
     /// that move with every block keep no other one waiting.
     pub(crate) fn take_positions(&self) -> Vec<SourcePosition> {
-        let Inner { marks, taken, .. } = &mut *self.lock();
-        let mut next = marks.split_off(taken);
-        let mut positions = Vec::new();
-        while positions.len() < SOURCES_MAX
-            && let Some((source, position)) = next.pop_first().or_else(|| marks.pop_first())
+        let Inner { positions, next_source, .. } = &mut *self.lock();
+        let mut next = positions.split_off(next_source);
+        let mut chosen = Vec::new();
+        while chosen.len() < SOURCES_MAX
+            && let Some((source, position)) = next.pop_first().or_else(|| positions.pop_first())
         {
-            positions.push(SourcePosition { source, position });
+            chosen.push(SourcePosition { source, position });
         }
-        marks.append(&mut next);
-        if let Some(last) = positions.last() {
-            taken.clone_from(&last.source);
-            taken.push(0);
+        positions.append(&mut next);
+        if let Some(last) = chosen.last() {
+            next_source.clone_from(&last.source);
+            next_source.push(0);
         }
-        positions
+        chosen
     }
 }
 
@@ -119,7 +119,7 @@ mod tests {
     use super::*;
     use cybermesh_proto::Digest;
 
-    fn news(height: u64, items: usize) -> AppliedBlock {
+    fn applied(height: u64, items: usize) -> AppliedBlock {
         let ended = vec![ItemId(Digest::ZERO); items];
         AppliedBlock {
             height: Height::new(height),
@@ -129,50 +129,55 @@ mod tests {
         }
     }
 
-    fn heights(edge: &BusFeed, certified: u64) -> Vec<u64> {
-        edge.take_certified(Height::new(certified)).iter().map(|one| one.height.get()).collect()
+    fn heights(bus_feed: &BusFeed, certified: u64) -> Vec<u64> {
+        bus_feed.take_certified(Height::new(certified)).iter().map(|one| one.height.get()).collect()
     }
 
     #[test]
     fn blocks_are_told_once_they_are_certified_and_once_only() {
-        let edge = BusFeed::default();
-        edge.push(|| news(1, 1));
-        edge.subscribe();
-        (2..=4).for_each(|height| edge.push(|| news(height, 1)));
-        assert_eq!((heights(&edge, 3), heights(&edge, 3), heights(&edge, 9)), (vec![2, 3], vec![], vec![4]));
+        let bus_feed = BusFeed::default();
+        bus_feed.push(|| applied(1, 1));
+        bus_feed.subscribe();
+        (2..=4).for_each(|height| bus_feed.push(|| applied(height, 1)));
+        assert_eq!(
+            (heights(&bus_feed, 3), heights(&bus_feed, 3), heights(&bus_feed, 9)),
+            (vec![2, 3], vec![], vec![4])
+        );
     }
 
     #[test]
     fn marks_are_written_with_a_block_and_once() {
-        let (mut rig, edge) = (crate::rig::Rig::new(), std::sync::Arc::new(BusFeed::default()));
-        edge.subscribe();
-        edge.set_position(b"a topic/0".to_vec(), vec![1]);
-        edge.set_position(b"a topic/0".to_vec(), vec![2]);
-        rig.apply_first(&edge);
-        assert_eq!(rig.wires.state.source_position(b"a topic/0").unwrap(), Some(vec![2]));
-        assert_eq!((edge.take_positions(), heights(&edge, 1)), (vec![], vec![1]));
+        let (mut node, bus_feed) =
+            (crate::test_node::TestNode::new(), std::sync::Arc::new(BusFeed::default()));
+        bus_feed.subscribe();
+        bus_feed.set_position(b"a topic/0".to_vec(), vec![1]);
+        bus_feed.set_position(b"a topic/0".to_vec(), vec![2]);
+        node.apply_first(&bus_feed);
+        assert_eq!(node.shared.state.source_position(b"a topic/0").unwrap(), Some(vec![2]));
+        assert_eq!((bus_feed.take_positions(), heights(&bus_feed, 1)), (vec![], vec![1]));
     }
 
     #[test]
     fn more_sources_than_a_block_takes_are_written_by_turns() {
-        let (mut rig, edge) = (crate::rig::Rig::new(), std::sync::Arc::new(BusFeed::default()));
+        let (mut node, bus_feed) =
+            (crate::test_node::TestNode::new(), std::sync::Arc::new(BusFeed::default()));
         let name = |number: usize| format!("{number:04}").into_bytes();
-        let mark_all = || (0..=SOURCES_MAX).for_each(|number| edge.set_position(name(number), vec![1]));
-        mark_all();
-        rig.apply_first(&edge);
-        let position = |number| rig.wires.state.source_position(&name(number)).unwrap();
+        let set_all = || (0..=SOURCES_MAX).for_each(|number| bus_feed.set_position(name(number), vec![1]));
+        set_all();
+        node.apply_first(&bus_feed);
+        let position = |number| node.shared.state.source_position(&name(number)).unwrap();
         assert_eq!((position(SOURCES_MAX - 1), position(SOURCES_MAX)), (Some(vec![1]), None));
-        mark_all();
-        let second = edge.take_positions();
+        set_all();
+        let second = bus_feed.take_positions();
         assert_eq!((second.len(), &second[0].source), (SOURCES_MAX, &name(SOURCES_MAX)));
-        assert_eq!((edge.take_positions().len(), edge.take_positions().len()), (1, 0));
+        assert_eq!((bus_feed.take_positions().len(), bus_feed.take_positions().len()), (1, 0));
     }
 
     #[test]
     fn who_never_reads_costs_no_more_than_the_bound() {
-        let edge = BusFeed::default();
-        edge.subscribe();
-        (1..=5).for_each(|height| edge.push(|| news(height, ITEMS_MAX / 2)));
-        assert_eq!(heights(&edge, 9), [4, 5]);
+        let bus_feed = BusFeed::default();
+        bus_feed.subscribe();
+        (1..=5).for_each(|height| bus_feed.push(|| applied(height, ITEMS_MAX / 2)));
+        assert_eq!(heights(&bus_feed, 9), [4, 5]);
     }
 }

@@ -5,45 +5,45 @@ use cybermesh_mempool::{CheckError, CheckedItem, Checker, Rules};
 use cybermesh_proto::{Code, Refusal};
 use tokio::sync::oneshot;
 
-use crate::desk::MempoolMsg;
-use crate::door::Admitted;
-use crate::registry::Registered;
+use crate::handle::Admitted;
+use crate::mempool::MempoolMsg;
+use crate::registry::StateRegistry;
+use crate::shared::Shared;
 use crate::spent::{self, Spent};
 use crate::submissions::{Answer, Submission};
-use crate::wires::Wires;
 
 /// 256 submissions are checked at once: a batch of signatures gets hardly cheaper beyond that, and the first one waits.
-const TOGETHER: usize = 256;
+const GROUP_MAX: usize = 256;
 /// 4 MiB end a group early: its bytes count in no queue any more.
-const TOGETHER_BYTES: usize = 4 * 1024 * 1024;
+const GROUP_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// Lets in until the end.
-pub(crate) fn run(wires: &Wires) {
-    let rules = Rules::new(&wires.genesis);
-    let mut at_desk = None::<oneshot::Receiver<()>>;
-    while let Some(first) = wires.submissions.take() {
-        let admitted = check(wires, &rules, first);
+pub(crate) fn run(shared: &Shared) {
+    let rules = Rules::new(&shared.genesis);
+    let mut in_flight = None::<oneshot::Receiver<()>>;
+    while let Some(first) = shared.submissions.take() {
+        let admitted = check(shared, &rules, first);
         if admitted.is_empty() {
             continue;
         }
         // The desk has one group at a time. If it is slow, submissions wait in their bounded queues.
         let (done, handled) = oneshot::channel();
-        if let Some(previous) = at_desk.replace(handled) {
+        if let Some(previous) = in_flight.replace(handled) {
             drop(previous.blocking_recv());
         }
-        wires.desk.post(MempoolMsg::Admit(admitted, done));
+        shared.mempool.send(MempoolMsg::Admit(admitted, done));
     }
 }
 
 /// Tells a submitter why its item is not taken. The submitter may have gone.
-pub(crate) fn refuse(wires: &Wires, answer: Answer, refusal: Refusal) {
-    wires.metrics.refused.with_label_values(&["submission", refusal.code.name()]).inc();
+pub(crate) fn refuse(shared: &Shared, answer: Answer, refusal: Refusal) {
+    shared.metrics.refused.with_label_values(&["submission", refusal.code.name()]).inc();
     drop(answer.send(Err(refusal)));
 }
 
 /// Checks a submission and those that wait behind it. Returns those that passed, and answers the others.
-fn check(wires: &Wires, rules: &Rules, first: Submission) -> Vec<(CheckedItem, Answer)> {
-    let more = std::iter::from_fn(|| wires.submissions.try_take()).take(TOGETHER - 1);
+fn check(shared: &Shared, rules: &Rules, first: Submission) -> Vec<(CheckedItem, Answer)> {
+    let more = std::iter::from_fn(|| shared.submissions.try_take()).take(GROUP_MAX - 1);
     let mut items = Vec::new();
     let mut answers = Vec::new();
     let mut bytes = 0;
@@ -56,19 +56,19 @@ fn check(wires: &Wires, rules: &Rules, first: Submission) -> Vec<(CheckedItem, A
             }
             None => {
                 let refusal = Refusal::new(Code::WireTooLarge, "more bytes than any item has");
-                refuse(wires, submission.answer, refusal);
+                refuse(shared, submission.answer, refusal);
             }
         }
-        if bytes >= TOGETHER_BYTES {
+        if bytes >= GROUP_BYTES_MAX {
             break;
         }
     }
-    let registry = Registered::new(wires);
+    let registry = StateRegistry::new(shared);
     let checker = Checker { rules, registry: &registry, signatures: &Fast };
     let mut admitted = Vec::new();
-    for (checked, answer) in checker.check_items(items, wires.certified_height()).into_iter().zip(answers) {
+    for (checked, answer) in checker.check_items(items, shared.certified_height()).into_iter().zip(answers) {
         let refusal = match checked {
-            Ok(item) => match wires.sound(spent::look(&wires.state, &item)) {
+            Ok(item) => match shared.or_halt(spent::check(&shared.state, &item)) {
                 Some(Spent::No) => {
                     admitted.push((item, answer));
                     continue;
@@ -85,12 +85,12 @@ fn check(wires: &Wires, rules: &Rules, first: Submission) -> Vec<(CheckedItem, A
             Err(CheckError::Wait(height)) => {
                 Refusal::new(Code::NodeNotReady, format!("height {height} is not applied here yet"))
             }
-            Err(CheckError::Unreadable(why)) => {
-                wires.fail(why.0);
+            Err(CheckError::Unreadable(reason)) => {
+                shared.halt(reason.0);
                 return Vec::new();
             }
         };
-        refuse(wires, answer, refusal);
+        refuse(shared, answer, refusal);
     }
     admitted
 }
@@ -107,56 +107,56 @@ mod tests {
 
     use super::*;
     use crate::mailbox::Taken;
-    use crate::rig::Rig;
     use crate::submissions::Submitter;
+    use crate::test_node::TestNode;
 
     /// A report of the rig's own node.
-    fn report(rig: &Rig) -> Vec<u8> {
-        let (chain, committee) = (rig.wires.genesis.chain(), rig.wires.committees.present().unwrap());
+    fn report(node: &TestNode) -> Vec<u8> {
+        let (chain, committee) = (node.shared.genesis.chain(), node.shared.committees.current().unwrap());
         let (report_seq, term, ends) = (Count::new(1), Count::new(0), List::default());
         let statement = RunReportStatement { chain, epoch: Epoch::ZERO, report_seq, term, ends };
-        let (me, signer) = (ValidatorIndex::default(), &*rig.members[0].signer);
+        let (me, signer) = (ValidatorIndex::default(), &*node.members[0].signer);
         encode_canonical(&sign_statement(statement, me, committee.scheme, signer).unwrap())
     }
 
     #[test]
     fn while_one_client_floods_the_bus_the_reports_and_other_clients_are_admitted() {
-        let rig = Rig::new();
+        let node = TestNode::new();
         let put = |from, kind, bytes| {
             let (answer, answered) = oneshot::channel();
-            rig.wires.submissions.put(from, Submission { kind, bytes, answer }).map(|()| answered)
+            node.shared.submissions.put(from, Submission { kind, bytes, answer }).map(|()| answered)
         };
         let junk = || put(Submitter::Connection(1), ItemKind::Event, vec![0]);
         let flood: Vec<_> = std::iter::from_fn(|| junk().ok()).collect();
         assert!(flood.len() > 20_000, "{}", flood.len());
         assert_eq!(junk().unwrap_err().code, Code::MempoolFull);
-        let event = |seq| signed(&anomaly(&rig.producer, seq), &rig.producer);
+        let event = |seq| signed(&anomaly(&node.producer, seq), &node.producer);
         let others = [
             put(Submitter::Bus, ItemKind::Event, event(1)).unwrap(),
-            put(Submitter::Reports, ItemKind::Report, report(&rig)).unwrap(),
+            put(Submitter::Reports, ItemKind::Report, report(&node)).unwrap(),
             put(Submitter::Connection(2), ItemKind::Event, event(2)).unwrap(),
         ];
-        let first = rig.wires.submissions.try_take().unwrap();
-        let admitted = check(&rig.wires, &Rules::new(&rig.wires.genesis), first);
+        let first = node.shared.submissions.try_take().unwrap();
+        let admitted = check(&node.shared, &Rules::new(&node.shared.genesis), first);
         assert_eq!(admitted.len(), others.len(), "all of them are among the first that are looked at");
     }
 
     #[test]
     fn while_the_desk_stands_still_submissions_stay_in_their_bounded_queues() {
-        let rig = Rig::new();
-        let event = signed(&anomaly(&rig.producer, 1), &rig.producer);
-        for bytes in [event, vec![0]].into_iter().cycle().take(3 * TOGETHER) {
+        let node = TestNode::new();
+        let event = signed(&anomaly(&node.producer, 1), &node.producer);
+        for bytes in [event, vec![0]].into_iter().cycle().take(3 * GROUP_MAX) {
             let submission = Submission { kind: ItemKind::Event, bytes, answer: oneshot::channel().0 };
-            rig.wires.submissions.put(Submitter::Bus, submission).unwrap();
+            node.shared.submissions.put(Submitter::Bus, submission).unwrap();
         }
-        let take = |seconds| rig.wires.desk.take(Some(Instant::now() + Duration::from_secs(seconds)));
+        let take = |seconds| node.shared.mempool.take(Some(Instant::now() + Duration::from_secs(seconds)));
         let (while_busy, afterwards) = std::thread::scope(|scope| {
-            scope.spawn(|| run(&rig.wires));
+            scope.spawn(|| run(&node.shared));
             let first = take(60);
             let while_busy = matches!(take(1), Taken::Item(_));
             drop(first);
             let afterwards = matches!(take(60), Taken::Item(_));
-            rig.wires.close();
+            node.shared.close();
             (while_busy, afterwards)
         });
         assert_eq!((while_busy, afterwards), (false, true));

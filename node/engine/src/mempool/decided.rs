@@ -14,7 +14,7 @@ use cybermesh_proto::agree::{Batch, Block};
 use cybermesh_proto::wire::Verified;
 
 use super::MempoolTask;
-use crate::keeper::Keep;
+use crate::payload_writer::PayloadWrite;
 
 /// 256 batches are wanted at once; the executor asks for those of its next block by itself.
 const WANTS_MAX: usize = 256;
@@ -56,14 +56,14 @@ impl MempoolTask {
             return;
         }
         let id = batch.get().header.id();
-        self.wires.keeper.post(Keep::Batch(id, batch.bytes().into()));
+        self.shared.payload_writer.send(PayloadWrite::Batch(id, batch.bytes().into()));
         self.unchecked.insert(id, batch);
     }
 
     /// It is on disk. False if it was checked, and the mempool is to know it.
     pub(super) fn stored_decided(&mut self, id: BatchId) -> bool {
         let Some(batch) = self.unchecked.remove(&id) else { return false };
-        self.wires.recent.put(id, Arc::new(Arc::unwrap_or_clone(batch).into_inner()));
+        self.shared.batch_cache.put(id, Arc::new(Arc::unwrap_or_clone(batch).into_inner()));
         self.came(id);
         true
     }

@@ -11,10 +11,10 @@ use cybermesh_proto::peer::Kind;
 use cybermesh_proto::{Epoch, TimeUs, ValidatorIndex};
 
 /// 1 s.
-const SPAN: Duration = Duration::from_secs(1);
+const WINDOW: Duration = Duration::from_secs(1);
 
-/// How many messages of one kind by one author, or evidence against it, are passed on in a [`SPAN`].
-const fn most(kind: Kind) -> u32 {
+/// How many messages of one kind by one author, or evidence against it, are passed on in a [`WINDOW`].
+const fn limit(kind: Kind) -> u32 {
     match kind {
         // 256: one who leads every other view, with views of 2 ms.
         Kind::Proposal => 256,
@@ -25,17 +25,21 @@ const fn most(kind: Kind) -> u32 {
 
 /// What was passed on lately.
 #[derive(Default)]
-pub(crate) struct Passing {
+pub(crate) struct GossipLimiter {
     since: Option<Instant>,
     counts: BTreeMap<(Kind, ValidatorIndex), u32>,
     /// The last heartbeat that was taken of each author.
     heartbeats: BTreeMap<ValidatorIndex, (Epoch, TimeUs)>,
 }
 
-impl Passing {
+impl GossipLimiter {
     /// Whether a heartbeat is taken: it comes from its author, or is newer than the last one. A replayed heartbeat looks like a wrong
     /// clock, and those of f + 1 authors would make this node report that it is not ready.
-    pub(crate) fn takes(&mut self, heartbeat: &Heartbeat, sender: Option<ValidatorIndex>) -> bool {
+    pub(crate) fn accepts_heartbeat(
+        &mut self,
+        heartbeat: &Heartbeat,
+        sender: Option<ValidatorIndex>,
+    ) -> bool {
         let dated = (heartbeat.statement.epoch, heartbeat.statement.time_us);
         let is_old = self.heartbeats.get(&heartbeat.author).is_some_and(|last| dated <= *last);
         if is_old && sender != Some(heartbeat.author) {
@@ -46,14 +50,14 @@ impl Passing {
     }
 
     /// Whether one more message is passed on.
-    pub(crate) fn passes(&mut self, now: Instant, kind: Kind, author: ValidatorIndex) -> bool {
-        if self.since.is_none_or(|since| now.duration_since(since) >= SPAN) {
+    pub(crate) fn may_forward(&mut self, now: Instant, kind: Kind, author: ValidatorIndex) -> bool {
+        if self.since.is_none_or(|since| now.duration_since(since) >= WINDOW) {
             self.since = Some(now);
             self.counts.clear();
         }
         let count = self.counts.entry((kind, author)).or_default();
         *count += 1;
-        *count <= most(kind)
+        *count <= limit(kind)
     }
 }
 
@@ -63,15 +67,15 @@ mod tests {
 
     #[test]
     fn of_each_author_so_many_are_passed_on_and_again_after_a_while() {
-        let (mut passing, now) = (Passing::default(), Instant::now());
-        let mut passed = |at, kind, author| {
+        let (mut limiter, now) = (GossipLimiter::default(), Instant::now());
+        let mut forwarded = |at, kind, author| {
             let author = ValidatorIndex::new(author).unwrap();
-            (0..1000).filter(|_| passing.passes(at, kind, author)).count()
+            (0..1000).filter(|_| limiter.may_forward(at, kind, author)).count()
         };
-        assert_eq!(passed(now, Kind::Heartbeat, 1), 16);
-        assert_eq!(passed(now, Kind::Heartbeat, 2), 16, "another author");
-        assert_eq!(passed(now, Kind::Proposal, 1), 256, "another kind");
-        assert_eq!(passed(now + SPAN / 2, Kind::Heartbeat, 1), 0);
-        assert_eq!(passed(now + SPAN, Kind::Heartbeat, 1), 16);
+        assert_eq!(forwarded(now, Kind::Heartbeat, 1), 16);
+        assert_eq!(forwarded(now, Kind::Heartbeat, 2), 16, "another author");
+        assert_eq!(forwarded(now, Kind::Proposal, 1), 256, "another kind");
+        assert_eq!(forwarded(now + WINDOW / 2, Kind::Heartbeat, 1), 0);
+        assert_eq!(forwarded(now + WINDOW, Kind::Heartbeat, 1), 16);
     }
 }

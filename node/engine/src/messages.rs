@@ -1,0 +1,112 @@
+//! The messages that the threads of the engine send to each other.
+//!
+//! The consensus thread receives the core's own `Input`, and the verifier thread receives a [`RawMessage`].
+
+use crate::handle::Answer;
+use cybermesh_consensus::Build;
+use cybermesh_executor::applied::DecidedItem;
+use cybermesh_mempool::{CheckedBatch, CheckedItem};
+use cybermesh_proto::agree::{
+    Attestation, Batch, BatchRef, Block, Branch, Committee, Decision, DecisionCertificate, EpochChange,
+    Evidence,
+};
+use cybermesh_proto::network::{Peer, RawMessage};
+use cybermesh_proto::wire::Verified;
+use cybermesh_proto::{BatchId, BlockId, Epoch, Height};
+use std::sync::Arc;
+use tokio::sync::oneshot;
+
+/// What the desk is told.
+pub(crate) enum MempoolMsg {
+    /// The core relies on this block from now on; the peer delivered it.
+    Fetch(Arc<Block>, Option<Peer>),
+    /// It no longer relies on these.
+    Forget(Vec<BlockId>),
+    /// A block is decided.
+    Decided(Arc<Block>),
+    /// These were ordered after the end of an epoch.
+    Void(Vec<Arc<Block>>),
+    /// Payload is wanted for a proposal.
+    Build(Build),
+    /// Somebody said two things in one slot.
+    Evidence(Box<Evidence>),
+    /// A height is certified.
+    Certified(Height),
+    /// An epoch has begun.
+    Entered(Arc<Committee>),
+    /// A block is executed, and its result not on disk yet.
+    Executed(Arc<Block>),
+    /// A block is applied; what its items came to.
+    Applied(Arc<Block>, Vec<DecidedItem>),
+    /// The executor lacks these.
+    Want(Vec<BatchRef>),
+    /// A batch is on disk.
+    Stored(BatchId),
+    /// Submissions that passed every check, and who waits for an answer. The gate sends the next ones when the sender is dropped.
+    Admit(Vec<(CheckedItem, Answer)>, oneshot::Sender<()>),
+    /// A peer delivered a batch; its author's signature holds.
+    Pushed(Arc<Verified<Batch>>),
+    /// All items of a batch passed.
+    Held(Box<CheckedBatch>),
+    /// A batch was checked against a registry that this node does not have yet.
+    Early(Arc<Verified<Batch>>, Height),
+    /// A batch came to nothing.
+    Refused(BatchId),
+}
+
+/// Something to keep.
+pub(crate) enum PayloadWrite {
+    /// A block; the core and the executor wait for it.
+    Block(Arc<Block>),
+    /// A verified batch; the desk waits for it.
+    Batch(BatchId, Arc<[u8]>),
+    /// A certificate with its decision, and the epoch change that it makes; the core waits for it.
+    Certificate(Box<(Decision, DecisionCertificate)>, Option<Box<EpochChange>>),
+    /// Batches to delete: no block has ordered them, and none ever will.
+    DeleteBatches(Vec<BatchId>),
+}
+
+/// What the thread is told.
+pub(crate) enum ApplyMsg {
+    /// This block is decided; it follows the one told before.
+    Decide(Arc<Block>),
+    /// The result of this height may be written, with this attestation.
+    Commit(Height, Option<Box<Attestation>>),
+    /// A block, or a batch that was missing, is on disk.
+    PayloadStored,
+    /// A height, and every one below, is certified.
+    Certified(Height),
+}
+
+/// Something that takes long.
+pub(crate) enum WorkerTask {
+    /// A batch or blocks, as they arrived.
+    Verify(RawMessage),
+    /// A batch whose items are to be checked.
+    CheckBatch(Arc<Verified<Batch>>),
+    /// A batch on disk that the mempool has to know again.
+    Reload(BatchId),
+    /// A peer asks for a batch.
+    SendBatch(Peer, BatchId),
+    /// A peer asks for blocks.
+    SendBlocks(Peer, Branch),
+    /// A peer lacks the epoch change out of an epoch.
+    EpochChange(Peer, Epoch),
+}
+
+/// 64 KiB: what most batches under load have; hundreds may be asked for at once.
+const BATCH_COST: usize = 64 * 1024;
+
+/// 1 MiB: reading a chain of blocks takes as long as checking so much.
+const BLOCKS_COST: usize = 1024 * 1024;
+
+impl WorkerTask {
+    /// What it counts in the line of the peer that caused it.
+    pub(crate) fn bytes(&self) -> usize {
+        match self {
+            Self::Verify(raw) => raw.bytes.len(),
+            Self::CheckBatch(_) | Self::Reload(_) | Self::SendBatch(..) => BATCH_COST,
+            Self::SendBlocks(..) | Self::EpochChange(..) => BLOCKS_COST,
+        }
+    }
+}
