@@ -8,9 +8,10 @@ use cybermesh_effects::Account;
 use cybermesh_effects::items::signed;
 use cybermesh_ingest::gateway::Settings;
 use cybermesh_ingest::kafka::{
-    Connection, Gateway, GatewayError, Notary, Place, Polled, Reader, Sender, Wanted, prepare,
+    Connection, Gateway, GatewayError, GatewaySigner, Polled, Reader, Sender, TopicPartition, TopicSpec,
+    ensure_topics,
 };
-use cybermesh_ingest::source::{Record, claim, open_letter};
+use cybermesh_ingest::source::{Record, event_meta, parse_dead_letter};
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::{ItemId, Kid};
 use prost::Message as _;
@@ -20,49 +21,53 @@ const PATIENCE: Duration = Duration::from_secs(120);
 const PARTITIONS: u32 = 3;
 
 /// Signs, and may be kept from it.
-struct Clerk<'a> {
-    person: &'a Account,
+struct TestSigner<'a> {
+    account: &'a Account,
     signed: u32,
-    kept_from: u32,
-    by: Box<dyn FnMut() -> Result<(), String> + 'a>,
+    interrupt_at: u32,
+    interrupt: Box<dyn FnMut() -> Result<(), String> + 'a>,
     /// How often it had to ask the chain.
-    asked: u32,
+    chain_queries: u32,
 }
 
-impl<'a> Clerk<'a> {
-    fn new(person: &'a Account, kept_from: u32, by: impl FnMut() -> Result<(), String> + 'a) -> Self {
-        Self { person, signed: 0, kept_from, by: Box::new(by), asked: 0 }
+impl<'a> TestSigner<'a> {
+    fn new(
+        account: &'a Account,
+        interrupt_at: u32,
+        interrupt: impl FnMut() -> Result<(), String> + 'a,
+    ) -> Self {
+        Self { account, signed: 0, interrupt_at, interrupt: Box::new(interrupt), chain_queries: 0 }
     }
 }
 
-impl Notary for Clerk<'_> {
+impl GatewaySigner for TestSigner<'_> {
     fn producer(&self) -> Kid {
-        self.person.kid()
+        self.account.kid()
     }
 
     fn sign(&mut self, event: Vec<u8>) -> Result<Vec<u8>, String> {
         self.signed += 1;
-        if self.signed == self.kept_from {
-            (self.by)()?;
+        if self.signed == self.interrupt_at {
+            (self.interrupt)()?;
         }
-        Ok(signed(self.person, &Event::decode(event.as_slice()).unwrap()).bytes().to_vec())
+        Ok(signed(self.account, &Event::decode(event.as_slice()).unwrap()).bytes().to_vec())
     }
 
-    fn top(&mut self, _stream: u32) -> Result<u64, String> {
-        self.asked += 1;
+    fn highest_seq(&mut self, _stream: u32) -> Result<u64, String> {
+        self.chain_queries += 1;
         Ok(0)
     }
 }
 
 /// A topic of its own for a test, and who signs for it.
-struct Desk {
+struct Fixture {
     connection: Connection,
     settings: Settings,
-    person: Account,
+    account: Account,
     letters: String,
 }
 
-impl Desk {
+impl Fixture {
     fn new(topic: &str) -> Self {
         let bootstrap = std::env::var("KAFKA_BOOTSTRAP").expect("scripts/kafka.sh run cargo test …");
         let connection = Connection { bootstrap, ..Connection::default() };
@@ -74,25 +79,25 @@ impl Desk {
         );
         let letters = format!("{topic}.dlq");
         let wanted = [(topic, PARTITIONS), (&letters, 1), ("ai.anomalies.v1", 2)];
-        let wanted = wanted.map(|(name, partitions)| Wanted {
+        let wanted = wanted.map(|(name, partitions)| TopicSpec {
             name: name.into(),
             partitions,
-            exactly: true,
-            forever: false,
+            exact_partitions: true,
+            retain_forever: false,
         });
-        let wrong = futures::executor::block_on(prepare(&connection, &wanted)).unwrap();
+        let wrong = futures::executor::block_on(ensure_topics(&connection, &wanted)).unwrap();
         assert!(wrong.is_empty(), "{wrong:?}");
         Self {
             connection,
-            settings: Settings::read(&text).unwrap(),
-            person: Account::producer(topic, "acme"),
+            settings: Settings::parse(&text).unwrap(),
+            account: Account::producer(topic, "acme"),
             letters,
         }
     }
 
     /// Writes records about addresses, every tenth of them about nothing.
     fn write(&self, count: usize) {
-        let (writer, begun, mut standing) = (Sender::new(&self.connection).unwrap(), Instant::now(), 0);
+        let (writer, begun, mut delivered) = (Sender::new(&self.connection).unwrap(), Instant::now(), 0);
         for number in 0..count {
             let name = if number.is_multiple_of(10) { "no" } else { "ip" };
             let value = format!(r#"{{"{name}":"10.0.{}.{}"}}"#, number / 250, number % 250).into_bytes();
@@ -100,8 +105,8 @@ impl Desk {
             let record = Record { key, value: Some(value), ..Record::default() };
             writer.send(&self.settings.sources[0].topic, &record, number).unwrap();
         }
-        while standing < count {
-            standing += writer.acknowledged().into_iter().map(|(_, written)| written.unwrap()).count();
+        while delivered < count {
+            delivered += writer.delivery_reports().into_iter().map(|(_, written)| written.unwrap()).count();
             assert!(begun.elapsed() < PATIENCE);
         }
     }
@@ -109,7 +114,7 @@ impl Desk {
     fn member(&self, id: &str) -> Result<Gateway<'_>, GatewayError> {
         // The shortest that a group allows: who does not read for longer has lost its partitions.
         let more = BTreeMap::from([("max.poll.interval.ms".to_owned(), "10000".to_owned())]);
-        let connection = Connection { more, ..self.connection.clone() };
+        let connection = Connection { properties: more, ..self.connection.clone() };
         Gateway::new(&connection, &self.settings, &format!("{}-{id}", self.settings.group))
     }
 
@@ -117,9 +122,9 @@ impl Desk {
         let reader = Reader::new(&self.connection, "check", committed_only).unwrap();
         let mut records = Vec::new();
         for partition in 0..partitions {
-            let place = Place { topic: topic.into(), partition };
-            let (low, high) = reader.ends(&place).unwrap();
-            reader.read(&place, low).unwrap();
+            let place = TopicPartition { topic: topic.into(), partition };
+            let (low, high) = reader.watermarks(&place).unwrap();
+            reader.assign(&place, low).unwrap();
             let begun = Instant::now();
             while high > low && reader.positions().unwrap().get(&place).is_none_or(|next| *next < high) {
                 assert!(begun.elapsed() < PATIENCE, "{place:?} is not read to its end");
@@ -135,9 +140,9 @@ impl Desk {
     fn events(&self, committed_only: bool) -> (BTreeMap<(u32, u64), BTreeSet<ItemId>>, usize) {
         let (mut events, mut copies) = (BTreeMap::<_, BTreeSet<_>>::new(), 0);
         for record in self.read("ai.anomalies.v1", 2, committed_only) {
-            let claim = claim(&record).unwrap();
-            if claim.producer == self.person.kid() {
-                events.entry((claim.stream, claim.seq)).or_default().insert(claim.id);
+            let claim = event_meta(&record).unwrap();
+            if event_meta.producer == self.account.kid() {
+                events.entry((event_meta.stream, event_meta.seq)).or_default().insert(event_meta.id);
                 copies += 1;
             }
         }
@@ -155,7 +160,8 @@ impl Desk {
             let numbers: Vec<_> = events.keys().filter(|key| key.0 == stream).map(|key| key.1).collect();
             assert!(numbers.iter().copied().eq(1..=numbers.len() as u64), "stream {stream} has no gap");
         }
-        let letters = self.read(&self.letters, 1, true).into_iter().map(|one| open_letter(one).unwrap());
+        let letters =
+            self.read(&self.letters, 1, true).into_iter().map(|one| parse_dead_letter(one).unwrap());
         let about: Vec<_> = letters.map(|letter| (letter.partition, letter.record.offset)).collect();
         assert_eq!((about.len(), about.iter().collect::<BTreeSet<_>>().len()), (count / 10, count / 10));
         copies - events.len()
@@ -164,55 +170,56 @@ impl Desk {
 
 #[test]
 fn gateways_that_fail_and_take_turns_give_each_record_one_event_or_one_letter() {
-    let desk = Desk::new("fails");
-    desk.write(1500);
+    let fixture = Fixture::new("fails");
+    fixture.write(1500);
     let fails = || Err("the pen is empty".to_owned());
-    let mut clerks = [Clerk::new(&desk.person, 60, fails), Clerk::new(&desk.person, 170, fails)];
+    let mut signers =
+        [TestSigner::new(&fixture.account, 60, fails), TestSigner::new(&fixture.account, 170, fails)];
     let mut members = [None, None];
-    let (mut failures, begun, mut looked) = (0, Instant::now(), Instant::now());
-    while looked.elapsed() < Duration::from_secs(1) || desk.events(true).0.len() < 1350 {
-        if looked.elapsed() > Duration::from_secs(1) {
-            looked = Instant::now();
+    let (mut failures, begun, mut last_check) = (0, Instant::now(), Instant::now());
+    while last_check.elapsed() < Duration::from_secs(1) || fixture.events(true).0.len() < 1350 {
+        if last_check.elapsed() > Duration::from_secs(1) {
+            last_check = Instant::now();
         }
-        for (place, clerk) in clerks.iter_mut().enumerate() {
-            let member = members[place].take().map_or_else(|| desk.member(&place.to_string()), Ok);
-            members[place] = member.and_then(|member| member.round(clerk)).map_err(|_| failures += 1).ok();
+        for (place, signer) in signers.iter_mut().enumerate() {
+            let member = members[place].take().map_or_else(|| fixture.member(&place.to_string()), Ok);
+            members[place] = member.and_then(|member| member.poll(signer)).map_err(|_| failures += 1).ok();
         }
         assert!(begun.elapsed() < PATIENCE, "{failures} failures");
     }
-    desk.check(1500);
-    let asked: u32 = clerks.iter().map(|clerk| clerk.asked).sum();
+    fixture.check(1500);
+    let chain_queries: u32 = signers.iter().map(|signer| signer.chain_queries).sum();
     assert_eq!(
-        asked, PARTITIONS,
+        chain_queries, PARTITIONS,
         "the chain was asked once for each partition, and the group knew ever after"
     );
 }
 
 #[test]
 fn a_gateway_that_slept_until_another_had_its_partitions_commits_nothing() {
-    let desk = Desk::new("sleeps");
-    desk.write(300);
+    let fixture = Fixture::new("sleeps");
+    fixture.write(300);
     let others = || {
-        let (mut clerk, begun) = (Clerk::new(&desk.person, 0, || Ok(())), Instant::now());
-        let (mut member, mut looked) = (desk.member("awake").unwrap(), Instant::now());
-        while looked.elapsed() < Duration::from_secs(1) || desk.events(true).0.len() < 270 {
-            if looked.elapsed() > Duration::from_secs(1) {
-                looked = Instant::now();
+        let (mut signer, begun) = (TestSigner::new(&fixture.account, 0, || Ok(())), Instant::now());
+        let (mut member, mut last_check) = (fixture.member("awake").unwrap(), Instant::now());
+        while last_check.elapsed() < Duration::from_secs(1) || fixture.events(true).0.len() < 270 {
+            if last_check.elapsed() > Duration::from_secs(1) {
+                last_check = Instant::now();
             }
-            member = member.round(&mut clerk).unwrap();
+            member = member.poll(&mut signer).unwrap();
             assert!(begun.elapsed() < PATIENCE, "nobody else gets the partitions");
         }
         Ok(())
     };
-    let mut sleeper = Clerk::new(&desk.person, 5, others);
-    let (mut member, begun) = (desk.member("asleep").unwrap(), Instant::now());
+    let mut paused = TestSigner::new(&fixture.account, 5, others);
+    let (mut member, begun) = (fixture.member("asleep").unwrap(), Instant::now());
     let error = loop {
-        match member.round(&mut sleeper) {
+        match member.poll(&mut paused) {
             Ok(again) => member = again,
             Err(error) => break error,
         }
         assert!(begun.elapsed() < PATIENCE, "it has committed");
     };
     assert!(matches!(error, GatewayError::Kafka(_)), "{error}");
-    assert!(desk.check(300) > 0, "it had sent some events, and they count as those of the other");
+    assert!(fixture.check(300) > 0, "it had sent some events, and they count as those of the other");
 }

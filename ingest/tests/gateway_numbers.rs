@@ -5,7 +5,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 
-use cybermesh_ingest::gateway::{Author, Edge, IN_DOUBT, Log, Mark, Settings, Source, Stream, begin};
+use cybermesh_ingest::gateway::{
+    Checkpoint, Origin, Settings, Source, StartAt, Stream, TRANSACTION_RECORDS_MAX, Watermarks, resume_point,
+};
 use cybermesh_ingest::source::Record;
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::{Digest, Kid};
@@ -21,7 +23,7 @@ enum Step {
     /// The oldest records expire, up to so many behind the kept offset.
     Expire(u64),
     /// The group forgets, when the chain has seen all that was sent.
-    Forget,
+    LoseOffsets,
 }
 
 /// Two mappings that take other records: one those with `a`, the other those with `b`.
@@ -31,19 +33,19 @@ fn source(which: &str) -> Source {
         [source.event]\ntype = 'A.B.v1'\nentity_kind = 'ip'\nseverity_id = 1\nconfidence_bp = 1
         entity_value = {{ at = '/{which}' }}"
     );
-    Settings::read(&text).unwrap().sources.remove(0)
+    Settings::parse(&text).unwrap().sources.remove(0)
 }
 
-struct World {
+struct Model {
     records: Vec<Record>,
     low: u64,
     sources: [Source; 2],
-    kept: Option<(u64, String)>,
+    committed: Option<(u64, String)>,
     /// By number, every event that was ever sent with it.
     sent: BTreeMap<u64, BTreeSet<Vec<u8>>>,
 }
 
-impl World {
+impl Model {
     fn new() -> Self {
         // Every third record is nothing for one mapping, every fifth for the other.
         let record = |offset: u64| {
@@ -53,32 +55,38 @@ impl World {
             Record { offset, value: Some(value), ..Record::default() }
         };
         let sources = [source("a"), source("b")];
-        Self { records: (0..600).map(record).collect(), low: 0, sources, kept: None, sent: BTreeMap::new() }
+        Self {
+            records: (0..600).map(record).collect(),
+            low: 0,
+            sources,
+            committed: None,
+            sent: BTreeMap::new(),
+        }
     }
 
     fn run(&mut self, batches: usize, records: usize, sent: usize) {
         let mapping = &self.sources[0].mapping;
-        let author = Author { producer: Kid(Digest::ZERO), mapping: mapping.mark() };
-        let log = Log { low: self.low, high: self.records.len() as u64 };
-        let kept = self.kept.as_ref().map(|(offset, text)| (*offset, Mark::read(text)));
+        let author = Origin { producer: Kid(Digest::ZERO), mapping: mapping.fingerprint() };
+        let log = Watermarks { low: self.low, high: self.records.len() as u64 };
+        let committed = self.committed.as_ref().map(|(offset, text)| (*offset, Checkpoint::parse(text)));
         let top = || Ok::<_, Infallible>(self.sent.keys().next_back().copied().unwrap_or(0));
-        let begin = begin(kept, log, Edge::Oldest, &author, top).unwrap();
-        let mut stream = Stream::new(0, author, begin.next);
-        if !begin.is_kept {
-            self.kept = Some((begin.offset, stream.mark().to_string()));
+        let begin = resume_point(committed, log, StartAt::Oldest, &author, top).unwrap();
+        let mut stream = Stream::new(0, author, resume_point.next_seq);
+        if !resume_point.is_committed {
+            self.committed = Some((resume_point.offset, stream.checkpoint().to_string()));
         }
-        let mut next = usize::try_from(begin.offset).unwrap();
+        let mut next = usize::try_from(resume_point.offset).unwrap();
         for batch in 1..=batches {
             let mut left = if batch == batches { sent } else { usize::MAX };
             let until = (next + records).min(self.records.len());
             for record in &self.records[next..until] {
-                let Ok(event) = stream.take(record, mapping) else { continue };
+                let Ok(event) = stream.next_event(record, mapping) else { continue };
                 let Some(after) = left.checked_sub(1) else { return };
                 left = after;
-                self.sent.entry(stream.mark().next - 1).or_default().insert(event);
+                self.sent.entry(stream.checkpoint().next_seq - 1).or_default().insert(event);
             }
             next = until;
-            self.kept = Some((next as u64, stream.mark().to_string()));
+            self.committed = Some((next as u64, stream.checkpoint().to_string()));
         }
     }
 
@@ -87,10 +95,10 @@ impl World {
             Step::Run { batches, records, sent } => self.run(batches, records, sent),
             Step::Change => self.sources.reverse(),
             Step::Expire(more) => {
-                let kept = self.kept.as_ref().map_or(0, |(offset, _)| *offset);
-                self.low = self.low.max((kept + more).min(self.records.len() as u64));
+                let committed = self.committed.as_ref().map_or(0, |(offset, _)| *offset);
+                self.low = self.low.max((committed + more).min(self.records.len() as u64));
             }
-            Step::Forget => self.kept = None,
+            Step::LoseOffsets => self.committed = None,
         }
     }
 
@@ -102,14 +110,14 @@ impl World {
 }
 
 fn run() -> impl Strategy<Value = Step> {
-    let most = usize::try_from(IN_DOUBT).unwrap();
+    let most = usize::try_from(TRANSACTION_RECORDS_MAX).unwrap();
     (1..4_usize, 1..=most, 0..=most).prop_map(|(batches, records, sent)| Step::Run { batches, records, sent })
 }
 
 proptest! {
     #[test]
     fn a_gateway_that_dies_anywhere_repeats_every_event_as_it_was(steps in prop::collection::vec(run(), 1..12)) {
-        let mut world = World::new();
+        let mut world = Model::new();
         steps.into_iter().for_each(|step| world.step(step));
         world.run(20, 100, usize::MAX);
         prop_assert!(world.sent.values().all(|events| events.len() == 1), "one event for a number");
@@ -122,11 +130,11 @@ proptest! {
     #[test]
     fn no_number_is_that_of_two_records_whatever_else_changes(
         steps in prop::collection::vec(
-            prop_oneof![4 => run(), 1 => Just(Step::Change), 1 => (0..90_u64).prop_map(Step::Expire), 1 => Just(Step::Forget)],
+            prop_oneof![4 => run(), 1 => Just(Step::Change), 1 => (0..90_u64).prop_map(Step::Expire), 1 => Just(Step::LoseOffsets)],
             1..20,
         )
     ) {
-        let mut world = World::new();
+        let mut world = Model::new();
         steps.into_iter().for_each(|step| world.step(step));
         prop_assert!(world.told().values().all(|records| records.len() == 1));
     }

@@ -1,7 +1,7 @@
 //! Plain records as events: what stock formats say, what hostile ones do not, and what a file may not ask for.
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
-use cybermesh_ingest::gateway::{Author, Settings, Stream};
+use cybermesh_ingest::gateway::{Origin, Settings, Stream};
 use cybermesh_ingest::source::Record;
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::hash::sha256;
@@ -22,7 +22,7 @@ tlp = "amber+strict"
 fn settings(format: &str, rules: &str) -> Result<Settings, Refusal> {
     let head =
         "network = 'effects'\ntenant = 'acme'\n[[source]]\ntopic = 'ids'\nnumber = 2\nto = 'ai.anomalies.v1'";
-    Settings::read(&format!("{head}\nformat = '{format}'\n[source.event]\n{rules}"))
+    Settings::parse(&format!("{head}\nformat = '{format}'\n[source.event]\n{rules}"))
 }
 
 fn record(value: impl Into<Vec<u8>>) -> Record {
@@ -30,13 +30,13 @@ fn record(value: impl Into<Vec<u8>>) -> Record {
 }
 
 /// The event of a record as a stream makes it, and its bytes.
-fn taken(settings: &Settings, record: &Record) -> Result<(Event, Vec<u8>), Refusal> {
+fn map_record(settings: &Settings, record: &Record) -> Result<(Event, Vec<u8>), Refusal> {
     let source = &settings.sources[0];
-    let author = Author { producer: Kid(Digest::ZERO), mapping: source.mapping.mark() };
+    let author = Origin { producer: Kid(Digest::ZERO), mapping: source.mapping.fingerprint() };
     let mut stream = Stream::new(source.stream(3).unwrap(), author, 7);
-    let bytes = stream.take(record, &source.mapping);
+    let bytes = stream.next_event(record, &source.mapping);
     assert_eq!(
-        stream.mark().next,
+        stream.checkpoint().next_seq,
         7 + u64::from(bytes.is_ok()),
         "a number for an event, and for nothing else"
     );
@@ -48,7 +48,7 @@ fn taken(settings: &Settings, record: &Record) -> Result<(Event, Vec<u8>), Refus
 fn a_plain_record_is_what_its_rules_say() {
     let settings = settings("json", PLAIN).unwrap();
     let value = r#"{"kind":"name","who":"evil.example","level":"high","score":0.87,"when":1790000000.25}"#;
-    let (event, bytes) = taken(&settings, &record(value)).unwrap();
+    let (event, bytes) = map_record(&settings, &record(value)).unwrap();
     assert_eq!((event.stream, event.seq), (131, 7));
     assert_eq!((event.entity_kind.as_str(), event.entity_value.as_str()), ("host", "evil.example"));
     assert_eq!((event.severity_id, event.confidence_bp, event.tlp), (4, 8700, 4));
@@ -63,7 +63,7 @@ fn findings_of_ocsf_and_cloud_events_need_few_rules() {
     let ocsf = settings("ocsf", "").unwrap();
     let value = r#"{"class_uid":2004,"time":1790000000001,"severity_id":5,"confidence_score":90,
         "device":{"ip":"10.0.0.1","uid":"srv-1"},"evidences":[{"src_endpoint":{"ip":"203.0.113.7"}}]}"#;
-    let (event, _) = taken(&ocsf, &record(value)).unwrap();
+    let (event, _) = map_record(&ocsf, &record(value)).unwrap();
     assert_eq!((event.entity_value.as_str(), event.device_id.as_str()), ("203.0.113.7", "srv-1"));
     assert_eq!((event.severity_id, event.confidence_bp, event.created_at_ms), (5, 9000, 1_790_000_000_001));
 
@@ -76,7 +76,7 @@ fn findings_of_ocsf_and_cloud_events_need_few_rules() {
     let header = |(name, value): (&str, &str)| (format!("ce_{name}"), Some(value.as_bytes().to_vec()));
     parts.headers = attributes.iter().map(|one| header(one.split_once('=').unwrap())).collect();
     for record in [record(whole), parts] {
-        let (event, _) = taken(&cloud, &record).unwrap();
+        let (event, _) = map_record(&cloud, &record).unwrap();
         assert_eq!((event.entity_value.as_str(), event.confidence_bp), ("mallory", 7));
         assert_eq!(
             (event.created_at_ms, event.trace.unwrap().correlation_id.as_str()),
@@ -89,7 +89,7 @@ fn findings_of_ocsf_and_cloud_events_need_few_rules() {
 fn a_hostile_record_is_refused_and_uses_no_number() {
     let settings = settings("json", PLAIN).unwrap();
     let with = |score: &str, who: &str| format!(r#"{{"who":{who},"score":{score}}}"#).into_bytes();
-    assert!(taken(&settings, &record(with("1", r#""10.0.0.1""#))).is_ok());
+    assert!(map_record(&settings, &record(with("1", r#""10.0.0.1""#))).is_ok());
     let cases: [(&str, Vec<u8>, Code); 12] = [
         ("nothing", Vec::new(), Code::EventMalformed),
         ("half an object", br#"{"who":"#.to_vec(), Code::EventMalformed),
@@ -105,7 +105,7 @@ fn a_hostile_record_is_refused_and_uses_no_number() {
         ("a score in words", with(r#""NaN""#, r#""a""#), Code::EventField),
     ];
     for (what, value, code) in cases {
-        assert_eq!(taken(&settings, &record(value)).unwrap_err().code, code, "{what}");
+        assert_eq!(map_record(&settings, &record(value)).unwrap_err().code, code, "{what}");
     }
 }
 
@@ -132,7 +132,7 @@ fn a_file_that_leads_nowhere_is_refused_with_what_to_change() {
         (source("a", 0, "ai.evidence.v1") + &source("b", 0, "ai.evidence.v1"), "one number"),
         (source("a", 0, "ai.evidence.v1") + &source("a", 1, "ai.evidence.v1"), "one topic"),
     ] {
-        let refusal = Settings::read(&format!("network = 'n'\ntenant = 't'\n{sources}")).unwrap_err();
+        let refusal = Settings::parse(&format!("network = 'n'\ntenant = 't'\n{sources}")).unwrap_err();
         assert!(refusal.note.contains(why), "{sources}: {refusal}");
     }
 }
@@ -149,7 +149,7 @@ proptest! {
         let who = serde_json::to_string(&who).unwrap();
         let made = format!(r#"{{"who":{who},"score":{},"when":{when}}}"#, serde_json::to_string(&score).unwrap());
         for record in [record(value), record(made)] {
-            prop_assert_eq!(taken(&settings, &record), taken(&settings, &record));
+            prop_assert_eq!(map_record(&settings, &record), map_record(&settings, &record));
         }
     }
 }

@@ -8,15 +8,16 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use common::chain::Chain;
-use common::decides::{Decides, PATIENCE};
+use common::decides::{InstantNode, PATIENCE};
 use cybermesh_effects::Account;
 use cybermesh_effects::items::{event, signed};
 use cybermesh_executor::chain::SOURCES_FROM;
 use cybermesh_ingest::gateway::Settings;
 use cybermesh_ingest::kafka::{
-    Connection, Embedded, Gateway, Notary, Place, Reader, Sources, Wanted, Writer, prepare,
+    Connection, EmbeddedBroker, Gateway, GatewaySigner, InboundConsumer, Reader, TopicPartition, TopicSpec,
+    Writer, ensure_topics,
 };
-use cybermesh_ingest::relay::{Follower, Outgoing};
+use cybermesh_ingest::relay::{Follower, OutboundRecord};
 use cybermesh_ingest::source::Limits;
 use cybermesh_proto::limits::PARTITIONS_MAX;
 use cybermesh_proto::{Digest, Kid};
@@ -26,18 +27,18 @@ use rdkafka::{ClientConfig, Offset, TopicPartitionList};
 
 const TOPIC: &str = "ai.anomalies.v1";
 
-fn wanted(name: &str, partitions: u32) -> Wanted {
-    Wanted { name: name.into(), partitions, exactly: false, forever: false }
+fn wanted(name: &str, partitions: u32) -> TopicSpec {
+    TopicSpec { name: name.into(), partitions, exact_partitions: false, retain_forever: false }
 }
 
-fn broker(topics: &[Wanted]) -> Embedded {
-    let broker = Embedded::start().unwrap();
+fn broker(topics: &[TopicSpec]) -> EmbeddedBroker {
+    let broker = EmbeddedBroker::start().unwrap();
     broker.create(topics).unwrap();
     broker
 }
 
 /// A connection on which `honest` is replaced by `hostile` in every answer. Both have the same length.
-fn altered(broker: &Embedded, honest: &[u8], hostile: &[u8]) -> Connection {
+fn altered(broker: &EmbeddedBroker, honest: &[u8], hostile: &[u8]) -> Connection {
     let bootstrap = proxy::start(&broker.address(), vec![(honest.to_vec(), hostile.to_vec())], None);
     Connection { bootstrap, ..Connection::default() }
 }
@@ -46,24 +47,26 @@ fn altered(broker: &Embedded, honest: &[u8], hostile: &[u8]) -> Connection {
 fn three_partitions_that_end_at_the_largest_offset_are_read_and_counted() {
     let broker = broker(&[wanted(TOPIC, 3), wanted("ai.anomalies.v1.dlq", 1)]);
     let det = Account::producer("det-1", "acme");
-    let writer = Writer::plain(&Connection { bootstrap: broker.address(), ..Connection::default() }).unwrap();
+    let writer =
+        Writer::non_transactional(&Connection { bootstrap: broker.address(), ..Connection::default() })
+            .unwrap();
     let mut ends = BTreeMap::new();
     for number in 0..3 {
         let events = (1..=7).map(|seq| {
             let value = signed(&det, &event(&det, number, seq, 1, "mailbox", "x@y")).bytes().to_vec();
             let partition = Partition { topic: 0, number };
-            (TOPIC.to_owned(), Outgoing { partition, seq, key: Vec::new(), value })
+            (TOPIC.to_owned(), OutboundRecord { partition, seq, key: Vec::new(), value })
         });
         writer.publish(&events.collect::<Vec<_>>()).unwrap();
-        ends.insert(Place { topic: TOPIC.into(), partition: number }, 7);
+        ends.insert(TopicPartition { topic: TOPIC.into(), partition: number }, 7);
     }
     // An answer about offsets has the timestamp -1, then the offset.
     let end = |offset: i64| [(-1_i64).to_be_bytes(), offset.to_be_bytes()].concat();
     let connection = altered(&broker, &end(7), &end(i64::MAX));
-    let mut sources = Sources::new(&connection, "cybermesh-1", &[TOPIC], Limits::default()).unwrap();
-    let mut node = Decides::default();
-    node.read_on(&mut sources, &BTreeMap::new(), &ends);
-    assert_eq!((sources.figures().lag, node.submitted.len()), (u64::MAX, 21));
+    let mut sources = InboundConsumer::new(&connection, "cybermesh-1", &[TOPIC], Limits::default()).unwrap();
+    let mut node = InstantNode::default();
+    node.read_until(&mut sources, &BTreeMap::new(), &ends);
+    assert_eq!((sources.stats().lag, node.submitted.len()), (u64::MAX, 21));
 }
 
 #[test]
@@ -71,7 +74,7 @@ fn a_topic_name_that_is_not_utf8_is_skipped_and_other_topics_are_served() {
     let broker = broker(&[wanted(TOPIC, 2), wanted("mangled", 1)]);
     let connection = altered(&broker, b"mangled", b"\xffangled");
     // The embedded broker cannot describe settings: this error comes after all topics were listed.
-    let error = futures::executor::block_on(prepare(&connection, &[wanted(TOPIC, 2)])).unwrap_err();
+    let error = futures::executor::block_on(ensure_topics(&connection, &[wanted(TOPIC, 2)])).unwrap_err();
     assert!(error.to_string().contains("Admin operation"), "{error}");
     let reader = Reader::new(&connection, "cybermesh-1", false).unwrap();
     assert!(reader.partitions("mangled").unwrap().is_empty());
@@ -79,9 +82,9 @@ fn a_topic_name_that_is_not_utf8_is_skipped_and_other_topics_are_served() {
 }
 
 /// Notes whether the gateway asked the chain for its numbers.
-struct Asked(bool);
+struct QueryRecorder(bool);
 
-impl Notary for Asked {
+impl GatewaySigner for QueryRecorder {
     fn producer(&self) -> Kid {
         Kid(Digest::ZERO)
     }
@@ -90,7 +93,7 @@ impl Notary for Asked {
         Ok(event)
     }
 
-    fn top(&mut self, _stream: u32) -> Result<u64, String> {
+    fn highest_seq(&mut self, _stream: u32) -> Result<u64, String> {
         self.0 = true;
         Ok(0)
     }
@@ -100,7 +103,7 @@ impl Notary for Asked {
 fn a_gateway_asks_the_chain_when_the_metadata_of_its_offset_is_not_utf8() {
     let broker = broker(&[wanted("alerts", 1)]);
     let source = "{ topic = 'alerts', number = 0, to = 'ai.anomalies.v1', format = 'ocsf' }";
-    let settings = Settings::read(&format!("network = 'n'\ntenant = 'acme'\nsource = [{source}]")).unwrap();
+    let settings = Settings::parse(&format!("network = 'n'\ntenant = 'acme'\nsource = [{source}]")).unwrap();
     let mut offsets = TopicPartitionList::new();
     let mut offset = offsets.add_partition("alerts", 0);
     offset.set_offset(Offset::Offset(0)).unwrap();
@@ -110,9 +113,9 @@ fn a_gateway_asks_the_chain_when_the_metadata_of_its_offset_is_not_utf8() {
     config.create::<BaseConsumer>().unwrap().commit(&offsets, CommitMode::Sync).unwrap();
 
     let mut gateway = Gateway::new(&altered(&broker, b"mangled", b"\xffangled"), &settings, "one").unwrap();
-    let (mut asked, begun) = (Asked(false), Instant::now());
+    let (mut asked, begun) = (QueryRecorder(false), Instant::now());
     while !asked.0 {
-        gateway = gateway.round(&mut asked).unwrap();
+        gateway = gateway.poll(&mut asked).unwrap();
         assert!(begun.elapsed() < PATIENCE, "the gateway got no partition");
     }
 }

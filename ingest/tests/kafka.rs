@@ -13,9 +13,10 @@ use cybermesh_effects::Account;
 use cybermesh_effects::items::{event, signed};
 use cybermesh_fixtures::fake::AcceptAll;
 use cybermesh_ingest::kafka::{
-    Connection, Place, Polled, Reader, Relay, Sender, Sources, Wanted, Writer, prepare, purge, read_at, scan,
+    Connection, InboundConsumer, Polled, Reader, Relay, Sender, TopicPartition, TopicSpec, Writer,
+    ensure_topics, purge, read_at, scan,
 };
-use cybermesh_ingest::relay::{Failure, Follower, Outgoing, Term};
+use cybermesh_ingest::relay::{Follower, OutboundRecord, PublishError, Term};
 use cybermesh_ingest::source::{Limits, Record};
 use cybermesh_verify::{Followed, Partition, Records};
 use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, TopicReplication};
@@ -47,10 +48,10 @@ fn make(new: &[NewTopic<'_>], topics: &[(String, i32)]) {
     // A busy broker says that it took too long, and makes them all the same; an idle one says so before it serves them.
     let (reader, begun) = (Reader::new(&connection(), "check", false).unwrap(), Instant::now());
     for (topic, count) in topics {
-        let places =
-            (0..u32::try_from(*count).unwrap()).map(|partition| Place { topic: topic.clone(), partition });
+        let places = (0..u32::try_from(*count).unwrap())
+            .map(|partition| TopicPartition { topic: topic.clone(), partition });
         for place in places {
-            while reader.ends(&place).is_err() {
+            while reader.watermarks(&place).is_err() {
                 assert!(begun.elapsed() < PATIENCE, "{place:?} is not served: {made:?}");
             }
         }
@@ -61,22 +62,27 @@ fn make(new: &[NewTopic<'_>], topics: &[(String, i32)]) {
 fn missing_topics_are_made_and_what_would_lose_records_is_named() {
     let compact = NewTopic::new("compact", 1, TopicReplication::Fixed(1)).set("cleanup.policy", "compact");
     make(&[compact], &[("compact".to_owned(), 1)]);
-    let wanted =
-        |name: &str, partitions| Wanted { name: name.into(), partitions, exactly: true, forever: false };
-    let look = |wanted: &[Wanted]| futures::executor::block_on(prepare(&connection(), wanted)).unwrap();
-    assert_eq!(look(&[wanted("missing", 3)]), <[String; 0]>::default());
+    let wanted = |name: &str, partitions| TopicSpec {
+        name: name.into(),
+        partitions,
+        exact_partitions: true,
+        retain_forever: false,
+    };
+    let check =
+        |wanted: &[TopicSpec]| futures::executor::block_on(ensure_topics(&connection(), wanted)).unwrap();
+    assert_eq!(check(&[wanted("missing", 3)]), <[String; 0]>::default());
     let reader = Reader::new(&connection(), "check", false).unwrap();
     assert_eq!(reader.partitions("missing").unwrap(), [0, 1, 2]);
-    let wrong = look(&[wanted("missing", 5), wanted("compact", 1)]);
+    let wrong = check(&[wanted("missing", 5), wanted("compact", 1)]);
     assert!(wrong[0].starts_with("topic missing has 3 partitions, the genesis says 5"), "{wrong:?}");
     assert!(wrong[1].starts_with("topic compact has cleanup.policy=compact"), "{wrong:?}");
     assert_eq!(wrong.len(), 2, "{wrong:?}");
 }
 
 /// All committed records of a partition.
-fn read_all(reader: &Reader, place: &Place) -> Vec<Record> {
-    let (low, high) = reader.ends(place).unwrap();
-    reader.read(place, low).unwrap();
+fn read_all(reader: &Reader, place: &TopicPartition) -> Vec<Record> {
+    let (low, high) = reader.watermarks(place).unwrap();
+    reader.assign(place, low).unwrap();
     let (mut records, begun) = (Vec::new(), Instant::now());
     while high > low && reader.positions().unwrap().get(place).is_none_or(|next| *next < high) {
         assert!(begun.elapsed() < PATIENCE, "{place:?} is not read to its end");
@@ -117,12 +123,13 @@ fn publishers_take_turns_and_every_record_stands_once_and_in_order() {
             // Every third time the other one has not heard yet that its term is over.
             let ours = number / 2 % 2 == place as u64 || number % 6 == 5;
             let term = Term { number: number / 2 + 1, ours, certified_ms: chain.now_ms };
-            let strange = relay.round(chain.now_ms + number, term, &seen, &AcceptAll).unwrap();
+            let strange = relay.poll(chain.now_ms + number, term, &seen, &AcceptAll).unwrap();
             assert!(strange.is_empty(), "{strange:?}");
         }
         chain.now_ms += 500;
         let heads = chain.heads();
-        let done = |relay: &mut Relay| heads.iter().all(|(one, head)| relay.follower().ends()[one] >= *head);
+        let done =
+            |relay: &mut Relay| heads.iter().all(|(one, head)| relay.follower().last_seqs()[one] >= *head);
         if number > 12 && relays.iter_mut().all(done) {
             break;
         }
@@ -130,7 +137,8 @@ fn publishers_take_turns_and_every_record_stands_once_and_in_order() {
     }
     let reader = Reader::new(&connection(), "check", true).unwrap();
     for (partition, head) in chain.heads() {
-        let place = Place { topic: topics.name(partition.topic).to_owned(), partition: partition.number };
+        let place =
+            TopicPartition { topic: topics.name(partition.topic).to_owned(), partition: partition.number };
         let found: Vec<_> = read_all(&reader, &place).into_iter().map(|one| one.value.unwrap()).collect();
         let expected = (1..=head).map(|seq| chain.record(partition, seq).unwrap().value.clone());
         assert!(found.iter().cloned().eq(expected), "{place:?}: {} records, {head} were sent", found.len());
@@ -141,8 +149,9 @@ fn publishers_take_turns_and_every_record_stands_once_and_in_order() {
 const TOPIC: &str = "read.events.v1";
 
 /// A node that starts, and reads until the positions stand at the last records.
-fn settle(node: &mut Decides, ends: &BTreeMap<Place, u64>) {
-    let mut sources = Sources::new(&connection(), "cybermesh-1", &[TOPIC], Limits::default()).unwrap();
+fn start_and_read(node: &mut Decides, ends: &BTreeMap<TopicPartition, u64>) {
+    let mut sources =
+        InboundConsumer::new(&connection(), "cybermesh-1", &[TOPIC], Limits::default()).unwrap();
     let begin = node.positions.clone();
     node.read_on(&mut sources, &begin, ends);
 }
@@ -167,9 +176,9 @@ fn positions_move_over_what_is_decided_or_a_dead_letter_and_a_new_topic_is_notic
             let headers = vec![("traceparent".to_owned(), Some(vec![b'0'; 55]))];
             writer.send(TOPIC, &Record { key, value: Some(value), headers, ..Record::default() }, 0).unwrap();
         }
-        let (begun, mut standing) = (Instant::now(), 0);
-        while standing < count {
-            standing += writer.acknowledged().len() as u64;
+        let (begun, mut delivered) = (Instant::now(), 0);
+        while delivered < count {
+            delivered += writer.delivery_reports().len() as u64;
             assert!(begun.elapsed() < PATIENCE);
         }
         written += count;
@@ -177,18 +186,18 @@ fn positions_move_over_what_is_decided_or_a_dead_letter_and_a_new_topic_is_notic
     write(1000);
     let reader = Reader::new(&connection(), "check", false).unwrap();
     let ends = || {
-        let places = (0..3).map(|partition| Place { topic: TOPIC.into(), partition });
-        places.map(|place| (place.clone(), reader.ends(&place).unwrap().1)).collect::<BTreeMap<_, _>>()
+        let places = (0..3).map(|partition| TopicPartition { topic: TOPIC.into(), partition });
+        places.map(|place| (place.clone(), reader.watermarks(&place).unwrap().1)).collect::<BTreeMap<_, _>>()
     };
     let mut node = Decides::default();
-    settle(&mut node, &ends());
+    start_and_read(&mut node, &ends());
     assert_eq!(node.submitted.len(), 900, "all but what is unsigned");
-    let dead = read_all(&reader, &Place { topic: letters, partition: 0 });
+    let dead = read_all(&reader, &TopicPartition { topic: letters, partition: 0 });
     assert_eq!(dead.len(), 200);
     assert!(dead.iter().all(|letter| letter.headers[0].0 == "traceparent"));
 
     write(100);
-    settle(&mut node, &ends());
+    start_and_read(&mut node, &ends());
     assert_eq!((node.submitted.len(), node.strange.len()), (990, 0), "nothing twice after a start");
 
     futures::executor::block_on(admin().delete_topics(&[TOPIC], &AdminOptions::new())).unwrap();
@@ -199,7 +208,7 @@ fn positions_move_over_what_is_decided_or_a_dead_letter_and_a_new_topic_is_notic
     create(&[(TOPIC.into(), 3)]);
     write(600);
     node.submitted.clear();
-    settle(&mut node, &ends());
+    start_and_read(&mut node, &ends());
     assert_eq!(
         (node.submitted.len(), node.strange.iter().map(String::as_str).collect::<Vec<_>>()),
         (540, vec!["Replaced"])
@@ -211,13 +220,13 @@ fn a_topic_is_read_as_a_whole_and_what_is_old_in_it_is_deleted() {
     let topic = "old.dlq".to_owned();
     create(&[(topic.clone(), 2)]);
     let (writer, begun) = (Sender::new(&connection()).unwrap(), Instant::now());
-    let mut standing = 0;
+    let mut delivered = 0;
     for number in 0..500_usize {
         let key = Some(number.to_be_bytes().to_vec());
         writer.send(&topic, &Record { key, value: Some(vec![7; 100]), ..Record::default() }, number).unwrap();
     }
-    while standing < 500 {
-        standing += writer.acknowledged().len();
+    while delivered < 500 {
+        delivered += writer.delivery_reports().len();
         assert!(begun.elapsed() < PATIENCE);
     }
     let all = || {
@@ -238,18 +247,18 @@ fn a_topic_is_read_as_a_whole_and_what_is_old_in_it_is_deleted() {
 
 /// Writes so many records of so many bytes that are no events, and waits until they stand.
 fn write_noise(topic: &str, count: usize, bytes: usize) {
-    let (writer, begun, mut standing) = (Sender::new(&connection()).unwrap(), Instant::now(), 0);
+    let (writer, begun, mut delivered) = (Sender::new(&connection()).unwrap(), Instant::now(), 0);
     for number in 0..count {
         writer.send(topic, &Record { value: Some(vec![7; bytes]), ..Record::default() }, number).unwrap();
     }
-    while standing < count {
-        standing += writer.acknowledged().iter().filter(|(_, written)| written.is_ok()).count();
+    while delivered < count {
+        delivered += writer.delivery_reports().iter().filter(|(_, written)| written.is_ok()).count();
         assert!(begun.elapsed() < PATIENCE);
     }
 }
 
 /// Deletes what stands below an offset, as retention does.
-fn expire(place: &Place, below: u64) {
+fn expire(place: &TopicPartition, below: u64) {
     let mut list = TopicPartitionList::new();
     let offset = Offset::Offset(below.try_into().unwrap());
     list.add_partition_offset(&place.topic, 0, offset).unwrap();
@@ -259,10 +268,12 @@ fn expire(place: &Place, below: u64) {
 
 #[test]
 fn records_that_expire_before_they_are_read_are_named_and_the_rest_is_read() {
-    let place = Place { topic: "expires".into(), partition: 0 };
+    let place = TopicPartition { topic: "expires".into(), partition: 0 };
     create(&[(place.topic.clone(), 1), ("expires.dlq".into(), 1)]);
-    let sources =
-        || Sources::new(&connection(), "cybermesh-1", &[place.topic.as_str()], Limits::default()).unwrap();
+    let sources = || {
+        InboundConsumer::new(&connection(), "cybermesh-1", &[place.topic.as_str()], Limits::default())
+            .unwrap()
+    };
     let at = |end: u64| BTreeMap::from([(place.clone(), end)]);
     let mut node = Decides::default();
     write_noise(&place.topic, 10, 100);
@@ -285,13 +296,14 @@ fn records_that_expire_before_they_are_read_are_named_and_the_rest_is_read() {
 
 #[test]
 fn an_event_with_a_header_name_that_is_no_text_is_read_as_one_without() {
-    let place = Place { topic: "raw".into(), partition: 0 };
+    let place = TopicPartition { topic: "raw".into(), partition: 0 };
     create(&[(place.topic.clone(), 1), ("raw.dlq".into(), 1)]);
     let det = Account::producer("det-1", "acme");
     let value = signed(&det, &event(&det, 0, 1, 1, "mailbox", "x@y")).bytes().to_vec();
     raw::write(&connection().bootstrap, &place.topic, &value, b"\xff\xfe");
     let mut node = Decides::default();
-    let mut sources = Sources::new(&connection(), "cybermesh-1", &[&place.topic], Limits::default()).unwrap();
+    let mut sources =
+        InboundConsumer::new(&connection(), "cybermesh-1", &[&place.topic], Limits::default()).unwrap();
     node.read_on(&mut sources, &BTreeMap::new(), &BTreeMap::from([(place, 1)]));
     assert_eq!(node.submitted.len(), 1);
 }
@@ -301,13 +313,13 @@ fn who_is_fenced_off_amid_its_records_is_told_so() {
     create(&[("fenced".into(), 1)]);
     let record = |seq| {
         let partition = Partition { topic: 0, number: 0 };
-        ("fenced".to_owned(), Outgoing { partition, seq, key: Vec::new(), value: vec![7; 10_000] })
+        ("fenced".to_owned(), OutboundRecord { partition, seq, key: Vec::new(), value: vec![7; 10_000] })
     };
     let records: Vec<_> = (1..=1000).map(record).collect();
     let first = Writer::fence(&connection(), "somebody").unwrap();
     first.publish(&records).unwrap();
     let second = Writer::fence(&connection(), "somebody").unwrap();
     // Most of them never leave: the client drops them with a reason of its own.
-    assert_eq!(first.publish(&records), Err(Failure::Fenced));
+    assert_eq!(first.publish(&records), Err(PublishError::Fenced));
     second.publish(&records).unwrap();
 }

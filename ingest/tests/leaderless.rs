@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use common::decides::Decides;
 use cybermesh_effects::Account;
 use cybermesh_effects::items::{event, signed};
-use cybermesh_ingest::kafka::{Connection, Place, Sources, Writer};
-use cybermesh_ingest::relay::Outgoing;
+use cybermesh_ingest::kafka::{Connection, InboundConsumer, TopicPartition, Writer};
+use cybermesh_ingest::relay::OutboundRecord;
 use cybermesh_ingest::source::Limits;
 use cybermesh_verify::Partition;
 use rdkafka::mocking::MockCluster;
@@ -29,13 +29,13 @@ fn a_partition_without_a_leader_holds_up_no_other_and_is_begun_once_it_has_one()
         let events = (1..=10).map(|seq| {
             let value = signed(&det, &event(&det, number, seq, 1, "mailbox", "x@y")).bytes().to_vec();
             let partition = Partition { topic: 0, number };
-            (TOPIC.to_owned(), Outgoing { partition, seq, key: Vec::new(), value })
+            (TOPIC.to_owned(), OutboundRecord { partition, seq, key: Vec::new(), value })
         });
-        Writer::plain(&connection).unwrap().publish(&events.collect::<Vec<_>>()).unwrap();
-        ends.insert(Place { topic: TOPIC.into(), partition: number }, 10);
+        Writer::non_transactional(&connection).unwrap().publish(&events.collect::<Vec<_>>()).unwrap();
+        ends.insert(TopicPartition { topic: TOPIC.into(), partition: number }, 10);
         ends.clone()
     };
-    let sources = || Sources::new(&connection, "cybermesh-1", &[TOPIC], Limits::default()).unwrap();
+    let sources = || InboundConsumer::new(&connection, "cybermesh-1", &[TOPIC], Limits::default()).unwrap();
     let mut node = Decides::default();
     node.read_on(&mut sources(), &BTreeMap::new(), &write(0));
 

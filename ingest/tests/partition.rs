@@ -3,13 +3,13 @@
 
 use std::collections::BTreeMap;
 
-use cybermesh_ingest::source::{Claim, Effect, Input, Limits, Partition, Record};
+use cybermesh_ingest::source::{Effect, EventMeta, Input, Limits, PartitionState, Record};
 use cybermesh_proto::planted::{Fault, plant};
 use cybermesh_proto::{Code, Digest, ItemId, Kid, Refusal};
 use proptest::prelude::*;
 
 const LIMITS: Limits =
-    Limits { records: 100, bytes: 1 << 20, at_gate: 1 << 20, takeover_ms: 100, patience_ms: 1000 };
+    Limits { records: 100, bytes: 1 << 20, at_gate: 1 << 20, takeover_ms: 100, retry_ms: 1000 };
 /// Of the model: a narrow gate.
 const NARROW: Limits = Limits { at_gate: 3, ..LIMITS };
 
@@ -21,9 +21,9 @@ fn id(content: u8) -> ItemId {
     ItemId(Digest::new([content; 32]))
 }
 
-fn claim(content: u8) -> Result<Claim, Refusal> {
+fn claim(content: u8) -> Result<EventMeta, Refusal> {
     let producer = Kid(Digest::new([content % 3; 32]));
-    Ok(Claim { id: id(content), producer, stream: 0, seq: content.into(), created_at_ms: 0 })
+    Ok(EventMeta { id: id(content), producer, stream: 0, seq: content.into(), created_at_ms: 0 })
 }
 
 fn read(offset: u64, content: u8, rank: usize) -> Input {
@@ -36,7 +36,7 @@ fn junk(offset: u64, content: u8, rank: usize) -> Input {
 }
 
 fn refused(content: u8, code: Code) -> Input {
-    Input::Left(id(content), Refusal::new(code, ""))
+    Input::Dropped(id(content), Refusal::new(code, ""))
 }
 
 fn submitted(effects: &[Effect]) -> Vec<u64> {
@@ -49,7 +49,7 @@ fn submitted(effects: &[Effect]) -> Vec<u64> {
 
 fn buried(effects: &[Effect]) -> Vec<(u64, Code)> {
     let letter = |effect: &Effect| match effect {
-        Effect::Bury(record, refusal) => Some((record.offset, refusal.code)),
+        Effect::DeadLetter(record, refusal) => Some((record.offset, refusal.code)),
         _ => None,
     };
     effects.iter().filter_map(letter).collect()
@@ -57,14 +57,14 @@ fn buried(effects: &[Effect]) -> Vec<(u64, Code)> {
 
 fn moved(effects: &[Effect]) -> Option<u64> {
     effects.iter().find_map(|effect| match effect {
-        Effect::Moved(position) => Some(position.offset.get()),
+        Effect::Advanced(position) => Some(position.offset.get()),
         _ => None,
     })
 }
 
 #[test]
 fn what_was_decided_while_it_waited_for_room_is_not_handed_in_again() {
-    let mut partition = Partition::new(LIMITS);
+    let mut partition = PartitionState::new(LIMITS);
     assert_eq!(submitted(&partition.step(read(1, 1, 0))), [1]);
     assert_eq!(submitted(&partition.step(read(2, 2, 0))), [2]);
     assert_eq!(submitted(&partition.step(refused(2, Code::MempoolFull))), [0_u64; 0]);
@@ -127,7 +127,7 @@ proptest! {
 
     #[test]
     fn the_position_is_the_end_of_what_a_plain_list_calls_final(acts in prop::collection::vec(act(), 1..120)) {
-        let mut partition = Partition::new(NARROW);
+        let mut partition = PartitionState::new(NARROW);
         let mut at_gate = 0;
         let mut list: BTreeMap<u64, Plain> = BTreeMap::new();
         let (mut now, mut next, mut position) = (0, 0, None);
@@ -149,7 +149,7 @@ proptest! {
                     for one in list.values_mut().filter(|one| one.content == content && one.offered && !one.is_final()) {
                         let is_full = code == Code::MempoolFull;
                         let since = if is_full { now } else { *one.refused.get_or_insert(now) };
-                        let patient = now - since < LIMITS.patience_ms;
+                        let patient = now - since < LIMITS.retry_ms;
                         one.judged = match code {
                             Code::MempoolFull => false,
                             Code::AuthnDenySignature | Code::AuthzDenyType => true,
@@ -167,12 +167,12 @@ proptest! {
                     let Some(one) = list.get_mut(&offset) else { continue };
                     one.letter |= honest;
                     let told = if honest { one.content } else { one.content + 1 };
-                    partition.step(Input::Letter(offset, record(offset, told).mark()))
+                    partition.step(Input::DeadLetterSeen(offset, record(offset, told).hash()))
                 }
                 Act::Written(offset) => {
                     let Some(one) = list.get_mut(&offset).filter(|one| one.judged) else { continue };
                     one.letter = true;
-                    partition.step(Input::Written(offset))
+                    partition.step(Input::DeadLetterWritten(offset))
                 }
                 Act::Answered if at_gate == 0 => continue,
                 Act::Answered => {
@@ -197,7 +197,7 @@ proptest! {
             prop_assert_eq!(position, expected);
         }
         // Nobody stands at the gate for ever: once it answers, everything that is due was handed in.
-        let mut handed_in = submitted(&partition.step(Input::Block(now + 10 * LIMITS.patience_ms)));
+        let mut handed_in = submitted(&partition.step(Input::Block(now + 10 * LIMITS.retry_ms)));
         at_gate += handed_in.len();
         while at_gate > 0 {
             let next = submitted(&partition.step(Input::Answered));
@@ -220,7 +220,7 @@ impl Plain {
 #[test]
 fn the_node_in_turn_hands_in_at_once_and_each_other_one_a_takeover_later() {
     for rank in 0..4_u64 {
-        let mut partition = Partition::new(LIMITS);
+        let mut partition = PartitionState::new(LIMITS);
         let mut at = None;
         let first = partition.step(read(5, 1, usize::try_from(rank).unwrap()));
         if !submitted(&first).is_empty() {
@@ -237,9 +237,9 @@ fn the_node_in_turn_hands_in_at_once_and_each_other_one_a_takeover_later() {
 
 #[test]
 fn a_letter_of_the_node_in_turn_withholds_no_sound_event() {
-    let mut partition = Partition::new(LIMITS);
+    let mut partition = PartitionState::new(LIMITS);
     assert!(partition.step(read(0, 1, 1)).is_empty());
-    assert!(partition.step(Input::Letter(0, record(0, 1).mark())).is_empty());
+    assert!(partition.step(Input::DeadLetterSeen(0, record(0, 1).hash())).is_empty());
     let effects = partition.step(Input::Block(100));
     assert_eq!((submitted(&effects), moved(&effects)), (vec![0], None));
     // This node finds its signature bad after all: the letter stands, and nothing is written twice.
@@ -251,9 +251,9 @@ fn a_letter_of_the_node_in_turn_withholds_no_sound_event() {
 fn mistakes_put_in_on_purpose_are_found() {
     // A silent node in turn, and one that buries what is sound.
     let story = || {
-        let mut partition = Partition::new(LIMITS);
+        let mut partition = PartitionState::new(LIMITS);
         let mut effects = partition.step(read(0, 1, 1));
-        effects.extend(partition.step(Input::Letter(0, record(0, 1).mark())));
+        effects.extend(partition.step(Input::DeadLetterSeen(0, record(0, 1).hash())));
         effects.extend(partition.step(Input::Block(100)));
         let handed_in = submitted(&effects) == [0] && moved(&effects).is_none();
         handed_in && moved(&partition.step(Input::Decided(id(1)))) == Some(0)
@@ -268,7 +268,7 @@ fn mistakes_put_in_on_purpose_are_found() {
 
 #[test]
 fn a_producer_with_its_share_holds_up_itself_alone_and_not_for_ever() {
-    let mut partition = Partition::new(LIMITS);
+    let mut partition = PartitionState::new(LIMITS);
     assert_eq!(submitted(&partition.step(read(0, 3, 0))), [0]);
     assert!(partition.step(refused(3, Code::MempoolShare)).is_empty());
     assert_eq!(submitted(&partition.step(read(1, 6, 0))), [0_u64; 0], "the same producer");
@@ -279,13 +279,13 @@ fn a_producer_with_its_share_holds_up_itself_alone_and_not_for_ever() {
         letters = buried(&partition.step(refused(3, Code::MempoolShare)));
     }
     assert_eq!(letters, [(0, Code::MempoolShare)]);
-    assert!(partition.step(Input::Unwritten(0)).len() == 1, "until it stands");
-    assert_eq!(moved(&partition.step(Input::Written(0))), Some(0));
+    assert!(partition.step(Input::DeadLetterFailed(0)).len() == 1, "until it stands");
+    assert_eq!(moved(&partition.step(Input::DeadLetterWritten(0))), Some(0));
 }
 
 #[test]
 fn a_full_mempool_is_waited_for_without_end() {
-    let mut partition = Partition::new(LIMITS);
+    let mut partition = PartitionState::new(LIMITS);
     assert_eq!(submitted(&partition.step(read(0, 1, 0))), [0]);
     for now in (100..100_000).step_by(100) {
         assert!(partition.step(refused(1, Code::MempoolFull)).is_empty());
@@ -295,7 +295,7 @@ fn a_full_mempool_is_waited_for_without_end() {
 
 #[test]
 fn reading_pauses_when_much_is_not_final_and_goes_on_at_the_half() {
-    let mut partition = Partition::new(LIMITS);
+    let mut partition = PartitionState::new(LIMITS);
     let flow = |effects: &[Effect]| {
         effects.iter().find(|one| matches!(one, Effect::Pause | Effect::Resume)).cloned()
     };
@@ -311,7 +311,7 @@ fn reading_pauses_when_much_is_not_final_and_goes_on_at_the_half() {
 
 #[test]
 fn an_event_that_waits_for_its_key_holds_up_nothing_behind_it() {
-    let mut partition = Partition::new(LIMITS);
+    let mut partition = PartitionState::new(LIMITS);
     assert_eq!(submitted(&partition.step(read(0, 1, 0))), [0]);
     assert!(partition.step(refused(1, Code::AuthnDenyUnknownKey)).is_empty());
     for offset in 1..=1000 {
@@ -323,7 +323,7 @@ fn an_event_that_waits_for_its_key_holds_up_nothing_behind_it() {
 
 #[test]
 fn a_crowd_of_unknown_keys_is_not_waited_for() {
-    let mut partition = Partition::new(Limits { records: 10_000, ..LIMITS });
+    let mut partition = PartitionState::new(Limits { records: 10_000, ..LIMITS });
     let mut letters = Vec::new();
     for offset in 0..1030 {
         assert_eq!(submitted(&partition.step(read(offset, 1, 0))), [offset]);
@@ -334,18 +334,18 @@ fn a_crowd_of_unknown_keys_is_not_waited_for() {
 
 #[test]
 fn a_copy_with_a_broken_signature_ends_alone() {
-    let mut partition = Partition::new(LIMITS);
+    let mut partition = PartitionState::new(LIMITS);
     assert_eq!(submitted(&partition.step(read(0, 1, 0))), [0]);
     assert_eq!(submitted(&partition.step(read(1, 1, 0))), [1], "the same event, signed otherwise");
     let effects = partition.step(Input::Refused(1, id(1), Refusal::new(Code::AuthnDenySignature, "")));
     assert_eq!((buried(&effects), moved(&effects)), (vec![(1, Code::AuthnDenySignature)], None));
-    assert_eq!(moved(&partition.step(Input::Written(1))), None, "the sound one is not decided");
+    assert_eq!(moved(&partition.step(Input::DeadLetterWritten(1))), None, "the sound one is not decided");
     assert_eq!(moved(&partition.step(Input::Decided(id(1)))), Some(1));
 }
 
 #[test]
 fn nothing_is_read_too_far_ahead_of_what_waits() {
-    let mut partition = Partition::new(LIMITS);
+    let mut partition = PartitionState::new(LIMITS);
     assert_eq!(submitted(&partition.step(read(0, 1, 0))), [0]);
     let is_pause = |effects: &[Effect]| effects.contains(&Effect::Pause);
     let paused = (1..200_000).find(|offset| {

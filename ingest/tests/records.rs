@@ -13,7 +13,7 @@ use cybermesh_proto::{Code, Count, Epoch};
 use cybermesh_verify::{Followed, Judged, Partition, Read, Records};
 
 /// What is wrong at an offset: a repetition, a gap after a number, or a refusal.
-type Wrong = (Partition, u64, Result<Option<u64>, Code>);
+type Finding = (Partition, u64, Result<Option<u64>, Code>);
 
 /// What somebody saved: all records of each partition, in order.
 struct Saved {
@@ -49,7 +49,7 @@ impl Saved {
     }
 
     /// Everything that is wrong, by offset, and which partitions end before their heads.
-    fn check(&self) -> (Vec<Wrong>, Vec<(Partition, u64)>) {
+    fn check(&self) -> (Vec<Finding>, Vec<(Partition, u64)>) {
         let from = self.chain.topics.partitions().map(|one| (one, Some(0)));
         let followed = Followed::new(self.chain.world.trusted.clone());
         let mut records = Records::new(self.chain.topics.clone(), followed, from, 10_000);
@@ -60,13 +60,13 @@ impl Saved {
         records.asks();
         records.settle();
         read.extend(records.judge(&AcceptAll));
-        let wrong = read.into_iter().filter_map(|read| match read.judged {
+        let findings = read.into_iter().filter_map(|read| match read.judged {
             Judged::Next => None,
             Judged::Repeated => Some((read.partition, read.offset, Ok(None))),
             Judged::Gap { after } => Some((read.partition, read.offset, Ok(Some(after)))),
             Judged::Refused(refusal) => Some((read.partition, read.offset, Err(refusal.code))),
         });
-        (wrong.collect(), records.behind())
+        (findings.collect(), records.behind())
     }
 }
 
@@ -81,9 +81,9 @@ fn whatever_was_done_to_a_record_is_found_at_its_place() {
     let changed = |change: &dyn Fn(&mut Vec<Vec<u8>>)| {
         let mut saved = Saved::new();
         change(saved.of(busy));
-        let (wrong, behind) = saved.check();
-        assert!(wrong.iter().all(|(partition, _, _)| *partition == busy), "{wrong:?}");
-        (wrong.first().map(|(_, offset, what)| (*offset, *what)), behind.len())
+        let (findings, behind) = saved.check();
+        assert!(findings.iter().all(|(partition, _, _)| *partition == busy), "{findings:?}");
+        (findings.first().map(|(_, offset, what)| (*offset, *what)), behind.len())
     };
     assert_eq!(changed(&|records| drop(records.remove(2))), (Some((2, Ok(Some(2)))), 1), "removed");
     assert_eq!(changed(&|records| drop(records.pop())), (None, 1), "removed at the end");
@@ -120,13 +120,19 @@ fn without_its_commits_record_nothing_of_a_height_is_proven() {
     let mut saved = Saved::new();
     let commits = saved.chain.topics.commits();
     saved.of(commits).pop();
-    let (wrong, _) = saved.check();
-    assert!(!wrong.is_empty() && wrong.iter().all(|one| one.2 == Err(Code::RecordUnproven)), "{wrong:?}");
+    let (findings, _) = saved.check();
+    assert!(
+        !findings.is_empty() && findings.iter().all(|one| one.2 == Err(Code::RecordUnproven)),
+        "{findings:?}"
+    );
     let mut saved = Saved::new();
     let epochs = saved.chain.topics.epochs();
     saved.of(epochs).clear();
-    let (wrong, _) = saved.check();
-    assert!(wrong.iter().any(|one| one.0 == commits && one.2 == Err(Code::RecordUnproven)), "{wrong:?}");
+    let (findings, _) = saved.check();
+    assert!(
+        findings.iter().any(|one| one.0 == commits && one.2 == Err(Code::RecordUnproven)),
+        "{findings:?}"
+    );
 }
 
 #[test]
@@ -134,11 +140,11 @@ fn a_commits_record_of_an_epoch_that_never_begins_does_not_stop_the_reading_of_c
     let saved = Saved::new();
     let commits = saved.chain.topics.commits();
     let genuine = &saved.topics.iter().find(|(one, _)| *one == commits).unwrap().1[0];
-    let mut lie: CommitsRecord = decode_canonical(genuine).unwrap();
-    lie.decision.epoch = Epoch::new(99);
+    let mut forged: CommitsRecord = decode_canonical(genuine).unwrap();
+    forged.decision.epoch = Epoch::new(99);
     let followed = Followed::new(saved.chain.world.trusted.clone());
     let mut records = Records::new(saved.chain.topics.clone(), followed, [], 10_000);
-    records.take(commits, 0, encode_canonical(&lie));
+    records.take(commits, 0, encode_canonical(&forged));
     for offset in 1.. {
         if !records.has_room(commits) {
             break;
@@ -199,8 +205,8 @@ fn who_holds_keys_that_have_ended_cannot_tell_the_past_anew() {
     let heads = OutboxHeads(List::new(heads).unwrap());
     let mut decision = first.decision;
     decision.outbox.heads_hash = heads.hash();
-    let lie = CommitsRecord { grounds: Grounds::Certificate(certificate(&decision)), decision, heads };
-    records.take(commits, 999, encode_canonical(&lie));
+    let forged = CommitsRecord { grounds: Grounds::Certificate(certificate(&decision)), decision, heads };
+    records.take(commits, 999, encode_canonical(&forged));
     let read = records.judge(&AcceptAll);
     assert!(
         matches!(&read[..], [Read { judged: Judged::Refused(refusal), .. }] if refusal.code == Code::RecordOrder),

@@ -17,11 +17,11 @@ use cybermesh_verify::{Followed, Judged, Partition, Records};
 
 /// What may go wrong in a run.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Trouble {
+enum FaultMode {
     /// Nodes die and sleep.
     Crashes,
     /// And somebody with the credentials of a publisher writes what it likes.
-    Lies,
+    Forgeries,
 }
 
 struct Run {
@@ -30,8 +30,8 @@ struct Run {
     bus: Bus,
     nodes: Vec<Node>,
     /// Until which step a node is stopped.
-    asleep: Vec<u64>,
-    told: u64,
+    paused_until: Vec<u64>,
+    report_seq: u64,
     /// How often a publisher was killed at each of its works.
     killed: BTreeMap<&'static str, u32>,
 }
@@ -39,47 +39,47 @@ struct Run {
 impl Run {
     fn new(seed: u64) -> Self {
         let chain = Chain::new();
-        let nodes = (0..4).map(|place| Node::new(place, &chain)).collect();
+        let nodes = (0..4).map(|index| Node::new(index, &chain)).collect();
         Self {
             rng: Rng::new(seed),
             chain,
             bus: Bus::default(),
             nodes,
-            asleep: vec![0; 4],
-            told: 0,
+            paused_until: vec![0; 4],
+            report_seq: 0,
             killed: BTreeMap::new(),
         }
     }
 
     fn block(&mut self, now: u64, events: u64) {
         let mut items: Vec<_> = (0..events).map(|_| self.chain.event(self.rng.below(9))).collect();
-        let awake = self.nodes.iter_mut().zip(&self.asleep).filter(|(_, until)| **until <= now);
+        let awake = self.nodes.iter_mut().zip(&self.paused_until).filter(|(_, until)| **until <= now);
         for (node, _) in awake {
-            self.told += 1;
+            self.report_seq += 1;
             let ends: Vec<_> =
                 node.report().iter().map(|end| (end.topic, end.partition, end.seq.get())).collect();
             if !ends.is_empty() {
-                items.push(report(&self.chain.world, node.place, self.told, &ends));
+                items.push(report(&self.chain.world, node.place, self.report_seq, &ends));
             }
         }
         let ms = 50 + self.rng.below(1000);
         self.chain.block(ms, items);
     }
 
-    fn step(&mut self, now: u64, trouble: Option<Trouble>) {
-        let place = self.rng.below(4) as usize;
+    fn step(&mut self, now: u64, faults: Option<FaultMode>) {
+        let index = self.rng.below(4) as usize;
         if self.rng.once_in(30) {
-            let events = if trouble.is_some() { self.rng.below(8) } else { 0 };
+            let events = if faults.is_some() { self.rng.below(8) } else { 0 };
             self.block(now, events);
         }
         if now == 1000 && self.rng.once_in(2) {
             self.chain.change_validators();
         }
-        self.bus_moves();
-        if self.asleep[place] > now {
+        self.step_broker();
+        if self.paused_until[index] > now {
             return;
         }
-        let (chain, node) = (&self.chain, &mut self.nodes[place]);
+        let (chain, node) = (&self.chain, &mut self.nodes[index]);
         // Who has slept acts on what it knew before it hears of anything new.
         if chain.height() > node.seen && self.rng.once_in(2) {
             node.apply(chain);
@@ -92,22 +92,22 @@ impl Run {
         }
         for _ in 0..4 {
             let at = node.work.name();
-            if trouble.is_some() && self.rng.once_in(if at == "rest" { 400 } else { 10 }) {
+            if faults.is_some() && self.rng.once_in(if at == "rest" { 400 } else { 10 }) {
                 *self.killed.entry(at).or_default() += 1;
-                let forgets = self.rng.once_in(4);
-                node.kill(chain, forgets);
+                let wipe_store = self.rng.once_in(4);
+                node.kill(chain, wipe_store);
             }
             node.publish(chain, &mut self.bus, &mut self.rng);
         }
-        if trouble.is_some() && self.rng.once_in(80) {
-            self.asleep[place] = now + self.rng.below(600);
+        if faults.is_some() && self.rng.once_in(80) {
+            self.paused_until[index] = now + self.rng.below(600);
         }
-        if trouble == Some(Trouble::Lies) && self.rng.once_in(20) {
-            self.lie();
+        if faults == Some(FaultMode::Forgeries) && self.rng.once_in(20) {
+            self.forge();
         }
     }
 
-    fn bus_moves(&mut self) {
+    fn step_broker(&mut self) {
         if self.rng.once_in(2) {
             self.bus.deliver();
         }
@@ -118,7 +118,7 @@ impl Run {
 
     /// Something that no honest publisher writes: of the past, of the future, altered, in another place, in a transaction that
     /// stays open.
-    fn lie(&mut self) {
+    fn forge(&mut self) {
         let partitions: Vec<_> = self.chain.topics.partitions().collect();
         let partition = *self.rng.pick(&partitions);
         let from = *self.rng.pick(&partitions);
@@ -129,8 +129,8 @@ impl Run {
             _ => self.bus.anything(from, offset).unwrap_or_else(|| vec![7; 20]),
         };
         if self.rng.once_in(4) {
-            let place = self.rng.below(value.len() as u64) as usize;
-            value[place] ^= 1;
+            let index = self.rng.below(value.len() as u64) as usize;
+            value[index] ^= 1;
         }
         if self.rng.once_in(3) {
             let producer = self.bus.fence();
@@ -149,10 +149,10 @@ impl Run {
     }
 
     /// A long trouble, and then peace until everything is confirmed.
-    fn play(seed: u64, trouble: Trouble) -> Result<Self, String> {
+    fn play(seed: u64, faults: FaultMode) -> Result<Self, String> {
         let mut run = Self::new(seed);
         let steps = 2000;
-        (0..steps).for_each(|now| run.step(now, Some(trouble)));
+        (0..steps).for_each(|now| run.step(now, Some(faults)));
         let mut now = steps + 1000;
         while run.waiting() > 0 {
             run.step(now, None);
@@ -206,7 +206,7 @@ fn consume(run: &Run) -> (BTreeMap<Partition, Vec<u64>>, u64) {
 
 /// Nodes die and sleep: even who knows no rule reads every record once and in order.
 fn crashes(seed: u64) -> Result<Run, String> {
-    let run = Run::play(seed, Trouble::Crashes)?;
+    let run = Run::play(seed, FaultMode::Crashes)?;
     if let Some((partition, _)) = run.chain.heads().iter().find(|(one, head)| !run.is_exact(**one, **head)) {
         return Err(format!("{partition:?} has not every record once and in order"));
     }
@@ -217,16 +217,16 @@ fn crashes(seed: u64) -> Result<Run, String> {
 }
 
 /// Somebody lies besides: who follows the rule applies every record once and in order, and every record stands.
-fn lies(seed: u64) -> Result<u64, String> {
-    let run = Run::play(seed, Trouble::Lies)?;
+fn forgeries(seed: u64) -> Result<u64, String> {
+    let run = Run::play(seed, FaultMode::Forgeries)?;
     let (applied, filled) = consume(&run);
     for (partition, head) in run.chain.heads() {
         if !applied.get(&partition).is_some_and(|applied| applied.iter().copied().eq(1..=head)) {
             return Err(format!("{partition:?} is not applied once and in order up to {head}"));
         }
-        let standing: BTreeSet<_> =
+        let published: BTreeSet<_> =
             run.bus.read(partition, 0, usize::MAX).0.into_iter().map(|one| one.1).collect();
-        if (1..=head).any(|seq| !standing.contains(&run.chain.record(partition, seq).unwrap().value)) {
+        if (1..=head).any(|seq| !published.contains(&run.chain.record(partition, seq).unwrap().value)) {
             return Err(format!("{partition:?} lacks a record"));
         }
     }
@@ -252,20 +252,21 @@ fn whoever_dies_or_sleeps_every_record_stands_once_and_in_order() {
 
 #[test]
 fn a_liar_with_a_publishers_credentials_costs_consumers_a_gap_at_most() {
-    let filled: u64 = seeds().map(|seed| lies(seed).unwrap_or_else(|why| panic!("seed {seed}: {why}"))).sum();
+    let filled: u64 =
+        seeds().map(|seed| forgeries(seed).unwrap_or_else(|why| panic!("seed {seed}: {why}"))).sum();
     println!("{filled} records were filled from an API");
 }
 
 #[test]
 fn mistakes_put_in_on_purpose_are_found() {
-    let found = |fault, story: fn(u64) -> Result<(), String>| {
+    let found = |fault, scenario: fn(u64) -> Result<(), String>| {
         plant(Some(fault));
-        let found = (0..40).find_map(|seed| story(seed).err().map(|why| format!("seed {seed}: {why}")));
+        let found = (0..40).find_map(|seed| scenario(seed).err().map(|why| format!("seed {seed}: {why}")));
         plant(None);
         println!("{fault:?}: {}", found.as_deref().unwrap_or("not found"));
         found.is_some()
     };
     assert!(found(Fault::ScanBeforeFence, |seed| crashes(seed).map(drop)));
-    assert!(found(Fault::TailTrusted, |seed| lies(seed).map(drop)));
-    assert!(found(Fault::RepetitionsApplied, |seed| lies(seed).map(drop)));
+    assert!(found(Fault::TailTrusted, |seed| forgeries(seed).map(drop)));
+    assert!(found(Fault::RepetitionsApplied, |seed| forgeries(seed).map(drop)));
 }

@@ -163,7 +163,7 @@ fn a_delivery_fails_with_an_unknown_error() {
         let sender = Sender::new(&Connection { bootstrap, ..Connection::default() }).unwrap();
         let record = Record { offset: 0, key: None, value: None, headers: Vec::new(), time_ms: 0 };
         sender.send("t", &record, 0).unwrap();
-        match until(|| sender.acknowledged().pop()).1 {
+        match until(|| sender.delivery_reports().pop()).1 {
             Err(KafkaError::Client(error)) => Err(error),
             _ => Ok(()),
         }

@@ -5,7 +5,9 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use cybermesh_effects::Account;
 use cybermesh_effects::items::{event, signed};
-use cybermesh_ingest::source::{HEADERS, Record, claim, letter, read_letter, signed_event};
+use cybermesh_ingest::source::{
+    DEAD_LETTER_HEADERS, Record, dead_letter, dead_letter_ref, event_meta, signed_event,
+};
 use cybermesh_proto::{Code, Refusal};
 use proptest::prelude::*;
 
@@ -41,7 +43,7 @@ fn a_signed_event_is_found_in_every_shape() {
     for (shape, value) in shapes {
         let record = record(value);
         assert_eq!(signed_event(&record).unwrap(), event, "{shape}");
-        let claim = claim(&record).unwrap();
+        let claim = event_meta(&record).unwrap();
         assert_eq!((claim.stream, claim.seq), (3, 7), "{shape}");
     }
 }
@@ -71,9 +73,9 @@ fn what_is_no_signed_event_has_its_code() {
         ("a bottomless object", [br#"{"a":"#.to_vec(), vec![b'['; 100_000]].concat(), Code::EventMalformed),
     ];
     for (what, value, code) in cases {
-        assert_eq!(claim(&record(value)).unwrap_err().code, code, "{what}");
+        assert_eq!(event_meta(&record(value)).unwrap_err().code, code, "{what}");
     }
-    assert_eq!(claim(&Record::default()).unwrap_err().code, Code::EventUnsigned, "a tombstone");
+    assert_eq!(event_meta(&Record::default()).unwrap_err().code, Code::EventUnsigned, "a tombstone");
 }
 
 fn any_record() -> impl Strategy<Value = Record> {
@@ -92,20 +94,20 @@ proptest! {
     #[test]
     fn a_letter_says_which_record_it_holds(record in any_record(), other in any_record()) {
         let refusal = Refusal::new(Code::EventMalformed, "why");
-        let written = letter("ai.anomalies.v1", 5, &record, &refusal);
+        let written = dead_letter("ai.anomalies.v1", 5, &record, &refusal);
         prop_assert_eq!((&written.key, &written.value), (&record.key, &record.value));
-        prop_assert_eq!(written.headers.len(), record.headers.len() + HEADERS);
-        let about = read_letter(&written).unwrap();
-        prop_assert_eq!((about.partition, about.offset, about.mark), (5, record.offset, record.mark()));
+        prop_assert_eq!(written.headers.len(), record.headers.len() + DEAD_LETTER_HEADERS);
+        let about = dead_letter_ref(&written).unwrap();
+        prop_assert_eq!((about.partition, about.offset, about.hash), (5, record.offset, record.hash()));
         let same = Record { offset: 0, ..record.clone() } == Record { offset: 0, ..other.clone() };
-        prop_assert_eq!(record.mark() == other.mark(), same);
+        prop_assert_eq!(record.hash() == other.hash(), same);
     }
 
     #[test]
     fn nothing_in_a_record_panics(value: Vec<u8>, framed: bool, headers in any_record()) {
         let value = if framed { [&[0, 0, 0, 0, 1][..], &value].concat() } else { value };
-        let _verdict = claim(&record(value));
-        let _letter = read_letter(&headers);
+        let _verdict = event_meta(&record(value));
+        let _letter = dead_letter_ref(&headers);
     }
 }
 
@@ -117,20 +119,20 @@ fn a_letter_about_a_large_record_has_its_beginning_and_is_of_that_record_alone()
         value.push(last);
         record(value)
     };
-    let written = letter("ai.anomalies.v1", 0, &large(2), &refusal);
-    assert!(written.weight() < 10_000);
-    let mark = read_letter(&written).unwrap().mark;
-    assert_eq!(mark, large(2).mark());
-    assert_ne!(mark, large(3).mark());
+    let written = dead_letter("ai.anomalies.v1", 0, &large(2), &refusal);
+    assert!(written.memory_size() < 10_000);
+    let mark = dead_letter_ref(&written).unwrap().hash;
+    assert_eq!(mark, large(2).hash());
+    assert_ne!(mark, large(3).hash());
 }
 
 #[test]
 fn headers_without_content_have_their_weight() {
     let headers = vec![("h".to_owned(), None); 10_000];
     let record = Record { headers, ..record(vec![7; 970_000]) };
-    assert!(record.weight() > 1_500_000);
+    assert!(record.memory_size() > 1_500_000);
     let refusal = Refusal::new(Code::EventMalformed, "no event");
-    let letter = letter("ai.anomalies.v1", 3, &record, &refusal);
-    assert!(letter.weight() < 10_000, "a broker takes it");
-    assert_eq!(read_letter(&letter).unwrap().mark, record.mark());
+    let letter = dead_letter("ai.anomalies.v1", 3, &record, &refusal);
+    assert!(letter.memory_size() < 10_000, "a broker takes it");
+    assert_eq!(dead_letter_ref(&letter).unwrap().hash, record.hash());
 }

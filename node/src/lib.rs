@@ -48,7 +48,7 @@ pub fn choose_tls() {
 /// catches it.
 fn end_on_panic() {
     std::panic::set_hook(Box::new(|panic| {
-        if cybermesh_executor::is_executing_item() || cybermesh_ingest::kafka::panic_is_a_headers() {
+        if cybermesh_executor::is_executing_item() || cybermesh_ingest::kafka::is_decoding_broker_text() {
             return;
         }
         // `println!` and `eprintln!` panic when the reader of a pipe has gone, as `head` does. That is not a fault.

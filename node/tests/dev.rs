@@ -18,7 +18,7 @@ use cybermesh::produce::Producer;
 use cybermesh_executor::rows::CHUNK_SEQS;
 use cybermesh_executor::window::SPAN;
 use cybermesh_ingest::kafka::{Connection, Sender};
-use cybermesh_ingest::source::{Record, letter};
+use cybermesh_ingest::source::{Record, dead_letter};
 use cybermesh_keys::Signer as _;
 use cybermesh_proto::message::pb::event::v1::{Event, Trace};
 use cybermesh_proto::{Code, Refusal};
@@ -146,9 +146,9 @@ fn dead_letters_are_listed_inspected_and_retried() {
     let sender = Sender::new(&Connection { bootstrap, ..Connection::default() }).unwrap();
     // A letter that names another topic than its own is none: it would be written there again.
     let refusal = Refusal::new(Code::EventUnsigned, "made up");
-    let trap = letter("control.policy.v1", 0, &Record::default(), &refusal);
+    let trap = dead_letter("control.policy.v1", 0, &Record::default(), &refusal);
     sender.send("ai.anomalies.v1.dlq", &trap, 0).unwrap();
-    while sender.acknowledged().is_empty() {}
+    while sender.delivery_reports().is_empty() {}
     for (number, value) in [ahead, forged, br#"{"class_uid":2004}"#.to_vec()].into_iter().enumerate() {
         let record = Record { value: Some(value), ..Record::default() };
         sender.send("ai.anomalies.v1", &record, number).unwrap();

@@ -7,12 +7,17 @@ mod proxy;
 
 use std::process::Command;
 
-use cybermesh_ingest::kafka::{Embedded, Wanted};
+use cybermesh_ingest::kafka::{EmbeddedBroker, TopicSpec};
 
 #[test]
 fn the_program_reports_an_unknown_error_code_and_does_not_crash() {
-    let broker = Embedded::start().unwrap();
-    let topic = Wanted { name: "ai.anomalies.v1.dlq".into(), partitions: 1, exactly: false, forever: false };
+    let broker = EmbeddedBroker::start().unwrap();
+    let topic = TopicSpec {
+        name: "ai.anomalies.v1.dlq".into(),
+        partitions: 1,
+        exact_partitions: false,
+        retain_forever: false,
+    };
     broker.create(&[topic]).unwrap();
     // An answer about offsets has the code, the timestamp -1 and the offset.
     let answer = |code: i16| [code.to_be_bytes().as_slice(), &[0xff; 8], &[0; 8]].concat();

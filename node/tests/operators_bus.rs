@@ -5,7 +5,7 @@ mod common;
 
 use common::{Workspace, run};
 use cybermesh::home::{ClusterPlan, Home};
-use cybermesh_ingest::kafka::Embedded;
+use cybermesh_ingest::kafka::EmbeddedBroker;
 
 const CHECK: [&str; 4] = ["config", "check", "--home", "cluster/node-1"];
 
@@ -33,7 +33,8 @@ fn inline_secret_is_refused_and_secret_file_is_accepted() {
     let flags: Vec<_> = names.into_iter().zip(flags).map(|(name, text)| (name.into(), text.into())).collect();
     let connection = Home::open(&workspace.home(1), &flags).unwrap().brokers().unwrap().unwrap();
     assert_eq!(connection.bootstrap, brokers.1);
-    let more: Vec<_> = connection.more.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
+    let more: Vec<_> =
+        connection.properties.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
     assert_eq!(
         more,
         [
@@ -59,7 +60,7 @@ fn init_makes_a_chain_with_a_bus() {
 #[test]
 fn embedded_broker_is_refused_outside_dev() {
     let workspace = workspace();
-    let broker = Embedded::start().unwrap();
+    let broker = EmbeddedBroker::start().unwrap();
     let listeners = ["api.listen", "http.listen", "admin.listen", "network.listen"]
         .map(|listener| format!("{listener}=127.0.0.1:0"));
     let brokers = format!("kafka.brokers={}", broker.address());

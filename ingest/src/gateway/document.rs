@@ -9,7 +9,7 @@ use crate::source::Record;
 /// 1 MiB: what a broker takes by default. As a document it is some ten times as large.
 const DOCUMENT_BYTES_MAX: usize = 1024 * 1024;
 /// What the names of attributes begin with, in headers of Kafka.
-const ATTRIBUTE: &str = "ce_";
+const ATTRIBUTE_PREFIX: &str = "ce_";
 
 /// How records of a topic are written.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Deserialize, Serialize)]
@@ -30,8 +30,9 @@ impl Format {
             return Err(Refusal::new(Code::EventTooLarge, format!("a value of {} bytes", value.len())));
         }
         // serde_json follows 128 levels and no more.
-        let no_json = |error| Refusal::new(Code::EventMalformed, format!("the record is no JSON: {error}"));
-        let parse = || serde_json::from_slice(value).map_err(no_json);
+        let invalid_json =
+            |error| Refusal::new(Code::EventMalformed, format!("the record is no JSON: {error}"));
+        let parse = || serde_json::from_slice(value).map_err(invalid_json);
         let mut event = if self == Self::CloudEvents { attributes(record) } else { Map::new() };
         if !event.contains_key("specversion") {
             return parse();
@@ -45,7 +46,7 @@ impl Format {
 fn attributes(record: &Record) -> Map<String, Value> {
     let attribute = |(name, value): &(String, Option<Vec<u8>>)| {
         let text = String::from_utf8(value.clone()?).ok()?;
-        Some((name.strip_prefix(ATTRIBUTE)?.to_owned(), Value::String(text)))
+        Some((name.strip_prefix(ATTRIBUTE_PREFIX)?.to_owned(), Value::String(text)))
     };
     record.headers.iter().filter_map(attribute).collect()
 }

@@ -35,7 +35,7 @@ pub enum Field {
 }
 
 /// An event without these has no subject, or no weight.
-const NEEDED: [Field; 5] =
+const REQUIRED: [Field; 5] =
     [Field::Type, Field::EntityKind, Field::EntityValue, Field::SeverityId, Field::ConfidenceBp];
 
 /// How records of a topic become events.
@@ -47,7 +47,7 @@ pub struct Mapping {
     rules: BTreeMap<Field, Rule>,
     /// Whether an event carries its record.
     payload: bool,
-    mark: String,
+    fingerprint: String,
 }
 
 impl Mapping {
@@ -58,32 +58,34 @@ impl Mapping {
         rules: BTreeMap<Field, Rule>,
         payload: bool,
     ) -> Result<Self, Refusal> {
-        let known = match format {
+        let presets = match format {
             Format::Json => "",
             Format::Ocsf => include_str!("ocsf.toml"),
             Format::CloudEvents => include_str!("cloudevents.toml"),
         };
-        let unfit = |why: String| Refusal::new(Code::ConfigField, why);
+        let invalid = |why: String| Refusal::new(Code::ConfigField, why);
         let mut all: BTreeMap<Field, Rule> =
-            toml::from_str(known).map_err(|error| unfit(error.message().to_owned()))?;
+            toml::from_str(presets).map_err(|error| invalid(error.message().to_owned()))?;
         all.extend(rules);
-        if let Some(missing) = NEEDED.iter().find(|field| !all.contains_key(field)) {
-            return Err(unfit(format!("{} has no rule", name(*missing))));
+        if let Some(missing) = REQUIRED.iter().find(|field| !all.contains_key(field)) {
+            return Err(invalid(format!("{} has no rule", name(*missing))));
         }
-        if let Some((field, fault)) = all.iter().find_map(|(field, rule)| Some((*field, rule.fault()?))) {
-            return Err(unfit(format!("{} {fault}", name(field))));
+        if let Some((field, fault)) =
+            all.iter().find_map(|(field, rule)| Some((*field, rule.validation_error()?)))
+        {
+            return Err(invalid(format!("{} {fault}", name(field))));
         }
         let text = serde_json::to_vec(&(network, tenant, format, &all, payload));
-        let hash = sha256(&[&[VERSION], &text.map_err(|error| unfit(error.to_string()))?]).to_string();
-        let mark = hash.chars().take(16).collect();
+        let hash = sha256(&[&[VERSION], &text.map_err(|error| invalid(error.to_string()))?]).to_string();
+        let fingerprint = hash.chars().take(16).collect();
         let (network, tenant) = (network.to_owned(), tenant.to_owned());
-        Ok(Self { network, tenant, format, rules: all, payload, mark })
+        Ok(Self { network, tenant, format, rules: all, payload, fingerprint })
     }
 
     /// Tells this mapping from any other.
     #[must_use]
-    pub fn mark(&self) -> String {
-        self.mark.clone()
+    pub fn fingerprint(&self) -> String {
+        self.fingerprint.clone()
     }
 
     /// The event of a record, without producer, stream and number.
@@ -108,7 +110,7 @@ impl Mapping {
             confidence_bp: self.number(Field::ConfidenceBp, &document)?,
             trace: (trace != Trace::default()).then_some(trace),
             device_id: self.text(Field::DeviceId, &document),
-            tlp: self.marking(&document)?,
+            tlp: self.tlp(&document)?,
             content_type: if payload.is_empty() { "" } else { "application/json" }.into(),
             content_sha256: sha256(&[&payload]).as_bytes().to_vec(),
             payload,
@@ -116,36 +118,36 @@ impl Mapping {
         })
     }
 
-    fn found(&self, field: Field, document: &Value) -> Option<String> {
+    fn lookup(&self, field: Field, document: &Value) -> Option<String> {
         self.rules.get(&field)?.value(document)
     }
 
     /// Empty where nothing was found: the field refuses that, if it has to have a value.
     fn text(&self, field: Field, document: &Value) -> String {
-        self.found(field, document).unwrap_or_default()
+        self.lookup(field, document).unwrap_or_default()
     }
 
     fn number(&self, field: Field, document: &Value) -> Result<u32, Refusal> {
-        let text = self.found(field, document).ok_or_else(|| refused(field, "is not in the record"))?;
-        text.parse().map_err(|_| refused(field, "is no whole number"))
+        let text = self.lookup(field, document).ok_or_else(|| field_error(field, "is not in the record"))?;
+        text.parse().map_err(|_| field_error(field, "is no whole number"))
     }
 
     /// The record's own time where it does not tell another: never the clock, which says something else the next time.
     fn created_at_ms(&self, document: &Value, record: &Record) -> Result<u64, Refusal> {
-        let Some(text) = self.found(Field::CreatedAt, document) else { return Ok(record.time_ms) };
-        let spelled = || {
+        let Some(text) = self.lookup(Field::CreatedAt, document) else { return Ok(record.time_ms) };
+        let rfc3339 = || {
             let moment = OffsetDateTime::parse(&text, &Rfc3339).ok()?;
             u64::try_from(moment.unix_timestamp_nanos() / 1_000_000).ok()
         };
-        text.parse().ok().or_else(spelled).ok_or_else(|| refused(Field::CreatedAt, "is no time"))
+        text.parse().ok().or_else(rfc3339).ok_or_else(|| field_error(Field::CreatedAt, "is no time"))
     }
 
-    fn marking(&self, document: &Value) -> Result<i32, Refusal> {
-        let Some(word) = self.found(Field::Tlp, document) else { return Ok(0) };
+    fn tlp(&self, document: &Value) -> Result<i32, Refusal> {
+        let Some(word) = self.lookup(Field::Tlp, document) else { return Ok(0) };
         let word = word.to_uppercase().replace([' ', '+', '-', ':'], "_");
         let word = word.strip_prefix("TLP_").unwrap_or(&word);
         let tlp = Tlp::from_str_name(&format!("TLP_{word}"));
-        tlp.map(i32::from).ok_or_else(|| refused(Field::Tlp, "is no marking"))
+        tlp.map(i32::from).ok_or_else(|| field_error(Field::Tlp, "is no marking"))
     }
 }
 
@@ -166,6 +168,6 @@ fn name(field: Field) -> &'static str {
     }
 }
 
-fn refused(field: Field, why: &str) -> Refusal {
+fn field_error(field: Field, why: &str) -> Refusal {
     Refusal::new(Code::EventField, format!("{} {why}", name(field)))
 }

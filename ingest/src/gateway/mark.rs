@@ -10,13 +10,13 @@ use serde::Deserialize;
 
 /// 128 records in a transaction: so many numbers may be spent behind the last mark. Four gaps of them in one chunk of the chain's
 /// window still let it move at once (docs/effects.md, §3).
-pub const IN_DOUBT: u64 = 128;
+pub const TRANSACTION_RECORDS_MAX: u64 = 128;
 /// What a mark begins with, for whoever finds it among the offsets of a group.
-const WORD: &str = "cybermesh-gateway/1";
+const PREFIX: &str = "cybermesh-gateway/1";
 
 /// Whose numbers they are, and what events are made by.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Author {
+pub struct Origin {
     /// The key that signs.
     pub producer: Kid,
     /// The mark of the mapping.
@@ -25,35 +25,35 @@ pub struct Author {
 
 /// What is kept with the offset of a partition, in the same transaction as the events before it.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Mark {
+pub struct Checkpoint {
     /// By whom.
-    pub author: Author,
+    pub origin: Origin,
     /// The number of the next event.
-    pub next: u64,
+    pub next_seq: u64,
 }
 
-impl Mark {
+impl Checkpoint {
     /// The mark of a text, if it is one.
     #[must_use]
-    pub fn read(text: &str) -> Option<Self> {
+    pub fn parse(text: &str) -> Option<Self> {
         let mut words = text.split(' ');
-        let is_ours = words.next() == Some(WORD);
+        let is_ours = words.next() == Some(PREFIX);
         let producer = Digest::from_hex(words.next()?).map(Kid)?;
-        let (mapping, next) = (words.next()?.to_owned(), words.next()?.parse().ok()?);
-        (is_ours && words.next().is_none()).then_some(Self { author: Author { producer, mapping }, next })
+        let (mapping, next_seq) = (words.next()?.to_owned(), words.next()?.parse().ok()?);
+        (is_ours && words.next().is_none()).then_some(Self { origin: Origin { producer, mapping }, next_seq })
     }
 }
 
-impl fmt::Display for Mark {
+impl fmt::Display for Checkpoint {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{WORD} {} {} {}", self.author.producer, self.author.mapping, self.next)
+        write!(formatter, "{PREFIX} {} {} {}", self.origin.producer, self.origin.mapping, self.next_seq)
     }
 }
 
 /// Where a topic is begun that was never read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Edge {
+pub enum StartAt {
     /// At its oldest record.
     Oldest,
     /// At what comes from now on.
@@ -63,7 +63,7 @@ pub enum Edge {
 
 /// What a partition's log has: the offset of its first record, and the one behind its last.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Log {
+pub struct Watermarks {
     /// The first one.
     pub low: u64,
     /// Behind the last one.
@@ -72,44 +72,45 @@ pub struct Log {
 
 /// Where a partition goes on.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Begin {
+pub struct ResumePoint {
     /// With which record.
     pub offset: u64,
     /// With which number.
-    pub next: u64,
+    pub next_seq: u64,
     /// Whether just that is kept already. If not, it has to be before anything is sent.
-    pub is_kept: bool,
+    pub is_committed: bool,
 }
 
 /// Where a partition goes on, given the offset that is kept and what stands beside it. `top` asks the chain for the highest
 /// number that the stream has used: only where nobody else knows.
-pub fn begin<E>(
-    kept: Option<(u64, Option<Mark>)>,
-    log: Log,
-    edge: Edge,
-    author: &Author,
-    top: impl FnOnce() -> Result<u64, E>,
-) -> Result<Begin, E> {
-    let (kept, mark) = kept.map_or((None, None), |(offset, mark)| (Some(offset), mark));
-    let offset = match (kept, edge) {
+pub fn resume_point<E>(
+    committed: Option<(u64, Option<Checkpoint>)>,
+    log: Watermarks,
+    start_at: StartAt,
+    origin: &Origin,
+    highest_seq: impl FnOnce() -> Result<u64, E>,
+) -> Result<ResumePoint, E> {
+    let (committed, checkpoint) =
+        committed.map_or((None, None), |(offset, checkpoint)| (Some(offset), checkpoint));
+    let offset = match (committed, start_at) {
         (Some(offset), _) if (log.low..=log.high).contains(&offset) => offset,
-        (None, Edge::Newest) => log.high,
+        (None, StartAt::Newest) => log.high,
         // Never read; or records have expired, or another log has taken the place of this one.
         _ => log.low,
     };
     // Another key has streams of its own.
-    let mark = mark.filter(|mark| mark.author.producer == author.producer);
-    let next = match mark {
-        Some(mark) if kept == Some(offset) && mark.author == *author => {
-            return Ok(Begin { offset, next: mark.next, is_kept: true });
+    let checkpoint = checkpoint.filter(|checkpoint| checkpoint.origin.producer == origin.producer);
+    let next_seq = match checkpoint {
+        Some(checkpoint) if committed == Some(offset) && checkpoint.origin == *origin => {
+            return Ok(ResumePoint { offset, next_seq: checkpoint.next_seq, is_committed: true });
         }
         // What was sent behind the mark would not come again as it was.
-        Some(mark) => mark.next.saturating_add(IN_DOUBT),
-        None => match top()? {
+        Some(checkpoint) => checkpoint.next_seq.saturating_add(TRANSACTION_RECORDS_MAX),
+        None => match highest_seq()? {
             0 => 1,
             // What was sent last may not be decided yet.
-            top => top.saturating_add(IN_DOUBT).saturating_add(1),
+            highest_seq => highest_seq.saturating_add(TRANSACTION_RECORDS_MAX).saturating_add(1),
         },
     };
-    Ok(Begin { offset, next, is_kept: false })
+    Ok(ResumePoint { offset, next_seq, is_committed: false })
 }

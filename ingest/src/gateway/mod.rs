@@ -6,7 +6,7 @@
 //! ```
 //!
 //! **Promises**: a record gives the same event whenever it is read again, and no two records give events of one number. For that
-//! a partition has a stream of its own, and the next number is kept with the offset that it belongs to ([`Mark`]).
+//! a partition has a stream of its own, and the next number is kept with the offset that it belongs to ([`Checkpoint`]).
 
 mod document;
 mod mapping;
@@ -17,7 +17,7 @@ mod stream;
 
 pub use document::Format;
 pub use mapping::{Field, Mapping};
-pub use mark::{Author, Begin, Edge, IN_DOUBT, Log, Mark, begin};
+pub use mark::{Checkpoint, Origin, ResumePoint, StartAt, TRANSACTION_RECORDS_MAX, Watermarks, resume_point};
 pub use rule::Rule;
 pub use settings::{STREAMS_MAX, Settings, Source};
 pub use stream::Stream;

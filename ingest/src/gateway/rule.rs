@@ -11,15 +11,15 @@ use serde_json::Value;
 #[serde(untagged, expecting = "write a text, a number, or { at = \"/…\" } with table, times, otherwise")]
 pub enum Rule {
     /// Always this.
-    Constant(Plain),
+    Constant(Literal),
     /// What the record says.
-    Taken(Taken),
+    Lookup(Lookup),
 }
 
 /// A text or a whole number.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(untagged)]
-pub enum Plain {
+pub enum Literal {
     /// As it is written.
     Text(String),
     /// In decimals.
@@ -29,14 +29,14 @@ pub enum Plain {
 /// A value of the record, and what is made of it.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
-pub struct Taken {
+pub struct Lookup {
     at: Pointers,
     /// Exact values, and what stands for them; any other is as if nothing were there.
-    table: Option<BTreeMap<String, Plain>>,
+    table: Option<BTreeMap<String, Literal>>,
     /// What a number is multiplied by.
     times: Option<u32>,
     /// Where nothing is there.
-    otherwise: Option<Plain>,
+    otherwise: Option<Literal>,
 }
 
 /// JSON pointers (RFC 6901): the first that leads to a text, a number or a truth value counts.
@@ -51,22 +51,24 @@ impl Rule {
     /// The value for a record, as text; nothing where the record has none.
     pub(super) fn value(&self, document: &Value) -> Option<String> {
         match self {
-            Self::Constant(plain) => Some(plain.text()),
-            Self::Taken(taken) => taken.value(document).or_else(|| taken.otherwise.as_ref().map(Plain::text)),
+            Self::Constant(literal) => Some(literal.text()),
+            Self::Lookup(lookup) => {
+                lookup.value(document).or_else(|| lookup.otherwise.as_ref().map(Literal::text))
+            }
         }
     }
 
     /// What would never lead anywhere.
-    pub(super) fn fault(&self) -> Option<String> {
-        let Self::Taken(taken) = self else { return None };
-        let pointers = taken.at.list();
+    pub(super) fn validation_error(&self) -> Option<String> {
+        let Self::Lookup(lookup) = self else { return None };
+        let pointers = lookup.at.list();
         let wrong = pointers.iter().find(|one| !one.is_empty() && !one.starts_with('/'));
         let none = || pointers.is_empty().then(|| "names no place".to_owned());
         wrong.map(|one| format!("has {one}, which does not begin with /")).or_else(none)
     }
 }
 
-impl Plain {
+impl Literal {
     fn text(&self) -> String {
         match self {
             Self::Text(text) => text.clone(),
@@ -84,7 +86,7 @@ impl Pointers {
     }
 }
 
-impl Taken {
+impl Lookup {
     fn value(&self, document: &Value) -> Option<String> {
         let found = self.at.list().iter().find_map(|pointer| scalar(document.pointer(pointer)?))?;
         let found = match &self.table {

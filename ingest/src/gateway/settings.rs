@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use cybermesh_proto::{Code, Refusal};
 use serde::Deserialize;
 
-use super::{Edge, Field, Format, Mapping, Rule};
+use super::{Field, Format, Mapping, Rule, StartAt};
 
 /// 64 streams for a producer: the chain takes no more.
 pub const STREAMS_MAX: u32 = 64;
@@ -37,7 +37,7 @@ pub struct Source {
     /// Where its events go.
     pub to: String,
     /// Where it is begun.
-    pub begin: Edge,
+    pub begin: StartAt,
     /// How its records become events.
     pub mapping: Mapping,
 }
@@ -60,7 +60,7 @@ struct SourceTable {
     to: String,
     format: Format,
     #[serde(default)]
-    begin: Edge,
+    begin: StartAt,
     #[serde(default = "yes")]
     payload: bool,
     #[serde(default)]
@@ -71,24 +71,24 @@ fn group() -> String {
     "cybermesh-gateway".to_owned()
 }
 
-const fn yes() -> bool {
+const fn default_payload() -> bool {
     true
 }
 
 impl Settings {
     /// Reads the text of a file.
-    pub fn read(text: &str) -> Result<Self, Refusal> {
-        let file: File = toml::from_str(text).map_err(|error| unfit(error.to_string().trim_end()))?;
+    pub fn parse(text: &str) -> Result<Self, Refusal> {
+        let file: File = toml::from_str(text).map_err(|error| invalid(error.to_string().trim_end()))?;
         let (network, tenant) = (file.network.as_str(), file.tenant.as_str());
         let sources = file.source.into_iter().map(|table| source(table, (network, tenant)));
         let sources = sources.collect::<Result<Vec<_>, _>>()?;
         if sources.is_empty() {
-            return Err(unfit("there is no [[source]]"));
+            return Err(invalid("there is no [[source]]"));
         }
         let topics: BTreeSet<_> = sources.iter().map(|one| &one.topic).collect();
         let numbers: BTreeSet<_> = sources.iter().map(|one| one.number).collect();
         if topics.len().min(numbers.len()) < sources.len() {
-            return Err(unfit("two sources have one topic or one number"));
+            return Err(invalid("two sources have one topic or one number"));
         }
         Ok(Self { group: file.group, network: file.network, tenant: file.tenant, sources })
     }
@@ -109,27 +109,28 @@ impl Source {
 
     /// Where records go that are no events.
     #[must_use]
-    pub fn letters(&self) -> String {
+    pub fn dead_letter_topic(&self) -> String {
         format!("{}.dlq", self.topic)
     }
 }
 
-fn source(table: SourceTable, speaker: (&str, &str)) -> Result<Source, Refusal> {
+fn source(table: SourceTable, scope: (&str, &str)) -> Result<Source, Refusal> {
     let SourceTable { topic, number, to, format, begin, payload, event } = table;
-    let of = |why: &str| unfit(&format!("source {topic}: {why}"));
+    let invalid_source = |why: &str| invalid(&format!("source {topic}: {why}"));
     if topic.starts_with("ai.") || topic.starts_with("control.") {
-        return Err(of("its records are signed already, or no events"));
+        return Err(invalid_source("its records are signed already, or no events"));
     }
     if !OUTPUTS.contains(&to.as_str()) {
-        return Err(of(&format!("to is one of {}", OUTPUTS.join(", "))));
+        return Err(invalid_source(&format!("to is one of {}", OUTPUTS.join(", "))));
     }
     if number >= NUMBER_MAX {
-        return Err(of("number is too large"));
+        return Err(invalid_source("number is too large"));
     }
-    let mapping = Mapping::new(speaker, format, event, payload).map_err(|refusal| of(&refusal.note))?;
+    let mapping =
+        Mapping::new(scope, format, event, payload).map_err(|refusal| invalid_source(&refusal.note))?;
     Ok(Source { topic, number, to, begin, mapping })
 }
 
-fn unfit(why: &str) -> Refusal {
+fn invalid(why: &str) -> Refusal {
     Refusal::new(Code::ConfigField, why.to_owned())
 }

@@ -4,43 +4,43 @@ use cybermesh_proto::Refusal;
 use cybermesh_proto::event::SignedEvent;
 use prost::Message as _;
 
-use super::{Author, Mapping, Mark};
+use super::{Checkpoint, Mapping, Origin};
 use crate::source::Record;
 
 /// The stream of a partition.
 #[derive(Clone, Debug)]
 pub struct Stream {
     number: u32,
-    mark: Mark,
+    checkpoint: Checkpoint,
 }
 
 impl Stream {
     /// A stream whose next event has the number `next`.
     #[must_use]
-    pub const fn new(number: u32, author: Author, next: u64) -> Self {
-        Self { number, mark: Mark { author, next } }
+    pub const fn new(number: u32, origin: Origin, next_seq: u64) -> Self {
+        Self { number, checkpoint: Checkpoint { origin, next_seq } }
     }
 
     /// What is to be kept with the offset behind the last record.
     #[must_use]
-    pub const fn mark(&self) -> &Mark {
-        &self.mark
+    pub const fn checkpoint(&self) -> &Checkpoint {
+        &self.checkpoint
     }
 
     /// The key of its records: they stand in one partition, so that its events are decided in their order.
     #[must_use]
-    pub fn name(&self) -> String {
-        format!("{}/{}", self.mark.author.producer, self.number)
+    pub fn record_key(&self) -> String {
+        format!("{}/{}", self.checkpoint.origin.producer, self.number)
     }
 
     /// The event of the next record, to be signed; or why it is none, and then no number is used.
-    pub fn take(&mut self, record: &Record, mapping: &Mapping) -> Result<Vec<u8>, Refusal> {
+    pub fn next_event(&mut self, record: &Record, mapping: &Mapping) -> Result<Vec<u8>, Refusal> {
         let mut event = mapping.event(record)?;
-        event.producer = self.mark.author.producer.0.as_bytes().to_vec();
-        (event.stream, event.seq) = (self.number, self.mark.next);
+        event.producer = self.checkpoint.origin.producer.0.as_bytes().to_vec();
+        (event.stream, event.seq) = (self.number, self.checkpoint.next_seq);
         let bytes = event.encode_to_vec();
         SignedEvent::decode_unsigned(&bytes)?;
-        self.mark.next = self.mark.next.saturating_add(1);
+        self.checkpoint.next_seq = self.checkpoint.next_seq.saturating_add(1);
         Ok(bytes)
     }
 }

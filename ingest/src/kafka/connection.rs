@@ -8,13 +8,13 @@ use rdkafka::ClientConfig;
 const TRANSACTION_MS: &str = "60000";
 const DELIVERY_MS: &str = "50000";
 /// 10 ms: a transaction that begins while the broker still ends the one before is refused at first.
-const AGAIN_MS: &str = "10";
+const RETRY_BACKOFF_MS: &str = "10";
 /// 1 MiB fetched ahead, of all partitions of a client together: whatever comes in a quiet one waits behind that.
-const AHEAD_KIB: &str = "1024";
+const PREFETCH_KIB: &str = "1024";
 /// 128 KiB of one partition at a time, or one batch of its producer.
-const EACH_BYTES: &str = "131072";
+const PARTITION_FETCH_BYTES: &str = "131072";
 /// 5 ms until a client looks again whether there is room for more; of itself it would wait a second.
-const FULL_MS: &str = "5";
+const QUEUE_BACKOFF_MS: &str = "5";
 
 /// The way to the brokers.
 #[derive(Clone, Debug, Default)]
@@ -22,7 +22,7 @@ pub struct Connection {
     /// `host:port`, separated by commas.
     pub bootstrap: String,
     /// What the administrator adds: security above all. Names are those of librdkafka.
-    pub more: BTreeMap<String, String>,
+    pub properties: BTreeMap<String, String>,
     /// Whether it may lead to an [`Embedded`](super::Embedded) broker, and does.
     pub embedded: bool,
 }
@@ -32,7 +32,7 @@ impl Connection {
         // Begun by the client, it cleans up when the process ends, under threads that still look for a broker: that was a crash.
         openssl_sys::init();
         let mut config = ClientConfig::new();
-        for (name, value) in &self.more {
+        for (name, value) in &self.properties {
             config.set(name, value);
         }
         config.set("bootstrap.servers", &self.bootstrap);
@@ -48,9 +48,9 @@ impl Connection {
             .set("enable.auto.offset.store", "false")
             .set("auto.offset.reset", "error")
             .set("isolation.level", if committed_only { "read_committed" } else { "read_uncommitted" })
-            .set("queued.max.messages.kbytes", AHEAD_KIB)
-            .set("max.partition.fetch.bytes", EACH_BYTES)
-            .set("fetch.queue.backoff.ms", FULL_MS)
+            .set("queued.max.messages.kbytes", PREFETCH_KIB)
+            .set("max.partition.fetch.bytes", PARTITION_FETCH_BYTES)
+            .set("fetch.queue.backoff.ms", QUEUE_BACKOFF_MS)
             .set("fetch.wait.max.ms", "100");
         config
     }
@@ -66,7 +66,7 @@ impl Connection {
             .set("delivery.timeout.ms", DELIVERY_MS);
         if let Some(id) = transactional_id {
             config.set("transactional.id", id).set("transaction.timeout.ms", TRANSACTION_MS);
-            config.set("retry.backoff.ms", AGAIN_MS);
+            config.set("retry.backoff.ms", RETRY_BACKOFF_MS);
         }
         config
     }

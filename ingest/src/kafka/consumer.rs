@@ -10,16 +10,16 @@ use cybermesh_proto::{Code, Digest, ItemId};
 use cybermesh_verify::{Followed, Read, Records, Topics};
 use prost::Message as _;
 
-use super::watch::Watch;
+use super::watch::ControlReader;
 use super::{Connection, KafkaError};
 
 /// Reads every outbound topic from its first record on, and forgets no height.
-pub struct Consumer {
-    watch: Watch,
+pub struct VerifyingConsumer {
+    reader: ControlReader,
     records: Records,
 }
 
-impl Consumer {
+impl VerifyingConsumer {
     /// A consumer that has read nothing. `group` is shown by tools.
     pub fn new(
         connection: &Connection,
@@ -27,18 +27,18 @@ impl Consumer {
         genesis: TrustedGenesis,
         topics: Topics,
     ) -> Result<Self, KafkaError> {
-        let watch = Watch::new(connection, group, &topics, |_| None)?;
+        let reader = ControlReader::new(connection, group, &topics, |_| None)?;
         let from: Vec<_> = topics.partitions().map(|one| (one, Some(0))).collect();
-        Ok(Self { watch, records: Records::new(topics, Followed::new(genesis), from, usize::MAX) })
+        Ok(Self { reader, records: Records::new(topics, Followed::new(genesis), from, usize::MAX) })
     }
 
     /// Reads for so long, and says what became of each record.
     pub fn read(&mut self, wait: Duration, signatures: &dyn SignatureCheck) -> Result<Vec<Read>, KafkaError> {
         let (begun, mut read) = (Instant::now(), Vec::new());
         while begun.elapsed() < wait {
-            self.watch.take(&mut self.records)?;
+            self.reader.poll_into(&mut self.records)?;
             read.extend(self.records.judge(signatures));
-            if self.watch.settle(&mut self.records)? {
+            if self.reader.expire_unproven(&mut self.records)? {
                 read.extend(self.records.judge(signatures));
             }
         }

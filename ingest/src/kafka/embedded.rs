@@ -6,16 +6,16 @@
 use rdkafka::mocking::MockCluster;
 use rdkafka::producer::DefaultProducerContext;
 
-use super::reach::cluster;
-use super::{Connection, KafkaError, Wanted};
+use super::reach::cluster_id;
+use super::{Connection, KafkaError, TopicSpec};
 
 /// How such a broker's cluster is called, before a number.
-const NAME: &str = "mockCluster";
+const CLUSTER_ID_PREFIX: &str = "mockCluster";
 
 /// A broker on loopback. It ends with this value.
-pub struct Embedded(MockCluster<'static, DefaultProducerContext>);
+pub struct EmbeddedBroker(MockCluster<'static, DefaultProducerContext>);
 
-impl Embedded {
+impl EmbeddedBroker {
     /// Starts it, on a port that is free.
     pub fn start() -> Result<Self, KafkaError> {
         Ok(Self(MockCluster::new(1)?))
@@ -28,7 +28,7 @@ impl Embedded {
     }
 
     /// Makes topics, which its clients cannot.
-    pub fn create(&self, topics: &[Wanted]) -> Result<(), KafkaError> {
+    pub fn create(&self, topics: &[TopicSpec]) -> Result<(), KafkaError> {
         for topic in topics {
             self.0.create_topic(&topic.name, topic.partitions.try_into().unwrap_or(i32::MAX), 1)?;
         }
@@ -38,5 +38,5 @@ impl Embedded {
 
 /// Whether the broker that answers is such a one.
 pub fn is_embedded(connection: &Connection) -> Result<bool, KafkaError> {
-    Ok(cluster(connection)?.is_some_and(|name| name.starts_with(NAME)))
+    Ok(cluster_id(connection)?.is_some_and(|name| name.starts_with(CLUSTER_ID_PREFIX)))
 }

@@ -11,11 +11,13 @@ use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
 use rdkafka::types::RDKafkaRespErr;
 use rdkafka::{ClientContext, Offset, TopicPartitionList};
 
-use super::reader::{Place, Polled, is_out_of_range, record};
+use super::reader::{Polled, TopicPartition, is_out_of_range, record};
 use super::writer::headers;
-use super::{ANSWER, Connection, KafkaError, await_all, text};
-use crate::gateway::{Author, IN_DOUBT, Log, Mark, STREAMS_MAX, Settings, Stream, begin};
-use crate::source::{Record, letter};
+use super::{Connection, KafkaError, REQUEST_TIMEOUT, await_deliveries, text};
+use crate::gateway::{
+    Checkpoint, Origin, STREAMS_MAX, Settings, Stream, TRANSACTION_RECORDS_MAX, Watermarks, resume_point,
+};
+use crate::source::{Record, dead_letter};
 
 /// 20 ms without a record end a batch.
 const WAIT: Duration = Duration::from_millis(20);
@@ -30,7 +32,7 @@ const HEARTBEAT_MS: &str = "1000";
 const TRANSACTION_MS: &str = "15000";
 
 /// Who has the key, and knows how far its streams have come.
-pub trait Notary {
+pub trait GatewaySigner {
     /// The key.
     fn producer(&self) -> Kid;
 
@@ -38,7 +40,7 @@ pub trait Notary {
     fn sign(&mut self, event: Vec<u8>) -> Result<Vec<u8>, String>;
 
     /// The highest number that the chain has seen in a stream; 0 for a new one.
-    fn top(&mut self, stream: u32) -> Result<u64, String>;
+    fn highest_seq(&mut self, stream: u32) -> Result<u64, String>;
 }
 
 /// Why a gateway ended. Another one goes on where it was.
@@ -49,10 +51,10 @@ pub enum GatewayError {
     Kafka(#[from] KafkaError),
     /// Whoever signs cannot.
     #[error("{0}")]
-    Notary(String),
+    GatewaySigner(String),
     /// No other one could do better.
     #[error("the topics have {0} partitions, and a key has {STREAMS_MAX} streams")]
-    Streams(usize),
+    TooManyPartitions(usize),
 }
 
 impl From<Error> for GatewayError {
@@ -63,17 +65,22 @@ impl From<Error> for GatewayError {
 
 /// What the group has said since it was looked at.
 #[derive(Default)]
-struct Turns(Mutex<Option<Vec<Place>>>);
+struct RebalanceListener(Mutex<Option<Vec<TopicPartition>>>);
 
-impl ClientContext for Turns {}
+impl ClientContext for RebalanceListener {}
 
-impl ConsumerContext for Turns {
-    /// New partitions stand at their end until [`Gateway::begin`] has found out where they go on: before the next record is read.
-    fn rebalance(&self, consumer: &BaseConsumer<Self>, turn: RDKafkaRespErr, list: &mut TopicPartitionList) {
-        let is_given = turn == RDKafkaRespErr::RD_KAFKA_RESP_ERR__ASSIGN_PARTITIONS;
-        let places = if is_given { places(list) } else { Vec::new() };
-        let end = if is_given { list.set_all_offsets(Offset::End) } else { Ok(()) };
-        let done = end.and_then(|()| if is_given { consumer.assign(list) } else { consumer.unassign() });
+impl ConsumerContext for RebalanceListener {
+    /// New partitions stand at their end until [`Gateway::resume`] has found out where they go on: before the next record is read.
+    fn rebalance(
+        &self,
+        consumer: &BaseConsumer<Self>,
+        rebalance: RDKafkaRespErr,
+        list: &mut TopicPartitionList,
+    ) {
+        let is_assigned = rebalance == RDKafkaRespErr::RD_KAFKA_RESP_ERR__ASSIGN_PARTITIONS;
+        let places = if is_assigned { places(list) } else { Vec::new() };
+        let end = if is_assigned { list.set_all_offsets(Offset::End) } else { Ok(()) };
+        let done = end.and_then(|()| if is_assigned { consumer.assign(list) } else { consumer.unassign() });
         if let Err(error) = done {
             tracing::warn!(event = "gateway_turn", %error);
         }
@@ -84,10 +91,10 @@ impl ConsumerContext for Turns {
 /// A member of the group.
 pub struct Gateway<'a> {
     settings: &'a Settings,
-    consumer: BaseConsumer<Turns>,
+    consumer: BaseConsumer<RebalanceListener>,
     producer: BaseProducer,
     /// Those of the partitions that are its own for now.
-    streams: BTreeMap<Place, Stream>,
+    streams: BTreeMap<TopicPartition, Stream>,
     /// Who it was in the group when it was given its partitions: whoever is not that any more commits nothing.
     member: Option<ConsumerGroupMetadata>,
 }
@@ -105,38 +112,39 @@ impl<'a> Gateway<'a> {
             .set("partition.assignment.strategy", "range")
             .set("session.timeout.ms", PATIENCE_MS)
             .set("heartbeat.interval.ms", HEARTBEAT_MS);
-        let consumer: BaseConsumer<Turns> = consumer.create_with_context(Turns::default())?;
+        let consumer: BaseConsumer<RebalanceListener> =
+            consumer.create_with_context(RebalanceListener::default())?;
         let topics: Vec<_> = settings.sources.iter().map(|source| source.topic.as_str()).collect();
         consumer.subscribe(&topics)?;
         Ok(Self { settings, consumer, producer, streams: BTreeMap::new(), member: None })
     }
 
     /// Goes on for a moment. After a failure there is no gateway any more: what it has read is read again by the next one.
-    pub fn round(mut self, notary: &mut dyn Notary) -> Result<Self, GatewayError> {
-        let batch = self.read(notary)?;
+    pub fn poll(mut self, signer: &mut dyn GatewaySigner) -> Result<Self, GatewayError> {
+        let batch = self.read_batch(signer)?;
         if batch.is_empty() {
             return Ok(self);
         }
-        let (mut records, mut moved) = (Vec::with_capacity(batch.len()), BTreeMap::new());
+        let (mut records, mut checkpoints) = (Vec::with_capacity(batch.len()), BTreeMap::new());
         let mut letters = Vec::new();
         for (place, record) in batch {
             let Some(source) = self.settings.source(&place.topic) else { continue };
             let Some(stream) = self.streams.get_mut(&place) else { continue };
-            records.push(match stream.take(&record, &source.mapping) {
+            records.push(match stream.next_event(&record, &source.mapping) {
                 Ok(event) => {
-                    let value = Some(notary.sign(event).map_err(GatewayError::Notary)?);
-                    let key = Some(stream.name().into_bytes());
+                    let value = Some(signer.sign(event).map_err(GatewayError::GatewaySigner)?);
+                    let key = Some(stream.record_key().into_bytes());
                     (source.to.clone(), Record { key, value, ..Record::default() })
                 }
                 Err(refusal) => {
-                    let letter = letter(&place.topic, place.partition, &record, &refusal);
+                    let letter = dead_letter(&place.topic, place.partition, &record, &refusal);
                     letters.push((place.clone(), record.offset, refusal));
-                    (source.letters(), letter)
+                    (source.dead_letter_topic(), dead_letter)
                 }
             });
-            moved.insert(place, (record.offset.saturating_add(1), stream.mark().clone()));
+            checkpoints.insert(place, (record.offset.saturating_add(1), stream.checkpoint().clone()));
         }
-        self.transact(&records, &moved)?;
+        self.transact(&records, &checkpoints)?;
         if let Some((place, offset, refusal)) = letters.first() {
             let (topic, partition, letters) = (&place.topic, place.partition, letters.len());
             tracing::warn!(event = "gateway_letters", letters, topic, partition, offset, first = %refusal);
@@ -146,24 +154,29 @@ impl<'a> Gateway<'a> {
     }
 
     /// The next records. Those of partitions that somebody else has by now are his.
-    fn read(&mut self, notary: &mut dyn Notary) -> Result<Vec<(Place, Record)>, GatewayError> {
+    fn read_batch(
+        &mut self,
+        signer: &mut dyn GatewaySigner,
+    ) -> Result<Vec<(TopicPartition, Record)>, GatewayError> {
         let (mut batch, mut bytes) = (Vec::new(), 0);
-        while batch.len() < usize::try_from(IN_DOUBT).unwrap_or(usize::MAX) && bytes < BATCH_BYTES {
+        while batch.len() < usize::try_from(TRANSACTION_RECORDS_MAX).unwrap_or(usize::MAX)
+            && bytes < BATCH_BYTES
+        {
             let polled = self.consumer.poll(WAIT).transpose();
-            let turn = self.consumer.context().0.lock().unwrap_or_else(PoisonError::into_inner).take();
-            if let Some(places) = turn {
+            let rebalance = self.consumer.context().0.lock().unwrap_or_else(PoisonError::into_inner).take();
+            if let Some(places) = rebalance {
                 (batch, bytes) = (Vec::new(), 0);
-                self.begin(&places, notary)?;
+                self.resume(&places, signer)?;
                 continue;
             }
             match polled {
                 Ok(Some(message)) => {
                     let Polled::Record(place, record) = record(&message) else { continue };
-                    bytes = record.weight().saturating_add(bytes);
+                    bytes = record.memory_size().saturating_add(bytes);
                     batch.push((place, record));
                 }
                 Ok(None) => break,
-                Err(error) if is_final(&error) => return Err(error.into()),
+                Err(error) if is_fatal(&error) => return Err(error.into()),
                 // The client goes on by itself.
                 Err(error) => tracing::warn!(event = "gateway_read", %error),
             }
@@ -172,41 +185,52 @@ impl<'a> Gateway<'a> {
     }
 
     /// Finds out where these partitions go on, and keeps that before anything rests on it.
-    fn begin(&mut self, places: &[Place], notary: &mut dyn Notary) -> Result<(), GatewayError> {
+    fn resume(
+        &mut self,
+        places: &[TopicPartition],
+        signer: &mut dyn GatewaySigner,
+    ) -> Result<(), GatewayError> {
         self.streams.clear();
         self.member = self.consumer.group_metadata();
         if places.is_empty() {
             return Ok(());
         }
-        self.count()?;
-        let (mut list, mut moved) = (TopicPartitionList::new(), BTreeMap::new());
+        self.check_partition_count()?;
+        let (mut list, mut checkpoints) = (TopicPartitionList::new(), BTreeMap::new());
         for place in places {
             let Some(source) = self.settings.source(&place.topic) else { continue };
-            let number = source.stream(place.partition).ok_or(GatewayError::Streams(places.len()))?;
-            let author = Author { producer: notary.producer(), mapping: source.mapping.mark() };
-            let top = || notary.top(number).map_err(GatewayError::Notary);
-            let begin = begin(self.kept(place)?, self.log(place)?, source.begin, &author, top)?;
-            let (topic, partition, offset) = (place.topic.as_str(), place.partition, begin.offset);
-            let seq = begin.next;
+            let number =
+                source.stream(place.partition).ok_or(GatewayError::TooManyPartitions(places.len()))?;
+            let origin = Origin { producer: signer.producer(), mapping: source.mapping.fingerprint() };
+            let highest_seq = || signer.highest_seq(number).map_err(GatewayError::GatewaySigner);
+            let begin = resume_point(
+                self.committed(place)?,
+                self.watermarks(place)?,
+                source.begin,
+                &origin,
+                highest_seq,
+            )?;
+            let (topic, partition, offset) = (place.topic.as_str(), place.partition, resume_point.offset);
+            let seq = resume_point.next_seq;
             tracing::info!(event = "gateway_begin", topic, partition, offset, stream = number, seq);
-            list.add_partition_offset(topic, in_kafka(partition), at(offset))?;
-            let stream = Stream::new(number, author, seq);
-            if !begin.is_kept {
-                moved.insert(place.clone(), (offset, stream.mark().clone()));
+            list.add_partition_offset(topic, kafka_partition(partition), kafka_offset(offset))?;
+            let stream = Stream::new(number, origin, seq);
+            if !resume_point.is_committed {
+                checkpoints.insert(place.clone(), (offset, stream.checkpoint().clone()));
             }
             self.streams.insert(place.clone(), stream);
         }
-        if !moved.is_empty() {
-            self.transact(&[], &moved)?;
+        if !checkpoints.is_empty() {
+            self.transact(&[], &checkpoints)?;
         }
         Ok(self.consumer.assign(&list)?)
     }
 
     /// Whether the chain has a stream for each partition.
-    fn count(&self) -> Result<(), GatewayError> {
+    fn check_partition_count(&self) -> Result<(), GatewayError> {
         let mut count = 0;
         for source in &self.settings.sources {
-            let found = self.consumer.fetch_metadata(Some(&source.topic), ANSWER)?;
+            let found = self.consumer.fetch_metadata(Some(&source.topic), REQUEST_TIMEOUT)?;
             count = found
                 .topics()
                 .iter()
@@ -214,33 +238,39 @@ impl<'a> Gateway<'a> {
                 .fold(count, usize::saturating_add);
         }
         let is_fine = u32::try_from(count).is_ok_and(|count| count <= STREAMS_MAX);
-        if is_fine { Ok(()) } else { Err(GatewayError::Streams(count)) }
+        if is_fine { Ok(()) } else { Err(GatewayError::TooManyPartitions(count)) }
     }
 
     /// What the group knows of a partition.
-    fn kept(&self, place: &Place) -> Result<Option<(u64, Option<Mark>)>, GatewayError> {
+    fn committed(&self, place: &TopicPartition) -> Result<Option<(u64, Option<Checkpoint>)>, GatewayError> {
         let mut list = TopicPartitionList::new();
-        list.add_partition(&place.topic, in_kafka(place.partition));
-        let kept = self.consumer.committed_offsets(list, ANSWER)?;
-        let Some(one) = kept.elements().into_iter().next() else { return Ok(None) };
+        list.add_partition(&place.topic, kafka_partition(place.partition));
+        let committed = self.consumer.committed_offsets(list, REQUEST_TIMEOUT)?;
+        let Some(one) = committed.elements().into_iter().next() else { return Ok(None) };
         one.error()?;
         let Offset::Offset(offset) = one.offset() else { return Ok(None) };
-        Ok(u64::try_from(offset).ok().map(|offset| (offset, text::metadata_of(&one).and_then(Mark::read))))
+        Ok(u64::try_from(offset)
+            .ok()
+            .map(|offset| (offset, text::metadata_of(&one).and_then(Checkpoint::parse))))
     }
 
-    fn log(&self, place: &Place) -> Result<Log, GatewayError> {
-        let (low, high) = self.consumer.fetch_watermarks(&place.topic, in_kafka(place.partition), ANSWER)?;
-        Ok(Log { low: low.try_into().unwrap_or(0), high: high.try_into().unwrap_or(0) })
+    fn watermarks(&self, place: &TopicPartition) -> Result<Watermarks, GatewayError> {
+        let (low, high) = self.consumer.fetch_watermarks(
+            &place.topic,
+            kafka_partition(place.partition),
+            REQUEST_TIMEOUT,
+        )?;
+        Ok(Watermarks { low: low.try_into().unwrap_or(0), high: high.try_into().unwrap_or(0) })
     }
 
     /// Writes records and marks, all or nothing.
     fn transact(
         &self,
         records: &[(String, Record)],
-        marks: &BTreeMap<Place, (u64, Mark)>,
+        checkpoints: &BTreeMap<TopicPartition, (u64, Checkpoint)>,
     ) -> Result<(), GatewayError> {
         self.producer.begin_transaction()?;
-        let written = self.write(records, marks);
+        let written = self.write(records, checkpoints);
         if written.is_err()
             && let Err(error) = self.producer.abort_transaction(PATIENCE)
         {
@@ -250,18 +280,22 @@ impl<'a> Gateway<'a> {
         Ok(written?)
     }
 
-    fn write(&self, records: &[(String, Record)], marks: &BTreeMap<Place, (u64, Mark)>) -> Result<(), Error> {
+    fn write(
+        &self,
+        records: &[(String, Record)],
+        checkpoints: &BTreeMap<TopicPartition, (u64, Checkpoint)>,
+    ) -> Result<(), Error> {
         for (topic, record) in records {
             let mut message = BaseRecord::<[u8], [u8]>::to(topic).headers(headers(record));
             (message.key, message.payload) = (record.key.as_deref(), record.value.as_deref());
             self.producer.send(message).map_err(|(error, _)| error)?;
         }
         // All of it acknowledged first: a commit would wait a flat tenth of a second otherwise.
-        await_all(&self.producer, PATIENCE);
+        await_deliveries(&self.producer, PATIENCE);
         let mut list = TopicPartitionList::new();
-        for (place, (next, mark)) in marks {
-            let mut one = list.add_partition(&place.topic, in_kafka(place.partition));
-            one.set_offset(at(*next))?;
+        for (place, (next, mark)) in checkpoints {
+            let mut one = list.add_partition(&place.topic, kafka_partition(place.partition));
+            one.set_offset(kafka_offset(*next))?;
             one.set_metadata(mark.to_string());
         }
         let no_member = Error::Subscription("no member of the group".to_owned());
@@ -272,21 +306,21 @@ impl<'a> Gateway<'a> {
 }
 
 /// Records have expired before they were read, or the client is of no use any more.
-const fn is_final(error: &Error) -> bool {
+const fn is_fatal(error: &Error) -> bool {
     match error {
         Error::MessageConsumption(code) => is_out_of_range(*code),
         error => matches!(error, Error::MessageConsumptionFatal(_)),
     }
 }
 
-fn places(list: &TopicPartitionList) -> Vec<Place> {
-    list.elements().iter().filter_map(text::place_of).collect()
+fn places(list: &TopicPartitionList) -> Vec<TopicPartition> {
+    list.elements().iter().filter_map(text::partition_of).collect()
 }
 
-fn in_kafka(partition: u32) -> i32 {
+fn kafka_partition(partition: u32) -> i32 {
     partition.try_into().unwrap_or(i32::MAX)
 }
 
-fn at(next: u64) -> Offset {
+fn kafka_offset(next: u64) -> Offset {
     Offset::Offset(next.try_into().unwrap_or(i64::MAX))
 }

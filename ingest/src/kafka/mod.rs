@@ -23,16 +23,16 @@ mod watch;
 mod writer;
 
 pub use connection::Connection;
-pub use consumer::{Consumer, outcome};
-pub use embedded::{Embedded, is_embedded};
-pub use gateway::{Gateway, GatewayError, Notary};
-pub use reader::{Place, Polled, Reader};
-pub use relay::{Relay, RelayError};
-pub use rights::missing_rights;
+pub use consumer::{VerifyingConsumer, outcome};
+pub use embedded::{EmbeddedBroker, is_embedded};
+pub use gateway::{Gateway, GatewayError, GatewaySigner};
+pub use reader::{Polled, Reader, TopicPartition};
+pub use relay::{PollError, Relay};
+pub use rights::missing_acls;
 pub use scan::{purge, read_at, scan};
-pub use sources::{Figures, Intake, News, Sources};
-pub use text::panic_is_a_headers;
-pub use topics::{Wanted, prepare};
+pub use sources::{InboundConsumer, InboundStats, Notification, SourceHandler};
+pub use text::is_decoding_broker_text;
+pub use topics::{TopicSpec, ensure_topics};
 pub use writer::{Sender, Writer};
 
 use std::thread::park_timeout;
@@ -42,19 +42,19 @@ use rdkafka::error::RDKafkaErrorCode;
 use rdkafka::producer::{BaseProducer, Producer as _, ProducerContext};
 
 /// 10 s for a question to the broker; whoever asks comes again.
-const ANSWER: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// 1 ms until a producer is asked again what was acknowledged.
-const ACKNOWLEDGED: Duration = Duration::from_millis(1);
+const DELIVERY_POLL: Duration = Duration::from_millis(1);
 
 /// Waits until everything was acknowledged, or for so long.
-fn await_all<C: ProducerContext>(producer: &BaseProducer<C>, patience: Duration) {
+fn await_deliveries<C: ProducerContext>(producer: &BaseProducer<C>, patience: Duration) {
     let (begun, mut open) = (Instant::now(), producer.in_flight_count());
     while open > 0 && begun.elapsed() < patience {
         producer.poll(Duration::ZERO);
         let left = producer.in_flight_count();
         if left == open {
-            park_timeout(ACKNOWLEDGED);
+            park_timeout(DELIVERY_POLL);
         }
         open = left;
     }
@@ -64,11 +64,11 @@ fn await_all<C: ProducerContext>(producer: &BaseProducer<C>, patience: Duration)
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum KafkaError {
     /// As the client says it.
-    #[error("kafka: {}", words(.0))]
+    #[error("kafka: {}", redacted(.0))]
     Client(#[from] rdkafka::error::KafkaError),
     /// No broker has let this client in, for this reason.
     #[error("kafka: no broker lets this client in: {0}")]
-    Unreached(String),
+    Unreachable(String),
 }
 
 impl KafkaError {
@@ -76,7 +76,7 @@ impl KafkaError {
     fn code(&self) -> Option<RDKafkaErrorCode> {
         match self {
             Self::Client(error) => code(error),
-            Self::Unreached(_) => None,
+            Self::Unreachable(_) => None,
         }
     }
 }
@@ -89,7 +89,7 @@ fn code(error: &rdkafka::error::KafkaError) -> Option<RDKafkaErrorCode> {
 }
 
 /// The client repeats the value of a setting that it refuses, and that may be a secret.
-fn words(error: &rdkafka::error::KafkaError) -> String {
+fn redacted(error: &rdkafka::error::KafkaError) -> String {
     match error {
         rdkafka::error::KafkaError::ClientConfig(_, why, name, _) => format!("{why} ({name})"),
         error => error.to_string(),

@@ -8,18 +8,18 @@ use rdkafka::ClientContext;
 use rdkafka::consumer::{BaseConsumer, Consumer as _, ConsumerContext};
 use rdkafka::error::{KafkaError as Error, RDKafkaErrorCode};
 
-use super::{ANSWER, Connection, KafkaError};
+use super::{Connection, KafkaError, REQUEST_TIMEOUT};
 
 /// 100 ms for what was said while the question waited: it is there already.
-const ASIDE: Duration = Duration::from_millis(100);
+const ERROR_POLL: Duration = Duration::from_millis(100);
 /// 16 remarks: a few for each broker.
-const REMARKS_MAX: usize = 16;
+const ERROR_POLLS_MAX: usize = 16;
 
 /// The last reason that the client gave.
 #[derive(Default)]
-struct Aside(Mutex<Option<String>>);
+struct LastError(Mutex<Option<String>>);
 
-impl ClientContext for Aside {
+impl ClientContext for LastError {
     fn error(&self, error: Error, reason: &str) {
         // That all are down only counts what was said of each.
         if error.rdkafka_error_code() != Some(RDKafkaErrorCode::AllBrokersDown) {
@@ -28,20 +28,20 @@ impl ClientContext for Aside {
     }
 }
 
-impl ConsumerContext for Aside {}
+impl ConsumerContext for LastError {}
 
 /// How the brokers call their cluster, once one of them has let this client in.
-pub(super) fn cluster(connection: &Connection) -> Result<Option<String>, KafkaError> {
-    let client: BaseConsumer<Aside> = connection.client().create_with_context(Aside::default())?;
-    let Err(error) = client.fetch_metadata(None, ANSWER) else {
-        return Ok(client.client().fetch_cluster_id(ANSWER));
+pub(super) fn cluster_id(connection: &Connection) -> Result<Option<String>, KafkaError> {
+    let client: BaseConsumer<LastError> = connection.client().create_with_context(LastError::default())?;
+    let Err(error) = client.fetch_metadata(None, REQUEST_TIMEOUT) else {
+        return Ok(client.client().fetch_cluster_id(REQUEST_TIMEOUT));
     };
     // It reads no partition: nothing but remarks can come.
-    for _ in 0..REMARKS_MAX {
-        if client.poll(ASIDE).is_none() {
+    for _ in 0..ERROR_POLLS_MAX {
+        if client.poll(ERROR_POLL).is_none() {
             break;
         }
     }
     let reason = client.context().0.lock().unwrap_or_else(PoisonError::into_inner).take();
-    Err(reason.map_or_else(|| error.into(), KafkaError::Unreached))
+    Err(reason.map_or_else(|| error.into(), KafkaError::Unreachable))
 }

@@ -10,15 +10,15 @@ use rdkafka::error::{KafkaError as Error, RDKafkaErrorCode};
 use rdkafka::message::{BorrowedMessage, Message as _};
 use rdkafka::topic_partition_list::{Offset, TopicPartitionListElem};
 
-use super::{ANSWER, Connection, KafkaError, text};
+use super::{Connection, KafkaError, REQUEST_TIMEOUT, text};
 use crate::source::Record;
 
 /// 10 s between two lines about a broker that is away: the client says it many times a second.
-const SAY: Duration = Duration::from_secs(10);
+const WARN_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Where a partition is read from.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct Place {
+pub struct TopicPartition {
     /// The topic.
     pub topic: String,
     /// The partition.
@@ -29,39 +29,44 @@ pub struct Place {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Polled {
     /// The next record of a partition.
-    Record(Place, Record),
+    Record(TopicPartition, Record),
     /// The offset of some partition is not in its log any more. The client does not say of which one.
     OutOfRange,
     /// Some topic was deleted.
-    Gone,
+    TopicDeleted,
     /// Nothing for now.
-    Nothing,
+    Empty,
 }
 
 /// A reader of partitions.
 pub struct Reader {
     consumer: BaseConsumer,
     /// When it was last said that something is wrong.
-    said: Cell<Option<Instant>>,
+    last_warning: Cell<Option<Instant>>,
 }
 
 impl Reader {
     /// A reader of nothing yet. `group` shows lags to tools, and divides nothing.
     pub fn new(connection: &Connection, group: &str, committed_only: bool) -> Result<Self, KafkaError> {
-        Ok(Self { consumer: connection.consumer(group, committed_only).create()?, said: Cell::new(None) })
+        Ok(Self {
+            consumer: connection.consumer(group, committed_only).create()?,
+            last_warning: Cell::new(None),
+        })
     }
 
     /// The partitions of a topic that are served now: one without a leader answers nothing.
     pub fn partitions(&self, topic: &str) -> Result<Vec<u32>, KafkaError> {
-        let found = self.consumer.fetch_metadata(Some(topic), ANSWER)?;
+        let found = self.consumer.fetch_metadata(Some(topic), REQUEST_TIMEOUT)?;
         let named = found.topics().iter().filter(|one| text::topic_name(one) == Some(topic));
         let served = named.flat_map(|one| one.partitions()).filter(|one| one.leader() >= 0);
         Ok(served.filter_map(|one| one.id().try_into().ok()).collect())
     }
 
     /// The first offset that a partition still has, and the one behind its last.
-    pub fn ends(&self, place: &Place) -> Result<(u64, u64), KafkaError> {
-        let ask = || self.consumer.fetch_watermarks(&place.topic, number(place.partition), ANSWER);
+    pub fn watermarks(&self, place: &TopicPartition) -> Result<(u64, u64), KafkaError> {
+        let ask = || {
+            self.consumer.fetch_watermarks(&place.topic, kafka_partition(place.partition), REQUEST_TIMEOUT)
+        };
         let (low, high) = match ask() {
             // The client remembers a topic that was not there, or had no leader yet; a look at it is news.
             Err(Error::MetadataFetch(
@@ -76,33 +81,38 @@ impl Reader {
     }
 
     /// The first offset of a partition whose record is not older than a moment; the end of its log if all are.
-    pub fn since(&self, place: &Place, time_ms: u64) -> Result<u64, KafkaError> {
+    pub fn offset_for_time(&self, place: &TopicPartition, time_ms: u64) -> Result<u64, KafkaError> {
         let mut list = TopicPartitionList::new();
         let moment = Offset::Offset(time_ms.try_into().unwrap_or(i64::MAX));
-        list.add_partition_offset(&place.topic, number(place.partition), moment)?;
-        let found = self.consumer.offsets_for_times(list, ANSWER)?;
+        list.add_partition_offset(&place.topic, kafka_partition(place.partition), moment)?;
+        let found = self.consumer.offsets_for_times(list, REQUEST_TIMEOUT)?;
         let first = found.elements().first().and_then(|one| one.offset().to_raw()?.try_into().ok());
-        first.map_or_else(|| Ok(self.ends(place)?.1), Ok)
+        first.map_or_else(|| Ok(self.watermarks(place)?.1), Ok)
     }
 
     /// Reads a partition from an offset on, whether it was read before or not.
-    pub fn read(&self, place: &Place, offset: u64) -> Result<(), KafkaError> {
+    pub fn assign(&self, place: &TopicPartition, offset: u64) -> Result<(), KafkaError> {
         let mut list = TopicPartitionList::new();
         let offset = Offset::Offset(offset.try_into().unwrap_or(i64::MAX));
-        list.add_partition_offset(&place.topic, number(place.partition), offset)?;
-        if self.consumer.assignment()?.find_partition(&place.topic, number(place.partition)).is_some() {
+        list.add_partition_offset(&place.topic, kafka_partition(place.partition), offset)?;
+        if self
+            .consumer
+            .assignment()?
+            .find_partition(&place.topic, kafka_partition(place.partition))
+            .is_some()
+        {
             self.consumer.incremental_unassign(&list)?;
         }
         Ok(self.consumer.incremental_assign(&list)?)
     }
 
     /// Reads a partition no more. The client then forgets what it knows of its leaders, which another topic of that name does not have.
-    pub fn leave(&self, place: &Place) -> Result<(), KafkaError> {
+    pub fn unassign(&self, place: &TopicPartition) -> Result<(), KafkaError> {
         Ok(self.consumer.incremental_unassign(&list(place))?)
     }
 
     /// Fetches nothing more of a partition, or goes on.
-    pub fn pause(&self, place: &Place, pause: bool) -> Result<(), KafkaError> {
+    pub fn pause(&self, place: &TopicPartition, pause: bool) -> Result<(), KafkaError> {
         let list = list(place);
         Ok(if pause { self.consumer.pause(&list) } else { self.consumer.resume(&list) }?)
     }
@@ -111,49 +121,51 @@ impl Reader {
     pub fn poll(&self, wait: Duration) -> Result<Polled, KafkaError> {
         let begun = Instant::now();
         loop {
-            match self.consumer.poll(whole_ms(wait.saturating_sub(begun.elapsed()))) {
-                None => return Ok(Polled::Nothing),
+            match self.consumer.poll(truncate_to_ms(wait.saturating_sub(begun.elapsed()))) {
+                None => return Ok(Polled::Empty),
                 Some(Ok(message)) => return Ok(record(&message)),
                 Some(Err(Error::MessageConsumption(code))) if is_out_of_range(code) => {
                     return Ok(Polled::OutOfRange);
                 }
-                Some(Err(Error::MessageConsumption(code))) if is_gone(code) => return Ok(Polled::Gone),
+                Some(Err(Error::MessageConsumption(code))) if is_topic_deleted(code) => {
+                    return Ok(Polled::TopicDeleted);
+                }
                 Some(Err(error @ Error::MessageConsumptionFatal(_))) => return Err(error.into()),
                 // The client goes on by itself: a broker is away, or comes back. After minutes thousands of these stand before the next
                 // record.
-                Some(Err(error)) => self.say(&error),
+                Some(Err(error)) => self.warn(&error),
             }
         }
     }
 
-    fn say(&self, error: &Error) {
-        if self.said.get().is_none_or(|said| said.elapsed() >= SAY) {
-            self.said.set(Some(Instant::now()));
+    fn warn(&self, error: &Error) {
+        if self.last_warning.get().is_none_or(|last_warning| last_warning.elapsed() >= WARN_INTERVAL) {
+            self.last_warning.set(Some(Instant::now()));
             tracing::warn!(event = "kafka_read", %error);
         }
     }
 
     /// The offsets that would be read next, behind the marks of transactions; none where nothing was read yet.
-    pub fn positions(&self) -> Result<BTreeMap<Place, u64>, KafkaError> {
+    pub fn positions(&self) -> Result<BTreeMap<TopicPartition, u64>, KafkaError> {
         let positions = self.consumer.position()?;
         let position = |one: TopicPartitionListElem<'_>| {
             let offset = one.offset().to_raw()?.try_into().ok()?;
-            Some((text::place_of(&one)?, offset))
+            Some((text::partition_of(&one)?, offset))
         };
         Ok(positions.elements().into_iter().filter_map(position).collect())
     }
 
     /// Shows tools how far a partition is done. Nothing rests on it.
-    pub fn show(&self, place: &Place, next: u64) -> Result<(), KafkaError> {
+    pub fn commit_offset(&self, place: &TopicPartition, next: u64) -> Result<(), KafkaError> {
         let mut list = TopicPartitionList::new();
         let offset = Offset::Offset(next.try_into().unwrap_or(i64::MAX));
-        list.add_partition_offset(&place.topic, number(place.partition), offset)?;
+        list.add_partition_offset(&place.topic, kafka_partition(place.partition), offset)?;
         Ok(self.consumer.commit(&list, CommitMode::Async)?)
     }
 }
 
 /// The client knows no parts of a millisecond: it would ask without a pause until they are over.
-fn whole_ms(wait: Duration) -> Duration {
+fn truncate_to_ms(wait: Duration) -> Duration {
     wait.saturating_sub(Duration::from_nanos((wait.subsec_nanos() % 1_000_000).into()))
 }
 
@@ -162,24 +174,24 @@ pub(super) const fn is_out_of_range(code: RDKafkaErrorCode) -> bool {
 }
 
 /// The topic was deleted: the next one of its name is another log.
-const fn is_gone(code: RDKafkaErrorCode) -> bool {
+const fn is_topic_deleted(code: RDKafkaErrorCode) -> bool {
     use RDKafkaErrorCode as Is;
     matches!(code, Is::UnknownTopicOrPartition | Is::UnknownTopic | Is::UnknownPartition)
 }
 
-fn list(place: &Place) -> TopicPartitionList {
+fn list(place: &TopicPartition) -> TopicPartitionList {
     let mut list = TopicPartitionList::new();
-    list.add_partition(&place.topic, number(place.partition));
+    list.add_partition(&place.topic, kafka_partition(place.partition));
     list
 }
 
-fn number(partition: u32) -> i32 {
+fn kafka_partition(partition: u32) -> i32 {
     partition.try_into().unwrap_or(i32::MAX)
 }
 
 pub(super) fn record(message: &BorrowedMessage<'_>) -> Polled {
-    let Some(topic) = text::topic_of(message) else { return Polled::Nothing };
-    let place = Place { topic, partition: message.partition().try_into().unwrap_or(0) };
+    let Some(topic) = text::topic_of(message) else { return Polled::Empty };
+    let place = TopicPartition { topic, partition: message.partition().try_into().unwrap_or(0) };
     let record = Record {
         offset: message.offset().try_into().unwrap_or(0),
         key: message.key().map(<[u8]>::to_vec),

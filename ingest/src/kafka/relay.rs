@@ -6,29 +6,32 @@ use std::time::{Duration, Instant};
 use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_verify::{Partition, Read};
 
-use super::watch::Watch;
+use super::watch::ControlReader;
 use super::{Connection, KafkaError, Writer};
-use crate::relay::{Act, Failure, Follower, Heard, Mark, Outbox, Outgoing, Publisher, Term, Unreadable};
+use crate::relay::{
+    Checkpoint, Effect, Follower, Input, OutboundRecord, OutboxReader, PublishError, Publisher,
+    StoreReadError, Term,
+};
 
 /// 60 s to read on: a transaction that somebody left open is over by then.
-const PATIENCE: Duration = Duration::from_secs(60);
+const SCAN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Why the thread cannot go on for now.
 #[derive(Clone, Debug, thiserror::Error)]
-pub enum RelayError {
+pub enum PollError {
     /// The broker is away, or refuses.
     #[error(transparent)]
     Kafka(#[from] KafkaError),
     /// The node's own store cannot be read: it must stop.
     #[error(transparent)]
-    Outbox(#[from] Unreadable),
+    Store(#[from] StoreReadError),
 }
 
-/// Follower and publisher of one node. Whoever owns the thread calls [`Self::round`] until it ends.
+/// Follower and publisher of one node. Whoever owns the thread calls [`Self::poll`] until it ends.
 pub struct Relay {
     connection: Connection,
     transactional_id: String,
-    watch: Watch,
+    reader: ControlReader,
     follower: Follower,
     publisher: Publisher,
     writer: Option<Writer>,
@@ -41,12 +44,12 @@ impl Relay {
         transactional_id: &str,
         group: &str,
         mut follower: Follower,
-        marks: &BTreeMap<Partition, Mark>,
+        checkpoints: &BTreeMap<Partition, Checkpoint>,
     ) -> Result<Self, KafkaError> {
-        let next = |one| marks.get(&one).map(|mark| mark.offset.get().saturating_add(1));
-        let watch = Watch::new(&connection, group, follower.records().topics(), next)?;
+        let next = |one| checkpoints.get(&one).map(|mark| mark.offset.get().saturating_add(1));
+        let reader = ControlReader::new(&connection, group, follower.records().topics(), next)?;
         let (publisher, transactional_id) = (Publisher::default(), transactional_id.to_owned());
-        Ok(Self { connection, transactional_id, watch, follower, publisher, writer: None })
+        Ok(Self { connection, transactional_id, reader, follower, publisher, writer: None })
     }
 
     /// What it has seen.
@@ -55,95 +58,96 @@ impl Relay {
     }
 
     /// Follows for a moment, and publishes if it is this node's turn. Gives back what no honest publisher writes.
-    pub fn round(
+    pub fn poll(
         &mut self,
         now_ms: u64,
         term: Term,
-        outbox: &dyn Outbox,
+        outbox: &dyn OutboxReader,
         signatures: &dyn SignatureCheck,
-    ) -> Result<Vec<Read>, RelayError> {
-        let mut strange = self.follow(signatures)?;
-        let mut heard = Heard::Term(term);
-        while let Some(act) = self.publisher.step(now_ms, heard, outbox)? {
-            heard = match act {
-                Act::Rest => {
+    ) -> Result<Vec<Read>, PollError> {
+        let mut suspicious = self.follow(signatures)?;
+        let mut input = Input::Term(term);
+        while let Some(effect) = self.publisher.step(now_ms, input, outbox)? {
+            input = match effect {
+                Effect::Release => {
                     self.writer = None;
                     break;
                 }
-                Act::Fence => {
+                Effect::Fence => {
                     tracing::debug!(event = "publisher", step = "fence", term = term.number);
                     // The old one first: two of one name in a process would fence each other.
                     self.writer = None;
-                    self.take(Writer::fence(&self.connection, &self.transactional_id))
+                    self.on_fence_result(Writer::fence(&self.connection, &self.transactional_id))
                 }
-                Act::ReadOn => {
+                Effect::Scan => {
                     tracing::debug!(event = "publisher", step = "read_on", term = term.number);
-                    self.read_on(signatures, &mut strange).unwrap_or_else(|error| {
+                    self.scan(signatures, &mut suspicious).unwrap_or_else(|error| {
                         tracing::warn!(event = "read_on", %error);
-                        Heard::Failed(Failure::Other)
+                        Input::Failed(PublishError::Other)
                     })
                 }
-                Act::Publish { records, transaction } => self.publish(records, transaction),
+                Effect::Publish { records, transaction } => self.publish(records, transaction),
             };
         }
-        Ok(strange)
+        Ok(suspicious)
     }
 
-    fn take(&mut self, writer: Result<Writer, Failure>) -> Heard {
+    fn on_fence_result(&mut self, writer: Result<Writer, PublishError>) -> Input {
         match writer {
             Ok(writer) => {
                 self.writer = Some(writer);
-                Heard::Fenced
+                Input::FenceAcquired
             }
-            Err(failure) => Heard::Failed(failure),
+            Err(failure) => Input::Failed(failure),
         }
     }
 
-    fn publish(&mut self, records: Vec<Outgoing>, transaction: bool) -> Heard {
+    fn publish(&mut self, records: Vec<OutboundRecord>, transaction: bool) -> Input {
         if !transaction {
-            match Writer::plain(&self.connection) {
+            match Writer::non_transactional(&self.connection) {
                 Ok(writer) => self.writer = Some(writer),
-                Err(failure) => return Heard::Failed(failure),
+                Err(failure) => return Input::Failed(failure),
             }
         }
         let topics = self.follower.records().topics().clone();
-        let named = |record: Outgoing| (topics.name(record.partition.topic).to_owned(), record);
+        let named = |record: OutboundRecord| (topics.name(record.partition.topic).to_owned(), record);
         let records: Vec<_> = records.into_iter().map(named).collect();
-        let written = self.writer.as_ref().map_or(Err(Failure::Other), |writer| writer.publish(&records));
+        let written =
+            self.writer.as_ref().map_or(Err(PublishError::Other), |writer| writer.publish(&records));
         match written {
-            Ok(()) => Heard::Done,
+            Ok(()) => Input::Published,
             Err(failure) => {
                 self.writer = None;
-                Heard::Failed(failure)
+                Input::Failed(failure)
             }
         }
     }
 
     /// Some records, judged.
     fn follow(&mut self, signatures: &dyn SignatureCheck) -> Result<Vec<Read>, KafkaError> {
-        self.watch.take(self.follower.records())?;
-        let mut strange = self.follower.judge(signatures);
-        if self.watch.settle(self.follower.records())? {
-            strange.extend(self.follower.judge(signatures));
+        self.reader.poll_into(self.follower.records())?;
+        let mut suspicious = self.follower.verify(signatures);
+        if self.reader.expire_unproven(self.follower.records())? {
+            suspicious.extend(self.follower.verify(signatures));
         }
-        Ok(strange)
+        Ok(suspicious)
     }
 
     /// Reads everything up to the ends that the logs have now, and gives how far each partition carries what it should.
-    fn read_on(
+    fn scan(
         &mut self,
         signatures: &dyn SignatureCheck,
-        strange: &mut Vec<Read>,
-    ) -> Result<Heard, KafkaError> {
+        suspicious: &mut Vec<Read>,
+    ) -> Result<Input, KafkaError> {
         let partitions: Vec<_> = self.follower.records().topics().partitions().collect();
-        let ends = self.watch.ends_of(partitions)?;
+        let ends = self.reader.high_watermarks(partitions)?;
         let begun = Instant::now();
-        while begun.elapsed() < PATIENCE {
-            strange.extend(self.follow(signatures)?);
-            if self.watch.has_read(&ends)? && !self.follower.records().waits_below(&ends) {
-                return Ok(Heard::ReadOn(self.follower.ends()));
+        while begun.elapsed() < SCAN_TIMEOUT {
+            suspicious.extend(self.follow(signatures)?);
+            if self.reader.has_read(&ends)? && !self.follower.records().waits_below(&ends) {
+                return Ok(Input::Scanned(self.follower.last_seqs()));
             }
         }
-        Ok(Heard::Failed(Failure::Other))
+        Ok(Input::Failed(PublishError::Other))
     }
 }

@@ -8,13 +8,13 @@ use rdkafka::consumer::{BaseConsumer, Consumer as _};
 use rdkafka::error::{KafkaError as Error, RDKafkaErrorCode};
 use rdkafka::topic_partition_list::Offset;
 
-use super::{ANSWER, Connection, KafkaError};
+use super::{Connection, KafkaError, REQUEST_TIMEOUT};
 
 /// 1 s for the group: nothing but the view of tools depends on it.
-const GROUP: Duration = Duration::from_secs(1);
+const GROUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Says which of these topics this client may not read.
-pub fn missing_rights(
+pub fn missing_acls(
     connection: &Connection,
     group: &str,
     topics: &[String],
@@ -23,25 +23,25 @@ pub fn missing_rights(
     // The end of a log is an answer, too, and nobody waits for more.
     let consumer: BaseConsumer =
         config.set("enable.partition.eof", "true").set("fetch.wait.max.ms", "1").create()?;
-    let (mut missing, mut grouped) = (Vec::new(), true);
+    let (mut missing, mut group_allowed) = (Vec::new(), true);
     for topic in topics {
-        if !may_read(&consumer, topic, &mut grouped)? {
-            missing.push(grant("Read", "topic", topic));
+        if !may_read(&consumer, topic, &mut group_allowed)? {
+            missing.push(grant_hint("Read", "topic", topic));
         }
     }
-    if !(grouped && may_join(&consumer, topics)) {
+    if !(group_allowed && may_join(&consumer, topics)) {
         // Tools will not see how far this node is. It reads all the same.
-        tracing::error!(event = "topics", what = grant("Read", "group", group));
+        tracing::error!(event = "topics", what = grant_hint("Read", "group", group));
     }
     Ok(missing)
 }
 
 /// Says what to grant, if that is why something was not written.
-pub(super) fn say_refused(why: Option<RDKafkaErrorCode>, topics: &str, transactional_id: &str) {
+pub(super) fn log_missing_acl(why: Option<RDKafkaErrorCode>, topics: &str, transactional_id: &str) {
     let what = match why {
-        Some(RDKafkaErrorCode::TopicAuthorizationFailed) => grant("Write", "topics", topics),
+        Some(RDKafkaErrorCode::TopicAuthorizationFailed) => grant_hint("Write", "topics", topics),
         Some(RDKafkaErrorCode::TransactionalIdAuthorizationFailed) => {
-            grant("Write", "transactional id", transactional_id)
+            grant_hint("Write", "transactional id", transactional_id)
         }
         _ => return,
     };
@@ -49,7 +49,7 @@ pub(super) fn say_refused(why: Option<RDKafkaErrorCode>, topics: &str, transacti
 }
 
 /// The line for somebody who can change it.
-fn grant(operation: &str, kind: &str, name: &str) -> String {
+fn grant_hint(operation: &str, kind: &str, name: &str) -> String {
     format!("the brokers refuse this node: grant its principal {operation} on the {kind} {name}")
 }
 
@@ -61,15 +61,15 @@ fn may_join(consumer: &BaseConsumer, topics: &[String]) -> bool {
     for topic in topics.iter().take(1) {
         list.add_partition(topic, 0);
     }
-    let answer = consumer.committed_offsets(list, GROUP);
-    let mut aside = std::iter::from_fn(|| consumer.poll(Duration::ZERO));
+    let answer = consumer.committed_offsets(list, GROUP_TIMEOUT);
+    let mut polled = std::iter::from_fn(|| consumer.poll(Duration::ZERO));
     !answer.is_err_and(|error| is_refused(&error))
-        && !aside.any(|said| said.is_err_and(|error| is_refused(&error)))
+        && !polled.any(|result| result.is_err_and(|error| is_refused(&error)))
 }
 
 /// Whether the first partition can be fetched at its end; of a topic that is not there yet nobody knows.
-fn may_read(consumer: &BaseConsumer, topic: &str, grouped: &mut bool) -> Result<bool, KafkaError> {
-    let found = match consumer.fetch_metadata(Some(topic), ANSWER) {
+fn may_read(consumer: &BaseConsumer, topic: &str, group_allowed: &mut bool) -> Result<bool, KafkaError> {
+    let found = match consumer.fetch_metadata(Some(topic), REQUEST_TIMEOUT) {
         Err(Error::MetadataFetch(RDKafkaErrorCode::TopicAuthorizationFailed)) => return Ok(false),
         found => found?,
     };
@@ -81,13 +81,13 @@ fn may_read(consumer: &BaseConsumer, topic: &str, grouped: &mut bool) -> Result<
     list.add_partition_offset(topic, 0, Offset::End)?;
     consumer.assign(&list)?;
     let begun = Instant::now();
-    while begun.elapsed() < ANSWER {
-        match consumer.poll(ANSWER.saturating_sub(begun.elapsed())) {
+    while begun.elapsed() < REQUEST_TIMEOUT {
+        match consumer.poll(REQUEST_TIMEOUT.saturating_sub(begun.elapsed())) {
             Some(Err(Error::MessageConsumption(RDKafkaErrorCode::TopicAuthorizationFailed))) => {
                 return Ok(false);
             }
             Some(Err(Error::MessageConsumption(RDKafkaErrorCode::GroupAuthorizationFailed))) => {
-                *grouped = false;
+                *group_allowed = false;
             }
             Some(Ok(_) | Err(Error::PartitionEOF(_))) => return Ok(true),
             // A broker comes and goes.

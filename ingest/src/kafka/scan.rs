@@ -9,7 +9,7 @@ use rdkafka::client::DefaultClientContext;
 use rdkafka::error::{KafkaError as Error, RDKafkaErrorCode};
 use rdkafka::topic_partition_list::Offset;
 
-use super::{ANSWER, Connection, KafkaError, Place, Polled, Reader};
+use super::{Connection, KafkaError, Polled, REQUEST_TIMEOUT, Reader, TopicPartition};
 use crate::source::Record;
 
 /// What tools see of such a reader.
@@ -21,38 +21,38 @@ const WAIT: Duration = Duration::from_millis(100);
 pub fn scan(
     connection: &Connection,
     topics: &[String],
-    mut take: impl FnMut(&Place, Record),
+    mut on_record: impl FnMut(&TopicPartition, Record),
 ) -> Result<(), KafkaError> {
     let reader = Reader::new(connection, GROUP, true)?;
     let mut open = BTreeMap::new();
-    for (place, low, high) in ends(&reader, topics)? {
+    for (place, low, high) in watermarks(&reader, topics)? {
         if low < high {
-            reader.read(&place, low)?;
+            reader.assign(&place, low)?;
             open.insert(place, high);
         }
     }
-    let (mut heard, mut looked) = (Instant::now(), Instant::now());
+    let (mut last_record, mut last_check) = (Instant::now(), Instant::now());
     while !open.is_empty() {
         if let Polled::Record(place, record) = reader.poll(WAIT)?
             && let Some(end) = open.get(&place).copied()
         {
-            heard = Instant::now();
+            last_record = Instant::now();
             if record.offset.saturating_add(1) >= end {
                 open.remove(&place);
                 reader.pause(&place, true)?;
             }
             if record.offset < end {
-                take(&place, record);
+                on_record(&place, record);
             }
         }
-        if looked.elapsed() < WAIT {
+        if last_check.elapsed() < WAIT {
             continue;
         }
-        looked = Instant::now();
+        last_check = Instant::now();
         // The last offsets may be marks of transactions, which nobody is given.
         let positions = reader.positions()?;
         open.retain(|place, end| positions.get(place).is_none_or(|next| next < end));
-        if heard.elapsed() > ANSWER {
+        if last_record.elapsed() > REQUEST_TIMEOUT {
             return Err(Error::MessageConsumption(RDKafkaErrorCode::OperationTimedOut).into());
         }
     }
@@ -60,15 +60,19 @@ pub fn scan(
 }
 
 /// The record at an offset, if it is there.
-pub fn read_at(connection: &Connection, place: &Place, offset: u64) -> Result<Option<Record>, KafkaError> {
+pub fn read_at(
+    connection: &Connection,
+    place: &TopicPartition,
+    offset: u64,
+) -> Result<Option<Record>, KafkaError> {
     let reader = Reader::new(connection, GROUP, true)?;
-    let (low, high) = reader.ends(place)?;
+    let (low, high) = reader.watermarks(place)?;
     if !(low..high).contains(&offset) {
         return Ok(None);
     }
-    reader.read(place, offset)?;
+    reader.assign(place, offset)?;
     let begun = Instant::now();
-    while begun.elapsed() < ANSWER {
+    while begun.elapsed() < REQUEST_TIMEOUT {
         if let Polled::Record(_, record) = reader.poll(WAIT)? {
             return Ok(Some(record).filter(|record| record.offset == offset));
         }
@@ -81,8 +85,8 @@ pub async fn purge(connection: &Connection, topics: &[String], before_ms: u64) -
     let (mut list, mut count) = (TopicPartitionList::new(), 0);
     {
         let reader = Reader::new(connection, GROUP, true)?;
-        for (place, low, high) in ends(&reader, topics)? {
-            let below = reader.since(&place, before_ms)?.min(high);
+        for (place, low, high) in watermarks(&reader, topics)? {
+            let below = reader.offset_for_time(&place, before_ms)?.min(high);
             if low < below {
                 let offset = Offset::Offset(below.try_into().unwrap_or(i64::MAX));
                 let partition = place.partition.try_into().unwrap_or(i32::MAX);
@@ -93,19 +97,21 @@ pub async fn purge(connection: &Connection, topics: &[String], before_ms: u64) -
     }
     if count > 0 {
         let admin: AdminClient<DefaultClientContext> = connection.client().create()?;
-        let options = AdminOptions::new().request_timeout(Some(ANSWER)).operation_timeout(Some(ANSWER));
+        let options = AdminOptions::new()
+            .request_timeout(Some(REQUEST_TIMEOUT))
+            .operation_timeout(Some(REQUEST_TIMEOUT));
         let deleted = admin.delete_records(&list, &options).await?;
         deleted.elements().iter().try_for_each(|one| one.error())?;
     }
     Ok(count)
 }
 
-fn ends(reader: &Reader, topics: &[String]) -> Result<Vec<(Place, u64, u64)>, KafkaError> {
+fn watermarks(reader: &Reader, topics: &[String]) -> Result<Vec<(TopicPartition, u64, u64)>, KafkaError> {
     let mut found = Vec::new();
     for topic in topics {
         for partition in reader.partitions(topic)? {
-            let place = Place { topic: topic.clone(), partition };
-            let (low, high) = reader.ends(&place)?;
+            let place = TopicPartition { topic: topic.clone(), partition };
+            let (low, high) = reader.watermarks(&place)?;
             found.push((place, low, high));
         }
     }

@@ -5,116 +5,116 @@ use std::time::{Duration, Instant};
 
 use cybermesh_proto::{ItemId, Refusal};
 
-use super::reader::{Place, Polled, Reader};
-use super::rights::say_refused;
-use super::{Connection, KafkaError, RelayError, Sender};
-use crate::relay::Unreadable;
+use super::reader::{Polled, Reader, TopicPartition};
+use super::rights::log_missing_acl;
+use super::{Connection, KafkaError, PollError, Sender};
+use crate::relay::StoreReadError;
 use crate::source::{
-    Claim, Effect, Input, Limits, Partition, Position, Record, Strange, begin, claim, letter, read_letter,
-    signed_event,
+    Effect, EventMeta, Input, Limits, LogAnomaly, PartitionState, Position, Record, dead_letter,
+    dead_letter_ref, event_meta, resume_point, signed_event,
 };
 
 /// 512 records in a round; then the news of the node are heard again.
-const TOGETHER: usize = 512;
+const POLL_RECORDS_MAX: usize = 512;
 /// 10 ms at most are waited for records in a round; then what is there already is taken.
 const WAIT: Duration = Duration::from_millis(10);
 /// 30 s between two looks for new partitions.
-const LOOK: Duration = Duration::from_secs(30);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 /// 1 s between two tries at what a broker refuses.
-const AGAIN: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// What is added to the name of a topic for that of its dead letters.
-const LETTERS: &str = ".dlq";
+const DLQ_SUFFIX: &str = ".dlq";
 
 /// What the sources hear of the node.
 #[derive(Clone, Debug)]
-pub enum News {
+pub enum Notification {
     /// The gate has answered about some event of this partition.
-    Answered(Place),
+    Answered(TopicPartition),
     /// This very record was refused.
-    Refused(Place, u64, ItemId, Refusal),
+    Refused(TopicPartition, u64, ItemId, Refusal),
     /// Something that may concern any partition.
-    All(Input),
+    Broadcast(Input),
 }
 
 /// What the sources need of the node.
-pub trait Intake {
-    /// Hands the event of a record in; one [`News::Answered`] follows. What becomes of it comes back as [`Input::Decided`],
-    /// [`Input::Left`] or [`News::Refused`], also if it became of it before.
-    fn submit(&mut self, place: &Place, offset: u64, id: ItemId, event: Vec<u8>);
+pub trait SourceHandler {
+    /// Hands the event of a record in; one [`Notification::Answered`] follows. What becomes of it comes back as [`Input::Decided`],
+    /// [`Input::Left`] or [`Notification::Refused`], also if it became of it before.
+    fn submit(&mut self, place: &TopicPartition, offset: u64, id: ItemId, event: Vec<u8>);
 
     /// Whether an event is decided by a certified block, or as good as that.
-    fn is_decided(&mut self, claim: &Claim) -> Result<bool, Unreadable>;
+    fn is_decided(&mut self, claim: &EventMeta) -> Result<bool, StoreReadError>;
 
     /// How many nodes come before this one in a partition now.
     fn rank(&self, partition: u32) -> usize;
 
     /// A partition is done up to here: to be written with the next block.
-    fn moved(&mut self, place: &Place, position: Position);
+    fn on_position(&mut self, place: &TopicPartition, position: Position);
 
     /// Something that a person should know.
-    fn strange(&mut self, place: &Place, strange: Strange);
+    fn on_anomaly(&mut self, place: &TopicPartition, strange: LogAnomaly);
 }
 
-struct Source {
-    partition: Partition,
+struct AssignedPartition {
+    state: PartitionState,
     /// The record that it began behind, if any.
-    begin: Option<Position>,
+    resumed_after: Option<Position>,
     /// That record, or the newest one since, is to come once more: another one in its place means another log.
-    checks: bool,
+    verify_next: bool,
     /// The client may have lost its place.
-    astray: bool,
+    lost_offset: bool,
     /// The offset that is read next.
     next: u64,
     /// Everything below is final.
-    done: u64,
+    final_below: u64,
     /// The end of its log, when that was looked at.
     end: u64,
 }
 
 /// How the sources stand.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Figures {
+pub struct InboundStats {
     /// Records that are not final for this node, of all partitions.
     pub lag: u64,
     /// Those of them that were read.
-    pub under_way: u64,
+    pub pending: u64,
     /// Records read since the start.
     pub read: u64,
     /// Letters written by this one.
-    pub letters: u64,
+    pub dead_letters: u64,
 }
 
-/// The sources of one node. Whoever owns the thread calls [`Self::round`] until it ends.
-pub struct Sources {
+/// The sources of one node. Whoever owns the thread calls [`Self::poll`] until it ends.
+pub struct InboundConsumer {
     limits: Limits,
     topics: Vec<String>,
     reader: Reader,
-    sources: BTreeMap<Place, Source>,
+    sources: BTreeMap<TopicPartition, AssignedPartition>,
     /// Reads the letters of others.
-    others: Reader,
-    letters: Sender,
+    dlq_reader: Reader,
+    dlq_sender: Sender,
     /// Letters that were sent, by number.
-    sent: BTreeMap<usize, (Place, u64)>,
+    sent: BTreeMap<usize, (TopicPartition, u64)>,
     /// Letters that do not stand; tried again after a while.
-    unwritten: Vec<(Place, u64)>,
-    tried: Option<Instant>,
-    numbers: usize,
+    unwritten: Vec<(TopicPartition, u64)>,
+    last_retry: Option<Instant>,
+    last_delivery_id: usize,
     /// Records that came, and letters that stand.
     read: u64,
     written: u64,
-    looked: Option<Instant>,
+    last_refresh: Option<Instant>,
     /// Something has no partition that is served.
-    missing: bool,
+    partitions_missing: bool,
 }
 
-impl Source {
+impl AssignedPartition {
     /// The newest record that is known.
     fn newest(&self) -> Option<Position> {
-        self.partition.newest().or(self.begin)
+        self.state.newest().or(self.resumed_after)
     }
 }
 
-impl Sources {
+impl InboundConsumer {
     /// Sources of some topics, read by nobody yet.
     pub fn new(
         connection: &Connection,
@@ -128,79 +128,82 @@ impl Sources {
             reader: Reader::new(connection, group, false)?,
             sources: BTreeMap::new(),
             // A letter in a transaction that is aborted later would be none.
-            others: Reader::new(connection, group, true)?,
-            letters: Sender::new(connection)?,
+            dlq_reader: Reader::new(connection, group, true)?,
+            dlq_sender: Sender::new(connection)?,
             sent: BTreeMap::new(),
             unwritten: Vec::new(),
-            tried: None,
-            numbers: 0,
+            last_retry: None,
+            last_delivery_id: 0,
             read: 0,
             written: 0,
-            looked: None,
-            missing: false,
+            last_refresh: None,
+            partitions_missing: false,
         })
     }
 
     /// How it stands; the ends of logs are looked at now and then.
     #[must_use]
-    pub fn figures(&self) -> Figures {
-        let mut figures = Figures { read: self.read, letters: self.written, ..Figures::default() };
+    pub fn stats(&self) -> InboundStats {
+        let mut stats =
+            InboundStats { read: self.read, dead_letters: self.written, ..InboundStats::default() };
         for source in self.sources.values() {
-            let lag = source.end.max(source.next).saturating_sub(source.done);
-            figures.lag = figures.lag.saturating_add(lag);
-            figures.under_way = figures.under_way.saturating_add(source.next.saturating_sub(source.done));
+            let lag = source.end.max(source.next).saturating_sub(source.final_below);
+            stats.lag = stats.lag.saturating_add(lag);
+            stats.pending = stats.pending.saturating_add(source.next.saturating_sub(source.final_below));
         }
-        figures
+        stats
     }
 
     /// Goes on for a moment. `positions` are those of the state: asked for when a partition is begun.
-    pub fn round(
+    pub fn poll(
         &mut self,
-        news: &[News],
-        positions: &dyn Fn(&Place) -> Result<Option<Position>, Unreadable>,
-        intake: &mut dyn Intake,
-    ) -> Result<(), RelayError> {
+        notifications: &[Notification],
+        positions: &dyn Fn(&TopicPartition) -> Result<Option<Position>, StoreReadError>,
+        handler: &mut dyn SourceHandler,
+    ) -> Result<(), PollError> {
         // First, and without a way to fail: news do not come twice.
         let places: Vec<_> = self.sources.keys().cloned().collect();
-        for one in news {
+        for one in notifications {
             match one {
-                News::Answered(place) => self.step(place, Input::Answered, intake),
-                News::Refused(place, offset, id, refusal) => {
-                    self.step(place, Input::Refused(*offset, *id, refusal.clone()), intake);
+                Notification::Answered(place) => self.step(place, Input::Answered, handler),
+                Notification::Refused(place, offset, id, refusal) => {
+                    self.step(place, Input::Refused(*offset, *id, refusal.clone()), handler);
                 }
-                News::All(input) => places.iter().for_each(|place| self.step(place, input.clone(), intake)),
+                Notification::Broadcast(input) => {
+                    places.iter().for_each(|place| self.step(place, input.clone(), handler))
+                }
             }
         }
-        self.letters_go_on(intake);
-        self.look(positions, intake)?;
-        for _ in 0..TOGETHER {
-            let Polled::Record(place, record) = self.others.poll(Duration::ZERO)? else { break };
-            let topic = place.topic.strip_suffix(LETTERS).unwrap_or_default().to_owned();
-            let Some(about) = read_letter(&record) else { continue };
-            let place = Place { topic, partition: about.partition };
-            self.step(&place, Input::Letter(about.offset, about.mark), intake);
+        self.poll_dead_letter_deliveries(handler);
+        self.refresh_partitions(positions, handler)?;
+        for _ in 0..POLL_RECORDS_MAX {
+            let Polled::Record(place, record) = self.dlq_reader.poll(Duration::ZERO)? else { break };
+            let topic = place.topic.strip_suffix(DLQ_SUFFIX).unwrap_or_default().to_owned();
+            let Some(about) = dead_letter_ref(&record) else { continue };
+            let place = TopicPartition { topic, partition: about.partition };
+            self.step(&place, Input::DeadLetterSeen(about.offset, about.hash), handler);
         }
         let begun = Instant::now();
-        for _ in 0..TOGETHER {
+        for _ in 0..POLL_RECORDS_MAX {
             match self.reader.poll(WAIT.saturating_sub(begun.elapsed()))? {
-                Polled::Record(place, record) => self.read(&place, record, intake)?,
-                Polled::OutOfRange | Polled::Gone => {
-                    self.sources.values_mut().for_each(|source| source.astray = true);
+                Polled::Record(place, record) => self.read(&place, record, handler)?,
+                Polled::OutOfRange | Polled::TopicDeleted => {
+                    self.sources.values_mut().for_each(|source| source.lost_offset = true);
                 }
-                Polled::Nothing => break,
+                Polled::Empty => break,
             }
         }
         Ok(())
     }
 
-    fn letters_go_on(&mut self, intake: &mut dyn Intake) {
+    fn poll_dead_letter_deliveries(&mut self, handler: &mut dyn SourceHandler) {
         let mut refused = BTreeMap::new();
-        for (number, written) in self.letters.acknowledged() {
+        for (number, written) in self.dlq_sender.delivery_reports() {
             let Some((place, offset)) = self.sent.remove(&number) else { continue };
             match written {
                 Ok(()) => {
                     self.written = self.written.saturating_add(1);
-                    self.step(&place, Input::Written(offset), intake);
+                    self.step(&place, Input::DeadLetterWritten(offset), handler);
                 }
                 Err(error) => {
                     refused.insert(place.topic.clone(), error);
@@ -210,65 +213,65 @@ impl Sources {
         }
         for (topic, error) in refused {
             tracing::warn!(event = "letters_refused", topic, %error);
-            say_refused(error.code(), &format!("{topic}{LETTERS}"), "");
+            log_missing_acl(error.code(), &format!("{topic}{DLQ_SUFFIX}"), "");
         }
-        if self.tried.is_none_or(|tried| tried.elapsed() >= AGAIN) {
-            self.tried = Some(Instant::now());
+        if self.last_retry.is_none_or(|last_retry| last_retry.elapsed() >= RETRY_INTERVAL) {
+            self.last_retry = Some(Instant::now());
             for (place, offset) in std::mem::take(&mut self.unwritten) {
-                self.step(&place, Input::Unwritten(offset), intake);
+                self.step(&place, Input::DeadLetterFailed(offset), handler);
             }
         }
     }
 
     /// Looks for partitions that are not read yet, and for those that the client has lost.
-    fn look(
+    fn refresh_partitions(
         &mut self,
-        positions: &dyn Fn(&Place) -> Result<Option<Position>, Unreadable>,
-        intake: &mut dyn Intake,
-    ) -> Result<(), RelayError> {
-        let astray = self.sources.values().any(|source| source.astray);
-        let pause = if astray || self.missing { AGAIN } else { LOOK };
-        if self.looked.is_some_and(|looked| looked.elapsed() < pause) {
+        positions: &dyn Fn(&TopicPartition) -> Result<Option<Position>, StoreReadError>,
+        handler: &mut dyn SourceHandler,
+    ) -> Result<(), PollError> {
+        let lost_offset = self.sources.values().any(|source| source.lost_offset);
+        let pause = if lost_offset || self.partitions_missing { RETRY_INTERVAL } else { REFRESH_INTERVAL };
+        if self.last_refresh.is_some_and(|last_refresh| last_refresh.elapsed() < pause) {
             return Ok(());
         }
         // A broker that is away is not asked again at once: each question takes seconds, in which no news are heard.
-        self.looked = self.looked.map(|_| Instant::now());
-        self.missing = false;
+        self.last_refresh = self.last_refresh.map(|_| Instant::now());
+        self.partitions_missing = false;
         for topic in self.topics.clone() {
             let partitions = self.reader.partitions(&topic)?;
-            self.leave(&topic, &partitions)?;
+            self.unassign_missing(&topic, &partitions)?;
             for partition in partitions {
-                let place = Place { topic: topic.clone(), partition };
-                let looked = if self.sources.contains_key(&place) {
-                    self.look_at(&place, intake)
+                let place = TopicPartition { topic: topic.clone(), partition };
+                let last_refresh = if self.sources.contains_key(&place) {
+                    self.refresh_partition(&place, handler)
                 } else {
-                    self.begin(&place, positions(&place)?.as_ref(), intake)
+                    self.start_partition(&place, positions(&place)?.as_ref(), handler)
                 };
                 // One partition that does not answer holds up no other.
-                if let Err(error) = looked {
+                if let Err(error) = last_refresh {
                     tracing::warn!(event = "source", topic, partition, %error);
                 }
             }
-            let letters = format!("{topic}{LETTERS}");
-            if self.looked.is_none() {
-                for partition in self.others.partitions(&letters)? {
-                    let place = Place { topic: letters.clone(), partition };
+            let letters = format!("{topic}{DLQ_SUFFIX}");
+            if self.last_refresh.is_none() {
+                for partition in self.dlq_reader.partitions(&letters)? {
+                    let place = TopicPartition { topic: letters.clone(), partition };
                     // Older ones are not missed: this node writes its own where it has to.
-                    self.others.read(&place, self.reader.ends(&place)?.1)?;
+                    self.dlq_reader.assign(&place, self.reader.watermarks(&place)?.1)?;
                 }
             }
         }
-        self.looked = Some(Instant::now());
+        self.last_refresh = Some(Instant::now());
         Ok(())
     }
 
     /// Lets go of partitions that nobody serves any more. Should they come back, they are begun as after a start: it may be another log.
-    fn leave(&mut self, topic: &str, served: &[u32]) -> Result<(), KafkaError> {
-        let is_gone = |place: &&Place| place.topic == topic && !served.contains(&place.partition);
+    fn unassign_missing(&mut self, topic: &str, served: &[u32]) -> Result<(), KafkaError> {
+        let is_gone = |place: &&TopicPartition| place.topic == topic && !served.contains(&place.partition);
         let gone: Vec<_> = self.sources.keys().filter(is_gone).cloned().collect();
-        self.missing |= served.is_empty() || !gone.is_empty();
+        self.partitions_missing |= served.is_empty() || !gone.is_empty();
         for place in gone {
-            self.reader.leave(&place)?;
+            self.reader.unassign(&place)?;
             self.sources.remove(&place);
         }
         Ok(())
@@ -276,95 +279,111 @@ impl Sources {
 
     /// Where a partition ends now. After the client has lost its place in one, it does not say in which: each is read on behind the
     /// newest record that is known, if that is still there.
-    fn look_at(&mut self, place: &Place, intake: &mut dyn Intake) -> Result<(), KafkaError> {
-        let (low, high) = self.reader.ends(place)?;
+    fn refresh_partition(
+        &mut self,
+        place: &TopicPartition,
+        handler: &mut dyn SourceHandler,
+    ) -> Result<(), KafkaError> {
+        let (low, high) = self.reader.watermarks(place)?;
         let Some(source) = self.sources.get_mut(place) else { return Ok(()) };
         source.end = high;
-        if !source.astray {
+        if !source.lost_offset {
             return Ok(());
         }
-        let begin = begin(source.newest().as_ref(), low, high);
-        if begin.strange == Some(Strange::Replaced) {
-            intake.strange(place, Strange::Replaced);
-            return self.begin(place, None, intake);
+        let begin = resume_point(source.newest().as_ref(), low, high);
+        if resume_point.anomaly == Some(LogAnomaly::Replaced) {
+            handler.on_anomaly(place, LogAnomaly::Replaced);
+            return self.start_partition(place, None, handler);
         }
-        self.reader.read(place, begin.offset)?;
-        self.reader.pause(place, source.partition.is_paused())?;
-        begin.strange.into_iter().for_each(|strange| intake.strange(place, strange));
-        (source.checks, source.astray, source.next) = (begin.known.is_some(), false, begin.offset);
+        self.reader.assign(place, resume_point.offset)?;
+        self.reader.pause(place, source.state.is_paused())?;
+        resume_point.anomaly.into_iter().for_each(|strange| handler.on_anomaly(place, strange));
+        (source.verify_next, source.lost_offset, source.next) =
+            (resume_point.expected_hash.is_some(), false, resume_point.offset);
         Ok(())
     }
 
-    fn begin(
+    fn start_partition(
         &mut self,
-        place: &Place,
+        place: &TopicPartition,
         position: Option<&Position>,
-        intake: &mut dyn Intake,
+        handler: &mut dyn SourceHandler,
     ) -> Result<(), KafkaError> {
-        let (low, high) = self.reader.ends(place)?;
-        let begin = begin(position, low, high);
-        self.reader.read(place, begin.offset)?;
+        let (low, high) = self.reader.watermarks(place)?;
+        let begin = resume_point(position, low, high);
+        self.reader.assign(place, resume_point.offset)?;
         self.reader.pause(place, false)?;
-        begin.strange.into_iter().for_each(|strange| intake.strange(place, strange));
+        resume_point.anomaly.into_iter().for_each(|strange| handler.on_anomaly(place, strange));
         // What was said of another log's records says nothing of these.
         self.sent.retain(|_, (sent, _)| sent != place);
         self.unwritten.retain(|(unwritten, _)| unwritten != place);
-        let (checks, next) = (begin.known.is_some(), begin.offset);
-        let source = Source {
-            partition: Partition::new(self.limits),
-            begin: position.copied().filter(|_| checks),
-            checks,
-            astray: false,
+        let (verify_next, next) = (resume_point.expected_hash.is_some(), resume_point.offset);
+        let source = AssignedPartition {
+            state: PartitionState::new(self.limits),
+            resumed_after: position.copied().filter(|_| verify_next),
+            verify_next,
+            lost_offset: false,
             next,
-            done: next,
+            final_below: next,
             end: high,
         };
         self.sources.insert(place.clone(), source);
         Ok(())
     }
 
-    fn read(&mut self, place: &Place, record: Record, intake: &mut dyn Intake) -> Result<(), RelayError> {
+    fn read(
+        &mut self,
+        place: &TopicPartition,
+        record: Record,
+        handler: &mut dyn SourceHandler,
+    ) -> Result<(), PollError> {
         // What comes before the place is found again may be of another log, and comes once more.
-        let Some(source) = self.sources.get_mut(place).filter(|source| !source.astray) else { return Ok(()) };
+        let Some(source) = self.sources.get_mut(place).filter(|source| !source.lost_offset) else {
+            return Ok(());
+        };
         source.next = record.offset.saturating_add(1);
         self.read = self.read.saturating_add(1);
-        if std::mem::take(&mut source.checks) {
+        if std::mem::take(&mut source.verify_next) {
             let newest = source.newest();
-            if newest.is_some_and(|known| (record.offset, record.mark()) == (known.offset.get(), known.mark))
+            if newest.is_some_and(|known| (record.offset, record.hash()) == (known.offset.get(), known.hash))
             {
                 return Ok(());
             }
             // Should the broker not answer now, it is found out again.
-            source.astray = true;
-            self.begin(place, None, intake)?;
-            intake.strange(place, Strange::Replaced);
+            source.lost_offset = true;
+            self.start_partition(place, None, handler)?;
+            handler.on_anomaly(place, LogAnomaly::Replaced);
             return Ok(());
         }
-        let claim = claim(&record);
-        let decided = claim.as_ref().map_or(Ok(false), |claim| intake.is_decided(claim))?;
-        let rank = intake.rank(place.partition);
-        self.step(place, Input::Read { record, claim, decided, rank }, intake);
+        let claim = event_meta(&record);
+        let decided = event_meta.as_ref().map_or(Ok(false), |claim| handler.is_decided(event_meta))?;
+        let rank = handler.rank(place.partition);
+        self.step(place, Input::Read { record, event_meta, decided, rank }, handler);
         Ok(())
     }
 
-    fn step(&mut self, place: &Place, input: Input, intake: &mut dyn Intake) {
+    fn step(&mut self, place: &TopicPartition, input: Input, handler: &mut dyn SourceHandler) {
         let Some(source) = self.sources.get_mut(place) else { return };
         let (mut unwritten, mut refused) = (Vec::new(), Ok(()));
-        for effect in source.partition.step(input) {
+        for effect in source.state.step(input) {
             let done = match effect {
                 Effect::Submit(record) => {
                     // What could be read once can be read again.
-                    if let (Ok(claim), Ok(event)) = (claim(&record), signed_event(&record)) {
-                        intake.submit(place, record.offset, claim.id, event.into_owned());
+                    if let (Ok(claim), Ok(event)) = (event_meta(&record), signed_event(&record)) {
+                        handler.submit(place, record.offset, event_meta.id, event.into_owned());
                     }
                     Ok(())
                 }
-                Effect::Bury(record, refusal) => {
-                    self.numbers = self.numbers.wrapping_add(1);
-                    let letter = letter(&place.topic, place.partition, &record, &refusal);
-                    let sent = self.letters.send(&format!("{}{LETTERS}", place.topic), &letter, self.numbers);
+                Effect::DeadLetter(record, refusal) => {
+                    self.last_delivery_id = self.last_delivery_id.wrapping_add(1);
+                    let letter = dead_letter(&place.topic, place.partition, &record, &refusal);
+                    let sent = self.dlq_sender.send(
+                        &format!("{}{DLQ_SUFFIX}", place.topic),
+                        &dead_letter,
+                        self.last_delivery_id,
+                    );
                     if sent.is_ok() {
-                        self.sent.insert(self.numbers, (place.clone(), record.offset));
+                        self.sent.insert(self.last_delivery_id, (place.clone(), record.offset));
                     } else {
                         unwritten.push(record.offset);
                     }
@@ -372,10 +391,10 @@ impl Sources {
                 }
                 Effect::Pause => self.reader.pause(place, true),
                 Effect::Resume => self.reader.pause(place, false),
-                Effect::Moved(position) => {
-                    intake.moved(place, position);
-                    source.done = position.offset.get().saturating_add(1);
-                    self.reader.show(place, source.done)
+                Effect::Advanced(position) => {
+                    handler.on_position(place, position);
+                    source.final_below = position.offset.get().saturating_add(1);
+                    self.reader.commit_offset(place, source.final_below)
                 }
             };
             refused = refused.and(done);

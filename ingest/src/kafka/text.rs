@@ -10,7 +10,7 @@ use rdkafka::message::{BorrowedMessage, Headers as _, Message as _};
 use rdkafka::metadata::MetadataTopic;
 use rdkafka::topic_partition_list::TopicPartitionListElem;
 
-use super::Place;
+use super::TopicPartition;
 
 thread_local! {
     static READS_TEXT: Cell<bool> = const { Cell::new(false) };
@@ -19,7 +19,7 @@ thread_local! {
 /// Whether a panic on this thread, now, would be the client's over a header or another text of a broker. A hook that ends the process
 /// on panics asks this first.
 #[must_use]
-pub fn panic_is_a_headers() -> bool {
+pub fn is_decoding_broker_text() -> bool {
     READS_TEXT.get()
 }
 
@@ -47,9 +47,9 @@ pub(super) fn topic_of(message: &BorrowedMessage<'_>) -> Option<String> {
     guarded(|| message.topic().to_owned())
 }
 
-pub(super) fn place_of(entry: &TopicPartitionListElem<'_>) -> Option<Place> {
+pub(super) fn partition_of(entry: &TopicPartitionListElem<'_>) -> Option<TopicPartition> {
     let topic = guarded(|| entry.topic().to_owned())?;
-    Some(Place { topic, partition: entry.partition().try_into().ok()? })
+    Some(TopicPartition { topic, partition: entry.partition().try_into().ok()? })
 }
 
 pub(super) fn metadata_of<'a>(entry: &'a TopicPartitionListElem<'_>) -> Option<&'a str> {

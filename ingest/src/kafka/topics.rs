@@ -9,90 +9,95 @@ use rdkafka::admin::{
 use rdkafka::client::DefaultClientContext;
 use rdkafka::error::RDKafkaErrorCode;
 
-use super::{ANSWER, Connection, KafkaError, text};
+use super::{Connection, KafkaError, REQUEST_TIMEOUT, text};
 
 /// The broker's own default.
 const REPLICATION: TopicReplication<'_> = TopicReplication::Fixed(-1);
 
 /// A topic that there has to be.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Wanted {
+pub struct TopicSpec {
     /// Its name.
     pub name: String,
     /// Its partitions, where it has to be made.
     pub partitions: u32,
     /// Whether it may have no other number of them.
-    pub exactly: bool,
+    pub exact_partitions: bool,
     /// Whether its first record is needed for ever.
-    pub forever: bool,
+    pub retain_forever: bool,
 }
 
 /// Makes the topics that are missing, where the credential may, and says what is wrong with those that are there: one line for each
 /// thing that a person has to change.
-pub async fn prepare(connection: &Connection, wanted: &[Wanted]) -> Result<Vec<String>, KafkaError> {
+pub async fn ensure_topics(connection: &Connection, wanted: &[TopicSpec]) -> Result<Vec<String>, KafkaError> {
     let admin: AdminClient<DefaultClientContext> = connection.client().create()?;
-    let options = AdminOptions::new().request_timeout(Some(ANSWER)).operation_timeout(Some(ANSWER));
-    let mut wrong = Vec::new();
+    let options =
+        AdminOptions::new().request_timeout(Some(REQUEST_TIMEOUT)).operation_timeout(Some(REQUEST_TIMEOUT));
+    let mut problems = Vec::new();
     let missing: Vec<_> = {
         let found = partitions(&admin)?;
         wanted.iter().filter(|one| !found.contains_key(&one.name)).collect()
     };
     let new: Vec<_> = missing.iter().map(|one| new_topic(one)).collect();
     if !new.is_empty() {
-        for made in admin.create_topics(&new, &options).await? {
-            match made {
+        for created in admin.create_topics(&new, &options).await? {
+            match created {
                 Ok(_) | Err((_, RDKafkaErrorCode::TopicAlreadyExists)) => {}
-                Err((name, why)) => wrong.push(format!("topic {name} is missing and cannot be made: {why}")),
+                Err((name, why)) => {
+                    problems.push(format!("topic {name} is missing and cannot be made: {why}"))
+                }
             }
         }
     }
-    if !wrong.is_empty() {
-        return Ok(wrong);
+    if !problems.is_empty() {
+        return Ok(problems);
     }
     let mut found = partitions(&admin)?;
     // The broker says that a topic is made before it is served.
     let begun = Instant::now();
-    while begun.elapsed() < ANSWER && !wanted.iter().all(|one| found.contains_key(&one.name)) {
+    while begun.elapsed() < REQUEST_TIMEOUT && !wanted.iter().all(|one| found.contains_key(&one.name)) {
         found = partitions(&admin)?;
     }
     for one in wanted {
         match found.get(&one.name).map(|served| served.partitions) {
-            None => wrong.push(format!("topic {} is not served yet", one.name)),
-            Some(count) if one.exactly && count != one.partitions => wrong.push(format!(
+            None => problems.push(format!("topic {} is not served yet", one.name)),
+            Some(count) if one.exact_partitions && count != one.partitions => problems.push(format!(
                 "topic {} has {count} partitions, the genesis says {}: make it anew",
                 one.name, one.partitions
             )),
             Some(_) => {}
         }
     }
-    wrong.extend(unsafe_settings(&admin, wanted, &found, &options).await?);
-    Ok(wrong)
+    problems.extend(unsafe_settings(&admin, wanted, &found, &options).await?);
+    Ok(problems)
 }
 
-fn new_topic(wanted: &Wanted) -> NewTopic<'_> {
+fn new_topic(wanted: &TopicSpec) -> NewTopic<'_> {
     let partitions = i32::try_from(wanted.partitions).unwrap_or(i32::MAX);
     let topic = NewTopic::new(&wanted.name, partitions, REPLICATION)
         .set("cleanup.policy", "delete")
         .set("unclean.leader.election.enable", "false")
         // The broker then measures batches as they are when opened: a few KB of zeros would fill the memory of every reader.
         .set("compression.type", "uncompressed");
-    if wanted.forever { topic.set("retention.ms", "-1").set("retention.bytes", "-1") } else { topic }
+    if wanted.retain_forever { topic.set("retention.ms", "-1").set("retention.bytes", "-1") } else { topic }
 }
 
 /// A topic as the brokers serve it.
-struct Served {
+struct TopicLayout {
     partitions: u32,
     /// The fewest replicas that one of its partitions has.
     replicas: usize,
 }
 
 /// All topics that are served, by name. A question for one name could make the broker create that topic with its own defaults.
-fn partitions(admin: &AdminClient<DefaultClientContext>) -> Result<BTreeMap<String, Served>, KafkaError> {
-    let found = admin.inner().fetch_metadata(None, ANSWER)?;
+fn partitions(
+    admin: &AdminClient<DefaultClientContext>,
+) -> Result<BTreeMap<String, TopicLayout>, KafkaError> {
+    let found = admin.inner().fetch_metadata(None, REQUEST_TIMEOUT)?;
     let served = found.topics().iter().filter_map(|topic| {
         let replicas = topic.partitions().iter().map(|one| one.replicas().len()).min()?;
         let partitions = u32::try_from(topic.partitions().len()).unwrap_or(u32::MAX);
-        Some((text::topic_name(topic)?.to_owned(), Served { partitions, replicas }))
+        Some((text::topic_name(topic)?.to_owned(), TopicLayout { partitions, replicas }))
     });
     Ok(served.collect())
 }
@@ -109,13 +114,13 @@ fn single_copy(replicas: Option<usize>, in_sync: Option<&str>) -> Option<&'stati
 /// Settings by which records that were acknowledged may go.
 async fn unsafe_settings(
     admin: &AdminClient<DefaultClientContext>,
-    wanted: &[Wanted],
-    served: &BTreeMap<String, Served>,
+    wanted: &[TopicSpec],
+    served: &BTreeMap<String, TopicLayout>,
     options: &AdminOptions,
 ) -> Result<Vec<String>, KafkaError> {
-    let asked: Vec<_> = wanted.iter().map(|one| ResourceSpecifier::Topic(&one.name)).collect();
-    let described = admin.describe_configs(&asked, options).await?;
-    let mut wrong = Vec::new();
+    let resources: Vec<_> = wanted.iter().map(|one| ResourceSpecifier::Topic(&one.name)).collect();
+    let described = admin.describe_configs(&resources, options).await?;
+    let mut problems = Vec::new();
     for (one, described) in wanted.iter().zip(described) {
         match described {
             Ok(resource) => {
@@ -132,16 +137,16 @@ async fn unsafe_settings(
                     let remedy = "acknowledged records can be lost with one broker: use 3 replicas and min.insync.replicas=2";
                     tracing::warn!(event = "topic_single_copy", topic = one.name, setting, remedy);
                 }
-                wrong.extend(judge(one, &resource));
+                problems.extend(check_settings(one, &resource));
             }
             // Who may not ask has to know.
             Err(why) => tracing::warn!(event = "topic_not_described", topic = one.name, %why),
         }
     }
-    Ok(wrong)
+    Ok(problems)
 }
 
-fn judge(wanted: &Wanted, resource: &ConfigResource) -> Vec<String> {
+fn check_settings(wanted: &TopicSpec, resource: &ConfigResource) -> Vec<String> {
     let topic = &wanted.name;
     let value = |name: &str| {
         let entry = resource.entries.iter().find(|entry| entry.name == name);
@@ -149,21 +154,21 @@ fn judge(wanted: &Wanted, resource: &ConfigResource) -> Vec<String> {
     };
     let compact = value("cleanup.policy").contains("compact");
     let unclean = value("unclean.leader.election.enable") == "true";
-    let expires =
-        wanted.forever && [value("retention.ms"), value("retention.bytes")].iter().any(|one| one != "-1");
+    let expires = wanted.retain_forever
+        && [value("retention.ms"), value("retention.bytes")].iter().any(|one| one != "-1");
     let line = |setting: &str, loss: &str| format!("topic {topic} has {setting}, which loses {loss}");
-    let mut wrong = Vec::new();
-    wrong.extend(compact.then(|| line("cleanup.policy=compact", "all but the last record of a key")));
-    wrong.extend(expires.then(|| {
+    let mut problems = Vec::new();
+    problems.extend(compact.then(|| line("cleanup.policy=compact", "all but the last record of a key")));
+    problems.extend(expires.then(|| {
         line(
             "a retention other than retention.ms=-1, retention.bytes=-1",
             "what every later record is proven by",
         )
     }));
-    wrong.extend(
+    problems.extend(
         unclean.then(|| line("unclean.leader.election.enable=true", "records that were acknowledged")),
     );
-    wrong
+    problems
 }
 
 #[cfg(test)]

@@ -5,30 +5,30 @@ use std::time::{Duration, Instant};
 
 use cybermesh_verify::{Partition, Records, Topics};
 
-use super::reader::{Place, Polled, Reader};
+use super::reader::{Polled, Reader, TopicPartition};
 use super::{Connection, KafkaError};
 
 /// 256 records are judged together; nobody waits for more of them.
-const TOGETHER: usize = 256;
+const POLL_RECORDS_MAX: usize = 256;
 /// 10 ms at most are waited for records in a turn; then what is there already is taken.
 const WAIT: Duration = Duration::from_millis(10);
 
 /// A reader of every outbound partition.
-pub(super) struct Watch {
+pub(super) struct ControlReader {
     topics: Topics,
     reader: Reader,
     /// Sees the ends of logs as they are, whatever transactions are open.
-    ends: Reader,
-    begins: BTreeMap<Place, u64>,
+    watermark_reader: Reader,
+    start_offsets: BTreeMap<TopicPartition, u64>,
     /// Ends of commits and epochs that have to be read before what waits is settled.
-    asked: Option<BTreeMap<Partition, u64>>,
+    proof_horizon: Option<BTreeMap<Partition, u64>>,
     /// Too much waits in these.
-    paused: BTreeSet<(Partition, Place)>,
+    paused: BTreeSet<(Partition, TopicPartition)>,
     /// The client has lost its place in some partition, and reads no more of it.
-    astray: bool,
+    lost_offset: bool,
 }
 
-impl Watch {
+impl ControlReader {
     /// Begins each partition where `next` says, and at the beginning of its log where that says nothing.
     pub(super) fn new(
         connection: &Connection,
@@ -38,36 +38,44 @@ impl Watch {
     ) -> Result<Self, KafkaError> {
         let reader = Reader::new(connection, group, true)?;
         let ends = Reader::new(connection, group, false)?;
-        let mut begins = BTreeMap::new();
+        let mut start_offsets = BTreeMap::new();
         for partition in topics.partitions() {
             let place = place(topics, partition);
-            let (low, high) = ends.ends(&place)?;
+            let (low, high) = ends.watermarks(&place)?;
             // What lies outside the log is of another log.
             let next = next(partition).filter(|next| (low..=high).contains(next)).unwrap_or(low);
-            reader.read(&place, next)?;
-            begins.insert(place, next);
+            reader.assign(&place, next)?;
+            start_offsets.insert(place, next);
         }
         let (topics, paused) = (topics.clone(), BTreeSet::new());
-        Ok(Self { topics, reader, ends, begins, asked: None, paused, astray: false })
+        Ok(Self {
+            topics,
+            reader,
+            watermark_reader: ends,
+            start_offsets,
+            proof_horizon: None,
+            paused,
+            lost_offset: false,
+        })
     }
 
     /// Hands in what has come.
-    pub(super) fn take(&mut self, records: &mut Records) -> Result<(), KafkaError> {
-        if self.astray {
-            self.find_places()?;
-            self.astray = false;
+    pub(super) fn poll_into(&mut self, records: &mut Records) -> Result<(), KafkaError> {
+        if self.lost_offset {
+            self.reset_offsets()?;
+            self.lost_offset = false;
         }
         let begun = Instant::now();
-        for _ in 0..TOGETHER {
+        for _ in 0..POLL_RECORDS_MAX {
             let (place, record) = match self.reader.poll(WAIT.saturating_sub(begun.elapsed()))? {
                 Polled::Record(place, record) => (place, record),
                 Polled::OutOfRange => {
-                    self.astray = true;
+                    self.lost_offset = true;
                     break;
                 }
                 // Somebody has to make it anew; the rest is followed.
-                Polled::Gone => continue,
-                Polled::Nothing => break,
+                Polled::TopicDeleted => continue,
+                Polled::Empty => break,
             };
             let Some(topic) = self.topics.place(&place.topic) else { continue };
             let partition = Partition { topic, number: place.partition };
@@ -82,7 +90,7 @@ impl Watch {
 
     /// Once these were judged: reads on where there is room again, and gives up what waits for a proof that would have been read by
     /// now. Whether there is something to be judged again.
-    pub(super) fn settle(&mut self, records: &mut Records) -> Result<bool, KafkaError> {
+    pub(super) fn expire_unproven(&mut self, records: &mut Records) -> Result<bool, KafkaError> {
         for (partition, place) in std::mem::take(&mut self.paused) {
             if records.has_room(partition) {
                 self.reader.pause(&place, false)?;
@@ -91,9 +99,9 @@ impl Watch {
             }
         }
         let (commits, epochs) = (self.topics.commits(), self.topics.epochs());
-        let Some(ends) = self.asked.take() else {
+        let Some(ends) = self.proof_horizon.take() else {
             if records.asks() {
-                self.asked = Some(self.ends_of([commits, epochs])?);
+                self.proof_horizon = Some(self.high_watermarks([commits, epochs])?);
             }
             return Ok(false);
         };
@@ -108,30 +116,30 @@ impl Watch {
         }
         // So many made-up ones stand there that their end is not read before those behind the first are asked about, too.
         let is_full = knows_epochs && !records.has_room(commits);
-        self.asked = (!is_full).then_some(ends);
+        self.proof_horizon = (!is_full).then_some(ends);
         Ok(false)
     }
 
     /// Reads every partition on from where it was, or from the beginning of its log where that lies outside.
-    fn find_places(&mut self) -> Result<(), KafkaError> {
+    fn reset_offsets(&mut self) -> Result<(), KafkaError> {
         let positions = self.reader.positions()?;
         for partition in self.topics.partitions() {
             let place = place(&self.topics, partition);
-            let (low, high) = self.ends.ends(&place)?;
-            let next = positions.get(&place).or_else(|| self.begins.get(&place)).copied();
+            let (low, high) = self.watermark_reader.watermarks(&place)?;
+            let next = positions.get(&place).or_else(|| self.start_offsets.get(&place)).copied();
             let next = next.filter(|next| (low..=high).contains(next)).unwrap_or(low);
-            self.reader.read(&place, next)?;
-            self.begins.insert(place, next);
+            self.reader.assign(&place, next)?;
+            self.start_offsets.insert(place, next);
         }
         Ok(())
     }
 
     /// Where these end now.
-    pub(super) fn ends_of(
+    pub(super) fn high_watermarks(
         &self,
         partitions: impl IntoIterator<Item = Partition>,
     ) -> Result<BTreeMap<Partition, u64>, KafkaError> {
-        let end = |one| Ok((one, self.ends.ends(&place(&self.topics, one))?.1));
+        let end = |one| Ok((one, self.watermark_reader.watermarks(&place(&self.topics, one))?.1));
         partitions.into_iter().map(end).collect()
     }
 
@@ -140,12 +148,12 @@ impl Watch {
         let positions = self.reader.positions()?;
         Ok(ends.iter().all(|(partition, end)| {
             let place = place(&self.topics, *partition);
-            let next = positions.get(&place).or_else(|| self.begins.get(&place));
+            let next = positions.get(&place).or_else(|| self.start_offsets.get(&place));
             next.is_some_and(|next| next >= end)
         }))
     }
 }
 
-fn place(topics: &Topics, partition: Partition) -> Place {
-    Place { topic: topics.name(partition.topic).to_owned(), partition: partition.number }
+fn place(topics: &Topics, partition: Partition) -> TopicPartition {
+    TopicPartition { topic: topics.name(partition.topic).to_owned(), partition: partition.number }
 }

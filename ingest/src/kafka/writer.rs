@@ -11,9 +11,9 @@ use rdkafka::error::{KafkaError as Error, RDKafkaErrorCode};
 use rdkafka::message::{Header, OwnedHeaders};
 use rdkafka::producer::{BaseProducer, BaseRecord, DeliveryResult, Producer as _, ProducerContext};
 
-use super::rights::say_refused;
-use super::{ACKNOWLEDGED, Connection, KafkaError, await_all, code};
-use crate::relay::{Failure, Outgoing};
+use super::rights::log_missing_acl;
+use super::{Connection, DELIVERY_POLL, KafkaError, await_deliveries, code};
+use crate::relay::{OutboundRecord, PublishError};
 use crate::source::Record;
 
 /// 30 s to fence, to have everything acknowledged, to commit: half of what the broker gives a transaction.
@@ -21,11 +21,11 @@ const PATIENCE: Duration = Duration::from_secs(30);
 
 /// What became of what was sent, by the number it was sent with.
 #[derive(Default)]
-struct Acknowledged(Mutex<Vec<(usize, Result<(), Error>)>>);
+struct DeliveryReports(Mutex<Vec<(usize, Result<(), Error>)>>);
 
-impl ClientContext for Acknowledged {}
+impl ClientContext for DeliveryReports {}
 
-impl ProducerContext for Acknowledged {
+impl ProducerContext for DeliveryReports {
     type DeliveryOpaque = Box<usize>;
 
     fn delivery(&self, result: &DeliveryResult<'_>, number: Box<usize>) {
@@ -34,7 +34,7 @@ impl ProducerContext for Acknowledged {
     }
 }
 
-impl Acknowledged {
+impl DeliveryReports {
     fn take(&self) -> Vec<(usize, Result<(), Error>)> {
         std::mem::take(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
@@ -42,42 +42,42 @@ impl Acknowledged {
 
 /// The one who may write to `control.*` until somebody else is.
 pub struct Writer {
-    producer: BaseProducer<Acknowledged>,
+    producer: BaseProducer<DeliveryReports>,
     transactions: bool,
 }
 
 impl Writer {
     /// Fences all others off: what they had open is aborted, and everything that stands, stands before this returns.
-    pub fn fence(connection: &Connection, transactional_id: &str) -> Result<Self, Failure> {
+    pub fn fence(connection: &Connection, transactional_id: &str) -> Result<Self, PublishError> {
         let producer = producer(connection, Some(transactional_id)).map_err(|error| failure(&error))?;
         producer.init_transactions(PATIENCE).map_err(|error| {
             tracing::warn!(event = "fence_failed", %error);
-            say_refused(code(&error), "", transactional_id);
+            log_missing_acl(code(&error), "", transactional_id);
             failure(&error)
         })?;
         Ok(Self { producer, transactions: true })
     }
 
     /// A writer that nobody can fence off, and that fences nobody.
-    pub fn plain(connection: &Connection) -> Result<Self, Failure> {
+    pub fn non_transactional(connection: &Connection) -> Result<Self, PublishError> {
         let producer = producer(connection, None).map_err(|error| failure(&error))?;
         Ok(Self { producer, transactions: false })
     }
 
     /// Writes these, all or nothing. After a failure the writer is to be dropped.
-    pub fn publish(&self, records: &[(String, Outgoing)]) -> Result<(), Failure> {
+    pub fn publish(&self, records: &[(String, OutboundRecord)]) -> Result<(), PublishError> {
         let written = self.try_publish(records);
         written.map_err(|error| {
-            let error = self.reason(error);
+            let error = self.root_cause(error);
             tracing::warn!(event = "publish_failed", %error, records = records.len());
             let topics: BTreeSet<_> = records.iter().map(|(topic, _)| topic.as_str()).collect();
-            say_refused(code(&error), &Vec::from_iter(topics).join(", "), "");
+            log_missing_acl(code(&error), &Vec::from_iter(topics).join(", "), "");
             failure(&error)
         })
     }
 
     /// Whoever is stopped amid its records hears of each that it was dropped; why, the client says aside.
-    fn reason(&self, error: Error) -> Error {
+    fn root_cause(&self, error: Error) -> Error {
         if let Some((code, _)) = self.producer.client().fatal_error() {
             return Error::MessageProduction(code);
         }
@@ -89,7 +89,7 @@ impl Writer {
         }
     }
 
-    fn try_publish(&self, records: &[(String, Outgoing)]) -> Result<(), Error> {
+    fn try_publish(&self, records: &[(String, OutboundRecord)]) -> Result<(), Error> {
         tracing::debug!(event = "publisher", step = "produce", records = records.len());
         if self.transactions {
             self.producer.begin_transaction()?;
@@ -102,7 +102,7 @@ impl Writer {
             send(&self.producer, message)?;
         }
         // All of it acknowledged first: a commit would wait a flat tenth of a second otherwise.
-        await_all(&self.producer, PATIENCE);
+        await_deliveries(&self.producer, PATIENCE);
         let acknowledged = self.producer.context().take();
         let count = acknowledged.len();
         acknowledged.into_iter().try_for_each(|(_, result)| result)?;
@@ -114,13 +114,13 @@ impl Writer {
     }
 }
 
-fn producer(connection: &Connection, id: Option<&str>) -> Result<BaseProducer<Acknowledged>, Error> {
-    connection.producer(id).create_with_context(Acknowledged::default())
+fn producer(connection: &Connection, id: Option<&str>) -> Result<BaseProducer<DeliveryReports>, Error> {
+    connection.producer(id).create_with_context(DeliveryReports::default())
 }
 
 /// Waits while the client's own queue is full.
 fn send(
-    producer: &BaseProducer<Acknowledged>,
+    producer: &BaseProducer<DeliveryReports>,
     mut message: BaseRecord<'_, [u8], [u8], Box<usize>>,
 ) -> Result<(), Error> {
     loop {
@@ -129,24 +129,24 @@ fn send(
             Err((Error::MessageProduction(RDKafkaErrorCode::QueueFull), again)) => {
                 message = again;
                 producer.poll(Duration::ZERO);
-                park_timeout(ACKNOWLEDGED);
+                park_timeout(DELIVERY_POLL);
             }
             Err((error, _)) => return Err(error),
         }
     }
 }
 
-fn failure(error: &Error) -> Failure {
+fn failure(error: &Error) -> PublishError {
     use RDKafkaErrorCode as Is;
     match code(error) {
-        Some(Is::Fenced | Is::ProducerFenced | Is::InvalidProducerEpoch) => Failure::Fenced,
-        _ => Failure::Other,
+        Some(Is::Fenced | Is::ProducerFenced | Is::InvalidProducerEpoch) => PublishError::Fenced,
+        _ => PublishError::Other,
     }
 }
 
 /// Writes records one by one, as they come.
 pub struct Sender {
-    producer: BaseProducer<Acknowledged>,
+    producer: BaseProducer<DeliveryReports>,
 }
 
 impl Sender {
@@ -155,7 +155,7 @@ impl Sender {
         Ok(Self { producer: producer(connection, None)? })
     }
 
-    /// Sends a record; its number comes back from [`Self::acknowledged`].
+    /// Sends a record; its number comes back from [`Self::delivery_reports`].
     pub fn send(&self, topic: &str, record: &Record, number: usize) -> Result<(), KafkaError> {
         let mut message = BaseRecord::with_opaque_to(topic, Box::new(number)).headers(headers(record));
         (message.key, message.payload) = (record.key.as_deref(), record.value.as_deref());
@@ -163,7 +163,7 @@ impl Sender {
     }
 
     /// Records that stand now, and those that do not, with the broker's reason.
-    pub fn acknowledged(&self) -> Vec<(usize, Result<(), KafkaError>)> {
+    pub fn delivery_reports(&self) -> Vec<(usize, Result<(), KafkaError>)> {
         let mut all = Vec::new();
         loop {
             self.producer.poll(Duration::ZERO);

@@ -16,14 +16,14 @@ use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
 /// How far a partition was followed: kept in the state beside the positions of sources.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
-pub struct Mark {
+pub struct Checkpoint {
     /// The offset of the last record that was judged.
     pub offset: Count,
     /// The newest number that followed.
     pub seq: Count,
 }
 
-impl Wire for Mark {
+impl Wire for Checkpoint {
     const NAME: &'static str = "mark of a follower";
     /// 32 bytes: two numbers.
     const BYTES_MAX: usize = 32;
@@ -32,7 +32,7 @@ impl Wire for Mark {
 /// A node's eyes on the outbound topics.
 pub struct Follower {
     records: Records,
-    marks: BTreeMap<Partition, Mark>,
+    checkpoints: BTreeMap<Partition, Checkpoint>,
     /// What was reported last.
     reported: BTreeMap<Partition, u64>,
     /// Offsets of sources below which records were gone before this node could read them.
@@ -43,7 +43,7 @@ impl Follower {
     /// A follower that goes on as these records do.
     #[must_use]
     pub const fn new(records: Records) -> Self {
-        Self { records, marks: BTreeMap::new(), reported: BTreeMap::new(), lost: BTreeMap::new() }
+        Self { records, checkpoints: BTreeMap::new(), reported: BTreeMap::new(), lost: BTreeMap::new() }
     }
 
     /// The rule, and what waits for its proof.
@@ -52,27 +52,27 @@ impl Follower {
     }
 
     /// Judges what was taken. What is given back is what no honest publisher writes: the lies, and what comes behind a gap.
-    pub fn judge(&mut self, signatures: &dyn SignatureCheck) -> Vec<Read> {
-        let mut strange = Vec::new();
+    pub fn verify(&mut self, signatures: &dyn SignatureCheck) -> Vec<Read> {
+        let mut suspicious = Vec::new();
         for read in self.records.judge(signatures) {
             // Also behind what did not follow: a verdict stands. After a start this node may know more, but consumers do not.
             let seq = self.records.last(read.partition).unwrap_or(0);
-            let mark = Mark { offset: Count::new(read.offset), seq: Count::new(seq) };
-            self.marks.insert(read.partition, mark);
+            let checkpoint = Checkpoint { offset: Count::new(read.offset), seq: Count::new(seq) };
+            self.checkpoints.insert(read.partition, checkpoint);
             if matches!(read.judged, Judged::Gap { .. } | Judged::Refused(_)) {
-                strange.push(read);
+                suspicious.push(read);
             }
         }
-        strange
+        suspicious
     }
 
     /// Marks that moved since the last call.
-    pub fn marks(&mut self) -> BTreeMap<Partition, Mark> {
-        std::mem::take(&mut self.marks)
+    pub fn checkpoints(&mut self) -> BTreeMap<Partition, Checkpoint> {
+        std::mem::take(&mut self.checkpoints)
     }
 
     /// f+1 nodes have seen a partition come so far.
-    pub fn confirmed(&mut self, partition: Partition, seq: u64) {
+    pub fn on_confirmed(&mut self, partition: Partition, seq: u64) {
         self.records.raise(partition, seq);
     }
 
@@ -88,14 +88,14 @@ impl Follower {
 
     /// The newest number of each partition.
     #[must_use]
-    pub fn ends(&self) -> BTreeMap<Partition, u64> {
+    pub fn last_seqs(&self) -> BTreeMap<Partition, u64> {
         let partitions = self.records.topics().partitions();
         partitions.map(|one| (one, self.records.last(one).unwrap_or(0))).collect()
     }
 
     /// What to report: the ends that moved, as many as a report takes. None if nothing moved.
     pub fn report(&mut self) -> Option<List<RunEnd, REPORT_ENDS_MAX>> {
-        let ends = self.ends().into_iter().chain(self.lost.clone());
+        let ends = self.last_seqs().into_iter().chain(self.lost.clone());
         let moved = ends.filter(|(one, end)| self.reported.get(one).copied().unwrap_or(0) < *end);
         let moved: Vec<_> = moved.take(REPORT_ENDS_MAX).collect();
         self.reported.extend(moved.iter().copied());
@@ -108,7 +108,7 @@ impl Follower {
     }
 
     /// A report came to nothing: everything is told again.
-    pub fn unreported(&mut self) {
+    pub fn reset_reported(&mut self) {
         self.reported.clear();
     }
 }

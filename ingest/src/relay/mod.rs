@@ -10,6 +10,6 @@ mod follower;
 mod outbox;
 mod publisher;
 
-pub use follower::{Follower, Mark};
-pub use outbox::{Outbox, Outgoing, Unreadable};
-pub use publisher::{Act, Failure, Heard, Publisher, Term};
+pub use follower::{Checkpoint, Follower};
+pub use outbox::{OutboundRecord, OutboxReader, StoreReadError};
+pub use publisher::{Effect, Input, PublishError, Publisher, Term};

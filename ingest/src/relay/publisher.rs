@@ -20,20 +20,20 @@ use cybermesh_proto::Height;
 use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_verify::Partition;
 
-use super::{Outbox, Outgoing, Unreadable};
+use super::{OutboundRecord, OutboxReader, StoreReadError};
 
 /// 4 MiB of records in a transaction, or one height: several heights share the cost of a commit under load.
 const TRANSACTION_BYTES: usize = 4 * 1024 * 1024;
 /// 16 heights in the first transaction, then twice as many in each: who takes long to gather a backlog would lose his term over it, and so
 /// would the next one.
-const FIRST: usize = 16;
+const INITIAL_HEIGHTS: usize = 16;
 /// 5 s: whose newest certified block is older than that may have slept through its term.
 const FRESH_MS: u64 = 5000;
 /// 8 times fenced in one term without having published anything: sleepers wake up once each.
 const FENCED_MAX: u32 = 8;
 /// 100 ms before the first new try, twice as long before each further one, up to 3 s.
-const PAUSE_MS: u64 = 100;
-const PAUSES_MAX: u32 = 5;
+const BACKOFF_MS: u64 = 100;
+const BACKOFF_DOUBLINGS_MAX: u32 = 5;
 
 /// Whose turn it is, by the newest certified state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -48,7 +48,7 @@ pub struct Term {
 
 /// Why something was not written, or nobody can say whether it was.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Failure {
+pub enum PublishError {
     /// Somebody else has fenced this node off.
     Fenced,
     /// Anything else: the broker is away, the transaction was aborted.
@@ -57,44 +57,44 @@ pub enum Failure {
 
 /// What a publisher hears.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Heard {
+pub enum Input {
     /// A block was certified, or time has passed.
     Term(Term),
     /// All others are fenced off.
-    Fenced,
+    FenceAcquired,
     /// Everything that stood in the topics after that was read: the newest number of each partition.
-    ReadOn(BTreeMap<Partition, u64>),
+    Scanned(BTreeMap<Partition, u64>),
     /// What was to be published stands.
-    Done,
+    Published,
     /// It does not, or perhaps not: everything begins anew.
-    Failed(Failure),
+    Failed(PublishError),
 }
 
 /// What it does.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Act {
+pub enum Effect {
     /// Fence all others off.
     Fence,
     /// Read all topics up to the ends that they have now.
-    ReadOn,
+    Scan,
     /// Write these in one transaction, or without one.
     Publish {
         /// In this order.
-        records: Vec<Outgoing>,
+        records: Vec<OutboundRecord>,
         /// False against a liar who fences without end.
         transaction: bool,
     },
     /// Let the producer go.
-    Rest,
+    Release,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Stage {
     Idle,
     /// Until then nothing is tried.
-    Pausing(u64),
+    BackingOff(u64),
     Fencing,
-    Reading,
+    Scanning,
     /// Everything certified stands.
     Waiting,
     /// Up to this height, once it is done.
@@ -108,7 +108,7 @@ pub struct Publisher {
     term: Term,
     failed: u32,
     fenced: u32,
-    ends: BTreeMap<Partition, u64>,
+    last_seqs: BTreeMap<Partition, u64>,
     next: Height,
     /// Heights in the next transaction.
     heights: usize,
@@ -116,8 +116,16 @@ pub struct Publisher {
 
 impl Default for Publisher {
     fn default() -> Self {
-        let (term, ends) = (Term::default(), BTreeMap::new());
-        Self { stage: Stage::Idle, term, failed: 0, fenced: 0, ends, next: Height::ZERO, heights: FIRST }
+        let (term, last_seqs) = (Term::default(), BTreeMap::new());
+        Self {
+            stage: Stage::Idle,
+            term,
+            failed: 0,
+            fenced: 0,
+            last_seqs,
+            next: Height::ZERO,
+            heights: INITIAL_HEIGHTS,
+        }
     }
 }
 
@@ -126,25 +134,25 @@ impl Publisher {
     pub fn step(
         &mut self,
         now_ms: u64,
-        heard: Heard,
-        outbox: &dyn Outbox,
-    ) -> Result<Option<Act>, Unreadable> {
-        match heard {
-            Heard::Term(term) => return self.turn(now_ms, term, outbox),
-            Heard::Fenced if self.stage == Stage::Fencing && planted(Fault::ScanBeforeFence) => {
+        input: Input,
+        outbox: &dyn OutboxReader,
+    ) -> Result<Option<Effect>, StoreReadError> {
+        match input {
+            Input::Term(term) => return self.on_term(now_ms, term, outbox),
+            Input::FenceAcquired if self.stage == Stage::Fencing && planted(Fault::ScanBeforeFence) => {
                 self.stage = Stage::Waiting;
             }
-            Heard::Fenced if self.stage == Stage::Fencing => return Ok(Some(self.read_on())),
-            Heard::ReadOn(ends) if self.stage == Stage::Reading => {
-                self.ends = ends;
-                self.next = self.first(outbox)?;
-                (self.stage, self.heights) = (Stage::Waiting, FIRST);
+            Input::FenceAcquired if self.stage == Stage::Fencing => return Ok(Some(self.start_scan())),
+            Input::Scanned(last_seqs) if self.stage == Stage::Scanning => {
+                self.last_seqs = last_seqs;
+                self.next = self.first_unpublished(outbox)?;
+                (self.stage, self.heights) = (Stage::Waiting, INITIAL_HEIGHTS);
                 if planted(Fault::ScanBeforeFence) {
                     self.stage = Stage::Fencing;
-                    return Ok(Some(Act::Fence));
+                    return Ok(Some(Effect::Fence));
                 }
             }
-            Heard::Done => {
+            Input::Published => {
                 if let Stage::Publishing(reached) = self.stage {
                     (self.next, self.stage) = (reached.next(), Stage::Waiting);
                     (self.failed, self.heights) = (0, self.heights.saturating_mul(2));
@@ -153,56 +161,63 @@ impl Publisher {
                     }
                 }
             }
-            Heard::Failed(why) if self.stage != Stage::Idle => {
-                let pause = PAUSE_MS << self.failed.min(PAUSES_MAX);
+            Input::Failed(why) if self.stage != Stage::Idle => {
+                let pause = BACKOFF_MS << self.failed.min(BACKOFF_DOUBLINGS_MAX);
                 self.failed = self.failed.saturating_add(1);
-                self.fenced = self.fenced.saturating_add((why == Failure::Fenced).into());
-                self.stage = Stage::Pausing(now_ms.saturating_add(pause));
+                self.fenced = self.fenced.saturating_add((why == PublishError::Fenced).into());
+                self.stage = Stage::BackingOff(now_ms.saturating_add(pause));
             }
             _ => {}
         }
         self.publish(outbox)
     }
 
-    fn turn(&mut self, now_ms: u64, term: Term, outbox: &dyn Outbox) -> Result<Option<Act>, Unreadable> {
+    fn on_term(
+        &mut self,
+        now_ms: u64,
+        term: Term,
+        outbox: &dyn OutboxReader,
+    ) -> Result<Option<Effect>, StoreReadError> {
         let newer = term.number > self.term.number;
         self.term = term;
         if newer {
             (self.failed, self.fenced) = (0, 0);
         }
-        let rests = self.stage == Stage::Idle;
+        let was_idle = self.stage == Stage::Idle;
         if !term.ours {
             self.stage = Stage::Idle;
-            return Ok((!rests).then_some(Act::Rest));
+            return Ok((!was_idle).then_some(Effect::Release));
         }
         let due = match self.stage {
             Stage::Idle => true,
             // An end further ahead than any pause lasts is of a clock that was set back since.
-            Stage::Pausing(until) => until <= now_ms || until > now_ms.saturating_add(PAUSE_MS << PAUSES_MAX),
+            Stage::BackingOff(until) => {
+                until <= now_ms || until > now_ms.saturating_add(BACKOFF_MS << BACKOFF_DOUBLINGS_MAX)
+            }
             _ => false,
         };
         // Who slept would fence off the one whose turn it is by now.
         let fresh = now_ms.saturating_sub(term.certified_ms) <= FRESH_MS;
         if due && fresh {
             if self.fenced > FENCED_MAX || planted(Fault::ScanBeforeFence) {
-                return Ok(Some(self.read_on()));
+                return Ok(Some(self.start_scan()));
             }
             self.stage = Stage::Fencing;
-            return Ok(Some(Act::Fence));
+            return Ok(Some(Effect::Fence));
         }
         self.publish(outbox)
     }
 
-    fn read_on(&mut self) -> Act {
-        self.stage = Stage::Reading;
-        Act::ReadOn
+    fn start_scan(&mut self) -> Effect {
+        self.stage = Stage::Scanning;
+        Effect::Scan
     }
 
     /// The first height of which something does not stand yet, or the one after the newest that stands: a chain may be long,
     /// and its first heights pruned.
-    fn first(&self, outbox: &dyn Outbox) -> Result<Height, Unreadable> {
+    fn first_unpublished(&self, outbox: &dyn OutboxReader) -> Result<Height, StoreReadError> {
         let (mut missing, mut after) = (None, self.next);
-        for (partition, end) in &self.ends {
+        for (partition, end) in &self.last_seqs {
             if let Some(height) = outbox.height_of(*partition, end.saturating_add(1))? {
                 missing = Some(missing.map_or(height, |first: Height| first.min(height)));
             } else if *end > 0
@@ -214,15 +229,16 @@ impl Publisher {
         Ok(missing.unwrap_or(after))
     }
 
-    fn publish(&mut self, outbox: &dyn Outbox) -> Result<Option<Act>, Unreadable> {
+    fn publish(&mut self, outbox: &dyn OutboxReader) -> Result<Option<Effect>, StoreReadError> {
         if self.stage != Stage::Waiting {
             return Ok(None);
         }
         let (mut records, mut bytes) = (Vec::new(), 0);
         let mut reached = None;
         for _ in 0..self.heights {
-            let Some(height) = outbox.next(reached.map_or(self.next, Height::next))? else { break };
-            let missing: Vec<_> = outbox.records(height)?.into_iter().filter(|one| self.lacks(one)).collect();
+            let Some(height) = outbox.next_height(reached.map_or(self.next, Height::next))? else { break };
+            let missing: Vec<_> =
+                outbox.records(height)?.into_iter().filter(|one| self.is_unpublished(one)).collect();
             let lengths = missing.iter().flat_map(|one| [one.key.len(), one.value.len()]);
             bytes = lengths.fold(bytes, usize::saturating_add);
             if bytes > TRANSACTION_BYTES && reached.is_some() {
@@ -237,10 +253,10 @@ impl Publisher {
             return Ok(None);
         }
         self.stage = Stage::Publishing(reached);
-        Ok(Some(Act::Publish { records, transaction: self.fenced <= FENCED_MAX }))
+        Ok(Some(Effect::Publish { records, transaction: self.fenced <= FENCED_MAX }))
     }
 
-    fn lacks(&self, record: &Outgoing) -> bool {
-        self.ends.get(&record.partition).is_none_or(|end| record.seq > *end)
+    fn is_unpublished(&self, record: &OutboundRecord) -> bool {
+        self.last_seqs.get(&record.partition).is_none_or(|end| record.seq > *end)
     }
 }

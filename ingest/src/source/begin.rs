@@ -6,7 +6,7 @@ use super::Position;
 
 /// Something about a log that a person should know.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Strange {
+pub enum LogAnomaly {
     /// Records went before this node had read them.
     Expired {
         /// The first offset that is missing.
@@ -20,29 +20,29 @@ pub enum Strange {
 
 /// The beginning of reading.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Begin {
+pub struct ResumePoint {
     /// The offset.
     pub offset: u64,
     /// The mark of the record there, which was read before: another one means another log.
-    pub known: Option<Digest>,
+    pub expected_hash: Option<Digest>,
     /// What is strange about it.
-    pub strange: Option<Strange>,
+    pub anomaly: Option<LogAnomaly>,
 }
 
 /// Where to begin in a log of the offsets from `low` on, below `high`. Without a position: with the oldest record there is.
 #[must_use]
-pub fn begin(position: Option<&Position>, low: u64, high: u64) -> Begin {
-    let oldest = |strange| Begin { offset: low, known: None, strange };
+pub fn resume_point(position: Option<&Position>, low: u64, high: u64) -> ResumePoint {
+    let oldest = |anomaly| ResumePoint { offset: low, expected_hash: None, anomaly };
     let Some(position) = position else { return oldest(None) };
     let done = position.offset.get();
     if done >= high {
-        return oldest(Some(Strange::Replaced));
+        return oldest(Some(LogAnomaly::Replaced));
     }
     if done < low {
         let from = done.saturating_add(1);
-        return oldest((from < low).then_some(Strange::Expired { from, to: low }));
+        return oldest((from < low).then_some(LogAnomaly::Expired { from, to: low }));
     }
-    Begin { offset: done, known: Some(position.mark), strange: None }
+    ResumePoint { offset: done, expected_hash: Some(position.hash), anomaly: None }
 }
 
 #[cfg(test)]
@@ -53,16 +53,16 @@ mod tests {
 
     #[test]
     fn the_last_record_is_read_again_and_what_went_is_said() {
-        let position = Position { offset: Count::new(7), mark: Digest::ZERO };
+        let position = Position { offset: Count::new(7), hash: Digest::ZERO };
         let at = |low, high| {
-            let begin = begin(Some(&position), low, high);
-            (begin.offset, begin.known.is_some(), begin.strange)
+            let resume_point = resume_point(Some(&position), low, high);
+            (resume_point.offset, resume_point.expected_hash.is_some(), resume_point.anomaly)
         };
         assert_eq!(at(0, 8), (7, true, None));
         assert_eq!(at(7, 9), (7, true, None));
         assert_eq!(at(8, 9), (8, false, None), "it went, and nothing else");
-        assert_eq!(at(10, 12), (10, false, Some(Strange::Expired { from: 8, to: 10 })));
-        assert_eq!(at(0, 7), (0, false, Some(Strange::Replaced)));
-        assert_eq!(begin(None, 3, 9), Begin { offset: 3, known: None, strange: None });
+        assert_eq!(at(10, 12), (10, false, Some(LogAnomaly::Expired { from: 8, to: 10 })));
+        assert_eq!(at(0, 7), (0, false, Some(LogAnomaly::Replaced)));
+        assert_eq!(resume_point(None, 3, 9), ResumePoint { offset: 3, expected_hash: None, anomaly: None });
     }
 }

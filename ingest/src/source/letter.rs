@@ -1,6 +1,6 @@
 //! Dead letters: records that no block takes, kept as they were, with the reason.
 //!
-//! Key, value and headers are those of the record; behind its headers stand [`HEADERS`] more. Where all of it would be too large for
+//! Key, value and headers are those of the record; behind its headers stand [`DEAD_LETTER_HEADERS`] more. Where all of it would be too large for
 //! the topic, the letter has the beginnings of key and value, and length and hash of the whole. Kafka Connect's names stand beside
 //! ours, so that its tools find their way.
 
@@ -9,23 +9,23 @@ use cybermesh_proto::{Digest, Refusal};
 use super::Record;
 
 /// How many headers a letter has more than its record.
-pub const HEADERS: usize = 11;
+pub const DEAD_LETTER_HEADERS: usize = 11;
 
 /// Which record a letter is about. Whoever wrote it may lie: the mark is made of what the letter holds.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Coordinates {
+pub struct RecordRef {
     /// The partition it was read from.
     pub partition: u32,
     /// Its offset there.
     pub offset: u64,
     /// The mark of what the letter holds.
-    pub mark: Digest,
+    pub hash: Digest,
 }
 
 /// The letter about a record of a topic's partition.
 #[must_use]
-pub fn letter(topic: &str, partition: u32, record: &Record, refusal: &Refusal) -> Record {
-    let (mut letter, whole) = record.kept();
+pub fn dead_letter(topic: &str, partition: u32, record: &Record, refusal: &Refusal) -> Record {
+    let (mut dead_letter, whole) = record.truncated();
     let (length, hash) =
         whole.map_or((String::new(), String::new()), |(length, hash)| (length.to_string(), hash.to_string()));
     let (partition, offset) = (partition.to_string(), record.offset.to_string());
@@ -43,13 +43,13 @@ pub fn letter(topic: &str, partition: u32, record: &Record, refusal: &Refusal) -
         ("__connect.errors.exception.class.name", code),
         ("__connect.errors.exception.message", note),
     ];
-    letter.headers.extend(ours.map(|(name, value)| (name.to_owned(), Some(value.as_bytes().to_vec()))));
-    letter
+    dead_letter.headers.extend(ours.map(|(name, value)| (name.to_owned(), Some(value.as_bytes().to_vec()))));
+    dead_letter
 }
 
 /// A letter as people read it. Whoever wrote it may lie.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Letter {
+pub struct DeadLetter {
     /// The topic of the record.
     pub topic: String,
     /// Its partition.
@@ -59,39 +59,45 @@ pub struct Letter {
     /// Why, for people.
     pub note: String,
     /// The length of the whole record, where only its beginning is kept.
-    pub whole: Option<u64>,
+    pub original_len: Option<u64>,
     /// The record as it was, or its beginning.
     pub record: Record,
 }
 
 /// What a letter is about, if it is one.
 #[must_use]
-pub fn read_letter(letter: &Record) -> Option<Coordinates> {
-    let (headers, ours) = letter.headers.split_at_checked(letter.headers.len().checked_sub(HEADERS)?)?;
+pub fn dead_letter_ref(dead_letter: &Record) -> Option<RecordRef> {
+    let (headers, ours) =
+        dead_letter.headers.split_at_checked(dead_letter.headers.len().checked_sub(DEAD_LETTER_HEADERS)?)?;
     let whole = match text(ours, "cybermesh.whole.bytes")? {
         "" => None,
         length => Some((length.parse().ok()?, Digest::from_hex(text(ours, "cybermesh.whole.sha256")?)?)),
     };
     let (offset, headers) = (number(ours, "cybermesh.offset")?, headers.to_vec());
-    let kept =
-        Record { offset, key: letter.key.clone(), value: letter.value.clone(), headers, ..Record::default() };
+    let kept = Record {
+        offset,
+        key: dead_letter.key.clone(),
+        value: dead_letter.value.clone(),
+        headers,
+        ..Record::default()
+    };
     let partition = number(ours, "cybermesh.partition")?.try_into().ok()?;
-    Some(Coordinates { partition, offset, mark: kept.mark_of_kept(whole) })
+    Some(RecordRef { partition, offset, hash: kept.hash_truncated(whole) })
 }
 
 /// Opens a letter, if it is one.
 #[must_use]
-pub fn open_letter(mut letter: Record) -> Option<Letter> {
-    let ours = letter.headers.split_off(letter.headers.len().checked_sub(HEADERS)?);
+pub fn parse_dead_letter(mut dead_letter: Record) -> Option<DeadLetter> {
+    let ours = dead_letter.headers.split_off(dead_letter.headers.len().checked_sub(DEAD_LETTER_HEADERS)?);
     let owned = |name| text(&ours, name).map(str::to_owned);
-    letter.offset = number(&ours, "cybermesh.offset")?;
-    Some(Letter {
+    dead_letter.offset = number(&ours, "cybermesh.offset")?;
+    Some(DeadLetter {
         topic: owned("cybermesh.topic")?,
         partition: number(&ours, "cybermesh.partition")?.try_into().ok()?,
         code: owned("cybermesh.code")?,
         note: owned("__connect.errors.exception.message")?,
-        whole: number(&ours, "cybermesh.whole.bytes"),
-        record: letter,
+        original_len: number(&ours, "cybermesh.whole.bytes"),
+        record: dead_letter,
     })
 }
 

@@ -15,10 +15,12 @@ mod record;
 mod value;
 mod window;
 
-pub use begin::{Begin, Strange, begin};
-pub use clock::{Takeover, rank};
-pub use letter::{Coordinates, HEADERS, Letter, letter, open_letter, read_letter};
-pub use partition::{Effect, Input, Limits, Partition};
+pub use begin::{LogAnomaly, ResumePoint, resume_point};
+pub use clock::{TakeoverClock, rank};
+pub use letter::{
+    DEAD_LETTER_HEADERS, DeadLetter, RecordRef, dead_letter, dead_letter_ref, parse_dead_letter,
+};
+pub use partition::{Effect, Input, Limits, PartitionState};
 pub use position::Position;
 pub use record::Record;
-pub use value::{Claim, claim, signed_event};
+pub use value::{EventMeta, event_meta, signed_event};

@@ -10,7 +10,7 @@ pub struct Position {
     /// Offset of the last record that is final, with all before it.
     pub offset: Count,
     /// Its mark. It is read again at each beginning: another record there means another log.
-    pub mark: Digest,
+    pub hash: Digest,
 }
 
 impl Wire for Position {

@@ -5,9 +5,9 @@ use cybermesh_proto::domain::Domain;
 use cybermesh_proto::hash::{sha256, tagged};
 
 /// 960 KiB: with the headers of a letter it stays below the megabyte that brokers take by default.
-const WHOLE_MAX: usize = 960 * 1024;
+const UNTRUNCATED_MAX: usize = 960 * 1024;
 /// 64 bytes for a header beside its name and value: it takes so much in memory, and less on its way.
-const HEADER: usize = 64;
+const HEADER_OVERHEAD: usize = 64;
 /// 4 KiB of what is larger: enough to see what it was.
 const PREFIX: usize = 4096;
 
@@ -29,8 +29,8 @@ pub struct Record {
 impl Record {
     /// What it takes in memory, about.
     #[must_use]
-    pub fn weight(&self) -> usize {
-        self.bytes().saturating_add(HEADER.saturating_mul(self.headers.len()))
+    pub fn memory_size(&self) -> usize {
+        self.bytes().saturating_add(HEADER_OVERHEAD.saturating_mul(self.headers.len()))
     }
 
     /// The length of its parts.
@@ -41,30 +41,30 @@ impl Record {
     }
 
     /// The record as a letter holds it, and length and hash of the whole if that is not all of it.
-    pub(super) fn kept(&self) -> (Self, Option<(u64, Digest)>) {
-        if self.weight() <= WHOLE_MAX {
+    pub(super) fn truncated(&self) -> (Self, Option<(u64, Digest)>) {
+        if self.memory_size() <= UNTRUNCATED_MAX {
             return (self.clone(), None);
         }
-        let whole = (self.bytes() as u64, sha256(&[&self.encode(None)]));
+        let original = (self.bytes() as u64, sha256(&[&self.encode(None)]));
         let cut =
             |part: &Option<Vec<u8>>| part.as_ref().map(|part| part.iter().take(PREFIX).copied().collect());
-        let kept = Self { key: cut(&self.key), value: cut(&self.value), headers: Vec::new(), ..*self };
-        (kept, Some(whole))
+        let truncated = Self { key: cut(&self.key), value: cut(&self.value), headers: Vec::new(), ..*self };
+        (truncated, Some(original))
     }
 
     /// What tells it from any other record at its offset. A letter of it has the same.
     #[must_use]
-    pub fn mark(&self) -> Digest {
-        let (kept, whole) = self.kept();
-        kept.mark_of_kept(whole)
+    pub fn hash(&self) -> Digest {
+        let (truncated, original) = self.truncated();
+        truncated.hash_truncated(original)
     }
 
-    pub(super) fn mark_of_kept(&self, whole: Option<(u64, Digest)>) -> Digest {
-        tagged(Domain::SOURCE_RECORD, &self.encode(whole))
+    pub(super) fn hash_truncated(&self, original: Option<(u64, Digest)>) -> Digest {
+        tagged(Domain::SOURCE_RECORD, &self.encode(original))
     }
 
     /// Every part with its length before it; an absent part is not an empty one.
-    fn encode(&self, whole: Option<(u64, Digest)>) -> Vec<u8> {
+    fn encode(&self, original: Option<(u64, Digest)>) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(self.bytes().saturating_add(64));
         let mut put = |part: Option<&[u8]>| {
             bytes.extend_from_slice(&part.map_or(u64::MAX, |part| part.len() as u64).to_be_bytes());
@@ -76,7 +76,7 @@ impl Record {
             put(Some(name.as_bytes()));
             put(value.as_deref());
         }
-        if let Some((length, hash)) = whole {
+        if let Some((length, hash)) = original {
             put(Some(&length.to_be_bytes()));
             put(Some(hash.as_bytes()));
         }

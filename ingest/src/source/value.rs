@@ -27,7 +27,7 @@ const INDEX_MAX: u64 = 16;
 
 /// What an event says of itself.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Claim {
+pub struct EventMeta {
     /// Its identity.
     pub id: ItemId,
     /// Who made it.
@@ -41,13 +41,13 @@ pub struct Claim {
 }
 
 /// What the event of a record says of itself; a refusal is a verdict on the record that every node comes to.
-pub fn claim(record: &Record) -> Result<Claim, Refusal> {
+pub fn event_meta(record: &Record) -> Result<EventMeta, Refusal> {
     let signed = SignedEvent::decode(&signed_event(record)?)?;
     let event = signed.event();
     let producer = Digest::from_slice(&event.producer).map(Kid);
     let producer = producer.ok_or_else(|| Refusal::new(Code::EventField, "producer"))?;
     let (stream, seq, created_at_ms) = (event.stream, event.seq, event.created_at_ms);
-    Ok(Claim { id: signed.id(), producer, stream, seq, created_at_ms })
+    Ok(EventMeta { id: signed.id(), producer, stream, seq, created_at_ms })
 }
 
 /// The bytes of the signed event in a record.
@@ -79,19 +79,19 @@ fn after_index(message: &[u8]) -> &[u8] {
     if message.first() == Some(&0x0a) {
         return message;
     }
-    let Some((count, mut rest)) = number(message) else { return message };
+    let Some((count, mut rest)) = varint(message) else { return message };
     if message.trim_ascii_start().starts_with(b"{") || count > INDEX_MAX {
         return message;
     }
     for _ in 0..count {
-        let Some((_, after)) = number(rest) else { return message };
+        let Some((_, after)) = varint(rest) else { return message };
         rest = after;
     }
     rest
 }
 
 /// A number as the registry's clients write it, if it is not negative.
-fn number(bytes: &[u8]) -> Option<(u64, &[u8])> {
+fn varint(bytes: &[u8]) -> Option<(u64, &[u8])> {
     let mut value = 0_u64;
     let mut rest = bytes.iter();
     for shift in [0_u32, 7, 14, 21, 28] {

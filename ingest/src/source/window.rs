@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cybermesh_proto::{Count, Digest, ItemId, Refusal};
 
-use super::{Claim, Position, Record};
+use super::{EventMeta, Position, Record};
 
 /// Where a record is.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -15,30 +15,39 @@ pub(super) enum Stage {
     /// It is another node's turn, or refused for now.
     Waiting,
     /// The mempool has it.
-    Offered,
+    Submitted,
     /// This node judged it fit for no block; its letter has to stand.
-    Dead(Refusal),
+    Rejected(Refusal),
 }
 
 #[derive(Clone, Debug)]
 pub(super) struct Entry {
     pub(super) record: Record,
-    pub(super) mark: Digest,
-    pub(super) claim: Option<Claim>,
+    pub(super) hash: Digest,
+    pub(super) meta: Option<EventMeta>,
     pub(super) stage: Stage,
     /// A letter with its mark stands committed.
-    pub(super) letter: bool,
+    pub(super) has_dead_letter: bool,
     /// Since when it is refused for now.
-    pub(super) refused: Option<u64>,
+    pub(super) first_refused: Option<u64>,
     /// When something is to be done about it.
     due: Option<u64>,
     /// The newest final record between this one and the next open one.
-    behind: Option<Position>,
+    final_after: Option<Position>,
 }
 
 impl Entry {
-    pub(super) const fn new(record: Record, mark: Digest, claim: Option<Claim>, stage: Stage) -> Self {
-        Self { record, mark, claim, stage, letter: false, refused: None, due: None, behind: None }
+    pub(super) const fn new(record: Record, hash: Digest, meta: Option<EventMeta>, stage: Stage) -> Self {
+        Self {
+            record,
+            hash,
+            meta,
+            stage,
+            has_dead_letter: false,
+            first_refused: None,
+            due: None,
+            final_after: None,
+        }
     }
 }
 
@@ -46,7 +55,7 @@ impl Entry {
 pub(super) struct Window {
     entries: BTreeMap<u64, Entry>,
     ids: BTreeSet<(ItemId, u64)>,
-    agenda: BTreeSet<(u64, u64)>,
+    timers: BTreeSet<(u64, u64)>,
     newest: Option<Position>,
     bytes: usize,
     /// The newest final record before all open ones, until it is told.
@@ -56,9 +65,9 @@ pub(super) struct Window {
 impl Window {
     pub(super) fn push(&mut self, entry: Entry) {
         let offset = entry.record.offset;
-        self.newest = Some(Position { offset: Count::new(offset), mark: entry.mark });
-        self.bytes = self.bytes.saturating_add(entry.record.weight());
-        self.ids.extend(entry.claim.as_ref().map(|claim| (claim.id, offset)));
+        self.newest = Some(Position { offset: Count::new(offset), hash: entry.hash });
+        self.bytes = self.bytes.saturating_add(entry.record.memory_size());
+        self.ids.extend(entry.meta.as_ref().map(|meta| (meta.id, offset)));
         self.entries.insert(offset, entry);
     }
 
@@ -68,7 +77,7 @@ impl Window {
     }
 
     /// How far the newest record is ahead of the first open one.
-    pub(super) fn stretch(&self) -> u64 {
+    pub(super) fn read_ahead(&self) -> u64 {
         let first = self.entries.first_key_value().map(|(offset, _)| *offset);
         let newest = self.newest.map(|newest| newest.offset.get());
         newest.zip(first).map_or(0, |(newest, first)| newest.saturating_sub(first))
@@ -84,32 +93,32 @@ impl Window {
     }
 
     /// Something is due about a record then, and not before; never about one that is final.
-    pub(super) fn plan(&mut self, offset: u64, due: Option<u64>) {
+    pub(super) fn schedule(&mut self, offset: u64, due: Option<u64>) {
         let Some(entry) = self.entries.get_mut(&offset) else { return };
         if let Some(old) = std::mem::replace(&mut entry.due, due) {
-            self.agenda.remove(&(old, offset));
+            self.timers.remove(&(old, offset));
         }
-        self.agenda.extend(due.map(|due| (due, offset)));
+        self.timers.extend(due.map(|due| (due, offset)));
     }
 
     /// The oldest record about which something is due now; it is not due any more.
-    pub(super) fn due(&mut self, now: u64) -> Option<u64> {
-        let (_, offset) = *self.agenda.first().filter(|(due, _)| *due <= now)?;
-        self.plan(offset, None);
+    pub(super) fn pop_due(&mut self, now: u64) -> Option<u64> {
+        let (_, offset) = *self.timers.first().filter(|(due, _)| *due <= now)?;
+        self.schedule(offset, None);
         Some(offset)
     }
 
     /// Nothing remains to be done about a record.
     pub(super) fn finish(&mut self, offset: u64) {
-        self.plan(offset, None);
+        self.schedule(offset, None);
         let Some(entry) = self.entries.remove(&offset) else { return };
-        self.bytes = self.bytes.saturating_sub(entry.record.weight());
-        if let Some(claim) = entry.claim {
-            self.ids.remove(&(claim.id, offset));
+        self.bytes = self.bytes.saturating_sub(entry.record.memory_size());
+        if let Some(meta) = entry.meta {
+            self.ids.remove(&(meta.id, offset));
         }
-        let newest = entry.behind.unwrap_or(Position { offset: Count::new(offset), mark: entry.mark });
+        let newest = entry.final_after.unwrap_or(Position { offset: Count::new(offset), hash: entry.hash });
         match self.entries.range_mut(..offset).next_back() {
-            Some((_, before)) => before.behind = Some(newest),
+            Some((_, before)) => before.final_after = Some(newest),
             None => self.reached = Some(newest),
         }
     }
@@ -120,7 +129,7 @@ impl Window {
     }
 
     /// How many records are not final, and their bytes.
-    pub(super) fn load(&self) -> (usize, usize) {
+    pub(super) fn usage(&self) -> (usize, usize) {
         (self.entries.len(), self.bytes)
     }
 }

@@ -21,18 +21,18 @@ struct Entry {
 }
 
 #[derive(Clone, Default)]
-pub struct Bus {
+pub struct ModelBroker {
     logs: BTreeMap<Partition, Vec<Entry>>,
     epoch: u64,
     transactions: u64,
     /// The open transaction and where it wrote.
     open: Option<(u64, Vec<Partition>)>,
     /// Marks on their way: the transaction ended so in this partition.
-    marks: VecDeque<(Partition, u64, bool)>,
+    markers: VecDeque<(Partition, u64, bool)>,
     ended: BTreeMap<(Partition, u64), bool>,
 }
 
-impl Bus {
+impl ModelBroker {
     /// `init_transactions`: what another producer has open is aborted, and every mark has arrived before it returns.
     pub fn fence(&mut self) -> Producer {
         self.end(false);
@@ -74,7 +74,7 @@ impl Bus {
     }
 
     /// Without a transaction.
-    pub fn write_plainly(&mut self, partition: Partition, value: Vec<u8>) {
+    pub fn write_untransacted(&mut self, partition: Partition, value: Vec<u8>) {
         self.logs.entry(partition).or_default().push(Entry { value: Some(value), transaction: None });
     }
 
@@ -84,13 +84,13 @@ impl Bus {
 
     fn end(&mut self, commit: bool) {
         if let Some((transaction, partitions)) = self.open.take() {
-            self.marks.extend(partitions.into_iter().map(|one| (one, transaction, commit)));
+            self.markers.extend(partitions.into_iter().map(|one| (one, transaction, commit)));
         }
     }
 
     /// The next mark arrives.
     pub fn deliver(&mut self) -> bool {
-        let Some((partition, transaction, commit)) = self.marks.pop_front() else { return false };
+        let Some((partition, transaction, commit)) = self.markers.pop_front() else { return false };
         self.ended.insert((partition, transaction), commit);
         let entry = Entry { value: None, transaction: Some(transaction) };
         self.logs.entry(partition).or_default().push(entry);
@@ -116,14 +116,14 @@ impl Bus {
         let mut found = Vec::new();
         for offset in from..to {
             let entry = &self.logs[&partition][usize::try_from(offset).unwrap()];
-            let stands = entry.transaction.is_none_or(|one| self.ended[&(partition, one)]);
-            found.extend(entry.value.clone().filter(|_| stands).map(|value| (offset, value)));
+            let committed = entry.transaction.is_none_or(|one| self.ended[&(partition, one)]);
+            found.extend(entry.value.clone().filter(|_| committed).map(|value| (offset, value)));
         }
         (found, to)
     }
 
     /// Anything that was ever written, aborted or not: what a liar may repeat.
-    pub fn anything(&self, partition: Partition, offset: u64) -> Option<Vec<u8>> {
+    pub fn read_uncommitted(&self, partition: Partition, offset: u64) -> Option<Vec<u8>> {
         self.logs.get(&partition)?.get(usize::try_from(offset).ok()?)?.value.clone()
     }
 }

@@ -9,7 +9,7 @@ use cybermesh_executor::applied::{Applied, OutboundBody};
 use cybermesh_executor::outbound::{heads, leaf_of_item, name};
 use cybermesh_executor::rows::{Confirmed, Publisher, Space, keys};
 use cybermesh_fixtures::fake::validator;
-use cybermesh_ingest::relay::{Outbox, Outgoing, Unreadable};
+use cybermesh_ingest::relay::{OutboundRecord, OutboxReader, StoreReadError};
 use cybermesh_proto::agree::{
     AttestationStatement, Decision, DecisionCertificate, EpochChange, Item, Outbox as Roots, QuorumSignatures,
 };
@@ -30,8 +30,8 @@ pub struct Chain {
     pub now_ms: u64,
     det: Account,
     seq: u64,
-    sent: BTreeMap<Height, Vec<Outgoing>>,
-    places: BTreeMap<(Partition, u64), Height>,
+    sent: BTreeMap<Height, Vec<OutboundRecord>>,
+    heights: BTreeMap<(Partition, u64), Height>,
     pub roots: BTreeMap<Height, (DecisionHash, Roots)>,
     /// Term and confirmed cursor after each height.
     pub states: BTreeMap<Height, (Publisher, BTreeMap<Partition, u64>, u64)>,
@@ -54,7 +54,7 @@ impl Chain {
             det,
             seq: 0,
             sent: BTreeMap::new(),
-            places: BTreeMap::new(),
+            heights: BTreeMap::new(),
             roots: BTreeMap::new(),
             states: BTreeMap::new(),
             epoch_changes: Vec::new(),
@@ -96,7 +96,12 @@ impl Chain {
             let (decision, next) = (decision.clone(), next.clone());
             let epoch_change = EpochChange { certificate: certificate(&decision), decision, next };
             let (partition, seq) = (self.topics.epochs(), epoch.next().get());
-            sent.push(Outgoing { partition, seq, key: Vec::new(), value: encode_canonical(&epoch_change) });
+            sent.push(OutboundRecord {
+                partition,
+                seq,
+                key: Vec::new(),
+                value: encode_canonical(&epoch_change),
+            });
             self.epoch_changes.push((height, epoch_change));
         }
         if !applied.outbound.is_empty() {
@@ -106,9 +111,9 @@ impl Chain {
             let grounds = Grounds::Certificate(certificate(decision));
             let record = CommitsRecord { decision: decision.clone(), grounds, heads };
             let (partition, value) = (self.topics.commits(), encode_canonical(&record));
-            sent.push(Outgoing { partition, seq, key: Vec::new(), value });
+            sent.push(OutboundRecord { partition, seq, key: Vec::new(), value });
             sent.extend(self.leaves(&items, &applied));
-            self.places.extend(sent.iter().map(|one| ((one.partition, one.seq), height)));
+            self.heights.extend(sent.iter().map(|one| ((one.partition, one.seq), height)));
             self.sent.insert(height, sent);
         }
         let term = self.world.row(&keys::single(Space::Publisher)).unwrap();
@@ -121,7 +126,7 @@ impl Chain {
         applied
     }
 
-    fn leaves(&self, items: &[Item], applied: &Applied) -> Vec<Outgoing> {
+    fn leaves(&self, items: &[Item], applied: &Applied) -> Vec<OutboundRecord> {
         let hashes: Vec<_> = applied.outbound.iter().map(|row| row.leaf_hash).collect();
         let tree = BlockTree::of_hashes(&hashes);
         let leaf = |(index, row): (usize, &cybermesh_executor::applied::OutboundRow)| {
@@ -137,25 +142,25 @@ impl Chain {
             let (key, height) = (leaf.key.clone(), applied.decision.height.get());
             let record = ControlRecord { leaf: Some(leaf), height, index: index as u64, path };
             let partition = Partition { topic: row.topic, number: row.partition };
-            Outgoing { partition, seq: row.seq, key, value: record.encode_to_vec() }
+            OutboundRecord { partition, seq: row.seq, key, value: record.encode_to_vec() }
         };
         applied.outbound.iter().enumerate().map(leaf).collect()
     }
 
     /// What one sees who knows the chain up to a height.
-    pub const fn up_to(&self, height: Height) -> Seen<'_> {
-        Seen { chain: self, height }
+    pub const fn up_to(&self, height: Height) -> ChainView<'_> {
+        ChainView { chain: self, height }
     }
 
     /// The newest number of each partition.
     pub fn heads(&self) -> BTreeMap<Partition, u64> {
         // Ascending: the last number of a partition stays.
-        self.places.keys().copied().collect()
+        self.heights.keys().copied().collect()
     }
 
     /// The record of a number: what an API answers.
-    pub fn record(&self, partition: Partition, seq: u64) -> Option<&Outgoing> {
-        let height = self.places.get(&(partition, seq))?;
+    pub fn record(&self, partition: Partition, seq: u64) -> Option<&OutboundRecord> {
+        let height = self.heights.get(&(partition, seq))?;
         self.sent[height].iter().find(|one| (one.partition, one.seq) == (partition, seq))
     }
 }
@@ -168,21 +173,21 @@ pub fn certificate(decision: &Decision) -> DecisionCertificate {
     DecisionCertificate { epoch, height, decision, attestations }
 }
 
-pub struct Seen<'a> {
+pub struct ChainView<'a> {
     chain: &'a Chain,
     height: Height,
 }
 
-impl Outbox for Seen<'_> {
-    fn next(&self, from: Height) -> Result<Option<Height>, Unreadable> {
+impl OutboxReader for ChainView<'_> {
+    fn next_height(&self, from: Height) -> Result<Option<Height>, StoreReadError> {
         Ok(self.chain.sent.range(from..).next().map(|(height, _)| *height).filter(|one| *one <= self.height))
     }
 
-    fn records(&self, height: Height) -> Result<Vec<Outgoing>, Unreadable> {
+    fn records(&self, height: Height) -> Result<Vec<OutboundRecord>, StoreReadError> {
         Ok(self.chain.sent.get(&height).cloned().unwrap_or_default())
     }
 
-    fn height_of(&self, partition: Partition, seq: u64) -> Result<Option<Height>, Unreadable> {
-        Ok(self.chain.places.get(&(partition, seq)).copied().filter(|one| *one <= self.height))
+    fn height_of(&self, partition: Partition, seq: u64) -> Result<Option<Height>, StoreReadError> {
+        Ok(self.chain.heights.get(&(partition, seq)).copied().filter(|one| *one <= self.height))
     }
 }

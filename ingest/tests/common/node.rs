@@ -4,23 +4,25 @@ use std::collections::BTreeMap;
 
 use cybermesh_fixtures::fake::AcceptAll;
 use cybermesh_fixtures::rng::Rng;
-use cybermesh_ingest::relay::{Act, Failure, Follower, Heard, Mark, Outgoing, Publisher, Term};
+use cybermesh_ingest::relay::{
+    Checkpoint, Effect, Follower, Input, OutboundRecord, PublishError, Publisher, Term,
+};
 use cybermesh_proto::Height;
 use cybermesh_proto::agree::RunEnd;
 use cybermesh_verify::{Followed, Partition, Read, Records};
 
-use super::bus::{Bus, Fenced, Producer};
+use super::bus::{Fenced, ModelBroker, Producer};
 use super::chain::Chain;
 
 /// What the publisher's thread is at. Named by where it may be killed.
 #[derive(Clone, Debug)]
 pub enum Work {
-    Rest,
+    Idle,
     Fence,
     /// Up to these ends, once they were taken.
     Scan(Option<BTreeMap<Partition, u64>>),
     Produce {
-        records: Vec<Outgoing>,
+        records: Vec<OutboundRecord>,
         written: usize,
         transaction: bool,
     },
@@ -30,7 +32,7 @@ pub enum Work {
 impl Work {
     pub const fn name(&self) -> &'static str {
         match self {
-            Self::Rest => "rest",
+            Self::Idle => "rest",
             Self::Fence => "fence",
             Self::Scan(_) => "scan",
             Self::Produce { .. } => "produce",
@@ -40,36 +42,36 @@ impl Work {
 }
 
 pub struct Node {
-    pub place: u16,
+    pub index: u16,
     pub seen: Height,
     pub work: Work,
     pub follower: Follower,
     /// What its state store keeps.
-    marks: BTreeMap<Partition, Mark>,
+    checkpoints: BTreeMap<Partition, Checkpoint>,
     offsets: BTreeMap<Partition, u64>,
     publisher: Publisher,
     producer: Option<Producer>,
     /// The watermarks of commits and epochs that a judgement waits for.
-    asked: Option<[u64; 2]>,
-    pub strange: Vec<Read>,
+    proof_horizon: Option<[u64; 2]>,
+    pub suspicious: Vec<Read>,
 }
 
 impl Node {
-    pub fn new(place: u16, chain: &Chain) -> Self {
-        Self::start(place, chain, Height::ZERO, BTreeMap::new())
+    pub fn new(index: u16, chain: &Chain) -> Self {
+        Self::start(index, chain, Height::ZERO, BTreeMap::new())
     }
 
     /// A node with these marks in its store.
-    fn start(place: u16, chain: &Chain, seen: Height, marks: BTreeMap<Partition, Mark>) -> Self {
+    fn start(index: u16, chain: &Chain, seen: Height, checkpoints: BTreeMap<Partition, Checkpoint>) -> Self {
         let mut followed = Followed::new(chain.world.trusted.clone());
         let known = chain.epoch_changes.iter().filter(|(height, _)| *height <= seen);
-        let epochs = marks.get(&chain.topics.epochs()).map_or(0, |mark| mark.seq.get());
+        let epochs = checkpoints.get(&chain.topics.epochs()).map_or(0, |mark| mark.seq.get());
         for (_, epoch_change) in known.take(usize::try_from(epochs).unwrap()) {
             followed.enter(epoch_change, &AcceptAll).unwrap();
         }
         let confirmed = chain.states.get(&seen).map(|state| state.1.clone()).unwrap_or_default();
         let last = |one: &Partition| {
-            let mark = marks.get(one).map_or(0, |mark| mark.seq.get());
+            let mark = checkpoints.get(one).map_or(0, |mark| mark.seq.get());
             mark.max(confirmed.get(one).copied().unwrap_or(0))
         };
         let from = chain.topics.partitions().map(|one| (one, Some(last(&one))));
@@ -78,25 +80,25 @@ impl Node {
             .roots
             .range(..=seen)
             .for_each(|(height, (decision, outbox))| records.know(*height, *decision, *outbox));
-        let offsets = marks.iter().map(|(one, mark)| (*one, mark.offset.get() + 1)).collect();
+        let offsets = checkpoints.iter().map(|(one, mark)| (*one, mark.offset.get() + 1)).collect();
         Self {
-            place,
+            index,
             seen,
-            work: Work::Rest,
+            work: Work::Idle,
             follower: Follower::new(records),
-            marks,
+            checkpoints,
             offsets,
             publisher: Publisher::default(),
             producer: None,
-            asked: None,
-            strange: Vec::new(),
+            proof_horizon: None,
+            suspicious: Vec::new(),
         }
     }
 
     /// It is killed and starts again; what its store held is there, or not even that.
-    pub fn kill(&mut self, chain: &Chain, forgets: bool) {
-        let marks = if forgets { BTreeMap::new() } else { std::mem::take(&mut self.marks) };
-        *self = Self::start(self.place, chain, self.seen, marks);
+    pub fn kill(&mut self, chain: &Chain, wipe_store: bool) {
+        let checkpoints = if wipe_store { BTreeMap::new() } else { std::mem::take(&mut self.checkpoints) };
+        *self = Self::start(self.index, chain, self.seen, checkpoints);
     }
 
     /// A block is written, and the marks with it.
@@ -104,12 +106,12 @@ impl Node {
         let epoch = |height: &Height| chain.states.get(height).map(|state| state.0.epoch);
         // What was said in another epoch may not have counted.
         if epoch(&self.seen) != epoch(&chain.height()) {
-            self.follower.unreported();
+            self.follower.reset_reported();
         }
         self.seen = chain.height();
-        self.marks.extend(self.follower.marks());
+        self.checkpoints.extend(self.follower.checkpoints());
         let (_, confirmed, _) = &chain.states[&self.seen];
-        confirmed.iter().for_each(|(partition, seq)| self.follower.confirmed(*partition, *seq));
+        confirmed.iter().for_each(|(partition, seq)| self.follower.on_confirmed(*partition, *seq));
     }
 
     pub fn report(&mut self) -> Vec<RunEnd> {
@@ -117,21 +119,21 @@ impl Node {
     }
 
     /// The consumer's thread: some records of one partition.
-    pub fn poll(&mut self, bus: &Bus, partition: Partition, most: usize) {
+    pub fn poll(&mut self, bus: &ModelBroker, partition: Partition, most: usize) {
         let from = self.offsets.get(&partition).copied().unwrap_or(0);
         let (records, next) = bus.read(partition, from, most);
         records
             .into_iter()
             .for_each(|(offset, value)| self.follower.records().take(partition, offset, value));
         self.offsets.insert(partition, next);
-        self.strange.extend(self.follower.judge(&AcceptAll));
+        self.suspicious.extend(self.follower.verify(&AcceptAll));
         let own = [self.follower.records().topics().commits(), self.follower.records().topics().epochs()];
-        match self.asked {
-            None if self.follower.records().asks() => self.asked = Some(own.map(|one| bus.high(one))),
+        match self.proof_horizon {
+            None if self.follower.records().asks() => self.proof_horizon = Some(own.map(|one| bus.high(one))),
             Some(ends) if own.iter().zip(ends).all(|(one, end)| self.offset(*one) >= end) => {
                 self.follower.records().settle();
-                self.strange.extend(self.follower.judge(&AcceptAll));
-                self.asked = None;
+                self.suspicious.extend(self.follower.verify(&AcceptAll));
+                self.proof_horizon = None;
             }
             _ => {}
         }
@@ -141,46 +143,51 @@ impl Node {
         self.offsets.get(&partition).copied().unwrap_or(0)
     }
 
-    fn hear(&mut self, chain: &Chain, now_ms: u64, heard: Heard) {
-        let act = self.publisher.step(now_ms, heard, &chain.up_to(self.seen)).unwrap();
-        match act {
+    fn step(&mut self, chain: &Chain, now_ms: u64, input: Input) {
+        let effect = self.publisher.step(now_ms, input, &chain.up_to(self.seen)).unwrap();
+        match effect {
             None => {}
-            Some(Act::Fence) => self.work = Work::Fence,
-            Some(Act::ReadOn) => self.work = Work::Scan(None),
-            Some(Act::Publish { records, transaction }) => {
+            Some(Effect::Fence) => self.work = Work::Fence,
+            Some(Effect::Scan) => self.work = Work::Scan(None),
+            Some(Effect::Publish { records, transaction }) => {
                 self.work = Work::Produce { records, written: 0, transaction };
             }
-            Some(Act::Rest) => (self.work, self.producer) = (Work::Rest, None),
+            Some(Effect::Release) => (self.work, self.producer) = (Work::Idle, None),
         }
     }
 
     /// Whose turn it is, as far as this node has seen.
-    pub fn turn(&mut self, chain: &Chain) {
+    pub fn on_term(&mut self, chain: &Chain) {
         let Some((term, _, certified_ms)) = chain.states.get(&self.seen) else { return };
-        let ours = u16::from(term.holder) == self.place;
+        let ours = u16::from(term.holder) == self.index;
         let term = Term { number: term.term, ours, certified_ms: *certified_ms };
-        self.hear(chain, chain.now_ms, Heard::Term(term));
+        self.step(chain, chain.now_ms, Input::Term(term));
     }
 
     /// The publisher's thread: one call to the broker.
-    pub fn publish(&mut self, chain: &Chain, bus: &mut Bus, rng: &mut Rng) {
+    pub fn publish(&mut self, chain: &Chain, bus: &mut ModelBroker, rng: &mut Rng) {
         match self.try_publish(chain, bus, rng) {
             Ok(None) => {}
-            Ok(Some(heard)) => self.hear(chain, chain.now_ms, heard),
+            Ok(Some(input)) => self.step(chain, chain.now_ms, input),
             Err(Fenced) => {
-                (self.work, self.producer) = (Work::Rest, None);
-                self.hear(chain, chain.now_ms, Heard::Failed(Failure::Fenced));
+                (self.work, self.producer) = (Work::Idle, None);
+                self.step(chain, chain.now_ms, Input::Failed(PublishError::Fenced));
             }
         }
     }
 
-    fn try_publish(&mut self, chain: &Chain, bus: &mut Bus, rng: &mut Rng) -> Result<Option<Heard>, Fenced> {
+    fn try_publish(
+        &mut self,
+        chain: &Chain,
+        bus: &mut ModelBroker,
+        rng: &mut Rng,
+    ) -> Result<Option<Input>, Fenced> {
         match &mut self.work {
-            Work::Rest => Ok(None),
+            Work::Idle => Ok(None),
             Work::Fence => {
                 self.producer = Some(bus.fence());
-                self.work = Work::Rest;
-                Ok(Some(Heard::Fenced))
+                self.work = Work::Idle;
+                Ok(Some(Input::FenceAcquired))
             }
             Work::Scan(ends) => {
                 let taken = || chain.topics.partitions().map(|one| (one, bus.high(one))).collect();
@@ -195,8 +202,8 @@ impl Node {
                     self.poll(bus, chain.topics.commits(), 100);
                     return Ok(None);
                 }
-                self.work = Work::Rest;
-                Ok(Some(Heard::ReadOn(self.follower.ends())))
+                self.work = Work::Idle;
+                Ok(Some(Input::Scanned(self.follower.last_seqs())))
             }
             Work::Produce { records, written, transaction } => {
                 let (transaction, producer) = (*transaction, self.producer);
@@ -207,19 +214,19 @@ impl Node {
                     *written += 1;
                     match producer.filter(|_| transaction) {
                         Some(producer) => bus.write(producer, record.partition, record.value.clone())?,
-                        None => bus.write_plainly(record.partition, record.value.clone()),
+                        None => bus.write_untransacted(record.partition, record.value.clone()),
                     }
                 }
                 if *written < records.len() {
                     return Ok(None);
                 }
-                self.work = if transaction { Work::Commit } else { Work::Rest };
-                Ok((!transaction).then_some(Heard::Done))
+                self.work = if transaction { Work::Commit } else { Work::Idle };
+                Ok((!transaction).then_some(Input::Published))
             }
             Work::Commit => {
                 bus.commit(self.producer.unwrap())?;
-                self.work = Work::Rest;
-                Ok(Some(Heard::Done))
+                self.work = Work::Idle;
+                Ok(Some(Input::Published))
             }
         }
     }

@@ -1,6 +1,6 @@
 //! What the bus edge counts, all named `cybermesh_bus_…`.
 
-use cybermesh_ingest::kafka::Figures;
+use cybermesh_ingest::kafka::InboundStats;
 use prometheus::{IntGauge, Registry};
 
 /// The edge's metrics.
@@ -9,19 +9,19 @@ pub(super) struct Metrics {
     /// Records of sources behind the positions.
     lag: IntGauge,
     /// Those of them that were read.
-    under_way: IntGauge,
+    pending: IntGauge,
     /// Records of sources that this node has read since its start.
     read: IntGauge,
     /// Dead letters that this node has written since its start.
-    letters: IntGauge,
+    dead_letters: IntGauge,
     /// The publisher's term.
     pub(super) term: IntGauge,
     /// Whether this node publishes.
-    pub(super) publishes: IntGauge,
+    pub(super) is_publisher: IntGauge,
     /// Outbound records that were decided and not seen in their topics.
-    pub(super) behind: IntGauge,
+    pub(super) unpublished: IntGauge,
     /// What a person has to change about topics.
-    pub(super) wrong: IntGauge,
+    pub(super) topic_problems: IntGauge,
 }
 
 impl Metrics {
@@ -33,24 +33,24 @@ impl Metrics {
         };
         Ok(Self {
             lag: gauge("source_lag", "Records of ai.* that are not final for this node")?,
-            under_way: gauge("source_under_way", "Those of them that this node has read")?,
+            pending: gauge("source_under_way", "Those of them that this node has read")?,
             read: gauge("source_read", "Records of ai.* that this node has read since its start")?,
-            letters: gauge("dead_letters", "Dead letters that this node has written since its start")?,
+            dead_letters: gauge("dead_letters", "Dead letters that this node has written since its start")?,
             term: gauge("term", "The publisher's term")?,
-            publishes: gauge("publishes", "1 while this node publishes")?,
-            behind: gauge("behind", "Decided records that this node has not seen on control.*")?,
-            wrong: gauge(
+            is_publisher: gauge("publishes", "1 while this node publishes")?,
+            unpublished: gauge("behind", "Decided records that this node has not seen on control.*")?,
+            topic_problems: gauge(
                 "topics_wrong",
                 "What has to be changed about topics before they are used; the log says what",
             )?,
         })
     }
 
-    pub(super) fn sources(&self, figures: &Figures) {
-        set(&self.lag, figures.lag);
-        set(&self.under_way, figures.under_way);
-        set(&self.read, figures.read);
-        set(&self.letters, figures.letters);
+    pub(super) fn set_inbound(&self, stats: &InboundStats) {
+        set(&self.lag, stats.lag);
+        set(&self.pending, stats.pending);
+        set(&self.read, stats.read);
+        set(&self.dead_letters, stats.dead_letters);
     }
 }
 

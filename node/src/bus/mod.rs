@@ -25,8 +25,10 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use cybermesh_engine::EngineHandle;
-use cybermesh_ingest::kafka::{Connection, KafkaError, Place, Wanted, is_embedded, missing_rights, prepare};
-use cybermesh_ingest::relay::Unreadable;
+use cybermesh_ingest::kafka::{
+    Connection, KafkaError, TopicPartition, TopicSpec, ensure_topics, is_embedded, missing_acls,
+};
+use cybermesh_ingest::relay::StoreReadError;
 use cybermesh_keys::{KeySet, Signer as _};
 use cybermesh_proto::Code;
 use cybermesh_verify::{Partition, Topics};
@@ -40,12 +42,12 @@ use crate::SetupError;
 use crate::chain::ReadError;
 use crate::home::Home;
 
-pub(crate) use wanted::{inbound, outbound};
+pub(crate) use wanted::{inbound_topics, outbound_topics};
 
 /// 1 s between two tries at a broker that is away.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// 5 s for a thread to end: it may wait for a broker that is away, and nothing is lost with it.
-const END: Duration = Duration::from_secs(5);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What both threads have.
 #[derive(Clone)]
@@ -58,12 +60,12 @@ pub(crate) struct Bus {
     group: String,
     runtime: Handle,
     metrics: Metrics,
-    lost: Lost,
+    source_gaps: SourceGaps,
     stopped: watch::Receiver<bool>,
 }
 
 /// What the sources found gone, for the next report: each partition and the first offset that is still there.
-type Lost = Arc<Mutex<Vec<(Partition, u64)>>>;
+type SourceGaps = Arc<Mutex<Vec<(Partition, u64)>>>;
 
 impl Bus {
     /// The bus of a home, if its chain has one. `embedded` says that its broker is the one inside `cybermesh dev`.
@@ -90,34 +92,34 @@ impl Bus {
             group: format!("cybermesh-{name}"),
             runtime: Handle::current(),
             metrics,
-            lost: Lost::default(),
+            source_gaps: SourceGaps::default(),
             stopped,
         }))
     }
 
     /// Reads events until the node ends; an error ends the node.
-    pub(crate) async fn read(self) -> Result<(), String> {
+    pub(crate) async fn run_inbound(self) -> Result<(), String> {
         self.run(sources::run).await
     }
 
     /// Follows the outbound topics, and publishes in this node's terms, until the node ends; an error ends the node.
-    pub(crate) async fn relay(self) -> Result<(), String> {
+    pub(crate) async fn run_outbound(self) -> Result<(), String> {
         self.run(relay::run).await
     }
 
-    async fn run(self, work: fn(Self) -> Result<(), Unreadable>) -> Result<(), String> {
+    async fn run(self, work: fn(Self) -> Result<(), StoreReadError>) -> Result<(), String> {
         let mut stopped = self.stopped.clone();
         let mut thread = tokio::task::spawn_blocking(move || {
             self.check_broker()?;
             work(self).map_err(|error| error.to_string())
         });
-        let told = async {
+        let stop_requested = async {
             // An error says that the node is gone: that is an end, too.
             stopped.wait_for(|stop| *stop).await.map(drop).unwrap_or_default();
         };
         let ended = tokio::select! {
             ended = &mut thread => ended,
-            () = told => match timeout(END, &mut thread).await {
+            () = stop_requested => match timeout(SHUTDOWN_TIMEOUT, &mut thread).await {
                 Ok(ended) => ended,
                 Err(_) => return Ok(()),
             },
@@ -125,12 +127,12 @@ impl Bus {
         ended.map_err(|error| error.to_string())?
     }
 
-    fn is_over(&self) -> bool {
+    fn is_stopped(&self) -> bool {
         *self.stopped.borrow()
     }
 
     /// Waits a moment, or until the node ends.
-    fn pause(&self, error: &KafkaError) {
+    fn back_off(&self, error: &KafkaError) {
         tracing::warn!(event = "kafka_away", %error);
         self.wait();
     }
@@ -138,15 +140,15 @@ impl Bus {
     fn wait(&self) {
         let mut stopped = self.stopped.clone();
         // Either way the caller looks again.
-        drop(self.runtime.block_on(timeout(PAUSE, stopped.wait_for(|stop| *stop))));
+        drop(self.runtime.block_on(timeout(RETRY_INTERVAL, stopped.wait_for(|stop| *stop))));
     }
 
     /// Tries until it succeeds; nothing once the node ends.
-    fn insist<T>(&self, mut work: impl FnMut() -> Result<T, KafkaError>) -> Option<T> {
-        while !self.is_over() {
+    fn retry<T>(&self, mut work: impl FnMut() -> Result<T, KafkaError>) -> Option<T> {
+        while !self.is_stopped() {
             match work() {
                 Ok(done) => return Some(done),
-                Err(error) => self.pause(&error),
+                Err(error) => self.back_off(&error),
             }
         }
         None
@@ -154,47 +156,47 @@ impl Bus {
 
     /// A broker that forgets is for children of `cybermesh dev` alone.
     fn check_broker(&self) -> Result<(), String> {
-        let forgets =
-            !self.connection.embedded && self.insist(|| is_embedded(&self.connection)) == Some(true);
+        let is_dev_broker =
+            !self.connection.embedded && self.retry(|| is_embedded(&self.connection)) == Some(true);
         let refusal = "kafka.brokers leads to the broker inside `cybermesh dev`, which forgets what it is given: name Apache Kafka";
-        if forgets { Err(refusal.to_owned()) } else { Ok(()) }
+        if is_dev_broker { Err(refusal.to_owned()) } else { Ok(()) }
     }
 
     /// Makes topics that are missing, and waits until all of them are safe to use and this node may read them. What a person has to change
     /// is said once.
-    fn prepare(&self, wanted: &[Wanted]) {
+    fn await_topics(&self, wanted: &[TopicSpec]) {
         // Made with the broker, which can neither make nor describe any.
         if self.connection.embedded {
             return;
         }
         let names: Vec<_> = wanted.iter().map(|one| one.name.clone()).collect();
-        let wrong = || {
-            let refused = || missing_rights(&self.connection, &self.group, &names);
-            let mut wrong = refused()?;
-            if wrong.is_empty() {
-                wrong = self.runtime.block_on(prepare(&self.connection, wanted))?;
+        let problems = || {
+            let refused = || missing_acls(&self.connection, &self.group, &names);
+            let mut problems = refused()?;
+            if problems.is_empty() {
+                problems = self.runtime.block_on(ensure_topics(&self.connection, wanted))?;
             }
             // Topics that were made by now can be asked about.
-            if wrong.is_empty() { refused() } else { Ok(wrong) }
+            if problems.is_empty() { refused() } else { Ok(problems) }
         };
-        let mut said: Vec<String> = Vec::new();
-        while let Some(wrong) = self.insist(wrong) {
+        let mut logged: Vec<String> = Vec::new();
+        while let Some(problems) = self.retry(problems) {
             // The other thread counts its own topics here.
-            let count = |wrong: &[String]| i64::try_from(wrong.len()).unwrap_or(i64::MAX);
-            self.metrics.wrong.add(count(&wrong).saturating_sub(count(&said)));
-            let new = wrong.iter().filter(|what| !said.contains(what));
+            let count = |problems: &[String]| i64::try_from(problems.len()).unwrap_or(i64::MAX);
+            self.metrics.topic_problems.add(count(&problems).saturating_sub(count(&logged)));
+            let new = problems.iter().filter(|what| !logged.contains(what));
             new.for_each(|what| tracing::error!(event = "topics", what));
-            if wrong.is_empty() {
+            if problems.is_empty() {
                 return;
             }
-            said = wrong;
+            logged = problems;
             self.wait();
         }
     }
 }
 
 /// Under which name the state keeps how far a partition is done.
-fn key(place: &Place) -> Vec<u8> {
+fn position_key(place: &TopicPartition) -> Vec<u8> {
     format!("{}/{}", place.topic, place.partition).into_bytes()
 }
 
@@ -204,8 +206,8 @@ fn now_us() -> u64 {
 }
 
 /// The node's own stores could not be read.
-fn unreadable(trouble: impl Into<ReadError>) -> Unreadable {
-    Unreadable(match trouble.into() {
+fn store_error(error: impl Into<ReadError>) -> StoreReadError {
+    StoreReadError(match error.into() {
         ReadError::State(error) => error.to_string(),
         ReadError::Refused(refusal) => refusal.to_string(),
     })

@@ -3,7 +3,7 @@
 use cybermesh_executor::chain::Chain;
 use cybermesh_executor::outbound::heads;
 use cybermesh_executor::rows::{Logs, Space, keys, read};
-use cybermesh_ingest::relay::{Outbox, Outgoing, Unreadable};
+use cybermesh_ingest::relay::{OutboundRecord, OutboxReader, StoreReadError};
 use cybermesh_proto::Height;
 use cybermesh_proto::agree::EpochChange;
 use cybermesh_proto::commits::CommitsRecord;
@@ -11,27 +11,27 @@ use cybermesh_proto::wire::{decode_canonical, encode_canonical};
 use cybermesh_state::StateError;
 use cybermesh_verify::{Partition, Topics};
 
-use super::unreadable;
+use super::store_error;
 use crate::chain::{CertifiedView, ReadError};
 
 /// The outbox as of the newest certified height.
-pub(super) struct Certified<'a> {
+pub(super) struct StoredOutbox<'a> {
     pub(super) as_of: CertifiedView,
     pub(super) chain: &'a Chain,
     pub(super) topics: &'a Topics,
 }
 
-impl Outbox for Certified<'_> {
-    fn next(&self, from: Height) -> Result<Option<Height>, Unreadable> {
-        let found = self.as_of.engine.state.outbox_from(from).map_err(unreadable)?;
+impl OutboxReader for StoredOutbox<'_> {
+    fn next_height(&self, from: Height) -> Result<Option<Height>, StoreReadError> {
+        let found = self.as_of.engine.state.outbox_from(from).map_err(store_error)?;
         Ok(found.filter(|height| *height <= self.as_of.certified.height))
     }
 
-    fn records(&self, height: Height) -> Result<Vec<Outgoing>, Unreadable> {
-        self.all(height).map_err(unreadable)
+    fn records(&self, height: Height) -> Result<Vec<OutboundRecord>, StoreReadError> {
+        self.read_records(height).map_err(store_error)
     }
 
-    fn height_of(&self, partition: Partition, seq: u64) -> Result<Option<Height>, Unreadable> {
+    fn height_of(&self, partition: Partition, seq: u64) -> Result<Option<Height>, StoreReadError> {
         let found = if partition == self.topics.commits() {
             self.height_of_commit(seq)
         } else if partition == self.topics.epochs() {
@@ -41,28 +41,28 @@ impl Outbox for Certified<'_> {
             let found = self.as_of.engine.state.outbox_above(partition.topic, partition.number, above, 1);
             found.map(|leaves| leaves.first().map(|leaf| leaf.height)).map_err(ReadError::from)
         };
-        Ok(found.map_err(unreadable)?.filter(|height| *height <= self.as_of.certified.height))
+        Ok(found.map_err(store_error)?.filter(|height| *height <= self.as_of.certified.height))
     }
 }
 
-impl Certified<'_> {
-    fn all(&self, height: Height) -> Result<Vec<Outgoing>, ReadError> {
+impl StoredOutbox<'_> {
+    fn read_records(&self, height: Height) -> Result<Vec<OutboundRecord>, ReadError> {
         let (decision, grounds) = self.as_of.decision_proven_within_epoch(height)?;
         let mut sent = Vec::new();
         if decision.ends_epoch() {
             let missing = || missing(format!("the epoch change out of epoch {}", decision.epoch));
             let value = self.as_of.epoch_change(decision.epoch)?.ok_or_else(missing)?;
             let (partition, seq) = (self.topics.epochs(), decision.epoch.next().get());
-            sent.push(Outgoing { partition, seq, key: Vec::new(), value });
+            sent.push(OutboundRecord { partition, seq, key: Vec::new(), value });
         }
         let heads = heads(self.chain, &self.as_of.engine.state.at(height)?, decision.epoch)?;
         let (partition, seq) = (self.topics.commits(), self.commits(height)?);
         let leaves = self.as_of.outbound(height, decision.time_us.get() / 1000)?;
         let value = encode_canonical(&CommitsRecord { decision, grounds, heads });
-        sent.push(Outgoing { partition, seq, key: Vec::new(), value });
+        sent.push(OutboundRecord { partition, seq, key: Vec::new(), value });
         sent.extend(leaves.into_iter().map(|one| {
             let partition = Partition { topic: one.topic, number: one.leaf.partition };
-            Outgoing { partition, seq: one.leaf.seq, key: one.leaf.key, value: one.record }
+            OutboundRecord { partition, seq: one.leaf.seq, key: one.leaf.key, value: one.record }
         }));
         Ok(sent)
     }

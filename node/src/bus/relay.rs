@@ -6,8 +6,8 @@ use std::sync::PoisonError;
 use cybermesh_executor::chain::Chain;
 use cybermesh_executor::outbound::heads;
 use cybermesh_executor::rows::{Confirmed, Publisher, Space, keys, read};
-use cybermesh_ingest::kafka::{Place, Relay, RelayError};
-use cybermesh_ingest::relay::{Follower, Mark, Term, Unreadable};
+use cybermesh_ingest::kafka::{PollError, Relay, TopicPartition};
+use cybermesh_ingest::relay::{Checkpoint, Follower, StoreReadError, Term};
 use cybermesh_keys::{Fast, Signer as _};
 use cybermesh_proto::Height;
 use cybermesh_proto::agree::EpochChange;
@@ -16,119 +16,127 @@ use cybermesh_proto::wire::{decode_canonical, encode_canonical};
 use cybermesh_verify::{Followed, Partition, Records};
 
 use super::metrics::set;
-use super::outbox::Certified;
-use super::present::Present;
-use super::reports::Reports;
-use super::{Bus, key, now_us, outbound, unreadable};
+use super::outbox::StoredOutbox;
+use super::present::Membership;
+use super::reports::Reporter;
+use super::{Bus, now_us, outbound_topics, position_key, store_error};
 use crate::chain::{CertifiedView, ReadError};
 
 /// The one name under which all nodes publish: whoever took it last is the only one who writes.
-const PUBLISHER: &str = "cybermesh-publisher";
+const TRANSACTIONAL_ID: &str = "cybermesh-publisher";
 /// 10,000 heights are provable at once: a day at rest, minutes under load.
-const HEIGHTS: u64 = 10_000;
+const PROVABLE_HEIGHTS: u64 = 10_000;
 
 /// Follows and publishes until the node ends.
-pub(super) fn run(bus: Bus) -> Result<(), Unreadable> {
+pub(super) fn run(bus: Bus) -> Result<(), StoreReadError> {
     let own = bus.keys.bundle().key(Algorithm::Ed25519).unwrap_or_default().to_vec();
-    let (chain, mut present) = (Chain::new(&bus.door.genesis), Present::new(&bus.door, &own));
-    present.follow(&bus.door)?;
-    bus.prepare(&outbound(&bus.door.genesis));
-    let marks = marks(&bus)?;
-    let Some(mut relay) = begin(&bus, &marks)? else { return Ok(()) };
-    let (mut reports, mut seen) = (Reports::new(), None);
+    let (chain, mut present) = (Chain::new(&bus.door.genesis), Membership::new(&bus.door, &own));
+    present.refresh(&bus.door)?;
+    bus.await_topics(&outbound_topics(&bus.door.genesis));
+    let checkpoints = checkpoints(&bus)?;
+    let Some(mut relay) = connect(&bus, &checkpoints)? else { return Ok(()) };
+    let (mut reports, mut seen) = (Reporter::new(), None);
     let mut term = Term::default();
-    while !bus.is_over() {
+    while !bus.is_stopped() {
         let as_of = CertifiedView::now(&bus.door);
-        if present.follow(&bus.door)? {
+        if present.refresh(&bus.door)? {
             // What was said in another epoch may not have counted.
-            relay.follower().unreported();
+            relay.follower().reset_reported();
         }
         if seen.replace(as_of.certified.height) != Some(as_of.certified.height) {
-            let newest = read_term(&as_of, &present).map_err(unreadable)?;
+            let newest = read_term(&as_of, &present).map_err(store_error)?;
             if newest.ours && newest.number != term.number {
                 tracing::info!(event = "publishes", term = newest.number);
             }
             term = newest;
             set(&bus.metrics.term, term.number);
-            set(&bus.metrics.publishes, term.ours.into());
-            set(&bus.metrics.behind, behind(&as_of, &chain, &relay.follower().ends()).map_err(unreadable)?);
-            let confirmed = confirmed(&bus, &as_of).map_err(unreadable)?;
-            confirmed.into_iter().for_each(|(one, seq)| relay.follower().confirmed(one, seq));
+            set(&bus.metrics.is_publisher, term.ours.into());
+            set(
+                &bus.metrics.unpublished,
+                count_unpublished(&as_of, &chain, &relay.follower().last_seqs()).map_err(store_error)?,
+            );
+            let confirmed = confirmed(&bus, &as_of).map_err(store_error)?;
+            confirmed.into_iter().for_each(|(one, seq)| relay.follower().on_confirmed(one, seq));
         }
-        for (source, until) in bus.lost.lock().unwrap_or_else(PoisonError::into_inner).drain(..) {
+        for (source, until) in bus.source_gaps.lock().unwrap_or_else(PoisonError::into_inner).drain(..) {
             relay.follower().lost(source, until);
         }
         reports.step(relay.follower(), &as_of, &present, term.number, &bus.keys)?;
-        let outbox = Certified { as_of, chain: &chain, topics: &bus.topics };
-        match relay.round(now_us() / 1000, term, &outbox, &Fast) {
-            Ok(strange) => strange.iter().for_each(|read| {
+        let outbox = StoredOutbox { as_of, chain: &chain, topics: &bus.topics };
+        match relay.poll(now_us() / 1000, term, &outbox, &Fast) {
+            Ok(suspicious) => suspicious.iter().for_each(|read| {
                 let (topic, partition) = (bus.topics.name(read.partition.topic), read.partition.number);
                 tracing::warn!(event = "strange_record", topic, partition, offset = read.offset, what = ?read.judged);
             }),
-            Err(RelayError::Kafka(error)) => bus.pause(&error),
-            Err(RelayError::Outbox(error)) => return Err(error),
+            Err(PollError::Kafka(error)) => bus.back_off(&error),
+            Err(PollError::Store(error)) => return Err(error),
         }
-        for (partition, mark) in relay.follower().marks() {
-            bus.door.bus_feed.set_position(key(&place(&bus, partition)), encode_canonical(&mark));
+        for (partition, checkpoint) in relay.follower().checkpoints() {
+            bus.door
+                .bus_feed
+                .set_position(position_key(&place(&bus, partition)), encode_canonical(&checkpoint));
         }
     }
     Ok(())
 }
 
-fn place(bus: &Bus, partition: Partition) -> Place {
-    Place { topic: bus.topics.name(partition.topic).to_owned(), partition: partition.number }
+fn place(bus: &Bus, partition: Partition) -> TopicPartition {
+    TopicPartition { topic: bus.topics.name(partition.topic).to_owned(), partition: partition.number }
 }
 
 /// How far this node had followed each partition.
-fn marks(bus: &Bus) -> Result<BTreeMap<Partition, Mark>, Unreadable> {
-    let mut marks = BTreeMap::new();
+fn checkpoints(bus: &Bus) -> Result<BTreeMap<Partition, Checkpoint>, StoreReadError> {
+    let mut checkpoints = BTreeMap::new();
     for partition in bus.topics.partitions() {
         if let Some(bytes) =
-            bus.door.state.source_position(&key(&place(bus, partition))).map_err(unreadable)?
+            bus.door.state.source_position(&position_key(&place(bus, partition))).map_err(store_error)?
         {
-            marks.insert(partition, decode_canonical(&bytes).map_err(unreadable)?);
+            checkpoints.insert(partition, decode_canonical(&bytes).map_err(store_error)?);
         }
     }
-    Ok(marks)
+    Ok(checkpoints)
 }
 
-fn begin(bus: &Bus, marks: &BTreeMap<Partition, Mark>) -> Result<Option<Relay>, Unreadable> {
-    while !bus.is_over() {
-        let follower = follower(bus, marks).map_err(unreadable)?;
-        match Relay::new(bus.connection.clone(), PUBLISHER, &bus.group, follower, marks) {
+fn connect(
+    bus: &Bus,
+    checkpoints: &BTreeMap<Partition, Checkpoint>,
+) -> Result<Option<Relay>, StoreReadError> {
+    while !bus.is_stopped() {
+        let follower = follower(bus, checkpoints).map_err(store_error)?;
+        match Relay::new(bus.connection.clone(), TRANSACTIONAL_ID, &bus.group, follower, checkpoints) {
             Ok(relay) => return Ok(Some(relay)),
-            Err(error) => bus.pause(&error),
+            Err(error) => bus.back_off(&error),
         }
     }
     Ok(None)
 }
 
 /// A follower that knows what this node had read before, and what f+1 nodes have confirmed.
-fn follower(bus: &Bus, marks: &BTreeMap<Partition, Mark>) -> Result<Follower, ReadError> {
+fn follower(bus: &Bus, checkpoints: &BTreeMap<Partition, Checkpoint>) -> Result<Follower, ReadError> {
     let as_of = CertifiedView::now(&bus.door);
     let mut followed = Followed::new((*bus.door.genesis).clone());
-    let entered = marks.get(&bus.topics.epochs()).map_or(0, |mark| mark.seq.get());
+    let entered = checkpoints.get(&bus.topics.epochs()).map_or(0, |checkpoint| checkpoint.seq.get());
     for epoch in 0..entered {
         let Some(bytes) = as_of.epoch_change(cybermesh_proto::Epoch::new(epoch))? else { break };
         followed.enter(&decode_canonical::<EpochChange>(&bytes)?, &Fast)?;
     }
     let confirmed = confirmed(bus, &as_of)?;
     let last = |one: Partition| {
-        let mark = marks.get(&one).map_or(0, |mark| mark.seq.get());
-        (one, Some(mark.max(confirmed.get(&one).copied().unwrap_or(0))))
+        let checkpoint = checkpoints.get(&one).map_or(0, |checkpoint| checkpoint.seq.get());
+        (one, Some(checkpoint.max(confirmed.get(&one).copied().unwrap_or(0))))
     };
-    let heights = usize::try_from(HEIGHTS).unwrap_or(usize::MAX);
+    let heights = usize::try_from(PROVABLE_HEIGHTS).unwrap_or(usize::MAX);
     let mut records = Records::new(bus.topics.clone(), followed, bus.topics.partitions().map(last), heights);
     // A height whose commits record this node has not read proves nothing yet: others cannot know it either.
-    let read = marks.get(&bus.topics.commits()).map_or(0, |mark| mark.seq.get());
-    let certified = Certified {
+    let read = checkpoints.get(&bus.topics.commits()).map_or(0, |checkpoint| checkpoint.seq.get());
+    let certified = StoredOutbox {
         as_of: CertifiedView::now(&bus.door),
         chain: &Chain::new(&bus.door.genesis),
         topics: &bus.topics,
     };
     let unread = certified.height_of_commit(read.saturating_add(1))?;
     let newest = unread.map_or(as_of.certified.height.get(), |height| height.get().saturating_sub(1));
-    for height in newest.saturating_sub(HEIGHTS).saturating_add(1)..=newest {
+    for height in newest.saturating_sub(PROVABLE_HEIGHTS).saturating_add(1)..=newest {
         if let Some(decision) = as_of.engine.state.decision(Height::new(height))? {
             records.know(decision.height, decision.hash(), decision.outbox);
         }
@@ -150,7 +158,11 @@ fn confirmed(bus: &Bus, as_of: &CertifiedView) -> Result<BTreeMap<Partition, u64
 }
 
 /// Records that were decided and not seen yet.
-fn behind(as_of: &CertifiedView, chain: &Chain, seen: &BTreeMap<Partition, u64>) -> Result<u64, ReadError> {
+fn count_unpublished(
+    as_of: &CertifiedView,
+    chain: &Chain,
+    seen: &BTreeMap<Partition, u64>,
+) -> Result<u64, ReadError> {
     let view = as_of.engine.state.at(as_of.certified.height)?;
     let heads = heads(chain, &view, as_of.engine.status.borrow().epoch)?;
     let seq = |one: &Partition| {
@@ -160,12 +172,12 @@ fn behind(as_of: &CertifiedView, chain: &Chain, seen: &BTreeMap<Partition, u64>)
     Ok(seen.iter().map(|(one, end)| seq(one).unwrap_or(0).saturating_sub(*end)).sum())
 }
 
-fn read_term(as_of: &CertifiedView, present: &Present) -> Result<Term, ReadError> {
+fn read_term(as_of: &CertifiedView, present: &Membership) -> Result<Term, ReadError> {
     let view = as_of.engine.state.at(as_of.certified.height)?;
     let certified_ms = as_of.certified.time_us.get() / 1000;
     let Some(row) = read::<Publisher>(&view, &keys::single(Space::Publisher))? else {
         return Ok(Term { certified_ms, ..Term::default() });
     };
-    let ours = row.epoch == present.committee.epoch && present.place() == Some(row.holder);
+    let ours = row.epoch == present.committee.epoch && present.own_index() == Some(row.holder);
     Ok(Term { number: row.term, ours, certified_ms })
 }

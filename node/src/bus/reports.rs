@@ -4,36 +4,36 @@ use std::time::{Duration, Instant};
 
 use cybermesh_engine::{PendingAdmission, Submitter};
 use cybermesh_executor::rows::{Reported, Space, keys, read};
-use cybermesh_ingest::relay::{Follower, Unreadable};
+use cybermesh_ingest::relay::{Follower, StoreReadError};
 use cybermesh_keys::{KeySet, sign_statement};
 use cybermesh_proto::agree::{ItemKind, RunReportStatement};
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{Code, Count, ItemId, Refusal};
 use tokio::sync::oneshot;
 
-use super::present::Present;
-use super::{now_us, unreadable};
+use super::present::Membership;
+use super::{now_us, store_error};
 use crate::chain::{CertifiedView, ReadError};
 
 /// 500 ms between two reports: a term that stands still is over after 10 s.
-const EVERY: Duration = Duration::from_millis(500);
+const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 /// 10 s for a report to be decided; then it is made anew.
 const PATIENCE: Duration = Duration::from_secs(10);
 
 enum Stage {
-    Waits(PendingAdmission),
+    Submitted(PendingAdmission),
     Admitted(ItemId),
 }
 
 /// The reports of this node.
-pub(super) struct Reports {
-    made: Instant,
-    under_way: Option<Stage>,
+pub(super) struct Reporter {
+    last_report: Instant,
+    pending: Option<Stage>,
 }
 
-impl Reports {
+impl Reporter {
     pub(super) fn new() -> Self {
-        Self { made: Instant::now(), under_way: None }
+        Self { last_report: Instant::now(), pending: None }
     }
 
     /// Goes on with the report that is under way, or makes the next one if something moved.
@@ -41,55 +41,55 @@ impl Reports {
         &mut self,
         follower: &mut Follower,
         as_of: &CertifiedView,
-        present: &Present,
+        present: &Membership,
         term: u64,
         keys: &KeySet,
-    ) -> Result<(), Unreadable> {
-        if let Some(stage) = self.under_way.take() {
-            match self.look(stage, as_of).map_err(unreadable)? {
-                Looked::Waits(stage) => self.under_way = Some(stage),
-                Looked::Counted => {}
-                Looked::Lost => follower.unreported(),
+    ) -> Result<(), StoreReadError> {
+        if let Some(stage) = self.pending.take() {
+            match self.progress(stage, as_of).map_err(store_error)? {
+                Progress::Pending(stage) => self.pending = Some(stage),
+                Progress::Applied => {}
+                Progress::Lost => follower.reset_reported(),
             }
             return Ok(());
         }
-        if self.made.elapsed() < EVERY || present.place().is_none() {
+        if self.last_report.elapsed() < REPORT_INTERVAL || present.own_index().is_none() {
             return Ok(());
         }
         let Some(ends) = follower.report() else { return Ok(()) };
-        self.made = Instant::now();
+        self.last_report = Instant::now();
         tracing::debug!(event = "publisher", step = "report", term);
-        let bytes = sign(ends, as_of, present, term, keys).map_err(unreadable)?;
+        let bytes = sign(ends, as_of, present, term, keys).map_err(store_error)?;
         match as_of.engine.enqueue(Submitter::Reports, ItemKind::Report, bytes) {
-            Ok(answer) => self.under_way = Some(Stage::Waits(answer)),
-            Err(_) => follower.unreported(),
+            Ok(answer) => self.pending = Some(Stage::Submitted(answer)),
+            Err(_) => follower.reset_reported(),
         }
         Ok(())
     }
 
-    fn look(&self, stage: Stage, as_of: &CertifiedView) -> Result<Looked, ReadError> {
-        let late = self.made.elapsed() > PATIENCE;
+    fn progress(&self, stage: Stage, as_of: &CertifiedView) -> Result<Progress, ReadError> {
+        let late = self.last_report.elapsed() > PATIENCE;
         let id = match stage {
             Stage::Admitted(id) => id,
-            Stage::Waits(mut answer) => match answer.try_recv() {
+            Stage::Submitted(mut answer) => match answer.try_recv() {
                 Ok(Ok(received)) => received.id,
                 Err(oneshot::error::TryRecvError::Empty) if !late => {
-                    return Ok(Looked::Waits(Stage::Waits(answer)));
+                    return Ok(Progress::Pending(Stage::Submitted(answer)));
                 }
-                Ok(Err(_)) | Err(_) => return Ok(Looked::Lost),
+                Ok(Err(_)) | Err(_) => return Ok(Progress::Lost),
             },
         };
         Ok(match as_of.certified_outcome(&id)? {
-            Some((_, outcome)) if outcome == Code::ReportApplied.number() => Looked::Counted,
-            None if !late => Looked::Waits(Stage::Admitted(id)),
-            _ => Looked::Lost,
+            Some((_, outcome)) if outcome == Code::ReportApplied.number() => Progress::Applied,
+            None if !late => Progress::Pending(Stage::Admitted(id)),
+            _ => Progress::Lost,
         })
     }
 }
 
-enum Looked {
-    Waits(Stage),
-    Counted,
+enum Progress {
+    Pending(Stage),
+    Applied,
     Lost,
 }
 
@@ -99,12 +99,12 @@ fn sign(
         { cybermesh_proto::limits::REPORT_ENDS_MAX },
     >,
     as_of: &CertifiedView,
-    present: &Present,
+    present: &Membership,
     term: u64,
     keys: &KeySet,
 ) -> Result<Vec<u8>, ReadError> {
     let committee = &present.committee;
-    let author = present.place().unwrap_or_default();
+    let author = present.own_index().unwrap_or_default();
     let member = committee.set.get(author)?;
     let view = as_of.engine.state.at(as_of.certified.height)?;
     let last = read::<Reported>(&view, &keys::by_validator(Space::Reported, member))?.unwrap_or_default().seq;

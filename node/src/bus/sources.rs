@@ -1,39 +1,39 @@
 //! The thread that reads events.
 
 use cybermesh_executor::chain::SOURCES;
-use cybermesh_ingest::kafka::{Place, RelayError, Sources};
-use cybermesh_ingest::relay::Unreadable;
+use cybermesh_ingest::kafka::{InboundConsumer, PollError, TopicPartition};
+use cybermesh_ingest::relay::StoreReadError;
 use cybermesh_ingest::source::Limits;
 use cybermesh_keys::Signer as _;
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::wire::decode_canonical;
 
-use super::intake::Node;
-use super::present::Present;
-use super::wanted::inbound;
-use super::{Bus, key, unreadable};
+use super::intake::EngineSource;
+use super::present::Membership;
+use super::wanted::inbound_topics;
+use super::{Bus, position_key, store_error};
 
 /// Reads until the node ends.
-pub(super) fn run(bus: Bus) -> Result<(), Unreadable> {
+pub(super) fn run(bus: Bus) -> Result<(), StoreReadError> {
     let own = bus.keys.bundle().key(Algorithm::Ed25519).unwrap_or_default().to_vec();
-    let mut node = Node::new(&bus, Present::new(&bus.door, &own));
-    bus.prepare(&inbound(&bus.door.genesis));
-    let new = || Sources::new(&bus.connection, &bus.group, &SOURCES, Limits::default());
-    let Some(mut sources) = bus.insist(new) else { return Ok(()) };
-    let position = |place: &Place| {
-        let stored = bus.door.state.source_position(&key(place)).map_err(unreadable)?;
-        stored.map(|bytes| decode_canonical(&bytes).map_err(unreadable)).transpose()
+    let mut node = EngineSource::new(&bus, Membership::new(&bus.door, &own));
+    bus.await_topics(&inbound_topics(&bus.door.genesis));
+    let new = || InboundConsumer::new(&bus.connection, &bus.group, &SOURCES, Limits::default());
+    let Some(mut sources) = bus.retry(new) else { return Ok(()) };
+    let position = |place: &TopicPartition| {
+        let stored = bus.door.state.source_position(&position_key(place)).map_err(store_error)?;
+        stored.map(|bytes| decode_canonical(&bytes).map_err(store_error)).transpose()
     };
     tracing::info!(event = "reads", topics = ?SOURCES);
-    while !bus.is_over() {
-        match sources.round(&node.news()?, &position, &mut node) {
+    while !bus.is_stopped() {
+        match sources.poll(&node.notifications()?, &position, &mut node) {
             Ok(()) => {
-                let figures = sources.figures();
-                bus.door.bus_feed.set_pending(figures.under_way > 0);
-                bus.metrics.sources(&figures);
+                let figures = sources.stats();
+                bus.door.bus_feed.set_pending(figures.pending > 0);
+                bus.metrics.set_inbound(&figures);
             }
-            Err(RelayError::Kafka(error)) => bus.pause(&error),
-            Err(RelayError::Outbox(error)) => return Err(error),
+            Err(PollError::Kafka(error)) => bus.back_off(&error),
+            Err(PollError::Store(error)) => return Err(error),
         }
     }
     Ok(())

@@ -178,7 +178,7 @@ impl BrokerArgs {
             pair.ok_or_else(|| Failure::usage("a line of --kafka-settings is no setting", "write name=value"))
         };
         let more = lines.map(setting).collect::<Result<_, _>>()?;
-        Ok(Connection { bootstrap: brokers.join(","), more, embedded: false })
+        Ok(Connection { bootstrap: brokers.join(","), properties: more, embedded: false })
     }
 
     /// Whether some are known at all.

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use cybermesh_ingest::kafka::{Embedded, KafkaError};
+use cybermesh_ingest::kafka::{EmbeddedBroker, KafkaError};
 use cybermesh_proto::Code;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::interval;
@@ -121,12 +121,12 @@ pub(super) fn cluster(arguments: &Dev) -> Result<Answer, Failure> {
 }
 
 /// The broker of a cluster that is to have one.
-fn broker(arguments: &Dev) -> Result<Option<Embedded>, Failure> {
+fn broker(arguments: &Dev) -> Result<Option<EmbeddedBroker>, Failure> {
     if arguments.bus == BusArg::None {
         let refused = || Failure::usage("the tour goes by the bus", "leave --bus away");
         return if arguments.demo { Err(refused()) } else { Ok(None) };
     }
-    let started = Embedded::start();
+    let started = EmbeddedBroker::start();
     let refused =
         |error: KafkaError| SetupError::new(Code::ConfigHome, "no broker starts", error.to_string());
     Ok(Some(started.map_err(refused)?))

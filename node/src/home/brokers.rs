@@ -74,6 +74,6 @@ impl Home {
             more.insert(name.clone(), first_line(&self.folder.join(file))?);
         }
         let brokers: Vec<_> = kafka.brokers.iter().map(|one| one.0.as_str()).collect();
-        Ok(Some(Connection { bootstrap: brokers.join(","), more, embedded: false }))
+        Ok(Some(Connection { bootstrap: brokers.join(","), properties: more, embedded: false }))
     }
 }

@@ -6,14 +6,14 @@ use std::net::{Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 
-use cybermesh_ingest::kafka::{Connection, Embedded};
+use cybermesh_ingest::kafka::{Connection, EmbeddedBroker};
 use cybermesh_proto::event::Demand;
 use cybermesh_proto::genesis::{Reach, TrustedGenesis};
 use cybermesh_proto::{ChainId, Code};
 
 use crate::SetupError;
 use crate::api::pb;
-use crate::bus::{inbound, outbound};
+use crate::bus::{inbound_topics, outbound_topics};
 use crate::client::{Channels, Client, Endpoint, Endpoints};
 use crate::home::{Cluster, ClusterPlan, NodePlan, ProducerPlan, make_cluster};
 use crate::produce::SignatureMode;
@@ -86,7 +86,7 @@ impl LocalCluster {
         nodes: u16,
         port: u16,
         signatures: SignatureMode,
-        broker: Option<&Embedded>,
+        broker: Option<&EmbeddedBroker>,
     ) -> Result<Self, SetupError> {
         let port = free_ports(port, nodes).ok_or_else(|| {
             SetupError::new(Code::ConfigField, "no free ports on this machine", "name others by --port")
@@ -98,7 +98,7 @@ impl LocalCluster {
         }
         let mut cluster = Self::make(folder, &current_exe()?, &plan)?;
         if let Some(broker) = broker {
-            let topics = [inbound(&cluster.genesis), outbound(&cluster.genesis)].concat();
+            let topics = [inbound_topics(&cluster.genesis), outbound_topics(&cluster.genesis)].concat();
             broker.create(&topics).map_err(|error| {
                 SetupError::new(Code::ConfigHome, "the broker makes no topics", error.to_string())
             })?;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use cybermesh_ingest::kafka::{Connection, Consumer, Sender, outcome};
+use cybermesh_ingest::kafka::{Connection, Sender, VerifyingConsumer, outcome};
 use cybermesh_ingest::source::Record;
 use cybermesh_keys::{Fast, Signer as _};
 use cybermesh_proto::agree::ItemKind;
@@ -51,8 +51,8 @@ pub(super) fn stream(
     };
     let topics = Topics::new(genesis).ok_or_else(|| broken(&"this chain has no bus"))?;
     let sender = Sender::new(bus).map_err(|error| broken(&error))?;
-    let mut consumer =
-        Consumer::new(bus, "cybermesh-demo", genesis.clone(), topics).map_err(|error| broken(&error))?;
+    let mut consumer = VerifyingConsumer::new(bus, "cybermesh-demo", genesis.clone(), topics)
+        .map_err(|error| broken(&error))?;
     let mut open = BTreeSet::new();
     let mut first = None;
     let mut stopped_at = None;
@@ -76,7 +76,7 @@ pub(super) fn stream(
         } else if open.is_empty() || stopped_at.get_or_insert_with(Instant::now).elapsed() > TIMEOUT {
             break;
         }
-        for (_, written) in sender.acknowledged() {
+        for (_, written) in sender.delivery_reports() {
             written.map_err(|error| broken(&error))?;
         }
         for read in consumer.read(SEND_INTERVAL, &Fast).map_err(|error| broken(&error))? {

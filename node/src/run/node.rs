@@ -112,8 +112,8 @@ pub async fn start(folder: &Path, flags: &[(String, String)], embedded: bool) ->
         api::http::serve(door, http_listener, end).await.map_err(|error| error.to_string())
     });
     if let Some(bus) = Bus::new(&home, embedded, engine.handle(), &registry, stopped.clone())? {
-        tasks.spawn(bus.clone().read());
-        tasks.spawn(bus.relay());
+        tasks.spawn(bus.clone().run_inbound());
+        tasks.spawn(bus.run_outbound());
     }
     tasks.spawn(audit::run_writer(log, refusals.clone(), registry.clone(), stopped.clone()));
     let status = engine.handle().status.clone();

@@ -5,13 +5,13 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
-use cybermesh_ingest::kafka::Place;
+use cybermesh_ingest::kafka::TopicPartition;
 
 use crate::load::Load;
-use crate::odd::{self, Odd};
+use crate::odd::{self, FaultyMachines};
 use crate::prometheus::Prometheus;
-use crate::writers::{self, Writers};
-use crate::{Fault, Plan, Rig, broker, thief, topics};
+use crate::writers::{self, KafkaProducers};
+use crate::{Plan, TestCluster, TestError, broker, thief, topics};
 
 /// 50 events a second, all the while.
 const RATE: u64 = 50;
@@ -26,94 +26,98 @@ const AHEAD: u64 = 600;
 const TOPIC: &str = "control.policy.v1";
 const PARTITIONS: usize = 9;
 /// The node that everything happens to, and one that follows it.
-const ONE: usize = 3;
+const FAULTY: usize = 3;
 const OTHER: usize = 2;
 /// Where nobody listens.
-const NOBODY: u16 = 9;
+const CLOSED_PORT: u16 = 9;
 
 /// Each alert with the time from its cause to its firing.
 pub type Fired = Vec<(&'static str, Duration)>;
 
 /// Goes through all of them.
-pub async fn run(plan: &Plan) -> Result<Fired, Fault> {
-    let odd = Odd::new(plan)?;
-    Rig::tell(&odd.plan, async |rig| watched(rig).await).await
+pub async fn run(plan: &Plan) -> Result<Fired, TestError> {
+    let odd = FaultyMachines::new(plan)?;
+    TestCluster::run(&odd.plan, async |rig| scenario(rig).await).await
 }
 
-async fn watched(rig: &mut Rig) -> Result<Fired, Fault> {
+async fn scenario(rig: &mut TestCluster) -> Result<Fired, TestError> {
     let connection = rig.brokers.clone().ok_or_else(broker::missing)?;
-    let _begun = Writers::begin(rig).await?;
-    let (mut alarms, _load) = (Alarms::new(rig).await?, Load::paced(rig, UNDER_WAY, RATE)?);
+    let _begun = KafkaProducers::start(rig).await?;
+    let (mut alerts, _load) = (AlertWatcher::new(rig).await?, Load::paced(rig, UNDER_WAY, RATE)?);
 
-    alarms.expect(&["DeadLetters"]).await?;
-    let place = Place { topic: writers::TOPIC.to_owned(), partition: 0 };
+    alerts.expect(&["DeadLetters"]).await?;
+    let place = TopicPartition { topic: writers::TOPIC.to_owned(), partition: 0 };
     broker::write(&connection, vec![(place, b"no event".to_vec()); LETTERS])?;
-    alarms.fire(rig).await?;
+    alerts.await_firing(rig).await?;
 
     // Both take their time.
-    alarms.expect(&["RecordsWait", "NodeBehind"]).await?;
-    broker::goes("down")?;
-    rig.kill(ONE)?;
-    let (file, whole) = cut_off(rig)?;
-    rig.start_node(ONE)?;
-    alarms.fire(rig).await?;
-    broker::goes("up")?;
-    rig.kill(ONE)?;
-    fs::write(file, whole)?;
+    alerts.expect(&["RecordsWait", "NodeBehind"]).await?;
+    broker::set_state("down")?;
+    rig.kill(FAULTY)?;
+    let (file, original) = isolate(rig)?;
+    rig.start_node(FAULTY)?;
+    alerts.await_firing(rig).await?;
+    broker::set_state("up")?;
+    rig.kill(FAULTY)?;
+    fs::write(file, original)?;
 
     for (alert, what, how_much) in [("SlowDisk", odd::DISK, SYNC_MS), ("NeedsAPerson", odd::CLOCK, AHEAD)] {
-        alarms.expect(&[alert]).await?;
-        odd::make(rig, ONE, what, how_much)?;
-        rig.start_node(ONE)?;
-        alarms.fire(rig).await?;
-        rig.kill(ONE)?;
-        odd::mend(rig, ONE)?;
+        alerts.expect(&[alert]).await?;
+        odd::inject(rig, FAULTY, what, how_much)?;
+        rig.start_node(FAULTY)?;
+        alerts.await_firing(rig).await?;
+        rig.kill(FAULTY)?;
+        odd::clear(rig, FAULTY)?;
     }
 
-    alarms.expect(&["TopicsUnusable"]).await?;
-    topics::widen(&topics::admin(&connection)?, TOPIC, PARTITIONS).await?;
-    rig.start_node(ONE)?;
-    alarms.fire(rig).await?;
+    alerts.expect(&["TopicsUnusable"]).await?;
+    topics::add_partitions(&topics::admin(&connection)?, TOPIC, PARTITIONS).await?;
+    rig.start_node(FAULTY)?;
+    alerts.await_firing(rig).await?;
 
-    alarms.expect(&["ValidatorMisbehaves"]).await?;
-    rig.kill(ONE)?;
-    let thief = thief::begin(rig, ONE)?;
-    alarms.fire(rig).await?;
+    alerts.expect(&["ValidatorMisbehaves"]).await?;
+    rig.kill(FAULTY)?;
+    let thief = thief::impersonate(rig, FAULTY)?;
+    alerts.await_firing(rig).await?;
     thief.abort();
-    rig.start_node(ONE)?;
+    rig.start_node(FAULTY)?;
 
-    alarms.expect(&["NodeDown"]).await?;
-    rig.kill(ONE)?;
-    alarms.fire(rig).await?;
-    alarms.expect(&["NothingDecided"]).await?;
+    alerts.expect(&["NodeDown"]).await?;
+    rig.kill(FAULTY)?;
+    alerts.await_firing(rig).await?;
+    alerts.expect(&["NothingDecided"]).await?;
     rig.kill(OTHER)?;
-    alarms.fire(rig).await?;
-    Ok(alarms.fired)
+    alerts.await_firing(rig).await?;
+    Ok(alerts.fired)
 }
 
 /// What Prometheus has said, and is about to say.
-struct Alarms {
+struct AlertWatcher {
     prometheus: Prometheus,
     expected: Vec<&'static str>,
     since: Instant,
     fired: Fired,
 }
 
-impl Alarms {
-    async fn new(rig: &mut Rig) -> Result<Self, Fault> {
+impl AlertWatcher {
+    async fn new(rig: &mut TestCluster) -> Result<Self, TestError> {
         let prometheus = Prometheus::start(rig).await?;
         Ok(Self { prometheus, expected: Vec::new(), since: Instant::now(), fired: Fired::new() })
     }
 
     /// Their cause comes now; nothing has fired them before.
-    async fn expect(&mut self, alerts: &[&'static str]) -> Result<(), Fault> {
+    async fn expect(&mut self, alerts: &[&'static str]) -> Result<(), TestError> {
         (self.expected, self.since) = (alerts.to_vec(), Instant::now());
-        let fires = self.prometheus.fires(alerts).await?;
-        if fires.is_empty() { Ok(()) } else { Err(Fault::Broken(format!("{fires:?} without a cause"))) }
+        let fires = self.prometheus.firing(alerts).await?;
+        if fires.is_empty() {
+            Ok(())
+        } else {
+            Err(TestError::Violation(format!("{fires:?} without a cause")))
+        }
     }
 
     /// Waits until all of them fire.
-    async fn fire(&mut self, rig: &mut Rig) -> Result<(), Fault> {
+    async fn await_firing(&mut self, rig: &mut TestCluster) -> Result<(), TestError> {
         while !self.expected.is_empty() {
             let fires = self.prometheus.next(rig, &self.expected).await?;
             self.expected.retain(|alert| !fires.contains(alert));
@@ -127,16 +131,16 @@ impl Alarms {
 }
 
 /// A node's settings lead to nobody, and nobody finds it. Gives the file, and how it was.
-fn cut_off(rig: &Rig) -> Result<(std::path::PathBuf, String), Fault> {
+fn isolate(rig: &TestCluster) -> Result<(std::path::PathBuf, String), TestError> {
     let missing = || std::io::Error::other("no such node");
-    let file = rig.cluster.nodes.get(ONE).ok_or_else(missing)?.home.join("config.toml");
-    let whole = fs::read_to_string(&file)?;
-    let mut alone = whole.clone();
-    for node in &rig.cluster.nodes {
+    let file = rig.local.nodes.get(FAULTY).ok_or_else(missing)?.home.join("config.toml");
+    let original = fs::read_to_string(&file)?;
+    let mut alone = original.clone();
+    for node in &rig.local.nodes {
         // Port 0 is any that is free.
-        let port = if node.plan.name == rig.name(ONE) { 0 } else { NOBODY };
+        let port = if node.plan.name == rig.name(FAULTY) { 0 } else { CLOSED_PORT };
         alone = alone.replace(&format!(":{}\"", node.plan.p2p.port()), &format!(":{port}\""));
     }
     fs::write(&file, alone)?;
-    Ok((file, whole))
+    Ok((file, original))
 }

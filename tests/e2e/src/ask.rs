@@ -5,10 +5,10 @@ use std::net::SocketAddr;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
 use tokio::net::TcpStream;
 
-use crate::{Fault, Rig};
+use crate::{TestCluster, TestError};
 
 /// The lines of an answer, head and all: a stream has no end.
-pub(crate) async fn get(address: SocketAddr, path: &str) -> Result<Lines<BufReader<TcpStream>>, Fault> {
+pub(crate) async fn get(address: SocketAddr, path: &str) -> Result<Lines<BufReader<TcpStream>>, TestError> {
     let mut stream = TcpStream::connect(address).await?;
     let question = format!("GET {path} HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n\r\n");
     stream.write_all(question.as_bytes()).await?;
@@ -16,9 +16,9 @@ pub(crate) async fn get(address: SocketAddr, path: &str) -> Result<Lines<BufRead
 }
 
 /// One of a node's metrics.
-pub(crate) async fn metric(rig: &Rig, index: usize, name: &str) -> Result<u64, Fault> {
-    let missing = || Fault::Broken(format!("{} does not count {name}", rig.name(index)));
-    let node = rig.cluster.nodes.get(index).ok_or_else(missing)?;
+pub(crate) async fn metric(rig: &TestCluster, index: usize, name: &str) -> Result<u64, TestError> {
+    let missing = || TestError::Violation(format!("{} does not count {name}", rig.name(index)));
+    let node = rig.local.nodes.get(index).ok_or_else(missing)?;
     let mut lines = get(node.plan.admin, "/metrics").await?;
     while let Some(line) = lines.next_line().await? {
         if let Some(number) = line.strip_prefix(name).and_then(|rest| rest.strip_prefix(' ')) {
@@ -29,7 +29,7 @@ pub(crate) async fn metric(rig: &Rig, index: usize, name: &str) -> Result<u64, F
 }
 
 /// The most records of sources that some node has before itself, as far as it has looked.
-pub(crate) async fn lag(rig: &Rig) -> Result<u64, Fault> {
+pub(crate) async fn lag(rig: &TestCluster) -> Result<u64, TestError> {
     let mut most = 0;
     for index in 0..rig.n() {
         most = most.max(metric(rig, index, "cybermesh_bus_source_lag").await?);

@@ -6,10 +6,10 @@
 use std::time::{Duration, Instant};
 
 use crate::ask::metric;
-use crate::fault::demand;
+use crate::fault::ensure;
 use crate::load::Load;
-use crate::people::decide;
-use crate::{Fault, Plan, Rig, broker};
+use crate::people::govern;
+use crate::{Plan, TestCluster, TestError, broker};
 
 /// 1,000 records may wait: the least that administrators can allow.
 const BACKLOG: u64 = 1000;
@@ -24,7 +24,7 @@ pub struct Tally {
     /// Events applied, once each.
     pub applied: u64,
     /// Those of them that were decided from its end on, until it came back.
-    pub meanwhile: u64,
+    pub decided_in_outage: u64,
     /// The most records that waited.
     pub waiting: u64,
     /// From the broker's return until events went on.
@@ -34,17 +34,18 @@ pub struct Tally {
 }
 
 /// Takes the broker away for so many seconds.
-pub async fn run(plan: &Plan, seconds: u64) -> Result<Tally, Fault> {
-    Rig::tell(plan, async |rig| under_load(rig, Duration::from_secs(seconds)).await).await
+pub async fn run(plan: &Plan, seconds: u64) -> Result<Tally, TestError> {
+    TestCluster::run(plan, async |rig| scenario(rig, Duration::from_secs(seconds)).await).await
 }
 
-async fn under_load(rig: &mut Rig, away: Duration) -> Result<Tally, Fault> {
-    let mut load = Load::begin(rig, UNDER_WAY)?;
-    decide(rig, &["gov", "propose", "change-parameters", &format!("backlog={BACKLOG}")]).await?;
-    load.goes_on(rig, EVENTS).await?;
-    let words = |rig: &Rig| (0..rig.n()).map(|index| rig.said(index, "")).collect::<Vec<_>>();
-    let (before, said) = (load.done(), words(rig));
-    broker::goes("down")?;
+async fn scenario(rig: &mut TestCluster, outage: Duration) -> Result<Tally, TestError> {
+    let mut load = Load::start(rig, UNDER_WAY)?;
+    govern(rig, &["gov", "propose", "change-parameters", &format!("backlog={BACKLOG}")]).await?;
+    load.await_events(rig, EVENTS).await?;
+    let log_lengths =
+        |rig: &TestCluster| (0..rig.n()).map(|index| rig.count_log_lines(index, "")).collect::<Vec<_>>();
+    let (before, lines_before) = (load.done(), log_lengths(rig));
+    broker::set_state("down")?;
     let begin = Instant::now();
     let (mut waiting, mut failed) = (0, None);
     rig.until("the broker may come back", async |rig| {
@@ -54,20 +55,20 @@ async fn under_load(rig: &mut Rig, away: Duration) -> Result<Tally, Fault> {
                 Err(fault) => failed = Some(fault),
             }
         }
-        failed.is_some() || begin.elapsed() >= away
+        failed.is_some() || begin.elapsed() >= outage
     })
     .await?;
     failed.map_or(Ok(()), Err)?;
-    let meanwhile = load.done() - before;
+    let decided_in_outage = load.done() - before;
     // Voters let pass twice of what leaders propose by.
-    demand((BACKLOG..=2 * BACKLOG).contains(&waiting), || {
-        format!("{waiting} records waited, {BACKLOG} may; {meanwhile} events were decided")
+    ensure((BACKLOG..=2 * BACKLOG).contains(&waiting), || {
+        format!("{waiting} records waited, {BACKLOG} may; {decided_in_outage} events were decided")
     })?;
-    let lines = words(rig).iter().zip(said).map(|(now, before)| now - before).collect();
-    broker::goes("up")?;
+    let lines = log_lengths(rig).iter().zip(lines_before).map(|(now, before)| now - before).collect();
+    broker::set_state("up")?;
     let begin = Instant::now();
-    load.goes_on(rig, EVENTS).await?;
+    load.await_events(rig, EVENTS).await?;
     let resumed = begin.elapsed();
-    let applied = rig.settle(&load.finish().await?).await?.applied;
-    Ok(Tally { applied, meanwhile, waiting, resumed, lines })
+    let applied = rig.check_invariants(&load.finish().await?).await?.applied;
+    Ok(Tally { applied, decided_in_outage, waiting, resumed, lines })
 }

@@ -7,9 +7,9 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use crate::steps::{Expected, Step};
-use crate::writers::Writers;
-use crate::{Fault, Plan, Rig, broker, saved};
+use crate::steps::{Step, StepWatcher};
+use crate::writers::KafkaProducers;
+use crate::{Plan, TestCluster, TestError, broker, saved};
 
 /// 3 s at most until a killed node is started again: shorter and longer than a takeover.
 const DOWN_MS_MAX: u64 = 3000;
@@ -24,7 +24,7 @@ pub struct Tally {
     /// Events decided without effect.
     pub rejected: u64,
     /// Records that no block takes.
-    pub dead: u64,
+    pub invalid: u64,
     /// Letters about them: at least one each.
     pub letters: u64,
     /// Records of all outbound topics.
@@ -40,54 +40,54 @@ pub struct Tally {
 }
 
 /// Spreads so many kills over so many events, takes the broker away once, then settles the account.
-pub async fn run(plan: &Plan, kills: u64, events: u64) -> Result<Tally, Fault> {
-    Rig::tell(plan, async |rig| under_fire(rig, kills, events).await).await
+pub async fn run(plan: &Plan, kills: u64, events: u64) -> Result<Tally, TestError> {
+    TestCluster::run(plan, async |rig| scenario(rig, kills, events).await).await
 }
 
-async fn under_fire(rig: &mut Rig, kills: u64, events: u64) -> Result<Tally, Fault> {
+async fn scenario(rig: &mut TestCluster, kills: u64, events: u64) -> Result<Tally, TestError> {
     let begin = Instant::now();
-    let (mut writers, mut control) = Writers::begin(rig).await?;
+    let (mut writers, mut control) = KafkaProducers::start(rig).await?;
     let (mut publishers, mut steps) = (BTreeMap::new(), Step::ALL.into_iter().cycle());
     for kill in 0..kills {
         let share = events / (kills + 1);
         if kill == kills / 2 {
-            broker::goes("down")?;
-            broker::goes("up")?;
+            broker::set_state("down")?;
+            broker::set_state("up")?;
         }
         if kill == kills / 4 {
             writers.write(share / 2)?;
-            control.goes_on(rig).await?;
+            control.await_next_event(rig).await?;
             rig.kill_all()?;
             rig.start_all()?;
         }
         let index = if kill % 2 == 0
             && let Some(step) = steps.next()
         {
-            let expected = Expected::of(step, rig)?;
+            let expected = StepWatcher::start(step, rig)?;
             writers.write(share)?;
             *publishers.entry(step).or_default() += 1;
-            expected.seen(rig).await?
+            expected.wait(rig).await?
         } else {
             writers.write(share)?;
             // Some of it is under way: whoever dies, dies at work.
-            control.goes_on(rig).await?;
+            control.await_next_event(rig).await?;
             rig.least_killed()
         };
         rig.kill(index)?;
-        let up = Instant::now() + Duration::from_millis(rig.below(DOWN_MS_MAX));
+        let up = Instant::now() + Duration::from_millis(rig.random_below(DOWN_MS_MAX));
         rig.until("the killed node may come back", async |_| Instant::now() >= up).await?;
         rig.start_node(index)?;
     }
-    writers.write(events.saturating_sub(writers.number))?;
-    let rejected = writers.all_end(rig, &mut control).await?;
+    writers.write(events.saturating_sub(writers.written))?;
+    let rejected = writers.check_outcomes(rig, &mut control).await?;
     let seconds = begin.elapsed().as_secs();
-    rig.settle(&writers.careful()).await?;
+    rig.check_invariants(&writers.sent_by_correct()).await?;
     let saved = saved::check(rig).await?;
     Ok(Tally {
-        sent: writers.number,
+        sent: writers.written,
         applied: control.events.len() as u64 - rejected,
         rejected,
-        dead: writers.dead.len() as u64,
+        invalid: writers.invalid.len() as u64,
         letters: control.letters.len() as u64,
         records: control.read,
         kills: rig.kills.clone(),
@@ -98,9 +98,9 @@ async fn under_fire(rig: &mut Rig, kills: u64, events: u64) -> Result<Tally, Fau
 }
 
 /// The newest term, and the node whose it is, by what nodes say.
-pub(crate) fn publisher(rig: &Rig) -> Option<(u64, usize)> {
+pub(crate) fn publisher(rig: &TestCluster) -> Option<(u64, usize)> {
     let term = |index: usize| {
-        let lines = rig.lines(index, "\"publishes\"");
+        let lines = rig.log_lines(index, "\"publishes\"");
         let (_, after) = lines.last()?.split_once("\"term\":")?;
         after.split(|letter: char| !letter.is_ascii_digit()).next()?.parse::<u64>().ok()
     };

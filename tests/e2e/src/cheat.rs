@@ -5,12 +5,12 @@
 
 use std::time::{Duration, Instant};
 
-use cybermesh_ingest::kafka::{Connection, Place, Polled, Reader, Sender};
-use cybermesh_ingest::source::letter;
+use cybermesh_ingest::kafka::{Connection, Polled, Reader, Sender, TopicPartition};
+use cybermesh_ingest::source::dead_letter;
 use cybermesh_proto::{Code, Refusal};
 
-use crate::writers::{TOPIC, Writers};
-use crate::{Fault, Plan, Rig, broker};
+use crate::writers::{KafkaProducers, TOPIC};
+use crate::{Plan, TestCluster, TestError, broker};
 
 /// 300 records for each cheat.
 const RECORDS: u64 = 300;
@@ -23,74 +23,78 @@ pub struct Tally {
     /// Events with an outcome, each once.
     pub events: usize,
     /// Letters that call records unfit.
-    pub lies: u64,
+    pub false_dead_letters: u64,
     /// From the writing of records to the outcome of the last of them, sorted.
     pub waited: Vec<Duration>,
 }
 
 /// Every validator cheats in its turn.
-pub async fn run(plan: &Plan) -> Result<Tally, Fault> {
-    Rig::tell(plan, async |rig| under_cheats(rig).await).await
+pub async fn run(plan: &Plan) -> Result<Tally, TestError> {
+    TestCluster::run(plan, async |rig| scenario(rig).await).await
 }
 
-async fn under_cheats(rig: &mut Rig) -> Result<Tally, Fault> {
+async fn scenario(rig: &mut TestCluster) -> Result<Tally, TestError> {
     let connection = rig.brokers.clone().ok_or_else(broker::missing)?;
-    let (mut writers, mut control) = Writers::begin(rig).await?;
-    writers.others = true;
+    let (mut writers, mut control) = KafkaProducers::start(rig).await?;
+    writers.foreign_records = true;
     let mut tally = Tally::default();
     // Publishers take turns by number: the next one to die is none, and what is measured is the taking over of sources.
     for index in (0..rig.n()).rev() {
         // Whoever takes no part hands nothing in. What it says to the broker is said here, in its name.
         rig.kill(index)?;
-        let mut cheat = Cheat::new(&connection, &rig.name(index))?;
+        let mut censor = Censor::new(&connection, &rig.name(index))?;
         writers.write(RECORDS)?;
         let (begin, events, mut failed) = (Instant::now(), writers.events.len(), None);
-        let mut lies = async |_: &Rig| {
-            failed = cheat.goes_on().and_then(|()| control.look()).err();
+        let mut false_dead_letters = async |_: &TestCluster| {
+            failed = censor.poll().and_then(|()| control.poll()).err();
             failed.is_some() || control.events.len() >= events
         };
-        rig.until("every event is decided through others", &mut lies).await?;
+        rig.until("every event is decided through others", &mut false_dead_letters).await?;
         failed.map_or(Ok(()), Err)?;
         tally.waited.push(begin.elapsed());
-        tally.lies += cheat.lies;
+        tally.false_dead_letters += censor.false_dead_letters;
         rig.start_node(index)?;
         rig.ready().await?;
     }
-    writers.all_end(rig, &mut control).await?;
-    rig.settle(&writers.careful()).await?;
+    writers.check_outcomes(rig, &mut control).await?;
+    rig.check_invariants(&writers.sent_by_correct()).await?;
     tally.waited.sort_unstable();
     Ok(Tally { events: control.events.len(), ..tally })
 }
 
 /// What it does with its credentials.
-struct Cheat {
+struct Censor {
     reader: Reader,
     writer: Sender,
-    lies: u64,
+    false_dead_letters: u64,
 }
 
-impl Cheat {
-    fn new(connection: &Connection, name: &str) -> Result<Self, Fault> {
+impl Censor {
+    fn new(connection: &Connection, name: &str) -> Result<Self, TestError> {
         let group = format!("cybermesh-{name}");
         let reader = Reader::new(connection, &group, false).map_err(std::io::Error::other)?;
         for partition in reader.partitions(TOPIC).map_err(std::io::Error::other)? {
-            let place = Place { topic: TOPIC.to_owned(), partition };
-            let end = reader.ends(&place).map_err(std::io::Error::other)?.1;
-            reader.read(&place, end).map_err(std::io::Error::other)?;
+            let place = TopicPartition { topic: TOPIC.to_owned(), partition };
+            let end = reader.watermarks(&place).map_err(std::io::Error::other)?.1;
+            reader.assign(&place, end).map_err(std::io::Error::other)?;
         }
-        Ok(Self { reader, writer: Sender::new(connection).map_err(std::io::Error::other)?, lies: 0 })
+        Ok(Self {
+            reader,
+            writer: Sender::new(connection).map_err(std::io::Error::other)?,
+            false_dead_letters: 0,
+        })
     }
 
     /// Takes what has come, and lies about it.
-    fn goes_on(&mut self) -> Result<(), Fault> {
+    fn poll(&mut self) -> Result<(), TestError> {
         let refusal = Refusal::new(Code::EventUnsigned, "believe me");
         while let Polled::Record(place, record) = self.reader.poll(WAIT).map_err(std::io::Error::other)? {
-            let letter = letter(TOPIC, place.partition, &record, &refusal);
-            self.writer.send(&format!("{TOPIC}.dlq"), &letter, 0).map_err(std::io::Error::other)?;
-            self.reader.show(&place, record.offset + 1).map_err(std::io::Error::other)?;
-            self.lies += 1;
+            let letter = dead_letter(TOPIC, place.partition, &record, &refusal);
+            self.writer.send(&format!("{TOPIC}.dlq"), &dead_letter, 0).map_err(std::io::Error::other)?;
+            self.reader.commit_offset(&place, record.offset + 1).map_err(std::io::Error::other)?;
+            self.false_dead_letters += 1;
         }
-        self.writer.acknowledged();
+        self.writer.delivery_reports();
         Ok(())
     }
 }

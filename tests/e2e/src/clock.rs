@@ -5,8 +5,8 @@
 use cybermesh::api::pb;
 
 use crate::load::Load;
-use crate::odd::{self, Odd};
-use crate::{Fault, Plan, Rig};
+use crate::odd::{self, FaultyMachines};
+use crate::{Plan, TestCluster, TestError};
 
 /// 10 minutes, in seconds.
 const AHEAD: u64 = 600;
@@ -16,31 +16,31 @@ const UNDER_WAY: usize = 50;
 const EVENTS: u64 = 500;
 
 /// Gives what the node said.
-pub async fn run(plan: &Plan) -> Result<String, Fault> {
-    let odd = Odd::new(plan)?;
-    Rig::tell(&odd.plan, async |rig| wrong(rig).await).await
+pub async fn run(plan: &Plan) -> Result<String, TestError> {
+    let odd = FaultyMachines::new(plan)?;
+    TestCluster::run(&odd.plan, async |rig| scenario(rig).await).await
 }
 
-async fn wrong(rig: &mut Rig) -> Result<String, Fault> {
-    let mut load = Load::begin(rig, UNDER_WAY)?;
+async fn scenario(rig: &mut TestCluster) -> Result<String, TestError> {
+    let mut load = Load::start(rig, UNDER_WAY)?;
     let index = rig.least_killed();
-    load.goes_on(rig, EVENTS).await?;
+    load.await_events(rig, EVENTS).await?;
 
     rig.kill(index)?;
-    odd::make(rig, index, odd::CLOCK, AHEAD)?;
+    odd::inject(rig, index, odd::CLOCK, AHEAD)?;
     rig.start_node(index)?;
-    let mut said = String::new();
+    let mut reason = String::new();
     rig.until("the node says that its clock is wrong", async |rig| {
         let status = rig.status(index).await.filter(|status| status.state() == pb::NodeState::Waiting);
-        said = status.map(|status| status.reason).unwrap_or_default();
-        said.contains("clock")
+        reason = status.map(|status| status.reason).unwrap_or_default();
+        reason.contains("clock")
     })
     .await?;
-    load.goes_on(rig, EVENTS).await?;
+    load.await_events(rig, EVENTS).await?;
 
     rig.kill(index)?;
-    odd::mend(rig, index)?;
+    odd::clear(rig, index)?;
     rig.start_node(index)?;
-    rig.settle(&load.finish().await?).await?;
-    Ok(said)
+    rig.check_invariants(&load.finish().await?).await?;
+    Ok(reason)
 }

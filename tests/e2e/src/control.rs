@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use cybermesh::local::LocalCluster;
-use cybermesh_ingest::kafka::{Connection, Consumer, Place, Polled, Reader, outcome};
+use cybermesh_ingest::kafka::{Connection, Polled, Reader, TopicPartition, VerifyingConsumer, outcome};
 use cybermesh_ingest::source::Record;
 use cybermesh_keys::Fast;
 use cybermesh_proto::audit::{AuditEntry, AuditLeaf, SourceGap};
@@ -15,18 +15,18 @@ use cybermesh_proto::{Code, ItemId};
 use cybermesh_verify::{Judged, Topics};
 use prost::Message as _;
 
-use crate::fault::demand;
-use crate::{Fault, Rig};
+use crate::fault::ensure;
+use crate::{TestCluster, TestError};
 
 /// 20 ms for the next records.
 const WAIT: Duration = Duration::from_millis(20);
 /// 1 s at most before anybody else has a look, while records keep coming.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// What the topics have told.
-pub(crate) struct Control {
-    consumer: Consumer,
-    dead: Reader,
+pub(crate) struct ControlObserver {
+    consumer: VerifyingConsumer,
+    dlq_reader: Reader,
     /// What each event ended with.
     pub(crate) events: BTreeMap<ItemId, Code>,
     /// Records that were applied, of all topics.
@@ -39,17 +39,17 @@ pub(crate) struct Control {
     pub(crate) dropped: Option<u64>,
 }
 
-impl Control {
-    pub(crate) fn new(connection: &Connection, cluster: &LocalCluster) -> Result<Self, Fault> {
-        let topics =
-            Topics::new(&cluster.genesis).ok_or_else(|| Fault::Broken("a chain without a bus".into()))?;
-        let consumer = Consumer::new(connection, "cybermesh-judge", cluster.genesis.clone(), topics);
-        let dead = Reader::new(connection, "cybermesh-judge", true).map_err(std::io::Error::other)?;
-        let letters = Place { topic: "ai.anomalies.v1.dlq".to_owned(), partition: 0 };
-        dead.read(&letters, 0).map_err(std::io::Error::other)?;
+impl ControlObserver {
+    pub(crate) fn new(connection: &Connection, cluster: &LocalCluster) -> Result<Self, TestError> {
+        let topics = Topics::new(&cluster.genesis)
+            .ok_or_else(|| TestError::Violation("a chain without a bus".into()))?;
+        let consumer = VerifyingConsumer::new(connection, "cybermesh-judge", cluster.genesis.clone(), topics);
+        let dlq_reader = Reader::new(connection, "cybermesh-judge", true).map_err(std::io::Error::other)?;
+        let letters = TopicPartition { topic: "ai.anomalies.v1.dlq".to_owned(), partition: 0 };
+        dlq_reader.assign(&letters, 0).map_err(std::io::Error::other)?;
         Ok(Self {
             consumer: consumer.map_err(std::io::Error::other)?,
-            dead,
+            dlq_reader,
             events: BTreeMap::new(),
             read: 0,
             letters: Vec::new(),
@@ -59,25 +59,27 @@ impl Control {
     }
 
     /// Reads what has come. Under `read_committed` a consumer of honest nodes sees each number once, and in order.
-    pub(crate) fn look(&mut self) -> Result<(), Fault> {
-        while let Polled::Record(_, letter) = self.dead.poll(Duration::ZERO).map_err(std::io::Error::other)? {
+    pub(crate) fn poll(&mut self) -> Result<(), TestError> {
+        while let Polled::Record(_, letter) =
+            self.dlq_reader.poll(Duration::ZERO).map_err(std::io::Error::other)?
+        {
             self.letters.push(letter);
         }
-        let (begin, mut came) = (Instant::now(), Vec::new());
-        while begin.elapsed() < LOOK {
+        let (begin, mut received) = (Instant::now(), Vec::new());
+        while begin.elapsed() < POLL_TIME_MAX {
             let more = self.consumer.read(WAIT, &Fast).map_err(std::io::Error::other)?;
             if more.is_empty() {
                 break;
             }
-            came.extend(more);
+            received.extend(more);
         }
-        for read in came {
+        for read in received {
             let topic = self.consumer.records().topics().name(read.partition.topic).to_owned();
             if let Some(dropped) = self.dropped.as_mut().filter(|_| read.judged != Judged::Next) {
                 *dropped += 1;
                 continue;
             }
-            demand(read.judged == Judged::Next, || {
+            ensure(read.judged == Judged::Next, || {
                 format!("{topic}/{}, offset {}: {:?}", read.partition.number, read.offset, read.judged)
             })?;
             self.read += 1;
@@ -93,13 +95,13 @@ impl Control {
     /// Reads until something holds.
     pub(crate) async fn until(
         &mut self,
-        rig: &mut Rig,
+        rig: &mut TestCluster,
         what: &str,
         mut holds: impl FnMut(&Self) -> bool,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), TestError> {
         let mut looked = Ok(());
         let waited = rig.until(what, async |_| {
-            looked = self.look();
+            looked = self.poll();
             looked.is_err() || holds(self)
         });
         let waited = waited.await;
@@ -108,7 +110,7 @@ impl Control {
     }
 
     /// Waits for the record of one more event.
-    pub(crate) async fn goes_on(&mut self, rig: &mut Rig) -> Result<(), Fault> {
+    pub(crate) async fn await_next_event(&mut self, rig: &mut TestCluster) -> Result<(), TestError> {
         let goal = self.events.len() + 1;
         self.until(rig, "records go on", |control| control.events.len() >= goal).await
     }
@@ -118,11 +120,11 @@ impl Control {
         self.events.len() >= events && self.consumer.records().behind().is_empty()
     }
 
-    fn event(&mut self, record: &[u8]) -> Result<(), Fault> {
+    fn event(&mut self, record: &[u8]) -> Result<(), TestError> {
         let (id, code) =
-            outcome(record).ok_or_else(|| Fault::Broken("a proven record is not readable".into()))?;
+            outcome(record).ok_or_else(|| TestError::Violation("a proven record is not readable".into()))?;
         let before = self.events.insert(id, code);
-        demand(before.is_none(), || format!("event {id} has two outcomes: {before:?} and {code:?}"))
+        ensure(before.is_none(), || format!("event {id} has two outcomes: {before:?} and {code:?}"))
     }
 }
 

@@ -8,21 +8,21 @@ use std::fs;
 use std::path::Path;
 use std::time::Instant;
 
-use crate::fault::demand;
+use crate::fault::ensure;
 use crate::load::Load;
 use crate::rig::PATIENCE;
-use crate::{Fault, Plan, Rig};
+use crate::{Plan, TestCluster, TestError};
 
 /// 50 events under way in each lane.
 const UNDER_WAY: usize = 50;
 /// 300 events between two steps: some blocks that the node signs.
 const STEP: u64 = 300;
 /// One byte of every 1,024 is changed: every block of a table, and its index.
-const EVERY: usize = 1024;
+const CORRUPT_EVERY: usize = 1024;
 
 /// What happens.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Loss {
+pub enum DiskFault {
     /// All data is gone.
     Wiped,
     /// The payload store alone is gone.
@@ -34,44 +34,44 @@ pub enum Loss {
 }
 
 /// Lets it happen to one node under load; gives what the node said about it.
-pub async fn run(plan: &Plan, loss: Loss) -> Result<String, Fault> {
-    Rig::tell(plan, async |rig| lose(rig, loss).await).await
+pub async fn run(plan: &Plan, fault: DiskFault) -> Result<String, TestError> {
+    TestCluster::run(plan, async |rig| scenario(rig, fault).await).await
 }
 
-async fn lose(rig: &mut Rig, loss: Loss) -> Result<String, Fault> {
-    let mut load = Load::begin(rig, UNDER_WAY)?;
-    let index = usize::try_from(rig.below(rig.n() as u64)).unwrap_or_default();
-    let home = rig.cluster.nodes.get(index).map(|node| node.home.clone()).unwrap_or_default();
+async fn scenario(rig: &mut TestCluster, fault: DiskFault) -> Result<String, TestError> {
+    let mut load = Load::start(rig, UNDER_WAY)?;
+    let index = usize::try_from(rig.random_below(rig.n() as u64)).unwrap_or_default();
+    let home = rig.local.nodes.get(index).map(|node| node.home.clone()).unwrap_or_default();
     let (data, copy) = (home.join("data"), home.join("copy"));
-    rig.robbed = Some(index);
-    load.goes_on(rig, STEP).await?;
+    rig.damaged_node = Some(index);
+    load.await_events(rig, STEP).await?;
     rig.kill(index)?;
-    if loss == Loss::OldCopy {
+    if fault == DiskFault::OldCopy {
         copy_folder(&data, &copy)?;
     }
-    if matches!(loss, Loss::OldCopy | Loss::Tampered) {
+    if matches!(fault, DiskFault::OldCopy | DiskFault::Tampered) {
         // Once more, so that its statements are newer than the copy, and its rows are in tables.
         rig.start_node(index)?;
         rig.ready().await?;
-        load.goes_on(rig, STEP).await?;
+        load.await_events(rig, STEP).await?;
         rig.kill(index)?;
     }
-    let said = match loss {
-        Loss::Tampered | Loss::Payload => {
-            let word = if loss == Loss::Tampered {
+    let log = match fault {
+        DiskFault::Tampered | DiskFault::Payload => {
+            let word = if fault == DiskFault::Tampered {
                 tamper(&data.join("state"))?;
                 "damaged"
             } else {
                 fs::remove_dir_all(data.join("payload"))?;
                 "missing"
             };
-            let said = refuses(rig, index, word).await?;
+            let log = expect_exit(rig, index, word).await?;
             fs::rename(data.join("state"), &copy)?;
-            said
+            log
         }
-        Loss::Wiped | Loss::OldCopy => {
+        DiskFault::Wiped | DiskFault::OldCopy => {
             fs::remove_dir_all(&data)?;
-            if loss == Loss::OldCopy {
+            if fault == DiskFault::OldCopy {
                 fs::rename(&copy, &data)?;
             }
             String::new()
@@ -79,15 +79,21 @@ async fn lose(rig: &mut Rig, loss: Loss) -> Result<String, Fault> {
     };
     rig.start_node(index)?;
     rig.ready().await?;
-    takes_part(rig, index).await?;
-    let lost = if matches!(loss, Loss::Wiped | Loss::OldCopy) { "SafetyRecordLost" } else { "store_lost" };
-    demand(rig.said(index, lost) > 0, || format!("{} never noticed what it lost", rig.name(index)))?;
-    rig.settle(&load.finish().await?).await?;
-    Ok(said)
+    await_participation(rig, index).await?;
+    let lost = if matches!(fault, DiskFault::Wiped | DiskFault::OldCopy) {
+        "SafetyRecordLost"
+    } else {
+        "store_lost"
+    };
+    ensure(rig.count_log_lines(index, lost) > 0, || {
+        format!("{} never noticed what it lost", rig.name(index))
+    })?;
+    rig.check_invariants(&load.finish().await?).await?;
+    Ok(log)
 }
 
 /// Waits until the node leads or votes again. It is ready: what it said before it was killed is in blocks that are certified by now.
-async fn takes_part(rig: &mut Rig, index: usize) -> Result<(), Fault> {
+async fn await_participation(rig: &mut TestCluster, index: usize) -> Result<(), TestError> {
     let above = rig.height().await;
     let mut next = above;
     rig.until("its voice counts again", async |rig| {
@@ -107,39 +113,39 @@ async fn takes_part(rig: &mut Rig, index: usize) -> Result<(), Fault> {
 }
 
 /// Starts the node and waits until it has ended by itself, or says that it has halted; gives its line with this word.
-async fn refuses(rig: &mut Rig, index: usize, word: &str) -> Result<String, Fault> {
+async fn expect_exit(rig: &mut TestCluster, index: usize, word: &str) -> Result<String, TestError> {
     rig.start_node(index)?;
     let begin = Instant::now();
-    while rig.cluster.take_exited().is_none() {
+    while rig.local.take_exited().is_none() {
         let served = rig
             .status(index)
             .await
             .is_some_and(|status| status.state() == cybermesh::api::pb::NodeState::Ready);
-        demand(!served, || format!("{} serves from such a store", rig.name(index)))?;
-        demand(begin.elapsed() < PATIENCE, || format!("{} neither serves nor ends", rig.name(index)))?;
+        ensure(!served, || format!("{} serves from such a store", rig.name(index)))?;
+        ensure(begin.elapsed() < PATIENCE, || format!("{} neither serves nor ends", rig.name(index)))?;
         cybermesh::client::Backoff::default().wait().await;
     }
-    let said = rig.last_words(index);
-    let line = said.lines().rfind(|line| line.contains(word)).map(str::to_owned);
-    line.ok_or_else(|| Fault::Broken(format!("it does not say that anything is {word}: {said}")))
+    let log = rig.log_tail(index);
+    let line = log.lines().rfind(|line| line.contains(word)).map(str::to_owned);
+    line.ok_or_else(|| TestError::Violation(format!("it does not say that anything is {word}: {log}")))
 }
 
 /// Changes bytes in all tables of a store.
-fn tamper(store: &Path) -> Result<(), Fault> {
+fn tamper(store: &Path) -> Result<(), TestError> {
     let mut tables = 0;
     for entry in fs::read_dir(store)? {
         let file = entry?.path();
         if file.extension().is_some_and(|extension| extension == "sst") {
             let mut bytes = fs::read(&file)?;
-            bytes.iter_mut().step_by(EVERY).for_each(|byte| *byte ^= 0x40);
+            bytes.iter_mut().step_by(CORRUPT_EVERY).for_each(|byte| *byte ^= 0x40);
             fs::write(&file, bytes)?;
             tables += 1;
         }
     }
-    demand(tables > 0, || format!("{} has no tables", store.display()))
+    ensure(tables > 0, || format!("{} has no tables", store.display()))
 }
 
-fn copy_folder(from: &Path, to: &Path) -> Result<(), Fault> {
+fn copy_folder(from: &Path, to: &Path) -> Result<(), TestError> {
     fs::create_dir_all(to)?;
     for entry in fs::read_dir(from)? {
         let entry = entry?;

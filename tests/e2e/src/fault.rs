@@ -6,10 +6,10 @@ use thiserror::Error;
 
 /// Why a run ended.
 #[derive(Debug, Error)]
-pub enum Fault {
+pub enum TestError {
     /// The cluster broke a promise.
     #[error("broken: {0}")]
-    Broken(String),
+    Violation(String),
     /// A node did not answer where it must, or not truthfully.
     #[error("a node failed: {0}")]
     Node(#[from] ClientError),
@@ -18,10 +18,10 @@ pub enum Fault {
     Setup(#[from] SetupError),
     /// The rig itself failed.
     #[error("the rig failed: {0}")]
-    Rig(#[from] std::io::Error),
+    Harness(#[from] std::io::Error),
 }
 
 /// Demands something that was promised.
-pub(crate) fn demand(holds: bool, what: impl FnOnce() -> String) -> Result<(), Fault> {
-    if holds { Ok(()) } else { Err(Fault::Broken(what())) }
+pub(crate) fn ensure(holds: bool, what: impl FnOnce() -> String) -> Result<(), TestError> {
+    if holds { Ok(()) } else { Err(TestError::Violation(what())) }
 }

@@ -5,9 +5,9 @@
 
 use std::time::{Duration, Instant};
 
-use crate::fault::demand;
-use crate::writers::Writers;
-use crate::{Fault, Plan, Rig, ask};
+use crate::fault::ensure;
+use crate::writers::KafkaProducers;
+use crate::{Plan, TestCluster, TestError, ask};
 
 /// Where the flood comes in, in one partition: others write elsewhere.
 const TOPIC: &str = "ai.evidence.v1";
@@ -22,25 +22,25 @@ pub struct Tally {
     /// Records that a node still had before itself when the others had theirs.
     pub lag: u64,
     /// From the flood's begin until no node lagged.
-    pub gone: Duration,
+    pub drained: Duration,
 }
 
 /// Floods one partition with so many events.
-pub async fn run(plan: &Plan, events: u64) -> Result<Tally, Fault> {
-    Rig::tell(plan, async |rig| under_flood(rig, events).await).await
+pub async fn run(plan: &Plan, events: u64) -> Result<Tally, TestError> {
+    TestCluster::run(plan, async |rig| scenario(rig, events).await).await
 }
 
-async fn under_flood(rig: &mut Rig, events: u64) -> Result<Tally, Fault> {
-    let (mut writers, mut control) = Writers::begin(rig).await?;
+async fn scenario(rig: &mut TestCluster, events: u64) -> Result<Tally, TestError> {
+    let (mut writers, mut control) = KafkaProducers::start(rig).await?;
     let begin = Instant::now();
-    writers.more(rig, &mut control, RECORDS).await?;
+    writers.write_and_wait(rig, &mut control, RECORDS).await?;
     let before = begin.elapsed();
     writers.flood(TOPIC, events)?;
     let begin = Instant::now();
-    writers.more(rig, &mut control, RECORDS).await?;
+    writers.write_and_wait(rig, &mut control, RECORDS).await?;
     let waited = [before, begin.elapsed()];
     let lag = ask::lag(rig).await?;
-    demand(lag > 0, || "the flood was over before the others had their outcomes".into())?;
+    ensure(lag > 0, || "the flood was over before the others had their outcomes".into())?;
     let mut left = Ok(lag);
     rig.until("nobody lags", async |rig| {
         left = ask::lag(rig).await;
@@ -48,8 +48,8 @@ async fn under_flood(rig: &mut Rig, events: u64) -> Result<Tally, Fault> {
     })
     .await?;
     left?;
-    let gone = begin.elapsed();
-    writers.all_end(rig, &mut control).await?;
-    rig.settle(&writers.careful()).await?;
-    Ok(Tally { waited, lag, gone })
+    let drained = begin.elapsed();
+    writers.check_outcomes(rig, &mut control).await?;
+    rig.check_invariants(&writers.sent_by_correct()).await?;
+    Ok(Tally { waited, lag, drained })
 }

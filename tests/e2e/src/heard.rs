@@ -16,27 +16,27 @@ use cybermesh_proto::peer::Kind;
 use cybermesh_proto::wire::{Wire, decode_canonical};
 use cybermesh_proto::{ChainId, Digest, ValidatorIndex};
 
-use crate::Fault;
-use crate::fault::demand;
+use crate::TestError;
+use crate::fault::ensure;
 
 /// Kind, epoch, place within it, author.
 type Slot = (&'static str, u64, u64, ValidatorIndex);
 
 /// Everything that was heard.
-pub struct Heard {
+pub struct Statements {
     chain: ChainId,
     slots: BTreeMap<Slot, Digest>,
     /// Messages read.
     pub messages: u64,
     /// Slots in which two different statements were made.
-    pub twice: Vec<String>,
+    pub equivocations: Vec<String>,
 }
 
-impl Heard {
+impl Statements {
     /// Nothing was heard on this chain.
     #[must_use]
     pub fn new(chain: ChainId) -> Self {
-        Self { chain, slots: BTreeMap::new(), messages: 0, twice: Vec::new() }
+        Self { chain, slots: BTreeMap::new(), messages: 0, equivocations: Vec::new() }
     }
 
     /// How many slots have a statement.
@@ -46,43 +46,43 @@ impl Heard {
     }
 
     /// Takes in the file of a process that has ended, and removes it.
-    pub fn take(&mut self, file: &Path) -> Result<(), Fault> {
+    pub fn read_capture(&mut self, file: &Path) -> Result<(), TestError> {
         if !file.exists() {
             return Ok(());
         }
         let bytes = std::fs::read(file)?;
         let mut rest = bytes.as_slice();
         while let Some((kind, message, after)) = record(rest) {
-            self.hear(kind, message)?;
+            self.on_message(kind, message)?;
             self.messages += 1;
             rest = after;
         }
-        demand(is_cut(rest), || {
+        ensure(is_torn_tail(rest), || {
             format!("{} is no capture from byte {} on", file.display(), bytes.len() - rest.len())
         })?;
         Ok(std::fs::remove_file(file)?)
     }
 
-    fn hear(&mut self, kind: Kind, bytes: &[u8]) -> Result<(), Fault> {
+    fn on_message(&mut self, kind: Kind, bytes: &[u8]) -> Result<(), TestError> {
         match kind {
             Kind::Proposal => {
                 let one: Proposal = read(bytes)?;
                 let signed = one.signed();
-                self.say("proposal", &signed.statement, signed.author);
+                self.insert("proposal", &signed.statement, signed.author);
                 self.certificates(Some(&one.qc), one.tc.as_ref());
             }
             Kind::Vote => {
                 let one: Vote = read(bytes)?;
-                self.say("vote", &one.statement, one.author);
+                self.insert("vote", &one.statement, one.author);
             }
             Kind::Timeout => {
                 let one: Timeout = read(bytes)?;
-                self.say("timeout", &one.timeout.statement, one.timeout.author);
+                self.insert("timeout", &one.timeout.statement, one.timeout.author);
                 self.certificates(Some(&one.high_qc), one.entry.as_ref());
             }
             Kind::Attestation => {
                 let one: Attestation = read(bytes)?;
-                self.say("attestation", &one.statement, one.author);
+                self.insert("attestation", &one.statement, one.author);
             }
             Kind::CatchUpResponse => {
                 let one: CatchUpResponse = read(bytes)?;
@@ -96,21 +96,21 @@ impl Heard {
     fn certificates(&mut self, qc: Option<&Qc>, tc: Option<&Tc>) {
         if let Some(qc) = qc {
             let statement: VoteStatement = qc.statement(self.chain);
-            qc.votes.signers.iter().for_each(|voter| self.say("vote", &statement, voter));
+            qc.votes.signers.iter().for_each(|voter| self.insert("vote", &statement, voter));
         }
         for (tc, claim) in tc.iter().flat_map(|tc| tc.claims.iter().map(move |claim| (tc, claim))) {
-            self.say("timeout", &tc.statement(self.chain, claim), claim.author);
+            self.insert("timeout", &tc.statement(self.chain, claim), claim.author);
         }
     }
 
-    fn say<S: Slotted>(&mut self, kind: &'static str, statement: &S, author: ValidatorIndex) {
+    fn insert<S: Slotted>(&mut self, kind: &'static str, statement: &S, author: ValidatorIndex) {
         let content = sha256(&[&statement.content()]);
         let (epoch, slot) = (statement.epoch().get(), statement.slot());
         match self.slots.entry((kind, epoch, slot, author)) {
             Entry::Vacant(free) => drop(free.insert(content)),
-            Entry::Occupied(said) if *said.get() == content => {}
+            Entry::Occupied(known) if *known.get() == content => {}
             Entry::Occupied(_) => {
-                self.twice
+                self.equivocations
                     .push(format!("validator {author} made two {kind}s in slot {slot} of epoch {epoch}"));
             }
         }
@@ -126,7 +126,7 @@ fn record(bytes: &[u8]) -> Option<(Kind, &[u8], &[u8])> {
 }
 
 /// Whether a kill can have left this behind the last whole record: nothing, or the beginning of one more.
-fn is_cut(rest: &[u8]) -> bool {
+fn is_torn_tail(rest: &[u8]) -> bool {
     let Some((kind, rest)) = rest.split_first() else { return true };
     let Some(kind) = Kind::from_number(*kind) else { return false };
     let Some((length, rest)) = rest.split_first_chunk::<4>() else { return true };
@@ -134,9 +134,9 @@ fn is_cut(rest: &[u8]) -> bool {
     rest.len() < length && length <= kind.bytes_max()
 }
 
-fn read<T: Wire>(bytes: &[u8]) -> Result<T, Fault> {
+fn read<T: Wire>(bytes: &[u8]) -> Result<T, TestError> {
     decode_canonical(bytes)
-        .map_err(|refusal| Fault::Broken(format!("a validator sent no {}: {refusal}", T::NAME)))
+        .map_err(|refusal| TestError::Violation(format!("a validator sent no {}: {refusal}", T::NAME)))
 }
 
 #[cfg(test)]
@@ -163,26 +163,26 @@ mod tests {
         [&[Kind::Vote as u8], length.as_slice(), &bytes].concat()
     }
 
-    fn take(captures: &[Vec<u8>]) -> Result<Heard, Fault> {
+    fn take(captures: &[Vec<u8>]) -> Result<Statements, TestError> {
         let folder = tempfile::tempdir().unwrap();
-        let mut heard = Heard::new(ChainId(Digest::ZERO));
+        let mut statements = Statements::new(ChainId(Digest::ZERO));
         for capture in captures {
             std::fs::write(folder.path().join("heard"), capture).unwrap();
-            heard.take(&folder.path().join("heard"))?;
+            statements.read_capture(&folder.path().join("heard"))?;
         }
-        Ok(heard)
+        Ok(statements)
     }
 
     #[test]
     fn a_vote_said_again_in_another_life_is_no_second_one() {
         let cut = &vote(1)[..40];
-        let heard = take(&[[vote(1), cut.to_vec()].concat(), vote(1)]).unwrap();
-        assert_eq!((heard.messages, heard.slots(), heard.twice.len()), (2, 1, 0));
+        let statements = take(&[[vote(1), cut.to_vec()].concat(), vote(1)]).unwrap();
+        assert_eq!((statements.messages, statements.slots(), statements.equivocations.len()), (2, 1, 0));
     }
 
     #[test]
     fn two_votes_in_one_view_are_found_across_lives() {
-        assert_eq!(take(&[vote(1), vote(2)]).unwrap().twice.len(), 1);
+        assert_eq!(take(&[vote(1), vote(2)]).unwrap().equivocations.len(), 1);
     }
 
     #[test]

@@ -14,9 +14,9 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, interval};
 use tokio_stream::wrappers::ReceiverStream;
 
-use crate::Fault;
-use crate::fault::demand;
-use crate::load::Count;
+use crate::TestError;
+use crate::fault::ensure;
+use crate::load::Counters;
 use crate::rig::PATIENCE;
 
 /// 20 ms between two looks at what may be sent.
@@ -24,7 +24,7 @@ const LOOK: Duration = Duration::from_millis(20);
 /// 10 s for a node to come to any outcome; then the same bytes go to another one.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 /// 256 events in a message: some 100 KiB.
-const TOGETHER: usize = 256;
+const EVENTS_PER_MESSAGE: usize = 256;
 /// 4 messages that the connection has not taken.
 const MESSAGES: usize = 4;
 
@@ -38,14 +38,14 @@ pub(crate) struct Pace {
 }
 
 /// Producers with what they have sent.
-pub(crate) struct Lane {
+pub(crate) struct Session {
     pub(crate) producers: Vec<Producer>,
     nodes: Vec<Endpoint>,
     chain: ChainId,
     pace: Pace,
-    count: Arc<Count>,
+    count: Arc<Counters>,
     /// How many were made.
-    made: u64,
+    generated: u64,
     /// Without a certified outcome, by number.
     waiting: BTreeMap<u64, Vec<u8>>,
 }
@@ -61,24 +61,24 @@ struct Call {
     applied: BTreeMap<u64, Vec<u64>>,
 }
 
-impl Lane {
+impl Session {
     pub(crate) fn new(
         nodes: Vec<Endpoint>,
         chain: ChainId,
         producers: Vec<Producer>,
         pace: Pace,
-        count: Arc<Count>,
+        count: Arc<Counters>,
     ) -> Self {
-        Self { producers, nodes, chain, pace, count, made: 0, waiting: BTreeMap::new() }
+        Self { producers, nodes, chain, pace, count, generated: 0, waiting: BTreeMap::new() }
     }
 
     /// Sends until everything has its outcome.
-    pub(crate) async fn run(mut self, end: watch::Receiver<bool>) -> Result<Self, Fault> {
+    pub(crate) async fn run(mut self, end: watch::Receiver<bool>) -> Result<Self, TestError> {
         let (mut pause, mut progress) = (Backoff::default(), Instant::now());
         while !self.is_done(&end) {
             let before = self.waiting.first_key_value().map(|(number, _)| *number);
             let ended = self.call(&end).await;
-            if matches!(&ended, Err(Fault::Broken(_))) {
+            if matches!(&ended, Err(TestError::Violation(_))) {
                 ended?;
             }
             // One call may have lasted for minutes, and left nothing.
@@ -87,12 +87,12 @@ impl Lane {
                 (pause, progress) = (Backoff::default(), Instant::now());
             }
             let (count, seconds) = (self.waiting.len(), PATIENCE.as_secs());
-            demand(progress.elapsed() < PATIENCE, || {
+            ensure(progress.elapsed() < PATIENCE, || {
                 format!("{count} events have no outcome after {seconds} s")
             })?;
             if !self.is_done(&end) {
                 self.count.broken.fetch_add(1, Ordering::Relaxed);
-                self.count.again.fetch_add(self.waiting.len() as u64, Ordering::Relaxed);
+                self.count.resent.fetch_add(self.waiting.len() as u64, Ordering::Relaxed);
                 self.nodes.rotate_left(1);
                 pause.wait().await;
             }
@@ -104,12 +104,12 @@ impl Lane {
         self.waiting.is_empty() && *end.borrow()
     }
 
-    async fn call(&mut self, end: &watch::Receiver<bool>) -> Result<(), Fault> {
+    async fn call(&mut self, end: &watch::Receiver<bool>) -> Result<(), TestError> {
         let Some(node) = self.nodes.first() else { return Ok(()) };
         let mut client = Client::connect(&Channels::default(), node, self.chain).await?;
         let (messages, stream) = mpsc::channel(MESSAGES);
         let broken = |status: tonic::Status| {
-            Fault::Node(ClientError::Unreachable {
+            TestError::Node(ClientError::Unreachable {
                 node: "a stream".into(),
                 cause: status.message().to_owned(),
             })
@@ -117,20 +117,20 @@ impl Lane {
         let answers = client.raw().load(ReceiverStream::new(stream)).await;
         let mut answers = answers.map_err(broken)?.into_inner();
         let mut call = Call { next: self.waiting.keys().copied().collect(), ..Call::default() };
-        let (mut looks, mut heard) = (interval(LOOK), Instant::now());
-        while !self.is_done(end) && heard.elapsed() < SILENCE_MAX {
+        let (mut looks, mut last_outcome) = (interval(LOOK), Instant::now());
+        while !self.is_done(end) && last_outcome.elapsed() < SILENCE_MAX {
             tokio::select! {
                 answer = answers.message() => {
                     let Some(reply) = answer.map_err(broken)? else { return Ok(()) };
-                    if self.take(&mut call, &reply)? {
-                        heard = Instant::now();
+                    if self.on_reply(&mut call, &reply)? {
+                        last_outcome = Instant::now();
                     }
                 }
                 _ = looks.tick() => {
                     if !*end.borrow() {
-                        self.make(&mut call)?;
+                        self.generate(&mut call)?;
                     }
-                    let numbers: Vec<_> = call.next.drain(..call.next.len().min(TOGETHER)).collect();
+                    let numbers: Vec<_> = call.next.drain(..call.next.len().min(EVENTS_PER_MESSAGE)).collect();
                     let events: Vec<_> = numbers.iter().filter_map(|number| self.waiting.get(number).cloned()).collect();
                     if !events.is_empty() && messages.try_send(pb::LoadRequest { events }).is_ok() {
                         call.numbers.extend(numbers);
@@ -144,37 +144,37 @@ impl Lane {
         Ok(())
     }
 
-    fn make(&mut self, call: &mut Call) -> Result<(), Fault> {
-        let room = self.pace.under_way.saturating_sub(self.waiting.len());
+    fn generate(&mut self, call: &mut Call) -> Result<(), TestError> {
+        let free = self.pace.under_way.saturating_sub(self.waiting.len());
         let due = u128::from(self.pace.rate) * self.pace.begin.elapsed().as_millis() / 1000;
-        for _ in 0..room.min(TOGETHER) {
-            if u128::from(self.made) >= due {
+        for _ in 0..free.min(EVENTS_PER_MESSAGE) {
+            if u128::from(self.generated) >= due {
                 break;
             }
-            let speakers = self.producers.len() as u64;
-            let speaker = self.made.checked_rem(speakers).and_then(|turn| usize::try_from(turn).ok());
-            let Some(producer) = speaker.and_then(|turn| self.producers.get_mut(turn)) else { break };
-            let event = producer.sign(finding(self.made)).map_err(std::io::Error::other)?;
-            self.waiting.insert(self.made, event);
-            call.next.push_back(self.made);
-            self.made += 1;
+            let producers = self.producers.len() as u64;
+            let turn = self.generated.checked_rem(producers).and_then(|turn| usize::try_from(turn).ok());
+            let Some(producer) = turn.and_then(|turn| self.producers.get_mut(turn)) else { break };
+            let event = producer.sign(finding(self.generated)).map_err(std::io::Error::other)?;
+            self.waiting.insert(self.generated, event);
+            call.next.push_back(self.generated);
+            self.generated += 1;
         }
         Ok(())
     }
 
     /// Takes an answer in; whether any event came to an end by it.
-    fn take(&mut self, call: &mut Call, reply: &pb::LoadReply) -> Result<bool, Fault> {
-        let place = |number: u64| usize::try_from(number).ok();
+    fn on_reply(&mut self, call: &mut Call, reply: &pb::LoadReply) -> Result<bool, TestError> {
+        let index = |number: u64| usize::try_from(number).ok();
         for refused in &reply.refused {
             let code = u16::try_from(refused.code).ok().and_then(Code::from_number);
             let busy = code
                 .is_none_or(|code| code.class() != Class::NotInBlock || code.name().starts_with("mempool"));
-            demand(busy, || format!("an event in order was refused: {code:?}, {}", refused.note))?;
-            let number = place(refused.number).and_then(|place| call.numbers.get(place));
+            ensure(busy, || format!("an event in order was refused: {code:?}, {}", refused.note))?;
+            let number = index(refused.number).and_then(|index| call.numbers.get(index));
             call.next.extend(number);
         }
         for applied in &reply.applied {
-            let ended = applied.numbers.iter().filter_map(|number| call.numbers.get(place(*number)?));
+            let ended = applied.numbers.iter().filter_map(|number| call.numbers.get(index(*number)?));
             call.applied.entry(applied.height).or_default().extend(ended);
         }
         let open = call.applied.split_off(&reply.certified.saturating_add(1));

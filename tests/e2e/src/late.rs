@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 use cybermesh_proto::Code;
 
 use crate::ask::{lag, metric};
-use crate::fault::demand;
-use crate::people::decide;
+use crate::fault::ensure;
+use crate::people::govern;
 use crate::steady::memory_mb;
-use crate::writers::Writers;
-use crate::{Fault, Plan, Rig, broker};
+use crate::writers::KafkaProducers;
+use crate::{Plan, TestCluster, TestError, broker};
 
 /// 5 s until an event is late.
 const AGE: Duration = Duration::from_secs(5);
@@ -31,37 +31,37 @@ pub struct Tally {
     /// Those of them that were late.
     pub late: usize,
     /// From the broker's return until everything had its record.
-    pub behind: Duration,
+    pub catch_up: Duration,
     /// The most memory of a node, in MB: before, and while it caught up.
     pub memory: [f64; 2],
 }
 
 /// Takes the broker away once.
-pub async fn run(plan: &Plan) -> Result<Tally, Fault> {
-    Rig::tell(plan, async |rig| cut_off(rig).await).await
+pub async fn run(plan: &Plan) -> Result<Tally, TestError> {
+    TestCluster::run(plan, async |rig| scenario(rig).await).await
 }
 
-async fn cut_off(rig: &mut Rig) -> Result<Tally, Fault> {
-    let (mut writers, mut control) = Writers::begin(rig).await?;
-    decide(rig, &["gov", "propose", "change-parameters", &format!("max_age_ms={}", AGE.as_millis())]).await?;
-    writers.more(rig, &mut control, RECORDS).await?;
+async fn scenario(rig: &mut TestCluster) -> Result<Tally, TestError> {
+    let (mut writers, mut control) = KafkaProducers::start(rig).await?;
+    govern(rig, &["gov", "propose", "change-parameters", &format!("max_age_ms={}", AGE.as_millis())]).await?;
+    writers.write_and_wait(rig, &mut control, RECORDS).await?;
     let before = memory(rig)?;
 
-    broker::goes("down")?;
+    broker::set_state("down")?;
     let begin = Instant::now();
     while writers.bytes < BYTES {
         writers.write(RECORDS)?;
     }
     rig.until("what was written is old", async |_| begin.elapsed() > 3 * AGE).await?;
-    broker::goes("up")?;
+    broker::set_state("up")?;
 
     let begin = Instant::now();
-    writers.more(rig, &mut control, RECORDS).await?;
-    let behind = begin.elapsed();
+    writers.write_and_wait(rig, &mut control, RECORDS).await?;
+    let catch_up = begin.elapsed();
     // Each node reads all of it, whoever hands it in.
     rig.until("every node has read everything", async |rig| {
         for index in 0..rig.n() {
-            if !matches!(metric(rig, index, "cybermesh_bus_source_read").await, Ok(read) if read >= writers.number) {
+            if !matches!(metric(rig, index, "cybermesh_bus_source_read").await, Ok(read) if read >= writers.written) {
                 return false;
             }
         }
@@ -69,17 +69,17 @@ async fn cut_off(rig: &mut Rig) -> Result<Tally, Fault> {
     })
     .await?;
     let most = memory(rig)?;
-    demand(most < before + MEMORY_MB, || format!("a node took {most:.0} MB, {before:.0} before"))?;
-    writers.all_end(rig, &mut control).await?;
+    ensure(most < before + MEMORY_MB, || format!("a node took {most:.0} MB, {before:.0} before"))?;
+    writers.check_outcomes(rig, &mut control).await?;
     let late = control.events.values().filter(|code| **code == Code::EventAppliedLate).count();
-    demand(late > 0, || "nothing was late".to_owned())?;
+    ensure(late > 0, || "nothing was late".to_owned())?;
     let events = control.events.len();
-    rig.settle(&writers.careful()).await?;
-    Ok(Tally { events, late, behind, memory: [before, most] })
+    rig.check_invariants(&writers.sent_by_correct()).await?;
+    Ok(Tally { events, late, catch_up, memory: [before, most] })
 }
 
 /// The most memory that a node ever had.
-fn memory(rig: &Rig) -> Result<f64, Fault> {
-    let pids = rig.cluster.nodes.iter().filter_map(|node| node.pid());
+fn memory(rig: &TestCluster) -> Result<f64, TestError> {
+    let pids = rig.local.nodes.iter().filter_map(|node| node.pid());
     pids.map(|pid| memory_mb(pid, "VmHWM:")).try_fold(0.0, |most: f64, memory| Ok(most.max(memory?)))
 }

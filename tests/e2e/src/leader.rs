@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 use cybermesh::home::Home;
 use tokio::time::timeout;
 
-use crate::fault::demand;
+use crate::fault::ensure;
 use crate::load::Load;
 use crate::rig::PATIENCE;
-use crate::{Fault, Plan, Rig};
+use crate::{Plan, TestCluster, TestError};
 
 /// 12 decisions without it: all others have led, and its turn has come at least twice.
 const DECISIONS: usize = 12;
@@ -38,13 +38,13 @@ impl Pauses {
 }
 
 /// Kills so many leaders, one after the other.
-pub async fn run(plan: &Plan, kills: u64) -> Result<Pauses, Fault> {
-    Rig::tell(plan, async |rig| measure(rig, kills).await).await
+pub async fn run(plan: &Plan, kills: u64) -> Result<Pauses, TestError> {
+    TestCluster::run(plan, async |rig| measure(rig, kills).await).await
 }
 
-async fn measure(rig: &mut Rig, kills: u64) -> Result<Pauses, Fault> {
-    let mut load = Load::begin(rig, UNDER_WAY)?;
-    let home = rig.cluster.nodes.first().map(|node| node.home.clone()).unwrap_or_default();
+async fn measure(rig: &mut TestCluster, kills: u64) -> Result<Pauses, TestError> {
+    let mut load = Load::start(rig, UNDER_WAY)?;
+    let home = rig.local.nodes.first().map(|node| node.home.clone()).unwrap_or_default();
     let timeout = Home::open(&home, &[])?.core_settings().base;
     let mut pauses = Pauses { timeout, ..Pauses::default() };
     for _ in 0..kills {
@@ -56,22 +56,22 @@ async fn measure(rig: &mut Rig, kills: u64) -> Result<Pauses, Fault> {
         rig.start_node(leader)?;
         rig.ready().await?;
     }
-    rig.settle(&load.finish().await?).await?;
+    rig.check_invariants(&load.finish().await?).await?;
     pauses.dead.sort_unstable();
     pauses.alive.sort_unstable();
     Ok(pauses)
 }
 
 /// The longest wait for any of the next decisions, as a node tells them.
-async fn longest_pause(rig: &Rig, witness: usize) -> Result<Duration, Fault> {
-    let gone = || Fault::Broken(format!("{} tells no decisions", rig.name(witness)));
-    let mut client = rig.cluster.client(witness).await.ok_or_else(gone)?;
+async fn longest_pause(rig: &TestCluster, witness: usize) -> Result<Duration, TestError> {
+    let gone = || TestError::Violation(format!("{} tells no decisions", rig.name(witness)));
+    let mut client = rig.local.client(witness).await.ok_or_else(gone)?;
     let request = cybermesh::api::pb::DecisionsRequest { from_height: 0 };
     let mut decisions = client.raw().decisions(request).await.map_err(|_| gone())?.into_inner();
     let (mut last, mut longest, mut seen) = (Instant::now(), Duration::ZERO, 0);
     while seen < DECISIONS {
         let next = timeout(PATIENCE, decisions.message()).await;
-        demand(next.is_ok(), || format!("nothing was decided for {} s", PATIENCE.as_secs()))?;
+        ensure(next.is_ok(), || format!("nothing was decided for {} s", PATIENCE.as_secs()))?;
         let reply = next.ok().and_then(Result::ok).flatten().ok_or_else(gone)?;
         seen += reply.decisions.len();
         longest = longest.max(last.elapsed());

@@ -54,5 +54,5 @@ mod tool;
 pub mod topics;
 mod writers;
 
-pub use fault::Fault;
-pub use rig::{Plan, Rig};
+pub use fault::TestError;
+pub use rig::{Plan, TestCluster};

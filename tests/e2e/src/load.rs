@@ -10,61 +10,61 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::lane::{Lane, Pace};
-use crate::{Fault, Rig};
+use crate::lane::{Pace, Session};
+use crate::{TestCluster, TestError};
 
 /// The newest seq that each producer has used: its events are 1, 2, 3, … up to it.
 pub type Sent = BTreeMap<Digest, u64>;
 
 /// How the load stands.
 #[derive(Debug, Default)]
-pub struct Count {
+pub struct Counters {
     /// Events with a certified outcome.
     pub done: AtomicU64,
     /// How often an event went to a further node.
-    pub again: AtomicU64,
+    pub resent: AtomicU64,
     /// Streams that broke.
     pub broken: AtomicU64,
 }
 
 /// Lanes at work, one for each node, until they are told to finish.
 pub struct Load {
-    count: Arc<Count>,
-    lanes: JoinSet<Result<Lane, Fault>>,
+    count: Arc<Counters>,
+    sessions: JoinSet<Result<Session, TestError>>,
     end: watch::Sender<bool>,
 }
 
 impl Load {
     /// Begins: each lane has producers of its own and begins at a node of its own; `under_way` events in each at most.
-    pub fn begin(rig: &Rig, under_way: usize) -> Result<Self, Fault> {
+    pub fn start(rig: &TestCluster, under_way: usize) -> Result<Self, TestError> {
         Self::paced(rig, under_way, u64::MAX)
     }
 
     /// The same, with so many events a second at most.
-    pub fn paced(rig: &Rig, under_way: usize, rate: u64) -> Result<Self, Fault> {
-        let (count, (end, ended)) = (Arc::new(Count::default()), watch::channel(false));
-        let nodes = rig.cluster.endpoints().nodes;
+    pub fn paced(rig: &TestCluster, under_way: usize, rate: u64) -> Result<Self, TestError> {
+        let (count, (end, ended)) = (Arc::new(Counters::default()), watch::channel(false));
+        let nodes = rig.local.endpoints().nodes;
         let mut shares: Vec<Vec<_>> = nodes.iter().map(|_| Vec::new()).collect();
         for (number, producer) in rig.producers()?.into_iter().enumerate() {
-            let lane = number.checked_rem(nodes.len()).and_then(|lane| shares.get_mut(lane));
-            if let Some(lane) = lane {
-                lane.push(producer);
+            let session = number.checked_rem(nodes.len()).and_then(|session| shares.get_mut(session));
+            if let Some(session) = session {
+                session.push(producer);
             }
         }
-        let (mut lanes, rate) = (JoinSet::new(), rate / nodes.len() as u64);
+        let (mut sessions, rate) = (JoinSet::new(), rate / nodes.len() as u64);
         for (first, producers) in shares.into_iter().enumerate() {
             let mut nodes = nodes.clone();
             nodes.rotate_left(first);
             let pace = Pace { under_way, rate, begin: Instant::now() };
-            let lane = Lane::new(nodes, rig.cluster.chain, producers, pace, Arc::clone(&count));
-            lanes.spawn(lane.run(ended.clone()));
+            let session = Session::new(nodes, rig.local.chain, producers, pace, Arc::clone(&count));
+            sessions.spawn(session.run(ended.clone()));
         }
-        Ok(Self { count, lanes, end })
+        Ok(Self { count, sessions, end })
     }
 
     /// How it stands.
     #[must_use]
-    pub fn count(&self) -> &Count {
+    pub fn count(&self) -> &Counters {
         &self.count
     }
 
@@ -75,25 +75,25 @@ impl Load {
     }
 
     /// Waits until so many more events have their outcome; a lane that gives up ends the wait.
-    pub async fn goes_on(&mut self, rig: &mut Rig, events: u64) -> Result<(), Fault> {
-        let (goal, mut lanes) = (self.done() + events, Ok(()));
+    pub async fn await_events(&mut self, rig: &mut TestCluster, events: u64) -> Result<(), TestError> {
+        let (goal, mut sessions) = (self.done() + events, Ok(()));
         rig.until("events go on", async |_| {
-            lanes = self
-                .lanes
+            sessions = self
+                .sessions
                 .try_join_next()
-                .map_or(Ok(()), |lane| lane.map_err(std::io::Error::other)?.map(drop));
-            lanes.is_err() || self.done() >= goal
+                .map_or(Ok(()), |session| session.map_err(std::io::Error::other)?.map(drop));
+            sessions.is_err() || self.done() >= goal
         })
         .await?;
-        lanes
+        sessions
     }
 
     /// Nothing new is sent any more; waits until everything that was sent has its outcome, and gives the list.
-    pub async fn finish(&mut self) -> Result<Sent, Fault> {
+    pub async fn finish(&mut self) -> Result<Sent, TestError> {
         self.end.send_replace(true);
         let mut sent = Sent::new();
-        while let Some(lane) = self.lanes.join_next().await {
-            let producers = lane.map_err(std::io::Error::other)??.producers;
+        while let Some(session) = self.sessions.join_next().await {
+            let producers = session.map_err(std::io::Error::other)??.producers;
             sent.extend(producers.iter().map(|one| (one.keys.bundle().kid().0, one.seq.saturating_sub(1))));
         }
         Ok(sent)

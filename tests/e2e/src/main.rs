@@ -10,10 +10,10 @@ use std::process::ExitCode;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use clap::{Args, CommandFactory as _, Parser, Subcommand};
-use cybermesh_e2e::disks::{self, Loss};
+use cybermesh_e2e::disks::{self, DiskFault};
 use cybermesh_e2e::outage::{self, Down};
 use cybermesh_e2e::{
-    Fault, Plan, alerts, asleep, away, broker, bus, cheat, clock, flood, kills, late, leader, liar,
+    Plan, TestError, alerts, asleep, away, broker, bus, cheat, clock, flood, kills, late, leader, liar,
     listeners, password, people, plain, rights, siege, speed, steady, streams, topics,
 };
 
@@ -24,9 +24,9 @@ use cybermesh_e2e::{
 #[command(name = "cybermesh-cluster", version)]
 struct Arguments {
     #[command(subcommand)]
-    story: Story,
+    scenario: Scenario,
     #[command(flatten)]
-    rig: Options,
+    options: Options,
 }
 
 #[derive(Args)]
@@ -46,7 +46,7 @@ struct Options {
 }
 
 #[derive(Subcommand, Clone, Copy)]
-enum Story {
+enum Scenario {
     /// Nodes are killed at random moments under load; then every event is accounted for.
     Kills {
         /// How many kills.
@@ -57,19 +57,19 @@ enum Story {
         events: u64,
     },
     /// The leader is killed again and again: how long nothing is decided.
-    Leader {
+    LeaderKills {
         /// How many kills.
         #[arg(long, default_value_t = 5)]
         kills: u64,
     },
     /// Two of four are down: nothing is decided until they are back.
-    Half {
+    QuorumLoss {
         /// How many times.
         #[arg(long, default_value_t = 1)]
         rounds: u64,
     },
     /// All are killed at one moment, under load.
-    Together {
+    ClusterCrash {
         /// How many times.
         #[arg(long, default_value_t = 3)]
         rounds: u64,
@@ -78,17 +78,17 @@ enum Story {
         power: bool,
     },
     /// The data of a node is deleted.
-    Wiped,
+    WipedDisk,
     /// The payload store of a node is deleted.
-    Payload,
+    LostPayload,
     /// An older copy of a node's data is put back.
-    OldCopy,
+    StaleBackup,
     /// Bytes of a node's tables are changed.
-    Tampered,
+    CorruptState,
     /// The clock of a node is ten minutes ahead.
-    Clock,
+    ClockSkew,
     /// Nobody is hurt: what nodes take of processor and memory, idle and under a steady load.
-    Steady {
+    SteadyLoad {
         /// How long.
         #[arg(long, default_value_t = 10)]
         minutes: u64,
@@ -107,25 +107,25 @@ enum Story {
         events: u64,
     },
     /// The node that publishes to Apache Kafka sleeps through its term, and wakes in that of another one.
-    Asleep {
+    PausedPublisher {
         /// How many times.
         #[arg(long, default_value_t = 3)]
         rounds: u64,
     },
     /// Somebody with a publisher's credentials writes what he likes to Apache Kafka.
-    Liar,
+    ByzantinePublisher,
     /// Validators, one after the other, hand no event in, and call all of them unfit.
-    Cheat,
+    CensoringValidator,
     /// One producer writes tens of thousands of events at once, and keeps no rule for their numbers.
-    Flood {
+    EventFlood {
         /// How many.
         #[arg(long, default_value_t = 50_000)]
         events: u64,
     },
     /// Topics get more partitions, lose records, are made anew.
-    Topics,
+    TopicChanges,
     /// Nobody is hurt: how long events take from Apache Kafka and back to it.
-    Speed {
+    Latency {
         /// Events a second.
         #[arg(long, default_value_t = 1000)]
         rate: u64,
@@ -134,7 +134,7 @@ enum Story {
         seconds: u64,
     },
     /// A browser and the client kit follow the streams of nodes that are killed.
-    Streams {
+    StreamFailover {
         /// How many kills.
         #[arg(long, default_value_t = 6)]
         kills: u64,
@@ -143,7 +143,7 @@ enum Story {
         events: u64,
     },
     /// A thousand listen to the streams of one node, and ten never read.
-    Listeners {
+    StreamFanout {
         /// How many listen.
         #[arg(long, default_value_t = 1000)]
         streams: usize,
@@ -157,9 +157,9 @@ enum Story {
     /// Prometheus watches with the rules that ship, and each alert is given its cause.
     Alerts,
     /// Thousands of strangers sit at the ports of a node, say nothing, too little or far too much.
-    Siege,
+    ConnectionFlood,
     /// A gateway signs for those who write plain records, and is killed.
-    Plain {
+    GatewayKills {
         /// How many kills.
         #[arg(long, default_value_t = 4)]
         kills: u64,
@@ -168,19 +168,19 @@ enum Story {
         events: u64,
     },
     /// Apache Kafka is away for long, while events come by the API.
-    Away {
+    BrokerOutage {
         /// How long; a producer of the rig gives up after 180.
         #[arg(long, default_value_t = 60)]
         seconds: u64,
     },
     /// Apache Kafka is away for three times as long as events stay young, while producers go on.
-    Late,
+    LongOutage,
     /// A node has a wrong password for Apache Kafka: `KAFKA_SECURE=1 scripts/kafka.sh run …`.
-    Password,
+    WrongPassword,
     /// Nodes lack a right at Apache Kafka, one after the other: `KAFKA_SECURE=1 scripts/kafka.sh run …`.
-    Rights,
+    MissingAcls,
     /// Administrators register, renew and revoke a key, and change the validators.
-    People,
+    Governance,
 }
 
 fn main() -> ExitCode {
@@ -188,103 +188,107 @@ fn main() -> ExitCode {
     if !word.starts_with('-') && Arguments::command().find_subcommand(&word).is_none() && word != "help" {
         return cybermesh::run();
     }
-    let Arguments { story, rig } = Arguments::parse();
+    let Arguments { scenario: scenario, options: options } = Arguments::parse();
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-    let seed = rig.seed.unwrap_or(now);
+    let seed = options.seed.unwrap_or(now);
     println!("seed {seed}");
     let begin = Instant::now();
-    let told = plan(&rig, story, seed).and_then(|plan| {
+    let result = plan(&options, scenario, seed).and_then(|plan| {
         let runtime = tokio::runtime::Runtime::new()?;
-        runtime.block_on(tell(&plan, story))
+        runtime.block_on(run_scenario(&plan, scenario))
     });
-    let (verdict, code) = match told {
+    let (status, code) = match result {
         Ok(lines) => {
             lines.iter().for_each(|(name, value)| println!("  {name:<28} {value}"));
             ("pass".to_owned(), ExitCode::SUCCESS)
         }
         Err(fault) => (format!("FAIL: {fault}"), ExitCode::FAILURE),
     };
-    println!("{word}: {verdict}, {} s", begin.elapsed().as_secs());
-    println!("again: cybermesh-cluster {} --seed {seed}", arguments(story));
+    println!("{word}: {status}, {} s", begin.elapsed().as_secs());
+    println!("again: cybermesh-cluster {} --seed {seed}", arguments(scenario));
     code
 }
 
-fn plan(options: &Options, story: Story, seed: u64) -> Result<Plan, Fault> {
+fn plan(options: &Options, scenario: Scenario, seed: u64) -> Result<Plan, TestError> {
     let program = options.program.clone().map_or_else(std::env::current_exe, Ok)?;
-    let power = matches!(story, Story::Together { power: true, .. });
+    let power = matches!(scenario, Scenario::ClusterCrash { power: true, .. });
     let brokers = broker::connection()?;
     Ok(Plan { seed, program, nodes: 4, producers: options.producers, port: options.port, power, brokers })
 }
 
-fn arguments(story: Story) -> String {
-    match story {
-        Story::Kills { kills, events } => format!("kills --kills {kills} --events {events}"),
-        Story::Leader { kills } => format!("leader --kills {kills}"),
-        Story::Half { rounds } => format!("half --rounds {rounds}"),
-        Story::Together { rounds, power } => {
+fn arguments(scenario: Scenario) -> String {
+    match scenario {
+        Scenario::Kills { kills, events } => format!("kills --kills {kills} --events {events}"),
+        Scenario::LeaderKills { kills } => format!("leader --kills {kills}"),
+        Scenario::QuorumLoss { rounds } => format!("half --rounds {rounds}"),
+        Scenario::ClusterCrash { rounds, power } => {
             format!("together --rounds {rounds}{}", if power { " --power" } else { "" })
         }
-        Story::Wiped => "wiped".into(),
-        Story::Payload => "payload".into(),
-        Story::OldCopy => "old-copy".into(),
-        Story::Tampered => "tampered".into(),
-        Story::Clock => "clock".into(),
-        Story::Steady { minutes, rate } => format!("steady --minutes {minutes} --rate {rate}"),
-        Story::Kafka { kills, events } => format!("kafka --kills {kills} --events {events}"),
-        Story::Asleep { rounds } => format!("asleep --rounds {rounds}"),
-        Story::Liar => "liar".into(),
-        Story::Cheat => "cheat".into(),
-        Story::Flood { events } => format!("flood --events {events}"),
-        Story::Topics => "topics".into(),
-        Story::Speed { rate, seconds } => format!("speed --rate {rate} --seconds {seconds}"),
-        Story::Streams { kills, events } => format!("streams --kills {kills} --events {events}"),
-        Story::Listeners { streams, rate, seconds } => {
+        Scenario::WipedDisk => "wiped".into(),
+        Scenario::LostPayload => "payload".into(),
+        Scenario::StaleBackup => "old-copy".into(),
+        Scenario::CorruptState => "tampered".into(),
+        Scenario::ClockSkew => "clock".into(),
+        Scenario::SteadyLoad { minutes, rate } => format!("steady --minutes {minutes} --rate {rate}"),
+        Scenario::Kafka { kills, events } => format!("kafka --kills {kills} --events {events}"),
+        Scenario::PausedPublisher { rounds } => format!("asleep --rounds {rounds}"),
+        Scenario::ByzantinePublisher => "liar".into(),
+        Scenario::CensoringValidator => "cheat".into(),
+        Scenario::EventFlood { events } => format!("flood --events {events}"),
+        Scenario::TopicChanges => "topics".into(),
+        Scenario::Latency { rate, seconds } => format!("speed --rate {rate} --seconds {seconds}"),
+        Scenario::StreamFailover { kills, events } => format!("streams --kills {kills} --events {events}"),
+        Scenario::StreamFanout { streams, rate, seconds } => {
             format!("listeners --streams {streams} --rate {rate} --seconds {seconds}")
         }
-        Story::Alerts => "alerts".into(),
-        Story::Siege => "siege".into(),
-        Story::Plain { kills, events } => format!("plain --kills {kills} --events {events}"),
-        Story::Away { seconds } => format!("away --seconds {seconds}"),
-        Story::Late => "late".into(),
-        Story::Password => "password".into(),
-        Story::Rights => "rights".into(),
-        Story::People => "people".into(),
+        Scenario::Alerts => "alerts".into(),
+        Scenario::ConnectionFlood => "siege".into(),
+        Scenario::GatewayKills { kills, events } => format!("plain --kills {kills} --events {events}"),
+        Scenario::BrokerOutage { seconds } => format!("away --seconds {seconds}"),
+        Scenario::LongOutage => "late".into(),
+        Scenario::WrongPassword => "password".into(),
+        Scenario::MissingAcls => "rights".into(),
+        Scenario::Governance => "people".into(),
     }
 }
 
-async fn tell(plan: &Plan, story: Story) -> Result<tables::Table, Fault> {
-    Ok(match story {
-        Story::Kills { kills, events } => tables::tally(&kills::run(plan, kills, events).await?),
-        Story::Leader { kills } => tables::leaders(&leader::run(plan, kills).await?),
-        Story::Half { rounds } => tables::outage(&outage::run(plan, Down::Half, rounds).await?),
-        Story::Together { rounds, .. } => tables::outage(&outage::run(plan, Down::All, rounds).await?),
-        Story::Wiped => tables::disk(disks::run(plan, Loss::Wiped).await?),
-        Story::Payload => tables::disk(disks::run(plan, Loss::Payload).await?),
-        Story::OldCopy => tables::disk(disks::run(plan, Loss::OldCopy).await?),
-        Story::Tampered => tables::disk(disks::run(plan, Loss::Tampered).await?),
-        Story::Clock => vec![("the node said", clock::run(plan).await?)],
-        Story::Steady { minutes, rate } => tables::steady(&steady::run(plan, minutes, rate).await?),
-        Story::Kafka { kills, events } => tables::records(&bus::run(plan, kills, events).await?),
-        Story::Asleep { rounds } => tables::sleepers(&asleep::run(plan, rounds).await?),
-        Story::Liar => tables::lies(&liar::run(plan).await?),
-        Story::Cheat => tables::cheats(&cheat::run(plan).await?),
-        Story::Flood { events } => tables::floods(&flood::run(plan, events).await?),
-        Story::Topics => tables::changes(&topics::run(plan).await?),
-        Story::Speed { rate, seconds } => tables::speeds(&speed::run(plan, rate, seconds).await?),
-        Story::Streams { kills, events } => tables::streams(&streams::run(plan, kills, events).await?),
-        Story::Listeners { streams, rate, seconds } => {
+async fn run_scenario(plan: &Plan, scenario: Scenario) -> Result<tables::Table, TestError> {
+    Ok(match scenario {
+        Scenario::Kills { kills, events } => tables::tally(&kills::run(plan, kills, events).await?),
+        Scenario::LeaderKills { kills } => tables::leaders(&leader::run(plan, kills).await?),
+        Scenario::QuorumLoss { rounds } => tables::outage(&outage::run(plan, Down::Half, rounds).await?),
+        Scenario::ClusterCrash { rounds, .. } => tables::outage(&outage::run(plan, Down::All, rounds).await?),
+        Scenario::WipedDisk => tables::disk(disks::run(plan, DiskFault::Wiped).await?),
+        Scenario::LostPayload => tables::disk(disks::run(plan, DiskFault::Payload).await?),
+        Scenario::StaleBackup => tables::disk(disks::run(plan, DiskFault::OldCopy).await?),
+        Scenario::CorruptState => tables::disk(disks::run(plan, DiskFault::Tampered).await?),
+        Scenario::ClockSkew => vec![("the node said", clock::run(plan).await?)],
+        Scenario::SteadyLoad { minutes, rate } => tables::steady(&steady::run(plan, minutes, rate).await?),
+        Scenario::Kafka { kills, events } => tables::records(&bus::run(plan, kills, events).await?),
+        Scenario::PausedPublisher { rounds } => tables::sleepers(&asleep::run(plan, rounds).await?),
+        Scenario::ByzantinePublisher => tables::lies(&liar::run(plan).await?),
+        Scenario::CensoringValidator => tables::cheats(&cheat::run(plan).await?),
+        Scenario::EventFlood { events } => tables::floods(&flood::run(plan, events).await?),
+        Scenario::TopicChanges => tables::changes(&topics::run(plan).await?),
+        Scenario::Latency { rate, seconds } => tables::speeds(&speed::run(plan, rate, seconds).await?),
+        Scenario::StreamFailover { kills, events } => {
+            tables::streams(&streams::run(plan, kills, events).await?)
+        }
+        Scenario::StreamFanout { streams, rate, seconds } => {
             tables::listeners(&listeners::run(plan, streams, rate, seconds).await?)
         }
-        Story::Alerts => {
+        Scenario::Alerts => {
             let fired = alerts::run(plan).await?.into_iter();
             fired.map(|(name, after)| (name, format!("after {} s", after.as_secs()))).collect()
         }
-        Story::Siege => tables::siege(&siege::run(plan).await?),
-        Story::Plain { kills, events } => tables::plain(&plain::run(plan, kills, events).await?),
-        Story::Away { seconds } => tables::away(&away::run(plan, seconds).await?),
-        Story::Late => tables::lates(&late::run(plan).await?),
-        Story::Password => vec![("the node said", password::run(plan).await?)],
-        Story::Rights => rights::run(plan).await?.into_iter().map(|line| ("a node said", line)).collect(),
-        Story::People => people::run(plan).await?.into_iter().map(|line| ("done", line)).collect(),
+        Scenario::ConnectionFlood => tables::siege(&siege::run(plan).await?),
+        Scenario::GatewayKills { kills, events } => tables::plain(&plain::run(plan, kills, events).await?),
+        Scenario::BrokerOutage { seconds } => tables::away(&away::run(plan, seconds).await?),
+        Scenario::LongOutage => tables::lates(&late::run(plan).await?),
+        Scenario::WrongPassword => vec![("the node said", password::run(plan).await?)],
+        Scenario::MissingAcls => {
+            rights::run(plan).await?.into_iter().map(|line| ("a node said", line)).collect()
+        }
+        Scenario::Governance => people::run(plan).await?.into_iter().map(|line| ("done", line)).collect(),
     })
 }

@@ -6,8 +6,8 @@ use std::process::Command;
 
 use tempfile::TempDir;
 
-use crate::fault::demand;
-use crate::{Fault, Plan, Rig};
+use crate::fault::ensure;
+use crate::{Plan, TestCluster, TestError};
 
 /// So many seconds is a clock ahead.
 pub(crate) const CLOCK: &str = "CLOCK_AHEAD";
@@ -43,19 +43,19 @@ int fdatasync(int file) { return sync_slowly("fdatasync", file); }
 "#;
 
 /// A plan whose nodes run on machines that can be made odd.
-pub(crate) struct Odd {
+pub(crate) struct FaultyMachines {
     pub(crate) plan: Plan,
     _folder: TempDir,
 }
 
-impl Odd {
-    pub(crate) fn new(plan: &Plan) -> Result<Self, Fault> {
+impl FaultyMachines {
+    pub(crate) fn new(plan: &Plan) -> Result<Self, TestError> {
         let folder = TempDir::new()?;
         let [source, library, program] = ["odd.c", "odd.so", "node.sh"].map(|name| folder.path().join(name));
         fs::write(&source, LIBRARY)?;
         let compiler = ["-shared", "-fPIC", "-o"];
         let compiled = Command::new("cc").args(compiler).args([&library, &source]).arg("-ldl").status()?;
-        demand(compiled.success(), || "the library of odd machines does not compile".into())?;
+        ensure(compiled.success(), || "the library of odd machines does not compile".into())?;
         // As a local cluster starts a node: `start --with-parent --home HOME`.
         let text = format!(
             "#!/bin/sh\nif [ -e \"$4/{FILE}\" ]; then export \"$(cat \"$4/{FILE}\")\" LD_PRELOAD='{}'; fi\nexec '{}' \"$@\"\n",
@@ -69,13 +69,13 @@ impl Odd {
 }
 
 /// Makes a machine odd, from the next start of its node on.
-pub(crate) fn make(rig: &Rig, index: usize, what: &str, how_much: u64) -> Result<(), Fault> {
-    let node = rig.cluster.nodes.get(index).ok_or_else(|| std::io::Error::other("no such node"))?;
+pub(crate) fn inject(rig: &TestCluster, index: usize, what: &str, how_much: u64) -> Result<(), TestError> {
+    let node = rig.local.nodes.get(index).ok_or_else(|| std::io::Error::other("no such node"))?;
     Ok(fs::write(node.home.join(FILE), format!("{what}={how_much}"))?)
 }
 
 /// Makes it like all others again.
-pub(crate) fn mend(rig: &Rig, index: usize) -> Result<(), Fault> {
-    let node = rig.cluster.nodes.get(index).ok_or_else(|| std::io::Error::other("no such node"))?;
+pub(crate) fn clear(rig: &TestCluster, index: usize) -> Result<(), TestError> {
+    let node = rig.local.nodes.get(index).ok_or_else(|| std::io::Error::other("no such node"))?;
     Ok(fs::remove_file(node.home.join(FILE))?)
 }

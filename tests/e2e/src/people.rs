@@ -14,55 +14,55 @@ use cybermesh_proto::agree::ItemKind;
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::{Code, ItemId};
 
-use crate::fault::demand;
+use crate::fault::ensure;
 use crate::load::Load;
-use crate::rig::{self, HEARD, TENANT};
+use crate::rig::{self, CAPTURE_FILE, TENANT};
 use crate::tool::run as tool;
-use crate::{Fault, Plan, Rig};
+use crate::{Plan, TestCluster, TestError};
 
 /// 50 events under way in each lane.
 const UNDER_WAY: usize = 50;
 /// 300 heights in which an old key and its successor both count.
 const OVERLAP: u64 = 300;
 /// 60 s for one event to come to an outcome.
-const WITHIN: Duration = Duration::from_secs(60);
+const EVENT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Lets people work; gives what they did, a line each.
-pub async fn run(plan: &Plan) -> Result<Vec<String>, Fault> {
-    Rig::tell(plan, async |rig| work(rig).await).await
+pub async fn run(plan: &Plan) -> Result<Vec<String>, TestError> {
+    TestCluster::run(plan, async |rig| scenario(rig).await).await
 }
 
-async fn work(rig: &mut Rig) -> Result<Vec<String>, Fault> {
-    let mut load = Load::begin(rig, UNDER_WAY)?;
+async fn scenario(rig: &mut TestCluster) -> Result<Vec<String>, TestError> {
+    let mut load = Load::start(rig, UNDER_WAY)?;
     let mut done = keys(rig).await?;
     done.extend(validators(rig).await?);
-    let starts = rig.cluster.nodes.iter().all(|node| node.starts == 1);
-    demand(starts, || "a node was started again".to_owned())?;
-    rig.settle(&load.finish().await?).await?;
+    let starts = rig.local.nodes.iter().all(|node| node.starts == 1);
+    ensure(starts, || "a node was started again".to_owned())?;
+    rig.check_invariants(&load.finish().await?).await?;
     Ok(done)
 }
 
-async fn keys(rig: &mut Rig) -> Result<Vec<String>, Fault> {
+async fn keys(rig: &mut TestCluster) -> Result<Vec<String>, TestError> {
     let mut first = new_producer(rig, "first").await?;
-    refused(says(rig, &mut first).await?, "strange")?;
+    expect_refused(send_event(rig, &mut first).await?, "strange")?;
     first.seq = 1;
     let (first_file, next_file) = (public(rig, "first"), public(rig, "next"));
-    decide(rig, &["keys", "register", &first_file, "--tenant", TENANT, "--subject", "new", "--type", "*"])
+    govern(rig, &["keys", "register", &first_file, "--tenant", TENANT, "--subject", "new", "--type", "*"])
         .await?;
-    applied(says(rig, &mut first).await?, "registered")?;
+    expect_applied(send_event(rig, &mut first).await?, "registered")?;
 
     let mut next = new_producer(rig, "next").await?;
     let overlap = OVERLAP.to_string();
-    decide(rig, &["keys", "renew", &first_file, &next_file, "--overlap", &overlap]).await?;
+    govern(rig, &["keys", "renew", &first_file, &next_file, "--overlap", &overlap]).await?;
     let renewed = rig.height().await;
-    applied(says(rig, &mut first).await?, "renewed, within its overlap,")?;
-    applied(says(rig, &mut next).await?, "new")?;
+    expect_applied(send_event(rig, &mut first).await?, "renewed, within its overlap,")?;
+    expect_applied(send_event(rig, &mut next).await?, "new")?;
     rig.until("the overlap ends", async |rig| rig.height().await > renewed + OVERLAP).await?;
-    refused(says(rig, &mut first).await?, "renewed, after its overlap,")?;
-    applied(says(rig, &mut next).await?, "new")?;
+    expect_refused(send_event(rig, &mut first).await?, "renewed, after its overlap,")?;
+    expect_applied(send_event(rig, &mut next).await?, "new")?;
 
-    decide(rig, &["keys", "revoke", &next_file]).await?;
-    refused(says(rig, &mut next).await?, "revoked")?;
+    govern(rig, &["keys", "revoke", &next_file]).await?;
+    expect_refused(send_event(rig, &mut next).await?, "revoked")?;
     Ok(vec![
         "a key registered by 2 of 3 administrators produces".into(),
         format!("renewed: both count for {OVERLAP} heights, then the old one ends"),
@@ -70,23 +70,23 @@ async fn keys(rig: &mut Rig) -> Result<Vec<String>, Fault> {
     ])
 }
 
-async fn validators(rig: &mut Rig) -> Result<Vec<String>, Fault> {
-    let mut speaker = new_producer(rig, "witness").await?;
+async fn validators(rig: &mut TestCluster) -> Result<Vec<String>, TestError> {
+    let mut producer = new_producer(rig, "witness").await?;
     let file = public(rig, "witness");
-    decide(rig, &["keys", "register", &file, "--tenant", TENANT, "--subject", "witness", "--type", "*"])
+    govern(rig, &["keys", "register", &file, "--tenant", TENANT, "--subject", "witness", "--type", "*"])
         .await?;
-    let mut seen = vec![applied(says(rig, &mut speaker).await?, "registered")?];
+    let mut seen = vec![expect_applied(send_event(rig, &mut producer).await?, "registered")?];
 
-    let (index, key) = joining(rig).await?;
-    decide(rig, &["gov", "propose", "change-validators", "--add", &format!("node-5={key}")]).await?;
+    let (index, key) = init_fifth_node(rig).await?;
+    govern(rig, &["gov", "propose", "change-validators", "--add", &format!("node-5={key}")]).await?;
     rig.start_node(index)?;
     rig.until("five take part in epoch 1", async |rig| {
         rig.all(|one| one.state() == cybermesh::api::pb::NodeState::Ready && one.epoch == 1).await
     })
     .await?;
-    seen.push(applied(says(rig, &mut speaker).await?, "registered")?);
+    seen.push(expect_applied(send_event(rig, &mut producer).await?, "registered")?);
 
-    decide(rig, &["gov", "propose", "change-validators", "--remove", "node-1"]).await?;
+    govern(rig, &["gov", "propose", "change-validators", "--remove", "node-1"]).await?;
     rig.until("four others are in epoch 2", async |rig| {
         let mut entered = 0;
         for index in 1..rig.n() {
@@ -97,12 +97,12 @@ async fn validators(rig: &mut Rig) -> Result<Vec<String>, Fault> {
     .await?;
     rig.kill(0)?;
     rig.ready().await?;
-    seen.push(applied(says(rig, &mut speaker).await?, "registered")?);
+    seen.push(expect_applied(send_event(rig, &mut producer).await?, "registered")?);
 
     for (epoch, item) in seen.iter().enumerate() {
-        let receipt = place(rig, &format!("epoch-{epoch}.cmr"));
+        let receipt = path(rig, &format!("epoch-{epoch}.cmr"));
         tool(rig, &["receipt", &item.to_string(), "--out", &receipt]).await?;
-        tool(rig, &["verify", "receipt", &receipt, "--genesis", &rig.cluster.chain.to_string()]).await?;
+        tool(rig, &["verify", "receipt", &receipt, "--genesis", &rig.local.chain.to_string()]).await?;
     }
     Ok(vec![
         "a fifth validator joined, a first one left, under load and without a restart".into(),
@@ -111,18 +111,18 @@ async fn validators(rig: &mut Rig) -> Result<Vec<String>, Fault> {
 }
 
 /// Makes the home of a fifth node; its number, and the file of its public keys.
-async fn joining(rig: &mut Rig) -> Result<(usize, String), Fault> {
-    let used = rig.cluster.nodes.iter().map(|node| node.plan.p2p.port()).max().unwrap_or_default();
+async fn init_fifth_node(rig: &mut TestCluster) -> Result<(usize, String), TestError> {
+    let used = rig.local.nodes.iter().map(|node| node.plan.p2p.port()).max().unwrap_or_default();
     let port = cybermesh::local::free_ports(used.saturating_add(10), 1);
     let port = port.ok_or_else(|| std::io::Error::other("no free ports on this machine"))?;
-    let home = place(rig, "node-5");
-    let (genesis, chain) = (rig.cluster.folder.join("genesis.cbor"), rig.cluster.chain.to_string());
+    let home = path(rig, "node-5");
+    let (genesis, chain) = (rig.local.folder.join("genesis.cbor"), rig.local.chain.to_string());
     let mut arguments = vec!["init".into(), "--join".into(), genesis.display().to_string()];
     arguments.extend(
         ["--genesis", &chain, "--dir", &home, "--name", "node-5", "--open-keys", "--port"].map(Into::into),
     );
     arguments.push(port.to_string());
-    for node in &rig.cluster.nodes {
+    for node in &rig.local.nodes {
         arguments.extend(["--peer".into(), format!("{}={}", node.plan.name, node.plan.address)]);
     }
     if let Some(brokers) = &rig.brokers {
@@ -131,44 +131,47 @@ async fn joining(rig: &mut Rig) -> Result<(usize, String), Fault> {
     tool(rig, &arguments).await?;
     let home = PathBuf::from(home);
     let settings = std::fs::read_to_string(home.join("config.toml"))?;
-    std::fs::write(home.join("config.toml"), format!("{settings}\n[log]\ncapture = \"{HEARD}\"\n"))?;
+    std::fs::write(home.join("config.toml"), format!("{settings}\n[log]\ncapture = \"{CAPTURE_FILE}\"\n"))?;
     let key = home.join("keys/validator.key.pub").display().to_string();
     let plan = NodePlan { name: "node-5".into(), ..NodePlan::local(0, port) };
     rig.kills.push(0);
-    Ok((rig.cluster.join(plan, home), key))
+    Ok((rig.local.join(plan, home), key))
 }
 
 /// A change on its way: written, signed by two administrators, handed in.
-pub(crate) async fn decide(rig: &Rig, change: &[&str]) -> Result<(), Fault> {
+pub(crate) async fn govern(rig: &TestCluster, change: &[&str]) -> Result<(), TestError> {
     // Heights only grow: each change has a file of its own.
     let height = rig.height().await;
-    let (until, chain) = ((height + 100_000).to_string(), rig.cluster.chain.to_string());
-    let file = place(rig, &format!("change-{height}.gov"));
+    let (until, chain) = ((height + 100_000).to_string(), rig.local.chain.to_string());
+    let file = path(rig, &format!("change-{height}.gov"));
     let terms = ["--reason", "the rig tries it", "--until", &until, "--genesis", &chain, "--out", &file];
     tool(rig, &[change, &terms].concat()).await?;
-    for key in rig.cluster.administrators.iter().take(2) {
+    for key in rig.local.administrators.iter().take(2) {
         tool(rig, &["gov", "sign", &file, "--key", &key.display().to_string()]).await?;
     }
-    let said = tool(rig, &["gov", "submit", &file]).await?;
-    demand(said.contains(Code::GovernanceApplied.name()), || format!("a change was not applied: {said}"))
+    let result = tool(rig, &["gov", "submit", &file]).await?;
+    ensure(result.contains(Code::GovernanceApplied.name()), || format!("a change was not applied: {result}"))
 }
 
-async fn new_producer(rig: &Rig, name: &str) -> Result<Producer, Fault> {
-    let file = place(rig, &format!("{name}.key"));
+async fn new_producer(rig: &TestCluster, name: &str) -> Result<Producer, TestError> {
+    let file = path(rig, &format!("{name}.key"));
     tool(rig, &["keys", "new", &file, "--open-keys"]).await?;
     rig::producer(file.as_ref())
 }
 
-fn place(rig: &Rig, name: &str) -> String {
-    rig.cluster.folder.join(name).display().to_string()
+fn path(rig: &TestCluster, name: &str) -> String {
+    rig.local.folder.join(name).display().to_string()
 }
 
-fn public(rig: &Rig, name: &str) -> String {
-    place(rig, &format!("{name}.key.pub"))
+fn public(rig: &TestCluster, name: &str) -> String {
+    path(rig, &format!("{name}.key.pub"))
 }
 
 /// Sends one event, and gives its outcome or why every node refuses it.
-async fn says(rig: &Rig, producer: &mut Producer) -> Result<Result<(ItemId, Code), Code>, Fault> {
+async fn send_event(
+    rig: &TestCluster,
+    producer: &mut Producer,
+) -> Result<Result<(ItemId, Code), Code>, TestError> {
     let event = Event {
         r#type: "Anomaly.Load.v1".into(),
         created_at_ms: 1,
@@ -180,27 +183,27 @@ async fn says(rig: &Rig, producer: &mut Producer) -> Result<Result<(ItemId, Code
     };
     let bytes = producer.sign(event).map_err(std::io::Error::other)?;
     let item = ItemKind::Event.item(bytes).ok_or_else(|| std::io::Error::other("an event too large"))?;
-    let nodes: Vec<_> = rig.cluster.endpoints().nodes.into_iter().filter(|node| node.pid.is_some()).collect();
-    match send(&Channels::default(), &nodes, rig.cluster.chain, &item, WITHIN).await {
+    let nodes: Vec<_> = rig.local.endpoints().nodes.into_iter().filter(|node| node.pid.is_some()).collect();
+    match send(&Channels::default(), &nodes, rig.local.chain, &item, EVENT_TIMEOUT).await {
         Ok(sent) => Ok(Ok((sent.proven.verdict.item, sent.proven.verdict.outcome))),
         Err(ClientError::Refused { refusal, .. }) => Ok(Err(refusal.code)),
         Err(error) => Err(error.into()),
     }
 }
 
-fn applied(said: Result<(ItemId, Code), Code>, which: &str) -> Result<ItemId, Fault> {
-    match said {
+fn expect_applied(result: Result<(ItemId, Code), Code>, which: &str) -> Result<ItemId, TestError> {
+    match result {
         Ok((item, Code::EventApplied | Code::EventAppliedLate)) => Ok(item),
         Ok((_, code)) | Err(code) => {
-            Err(Fault::Broken(format!("an event of a {which} key ended with {code}")))
+            Err(TestError::Violation(format!("an event of a {which} key ended with {code}")))
         }
     }
 }
 
 /// Demands that a node says that it knows no such key, or none any more.
-fn refused(said: Result<(ItemId, Code), Code>, which: &str) -> Result<(), Fault> {
-    let code = said.map_or_else(|code| code, |(_, code)| code);
-    demand(matches!(code, Code::AuthnDenyUnknownKey | Code::AuthnDenyRevoked), || {
+fn expect_refused(result: Result<(ItemId, Code), Code>, which: &str) -> Result<(), TestError> {
+    let code = result.map_or_else(|code| code, |(_, code)| code);
+    ensure(matches!(code, Code::AuthnDenyUnknownKey | Code::AuthnDenyRevoked), || {
         format!("an event of a {which} key ended with {code}")
     })
 }

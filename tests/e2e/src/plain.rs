@@ -8,15 +8,15 @@ use std::path::PathBuf;
 use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
-use cybermesh_ingest::kafka::{Connection, Sender, Wanted, prepare, scan};
+use cybermesh_ingest::kafka::{Connection, Sender, TopicSpec, ensure_topics, scan};
 use cybermesh_ingest::source::Record;
 use cybermesh_proto::event::SignedEvent;
 
-use crate::control::Control;
-use crate::fault::demand;
+use crate::control::ControlObserver;
+use crate::fault::ensure;
 use crate::load::Sent;
-use crate::writers::{self, Writers};
-use crate::{Fault, Plan, Rig, broker};
+use crate::writers::{self, KafkaProducers};
+use crate::{Plan, TestCluster, TestError, broker};
 
 /// Where detectors write.
 const TOPIC: &str = "ids.alerts";
@@ -58,23 +58,28 @@ pub struct Tally {
 }
 
 /// Spreads so many kills over so many records.
-pub async fn run(plan: &Plan, kills: u64, events: u64) -> Result<Tally, Fault> {
-    Rig::tell(plan, async |rig| signed_for(rig, kills, events).await).await
+pub async fn run(plan: &Plan, kills: u64, events: u64) -> Result<Tally, TestError> {
+    TestCluster::run(plan, async |rig| scenario(rig, kills, events).await).await
 }
 
-async fn signed_for(rig: &mut Rig, kills: u64, events: u64) -> Result<Tally, Fault> {
+async fn scenario(rig: &mut TestCluster, kills: u64, events: u64) -> Result<Tally, TestError> {
     let begin = Instant::now();
     let connection = rig.brokers.clone().ok_or_else(broker::missing)?;
-    let wanted = Wanted { name: TOPIC.into(), partitions: PARTITIONS, exactly: true, forever: false };
-    prepare(&connection, &[wanted]).await.map_err(std::io::Error::other)?;
+    let wanted = TopicSpec {
+        name: TOPIC.into(),
+        partitions: PARTITIONS,
+        exact_partitions: true,
+        retain_forever: false,
+    };
+    ensure_topics(&connection, &[wanted]).await.map_err(std::io::Error::other)?;
     // Nodes have made their topics by then.
-    let (_, mut control) = Writers::begin(rig).await?;
+    let (_, mut control) = KafkaProducers::start(rig).await?;
     write(rig, &connection, events).await?;
     let mut gateway = Gateway::start(rig)?;
     for kill in 1..=kills {
         let goal = usize::try_from(events * kill / (kills + 1)).unwrap_or_default();
         gateway.until(rig, &mut control, goal).await?;
-        let end = Instant::now() + Duration::from_millis(rig.below(KILL_MS_MAX));
+        let end = Instant::now() + Duration::from_millis(rig.random_below(KILL_MS_MAX));
         rig.until("the gateway is killed", async |_| Instant::now() >= end).await?;
         drop(gateway);
         gateway = Gateway::start(rig)?;
@@ -83,21 +88,21 @@ async fn signed_for(rig: &mut Rig, kills: u64, events: u64) -> Result<Tally, Fau
     let seconds = begin.elapsed().as_secs();
     drop(gateway);
     let refused = control.events.values().filter(|code| !writers::is_applied(**code)).count();
-    demand(refused == 0, || format!("{refused} events were not applied"))?;
+    ensure(refused == 0, || format!("{refused} events were not applied"))?;
     // What stands behind the open transaction of a gateway that was killed is to be had when the broker has given that up.
     let mut streams = Ok(None);
     rig.until("everything is committed", async |_| {
-        streams = once_each(&connection, events);
+        streams = check_exactly_once(&connection, events);
         !matches!(streams, Ok(None))
     })
     .await?;
     let streams = streams?.unwrap_or_default();
-    rig.settle(&Sent::new()).await?;
+    rig.check_invariants(&Sent::new()).await?;
     Ok(Tally { events: control.events.len(), streams, kills, seconds })
 }
 
 /// Records that name their number, over all partitions.
-async fn write(rig: &mut Rig, connection: &Connection, events: u64) -> Result<(), Fault> {
+async fn write(rig: &mut TestCluster, connection: &Connection, events: u64) -> Result<(), TestError> {
     let sender = Sender::new(connection).map_err(std::io::Error::other)?;
     for number in 0..events {
         let host = number % (1 << 16);
@@ -106,20 +111,20 @@ async fn write(rig: &mut Rig, connection: &Connection, events: u64) -> Result<()
         let record = Record { key, value: Some(value.into_bytes()), ..Record::default() };
         sender.send(TOPIC, &record, 0).map_err(std::io::Error::other)?;
     }
-    let (mut stand, mut refused) = (0, 0);
+    let (mut delivered, mut refused) = (0, 0);
     rig.until("all records stand", async |_| {
-        for (_, written) in sender.acknowledged() {
-            stand += 1;
+        for (_, written) in sender.delivery_reports() {
+            delivered += 1;
             refused += u64::from(written.is_err());
         }
-        stand >= events
+        delivered >= events
     })
     .await?;
-    demand(refused == 0, || format!("the broker refused {refused} records"))
+    ensure(refused == 0, || format!("the broker refused {refused} records"))
 }
 
 /// Reads what the gateway wrote and committed, and gives how far each stream went; none if there is more to come.
-fn once_each(connection: &Connection, events: u64) -> Result<Option<Vec<usize>>, Fault> {
+fn check_exactly_once(connection: &Connection, events: u64) -> Result<Option<Vec<usize>>, TestError> {
     let (mut records, mut streams, mut unread) = (BTreeSet::new(), BTreeMap::<u32, BTreeSet<u64>>::new(), 0);
     let mut twice = 0;
     scan(connection, &[writers::TOPIC.to_owned()], |_, record| {
@@ -132,12 +137,12 @@ fn once_each(connection: &Connection, events: u64) -> Result<Option<Vec<usize>>,
         twice += u64::from(!(new & streams.entry(event.stream).or_default().insert(event.seq)));
     })
     .map_err(std::io::Error::other)?;
-    demand(unread == 0 && twice == 0, || format!("{twice} events came twice, {unread} are none"))?;
+    ensure(unread == 0 && twice == 0, || format!("{twice} events came twice, {unread} are none"))?;
     if (records.len() as u64) < events {
         return Ok(None);
     }
-    let whole = |numbers: &BTreeSet<u64>| numbers.iter().copied().eq(1..=numbers.len() as u64);
-    demand(streams.values().all(whole), || "a stream has a hole".to_owned())?;
+    let contiguous = |numbers: &BTreeSet<u64>| numbers.iter().copied().eq(1..=numbers.len() as u64);
+    ensure(streams.values().all(contiguous), || "a stream has a hole".to_owned())?;
     Ok(Some(streams.values().map(BTreeSet::len).collect()))
 }
 
@@ -145,9 +150,9 @@ fn once_each(connection: &Connection, events: u64) -> Result<Option<Vec<usize>>,
 struct Gateway(Child);
 
 impl Gateway {
-    fn start(rig: &Rig) -> Result<Self, Fault> {
-        let folder = &rig.cluster.folder;
-        let (config, key): (PathBuf, _) = (folder.join("gateway.toml"), rig.cluster.producers.first());
+    fn start(rig: &TestCluster) -> Result<Self, TestError> {
+        let folder = &rig.local.folder;
+        let (config, key): (PathBuf, _) = (folder.join("gateway.toml"), rig.local.producers.first());
         std::fs::write(&config, SETTINGS)?;
         let log = File::options().create(true).append(true).open(folder.join("gateway.log"))?;
         let mut command = Command::new(&rig.program);
@@ -158,14 +163,19 @@ impl Gateway {
     }
 
     /// Waits until so many events have their record.
-    async fn until(&mut self, rig: &mut Rig, control: &mut Control, events: usize) -> Result<(), Fault> {
+    async fn until(
+        &mut self,
+        rig: &mut TestCluster,
+        control: &mut ControlObserver,
+        events: usize,
+    ) -> Result<(), TestError> {
         let mut ended = None;
         let come = control.until(rig, "events come", |control| {
             ended = self.0.try_wait().ok().flatten();
             ended.is_some() || control.events.len() >= events
         });
         come.await?;
-        demand(ended.is_none(), || format!("the gateway ended by itself, {ended:?}: see gateway.log"))
+        ensure(ended.is_none(), || format!("the gateway ended by itself, {ended:?}: see gateway.log"))
     }
 }
 

@@ -12,7 +12,7 @@ use cybermesh_crash::disk::{Disk, Keeps};
 use cybermesh_crash::{cut, trace};
 use cybermesh_fixtures::rng::Rng;
 
-use crate::Fault;
+use crate::TestError;
 
 /// The file with the notes, in a node's home.
 const TRACE: &str = "trace";
@@ -25,7 +25,7 @@ pub struct Power {
 
 impl Power {
     /// Makes a program that runs the nodes of another one under the library.
-    pub fn program(folder: &Path, program: &Path) -> Result<PathBuf, Fault> {
+    pub fn program(folder: &Path, program: &Path) -> Result<PathBuf, TestError> {
         let library = cut::library(folder).map_err(io::Error::other)?;
         let wrapped = folder.join("node.sh");
         // As a local cluster starts a node: `start --with-parent --home HOME`.
@@ -46,7 +46,7 @@ impl Power {
     }
 
     /// A node is about to start: everything there is on its disk.
-    pub fn on(&mut self, index: usize, home: &Path) -> Result<(), Fault> {
+    pub fn on(&mut self, index: usize, home: &Path) -> Result<(), TestError> {
         if let Some(disk) = self.disks.get_mut(index) {
             *disk = Some(Disk::load(&home.join("data"))?);
         }
@@ -54,7 +54,7 @@ impl Power {
     }
 
     /// Its power went: what its disk kept takes the place of its data.
-    pub fn off(&mut self, index: usize, home: &Path) -> Result<(), Fault> {
+    pub fn off(&mut self, index: usize, home: &Path) -> Result<(), TestError> {
         let Some(mut disk) = self.disks.get_mut(index).and_then(Option::take) else { return Ok(()) };
         let (data, left, notes) = (home.join("data"), home.join("left"), home.join(TRACE));
         if notes.exists() {

@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 use tokio::time::interval;
 
-use crate::fault::demand;
-use crate::{Fault, Rig, ask};
+use crate::fault::ensure;
+use crate::{TestCluster, TestError, ask};
 
 /// 10 minutes: an alert looks back over five, and waits for two.
 const PATIENCE: Duration = Duration::from_secs(600);
@@ -26,12 +26,12 @@ pub(crate) struct Prometheus {
 
 impl Prometheus {
     /// Starts it, and waits until it has asked every node.
-    pub(crate) async fn start(rig: &mut Rig) -> Result<Self, Fault> {
+    pub(crate) async fn start(rig: &mut TestCluster) -> Result<Self, TestError> {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-        let folder = rig.cluster.folder.join("prometheus");
+        let folder = rig.local.folder.join("prometheus");
         fs::create_dir_all(&folder)?;
         let found = Command::new(root.join("scripts/prometheus.sh")).output()?;
-        demand(found.status.success(), || String::from_utf8_lossy(&found.stderr).into_owned())?;
+        ensure(found.status.success(), || String::from_utf8_lossy(&found.stderr).into_owned())?;
         let program = Path::new(String::from_utf8_lossy(&found.stdout).trim()).join("usr/bin/prometheus");
 
         let rules = root.join("deploy/prometheus/rules.yml").canonicalize()?;
@@ -39,7 +39,7 @@ impl Prometheus {
             "global: {{scrape_interval: 5s, evaluation_interval: 5s}}\nrule_files: ['{}']\nscrape_configs:\n  - job_name: cybermesh\n    static_configs:\n",
             rules.display()
         );
-        for node in &rig.cluster.nodes {
+        for node in &rig.local.nodes {
             let (name, admin) = (&node.plan.name, node.plan.admin);
             // Writing to a string cannot fail.
             let _written = writeln!(settings, "      - {{targets: ['{admin}'], labels: {{node: {name}}}}}");
@@ -58,7 +58,7 @@ impl Prometheus {
         let prometheus = Self { address, process };
         let nodes = rig.n().to_string();
         rig.until("Prometheus sees all nodes", async |_| {
-            let seen = prometheus.ask("query?query=sum(up)").await.unwrap_or_default();
+            let seen = prometheus.query("query?query=sum(up)").await.unwrap_or_default();
             seen["result"][0]["value"][1] == nodes.as_str()
         })
         .await?;
@@ -66,8 +66,8 @@ impl Prometheus {
     }
 
     /// Those of these alerts that fire now.
-    pub(crate) async fn fires(&self, alerts: &[&'static str]) -> Result<Vec<&'static str>, Fault> {
-        let all = self.ask("alerts").await?;
+    pub(crate) async fn firing(&self, alerts: &[&'static str]) -> Result<Vec<&'static str>, TestError> {
+        let all = self.query("alerts").await?;
         let all = all["alerts"].as_array().cloned().unwrap_or_default();
         let fires = |name: &&&str| {
             all.iter().any(|one| one["labels"]["alertname"] == **name && one["state"] == "firing")
@@ -78,22 +78,22 @@ impl Prometheus {
     /// Waits until one of these fires.
     pub(crate) async fn next(
         &self,
-        rig: &mut Rig,
+        rig: &mut TestCluster,
         alerts: &[&'static str],
-    ) -> Result<Vec<&'static str>, Fault> {
+    ) -> Result<Vec<&'static str>, TestError> {
         let (begin, mut looks) = (Instant::now(), interval(LOOK));
         loop {
             looks.tick().await;
             rig.check_alive()?;
-            let fires = self.fires(alerts).await?;
+            let fires = self.firing(alerts).await?;
             if !fires.is_empty() {
                 return Ok(fires);
             }
-            demand(begin.elapsed() < PATIENCE, || format!("{alerts:?} never fired"))?;
+            ensure(begin.elapsed() < PATIENCE, || format!("{alerts:?} never fired"))?;
         }
     }
 
-    async fn ask(&self, what: &str) -> Result<Value, Fault> {
+    async fn query(&self, what: &str) -> Result<Value, TestError> {
         let mut lines = ask::get(self.address, &format!("/api/v1/{what}")).await?;
         while let Some(line) = lines.next_line().await? {
             if line.starts_with('{') {

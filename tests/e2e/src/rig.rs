@@ -18,11 +18,11 @@ use cybermesh_proto::genesis::Reach;
 use tempfile::TempDir;
 use tokio::time::interval;
 
-use crate::Fault;
-use crate::account::Account;
-use crate::control::Control;
-use crate::fault::demand;
-use crate::heard::Heard;
+use crate::TestError;
+use crate::account::ChainSummary;
+use crate::control::ControlObserver;
+use crate::fault::ensure;
+use crate::heard::Statements;
 use crate::load::Sent;
 use crate::power::Power;
 use crate::steps;
@@ -32,13 +32,13 @@ const NETWORK: &str = "cybermesh";
 /// The tenant that all producers of the rig speak for.
 pub(crate) const TENANT: &str = "acme";
 /// The file of each node with what it tells brokers to be let in.
-pub(crate) const PASSWORD: &str = "kafka.password";
+pub(crate) const PASSWORD_FILE: &str = "kafka.password";
 /// The setting of the client that says who they are, as their files have it.
 const USER: &str = r#""sasl.username" = "#;
 /// The setting of the client that holds it.
 const SASL_PASSWORD: &str = "sasl.password";
 /// The file in which a node writes down what its peers say.
-pub(crate) const HEARD: &str = "heard";
+pub(crate) const CAPTURE_FILE: &str = "heard";
 /// 100 ms between two looks at a condition.
 const LOOK: Duration = Duration::from_millis(100);
 /// 180 s for whatever is waited for: many times what a healthy cluster takes on a busy machine.
@@ -64,41 +64,41 @@ pub struct Plan {
 }
 
 /// A running cluster.
-pub struct Rig {
+pub struct TestCluster {
     /// Its processes.
-    pub cluster: LocalCluster,
+    pub local: LocalCluster,
     /// What its validators said.
-    pub heard: Heard,
+    pub statements: Statements,
     /// How often each node was killed.
     pub kills: Vec<u64>,
     /// The node whose disk was hurt on purpose: it may say that it lost something, nobody else.
-    pub robbed: Option<usize>,
+    pub damaged_node: Option<usize>,
     /// The program of its nodes, for people's commands.
     pub program: PathBuf,
     power: Option<Power>,
     /// The way to the brokers of its bus.
     pub(crate) brokers: Option<Connection>,
     /// Somebody else writes to that bus, and no record of his is anybody's fault.
-    pub(crate) lied_to: bool,
+    pub(crate) expects_forgeries: bool,
     random: Rng,
     folder: TempDir,
 }
 
-impl Rig {
+impl TestCluster {
     /// Makes a cluster for a story. The folder of one that failed stays to be looked at.
-    pub async fn tell<T>(
+    pub async fn run<T>(
         plan: &Plan,
-        story: impl AsyncFnOnce(&mut Self) -> Result<T, Fault>,
-    ) -> Result<T, Fault> {
+        scenario: impl AsyncFnOnce(&mut Self) -> Result<T, TestError>,
+    ) -> Result<T, TestError> {
         let mut rig = Self::start(plan).await?;
-        story(&mut rig).await.map_err(|fault| {
+        scenario(&mut rig).await.map_err(|fault| {
             rig.folder.disable_cleanup(true);
-            Fault::Broken(format!("{fault}; everything is in {}", rig.folder.path().display()))
+            TestError::Violation(format!("{fault}; everything is in {}", rig.folder.path().display()))
         })
     }
 
     /// Makes a cluster and waits until all of it takes part.
-    async fn start(plan: &Plan) -> Result<Self, Fault> {
+    async fn start(plan: &Plan) -> Result<Self, TestError> {
         let folder = TempDir::new()?;
         let port = cybermesh::local::free_ports(plan.port, plan.nodes);
         let port = port.ok_or_else(|| std::io::Error::other("no free ports on this machine"))?;
@@ -111,7 +111,7 @@ impl Rig {
             producers: (1..=plan.producers).map(producer).collect(),
             partitions: plan.brokers.as_ref().map(|_| 3),
             // Stories wait for heights although nothing else happens.
-            settings: [("log.capture", HEARD), ("core.idle_block_ms", "1000"), steps::SAID]
+            settings: [("log.capture", CAPTURE_FILE), ("core.idle_block_ms", "1000"), steps::LOG_LEVEL]
                 .into_iter()
                 .map(|(name, value)| (name.to_owned(), value.to_owned()))
                 .chain(plan.brokers.iter().flat_map(settings))
@@ -123,18 +123,30 @@ impl Rig {
             false => plan.program.clone(),
         };
         let power = plan.power.then(|| Power::new(usize::from(plan.nodes), plan.seed));
-        let cluster = LocalCluster::make(&folder.path().join("cluster"), &program, &plan_of_cluster)?;
-        if let Some(password) = plan.brokers.as_ref().and_then(|brokers| brokers.more.get(SASL_PASSWORD)) {
-            cluster.nodes.iter().try_for_each(|node| lets_in(node, password))?;
+        let local = LocalCluster::make(&folder.path().join("cluster"), &program, &plan_of_cluster)?;
+        if let Some(password) =
+            plan.brokers.as_ref().and_then(|brokers| brokers.properties.get(SASL_PASSWORD))
+        {
+            local.nodes.iter().try_for_each(|node| set_credentials(node, password))?;
         }
-        let heard = Heard::new(cluster.chain);
+        let statements = Statements::new(local.chain);
         let random = Rng::chacha(plan.seed);
         let kills = vec![0; usize::from(plan.nodes)];
         let program = plan.program.clone();
         let brokers = plan.brokers.clone();
-        let (robbed, lied_to) = (None, false);
-        let mut rig =
-            Self { cluster, heard, kills, robbed, program, power, brokers, lied_to, random, folder };
+        let (damaged_node, expects_forgeries) = (None, false);
+        let mut rig = Self {
+            local,
+            statements,
+            kills,
+            damaged_node,
+            program,
+            power,
+            brokers,
+            expects_forgeries,
+            random,
+            folder,
+        };
         rig.start_all()?;
         rig.ready().await?;
         Ok(rig)
@@ -143,87 +155,88 @@ impl Rig {
     /// How many nodes there are.
     #[must_use]
     pub fn n(&self) -> usize {
-        self.cluster.nodes.len()
+        self.local.nodes.len()
     }
 
     /// A node's name.
     #[must_use]
     pub fn name(&self, index: usize) -> String {
-        self.cluster.nodes.get(index).map(|node| node.plan.name.clone()).unwrap_or_default()
+        self.local.nodes.get(index).map(|node| node.plan.name.clone()).unwrap_or_default()
     }
 
     /// One of those that were killed least, by chance.
     pub fn least_killed(&mut self) -> usize {
         let least = self.kills.iter().min().copied().unwrap_or_default();
-        let those: Vec<_> = (0..self.n()).filter(|index| self.kills.get(*index) == Some(&least)).collect();
-        let chosen = usize::try_from(self.below(those.len() as u64)).unwrap_or_default();
-        those.get(chosen).copied().unwrap_or_default()
+        let candidates: Vec<_> =
+            (0..self.n()).filter(|index| self.kills.get(*index) == Some(&least)).collect();
+        let chosen = usize::try_from(self.random_below(candidates.len() as u64)).unwrap_or_default();
+        candidates.get(chosen).copied().unwrap_or_default()
     }
 
     /// A number below a bound.
-    pub fn below(&mut self, bound: u64) -> u64 {
+    pub fn random_below(&mut self, bound: u64) -> u64 {
         self.random.below(bound)
     }
 
     /// The producers of the genesis, to be shared out once.
-    pub fn producers(&self) -> Result<Vec<Producer>, Fault> {
-        let spare = |one| Producer { signature_mode: SignatureMode::Ed25519, ..one };
-        self.cluster.producers.iter().map(|file| producer(file).map(spare)).collect()
+    pub fn producers(&self) -> Result<Vec<Producer>, TestError> {
+        let classical = |one| Producer { signature_mode: SignatureMode::Ed25519, ..one };
+        self.local.producers.iter().map(|file| producer(file).map(classical)).collect()
     }
 
     /// Starts a node that does not run.
-    pub fn start_node(&mut self, index: usize) -> Result<(), Fault> {
-        if let (Some(power), Some(node)) = (&mut self.power, self.cluster.nodes.get(index)) {
+    pub fn start_node(&mut self, index: usize) -> Result<(), TestError> {
+        if let (Some(power), Some(node)) = (&mut self.power, self.local.nodes.get(index)) {
             power.on(index, &node.home)?;
         }
-        Ok(self.cluster.start(index)?)
+        Ok(self.local.start(index)?)
     }
 
     /// Starts all nodes that do not run.
-    pub fn start_all(&mut self) -> Result<(), Fault> {
+    pub fn start_all(&mut self) -> Result<(), TestError> {
         let down: Vec<_> = (0..self.n()).filter(|index| !self.running().any(|one| one == *index)).collect();
         down.into_iter().try_for_each(|index| self.start_node(index))
     }
 
     /// Kills a node as a fault would: SIGKILL. What it heard is taken in.
-    pub fn kill(&mut self, index: usize) -> Result<(), Fault> {
-        self.cluster.kill(index)?;
-        self.buried(index)
+    pub fn kill(&mut self, index: usize) -> Result<(), TestError> {
+        self.local.kill(index)?;
+        self.after_kill(index)
     }
 
     /// Kills all nodes at one moment.
-    pub fn kill_all(&mut self) -> Result<(), Fault> {
-        self.cluster.kill_all()?;
-        (0..self.n()).try_for_each(|index| self.buried(index))
+    pub fn kill_all(&mut self) -> Result<(), TestError> {
+        self.local.kill_all()?;
+        (0..self.n()).try_for_each(|index| self.after_kill(index))
     }
 
-    fn buried(&mut self, index: usize) -> Result<(), Fault> {
+    fn after_kill(&mut self, index: usize) -> Result<(), TestError> {
         if let Some(kills) = self.kills.get_mut(index) {
             *kills += 1;
         }
-        let Some(node) = self.cluster.nodes.get(index) else { return Ok(()) };
+        let Some(node) = self.local.nodes.get(index) else { return Ok(()) };
         if let Some(power) = &mut self.power {
             power.off(index, &node.home)?;
         }
-        self.heard.take(&node.home.join(HEARD))
+        self.statements.read_capture(&node.home.join(CAPTURE_FILE))
     }
 
     /// What a node says of itself.
     pub async fn status(&self, index: usize) -> Option<pb::StatusReply> {
-        let (status, _) = self.cluster.client(index).await?.status().await.ok()?;
+        let (status, _) = self.local.client(index).await?.status().await.ok()?;
         Some(status)
     }
 
     /// A client of some node that answers.
-    pub async fn client(&self) -> Result<Client, Fault> {
+    pub async fn client(&self) -> Result<Client, TestError> {
         let mut failed = None;
-        for node in &self.cluster.endpoints().nodes {
-            match Client::connect(&Channels::default(), node, self.cluster.chain).await {
+        for node in &self.local.endpoints().nodes {
+            match Client::connect(&Channels::default(), node, self.local.chain).await {
                 Ok(client) => return Ok(client),
                 Err(error) => failed = Some(error),
             }
         }
-        Err(failed.map_or_else(|| std::io::Error::other("no nodes").into(), Fault::Node))
+        Err(failed.map_or_else(|| std::io::Error::other("no nodes").into(), TestError::Node))
     }
 
     /// The newest certified height that some node knows.
@@ -245,7 +258,7 @@ impl Rig {
     /// Who leads the view that the cluster is in, as well as it can be known from outside.
     pub async fn leader(&self) -> Option<usize> {
         for index in 0..self.n() {
-            let Some(mut client) = self.cluster.client(index).await else { continue };
+            let Some(mut client) = self.local.client(index).await else { continue };
             let (Ok(newest), Ok((status, _))) = (client.block(0, 0, 0).await, client.status().await) else {
                 continue;
             };
@@ -259,7 +272,7 @@ impl Rig {
     }
 
     /// Waits until all nodes take part.
-    pub async fn ready(&mut self) -> Result<(), Fault> {
+    pub async fn ready(&mut self) -> Result<(), TestError> {
         let ready = |status: pb::StatusReply| status.state() == pb::NodeState::Ready && status.certified > 0;
         self.until("all nodes take part", async |rig| rig.all(ready).await).await
     }
@@ -276,7 +289,7 @@ impl Rig {
 
     /// The nodes that have a process.
     pub fn running(&self) -> impl Iterator<Item = usize> {
-        self.cluster.nodes.iter().enumerate().filter(|(_, node)| node.pid().is_some()).map(|(index, _)| index)
+        self.local.nodes.iter().enumerate().filter(|(_, node)| node.pid().is_some()).map(|(index, _)| index)
     }
 
     /// Waits until something holds; a node that ends by itself ends the wait.
@@ -284,12 +297,12 @@ impl Rig {
         &mut self,
         what: &str,
         mut holds: impl AsyncFnMut(&Self) -> bool,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), TestError> {
         let (begin, mut looks) = (Instant::now(), interval(LOOK));
         while !holds(self).await {
             looks.tick().await;
             self.check_alive()?;
-            demand(begin.elapsed() < PATIENCE, || {
+            ensure(begin.elapsed() < PATIENCE, || {
                 format!("waited {} s in vain: {what}", PATIENCE.as_secs())
             })?;
         }
@@ -297,64 +310,65 @@ impl Rig {
     }
 
     /// No node ends by itself.
-    pub fn check_alive(&mut self) -> Result<(), Fault> {
-        let Some((index, status)) = self.cluster.take_exited() else { return Ok(()) };
-        Err(Fault::Broken(format!(
+    pub fn check_alive(&mut self) -> Result<(), TestError> {
+        let Some((index, status)) = self.local.take_exited() else { return Ok(()) };
+        Err(TestError::Violation(format!(
             "{} ended by itself ({status}): {}",
             self.name(index),
-            self.last_words(index)
+            self.log_tail(index)
         )))
     }
 
     /// The last lines that a node said.
     #[must_use]
-    pub fn last_words(&self, index: usize) -> String {
-        let lines = self.lines(index, "");
+    pub fn log_tail(&self, index: usize) -> String {
+        let lines = self.log_lines(index, "");
         lines.split_at(lines.len().saturating_sub(6)).1.join("\n")
     }
 
     /// The lines of a node's log that hold this.
     #[must_use]
-    pub fn lines(&self, index: usize, what: &str) -> Vec<String> {
-        let words =
-            self.cluster.nodes.get(index).and_then(|node| std::fs::read_to_string(node.log_file()).ok());
-        words.unwrap_or_default().lines().filter(|line| line.contains(what)).map(str::to_owned).collect()
+    pub fn log_lines(&self, index: usize, what: &str) -> Vec<String> {
+        let log = self.local.nodes.get(index).and_then(|node| std::fs::read_to_string(node.log_file()).ok());
+        log.unwrap_or_default().lines().filter(|line| line.contains(what)).map(str::to_owned).collect()
     }
 
     /// How many those are.
     #[must_use]
-    pub fn said(&self, index: usize, what: &str) -> usize {
-        self.lines(index, what).len()
+    pub fn count_log_lines(&self, index: usize, what: &str) -> usize {
+        self.log_lines(index, what).len()
     }
 
     /// The end of every story, given all that was sent: all nodes have the same decisions, and so the same state; by their blocks each
     /// event was applied, and once; nobody was blamed, lost anything that was not taken from it, or said two things in one slot.
-    pub async fn settle(&mut self, sent: &Sent) -> Result<Account, Fault> {
+    pub async fn check_invariants(&mut self, sent: &Sent) -> Result<ChainSummary, TestError> {
         self.ready().await?;
-        let newest = self.agree().await?;
-        let mut account = Account::read(&mut self.client().await?, newest.height.get()).await?;
-        account.settle(sent)?;
+        let newest = self.check_agreement().await?;
+        let mut summary = ChainSummary::read(&mut self.client().await?, newest.height.get()).await?;
+        summary.check(sent)?;
         for index in 0..self.n() {
-            let lost = ["SafetyRecordLost", "store_lost"].iter().filter(|_| self.robbed != Some(index));
+            let lost = ["SafetyRecordLost", "store_lost"].iter().filter(|_| self.damaged_node != Some(index));
             for what in lost.chain(&["misbehaved"]) {
-                let times = self.said(index, what);
-                demand(times == 0, || format!("{} says {times} times: {what}", self.name(index)))?;
+                let times = self.count_log_lines(index, what);
+                ensure(times == 0, || format!("{} says {times} times: {what}", self.name(index)))?;
             }
         }
         if let Some(connection) = self.brokers.clone() {
-            let (mut control, events) = (Control::new(&connection, &self.cluster)?, account.events());
-            control.dropped = self.lied_to.then_some(0);
+            let (mut control, events) = (ControlObserver::new(&connection, &self.local)?, summary.events());
+            control.dropped = self.expects_forgeries.then_some(0);
             control.until(self, "every record is published", |control| control.has_all(events)).await?;
-            let heard = control.events.len();
-            demand(heard == events, || format!("{heard} events have a record, {events} an outcome"))?;
+            let statements = control.events.len();
+            ensure(statements == events, || {
+                format!("{statements} events have a record, {events} an outcome")
+            })?;
         }
-        self.end()?;
-        Ok(account)
+        self.check_no_equivocation()?;
+        Ok(summary)
     }
 
     /// Waits until every node has the same newest height, and demands that they have the same decision of it: through the
     /// history that it names, they agree on every height below.
-    async fn agree(&mut self) -> Result<Decision, Fault> {
+    async fn check_agreement(&mut self) -> Result<Decision, TestError> {
         let goal = self.height().await;
         self.until("all nodes come to one height", async |rig| {
             rig.all(|status| status.certified >= goal).await
@@ -362,42 +376,42 @@ impl Rig {
         .await?;
         let mut agreed: Option<Decision> = None;
         for index in self.running() {
-            let silent = || Fault::Broken(format!("{} is silent", self.name(index)));
-            let mut client = self.cluster.client(index).await.ok_or_else(silent)?;
+            let silent = || TestError::Violation(format!("{} is silent", self.name(index)));
+            let mut client = self.local.client(index).await.ok_or_else(silent)?;
             let decision = client.block(goal, 0, 0).await?.decision;
             let same = agreed.as_ref().is_none_or(|agreed| *agreed == decision);
-            demand(same, || format!("{} has another decision of height {goal}", self.name(index)))?;
+            ensure(same, || format!("{} has another decision of height {goal}", self.name(index)))?;
             agreed = Some(decision);
         }
         agreed.ok_or_else(|| std::io::Error::other("no nodes").into())
     }
 
     /// Ends all processes, and demands that nobody ever said two things in one slot.
-    fn end(&mut self) -> Result<(), Fault> {
-        self.cluster.kill_all()?;
-        for node in &self.cluster.nodes {
-            self.heard.take(&node.home.join(HEARD))?;
+    fn check_no_equivocation(&mut self) -> Result<(), TestError> {
+        self.local.kill_all()?;
+        for node in &self.local.nodes {
+            self.statements.read_capture(&node.home.join(CAPTURE_FILE))?;
         }
-        demand(self.heard.slots() > 0, || "nothing was heard of any validator".to_owned())?;
-        demand(self.heard.twice.is_empty(), || self.heard.twice.join("; "))
+        ensure(self.statements.slots() > 0, || "nothing was heard of any validator".to_owned())?;
+        ensure(self.statements.equivocations.is_empty(), || self.statements.equivocations.join("; "))
     }
 }
 
 /// What the homes of nodes say about their bus. The password has a file of its own.
 fn settings(brokers: &Connection) -> Vec<(String, String)> {
-    let open = brokers.more.iter().filter(|(name, _)| *name != SASL_PASSWORD);
+    let open = brokers.properties.iter().filter(|(name, _)| *name != SASL_PASSWORD);
     let client: Vec<_> = open.map(|(name, value)| format!("{name}={value}")).collect();
     let mut settings = vec![("kafka.brokers".to_owned(), brokers.bootstrap.clone())];
     if !client.is_empty() {
         settings.push(("kafka.client".to_owned(), client.join(",")));
-        settings.push(("kafka.password_file".to_owned(), PASSWORD.to_owned()));
+        settings.push(("kafka.password_file".to_owned(), PASSWORD_FILE.to_owned()));
     }
     settings
 }
 
 /// Each node goes to the brokers under its own name, and not as the one who may do everything there.
-fn lets_in(node: &LocalNode, password: &str) -> std::io::Result<()> {
-    std::fs::write(node.home.join(PASSWORD), password)?;
+fn set_credentials(node: &LocalNode, password: &str) -> std::io::Result<()> {
+    std::fs::write(node.home.join(PASSWORD_FILE), password)?;
     let (file, name) = (node.home.join("config.toml"), &node.plan.name);
     let settings = std::fs::read_to_string(&file)?;
     let settings = settings.replace(&format!("{USER}\"cybermesh\""), &format!("{USER}\"{name}\""));
@@ -405,7 +419,7 @@ fn lets_in(node: &LocalNode, password: &str) -> std::io::Result<()> {
 }
 
 /// A producer by its key file, which is not sealed.
-pub(crate) fn producer(file: &Path) -> Result<Producer, Fault> {
+pub(crate) fn producer(file: &Path) -> Result<Producer, TestError> {
     let sealed = || Err(SetupError::new(Code::ConfigHome, "a key is sealed", "those of the rig are not"));
     Ok(Producer::new(open_keys(file, sealed)?, NETWORK, TENANT))
 }

@@ -4,14 +4,14 @@
 
 use crate::ask::metric;
 use crate::bus::publisher;
-use crate::writers::Writers;
-use crate::{Fault, Plan, Rig, broker};
+use crate::writers::KafkaProducers;
+use crate::{Plan, TestCluster, TestError, broker};
 
 /// 850 records: some of them are fit for no block.
 const RECORDS: u64 = 850;
 
 /// A right, as the tool of Apache Kafka takes it, and what nodes say without it.
-const RIGHTS: [(&[&str], &str); 6] = [
+const ACLS: [(&[&str], &str); 6] = [
     (&["--operation", "Read", "--topic", "ai.anomalies.v1"], "Read on the topic ai.anomalies.v1"),
     (
         &[
@@ -38,34 +38,35 @@ const RIGHTS: [(&[&str], &str); 6] = [
 ];
 
 /// Gives what nodes said.
-pub async fn run(plan: &Plan) -> Result<Vec<String>, Fault> {
-    Rig::tell(plan, async |rig| refused(rig).await).await
+pub async fn run(plan: &Plan) -> Result<Vec<String>, TestError> {
+    TestCluster::run(plan, async |rig| scenario(rig).await).await
 }
 
-async fn refused(rig: &mut Rig) -> Result<Vec<String>, Fault> {
-    let (mut writers, mut control) = Writers::begin(rig).await?;
+async fn scenario(rig: &mut TestCluster) -> Result<Vec<String>, TestError> {
+    let (mut writers, mut control) = KafkaProducers::start(rig).await?;
     let mut lines = Vec::new();
-    for (right, line) in RIGHTS {
-        let said = |rig: &Rig| (0..rig.n()).flat_map(|index| rig.lines(index, line)).collect::<Vec<_>>();
-        let before = said(rig).len();
-        broker::acls(rig, "--remove", right)?;
+    for (acl, line) in ACLS {
+        let logged =
+            |rig: &TestCluster| (0..rig.n()).flat_map(|index| rig.log_lines(index, line)).collect::<Vec<_>>();
+        let before = logged(rig).len();
+        broker::acls(rig, "--remove", acl)?;
         // Whoever comes next begins a term, and whoever is back reads from the start.
         let index = publisher(rig).map_or_else(|| rig.least_killed(), |(_, index)| index);
-        let reads = rig.said(index, "\"reads\"");
+        let reads = rig.count_log_lines(index, "\"reads\"");
         rig.kill(index)?;
         rig.start_node(index)?;
         writers.write(RECORDS)?;
-        rig.until(&format!("a node says: {line}"), async |rig| said(rig).len() > before).await?;
-        broker::acls(rig, "--add", right)?;
+        rig.until(&format!("a node says: {line}"), async |rig| logged(rig).len() > before).await?;
+        broker::acls(rig, "--add", acl)?;
         rig.until("that node reads again", async |rig| {
             let wrong = metric(rig, index, "cybermesh_bus_topics_wrong").await;
-            rig.said(index, "\"reads\"") > reads && matches!(wrong, Ok(0))
+            rig.count_log_lines(index, "\"reads\"") > reads && matches!(wrong, Ok(0))
         })
         .await?;
-        writers.more(rig, &mut control, RECORDS).await?;
-        lines.extend(said(rig).pop());
+        writers.write_and_wait(rig, &mut control, RECORDS).await?;
+        lines.extend(logged(rig).pop());
     }
-    writers.all_end(rig, &mut control).await?;
-    rig.settle(&writers.careful()).await?;
+    writers.check_outcomes(rig, &mut control).await?;
+    rig.check_invariants(&writers.sent_by_correct()).await?;
     Ok(lines)
 }

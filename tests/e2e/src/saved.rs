@@ -8,25 +8,25 @@ use std::io::{BufWriter, Write as _};
 use std::path::Path;
 use std::process::Output;
 
-use cybermesh_ingest::kafka::{Place, scan};
+use cybermesh_ingest::kafka::{TopicPartition, scan};
 use cybermesh_ingest::source::Record;
 use cybermesh_verify::Topics;
 use tokio::process::Command;
 
-use crate::fault::demand;
-use crate::{Fault, Rig, broker};
+use crate::fault::ensure;
+use crate::{TestCluster, TestError, broker};
 
 /// The exit code of whoever finds something wrong.
-const WRONG: i32 = 6;
+const VERIFICATION_FAILED: i32 = 6;
 /// The topic whose record is touched.
-const TOUCHED: &str = "control.events.v1";
+const TAMPERED_TOPIC: &str = "control.events.v1";
 
 /// A record and where it stood.
-type Saved = (Place, Record);
+type Saved = (TopicPartition, Record);
 /// What is done to the record with this number, and the code it is named with; an altered one breaks one rule or another.
-type Touch = (&'static str, fn(&mut Vec<Saved>, usize), &'static str);
+type Tampering = (&'static str, fn(&mut Vec<Saved>, usize), &'static str);
 
-const TOUCHES: [Touch; 4] = [
+const TAMPERINGS: [Tampering; 4] = [
     ("removed", |all, one| drop(all.remove(one)), "record.missing"),
     ("altered", |all, one| alter(all, one), ""),
     ("moved", |all, one| all.swap(one, one + 1), "record.order"),
@@ -39,34 +39,37 @@ fn alter(all: &mut [Saved], one: usize) {
 }
 
 /// Saves all topics, ends the broker, and has them checked. Gives how many records there are.
-pub(crate) async fn check(rig: &Rig) -> Result<usize, Fault> {
+pub(crate) async fn check(rig: &TestCluster) -> Result<usize, TestError> {
     let connection = rig.brokers.clone().ok_or_else(broker::missing)?;
-    let topics = Topics::new(&rig.cluster.genesis).ok_or_else(broker::missing)?;
+    let topics = Topics::new(&rig.local.genesis).ok_or_else(broker::missing)?;
     let names: BTreeSet<_> = topics.partitions().map(|one| topics.name(one.topic).to_owned()).collect();
     let mut saved = Vec::new();
-    let take = |place: &Place, record| saved.push((place.clone(), record));
+    let take = |place: &TopicPartition, record| saved.push((place.clone(), record));
     scan(&connection, &Vec::from_iter(names), take).map_err(std::io::Error::other)?;
-    broker::goes("down")?;
+    broker::set_state("down")?;
     saved.sort_by(|(one, before), (other, after)| (one, before.offset).cmp(&(other, after.offset)));
 
-    let file = rig.cluster.folder.join("saved.records");
+    let file = rig.local.folder.join("saved.records");
     save(&file, &saved)?;
-    for (who, said) in judge(rig, &file).await? {
-        demand(said.status.success(), || format!("{who} refuses what was saved: {}", words(&said)))?;
+    for (verifier, output) in run_verifiers(rig, &file).await? {
+        ensure(output.status.success(), || format!("{verifier} refuses what was saved: {}", text(&output)))?;
     }
-    let alike = |pair: &[Saved]| matches!(pair, [(one, _), (next, _)] if one == next && one.topic == TOUCHED);
-    let touched: Vec<_> =
+    let alike =
+        |pair: &[Saved]| matches!(pair, [(one, _), (next, _)] if one == next && one.topic == TAMPERED_TOPIC);
+    let tampered: Vec<_> =
         (0..).zip(saved.windows(2)).filter(|(_, pair)| alike(pair)).map(|(one, _)| one).collect();
-    let one = touched.get(touched.len() / 2).copied();
-    let one = one.ok_or_else(|| Fault::Broken(format!("{TOUCHED} has hardly any records")))?;
-    for (what, touch, code) in TOUCHES {
-        let mut touched = saved.clone();
-        touch(&mut touched, one);
-        save(&file, &touched)?;
-        for (who, said) in judge(rig, &file).await? {
-            let (words, ended) = (words(&said), said.status.code());
-            let named = words.contains(code) && words.contains(TOUCHED);
-            demand(named && ended == Some(WRONG), || format!("{who}, one {what}: {ended:?}, {words}"))?;
+    let one = tampered.get(tampered.len() / 2).copied();
+    let one = one.ok_or_else(|| TestError::Violation(format!("{TAMPERED_TOPIC} has hardly any records")))?;
+    for (what, tamper, code) in TAMPERINGS {
+        let mut tampered = saved.clone();
+        tamper(&mut tampered, one);
+        save(&file, &tampered)?;
+        for (verifier, output) in run_verifiers(rig, &file).await? {
+            let (text, ended) = (text(&output), output.status.code());
+            let named = text.contains(code) && text.contains(TAMPERED_TOPIC);
+            ensure(named && ended == Some(VERIFICATION_FAILED), || {
+                format!("{verifier}, one {what}: {ended:?}, {text}")
+            })?;
         }
     }
     Ok(saved.len())
@@ -75,7 +78,7 @@ pub(crate) async fn check(rig: &Rig) -> Result<usize, Fault> {
 /// As `docs/bus.md` has people save them.
 fn save(file: &Path, saved: &[Saved]) -> std::io::Result<()> {
     let mut file = BufWriter::new(File::create(file)?);
-    for (Place { topic, partition }, record) in saved {
+    for (TopicPartition { topic, partition }, record) in saved {
         let value = record.value.as_deref().unwrap_or_default();
         writeln!(file, "{topic} {partition} {} {}", record.offset, value.len())?;
         file.write_all(value)?;
@@ -85,18 +88,18 @@ fn save(file: &Path, saved: &[Saved]) -> std::io::Result<()> {
 }
 
 /// What the program says, and what the client kit.
-async fn judge(rig: &Rig, file: &Path) -> Result<[(&'static str, Output); 2], Fault> {
+async fn run_verifiers(rig: &TestCluster, file: &Path) -> Result<[(&'static str, Output); 2], TestError> {
     let python = std::env::var("KAFKA_PYTHON").map_err(|_| broker::missing())?;
-    let genesis = rig.cluster.nodes.first().map(|node| node.home.join("genesis.cbor")).unwrap_or_default();
-    let chain = rig.cluster.chain.to_string();
-    let asked = |mut command: Command, words: &[&str]| {
-        command.args(words).arg(&genesis).arg(file).args(["--genesis", &chain]).output()
+    let genesis = rig.local.nodes.first().map(|node| node.home.join("genesis.cbor")).unwrap_or_default();
+    let chain = rig.local.chain.to_string();
+    let run = |mut command: Command, text: &[&str]| {
+        command.args(text).arg(&genesis).arg(file).args(["--genesis", &chain]).output()
     };
-    let program = asked(Command::new(&rig.program), &["verify", "records"]).await?;
-    let kit = asked(Command::new(python), &["-m", "cybermesh", "verify-records"]).await?;
+    let program = run(Command::new(&rig.program), &["verify", "records"]).await?;
+    let kit = run(Command::new(python), &["-m", "cybermesh", "verify-records"]).await?;
     Ok([("cybermesh", program), ("Python", kit)])
 }
 
-fn words(said: &Output) -> String {
-    [&said.stdout, &said.stderr].map(|said| String::from_utf8_lossy(said).into_owned()).concat()
+fn text(output: &Output) -> String {
+    [&output.stdout, &output.stderr].map(|output| String::from_utf8_lossy(output).into_owned()).concat()
 }

@@ -13,30 +13,30 @@ use tokio::net::{TcpSocket, TcpStream};
 use tokio::runtime::Builder;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
-use crate::fault::demand;
+use crate::fault::ensure;
 use crate::load::Load;
 use crate::rig::PATIENCE;
-use crate::{Fault, Plan, Rig, ask, listeners};
+use crate::{Plan, TestCluster, TestError, ask, listeners};
 
 /// 1,000 of each sort.
-const EACH: usize = 1000;
+const CONNECTIONS: usize = 1000;
 /// 10 s before them, and 20 s with them.
 const BEFORE: Duration = Duration::from_secs(10);
-const WITH: Duration = Duration::from_secs(20);
+const DURING: Duration = Duration::from_secs(20);
 /// 50 ms between two questions of others.
 const PAUSE: Duration = Duration::from_millis(50);
 /// 1 s between two letters.
-const LETTER: Duration = Duration::from_secs(1);
+const DRIP_INTERVAL: Duration = Duration::from_secs(1);
 /// 5 s until somebody comes back who was let go.
-const AGAIN: Duration = Duration::from_secs(5);
+const RECONNECT_INTERVAL: Duration = Duration::from_secs(5);
 /// 100 events a second, all the while.
 const RATE: u64 = 100;
 const UNDER_WAY: usize = 500;
 /// 1 MiB of what is too large, again and again.
-const LOT: usize = 1024 * 1024;
+const CHUNK_BYTES: usize = 1024 * 1024;
 
 /// How what is too large begins.
-const LARGE: [&str; 4] = [
+const OVERSIZED: [&str; 4] = [
     "POST /v1/events HTTP/1.1\r\nhost: localhost\r\ncontent-length: 1000000000000\r\n\r\n",
     "POST /v1/events HTTP/1.1\r\nhost: localhost\r\ntransfer-encoding: chunked\r\n\r\nffffffff\r\n",
     "POST /v1/events HTTP/1.1\r\nhost: localhost\r\ncontent-encoding: gzip\r\ncontent-length: 1000000\r\n\r\n",
@@ -49,95 +49,97 @@ pub struct Tally {
     /// What others waited for an answer, sorted: before, and beside the strangers.
     pub waited: [Vec<Duration>; 2],
     /// How often strangers were let go, and came again.
-    pub again: u64,
+    pub reconnects: u64,
     /// Events applied meanwhile.
     pub applied: u64,
 }
 
 /// Besieges the first node.
-pub async fn run(plan: &Plan) -> Result<Tally, Fault> {
-    listeners::raise_files()?;
-    Rig::tell(plan, besieged).await
+pub async fn run(plan: &Plan) -> Result<Tally, TestError> {
+    listeners::raise_file_limit()?;
+    TestCluster::run(plan, scenario).await
 }
 
-async fn besieged(rig: &mut Rig) -> Result<Tally, Fault> {
+async fn scenario(rig: &mut TestCluster) -> Result<Tally, TestError> {
     let mut load = Load::paced(rig, UNDER_WAY, RATE)?;
-    load.goes_on(rig, RATE).await?;
-    let before = others(rig, BEFORE).await?;
-    let node = rig.cluster.nodes.first().map(|node| node.plan.clone());
+    load.await_events(rig, RATE).await?;
+    let before = probe(rig, BEFORE).await?;
+    let node = rig.local.nodes.first().map(|node| node.plan.clone());
     let node = node.ok_or_else(|| std::io::Error::other("no nodes"))?;
     // Threads of their own: whoever else asks from here has to wait for none of them.
-    let (strangers, again) = (Builder::new_multi_thread().enable_all().build()?, Arc::new(AtomicU64::new(0)));
-    let sit = |port, begin, more| drop(strangers.spawn(sit(port, begin, more, Arc::clone(&again))));
-    for number in 0..EACH {
+    let (attackers, reconnects) =
+        (Builder::new_multi_thread().enable_all().build()?, Arc::new(AtomicU64::new(0)));
+    let attack =
+        |port, begin, more| drop(attackers.spawn(attack(port, begin, more, Arc::clone(&reconnects))));
+    for number in 0..CONNECTIONS {
         for port in [node.http, node.grpc, node.admin, node.p2p] {
-            sit(port, "", None);
+            attack(port, "", None);
         }
         for port in [node.http, node.admin] {
-            sit(port, "GET / HTTP/1.1\r\nx-slow: ", Some(vec![b'a']));
+            attack(port, "GET / HTTP/1.1\r\nx-slow: ", Some(vec![b'a']));
         }
-        if let Some(begin) = LARGE.get(number) {
-            sit(node.http, begin, Some(vec![b'a'; LOT]));
-            sit(node.grpc, "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", Some(vec![0xff; LOT]));
+        if let Some(begin) = OVERSIZED.get(number) {
+            attack(node.http, begin, Some(vec![b'a'; CHUNK_BYTES]));
+            attack(node.grpc, "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", Some(vec![0xff; CHUNK_BYTES]));
         }
     }
-    let beside = others(rig, WITH).await?;
+    let during = probe(rig, DURING).await?;
     let broken = load.count().broken.load(Ordering::Relaxed);
-    demand(broken == 0, || format!("{broken} streams of events broke"))?;
-    strangers.shutdown_background();
-    let again = again.load(Ordering::Relaxed);
-    let applied = rig.settle(&load.finish().await?).await?.applied;
-    Ok(Tally { waited: [before, beside], again, applied })
+    ensure(broken == 0, || format!("{broken} streams of events broke"))?;
+    attackers.shutdown_background();
+    let reconnects = reconnects.load(Ordering::Relaxed);
+    let applied = rig.check_invariants(&load.finish().await?).await?.applied;
+    Ok(Tally { waited: [before, during], reconnects, applied })
 }
 
 /// Others ask, each time by a connection of its own; gives what they waited, sorted.
-async fn others(rig: &mut Rig, time: Duration) -> Result<Vec<Duration>, Fault> {
-    let silent = |what: &str| Fault::Broken(format!("somebody else had no answer from {what}"));
-    let node = rig.cluster.nodes.first().map(|node| node.plan.clone()).ok_or_else(|| silent("anybody"))?;
+async fn probe(rig: &mut TestCluster, time: Duration) -> Result<Vec<Duration>, TestError> {
+    let silent = |what: &str| TestError::Violation(format!("somebody else had no answer from {what}"));
+    let node = rig.local.nodes.first().map(|node| node.plan.clone()).ok_or_else(|| silent("anybody"))?;
     let (begin, mut pause, mut waited) = (Instant::now(), interval(PAUSE), Vec::new());
     while begin.elapsed() < time {
         pause.tick().await;
         rig.check_alive()?;
-        let asked = Instant::now();
+        let sent = Instant::now();
         let answered = async {
             for (port, path) in [(node.http, "/v1/status"), (node.admin, "/readyz")] {
                 let head = ask::get(port, path).await?.next_line().await?;
-                demand(head.is_some_and(|head| head.ends_with("200 OK")), || {
+                ensure(head.is_some_and(|head| head.ends_with("200 OK")), || {
                     format!("{port}{path} is shut")
                 })?;
             }
             rig.status(0).await.ok_or_else(|| silent("the API"))
         };
         timeout(PATIENCE, answered).await.map_err(|_| silent("a node in time"))??;
-        waited.push(asked.elapsed());
+        waited.push(sent.elapsed());
     }
     waited.sort_unstable();
     Ok(waited)
 }
 
 /// Sits there, and comes back when it is let go.
-async fn sit(port: SocketAddr, begin: &'static str, more: Option<Vec<u8>>, again: Arc<AtomicU64>) {
-    let (mut letters, mut returns) = (interval(LETTER), interval(AGAIN));
+async fn attack(port: SocketAddr, begin: &'static str, more: Option<Vec<u8>>, reconnects: Arc<AtomicU64>) {
+    let (mut drips, mut returns) = (interval(DRIP_INTERVAL), interval(RECONNECT_INTERVAL));
     returns.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         returns.tick().await;
-        let Ok(mut link) = elsewhere(port).await else { continue };
+        let Ok(mut link) = connect_as_attacker(port).await else { continue };
         let mut alive = link.write_all(begin.as_bytes()).await.is_ok();
         while alive {
             alive = match &more {
                 Some(more) => {
-                    letters.tick().await;
+                    drips.tick().await;
                     link.write_all(more).await.is_ok()
                 }
                 None => matches!(link.read(&mut [0]).await, Ok(1..)),
             };
         }
-        again.fetch_add(1, Ordering::Relaxed);
+        reconnects.fetch_add(1, Ordering::Relaxed);
     }
 }
 
 /// A connection from an address that is not that of others.
-async fn elsewhere(port: SocketAddr) -> std::io::Result<TcpStream> {
+async fn connect_as_attacker(port: SocketAddr) -> std::io::Result<TcpStream> {
     let socket = TcpSocket::new_v4()?;
     socket.bind(SocketAddr::from(([127, 0, 0, 2], 0)))?;
     socket.connect(port).await

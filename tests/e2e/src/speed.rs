@@ -9,19 +9,19 @@ use std::time::{Duration, Instant};
 use cybermesh::local::processor_us;
 use cybermesh::produce::Producer;
 use cybermesh_ingest::kafka::{
-    Connection, Consumer, Place, Polled, Reader, Sender, Wanted, outcome, prepare,
+    Connection, Polled, Reader, Sender, TopicPartition, TopicSpec, VerifyingConsumer, ensure_topics, outcome,
 };
-use cybermesh_ingest::source::{Record, claim};
+use cybermesh_ingest::source::{Record, event_meta};
 use cybermesh_keys::{Fast, Signer as _};
 use cybermesh_proto::ItemId;
 use cybermesh_verify::Topics;
 
-use crate::account::Account;
-use crate::fault::demand;
+use crate::account::ChainSummary;
+use crate::fault::ensure;
 use crate::lane::finding;
 use crate::rig::PATIENCE;
 use crate::writers::TOPIC;
-use crate::{Fault, Plan, Rig, broker};
+use crate::{Plan, TestCluster, TestError, broker};
 
 /// A topic of plain records, for what the broker takes by itself.
 const PLAIN: &str = "plain";
@@ -42,67 +42,68 @@ pub struct Tally {
     /// From the making of an event to the time of its block, sorted.
     pub blocks: Vec<Duration>,
     /// From the time of the last event until all had their record.
-    pub behind: Duration,
+    pub drain: Duration,
     /// Processor time in µs for each event: nodes, the broker, this program.
-    pub processors: Vec<(String, u64)>,
+    pub cpu_times: Vec<(String, u64)>,
 }
 
 /// So many events a second.
-pub async fn run(plan: &Plan, rate: u64, seconds: u64) -> Result<Tally, Fault> {
-    Rig::tell(plan, async |rig| measure(rig, rate.max(1), seconds).await).await
+pub async fn run(plan: &Plan, rate: u64, seconds: u64) -> Result<Tally, TestError> {
+    TestCluster::run(plan, async |rig| measure(rig, rate.max(1), seconds).await).await
 }
 
-async fn measure(rig: &mut Rig, rate: u64, seconds: u64) -> Result<Tally, Fault> {
+async fn measure(rig: &mut TestCluster, rate: u64, seconds: u64) -> Result<Tally, TestError> {
     let connection = rig.brokers.clone().ok_or_else(broker::missing)?;
-    let begun = async |rig: &Rig| (0..rig.n()).all(|one| rig.said(one, "\"reads\"") > 0);
+    let begun = async |rig: &TestCluster| (0..rig.n()).all(|one| rig.count_log_lines(one, "\"reads\"") > 0);
     rig.until("nodes read", begun).await?;
-    let wanted = Wanted { name: PLAIN.to_owned(), partitions: 1, exactly: true, forever: false };
-    let wrong = prepare(&connection, &[wanted]).await.map_err(std::io::Error::other)?;
-    demand(wrong.is_empty(), || wrong.join("; "))?;
+    let wanted =
+        TopicSpec { name: PLAIN.to_owned(), partitions: 1, exact_partitions: true, retain_forever: false };
+    let wrong = ensure_topics(&connection, &[wanted]).await.map_err(std::io::Error::other)?;
+    ensure(wrong.is_empty(), || wrong.join("; "))?;
     let count = rate * seconds;
     let pace = |number: u64| Duration::from_nanos(number * 1_000_000_000 / rate);
 
     let mut plain = Plain::new(&connection)?;
-    plain.keeps(pace, WARM_SECONDS * rate)?;
-    let (plain, _) = plain.keeps(pace, count)?;
+    plain.measure(pace, WARM_SECONDS * rate)?;
+    let (plain, _) = plain.measure(pace, count)?;
     let mut events = Events::new(rig, &connection)?;
     // A virtual machine learns its work by doing it.
-    events.keeps(pace, WARM_SECONDS * rate)?;
-    let before = processors(rig)?;
-    let (events, behind) = events.keeps(pace, count)?;
-    let spent = before.into_iter().zip(processors(rig)?);
-    let processors = spent.map(|((name, before), (_, now))| (name, (now - before) / count.max(1))).collect();
+    events.measure(pace, WARM_SECONDS * rate)?;
+    let before = cpu_times(rig)?;
+    let (events, drain) = events.measure(pace, count)?;
+    let spent = before.into_iter().zip(cpu_times(rig)?);
+    let cpu_times = spent.map(|((name, before), (_, now))| (name, (now - before) / count.max(1))).collect();
     let height = rig.height().await;
-    let mut blocks = Account::read(&mut rig.client().await?, height).await?.waited;
+    let mut blocks = ChainSummary::read(&mut rig.client().await?, height).await?.latencies;
     blocks.sort_unstable();
-    Ok(Tally { plain, events, blocks, behind, processors })
+    Ok(Tally { plain, events, blocks, drain, cpu_times })
 }
 
 /// What is written and read at once.
-trait Way {
+trait RoundTrip {
     /// Writes number so-and-so.
-    fn write(&mut self, number: u64) -> Result<(), Fault>;
+    fn write(&mut self, number: u64) -> Result<(), TestError>;
 
     /// Reads for a moment: which numbers came.
-    fn read(&mut self) -> Result<Vec<u64>, Fault>;
+    fn read(&mut self) -> Result<Vec<u64>, TestError>;
 
     /// Writes each number at its time, whatever came of those before. Gives what each took, sorted, and the time from the last one's to
     /// the end of all.
-    fn keeps(
+    fn measure(
         &mut self,
         pace: impl Fn(u64) -> Duration,
         count: u64,
-    ) -> Result<(Vec<Duration>, Duration), Fault> {
+    ) -> Result<(Vec<Duration>, Duration), TestError> {
         let (begin, mut written, mut times) = (Instant::now(), 0, Vec::new());
         while (times.len() as u64) < count {
             while written < count && pace(written) <= begin.elapsed() {
                 self.write(written)?;
                 written += 1;
             }
-            let came = self.read()?;
+            let received = self.read()?;
             let now = begin.elapsed();
-            times.extend(came.into_iter().map(|number| now.saturating_sub(pace(number))));
-            demand(now < pace(count) + PATIENCE, || format!("{} of {count} came", times.len()))?;
+            times.extend(received.into_iter().map(|number| now.saturating_sub(pace(number))));
+            ensure(now < pace(count) + PATIENCE, || format!("{} of {count} came", times.len()))?;
         }
         times.sort_unstable();
         Ok((times, begin.elapsed().saturating_sub(pace(count))))
@@ -117,43 +118,45 @@ struct Plain {
 }
 
 impl Plain {
-    fn new(connection: &Connection) -> Result<Self, Fault> {
+    fn new(connection: &Connection) -> Result<Self, TestError> {
         let reader = Reader::new(connection, "cybermesh-judge", true).map_err(std::io::Error::other)?;
-        reader.read(&Place { topic: PLAIN.to_owned(), partition: 0 }, 0).map_err(std::io::Error::other)?;
+        reader
+            .assign(&TopicPartition { topic: PLAIN.to_owned(), partition: 0 }, 0)
+            .map_err(std::io::Error::other)?;
         let writer = Sender::new(connection).map_err(std::io::Error::other)?;
         Ok(Self { writer, reader, under_way: VecDeque::new() })
     }
 }
 
-impl Way for Plain {
-    fn write(&mut self, number: u64) -> Result<(), Fault> {
+impl RoundTrip for Plain {
+    fn write(&mut self, number: u64) -> Result<(), TestError> {
         self.under_way.push_back(number);
         let record = Record { value: Some(vec![7; PAYLOAD]), ..Record::default() };
         Ok(self.writer.send(PLAIN, &record, 0).map_err(std::io::Error::other)?)
     }
 
-    fn read(&mut self) -> Result<Vec<u64>, Fault> {
-        let mut came = Vec::new();
+    fn read(&mut self) -> Result<Vec<u64>, TestError> {
+        let mut received = Vec::new();
         while let Polled::Record(..) = self.reader.poll(WAIT).map_err(std::io::Error::other)? {
-            came.extend(self.under_way.pop_front());
+            received.extend(self.under_way.pop_front());
         }
-        self.writer.acknowledged();
-        Ok(came)
+        self.writer.delivery_reports();
+        Ok(received)
     }
 }
 
 struct Events {
     producers: Vec<Producer>,
     writer: Sender,
-    consumer: Consumer,
+    consumer: VerifyingConsumer,
     under_way: BTreeMap<ItemId, u64>,
 }
 
 impl Events {
-    fn new(rig: &Rig, connection: &Connection) -> Result<Self, Fault> {
-        let genesis = &rig.cluster.genesis;
+    fn new(rig: &TestCluster, connection: &Connection) -> Result<Self, TestError> {
+        let genesis = &rig.local.genesis;
         let topics = Topics::new(genesis).ok_or_else(broker::missing)?;
-        let consumer = Consumer::new(connection, "cybermesh-judge", genesis.clone(), topics);
+        let consumer = VerifyingConsumer::new(connection, "cybermesh-judge", genesis.clone(), topics);
         Ok(Self {
             producers: rig.producers()?,
             writer: Sender::new(connection).map_err(std::io::Error::other)?,
@@ -163,8 +166,8 @@ impl Events {
     }
 }
 
-impl Way for Events {
-    fn write(&mut self, number: u64) -> Result<(), Fault> {
+impl RoundTrip for Events {
+    fn write(&mut self, number: u64) -> Result<(), TestError> {
         self.producers.rotate_left(1);
         let Some(producer) = self.producers.last_mut() else { return Ok(()) };
         let mut event = finding(number);
@@ -172,13 +175,13 @@ impl Way for Events {
         let key = producer.keys.bundle().kid().0.as_bytes().to_vec();
         let value = producer.sign(event).map_err(std::io::Error::other)?;
         let record = Record { key: Some(key), value: Some(value), ..Record::default() };
-        let id = claim(&record).map_err(|refusal| Fault::Broken(refusal.to_string()))?.id;
+        let id = event_meta(&record).map_err(|refusal| TestError::Violation(refusal.to_string()))?.id;
         self.under_way.insert(id, number);
         Ok(self.writer.send(TOPIC, &record, 0).map_err(std::io::Error::other)?)
     }
 
-    fn read(&mut self) -> Result<Vec<u64>, Fault> {
-        self.writer.acknowledged();
+    fn read(&mut self) -> Result<Vec<u64>, TestError> {
+        self.writer.delivery_reports();
         let read = self.consumer.read(WAIT, &Fast).map_err(std::io::Error::other)?;
         let ended = read.iter().filter_map(|read| outcome(&read.value));
         Ok(ended.filter_map(|(id, _)| self.under_way.remove(&id)).collect())
@@ -186,12 +189,12 @@ impl Way for Events {
 }
 
 /// What each process has used so far.
-fn processors(rig: &Rig) -> Result<Vec<(String, u64)>, Fault> {
+fn cpu_times(rig: &TestCluster) -> Result<Vec<(String, u64)>, TestError> {
     let folder = std::env::var("KAFKA_FOLDER").map_err(|_| broker::missing())?;
     let pid = std::fs::read_to_string(format!("{folder}/pid"))?;
     let mut all = vec![("the broker".to_owned(), pid.trim().to_owned())];
     let nodes =
-        rig.cluster.nodes.iter().filter_map(|node| Some((node.plan.name.clone(), node.pid()?.to_string())));
+        rig.local.nodes.iter().filter_map(|node| Some((node.plan.name.clone(), node.pid()?.to_string())));
     all.extend(nodes);
     all.push(("this program".to_owned(), "self".to_owned()));
     Ok(all.into_iter().map(|(name, pid)| (name, processor_us(&pid).unwrap_or_default())).collect())

@@ -8,7 +8,7 @@ use cybermesh::local::processor_us;
 use tokio::time::interval;
 
 use crate::load::Load;
-use crate::{Fault, Plan, Rig};
+use crate::{Plan, TestCluster, TestError};
 
 /// 30 s without a load, at first.
 const IDLE: Duration = Duration::from_secs(30);
@@ -23,16 +23,16 @@ const UNDER_WAY: usize = 500;
 #[derive(Clone, Debug, Default)]
 pub struct Tally {
     /// Each node without a load.
-    pub idle: Vec<Used>,
+    pub idle: Vec<Usage>,
     /// Each node under the load.
-    pub busy: Vec<Used>,
+    pub busy: Vec<Usage>,
     /// Events applied, once each.
     pub applied: u64,
 }
 
 /// What a node used in a while.
 #[derive(Clone, Copy, Debug)]
-pub struct Used {
+pub struct Usage {
     /// Processor time, in % of a core.
     pub processor: f64,
     /// Resident memory at the end, in MB.
@@ -42,21 +42,21 @@ pub struct Used {
 }
 
 /// So many minutes at so many events a second.
-pub async fn run(plan: &Plan, minutes: u64, rate: u64) -> Result<Tally, Fault> {
-    Rig::tell(plan, async |rig| measure(rig, minutes, rate).await).await
+pub async fn run(plan: &Plan, minutes: u64, rate: u64) -> Result<Tally, TestError> {
+    TestCluster::run(plan, async |rig| measure(rig, minutes, rate).await).await
 }
 
-async fn measure(rig: &mut Rig, minutes: u64, rate: u64) -> Result<Tally, Fault> {
+async fn measure(rig: &mut TestCluster, minutes: u64, rate: u64) -> Result<Tally, TestError> {
     let idle = watch(rig, IDLE).await?;
     let mut load = Load::paced(rig, UNDER_WAY, rate)?;
     let busy = watch(rig, Duration::from_secs(60 * minutes)).await?;
-    let applied = rig.settle(&load.finish().await?).await?.applied;
+    let applied = rig.check_invariants(&load.finish().await?).await?.applied;
     Ok(Tally { idle, busy, applied })
 }
 
 /// Looks at all nodes for a while.
-async fn watch(rig: &mut Rig, time: Duration) -> Result<Vec<Used>, Fault> {
-    let pids: Vec<_> = rig.cluster.nodes.iter().filter_map(|node| node.pid()).collect();
+async fn watch(rig: &mut TestCluster, time: Duration) -> Result<Vec<Usage>, TestError> {
+    let pids: Vec<_> = rig.local.nodes.iter().filter_map(|node| node.pid()).collect();
     let processor = || pids.iter().map(|pid| processor_us(&pid.to_string()).unwrap_or_default());
     let (begin, before, mut looks) = (Instant::now(), processor().collect::<Vec<_>>(), interval(LOOK));
     let mut memory = vec![Vec::new(); pids.len()];
@@ -68,7 +68,7 @@ async fn watch(rig: &mut Rig, time: Duration) -> Result<Vec<Used>, Fault> {
         }
     }
     let spent = before.iter().zip(processor()).map(|(before, now)| Duration::from_micros(now - before));
-    let used = spent.zip(&memory).map(|(spent, memory)| Used {
+    let used = spent.zip(&memory).map(|(spent, memory)| Usage {
         processor: 100.0 * spent.div_duration_f64(begin.elapsed()),
         memory: memory.last().map(|(_, memory)| *memory).unwrap_or_default(),
         growth: growth(memory),
@@ -77,7 +77,7 @@ async fn watch(rig: &mut Rig, time: Duration) -> Result<Vec<Used>, Fault> {
 }
 
 /// Memory of a process, as Linux tells it: what is resident now, or the most that ever was.
-pub(crate) fn memory_mb(pid: u32, which: &str) -> Result<f64, Fault> {
+pub(crate) fn memory_mb(pid: u32, which: &str) -> Result<f64, TestError> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
     let line = status.lines().find_map(|line| line.strip_prefix(which));
     let kib = line.and_then(|line| line.split_whitespace().next()?.parse::<f64>().ok());

@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 use tokio::time::interval;
 
 use crate::bus::publisher;
-use crate::fault::demand;
+use crate::fault::ensure;
 use crate::rig::PATIENCE;
-use crate::{Fault, Rig};
+use crate::{TestCluster, TestError};
 
 /// Has nodes say their steps, and when they hold a certificate.
-pub(crate) const SAID: (&str, &str) =
+pub(crate) const LOG_LEVEL: (&str, &str) =
     ("log.level", "info,cybermesh::bus=debug,cybermesh_ingest::kafka=debug,cybermesh_engine::apply=debug");
 /// 1 ms between two looks: a step lasts a few at least.
 const LOOK: Duration = Duration::from_millis(1);
@@ -28,58 +28,58 @@ pub enum Step {
     /// It has the broker end the transaction.
     Commit,
     /// It reads what stands already.
-    ReadOn,
+    Scan,
     /// It tells the chain how far records stand.
     Report,
 }
 
 impl Step {
     /// All of them.
-    pub const ALL: [Self; 5] = [Self::Produce, Self::Fence, Self::Commit, Self::ReadOn, Self::Report];
+    pub const ALL: [Self; 5] = [Self::Produce, Self::Fence, Self::Commit, Self::Scan, Self::Report];
 
     const fn line(self) -> &'static str {
         match self {
             Self::Produce => r#""step":"produce""#,
             Self::Fence => r#""step":"fence""#,
             Self::Commit => r#""step":"commit""#,
-            Self::ReadOn => r#""step":"read_on""#,
+            Self::Scan => r#""step":"read_on""#,
             Self::Report => r#""step":"report""#,
         }
     }
 }
 
 /// Waits for a step that has not begun yet.
-pub(crate) struct Expected {
+pub(crate) struct StepWatcher {
     step: Step,
     /// Nodes that may take it, with their words and how much of these is old.
     nodes: Vec<(usize, PathBuf, u64)>,
 }
 
-impl Expected {
+impl StepWatcher {
     /// From now on. Who publishes already has its beginning behind itself: killed, it, or the next one, begins anew.
-    pub(crate) fn of(step: Step, rig: &mut Rig) -> Result<Self, Fault> {
+    pub(crate) fn start(step: Step, rig: &mut TestCluster) -> Result<Self, TestError> {
         let holder = publisher(rig).map(|(_, index)| index);
-        if let (Step::Fence | Step::ReadOn, Some(index)) = (step, holder) {
+        if let (Step::Fence | Step::Scan, Some(index)) = (step, holder) {
             rig.kill(index)?;
             rig.start_node(index)?;
         }
         // All nodes report; the others say the rest in their own terms alone.
         let may = |index: &usize| step != Step::Report || holder.is_none_or(|holder| holder == *index);
-        let words = |index: usize| {
-            let words = rig.cluster.nodes.get(index)?.log_file();
-            let old = std::fs::metadata(&words).map_or(0, |file| file.len());
-            Some((index, words, old))
+        let log = |index: usize| {
+            let log = rig.local.nodes.get(index)?.log_file();
+            let old = std::fs::metadata(&log).map_or(0, |file| file.len());
+            Some((index, log, old))
         };
-        Ok(Self { step, nodes: rig.running().filter(may).filter_map(words).collect() })
+        Ok(Self { step, nodes: rig.running().filter(may).filter_map(log).collect() })
     }
 
     /// Gives the node that takes it now.
-    pub(crate) async fn seen(mut self, rig: &mut Rig) -> Result<usize, Fault> {
+    pub(crate) async fn wait(mut self, rig: &mut TestCluster) -> Result<usize, TestError> {
         let (begin, mut looks) = (Instant::now(), interval(LOOK));
         loop {
-            for (index, words, old) in &mut self.nodes {
+            for (index, log, old) in &mut self.nodes {
                 let mut new = Vec::new();
-                let mut file = File::open(words)?;
+                let mut file = File::open(log)?;
                 file.seek(SeekFrom::Start(*old))?;
                 file.read_to_end(&mut new)?;
                 // A line that is not whole yet is read again.
@@ -97,7 +97,7 @@ impl Expected {
             }
             looks.tick().await;
             rig.check_alive()?;
-            demand(begin.elapsed() < PATIENCE, || format!("nobody came to the step {:?}", self.step))?;
+            ensure(begin.elapsed() < PATIENCE, || format!("nobody came to the step {:?}", self.step))?;
         }
     }
 }

@@ -12,9 +12,9 @@ use cybermesh_proto::message::record_from_bytes;
 use sha2::{Digest as _, Sha256};
 
 use crate::ask::metric;
-use crate::fault::demand;
+use crate::fault::ensure;
 use crate::load::Load;
-use crate::{Fault, Plan, Rig, broker};
+use crate::{Plan, TestCluster, TestError, broker};
 
 /// What is read there and here.
 const TOPIC: &str = "control.events.v1";
@@ -25,36 +25,36 @@ const UNDER_WAY: usize = 100;
 #[derive(Clone, Debug, Default)]
 pub struct Tally {
     /// Events that each of them told.
-    pub told: usize,
+    pub received: usize,
     /// Kills of each node.
     pub kills: Vec<u64>,
 }
 
 /// Spreads so many kills over so many events.
-pub async fn run(plan: &Plan, kills: u64, events: u64) -> Result<Tally, Fault> {
-    Rig::tell(plan, async |rig| watched(rig, kills, events).await).await
+pub async fn run(plan: &Plan, kills: u64, events: u64) -> Result<Tally, TestError> {
+    TestCluster::run(plan, async |rig| scenario(rig, kills, events).await).await
 }
 
-async fn watched(rig: &mut Rig, kills: u64, events: u64) -> Result<Tally, Fault> {
-    let nodes: Vec<_> = rig.cluster.nodes.iter().map(|node| format!("http://{}", node.plan.http)).collect();
-    let folder = rig.cluster.folder.clone();
+async fn scenario(rig: &mut TestCluster, kills: u64, events: u64) -> Result<Tally, TestError> {
+    let nodes: Vec<_> = rig.local.nodes.iter().map(|node| format!("http://{}", node.plan.http)).collect();
+    let folder = rig.local.folder.clone();
     let mut readers = [
         Reader::start(&folder, "browser", nodes.get(..1).unwrap_or_default())?,
         Reader::start(&folder, "kit", &nodes)?,
     ];
-    let mut load = Load::begin(rig, UNDER_WAY)?;
+    let mut load = Load::start(rig, UNDER_WAY)?;
     for reader in &mut readers {
-        rig.until("somebody listens", async |_| !reader.told().is_empty() || reader.has_ended()).await?;
+        rig.until("somebody listens", async |_| !reader.received().is_empty() || reader.has_ended()).await?;
     }
     for kill in 0..kills {
-        load.goes_on(rig, events / (kills + 1)).await?;
+        load.await_events(rig, events / (kills + 1)).await?;
         // The browser's node above all.
         let index = if kill % 2 == 0 { 0 } else { rig.least_killed() };
         rig.kill(index)?;
         rig.start_node(index)?;
         rig.ready().await?;
     }
-    load.goes_on(rig, events.saturating_sub(load.done())).await?;
+    load.await_events(rig, events.saturating_sub(load.done())).await?;
     let sent = load.finish().await?;
     rig.until("every record is published", async |rig| {
         matches!(metric(rig, 0, "cybermesh_bus_behind").await, Ok(0))
@@ -62,32 +62,33 @@ async fn watched(rig: &mut Rig, kills: u64, events: u64) -> Result<Tally, Fault>
     .await?;
     let published = published(rig)?;
     for reader in &mut readers {
-        rig.until(reader.name, async |_| reader.told().len() >= published.len() || reader.has_ended())
+        rig.until(reader.name, async |_| reader.received().len() >= published.len() || reader.has_ended())
             .await?;
-        let told = reader.told();
-        let same = told.iter().zip(&published).take_while(|(told, published)| told == published).count();
-        demand(told == published, || {
+        let received = reader.received();
+        let same =
+            received.iter().zip(&published).take_while(|(received, published)| received == published).count();
+        ensure(received == published, || {
             format!(
                 "{} told {} of {} events, the first {same} alike",
                 reader.name,
-                told.len(),
+                received.len(),
                 published.len()
             )
         })?;
     }
-    rig.settle(&sent).await?;
-    Ok(Tally { told: published.len(), kills: rig.kills.clone() })
+    rig.check_invariants(&sent).await?;
+    Ok(Tally { received: published.len(), kills: rig.kills.clone() })
 }
 
 /// The hashes of all records of events, in the order of their blocks.
-fn published(rig: &Rig) -> Result<Vec<String>, Fault> {
+fn published(rig: &TestCluster) -> Result<Vec<String>, TestError> {
     let connection = rig.brokers.clone().ok_or_else(broker::missing)?;
     let mut all = Vec::new();
     scan(&connection, &[TOPIC.to_owned()], |_, record| all.extend(record.value))
         .map_err(std::io::Error::other)?;
     let placed = |value: Vec<u8>| {
         let record = record_from_bytes(&value).map_err(std::io::Error::other)?;
-        Ok::<_, Fault>(((record.height, record.index), format!("{:x}", Sha256::digest(&value))))
+        Ok::<_, TestError>(((record.height, record.index), format!("{:x}", Sha256::digest(&value))))
     };
     let mut all = all.into_iter().map(placed).collect::<Result<Vec<_>, _>>()?;
     all.sort();
@@ -97,24 +98,24 @@ fn published(rig: &Rig) -> Result<Vec<String>, Fault> {
 /// Somebody who listens, with what he wrote down.
 struct Reader {
     name: &'static str,
-    words: PathBuf,
+    output: PathBuf,
     process: Child,
 }
 
 impl Reader {
-    fn start(folder: &Path, name: &'static str, nodes: &[String]) -> Result<Self, Fault> {
+    fn start(folder: &Path, name: &'static str, nodes: &[String]) -> Result<Self, TestError> {
         let python = std::env::var("KAFKA_PYTHON").map_err(|_| broker::missing())?;
-        let words = folder.join(name);
+        let output = folder.join(name);
         let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("follow.py");
         let mut command = Command::new(python);
-        let process = command.arg(script).arg(name).args(nodes).stdout(File::create(&words)?).spawn()?;
-        Ok(Self { name, words, process })
+        let process = command.arg(script).arg(name).args(nodes).stdout(File::create(&output)?).spawn()?;
+        Ok(Self { name, output, process })
     }
 
     /// The hashes of what he heard.
-    fn told(&self) -> Vec<String> {
-        let words = std::fs::read_to_string(&self.words).unwrap_or_default();
-        words.lines().filter_map(|line| Some(line.split_once(' ')?.1.to_owned())).collect()
+    fn received(&self) -> Vec<String> {
+        let output = std::fs::read_to_string(&self.output).unwrap_or_default();
+        output.lines().filter_map(|line| Some(line.split_once(' ')?.1.to_owned())).collect()
     }
 
     fn has_ended(&mut self) -> bool {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use cybermesh_e2e::steady::{self, Used};
+use cybermesh_e2e::steady::{self, Usage};
 use cybermesh_e2e::{
     asleep, away, bus, cheat, flood, kills, late, leader, liar, listeners, outage, plain, siege, speed,
     streams, topics,
@@ -16,16 +16,19 @@ pub(super) fn tally(tally: &kills::Tally) -> Table {
         ("events applied", format!("{}; lost 0, twice 0, by list", tally.applied)),
         ("under load", format!("{} s", tally.seconds)),
         ("kills of each node", format!("{:?}, {} meant for the leader", tally.kills, tally.leaders)),
-        ("streams that broke", format!("{}; {} events went to another node", tally.broken, tally.again)),
-        ("copies without effect", tally.copies.to_string()),
+        ("streams that broke", format!("{}; {} events went to another node", tally.broken, tally.resent)),
+        ("copies without effect", tally.duplicates.to_string()),
         ("blocks read with proofs", format!("{}, {} with items", tally.blocks.0, tally.blocks.1)),
-        ("messages compared", format!("{} in {} slots; none differs", tally.heard.0, tally.heard.1)),
+        (
+            "messages compared",
+            format!("{} in {} slots; none differs", tally.statements.0, tally.statements.1),
+        ),
     ]
 }
 
 pub(super) fn records(tally: &bus::Tally) -> Table {
     vec![
-        ("events sent", format!("{}; {} of them unfit for a block", tally.sent, tally.dead)),
+        ("events sent", format!("{}; {} of them unfit for a block", tally.sent, tally.invalid)),
         ("applied, rejected", format!("{}, {}; each once, by list", tally.applied, tally.rejected)),
         ("dead letters", tally.letters.to_string()),
         ("records", format!("{}, proven and without a gap", tally.records)),
@@ -48,7 +51,7 @@ pub(super) fn streams(tally: &streams::Tally) -> Table {
     vec![
         (
             "events told",
-            format!("{}, to a browser and to the client kit, each once, as Kafka has them", tally.told),
+            format!("{}, to a browser and to the client kit, each once, as Kafka has them", tally.received),
         ),
         ("kills of each node", format!("{:?}", tally.kills)),
     ]
@@ -61,7 +64,7 @@ pub(super) fn listeners(tally: &listeners::Tally) -> Table {
         ("from certificate to reader", spread(&tally.delays)),
         ("processor", format!("{second:.0} µs a second for each stream, {event:.1} µs for each event in it")),
         ("memory for each stream", format!("{:.0} KB", tally.memory)),
-        ("who never read", format!("{}, all let go", tally.deaf)),
+        ("who never read", format!("{}, all let go", tally.stalled)),
     ]
 }
 
@@ -70,7 +73,7 @@ pub(super) fn siege(tally: &siege::Tally) -> Table {
     vec![
         ("others had their answers", spread(before)),
         ("beside the strangers", spread(beside)),
-        ("strangers were let go", format!("{} times", tally.again)),
+        ("strangers were let go", format!("{} times", tally.reconnects)),
         ("events applied", format!("{}; no stream of them broke", tally.applied)),
     ]
 }
@@ -88,7 +91,7 @@ pub(super) fn lates(tally: &late::Tally) -> Table {
     let [before, most] = tally.memory;
     vec![
         ("events", format!("{}, {} of them late; each once, by list", tally.events, tally.late)),
-        ("until all had their record", format!("{} s", tally.behind.as_secs())),
+        ("until all had their record", format!("{} s", tally.catch_up.as_secs())),
         ("most memory of a node", format!("{most:.0} MB, {before:.0} before")),
     ]
 }
@@ -97,7 +100,7 @@ pub(super) fn lies(tally: &liar::Tally) -> Table {
     vec![
         ("events", format!("{}; each once, by list", tally.events)),
         ("records dropped", tally.dropped.to_string()),
-        ("named by each node", format!("{:?}", tally.named)),
+        ("named by each node", format!("{:?}", tally.logged)),
         ("behind open transactions", format!("{} s", tally.waited.as_secs())),
     ]
 }
@@ -105,7 +108,7 @@ pub(super) fn lies(tally: &liar::Tally) -> Table {
 pub(super) fn cheats(tally: &cheat::Tally) -> Table {
     vec![
         ("events", format!("{}; each once, by list", tally.events)),
-        ("records called unfit", tally.lies.to_string()),
+        ("records called unfit", tally.false_dead_letters.to_string()),
         ("until all were decided", spread(&tally.waited)),
     ]
 }
@@ -115,7 +118,7 @@ pub(super) fn floods(tally: &flood::Tally) -> Table {
     vec![
         ("what others waited", format!("{before} ms before, {beside} ms beside it")),
         ("what it still lagged by then", format!("{} records", tally.lag)),
-        ("until nobody lagged", format!("{} s", tally.gone.as_secs())),
+        ("until nobody lagged", format!("{} s", tally.drained.as_secs())),
     ]
 }
 
@@ -127,12 +130,12 @@ pub(super) fn changes(tally: &topics::Tally) -> Table {
 }
 
 pub(super) fn speeds(tally: &speed::Tally) -> Table {
-    let each = tally.processors.iter().map(|(name, us)| format!("{name} {us}"));
+    let each = tally.cpu_times.iter().map(|(name, us)| format!("{name} {us}"));
     vec![
         ("plain records", spread(&tally.plain)),
         ("events to their blocks", spread(&tally.blocks)),
         ("and to proven records", spread(&tally.events)),
-        ("all had theirs after", format!("{} ms", tally.behind.as_millis())),
+        ("all had theirs after", format!("{} ms", tally.drain.as_millis())),
         ("µs of processor an event", each.collect::<Vec<_>>().join(", ")),
     ]
 }
@@ -142,7 +145,7 @@ pub(super) fn away(tally: &away::Tally) -> Table {
         ("events applied", format!("{}; lost 0, twice 0, by list", tally.applied)),
         (
             "while it was away",
-            format!("{}; then {} records waited, and no more", tally.meanwhile, tally.waiting),
+            format!("{}; then {} records waited, and no more", tally.decided_in_outage, tally.waiting),
         ),
         ("from its return to events", format!("{} ms", tally.resumed.as_millis())),
         ("lines in each log", format!("{:?}", tally.lines)),
@@ -174,8 +177,8 @@ pub(super) fn outage(tally: &outage::Tally) -> Table {
 
 pub(super) fn steady(tally: &steady::Tally) -> Table {
     let each =
-        |used: &[Used], figure: fn(&Used) -> String| used.iter().map(figure).collect::<Vec<_>>().join(", ");
-    let takes = |used: &[Used]| {
+        |used: &[Usage], figure: fn(&Usage) -> String| used.iter().map(figure).collect::<Vec<_>>().join(", ");
+    let takes = |used: &[Usage]| {
         let processor = each(used, |one| format!("{:.1}", one.processor));
         format!("{processor} % of a core; {} MB", each(used, |one| format!("{:.0}", one.memory)))
     };

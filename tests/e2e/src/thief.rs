@@ -15,42 +15,48 @@ use cybermesh_proto::{BlockId, Digest, Epoch, Height, ValidatorIndex, View};
 use tokio::task::JoinHandle;
 use tokio::time::interval;
 
-use crate::{Fault, Rig};
+use crate::{TestCluster, TestError};
 
 /// 100 ms between two lies.
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// Takes the place of a node that does not run, until told to go.
-pub(crate) fn begin(rig: &Rig, index: usize) -> Result<JoinHandle<()>, Fault> {
+pub(crate) fn impersonate(rig: &TestCluster, index: usize) -> Result<JoinHandle<()>, TestError> {
     cybermesh::choose_tls();
     let missing = || std::io::Error::other("no such node");
-    let home = Home::open(&rig.cluster.nodes.get(index).ok_or_else(missing)?.home, &[])?;
+    let home = Home::open(&rig.local.nodes.get(index).ok_or_else(missing)?.home, &[])?;
     let started = cybermesh_net::start(home.links()?, &::prometheus::Registry::new(), home.members());
     let (links, mut arrivals) = started.map_err(std::io::Error::other)?;
     let author = ValidatorIndex::new(index).ok_or_else(missing)?;
-    let honest = rig.cluster.endpoints().nodes.into_iter().next().ok_or_else(missing)?;
+    let honest = rig.local.endpoints().nodes.into_iter().next().ok_or_else(missing)?;
     Ok(tokio::spawn(async move {
-        let lies = async {
+        let attack = async {
             let mut pause = interval(PAUSE);
             loop {
                 pause.tick().await;
                 let client = Client::connect(&Channels::default(), &honest, home.genesis.chain()).await;
                 let Ok(mut client) = client else { continue };
                 if let Ok((status, _)) = client.status().await {
-                    lie(&links, &home, author, View::new(status.view), Height::new(status.certified + 2));
+                    equivocate(
+                        &links,
+                        &home,
+                        author,
+                        View::new(status.view),
+                        Height::new(status.certified + 2),
+                    );
                 }
             }
         };
-        let hears = async { while arrivals.next().await.is_some() {} };
+        let drain = async { while arrivals.next().await.is_some() {} };
         tokio::select! {
-            () = lies => {}
-            () = hears => {}
+            () = attack => {}
+            () = drain => {}
         }
     }))
 }
 
 /// Votes for two blocks in one view.
-fn lie(links: &NetworkHandle, home: &Home, author: ValidatorIndex, view: View, height: Height) {
+fn equivocate(links: &NetworkHandle, home: &Home, author: ValidatorIndex, view: View, height: Height) {
     for block in 1..=2 {
         let block = BlockId(Digest::new([block; 32]));
         let statement =

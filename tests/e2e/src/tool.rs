@@ -5,18 +5,19 @@ use std::process::Output;
 
 use tokio::process::Command;
 
-use crate::fault::demand;
-use crate::{Fault, Rig};
+use crate::fault::ensure;
+use crate::{TestCluster, TestError};
 
 /// Runs a command, demands that it succeeds, and gives what it says.
-pub(crate) async fn run<S: AsRef<OsStr>>(rig: &Rig, arguments: &[S]) -> Result<String, Fault> {
-    let done: Output = Command::new(&rig.program)
-        .args(arguments)
-        .env("CYBERMESH_HOME", &rig.cluster.folder)
-        .output()
-        .await?;
-    let said = [done.stdout, done.stderr].map(|said| String::from_utf8_lossy(&said).into_owned()).concat();
-    let words = || arguments.iter().map(|word| word.as_ref().to_string_lossy()).collect::<Vec<_>>().join(" ");
-    demand(done.status.success(), || format!("`cybermesh {}` ended with {}: {said}", words(), done.status))?;
-    Ok(said)
+pub(crate) async fn run<S: AsRef<OsStr>>(rig: &TestCluster, arguments: &[S]) -> Result<String, TestError> {
+    let done: Output =
+        Command::new(&rig.program).args(arguments).env("CYBERMESH_HOME", &rig.local.folder).output().await?;
+    let output =
+        [done.stdout, done.stderr].map(|output| String::from_utf8_lossy(&output).into_owned()).concat();
+    let command_line =
+        || arguments.iter().map(|word| word.as_ref().to_string_lossy()).collect::<Vec<_>>().join(" ");
+    ensure(done.status.success(), || {
+        format!("`cybermesh {}` ended with {}: {output}", command_line(), done.status)
+    })?;
+    Ok(output)
 }

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use cybermesh_ingest::kafka::{Connection, Place, Reader};
+use cybermesh_ingest::kafka::{Connection, Reader, TopicPartition};
 use rdkafka::admin::{AdminClient, AdminOptions, NewPartitions, NewTopic, TopicReplication};
 use rdkafka::client::DefaultClientContext;
 use rdkafka::error::{KafkaResult, RDKafkaErrorCode};
@@ -14,18 +14,18 @@ use rdkafka::topic_partition_list::Offset;
 use rdkafka::{ClientConfig, TopicPartitionList};
 use tokio::time::interval;
 
-use crate::control::Control;
-use crate::fault::demand;
+use crate::control::ControlObserver;
+use crate::fault::ensure;
 use crate::rig::PATIENCE;
-use crate::writers::{TOPIC, Writers};
-use crate::{Fault, Plan, Rig, broker};
+use crate::writers::{KafkaProducers, TOPIC};
+use crate::{Plan, TestCluster, TestError, broker};
 
 /// 300 records after each change.
 const RECORDS: u64 = 300;
 /// 3 blocks later every node has written what it had read.
 const BLOCKS: u64 = 3;
 /// 5 partitions, where there were fewer.
-const MORE: usize = 5;
+const PARTITIONS: usize = 5;
 /// 100 ms between two looks at the topic.
 const LOOK: Duration = Duration::from_millis(100);
 
@@ -39,28 +39,28 @@ pub struct Tally {
 }
 
 /// Changes topics in every way there is.
-pub async fn run(plan: &Plan) -> Result<Tally, Fault> {
-    Rig::tell(plan, async |rig| under_changes(rig).await).await
+pub async fn run(plan: &Plan) -> Result<Tally, TestError> {
+    TestCluster::run(plan, async |rig| scenario(rig).await).await
 }
 
-async fn under_changes(rig: &mut Rig) -> Result<Tally, Fault> {
+async fn scenario(rig: &mut TestCluster) -> Result<Tally, TestError> {
     let connection = rig.brokers.clone().ok_or_else(broker::missing)?;
     let topic = Topic::new(&connection)?;
-    let (mut writers, mut control) = Writers::begin(rig).await?;
+    let (mut writers, mut control) = KafkaProducers::start(rig).await?;
     writers.write(RECORDS)?;
-    writers.all_end(rig, &mut control).await?;
+    writers.check_outcomes(rig, &mut control).await?;
 
-    topic.widen().await?;
-    writers.look_again(&connection)?;
+    topic.add_partitions().await?;
+    writers.reconnect(&connection)?;
     writers.write(RECORDS)?;
-    writers.all_end(rig, &mut control).await?;
+    writers.check_outcomes(rig, &mut control).await?;
     // How far a partition is done is written with the next block.
     let goal = rig.height().await + BLOCKS;
     rig.until("positions are on disk", async |rig| rig.all(|status| status.certified >= goal).await).await?;
 
     rig.kill_all()?;
     let groups: Vec<_> = (0..rig.n()).map(|index| format!("cybermesh-{}", rig.name(index))).collect();
-    topic.forget(&groups).await?;
+    topic.delete_groups(&groups).await?;
     // Whoever has never read anything of a partition misses nothing in it.
     let places = topic.used()?;
     broker::write(&connection, places.iter().map(|place| (place.clone(), vec![7])).collect())?;
@@ -68,19 +68,19 @@ async fn under_changes(rig: &mut Rig) -> Result<Tally, Fault> {
     rig.start_all()?;
     control.until(rig, "the loss is a finding", |control| losses(control) == places.len()).await?;
     writers.write(RECORDS)?;
-    writers.all_end(rig, &mut control).await?;
+    writers.check_outcomes(rig, &mut control).await?;
 
-    topic.make_anew().await?;
-    writers.look_again(&connection)?;
+    topic.recreate().await?;
+    writers.reconnect(&connection)?;
     // More than the old log had: by offsets alone nobody sees that it is another one.
     writers.write(5 * RECORDS)?;
-    writers.all_end(rig, &mut control).await?;
-    rig.settle(&writers.careful()).await?;
+    writers.check_outcomes(rig, &mut control).await?;
+    rig.check_invariants(&writers.sent_by_correct()).await?;
     Ok(Tally { events: control.events.len(), gaps: losses(&control) })
 }
 
 /// Partitions in which records were lost, by what is proven.
-fn losses(control: &Control) -> usize {
+fn losses(control: &ControlObserver) -> usize {
     control.gaps.iter().map(|gap| gap.partition).collect::<BTreeSet<_>>().len()
 }
 
@@ -93,53 +93,56 @@ struct Topic {
 type Admin = AdminClient<DefaultClientContext>;
 
 /// Somebody who may do anything.
-pub(crate) fn admin(connection: &Connection) -> Result<Admin, Fault> {
+pub(crate) fn admin(connection: &Connection) -> Result<Admin, TestError> {
     let mut config = ClientConfig::new();
-    config.extend(connection.more.clone());
+    config.extend(connection.properties.clone());
     let admin = config.set("bootstrap.servers", &connection.bootstrap).create();
     Ok(admin.map_err(std::io::Error::other)?)
 }
 
 /// Gives a topic more partitions.
-pub(crate) async fn widen(admin: &Admin, topic: &str, partitions: usize) -> Result<(), Fault> {
+pub(crate) async fn add_partitions(admin: &Admin, topic: &str, partitions: usize) -> Result<(), TestError> {
     let more = NewPartitions::new(topic, partitions);
-    done(admin.create_partitions(&[more], &AdminOptions::new()).await)
+    check_results(admin.create_partitions(&[more], &AdminOptions::new()).await)
 }
 
 impl Topic {
-    fn new(connection: &Connection) -> Result<Self, Fault> {
+    fn new(connection: &Connection) -> Result<Self, TestError> {
         let reader = Reader::new(connection, "cybermesh-judge", false).map_err(std::io::Error::other)?;
         Ok(Self { admin: admin(connection)?, reader })
     }
 
-    fn places(&self) -> Result<Vec<Place>, Fault> {
+    fn places(&self) -> Result<Vec<TopicPartition>, TestError> {
         let partitions = self.reader.partitions(TOPIC).map_err(std::io::Error::other)?;
-        Ok(partitions.into_iter().map(|partition| Place { topic: TOPIC.to_owned(), partition }).collect())
+        Ok(partitions
+            .into_iter()
+            .map(|partition| TopicPartition { topic: TOPIC.to_owned(), partition })
+            .collect())
     }
 
     /// Partitions in which something stands.
-    fn used(&self) -> Result<Vec<Place>, Fault> {
+    fn used(&self) -> Result<Vec<TopicPartition>, TestError> {
         let mut used = Vec::new();
         for place in self.places()? {
-            let (_, end) = self.reader.ends(&place).map_err(std::io::Error::other)?;
+            let (_, end) = self.reader.watermarks(&place).map_err(std::io::Error::other)?;
             used.extend((end > 0).then_some(place));
         }
         Ok(used)
     }
 
-    async fn widen(&self) -> Result<(), Fault> {
-        widen(&self.admin, TOPIC, MORE).await?;
-        self.is_served(MORE).await
+    async fn add_partitions(&self) -> Result<(), TestError> {
+        add_partitions(&self.admin, TOPIC, PARTITIONS).await?;
+        self.await_partitions(PARTITIONS).await
     }
 
     /// Deletes what tools see of these groups.
-    async fn forget(&self, groups: &[String]) -> Result<(), Fault> {
+    async fn delete_groups(&self, groups: &[String]) -> Result<(), TestError> {
         let groups: Vec<_> = groups.iter().map(String::as_str).collect();
-        done(self.admin.delete_groups(&groups, &AdminOptions::new()).await)
+        check_results(self.admin.delete_groups(&groups, &AdminOptions::new()).await)
     }
 
     /// Deletes everything that stands in these partitions now.
-    async fn expire(&self, places: &[Place]) -> Result<(), Fault> {
+    async fn expire(&self, places: &[TopicPartition]) -> Result<(), TestError> {
         let mut list = TopicPartitionList::new();
         for place in places {
             let partition = place.partition.try_into().unwrap_or(i32::MAX);
@@ -152,28 +155,30 @@ impl Topic {
         Ok(each.map_err(std::io::Error::other)?)
     }
 
-    async fn make_anew(&self) -> Result<(), Fault> {
-        done(self.admin.delete_topics(&[TOPIC], &AdminOptions::new()).await)?;
-        self.is_served(0).await?;
-        let partitions = i32::try_from(MORE).unwrap_or(i32::MAX);
+    async fn recreate(&self) -> Result<(), TestError> {
+        check_results(self.admin.delete_topics(&[TOPIC], &AdminOptions::new()).await)?;
+        self.await_partitions(0).await?;
+        let partitions = i32::try_from(PARTITIONS).unwrap_or(i32::MAX);
         let new = NewTopic::new(TOPIC, partitions, TopicReplication::Fixed(1));
-        done(self.admin.create_topics(&[new], &AdminOptions::new()).await)?;
-        self.is_served(MORE).await
+        check_results(self.admin.create_topics(&[new], &AdminOptions::new()).await)?;
+        self.await_partitions(PARTITIONS).await
     }
 
     /// Waits until it has so many partitions.
-    async fn is_served(&self, partitions: usize) -> Result<(), Fault> {
+    async fn await_partitions(&self, partitions: usize) -> Result<(), TestError> {
         let (begin, mut looks) = (Instant::now(), interval(LOOK));
         while self.places()?.len() != partitions {
             looks.tick().await;
-            demand(begin.elapsed() < PATIENCE, || format!("{TOPIC} does not get {partitions} partitions"))?;
+            ensure(begin.elapsed() < PATIENCE, || format!("{TOPIC} does not get {partitions} partitions"))?;
         }
         Ok(())
     }
 }
 
 /// Whether the broker has done each thing that it was asked for.
-fn done(answers: KafkaResult<Vec<Result<String, (String, RDKafkaErrorCode)>>>) -> Result<(), Fault> {
+fn check_results(
+    answers: KafkaResult<Vec<Result<String, (String, RDKafkaErrorCode)>>>,
+) -> Result<(), TestError> {
     let refused = answers.map_err(std::io::Error::other)?.into_iter().find_map(Result::err);
     refused.map_or(Ok(()), |(name, why)| Err(std::io::Error::other(format!("{name}: {why}")).into()))
 }

@@ -4,94 +4,94 @@ use std::collections::BTreeSet;
 
 use cybermesh::produce::Producer;
 use cybermesh_ingest::kafka::{Connection, Sender};
-use cybermesh_ingest::source::{Record, claim};
+use cybermesh_ingest::source::{Record, event_meta};
 use cybermesh_keys::Signer as _;
 use cybermesh_proto::{Code, ItemId};
 
 use crate::bus::publisher;
-use crate::control::Control;
-use crate::fault::demand;
+use crate::control::ControlObserver;
+use crate::fault::ensure;
 use crate::lane::finding;
 use crate::load::Sent;
-use crate::{Fault, Rig, broker};
+use crate::{TestCluster, TestError, broker};
 
 /// The topic that producers write to.
 pub(crate) const TOPIC: &str = "ai.anomalies.v1";
 /// Every 50th record of the careless one is of each kind that comes to nothing.
-const CARELESS: u64 = 50;
+const MISTAKE_PERIOD: u64 = 50;
 /// 1 h ahead of its time: no block applies that.
 const AHEAD_MS: u64 = 3_600_000;
 
 /// Producers with what they wrote.
-pub(crate) struct Writers {
+pub(crate) struct KafkaProducers {
     producers: Vec<Producer>,
     writer: Sender,
     /// Records written.
-    pub(crate) number: u64,
+    pub(crate) written: u64,
     /// Their bytes.
     pub(crate) bytes: u64,
     /// Written, and not acknowledged yet.
-    open: usize,
+    unacknowledged: usize,
     /// Events that are fit for a block.
     pub(crate) events: BTreeSet<ItemId>,
     /// Those of them that come to nothing there.
-    ahead: BTreeSet<ItemId>,
+    dated_ahead: BTreeSet<ItemId>,
     /// What is fit for none, as it was written.
-    pub(crate) dead: BTreeSet<Vec<u8>>,
+    pub(crate) invalid: BTreeSet<Vec<u8>>,
     /// Somebody else writes to their topics, or about their records: there is more than what follows from theirs.
-    pub(crate) others: bool,
+    pub(crate) foreign_records: bool,
 }
 
-impl Writers {
+impl KafkaProducers {
     /// Begins once all nodes read; with whoever reads the other end.
-    pub(crate) async fn begin(rig: &mut Rig) -> Result<(Self, Control), Fault> {
+    pub(crate) async fn start(rig: &mut TestCluster) -> Result<(Self, ControlObserver), TestError> {
         let connection = rig.brokers.clone().ok_or_else(broker::missing)?;
         // By then they have made all topics.
-        let begun = async |rig: &Rig| {
-            (0..rig.n()).all(|one| rig.said(one, "\"reads\"") > 0) && publisher(rig).is_some()
+        let begun = async |rig: &TestCluster| {
+            (0..rig.n()).all(|one| rig.count_log_lines(one, "\"reads\"") > 0) && publisher(rig).is_some()
         };
         rig.until("nodes read and publish", begun).await?;
         let writers = Self {
             producers: rig.producers()?,
             writer: Sender::new(&connection).map_err(std::io::Error::other)?,
-            number: 0,
+            written: 0,
             bytes: 0,
-            open: 0,
+            unacknowledged: 0,
             events: BTreeSet::new(),
-            ahead: BTreeSet::new(),
-            dead: BTreeSet::new(),
-            others: false,
+            dated_ahead: BTreeSet::new(),
+            invalid: BTreeSet::new(),
+            foreign_records: false,
         };
-        Ok((writers, Control::new(&connection, &rig.cluster)?))
+        Ok((writers, ControlObserver::new(&connection, &rig.local)?))
     }
 
     /// The next records, by each producer in turn; the last one is careless.
-    pub(crate) fn write(&mut self, records: u64) -> Result<(), Fault> {
+    pub(crate) fn write(&mut self, records: u64) -> Result<(), TestError> {
         (0..records).try_for_each(|_| self.write_one())
     }
 
     /// Writes so many, and waits until all events have their record.
-    pub(crate) async fn more(
+    pub(crate) async fn write_and_wait(
         &mut self,
-        rig: &mut Rig,
-        control: &mut Control,
+        rig: &mut TestCluster,
+        control: &mut ControlObserver,
         records: u64,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), TestError> {
         self.write(records)?;
-        control.until(rig, "every event has its record", |control| self.are_told(control)).await
+        control.until(rig, "every event has its record", |control| self.all_published(control)).await
     }
 
     /// Whether every event that is fit for a block has its record.
-    fn are_told(&self, control: &Control) -> bool {
+    fn all_published(&self, control: &ControlObserver) -> bool {
         control.events.len() >= self.events.len()
             && self.events.iter().all(|id| control.events.contains_key(id))
     }
 
     /// The careless one leaves the others, and writes so many events to another topic: with holes in their numbers, two with the same
     /// one, and some far ahead.
-    pub(crate) fn flood(&mut self, topic: &str, records: u64) -> Result<(), Fault> {
+    pub(crate) fn flood(&mut self, topic: &str, records: u64) -> Result<(), TestError> {
         let Some(mut producer) = self.producers.pop() else { return Ok(()) };
-        self.others = true;
+        self.foreign_records = true;
         let key = producer.keys.bundle().kid().0.as_bytes().to_vec();
         for number in 0..records {
             let next = producer.seq;
@@ -107,25 +107,25 @@ impl Writers {
             }
             let record = Record { key: Some(key.clone()), value: Some(value), ..Record::default() };
             self.writer.send(topic, &record, 0).map_err(std::io::Error::other)?;
-            self.open += 1;
+            self.unacknowledged += 1;
         }
         Ok(())
     }
 
     /// Learns anew which partitions their topics have.
-    pub(crate) fn look_again(&mut self, connection: &Connection) -> Result<(), Fault> {
+    pub(crate) fn reconnect(&mut self, connection: &Connection) -> Result<(), TestError> {
         self.writer = Sender::new(connection).map_err(std::io::Error::other)?;
         Ok(())
     }
 
-    fn write_one(&mut self) -> Result<(), Fault> {
-        let number = self.number;
-        self.number += 1;
+    fn write_one(&mut self) -> Result<(), TestError> {
+        let number = self.written;
+        self.written += 1;
         let count = self.producers.len() as u64;
         let turn = number.checked_rem(count).and_then(|turn| usize::try_from(turn).ok()).unwrap_or_default();
-        let careless = turn + 1 == self.producers.len();
+        let faulty = turn + 1 == self.producers.len();
         let mut event = finding(number);
-        let mistake = if careless { number / count % CARELESS } else { u64::MAX };
+        let mistake = if faulty { number / count % MISTAKE_PERIOD } else { u64::MAX };
         if mistake == 1 {
             event.created_at_ms += AHEAD_MS;
         }
@@ -144,58 +144,63 @@ impl Writers {
         };
         let record = Record { key: Some(key), value: Some(value), ..Record::default() };
         if mistake == 2 || mistake == 3 {
-            self.dead.extend(record.value.clone());
+            self.invalid.extend(record.value.clone());
         } else {
-            let id = claim(&record).map_err(|refusal| Fault::Broken(refusal.to_string()))?.id;
+            let id = event_meta(&record).map_err(|refusal| TestError::Violation(refusal.to_string()))?.id;
             self.events.insert(id);
-            self.ahead.extend((mistake == 1).then_some(id));
+            self.dated_ahead.extend((mistake == 1).then_some(id));
         }
         self.writer.send(TOPIC, &record, 0).map_err(std::io::Error::other)?;
-        self.open += 1;
+        self.unacknowledged += 1;
         self.bytes += record.value.map_or(0, |value| value.len() as u64);
         Ok(())
     }
 
     /// Whether everything that was written stands.
-    fn stands(&mut self) -> Result<bool, Fault> {
-        let acknowledged = self.writer.acknowledged();
-        self.open -= acknowledged.len();
-        demand(acknowledged.iter().all(|(_, written)| written.is_ok()), || {
+    fn all_delivered(&mut self) -> Result<bool, TestError> {
+        let acknowledged = self.writer.delivery_reports();
+        self.unacknowledged -= acknowledged.len();
+        ensure(acknowledged.iter().all(|(_, written)| written.is_ok()), || {
             "the broker refused a record".into()
         })?;
-        Ok(self.open == 0)
+        Ok(self.unacknowledged == 0)
     }
 
     /// The newest seq of each producer that makes no mistakes.
-    pub(crate) fn careful(&self) -> Sent {
-        let careful = self.producers.split_last().map_or(&[][..], |(_, careful)| careful);
-        careful.iter().map(|one| (one.keys.bundle().kid().0, one.seq.saturating_sub(1))).collect()
+    pub(crate) fn sent_by_correct(&self) -> Sent {
+        let sent_by_correct =
+            self.producers.split_last().map_or(&[][..], |(_, sent_by_correct)| sent_by_correct);
+        sent_by_correct.iter().map(|one| (one.keys.bundle().kid().0, one.seq.saturating_sub(1))).collect()
     }
 
     /// Waits until everything has its outcome, and compares that with what was written, as lists. Gives how many events were rejected.
-    pub(crate) async fn all_end(&mut self, rig: &mut Rig, control: &mut Control) -> Result<u64, Fault> {
-        let mut stands = Ok(false);
+    pub(crate) async fn check_outcomes(
+        &mut self,
+        rig: &mut TestCluster,
+        control: &mut ControlObserver,
+    ) -> Result<u64, TestError> {
+        let mut all_delivered = Ok(false);
         rig.until("everything stands that was written", async |_| {
-            stands = self.stands();
-            !matches!(stands, Ok(false))
+            all_delivered = self.all_delivered();
+            !matches!(all_delivered, Ok(false))
         })
         .await?;
-        stands?;
-        let buried = |control: &Control| -> BTreeSet<_> {
+        all_delivered?;
+        let dead_lettered = |control: &ControlObserver| -> BTreeSet<_> {
             control.letters.iter().filter_map(|letter| letter.value.clone()).collect()
         };
         control
             .until(rig, "everything has its outcome", |control| {
-                self.are_told(control) && buried(control).is_superset(&self.dead)
+                self.all_published(control) && dead_lettered(control).is_superset(&self.invalid)
             })
             .await?;
         let rejected = |id: &ItemId| control.events.get(id).is_some_and(|code| !is_applied(*code));
         let rejected: BTreeSet<_> = self.events.iter().copied().filter(rejected).collect();
-        demand(self.others || control.events.len() == self.events.len(), || {
+        ensure(self.foreign_records || control.events.len() == self.events.len(), || {
             "other events than were sent".into()
         })?;
-        demand(rejected == self.ahead, || format!("{} events were rejected", rejected.len()))?;
-        demand(self.others || buried(control) == self.dead, || {
+        ensure(rejected == self.dated_ahead, || format!("{} events were rejected", rejected.len()))?;
+        ensure(self.foreign_records || dead_lettered(control) == self.invalid, || {
             "there are letters about other records than those unfit for a block".into()
         })?;
         Ok(rejected.len() as u64)

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use clap::Args;
-use cybermesh_ingest::kafka::{Connection, KafkaError, Place, scan};
-use cybermesh_ingest::source::{Record, open_letter, signed_event};
+use cybermesh_ingest::kafka::{Connection, KafkaError, TopicPartition, scan};
+use cybermesh_ingest::source::{Record, parse_dead_letter, signed_event};
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::message::pb::control::v1::DeadLetter;
 use cybermesh_proto::message::record_from_bytes;
@@ -27,7 +27,7 @@ const REQUESTS_MAX: usize = 32;
 /// A dead letter.
 pub(in crate::cli) struct DlqEntry {
     /// Its partition.
-    pub(in crate::cli) topic_partition: Place,
+    pub(in crate::cli) topic_partition: TopicPartition,
     /// Its offset.
     pub(in crate::cli) offset: u64,
     /// When it was written.
@@ -47,7 +47,7 @@ pub(in crate::cli) enum Source {
     /// A record that no block took.
     Record {
         /// Where it stood.
-        origin: Place,
+        origin: TopicPartition,
         /// As it was, or its beginning.
         record: Record,
         /// The length of the whole, where only its beginning is kept.
@@ -99,21 +99,21 @@ impl Filter {
 
 impl DlqEntry {
     /// Reads a letter; what is none is passed over.
-    pub(super) fn read(topic_partition: &Place, record: Record) -> Option<Self> {
+    pub(super) fn read(topic_partition: &TopicPartition, record: Record) -> Option<Self> {
         let topic_partition = topic_partition.clone();
         let offset = record.offset;
         let time_ms = record.time_ms;
         if topic_partition.topic != REJECTED_TOPIC {
-            let dead_letter = open_letter(record)?;
+            let dead_letter = parse_dead_letter(record)?;
             // Whoever writes letters does not choose where they are written again.
             if topic_partition.topic.strip_suffix(".dlq") != Some(dead_letter.topic.as_str()) {
                 return None;
             }
             let event =
                 signed_event(&dead_letter.record).ok().and_then(|bytes| SignedEvent::decode(&bytes).ok());
-            let origin = Place { topic: dead_letter.topic, partition: dead_letter.partition };
+            let origin = TopicPartition { topic: dead_letter.topic, partition: dead_letter.partition };
             let source =
-                Source::Record { origin, record: dead_letter.record, full_length: dead_letter.whole };
+                Source::Record { origin, record: dead_letter.record, full_length: dead_letter.original_len };
             return Some(Self {
                 topic_partition,
                 offset,

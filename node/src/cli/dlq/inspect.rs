@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use cybermesh_ingest::kafka::{Place, read_at};
+use cybermesh_ingest::kafka::{TopicPartition, read_at};
 use cybermesh_proto::Code;
 
 use super::entry::{DlqEntry, Source};
@@ -89,7 +89,10 @@ pub(in crate::cli) fn describe(answer: Answer, entry: &DlqEntry) -> Answer {
 pub(super) fn read_by_name(name: &str, brokers: &BrokerArgs, cluster: &Cluster) -> Result<DlqEntry, Failure> {
     let parts = name.rsplit_once('@').and_then(|(topic_partition, offset)| {
         let (topic, partition) = topic_partition.rsplit_once('/')?;
-        Some((Place { topic: topic.to_owned(), partition: partition.parse().ok()? }, offset.parse().ok()?))
+        Some((
+            TopicPartition { topic: topic.to_owned(), partition: partition.parse().ok()? },
+            offset.parse().ok()?,
+        ))
     });
     let unknown =
         || Failure::usage(format!("{name} names no letter"), "`cybermesh dlq list` has their names");

@@ -196,7 +196,7 @@ impl Retries {
     }
 
     fn poll_acks(&mut self) {
-        for (_, written) in self.sender.acknowledged() {
+        for (_, written) in self.sender.delivery_reports() {
             self.written = self.written.saturating_add(written.is_ok().into());
             self.failed = self.failed.take().or(written.err());
         }

@@ -9,7 +9,7 @@ mod signer;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
-use cybermesh_ingest::gateway::{Author, Settings, Source, Stream};
+use cybermesh_ingest::gateway::{Origin, Settings, Source, Stream};
 use cybermesh_ingest::source::Record;
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::{Digest, Kid, Refusal};
@@ -78,7 +78,7 @@ pub(super) fn run(gateway: &Gateway) -> Result<Answer, Failure> {
 fn settings(file: &Path) -> Result<Settings, Failure> {
     let text = files::read(file, CONFIG_BYTES_MAX)?;
     let refused = |refusal| Failure::refused(format!("{} is not understood", file.display()), refusal);
-    Settings::read(&String::from_utf8_lossy(&text)).map_err(refused)
+    Settings::parse(&String::from_utf8_lossy(&text)).map_err(refused)
 }
 
 fn check(arguments: &Check) -> Result<Answer, Failure> {
@@ -93,15 +93,16 @@ fn check(arguments: &Check) -> Result<Answer, Failure> {
         source.ok_or_else(|| Failure::usage("which topic?", format!("name one by --topic: {}", topics())))?;
     let value = files::read(&arguments.record, RECORD_BYTES_MAX)?;
     let time_ms = now_ms();
-    let dead_letter =
-        |refusal| Failure::refused(format!("no event: it would go to {}", source.letters()), refusal);
+    let dead_letter = |refusal| {
+        Failure::refused(format!("no event: it would go to {}", source.dead_letter_topic()), refusal)
+    };
     show(source, &Record { value: Some(value), time_ms, ..Record::default() }).map_err(dead_letter)
 }
 
 /// The event of a record, as the first one of nobody's stream.
 fn show(source: &Source, record: &Record) -> Result<Answer, Refusal> {
-    let author = Author { producer: Kid(Digest::ZERO), mapping: source.mapping.mark() };
-    let event = Stream::new(0, author, 1).take(record, &source.mapping)?;
+    let author = Origin { producer: Kid(Digest::ZERO), mapping: source.mapping.fingerprint() };
+    let event = Stream::new(0, author, 1).next_event(record, &source.mapping)?;
     let event = SignedEvent::decode_unsigned(&event)?;
     Ok(Answer::new(format!("an event for {}", source.to))
         .field("type", event.r#type)

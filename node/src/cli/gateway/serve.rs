@@ -5,7 +5,9 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, TryRecvError, sync_channel};
 use std::time::Duration;
 
 use cybermesh_ingest::gateway::{Settings, Source};
-use cybermesh_ingest::kafka::{Connection, Gateway as Member, GatewayError, Wanted, is_embedded, prepare};
+use cybermesh_ingest::kafka::{
+    Connection, Gateway as Member, GatewayError, TopicSpec, ensure_topics, is_embedded,
+};
 use cybermesh_keys::KeyRole;
 use tokio::runtime::Runtime;
 
@@ -63,7 +65,7 @@ impl Service {
             checked = checked || signer.check_registration(&self.settings)?;
             match self.run_session(signer, shutdown) {
                 Ok(()) => break,
-                Err(error @ GatewayError::Streams(_)) => {
+                Err(error @ GatewayError::TooManyPartitions(_)) => {
                     let remedy = "divide the topics between gateways, each with a key and a group of its own";
                     return Err(Failure::usage(error.to_string(), remedy));
                 }
@@ -89,7 +91,7 @@ impl Service {
         }
         let mut member = Member::new(&self.connection, &self.settings, &self.id)?;
         while shutdown.try_recv() == Err(TryRecvError::Empty) {
-            member = member.round(signer)?;
+            member = member.poll(signer)?;
         }
         Ok(())
     }
@@ -97,11 +99,11 @@ impl Service {
     /// Makes the topics of dead letters. Who may not may find them made.
     fn create_dlq_topics(&self) {
         let topic = |source: &Source| {
-            let name = source.letters();
-            Wanted { name, partitions: 1, exactly: false, forever: false }
+            let name = source.dead_letter_topic();
+            TopicSpec { name, partitions: 1, exact_partitions: false, retain_forever: false }
         };
         let wanted: Vec<_> = self.settings.sources.iter().map(topic).collect();
-        match self.runtime.block_on(prepare(&self.connection, &wanted)) {
+        match self.runtime.block_on(ensure_topics(&self.connection, &wanted)) {
             Ok(problems) => {
                 problems.iter().for_each(|remedy| tracing::warn!(event = "gateway_topics", remedy))
             }

@@ -2,7 +2,7 @@
 
 use cybermesh_executor::rows::{KeyRow, Stream, decode};
 use cybermesh_ingest::gateway::Settings;
-use cybermesh_ingest::kafka::Notary;
+use cybermesh_ingest::kafka::GatewaySigner;
 use cybermesh_keys::{KeySet, Signer as _};
 use cybermesh_proto::Kid;
 use cybermesh_proto::event::{SignedEvent, event_signing_bytes};
@@ -55,7 +55,7 @@ impl KeySigner {
     }
 }
 
-impl Notary for KeySigner {
+impl GatewaySigner for KeySigner {
     fn producer(&self) -> Kid {
         self.keys.bundle().kid()
     }
@@ -65,7 +65,7 @@ impl Notary for KeySigner {
         Ok(SignedEvent::assemble(event, signature_list(self.producer(), halves)))
     }
 
-    fn top(&mut self, stream: u32) -> Result<u64, String> {
+    fn highest_seq(&mut self, stream: u32) -> Result<u64, String> {
         let row = RowName::Stream(self.producer(), stream).key();
         let proven_row = block_on(async { Ok(self.cluster.client().await?.row(row, 0).await?) });
         let Some(value) = proven_row.map_err(|failure| failure.to_string())?.proof.value else {
