@@ -105,7 +105,7 @@ pub fn decode_and_verify(
             decoder.verified(epoch_of_response, |one| message(Message::CatchUpResponse(Box::new(one))))
         }
         Kind::OwnStatements => decoder
-            .verified(|one: &OwnStatements| one.high_qc.epoch, |one| Opened::OwnStatements(Box::new(one))),
+            .verified(|one: &OwnStatements| one.high_qc.epoch, |one| Inbound::OwnStatements(Box::new(one))),
         Kind::RecoveryReport => decoder.verified(
             |one: &RecoveryReport| one.report.statement.epoch,
             |one| message(Message::RecoveryReport(Box::new(one))),

@@ -65,3 +65,8 @@ impl Default for Config {
         }
     }
 }
+
+/// A duration in µs, cut off at 2^64 − 1.
+pub(crate) fn micros(duration: Duration) -> u64 {
+    u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
+}

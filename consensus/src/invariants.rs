@@ -29,7 +29,7 @@ use cybermesh_proto::agree::{Header, Qc, Signed, Slotted, Tc};
 use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::{Height, TimeUs, View};
 
-use crate::variables::SafetyRecord;
+use crate::record::SafetyRecord;
 
 /// R1: a view is proposed in once, and only on the certificate that lets into it.
 pub(crate) fn may_propose(record: &SafetyRecord, view: View) -> bool {

@@ -82,43 +82,22 @@
     )
 )]
 
-mod amnesia;
-mod anchor;
-mod attestations;
-mod boot;
-mod catch_up;
 pub mod codec;
 mod config;
 mod core;
-mod decide;
 mod effect;
-mod epoch;
-mod evidence;
-mod heartbeat;
-mod hold;
 mod input;
 mod invariants;
-mod lead;
 mod pacemaker;
-mod propose;
-mod quorum;
-mod recognise;
-pub mod record_file;
-mod release;
+pub mod record;
 mod rotation;
 mod safety;
-mod start;
-mod time;
+mod tally;
 mod tree;
-mod variables;
-mod view_change;
-mod vote;
-mod wake;
 
 pub use config::{Config, Growth};
-pub use core::{Core, Load};
+pub use core::{Core, Load, Start, StoredRecord};
 pub use effect::{Alarm, Build, Effect, Halt, Misbehaviour, Outbound, Recipient, ToSign};
 pub use input::{Execution, Failure, Input, Message, Peer, SignedStatement, Timer};
+pub use record::{Generation, RecordState, SafetyRecord};
 pub use rotation::Quarantine;
-pub use start::{Start, StoredRecord};
-pub use variables::{Generation, RecordState, SafetyRecord};

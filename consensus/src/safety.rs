@@ -22,7 +22,7 @@ use cybermesh_proto::planted::{Fault, planted, reached};
 use crate::effect::{Effect, ToSign};
 use crate::input::SignedStatement;
 use crate::invariants;
-use crate::variables::{Generation, RecordState, SafetyRecord};
+use crate::record::{Generation, RecordState, SafetyRecord};
 
 /// A statement that may leave.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]

@@ -5,7 +5,7 @@
 mod common;
 
 use common::{Cluster, committee};
-use cybermesh_consensus::record_file::{FILE_BYTES, SLOT_BYTES, Slot, SlotWrite, Writer, slots};
+use cybermesh_consensus::record::{FILE_BYTES, SLOT_BYTES, Slot, SlotWrite, Writer, slots};
 use cybermesh_consensus::{Generation, SafetyRecord};
 
 fn record(generation: u64) -> SafetyRecord {

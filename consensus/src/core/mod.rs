@@ -22,14 +22,13 @@ use cybermesh_proto::planted::reached;
 use cybermesh_proto::wire::Fixed;
 use cybermesh_proto::{Epoch, Height, TimeUs, ValidatorIndex, View};
 
+use self::attest::Attestations;
 use self::catch_up::CatchUp;
 use self::decide::Ledger;
 use self::epoch::EpochEnd;
 use self::propose::Proposing;
 use self::signer_recovery::SignerRecovery;
-pub use self::start::{Start, StoredRecord};
 use self::vote::Candidate;
-use crate::attestations::Attestations;
 use crate::config::Config;
 use crate::effect::{Effect, Halt, Misbehaviour, Outbound, Recipient};
 use crate::input::{Input, Message, Peer, SignedStatement, Timer};
@@ -39,6 +38,8 @@ use crate::rotation::Quarantine;
 use crate::safety::{Released, Safety};
 use crate::tally::{ReportedEvidence, Tally};
 use crate::tree::Tree;
+
+pub use self::start::{Start, StoredRecord};
 
 /// One validator's, or observer's, part in agreement.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]

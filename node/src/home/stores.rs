@@ -4,7 +4,7 @@ use std::fs::{self, File, OpenOptions};
 use std::io::ErrorKind::NotFound;
 use std::path::Path;
 
-use cybermesh_consensus::record_file::Writer;
+use cybermesh_consensus::record::Writer;
 use cybermesh_executor::genesis::GenesisState;
 use cybermesh_executor::rows::{Space, keys};
 use cybermesh_proto::Code;

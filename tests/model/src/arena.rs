@@ -8,7 +8,7 @@ use cybermesh_proto::planted::{Fault, plant};
 
 use crate::blocks::Blocks;
 use crate::local::{Event, Local, StepContext};
-use crate::messages::committee;
+use crate::messages::{committee, first_header};
 use crate::setting::Setting;
 
 /// The number of a local state.
@@ -38,7 +38,7 @@ impl Arena {
         let quorum = committee.quorum();
         plant(None);
         let mut arena = Self {
-            blocks: Blocks::default(),
+            blocks: Blocks::new(first_header()),
             quorum,
             committee,
             fault: setting.fault,

@@ -5,8 +5,6 @@ use std::collections::BTreeMap;
 use cybermesh_proto::BlockId;
 use cybermesh_proto::agree::Header;
 
-use crate::messages::first_header;
-
 /// The number of a block.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct BlockNo(u16);
@@ -51,16 +49,15 @@ pub struct Blocks {
     by_id: BTreeMap<BlockId, BlockNo>,
 }
 
-impl Default for Blocks {
-    fn default() -> Self {
-        let header = first_header();
+impl Blocks {
+    /// Creates a table that contains only the root block.
+    #[must_use]
+    pub fn new(header: Header) -> Self {
         let id = header.id();
         let root = BlockEntry { id, header, parent: BlockNo::ROOT, view: 0, variant: 0 };
         Self { entry: vec![root], by_id: BTreeMap::from([(id, BlockNo::ROOT)]) }
     }
-}
 
-impl Blocks {
     /// A block by its number.
     #[must_use]
     pub fn get(&self, number: BlockNo) -> &BlockEntry {

@@ -1,4 +1,4 @@
-//! Signatures that cost next to nothing, and the seam for [real ones](crate::real_keys).
+//! Signatures that cost next to nothing, and the seam for [real ones](crate::keys::real).
 //!
 //! A signature is `mark(secret ‖ salt ‖ message) ‖ salt`, 32 bytes each.
 //!
@@ -6,6 +6,8 @@
 //! node runs is given its own signer and nothing else. Every signature covers all bytes of its message.
 //!
 //! **Is no cryptography**: the public key is the secret, so that the check can make the signature again.
+
+pub mod real;
 
 use std::fmt;
 use std::rc::Rc;
@@ -16,8 +18,8 @@ use cybermesh_proto::agree::Validator;
 use cybermesh_proto::keys::{Algorithm, MlDsa, Scheme, SignatureCheck, ValidatorSignature, Zip215Item};
 use sha2::{Digest as _, Sha256};
 
+use self::real::RealKeys;
 use crate::fingerprint::fingerprint;
-use crate::real_keys::RealKeys;
 
 /// Signs with the key of one validator.
 pub trait Signer {

@@ -6,9 +6,9 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use cybermesh_proto::Digest;
 use cybermesh_proto::planted::{Fault, RULES, plant, take_reached};
 
-use crate::keys::Keys;
 use crate::plan::Plan;
 use crate::properties::{RunStatus, Violation};
+pub use crate::world::Options;
 use crate::world::World;
 
 /// What came of a run.
@@ -42,17 +42,6 @@ pub struct Outcome {
     pub trace: Digest,
     /// The readable trace, if it was asked for.
     pub lines: Vec<String>,
-}
-
-/// How to run.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Options {
-    /// Keep a readable trace.
-    pub readable: bool,
-    /// Which keys everybody signs with.
-    pub keys: Keys,
-    /// A mistake put in on purpose.
-    pub fault: Option<Fault>,
 }
 
 /// Runs a plan with a seed, in this thread.

@@ -4,7 +4,7 @@
 //! codec, the write under way is torn at some byte, and what the codec recovers from that is what a start finds. When only its
 //! process is killed, the next one reads what was written, and the disk may still hold something older.
 
-use cybermesh_consensus::record_file::{FILE_BYTES, SlotWrite, Writer};
+use cybermesh_consensus::record::{FILE_BYTES, SlotWrite, Writer};
 use cybermesh_consensus::{Generation, SafetyRecord, StoredRecord};
 use cybermesh_fixtures::rng::Rng;
 use cybermesh_proto::planted::{Fault, planted};

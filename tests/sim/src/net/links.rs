@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use cybermesh_fixtures::rng::Rng;
 use cybermesh_proto::{Epoch, View};
 
+use super::schedule::Schedule;
 use crate::plan::Links;
-use crate::twins::Schedule;
 
 /// What became of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

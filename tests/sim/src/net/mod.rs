@@ -3,7 +3,9 @@
 mod counting;
 mod links;
 mod packet;
+mod schedule;
 
 pub use cybermesh_proto::peer::Kind;
 pub use links::{Network, Route};
 pub use packet::{Packet, PacketCache, VerifyContext};
+pub use schedule::Schedule;

@@ -4,8 +4,8 @@ use std::rc::Rc;
 
 use cybermesh_consensus::Core;
 
+use super::behaviour::Context;
 use super::{Node, Process};
-use crate::byzantine::Context;
 use crate::world::{Env, Event};
 
 /// 5 ms until a process that was killed is started again.

@@ -3,6 +3,7 @@
 //! **Promises**: an answer comes only after what it stands for is on the simulated disk; a crash may fall between any
 //! two effects; what the process knew dies with it, and a start sees the disks only.
 
+pub mod behaviour;
 mod describe;
 mod desk;
 mod effects;
@@ -25,7 +26,7 @@ use cybermesh_consensus::{Core, Input};
 use cybermesh_proto::agree::Block;
 use cybermesh_proto::{Epoch, Height, ItemId, TimeUs, View};
 
-use crate::byzantine::{Behaviour, without_signer_recovery};
+use self::behaviour::{Behaviour, without_signer_recovery};
 use crate::disk::Disks;
 use crate::keys::Signer;
 use crate::ledger::{Executed, State};

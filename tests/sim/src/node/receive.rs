@@ -6,7 +6,7 @@ use cybermesh_consensus::codec::Inbound;
 use cybermesh_consensus::{Input, Message, Peer, Timer};
 
 use super::Node;
-use crate::byzantine::{Context, Incoming};
+use super::behaviour::{Context, Incoming};
 use crate::net::{Packet, VerifyContext};
 use crate::world::Env;
 

@@ -8,8 +8,8 @@ use cybermesh_proto::ItemId;
 use cybermesh_proto::agree::Item;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 
-use super::engine::World;
-use super::env::Event;
+use super::World;
+use super::env::{Event, Submission};
 use crate::accounts::{PRODUCERS, change_parameter, change_validators};
 use crate::node::Node;
 use crate::plan::Change;
@@ -24,19 +24,6 @@ const FLOODER: usize = PRODUCERS + 1;
 const FLOOD_US: u64 = 250_000;
 /// 1 client in 4 sends its item to another node after a while although the first one has it.
 const IMPATIENT: u64 = 4;
-
-/// An item on its way to an outcome.
-pub struct Submission {
-    /// Its number among those of the run.
-    pub number: u64,
-    /// Its identity.
-    pub id: ItemId,
-    /// The item.
-    pub item: Item,
-    change: Option<Change>,
-    /// The node that has it, and in which of its lives it got it.
-    given: Cell<Option<(u32, u32)>>,
-}
 
 /// What clients have made so far.
 pub struct Clients {

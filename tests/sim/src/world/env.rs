@@ -1,11 +1,15 @@
 //! What all nodes of a run share: time, chance, the queue, the network, the judge and the trace.
 
+use core::time::Duration;
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use core::time::Duration;
+use cybermesh_consensus::{Config, Timer};
+use cybermesh_fixtures::rng::Rng;
+use cybermesh_proto::ItemId;
+use cybermesh_proto::agree::Item;
 
-use super::clients::Submission;
 use super::committees::Interner;
 use super::queue::Queue;
 use super::trace::Trace;
@@ -16,8 +20,6 @@ use crate::node::Work;
 use crate::plan::{Change, Plan, Storage};
 use crate::properties::Checker;
 use crate::setup::Setup;
-use cybermesh_fixtures::rng::{Rng};
-use cybermesh_consensus::{Config, Timer};
 
 /// What can happen in the world.
 pub enum Event {
@@ -166,4 +168,17 @@ impl Env {
 #[must_use]
 pub fn micros(duration: Duration) -> u64 {
     u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
+}
+
+/// An item on its way to an outcome.
+pub struct Submission {
+    /// Its number among those of the run.
+    pub number: u64,
+    /// Its identity.
+    pub id: ItemId,
+    /// The item.
+    pub item: Item,
+    pub(super) change: Option<Change>,
+    /// The node that has it, and in which of its lives it got it.
+    pub(super) given: Cell<Option<(u32, u32)>>,
 }

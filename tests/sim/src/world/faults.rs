@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use super::engine::World;
+use super::World;
 use super::env::{Event, Injection};
 use crate::byzantine::behaviour;
 use crate::node::Node;

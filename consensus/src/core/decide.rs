@@ -5,19 +5,99 @@
 //!                        └ after the epoch's last block: void, never executed
 //! ```
 
-use cybermesh_proto::BlockId;
-use cybermesh_proto::agree::{Block, Decision};
-use cybermesh_proto::planted::{Fault, planted, reached};
+use std::collections::BTreeMap;
 
-use crate::core::Core;
+use cybermesh_proto::agree::{Anchor, Block, Decision};
+use cybermesh_proto::planted::{Fault, planted, reached};
+use cybermesh_proto::{BlockId, DecisionHash, Height};
+
+use super::Core;
 use crate::effect::{Effect, Halt};
 use crate::input::Execution;
 use crate::invariants;
-use crate::variables::RecordState;
+use crate::record::RecordState;
+
+/// This node's own decisions.
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+pub(super) struct Ledger {
+    decisions: BTreeMap<Height, DecisionHash>,
+    applied: Height,
+    /// The newest height that a certificate on disk covers.
+    certified: Height,
+}
+
+/// What a voter finds about another's anchor.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum AnchorCheck {
+    /// It is this node's own certified decision.
+    Same,
+    /// This node has not come so far.
+    Behind,
+    /// It is no decision of this chain.
+    Foreign,
+}
+
+impl Ledger {
+    pub(super) fn new(decisions: &[(Height, DecisionHash)], applied: Height, certified: Height) -> Self {
+        Self { decisions: decisions.iter().copied().collect(), applied, certified }
+    }
+
+    pub(super) fn applied(&self) -> Height {
+        self.applied
+    }
+
+    pub(super) fn certified(&self) -> Height {
+        self.certified
+    }
+
+    pub(super) fn decision(&self, height: Height) -> Option<DecisionHash> {
+        self.decisions.get(&height).copied()
+    }
+
+    /// A result; the one at the next height.
+    pub(super) fn apply(&mut self, height: Height, decision: DecisionHash) {
+        self.applied = height;
+        self.decisions.insert(height, decision);
+    }
+
+    /// A certificate on disk covers this height.
+    pub(super) fn certify(&mut self, height: Height) {
+        self.certified = self.certified.max(height);
+    }
+
+    /// No later block names a decision below this one.
+    pub(super) fn prune(&mut self, oldest: Height) {
+        self.decisions.retain(|height, _| *height >= oldest);
+    }
+
+    /// The newest certified decision that was applied.
+    pub(super) fn newest(&self) -> Option<Anchor> {
+        let newest = self.certified.min(self.applied);
+        let (height, decision) = self.decisions.range(..=newest).next_back()?;
+        Some(Anchor { height: *height, decision: *decision })
+    }
+
+    /// R14: whether an anchor is this node's own certified decision.
+    pub(super) fn check(&self, anchor: Anchor) -> AnchorCheck {
+        // R14
+        if anchor.height > self.certified.min(self.applied) {
+            return AnchorCheck::Behind;
+        }
+        match self.decisions.get(&anchor.height) {
+            Some(own) if *own == anchor.decision => AnchorCheck::Same,
+            Some(_) => AnchorCheck::Foreign,
+            None => AnchorCheck::Behind,
+        }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.decisions.len()
+    }
+}
 
 impl Core {
     /// There is a QC of a block of the tree: whatever R7 makes of it is decided.
-    pub(crate) fn certify(&mut self, id: BlockId) {
+    pub(super) fn certify(&mut self, id: BlockId) {
         let Some(node) = self.tree.get_mut(id) else { return };
         if core::mem::replace(&mut node.certified, true) {
             return;
@@ -41,7 +121,7 @@ impl Core {
     }
 
     /// A decided block, with every undecided ancestor.
-    pub(crate) fn decide(&mut self, tip: BlockId) {
+    pub(super) fn decide(&mut self, tip: BlockId) {
         let Some((mut decided, abandoned)) = self.tree.decide(tip, self.committee.set.n()) else { return };
         if planted(Fault::AncestorsOutOfOrder) {
             decided.reverse();
@@ -62,7 +142,7 @@ impl Core {
     }
 
     /// The newest decision that others have certified: its block is decided, however it got here.
-    pub(crate) fn decide_target(&mut self) {
+    pub(super) fn decide_target(&mut self) {
         let Some((block, height)) =
             self.attestations.target().map(|(decision, _)| (decision.block, decision.height))
         else {
@@ -76,7 +156,7 @@ impl Core {
     }
 
     /// The result of the next decided block.
-    pub(crate) fn on_executed(&mut self, execution: Execution) {
+    pub(super) fn on_executed(&mut self, execution: Execution) {
         let Execution { decision, next, quarantines, due } = execution;
         let expected = self.ledger.applied().next();
         let block = self.decided.remove(&expected);

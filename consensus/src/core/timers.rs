@@ -1,17 +1,22 @@
 //! When work waits (R13), and what is done again on a timer.
 
-use cybermesh_proto::planted::{Fault, planted};
+use core::time::Duration;
 
-use crate::core::Core;
-use crate::effect::Effect;
-use crate::input::Timer;
+use cybermesh_proto::agree::{Heartbeat, HeartbeatStatement};
+use cybermesh_proto::hash::Digest;
+use cybermesh_proto::planted::{Fault, planted};
+use cybermesh_proto::{DecisionHash, ValidatorIndex};
+
+use super::Core;
+use crate::config::micros;
+use crate::effect::{Alarm, Effect, Outbound, Recipient, ToSign};
+use crate::input::{Peer, Timer};
 use crate::pacemaker::Demand;
 use crate::rotation;
-use crate::time::{micros, of_micros};
 
 impl Core {
     /// R13: once work is known to wait, the short timer runs.
-    pub(crate) fn arm_busy_timer(&mut self) {
+    pub(super) fn arm_busy_timer(&mut self) {
         if self.pacemaker.demand_is_shared() {
             return;
         }
@@ -24,7 +29,7 @@ impl Core {
     }
 
     /// R13: whether work waits.
-    pub(crate) fn demand(&self) -> Option<Demand> {
+    pub(super) fn demand(&self) -> Option<Demand> {
         // R13: (a) undecided payload, (b) something to order, (c) something long due, (d) a silent leader, (e) a node that forgot.
         let payload = self.payload_is_undecided() || self.has_orderable_payload();
         if payload || self.is_overdue() || self.waits_for_silent_leader() {
@@ -56,7 +61,7 @@ impl Core {
         let tip = self.safety.record().high_qc.block;
         let on_chain =
             self.tree.branch(tip).is_some_and(|branch| branch.iter().any(|node| node.has_payload()));
-        on_chain || self.candidates.values().any(crate::vote::Candidate::has_payload)
+        on_chain || self.candidates.values().any(super::vote::Candidate::has_payload)
     }
 
     fn has_orderable_payload(&self) -> bool {
@@ -73,17 +78,17 @@ impl Core {
     }
 
     /// The clock is looked at again when the next due time has come, and when it is long past.
-    pub(crate) fn schedule_due(&mut self) {
+    pub(super) fn schedule_due(&mut self) {
         let Some(due) = self.due else { return };
         let now = self.clock.get();
         let ahead = due.get().saturating_sub(now);
         let wait = if ahead > 0 { ahead } else { micros(self.config.due_grace) };
-        self.push(Effect::Schedule(Timer::Due, of_micros(wait)));
+        self.push(Effect::Schedule(Timer::Due, Duration::from_micros(wait)));
     }
 
     /// Starts the timer unless it runs. Started anew for each attestation, it would never run out while blocks come fast, and
     /// a lost timeout would not be sent again.
-    pub(crate) fn resend_later(&mut self) {
+    pub(super) fn resend_later(&mut self) {
         if self.resends.is_none() {
             self.resends = Some(self.ledger.certified());
             self.push(Effect::Schedule(Timer::Resend, self.config.resend));
@@ -91,7 +96,7 @@ impl Core {
     }
 
     /// Sends again what nobody has acknowledged or certified yet.
-    pub(crate) fn on_resend_timer(&mut self) {
+    pub(super) fn on_resend_timer(&mut self) {
         // Attestations are sent again only when certification stands still: otherwise they are merely under way.
         let stalled = self.resends.take().is_none_or(|certified| certified == self.ledger.certified());
         let timeout = self.resend_timeout();
@@ -100,5 +105,56 @@ impl Core {
         if timeout || attestation {
             self.resend_later();
         }
+    }
+
+    pub(super) fn on_heartbeat_timer(&mut self) {
+        self.push(Effect::Schedule(Timer::Heartbeat, self.config.heartbeat));
+        self.want_missing();
+        if self.me.is_none() {
+            // Nobody sends to a node outside the set unasked.
+            return self.poll_next_validator();
+        }
+        let members = (0..self.n()).filter_map(ValidatorIndex::new);
+        self.pacemaker.heartbeat_due(members.filter(|member| Some(*member) != self.me));
+        let newest = self.ledger.newest();
+        let statement = HeartbeatStatement {
+            chain: self.committee.chain,
+            epoch: self.epoch(),
+            view: self.view(),
+            certified_height: self.ledger.certified(),
+            certified_hash: newest.map_or(DecisionHash(Digest::ZERO), |anchor| anchor.decision),
+            time_us: self.clock,
+        };
+        self.push(Effect::Sign(Box::new(ToSign::Heartbeat(statement))));
+    }
+
+    pub(super) fn heartbeat_signed(&mut self, heartbeat: Heartbeat) {
+        self.push(Effect::Send(Recipient::All, Outbound::Heartbeat(heartbeat)));
+    }
+
+    /// Another's sign of life.
+    pub(super) fn on_heartbeat(&mut self, from: Peer, heartbeat: &Heartbeat) {
+        let statement = &heartbeat.statement;
+        if self.handle_other_epoch(statement.epoch, from) {
+            return;
+        }
+        self.pacemaker.heartbeat_received(heartbeat.author);
+        let apart = statement.time_us.get().abs_diff(self.clock.get());
+        if apart > micros(self.config.drift) {
+            self.push(Effect::Alarm(Alarm::Clock(heartbeat.author)));
+        }
+        // A view or two apart is nothing but the time that a message takes.
+        if statement.view > self.view().next() || statement.certified_height > self.tree.root().height {
+            self.request_catch_up(from);
+        } else if statement.view.next() < self.view() {
+            self.answer_old_view(from, statement.view);
+        } else if statement.certified_height < self.attest_floor() {
+            self.answer_old_height(from, statement.certified_height.next());
+        }
+    }
+
+    /// Below this height a peer lags more than the steady state explains.
+    fn attest_floor(&self) -> cybermesh_proto::Height {
+        cybermesh_proto::Height::new(self.ledger.certified().get().saturating_sub(2))
     }
 }

@@ -15,32 +15,31 @@ use cybermesh_proto::planted::{Fault, planted, reached};
 use cybermesh_proto::wire::Fixed;
 use cybermesh_proto::{Epoch, Height, ValidatorIndex, View};
 
-use crate::attestations::SharedCertificate;
-use crate::boot::view_of;
-use crate::core::Core;
+use super::attest::SharedCertificate;
+use super::propose::Proposing;
+use super::{Core, view_of};
 use crate::effect::Effect;
 use crate::input::Peer;
 use crate::pacemaker::Pacemaker;
-use crate::propose::Proposing;
-use crate::quorum::Tally;
+use crate::tally::Tally;
 use crate::tree::{BlockInfo, Tree};
 
 /// The end of an epoch, as this node's own result has it.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub(crate) struct EpochEnd {
-    pub(crate) height: Height,
-    pub(crate) next: ValidatorSet,
+pub(super) struct EpochEnd {
+    pub(super) height: Height,
+    pub(super) next: ValidatorSet,
 }
 
 /// The place of a key in a set.
-pub(crate) fn index_of(set: &ValidatorSet, key: Option<Fixed<32>>) -> Option<ValidatorIndex> {
+pub(super) fn index_of(set: &ValidatorSet, key: Option<Fixed<32>>) -> Option<ValidatorIndex> {
     let key = key?;
     set.iter().position(|member| member.ed25519 == key).and_then(ValidatorIndex::new)
 }
 
 impl Core {
     /// R10: the epoch ends at this block; what was ordered after it is void.
-    pub(crate) fn end_epoch(&mut self, decision: &Decision, next: ValidatorSet) {
+    pub(super) fn end_epoch(&mut self, decision: &Decision, next: ValidatorSet) {
         // R10
         self.epoch_end = Some(EpochEnd { height: decision.height, next });
         let void: Vec<_> = core::mem::take(&mut self.decided).into_values().collect();
@@ -53,14 +52,14 @@ impl Core {
     }
 
     /// The epoch change that a certificate makes, if it is of the epoch's last decision.
-    pub(crate) fn epoch_change_of(&self, certified: &SharedCertificate) -> Option<EpochChange> {
+    pub(super) fn epoch_change_of(&self, certified: &SharedCertificate) -> Option<EpochChange> {
         let epoch_end = self.epoch_end.as_ref().filter(|epoch_end| epoch_end.height == certified.0.height)?;
         let (decision, certificate) = (certified.0.clone(), certified.1.clone());
         Some(EpochChange { decision, certificate, next: epoch_end.next.clone() })
     }
 
     /// R10: enters the next epoch, if the certificate of this one's last decision is on disk.
-    pub(crate) fn enter_next_epoch(&mut self) {
+    pub(super) fn enter_next_epoch(&mut self) {
         // R10
         let Some(epoch_end) = &self.epoch_end else { return };
         let Some(decision) = self.attestations.newest().map(|(decision, _)| decision.clone()) else { return };
@@ -111,7 +110,7 @@ impl Core {
 
     /// R16: whether a statement is of an older epoch, or of one that nobody here can judge yet; its sender is helped,
     /// or asked.
-    pub(crate) fn handle_other_epoch(&mut self, epoch: Epoch, from: Peer) -> bool {
+    pub(super) fn handle_other_epoch(&mut self, epoch: Epoch, from: Peer) -> bool {
         // R16
         if epoch < self.epoch() {
             self.answer_old_epoch(from, epoch);

@@ -3,7 +3,7 @@
 //! **Limit**: views from one below the present to `views_ahead` above it; one statement per author, kind and view.
 //! Whatever is further off costs nothing. A second, different statement is no overwriting but evidence (R11).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use cybermesh_proto::agree::{
     Claim, Committee, Evidence, Pair, ProposalStatement, Qc, QuorumSignatures, Signed, Slotted, Tc,
@@ -11,7 +11,7 @@ use cybermesh_proto::agree::{
 };
 use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::wire::List;
-use cybermesh_proto::{ValidatorIndex, View};
+use cybermesh_proto::{Epoch, ItemId, ValidatorIndex, View};
 
 use crate::invariants::equivocates;
 
@@ -147,5 +147,53 @@ fn of_view<S>(slots: &Slots<S>, view: View) -> impl Iterator<Item = &Signed<S>> 
 fn keep_newest<S: Slotted + Clone>(newest: &mut Option<Signed<S>>, signed: &Signed<S>) {
     if newest.as_ref().is_none_or(|newest| newest.statement.slot() < signed.statement.slot()) {
         *newest = Some(signed.clone());
+    }
+}
+
+/// 1,024: every member of the largest set, in each kind, and again as many.
+const SEEN_MAX: usize = 1024;
+/// 4 misdeeds.
+const REPORTS_MAX: usize = 4;
+
+/// Misdeeds that were reported.
+#[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
+pub(crate) struct ReportedEvidence {
+    /// Found here, oldest first.
+    own: VecDeque<ItemId>,
+    /// Found by others.
+    received: BTreeMap<(Epoch, ValidatorIndex, u8), BTreeSet<ItemId>>,
+}
+
+impl ReportedEvidence {
+    pub(crate) fn insert_own(&mut self, evidence: &Evidence) -> bool {
+        let identity = evidence.identity();
+        if self.own.contains(&identity) {
+            return false;
+        }
+        self.own.push_back(identity);
+        if self.own.len() > SEEN_MAX {
+            self.own.pop_front();
+        }
+        true
+    }
+
+    pub(crate) fn insert_received(&mut self, evidence: &Evidence) -> bool {
+        let (identity, (offender, epoch)) = (evidence.identity(), evidence.offender());
+        let identities = self.received.entry((epoch, offender, kind(evidence))).or_default();
+        !self.own.contains(&identity) && identities.len() < REPORTS_MAX && identities.insert(identity)
+    }
+
+    pub(crate) fn enter_epoch(&mut self, epoch: Epoch) {
+        self.received.retain(|(of, _, _), _| of.next() >= epoch);
+    }
+}
+
+fn kind(evidence: &Evidence) -> u8 {
+    match evidence {
+        Evidence::Proposals(_) => 1,
+        Evidence::Votes(_) => 2,
+        Evidence::Timeouts(_) => 3,
+        Evidence::Attestations(_) => 4,
+        Evidence::Batches(_) => 5,
     }
 }

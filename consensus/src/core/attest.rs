@@ -20,7 +20,7 @@ use cybermesh_proto::agree::{
 use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::{DecisionHash, Height, ValidatorIndex};
 
-use crate::core::Core;
+use super::Core;
 use crate::effect::{Alarm, Effect, Halt, Outbound, Recipient, ToSign};
 use crate::input::Peer;
 use crate::invariants::equivocates;
@@ -29,7 +29,7 @@ use crate::invariants::equivocates;
 const HEIGHTS_AHEAD: u64 = 128;
 
 /// A decision with its certificate.
-pub(crate) type SharedCertificate = Arc<(Decision, DecisionCertificate)>;
+pub(super) type SharedCertificate = Arc<(Decision, DecisionCertificate)>;
 
 /// A result on its way to the state's writer, which takes them in the order of heights.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
@@ -42,7 +42,7 @@ enum PendingCommit {
 
 /// Results that are not certified yet, and what is known of the others' results.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
-pub(crate) struct Attestations {
+pub(super) struct Attestations {
     /// Executed, and no certificate known of it or above it; with what this node says of each.
     results: BTreeMap<Height, (Decision, AttestationStatement)>,
     /// Executed, not handed to the state's writer.
@@ -69,11 +69,11 @@ pub(crate) struct Attestations {
 
 impl Attestations {
     /// Whether an attestation of this node has no certificate yet.
-    pub(crate) fn awaits_certificate(&self) -> bool {
+    pub(super) fn awaits_certificate(&self) -> bool {
         !self.own.is_empty()
     }
 
-    pub(crate) fn new(
+    pub(super) fn new(
         committed: Height,
         results: Vec<Decision>,
         own: Vec<Attestation>,
@@ -88,30 +88,30 @@ impl Attestations {
         Self { results, committed, own, newest, ..Self::default() }
     }
 
-    pub(crate) fn target(&self) -> Option<&(Decision, DecisionCertificate)> {
+    pub(super) fn target(&self) -> Option<&(Decision, DecisionCertificate)> {
         self.target.as_deref()
     }
 
-    pub(crate) fn newest(&self) -> Option<&(Decision, DecisionCertificate)> {
+    pub(super) fn newest(&self) -> Option<&(Decision, DecisionCertificate)> {
         self.newest.as_deref()
     }
 
-    pub(crate) fn len(&self) -> usize {
+    pub(super) fn len(&self) -> usize {
         let queues = self.results.len().saturating_add(self.own.len());
         self.collected.len().saturating_add(queues).saturating_add(self.uncommitted.len())
     }
 
     /// What this node says of a height.
-    pub(crate) fn own_statement(&self, height: Height) -> Option<&AttestationStatement> {
+    pub(super) fn own_statement(&self, height: Height) -> Option<&AttestationStatement> {
         self.results.get(&height).map(|(_, statement)| statement)
     }
 
-    pub(crate) fn own(&self) -> impl Iterator<Item = &Attestation> {
+    pub(super) fn own(&self) -> impl Iterator<Item = &Attestation> {
         self.own.values()
     }
 
     /// The height up to which certificates are known, on disk or not.
-    pub(crate) fn known(&self) -> Option<Height> {
+    pub(super) fn known(&self) -> Option<Height> {
         let known = self.target.as_ref().or(self.newest.as_ref())?;
         Some(known.0.height)
     }
@@ -153,7 +153,7 @@ impl Attestations {
     }
 
     /// Indexes mean other members now; what the old ones said is certified up to the epoch's end.
-    pub(crate) fn enter_epoch(&mut self) {
+    pub(super) fn enter_epoch(&mut self) {
         self.collected.clear();
         self.late.clear();
     }
@@ -187,7 +187,7 @@ impl Attestations {
 
 impl Core {
     /// A result: it is attested unless a certificate covers it.
-    pub(crate) fn attest_result(&mut self, decision: Decision) {
+    pub(super) fn attest_result(&mut self, decision: Decision) {
         let (height, statement) = (decision.height, AttestationStatement::of(&decision));
         let own = statement.decision;
         if let Some(certified) = self.attestations.conflicting_decision(height, own) {
@@ -216,7 +216,7 @@ impl Core {
 
     /// The signature of a result: it is written with it, in the order of heights. A statement that was signed again
     /// after a start has its result on disk already.
-    pub(crate) fn attestation_signed(&mut self, attestation: Attestation) {
+    pub(super) fn attestation_signed(&mut self, attestation: Attestation) {
         let height = attestation.statement.height;
         if height <= self.attestations.committed {
             if height > self.ledger.certified() {
@@ -245,7 +245,7 @@ impl Core {
     }
 
     /// A result is on disk: its attestation may leave.
-    pub(crate) fn on_committed(&mut self, height: Height) {
+    pub(super) fn on_committed(&mut self, height: Height) {
         self.attestations.committed = self.attestations.committed.max(height);
         if let Some(own) = self.attestations.own.get(&height).cloned() {
             self.send_attestation(own);
@@ -253,7 +253,7 @@ impl Core {
         self.store_certificate();
     }
 
-    pub(crate) fn send_attestation(&mut self, attestation: Attestation) {
+    pub(super) fn send_attestation(&mut self, attestation: Attestation) {
         self.attestations.own.insert(attestation.statement.height, attestation.clone());
         self.push(Effect::Send(Recipient::All, Outbound::Attestation(attestation.clone())));
         self.resend_later();
@@ -262,7 +262,7 @@ impl Core {
 
     /// Results may be on disk without an attestation: they were covered by a certificate that is lost with the process.
     /// The newest one is said again, and the newest one that those can count who have not come as far.
-    pub(crate) fn attest_again(&mut self) {
+    pub(super) fn attest_again(&mut self) {
         let (certified, applied) = (self.ledger.certified(), self.ledger.applied());
         let window_end = Height::new(certified.get().saturating_add(HEIGHTS_AHEAD));
         for height in BTreeSet::from([applied.min(window_end), applied]) {
@@ -276,7 +276,7 @@ impl Core {
 
     /// The lowest height without a certificate is one that everybody has come to, or has a certificate above; the
     /// newest one that others keep is where the cluster stands.
-    pub(crate) fn resend_attestations(&mut self) -> bool {
+    pub(super) fn resend_attestations(&mut self) -> bool {
         let window_end = Height::new(self.ledger.certified().get().saturating_add(HEIGHTS_AHEAD));
         let on_disk = self.attestations.own.range(..=self.attestations.committed.min(window_end));
         let all: Vec<_> = on_disk.map(|(_, attestation)| attestation.clone()).collect();
@@ -289,7 +289,7 @@ impl Core {
     }
 
     /// A peer's attestation.
-    pub(crate) fn on_attestation(&mut self, from: Peer, attestation: Attestation) {
+    pub(super) fn on_attestation(&mut self, from: Peer, attestation: Attestation) {
         let statement = &attestation.statement;
         if self.handle_other_epoch(statement.epoch, from) {
             return;
@@ -307,7 +307,7 @@ impl Core {
         self.collect(attestation);
     }
 
-    pub(crate) fn collect(&mut self, attestation: Attestation) {
+    pub(super) fn collect(&mut self, attestation: Attestation) {
         let statement = attestation.statement.clone();
         let floor = self.ledger.certified().get();
         if statement.height.get() <= floor || statement.height.get() > floor.saturating_add(HEIGHTS_AHEAD) {
@@ -356,7 +356,7 @@ impl Core {
     }
 
     /// A decision with a verified certificate, from a peer or made here.
-    pub(crate) fn adopt_certificate(&mut self, certified: SharedCertificate) {
+    pub(super) fn adopt_certificate(&mut self, certified: SharedCertificate) {
         let DecisionCertificate { height, decision, .. } = certified.1;
         if self.attestations.known().is_some_and(|known| known >= height) {
             return;
@@ -383,7 +383,7 @@ impl Core {
         self.attestations.storing = Some(certified);
     }
 
-    pub(crate) fn on_certificate_stored(&mut self, height: Height) {
+    pub(super) fn on_certificate_stored(&mut self, height: Height) {
         self.ledger.certify(height);
         self.attestations.stored(height);
         self.push(Effect::Certified(height));

@@ -15,7 +15,7 @@ use cybermesh_proto::planted::{Fault, planted, reached};
 use cybermesh_proto::wire::Verified;
 use cybermesh_proto::{BlockId, Epoch, Height, ValidatorIndex, View};
 
-use crate::core::Core;
+use super::Core;
 use crate::effect::{Effect, Outbound, Recipient};
 use crate::input::{Peer, Timer};
 
@@ -32,7 +32,7 @@ const STALL_TICKS: u32 = 64;
 
 /// What an answer is about: each has its own place in the accounts.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub(crate) enum Topic {
+pub(super) enum Topic {
     Statement,
     EpochChange,
     CatchUpResponse,
@@ -54,7 +54,7 @@ struct MissingBlock {
 
 /// Questions and answers.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
-pub(crate) struct CatchUp {
+pub(super) struct CatchUp {
     /// Peers with an open question.
     open: BTreeSet<Peer>,
     /// Peers that had nothing newer lately.
@@ -79,16 +79,16 @@ fn is_retry_tick(ticks: u32) -> bool {
 }
 
 impl CatchUp {
-    pub(crate) fn found(&mut self, block: BlockId) {
+    pub(super) fn found(&mut self, block: BlockId) {
         self.wanted.remove(&block);
     }
 
-    pub(crate) fn is_behind(&self) -> bool {
+    pub(super) fn is_behind(&self) -> bool {
         !self.wanted.is_empty()
     }
 
     /// Where the chain stands, once nobody has sent what comes next for long.
-    pub(crate) fn stalled_at(&self) -> Option<Height> {
+    pub(super) fn stalled_at(&self) -> Option<Height> {
         let (height, ticks) = self.stall;
         (ticks >= STALL_TICKS).then_some(height)
     }
@@ -99,14 +99,14 @@ impl CatchUp {
         self.stall = (root, if stalled { self.stall.1.saturating_add(1).min(STALL_TICKS) } else { 0 });
     }
 
-    pub(crate) fn enter_epoch(&mut self) {
+    pub(super) fn enter_epoch(&mut self) {
         self.open.clear();
         self.exhausted.clear();
         self.hinted.clear();
         self.wanted.clear();
     }
 
-    pub(crate) fn len(&self) -> usize {
+    pub(super) fn len(&self) -> usize {
         let peers = self.open.len().saturating_add(self.exhausted.len()).saturating_add(self.answered.len());
         peers.saturating_add(self.wanted.len())
     }
@@ -114,7 +114,7 @@ impl CatchUp {
 
 impl Core {
     /// R16: asks a peer what is newer.
-    pub(crate) fn request_catch_up(&mut self, peer: Peer) {
+    pub(super) fn request_catch_up(&mut self, peer: Peer) {
         // R16
         let state = &mut self.catch_up;
         if state.open.len() >= PEERS_MAX || state.exhausted.contains(&peer) || !state.open.insert(peer) {
@@ -126,7 +126,7 @@ impl Core {
     }
 
     /// R16 for a node outside the set: asks one member after the other.
-    pub(crate) fn poll_next_validator(&mut self) {
+    pub(super) fn poll_next_validator(&mut self) {
         self.catch_up.turn = self.catch_up.turn.wrapping_add(1);
         if let Some(member) = self.nth_other_validator(self.catch_up.turn) {
             let position = self.position();
@@ -140,7 +140,7 @@ impl Core {
     }
 
     /// A block that a certificate names, and that is not here.
-    pub(crate) fn want(&mut self, tip: BlockId, height: Height, from: Option<Peer>) {
+    pub(super) fn want(&mut self, tip: BlockId, height: Height, from: Option<Peer>) {
         let known = self.tree.info(tip).is_some() || height <= self.tree.root().height;
         if known {
             return;
@@ -169,7 +169,7 @@ impl Core {
         }
     }
 
-    pub(crate) fn is_wanted(&self, id: BlockId) -> bool {
+    pub(super) fn is_wanted(&self, id: BlockId) -> bool {
         self.catch_up.wanted.contains_key(&id) || self.safety.record().high_qc.block == id
     }
 
@@ -202,7 +202,7 @@ impl Core {
         ValidatorIndex::new(own.saturating_add(step).checked_rem(n)?)
     }
 
-    pub(crate) fn schedule_retry(&mut self) {
+    pub(super) fn schedule_retry(&mut self) {
         if !self.catch_up.ticking {
             self.catch_up.ticking = true;
             self.push(Effect::Schedule(Timer::Retry, self.config.retry));
@@ -210,7 +210,7 @@ impl Core {
     }
 
     /// Whatever the newest certificates name is wanted for as long as it is not here.
-    pub(crate) fn want_missing(&mut self) {
+    pub(super) fn want_missing(&mut self) {
         let high_qc = self.safety.record().high_qc.clone();
         if high_qc.epoch == self.epoch() {
             self.want(high_qc.block, high_qc.height, None);
@@ -223,7 +223,7 @@ impl Core {
     }
 
     /// Asks again, others than before.
-    pub(crate) fn on_retry_timer(&mut self) {
+    pub(super) fn on_retry_timer(&mut self) {
         let state = &mut self.catch_up;
         state.ticking = false;
         state.open.clear();
@@ -260,7 +260,7 @@ impl Core {
 
     /// Blocks on the way to a wanted one, lowest first. A block is taken only if it is certified: by a certificate that made
     /// this node want it, or by the one in the block on top of it.
-    pub(crate) fn on_blocks(&mut self, from: Peer, blocks: Vec<Verified<Block>>) {
+    pub(super) fn on_blocks(&mut self, from: Peer, blocks: Vec<Verified<Block>>) {
         let blocks: Vec<_> = blocks.into_iter().map(|block| Arc::new(block.into_inner())).collect();
         let certified: BTreeSet<_> = blocks.iter().map(|block| block.qc.block).collect();
         let mut reached = None;
@@ -283,13 +283,13 @@ impl Core {
     }
 
     /// Whether fewer decided blocks wait for execution than 4 K, and so many beside.
-    pub(crate) fn has_execution_capacity(&self, extra: usize) -> bool {
+    pub(super) fn has_execution_capacity(&self, extra: usize) -> bool {
         let most = usize::try_from(self.config.anchor_lag.saturating_mul(4)).unwrap_or(usize::MAX);
         self.decided.len() < most.saturating_add(extra)
     }
 
     /// R16: what moved this node past a position.
-    pub(crate) fn on_catch_up_request(&mut self, from: Peer, asked: Position) {
+    pub(super) fn on_catch_up_request(&mut self, from: Peer, asked: Position) {
         if asked.chain != self.committee.chain {
             return;
         }
@@ -320,12 +320,12 @@ impl Core {
     }
 
     /// R16: the answer to a statement of a view that is over.
-    pub(crate) fn answer_old_view(&mut self, to: Peer, view: View) {
+    pub(super) fn answer_old_view(&mut self, to: Peer, view: View) {
         self.send_certificates(to, view, self.ledger.certified());
     }
 
     /// R16: the answer to a statement of a height that is certified.
-    pub(crate) fn answer_old_height(&mut self, to: Peer, height: Height) {
+    pub(super) fn answer_old_height(&mut self, to: Peer, height: Height) {
         self.send_certificates(to, self.view(), Height::new(height.get().saturating_sub(1)));
     }
 
@@ -343,7 +343,7 @@ impl Core {
     }
 
     /// R16: the answer to a statement of an epoch that is over.
-    pub(crate) fn answer_old_epoch(&mut self, to: Peer, epoch: Epoch) {
+    pub(super) fn answer_old_epoch(&mut self, to: Peer, epoch: Epoch) {
         if !planted(Fault::LaggardsUnanswered)
             && self.may_answer(to, Topic::EpochChange, (epoch, View::ZERO, Height::ZERO))
         {
@@ -353,7 +353,7 @@ impl Core {
 
     /// One answer per peer, topic and place, and few to questions, whose place the asker chooses. All may be given again
     /// after the next tick.
-    pub(crate) fn may_answer(&mut self, to: Peer, topic: Topic, progress: Progress) -> bool {
+    pub(super) fn may_answer(&mut self, to: Peer, topic: Topic, progress: Progress) -> bool {
         let state = &mut self.catch_up;
         if state.answered.len() >= PEERS_MAX {
             state.answered.clear();
@@ -369,7 +369,7 @@ impl Core {
     }
 
     /// What is newer at a peer; verified with the keys of this epoch.
-    pub(crate) fn on_catch_up_response(&mut self, from: Peer, response: CatchUpResponse) {
+    pub(super) fn on_catch_up_response(&mut self, from: Peer, response: CatchUpResponse) {
         let asked = self.catch_up.open.remove(&from);
         let (before, known) = (self.position(), self.attestations.known());
         let CatchUpResponse { qc, tc, decision, epoch_change } = response;

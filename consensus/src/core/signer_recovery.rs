@@ -15,26 +15,27 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use cybermesh_proto::agree::{
-    Entry, OwnStatements, OwnStatementsRequest, Qc, RecoveryReport, RecoveryReportStatement, RecoveryRequest,
-    Signed,
+    Entry, OwnStatements, OwnStatementsRequest, ProposalStatement, Qc, RecoveryReport,
+    RecoveryReportStatement, RecoveryRequest, Signed, Tc, TimeoutStatement, Vote,
 };
 use cybermesh_proto::hash::sha256;
-use cybermesh_proto::planted::reached;
+use cybermesh_proto::planted::{Fault, planted, reached};
 use cybermesh_proto::wire::Fixed;
 use cybermesh_proto::{ValidatorIndex, View};
 
-use crate::catch_up::Topic;
-use crate::core::Core;
-use crate::effect::{Effect, Outbound, Recipient, ToSign};
+use super::Core;
+use super::catch_up::Topic;
+use crate::effect::{Alarm, Effect, Outbound, Recipient, ToSign};
 use crate::input::Peer;
-use crate::variables::{Generation, RecordState};
+use crate::invariants::covers;
+use crate::record::{Generation, RecordState};
 
 /// 16 answers to nodes that forgot are being signed at most; more ask again.
 const REPORTS_MAX: usize = 16;
 
 /// How far this node is on its way to sign.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub(crate) struct SignerRecovery {
+pub(super) struct SignerRecovery {
     phase: Phase,
     nonce: Fixed<32>,
     /// Something was lost: nothing is signed before the chain of the newest QC is held.
@@ -69,7 +70,7 @@ enum Phase {
 }
 
 impl SignerRecovery {
-    pub(crate) fn new(nonce: Fixed<32>, needs_chain: bool) -> Self {
+    pub(super) fn new(nonce: Fixed<32>, needs_chain: bool) -> Self {
         let phase = Phase::QueryingStatements(BTreeSet::new());
         let (reports, reported) = (BTreeMap::new(), BTreeSet::new());
         Self { phase, nonce, needs_chain, reports, reported, reported_view: None }
@@ -78,18 +79,18 @@ impl SignerRecovery {
 
 impl Core {
     /// Whether this node may sign a proposal, a vote or a timeout.
-    pub(crate) fn may_sign(&self) -> bool {
+    pub(super) fn may_sign(&self) -> bool {
         let same_epoch = self.safety.record().epoch == self.epoch();
         self.me.is_some() && same_epoch && self.recovery.phase == Phase::Ready
     }
 
     /// Whether a view timer matters to somebody who waits for this node's views to pass.
-    pub(crate) fn peer_is_recovering(&self) -> bool {
+    pub(super) fn peer_is_recovering(&self) -> bool {
         self.recovery.reported_view.is_some_and(|view| self.view() < view.next().next())
     }
 
     /// R15: from one step to the next, as soon as it may be.
-    pub(crate) fn advance_recovery(&mut self) {
+    pub(super) fn advance_recovery(&mut self) {
         // In an epoch that the record is ahead of nothing is asked or answered for it.
         let same_epoch = self.safety.record().epoch == self.epoch();
         if matches!(self.recovery.phase, Phase::Ready) || self.me.is_none() || !same_epoch {
@@ -116,7 +117,7 @@ impl Core {
     }
 
     /// R15: nothing is signed or reported any more; the way back begins with a question.
-    pub(crate) fn restart_recovery(&mut self) {
+    pub(super) fn restart_recovery(&mut self) {
         self.recovery.needs_chain = true;
         self.recovery.reports.clear();
         self.begin_collecting_reports();
@@ -156,7 +157,7 @@ impl Core {
     }
 
     /// Asks again, in another epoch or because nobody has answered.
-    pub(crate) fn begin_recovery_check(&mut self) {
+    pub(super) fn begin_recovery_check(&mut self) {
         if self.me.is_none() {
             return;
         }
@@ -198,12 +199,12 @@ impl Core {
     }
 
     /// Whether something of the way to signing is still open.
-    pub(crate) fn recovery_is_pending(&self) -> bool {
+    pub(super) fn recovery_is_pending(&self) -> bool {
         self.me.is_some() && !matches!(self.recovery.phase, Phase::Fencing(_) | Phase::Ready)
     }
 
     /// Asks again what has not been answered.
-    pub(crate) fn repeat_recovery_requests(&mut self) {
+    pub(super) fn repeat_recovery_requests(&mut self) {
         match self.recovery.phase {
             Phase::QueryingStatements(_) => self.request_own_statements(),
             Phase::CollectingReports(_) => self.request_reports(),
@@ -212,12 +213,12 @@ impl Core {
     }
 
     /// Others may ask for a report again.
-    pub(crate) fn reset_report_limit(&mut self) {
+    pub(super) fn reset_report_limit(&mut self) {
         self.recovery.reported.clear();
     }
 
     /// Another node starts: what this one holds of its signatures, at once and from memory.
-    pub(crate) fn on_own_statements_request(&mut self, from: Peer, request: &OwnStatementsRequest) {
+    pub(super) fn on_own_statements_request(&mut self, from: Peer, request: &OwnStatementsRequest) {
         let progress = (self.epoch(), self.view(), self.ledger.certified());
         if request.chain != self.committee.chain
             || self.handle_other_epoch(request.epoch, from)
@@ -235,7 +236,7 @@ impl Core {
     }
 
     /// What a validator holds of this node's signatures.
-    pub(crate) fn on_own_statements(&mut self, from: Peer, by: ValidatorIndex, own: OwnStatements) {
+    pub(super) fn on_own_statements(&mut self, from: Peer, by: ValidatorIndex, own: OwnStatements) {
         if self.handle_other_epoch(own.high_qc.epoch, from) || Some(by) == self.me {
             return;
         }
@@ -252,7 +253,7 @@ impl Core {
     }
 
     /// A node that forgot asks how far the views have come. Who forgot something itself gives no report.
-    pub(crate) fn on_recovery_request(&mut self, from: Peer, by: ValidatorIndex, request: &RecoveryRequest) {
+    pub(super) fn on_recovery_request(&mut self, from: Peer, by: ValidatorIndex, request: &RecoveryRequest) {
         if request.chain != self.committee.chain || self.handle_other_epoch(request.epoch, from) {
             return;
         }
@@ -292,7 +293,7 @@ impl Core {
     }
 
     /// A report is signed: it leaves with the certificates that back it.
-    pub(crate) fn report_signed(&mut self, report: Signed<RecoveryReportStatement>) {
+    pub(super) fn report_signed(&mut self, report: Signed<RecoveryReportStatement>) {
         let asker = report.statement.asker;
         let asked = |(_, draft): &(Peer, UnsignedReport)| draft.statement == report.statement;
         if !self.recovery.reports.get(&asker).is_some_and(asked) {
@@ -308,7 +309,7 @@ impl Core {
     }
 
     /// A report to this node.
-    pub(crate) fn on_recovery_report(&mut self, from: Peer, report: RecoveryReport) {
+    pub(super) fn on_recovery_report(&mut self, from: Peer, report: RecoveryReport) {
         let (statement, author) = (report.report.statement, report.report.author);
         if self.handle_other_epoch(statement.epoch, from) {
             return;
@@ -341,9 +342,65 @@ impl Core {
     }
 
     /// R15: the record is on disk; a fence counts from here on.
-    pub(crate) fn fence_persisted(&mut self, generation: Generation) {
+    pub(super) fn fence_persisted(&mut self, generation: Generation) {
         if matches!(self.recovery.phase, Phase::Fencing(awaited) if awaited <= generation) {
             self.recovery.phase = Phase::FetchingChain;
         }
+    }
+
+    pub(super) fn check_own_proposal(&mut self, signed: &Signed<ProposalStatement>) {
+        let record = self.safety.record();
+        let newest = record.last_proposal.as_ref().map(|proposal| proposal.signed().statement);
+        if Some(signed.author) == self.me && !covers(record, &signed.statement, newest.as_ref()) {
+            self.on_unknown_own_signature();
+        }
+    }
+
+    pub(super) fn check_own_vote(&mut self, signed: &Vote) {
+        let record = self.safety.record();
+        let newest = record.last_vote.as_ref().map(|vote| &vote.statement);
+        if Some(signed.author) == self.me && !covers(record, &signed.statement, newest) {
+            self.on_unknown_own_signature();
+        }
+    }
+
+    pub(super) fn check_own_timeout(&mut self, signed: &Signed<TimeoutStatement>) {
+        let record = self.safety.record();
+        let newest = record.last_timeout.as_ref().map(|timeout| &timeout.statement);
+        if Some(signed.author) == self.me && !covers(record, &signed.statement, newest) {
+            self.on_unknown_own_signature();
+        }
+    }
+
+    /// R15: this node's own signature inside a certificate shows what it signed, too.
+    pub(super) fn check_own_vote_in_qc(&mut self, qc: &Qc) {
+        if !self.me.is_some_and(|me| qc.votes.signers.contains(me)) {
+            return;
+        }
+        let record = self.safety.record();
+        let newest = record.last_vote.as_ref().map(|vote| &vote.statement);
+        if !covers(record, &qc.statement(self.committee.chain), newest) {
+            self.on_unknown_own_signature();
+        }
+    }
+
+    pub(super) fn check_own_timeout_in_tc(&mut self, tc: &Tc) {
+        let Some(claim) = tc.claims.iter().find(|claim| Some(claim.author) == self.me) else { return };
+        let record = self.safety.record();
+        let newest = record.last_timeout.as_ref().map(|timeout| &timeout.statement);
+        if !covers(record, &tc.statement(self.committee.chain, claim), newest) {
+            self.on_unknown_own_signature();
+        }
+    }
+
+    /// R15: there is something that the record does not cover.
+    fn on_unknown_own_signature(&mut self) {
+        if planted(Fault::RejoinVotesAtOnce) || self.safety.record().state == RecordState::Lost {
+            return;
+        }
+        let write = self.safety.mark_lost();
+        self.push(write);
+        self.push(Effect::Alarm(Alarm::SafetyRecordLost));
+        self.restart_recovery();
     }
 }

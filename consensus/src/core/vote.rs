@@ -8,24 +8,27 @@
 //!
 //! **Promise**: the whole of R2 holds at the moment in which the record is changed, not at some moment before.
 
+use core::time::Duration;
 use std::sync::Arc;
 
-use cybermesh_proto::agree::{Block, Proposal, Vote, VoteStatement};
+use cybermesh_proto::agree::{Block, Proposal, Qc, Vote, VoteStatement};
+use cybermesh_proto::limits::RESPONSE_BLOCKS_MAX;
 use cybermesh_proto::planted::{Fault, planted, reached};
 use cybermesh_proto::{BlockId, ValidatorIndex};
 
-use crate::anchor::AnchorCheck;
-use crate::core::Core;
+use super::Core;
+use super::decide::AnchorCheck;
+use crate::config::micros;
 use crate::effect::{Effect, Misbehaviour, Outbound, Recipient};
 use crate::input::{Peer, Timer};
 use crate::invariants;
-use crate::quorum::Counted;
-use crate::time::{micros, of_micros};
+use crate::invariants::extends;
+use crate::tally::Counted;
 use crate::tree::BlockInfo;
 
 /// A proposal of the present view that may still be voted for.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub(crate) struct Candidate {
+pub(super) struct Candidate {
     proposal: Arc<Proposal>,
     id: BlockId,
     from: Option<Peer>,
@@ -33,7 +36,7 @@ pub(crate) struct Candidate {
 }
 
 impl Candidate {
-    pub(crate) fn has_payload(&self) -> bool {
+    pub(super) fn has_payload(&self) -> bool {
         !self.proposal.batches.is_empty()
     }
 }
@@ -47,7 +50,7 @@ enum Validation {
 
 impl Core {
     /// A leader's proposal.
-    pub(crate) fn on_proposal(&mut self, from: Peer, proposal: Proposal) {
+    pub(super) fn on_proposal(&mut self, from: Peer, proposal: Proposal) {
         if self.handle_other_epoch(proposal.header.epoch, from) {
             return;
         }
@@ -71,7 +74,7 @@ impl Core {
     }
 
     /// Adopts what a proposal carries, then takes it as a candidate of its view.
-    pub(crate) fn add_candidate(&mut self, proposal: Arc<Proposal>, from: Option<Peer>, recent: bool) {
+    pub(super) fn add_candidate(&mut self, proposal: Arc<Proposal>, from: Option<Peer>, recent: bool) {
         self.adopt_qc(&proposal.qc, from);
         if let Some(tc) = &proposal.tc {
             self.adopt_tc(tc, from);
@@ -87,7 +90,7 @@ impl Core {
     }
 
     /// Judges candidates again, and votes for one that is held.
-    pub(crate) fn try_vote(&mut self) {
+    pub(super) fn try_vote(&mut self) {
         let view = self.view();
         if self.candidates.is_empty() {
             return;
@@ -101,7 +104,7 @@ impl Core {
     }
 
     /// A candidate that this node could not judge yet, and that others have certified: nobody need send its block again.
-    pub(crate) fn take_candidate(&mut self, id: BlockId) -> bool {
+    pub(super) fn take_candidate(&mut self, id: BlockId) -> bool {
         let Some(candidate) = self.candidates.values().find(|one| one.id == id) else { return false };
         let (block, from) = (block_of(&candidate.proposal), candidate.from);
         self.insert_certified(id, block, from)
@@ -162,7 +165,7 @@ impl Core {
         let early = invariants::early_by(header, parent.time, self.clock, micros(self.config.drift));
         if early > 0 {
             reached(9);
-            self.push(Effect::Schedule(Timer::EarlyProposal, of_micros(early)));
+            self.push(Effect::Schedule(Timer::EarlyProposal, Duration::from_micros(early)));
             return Validation::Wait;
         }
         Validation::Accept
@@ -215,7 +218,7 @@ impl Core {
     }
 
     /// A peer's vote.
-    pub(crate) fn on_vote(&mut self, from: Peer, vote: Vote) {
+    pub(super) fn on_vote(&mut self, from: Peer, vote: Vote) {
         if self.handle_other_epoch(vote.statement.epoch, from) {
             return;
         }
@@ -233,7 +236,7 @@ impl Core {
     }
 
     /// Counts a vote; q of them make a QC.
-    pub(crate) fn count_vote(&mut self, vote: Vote) {
+    pub(super) fn count_vote(&mut self, vote: Vote) {
         let statement = vote.statement.clone();
         match self.tally.vote(vote) {
             Counted::New => {}
@@ -251,9 +254,72 @@ impl Core {
     }
 
     /// This node's vote is covered by the record on disk.
-    pub(crate) fn release_vote(&mut self, vote: Vote) {
+    pub(super) fn release_vote(&mut self, vote: Vote) {
         self.push(Effect::Send(Recipient::All, Outbound::Vote(vote.clone())));
         self.count_vote(vote);
+    }
+
+    /// Takes a verified QC, from a peer or made here.
+    pub(super) fn adopt_qc(&mut self, qc: &Qc, from: Option<Peer>) {
+        if qc.epoch != self.epoch() {
+            return;
+        }
+        self.check_own_vote_in_qc(qc);
+        if planted(Fault::IgnoreLateQc) && qc.view.next() < self.view() {
+            return;
+        }
+        // R6: a QC of a view already given up still counts as the newest.
+        let raised = self.safety.raise_qc(qc);
+        if self.tree.get(qc.block).is_some() {
+            self.certify(qc.block);
+        } else if raised {
+            self.want(qc.block, qc.height, from);
+        }
+        self.enter_view(qc.view.next());
+    }
+
+    /// Takes a block into the tree and sees to it that this node holds it.
+    pub(super) fn insert(&mut self, id: BlockId, block: Arc<Block>, from: Option<Peer>) -> bool {
+        if !self.tree.insert(id, block.clone()) {
+            return false;
+        }
+        self.catch_up.found(id);
+        self.push(Effect::Store(block.clone()));
+        if !block.batches.is_empty() {
+            self.push(Effect::Fetch(block.clone(), from));
+        }
+        self.adopt_qc(&block.qc, from);
+        if self.safety.record().high_qc.block == id {
+            self.certify(id);
+        }
+        self.decide_target();
+        true
+    }
+
+    /// A block that others have certified. Leaders and times bind live votes only. False if it is none of this epoch's, its
+    /// parent is not here, or too many wait for execution.
+    pub(super) fn insert_certified(&mut self, id: BlockId, block: Arc<Block>, from: Option<Peer>) -> bool {
+        let header = &block.header;
+        let Some(parent) = self.tree.info(header.parent) else { return false };
+        let fits = extends(header, &block.qc) && header.height == parent.height.next();
+        // What was asked for fits beside the limit.
+        let taken = fits && header.epoch == self.epoch() && self.has_execution_capacity(RESPONSE_BLOCKS_MAX);
+        if taken {
+            self.insert(id, block, from);
+        }
+        taken
+    }
+
+    pub(super) fn on_stored(&mut self, id: BlockId) {
+        if let Some(node) = self.tree.get_mut(id) {
+            node.stored = true;
+        }
+    }
+
+    pub(super) fn on_batches_available(&mut self, id: BlockId) {
+        if let Some(node) = self.tree.get_mut(id) {
+            node.has_batches = true;
+        }
     }
 }
 

@@ -6,7 +6,8 @@
 use std::sync::Arc;
 
 use cybermesh_proto::agree::{Committee, Proposal, Qc, Signed, Tc, TimeoutStatement, Vote};
-use cybermesh_proto::wire::Wire;
+use cybermesh_proto::hash::sha256;
+use cybermesh_proto::wire::{Wire, decode_canonical, encode_canonical};
 use cybermesh_proto::{ChainId, Epoch, Refusal, View};
 use serde::{Deserialize, Serialize};
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
@@ -96,8 +97,7 @@ impl SafetyRecord {
             last_proposal: None,
             last_vote: None,
             last_timeout: None,
-            state: RecordState::#[serde(rename = "Whole")]
-    Intact,
+            state: RecordState::Intact,
             fence: View::ZERO,
         }
     }
@@ -115,4 +115,110 @@ impl Wire for SafetyRecord {
         let note = format!("safety record version {}", self.version);
         Err(Refusal::new(cybermesh_proto::Code::WireVersion, note))
     }
+}
+
+/// 1 MiB for a slot: the largest record and its head.
+pub const SLOT_BYTES: usize = 1024 * 1024;
+/// 2 MiB for the file.
+pub const FILE_BYTES: usize = 2 * SLOT_BYTES;
+
+const MAGIC: &[u8; 8] = b"CMSAFE\x00\x01";
+const HEAD_BYTES: usize = 56;
+
+/// One write: these bytes at this offset, then a sync.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct SlotWrite {
+    /// Where the slot begins, in bytes.
+    pub offset: usize,
+    /// Head and record.
+    pub bytes: Vec<u8>,
+}
+
+/// What stands in a slot.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Slot {
+    /// It was never written.
+    Empty,
+    /// A whole record.
+    Record(Box<SafetyRecord>),
+    /// Something else: a torn write, or rot.
+    Damaged,
+}
+
+/// Knows which slot may be overwritten.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Writer {
+    /// The slot of the newest synced record.
+    newest: usize,
+}
+
+impl Writer {
+    /// Opens a file: the record to go on from, and the writer. `None` when there is no whole record; whether that is a
+    /// first boot or a memory lost, the marker beside the file says.
+    #[must_use]
+    pub fn open(file: &[u8]) -> (Option<Box<SafetyRecord>>, Self) {
+        let intact = slots(file).into_iter().enumerate().filter_map(|(number, slot)| match slot {
+            Slot::Record(record) => Some((number, record)),
+            Slot::Empty | Slot::Damaged => None,
+        });
+        match intact.max_by_key(|(_, record)| record.generation) {
+            Some((newest, record)) => (Some(record), Self { newest }),
+            None => (None, Self::default()),
+        }
+    }
+
+    /// The write of a record, over the older one.
+    #[must_use]
+    pub fn write(&self, record: &SafetyRecord) -> SlotWrite {
+        let number = self.newest ^ 1;
+        let body = encode_canonical(record);
+        let slot = u32::from(number == 1).to_le_bytes();
+        let generation = record.generation.0.to_le_bytes();
+        let length = u32::try_from(body.len()).unwrap_or(u32::MAX).to_le_bytes();
+        let checksum = sha256(&[&slot, &generation, &length, &body]);
+        let parts: [&[u8]; 6] = [MAGIC, &slot, &generation, &length, checksum.as_bytes(), &body];
+        SlotWrite { offset: if number == 1 { SLOT_BYTES } else { 0 }, bytes: parts.concat() }
+    }
+
+    /// The sync of the write has returned.
+    pub fn synced(&mut self) {
+        self.newest ^= 1;
+    }
+}
+
+/// Both slots of a file; a file that is too short has empty ones.
+#[must_use]
+pub fn slots(file: &[u8]) -> [Slot; 2] {
+    let (first, second) = file.split_at_checked(SLOT_BYTES).unwrap_or((file, &[]));
+    [slot(first, 0), slot(second, 1)]
+}
+
+fn slot(bytes: &[u8], number: u32) -> Slot {
+    let Some((head, rest)) = bytes.split_at_checked(HEAD_BYTES) else {
+        return if bytes.iter().all(|byte| *byte == 0) { Slot::Empty } else { Slot::Damaged };
+    };
+    if head.iter().all(|byte| *byte == 0) {
+        return Slot::Empty;
+    }
+    match decode_slot(head, rest, number) {
+        Some(record) => Slot::Record(record),
+        None => Slot::Damaged,
+    }
+}
+
+fn decode_slot(head: &[u8], rest: &[u8], number: u32) -> Option<Box<SafetyRecord>> {
+    let (magic, head) = head.split_first_chunk::<8>()?;
+    let (slot, head) = head.split_first_chunk::<4>()?;
+    let (generation, head) = head.split_first_chunk::<8>()?;
+    let (length, checksum) = head.split_first_chunk::<4>()?;
+    let size = usize::try_from(u32::from_le_bytes(*length)).ok()?;
+    if magic != MAGIC || *slot != number.to_le_bytes() || size > SafetyRecord::BYTES_MAX {
+        return None;
+    }
+    let body = rest.get(..size)?;
+    if sha256(&[slot, generation, length, body]).as_bytes().as_slice() != checksum {
+        return None;
+    }
+    let record: SafetyRecord = decode_canonical(body).ok()?;
+    (record.generation == Generation(u64::from_le_bytes(*generation))).then(|| Box::new(record))
 }

@@ -6,26 +6,27 @@
 //! ```
 
 use core::time::Duration;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use cybermesh_proto::agree::{BatchRef, Header, Proposal};
+use cybermesh_proto::agree::{BatchRef, Header, IndexSet, Proposal};
 use cybermesh_proto::keys::ValidatorSignature;
 use cybermesh_proto::planted::{Fault, planted, reached};
 use cybermesh_proto::wire::{Blob, List};
 use cybermesh_proto::{BlockId, Count, Epoch, TimeUs, ValidatorIndex, View};
 
-use crate::core::Core;
-use crate::effect::{Build, Effect, Outbound, Recipient};
+use super::Core;
+use crate::effect::{Build, Effect, Misbehaviour, Outbound, Recipient};
 use crate::input::Timer;
-use crate::invariants;
 use crate::tree::BlockInfo;
+use crate::{invariants, rotation};
 
 /// 6 times twice as long, 16 s: nearly as long as any view may take.
 const BACKOFF_STEPS_MAX: u32 = 6;
 
 /// How far the proposal of the present view has come.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
-pub(crate) struct Proposing {
+pub(super) struct Proposing {
     /// The parent for which it was found out whether this node leads.
     parent: Option<BlockId>,
     leads: bool,
@@ -46,7 +47,7 @@ pub(crate) struct Proposing {
 
 impl Core {
     /// R1: proposes, if it is this node's turn and there is reason to.
-    pub(crate) fn try_propose(&mut self) {
+    pub(super) fn try_propose(&mut self) {
         if self.proposing.done || self.proposing.building || !self.may_sign() {
             return;
         }
@@ -102,7 +103,7 @@ impl Core {
         begun && !self.unsettled && self.ledger.certified() >= root.height
     }
 
-    pub(crate) fn on_propose_timer(&mut self, epoch: Epoch, view: View) {
+    pub(super) fn on_propose_timer(&mut self, epoch: Epoch, view: View) {
         if (epoch, view) == (self.epoch(), self.view()) {
             self.proposing.pause_over = true;
             self.proposing.nothing_to_order = false;
@@ -110,13 +111,13 @@ impl Core {
     }
 
     /// Something new to order: payload is asked for again.
-    pub(crate) fn on_payload_available(&mut self, has_payload: bool) {
+    pub(super) fn on_payload_available(&mut self, has_payload: bool) {
         self.has_payload = has_payload;
         self.proposing.nothing_to_order = false;
     }
 
     /// R14: leaders put no payload above anchor + K, and none after the epoch's last block.
-    pub(crate) fn payload_is_allowed(&self, parent: &BlockInfo) -> bool {
+    pub(super) fn payload_is_allowed(&self, parent: &BlockInfo) -> bool {
         // R14
         let anchor = self.anchor_on(parent).height;
         let fits = invariants::payload_fits(parent.height.next(), anchor, self.config.anchor_lag);
@@ -137,7 +138,7 @@ impl Core {
     }
 
     /// The payload chosen; if there is none, only a reason of the chain's own makes a block before the pause is over.
-    pub(crate) fn on_built(&mut self, epoch: Epoch, view: View, batches: Vec<BatchRef>) {
+    pub(super) fn on_built(&mut self, epoch: Epoch, view: View, batches: Vec<BatchRef>) {
         let expected = (epoch, view) == (self.epoch(), self.view()) && self.proposing.building;
         if !expected {
             return;
@@ -218,7 +219,7 @@ impl Core {
     }
 
     /// This node's proposal is covered by the record on disk.
-    pub(crate) fn release_proposal(&mut self, proposal: Arc<Proposal>) {
+    pub(super) fn release_proposal(&mut self, proposal: Arc<Proposal>) {
         self.push(Effect::Send(Recipient::All, Outbound::Proposal(proposal.clone())));
         // R8: after a slow write this node may lead a later view, whose proposal is not on disk yet.
         if proposal.header.view == self.view() {
@@ -236,7 +237,7 @@ impl Core {
 
     /// R1: gossip may have lost the proposal on its way, or a liar kept it from a validator. So it goes to each validator that has
     /// not voted, directly: no other peer relays such a message.
-    pub(crate) fn on_resend_proposal_timer(&mut self, epoch: Epoch, view: View) {
+    pub(super) fn on_resend_proposal_timer(&mut self, epoch: Epoch, view: View) {
         // A leader that has given its view up cannot vote for its block any more.
         if (epoch, view) != (self.epoch(), self.view()) || self.pacemaker.expired() {
             return;
@@ -260,11 +261,64 @@ impl Core {
     }
 
     /// R1: asked again, the same bytes.
-    pub(crate) fn resend_proposal(&mut self) {
+    pub(super) fn resend_proposal(&mut self) {
         // R1
         if let Some(proposal) = self.stored_proposal() {
             self.proposing.done = true;
             self.release_proposal(proposal);
         }
+    }
+
+    /// R12: the leader that the block's own chain names, and the set that it leaves out.
+    pub(super) fn validate_leader(
+        &self,
+        view: View,
+        proposer: ValidatorIndex,
+        left_out: IndexSet,
+        parent: &BlockInfo,
+    ) -> Option<Misbehaviour> {
+        let expected = self.left_out_on(parent.id, view)?;
+        if left_out != expected {
+            return Some(Misbehaviour::LeftOut);
+        }
+        let leads = rotation::leader(self.n(), view, left_out) == Some(proposer);
+        (!leads).then_some(Misbehaviour::NotLeader)
+    }
+
+    /// R12: whether this node leads the present view on top of a block; not known without the block.
+    pub(super) fn leads_on(&self, parent: BlockId) -> Option<bool> {
+        if self.tree.info(parent)?.anchor.height > self.ledger.applied() {
+            return None;
+        }
+        let left_out = self.left_out_on(parent, self.view())?;
+        let leader = rotation::leader(self.n(), self.view(), left_out);
+        Some(leader.is_some() && leader == self.me)
+    }
+
+    /// R12: who leads in no view of the window of `view`, on top of a block.
+    pub(super) fn left_out_on(&self, parent: BlockId, view: View) -> Option<IndexSet> {
+        let n = self.n();
+        let window = rotation::window(n, view);
+        if planted(Fault::LeaderFromLocal) {
+            return Some(self.left_out_locally());
+        }
+        if let Some(newest) = self.tree.newest_leader_record(parent)
+            && rotation::window(n, newest.view) == window
+        {
+            return Some(newest.left_out);
+        }
+        let chain = self.tree.leader_history(parent)?;
+        // R12
+        Some(rotation::left_out(n, window, &chain, self.tree.epoch_root(), &self.quarantines))
+    }
+
+    /// The planted mistake: whoever this node has not heard of in the last view is taken for dead.
+    fn left_out_locally(&self) -> IndexSet {
+        let mut voted = BTreeMap::new();
+        for member in (0..self.n()).filter_map(ValidatorIndex::new) {
+            voted.insert(member, self.tally.newest_of(member).1.is_some());
+        }
+        let silent = voted.iter().filter(|(member, voted)| !**voted && Some(**member) != self.me);
+        silent.map(|(member, _)| *member).take(self.committee.set.f()).collect()
     }
 }

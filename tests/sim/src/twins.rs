@@ -17,72 +17,10 @@
 //! **Limit**: partitions into two groups are numbered: 2^(p − 1) for p processes in each view. More groups,
 //! and more views than one can count through, are drawn.
 
-use std::collections::BTreeMap;
-
-use cybermesh_fixtures::rng::Rng;
-use cybermesh_proto::View;
-
 use crate::byzantine::behaviour;
+use crate::net::Schedule;
 use crate::plan::{Fault, Plan};
 use crate::world::World;
-
-/// Who hears whom, view by view.
-#[derive(Clone, Debug, Default)]
-pub struct Schedule {
-    first: u64,
-    /// The group of each process, for each view from the first one on.
-    groups: Vec<Vec<u8>>,
-    hold_us: u64,
-    /// When the first process entered a view.
-    began: BTreeMap<u64, u64>,
-    /// The view of each process.
-    at: BTreeMap<u32, u64>,
-}
-
-impl Schedule {
-    /// The partitions of a number: its digits, each a partition of the processes into two groups.
-    #[must_use]
-    pub fn numbered(first: u64, depth: u64, processes: usize, mut number: u64, hold_us: u64) -> Self {
-        let ways = 1_u64 << (processes - 1);
-        let mut groups = Vec::new();
-        for _ in 0..depth {
-            let digit = (number % ways) << 1;
-            number /= ways;
-            groups.push((0..processes).map(|process| (digit >> process & 1) as u8).collect());
-        }
-        Self { first, groups, hold_us, ..Self::default() }
-    }
-
-    /// Partitions drawn by chance: mostly two groups, sometimes three, sometimes none.
-    #[must_use]
-    pub fn drawn(first: u64, depth: u64, processes: usize, hold_us: u64, rng: &mut Rng) -> Self {
-        let group = |rng: &mut Rng| {
-            let ways = [1, 2, 2, 2, 2, 3][rng.index(6)];
-            (0..processes).map(|_| rng.below(ways) as u8).collect()
-        };
-        let groups = (0..depth).map(|_| group(rng)).collect();
-        Self { first, groups, hold_us, ..Self::default() }
-    }
-
-    /// A process has entered a view.
-    pub fn entered(&mut self, process: u32, view: View, now: u64) {
-        self.began.entry(view.get()).or_insert(now);
-        self.at.insert(process, view.get());
-    }
-
-    /// Whether a message of this view is cut; one without a view counts as of the sender's.
-    #[must_use]
-    pub fn cuts(&self, now: u64, (from, to): (u32, u32), view: Option<View>) -> bool {
-        let at = self.at.get(&from).copied().unwrap_or_default();
-        let view = view.map_or(at, View::get);
-        let over = self.began.get(&view).is_some_and(|began| began + self.hold_us <= now);
-        let place = view.checked_sub(self.first).and_then(|place| usize::try_from(place).ok());
-        let Some(groups) = place.and_then(|place| self.groups.get(place)).filter(|_| !over) else {
-            return false;
-        };
-        groups.get(from as usize) != groups.get(to as usize)
-    }
-}
 
 impl World {
     /// Starts twins of some keys and lays the partitions down.
