@@ -37,13 +37,13 @@ groups:
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.node }} waits {{ $value }} s for its disk before it may vote", runbook: docs/runbooks.md#slowdisk}
       - alert: TopicsUnusable
-        expr: cybermesh_bus_topics_wrong > 0
+        expr: cybermesh_bus_topic_problems > 0
         for: 30s
         labels: {severity: critical}
         annotations: {summary: "topics would lose records and are not used", runbook: docs/runbooks.md#topicsunusable}
       - alert: RecordsWait
         # The node in the middle: one that has just come back knows of none yet, or still of old ones.
-        expr: quantile(0.5, cybermesh_bus_behind) > 1000
+        expr: quantile(0.5, cybermesh_bus_unpublished_records) > 1000
         for: 2m
         labels: {severity: warning}
         annotations: {summary: "{{ $value }} decided records are not on Kafka yet", runbook: docs/runbooks.md#recordswait}

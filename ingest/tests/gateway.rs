@@ -17,7 +17,7 @@ use cybermesh_proto::{ItemId, Kid};
 use prost::Message as _;
 
 /// Two minutes for anything: a loaded machine is no failure, a standstill is.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 const PARTITIONS: u32 = 3;
 
 /// Signs, and may be kept from it.
@@ -64,7 +64,7 @@ struct Fixture {
     connection: Connection,
     settings: Settings,
     account: Account,
-    letters: String,
+    dead_letters: String,
 }
 
 impl Fixture {
@@ -77,27 +77,27 @@ impl Fixture {
             [source.event]\ntype = 'Scan.Detect.v1'\nentity_kind = 'ip'\nentity_value = {{ at = '/ip' }}
             severity_id = 4\nconfidence_bp = 8000"
         );
-        let letters = format!("{topic}.dlq");
-        let wanted = [(topic, PARTITIONS), (&letters, 1), ("ai.anomalies.v1", 2)];
-        let wanted = wanted.map(|(name, partitions)| TopicSpec {
+        let dead_letters = format!("{topic}.dlq");
+        let specs = [(topic, PARTITIONS), (&dead_letters, 1), ("ai.anomalies.v1", 2)];
+        let specs = specs.map(|(name, partitions)| TopicSpec {
             name: name.into(),
             partitions,
             exact_partitions: true,
             retain_forever: false,
         });
-        let wrong = futures::executor::block_on(ensure_topics(&connection, &wanted)).unwrap();
+        let wrong = futures::executor::block_on(ensure_topics(&connection, &specs)).unwrap();
         assert!(wrong.is_empty(), "{wrong:?}");
         Self {
             connection,
             settings: Settings::parse(&text).unwrap(),
             account: Account::producer(topic, "acme"),
-            letters,
+            dead_letters,
         }
     }
 
     /// Writes records about addresses, every tenth of them about nothing.
     fn write(&self, count: usize) {
-        let (writer, begun, mut delivered) = (Sender::new(&self.connection).unwrap(), Instant::now(), 0);
+        let (writer, started, mut delivered) = (Sender::new(&self.connection).unwrap(), Instant::now(), 0);
         for number in 0..count {
             let name = if number.is_multiple_of(10) { "no" } else { "ip" };
             let value = format!(r#"{{"{name}":"10.0.{}.{}"}}"#, number / 250, number % 250).into_bytes();
@@ -107,7 +107,7 @@ impl Fixture {
         }
         while delivered < count {
             delivered += writer.delivery_reports().into_iter().map(|(_, written)| written.unwrap()).count();
-            assert!(begun.elapsed() < PATIENCE);
+            assert!(started.elapsed() < TIMEOUT);
         }
     }
 
@@ -122,12 +122,12 @@ impl Fixture {
         let reader = Reader::new(&self.connection, "check", committed_only).unwrap();
         let mut records = Vec::new();
         for partition in 0..partitions {
-            let place = TopicPartition { topic: topic.into(), partition };
-            let (low, high) = reader.watermarks(&place).unwrap();
-            reader.assign(&place, low).unwrap();
-            let begun = Instant::now();
-            while high > low && reader.positions().unwrap().get(&place).is_none_or(|next| *next < high) {
-                assert!(begun.elapsed() < PATIENCE, "{place:?} is not read to its end");
+            let tp = TopicPartition { topic: topic.into(), partition };
+            let (low, high) = reader.watermarks(&tp).unwrap();
+            reader.assign(&tp, low).unwrap();
+            let started = Instant::now();
+            while high > low && reader.positions().unwrap().get(&tp).is_none_or(|next| *next < high) {
+                assert!(started.elapsed() < TIMEOUT, "{tp:?} is not read to its end");
                 if let Polled::Record(_, record) = reader.poll(Duration::from_millis(100)).unwrap() {
                     records.push(record);
                 }
@@ -160,32 +160,33 @@ impl Fixture {
             let numbers: Vec<_> = events.keys().filter(|key| key.0 == stream).map(|key| key.1).collect();
             assert!(numbers.iter().copied().eq(1..=numbers.len() as u64), "stream {stream} has no gap");
         }
-        let letters =
-            self.read(&self.letters, 1, true).into_iter().map(|one| parse_dead_letter(one).unwrap());
-        let about: Vec<_> = letters.map(|letter| (letter.partition, letter.record.offset)).collect();
+        let dead_letters =
+            self.read(&self.dead_letters, 1, true).into_iter().map(|one| parse_dead_letter(one).unwrap());
+        let about: Vec<_> =
+            dead_letters.map(|dead_letter| (dead_letter.partition, dead_letter.record.offset)).collect();
         assert_eq!((about.len(), about.iter().collect::<BTreeSet<_>>().len()), (count / 10, count / 10));
         copies - events.len()
     }
 }
 
 #[test]
-fn gateways_that_fail_and_take_turns_give_each_record_one_event_or_one_letter() {
+fn failing_gateways_produce_one_event_or_dead_letter_per_record() {
     let fixture = Fixture::new("fails");
     fixture.write(1500);
     let fails = || Err("the pen is empty".to_owned());
     let mut signers =
         [TestSigner::new(&fixture.account, 60, fails), TestSigner::new(&fixture.account, 170, fails)];
     let mut members = [None, None];
-    let (mut failures, begun, mut last_check) = (0, Instant::now(), Instant::now());
+    let (mut failures, started, mut last_check) = (0, Instant::now(), Instant::now());
     while last_check.elapsed() < Duration::from_secs(1) || fixture.events(true).0.len() < 1350 {
         if last_check.elapsed() > Duration::from_secs(1) {
             last_check = Instant::now();
         }
-        for (place, signer) in signers.iter_mut().enumerate() {
-            let member = members[place].take().map_or_else(|| fixture.member(&place.to_string()), Ok);
-            members[place] = member.and_then(|member| member.poll(signer)).map_err(|_| failures += 1).ok();
+        for (index, signer) in signers.iter_mut().enumerate() {
+            let member = members[index].take().map_or_else(|| fixture.member(&index.to_string()), Ok);
+            members[index] = member.and_then(|member| member.poll(signer)).map_err(|_| failures += 1).ok();
         }
-        assert!(begun.elapsed() < PATIENCE, "{failures} failures");
+        assert!(started.elapsed() < TIMEOUT, "{failures} failures");
     }
     fixture.check(1500);
     let chain_queries: u32 = signers.iter().map(|signer| signer.chain_queries).sum();
@@ -196,29 +197,29 @@ fn gateways_that_fail_and_take_turns_give_each_record_one_event_or_one_letter() 
 }
 
 #[test]
-fn a_gateway_that_slept_until_another_had_its_partitions_commits_nothing() {
+fn gateway_paused_through_rebalance_commits_nothing() {
     let fixture = Fixture::new("sleeps");
     fixture.write(300);
     let others = || {
-        let (mut signer, begun) = (TestSigner::new(&fixture.account, 0, || Ok(())), Instant::now());
+        let (mut signer, started) = (TestSigner::new(&fixture.account, 0, || Ok(())), Instant::now());
         let (mut member, mut last_check) = (fixture.member("awake").unwrap(), Instant::now());
         while last_check.elapsed() < Duration::from_secs(1) || fixture.events(true).0.len() < 270 {
             if last_check.elapsed() > Duration::from_secs(1) {
                 last_check = Instant::now();
             }
             member = member.poll(&mut signer).unwrap();
-            assert!(begun.elapsed() < PATIENCE, "nobody else gets the partitions");
+            assert!(started.elapsed() < TIMEOUT, "nobody else gets the partitions");
         }
         Ok(())
     };
     let mut paused = TestSigner::new(&fixture.account, 5, others);
-    let (mut member, begun) = (fixture.member("asleep").unwrap(), Instant::now());
+    let (mut member, started) = (fixture.member("asleep").unwrap(), Instant::now());
     let error = loop {
         match member.poll(&mut paused) {
             Ok(again) => member = again,
             Err(error) => break error,
         }
-        assert!(begun.elapsed() < PATIENCE, "it has committed");
+        assert!(started.elapsed() < TIMEOUT, "it has committed");
     };
     assert!(matches!(error, GatewayError::Kafka(_)), "{error}");
     assert!(fixture.check(300) > 0, "it had sent some events, and they count as those of the other");

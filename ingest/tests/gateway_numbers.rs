@@ -70,7 +70,7 @@ impl Model {
         let log = Watermarks { low: self.low, high: self.records.len() as u64 };
         let committed = self.committed.as_ref().map(|(offset, text)| (*offset, Checkpoint::parse(text)));
         let top = || Ok::<_, Infallible>(self.sent.keys().next_back().copied().unwrap_or(0));
-        let begin = resume_point(committed, log, StartAt::Oldest, &author, top).unwrap();
+        let resume = resume_point(committed, log, StartAt::Oldest, &author, top).unwrap();
         let mut stream = Stream::new(0, author, resume_point.next_seq);
         if !resume_point.is_committed {
             self.committed = Some((resume_point.offset, stream.checkpoint().to_string()));
@@ -103,7 +103,7 @@ impl Model {
     }
 
     /// The records whose events were sent with each number.
-    fn told(&self) -> BTreeMap<u64, BTreeSet<Vec<u8>>> {
+    fn sent_records(&self) -> BTreeMap<u64, BTreeSet<Vec<u8>>> {
         let payload = |event: &Vec<u8>| SignedEvent::decode_unsigned(event).unwrap().payload;
         self.sent.iter().map(|(seq, events)| (*seq, events.iter().map(payload).collect())).collect()
     }
@@ -116,26 +116,26 @@ fn run() -> impl Strategy<Value = Step> {
 
 proptest! {
     #[test]
-    fn a_gateway_that_dies_anywhere_repeats_every_event_as_it_was(steps in prop::collection::vec(run(), 1..12)) {
-        let mut world = Model::new();
-        steps.into_iter().for_each(|step| world.step(step));
-        world.run(20, 100, usize::MAX);
-        prop_assert!(world.sent.values().all(|events| events.len() == 1), "one event for a number");
-        prop_assert!(world.sent.keys().copied().eq(1..=world.sent.len() as u64), "no gap");
-        let good = world.records.iter().filter(|record| record.offset % 3 != 0);
-        let told: Vec<_> = world.told().into_values().flatten().collect();
-        prop_assert!(good.map(|record| record.value.clone().unwrap()).eq(told), "every record once, in order");
+    fn crashed_gateway_reproduces_identical_events(steps in prop::collection::vec(run(), 1..12)) {
+        let mut model = Model::new();
+        steps.into_iter().for_each(|step| model.step(step));
+        model.run(20, 100, usize::MAX);
+        prop_assert!(model.sent.values().all(|events| events.len() == 1), "one event for a number");
+        prop_assert!(model.sent.keys().copied().eq(1..=model.sent.len() as u64), "no gap");
+        let good = model.records.iter().filter(|record| record.offset % 3 != 0);
+        let sent_records: Vec<_> = model.sent_records().into_values().flatten().collect();
+        prop_assert!(good.map(|record| record.value.clone().unwrap()).eq(sent_records), "every record once, in order");
     }
 
     #[test]
-    fn no_number_is_that_of_two_records_whatever_else_changes(
+    fn mapping_changes_and_lost_offsets_never_reuse_a_sequence_number(
         steps in prop::collection::vec(
             prop_oneof![4 => run(), 1 => Just(Step::Change), 1 => (0..90_u64).prop_map(Step::Expire), 1 => Just(Step::LoseOffsets)],
             1..20,
         )
     ) {
-        let mut world = Model::new();
-        steps.into_iter().for_each(|step| world.step(step));
-        prop_assert!(world.told().values().all(|records| records.len() == 1));
+        let mut model = Model::new();
+        steps.into_iter().for_each(|step| model.step(step));
+        prop_assert!(model.sent_records().values().all(|records| records.len() == 1));
     }
 }

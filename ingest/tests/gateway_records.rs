@@ -45,7 +45,7 @@ fn map_record(settings: &Settings, record: &Record) -> Result<(Event, Vec<u8>), 
 }
 
 #[test]
-fn a_plain_record_is_what_its_rules_say() {
+fn json_record_is_mapped_by_its_rules() {
     let settings = settings("json", PLAIN).unwrap();
     let value = r#"{"kind":"name","who":"evil.example","level":"high","score":0.87,"when":1790000000.25}"#;
     let (event, bytes) = map_record(&settings, &record(value)).unwrap();
@@ -110,7 +110,7 @@ fn a_hostile_record_is_refused_and_uses_no_number() {
 }
 
 #[test]
-fn a_file_that_leads_nowhere_is_refused_with_what_to_change() {
+fn invalid_configuration_is_refused_with_its_reason() {
     let rest = "\nentity_kind = 'ip'\nentity_value = 'a'\nconfidence_bp = 1";
     let cases = [
         ("type = 'A.B.v1'".to_owned(), "entity_kind has no rule"),
@@ -139,7 +139,7 @@ fn a_file_that_leads_nowhere_is_refused_with_what_to_change() {
 
 proptest! {
     #[test]
-    fn whatever_a_record_holds_it_is_the_same_event_again_or_the_same_refusal(
+    fn mapping_of_arbitrary_records_is_deterministic(
         value in prop::collection::vec(any::<u8>(), 0..64),
         who in ".{0,40}",
         score in any::<f64>(),

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use common::chain::Chain;
-use common::decides::{InstantNode, PATIENCE};
+use common::instant_node::{InstantNode, TIMEOUT};
 use cybermesh_effects::Account;
 use cybermesh_effects::items::{event, signed};
 use cybermesh_executor::chain::SOURCES_FROM;
@@ -27,7 +27,7 @@ use rdkafka::{ClientConfig, Offset, TopicPartitionList};
 
 const TOPIC: &str = "ai.anomalies.v1";
 
-fn wanted(name: &str, partitions: u32) -> TopicSpec {
+fn spec(name: &str, partitions: u32) -> TopicSpec {
     TopicSpec { name: name.into(), partitions, exact_partitions: false, retain_forever: false }
 }
 
@@ -45,7 +45,7 @@ fn altered(broker: &EmbeddedBroker, honest: &[u8], hostile: &[u8]) -> Connection
 
 #[test]
 fn three_partitions_that_end_at_the_largest_offset_are_read_and_counted() {
-    let broker = broker(&[wanted(TOPIC, 3), wanted("ai.anomalies.v1.dlq", 1)]);
+    let broker = broker(&[spec(TOPIC, 3), spec("ai.anomalies.v1.dlq", 1)]);
     let det = Account::producer("det-1", "acme");
     let writer =
         Writer::non_transactional(&Connection { bootstrap: broker.address(), ..Connection::default() })
@@ -71,10 +71,10 @@ fn three_partitions_that_end_at_the_largest_offset_are_read_and_counted() {
 
 #[test]
 fn a_topic_name_that_is_not_utf8_is_skipped_and_other_topics_are_served() {
-    let broker = broker(&[wanted(TOPIC, 2), wanted("mangled", 1)]);
+    let broker = broker(&[spec(TOPIC, 2), spec("mangled", 1)]);
     let connection = altered(&broker, b"mangled", b"\xffangled");
     // The embedded broker cannot describe settings: this error comes after all topics were listed.
-    let error = futures::executor::block_on(ensure_topics(&connection, &[wanted(TOPIC, 2)])).unwrap_err();
+    let error = futures::executor::block_on(ensure_topics(&connection, &[spec(TOPIC, 2)])).unwrap_err();
     assert!(error.to_string().contains("Admin operation"), "{error}");
     let reader = Reader::new(&connection, "cybermesh-1", false).unwrap();
     assert!(reader.partitions("mangled").unwrap().is_empty());
@@ -101,7 +101,7 @@ impl GatewaySigner for QueryRecorder {
 
 #[test]
 fn a_gateway_asks_the_chain_when_the_metadata_of_its_offset_is_not_utf8() {
-    let broker = broker(&[wanted("alerts", 1)]);
+    let broker = broker(&[spec("alerts", 1)]);
     let source = "{ topic = 'alerts', number = 0, to = 'ai.anomalies.v1', format = 'ocsf' }";
     let settings = Settings::parse(&format!("network = 'n'\ntenant = 'acme'\nsource = [{source}]")).unwrap();
     let mut offsets = TopicPartitionList::new();
@@ -113,10 +113,10 @@ fn a_gateway_asks_the_chain_when_the_metadata_of_its_offset_is_not_utf8() {
     config.create::<BaseConsumer>().unwrap().commit(&offsets, CommitMode::Sync).unwrap();
 
     let mut gateway = Gateway::new(&altered(&broker, b"mangled", b"\xffangled"), &settings, "one").unwrap();
-    let (mut asked, begun) = (QueryRecorder(false), Instant::now());
+    let (mut asked, started) = (QueryRecorder(false), Instant::now());
     while !asked.0 {
         gateway = gateway.poll(&mut asked).unwrap();
-        assert!(begun.elapsed() < PATIENCE, "the gateway got no partition");
+        assert!(started.elapsed() < TIMEOUT, "the gateway got no partition");
     }
 }
 

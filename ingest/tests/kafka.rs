@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use common::chain::Chain;
-use common::decides::{Decides, PATIENCE};
+use common::instant_node::{Decides, TIMEOUT};
 use common::raw;
 use cybermesh_effects::Account;
 use cybermesh_effects::items::{event, signed};
@@ -46,46 +46,46 @@ fn create(topics: &[(String, u32)]) {
 fn make(new: &[NewTopic<'_>], topics: &[(String, i32)]) {
     let made = futures::executor::block_on(admin().create_topics(new, &AdminOptions::new())).unwrap();
     // A busy broker says that it took too long, and makes them all the same; an idle one says so before it serves them.
-    let (reader, begun) = (Reader::new(&connection(), "check", false).unwrap(), Instant::now());
+    let (reader, started) = (Reader::new(&connection(), "check", false).unwrap(), Instant::now());
     for (topic, count) in topics {
-        let places = (0..u32::try_from(*count).unwrap())
+        let tps = (0..u32::try_from(*count).unwrap())
             .map(|partition| TopicPartition { topic: topic.clone(), partition });
-        for place in places {
-            while reader.watermarks(&place).is_err() {
-                assert!(begun.elapsed() < PATIENCE, "{place:?} is not served: {made:?}");
+        for tp in tps {
+            while reader.watermarks(&tp).is_err() {
+                assert!(started.elapsed() < TIMEOUT, "{tp:?} is not served: {made:?}");
             }
         }
     }
 }
 
 #[test]
-fn missing_topics_are_made_and_what_would_lose_records_is_named() {
+fn missing_topics_are_created_and_unsafe_settings_are_reported() {
     let compact = NewTopic::new("compact", 1, TopicReplication::Fixed(1)).set("cleanup.policy", "compact");
     make(&[compact], &[("compact".to_owned(), 1)]);
-    let wanted = |name: &str, partitions| TopicSpec {
+    let spec = |name: &str, partitions| TopicSpec {
         name: name.into(),
         partitions,
         exact_partitions: true,
         retain_forever: false,
     };
     let check =
-        |wanted: &[TopicSpec]| futures::executor::block_on(ensure_topics(&connection(), wanted)).unwrap();
-    assert_eq!(check(&[wanted("missing", 3)]), <[String; 0]>::default());
+        |specs: &[TopicSpec]| futures::executor::block_on(ensure_topics(&connection(), specs)).unwrap();
+    assert_eq!(check(&[spec("missing", 3)]), <[String; 0]>::default());
     let reader = Reader::new(&connection(), "check", false).unwrap();
     assert_eq!(reader.partitions("missing").unwrap(), [0, 1, 2]);
-    let wrong = check(&[wanted("missing", 5), wanted("compact", 1)]);
+    let wrong = check(&[spec("missing", 5), spec("compact", 1)]);
     assert!(wrong[0].starts_with("topic missing has 3 partitions, the genesis says 5"), "{wrong:?}");
     assert!(wrong[1].starts_with("topic compact has cleanup.policy=compact"), "{wrong:?}");
     assert_eq!(wrong.len(), 2, "{wrong:?}");
 }
 
 /// All committed records of a partition.
-fn read_all(reader: &Reader, place: &TopicPartition) -> Vec<Record> {
-    let (low, high) = reader.watermarks(place).unwrap();
-    reader.assign(place, low).unwrap();
-    let (mut records, begun) = (Vec::new(), Instant::now());
-    while high > low && reader.positions().unwrap().get(place).is_none_or(|next| *next < high) {
-        assert!(begun.elapsed() < PATIENCE, "{place:?} is not read to its end");
+fn read_all(reader: &Reader, tp: &TopicPartition) -> Vec<Record> {
+    let (low, high) = reader.watermarks(tp).unwrap();
+    reader.assign(tp, low).unwrap();
+    let (mut records, started) = (Vec::new(), Instant::now());
+    while high > low && reader.positions().unwrap().get(tp).is_none_or(|next| *next < high) {
+        assert!(started.elapsed() < TIMEOUT, "{tp:?} is not read to its end");
         if let Polled::Record(_, record) = reader.poll(Duration::from_millis(100)).unwrap() {
             records.push(record);
         }
@@ -94,7 +94,7 @@ fn read_all(reader: &Reader, place: &TopicPartition) -> Vec<Record> {
 }
 
 #[test]
-fn publishers_take_turns_and_every_record_stands_once_and_in_order() {
+fn alternating_publishers_write_each_record_once_in_order() {
     let mut chain = Chain::new();
     let topics = chain.topics.clone();
     let names: BTreeMap<_, u32> = topics.partitions().fold(BTreeMap::new(), |mut names, one| {
@@ -109,7 +109,7 @@ fn publishers_take_turns_and_every_record_stands_once_and_in_order() {
         Relay::new(connection(), "cybermesh-publisher", name, follower, &BTreeMap::new()).unwrap()
     };
     let mut relays = [relay("cybermesh-1"), relay("cybermesh-2")];
-    let (begun, mut number) = (Instant::now(), 0);
+    let (started, mut number) = (Instant::now(), 0);
     loop {
         number += 1;
         if number <= 12 {
@@ -119,12 +119,12 @@ fn publishers_take_turns_and_every_record_stands_once_and_in_order() {
             }
         }
         let seen = chain.up_to(chain.height());
-        for (place, relay) in relays.iter_mut().enumerate() {
+        for (index, relay) in relays.iter_mut().enumerate() {
             // Every third time the other one has not heard yet that its term is over.
-            let ours = number / 2 % 2 == place as u64 || number % 6 == 5;
+            let ours = number / 2 % 2 == index as u64 || number % 6 == 5;
             let term = Term { number: number / 2 + 1, ours, certified_ms: chain.now_ms };
-            let strange = relay.poll(chain.now_ms + number, term, &seen, &AcceptAll).unwrap();
-            assert!(strange.is_empty(), "{strange:?}");
+            let anomaly = relay.poll(chain.now_ms + number, term, &seen, &AcceptAll).unwrap();
+            assert!(anomaly.is_empty(), "{anomaly:?}");
         }
         chain.now_ms += 500;
         let heads = chain.heads();
@@ -133,15 +133,15 @@ fn publishers_take_turns_and_every_record_stands_once_and_in_order() {
         if number > 12 && relays.iter_mut().all(done) {
             break;
         }
-        assert!(begun.elapsed() < PATIENCE, "the topics do not come to their heads");
+        assert!(started.elapsed() < TIMEOUT, "the topics do not come to their heads");
     }
     let reader = Reader::new(&connection(), "check", true).unwrap();
     for (partition, head) in chain.heads() {
-        let place =
+        let tp =
             TopicPartition { topic: topics.name(partition.topic).to_owned(), partition: partition.number };
-        let found: Vec<_> = read_all(&reader, &place).into_iter().map(|one| one.value.unwrap()).collect();
+        let found: Vec<_> = read_all(&reader, &tp).into_iter().map(|one| one.value.unwrap()).collect();
         let expected = (1..=head).map(|seq| chain.record(partition, seq).unwrap().value.clone());
-        assert!(found.iter().cloned().eq(expected), "{place:?}: {} records, {head} were sent", found.len());
+        assert!(found.iter().cloned().eq(expected), "{tp:?}: {} records, {head} were sent", found.len());
     }
 }
 
@@ -157,9 +157,9 @@ fn start_and_read(node: &mut Decides, ends: &BTreeMap<TopicPartition, u64>) {
 }
 
 #[test]
-fn positions_move_over_what_is_decided_or_a_dead_letter_and_a_new_topic_is_noticed() {
-    let letters = format!("{TOPIC}.dlq");
-    create(&[(TOPIC.into(), 3), (letters.clone(), 1)]);
+fn positions_advance_over_final_records_and_recreated_topic_is_detected() {
+    let dead_letters = format!("{TOPIC}.dlq");
+    create(&[(TOPIC.into(), 3), (dead_letters.clone(), 1)]);
     let det = Account::producer("det-1", "acme");
     let writer = Sender::new(&connection()).unwrap();
     let mut written = 0;
@@ -176,50 +176,50 @@ fn positions_move_over_what_is_decided_or_a_dead_letter_and_a_new_topic_is_notic
             let headers = vec![("traceparent".to_owned(), Some(vec![b'0'; 55]))];
             writer.send(TOPIC, &Record { key, value: Some(value), headers, ..Record::default() }, 0).unwrap();
         }
-        let (begun, mut delivered) = (Instant::now(), 0);
+        let (started, mut delivered) = (Instant::now(), 0);
         while delivered < count {
             delivered += writer.delivery_reports().len() as u64;
-            assert!(begun.elapsed() < PATIENCE);
+            assert!(started.elapsed() < TIMEOUT);
         }
         written += count;
     };
     write(1000);
     let reader = Reader::new(&connection(), "check", false).unwrap();
     let ends = || {
-        let places = (0..3).map(|partition| TopicPartition { topic: TOPIC.into(), partition });
-        places.map(|place| (place.clone(), reader.watermarks(&place).unwrap().1)).collect::<BTreeMap<_, _>>()
+        let tps = (0..3).map(|partition| TopicPartition { topic: TOPIC.into(), partition });
+        tps.map(|tp| (tp.clone(), reader.watermarks(&tp).unwrap().1)).collect::<BTreeMap<_, _>>()
     };
     let mut node = Decides::default();
     start_and_read(&mut node, &ends());
     assert_eq!(node.submitted.len(), 900, "all but what is unsigned");
-    let dead = read_all(&reader, &TopicPartition { topic: letters, partition: 0 });
+    let dead = read_all(&reader, &TopicPartition { topic: dead_letters, partition: 0 });
     assert_eq!(dead.len(), 200);
-    assert!(dead.iter().all(|letter| letter.headers[0].0 == "traceparent"));
+    assert!(dead.iter().all(|dead_letter| dead_letter.headers[0].0 == "traceparent"));
 
     write(100);
     start_and_read(&mut node, &ends());
-    assert_eq!((node.submitted.len(), node.strange.len()), (990, 0), "nothing twice after a start");
+    assert_eq!((node.submitted.len(), node.anomalies.len()), (990, 0), "nothing twice after a start");
 
     futures::executor::block_on(admin().delete_topics(&[TOPIC], &AdminOptions::new())).unwrap();
-    let begun = Instant::now();
+    let started = Instant::now();
     while !reader.partitions(TOPIC).unwrap_or_default().is_empty() {
-        assert!(begun.elapsed() < PATIENCE, "the topic does not go");
+        assert!(started.elapsed() < TIMEOUT, "the topic does not go");
     }
     create(&[(TOPIC.into(), 3)]);
     write(600);
     node.submitted.clear();
     start_and_read(&mut node, &ends());
     assert_eq!(
-        (node.submitted.len(), node.strange.iter().map(String::as_str).collect::<Vec<_>>()),
+        (node.submitted.len(), node.anomalies.iter().map(String::as_str).collect::<Vec<_>>()),
         (540, vec!["Replaced"])
     );
 }
 
 #[test]
-fn a_topic_is_read_as_a_whole_and_what_is_old_in_it_is_deleted() {
+fn scan_reads_all_records_and_purge_deletes_old_ones() {
     let topic = "old.dlq".to_owned();
     create(&[(topic.clone(), 2)]);
-    let (writer, begun) = (Sender::new(&connection()).unwrap(), Instant::now());
+    let (writer, started) = (Sender::new(&connection()).unwrap(), Instant::now());
     let mut delivered = 0;
     for number in 0..500_usize {
         let key = Some(number.to_be_bytes().to_vec());
@@ -227,17 +227,17 @@ fn a_topic_is_read_as_a_whole_and_what_is_old_in_it_is_deleted() {
     }
     while delivered < 500 {
         delivered += writer.delivery_reports().len();
-        assert!(begun.elapsed() < PATIENCE);
+        assert!(started.elapsed() < TIMEOUT);
     }
     let all = || {
         let (mut records, topics) = (Vec::new(), [topic.clone(), "missing".to_owned()]);
-        scan(&connection(), &topics, |place, record| records.push((place.clone(), record))).unwrap();
+        scan(&connection(), &topics, |tp, record| records.push((tp.clone(), record))).unwrap();
         records
     };
     let records = all();
     assert_eq!(records.len(), 500);
-    let (place, middle) = &records[250];
-    assert_eq!(read_at(&connection(), place, middle.offset).unwrap().as_ref(), Some(middle));
+    let (tp, middle) = &records[250];
+    assert_eq!(read_at(&connection(), tp, middle.offset).unwrap().as_ref(), Some(middle));
     let purge = |time_ms| {
         futures::executor::block_on(purge(&connection(), std::slice::from_ref(&topic), time_ms)).unwrap()
     };
@@ -247,69 +247,68 @@ fn a_topic_is_read_as_a_whole_and_what_is_old_in_it_is_deleted() {
 
 /// Writes so many records of so many bytes that are no events, and waits until they stand.
 fn write_noise(topic: &str, count: usize, bytes: usize) {
-    let (writer, begun, mut delivered) = (Sender::new(&connection()).unwrap(), Instant::now(), 0);
+    let (writer, started, mut delivered) = (Sender::new(&connection()).unwrap(), Instant::now(), 0);
     for number in 0..count {
         writer.send(topic, &Record { value: Some(vec![7; bytes]), ..Record::default() }, number).unwrap();
     }
     while delivered < count {
         delivered += writer.delivery_reports().iter().filter(|(_, written)| written.is_ok()).count();
-        assert!(begun.elapsed() < PATIENCE);
+        assert!(started.elapsed() < TIMEOUT);
     }
 }
 
 /// Deletes what stands below an offset, as retention does.
-fn expire(place: &TopicPartition, below: u64) {
+fn expire(tp: &TopicPartition, below: u64) {
     let mut list = TopicPartitionList::new();
     let offset = Offset::Offset(below.try_into().unwrap());
-    list.add_partition_offset(&place.topic, 0, offset).unwrap();
+    list.add_partition_offset(&tp.topic, 0, offset).unwrap();
     let deleted = futures::executor::block_on(admin().delete_records(&list, &AdminOptions::new())).unwrap();
     deleted.elements().iter().for_each(|one| one.error().unwrap());
 }
 
 #[test]
-fn records_that_expire_before_they_are_read_are_named_and_the_rest_is_read() {
-    let place = TopicPartition { topic: "expires".into(), partition: 0 };
-    create(&[(place.topic.clone(), 1), ("expires.dlq".into(), 1)]);
+fn expired_records_are_reported_and_reading_continues() {
+    let tp = TopicPartition { topic: "expires".into(), partition: 0 };
+    create(&[(tp.topic.clone(), 1), ("expires.dlq".into(), 1)]);
     let sources = || {
-        InboundConsumer::new(&connection(), "cybermesh-1", &[place.topic.as_str()], Limits::default())
-            .unwrap()
+        InboundConsumer::new(&connection(), "cybermesh-1", &[tp.topic.as_str()], Limits::default()).unwrap()
     };
-    let at = |end: u64| BTreeMap::from([(place.clone(), end)]);
+    let at = |end: u64| BTreeMap::from([(tp.clone(), end)]);
     let mut node = Decides::default();
-    write_noise(&place.topic, 10, 100);
+    write_noise(&tp.topic, 10, 100);
     node.read_on(&mut sources(), &BTreeMap::new(), &at(10));
 
     // While the node is down: its position lies before the log.
-    write_noise(&place.topic, 10, 100);
-    expire(&place, 15);
+    write_noise(&tp.topic, 10, 100);
+    expire(&tp, 15);
     let (mut reads, begin) = (sources(), node.positions.clone());
     node.read_on(&mut reads, &begin, &at(20));
-    assert_eq!(node.strange.pop_first().as_deref(), Some("Expired { from: 10, to: 15 }"));
+    assert_eq!(node.anomalies.pop_first().as_deref(), Some("Expired { from: 10, to: 15 }"));
 
     // While it reads: more than any client fetches ahead.
-    write_noise(&place.topic, 40, 900_000);
-    expire(&place, 59);
+    write_noise(&tp.topic, 40, 900_000);
+    expire(&tp, 59);
     node.read_on(&mut reads, &begin, &at(60));
-    let strange = node.strange.pop_first().unwrap_or_default();
-    assert!(strange.starts_with("Expired") && strange.ends_with("to: 59 }"), "{strange}");
+    let anomaly = node.anomalies.pop_first().unwrap_or_default();
+    assert!(anomaly.starts_with("Expired") && anomaly.ends_with("to: 59 }"), "{anomaly}");
 }
 
 #[test]
-fn an_event_with_a_header_name_that_is_no_text_is_read_as_one_without() {
-    let place = TopicPartition { topic: "raw".into(), partition: 0 };
-    create(&[(place.topic.clone(), 1), ("raw.dlq".into(), 1)]);
+fn record_with_non_utf8_header_name_is_read_without_headers() {
+    let tp = TopicPartition { topic: "raw".into(), partition: 0 };
+    create(&[(tp.topic.clone(), 1), ("raw.dlq".into(), 1)]);
     let det = Account::producer("det-1", "acme");
     let value = signed(&det, &event(&det, 0, 1, 1, "mailbox", "x@y")).bytes().to_vec();
-    raw::write(&connection().bootstrap, &place.topic, &value, b"\xff\xfe");
+    raw::write(&connection().bootstrap, &tp.topic, &value, b"\xff\xfe");
     let mut node = Decides::default();
     let mut sources =
-        InboundConsumer::new(&connection(), "cybermesh-1", &[&place.topic], Limits::default()).unwrap();
-    node.read_on(&mut sources, &BTreeMap::new(), &BTreeMap::from([(place, 1)]));
+        InboundConsumer::new(&connection(), "cybermesh-1", &[&tp.topic], Limits::default()).unwrap();
+    node.read_on(&mut sources, &BTreeMap::new(), &BTreeMap::from([(tp, 1)]));
     assert_eq!(node.submitted.len(), 1);
 }
 
 #[test]
-fn who_is_fenced_off_amid_its_records_is_told_so() {
+fn writer_fenced_during_publish_reports_fenced() {
     create(&[("fenced".into(), 1)]);
     let record = |seq| {
         let partition = Partition { topic: 0, number: 0 };

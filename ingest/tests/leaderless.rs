@@ -5,7 +5,7 @@ mod common;
 
 use std::collections::BTreeMap;
 
-use common::decides::Decides;
+use common::instant_node::Decides;
 use cybermesh_effects::Account;
 use cybermesh_effects::items::{event, signed};
 use cybermesh_ingest::kafka::{Connection, InboundConsumer, TopicPartition, Writer};
@@ -17,7 +17,7 @@ use rdkafka::mocking::MockCluster;
 const TOPIC: &str = "ai.anomalies.v1";
 
 #[test]
-fn a_partition_without_a_leader_holds_up_no_other_and_is_begun_once_it_has_one() {
+fn leaderless_partition_blocks_no_other_and_starts_later() {
     let broker = MockCluster::new(1).unwrap();
     broker.create_topic(TOPIC, 2, 1).unwrap();
     broker.create_topic(&format!("{TOPIC}.dlq"), 1, 1).unwrap();
@@ -42,5 +42,5 @@ fn a_partition_without_a_leader_holds_up_no_other_and_is_begun_once_it_has_one()
     broker.partition_leader(TOPIC, 1, Some(1)).unwrap();
     let begin = node.positions.clone();
     node.read_on(&mut sources(), &begin, &write(1));
-    assert_eq!((node.submitted.len(), node.strange.len()), (20, 0), "each once");
+    assert_eq!((node.submitted.len(), node.anomalies.len()), (20, 0), "each once");
 }

@@ -9,9 +9,9 @@ use cybermesh_proto::{Code, Digest, ItemId, Kid, Refusal};
 use proptest::prelude::*;
 
 const LIMITS: Limits =
-    Limits { records: 100, bytes: 1 << 20, at_gate: 1 << 20, takeover_ms: 100, retry_ms: 1000 };
+    Limits { records: 100, bytes: 1 << 20, in_flight: 1 << 20, takeover_ms: 100, retry_ms: 1000 };
 /// Of the model: a narrow gate.
-const NARROW: Limits = Limits { at_gate: 3, ..LIMITS };
+const NARROW: Limits = Limits { in_flight: 3, ..LIMITS };
 
 fn record(offset: u64, content: u8) -> Record {
     Record { offset, value: Some(vec![content; 10]), ..Record::default() }
@@ -47,15 +47,15 @@ fn submitted(effects: &[Effect]) -> Vec<u64> {
     effects.iter().filter_map(offset).collect()
 }
 
-fn buried(effects: &[Effect]) -> Vec<(u64, Code)> {
-    let letter = |effect: &Effect| match effect {
+fn dead_lettered(effects: &[Effect]) -> Vec<(u64, Code)> {
+    let dead_letter = |effect: &Effect| match effect {
         Effect::DeadLetter(record, refusal) => Some((record.offset, refusal.code)),
         _ => None,
     };
-    effects.iter().filter_map(letter).collect()
+    effects.iter().filter_map(dead_letter).collect()
 }
 
-fn moved(effects: &[Effect]) -> Option<u64> {
+fn advanced(effects: &[Effect]) -> Option<u64> {
     effects.iter().find_map(|effect| match effect {
         Effect::Advanced(position) => Some(position.offset.get()),
         _ => None,
@@ -63,45 +63,45 @@ fn moved(effects: &[Effect]) -> Option<u64> {
 }
 
 #[test]
-fn what_was_decided_while_it_waited_for_room_is_not_handed_in_again() {
+fn event_decided_while_deferred_is_not_resubmitted() {
     let mut partition = PartitionState::new(LIMITS);
     assert_eq!(submitted(&partition.step(read(1, 1, 0))), [1]);
     assert_eq!(submitted(&partition.step(read(2, 2, 0))), [2]);
     assert_eq!(submitted(&partition.step(refused(2, Code::MempoolFull))), [0_u64; 0]);
-    assert_eq!(moved(&partition.step(Input::Decided(id(2)))), None);
+    assert_eq!(advanced(&partition.step(Input::Decided(id(2)))), None);
     assert_eq!(submitted(&partition.step(Input::Block(1))), [0_u64; 0]);
-    assert_eq!(moved(&partition.step(Input::Decided(id(1)))), Some(2));
+    assert_eq!(advanced(&partition.step(Input::Decided(id(1)))), Some(2));
 }
 
 /// One record as a plain reader of the rules keeps it.
 #[derive(Clone, Copy, Default)]
-struct Plain {
+struct ModelRecord {
     content: u8,
-    offered: bool,
-    judged: bool,
-    letter: bool,
+    submitted: bool,
+    rejected: bool,
+    dead_letter: bool,
     decided: bool,
     refused: Option<u64>,
 }
 
-impl Plain {
+impl ModelRecord {
     fn is_final(&self) -> bool {
-        self.decided || (self.judged && self.letter)
+        self.decided || (self.rejected && self.dead_letter)
     }
 }
 
 #[derive(Clone, Debug)]
-enum Act {
+enum Action {
     Read { content: u8, junk: bool, hole: u64, rank: usize },
     Decide(u8),
     Refuse(u8, Code),
     Block(u64),
-    Letter { offset: u64, honest: bool },
+    DeadLetter { offset: u64, honest: bool },
     Written(u64),
     Answered,
 }
 
-fn act() -> impl Strategy<Value = Act> {
+fn action() -> impl Strategy<Value = Action> {
     let codes = [
         Code::MempoolFull,
         Code::MempoolShare,
@@ -112,13 +112,13 @@ fn act() -> impl Strategy<Value = Act> {
     ];
     prop_oneof![
         4 => (0..20_u8, any::<bool>(), 1..3_u64, 0..4_usize)
-            .prop_map(|(content, junk, hole, rank)| Act::Read { content, junk: junk && content > 14, hole, rank }),
-        3 => (0..20_u8).prop_map(Act::Decide),
-        3 => (0..20_u8, prop::sample::select(codes.to_vec())).prop_map(|(one, code)| Act::Refuse(one, code)),
-        3 => (1..400_u64).prop_map(Act::Block),
-        2 => (0..60_u64, any::<bool>()).prop_map(|(offset, honest)| Act::Letter { offset, honest }),
-        2 => (0..60_u64).prop_map(Act::Written),
-        3 => Just(Act::Answered),
+            .prop_map(|(content, junk, hole, rank)| Action::Read { content, junk: junk && content > 14, hole, rank }),
+        3 => (0..20_u8).prop_map(Action::Decide),
+        3 => (0..20_u8, prop::sample::select(codes.to_vec())).prop_map(|(one, code)| Action::Refuse(one, code)),
+        3 => (1..400_u64).prop_map(Action::Block),
+        2 => (0..60_u64, any::<bool>()).prop_map(|(offset, honest)| Action::DeadLetter { offset, honest }),
+        2 => (0..60_u64).prop_map(Action::Written),
+        3 => Just(Action::Answered),
     ]
 }
 
@@ -126,70 +126,70 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(512))]
 
     #[test]
-    fn the_position_is_the_end_of_what_a_plain_list_calls_final(acts in prop::collection::vec(act(), 1..120)) {
+    fn position_matches_the_reference_model(actions in prop::collection::vec(action(), 1..120)) {
         let mut partition = PartitionState::new(NARROW);
-        let mut at_gate = 0;
-        let mut list: BTreeMap<u64, Plain> = BTreeMap::new();
+        let mut in_flight = 0;
+        let mut list: BTreeMap<u64, ModelRecord> = BTreeMap::new();
         let (mut now, mut next, mut position) = (0, 0, None);
-        for act in acts {
-            let effects = match act {
-                Act::Read { content, junk: is_junk, hole, rank } => {
+        for action in actions {
+            let effects = match action {
+                Action::Read { content, junk: is_junk, hole, rank } => {
                     next += hole;
-                    let letter = list.get(&next).is_some_and(|known| known.letter);
-                    list.insert(next, Plain { content, judged: is_junk, letter, ..Plain::default() });
+                    let dead_letter = list.get(&next).is_some_and(|known| known.dead_letter);
+                    list.insert(next, ModelRecord { content, rejected: is_junk, dead_letter, ..ModelRecord::default() });
                     partition.step(if is_junk { junk(next, content, rank) } else { read(next, content, rank) })
                 }
-                Act::Decide(content) => {
-                    for one in list.values_mut().filter(|one| one.content == content && !one.judged_at_reading()) {
+                Action::Decide(content) => {
+                    for one in list.values_mut().filter(|one| one.content == content && !one.is_undecodable()) {
                         one.decided = true;
                     }
                     partition.step(Input::Decided(id(content)))
                 }
-                Act::Refuse(content, code) => {
-                    for one in list.values_mut().filter(|one| one.content == content && one.offered && !one.is_final()) {
+                Action::Refuse(content, code) => {
+                    for one in list.values_mut().filter(|one| one.content == content && one.submitted && !one.is_final()) {
                         let is_full = code == Code::MempoolFull;
                         let since = if is_full { now } else { *one.refused.get_or_insert(now) };
                         let patient = now - since < LIMITS.retry_ms;
-                        one.judged = match code {
+                        one.rejected = match code {
                             Code::MempoolFull => false,
                             Code::AuthnDenySignature | Code::AuthzDenyType => true,
                             _ => !patient,
                         };
-                        one.offered = false;
+                        one.submitted = false;
                     }
                     partition.step(refused(content, code))
                 }
-                Act::Block(ms) => {
+                Action::Block(ms) => {
                     now += ms;
                     partition.step(Input::Block(now))
                 }
-                Act::Letter { offset, honest } => {
+                Action::DeadLetter { offset, honest } => {
                     let Some(one) = list.get_mut(&offset) else { continue };
-                    one.letter |= honest;
-                    let told = if honest { one.content } else { one.content + 1 };
-                    partition.step(Input::DeadLetterSeen(offset, record(offset, told).hash()))
+                    one.dead_letter |= honest;
+                    let claimed = if honest { one.content } else { one.content + 1 };
+                    partition.step(Input::DeadLetterSeen(offset, record(offset, claimed).hash()))
                 }
-                Act::Written(offset) => {
-                    let Some(one) = list.get_mut(&offset).filter(|one| one.judged) else { continue };
-                    one.letter = true;
+                Action::Written(offset) => {
+                    let Some(one) = list.get_mut(&offset).filter(|one| one.rejected) else { continue };
+                    one.dead_letter = true;
                     partition.step(Input::DeadLetterWritten(offset))
                 }
-                Act::Answered if at_gate == 0 => continue,
-                Act::Answered => {
-                    at_gate -= 1;
+                Action::Answered if in_flight == 0 => continue,
+                Action::Answered => {
+                    in_flight -= 1;
                     partition.step(Input::Answered)
                 }
             };
-            at_gate += submitted(&effects).len();
-            prop_assert!(at_gate <= NARROW.at_gate, "{at_gate} at the gate");
+            in_flight += submitted(&effects).len();
+            prop_assert!(in_flight <= NARROW.in_flight, "{in_flight} at the gate");
             for offset in submitted(&effects) {
-                prop_assert!(!list[&offset].judged, "{offset} is dead");
-                list.get_mut(&offset).unwrap().offered = true;
+                prop_assert!(!list[&offset].rejected, "{offset} is dead");
+                list.get_mut(&offset).unwrap().submitted = true;
             }
-            for (offset, _) in buried(&effects) {
-                prop_assert!(list[&offset].judged && !list[&offset].letter, "{offset} needs no letter");
+            for (offset, _) in dead_lettered(&effects) {
+                prop_assert!(list[&offset].rejected && !list[&offset].dead_letter, "{offset} needs no letter");
             }
-            if let Some(reached) = moved(&effects) {
+            if let Some(reached) = advanced(&effects) {
                 prop_assert!(position < Some(reached));
                 position = Some(reached);
             }
@@ -197,28 +197,28 @@ proptest! {
             prop_assert_eq!(position, expected);
         }
         // Nobody stands at the gate for ever: once it answers, everything that is due was handed in.
-        let mut handed_in = submitted(&partition.step(Input::Block(now + 10 * LIMITS.retry_ms)));
-        at_gate += handed_in.len();
-        while at_gate > 0 {
+        let mut was_submitted = submitted(&partition.step(Input::Block(now + 10 * LIMITS.retry_ms)));
+        in_flight += was_submitted.len();
+        while in_flight > 0 {
             let next = submitted(&partition.step(Input::Answered));
-            at_gate = at_gate + next.len() - 1;
-            handed_in.extend(next);
+            in_flight = in_flight + next.len() - 1;
+            was_submitted.extend(next);
         }
         for (offset, one) in &list {
-            prop_assert!(one.is_final() || one.judged || one.offered || handed_in.contains(offset), "{offset}");
+            prop_assert!(one.is_final() || one.rejected || one.submitted || was_submitted.contains(offset), "{offset}");
         }
     }
 }
 
-impl Plain {
+impl ModelRecord {
     /// What is no event has no identity to be decided under.
-    const fn judged_at_reading(&self) -> bool {
-        self.judged && !self.offered && self.refused.is_none()
+    const fn is_undecodable(&self) -> bool {
+        self.rejected && !self.submitted && self.refused.is_none()
     }
 }
 
 #[test]
-fn the_node_in_turn_hands_in_at_once_and_each_other_one_a_takeover_later() {
+fn each_rank_submits_one_takeover_delay_later() {
     for rank in 0..4_u64 {
         let mut partition = PartitionState::new(LIMITS);
         let mut at = None;
@@ -236,55 +236,55 @@ fn the_node_in_turn_hands_in_at_once_and_each_other_one_a_takeover_later() {
 }
 
 #[test]
-fn a_letter_of_the_node_in_turn_withholds_no_sound_event() {
+fn false_dead_letter_does_not_suppress_a_valid_event() {
     let mut partition = PartitionState::new(LIMITS);
     assert!(partition.step(read(0, 1, 1)).is_empty());
     assert!(partition.step(Input::DeadLetterSeen(0, record(0, 1).hash())).is_empty());
     let effects = partition.step(Input::Block(100));
-    assert_eq!((submitted(&effects), moved(&effects)), (vec![0], None));
+    assert_eq!((submitted(&effects), advanced(&effects)), (vec![0], None));
     // This node finds its signature bad after all: the letter stands, and nothing is written twice.
     let effects = partition.step(refused(1, Code::AuthnDenySignature));
-    assert_eq!((buried(&effects), moved(&effects)), (vec![], Some(0)));
+    assert_eq!((dead_lettered(&effects), advanced(&effects)), (vec![], Some(0)));
 }
 
 #[test]
-fn mistakes_put_in_on_purpose_are_found() {
+fn planted_faults_are_detected() {
     // A silent node in turn, and one that buries what is sound.
-    let story = || {
+    let scenario = || {
         let mut partition = PartitionState::new(LIMITS);
         let mut effects = partition.step(read(0, 1, 1));
         effects.extend(partition.step(Input::DeadLetterSeen(0, record(0, 1).hash())));
         effects.extend(partition.step(Input::Block(100)));
-        let handed_in = submitted(&effects) == [0] && moved(&effects).is_none();
-        handed_in && moved(&partition.step(Input::Decided(id(1)))) == Some(0)
+        let was_submitted = submitted(&effects) == [0] && advanced(&effects).is_none();
+        was_submitted && advanced(&partition.step(Input::Decided(id(1)))) == Some(0)
     };
-    assert!(story());
-    for fault in [Fault::PositionBeforeFinality, Fault::NoTakeover, Fault::LettersTrusted] {
+    assert!(scenario());
+    for fault in [Fault::PositionBeforeFinality, Fault::NoTakeover, Fault::DeadLettersTrusted] {
         plant(Some(fault));
-        assert!(!story(), "{fault:?}");
+        assert!(!scenario(), "{fault:?}");
         plant(None);
     }
 }
 
 #[test]
-fn a_producer_with_its_share_holds_up_itself_alone_and_not_for_ever() {
+fn producer_over_quota_delays_only_itself_until_the_retry_limit() {
     let mut partition = PartitionState::new(LIMITS);
     assert_eq!(submitted(&partition.step(read(0, 3, 0))), [0]);
     assert!(partition.step(refused(3, Code::MempoolShare)).is_empty());
     assert_eq!(submitted(&partition.step(read(1, 6, 0))), [0_u64; 0], "the same producer");
     assert_eq!(submitted(&partition.step(read(2, 4, 0))), [2]);
-    let mut letters = Vec::new();
+    let mut dead_letters = Vec::new();
     for now in (100..=1000).step_by(100) {
         assert_eq!(submitted(&partition.step(Input::Block(now))).first(), Some(&0));
-        letters = buried(&partition.step(refused(3, Code::MempoolShare)));
+        dead_letters = dead_lettered(&partition.step(refused(3, Code::MempoolShare)));
     }
-    assert_eq!(letters, [(0, Code::MempoolShare)]);
+    assert_eq!(dead_letters, [(0, Code::MempoolShare)]);
     assert!(partition.step(Input::DeadLetterFailed(0)).len() == 1, "until it stands");
-    assert_eq!(moved(&partition.step(Input::DeadLetterWritten(0))), Some(0));
+    assert_eq!(advanced(&partition.step(Input::DeadLetterWritten(0))), Some(0));
 }
 
 #[test]
-fn a_full_mempool_is_waited_for_without_end() {
+fn full_mempool_is_retried_indefinitely() {
     let mut partition = PartitionState::new(LIMITS);
     assert_eq!(submitted(&partition.step(read(0, 1, 0))), [0]);
     for now in (100..100_000).step_by(100) {
@@ -294,7 +294,7 @@ fn a_full_mempool_is_waited_for_without_end() {
 }
 
 #[test]
-fn reading_pauses_when_much_is_not_final_and_goes_on_at_the_half() {
+fn reading_pauses_at_80_percent_and_resumes_at_50() {
     let mut partition = PartitionState::new(LIMITS);
     let flow = |effects: &[Effect]| {
         effects.iter().find(|one| matches!(one, Effect::Pause | Effect::Resume)).cloned()
@@ -310,7 +310,7 @@ fn reading_pauses_when_much_is_not_final_and_goes_on_at_the_half() {
 }
 
 #[test]
-fn an_event_that_waits_for_its_key_holds_up_nothing_behind_it() {
+fn event_with_unknown_key_does_not_block_later_records() {
     let mut partition = PartitionState::new(LIMITS);
     assert_eq!(submitted(&partition.step(read(0, 1, 0))), [0]);
     assert!(partition.step(refused(1, Code::AuthnDenyUnknownKey)).is_empty());
@@ -318,33 +318,33 @@ fn an_event_that_waits_for_its_key_holds_up_nothing_behind_it() {
         assert_eq!(submitted(&partition.step(read(offset, 2, 0))), [offset]);
         assert!(partition.step(Input::Decided(id(2))).is_empty(), "no pause, and no position yet");
     }
-    assert_eq!(moved(&partition.step(Input::Decided(id(1)))), Some(1000));
+    assert_eq!(advanced(&partition.step(Input::Decided(id(1)))), Some(1000));
 }
 
 #[test]
-fn a_crowd_of_unknown_keys_is_not_waited_for() {
+fn unknown_keys_beyond_the_retry_limit_become_dead_letters() {
     let mut partition = PartitionState::new(Limits { records: 10_000, ..LIMITS });
-    let mut letters = Vec::new();
+    let mut dead_letters = Vec::new();
     for offset in 0..1030 {
         assert_eq!(submitted(&partition.step(read(offset, 1, 0))), [offset]);
-        letters = buried(&partition.step(refused(1, Code::AuthnDenyUnknownKey)));
+        dead_letters = dead_lettered(&partition.step(refused(1, Code::AuthnDenyUnknownKey)));
     }
-    assert_eq!(letters, [(1029, Code::AuthnDenyUnknownKey)]);
+    assert_eq!(dead_letters, [(1029, Code::AuthnDenyUnknownKey)]);
 }
 
 #[test]
-fn a_copy_with_a_broken_signature_ends_alone() {
+fn copy_with_invalid_signature_does_not_affect_the_original() {
     let mut partition = PartitionState::new(LIMITS);
     assert_eq!(submitted(&partition.step(read(0, 1, 0))), [0]);
     assert_eq!(submitted(&partition.step(read(1, 1, 0))), [1], "the same event, signed otherwise");
     let effects = partition.step(Input::Refused(1, id(1), Refusal::new(Code::AuthnDenySignature, "")));
-    assert_eq!((buried(&effects), moved(&effects)), (vec![(1, Code::AuthnDenySignature)], None));
-    assert_eq!(moved(&partition.step(Input::DeadLetterWritten(1))), None, "the sound one is not decided");
-    assert_eq!(moved(&partition.step(Input::Decided(id(1)))), Some(1));
+    assert_eq!((dead_lettered(&effects), advanced(&effects)), (vec![(1, Code::AuthnDenySignature)], None));
+    assert_eq!(advanced(&partition.step(Input::DeadLetterWritten(1))), None, "the sound one is not decided");
+    assert_eq!(advanced(&partition.step(Input::Decided(id(1)))), Some(1));
 }
 
 #[test]
-fn nothing_is_read_too_far_ahead_of_what_waits() {
+fn reading_pauses_at_the_read_ahead_limit() {
     let mut partition = PartitionState::new(LIMITS);
     assert_eq!(submitted(&partition.step(read(0, 1, 0))), [0]);
     let is_pause = |effects: &[Effect]| effects.contains(&Effect::Pause);

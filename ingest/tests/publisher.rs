@@ -50,7 +50,7 @@ fn start_publisher(chain: &LongChain, end: u64) -> (Publisher, Option<Effect>) {
 }
 
 #[test]
-fn who_begins_where_everything_stands_reads_nothing_again() {
+fn publisher_with_complete_topics_reads_no_old_heights() {
     let mut chain = LongChain { first: 900, newest: 1000, read: RefCell::default() };
     let (mut publisher, effect) = start_publisher(&chain, 1000);
     assert_eq!((effect, chain.read.borrow().len()), (None, 0));
@@ -64,7 +64,7 @@ fn who_begins_where_everything_stands_reads_nothing_again() {
 }
 
 #[test]
-fn who_begins_behind_begins_with_what_is_missing() {
+fn publisher_starts_at_the_first_unpublished_height() {
     let chain = LongChain { first: 900, newest: 1000, read: RefCell::default() };
     let (_, effect) = start_publisher(&chain, 997);
     assert!(matches!(effect, Some(Effect::Publish { .. })));
@@ -72,7 +72,7 @@ fn who_begins_behind_begins_with_what_is_missing() {
 }
 
 #[test]
-fn a_backlog_is_gathered_in_parts_that_grow_from_a_small_one() {
+fn backlog_is_published_in_doubling_transactions() {
     let chain = LongChain { first: 1, newest: 1000, read: RefCell::default() };
     let (mut publisher, mut effect) = start_publisher(&chain, 0);
     let mut parts = Vec::new();

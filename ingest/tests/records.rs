@@ -76,7 +76,7 @@ fn whole_topics_are_accepted_across_a_change_of_validators() {
 }
 
 #[test]
-fn whatever_was_done_to_a_record_is_found_at_its_place() {
+fn tampered_record_is_reported_at_its_offset() {
     let busy = Saved::new().busy();
     let changed = |change: &dyn Fn(&mut Vec<Vec<u8>>)| {
         let mut saved = Saved::new();
@@ -159,7 +159,7 @@ fn a_commits_record_of_an_epoch_that_never_begins_does_not_stop_the_reading_of_c
 }
 
 #[test]
-fn what_waits_is_bounded_in_bytes_and_asked_about_by_its_place() {
+fn unproven_records_are_limited_in_bytes_and_queried_by_offset() {
     let saved = Saved::new();
     let busy = saved.busy();
     let followed = Followed::new(saved.chain.world.trusted.clone());
@@ -183,7 +183,7 @@ fn what_waits_is_bounded_in_bytes_and_asked_about_by_its_place() {
 }
 
 #[test]
-fn who_holds_keys_that_have_ended_cannot_tell_the_past_anew() {
+fn retired_keys_cannot_rewrite_history() {
     let saved = Saved::new();
     let commits = saved.chain.topics.commits();
     let of = |partition| &saved.topics.iter().find(|(one, _)| *one == partition).unwrap().1;
@@ -215,7 +215,7 @@ fn who_holds_keys_that_have_ended_cannot_tell_the_past_anew() {
 }
 
 #[test]
-fn saved_commits_prove_what_they_can_in_any_order() {
+fn saved_commits_prove_records_in_any_order() {
     let mut saved = Saved::new();
     let commits = saved.chain.topics.commits();
     saved.of(commits).swap(1, 4);

@@ -24,7 +24,7 @@ enum FaultMode {
     Forgeries,
 }
 
-struct Run {
+struct Simulation {
     rng: Rng,
     chain: Chain,
     bus: Bus,
@@ -36,7 +36,7 @@ struct Run {
     killed: BTreeMap<&'static str, u32>,
 }
 
-impl Run {
+impl Simulation {
     fn new(seed: u64) -> Self {
         let chain = Chain::new();
         let nodes = (0..4).map(|index| Node::new(index, &chain)).collect();
@@ -59,7 +59,7 @@ impl Run {
             let ends: Vec<_> =
                 node.report().iter().map(|end| (end.topic, end.partition, end.seq.get())).collect();
             if !ends.is_empty() {
-                items.push(report(&self.chain.world, node.place, self.report_seq, &ends));
+                items.push(report(&self.chain.world, node.tp, self.report_seq, &ends));
             }
         }
         let ms = 50 + self.rng.below(1000);
@@ -175,7 +175,7 @@ impl Run {
 
 /// Reads everything by the rule, from the first record on, and fills gaps from the chain as an agent does from an API. Gives the
 /// numbers applied, and how many of them were filled.
-fn consume(run: &Run) -> (BTreeMap<Partition, Vec<u64>>, u64) {
+fn consume(run: &Simulation) -> (BTreeMap<Partition, Vec<u64>>, u64) {
     let topics = run.chain.topics.clone();
     let from = topics.partitions().map(|one| (one, Some(0)));
     let followed = Followed::new(run.chain.world.trusted.clone());
@@ -205,20 +205,20 @@ fn consume(run: &Run) -> (BTreeMap<Partition, Vec<u64>>, u64) {
 }
 
 /// Nodes die and sleep: even who knows no rule reads every record once and in order.
-fn crashes(seed: u64) -> Result<Run, String> {
-    let run = Run::play(seed, FaultMode::Crashes)?;
+fn crashes(seed: u64) -> Result<Simulation, String> {
+    let run = Simulation::play(seed, FaultMode::Crashes)?;
     if let Some((partition, _)) = run.chain.heads().iter().find(|(one, head)| !run.is_exact(**one, **head)) {
         return Err(format!("{partition:?} has not every record once and in order"));
     }
-    match run.nodes.iter().flat_map(|node| &node.strange).next() {
-        Some(strange) => Err(format!("an honest node is taken for a liar: {strange:?}")),
+    match run.nodes.iter().flat_map(|node| &node.anomalies).next() {
+        Some(anomaly) => Err(format!("an honest node is taken for a liar: {anomaly:?}")),
         None => Ok(run),
     }
 }
 
 /// Somebody lies besides: who follows the rule applies every record once and in order, and every record stands.
 fn forgeries(seed: u64) -> Result<u64, String> {
-    let run = Run::play(seed, FaultMode::Forgeries)?;
+    let run = Simulation::play(seed, FaultMode::Forgeries)?;
     let (applied, filled) = consume(&run);
     for (partition, head) in run.chain.heads() {
         if !applied.get(&partition).is_some_and(|applied| applied.iter().copied().eq(1..=head)) {
@@ -239,7 +239,7 @@ fn seeds() -> std::ops::Range<u64> {
 }
 
 #[test]
-fn whoever_dies_or_sleeps_every_record_stands_once_and_in_order() {
+fn crashes_and_pauses_leave_each_record_once_in_order() {
     let mut killed: BTreeMap<&str, u32> = BTreeMap::new();
     for seed in seeds() {
         let run = crashes(seed).unwrap_or_else(|why| panic!("seed {seed}: {why}"));
@@ -251,14 +251,14 @@ fn whoever_dies_or_sleeps_every_record_stands_once_and_in_order() {
 }
 
 #[test]
-fn a_liar_with_a_publishers_credentials_costs_consumers_a_gap_at_most() {
+fn byzantine_publisher_causes_at_most_a_gap() {
     let filled: u64 =
         seeds().map(|seed| forgeries(seed).unwrap_or_else(|why| panic!("seed {seed}: {why}"))).sum();
     println!("{filled} records were filled from an API");
 }
 
 #[test]
-fn mistakes_put_in_on_purpose_are_found() {
+fn planted_faults_are_detected() {
     let found = |fault, scenario: fn(u64) -> Result<(), String>| {
         plant(Some(fault));
         let found = (0..40).find_map(|seed| scenario(seed).err().map(|why| format!("seed {seed}: {why}")));

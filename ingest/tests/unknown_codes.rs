@@ -21,7 +21,7 @@ use rdkafka::producer::{BaseProducer, BaseRecord, DefaultProducerContext, Produc
 use rdkafka::types::{RDKafkaApiKey as Kind, RDKafkaRespErr};
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(10);
 /// Below the known codes, in two holes between them, and above them.
 const UNKNOWN: [i16; 5] = [i16::MIN, -50, 98, 140, 30000];
@@ -69,12 +69,12 @@ fn list() -> TopicPartitionList {
 }
 
 fn until<T>(mut poll: impl FnMut() -> Option<T>) -> T {
-    let begun = Instant::now();
+    let started = Instant::now();
     loop {
         if let Some(found) = poll() {
             return found;
         }
-        assert!(begun.elapsed() < PATIENCE, "no answer came");
+        assert!(started.elapsed() < TIMEOUT, "no answer came");
     }
 }
 
@@ -105,20 +105,20 @@ fn metadata_has_an_unknown_error() {
     expect_unknown(|code| {
         let broker = Broker::start(code, None);
         broker.cluster.topic_error("t", MARKER).unwrap();
-        broker.consumer().fetch_metadata(Some("t"), PATIENCE).unwrap().topics()[0].error().map(Into::into)
+        broker.consumer().fetch_metadata(Some("t"), TIMEOUT).unwrap().topics()[0].error().map(Into::into)
     });
 }
 
 #[test]
 fn offset_queries_fail_with_an_unknown_error() {
     expect_unknown_from(Kind::ListOffsets, |broker| {
-        broker.consumer().fetch_watermarks("t", 0, PATIENCE).map(drop)
+        broker.consumer().fetch_watermarks("t", 0, TIMEOUT).map(drop)
     });
     expect_unknown_from(Kind::ListOffsets, |broker| {
-        broker.consumer().offsets_for_times(list(), PATIENCE).map(drop)
+        broker.consumer().offsets_for_times(list(), TIMEOUT).map(drop)
     });
     expect_unknown_from(Kind::OffsetFetch, |broker| {
-        broker.consumer().committed_offsets(list(), PATIENCE).map(drop)
+        broker.consumer().committed_offsets(list(), TIMEOUT).map(drop)
     });
 }
 
@@ -172,11 +172,11 @@ fn a_delivery_fails_with_an_unknown_error() {
 
 fn transact(broker: &Broker) -> KafkaResult<()> {
     let producer: BaseProducer = broker.config.clone().set("transactional.id", "x").create()?;
-    producer.init_transactions(PATIENCE)?;
+    producer.init_transactions(TIMEOUT)?;
     producer.begin_transaction()?;
-    producer.send_offsets_to_transaction(&list(), &broker.consumer().group_metadata().unwrap(), PATIENCE)?;
+    producer.send_offsets_to_transaction(&list(), &broker.consumer().group_metadata().unwrap(), TIMEOUT)?;
     producer.send(BaseRecord::<(), _>::to("t").payload("x")).map_err(|(error, _)| error)?;
-    producer.commit_transaction(PATIENCE)
+    producer.commit_transaction(TIMEOUT)
 }
 
 #[test]
@@ -232,6 +232,6 @@ fn a_setting_from_an_unknown_source_is_read() {
 #[test]
 fn a_known_code_is_unchanged() {
     let broker = Broker::refusing(Kind::ListOffsets, 42);
-    let result = broker.consumer().fetch_watermarks("t", 0, PATIENCE);
+    let result = broker.consumer().fetch_watermarks("t", 0, TIMEOUT);
     assert_eq!(code_of(result), Some(RDKafkaErrorCode::InvalidRequest));
 }

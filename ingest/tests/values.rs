@@ -60,7 +60,7 @@ fn an_event_of_any_length_is_found_in_a_frame_without_a_message_index() {
 }
 
 #[test]
-fn what_is_no_signed_event_has_its_code() {
+fn invalid_values_are_refused_with_their_codes() {
     let cases: [(&str, Vec<u8>, Code); 9] = [
         ("nothing", Vec::new(), Code::EventUnsigned),
         ("an OCSF object", br#"{"class_uid":2004,"unmapped":{"a":1}}"#.to_vec(), Code::EventUnsigned),
@@ -92,7 +92,7 @@ fn any_record() -> impl Strategy<Value = Record> {
 
 proptest! {
     #[test]
-    fn a_letter_says_which_record_it_holds(record in any_record(), other in any_record()) {
+    fn dead_letter_identifies_its_source_record(record in any_record(), other in any_record()) {
         let refusal = Refusal::new(Code::EventMalformed, "why");
         let written = dead_letter("ai.anomalies.v1", 5, &record, &refusal);
         prop_assert_eq!((&written.key, &written.value), (&record.key, &record.value));
@@ -104,7 +104,7 @@ proptest! {
     }
 
     #[test]
-    fn nothing_in_a_record_panics(value: Vec<u8>, framed: bool, headers in any_record()) {
+    fn arbitrary_records_cause_no_panic(value: Vec<u8>, framed: bool, headers in any_record()) {
         let value = if framed { [&[0, 0, 0, 0, 1][..], &value].concat() } else { value };
         let _verdict = event_meta(&record(value));
         let _letter = dead_letter_ref(&headers);
@@ -112,7 +112,7 @@ proptest! {
 }
 
 #[test]
-fn a_letter_about_a_large_record_has_its_beginning_and_is_of_that_record_alone() {
+fn large_record_is_truncated_and_keeps_a_unique_hash() {
     let refusal = Refusal::new(Code::EventTooLarge, "");
     let large = |last: u8| {
         let mut value = vec![1; 1_000_000];
@@ -127,12 +127,12 @@ fn a_letter_about_a_large_record_has_its_beginning_and_is_of_that_record_alone()
 }
 
 #[test]
-fn headers_without_content_have_their_weight() {
+fn empty_headers_count_towards_the_size() {
     let headers = vec![("h".to_owned(), None); 10_000];
     let record = Record { headers, ..record(vec![7; 970_000]) };
     assert!(record.memory_size() > 1_500_000);
     let refusal = Refusal::new(Code::EventMalformed, "no event");
-    let letter = dead_letter("ai.anomalies.v1", 3, &record, &refusal);
-    assert!(letter.memory_size() < 10_000, "a broker takes it");
-    assert_eq!(dead_letter_ref(&letter).unwrap().hash, record.hash());
+    let dead_letter = dead_letter("ai.anomalies.v1", 3, &record, &refusal);
+    assert!(dead_letter.memory_size() < 10_000, "a broker takes it");
+    assert_eq!(dead_letter_ref(&dead_letter).unwrap().hash, record.hash());
 }

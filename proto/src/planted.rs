@@ -88,7 +88,7 @@ pub enum Fault {
     /// A record is the affair of the node whose turn it is, whatever becomes of that node.
     NoTakeover,
     /// A dead letter counts whoever wrote it, unseen.
-    LettersTrusted,
+    DeadLettersTrusted,
     /// A publisher reads where the topics end, and fences the others off after that.
     ScanBeforeFence,
     /// Whatever is proven is taken for the end of its partition.
@@ -149,7 +149,7 @@ impl Fault {
     pub const OF_THE_BUS: [Self; 6] = [
         Self::PositionBeforeFinality,
         Self::NoTakeover,
-        Self::LettersTrusted,
+        Self::DeadLettersTrusted,
         Self::ScanBeforeFence,
         Self::TailTrusted,
         Self::RepetitionsApplied,

@@ -10,7 +10,7 @@ use cybermesh_proto::{Code, Digest, ItemId};
 use cybermesh_verify::{Followed, Read, Records, Topics};
 use prost::Message as _;
 
-use super::watch::ControlReader;
+use super::control::ControlReader;
 use super::{Connection, KafkaError};
 
 /// Reads every outbound topic from its first record on, and forgets no height.
@@ -34,8 +34,8 @@ impl VerifyingConsumer {
 
     /// Reads for so long, and says what became of each record.
     pub fn read(&mut self, wait: Duration, signatures: &dyn SignatureCheck) -> Result<Vec<Read>, KafkaError> {
-        let (begun, mut read) = (Instant::now(), Vec::new());
-        while begun.elapsed() < wait {
+        let (started, mut read) = (Instant::now(), Vec::new());
+        while started.elapsed() < wait {
             self.reader.poll_into(&mut self.records)?;
             read.extend(self.records.judge(signatures));
             if self.reader.expire_unproven(&mut self.records)? {

@@ -20,12 +20,12 @@ use crate::gateway::{
 use crate::source::{Record, dead_letter};
 
 /// 20 ms without a record end a batch.
-const WAIT: Duration = Duration::from_millis(20);
+const POLL_TIMEOUT: Duration = Duration::from_millis(20);
 /// 8 MiB of records in a batch; one more may come on top.
 const BATCH_BYTES: usize = 8 * 1024 * 1024;
 /// 10 s for the broker to take a batch, and for a member of the group to be silent.
-const PATIENCE_MS: &str = "10000";
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT_MS: &str = "10000";
+const TIMEOUT: Duration = Duration::from_secs(10);
 /// 1 s, and everybody knows that the group has changed.
 const HEARTBEAT_MS: &str = "1000";
 /// 15 s: so long a gateway that was killed amid a transaction holds up the next one.
@@ -78,13 +78,13 @@ impl ConsumerContext for RebalanceListener {
         list: &mut TopicPartitionList,
     ) {
         let is_assigned = rebalance == RDKafkaRespErr::RD_KAFKA_RESP_ERR__ASSIGN_PARTITIONS;
-        let places = if is_assigned { places(list) } else { Vec::new() };
+        let tps = if is_assigned { tps(list) } else { Vec::new() };
         let end = if is_assigned { list.set_all_offsets(Offset::End) } else { Ok(()) };
         let done = end.and_then(|()| if is_assigned { consumer.assign(list) } else { consumer.unassign() });
         if let Err(error) = done {
-            tracing::warn!(event = "gateway_turn", %error);
+            tracing::warn!(event = "gateway_rebalance", %error);
         }
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(places);
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(tps);
     }
 }
 
@@ -103,14 +103,14 @@ impl<'a> Gateway<'a> {
     /// A new member. `id` is its own alone, among all that write in transactions.
     pub fn new(connection: &Connection, settings: &'a Settings, id: &str) -> Result<Self, GatewayError> {
         let mut producer = connection.producer(Some(id));
-        producer.set("transaction.timeout.ms", TRANSACTION_MS).set("delivery.timeout.ms", PATIENCE_MS);
+        producer.set("transaction.timeout.ms", TRANSACTION_MS).set("delivery.timeout.ms", TIMEOUT_MS);
         let producer: BaseProducer = producer.create()?;
-        producer.init_transactions(PATIENCE)?;
+        producer.init_transactions(TIMEOUT)?;
         // What others have under way is waited for: only `read_committed` asks for offsets so.
         let mut consumer = connection.consumer(&settings.group, true);
         consumer
             .set("partition.assignment.strategy", "range")
-            .set("session.timeout.ms", PATIENCE_MS)
+            .set("session.timeout.ms", TIMEOUT_MS)
             .set("heartbeat.interval.ms", HEARTBEAT_MS);
         let consumer: BaseConsumer<RebalanceListener> =
             consumer.create_with_context(RebalanceListener::default())?;
@@ -126,10 +126,10 @@ impl<'a> Gateway<'a> {
             return Ok(self);
         }
         let (mut records, mut checkpoints) = (Vec::with_capacity(batch.len()), BTreeMap::new());
-        let mut letters = Vec::new();
-        for (place, record) in batch {
-            let Some(source) = self.settings.source(&place.topic) else { continue };
-            let Some(stream) = self.streams.get_mut(&place) else { continue };
+        let mut dead_letters = Vec::new();
+        for (tp, record) in batch {
+            let Some(source) = self.settings.source(&tp.topic) else { continue };
+            let Some(stream) = self.streams.get_mut(&tp) else { continue };
             records.push(match stream.next_event(&record, &source.mapping) {
                 Ok(event) => {
                     let value = Some(signer.sign(event).map_err(GatewayError::GatewaySigner)?);
@@ -137,19 +137,19 @@ impl<'a> Gateway<'a> {
                     (source.to.clone(), Record { key, value, ..Record::default() })
                 }
                 Err(refusal) => {
-                    let letter = dead_letter(&place.topic, place.partition, &record, &refusal);
-                    letters.push((place.clone(), record.offset, refusal));
+                    let dead_letter = dead_letter(&tp.topic, tp.partition, &record, &refusal);
+                    dead_letters.push((tp.clone(), record.offset, refusal));
                     (source.dead_letter_topic(), dead_letter)
                 }
             });
-            checkpoints.insert(place, (record.offset.saturating_add(1), stream.checkpoint().clone()));
+            checkpoints.insert(tp, (record.offset.saturating_add(1), stream.checkpoint().clone()));
         }
         self.transact(&records, &checkpoints)?;
-        if let Some((place, offset, refusal)) = letters.first() {
-            let (topic, partition, letters) = (&place.topic, place.partition, letters.len());
-            tracing::warn!(event = "gateway_letters", letters, topic, partition, offset, first = %refusal);
+        if let Some((tp, offset, refusal)) = dead_letters.first() {
+            let (topic, partition, dead_letters) = (&tp.topic, tp.partition, dead_letters.len());
+            tracing::warn!(event = "gateway_dead_letters", dead_letters, topic, partition, offset, first = %refusal);
         }
-        tracing::debug!(event = "gateway_sent", events = records.len().saturating_sub(letters.len()));
+        tracing::debug!(event = "gateway_sent", events = records.len().saturating_sub(dead_letters.len()));
         Ok(self)
     }
 
@@ -162,18 +162,18 @@ impl<'a> Gateway<'a> {
         while batch.len() < usize::try_from(TRANSACTION_RECORDS_MAX).unwrap_or(usize::MAX)
             && bytes < BATCH_BYTES
         {
-            let polled = self.consumer.poll(WAIT).transpose();
+            let polled = self.consumer.poll(POLL_TIMEOUT).transpose();
             let rebalance = self.consumer.context().0.lock().unwrap_or_else(PoisonError::into_inner).take();
-            if let Some(places) = rebalance {
+            if let Some(tps) = rebalance {
                 (batch, bytes) = (Vec::new(), 0);
-                self.resume(&places, signer)?;
+                self.resume(&tps, signer)?;
                 continue;
             }
             match polled {
                 Ok(Some(message)) => {
-                    let Polled::Record(place, record) = record(&message) else { continue };
+                    let Polled::Record(tp, record) = record(&message) else { continue };
                     bytes = record.memory_size().saturating_add(bytes);
-                    batch.push((place, record));
+                    batch.push((tp, record));
                 }
                 Ok(None) => break,
                 Err(error) if is_fatal(&error) => return Err(error.into()),
@@ -185,40 +185,30 @@ impl<'a> Gateway<'a> {
     }
 
     /// Finds out where these partitions go on, and keeps that before anything rests on it.
-    fn resume(
-        &mut self,
-        places: &[TopicPartition],
-        signer: &mut dyn GatewaySigner,
-    ) -> Result<(), GatewayError> {
+    fn resume(&mut self, tps: &[TopicPartition], signer: &mut dyn GatewaySigner) -> Result<(), GatewayError> {
         self.streams.clear();
         self.member = self.consumer.group_metadata();
-        if places.is_empty() {
+        if tps.is_empty() {
             return Ok(());
         }
         self.check_partition_count()?;
         let (mut list, mut checkpoints) = (TopicPartitionList::new(), BTreeMap::new());
-        for place in places {
-            let Some(source) = self.settings.source(&place.topic) else { continue };
-            let number =
-                source.stream(place.partition).ok_or(GatewayError::TooManyPartitions(places.len()))?;
+        for tp in tps {
+            let Some(source) = self.settings.source(&tp.topic) else { continue };
+            let number = source.stream(tp.partition).ok_or(GatewayError::TooManyPartitions(tps.len()))?;
             let origin = Origin { producer: signer.producer(), mapping: source.mapping.fingerprint() };
             let highest_seq = || signer.highest_seq(number).map_err(GatewayError::GatewaySigner);
-            let begin = resume_point(
-                self.committed(place)?,
-                self.watermarks(place)?,
-                source.begin,
-                &origin,
-                highest_seq,
-            )?;
-            let (topic, partition, offset) = (place.topic.as_str(), place.partition, resume_point.offset);
+            let resume =
+                resume_point(self.committed(tp)?, self.watermarks(tp)?, source.begin, &origin, highest_seq)?;
+            let (topic, partition, offset) = (tp.topic.as_str(), tp.partition, resume_point.offset);
             let seq = resume_point.next_seq;
-            tracing::info!(event = "gateway_begin", topic, partition, offset, stream = number, seq);
+            tracing::info!(event = "gateway_resume", topic, partition, offset, stream = number, seq);
             list.add_partition_offset(topic, kafka_partition(partition), kafka_offset(offset))?;
             let stream = Stream::new(number, origin, seq);
             if !resume_point.is_committed {
-                checkpoints.insert(place.clone(), (offset, stream.checkpoint().clone()));
+                checkpoints.insert(tp.clone(), (offset, stream.checkpoint().clone()));
             }
-            self.streams.insert(place.clone(), stream);
+            self.streams.insert(tp.clone(), stream);
         }
         if !checkpoints.is_empty() {
             self.transact(&[], &checkpoints)?;
@@ -242,9 +232,9 @@ impl<'a> Gateway<'a> {
     }
 
     /// What the group knows of a partition.
-    fn committed(&self, place: &TopicPartition) -> Result<Option<(u64, Option<Checkpoint>)>, GatewayError> {
+    fn committed(&self, tp: &TopicPartition) -> Result<Option<(u64, Option<Checkpoint>)>, GatewayError> {
         let mut list = TopicPartitionList::new();
-        list.add_partition(&place.topic, kafka_partition(place.partition));
+        list.add_partition(&tp.topic, kafka_partition(tp.partition));
         let committed = self.consumer.committed_offsets(list, REQUEST_TIMEOUT)?;
         let Some(one) = committed.elements().into_iter().next() else { return Ok(None) };
         one.error()?;
@@ -254,12 +244,9 @@ impl<'a> Gateway<'a> {
             .map(|offset| (offset, text::metadata_of(&one).and_then(Checkpoint::parse))))
     }
 
-    fn watermarks(&self, place: &TopicPartition) -> Result<Watermarks, GatewayError> {
-        let (low, high) = self.consumer.fetch_watermarks(
-            &place.topic,
-            kafka_partition(place.partition),
-            REQUEST_TIMEOUT,
-        )?;
+    fn watermarks(&self, tp: &TopicPartition) -> Result<Watermarks, GatewayError> {
+        let (low, high) =
+            self.consumer.fetch_watermarks(&tp.topic, kafka_partition(tp.partition), REQUEST_TIMEOUT)?;
         Ok(Watermarks { low: low.try_into().unwrap_or(0), high: high.try_into().unwrap_or(0) })
     }
 
@@ -272,7 +259,7 @@ impl<'a> Gateway<'a> {
         self.producer.begin_transaction()?;
         let written = self.write(records, checkpoints);
         if written.is_err()
-            && let Err(error) = self.producer.abort_transaction(PATIENCE)
+            && let Err(error) = self.producer.abort_transaction(TIMEOUT)
         {
             // The broker does it by itself after a while.
             tracing::warn!(event = "gateway_abort", %error);
@@ -291,17 +278,17 @@ impl<'a> Gateway<'a> {
             self.producer.send(message).map_err(|(error, _)| error)?;
         }
         // All of it acknowledged first: a commit would wait a flat tenth of a second otherwise.
-        await_deliveries(&self.producer, PATIENCE);
+        await_deliveries(&self.producer, TIMEOUT);
         let mut list = TopicPartitionList::new();
-        for (place, (next, mark)) in checkpoints {
-            let mut one = list.add_partition(&place.topic, kafka_partition(place.partition));
+        for (tp, (next, mark)) in checkpoints {
+            let mut one = list.add_partition(&tp.topic, kafka_partition(tp.partition));
             one.set_offset(kafka_offset(*next))?;
             one.set_metadata(mark.to_string());
         }
         let no_member = Error::Subscription("no member of the group".to_owned());
         let member = self.member.as_ref().ok_or(no_member)?;
-        self.producer.send_offsets_to_transaction(&list, member, PATIENCE)?;
-        self.producer.commit_transaction(PATIENCE)
+        self.producer.send_offsets_to_transaction(&list, member, TIMEOUT)?;
+        self.producer.commit_transaction(TIMEOUT)
     }
 }
 
@@ -313,7 +300,7 @@ const fn is_fatal(error: &Error) -> bool {
     }
 }
 
-fn places(list: &TopicPartitionList) -> Vec<TopicPartition> {
+fn tps(list: &TopicPartitionList) -> Vec<TopicPartition> {
     list.elements().iter().filter_map(text::partition_of).collect()
 }
 

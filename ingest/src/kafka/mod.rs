@@ -7,30 +7,30 @@
 //!   that may not last takes a single event, which is what the broker acknowledged together.
 //! - A fenced producer is of no use any more, and one whose commit timed out cannot say what became of it: both are dropped.
 
+mod acls;
 mod connection;
 mod consumer;
+mod control;
 mod embedded;
 mod gateway;
+mod inbound;
+mod outbound;
 mod reach;
 mod reader;
-mod relay;
-mod rights;
 mod scan;
-mod sources;
 mod text;
 mod topics;
-mod watch;
 mod writer;
 
+pub use acls::missing_acls;
 pub use connection::Connection;
 pub use consumer::{VerifyingConsumer, outcome};
 pub use embedded::{EmbeddedBroker, is_embedded};
 pub use gateway::{Gateway, GatewayError, GatewaySigner};
+pub use inbound::{InboundConsumer, InboundStats, Notification, SourceHandler};
+pub use outbound::{PollError, Relay};
 pub use reader::{Polled, Reader, TopicPartition};
-pub use relay::{PollError, Relay};
-pub use rights::missing_acls;
 pub use scan::{purge, read_at, scan};
-pub use sources::{InboundConsumer, InboundStats, Notification, SourceHandler};
 pub use text::is_decoding_broker_text;
 pub use topics::{TopicSpec, ensure_topics};
 pub use writer::{Sender, Writer};
@@ -48,9 +48,9 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const DELIVERY_POLL: Duration = Duration::from_millis(1);
 
 /// Waits until everything was acknowledged, or for so long.
-fn await_deliveries<C: ProducerContext>(producer: &BaseProducer<C>, patience: Duration) {
-    let (begun, mut open) = (Instant::now(), producer.in_flight_count());
-    while open > 0 && begun.elapsed() < patience {
+fn await_deliveries<C: ProducerContext>(producer: &BaseProducer<C>, timeout: Duration) {
+    let (started, mut open) = (Instant::now(), producer.in_flight_count());
+    while open > 0 && started.elapsed() < timeout {
         producer.poll(Duration::ZERO);
         let left = producer.in_flight_count();
         if left == open {

@@ -63,16 +63,15 @@ impl Reader {
     }
 
     /// The first offset that a partition still has, and the one behind its last.
-    pub fn watermarks(&self, place: &TopicPartition) -> Result<(u64, u64), KafkaError> {
-        let ask = || {
-            self.consumer.fetch_watermarks(&place.topic, kafka_partition(place.partition), REQUEST_TIMEOUT)
-        };
+    pub fn watermarks(&self, tp: &TopicPartition) -> Result<(u64, u64), KafkaError> {
+        let ask =
+            || self.consumer.fetch_watermarks(&tp.topic, kafka_partition(tp.partition), REQUEST_TIMEOUT);
         let (low, high) = match ask() {
             // The client remembers a topic that was not there, or had no leader yet; a look at it is news.
             Err(Error::MetadataFetch(
                 RDKafkaErrorCode::UnknownPartition | RDKafkaErrorCode::NotLeaderForPartition,
             )) => {
-                self.partitions(&place.topic)?;
+                self.partitions(&tp.topic)?;
                 ask()?
             }
             ends => ends?,
@@ -81,47 +80,42 @@ impl Reader {
     }
 
     /// The first offset of a partition whose record is not older than a moment; the end of its log if all are.
-    pub fn offset_for_time(&self, place: &TopicPartition, time_ms: u64) -> Result<u64, KafkaError> {
+    pub fn offset_for_time(&self, tp: &TopicPartition, time_ms: u64) -> Result<u64, KafkaError> {
         let mut list = TopicPartitionList::new();
         let moment = Offset::Offset(time_ms.try_into().unwrap_or(i64::MAX));
-        list.add_partition_offset(&place.topic, kafka_partition(place.partition), moment)?;
+        list.add_partition_offset(&tp.topic, kafka_partition(tp.partition), moment)?;
         let found = self.consumer.offsets_for_times(list, REQUEST_TIMEOUT)?;
         let first = found.elements().first().and_then(|one| one.offset().to_raw()?.try_into().ok());
-        first.map_or_else(|| Ok(self.watermarks(place)?.1), Ok)
+        first.map_or_else(|| Ok(self.watermarks(tp)?.1), Ok)
     }
 
     /// Reads a partition from an offset on, whether it was read before or not.
-    pub fn assign(&self, place: &TopicPartition, offset: u64) -> Result<(), KafkaError> {
+    pub fn assign(&self, tp: &TopicPartition, offset: u64) -> Result<(), KafkaError> {
         let mut list = TopicPartitionList::new();
         let offset = Offset::Offset(offset.try_into().unwrap_or(i64::MAX));
-        list.add_partition_offset(&place.topic, kafka_partition(place.partition), offset)?;
-        if self
-            .consumer
-            .assignment()?
-            .find_partition(&place.topic, kafka_partition(place.partition))
-            .is_some()
-        {
+        list.add_partition_offset(&tp.topic, kafka_partition(tp.partition), offset)?;
+        if self.consumer.assignment()?.find_partition(&tp.topic, kafka_partition(tp.partition)).is_some() {
             self.consumer.incremental_unassign(&list)?;
         }
         Ok(self.consumer.incremental_assign(&list)?)
     }
 
     /// Reads a partition no more. The client then forgets what it knows of its leaders, which another topic of that name does not have.
-    pub fn unassign(&self, place: &TopicPartition) -> Result<(), KafkaError> {
-        Ok(self.consumer.incremental_unassign(&list(place))?)
+    pub fn unassign(&self, tp: &TopicPartition) -> Result<(), KafkaError> {
+        Ok(self.consumer.incremental_unassign(&list(tp))?)
     }
 
     /// Fetches nothing more of a partition, or goes on.
-    pub fn pause(&self, place: &TopicPartition, pause: bool) -> Result<(), KafkaError> {
-        let list = list(place);
+    pub fn pause(&self, tp: &TopicPartition, pause: bool) -> Result<(), KafkaError> {
+        let list = list(tp);
         Ok(if pause { self.consumer.pause(&list) } else { self.consumer.resume(&list) }?)
     }
 
     /// Waits for the next record, at most so many whole milliseconds.
     pub fn poll(&self, wait: Duration) -> Result<Polled, KafkaError> {
-        let begun = Instant::now();
+        let started = Instant::now();
         loop {
-            match self.consumer.poll(truncate_to_ms(wait.saturating_sub(begun.elapsed()))) {
+            match self.consumer.poll(truncate_to_ms(wait.saturating_sub(started.elapsed()))) {
                 None => return Ok(Polled::Empty),
                 Some(Ok(message)) => return Ok(record(&message)),
                 Some(Err(Error::MessageConsumption(code))) if is_out_of_range(code) => {
@@ -156,10 +150,10 @@ impl Reader {
     }
 
     /// Shows tools how far a partition is done. Nothing rests on it.
-    pub fn commit_offset(&self, place: &TopicPartition, next: u64) -> Result<(), KafkaError> {
+    pub fn commit_offset(&self, tp: &TopicPartition, next: u64) -> Result<(), KafkaError> {
         let mut list = TopicPartitionList::new();
         let offset = Offset::Offset(next.try_into().unwrap_or(i64::MAX));
-        list.add_partition_offset(&place.topic, kafka_partition(place.partition), offset)?;
+        list.add_partition_offset(&tp.topic, kafka_partition(tp.partition), offset)?;
         Ok(self.consumer.commit(&list, CommitMode::Async)?)
     }
 }
@@ -179,9 +173,9 @@ const fn is_topic_deleted(code: RDKafkaErrorCode) -> bool {
     matches!(code, Is::UnknownTopicOrPartition | Is::UnknownTopic | Is::UnknownPartition)
 }
 
-fn list(place: &TopicPartition) -> TopicPartitionList {
+fn list(tp: &TopicPartition) -> TopicPartitionList {
     let mut list = TopicPartitionList::new();
-    list.add_partition(&place.topic, kafka_partition(place.partition));
+    list.add_partition(&tp.topic, kafka_partition(tp.partition));
     list
 }
 
@@ -191,7 +185,7 @@ fn kafka_partition(partition: u32) -> i32 {
 
 pub(super) fn record(message: &BorrowedMessage<'_>) -> Polled {
     let Some(topic) = text::topic_of(message) else { return Polled::Empty };
-    let place = TopicPartition { topic, partition: message.partition().try_into().unwrap_or(0) };
+    let tp = TopicPartition { topic, partition: message.partition().try_into().unwrap_or(0) };
     let record = Record {
         offset: message.offset().try_into().unwrap_or(0),
         key: message.key().map(<[u8]>::to_vec),
@@ -199,5 +193,5 @@ pub(super) fn record(message: &BorrowedMessage<'_>) -> Polled {
         headers: text::headers(message),
         time_ms: message.timestamp().to_millis().and_then(|ms| ms.try_into().ok()).unwrap_or(0),
     };
-    Polled::Record(place, record)
+    Polled::Record(tp, record)
 }

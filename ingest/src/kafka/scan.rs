@@ -15,7 +15,7 @@ use crate::source::Record;
 /// What tools see of such a reader.
 const GROUP: &str = "cybermesh-cli";
 /// 100 ms for the next record; then the positions are looked at.
-const WAIT: Duration = Duration::from_millis(100);
+const POLL_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Hands out every record that these topics have now, in the order of each partition. A topic that is not there has none.
 pub fn scan(
@@ -25,33 +25,33 @@ pub fn scan(
 ) -> Result<(), KafkaError> {
     let reader = Reader::new(connection, GROUP, true)?;
     let mut open = BTreeMap::new();
-    for (place, low, high) in watermarks(&reader, topics)? {
+    for (tp, low, high) in watermarks(&reader, topics)? {
         if low < high {
-            reader.assign(&place, low)?;
-            open.insert(place, high);
+            reader.assign(&tp, low)?;
+            open.insert(tp, high);
         }
     }
     let (mut last_record, mut last_check) = (Instant::now(), Instant::now());
     while !open.is_empty() {
-        if let Polled::Record(place, record) = reader.poll(WAIT)?
-            && let Some(end) = open.get(&place).copied()
+        if let Polled::Record(tp, record) = reader.poll(POLL_TIMEOUT)?
+            && let Some(end) = open.get(&tp).copied()
         {
             last_record = Instant::now();
             if record.offset.saturating_add(1) >= end {
-                open.remove(&place);
-                reader.pause(&place, true)?;
+                open.remove(&tp);
+                reader.pause(&tp, true)?;
             }
             if record.offset < end {
-                on_record(&place, record);
+                on_record(&tp, record);
             }
         }
-        if last_check.elapsed() < WAIT {
+        if last_check.elapsed() < POLL_TIMEOUT {
             continue;
         }
         last_check = Instant::now();
         // The last offsets may be marks of transactions, which nobody is given.
         let positions = reader.positions()?;
-        open.retain(|place, end| positions.get(place).is_none_or(|next| next < end));
+        open.retain(|tp, end| positions.get(tp).is_none_or(|next| next < end));
         if last_record.elapsed() > REQUEST_TIMEOUT {
             return Err(Error::MessageConsumption(RDKafkaErrorCode::OperationTimedOut).into());
         }
@@ -62,18 +62,18 @@ pub fn scan(
 /// The record at an offset, if it is there.
 pub fn read_at(
     connection: &Connection,
-    place: &TopicPartition,
+    tp: &TopicPartition,
     offset: u64,
 ) -> Result<Option<Record>, KafkaError> {
     let reader = Reader::new(connection, GROUP, true)?;
-    let (low, high) = reader.watermarks(place)?;
+    let (low, high) = reader.watermarks(tp)?;
     if !(low..high).contains(&offset) {
         return Ok(None);
     }
-    reader.assign(place, offset)?;
-    let begun = Instant::now();
-    while begun.elapsed() < REQUEST_TIMEOUT {
-        if let Polled::Record(_, record) = reader.poll(WAIT)? {
+    reader.assign(tp, offset)?;
+    let started = Instant::now();
+    while started.elapsed() < REQUEST_TIMEOUT {
+        if let Polled::Record(_, record) = reader.poll(POLL_TIMEOUT)? {
             return Ok(Some(record).filter(|record| record.offset == offset));
         }
     }
@@ -85,12 +85,12 @@ pub async fn purge(connection: &Connection, topics: &[String], before_ms: u64) -
     let (mut list, mut count) = (TopicPartitionList::new(), 0);
     {
         let reader = Reader::new(connection, GROUP, true)?;
-        for (place, low, high) in watermarks(&reader, topics)? {
-            let below = reader.offset_for_time(&place, before_ms)?.min(high);
+        for (tp, low, high) in watermarks(&reader, topics)? {
+            let below = reader.offset_for_time(&tp, before_ms)?.min(high);
             if low < below {
                 let offset = Offset::Offset(below.try_into().unwrap_or(i64::MAX));
-                let partition = place.partition.try_into().unwrap_or(i32::MAX);
-                list.add_partition_offset(&place.topic, partition, offset)?;
+                let partition = tp.partition.try_into().unwrap_or(i32::MAX);
+                list.add_partition_offset(&tp.topic, partition, offset)?;
                 count = below.saturating_sub(low).saturating_add(count);
             }
         }
@@ -110,9 +110,9 @@ fn watermarks(reader: &Reader, topics: &[String]) -> Result<Vec<(TopicPartition,
     let mut found = Vec::new();
     for topic in topics {
         for partition in reader.partitions(topic)? {
-            let place = TopicPartition { topic: topic.clone(), partition };
-            let (low, high) = reader.watermarks(&place)?;
-            found.push((place, low, high));
+            let tp = TopicPartition { topic: topic.clone(), partition };
+            let (low, high) = reader.watermarks(&tp)?;
+            found.push((tp, low, high));
         }
     }
     Ok(found)

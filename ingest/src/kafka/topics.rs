@@ -29,14 +29,14 @@ pub struct TopicSpec {
 
 /// Makes the topics that are missing, where the credential may, and says what is wrong with those that are there: one line for each
 /// thing that a person has to change.
-pub async fn ensure_topics(connection: &Connection, wanted: &[TopicSpec]) -> Result<Vec<String>, KafkaError> {
+pub async fn ensure_topics(connection: &Connection, specs: &[TopicSpec]) -> Result<Vec<String>, KafkaError> {
     let admin: AdminClient<DefaultClientContext> = connection.client().create()?;
     let options =
         AdminOptions::new().request_timeout(Some(REQUEST_TIMEOUT)).operation_timeout(Some(REQUEST_TIMEOUT));
     let mut problems = Vec::new();
     let missing: Vec<_> = {
         let found = partitions(&admin)?;
-        wanted.iter().filter(|one| !found.contains_key(&one.name)).collect()
+        specs.iter().filter(|one| !found.contains_key(&one.name)).collect()
     };
     let new: Vec<_> = missing.iter().map(|one| new_topic(one)).collect();
     if !new.is_empty() {
@@ -54,11 +54,11 @@ pub async fn ensure_topics(connection: &Connection, wanted: &[TopicSpec]) -> Res
     }
     let mut found = partitions(&admin)?;
     // The broker says that a topic is made before it is served.
-    let begun = Instant::now();
-    while begun.elapsed() < REQUEST_TIMEOUT && !wanted.iter().all(|one| found.contains_key(&one.name)) {
+    let started = Instant::now();
+    while started.elapsed() < REQUEST_TIMEOUT && !specs.iter().all(|one| found.contains_key(&one.name)) {
         found = partitions(&admin)?;
     }
-    for one in wanted {
+    for one in specs {
         match found.get(&one.name).map(|served| served.partitions) {
             None => problems.push(format!("topic {} is not served yet", one.name)),
             Some(count) if one.exact_partitions && count != one.partitions => problems.push(format!(
@@ -68,18 +68,18 @@ pub async fn ensure_topics(connection: &Connection, wanted: &[TopicSpec]) -> Res
             Some(_) => {}
         }
     }
-    problems.extend(unsafe_settings(&admin, wanted, &found, &options).await?);
+    problems.extend(unsafe_settings(&admin, specs, &found, &options).await?);
     Ok(problems)
 }
 
-fn new_topic(wanted: &TopicSpec) -> NewTopic<'_> {
-    let partitions = i32::try_from(wanted.partitions).unwrap_or(i32::MAX);
-    let topic = NewTopic::new(&wanted.name, partitions, REPLICATION)
+fn new_topic(spec: &TopicSpec) -> NewTopic<'_> {
+    let partitions = i32::try_from(spec.partitions).unwrap_or(i32::MAX);
+    let topic = NewTopic::new(&spec.name, partitions, REPLICATION)
         .set("cleanup.policy", "delete")
         .set("unclean.leader.election.enable", "false")
         // The broker then measures batches as they are when opened: a few KB of zeros would fill the memory of every reader.
         .set("compression.type", "uncompressed");
-    if wanted.retain_forever { topic.set("retention.ms", "-1").set("retention.bytes", "-1") } else { topic }
+    if spec.retain_forever { topic.set("retention.ms", "-1").set("retention.bytes", "-1") } else { topic }
 }
 
 /// A topic as the brokers serve it.
@@ -114,14 +114,14 @@ fn single_copy(replicas: Option<usize>, in_sync: Option<&str>) -> Option<&'stati
 /// Settings by which records that were acknowledged may go.
 async fn unsafe_settings(
     admin: &AdminClient<DefaultClientContext>,
-    wanted: &[TopicSpec],
+    specs: &[TopicSpec],
     served: &BTreeMap<String, TopicLayout>,
     options: &AdminOptions,
 ) -> Result<Vec<String>, KafkaError> {
-    let resources: Vec<_> = wanted.iter().map(|one| ResourceSpecifier::Topic(&one.name)).collect();
+    let resources: Vec<_> = specs.iter().map(|one| ResourceSpecifier::Topic(&one.name)).collect();
     let described = admin.describe_configs(&resources, options).await?;
     let mut problems = Vec::new();
-    for (one, described) in wanted.iter().zip(described) {
+    for (one, described) in specs.iter().zip(described) {
         match described {
             Ok(resource) => {
                 let set = |name| resource.entries.iter().find(|entry| entry.name == name)?.value.as_deref();
@@ -146,15 +146,15 @@ async fn unsafe_settings(
     Ok(problems)
 }
 
-fn check_settings(wanted: &TopicSpec, resource: &ConfigResource) -> Vec<String> {
-    let topic = &wanted.name;
+fn check_settings(spec: &TopicSpec, resource: &ConfigResource) -> Vec<String> {
+    let topic = &spec.name;
     let value = |name: &str| {
         let entry = resource.entries.iter().find(|entry| entry.name == name);
         entry.and_then(|entry| entry.value.clone()).unwrap_or_default()
     };
     let compact = value("cleanup.policy").contains("compact");
     let unclean = value("unclean.leader.election.enable") == "true";
-    let expires = wanted.retain_forever
+    let expires = spec.retain_forever
         && [value("retention.ms"), value("retention.bytes")].iter().any(|one| one != "-1");
     let line = |setting: &str, loss: &str| format!("topic {topic} has {setting}, which loses {loss}");
     let mut problems = Vec::new();
@@ -176,7 +176,7 @@ mod tests {
     use super::single_copy;
 
     #[test]
-    fn a_topic_that_acknowledges_a_single_copy_is_named() {
+    fn single_copy_setting_is_reported() {
         assert_eq!(single_copy(Some(1), Some("2")), Some("replication.factor=1"));
         assert_eq!(single_copy(Some(3), Some("1")), Some("min.insync.replicas=1"));
         assert_eq!(single_copy(Some(3), Some("2")), None);

@@ -11,13 +11,13 @@ use rdkafka::error::{KafkaError as Error, RDKafkaErrorCode};
 use rdkafka::message::{Header, OwnedHeaders};
 use rdkafka::producer::{BaseProducer, BaseRecord, DeliveryResult, Producer as _, ProducerContext};
 
-use super::rights::log_missing_acl;
+use super::acls::log_missing_acl;
 use super::{Connection, DELIVERY_POLL, KafkaError, await_deliveries, code};
 use crate::relay::{OutboundRecord, PublishError};
 use crate::source::Record;
 
 /// 30 s to fence, to have everything acknowledged, to commit: half of what the broker gives a transaction.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What became of what was sent, by the number it was sent with.
 #[derive(Default)]
@@ -50,7 +50,7 @@ impl Writer {
     /// Fences all others off: what they had open is aborted, and everything that stands, stands before this returns.
     pub fn fence(connection: &Connection, transactional_id: &str) -> Result<Self, PublishError> {
         let producer = producer(connection, Some(transactional_id)).map_err(|error| failure(&error))?;
-        producer.init_transactions(PATIENCE).map_err(|error| {
+        producer.init_transactions(TIMEOUT).map_err(|error| {
             tracing::warn!(event = "fence_failed", %error);
             log_missing_acl(code(&error), "", transactional_id);
             failure(&error)
@@ -102,7 +102,7 @@ impl Writer {
             send(&self.producer, message)?;
         }
         // All of it acknowledged first: a commit would wait a flat tenth of a second otherwise.
-        await_deliveries(&self.producer, PATIENCE);
+        await_deliveries(&self.producer, TIMEOUT);
         let acknowledged = self.producer.context().take();
         let count = acknowledged.len();
         acknowledged.into_iter().try_for_each(|(_, result)| result)?;
@@ -110,7 +110,7 @@ impl Writer {
             return Err(Error::MessageProduction(RDKafkaErrorCode::MessageTimedOut));
         }
         tracing::debug!(event = "publisher", step = "commit");
-        if self.transactions { self.producer.commit_transaction(PATIENCE) } else { Ok(()) }
+        if self.transactions { self.producer.commit_transaction(TIMEOUT) } else { Ok(()) }
     }
 }
 

@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_record_is_read_again_and_what_went_is_said() {
+    fn resume_rereads_last_record_and_reports_anomalies() {
         let position = Position { offset: Count::new(7), hash: Digest::ZERO };
         let at = |low, high| {
             let resume_point = resume_point(Some(&position), low, high);

@@ -7,20 +7,20 @@
 
 mod answer;
 mod begin;
-mod clock;
-mod letter;
+mod dead_letter;
 mod partition;
 mod position;
 mod record;
+mod takeover;
 mod value;
 mod window;
 
 pub use begin::{LogAnomaly, ResumePoint, resume_point};
-pub use clock::{TakeoverClock, rank};
-pub use letter::{
+pub use dead_letter::{
     DEAD_LETTER_HEADERS, DeadLetter, RecordRef, dead_letter, dead_letter_ref, parse_dead_letter,
 };
 pub use partition::{Effect, Input, Limits, PartitionState};
 pub use position::Position;
 pub use record::Record;
+pub use takeover::{TakeoverClock, rank};
 pub use value::{EventMeta, event_meta, signed_event};

@@ -43,7 +43,7 @@ pub struct Limits {
     pub bytes: usize,
     /// Events that are with the gate at once: it checks in the order in which they come, and what comes from elsewhere stands behind them.
     /// Those it has let in, the mempool shares out.
-    pub at_gate: usize,
+    pub in_flight: usize,
     /// After how many ms the next node takes over.
     pub takeover_ms: u64,
     /// For how many ms an event that is refused for now is handed in again.
@@ -53,7 +53,7 @@ pub struct Limits {
 impl Default for Limits {
     /// 8,192 records and 4 MiB: some seconds of a busy partition. 256 at the gate: it checks so many together. Takeover after 2 s, several times what a decision takes.
     fn default() -> Self {
-        Self { records: 8192, bytes: 4 * 1024 * 1024, at_gate: 256, takeover_ms: 2000, retry_ms: 30_000 }
+        Self { records: 8192, bytes: 4 * 1024 * 1024, in_flight: 256, takeover_ms: 2000, retry_ms: 30_000 }
     }
 }
 
@@ -117,7 +117,7 @@ pub struct PartitionState {
     /// What has to wait for that block.
     deferred: Vec<u64>,
     /// How many events are with the gate, and what is due and would have to stand in line there.
-    at_gate: usize,
+    in_flight: usize,
     queued: BTreeSet<u64>,
     /// Records that wait for a key or a window, and some that did.
     retry_later: BTreeSet<u64>,
@@ -137,7 +137,7 @@ impl PartitionState {
             mempool_full: false,
             throttled: BTreeSet::new(),
             deferred: Vec::new(),
-            at_gate: 0,
+            in_flight: 0,
             queued: BTreeSet::new(),
             retry_later: BTreeSet::new(),
             early_dead_letters: BTreeMap::new(),
@@ -151,7 +151,7 @@ impl PartitionState {
         match input {
             Input::Read { record, claim, decided, rank } => self.on_record(record, claim, decided, rank),
             // What was handed in before this partition was begun anew is answered, too.
-            Input::Answered => self.at_gate = self.at_gate.saturating_sub(1),
+            Input::Answered => self.in_flight = self.in_flight.saturating_sub(1),
             Input::Decided(id) => self.window.find(&id).into_iter().for_each(|one| self.window.finish(one)),
             Input::Refused(offset, id, refusal) => {
                 if self.window.find(&id).contains(&offset) {
@@ -201,7 +201,7 @@ impl PartitionState {
         if self.window.newest().is_some_and(|newest| offset <= newest.offset.get()) {
             return;
         }
-        let letter = self.early_dead_letters.remove(&offset);
+        let dead_letter = self.early_dead_letters.remove(&offset);
         self.early_dead_letters = self.early_dead_letters.split_off(&offset);
         let (claim, stage) = match claim {
             Ok(claim) => (Some(claim), Stage::Waiting),
@@ -217,7 +217,7 @@ impl PartitionState {
         if decided {
             self.window.finish(offset);
         }
-        if let Some(hash) = letter {
+        if let Some(hash) = dead_letter {
             self.on_dead_letter(offset, hash);
         }
     }
@@ -230,7 +230,7 @@ impl PartitionState {
         let Some(entry) = self.window.get_mut(offset).filter(|entry| entry.hash == hash) else { return };
         entry.has_dead_letter = true;
         // A letter about an event that this node takes for sound changes nothing: its writer may lie.
-        if matches!(entry.stage, Stage::Rejected(_)) || planted(Fault::LettersTrusted) {
+        if matches!(entry.stage, Stage::Rejected(_)) || planted(Fault::DeadLettersTrusted) {
             self.window.finish(offset);
         }
     }
@@ -289,7 +289,7 @@ impl PartitionState {
 
     /// What is to be done next: who stands in line was due before.
     fn next_due(&mut self) -> Option<u64> {
-        let first = if self.at_gate < self.limits.at_gate { self.queued.pop_first() } else { None };
+        let first = if self.in_flight < self.limits.in_flight { self.queued.pop_first() } else { None };
         first.or_else(|| self.window.pop_due(self.now))
     }
 
@@ -307,11 +307,11 @@ impl PartitionState {
                 self.deferred.push(offset);
                 continue;
             }
-            if self.at_gate >= self.limits.at_gate {
+            if self.in_flight >= self.limits.in_flight {
                 self.queued.insert(offset);
                 continue;
             }
-            self.at_gate = self.at_gate.saturating_add(1);
+            self.in_flight = self.in_flight.saturating_add(1);
             entry.stage = Stage::Submitted;
             effects.push(Effect::Submit(entry.record.clone()));
             // Whoever lets it go says so; should that be missed, it is handed in once more.

@@ -168,7 +168,7 @@ impl Chain {
 /// Three of four validators sign.
 pub fn certificate(decision: &Decision) -> DecisionCertificate {
     let AttestationStatement { epoch, height, decision, .. } = AttestationStatement::of(decision);
-    let by = |place| (ValidatorIndex::new(place).unwrap(), ValidatorSignature::new(vec![0; 64]).unwrap());
+    let by = |index| (ValidatorIndex::new(index).unwrap(), ValidatorSignature::new(vec![0; 64]).unwrap());
     let attestations = QuorumSignatures::new((0..3).map(by).collect()).unwrap();
     DecisionCertificate { epoch, height, decision, attestations }
 }

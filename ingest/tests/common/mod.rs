@@ -10,6 +10,6 @@
 
 pub mod bus;
 pub mod chain;
-pub mod decides;
+pub mod instant_node;
 pub mod node;
 pub mod raw;

@@ -33,14 +33,17 @@ impl Metrics {
         };
         Ok(Self {
             lag: gauge("source_lag", "Records of ai.* that are not final for this node")?,
-            pending: gauge("source_under_way", "Those of them that this node has read")?,
+            pending: gauge("source_pending", "Those of them that this node has read")?,
             read: gauge("source_read", "Records of ai.* that this node has read since its start")?,
             dead_letters: gauge("dead_letters", "Dead letters that this node has written since its start")?,
             term: gauge("term", "The publisher's term")?,
-            is_publisher: gauge("publishes", "1 while this node publishes")?,
-            unpublished: gauge("behind", "Decided records that this node has not seen on control.*")?,
+            is_publisher: gauge("is_publisher", "1 while this node publishes")?,
+            unpublished: gauge(
+                "unpublished_records",
+                "Decided records that this node has not seen on control.*",
+            )?,
             topic_problems: gauge(
-                "topics_wrong",
+                "topic_problems",
                 "What has to be changed about topics before they are used; the log says what",
             )?,
         })

@@ -5,21 +5,21 @@
 //! with them until somebody has changed it.
 //!
 //! ```text
-//!   ai.*      ─▶ sources ─▶ door (submissions) ─▶ engine ─▶ door (news, state) ─▶ sources: positions, with the next block
-//!   control.* ◀─ relay   ◀─ outbox (certified heights)   ·   relay ─▶ reports ─▶ door
+//!   ai.*      ─▶ sources ─▶ engine (submissions) ─▶ engine ─▶ engine (news, state) ─▶ sources: positions, with the next block
+//!   control.* ◀─ relay   ◀─ outbox (certified heights)   ·   relay ─▶ reports ─▶ engine
 //! ```
 
 // Numbers come from a broker here, and an overflow would end the process.
 #![deny(clippy::arithmetic_side_effects, clippy::indexing_slicing)]
 
-mod intake;
+mod inbound;
+mod membership;
 mod metrics;
+mod outbound;
 mod outbox;
-mod present;
-mod relay;
 mod reports;
 mod sources;
-mod wanted;
+mod specs;
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -42,7 +42,7 @@ use crate::SetupError;
 use crate::chain::ReadError;
 use crate::home::Home;
 
-pub(crate) use wanted::{inbound_topics, outbound_topics};
+pub(crate) use specs::{inbound_topics, outbound_topics};
 
 /// 1 s between two tries at a broker that is away.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -53,7 +53,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Clone)]
 pub(crate) struct Bus {
     connection: Connection,
-    door: EngineHandle,
+    engine: EngineHandle,
     topics: Topics,
     keys: Arc<KeySet>,
     /// Under which name tools see this node's positions.
@@ -72,7 +72,7 @@ impl Bus {
     pub(crate) fn new(
         home: &Home,
         embedded: bool,
-        door: &EngineHandle,
+        engine: &EngineHandle,
         registry: &Registry,
         stopped: watch::Receiver<bool>,
     ) -> Result<Option<Self>, SetupError> {
@@ -86,7 +86,7 @@ impl Bus {
         let name = home.member().map_or_else(kid, |member| member.name.as_str().to_owned());
         Ok(Some(Self {
             connection,
-            door: door.clone(),
+            engine: engine.clone(),
             topics,
             keys: Arc::clone(&home.keys),
             group: format!("cybermesh-{name}"),
@@ -104,7 +104,7 @@ impl Bus {
 
     /// Follows the outbound topics, and publishes in this node's terms, until the node ends; an error ends the node.
     pub(crate) async fn run_outbound(self) -> Result<(), String> {
-        self.run(relay::run).await
+        self.run(outbound::run).await
     }
 
     async fn run(self, work: fn(Self) -> Result<(), StoreReadError>) -> Result<(), String> {
@@ -133,7 +133,7 @@ impl Bus {
 
     /// Waits a moment, or until the node ends.
     fn back_off(&self, error: &KafkaError) {
-        tracing::warn!(event = "kafka_away", %error);
+        tracing::warn!(event = "kafka_unavailable", %error);
         self.wait();
     }
 
@@ -164,17 +164,17 @@ impl Bus {
 
     /// Makes topics that are missing, and waits until all of them are safe to use and this node may read them. What a person has to change
     /// is said once.
-    fn await_topics(&self, wanted: &[TopicSpec]) {
+    fn await_topics(&self, specs: &[TopicSpec]) {
         // Made with the broker, which can neither make nor describe any.
         if self.connection.embedded {
             return;
         }
-        let names: Vec<_> = wanted.iter().map(|one| one.name.clone()).collect();
+        let names: Vec<_> = specs.iter().map(|one| one.name.clone()).collect();
         let problems = || {
             let refused = || missing_acls(&self.connection, &self.group, &names);
             let mut problems = refused()?;
             if problems.is_empty() {
-                problems = self.runtime.block_on(ensure_topics(&self.connection, wanted))?;
+                problems = self.runtime.block_on(ensure_topics(&self.connection, specs))?;
             }
             // Topics that were made by now can be asked about.
             if problems.is_empty() { refused() } else { Ok(problems) }
@@ -184,8 +184,8 @@ impl Bus {
             // The other thread counts its own topics here.
             let count = |problems: &[String]| i64::try_from(problems.len()).unwrap_or(i64::MAX);
             self.metrics.topic_problems.add(count(&problems).saturating_sub(count(&logged)));
-            let new = problems.iter().filter(|what| !logged.contains(what));
-            new.for_each(|what| tracing::error!(event = "topics", what));
+            let new = problems.iter().filter(|problem| !logged.contains(problem));
+            new.for_each(|problem| tracing::error!(event = "topics", problem));
             if problems.is_empty() {
                 return;
             }
@@ -196,8 +196,8 @@ impl Bus {
 }
 
 /// Under which name the state keeps how far a partition is done.
-fn position_key(place: &TopicPartition) -> Vec<u8> {
-    format!("{}/{}", place.topic, place.partition).into_bytes()
+fn position_key(tp: &TopicPartition) -> Vec<u8> {
+    format!("{}/{}", tp.topic, tp.partition).into_bytes()
 }
 
 fn now_us() -> u64 {

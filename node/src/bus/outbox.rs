@@ -16,15 +16,15 @@ use crate::chain::{CertifiedView, ReadError};
 
 /// The outbox as of the newest certified height.
 pub(super) struct StoredOutbox<'a> {
-    pub(super) as_of: CertifiedView,
+    pub(super) certified_view: CertifiedView,
     pub(super) chain: &'a Chain,
     pub(super) topics: &'a Topics,
 }
 
 impl OutboxReader for StoredOutbox<'_> {
     fn next_height(&self, from: Height) -> Result<Option<Height>, StoreReadError> {
-        let found = self.as_of.engine.state.outbox_from(from).map_err(store_error)?;
-        Ok(found.filter(|height| *height <= self.as_of.certified.height))
+        let found = self.certified_view.engine.state.outbox_from(from).map_err(store_error)?;
+        Ok(found.filter(|height| *height <= self.certified_view.certified.height))
     }
 
     fn records(&self, height: Height) -> Result<Vec<OutboundRecord>, StoreReadError> {
@@ -38,26 +38,27 @@ impl OutboxReader for StoredOutbox<'_> {
             self.end_of_epoch(seq)
         } else {
             let above = seq.saturating_sub(1);
-            let found = self.as_of.engine.state.outbox_above(partition.topic, partition.number, above, 1);
+            let found =
+                self.certified_view.engine.state.outbox_above(partition.topic, partition.number, above, 1);
             found.map(|leaves| leaves.first().map(|leaf| leaf.height)).map_err(ReadError::from)
         };
-        Ok(found.map_err(store_error)?.filter(|height| *height <= self.as_of.certified.height))
+        Ok(found.map_err(store_error)?.filter(|height| *height <= self.certified_view.certified.height))
     }
 }
 
 impl StoredOutbox<'_> {
     fn read_records(&self, height: Height) -> Result<Vec<OutboundRecord>, ReadError> {
-        let (decision, grounds) = self.as_of.decision_proven_within_epoch(height)?;
+        let (decision, grounds) = self.certified_view.decision_proven_within_epoch(height)?;
         let mut sent = Vec::new();
         if decision.ends_epoch() {
             let missing = || missing(format!("the epoch change out of epoch {}", decision.epoch));
-            let value = self.as_of.epoch_change(decision.epoch)?.ok_or_else(missing)?;
+            let value = self.certified_view.epoch_change(decision.epoch)?.ok_or_else(missing)?;
             let (partition, seq) = (self.topics.epochs(), decision.epoch.next().get());
             sent.push(OutboundRecord { partition, seq, key: Vec::new(), value });
         }
-        let heads = heads(self.chain, &self.as_of.engine.state.at(height)?, decision.epoch)?;
+        let heads = heads(self.chain, &self.certified_view.engine.state.at(height)?, decision.epoch)?;
         let (partition, seq) = (self.topics.commits(), self.commits(height)?);
-        let leaves = self.as_of.outbound(height, decision.time_us.get() / 1000)?;
+        let leaves = self.certified_view.outbound(height, decision.time_us.get() / 1000)?;
         let value = encode_canonical(&CommitsRecord { decision, grounds, heads });
         sent.push(OutboundRecord { partition, seq, key: Vec::new(), value });
         sent.extend(leaves.into_iter().map(|one| {
@@ -69,13 +70,14 @@ impl StoredOutbox<'_> {
 
     /// How many heights up to this one send something: the number of its commits record.
     fn commits(&self, height: Height) -> Result<u64, ReadError> {
-        let logs = read::<Logs>(&self.as_of.engine.state.at(height)?, &keys::single(Space::Logs))?;
+        let logs = read::<Logs>(&self.certified_view.engine.state.at(height)?, &keys::single(Space::Logs))?;
         Ok(logs.map_or(0, |logs| logs.commits))
     }
 
     /// The height with this commits record: the first one that counts so many.
     pub(super) fn height_of_commit(&self, seq: u64) -> Result<Option<Height>, ReadError> {
-        let (mut low, mut high) = (self.as_of.engine.state.oldest().get(), self.as_of.certified.height.get());
+        let (mut low, mut high) =
+            (self.certified_view.engine.state.oldest().get(), self.certified_view.certified.height.get());
         if self.commits(Height::new(high))? < seq {
             return Ok(None);
         }
@@ -93,7 +95,7 @@ impl StoredOutbox<'_> {
     /// The height that ends the epoch before this one.
     fn end_of_epoch(&self, epoch: u64) -> Result<Option<Height>, ReadError> {
         let Some(before) = epoch.checked_sub(1) else { return Ok(None) };
-        let Some(bytes) = self.as_of.epoch_change(cybermesh_proto::Epoch::new(before))? else {
+        let Some(bytes) = self.certified_view.epoch_change(cybermesh_proto::Epoch::new(before))? else {
             return Ok(None);
         };
         Ok(Some(decode_canonical::<EpochChange>(&bytes)?.decision.height))

@@ -11,14 +11,14 @@ use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{Code, Count, ItemId, Refusal};
 use tokio::sync::oneshot;
 
-use super::present::Membership;
+use super::membership::Membership;
 use super::{now_us, store_error};
 use crate::chain::{CertifiedView, ReadError};
 
 /// 500 ms between two reports: a term that stands still is over after 10 s.
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 /// 10 s for a report to be decided; then it is made anew.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 enum Stage {
     Submitted(PendingAdmission),
@@ -40,35 +40,35 @@ impl Reporter {
     pub(super) fn step(
         &mut self,
         follower: &mut Follower,
-        as_of: &CertifiedView,
-        present: &Membership,
+        certified_view: &CertifiedView,
+        membership: &Membership,
         term: u64,
         keys: &KeySet,
     ) -> Result<(), StoreReadError> {
         if let Some(stage) = self.pending.take() {
-            match self.progress(stage, as_of).map_err(store_error)? {
+            match self.progress(stage, certified_view).map_err(store_error)? {
                 Progress::Pending(stage) => self.pending = Some(stage),
                 Progress::Applied => {}
                 Progress::Lost => follower.reset_reported(),
             }
             return Ok(());
         }
-        if self.last_report.elapsed() < REPORT_INTERVAL || present.own_index().is_none() {
+        if self.last_report.elapsed() < REPORT_INTERVAL || membership.own_index().is_none() {
             return Ok(());
         }
         let Some(ends) = follower.report() else { return Ok(()) };
         self.last_report = Instant::now();
         tracing::debug!(event = "publisher", step = "report", term);
-        let bytes = sign(ends, as_of, present, term, keys).map_err(store_error)?;
-        match as_of.engine.enqueue(Submitter::Reports, ItemKind::Report, bytes) {
+        let bytes = sign(ends, certified_view, membership, term, keys).map_err(store_error)?;
+        match certified_view.engine.enqueue(Submitter::Reports, ItemKind::Report, bytes) {
             Ok(answer) => self.pending = Some(Stage::Submitted(answer)),
             Err(_) => follower.reset_reported(),
         }
         Ok(())
     }
 
-    fn progress(&self, stage: Stage, as_of: &CertifiedView) -> Result<Progress, ReadError> {
-        let late = self.last_report.elapsed() > PATIENCE;
+    fn progress(&self, stage: Stage, certified_view: &CertifiedView) -> Result<Progress, ReadError> {
+        let late = self.last_report.elapsed() > TIMEOUT;
         let id = match stage {
             Stage::Admitted(id) => id,
             Stage::Submitted(mut answer) => match answer.try_recv() {
@@ -79,7 +79,7 @@ impl Reporter {
                 Ok(Err(_)) | Err(_) => return Ok(Progress::Lost),
             },
         };
-        Ok(match as_of.certified_outcome(&id)? {
+        Ok(match certified_view.certified_outcome(&id)? {
             Some((_, outcome)) if outcome == Code::ReportApplied.number() => Progress::Applied,
             None if !late => Progress::Pending(Stage::Admitted(id)),
             _ => Progress::Lost,
@@ -98,15 +98,15 @@ fn sign(
         cybermesh_proto::agree::RunEnd,
         { cybermesh_proto::limits::REPORT_ENDS_MAX },
     >,
-    as_of: &CertifiedView,
-    present: &Membership,
+    certified_view: &CertifiedView,
+    membership: &Membership,
     term: u64,
     keys: &KeySet,
 ) -> Result<Vec<u8>, ReadError> {
-    let committee = &present.committee;
-    let author = present.own_index().unwrap_or_default();
+    let committee = &membership.committee;
+    let author = membership.own_index().unwrap_or_default();
     let member = committee.set.get(author)?;
-    let view = as_of.engine.state.at(as_of.certified.height)?;
+    let view = certified_view.engine.state.at(certified_view.certified.height)?;
     let last = read::<Reported>(&view, &keys::by_validator(Space::Reported, member))?.unwrap_or_default().seq;
     let statement = RunReportStatement {
         chain: committee.chain,

@@ -6,7 +6,7 @@ use cybermesh_ingest::kafka::{Connection, TopicPartition, Writer};
 use cybermesh_ingest::relay::OutboundRecord;
 use cybermesh_verify::Partition;
 
-use crate::fault::ensure;
+use crate::error::ensure;
 use crate::{TestCluster, TestError};
 
 /// The way to it, with what it asks of its clients; none where that script does not run.
@@ -30,11 +30,11 @@ pub(crate) fn set_state(what: &str) -> Result<(), TestError> {
 }
 
 /// Gives a right to all nodes, or takes it from them.
-pub(crate) fn acls(rig: &TestCluster, how: &str, right: &[&str]) -> Result<(), TestError> {
+pub(crate) fn acls(cluster: &TestCluster, how: &str, right: &[&str]) -> Result<(), TestError> {
     let mut arguments: Vec<_> =
         [how, "--force"].into_iter().chain(right.iter().copied()).map(str::to_owned).collect();
-    for index in 0..rig.n() {
-        arguments.extend(["--allow-principal".to_owned(), format!("User:{}", rig.name(index))]);
+    for index in 0..cluster.n() {
+        arguments.extend(["--allow-principal".to_owned(), format!("User:{}", cluster.name(index))]);
     }
     script("acls", &arguments)
 }

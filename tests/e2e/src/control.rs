@@ -15,11 +15,11 @@ use cybermesh_proto::{Code, ItemId};
 use cybermesh_verify::{Judged, Topics};
 use prost::Message as _;
 
-use crate::fault::ensure;
+use crate::error::ensure;
 use crate::{TestCluster, TestError};
 
 /// 20 ms for the next records.
-const WAIT: Duration = Duration::from_millis(20);
+const POLL_TIMEOUT: Duration = Duration::from_millis(20);
 /// 1 s at most before anybody else has a look, while records keep coming.
 const POLL_TIME_MAX: Duration = Duration::from_secs(1);
 
@@ -32,7 +32,7 @@ pub(crate) struct ControlObserver {
     /// Records that were applied, of all topics.
     pub(crate) read: u64,
     /// Dead letters of the sources.
-    pub(crate) letters: Vec<Record>,
+    pub(crate) dead_letters: Vec<Record>,
     /// Records of sources that the chain says were lost in front of it.
     pub(crate) gaps: Vec<SourceGap>,
     /// Records that were dropped; none where nobody lies, and then any is a fault.
@@ -45,14 +45,14 @@ impl ControlObserver {
             .ok_or_else(|| TestError::Violation("a chain without a bus".into()))?;
         let consumer = VerifyingConsumer::new(connection, "cybermesh-judge", cluster.genesis.clone(), topics);
         let dlq_reader = Reader::new(connection, "cybermesh-judge", true).map_err(std::io::Error::other)?;
-        let letters = TopicPartition { topic: "ai.anomalies.v1.dlq".to_owned(), partition: 0 };
-        dlq_reader.assign(&letters, 0).map_err(std::io::Error::other)?;
+        let dead_letters = TopicPartition { topic: "ai.anomalies.v1.dlq".to_owned(), partition: 0 };
+        dlq_reader.assign(&dead_letters, 0).map_err(std::io::Error::other)?;
         Ok(Self {
             consumer: consumer.map_err(std::io::Error::other)?,
             dlq_reader,
             events: BTreeMap::new(),
             read: 0,
-            letters: Vec::new(),
+            dead_letters: Vec::new(),
             gaps: Vec::new(),
             dropped: None,
         })
@@ -60,14 +60,14 @@ impl ControlObserver {
 
     /// Reads what has come. Under `read_committed` a consumer of honest nodes sees each number once, and in order.
     pub(crate) fn poll(&mut self) -> Result<(), TestError> {
-        while let Polled::Record(_, letter) =
+        while let Polled::Record(_, dead_letter) =
             self.dlq_reader.poll(Duration::ZERO).map_err(std::io::Error::other)?
         {
-            self.letters.push(letter);
+            self.dead_letters.push(dead_letter);
         }
-        let (begin, mut received) = (Instant::now(), Vec::new());
-        while begin.elapsed() < POLL_TIME_MAX {
-            let more = self.consumer.read(WAIT, &Fast).map_err(std::io::Error::other)?;
+        let (started, mut received) = (Instant::now(), Vec::new());
+        while started.elapsed() < POLL_TIME_MAX {
+            let more = self.consumer.read(POLL_TIMEOUT, &Fast).map_err(std::io::Error::other)?;
             if more.is_empty() {
                 break;
             }
@@ -95,24 +95,24 @@ impl ControlObserver {
     /// Reads until something holds.
     pub(crate) async fn until(
         &mut self,
-        rig: &mut TestCluster,
+        cluster: &mut TestCluster,
         what: &str,
         mut holds: impl FnMut(&Self) -> bool,
     ) -> Result<(), TestError> {
-        let mut looked = Ok(());
-        let waited = rig.until(what, async |_| {
-            looked = self.poll();
-            looked.is_err() || holds(self)
+        let mut result = Ok(());
+        let waited = cluster.until(what, async |_| {
+            result = self.poll();
+            result.is_err() || holds(self)
         });
         let waited = waited.await;
-        looked?;
+        result?;
         waited
     }
 
     /// Waits for the record of one more event.
-    pub(crate) async fn await_next_event(&mut self, rig: &mut TestCluster) -> Result<(), TestError> {
+    pub(crate) async fn await_next_event(&mut self, cluster: &mut TestCluster) -> Result<(), TestError> {
         let goal = self.events.len() + 1;
-        self.until(rig, "records go on", |control| control.events.len() >= goal).await
+        self.until(cluster, "records go on", |control| control.events.len() >= goal).await
     }
 
     /// Whether so many events have their record, and no other record is missing that a commits record names.

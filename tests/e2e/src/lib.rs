@@ -13,46 +13,24 @@
 //!     └──────────────▶ account ◀── every block with proofs ── one node                    └──▶ statements by slot
 //! ```
 
-pub mod account;
-pub mod alerts;
-mod ask;
-pub mod asleep;
-pub mod away;
 pub mod broker;
-pub mod bus;
-pub mod cheat;
-pub mod clock;
+pub mod cluster;
 mod control;
-pub mod disks;
-pub mod fault;
-pub mod flood;
-pub mod heard;
-pub mod kills;
-mod lane;
-pub mod late;
-pub mod leader;
-pub mod liar;
-pub mod listeners;
+pub mod error;
+mod faulty_machine;
+pub mod invariants;
 pub mod load;
-mod odd;
-pub mod outage;
-pub mod password;
-pub mod people;
-pub mod plain;
+mod operator;
 pub mod power;
+mod producers;
 mod prometheus;
-pub mod rig;
-pub mod rights;
 mod saved;
-pub mod siege;
-pub mod speed;
-pub mod steady;
+pub mod scenarios;
+mod session;
+pub mod statements;
 pub mod steps;
-pub mod streams;
-mod thief;
+mod stolen_key;
 mod tool;
-pub mod topics;
-mod writers;
 
-pub use fault::TestError;
-pub use rig::{Plan, TestCluster};
+pub use cluster::{Plan, TestCluster};
+pub use error::TestError;

@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::lane::{Pace, Session};
+use crate::session::{Pace, Session};
 use crate::{TestCluster, TestError};
 
 /// The newest seq that each producer has used: its events are 1, 2, 3, … up to it.
@@ -36,16 +36,16 @@ pub struct Load {
 
 impl Load {
     /// Begins: each lane has producers of its own and begins at a node of its own; `under_way` events in each at most.
-    pub fn start(rig: &TestCluster, under_way: usize) -> Result<Self, TestError> {
-        Self::paced(rig, under_way, u64::MAX)
+    pub fn start(cluster: &TestCluster, in_flight: usize) -> Result<Self, TestError> {
+        Self::paced(cluster, in_flight, u64::MAX)
     }
 
     /// The same, with so many events a second at most.
-    pub fn paced(rig: &TestCluster, under_way: usize, rate: u64) -> Result<Self, TestError> {
+    pub fn paced(cluster: &TestCluster, in_flight: usize, rate: u64) -> Result<Self, TestError> {
         let (count, (end, ended)) = (Arc::new(Counters::default()), watch::channel(false));
-        let nodes = rig.local.endpoints().nodes;
+        let nodes = cluster.local.endpoints().nodes;
         let mut shares: Vec<Vec<_>> = nodes.iter().map(|_| Vec::new()).collect();
-        for (number, producer) in rig.producers()?.into_iter().enumerate() {
+        for (number, producer) in cluster.producers()?.into_iter().enumerate() {
             let session = number.checked_rem(nodes.len()).and_then(|session| shares.get_mut(session));
             if let Some(session) = session {
                 session.push(producer);
@@ -55,8 +55,8 @@ impl Load {
         for (first, producers) in shares.into_iter().enumerate() {
             let mut nodes = nodes.clone();
             nodes.rotate_left(first);
-            let pace = Pace { under_way, rate, begin: Instant::now() };
-            let session = Session::new(nodes, rig.local.chain, producers, pace, Arc::clone(&count));
+            let pace = Pace { in_flight, rate, started: Instant::now() };
+            let session = Session::new(nodes, cluster.local.chain, producers, pace, Arc::clone(&count));
             sessions.spawn(session.run(ended.clone()));
         }
         Ok(Self { count, sessions, end })
@@ -75,16 +75,17 @@ impl Load {
     }
 
     /// Waits until so many more events have their outcome; a lane that gives up ends the wait.
-    pub async fn await_events(&mut self, rig: &mut TestCluster, events: u64) -> Result<(), TestError> {
+    pub async fn await_events(&mut self, cluster: &mut TestCluster, events: u64) -> Result<(), TestError> {
         let (goal, mut sessions) = (self.done() + events, Ok(()));
-        rig.until("events go on", async |_| {
-            sessions = self
-                .sessions
-                .try_join_next()
-                .map_or(Ok(()), |session| session.map_err(std::io::Error::other)?.map(drop));
-            sessions.is_err() || self.done() >= goal
-        })
-        .await?;
+        cluster
+            .until("events go on", async |_| {
+                sessions = self
+                    .sessions
+                    .try_join_next()
+                    .map_or(Ok(()), |session| session.map_err(std::io::Error::other)?.map(drop));
+                sessions.is_err() || self.done() >= goal
+            })
+            .await?;
         sessions
     }
 

@@ -10,12 +10,14 @@ use std::process::ExitCode;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use clap::{Args, CommandFactory as _, Parser, Subcommand};
-use cybermesh_e2e::disks::{self, DiskFault};
-use cybermesh_e2e::outage::{self, Down};
-use cybermesh_e2e::{
-    Plan, TestError, alerts, asleep, away, broker, bus, cheat, clock, flood, kills, late, leader, liar,
-    listeners, password, people, plain, rights, siege, speed, steady, streams, topics,
+use cybermesh_e2e::scenarios::disk_faults::{self, DiskFault};
+use cybermesh_e2e::scenarios::node_outage::{self, Down};
+use cybermesh_e2e::scenarios::{
+    alerts, broker_outage, byzantine_publisher, censoring_validator, clock_skew, connection_flood,
+    event_flood, gateway_kills, governance, kafka, kills, latency, leader_kills, long_outage, missing_acls,
+    paused_publisher, steady_load, stream_failover, stream_fanout, topic_changes, wrong_password,
 };
+use cybermesh_e2e::{Plan, TestError, broker};
 
 /// Real validators on this machine, and what can happen to them.
 ///
@@ -192,7 +194,7 @@ fn main() -> ExitCode {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let seed = options.seed.unwrap_or(now);
     println!("seed {seed}");
-    let begin = Instant::now();
+    let started = Instant::now();
     let result = plan(&options, scenario, seed).and_then(|plan| {
         let runtime = tokio::runtime::Runtime::new()?;
         runtime.block_on(run_scenario(&plan, scenario))
@@ -204,7 +206,7 @@ fn main() -> ExitCode {
         }
         Err(fault) => (format!("FAIL: {fault}"), ExitCode::FAILURE),
     };
-    println!("{word}: {status}, {} s", begin.elapsed().as_secs());
+    println!("{word}: {status}, {} s", started.elapsed().as_secs());
     println!("again: cybermesh-cluster {} --seed {seed}", arguments(scenario));
     code
 }
@@ -219,76 +221,92 @@ fn plan(options: &Options, scenario: Scenario, seed: u64) -> Result<Plan, TestEr
 fn arguments(scenario: Scenario) -> String {
     match scenario {
         Scenario::Kills { kills, events } => format!("kills --kills {kills} --events {events}"),
-        Scenario::LeaderKills { kills } => format!("leader --kills {kills}"),
-        Scenario::QuorumLoss { rounds } => format!("half --rounds {rounds}"),
+        Scenario::LeaderKills { kills } => format!("leader-kills --kills {kills}"),
+        Scenario::QuorumLoss { rounds } => format!("quorum-loss --rounds {rounds}"),
         Scenario::ClusterCrash { rounds, power } => {
-            format!("together --rounds {rounds}{}", if power { " --power" } else { "" })
+            format!("cluster-crash --rounds {rounds}{}", if power { " --power" } else { "" })
         }
-        Scenario::WipedDisk => "wiped".into(),
-        Scenario::LostPayload => "payload".into(),
-        Scenario::StaleBackup => "old-copy".into(),
-        Scenario::CorruptState => "tampered".into(),
-        Scenario::ClockSkew => "clock".into(),
-        Scenario::SteadyLoad { minutes, rate } => format!("steady --minutes {minutes} --rate {rate}"),
+        Scenario::WipedDisk => "wiped-disk".into(),
+        Scenario::LostPayload => "lost-payload".into(),
+        Scenario::StaleBackup => "stale-backup".into(),
+        Scenario::CorruptState => "corrupt-state".into(),
+        Scenario::ClockSkew => "clock-skew".into(),
+        Scenario::SteadyLoad { minutes, rate } => format!("steady-load --minutes {minutes} --rate {rate}"),
         Scenario::Kafka { kills, events } => format!("kafka --kills {kills} --events {events}"),
-        Scenario::PausedPublisher { rounds } => format!("asleep --rounds {rounds}"),
-        Scenario::ByzantinePublisher => "liar".into(),
-        Scenario::CensoringValidator => "cheat".into(),
-        Scenario::EventFlood { events } => format!("flood --events {events}"),
-        Scenario::TopicChanges => "topics".into(),
-        Scenario::Latency { rate, seconds } => format!("speed --rate {rate} --seconds {seconds}"),
-        Scenario::StreamFailover { kills, events } => format!("streams --kills {kills} --events {events}"),
+        Scenario::PausedPublisher { rounds } => format!("paused-publisher --rounds {rounds}"),
+        Scenario::ByzantinePublisher => "byzantine-publisher".into(),
+        Scenario::CensoringValidator => "censoring-validator".into(),
+        Scenario::EventFlood { events } => format!("event-flood --events {events}"),
+        Scenario::TopicChanges => "topic-changes".into(),
+        Scenario::Latency { rate, seconds } => format!("latency --rate {rate} --seconds {seconds}"),
+        Scenario::StreamFailover { kills, events } => {
+            format!("stream-failover --kills {kills} --events {events}")
+        }
         Scenario::StreamFanout { streams, rate, seconds } => {
-            format!("listeners --streams {streams} --rate {rate} --seconds {seconds}")
+            format!("stream-fanout --streams {streams} --rate {rate} --seconds {seconds}")
         }
         Scenario::Alerts => "alerts".into(),
-        Scenario::ConnectionFlood => "siege".into(),
-        Scenario::GatewayKills { kills, events } => format!("plain --kills {kills} --events {events}"),
-        Scenario::BrokerOutage { seconds } => format!("away --seconds {seconds}"),
-        Scenario::LongOutage => "late".into(),
-        Scenario::WrongPassword => "password".into(),
-        Scenario::MissingAcls => "rights".into(),
-        Scenario::Governance => "people".into(),
+        Scenario::ConnectionFlood => "connection-flood".into(),
+        Scenario::GatewayKills { kills, events } => {
+            format!("gateway-kills --kills {kills} --events {events}")
+        }
+        Scenario::BrokerOutage { seconds } => format!("broker-outage --seconds {seconds}"),
+        Scenario::LongOutage => "long-outage".into(),
+        Scenario::WrongPassword => "wrong-password".into(),
+        Scenario::MissingAcls => "missing-acls".into(),
+        Scenario::Governance => "governance".into(),
     }
 }
 
 async fn run_scenario(plan: &Plan, scenario: Scenario) -> Result<tables::Table, TestError> {
     Ok(match scenario {
-        Scenario::Kills { kills, events } => tables::tally(&kills::run(plan, kills, events).await?),
-        Scenario::LeaderKills { kills } => tables::leaders(&leader::run(plan, kills).await?),
-        Scenario::QuorumLoss { rounds } => tables::outage(&outage::run(plan, Down::Half, rounds).await?),
-        Scenario::ClusterCrash { rounds, .. } => tables::outage(&outage::run(plan, Down::All, rounds).await?),
-        Scenario::WipedDisk => tables::disk(disks::run(plan, DiskFault::Wiped).await?),
-        Scenario::LostPayload => tables::disk(disks::run(plan, DiskFault::Payload).await?),
-        Scenario::StaleBackup => tables::disk(disks::run(plan, DiskFault::OldCopy).await?),
-        Scenario::CorruptState => tables::disk(disks::run(plan, DiskFault::Tampered).await?),
-        Scenario::ClockSkew => vec![("the node said", clock::run(plan).await?)],
-        Scenario::SteadyLoad { minutes, rate } => tables::steady(&steady::run(plan, minutes, rate).await?),
-        Scenario::Kafka { kills, events } => tables::records(&bus::run(plan, kills, events).await?),
-        Scenario::PausedPublisher { rounds } => tables::sleepers(&asleep::run(plan, rounds).await?),
-        Scenario::ByzantinePublisher => tables::lies(&liar::run(plan).await?),
-        Scenario::CensoringValidator => tables::cheats(&cheat::run(plan).await?),
-        Scenario::EventFlood { events } => tables::floods(&flood::run(plan, events).await?),
-        Scenario::TopicChanges => tables::changes(&topics::run(plan).await?),
-        Scenario::Latency { rate, seconds } => tables::speeds(&speed::run(plan, rate, seconds).await?),
+        Scenario::Kills { kills, events } => tables::kills(&kills::run(plan, kills, events).await?),
+        Scenario::LeaderKills { kills } => tables::leader_kills(&leader_kills::run(plan, kills).await?),
+        Scenario::QuorumLoss { rounds } => {
+            tables::node_outage(&node_outage::run(plan, Down::Half, rounds).await?)
+        }
+        Scenario::ClusterCrash { rounds, .. } => {
+            tables::node_outage(&node_outage::run(plan, Down::All, rounds).await?)
+        }
+        Scenario::WipedDisk => tables::disk(disk_faults::run(plan, DiskFault::Wiped).await?),
+        Scenario::LostPayload => tables::disk(disk_faults::run(plan, DiskFault::Payload).await?),
+        Scenario::StaleBackup => tables::disk(disk_faults::run(plan, DiskFault::OldCopy).await?),
+        Scenario::CorruptState => tables::disk(disk_faults::run(plan, DiskFault::Tampered).await?),
+        Scenario::ClockSkew => vec![("the node said", clock_skew::run(plan).await?)],
+        Scenario::SteadyLoad { minutes, rate } => {
+            tables::steady_load(&steady_load::run(plan, minutes, rate).await?)
+        }
+        Scenario::Kafka { kills, events } => tables::kafka(&kafka::run(plan, kills, events).await?),
+        Scenario::PausedPublisher { rounds } => {
+            tables::paused_publisher(&paused_publisher::run(plan, rounds).await?)
+        }
+        Scenario::ByzantinePublisher => tables::byzantine_publisher(&byzantine_publisher::run(plan).await?),
+        Scenario::CensoringValidator => tables::censoring_validator(&censoring_validator::run(plan).await?),
+        Scenario::EventFlood { events } => tables::event_flood(&event_flood::run(plan, events).await?),
+        Scenario::TopicChanges => tables::topic_changes(&topic_changes::run(plan).await?),
+        Scenario::Latency { rate, seconds } => tables::latency(&latency::run(plan, rate, seconds).await?),
         Scenario::StreamFailover { kills, events } => {
-            tables::streams(&streams::run(plan, kills, events).await?)
+            tables::stream_failover(&stream_failover::run(plan, kills, events).await?)
         }
         Scenario::StreamFanout { streams, rate, seconds } => {
-            tables::listeners(&listeners::run(plan, streams, rate, seconds).await?)
+            tables::stream_fanout(&stream_fanout::run(plan, streams, rate, seconds).await?)
         }
         Scenario::Alerts => {
             let fired = alerts::run(plan).await?.into_iter();
             fired.map(|(name, after)| (name, format!("after {} s", after.as_secs()))).collect()
         }
-        Scenario::ConnectionFlood => tables::siege(&siege::run(plan).await?),
-        Scenario::GatewayKills { kills, events } => tables::plain(&plain::run(plan, kills, events).await?),
-        Scenario::BrokerOutage { seconds } => tables::away(&away::run(plan, seconds).await?),
-        Scenario::LongOutage => tables::lates(&late::run(plan).await?),
-        Scenario::WrongPassword => vec![("the node said", password::run(plan).await?)],
-        Scenario::MissingAcls => {
-            rights::run(plan).await?.into_iter().map(|line| ("a node said", line)).collect()
+        Scenario::ConnectionFlood => tables::connection_flood(&connection_flood::run(plan).await?),
+        Scenario::GatewayKills { kills, events } => {
+            tables::gateway_kills(&gateway_kills::run(plan, kills, events).await?)
         }
-        Scenario::Governance => people::run(plan).await?.into_iter().map(|line| ("done", line)).collect(),
+        Scenario::BrokerOutage { seconds } => {
+            tables::broker_outage(&broker_outage::run(plan, seconds).await?)
+        }
+        Scenario::LongOutage => tables::long_outage(&long_outage::run(plan).await?),
+        Scenario::WrongPassword => vec![("the node said", wrong_password::run(plan).await?)],
+        Scenario::MissingAcls => {
+            missing_acls::run(plan).await?.into_iter().map(|line| ("a node said", line)).collect()
+        }
+        Scenario::Governance => governance::run(plan).await?.into_iter().map(|line| ("done", line)).collect(),
     })
 }

@@ -10,13 +10,13 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 use tokio::time::interval;
 
-use crate::fault::ensure;
-use crate::{TestCluster, TestError, ask};
+use crate::error::ensure;
+use crate::{TestCluster, TestError, operator};
 
 /// 10 minutes: an alert looks back over five, and waits for two.
-const PATIENCE: Duration = Duration::from_secs(600);
+const TIMEOUT: Duration = Duration::from_secs(600);
 /// 1 s between two looks.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Its process.
 pub(crate) struct Prometheus {
@@ -26,9 +26,9 @@ pub(crate) struct Prometheus {
 
 impl Prometheus {
     /// Starts it, and waits until it has asked every node.
-    pub(crate) async fn start(rig: &mut TestCluster) -> Result<Self, TestError> {
+    pub(crate) async fn start(cluster: &mut TestCluster) -> Result<Self, TestError> {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-        let folder = rig.local.folder.join("prometheus");
+        let folder = cluster.local.folder.join("prometheus");
         fs::create_dir_all(&folder)?;
         let found = Command::new(root.join("scripts/prometheus.sh")).output()?;
         ensure(found.status.success(), || String::from_utf8_lossy(&found.stderr).into_owned())?;
@@ -39,7 +39,7 @@ impl Prometheus {
             "global: {{scrape_interval: 5s, evaluation_interval: 5s}}\nrule_files: ['{}']\nscrape_configs:\n  - job_name: cybermesh\n    static_configs:\n",
             rules.display()
         );
-        for node in &rig.local.nodes {
+        for node in &cluster.local.nodes {
             let (name, admin) = (&node.plan.name, node.plan.admin);
             // Writing to a string cannot fail.
             let _written = writeln!(settings, "      - {{targets: ['{admin}'], labels: {{node: {name}}}}}");
@@ -56,12 +56,13 @@ impl Prometheus {
             .stderr(log)
             .spawn()?;
         let prometheus = Self { address, process };
-        let nodes = rig.n().to_string();
-        rig.until("Prometheus sees all nodes", async |_| {
-            let seen = prometheus.query("query?query=sum(up)").await.unwrap_or_default();
-            seen["result"][0]["value"][1] == nodes.as_str()
-        })
-        .await?;
+        let nodes = cluster.n().to_string();
+        cluster
+            .until("Prometheus sees all nodes", async |_| {
+                let seen = prometheus.query("query?query=sum(up)").await.unwrap_or_default();
+                seen["result"][0]["value"][1] == nodes.as_str()
+            })
+            .await?;
         Ok(prometheus)
     }
 
@@ -78,23 +79,23 @@ impl Prometheus {
     /// Waits until one of these fires.
     pub(crate) async fn next(
         &self,
-        rig: &mut TestCluster,
+        cluster: &mut TestCluster,
         alerts: &[&'static str],
     ) -> Result<Vec<&'static str>, TestError> {
-        let (begin, mut looks) = (Instant::now(), interval(LOOK));
+        let (started, mut ticks) = (Instant::now(), interval(POLL_INTERVAL));
         loop {
-            looks.tick().await;
-            rig.check_alive()?;
+            ticks.tick().await;
+            cluster.check_alive()?;
             let fires = self.firing(alerts).await?;
             if !fires.is_empty() {
                 return Ok(fires);
             }
-            ensure(begin.elapsed() < PATIENCE, || format!("{alerts:?} never fired"))?;
+            ensure(started.elapsed() < TIMEOUT, || format!("{alerts:?} never fired"))?;
         }
     }
 
     async fn query(&self, what: &str) -> Result<Value, TestError> {
-        let mut lines = ask::get(self.address, &format!("/api/v1/{what}")).await?;
+        let mut lines = operator::get(self.address, &format!("/api/v1/{what}")).await?;
         while let Some(line) = lines.next_line().await? {
             if line.starts_with('{') {
                 let answer: Value = serde_json::from_str(&line).map_err(std::io::Error::other)?;

@@ -13,7 +13,7 @@ use cybermesh_ingest::source::Record;
 use cybermesh_verify::Topics;
 use tokio::process::Command;
 
-use crate::fault::ensure;
+use crate::error::ensure;
 use crate::{TestCluster, TestError, broker};
 
 /// The exit code of whoever finds something wrong.
@@ -39,19 +39,19 @@ fn alter(all: &mut [Saved], one: usize) {
 }
 
 /// Saves all topics, ends the broker, and has them checked. Gives how many records there are.
-pub(crate) async fn check(rig: &TestCluster) -> Result<usize, TestError> {
-    let connection = rig.brokers.clone().ok_or_else(broker::missing)?;
-    let topics = Topics::new(&rig.local.genesis).ok_or_else(broker::missing)?;
+pub(crate) async fn check(cluster: &TestCluster) -> Result<usize, TestError> {
+    let connection = cluster.brokers.clone().ok_or_else(broker::missing)?;
+    let topics = Topics::new(&cluster.local.genesis).ok_or_else(broker::missing)?;
     let names: BTreeSet<_> = topics.partitions().map(|one| topics.name(one.topic).to_owned()).collect();
     let mut saved = Vec::new();
-    let take = |place: &TopicPartition, record| saved.push((place.clone(), record));
+    let take = |tp: &TopicPartition, record| saved.push((tp.clone(), record));
     scan(&connection, &Vec::from_iter(names), take).map_err(std::io::Error::other)?;
     broker::set_state("down")?;
     saved.sort_by(|(one, before), (other, after)| (one, before.offset).cmp(&(other, after.offset)));
 
-    let file = rig.local.folder.join("saved.records");
+    let file = cluster.local.folder.join("saved.records");
     save(&file, &saved)?;
-    for (verifier, output) in run_verifiers(rig, &file).await? {
+    for (verifier, output) in run_verifiers(cluster, &file).await? {
         ensure(output.status.success(), || format!("{verifier} refuses what was saved: {}", text(&output)))?;
     }
     let alike =
@@ -64,7 +64,7 @@ pub(crate) async fn check(rig: &TestCluster) -> Result<usize, TestError> {
         let mut tampered = saved.clone();
         tamper(&mut tampered, one);
         save(&file, &tampered)?;
-        for (verifier, output) in run_verifiers(rig, &file).await? {
+        for (verifier, output) in run_verifiers(cluster, &file).await? {
             let (text, ended) = (text(&output), output.status.code());
             let named = text.contains(code) && text.contains(TAMPERED_TOPIC);
             ensure(named && ended == Some(VERIFICATION_FAILED), || {
@@ -88,14 +88,14 @@ fn save(file: &Path, saved: &[Saved]) -> std::io::Result<()> {
 }
 
 /// What the program says, and what the client kit.
-async fn run_verifiers(rig: &TestCluster, file: &Path) -> Result<[(&'static str, Output); 2], TestError> {
+async fn run_verifiers(cluster: &TestCluster, file: &Path) -> Result<[(&'static str, Output); 2], TestError> {
     let python = std::env::var("KAFKA_PYTHON").map_err(|_| broker::missing())?;
-    let genesis = rig.local.nodes.first().map(|node| node.home.join("genesis.cbor")).unwrap_or_default();
-    let chain = rig.local.chain.to_string();
+    let genesis = cluster.local.nodes.first().map(|node| node.home.join("genesis.cbor")).unwrap_or_default();
+    let chain = cluster.local.chain.to_string();
     let run = |mut command: Command, text: &[&str]| {
         command.args(text).arg(&genesis).arg(file).args(["--genesis", &chain]).output()
     };
-    let program = run(Command::new(&rig.program), &["verify", "records"]).await?;
+    let program = run(Command::new(&cluster.program), &["verify", "records"]).await?;
     let kit = run(Command::new(python), &["-m", "cybermesh", "verify-records"]).await?;
     Ok([("cybermesh", program), ("Python", kit)])
 }

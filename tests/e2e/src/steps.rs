@@ -7,16 +7,16 @@ use std::time::{Duration, Instant};
 
 use tokio::time::interval;
 
-use crate::bus::publisher;
-use crate::fault::ensure;
-use crate::rig::PATIENCE;
+use crate::cluster::TIMEOUT;
+use crate::error::ensure;
+use crate::scenarios::kafka::publisher;
 use crate::{TestCluster, TestError};
 
 /// Has nodes say their steps, and when they hold a certificate.
 pub(crate) const LOG_LEVEL: (&str, &str) =
     ("log.level", "info,cybermesh::bus=debug,cybermesh_ingest::kafka=debug,cybermesh_engine::apply=debug");
 /// 1 ms between two looks: a step lasts a few at least.
-const LOOK: Duration = Duration::from_millis(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// What a publisher does.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -42,7 +42,7 @@ impl Step {
             Self::Produce => r#""step":"produce""#,
             Self::Fence => r#""step":"fence""#,
             Self::Commit => r#""step":"commit""#,
-            Self::Scan => r#""step":"read_on""#,
+            Self::Scan => r#""step":"scan""#,
             Self::Report => r#""step":"report""#,
         }
     }
@@ -57,25 +57,25 @@ pub(crate) struct StepWatcher {
 
 impl StepWatcher {
     /// From now on. Who publishes already has its beginning behind itself: killed, it, or the next one, begins anew.
-    pub(crate) fn start(step: Step, rig: &mut TestCluster) -> Result<Self, TestError> {
-        let holder = publisher(rig).map(|(_, index)| index);
+    pub(crate) fn start(step: Step, cluster: &mut TestCluster) -> Result<Self, TestError> {
+        let holder = publisher(cluster).map(|(_, index)| index);
         if let (Step::Fence | Step::Scan, Some(index)) = (step, holder) {
-            rig.kill(index)?;
-            rig.start_node(index)?;
+            cluster.kill(index)?;
+            cluster.start_node(index)?;
         }
         // All nodes report; the others say the rest in their own terms alone.
         let may = |index: &usize| step != Step::Report || holder.is_none_or(|holder| holder == *index);
         let log = |index: usize| {
-            let log = rig.local.nodes.get(index)?.log_file();
+            let log = cluster.local.nodes.get(index)?.log_file();
             let old = std::fs::metadata(&log).map_or(0, |file| file.len());
             Some((index, log, old))
         };
-        Ok(Self { step, nodes: rig.running().filter(may).filter_map(log).collect() })
+        Ok(Self { step, nodes: cluster.running().filter(may).filter_map(log).collect() })
     }
 
     /// Gives the node that takes it now.
-    pub(crate) async fn wait(mut self, rig: &mut TestCluster) -> Result<usize, TestError> {
-        let (begin, mut looks) = (Instant::now(), interval(LOOK));
+    pub(crate) async fn wait(mut self, cluster: &mut TestCluster) -> Result<usize, TestError> {
+        let (started, mut ticks) = (Instant::now(), interval(POLL_INTERVAL));
         loop {
             for (index, log, old) in &mut self.nodes {
                 let mut new = Vec::new();
@@ -95,9 +95,9 @@ impl StepWatcher {
                     return Ok(*index);
                 }
             }
-            looks.tick().await;
-            rig.check_alive()?;
-            ensure(begin.elapsed() < PATIENCE, || format!("nobody came to the step {:?}", self.step))?;
+            ticks.tick().await;
+            cluster.check_alive()?;
+            ensure(started.elapsed() < TIMEOUT, || format!("nobody came to the step {:?}", self.step))?;
         }
     }
 }

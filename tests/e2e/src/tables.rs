@@ -2,159 +2,160 @@
 
 use std::time::Duration;
 
-use cybermesh_e2e::steady::{self, Usage};
-use cybermesh_e2e::{
-    asleep, away, bus, cheat, flood, kills, late, leader, liar, listeners, outage, plain, siege, speed,
-    streams, topics,
+use cybermesh_e2e::scenarios::steady_load::{self, Usage};
+use cybermesh_e2e::scenarios::{
+    broker_outage, byzantine_publisher, censoring_validator, connection_flood, event_flood, gateway_kills,
+    kafka, kills, latency, leader_kills, long_outage, node_outage, paused_publisher, stream_failover,
+    stream_fanout, topic_changes,
 };
 
 /// What, and how much.
 pub(super) type Table = Vec<(&'static str, String)>;
 
-pub(super) fn tally(tally: &kills::Tally) -> Table {
+pub(super) fn kills(report: &kills::Report) -> Table {
     vec![
-        ("events applied", format!("{}; lost 0, twice 0, by list", tally.applied)),
-        ("under load", format!("{} s", tally.seconds)),
-        ("kills of each node", format!("{:?}, {} meant for the leader", tally.kills, tally.leaders)),
-        ("streams that broke", format!("{}; {} events went to another node", tally.broken, tally.resent)),
-        ("copies without effect", tally.duplicates.to_string()),
-        ("blocks read with proofs", format!("{}, {} with items", tally.blocks.0, tally.blocks.1)),
+        ("events applied", format!("{}; lost 0, twice 0, by list", report.applied)),
+        ("under load", format!("{} s", report.seconds)),
+        ("kills of each node", format!("{:?}, {} meant for the leader", report.kills, report.leaders)),
+        ("streams that broke", format!("{}; {} events went to another node", report.broken, report.resent)),
+        ("copies without effect", report.duplicates.to_string()),
+        ("blocks read with proofs", format!("{}, {} with items", report.blocks.0, report.blocks.1)),
         (
             "messages compared",
-            format!("{} in {} slots; none differs", tally.statements.0, tally.statements.1),
+            format!("{} in {} slots; none differs", report.statements.0, report.statements.1),
         ),
     ]
 }
 
-pub(super) fn records(tally: &bus::Tally) -> Table {
+pub(super) fn kafka(report: &kafka::Report) -> Table {
     vec![
-        ("events sent", format!("{}; {} of them unfit for a block", tally.sent, tally.invalid)),
-        ("applied, rejected", format!("{}, {}; each once, by list", tally.applied, tally.rejected)),
-        ("dead letters", tally.letters.to_string()),
-        ("records", format!("{}, proven and without a gap", tally.records)),
-        ("checked offline", format!("{}, in Rust and Python; each of 4 forgeries named", tally.saved)),
-        ("kills of each node", format!("{:?}; once all at one moment", tally.kills)),
-        ("kills of the publisher", format!("{:?}", tally.publishers)),
-        ("under load", format!("{} s", tally.seconds)),
+        ("events sent", format!("{}; {} of them unfit for a block", report.sent, report.invalid)),
+        ("applied, rejected", format!("{}, {}; each once, by list", report.applied, report.rejected)),
+        ("dead letters", report.dead_letters.to_string()),
+        ("records", format!("{}, proven and without a gap", report.records)),
+        ("checked offline", format!("{}, in Rust and Python; each of 4 forgeries named", report.saved)),
+        ("kills of each node", format!("{:?}; once all at one moment", report.kills)),
+        ("kills of the publisher", format!("{:?}", report.publishers)),
+        ("under load", format!("{} s", report.seconds)),
     ]
 }
 
-pub(super) fn sleepers(tally: &asleep::Tally) -> Table {
+pub(super) fn paused_publisher(report: &paused_publisher::Report) -> Table {
     vec![
-        ("events", format!("{}; each once, by list", tally.events)),
-        ("records", format!("{}, proven and without a gap", tally.records)),
-        ("until what waited was out", spread(&tally.waited)),
+        ("events", format!("{}; each once, by list", report.events)),
+        ("records", format!("{}, proven and without a gap", report.records)),
+        ("until what waited was out", spread(&report.waited)),
     ]
 }
 
-pub(super) fn streams(tally: &streams::Tally) -> Table {
+pub(super) fn stream_failover(report: &stream_failover::Report) -> Table {
     vec![
         (
             "events told",
-            format!("{}, to a browser and to the client kit, each once, as Kafka has them", tally.received),
+            format!("{}, to a browser and to the client kit, each once, as Kafka has them", report.received),
         ),
-        ("kills of each node", format!("{:?}", tally.kills)),
+        ("kills of each node", format!("{:?}", report.kills)),
     ]
 }
 
-pub(super) fn listeners(tally: &listeners::Tally) -> Table {
-    let (second, event) = tally.processor;
+pub(super) fn stream_fanout(report: &stream_fanout::Report) -> Table {
+    let (second, event) = report.processor;
     vec![
-        ("events told", format!("{} by each stream, once and in order", tally.events)),
-        ("from certificate to reader", spread(&tally.delays)),
+        ("events told", format!("{} by each stream, once and in order", report.events)),
+        ("from certificate to reader", spread(&report.delays)),
         ("processor", format!("{second:.0} µs a second for each stream, {event:.1} µs for each event in it")),
-        ("memory for each stream", format!("{:.0} KB", tally.memory)),
-        ("who never read", format!("{}, all let go", tally.stalled)),
+        ("memory for each stream", format!("{:.0} KB", report.memory)),
+        ("who never read", format!("{}, all let go", report.stalled)),
     ]
 }
 
-pub(super) fn siege(tally: &siege::Tally) -> Table {
-    let [before, beside] = &tally.waited;
+pub(super) fn connection_flood(report: &connection_flood::Report) -> Table {
+    let [before, during] = &report.waited;
     vec![
         ("others had their answers", spread(before)),
-        ("beside the strangers", spread(beside)),
-        ("strangers were let go", format!("{} times", tally.reconnects)),
-        ("events applied", format!("{}; no stream of them broke", tally.applied)),
+        ("beside the strangers", spread(during)),
+        ("strangers were let go", format!("{} times", report.reconnects)),
+        ("events applied", format!("{}; no stream of them broke", report.applied)),
     ]
 }
 
-pub(super) fn plain(tally: &plain::Tally) -> Table {
+pub(super) fn gateway_kills(report: &gateway_kills::Report) -> Table {
     vec![
-        ("records", format!("{}; each signed and applied once, by list", tally.events)),
-        ("events of each stream", format!("{:?}, without a hole", tally.streams)),
-        ("kills of the gateway", tally.kills.to_string()),
-        ("until all had their record", format!("{} s", tally.seconds)),
+        ("records", format!("{}; each signed and applied once, by list", report.events)),
+        ("events of each stream", format!("{:?}, without a hole", report.streams)),
+        ("kills of the gateway", report.kills.to_string()),
+        ("until all had their record", format!("{} s", report.seconds)),
     ]
 }
 
-pub(super) fn lates(tally: &late::Tally) -> Table {
-    let [before, most] = tally.memory;
+pub(super) fn long_outage(report: &long_outage::Report) -> Table {
+    let [before, most] = report.memory;
     vec![
-        ("events", format!("{}, {} of them late; each once, by list", tally.events, tally.late)),
-        ("until all had their record", format!("{} s", tally.catch_up.as_secs())),
+        ("events", format!("{}, {} of them late; each once, by list", report.events, report.late)),
+        ("until all had their record", format!("{} s", report.catch_up.as_secs())),
         ("most memory of a node", format!("{most:.0} MB, {before:.0} before")),
     ]
 }
 
-pub(super) fn lies(tally: &liar::Tally) -> Table {
+pub(super) fn byzantine_publisher(report: &byzantine_publisher::Report) -> Table {
     vec![
-        ("events", format!("{}; each once, by list", tally.events)),
-        ("records dropped", tally.dropped.to_string()),
-        ("named by each node", format!("{:?}", tally.logged)),
-        ("behind open transactions", format!("{} s", tally.waited.as_secs())),
+        ("events", format!("{}; each once, by list", report.events)),
+        ("records dropped", report.dropped.to_string()),
+        ("named by each node", format!("{:?}", report.logged)),
+        ("behind open transactions", format!("{} s", report.waited.as_secs())),
     ]
 }
 
-pub(super) fn cheats(tally: &cheat::Tally) -> Table {
+pub(super) fn censoring_validator(report: &censoring_validator::Report) -> Table {
     vec![
-        ("events", format!("{}; each once, by list", tally.events)),
-        ("records called unfit", tally.false_dead_letters.to_string()),
-        ("until all were decided", spread(&tally.waited)),
+        ("events", format!("{}; each once, by list", report.events)),
+        ("records called unfit", report.false_dead_letters.to_string()),
+        ("until all were decided", spread(&report.waited)),
     ]
 }
 
-pub(super) fn floods(tally: &flood::Tally) -> Table {
-    let [before, beside] = tally.waited.map(|waited| waited.as_millis());
+pub(super) fn event_flood(report: &event_flood::Report) -> Table {
+    let [before, during] = report.waited.map(|waited| waited.as_millis());
     vec![
-        ("what others waited", format!("{before} ms before, {beside} ms beside it")),
-        ("what it still lagged by then", format!("{} records", tally.lag)),
-        ("until nobody lagged", format!("{} s", tally.drained.as_secs())),
+        ("what others waited", format!("{before} ms before, {during} ms beside it")),
+        ("what it still lagged by then", format!("{} records", report.lag)),
+        ("until nobody lagged", format!("{} s", report.drained.as_secs())),
     ]
 }
 
-pub(super) fn changes(tally: &topics::Tally) -> Table {
+pub(super) fn topic_changes(report: &topic_changes::Report) -> Table {
     vec![
-        ("events", format!("{}; each once, by list", tally.events)),
-        ("losses found and proven", format!("in {} partitions", tally.gaps)),
+        ("events", format!("{}; each once, by list", report.events)),
+        ("losses found and proven", format!("in {} partitions", report.gaps)),
     ]
 }
 
-pub(super) fn speeds(tally: &speed::Tally) -> Table {
-    let each = tally.cpu_times.iter().map(|(name, us)| format!("{name} {us}"));
+pub(super) fn latency(report: &latency::Report) -> Table {
+    let each = report.cpu_times.iter().map(|(name, us)| format!("{name} {us}"));
     vec![
-        ("plain records", spread(&tally.plain)),
-        ("events to their blocks", spread(&tally.blocks)),
-        ("and to proven records", spread(&tally.events)),
-        ("all had theirs after", format!("{} ms", tally.drain.as_millis())),
+        ("plain records", spread(&report.plain)),
+        ("events to their blocks", spread(&report.blocks)),
+        ("and to proven records", spread(&report.events)),
+        ("all had theirs after", format!("{} ms", report.drain.as_millis())),
         ("µs of processor an event", each.collect::<Vec<_>>().join(", ")),
     ]
 }
 
-pub(super) fn away(tally: &away::Tally) -> Table {
+pub(super) fn broker_outage(report: &broker_outage::Report) -> Table {
     vec![
-        ("events applied", format!("{}; lost 0, twice 0, by list", tally.applied)),
+        ("events applied", format!("{}; lost 0, twice 0, by list", report.applied)),
         (
             "while it was away",
-            format!("{}; then {} records waited, and no more", tally.decided_in_outage, tally.waiting),
+            format!("{}; then {} records waited, and no more", report.decided_in_outage, report.waiting),
         ),
-        ("from its return to events", format!("{} ms", tally.resumed.as_millis())),
-        ("lines in each log", format!("{:?}", tally.lines)),
+        ("from its return to events", format!("{} ms", report.resumed.as_millis())),
+        ("lines in each log", format!("{:?}", report.lines)),
     ]
 }
 
-pub(super) fn leaders(pauses: &leader::Pauses) -> Table {
+pub(super) fn leader_kills(pauses: &leader_kills::Pauses) -> Table {
     let (dead, timeout) = (&pauses.dead, pauses.timeout);
-    let timeouts = |place: usize| dead.get(place).copied().unwrap_or_default().div_duration_f64(timeout);
+    let timeouts = |index: usize| dead.get(index).copied().unwrap_or_default().div_duration_f64(timeout);
     let (median, longest) = (timeouts(dead.len() / 2), timeouts(dead.len().saturating_sub(1)));
     vec![
         ("longest pause, all alive", spread(&pauses.alive)),
@@ -167,15 +168,15 @@ pub(super) fn leaders(pauses: &leader::Pauses) -> Table {
     ]
 }
 
-pub(super) fn outage(tally: &outage::Tally) -> Table {
+pub(super) fn node_outage(report: &node_outage::Report) -> Table {
     vec![
-        ("rounds", tally.rounds.to_string()),
-        ("events applied", format!("{}; lost 0, twice 0, by list", tally.applied)),
-        ("from start to decisions", spread(&tally.resumed)),
+        ("rounds", report.rounds.to_string()),
+        ("events applied", format!("{}; lost 0, twice 0, by list", report.applied)),
+        ("from start to decisions", spread(&report.resumed)),
     ]
 }
 
-pub(super) fn steady(tally: &steady::Tally) -> Table {
+pub(super) fn steady_load(report: &steady_load::Report) -> Table {
     let each =
         |used: &[Usage], figure: fn(&Usage) -> String| used.iter().map(figure).collect::<Vec<_>>().join(", ");
     let takes = |used: &[Usage]| {
@@ -183,25 +184,28 @@ pub(super) fn steady(tally: &steady::Tally) -> Table {
         format!("{processor} % of a core; {} MB", each(used, |one| format!("{:.0}", one.memory)))
     };
     vec![
-        ("idle", takes(&tally.idle)),
-        ("under load", takes(&tally.busy)),
+        ("idle", takes(&report.idle)),
+        ("under load", takes(&report.busy)),
         (
             "memory grows in the end by",
-            format!("{} % a minute", each(&tally.busy, |one| format!("{:.2}", one.growth))),
+            format!("{} % a minute", each(&report.busy, |one| format!("{:.2}", one.growth))),
         ),
-        ("events applied", format!("{}; lost 0, twice 0, by list", tally.applied)),
+        ("events applied", format!("{}; lost 0, twice 0, by list", report.applied)),
     ]
 }
 
-pub(super) fn disk(said: String) -> Table {
-    let said =
-        if said.is_empty() { "that it forgot; fenced, caught up, and took part again".into() } else { said };
-    vec![("the node said", said)]
+pub(super) fn disk(log_line: String) -> Table {
+    let log_line = if log_line.is_empty() {
+        "that it forgot; fenced, caught up, and took part again".into()
+    } else {
+        log_line
+    };
+    vec![("the node said", log_line)]
 }
 
 /// Of sorted times.
 fn spread(times: &[Duration]) -> String {
-    let at = |place: usize| times.get(place).copied().unwrap_or_default().as_millis();
+    let at = |index: usize| times.get(index).copied().unwrap_or_default().as_millis();
     let part = |hundredth: usize| at(times.len() * hundredth / 100);
     let most = if times.len() > 100 { format!(", 99 of 100 {} ms", part(99)) } else { String::new() };
     format!(

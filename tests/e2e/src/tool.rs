@@ -5,13 +5,19 @@ use std::process::Output;
 
 use tokio::process::Command;
 
-use crate::fault::ensure;
+use crate::error::ensure;
 use crate::{TestCluster, TestError};
 
 /// Runs a command, demands that it succeeds, and gives what it says.
-pub(crate) async fn run<S: AsRef<OsStr>>(rig: &TestCluster, arguments: &[S]) -> Result<String, TestError> {
-    let done: Output =
-        Command::new(&rig.program).args(arguments).env("CYBERMESH_HOME", &rig.local.folder).output().await?;
+pub(crate) async fn run<S: AsRef<OsStr>>(
+    cluster: &TestCluster,
+    arguments: &[S],
+) -> Result<String, TestError> {
+    let done: Output = Command::new(&cluster.program)
+        .args(arguments)
+        .env("CYBERMESH_HOME", &cluster.local.folder)
+        .output()
+        .await?;
     let output =
         [done.stdout, done.stderr].map(|output| String::from_utf8_lossy(&output).into_owned()).concat();
     let command_line =

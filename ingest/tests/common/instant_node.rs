@@ -1,0 +1,70 @@
+//! A node that decides everything at once, but what it is told to refuse.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use cybermesh_ingest::kafka::{InboundConsumer, Notification, SourceHandler, TopicPartition};
+use cybermesh_ingest::relay::StoreReadError;
+use cybermesh_ingest::source::{EventMeta, Input, LogAnomaly, Position};
+use cybermesh_proto::{Code, ItemId, Refusal};
+
+/// Two minutes for anything: a loaded machine is no failure, a standstill is.
+pub const TIMEOUT: Duration = Duration::from_secs(120);
+
+#[derive(Default)]
+pub struct InstantNode {
+    pub submitted: Vec<ItemId>,
+    notifications: Vec<Notification>,
+    pub positions: BTreeMap<TopicPartition, Position>,
+    pub anomalies: BTreeSet<String>,
+}
+
+impl SourceHandler for InstantNode {
+    fn submit(&mut self, tp: &TopicPartition, offset: u64, id: ItemId, event: Vec<u8>) {
+        self.submitted.push(id);
+        let forged = event.windows(6).any(|some| some == b"forged");
+        let refusal = Refusal::new(Code::AuthnDenySignature, "forged");
+        self.notifications.push(Notification::Answered(tp.clone()));
+        self.notifications.push(if forged {
+            Notification::Refused(tp.clone(), offset, id, refusal)
+        } else {
+            Notification::Broadcast(Input::Decided(id))
+        });
+    }
+
+    fn is_decided(&mut self, _claim: &EventMeta) -> Result<bool, StoreReadError> {
+        Ok(false)
+    }
+
+    fn rank(&self, _partition: u32) -> usize {
+        0
+    }
+
+    fn on_position(&mut self, tp: &TopicPartition, position: Position) {
+        self.positions.insert(tp.clone(), position);
+    }
+
+    fn on_anomaly(&mut self, _place: &TopicPartition, anomaly: LogAnomaly) {
+        self.anomalies.insert(format!("{anomaly:?}"));
+    }
+}
+
+impl InstantNode {
+    /// Reads until the positions stand at the last records; partitions are begun where these positions say.
+    pub fn read_until(
+        &mut self,
+        sources: &mut InboundConsumer,
+        begin: &BTreeMap<TopicPartition, Position>,
+        ends: &BTreeMap<TopicPartition, u64>,
+    ) {
+        let started = Instant::now();
+        let reached = |node: &Self, tp, end: u64| {
+            node.positions.get(tp).is_some_and(|one: &Position| one.offset.get() + 1 == end)
+        };
+        while !ends.iter().all(|(tp, end)| reached(self, tp, *end)) {
+            let notifications = std::mem::take(&mut self.notifications);
+            sources.poll(&notifications, &|tp| Ok(begin.get(tp).copied()), self).unwrap();
+            assert!(started.elapsed() < TIMEOUT, "{:?} of {ends:?}", self.positions);
+        }
+    }
+}

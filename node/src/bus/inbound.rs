@@ -1,0 +1,169 @@
+//! What the sources need of the node: the way in, and what became of what went there.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, PoisonError};
+use std::time::Instant;
+
+use cybermesh_engine::{Admitted, Dropped, NodeState, PendingAdmission, Submitter};
+use cybermesh_executor::chain::{SOURCES, SOURCES_FROM};
+use cybermesh_executor::parameters::Parameters;
+use cybermesh_executor::rows::{Space, keys, read};
+use cybermesh_executor::window::is_used;
+use cybermesh_ingest::kafka::{Notification, SourceHandler, TopicPartition};
+use cybermesh_ingest::relay::StoreReadError;
+use cybermesh_ingest::source::{EventMeta, Input, LogAnomaly, Position, TakeoverClock, rank};
+use cybermesh_proto::agree::ItemKind;
+use cybermesh_proto::wire::encode_canonical;
+use cybermesh_proto::{Code, Height, ItemId, Refusal};
+use cybermesh_state::is_final;
+use cybermesh_verify::Partition;
+use tokio::sync::broadcast::{self, error::TryRecvError};
+use tokio::sync::oneshot;
+
+use super::membership::Membership;
+use super::{Bus, SourceGaps, position_key, store_error};
+use crate::chain::{CertifiedView, ReadError};
+
+/// The node as its sources see it.
+pub(super) struct EngineSource {
+    certified_view: CertifiedView,
+    membership: Membership,
+    takeover: TakeoverClock,
+    started: Instant,
+    dropped: broadcast::Receiver<Dropped>,
+    /// Handed in; answers come in this order.
+    submitted: VecDeque<(TopicPartition, u64, ItemId, PendingAdmission)>,
+    /// Not even taken at the engine.
+    refused: Vec<Notification>,
+    lost: SourceGaps,
+}
+
+impl EngineSource {
+    pub(super) fn new(bus: &Bus, membership: Membership) -> Self {
+        bus.engine.bus_feed.subscribe();
+        Self {
+            certified_view: CertifiedView::now(&bus.engine),
+            membership,
+            takeover: TakeoverClock::default(),
+            started: Instant::now(),
+            dropped: bus.engine.dropped(),
+            submitted: VecDeque::new(),
+            refused: Vec::new(),
+            lost: Arc::clone(&bus.source_gaps),
+        }
+    }
+
+    /// What happened since the last call.
+    pub(super) fn notifications(&mut self) -> Result<Vec<Notification>, StoreReadError> {
+        // Before anything is looked up: what is certified from here on is news of the next call.
+        self.certified_view = CertifiedView::now(&self.certified_view.engine);
+        self.membership.refresh(&self.certified_view.engine)?;
+        let mut notifications = std::mem::take(&mut self.refused);
+        while let Some((.., answer)) = self.submitted.front_mut() {
+            let answer = match answer.try_recv() {
+                Ok(answer) => answer,
+                Err(oneshot::error::TryRecvError::Empty) => break,
+                Err(oneshot::error::TryRecvError::Closed) => {
+                    Err(Refusal::new(Code::NodeStopping, "the engine has ended"))
+                }
+            };
+            let Some((tp, offset, id, _)) = self.submitted.pop_front() else { break };
+            notifications.push(Notification::Answered(tp.clone()));
+            match answer {
+                Ok(Admitted { known: false, .. }) => {}
+                // It may have been decided before anybody here asked, and news may have been missed: the state tells.
+                _ if self.has_final_outcome(&id)? => {
+                    notifications.push(Notification::Broadcast(Input::Decided(id)))
+                }
+                Ok(_) => {}
+                Err(refusal) => {
+                    notifications.push(Notification::Refused(tp, offset, id, self.soften_if_behind(refusal)))
+                }
+            }
+        }
+        loop {
+            match self.dropped.try_recv() {
+                Ok(Dropped { id, reason: why }) => {
+                    notifications.push(Notification::Broadcast(Input::Dropped(id, why)))
+                }
+                // What was missed is handed in once more after a while.
+                Err(TryRecvError::Lagged(_)) => {}
+                Err(TryRecvError::Empty | TryRecvError::Closed) => break,
+            }
+        }
+        let now_ms = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
+        for block in self.certified_view.engine.bus_feed.take_certified(self.certified_view.certified.height)
+        {
+            notifications
+                .extend(block.finalized.into_iter().map(|id| Notification::Broadcast(Input::Decided(id))));
+            let now = self.takeover.on_block(block.time_us, block.had_capacity, now_ms);
+            notifications.push(Notification::Broadcast(Input::Block(now)));
+        }
+        Ok(notifications)
+    }
+
+    /// A node that is behind does not know the newest keys: then it only takes nothing yet.
+    fn soften_if_behind(&self, refusal: Refusal) -> Refusal {
+        let behind = self.certified_view.engine.status.borrow().state != NodeState::Ready;
+        if refusal.code == Code::AuthnDenyUnknownKey && behind {
+            return Refusal::new(Code::NodeNotReady, "this node may not know that key yet");
+        }
+        refusal
+    }
+
+    fn has_final_outcome(&self, id: &ItemId) -> Result<bool, StoreReadError> {
+        let outcome = self.certified_view.certified_outcome(id).map_err(store_error)?;
+        Ok(outcome.is_some_and(|(_, outcome)| is_final(outcome)))
+    }
+
+    /// Whether an event's place is used, and it was made before the journal begins: its outcome is not kept any more.
+    fn is_pruned(&self, claim: &EventMeta) -> Result<bool, ReadError> {
+        let (state, oldest) =
+            (&self.certified_view.engine.state, self.certified_view.engine.state.oldest_journal());
+        let Some(begin) = state.decision(oldest)?.filter(|_| oldest > Height::new(1)) else {
+            return Ok(false);
+        };
+        let view = state.at(self.certified_view.certified.height)?;
+        let parameters = read::<Parameters>(&view, &keys::single(Space::Parameters))?.unwrap_or_default();
+        Ok(claim.created_at_ms <= (begin.time_us.get() / 1000).saturating_add(parameters.ahead_ms)
+            && is_used(&view, &claim.producer, claim.stream, claim.seq)?)
+    }
+}
+
+impl SourceHandler for EngineSource {
+    fn submit(&mut self, tp: &TopicPartition, offset: u64, id: ItemId, event: Vec<u8>) {
+        match self.certified_view.engine.enqueue(Submitter::Bus, ItemKind::Event, event) {
+            Ok(answer) => self.submitted.push_back((tp.clone(), offset, id, answer)),
+            Err(refusal) => {
+                let answered = Notification::Answered(tp.clone());
+                self.refused.extend([answered, Notification::Refused(tp.clone(), offset, id, refusal)]);
+            }
+        }
+    }
+
+    fn is_decided(&mut self, claim: &EventMeta) -> Result<bool, StoreReadError> {
+        Ok(self.has_final_outcome(&claim.id)? || self.is_pruned(claim).map_err(store_error)?)
+    }
+
+    fn rank(&self, partition: u32) -> usize {
+        let (committee, height) = (&self.membership.committee, self.certified_view.certified.height);
+        let n = committee.set.n();
+        // Who is no member comes last.
+        self.membership
+            .own_index()
+            .map_or(n, |own| rank(partition, committee.epoch, height, own.as_usize(), n))
+    }
+
+    fn on_position(&mut self, tp: &TopicPartition, position: Position) {
+        self.certified_view.engine.bus_feed.set_position(position_key(tp), encode_canonical(&position));
+    }
+
+    fn on_anomaly(&mut self, tp: &TopicPartition, anomaly: LogAnomaly) {
+        tracing::error!(event = "source_gap", topic = tp.topic, partition = tp.partition, problem = ?anomaly);
+        let source = (SOURCES_FROM..).zip(SOURCES).find(|(_, name)| *name == tp.topic);
+        if let (LogAnomaly::Expired { to, .. }, Some((topic, _))) = (anomaly, source) {
+            let gone = (Partition { topic, number: tp.partition }, to);
+            self.lost.lock().unwrap_or_else(PoisonError::into_inner).push(gone);
+        }
+    }
+}

@@ -1,0 +1,87 @@
+//! Machines that are odd: the clock of one is ahead, the disk of another is slow.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::process::Command;
+
+use tempfile::TempDir;
+
+use crate::error::ensure;
+use crate::{Plan, TestCluster, TestError};
+
+/// So many seconds is a clock ahead.
+pub(crate) const CLOCK: &str = "CLOCK_AHEAD";
+/// So many ms does a sync take.
+pub(crate) const DISK: &str = "SYNC_MS";
+/// The file in a node's home that says what is odd about its machine.
+const FILE: &str = "fault";
+/// A library that is asked before the one of the system.
+const LIBRARY: &str = r#"
+#define _GNU_SOURCE
+#include <dlfcn.h>
+#include <stdlib.h>
+#include <time.h>
+#include <unistd.h>
+
+static long fault(const char *what) { return getenv(what) ? atol(getenv(what)) : 0; }
+
+int clock_gettime(clockid_t clock, struct timespec *now) {
+    int (*real)(clockid_t, struct timespec *) = (int (*)(clockid_t, struct timespec *))dlsym(RTLD_NEXT, "clock_gettime");
+    int said = real(clock, now);
+    if (said == 0 && clock == CLOCK_REALTIME) now->tv_sec += fault("CLOCK_AHEAD");
+    return said;
+}
+
+static int sync_slowly(const char *name, int file) {
+    int (*real)(int) = (int (*)(int))dlsym(RTLD_NEXT, name);
+    usleep(1000 * fault("SYNC_MS"));
+    return real(file);
+}
+
+int fsync(int file) { return sync_slowly("fsync", file); }
+int fdatasync(int file) { return sync_slowly("fdatasync", file); }
+"#;
+
+/// A plan whose nodes run on machines that can be made odd.
+pub(crate) struct FaultyMachines {
+    pub(crate) plan: Plan,
+    _folder: TempDir,
+}
+
+impl FaultyMachines {
+    pub(crate) fn new(plan: &Plan) -> Result<Self, TestError> {
+        let folder = TempDir::new()?;
+        let [source, library, program] =
+            ["fault.c", "fault.so", "node.sh"].map(|name| folder.path().join(name));
+        fs::write(&source, LIBRARY)?;
+        let compiler = ["-shared", "-fPIC", "-o"];
+        let compiled = Command::new("cc").args(compiler).args([&library, &source]).arg("-ldl").status()?;
+        ensure(compiled.success(), || "the library of odd machines does not compile".into())?;
+        // As a local cluster starts a node: `start --with-parent --home HOME`.
+        let text = format!(
+            "#!/bin/sh\nif [ -e \"$4/{FILE}\" ]; then export \"$(cat \"$4/{FILE}\")\" LD_PRELOAD='{}'; fi\nexec '{}' \"$@\"\n",
+            library.display(),
+            plan.program.display()
+        );
+        fs::write(&program, text)?;
+        fs::set_permissions(&program, fs::Permissions::from_mode(0o755))?;
+        Ok(Self { plan: Plan { program, ..plan.clone() }, _folder: folder })
+    }
+}
+
+/// Makes a machine odd, from the next start of its node on.
+pub(crate) fn inject(
+    cluster: &TestCluster,
+    index: usize,
+    what: &str,
+    how_much: u64,
+) -> Result<(), TestError> {
+    let node = cluster.local.nodes.get(index).ok_or_else(|| std::io::Error::other("no such node"))?;
+    Ok(fs::write(node.home.join(FILE), format!("{what}={how_much}"))?)
+}
+
+/// Makes it like all others again.
+pub(crate) fn clear(cluster: &TestCluster, index: usize) -> Result<(), TestError> {
+    let node = cluster.local.nodes.get(index).ok_or_else(|| std::io::Error::other("no such node"))?;
+    Ok(fs::remove_file(node.home.join(FILE))?)
+}

@@ -1,0 +1,149 @@
+//! Each alert of `deploy/prometheus/rules.yml`, fired by what it is for.
+//!
+//! **Demands**: a real Prometheus says that it fires, and did not say so before its cause was there.
+
+use std::fs;
+use std::time::{Duration, Instant};
+
+use cybermesh_ingest::kafka::TopicPartition;
+
+use crate::faulty_machine::{self, FaultyMachines};
+use crate::load::Load;
+use crate::producers::{self, KafkaProducers};
+use crate::prometheus::Prometheus;
+use crate::scenarios::topic_changes;
+use crate::{Plan, TestCluster, TestError, broker, stolen_key};
+
+/// 50 events a second, all the while.
+const RATE: u64 = 50;
+const IN_FLIGHT: usize = 500;
+/// 200 records that are no events.
+const INVALID_RECORDS: usize = 200;
+/// 300 ms for a sync: three times what is too slow.
+const SYNC_MS: u64 = 300;
+/// 10 minutes, in seconds.
+const AHEAD: u64 = 600;
+/// A topic that gets more partitions than the genesis says.
+const TOPIC: &str = "control.policy.v1";
+const PARTITIONS: usize = 9;
+/// The node that everything happens to, and one that follows it.
+const FAULTY: usize = 3;
+const OTHER: usize = 2;
+/// Where nobody listens.
+const CLOSED_PORT: u16 = 9;
+
+/// Each alert with the time from its cause to its firing.
+pub type Fired = Vec<(&'static str, Duration)>;
+
+/// Goes through all of them.
+pub async fn run(plan: &Plan) -> Result<Fired, TestError> {
+    let faulty_machine = FaultyMachines::new(plan)?;
+    TestCluster::run(&faulty_machine.plan, async |cluster| scenario(cluster).await).await
+}
+
+async fn scenario(cluster: &mut TestCluster) -> Result<Fired, TestError> {
+    let connection = cluster.brokers.clone().ok_or_else(broker::missing)?;
+    let _begun = KafkaProducers::start(cluster).await?;
+    let (mut alerts, _load) = (AlertWatcher::new(cluster).await?, Load::paced(cluster, IN_FLIGHT, RATE)?);
+
+    alerts.expect(&["DeadLetters"]).await?;
+    let tp = TopicPartition { topic: producers::TOPIC.to_owned(), partition: 0 };
+    broker::write(&connection, vec![(tp, b"no event".to_vec()); INVALID_RECORDS])?;
+    alerts.await_firing(cluster).await?;
+
+    // Both take their time.
+    alerts.expect(&["RecordsWait", "NodeBehind"]).await?;
+    broker::set_state("down")?;
+    cluster.kill(FAULTY)?;
+    let (file, original) = isolate(cluster)?;
+    cluster.start_node(FAULTY)?;
+    alerts.await_firing(cluster).await?;
+    broker::set_state("up")?;
+    cluster.kill(FAULTY)?;
+    fs::write(file, original)?;
+
+    for (alert, what, how_much) in
+        [("SlowDisk", faulty_machine::DISK, SYNC_MS), ("NeedsAPerson", faulty_machine::CLOCK, AHEAD)]
+    {
+        alerts.expect(&[alert]).await?;
+        faulty_machine::inject(cluster, FAULTY, what, how_much)?;
+        cluster.start_node(FAULTY)?;
+        alerts.await_firing(cluster).await?;
+        cluster.kill(FAULTY)?;
+        faulty_machine::clear(cluster, FAULTY)?;
+    }
+
+    alerts.expect(&["TopicsUnusable"]).await?;
+    topic_changes::add_partitions(&topic_changes::admin(&connection)?, TOPIC, PARTITIONS).await?;
+    cluster.start_node(FAULTY)?;
+    alerts.await_firing(cluster).await?;
+
+    alerts.expect(&["ValidatorMisbehaves"]).await?;
+    cluster.kill(FAULTY)?;
+    let stolen_key = stolen_key::impersonate(cluster, FAULTY)?;
+    alerts.await_firing(cluster).await?;
+    stolen_key.abort();
+    cluster.start_node(FAULTY)?;
+
+    alerts.expect(&["NodeDown"]).await?;
+    cluster.kill(FAULTY)?;
+    alerts.await_firing(cluster).await?;
+    alerts.expect(&["NothingDecided"]).await?;
+    cluster.kill(OTHER)?;
+    alerts.await_firing(cluster).await?;
+    Ok(alerts.fired)
+}
+
+/// What Prometheus has said, and is about to say.
+struct AlertWatcher {
+    prometheus: Prometheus,
+    expected: Vec<&'static str>,
+    since: Instant,
+    fired: Fired,
+}
+
+impl AlertWatcher {
+    async fn new(cluster: &mut TestCluster) -> Result<Self, TestError> {
+        let prometheus = Prometheus::start(cluster).await?;
+        Ok(Self { prometheus, expected: Vec::new(), since: Instant::now(), fired: Fired::new() })
+    }
+
+    /// Their cause comes now; nothing has fired them before.
+    async fn expect(&mut self, alerts: &[&'static str]) -> Result<(), TestError> {
+        (self.expected, self.since) = (alerts.to_vec(), Instant::now());
+        let fires = self.prometheus.firing(alerts).await?;
+        if fires.is_empty() {
+            Ok(())
+        } else {
+            Err(TestError::Violation(format!("{fires:?} without a cause")))
+        }
+    }
+
+    /// Waits until all of them fire.
+    async fn await_firing(&mut self, cluster: &mut TestCluster) -> Result<(), TestError> {
+        while !self.expected.is_empty() {
+            let fires = self.prometheus.next(cluster, &self.expected).await?;
+            self.expected.retain(|alert| !fires.contains(alert));
+            for alert in fires {
+                println!("{alert} fires after {} s", self.since.elapsed().as_secs());
+                self.fired.push((alert, self.since.elapsed()));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// A node's settings lead to nobody, and nobody finds it. Gives the file, and how it was.
+fn isolate(cluster: &TestCluster) -> Result<(std::path::PathBuf, String), TestError> {
+    let missing = || std::io::Error::other("no such node");
+    let file = cluster.local.nodes.get(FAULTY).ok_or_else(missing)?.home.join("config.toml");
+    let original = fs::read_to_string(&file)?;
+    let mut alone = original.clone();
+    for node in &cluster.local.nodes {
+        // Port 0 is any that is free.
+        let port = if node.plan.name == cluster.name(FAULTY) { 0 } else { CLOSED_PORT };
+        alone = alone.replace(&format!(":{}\"", node.plan.p2p.port()), &format!(":{port}\""));
+    }
+    fs::write(&file, alone)?;
+    Ok((file, original))
+}

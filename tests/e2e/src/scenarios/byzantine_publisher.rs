@@ -1,0 +1,146 @@
+//! Somebody with a publisher's credentials writes to `control.*` himself.
+//!
+//! **Demands**: whoever follows the rule drops that, and has every record once all the same; nodes name it; terms go on.
+
+use std::time::{Duration, Instant};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use cybermesh_ingest::kafka::{Connection, TopicPartition, scan};
+use rdkafka::ClientConfig;
+use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
+use rustix::process::Signal;
+
+use crate::cluster::TIMEOUT;
+use crate::error::ensure;
+use crate::operator::get;
+use crate::producers::KafkaProducers;
+use crate::scenarios::paused_publisher::{pause_publisher, signal};
+use crate::{Plan, TestCluster, TestError, broker};
+
+/// Where he lies: what proves, and what is proven.
+const TOPICS: [&str; 2] = ["control.commits.v1", "control.events.v1"];
+/// 300 records between two of his works.
+const RECORDS: u64 = 300;
+/// 50 lies at once.
+const FORGERIES: u64 = 50;
+/// Under which name nodes publish.
+const PUBLISHER: &str = "cybermesh-publisher";
+/// 60 s: brokers let no transaction stand open for longer.
+const OPEN_MS: &str = "60000";
+
+/// What came of a run.
+#[derive(Clone, Debug, Default)]
+pub struct Report {
+    /// Events with an outcome, each once.
+    pub events: usize,
+    /// Records that a consumer dropped.
+    pub dropped: u64,
+    /// How many of them each node has named.
+    pub logged: Vec<usize>,
+    /// The longest that a consumer waited behind a transaction that was left open.
+    pub waited: Duration,
+}
+
+/// Lies in every way there is.
+pub async fn run(plan: &Plan) -> Result<Report, TestError> {
+    TestCluster::run(plan, async |cluster| scenario(cluster).await).await
+}
+
+async fn scenario(cluster: &mut TestCluster) -> Result<Report, TestError> {
+    let connection = cluster.brokers.clone().ok_or_else(broker::missing)?;
+    let (mut producers, mut control) = KafkaProducers::start(cluster).await?;
+    (cluster.expects_forgeries, control.dropped) = (true, Some(0));
+    producers.write_and_wait(cluster, &mut control, RECORDS).await?;
+    write_forgeries(cluster, &connection)?;
+    producers.write_and_wait(cluster, &mut control, RECORDS).await?;
+    write_premature(cluster, &connection, &mut producers).await?;
+    producers.write_and_wait(cluster, &mut control, RECORDS).await?;
+    let mut waited = Duration::ZERO;
+    for name in [PUBLISHER, "anybody"] {
+        // It stays open until its time is over, as if he had died.
+        let open = leave_open(&connection, name)?;
+        let started = Instant::now();
+        producers.write_and_wait(cluster, &mut control, RECORDS).await?;
+        waited = waited.max(started.elapsed());
+        drop(open);
+    }
+    producers.check_outcomes(cluster, &mut control).await?;
+    let logged: Vec<_> =
+        (0..cluster.n()).map(|index| cluster.count_log_lines(index, "suspicious_record")).collect();
+    ensure(logged.iter().all(|lines| *lines > 0), || format!("lies that nodes have named: {logged:?}"))?;
+    cluster.check_invariants(&producers.sent_by_correct()).await?;
+    Ok(Report { events: control.events.len(), dropped: control.dropped.unwrap_or_default(), logged, waited })
+}
+
+/// True records once more, altered, at another place; and mere bytes.
+fn write_forgeries(cluster: &mut TestCluster, connection: &Connection) -> Result<(), TestError> {
+    let mut known = Vec::new();
+    let topics = TOPICS.map(str::to_owned);
+    scan(connection, &topics, |tp, record| known.push((tp.clone(), record.value.unwrap_or_default())))
+        .map_err(std::io::Error::other)?;
+    let mut forgeries = Vec::new();
+    for _ in 0..FORGERIES {
+        let chosen = usize::try_from(cluster.random_below(known.len() as u64)).unwrap_or_default();
+        let Some((mut tp, mut value)) = known.get(chosen).cloned() else { continue };
+        match cluster.random_below(4) {
+            0 => {}
+            1 => value.last_mut().into_iter().for_each(|byte| *byte ^= 1),
+            2 => tp = TopicPartition { topic: "control.audit.v1".to_owned(), partition: 0 },
+            _ => value = vec![7; 20],
+        }
+        forgeries.push((tp, value));
+    }
+    broker::write(connection, forgeries)
+}
+
+/// True records that are decided, but stand nowhere yet: the last one first, and without what proves them.
+async fn write_premature(
+    cluster: &mut TestCluster,
+    connection: &Connection,
+    producers: &mut KafkaProducers,
+) -> Result<(), TestError> {
+    let paused = pause_publisher(cluster)?;
+    producers.write(RECORDS)?;
+    let events = producers.events.len();
+    let node = cluster.local.nodes.get(usize::from(paused == 0)).map(|node| node.plan.http);
+    let node = node.ok_or_else(|| TestError::Violation("no node".into()))?;
+    let mut lines = get(node, "/v1/records/stream?topic=control.events.v1&from=start").await?;
+    let mut received = Vec::new();
+    while received.len() < events {
+        let line = tokio::time::timeout(TIMEOUT, lines.next_line()).await.map_err(std::io::Error::from)??;
+        let line = line.ok_or_else(|| TestError::Violation("a stream of records ended".into()))?;
+        received.extend(line.strip_prefix("data:").and_then(record));
+    }
+    let early =
+        received.split_off(received.len().saturating_sub(usize::try_from(FORGERIES).unwrap_or_default()));
+    broker::write(connection, early.into_iter().rev().collect())?;
+    signal(cluster, paused, Signal::CONT)
+}
+
+/// A record as a node tells it.
+fn record(data: &str) -> Option<(TopicPartition, Vec<u8>)> {
+    let data: serde_json::Value = serde_json::from_str(data).ok()?;
+    let partition = data.get("partition")?.as_u64()?.try_into().ok()?;
+    let tp = TopicPartition { topic: data.get("topic")?.as_str()?.to_owned(), partition };
+    Some((tp, STANDARD.decode(data.get("record")?.as_str()?).ok()?))
+}
+
+/// Begins a transaction under a name, and never ends it.
+fn leave_open(connection: &Connection, name: &str) -> Result<BaseProducer, TestError> {
+    let open = || {
+        let mut config = ClientConfig::new();
+        config.extend(connection.properties.clone());
+        config.set("bootstrap.servers", &connection.bootstrap);
+        config.set("transactional.id", name).set("transaction.timeout.ms", OPEN_MS);
+        let producer: BaseProducer = config.create()?;
+        producer.init_transactions(TIMEOUT)?;
+        producer.begin_transaction()?;
+        for topic in TOPICS {
+            let record = BaseRecord::<(), _>::to(topic).partition(0).payload("open");
+            producer.send(record).map_err(|(error, _)| error)?;
+        }
+        producer.flush(TIMEOUT).map(|()| producer)
+    };
+    open().map_err(|error| std::io::Error::other(error).into())
+}

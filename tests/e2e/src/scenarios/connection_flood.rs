@@ -1,0 +1,147 @@
+//! Strangers from another place sit at all ports of a node: a thousand say nothing, a thousand speak endlessly slowly, others send what is far too large, or
+//! would be if it were opened.
+//!
+//! **Demands**: others have their answers at the first try, and events go on as if nothing were.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpSocket, TcpStream};
+use tokio::runtime::Builder;
+use tokio::time::{MissedTickBehavior, interval, timeout};
+
+use crate::cluster::TIMEOUT;
+use crate::error::ensure;
+use crate::load::Load;
+use crate::scenarios::stream_fanout;
+use crate::{Plan, TestCluster, TestError, operator};
+
+/// 1,000 of each sort.
+const CONNECTIONS: usize = 1000;
+/// 10 s before them, and 20 s with them.
+const BEFORE: Duration = Duration::from_secs(10);
+const DURING: Duration = Duration::from_secs(20);
+/// 50 ms between two questions of others.
+const PAUSE: Duration = Duration::from_millis(50);
+/// 1 s between two letters.
+const DRIP_INTERVAL: Duration = Duration::from_secs(1);
+/// 5 s until somebody comes back who was let go.
+const RECONNECT_INTERVAL: Duration = Duration::from_secs(5);
+/// 100 events a second, all the while.
+const RATE: u64 = 100;
+const IN_FLIGHT: usize = 500;
+/// 1 MiB of what is too large, again and again.
+const CHUNK_BYTES: usize = 1024 * 1024;
+
+/// How what is too large begins.
+const OVERSIZED: [&str; 4] = [
+    "POST /v1/events HTTP/1.1\r\nhost: localhost\r\ncontent-length: 1000000000000\r\n\r\n",
+    "POST /v1/events HTTP/1.1\r\nhost: localhost\r\ntransfer-encoding: chunked\r\n\r\nffffffff\r\n",
+    "POST /v1/events HTTP/1.1\r\nhost: localhost\r\ncontent-encoding: gzip\r\ncontent-length: 1000000\r\n\r\n",
+    "GET /v1/status HTTP/1.1\r\nhost: localhost\r\nx-long: ",
+];
+
+/// What came of a run.
+#[derive(Clone, Debug, Default)]
+pub struct Report {
+    /// What others waited for an answer, sorted: before, and beside the strangers.
+    pub waited: [Vec<Duration>; 2],
+    /// How often strangers were let go, and came again.
+    pub reconnects: u64,
+    /// Events applied meanwhile.
+    pub applied: u64,
+}
+
+/// Besieges the first node.
+pub async fn run(plan: &Plan) -> Result<Report, TestError> {
+    stream_fanout::raise_file_limit()?;
+    TestCluster::run(plan, scenario).await
+}
+
+async fn scenario(cluster: &mut TestCluster) -> Result<Report, TestError> {
+    let mut load = Load::paced(cluster, IN_FLIGHT, RATE)?;
+    load.await_events(cluster, RATE).await?;
+    let before = probe(cluster, BEFORE).await?;
+    let node = cluster.local.nodes.first().map(|node| node.plan.clone());
+    let node = node.ok_or_else(|| std::io::Error::other("no nodes"))?;
+    // Threads of their own: whoever else asks from here has to wait for none of them.
+    let (attackers, reconnects) =
+        (Builder::new_multi_thread().enable_all().build()?, Arc::new(AtomicU64::new(0)));
+    let attack =
+        |port, prefix, more| drop(attackers.spawn(attack(port, prefix, more, Arc::clone(&reconnects))));
+    for number in 0..CONNECTIONS {
+        for port in [node.http, node.grpc, node.admin, node.p2p] {
+            attack(port, "", None);
+        }
+        for port in [node.http, node.admin] {
+            attack(port, "GET / HTTP/1.1\r\nx-slow: ", Some(vec![b'a']));
+        }
+        if let Some(prefix) = OVERSIZED.get(number) {
+            attack(node.http, prefix, Some(vec![b'a'; CHUNK_BYTES]));
+            attack(node.grpc, "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", Some(vec![0xff; CHUNK_BYTES]));
+        }
+    }
+    let during = probe(cluster, DURING).await?;
+    let broken = load.count().broken.load(Ordering::Relaxed);
+    ensure(broken == 0, || format!("{broken} streams of events broke"))?;
+    attackers.shutdown_background();
+    let reconnects = reconnects.load(Ordering::Relaxed);
+    let applied = cluster.check_invariants(&load.finish().await?).await?.applied;
+    Ok(Report { waited: [before, during], reconnects, applied })
+}
+
+/// Others operator, each time by a connection of its own; gives what they waited, sorted.
+async fn probe(cluster: &mut TestCluster, time: Duration) -> Result<Vec<Duration>, TestError> {
+    let silent = |what: &str| TestError::Violation(format!("somebody else had no answer from {what}"));
+    let node = cluster.local.nodes.first().map(|node| node.plan.clone()).ok_or_else(|| silent("anybody"))?;
+    let (started, mut pause, mut waited) = (Instant::now(), interval(PAUSE), Vec::new());
+    while started.elapsed() < time {
+        pause.tick().await;
+        cluster.check_alive()?;
+        let sent = Instant::now();
+        let answered = async {
+            for (port, path) in [(node.http, "/v1/status"), (node.admin, "/readyz")] {
+                let head = operator::get(port, path).await?.next_line().await?;
+                ensure(head.is_some_and(|head| head.ends_with("200 OK")), || {
+                    format!("{port}{path} is shut")
+                })?;
+            }
+            cluster.status(0).await.ok_or_else(|| silent("the API"))
+        };
+        timeout(TIMEOUT, answered).await.map_err(|_| silent("a node in time"))??;
+        waited.push(sent.elapsed());
+    }
+    waited.sort_unstable();
+    Ok(waited)
+}
+
+/// Sits there, and comes back when it is let go.
+async fn attack(port: SocketAddr, prefix: &'static str, more: Option<Vec<u8>>, reconnects: Arc<AtomicU64>) {
+    let (mut drips, mut returns) = (interval(DRIP_INTERVAL), interval(RECONNECT_INTERVAL));
+    returns.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        returns.tick().await;
+        let Ok(mut link) = connect_as_attacker(port).await else { continue };
+        let mut alive = link.write_all(prefix.as_bytes()).await.is_ok();
+        while alive {
+            alive = match &more {
+                Some(more) => {
+                    drips.tick().await;
+                    link.write_all(more).await.is_ok()
+                }
+                None => matches!(link.read(&mut [0]).await, Ok(1..)),
+            };
+        }
+        reconnects.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+/// A connection from an address that is not that of others.
+async fn connect_as_attacker(port: SocketAddr) -> std::io::Result<TcpStream> {
+    let socket = TcpSocket::new_v4()?;
+    socket.bind(SocketAddr::from(([127, 0, 0, 2], 0)))?;
+    socket.connect(port).await
+}

@@ -1,0 +1,216 @@
+//! Administrators change who may speak and who decides, with nothing but files and the command line, under load.
+//!
+//! **Demands**: a key that 2 of 3 register produces; renewed, both count while they overlap and the old one does not after it;
+//! revoked, it is refused. A fifth validator joins and a first one leaves; receipts of all epochs hold, given the genesis hash.
+//! No node that stays is ever started again.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use cybermesh::client::{Channels, ClientError, send};
+use cybermesh::home::NodePlan;
+use cybermesh::produce::Producer;
+use cybermesh_proto::agree::ItemKind;
+use cybermesh_proto::message::pb::event::v1::Event;
+use cybermesh_proto::{Code, ItemId};
+
+use crate::cluster::{self, CAPTURE_FILE, TENANT};
+use crate::error::ensure;
+use crate::load::Load;
+use crate::tool::run as tool;
+use crate::{Plan, TestCluster, TestError};
+
+/// 50 events under way in each lane.
+const IN_FLIGHT: usize = 50;
+/// 300 heights in which an old key and its successor both count.
+const OVERLAP: u64 = 300;
+/// 60 s for one event to come to an outcome.
+const EVENT_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Lets people work; gives what they did, a line each.
+pub async fn run(plan: &Plan) -> Result<Vec<String>, TestError> {
+    TestCluster::run(plan, async |cluster| scenario(cluster).await).await
+}
+
+async fn scenario(cluster: &mut TestCluster) -> Result<Vec<String>, TestError> {
+    let mut load = Load::start(cluster, IN_FLIGHT)?;
+    let mut done = keys(cluster).await?;
+    done.extend(validators(cluster).await?);
+    let starts = cluster.local.nodes.iter().all(|node| node.starts == 1);
+    ensure(starts, || "a node was started again".to_owned())?;
+    cluster.check_invariants(&load.finish().await?).await?;
+    Ok(done)
+}
+
+async fn keys(cluster: &mut TestCluster) -> Result<Vec<String>, TestError> {
+    let mut first = new_producer(cluster, "first").await?;
+    expect_refused(send_event(cluster, &mut first).await?, "strange")?;
+    first.seq = 1;
+    let (first_file, next_file) = (public(cluster, "first"), public(cluster, "next"));
+    govern(
+        cluster,
+        &["keys", "register", &first_file, "--tenant", TENANT, "--subject", "new", "--type", "*"],
+    )
+    .await?;
+    expect_applied(send_event(cluster, &mut first).await?, "registered")?;
+
+    let mut next = new_producer(cluster, "next").await?;
+    let overlap = OVERLAP.to_string();
+    govern(cluster, &["keys", "renew", &first_file, &next_file, "--overlap", &overlap]).await?;
+    let renewed = cluster.height().await;
+    expect_applied(send_event(cluster, &mut first).await?, "renewed, within its overlap,")?;
+    expect_applied(send_event(cluster, &mut next).await?, "new")?;
+    cluster.until("the overlap ends", async |cluster| cluster.height().await > renewed + OVERLAP).await?;
+    expect_refused(send_event(cluster, &mut first).await?, "renewed, after its overlap,")?;
+    expect_applied(send_event(cluster, &mut next).await?, "new")?;
+
+    govern(cluster, &["keys", "revoke", &next_file]).await?;
+    expect_refused(send_event(cluster, &mut next).await?, "revoked")?;
+    Ok(vec![
+        "a key registered by 2 of 3 administrators produces".into(),
+        format!("renewed: both count for {OVERLAP} heights, then the old one ends"),
+        "revoked: refused".into(),
+    ])
+}
+
+async fn validators(cluster: &mut TestCluster) -> Result<Vec<String>, TestError> {
+    let mut producer = new_producer(cluster, "witness").await?;
+    let file = public(cluster, "witness");
+    govern(cluster, &["keys", "register", &file, "--tenant", TENANT, "--subject", "witness", "--type", "*"])
+        .await?;
+    let mut seen = vec![expect_applied(send_event(cluster, &mut producer).await?, "registered")?];
+
+    let (index, key) = init_fifth_node(cluster).await?;
+    govern(cluster, &["gov", "propose", "change-validators", "--add", &format!("node-5={key}")]).await?;
+    cluster.start_node(index)?;
+    cluster
+        .until("five take part in epoch 1", async |cluster| {
+            cluster.all(|one| one.state() == cybermesh::api::pb::NodeState::Ready && one.epoch == 1).await
+        })
+        .await?;
+    seen.push(expect_applied(send_event(cluster, &mut producer).await?, "registered")?);
+
+    govern(cluster, &["gov", "propose", "change-validators", "--remove", "node-1"]).await?;
+    cluster
+        .until("four others are in epoch 2", async |cluster| {
+            let mut entered = 0;
+            for index in 1..cluster.n() {
+                entered += u32::from(cluster.status(index).await.is_some_and(|one| one.epoch == 2));
+            }
+            entered == 4
+        })
+        .await?;
+    cluster.kill(0)?;
+    cluster.ready().await?;
+    seen.push(expect_applied(send_event(cluster, &mut producer).await?, "registered")?);
+
+    for (epoch, item) in seen.iter().enumerate() {
+        let receipt = path(cluster, &format!("epoch-{epoch}.cmr"));
+        tool(cluster, &["receipt", &item.to_string(), "--out", &receipt]).await?;
+        tool(cluster, &["verify", "receipt", &receipt, "--genesis", &cluster.local.chain.to_string()])
+            .await?;
+    }
+    Ok(vec![
+        "a fifth validator joined, a first one left, under load and without a restart".into(),
+        format!("receipts of {} epochs hold, given the genesis hash alone", seen.len()),
+    ])
+}
+
+/// Makes the home of a fifth node; its number, and the file of its public keys.
+async fn init_fifth_node(cluster: &mut TestCluster) -> Result<(usize, String), TestError> {
+    let used = cluster.local.nodes.iter().map(|node| node.plan.p2p.port()).max().unwrap_or_default();
+    let port = cybermesh::local::free_ports(used.saturating_add(10), 1);
+    let port = port.ok_or_else(|| std::io::Error::other("no free ports on this machine"))?;
+    let home = path(cluster, "node-5");
+    let (genesis, chain) = (cluster.local.folder.join("genesis.cbor"), cluster.local.chain.to_string());
+    let mut arguments = vec!["init".into(), "--join".into(), genesis.display().to_string()];
+    arguments.extend(
+        ["--genesis", &chain, "--dir", &home, "--name", "node-5", "--open-keys", "--port"].map(Into::into),
+    );
+    arguments.push(port.to_string());
+    for node in &cluster.local.nodes {
+        arguments.extend(["--peer".into(), format!("{}={}", node.plan.name, node.plan.address)]);
+    }
+    if let Some(brokers) = &cluster.brokers {
+        arguments.extend(["--broker".into(), brokers.bootstrap.clone()]);
+    }
+    tool(cluster, &arguments).await?;
+    let home = PathBuf::from(home);
+    let settings = std::fs::read_to_string(home.join("config.toml"))?;
+    std::fs::write(home.join("config.toml"), format!("{settings}\n[log]\ncapture = \"{CAPTURE_FILE}\"\n"))?;
+    let key = home.join("keys/validator.key.pub").display().to_string();
+    let plan = NodePlan { name: "node-5".into(), ..NodePlan::local(0, port) };
+    cluster.kills.push(0);
+    Ok((cluster.local.join(plan, home), key))
+}
+
+/// A change on its way: written, signed by two administrators, handed in.
+pub(crate) async fn govern(cluster: &TestCluster, change: &[&str]) -> Result<(), TestError> {
+    // Heights only grow: each change has a file of its own.
+    let height = cluster.height().await;
+    let (until, chain) = ((height + 100_000).to_string(), cluster.local.chain.to_string());
+    let file = path(cluster, &format!("change-{height}.gov"));
+    let terms = ["--reason", "the rig tries it", "--until", &until, "--genesis", &chain, "--out", &file];
+    tool(cluster, &[change, &terms].concat()).await?;
+    for key in cluster.local.administrators.iter().take(2) {
+        tool(cluster, &["gov", "sign", &file, "--key", &key.display().to_string()]).await?;
+    }
+    let result = tool(cluster, &["gov", "submit", &file]).await?;
+    ensure(result.contains(Code::GovernanceApplied.name()), || format!("a change was not applied: {result}"))
+}
+
+async fn new_producer(cluster: &TestCluster, name: &str) -> Result<Producer, TestError> {
+    let file = path(cluster, &format!("{name}.key"));
+    tool(cluster, &["keys", "new", &file, "--open-keys"]).await?;
+    cluster::producer(file.as_ref())
+}
+
+fn path(cluster: &TestCluster, name: &str) -> String {
+    cluster.local.folder.join(name).display().to_string()
+}
+
+fn public(cluster: &TestCluster, name: &str) -> String {
+    path(cluster, &format!("{name}.key.pub"))
+}
+
+/// Sends one event, and gives its outcome or why every node refuses it.
+async fn send_event(
+    cluster: &TestCluster,
+    producer: &mut Producer,
+) -> Result<Result<(ItemId, Code), Code>, TestError> {
+    let event = Event {
+        r#type: "Anomaly.Load.v1".into(),
+        created_at_ms: 1,
+        entity_kind: "ip".into(),
+        entity_value: "11.1.1.1".into(),
+        severity_id: 1,
+        confidence_bp: 1000,
+        ..Event::default()
+    };
+    let bytes = producer.sign(event).map_err(std::io::Error::other)?;
+    let item = ItemKind::Event.item(bytes).ok_or_else(|| std::io::Error::other("an event too large"))?;
+    let nodes: Vec<_> =
+        cluster.local.endpoints().nodes.into_iter().filter(|node| node.pid.is_some()).collect();
+    match send(&Channels::default(), &nodes, cluster.local.chain, &item, EVENT_TIMEOUT).await {
+        Ok(sent) => Ok(Ok((sent.proven.verdict.item, sent.proven.verdict.outcome))),
+        Err(ClientError::Refused { refusal, .. }) => Ok(Err(refusal.code)),
+        Err(error) => Err(error.into()),
+    }
+}
+
+fn expect_applied(result: Result<(ItemId, Code), Code>, which: &str) -> Result<ItemId, TestError> {
+    match result {
+        Ok((item, Code::EventApplied | Code::EventAppliedLate)) => Ok(item),
+        Ok((_, code)) | Err(code) => {
+            Err(TestError::Violation(format!("an event of a {which} key ended with {code}")))
+        }
+    }
+}
+
+/// Demands that a node says that it knows no such key, or none any more.
+fn expect_refused(result: Result<(ItemId, Code), Code>, which: &str) -> Result<(), TestError> {
+    let code = result.map_or_else(|code| code, |(_, code)| code);
+    ensure(matches!(code, Code::AuthnDenyUnknownKey | Code::AuthnDenyRevoked), || {
+        format!("an event of a {which} key ended with {code}")
+    })
+}

@@ -1,0 +1,85 @@
+//! More nodes are down than the cluster can bear: it stands still, forgets nothing, and goes on.
+
+use std::time::{Duration, Instant, SystemTime};
+
+use tokio::time::interval;
+
+use crate::error::ensure;
+use crate::load::Load;
+use crate::{Plan, TestCluster, TestError};
+
+/// 100 events under way in each lane.
+const IN_FLIGHT: usize = 100;
+/// 5 s in which nothing may be decided: many views, had there been a quorum.
+const STALL: Duration = Duration::from_secs(5);
+
+/// What came of a run.
+#[derive(Clone, Debug, Default)]
+pub struct Report {
+    /// Rounds of it.
+    pub rounds: u64,
+    /// Events applied, once each.
+    pub applied: u64,
+    /// From the start of the nodes to the next decision, sorted.
+    pub resumed: Vec<Duration>,
+}
+
+/// What goes down.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Down {
+    /// Half of the nodes: those left must decide nothing.
+    Half,
+    /// All of them, at one moment.
+    All,
+}
+
+/// Takes nodes down and up again, so many times, under load.
+pub async fn run(plan: &Plan, down: Down, rounds: u64) -> Result<Report, TestError> {
+    TestCluster::run(plan, async |cluster| scenario(cluster, down, rounds).await).await
+}
+
+async fn scenario(cluster: &mut TestCluster, down: Down, rounds: u64) -> Result<Report, TestError> {
+    let mut load = Load::start(cluster, IN_FLIGHT)?;
+    let mut report = Report { rounds, ..Report::default() };
+    for _ in 0..rounds {
+        let events = 1 + cluster.random_below(500);
+        load.await_events(cluster, events).await?;
+        match down {
+            Down::All => cluster.kill_all()?,
+            Down::Half => {
+                let first = usize::try_from(cluster.random_below(cluster.n() as u64)).unwrap_or_default();
+                for offset in 0..cluster.n() / 2 {
+                    cluster.kill((first + offset) % cluster.n())?;
+                }
+                expect_stall(cluster).await?;
+            }
+        }
+        let started = SystemTime::now();
+        cluster.start_all()?;
+        cluster
+            .until("something is decided again", async |cluster| cluster.has_decided_since(started).await)
+            .await?;
+        report.resumed.push(started.elapsed().unwrap_or_default());
+        cluster.ready().await?;
+    }
+    let sent = load.finish().await?;
+    report.applied = cluster.check_invariants(&sent).await?.applied;
+    report.resumed.sort_unstable();
+    Ok(report)
+}
+
+/// Without a quorum nothing is decided: only what was certified already may still be told around.
+async fn expect_stall(cluster: &mut TestCluster) -> Result<(), TestError> {
+    let (mut ticks, mut height, mut since) = (interval(STALL / 10), cluster.height().await, Instant::now());
+    let started = Instant::now();
+    while since.elapsed() < STALL {
+        ticks.tick().await;
+        let newer = cluster.height().await;
+        ensure(newer > 0, || "the nodes that are left do not answer".to_owned())?;
+        if newer != height {
+            (height, since) = (newer, Instant::now());
+        }
+        ensure(started.elapsed() < 2 * STALL, || "half of the nodes go on deciding".to_owned())?;
+    }
+    Ok(())
+}

@@ -1,0 +1,70 @@
+//! The node that publishes sleeps through its term, and wakes while another one publishes.
+//!
+//! **Demands**: whoever reads committed records sees each once and in order all the while; the next term sends what waited.
+
+use std::time::{Duration, Instant};
+
+use rustix::process::{Pid, Signal, kill_process};
+
+use crate::error::ensure;
+use crate::producers::KafkaProducers;
+use crate::scenarios::kafka::publisher;
+use crate::{Plan, TestCluster, TestError};
+
+/// 300 records each before it sleeps, while it does, and when it wakes.
+const RECORDS: u64 = 300;
+
+/// What came of a run.
+#[derive(Clone, Debug, Default)]
+pub struct Report {
+    /// Events with an outcome, each once.
+    pub events: usize,
+    /// Records of all outbound topics.
+    pub records: u64,
+    /// From falling asleep until everything that waited had gone out, sorted.
+    pub waited: Vec<Duration>,
+}
+
+/// So many publishers fall asleep, one after the other.
+pub async fn run(plan: &Plan, rounds: u64) -> Result<Report, TestError> {
+    TestCluster::run(plan, async |cluster| scenario(cluster, rounds).await).await
+}
+
+async fn scenario(cluster: &mut TestCluster, rounds: u64) -> Result<Report, TestError> {
+    let (mut producers, mut control) = KafkaProducers::start(cluster).await?;
+    let mut waited = Vec::new();
+    for _ in 0..rounds {
+        producers.write(RECORDS + cluster.random_below(RECORDS))?;
+        control.await_next_event(cluster).await?;
+        let (started, paused) = (Instant::now(), pause_publisher(cluster)?);
+        producers.write(RECORDS)?;
+        let events = producers.events.len();
+        control
+            .until(cluster, "the next term sends what waited", |control| control.events.len() >= events)
+            .await?;
+        waited.push(started.elapsed());
+        producers.write(RECORDS)?;
+        control.await_next_event(cluster).await?;
+        signal(cluster, paused, Signal::CONT)?;
+        cluster.ready().await?;
+    }
+    producers.check_outcomes(cluster, &mut control).await?;
+    cluster.check_invariants(&producers.sent_by_correct()).await?;
+    waited.sort_unstable();
+    Ok(Report { events: control.events.len(), records: control.read, waited })
+}
+
+/// Stops the node that publishes, wherever in its work it is.
+pub(crate) fn pause_publisher(cluster: &TestCluster) -> Result<usize, TestError> {
+    let (_, index) = publisher(cluster).ok_or_else(|| TestError::Violation("nobody publishes".into()))?;
+    signal(cluster, index, Signal::STOP)?;
+    Ok(index)
+}
+
+/// Sends a signal to a node's process.
+pub(crate) fn signal(cluster: &TestCluster, index: usize, signal: Signal) -> Result<(), TestError> {
+    let pid = cluster.local.nodes.get(index).and_then(|node| node.pid());
+    let pid = pid.and_then(|pid| Pid::from_raw(pid.try_into().ok()?));
+    ensure(pid.is_some(), || format!("{} does not run", cluster.name(index)))?;
+    pid.map_or(Ok(()), |pid| Ok(kill_process(pid, signal).map_err(std::io::Error::from)?))
+}

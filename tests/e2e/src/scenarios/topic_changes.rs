@@ -1,0 +1,186 @@
+//! What happens to topics while a cluster reads them: they get more partitions, records expire unread, one is made anew, and what tools
+//! know of positions is deleted.
+//!
+//! **Demands**: every event that could be read has its outcome, once; what nobody could read is a finding that is proven.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use cybermesh_ingest::kafka::{Connection, Reader, TopicPartition};
+use rdkafka::admin::{AdminClient, AdminOptions, NewPartitions, NewTopic, TopicReplication};
+use rdkafka::client::DefaultClientContext;
+use rdkafka::error::{KafkaResult, RDKafkaErrorCode};
+use rdkafka::topic_partition_list::Offset;
+use rdkafka::{ClientConfig, TopicPartitionList};
+use tokio::time::interval;
+
+use crate::cluster::TIMEOUT;
+use crate::control::ControlObserver;
+use crate::error::ensure;
+use crate::producers::{KafkaProducers, TOPIC};
+use crate::{Plan, TestCluster, TestError, broker};
+
+/// 300 records after each change.
+const RECORDS: u64 = 300;
+/// 3 blocks later every node has written what it had read.
+const BLOCKS: u64 = 3;
+/// 5 partitions, where there were fewer.
+const PARTITIONS: usize = 5;
+/// 100 ms between two looks at the topic.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// What came of a run.
+#[derive(Clone, Debug, Default)]
+pub struct Report {
+    /// Events with an outcome, each once.
+    pub events: usize,
+    /// Partitions in which the chain has found a loss.
+    pub gaps: usize,
+}
+
+/// Changes topics in every way there is.
+pub async fn run(plan: &Plan) -> Result<Report, TestError> {
+    TestCluster::run(plan, async |cluster| scenario(cluster).await).await
+}
+
+async fn scenario(cluster: &mut TestCluster) -> Result<Report, TestError> {
+    let connection = cluster.brokers.clone().ok_or_else(broker::missing)?;
+    let topic = Topic::new(&connection)?;
+    let (mut producers, mut control) = KafkaProducers::start(cluster).await?;
+    producers.write(RECORDS)?;
+    producers.check_outcomes(cluster, &mut control).await?;
+
+    topic.add_partitions().await?;
+    producers.reconnect(&connection)?;
+    producers.write(RECORDS)?;
+    producers.check_outcomes(cluster, &mut control).await?;
+    // How far a partition is done is written with the next block.
+    let goal = cluster.height().await + BLOCKS;
+    cluster
+        .until("positions are on disk", async |cluster| cluster.all(|status| status.certified >= goal).await)
+        .await?;
+
+    cluster.kill_all()?;
+    let groups: Vec<_> = (0..cluster.n()).map(|index| format!("cybermesh-{}", cluster.name(index))).collect();
+    topic.delete_groups(&groups).await?;
+    // Whoever has never read anything of a partition misses nothing in it.
+    let tps = topic.used()?;
+    broker::write(&connection, tps.iter().map(|tp| (tp.clone(), vec![7])).collect())?;
+    topic.expire(&tps).await?;
+    cluster.start_all()?;
+    control.until(cluster, "the loss is a finding", |control| losses(control) == tps.len()).await?;
+    producers.write(RECORDS)?;
+    producers.check_outcomes(cluster, &mut control).await?;
+
+    topic.recreate().await?;
+    producers.reconnect(&connection)?;
+    // More than the old log had: by offsets alone nobody sees that it is another one.
+    producers.write(5 * RECORDS)?;
+    producers.check_outcomes(cluster, &mut control).await?;
+    cluster.check_invariants(&producers.sent_by_correct()).await?;
+    Ok(Report { events: control.events.len(), gaps: losses(&control) })
+}
+
+/// Partitions in which records were lost, by what is proven.
+fn losses(control: &ControlObserver) -> usize {
+    control.gaps.iter().map(|gap| gap.partition).collect::<BTreeSet<_>>().len()
+}
+
+/// The topic of events, in the hands of somebody who may do anything with it.
+struct Topic {
+    admin: Admin,
+    reader: Reader,
+}
+
+type Admin = AdminClient<DefaultClientContext>;
+
+/// Somebody who may do anything.
+pub(crate) fn admin(connection: &Connection) -> Result<Admin, TestError> {
+    let mut config = ClientConfig::new();
+    config.extend(connection.properties.clone());
+    let admin = config.set("bootstrap.servers", &connection.bootstrap).create();
+    Ok(admin.map_err(std::io::Error::other)?)
+}
+
+/// Gives a topic more partitions.
+pub(crate) async fn add_partitions(admin: &Admin, topic: &str, partitions: usize) -> Result<(), TestError> {
+    let more = NewPartitions::new(topic, partitions);
+    check_results(admin.create_partitions(&[more], &AdminOptions::new()).await)
+}
+
+impl Topic {
+    fn new(connection: &Connection) -> Result<Self, TestError> {
+        let reader = Reader::new(connection, "cybermesh-judge", false).map_err(std::io::Error::other)?;
+        Ok(Self { admin: admin(connection)?, reader })
+    }
+
+    fn tps(&self) -> Result<Vec<TopicPartition>, TestError> {
+        let partitions = self.reader.partitions(TOPIC).map_err(std::io::Error::other)?;
+        Ok(partitions
+            .into_iter()
+            .map(|partition| TopicPartition { topic: TOPIC.to_owned(), partition })
+            .collect())
+    }
+
+    /// Partitions in which something stands.
+    fn used(&self) -> Result<Vec<TopicPartition>, TestError> {
+        let mut used = Vec::new();
+        for tp in self.tps()? {
+            let (_, end) = self.reader.watermarks(&tp).map_err(std::io::Error::other)?;
+            used.extend((end > 0).then_some(tp));
+        }
+        Ok(used)
+    }
+
+    async fn add_partitions(&self) -> Result<(), TestError> {
+        add_partitions(&self.admin, TOPIC, PARTITIONS).await?;
+        self.await_partitions(PARTITIONS).await
+    }
+
+    /// Deletes what tools see of these groups.
+    async fn delete_groups(&self, groups: &[String]) -> Result<(), TestError> {
+        let groups: Vec<_> = groups.iter().map(String::as_str).collect();
+        check_results(self.admin.delete_groups(&groups, &AdminOptions::new()).await)
+    }
+
+    /// Deletes everything that stands in these partitions now.
+    async fn expire(&self, tps: &[TopicPartition]) -> Result<(), TestError> {
+        let mut list = TopicPartitionList::new();
+        for tp in tps {
+            let partition = tp.partition.try_into().unwrap_or(i32::MAX);
+            let added = list.add_partition_offset(&tp.topic, partition, Offset::End);
+            added.map_err(std::io::Error::other)?;
+        }
+        let deleted = self.admin.delete_records(&list, &AdminOptions::new()).await;
+        let deleted = deleted.map_err(std::io::Error::other)?;
+        let each = deleted.elements().into_iter().try_for_each(|one| one.error());
+        Ok(each.map_err(std::io::Error::other)?)
+    }
+
+    async fn recreate(&self) -> Result<(), TestError> {
+        check_results(self.admin.delete_topics(&[TOPIC], &AdminOptions::new()).await)?;
+        self.await_partitions(0).await?;
+        let partitions = i32::try_from(PARTITIONS).unwrap_or(i32::MAX);
+        let new = NewTopic::new(TOPIC, partitions, TopicReplication::Fixed(1));
+        check_results(self.admin.create_topics(&[new], &AdminOptions::new()).await)?;
+        self.await_partitions(PARTITIONS).await
+    }
+
+    /// Waits until it has so many partitions.
+    async fn await_partitions(&self, partitions: usize) -> Result<(), TestError> {
+        let (started, mut ticks) = (Instant::now(), interval(POLL_INTERVAL));
+        while self.tps()?.len() != partitions {
+            ticks.tick().await;
+            ensure(started.elapsed() < TIMEOUT, || format!("{TOPIC} does not get {partitions} partitions"))?;
+        }
+        Ok(())
+    }
+}
+
+/// Whether the broker has done each thing that it was asked for.
+fn check_results(
+    answers: KafkaResult<Vec<Result<String, (String, RDKafkaErrorCode)>>>,
+) -> Result<(), TestError> {
+    let refused = answers.map_err(std::io::Error::other)?.into_iter().find_map(Result::err);
+    refused.map_or(Ok(()), |(name, why)| Err(std::io::Error::other(format!("{name}: {why}")).into()))
+}

@@ -1,0 +1,60 @@
+//! One node has a wrong password for the brokers.
+//!
+//! **Demands**: it says so and why, takes part in agreement, and works on the bus again with the right one; nothing is missing there.
+
+use std::path::PathBuf;
+
+use crate::cluster::PASSWORD_FILE;
+use crate::error::ensure;
+use crate::load::Load;
+use crate::{Plan, TestCluster, TestError};
+
+/// 50 events under way in each lane.
+const IN_FLIGHT: usize = 50;
+/// 500 events while it is shut out.
+const EVENTS: u64 = 500;
+/// What the node says.
+const REASON: &str = "no broker lets this client in";
+
+/// Gives what the node said.
+pub async fn run(plan: &Plan) -> Result<String, TestError> {
+    let secured = plan.brokers.as_ref().is_some_and(|brokers| !brokers.properties.is_empty());
+    if !secured {
+        return Err(
+            std::io::Error::other("no broker asks for one: KAFKA_SECURE=1 scripts/kafka.sh run …").into()
+        );
+    }
+    TestCluster::run(plan, async |cluster| scenario(cluster).await).await
+}
+
+async fn scenario(cluster: &mut TestCluster) -> Result<String, TestError> {
+    let mut load = Load::start(cluster, IN_FLIGHT)?;
+    let index = cluster.least_killed();
+    let file: PathBuf =
+        cluster.local.nodes.get(index).map(|node| node.home.join(PASSWORD_FILE)).unwrap_or_default();
+    let right = std::fs::read(&file)?;
+    load.await_events(cluster, EVENTS).await?;
+
+    cluster.kill(index)?;
+    std::fs::write(&file, "wrong")?;
+    cluster.start_node(index)?;
+    cluster.ready().await?;
+    load.await_events(cluster, EVENTS).await?;
+    cluster
+        .until("the node says why it is shut out", async |cluster| cluster.count_log_lines(index, REASON) > 0)
+        .await?;
+    let line = cluster.log_lines(index, REASON).pop().unwrap_or_default();
+    ensure(line.contains("uthentication"), || format!("the reason is not clear: {line}"))?;
+
+    cluster.kill(index)?;
+    std::fs::write(&file, right)?;
+    let reads = cluster.count_log_lines(index, "\"inbound_started\"");
+    cluster.start_node(index)?;
+    cluster
+        .until("it reads again", async |cluster| {
+            cluster.count_log_lines(index, "\"inbound_started\"") > reads
+        })
+        .await?;
+    cluster.check_invariants(&load.finish().await?).await?;
+    Ok(line)
+}

@@ -1,0 +1,199 @@
+//! What validators said, over all their lives: nobody says two different things in one slot.
+//!
+//! **Read** from what each node wrote down of its peers (`log.capture`): proposals, votes, timeouts, attestations, and the same
+//! once more inside the certificates that travel with them. Signatures are not checked again; the nodes have done that, and all
+//! of them are honest here.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::path::Path;
+
+use cybermesh_proto::agree::{
+    Attestation, CatchUpResponse, Proposal, Qc, Slotted, Tc, Timeout, Vote, VoteStatement,
+};
+use cybermesh_proto::hash::sha256;
+use cybermesh_proto::peer::Kind;
+use cybermesh_proto::wire::{Wire, decode_canonical};
+use cybermesh_proto::{ChainId, Digest, ValidatorIndex};
+
+use crate::TestError;
+use crate::error::ensure;
+
+/// Kind, epoch, place within it, author.
+type Slot = (&'static str, u64, u64, ValidatorIndex);
+
+/// Everything that was heard.
+pub struct Statements {
+    chain: ChainId,
+    slots: BTreeMap<Slot, Digest>,
+    /// Messages read.
+    pub messages: u64,
+    /// Slots in which two different statements were made.
+    pub equivocations: Vec<String>,
+}
+
+impl Statements {
+    /// Nothing was heard on this chain.
+    #[must_use]
+    pub fn new(chain: ChainId) -> Self {
+        Self { chain, slots: BTreeMap::new(), messages: 0, equivocations: Vec::new() }
+    }
+
+    /// How many slots have a statement.
+    #[must_use]
+    pub fn slots(&self) -> usize {
+        self.slots.len()
+    }
+
+    /// Takes in the file of a process that has ended, and removes it.
+    pub fn read_capture(&mut self, file: &Path) -> Result<(), TestError> {
+        if !file.exists() {
+            return Ok(());
+        }
+        let bytes = std::fs::read(file)?;
+        let mut rest = bytes.as_slice();
+        while let Some((kind, message, after)) = record(rest) {
+            self.on_message(kind, message)?;
+            self.messages += 1;
+            rest = after;
+        }
+        ensure(is_torn_tail(rest), || {
+            format!("{} is no capture from byte {} on", file.display(), bytes.len() - rest.len())
+        })?;
+        Ok(std::fs::remove_file(file)?)
+    }
+
+    fn on_message(&mut self, kind: Kind, bytes: &[u8]) -> Result<(), TestError> {
+        match kind {
+            Kind::Proposal => {
+                let one: Proposal = read(bytes)?;
+                let signed = one.signed();
+                self.insert("proposal", &signed.statement, signed.author);
+                self.certificates(Some(&one.qc), one.tc.as_ref());
+            }
+            Kind::Vote => {
+                let one: Vote = read(bytes)?;
+                self.insert("vote", &one.statement, one.author);
+            }
+            Kind::Timeout => {
+                let one: Timeout = read(bytes)?;
+                self.insert("timeout", &one.timeout.statement, one.timeout.author);
+                self.certificates(Some(&one.high_qc), one.entry.as_ref());
+            }
+            Kind::Attestation => {
+                let one: Attestation = read(bytes)?;
+                self.insert("attestation", &one.statement, one.author);
+            }
+            Kind::CatchUpResponse => {
+                let one: CatchUpResponse = read(bytes)?;
+                self.certificates(one.qc.as_ref(), one.tc.as_ref());
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn certificates(&mut self, qc: Option<&Qc>, tc: Option<&Tc>) {
+        if let Some(qc) = qc {
+            let statement: VoteStatement = qc.statement(self.chain);
+            qc.votes.signers.iter().for_each(|voter| self.insert("vote", &statement, voter));
+        }
+        for (tc, claim) in tc.iter().flat_map(|tc| tc.claims.iter().map(move |claim| (tc, claim))) {
+            self.insert("timeout", &tc.statement(self.chain, claim), claim.author);
+        }
+    }
+
+    fn insert<S: Slotted>(&mut self, kind: &'static str, statement: &S, author: ValidatorIndex) {
+        let content = sha256(&[&statement.content()]);
+        let (epoch, slot) = (statement.epoch().get(), statement.slot());
+        match self.slots.entry((kind, epoch, slot, author)) {
+            Entry::Vacant(free) => drop(free.insert(content)),
+            Entry::Occupied(known) if *known.get() == content => {}
+            Entry::Occupied(_) => {
+                self.equivocations
+                    .push(format!("validator {author} made two {kind}s in slot {slot} of epoch {epoch}"));
+            }
+        }
+    }
+}
+
+/// The first record, and what follows it; none where it is not whole.
+fn record(bytes: &[u8]) -> Option<(Kind, &[u8], &[u8])> {
+    let (kind, rest) = bytes.split_first()?;
+    let (length, rest) = rest.split_first_chunk::<4>()?;
+    let (message, rest) = rest.split_at_checked(u32::from_be_bytes(*length) as usize)?;
+    Some((Kind::from_number(*kind)?, message, rest))
+}
+
+/// Whether a kill can have left this behind the last whole record: nothing, or the beginning of one more.
+fn is_torn_tail(rest: &[u8]) -> bool {
+    let Some((kind, rest)) = rest.split_first() else { return true };
+    let Some(kind) = Kind::from_number(*kind) else { return false };
+    let Some((length, rest)) = rest.split_first_chunk::<4>() else { return true };
+    let length = u32::from_be_bytes(*length) as usize;
+    rest.len() < length && length <= kind.bytes_max()
+}
+
+fn read<T: Wire>(bytes: &[u8]) -> Result<T, TestError> {
+    decode_canonical(bytes)
+        .map_err(|refusal| TestError::Violation(format!("a validator sent no {}: {refusal}", T::NAME)))
+}
+
+#[cfg(test)]
+mod tests {
+    use cybermesh_proto::agree::Signed;
+    use cybermesh_proto::keys::ValidatorSignature;
+    use cybermesh_proto::wire::encode_canonical;
+    use cybermesh_proto::{BlockId, Epoch, Height, View};
+
+    use super::*;
+
+    fn vote(block: u8) -> Vec<u8> {
+        let statement = VoteStatement {
+            chain: ChainId(Digest::ZERO),
+            epoch: Epoch::ZERO,
+            view: View::new(7),
+            height: Height::new(3),
+            block: BlockId(Digest::new([block; 32])),
+        };
+        let author = ValidatorIndex::new(2).unwrap();
+        let signature = ValidatorSignature::new(Vec::new()).unwrap();
+        let bytes = encode_canonical(&Signed { statement, author, signature });
+        let length = u32::try_from(bytes.len()).unwrap().to_be_bytes();
+        [&[Kind::Vote as u8], length.as_slice(), &bytes].concat()
+    }
+
+    fn take(captures: &[Vec<u8>]) -> Result<Statements, TestError> {
+        let folder = tempfile::tempdir().unwrap();
+        let mut statements = Statements::new(ChainId(Digest::ZERO));
+        for capture in captures {
+            std::fs::write(folder.path().join("heard"), capture).unwrap();
+            statements.read_capture(&folder.path().join("heard"))?;
+        }
+        Ok(statements)
+    }
+
+    #[test]
+    fn vote_repeated_after_restart_is_not_an_equivocation() {
+        let cut = &vote(1)[..40];
+        let statements = take(&[[vote(1), cut.to_vec()].concat(), vote(1)]).unwrap();
+        assert_eq!((statements.messages, statements.slots(), statements.equivocations.len()), (2, 1, 0));
+    }
+
+    #[test]
+    fn conflicting_votes_are_detected_across_restarts() {
+        assert_eq!(take(&[vote(1), vote(2)]).unwrap().equivocations.len(), 1);
+    }
+
+    #[test]
+    fn corrupt_capture_is_refused() {
+        let mut unknown = vote(1);
+        unknown[0] = u8::MAX;
+        let mut endless = vote(1);
+        endless[1] = u8::MAX;
+        for rest in [unknown, endless] {
+            // Another vote behind it would go unread.
+            assert!(take(&[[vote(1), rest, vote(2)].concat()]).is_err());
+        }
+    }
+}

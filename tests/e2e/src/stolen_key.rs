@@ -1,0 +1,68 @@
+//! Somebody has a validator's keys, and says two things with them where one is allowed.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use cybermesh::client::{Channels, Client};
+use cybermesh::home::Home;
+use cybermesh_keys::sign_statement;
+use cybermesh_net::NetworkHandle;
+use cybermesh_proto::agree::VoteStatement;
+use cybermesh_proto::network::{Destination, Network as _};
+use cybermesh_proto::peer::Kind;
+use cybermesh_proto::wire::encode_canonical;
+use cybermesh_proto::{BlockId, Digest, Epoch, Height, ValidatorIndex, View};
+use tokio::task::JoinHandle;
+use tokio::time::interval;
+
+use crate::{TestCluster, TestError};
+
+/// 100 ms between two lies.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// Takes the place of a node that does not run, until told to go.
+pub(crate) fn impersonate(cluster: &TestCluster, index: usize) -> Result<JoinHandle<()>, TestError> {
+    cybermesh::choose_tls();
+    let missing = || std::io::Error::other("no such node");
+    let home = Home::open(&cluster.local.nodes.get(index).ok_or_else(missing)?.home, &[])?;
+    let started = cybermesh_net::start(home.links()?, &::prometheus::Registry::new(), home.members());
+    let (links, mut arrivals) = started.map_err(std::io::Error::other)?;
+    let author = ValidatorIndex::new(index).ok_or_else(missing)?;
+    let honest = cluster.local.endpoints().nodes.into_iter().next().ok_or_else(missing)?;
+    Ok(tokio::spawn(async move {
+        let attack = async {
+            let mut pause = interval(PAUSE);
+            loop {
+                pause.tick().await;
+                let client = Client::connect(&Channels::default(), &honest, home.genesis.chain()).await;
+                let Ok(mut client) = client else { continue };
+                if let Ok((status, _)) = client.status().await {
+                    equivocate(
+                        &links,
+                        &home,
+                        author,
+                        View::new(status.view),
+                        Height::new(status.certified + 2),
+                    );
+                }
+            }
+        };
+        let drain = async { while arrivals.next().await.is_some() {} };
+        tokio::select! {
+            () = attack => {}
+            () = drain => {}
+        }
+    }))
+}
+
+/// Votes for two blocks in one view.
+fn equivocate(links: &NetworkHandle, home: &Home, author: ValidatorIndex, view: View, height: Height) {
+    for block in 1..=2 {
+        let block = BlockId(Digest::new([block; 32]));
+        let statement =
+            VoteStatement { chain: home.genesis.chain(), epoch: Epoch::ZERO, view, height, block };
+        let signed = sign_statement(statement, author, home.genesis.genesis().scheme, &*home.keys);
+        let Ok(vote) = signed else { return };
+        links.send(Destination::All, Kind::Vote, Arc::from(encode_canonical(&vote)));
+    }
+}
