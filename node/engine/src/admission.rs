@@ -5,12 +5,11 @@ use cybermesh_mempool::{CheckError, CheckedItem, Checker, Rules};
 use cybermesh_proto::{Code, Refusal};
 use tokio::sync::oneshot;
 
-use crate::handle::Admitted;
-use crate::mempool::MempoolMsg;
+use crate::handle::{Admitted, Answer, Submission};
+use crate::messages::MempoolMsg;
 use crate::registry::StateRegistry;
 use crate::shared::Shared;
 use crate::spent::{self, Spent};
-use crate::submissions::{Answer, Submission};
 
 /// 256 submissions are checked at once: a batch of signatures gets hardly cheaper beyond that, and the first one waits.
 const GROUP_MAX: usize = 256;
@@ -106,8 +105,8 @@ mod tests {
     use cybermesh_proto::{Count, Epoch, ValidatorIndex};
 
     use super::*;
+    use crate::handle::Submitter;
     use crate::mailbox::Taken;
-    use crate::submissions::Submitter;
     use crate::test_node::TestNode;
 
     /// A report of the rig's own node.

@@ -26,7 +26,8 @@ use crate::bus_feed::{AppliedBlock, BusFeed};
 use crate::clock;
 use crate::handle::CertifiedHead;
 use crate::mailbox::Taken;
-use crate::mempool::{MempoolMsg, lag};
+use crate::mempool::lag;
+use crate::messages::{ApplyMsg, MempoolMsg};
 use crate::shared::Shared;
 
 /// The writer.
@@ -200,7 +201,8 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::payload_writer::{self, PayloadWrite};
+    use crate::messages::PayloadWrite;
+    use crate::payload_writer::{self};
     use crate::test_node::TestNode;
 
     #[test]

@@ -23,15 +23,12 @@ use cybermesh_proto::network::Destination;
 use cybermesh_proto::{Height, TimeUs, ValidatorIndex};
 use cybermesh_state::RecordFile;
 
-use crate::apply::ApplyMsg;
 use crate::clock;
 use crate::committees::validator_index;
 use crate::handle::NodeState;
 use crate::mailbox::Taken;
-use crate::mempool::MempoolMsg;
-use crate::payload_writer::PayloadWrite;
+use crate::messages::{ApplyMsg, MempoolMsg, PayloadWrite, WorkerTask};
 use crate::shared::Shared;
-use crate::verifier::WorkerTask;
 
 /// 32 inputs between two syncs of the record: more would make the first of them wait.
 const BURST: usize = 32;

@@ -10,8 +10,7 @@ use cybermesh_mempool::{Pool, PoolSettings};
 use cybermesh_proto::agree::Committee;
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::keys::Algorithm;
-use cybermesh_proto::network::{MessageAcceptance, Network, NetworkEvent, RawMessage};
-use cybermesh_proto::peer::Way;
+use cybermesh_proto::network::Network;
 use cybermesh_proto::wire::Fixed;
 use cybermesh_proto::{ChainId, DecisionHash, Height, TimeUs, View};
 use cybermesh_state::{FoundRecord, PayloadStore, RecordFile, StateReader, StateStore};
@@ -26,6 +25,7 @@ use crate::mempool::MempoolTask;
 use crate::metrics::Metrics;
 use crate::recovery::{Recovered, Recovery};
 use crate::shared::{Shared, SharedParts};
+use crate::verifier::InboundSink;
 use crate::{admission, payload_writer, verifier};
 
 /// 10 s until an undecided batch is pushed again: who missed it asks for it sooner, and a busy cluster has enough to carry.
@@ -221,54 +221,5 @@ fn first_status(state: &StateReader, committee: &Committee) -> Status {
         certified: Height::ZERO,
         waiting: 0,
         linked: Vec::new(),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use cybermesh_proto::network::{MessageId, Peer};
-    use cybermesh_proto::peer::Kind;
-
-    use super::*;
-    use crate::test_node::TestNode;
-
-    #[test]
-    fn a_flood_of_one_peer_drops_no_vote_and_no_batch_of_others() {
-        let node = TestNode::new();
-        let sink = InboundSink(Arc::clone(&node.shared));
-        let deliver = |from, kind, bytes| {
-            sink.on_event(NetworkEvent::Message(RawMessage {
-                from: Peer(from),
-                kind,
-                bytes: vec![0; bytes],
-                gossip_id: None,
-            }));
-        };
-        (0..10_000).for_each(|_| deliver(1, Kind::SyncRequest, 100));
-        (0..100).for_each(|_| deliver(1, Kind::Batch, 4_000_000));
-        deliver(2, Kind::Vote, 100);
-        deliver(2, Kind::Batch, 100);
-        let messages: Vec<_> = std::iter::from_fn(|| node.shared.verifier.try_take()).take(2).collect();
-        assert!(messages.iter().any(|raw| raw.from == Peer(2)));
-        let mut tasks = std::iter::from_fn(|| node.shared.workers.try_take()).take(2);
-        assert!(tasks.any(|task| matches!(task, WorkerTask::Verify(raw) if raw.from == Peer(2))));
-    }
-
-    #[test]
-    fn gossip_that_finds_no_room_is_judged_all_the_same() {
-        let node = TestNode::new();
-        let sink = InboundSink(Arc::clone(&node.shared));
-        for gossip_id in 0..10_000 {
-            let (bytes, gossip_id) = (vec![0; 100], Some(MessageId(gossip_id)));
-            sink.on_event(NetworkEvent::Message(RawMessage {
-                from: Peer(1),
-                kind: Kind::Heartbeat,
-                bytes,
-                gossip_id,
-            }));
-        }
-        let validations = node.network.validations.lock().unwrap();
-        assert_eq!(validations.len() + node.shared.verifier.depth(), 10_000);
-        assert_eq!(validations.last(), Some(&(MessageId(9_999), MessageAcceptance::Ignore)));
     }
 }

@@ -28,8 +28,8 @@
 
 mod admission;
 mod apply;
-mod batch_cache;
 mod bus_feed;
+mod caches;
 mod clock;
 mod committees;
 mod consensus;
@@ -39,25 +39,23 @@ mod gossip_limiter;
 mod handle;
 mod mailbox;
 mod mempool;
+mod messages;
 mod metrics;
-mod once;
 mod payload_writer;
 mod recovery;
 mod registry;
 mod serve;
 mod shared;
 mod spent;
-mod submissions;
 #[cfg(test)]
 mod test_node;
-mod timers;
 mod verifier;
-mod worker;
 
 pub use bus_feed::{AppliedBlock, BusFeed};
-pub use engine::{Engine, EngineParts, InboundSink};
+pub use engine::{Engine, EngineParts};
 pub use error::EngineError;
 pub use handle::{
-    Admitted, CertifiedHead, Dropped, EngineHandle, NodeState, PendingAdmission, Status, answer,
+    Admitted, CertifiedHead, Dropped, EngineHandle, NodeState, PendingAdmission, SUBMISSION_BYTES, Status,
+    Submission, Submissions, Submitter, answer,
 };
-pub use submissions::{SUBMISSION_BYTES, Submission, Submissions, Submitter};
+pub use verifier::InboundSink;

@@ -2,7 +2,8 @@
 //!
 //! The consensus thread receives the core's own `Input`, and the verifier thread receives a [`RawMessage`].
 
-use crate::handle::Answer;
+use std::sync::Arc;
+
 use cybermesh_consensus::Build;
 use cybermesh_executor::applied::DecidedItem;
 use cybermesh_mempool::{CheckedBatch, CheckedItem};
@@ -13,8 +14,9 @@ use cybermesh_proto::agree::{
 use cybermesh_proto::network::{Peer, RawMessage};
 use cybermesh_proto::wire::Verified;
 use cybermesh_proto::{BatchId, BlockId, Epoch, Height};
-use std::sync::Arc;
 use tokio::sync::oneshot;
+
+use crate::handle::Answer;
 
 /// What the desk is told.
 pub(crate) enum MempoolMsg {

@@ -6,14 +6,12 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use cybermesh_consensus::Input;
-use cybermesh_proto::agree::{Block, Decision, DecisionCertificate, EpochChange};
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{BatchId, BlockId, Epoch, Height};
 use cybermesh_state::{Payload, Period};
 
-use crate::apply::ApplyMsg;
 use crate::mailbox::Taken;
-use crate::mempool::MempoolMsg;
+use crate::messages::{ApplyMsg, MempoolMsg, PayloadWrite};
 use crate::shared::Shared;
 
 /// 16 MiB in one write: a full block's batches; then whoever waits is told.

@@ -7,24 +7,18 @@ use cybermesh_consensus::Input;
 use cybermesh_executor::chain::Chain;
 use cybermesh_keys::Signer;
 use cybermesh_proto::genesis::TrustedGenesis;
-use cybermesh_proto::network::{MessageId, Network, Peer};
+use cybermesh_proto::network::{Network, Peer, RawMessage};
 use cybermesh_proto::wire::Fixed;
 use cybermesh_proto::{BlockId, Height};
 use cybermesh_state::{PayloadStore, StateError, StateReader, end_process};
 use tokio::sync::watch;
 
-use crate::apply::ApplyMsg;
-use crate::caches::BatchCache;
-use crate::caches::SignatureCache;
+use crate::caches::{BatchCache, KeyCache, SignatureCache};
 use crate::committees::Committees;
-use crate::handle::{CertifiedHead, NodeState, Status};
+use crate::handle::{CertifiedHead, NodeState, Status, Submissions};
 use crate::mailbox::Mailbox;
-use crate::mempool::MempoolMsg;
+use crate::messages::{ApplyMsg, MempoolMsg, PayloadWrite, WorkerTask};
 use crate::metrics::Metrics;
-use crate::payload_writer::PayloadWrite;
-use crate::registry::KeyCache;
-use crate::submissions::Submissions;
-use crate::verifier::WorkerTask;
 
 /// Everything that more than one thread uses.
 pub(crate) struct Shared {

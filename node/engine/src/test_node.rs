@@ -23,12 +23,12 @@ use cybermesh_state::{
 use tempfile::TempDir;
 use tokio::sync::watch;
 
-use crate::apply::{Applier, ApplyMsg};
+use crate::apply::Applier;
 use crate::bus_feed::BusFeed;
 use crate::committees::Committees;
 use crate::handle::{CertifiedHead, NodeState, Status};
 use crate::mailbox::Taken;
-use crate::mempool::MempoolMsg;
+use crate::messages::{ApplyMsg, MempoolMsg};
 use crate::metrics::Metrics;
 use crate::shared::{Shared, SharedParts};
 

@@ -2,17 +2,62 @@
 //!
 //! **Promise**: no batch is ever opened here, so that votes wait for votes only.
 
+use std::sync::Arc;
 use std::time::Instant;
 
 use cybermesh_consensus::codec::{Inbound, decode_and_verify};
 use cybermesh_consensus::{Input, Message};
-use cybermesh_proto::network::{MessageAcceptance, RawMessage};
-use cybermesh_proto::{Code, Epoch, Refusal, ValidatorIndex};
+use cybermesh_keys::Fast;
+use cybermesh_mempool::{CheckError, Checker, Rules};
+use cybermesh_proto::agree::Batch;
+use cybermesh_proto::network::{MessageAcceptance, NetworkEvent, RawMessage};
+use cybermesh_proto::peer::{Kind, Way};
+use cybermesh_proto::wire::Verified;
+use cybermesh_proto::{BatchId, Code, Epoch, Refusal, ValidatorIndex};
 
 use crate::gossip_limiter::GossipLimiter;
 use crate::mailbox::Taken;
+use crate::messages::{MempoolMsg, WorkerTask};
+use crate::registry::StateRegistry;
+use crate::serve;
 use crate::shared::Shared;
-use crate::verifier::WorkerTask;
+
+/// The entry point through which the network delivers its events to the engine.
+#[derive(Clone)]
+pub struct InboundSink(pub(crate) Arc<Shared>);
+
+impl InboundSink {
+    /// Handles an event without blocking. A message that meets a full queue is dropped and counted.
+    pub fn on_event(&self, event: NetworkEvent) {
+        let shared = &self.0;
+        match event {
+            NetworkEvent::Message(raw) => self.on_message(raw),
+            NetworkEvent::Connected(peer, key) => {
+                shared.committees.on_connected(peer, key);
+                let current = shared.committees.current();
+                let index = current.and_then(|current| shared.committees.index_of(peer, current.epoch));
+                if let Some(index) = index {
+                    shared.consensus.send(Input::Reconnected(index));
+                }
+            }
+            NetworkEvent::Disconnected(peer) => shared.committees.on_disconnected(peer),
+        }
+    }
+
+    fn on_message(&self, raw: RawMessage) {
+        let shared = &self.0;
+        if raw.kind.way() == Way::Payload {
+            return shared.offer_task(raw.from, WorkerTask::Verify(raw));
+        }
+        let from = shared.committees.key_of(raw.from);
+        let gossip_id = raw.gossip_id;
+        if !shared.verifier.offer(from, raw.bytes.len(), raw)
+            && let Some(id) = gossip_id
+        {
+            shared.network.report_validation(id, MessageAcceptance::Ignore);
+        }
+    }
+}
 
 /// Opens letters until the end.
 pub(crate) fn run(shared: &Shared) {
@@ -106,12 +151,79 @@ fn reject(shared: &Shared, raw: &RawMessage, refusal: &Refusal) -> MessageAccept
     MessageAcceptance::Reject
 }
 
+/// Works until the end.
+pub(crate) fn run_worker(shared: &Shared) {
+    let rules = Rules::new(&shared.genesis);
+    while let Taken::Item(task) = shared.workers.take(None) {
+        match task {
+            WorkerTask::Verify(raw) => verify_large(shared, &raw),
+            WorkerTask::CheckBatch(batch) => check_batch(shared, &rules, batch),
+            WorkerTask::Reload(id) => reload(shared, &rules, id),
+            WorkerTask::SendBatch(to, id) => serve::batch(shared, to, id),
+            WorkerTask::SendBlocks(to, branch) => serve::blocks(shared, to, &branch),
+            WorkerTask::EpochChange(to, epoch) => serve::epoch_change(shared, to, epoch),
+        }
+    }
+}
+
+fn verify_large(shared: &Shared, raw: &RawMessage) {
+    let (from, bytes) = (raw.from, raw.bytes.len());
+    match decode_and_verify(raw.kind, &raw.bytes, &shared.committees, &shared.signatures) {
+        Inbound::Batch(batch) => {
+            shared.mempool.offer(shared.committees.key_of(from), bytes, MempoolMsg::Pushed(batch));
+        }
+        Inbound::Message(message) => shared.offer_input(from, bytes, Input::Message { from, message }),
+        Inbound::FutureEpoch => shared.offer_input(from, 0, Input::FutureEpoch(from)),
+        Inbound::Refused(refusal) => drop(reject(shared, raw, &refusal)),
+        _ => {}
+    }
+}
+
+fn check_batch(shared: &Shared, rules: &Rules, batch: Arc<Verified<Batch>>) {
+    let id = batch.get().header.id();
+    let registry = StateRegistry::new(shared);
+    let checker = Checker { rules, registry: &registry, signatures: &Fast };
+    let begin = Instant::now();
+    let checked = checker.check_batch(Verified::clone(&batch));
+    shared.metrics.check.observe(begin.elapsed().as_secs_f64());
+    match checked {
+        Ok(checked) => shared.mempool.send(MempoolMsg::Held(Box::new(checked))),
+        Err(CheckError::Wait(height)) => shared.mempool.send(MempoolMsg::Early(batch, height)),
+        Err(CheckError::Refused(refusal)) => {
+            let (author, epoch) = (batch.get().header.author, batch.get().header.epoch);
+            shared.metrics.refused.with_label_values(&["batch", refusal.code.name()]).inc();
+            tracing::warn!(event = "batch_refused", author = %author, refusal = %refusal);
+            // Its author signed for it; who delivered it may have known no better. Ages and epochs are judged by how far this
+            // node has come: they are nobody's fault.
+            let depends_on_progress = [Code::BatchRegistryAge, Code::BatchEvidenceAge, Code::EpochOther];
+            if !depends_on_progress.contains(&refusal.code)
+                && let Some(author) = shared.committees.link_to(author, epoch)
+            {
+                shared.network.penalize(author);
+            }
+            shared.mempool.send(MempoolMsg::Refused(id));
+        }
+        Err(CheckError::Unreadable(reason)) => shared.halt(reason.0),
+    }
+}
+
+fn reload(shared: &Shared, rules: &Rules, id: BatchId) {
+    let Some(Some(bytes)) = shared.or_halt(shared.payload.batch(&id)) else {
+        return shared.mempool.send(MempoolMsg::Refused(id));
+    };
+    match decode_and_verify(Kind::Batch, &bytes, &shared.committees, &Fast) {
+        Inbound::Batch(batch) => check_batch(shared, rules, batch),
+        _ => shared.mempool.send(MempoolMsg::Refused(id)),
+    }
+}
+
 #[cfg(test)]
 mod tests {
+    use cybermesh_fixtures::keys::Named;
     use cybermesh_keys::sign_statement;
     use cybermesh_proto::agree::HeartbeatStatement;
+    use cybermesh_proto::keys::Algorithm;
     use cybermesh_proto::network::{MessageId, Peer};
-    use cybermesh_proto::peer::Kind;
     use cybermesh_proto::wire::encode_canonical;
     use cybermesh_proto::{DecisionHash, Height, TimeUs, View};
 
@@ -171,6 +283,57 @@ mod tests {
         assert_eq!(*node.network.penalized.lock().unwrap(), [], "the network blames for the verdict");
         raw.gossip_id = None;
         assert_eq!(verify_small(&node.shared, &mut limiter, now, &raw), MessageAcceptance::Reject);
+        assert_eq!(*node.network.penalized.lock().unwrap(), [Peer(2)]);
+    }
+
+    #[test]
+    fn a_flood_of_one_peer_drops_no_vote_and_no_batch_of_others() {
+        let node = TestNode::new();
+        let sink = InboundSink(Arc::clone(&node.shared));
+        let deliver = |from, kind, bytes| {
+            sink.on_event(NetworkEvent::Message(RawMessage {
+                from: Peer(from),
+                kind,
+                bytes: vec![0; bytes],
+                gossip_id: None,
+            }));
+        };
+        (0..10_000).for_each(|_| deliver(1, Kind::SyncRequest, 100));
+        (0..100).for_each(|_| deliver(1, Kind::Batch, 4_000_000));
+        deliver(2, Kind::Vote, 100);
+        deliver(2, Kind::Batch, 100);
+        let messages: Vec<_> = std::iter::from_fn(|| node.shared.verifier.try_take()).take(2).collect();
+        assert!(messages.iter().any(|raw| raw.from == Peer(2)));
+        let mut tasks = std::iter::from_fn(|| node.shared.workers.try_take()).take(2);
+        assert!(tasks.any(|task| matches!(task, WorkerTask::Verify(raw) if raw.from == Peer(2))));
+    }
+
+    #[test]
+    fn gossip_that_finds_no_room_is_judged_all_the_same() {
+        let node = TestNode::new();
+        let sink = InboundSink(Arc::clone(&node.shared));
+        for gossip_id in 0..10_000 {
+            let (bytes, gossip_id) = (vec![0; 100], Some(MessageId(gossip_id)));
+            sink.on_event(NetworkEvent::Message(RawMessage {
+                from: Peer(1),
+                kind: Kind::Heartbeat,
+                bytes,
+                gossip_id,
+            }));
+        }
+        let validations = node.network.validations.lock().unwrap();
+        assert_eq!(validations.len() + node.shared.verifier.depth(), 10_000);
+        assert_eq!(validations.last(), Some(&(MessageId(9_999), MessageAcceptance::Ignore)));
+    }
+
+    #[test]
+    fn who_signed_a_batch_that_does_not_hold_is_blamed_and_nobody_else() {
+        let node = TestNode::new();
+        let rules = Rules::new(&node.shared.genesis);
+        let unregistered = Named::new("stranger", &[Algorithm::Ed25519]);
+        check_batch(&node.shared, &rules, node.batch(2, 1, &node.producer));
+        assert_eq!(*node.network.penalized.lock().unwrap(), []);
+        check_batch(&node.shared, &rules, node.batch(2, 2, &unregistered));
         assert_eq!(*node.network.penalized.lock().unwrap(), [Peer(2)]);
     }
 }

@@ -47,9 +47,9 @@ fn no_batch_is_ordered_twice_while_results_are_written() {
     run(async |cluster| {
         let mut submitting = tokio::task::JoinSet::new();
         for seq in 1..=1000 {
-            let door = cluster.node(usize::try_from(seq % 4).unwrap()).handle().clone();
+            let engine = cluster.node(usize::try_from(seq % 4).unwrap()).handle().clone();
             let event = cluster.event(seq);
-            submitting.spawn(async move { door.submit(CLIENT, ItemKind::Event, event).await.unwrap().id });
+            submitting.spawn(async move { engine.submit(CLIENT, ItemKind::Event, event).await.unwrap().id });
             if seq % 25 == 0 {
                 tokio::task::yield_now().await;
             }
@@ -74,8 +74,8 @@ fn decided_items_that_are_handed_in_again_are_known_and_come_into_no_block() {
         let events: Vec<_> = (1..=50).map(|seq| cluster.event(seq)).collect();
         let mut ids = vec![governed];
         for event in &events {
-            let door = cluster.node(0).handle();
-            ids.push(door.submit(CLIENT, ItemKind::Event, event.clone()).await.unwrap().id);
+            let engine = cluster.node(0).handle();
+            ids.push(engine.submit(CLIENT, ItemKind::Event, event.clone()).await.unwrap().id);
         }
         let state = cluster.node(0).handle().state.clone();
         cluster.until(0, |_| ids.iter().all(|id| !state.positions_of(id).unwrap().is_empty())).await;
@@ -83,17 +83,20 @@ fn decided_items_that_are_handed_in_again_are_known_and_come_into_no_block() {
         // After a start a mempool remembers no decided item, like one that has seen 65,536 others since.
         cluster.stop_node(0);
         cluster.start_node(0);
-        let (door, stranger) = (cluster.node(0).handle().clone(), Submitter::Connection(1));
+        let (engine, other_client) = (cluster.node(0).handle().clone(), Submitter::Connection(1));
         for event in &events {
-            assert!(door.submit(stranger, ItemKind::Event, event.clone()).await.unwrap().known);
+            assert!(engine.submit(other_client, ItemKind::Event, event.clone()).await.unwrap().known);
         }
         assert_eq!(cluster.govern(action()).await, governed);
         let other = cluster.submit(0, 51).await;
-        cluster.until(0, |_| !door.state.positions_of(&other).unwrap().is_empty()).await;
-        assert!(ids.iter().all(|id| door.state.positions_of(id).unwrap().len() == 1), "no copy was decided");
+        cluster.until(0, |_| !engine.state.positions_of(&other).unwrap().is_empty()).await;
+        assert!(
+            ids.iter().all(|id| engine.state.positions_of(id).unwrap().len() == 1),
+            "no copy was decided"
+        );
         let another = cluster.event(1);
         assert_ne!(another, events[0]);
-        let refused = door.submit(stranger, ItemKind::Event, another).await.unwrap_err();
+        let refused = engine.submit(other_client, ItemKind::Event, another).await.unwrap_err();
         assert_eq!(refused.code, Code::EventSeqUsed, "another event in a used place");
     });
 }
@@ -121,13 +124,13 @@ fn one_that_was_away_comes_back_and_catches_up() {
 fn what_a_node_took_in_alone_is_decided_after_its_restart() {
     run(async |cluster| {
         cluster.until(0, |certified| certified.height >= Height::new(1)).await;
-        cluster.cut(0, true);
+        cluster.set_isolated(0, true);
         let id = cluster.submit(0, 1).await;
         let payload = cluster.node(0).handle().payload.clone();
-        cluster.until_that(|| !payload.batches_of(Period(0)).unwrap().is_empty()).await;
+        cluster.poll_until(|| !payload.batches_of(Period(0)).unwrap().is_empty()).await;
         drop(payload);
         cluster.stop_node(0);
-        cluster.cut(0, false);
+        cluster.set_isolated(0, false);
         cluster.start_node(0);
         let state = cluster.node(1).handle().state.clone();
         cluster.until(1, |_| !state.positions_of(&id).unwrap().is_empty()).await;
@@ -138,44 +141,43 @@ fn what_a_node_took_in_alone_is_decided_after_its_restart() {
 fn a_clock_ten_minutes_from_the_others_makes_a_node_not_ready_until_it_is_right() {
     run(async |cluster| {
         let status = cluster.node(0).handle().status.clone();
-        cluster.until_that(|| status.borrow().state == NodeState::Ready).await;
+        cluster.poll_until(|| status.borrow().state == NodeState::Ready).await;
         let then = TimeUs::new(now().get() + 600_000_000);
         // More than f of them: one of them may lie.
         let others = [1, 2].map(|author| (author, cluster.heartbeat(author, then)));
-        let hear = || {
+        let deliver = || {
             for (author, (kind, bytes)) in &others {
-                cluster.say(*author, 0, *kind, bytes);
+                cluster.send_raw(*author, 0, *kind, bytes);
             }
         };
         cluster
-            .until_that(|| {
-                hear();
+            .poll_until(|| {
+                deliver();
                 matches!(&status.borrow().state, NodeState::Waiting(why) if why.contains("clock"))
             })
             .await;
-        cluster.until_that(|| status.borrow().state == NodeState::Ready).await;
+        cluster.poll_until(|| status.borrow().state == NodeState::Ready).await;
     });
 }
 
 #[test]
-#[should_panic(expected = "blames")]
+#[should_panic(expected = "penalizes")]
 fn a_thread_that_panicked_is_heard_of_when_its_engine_stops() {
     run(async |cluster| {
-        cluster.say(0, 3, Kind::Vote, b"no vote");
-        cluster.until_that(|| cluster.penalized()).await;
+        cluster.send_raw(0, 3, Kind::Vote, b"no vote");
+        cluster.poll_until(|| cluster.penalized()).await;
     });
 }
 
 #[test]
 fn who_sees_too_few_others_for_a_decision_is_not_ready_and_says_so() {
     run(async |cluster| {
-        let standing = || cluster.node(0).handle().status.borrow().state.clone();
-        cluster.until_that(|| standing() == NodeState::Ready).await;
+        let state = || cluster.node(0).handle().status.borrow().state.clone();
+        cluster.poll_until(|| state() == NodeState::Ready).await;
         [1, 2].into_iter().for_each(|other| cluster.link(0, other, false));
-        let alone =
-            |standing| matches!(standing, NodeState::Waiting(why) if why.starts_with("sees 2 validators"));
-        cluster.until_that(|| alone(standing())).await;
+        let alone = |state| matches!(state, NodeState::Waiting(why) if why.starts_with("sees 2 validators"));
+        cluster.poll_until(|| alone(state())).await;
         cluster.link(0, 1, true);
-        cluster.until_that(|| standing() == NodeState::Ready).await;
+        cluster.poll_until(|| state() == NodeState::Ready).await;
     });
 }

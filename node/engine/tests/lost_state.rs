@@ -20,26 +20,26 @@ async fn a_lost_state_comes_back_through_an_end_of_an_epoch_and_a_restart_on_the
     let remove = vec!["engine-5".into()];
     cluster.govern(Action::ChangeValidators(ChangeValidators { remove, add: Vec::new() })).await;
     let status = cluster.node(3).handle().status.clone();
-    cluster.until_that(|| status.borrow().epoch == Epoch::new(1)).await;
+    cluster.poll_until(|| status.borrow().epoch == Epoch::new(1)).await;
     let ended = status.borrow().applied;
     let goal = cluster.until(3, |certified| certified.height > ended.next()).await;
 
     cluster.stop_node(3);
     cluster.lose_state(3);
     // Alone it comes as far as its own blocks lead: there it is ended once more, below its certificates and epoch changes.
-    cluster.cut(3, true);
+    cluster.set_isolated(3, true);
     cluster.start_node(3);
     let status = cluster.node(3).handle().status.clone();
-    cluster.until_that(|| status.borrow().applied > Height::new(1)).await;
+    cluster.poll_until(|| status.borrow().applied > Height::new(1)).await;
     assert!(status.borrow().applied < ended);
     cluster.stop_node(3);
-    cluster.cut(3, false);
+    cluster.set_isolated(3, false);
     cluster.start_node(3);
 
     cluster.until(3, |certified| certified.height >= goal.height).await;
     let result = |index: usize| cluster.node(index).handle().state.decision(goal.height).unwrap();
     assert_eq!(result(3), result(0));
-    cluster.until_that(|| !cluster.lacks(3)).await;
+    cluster.poll_until(|| !cluster.is_recovering(3)).await;
     cluster.stop();
 }
 
@@ -60,7 +60,7 @@ async fn an_older_copy_of_the_payload_is_refused_until_the_state_is_made_anew() 
     cluster.lose_state(3);
     cluster.start_node(3);
     cluster.until(3, |certified| certified.height >= goal.height).await;
-    cluster.until_that(|| !cluster.lacks(3)).await;
+    cluster.poll_until(|| !cluster.is_recovering(3)).await;
     cluster.stop();
 }
 
@@ -69,13 +69,15 @@ async fn after_all_validators_were_replaced_a_node_that_knows_none_of_the_new_on
     let mut cluster = Cluster::start_with(4, 5);
     (4..8).for_each(|index| cluster.start_node(index));
     cluster.submit(0, 1).await;
-    let (remove, add) =
-        ((1..=4).map(|number| format!("engine-{number}")), (4..8).map(|index| cluster.joins(index)));
+    let (remove, add) = (
+        (1..=4).map(|number| format!("engine-{number}")),
+        (4..8).map(|index| cluster.validator_entry(index)),
+    );
     let change = ChangeValidators { remove: remove.collect(), add: add.collect() };
     cluster.govern(Action::ChangeValidators(change)).await;
     for index in 4..8 {
         let status = cluster.node(index).handle().status.clone();
-        cluster.until_that(|| status.borrow().epoch == Epoch::new(1)).await;
+        cluster.poll_until(|| status.borrow().epoch == Epoch::new(1)).await;
     }
     (0..4).for_each(|index| cluster.stop_node(index));
     cluster.submit(4, 2).await;

@@ -14,7 +14,7 @@ use cybermesh_proto::agree::{Batch, Block};
 use cybermesh_proto::wire::Verified;
 
 use super::MempoolTask;
-use crate::payload_writer::PayloadWrite;
+use crate::messages::PayloadWrite;
 
 /// 256 batches are wanted at once; the executor asks for those of its next block by itself.
 const WANTS_MAX: usize = 256;

@@ -13,10 +13,8 @@ use cybermesh_proto::wire::{Verified, encode_canonical};
 use cybermesh_proto::{BatchId, BlockId, Height, ValidatorIndex};
 
 use super::{MempoolTask, lag};
-use crate::apply::ApplyMsg;
 use crate::clock;
-use crate::payload_writer::PayloadWrite;
-use crate::verifier::WorkerTask;
+use crate::messages::{ApplyMsg, PayloadWrite, WorkerTask};
 
 /// 300 ms until somebody else is asked for a batch, twice as long before each further one, up to 4.8 s: what was asked for may
 /// wait to be opened here.

@@ -15,10 +15,9 @@ use cybermesh_proto::wire::encode_canonical;
 use super::{MempoolTask, TICK};
 use crate::admission::refuse;
 use crate::clock;
-use crate::handle::{Admitted, Dropped};
-use crate::payload_writer::PayloadWrite;
+use crate::handle::{Admitted, Answer, Dropped};
+use crate::messages::PayloadWrite;
 use crate::registry::StateRegistry;
-use crate::submissions::Answer;
 
 impl MempoolTask {
     pub(super) fn admit(&mut self, items: Vec<(CheckedItem, Answer)>) {

@@ -13,8 +13,7 @@ use cybermesh_proto::wire::encode_canonical;
 use cybermesh_state::Payload;
 
 use super::*;
-use crate::apply::ApplyMsg;
-use crate::payload_writer::PayloadWrite;
+use crate::messages::{ApplyMsg, PayloadWrite};
 use crate::registry::StateRegistry;
 use crate::test_node::TestNode;
 

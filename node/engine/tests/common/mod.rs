@@ -29,36 +29,36 @@ use cybermesh_state::{InitialState, InstanceId, MemoryBudget, Owner, PayloadStor
 use tempfile::TempDir;
 
 /// 60 s for anything to happen: it only ever reports a hang.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The default submitter of the tests.
 pub const CLIENT: Submitter = Submitter::Connection(0);
 
 /// Who is where, and who is cut off.
 #[derive(Default)]
-pub struct Hub {
-    ears: RwLock<Vec<Option<InboundSink>>>,
+pub struct Switch {
+    sinks: RwLock<Vec<Option<InboundSink>>>,
     keys: Vec<Fixed<32>>,
-    cut: Mutex<BTreeSet<usize>>,
+    isolated: Mutex<BTreeSet<usize>>,
     /// Somebody was blamed, and the thread that did so has panicked.
     penalized: AtomicBool,
 }
 
 /// One node's side of the hub.
-struct Wire {
-    hub: Arc<Hub>,
+struct SwitchPort {
+    switch: Arc<Switch>,
     me: usize,
 }
 
-impl Hub {
+impl Switch {
     fn deliver(&self, from: usize, to: usize, kind: Kind, bytes: &Arc<[u8]>) {
-        let cut = self.cut.lock().unwrap();
-        if from == to || cut.contains(&from) || cut.contains(&to) {
+        let isolated = self.isolated.lock().unwrap();
+        if from == to || isolated.contains(&from) || isolated.contains(&to) {
             return;
         }
-        drop(cut);
+        drop(isolated);
         assert!(bytes.len() <= kind.bytes_max(), "{} bytes of {}", bytes.len(), kind.name());
-        if let Some(Some(ear)) = self.ears.read().unwrap().get(to) {
+        if let Some(Some(ear)) = self.sinks.read().unwrap().get(to) {
             let from = Peer(u32::try_from(from).unwrap());
             ear.on_event(NetworkEvent::Message(RawMessage {
                 from,
@@ -70,15 +70,15 @@ impl Hub {
     }
 }
 
-impl Network for Wire {
+impl Network for SwitchPort {
     fn send(&self, to: Destination, kind: Kind, bytes: Arc<[u8]>) {
-        let n = self.hub.keys.len();
+        let n = self.switch.keys.len();
         match to {
-            Destination::All => (0..n).for_each(|to| self.hub.deliver(self.me, to, kind, &bytes)),
-            Destination::Peer(peer) => self.hub.deliver(self.me, peer.0 as usize, kind, &bytes),
+            Destination::All => (0..n).for_each(|to| self.switch.deliver(self.me, to, kind, &bytes)),
+            Destination::Peer(peer) => self.switch.deliver(self.me, peer.0 as usize, kind, &bytes),
             Destination::Member(key) => {
-                let found = self.hub.keys.iter().position(|one| *one == key);
-                found.into_iter().for_each(|to| self.hub.deliver(self.me, to, kind, &bytes));
+                let found = self.switch.keys.iter().position(|one| *one == key);
+                found.into_iter().for_each(|to| self.switch.deliver(self.me, to, kind, &bytes));
             }
         }
     }
@@ -88,8 +88,8 @@ impl Network for Wire {
     fn set_members(&self, _: Vec<Validator>) {}
 
     fn penalize(&self, peer: Peer) {
-        self.hub.penalized.store(true, Ordering::Release);
-        panic!("node {} blames {peer:?}", self.me);
+        self.switch.penalized.store(true, Ordering::Release);
+        panic!("node {} penalizes {peer:?}", self.me);
     }
 }
 
@@ -101,7 +101,7 @@ pub struct Cluster {
     members: Vec<Member>,
     /// Who lost a store, until it holds everything again.
     lost: Vec<Arc<AtomicBool>>,
-    hub: Arc<Hub>,
+    switch: Arc<Switch>,
     folder: TempDir,
 }
 
@@ -121,8 +121,8 @@ impl Cluster {
     }
 
     /// The same, with places for further ones that are no validators at first, and not started.
-    pub fn start_with(n: usize, further: usize) -> Self {
-        let members = cluster::members("engine", n + further);
+    pub fn start_with(n: usize, spare: usize) -> Self {
+        let members = cluster::members("engine", n + spare);
         let producer = Named::new("detector", &[Algorithm::Ed25519, Algorithm::MlDsa44]);
         let mut genesis = cluster::genesis(&members[..n], Scheme::Hybrid, &[(producer.bundle(), "detector")]);
         genesis.time_us = now();
@@ -130,8 +130,9 @@ impl Cluster {
         genesis.topics = Default::default();
         let genesis = Arc::new(TrustedGenesis::own(genesis, &Fast).unwrap());
         let keys = members.iter().map(|member| member.entry.libp2p).collect();
-        let all = n + further;
-        let hub = Hub { ears: RwLock::new((0..all).map(|_| None).collect()), keys, ..Hub::default() };
+        let all = n + spare;
+        let switch =
+            Switch { sinks: RwLock::new((0..all).map(|_| None).collect()), keys, ..Switch::default() };
         let folder = TempDir::new().unwrap();
         let mut cluster = Self {
             genesis,
@@ -139,7 +140,7 @@ impl Cluster {
             nodes: (0..all).map(|_| None).collect(),
             members,
             lost: (0..all).map(|_| Arc::default()).collect(),
-            hub: Arc::new(hub),
+            switch: Arc::new(switch),
             folder,
         };
         (0..all).for_each(|index| cluster.make_home(index));
@@ -180,7 +181,7 @@ impl Cluster {
     }
 
     /// Whether a node still lacks something that it lost.
-    pub fn lacks(&self, index: usize) -> bool {
+    pub fn is_recovering(&self, index: usize) -> bool {
         self.lost[index].load(Ordering::Acquire)
     }
 
@@ -221,21 +222,21 @@ impl Cluster {
                 ..Config::default()
             },
             record: RecordFile::open(&open("safety"), &owner).unwrap(),
-            lost_store: self.lacks(index),
+            lost_store: self.is_recovering(index),
             on_recovered: Box::new(move || {
                 lost.store(false, Ordering::Release);
                 Ok(())
             }),
             payload: PayloadStore::open(&open("payload"), &owner, &memory()).unwrap(),
             state: StateStore::open(&open("state"), &owner, &memory(), &[]).unwrap(),
-            network: Arc::new(Wire { hub: Arc::clone(&self.hub), me: index }),
+            network: Arc::new(SwitchPort { switch: Arc::clone(&self.switch), me: index }),
             workers: 1,
             metrics: prometheus::Registry::new(),
         })?;
-        self.hub.ears.write().unwrap()[index] = Some(engine.inbound_sink());
+        self.switch.sinks.write().unwrap()[index] = Some(engine.inbound_sink());
         for other in 0..self.members.len() {
             let link =
-                |at: usize| NetworkEvent::Connected(Peer(u32::try_from(at).unwrap()), self.hub.keys[at]);
+                |at: usize| NetworkEvent::Connected(Peer(u32::try_from(at).unwrap()), self.switch.keys[at]);
             if let Some(there) = &self.nodes[other] {
                 there.inbound_sink().on_event(link(index));
                 engine.inbound_sink().on_event(link(other));
@@ -247,22 +248,22 @@ impl Cluster {
 
     /// Ends a node; its disk stays.
     pub fn stop_node(&mut self, index: usize) {
-        self.hub.ears.write().unwrap()[index] = None;
+        self.switch.sinks.write().unwrap()[index] = None;
         self.nodes[index].take().unwrap().stop();
     }
 
     /// Cuts a node off, or lets it back.
-    pub fn cut(&self, index: usize, off: bool) {
-        let mut cut = self.hub.cut.lock().unwrap();
+    pub fn set_isolated(&self, index: usize, off: bool) {
+        let mut isolated = self.switch.isolated.lock().unwrap();
         if off {
-            cut.insert(index)
+            isolated.insert(index)
         } else {
-            cut.remove(&index)
+            isolated.remove(&index)
         };
     }
 
     /// The entry of a joining member in a change of validators.
-    pub fn joins(&self, index: usize) -> Vec<u8> {
+    pub fn validator_entry(&self, index: usize) -> Vec<u8> {
         encode_canonical(&self.members[index].entry)
     }
 
@@ -270,7 +271,7 @@ impl Cluster {
     pub fn link(&self, at: usize, other: usize, there: bool) {
         let peer = Peer(u32::try_from(other).unwrap());
         let change = if there {
-            NetworkEvent::Connected(peer, self.hub.keys[other])
+            NetworkEvent::Connected(peer, self.switch.keys[other])
         } else {
             NetworkEvent::Disconnected(peer)
         };
@@ -278,8 +279,8 @@ impl Cluster {
     }
 
     /// One node says something to another, whatever it is.
-    pub fn say(&self, from: usize, to: usize, kind: Kind, bytes: &[u8]) {
-        self.hub.deliver(from, to, kind, &bytes.into());
+    pub fn send_raw(&self, from: usize, to: usize, kind: Kind, bytes: &[u8]) {
+        self.switch.deliver(from, to, kind, &bytes.into());
     }
 
     /// A sign of life that a node could give at this time.
@@ -299,7 +300,7 @@ impl Cluster {
 
     /// Whether some node has blamed another.
     pub fn penalized(&self) -> bool {
-        self.hub.penalized.load(Ordering::Acquire)
+        self.switch.penalized.load(Ordering::Acquire)
     }
 
     pub fn node(&self, index: usize) -> &Engine {
@@ -315,8 +316,8 @@ impl Cluster {
 
     /// Submits an event at a node; its identity.
     pub async fn submit(&self, index: usize, seq: u64) -> cybermesh_proto::ItemId {
-        let door = self.node(index).handle().clone();
-        door.submit(CLIENT, ItemKind::Event, self.event(seq)).await.unwrap().id
+        let engine = self.node(index).handle().clone();
+        engine.submit(CLIENT, ItemKind::Event, self.event(seq)).await.unwrap().id
     }
 
     /// Hands in what two of three administrators agree to.
@@ -333,23 +334,27 @@ impl Cluster {
     }
 
     /// Waits until a node has certified something that holds.
-    pub async fn until(&self, index: usize, mut holds: impl FnMut(&CertifiedHead) -> bool) -> CertifiedHead {
+    pub async fn until(
+        &self,
+        index: usize,
+        mut condition: impl FnMut(&CertifiedHead) -> bool,
+    ) -> CertifiedHead {
         let mut certified = self.node(index).handle().certified.clone();
-        let waited = tokio::time::timeout(PATIENCE, certified.wait_for(|one| holds(one))).await;
+        let waited = tokio::time::timeout(TIMEOUT, certified.wait_for(|one| condition(one))).await;
         *waited
             .unwrap_or_else(|_| panic!("node {index} hangs: {:?}", self.node(index).handle().status.borrow()))
             .unwrap()
     }
 
     /// Waits until something holds that nobody tells.
-    pub async fn until_that(&self, mut holds: impl FnMut() -> bool) {
-        let mut looks = tokio::time::interval(Duration::from_millis(5));
-        let looking = async {
-            while !holds() {
-                looks.tick().await;
+    pub async fn poll_until(&self, mut condition: impl FnMut() -> bool) {
+        let mut ticks = tokio::time::interval(Duration::from_millis(5));
+        let polling = async {
+            while !condition() {
+                ticks.tick().await;
             }
         };
-        tokio::time::timeout(PATIENCE, looking).await.unwrap();
+        tokio::time::timeout(TIMEOUT, polling).await.unwrap();
     }
 
     /// Ends all that run.

@@ -54,7 +54,7 @@ impl Waiting {
     fn evict(&mut self) {
         let mut places = BTreeMap::new();
         for (_, place) in &self.0 {
-            *places.entry(*address_range).or_insert(0_usize) += 1;
+            *places.entry(*place).or_insert(0_usize) += 1;
         }
         let most = places.values().copied().max();
         // Of several that are equally busy, the one with the oldest connection.
