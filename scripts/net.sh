@@ -27,7 +27,7 @@ begin_chain() { # begin_chain <command…>
 ready() {
     local until=$((SECONDS + 300)) node
     for node in node-1 node-2 node-3 node-4; do
-        until { health "$node" && log "$node" | grep '"event":"reads"'; } >/dev/null 2>&1; do
+        until { health "$node" && log "$node" | grep '"event":"inbound_started"'; } >/dev/null 2>&1; do
             [ "$SECONDS" -lt "$until" ] || { log "$node" | tail -n 5; return 1; }
             sleep 0.2
         done

@@ -97,7 +97,9 @@ impl Fixture {
 
     /// Writes records about addresses, every tenth of them about nothing.
     fn write(&self, count: usize) {
-        let (writer, started, mut delivered) = (Sender::new(&self.connection).unwrap(), Instant::now(), 0);
+        let writer = Sender::new(&self.connection).unwrap();
+        let started = Instant::now();
+        let mut delivered = 0;
         for number in 0..count {
             let name = if number.is_multiple_of(10) { "no" } else { "ip" };
             let value = format!(r#"{{"{name}":"10.0.{}.{}"}}"#, number / 250, number % 250).into_bytes();
@@ -138,9 +140,10 @@ impl Fixture {
 
     /// The events by stream and number, and how many copies of them there are.
     fn events(&self, committed_only: bool) -> (BTreeMap<(u32, u64), BTreeSet<ItemId>>, usize) {
-        let (mut events, mut copies) = (BTreeMap::<_, BTreeSet<_>>::new(), 0);
+        let mut events = BTreeMap::<_, BTreeSet<_>>::new();
+        let mut copies = 0;
         for record in self.read("ai.anomalies.v1", 2, committed_only) {
-            let claim = event_meta(&record).unwrap();
+            let meta = event_meta(&record).unwrap();
             if event_meta.producer == self.account.kid() {
                 events.entry((event_meta.stream, event_meta.seq)).or_default().insert(event_meta.id);
                 copies += 1;
@@ -177,7 +180,9 @@ fn failing_gateways_produce_one_event_or_dead_letter_per_record() {
     let mut signers =
         [TestSigner::new(&fixture.account, 60, fails), TestSigner::new(&fixture.account, 170, fails)];
     let mut members = [None, None];
-    let (mut failures, started, mut last_check) = (0, Instant::now(), Instant::now());
+    let mut failures = 0;
+    let started = Instant::now();
+    let mut last_check = Instant::now();
     while last_check.elapsed() < Duration::from_secs(1) || fixture.events(true).0.len() < 1350 {
         if last_check.elapsed() > Duration::from_secs(1) {
             last_check = Instant::now();
@@ -201,8 +206,10 @@ fn gateway_paused_through_rebalance_commits_nothing() {
     let fixture = Fixture::new("sleeps");
     fixture.write(300);
     let others = || {
-        let (mut signer, started) = (TestSigner::new(&fixture.account, 0, || Ok(())), Instant::now());
-        let (mut member, mut last_check) = (fixture.member("awake").unwrap(), Instant::now());
+        let mut signer = TestSigner::new(&fixture.account, 0, || Ok(()));
+        let started = Instant::now();
+        let mut member = fixture.member("awake").unwrap();
+        let mut last_check = Instant::now();
         while last_check.elapsed() < Duration::from_secs(1) || fixture.events(true).0.len() < 270 {
             if last_check.elapsed() > Duration::from_secs(1) {
                 last_check = Instant::now();
@@ -213,7 +220,8 @@ fn gateway_paused_through_rebalance_commits_nothing() {
         Ok(())
     };
     let mut paused = TestSigner::new(&fixture.account, 5, others);
-    let (mut member, started) = (fixture.member("asleep").unwrap(), Instant::now());
+    let mut member = fixture.member("asleep").unwrap();
+    let started = Instant::now();
     let error = loop {
         match member.poll(&mut paused) {
             Ok(again) => member = again,

@@ -46,7 +46,8 @@ fn create(topics: &[(String, u32)]) {
 fn make(new: &[NewTopic<'_>], topics: &[(String, i32)]) {
     let made = futures::executor::block_on(admin().create_topics(new, &AdminOptions::new())).unwrap();
     // A busy broker says that it took too long, and makes them all the same; an idle one says so before it serves them.
-    let (reader, started) = (Reader::new(&connection(), "check", false).unwrap(), Instant::now());
+    let reader = Reader::new(&connection(), "check", false).unwrap();
+    let started = Instant::now();
     for (topic, count) in topics {
         let tps = (0..u32::try_from(*count).unwrap())
             .map(|partition| TopicPartition { topic: topic.clone(), partition });
@@ -83,7 +84,8 @@ fn missing_topics_are_created_and_unsafe_settings_are_reported() {
 fn read_all(reader: &Reader, tp: &TopicPartition) -> Vec<Record> {
     let (low, high) = reader.watermarks(tp).unwrap();
     reader.assign(tp, low).unwrap();
-    let (mut records, started) = (Vec::new(), Instant::now());
+    let mut records = Vec::new();
+    let started = Instant::now();
     while high > low && reader.positions().unwrap().get(tp).is_none_or(|next| *next < high) {
         assert!(started.elapsed() < TIMEOUT, "{tp:?} is not read to its end");
         if let Polled::Record(_, record) = reader.poll(Duration::from_millis(100)).unwrap() {
@@ -109,7 +111,8 @@ fn alternating_publishers_write_each_record_once_in_order() {
         Relay::new(connection(), "cybermesh-publisher", name, follower, &BTreeMap::new()).unwrap()
     };
     let mut relays = [relay("cybermesh-1"), relay("cybermesh-2")];
-    let (started, mut number) = (Instant::now(), 0);
+    let started = Instant::now();
+    let mut number = 0;
     loop {
         number += 1;
         if number <= 12 {
@@ -176,7 +179,8 @@ fn positions_advance_over_final_records_and_recreated_topic_is_detected() {
             let headers = vec![("traceparent".to_owned(), Some(vec![b'0'; 55]))];
             writer.send(TOPIC, &Record { key, value: Some(value), headers, ..Record::default() }, 0).unwrap();
         }
-        let (started, mut delivered) = (Instant::now(), 0);
+        let started = Instant::now();
+        let mut delivered = 0;
         while delivered < count {
             delivered += writer.delivery_reports().len() as u64;
             assert!(started.elapsed() < TIMEOUT);
@@ -219,7 +223,8 @@ fn positions_advance_over_final_records_and_recreated_topic_is_detected() {
 fn scan_reads_all_records_and_purge_deletes_old_ones() {
     let topic = "old.dlq".to_owned();
     create(&[(topic.clone(), 2)]);
-    let (writer, started) = (Sender::new(&connection()).unwrap(), Instant::now());
+    let writer = Sender::new(&connection()).unwrap();
+    let started = Instant::now();
     let mut delivered = 0;
     for number in 0..500_usize {
         let key = Some(number.to_be_bytes().to_vec());
@@ -230,7 +235,8 @@ fn scan_reads_all_records_and_purge_deletes_old_ones() {
         assert!(started.elapsed() < TIMEOUT);
     }
     let all = || {
-        let (mut records, topics) = (Vec::new(), [topic.clone(), "missing".to_owned()]);
+        let mut records = Vec::new();
+        let topics = [topic.clone(), "missing".to_owned()];
         scan(&connection(), &topics, |tp, record| records.push((tp.clone(), record))).unwrap();
         records
     };
@@ -247,7 +253,9 @@ fn scan_reads_all_records_and_purge_deletes_old_ones() {
 
 /// Writes so many records of so many bytes that are no events, and waits until they stand.
 fn write_noise(topic: &str, count: usize, bytes: usize) {
-    let (writer, started, mut delivered) = (Sender::new(&connection()).unwrap(), Instant::now(), 0);
+    let writer = Sender::new(&connection()).unwrap();
+    let started = Instant::now();
+    let mut delivered = 0;
     for number in 0..count {
         writer.send(topic, &Record { value: Some(vec![7; bytes]), ..Record::default() }, number).unwrap();
     }
@@ -281,7 +289,8 @@ fn expired_records_are_reported_and_reading_continues() {
     // While the node is down: its position lies before the log.
     write_noise(&tp.topic, 10, 100);
     expire(&tp, 15);
-    let (mut reads, begin) = (sources(), node.positions.clone());
+    let mut reads = sources();
+    let begin = node.positions.clone();
     node.read_on(&mut reads, &begin, &at(20));
     assert_eq!(node.anomalies.pop_first().as_deref(), Some("Expired { from: 10, to: 15 }"));
 

@@ -21,18 +21,18 @@ fn id(content: u8) -> ItemId {
     ItemId(Digest::new([content; 32]))
 }
 
-fn claim(content: u8) -> Result<EventMeta, Refusal> {
+fn meta(content: u8) -> Result<EventMeta, Refusal> {
     let producer = Kid(Digest::new([content % 3; 32]));
     Ok(EventMeta { id: id(content), producer, stream: 0, seq: content.into(), created_at_ms: 0 })
 }
 
 fn read(offset: u64, content: u8, rank: usize) -> Input {
-    Input::Read { record: record(offset, content), claim: claim(content), decided: false, rank }
+    Input::Read { record: record(offset, content), meta: meta(content), decided: false, rank }
 }
 
 fn junk(offset: u64, content: u8, rank: usize) -> Input {
     let refusal = Refusal::new(Code::EventUnsigned, "");
-    Input::Read { record: record(offset, content), claim: Err(refusal), decided: false, rank }
+    Input::Read { record: record(offset, content), meta: Err(refusal), decided: false, rank }
 }
 
 fn refused(content: u8, code: Code) -> Input {
@@ -130,7 +130,9 @@ proptest! {
         let mut partition = PartitionState::new(NARROW);
         let mut in_flight = 0;
         let mut list: BTreeMap<u64, ModelRecord> = BTreeMap::new();
-        let (mut now, mut next, mut position) = (0, 0, None);
+let mut now = 0;
+let mut next = 0;
+let mut position = None;
         for action in actions {
             let effects = match action {
                 Action::Read { content, junk: is_junk, hole, rank } => {

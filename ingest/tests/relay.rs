@@ -79,7 +79,8 @@ impl Simulation {
         if self.paused_until[index] > now {
             return;
         }
-        let (chain, node) = (&self.chain, &mut self.nodes[index]);
+        let chain = &self.chain;
+        let node = &mut self.nodes[index];
         // Who has slept acts on what it knew before it hears of anything new.
         if chain.height() > node.seen && self.rng.once_in(2) {
             node.apply(chain);
@@ -180,7 +181,8 @@ fn consume(run: &Simulation) -> (BTreeMap<Partition, Vec<u64>>, u64) {
     let from = topics.partitions().map(|one| (one, Some(0)));
     let followed = Followed::new(run.chain.world.trusted.clone());
     let mut records = Records::new(topics.clone(), followed, from, 100_000);
-    let (mut applied, mut filled) = (BTreeMap::<_, Vec<_>>::new(), 0);
+    let mut applied = BTreeMap::<_, Vec<_>>::new();
+    let mut filled = 0;
     let own = [topics.epochs(), topics.commits()];
     for partition in own.into_iter().chain(topics.partitions().filter(|one| !own.contains(one))) {
         for (offset, value) in run.bus.read(partition, 0, usize::MAX).0 {

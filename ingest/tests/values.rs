@@ -43,8 +43,8 @@ fn a_signed_event_is_found_in_every_shape() {
     for (shape, value) in shapes {
         let record = record(value);
         assert_eq!(signed_event(&record).unwrap(), event, "{shape}");
-        let claim = event_meta(&record).unwrap();
-        assert_eq!((claim.stream, claim.seq), (3, 7), "{shape}");
+        let meta = event_meta(&record).unwrap();
+        assert_eq!((meta.stream, meta.seq), (3, 7), "{shape}");
     }
 }
 

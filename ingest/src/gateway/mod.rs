@@ -8,18 +8,14 @@
 //! **Promises**: a record gives the same event whenever it is read again, and no two records give events of one number. For that
 //! a partition has a stream of its own, and the next number is kept with the offset that it belongs to ([`Checkpoint`]).
 
-mod checkpoint;
-mod document;
 mod mapping;
 mod rule;
 mod settings;
 mod stream;
 
-pub use checkpoint::{
-    Checkpoint, Origin, ResumePoint, StartAt, TRANSACTION_RECORDS_MAX, Watermarks, resume_point,
-};
-pub use document::Format;
-pub use mapping::{Field, Mapping};
+pub use mapping::{Field, Format, Mapping};
 pub use rule::Rule;
 pub use settings::{STREAMS_MAX, Settings, Source};
-pub use stream::Stream;
+pub use stream::{
+    Checkpoint, Origin, ResumePoint, StartAt, Stream, TRANSACTION_RECORDS_MAX, Watermarks, resume_point,
+};

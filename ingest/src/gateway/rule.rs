@@ -62,9 +62,9 @@ impl Rule {
     pub(super) fn validation_error(&self) -> Option<String> {
         let Self::Lookup(lookup) = self else { return None };
         let pointers = lookup.at.list();
-        let wrong = pointers.iter().find(|one| !one.is_empty() && !one.starts_with('/'));
+        let wrong = pointers.iter().find(|pointer| !pointer.is_empty() && !pointer.starts_with('/'));
         let none = || pointers.is_empty().then(|| "names no place".to_owned());
-        wrong.map(|one| format!("has {one}, which does not begin with /")).or_else(none)
+        wrong.map(|pointer| format!("has {pointer}, which does not begin with /")).or_else(none)
     }
 }
 
@@ -80,7 +80,7 @@ impl Literal {
 impl Pointers {
     fn list(&self) -> &[String] {
         match self {
-            Self::One(one) => std::slice::from_ref(one),
+            Self::One(pointer) => std::slice::from_ref(pointer),
             Self::Several(several) => several,
         }
     }

@@ -79,14 +79,15 @@ impl Settings {
     /// Reads the text of a file.
     pub fn parse(text: &str) -> Result<Self, Refusal> {
         let file: File = toml::from_str(text).map_err(|error| invalid(error.to_string().trim_end()))?;
-        let (network, tenant) = (file.network.as_str(), file.tenant.as_str());
+        let network = file.network.as_str();
+        let tenant = file.tenant.as_str();
         let sources = file.source.into_iter().map(|table| source(table, (network, tenant)));
         let sources = sources.collect::<Result<Vec<_>, _>>()?;
         if sources.is_empty() {
             return Err(invalid("there is no [[source]]"));
         }
-        let topics: BTreeSet<_> = sources.iter().map(|one| &one.topic).collect();
-        let numbers: BTreeSet<_> = sources.iter().map(|one| one.number).collect();
+        let topics: BTreeSet<_> = sources.iter().map(|source| &source.topic).collect();
+        let numbers: BTreeSet<_> = sources.iter().map(|source| source.number).collect();
         if topics.len().min(numbers.len()) < sources.len() {
             return Err(invalid("two sources have one topic or one number"));
         }
@@ -96,7 +97,7 @@ impl Settings {
     /// The source of a topic.
     #[must_use]
     pub fn source(&self, topic: &str) -> Option<&Source> {
-        self.sources.iter().find(|one| one.topic == topic)
+        self.sources.iter().find(|source| source.topic == topic)
     }
 }
 

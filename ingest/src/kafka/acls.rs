@@ -23,7 +23,8 @@ pub fn missing_acls(
     // The end of a log is an answer, too, and nobody waits for more.
     let consumer: BaseConsumer =
         config.set("enable.partition.eof", "true").set("fetch.wait.max.ms", "1").create()?;
-    let (mut missing, mut group_allowed) = (Vec::new(), true);
+    let mut missing = Vec::new();
+    let mut group_allowed = true;
     for topic in topics {
         if !may_read(&consumer, topic, &mut group_allowed)? {
             missing.push(grant_hint("Read", "topic", topic));
@@ -73,7 +74,7 @@ fn may_read(consumer: &BaseConsumer, topic: &str, group_allowed: &mut bool) -> R
         Err(Error::MetadataFetch(RDKafkaErrorCode::TopicAuthorizationFailed)) => return Ok(false),
         found => found?,
     };
-    let mut errors = found.topics().iter().filter_map(|one| one.error()).map(RDKafkaErrorCode::from);
+    let mut errors = found.topics().iter().filter_map(|entry| entry.error()).map(RDKafkaErrorCode::from);
     if let Some(error) = errors.next() {
         return Ok(error != RDKafkaErrorCode::TopicAuthorizationFailed);
     }

@@ -3,10 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use cybermesh_verify::{Partition, Records, Topics};
+use cybermesh_proto::genesis::TrustedGenesis;
+use cybermesh_proto::keys::SignatureCheck;
+use cybermesh_proto::message::pb::control::v1::EventRecord;
+use cybermesh_proto::message::record_from_bytes;
+use cybermesh_proto::{Code, Digest, ItemId};
+use cybermesh_verify::{Followed, Partition, Read, Records, Topics};
+use prost::Message as _;
 
-use super::reader::{Polled, Reader, TopicPartition};
-use super::{Connection, KafkaError};
+use super::reader::{Polled, Reader};
+use super::{Connection, KafkaError, TopicPartition};
 
 /// 256 records are judged together; nobody waits for more of them.
 const POLL_RECORDS_MAX: usize = 256;
@@ -47,7 +53,8 @@ impl ControlReader {
             reader.assign(&tp, next)?;
             start_offsets.insert(tp, next);
         }
-        let (topics, paused) = (topics.clone(), BTreeSet::new());
+        let topics = topics.clone();
+        let paused = BTreeSet::new();
         Ok(Self {
             topics,
             reader,
@@ -98,7 +105,8 @@ impl ControlReader {
                 self.paused.insert((partition, tp));
             }
         }
-        let (commits, epochs) = (self.topics.commits(), self.topics.epochs());
+        let commits = self.topics.commits();
+        let epochs = self.topics.epochs();
         let Some(ends) = self.proof_horizon.take() else {
             if records.asks() {
                 self.proof_horizon = Some(self.high_watermarks([commits, epochs])?);
@@ -109,14 +117,16 @@ impl ControlReader {
             records.settle();
             return Ok(true);
         }
-        let of_epochs = ends.iter().filter(|(one, _)| **one == epochs).map(|(one, end)| (*one, *end));
+        let of_epochs = ends.iter().filter(|(part, _)| **part == epochs).map(|(part, end)| (*part, *end));
         let knows_epochs = self.has_read(&of_epochs.collect())?;
         if knows_epochs {
             records.settle_commits();
         }
         // So many made-up ones stand there that their end is not read before those behind the first are asked about, too.
         let is_full = knows_epochs && !records.has_room(commits);
-        self.proof_horizon = (!is_full).then_some(ends);
+        if !is_full {
+            self.proof_horizon = Some(ends);
+        }
         Ok(false)
     }
 
@@ -139,7 +149,8 @@ impl ControlReader {
         &self,
         partitions: impl IntoIterator<Item = Partition>,
     ) -> Result<BTreeMap<Partition, u64>, KafkaError> {
-        let end = |one| Ok((one, self.watermark_reader.watermarks(&topic_partition(&self.topics, one))?.1));
+        let end =
+            |part| Ok((part, self.watermark_reader.watermarks(&topic_partition(&self.topics, part))?.1));
         partitions.into_iter().map(end).collect()
     }
 
@@ -156,4 +167,53 @@ impl ControlReader {
 
 fn topic_partition(topics: &Topics, partition: Partition) -> TopicPartition {
     TopicPartition { topic: topics.name(partition.topic).to_owned(), partition: partition.number }
+}
+
+/// Reads every outbound topic from its first record on, and forgets no height.
+pub struct VerifyingConsumer {
+    reader: ControlReader,
+    records: Records,
+}
+
+impl VerifyingConsumer {
+    /// A consumer that has read nothing. `group` is shown by tools.
+    pub fn new(
+        connection: &Connection,
+        group: &str,
+        genesis: TrustedGenesis,
+        topics: Topics,
+    ) -> Result<Self, KafkaError> {
+        let reader = ControlReader::new(connection, group, &topics, |_| None)?;
+        let from: Vec<_> = topics.partitions().map(|part| (part, Some(0))).collect();
+        Ok(Self { reader, records: Records::new(topics, Followed::new(genesis), from, usize::MAX) })
+    }
+
+    /// Reads for so long, and says what became of each record.
+    pub fn read(&mut self, wait: Duration, signatures: &dyn SignatureCheck) -> Result<Vec<Read>, KafkaError> {
+        let started = Instant::now();
+        let mut read = Vec::new();
+        while started.elapsed() < wait {
+            self.reader.poll_into(&mut self.records)?;
+            read.extend(self.records.judge(signatures));
+            if self.reader.expire_unproven(&mut self.records)? {
+                read.extend(self.records.judge(signatures));
+            }
+        }
+        Ok(read)
+    }
+
+    /// What was read, and by which rule.
+    #[must_use]
+    pub const fn records(&self) -> &Records {
+        &self.records
+    }
+}
+
+/// Which event a record of `control.events.v1` tells of, and what that ended with.
+#[must_use]
+pub fn outcome(record: &[u8]) -> Option<(ItemId, Code)> {
+    let leaf = record_from_bytes(record).ok()?.leaf?;
+    let event = EventRecord::decode(leaf.value.as_slice()).ok()?;
+    let code = u16::try_from(event.outcome).ok().and_then(Code::from_number)?;
+    Some((Digest::from_slice(&event.event_id).map(ItemId)?, code))
 }

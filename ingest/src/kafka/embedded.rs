@@ -6,7 +6,7 @@
 use rdkafka::mocking::MockCluster;
 use rdkafka::producer::DefaultProducerContext;
 
-use super::reach::cluster_id;
+use super::connection::cluster_id;
 use super::{Connection, KafkaError, TopicSpec};
 
 /// How such a broker's cluster is called, before a number.

@@ -11,9 +11,9 @@ use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
 use rdkafka::types::RDKafkaRespErr;
 use rdkafka::{ClientContext, Offset, TopicPartitionList};
 
-use super::reader::{Polled, TopicPartition, is_out_of_range, record};
-use super::writer::headers;
-use super::{Connection, KafkaError, REQUEST_TIMEOUT, await_deliveries, text};
+use super::producer::{await_deliveries, headers};
+use super::reader::{Polled, is_out_of_range, kafka_partition, record};
+use super::{Connection, KafkaError, REQUEST_TIMEOUT, TopicPartition, text};
 use crate::gateway::{
     Checkpoint, Origin, STREAMS_MAX, Settings, Stream, TRANSACTION_RECORDS_MAX, Watermarks, resume_point,
 };
@@ -125,7 +125,8 @@ impl<'a> Gateway<'a> {
         if batch.is_empty() {
             return Ok(self);
         }
-        let (mut records, mut checkpoints) = (Vec::with_capacity(batch.len()), BTreeMap::new());
+        let mut records = Vec::with_capacity(batch.len());
+        let mut checkpoints = BTreeMap::new();
         let mut dead_letters = Vec::new();
         for (tp, record) in batch {
             let Some(source) = self.settings.source(&tp.topic) else { continue };
@@ -146,7 +147,9 @@ impl<'a> Gateway<'a> {
         }
         self.transact(&records, &checkpoints)?;
         if let Some((tp, offset, refusal)) = dead_letters.first() {
-            let (topic, partition, dead_letters) = (&tp.topic, tp.partition, dead_letters.len());
+            let topic = &tp.topic;
+            let partition = tp.partition;
+            let dead_letters = dead_letters.len();
             tracing::warn!(event = "gateway_dead_letters", dead_letters, topic, partition, offset, first = %refusal);
         }
         tracing::debug!(event = "gateway_sent", events = records.len().saturating_sub(dead_letters.len()));
@@ -158,14 +161,16 @@ impl<'a> Gateway<'a> {
         &mut self,
         signer: &mut dyn GatewaySigner,
     ) -> Result<Vec<(TopicPartition, Record)>, GatewayError> {
-        let (mut batch, mut bytes) = (Vec::new(), 0);
+        let mut batch = Vec::new();
+        let mut bytes = 0;
         while batch.len() < usize::try_from(TRANSACTION_RECORDS_MAX).unwrap_or(usize::MAX)
             && bytes < BATCH_BYTES
         {
             let polled = self.consumer.poll(POLL_TIMEOUT).transpose();
             let rebalance = self.consumer.context().0.lock().unwrap_or_else(PoisonError::into_inner).take();
             if let Some(tps) = rebalance {
-                (batch, bytes) = (Vec::new(), 0);
+                batch = Vec::new();
+                bytes = 0;
                 self.resume(&tps, signer)?;
                 continue;
             }
@@ -192,7 +197,8 @@ impl<'a> Gateway<'a> {
             return Ok(());
         }
         self.check_partition_count()?;
-        let (mut list, mut checkpoints) = (TopicPartitionList::new(), BTreeMap::new());
+        let mut list = TopicPartitionList::new();
+        let mut checkpoints = BTreeMap::new();
         for tp in tps {
             let Some(source) = self.settings.source(&tp.topic) else { continue };
             let number = source.stream(tp.partition).ok_or(GatewayError::TooManyPartitions(tps.len()))?;
@@ -200,7 +206,9 @@ impl<'a> Gateway<'a> {
             let highest_seq = || signer.highest_seq(number).map_err(GatewayError::GatewaySigner);
             let resume =
                 resume_point(self.committed(tp)?, self.watermarks(tp)?, source.begin, &origin, highest_seq)?;
-            let (topic, partition, offset) = (tp.topic.as_str(), tp.partition, resume_point.offset);
+            let topic = tp.topic.as_str();
+            let partition = tp.partition;
+            let offset = resume_point.offset;
             let seq = resume_point.next_seq;
             tracing::info!(event = "gateway_resume", topic, partition, offset, stream = number, seq);
             list.add_partition_offset(topic, kafka_partition(partition), kafka_offset(offset))?;
@@ -236,12 +244,12 @@ impl<'a> Gateway<'a> {
         let mut list = TopicPartitionList::new();
         list.add_partition(&tp.topic, kafka_partition(tp.partition));
         let committed = self.consumer.committed_offsets(list, REQUEST_TIMEOUT)?;
-        let Some(one) = committed.elements().into_iter().next() else { return Ok(None) };
-        one.error()?;
-        let Offset::Offset(offset) = one.offset() else { return Ok(None) };
+        let Some(entry) = committed.elements().into_iter().next() else { return Ok(None) };
+        entry.error()?;
+        let Offset::Offset(offset) = entry.offset() else { return Ok(None) };
         Ok(u64::try_from(offset)
             .ok()
-            .map(|offset| (offset, text::metadata_of(&one).and_then(Checkpoint::parse))))
+            .map(|offset| (offset, text::metadata_of(&entry).and_then(Checkpoint::parse))))
     }
 
     fn watermarks(&self, tp: &TopicPartition) -> Result<Watermarks, GatewayError> {
@@ -274,16 +282,17 @@ impl<'a> Gateway<'a> {
     ) -> Result<(), Error> {
         for (topic, record) in records {
             let mut message = BaseRecord::<[u8], [u8]>::to(topic).headers(headers(record));
-            (message.key, message.payload) = (record.key.as_deref(), record.value.as_deref());
+            message.key = record.key.as_deref();
+            message.payload = record.value.as_deref();
             self.producer.send(message).map_err(|(error, _)| error)?;
         }
         // All of it acknowledged first: a commit would wait a flat tenth of a second otherwise.
         await_deliveries(&self.producer, TIMEOUT);
         let mut list = TopicPartitionList::new();
         for (tp, (next, mark)) in checkpoints {
-            let mut one = list.add_partition(&tp.topic, kafka_partition(tp.partition));
-            one.set_offset(kafka_offset(*next))?;
-            one.set_metadata(mark.to_string());
+            let mut entry = list.add_partition(&tp.topic, kafka_partition(tp.partition));
+            entry.set_offset(kafka_offset(*next))?;
+            entry.set_metadata(mark.to_string());
         }
         let no_member = Error::Subscription("no member of the group".to_owned());
         let member = self.member.as_ref().ok_or(no_member)?;
@@ -302,10 +311,6 @@ const fn is_fatal(error: &Error) -> bool {
 
 fn tps(list: &TopicPartitionList) -> Vec<TopicPartition> {
     list.elements().iter().filter_map(text::partition_of).collect()
-}
-
-fn kafka_partition(partition: u32) -> i32 {
-    partition.try_into().unwrap_or(i32::MAX)
 }
 
 fn kafka_offset(next: u64) -> Offset {

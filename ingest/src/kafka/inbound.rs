@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use cybermesh_proto::{ItemId, Refusal};
 
 use super::acls::log_missing_acl;
-use super::reader::{Polled, Reader, TopicPartition};
-use super::{Connection, KafkaError, PollError, Sender};
+use super::reader::{Polled, Reader};
+use super::{Connection, KafkaError, PollError, Sender, TopicPartition};
 use crate::relay::StoreReadError;
 use crate::source::{
     Effect, EventMeta, Input, Limits, LogAnomaly, PartitionState, Position, Record, dead_letter,
@@ -43,7 +43,7 @@ pub trait SourceHandler {
     fn submit(&mut self, tp: &TopicPartition, offset: u64, id: ItemId, event: Vec<u8>);
 
     /// Whether an event is decided by a certified block, or as good as that.
-    fn is_decided(&mut self, claim: &EventMeta) -> Result<bool, StoreReadError>;
+    fn is_decided(&mut self, meta: &EventMeta) -> Result<bool, StoreReadError>;
 
     /// How many nodes come before this one in a partition now.
     fn rank(&self, partition: u32) -> usize;
@@ -163,8 +163,8 @@ impl InboundConsumer {
     ) -> Result<(), PollError> {
         // First, and without a way to fail: news do not come twice.
         let tps: Vec<_> = self.sources.keys().cloned().collect();
-        for one in notifications {
-            match one {
+        for notification in notifications {
+            match notification {
                 Notification::Answered(tp) => self.step(tp, Input::Answered, handler),
                 Notification::Refused(tp, offset, id, refusal) => {
                     self.step(tp, Input::Refused(*offset, *id, refusal.clone()), handler);
@@ -298,8 +298,9 @@ impl InboundConsumer {
         self.reader.assign(tp, resume_point.offset)?;
         self.reader.pause(tp, source.state.is_paused())?;
         resume_point.anomaly.into_iter().for_each(|anomaly| handler.on_anomaly(tp, anomaly));
-        (source.verify_next, source.lost_offset, source.next) =
-            (resume_point.expected_hash.is_some(), false, resume_point.offset);
+        source.verify_next = resume_point.expected_hash.is_some();
+        source.lost_offset = false;
+        source.next = resume_point.offset;
         Ok(())
     }
 
@@ -317,10 +318,11 @@ impl InboundConsumer {
         // What was said of another log's records says nothing of these.
         self.sent.retain(|_, (sent, _)| sent != tp);
         self.unwritten.retain(|(unwritten, _)| unwritten != tp);
-        let (verify_next, next) = (resume_point.expected_hash.is_some(), resume_point.offset);
+        let verify_next = resume_point.expected_hash.is_some();
+        let next = resume_point.offset;
         let source = AssignedPartition {
             state: PartitionState::new(self.limits),
-            resumed_after: position.copied().filter(|_| verify_next),
+            resumed_after: if verify_next { position.copied() } else { None },
             verify_next,
             lost_offset: false,
             next,
@@ -355,8 +357,8 @@ impl InboundConsumer {
             handler.on_anomaly(tp, LogAnomaly::Replaced);
             return Ok(());
         }
-        let claim = event_meta(&record);
-        let decided = event_meta.as_ref().map_or(Ok(false), |claim| handler.is_decided(event_meta))?;
+        let meta = event_meta(&record);
+        let decided = event_meta.as_ref().map_or(Ok(false), |meta| handler.is_decided(event_meta))?;
         let rank = handler.rank(tp.partition);
         self.step(tp, Input::Read { record, event_meta, decided, rank }, handler);
         Ok(())
@@ -364,12 +366,13 @@ impl InboundConsumer {
 
     fn step(&mut self, tp: &TopicPartition, input: Input, handler: &mut dyn SourceHandler) {
         let Some(source) = self.sources.get_mut(tp) else { return };
-        let (mut unwritten, mut refused) = (Vec::new(), Ok(()));
+        let mut unwritten = Vec::new();
+        let mut refused = Ok(());
         for effect in source.state.step(input) {
             let done = match effect {
                 Effect::Submit(record) => {
                     // What could be read once can be read again.
-                    if let (Ok(claim), Ok(event)) = (event_meta(&record), signed_event(&record)) {
+                    if let (Ok(meta), Ok(event)) = (event_meta(&record), signed_event(&record)) {
                         handler.submit(tp, record.offset, event_meta.id, event.into_owned());
                     }
                     Ok(())

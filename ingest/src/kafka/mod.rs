@@ -9,56 +9,38 @@
 
 mod acls;
 mod connection;
-mod consumer;
 mod control;
 mod embedded;
 mod gateway;
 mod inbound;
 mod outbound;
-mod reach;
+mod producer;
 mod reader;
 mod scan;
 mod text;
 mod topics;
-mod writer;
 
 pub use acls::missing_acls;
 pub use connection::Connection;
-pub use consumer::{VerifyingConsumer, outcome};
+pub use control::{VerifyingConsumer, outcome};
 pub use embedded::{EmbeddedBroker, is_embedded};
 pub use gateway::{Gateway, GatewayError, GatewaySigner};
 pub use inbound::{InboundConsumer, InboundStats, Notification, SourceHandler};
-pub use outbound::{PollError, Relay};
-pub use reader::{Polled, Reader, TopicPartition};
+pub use outbound::{Relay, Writer};
+pub use producer::Sender;
+pub use reader::{Polled, Reader};
 pub use scan::{purge, read_at, scan};
 pub use text::is_decoding_broker_text;
 pub use topics::{TopicSpec, ensure_topics};
-pub use writer::{Sender, Writer};
 
-use std::thread::park_timeout;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rdkafka::error::RDKafkaErrorCode;
-use rdkafka::producer::{BaseProducer, Producer as _, ProducerContext};
+
+use crate::relay::StoreReadError;
 
 /// 10 s for a question to the broker; whoever asks comes again.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// 1 ms until a producer is asked again what was acknowledged.
-const DELIVERY_POLL: Duration = Duration::from_millis(1);
-
-/// Waits until everything was acknowledged, or for so long.
-fn await_deliveries<C: ProducerContext>(producer: &BaseProducer<C>, timeout: Duration) {
-    let (started, mut open) = (Instant::now(), producer.in_flight_count());
-    while open > 0 && started.elapsed() < timeout {
-        producer.poll(Duration::ZERO);
-        let left = producer.in_flight_count();
-        if left == open {
-            park_timeout(DELIVERY_POLL);
-        }
-        open = left;
-    }
-}
 
 /// The broker did not do what it was asked for.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -94,4 +76,24 @@ fn redacted(error: &rdkafka::error::KafkaError) -> String {
         rdkafka::error::KafkaError::ClientConfig(_, why, name, _) => format!("{why} ({name})"),
         error => error.to_string(),
     }
+}
+
+/// Where a partition is read from.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub struct TopicPartition {
+    /// The topic.
+    pub topic: String,
+    /// The partition.
+    pub partition: u32,
+}
+
+/// Why the thread cannot go on for now.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum PollError {
+    /// The broker is away, or refuses.
+    #[error(transparent)]
+    Kafka(#[from] KafkaError),
+    /// The node's own store cannot be read: it must stop.
+    #[error(transparent)]
+    Store(#[from] StoreReadError),
 }

@@ -1,31 +1,23 @@
 //! The thread that follows `control.*`, and writes to it when it is this node's turn.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_verify::{Partition, Read};
+use rdkafka::error::{KafkaError as Error, RDKafkaErrorCode};
+use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
 
+use super::acls::log_missing_acl;
 use super::control::ControlReader;
-use super::{Connection, KafkaError, Writer};
+use super::producer::{DeliveryReports, await_deliveries, producer, send};
+use super::{Connection, KafkaError, PollError, code};
 use crate::relay::{
-    Checkpoint, Effect, Follower, Input, OutboundRecord, OutboxReader, PublishError, Publisher,
-    StoreReadError, Term,
+    Checkpoint, Effect, Follower, Input, OutboundRecord, OutboxReader, PublishError, Publisher, Term,
 };
 
 /// 60 s to read on: a transaction that somebody left open is over by then.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// Why the thread cannot go on for now.
-#[derive(Clone, Debug, thiserror::Error)]
-pub enum PollError {
-    /// The broker is away, or refuses.
-    #[error(transparent)]
-    Kafka(#[from] KafkaError),
-    /// The node's own store cannot be read: it must stop.
-    #[error(transparent)]
-    Store(#[from] StoreReadError),
-}
 
 /// Follower and publisher of one node. Whoever owns the thread calls [`Self::poll`] until it ends.
 pub struct Relay {
@@ -46,9 +38,10 @@ impl Relay {
         mut follower: Follower,
         checkpoints: &BTreeMap<Partition, Checkpoint>,
     ) -> Result<Self, KafkaError> {
-        let next = |one| checkpoints.get(&one).map(|mark| mark.offset.get().saturating_add(1));
+        let next = |part| checkpoints.get(&part).map(|mark| mark.offset.get().saturating_add(1));
         let reader = ControlReader::new(&connection, group, follower.records().topics(), next)?;
-        let (publisher, transactional_id) = (Publisher::default(), transactional_id.to_owned());
+        let publisher = Publisher::default();
+        let transactional_id = transactional_id.to_owned();
         Ok(Self { connection, transactional_id, reader, follower, publisher, writer: None })
     }
 
@@ -149,5 +142,90 @@ impl Relay {
             }
         }
         Ok(Input::Failed(PublishError::Other))
+    }
+}
+
+/// 30 s to fence, to have everything acknowledged, to commit: half of what the broker gives a transaction.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The one who may write to `control.*` until somebody else is.
+pub struct Writer {
+    producer: BaseProducer<DeliveryReports>,
+    transactions: bool,
+}
+
+impl Writer {
+    /// Fences all others off: what they had open is aborted, and everything that stands, stands before this returns.
+    pub fn fence(connection: &Connection, transactional_id: &str) -> Result<Self, PublishError> {
+        let producer = producer(connection, Some(transactional_id)).map_err(|error| failure(&error))?;
+        producer.init_transactions(WRITE_TIMEOUT).map_err(|error| {
+            tracing::warn!(event = "fence_failed", %error);
+            log_missing_acl(code(&error), "", transactional_id);
+            failure(&error)
+        })?;
+        Ok(Self { producer, transactions: true })
+    }
+
+    /// A writer that nobody can fence off, and that fences nobody.
+    pub fn non_transactional(connection: &Connection) -> Result<Self, PublishError> {
+        let producer = producer(connection, None).map_err(|error| failure(&error))?;
+        Ok(Self { producer, transactions: false })
+    }
+
+    /// Writes these, all or nothing. After a failure the writer is to be dropped.
+    pub fn publish(&self, records: &[(String, OutboundRecord)]) -> Result<(), PublishError> {
+        let written = self.try_publish(records);
+        written.map_err(|error| {
+            let error = self.root_cause(error);
+            tracing::warn!(event = "publish_failed", %error, records = records.len());
+            let topics: BTreeSet<_> = records.iter().map(|(topic, _)| topic.as_str()).collect();
+            log_missing_acl(code(&error), &Vec::from_iter(topics).join(", "), "");
+            failure(&error)
+        })
+    }
+
+    /// Whoever is stopped amid its records hears of each that it was dropped; why, the client says aside.
+    fn root_cause(&self, error: Error) -> Error {
+        if let Some((code, _)) = self.producer.client().fatal_error() {
+            return Error::MessageProduction(code);
+        }
+        let dropped = error.rdkafka_error_code() == Some(RDKafkaErrorCode::PurgeQueue);
+        // A transaction that it gave up answers for whatever is asked next.
+        match self.producer.begin_transaction() {
+            Err(why @ Error::Transaction(_)) if dropped => why,
+            _ => error,
+        }
+    }
+
+    fn try_publish(&self, records: &[(String, OutboundRecord)]) -> Result<(), Error> {
+        tracing::debug!(event = "publisher", step = "produce", records = records.len());
+        if self.transactions {
+            self.producer.begin_transaction()?;
+        }
+        for (number, (topic, record)) in records.iter().enumerate() {
+            let message = BaseRecord::with_opaque_to(topic, Box::new(number))
+                .partition(record.partition.number.try_into().unwrap_or(i32::MAX))
+                .payload(record.value.as_slice())
+                .key(record.key.as_slice());
+            send(&self.producer, message)?;
+        }
+        // All of it acknowledged first: a commit would wait a flat tenth of a second otherwise.
+        await_deliveries(&self.producer, WRITE_TIMEOUT);
+        let acknowledged = self.producer.context().take();
+        let count = acknowledged.len();
+        acknowledged.into_iter().try_for_each(|(_, result)| result)?;
+        if count < records.len() {
+            return Err(Error::MessageProduction(RDKafkaErrorCode::MessageTimedOut));
+        }
+        tracing::debug!(event = "publisher", step = "commit");
+        if self.transactions { self.producer.commit_transaction(WRITE_TIMEOUT) } else { Ok(()) }
+    }
+}
+
+fn failure(error: &Error) -> PublishError {
+    use RDKafkaErrorCode as Is;
+    match code(error) {
+        Some(Is::Fenced | Is::ProducerFenced | Is::InvalidProducerEpoch) => PublishError::Fenced,
+        _ => PublishError::Other,
     }
 }

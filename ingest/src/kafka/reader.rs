@@ -10,20 +10,11 @@ use rdkafka::error::{KafkaError as Error, RDKafkaErrorCode};
 use rdkafka::message::{BorrowedMessage, Message as _};
 use rdkafka::topic_partition_list::{Offset, TopicPartitionListElem};
 
-use super::{Connection, KafkaError, REQUEST_TIMEOUT, text};
+use super::{Connection, KafkaError, REQUEST_TIMEOUT, TopicPartition, text};
 use crate::source::Record;
 
 /// 10 s between two lines about a broker that is away: the client says it many times a second.
 const WARN_INTERVAL: Duration = Duration::from_secs(10);
-
-/// Where a partition is read from.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct TopicPartition {
-    /// The topic.
-    pub topic: String,
-    /// The partition.
-    pub partition: u32,
-}
 
 /// What a poll came to.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -57,9 +48,9 @@ impl Reader {
     /// The partitions of a topic that are served now: one without a leader answers nothing.
     pub fn partitions(&self, topic: &str) -> Result<Vec<u32>, KafkaError> {
         let found = self.consumer.fetch_metadata(Some(topic), REQUEST_TIMEOUT)?;
-        let named = found.topics().iter().filter(|one| text::topic_name(one) == Some(topic));
-        let served = named.flat_map(|one| one.partitions()).filter(|one| one.leader() >= 0);
-        Ok(served.filter_map(|one| one.id().try_into().ok()).collect())
+        let named = found.topics().iter().filter(|entry| text::topic_name(entry) == Some(topic));
+        let served = named.flat_map(|entry| entry.partitions()).filter(|entry| entry.leader() >= 0);
+        Ok(served.filter_map(|entry| entry.id().try_into().ok()).collect())
     }
 
     /// The first offset that a partition still has, and the one behind its last.
@@ -85,7 +76,7 @@ impl Reader {
         let moment = Offset::Offset(time_ms.try_into().unwrap_or(i64::MAX));
         list.add_partition_offset(&tp.topic, kafka_partition(tp.partition), moment)?;
         let found = self.consumer.offsets_for_times(list, REQUEST_TIMEOUT)?;
-        let first = found.elements().first().and_then(|one| one.offset().to_raw()?.try_into().ok());
+        let first = found.elements().first().and_then(|entry| entry.offset().to_raw()?.try_into().ok());
         first.map_or_else(|| Ok(self.watermarks(tp)?.1), Ok)
     }
 
@@ -142,9 +133,9 @@ impl Reader {
     /// The offsets that would be read next, behind the marks of transactions; none where nothing was read yet.
     pub fn positions(&self) -> Result<BTreeMap<TopicPartition, u64>, KafkaError> {
         let positions = self.consumer.position()?;
-        let position = |one: TopicPartitionListElem<'_>| {
-            let offset = one.offset().to_raw()?.try_into().ok()?;
-            Some((text::partition_of(&one)?, offset))
+        let position = |entry: TopicPartitionListElem<'_>| {
+            let offset = entry.offset().to_raw()?.try_into().ok()?;
+            Some((text::partition_of(&entry)?, offset))
         };
         Ok(positions.elements().into_iter().filter_map(position).collect())
     }
@@ -179,7 +170,7 @@ fn list(tp: &TopicPartition) -> TopicPartitionList {
     list
 }
 
-fn kafka_partition(partition: u32) -> i32 {
+pub(super) fn kafka_partition(partition: u32) -> i32 {
     partition.try_into().unwrap_or(i32::MAX)
 }
 

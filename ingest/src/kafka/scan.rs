@@ -31,7 +31,8 @@ pub fn scan(
             open.insert(tp, high);
         }
     }
-    let (mut last_record, mut last_check) = (Instant::now(), Instant::now());
+    let mut last_record = Instant::now();
+    let mut last_check = Instant::now();
     while !open.is_empty() {
         if let Polled::Record(tp, record) = reader.poll(POLL_TIMEOUT)?
             && let Some(end) = open.get(&tp).copied()
@@ -82,7 +83,8 @@ pub fn read_at(
 
 /// Deletes the records of these topics that are older than a moment, and gives how many offsets that were.
 pub async fn purge(connection: &Connection, topics: &[String], before_ms: u64) -> Result<u64, KafkaError> {
-    let (mut list, mut count) = (TopicPartitionList::new(), 0);
+    let mut list = TopicPartitionList::new();
+    let mut count = 0;
     {
         let reader = Reader::new(connection, GROUP, true)?;
         for (tp, low, high) in watermarks(&reader, topics)? {
@@ -101,7 +103,7 @@ pub async fn purge(connection: &Connection, topics: &[String], before_ms: u64) -
             .request_timeout(Some(REQUEST_TIMEOUT))
             .operation_timeout(Some(REQUEST_TIMEOUT));
         let deleted = admin.delete_records(&list, &options).await?;
-        deleted.elements().iter().try_for_each(|one| one.error())?;
+        deleted.elements().iter().try_for_each(|entry| entry.error())?;
     }
     Ok(count)
 }

@@ -34,7 +34,7 @@ fn guarded<T>(read: impl FnOnce() -> T) -> Option<T> {
 pub(super) fn headers(message: &BorrowedMessage<'_>) -> Vec<(String, Option<Vec<u8>>)> {
     let all = || {
         let headers = message.headers().into_iter().flat_map(|headers| headers.iter());
-        headers.map(|one| (one.key.to_owned(), one.value.map(<[u8]>::to_vec))).collect()
+        headers.map(|header| (header.key.to_owned(), header.value.map(<[u8]>::to_vec))).collect()
     };
     guarded(all).unwrap_or_default()
 }

@@ -36,9 +36,9 @@ pub async fn ensure_topics(connection: &Connection, specs: &[TopicSpec]) -> Resu
     let mut problems = Vec::new();
     let missing: Vec<_> = {
         let found = partitions(&admin)?;
-        specs.iter().filter(|one| !found.contains_key(&one.name)).collect()
+        specs.iter().filter(|spec| !found.contains_key(&spec.name)).collect()
     };
-    let new: Vec<_> = missing.iter().map(|one| new_topic(one)).collect();
+    let new: Vec<_> = missing.iter().map(|spec| new_topic(spec)).collect();
     if !new.is_empty() {
         for created in admin.create_topics(&new, &options).await? {
             match created {
@@ -55,15 +55,15 @@ pub async fn ensure_topics(connection: &Connection, specs: &[TopicSpec]) -> Resu
     let mut found = partitions(&admin)?;
     // The broker says that a topic is made before it is served.
     let started = Instant::now();
-    while started.elapsed() < REQUEST_TIMEOUT && !specs.iter().all(|one| found.contains_key(&one.name)) {
+    while started.elapsed() < REQUEST_TIMEOUT && !specs.iter().all(|spec| found.contains_key(&spec.name)) {
         found = partitions(&admin)?;
     }
-    for one in specs {
-        match found.get(&one.name).map(|served| served.partitions) {
-            None => problems.push(format!("topic {} is not served yet", one.name)),
-            Some(count) if one.exact_partitions && count != one.partitions => problems.push(format!(
+    for spec in specs {
+        match found.get(&spec.name).map(|served| served.partitions) {
+            None => problems.push(format!("topic {} is not served yet", spec.name)),
+            Some(count) if spec.exact_partitions && count != spec.partitions => problems.push(format!(
                 "topic {} has {count} partitions, the genesis says {}: make it anew",
-                one.name, one.partitions
+                spec.name, spec.partitions
             )),
             Some(_) => {}
         }
@@ -95,7 +95,7 @@ fn partitions(
 ) -> Result<BTreeMap<String, TopicLayout>, KafkaError> {
     let found = admin.inner().fetch_metadata(None, REQUEST_TIMEOUT)?;
     let served = found.topics().iter().filter_map(|topic| {
-        let replicas = topic.partitions().iter().map(|one| one.replicas().len()).min()?;
+        let replicas = topic.partitions().iter().map(|partition| partition.replicas().len()).min()?;
         let partitions = u32::try_from(topic.partitions().len()).unwrap_or(u32::MAX);
         Some((text::topic_name(topic)?.to_owned(), TopicLayout { partitions, replicas }))
     });
@@ -118,10 +118,10 @@ async fn unsafe_settings(
     served: &BTreeMap<String, TopicLayout>,
     options: &AdminOptions,
 ) -> Result<Vec<String>, KafkaError> {
-    let resources: Vec<_> = specs.iter().map(|one| ResourceSpecifier::Topic(&one.name)).collect();
+    let resources: Vec<_> = specs.iter().map(|spec| ResourceSpecifier::Topic(&spec.name)).collect();
     let described = admin.describe_configs(&resources, options).await?;
     let mut problems = Vec::new();
-    for (one, described) in specs.iter().zip(described) {
+    for (spec, described) in specs.iter().zip(described) {
         match described {
             Ok(resource) => {
                 let set = |name| resource.entries.iter().find(|entry| entry.name == name)?.value.as_deref();
@@ -129,18 +129,18 @@ async fn unsafe_settings(
                 if set("compression.type") != Some("uncompressed") {
                     let remedy =
                         "set compression.type=uncompressed: few bytes that open to many fill every reader";
-                    tracing::warn!(event = "topic_compressed", topic = one.name, remedy);
+                    tracing::warn!(event = "topic_compressed", topic = spec.name, remedy);
                 }
                 // A warning only: a cluster with one broker has no choice.
-                let replicas = served.get(&one.name).map(|served| served.replicas);
+                let replicas = served.get(&spec.name).map(|served| served.replicas);
                 if let Some(setting) = single_copy(replicas, set("min.insync.replicas")) {
                     let remedy = "acknowledged records can be lost with one broker: use 3 replicas and min.insync.replicas=2";
-                    tracing::warn!(event = "topic_single_copy", topic = one.name, setting, remedy);
+                    tracing::warn!(event = "topic_single_copy", topic = spec.name, setting, remedy);
                 }
-                problems.extend(check_settings(one, &resource));
+                problems.extend(check_settings(spec, &resource));
             }
             // Who may not ask has to know.
-            Err(why) => tracing::warn!(event = "topic_not_described", topic = one.name, %why),
+            Err(why) => tracing::warn!(event = "topic_not_described", topic = spec.name, %why),
         }
     }
     Ok(problems)
@@ -155,19 +155,21 @@ fn check_settings(spec: &TopicSpec, resource: &ConfigResource) -> Vec<String> {
     let compact = value("cleanup.policy").contains("compact");
     let unclean = value("unclean.leader.election.enable") == "true";
     let expires = spec.retain_forever
-        && [value("retention.ms"), value("retention.bytes")].iter().any(|one| one != "-1");
+        && [value("retention.ms"), value("retention.bytes")].iter().any(|limit| limit != "-1");
     let line = |setting: &str, loss: &str| format!("topic {topic} has {setting}, which loses {loss}");
     let mut problems = Vec::new();
-    problems.extend(compact.then(|| line("cleanup.policy=compact", "all but the last record of a key")));
-    problems.extend(expires.then(|| {
-        line(
+    if compact {
+        problems.push(line("cleanup.policy=compact", "all but the last record of a key"));
+    }
+    if expires {
+        problems.push(line(
             "a retention other than retention.ms=-1, retention.bytes=-1",
             "what every later record is proven by",
-        )
-    }));
-    problems.extend(
-        unclean.then(|| line("unclean.leader.election.enable=true", "records that were acknowledged")),
-    );
+        ));
+    }
+    if unclean {
+        problems.push(line("unclean.leader.election.enable=true", "records that were acknowledged"));
+    }
     problems
 }
 

@@ -90,18 +90,18 @@ impl Follower {
     #[must_use]
     pub fn last_seqs(&self) -> BTreeMap<Partition, u64> {
         let partitions = self.records.topics().partitions();
-        partitions.map(|one| (one, self.records.last(one).unwrap_or(0))).collect()
+        partitions.map(|part| (part, self.records.last(part).unwrap_or(0))).collect()
     }
 
     /// What to report: the ends that moved, as many as a report takes. None if nothing moved.
     pub fn report(&mut self) -> Option<List<RunEnd, REPORT_ENDS_MAX>> {
         let ends = self.last_seqs().into_iter().chain(self.lost.clone());
-        let moved = ends.filter(|(one, end)| self.reported.get(one).copied().unwrap_or(0) < *end);
+        let moved = ends.filter(|(part, end)| self.reported.get(part).copied().unwrap_or(0) < *end);
         let moved: Vec<_> = moved.take(REPORT_ENDS_MAX).collect();
         self.reported.extend(moved.iter().copied());
-        let end = |(one, seq): (Partition, u64)| RunEnd {
-            topic: one.topic,
-            partition: one.number,
+        let end = |(part, seq): (Partition, u64)| RunEnd {
+            topic: part.topic,
+            partition: part.number,
             seq: Count::new(seq),
         };
         List::new(moved.into_iter().map(end).collect()).filter(|ends| !ends.is_empty())

@@ -7,9 +7,9 @@
 //! ```
 
 mod follower;
-mod outbox;
 mod publisher;
 
 pub use follower::{Checkpoint, Follower};
-pub use outbox::{OutboundRecord, OutboxReader, StoreReadError};
-pub use publisher::{Effect, Input, PublishError, Publisher, Term};
+pub use publisher::{
+    Effect, Input, OutboundRecord, OutboxReader, PublishError, Publisher, StoreReadError, Term,
+};

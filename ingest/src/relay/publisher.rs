@@ -20,8 +20,6 @@ use cybermesh_proto::Height;
 use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_verify::Partition;
 
-use super::{OutboundRecord, OutboxReader, StoreReadError};
-
 /// 4 MiB of records in a transaction, or one height: several heights share the cost of a commit under load.
 const TRANSACTION_BYTES: usize = 4 * 1024 * 1024;
 /// 16 heights in the first transaction, then twice as many in each: who takes long to gather a backlog would lose his term over it, and so
@@ -116,7 +114,8 @@ pub struct Publisher {
 
 impl Default for Publisher {
     fn default() -> Self {
-        let (term, last_seqs) = (Term::default(), BTreeMap::new());
+        let term = Term::default();
+        let last_seqs = BTreeMap::new();
         Self {
             stage: Stage::Idle,
             term,
@@ -146,7 +145,8 @@ impl Publisher {
             Input::Scanned(last_seqs) if self.stage == Stage::Scanning => {
                 self.last_seqs = last_seqs;
                 self.next = self.first_unpublished(outbox)?;
-                (self.stage, self.heights) = (Stage::Waiting, INITIAL_HEIGHTS);
+                self.stage = Stage::Waiting;
+                self.heights = INITIAL_HEIGHTS;
                 if planted(Fault::ScanBeforeFence) {
                     self.stage = Stage::Fencing;
                     return Ok(Some(Effect::Fence));
@@ -154,8 +154,10 @@ impl Publisher {
             }
             Input::Published => {
                 if let Stage::Publishing(reached) = self.stage {
-                    (self.next, self.stage) = (reached.next(), Stage::Waiting);
-                    (self.failed, self.heights) = (0, self.heights.saturating_mul(2));
+                    self.next = reached.next();
+                    self.stage = Stage::Waiting;
+                    self.failed = 0;
+                    self.heights = self.heights.saturating_mul(2);
                     if self.fenced <= FENCED_MAX {
                         self.fenced = 0;
                     }
@@ -181,12 +183,13 @@ impl Publisher {
         let newer = term.number > self.term.number;
         self.term = term;
         if newer {
-            (self.failed, self.fenced) = (0, 0);
+            self.failed = 0;
+            self.fenced = 0;
         }
         let was_idle = self.stage == Stage::Idle;
         if !term.ours {
             self.stage = Stage::Idle;
-            return Ok((!was_idle).then_some(Effect::Release));
+            return Ok(if was_idle { None } else { Some(Effect::Release) });
         }
         let due = match self.stage {
             Stage::Idle => true,
@@ -216,7 +219,8 @@ impl Publisher {
     /// The first height of which something does not stand yet, or the one after the newest that stands: a chain may be long,
     /// and its first heights pruned.
     fn first_unpublished(&self, outbox: &dyn OutboxReader) -> Result<Height, StoreReadError> {
-        let (mut missing, mut after) = (None, self.next);
+        let mut missing = None;
+        let mut after = self.next;
         for (partition, end) in &self.last_seqs {
             if let Some(height) = outbox.height_of(*partition, end.saturating_add(1))? {
                 missing = Some(missing.map_or(height, |first: Height| first.min(height)));
@@ -233,13 +237,14 @@ impl Publisher {
         if self.stage != Stage::Waiting {
             return Ok(None);
         }
-        let (mut records, mut bytes) = (Vec::new(), 0);
+        let mut records = Vec::new();
+        let mut bytes = 0;
         let mut reached = None;
         for _ in 0..self.heights {
             let Some(height) = outbox.next_height(reached.map_or(self.next, Height::next))? else { break };
             let missing: Vec<_> =
-                outbox.records(height)?.into_iter().filter(|one| self.is_unpublished(one)).collect();
-            let lengths = missing.iter().flat_map(|one| [one.key.len(), one.value.len()]);
+                outbox.records(height)?.into_iter().filter(|record| self.is_unpublished(record)).collect();
+            let lengths = missing.iter().flat_map(|record| [record.key.len(), record.value.len()]);
             bytes = lengths.fold(bytes, usize::saturating_add);
             if bytes > TRANSACTION_BYTES && reached.is_some() {
                 break;
@@ -249,7 +254,8 @@ impl Publisher {
         }
         let Some(reached) = reached else { return Ok(None) };
         if records.is_empty() {
-            (self.next, self.heights) = (reached.next(), self.heights.saturating_mul(2));
+            self.next = reached.next();
+            self.heights = self.heights.saturating_mul(2);
             return Ok(None);
         }
         self.stage = Stage::Publishing(reached);
@@ -259,4 +265,34 @@ impl Publisher {
     fn is_unpublished(&self, record: &OutboundRecord) -> bool {
         self.last_seqs.get(&record.partition).is_none_or(|end| record.seq > *end)
     }
+}
+
+/// The chain could not be read.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("the outbox cannot be read: {0}")]
+pub struct StoreReadError(pub String);
+
+/// A record to be written.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct OutboundRecord {
+    /// Where to.
+    pub partition: Partition,
+    /// Its number there.
+    pub seq: u64,
+    /// Its key; commits and epochs have none.
+    pub key: Vec<u8>,
+    /// Its value.
+    pub value: Vec<u8>,
+}
+
+/// The outbound records of certified heights. What is not confirmed is there.
+pub trait OutboxReader {
+    /// The first certified height from this one on that sends something.
+    fn next_height(&self, from: Height) -> Result<Option<Height>, StoreReadError>;
+
+    /// All that a height sends: the epoch change, if it ends an epoch; its commits record; the others in order of their numbers.
+    fn records(&self, height: Height) -> Result<Vec<OutboundRecord>, StoreReadError>;
+
+    /// The certified height that sends this record; none if there is none yet.
+    fn height_of(&self, partition: Partition, seq: u64) -> Result<Option<Height>, StoreReadError>;
 }

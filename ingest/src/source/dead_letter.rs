@@ -28,8 +28,10 @@ pub fn dead_letter(topic: &str, partition: u32, record: &Record, refusal: &Refus
     let (mut dead_letter, whole) = record.truncated();
     let (length, hash) =
         whole.map_or((String::new(), String::new()), |(length, hash)| (length.to_string(), hash.to_string()));
-    let (partition, offset) = (partition.to_string(), record.offset.to_string());
-    let (code, note) = (refusal.code.name(), refusal.note.as_ref());
+    let partition = partition.to_string();
+    let offset = record.offset.to_string();
+    let code = refusal.code.name();
+    let note = refusal.note.as_ref();
     let ours = [
         ("cybermesh.topic", topic),
         ("cybermesh.partition", &partition),
@@ -73,7 +75,8 @@ pub fn dead_letter_ref(dead_letter: &Record) -> Option<RecordRef> {
         "" => None,
         length => Some((length.parse().ok()?, Digest::from_hex(text(ours, "cybermesh.whole.sha256")?)?)),
     };
-    let (offset, headers) = (number(ours, "cybermesh.offset")?, headers.to_vec());
+    let offset = number(ours, "cybermesh.offset")?;
+    let headers = headers.to_vec();
     let kept = Record {
         offset,
         key: dead_letter.key.clone(),
@@ -102,7 +105,7 @@ pub fn parse_dead_letter(mut dead_letter: Record) -> Option<DeadLetter> {
 }
 
 fn text<'a>(ours: &'a [(String, Option<Vec<u8>>)], name: &str) -> Option<&'a str> {
-    let (_, value) = ours.iter().find(|(one, _)| one == name)?;
+    let (_, value) = ours.iter().find(|(header, _)| header == name)?;
     std::str::from_utf8(value.as_deref()?).ok()
 }
 

@@ -19,10 +19,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use cybermesh_proto::planted::{Fault, planted};
-use cybermesh_proto::{Digest, ItemId, Kid, Refusal};
+use cybermesh_proto::{Count, Digest, ItemId, Kid, Refusal};
 
-use super::answer::{Retry, retry_policy};
-use super::window::{Entry, Stage, Window};
+use super::messages::{Effect, Input, Limits, Retry, retry_policy};
 use super::{EventMeta, Position, Record};
 
 /// 1,024 letters about records that this node has not read yet; of further ones it writes its own.
@@ -33,76 +32,6 @@ const EARLY_DEAD_LETTERS_MAX: usize = 1024;
 const RETRY_LATER_MAX: usize = 1024;
 /// 131,072 records are read ahead of one that is not final: after a start they are read again, and a log keeps them only for so long.
 const READ_AHEAD_MAX: u64 = 128 * 1024;
-
-/// What one partition may take of memory and time.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Limits {
-    /// Records that are not final.
-    pub records: usize,
-    /// Their bytes.
-    pub bytes: usize,
-    /// Events that are with the gate at once: it checks in the order in which they come, and what comes from elsewhere stands behind them.
-    /// Those it has let in, the mempool shares out.
-    pub in_flight: usize,
-    /// After how many ms the next node takes over.
-    pub takeover_ms: u64,
-    /// For how many ms an event that is refused for now is handed in again.
-    pub retry_ms: u64,
-}
-
-impl Default for Limits {
-    /// 8,192 records and 4 MiB: some seconds of a busy partition. 256 at the gate: it checks so many together. Takeover after 2 s, several times what a decision takes.
-    fn default() -> Self {
-        Self { records: 8192, bytes: 4 * 1024 * 1024, in_flight: 256, takeover_ms: 2000, retry_ms: 30_000 }
-    }
-}
-
-/// What happened.
-#[derive(Clone, Debug)]
-pub enum Input {
-    /// The next record was read. What is final of it already was looked up after the last [`Input::Decided`].
-    Read {
-        /// The record.
-        record: Record,
-        /// What it says of itself, or why it is no event.
-        claim: Result<EventMeta, Refusal>,
-        /// Whether it is decided, certified, or as good as that.
-        decided: bool,
-        /// How many nodes come before this one.
-        rank: usize,
-    },
-    /// The gate has let something in, or refused it.
-    Answered,
-    /// An event has its final outcome in a certified block.
-    Decided(ItemId),
-    /// The record of this event at this offset was refused. Another one may be signed otherwise, and sound.
-    Refused(u64, ItemId, Refusal),
-    /// The mempool let an event go without a final outcome.
-    Dropped(ItemId, Refusal),
-    /// A block was decided; the time by which others take over.
-    Block(u64),
-    /// A letter about this offset stands committed, with this mark.
-    DeadLetterSeen(u64, Digest),
-    /// The broker has acknowledged this node's letter.
-    DeadLetterWritten(u64),
-    /// This node's letter could not be written.
-    DeadLetterFailed(u64),
-}
-
-/// What is to be done.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Effect {
-    /// Hand the event of this record in.
-    Submit(Record),
-    /// Write a letter about this record.
-    DeadLetter(Record, Refusal),
-    /// Read no more, but keep polling.
-    Pause,
-    /// Read on.
-    Resume,
-    /// Everything up to here is final.
-    Advanced(Position),
-}
 
 /// The state of a partition.
 #[derive(Clone, Debug)]
@@ -149,10 +78,12 @@ impl PartitionState {
     #[must_use]
     pub fn step(&mut self, input: Input) -> Vec<Effect> {
         match input {
-            Input::Read { record, claim, decided, rank } => self.on_record(record, claim, decided, rank),
+            Input::Read { record, meta, decided, rank } => self.on_record(record, meta, decided, rank),
             // What was handed in before this partition was begun anew is answered, too.
             Input::Answered => self.in_flight = self.in_flight.saturating_sub(1),
-            Input::Decided(id) => self.window.find(&id).into_iter().for_each(|one| self.window.finish(one)),
+            Input::Decided(id) => {
+                self.window.find(&id).into_iter().for_each(|offset| self.window.finish(offset))
+            }
             Input::Refused(offset, id, refusal) => {
                 if self.window.find(&id).contains(&offset) {
                     self.on_refused(offset, &refusal);
@@ -167,7 +98,7 @@ impl PartitionState {
                 self.throttled.clear();
                 std::mem::take(&mut self.deferred)
                     .into_iter()
-                    .for_each(|one| self.window.schedule(one, Some(0)));
+                    .for_each(|offset| self.window.schedule(offset, Some(0)));
             }
             Input::DeadLetterSeen(offset, hash) => self.on_dead_letter(offset, hash),
             Input::DeadLetterWritten(offset) => {
@@ -196,19 +127,19 @@ impl PartitionState {
         self.paused
     }
 
-    fn on_record(&mut self, record: Record, claim: Result<EventMeta, Refusal>, decided: bool, rank: usize) {
+    fn on_record(&mut self, record: Record, meta: Result<EventMeta, Refusal>, decided: bool, rank: usize) {
         let offset = record.offset;
         if self.window.newest().is_some_and(|newest| offset <= newest.offset.get()) {
             return;
         }
         let dead_letter = self.early_dead_letters.remove(&offset);
         self.early_dead_letters = self.early_dead_letters.split_off(&offset);
-        let (claim, stage) = match claim {
-            Ok(claim) => (Some(claim), Stage::Waiting),
+        let (meta, stage) = match meta {
+            Ok(meta) => (Some(meta), Stage::Waiting),
             Err(refusal) => (None, Stage::Rejected(refusal)),
         };
         let hash = record.hash();
-        self.window.push(Entry::new(record, hash, claim, stage));
+        self.window.push(Entry::new(record, hash, meta, stage));
         let turns = u64::try_from(rank).unwrap_or(u64::MAX);
         let due = self.now.saturating_add(self.limits.takeover_ms.saturating_mul(turns));
         if rank == 0 || !planted(Fault::NoTakeover) {
@@ -236,7 +167,8 @@ impl PartitionState {
     }
 
     fn on_refused(&mut self, offset: u64, refusal: &Refusal) {
-        let (now, limits) = (self.now, self.limits);
+        let now = self.now;
+        let limits = self.limits;
         if self.window.get_mut(offset).is_none_or(|entry| entry.stage != Stage::Submitted) {
             return;
         }
@@ -259,7 +191,7 @@ impl PartitionState {
         }
         entry.stage = Stage::Waiting;
         self.queued.remove(&offset);
-        let producer = entry.meta.as_ref().map(|claim| claim.producer);
+        let producer = entry.meta.as_ref().map(|meta| meta.producer);
         let due = match retry {
             Retry::NodeBusy => {
                 self.mempool_full = true;
@@ -278,7 +210,7 @@ impl PartitionState {
     fn reserve_retry_slot(&mut self, offset: u64) -> bool {
         if self.retry_later.len() >= RETRY_LATER_MAX && !self.retry_later.contains(&offset) {
             let waits = |entry: &mut Entry| !matches!(entry.stage, Stage::Rejected(_));
-            self.retry_later.retain(|one| self.window.get_mut(*one).is_some_and(waits));
+            self.retry_later.retain(|offset| self.window.get_mut(*offset).is_some_and(waits));
         }
         let has_slot = self.retry_later.len() < RETRY_LATER_MAX;
         if has_slot {
@@ -302,7 +234,7 @@ impl PartitionState {
                 effects.push(Effect::DeadLetter(entry.record.clone(), refusal.clone()));
                 continue;
             }
-            let throttled = entry.meta.as_ref().is_some_and(|claim| self.throttled.contains(&claim.producer));
+            let throttled = entry.meta.as_ref().is_some_and(|meta| self.throttled.contains(&meta.producer));
             if self.mempool_full || throttled {
                 self.deferred.push(offset);
                 continue;
@@ -331,8 +263,135 @@ impl PartitionState {
         };
         let read_ahead_max = if self.paused { READ_AHEAD_MAX / 2 } else { READ_AHEAD_MAX };
         let pause = if self.paused { above(50) } else { above(80) } || read_ahead > read_ahead_max;
-        let change = pause != self.paused;
+        if pause == self.paused {
+            return None;
+        }
         self.paused = pause;
-        change.then_some(if pause { Effect::Pause } else { Effect::Resume })
+        Some(if pause { Effect::Pause } else { Effect::Resume })
+    }
+}
+
+/// Where a record is.
+#[derive(Clone, PartialEq, Eq, Debug)]
+enum Stage {
+    /// It is another node's turn, or refused for now.
+    Waiting,
+    /// The mempool has it.
+    Submitted,
+    /// This node judged it fit for no block; its letter has to stand.
+    Rejected(Refusal),
+}
+
+#[derive(Clone, Debug)]
+struct Entry {
+    record: Record,
+    hash: Digest,
+    meta: Option<EventMeta>,
+    stage: Stage,
+    /// A letter with its mark stands committed.
+    has_dead_letter: bool,
+    /// Since when it is refused for now.
+    first_refused: Option<u64>,
+    /// When something is to be done about it.
+    due: Option<u64>,
+    /// The newest final record between this one and the next open one.
+    final_after: Option<Position>,
+}
+
+impl Entry {
+    const fn new(record: Record, hash: Digest, meta: Option<EventMeta>, stage: Stage) -> Self {
+        Self {
+            record,
+            hash,
+            meta,
+            stage,
+            has_dead_letter: false,
+            first_refused: None,
+            due: None,
+            final_after: None,
+        }
+    }
+}
+
+#[derive(Clone, Debug, Default)]
+struct Window {
+    entries: BTreeMap<u64, Entry>,
+    ids: BTreeSet<(ItemId, u64)>,
+    timers: BTreeSet<(u64, u64)>,
+    newest: Option<Position>,
+    bytes: usize,
+    /// The newest final record before all open ones, until it is told.
+    reached: Option<Position>,
+}
+
+impl Window {
+    fn push(&mut self, entry: Entry) {
+        let offset = entry.record.offset;
+        self.newest = Some(Position { offset: Count::new(offset), hash: entry.hash });
+        self.bytes = self.bytes.saturating_add(entry.record.memory_size());
+        self.ids.extend(entry.meta.as_ref().map(|meta| (meta.id, offset)));
+        self.entries.insert(offset, entry);
+    }
+
+    /// The newest record that was read.
+    const fn newest(&self) -> Option<Position> {
+        self.newest
+    }
+
+    /// How far the newest record is ahead of the first open one.
+    fn read_ahead(&self) -> u64 {
+        let first = self.entries.first_key_value().map(|(offset, _)| *offset);
+        let newest = self.newest.map(|newest| newest.offset.get());
+        newest.zip(first).map_or(0, |(newest, first)| newest.saturating_sub(first))
+    }
+
+    fn get_mut(&mut self, offset: u64) -> Option<&mut Entry> {
+        self.entries.get_mut(&offset)
+    }
+
+    /// The records that hold this event.
+    fn find(&self, id: &ItemId) -> Vec<u64> {
+        self.ids.range((*id, 0)..=(*id, u64::MAX)).map(|(_, offset)| *offset).collect()
+    }
+
+    /// Something is due about a record then, and not before; never about one that is final.
+    fn schedule(&mut self, offset: u64, due: Option<u64>) {
+        let Some(entry) = self.entries.get_mut(&offset) else { return };
+        if let Some(old) = std::mem::replace(&mut entry.due, due) {
+            self.timers.remove(&(old, offset));
+        }
+        self.timers.extend(due.map(|due| (due, offset)));
+    }
+
+    /// The oldest record about which something is due now; it is not due any more.
+    fn pop_due(&mut self, now: u64) -> Option<u64> {
+        let (_, offset) = *self.timers.first().filter(|(due, _)| *due <= now)?;
+        self.schedule(offset, None);
+        Some(offset)
+    }
+
+    /// Nothing remains to be done about a record.
+    fn finish(&mut self, offset: u64) {
+        self.schedule(offset, None);
+        let Some(entry) = self.entries.remove(&offset) else { return };
+        self.bytes = self.bytes.saturating_sub(entry.record.memory_size());
+        if let Some(meta) = entry.meta {
+            self.ids.remove(&(meta.id, offset));
+        }
+        let newest = entry.final_after.unwrap_or(Position { offset: Count::new(offset), hash: entry.hash });
+        match self.entries.range_mut(..offset).next_back() {
+            Some((_, before)) => before.final_after = Some(newest),
+            None => self.reached = Some(newest),
+        }
+    }
+
+    /// The last record that is final with all before it, if that is another one than was told before.
+    const fn advance(&mut self) -> Option<Position> {
+        self.reached.take()
+    }
+
+    /// How many records are not final, and their bytes.
+    fn usage(&self) -> (usize, usize) {
+        (self.entries.len(), self.bytes)
     }
 }

@@ -56,7 +56,8 @@ mod tests {
 
     #[test]
     fn catch_up_counts_only_elapsed_real_time() {
-        let (mut takeover, mut time) = (TakeoverClock::default(), 0);
+        let mut takeover = TakeoverClock::default();
+        let mut time = 0;
         let mut block = |step_ms: u64, now_ms| {
             time += step_ms * 1000;
             takeover.on_block(TimeUs::new(time), true, now_ms)

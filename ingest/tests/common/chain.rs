@@ -93,9 +93,11 @@ impl Chain {
         self.roots.insert(height, (decision.hash(), decision.outbox));
         let mut sent = Vec::new();
         if let Some(next) = &applied.next {
-            let (decision, next) = (decision.clone(), next.clone());
+            let decision = decision.clone();
+            let next = next.clone();
             let epoch_change = EpochChange { certificate: certificate(&decision), decision, next };
-            let (partition, seq) = (self.topics.epochs(), epoch.next().get());
+            let partition = self.topics.epochs();
+            let seq = epoch.next().get();
             sent.push(OutboundRecord {
                 partition,
                 seq,
@@ -110,7 +112,8 @@ impl Chain {
                 heads.0.iter().find(|one| one.topic == self.topics.commits().topic).unwrap().seqs[0].get();
             let grounds = Grounds::Certificate(certificate(decision));
             let record = CommitsRecord { decision: decision.clone(), grounds, heads };
-            let (partition, value) = (self.topics.commits(), encode_canonical(&record));
+            let partition = self.topics.commits();
+            let value = encode_canonical(&record);
             sent.push(OutboundRecord { partition, seq, key: Vec::new(), value });
             sent.extend(self.leaves(&items, &applied));
             self.heights.extend(sent.iter().map(|one| ((one.partition, one.seq), height)));
@@ -133,13 +136,15 @@ impl Chain {
             let leaf = match &row.body {
                 OutboundBody::Inline(bytes) => Leaf::decode(bytes.as_slice()).unwrap(),
                 OutboundBody::Item { index } => {
-                    let (item, decided) = (&items[*index as usize], &applied.items[*index as usize]);
+                    let item = &items[*index as usize];
+                    let decided = &applied.items[*index as usize];
                     let (key, value) = leaf_of_item(row.topic, item, decided.outcome, self.now_ms).unwrap();
                     Leaf { topic: name(row.topic).into(), partition: row.partition, seq: row.seq, key, value }
                 }
             };
             let path = tree.path(index).unwrap().iter().map(|step| step.as_bytes().to_vec()).collect();
-            let (key, height) = (leaf.key.clone(), applied.decision.height.get());
+            let key = leaf.key.clone();
+            let height = applied.decision.height.get();
             let record = ControlRecord { leaf: Some(leaf), height, index: index as u64, path };
             let partition = Partition { topic: row.topic, number: row.partition };
             OutboundRecord { partition, seq: row.seq, key, value: record.encode_to_vec() }

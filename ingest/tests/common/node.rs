@@ -70,17 +70,17 @@ impl Node {
             followed.enter(epoch_change, &AcceptAll).unwrap();
         }
         let confirmed = chain.states.get(&seen).map(|state| state.1.clone()).unwrap_or_default();
-        let last = |one: &Partition| {
-            let mark = checkpoints.get(one).map_or(0, |mark| mark.seq.get());
-            mark.max(confirmed.get(one).copied().unwrap_or(0))
+        let last = |part: &Partition| {
+            let mark = checkpoints.get(part).map_or(0, |mark| mark.seq.get());
+            mark.max(confirmed.get(part).copied().unwrap_or(0))
         };
-        let from = chain.topics.partitions().map(|one| (one, Some(last(&one))));
+        let from = chain.topics.partitions().map(|part| (part, Some(last(&part))));
         let mut records = Records::new(chain.topics.clone(), followed, from, 10_000);
         chain
             .roots
             .range(..=seen)
             .for_each(|(height, (decision, outbox))| records.know(*height, *decision, *outbox));
-        let offsets = checkpoints.iter().map(|(one, mark)| (*one, mark.offset.get() + 1)).collect();
+        let offsets = checkpoints.iter().map(|(part, mark)| (*part, mark.offset.get() + 1)).collect();
         Self {
             index,
             seen,
@@ -129,8 +129,10 @@ impl Node {
         self.suspicious.extend(self.follower.verify(&AcceptAll));
         let own = [self.follower.records().topics().commits(), self.follower.records().topics().epochs()];
         match self.proof_horizon {
-            None if self.follower.records().asks() => self.proof_horizon = Some(own.map(|one| bus.high(one))),
-            Some(ends) if own.iter().zip(ends).all(|(one, end)| self.offset(*one) >= end) => {
+            None if self.follower.records().asks() => {
+                self.proof_horizon = Some(own.map(|part| bus.high(part)))
+            }
+            Some(ends) if own.iter().zip(ends).all(|(part, end)| self.offset(*part) >= end) => {
                 self.follower.records().settle();
                 self.suspicious.extend(self.follower.verify(&AcceptAll));
                 self.proof_horizon = None;
@@ -170,7 +172,8 @@ impl Node {
             Ok(None) => {}
             Ok(Some(input)) => self.step(chain, chain.now_ms, input),
             Err(Fenced) => {
-                (self.work, self.producer) = (Work::Idle, None);
+                self.work = Work::Idle;
+                self.producer = None;
                 self.step(chain, chain.now_ms, Input::Failed(PublishError::Fenced));
             }
         }
@@ -190,9 +193,10 @@ impl Node {
                 Ok(Some(Input::FenceAcquired))
             }
             Work::Scan(ends) => {
-                let taken = || chain.topics.partitions().map(|one| (one, bus.high(one))).collect();
+                let taken = || chain.topics.partitions().map(|part| (part, bus.high(part))).collect();
                 let ends = ends.get_or_insert_with(taken).clone();
-                let behind = ends.iter().find(|(one, end)| self.offset(**one) < **end).map(|(one, _)| *one);
+                let behind =
+                    ends.iter().find(|(part, end)| self.offset(**part) < **end).map(|(part, _)| *part);
                 if let Some(partition) = behind {
                     self.poll(bus, partition, 100);
                     return Ok(None);
@@ -206,7 +210,8 @@ impl Node {
                 Ok(Some(Input::Scanned(self.follower.last_seqs())))
             }
             Work::Produce { records, written, transaction } => {
-                let (transaction, producer) = (*transaction, self.producer);
+                let transaction = *transaction;
+                let producer = self.producer;
                 if *written == 0 && transaction {
                     bus.begin(producer.unwrap())?;
                 }

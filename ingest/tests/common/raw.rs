@@ -45,7 +45,8 @@ fn sized(bytes: &[u8]) -> Vec<u8> {
 
 /// Zigzag, seven bits in each byte.
 fn varint(number: i64) -> Vec<u8> {
-    let (mut rest, mut bytes) = (((number << 1) ^ (number >> 63)) as u64, Vec::new());
+    let mut rest = ((number << 1) ^ (number >> 63)) as u64;
+    let mut bytes = Vec::new();
     while rest > 0x7f {
         bytes.push(rest as u8 | 0x80);
         rest >>= 7;

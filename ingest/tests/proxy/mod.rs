@@ -12,7 +12,8 @@ type Invented = (u8, Vec<u8>);
 /// Starts a proxy and returns its address. It applies `changes` to every answer, and gives the `invented` answer itself.
 pub fn start(broker: &str, mut changes: Vec<Change>, invented: Option<Invented>) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let (proxy, broker) = (listener.local_addr().unwrap(), broker.parse().unwrap());
+    let proxy = listener.local_addr().unwrap();
+    let broker = broker.parse().unwrap();
     // The broker names its own address, which would lead clients around the proxy.
     let named = |at: SocketAddr| [b"127.0.0.1".as_slice(), &u32::from(at.port()).to_be_bytes()].concat();
     changes.push((named(broker), named(proxy)));
@@ -22,8 +23,10 @@ pub fn start(broker: &str, mut changes: Vec<Change>, invented: Option<Invented>)
     }
     spawn(move || -> io::Result<()> {
         loop {
-            let (client, server) = (listener.accept()?.0, TcpStream::connect(broker)?);
-            let (changes, invented) = (changes.clone(), invented.clone());
+            let client = listener.accept()?.0;
+            let server = TcpStream::connect(broker)?;
+            let changes = changes.clone();
+            let invented = invented.clone();
             spawn(move || serve(client, server, &changes, invented.as_ref()));
         }
     });

@@ -9,24 +9,53 @@ use cybermesh_executor::chain::{SOURCES, SOURCES_FROM};
 use cybermesh_executor::parameters::Parameters;
 use cybermesh_executor::rows::{Space, keys, read};
 use cybermesh_executor::window::is_used;
-use cybermesh_ingest::kafka::{Notification, SourceHandler, TopicPartition};
+use cybermesh_ingest::kafka::{InboundConsumer, Notification, PollError, SourceHandler, TopicPartition};
 use cybermesh_ingest::relay::StoreReadError;
-use cybermesh_ingest::source::{EventMeta, Input, LogAnomaly, Position, TakeoverClock, rank};
+use cybermesh_ingest::source::{EventMeta, Input, Limits, LogAnomaly, Position, TakeoverClock, rank};
+use cybermesh_keys::Signer as _;
 use cybermesh_proto::agree::ItemKind;
-use cybermesh_proto::wire::encode_canonical;
+use cybermesh_proto::keys::Algorithm;
+use cybermesh_proto::wire::{decode_canonical, encode_canonical};
 use cybermesh_proto::{Code, Height, ItemId, Refusal};
 use cybermesh_state::is_final;
 use cybermesh_verify::Partition;
-use tokio::sync::broadcast::{self, error::TryRecvError};
+use tokio::sync::broadcast;
+use tokio::sync::broadcast::error::TryRecvError;
 use tokio::sync::oneshot;
 
 use super::membership::Membership;
-use super::{Bus, SourceGaps, position_key, store_error};
+use super::{Bus, SourceGaps, inbound_topics, position_key, store_error};
 use crate::chain::{CertifiedView, ReadError};
 
+/// Reads until the node ends.
+pub(super) fn run(bus: Bus) -> Result<(), StoreReadError> {
+    let own = bus.keys.bundle().key(Algorithm::Ed25519).unwrap_or_default().to_vec();
+    let mut node = EngineSource::new(&bus, Membership::new(&bus.engine, &own));
+    bus.await_topics(&inbound_topics(&bus.engine.genesis));
+    let new = || InboundConsumer::new(&bus.connection, &bus.group, &SOURCES, Limits::default());
+    let Some(mut consumer) = bus.retry(new) else { return Ok(()) };
+    let position = |tp: &TopicPartition| {
+        let stored = bus.engine.state.source_position(&position_key(tp)).map_err(store_error)?;
+        stored.map(|bytes| decode_canonical(&bytes).map_err(store_error)).transpose()
+    };
+    tracing::info!(event = "inbound_started", topics = ?SOURCES);
+    while !bus.is_stopped() {
+        match consumer.poll(&node.notifications()?, &position, &mut node) {
+            Ok(()) => {
+                let stats = consumer.stats();
+                bus.engine.bus_feed.set_pending(stats.pending > 0);
+                bus.metrics.set_inbound(&stats);
+            }
+            Err(PollError::Kafka(error)) => bus.back_off(&error),
+            Err(PollError::Store(error)) => return Err(error),
+        }
+    }
+    Ok(())
+}
+
 /// The node as its sources see it.
-pub(super) struct EngineSource {
-    certified_view: CertifiedView,
+struct EngineSource {
+    view: CertifiedView,
     membership: Membership,
     takeover: TakeoverClock,
     started: Instant,
@@ -35,29 +64,29 @@ pub(super) struct EngineSource {
     submitted: VecDeque<(TopicPartition, u64, ItemId, PendingAdmission)>,
     /// Not even taken at the engine.
     refused: Vec<Notification>,
-    lost: SourceGaps,
+    source_gaps: SourceGaps,
 }
 
 impl EngineSource {
-    pub(super) fn new(bus: &Bus, membership: Membership) -> Self {
+    fn new(bus: &Bus, membership: Membership) -> Self {
         bus.engine.bus_feed.subscribe();
         Self {
-            certified_view: CertifiedView::now(&bus.engine),
+            view: CertifiedView::now(&bus.engine),
             membership,
             takeover: TakeoverClock::default(),
             started: Instant::now(),
             dropped: bus.engine.dropped(),
             submitted: VecDeque::new(),
             refused: Vec::new(),
-            lost: Arc::clone(&bus.source_gaps),
+            source_gaps: Arc::clone(&bus.source_gaps),
         }
     }
 
     /// What happened since the last call.
-    pub(super) fn notifications(&mut self) -> Result<Vec<Notification>, StoreReadError> {
+    fn notifications(&mut self) -> Result<Vec<Notification>, StoreReadError> {
         // Before anything is looked up: what is certified from here on is news of the next call.
-        self.certified_view = CertifiedView::now(&self.certified_view.engine);
-        self.membership.refresh(&self.certified_view.engine)?;
+        self.view = CertifiedView::now(&self.view.engine);
+        self.membership.refresh(&self.view.engine)?;
         let mut notifications = std::mem::take(&mut self.refused);
         while let Some((.., answer)) = self.submitted.front_mut() {
             let answer = match answer.try_recv() {
@@ -83,8 +112,8 @@ impl EngineSource {
         }
         loop {
             match self.dropped.try_recv() {
-                Ok(Dropped { id, reason: why }) => {
-                    notifications.push(Notification::Broadcast(Input::Dropped(id, why)))
+                Ok(Dropped { id, reason }) => {
+                    notifications.push(Notification::Broadcast(Input::Dropped(id, reason)))
                 }
                 // What was missed is handed in once more after a while.
                 Err(TryRecvError::Lagged(_)) => {}
@@ -92,8 +121,7 @@ impl EngineSource {
             }
         }
         let now_ms = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
-        for block in self.certified_view.engine.bus_feed.take_certified(self.certified_view.certified.height)
-        {
+        for block in self.view.engine.bus_feed.take_certified(self.view.certified.height) {
             notifications
                 .extend(block.finalized.into_iter().map(|id| Notification::Broadcast(Input::Decided(id))));
             let now = self.takeover.on_block(block.time_us, block.had_capacity, now_ms);
@@ -104,7 +132,7 @@ impl EngineSource {
 
     /// A node that is behind does not know the newest keys: then it only takes nothing yet.
     fn soften_if_behind(&self, refusal: Refusal) -> Refusal {
-        let behind = self.certified_view.engine.status.borrow().state != NodeState::Ready;
+        let behind = self.view.engine.status.borrow().state != NodeState::Ready;
         if refusal.code == Code::AuthnDenyUnknownKey && behind {
             return Refusal::new(Code::NodeNotReady, "this node may not know that key yet");
         }
@@ -112,27 +140,28 @@ impl EngineSource {
     }
 
     fn has_final_outcome(&self, id: &ItemId) -> Result<bool, StoreReadError> {
-        let outcome = self.certified_view.certified_outcome(id).map_err(store_error)?;
+        let outcome = self.view.certified_outcome(id).map_err(store_error)?;
         Ok(outcome.is_some_and(|(_, outcome)| is_final(outcome)))
     }
 
     /// Whether an event's place is used, and it was made before the journal begins: its outcome is not kept any more.
-    fn is_pruned(&self, claim: &EventMeta) -> Result<bool, ReadError> {
-        let (state, oldest) =
-            (&self.certified_view.engine.state, self.certified_view.engine.state.oldest_journal());
-        let Some(begin) = state.decision(oldest)?.filter(|_| oldest > Height::new(1)) else {
+    fn is_pruned(&self, meta: &EventMeta) -> Result<bool, ReadError> {
+        let state = &self.view.engine.state;
+        let oldest = self.view.engine.state.oldest_journal();
+        let Some(first) = state.decision(oldest)?.filter(|_| oldest > Height::new(1)) else {
             return Ok(false);
         };
-        let view = state.at(self.certified_view.certified.height)?;
-        let parameters = read::<Parameters>(&view, &keys::single(Space::Parameters))?.unwrap_or_default();
-        Ok(claim.created_at_ms <= (begin.time_us.get() / 1000).saturating_add(parameters.ahead_ms)
-            && is_used(&view, &claim.producer, claim.stream, claim.seq)?)
+        let state_view = state.at(self.view.certified.height)?;
+        let parameters =
+            read::<Parameters>(&state_view, &keys::single(Space::Parameters))?.unwrap_or_default();
+        Ok(meta.created_at_ms <= (first.time_us.get() / 1000).saturating_add(parameters.ahead_ms)
+            && is_used(&state_view, &meta.producer, meta.stream, meta.seq)?)
     }
 }
 
 impl SourceHandler for EngineSource {
     fn submit(&mut self, tp: &TopicPartition, offset: u64, id: ItemId, event: Vec<u8>) {
-        match self.certified_view.engine.enqueue(Submitter::Bus, ItemKind::Event, event) {
+        match self.view.engine.enqueue(Submitter::Bus, ItemKind::Event, event) {
             Ok(answer) => self.submitted.push_back((tp.clone(), offset, id, answer)),
             Err(refusal) => {
                 let answered = Notification::Answered(tp.clone());
@@ -141,12 +170,13 @@ impl SourceHandler for EngineSource {
         }
     }
 
-    fn is_decided(&mut self, claim: &EventMeta) -> Result<bool, StoreReadError> {
-        Ok(self.has_final_outcome(&claim.id)? || self.is_pruned(claim).map_err(store_error)?)
+    fn is_decided(&mut self, meta: &EventMeta) -> Result<bool, StoreReadError> {
+        Ok(self.has_final_outcome(&meta.id)? || self.is_pruned(meta).map_err(store_error)?)
     }
 
     fn rank(&self, partition: u32) -> usize {
-        let (committee, height) = (&self.membership.committee, self.certified_view.certified.height);
+        let committee = &self.membership.committee;
+        let height = self.view.certified.height;
         let n = committee.set.n();
         // Who is no member comes last.
         self.membership
@@ -155,7 +185,7 @@ impl SourceHandler for EngineSource {
     }
 
     fn on_position(&mut self, tp: &TopicPartition, position: Position) {
-        self.certified_view.engine.bus_feed.set_position(position_key(tp), encode_canonical(&position));
+        self.view.engine.bus_feed.set_position(position_key(tp), encode_canonical(&position));
     }
 
     fn on_anomaly(&mut self, tp: &TopicPartition, anomaly: LogAnomaly) {
@@ -163,7 +193,7 @@ impl SourceHandler for EngineSource {
         let source = (SOURCES_FROM..).zip(SOURCES).find(|(_, name)| *name == tp.topic);
         if let (LogAnomaly::Expired { to, .. }, Some((topic, _))) = (anomaly, source) {
             let gone = (Partition { topic, number: tp.partition }, to);
-            self.lost.lock().unwrap_or_else(PoisonError::into_inner).push(gone);
+            self.source_gaps.lock().unwrap_or_else(PoisonError::into_inner).push(gone);
         }
     }
 }

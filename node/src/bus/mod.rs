@@ -16,23 +16,21 @@ mod inbound;
 mod membership;
 mod metrics;
 mod outbound;
-mod outbox;
 mod reports;
-mod sources;
-mod specs;
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use cybermesh_engine::EngineHandle;
+use cybermesh_executor::chain::SOURCES;
 use cybermesh_ingest::kafka::{
     Connection, KafkaError, TopicPartition, TopicSpec, ensure_topics, is_embedded, missing_acls,
 };
 use cybermesh_ingest::relay::StoreReadError;
 use cybermesh_keys::{KeySet, Signer as _};
 use cybermesh_proto::Code;
+use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_verify::{Partition, Topics};
-use metrics::Metrics;
 use prometheus::Registry;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -41,8 +39,7 @@ use tokio::time::timeout;
 use crate::SetupError;
 use crate::chain::ReadError;
 use crate::home::Home;
-
-pub(crate) use specs::{inbound_topics, outbound_topics};
+use metrics::Metrics;
 
 /// 1 s between two tries at a broker that is away.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -99,7 +96,7 @@ impl Bus {
 
     /// Reads events until the node ends; an error ends the node.
     pub(crate) async fn run_inbound(self) -> Result<(), String> {
-        self.run(sources::run).await
+        self.run(inbound::run).await
     }
 
     /// Follows the outbound topics, and publishes in this node's terms, until the node ends; an error ends the node.
@@ -169,7 +166,7 @@ impl Bus {
         if self.connection.embedded {
             return;
         }
-        let names: Vec<_> = specs.iter().map(|one| one.name.clone()).collect();
+        let names: Vec<_> = specs.iter().map(|topic| topic.name.clone()).collect();
         let problems = || {
             let refused = || missing_acls(&self.connection, &self.group, &names);
             let mut problems = refused()?;
@@ -211,4 +208,34 @@ fn store_error(error: impl Into<ReadError>) -> StoreReadError {
         ReadError::State(error) => error.to_string(),
         ReadError::Refused(refusal) => refusal.to_string(),
     })
+}
+
+/// Whoever lacks one record of these can check nothing that comes later.
+const EPOCH_CHANGES: &str = "control.epochs.v1";
+/// Where events have their outcomes: sources get as many partitions.
+const EVENTS_TOPIC: &str = "control.events.v1";
+
+/// Those that records go out by.
+pub(crate) fn outbound_topics(genesis: &TrustedGenesis) -> Vec<TopicSpec> {
+    let specs = genesis.genesis().topics.iter().map(|topic| TopicSpec {
+        name: topic.topic.as_str().to_owned(),
+        partitions: topic.partitions,
+        exact_partitions: true,
+        retain_forever: topic.topic.as_str() == EPOCH_CHANGES,
+    });
+    specs.collect()
+}
+
+/// Those that events come in by, and those of their dead letters, which are few.
+pub(crate) fn inbound_topics(genesis: &TrustedGenesis) -> Vec<TopicSpec> {
+    let outcomes = genesis.genesis().topics.iter().find(|topic| topic.topic.as_str() == EVENTS_TOPIC);
+    let partitions = outcomes.map_or(1, |topic| topic.partitions);
+    let topic = |name: String, partitions| TopicSpec {
+        name,
+        partitions,
+        exact_partitions: false,
+        retain_forever: false,
+    };
+    let both = |name: &&str| [topic((*name).to_owned(), partitions), topic(format!("{name}.dlq"), 1)];
+    SOURCES.iter().flat_map(both).collect()
 }

@@ -5,19 +5,20 @@ use std::sync::PoisonError;
 
 use cybermesh_executor::chain::Chain;
 use cybermesh_executor::outbound::heads;
-use cybermesh_executor::rows::{Confirmed, Publisher, Space, keys, read};
+use cybermesh_executor::rows::{Confirmed, Logs, Publisher, Space, keys, read};
 use cybermesh_ingest::kafka::{PollError, Relay, TopicPartition};
-use cybermesh_ingest::relay::{Checkpoint, Follower, StoreReadError, Term};
+use cybermesh_ingest::relay::{Checkpoint, Follower, OutboundRecord, OutboxReader, StoreReadError, Term};
 use cybermesh_keys::{Fast, Signer as _};
 use cybermesh_proto::Height;
 use cybermesh_proto::agree::EpochChange;
+use cybermesh_proto::commits::CommitsRecord;
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::wire::{decode_canonical, encode_canonical};
-use cybermesh_verify::{Followed, Partition, Records};
+use cybermesh_state::StateError;
+use cybermesh_verify::{Followed, Partition, Records, Topics};
 
 use super::membership::Membership;
 use super::metrics::set;
-use super::outbox::StoredOutbox;
 use super::reports::Reporter;
 use super::{Bus, now_us, outbound_topics, position_key, store_error};
 use crate::chain::{CertifiedView, ReadError};
@@ -30,21 +31,23 @@ const PROVABLE_HEIGHTS: u64 = 10_000;
 /// Follows and publishes until the node ends.
 pub(super) fn run(bus: Bus) -> Result<(), StoreReadError> {
     let own = bus.keys.bundle().key(Algorithm::Ed25519).unwrap_or_default().to_vec();
-    let (chain, mut membership) = (Chain::new(&bus.engine.genesis), Membership::new(&bus.engine, &own));
+    let chain = Chain::new(&bus.engine.genesis);
+    let mut membership = Membership::new(&bus.engine, &own);
     membership.refresh(&bus.engine)?;
     bus.await_topics(&outbound_topics(&bus.engine.genesis));
     let checkpoints = checkpoints(&bus)?;
     let Some(mut relay) = connect(&bus, &checkpoints)? else { return Ok(()) };
-    let (mut reports, mut seen) = (Reporter::new(), None);
+    let mut reports = Reporter::new();
+    let mut seen = None;
     let mut term = Term::default();
     while !bus.is_stopped() {
-        let certified_view = CertifiedView::now(&bus.engine);
+        let view = CertifiedView::now(&bus.engine);
         if membership.refresh(&bus.engine)? {
             // What was said in another epoch may not have counted.
             relay.follower().reset_reported();
         }
-        if seen.replace(certified_view.certified.height) != Some(certified_view.certified.height) {
-            let newest = read_term(&certified_view, &membership).map_err(store_error)?;
+        if seen.replace(view.certified.height) != Some(view.certified.height) {
+            let newest = read_term(&view, &membership).map_err(store_error)?;
             if newest.ours && newest.number != term.number {
                 tracing::info!(event = "publisher_term_started", term = newest.number);
             }
@@ -53,20 +56,20 @@ pub(super) fn run(bus: Bus) -> Result<(), StoreReadError> {
             set(&bus.metrics.is_publisher, term.ours.into());
             set(
                 &bus.metrics.unpublished,
-                count_unpublished(&certified_view, &chain, &relay.follower().last_seqs())
-                    .map_err(store_error)?,
+                count_unpublished(&view, &chain, &relay.follower().last_seqs()).map_err(store_error)?,
             );
-            let confirmed = confirmed(&bus, &certified_view).map_err(store_error)?;
+            let confirmed = confirmed(&bus, &view).map_err(store_error)?;
             confirmed.into_iter().for_each(|(one, seq)| relay.follower().on_confirmed(one, seq));
         }
         for (source, until) in bus.source_gaps.lock().unwrap_or_else(PoisonError::into_inner).drain(..) {
             relay.follower().lost(source, until);
         }
-        reports.step(relay.follower(), &certified_view, &membership, term.number, &bus.keys)?;
-        let outbox = StoredOutbox { certified_view, chain: &chain, topics: &bus.topics };
+        reports.step(relay.follower(), &view, &membership, term.number, &bus.keys)?;
+        let outbox = StoredOutbox { view, chain: &chain, topics: &bus.topics };
         match relay.poll(now_us() / 1000, term, &outbox, &Fast) {
             Ok(suspicious) => suspicious.iter().for_each(|read| {
-                let (topic, partition) = (bus.topics.name(read.partition.topic), read.partition.number);
+let topic = bus.topics.name(read.partition.topic);
+let partition = read.partition.number;
                 tracing::warn!(event = "suspicious_record", topic, partition, offset = read.offset, problem = ?read.judged);
             }),
             Err(PollError::Kafka(error)) => bus.back_off(&error),
@@ -117,14 +120,14 @@ fn connect(
 
 /// A follower that knows what this node had read before, and what f+1 nodes have confirmed.
 fn follower(bus: &Bus, checkpoints: &BTreeMap<Partition, Checkpoint>) -> Result<Follower, ReadError> {
-    let certified_view = CertifiedView::now(&bus.engine);
+    let view = CertifiedView::now(&bus.engine);
     let mut followed = Followed::new((*bus.engine.genesis).clone());
     let entered = checkpoints.get(&bus.topics.epochs()).map_or(0, |checkpoint| checkpoint.seq.get());
     for epoch in 0..entered {
-        let Some(bytes) = certified_view.epoch_change(cybermesh_proto::Epoch::new(epoch))? else { break };
+        let Some(bytes) = view.epoch_change(cybermesh_proto::Epoch::new(epoch))? else { break };
         followed.enter(&decode_canonical::<EpochChange>(&bytes)?, &Fast)?;
     }
-    let confirmed = confirmed(bus, &certified_view)?;
+    let confirmed = confirmed(bus, &view)?;
     let last = |one: Partition| {
         let checkpoint = checkpoints.get(&one).map_or(0, |checkpoint| checkpoint.seq.get());
         (one, Some(checkpoint.max(confirmed.get(&one).copied().unwrap_or(0))))
@@ -134,15 +137,14 @@ fn follower(bus: &Bus, checkpoints: &BTreeMap<Partition, Checkpoint>) -> Result<
     // A height whose commits record this node has not read proves nothing yet: others cannot know it either.
     let read = checkpoints.get(&bus.topics.commits()).map_or(0, |checkpoint| checkpoint.seq.get());
     let certified = StoredOutbox {
-        certified_view: CertifiedView::now(&bus.engine),
+        view: CertifiedView::now(&bus.engine),
         chain: &Chain::new(&bus.engine.genesis),
         topics: &bus.topics,
     };
     let unread = certified.height_of_commit(read.saturating_add(1))?;
-    let newest =
-        unread.map_or(certified_view.certified.height.get(), |height| height.get().saturating_sub(1));
+    let newest = unread.map_or(view.certified.height.get(), |height| height.get().saturating_sub(1));
     for height in newest.saturating_sub(PROVABLE_HEIGHTS).saturating_add(1)..=newest {
-        if let Some(decision) = certified_view.engine.state.decision(Height::new(height))? {
+        if let Some(decision) = view.engine.state.decision(Height::new(height))? {
             records.know(decision.height, decision.hash(), decision.outbox);
         }
     }
@@ -150,12 +152,13 @@ fn follower(bus: &Bus, checkpoints: &BTreeMap<Partition, Checkpoint>) -> Result<
 }
 
 /// The confirmed cursor.
-fn confirmed(bus: &Bus, certified_view: &CertifiedView) -> Result<BTreeMap<Partition, u64>, ReadError> {
-    let view = certified_view.engine.state.at(certified_view.certified.height)?;
+fn confirmed(bus: &Bus, view: &CertifiedView) -> Result<BTreeMap<Partition, u64>, ReadError> {
+    let state_view = view.engine.state.at(view.certified.height)?;
     let mut confirmed = BTreeMap::new();
     for partition in bus.topics.partitions().filter(|one| one.number == 0) {
         let topic = partition.topic;
-        let row = read::<Confirmed>(&view, &keys::by_topic(Space::Confirmed, topic))?.unwrap_or_default();
+        let row =
+            read::<Confirmed>(&state_view, &keys::by_topic(Space::Confirmed, topic))?.unwrap_or_default();
         confirmed
             .extend((0..).zip(row.ends.iter()).map(|(number, end)| (Partition { topic, number }, end.seq)));
     }
@@ -164,12 +167,12 @@ fn confirmed(bus: &Bus, certified_view: &CertifiedView) -> Result<BTreeMap<Parti
 
 /// Records that were decided and not seen yet.
 fn count_unpublished(
-    certified_view: &CertifiedView,
+    view: &CertifiedView,
     chain: &Chain,
     seen: &BTreeMap<Partition, u64>,
 ) -> Result<u64, ReadError> {
-    let view = certified_view.engine.state.at(certified_view.certified.height)?;
-    let heads = heads(chain, &view, certified_view.engine.status.borrow().epoch)?;
+    let state_view = view.engine.state.at(view.certified.height)?;
+    let heads = heads(chain, &state_view, view.engine.status.borrow().epoch)?;
     let seq = |one: &Partition| {
         let topic = heads.0.iter().find(|topic| topic.topic == one.topic)?;
         topic.seqs.get(one.number as usize).map(|seq| seq.get())
@@ -177,12 +180,105 @@ fn count_unpublished(
     Ok(seen.iter().map(|(one, end)| seq(one).unwrap_or(0).saturating_sub(*end)).sum())
 }
 
-fn read_term(certified_view: &CertifiedView, membership: &Membership) -> Result<Term, ReadError> {
-    let view = certified_view.engine.state.at(certified_view.certified.height)?;
-    let certified_ms = certified_view.certified.time_us.get() / 1000;
-    let Some(row) = read::<Publisher>(&view, &keys::single(Space::Publisher))? else {
+fn read_term(view: &CertifiedView, membership: &Membership) -> Result<Term, ReadError> {
+    let state_view = view.engine.state.at(view.certified.height)?;
+    let certified_ms = view.certified.time_us.get() / 1000;
+    let Some(row) = read::<Publisher>(&state_view, &keys::single(Space::Publisher))? else {
         return Ok(Term { certified_ms, ..Term::default() });
     };
     let ours = row.epoch == membership.committee.epoch && membership.own_index() == Some(row.holder);
     Ok(Term { number: row.term, ours, certified_ms })
+}
+
+/// The outbox as of the newest certified height.
+struct StoredOutbox<'a> {
+    view: CertifiedView,
+    chain: &'a Chain,
+    topics: &'a Topics,
+}
+
+impl OutboxReader for StoredOutbox<'_> {
+    fn next_height(&self, from: Height) -> Result<Option<Height>, StoreReadError> {
+        let found = self.view.engine.state.outbox_from(from).map_err(store_error)?;
+        Ok(found.filter(|height| *height <= self.view.certified.height))
+    }
+
+    fn records(&self, height: Height) -> Result<Vec<OutboundRecord>, StoreReadError> {
+        self.read_records(height).map_err(store_error)
+    }
+
+    fn height_of(&self, partition: Partition, seq: u64) -> Result<Option<Height>, StoreReadError> {
+        let found = if partition == self.topics.commits() {
+            self.height_of_commit(seq)
+        } else if partition == self.topics.epochs() {
+            self.end_of_epoch(seq)
+        } else {
+            let above = seq.saturating_sub(1);
+            let found = self.view.engine.state.outbox_above(partition.topic, partition.number, above, 1);
+            found.map(|leaves| leaves.first().map(|leaf| leaf.height)).map_err(ReadError::from)
+        };
+        Ok(found.map_err(store_error)?.filter(|height| *height <= self.view.certified.height))
+    }
+}
+
+impl StoredOutbox<'_> {
+    fn read_records(&self, height: Height) -> Result<Vec<OutboundRecord>, ReadError> {
+        let (decision, grounds) = self.view.decision_proven_within_epoch(height)?;
+        let mut sent = Vec::new();
+        if decision.ends_epoch() {
+            let missing = || missing(format!("the epoch change out of epoch {}", decision.epoch));
+            let value = self.view.epoch_change(decision.epoch)?.ok_or_else(missing)?;
+            let partition = self.topics.epochs();
+            let seq = decision.epoch.next().get();
+            sent.push(OutboundRecord { partition, seq, key: Vec::new(), value });
+        }
+        let heads = heads(self.chain, &self.view.engine.state.at(height)?, decision.epoch)?;
+        let partition = self.topics.commits();
+        let seq = self.commits(height)?;
+        let leaves = self.view.outbound(height, decision.time_us.get() / 1000)?;
+        let value = encode_canonical(&CommitsRecord { decision, grounds, heads });
+        sent.push(OutboundRecord { partition, seq, key: Vec::new(), value });
+        sent.extend(leaves.into_iter().map(|one| {
+            let partition = Partition { topic: one.topic, number: one.leaf.partition };
+            OutboundRecord { partition, seq: one.leaf.seq, key: one.leaf.key, value: one.record }
+        }));
+        Ok(sent)
+    }
+
+    /// How many heights up to this one send something: the number of its commits record.
+    fn commits(&self, height: Height) -> Result<u64, ReadError> {
+        let logs = read::<Logs>(&self.view.engine.state.at(height)?, &keys::single(Space::Logs))?;
+        Ok(logs.map_or(0, |logs| logs.commits))
+    }
+
+    /// The height with this commits record: the first one that counts so many.
+    fn height_of_commit(&self, seq: u64) -> Result<Option<Height>, ReadError> {
+        let mut low = self.view.engine.state.oldest().get();
+        let mut high = self.view.certified.height.get();
+        if self.commits(Height::new(high))? < seq {
+            return Ok(None);
+        }
+        while low < high {
+            let middle = low.midpoint(high);
+            if self.commits(Height::new(middle))? < seq {
+                low = middle.saturating_add(1);
+            } else {
+                high = middle;
+            }
+        }
+        Ok(Some(Height::new(low)))
+    }
+
+    /// The height that ends the epoch before this one.
+    fn end_of_epoch(&self, epoch: u64) -> Result<Option<Height>, ReadError> {
+        let Some(before) = epoch.checked_sub(1) else { return Ok(None) };
+        let Some(bytes) = self.view.epoch_change(cybermesh_proto::Epoch::new(before))? else {
+            return Ok(None);
+        };
+        Ok(Some(decode_canonical::<EpochChange>(&bytes)?.decision.height))
+    }
+}
+
+fn missing(place: String) -> ReadError {
+    ReadError::State(StateError::Missing { store: "this node", location: place })
 }

@@ -40,13 +40,13 @@ impl Reporter {
     pub(super) fn step(
         &mut self,
         follower: &mut Follower,
-        certified_view: &CertifiedView,
+        view: &CertifiedView,
         membership: &Membership,
         term: u64,
         keys: &KeySet,
     ) -> Result<(), StoreReadError> {
         if let Some(stage) = self.pending.take() {
-            match self.progress(stage, certified_view).map_err(store_error)? {
+            match self.progress(stage, view).map_err(store_error)? {
                 Progress::Pending(stage) => self.pending = Some(stage),
                 Progress::Applied => {}
                 Progress::Lost => follower.reset_reported(),
@@ -59,15 +59,15 @@ impl Reporter {
         let Some(ends) = follower.report() else { return Ok(()) };
         self.last_report = Instant::now();
         tracing::debug!(event = "publisher", step = "report", term);
-        let bytes = sign(ends, certified_view, membership, term, keys).map_err(store_error)?;
-        match certified_view.engine.enqueue(Submitter::Reports, ItemKind::Report, bytes) {
+        let bytes = sign(ends, view, membership, term, keys).map_err(store_error)?;
+        match view.engine.enqueue(Submitter::Reports, ItemKind::Report, bytes) {
             Ok(answer) => self.pending = Some(Stage::Submitted(answer)),
             Err(_) => follower.reset_reported(),
         }
         Ok(())
     }
 
-    fn progress(&self, stage: Stage, certified_view: &CertifiedView) -> Result<Progress, ReadError> {
+    fn progress(&self, stage: Stage, view: &CertifiedView) -> Result<Progress, ReadError> {
         let late = self.last_report.elapsed() > TIMEOUT;
         let id = match stage {
             Stage::Admitted(id) => id,
@@ -79,7 +79,7 @@ impl Reporter {
                 Ok(Err(_)) | Err(_) => return Ok(Progress::Lost),
             },
         };
-        Ok(match certified_view.certified_outcome(&id)? {
+        Ok(match view.certified_outcome(&id)? {
             Some((_, outcome)) if outcome == Code::ReportApplied.number() => Progress::Applied,
             None if !late => Progress::Pending(Stage::Admitted(id)),
             _ => Progress::Lost,
@@ -98,7 +98,7 @@ fn sign(
         cybermesh_proto::agree::RunEnd,
         { cybermesh_proto::limits::REPORT_ENDS_MAX },
     >,
-    certified_view: &CertifiedView,
+    view: &CertifiedView,
     membership: &Membership,
     term: u64,
     keys: &KeySet,
@@ -106,8 +106,9 @@ fn sign(
     let committee = &membership.committee;
     let author = membership.own_index().unwrap_or_default();
     let member = committee.set.get(author)?;
-    let view = certified_view.engine.state.at(certified_view.certified.height)?;
-    let last = read::<Reported>(&view, &keys::by_validator(Space::Reported, member))?.unwrap_or_default().seq;
+    let state_view = view.engine.state.at(view.certified.height)?;
+    let last =
+        read::<Reported>(&state_view, &keys::by_validator(Space::Reported, member))?.unwrap_or_default().seq;
     let statement = RunReportStatement {
         chain: committee.chain,
         epoch: committee.epoch,

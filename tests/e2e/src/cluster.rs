@@ -12,23 +12,22 @@ use cybermesh::produce::{Producer, SignatureMode};
 use cybermesh_fixtures::rng::Rng;
 use cybermesh_ingest::kafka::Connection;
 use cybermesh_proto::Code;
-use cybermesh_proto::agree::Decision;
 use cybermesh_proto::event::Demand;
 use cybermesh_proto::genesis::Reach;
 use tempfile::TempDir;
 use tokio::time::interval;
 
 use crate::TestError;
-use crate::control::ControlObserver;
 use crate::error::ensure;
-use crate::invariants::ChainSummary;
-use crate::load::Sent;
 use crate::power::Power;
 use crate::statements::Statements;
-use crate::steps;
 
 /// The network that events of the rig name.
 const NETWORK: &str = "cybermesh";
+
+/// Has nodes say their steps, and when they hold a certificate.
+const LOG_LEVEL: (&str, &str) =
+    ("log.level", "info,cybermesh::bus=debug,cybermesh_ingest::kafka=debug,cybermesh_engine::apply=debug");
 /// The tenant that all producers of the rig speak for.
 pub(crate) const TENANT: &str = "acme";
 /// The file of each node with what it tells brokers to be let in.
@@ -111,7 +110,7 @@ impl TestCluster {
             producers: (1..=plan.producers).map(producer).collect(),
             partitions: plan.brokers.as_ref().map(|_| 3),
             // Stories wait for heights although nothing else happens.
-            settings: [("log.capture", CAPTURE_FILE), ("core.idle_block_ms", "1000"), steps::LOG_LEVEL]
+            settings: [("log.capture", CAPTURE_FILE), ("core.idle_block_ms", "1000"), LOG_LEVEL]
                 .into_iter()
                 .map(|(name, value)| (name.to_owned(), value.to_owned()))
                 .chain(plan.brokers.iter().flat_map(settings))
@@ -134,7 +133,8 @@ impl TestCluster {
         let kills = vec![0; usize::from(plan.nodes)];
         let program = plan.program.clone();
         let brokers = plan.brokers.clone();
-        let (damaged_node, expects_forgeries) = (None, false);
+        let damaged_node = None;
+        let expects_forgeries = false;
         let mut cluster = Self {
             local,
             statements,
@@ -298,7 +298,8 @@ impl TestCluster {
         what: &str,
         mut holds: impl AsyncFnMut(&Self) -> bool,
     ) -> Result<(), TestError> {
-        let (started, mut ticks) = (Instant::now(), interval(POLL_INTERVAL));
+        let started = Instant::now();
+        let mut ticks = interval(POLL_INTERVAL);
         while !holds(self).await {
             ticks.tick().await;
             self.check_alive()?;
@@ -338,63 +339,6 @@ impl TestCluster {
     pub fn count_log_lines(&self, index: usize, what: &str) -> usize {
         self.log_lines(index, what).len()
     }
-
-    /// The end of every story, given all that was sent: all nodes have the same decisions, and so the same state; by their blocks each
-    /// event was applied, and once; nobody was blamed, lost anything that was not taken from it, or said two things in one slot.
-    pub async fn check_invariants(&mut self, sent: &Sent) -> Result<ChainSummary, TestError> {
-        self.ready().await?;
-        let newest = self.check_agreement().await?;
-        let mut summary = ChainSummary::read(&mut self.client().await?, newest.height.get()).await?;
-        summary.check(sent)?;
-        for index in 0..self.n() {
-            let lost = ["SafetyRecordLost", "store_lost"].iter().filter(|_| self.damaged_node != Some(index));
-            for what in lost.chain(&["misbehaved"]) {
-                let times = self.count_log_lines(index, what);
-                ensure(times == 0, || format!("{} says {times} times: {what}", self.name(index)))?;
-            }
-        }
-        if let Some(connection) = self.brokers.clone() {
-            let (mut control, events) = (ControlObserver::new(&connection, &self.local)?, summary.events());
-            control.dropped = self.expects_forgeries.then_some(0);
-            control.until(self, "every record is published", |control| control.has_all(events)).await?;
-            let statements = control.events.len();
-            ensure(statements == events, || {
-                format!("{statements} events have a record, {events} an outcome")
-            })?;
-        }
-        self.check_no_equivocation()?;
-        Ok(summary)
-    }
-
-    /// Waits until every node has the same newest height, and demands that they have the same decision of it: through the
-    /// history that it names, they agree on every height below.
-    async fn check_agreement(&mut self) -> Result<Decision, TestError> {
-        let goal = self.height().await;
-        self.until("all nodes come to one height", async |cluster| {
-            cluster.all(|status| status.certified >= goal).await
-        })
-        .await?;
-        let mut agreed: Option<Decision> = None;
-        for index in self.running() {
-            let silent = || TestError::Violation(format!("{} is silent", self.name(index)));
-            let mut client = self.local.client(index).await.ok_or_else(silent)?;
-            let decision = client.block(goal, 0, 0).await?.decision;
-            let same = agreed.as_ref().is_none_or(|agreed| *agreed == decision);
-            ensure(same, || format!("{} has another decision of height {goal}", self.name(index)))?;
-            agreed = Some(decision);
-        }
-        agreed.ok_or_else(|| std::io::Error::other("no nodes").into())
-    }
-
-    /// Ends all processes, and demands that nobody ever said two things in one slot.
-    fn check_no_equivocation(&mut self) -> Result<(), TestError> {
-        self.local.kill_all()?;
-        for node in &self.local.nodes {
-            self.statements.read_capture(&node.home.join(CAPTURE_FILE))?;
-        }
-        ensure(self.statements.slots() > 0, || "nothing was heard of any validator".to_owned())?;
-        ensure(self.statements.equivocations.is_empty(), || self.statements.equivocations.join("; "))
-    }
 }
 
 /// What the homes of nodes say about their bus. The password has a file of its own.
@@ -412,7 +356,8 @@ fn settings(brokers: &Connection) -> Vec<(String, String)> {
 /// Each node goes to the brokers under its own name, and not as the one who may do everything there.
 fn set_credentials(node: &LocalNode, password: &str) -> std::io::Result<()> {
     std::fs::write(node.home.join(PASSWORD_FILE), password)?;
-    let (file, name) = (node.home.join("config.toml"), &node.plan.name);
+    let file = node.home.join("config.toml");
+    let name = &node.plan.name;
     let settings = std::fs::read_to_string(&file)?;
     let settings = settings.replace(&format!("{USER}\"cybermesh\""), &format!("{USER}\"{name}\""));
     std::fs::write(file, settings)

@@ -65,7 +65,8 @@ impl ControlObserver {
         {
             self.dead_letters.push(dead_letter);
         }
-        let (started, mut received) = (Instant::now(), Vec::new());
+        let started = Instant::now();
+        let mut received = Vec::new();
         while started.elapsed() < POLL_TIME_MAX {
             let more = self.consumer.read(POLL_TIMEOUT, &Fast).map_err(std::io::Error::other)?;
             if more.is_empty() {

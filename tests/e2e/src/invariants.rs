@@ -4,14 +4,16 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use cybermesh::client::Client;
-use cybermesh_proto::agree::ItemKind;
+use cybermesh_proto::agree::{Decision, ItemKind};
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::receipt::TxLeaf;
 use cybermesh_proto::{Class, Code, Digest};
 
-use crate::TestError;
+use crate::cluster::CAPTURE_FILE;
+use crate::control::ControlObserver;
 use crate::error::ensure;
 use crate::load::Sent;
+use crate::{TestCluster, TestError};
 
 /// 100 items in one answer: the most that a node gives.
 const PAGE: u32 = 100;
@@ -45,7 +47,8 @@ impl ChainSummary {
     pub async fn read(client: &mut Client, to: u64) -> Result<Self, TestError> {
         let mut summary = Self::default();
         for height in 1..=to {
-            let (mut from, mut size) = (0, 1);
+            let mut from = 0;
+            let mut size = 1;
             while u64::from(from) < size {
                 let facts = client.block(height, from, PAGE).await?;
                 size = facts.decision.tx.size.get();
@@ -82,7 +85,8 @@ impl ChainSummary {
         }
         let event = SignedEvent::decode(leaf.item.bytes());
         let event = event.map_err(|refusal| TestError::Violation(format!("a decided event: {refusal}")))?;
-        let (producer, event) = (event.producer().0, event.event());
+        let producer = event.producer().0;
+        let event = event.event();
         self.latencies.push(time.saturating_sub(Duration::from_millis(event.created_at_ms)));
         self.outcomes.entry((producer, event.stream, event.seq)).or_default().push(code);
         Ok(())
@@ -91,7 +95,9 @@ impl ChainSummary {
     /// Demands that each event that was sent was applied, and once; and that nobody was found guilty: all are honest here.
     pub(crate) fn check(&mut self, sent: &Sent) -> Result<(), TestError> {
         ensure(self.convicted == 0, || format!("{} honest validators were found guilty", self.convicted))?;
-        let (mut lost, mut twice, mut otherwise) = (Vec::new(), Vec::new(), Vec::new());
+        let mut lost = Vec::new();
+        let mut twice = Vec::new();
+        let mut otherwise = Vec::new();
         for (producer, last) in sent {
             for seq in 1..=*last {
                 let outcomes = self.outcomes.get(&(*producer, 0, seq)).map(Vec::as_slice).unwrap_or_default();
@@ -112,6 +118,66 @@ impl ChainSummary {
             ensure(list.is_empty(), || format!("{} events {what}: {named}", list.len()))?;
         }
         Ok(())
+    }
+}
+
+impl TestCluster {
+    /// The end of every story, given all that was sent: all nodes have the same decisions, and so the same state; by their blocks each
+    /// event was applied, and once; nobody was blamed, lost anything that was not taken from it, or said two things in one slot.
+    pub async fn check_invariants(&mut self, sent: &Sent) -> Result<ChainSummary, TestError> {
+        self.ready().await?;
+        let newest = self.check_agreement().await?;
+        let mut summary = ChainSummary::read(&mut self.client().await?, newest.height.get()).await?;
+        summary.check(sent)?;
+        for index in 0..self.n() {
+            let lost = ["SafetyRecordLost", "store_lost"].iter().filter(|_| self.damaged_node != Some(index));
+            for what in lost.chain(&["misbehaved"]) {
+                let times = self.count_log_lines(index, what);
+                ensure(times == 0, || format!("{} says {times} times: {what}", self.name(index)))?;
+            }
+        }
+        if let Some(connection) = self.brokers.clone() {
+            let mut control = ControlObserver::new(&connection, &self.local)?;
+            let events = summary.events();
+            control.dropped = self.expects_forgeries.then_some(0);
+            control.until(self, "every record is published", |control| control.has_all(events)).await?;
+            let statements = control.events.len();
+            ensure(statements == events, || {
+                format!("{statements} events have a record, {events} an outcome")
+            })?;
+        }
+        self.check_no_equivocation()?;
+        Ok(summary)
+    }
+
+    /// Waits until every node has the same newest height, and demands that they have the same decision of it: through the
+    /// history that it names, they agree on every height below.
+    async fn check_agreement(&mut self) -> Result<Decision, TestError> {
+        let goal = self.height().await;
+        self.until("all nodes come to one height", async |cluster| {
+            cluster.all(|status| status.certified >= goal).await
+        })
+        .await?;
+        let mut agreed: Option<Decision> = None;
+        for index in self.running() {
+            let silent = || TestError::Violation(format!("{} is silent", self.name(index)));
+            let mut client = self.local.client(index).await.ok_or_else(silent)?;
+            let decision = client.block(goal, 0, 0).await?.decision;
+            let same = agreed.as_ref().is_none_or(|agreed| *agreed == decision);
+            ensure(same, || format!("{} has another decision of height {goal}", self.name(index)))?;
+            agreed = Some(decision);
+        }
+        agreed.ok_or_else(|| std::io::Error::other("no nodes").into())
+    }
+
+    /// Ends all processes, and demands that nobody ever said two things in one slot.
+    fn check_no_equivocation(&mut self) -> Result<(), TestError> {
+        self.local.kill_all()?;
+        for node in &self.local.nodes {
+            self.statements.read_capture(&node.home.join(CAPTURE_FILE))?;
+        }
+        ensure(self.statements.slots() > 0, || "nothing was heard of any validator".to_owned())?;
+        ensure(self.statements.equivocations.is_empty(), || self.statements.equivocations.join("; "))
     }
 }
 

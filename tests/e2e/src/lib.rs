@@ -26,11 +26,9 @@ mod producers;
 mod prometheus;
 mod saved;
 pub mod scenarios;
-mod session;
 pub mod statements;
 pub mod steps;
 mod stolen_key;
-mod tool;
 
 pub use cluster::{Plan, TestCluster};
 pub use error::TestError;

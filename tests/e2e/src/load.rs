@@ -1,16 +1,23 @@
 //! Events from many producers to all nodes, until each of them has an outcome.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use cybermesh::api::pb;
+use cybermesh::client::{Backoff, Channels, Client, ClientError, Endpoint};
+use cybermesh::produce::Producer;
 use cybermesh_keys::Signer as _;
-use cybermesh_proto::Digest;
-use tokio::sync::watch;
+use cybermesh_proto::message::pb::event::v1::Event;
+use cybermesh_proto::{ChainId, Class, Code, Digest};
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
-use tokio::time::Instant;
+use tokio::time::{Instant, interval};
+use tokio_stream::wrappers::ReceiverStream;
 
-use crate::session::{Pace, Session};
+use crate::cluster::TIMEOUT;
+use crate::error::ensure;
 use crate::{TestCluster, TestError};
 
 /// The newest seq that each producer has used: its events are 1, 2, 3, … up to it.
@@ -51,7 +58,8 @@ impl Load {
                 session.push(producer);
             }
         }
-        let (mut sessions, rate) = (JoinSet::new(), rate / nodes.len() as u64);
+        let mut sessions = JoinSet::new();
+        let rate = rate / nodes.len() as u64;
         for (first, producers) in shares.into_iter().enumerate() {
             let mut nodes = nodes.clone();
             nodes.rotate_left(first);
@@ -76,7 +84,8 @@ impl Load {
 
     /// Waits until so many more events have their outcome; a lane that gives up ends the wait.
     pub async fn await_events(&mut self, cluster: &mut TestCluster, events: u64) -> Result<(), TestError> {
-        let (goal, mut sessions) = (self.done() + events, Ok(()));
+        let goal = self.done() + events;
+        let mut sessions = Ok(());
         cluster
             .until("events go on", async |_| {
                 sessions = self
@@ -95,8 +104,200 @@ impl Load {
         let mut sent = Sent::new();
         while let Some(session) = self.sessions.join_next().await {
             let producers = session.map_err(std::io::Error::other)??.producers;
-            sent.extend(producers.iter().map(|one| (one.keys.bundle().kid().0, one.seq.saturating_sub(1))));
+            sent.extend(
+                producers
+                    .iter()
+                    .map(|producer| (producer.keys.bundle().kid().0, producer.seq.saturating_sub(1))),
+            );
         }
         Ok(sent)
+    }
+}
+
+/// 20 ms between two looks at what may be sent.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// 10 s for a node to come to any outcome; then the same bytes go to another one.
+const SILENCE_MAX: Duration = Duration::from_secs(10);
+/// 256 events in a message: some 100 KiB.
+const EVENTS_PER_MESSAGE: usize = 256;
+/// 4 messages that the connection has not taken.
+const MESSAGES: usize = 4;
+
+/// How fast a lane sends.
+struct Pace {
+    /// Events under way at most.
+    in_flight: usize,
+    /// Events a second at most, from the begin on: what could not be sent in its time is sent later.
+    rate: u64,
+    started: Instant,
+}
+
+/// Producers with what they have sent.
+struct Session {
+    producers: Vec<Producer>,
+    nodes: Vec<Endpoint>,
+    chain: ChainId,
+    pace: Pace,
+    count: Arc<Counters>,
+    /// How many were made.
+    generated: u64,
+    /// Without a certified outcome, by number.
+    waiting: BTreeMap<u64, Vec<u8>>,
+}
+
+/// One call, from its begin to its end.
+#[derive(Default)]
+struct Call {
+    /// The lane's number of each event, in the order of the call.
+    numbers: Vec<u64>,
+    /// To be sent in this call.
+    next: VecDeque<u64>,
+    /// Ended in a height that is not certified yet.
+    applied: BTreeMap<u64, Vec<u64>>,
+}
+
+impl Session {
+    fn new(
+        nodes: Vec<Endpoint>,
+        chain: ChainId,
+        producers: Vec<Producer>,
+        pace: Pace,
+        count: Arc<Counters>,
+    ) -> Self {
+        Self { producers, nodes, chain, pace, count, generated: 0, waiting: BTreeMap::new() }
+    }
+
+    /// Sends until everything has its outcome.
+    async fn run(mut self, end: watch::Receiver<bool>) -> Result<Self, TestError> {
+        let mut pause = Backoff::default();
+        let mut progress = Instant::now();
+        while !self.is_done(&end) {
+            let before = self.waiting.first_key_value().map(|(number, _)| *number);
+            let ended = self.call(&end).await;
+            if matches!(&ended, Err(TestError::Violation(_))) {
+                ended?;
+            }
+            // One call may have lasted for minutes, and left nothing.
+            if self.waiting.is_empty() || self.waiting.first_key_value().map(|(number, _)| *number) != before
+            {
+                pause = Backoff::default();
+                progress = Instant::now();
+            }
+            let count = self.waiting.len();
+            let seconds = TIMEOUT.as_secs();
+            ensure(progress.elapsed() < TIMEOUT, || {
+                format!("{count} events have no outcome after {seconds} s")
+            })?;
+            if !self.is_done(&end) {
+                self.count.broken.fetch_add(1, Ordering::Relaxed);
+                self.count.resent.fetch_add(self.waiting.len() as u64, Ordering::Relaxed);
+                self.nodes.rotate_left(1);
+                pause.wait().await;
+            }
+        }
+        Ok(self)
+    }
+
+    fn is_done(&self, end: &watch::Receiver<bool>) -> bool {
+        self.waiting.is_empty() && *end.borrow()
+    }
+
+    async fn call(&mut self, end: &watch::Receiver<bool>) -> Result<(), TestError> {
+        let Some(node) = self.nodes.first() else { return Ok(()) };
+        let mut client = Client::connect(&Channels::default(), node, self.chain).await?;
+        let (messages, stream) = mpsc::channel(MESSAGES);
+        let broken = |status: tonic::Status| {
+            TestError::Node(ClientError::Unreachable {
+                node: "a stream".into(),
+                cause: status.message().to_owned(),
+            })
+        };
+        let answers = client.raw().load(ReceiverStream::new(stream)).await;
+        let mut answers = answers.map_err(broken)?.into_inner();
+        let mut call = Call { next: self.waiting.keys().copied().collect(), ..Call::default() };
+        let mut ticks = interval(POLL_INTERVAL);
+        let mut last_outcome = Instant::now();
+        while !self.is_done(end) && last_outcome.elapsed() < SILENCE_MAX {
+            tokio::select! {
+                answer = answers.message() => {
+                    let Some(reply) = answer.map_err(broken)? else { return Ok(()) };
+                    if self.on_reply(&mut call, &reply)? {
+                        last_outcome = Instant::now();
+                    }
+                }
+                _ = ticks.tick() => {
+                    if !*end.borrow() {
+                        self.generate(&mut call)?;
+                    }
+                    let numbers: Vec<_> = call.next.drain(..call.next.len().min(EVENTS_PER_MESSAGE)).collect();
+                    let events: Vec<_> = numbers.iter().filter_map(|number| self.waiting.get(number).cloned()).collect();
+                    if !events.is_empty() && messages.try_send(pb::LoadRequest { events }).is_ok() {
+                        call.numbers.extend(numbers);
+                    } else {
+                        // The connection is full: in their order, later.
+                        numbers.into_iter().rev().for_each(|number| call.next.push_front(number));
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn generate(&mut self, call: &mut Call) -> Result<(), TestError> {
+        let free = self.pace.in_flight.saturating_sub(self.waiting.len());
+        let due = u128::from(self.pace.rate) * self.pace.started.elapsed().as_millis() / 1000;
+        for _ in 0..free.min(EVENTS_PER_MESSAGE) {
+            if u128::from(self.generated) >= due {
+                break;
+            }
+            let producers = self.producers.len() as u64;
+            let turn = self.generated.checked_rem(producers).and_then(|turn| usize::try_from(turn).ok());
+            let Some(producer) = turn.and_then(|turn| self.producers.get_mut(turn)) else { break };
+            let event = producer.sign(finding(self.generated)).map_err(std::io::Error::other)?;
+            self.waiting.insert(self.generated, event);
+            call.next.push_back(self.generated);
+            self.generated += 1;
+        }
+        Ok(())
+    }
+
+    /// Takes an answer in; whether any event came to an end by it.
+    fn on_reply(&mut self, call: &mut Call, reply: &pb::LoadReply) -> Result<bool, TestError> {
+        let index = |number: u64| usize::try_from(number).ok();
+        for refused in &reply.refused {
+            let code = u16::try_from(refused.code).ok().and_then(Code::from_number);
+            let busy = code
+                .is_none_or(|code| code.class() != Class::NotInBlock || code.name().starts_with("mempool"));
+            ensure(busy, || format!("an event in order was refused: {code:?}, {}", refused.note))?;
+            let number = index(refused.number).and_then(|index| call.numbers.get(index));
+            call.next.extend(number);
+        }
+        for applied in &reply.applied {
+            let ended = applied.numbers.iter().filter_map(|number| call.numbers.get(index(*number)?));
+            call.applied.entry(applied.height).or_default().extend(ended);
+        }
+        let open = call.applied.split_off(&reply.certified.saturating_add(1));
+        let certified = std::mem::replace(&mut call.applied, open);
+        let ended =
+            certified.into_values().flatten().filter(|number| self.waiting.remove(number).is_some()).count();
+        self.count.done.fetch_add(ended as u64, Ordering::Relaxed);
+        Ok(ended > 0)
+    }
+}
+
+/// A finding about one of many addresses.
+pub(crate) fn finding(number: u64) -> Event {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let host = number % (1 << 16);
+    Event {
+        r#type: "Anomaly.Load.v1".into(),
+        created_at_ms: u64::try_from(now.as_millis()).unwrap_or(u64::MAX),
+        entity_kind: "ip".into(),
+        entity_value: format!("11.0.{}.{}", host >> 8, host & 0xff),
+        severity_id: 1,
+        confidence_bp: 1000,
+        content_type: "application/json".into(),
+        payload: br#"{"failed_logins": 3}"#.to_vec(),
+        ..Event::default()
     }
 }

@@ -56,7 +56,9 @@ impl Power {
     /// Its power went: what its disk kept takes the place of its data.
     pub fn off(&mut self, index: usize, home: &Path) -> Result<(), TestError> {
         let Some(mut disk) = self.disks.get_mut(index).and_then(Option::take) else { return Ok(()) };
-        let (data, left, notes) = (home.join("data"), home.join("left"), home.join(TRACE));
+        let data = home.join("data");
+        let left = home.join("left");
+        let notes = home.join(TRACE);
         if notes.exists() {
             disk.play(trace::read(&fs::read(&notes)?));
             fs::remove_file(&notes)?;

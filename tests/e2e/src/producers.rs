@@ -11,8 +11,8 @@ use cybermesh_proto::{Code, ItemId};
 use crate::control::ControlObserver;
 use crate::error::ensure;
 use crate::load::Sent;
-use crate::scenarios::kafka::publisher;
-use crate::session::finding;
+use crate::load::finding;
+use crate::operator::publisher;
 use crate::{TestCluster, TestError, broker};
 
 /// The topic that producers write to.
@@ -48,7 +48,7 @@ impl KafkaProducers {
         let connection = cluster.brokers.clone().ok_or_else(broker::missing)?;
         // By then they have made all topics.
         let ready = async |cluster: &TestCluster| {
-            (0..cluster.n()).all(|one| cluster.count_log_lines(one, "\"inbound_started\"") > 0)
+            (0..cluster.n()).all(|producer| cluster.count_log_lines(producer, "\"inbound_started\"") > 0)
                 && publisher(cluster).is_some()
         };
         cluster.until("nodes read and publish", ready).await?;
@@ -171,7 +171,10 @@ impl KafkaProducers {
     pub(crate) fn sent_by_correct(&self) -> Sent {
         let sent_by_correct =
             self.producers.split_last().map_or(&[][..], |(_, sent_by_correct)| sent_by_correct);
-        sent_by_correct.iter().map(|one| (one.keys.bundle().kid().0, one.seq.saturating_sub(1))).collect()
+        sent_by_correct
+            .iter()
+            .map(|producer| (producer.keys.bundle().kid().0, producer.seq.saturating_sub(1)))
+            .collect()
     }
 
     /// Waits until everything has its outcome, and compares that with what was written, as lists. Gives how many events were rejected.

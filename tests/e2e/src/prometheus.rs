@@ -40,7 +40,8 @@ impl Prometheus {
             rules.display()
         );
         for node in &cluster.local.nodes {
-            let (name, admin) = (&node.plan.name, node.plan.admin);
+            let name = &node.plan.name;
+            let admin = node.plan.admin;
             // Writing to a string cannot fail.
             let _written = writeln!(settings, "      - {{targets: ['{admin}'], labels: {{node: {name}}}}}");
         }
@@ -82,7 +83,8 @@ impl Prometheus {
         cluster: &mut TestCluster,
         alerts: &[&'static str],
     ) -> Result<Vec<&'static str>, TestError> {
-        let (started, mut ticks) = (Instant::now(), interval(POLL_INTERVAL));
+        let started = Instant::now();
+        let mut ticks = interval(POLL_INTERVAL);
         loop {
             ticks.tick().await;
             cluster.check_alive()?;

@@ -65,7 +65,8 @@ pub(crate) async fn check(cluster: &TestCluster) -> Result<usize, TestError> {
         tamper(&mut tampered, one);
         save(&file, &tampered)?;
         for (verifier, output) in run_verifiers(cluster, &file).await? {
-            let (text, ended) = (text(&output), output.status.code());
+            let text = text(&output);
+            let ended = output.status.code();
             let named = text.contains(code) && text.contains(TAMPERED_TOPIC);
             ensure(named && ended == Some(VERIFICATION_FAILED), || {
                 format!("{verifier}, one {what}: {ended:?}, {text}")

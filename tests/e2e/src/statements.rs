@@ -66,27 +66,27 @@ impl Statements {
     fn on_message(&mut self, kind: Kind, bytes: &[u8]) -> Result<(), TestError> {
         match kind {
             Kind::Proposal => {
-                let one: Proposal = read(bytes)?;
-                let signed = one.signed();
+                let message: Proposal = read(bytes)?;
+                let signed = message.signed();
                 self.insert("proposal", &signed.statement, signed.author);
-                self.certificates(Some(&one.qc), one.tc.as_ref());
+                self.certificates(Some(&message.qc), message.tc.as_ref());
             }
             Kind::Vote => {
-                let one: Vote = read(bytes)?;
-                self.insert("vote", &one.statement, one.author);
+                let message: Vote = read(bytes)?;
+                self.insert("vote", &message.statement, message.author);
             }
             Kind::Timeout => {
-                let one: Timeout = read(bytes)?;
-                self.insert("timeout", &one.timeout.statement, one.timeout.author);
-                self.certificates(Some(&one.high_qc), one.entry.as_ref());
+                let message: Timeout = read(bytes)?;
+                self.insert("timeout", &message.timeout.statement, message.timeout.author);
+                self.certificates(Some(&message.high_qc), message.entry.as_ref());
             }
             Kind::Attestation => {
-                let one: Attestation = read(bytes)?;
-                self.insert("attestation", &one.statement, one.author);
+                let message: Attestation = read(bytes)?;
+                self.insert("attestation", &message.statement, message.author);
             }
             Kind::CatchUpResponse => {
-                let one: CatchUpResponse = read(bytes)?;
-                self.certificates(one.qc.as_ref(), one.tc.as_ref());
+                let message: CatchUpResponse = read(bytes)?;
+                self.certificates(message.qc.as_ref(), message.tc.as_ref());
             }
             _ => {}
         }
@@ -105,7 +105,8 @@ impl Statements {
 
     fn insert<S: Slotted>(&mut self, kind: &'static str, statement: &S, author: ValidatorIndex) {
         let content = sha256(&[&statement.content()]);
-        let (epoch, slot) = (statement.epoch().get(), statement.slot());
+        let epoch = statement.epoch().get();
+        let slot = statement.slot();
         match self.slots.entry((kind, epoch, slot, author)) {
             Entry::Vacant(free) => drop(free.insert(content)),
             Entry::Occupied(known) if *known.get() == content => {}

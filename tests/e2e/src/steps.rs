@@ -9,12 +9,9 @@ use tokio::time::interval;
 
 use crate::cluster::TIMEOUT;
 use crate::error::ensure;
-use crate::scenarios::kafka::publisher;
+use crate::operator::publisher;
 use crate::{TestCluster, TestError};
 
-/// Has nodes say their steps, and when they hold a certificate.
-pub(crate) const LOG_LEVEL: (&str, &str) =
-    ("log.level", "info,cybermesh::bus=debug,cybermesh_ingest::kafka=debug,cybermesh_engine::apply=debug");
 /// 1 ms between two looks: a step lasts a few at least.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
@@ -75,7 +72,8 @@ impl StepWatcher {
 
     /// Gives the node that takes it now.
     pub(crate) async fn wait(mut self, cluster: &mut TestCluster) -> Result<usize, TestError> {
-        let (started, mut ticks) = (Instant::now(), interval(POLL_INTERVAL));
+        let started = Instant::now();
+        let mut ticks = interval(POLL_INTERVAL);
         loop {
             for (index, log, old) in &mut self.nodes {
                 let mut new = Vec::new();

@@ -154,9 +154,11 @@ pub(super) fn broker_outage(report: &broker_outage::Report) -> Table {
 }
 
 pub(super) fn leader_kills(pauses: &leader_kills::Pauses) -> Table {
-    let (dead, timeout) = (&pauses.dead, pauses.timeout);
+    let dead = &pauses.dead;
+    let timeout = pauses.timeout;
     let timeouts = |index: usize| dead.get(index).copied().unwrap_or_default().div_duration_f64(timeout);
-    let (median, longest) = (timeouts(dead.len() / 2), timeouts(dead.len().saturating_sub(1)));
+    let median = timeouts(dead.len() / 2);
+    let longest = timeouts(dead.len().saturating_sub(1));
     vec![
         ("longest pause, all alive", spread(&pauses.alive)),
         ("longest pause, leader dead", spread(dead)),

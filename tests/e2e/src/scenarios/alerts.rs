@@ -44,7 +44,8 @@ pub async fn run(plan: &Plan) -> Result<Fired, TestError> {
 async fn scenario(cluster: &mut TestCluster) -> Result<Fired, TestError> {
     let connection = cluster.brokers.clone().ok_or_else(broker::missing)?;
     let _begun = KafkaProducers::start(cluster).await?;
-    let (mut alerts, _load) = (AlertWatcher::new(cluster).await?, Load::paced(cluster, IN_FLIGHT, RATE)?);
+    let mut alerts = AlertWatcher::new(cluster).await?;
+    let _load = Load::paced(cluster, IN_FLIGHT, RATE)?;
 
     alerts.expect(&["DeadLetters"]).await?;
     let tp = TopicPartition { topic: producers::TOPIC.to_owned(), partition: 0 };
@@ -110,7 +111,8 @@ impl AlertWatcher {
 
     /// Their cause comes now; nothing has fired them before.
     async fn expect(&mut self, alerts: &[&'static str]) -> Result<(), TestError> {
-        (self.expected, self.since) = (alerts.to_vec(), Instant::now());
+        self.expected = alerts.to_vec();
+        self.since = Instant::now();
         let fires = self.prometheus.firing(alerts).await?;
         if fires.is_empty() {
             Ok(())

@@ -7,8 +7,7 @@ use std::time::{Duration, Instant};
 
 use crate::error::ensure;
 use crate::load::Load;
-use crate::operator::metric;
-use crate::scenarios::governance::govern;
+use crate::operator::{govern, metric};
 use crate::{Plan, TestCluster, TestError, broker};
 
 /// 1,000 records may wait: the least that administrators can allow.
@@ -45,10 +44,12 @@ async fn scenario(cluster: &mut TestCluster, outage: Duration) -> Result<Report,
     let log_lengths = |cluster: &TestCluster| {
         (0..cluster.n()).map(|index| cluster.count_log_lines(index, "")).collect::<Vec<_>>()
     };
-    let (before, lines_before) = (load.done(), log_lengths(cluster));
+    let before = load.done();
+    let lines_before = log_lengths(cluster);
     broker::set_state("down")?;
     let started = Instant::now();
-    let (mut waiting, mut failed) = (0, None);
+    let mut waiting = 0;
+    let mut failed = None;
     cluster
         .until("the broker may come back", async |cluster| {
             for index in 0..cluster.n() {

@@ -13,9 +13,8 @@ use rustix::process::Signal;
 
 use crate::cluster::TIMEOUT;
 use crate::error::ensure;
-use crate::operator::get;
+use crate::operator::{get, pause_publisher, signal};
 use crate::producers::KafkaProducers;
-use crate::scenarios::paused_publisher::{pause_publisher, signal};
 use crate::{Plan, TestCluster, TestError, broker};
 
 /// Where he lies: what proves, and what is proven.
@@ -50,7 +49,8 @@ pub async fn run(plan: &Plan) -> Result<Report, TestError> {
 async fn scenario(cluster: &mut TestCluster) -> Result<Report, TestError> {
     let connection = cluster.brokers.clone().ok_or_else(broker::missing)?;
     let (mut producers, mut control) = KafkaProducers::start(cluster).await?;
-    (cluster.expects_forgeries, control.dropped) = (true, Some(0));
+    cluster.expects_forgeries = true;
+    control.dropped = Some(0);
     producers.write_and_wait(cluster, &mut control, RECORDS).await?;
     write_forgeries(cluster, &connection)?;
     producers.write_and_wait(cluster, &mut control, RECORDS).await?;

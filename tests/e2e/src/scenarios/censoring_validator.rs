@@ -44,7 +44,9 @@ async fn scenario(cluster: &mut TestCluster) -> Result<Report, TestError> {
         cluster.kill(index)?;
         let mut censor = Censor::new(&connection, &cluster.name(index))?;
         producers.write(RECORDS)?;
-        let (started, events, mut failed) = (Instant::now(), producers.events.len(), None);
+        let started = Instant::now();
+        let events = producers.events.len();
+        let mut failed = None;
         let mut false_dead_letters = async |_: &TestCluster| {
             failed = censor.poll().and_then(|()| control.poll()).err();
             failed.is_some() || control.events.len() >= events

@@ -16,7 +16,6 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 use crate::cluster::TIMEOUT;
 use crate::error::ensure;
 use crate::load::Load;
-use crate::scenarios::stream_fanout;
 use crate::{Plan, TestCluster, TestError, operator};
 
 /// 1,000 of each sort.
@@ -57,7 +56,7 @@ pub struct Report {
 
 /// Besieges the first node.
 pub async fn run(plan: &Plan) -> Result<Report, TestError> {
-    stream_fanout::raise_file_limit()?;
+    operator::raise_file_limit()?;
     TestCluster::run(plan, scenario).await
 }
 
@@ -68,8 +67,8 @@ async fn scenario(cluster: &mut TestCluster) -> Result<Report, TestError> {
     let node = cluster.local.nodes.first().map(|node| node.plan.clone());
     let node = node.ok_or_else(|| std::io::Error::other("no nodes"))?;
     // Threads of their own: whoever else asks from here has to wait for none of them.
-    let (attackers, reconnects) =
-        (Builder::new_multi_thread().enable_all().build()?, Arc::new(AtomicU64::new(0)));
+    let attackers = Builder::new_multi_thread().enable_all().build()?;
+    let reconnects = Arc::new(AtomicU64::new(0));
     let attack =
         |port, prefix, more| drop(attackers.spawn(attack(port, prefix, more, Arc::clone(&reconnects))));
     for number in 0..CONNECTIONS {
@@ -97,7 +96,9 @@ async fn scenario(cluster: &mut TestCluster) -> Result<Report, TestError> {
 async fn probe(cluster: &mut TestCluster, time: Duration) -> Result<Vec<Duration>, TestError> {
     let silent = |what: &str| TestError::Violation(format!("somebody else had no answer from {what}"));
     let node = cluster.local.nodes.first().map(|node| node.plan.clone()).ok_or_else(|| silent("anybody"))?;
-    let (started, mut pause, mut waited) = (Instant::now(), interval(PAUSE), Vec::new());
+    let started = Instant::now();
+    let mut pause = interval(PAUSE);
+    let mut waited = Vec::new();
     while started.elapsed() < time {
         pause.tick().await;
         cluster.check_alive()?;
@@ -120,7 +121,8 @@ async fn probe(cluster: &mut TestCluster, time: Duration) -> Result<Vec<Duration
 
 /// Sits there, and comes back when it is let go.
 async fn attack(port: SocketAddr, prefix: &'static str, more: Option<Vec<u8>>, reconnects: Arc<AtomicU64>) {
-    let (mut drips, mut returns) = (interval(DRIP_INTERVAL), interval(RECONNECT_INTERVAL));
+    let mut drips = interval(DRIP_INTERVAL);
+    let mut returns = interval(RECONNECT_INTERVAL);
     returns.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         returns.tick().await;

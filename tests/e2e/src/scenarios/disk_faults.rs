@@ -42,7 +42,8 @@ async fn scenario(cluster: &mut TestCluster, fault: DiskFault) -> Result<String,
     let mut load = Load::start(cluster, IN_FLIGHT)?;
     let index = usize::try_from(cluster.random_below(cluster.n() as u64)).unwrap_or_default();
     let home = cluster.local.nodes.get(index).map(|node| node.home.clone()).unwrap_or_default();
-    let (data, copy) = (home.join("data"), home.join("copy"));
+    let data = home.join("data");
+    let copy = home.join("copy");
     cluster.damaged_node = Some(index);
     load.await_events(cluster, STEP).await?;
     cluster.kill(index)?;

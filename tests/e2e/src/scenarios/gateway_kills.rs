@@ -112,7 +112,8 @@ async fn write(cluster: &mut TestCluster, connection: &Connection, events: u64) 
         let record = Record { key, value: Some(value.into_bytes()), ..Record::default() };
         sender.send(TOPIC, &record, 0).map_err(std::io::Error::other)?;
     }
-    let (mut delivered, mut refused) = (0, 0);
+    let mut delivered = 0;
+    let mut refused = 0;
     cluster
         .until("all records stand", async |_| {
             for (_, written) in sender.delivery_reports() {
@@ -127,7 +128,9 @@ async fn write(cluster: &mut TestCluster, connection: &Connection, events: u64) 
 
 /// Reads what the gateway wrote and committed, and gives how far each stream went; none if there is more to come.
 fn check_exactly_once(connection: &Connection, events: u64) -> Result<Option<Vec<usize>>, TestError> {
-    let (mut records, mut streams, mut unread) = (BTreeSet::new(), BTreeMap::<u32, BTreeSet<u64>>::new(), 0);
+    let mut records = BTreeSet::new();
+    let mut streams = BTreeMap::<u32, BTreeSet<u64>>::new();
+    let mut unread = 0;
     let mut twice = 0;
     scan(connection, &[producers::TOPIC.to_owned()], |_, record| {
         let Ok(event) = SignedEvent::decode(&record.value.unwrap_or_default()) else {

@@ -17,7 +17,7 @@ use cybermesh_proto::{Code, ItemId};
 use crate::cluster::{self, CAPTURE_FILE, TENANT};
 use crate::error::ensure;
 use crate::load::Load;
-use crate::tool::run as tool;
+use crate::operator::{govern, path, run_cli};
 use crate::{Plan, TestCluster, TestError};
 
 /// 50 events under way in each lane.
@@ -46,7 +46,8 @@ async fn keys(cluster: &mut TestCluster) -> Result<Vec<String>, TestError> {
     let mut first = new_producer(cluster, "first").await?;
     expect_refused(send_event(cluster, &mut first).await?, "strange")?;
     first.seq = 1;
-    let (first_file, next_file) = (public(cluster, "first"), public(cluster, "next"));
+    let first_file = public(cluster, "first");
+    let next_file = public(cluster, "next");
     govern(
         cluster,
         &["keys", "register", &first_file, "--tenant", TENANT, "--subject", "new", "--type", "*"],
@@ -85,7 +86,9 @@ async fn validators(cluster: &mut TestCluster) -> Result<Vec<String>, TestError>
     cluster.start_node(index)?;
     cluster
         .until("five take part in epoch 1", async |cluster| {
-            cluster.all(|one| one.state() == cybermesh::api::pb::NodeState::Ready && one.epoch == 1).await
+            cluster
+                .all(|status| status.state() == cybermesh::api::pb::NodeState::Ready && status.epoch == 1)
+                .await
         })
         .await?;
     seen.push(expect_applied(send_event(cluster, &mut producer).await?, "registered")?);
@@ -95,7 +98,7 @@ async fn validators(cluster: &mut TestCluster) -> Result<Vec<String>, TestError>
         .until("four others are in epoch 2", async |cluster| {
             let mut entered = 0;
             for index in 1..cluster.n() {
-                entered += u32::from(cluster.status(index).await.is_some_and(|one| one.epoch == 2));
+                entered += u32::from(cluster.status(index).await.is_some_and(|status| status.epoch == 2));
             }
             entered == 4
         })
@@ -106,8 +109,8 @@ async fn validators(cluster: &mut TestCluster) -> Result<Vec<String>, TestError>
 
     for (epoch, item) in seen.iter().enumerate() {
         let receipt = path(cluster, &format!("epoch-{epoch}.cmr"));
-        tool(cluster, &["receipt", &item.to_string(), "--out", &receipt]).await?;
-        tool(cluster, &["verify", "receipt", &receipt, "--genesis", &cluster.local.chain.to_string()])
+        run_cli(cluster, &["receipt", &item.to_string(), "--out", &receipt]).await?;
+        run_cli(cluster, &["verify", "receipt", &receipt, "--genesis", &cluster.local.chain.to_string()])
             .await?;
     }
     Ok(vec![
@@ -122,7 +125,8 @@ async fn init_fifth_node(cluster: &mut TestCluster) -> Result<(usize, String), T
     let port = cybermesh::local::free_ports(used.saturating_add(10), 1);
     let port = port.ok_or_else(|| std::io::Error::other("no free ports on this machine"))?;
     let home = path(cluster, "node-5");
-    let (genesis, chain) = (cluster.local.folder.join("genesis.cbor"), cluster.local.chain.to_string());
+    let genesis = cluster.local.folder.join("genesis.cbor");
+    let chain = cluster.local.chain.to_string();
     let mut arguments = vec!["init".into(), "--join".into(), genesis.display().to_string()];
     arguments.extend(
         ["--genesis", &chain, "--dir", &home, "--name", "node-5", "--open-keys", "--port"].map(Into::into),
@@ -134,7 +138,7 @@ async fn init_fifth_node(cluster: &mut TestCluster) -> Result<(usize, String), T
     if let Some(brokers) = &cluster.brokers {
         arguments.extend(["--broker".into(), brokers.bootstrap.clone()]);
     }
-    tool(cluster, &arguments).await?;
+    run_cli(cluster, &arguments).await?;
     let home = PathBuf::from(home);
     let settings = std::fs::read_to_string(home.join("config.toml"))?;
     std::fs::write(home.join("config.toml"), format!("{settings}\n[log]\ncapture = \"{CAPTURE_FILE}\"\n"))?;
@@ -144,29 +148,10 @@ async fn init_fifth_node(cluster: &mut TestCluster) -> Result<(usize, String), T
     Ok((cluster.local.join(plan, home), key))
 }
 
-/// A change on its way: written, signed by two administrators, handed in.
-pub(crate) async fn govern(cluster: &TestCluster, change: &[&str]) -> Result<(), TestError> {
-    // Heights only grow: each change has a file of its own.
-    let height = cluster.height().await;
-    let (until, chain) = ((height + 100_000).to_string(), cluster.local.chain.to_string());
-    let file = path(cluster, &format!("change-{height}.gov"));
-    let terms = ["--reason", "the rig tries it", "--until", &until, "--genesis", &chain, "--out", &file];
-    tool(cluster, &[change, &terms].concat()).await?;
-    for key in cluster.local.administrators.iter().take(2) {
-        tool(cluster, &["gov", "sign", &file, "--key", &key.display().to_string()]).await?;
-    }
-    let result = tool(cluster, &["gov", "submit", &file]).await?;
-    ensure(result.contains(Code::GovernanceApplied.name()), || format!("a change was not applied: {result}"))
-}
-
 async fn new_producer(cluster: &TestCluster, name: &str) -> Result<Producer, TestError> {
     let file = path(cluster, &format!("{name}.key"));
-    tool(cluster, &["keys", "new", &file, "--open-keys"]).await?;
+    run_cli(cluster, &["keys", "new", &file, "--open-keys"]).await?;
     cluster::producer(file.as_ref())
-}
-
-fn path(cluster: &TestCluster, name: &str) -> String {
-    cluster.local.folder.join(name).display().to_string()
 }
 
 fn public(cluster: &TestCluster, name: &str) -> String {

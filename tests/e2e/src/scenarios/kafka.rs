@@ -47,7 +47,8 @@ pub async fn run(plan: &Plan, kills: u64, events: u64) -> Result<Report, TestErr
 async fn scenario(cluster: &mut TestCluster, kills: u64, events: u64) -> Result<Report, TestError> {
     let started = Instant::now();
     let (mut producers, mut control) = KafkaProducers::start(cluster).await?;
-    let (mut publishers, mut steps) = (BTreeMap::new(), Step::ALL.into_iter().cycle());
+    let mut publishers = BTreeMap::new();
+    let mut steps = Step::ALL.into_iter().cycle();
     for kill in 0..kills {
         let share = events / (kills + 1);
         if kill == kills / 2 {
@@ -95,14 +96,4 @@ async fn scenario(cluster: &mut TestCluster, kills: u64, events: u64) -> Result<
         seconds,
         saved,
     })
-}
-
-/// The newest term, and the node whose it is, by what nodes say.
-pub(crate) fn publisher(cluster: &TestCluster) -> Option<(u64, usize)> {
-    let term = |index: usize| {
-        let lines = cluster.log_lines(index, "\"publisher_term_started\"");
-        let (_, after) = lines.last()?.split_once("\"term\":")?;
-        after.split(|c: char| !c.is_ascii_digit()).next()?.parse::<u64>().ok()
-    };
-    cluster.running().filter_map(|index| Some((term(index)?, index))).max()
 }

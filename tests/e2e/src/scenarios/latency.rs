@@ -19,8 +19,8 @@ use cybermesh_verify::Topics;
 use crate::cluster::TIMEOUT;
 use crate::error::ensure;
 use crate::invariants::ChainSummary;
+use crate::load::finding;
 use crate::producers::TOPIC;
-use crate::session::finding;
 use crate::{Plan, TestCluster, TestError, broker};
 
 /// A topic of plain records, for what the broker takes by itself.
@@ -96,7 +96,9 @@ trait RoundTrip {
         pace: impl Fn(u64) -> Duration,
         count: u64,
     ) -> Result<(Vec<Duration>, Duration), TestError> {
-        let (started, mut written, mut times) = (Instant::now(), 0, Vec::new());
+        let started = Instant::now();
+        let mut written = 0;
+        let mut times = Vec::new();
         while (times.len() as u64) < count {
             while written < count && pace(written) <= started.elapsed() {
                 self.write(written)?;

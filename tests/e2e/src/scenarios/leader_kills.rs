@@ -68,7 +68,9 @@ async fn longest_pause(cluster: &TestCluster, witness: usize) -> Result<Duration
     let mut client = cluster.local.client(witness).await.ok_or_else(gone)?;
     let request = cybermesh::api::pb::DecisionsRequest { from_height: 0 };
     let mut decisions = client.raw().decisions(request).await.map_err(|_| gone())?.into_inner();
-    let (mut last, mut longest, mut seen) = (Instant::now(), Duration::ZERO, 0);
+    let mut last = Instant::now();
+    let mut longest = Duration::ZERO;
+    let mut seen = 0;
     while seen < DECISIONS {
         let next = timeout(TIMEOUT, decisions.message()).await;
         ensure(next.is_ok(), || format!("nothing was decided for {} s", TIMEOUT.as_secs()))?;

@@ -8,10 +8,8 @@ use std::time::{Duration, Instant};
 use cybermesh_proto::Code;
 
 use crate::error::ensure;
-use crate::operator::{lag, metric};
+use crate::operator::{govern, lag, memory_mb, metric};
 use crate::producers::KafkaProducers;
-use crate::scenarios::governance::govern;
-use crate::scenarios::steady_load::memory_mb;
 use crate::{Plan, TestCluster, TestError, broker};
 
 /// 5 s until an event is late.

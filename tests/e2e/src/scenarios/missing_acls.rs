@@ -2,9 +2,8 @@
 //!
 //! **Demands**: for each there is a line of its own, that says what to grant; with it they go on, and nothing is missing.
 
-use crate::operator::metric;
+use crate::operator::{metric, publisher};
 use crate::producers::KafkaProducers;
-use crate::scenarios::kafka::publisher;
 use crate::{Plan, TestCluster, TestError, broker};
 
 /// 850 records: some of them are fit for no block.

@@ -70,14 +70,17 @@ async fn scenario(cluster: &mut TestCluster, down: Down, rounds: u64) -> Result<
 
 /// Without a quorum nothing is decided: only what was certified already may still be told around.
 async fn expect_stall(cluster: &mut TestCluster) -> Result<(), TestError> {
-    let (mut ticks, mut height, mut since) = (interval(STALL / 10), cluster.height().await, Instant::now());
+    let mut ticks = interval(STALL / 10);
+    let mut height = cluster.height().await;
+    let mut since = Instant::now();
     let started = Instant::now();
     while since.elapsed() < STALL {
         ticks.tick().await;
         let newer = cluster.height().await;
         ensure(newer > 0, || "the nodes that are left do not answer".to_owned())?;
         if newer != height {
-            (height, since) = (newer, Instant::now());
+            height = newer;
+            since = Instant::now();
         }
         ensure(started.elapsed() < 2 * STALL, || "half of the nodes go on deciding".to_owned())?;
     }

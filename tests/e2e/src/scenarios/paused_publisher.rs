@@ -4,11 +4,10 @@
 
 use std::time::{Duration, Instant};
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 
-use crate::error::ensure;
+use crate::operator::{pause_publisher, signal};
 use crate::producers::KafkaProducers;
-use crate::scenarios::kafka::publisher;
 use crate::{Plan, TestCluster, TestError};
 
 /// 300 records each before it sleeps, while it does, and when it wakes.
@@ -36,7 +35,8 @@ async fn scenario(cluster: &mut TestCluster, rounds: u64) -> Result<Report, Test
     for _ in 0..rounds {
         producers.write(RECORDS + cluster.random_below(RECORDS))?;
         control.await_next_event(cluster).await?;
-        let (started, paused) = (Instant::now(), pause_publisher(cluster)?);
+        let started = Instant::now();
+        let paused = pause_publisher(cluster)?;
         producers.write(RECORDS)?;
         let events = producers.events.len();
         control
@@ -52,19 +52,4 @@ async fn scenario(cluster: &mut TestCluster, rounds: u64) -> Result<Report, Test
     cluster.check_invariants(&producers.sent_by_correct()).await?;
     waited.sort_unstable();
     Ok(Report { events: control.events.len(), records: control.read, waited })
-}
-
-/// Stops the node that publishes, wherever in its work it is.
-pub(crate) fn pause_publisher(cluster: &TestCluster) -> Result<usize, TestError> {
-    let (_, index) = publisher(cluster).ok_or_else(|| TestError::Violation("nobody publishes".into()))?;
-    signal(cluster, index, Signal::STOP)?;
-    Ok(index)
-}
-
-/// Sends a signal to a node's process.
-pub(crate) fn signal(cluster: &TestCluster, index: usize, signal: Signal) -> Result<(), TestError> {
-    let pid = cluster.local.nodes.get(index).and_then(|node| node.pid());
-    let pid = pid.and_then(|pid| Pid::from_raw(pid.try_into().ok()?));
-    ensure(pid.is_some(), || format!("{} does not run", cluster.name(index)))?;
-    pid.map_or(Ok(()), |pid| Ok(kill_process(pid, signal).map_err(std::io::Error::from)?))
 }

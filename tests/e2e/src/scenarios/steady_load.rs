@@ -8,6 +8,7 @@ use cybermesh::local::processor_us;
 use tokio::time::interval;
 
 use crate::load::Load;
+use crate::operator::memory_mb;
 use crate::{Plan, TestCluster, TestError};
 
 /// 30 s without a load, at first.
@@ -58,8 +59,9 @@ async fn measure(cluster: &mut TestCluster, minutes: u64, rate: u64) -> Result<R
 async fn watch(cluster: &mut TestCluster, time: Duration) -> Result<Vec<Usage>, TestError> {
     let pids: Vec<_> = cluster.local.nodes.iter().filter_map(|node| node.pid()).collect();
     let processor = || pids.iter().map(|pid| processor_us(&pid.to_string()).unwrap_or_default());
-    let (started, before, mut ticks) =
-        (Instant::now(), processor().collect::<Vec<_>>(), interval(POLL_INTERVAL));
+    let started = Instant::now();
+    let before = processor().collect::<Vec<_>>();
+    let mut ticks = interval(POLL_INTERVAL);
     let mut memory = vec![Vec::new(); pids.len()];
     while started.elapsed() < time {
         ticks.tick().await;
@@ -75,14 +77,6 @@ async fn watch(cluster: &mut TestCluster, time: Duration) -> Result<Vec<Usage>, 
         growth: growth(memory),
     });
     Ok(used.collect())
-}
-
-/// Memory of a process, as Linux tells it: what is resident now, or the most that ever was.
-pub(crate) fn memory_mb(pid: u32, which: &str) -> Result<f64, TestError> {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
-    let line = status.lines().find_map(|line| line.strip_prefix(which));
-    let kib = line.and_then(|line| line.split_whitespace().next()?.parse::<f64>().ok());
-    Ok(kib.unwrap_or_default() * 1024.0 / 1e6)
 }
 
 /// How steeply the end of these points (seconds, amount) rises, in % of their mean a minute: the line that is nearest to all.

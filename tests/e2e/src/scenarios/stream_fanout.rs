@@ -10,7 +10,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, UNIX_EPOCH};
 
 use cybermesh::local::processor_us;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::task::JoinSet;
@@ -18,7 +17,7 @@ use tokio::time::timeout;
 
 use crate::error::ensure;
 use crate::load::Load;
-use crate::scenarios::steady_load::memory_mb;
+use crate::operator::{memory_mb, raise_file_limit};
 use crate::{Plan, TestCluster, TestError};
 
 /// 10 who never read.
@@ -55,13 +54,6 @@ pub async fn run(plan: &Plan, streams: usize, rate: u64, seconds: u64) -> Result
     TestCluster::run(plan, async |cluster| listen(cluster, streams, rate, seconds).await).await
 }
 
-/// Thousands of connections are as many open files.
-pub(crate) fn raise_file_limit() -> Result<(), TestError> {
-    let files = getrlimit(Resource::Nofile);
-    let raised = setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files });
-    Ok(raised.map_err(std::io::Error::from)?)
-}
-
 async fn listen(
     cluster: &mut TestCluster,
     streams: usize,
@@ -69,14 +61,16 @@ async fn listen(
     seconds: u64,
 ) -> Result<Report, TestError> {
     let node = cluster.local.nodes.first().ok_or_else(|| std::io::Error::other("no nodes"))?;
-    let (address, before) = (node.plan.http, used(cluster));
+    let address = node.plan.http;
+    let before = used(cluster);
     let mut stalled = Vec::new();
     for _ in 0..STALLED {
         let socket = TcpSocket::new_v4()?;
         socket.set_recv_buffer_size(BUFFER)?;
         stalled.push(subscribe(socket.connect(address).await?).await?);
     }
-    let (mut readers, connected) = (JoinSet::new(), Arc::new(AtomicU64::new(0)));
+    let mut readers = JoinSet::new();
+    let connected = Arc::new(AtomicU64::new(0));
     for _ in 0..streams {
         let stream = subscribe(TcpStream::connect(address).await?).await?;
         readers.spawn(read(stream, Arc::clone(&connected)));
@@ -95,7 +89,8 @@ async fn listen(
     }
     cluster.kill(0)?;
     let certified = certified(cluster);
-    let (mut delays, mut expected) = (Vec::new(), None);
+    let mut delays = Vec::new();
+    let mut expected = None;
     while let Some(received) = readers.join_next().await {
         let received = received.map_err(std::io::Error::other)??;
         let ids: Vec<_> = received.iter().map(|(id, _)| *id).collect();
@@ -110,7 +105,8 @@ async fn listen(
     cluster.start_node(0)?;
     cluster.check_invariants(&sent).await?;
 
-    let (events, streams) = (expected.map_or(0, |expected| expected.len()), streams as f64);
+    let events = expected.map_or(0, |expected| expected.len());
+    let streams = streams as f64;
     let [processor, memory] = [after[0] - before[0], after[1] - before[1]].map(|used| used / streams);
     let processor = (processor / seconds as f64, processor / events as f64);
     Ok(Report { delays, stalled: stalled.len(), events, processor, memory: 1000.0 * memory })
@@ -136,7 +132,9 @@ async fn subscribe(mut stream: TcpStream) -> Result<TcpStream, TestError> {
 
 /// Each id with the moment at which it came, until the node ends.
 async fn read(mut stream: TcpStream, connected: Arc<AtomicU64>) -> Result<Vec<((u64, u64), u64)>, TestError> {
-    let (mut received, mut text, mut part) = (Vec::new(), Vec::new(), vec![0; READ_BYTES]);
+    let mut received = Vec::new();
+    let mut text = Vec::new();
+    let mut part = vec![0; READ_BYTES];
     while let Ok(count @ 1..) = stream.read(&mut part).await {
         let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_micros();
         if text.is_empty() && received.is_empty() {

@@ -168,7 +168,8 @@ impl Topic {
 
     /// Waits until it has so many partitions.
     async fn await_partitions(&self, partitions: usize) -> Result<(), TestError> {
-        let (started, mut ticks) = (Instant::now(), interval(POLL_INTERVAL));
+        let started = Instant::now();
+        let mut ticks = interval(POLL_INTERVAL);
         while self.tps()?.len() != partitions {
             ticks.tick().await;
             ensure(started.elapsed() < TIMEOUT, || format!("{TOPIC} does not get {partitions} partitions"))?;
