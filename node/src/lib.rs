@@ -1,9 +1,9 @@
-//! The one binary of CyberMesh, as a library: what `main.rs` starts, and what tests and other tools of this repository use.
+//! The `cybermesh` program as a library, used by `main.rs` and by the tests and tools of this repository.
 //!
-//! **Promises**: every answer names what it rests on; every refusal names its code, the reason and what to do;
-//! exit codes are 0 ok, 1 error, 2 usage, 3 unhealthy, 4 access, 5 not found, 6 verification failed.
+//! **Promises**: every query result names its proof. Every refusal has a code, a reason and a remedy. The
+//! exit codes are 0 ok, 1 error, 2 usage, 3 unhealthy, 4 access, 5 not found and 6 verification failed.
 //!
-//! This crate may know every other room, and no room knows it.
+//! This crate may depend on every other product crate, and no product crate depends on this crate.
 
 pub mod admin;
 pub mod api;
@@ -29,38 +29,41 @@ use clap::Parser as _;
 
 pub use setup::SetupError;
 
-/// Runs the command that the process was started with, and says how it ended.
+/// Parses the command line, runs the command and returns its exit code.
 #[must_use]
 pub fn run() -> ExitCode {
     cybermesh_keys::hash_fast();
-    end_on_panic();
+    exit_on_panic();
     choose_tls();
     cli::run(cli::Arguments::parse())
 }
 
-/// One provider for all TLS of the process, before anything can choose another. An error says that it is chosen already.
+/// Installs aws-lc-rs as the TLS provider of the process. Call this function before any use of TLS; further
+/// calls have no effect.
 pub fn choose_tls() {
     drop(rustls::crypto::aws_lc_rs::default_provider().install_default());
 }
 
-/// A panic is a fault of ours. The process ends at once: nothing half-done goes on. One inside an item of a block is that item's
-/// own: the executor catches it and gives the item its code. One over the headers of a record is Kafka's client's, and the reader
-/// catches it.
-fn end_on_panic() {
+/// Makes a panic exit the process at once, so that no half-finished work continues.
+///
+/// Two kinds of panics are caught instead. The executor catches a panic within an item and gives the item an
+/// outcome code. The Kafka reader catches a panic of the Kafka client while it parses record headers.
+fn exit_on_panic() {
     std::panic::set_hook(Box::new(|panic| {
         if cybermesh_executor::is_executing_item() || cybermesh_ingest::kafka::is_decoding_broker_text() {
             return;
         }
-        // `println!` and `eprintln!` panic when the reader of a pipe has gone, as `head` does. That is not a fault.
+        // `println!` and `eprintln!` panic when a reader such as `head` closes the pipe. A closed pipe is not
+        // a bug.
         let message = panic.payload_as_str().unwrap_or_default();
         if message.starts_with("failed printing to") && message.contains("Broken pipe") {
             std::process::exit(cli::EXIT_CLOSED_PIPE.into());
         }
-        let place = panic.location().map(ToString::to_string).unwrap_or_default();
+        let location = panic.location().map(ToString::to_string).unwrap_or_default();
         // A second panic would abort the process, so a failed write is ignored.
         drop(writeln!(
             std::io::stderr(),
-            "error: internal fault at {place}; nothing was changed after it. Please report this line."
+            "error: internal error at {location}; the process stopped at once. Please report this line."
         ));
         std::process::exit(1);
     }));

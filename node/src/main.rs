@@ -1,4 +1,4 @@
-//! The one binary of CyberMesh. What it does is in the library beside it.
+//! The `cybermesh` binary. All logic is in the library of this crate.
 
 use std::process::ExitCode;
 

@@ -1,4 +1,4 @@
-//! A producer in this process: fills in what is its own in an event, numbers and signs it.
+//! An in-process producer that numbers and signs events.
 
 use cybermesh_keys::{KeySet, SignError, Signer as _};
 use cybermesh_proto::event::{Demand, SignedEvent, event_signing_bytes};
@@ -18,17 +18,17 @@ pub(crate) const OPERATOR_STREAM: u32 = u32::MAX - 1;
 /// The stream of the demo.
 pub(crate) const DEMO_STREAM: u32 = u32::MAX - 2;
 
-/// With which keys a producer signs.
+/// The algorithms with which a producer signs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
 pub enum SignatureMode {
-    /// Ed25519 alone, for producers that owe no more.
+    /// Ed25519 only, for producers registered with --ed25519-only.
     Ed25519,
     /// Ed25519 and ML-DSA.
     Hybrid,
 }
 
 impl SignatureMode {
-    /// What is owed by a producer who signs like this.
+    /// Returns the registry requirement that matches this mode.
     #[must_use]
     pub const fn demand(self) -> Demand {
         match self {
@@ -38,22 +38,22 @@ impl SignatureMode {
     }
 }
 
-/// A registered producer with its one stream.
+/// A registered producer that writes to one stream.
 pub struct Producer {
-    /// Its keys.
+    /// The signing keys.
     pub keys: KeySet,
-    /// The network that its events name.
+    /// The network name for the events.
     pub network: String,
-    /// The tenant it speaks for.
+    /// The producer's tenant.
     pub tenant: String,
-    /// The next number of the stream that its events name.
+    /// The next sequence number.
     pub seq: u64,
-    /// What it signs with.
+    /// The algorithms to sign with.
     pub signature_mode: SignatureMode,
 }
 
 impl Producer {
-    /// A producer that has said nothing yet.
+    /// Creates a producer with hybrid signatures that starts at sequence number 1.
     #[must_use]
     pub fn new(keys: KeySet, network: &str, tenant: &str) -> Self {
         Self {
@@ -65,7 +65,8 @@ impl Producer {
         }
     }
 
-    /// The bytes of this event as sent: with network, tenant, producer, number and content hash of its own, and signed.
+    /// Fills in the network, tenant, producer, sequence number and content hash. Returns the signed, encoded
+    /// event.
     pub fn sign(&mut self, event: Event) -> Result<Vec<u8>, SignError> {
         let kid = self.keys.bundle().kid();
         let event = Event {

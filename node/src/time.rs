@@ -2,12 +2,13 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
+/// Returns the Unix time in milliseconds.
 pub(crate) fn now_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// A span of time as people say it.
+/// Formats a duration in a readable unit, such as `3 min`.
 pub(crate) fn format_duration(ms: u64) -> String {
     match ms {
         0..1000 => format!("{ms} ms"),
@@ -18,7 +19,7 @@ pub(crate) fn format_duration(ms: u64) -> String {
     }
 }
 
-/// A moment in UTC as people read it: `2026-11-21T11:54:22.629Z`.
+/// Formats a Unix time in milliseconds as UTC, such as `2026-11-21T11:54:22.629Z`.
 pub(crate) fn utc_from_ms(ms: u64) -> String {
     const DAY_MS: u64 = 86_400_000;
     let days = ms / DAY_MS;
@@ -30,7 +31,8 @@ pub(crate) fn utc_from_ms(ms: u64) -> String {
     format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{:03}Z", ms % 1000)
 }
 
-/// Days since 1970-01-01 as a date, by eras of 400 years that begin in March, so that leap days come last.
+/// Converts days since 1970-01-01 to year, month and day. The algorithm counts eras of 400 years that begin
+/// in March, so that leap days come last.
 fn civil_from_days(days: u64) -> (u64, u64, u64) {
     let from_era = days + 719_468;
     let era = from_era / 146_097;

@@ -57,7 +57,7 @@ async fn an_event_is_sent_explained_and_proven_offline() {
     assert_eq!((sent["outcome"].as_str(), sent["attempts"].as_u64()), (Some("event.applied"), Some(1)));
     let rule = answer(here, &["rule", "explain", "203.0.113.7"]).await;
     assert_eq!(rule["result"], "ip 203.0.113.7 is blocked");
-    assert_eq!(rule["rests_on"][0]["event"], id.as_str());
+    assert_eq!(rule["based_on"][0]["event"], id.as_str());
     let other = answer(here, &["rule", "explain", "203.0.113.8"]).await;
     assert_eq!(other["result"], "no rule about ip 203.0.113.8");
     let elsewhere = answer(here, &["rule", "explain", "203.0.113.7", "--tenant", "another"]).await;
@@ -73,10 +73,10 @@ async fn an_event_is_sent_explained_and_proven_offline() {
     let verdict = answer(here, &["verify", "receipt", "event.cmr", "--genesis", &genesis]).await;
     assert_eq!(verdict["item"], id.as_str());
     let block = answer(here, &["block"]).await;
-    assert_eq!(block["items"][0]["identity"], id.as_str());
+    assert_eq!(block["items"][0]["id"], id.as_str());
     let rules = answer(here, &["rule", "list"]).await;
-    assert_eq!(rules["rules"][0]["says"], "deny");
-    assert_eq!(rules["not_proven"], "that the list is complete: so says node-1");
+    assert_eq!(rules["rules"][0]["action"], "deny");
+    assert_eq!(rules["not_proven"], "node-1 claims that the list is complete");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -110,10 +110,10 @@ async fn a_transaction_of_administrators_changes_the_validators() {
     let sent = answer(here, &["gov", "submit", "fifth.gov"]).await;
     assert_eq!(sent["outcome"], "governance.applied");
     let list = answer(here, &["gov", "list"]).await;
-    assert_eq!(list["transactions"][0]["changes"], "change the validators: 1 join, 0 leave");
-    assert_eq!(list["not_proven"], "that the list is complete: so says node-1");
+    assert_eq!(list["transactions"][0]["changes"], "change the validators: add 1, remove 0");
+    assert_eq!(list["not_proven"], "node-1 claims that the list is complete");
     let validators = answer(here, &["validators"]).await;
-    assert_eq!(validators["not_proven"], "that no other one is kept from leading: so says node-1");
+    assert_eq!(validators["not_proven"], "node-1 claims that no other validator is quarantined");
     let epoch = answer(here, &["state", "get", "epoch", "1"]).await;
     assert_eq!(epoch["validators"].as_array().unwrap().len(), 5);
 }
@@ -175,7 +175,7 @@ async fn bench_counts_every_event_and_leaves_the_default_stream_unused() {
     let names: Vec<_> = answer["processes"].as_array().unwrap().iter().map(|one| &one["process"]).collect();
     assert_eq!(names, ["node-1", "this program"]);
     assert!(answer["ceiling_by_signatures_alone"].as_u64().unwrap() > 0);
-    assert!(!answer["stages"].as_array().unwrap().is_empty());
+    assert!(!answer["threads"].as_array().unwrap().is_empty());
     assert!(answer["next"].as_str().unwrap().contains("--highest"));
 
     // The detector that owns the key goes on with its own next number.

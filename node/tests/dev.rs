@@ -155,24 +155,24 @@ fn dead_letters_are_listed_inspected_and_retried() {
     }
     let list = dev.until(&["dlq", "list"], |answer| answer["result"] == "3 dead letters");
     let with =
-        |code: &str| list["letters"].as_array().unwrap().iter().find(|one| one["code"] == code).unwrap();
+        |code: &str| list["dead_letters"].as_array().unwrap().iter().find(|one| one["code"] == code).unwrap();
     let text = |value: &Value| value.as_str().unwrap().to_owned();
 
     let dead_letter = with("authn.deny.signature");
-    let shown = dev.ask(&["dlq", "inspect", &text(&dead_letter["letter"])]);
-    assert_eq!(shown["by_now"], "no block has an outcome of it");
+    let shown = dev.ask(&["dlq", "inspect", &text(&dead_letter["name"])]);
+    assert_eq!(shown["current_outcome"], "the event is in no block");
     assert_eq!(dev.ask(&["event", "why", &text(&dead_letter["event"])])["code"], "authn.deny.signature");
     // The same event with its right signature is another matter.
     std::fs::write(dev.path("valid.bin"), valid).unwrap();
     assert_eq!(dev.ask(&["event", "send", "valid.bin"])["outcome"], "event.applied");
-    let shown = dev.ask(&["dlq", "inspect", &text(&dead_letter["letter"])]);
-    assert!(text(&shown["by_now"]).starts_with("event.applied"), "{shown}");
+    let shown = dev.ask(&["dlq", "inspect", &text(&dead_letter["name"])]);
+    assert!(text(&shown["current_outcome"]).starts_with("event.applied"), "{shown}");
 
     let listed = dev.ask(&["dlq", "list", "--code", "authn.deny.signature"]);
-    assert_eq!(listed["letters"][0]["outcome"], "event.applied", "{listed}");
+    assert_eq!(listed["dead_letters"][0]["outcome"], "event.applied", "{listed}");
 
     // A record without an event is written again only by name, and fails again. Its two letters count once.
-    let again = dev.ask(&["dlq", "retry", &text(&with("event.unsigned")["letter"])]);
+    let again = dev.ask(&["dlq", "retry", &text(&with("event.unsigned")["name"])]);
     assert_eq!(again["result"], "records written again: 1");
     dev.until(&["dlq", "stats", "--code", "event.unsigned"], |answer| answer["result"] == "2 dead letters");
     let all = dev.ask(&["dlq", "retry", "--all"]);
@@ -183,12 +183,12 @@ fn dead_letters_are_listed_inspected_and_retried() {
     // A rejected event has used its number: it takes an order, and a cause that is gone.
     dev.ask(&["keys", "new", "ops.key", "--role", "service", "--open-keys"]);
     dev.govern(&["keys", "register", "ops.key.pub", "--tenant", "acme", "--subject", "ops"]);
-    let redrive = ["dlq", "retry", &text(&with("event.dated_ahead")["letter"]), "--key", "ops.key"];
-    let rejected = &dev.ask(&redrive)["orders"][0];
+    let redrive = ["dlq", "retry", &text(&with("event.dated_ahead")["name"]), "--key", "ops.key"];
+    let rejected = &dev.ask(&redrive)["redrives"][0];
     assert_eq!(rejected["outcome"], "redrive.rejected");
     assert!(text(&rejected["because"]).contains("event.dated_ahead"), "{rejected}");
     dev.govern(&["gov", "propose", "change-parameters", "ahead_ms=3600000"]);
-    assert_eq!(dev.ask(&redrive)["orders"][0]["outcome"], "redrive.applied");
+    assert_eq!(dev.ask(&redrive)["redrives"][0]["outcome"], "redrive.applied");
 
     // From then on that is what became of the event, wherever one looks.
     let event = text(&with("event.dated_ahead")["event"]);
@@ -199,8 +199,8 @@ fn dead_letters_are_listed_inspected_and_retried() {
         "{why}"
     );
     assert!(text(&why["result"]).starts_with(&format!("event {event} ended")), "{why}");
-    let shown = dev.ask(&["dlq", "inspect", &text(&with("event.dated_ahead")["letter"])]);
-    assert!(text(&shown["by_now"]).starts_with("redrive.applied"), "{shown}");
+    let shown = dev.ask(&["dlq", "inspect", &text(&with("event.dated_ahead")["name"])]);
+    assert!(text(&shown["current_outcome"]).starts_with("redrive.applied"), "{shown}");
     let answer = dev.get(&format!("/v1/events/{event}"));
     assert_eq!(
         (&answer["outcome"]["code"], &answer["event"]["id"]),
@@ -220,13 +220,13 @@ fn a_rejected_redrive_names_the_revoked_key(dev: &Dev, sender: &Sender, producer
     let value = Some(producer.sign(Event { stream: 8, ..finding("198.51.100.6", 172_800_000) }).unwrap());
     sender.send("ai.anomalies.v1", &Record { value, ..Record::default() }, 0).unwrap();
     let listed = dev.until(&["dlq", "list", "--code", "event.dated_ahead"], |answer| {
-        answer["letters"][0].to_string().contains("198.51.100.6")
+        answer["dead_letters"][0].to_string().contains("198.51.100.6")
     });
     dev.govern(&["gov", "propose", "revoke-key", &producer.keys.bundle().kid().to_string()]);
-    let dead_letter = listed["letters"][0]["letter"].as_str().unwrap();
+    let dead_letter = listed["dead_letters"][0]["name"].as_str().unwrap();
     let tried = dev.ask(&["dlq", "retry", dead_letter, "--key", "ops.key"]);
-    assert_eq!(tried["orders"][0]["outcome"], "redrive.rejected", "{tried}");
-    assert!(tried["orders"][0]["because"].to_string().contains("authn.deny.revoked"), "{tried}");
+    assert_eq!(tried["redrives"][0]["outcome"], "redrive.rejected", "{tried}");
+    assert!(tried["redrives"][0]["because"].to_string().contains("authn.deny.revoked"), "{tried}");
 }
 
 fn event_in_a_closed_gap_is_redriven(dev: &Dev, sender: &Sender, producer: &mut Producer) {
@@ -249,8 +249,8 @@ fn event_in_a_closed_gap_is_redriven(dev: &Dev, sender: &Sender, producer: &mut 
         ["198.51.100.4", "198.51.100.5"].iter().all(|subject| answer.to_string().contains(subject))
     });
     let tried = dev.ask(&["dlq", "retry", "--all", "--code", "event.seq_used", "--key", "ops.key"]);
-    assert!(tried["orders"][0]["because"].to_string().contains("its number was used"), "{tried}");
-    assert_eq!(tried["orders"][1]["outcome"], "redrive.applied", "{tried}");
+    assert!(tried["redrives"][0]["because"].to_string().contains("its sequence number was used"), "{tried}");
+    assert_eq!(tried["redrives"][1]["outcome"], "redrive.applied", "{tried}");
 }
 
 fn misconfigured_gateway_exits_and_logs_the_reason(dev: &Dev) {

@@ -148,7 +148,7 @@ fn producer_key_is_refused_as_administrator() {
     let terms =
         ["--reason", "a test", "--until", "1000", "--genesis", &workspace.genesis(), "--out", "a.gov"];
     let refused = workspace.fails(&[&change[..], &terms].concat(), &[]);
-    assert_eq!((refused.0, refused.1.as_str()), (2, "det-9.key.pub holds producer keys"));
+    assert_eq!((refused.0, refused.1.as_str()), (2, "det-9.key.pub contains producer keys"));
 }
 
 #[test]

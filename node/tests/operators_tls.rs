@@ -142,7 +142,7 @@ async fn client_without_valid_certificate_is_refused_and_audited() {
 
     let status = run(ours.path(), &["--output", "json", "status"], &[("CYBERMESH_HOME", "net")]);
     let status: Value = serde_json::from_slice(&status.stdout).unwrap();
-    assert_eq!(status["nodes"][0]["standing"], "waiting", "{status}");
+    assert_eq!(status["nodes"][0]["state"], "waiting", "{status}");
     let doctor = run(&net, &["doctor", "--home", "node-1"], &[]);
     assert_eq!(doctor.status.code(), Some(3), "a node without a quorum is not well: {doctor:?}");
 
@@ -192,7 +192,7 @@ async fn client_without_valid_certificate_is_refused_and_audited() {
     let log: Value = serde_json::from_str(&log).unwrap();
     let refused = |listener: &str, code: &str| -> usize {
         let lines = log["refused"].as_array().unwrap().iter();
-        let lines = lines.filter(|line| line["at"] == listener && line["code"] == code);
+        let lines = lines.filter(|line| line["listener"] == listener && line["code"] == code);
         lines.map(|line| line["times"].as_str().unwrap().parse::<usize>().unwrap()).sum()
     };
     assert_eq!(refused("http.listen", "authn.deny.no_certificate"), paths.len(), "{log}");
@@ -247,7 +247,7 @@ fn doctor_reports_expired_and_mismatched_certificates() {
     let fresh = doctor_output("certificate");
     assert_eq!(fresh["state"], "ok");
     assert!(
-        fresh["seen"].as_str().unwrap().starts_with("for localhost, 127.0.0.1, ::1, until 20"),
+        fresh["detail"].as_str().unwrap().starts_with("for localhost, 127.0.0.1, ::1, until 20"),
         "{fresh}"
     );
 
@@ -256,7 +256,7 @@ fn doctor_reports_expired_and_mismatched_certificates() {
     let mut old = CertificateParams::new(vec!["localhost".to_owned()]).unwrap();
     old.not_after = date_time_ymd(2026, 1, 1);
     fs::write(&files.certificate, old.self_signed(&key).unwrap().pem()).unwrap();
-    assert!(doctor_output("home")["seen"].as_str().unwrap().contains("certificate"));
+    assert!(doctor_output("home")["detail"].as_str().unwrap().contains("certificate"));
     fs::write(&files.key, key.serialize_pem()).unwrap();
-    assert_eq!(doctor_output("certificate")["state"], "WRONG");
+    assert_eq!(doctor_output("certificate")["state"], "FAILED");
 }

@@ -1,4 +1,4 @@
-//! One connection of a load: sends what is due, and listens.
+//! One benchmark connection: sends events on schedule and records the replies.
 
 use std::time::Duration;
 
@@ -10,20 +10,22 @@ use super::Stats;
 use crate::api::pb;
 use crate::client::{Client, ClientError};
 
-/// 2 ms between looks at what is due: small against any latency, few enough to cost nothing.
+/// Interval between checks for due events. The interval is small compared with any latency, yet costs little
+/// CPU.
 const SEND_INTERVAL: Duration = Duration::from_millis(2);
-/// 1 MiB of events in one message.
+/// A request is sent once it contains this many bytes of events.
 const MESSAGE_BYTES: usize = 1024 * 1024;
-/// 4 messages that the connection has not taken: then this side waits, and the events' clocks run on.
+/// Capacity of the request queue. When the queue is full, the sender waits, and the wait counts as latency.
 const QUEUED_MESSAGES_MAX: usize = 4;
 
-/// An event with its moment, counted from the start of the round.
+/// An event and its send time, relative to the start of the round.
 pub(super) struct ScheduledEvent {
     pub(super) at: Duration,
     pub(super) event: Vec<u8>,
 }
 
-/// Sends all events at their moments; ends when each has an outcome, or at `patience` after the last moment.
+/// Sends all events on schedule. Returns when every event has an outcome, or `timeout` after the last
+/// scheduled time.
 pub(super) async fn run(
     client: &mut Client,
     events: Vec<ScheduledEvent>,
@@ -43,7 +45,7 @@ pub(super) async fn run(
         let index = usize::try_from(number).ok();
         index.and_then(|index| schedule.get(index)).copied().unwrap_or_default()
     };
-    // The stream ends by itself once everything is certified.
+    // The node closes the stream once all events are certified.
     while let Ok(answer) = timeout_at(until, answers.message()).await {
         let Some(reply) = answer.map_err(failed)? else { break };
         stats.on_reply(&reply, start.elapsed(), scheduled_at);

@@ -1,4 +1,8 @@
-//! Processor time of processes on this machine, as Linux counts it: of each as a whole, and of its threads by name.
+//! Measures CPU time through Linux's `/proc`: for each process, for each thread name, and for signature
+//! verification alone.
+//!
+//! Every replica verifies every event, so the cost of verification is an upper bound for the throughput of a
+//! cluster.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -9,13 +13,13 @@ use cybermesh_proto::event::{Demand, SignedEvent, Signer, verify_batch};
 
 use crate::produce::Producer;
 
-/// 100 ticks a second in /proc, on every Linux.
+/// Length of a clock tick in `/proc`, which counts 100 ticks per second on every Linux.
 const TICK_US: u64 = 10_000;
-/// What belongs to no thread that is still there.
+/// The label for CPU time of threads that have exited.
 const ENDED_THREADS: &str = "others";
-/// 256 events at once, as the nodes check them.
+/// Number of events verified at once, the same as in a node.
 pub(super) const VERIFY_BATCH: usize = 256;
-/// 500 ms: fifty of the steps in which Linux counts.
+/// Duration of the signature measurement: 50 clock ticks.
 const MEASURE_FOR: Duration = Duration::from_millis(500);
 
 /// A process on this machine.
@@ -25,28 +29,29 @@ pub(crate) struct Process {
     pub(crate) pid: u32,
 }
 
-/// Processor time that a process used.
+/// The CPU time that a process has used.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct CpuTime {
     pub(crate) us: u64,
-    /// Of its threads, by their names.
+    /// CPU time in µs by thread name.
     pub(crate) threads: BTreeMap<String, u64>,
 }
 
-/// Processor time of the nodes and of this program, from one moment on.
+/// Measures the CPU time of the nodes and of this process.
 pub(crate) struct CpuMeter {
     nodes: Vec<(Process, CpuTime)>,
     own_us: u64,
 }
 
 impl CpuMeter {
-    /// Begins to count.
+    /// Starts the measurement.
     pub(crate) fn start(nodes: &[Process]) -> Self {
         let nodes = nodes.iter().filter_map(|node| Some((node.clone(), used(node.pid)?))).collect();
         Self { nodes, own_us: own_us() }
     }
 
-    /// What each node used since then, and µs of this program. Nodes that ended in between are left out.
+    /// Returns the CPU time since the start for each node, and for this process in µs. Nodes that have exited
+    /// are omitted.
     pub(crate) fn read(&self) -> (Vec<(String, CpuTime)>, u64) {
         let since =
             |(node, before): &(Process, CpuTime)| Some((node.name.clone(), used(node.pid)?.since(before)));
@@ -66,12 +71,12 @@ impl CpuTime {
     }
 }
 
-/// µs that this program has used; 0 where nobody counts.
+/// Returns the CPU time of this process in µs, or 0 without `/proc`.
 fn own_us() -> u64 {
     processor_us("self").unwrap_or_default()
 }
 
-/// Processor time that a process has used, in µs: by its number, or `self`.
+/// Returns the CPU time of a process in µs. `process` is a process id or `self`.
 pub fn processor_us(process: &str) -> Option<u64> {
     time(&format!("/proc/{process}/stat")).map(|(_, us)| us)
 }
@@ -80,7 +85,7 @@ fn used(pid: u32) -> Option<CpuTime> {
     let (_, us) = time(&format!("/proc/{pid}/stat"))?;
     let mut threads = BTreeMap::new();
     for thread in fs::read_dir(format!("/proc/{pid}/task")).ok()?.flatten() {
-        // One that has just ended is no loss.
+        // A thread that has just exited is skipped.
         if let Some((name, us)) = time(&thread.path().join("stat").to_string_lossy()) {
             *threads.entry(name).or_default() += us;
         }
@@ -92,7 +97,8 @@ fn time(file: &str) -> Option<(String, u64)> {
     parse(&fs::read_to_string(file).ok()?)
 }
 
-/// The name, which may hold anything, and user and system time: fields 14 and 15.
+/// Parses a `stat` line into the name and the sum of user and system time (fields 14 and 15). The name may
+/// contain any character.
 fn parse(stat: &str) -> Option<(String, u64)> {
     let (head, fields) = stat.rsplit_once(')')?;
     let mut fields = fields.split_whitespace().skip(11);
@@ -101,12 +107,13 @@ fn parse(stat: &str) -> Option<(String, u64)> {
     Some((name, user.saturating_add(system).saturating_mul(TICK_US)))
 }
 
-/// ns of one core for the signatures of an event like these; 0 where that cannot be told.
+/// Measures the CPU time in ns to verify the signatures of one event. Returns 0 if the time cannot be
+/// measured.
 pub(super) fn signature_ns<'a>(events: impl Iterator<Item = &'a [u8]>, producers: &[Producer]) -> u64 {
     let bundles: BTreeMap<_, _> =
         producers.iter().map(|one| (one.keys.bundle().kid(), one.keys.bundle())).collect();
     let events = events.filter_map(|bytes| SignedEvent::decode(bytes).ok());
-    // Every half that is there is checked, whatever is owed.
+    // Every signature present is verified, even if only Ed25519 is required.
     let signer = |event: &SignedEvent| {
         Some(Signer { bundle: *bundles.get(&event.producer())?, demand: Demand::Ed25519 })
     };
@@ -138,8 +145,8 @@ mod tests {
             us,
             threads: threads.iter().map(|(name, us)| ((*name).to_owned(), *us)).collect(),
         };
-        let before = used(100, &[("gate", 60), ("short", 30)]);
-        let since = used(500, &[("gate", 360), ("late", 50)]).since(&before);
-        assert_eq!(since, used(400, &[("gate", 300), ("late", 50), (ENDED_THREADS, 50)]));
+        let before = used(100, &[("admission", 60), ("short", 30)]);
+        let since = used(500, &[("admission", 360), ("late", 50)]).since(&before);
+        assert_eq!(since, used(400, &[("admission", 300), ("late", 50), (ENDED_THREADS, 50)]));
     }
 }

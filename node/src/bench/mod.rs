@@ -1,13 +1,14 @@
-//! Load on a running cluster, and what came of it.
+//! The load generator behind `cybermesh bench`.
 //!
-//! **Open loop**: each event has its moment, whatever became of those before. Times count from that moment and not from when the
-//! event could be sent, so that a cluster that stands still shows in every event it kept waiting.
+//! **Open loop**: each event has a scheduled time that does not depend on earlier events. Latency counts from
+//! that time, not from the actual send, so a stalled cluster shows in every delayed event.
 //!
-//! **Promises**: events are signed before the clock runs; every event is accounted for as applied, ended otherwise, refused or
-//! without outcome; the processor time of each node, of its threads and of this program are told apart; each round is
-//! compared with what the signatures of its events cost alone.
+//! **Promises**: events are signed before the clock starts. Every event is counted as applied, ended with
+//! another code, refused or without outcome. CPU time is reported separately for nodes, their threads and
+//! this process. Each round is compared with the cost of signature verification alone.
 //!
-//! **Not measured here**: what a node says was applied or certified is its word; receipts prove it, one by one.
+//! **Limits**: the benchmark trusts a node's report that an event is applied or certified, and verifies no
+//! receipts.
 
 mod connection;
 mod cpu;

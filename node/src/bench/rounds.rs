@@ -1,4 +1,4 @@
-//! Rounds of load: one at a given rate, or several that look for the highest one the cluster keeps up with.
+//! Runs one round at a fixed rate, or several rounds to find the highest rate that the cluster sustains.
 
 use std::thread::available_parallelism;
 use std::time::Duration;
@@ -14,44 +14,44 @@ use crate::client::{Backoff, Client};
 use crate::produce::{BENCH_STREAM, Producer, SignatureMode};
 use crate::time::now_ms;
 
-/// 500 ms between signing and the first event: all connections are open by then.
+/// Delay between signing and the first event, so that all connections are open.
 const START_DELAY: Duration = Duration::from_millis(500);
-/// 15 s after the last event for outcomes: longer than any view change.
+/// Time to wait for outcomes after the last event, longer than any view change.
 const OUTCOME_TIMEOUT: Duration = Duration::from_secs(15);
-/// 60 s for a backlog to go before the next round.
+/// Time to wait for a backlog to clear before the next round.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
-/// 2 GiB of signed events in memory.
+/// Memory limit for the signed events of one round.
 const BYTES_MAX: u64 = 2 * 1024 * 1024 * 1024;
-/// A rate is kept when the slowest hundredth is certified within a second: nothing piles up.
+/// A rate counts as sustained if 99 % of the events are certified within this time, so no backlog builds up.
 const SUSTAINED_P99_US: u64 = 1_000_000;
-/// 6 halvings: the highest rate to about 1 %.
+/// The search stops when its interval is 1/64 of the rate, which gives the result to about 1 %.
 const BISECTIONS: u32 = 6;
-/// An odd number: steps through all addresses of a /8 before one comes twice.
+/// The stride is odd, so events visit every address of a /8 before an address repeats.
 const STRIDE: u64 = 7_919;
 
-/// What a round is made of.
+/// The parameters of a round.
 #[derive(Clone, Copy)]
 pub(crate) struct Load {
-    /// Events a second.
+    /// Events per second.
     pub(crate) rate: u64,
     pub(crate) seconds: u64,
     pub(crate) payload: usize,
     pub(crate) signature_mode: SignatureMode,
 }
 
-/// What came of it.
+/// The results of a round.
 pub(crate) struct Round {
     pub(crate) load: Load,
     pub(crate) stats: Stats,
-    /// Processor time of each node on this machine, by its name, and µs of this program.
+    /// CPU time of each local node, by node name.
     pub(crate) nodes: Vec<(String, CpuTime)>,
     pub(crate) own_us: u64,
-    /// ns of one core for the signatures of one event.
+    /// CPU time in ns to verify the signatures of one event.
     pub(crate) signature_ns: u64,
 }
 
 impl Round {
-    /// Whether the cluster kept up.
+    /// Returns whether the cluster applied and certified all events in time.
     pub(crate) fn is_sustained(&self) -> bool {
         let Stats { sent, certified, .. } = &self.stats;
         self.stats.applied() == *sent
@@ -59,7 +59,7 @@ impl Round {
             && certified.value_at_quantile(0.99) <= SUSTAINED_P99_US
     }
 
-    /// Events a second if the nodes on this machine did nothing but check signatures, with all of its cores.
+    /// Returns the events per second that the local nodes would reach if all cores only verified signatures.
     pub(crate) fn ceiling(&self) -> Option<u64> {
         let cores = available_parallelism().map_or(1, |cores| cores.get() as u64);
         let each_ns = self.signature_ns.saturating_mul(self.nodes.len().max(1) as u64);
@@ -67,7 +67,7 @@ impl Round {
     }
 }
 
-/// Runs one round: events of each producer go to one node, so that they come in their order.
+/// Runs one round. All events of a producer go to the same node, so that they arrive in order.
 pub(crate) async fn round(
     clients: &mut [Client],
     producers: &mut [Producer],
@@ -104,7 +104,7 @@ fn stats() -> Result<Stats, Failure> {
     Stats::new().map_err(|error| Failure::usage(error.to_string(), ""))
 }
 
-/// All events of a round, by connection.
+/// Signs all events of a round and groups them by connection.
 fn sign(
     clients: &[Client],
     producers: &mut [Producer],
@@ -117,8 +117,8 @@ fn sign(
     };
     if count.saturating_mul(size + load.payload as u64) > BYTES_MAX {
         return Err(Failure::usage(
-            "more events than fit into memory",
-            "choose fewer seconds or a lower rate",
+            "the events of one round would need more than 2 GiB of memory",
+            "lower --seconds or --rate",
         ));
     }
     let payload = vec![0x5a; load.payload];
@@ -137,7 +137,7 @@ fn sign(
     Ok(connections)
 }
 
-/// Waits until what an earlier round left behind is done, or does not get less within reason.
+/// Waits until no node has a backlog, for at most [`DRAIN_TIMEOUT`].
 async fn wait_until_drained(clients: &mut [Client]) -> Result<(), Failure> {
     let until = Instant::now() + DRAIN_TIMEOUT;
     let mut backoff = Backoff::default();
@@ -155,7 +155,8 @@ async fn wait_until_drained(clients: &mut [Client]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Looks for the highest rate that is kept: doubles until one is not, then halves the distance. Gives all rounds.
+/// Searches for the highest sustained rate: doubles the rate until a round fails, then bisects. Returns all
+/// rounds.
 pub(crate) async fn highest(
     clients: &mut [Client],
     producers: &mut [Producer],
@@ -186,7 +187,7 @@ pub(crate) async fn highest(
     Ok(rounds)
 }
 
-/// The n-th event: about one of many addresses, at a moment that is to come.
+/// Builds the `nth` event: a low-weight finding about an address in 11.0.0.0/8, dated `at_ms`.
 fn event(nth: u64, at_ms: u64, payload: Vec<u8>) -> Event {
     let host = nth.wrapping_mul(STRIDE) % (1 << 24);
     Event {

@@ -1,4 +1,4 @@
-//! What became of the events of a round, and how long it took.
+//! Outcome counts and latency histograms of a benchmark round.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,20 +8,20 @@ use hdrhistogram::Histogram;
 
 use crate::api::pb;
 
-/// 10 minutes: a longer wait is counted as that.
+/// Latencies are capped at 10 minutes.
 const LATENCY_US_MAX: u64 = 600_000_000;
 
-/// The account of one connection, or of all together.
+/// The statistics of one connection, or the sum over all connections.
 pub(crate) struct Stats {
-    /// µs from an event's moment until its node had applied it.
+    /// Latency in µs from an event's scheduled time until the node applied the event.
     pub(crate) decided: Histogram<u64>,
-    /// µs until that node held the certificate.
+    /// Latency in µs until the node had the certificate.
     pub(crate) certified: Histogram<u64>,
-    /// How many ended with each code, refusals included.
+    /// Number of events for each outcome code, including refusals.
     pub(crate) by_code: BTreeMap<&'static str, u64>,
-    /// How many were handed in.
+    /// Number of submitted events.
     pub(crate) sent: u64,
-    /// Moments of events that are applied and not certified yet, by height.
+    /// Scheduled times of the events that are applied but not yet certified, by height.
     uncertified: BTreeMap<u64, Vec<Duration>>,
 }
 
@@ -33,7 +33,7 @@ impl Stats {
         Ok(Self { decided, certified, by_code: BTreeMap::new(), sent: 0, uncertified: BTreeMap::new() })
     }
 
-    /// Takes an answer that came at `now`; `moment` gives that of an event by its number.
+    /// Records a reply that arrived at `now`. `scheduled_at` maps an event's number to its scheduled time.
     pub(super) fn on_reply(
         &mut self,
         reply: &pb::LoadReply,
@@ -65,12 +65,12 @@ impl Stats {
         *count = count.saturating_add(1);
     }
 
-    /// How many ended with a code, whichever.
+    /// Returns the number of events with any outcome.
     pub(crate) fn answered(&self) -> u64 {
         self.by_code.values().sum()
     }
 
-    /// How many were applied.
+    /// Returns the number of applied events.
     pub(crate) fn applied(&self) -> u64 {
         [Code::EventApplied, Code::EventAppliedLate]
             .iter()
@@ -78,7 +78,7 @@ impl Stats {
             .sum()
     }
 
-    /// Adds the account of another connection.
+    /// Adds the statistics of another connection.
     pub(super) fn add(&mut self, other: &Self) -> Result<(), hdrhistogram::AdditionError> {
         self.decided.add(&other.decided)?;
         self.certified.add(&other.certified)?;

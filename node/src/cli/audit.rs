@@ -1,4 +1,4 @@
-//! `cybermesh audit`: whom a node turned away, and whether its log of that is whole.
+//! `cybermesh audit`: shows and verifies a node's log of refused clients.
 
 use clap::{Args, Subcommand};
 use cybermesh_proto::{Code, Refusal};
@@ -11,7 +11,7 @@ use crate::home::AUDIT;
 
 #[derive(Subcommand)]
 pub(super) enum Command {
-    /// Show whom a node turned away.
+    /// Show the connections and requests that a node refused.
     Query(Query),
     /// Check that no line of the log was changed or removed.
     Verify(LogArgs),
@@ -27,7 +27,7 @@ pub(super) struct LogArgs {
 pub(super) struct Query {
     #[command(flatten)]
     log: LogArgs,
-    /// How many lines, the newest last.
+    /// Number of lines to show, with the newest line last.
     #[arg(long, default_value_t = 20)]
     newest: usize,
 }
@@ -43,7 +43,7 @@ pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
                 let cells = [&leaf.at, &times, &leaf.from, &leaf.listener, &leaf.code, note];
                 cells.into_iter().cloned().collect()
             });
-            let columns = ["last", "times", "from", "at", "code", "because"];
+            let columns = ["last", "times", "from", "listener", "code", "because"];
             Ok(summary(&checked).table("refused", &columns, rows.collect()))
         }
     }
@@ -59,7 +59,7 @@ fn read(log: &LogArgs, newest: usize) -> Result<CheckReport, Failure> {
 }
 
 fn summary(checked: &CheckReport) -> Answer {
-    Answer::new("the log is whole")
+    Answer::new("the audit log is intact")
         .field_as("lines", checked.lines.to_string(), checked.lines)
         .field("root", checked.root.to_string())
 }

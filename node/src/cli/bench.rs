@@ -1,4 +1,4 @@
-//! `cybermesh bench`: how much the cluster takes, and how fast.
+//! `cybermesh bench`: measures the throughput and latency of a running cluster.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -17,25 +17,26 @@ use crate::produce::{BENCH_STREAM, Producer, SignatureMode};
 
 #[derive(Args)]
 pub(super) struct Bench {
-    /// Key files of registered producers, or folders of them; without it the folder `producers` of the cluster.
+    /// Key files of registered producers, or folders with such files. The default is the cluster's folder
+    /// `producers`.
     #[arg(long, num_args = 1..)]
     keys: Vec<PathBuf>,
-    /// Events a second; with --highest the first rate that is tried.
+    /// Events per second. With --highest, the search starts at this rate.
     #[arg(long, default_value_t = 1000)]
     rate: u64,
-    /// How long a round takes.
+    /// Duration of a round, in seconds.
     #[arg(long, default_value_t = 10)]
     seconds: u64,
     /// Bytes of payload in each event.
     #[arg(long, default_value_t = 512)]
     payload: usize,
-    /// How many of the producers speak.
+    /// Maximum number of producers that send events.
     #[arg(long, default_value_t = 100)]
     producers: usize,
-    /// How events are signed.
+    /// Signature algorithms for the events.
     #[arg(long, value_enum, default_value_t = SignatureMode::Hybrid)]
     signatures: SignatureMode,
-    /// Look for the highest rate that the cluster keeps up with.
+    /// Search for the highest rate that the cluster sustains.
     #[arg(long)]
     highest: bool,
     #[command(flatten)]
@@ -74,7 +75,7 @@ async fn connect(cluster: &Cluster) -> Result<Vec<Client>, Failure> {
     Ok(clients)
 }
 
-/// Opens the keys, and asks the state for whom each speaks and where its stream stands.
+/// Opens the key files, and reads the tenant and next sequence number of each key from the chain.
 async fn open_producers(
     bench: &Bench,
     cluster: &Cluster,
@@ -94,12 +95,12 @@ async fn open_producers(
         producers.push(Producer { signature_mode: bench.signatures, ..producer });
     }
     if producers.is_empty() {
-        return Err(Failure::usage("no key files found", "give --keys the files or their folder"));
+        return Err(Failure::usage("no key files found", "pass the key files or their folder with --keys"));
     }
     Ok(producers)
 }
 
-/// The files themselves, and every `.key` of a folder, by name.
+/// Expands each folder in `paths` to its `.key` files, sorted by name.
 fn files(paths: &[PathBuf]) -> Result<Vec<PathBuf>, Failure> {
     let mut files = Vec::new();
     for path in paths {
@@ -119,15 +120,15 @@ fn files(paths: &[PathBuf]) -> Result<Vec<PathBuf>, Failure> {
 fn answer(rounds: &[Round], searched: bool) -> Answer {
     let best = rounds.iter().filter(|round| round.is_sustained()).max_by_key(|round| round.load.rate);
     let headline = match (best, searched) {
-        (Some(best), true) => format!("highest rate kept: {} events/s", best.load.rate),
-        (Some(best), false) => format!("{} events/s kept for {} s", best.load.rate, best.load.seconds),
+        (Some(best), true) => format!("highest sustained rate: {} events/s", best.load.rate),
+        (Some(best), false) => format!("{} events/s sustained for {} s", best.load.rate, best.load.seconds),
         (None, _) => "the cluster did not keep up".into(),
     };
     let columns = [
         "events/s",
         "sent",
         "applied",
-        "otherwise",
+        "not applied",
         "no outcome",
         "decided p50 ms",
         "decided p99",
@@ -159,11 +160,11 @@ fn answer(rounds: &[Round], searched: bool) -> Answer {
     if best.is_some() { answer } else { answer.with_exit(Exit::Unhealthy) }
 }
 
-/// Where the processor time of a round went, and what its signatures alone would have taken.
+/// Adds the CPU time of a round by process and thread, and the cost of signature verification alone.
 fn costs(answer: Answer, round: &Round) -> Answer {
     let events = round.stats.applied().max(1);
     let Round { nodes, own_us, signature_ns, .. } = round;
-    let us = format!("{}.{} µs an event and node", signature_ns / 1000, signature_ns % 1000 / 100);
+    let us = format!("{}.{} µs per event and node", signature_ns / 1000, signature_ns % 1000 / 100);
     let ceiling = round.ceiling();
     let text = ceiling.map_or_else(|| "unknown".into(), |rate| format!("{rate} events/s: {us}"));
     let line = |(name, us): (&str, u64)| vec![name.to_owned(), (us / events).to_string()];
@@ -176,7 +177,7 @@ fn costs(answer: Answer, round: &Round) -> Answer {
     answer
         .field_as("ceiling by signatures alone", text, ceiling)
         .table("processes", &["process", "µs/event"], processes)
-        .table("stages", &["thread", "µs/event and node"], threads.into_iter().map(line).collect())
+        .table("threads", &["thread", "µs/event and node"], threads.into_iter().map(line).collect())
 }
 
 fn line(round: &Round) -> Vec<String> {

@@ -1,4 +1,4 @@
-//! `cybermesh status`, `peers`, `validators`, `block`: how the cluster stands, and what it decided.
+//! `cybermesh status`, `peers`, `validators` and `block`: queries about the cluster and its decided blocks.
 
 use std::collections::BTreeMap;
 
@@ -12,30 +12,30 @@ use futures::future::join_all;
 
 use super::failure::{Exit, Failure};
 use super::nodes::{Cluster, NodeArgs, as_of, block_on};
-use super::output::Answer;
+use super::output::{Answer, plural};
 use crate::api::pb;
 use crate::client::{Client, ClientError, Endpoint};
 use crate::time::{format_duration, now_ms, utc_from_ms};
 
 #[derive(Args)]
 pub(super) struct Block {
-    /// The height; without it the newest certified one.
+    /// Height of the block; 0 means the newest certified block.
     #[arg(default_value_t = 0)]
     height: u64,
-    /// How many of its items to list, at most 100.
+    /// Number of items to list, at most 100.
     #[arg(long, default_value_t = 20)]
     items: u32,
-    /// The place of the first one listed.
+    /// Position of the first item to list.
     #[arg(long, default_value_t = 0)]
     from: u32,
     #[command(flatten)]
     nodes: NodeArgs,
 }
 
-/// What a node says of itself, its newest certified decision proven, and the names behind its links.
+/// A node's own status, its newest proven decision, and each validator's name with a flag for an open link.
 type NodeStatus = (pb::StatusReply, Option<Decision>, Vec<(String, bool)>);
 
-/// What one node said.
+/// The result of a status query to one node.
 struct NodeReport {
     node: String,
     answer: Result<NodeStatus, ClientError>,
@@ -60,7 +60,7 @@ async fn query_all(cluster: &Cluster) -> Vec<NodeReport> {
     join_all(asked).await
 }
 
-/// `cybermesh status`
+/// Runs `cybermesh status`.
 pub(super) fn status(nodes: &NodeArgs) -> Result<Answer, Failure> {
     let cluster = nodes.find()?;
     let reports = block_on(async { Ok(query_all(&cluster).await) })?;
@@ -74,7 +74,7 @@ pub(super) fn status(nodes: &NodeArgs) -> Result<Answer, Failure> {
     let all = reports.len() + unlisted.len();
     let headline = match newest {
         _ if conflict => {
-            "TWO DECISIONS AT ONE HEIGHT, both proven: more validators lie than the cluster can bear".into()
+            "SAFETY VIOLATION: two decisions are certified at one height; more validators are faulty than the cluster tolerates".into()
         }
         Some(newest) => {
             format!("{ready} of {all} nodes ready; certified up to height {}", newest.height)
@@ -85,7 +85,7 @@ pub(super) fn status(nodes: &NodeArgs) -> Result<Answer, Failure> {
     if let Some(newest) = newest {
         answer = answer.field("proven", as_of(newest));
     }
-    let columns = ["node", "standing", "certified", "applied", "epoch", "view", "waiting", "links", "note"];
+    let columns = ["node", "state", "certified", "applied", "epoch", "view", "waiting", "links", "note"];
     let answer = answer.table("nodes", &columns, reports.iter().map(line).chain(unlisted).collect());
     if conflict || ready < all { Ok(answer.with_exit(Exit::Unhealthy)) } else { Ok(answer) }
 }
@@ -97,7 +97,7 @@ fn unlisted(reports: &[NodeReport]) -> Vec<Vec<String>> {
     let Some((_, _, validators)) = newest else { return Vec::new() };
     let missing = validators.iter().filter(|(name, _)| reports.iter().all(|report| report.node != *name));
     let note = "this validator is missing in endpoints.json: add its `name` and its `grpc` address";
-    missing.map(|(name, _)| line_without_answer(name.clone(), "not asked", note.into())).collect()
+    missing.map(|(name, _)| line_without_answer(name.clone(), "not queried", note.into())).collect()
 }
 
 fn line_without_answer(node: String, state: &str, note: String) -> Vec<String> {
@@ -129,13 +129,14 @@ fn line(report: &NodeReport) -> Vec<String> {
             [node, state.into()].into_iter().chain(numbers).chain([links, status.reason.clone()]).collect()
         }
         Err(error) => {
-            let state = if matches!(error, ClientError::Unreachable { .. }) { "silent" } else { "REFUSED" };
+            let state =
+                if matches!(error, ClientError::Unreachable { .. }) { "unreachable" } else { "REFUSED" };
             line_without_answer(node, state, error.to_string())
         }
     }
 }
 
-/// `cybermesh peers`
+/// Runs `cybermesh peers`.
 pub(super) fn peers(nodes: &NodeArgs) -> Result<Answer, Failure> {
     let cluster = nodes.find()?;
     let ask = async |node: &Endpoint| {
@@ -146,8 +147,8 @@ pub(super) fn peers(nodes: &NodeArgs) -> Result<Answer, Failure> {
         }
     };
     let rows = block_on(async { Ok(join_all(cluster.nodes.iter().map(ask)).await) })?;
-    let columns = ["node", "peer", "is", "link", "answers in", "for", "note"];
-    Ok(Answer::new("links, as each node tells them").table("links", &columns, rows.concat()))
+    let columns = ["node", "peer", "role", "link", "round trip", "age", "note"];
+    Ok(Answer::new("peer links, as reported by each node").table("links", &columns, rows.concat()))
 }
 
 fn link(node: &str, peer: &pb::Peer) -> Vec<String> {
@@ -166,7 +167,7 @@ fn link(node: &str, peer: &pb::Peer) -> Vec<String> {
     vec![node.to_owned(), name, state, key_exchange, round_trip, since, peer.last_error.clone()]
 }
 
-/// `cybermesh validators`
+/// Runs `cybermesh validators`.
 pub(super) fn validators(nodes: &NodeArgs) -> Result<Answer, Failure> {
     let cluster = nodes.find()?;
     block_on(async {
@@ -182,20 +183,21 @@ pub(super) fn validators(nodes: &NodeArgs) -> Result<Answer, Failure> {
         let rows = set.iter().enumerate().map(|(index, validator)| {
             let quarantine = quarantines.iter().find(|one| one.ed25519 == validator.ed25519);
             let state = quarantine
-                .map_or("takes its turns".into(), |one| format!("does not lead until height {}", one.end));
+                .map_or("in rotation".into(), |one| format!("quarantined until height {}", one.end));
             let key = validator.ed25519.to_string();
             vec![index.to_string(), validator.name.as_str().to_owned(), state, key]
         });
-        let headline = format!("{} validators in epoch {}; {} decide", set.n(), committee.epoch, set.q());
+        let headline =
+            format!("{} validators in epoch {}; the quorum is {}", set.n(), committee.epoch, set.q());
         Ok(Answer::new(headline)
             .field("proven", as_of(&decision))
-            .field("not proven", format!("that no other one is kept from leading: so says {}", client.name()))
+            .field("not proven", format!("{} claims that no other validator is quarantined", client.name()))
             .field("scheme", format!("{:?}", committee.scheme).to_lowercase())
             .table("validators", &["index", "name", "leading", "key (Ed25519)"], rows.collect()))
     })
 }
 
-/// `cybermesh block`
+/// Runs `cybermesh block`.
 pub(super) fn block(arguments: &Block) -> Result<Answer, Failure> {
     let cluster = arguments.nodes.find()?;
     block_on(async {
@@ -203,12 +205,13 @@ pub(super) fn block(arguments: &Block) -> Result<Answer, Failure> {
         let found = client.block(arguments.height, arguments.from, arguments.items.min(100)).await?;
         let decision = &found.decision;
         let count = decision.tx.size;
-        let answer = Answer::new(format!("block {} with {count} items, certified", decision.height))
-            .field_as("time", utc_from_ms(decision.time_us.get() / 1000), decision.time_us.get())
-            .field_as("epoch", decision.epoch.to_string(), decision.epoch.get())
-            .field("block", decision.block.to_string())
-            .field("decision", decision.hash().to_string())
-            .field("state root", decision.state_root.to_string());
+        let answer =
+            Answer::new(format!("block {} with {}, certified", decision.height, plural(count, "item")))
+                .field_as("time", utc_from_ms(decision.time_us.get() / 1000), decision.time_us.get())
+                .field_as("epoch", decision.epoch.to_string(), decision.epoch.get())
+                .field("block", decision.block.to_string())
+                .field("decision", decision.hash().to_string())
+                .field("state root", decision.state_root.to_string());
         let committee = client.followed().committee_of(decision.epoch);
         let name = |index: ValidatorIndex| {
             let known = committee.as_ref().ok().and_then(|committee| committee.set.get(index).ok());
@@ -222,9 +225,9 @@ pub(super) fn block(arguments: &Block) -> Result<Answer, Failure> {
                     .field("leader", name(block.header.proposer))
                     .field_as("batches", batches.len().to_string(), batches)
             }
-            None => answer.field("content", format!("no longer kept by {}", client.name())),
+            None => answer.field("content", format!("no longer stored on {}", client.name())),
         };
-        let columns = ["place", "kind", "outcome", "about", "packed by", "identity"];
+        let columns = ["position", "kind", "outcome", "about", "packed by", "id"];
         let items = found.items.iter().map(|leaf| item(leaf, name(leaf.author))).collect();
         Ok(answer.table("items", &columns, items))
     })

@@ -1,4 +1,4 @@
-//! `cybermesh config`: the settings as a node would take them, and everything that would keep it from starting.
+//! `cybermesh config`: shows the effective settings of a node and validates its home.
 
 use std::path::Path;
 
@@ -16,7 +16,7 @@ use crate::home::{Home, redacted};
 pub(super) enum Command {
     /// Show every setting, its value and where it comes from.
     Show(HomeFlags),
-    /// Open settings, genesis and keys as a starting node would, and say what they are.
+    /// Validate the settings, genesis and keys as a starting node does, and print a summary.
     #[command(visible_alias = "validate")]
     Check(HomeFlags),
     /// Print a config.toml with every setting, its meaning and its default.
@@ -25,12 +25,12 @@ pub(super) enum Command {
     Schema,
 }
 
-/// Which home, and what is stronger than its settings.
+/// The home of a node, and overrides for its settings.
 #[derive(Args)]
 pub(super) struct HomeFlags {
     #[command(flatten)]
     home: NodeHome,
-    /// A setting, stronger than environment and file; may be given again.
+    /// Override a setting from the environment or config.toml (repeatable).
     #[arg(long = "set", value_name = "SECTION.KEY=VALUE")]
     set: Vec<String>,
 }
@@ -59,13 +59,13 @@ impl HomeFlags {
     fn settings(&self) -> Result<Vec<(String, String)>, Failure> {
         let pair = |text: &String| {
             let pair = text.split_once('=').map(|(name, value)| (name.to_owned(), value.to_owned()));
-            pair.ok_or_else(|| Failure::usage("--set without a value", "write --set section.key=value"))
+            pair.ok_or_else(|| Failure::usage("--set has no value", "write --set section.key=value"))
         };
         self.set.iter().map(pair).collect()
     }
 }
 
-/// The settings of a home with these flags.
+/// Lists the effective settings of a home, with `flags` applied.
 pub(super) fn show(home: &Path, flags: &[(String, String)]) -> Result<Answer, Failure> {
     let config = Config::load(&home.join("config.toml"), flags)?;
     let mut answer = Answer::new(format!("settings of {}", home.display()));
@@ -90,16 +90,16 @@ fn check(flags: &HomeFlags) -> Result<Answer, Failure> {
     let genesis = home.genesis.genesis();
     let n = genesis.validators.n();
     let q = genesis.validators.q();
-    let name = home.member().map_or("no validator of the genesis", |member| member.name.as_str());
+    let name = home.member().map_or("not a genesis validator", |member| member.name.as_str());
     let peers: Map<String, Value> =
         home.config.network.peers.0.iter().map(|(name, at)| (name.clone(), at.clone().into())).collect();
     let names: Vec<_> = peers.keys().cloned().collect();
-    Ok(Answer::new(format!("{} is a sound home", home.folder.display()))
+    Ok(Answer::new(format!("{} is a valid home", home.folder.display()))
         .field("node", name)
         .field("kid", home.keys.bundle().kid().to_string())
         .field("genesis", home.genesis.chain().to_string())
         .field("network", genesis.network.as_str())
-        .field_as("validators", format!("{n}, {q} decide"), n)
+        .field_as("validators", format!("{n}, with a quorum of {q}"), n)
         .field_as("peers", names.join(", "), peers)
         .field("listens", home.config.network.listen.to_string())
         .field("api", home.config.api.listen.to_string())

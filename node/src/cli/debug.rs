@@ -1,7 +1,7 @@
-//! `cybermesh debug bundle`: what somebody who helps needs to know of a node, in one file.
+//! `cybermesh debug bundle`: collects a node's diagnostics in one file for a support request.
 //!
-//! **Holds no secret**: keys and passphrases are in files of their own, which are named and not read; events are not in it. Names and
-//! addresses are: read it before you hand it on.
+//! The bundle contains no keys, passphrases or events, only the paths of secret files. The bundle does
+//! contain names and addresses, so review it before you share it.
 
 use std::path::PathBuf;
 
@@ -17,7 +17,7 @@ use crate::time::{now_ms, utc_from_ms};
 
 #[derive(Subcommand)]
 pub(super) enum Command {
-    /// Write settings, checks, standing and metrics of a node into one file, without any secret.
+    /// Write the settings, checks, status and metrics of a node to one file, without secrets.
     Bundle(Bundle),
 }
 
@@ -25,7 +25,7 @@ pub(super) enum Command {
 pub(super) struct Bundle {
     #[command(flatten)]
     home: NodeHome,
-    /// The new file; `-` prints it.
+    /// Output file; `-` is standard output.
     #[arg(long, default_value = "cybermesh-debug.json")]
     to: PathBuf,
 }
@@ -33,7 +33,7 @@ pub(super) struct Bundle {
 pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
     let Command::Bundle(Bundle { home, to }) = command;
     let home = home.folder()?;
-    // Without settings there is still something to tell: that, and why, is what the checks say.
+    // The bundle is useful even if the settings do not load: the checks then report the reason.
     let admin = Config::load(&home.join("config.toml"), &[]).ok().map(|config| config.admin.listen);
     let metrics = admin.and_then(|admin| health::get(admin, "/metrics").ok()).unwrap_or_default();
     let bundle = json!({
@@ -46,13 +46,13 @@ pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
         },
         "doctor": doctor::examine(home).to_json(),
         "settings": config::show(home, &[]).map_or(Value::Null, |answer| answer.to_json()),
-        "standing": admin.and_then(|admin| health::readiness(admin).ok()),
+        "status": admin.and_then(|admin| health::readiness(admin).ok()),
         "metrics": metrics.lines().filter(|line| !line.starts_with('#')).collect::<Vec<_>>(),
     });
     files::create(to, format!("{bundle:#}\n").as_bytes())?;
     if to.as_os_str() == "-" {
         return Ok(Answer::empty());
     }
-    Ok(Answer::new(format!("{} is written", to.display()))
-        .field("holds", "names and addresses, no key and no event"))
+    Ok(Answer::new(format!("wrote {}", to.display()))
+        .field("contains", "names and addresses, but no keys or events"))
 }

@@ -1,7 +1,8 @@
-//! `cybermesh doctor`: looks at everything that a node needs, and says what to do about what is wrong.
+//! `cybermesh doctor`: checks the prerequisites of a node and suggests a remedy for each problem.
 //!
-//! Changes nothing. Before a start it finds what would end it; beside a running node, why that is not well.
-//! A node that does not take part is always wrong, as it is for `cybermesh health`.
+//! The command changes nothing. For a stopped node, the checks find problems that would prevent a start. For
+//! a running node, the checks explain why the node is unhealthy. A node that is not ready always fails, as in
+//! `cybermesh health`.
 
 use std::fmt::Display;
 use std::net::{TcpListener, TcpStream, ToSocketAddrs as _};
@@ -16,22 +17,24 @@ use rustix::process::{Resource, getrlimit};
 use super::failure::{Exit, Failure};
 use super::health;
 use super::node_home::NodeHome;
-use super::output::Answer;
+use super::output::{Answer, plural};
 use crate::home::Home;
 use crate::run::FILES;
 use crate::time::{now_ms, utc_from_ms};
 
-/// 2 s for a peer to take a connection.
+/// Timeout for a TCP connection to a peer.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const GIB: u64 = 1024 * 1024 * 1024;
-/// 1 GiB: a store needs room to put its tables in order. With a full disk the node ends.
+/// Less free space is an error: RocksDB needs space for compaction, and a full disk halts the node.
 const FREE_BYTES_MIN: u64 = GIB;
-/// 100 GiB: three days at a hundred events a second.
+/// Less free space is a warning: 100 GiB last three days at 100 events per second.
 const FREE_BYTES_WARN: u64 = 100 * GIB;
-/// Bytes that a hundred events a second take in an hour: 3.5 KB each with hybrid signatures, and 0.5 KB of state.
+/// Disk growth per hour at 100 events per second. An event needs 3.5 KB with hybrid signatures, plus 0.5 KB
+/// of state.
 const HOURLY_GROWTH: u64 = 4000 * 100 * 3600;
 
-/// 30 days to renew a certificate, whose authority's key is somewhere offline.
+/// A certificate that expires within 30 days causes a warning. Renewal takes time, because the CA key is
+/// offline.
 const RENEWAL_PERIOD: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
 #[derive(Args)]
@@ -40,16 +43,16 @@ pub(super) struct Doctor {
     home: NodeHome,
 }
 
-/// How much one thing matters.
+/// The severity of a check result.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Severity {
     Ok,
-    /// The node runs all the same, for now.
+    /// The node can still run for now.
     Warning,
     Error,
 }
 
-/// One thing that was looked at.
+/// The result of one check.
 struct CheckResult {
     check: String,
     severity: Severity,
@@ -61,7 +64,7 @@ pub(super) fn run(arguments: &Doctor) -> Result<Answer, Failure> {
     Ok(examine(arguments.home.folder()?))
 }
 
-/// What is to be said of this home.
+/// Runs all checks on a home.
 pub(super) fn examine(home: &Path) -> Answer {
     match Home::open(home, &[]) {
         Ok(home) => answer(&run_checks(&home)),
@@ -70,7 +73,7 @@ pub(super) fn examine(home: &Path) -> Answer {
 }
 
 fn run_checks(home: &Home) -> Vec<CheckResult> {
-    let mut results = vec![passed("home", "settings, genesis and keys fit together")];
+    let mut results = vec![passed("home", "settings, genesis and keys are consistent")];
     let peers = &home.config.network.peers.0;
     match health::readiness(home.config.admin.listen) {
         Ok(body) => {
@@ -89,25 +92,23 @@ fn run_checks(home: &Home) -> Vec<CheckResult> {
     results
 }
 
-/// What the running node says of itself.
+/// Checks the state that the running node reports.
 fn check_node(body: &serde_json::Value) -> CheckResult {
     let text = |name: &str| body[name].as_str().unwrap_or("unknown");
     match text("standing") {
-        "ready" => passed("node", format!("takes part; height {} is certified", body["certified"])),
-        "halted" => failed(
-            "node",
-            format!("has halted: {}", text("reason")),
-            "docs/node.md says what ends a node, and what then",
-        ),
+        "ready" => passed("node", format!("ready; height {} is certified", body["certified"])),
+        "halted" => {
+            failed("node", format!("halted: {}", text("reason")), "see docs/node.md for the causes of a halt")
+        }
         _ => failed(
             "node",
-            format!("waits: {}", text("reason")),
-            "look at what follows, and at the other nodes",
+            format!("waiting: {}", text("reason")),
+            "see the checks below, and check the other nodes",
         ),
     }
 }
 
-/// Whether a node that does not run could take its addresses.
+/// Checks that a stopped node could bind its addresses and open its stores.
 fn check_startup(home: &Home) -> Vec<CheckResult> {
     let config = &home.config;
     let all = [
@@ -117,18 +118,18 @@ fn check_startup(home: &Home) -> Vec<CheckResult> {
         ("admin.listen", config.admin.listen),
     ];
     let remedy = format!("cybermesh start --home {}", home.folder.display());
-    let mut results = vec![failed("node", "does not run", &remedy)];
+    let mut results = vec![failed("node", "not running", &remedy)];
     for (setting, address) in all {
         if let Err(error) = TcpListener::bind(address) {
             results.push(failed(
                 setting,
                 format!("{address}: {error}"),
-                "end what listens there, or choose another",
+                "stop the process that uses this address, or choose another address",
             ));
         }
     }
     results.push(match home.check_stores() {
-        Ok(()) => passed("data", "the stores open"),
+        Ok(()) => passed("data", "the stores can be opened"),
         Err(error) => failed("data", &error, error.refusal.code.remedy()),
     });
     results
@@ -146,8 +147,8 @@ fn check_disk(folder: &Path) -> CheckResult {
 
 fn rate_free_space(free: u64, all: u64) -> CheckResult {
     let hours = free / HOURLY_GROWTH;
-    let detail = format!("{} of {} GiB are free: {hours} h at 100 events a second", free / GIB, all / GIB);
-    let remedy = "make room, or give it another disk";
+    let detail = format!("{} of {} GiB are free: {hours} h at 100 events/s", free / GIB, all / GIB);
+    let remedy = "free disk space, or move the home to a larger disk";
     match free {
         ..FREE_BYTES_MIN => failed("disk", detail, remedy),
         FREE_BYTES_MIN..FREE_BYTES_WARN => warning("disk", detail, remedy),
@@ -155,22 +156,22 @@ fn rate_free_space(free: u64, all: u64) -> CheckResult {
     }
 }
 
-/// A node raises its limit by itself, as far as it may.
+/// Checks the hard limit of open files. The node raises the soft limit itself.
 fn check_open_files() -> Option<CheckResult> {
     let most = getrlimit(Resource::Nofile).maximum.filter(|most| *most < FILES)?;
     Some(warning(
         "open files",
-        format!("at most {most}, a loaded node takes {FILES}"),
+        format!("the limit is {most}, but a busy node needs {FILES}"),
         "raise the hard limit (ulimit -Hn)",
     ))
 }
 
-/// What the running node says about its link to a peer.
+/// Checks the link to a peer, as the running node reports it.
 fn check_link(name: &str, missing: &serde_json::Value) -> CheckResult {
     let check = format!("peer {name}");
     match missing.as_str() {
         None => passed(check, "linked"),
-        Some("") => warning(check, "no link yet", "wait for it, or look there"),
+        Some("") => warning(check, "no link yet", "wait, or run `cybermesh doctor` on that peer"),
         Some(error) => {
             warning(check, error, "run `cybermesh doctor` on that node; docs/codes.md explains codes")
         }
@@ -180,26 +181,29 @@ fn check_link(name: &str, missing: &serde_json::Value) -> CheckResult {
 fn check_peer(name: &str, address: &str) -> CheckResult {
     let reach = || {
         let mut addresses = address.to_socket_addrs()?;
-        let resolved = addresses.next().ok_or_else(|| std::io::Error::other("the name has no address"))?;
+        let resolved =
+            addresses.next().ok_or_else(|| std::io::Error::other("the host name does not resolve"))?;
         TcpStream::connect_timeout(&resolved, CONNECT_TIMEOUT)
     };
     let check = format!("peer {name}");
     match reach() {
-        Ok(_) => passed(check, format!("{address} answers")),
-        Err(error) => warning(check, format!("{address}: {error}"), "start it, or correct network.peers"),
+        Ok(_) => passed(check, format!("{address} is reachable")),
+        Err(error) => {
+            warning(check, format!("{address}: {error}"), "start the peer, or correct network.peers")
+        }
     }
 }
 
 fn check_bus(home: &Home) -> Option<CheckResult> {
     let connection = home.brokers().ok()??;
     Some(match is_embedded(&connection) {
-        Ok(false) => passed("bus", "Apache Kafka answers"),
+        Ok(false) => passed("bus", "Apache Kafka is reachable"),
         Ok(true) => warning(
             "bus",
-            "the broker inside cybermesh dev answers",
-            "for more than a try, name Apache Kafka",
+            "the node uses the embedded broker of `cybermesh dev`",
+            "use Apache Kafka in production",
         ),
-        Err(error) => warning("bus", error, "check kafka.brokers, and what it takes to log in there"),
+        Err(error) => warning("bus", error, "check kafka.brokers and the credentials"),
     })
 }
 
@@ -209,7 +213,7 @@ fn certificate(home: &Home) -> Option<CheckResult> {
     let now = Duration::from_millis(now_ms());
     let detail =
         format!("for {}, until {}", certificate.names.join(", "), utc_from_ms(certificate.expires_ms));
-    let remedy = "make another (cybermesh keys certificate), put it in place of this one and start again";
+    let remedy = "replace the certificate (`cybermesh keys certificate`), and restart the node";
     Some(match end.checked_sub(now) {
         None => failed("certificate", detail, remedy),
         Some(left) if left < RENEWAL_PERIOD => warning("certificate", detail, remedy),
@@ -249,20 +253,20 @@ fn answer(results: &[CheckResult]) -> Answer {
     let failed = count(Severity::Error);
     let warning = count(Severity::Warning);
     let headline = match (failed, warning) {
-        (0, 0) => "all is well".to_owned(),
-        (0, warning) => format!("nothing is wrong; worth a look: {warning}"),
-        (failed, _) => format!("wrong: {failed}"),
+        (0, 0) => "all checks passed".to_owned(),
+        (0, warning) => format!("no check failed; {}", plural(warning, "warning")),
+        (failed, _) => format!("{} failed", plural(failed, "check")),
     };
     let row = |one: &CheckResult| {
         let severity = match one.severity {
             Severity::Ok => "ok",
-            Severity::Warning => "look",
-            Severity::Error => "WRONG",
+            Severity::Warning => "warning",
+            Severity::Error => "FAILED",
         };
         vec![one.check.clone(), severity.to_owned(), one.detail.clone(), one.remedy.clone()]
     };
     let rows = results.iter().map(row).collect();
-    let answer = Answer::new(headline).table("checks", &["check", "state", "seen", "do"], rows);
+    let answer = Answer::new(headline).table("checks", &["check", "state", "detail", "do"], rows);
     if failed == 0 { answer } else { answer.with_exit(Exit::Unhealthy) }
 }
 

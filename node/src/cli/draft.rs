@@ -1,7 +1,7 @@
-//! An event as a person writes it down: JSON with the field names of `event.proto`.
+//! Parses a hand-written event: JSON with the field names of `event.proto`.
 //!
-//! What follows from the rest is filled in: the producer from the key, the content hash from the payload, the time
-//! from the clock where it is not given. The Python kit reads the same files; its `event_files.json` tests both.
+//! The producer is derived from the key and the content hash from the payload. The time defaults to now. The
+//! Python kit reads the same format, and its `event_files.json` tests both parsers.
 
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::message::pb::event::v1::{Event, Tlp, Trace};
@@ -46,7 +46,7 @@ pub(super) struct Draft {
     content_type: Option<String>,
     payload_text: Option<String>,
     payload_hex: Option<String>,
-    /// Always refused: "beef" could be text or hex.
+    /// This field is always refused, because "beef" could be text or hex.
     payload: Option<IgnoredAny>,
 }
 
@@ -72,10 +72,7 @@ fn one() -> u32 {
 impl Draft {
     pub(super) fn from_json(bytes: &[u8]) -> Result<Self, Failure> {
         serde_json::from_slice(bytes).map_err(|error| {
-            Failure::usage(
-                format!("the event is not understood: {error}"),
-                "see `cybermesh event sign --help`",
-            )
+            Failure::usage(format!("invalid event JSON: {error}"), "see `cybermesh event sign --help`")
         })
     }
 
@@ -122,7 +119,7 @@ impl DraftTrace {
     }
 }
 
-/// The payload, and its media type where the draft names none.
+/// Returns the payload and its default media type.
 fn payload(draft: &Draft) -> Result<(Vec<u8>, &'static str), Failure> {
     match (&draft.payload_text, &draft.payload_hex, draft.payload) {
         (None, None, None) => Ok((Vec::new(), "")),
@@ -144,8 +141,9 @@ fn from_hex(text: &str) -> Option<Vec<u8>> {
 fn marking(word: &str) -> Result<Tlp, Failure> {
     let name = word.to_uppercase().replace([' ', '+', '-', ':'], "_");
     let name = format!("TLP_{}", name.strip_prefix("TLP_").unwrap_or(&name));
-    let unknown =
-        || Failure::usage(format!("unknown marking {word}"), "clear, green, amber, amber_strict or red");
+    let unknown = || {
+        Failure::usage(format!("unknown TLP marking {word}"), "use clear, green, amber, amber_strict or red")
+    };
     Tlp::from_str_name(&name).ok_or_else(unknown)
 }
 

@@ -1,4 +1,4 @@
-//! `cybermesh event`: sign, verify and look at events.
+//! `cybermesh event`: signs, verifies and shows events.
 
 use std::path::{Path, PathBuf};
 
@@ -16,11 +16,11 @@ use super::failure::Failure;
 use super::files;
 use super::operator;
 use super::outcome;
-use super::output::Answer;
+use super::output::{Answer, plural};
 use super::passphrase::PassphraseFile;
 use crate::time::utc_from_ms;
 
-/// A record on `ai.*` is never larger.
+/// Maximum size of a record on `ai.*`.
 const RECORD_BYTES_MAX: usize = EVENT_BYTES_MAX + SIGNED_EVENT_OVERHEAD_MAX;
 /// JSON escapes can make an event six times as long as its bytes.
 const DRAFT_BYTES_MAX: usize = 6 * EVENT_BYTES_MAX;
@@ -29,25 +29,28 @@ const DRAFT_BYTES_MAX: usize = 6 * EVENT_BYTES_MAX;
 pub(super) enum Command {
     /// Sign an event written as JSON with the field names of event.proto.
     ///
-    /// Required: type, network, tenant, seq, entity_kind, entity_value. The producer, the content hash and, where it
-    /// is missing, the time are filled in. A finding also needs severity_id (1 to 6) and confidence_bp (1 to 10000) to weigh
-    /// as it should. The payload is `payload_text` or `payload_hex`. Each event of a key takes the next seq.
+    /// The required fields are type, network, tenant, seq, entity_kind and entity_value. The command fills in
+    /// the producer, the content hash and a missing time. The weight of a finding depends on severity_id (1
+    /// to 6) and confidence_bp (1 to 10000). The payload is `payload_text` or `payload_hex`. Each event of a
+    /// key needs the next seq.
     ///
-    /// An event for `cybermesh dev` (producers/edge-1.key) and `make up` (producers/det-1.key):
-    /// `{"type": "Anomaly.Detected.v1", "network": "cybermesh", "tenant": "acme", "seq": 1, "entity_kind": "ip",
-    /// "entity_value": "203.0.113.7", "severity_id": 5, "confidence_bp": 9000, "payload_text": "port scan"}`
+    /// This example works with `cybermesh dev` (producers/edge-1.key) and `make up` (producers/det-1.key):
+    /// `{"type": "Anomaly.Detected.v1", "network": "cybermesh", "tenant": "acme", "seq": 1, "entity_kind":
+    /// "ip", "entity_value": "203.0.113.7", "severity_id": 5, "confidence_bp": 9000, "payload_text": "port
+    /// scan"}`
     Sign(Sign),
     /// Check an event's encoding, fields and signatures.
     Verify(Verify),
-    /// Show what an event says, without believing it.
+    /// Show the fields of an event without verifying its signatures.
     Show(Show),
-    /// Send a signed event, and wait until it has an outcome.
+    /// Send a signed event, and wait for its outcome.
     ///
-    /// The same bytes go to one node after the other until one shows the outcome with its proof; it is applied once.
+    /// The command tries the nodes in turn until a node returns the proven outcome. The event is applied only
+    /// once.
     Send(outcome::Send),
-    /// Say what became of an event, and what it weighs.
+    /// Show the outcome of an event and its weight in the score of its subject.
     Why(outcome::Why),
-    /// Confirm a finding or take it back, with an operator's key of the finding's tenant.
+    /// Confirm or refute a finding, with an operator key of the finding's tenant.
     Judge(operator::Judge),
 }
 
@@ -58,10 +61,10 @@ pub(super) struct Sign {
     /// The producer's key file.
     #[arg(long)]
     key: PathBuf,
-    /// Where the signed event goes; `-` is standard output.
+    /// Output file for the signed event; `-` is standard output.
     #[arg(long)]
     out: PathBuf,
-    /// Replace that file if it exists.
+    /// Overwrite the output file if it exists.
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -75,7 +78,7 @@ pub(super) struct Verify {
     /// The producer's public keys (.pub).
     #[arg(long)]
     key: PathBuf,
-    /// Accept the Ed25519 half alone, as the registry may for a producer.
+    /// Require only the Ed25519 signature, as the chain does for a key registered with --ed25519-only.
     #[arg(long)]
     ed25519_only: bool,
 }
@@ -102,7 +105,7 @@ fn sign_event(sign: &Sign) -> Result<Answer, Failure> {
     let keys = sign.passphrase.open(&sign.key)?;
     let kid = keys.bundle().kid();
     let event_bytes = draft.into_event(kid.0.as_bytes())?.encode_to_vec();
-    let refused = |refusal| Failure::refused("the event breaks a rule and was not signed", refusal);
+    let refused = |refusal| Failure::refused("the event is invalid and was not signed", refusal);
     SignedEvent::decode_unsigned(&event_bytes).map_err(refused)?;
     let halves = keys.sign(&event_signing_bytes(&event_bytes))?;
     let record = SignedEvent::assemble(event_bytes, signature_list(kid, halves));
@@ -121,15 +124,15 @@ fn sign_event(sign: &Sign) -> Result<Answer, Failure> {
     } else if sign.force {
         files::replace(&sign.out, &record)?;
     } else {
-        let what = format!("{} exists already", sign.out.display());
-        return Err(Failure::usage(what, "give --force to replace it, or choose another name"));
+        let what = format!("{} already exists", sign.out.display());
+        return Err(Failure::usage(what, "pass --force to overwrite the file, or choose another name"));
     }
     let answer = Answer::new(format!("signed: event {} of {}", signed.id(), signed.event().tenant));
     let answer = describe(answer, &signed).field("file", sign.out.display().to_string());
     Ok(answer.field_as("bytes", record.len().to_string(), record.len()))
 }
 
-/// Whether the event is a finding without confidence.
+/// Returns whether the event is a finding with confidence 0.
 fn lacks_confidence(event: &Event) -> bool {
     let is_finding = !["Rule.", "Verdict.", "Evidence."].iter().any(|kind| event.r#type.starts_with(kind));
     is_finding && event.confidence_bp == 0
@@ -144,12 +147,12 @@ fn verify_event(verify: &Verify) -> Result<Answer, Failure> {
     let what = || format!("refused: {}", verify.event.display());
     let verified = verified.map_err(|refusal| Failure::refused(what(), refusal))?;
     let event = verified.get();
-    Ok(describe(Answer::new(format!("verified: event {} by its producer's keys", event.id())), event))
+    Ok(describe(Answer::new(format!("verified: event {} is signed by its producer", event.id())), event))
 }
 
 fn show_event(show: &Show) -> Result<Answer, Failure> {
     let record = files::read(&show.event, RECORD_BYTES_MAX)?;
-    let what = || format!("not understood: {}", show.event.display());
+    let what = || format!("cannot decode {}", show.event.display());
     let event = SignedEvent::decode(&record).map_err(|refusal| Failure::refused(what(), refusal))?;
     Ok(describe(Answer::new(format!("not verified: event {}", event.id())), &event))
 }
@@ -171,8 +174,11 @@ fn describe(answer: Answer, signed: &SignedEvent) -> Answer {
         .field("marking", marking(event))
         .field_as("payload", payload(event), event.payload.len());
     let hops = event.custody.len();
-    let answer =
-        if hops == 0 { answer } else { answer.field("custody", format!("{hops} hops, not checked")) };
+    let answer = if hops == 0 {
+        answer
+    } else {
+        answer.field("custody", format!("{}, not checked", plural(hops, "hop")))
+    };
     let algorithms: Vec<_> = signed.algorithms().map(Algorithm::name).collect();
     answer.field_as("signatures", algorithms.join(" and "), algorithms)
 }

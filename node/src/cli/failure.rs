@@ -1,4 +1,4 @@
-//! How a command fails: what happened, to what, why, what to do next.
+//! The error type of all commands: a message, its cause, a remedy and an exit code.
 
 use cybermesh_ingest::kafka::KafkaError;
 use cybermesh_keys::{KeyError, SignError};
@@ -23,7 +23,7 @@ pub(super) enum Exit {
     ClosedPipe = EXIT_CLOSED_PIPE,
 }
 
-/// A command that could not do its work, or whose answer is no.
+/// The error of a failed command.
 #[derive(Debug)]
 pub(crate) struct Failure {
     pub(super) exit: Exit,
@@ -33,17 +33,17 @@ pub(crate) struct Failure {
 }
 
 impl Failure {
-    /// The user asked for something that makes no sense.
+    /// Creates an error for invalid arguments.
     pub(crate) fn usage(what: impl Into<String>, remedy: impl Into<String>) -> Self {
         Self { exit: Exit::Usage, what: what.into(), because: None, remedy: Some(remedy.into()) }
     }
 
-    /// Something was checked and does not hold.
+    /// Creates an error for a failed verification.
     pub(super) fn refused(what: impl Into<String>, refusal: Refusal) -> Self {
         Self { exit: Exit::VerificationFailed, what: what.into(), because: Some(refusal), remedy: None }
     }
 
-    /// What was asked for is not there.
+    /// Creates an error for a missing object.
     pub(super) fn not_found(what: impl Into<String>) -> Self {
         Self { exit: Exit::NotFound, what: what.into(), because: None, remedy: None }
     }
@@ -53,19 +53,21 @@ impl Failure {
         self.because.as_ref().map(|refusal| refusal.code)
     }
 
-    /// The same failure with this advice.
+    /// Sets the remedy.
     pub(super) fn with_remedy(self, remedy: impl Into<String>) -> Self {
         Self { remedy: Some(remedy.into()), ..self }
     }
 
-    /// A file could not be read or written.
+    /// Creates an error for a file that cannot be read or written.
     pub(super) fn file(path: &std::path::Path, error: &std::io::Error) -> Self {
         let missing = error.kind() == std::io::ErrorKind::NotFound;
         let exists = error.kind() == std::io::ErrorKind::AlreadyExists;
         let remedy = match (missing, exists) {
             (true, _) => "check the path",
-            (_, true) => "it is never overwritten; choose another name, or move the old file away",
-            _ => "check its permissions and the disk",
+            (_, true) => {
+                "the command never overwrites a file; choose another name, or move the existing file"
+            }
+            _ => "check the permissions and the disk",
         };
         let exit = match error.kind() {
             std::io::ErrorKind::NotFound => Exit::NotFound,
@@ -81,7 +83,7 @@ impl Failure {
     }
 }
 
-/// In one line, for a log.
+/// Formats the failure as one line for a log.
 impl std::fmt::Display for Failure {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match &self.because {
@@ -96,7 +98,7 @@ fn exit_of(code: Code) -> Exit {
     match code {
         Code::ApiNotFound | Code::ApiPruned => Exit::NotFound,
         Code::NodeHalted | Code::NodeNotReady | Code::NodeStopping => Exit::Unhealthy,
-        // `authn` says who somebody is, `authz` what they may.
+        // The prefix covers authentication (`authn`) and authorization (`authz`).
         _ if code.name().starts_with("auth") => Exit::Access,
         _ => Exit::Error,
     }
@@ -109,7 +111,10 @@ impl From<ClientError> for Failure {
                 exit: Exit::Unhealthy,
                 what: error.to_string(),
                 because: None,
-                remedy: Some("start it, or ask another one; `cybermesh status` shows all".into()),
+                remedy: Some(
+                    "start the node, or choose another with --node; `cybermesh status` lists all nodes"
+                        .into(),
+                ),
             },
             ClientError::Undecided { .. } => Self {
                 exit: Exit::Unhealthy,
@@ -121,15 +126,17 @@ impl From<ClientError> for Failure {
             },
             ClientError::Refused { node, refusal } => Self {
                 exit: exit_of(refusal.code),
-                what: format!("{node} refuses"),
+                what: format!("{node} refused the request"),
                 because: Some(refusal),
                 remedy: None,
             },
             ClientError::InvalidReply { node, refusal } => Self {
                 exit: Exit::VerificationFailed,
-                what: format!("{node} answered what does not hold; nothing of it was used"),
+                what: format!("the reply of {node} failed verification and was discarded"),
                 because: Some(refusal),
-                remedy: Some("ask another node, and look into this one and what is between".into()),
+                remedy: Some(
+                    "query another node, and investigate this node and the network path to it".into(),
+                ),
             },
         }
     }
@@ -163,14 +170,14 @@ impl From<SignError> for Failure {
 
 impl From<KafkaError> for Failure {
     fn from(error: KafkaError) -> Self {
-        let remedy = "check --broker, --kafka-settings and what this principal may do";
+        let remedy = "check --broker, --kafka-settings and the ACLs of the Kafka principal";
         Self { exit: Exit::Unhealthy, what: error.to_string(), because: None, remedy: Some(remedy.into()) }
     }
 }
 
 impl From<SetupError> for Failure {
     fn from(error: SetupError) -> Self {
-        // A setting is what the user wrote; everything else was found.
+        // Only an invalid setting counts as a usage error.
         let code = error.refusal.code;
         let exit = if code == Code::ConfigField { Exit::Usage } else { exit_of(code) };
         Self { exit, what: error.what, because: Some(error.refusal), remedy: None }

@@ -1,4 +1,4 @@
-//! Files from outside: bounded before they are read. Files of ours: whole or not at all.
+//! File access for commands: size-limited reads, creation without overwriting, and atomic replacement.
 
 use std::fs;
 use std::io::{Read as _, Write as _};
@@ -19,13 +19,13 @@ pub(super) fn read(path: &Path, bytes_max: usize) -> Result<Vec<u8>, Failure> {
     };
     read.map_err(|error| Failure::file(path, &error))?;
     if bytes.len() > bytes_max {
-        let note = format!("more than {bytes_max} bytes");
+        let note = format!("the file is larger than {bytes_max} bytes");
         return Err(Failure::refused(path.display().to_string(), Refusal::new(Code::WireTooLarge, note)));
     }
     Ok(bytes)
 }
 
-/// Writes a new file; one that is there is never overwritten. `-` is standard output.
+/// Writes a new file, and fails if the file exists. The path `-` is standard output.
 pub(super) fn create(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
     let written = if path == Path::new("-") {
         std::io::stdout().lock().write_all(bytes)
@@ -35,7 +35,7 @@ pub(super) fn create(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
     written.map_err(|error| Failure::file(path, &error))
 }
 
-/// Replaces a file by another content: after a crash it holds the old or the new one.
+/// Replaces a file atomically: after a crash, the file has either the old or the new content.
 pub(super) fn replace(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
     let mut temporary = path.as_os_str().to_owned();
     temporary.push(".new");

@@ -1,4 +1,4 @@
-//! `cybermesh health`: whether the node of a home takes part, for supervisors and images without a shell.
+//! `cybermesh health`: a readiness probe for supervisors and for container images without a shell.
 
 use std::io::{self, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
@@ -12,9 +12,9 @@ use super::node_home::NodeHome;
 use super::output::Answer;
 use crate::config::Config;
 
-/// 3 s: the answer takes no disk.
+/// Timeout for the admin port, which answers without disk access.
 const TIMEOUT: Duration = Duration::from_secs(3);
-/// 4 MiB: a thousand times what metrics take.
+/// Maximum response size, far above the size of the metrics page.
 const RESPONSE_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
 #[derive(Args)]
@@ -29,7 +29,7 @@ pub(super) fn run(arguments: &Health) -> Result<Answer, Failure> {
     let body = match readiness(listen) {
         Ok(body) => body,
         Err(error) => {
-            let answer = Answer::new(format!("nothing answers at admin.listen {listen}"));
+            let answer = Answer::new(format!("the node is unreachable at admin.listen {listen}"));
             return Ok(answer.field("because", error.to_string()).with_exit(Exit::Unhealthy));
         }
     };
@@ -44,12 +44,12 @@ pub(super) fn run(arguments: &Health) -> Result<Answer, Failure> {
     }
 }
 
-/// What the node at this admin port says of itself.
+/// Fetches and parses `/readyz`.
 pub(super) fn readiness(listen: SocketAddr) -> io::Result<Value> {
     Ok(serde_json::from_str(&get(listen, "/readyz")?).unwrap_or_default())
 }
 
-/// A page of the admin port.
+/// Fetches the body of `path` from the admin port.
 pub(super) fn get(listen: SocketAddr, path: &str) -> io::Result<String> {
     let mut socket = TcpStream::connect_timeout(&listen, TIMEOUT)?;
     socket.set_read_timeout(Some(TIMEOUT))?;

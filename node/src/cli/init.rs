@@ -1,4 +1,4 @@
-//! `cybermesh init`: the homes of a new cluster, or the home of a node that joins one.
+//! `cybermesh init`: creates the homes of a new cluster, or the home of a joining node.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -22,79 +22,82 @@ use crate::home::{
 
 #[derive(Args)]
 pub(super) struct Init {
-    /// Where everything goes: a folder that is missing or empty.
+    /// Output folder, which must be empty or not exist.
     #[arg(long, alias = "out")]
     dir: PathBuf,
-    /// How many validators, all on this machine unless --address says otherwise.
+    /// Number of validators. Without --address, all validators run on this machine.
     #[arg(long, default_value_t = 4, conflicts_with = "join")]
     nodes: u16,
-    /// Host of a validator on a machine of its own, in order; once for each.
+    /// Host of a validator. Repeat the option once for each validator, in order.
     #[arg(long, value_name = "HOST")]
     address: Vec<String>,
-    /// First port; each further node of one machine takes the next ten.
+    /// First port. Each further node on the same machine starts 10 ports higher.
     #[arg(long, default_value_t = 7400)]
     port: u16,
     /// Name of the network, which events carry.
     #[arg(long, default_value = "cybermesh")]
     network: String,
-    /// How validators sign.
+    /// Signature scheme of the validators.
     #[arg(long, value_enum, default_value_t = SchemeArg::Hybrid)]
     scheme: SchemeArg,
-    /// How many administrators there are.
+    /// Number of administrators.
     #[arg(long, default_value_t = 3)]
     administrators: u8,
-    /// How many of them must agree.
+    /// Number of administrators that must sign a proposal.
     #[arg(long, default_value_t = 2)]
     threshold: u8,
-    /// Make keys of this producer and register them; may be given again.
+    /// Create and register keys for a producer with this name (repeatable).
     #[arg(long, value_name = "NAME")]
     producer: Vec<String>,
-    /// Tenant that these producers speak for.
+    /// Tenant of the created producers.
     #[arg(long, default_value = "default")]
     tenant: String,
-    /// Make and register `operator.key`: it signs rules for any tenant, and verdicts on findings of --tenant.
+    /// Create and register `operator.key`, which signs rules for any tenant, and verdicts on findings of
+    /// --tenant.
     #[arg(long, conflicts_with = "join")]
     operator: bool,
-    /// A subject that no rule may ever deny, such as ip=192.0.2.1; may be given again.
+    /// Subject that no rule may ever deny, such as ip=192.0.2.1 (repeatable).
     #[arg(long, value_name = "KIND=VALUE")]
     protect: Vec<String>,
-    /// What events come in by and records go out by, besides the API; for the life of the chain.
+    /// Message bus for inbound events and outbound records, in addition to the API. The bus cannot be changed
+    /// later.
     #[arg(long, value_enum, default_value_t = BusArg::None)]
     bus: BusArg,
-    /// Partitions of each outbound topic, for the life of the chain.
+    /// Number of partitions of each outbound topic. The number cannot be changed later.
     #[arg(long, default_value_t = 12, value_parser = clap::value_parser!(u32).range(1..=4096))]
     partitions: u32,
-    /// Where the brokers of Apache Kafka are; may be given again. A chain with a bus needs it, also with --join.
+    /// Address of a Kafka broker (repeatable). A chain with a bus requires this option, also with --join.
     #[arg(long, value_name = "HOST:PORT")]
     broker: Vec<String>,
-    /// Join a chain that is there: its genesis file.
+    /// Join the existing chain that has this genesis file.
     #[arg(long, value_name = "GENESIS", requires_all = ["genesis", "peer"])]
     join: Option<PathBuf>,
-    /// The hash of that genesis, from a source you trust.
+    /// Genesis hash of the chain to join, from a source you trust.
     #[arg(long, env = "CYBERMESH_GENESIS")]
     genesis: Option<String>,
     /// Name of the joining node.
     #[arg(long, default_value = "node")]
     name: String,
-    /// Where the others are, for a joining node; may be given again.
+    /// Name and address of an existing node, for --join (repeatable).
     #[arg(long, value_name = "NAME=HOST:PORT")]
     peer: Vec<String>,
-    /// Add the joining node to `endpoints.json` in this folder, so that commands ask it, too.
+    /// Add the joining node to `endpoints.json` in this folder, so that commands find the node.
     #[arg(long, value_name = "FOLDER", requires = "join")]
     add_to: Option<PathBuf>,
-    /// Keep private keys without a passphrase, protected by their file's mode alone.
+    /// Store private keys unencrypted, protected only by file permissions.
     #[arg(long)]
     open_keys: bool,
     #[command(flatten)]
     passphrase: PassphraseFile,
-    /// File whose first line is another passphrase, for the keys in administrators/; asked for at the terminal otherwise.
+    /// File with a separate passphrase for the keys in administrators/. Without this option, the command
+    /// prompts for the passphrase.
     #[arg(long, value_name = "FILE", conflicts_with = "join")]
     admin_passphrase_file: Option<PathBuf>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(super) enum BusArg {
-    /// The API alone.
+    /// No bus; events arrive only through the API.
     None,
     /// Apache Kafka.
     Kafka,
@@ -118,13 +121,16 @@ pub(super) fn run(init: &Init) -> Result<Answer, Failure> {
 
 fn create(init: &Init, seal: Seal) -> Result<Answer, Failure> {
     if !init.address.is_empty() && init.address.len() != usize::from(init.nodes) {
-        let what = format!("{} addresses for {} nodes", init.address.len(), init.nodes);
+        let what = format!(
+            "the number of addresses ({}) differs from the number of nodes ({})",
+            init.address.len(),
+            init.nodes
+        );
         return Err(Failure::usage(what, "give one --address for each node, or none"));
     }
     if (init.bus == BusArg::Kafka) == init.broker.is_empty() {
-        let remedy =
-            "give both for a chain with a bus, or neither: the choice holds for the life of the chain";
-        return Err(Failure::usage("--bus kafka and --broker need each other", remedy));
+        let remedy = "pass both for a chain with a bus, or neither; the choice cannot be changed later";
+        return Err(Failure::usage("--bus kafka and --broker must be used together", remedy));
     }
     let node = |index: u16| match init.address.get(usize::from(index)) {
         Some(host) => {
@@ -137,7 +143,7 @@ fn create(init: &Init, seal: Seal) -> Result<Answer, Failure> {
         }
         None => NodePlan::local(index, init.port),
     };
-    // Nobody's word alone binds others until administrators say so.
+    // Producers need corroboration until the administrators amend their keys.
     let producer =
         |name: &String| ProducerPlan { reach: Reach::Together, ..ProducerPlan::detector(name, &init.tenant) };
     let plan = ClusterPlan {
@@ -162,16 +168,18 @@ fn create(init: &Init, seal: Seal) -> Result<Answer, Failure> {
     Ok(answer(&init.dir, &cluster, &plan))
 }
 
-/// The passphrase of the nodes lies on every node, so it must not open the keys of the administrators.
+/// Reads the administrators' passphrase. Every node stores the node passphrase, so the two passphrases must
+/// differ.
 fn administrators_seal(init: &Init, of_nodes: &Seal) -> Result<Seal, Failure> {
     let file = init.admin_passphrase_file.as_deref();
     if init.open_keys && file.is_none() {
         return Ok(Seal::Open);
     }
-    let seal = new_seal(file, "Another passphrase, for the administrators: ", "--admin-passphrase-file")?;
+    let seal = new_seal(file, "Separate passphrase for the administrators: ", "--admin-passphrase-file")?;
     match (&seal, of_nodes) {
         (Seal::Passphrase { text, .. }, Seal::Passphrase { text: other, .. }) if text == other => {
-            let remedy = "choose another one for the administrators: every node stores that of the nodes";
+            let remedy =
+                "choose a separate passphrase for the administrators: every node stores the node passphrase";
             Err(Failure::usage("nodes and administrators have the same passphrase", remedy))
         }
         _ => Ok(seal),
@@ -179,7 +187,7 @@ fn administrators_seal(init: &Init, of_nodes: &Seal) -> Result<Seal, Failure> {
 }
 
 fn endpoint(node: &NodePlan) -> Endpoint {
-    // The API of a node on another machine is there, not here.
+    // Clients need the node's public host, not its listen address.
     let host = node.address.rsplit_once(':').map_or("127.0.0.1", |(host, _)| host);
     let at = |local: SocketAddr| format!("{host}:{}", local.port());
     Endpoint {
@@ -195,7 +203,7 @@ fn endpoint(node: &NodePlan) -> Endpoint {
 /// Reads the endpoints of a cluster and adds a joining node, without writing them.
 fn endpoints_with(folder: &Path, plan: &JoinPlan) -> Result<Endpoints, Failure> {
     let file = folder.join(Endpoints::FILE);
-    let refused = |refusal| Failure::refused(format!("{} is not understood", file.display()), refusal);
+    let refused = |refusal| Failure::refused(format!("{} is invalid", file.display()), refusal);
     let mut endpoints = Endpoints::from_json(&files::read(&file, Endpoints::BYTES_MAX)?).map_err(refused)?;
     if endpoints.genesis != plan.chain {
         let what = format!("{} belongs to another chain", file.display());
@@ -209,7 +217,7 @@ fn endpoints_with(folder: &Path, plan: &JoinPlan) -> Result<Endpoints, Failure> 
     Ok(endpoints)
 }
 
-/// What client commands need to find the nodes, and what to trust.
+/// Writes `endpoints.json`, from which commands read the node addresses and the trusted genesis hash.
 fn write_endpoints(folder: &Path, cluster: &Cluster, brokers: &[String]) -> Result<(), Failure> {
     let nodes = cluster.nodes.iter().map(|made| endpoint(&made.node)).collect();
     let genesis = cluster.genesis.chain();
@@ -222,14 +230,14 @@ fn answer(folder: &Path, cluster: &Cluster, plan: &ClusterPlan) -> Answer {
     let homes: Vec<_> = cluster.nodes.iter().map(|made| made.home.display().to_string()).collect();
     let administrators = plan.administrators;
     let n = cluster.nodes.len();
-    let answer = Answer::new(format!("a new chain of {n} validators in {}", folder.display()))
+    let answer = Answer::new(format!("created a chain of {n} validators in {}", folder.display()))
         .field("genesis", cluster.genesis.chain().to_string())
-        .field("keep it", "this hash is all that anybody needs to trust; everything is checked back to it")
+        .field("note", "keep this hash: every proof is verified against it")
         .field_as("homes", homes.join(", "), homes.clone())
         .field(
             "administrators",
             format!(
-                "{} of {} agree; take administrators/ away to where they are",
+                "{} of {} must sign; move administrators/ to the administrators' own machines",
                 administrators.threshold, administrators.count
             ),
         );
@@ -247,7 +255,7 @@ fn answer(folder: &Path, cluster: &Cluster, plan: &ClusterPlan) -> Answer {
         Some(client) => answer.field(
             "clients",
             format!(
-                "show the certificate in {}; `cybermesh keys certificate` makes more",
+                "use the client certificate in {}; `cybermesh keys certificate` issues more",
                 folder.join(client).display()
             ),
         ),
@@ -256,7 +264,10 @@ fn answer(folder: &Path, cluster: &Cluster, plan: &ClusterPlan) -> Answer {
     let first = homes.first().cloned().unwrap_or_default();
     let typed = matches!(plan.seal, Seal::Passphrase { file: None, .. });
     let passphrase = if typed { " --set keys.passphrase_file=FILE" } else { "" };
-    answer.field("next", format!("cybermesh start --home {first}{passphrase}, and so on for each"))
+    answer.field(
+        "next",
+        format!("cybermesh start --home {first}{passphrase}, and likewise for the other nodes"),
+    )
 }
 
 fn join(init: &Init, genesis: &Path, seal: &Seal) -> Result<Answer, Failure> {
@@ -265,7 +276,8 @@ fn join(init: &Init, genesis: &Path, seal: &Seal) -> Result<Answer, Failure> {
     let plan = JoinPlan {
         genesis: files::read(genesis, GENESIS_BYTES_MAX)?,
         chain,
-        // Its API is for others once it has a certificate, which is made where the authority's key is.
+        // The API stays on loopback until the node has a certificate, which only the owner of the CA key can
+        // issue.
         node: match init.address.first() {
             Some(host) => at_host(host, local),
             None => local,
@@ -277,27 +289,28 @@ fn join(init: &Init, genesis: &Path, seal: &Seal) -> Result<Answer, Failure> {
     let (validator, public) = make_joining(&init.dir, &plan, seal)?;
     let clients = if let (Some(folder), Some(endpoints)) = (&init.add_to, endpoints) {
         endpoints.write(folder).map_err(|error| Failure::file(folder, &error))?;
-        format!("find it in {}", folder.join(Endpoints::FILE).display())
+        format!("the node is listed in {}", folder.join(Endpoints::FILE).display())
     } else {
         let entry = serde_json::json!({ "name": init.name, "grpc": endpoint(&plan.node).grpc });
         format!("add {entry} to `nodes` in their endpoints.json")
     };
     let propose = format!("cybermesh gov propose change-validators --add {}={}", init.name, public.display());
-    Ok(Answer::new(format!("a home for {} in {}", init.name, init.dir.display()))
+    Ok(Answer::new(format!("created a home for {} in {}", init.name, init.dir.display()))
         .field("genesis", chain.to_string())
         .field("public keys", public.display().to_string())
         .field("network key", validator.libp2p.to_string())
         .field("clients", clients)
-        .field("next", format!("administrators let it in: {propose} …")))
+        .field("next", format!("the administrators add the validator: {propose} …")))
 }
 
-/// A node that the others reach at this host.
+/// Makes a node reachable for its peers at `host`.
 fn at_host(host: &str, local: NodePlan) -> NodePlan {
     let address = format!("{host}:{}", local.p2p.port());
     NodePlan { address, p2p: on_all_interfaces(local.p2p), ..local }
 }
 
-/// Clients come from outside, too, with certificates. Scrapers do not: metrics have no access control.
+/// Binds the gRPC and HTTP ports to all interfaces. The admin port stays on loopback, because metrics have no
+/// access control.
 fn with_public_api(node: NodePlan) -> NodePlan {
     NodePlan { grpc: on_all_interfaces(node.grpc), http: on_all_interfaces(node.http), ..node }
 }
@@ -308,7 +321,7 @@ fn on_all_interfaces(local: SocketAddr) -> SocketAddr {
 
 fn brokers(brokers: &[String]) -> Result<Vec<(String, String)>, Failure> {
     if let Some(wrong) = brokers.iter().find(|one| Host::parse(one).is_none()) {
-        return Err(Failure::usage(format!("--broker {wrong}"), "write --broker host:port"));
+        return Err(Failure::usage(format!("invalid --broker {wrong}"), "write --broker host:port"));
     }
     if brokers.is_empty() {
         return Ok(Vec::new());
@@ -319,7 +332,7 @@ fn brokers(brokers: &[String]) -> Result<Vec<(String, String)>, Failure> {
 fn pairs(texts: &[String], flag: &str, form: &str) -> Result<Vec<(String, String)>, Failure> {
     let pair = |text: &String| {
         let pair = text.split_once('=').map(|(name, value)| (name.to_owned(), value.to_owned()));
-        pair.ok_or_else(|| Failure::usage(format!("{flag} {text}"), format!("write {flag} {form}")))
+        pair.ok_or_else(|| Failure::usage(format!("invalid {flag} {text}"), format!("write {flag} {form}")))
     };
     texts.iter().map(pair).collect()
 }

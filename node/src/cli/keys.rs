@@ -1,4 +1,5 @@
-//! `cybermesh keys`: make and look at keys.
+//! `cybermesh keys`: creates and shows keys, issues TLS certificates, and proposes changes to the key
+//! registry.
 
 use std::path::PathBuf;
 
@@ -15,31 +16,32 @@ use crate::home::{Authority, Seal, new_keys};
 
 #[derive(Subcommand)]
 pub(super) enum Command {
-    /// Make new keys: FILE (private, encrypted, mode 0600) and FILE.pub.
+    /// Create keys: FILE (private, encrypted, mode 0600) and FILE.pub.
     New(New),
-    /// Show the public side of a key file or of a .pub file.
+    /// Show the id and the algorithms of a key file or a .pub file.
     Show(Show),
-    /// Make a certificate by which a client is let in, or a node is known to clients.
+    /// Issue a TLS certificate for a client or a node.
     Certificate(Certificate),
-    /// Propose that a key be registered: a file that administrators sign. A producer needs at least one --type.
+    /// Write a proposal to register a key, for the administrators to sign. A producer needs at least one
+    /// --type.
     Register(Proposed<gov::RegisterKey>),
-    /// Propose that a key be replaced by another, with an overlap.
+    /// Write a proposal to replace a key, with an overlap period.
     Renew(Proposed<gov::RenewKey>),
-    /// Propose that a key end at once.
+    /// Write a proposal to revoke a key immediately.
     Revoke(Proposed<gov::RevokeKey>),
 }
 
 #[derive(Args)]
 pub(super) struct New {
-    /// Where the private keys go; the public ones go beside it, with `.pub` added.
+    /// Output file for the private keys. The public keys go to the same path with `.pub` added.
     file: PathBuf,
-    /// Whose keys they are.
+    /// Role of the keys.
     #[arg(long, value_enum, default_value_t = RoleArg::Producer)]
     role: RoleArg,
     /// Level of a producer's post-quantum key.
     #[arg(long, value_enum, default_value_t = LevelArg::L44)]
     ml_dsa: LevelArg,
-    /// Keep them without a passphrase, protected by their file's mode alone.
+    /// Store the keys unencrypted, protected only by file permissions.
     #[arg(long)]
     open_keys: bool,
     #[command(flatten)]
@@ -88,8 +90,8 @@ fn make(new: &New) -> Result<Answer, Failure> {
     let seal = if new.open_keys { Seal::Open } else { new.passphrase.seal()? };
     let (keys, public_path) = new_keys(&new.file, new.role.into(), new.ml_dsa.into(), &seal)?;
     let public = PublicKeys::of(&keys)?;
-    let answer = Answer::new(format!("new keys of a {}", keys.role().as_str()));
-    let sealed = if new.open_keys { "open" } else { "encrypted" };
+    let answer = Answer::new(format!("created {} keys", keys.role().as_str()));
+    let sealed = if new.open_keys { "unencrypted" } else { "encrypted" };
     Ok(describe(answer, &public)
         .field("private", format!("{} ({sealed}, mode 0600)", new.file.display()))
         .field("public", public_path.display().to_string()))
@@ -99,12 +101,12 @@ fn show_keys(show: &Show) -> Result<Answer, Failure> {
     let is_public = show.file.extension().is_some_and(|extension| extension == "pub");
     let public = if is_public {
         let public = read_public_file(&show.file)?;
-        public.bundle()?; // the kid is that of the keys, or the file is refused
+        public.bundle()?; // Fails if the kid does not match the keys.
         public
     } else {
         PublicKeys::of(&show.passphrase.open(&show.file)?)?
     };
-    Ok(describe(Answer::new(format!("keys of a {}", public.role.as_str())), &public))
+    Ok(describe(Answer::new(format!("{} keys", public.role.as_str())), &public))
 }
 
 fn describe(answer: Answer, public: &PublicKeys) -> Answer {
@@ -137,15 +139,17 @@ impl From<LevelArg> for Algorithm {
 
 #[derive(Args)]
 pub(super) struct Certificate {
-    /// Who it is for.
+    /// Name of the client or node.
     name: String,
-    /// For a node: host name or address by which clients reach it; may be given again. A client has none.
+    /// Host name or address at which clients reach the node (repeatable). Omit this option for a client
+    /// certificate.
     #[arg(long)]
     host: Vec<String>,
-    /// The authority's key, which `cybermesh init` made; its certificate is beside it.
+    /// CA key that `cybermesh init` created. The CA certificate must be in the same folder.
     #[arg(long, value_name = "FILE", default_value = "administrators/ca.key")]
     ca: PathBuf,
-    /// Where certificate, key and the authority's certificate go: a folder that is missing or empty; by default NAME, for a node NAME-tls.
+    /// Empty or new folder for the certificate, its key and the CA certificate. The default is NAME, or
+    /// NAME-tls for a node.
     #[arg(long)]
     dir: Option<PathBuf>,
     #[command(flatten)]
@@ -159,11 +163,14 @@ impl Certificate {
         let folder = self.dir.clone().unwrap_or_else(|| format!("{}{suffix}", self.name).into());
         let authority = Authority::open(&self.ca, || self.passphrase.read(&self.ca))?;
         authority.issue(&folder, &self.name, &self.host)?;
-        let answer = Answer::new(format!("a certificate for {} in {}", self.name, folder.display()));
+        let answer = Answer::new(format!("issued a certificate for {} in {}", self.name, folder.display()));
         Ok(if self.host.is_empty() {
-            answer.field("next", "give it to its holder, whose endpoints.json names the folder as `tls`")
+            answer.field(
+                "next",
+                "copy the folder to the client, and set `tls` in its endpoints.json to that folder",
+            )
         } else {
-            answer.field("next", "put it in place of tls/ in the node's home, and start the node again")
+            answer.field("next", "replace tls/ in the node's home with this folder, and restart the node")
         })
     }
 }

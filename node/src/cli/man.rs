@@ -1,4 +1,4 @@
-//! `cybermesh man`: every command with its arguments, as one document or as pages for `man`. Both say what `--help` says.
+//! `cybermesh man`: generates the command reference from the help texts, as Markdown or as man pages.
 
 use std::path::PathBuf;
 
@@ -9,7 +9,7 @@ use super::output::Answer;
 
 #[derive(Args)]
 pub(super) struct Man {
-    /// Write a page for `man` of each command into this folder, instead of the document.
+    /// Write one man page for each command to this folder, instead of printing Markdown.
     #[arg(long)]
     dir: Option<PathBuf>,
 }
@@ -22,19 +22,20 @@ pub(super) fn run(arguments: &Man, program: Command) -> Result<Answer, Failure> 
     let written = std::fs::create_dir_all(dir).and_then(|()| clap_mangen::generate_to(program, dir));
     written.map_err(|error| Failure::file(dir, &error))?;
     let first = dir.join("cybermesh.1");
-    Ok(Answer::new("each command has a page").field("read it by", format!("man {}", first.display())))
+    Ok(Answer::new("wrote a man page for each command").field("next", format!("man {}", first.display())))
 }
 
 const HEAD: &str = "# Commands\n\n\
-    Every command of `cybermesh`, as `cybermesh COMMAND --help` tells it, too. `cybermesh man --dir DIR` writes pages for `man`, \
-    `cybermesh completions` a completion script.\n\n\
-    `--output json` makes every answer one JSON object. Exit codes: 0 ok, 1 error, 2 usage, 3 unhealthy, 4 access, 5 not found, \
-    6 verification failed, 141 output closed by its reader. A variable in brackets stands for its argument where that is not given.\n\n\
-    This page is written from the program by `make bless`.\n\n";
+    This page lists every command of `cybermesh`, with the same text as `cybermesh COMMAND --help`. \
+    `cybermesh man --dir DIR` writes man pages, and `cybermesh completions` prints a completion script.\n\n\
+    With `--output json`, a command prints one JSON object. The exit codes are 0 ok, 1 error, 2 usage, \
+    3 unhealthy, 4 access, 5 not found, 6 verification failed, and 141 output closed by its reader. \
+    An environment variable in brackets supplies the value of an omitted option.\n\n\
+    `make bless` generates this page from the program.\n\n";
 
 /// Arguments that many commands take from one struct: the document explains them once.
 struct Shared {
-    /// The struct's name, which is that of their group in clap.
+    /// The name of the struct, which clap uses as the id of the argument group.
     group: &'static str,
     title: &'static str,
     text: &'static str,
@@ -44,22 +45,19 @@ const SHARED: &[Shared] = &[
     Shared {
         group: "NodeArgs",
         title: "Nodes",
-        text: "Which nodes are asked, and how. Without these: as `endpoints.json` says, in `$CYBERMESH_HOME` or here.",
+        text: "These options select the nodes to query. The defaults come from `endpoints.json` in \
+               `$CYBERMESH_HOME` or in the working directory.",
     },
     Shared {
         group: "BrokerArgs",
         title: "Brokers",
-        text: "How Kafka is reached. Without these: as `endpoints.json` says.",
+        text: "These options configure the connection to Kafka. The default brokers come from `endpoints.json`.",
     },
-    Shared {
-        group: "Terms",
-        title: "Terms of a proposal",
-        text: "What every proposal says besides its change.",
-    },
+    Shared { group: "Terms", title: "Terms of a proposal", text: "Every proposal takes these options." },
 ];
 
 impl Shared {
-    /// Those that a command takes: all or none.
+    /// Returns the arguments of this group, or none if `command` does not use the group.
     fn of<'a>(&self, command: &'a Command) -> Vec<&'a Arg> {
         let group = command.get_groups().find(|one| one.get_id() == self.group);
         let members: Vec<_> = group.into_iter().flat_map(|one| one.get_args()).collect();
@@ -82,10 +80,10 @@ fn document(program: &Command) -> String {
     let rows: String = commands.iter().map(row).collect();
     let sections: String = commands.iter().map(|(name, command)| section(name, command)).collect();
     let shared: String = SHARED.iter().map(|one| one.section(&commands)).collect();
-    format!("{HEAD}| command | what it does |\n|---|---|\n{rows}{sections}{shared}")
+    format!("{HEAD}| command | description |\n|---|---|\n{rows}{sections}{shared}")
 }
 
-/// The commands that do something, not those that only hold others.
+/// Lists the runnable commands with their full names. Commands that only group subcommands are omitted.
 fn with_names<'a>(command: &'a Command, before: &str) -> Vec<(String, &'a Command)> {
     let shown = command.get_subcommands().filter(|command| !command.is_hide_set());
     let each = shown.flat_map(|command| {
@@ -109,7 +107,8 @@ fn section(name: &str, command: &Command) -> String {
             more.push(format!("[{}](#{})", shared.title.to_lowercase(), anchor(shared.title)));
         }
     }
-    let more = if more.is_empty() { String::new() } else { format!("\nAlso takes: {}.\n", more.join(", ")) };
+    let more =
+        if more.is_empty() { String::new() } else { format!("\nMore options: {}.\n", more.join(", ")) };
     let about = sentence(&about);
     let own = table(&own);
     format!("\n## {name}\n\n{about}\n\n```sh\ncybermesh {name}{needed}\n```\n{own}{more}")
@@ -122,7 +121,7 @@ fn table(args: &[&Arg]) -> String {
     if rows.is_empty() { rows } else { format!("\n| argument | meaning |\n|---|---|\n{rows}") }
 }
 
-/// As it is written in a command. The name of a value that only repeats that of its argument tells nobody anything.
+/// Formats an argument as the user types it. A value name that only repeats the option's name is omitted.
 fn spelled(arg: &Arg) -> String {
     let repeats = |name: &str| name == arg.get_id().as_str().to_uppercase();
     match (arg.get_long(), arg.get_value_names()) {
@@ -133,7 +132,7 @@ fn spelled(arg: &Arg) -> String {
     }
 }
 
-/// Its help, the values it may have, its default, and the variable that stands for it.
+/// Formats an argument's help text, possible values, default and environment variable.
 fn meaning(arg: &Arg) -> String {
     let help = arg.get_long_help().or(arg.get_help()).map(ToString::to_string).unwrap_or_default();
     if !arg.get_action().takes_values() {
@@ -141,7 +140,8 @@ fn meaning(arg: &Arg) -> String {
     }
     let code = |text: &str| format!("`{text}`");
     let values: Vec<_> = arg.get_possible_values().iter().map(|value| code(value.get_name())).collect();
-    let values = if values.is_empty() { String::new() } else { format!(" One of {}.", values.join(", ")) };
+    let values =
+        if values.is_empty() { String::new() } else { format!(" Possible values: {}.", values.join(", ")) };
     let default: Vec<_> = arg.get_default_values().iter().map(|value| value.to_string_lossy()).collect();
     let default = default.concat();
     let default = if default.is_empty() { default } else { format!(" Default: `{default}`.") };
@@ -149,7 +149,7 @@ fn meaning(arg: &Arg) -> String {
     format!("{}{values}{default}{variable}", sentence(&help))
 }
 
-/// clap takes the full stop away from a text of one paragraph.
+/// Restores the full stop that clap strips from a text of one paragraph.
 fn sentence(text: &str) -> String {
     if text.ends_with('.') { text.to_owned() } else { format!("{text}.") }
 }

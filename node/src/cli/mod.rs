@@ -1,4 +1,6 @@
-//! The command line: what can be asked, and how answers and failures look.
+//! The command line: parses the arguments and dispatches to one module for each command.
+//!
+//! A command returns an [`output::Answer`] or a [`Failure`]. [`output`] prints either as text or as JSON.
 
 mod audit;
 mod bench;
@@ -43,7 +45,7 @@ use output::Format;
 #[derive(Parser)]
 #[command(name = "cybermesh", version, disable_help_subcommand = true)]
 pub(crate) struct Arguments {
-    /// How answers are printed.
+    /// Output format.
     #[arg(long, global = true, value_enum, default_value_t = Format::Table)]
     output: Format,
     #[command(subcommand)]
@@ -52,70 +54,70 @@ pub(crate) struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Make and look at keys.
+    /// Manage keys and TLS certificates.
     #[command(subcommand)]
     Keys(keys::Command),
-    /// Sign, verify and look at events.
+    /// Sign, send, verify and inspect events.
     #[command(subcommand)]
     Event(event::Command),
-    /// Check proofs offline, trusting nothing but a genesis hash.
+    /// Verify proofs offline against a trusted genesis hash.
     #[command(subcommand)]
     Verify(verify::Command),
-    /// Run a cluster on this machine: validators, keys and all, until Ctrl-C.
+    /// Run a development cluster on this machine until Ctrl-C.
     Dev(run::Dev),
     /// Run a node.
     Start(run::Start),
-    /// Make the homes of a new cluster, or of a node that joins one.
+    /// Create the homes of a new cluster, or the home of a joining node.
     Init(Box<init::Init>),
-    /// Say whether the node of a home takes part.
+    /// Check whether a local node is ready.
     Health(health::Health),
-    /// Look at everything that a node needs, and say what to do about what is wrong.
+    /// Diagnose a local node, and suggest a remedy for each problem.
     Doctor(doctor::Doctor),
-    /// Show whom a node turned away, and check that nobody changed that log.
+    /// Show and verify a node's log of refused clients.
     #[command(subcommand)]
     Audit(audit::Command),
-    /// Gather what somebody who helps needs to know of a node.
+    /// Collect diagnostics for a support request.
     #[command(subcommand)]
     Debug(debug::Command),
-    /// Look at the settings of a node, and check its home.
+    /// Show the settings of a node, and validate its home.
     #[command(subcommand)]
     Config(config::Command),
-    /// Change who may do what, with the administrators' agreement.
+    /// Propose, sign and submit changes to keys, validators, administrators and parameters.
     #[command(subcommand)]
     Gov(gov::Command),
-    /// Show how all nodes stand, and what is certified.
+    /// Show the state of each node and the certified height.
     Status(nodes::NodeArgs),
-    /// Show which validators are linked.
+    /// Show the peer links of each node.
     Peers(nodes::NodeArgs),
-    /// Show who decides.
+    /// Show the current validator set.
     Validators(nodes::NodeArgs),
-    /// Show a block and what became of its items.
+    /// Show a block and the outcomes of its items.
     Block(cluster::Block),
-    /// Keep the proof of what became of an event.
+    /// Save a receipt: the portable proof of an outcome.
     Receipt(outcome::Receipt),
-    /// Look into the state.
+    /// Query the state, with proofs.
     #[command(subcommand)]
     State(state::Command),
-    /// Make, lift and explain rules.
+    /// Create, lift, list and explain rules.
     #[command(subcommand)]
     Rule(rules::Command),
-    /// Look into dead letters, and try them again.
+    /// List, inspect, retry and purge dead letters.
     #[command(subcommand)]
     Dlq(Box<dlq::Command>),
-    /// Sign for detectors that cannot: records of plain topics become events, each once.
+    /// Turn unsigned Kafka records into signed events, each exactly once.
     Gateway(Box<gateway::Gateway>),
-    /// Measure how much the cluster takes.
+    /// Measure the throughput and latency of the cluster.
     Bench(bench::Bench),
-    /// Print all commands as one document, or write a page for `man` of each.
+    /// Print the command reference as Markdown, or write man pages.
     Man(man::Man),
     /// Print the completion script of a shell.
     Completions {
-        /// Which shell.
+        /// The shell to generate the script for.
         shell: clap_complete::Shell,
     },
 }
 
-/// Runs one command and says how it ended.
+/// Runs one command, prints its result and returns the exit code.
 pub(crate) fn run(arguments: Arguments) -> ExitCode {
     let format = arguments.output;
     let result = match arguments.command {

@@ -8,7 +8,7 @@ use clap::Args;
 
 use super::failure::Failure;
 
-/// 1,024 entries of a folder are searched for homes: eight times the largest cluster.
+/// Maximum number of folder entries searched for homes, eight times the size of the largest cluster.
 const ENTRIES_MAX: usize = 1024;
 
 #[derive(Args)]
@@ -33,9 +33,9 @@ impl NodeHome {
             homes = homes_in(cluster.as_ref());
         }
         let remedy = if homes.is_empty() {
-            "name a home with --home, or make one with `cybermesh init`".to_owned()
+            "pass a home with --home, or create one with `cybermesh init`".to_owned()
         } else {
-            format!("name one of these with --home: {}", homes.join(", "))
+            format!("pass one of these with --home: {}", homes.join(", "))
         };
         let what =
             format!("the folder `{}` is not the home of a node: it has no config.toml", self.home.display());

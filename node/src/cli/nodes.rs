@@ -1,4 +1,6 @@
-//! Which nodes a command asks, and what it trusts: a genesis hash, never a node.
+//! Finds the nodes and Kafka brokers of a cluster, from options or from `endpoints.json`.
+//!
+//! Commands trust only the genesis hash, never a node.
 
 use std::path::{Path, PathBuf};
 
@@ -13,35 +15,36 @@ use crate::api::TlsSettings;
 use crate::client::{Channels, Client, ClientError, Endpoint, Endpoints};
 use crate::time::{format_duration, now_ms, utc_from_ms};
 
-/// Where the nodes are found. Without options: `endpoints.json` in $CYBERMESH_HOME, or in this folder.
+/// Options that select nodes. The defaults come from `endpoints.json` in $CYBERMESH_HOME or in the working
+/// directory.
 #[derive(Args, Clone)]
 pub(super) struct NodeArgs {
-    /// Ask this node alone: its name, or host:port of its API.
+    /// Query only this node, given by name or as host:port of its API.
     #[arg(long, env = "CYBERMESH_NODE")]
     node: Option<String>,
-    /// The genesis hash you trust: 64 hex digits. Otherwise that of endpoints.json counts.
+    /// The trusted genesis hash (64 hex digits). The default comes from endpoints.json.
     #[arg(long, env = "CYBERMESH_GENESIS")]
     genesis: Option<String>,
-    /// Certificate to show, where the API is not on this machine (PEM). Otherwise that of endpoints.json counts.
+    /// Client certificate (PEM) for nodes on other machines. The default comes from endpoints.json.
     #[arg(long, env = "CYBERMESH_TLS_CERTIFICATE", requires_all = ["tls_key", "tls_authority"])]
     tls_certificate: Option<PathBuf>,
-    /// Its key.
+    /// Private key of the client certificate.
     #[arg(long, env = "CYBERMESH_TLS_KEY")]
     tls_key: Option<PathBuf>,
-    /// The authority of the nodes' certificates.
+    /// CA certificate that signed the certificates of the nodes.
     #[arg(long, env = "CYBERMESH_TLS_AUTHORITY")]
     tls_authority: Option<PathBuf>,
 }
 
-/// The nodes to ask, and how.
+/// The addresses and connection settings of a cluster.
 pub(crate) struct Cluster {
     /// The genesis hash.
     pub(crate) chain: ChainId,
-    /// Where endpoints.json is; the present folder without it.
+    /// The folder of endpoints.json, or the working directory if no such file exists.
     pub(crate) folder: PathBuf,
-    /// At least one.
+    /// The nodes to query. The list is never empty.
     pub(crate) nodes: Vec<Endpoint>,
-    /// Those of their bus, as endpoints.json has them.
+    /// The Kafka brokers listed in endpoints.json.
     pub(crate) brokers: Vec<String>,
     pub(crate) channels: Channels,
 }
@@ -55,7 +58,7 @@ impl NodeArgs {
         };
         let chain = genesis.ok_or_else(|| {
             Failure::usage(
-                "no genesis hash to check answers against",
+                "no trusted genesis hash is configured",
                 "set CYBERMESH_HOME to the folder of endpoints.json, or give --genesis and --node",
             )
         })?;
@@ -75,7 +78,7 @@ impl NodeArgs {
         };
         if nodes.is_empty() {
             return Err(Failure::usage(
-                "no node to ask",
+                "no node is configured",
                 "set CYBERMESH_HOME to the folder of endpoints.json, or give --node",
             ));
         }
@@ -83,7 +86,7 @@ impl NodeArgs {
         Ok(Cluster { chain, folder, nodes, brokers, channels: Channels::new(tls.as_ref()).map_err(invalid)? })
     }
 
-    /// Whether the user asked for one node instead of the cluster.
+    /// Returns whether the user selected one node with `--node`.
     pub(super) const fn is_single(&self) -> bool {
         self.node.is_some()
     }
@@ -95,7 +98,8 @@ impl NodeArgs {
 }
 
 impl Cluster {
-    /// The first node that answers. One that lies is no reason to ask another quietly.
+    /// Connects to the first reachable node. An invalid reply is reported as an error, and is not hidden by
+    /// trying the next node.
     pub(crate) async fn client(&self) -> Result<Client, Failure> {
         let mut unreachable = None;
         for node in &self.nodes {
@@ -104,18 +108,22 @@ impl Cluster {
                 other => return Ok(other?),
             }
         }
-        let no_nodes = || ClientError::Unreachable { node: "no node".into(), cause: "none is known".into() };
+        let no_nodes =
+            || ClientError::Unreachable { node: "the cluster".into(), cause: "no node is configured".into() };
         Err(unreachable.unwrap_or_else(no_nodes).into())
     }
 }
 
-/// Runs what talks to nodes.
+/// Runs a future to completion on a new single-threaded runtime.
 pub(super) fn block_on<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.map_err(|error| Failure::file(Path::new("sockets of this process"), &error))?.block_on(work)
+    runtime
+        .map_err(|error| Failure::file(Path::new("cannot start the async runtime"), &error))?
+        .block_on(work)
 }
 
-/// The height and age of what an answer rests on: no proof says that there is nothing newer.
+/// Formats the height, time and age of a decision. The age matters because no proof excludes a newer
+/// decision.
 pub(super) fn as_of(decision: &Decision) -> String {
     let made_ms = decision.time_us.get() / 1000;
     let age = now_ms().saturating_sub(made_ms);
@@ -123,14 +131,14 @@ pub(super) fn as_of(decision: &Decision) -> String {
 }
 
 fn read_endpoints() -> Result<(PathBuf, Option<Endpoints>), Failure> {
-    // What somebody named wins over where they happen to be.
+    // `CYBERMESH_HOME` takes precedence over the working directory.
     let home = std::env::var_os("CYBERMESH_HOME").map(PathBuf::from);
     let mut folders = home.into_iter().chain([PathBuf::from(".")]);
     let Some(folder) = folders.find(|folder| folder.join(Endpoints::FILE).exists()) else {
         return Ok((PathBuf::from("."), None));
     };
     let file = folder.join(Endpoints::FILE);
-    let what = || format!("{} is not understood", file.display());
+    let what = || format!("{} is invalid", file.display());
     let endpoints = Endpoints::from_json(&files::read(&file, Endpoints::BYTES_MAX)?);
     let endpoints = endpoints.map_err(|refusal| Failure::refused(what(), refusal))?;
     Ok((folder, Some(endpoints)))
@@ -142,28 +150,28 @@ fn endpoint_at(address: &str) -> Endpoint {
     Endpoint { name, grpc, http: None, admin: None, p2p: None, pid: None }
 }
 
-/// 64 KiB: a few settings, some with a key in them.
+/// Maximum size of the Kafka settings file, which may contain inline keys.
 const SETTINGS_BYTES_MAX: usize = 64 * 1024;
 
-/// Where the brokers are found. Without options: as endpoints.json says.
+/// Options that select Kafka brokers. The default brokers come from endpoints.json.
 #[derive(Args)]
 pub(super) struct BrokerArgs {
-    /// A broker of Apache Kafka; may be given again.
+    /// Address of a Kafka broker (repeatable).
     #[arg(long, value_name = "HOST:PORT")]
     broker: Vec<String>,
-    /// File with more settings of its client, one `name=value` on each line, by librdkafka's names: security above all.
+    /// File with librdkafka settings, such as TLS and SASL, with one `name=value` on each line.
     #[arg(long, env = "CYBERMESH_KAFKA_SETTINGS", value_name = "FILE")]
     kafka_settings: Option<PathBuf>,
 }
 
 impl BrokerArgs {
-    /// The way to them.
+    /// Builds the Kafka connection settings.
     pub(super) fn find(&self, cluster: &Cluster) -> Result<Connection, Failure> {
         let brokers = if self.broker.is_empty() { &cluster.brokers } else { &self.broker };
         if brokers.is_empty() {
             return Err(Failure::usage(
-                "no broker to ask",
-                "give --broker, or go where endpoints.json names one",
+                "no Kafka broker is configured",
+                "pass --broker, or set CYBERMESH_HOME to a cluster whose endpoints.json lists brokers",
             ));
         }
         let text = match &self.kafka_settings {
@@ -174,14 +182,16 @@ impl BrokerArgs {
         let setting = |line: &str| {
             let pair =
                 line.split_once('=').map(|(name, value)| (name.trim().to_owned(), value.trim().to_owned()));
-            // Never the line itself: it may hold a secret.
-            pair.ok_or_else(|| Failure::usage("a line of --kafka-settings is no setting", "write name=value"))
+            // The error does not quote the line, which may contain a secret.
+            pair.ok_or_else(|| {
+                Failure::usage("the file of --kafka-settings has an invalid line", "write name=value")
+            })
         };
         let more = lines.map(setting).collect::<Result<_, _>>()?;
         Ok(Connection { bootstrap: brokers.join(","), properties: more, embedded: false })
     }
 
-    /// Whether some are known at all.
+    /// Returns whether any broker is configured.
     pub(super) fn are_known(&self, cluster: &Cluster) -> bool {
         !self.broker.is_empty() || !cluster.brokers.is_empty()
     }

@@ -1,7 +1,7 @@
-//! `cybermesh rule deny|allow|quarantine|lift` and `cybermesh event judge`: an operator's events.
+//! `cybermesh rule deny|allow|quarantine|lift` and `cybermesh event judge`: sends an operator's events.
 //!
-//! Each command builds one event, signs it, sends it and waits for its proven outcome. Network, tenant and sequence number
-//! come from the cluster, so the commands keep no state. They write to a stream of their own.
+//! Each command builds one event, signs it, sends it and waits for its proven outcome. Network, tenant and
+//! sequence number come from the cluster, so the commands keep no state. The events use a reserved stream.
 
 use std::path::PathBuf;
 
@@ -26,17 +26,19 @@ use crate::home::OPERATOR_KEY;
 use crate::produce::{OPERATOR_STREAM, Producer};
 use crate::time::{format_duration, now_ms};
 
-/// 8 sequence numbers are tried for one event: so many commands can use one key at the same time.
+/// Maximum number of sequence numbers tried for one event. Up to 8 commands can therefore use one key
+/// concurrently.
 const ATTEMPTS_MAX: u32 = 8;
 
 #[derive(Args)]
 pub(super) struct Create {
     #[command(flatten)]
     request: Request,
-    /// How long the rule stands, such as 90s, 30m, 12h or 7d.
+    /// Lifetime of the rule, such as 90s, 30m, 12h or 7d.
     #[arg(long, default_value = "1h", value_parser = duration_ms)]
     ttl: u64,
-    /// 0 to 1000; the larger wins, and deny wins a tie. Automatic rules have 100 by default.
+    /// Priority from 0 to 1000. The higher priority wins, and deny wins a tie. Automatic rules have priority
+    /// 100 by default.
     #[arg(long, default_value_t = 500, value_parser = clap::value_parser!(u32).range(..=1000))]
     priority: u32,
     #[command(flatten)]
@@ -56,7 +58,7 @@ pub(super) struct Lift {
 
 #[derive(Args)]
 pub(super) struct Judge {
-    /// The identity of the finding (64 hex digits), or a file that holds it.
+    /// The id of the finding (64 hex digits), or the file of the signed event.
     event: String,
     /// The verdict.
     #[arg(value_enum)]
@@ -69,20 +71,20 @@ pub(super) struct Judge {
 struct Request {
     #[command(flatten)]
     target: Target,
-    /// The reason, for people; up to 256 bytes.
+    /// Human-readable reason, up to 256 bytes.
     #[arg(long)]
     reason: String,
-    /// The tenant that the rule binds, or `*` for all. Without it, the tenant of the key.
+    /// The tenant that the rule applies to, or `*` for all tenants. The default is the tenant of the key.
     #[arg(long)]
     tenant: Option<String>,
 }
 
 #[derive(Args)]
 struct Operator {
-    /// The operator's key file. Without it, `operator.key` beside endpoints.json.
+    /// The operator's key file. The default is `operator.key` beside endpoints.json.
     #[arg(long)]
     key: Option<PathBuf>,
-    /// How long to wait for the outcome, in seconds.
+    /// Seconds to wait for the outcome.
     #[arg(long, default_value_t = 60)]
     within: u64,
     #[command(flatten)]
@@ -102,13 +104,13 @@ enum Action {
 enum VerdictArg {
     /// The finding is true.
     Confirm,
-    /// The finding is wrong; it weighs nothing from now on.
+    /// The finding is wrong and no longer counts towards the score.
     Refute,
-    /// The same, and later findings of its producer lose more weight.
+    /// The finding is wrong, and its producer loses more weight than with `refute`.
     FalsePositive,
 }
 
-/// `cybermesh rule deny|allow|quarantine`
+/// Runs `cybermesh rule deny|allow|quarantine`.
 pub(super) fn create(arguments: &Create, verb: RuleAction) -> Result<Answer, Failure> {
     let Create { request, ttl, priority, operator } = arguments;
     let subject = request.target.read()?;
@@ -121,12 +123,12 @@ pub(super) fn create(arguments: &Create, verb: RuleAction) -> Result<Answer, Fai
         let mut sender = operator.connect().await?;
         let ttl_max = score(&mut sender.client, &subject, 0).await?.parameters.requested_ttl_max_ms;
         if *ttl > ttl_max {
-            let what = format!("a rule of this chain stands for at most {}", format_duration(ttl_max));
+            let what = format!("a rule on this chain can last at most {}", format_duration(ttl_max));
             return Err(Failure::usage(what, "choose a shorter --ttl"));
         }
         let payload = RuleRequest { ttl_ms: *ttl, priority: *priority, ..request.payload(&sender) };
         let done = format!(
-            "rule made: {}, ends in {}",
+            "rule created: {}, expires in {}",
             describe(verb, &subject, &payload.scope),
             format_duration(*ttl)
         );
@@ -141,7 +143,7 @@ pub(super) fn create(arguments: &Create, verb: RuleAction) -> Result<Answer, Fai
     })
 }
 
-/// `cybermesh rule lift`
+/// Runs `cybermesh rule lift`.
 pub(super) fn lift(arguments: &Lift) -> Result<Answer, Failure> {
     let subject = arguments.request.target.read()?;
     block_on(async {
@@ -167,7 +169,7 @@ pub(super) fn lift(arguments: &Lift) -> Result<Answer, Failure> {
     })
 }
 
-/// `cybermesh event judge`
+/// Runs `cybermesh event judge`.
 pub(super) fn judge(arguments: &Judge) -> Result<Answer, Failure> {
     let id = outcome::identity(&arguments.event)?;
     let (event_type, verdict) = match arguments.verdict {
@@ -178,7 +180,7 @@ pub(super) fn judge(arguments: &Judge) -> Result<Answer, Failure> {
     block_on(async {
         let mut sender = arguments.operator.connect().await?;
         let Some(finding) = outcome::event_of(&outcome::find(&mut sender.client, id).await?)? else {
-            return Err(Failure::usage(format!("{id} is not an event"), "name a finding"));
+            return Err(Failure::usage(format!("{id} is not an event"), "pass the id of a finding"));
         };
         let event = Event {
             r#type: event_type.into(),
@@ -191,7 +193,7 @@ pub(super) fn judge(arguments: &Judge) -> Result<Answer, Failure> {
     })
 }
 
-/// The action of the one requested rule that a subject has in a scope.
+/// Returns the action of the subject's operator rule in `scope`. Fails unless exactly one such rule exists.
 async fn only_rule(client: &mut Client, subject: &Subject, scope: &str) -> Result<RuleAction, Failure> {
     let mut found = Vec::new();
     for verb in [RuleAction::Deny, RuleAction::Allow, RuleAction::Quarantine] {
@@ -202,7 +204,7 @@ async fn only_rule(client: &mut Client, subject: &Subject, scope: &str) -> Resul
     let name = subject.value.as_str();
     match found.as_slice() {
         [verb] => Ok(*verb),
-        [] => Err(Failure::not_found(format!("{name} has no operator's rule for tenant {scope}")).with_remedy(
+        [] => Err(Failure::not_found(format!("{name} has no operator rule for tenant {scope}")).with_remedy(
             "see `cybermesh rule explain`; name another tenant with --tenant, or override an automatic rule \
              with `cybermesh rule allow`",
         )),
@@ -221,7 +223,7 @@ fn describe(verb: RuleAction, subject: &Subject, scope: &str) -> String {
 
 fn rule_event(event_type: &str, subject: &Subject, request: &RuleRequest) -> Result<Event, Failure> {
     let payload = request.encode_to_vec();
-    // The chain would reject it, too, but without naming the field.
+    // The chain would also reject an invalid request, but without naming the field.
     rule_request(&payload, request.action != 0).map_err(|refusal| {
         let remedy = "give a --reason of one line and 1 to 256 bytes, and a tenant's name or `*` as --tenant";
         Failure::usage(format!("invalid rule request: {}", refusal.note), remedy)
@@ -248,7 +250,7 @@ impl Operator {
         let cluster = self.nodes.find()?;
         let file = self.key.clone().unwrap_or_else(|| cluster.folder.join(OPERATOR_KEY));
         if !file.exists() {
-            let remedy = "name a registered key with --key; `cybermesh dev` and `init --operator` make one";
+            let remedy = "pass a registered key with --key; `cybermesh dev` and `init --operator` create one";
             return Err(
                 Failure::not_found(format!("no operator key at {}", file.display())).with_remedy(remedy)
             );
@@ -263,7 +265,7 @@ impl Operator {
     }
 }
 
-/// An open operator key, connected to its cluster.
+/// A decrypted operator key and a connection to its cluster.
 struct Sender {
     cluster: Cluster,
     client: Client,

@@ -1,4 +1,4 @@
-//! `cybermesh event send|why`, `cybermesh receipt`: what became of an event, with its proof.
+//! `cybermesh event send|why` and `cybermesh receipt`: submits items and reports their proven outcomes.
 
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
@@ -22,7 +22,7 @@ use super::rows::{points, score};
 use crate::client::{Client, ProvenItem, Sent, send};
 use crate::time::utc_from_ms;
 
-/// A year of waiting at most: a deadline must fit the clock.
+/// `--within` is capped at one year, so that the deadline cannot overflow the clock.
 const WITHIN_S_MAX: u64 = 365 * 86_400;
 /// After 10 s without an outcome the command tells a terminal that it is still waiting.
 const NOTICE_AFTER: Duration = Duration::from_secs(10);
@@ -31,10 +31,10 @@ const NOTICE_AFTER: Duration = Duration::from_secs(10);
 pub(super) struct Send {
     /// The signed event; `-` is standard input.
     event: PathBuf,
-    /// How long to go on trying, in seconds.
+    /// Seconds to keep retrying.
     #[arg(long, default_value_t = 60)]
     within: u64,
-    /// Keep the receipt in this file.
+    /// Write the receipt to this file.
     #[arg(long)]
     receipt: Option<PathBuf>,
     #[command(flatten)]
@@ -43,7 +43,7 @@ pub(super) struct Send {
 
 #[derive(Args)]
 pub(super) struct Why {
-    /// The identity of the event (64 hex digits), or a file that holds it.
+    /// The id of the event (64 hex digits), or the file of the signed event.
     event: String,
     #[command(flatten)]
     brokers: BrokerArgs,
@@ -53,26 +53,29 @@ pub(super) struct Why {
 
 #[derive(Args)]
 pub(super) struct Receipt {
-    /// The identity of the event or transaction (64 hex digits), or a file that holds an event.
+    /// The id of the event or transaction (64 hex digits), or the file of a signed event.
     item: String,
-    /// Where the receipt goes.
+    /// Output file for the receipt; `-` is standard output.
     #[arg(long)]
     out: PathBuf,
     #[command(flatten)]
     nodes: NodeArgs,
 }
 
-/// `cybermesh event send`
+/// Runs `cybermesh event send`.
 pub(super) fn send_event(arguments: &Send) -> Result<Answer, Failure> {
     let bytes = files::read(&arguments.event, ITEM_BYTES_MAX)?;
     if bytes.starts_with(b"{") {
         let what = format!("{} is JSON, not a signed event", arguments.event.display());
-        return Err(Failure::usage(what, "sign it with `cybermesh event sign`, and send the file of --out"));
+        return Err(Failure::usage(
+            what,
+            "sign the event with `cybermesh event sign`, and send the output file",
+        ));
     }
     submit_item(&arguments.nodes, ItemKind::Event, bytes, arguments.within, arguments.receipt.as_deref())
 }
 
-/// Sends an item until it has an outcome, and says which.
+/// Submits an item, describes its outcome, and optionally saves the receipt.
 pub(super) fn submit_item(
     nodes: &NodeArgs,
     kind: ItemKind,
@@ -95,8 +98,8 @@ pub(super) async fn deliver(
     bytes: Vec<u8>,
     within_s: u64,
 ) -> Result<Sent, Failure> {
-    let refused = |refusal| Failure::refused("not sent", refusal);
-    let too_large = || Refusal::new(Code::WireTooLarge, "more than an item can hold");
+    let refused = |refusal| Failure::refused("the item is invalid and was not sent", refusal);
+    let too_large = || Refusal::new(Code::WireTooLarge, "the item exceeds the size limit");
     let item = kind.item(bytes).ok_or_else(too_large).map_err(refused)?;
     item.identity().map_err(refused)?;
     let within = Duration::from_secs(within_s.min(WITHIN_S_MAX));
@@ -105,13 +108,13 @@ pub(super) async fn deliver(
         return Ok(sent?);
     }
     if std::io::stderr().is_terminal() {
-        eprintln!("no outcome yet; trying for {within_s} s in all. `cybermesh status` shows the nodes.");
+        eprintln!("no outcome yet; waiting up to {within_s} s in total. `cybermesh status` shows the nodes.");
         eprintln!("Ctrl-C does not withdraw the request: it can still take effect later.");
     }
     Ok(sending.await?)
 }
 
-/// `cybermesh receipt`
+/// Runs `cybermesh receipt`.
 pub(super) fn receipt(arguments: &Receipt) -> Result<Answer, Failure> {
     let cluster = arguments.nodes.find()?;
     let id = identity(&arguments.item)?;
@@ -125,10 +128,10 @@ pub(super) fn receipt(arguments: &Receipt) -> Result<Answer, Failure> {
     Ok(describe(&proven)
         .field("receipt", arguments.out.display().to_string())
         .field_as("bytes", bytes.to_string(), bytes)
-        .field("check it by", check))
+        .field("next", check))
 }
 
-/// `cybermesh event why`
+/// Runs `cybermesh event why`.
 pub(super) fn why(arguments: &Why) -> Result<Answer, Failure> {
     let cluster = arguments.nodes.find()?;
     let id = identity(&arguments.event)?;
@@ -145,13 +148,13 @@ pub(super) fn why(arguments: &Why) -> Result<Answer, Failure> {
     }
     let dead_letter = dlq::find_by_event(&arguments.brokers.find(&cluster)?, id)?;
     let dead_letter = dead_letter
-        .ok_or_else(|| Failure::not_found(format!("neither a block nor a dead letter tells of {id}")))?;
-    let answer =
-        Answer::new(format!("event {id} was taken by no block")).json_field("event_id", id.to_string());
-    Ok(dlq::describe(answer.field("letter", dead_letter.name()), &dead_letter).with_exit(Exit::Error))
+        .ok_or_else(|| Failure::not_found(format!("no block and no dead letter contains event {id}")))?;
+    let answer = Answer::new(format!("event {id} was refused before it reached a block"))
+        .json_field("event_id", id.to_string());
+    Ok(dlq::describe(answer.field("dead letter", dead_letter.name()), &dead_letter).with_exit(Exit::Error))
 }
 
-/// What a block made of an event, and what it weighs.
+/// Describes the outcome of a decided event and its weight.
 async fn decided(client: &mut Client, proven: ProvenItem, id: ItemId) -> Result<Answer, Failure> {
     let answer = describe(&proven);
     let Some(event) = event_of(&proven)? else { return Ok(answer) };
@@ -171,14 +174,14 @@ async fn decided(client: &mut Client, proven: ProvenItem, id: ItemId) -> Result<
     }
 }
 
-/// The event that an item is or has redriven.
+/// Returns the item's event or, for a redrive, the redriven event.
 pub(super) fn event_of(proven: &ProvenItem) -> Result<Option<SignedEvent>, Failure> {
     let Item::Event(bytes) = &proven.item else { return Ok(proven.redriven.clone()) };
     let event = SignedEvent::decode(bytes.as_slice());
-    event.map(Some).map_err(|refusal| Failure::refused("the decided event is not understood", refusal))
+    event.map(Some).map_err(|refusal| Failure::refused("cannot decode the decided event", refusal))
 }
 
-/// What the event adds to the score of its subject now.
+/// Adds the event's current contribution to the score of its subject.
 async fn weight(
     client: &mut Client,
     answer: Answer,
@@ -208,7 +211,7 @@ pub(super) async fn find(client: &mut Client, id: ItemId) -> Result<ProvenItem, 
 }
 
 fn no_outcome(client: &Client, id: ItemId) -> Failure {
-    let note = format!("{} knows of no certified outcome of {id}", client.name());
+    let note = format!("{} has no certified outcome for {id}", client.name());
     let refusal = Refusal::new(Code::ApiNotFound, note);
     crate::client::ClientError::Refused { node: client.name().to_owned(), refusal }.into()
 }
@@ -226,7 +229,7 @@ pub(super) fn identity(text: &str) -> Result<ItemId, Failure> {
         .map_err(|refusal| Failure::refused(format!("not an event: {text}"), refusal))
 }
 
-/// Gives programs the identity of an item; that of an event is also its `event_id`.
+/// Adds the item's id to the JSON output as `item`, and for an event also as `event_id`.
 pub(super) fn with_id(answer: Answer, kind: ItemKind, id: ItemId) -> Answer {
     let answer = answer.json_field("item", id.to_string());
     if kind == ItemKind::Event { answer.json_field("event_id", id.to_string()) } else { answer }
@@ -258,7 +261,7 @@ pub(super) fn describe(proven: &ProvenItem) -> Answer {
         .field("outcome", outcome.name())
         .field("meaning", outcome.meaning())
         .field_as("height", verdict.height.to_string(), verdict.height.get())
-        .field_as("place", format!("{} in its block", verdict.index), verdict.index.get())
+        .field_as("position", format!("{} in its block", verdict.index), verdict.index.get())
         .field_as("time", utc_from_ms(verdict.time_us.get() / 1000), verdict.time_us.get())
         .field("proven by", certificate);
     let answer = if redriven.is_some() { answer.field("redrive", verdict.item.to_string()) } else { answer };

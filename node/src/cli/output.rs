@@ -1,4 +1,4 @@
-//! How answers look: aligned lines for people, one JSON object for programs.
+//! Prints the results and failures of commands, as aligned text or as one JSON object.
 
 use std::io::Write as _;
 use std::process::ExitCode;
@@ -9,34 +9,34 @@ use serde_json::{Map, Value, json};
 
 use super::failure::{Exit, Failure};
 
-/// How answers are printed.
+/// Output format.
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Format {
-    /// Aligned lines for people.
+    /// Aligned text.
     Table,
     /// One JSON object.
     Json,
 }
 
-/// Many things of one sort: a line for each.
+/// A named table in the output of a command.
 struct Table {
     name: &'static str,
     columns: Vec<&'static str>,
     rows: Vec<Vec<String>>,
 }
 
-/// An answer: one sentence, then facts in order, then tables.
+/// The output of a command: a headline, then labelled fields, then tables.
 pub(super) struct Answer {
     headline: String,
     fields: Vec<(&'static str, String, Value)>,
-    /// Values for programs only.
+    /// Fields that appear only in JSON.
     json_fields: Map<String, Value>,
     tables: Vec<Table>,
     exit: Option<Exit>,
 }
 
 impl Answer {
-    /// An answer that begins with this sentence.
+    /// Creates an answer with this headline.
     pub(super) fn new(headline: impl Into<String>) -> Self {
         Self {
             headline: headline.into(),
@@ -47,19 +47,19 @@ impl Answer {
         }
     }
 
-    /// No answer: the output itself went to standard output.
+    /// Creates an answer that prints nothing, for commands that write to standard output themselves.
     pub(super) fn empty() -> Self {
         Self::new("")
     }
 
-    /// Adds a fact: how it reads; programs get the same text.
+    /// Adds a field with the same value in text and JSON.
     pub(super) fn field(self, name: &'static str, text: impl Into<String>) -> Self {
         let text = text.into();
         let value = Value::String(text.clone());
         self.field_as(name, text, value)
     }
 
-    /// Adds a fact that programs get in another form.
+    /// Adds a field with separate values for text and JSON.
     pub(super) fn field_as(
         mut self,
         name: &'static str,
@@ -70,18 +70,18 @@ impl Answer {
         self
     }
 
-    /// Adds a value for programs only: people find it in a sentence.
+    /// Adds a field to the JSON output only.
     pub(super) fn json_field(mut self, name: &'static str, value: impl Into<Value>) -> Self {
         self.json_fields.insert(name.to_owned(), value.into());
         self
     }
 
-    /// The same answer with another first sentence.
+    /// Replaces the headline.
     pub(super) fn with_headline(self, headline: String) -> Self {
         Self { headline, ..self }
     }
 
-    /// Adds a table; programs get a list of objects under its name.
+    /// Adds a table, which JSON represents as a list of objects under `name`.
     pub(super) fn table(
         mut self,
         name: &'static str,
@@ -92,7 +92,7 @@ impl Answer {
         self
     }
 
-    /// Answers, but not with success.
+    /// Sets a non-zero exit code. The answer is still printed.
     pub(super) fn with_exit(self, exit: Exit) -> Self {
         Self { exit: Some(exit), ..self }
     }
@@ -136,7 +136,7 @@ impl Answer {
 }
 
 impl Table {
-    /// An empty line, the columns' names, then the rows, each column as wide as it must be.
+    /// Renders an empty line, the header and the rows, with aligned columns.
     fn to_text(&self) -> String {
         let names = self.columns.iter().map(|name| (*name).to_owned()).collect();
         let all: Vec<&Vec<String>> = std::iter::once(&names).chain(&self.rows).collect();
@@ -159,14 +159,15 @@ impl Table {
     }
 }
 
-/// A label as the name of a JSON field: lower-case ASCII words, joined by `_`. Dots stay, because names of settings have them.
+/// Converts a label to a JSON field name: lower-case ASCII words, joined by `_`. Dots stay, because setting
+/// names contain them.
 fn field_name(label: &str) -> String {
     let plain = label.replace("'s", "").replace('µ', "u").replace('/', " per ").to_ascii_lowercase();
     let words = plain.split(|character: char| !character.is_ascii_alphanumeric() && character != '.');
     words.filter(|word| !word.is_empty()).collect::<Vec<_>>().join("_")
 }
 
-/// Prints the failure and gives its exit code.
+/// Prints a failure to standard error and returns its exit code.
 pub(super) fn print_failure(failure: &Failure, format: Format) -> ExitCode {
     let code = failure.refusal_code();
     let remedy = failure.remedy.as_deref().or(code.map(Code::remedy)).unwrap_or_default();
@@ -192,9 +193,21 @@ pub(super) fn print_failure(failure: &Failure, format: Format) -> ExitCode {
     ExitCode::from(failure.exit as u8)
 }
 
+/// Formats a count with a regular noun: `1 rule`, `2 rules`.
+pub(super) fn plural(count: impl std::fmt::Display, noun: &str) -> String {
+    let count = count.to_string();
+    let suffix = if count == "1" { "" } else { "s" };
+    format!("{count} {noun}{suffix}")
+}
+
 #[cfg(test)]
 mod tests {
-    use super::Answer;
+    use super::{Answer, plural};
+
+    #[test]
+    fn only_a_count_of_one_is_singular() {
+        assert_eq!([0, 1, 11].map(|count| plural(count, "rule")), ["0 rules", "1 rule", "11 rules"]);
+    }
 
     #[test]
     fn table_is_aligned_in_text_and_a_list_in_json() {

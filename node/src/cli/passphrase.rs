@@ -9,16 +9,17 @@ use super::failure::Failure;
 use super::files;
 use crate::home::{Seal, open_keys};
 
-/// 12 characters: below that, the dearest key derivation does not help.
+/// Minimum passphrase length in characters. No key derivation makes a shorter passphrase safe.
 const PASSPHRASE_MIN: usize = 12;
 
-/// 4 KiB is no passphrase any more.
+/// Maximum size of a passphrase file. A larger file is probably the wrong file.
 const PASSPHRASE_BYTES_MAX: usize = 4096;
 
-/// Where the passphrase of a key file comes from.
+/// The `--passphrase-file` option.
 #[derive(Args)]
 pub(super) struct PassphraseFile {
-    /// File whose first line is the passphrase; asked for at the terminal otherwise.
+    /// File with the passphrase on its first line. Without this option, the command prompts for the
+    /// passphrase.
     #[arg(long, env = "CYBERMESH_PASSPHRASE_FILE")]
     passphrase_file: Option<PathBuf>,
 }
@@ -33,7 +34,7 @@ impl PassphraseFile {
         Self { passphrase_file: self.passphrase_file.clone() }
     }
 
-    /// Opens a key file, with the passphrase if it is sealed.
+    /// Opens a key file. Reads the passphrase only if the file is encrypted.
     pub(super) fn open(&self, file: &Path) -> Result<KeySet, Failure> {
         std::fs::metadata(file).map_err(|error| Failure::file(file, &error))?;
         let keys = open_keys(file, || self.read(file))?;
@@ -41,7 +42,7 @@ impl PassphraseFile {
         Ok(keys)
     }
 
-    /// The passphrase of a file that is there.
+    /// Reads the passphrase of an existing key file.
     pub(super) fn read(&self, file: &Path) -> Result<String, Failure> {
         match &self.passphrase_file {
             Some(path) => from_file(path),
@@ -49,7 +50,7 @@ impl PassphraseFile {
         }
     }
 
-    /// How new keys are to rest.
+    /// Reads the passphrase that will encrypt new keys.
     pub(super) fn seal(&self) -> Result<Seal, Failure> {
         new_seal(self.passphrase_file.as_deref(), "New passphrase: ", "--passphrase-file")
     }
@@ -61,15 +62,15 @@ pub(super) fn new_seal(file: Option<&Path>, question: &str, flag: &str) -> Resul
         Some(path) => from_file(path)?,
         None => {
             let text = prompt(question, flag)?;
-            if prompt("Once more: ", flag)? != text {
+            if prompt("Repeat the passphrase: ", flag)? != text {
                 return Err(Failure::usage("the two passphrases differ", "try again"));
             }
             text
         }
     };
     if text.chars().count() < PASSPHRASE_MIN {
-        let what = format!("a passphrase of fewer than {PASSPHRASE_MIN} characters");
-        return Err(Failure::usage(what, "take four words at least"));
+        let what = format!("the passphrase is shorter than {PASSPHRASE_MIN} characters");
+        return Err(Failure::usage(what, "use at least four words"));
     }
     Ok(Seal::Passphrase { text, file: file.map(Path::to_owned) })
 }
@@ -78,12 +79,17 @@ fn from_file(path: &Path) -> Result<String, Failure> {
     let bytes = files::read(path, PASSPHRASE_BYTES_MAX)?;
     let text = String::from_utf8(bytes).ok();
     let line = text.as_deref().and_then(|text| text.lines().next()).filter(|line| !line.is_empty());
-    let nothing = || Failure::usage(format!("{}: no passphrase", path.display()), "put it on the first line");
+    let nothing = || {
+        Failure::usage(
+            format!("{} contains no passphrase", path.display()),
+            "put the passphrase on the first line",
+        )
+    };
     line.map(str::to_owned).ok_or_else(nothing)
 }
 
 fn prompt(question: &str, flag: &str) -> Result<String, Failure> {
-    let remedy = format!("give {flag} where there is no terminal");
+    let remedy = format!("pass {flag} when no terminal is available");
     rpassword::prompt_password(question)
-        .map_err(|error| Failure::usage(format!("no passphrase: {error}"), remedy))
+        .map_err(|error| Failure::usage(format!("cannot read the passphrase: {error}"), remedy))
 }

@@ -1,4 +1,4 @@
-//! `cybermesh verify records`: saved `control.*` topics, checked offline.
+//! `cybermesh verify records`: verifies saved `control.*` topics offline.
 
 use std::fs::File;
 use std::io::Read as _;
@@ -15,29 +15,30 @@ use cybermesh_verify::{Audit, Finding, Pass, Report, Saved, Scope, Topics};
 
 use super::failure::{Exit, Failure};
 use super::files;
-use super::output::Answer;
+use super::output::{Answer, plural};
 
-/// 1 MiB at a time.
+/// Size of one read from a file.
 const READ_BYTES: u64 = 1024 * 1024;
 
 #[derive(Args)]
 pub(super) struct Records {
-    /// Saved records, and `genesis.cbor` of any node, or any receipt: it holds the genesis too.
+    /// Files of saved records, plus a file with the genesis: `genesis.cbor` of any node, or any receipt.
     #[arg(required = true)]
     files: Vec<PathBuf>,
     /// The genesis hash you trust: 64 hex digits.
     #[arg(long, env = "CYBERMESH_GENESIS")]
     pub(super) genesis: String,
-    /// Only this topic has to be complete; may be given again.
+    /// Require only this topic to be complete (repeatable).
     #[arg(long = "topic", value_name = "TOPIC")]
     topics: Vec<String>,
-    /// Each partition may begin and end anywhere; between, nothing may be missing.
+    /// Allow each partition to start and end at any offset. Gaps within a partition still fail.
     #[arg(long)]
     part: bool,
-    /// Exit with 0 although some records are older than every commits record. They stay unchecked, and can be forged.
+    /// Exit with 0 even if some records are older than every commits record. Such records are not verified
+    /// and could be forged.
     #[arg(long, requires = "part")]
     accept_unchecked: bool,
-    /// Take certificates of past epochs for good.
+    /// Accept certificates of past epochs.
     #[arg(long)]
     accept_retired_keys: bool,
 }
@@ -60,10 +61,14 @@ pub(super) fn check(arguments: &Records, chain: ChainId) -> Result<Answer, Failu
     let inner = decode_canonical::<Receipt>(&bytes).map(|receipt| receipt.genesis.as_slice().to_vec());
     let trusted = TrustedGenesis::open(&inner.unwrap_or(bytes), chain, &Fast).map_err(refused(genesis))?;
     let topics = Topics::new(&trusted).ok_or_else(|| {
-        Failure::usage("this chain has no bus", "its genesis says so; there are no records")
+        Failure::usage(
+            "this chain has no bus",
+            "a chain without a bus publishes no records; use `cybermesh verify receipt`",
+        )
     })?;
     let index = |name: &String| {
-        let unknown = || Failure::usage(format!("the chain has no topic {name}"), "name one of `control.*`");
+        let unknown =
+            || Failure::usage(format!("the chain has no topic {name}"), "use one of the `control.*` topics");
         topics.place(name).ok_or_else(unknown)
     };
     let named = arguments.topics.iter().map(index).collect::<Result<_, _>>()?;
@@ -76,7 +81,8 @@ pub(super) fn check(arguments: &Records, chain: ChainId) -> Result<Answer, Failu
     Ok(answer(&audit.end(), arguments))
 }
 
-/// Saved records begin with the name of a topic, canonical bytes never with a letter.
+/// Returns whether a file contains saved records. Such a file starts with a topic name, while a genesis or
+/// receipt never starts with an ASCII byte.
 fn is_text(path: &Path) -> Result<bool, Failure> {
     let mut first = [b'c'];
     let read = File::open(path).and_then(|mut file| file.read(&mut first));
@@ -84,7 +90,7 @@ fn is_text(path: &Path) -> Result<bool, Failure> {
     Ok(first[0].is_ascii())
 }
 
-/// Hands out the records of a file, whatever its size.
+/// Streams a file of any size, and calls `take` for each record.
 fn for_each_record(path: &Path, mut take: impl FnMut(Saved)) -> Result<Result<(), Refusal>, Failure> {
     let failed = |error| Failure::file(path, &error);
     let mut file = File::open(path).map_err(failed)?;
@@ -101,22 +107,25 @@ fn for_each_record(path: &Path, mut take: impl FnMut(Saved)) -> Result<Result<()
         bytes = rest.to_vec();
     }
     let complete = bytes.is_empty();
-    Ok(if complete { Ok(()) } else { Err(Refusal::new(Code::WireMalformed, "it ends within a record")) })
+    Ok(if complete {
+        Ok(())
+    } else {
+        Err(Refusal::new(Code::WireMalformed, "the file ends in the middle of a record"))
+    })
 }
 
 fn answer(report: &Report, arguments: &Records) -> Answer {
     let found = report.findings.len();
-    let what = format!("{} records up to height {}", report.records, report.height);
+    let what = format!("{} up to height {}", plural(report.records, "record"), report.height);
     let unchecked: u64 = report.unchecked.values().sum();
     let summary = match report.retired {
-        _ if found == 1 => format!("refused: 1 finding; {what} hold"),
-        _ if found > 1 => format!("refused: {found} findings; {what} hold"),
+        _ if found > 0 => format!("refused: {}; valid: {what}", plural(found, "finding")),
         Some(epoch) => format!("rests on retired keys of epoch {epoch}: {what}"),
-        None if unchecked > 0 => format!("{what} hold"),
+        None if unchecked > 0 => format!("valid: {what}"),
         None => format!("verified: {what}"),
     };
     let mut answer = Answer::new(if found == 0 && unchecked > 0 {
-        format!("partly checked: {unchecked} records are older than every commits record; {summary}")
+        format!("partly checked: {} older than every commits record; {summary}", plural(unchecked, "record"))
     } else {
         summary
     });

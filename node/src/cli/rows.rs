@@ -16,11 +16,14 @@ use crate::produce::Producer;
 
 pub(super) fn read<R: Row>(value: &[u8]) -> Result<R, Failure> {
     decode(&[], value).map_err(|error| {
-        Failure::refused("a row of a later version", Refusal::new(Code::WireVersion, error.to_string()))
+        Failure::refused(
+            "cannot decode a state row; this program may be older than the node",
+            Refusal::new(Code::WireVersion, error.to_string()),
+        )
     })
 }
 
-/// The score of a subject with what it rests on, proven.
+/// The proven score row of a subject, with the parameters and block time needed to evaluate it.
 pub(super) struct Score {
     pub(super) record: ScoreRow,
     pub(super) parameters: Parameters,
@@ -29,13 +32,13 @@ pub(super) struct Score {
 }
 
 impl Score {
-    /// The score when the block was made.
+    /// Returns the score at block time, in basis points.
     pub(super) fn points(&self) -> u16 {
         self.record.score(self.now_ms, self.parameters.half_life_ms)
     }
 }
 
-/// After a height; 0 is the newest certified one.
+/// Reads the score of `subject` at `height`; 0 means the newest certified height.
 pub(super) async fn score(client: &mut Client, subject: &Subject, height: u64) -> Result<Score, Failure> {
     let proven_row = client.row(keys::subject(subject), height).await?;
     let height = proven_row.decision.height.get();
@@ -50,19 +53,22 @@ pub(super) async fn score(client: &mut Client, subject: &Subject, height: u64) -
         .value
         .map_or_else(|| Ok(Parameters::default()), |value| decode(&[], value.as_slice()));
     let unknown = |error: cybermesh_executor::view::ViewError| {
-        Failure::refused("a row of a later version", Refusal::new(Code::WireVersion, error.to_string()))
+        Failure::refused(
+            "cannot decode a state row; this program may be older than the node",
+            Refusal::new(Code::WireVersion, error.to_string()),
+        )
     };
     let record = record.map_err(unknown)?;
     let parameters = parameters.map_err(unknown)?;
     Ok(Score { record, parameters, now_ms, as_of: as_of(&proven_row.decision) })
 }
 
-/// Basis points as a part of one.
+/// Formats basis points as a fraction, such as `0.8100`.
 pub(super) fn points(basis_points: u16) -> String {
     format!("{}.{:04}", basis_points / 10_000, basis_points % 10_000)
 }
 
-/// A verdict in a table.
+/// Returns the label of a verdict for tables.
 pub(super) const fn verdict_label(verdict: FindingVerdict) -> &'static str {
     match verdict {
         FindingVerdict::None => "none",
@@ -72,7 +78,8 @@ pub(super) const fn verdict_label(verdict: FindingVerdict) -> &'static str {
     }
 }
 
-/// The producer of the keys from `file`, ready to continue a stream.
+/// Builds a producer for the keys from `file`. The tenant and the next sequence number of `stream` come from
+/// the chain.
 pub(super) async fn registered(
     client: &mut Client,
     key_set: KeySet,
@@ -81,8 +88,8 @@ pub(super) async fn registered(
 ) -> Result<Producer, Failure> {
     let row = client.row(keys::by_kid(Space::Keys, &key_set.bundle().kid()), 0).await?;
     let Some(row) = row.proof.value else {
-        let what = format!("{}: no registered producer", file.display());
-        return Err(Failure::usage(what, "register its key first: `cybermesh keys register`"));
+        let what = format!("the key in {} is not registered", file.display());
+        return Err(Failure::usage(what, "register the key with `cybermesh keys register`"));
     };
     let row: KeyRow = read(row.as_slice())?;
     let seq = next_seq(client, &key_set, stream).await?;
@@ -90,7 +97,7 @@ pub(super) async fn registered(
     Ok(Producer { seq, ..Producer::new(key_set, network, row.tenant.as_str()) })
 }
 
-/// The first number above all that the stream has used.
+/// Returns the first usable sequence number above all used numbers of the stream.
 pub(super) async fn next_seq(client: &mut Client, key_set: &KeySet, stream: u32) -> Result<u64, Failure> {
     let row = client.row(keys::stream(&key_set.bundle().kid(), stream), 0).await?;
     let Some(row) = row.proof.value else { return Ok(1) };

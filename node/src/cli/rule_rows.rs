@@ -12,9 +12,10 @@ use crate::time::{format_duration, utc_from_ms};
 
 #[derive(Args)]
 pub(super) struct Target {
-    /// Such as 10.0.0.5, 10.0.0.0/24 or evil.example.
+    /// The subject, such as 10.0.0.5, 10.0.0.0/24 or evil.example.
     subject: String,
-    /// The kind of the subject, if its text does not show it: user, service, process, file, device.
+    /// The kind of the subject: user, service, process, file or device. Addresses, prefixes and hosts need no
+    /// --kind.
     #[arg(long)]
     kind: Option<String>,
 }
@@ -28,7 +29,7 @@ impl Target {
             let kind = self.kind.as_deref().unwrap_or("address, prefix or host name");
             Failure::usage(
                 format!("{text} is not a valid {kind}"),
-                "correct it, or name its kind with --kind",
+                "correct the subject, or set its kind with --kind",
             )
         })
     }
@@ -37,11 +38,14 @@ impl Target {
 pub(super) fn rule(proof: &StateProof) -> Result<RuleRow, Failure> {
     let value = proof.value.as_ref().map(|value| value.as_slice()).unwrap_or_default();
     decode(proof.key.as_slice(), value).map_err(|error| {
-        Failure::refused("a rule of a later version", Refusal::new(Code::WireVersion, error.to_string()))
+        Failure::refused(
+            "cannot decode a rule; this program may be older than the node",
+            Refusal::new(Code::WireVersion, error.to_string()),
+        )
     })
 }
 
-/// Among rules of one priority.
+/// Ranks the actions of rules with equal priority. The highest rank wins.
 pub(super) const fn precedence(verb: RuleAction) -> u8 {
     match verb {
         RuleAction::Deny => 3,
@@ -91,7 +95,7 @@ pub(super) fn subject_label(rule: &RuleRow) -> String {
 }
 
 pub(super) fn scope_label(scope: &str) -> String {
-    if scope == "*" { "everybody".into() } else { format!("tenant {scope}") }
+    if scope == "*" { "all tenants".into() } else { format!("tenant {scope}") }
 }
 
 pub(super) fn creator(rule: &RuleRow) -> String {

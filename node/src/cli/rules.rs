@@ -1,4 +1,4 @@
-//! `cybermesh rule`: which rules stand, and why a subject is blocked.
+//! `cybermesh rule`: lists the active rules, and explains why a subject is blocked.
 
 use clap::{Args, Subcommand};
 use cybermesh_executor::protected::Protected;
@@ -12,30 +12,32 @@ use super::failure::Failure;
 use super::nodes::{NodeArgs, as_of, block_on};
 use super::operator;
 use super::outcome::event_of;
-use super::output::Answer;
+use super::output::{Answer, plural};
 use super::rows::{Score, points, score, verdict_label};
 use super::rule_rows::{Target, creator, line, precedence, reason, rule, scope_label, subject_label, until};
 use crate::client::{Client, ClientError};
 use crate::time::utc_from_ms;
 
-/// 10,000 rules in a list: more are for programs, which page by themselves.
+/// `rule list` stops fetching pages at this many rules. Programs that need more can page through the API.
 const RULES_MAX: usize = 10_000;
 
 #[derive(Subcommand)]
 pub(super) enum Command {
-    /// List the rules that stand.
+    /// List the active rules.
     List(List),
-    /// Say why a subject is blocked, or that it is not: the rule, the events it rests on, the proof.
+    /// Explain whether and why a subject is blocked, with the rule, its supporting events and the proven
+    /// height.
     Explain(Explain),
     /// Block a subject: sign the request with an operator's key, send it, and wait for its outcome.
     Deny(operator::Create),
-    /// Let a subject through, against all rules of lower priority.
+    /// Allow a subject, overriding all rules of lower priority.
     Allow(operator::Create),
     /// Put a subject in quarantine.
     Quarantine(operator::Create),
-    /// End a rule that an operator made.
+    /// Remove a rule that an operator created.
     ///
-    /// An automatic rule cannot be lifted: override it with `rule allow`, or take its findings back with `event judge`.
+    /// An automatic rule cannot be lifted: override it with `rule allow`, or refute its findings with `event
+    /// judge`.
     Lift(operator::Lift),
 }
 
@@ -49,7 +51,7 @@ pub(super) struct List {
 pub(super) struct Explain {
     #[command(flatten)]
     target: Target,
-    /// Only rules that bind this tenant.
+    /// Consider only rules that apply to this tenant.
     #[arg(long)]
     tenant: Option<String>,
     #[command(flatten)]
@@ -78,22 +80,22 @@ fn list_rules(list: &List) -> Result<Answer, Failure> {
         while rules.len() < RULES_MAX {
             let (at, rows, next) = client.rows((from, below.clone()), height).await?;
             rules.extend(rows.iter().map(rule).collect::<Result<Vec<_>, _>>()?);
-            // All pages are of the height of the first one.
+            // All pages are read at the height of the first page.
             height = at.height.get();
             decision.get_or_insert(at);
             let Some(next) = next else { break };
             from = next;
         }
         let lines = rules.iter().map(line).collect();
-        let mut answer = Answer::new(format!("{} rules stand", rules.len()));
+        let mut answer = Answer::new(plural(rules.len(), "active rule"));
         if let Some(decision) = &decision {
             answer = answer.field("proven", as_of(decision));
         }
         let answer =
-            answer.field("not proven", format!("that the list is complete: so says {}", client.name()));
+            answer.field("not proven", format!("{} claims that the list is complete", client.name()));
         Ok(answer.table(
             "rules",
-            &["subject", "says", "for", "priority", "made by", "until", "reason"],
+            &["subject", "action", "for", "priority", "made by", "until", "reason"],
             lines,
         ))
     })
@@ -110,7 +112,7 @@ fn explain_subject(explain: &Explain) -> Result<Answer, Failure> {
         let mut rules = rows.iter().map(rule).collect::<Result<Vec<_>, _>>()?;
         rules.retain(|rule| binds(rule, explain));
         rules.sort_by_key(|rule| std::cmp::Reverse((rule.priority, precedence(rule.action))));
-        // All that is said is of one height.
+        // The score is read at the same height as the rules.
         let score = score(&mut client, &subject, decision.height.get()).await?;
         let named = format!("{kind} {value}");
         let Some(first) = rules.first() else {
@@ -118,7 +120,7 @@ fn explain_subject(explain: &Explain) -> Result<Answer, Failure> {
         };
         let effect = match first.action {
             RuleAction::Deny => "is blocked",
-            RuleAction::Allow => "is let through",
+            RuleAction::Allow => "is allowed",
             RuleAction::Quarantine => "is in quarantine",
         };
         let mut result = format!("{named} {effect}");
@@ -148,17 +150,18 @@ fn explain_subject(explain: &Explain) -> Result<Answer, Failure> {
         }
         let events = events(&mut client, first, &score).await?;
         let columns = ["event", "type", "severity", "producer", "decided at", "verdict"];
-        let answer = answer.field("proven", as_of(&decision)).table("rests on", &columns, events);
+        let answer = answer.field("proven", as_of(&decision)).table("based on", &columns, events);
         let others = rules.iter().skip(1).map(line).collect();
         Ok(answer.table(
             "weaker rules",
-            &["subject", "says", "for", "priority", "made by", "until", "reason"],
+            &["subject", "action", "for", "priority", "made by", "until", "reason"],
             others,
         ))
     })
 }
 
-/// That there is no rule by the score is proven; that nobody asked for one is what the node says.
+/// Explains why no rule applies. The absence of an automatic rule is proven; the absence of operator rules is
+/// only the node's claim.
 async fn explain_no_rule(
     client: &mut Client,
     explain: &Explain,
@@ -168,12 +171,12 @@ async fn explain_no_rule(
 ) -> Result<Answer, Failure> {
     let automatic = client.row(keys::rule(subject, None), decision.height.get()).await?;
     if automatic.proof.value.is_some() && binds(&rule(&automatic.proof)?, explain) {
-        let refusal = Refusal::new(Code::ApiArgument, "rules without the one by the score");
+        let refusal = Refusal::new(Code::ApiArgument, "the list of rules omits the automatic rule");
         return Err(ClientError::InvalidReply { node: client.name().to_owned(), refusal }.into());
     }
     let found = corroboration(score);
     let because = if automatic.proof.value.is_some() {
-        "its automatic rule binds another tenant".to_owned()
+        "the automatic rule applies to another tenant".to_owned()
     } else if Protected::new(&client.followed().genesis().genesis().protected).covers(subject) {
         "the subject is protected".to_owned()
     } else if u64::from(score.points()) < score.parameters.deny_score {
@@ -182,15 +185,15 @@ async fn explain_no_rule(
     } else if !found.alone && u64::from(found.points) < score.parameters.corroboration {
         format!("too few producers agree: {}", support(score))
     } else {
-        "only a new finding or verdict makes an automatic rule, also after one has expired".to_owned()
+        "only a new finding or verdict creates an automatic rule or renews an expired rule".to_owned()
     };
     Ok(Answer::new(format!("no rule about {} {}", subject.kind.as_str(), subject.value.as_str()))
         .field("score", points(score.points()))
         .field("because", because)
-        .field("proven", format!("no rule by its score; {}", as_of(decision)))
+        .field("proven", format!("no automatic rule; {}", as_of(decision)))
         .field(
             "not proven",
-            format!("that no operator's rule or prefix covers it: so says {}", client.name()),
+            format!("{} claims that no operator rule or prefix covers the subject", client.name()),
         ))
 }
 
@@ -202,13 +205,12 @@ fn corroboration(score: &Score) -> Corroboration {
     )
 }
 
-/// The producers whose findings count now, and their points of corroboration.
+/// Describes how many producers currently support a rule, and their corroboration points.
 fn support(score: &Score) -> String {
     let found = corroboration(score);
-    let count = found.counting.len();
-    let producers = format!("{count} {}", if count == 1 { "producer" } else { "producers" });
+    let producers = plural(found.counting.len(), "producer");
     if found.alone {
-        format!("{producers}; one may deny alone")
+        format!("{producers}; at least one needs no corroboration")
     } else if u64::from(found.points) < score.parameters.corroboration {
         format!("{producers}, {} of {} points of corroboration", found.points, score.parameters.corroboration)
     } else {
@@ -216,13 +218,13 @@ fn support(score: &Score) -> String {
     }
 }
 
-/// Whether a rule binds whom it is asked for.
+/// Returns whether a rule applies to the tenant of `--tenant`. Without that option, every rule applies.
 fn binds(rule: &RuleRow, explain: &Explain) -> bool {
     let scope = rule.scope.as_str();
     scope == "*" || explain.tenant.as_ref().is_none_or(|tenant| tenant == scope)
 }
 
-/// The events that a rule names, each with its receipt checked.
+/// Returns a table row for each supporting event of a rule, after verifying the event's receipt.
 async fn events(client: &mut Client, rule: &RuleRow, score: &Score) -> Result<Vec<Vec<String>>, Failure> {
     let mut rows = Vec::new();
     for id in rule.rests_on.iter() {
@@ -233,7 +235,7 @@ async fn events(client: &mut Client, rule: &RuleRow, score: &Score) -> Result<Ve
 
 async fn event(client: &mut Client, id: ItemId, score: &Score) -> Result<Vec<String>, Failure> {
     let Some(found) = client.item(id, 0).await? else {
-        return Ok(vec![id.to_string(), "no longer kept here".into()]);
+        return Ok(vec![id.to_string(), "no longer stored on this node".into()]);
     };
     let Some(event) = event_of(&found)? else { return Ok(vec![id.to_string(), "not an event".into()]) };
     let finding = score.record.contributions.iter().find(|one| one.event == id);

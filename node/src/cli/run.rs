@@ -1,4 +1,4 @@
-//! `cybermesh start` and `cybermesh dev`: what goes on until somebody ends it.
+//! `cybermesh start` and `cybermesh dev`: runs a node or a local cluster until a shutdown signal arrives.
 
 use std::io::Read as _;
 use std::path::PathBuf;
@@ -19,9 +19,9 @@ use crate::local::{LocalCluster, demo};
 use crate::produce::SignatureMode;
 use crate::run::{Ended, start};
 
-/// 60 s for fresh nodes to be ready.
+/// Time to wait for new nodes to become ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
-/// 200 ms between two looks.
+/// Interval between checks of the node processes.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Run a node.
@@ -29,48 +29,51 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 pub(super) struct Start {
     #[command(flatten)]
     home: NodeHome,
-    /// A setting, stronger than environment and file: `--set log.level=debug`.
+    /// Override a setting from the environment or config.toml, such as `--set log.level=debug` (repeatable).
     #[arg(long = "set", value_name = "KEY=VALUE")]
     settings: Vec<String>,
-    /// End when standard input ends: for whoever starts nodes as children.
+    /// Exit when standard input closes, so that the node does not outlive its parent process.
     #[arg(long, hide = true)]
     with_parent: bool,
-    /// The broker is the one inside `cybermesh dev`, whose child this node is.
+    /// Accept the embedded broker of the parent `cybermesh dev` process.
     #[arg(long, hide = true, requires = "with_parent")]
     embedded_broker: bool,
 }
 
-/// Run a cluster on this machine: four validators, keys and all, until Ctrl-C.
+/// Run a development cluster on this machine until Ctrl-C.
 #[derive(Args)]
 pub(super) struct Dev {
-    /// A new folder for everything. It is kept for its logs and keys, but `dev` cannot continue in it. Without it, a temporary folder.
+    /// New folder for the cluster. Logs and keys stay there after the exit, but `dev` cannot resume the
+    /// chain. The default is a temporary folder.
     #[arg(long)]
     dir: Option<PathBuf>,
-    /// How many validators.
+    /// Number of validators.
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u16).range(4..=31))]
     nodes: u16,
-    /// The first port; others are taken where these are in use.
+    /// Preferred first port. If the ports are in use, the cluster moves to higher ports.
     #[arg(long, default_value_t = 7400)]
     port: u16,
-    /// What events come in by and records go out by, besides the API: `kafka` is a small broker in this process.
+    /// Message bus for inbound events and outbound records. The value `kafka` starts an embedded test broker.
     #[arg(long, value_enum, default_value_t = BusArg::Kafka)]
     bus: BusArg,
-    /// How its producers have to sign.
+    /// Signatures that the producers must provide.
     #[arg(long, value_enum, default_value_t = SignatureMode::Hybrid)]
     signatures: SignatureMode,
-    /// Show what a cluster does: attack, rule, death of a leader, receipt.
+    /// Run the demo: an attack, the resulting rule, a leader crash and a receipt.
     #[arg(long)]
     demo: bool,
-    /// End after the tour.
+    /// Exit after the demo.
     #[arg(long, requires = "demo")]
     exit: bool,
 }
 
-/// `cybermesh start`
+/// Runs `cybermesh start`.
 pub(super) fn node(arguments: &Start) -> Result<Answer, Failure> {
     let flags = arguments.settings.iter().map(|setting| {
         let pair = setting.split_once('=').map(|(key, value)| (key.to_owned(), value.to_owned()));
-        pair.ok_or_else(|| Failure::usage(format!("{setting} is no setting"), "write it as key=value"))
+        pair.ok_or_else(|| {
+            Failure::usage(format!("--set {setting} has no value"), "write --set section.key=value")
+        })
     });
     let flags = flags.collect::<Result<Vec<_>, _>>()?;
     let with_parent = arguments.with_parent;
@@ -79,17 +82,17 @@ pub(super) fn node(arguments: &Start) -> Result<Answer, Failure> {
         let running = start(arguments.home.folder()?, &flags, arguments.embedded_broker).await?;
         Ok::<_, Failure>(running.until(shutdown_signal(with_parent)).await)
     });
-    // Who waits for the end of standard input waits in a thread that cannot be told to end.
+    // The thread that reads standard input cannot be interrupted, so the runtime must not wait for it.
     runtime.shutdown_background();
     match ended? {
-        Ended::Asked => Ok(Answer::new("ended")),
+        Ended::Asked => Ok(Answer::new("stopped")),
         Ended::Halted(why) => Err(SetupError::new(Code::NodeHalted, "the node has halted", why).into()),
     }
 }
 
-/// `cybermesh dev`
+/// Runs `cybermesh dev`.
 pub(super) fn cluster(arguments: &Dev) -> Result<Answer, Failure> {
-    // Removed when this function returns, after the processes have ended.
+    // The temporary folder is removed when this function returns, after the nodes have exited.
     let temporary = match arguments.dir {
         Some(_) => None,
         None => Some(tempfile::tempdir().map_err(|error| Failure::file(&std::env::temp_dir(), &error))?),
@@ -101,17 +104,16 @@ pub(super) fn cluster(arguments: &Dev) -> Result<Answer, Failure> {
     };
     if folder.join("genesis.cbor").exists() {
         let what =
-            format!("{} already holds a cluster, and `dev` always begins a new chain", folder.display());
-        let remedy =
-            "name a new folder; `cybermesh init` makes a cluster that can be stopped and started again";
+            format!("{} already contains a cluster, and `dev` always begins a new chain", folder.display());
+        let remedy = "choose a new folder, or use `cybermesh init` for a cluster that can be restarted";
         return Err(Failure::usage(what, remedy));
     }
-    // Its nodes end before it does.
+    // The broker must outlive the nodes.
     let broker = broker(arguments)?;
     runtime()?.block_on(async {
         let Dev { nodes, port, signatures, .. } = *arguments;
         let mut cluster = LocalCluster::detectors(&folder, nodes, port, signatures, broker.as_ref())?;
-        // Whenever that comes, the processes end and a temporary folder goes.
+        // A signal at any point stops the nodes and removes the temporary folder.
         tokio::select! {
             shown = show(&mut cluster, arguments) => shown,
             () = shutdown_signal(false) => Ok(()),
@@ -120,30 +122,28 @@ pub(super) fn cluster(arguments: &Dev) -> Result<Answer, Failure> {
     Ok(Answer::empty())
 }
 
-/// The broker of a cluster that is to have one.
+/// Starts the embedded broker, unless the cluster has no bus.
 fn broker(arguments: &Dev) -> Result<Option<EmbeddedBroker>, Failure> {
     if arguments.bus == BusArg::None {
-        let refused = || Failure::usage("the tour goes by the bus", "leave --bus away");
+        let refused = || Failure::usage("the demo needs the Kafka bus", "remove --bus none");
         return if arguments.demo { Err(refused()) } else { Ok(None) };
     }
     let started = EmbeddedBroker::start();
-    let refused =
-        |error: KafkaError| SetupError::new(Code::ConfigHome, "no broker starts", error.to_string());
+    let refused = |error: KafkaError| {
+        SetupError::new(Code::ConfigHome, "cannot start the embedded broker", error.to_string())
+    };
     Ok(Some(started.map_err(refused)?))
 }
 
-/// Starts the cluster, shows it, and keeps it running, unless it was to end after the tour.
+/// Starts the cluster, prints its addresses, runs the demo if requested, and supervises the nodes unless
+/// `--exit` is set.
 async fn show(cluster: &mut LocalCluster, arguments: &Dev) -> Result<(), SetupError> {
     let begin = Instant::now();
     cluster.start_all()?;
     ready(cluster).await?;
-    println!(
-        "{} validators agree, {} ms after their start",
-        cluster.nodes.len(),
-        begin.elapsed().as_millis()
-    );
+    println!("{} validators are ready after {} ms", cluster.nodes.len(), begin.elapsed().as_millis());
     println!("  genesis  {}\n  folder   {}\n", cluster.chain, cluster.folder.display());
-    println!("  {:<8} {:>8}  {:<15}  {:<22}  metrics", "node", "process", "API (gRPC)", "and over HTTP");
+    println!("  {:<8} {:>8}  {:<15}  {:<22}  metrics", "node", "process", "API (gRPC)", "API (HTTP)");
     for node in &cluster.nodes {
         let pid = node.pid().map(|pid| pid.to_string()).unwrap_or_default();
         println!(
@@ -152,7 +152,7 @@ async fn show(cluster: &mut LocalCluster, arguments: &Dev) -> Result<(), SetupEr
         );
     }
     if let Some(broker) = cluster.broker() {
-        println!("\n  Kafka    {broker}, the client's own test broker: it forgets everything when this ends");
+        println!("\n  Kafka    {broker}, an embedded test broker that loses all records on exit");
         println!(
             "           for kcat and other librdkafka clients; Java and Go clients need `make up-local`"
         );
@@ -161,18 +161,16 @@ async fn show(cluster: &mut LocalCluster, arguments: &Dev) -> Result<(), SetupEr
         demo(cluster).await?;
     }
     if arguments.exit {
-        println!(
-            "\nNext: `cybermesh dev` runs such a cluster until Ctrl-C, to be asked by the commands above."
-        );
+        println!("\nNext: run `cybermesh dev`, and try the commands above on your own cluster.");
         return Ok(());
     }
     print_suggestions(cluster);
     supervise(cluster).await
 }
 
-/// What to try on the running cluster.
+/// Prints commands to try on the running cluster.
 fn print_suggestions(cluster: &LocalCluster) {
-    println!("\nThe cluster goes on until Ctrl-C. In another shell:");
+    println!("\nThe cluster runs until Ctrl-C. Try this in another shell:");
     let home = std::path::absolute(&cluster.folder).unwrap_or_else(|_| cluster.folder.clone());
     println!("  export CYBERMESH_HOME={}", home.display());
     // `make demo` does not install the program.
@@ -182,24 +180,24 @@ fn print_suggestions(cluster: &LocalCluster) {
         println!("  export PATH=\"{}:$PATH\"", folder.display());
     }
     for (command, does) in [
-        ("status", "where each node stands"),
+        ("status", "show the state of each node"),
         ("rule deny 198.51.100.7 --reason test", "block an address for an hour"),
-        ("rule explain 198.51.100.7", "why it is blocked, with the proof"),
-        ("rule lift 198.51.100.7 --reason test", "end that rule"),
-        ("event sign --help", "an event that this cluster accepts"),
-        ("bench --highest", "how many events a second it takes"),
+        ("rule explain 198.51.100.7", "show why the address is blocked"),
+        ("rule lift 198.51.100.7 --reason test", "remove that rule"),
+        ("event sign --help", "show an example event"),
+        ("bench --highest", "measure the throughput"),
     ] {
         println!("  cybermesh {command:<38} {does}");
     }
     if let Some(node) = cluster.nodes.first() {
         let url = format!("http://{}/v1/records/stream?topic=control.policy.v1", node.plan.http);
-        println!("  curl -N '{url}'   rules as they come");
+        println!("  curl -N '{url}'   stream rule changes");
     }
     let Some(broker) = cluster.broker() else { return };
-    println!("  kcat -b {broker} -P -t ai.anomalies.v1 event.bin   hand in what `cybermesh event sign` made");
+    println!("  kcat -b {broker} -P -t ai.anomalies.v1 event.bin   send a signed event through Kafka");
 }
 
-/// Waits until every node takes part and something is certified.
+/// Waits until every node is ready and has a certified block.
 async fn ready(cluster: &mut LocalCluster) -> Result<(), SetupError> {
     let begin = Instant::now();
     let mut ticker = interval(POLL_INTERVAL);
@@ -210,19 +208,19 @@ async fn ready(cluster: &mut LocalCluster) -> Result<(), SetupError> {
             return Ok(());
         }
         if begin.elapsed() > READY_TIMEOUT {
-            let note = format!("after {} s; see node.log in each home", READY_TIMEOUT.as_secs());
-            return Err(SetupError::new(Code::NodeNotReady, "the cluster does not get ready", note));
+            let note = format!("timed out after {} s; see node.log in each home", READY_TIMEOUT.as_secs());
+            return Err(SetupError::new(Code::NodeNotReady, "the cluster did not become ready", note));
         }
     }
 }
 
-/// Starts whoever dies, for ever.
+/// Restarts every node that exits. Returns only on an error.
 async fn supervise(cluster: &mut LocalCluster) -> Result<(), SetupError> {
     let mut ticker = interval(POLL_INTERVAL);
     loop {
         ticker.tick().await;
         if let Some((index, status)) = cluster.take_exited() {
-            println!("node {} ended ({status}) and is started again", index + 1);
+            println!("node {} exited ({status}); restarting it", index + 1);
             cluster.start(index)?;
         }
     }
@@ -234,10 +232,10 @@ fn check_alive(cluster: &mut LocalCluster) -> Result<(), SetupError> {
     let log_file = log_file.and_then(|file| std::fs::read_to_string(file).ok()).unwrap_or_default();
     let last = log_file.lines().rev().take(4).collect::<Vec<_>>();
     let last = last.into_iter().rev().collect::<Vec<_>>().join("\n");
-    Err(SetupError::new(Code::NodeHalted, format!("node {} ended ({status})", index + 1), last))
+    Err(SetupError::new(Code::NodeHalted, format!("node {} exited ({status})", index + 1), last))
 }
 
-/// Ctrl-C, a polite signal, or the end of standard input where that belongs to a parent.
+/// Waits for Ctrl-C, SIGTERM or, if `with_parent` is set, the end of standard input.
 pub(super) async fn shutdown_signal(with_parent: bool) {
     let mut sigterm = signal(SignalKind::terminate()).ok();
     let sigterm = async {
@@ -251,7 +249,7 @@ pub(super) async fn shutdown_signal(with_parent: bool) {
             return std::future::pending().await;
         }
         let ended = tokio::task::spawn_blocking(|| {
-            // Any byte or error is an end, too: nobody writes here.
+            // The parent never writes, so a byte or an error also counts as the end.
             std::io::stdin().read(&mut [0]).unwrap_or_default()
         });
         ended.await.map(drop).unwrap_or_default();
@@ -265,5 +263,5 @@ pub(super) async fn shutdown_signal(with_parent: bool) {
 
 pub(super) fn runtime() -> Result<tokio::runtime::Runtime, Failure> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
-    runtime.map_err(|error| Failure::file(std::path::Path::new("threads of this process"), &error))
+    runtime.map_err(|error| Failure::file(std::path::Path::new("cannot start the async runtime"), &error))
 }

@@ -1,4 +1,4 @@
-//! `cybermesh state get`: one row of the state, proven before it is printed.
+//! `cybermesh state get`: verifies and prints one row of the state.
 
 use clap::{Args, Subcommand};
 use cybermesh_executor::parameters::Parameters;
@@ -25,15 +25,15 @@ pub(super) enum Command {
 
 #[derive(Args)]
 pub(super) struct Get {
-    /// What sort of row.
+    /// Kind of the row, such as `ip` or `key`.
     kind: String,
-    /// Which one.
+    /// Value that identifies the row, such as an address or a KID.
     #[arg(default_value = "")]
     value: String,
-    /// After this height instead of the newest one.
+    /// Read the state at this height; 0 means the newest certified height.
     #[arg(long, default_value_t = 0)]
     at_height: u64,
-    /// Print key, value and proof as they are.
+    /// Print the key, value and proof in hex.
     #[arg(long)]
     raw: bool,
     #[command(flatten)]
@@ -43,7 +43,7 @@ pub(super) struct Get {
 pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
     let Command::Get(get) = command;
     let unknown = || {
-        let what = format!("no row is named {} {}", get.kind, get.value);
+        let what = format!("invalid row name: {} {}", get.kind, get.value);
         Failure::usage(what, "see `cybermesh state get --help`")
     };
     let wanted = RowName::parse(&get.kind, &get.value).ok_or_else(unknown)?;
@@ -73,7 +73,7 @@ pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
             .field("proven", proven));
     }
     let Some(value) = &proven_row.proof.value else {
-        return Ok(Answer::new(format!("the state holds nothing about {}", name.trim_end()))
+        return Ok(Answer::new(format!("the state has no row for {}", name.trim_end()))
             .field("proven", proven)
             .with_exit(Exit::NotFound));
     };
@@ -103,7 +103,7 @@ fn show(row: &RowName, answer: Answer, value: &[u8], now_ms: u64) -> Result<Answ
                 vec![index.to_string(), one.name.as_str().to_owned(), one.ed25519.to_string()]
             };
             let rows = epoch.set.iter().enumerate().map(line).collect();
-            answer.field_as("grows from height", epoch.root.to_string(), epoch.root.get()).table(
+            answer.field_as("starts after height", epoch.root.to_string(), epoch.root.get()).table(
                 "validators",
                 &["index", "name", "key (Ed25519)"],
                 rows,
@@ -133,14 +133,14 @@ fn record(answer: Answer, record: &ScoreRow, now_ms: u64) -> Answer {
         ]
     };
     let findings = record.contributions.iter().map(line).collect();
-    answer.table("findings", &["event", "weight when new", "age", "producer", "verdict"], findings)
+    answer.table("findings", &["event", "initial weight", "age", "producer", "verdict"], findings)
 }
 
 fn key(answer: Answer, row: &KeyRow) -> Answer {
     let answer = answer
         .field("role", format!("{:?}", row.role).to_lowercase())
         .field("tenant", row.tenant.as_str())
-        .field("held by", row.subject.as_str())
+        .field("owner", row.subject.as_str())
         .field("ended", row.end.map_or_else(|| "no".into(), |end| format!("at height {end}")));
     let line = |terms: &cybermesh_executor::rows::Terms| {
         let types: Vec<_> = terms.types.iter().map(|one| one.as_str()).collect();

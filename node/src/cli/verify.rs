@@ -1,4 +1,5 @@
-//! `cybermesh verify`: check proofs offline. No network, no clock; one genesis hash is the only trust.
+//! `cybermesh verify`: verifies proofs offline. Verification needs no network or clock, and trusts only the
+//! genesis hash.
 
 use std::path::PathBuf;
 
@@ -18,15 +19,15 @@ use crate::time::utc_from_ms;
 
 #[derive(Subcommand)]
 pub(super) enum Command {
-    /// Check a receipt (.cmr).
+    /// Verify a receipt (.cmr).
     ///
-    /// Exit code 0 only if it is verified. A receipt that rests on the keys of a past epoch answers with exit code 6,
-    /// unless --accept-retired-keys is given.
+    /// The exit code is 0 only for a verified receipt. A receipt that is certified by the keys of a past
+    /// epoch gives exit code 6, unless --accept-retired-keys is set.
     Receipt(Receipt),
-    /// Check saved records of `control.*`: each proven, none missing, altered, out of order or repeated.
+    /// Verify that saved `control.*` records are authentic, complete, in order and not repeated.
     ///
-    /// Save each topic with `kcat -C -e -q -b BROKER -t TOPIC -f '%t %p %o %S\n%s\n'`, commits last.
-    /// What does not hold is named with its code, and the exit code is 6.
+    /// Save each topic with `kcat -C -e -q -b BROKER -t TOPIC -f '%t %p %o %S\n%s\n'`, the commits topic
+    /// last. The command lists each problem with its code, and then exits with code 6.
     Records(Records),
 }
 
@@ -37,13 +38,13 @@ pub(super) struct Receipt {
     /// The genesis hash you trust: 64 hex digits.
     #[arg(long, env = "CYBERMESH_GENESIS")]
     genesis: String,
-    /// Remember the ends of epochs in this file, and refuse what contradicts it.
+    /// Record the epoch changes in this file, and refuse receipts that contradict the file.
     #[arg(long)]
     memory: Option<PathBuf>,
     /// The producer's public keys (.pub), to check its own signatures as well.
     #[arg(long)]
     producer: Option<PathBuf>,
-    /// Take a certificate of a past epoch for good.
+    /// Accept a certificate of a past epoch.
     #[arg(long)]
     accept_retired_keys: bool,
 }
@@ -72,8 +73,8 @@ fn check(arguments: &Receipt) -> Result<Answer, Failure> {
     if !was_there || memory.as_ref() != Some(&learned) {
         files::replace(path, &learned.to_bytes())?;
     }
-    let word = if was_there { "kept" } else { "begun" };
-    Ok(answer.field("memory", format!("{word}, {} epochs ended", learned.ends.len())))
+    let word = if was_there { "updated" } else { "created" };
+    Ok(answer.field("memory", format!("{word}; ended epochs: {}", learned.ends.len())))
 }
 
 fn remembered(arguments: &Receipt, chain: ChainId) -> Result<Option<EpochMemory>, Failure> {
@@ -102,14 +103,14 @@ fn answer(verdict: &Verdict, accept_retired_keys: bool) -> Answer {
     let producer = match verdict.producer {
         ProducerCheck::NotChecked => "not checked",
         ProducerCheck::OtherKeys => "not checked: the given keys are not its producer's",
-        ProducerCheck::Holds => "holds",
+        ProducerCheck::Holds => "valid",
     };
     super::outcome::with_id(answer, verdict.kind, verdict.item)
         .field("outcome", verdict.outcome.name())
         .field("meaning", verdict.outcome.meaning())
         .field("item", verdict.item.to_string())
         .field_as("height", verdict.height.to_string(), verdict.height.get())
-        .field_as("place", format!("{} in its block", verdict.index), verdict.index.get())
+        .field_as("position", format!("{} in its block", verdict.index), verdict.index.get())
         .field_as("time", utc_from_ms(verdict.time_us.get() / 1000), verdict.time_us.get())
         .field_as("epoch", verdict.epoch.to_string(), verdict.epoch.get())
         .field("proven by", proven)

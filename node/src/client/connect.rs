@@ -1,4 +1,4 @@
-//! Connections to nodes: plain to loopback, by TLS with certificates on both sides to anywhere else.
+//! Opens gRPC channels to nodes: plaintext for loopback, or mutual TLS for other hosts.
 
 use std::io;
 use std::sync::Arc;
@@ -21,28 +21,28 @@ use tonic::transport::{Channel, Endpoint};
 use super::ClientError;
 use crate::api::{TlsSettings, tls};
 
-/// 5 s to a connection.
+/// Timeout for opening a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// 45 s for a call: one that waits for an outcome takes 30.
+/// Timeout for a call, above the 30 s that a node may wait for an outcome.
 const CALL_TIMEOUT: Duration = Duration::from_secs(45);
-/// 4 MiB in flight on one connection, as the server takes them.
+/// HTTP/2 flow-control window, equal to the server's window.
 const WINDOW_BYTES: u32 = 4 * 1024 * 1024;
 
-/// How connections are made.
+/// The transport settings for new channels.
 #[derive(Clone, Default)]
 pub struct Channels {
     tls: Option<Arc<ClientConfig>>,
 }
 
 impl Channels {
-    /// With certificates, or plain.
+    /// Uses mutual TLS if `tls` is given, and plaintext otherwise.
     pub fn new(tls: Option<&TlsSettings>) -> Result<Self, Refusal> {
         Ok(Self { tls: tls.map(TlsSettings::client).transpose()?.map(Arc::new) })
     }
 }
 
 impl TlsSettings {
-    /// What a client presents, and whom it takes for a node.
+    /// Builds the client's TLS configuration: its certificate and the trusted CA.
     fn client(&self) -> Result<ClientConfig, Refusal> {
         let identity = self.read()?;
         let config = ClientConfig::builder_with_provider(identity.provider)
@@ -60,7 +60,7 @@ impl TlsSettings {
 pub async fn connect(channels: &Channels, node: &str, address: &str) -> Result<Channel, ClientError> {
     let malformed = |cause: String| ClientError::Refused {
         node: node.to_owned(),
-        refusal: Refusal::new(Code::ApiArgument, format!("{address} is no host:port: {cause}")),
+        refusal: Refusal::new(Code::ApiArgument, format!("{address} is not a valid host:port: {cause}")),
     };
     let endpoint =
         Endpoint::from_shared(format!("http://{address}")).map_err(|cause| malformed(cause.to_string()))?;
@@ -81,12 +81,12 @@ pub async fn connect(channels: &Channels, node: &str, address: &str) -> Result<C
     connected.map_err(|error| ClientError::Unreachable { node: node.to_owned(), cause: root_cause(&error) })
 }
 
-/// The innermost cause says most: `Connection refused`, not `transport error`.
+/// Returns the innermost cause, such as `Connection refused` instead of `transport error`.
 fn root_cause(error: &dyn std::error::Error) -> String {
     error.source().map_or_else(|| error.to_string(), root_cause)
 }
 
-/// Makes connections by TLS.
+/// Opens TLS connections for tonic.
 #[derive(Clone)]
 struct TlsChannelConnector {
     tls: TlsConnector,
@@ -109,8 +109,10 @@ impl Service<Uri> for TlsChannelConnector {
             tcp.set_nodelay(true)?;
             let name = ServerName::try_from(host).map_err(io::Error::other)?;
             let mut link = tls.connect(name, tcp).await?;
-            // With TLS 1.3 the node says only now what it thinks of our certificate; otherwise it speaks first in HTTP/2.
-            let refused = |cause| io::Error::other(format!("it does not take our certificate: {cause}"));
+            // In TLS 1.3, the node refuses a client certificate only after the handshake. This read sees
+            // either that refusal or the node's first HTTP/2 frame.
+            let refused =
+                |cause| io::Error::other(format!("the node refused the client certificate: {cause}"));
             link.fill_buf().await.map_err(refused)?;
             Ok(TokioIo::new(link))
         })

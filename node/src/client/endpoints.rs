@@ -18,32 +18,33 @@ pub struct Endpoints {
     pub genesis: ChainId,
     /// The nodes.
     pub nodes: Vec<Endpoint>,
-    /// Host and port of the brokers of their bus.
+    /// Host and port of each Kafka broker.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub brokers: Vec<String>,
-    /// The folder of the certificate that clients show, from this file's own; none where the nodes take no TLS.
+    /// The folder of the client certificate, relative to this file. The value is `None` if the nodes do not
+    /// use TLS.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls: Option<PathBuf>,
 }
 
-/// Where a node is found.
+/// The addresses of one node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Endpoint {
-    /// Its name. A validator has the name that the chain knows it by.
+    /// The node's name. A validator must use its name from the validator set.
     pub name: String,
-    /// Host and port of its API.
+    /// Host and port of the gRPC API.
     pub grpc: String,
-    /// Host and port where it answers over HTTP.
+    /// Host and port of the HTTP API.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub http: Option<String>,
-    /// Host and port of its metrics.
+    /// Host and port for metrics and health checks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub admin: Option<String>,
-    /// Host and port for its peers.
+    /// Host and port for peer links.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub p2p: Option<String>,
-    /// Its process, when it runs on this machine.
+    /// The process id, if the node runs on this machine.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pid: Option<u32>,
 }
@@ -51,15 +52,15 @@ pub struct Endpoint {
 impl Endpoints {
     /// The file's name in a folder.
     pub const FILE: &str = "endpoints.json";
-    /// 1 MiB: thousands of nodes.
+    /// Maximum file size, enough for thousands of nodes.
     pub const BYTES_MAX: usize = 1024 * 1024;
 
-    /// Reads the file's content.
+    /// Parses the content of `endpoints.json`.
     pub fn from_json(bytes: &[u8]) -> Result<Self, Refusal> {
         serde_json::from_slice(bytes).map_err(|error| Refusal::new(Code::ConfigField, error.to_string()))
     }
 
-    /// Writes the file into a folder, in place of the one there: whoever reads it finds the old or the new one.
+    /// Writes `endpoints.json` into `folder` atomically: a reader sees either the old or the new file.
     pub fn write(&self, folder: &Path) -> std::io::Result<()> {
         let temporary = folder.join("endpoints.json.new");
         let text = serde_json::to_string_pretty(self).map_err(std::io::Error::other)?;

@@ -1,4 +1,4 @@
-//! How asking a node can fail: it is not there, it says no, or it says what is not so.
+//! The errors of a request to a node.
 
 use cybermesh_proto::{ItemId, Refusal};
 use thiserror::Error;
@@ -6,47 +6,47 @@ use tonic::Status;
 
 use crate::api::status;
 
-/// Why there is no answer to use.
+/// The reason why a request gave no usable reply.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum ClientError {
     /// The node does not answer.
-    #[error("{node} does not answer: {cause}")]
+    #[error("{node} is unreachable: {cause}")]
     Unreachable {
-        /// Which node.
+        /// The node's name.
         node: String,
-        /// What happened to the call.
+        /// The transport error.
         cause: String,
     },
     /// A node has accepted an item, but no outcome came in time.
     #[error("{node} has accepted {id}, but {cause}; it may still be applied")]
     Undecided {
-        /// Which node.
+        /// The node's name.
         node: String,
-        /// The item.
+        /// The id of the item.
         id: ItemId,
-        /// Why there is no outcome, as far as the node tells.
+        /// The reason for the delay, as far as the node reports it.
         cause: String,
     },
-    /// The node refuses.
-    #[error("{node} refuses: {refusal}")]
+    /// The node refused the request.
+    #[error("{node} refused the request: {refusal}")]
     Refused {
-        /// Which node.
+        /// The node's name.
         node: String,
-        /// Why.
+        /// The code and reason that the node returned.
         refusal: Refusal,
     },
-    /// The answer does not hold: the node, or somebody on the way, does not tell the truth.
-    #[error("{node} answered what does not hold: {refusal}")]
+    /// The reply failed verification: the node is faulty, or the reply was altered in transit.
+    #[error("the reply of {node} failed verification: {refusal}")]
     InvalidReply {
-        /// Which node.
+        /// The node's name.
         node: String,
-        /// What does not hold.
+        /// The check that failed.
         refusal: Refusal,
     },
 }
 
 impl ClientError {
-    /// What a call ended with.
+    /// Converts a gRPC status. A status without a refusal code counts as unreachable.
     pub(crate) fn from_status(node: &str, status: &Status) -> Self {
         let node = node.to_owned();
         match status::to_refusal(status) {

@@ -1,12 +1,14 @@
-//! A client that believes no node.
+//! A verifying gRPC client that trusts no node.
 //!
-//! **Promise**: what [`Client`] gives out as decided was proven from the genesis hash it was made with. What cannot be proven
-//! (a node's own status, that a list is complete) is named so where it is given out.
+//! **Promises**: [`Client`] returns decided data only after verifying it against the genesis hash. The
+//! documentation of each method names the parts that cannot be proven, such as a node's status or the
+//! completeness of a list.
 //!
-//! **Refuses**: answers without proof, of another chain, of a past epoch, or about something else than was asked for
+//! **Refuses**: replies without a proof, from another chain or a past epoch, or to another request
 //! ([`ClientError::InvalidReply`]).
 //!
-//! **What no client can know from one node**: whether there is something newer. Every answer names its height and time.
+//! **Limits**: one node cannot prove that no newer decision exists, so every result includes its height and
+//! time.
 
 mod connect;
 mod endpoints;

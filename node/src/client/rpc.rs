@@ -1,4 +1,4 @@
-//! Asking one node, and proving what it answers.
+//! Sends requests to one node and verifies the replies.
 
 use cybermesh_executor::subject::Subject;
 use cybermesh_proto::agree::{Block, Decision, EpochChange, Item, ItemKind};
@@ -19,45 +19,45 @@ use crate::api::pb::node_client::NodeClient;
 use crate::api::{ANSWER_BYTES_MAX, pb};
 use crate::chain::matching_rules;
 
-/// A node that is asked, and the chain as far as it was proven.
+/// A connection to one node, with the epochs that the client has verified so far.
 pub struct Client {
     name: String,
     node: NodeClient<Channel>,
     followed: Followed,
 }
 
-/// What one key of the state held after one height.
+/// The proven value of one state key at one height.
 pub struct ProvenRow {
-    /// The decision it is proven by.
+    /// The decision whose state root the proof leads to.
     pub decision: Decision,
     /// The proof: key, value, path.
     pub proof: StateProof,
 }
 
-/// A block as it was decided.
+/// A decided block, verified against its decision.
 pub struct ProvenBlock {
-    /// Its decision.
+    /// The block's decision.
     pub decision: Decision,
-    /// Its content, where the node still keeps it.
+    /// The block, if the node still stores it.
     pub block: Option<Block>,
-    /// Some of its items, with what they ended with.
+    /// The requested items, with their outcomes.
     pub items: Vec<TxLeaf>,
 }
 
 /// An item whose outcome is proven.
 pub struct ProvenItem {
-    /// What the receipt says.
+    /// The verified content of the receipt.
     pub verdict: Verdict,
     /// The item as it was received.
     pub item: Item,
-    /// The event that was asked for, if the item is the redrive that gave it its effect.
+    /// The requested event, if `item` is the redrive that applied this event.
     pub redriven: Option<SignedEvent>,
-    /// The receipt's bytes, for whoever asks later.
+    /// The encoded receipt, for later offline verification.
     pub receipt: Vec<u8>,
 }
 
 impl Client {
-    /// Connects to a node and takes its genesis, if it is the one that is trusted.
+    /// Connects to a node, fetches its genesis, and verifies the genesis against `chain`.
     pub async fn connect(channels: &Channels, node: &Endpoint, chain: ChainId) -> Result<Self, ClientError> {
         let channel = connect(channels, &node.name, &node.grpc).await?;
         let mut client = NodeClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
@@ -75,18 +75,18 @@ impl Client {
         &self.name
     }
 
-    /// The chain as far as it was proven.
+    /// Returns the genesis and the epochs verified so far.
     #[must_use]
     pub const fn followed(&self) -> &Followed {
         &self.followed
     }
 
-    /// The calls themselves, for programs that check for themselves.
+    /// Returns the raw gRPC client, which verifies nothing.
     pub const fn raw(&mut self) -> &mut NodeClient<Channel> {
         &mut self.node
     }
 
-    /// What the node says of itself, and its newest certified decision, proven.
+    /// Returns the node's unproven status and its newest certified decision, which is verified.
     pub async fn status(&mut self) -> Result<(pb::StatusReply, Option<Decision>), ClientError> {
         let answer = self.node.status(pb::StatusRequest {}).await;
         let status = self.reply_of(answer)?;
@@ -97,25 +97,26 @@ impl Client {
         Ok((status, newest))
     }
 
-    /// What the node says of its peers.
+    /// Returns the node's unproven report about its peers.
     pub async fn peers(&mut self) -> Result<Vec<pb::Peer>, ClientError> {
         let answer = self.node.peers(pb::PeersRequest {}).await;
         Ok(self.reply_of(answer)?.peers)
     }
 
-    /// What a key of the state held after a height; 0 is the newest certified one.
+    /// Reads a state key at `height`; 0 means the newest certified height.
     pub async fn row(&mut self, key: Vec<u8>, height: u64) -> Result<ProvenRow, ClientError> {
         let answer = self.node.row(pb::RowRequest { key: key.clone(), height }).await;
         let reply = self.reply_of(answer)?;
         let decision = self.prove(reply.decision.as_ref(), height).await?;
         let proof = self.verified(state_proof(&reply.proof, &decision))?;
         if proof.key.as_slice() != key {
-            return Err(self.mismatch("a row of another key"));
+            return Err(self.mismatch("the row has another key than requested"));
         }
         Ok(ProvenRow { decision, proof })
     }
 
-    /// Rows from a key on and below another, and where to go on. Each is proven; that none is missing is not.
+    /// Reads one page of a half-open key range, and returns the start of the next page. Each row is proven,
+    /// but completeness is not.
     pub async fn rows(
         &mut self,
         range: (Vec<u8>, Vec<u8>),
@@ -127,17 +128,18 @@ impl Client {
         let reply = self.reply_of(answer)?;
         let (decision, rows) = self.proven_rows(&reply, height).await?;
         let ascending = rows.is_sorted_by(|a, b| a.key.as_slice() < b.key.as_slice());
-        // A page that goes on at or before its last row would repeat it, and might never end.
+        // A next page that starts at or before the last row would repeat rows, possibly forever.
         let last = rows.last().map_or(range.0.as_slice(), |row| row.key.as_slice());
         let advances = reply.next.is_empty() || reply.next.as_slice() > last;
         if !ascending || !advances || !rows.iter().all(|row| is_inside(row, &range)) {
-            return Err(self.mismatch("rows out of order or of another range"));
+            return Err(self.mismatch("the rows are out of order or outside the requested range"));
         }
         let next = if reply.next.is_empty() { None } else { Some(reply.next) };
         Ok((decision, rows, next))
     }
 
-    /// The rules that bear on a subject, those of the narrowest one first. Each is proven; that none is missing is not.
+    /// Reads the rules that match a subject, most specific subject first. Each rule is proven, but
+    /// completeness is not.
     pub async fn rules(&mut self, subject: &Subject) -> Result<(Decision, Vec<StateProof>), ClientError> {
         let kind = subject.kind.as_str().to_owned();
         let value = subject.value.as_str().to_owned();
@@ -148,21 +150,21 @@ impl Client {
             Some((range, row.key.as_slice().to_vec()))
         };
         let mut rules = Vec::new();
-        // The loop ends: each page has to add a proven row of one and the same height.
+        // The loop terminates, because each page must add a proven row at the same height.
         loop {
             let answer = self.node.rules(request.clone()).await;
             let reply = self.reply_of(answer)?;
             let (decision, rows) = self.proven_rows(&reply, request.height).await?;
             let positions: Option<Vec<_>> = rules.last().into_iter().chain(&rows).map(position).collect();
             if !positions.is_some_and(|positions| positions.is_sorted_by(|one, next| one < next)) {
-                return Err(self.mismatch("a rule twice, or one that does not bear on the subject"));
+                return Err(self.mismatch("a rule is repeated or does not match the subject"));
             }
             rules.extend(rows);
             if reply.next.is_empty() {
                 return Ok((decision, rules));
             }
             if reply.proofs.is_empty() {
-                return Err(self.mismatch("an empty page of rules that is not the last one"));
+                return Err(self.mismatch("a page of rules is empty but is not the last page"));
             }
             request.height = decision.height.get();
             request.from = reply.next;
@@ -179,12 +181,12 @@ impl Client {
             reply.proofs.iter().map(|proof| state_proof(proof, &decision)).collect::<Result<Vec<_>, _>>();
         let rows = self.verified(rows)?;
         if rows.iter().any(|proof| proof.value.is_none()) {
-            return Err(self.mismatch("a row that is none"));
+            return Err(self.mismatch("a listed row has no value"));
         }
         Ok((decision, rows))
     }
 
-    /// A block with some of its items; height 0 is the newest certified one.
+    /// Reads a block and a range of its items; height 0 means the newest certified block.
     pub async fn block(
         &mut self,
         height: u64,
@@ -201,7 +203,8 @@ impl Client {
         Ok(ProvenBlock { decision, block, items })
     }
 
-    /// Leaves of the audit log from an index on, and the path of the last one; none behind its end. A limit of 0 is the node's own.
+    /// Reads audit leaves from `from_index`, with the inclusion path of the last leaf. The list is empty past
+    /// the end of the log. A `limit` of 0 selects the node's limit.
     pub async fn audit_leaves(
         &mut self,
         from_index: u64,
@@ -220,18 +223,18 @@ impl Client {
             None => from_index >= log.size.get(),
         };
         if !included || !leaves.is_sorted_by(|one, next| next.previous == one.hash()) {
-            return Err(self.mismatch("other leaves than the audit log holds"));
+            return Err(self.mismatch("the leaves do not match the audit log"));
         }
         Ok((decision, leaves, path.to_vec()))
     }
 
-    /// The outcome of an item, with its receipt; for a rejected event, that of the redrive that applied it.
-    /// Nothing if the node knows of no certified outcome within so many ms.
+    /// Returns the outcome and receipt of an item. For a redriven event, the outcome belongs to the redrive.
+    /// Returns `None` if the node has no certified outcome within `wait_ms`.
     pub async fn item(&mut self, id: ItemId, wait_ms: u32) -> Result<Option<ProvenItem>, ClientError> {
         self.receipt(pb::ItemRequest { wait_ms, ..receipt_request(id) }, id).await
     }
 
-    /// The same with a receipt that rests on a newer decision, as soon as there is one.
+    /// Works like [`Self::item`], but requests a receipt under a newer decision if such a decision exists.
     pub async fn item_by_newest(&mut self, id: ItemId) -> Result<Option<ProvenItem>, ClientError> {
         self.receipt(pb::ItemRequest { by_newest: true, ..receipt_request(id) }, id).await
     }
@@ -251,12 +254,12 @@ impl Client {
         let item = receipt.leaf.item;
         let redriven = redriven(&item, verdict.outcome).filter(|event| event.id() == id);
         if verdict.item != id && redriven.is_none() {
-            return Err(self.mismatch("a receipt of another item"));
+            return Err(self.mismatch("the receipt belongs to another item"));
         }
         Ok(Some(ProvenItem { verdict, item, redriven, receipt: ended.receipt }))
     }
 
-    /// Hands an item in. That it was admitted is the node's word; its outcome will be proven.
+    /// Submits an item. Admission is not proven; [`Self::item`] proves the outcome.
     pub async fn submit(&mut self, item: &Item) -> Result<ItemId, ClientError> {
         use pb::submit_request::Item as Sent;
         let refused = |refusal| ClientError::Refused { node: "this program".into(), refusal };
@@ -267,18 +270,21 @@ impl Client {
             ItemKind::Governance => Sent::Governance(bytes),
             ItemKind::Redrive => Sent::Redrive(bytes),
             ItemKind::Evidence | ItemKind::Report => {
-                return Err(refused(Refusal::new(Code::ApiArgument, "only validators send these")));
+                return Err(refused(Refusal::new(
+                    Code::ApiArgument,
+                    "only validators submit evidence and reports",
+                )));
             }
         };
         let answer = self.node.submit(pb::SubmitRequest { item: Some(sent) }).await;
         if self.reply_of(answer)?.id == id.0.as_bytes() {
             Ok(id)
         } else {
-            Err(self.mismatch("another item's name"))
+            Err(self.mismatch("the reply has the id of another item"))
         }
     }
 
-    /// Proves the decision of an answer from the genesis on, following the epochs as far as it takes.
+    /// Verifies the decision in a reply, after fetching and verifying any missing epoch changes.
     async fn prove(&mut self, proven: Option<&pb::Proven>, height: u64) -> Result<Decision, ClientError> {
         let (decision, grounds) = self.verified(decode_proven(proven))?;
         let top = match &grounds {
@@ -290,17 +296,18 @@ impl Client {
         }
         let standing = self.followed.prove(&decision, &grounds, &PureRust);
         let standing = self.verified(standing)?;
-        // Between an epoch's last decision and the first one after it there is nothing newer.
+        // The last decision of an epoch stays the newest until the next epoch certifies a block.
         if standing != Standing::Verified && !top.ends_epoch() {
-            return Err(self.mismatch("a certificate of a past epoch"));
+            return Err(self.mismatch("the certificate belongs to a past epoch"));
         }
         if height != 0 && decision.height != Height::new(height) {
-            return Err(self.mismatch("a decision of another height"));
+            return Err(self.mismatch("the decision has another height than requested"));
         }
         Ok(decision)
     }
 
-    /// Follows the epoch change of a proven decision that ends its epoch, so that the committee is the one that decides next.
+    /// Enters the next epoch if the proven `decision` ends its epoch, so that the client knows the new
+    /// committee.
     pub async fn follow_past(&mut self, decision: &Decision) -> Result<(), ClientError> {
         if decision.ends_epoch() && self.followed.epoch() == decision.epoch {
             self.follow().await?;
@@ -313,7 +320,7 @@ impl Client {
         let answer = self.node.epoch_changes(pb::EpochChangesRequest { from_epoch }).await;
         let epoch_changes = self.reply_of(answer)?.epoch_changes;
         if epoch_changes.is_empty() {
-            return Err(self.mismatch("a decision of an epoch to which no epoch change leads"));
+            return Err(self.mismatch("no epoch change leads to the epoch of the decision"));
         }
         for bytes in epoch_changes {
             let epoch_change: EpochChange = self.verified(decode_canonical(&bytes))?;
@@ -338,7 +345,7 @@ impl Client {
     }
 }
 
-/// The event that an applied redrive gave its effect.
+/// Returns the event of an applied redrive.
 fn redriven(item: &Item, outcome: Code) -> Option<SignedEvent> {
     match item {
         Item::Redrive(bytes) if outcome == Code::RedriveApplied => {
@@ -376,12 +383,15 @@ fn block(bytes: &[u8], decision: &Decision) -> Result<Block, Refusal> {
         return Ok(block);
     }
     let found: Digest = block.header.id().0;
-    Err(Refusal::new(Code::ProposalParent, format!("block {found}, decided was {}", decision.block)))
+    Err(Refusal::new(
+        Code::ProposalParent,
+        format!("the reply contains block {found}, but block {} was decided", decision.block),
+    ))
 }
 
-/// A decision, and why it is to be believed; nobody has checked it.
+/// Decodes a decision and its proof without verifying them.
 fn decode_proven(proven: Option<&pb::Proven>) -> Result<(Decision, Grounds), Refusal> {
-    let proven = proven.ok_or_else(|| Refusal::new(Code::WireMalformed, "an answer without a decision"))?;
+    let proven = proven.ok_or_else(|| Refusal::new(Code::WireMalformed, "the reply contains no decision"))?;
     let decision: Decision = decode_canonical(&proven.decision)?;
     let certificate = decode_canonical(&proven.certificate)?;
     if proven.newer.is_empty() {
@@ -395,5 +405,5 @@ fn decode_proven(proven: Option<&pb::Proven>) -> Result<(Decision, Grounds), Ref
 fn decode_path(steps: &[Vec<u8>]) -> Result<Path, Refusal> {
     let steps: Option<Vec<_>> = steps.iter().map(|step| Digest::from_slice(step)).collect();
     let path = steps.and_then(List::new);
-    path.ok_or_else(|| Refusal::new(Code::ProofLength, "a path that is too long, or a step that is no hash"))
+    path.ok_or_else(|| Refusal::new(Code::ProofLength, "the path is too long or contains an invalid hash"))
 }

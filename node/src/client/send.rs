@@ -1,7 +1,7 @@
-//! Sending an item until it has an outcome: the same bytes, at one node after the other.
+//! Submits an item to the nodes in turn, with backoff, until the item has an outcome.
 //!
-//! Sending twice does no harm: an event is applied once for its producer and number, whatever node took it in. Who stops after
-//! an error does not know; who goes on does.
+//! Resending is safe: the chain applies an event once for each producer and sequence number, through any
+//! node. After an error the outcome is unknown, and the caller can send the same bytes again to learn it.
 
 use std::time::Duration;
 
@@ -11,25 +11,25 @@ use tokio::time::Instant;
 
 use super::{Channels, Client, ClientError, Endpoint, ProvenItem};
 
-/// 5 s for one node to have it decided; after that another one gets it too.
+/// Time to wait for an outcome from one node before trying the next node.
 const OUTCOME_WAIT_MS: u32 = 5000;
-/// 50 ms before the second attempt.
+/// Delay before the second attempt.
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
-/// 2 s at most.
+/// Maximum delay between attempts.
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
 
 /// An item that has an outcome.
 pub struct Sent {
-    /// What became of it.
+    /// The proven outcome.
     pub proven: ProvenItem,
-    /// The node that showed it.
+    /// The node that returned the outcome.
     pub node: String,
-    /// How often it was sent.
+    /// The number of attempts.
     pub attempts: u32,
 }
 
-/// Sends an item until its outcome is proven, every node that answers has refused it, or the time is over. An outcome that is
-/// not final is given only when the time is over.
+/// Sends an item until its outcome is proven, every reachable node has refused it, or `within` has elapsed.
+/// An outcome that is not final is returned only at the deadline.
 pub async fn send(
     channels: &Channels,
     nodes: &[Endpoint],
@@ -39,11 +39,11 @@ pub async fn send(
 ) -> Result<Sent, ClientError> {
     let until = Instant::now() + within;
     let mut backoff = Backoff::default();
-    // Attempts in a row that ended with a refusal, and with a refusal or silence.
+    // `refusals` counts consecutive permanent refusals; `failures` also counts unreachable nodes.
     let mut refusals = 0;
     let mut failures = 0;
     let mut best =
-        Err(ClientError::Unreachable { node: "the cluster".into(), cause: "no node is known".into() });
+        Err(ClientError::Unreachable { node: "the cluster".into(), cause: "no node is configured".into() });
     for (attempts, node) in (1..).zip(nodes.iter().cycle()) {
         let attempt = try_node(channels, node, chain, item).await;
         refusals = if is_permanent_refusal(&attempt) { refusals + 1 } else { 0 };
@@ -65,7 +65,7 @@ pub async fn send(
     best
 }
 
-/// How much an attempt tells about the item. A silent node must not hide the answer of another one.
+/// Ranks results by how informative they are. An unreachable node must not hide the reply of another node.
 const fn rank(attempt: &Result<Sent, ClientError>) -> u8 {
     match attempt {
         Err(ClientError::Unreachable { .. }) => 0,
@@ -95,7 +95,7 @@ async fn try_node(
     Err(ClientError::Undecided { node: node.name.clone(), id, cause })
 }
 
-/// Whether a node looked at the item and would not have it, now or later.
+/// Returns whether a node refused the item for a reason that a retry cannot change.
 fn is_permanent_refusal<T>(attempt: &Result<T, ClientError>) -> bool {
     let Err(ClientError::Refused { refusal, .. }) = attempt else {
         return false;
@@ -106,7 +106,7 @@ fn is_permanent_refusal<T>(attempt: &Result<T, ClientError>) -> bool {
         || (code.class() == Class::NotInBlock && !code.name().starts_with("mempool"))
 }
 
-/// The next pause.
+/// Exponential backoff with jitter, so that clients do not all retry at once.
 #[derive(Clone, Copy, Debug)]
 pub struct Backoff(Duration);
 
@@ -117,8 +117,8 @@ impl Default for Backoff {
 }
 
 impl Backoff {
-    /// Waits, and doubles the next pause.
-    #[allow(clippy::disallowed_methods, reason = "this is where attempts wait")]
+    /// Sleeps, and doubles the next delay up to the maximum.
+    #[allow(clippy::disallowed_methods, reason = "backoff between retries needs a sleep")]
     pub async fn wait(&mut self) {
         let pause = self.0;
         self.0 = pause.saturating_mul(2).min(BACKOFF_MAX);
@@ -126,10 +126,10 @@ impl Backoff {
     }
 }
 
-/// Between half and the whole of a pause.
+/// Returns a random delay between `pause / 2` and `pause`.
 fn jittered(pause: Duration) -> Duration {
     let mut random = [0; 1];
-    // Without randomness all wait the whole of it.
+    // If the random source fails, the full delay is used.
     let part = if getrandom::fill(&mut random).is_ok() { u32::from(random[0]) } else { 255 };
     pause / 2 + pause / 510 * part
 }

@@ -1,4 +1,4 @@
-//! The processes of a local cluster.
+//! Creates a local cluster on free ports, and starts and kills its node processes.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -18,33 +18,33 @@ use crate::client::{Channels, Client, Endpoint, Endpoints};
 use crate::home::{Cluster, ClusterPlan, NodePlan, ProducerPlan, make_cluster};
 use crate::produce::SignatureMode;
 
-/// The name of the file with a node's own words, in its home.
+/// The file in a node's home that receives the node's output.
 const LOG_FILE: &str = "node.log";
-/// 2 partitions of each topic: enough to see that there are several.
+/// Partitions per topic. Two partitions are enough to exercise partitioning.
 const PARTITIONS: u32 = 2;
-/// 10 ports for a node, of which four are used.
+/// Each node reserves 10 ports and uses four.
 const PORTS_PER_NODE: u16 = 10;
-/// 400 ports to the next try: clusters of some nodes stay apart.
+/// Distance between candidate port ranges, so that clusters do not overlap.
 const PORT_STEP: u16 = 400;
 
 /// A node of a local cluster.
 pub struct LocalNode {
-    /// Its name and addresses.
+    /// The node's name and addresses.
     pub plan: NodePlan,
-    /// Its home.
+    /// The node's home folder.
     pub home: PathBuf,
-    /// How often it was started.
+    /// The number of times the node was started.
     pub starts: u32,
     child: Option<Child>,
 }
 
-/// A local cluster. Its processes end with it.
+/// A local cluster. Dropping the cluster kills its processes.
 pub struct LocalCluster {
-    /// Where everything is.
+    /// The folder with the homes, the keys and `endpoints.json`.
     pub folder: PathBuf,
     /// The genesis.
     pub genesis: TrustedGenesis,
-    /// Its hash.
+    /// The genesis hash.
     pub chain: ChainId,
     /// The nodes, in the order of the genesis.
     pub nodes: Vec<LocalNode>,
@@ -52,13 +52,14 @@ pub struct LocalCluster {
     pub administrators: Vec<PathBuf>,
     /// Key files of the producers.
     pub producers: Vec<PathBuf>,
-    /// The way to a broker inside this process, if that is their bus.
+    /// The connection settings of the embedded broker, if the cluster uses that broker.
     pub(super) embedded: Option<Connection>,
     program: PathBuf,
 }
 
 impl LocalCluster {
-    /// Makes the homes of a cluster; no process runs yet. `program` is the binary of this crate.
+    /// Creates the homes of a cluster without starting the nodes. `program` is the path of the `cybermesh`
+    /// binary.
     pub fn make(folder: &Path, program: &Path, plan: &ClusterPlan) -> Result<Self, SetupError> {
         let Cluster { genesis, nodes, administrators, producers, client: _ } = make_cluster(folder, plan)?;
         let node = |made: crate::home::MadeNode| LocalNode {
@@ -79,8 +80,8 @@ impl LocalCluster {
         })
     }
 
-    /// Makes a cluster of so many nodes with three detectors that sign like this, on ports that are free from a wish on. This broker, if
-    /// there is one, is its bus.
+    /// Creates the cluster of `cybermesh dev`, with three detectors, on free ports at or above `port`. If
+    /// `broker` is given, the cluster uses it as its bus.
     pub fn detectors(
         folder: &Path,
         nodes: u16,
@@ -89,7 +90,11 @@ impl LocalCluster {
         broker: Option<&EmbeddedBroker>,
     ) -> Result<Self, SetupError> {
         let port = free_ports(port, nodes).ok_or_else(|| {
-            SetupError::new(Code::ConfigField, "no free ports on this machine", "name others by --port")
+            SetupError::new(
+                Code::ConfigField,
+                "no free ports on this machine",
+                "choose another range with --port",
+            )
         })?;
         let mut plan = with_detectors(ClusterPlan::local(nodes, port), signatures.demand());
         if let Some(broker) = broker {
@@ -100,7 +105,11 @@ impl LocalCluster {
         if let Some(broker) = broker {
             let topics = [inbound_topics(&cluster.genesis), outbound_topics(&cluster.genesis)].concat();
             broker.create(&topics).map_err(|error| {
-                SetupError::new(Code::ConfigHome, "the broker makes no topics", error.to_string())
+                SetupError::new(
+                    Code::ConfigHome,
+                    "cannot create topics on the embedded broker",
+                    error.to_string(),
+                )
             })?;
             let bootstrap = broker.address();
             cluster.embedded = Some(Connection { bootstrap, embedded: true, ..Connection::default() });
@@ -108,13 +117,13 @@ impl LocalCluster {
         Ok(cluster)
     }
 
-    /// Where the broker inside this process is.
+    /// Returns the address of the embedded broker.
     #[must_use]
     pub fn broker(&self) -> Option<&str> {
         self.embedded.as_ref().map(|broker| broker.bootstrap.as_str())
     }
 
-    /// Whether every node takes part and something is certified.
+    /// Returns whether every node is ready and has a certified block.
     pub async fn is_ready(&self) -> bool {
         for index in 0..self.nodes.len() {
             let Some(mut client) = self.client(index).await else { return false };
@@ -126,7 +135,7 @@ impl LocalCluster {
         true
     }
 
-    /// Starts a node that does not run, and writes where all are.
+    /// Starts a node unless it is running, and rewrites `endpoints.json`.
     pub fn start(&mut self, index: usize) -> Result<(), SetupError> {
         let Some(node) = self.nodes.get_mut(index) else { return Ok(()) };
         if node.child.is_none() {
@@ -139,12 +148,12 @@ impl LocalCluster {
         self.endpoints().write(&self.folder).map_err(|error| SetupError::file(&self.folder, &error))
     }
 
-    /// Starts every node that does not run.
+    /// Starts every node that is not running.
     pub fn start_all(&mut self) -> Result<(), SetupError> {
         (0..self.nodes.len()).try_for_each(|index| self.start(index))
     }
 
-    /// Kills a node's process, as a loss of power would end it; returns when it is gone.
+    /// Kills a node with SIGKILL and waits for the process to exit.
     pub fn kill(&mut self, index: usize) -> io::Result<()> {
         let Some(mut child) = self.nodes.get_mut(index).and_then(|node| node.child.take()) else {
             return Ok(());
@@ -153,7 +162,7 @@ impl LocalCluster {
         child.wait().map(drop)
     }
 
-    /// Kills all processes at one moment; returns when they are gone.
+    /// Kills all nodes at once and waits for the processes to exit.
     pub fn kill_all(&mut self) -> io::Result<()> {
         for child in self.nodes.iter_mut().filter_map(|node| node.child.as_mut()) {
             child.kill()?;
@@ -161,13 +170,13 @@ impl LocalCluster {
         (0..self.nodes.len()).try_for_each(|index| self.kill(index))
     }
 
-    /// Takes in a home that was made for this chain; its number.
+    /// Adds an existing home of this chain to the cluster, and returns the node's index.
     pub fn join(&mut self, plan: NodePlan, home: PathBuf) -> usize {
         self.nodes.push(LocalNode { plan, home, starts: 0, child: None });
         self.nodes.len() - 1
     }
 
-    /// A node whose process has ended by itself, and how.
+    /// Reaps one node that has exited by itself, and returns its index and exit status.
     pub fn take_exited(&mut self) -> Option<(usize, ExitStatus)> {
         for (index, node) in self.nodes.iter_mut().enumerate() {
             let status = node.child.as_mut().and_then(|child| child.try_wait().ok().flatten());
@@ -179,7 +188,7 @@ impl LocalCluster {
         None
     }
 
-    /// Where the nodes are.
+    /// Returns the addresses of the nodes and the broker.
     #[must_use]
     pub fn endpoints(&self) -> Endpoints {
         let nodes = self.nodes.iter().map(LocalNode::endpoint).collect();
@@ -187,7 +196,7 @@ impl LocalCluster {
         Endpoints { genesis: self.chain, nodes, brokers, tls: None }
     }
 
-    /// A client of one node, if that answers.
+    /// Connects to a node. Returns `None` if the connection fails.
     pub async fn client(&self, index: usize) -> Option<Client> {
         let endpoint = self.nodes.get(index)?.endpoint();
         Client::connect(&Channels::default(), &endpoint, self.chain).await.ok()
@@ -195,13 +204,13 @@ impl LocalCluster {
 }
 
 impl LocalNode {
-    /// Its process, while it runs.
+    /// Returns the process id of a running node.
     #[must_use]
     pub fn pid(&self) -> Option<u32> {
         self.child.as_ref().map(Child::id)
     }
 
-    /// What the node has said, in all its starts.
+    /// Returns the path of the log file, which covers all starts of the node.
     #[must_use]
     pub fn log_file(&self) -> PathBuf {
         self.home.join(LOG_FILE)
@@ -220,7 +229,8 @@ impl LocalNode {
 
     fn spawn(&self, program: &Path, embedded: bool) -> io::Result<Child> {
         let log_file: File = OpenOptions::new().create(true).append(true).open(self.log_file())?;
-        // Its standard input ends with this process, however that ends; the node then ends, too.
+        // The pipe on standard input closes when this process exits for any reason, and the node then exits
+        // too.
         Command::new(program)
             .args(["start", "--with-parent", "--home"])
             .arg(&self.home)
@@ -235,19 +245,21 @@ impl LocalNode {
 impl Drop for LocalCluster {
     fn drop(&mut self) {
         for index in 0..self.nodes.len() {
-            // What is gone already needs no end.
+            // An error means that the process has already exited.
             drop(self.kill(index));
         }
     }
 }
 
-/// The program that runs now.
+/// Returns the path of the running binary.
 pub(crate) fn current_exe() -> Result<PathBuf, SetupError> {
-    std::env::current_exe()
-        .map_err(|error| SetupError::new(Code::ConfigHome, "this program cannot be found", error.to_string()))
+    std::env::current_exe().map_err(|error| {
+        SetupError::new(Code::ConfigHome, "cannot find the path of the running binary", error.to_string())
+    })
 }
 
-/// The plan of the tour's cluster: three detectors of two tenants, none of which can block anybody alone, and what their events owe.
+/// Adds an operator and three detectors of two tenants to `plan`. No detector can block a subject alone.
+/// `demand` sets the required signatures.
 fn with_detectors(plan: ClusterPlan, demand: Demand) -> ClusterPlan {
     let detector = |name: &str, tenant: &str| ProducerPlan {
         demand,
@@ -259,8 +271,8 @@ fn with_detectors(plan: ClusterPlan, demand: Demand) -> ClusterPlan {
     ClusterPlan { producers, operator_tenant: Some("acme".to_owned()), ..plan }
 }
 
-/// The first of enough free ports for so many nodes, from a wish on. Somebody else may take them before the nodes do; their start
-/// then says so.
+/// Returns the first port of a free loopback range for `nodes` nodes, at or above `preferred`. Another
+/// process may bind a port first; the node then fails to start and names the port.
 pub fn free_ports(preferred: u16, nodes: u16) -> Option<u16> {
     let count = nodes.checked_mul(PORTS_PER_NODE)?;
     let tries = (0..20_u16).filter_map(|number| preferred.checked_add(number.checked_mul(PORT_STEP)?));

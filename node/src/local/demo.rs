@@ -1,5 +1,6 @@
-//! The tour: what a cluster does, shown on a real one. Every answer it prints comes from the command that it names, so that whoever
-//! watches can ask the same.
+//! The demo: an attack, a rule, a leader crash and a receipt on a real local cluster.
+//!
+//! The demo runs each command that it prints, so the user can repeat the commands.
 
 use std::path::Path;
 use std::process::Command;
@@ -21,14 +22,14 @@ use crate::client::Client;
 use crate::home::open_keys;
 use crate::produce::{DEMO_STREAM, Producer};
 
-/// Who is attacked from, in the tour: an address that documents may use.
+/// The attacker's address, from a range reserved for documentation.
 const ATTACKER: &str = "203.0.113.66";
-/// 90 s for whatever a step waits for; more is a fault to be seen.
+/// Timeout for each wait. A longer wait indicates a fault.
 const TIMEOUT: Duration = Duration::from_secs(90);
-/// 100 ms between two looks.
+/// Interval between checks of a condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The events that go on meanwhile.
+/// The background task that sends findings during the demo.
 struct Background {
     producers: Vec<Kid>,
     count: Arc<Counters>,
@@ -36,22 +37,22 @@ struct Background {
     task: JoinHandle<Result<Option<ItemId>, SetupError>>,
 }
 
-/// Shows a running cluster at work. The last line it prints is the verdict of a receipt.
+/// Runs the demo on a running cluster. The last step verifies a receipt.
 pub async fn demo(cluster: &mut LocalCluster) -> Result<(), SetupError> {
     step(1, "Three detectors of two tenants report an attacker");
     let background = begin(cluster)?;
     print_line(&format!("findings about {ATTACKER}, signed with Ed25519 and ML-DSA, one every 30 ms"));
-    print_line("written to ai.anomalies.v1; what became of them is read from control.events.v1, proven");
+    print_line("events go to ai.anomalies.v1; their proven outcomes come back on control.events.v1");
     until(cluster, "100 records", async || background.count.published.load(Ordering::Relaxed) >= 100).await?;
     show(cluster, &background.producers, &background.count).await;
 
-    step(2, "What four validators made of it: proven, not believed");
+    step(2, "The validators block the attacker, and the client verifies the proof");
     run(cluster, &["rule", "explain", ATTACKER])?;
 
-    step(3, "The leader is killed (SIGKILL) while events go on");
+    step(3, "The leader is killed (SIGKILL) while events keep arriving");
     kill_leader(cluster, &background).await?;
 
-    step(4, "Nothing lost, nothing twice");
+    step(4, "No event is lost or duplicated");
     let first = background.task.await.map_err(|error| timed_out(&error.to_string()))??;
     show(cluster, &background.producers, &background.count).await;
     let lost = background.count.lost.load(Ordering::Relaxed);
@@ -60,7 +61,7 @@ pub async fn demo(cluster: &mut LocalCluster) -> Result<(), SetupError> {
         return Err(SetupError::new(Code::NodeNotReady, "the cluster lost events", note));
     }
 
-    step(5, "Anyone checks it: no network, no server, one hash");
+    step(5, "A receipt is verified offline, against the genesis hash alone");
     let first = first.map(|id| id.to_string()).unwrap_or_default();
     let receipt = cluster.folder.join("event.cmr").display().to_string();
     run(cluster, &["receipt", &first, "--out", &receipt])?;
@@ -77,13 +78,13 @@ async fn kill_leader(cluster: &mut LocalCluster, background: &Background) -> Res
     let name = cluster.nodes.get(leader).map(|node| node.plan.name.clone()).unwrap_or_default();
     let survivor = cluster.client(usize::from(leader == 0)).await;
     let unreachable =
-        || SetupError::new(Code::NodeNotReady, "a node does not answer", "see node.log in each home");
+        || SetupError::new(Code::NodeNotReady, "a node is unreachable", "see node.log in each home");
     let mut survivor = survivor.ok_or_else(unreachable)?;
     let killed = Instant::now();
     cluster.kill(leader).map_err(|error| SetupError::file(&cluster.folder, &error))?;
     // A count above this one includes an event that was sent after the kill.
     let sent = count.sent.load(Ordering::Relaxed);
-    print_line(&format!("{name} is gone"));
+    print_line(&format!("{name} is down"));
     until(cluster, "new decisions", async || decided(&mut survivor, producers).await > Some(sent)).await?;
     let pause = killed.elapsed().as_millis();
     print_line(&format!("decisions  {pause:>5} ms later the others have decided and certified new events"));
@@ -91,17 +92,17 @@ async fn kill_leader(cluster: &mut LocalCluster, background: &Background) -> Res
     let pause = killed.elapsed().as_millis();
     print_line(&format!("records    {pause:>5} ms later their records are on Kafka"));
     print_line(
-        "one node at a time publishes records; if that one dies, the next takes over after about 10 s",
+        "one node at a time publishes records; if that node fails, the next takes over after about 10 s",
     );
     // The embedded broker keeps 5 MiB of a partition: on a slow machine, more events would overrun that.
     background.end.send_replace(true);
     cluster.start(leader)?;
     wait_for_catch_up(cluster, leader).await?;
-    print_line(&format!("{name} is back, asked the others what it had signed, and has caught up"));
+    print_line(&format!("{name} has restarted, recovered its signing state from its peers, and caught up"));
     Ok(())
 }
 
-/// How many events of the demo a node proves to be decided. Kafka's records play no part in this.
+/// Counts the decided events of the demo from a node's proven state, independently of Kafka.
 async fn decided(client: &mut Client, producers: &[Kid]) -> Option<u64> {
     let mut sum = 0;
     for producer in producers {
@@ -114,8 +115,13 @@ async fn decided(client: &mut Client, producers: &[Kid]) -> Option<u64> {
 }
 
 fn begin(cluster: &LocalCluster) -> Result<Background, SetupError> {
-    let no_passphrase =
-        || Err(SetupError::new(Code::ConfigHome, "a key is sealed", "keys of a tour are not"));
+    let no_passphrase = || {
+        Err(SetupError::new(
+            Code::ConfigHome,
+            "a producer key is encrypted",
+            "the demo needs unencrypted keys",
+        ))
+    };
     let tenants = ["acme", "acme", "globex"];
     let producers = cluster
         .producers
@@ -134,7 +140,7 @@ fn begin(cluster: &LocalCluster) -> Result<Background, SetupError> {
     Ok(Background { producers: kids, count, end, task })
 }
 
-/// Whoever proposed the newest block.
+/// Returns the index of the validator that proposed the newest block.
 async fn leader(cluster: &LocalCluster) -> Option<usize> {
     for index in 0..cluster.nodes.len() {
         let Some(mut client) = cluster.client(index).await else { continue };
@@ -145,7 +151,7 @@ async fn leader(cluster: &LocalCluster) -> Option<usize> {
     None
 }
 
-/// Waits until a node has come to where another one was.
+/// Waits until node `index` reaches the height that another node has certified now.
 async fn wait_for_catch_up(cluster: &mut LocalCluster, index: usize) -> Result<(), SetupError> {
     let other = if index == 0 { 1 } else { 0 };
     let goal = height(cluster, other).await.unwrap_or_default();
@@ -157,7 +163,7 @@ async fn wait_for_catch_up(cluster: &mut LocalCluster, index: usize) -> Result<(
             return Ok(());
         }
     }
-    Err(timed_out("a node that came back to catch up"))
+    Err(timed_out("the restarted node to catch up"))
 }
 
 async fn height(cluster: &LocalCluster, index: usize) -> Option<u64> {
@@ -165,7 +171,7 @@ async fn height(cluster: &LocalCluster, index: usize) -> Option<u64> {
     Some(status.certified)
 }
 
-/// Waits for something, and for no node to die of itself meanwhile.
+/// Waits for `condition`. Fails on a timeout, or if a node exits.
 async fn until(
     cluster: &mut LocalCluster,
     what: &'static str,
@@ -177,10 +183,10 @@ async fn until(
         ticker.tick().await;
         if let Some((index, status)) = cluster.take_exited() {
             let log_file = cluster.nodes.get(index).map(|node| node.log_file().display().to_string());
-            let note = format!("{status}; its last words are in {}", log_file.unwrap_or_default());
+            let note = format!("{status}; see {}", log_file.unwrap_or_default());
             return Err(SetupError::new(
                 Code::NodeHalted,
-                format!("node {} ended by itself", index + 1),
+                format!("node {} exited unexpectedly", index + 1),
                 note,
             ));
         }
@@ -193,8 +199,8 @@ async fn until(
 
 fn timed_out(what: &str) -> SetupError {
     SetupError {
-        what: format!("waited in vain for {what}"),
-        refusal: Refusal::new(Code::NodeNotReady, format!("for {} s", TIMEOUT.as_secs())),
+        what: format!("timed out waiting for {what}"),
+        refusal: Refusal::new(Code::NodeNotReady, format!("the limit is {} s", TIMEOUT.as_secs())),
     }
 }
 
@@ -207,7 +213,8 @@ fn print_line(what: &str) {
 }
 
 async fn show(cluster: &LocalCluster, producers: &[Kid], count: &Counters) {
-    // Events go on meanwhile. Later stages are read first, so that none seems ahead of an earlier one.
+    // The counters keep changing. Later stages are read first, so that no stage seems ahead of an earlier
+    // stage.
     let published = count.published.load(Ordering::Relaxed);
     let mut most = 0;
     for index in 0..cluster.nodes.len() {
@@ -219,7 +226,7 @@ async fn show(cluster: &LocalCluster, producers: &[Kid], count: &Counters) {
     print_line(&format!("{sent} sent, {most} decided, {published} records on Kafka, {lost} lost"));
 }
 
-/// Runs a command of this program as a person would, and shows both.
+/// Runs a `cybermesh` command as a child process, and prints the command and its output.
 fn run(cluster: &LocalCluster, arguments: &[&str]) -> Result<(), SetupError> {
     let shown: Vec<_> = arguments
         .iter()
@@ -239,7 +246,7 @@ fn run(cluster: &LocalCluster, arguments: &[&str]) -> Result<(), SetupError> {
     }
     Err(SetupError::new(
         Code::NodeNotReady,
-        "a command of the tour failed",
-        format!("it ended with {}", done.status),
+        "a command of the demo failed",
+        format!("the command ended with {}", done.status),
     ))
 }

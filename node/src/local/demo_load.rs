@@ -1,5 +1,5 @@
-//! A stream of findings that goes on whatever happens to the nodes: written to Kafka as any producer would, and followed on
-//! `control.*` until each has its proven outcome.
+//! The demo's producers. Findings go to Kafka regardless of node failures, and their proven outcomes are read
+//! from `control.*`.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,25 +19,25 @@ use crate::SetupError;
 use crate::produce::{DEMO_STREAM, Producer};
 use crate::time::now_ms;
 
-/// Where it is written to.
+/// The topic that receives the findings.
 const TOPIC: &str = "ai.anomalies.v1";
-/// 30 ms between two events.
+/// Interval between two events.
 const SEND_INTERVAL: Duration = Duration::from_millis(30);
-/// 60 s for the last events: several deaths of leaders.
+/// Time to wait for the last outcomes, enough for several leader failures.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What the stream has come to.
+/// The progress of the demo's events.
 #[derive(Default)]
 pub(super) struct Counters {
     pub(super) sent: AtomicU64,
     /// Events whose record on Kafka proves their effect.
     pub(super) published: AtomicU64,
-    /// Without effect in time.
+    /// Events that were not applied in time.
     pub(super) lost: AtomicU64,
 }
 
-/// Sends findings about a subject by these producers in turn until told to end, and waits for the last outcomes. Gives the first
-/// event's identity.
+/// Sends findings about `subject`, rotating through `producers`, until `end` is set. Then waits for the last
+/// outcomes and returns the id of the first event.
 pub(super) fn stream(
     bus: &Connection,
     genesis: &TrustedGenesis,
@@ -47,7 +47,7 @@ pub(super) fn stream(
     end: &watch::Receiver<bool>,
 ) -> Result<Option<ItemId>, SetupError> {
     let broken = |error: &dyn std::fmt::Display| {
-        SetupError::new(Code::NodeNotReady, "the stream of findings broke off", error.to_string())
+        SetupError::new(Code::NodeNotReady, "cannot send the findings of the demo", error.to_string())
     };
     let topics = Topics::new(genesis).ok_or_else(|| broken(&"this chain has no bus"))?;
     let sender = Sender::new(bus).map_err(|error| broken(&error))?;
@@ -58,14 +58,14 @@ pub(super) fn stream(
     let mut stopped_at = None;
     for number in 0_usize.. {
         if end.has_changed().is_err() {
-            // Nobody waits for the outcomes any more.
+            // The demo was cancelled, so the outcomes are no longer needed.
             break;
         }
         if !*end.borrow() {
             let turn = number.checked_rem(producers.len()).unwrap_or_default();
             let Some(producer) = producers.get_mut(turn) else { break };
             let event = producer.sign(finding(subject)).map_err(|error| broken(&error))?;
-            // One key, one partition: a producer's events stay in order.
+            // The record key selects the partition, so a producer's events stay in order.
             let key = Some(producer.keys.bundle().kid().0.as_bytes().to_vec());
             let id = ItemKind::Event.item(event.clone()).and_then(|item| item.identity().ok());
             let record = Record { key, value: Some(event), ..Record::default() };

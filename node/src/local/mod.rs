@@ -1,7 +1,7 @@
-//! A cluster on this machine: real processes of this very program, for `cybermesh dev`, the tour and tests.
+//! A cluster of real `cybermesh` processes on this machine, for `cybermesh dev`, the demo and tests.
 //!
-//! **Promises**: a node is started and killed as it would be anywhere, by its process; nothing outlives who made the cluster; the nodes'
-//! own words are in a file each.
+//! **Promises**: each node is a separate process with its own log file. No node outlives the process that
+//! created the cluster.
 
 mod cluster;
 mod demo;

@@ -1,4 +1,4 @@
-//! Dead letters as Kafka has them. Nothing about them is proven.
+//! Reads and filters dead letters from Kafka. The content of a dead letter is not proven.
 
 use std::collections::BTreeMap;
 
@@ -16,54 +16,55 @@ use crate::api::pb;
 use crate::cli::failure::Failure;
 use crate::cli::nodes::{BrokerArgs, Cluster, block_on};
 
-/// Letters about records that no block took.
+/// The dead-letter topics for records that were refused before they reached a block.
 pub(super) const INBOUND_DLQ_TOPICS: [&str; 3] =
     ["ai.anomalies.v1.dlq", "ai.evidence.v1.dlq", "ai.policy.v1.dlq"];
-/// Events that a block rejected.
+/// The dead-letter topic for events that a block rejected.
 const REJECTED_TOPIC: &str = "control.dlq.v1";
-/// 32 questions to a node are under way at once.
+/// Maximum number of concurrent requests to a node.
 const REQUESTS_MAX: usize = 32;
 
 /// A dead letter.
 pub(in crate::cli) struct DlqEntry {
-    /// Its partition.
+    /// The partition that contains the dead letter.
     pub(in crate::cli) topic_partition: TopicPartition,
-    /// Its offset.
+    /// The offset within that partition.
     pub(in crate::cli) offset: u64,
-    /// When it was written.
+    /// The time of the refusal, in Unix milliseconds.
     pub(in crate::cli) time_ms: u64,
-    /// What it ended with.
+    /// The name of the error code.
     pub(in crate::cli) code: String,
-    /// Why, for people.
+    /// The human-readable reason.
     pub(in crate::cli) note: String,
-    /// The event inside, if one can be read.
+    /// The event, if the original bytes decode.
     pub(in crate::cli) event: Option<SignedEvent>,
-    /// What it is about.
+    /// The refused record or rejected event.
     pub(in crate::cli) source: Source,
 }
 
-/// What a letter is about.
+/// The original input behind a dead letter.
 pub(in crate::cli) enum Source {
-    /// A record that no block took.
+    /// A record that was refused before it reached a block.
     Record {
-        /// Where it stood.
+        /// The partition that the record came from.
         origin: TopicPartition,
-        /// As it was, or its beginning.
+        /// The original record, possibly truncated.
         record: Record,
-        /// The length of the whole, where only its beginning is kept.
+        /// The original length in bytes, if the record is truncated.
         full_length: Option<u64>,
     },
-    /// An event that a block rejected, as it was received.
+    /// The original bytes of an event that a block rejected.
     Rejected(Vec<u8>),
 }
 
-/// Which letters.
+/// Options that select dead letters.
 #[derive(Args)]
 pub(super) struct Filter {
-    /// Only those of this topic: `ai.anomalies.v1` and its like, or `control.dlq.v1` for what blocks rejected; may be given again.
+    /// Select by topic (repeatable): an inbound topic such as `ai.anomalies.v1`, or `control.dlq.v1` for
+    /// events that a block rejected.
     #[arg(long, value_name = "TOPIC")]
     topic: Vec<String>,
-    /// Only those with this code; may be given again.
+    /// Select by error code (repeatable).
     #[arg(long, value_name = "CODE")]
     code: Vec<String>,
     #[command(flatten)]
@@ -71,7 +72,7 @@ pub(super) struct Filter {
 }
 
 impl Filter {
-    /// Hands out every such letter.
+    /// Calls `take` for every matching dead letter.
     pub(super) fn for_each(&self, cluster: &Cluster, mut take: impl FnMut(DlqEntry)) -> Result<(), Failure> {
         let connection = self.brokers.find(cluster)?;
         let all = INBOUND_DLQ_TOPICS.into_iter().chain([REJECTED_TOPIC]);
@@ -82,8 +83,8 @@ impl Filter {
         let topics: Vec<_> = all.filter(|topic| wanted(topic)).map(str::to_owned).collect();
         if topics.is_empty() {
             return Err(Failure::usage(
-                "no such topic has dead letters",
-                "name ai.anomalies.v1 or control.dlq.v1",
+                "--topic matches no topic with dead letters",
+                "use a topic such as ai.anomalies.v1 or control.dlq.v1",
             ));
         }
         scan(&connection, &topics, |topic_partition, record| {
@@ -98,14 +99,14 @@ impl Filter {
 }
 
 impl DlqEntry {
-    /// Reads a letter; what is none is passed over.
+    /// Parses a record as a dead letter. Returns `None` for any other record.
     pub(super) fn read(topic_partition: &TopicPartition, record: Record) -> Option<Self> {
         let topic_partition = topic_partition.clone();
         let offset = record.offset;
         let time_ms = record.time_ms;
         if topic_partition.topic != REJECTED_TOPIC {
             let dead_letter = parse_dead_letter(record)?;
-            // Whoever writes letters does not choose where they are written again.
+            // A forged dead letter must not redirect a retry to another topic.
             if topic_partition.topic.strip_suffix(".dlq") != Some(dead_letter.topic.as_str()) {
                 return None;
             }
@@ -134,13 +135,13 @@ impl DlqEntry {
         Some(Self { topic_partition, offset, time_ms, code, note, event, source })
     }
 
-    /// How commands call it.
+    /// Returns the name that commands use: `topic/partition@offset`.
     pub(in crate::cli) fn name(&self) -> String {
         format!("{}/{}@{}", self.topic_partition.topic, self.topic_partition.partition, self.offset)
     }
 }
 
-/// The newest letter about the record of an event.
+/// Returns the newest dead letter on the inbound dead-letter topics that contains the event `id`.
 pub(in crate::cli) fn find_by_event(
     connection: &Connection,
     id: ItemId,
@@ -158,7 +159,7 @@ pub(in crate::cli) fn find_by_event(
     Ok(newest)
 }
 
-/// The outcomes that a node names for these events, without proofs.
+/// Asks a node for the outcomes of `events`, without proofs.
 pub(super) fn outcomes(
     cluster: &Cluster,
     events: impl Iterator<Item = ItemId>,

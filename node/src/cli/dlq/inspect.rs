@@ -1,4 +1,4 @@
-//! `cybermesh dlq inspect`: one letter, and what a node proves about its event.
+//! `cybermesh dlq inspect`: shows one dead letter and the proven outcome of its event.
 
 use std::path::PathBuf;
 
@@ -15,9 +15,9 @@ use crate::time::utc_from_ms;
 
 #[derive(Args)]
 pub(in crate::cli) struct Inspect {
-    /// Its name, as `list` has it: topic/partition@offset.
+    /// Name of the dead letter, as `dlq list` prints it: topic/partition@offset.
     dead_letter: String,
-    /// Keep what was refused in this file, as it was.
+    /// Write the original bytes to this file.
     #[arg(long)]
     out: Option<PathBuf>,
     #[command(flatten)]
@@ -30,7 +30,7 @@ pub(super) fn inspect(arguments: &Inspect) -> Result<Answer, Failure> {
     let cluster = arguments.nodes.find()?;
     let entry = read_by_name(&arguments.dead_letter, &arguments.brokers, &cluster)?;
     let answer = describe(
-        Answer::new(format!("dead letter {}, as the broker has it (not proven)", entry.name())),
+        Answer::new(format!("dead letter {}, read from the broker (not proven)", entry.name())),
         &entry,
     );
     let answer = match &entry.event {
@@ -39,7 +39,7 @@ pub(super) fn inspect(arguments: &Inspect) -> Result<Answer, Failure> {
             let fields = event.event();
             let now = block_on(async { Ok(cluster.client().await?.item(id, 0).await?) })?;
             let now = now.map_or_else(
-                || "no block has an outcome of it".to_owned(),
+                || "the event is in no block".to_owned(),
                 |proven| format!("{} at height {}, proven", proven.verdict.outcome, proven.verdict.height),
             );
             answer
@@ -48,9 +48,9 @@ pub(super) fn inspect(arguments: &Inspect) -> Result<Answer, Failure> {
                 .field("type", fields.r#type.clone())
                 .field("subject", format!("{} {}", fields.entity_kind, fields.entity_value))
                 .field("producer", event.producer().to_string())
-                .field("by now", now)
+                .field("current outcome", now)
         }
-        None => answer.field("event", "none that can be read"),
+        None => answer.field("event", "cannot be decoded"),
     };
     let Some(path) = &arguments.out else { return Ok(answer) };
     files::create(
@@ -60,32 +60,32 @@ pub(super) fn inspect(arguments: &Inspect) -> Result<Answer, Failure> {
             Source::Rejected(original) => original,
         },
     )?;
-    Ok(answer.field("kept in", path.display().to_string()))
+    Ok(answer.field("file", path.display().to_string()))
 }
 
-/// What a letter says of itself.
+/// Adds the fields of a dead letter to `answer`.
 pub(in crate::cli) fn describe(answer: Answer, entry: &DlqEntry) -> Answer {
     let code = Code::ALL.iter().copied().find(|code| code.name() == entry.code);
     let answer = answer
         .field("code", entry.code.clone())
-        .field("meaning", code.map_or("a code of a later version", Code::meaning))
+        .field("meaning", code.map_or("this version of cybermesh does not know the code", Code::meaning))
         .field("because", entry.note.clone())
-        .field("do", code.map_or("ask with a newer program", Code::remedy))
+        .field("do", code.map_or("use a newer version of cybermesh", Code::remedy))
         .field_as("time", utc_from_ms(entry.time_ms), entry.time_ms);
     match &entry.source {
         Source::Record { origin, record, full_length } => {
             let answer =
-                answer.field("stood at", format!("{}/{}@{}", origin.topic, origin.partition, record.offset));
+                answer.field("origin", format!("{}/{}@{}", origin.topic, origin.partition, record.offset));
             match full_length {
-                Some(bytes) => answer.field("kept", format!("the beginning of {bytes} bytes")),
+                Some(bytes) => answer.field("truncated", format!("the original had {bytes} bytes")),
                 None => answer,
             }
         }
-        Source::Rejected(_) => answer.field("stood in", "a block, which rejected it"),
+        Source::Rejected(_) => answer.field("origin", "a block that rejected the event"),
     }
 }
 
-/// The letter of a name.
+/// Reads the dead letter named `topic/partition@offset`.
 pub(super) fn read_by_name(name: &str, brokers: &BrokerArgs, cluster: &Cluster) -> Result<DlqEntry, Failure> {
     let parts = name.rsplit_once('@').and_then(|(topic_partition, offset)| {
         let (topic, partition) = topic_partition.rsplit_once('/')?;
@@ -95,7 +95,7 @@ pub(super) fn read_by_name(name: &str, brokers: &BrokerArgs, cluster: &Cluster) 
         ))
     });
     let unknown =
-        || Failure::usage(format!("{name} names no letter"), "`cybermesh dlq list` has their names");
+        || Failure::usage(format!("no dead letter is named {name}"), "copy a name from `cybermesh dlq list`");
     let (topic_partition, offset) = parts.ok_or_else(unknown)?;
     let record = read_at(&brokers.find(cluster)?, &topic_partition, offset)?;
     record.and_then(|record| DlqEntry::read(&topic_partition, record)).ok_or_else(unknown)

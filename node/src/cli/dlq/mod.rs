@@ -1,7 +1,9 @@
-//! `cybermesh dlq`: dead letters, which are records that no block takes and events that a block rejected.
+//! `cybermesh dlq`: lists, inspects, retries and purges dead letters.
 //!
-//! They are read from Kafka as they stand there, and nobody has proven them: [`inspect`] asks a node what is true. A record is tried
-//! again by writing it once more; a rejected event has used its number, and takes an operator's order ([`redrive`]).
+//! A dead letter is a record that was refused before it reached a block, or an event that a block rejected.
+//! The commands read dead letters from Kafka without proof; [`inspect`] asks a node for the proven outcome. A
+//! retry writes a refused record to its topic again. A rejected event has used its sequence number and needs
+//! a signed [`redrive`] instead.
 
 // Numbers come from a broker here, and an overflow would end the process.
 #![deny(clippy::arithmetic_side_effects, clippy::indexing_slicing)]
@@ -21,7 +23,7 @@ pub(super) use inspect::describe;
 
 use super::failure::Failure;
 use super::nodes::{BrokerArgs, NodeArgs, block_on};
-use super::output::Answer;
+use super::output::{Answer, plural};
 use crate::time::{now_ms, utc_from_ms};
 use entry::{Filter, INBOUND_DLQ_TOPICS, outcomes};
 
@@ -29,16 +31,18 @@ use entry::{Filter, INBOUND_DLQ_TOPICS, outcomes};
 pub(super) enum Command {
     /// Count dead letters by topic and code.
     Stats(Stats),
-    /// List dead letters, the newest first, with the outcome that their events have by now.
+    /// List dead letters, newest first, with the current outcome of their events.
     List(List),
-    /// Show one, with what has become of its event since.
+    /// Show one dead letter and the current outcome of its event.
     Inspect(inspect::Inspect),
-    /// Try them again.
+    /// Retry dead letters.
     ///
-    /// A record that no block took is written to its topic once more. An event that a block rejected is tried by an order that a
-    /// service's key signs, with the proof of its rejection. So is an event that came after its place was closed.
+    /// A record that never reached a block is written to its topic again. An event that a block rejected
+    /// needs a redrive: a request that contains the proof of the rejection and is signed with a service key
+    /// (--key). An event that arrived after its stream had skipped its sequence number also needs a redrive.
     Retry(retry::Retry),
-    /// Delete old letters about records that no block took. What blocks rejected stays: it is part of the chain's account.
+    /// Delete old dead letters of the inbound topics. Events that a block rejected stay, because they are
+    /// part of the chain's history.
     Purge(Purge),
 }
 
@@ -52,7 +56,7 @@ pub(super) struct Stats {
 
 #[derive(Args)]
 pub(super) struct List {
-    /// How many.
+    /// Maximum number of dead letters to list.
     #[arg(long, default_value_t = 20)]
     limit: usize,
     #[command(flatten)]
@@ -63,7 +67,7 @@ pub(super) struct List {
 
 #[derive(Args)]
 pub(super) struct Purge {
-    /// Delete what is older: 30m, 12h, 7d.
+    /// Delete dead letters older than this age, such as 30m, 12h or 7d.
     #[arg(long, value_name = "AGE", value_parser = age_ms)]
     older_than: u64,
     #[command(flatten)]
@@ -92,8 +96,8 @@ fn stats(arguments: &Stats) -> Result<Answer, Failure> {
     let rows = counts
         .into_iter()
         .map(|((topic, code), (count, newest))| vec![topic, code, count.to_string(), utc_from_ms(newest)]);
-    let columns = ["topic", "code", "letters", "newest"];
-    Ok(Answer::new(format!("{sum} dead letters")).table("codes", &columns, rows.collect()))
+    let columns = ["topic", "code", "count", "newest"];
+    Ok(Answer::new(plural(sum, "dead letter")).table("codes", &columns, rows.collect()))
 }
 
 fn list(arguments: &List) -> Result<Answer, Failure> {
@@ -107,7 +111,7 @@ fn list(arguments: &List) -> Result<Answer, Failure> {
             newest.pop_first();
         }
     })?;
-    // The letters are listed even while no node answers.
+    // The dead letters are listed even if no node is reachable.
     let outcomes = outcomes(&cluster, newest.values().filter_map(|entry| Some(entry.event.as_ref()?.id())));
     let row = |entry: &DlqEntry| {
         let (id, subject) = entry.event.as_ref().map_or_else(Default::default, |event| {
@@ -122,8 +126,8 @@ fn list(arguments: &List) -> Result<Answer, Failure> {
         vec![utc_from_ms(entry.time_ms), entry.code.clone(), now.to_owned(), subject, entry.name(), id]
     };
     let rows = newest.values().rev().map(row).collect();
-    let columns = ["time", "code", "outcome", "about", "letter", "event"];
-    Ok(Answer::new(format!("{count} dead letters")).table("letters", &columns, rows))
+    let columns = ["time", "code", "outcome", "subject", "name", "event"];
+    Ok(Answer::new(plural(count, "dead letter")).table("dead letters", &columns, rows))
 }
 
 fn purge_old(arguments: &Purge) -> Result<Answer, Failure> {
@@ -131,13 +135,13 @@ fn purge_old(arguments: &Purge) -> Result<Answer, Failure> {
     if is_embedded(&connection)? {
         return Err(Failure::usage(
             "the broker of `cybermesh dev` cannot delete records",
-            "use Apache Kafka for this; the letters of this broker go when `dev` ends",
+            "purging needs Apache Kafka; the embedded broker loses its records when `dev` exits",
         ));
     }
     let before = now_ms().saturating_sub(arguments.older_than);
     let topics = INBOUND_DLQ_TOPICS.map(str::to_owned);
     let count = block_on(async { Ok(purge(&connection, &topics, before).await?) })?;
-    Ok(Answer::new(format!("{count} letters older than {} are deleted", utc_from_ms(before))))
+    Ok(Answer::new(format!("deleted {} older than {}", plural(count, "dead letter"), utc_from_ms(before))))
 }
 
 fn age_ms(text: &str) -> Result<u64, String> {
@@ -146,5 +150,5 @@ fn age_ms(text: &str) -> Result<u64, String> {
         let number: u64 = text.strip_suffix(unit)?.parse().ok()?;
         number.checked_mul(ms)
     });
-    age.ok_or_else(|| "write a number and m, h or d".to_owned())
+    age.ok_or_else(|| "write a number with the unit m, h or d, such as 12h".to_owned())
 }

@@ -1,4 +1,7 @@
-//! The order to try an event again: the proof of its rejection or of its closed place, signed by a service that may speak for its tenant.
+//! Builds a redrive: a request to execute an event again, signed by a service of the event's tenant.
+//!
+//! A redrive contains a proof that a block rejected the event, or that the stream skipped the event's
+//! sequence number (a closed gap).
 
 use cybermesh_executor::redrive::{ATTEMPTS_MAX, was_unused};
 use cybermesh_executor::rows::{KeyRow, Redriven, Space, decode, keys};
@@ -19,26 +22,28 @@ use crate::cli::failure::Failure;
 use crate::cli::nodes::Cluster;
 use crate::client::{Backoff, Client};
 
-/// 24 looks, 20 s at least, for a certified height above that of the rejection: at rest a block comes every 10 s.
+/// Number of polls for a certified height above the rejection. The polls take at least 20 s, and an idle
+/// chain makes a block every 10 s.
 const POLLS_MAX: u32 = 24;
 
-/// An event that only an order can give an effect.
+/// An event that can take effect only through a redrive.
 pub(super) struct Candidate {
     pub(super) event: SignedEvent,
-    /// The code of its letter.
+    /// The error code of the dead letter.
     pub(super) code: String,
-    /// The index of the audit leaf that closed its place unused, if [`find_gaps`] found one.
+    /// The index of the audit leaf that closed the event's gap, if [`find_gaps`] found that leaf.
     pub(super) gap: Option<u64>,
 }
 
 impl Candidate {
-    /// Nodes give the same code for a place that another event has used, and for one that was closed.
+    /// Returns whether a gap proof is still missing. Nodes report the same code for a used and for a skipped
+    /// sequence number.
     fn needs_gap(&self) -> bool {
         self.gap.is_none() && self.code == Code::EventSeqUsed.name()
     }
 }
 
-/// Searches the audit log, once for all candidates, for the leaves that closed their places.
+/// Searches the audit log, in one pass, for the leaves that closed the gaps of the candidates.
 pub(super) async fn find_gaps(client: &mut Client, candidates: &mut [Candidate]) -> Result<(), Failure> {
     let mut index = 0;
     while candidates.iter().any(Candidate::needs_gap) {
@@ -58,13 +63,13 @@ pub(super) async fn find_gaps(client: &mut Client, candidates: &mut [Candidate])
     Ok(())
 }
 
-/// The order about this event; none if one had its effect, or enough were tried.
+/// Builds the signed redrive. Returns `None` if an earlier redrive was applied or no attempts are left.
 pub(super) async fn build(
     client: &mut Client,
     operator: &KeySet,
     candidate: &Candidate,
 ) -> Result<Option<Item>, Failure> {
-    let refused = |refusal| Failure::refused("this event cannot be tried again", refusal);
+    let refused = |refusal| Failure::refused("cannot redrive the event", refusal);
     let event = &candidate.event;
     let stream = event.event().stream;
     let seq = event.event().seq;
@@ -79,7 +84,7 @@ pub(super) async fn build(
         None if candidate.needs_gap() => {
             return Err(refused(Refusal::new(
                 Code::RedriveProof,
-                "its number was used: sign it with a new one",
+                "its sequence number was used: sign the event again with a new seq",
             )));
         }
         None => Proof::Rejection(rejection(client, event).await?),
@@ -96,10 +101,11 @@ pub(super) async fn build(
     let redrive = redrive.encode_to_vec();
     let signatures = signature_list(kid, operator.sign(&redrive_signing_bytes(&redrive))?);
     let item = ItemKind::Redrive.item(SignedRedrive { redrive, signatures }.encode_to_vec());
-    item.map(Some).ok_or_else(|| refused(Refusal::new(Code::WireTooLarge, "more than an item can hold")))
+    item.map(Some).ok_or_else(|| refused(Refusal::new(Code::WireTooLarge, "the item exceeds the size limit")))
 }
 
-/// The code with which the registry denies an event now: its key may have been revoked or amended since the first rejection.
+/// Returns the code with which the registry denies the event now. The key may have been revoked or amended
+/// since the first rejection.
 pub(super) async fn denial(cluster: &Cluster, event: &SignedEvent) -> Result<Option<Code>, Failure> {
     let proven_row = cluster.client().await?.row(keys::by_kid(Space::Keys, &event.producer()), 0).await?;
     let Some(row) = proven_row.proof.value else { return Ok(Some(Code::AuthnDenyUnknownKey)) };
@@ -120,14 +126,13 @@ async fn gap(client: &mut Client, index: u64) -> Result<GapProof, Failure> {
 }
 
 async fn rejection(client: &mut Client, event: &SignedEvent) -> Result<RejectionProof, Failure> {
-    let refused =
-        |note| Failure::refused("this event cannot be tried again", Refusal::new(Code::RedriveProof, note));
+    let refused = |note| Failure::refused("cannot redrive the event", Refusal::new(Code::RedriveProof, note));
     let mut backoff = Backoff::default();
     for _ in 0..POLLS_MAX {
         let proven = client.item_by_newest(event.id()).await?;
-        let proven = proven.ok_or_else(|| refused("no block has rejected it"))?;
+        let proven = proven.ok_or_else(|| refused("no block has rejected the event"))?;
         let receipt: Receipt = decode_canonical(&proven.receipt)
-            .map_err(|refusal| Failure::refused("a receipt that was proven is not understood", refusal))?;
+            .map_err(|refusal| Failure::refused("cannot decode a verified receipt", refusal))?;
         if let Grounds::History(newer) = &receipt.grounds {
             return Ok(RejectionProof {
                 leaf: encode_canonical(&receipt.leaf),
@@ -137,10 +142,10 @@ async fn rejection(client: &mut Client, event: &SignedEvent) -> Result<Rejection
                 history_path: steps(&newer.path),
             });
         }
-        // Nothing newer than the rejection itself is certified yet.
+        // No height above the rejection is certified yet.
         backoff.wait().await;
     }
-    Err(refused("nothing newer than its rejection is certified: is the cluster alive?"))
+    Err(refused("no height above the rejection is certified; check `cybermesh status`"))
 }
 
 fn steps(path: &[Digest]) -> Vec<Vec<u8>> {

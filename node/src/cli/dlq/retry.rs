@@ -1,4 +1,4 @@
-//! `cybermesh dlq retry`: records are written once more, rejected events tried by order.
+//! `cybermesh dlq retry`: writes refused records to their topics again, and redrives rejected events.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -23,26 +23,28 @@ use crate::cli::output::Answer;
 use crate::cli::passphrase::PassphraseFile;
 use crate::client::send;
 
-/// How often a record was tried again.
+/// The Kafka header that counts the retries of a record.
 const ATTEMPT_HEADER: &str = "cybermesh.attempt";
-/// 5 times; then it is given up, as rejected events are.
+/// Maximum number of retries of a record, the same limit as for redrives.
 const ATTEMPTS_MAX: u32 = 5;
-/// 32 orders under way.
+/// Maximum number of concurrent redrives.
 const REDRIVES_MAX: usize = 32;
-/// 60 s for an order to have its outcome, and for the broker to take what is left.
+/// Time to wait for the outcome of a redrive, and for the broker's last acknowledgements.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// 20 ms between two looks for the broker's acknowledgements.
+/// Interval between polls for the broker's acknowledgements.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 #[derive(Args)]
 pub(in crate::cli) struct Retry {
-    /// Names of letters, as `list` has them.
+    /// Names of dead letters, as `dlq list` prints them.
     #[arg(required_unless_present = "all")]
     dead_letters: Vec<String>,
-    /// All that --topic and --code leave; of several letters about the same record, the newest. Records without a readable event are skipped.
+    /// Retry all dead letters that match --topic and --code. Each record is retried once, from its newest
+    /// dead letter. Records without a readable event are skipped.
     #[arg(long, conflicts_with = "letters")]
     all: bool,
-    /// Key file of a service, for events that a block rejected or whose place was closed.
+    /// Service key file that signs redrives. Events need a redrive if a block rejected them or their sequence
+    /// number was skipped.
     #[arg(long)]
     key: Option<PathBuf>,
     #[command(flatten)]
@@ -56,7 +58,7 @@ pub(in crate::cli) struct Retry {
 pub(super) fn retry(arguments: &Retry) -> Result<Answer, Failure> {
     let cluster = arguments.nodes.find()?;
     let filter = &arguments.filter;
-    // Before anything is written.
+    // Open the key first, so that a bad key fails the command before any record is written.
     let keys =
         arguments.key.as_deref().map(|file| open_service_keys(file, &arguments.passphrase)).transpose()?;
     let mut retries = Retries::new(Sender::new(&filter.brokers.find(&cluster)?)?);
@@ -83,23 +85,23 @@ pub(super) fn retry(arguments: &Retry) -> Result<Answer, Failure> {
         _ if rejected.is_empty() => answer,
         Some(keys) => redrive_all(answer, &cluster, &keys, rejected)?,
         None => answer.field(
-            "left",
-            format!("{} rejected or late events: they take --key of a service", rejected.len()),
+            "not retried",
+            format!("{}: the sequence number is already used or skipped; pass --key with a service key to attempt a redrive", rejected.len()),
         ),
     };
     let others = [
-        ("too large", retries.truncated, "only their beginning is kept"),
-        ("skipped", retries.unreadable, "they hold no readable event, and would fail again"),
-        ("given up", retries.exhausted, "tried 5 times"),
+        ("too large", retries.truncated, "the dead letter contains only the start of the record"),
+        ("skipped", retries.unreadable, "the record contains no readable event and would fail again"),
+        ("given up", retries.exhausted, "the record was already retried 5 times"),
     ];
     let others = others.into_iter().filter(|(_, count, _)| *count > 0);
     Ok(others.fold(answer, |answer, (name, count, why)| answer.field(name, format!("{count}: {why}"))))
 }
 
-/// A letter's name, and the event of a record that no block took.
+/// The name of a dead letter and, for a refused record, the id of its event.
 type Newest = (String, Option<ItemId>);
 
-/// The newest letters, one for each record or event.
+/// Returns the newest dead letter for each distinct record or event.
 fn newest(filter: &Filter, cluster: &Cluster) -> Result<Vec<Newest>, Failure> {
     let mut newest: BTreeMap<Digest, (u32, Newest)> = BTreeMap::new();
     filter.for_each(cluster, |entry| {
@@ -118,10 +120,12 @@ fn newest(filter: &Filter, cluster: &Cluster) -> Result<Vec<Newest>, Failure> {
     Ok(newest.into_values().map(|(_, one)| one).collect())
 }
 
-/// Leaves out letters whose event has an outcome by now. That is a node's word: written once more, a record does no harm.
+/// Omits dead letters whose event has an outcome by now. The node's reply needs no proof, because a duplicate
+/// record is harmless.
 fn undecided(cluster: &Cluster, dead_letters: Vec<Newest>) -> Result<BTreeSet<String>, Failure> {
     let outcomes = outcomes(cluster, dead_letters.iter().filter_map(|(_, event)| *event))?;
-    // A late copy that a block passed over has had no effect: its place may be a closed one.
+    // An event that ended with `event.seq_used` had no effect, and its sequence number may be in a closed
+    // gap.
     let is_open = |event: ItemId| outcomes.get(&event).is_none_or(|code| *code == Code::EventSeqUsed);
     Ok(dead_letters
         .into_iter()
@@ -130,7 +134,7 @@ fn undecided(cluster: &Cluster, dead_letters: Vec<Newest>) -> Result<BTreeSet<St
         .collect())
 }
 
-/// How often a record was tried again.
+/// Returns the number of earlier retries of a record.
 fn attempts(record: &Record) -> u32 {
     let value = record
         .headers
@@ -140,19 +144,19 @@ fn attempts(record: &Record) -> u32 {
     value.and_then(|value| std::str::from_utf8(value).ok()?.parse().ok()).unwrap_or(0)
 }
 
-/// Letters on their way.
+/// The progress of one `dlq retry` command.
 struct Retries {
     sender: Sender,
     sent: usize,
     written: usize,
     failed: Option<KafkaError>,
-    /// Events that take an order.
+    /// Events that need a redrive.
     rejected: Vec<Candidate>,
-    /// Letters without an event.
+    /// Number of dead letters without a readable event.
     unreadable: u32,
-    /// Not kept whole.
+    /// Number of truncated records.
     truncated: u32,
-    /// Tried often enough.
+    /// Number of records that have no retries left.
     exhausted: u32,
 }
 
@@ -202,7 +206,7 @@ impl Retries {
         }
     }
 
-    /// Waits until all of them stand, and says how many.
+    /// Waits for the broker's acknowledgements, and returns the number of written records.
     fn written(&mut self) -> Result<usize, Failure> {
         let begun = Instant::now();
         while self.written < self.sent && self.failed.is_none() && begun.elapsed() < TIMEOUT {
@@ -218,11 +222,11 @@ fn open_service_keys(file: &Path, passphrase: &PassphraseFile) -> Result<KeySet,
     if keys.role() == KeyRole::Service {
         return Ok(keys);
     }
-    let what = format!("{} holds {} keys", file.display(), keys.role().as_str());
-    Err(Failure::usage(what, "take those of a service that administrators have registered"))
+    let what = format!("{} contains {} keys", file.display(), keys.role().as_str());
+    Err(Failure::usage(what, "use the key file of a registered service"))
 }
 
-/// Orders each event to be tried again, and counts what came of it.
+/// Redrives each event, and adds a table that counts the outcomes.
 fn redrive_all(
     answer: Answer,
     cluster: &Cluster,
@@ -234,7 +238,7 @@ fn redrive_all(
         let one = async |candidate: Candidate| {
             let item = redrive::build(&mut cluster.client().await?, keys, &candidate).await?;
             let Some(item) = item else {
-                return Ok(("needless", "it was applied already, or tried 5 times".to_owned()));
+                return Ok(("not needed", "the event was already applied, or retried 5 times".to_owned()));
             };
             let sent = send(&cluster.channels, &cluster.nodes, cluster.chain, &item, TIMEOUT).await?;
             let outcome = sent.proven.verdict.outcome;
@@ -249,15 +253,17 @@ fn redrive_all(
     })?;
     let mut counts: BTreeMap<_, u64> = BTreeMap::new();
     for outcome in outcomes {
-        // A letter that cannot be ordered hides no other: any client of the broker may have written it.
-        let count = counts.entry(outcome.unwrap_or_else(|why| ("not ordered", why.to_string()))).or_default();
+        // One failed redrive must not stop the others: any client of the broker can write a dead letter.
+        let count =
+            counts.entry(outcome.unwrap_or_else(|why| ("not redriven", why.to_string()))).or_default();
         *count = count.saturating_add(1);
     }
     let rows = counts.into_iter().map(|((code, why), count)| vec![code.to_owned(), count.to_string(), why]);
-    Ok(answer.table("orders", &["outcome", "events", "because"], rows.collect()))
+    Ok(answer.table("redrives", &["outcome", "events", "because"], rows.collect()))
 }
 
-/// The chain keeps no reason for a rejected redrive. If the key is in order, the first rejection names the likely one.
+/// Explains an outcome. The chain stores no reason for a rejected redrive, so the first rejection serves as
+/// the likely cause.
 fn reason(outcome: Code, candidate: &Candidate) -> String {
     match Code::ALL.iter().find(|code| code.name() == candidate.code) {
         Some(first) if outcome == Code::RedriveRejected && candidate.gap.is_none() => {

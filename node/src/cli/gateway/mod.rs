@@ -1,4 +1,4 @@
-//! `cybermesh gateway`: signs for detectors that cannot, whose records stand on plain topics.
+//! `cybermesh gateway`: turns unsigned Kafka records into signed events, for detectors that cannot sign.
 
 // Numbers come from a broker here, and an overflow would end the process.
 #![deny(clippy::arithmetic_side_effects, clippy::indexing_slicing)]
@@ -21,9 +21,9 @@ use super::output::Answer;
 use super::passphrase::PassphraseFile;
 use crate::time::{now_ms, utc_from_ms};
 
-/// 1 MiB: thousands of rules.
+/// Maximum size of the configuration file, enough for thousands of mapping rules.
 const CONFIG_BYTES_MAX: usize = 1024 * 1024;
-/// 1 MiB: what a broker takes by default.
+/// Maximum record size, equal to the default limit of a broker.
 const RECORD_BYTES_MAX: usize = 1024 * 1024;
 
 #[derive(Args)]
@@ -31,13 +31,13 @@ const RECORD_BYTES_MAX: usize = 1024 * 1024;
 pub(super) struct Gateway {
     #[command(subcommand)]
     command: Option<Command>,
-    /// Which topics become events, and how.
+    /// Configuration file with the source topics and their mappings to events.
     #[arg(long, required = true, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Key file of a producer that is the gateway's alone.
+    /// Producer key file. No other producer may use this key.
     #[arg(long, required = true, value_name = "FILE")]
     key: Option<PathBuf>,
-    /// What is logged: `error`, `warn`, `info` or `debug`.
+    /// Log level: `error`, `warn`, `info` or `debug`.
     #[arg(long, default_value = "info", value_name = "LEVEL")]
     log: String,
     #[command(flatten)]
@@ -50,19 +50,19 @@ pub(super) struct Gateway {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Show the event that a record would become. Nothing is signed or sent.
+    /// Show the event that a record maps to, without signing or sending it.
     Check(Check),
 }
 
 #[derive(Args)]
 struct Check {
-    /// The record's value; `-` is standard input.
+    /// File with the record's value; `-` is standard input.
     #[arg(default_value = "-")]
     record: PathBuf,
-    /// Which topics become events, and how.
+    /// Configuration file with the source topics and their mappings to events.
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
-    /// The topic that it would stand on, where there are several.
+    /// Source topic of the record, required if the configuration has several sources.
     #[arg(long)]
     topic: Option<String>,
 }
@@ -71,13 +71,15 @@ pub(super) fn run(gateway: &Gateway) -> Result<Answer, Failure> {
     match (&gateway.command, &gateway.config, &gateway.key) {
         (Some(Command::Check(arguments)), ..) => check(arguments),
         (None, Some(config), Some(key)) => serve::serve(gateway, settings(config)?, key),
-        (None, ..) => Err(Failure::usage("no --config or no --key", "see `cybermesh gateway --help`")),
+        (None, ..) => {
+            Err(Failure::usage("--config and --key are required", "see `cybermesh gateway --help`"))
+        }
     }
 }
 
 fn settings(file: &Path) -> Result<Settings, Failure> {
     let text = files::read(file, CONFIG_BYTES_MAX)?;
-    let refused = |refusal| Failure::refused(format!("{} is not understood", file.display()), refusal);
+    let refused = |refusal| Failure::refused(format!("{} is invalid", file.display()), refusal);
     Settings::parse(&String::from_utf8_lossy(&text)).map_err(refused)
 }
 
@@ -89,22 +91,29 @@ fn check(arguments: &Check) -> Result<Answer, Failure> {
         (None, _) => None,
     };
     let topics = || settings.sources.iter().map(|one| one.topic.as_str()).collect::<Vec<_>>().join(", ");
-    let source =
-        source.ok_or_else(|| Failure::usage("which topic?", format!("name one by --topic: {}", topics())))?;
+    let source = source.ok_or_else(|| {
+        Failure::usage(
+            "the source topic is ambiguous or unknown",
+            format!("pass --topic with one of: {}", topics()),
+        )
+    })?;
     let value = files::read(&arguments.record, RECORD_BYTES_MAX)?;
     let time_ms = now_ms();
     let dead_letter = |refusal| {
-        Failure::refused(format!("no event: it would go to {}", source.dead_letter_topic()), refusal)
+        Failure::refused(
+            format!("the record maps to no event and would go to {}", source.dead_letter_topic()),
+            refusal,
+        )
     };
     show(source, &Record { value: Some(value), time_ms, ..Record::default() }).map_err(dead_letter)
 }
 
-/// The event of a record, as the first one of nobody's stream.
+/// Maps a record to an event, with a dummy producer and sequence number 1.
 fn show(source: &Source, record: &Record) -> Result<Answer, Refusal> {
     let author = Origin { producer: Kid(Digest::ZERO), mapping: source.mapping.fingerprint() };
     let event = Stream::new(0, author, 1).next_event(record, &source.mapping)?;
     let event = SignedEvent::decode_unsigned(&event)?;
-    Ok(Answer::new(format!("an event for {}", source.to))
+    Ok(Answer::new(format!("the record maps to an event for {}", source.to))
         .field("type", event.r#type)
         .field("subject", format!("{} {}", event.entity_kind, event.entity_value))
         .field_as("severity", event.severity_id.to_string(), event.severity_id)

@@ -1,4 +1,5 @@
-//! A gateway at work: one member of the group after the other, until somebody asks for the end.
+//! Runs the gateway until a shutdown signal arrives. After a failure, the gateway joins its consumer group
+//! again.
 
 use std::path::Path;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, TryRecvError, sync_channel};
@@ -18,27 +19,28 @@ use crate::cli::output::Answer;
 use crate::cli::run::{runtime, shutdown_signal};
 use crate::config::{Levels, Log, LogFormat, Setting as _};
 
-/// 1 s after a failure comes the next try.
+/// Delay between a failure and the next session.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// What every member begins with.
+/// The state that all sessions of the gateway share.
 struct Service {
     settings: Settings,
     connection: Connection,
-    /// Its name among all that write in transactions.
+    /// The Kafka transactional id.
     id: String,
     runtime: Runtime,
 }
 
 pub(super) fn serve(arguments: &Gateway, settings: Settings, key: &Path) -> Result<Answer, Failure> {
-    let no_level = || Failure::usage(format!("{} is no level", arguments.log), "error, warn, info or debug");
+    let no_level =
+        || Failure::usage(format!("invalid log level {}", arguments.log), "use error, warn, info or debug");
     let level = Levels::parse(&arguments.log).ok_or_else(no_level)?;
     let cluster = arguments.nodes.find()?;
     let connection = arguments.brokers.find(&cluster)?;
     let keys = arguments.passphrase.open(key)?;
     if keys.role() != KeyRole::Producer {
-        let what = format!("{} holds {} keys", key.display(), keys.role().as_str());
-        return Err(Failure::usage(what, "take those of a producer that administrators have registered"));
+        let what = format!("{} contains {} keys", key.display(), keys.role().as_str());
+        return Err(Failure::usage(what, "use the key file of a registered producer"));
     }
     let no_number = |error: getrandom::Error| Failure::file(Path::new("random numbers"), &error.into());
     let id = format!("{}-{:016x}", settings.group, getrandom::u64().map_err(no_number)?);
@@ -59,7 +61,7 @@ pub(super) fn serve(arguments: &Gateway, settings: Settings, key: &Path) -> Resu
 
 impl Service {
     fn run(&self, signer: &mut KeySigner, shutdown: &Receiver<()>) -> Result<Answer, Failure> {
-        // A gateway that knows its numbers goes on while the nodes are away.
+        // A gateway that knows its sequence numbers keeps working while the nodes are unreachable.
         let mut checked = false;
         loop {
             checked = checked || signer.check_registration(&self.settings)?;
@@ -69,22 +71,23 @@ impl Service {
                     let remedy = "divide the topics between gateways, each with a key and a group of its own";
                     return Err(Failure::usage(error.to_string(), remedy));
                 }
-                Err(error) => tracing::warn!(event = "gateway_again", %error),
+                Err(error) => tracing::warn!(event = "gateway_retry", %error),
             }
             if shutdown.recv_timeout(RETRY_DELAY) != Err(RecvTimeoutError::Timeout) {
                 break;
             }
         }
-        Ok(Answer::new("ended"))
+        Ok(Answer::new("stopped"))
     }
 
-    /// Goes on until the end is asked for, or something fails.
+    /// Runs one session in the consumer group, until shutdown or an error.
     fn run_session(&self, signer: &mut KeySigner, shutdown: &Receiver<()>) -> Result<(), GatewayError> {
         if is_embedded(&self.connection)? {
-            // It makes topics by itself, and keeps no offset that is sent in a transaction.
+            // The embedded broker creates topics automatically, and does not store offsets that are sent in a
+            // transaction.
             tracing::warn!(
-                event = "gateway_trial",
-                note = "with this broker, each start reads every topic anew"
+                event = "gateway_embedded_broker",
+                note = "with the embedded broker, each start reads every topic from the beginning"
             );
         } else {
             self.create_dlq_topics();
@@ -96,7 +99,8 @@ impl Service {
         Ok(())
     }
 
-    /// Makes the topics of dead letters. Who may not may find them made.
+    /// Creates the dead-letter topics. A failure is only logged, because an operator may have created the
+    /// topics already.
     fn create_dlq_topics(&self) {
         let topic = |source: &Source| {
             let name = source.dead_letter_topic();

@@ -1,4 +1,4 @@
-//! Who signs for the gateway, and asks the chain for it.
+//! Signs the gateway's events, and reads its registration and sequence numbers from the chain.
 
 use cybermesh_executor::rows::{KeyRow, Stream, decode};
 use cybermesh_ingest::gateway::Settings;
@@ -12,14 +12,15 @@ use crate::chain::RowName;
 use crate::cli::failure::Failure;
 use crate::cli::nodes::{Cluster, block_on};
 
-/// The key, and the way to the nodes.
+/// The gateway's key and the cluster to query.
 pub(super) struct KeySigner {
     pub(super) keys: KeySet,
     pub(super) cluster: Cluster,
 }
 
 impl KeySigner {
-    /// Refuses a key, tenant or network with which every event would become a dead letter. False if no node answers.
+    /// Refuses a key, tenant or network with which every event would become a dead letter. Returns `false` if
+    /// no node is reachable.
     pub(super) fn check_registration(&self, settings: &Settings) -> Result<bool, Failure> {
         let kid = self.producer();
         let asked = block_on(async {
@@ -37,7 +38,7 @@ impl KeySigner {
         let row = proven_row.proof.value.and_then(|value| decode::<KeyRow>(&[], value.as_slice()).ok());
         let Some(row) = row.filter(|row| row.at(proven_row.decision.height).is_some()) else {
             let what = format!("the key {kid} is not registered, or was revoked");
-            return Err(Failure::usage(what, "have a key registered: `cybermesh keys register`"));
+            return Err(Failure::usage(what, "register a key with `cybermesh keys register`"));
         };
         let pairs = [
             ("network", &settings.network, network.as_str()),
@@ -48,7 +49,7 @@ impl KeySigner {
                 let what = format!(
                     "--config names the {name} {configured}, but the key is registered for {registered}"
                 );
-                return Err(Failure::usage(what, format!("write {name} = \"{registered}\" there")));
+                return Err(Failure::usage(what, format!("set {name} = \"{registered}\" in that file")));
             }
         }
         Ok(true)

@@ -1,4 +1,4 @@
-//! The changes that can be proposed, as flags, and what each becomes.
+//! The arguments of each governance change, and their conversion to a transaction action.
 
 use std::path::PathBuf;
 
@@ -16,95 +16,97 @@ use cybermesh_proto::wire::encode_canonical;
 use crate::cli::failure::Failure;
 use crate::config::nearest;
 
-/// Something that administrators can change.
+/// A change that administrators can propose.
 pub(in crate::cli) trait Change {
-    /// As the transaction says it.
+    /// Validates the arguments and builds the action of the transaction.
     fn action(&self) -> Result<Action, Failure>;
 }
 
-/// A key that is to be registered.
+/// Arguments to register a key.
 #[derive(Args)]
 pub(in crate::cli) struct RegisterKey {
-    /// Its public file (.pub).
+    /// Public key file (.pub).
     file: PathBuf,
-    /// Tenant that it speaks for.
+    /// Tenant of the key.
     #[arg(long)]
     tenant: String,
-    /// Who holds it, such as det-1.
+    /// Name of the key's owner, such as det-1.
     #[arg(long)]
     subject: String,
     #[command(flatten)]
     terms: KeyTerms,
 }
 
-/// What a key may do.
+/// The permissions of a key.
 #[derive(Args)]
 struct KeyTerms {
-    /// An event type that it may sign: whole, `Entity.*`, or `*`; may be given again. A producer needs at least one.
+    /// Event type that the key may sign (repeatable): a full name, `Entity.*` or `*`. A producer needs at
+    /// least one type.
     #[arg(long = "type", value_name = "TYPE")]
     types: Vec<String>,
-    /// Take its events with the Ed25519 half alone.
+    /// Accept events of this key that have only an Ed25519 signature.
     #[arg(long)]
     ed25519_only: bool,
-    /// How much its findings weigh, in basis points.
+    /// Weight of the key's findings, in basis points.
     #[arg(long, default_value_t = 10_000)]
     standing_bp: u32,
-    /// Its findings alone may lead to a rule, and its requested rules may bind all tenants.
+    /// Let the key's findings create a rule without corroboration, and let its requested rules apply to all
+    /// tenants.
     #[arg(long)]
     alone: bool,
 }
 
-/// A key that is to be replaced.
+/// Arguments to replace a key.
 #[derive(Args)]
 pub(in crate::cli) struct RenewKey {
     /// The old key: its kid, or its public file.
     key: String,
     /// The new key's public file.
     new: PathBuf,
-    /// For how many heights both are accepted.
+    /// Number of blocks during which both keys are valid.
     #[arg(long, default_value_t = 100_000)]
     overlap: u64,
 }
 
-/// A key that is to end.
+/// Arguments to revoke a key.
 #[derive(Args)]
 pub(in crate::cli) struct RevokeKey {
-    /// Its kid, or its public file.
+    /// The key's kid, or its public file.
     key: String,
 }
 
-/// A key whose terms are to change.
+/// Arguments to change the permissions of a key.
 #[derive(Args)]
 pub(in crate::cli) struct AmendKey {
-    /// Its public file, or the kid of a producer.
+    /// The key's public file, or the kid of a producer.
     key: String,
     #[command(flatten)]
     terms: KeyTerms,
 }
 
-/// Validators that come and go.
+/// Arguments to add and remove validators.
 #[derive(Args)]
 pub(in crate::cli) struct ChangeValidators {
-    /// One that joins: its name, and the public file of its keys; may be given again.
+    /// Name and public key file of a validator to add (repeatable).
     #[arg(long, value_name = "NAME=FILE.pub")]
     add: Vec<String>,
-    /// The name of one that leaves; may be given again.
+    /// Name of a validator to remove (repeatable).
     #[arg(long, value_name = "NAME")]
     remove: Vec<String>,
 }
 
-/// New administrators.
+/// Arguments to replace the administrators.
 #[derive(Args)]
 pub(in crate::cli) struct ChangeAdministrators {
-    /// How many of them must agree.
+    /// Number of administrators that must sign a proposal.
     #[arg(long)]
     threshold: u32,
-    /// Public files of all of them, also of those who stay.
+    /// Public key files of the complete new set, including the administrators that stay.
     #[arg(required = true)]
     keys: Vec<PathBuf>,
 }
 
-/// New numbers.
+/// Arguments to change parameters.
 #[derive(Args)]
 pub(in crate::cli) struct ChangeParameters {
     /// Name and value, such as `deny_score=9000`.
@@ -120,7 +122,7 @@ impl Change for RegisterKey {
             KeyRole::Service => Role::Service,
             KeyRole::Agent => Role::Agent,
             KeyRole::Administrator | KeyRole::Validator => {
-                let what = format!("{} holds {} keys", self.file.display(), public.role.as_str());
+                let what = format!("{} contains {} keys", self.file.display(), public.role.as_str());
                 let remedy = "propose change-administrators or change-validators instead";
                 return Err(Failure::usage(what, remedy));
             }
@@ -143,11 +145,11 @@ impl KeyTerms {
     /// Refuses terms that the chain would refuse for a key of this role.
     fn check(&self, role: KeyRole) -> Result<(), Failure> {
         if role == KeyRole::Producer && self.types.is_empty() {
-            let remedy = "name every event type that it may sign, such as --type 'Anomaly.*'";
+            let remedy = "list every event type that the key may sign, such as --type 'Anomaly.*'";
             return Err(Failure::usage("a producer needs at least one --type", remedy));
         }
         if let Some(wrong) = self.types.iter().find(|one| !is_type_pattern(one)) {
-            let remedy = "write a whole type such as Anomaly.Found.v1, or 'Anomaly.*', or '*'";
+            let remedy = "write a full type such as Anomaly.Found.v1, or 'Anomaly.*', or '*'";
             return Err(Failure::usage(format!("--type {wrong} is not an event type"), remedy));
         }
         if role != KeyRole::Producer && self.ed25519_only {
@@ -216,8 +218,8 @@ impl Change for ChangeAdministrators {
             if public.role == KeyRole::Administrator {
                 return Ok(public.bundle()?);
             }
-            let what = format!("{} holds {} keys", file.display(), public.role.as_str());
-            Err(Failure::usage(what, "take those of an administrator"))
+            let what = format!("{} contains {} keys", file.display(), public.role.as_str());
+            Err(Failure::usage(what, "use the key file of an administrator"))
         });
         let mut bundles = bundles.collect::<Result<Vec<_>, Failure>>()?;
         bundles.sort_by_key(KeyBundle::kid);
@@ -230,8 +232,9 @@ impl Change for ChangeParameters {
     fn action(&self) -> Result<Action, Failure> {
         let parameter = |text: &String| {
             let (name, value) = pair(text, "name=number")?;
-            let value =
-                value.parse().map_err(|_| Failure::usage(text.as_str(), "the value is a whole number"))?;
+            let value = value
+                .parse()
+                .map_err(|_| Failure::usage(text.as_str(), "the value must be a non-negative integer"))?;
             check_parameter(name, value)?;
             Ok(Parameter { name: name.to_owned(), value })
         };
@@ -247,7 +250,7 @@ fn check_parameter(name: &str, value: u64) -> Result<(), Failure> {
         let names = Parameters::TABLE.iter().map(|(known, ..)| *known);
         let remedy = match nearest(name, names.clone()) {
             Some(known) => format!("did you mean {known}?"),
-            None => format!("take one of {}", names.collect::<Vec<_>>().join(", ")),
+            None => format!("use one of {}", names.collect::<Vec<_>>().join(", ")),
         };
         return Err(Failure::usage(format!("{name} is not a parameter"), remedy));
     };
@@ -260,7 +263,7 @@ fn check_parameter(name: &str, value: u64) -> Result<(), Failure> {
     ))
 }
 
-/// A key's name, written out or read from its public file.
+/// Parses `text` as a kid, or reads the kid from the public key file at that path.
 fn kid(text: &str) -> Result<Vec<u8>, Failure> {
     let kid = match Digest::from_hex(text) {
         Some(kid) => kid,

@@ -1,4 +1,4 @@
-//! What a proposal says, in words that an administrator can judge.
+//! Describes a proposal for an administrator to review.
 
 use cybermesh_proto::Digest;
 use cybermesh_proto::agree::Validator;
@@ -12,25 +12,25 @@ use cybermesh_proto::wire::decode_canonical;
 
 use crate::cli::output::Answer;
 
-/// The change in one line.
+/// Summarizes the change in one line.
 pub(super) fn headline(proposal: &SignedGovernance) -> String {
     match &proposal.transaction().action {
         Some(Action::RegisterKey(key)) => format!("register the key of {} for {}", key.subject, key.tenant),
         Some(Action::RenewKey(key)) => format!("replace the key {}", hex(&key.kid)),
-        Some(Action::RevokeKey(key)) => format!("end the key {} at once", hex(&key.kid)),
-        Some(Action::AmendKey(key)) => format!("change what the key {} may do", hex(&key.kid)),
+        Some(Action::RevokeKey(key)) => format!("revoke the key {}", hex(&key.kid)),
+        Some(Action::AmendKey(key)) => format!("change the permissions of the key {}", hex(&key.kid)),
         Some(Action::ChangeValidators(change)) => {
-            format!("change the validators: {} join, {} leave", change.add.len(), change.remove.len())
+            format!("change the validators: add {}, remove {}", change.add.len(), change.remove.len())
         }
         Some(Action::ChangeAdministrators(change)) => {
-            format!("replace the administrators: {} of {} agree", change.threshold, change.bundles.len())
+            format!("replace the administrators: {} of {} must sign", change.threshold, change.bundles.len())
         }
         Some(Action::ChangeParameters(change)) => format!("set {}", parameters(change).join(", ")),
         None => "nothing".to_owned(),
     }
 }
 
-/// Everything that it says.
+/// Adds the details of the proposal to `answer`.
 pub(super) fn details(answer: Answer, proposal: &SignedGovernance) -> Answer {
     let transaction = proposal.transaction();
     let answer = match &transaction.action {
@@ -48,7 +48,7 @@ pub(super) fn details(answer: Answer, proposal: &SignedGovernance) -> Answer {
         }
         Some(Action::ChangeParameters(change)) => {
             let parameters = parameters(change);
-            answer.field_as("numbers", parameters.join(", "), parameters)
+            answer.field_as("parameters", parameters.join(", "), parameters)
         }
         Some(Action::RevokeKey(_)) | None => answer,
     };
@@ -84,8 +84,11 @@ fn amend(answer: Answer, key: &AmendKey) -> Answer {
 
 fn terms(answer: Answer, types: &[String], ed25519_only: bool, standing_bp: u32, alone: bool) -> Answer {
     let halves = if ed25519_only { "Ed25519 alone is enough" } else { "all" };
-    let reach =
-        if alone { "alone: its word can lead to a rule for all tenants" } else { "together with others" };
+    let reach = if alone {
+        "alone: this key can create a rule for all tenants"
+    } else {
+        "findings need corroboration"
+    };
     answer
         .field_as("may sign", types.join(", "), types.to_vec())
         .field("signatures", halves)

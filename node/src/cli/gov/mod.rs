@@ -1,7 +1,7 @@
-//! `cybermesh gov`: what k of n administrators change, on paper.
+//! `cybermesh gov`: changes that k of n administrators sign offline.
 //!
-//! A proposal is a file. Each administrator looks at it, signs it on a machine of their own, and hands it on; the order is
-//! free. Once enough have signed, anybody may submit it. Its bytes are those of `SignedGovernance`.
+//! A proposal is a file with an encoded `SignedGovernance`. The administrators review and sign the file on
+//! their own machines, in any order. Any client may submit a proposal that has enough signatures.
 
 mod change;
 mod describe;
@@ -24,7 +24,7 @@ pub(super) enum Command {
     Propose(propose::Propose),
     /// Add an administrator's signature to a proposal.
     Sign(sign::Sign),
-    /// Say what a proposal changes and who has signed it.
+    /// Show the content and the signers of a proposal.
     Show(sign::Show),
     #[command(flatten)]
     Online(submit::Command),

@@ -1,4 +1,4 @@
-//! Writing a proposal: a change and its terms, checked as every node will check them.
+//! `cybermesh gov propose`: writes an unsigned proposal, after the same validation that the nodes apply.
 
 use std::path::PathBuf;
 
@@ -17,22 +17,22 @@ use crate::cli::files;
 use crate::cli::nodes::parse_genesis;
 use crate::cli::output::Answer;
 
-/// What can be changed.
+/// The kinds of governance changes.
 #[derive(Subcommand)]
 pub(in crate::cli) enum Propose {
     /// Register a key. A producer needs at least one --type.
     RegisterKey(Proposed<RegisterKey>),
-    /// Replace a key by another of the same holder, with an overlap.
+    /// Replace a key with a new key of the same owner, with an overlap period.
     RenewKey(Proposed<RenewKey>),
-    /// End a key at once.
+    /// Revoke a key immediately.
     RevokeKey(Proposed<RevokeKey>),
-    /// Change what a key may do; everything that is not given gets its default.
+    /// Change the permissions of a key. Omitted options are reset to their defaults.
     AmendKey(Proposed<AmendKey>),
-    /// Let validators in and out; ends the epoch.
+    /// Add or remove validators. The change ends the current epoch.
     ChangeValidators(Proposed<ChangeValidators>),
     /// Replace all administrators.
     ChangeAdministrators(Proposed<ChangeAdministrators>),
-    /// Change numbers of the effects.
+    /// Change parameters of the chain, such as score thresholds.
     ChangeParameters(Proposed<ChangeParameters>),
 }
 
@@ -45,19 +45,20 @@ pub(in crate::cli) struct Proposed<T: Args> {
     terms: Terms,
 }
 
-/// When a change is valid, where, and why.
+/// The options that every proposal has.
 #[derive(Args)]
 struct Terms {
-    /// Why, for people and for the audit log.
+    /// Reason for the change, shown to the signers and recorded in the audit log.
     #[arg(long)]
     reason: String,
-    /// Last height at which it may be applied: at most 1,000,000 above the present one, which `cybermesh status` shows.
+    /// Last height at which the proposal is valid, at most 1,000,000 above the current height (see `cybermesh
+    /// status`).
     #[arg(long, value_name = "HEIGHT")]
     until: u64,
-    /// The genesis hash of the chain it is meant for.
+    /// Genesis hash of the target chain.
     #[arg(long, env = "CYBERMESH_GENESIS")]
     genesis: String,
-    /// Where the proposal goes; `-` is standard output.
+    /// Output file for the proposal; `-` is standard output.
     #[arg(long)]
     out: PathBuf,
 }
@@ -82,7 +83,7 @@ impl<T: Args + Change> Proposed<T> {
         let chain = parse_genesis(&self.terms.genesis)?.0;
         let mut nonce = vec![0; 16];
         getrandom::fill(&mut nonce).map_err(|error| {
-            Failure::usage(format!("the system gives no randomness: {error}"), "try again")
+            Failure::usage(format!("cannot read random bytes from the system: {error}"), "try again")
         })?;
         let transaction = GovernanceTransaction {
             chain: chain.as_bytes().to_vec(),
@@ -93,7 +94,7 @@ impl<T: Args + Change> Proposed<T> {
         };
         let message = Message { transaction: transaction.encode_to_vec(), signatures: Vec::new() };
         let bytes = message.encode_to_vec();
-        let refused = |refusal| Failure::refused("the proposal breaks a rule and was not written", refusal);
+        let refused = |refusal| Failure::refused("the proposal is invalid and was not written", refusal);
         let proposal = SignedGovernance::decode_proposed(&bytes).map_err(refused)?;
         files::create(&self.terms.out, &bytes)?;
         if self.terms.out == std::path::Path::new("-") {
@@ -101,6 +102,6 @@ impl<T: Args + Change> Proposed<T> {
         }
         let file = self.terms.out.display();
         Ok(describe::details(Answer::new(format!("proposed: {}", describe::headline(&proposal))), &proposal)
-            .field("next", format!("each administrator: cybermesh gov sign {file} --key admin.key")))
+            .field("next", format!("each administrator runs: cybermesh gov sign {file} --key admin.key")))
     }
 }

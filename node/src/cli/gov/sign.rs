@@ -1,4 +1,4 @@
-//! Signing a proposal, and looking at one.
+//! `cybermesh gov sign|show`: signs and shows a proposal file.
 
 use std::path::{Path, PathBuf};
 
@@ -22,7 +22,7 @@ pub(in crate::cli) struct Sign {
     /// The administrator's key file.
     #[arg(long)]
     key: PathBuf,
-    /// Sign only if it is still this one: the id that `gov show` printed.
+    /// Sign only if the proposal has this id, as printed by `gov show`.
     #[arg(long, value_name = "ID")]
     id: Option<String>,
     #[command(flatten)]
@@ -33,7 +33,8 @@ pub(in crate::cli) struct Sign {
 pub(in crate::cli) struct Show {
     /// The proposal; `-` is standard input.
     proposal: PathBuf,
-    /// The chain's genesis file: says whether its administrators signed, and whether they are enough.
+    /// Genesis file of the chain. With this file, the command verifies the signatures and the threshold
+    /// against the genesis administrators.
     #[arg(long, value_name = "FILE")]
     genesis_file: Option<PathBuf>,
 }
@@ -41,17 +42,17 @@ pub(in crate::cli) struct Show {
 pub(super) fn sign(sign: &Sign) -> Result<Answer, Failure> {
     let proposal = read(&sign.proposal)?;
     if sign.id.as_ref().is_some_and(|id| *id != proposal.id().to_string()) {
-        let what = format!("{} is another proposal: {}", sign.proposal.display(), proposal.id());
-        return Err(Failure::usage(what, "look at it again by `cybermesh gov show`"));
+        let what = format!("{} does not match --id: its id is {}", sign.proposal.display(), proposal.id());
+        return Err(Failure::usage(what, "review the proposal again with `cybermesh gov show`"));
     }
     let keys = sign.passphrase.open(&sign.key)?;
     if keys.role() != KeyRole::Administrator {
-        let what = format!("{} holds {} keys", sign.key.display(), keys.role().as_str());
-        return Err(Failure::usage(what, "take those of an administrator"));
+        let what = format!("{} contains {} keys", sign.key.display(), keys.role().as_str());
+        return Err(Failure::usage(what, "use the key file of an administrator"));
     }
     let kid = keys.bundle().kid();
     let signed = proposal.signed_by(kid, keys.sign(&proposal.signing_bytes())?);
-    let refused = |refusal| Failure::refused("the signature does not fit the proposal", refusal);
+    let refused = |refusal| Failure::refused("cannot add the signature to the proposal", refusal);
     let proposal = SignedGovernance::decode(&signed).map_err(refused)?;
     files::replace(&sign.proposal, &signed)?;
     let answer = Answer::new(format!("signed: {}", describe::headline(&proposal)));
@@ -66,13 +67,15 @@ pub(super) fn show(show: &Show) -> Result<Answer, Failure> {
         let answer = Answer::new(format!("not verified: {}", describe::headline(&proposal)));
         return Ok(signers(describe::details(answer, &proposal), &proposal));
     };
-    let other =
-        |refusal| Failure::refused(format!("{} is not of the proposal's chain", file.display()), refusal);
+    let other = |refusal| {
+        Failure::refused(format!("{} is not the genesis of the proposal's chain", file.display()), refusal)
+    };
     let chain = ChainId(Digest::from_slice(&proposal.transaction().chain).unwrap_or(Digest::ZERO));
     let genesis =
         TrustedGenesis::open(&files::read(file, GENESIS_BYTES_MAX)?, chain, &Fast).map_err(other)?;
     let registered = &genesis.genesis().administrators;
-    // Each of them alone, so that a signature that does not hold is found before enough have signed.
+    // Lower the threshold to the number of signers, so that an invalid signature is found before the proposal
+    // is complete.
     let enough = usize::from(registered.threshold);
     let threshold = proposal.signers().len().min(enough);
     let administrators = Administrators { threshold, keys: &registered.keys };
@@ -81,13 +84,13 @@ pub(super) fn show(show: &Show) -> Result<Answer, Failure> {
     let word = if threshold < enough { "not enough signatures yet" } else { "agreed" };
     let answer = Answer::new(format!("{word}: {}", describe::headline(&proposal)));
     let needed =
-        format!("{} of {enough} needed, by the administrators of the genesis", proposal.signers().len());
+        format!("{} of {enough} required signatures of the genesis administrators", proposal.signers().len());
     Ok(signers(describe::details(answer, &proposal), &proposal).field("agreement", needed))
 }
 
 fn signers(answer: Answer, proposal: &SignedGovernance) -> Answer {
     let kids: Vec<_> = proposal.signers().iter().map(ToString::to_string).collect();
-    let text = if kids.is_empty() { "nobody yet".to_owned() } else { kids.join(", ") };
+    let text = if kids.is_empty() { "no administrator yet".to_owned() } else { kids.join(", ") };
     answer.field_as("signed by", text, kids)
 }
 
@@ -95,6 +98,6 @@ fn read(file: &Path) -> Result<SignedGovernance, Failure> {
     let bytes = files::read(file, GOVERNANCE_BYTES_MAX)?;
     SignedGovernance::decode_proposed(&bytes).map_err(|refusal| {
         debug_assert_ne!(refusal.code, Code::GovernanceQuorum);
-        Failure::refused(format!("not understood: {}", file.display()), refusal)
+        Failure::refused(format!("cannot decode {}", file.display()), refusal)
     })
 }

@@ -1,4 +1,4 @@
-//! `cybermesh gov submit|list`: handing in what administrators signed, and what became of such transactions.
+//! `cybermesh gov submit|list`: submits signed proposals and lists recent governance transactions.
 
 use std::path::PathBuf;
 
@@ -19,17 +19,17 @@ use crate::client::Client;
 
 #[derive(Subcommand)]
 pub(in crate::cli) enum Command {
-    /// Hand in a transaction that enough administrators have signed, and wait until it has an outcome.
+    /// Submit a proposal that enough administrators have signed, and wait for its outcome.
     Submit(Submit),
-    /// List the transactions of late, and what became of them.
+    /// List recent governance transactions and their outcomes.
     List(List),
 }
 
 #[derive(Args)]
 pub(in crate::cli) struct Submit {
-    /// The transaction with its signatures.
+    /// The signed proposal file.
     transaction: PathBuf,
-    /// How long to go on trying, in seconds.
+    /// Seconds to keep retrying.
     #[arg(long, default_value_t = 60)]
     within: u64,
     #[command(flatten)]
@@ -49,13 +49,13 @@ pub(in crate::cli) fn run(command: &Command) -> Result<Answer, Failure> {
     }
 }
 
-/// `cybermesh gov submit`
+/// Runs `cybermesh gov submit`.
 fn submit(arguments: &Submit) -> Result<Answer, Failure> {
     let bytes = files::read(&arguments.transaction, GOVERNANCE_BYTES_MAX)?;
     submit_item(&arguments.nodes, ItemKind::Governance, bytes, arguments.within, None)
 }
 
-/// `cybermesh gov list`: who may govern, and the transactions whose last height has not passed yet.
+/// Lists the administrator threshold and the transactions whose last valid height has not passed.
 fn list(arguments: &List) -> Result<Answer, Failure> {
     let cluster = arguments.nodes.find()?;
     block_on(async {
@@ -64,43 +64,40 @@ fn list(arguments: &List) -> Result<Answer, Failure> {
         let newest = rows.last().and_then(|row| row.value.as_ref());
         let newest = newest.map(|value| decode::<Administrators>(&[], value.as_slice())).transpose();
         let later = |error: cybermesh_executor::view::ViewError| {
-            Failure::refused("a row of a later version", Refusal::new(Code::WireVersion, error.to_string()))
+            Failure::refused(
+                "cannot decode a state row; this program may be older than the node",
+                Refusal::new(Code::WireVersion, error.to_string()),
+            )
         };
         let administrators = newest.map_err(later)?;
         let (_, seen, _) = client.rows(keys::below(Space::Seen, None), decision.height.get()).await?;
         let mut lines = Vec::new();
         for row in &seen {
-            // Two bytes of the space, eight of the last height, then the identity.
+            // The key has 2 bytes for the key space, 8 bytes for the last valid height, and then the id.
             let id = row.key.as_slice().get(10..).and_then(Digest::from_slice).map(ItemId);
             if let Some(id) = id {
                 lines.push(transaction(&mut client, id).await?);
             }
         }
-        // The state orders them by their last valid height. Transactions that are no longer kept have no height, and come first.
+        // The state orders transactions by last valid height, so sort by decided height. Pruned transactions
+        // have no height and come first.
         lines.sort_by_key(|line| line.first().and_then(|height| height.parse::<u64>().ok()));
         let threshold =
             administrators.map_or_else(String::new, |one| format!("{} of {}", one.threshold, one.keys.len()));
-        Ok(Answer::new(format!(
-            "{threshold} administrators must agree; {} transactions came to an end lately",
-            lines.len()
-        ))
-        .field("proven", as_of(&decision))
-        .field("not proven", format!("that the list is complete: so says {}", client.name()))
-        .table(
-            "transactions",
-            &["height", "changes", "outcome", "signed by", "reason", "identity"],
-            lines,
-        ))
+        Ok(Answer::new(format!("{threshold} administrators must sign; recent transactions: {}", lines.len()))
+            .field("proven", as_of(&decision))
+            .field("not proven", format!("{} claims that the list is complete", client.name()))
+            .table("transactions", &["height", "changes", "outcome", "signed by", "reason", "id"], lines))
     })
 }
 
 async fn transaction(client: &mut Client, id: ItemId) -> Result<Vec<String>, Failure> {
     let Some(found) = client.item(id, 0).await? else {
-        return Ok(vec!["–".into(), "no longer kept here".into()]);
+        return Ok(vec!["–".into(), "no longer stored on this node".into()]);
     };
     let signed = SignedGovernance::decode(found.item.bytes());
     let signed =
-        signed.map_err(|refusal| Failure::refused("a decided transaction is not understood", refusal))?;
+        signed.map_err(|refusal| Failure::refused("cannot decode a decided transaction", refusal))?;
     let verdict = &found.verdict;
     let transaction = signed.transaction();
     Ok(vec![
