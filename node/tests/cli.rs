@@ -1,4 +1,4 @@
-//! The commands as a person runs them: what they print, what they leave behind, how they fail.
+//! Tests the offline commands: their output, the files they write, and their exit codes.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
 
 use std::fs;
@@ -44,7 +44,7 @@ impl Home {
         serde_json::from_slice(&output.stdout).unwrap()
     }
 
-    /// The exit code and the code's name of a command that must fail.
+    /// Runs a command that must fail, and returns its exit code and error code.
     fn fails(&self, arguments: &[&str]) -> (i32, String) {
         let output = self.run(&[&["--output", "json"], arguments].concat());
         let error: Value = serde_json::from_slice(&output.stderr).unwrap_or_else(|_| {
@@ -162,7 +162,7 @@ fn the_operator_key_of_init_opens_with_the_passphrase_in_the_folder_of_the_clust
     let home = Home::new();
     let made = home.json(&["init", "--dir", "net", "--operator", "--open-keys"]);
     assert_eq!(made["operator"], "net/operator.key");
-    // One sealed key is enough here; sealing all keys of a cluster takes seconds.
+    // One encrypted key is enough here; encrypting all keys of a cluster takes seconds.
     home.json(&["keys", "new", "sealed.key"]);
     fs::rename(home.path("sealed.key"), home.path("net/operator.key")).unwrap();
     fs::rename(home.path("passphrase"), home.path("net/passphrase")).unwrap();
@@ -243,7 +243,7 @@ fn memory_turns_an_old_receipt_into_one_that_rests_on_retired_keys() {
     let verify = |file: &'static str, more: &[&str]| {
         home.run(&[&["verify", "receipt", file, "--genesis", &chain, "--memory", "epochs"], more].concat())
     };
-    assert_eq!(verify("old.cmr", &[]).status.code(), Some(0), "nothing remembered yet");
+    assert_eq!(verify("old.cmr", &[]).status.code(), Some(0), "the memory file knows no later epoch yet");
     assert_eq!(verify("new.cmr", &[]).status.code(), Some(0));
     let old = verify("old.cmr", &[]);
     assert_eq!(old.status.code(), Some(6));

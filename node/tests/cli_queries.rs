@@ -1,4 +1,4 @@
-//! The commands that ask a node, as a person runs them.
+//! Tests the commands that query a node, against an in-process API server.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
 mod test_node;
@@ -25,7 +25,7 @@ fn folder(address: &str, genesis: ChainId) -> TempDir {
     folder
 }
 
-/// Runs a command beside the node that it asks.
+/// Runs a command on a blocking thread, so that the in-process node can answer.
 async fn run(folder: &Path, arguments: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_cybermesh"));
     for name in ["CYBERMESH_NODE", "CYBERMESH_GENESIS", "CYBERMESH_HOME"] {
@@ -61,7 +61,10 @@ async fn an_event_is_sent_explained_and_proven_offline() {
     let other = answer(here, &["rule", "explain", "203.0.113.8"]).await;
     assert_eq!(other["result"], "no rule about ip 203.0.113.8");
     let elsewhere = answer(here, &["rule", "explain", "203.0.113.7", "--tenant", "another"]).await;
-    assert_eq!(elsewhere["result"], "no rule about ip 203.0.113.7", "it binds its producer's tenant alone");
+    assert_eq!(
+        elsewhere["result"], "no rule about ip 203.0.113.7",
+        "the rule applies only to the producer's tenant"
+    );
     let why = answer(here, &["event", "why", "event.bin"]).await;
     assert_eq!(
         (why["outcome"].as_str(), why["verdict"].as_str()),
@@ -178,7 +181,7 @@ async fn bench_counts_every_event_and_leaves_the_default_stream_unused() {
     assert!(!answer["threads"].as_array().unwrap().is_empty());
     assert!(answer["next"].as_str().unwrap().contains("--highest"));
 
-    // The detector that owns the key goes on with its own next number.
+    // The detector that owns the key can still use its own next sequence number.
     std::fs::write(here.join("next.bin"), next.bytes()).unwrap();
     let sent: Value =
         serde_json::from_slice(&run(here, &["event", "send", "next.bin"]).await.stdout).unwrap();
@@ -193,7 +196,7 @@ async fn without_a_quorum_the_sender_learns_that_the_event_was_accepted() {
     let (endpoint, _stop) = serve_grpc(node.engine.clone()).await;
     let folder = tempfile::tempdir().unwrap();
     let here = folder.path();
-    // The time ends at one of the silent nodes.
+    // The deadline passes while the client tries an unreachable node.
     let nodes = [vec![endpoint], vec![endpoint_at("127.0.0.1:1"); 9]].concat();
     Endpoints { genesis: node.chain_id(), nodes, brokers: Vec::new(), tls: None }.write(here).unwrap();
     std::fs::write(here.join("event.bin"), node.event(1).bytes()).unwrap();

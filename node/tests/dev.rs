@@ -1,4 +1,4 @@
-//! `cybermesh dev` as people use it: a cluster with a broker, asked by the commands that it names.
+//! Tests commands against a real `cybermesh dev` cluster with its embedded broker.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
 
 mod common;
@@ -25,7 +25,7 @@ use cybermesh_proto::{Code, Refusal};
 use serde_json::Value;
 use tempfile::TempDir;
 
-/// Two minutes for anything: a loaded machine is no failure, a standstill is.
+/// The timeout for every wait is generous, so that only a stall fails a test on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 struct Dev {
@@ -37,7 +37,7 @@ struct Dev {
 }
 
 impl Dev {
-    /// Each test begins at a port of its own.
+    /// Starts a cluster. Each test passes a different first port.
     fn start(port: &str) -> Self {
         Self::start_with(port, &[])
     }
@@ -50,9 +50,9 @@ impl Dev {
         let mut stdout = BufReader::new(process.stdout.take().unwrap());
         let mut printed = String::new();
         while !printed.contains("cybermesh bench") {
-            assert_ne!(stdout.read_line(&mut printed).unwrap(), 0, "it ended by itself: {printed}");
+            assert_ne!(stdout.read_line(&mut printed).unwrap(), 0, "dev exited early: {printed}");
         }
-        // What it says later is read, or it would stand still.
+        // Drain the remaining output, because a full pipe would block the process.
         std::thread::spawn(move || stdout.read_to_string(&mut String::new()));
         let endpoints = std::fs::read(folder.path().join("cluster").join(Endpoints::FILE)).unwrap();
         Self { process, folder, printed, endpoints: Endpoints::from_json(&endpoints).unwrap() }
@@ -62,7 +62,7 @@ impl Dev {
         self.folder.path().join("cluster").join(name)
     }
 
-    /// The answer of a command.
+    /// Runs a command and returns its JSON result or error.
     fn ask(&self, arguments: &[&str]) -> Value {
         let home = self.path("");
         let arguments = [&["--output", "json"], arguments].concat();
@@ -74,7 +74,7 @@ impl Dev {
             .unwrap_or_else(|_| panic!("{arguments:?}: {}", String::from_utf8_lossy(&printed)))
     }
 
-    /// The answer of a node over HTTP.
+    /// Fetches JSON from the HTTP API of the first node.
     fn get(&self, path: &str) -> Value {
         let address = self.endpoints.nodes[0].http.as_ref().unwrap();
         let mut socket = TcpStream::connect(address.trim_start_matches("http://")).unwrap();
@@ -96,7 +96,7 @@ impl Dev {
         }
     }
 
-    /// Has two administrators agree to a change.
+    /// Proposes a change, signs it with two administrators, and submits it.
     fn govern(&self, proposal: &[&str]) {
         let terms = ["--reason", "test", "--until", "100000", "--out", "change.gov"];
         self.ask(&[proposal, &terms].concat());
@@ -110,7 +110,7 @@ impl Dev {
 
 impl Drop for Dev {
     fn drop(&mut self) {
-        // Its nodes end with it.
+        // The nodes exit with their parent.
         drop(self.process.kill());
         drop(self.process.wait());
     }
@@ -136,7 +136,9 @@ fn of_case(event: Event, correlation_id: &str) -> Event {
 #[test]
 fn dead_letters_are_listed_inspected_and_retried() {
     let dev = Dev::start("21400");
-    let keys = open_keys::<SetupError>(&dev.path("producers/edge-1.key"), || panic!("it is open")).unwrap();
+    let keys =
+        open_keys::<SetupError>(&dev.path("producers/edge-1.key"), || panic!("the key is not encrypted"))
+            .unwrap();
     let mut producer = Producer::new(keys, "cybermesh", "acme");
     let ahead = producer.sign(of_case(finding("198.51.100.1", 1_800_000), "redriven")).unwrap();
     let valid = producer.sign(finding("198.51.100.2", 0)).unwrap();
@@ -144,7 +146,7 @@ fn dead_letters_are_listed_inspected_and_retried() {
     *forged.last_mut().unwrap() ^= 1;
     let bootstrap = dev.endpoints.brokers.join(",");
     let sender = Sender::new(&Connection { bootstrap, ..Connection::default() }).unwrap();
-    // A letter that names another topic than its own is none: it would be written there again.
+    // A dead letter that names a foreign topic must be ignored, or a retry would write to that topic.
     let refusal = Refusal::new(Code::EventUnsigned, "made up");
     let trap = dead_letter("control.policy.v1", 0, &Record::default(), &refusal);
     sender.send("ai.anomalies.v1.dlq", &trap, 0).unwrap();
@@ -162,7 +164,7 @@ fn dead_letters_are_listed_inspected_and_retried() {
     let shown = dev.ask(&["dlq", "inspect", &text(&dead_letter["name"])]);
     assert_eq!(shown["current_outcome"], "the event is in no block");
     assert_eq!(dev.ask(&["event", "why", &text(&dead_letter["event"])])["code"], "authn.deny.signature");
-    // The same event with its right signature is another matter.
+    // The same event is accepted with a valid signature.
     std::fs::write(dev.path("valid.bin"), valid).unwrap();
     assert_eq!(dev.ask(&["event", "send", "valid.bin"])["outcome"], "event.applied");
     let shown = dev.ask(&["dlq", "inspect", &text(&dead_letter["name"])]);
@@ -171,7 +173,8 @@ fn dead_letters_are_listed_inspected_and_retried() {
     let listed = dev.ask(&["dlq", "list", "--code", "authn.deny.signature"]);
     assert_eq!(listed["dead_letters"][0]["outcome"], "event.applied", "{listed}");
 
-    // A record without an event is written again only by name, and fails again. Its two letters count once.
+    // A record without an event is retried only by name, and fails again. `--all` counts its two dead letters
+    // once.
     let again = dev.ask(&["dlq", "retry", &text(&with("event.unsigned")["name"])]);
     assert_eq!(again["result"], "records written again: 1");
     dev.until(&["dlq", "stats", "--code", "event.unsigned"], |answer| answer["result"] == "2 dead letters");
@@ -180,7 +183,7 @@ fn dead_letters_are_listed_inspected_and_retried() {
     let purged = dev.ask(&["dlq", "purge", "--older-than", "1m"]);
     assert_eq!(purged["error"], "the broker of `cybermesh dev` cannot delete records");
 
-    // A rejected event has used its number: it takes an order, and a cause that is gone.
+    // A rejected event has used its sequence number. A redrive succeeds only after the cause is removed.
     dev.ask(&["keys", "new", "ops.key", "--role", "service", "--open-keys"]);
     dev.govern(&["keys", "register", "ops.key.pub", "--tenant", "acme", "--subject", "ops"]);
     let redrive = ["dlq", "retry", &text(&with("event.dated_ahead")["name"]), "--key", "ops.key"];
@@ -190,7 +193,7 @@ fn dead_letters_are_listed_inspected_and_retried() {
     dev.govern(&["gov", "propose", "change-parameters", "ahead_ms=3600000"]);
     assert_eq!(dev.ask(&redrive)["redrives"][0]["outcome"], "redrive.applied");
 
-    // From then on that is what became of the event, wherever one looks.
+    // Every query now reports the redrive as the event's outcome.
     let event = text(&with("event.dated_ahead")["event"]);
     let why = dev.ask(&["event", "why", &event]);
     assert_eq!(
@@ -238,7 +241,7 @@ fn event_in_a_closed_gap_is_redriven(dev: &Dev, sender: &Sender, producer: &mut 
             .send("ai.anomalies.v1", &Record { key: Some(vec![7]), value, ..Record::default() }, 0)
             .unwrap();
     };
-    // The window leaves a chunk at once if half of its places are used. Place 1 stays unused.
+    // The window moves past a chunk at once if half of its sequence numbers are used. Number 1 stays unused.
     for seqs in [2..=CHUNK_SEQS / 2 + 1, SPAN + 1..=SPAN + 1] {
         seqs.clone().for_each(|seq| send(seq, "198.51.100.3"));
         dev.until(&["state", "get", "stream", &stream], |answer| answer["highest_seq"] == *seqs.end());
@@ -292,7 +295,7 @@ fn running_node_passes_doctor_and_exports_all_dashboard_metrics() {
     let metrics = bundle["metrics"].as_array().unwrap();
     let measured = |name: &str| metrics.iter().any(|line| line.as_str().unwrap().starts_with(name));
     assert!(measured("cybermesh_stores_memory_bytes{what=\"new_state\"}"), "{metrics:?}");
-    // What operators look at, and what wakes them.
+    // The node must export every metric that the dashboards and alerts use.
     let queries = [
         include_str!("../../deploy/prometheus/rules.yml"),
         include_str!("../../deploy/grafana/dashboards/bus.json"),
@@ -304,5 +307,5 @@ fn running_node_passes_doctor_and_exports_all_dashboard_metrics() {
     let names = words.filter(|word| word.starts_with("cybermesh_") || word.starts_with("process_"));
     let unknown: Vec<_> =
         names.filter(|name| !measured(&format!("{name} ")) && !measured(&format!("{name}{{"))).collect();
-    assert!(unknown.is_empty(), "no node measures {unknown:?}");
+    assert!(unknown.is_empty(), "the node does not export {unknown:?}");
 }

@@ -1,4 +1,4 @@
-//! Somebody between node and client changes answers: whatever a client gives out is what the quorum decided, or it refuses.
+//! A proxy between node and client forges replies. The client must return the decided data or an error.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
 mod test_node;
@@ -23,10 +23,10 @@ use tonic::transport::server::TcpIncoming;
 use tonic::transport::{Channel, Server};
 use tonic::{Request, Response, Status, Streaming};
 
-/// What is done to the bytes of an answer.
+/// A change to the bytes of a reply.
 type Forgery = Arc<dyn Fn(&mut Vec<u8>) + Send + Sync>;
 
-/// Hands every call on, and tells one lie about its answer.
+/// Forwards every call to the node, and applies the current forgery to the reply.
 struct ForgingProxy {
     node: NodeClient<Channel>,
     forgery: Arc<Mutex<Option<Forgery>>>,
@@ -38,7 +38,9 @@ impl ForgingProxy {
         if let Some(forgery) = &*self.forgery.lock().unwrap() {
             forgery(&mut bytes);
         }
-        M::decode(bytes.as_slice()).map(Response::new).map_err(|_| Status::internal("not even a message"))
+        M::decode(bytes.as_slice())
+            .map(Response::new)
+            .map_err(|_| Status::internal("the forged reply does not decode"))
     }
 }
 
@@ -57,14 +59,14 @@ macro_rules! forward_calls {
                 &self,
                 _: Request<pb::DecisionsRequest>,
             ) -> Result<Response<Self::DecisionsStream>, Status> {
-                Err(Status::unimplemented("not of this test"))
+                Err(Status::unimplemented("unused in this test"))
             }
 
             async fn load(
                 &self,
                 _: Request<Streaming<pb::LoadRequest>>,
             ) -> Result<Response<Self::LoadStream>, Status> {
-                Err(Status::unimplemented("not of this test"))
+                Err(Status::unimplemented("unused in this test"))
             }
         }
     };
@@ -92,14 +94,14 @@ struct ProxiedClient {
 }
 
 impl ProxiedClient {
-    /// A client whose every answer comes through somebody else.
+    /// Connects a client to `node` through a forging proxy.
     async fn new(node: &Node) -> Self {
         let (endpoint, stop) = serve_grpc(node.engine.clone()).await;
         let channel =
             Channel::from_shared(format!("http://{}", endpoint.grpc)).unwrap().connect().await.unwrap();
         let forgery = Arc::new(Mutex::new(None));
         let proxy = ForgingProxy { node: NodeClient::new(channel), forgery: Arc::clone(&forgery) };
-        // Small answers leave at once: hundreds of lies are told here.
+        // `TCP_NODELAY` keeps the hundreds of small replies fast.
         let incoming = TcpIncoming::bind("127.0.0.1:0".parse().unwrap()).unwrap().with_nodelay(Some(true));
         let address = incoming.local_addr().unwrap().to_string();
         tokio::spawn(Server::builder().serve_with_incoming(NodeServer::new(proxy), incoming));
@@ -112,7 +114,7 @@ impl ProxiedClient {
         *self.forgery.lock().unwrap() = Some(Arc::new(forgery));
     }
 
-    /// Gives another answer, which is true in itself.
+    /// Replaces every reply with a valid reply to another request.
     fn replace_reply<M: Message>(&self, answer: Result<Response<M>, Status>) {
         let answer = answer.unwrap().into_inner().encode_to_vec();
         self.forge(move |bytes| bytes.clone_from(&answer));
@@ -123,7 +125,7 @@ impl ProxiedClient {
     }
 }
 
-/// Changes one bit at a time, all over the answer: the client says the same as before, or nothing.
+/// Flips single bits across the reply. The client must return the original result or an error.
 macro_rules! assert_bit_flips_harmless {
     ($proxied:ident, $ask:expr, $steps:literal) => {
         $proxied.honest();
@@ -186,7 +188,7 @@ async fn valid_reply_to_another_request_is_refused() {
     let key = |ip| keys::subject(&Subject::parse("ip", ip).unwrap());
     let one = key("203.0.113.7");
     let other = key("203.0.113.8");
-    // It knows the newest epoch: no lie is noticed for want of an epoch change.
+    // The client learns the newest epoch first, so that a missing epoch change cannot cause the refusals.
     proxied.client.status().await.unwrap();
     let mut noticed = Vec::new();
 
@@ -199,7 +201,7 @@ async fn valid_reply_to_another_request_is_refused() {
 
     let request = pb::RowRequest { key: one.clone(), height: 1 };
     proxied.replace_reply(honest.client.raw().row(request).await);
-    noticed.push(("the row as it was", is_invalid(proxied.client.row(one, 2).await)));
+    noticed.push(("the row at an older height", is_invalid(proxied.client.row(one, 2).await)));
 
     let [mine, theirs] = [1, 2].map(|seq| node.event(seq).identity().unwrap());
     let request =
@@ -220,7 +222,7 @@ async fn valid_reply_to_another_request_is_refused() {
     let proof: StateProof = decode_canonical(&answer.get_ref().proofs[0]).unwrap();
     answer.get_mut().next = proof.key.as_slice().to_vec();
     proxied.replace_reply(Ok(answer));
-    noticed.push(("a page that goes on at its last row", is_invalid(proxied.client.rows(epochs, 0).await)));
+    noticed.push(("a page that continues at its last row", is_invalid(proxied.client.rows(epochs, 0).await)));
 
     let [mine, theirs] = ["203.0.113.8", "203.0.113.7"].map(|value| Subject::parse("ip", value).unwrap());
     let kind = "ip".to_owned();
@@ -231,7 +233,7 @@ async fn valid_reply_to_another_request_is_refused() {
     noticed.push(("a rule about another subject", is_invalid(proxied.client.rules(&mine).await)));
 
     let missed: Vec<_> = noticed.iter().filter(|(_, noticed)| !noticed).collect();
-    assert!(missed.is_empty(), "believed: {missed:?}");
+    assert!(missed.is_empty(), "accepted forgeries: {missed:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -254,7 +256,7 @@ async fn dropped_swapped_or_altered_audit_leaves_are_refused() {
             forgery(&mut reply.leaves);
             *bytes = reply.encode_to_vec();
         });
-        assert!(is_invalid(proxied.client.audit_leaves(0, 0).await), "lie {number}");
+        assert!(is_invalid(proxied.client.audit_leaves(0, 0).await), "forgery {number}");
     }
 }
 
@@ -275,7 +277,7 @@ async fn rule_explain_reads_one_height_while_the_chain_advances() {
     let proxied = ProxiedClient::new(&node).await;
     let node = Mutex::new(node);
     let answers = AtomicUsize::new(0);
-    // After the genesis and the list of rules, a rule is made.
+    // The chain creates a rule right after the client has fetched the genesis and the rule list.
     proxied.forge(move |_| {
         if answers.fetch_add(1, Ordering::SeqCst) == 1 {
             node.lock().unwrap().decide(vec![event.clone()]);

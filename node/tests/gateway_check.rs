@@ -1,4 +1,4 @@
-//! `cybermesh gateway check`, with the file that docs/gateway.md shows.
+//! Tests `cybermesh gateway check` with the example from docs/gateway.md.
 #![allow(clippy::unwrap_used, missing_docs)]
 
 use std::fs;
@@ -7,7 +7,7 @@ use std::process::{Command, Output};
 
 use serde_json::Value;
 
-/// What the document writes into `gateway.toml`.
+/// Extracts `gateway.toml` from the document.
 fn example() -> String {
     let document = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/gateway.md");
     let text = fs::read_to_string(document).unwrap();

@@ -19,7 +19,7 @@ fn the_program_reports_an_unknown_error_code_and_does_not_crash() {
         retain_forever: false,
     };
     broker.create(&[topic]).unwrap();
-    // An answer about offsets has the code, the timestamp -1 and the offset.
+    // A `ListOffsets` response contains the error code, the timestamp -1 and the offset.
     let answer = |code: i16| [code.to_be_bytes().as_slice(), &[0xff; 8], &[0; 8]].concat();
     let address = proxy::start(&broker.address(), vec![(answer(0), answer(30000))], None);
     let output = Command::new(env!("CARGO_BIN_EXE_cybermesh"))

@@ -1,4 +1,4 @@
-//! The admin port as scrapers and supervisors see it.
+//! Tests the admin port: metrics, health probes and the connection limit.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
 use std::net::SocketAddr;
@@ -81,7 +81,7 @@ async fn metrics_health_and_readiness_are_answered_until_the_node_stops() {
     assert_eq!(get(at, "/readyz").await.0, 200);
     standing.send(status(NodeState::Halted("another result".into()))).unwrap();
     assert_eq!(get(at, "/readyz").await.0, 503);
-    assert_eq!(get(at, "/livez").await.0, 200, "it is up to say why");
+    assert_eq!(get(at, "/livez").await.0, 200, "a halted node stays live to report the reason");
     assert_eq!(get(at, "/startupz").await.0, 200);
     assert_eq!(get(at, "/secrets").await.0, 404);
     let (code, text) = get_from(at, "evil.example:7403", "/metrics").await;
@@ -119,6 +119,9 @@ async fn idle_connections_do_not_block_new_clients() {
     }
     assert_eq!(get(at, "/readyz").await.0, 200);
     let mut nothing = [0];
-    assert!(idle[0].read(&mut nothing).await.is_ok_and(|count| count == 0), "the oldest had to go");
+    assert!(
+        idle[0].read(&mut nothing).await.is_ok_and(|count| count == 0),
+        "the oldest connection is closed"
+    );
     served.abort();
 }

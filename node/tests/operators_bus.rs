@@ -1,4 +1,4 @@
-//! The bus of a chain, as an operator sets it up: a home that cannot reach its brokers safely is refused before anything starts.
+//! Tests the Kafka settings of a home. Missing or unsafe settings are refused before the node starts.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
 
 mod common;

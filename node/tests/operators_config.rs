@@ -1,4 +1,4 @@
-//! Settings as an operator writes them: which layer wins, what is refused, what the document shows.
+//! Tests the precedence, validation and documentation of settings.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
 
 use cybermesh::config::{Config, KEYS, LogFormat, Origin};
@@ -66,7 +66,7 @@ fn a_refusal_never_repeats_the_value() {
     assert_eq!(read(&broken, &[], &[]).unwrap_err(), "config.toml, line 2: this is no TOML");
     for key in KEYS {
         let Err(line) = read("", &[], &[(key.name, secret)]) else {
-            continue; // the path of a file may look like anything
+            continue; // Any text is a valid file path.
         };
         assert!(line.contains(key.name) && !line.contains(secret), "{line}");
     }
@@ -121,7 +121,7 @@ fn the_document_shows_every_setting_with_its_default() {
         shown == example,
         "docs/configuration.md is out of date; `cybermesh config example` prints:\n{example}"
     );
-    // What is commented out is read too: each line is a setting, with a value of its form.
+    // The example parses, and sets exactly the settings that have a default.
     let config = read(&example, &[], &[]).unwrap();
     for key in KEYS {
         let given = config.origin(key.name) == Origin::File;

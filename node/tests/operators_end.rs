@@ -1,4 +1,4 @@
-//! A node as its supervisor sees it: it starts, says that it waits for the others, and ends when asked to.
+//! Tests the shutdown of a node, on SIGTERM and when its parent exits.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
 
 mod common;
@@ -13,7 +13,7 @@ use cybermesh::home::ClusterPlan;
 use cybermesh::local::free_ports;
 use rustix::process::{Pid, Signal, kill_process};
 
-/// Starts the first of four nodes as `cybermesh dev` starts its own, and returns when it answers.
+/// Starts the first of four nodes as `cybermesh dev` does, and waits for its admin port.
 fn start_node(workspace: &Workspace) -> Child {
     let log = File::create(workspace.folder.path().join("node.log")).unwrap();
     let mut child = Command::new(env!("CARGO_BIN_EXE_cybermesh"))
@@ -53,7 +53,7 @@ fn sigterm_stops_a_node_whose_parent_is_alive() {
     let workspace = on_free_ports(9400);
     let mut child = start_node(&workspace);
     kill_process(Pid::from_child(&child), Signal::TERM).unwrap();
-    // Its standard input stays open: only the signal tells it to end.
+    // Standard input stays open, so only the signal can stop the node.
     let status = {
         let _input = child.stdin.take();
         child.wait().unwrap()

@@ -1,4 +1,4 @@
-//! Administrators change something on paper: one after the other, each on a machine of their own.
+//! Tests how administrators write, review and sign proposals offline.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
 
 mod common;
@@ -27,7 +27,7 @@ impl Workspace {
         SignedGovernance::decode(&fs::read(self.folder.path().join(file)).unwrap()).unwrap()
     }
 
-    /// Whether nodes would take it.
+    /// Returns whether the proposal has enough valid signatures.
     fn is_valid(&self, file: &str) -> bool {
         let registered = &self.cluster.genesis.genesis().administrators;
         let administrators =
@@ -56,7 +56,7 @@ fn two_of_three_signatures_are_valid_in_any_order() {
         let shown = workspace.json(&[&["gov", "show", file][..], &GENESIS].concat());
         assert!(shown["result"].as_str().unwrap().starts_with("not enough signatures yet"), "{shown}");
         for (signed, admin) in order.into_iter().enumerate() {
-            assert!(signed == 0 || !workspace.is_valid(file), "one is not enough");
+            assert!(signed == 0 || !workspace.is_valid(file), "one signature is not enough");
             workspace.json(&["gov", "sign", file, "--key", ADMIN[admin]]);
         }
         assert!(workspace.is_valid(file));

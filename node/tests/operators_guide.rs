@@ -8,7 +8,8 @@ use std::process::Command;
 use cybermesh::local::free_ports;
 use serde_json::Value;
 
-/// Questions to the cluster that the guide leaves running. `four` has the endpoints without the fifth validator.
+/// Queries for the cluster that the guide leaves running. The folder `four` lists the endpoints without the
+/// fifth validator.
 const QUERIES: &str = r#"
 cybermesh --output json gov list >list.json
 cybermesh --output json status >five.json
@@ -34,7 +35,7 @@ fn the_guide_leads_from_init_to_a_fifth_validator() {
             "gov submit node-5.gov",
             "gov submit node-5.gov --node node-1; cybermesh validators --node node-1 >at-once",
         )
-        // The first proposal expires last, so that the state holds the two in another order than that of their heights.
+        // The first proposal expires last, so the order in the state differs from the order of decision.
         .replacen("--until 100000", "--until 200000", 1);
     let script = format!("trap 'kill $(jobs -p); wait' EXIT\n{blocks}{QUERIES}");
 

@@ -1,4 +1,5 @@
-//! Bad set-ups as an operator meets them: one clear line and an exit code each, before anything is touched.
+//! Tests `init` and invalid homes. Each mistake gives one clear message and an exit code, before any file
+//! changes.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
 
 mod common;
@@ -16,7 +17,8 @@ use cybermesh_proto::hash::sha256;
 use cybermesh_proto::keys::Algorithm;
 use serde_json::Value;
 
-/// What `config check` says about the first node of a cluster after something was done to it; a start and the doctor say the same.
+/// Applies `change` to a new cluster and returns the failure of `config check` on node 1. `start` and
+/// `doctor` must report the same failure.
 fn failure_after(change: impl FnOnce(&Workspace), variables: &[(&str, &str)]) -> (i32, String, String) {
     let workspace = Workspace::new();
     change(&workspace);
@@ -117,7 +119,7 @@ fn a_validator_with_one_foreign_key_is_found_before_its_peers_refuse_it() {
     let file = workspace.home(1).join("keys/validator.key");
     let text = fs::read_to_string(&file).unwrap();
     let seed = Digest::from_hex(text.lines().last().unwrap().strip_prefix("seed: ").unwrap()).unwrap();
-    // The keys of the file, as it says that they follow from its seed, but for the second one.
+    // Derive the keys from the file's seed, but replace the second key.
     let keys = KeySet::from_seeds(KeyRole::Validator, Algorithm::MlDsa44, |number| {
         let number = if number == 1 { 9 } else { u32::try_from(number).unwrap() };
         *sha256(&[b"cybermesh/open-key/v1\0", seed.as_bytes(), &number.to_be_bytes()]).as_bytes()
@@ -178,11 +180,11 @@ fn sealed_keys_open_with_the_passphrase_file_that_the_home_names() {
     let output = run(folder.path(), &[&join[..], &more[..]].concat(), &[]);
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let home = Home::open(&folder.path().join("new"), &[]).unwrap();
-    assert!(home.member().is_none(), "it has yet to be let in");
+    assert!(home.member().is_none(), "the node is not a validator yet");
     fs::write(folder.path().join("passphrase"), "another passphrase\n").unwrap();
     let error = Home::open(&folder.path().join("new"), &[]).err().unwrap();
     assert_eq!(error.refusal.code.name(), "key_file.passphrase");
-    // The home has moved to its machine without the file.
+    // The home was moved to its machine without the passphrase file.
     fs::remove_file(folder.path().join("passphrase")).unwrap();
     let printed = String::from_utf8(run(folder.path(), &["start", "--home", "new"], &[]).stderr).unwrap();
     assert!(printed.contains("keys.passphrase_file") && !printed.contains("cybermesh init"), "{printed}");
@@ -308,7 +310,7 @@ fn a_closed_pipe_ends_a_command_quietly() {
     for line in ["config schema", "config show", "completions bash", "man"] {
         let (reader, writer) = std::io::pipe().unwrap();
         drop(reader);
-        // A process that another test is starting can hold the reader for a moment.
+        // A process that another test is starting can inherit the reader for a moment.
         while std::io::Write::write(&mut &writer, b"-").is_ok() {}
         let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_cybermesh"));
         command.args(line.split(' ')).current_dir(workspace.home(1)).stdout(writer.try_clone().unwrap());

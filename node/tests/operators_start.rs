@@ -1,4 +1,4 @@
-//! What a start says before it fails or is told to end.
+//! Tests the messages of a node that fails to start.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
 
 mod common;
@@ -8,11 +8,11 @@ use std::fs;
 use common::Workspace;
 use tokio::net::TcpSocket;
 
-/// Where a node listens.
+/// The settings for all listen addresses of a node.
 const LISTENERS: [&str; 4] = ["api.listen", "http.listen", "admin.listen", "network.listen"];
 
-/// Starts the first node with one of its doors at an address that is taken, as another node takes it: gives its exit code, its words
-/// and the address.
+/// Starts node 1 while another socket listens on the address of `listener`. Returns the exit code, standard
+/// error and the address.
 fn start_with_port_taken(workspace: &Workspace, listener: &str) -> (Option<i32>, String, String) {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let _in = runtime.enter();
@@ -42,7 +42,7 @@ fn port_in_use_is_reported_for_every_listener() {
 #[test]
 fn store_loss_is_logged_but_not_on_first_start() {
     let workspace = Workspace::new();
-    // The stores are open before the network is.
+    // The node opens its stores before it binds the peer port.
     let lost = || start_with_port_taken(&workspace, "network.listen").1.contains("store_lost");
     assert!(!lost());
     fs::remove_dir_all(workspace.home(1).join("data")).unwrap();

@@ -1,4 +1,4 @@
-//! What a start finds in `data/`, and what it makes of it: a first boot, a loss, somebody else's files.
+//! Tests how a node classifies `data/` at startup: a first boot, lost stores, or foreign files.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
 
 mod common;
@@ -30,7 +30,7 @@ impl Node {
         self.home.folder.join("data").join(name)
     }
 
-    /// The node says something: the marker of its first boot goes.
+    /// Writes a safety record, which removes the first-boot marker.
     fn write_record(&self, stores: &mut Stores, voted: Option<Height>) {
         let record = SafetyRecord::fresh(&self.home.genesis.committee(), Generation(1));
         let vote = voted.map(|height| Signed {
@@ -48,7 +48,7 @@ impl Node {
         stores.record.write(slot.offset, &slot.bytes).unwrap();
     }
 
-    /// What a start refuses; who only looks is told the same.
+    /// Returns the error from opening the stores. The read-only check must give the same error.
     fn refused(&self) -> String {
         let checked = self.home.check_stores().err().unwrap().to_string();
         let refused = self.home.stores().err().unwrap().to_string();
@@ -64,7 +64,7 @@ fn first_start_creates_stores_and_reports_no_loss() {
     assert!(stores.found.first_boot && stores.found.bytes.is_empty() && !stores.lost.stands());
     assert_eq!(stores.state.reader().newest().height, Height::ZERO);
     drop(stores);
-    // Interrupted before it said anything: still nothing is lost.
+    // The node stopped before it signed anything, so the missing store is no loss.
     fs::remove_dir_all(node.data("state")).unwrap();
     let stores = node.home.stores().unwrap();
     assert!(stores.found.first_boot && !stores.lost.stands());
@@ -81,7 +81,7 @@ fn missing_stores_stay_marked_lost_until_cleared() {
         assert!(stores.lost.stands() && !stores.found.first_boot && !stores.found.bytes.is_empty());
         drop(stores);
         let stores = node.home.stores().unwrap();
-        assert!(stores.lost.stands(), "{names:?}: a restart does not make it whole");
+        assert!(stores.lost.stands(), "{names:?}: a restart does not clear the marker");
         stores.lost.clear().unwrap();
         drop(stores);
         assert!(!node.home.stores().unwrap().lost.stands(), "{names:?}");
@@ -126,7 +126,7 @@ fn a_payload_store_without_the_block_last_voted_for_is_an_older_copy() {
     assert!(node.home.stores().unwrap().lost.stands());
     let node = Node::new();
     node.write_record(&mut node.home.stores().unwrap(), Some(Height::ZERO));
-    assert!(!node.home.stores().unwrap().lost.stands(), "what is decided may be gone");
+    assert!(!node.home.stores().unwrap().lost.stands(), "a decided block may have been pruned");
 }
 
 #[test]

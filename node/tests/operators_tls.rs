@@ -1,5 +1,5 @@
-//! A cluster that serves other machines, as `cybermesh init` makes it: who shows a certificate of its authority is let in, and
-//! nobody else.
+//! Tests mutual TLS on a cluster from `cybermesh init`. Only clients with a certificate from the cluster's CA
+//! are accepted.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
 
 mod common;
@@ -37,7 +37,7 @@ fn run_ok(folder: &Path, arguments: &[&str]) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// A cluster of nodes that are reached at these hosts, in `net`.
+/// Creates a cluster in `net` whose nodes have these hosts.
 fn cluster(hosts: [&str; 4], port: u16, seal: &[&str]) -> TempDir {
     let folder = TempDir::new().unwrap();
     let port = port.to_string();
@@ -53,7 +53,7 @@ fn cluster(hosts: [&str; 4], port: u16, seal: &[&str]) -> TempDir {
     folder
 }
 
-/// A client that shows what it is given, to whoever has this authority's certificate.
+/// Builds a TLS client that presents the given certificate and trusts the CA in `trusted`.
 fn client(presented: Option<&TlsSettings>, trusted: &Path) -> Arc<ClientConfig> {
     let mut authority = RootCertStore::empty();
     authority.add(CertificateDer::from_pem_file(trusted).unwrap()).unwrap();
@@ -68,13 +68,13 @@ fn client(presented: Option<&TlsSettings>, trusted: &Path) -> Arc<ClientConfig> 
     })
 }
 
-/// A way by TLS.
+/// Opens a TLS connection.
 async fn connect_tls(at: &str, client: Arc<ClientConfig>) -> std::io::Result<TlsStream<TcpStream>> {
     let name = ServerName::try_from(at.rsplit_once(':').unwrap().0.to_owned()).unwrap();
     TlsConnector::from(client).connect(name, TcpStream::connect(at).await?).await
 }
 
-/// Whether a node answers a request over HTTP, with whatever.
+/// Returns whether the node sends an HTTP response with any status.
 async fn over_http(link: std::io::Result<TlsStream<TcpStream>>, request: &str) -> bool {
     let Ok(mut link) = link else { return false };
     let mut answer = String::new();
@@ -83,7 +83,8 @@ async fn over_http(link: std::io::Result<TlsStream<TcpStream>>, request: &str) -
     asked && BufReader::new(link).read_line(&mut answer).await.is_ok() && answer.starts_with("HTTP/1.0 ")
 }
 
-/// Whether a node answers a call, with whatever: what a server says has no cause on this side.
+/// Returns whether the node answers a gRPC call with any status. A status from the server has no local error
+/// source.
 async fn over_grpc(node: &Endpoint, presented: Option<&TlsSettings>, path: &str) -> bool {
     let Ok(channel) = connect(&Channels::new(presented).unwrap(), &node.name, &node.grpc).await else {
         return false;
@@ -97,7 +98,7 @@ async fn over_grpc(node: &Endpoint, presented: Option<&TlsSettings>, path: &str)
     answer.map_or_else(|status| status.source().is_none(), |_| true)
 }
 
-/// Every path over HTTP with its method, and every call over gRPC.
+/// Lists every HTTP method and path, and every gRPC call.
 fn all_endpoints() -> (Vec<String>, Vec<String>) {
     let document: Value = serde_json::from_str(OPENAPI).unwrap();
     let paths = document["paths"].as_object().unwrap().iter();
@@ -112,7 +113,7 @@ fn all_endpoints() -> (Vec<String>, Vec<String>) {
     (methods.chain(["GET /".to_owned()]).collect(), calls.chain(others.map(str::to_owned)).collect())
 }
 
-/// What the authority of a cluster has signed for a client, and ended.
+/// Issues an expired client certificate from the cluster's CA.
 fn expired_certificate(net: &Path, folder: &Path) -> TlsSettings {
     let files = TlsSettings::in_directory(folder);
     let read = |name: &str| fs::read_to_string(net.join("administrators").join(name)).unwrap();
@@ -144,13 +145,13 @@ async fn client_without_valid_certificate_is_refused_and_audited() {
     let status: Value = serde_json::from_slice(&status.stdout).unwrap();
     assert_eq!(status["nodes"][0]["state"], "waiting", "{status}");
     let doctor = run(&net, &["doctor", "--home", "node-1"], &[]);
-    assert_eq!(doctor.status.code(), Some(3), "a node without a quorum is not well: {doctor:?}");
+    assert_eq!(doctor.status.code(), Some(3), "doctor must fail without a quorum: {doctor:?}");
 
     let endpoints = Endpoints::from_json(&fs::read(net.join("endpoints.json")).unwrap()).unwrap();
     let first = &endpoints.nodes[0];
     let folder = net.join(endpoints.tls.unwrap());
     let known = TlsSettings::in_directory(&folder);
-    // They trust the node. What a node serves by lets nobody in.
+    // All these clients trust the node. A node's server certificate must not work as a client certificate.
     let trusting = |files| TlsSettings { authority: known.authority.clone(), ..files };
     let foreign = trusting(TlsSettings::in_directory(&theirs.path().join("net/client")));
     let of_node = TlsSettings::in_directory(&net.join("node-2/tls"));
@@ -174,14 +175,14 @@ async fn client_without_valid_certificate_is_refused_and_audited() {
             assert_eq!(over_grpc(first, presented, call).await, case == "client", "{case}: {call}");
         }
     }
-    // Nobody is let in by a session of before, without showing his certificate again.
+    // Session resumption is disabled, so every connection presents its certificate.
     let again = client(Some(&known), &known.authority);
     for _ in 0..2 {
         let link = connect_tls(http, Arc::clone(&again)).await.unwrap();
         assert_ne!(link.get_ref().1.handshake_kind(), Some(HandshakeKind::Resumed));
         assert!(over_http(Ok(link), "GET /v1/genesis").await);
     }
-    // Somebody who answers in its place has no certificate for that address.
+    // The client refuses a server whose certificate does not cover the dialled address.
     let elsewhere = Endpoint { grpc: first.grpc.replace("127.0.0.1", "127.0.0.2"), ..first.clone() };
     let error = Client::connect(&Channels::new(Some(&known)).unwrap(), &elsewhere, endpoints.genesis).await;
     assert!(error.err().unwrap().to_string().contains("not valid for name"));
@@ -197,7 +198,7 @@ async fn client_without_valid_certificate_is_refused_and_audited() {
     };
     assert_eq!(refused("http.listen", "authn.deny.no_certificate"), paths.len(), "{log}");
     assert_eq!(refused("http.listen", "authn.deny.certificate"), 3 * paths.len(), "{log}");
-    // A client of gRPC that is refused may try again by itself.
+    // A refused gRPC client may reconnect automatically.
     assert!(refused("api.listen", "authn.deny.certificate") >= 3 * calls.len(), "{log}");
 }
 

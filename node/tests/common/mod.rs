@@ -1,4 +1,4 @@
-//! A cluster in a folder of its own, and the binary run on it.
+//! Creates the homes of a cluster in a temporary folder, and runs the binary there.
 #![allow(dead_code, clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 use std::path::{Path, PathBuf};
@@ -14,7 +14,7 @@ pub struct Workspace {
 }
 
 impl Workspace {
-    /// Four nodes, on ports that nobody binds in these tests.
+    /// Creates four homes with the default ports, which these tests never bind.
     pub fn new() -> Self {
         Self::of(&ClusterPlan::local(4, 7400))
     }
@@ -34,19 +34,19 @@ impl Workspace {
         self.cluster.genesis.chain().to_string()
     }
 
-    /// Runs the binary as a person would, in the folder of the cluster.
+    /// Runs the binary in the temporary folder.
     pub fn run(&self, arguments: &[&str], variables: &[(&str, &str)]) -> Output {
         run(self.folder.path(), arguments, variables)
     }
 
-    /// The answer of a command that must succeed.
+    /// Runs a command that must succeed, and returns its JSON output.
     pub fn json(&self, arguments: &[&str]) -> Value {
         let output = self.run(&[&["--output", "json"], arguments].concat(), &[]);
         assert!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
         serde_json::from_slice(&output.stdout).unwrap()
     }
 
-    /// Exit code, first line and code of a command that must fail.
+    /// Runs a command that must fail, and returns its exit code, message and error code.
     pub fn fails(&self, arguments: &[&str], variables: &[(&str, &str)]) -> (i32, String, String) {
         let output = self.run(&[&["--output", "json"], arguments].concat(), variables);
         let text = String::from_utf8_lossy(&output.stderr).into_owned();
@@ -57,7 +57,8 @@ impl Workspace {
     }
 }
 
-/// The program that was built here, or `PROGRAM_UNDER_TEST`: `scripts/in-container.sh` is that of the image.
+/// Runs the built binary, or `PROGRAM_UNDER_TEST` if set. `scripts/in-container.sh` runs the binary of the
+/// image.
 pub fn run(folder: &Path, arguments: &[&str], variables: &[(&str, &str)]) -> Output {
     let program = std::env::var_os("PROGRAM_UNDER_TEST");
     Command::new(program.unwrap_or_else(|| env!("CARGO_BIN_EXE_cybermesh").into()))
@@ -68,7 +69,7 @@ pub fn run(folder: &Path, arguments: &[&str], variables: &[(&str, &str)]) -> Out
         .unwrap()
 }
 
-/// Copies a folder with everything in it.
+/// Copies a folder recursively.
 pub fn copy(from: &Path, to: &Path) {
     std::fs::create_dir_all(to).unwrap();
     for entry in std::fs::read_dir(from).unwrap() {

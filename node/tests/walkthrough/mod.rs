@@ -60,7 +60,7 @@ fn suggested_commands_have_an_answer(dev: &Dev) {
     let suggested = dev.printed.lines().filter_map(|line| line.strip_prefix("  cybermesh rule "));
     let run = |line: &str| dev.line(&format!("rule {}", line.split("  ").next().unwrap()))["result"].clone();
     let expected = [
-        "rule made: deny ip 198.51.100.7, for tenant acme, ends in 60 min",
+        "rule created: deny ip 198.51.100.7, for tenant acme, expires in 60 min",
         "ip 198.51.100.7 is blocked",
         "rule lifted: deny ip 198.51.100.7, for tenant acme",
     ];
@@ -69,7 +69,7 @@ fn suggested_commands_have_an_answer(dev: &Dev) {
 }
 
 fn rules_are_created_and_lifted(dev: &Dev) {
-    dev.expect("rule quarantine eve --kind user --tenant * --ttl 2d --reason theft", "result", "made");
+    dev.expect("rule quarantine eve --kind user --tenant * --ttl 2d --reason theft", "result", "created");
     let rule = dev.expect("rule explain eve --kind user --tenant globex", "result", "in quarantine");
     assert_eq!(rule["until"].as_u64().unwrap() - rule["since"].as_u64().unwrap(), 2 * 86_400_000);
     assert_eq!(rule["reason"], "theft");
@@ -77,10 +77,10 @@ fn rules_are_created_and_lifted(dev: &Dev) {
 
     // The attacker of the demo has an automatic rule.
     dev.expect("rule lift 203.0.113.66 --reason ours", "do", "rule allow");
-    let allowed = dev.expect("rule allow 203.0.113.66 --reason ours", "result", "made");
+    let allowed = dev.expect("rule allow 203.0.113.66 --reason ours", "result", "created");
     assert!(allowed["overridden_by"].is_null(), "{allowed}");
     dev.expect("rule deny 203.0.113.66 --priority 499 --reason weaker", "overridden_by", "allow ip");
-    dev.expect("rule explain 203.0.113.66", "result", "is let through for tenant acme");
+    dev.expect("rule explain 203.0.113.66", "result", "is allowed for tenant acme");
     dev.expect("rule explain 203.0.113.66 --tenant globex", "result", "is blocked");
     dev.expect("rule lift 203.0.113.66 --reason done", "do", "--action");
     dev.expect("rule lift 203.0.113.66 --action allow --reason done", "still_in_force", "priority 499");
@@ -102,7 +102,7 @@ fn concurrent_commands_all_take_effect(dev: &Dev) {
     std::thread::scope(|scope| {
         for net in 1..=3 {
             let line = format!("rule deny 10.{net}.0.0/16 --reason test");
-            scope.spawn(move || dev.expect(&line, "result", "rule made: deny cidr"));
+            scope.spawn(move || dev.expect(&line, "result", "rule created: deny cidr"));
         }
     });
 }
@@ -124,7 +124,7 @@ fn false_positive_lowers_score(dev: &Dev) {
     dev.expect(&format!("event judge {first} false-positive"), "result", "is a false positive");
     dev.expect(&format!("event why {first}"), "weighs", "nothing");
     let rule = dev.expect(&explain, "support_now", "2 producers");
-    let listed = rule["rests_on"].as_array().unwrap().iter().find(|one| one["event"] == first.as_str());
+    let listed = rule["based_on"].as_array().unwrap().iter().find(|one| one["event"] == first.as_str());
     assert_eq!(listed.unwrap()["verdict"], "false positive");
     let state = dev.get(&format!("/v1/state/ip/{SUBJECT}"));
     let findings = state["content"]["findings"].as_array().unwrap();
