@@ -175,7 +175,7 @@ async fn bench_counts_every_event_and_leaves_the_default_stream_unused() {
     let answer: Value = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"));
     let round = &answer["rounds"][0];
     assert_eq!((round["sent"].as_str(), round["no_outcome"].as_str()), (Some("30"), Some("0")), "{answer}");
-    let names: Vec<_> = answer["processes"].as_array().unwrap().iter().map(|one| &one["process"]).collect();
+    let names: Vec<_> = answer["processes"].as_array().unwrap().iter().map(|row| &row["process"]).collect();
     assert_eq!(names, ["node-1", "this program"]);
     assert!(answer["ceiling_by_signatures_alone"].as_u64().unwrap() > 0);
     assert!(!answer["threads"].as_array().unwrap().is_empty());

@@ -157,7 +157,7 @@ fn dead_letters_are_listed_inspected_and_retried() {
     }
     let list = dev.until(&["dlq", "list"], |answer| answer["result"] == "3 dead letters");
     let with =
-        |code: &str| list["dead_letters"].as_array().unwrap().iter().find(|one| one["code"] == code).unwrap();
+        |code: &str| list["dead_letters"].as_array().unwrap().iter().find(|row| row["code"] == code).unwrap();
     let text = |value: &Value| value.as_str().unwrap().to_owned();
 
     let dead_letter = with("authn.deny.signature");
@@ -211,7 +211,7 @@ fn dead_letters_are_listed_inspected_and_retried() {
     );
     let timeline = dev.get("/events/redriven");
     let outcomes: Vec<_> =
-        timeline["events"].as_array().unwrap().iter().map(|one| text(&one["outcome"]["code"])).collect();
+        timeline["events"].as_array().unwrap().iter().map(|event| text(&event["outcome"]["code"])).collect();
     assert_eq!(outcomes, ["event.dated_ahead", "redrive.applied"]);
 
     event_in_a_closed_gap_is_redriven(&dev, &sender, &mut producer);
@@ -284,7 +284,7 @@ fn running_node_passes_doctor_and_exports_all_dashboard_metrics() {
     let doctor = [&["doctor"][..], &node].concat();
     let state = |answer: &Value, check: &str| {
         let checks = answer["checks"].as_array().unwrap();
-        checks.iter().find(|one| one["check"] == check).map(|one| one["state"].clone())
+        checks.iter().find(|row| row["check"] == check).map(|row| row["state"].clone())
     };
     let doctor_output = dev.until(&doctor, |answer| state(answer, "node").is_some_and(|state| state == "ok"));
     assert!(
@@ -303,7 +303,7 @@ fn running_node_passes_doctor_and_exports_all_dashboard_metrics() {
         include_str!("../../deploy/grafana/dashboards/node.json"),
     ]
     .concat();
-    let words = queries.split(|one: char| !one.is_ascii_alphanumeric() && one != '_');
+    let words = queries.split(|character: char| !character.is_ascii_alphanumeric() && character != '_');
     let names = words.filter(|word| word.starts_with("cybermesh_") || word.starts_with("process_"));
     let unknown: Vec<_> =
         names.filter(|name| !measured(&format!("{name} ")) && !measured(&format!("{name}{{"))).collect();

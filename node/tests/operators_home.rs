@@ -247,7 +247,7 @@ fn doctor_reports_failed_checks_with_remedies() {
         let answer: Value = serde_json::from_slice(&output.stdout).unwrap();
         let checks = answer["checks"].as_array().unwrap().clone();
         let found =
-            move |check: &str| checks.iter().find(|one| one["check"] == check).cloned().unwrap_or_default();
+            move |check: &str| checks.iter().find(|row| row["check"] == check).cloned().unwrap_or_default();
         (output.status.code(), found)
     };
     let (exit, found) = doctor_output();

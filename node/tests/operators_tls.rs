@@ -243,7 +243,7 @@ fn doctor_reports_expired_and_mismatched_certificates() {
         let output = run(workspace.path(), &["--output", "json", "doctor", "--home", "net/node-1"], &[]);
         let answer: Value = serde_json::from_slice(&output.stdout).unwrap();
         let checks = answer["checks"].as_array().unwrap().clone();
-        checks.into_iter().find(|one| one["check"] == check).unwrap()
+        checks.into_iter().find(|row| row["check"] == check).unwrap()
     };
     let fresh = doctor_output("certificate");
     assert_eq!(fresh["state"], "ok");

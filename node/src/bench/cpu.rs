@@ -111,7 +111,7 @@ fn parse(stat: &str) -> Option<(String, u64)> {
 /// measured.
 pub(super) fn signature_ns<'a>(events: impl Iterator<Item = &'a [u8]>, producers: &[Producer]) -> u64 {
     let bundles: BTreeMap<_, _> =
-        producers.iter().map(|one| (one.keys.bundle().kid(), one.keys.bundle())).collect();
+        producers.iter().map(|producer| (producer.keys.bundle().kid(), producer.keys.bundle())).collect();
     let events = events.filter_map(|bytes| SignedEvent::decode(bytes).ok());
     // Every signature present is verified, even if only Ed25519 is required.
     let signer = |event: &SignedEvent| {

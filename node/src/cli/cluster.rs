@@ -50,7 +50,9 @@ async fn query_all(cluster: &Cluster) -> Vec<NodeReport> {
         }
         let members = client.followed().committee().set.iter();
         let linked = |key: &[u8]| status.linked.iter().any(|linked| linked == key);
-        let links = members.map(|one| (one.name.as_str().to_owned(), linked(&one.libp2p.0))).collect();
+        let links = members
+            .map(|validator| (validator.name.as_str().to_owned(), linked(&validator.libp2p.0)))
+            .collect();
         Ok((status, newest, links))
     };
     let asked = cluster
@@ -68,7 +70,7 @@ pub(super) fn status(nodes: &NodeArgs) -> Result<Answer, Failure> {
     let newest = decided.clone().max_by_key(|decision| decision.height);
     let mut by_height: BTreeMap<Height, Vec<&Decision>> = BTreeMap::new();
     decided.clone().for_each(|decision| by_height.entry(decision.height).or_default().push(decision));
-    let conflict = by_height.values().any(|same| same.iter().any(|one| Some(one) != same.first()));
+    let conflict = by_height.values().any(|same| same.iter().any(|decision| Some(decision) != same.first()));
     let ready = reports.iter().filter(|report| is_ready(report)).count();
     let unlisted = if nodes.is_single() { Vec::new() } else { unlisted(&reports) };
     let all = reports.len() + unlisted.len();
@@ -178,12 +180,12 @@ pub(super) fn validators(nodes: &NodeArgs) -> Result<Answer, Failure> {
         let quarantines = rows.iter().filter_map(|row| {
             decode::<ValidatorQuarantine>(row.key.as_slice(), row.value.as_ref()?.as_slice()).ok()
         });
-        let quarantines: Vec<_> = quarantines.filter(|one| one.end > decision.height).collect();
+        let quarantines: Vec<_> = quarantines.filter(|row| row.end > decision.height).collect();
         let set = &committee.set;
         let rows = set.iter().enumerate().map(|(index, validator)| {
-            let quarantine = quarantines.iter().find(|one| one.ed25519 == validator.ed25519);
+            let quarantine = quarantines.iter().find(|row| row.ed25519 == validator.ed25519);
             let state = quarantine
-                .map_or("in rotation".into(), |one| format!("quarantined until height {}", one.end));
+                .map_or("in rotation".into(), |row| format!("quarantined until height {}", row.end));
             let key = validator.ed25519.to_string();
             vec![index.to_string(), validator.name.as_str().to_owned(), state, key]
         });
@@ -215,7 +217,7 @@ pub(super) fn block(arguments: &Block) -> Result<Answer, Failure> {
         let committee = client.followed().committee_of(decision.epoch);
         let name = |index: ValidatorIndex| {
             let known = committee.as_ref().ok().and_then(|committee| committee.set.get(index).ok());
-            known.map_or_else(|| index.to_string(), |one| one.name.as_str().to_owned())
+            known.map_or_else(|| index.to_string(), |validator| validator.name.as_str().to_owned())
         };
         let answer = match &found.block {
             Some(block) => {

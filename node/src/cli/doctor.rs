@@ -249,7 +249,7 @@ fn failed(check: impl Into<String>, detail: impl Display, remedy: &str) -> Check
 }
 
 fn answer(results: &[CheckResult]) -> Answer {
-    let count = |severity| results.iter().filter(|one| one.severity == severity).count();
+    let count = |severity| results.iter().filter(|result| result.severity == severity).count();
     let failed = count(Severity::Error);
     let warning = count(Severity::Warning);
     let headline = match (failed, warning) {
@@ -257,13 +257,13 @@ fn answer(results: &[CheckResult]) -> Answer {
         (0, warning) => format!("no check failed; {}", plural(warning, "warning")),
         (failed, _) => format!("{} failed", plural(failed, "check")),
     };
-    let row = |one: &CheckResult| {
-        let severity = match one.severity {
+    let row = |result: &CheckResult| {
+        let severity = match result.severity {
             Severity::Ok => "ok",
             Severity::Warning => "warning",
             Severity::Error => "FAILED",
         };
-        vec![one.check.clone(), severity.to_owned(), one.detail.clone(), one.remedy.clone()]
+        vec![result.check.clone(), severity.to_owned(), result.detail.clone(), result.remedy.clone()]
     };
     let rows = results.iter().map(row).collect();
     let answer = Answer::new(headline).table("checks", &["check", "state", "detail", "do"], rows);

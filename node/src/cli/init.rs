@@ -12,7 +12,7 @@ use super::failure::Failure;
 use super::files;
 use super::nodes::parse_genesis;
 use super::output::Answer;
-use super::passphrase::{PassphraseFile, new_seal};
+use super::passphrase::{PassphraseFile, new_protection};
 use crate::client::{Endpoint, Endpoints};
 use crate::config::{Host, Setting as _};
 use crate::home::{
@@ -112,7 +112,7 @@ enum SchemeArg {
 }
 
 pub(super) fn run(init: &Init) -> Result<Answer, Failure> {
-    let seal = if init.open_keys { Seal::Open } else { init.passphrase.seal()? };
+    let seal = if init.open_keys { Seal::Open } else { init.passphrase.protection()? };
     match &init.join {
         Some(genesis) => join(init, genesis, &seal),
         None => create(init, seal),
@@ -134,7 +134,8 @@ fn create(init: &Init, seal: Seal) -> Result<Answer, Failure> {
     }
     let node = |index: u16| match init.address.get(usize::from(index)) {
         Some(host) => {
-            let before = init.address.iter().take(usize::from(index)).filter(|one| *one == host).count();
+            let before =
+                init.address.iter().take(usize::from(index)).filter(|address| *address == host).count();
             let on_machine = NodePlan::local(u16::try_from(before).unwrap_or(u16::MAX), init.port);
             with_public_api(NodePlan {
                 name: format!("node-{}", u32::from(index) + 1),
@@ -175,7 +176,8 @@ fn administrators_seal(init: &Init, of_nodes: &Seal) -> Result<Seal, Failure> {
     if init.open_keys && file.is_none() {
         return Ok(Seal::Open);
     }
-    let seal = new_seal(file, "Separate passphrase for the administrators: ", "--admin-passphrase-file")?;
+    let seal =
+        new_protection(file, "Separate passphrase for the administrators: ", "--admin-passphrase-file")?;
     match (&seal, of_nodes) {
         (Seal::Passphrase { text, .. }, Seal::Passphrase { text: other, .. }) if text == other => {
             let remedy =
@@ -320,7 +322,7 @@ fn on_all_interfaces(local: SocketAddr) -> SocketAddr {
 }
 
 fn brokers(brokers: &[String]) -> Result<Vec<(String, String)>, Failure> {
-    if let Some(wrong) = brokers.iter().find(|one| Host::parse(one).is_none()) {
+    if let Some(wrong) = brokers.iter().find(|broker| Host::parse(broker).is_none()) {
         return Err(Failure::usage(format!("invalid --broker {wrong}"), "write --broker host:port"));
     }
     if brokers.is_empty() {

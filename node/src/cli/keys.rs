@@ -87,13 +87,13 @@ pub(super) fn run(command: Command) -> Result<Answer, Failure> {
 }
 
 fn make(new: &New) -> Result<Answer, Failure> {
-    let seal = if new.open_keys { Seal::Open } else { new.passphrase.seal()? };
+    let seal = if new.open_keys { Seal::Open } else { new.passphrase.protection()? };
     let (keys, public_path) = new_keys(&new.file, new.role.into(), new.ml_dsa.into(), &seal)?;
     let public = PublicKeys::of(&keys)?;
     let answer = Answer::new(format!("created {} keys", keys.role().as_str()));
-    let sealed = if new.open_keys { "unencrypted" } else { "encrypted" };
+    let encryption = if new.open_keys { "unencrypted" } else { "encrypted" };
     Ok(describe(answer, &public)
-        .field("private", format!("{} ({sealed}, mode 0600)", new.file.display()))
+        .field("private", format!("{} ({encryption}, mode 0600)", new.file.display()))
         .field("public", public_path.display().to_string()))
 }
 

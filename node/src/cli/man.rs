@@ -59,8 +59,8 @@ const SHARED: &[Shared] = &[
 impl Shared {
     /// Returns the arguments of this group, or none if `command` does not use the group.
     fn of<'a>(&self, command: &'a Command) -> Vec<&'a Arg> {
-        let group = command.get_groups().find(|one| one.get_id() == self.group);
-        let members: Vec<_> = group.into_iter().flat_map(|one| one.get_args()).collect();
+        let group = command.get_groups().find(|group| group.get_id() == self.group);
+        let members: Vec<_> = group.into_iter().flat_map(|group| group.get_args()).collect();
         command.get_arguments().filter(|arg| members.contains(&arg.get_id())).collect()
     }
 
@@ -79,7 +79,7 @@ fn document(program: &Command) -> String {
     };
     let rows: String = commands.iter().map(row).collect();
     let sections: String = commands.iter().map(|(name, command)| section(name, command)).collect();
-    let shared: String = SHARED.iter().map(|one| one.section(&commands)).collect();
+    let shared: String = SHARED.iter().map(|group| group.section(&commands)).collect();
     format!("{HEAD}| command | description |\n|---|---|\n{rows}{sections}{shared}")
 }
 

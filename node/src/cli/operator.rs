@@ -209,8 +209,8 @@ async fn only_rule(client: &mut Client, subject: &Subject, scope: &str) -> Resul
              with `cybermesh rule allow`",
         )),
         several => {
-            let words: Vec<_> = several.iter().map(|verb| verb.name()).collect();
-            let what = format!("{name} has several rules: {}", words.join(", "));
+            let actions: Vec<_> = several.iter().map(|verb| verb.name()).collect();
+            let what = format!("{name} has several rules: {}", actions.join(", "));
             Err(Failure::usage(what, "choose one with --action"))
         }
     }

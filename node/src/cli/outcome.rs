@@ -18,7 +18,7 @@ use super::failure::{Exit, Failure};
 use super::files;
 use super::nodes::{BrokerArgs, Cluster, NodeArgs, block_on};
 use super::output::Answer;
-use super::rows::{points, score};
+use super::rows::{format_bp, score};
 use crate::client::{Client, ProvenItem, Sent, send};
 use crate::time::utc_from_ms;
 
@@ -166,7 +166,8 @@ async fn decided(client: &mut Client, proven: ProvenItem, id: ItemId) -> Result<
             "producer",
             Digest::from_slice(&event.producer).map(|kid| kid.to_string()).unwrap_or_default(),
         );
-    match Subject::parse(&event.entity_kind, &event.entity_value).filter(|one| one.kind().has_score()) {
+    match Subject::parse(&event.entity_kind, &event.entity_value).filter(|subject| subject.kind().has_score())
+    {
         Some(subject) if proven.verdict.outcome.class() == Class::Final => {
             weight(client, answer, &subject, id).await
         }
@@ -189,11 +190,11 @@ async fn weight(
     id: ItemId,
 ) -> Result<Answer, Failure> {
     let score = score(client, subject, 0).await?;
-    let Some(found) = score.record.contributions.iter().find(|one| one.event == id) else {
+    let Some(found) = score.record.contributions.iter().find(|finding| finding.event == id) else {
         return Ok(answer.field("weighs", "nothing in its subject's score").field("as of", score.as_of));
     };
     let left = decayed(found.weight, score.now_ms.saturating_sub(found.at_ms), score.parameters.half_life_ms);
-    let left = if found.verdict.refutes() { "nothing".to_owned() } else { points(left) };
+    let left = if found.verdict.refutes() { "nothing".to_owned() } else { format_bp(left) };
     let verdict = match found.verdict {
         FindingVerdict::None => "no analyst has judged it",
         FindingVerdict::Confirmed => "an analyst confirmed it",
@@ -201,7 +202,7 @@ async fn weight(
         FindingVerdict::FalsePositive => "an analyst called it a false positive",
     };
     Ok(answer
-        .field("weighs", format!("{left} in its subject's score of {}", points(score.points())))
+        .field("weighs", format!("{left} in its subject's score of {}", format_bp(score.basis_points())))
         .field("verdict", verdict)
         .field("as of", score.as_of))
 }

@@ -51,13 +51,13 @@ impl PassphraseFile {
     }
 
     /// Reads the passphrase that will encrypt new keys.
-    pub(super) fn seal(&self) -> Result<Seal, Failure> {
-        new_seal(self.passphrase_file.as_deref(), "New passphrase: ", "--passphrase-file")
+    pub(super) fn protection(&self) -> Result<Seal, Failure> {
+        new_protection(self.passphrase_file.as_deref(), "New passphrase: ", "--passphrase-file")
     }
 }
 
 /// Reads a new passphrase from a file, or else asks for it at the terminal. `flag` is the option that names the file.
-pub(super) fn new_seal(file: Option<&Path>, question: &str, flag: &str) -> Result<Seal, Failure> {
+pub(super) fn new_protection(file: Option<&Path>, question: &str, flag: &str) -> Result<Seal, Failure> {
     let text = match file {
         Some(path) => from_file(path)?,
         None => {

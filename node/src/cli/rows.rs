@@ -33,7 +33,7 @@ pub(super) struct Score {
 
 impl Score {
     /// Returns the score at block time, in basis points.
-    pub(super) fn points(&self) -> u16 {
+    pub(super) fn basis_points(&self) -> u16 {
         self.record.score(self.now_ms, self.parameters.half_life_ms)
     }
 }
@@ -64,7 +64,7 @@ pub(super) async fn score(client: &mut Client, subject: &Subject, height: u64) -
 }
 
 /// Formats basis points as a fraction, such as `0.8100`.
-pub(super) fn points(basis_points: u16) -> String {
+pub(super) fn format_bp(basis_points: u16) -> String {
     format!("{}.{:04}", basis_points / 10_000, basis_points % 10_000)
 }
 

@@ -13,7 +13,7 @@ use super::nodes::{NodeArgs, as_of, block_on};
 use super::operator;
 use super::outcome::event_of;
 use super::output::{Answer, plural};
-use super::rows::{Score, points, score, verdict_label};
+use super::rows::{Score, format_bp, score, verdict_label};
 use super::rule_rows::{Target, creator, line, precedence, reason, rule, scope_label, subject_label, until};
 use crate::client::{Client, ClientError};
 use crate::time::utc_from_ms;
@@ -143,7 +143,7 @@ fn explain_subject(explain: &Explain) -> Result<Answer, Failure> {
             .field("reason", reason(first))
             .field_as("since", utc_from_ms(first.made_ms), first.made_ms)
             .field_as("until", until(first, decision.time_us.get() / 1000), first.expires_ms)
-            .field("score", points(score.points()));
+            .field("score", format_bp(score.basis_points()));
         if first.origin == Origin::Automatic {
             // The reason dates from when the rule was made; verdicts may have come since.
             answer = answer.field("support now", support(&score));
@@ -179,8 +179,8 @@ async fn explain_no_rule(
         "the automatic rule applies to another tenant".to_owned()
     } else if Protected::new(&client.followed().genesis().genesis().protected).covers(subject) {
         "the subject is protected".to_owned()
-    } else if u64::from(score.points()) < score.parameters.deny_score {
-        let needed = points(u16::try_from(score.parameters.deny_score).unwrap_or(u16::MAX));
+    } else if u64::from(score.basis_points()) < score.parameters.deny_score {
+        let needed = format_bp(u16::try_from(score.parameters.deny_score).unwrap_or(u16::MAX));
         format!("an automatic rule needs a score of {needed}")
     } else if !found.alone && u64::from(found.points) < score.parameters.corroboration {
         format!("too few producers agree: {}", support(score))
@@ -188,7 +188,7 @@ async fn explain_no_rule(
         "only a new finding or verdict creates an automatic rule or renews an expired rule".to_owned()
     };
     Ok(Answer::new(format!("no rule about {} {}", subject.kind.as_str(), subject.value.as_str()))
-        .field("score", points(score.points()))
+        .field("score", format_bp(score.basis_points()))
         .field("because", because)
         .field("proven", format!("no automatic rule; {}", as_of(decision)))
         .field(
@@ -238,7 +238,7 @@ async fn event(client: &mut Client, id: ItemId, score: &Score) -> Result<Vec<Str
         return Ok(vec![id.to_string(), "no longer stored on this node".into()]);
     };
     let Some(event) = event_of(&found)? else { return Ok(vec![id.to_string(), "not an event".into()]) };
-    let finding = score.record.contributions.iter().find(|one| one.event == id);
+    let finding = score.record.contributions.iter().find(|finding| finding.event == id);
     let height = found.verdict.height;
     let producer = event.producer().to_string();
     let short = producer.chars().take(16).collect();
@@ -249,6 +249,6 @@ async fn event(client: &mut Client, id: ItemId, score: &Score) -> Result<Vec<Str
         event.severity_id.to_string(),
         short,
         format!("height {height}"),
-        finding.map_or("–", |one| verdict_label(one.verdict)).to_owned(),
+        finding.map_or("–", |finding| verdict_label(finding.verdict)).to_owned(),
     ])
 }

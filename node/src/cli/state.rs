@@ -9,7 +9,7 @@ use cybermesh_proto::wire::encode_canonical;
 use super::failure::{Exit, Failure};
 use super::nodes::{NodeArgs, as_of, block_on};
 use super::output::Answer;
-use super::rows::{points, read, score, verdict_label};
+use super::rows::{format_bp, read, score, verdict_label};
 use crate::chain::RowName;
 use crate::time::format_duration;
 
@@ -57,7 +57,7 @@ pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
             && !get.raw
         {
             let score = score(&mut client, subject, proven_row.decision.height.get()).await?;
-            answer = answer.field("score", points(score.points()));
+            answer = answer.field("score", format_bp(score.basis_points()));
         }
         Ok((proven_row, answer))
     })?;
@@ -89,7 +89,7 @@ fn show(row: &RowName, answer: Answer, value: &[u8], now_ms: u64) -> Result<Answ
             let conduct: Conduct = read(value)?;
             let quarantined = if conduct.quarantined == 0 { "no" } else { "yes" };
             answer
-                .field_as("conduct", points(conduct.bp), conduct.bp)
+                .field_as("conduct", format_bp(conduct.bp), conduct.bp)
                 .field("in quarantine", quarantined)
                 .field_as("streams", conduct.streams.to_string(), conduct.streams)
         }
@@ -99,8 +99,8 @@ fn show(row: &RowName, answer: Answer, value: &[u8], now_ms: u64) -> Result<Answ
         }
         RowName::Epoch(_) => {
             let epoch: EpochRow = read(value)?;
-            let line = |(index, one): (usize, &cybermesh_proto::agree::Validator)| {
-                vec![index.to_string(), one.name.as_str().to_owned(), one.ed25519.to_string()]
+            let line = |(index, validator): (usize, &cybermesh_proto::agree::Validator)| {
+                vec![index.to_string(), validator.name.as_str().to_owned(), validator.ed25519.to_string()]
             };
             let rows = epoch.set.iter().enumerate().map(line).collect();
             answer.field_as("starts after height", epoch.root.to_string(), epoch.root.get()).table(
@@ -119,17 +119,17 @@ fn show(row: &RowName, answer: Answer, value: &[u8], now_ms: u64) -> Result<Answ
 }
 
 fn record(answer: Answer, record: &ScoreRow, now_ms: u64) -> Answer {
-    let line = |one: &cybermesh_executor::score::Contribution| {
+    let line = |finding: &cybermesh_executor::score::Contribution| {
         let producer =
-            record.contributors.get(usize::from(one.contributor)).map(|backer| backer.kid.to_string());
+            record.contributors.get(usize::from(finding.contributor)).map(|backer| backer.kid.to_string());
         let producer = producer.unwrap_or_default().chars().take(16).collect();
-        let age = format_duration(now_ms.saturating_sub(one.at_ms));
+        let age = format_duration(now_ms.saturating_sub(finding.at_ms));
         vec![
-            one.event.to_string(),
-            points(one.weight),
+            finding.event.to_string(),
+            format_bp(finding.weight),
             format!("{age} ago"),
             producer,
-            verdict_label(one.verdict).to_owned(),
+            verdict_label(finding.verdict).to_owned(),
         ]
     };
     let findings = record.contributions.iter().map(line).collect();
@@ -143,11 +143,11 @@ fn key(answer: Answer, row: &KeyRow) -> Answer {
         .field("owner", row.subject.as_str())
         .field("ended", row.end.map_or_else(|| "no".into(), |end| format!("at height {end}")));
     let line = |terms: &cybermesh_executor::rows::Terms| {
-        let types: Vec<_> = terms.types.iter().map(|one| one.as_str()).collect();
+        let types: Vec<_> = terms.types.iter().map(|pattern| pattern.as_str()).collect();
         vec![
             terms.from.to_string(),
             types.join(", "),
-            points(terms.standing_bp),
+            format_bp(terms.standing_bp),
             format!("{:?}", terms.demand),
         ]
     };

@@ -73,8 +73,8 @@ fn check(arguments: &Receipt) -> Result<Answer, Failure> {
     if !was_there || memory.as_ref() != Some(&learned) {
         files::replace(path, &learned.to_bytes())?;
     }
-    let word = if was_there { "updated" } else { "created" };
-    Ok(answer.field("memory", format!("{word}; ended epochs: {}", learned.ends.len())))
+    let status = if was_there { "updated" } else { "created" };
+    Ok(answer.field("memory", format!("{status}; ended epochs: {}", learned.ends.len())))
 }
 
 fn remembered(arguments: &Receipt, chain: ChainId) -> Result<Option<EpochMemory>, Failure> {

@@ -156,7 +156,7 @@ impl Client {
             let reply = self.reply_of(answer)?;
             let (decision, rows) = self.proven_rows(&reply, request.height).await?;
             let positions: Option<Vec<_>> = rules.last().into_iter().chain(&rows).map(position).collect();
-            if !positions.is_some_and(|positions| positions.is_sorted_by(|one, next| one < next)) {
+            if !positions.is_some_and(|positions| positions.is_sorted_by(|previous, next| previous < next)) {
                 return Err(self.mismatch("a rule is repeated or does not match the subject"));
             }
             rules.extend(rows);
@@ -222,7 +222,7 @@ impl Client {
             Some(last) => verify_inclusion(&last.hash(), index, log.size.get(), &path, &log.root).is_ok(),
             None => from_index >= log.size.get(),
         };
-        if !included || !leaves.is_sorted_by(|one, next| next.previous == one.hash()) {
+        if !included || !leaves.is_sorted_by(|previous, next| next.previous == previous.hash()) {
             return Err(self.mismatch("the leaves do not match the audit log"));
         }
         Ok((decision, leaves, path.to_vec()))

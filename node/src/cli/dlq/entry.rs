@@ -77,7 +77,7 @@ impl Filter {
         let connection = self.brokers.find(cluster)?;
         let all = INBOUND_DLQ_TOPICS.into_iter().chain([REJECTED_TOPIC]);
         let wanted = |topic: &str| {
-            let named = |one: &String| one == topic || topic.strip_suffix(".dlq") == Some(one);
+            let named = |name: &String| name == topic || topic.strip_suffix(".dlq") == Some(name);
             self.topic.is_empty() || self.topic.iter().any(named)
         };
         let topics: Vec<_> = all.filter(|topic| wanted(topic)).map(str::to_owned).collect();
@@ -149,7 +149,7 @@ pub(in crate::cli) fn find_by_event(
     let mut newest: Option<DlqEntry> = None;
     scan(connection, &INBOUND_DLQ_TOPICS.map(str::to_owned), |topic_partition, record| {
         let entry = DlqEntry::read(topic_partition, record)
-            .filter(|one| one.event.as_ref().is_some_and(|event| event.id() == id));
+            .filter(|entry| entry.event.as_ref().is_some_and(|event| event.id() == id));
         if let Some(entry) = entry
             && newest.as_ref().is_none_or(|newest| newest.time_ms <= entry.time_ms)
         {
@@ -166,15 +166,15 @@ pub(super) fn outcomes(
 ) -> Result<BTreeMap<ItemId, Code>, Failure> {
     block_on(async {
         let node = cluster.client().await?.raw().clone();
-        let one = async |event: ItemId| {
+        let fetch = async |event: ItemId| {
             let request = pb::ItemRequest { id: event.0.as_bytes().to_vec(), ..pb::ItemRequest::default() };
             let ended = node.clone().item(request).await.ok()?.into_inner().decided?;
             Some((event, Code::from_number(ended.outcome.try_into().ok()?)?))
         };
         Ok(stream::iter(events)
-            .map(one)
+            .map(fetch)
             .buffer_unordered(REQUESTS_MAX)
-            .filter_map(async |one| one)
+            .filter_map(async |outcome| outcome)
             .collect()
             .await)
     })

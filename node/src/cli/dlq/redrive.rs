@@ -50,7 +50,7 @@ pub(super) async fn find_gaps(client: &mut Client, candidates: &mut [Candidate])
         let (decision, leaves, _) = client.audit_leaves(index, 0).await?;
         for leaf in leaves {
             if let AuditEntry::GapClosed(gap) = &leaf.entry {
-                for candidate in candidates.iter_mut().filter(|one| was_unused(gap, &one.event)) {
+                for candidate in candidates.iter_mut().filter(|candidate| was_unused(gap, &candidate.event)) {
                     candidate.gap = Some(index);
                 }
             }

@@ -117,7 +117,7 @@ fn newest(filter: &Filter, cluster: &Cluster) -> Result<Vec<Newest>, Failure> {
             *known = (attempts, (entry.name(), event));
         }
     })?;
-    Ok(newest.into_values().map(|(_, one)| one).collect())
+    Ok(newest.into_values().map(|(_, entry)| entry).collect())
 }
 
 /// Omits dead letters whose event has an outcome by now. The node's reply needs no proof, because a duplicate
@@ -235,7 +235,7 @@ fn redrive_all(
 ) -> Result<Answer, Failure> {
     let outcomes = block_on(async {
         redrive::find_gaps(&mut cluster.client().await?, &mut events).await?;
-        let one = async |candidate: Candidate| {
+        let redrive_one = async |candidate: Candidate| {
             let item = redrive::build(&mut cluster.client().await?, keys, &candidate).await?;
             let Some(item) = item else {
                 return Ok(("not needed", "the event was already applied, or retried 5 times".to_owned()));
@@ -249,7 +249,7 @@ fn redrive_all(
             }
             Ok::<_, Failure>((outcome.name(), reason(outcome, &candidate)))
         };
-        Ok(stream::iter(events).map(one).buffer_unordered(REDRIVES_MAX).collect::<Vec<_>>().await)
+        Ok(stream::iter(events).map(redrive_one).buffer_unordered(REDRIVES_MAX).collect::<Vec<_>>().await)
     })?;
     let mut counts: BTreeMap<_, u64> = BTreeMap::new();
     for outcome in outcomes {

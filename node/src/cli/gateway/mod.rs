@@ -90,7 +90,8 @@ fn check(arguments: &Check) -> Result<Answer, Failure> {
         (None, [only]) => Some(only),
         (None, _) => None,
     };
-    let topics = || settings.sources.iter().map(|one| one.topic.as_str()).collect::<Vec<_>>().join(", ");
+    let topics =
+        || settings.sources.iter().map(|source| source.topic.as_str()).collect::<Vec<_>>().join(", ");
     let source = source.ok_or_else(|| {
         Failure::usage(
             "the source topic is ambiguous or unknown",

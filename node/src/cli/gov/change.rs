@@ -148,7 +148,7 @@ impl KeyTerms {
             let remedy = "list every event type that the key may sign, such as --type 'Anomaly.*'";
             return Err(Failure::usage("a producer needs at least one --type", remedy));
         }
-        if let Some(wrong) = self.types.iter().find(|one| !is_type_pattern(one)) {
+        if let Some(wrong) = self.types.iter().find(|pattern| !is_type_pattern(pattern)) {
             let remedy = "write a full type such as Anomaly.Found.v1, or 'Anomaly.*', or '*'";
             return Err(Failure::usage(format!("--type {wrong} is not an event type"), remedy));
         }

@@ -64,7 +64,7 @@ pub(super) fn details(answer: Answer, proposal: &SignedGovernance) -> Answer {
 }
 
 fn parameters(change: &ChangeParameters) -> Vec<String> {
-    change.parameters.iter().map(|one| format!("{} = {}", one.name, one.value)).collect()
+    change.parameters.iter().map(|parameter| format!("{} = {}", parameter.name, parameter.value)).collect()
 }
 
 fn register(answer: Answer, key: &RegisterKey) -> Answer {
@@ -109,7 +109,7 @@ fn validators(answer: Answer, change: &ChangeValidators) -> Answer {
 
 fn kid_of(bundle: &[u8]) -> String {
     decode_canonical::<KeyBundle>(bundle)
-        .map_or_else(|refusal| refusal.to_string(), |one| one.kid().to_string())
+        .map_or_else(|refusal| refusal.to_string(), |bundle| bundle.kid().to_string())
 }
 
 fn hex(bytes: &[u8]) -> String {

@@ -81,8 +81,8 @@ pub(super) fn show(show: &Show) -> Result<Answer, Failure> {
     let administrators = Administrators { threshold, keys: &registered.keys };
     let what = || format!("refused: {}", show.proposal.display());
     proposal.verify(chain, administrators, &Fast).map_err(|refusal| Failure::refused(what(), refusal))?;
-    let word = if threshold < enough { "not enough signatures yet" } else { "agreed" };
-    let answer = Answer::new(format!("{word}: {}", describe::headline(&proposal)));
+    let status = if threshold < enough { "not enough signatures yet" } else { "agreed" };
+    let answer = Answer::new(format!("{status}: {}", describe::headline(&proposal)));
     let needed =
         format!("{} of {enough} required signatures of the genesis administrators", proposal.signers().len());
     Ok(signers(describe::details(answer, &proposal), &proposal).field("agreement", needed))

@@ -83,7 +83,7 @@ fn list(arguments: &List) -> Result<Answer, Failure> {
         // have no height and come first.
         lines.sort_by_key(|line| line.first().and_then(|height| height.parse::<u64>().ok()));
         let threshold =
-            administrators.map_or_else(String::new, |one| format!("{} of {}", one.threshold, one.keys.len()));
+            administrators.map_or_else(String::new, |row| format!("{} of {}", row.threshold, row.keys.len()));
         Ok(Answer::new(format!("{threshold} administrators must sign; recent transactions: {}", lines.len()))
             .field("proven", as_of(&decision))
             .field("not proven", format!("{} claims that the list is complete", client.name()))
