@@ -1,4 +1,4 @@
-//! What applying one block came to: everything that goes to disk in one batch.
+//! The result of applying one block. The state store writes the whole result in one atomic batch.
 
 use cybermesh_proto::agree::{Decision, ValidatorSet};
 use cybermesh_proto::{Digest, Height, ItemId, TimeUs, ValidatorIndex};
@@ -6,47 +6,47 @@ use cybermesh_proto::{Digest, Height, ItemId, TimeUs, ValidatorIndex};
 use crate::tree::TreeUpdate;
 pub use crate::view::Writes;
 
-/// One decided item, for the journal. Its bytes stay in its batch.
+/// The journal entry of one decided item. The item's bytes stay in its batch.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DecidedItem {
-    /// Its identity.
+    /// The item's id.
     pub id: ItemId,
-    /// The number of the code it ended with.
+    /// The number of the outcome code.
     pub outcome: u16,
-    /// Which of the block's batches it came in.
+    /// The index of the item's batch in the block.
     pub batch: u32,
-    /// Its place in that batch.
+    /// The position of the item in its batch.
     pub position: u32,
-    /// The search keys of an event besides its identity; none for other items, nor for a seq used before. A redrive
-    /// that was applied is found by its event.
+    /// The search keys of an event with a final outcome, or of the event of an applied redrive. Duplicates
+    /// and other items have no search keys.
     pub search_keys: Option<SearchKeys>,
 }
 
-/// What an event can be found by.
+/// The values under which an event is indexed, in addition to its id.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SearchKeys {
-    /// The event that a redrive gave its effect; nothing for an event itself.
+    /// The id of the redriven event, if the item is a redrive.
     pub redriven: Option<ItemId>,
-    /// The case it belongs to; empty if none.
+    /// The event's correlation id, or an empty string.
     pub correlation: String,
-    /// Kind of its subject.
+    /// The kind of the event's subject.
     pub kind: String,
-    /// Its subject in the one spelling.
+    /// The event's subject in canonical form.
     pub value: String,
 }
 
-/// One outbound leaf of the block, in order.
+/// One outbound record of the block, as a leaf of the outbox tree.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct OutboundRow {
-    /// The topic, by its place among the outbound topics.
+    /// The index of the topic in [`TOPICS`](crate::chain::TOPICS).
     pub topic: u16,
     /// The partition.
     pub partition: u32,
-    /// Dense number in (topic, partition).
+    /// The sequence number within the partition. Sequence numbers have no gaps.
     pub seq: u64,
     /// Hash of the leaf in the outbox tree.
     pub leaf_hash: Digest,
-    /// The leaf, or where its large part stands.
+    /// The encoded leaf, or a reference to the item that it describes.
     pub body: OutboundBody,
 }
 
@@ -55,9 +55,9 @@ pub struct OutboundRow {
 pub enum OutboundBody {
     /// The encoded leaf.
     Inline(Vec<u8>),
-    /// The leaf that says what became of item `index` of this block; it is made anew from item and outcome.
+    /// A reference to an item of this block. Readers rebuild the leaf from the item and its outcome.
     Item {
-        /// Place of the item in the block.
+        /// The index of the item in the block.
         index: u32,
     },
 }
@@ -65,11 +65,11 @@ pub enum OutboundBody {
 /// The result of one block.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Applied {
-    /// The decision.
+    /// The summary of the result, which validators attest.
     pub decision: Decision,
     /// The validators of the next epoch, when the decision ends this one.
     pub next: Option<ValidatorSet>,
-    /// Rows of the state.
+    /// The changed rows of the state.
     pub writes: Writes,
     /// Nodes and values of the tree.
     pub tree: TreeUpdate,
@@ -81,19 +81,19 @@ pub struct Applied {
     pub audit_leaves: Vec<Vec<u8>>,
     /// The outbound leaves.
     pub outbound: Vec<OutboundRow>,
-    /// Who is or was quarantined within the heights that leaders can depend on.
+    /// The current and past quarantines that can still affect leader selection.
     pub quarantines: Vec<Quarantined>,
-    /// The earliest moment at which something of the state falls due.
+    /// The earliest time at which a rule expires or the publisher's term ends.
     pub due: Option<TimeUs>,
 }
 
 /// The quarantine of a validator.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Quarantined {
-    /// Who.
+    /// The quarantined validator.
     pub validator: ValidatorIndex,
-    /// The first height whose result has it.
+    /// The first height of the quarantine.
     pub begin: Height,
-    /// The first height whose result has it no longer, when that is known.
+    /// The first height after the quarantine, if known.
     pub end: Option<Height>,
 }

@@ -1,4 +1,8 @@
-//! Applying one decided block: its items in order, then what follows for state, logs, outbox and decision.
+//! Applies one decided block: executes its items in order, extends the logs, numbers the outbound records and
+//! builds the decision.
+//!
+//! [`apply`] only reads the store. The caller persists the result, so a crash during execution changes
+//! nothing.
 
 use cybermesh_proto::agree::{Decision, Header, LogState, Outbox, ValidatorSet};
 use cybermesh_proto::audit::{AuditEntry, AuditLeaf, EventLeaf};
@@ -17,26 +21,29 @@ use crate::tree::{TreeStore, next_version};
 use crate::view::{View, ViewError};
 use crate::{event, finding, governance, members, outbound, publisher, redrive, rule};
 
-/// What the block stands on.
+/// The result of the previous block, on which the next block builds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Parent {
-    /// The height before.
+    /// The height of the previous block.
     pub height: Height,
-    /// The hash of its decision.
+    /// The hash of the previous decision.
     pub decision: DecisionHash,
-    /// Root of the state after it.
+    /// The state root after the previous block.
     pub state_root: Digest,
 }
 
 impl Parent {
-    /// What the block after this decision stands on.
+    /// Returns the parent for the block that follows `decision`.
     #[must_use]
     pub fn of(decision: &Decision) -> Self {
         Self { height: decision.height, decision: decision.hash(), state_root: decision.state_root }
     }
 }
 
-/// Applies a block to the state that the store holds: the one after its parent.
+/// Executes a block on `store`, which must contain the state after `parent`. See the
+/// [example](crate#example).
+///
+/// The call fails if the store cannot be read, or if the height, epoch or state root does not match.
 pub fn apply<S: View + TreeStore>(
     store: &S,
     chain: &Chain,
@@ -46,7 +53,10 @@ pub fn apply<S: View + TreeStore>(
     batches: &[DecodedBatch],
 ) -> Result<Applied, ViewError> {
     if header.height != parent.height.next() {
-        return Err(ViewError(format!("block {} cannot stand on height {}", header.height, parent.height)));
+        return Err(ViewError(format!(
+            "block {} does not follow the applied height {}",
+            header.height, parent.height
+        )));
     }
     let executed = execute(store, chain, signatures, parent, header, batches)?;
     let tree = next_version(store, header.height, &parent.state_root, &executed.writes)?;
@@ -82,7 +92,7 @@ pub fn apply<S: View + TreeStore>(
     })
 }
 
-/// The outcome that an item would have.
+/// The result that a block would have if it were decided.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Simulated {
     /// The codes of the items, in order.
@@ -91,7 +101,8 @@ pub struct Simulated {
     pub writes: Writes,
 }
 
-/// Executes a block that nobody decided, on the state as it is: the very code that decides, and nothing is kept.
+/// Executes an undecided block as a dry run. The dry run uses the same code as [`apply`], but builds neither
+/// the tree nor the decision.
 pub fn simulate(
     view: &dyn View,
     chain: &Chain,
@@ -105,7 +116,7 @@ pub fn simulate(
     Ok(Simulated { codes, writes: executed.writes })
 }
 
-/// Everything about a block but the tree.
+/// The result of a block before the Merkle tree is updated.
 struct Executed {
     items: Vec<DecidedItem>,
     writes: Writes,
@@ -181,7 +192,8 @@ fn execute_item(ctx: &mut BlockContext<'_>, item: &DecodedItem) -> Result<Code, 
     }
 }
 
-/// Executing the item failed: its place is used all the same, or it would come again and fail again.
+/// Records that an item panicked. An event still consumes its sequence number, because otherwise every
+/// redelivery would panic again.
 fn record_fault(ctx: &mut BlockContext<'_>, item: &DecodedItem) -> Result<Code, ViewError> {
     ctx.run_atomically(|ctx| {
         if let Content::Event(event) = &item.content {
@@ -194,7 +206,7 @@ fn record_fault(ctx: &mut BlockContext<'_>, item: &DecodedItem) -> Result<Code, 
     Ok(Code::ExecutorFault)
 }
 
-/// The entry of the event log, and the leaves about the outcome.
+/// Queues the event log entry and the outbound records for an item's outcome.
 fn record_outcome(ctx: &mut BlockContext<'_>, item: &DecodedItem, code: Code) {
     let index = Count::new(ctx.index.into());
     match &item.content {
@@ -237,7 +249,7 @@ fn search_keys_of_event(decoded: &DecodedEvent, redriven: Option<ItemId>) -> Sea
     SearchKeys { redriven, correlation, kind, value }
 }
 
-/// Sends out the scores that consumers would take for others.
+/// Publishes the changed scores that consumers can no longer extrapolate.
 fn publish_scores(ctx: &mut BlockContext<'_>) -> Result<(), ViewError> {
     for subject in std::mem::take(&mut ctx.touched) {
         finding::publish(ctx, &subject)?;
@@ -341,7 +353,7 @@ fn log_events(ctx: &BlockContext<'_>, log: &mut Frontier, last: &mut Digest) -> 
     hashes
 }
 
-/// Chains the audit leaves, and sends them out.
+/// Appends the block's audit entries to the hash-chained audit log and queues their records.
 fn log_audit(ctx: &mut BlockContext<'_>, log: &mut Frontier, last: &mut Digest) -> Vec<Vec<u8>> {
     let mut leaves = Vec::with_capacity(ctx.audit.len());
     for entry in std::mem::take(&mut ctx.audit) {

@@ -1,4 +1,4 @@
-//! What stays the same for the life of a chain: what the executor knows from the genesis.
+//! The constants of a chain: its topics and the values that its genesis fixes.
 
 use cybermesh_proto::genesis::{Bus, Genesis, Limits, TrustedGenesis};
 use cybermesh_proto::keys::Scheme;
@@ -18,12 +18,12 @@ pub const TOPICS: [&str; 8] = [
     "control.reputation.v1",
 ];
 
-/// The topics of signed events. In reports they have the numbers from [`SOURCES_FROM`] on.
+/// The inbound topics of signed events. Reports number these topics from [`SOURCES_FROM`].
 pub const SOURCES: [&str; 3] = ["ai.anomalies.v1", "ai.evidence.v1", "ai.policy.v1"];
-/// 16: above the numbers of all outbound topics.
+/// The number of the first inbound topic, which is above the numbers of all outbound topics.
 pub const SOURCES_FROM: u16 = 16;
 
-/// The source that has this number in reports.
+/// Returns the name of the inbound topic with this number.
 pub(crate) fn source(topic: u16) -> Option<&'static str> {
     SOURCES.get(usize::from(topic.checked_sub(SOURCES_FROM)?)).copied()
 }
@@ -31,17 +31,17 @@ pub(crate) fn source(topic: u16) -> Option<&'static str> {
 /// The constants of a chain.
 #[derive(Clone, Debug)]
 pub struct Chain {
-    /// Its name.
+    /// The chain id.
     pub id: ChainId,
     /// The network that events must name.
     pub network: String,
-    /// How validators sign.
+    /// The signature scheme of the validators.
     pub scheme: Scheme,
-    /// Where records go.
+    /// The bus to which records are published.
     pub bus: Bus,
-    /// The limits.
+    /// The size and lag limits.
     pub limits: Limits,
-    /// The rules that blocks are executed by.
+    /// The version of the execution rules.
     pub protocol_version: u32,
     /// The time of the genesis.
     pub time_us: TimeUs,
@@ -50,7 +50,7 @@ pub struct Chain {
 }
 
 impl Chain {
-    /// The constants of the chain of a genesis.
+    /// Extracts the constants from a genesis.
     #[must_use]
     pub fn new(trusted: &TrustedGenesis) -> Self {
         let genesis = trusted.genesis();
@@ -67,26 +67,28 @@ impl Chain {
         }
     }
 
-    /// How many partitions a topic has.
+    /// Returns the partition count of a topic.
     #[must_use]
     pub fn partitions(&self, topic: u16) -> u32 {
         self.partitions.get(usize::from(topic)).copied().unwrap_or(1)
     }
 
-    /// What stands in the place of the decision of height 0: nothing was executed, the genesis stands for it.
+    /// Returns the decision hash of height 0. No block is executed at that height, so the genesis hash is
+    /// used.
     #[must_use]
     pub const fn root_decision(&self) -> DecisionHash {
         DecisionHash(self.id.0)
     }
 }
 
-/// As the genesis says; without a bus, records still have numbers and proofs, in one partition each.
+/// Returns a topic's partition count from the genesis. Without a bus each topic has one partition, so records
+/// still have sequence numbers and proofs.
 fn partitions(genesis: &Genesis, topic: &str) -> u32 {
     let found = genesis.topics.iter().find(|one| one.topic.as_str() == topic);
     found.map_or(1, |one| one.partitions.max(1))
 }
 
-/// Topics that have leaves, by their place in the genesis.
+/// The topics whose records are leaves of the outbox tree. Each value is an index into [`TOPICS`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u16)]
 pub enum Topic {
@@ -96,16 +98,17 @@ pub enum Topic {
     Dlq = 2,
     /// Outcomes of events.
     Events = 4,
-    /// Evidence, of misdeeds and for events.
+    /// Evidence against validators, and `Evidence.*` events.
     Evidence = 5,
-    /// Rules.
+    /// Created and lifted rules.
     Policy = 6,
-    /// Scores.
+    /// Scores of subjects.
     Reputation = 7,
 }
 
-/// Place of `control.commits.v1`, whose records prove themselves.
+/// The index of `control.commits.v1`. Commit records carry their own certificate and are not outbox leaves.
 pub(crate) const COMMITS: u16 = 1;
 
-/// Place of `control.epochs.v1`, whose records prove themselves; their number is the epoch.
+/// The index of `control.epochs.v1`. Epoch records carry their own certificate, and their sequence number is
+/// the epoch.
 pub(crate) const EPOCHS: u16 = 3;

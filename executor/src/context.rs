@@ -1,4 +1,6 @@
-//! One block as it is executed: the state, what it says to the outside, and the boundary around each item.
+//! The mutable context of the block being executed, and the types that the item handlers share.
+//!
+//! Each item runs atomically: a panic rolls back the item's writes, records and log entries.
 
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -19,21 +21,21 @@ use crate::state::State;
 use crate::subject::Subject;
 use crate::view::{View, ViewError};
 
-/// How an item ended; an error is ours and ends the block.
+/// The outcome of an item. An error is a failure of the local store and aborts the block.
 pub(crate) type ItemResult = Result<Code, ViewError>;
 
-/// `Ok(None)`: done; `Ok(Some)`: why not.
+/// The result of a governance action: `Ok(None)` if it was applied, `Ok(Some(code))` if it was refused.
 pub(crate) type ActionResult = Result<Option<Code>, ViewError>;
 
-/// A leaf to be.
+/// An outbound record that has no partition and sequence number yet.
 pub(crate) enum PendingRecord {
-    /// With its content.
+    /// A record with its own content.
     Inline { topic: Topic, key: Vec<u8>, value: Vec<u8> },
-    /// About the item at this place.
+    /// A record that describes the item at `index` of the block.
     Item { topic: Topic, index: u32 },
 }
 
-/// Who speaks: what the registry says of the producer at this height.
+/// The registry's entry for an event's producer at the current height.
 #[derive(Clone, Debug)]
 pub(crate) struct Producer {
     pub(crate) kid: Kid,
@@ -43,21 +45,21 @@ pub(crate) struct Producer {
     pub(crate) reach: Reach,
 }
 
-/// An event at work.
+/// The event being executed, with its validated subject.
 pub(crate) struct EventContext<'e> {
     pub(crate) signed: &'e SignedEvent,
     pub(crate) id: ItemId,
     pub(crate) subject: &'e Subject,
 }
 
-/// An entry of the event log to be.
+/// An entry that the block will append to the event log.
 pub(crate) struct EventLogEntry {
     pub(crate) id: ItemId,
     pub(crate) code: Code,
     pub(crate) index: Count,
 }
 
-/// A block in execution.
+/// The state and the pending output of the block being executed.
 pub(crate) struct BlockContext<'a> {
     pub(crate) chain: &'a Chain,
     pub(crate) signatures: &'a dyn SignatureCheck,
@@ -68,9 +70,9 @@ pub(crate) struct BlockContext<'a> {
     pub(crate) time_us: TimeUs,
     pub(crate) now_ms: u64,
     pub(crate) parameters: Parameters,
-    /// No rule is left that ended by this time.
+    /// The time up to which all expired rules have been lifted.
     pub(crate) settled_ms: u64,
-    /// The place in the block of the item at work.
+    /// The index in the block of the item being executed.
     pub(crate) index: u32,
     pub(crate) records: Vec<PendingRecord>,
     pub(crate) audit: Vec<AuditEntry>,
@@ -85,15 +87,15 @@ std::thread_local! {
     static EXECUTING_ITEM: core::cell::Cell<bool> = const { core::cell::Cell::new(false) };
 }
 
-/// Whether a panic on this thread, now, would be that of one item, which ends as `executor_fault`: a hook that ends
-/// the process on panics asks this first.
+/// Returns whether this thread is executing an item. The executor catches a panic there and reports
+/// `executor_fault`, so a panic hook must call this function before it aborts the process.
 #[must_use]
 pub fn is_executing_item() -> bool {
     EXECUTING_ITEM.get()
 }
 
 impl<'a> BlockContext<'a> {
-    /// A block at its beginning.
+    /// Creates the context for the block with this header.
     pub(crate) fn new(
         chain: &'a Chain,
         signatures: &'a dyn SignatureCheck,
@@ -122,7 +124,7 @@ impl<'a> BlockContext<'a> {
         })
     }
 
-    /// Runs the work of one item: all of it takes place, or, if it panics, nothing (`None`).
+    /// Runs `work` for one item. If `work` panics, its changes are rolled back and the result is `None`.
     pub(crate) fn run_atomically<T>(
         &mut self,
         work: impl FnOnce(&mut Self) -> Result<T, ViewError>,
@@ -145,19 +147,19 @@ impl<'a> BlockContext<'a> {
         Ok(None)
     }
 
-    /// The administrators as of now, with the height from which they are.
+    /// Returns the current administrators, including a change made earlier in this block.
     pub(crate) fn administrators(&mut self) -> Result<Administrators, ViewError> {
         let found = administrators_at(self.state.view, self.height)?;
-        // Those of this very block stand in no view yet.
+        // The view does not contain the changes of this block yet.
         let key = keys::administrators(self.height);
         let fresh = self.state.get::<Administrators>(&key)?.cloned();
         fresh.or(found).ok_or_else(|| ViewError("the state has no administrators".into()))
     }
 }
 
-/// The administrators as of the state after a height.
+/// Returns the administrators in force after `height`.
 pub fn administrators_at(view: &dyn View, height: Height) -> Result<Option<Administrators>, ViewError> {
-    // Few: each took a transaction of k people. Those too old to matter are gone.
+    // The scan is short: the number of sets is limited, and obsolete sets are pruned.
     let (mut from, below) = keys::below(Space::Administrators, Some(height.next().get()));
     let mut newest = None;
     while let Some((key, value)) = view.first(&from, &below)? {

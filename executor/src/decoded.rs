@@ -1,4 +1,6 @@
-//! Decoded batches and items.
+//! Decoded batches and items, the input of the executor.
+//!
+//! Decoding does not depend on the state, so any thread can decode a batch before its block is executed.
 
 use cybermesh_proto::agree::{Batch, Evidence, Item, RunReport};
 use cybermesh_proto::event::SignedEvent;
@@ -8,15 +10,15 @@ use cybermesh_proto::{ItemId, Refusal, ValidatorIndex};
 
 use crate::subject::Subject;
 
-/// A batch, decoded ahead.
+/// A batch whose items are decoded.
 pub struct DecodedBatch {
-    /// Who packed it.
+    /// The validator that created the batch.
     pub author: ValidatorIndex,
-    /// Its items.
+    /// The items, in batch order.
     pub items: Vec<DecodedItem>,
 }
 
-/// What an item says, decoded ahead: a function of its bytes alone, on whatever thread there is time.
+/// An item with its id and decoded content.
 pub struct DecodedItem {
     pub(crate) raw: Item,
     pub(crate) id: ItemId,
@@ -31,16 +33,16 @@ pub(crate) enum Content {
     Redrive(Box<SignedRedrive>),
 }
 
-/// An event with what its bytes alone say: worked out once, ahead of the block.
+/// An event with its id and canonical subject.
 pub(crate) struct DecodedEvent {
     pub(crate) signed: SignedEvent,
     pub(crate) id: ItemId,
-    /// Nothing if its text is not what its kind says.
+    /// The subject, or `None` if the value is invalid for its kind.
     pub(crate) subject: Option<Subject>,
 }
 
 impl DecodedBatch {
-    /// Decodes a batch that was held: every item of it decodes, or it would not have been.
+    /// Decodes every item of a batch. Decoding cannot fail for a batch that passed verification.
     pub fn new(batch: Batch) -> Result<Self, Refusal> {
         let author = batch.header.author;
         let items = batch.items.into_vec().into_iter().map(DecodedItem::new).collect::<Result<_, _>>()?;
@@ -70,7 +72,7 @@ impl DecodedItem {
 }
 
 impl DecodedEvent {
-    /// What an event says.
+    /// Computes the id and the subject of an event.
     pub(crate) fn new(signed: SignedEvent) -> Self {
         let event = signed.event();
         let subject = Subject::parse(&event.entity_kind, &event.entity_value);

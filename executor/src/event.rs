@@ -1,4 +1,6 @@
-//! One decided event: the order of checks, and what kind of event it is. `docs/effects.md`, sections 1 and 2.
+//! Executes one event: authorizes the producer, claims the sequence number and dispatches on the event type.
+//!
+//! The order of the checks determines the outcome code. See `docs/effects.md`, sections 1 and 2.
 
 use cybermesh_proto::event::{Demand, SignedEvent};
 use cybermesh_proto::event_type::is_reserved;
@@ -16,7 +18,7 @@ use crate::view::ViewError;
 use crate::window::{self, SeqClaim};
 use crate::{finding, rule};
 
-/// What an event's type makes of it.
+/// The kind of effect that an event type has.
 enum EventKind {
     Finding,
     Evidence,
@@ -26,7 +28,7 @@ enum EventKind {
     Unknown,
 }
 
-/// Decides an event in its place.
+/// Executes an event and returns its outcome.
 pub(crate) fn apply(ctx: &mut BlockContext<'_>, decoded: &DecodedEvent) -> ItemResult {
     let producer = match authorize_producer(ctx, &decoded.signed)? {
         Ok(producer) => producer,
@@ -43,7 +45,7 @@ pub(crate) fn apply(ctx: &mut BlockContext<'_>, decoded: &DecodedEvent) -> ItemR
     apply_effect(ctx, decoded, &producer)
 }
 
-/// Uses the place of an event that made the executor fail, so that it does not come again.
+/// Consumes the sequence number of an event that panicked, so that a redelivery counts as a duplicate.
 pub(crate) fn consume_seq(ctx: &mut BlockContext<'_>, signed: &SignedEvent) -> Result<(), ViewError> {
     if let Ok(producer) = authorize_producer(ctx, signed)? {
         window::claim(ctx, producer.kid, signed.event().stream, signed.event().seq, signed.id())?;
@@ -51,7 +53,7 @@ pub(crate) fn consume_seq(ctx: &mut BlockContext<'_>, signed: &SignedEvent) -> R
     Ok(())
 }
 
-/// What an event does once its place is settled; a redrive comes in here.
+/// Applies the effect of an authorized event. Redrives enter here, because they claim no sequence number.
 pub(crate) fn apply_effect(
     ctx: &mut BlockContext<'_>,
     decoded: &DecodedEvent,
@@ -85,12 +87,12 @@ pub(crate) fn apply_effect(
     Ok(if code == Code::EventApplied && late { Code::EventAppliedLate } else { code })
 }
 
-#[allow(clippy::panic, reason = "planted on purpose, never in what ships")]
+#[allow(clippy::panic, reason = "a planted fault, which shipped builds never enable")]
 fn planted_panic() {
     panic!("planted");
 }
 
-/// The producer as the registry has it now, or the author's outcome.
+/// Checks the event against the current registry. Returns the producer, or the code of the refusal.
 pub(crate) fn authorize_producer(
     ctx: &mut BlockContext<'_>,
     signed: &SignedEvent,
@@ -117,7 +119,7 @@ pub(crate) fn authorize_producer(
     Ok(if same_tenant { Ok(producer) } else { Err(Code::AuthzDenyTenant) })
 }
 
-/// Whether an event carries a half for each key of its bundle.
+/// Returns whether the event carries a signature for each key of the producer's bundle.
 fn has_all_signatures(
     ctx: &mut BlockContext<'_>,
     signed: &SignedEvent,
@@ -148,7 +150,7 @@ fn kind_of(event_type: &str) -> EventKind {
     }
 }
 
-/// The topics that tell of an event's outcome: none for a copy that changed nothing.
+/// Returns the topics that get a record for this outcome. Duplicates and non-final outcomes get no record.
 pub(crate) fn topics(code: Code) -> &'static [Topic] {
     match code {
         Code::EventSeqUsed => &[],

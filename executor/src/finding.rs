@@ -1,5 +1,7 @@
-//! Findings: what they add to a subject's score, and the automatic rule that follows from it. `docs/effects.md`,
-//! sections 4 and 7.
+//! Applies findings and analysts' verdicts.
+//!
+//! Both kinds of events change a subject's score and can create or lift its automatic rule. A verdict also
+//! changes the conduct of the finding's producer. See `docs/effects.md`, sections 4, 6 and 7.
 
 use cybermesh_proto::audit::{AuditEntry, Judgement};
 use cybermesh_proto::genesis::Reach;
@@ -15,7 +17,7 @@ use crate::{outbound, rule};
 
 const URN: &str = "urn:cybermesh:event:";
 
-/// Adds a finding to its subject.
+/// Adds a finding to the score of its subject.
 pub(crate) fn apply(ctx: &mut BlockContext<'_>, input: &EventContext<'_>, producer: &Producer) -> ItemResult {
     let event = input.signed.event();
     let conduct: Conduct = ctx.state.get_or_default(&keys::by_kid(Space::Conduct, &producer.kid))?;
@@ -42,7 +44,7 @@ pub(crate) fn apply(ctx: &mut BlockContext<'_>, input: &EventContext<'_>, produc
     Ok(Code::EventApplied)
 }
 
-/// Makes, renews or lifts the automatic rule of a subject whose record has just changed.
+/// Creates, renews or lifts the automatic rule of a subject whose score row has changed.
 fn update_automatic_rule(
     ctx: &mut BlockContext<'_>,
     subject: &Subject,
@@ -110,7 +112,7 @@ fn automatic(
     }
 }
 
-/// The tenant that all who count speak for, or everybody.
+/// Returns the tenant that all counting producers share, or `*` if they belong to several tenants.
 fn scope(found: &Corroboration) -> Text<64> {
     match found.tenants.as_slice() {
         [one] => one.clone(),
@@ -118,7 +120,7 @@ fn scope(found: &Corroboration) -> Text<64> {
     }
 }
 
-/// Sends out a subject's score if consumers would take it for another one.
+/// Publishes a subject's score if it has left the band that consumers extrapolate.
 pub(crate) fn publish(ctx: &mut BlockContext<'_>, subject: &Subject) -> Result<(), ViewError> {
     let key = keys::subject(subject);
     let now = ctx.now_ms;
@@ -133,7 +135,7 @@ pub(crate) fn publish(ctx: &mut BlockContext<'_>, subject: &Subject) -> Result<(
     ctx.state.put(key, record)
 }
 
-/// Passes a verdict on an event.
+/// Applies an analyst's verdict to the finding that it names.
 pub(crate) fn apply_verdict(
     ctx: &mut BlockContext<'_>,
     input: &EventContext<'_>,
@@ -152,7 +154,7 @@ pub(crate) fn apply_verdict(
     let Some(position) = record.find(event) else {
         return Ok(if record.folded { Code::VerdictTooOld } else { Code::VerdictUnknown });
     };
-    let missing = || ViewError("a contribution without its producer".into());
+    let missing = || ViewError("a contribution refers to a missing contributor".into());
     let contributor = record.contributor_of(position).cloned().ok_or_else(missing)?;
     if contributor.kid == analyst.kid {
         return Ok(Code::VerdictOwn);
@@ -191,7 +193,7 @@ fn update_conduct(
     ctx.state.put(key, Conduct { bp, ..conduct })
 }
 
-/// The event that a resource names.
+/// Parses the event id from a verdict's `resource` URN.
 fn event_of_resource(resource: &str) -> Option<ItemId> {
     let hex = resource.strip_prefix(URN)?;
     let lower = hex.bytes().all(|byte| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte));

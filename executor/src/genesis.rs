@@ -1,4 +1,4 @@
-//! The first state of a chain, as its genesis says it.
+//! Builds the state of height 0 from a genesis.
 
 use cybermesh_proto::Height;
 use cybermesh_proto::genesis::{RegisteredKey, TrustedGenesis};
@@ -13,25 +13,25 @@ use crate::state::State;
 use crate::tree::{self, TreeUpdate};
 use crate::view::{Row, View, ViewError, Writes};
 
-/// Why there is no first state.
+/// An error in building the genesis state.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum GenesisError {
-    /// Going on from another chain's decision is not built yet.
+    /// The genesis continues another chain, which is not supported yet.
     #[error("a genesis that continues an older chain is not supported yet")]
     Continues,
-    /// The rows could not be made.
+    /// The rows or the tree could not be built.
     #[error(transparent)]
     View(#[from] ViewError),
 }
 
-/// The first state: what is written at height 0.
+/// The state at height 0.
 #[derive(Clone, Debug)]
 pub struct GenesisState {
-    /// Its rows.
+    /// The initial rows.
     pub writes: Writes,
-    /// Its tree.
+    /// The first version of the Merkle tree.
     pub tree: TreeUpdate,
-    /// What the first block stands on.
+    /// The parent of the first block.
     pub parent: Parent,
 }
 
@@ -49,7 +49,7 @@ impl View for EmptyView {
 }
 
 impl GenesisState {
-    /// The first state of the chain of a genesis.
+    /// Builds the initial rows and their tree.
     pub fn new(trusted: &TrustedGenesis) -> Result<Self, GenesisError> {
         let genesis = trusted.genesis();
         if genesis.continues.is_some() {

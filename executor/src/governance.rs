@@ -1,4 +1,7 @@
-//! Transactions of administrators. `docs/governance.md`.
+//! Applies the transactions of administrators.
+//!
+//! A transaction takes effect at most once, and only if enough current administrators signed it. See
+//! `docs/governance.md`.
 
 use cybermesh_proto::audit::{AuditEntry, Change};
 use cybermesh_proto::event::Demand;
@@ -16,13 +19,14 @@ use crate::registry::{self, Candidate};
 use crate::rows::{Bundle, KeyRow, SeenTransaction, Space, Terms, keys};
 use crate::view::ViewError;
 
-/// 1,000,000 heights: a transaction may wait so long for its signatures; its identity is remembered as long.
+/// The longest validity of a transaction, in heights. The state stores the transaction's id for that long to
+/// detect replays.
 pub const VALID_MAX: u64 = 1_000_000;
 
-/// 10,000,000 heights: the longest overlap of a key with its successor.
+/// The longest overlap of a key with its successor, in heights.
 const OVERLAP_MAX: u64 = 10_000_000;
 
-/// 64 remembered identities are dropped in one block.
+/// The maximum number of expired transaction ids that one block deletes.
 const PRUNED_MAX: usize = 64;
 
 /// Applies a transaction.
@@ -40,7 +44,8 @@ pub(crate) fn apply(ctx: &mut BlockContext<'_>, signed: &SignedGovernance) -> It
     if !has_quorum(ctx, signed)? {
         return Ok(Code::GovernanceQuorumLost);
     }
-    // From here on the end is final: refused today, it must not take effect when somebody packs it again tomorrow.
+    // The outcome is final from here on: a refused transaction must not succeed when it is replayed on a
+    // later state.
     ctx.state.put(seen, SeenTransaction { height: ctx.height })?;
     if until > height.saturating_add(VALID_MAX) {
         return Ok(Code::GovernanceExpired);
@@ -57,7 +62,8 @@ pub(crate) fn apply(ctx: &mut BlockContext<'_>, signed: &SignedGovernance) -> It
     Ok(Code::GovernanceApplied)
 }
 
-/// Who signed was checked with the administrators of the batch's registry height; they may have changed.
+/// Returns whether the signers are a quorum of the current administrators. Voters verified the signatures at
+/// the batch's registry height, and the administrators may have changed since.
 fn has_quorum(ctx: &mut BlockContext<'_>, signed: &SignedGovernance) -> Result<bool, ViewError> {
     let administrators = ctx.administrators()?;
     let signers = signed.signers();
@@ -65,7 +71,7 @@ fn has_quorum(ctx: &mut BlockContext<'_>, signed: &SignedGovernance) -> Result<b
     Ok(known && signers.len() >= usize::from(administrators.threshold))
 }
 
-/// Drops what can make no difference any more: transactions past their last height, misdeeds of epochs long over.
+/// Deletes the ids of expired transactions and the offenses of lapsed epochs.
 pub(crate) fn prune(ctx: &mut BlockContext<'_>) -> Result<(), ViewError> {
     let (mut from, below) = keys::below(Space::Seen, Some(ctx.height.get()));
     for _ in 0..PRUNED_MAX {
@@ -92,7 +98,7 @@ fn apply_action(
             ("change_administrators", members::change_administrators(ctx, change)?)
         }
         Some(Action::ChangeParameters(change)) => ("change_parameters", change_parameters(ctx, change)?),
-        // Decoding demands an action.
+        // The decoder refuses a transaction without an action.
         None => ("none", Some(Code::ExecutorFault)),
     })
 }
@@ -135,7 +141,7 @@ fn renew(ctx: &mut BlockContext<'_>, key: &pb::RenewKey) -> ActionResult {
     end(ctx, &key.kid, key.overlap_heights.min(OVERLAP_MAX))
 }
 
-/// Ends a key after so many heights; never later than it would have ended.
+/// Ends a key `after` heights from now, unless the key already ends earlier.
 fn end(ctx: &mut BlockContext<'_>, key: &[u8], after: u64) -> ActionResult {
     let Some(kid) = kid(key) else { return Ok(Some(Code::GovernanceKeyUnknown)) };
     let Some(row) = registry::live(ctx, &kid)? else { return Ok(Some(Code::GovernanceKeyUnknown)) };
@@ -149,7 +155,7 @@ fn amend(ctx: &mut BlockContext<'_>, key: &pb::AmendKey) -> ActionResult {
     let Some(kid) = kid(&key.kid) else { return Ok(Some(Code::GovernanceKeyUnknown)) };
     let Some(mut row) = registry::live(ctx, &kid)? else { return Ok(Some(Code::GovernanceKeyUnknown)) };
     let has_types = row.role != Role::Producer || !key.types.is_empty();
-    // Whoever owes the whole bundle has a whole one; only producers may be spared.
+    // Only producers may sign with Ed25519 alone. All other keys need a hybrid bundle.
     let valid = if key.ed25519_only {
         row.role == Role::Producer
     } else {
@@ -165,7 +171,7 @@ fn amend(ctx: &mut BlockContext<'_>, key: &pb::AmendKey) -> ActionResult {
         standing_bp: u16::try_from(key.standing_bp).unwrap_or(u16::MAX),
         reach: reach(key.denies_alone),
     };
-    // A batch may be judged by the terms of an older height: those stay as long as one can ask for them.
+    // A batch is verified at an older registry height, so old terms stay while a batch can refer to them.
     let kept = ctx.height.get().saturating_sub(u64::from(ctx.chain.limits.registry_lag).saturating_mul(2));
     let mut terms = row.terms.into_vec();
     terms.retain(|one| one.from != ctx.height);

@@ -1,20 +1,69 @@
-//! The executor room: what a decided block does.
+//! The executor computes the result of a decided block: state changes, outcomes, outbound records and the
+//! decision.
 //!
-//! **Promises**: the same state, blocks and rules give the same bytes, on any machine, at any time; every item ends
-//! with a code; an item that fails costs itself alone; only our own store can stop a block.
+//! - The same state and block give the same bytes on every machine.
+//! - Every item ends with an outcome code. An item that panics is rolled back and affects no other item.
+//! - No item can abort a block. Only a failing store, or a block that does not follow the state, causes an
+//!   error.
 //!
-//! **Knows nothing of**: disks, clocks, threads, randomness, floats. Time is the time of the block. Whether the
-//! items' signatures held was checked by every voter before the block was decided.
+//! The crate uses no disk, clock, thread, randomness or floating point. The only time is the time in the
+//! block header. Voters verified the items' signatures before the block was decided.
 //!
 //! ```text
-//! block ─▶ expiries, publisher's turn ─▶ item by item, each in its boundary ─▶ scores ─▶ logs ─▶ outbox
-//!                                                                       rows ─▶ tree ─▶ decision
+//! block ─▶ expire rules, rotate the publisher ─▶ items in order ─▶ scores ─▶ logs ─▶ outbox
+//!                                                         changed rows ─▶ tree ─▶ decision
 //! ```
 //!
-//! Where things live: [`block`] one block · `event` the order of checks · `window`, `marks` places of streams ·
-//! `finding`, [`score`], [`told`], `verdict` reputation · `rule`, `request`, [`protected`] rules · [`registry`],
-//! `governance`, `members` who may · `redrive` · [`publisher`] · [`outbound`] what leaves · [`rows`], [`parameters`]
-//! the state's rows · [`view`], [`tree`], [`memory`] what holds them · [`genesis`] the first state · [`simulate`].
+//! # Example
+//!
+//! This function replays decided blocks on an in-memory store. A node runs the same loop on RocksDB.
+//!
+//! ```
+//! use cybermesh_executor::block::{DecodedBatch, Parent, apply};
+//! use cybermesh_executor::chain::Chain;
+//! use cybermesh_executor::genesis::GenesisState;
+//! use cybermesh_executor::memory::MemoryStore;
+//! use cybermesh_proto::agree::{Batch, Header};
+//! use cybermesh_proto::genesis::TrustedGenesis;
+//! use cybermesh_proto::keys::SignatureCheck;
+//! use cybermesh_proto::{Digest, Height};
+//!
+//! fn state_root_after(
+//!     genesis: &TrustedGenesis,
+//!     signatures: &dyn SignatureCheck,
+//!     blocks: Vec<(Header, Vec<Batch>)>,
+//! ) -> Result<Digest, Box<dyn std::error::Error>> {
+//!     let chain = Chain::new(genesis);
+//!     let initial = GenesisState::new(genesis)?;
+//!     let mut store = MemoryStore::default();
+//!     store.apply(Height::ZERO, &initial.writes, &initial.tree)?;
+//!
+//!     let mut parent = initial.parent;
+//!     for (header, batches) in blocks {
+//!         let batches = batches.into_iter().map(DecodedBatch::new).collect::<Result<Vec<_>, _>>()?;
+//!         let applied = apply(&store, &chain, signatures, &parent, &header, &batches)?;
+//!         // The executor only reads. The caller stores the result before the next block.
+//!         store.apply(header.height, &applied.writes, &applied.tree)?;
+//!         parent = Parent::of(&applied.decision);
+//!     }
+//!     Ok(parent.state_root)
+//! }
+//! ```
+//!
+//! # Code map
+//!
+//! | modules | purpose |
+//! |---|---|
+//! | [`block`], `decoded`, `context`, [`applied`] | the entry point, with its input, working state and result |
+//! | `event`, [`window`], `marks` | the checks of an event, and replay protection |
+//! | `finding`, [`score`], [`subject`] | findings, verdicts and scores |
+//! | `rule`, [`protected`] | rules, and the subjects that no rule may deny |
+//! | `governance`, [`registry`], `members` | changes of keys, administrators and validators |
+//! | [`redrive`] | retries of rejected events |
+//! | [`outbound`], [`publisher`] | outbound records, and the validator that publishes them |
+//! | [`rows`], [`parameters`], `state` | the schema of the state, and the write buffer of a block |
+//! | [`view`], [`tree`], [`memory`] | the store interface, the Merkle tree and an in-memory store |
+//! | [`genesis`], [`chain`] | the initial state and the constants of a chain |
 #![cfg_attr(
     not(test),
     deny(

@@ -1,7 +1,8 @@
-//! Marks record which event used a place. They tell a repetition from another event with the same number. `docs/effects.md`, section 3.
+//! Marks distinguish a duplicate from a different event with the same sequence number.
 //!
-//! Each event leaves a mark beside its place, for the newest 65,536 places of a stream. Beyond them a used number counts as a
-//! repetition: a topic that is read again from its beginning must not fill the dead letters.
+//! A mark is the first four bytes of an event id. A stream stores the marks of its newest 65,536 sequence
+//! numbers. Any event with an older used number counts as a duplicate, so that rereading a topic from its
+//! start does not flood the dead letters. See `docs/effects.md`, section 3.
 
 use cybermesh_proto::wire::List;
 use cybermesh_proto::{ItemId, Kid};
@@ -10,31 +11,32 @@ use crate::context::BlockContext;
 use crate::rows::{GROUP_SEQS, Marks, Stream, keys};
 use crate::view::ViewError;
 
-/// 2,048 groups: 65,536 places.
+/// The number of groups whose marks are stored. These groups cover 65,536 sequence numbers.
 const GROUPS_KEPT: u64 = 2048;
-/// 2 groups are dropped when one begins: where a stream has leapt, the rest follows with the next ones.
+/// The maximum number of groups pruned when a new group starts. After a jump, later groups prune the rest.
 const PRUNED_MAX: usize = 2;
 
-/// A stream, for its marks.
+/// The marks of one stream.
 pub(crate) struct StreamMarks<'s> {
     pub(crate) kid: Kid,
     pub(crate) number: u32,
     pub(crate) stream: &'s mut Stream,
 }
 
-/// The group of a place, and its place there.
+/// Splits a sequence number into its group and its offset in the group.
 fn split(seq: u64) -> (u64, usize) {
     let offset = seq.saturating_sub(1);
     (offset / GROUP_SEQS, usize::try_from(offset % GROUP_SEQS).unwrap_or_default())
 }
 
-/// The first four bytes of an identity.
+/// Returns the first four bytes of an event id.
 fn mark(event: ItemId) -> u32 {
     event.0.as_bytes().first_chunk().map_or(0, |bytes| u32::from_be_bytes(*bytes))
 }
 
 impl StreamMarks<'_> {
-    /// Leaves the mark of an event that has just used its place; `top` is the highest place used before.
+    /// Stores the mark of the event that has just consumed `seq`. `top` is the highest sequence number used
+    /// before that event.
     pub(crate) fn record(
         &mut self,
         ctx: &mut BlockContext<'_>,
@@ -63,7 +65,8 @@ impl StreamMarks<'_> {
         self.write(ctx, group, marks)
     }
 
-    /// Whether an event that came with a used number is another one than those that came with it before: so it is once.
+    /// Returns `true` if the event differs from all earlier events with this used sequence number. The
+    /// event's mark is then stored, so each conflict is reported once.
     pub(crate) fn record_conflict(
         &mut self,
         ctx: &mut BlockContext<'_>,
@@ -78,14 +81,14 @@ impl StreamMarks<'_> {
         }
         let mut others = marks.others.to_vec();
         others.push(mark);
-        // So many events with one number are an attack or a broken producer: further dead letters would add nothing.
+        // A full list indicates an attack or a broken producer. More dead letters would add no information.
         let Some(others) = List::new(others) else { return Ok(false) };
         marks.others = others;
         self.write(ctx, group, marks)?;
         Ok(true)
     }
 
-    /// The marks of a group; nothing if it is too old to have any.
+    /// Returns the marks of a group, or `None` if the group is too old.
     fn read(&self, ctx: &mut BlockContext<'_>, group: u64) -> Result<Option<Marks>, ViewError> {
         let newest = split(self.stream.top).0;
         if group >= newest {
@@ -105,7 +108,7 @@ impl StreamMarks<'_> {
         ctx.state.put(keys::marks(&self.kid, self.number, group), marks)
     }
 
-    /// Drops the oldest groups when this one begins.
+    /// Deletes the oldest groups when `group` starts.
     fn prune(&mut self, ctx: &mut BlockContext<'_>, group: u64) -> Result<(), ViewError> {
         let key = |group| keys::marks(&self.kid, self.number, group);
         let end = group.saturating_add(1).saturating_sub(GROUPS_KEPT);

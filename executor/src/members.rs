@@ -1,4 +1,6 @@
-//! Validators and administrators: who they are, how they change, and who of them may not lead. `docs/governance.md`.
+//! Changes the validators and administrators, and quarantines validators that misbehave.
+//!
+//! See `docs/governance.md`, sections 3 to 5.
 
 use cybermesh_proto::agree::{Evidence, Validator, ValidatorSet};
 use cybermesh_proto::audit::{AuditEntry, Isolation};
@@ -17,17 +19,18 @@ use crate::rows::{
 };
 use crate::view::ViewError;
 
-/// 4,096 rows of quarantines are looked at: 128 validators with 32 each that still count, and no set has a third
-/// of them lying.
+/// The maximum number of quarantine rows that a block reads. The limit allows 32 rows for each of 128
+/// validators, although fewer than a third are Byzantine.
 const QUARANTINES_MAX: usize = 4096;
 
-/// 512 heights: the block whose anchor decides who leads lies at most two windows of 2 × 128 views below.
+/// The lookback of leader selection, in heights. The block whose anchor selects the leaders is at most two
+/// windows of 2 × 128 views old.
 pub const LEADERS_LOOK_BACK: u64 = 512;
 
-/// 16 changes of administrators within the heights that a batch may look back.
+/// The maximum number of administrator sets within the heights that a batch may refer to.
 pub const ADMINISTRATOR_SETS_MAX: usize = 16;
 
-/// 64 rows of the past are dropped at once.
+/// The maximum number of obsolete rows deleted in one call.
 const PRUNED_MAX: usize = 64;
 
 /// The validators of an epoch.
@@ -35,12 +38,12 @@ pub(crate) fn set_of(ctx: &mut BlockContext<'_>, epoch: Epoch) -> Result<Option<
     Ok(ctx.state.get::<EpochRow>(&keys::epoch(epoch))?.cloned())
 }
 
-/// The validators as they are after what this block has done so far.
+/// Returns the validator set, including the changes made so far in this block.
 pub(crate) fn newest_set(ctx: &mut BlockContext<'_>) -> Result<ValidatorSet, ViewError> {
     with_newest_set(ctx, ValidatorSet::clone)
 }
 
-/// Asks the newest set something: cloning it for each item would cost more than the item.
+/// Calls `read` on the newest set. Cloning the set for each item would cost more than executing the item.
 fn with_newest_set<T>(
     ctx: &mut BlockContext<'_>,
     read: impl FnOnce(&ValidatorSet) -> T,
@@ -53,7 +56,7 @@ fn with_newest_set<T>(
         .ok_or_else(|| ViewError(format!("the state has no validators of epoch {epoch}")))
 }
 
-/// The validator at an index of this epoch, if it stays one.
+/// Returns the validator at `index` in this epoch, unless this block has removed it.
 pub(crate) fn member(
     ctx: &mut BlockContext<'_>,
     index: ValidatorIndex,
@@ -72,12 +75,15 @@ fn member_of(
     Ok(stays.then_some(found))
 }
 
-/// Blocks of an epoch that has ended are void: whoever asks for their effect is mistaken.
+/// Fails unless the block belongs to the state's current epoch.
 pub(crate) fn check_epoch(ctx: &mut BlockContext<'_>) -> Result<(), ViewError> {
     let begun = ctx.state.get::<EpochRow>(&keys::epoch(ctx.epoch))?.is_some();
     let over = ctx.state.get::<EpochRow>(&keys::epoch(ctx.epoch.next()))?.is_some();
     if !begun || over {
-        return Err(ViewError(format!("no block of epoch {} can stand on this state", ctx.epoch)));
+        return Err(ViewError(format!(
+            "the block's epoch {} is not the current epoch of the state",
+            ctx.epoch
+        )));
     }
     Ok(())
 }
@@ -107,8 +113,8 @@ pub(crate) fn change_validators(ctx: &mut BlockContext<'_>, change: &pb::ChangeV
     Ok(None)
 }
 
-/// The validators of the next epoch, if this block ends the present one. Changes that cancel each other out end no
-/// epoch: a decision announces the end only by naming another set.
+/// Returns the next validator set if this block ends the epoch. Changes that cancel out do not end the epoch,
+/// because a decision signals the end only by naming a different set.
 pub(crate) fn next_set(
     ctx: &mut BlockContext<'_>,
     present: &ValidatorSet,
@@ -122,7 +128,7 @@ pub(crate) fn next_set(
     Ok(next)
 }
 
-/// Drops sets of validators by whom nothing can be judged any more, not even evidence in a batch that looks back.
+/// Deletes old validator sets that neither a batch nor the evidence in it can refer to any more.
 fn prune_epochs(ctx: &mut BlockContext<'_>) -> Result<(), ViewError> {
     let lag = u64::from(ctx.chain.limits.registry_lag).saturating_mul(4);
     let (mut from, below) = keys::below(Space::Epochs, Some(ctx.epoch.get()));
@@ -148,7 +154,7 @@ pub(crate) fn change_administrators(
     let Some(bundles) = bundles.collect::<Option<Vec<_>>>() else {
         return Ok(Some(Code::GovernanceAdministratorsUnsafe));
     };
-    // Two keys each, so that the signatures of all of them fit one transaction.
+    // Each bundle has exactly two keys, so that the signatures of all administrators fit in one transaction.
     let hybrid = |one: &KeyBundle| one.keys().len() == 2 && one.key(Algorithm::Ed25519).is_some();
     let valid = |one: &KeyBundle| hybrid(one) && one.check_for_registration(ctx.signatures).is_ok();
     let threshold = u8::try_from(change.threshold).unwrap_or(0);
@@ -174,7 +180,7 @@ pub(crate) fn change_administrators(
     Ok(None)
 }
 
-/// No public key twice among them.
+/// Returns whether no public key occurs twice in the bundles.
 fn all_distinct(bundles: &[KeyBundle]) -> bool {
     let mut parts: Vec<_> = bundles.iter().flat_map(parts_of).collect();
     let all = parts.len();
@@ -183,7 +189,7 @@ fn all_distinct(bundles: &[KeyBundle]) -> bool {
     parts.len() == all
 }
 
-/// The keys of the administrators of all heights that are kept, ascending.
+/// Returns the row keys of all stored administrator sets, oldest first.
 fn administrator_sets(ctx: &mut BlockContext<'_>) -> Result<Vec<Vec<u8>>, ViewError> {
     let (mut from, below) = keys::below(Space::Administrators, None);
     let mut found = Vec::new();
@@ -195,18 +201,19 @@ fn administrator_sets(ctx: &mut BlockContext<'_>) -> Result<Vec<Vec<u8>>, ViewEr
     Ok(found)
 }
 
-/// How many of them no batch can be judged by any more: all that were replaced before it could look back to.
+/// Counts the sets that were replaced before the oldest height that a batch may refer to.
 fn count_obsolete(ctx: &BlockContext<'_>, older: &[Vec<u8>]) -> usize {
     let lag = u64::from(ctx.chain.limits.registry_lag).saturating_mul(2);
     let seen = keys::administrators(Height::new(ctx.height.get().saturating_sub(lag)));
     older.iter().filter(|key| **key <= seen).count().saturating_sub(1)
 }
 
-/// Counts a misdeed of a validator: it does not lead for a while.
+/// Records an offense and quarantines the offender, which excludes it from leading.
 pub(crate) fn apply_evidence(ctx: &mut BlockContext<'_>, evidence: &Evidence, item: &[u8]) -> ItemResult {
     let (index, epoch) = evidence.offender();
     let Some(offender) = offender(ctx, index, epoch)? else { return Ok(Code::EvidenceEpoch) };
-    // Asked first: a liar can pack evidence against itself without end, and this is one look.
+    // This check comes first because it costs one lookup, and a Byzantine validator can submit unlimited
+    // evidence against itself.
     if is_quarantined(ctx, &offender)? {
         return Ok(Code::EvidenceRepeated);
     }
@@ -230,7 +237,7 @@ pub(crate) fn apply_evidence(ctx: &mut BlockContext<'_>, evidence: &Evidence, it
     Ok(Code::EvidenceApplied)
 }
 
-/// The validator who did it, if its epoch is recent enough and it is still a member.
+/// Returns the offender if the epoch is recent enough and the offender is still a member.
 fn offender(
     ctx: &mut BlockContext<'_>,
     index: ValidatorIndex,
@@ -242,14 +249,15 @@ fn offender(
     member_of(ctx, index, epoch)
 }
 
-/// Whether an epoch ended so long ago that no evidence of it counts. It ended with the root of the next one.
+/// Returns whether an epoch ended too long ago for its evidence to count. An epoch ends at the root height of
+/// the next epoch.
 fn has_lapsed(ctx: &mut BlockContext<'_>, epoch: Epoch) -> Result<bool, ViewError> {
     let lag = u64::from(ctx.chain.limits.registry_lag).saturating_mul(2);
     let ended = ctx.state.get::<EpochRow>(&keys::epoch(epoch.next()))?.map(|next| next.root);
     Ok(ended.is_some_and(|ended| ended.get().saturating_add(lag) < ctx.height.get()))
 }
 
-/// Drops misdeeds of epochs of which no evidence counts any more.
+/// Deletes the offenses of lapsed epochs.
 pub(crate) fn prune_offenses(ctx: &mut BlockContext<'_>) -> Result<(), ViewError> {
     let Some(before) = ctx.epoch.get().checked_sub(1) else { return Ok(()) };
     if !has_lapsed(ctx, Epoch::new(before))? {
@@ -264,7 +272,7 @@ pub(crate) fn prune_offenses(ctx: &mut BlockContext<'_>) -> Result<(), ViewError
     Ok(())
 }
 
-/// Whether a validator is in quarantine at this height: at most one of its quarantines ends later.
+/// Returns whether a validator has a quarantine that ends after the current height.
 pub(crate) fn is_quarantined(ctx: &mut BlockContext<'_>, validator: &Validator) -> Result<bool, ViewError> {
     let (from, below) = keys::quarantines_after(&validator.ed25519.0, ctx.height);
     Ok(ctx.state.first::<ValidatorQuarantine>((&from, &below))?.is_some())
@@ -281,7 +289,8 @@ fn quarantines(ctx: &mut BlockContext<'_>) -> Result<Vec<ValidatorQuarantine>, V
     Ok(rows)
 }
 
-/// Who is, or lately was, in quarantine, by the indices of a set. Rows that no set of leaders depends on go.
+/// Deletes the quarantines that can no longer affect leader selection. Returns the remaining quarantines of
+/// the members of `set`.
 pub(crate) fn prune_and_list_quarantines(
     ctx: &mut BlockContext<'_>,
     set: &ValidatorSet,
@@ -301,8 +310,8 @@ pub(crate) fn prune_and_list_quarantines(
     Ok(found)
 }
 
-/// The oldest anchor that can still decide who leads. Anchors never decrease along a chain, but stand still while
-/// nothing gets certified: counting heights alone would drop what is needed.
+/// Returns the oldest anchor that can still affect leader selection. Anchors never decrease, but they stall
+/// while no decision is certified, so pruning by height alone would delete needed rows.
 fn oldest_anchor(ctx: &mut BlockContext<'_>) -> Result<Height, ViewError> {
     let Some(height) = ctx.height.get().checked_sub(LEADERS_LOOK_BACK).map(Height::new) else {
         return Ok(Height::ZERO);
@@ -311,7 +320,7 @@ fn oldest_anchor(ctx: &mut BlockContext<'_>) -> Result<Height, ViewError> {
     Ok(row.map_or(Height::ZERO, |row| row.anchor))
 }
 
-/// Forgets what a validator that leaves has reported.
+/// Deletes the reports of a removed validator.
 fn delete_reports(ctx: &mut BlockContext<'_>, validator: &Validator) -> Result<(), ViewError> {
     ctx.state.delete::<Reported>(keys::by_validator(Space::Reported, validator))?;
     let topics = (0_u16..).zip(TOPICS).chain((SOURCES_FROM..).zip(SOURCES));

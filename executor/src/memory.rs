@@ -1,7 +1,7 @@
-//! The store in memory: rows, values and nodes of every height it keeps. For simulation and for tests; what it
-//! promises, `crate::suite` demands of every store.
+//! An in-memory, versioned store for the simulator and for tests.
 //!
-//! Heights come one after another from 0. A clone shares everything until one of the two is written to.
+//! The store passes the same conformance suite (`crate::suite`) as the RocksDB store. Heights must be applied
+//! in order, starting at 0. Clones share their data until one clone is modified.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use cybermesh_proto::{Digest, Height};
 use crate::tree::{TreeStore, TreeUpdate};
 use crate::view::{Row, View, ViewError, Writes};
 
-/// Rows, values and nodes of all heights from the horizon on.
+/// The rows and tree nodes of all heights that have not been pruned.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryStore {
     inner: Arc<Inner>,
@@ -33,7 +33,7 @@ struct Inner {
     rows: BTreeMap<Vec<u8>, Versions>,
     values: BTreeMap<Digest, Versions>,
     nodes: BTreeMap<Vec<u8>, Arc<[u8]>>,
-    /// What each height made superfluous, until it is pruned.
+    /// The nodes and rows that each height superseded and that await pruning.
     stale: BTreeMap<Height, Stale>,
 }
 
@@ -43,7 +43,7 @@ struct Stale {
     rows: Vec<Vec<u8>>,
 }
 
-/// A value from each height that changed it, ascending; `None` where it was deleted.
+/// The versions of one value in height order. `None` marks a deletion.
 #[derive(Clone, Debug, Default)]
 struct Versions(Vec<(Height, Option<Arc<[u8]>>)>);
 
@@ -53,7 +53,7 @@ impl Versions {
         known.and_then(|(_, value)| value.as_deref())
     }
 
-    /// Forgets what only heights below this one see; says whether anything is left.
+    /// Drops the versions that are visible only below `below`. Returns whether any version remains.
     fn prune_versions(&mut self, below: Height) -> bool {
         let older = self.0.iter().filter(|(since, _)| *since <= below).count();
         self.0.drain(..older.saturating_sub(1));
@@ -65,16 +65,19 @@ impl Versions {
 }
 
 impl MemoryStore {
-    /// Takes in the result of the next height.
+    /// Stores the result of the next height.
     pub fn apply(&mut self, height: Height, writes: &Writes, update: &TreeUpdate) -> Result<(), ViewError> {
         let due = self.inner.newest.map_or(Height::ZERO, Height::next);
         if height != due || update.height != height {
-            return Err(ViewError(format!("height {due} is due, not {height} (tree {})", update.height)));
+            return Err(ViewError(format!(
+                "expected height {due}, got height {height} with the tree of height {}",
+                update.height
+            )));
         }
         let mut hashed: Vec<_> = writes.iter().map(|(key, value)| (key_hash(key), value)).collect();
         hashed.sort_unstable_by_key(|(key, _)| *key);
         if !hashed.into_iter().eq(update.values.iter().map(|(key, value)| (*key, value))) {
-            return Err(ViewError(format!("rows and tree of {height} do not belong together")));
+            return Err(ViewError(format!("the rows of height {height} do not match its tree")));
         }
         Arc::make_mut(&mut self.inner).apply(height, writes, update);
         Ok(())
@@ -86,16 +89,18 @@ impl MemoryStore {
         self.inner.newest
     }
 
-    /// The rows after a height that is kept.
+    /// Returns a view of the rows after a stored height.
     pub fn at(&self, height: Height) -> Result<HistoricalView<'_>, ViewError> {
         self.inner.check_stored(height)?;
         Ok(HistoricalView { inner: &self.inner, height })
     }
 
-    /// Forgets all heights below this one. The newest always stays.
+    /// Deletes all heights below `below`. The newest height cannot be deleted.
     pub fn prune(&mut self, below: Height) -> Result<(), ViewError> {
         if self.inner.newest.is_none_or(|newest| below > newest) {
-            return Err(ViewError(format!("height {below} cannot be the lowest: it is not there yet")));
+            return Err(ViewError(format!(
+                "cannot prune below height {below}: that height has not been applied yet"
+            )));
         }
         if below > self.inner.horizon {
             Arc::make_mut(&mut self.inner).prune(below);
@@ -103,13 +108,13 @@ impl MemoryStore {
         Ok(())
     }
 
-    /// How many nodes it keeps.
+    /// Returns the number of stored tree nodes.
     #[must_use]
     pub fn nodes(&self) -> usize {
         self.inner.nodes.len()
     }
 
-    /// How many versions of rows it keeps.
+    /// Returns the number of stored row versions.
     #[must_use]
     pub fn versions(&self) -> usize {
         self.inner.rows.values().map(|versions| versions.0.len()).sum()
@@ -119,10 +124,13 @@ impl MemoryStore {
 impl Inner {
     fn check_stored(&self, height: Height) -> Result<(), ViewError> {
         if height < self.horizon {
-            return Err(ViewError(format!("height {height} is pruned; the lowest kept is {}", self.horizon)));
+            return Err(ViewError(format!(
+                "height {height} was pruned; the oldest stored height is {}",
+                self.horizon
+            )));
         }
         if self.newest.is_none_or(|newest| height > newest) {
-            return Err(ViewError(format!("height {height} is not there yet")));
+            return Err(ViewError(format!("height {height} has not been applied yet")));
         }
         Ok(())
     }
@@ -163,7 +171,7 @@ impl Inner {
     }
 
     fn first(&self, from: &[u8], below: &[u8], height: Height) -> Option<Row> {
-        // A range that ends before it begins is no range of a map.
+        // `BTreeMap::range` panics on a reversed range.
         if from >= below {
             return None;
         }
@@ -189,7 +197,7 @@ impl View for HistoricalView<'_> {
     }
 }
 
-/// The rows after the newest height; none before the first.
+/// Reads the rows after the newest height. A new store has no rows.
 impl View for MemoryStore {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ViewError> {
         Ok(self.inner.newest.and_then(|newest| self.inner.get(key, newest)))

@@ -1,7 +1,8 @@
-//! What leaves: the leaves of a block, their partitions and dense numbers, and their tree.
+//! Builds the outbound records of a block and assigns their partitions and gapless sequence numbers.
 //!
-//! A leaf that tells of an item holds the item's bytes; it is kept as a reference and made anew from item and
-//! outcome by [`leaf_of_item`], so that an event is stored once.
+//! Each record is a leaf of the block's outbox tree. A record about an item is stored as a reference, and
+//! [`leaf_of_item`] rebuilds it from the item and its outcome. An event's bytes are therefore stored only
+//! once.
 
 use cybermesh_proto::agree::{Item, Outbox, OutboxHeads, TopicHeads};
 use cybermesh_proto::event::SignedEvent;
@@ -33,7 +34,7 @@ pub fn name(topic: u16) -> &'static str {
 /// The partition of a key.
 #[must_use]
 pub fn partition(key: &[u8], partitions: u32) -> u32 {
-    // Without a bus a topic has one partition, and every event a record.
+    // Without a bus every topic has one partition, so this shortcut saves a hash for each event.
     if partitions <= 1 {
         return 0;
     }
@@ -42,7 +43,7 @@ pub fn partition(key: &[u8], partitions: u32) -> u32 {
     head.checked_rem(partitions.into()).and_then(|rest| u32::try_from(rest).ok()).unwrap_or_default()
 }
 
-/// Key and value of a leaf that tells of an item: an event, or a redrive of one.
+/// Returns the key and value of the record about an event or a redrive.
 #[must_use]
 pub fn leaf_of_item(topic: u16, item: &Item, outcome: u16, decided_at_ms: u64) -> Option<(Vec<u8>, Vec<u8>)> {
     match item {
@@ -58,7 +59,7 @@ pub fn leaf_of_item(topic: u16, item: &Item, outcome: u16, decided_at_ms: u64) -
     }
 }
 
-/// Key and value of a leaf that tells of an event.
+/// Returns the key and value of the record about an event.
 pub(crate) fn leaf_of_event(
     topic: u16,
     decoded: &DecodedEvent,
@@ -101,7 +102,7 @@ fn subject_message(subject: &Subject) -> pb::Subject {
     pb::Subject { kind: subject.kind.as_str().into(), value: subject.value.as_str().into() }
 }
 
-/// Says that a validator's misdeed is proven.
+/// Queues the record of a validator's proven offense.
 pub(crate) fn emit_offense(ctx: &mut BlockContext<'_>, id: &ItemId, item: &[u8], validator: &str) {
     let record = pb::EvidenceRecord {
         item_id: id.0.as_bytes().to_vec(),
@@ -114,7 +115,7 @@ pub(crate) fn emit_offense(ctx: &mut BlockContext<'_>, id: &ItemId, item: &[u8],
     ctx.records.push(PendingRecord::Inline { topic: Topic::Evidence, key, value });
 }
 
-/// Says that a rule was made or lifted.
+/// Queues the record of a created or lifted rule.
 pub(crate) fn emit_rule(ctx: &mut BlockContext<'_>, row: &RuleRow, lifted: Option<&str>) {
     let reason = String::from_utf8_lossy(row.reason.as_slice()).into_owned();
     let record = pb::PolicyRule {
@@ -134,7 +135,7 @@ pub(crate) fn emit_rule(ctx: &mut BlockContext<'_>, row: &RuleRow, lifted: Optio
     ctx.records.push(PendingRecord::Inline { topic: Topic::Policy, key, value });
 }
 
-/// Says what a subject's score is now, and how it fades if nothing more is found.
+/// Queues a record with a subject's current score and its projected decay.
 pub(crate) fn emit_reputation(ctx: &mut BlockContext<'_>, subject: &Subject, record: &ScoreRow) {
     let now = ctx.now_ms;
     let half_life = ctx.parameters.half_life_ms;
@@ -152,7 +153,7 @@ pub(crate) fn emit_reputation(ctx: &mut BlockContext<'_>, subject: &Subject, rec
     ctx.records.push(PendingRecord::Inline { topic: Topic::Reputation, key, value });
 }
 
-/// A leaf of the audit log, as it goes out.
+/// Returns the outbound record for an audit leaf.
 pub(crate) fn audit_record(index: u64, leaf: &[u8]) -> PendingRecord {
     let value = pb::AuditRecord { index, leaf: leaf.to_vec() }.encode_to_vec();
     PendingRecord::Inline { topic: Topic::Audit, key: vec![0], value }
@@ -165,7 +166,7 @@ pub(crate) struct NumberedLeaves {
     pub(crate) heads: OutboxHeads,
 }
 
-/// Gives every leaf its partition and number, and hashes them.
+/// Assigns each record its partition and sequence number, and computes the outbox root.
 pub(crate) fn number_leaves(
     chain: &Chain,
     state: &mut State<'_>,
@@ -176,7 +177,7 @@ pub(crate) fn number_leaves(
     let mut heads = read_heads(chain, state)?;
     let mut rows = Vec::with_capacity(records.len());
     for one in records {
-        let lost = || ViewError("an outbound leaf about an item that is none".into());
+        let lost = || ViewError("an outbound record refers to an unknown item or partition".into());
         let (topic, key, value, body) = match one {
             PendingRecord::Inline { topic, key, value } => (topic, key, value, None),
             PendingRecord::Item { topic, index } => {
@@ -200,7 +201,7 @@ pub(crate) fn number_leaves(
     Ok(NumberedLeaves { rows, outbox, heads })
 }
 
-/// The newest numbers of all topics as of a view: what `heads_hash` covers.
+/// Returns the newest sequence number of every partition. A decision's `heads_hash` covers these heads.
 pub fn heads(chain: &Chain, view: &dyn View, epoch: Epoch) -> Result<OutboxHeads, ViewError> {
     let mut state = State::new(view);
     let heads = read_heads(chain, &mut state)?;
@@ -229,7 +230,7 @@ fn next_seq(heads: &mut TopicSeqs, topic: u16, partition: u32) -> Option<u64> {
     Some(*seq)
 }
 
-/// Writes the numbers, and counts the height among those of `control.commits.v1` if it sends anything.
+/// Writes the heads and returns the head of `control.commits.v1`, which advances if the block has any record.
 fn write_heads(state: &mut State<'_>, heads: &TopicSeqs, sends: bool) -> Result<u64, ViewError> {
     for (topic, seqs) in heads {
         let seqs = List::new(seqs.clone()).unwrap_or_default();

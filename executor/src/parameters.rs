@@ -1,4 +1,5 @@
-//! The numbers of the effects: state, with a default and bounds each. `docs/effects.md` explains them.
+//! The execution parameters that administrators can change, with their defaults and bounds. See
+//! `docs/effects.md`, section 9.
 
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
@@ -6,7 +7,7 @@ use crate::rows::row;
 
 macro_rules! parameters {
     ($($(#[$doc:meta])+ $name:ident: $default:literal in $min:literal..=$max:literal,)+) => {
-        /// The numbers in force.
+        /// The current values of the parameters.
         #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
         pub struct Parameters { $($(#[$doc])+ pub $name: u64,)+ }
 
@@ -17,11 +18,11 @@ macro_rules! parameters {
         }
 
         impl Parameters {
-            /// Name, default, least and most of each.
+            /// The name, default, minimum and maximum of each parameter.
             pub const TABLE: &'static [(&'static str, u64, u64, u64)] =
                 &[$((stringify!($name), $default, $min, $max),)+];
 
-            /// Changes one; `false` if there is none of this name or the value is out of its bounds.
+            /// Sets a parameter. Returns `false` if the name is unknown or the value is out of bounds.
             #[must_use]
             pub fn set(&mut self, name: &str, value: u64) -> bool {
                 match name {
@@ -56,43 +57,43 @@ parameters! {
     severity_6: 10_000 in 0..=10_000,
     /// Weight of severity 99, other.
     severity_99: 500 in 0..=10_000,
-    /// After this long a contribution weighs half.
+    /// The half-life of a contribution's weight.
     half_life_ms: 86_400_000 in 60_000..=31_536_000_000,
-    /// From this score on a rule is made.
+    /// The score at which an automatic rule is created.
     deny_score: 8_000 in 1_000..=10_000,
-    /// Below this score it is lifted.
+    /// The score below which an automatic rule is lifted.
     lift_score: 6_000 in 0..=10_000,
     /// Points that make a subject corroborated.
     corroboration: 3 in 3..=16,
-    /// What a producer's findings must weigh to count.
+    /// The minimum weight at which a producer counts towards corroboration.
     corroboration_floor: 500 in 1..=10_000,
-    /// How long an automatic rule stands.
+    /// The lifetime of an automatic rule.
     rule_ttl_ms: 3_600_000 in 60_000..=2_592_000_000,
-    /// How long a requested rule may stand.
+    /// The maximum lifetime of a requested rule.
     requested_ttl_max_ms: 2_592_000_000 in 60_000..=31_536_000_000,
     /// Priority of automatic rules.
     automatic_priority: 100 in 0..=1_000,
-    /// What a confirmation gives back of what is missing in a producer's conduct.
+    /// The share of a producer's lost conduct that a confirmation restores, in basis points.
     conduct_gain: 500 in 0..=10_000,
-    /// What a refutation takes of it.
+    /// The share of conduct that a refutation removes, in basis points.
     conduct_loss: 500 in 0..=10_000,
-    /// What a false positive takes of it.
+    /// The share of conduct that a false positive removes, in basis points.
     conduct_loss_false: 2_000 in 0..=10_000,
-    /// How old an event may be before it counts as late, and a hole before it is reported.
+    /// The age after which an event is late and a hole in a stream is reported.
     max_age_ms: 300_000 in 1_000..=31_536_000_000,
-    /// How far ahead of its block an event may be dated.
+    /// The maximum time by which an event may be dated ahead of its block.
     ahead_ms: 300_000 in 60_000..=3_600_000,
-    /// How long a stream's window waits before it leaves unused places behind.
+    /// The time that a stream's window waits before it closes unused sequence numbers.
     gap_ms: 600_000 in 60_000..=86_400_000,
-    /// For how many heights a validator does not lead after a misdeed.
+    /// The number of heights for which a validator does not lead after an offense.
     quarantine_heights: 10_000 in 100..=10_000_000,
-    /// How long a publisher's term lasts.
+    /// The length of a publisher's term.
     term_ms: 60_000 in 1_000..=86_400_000,
-    /// How long a partition may stand still before the term ends.
+    /// The initial stall timeout. A partition that makes no progress for this long ends the term.
     stall_ms: 10_000 in 1_000..=86_400_000,
-    /// The most that this may grow to.
+    /// The maximum stall timeout.
     stall_cap_ms: 300_000 in 1_000..=86_400_000,
-    /// Leaves that the heads may be ahead of the confirmed cursor before leaders hold payload back.
+    /// The number of unconfirmed records above which leaders defer payload.
     backlog: 100_000 in 1_000..=100_000_000,
 }
 

@@ -1,13 +1,13 @@
-//! Who can never be denied or quarantined, whatever is found or asked.
+//! The subjects that no rule may deny or quarantine.
 //!
-//! **Promises**: every validator, every subject of the genesis' list, every prefix too wide to be meant, and the
-//! addresses that no network can do without are covered, as is every address or prefix that overlaps with one of
-//! them, in either direction.
+//! Protection covers every validator, the subjects listed in the genesis, very wide prefixes and
+//! special-purpose addresses. An address or prefix that overlaps a listed or special-purpose range is also
+//! protected.
 //!
-//! IPv4 has four places in IPv6: mapped (`::ffff:0:0/96`), compatible (`::/96`), NAT64 (`64:ff9b::/96`) and 6to4
-//! (`2002::/16`). A prefix inside one of them stands for IPv4 addresses and is compared in all four, so that
-//! neither a rule nor a protection is evaded by another spelling. A 6to4 prefix longer than /48 is inside the
-//! network of one IPv4 address and stands for that address.
+//! IPv6 has four embeddings of IPv4: mapped (`::ffff:0:0/96`), compatible (`::/96`), NAT64 (`64:ff9b::/96`)
+//! and 6to4 (`2002::/16`). A prefix inside one embedding is compared in all four, so a different notation
+//! cannot evade the protection. A 6to4 prefix longer than /48 counts as the single IPv4 address that it
+//! belongs to.
 
 use cybermesh_proto::genesis;
 
@@ -18,7 +18,7 @@ const IPV4_LENGTH_MIN: u8 = 8;
 /// Shorter IPv6 prefixes are protected.
 const IPV6_LENGTH_MIN: u8 = 32;
 
-/// Unspecified, loopback, link-local, multicast and broadcast.
+/// The unspecified, loopback, link-local, multicast and broadcast addresses.
 const ALWAYS: [&str; 9] = [
     "0.0.0.0/32",
     "127.0.0.0/8",
@@ -31,7 +31,7 @@ const ALWAYS: [&str; 9] = [
     "ff00::/8",
 ];
 
-/// The places of IPv4 in IPv6.
+/// The mapped, compatible, NAT64 and 6to4 embeddings.
 const EMBEDDINGS: [Embedding; 4] = [
     Embedding { bits: 0xffff << 32, length: 96 },
     Embedding { bits: 0, length: 96 },
@@ -39,13 +39,13 @@ const EMBEDDINGS: [Embedding; 4] = [
     Embedding { bits: 0x2002 << 112, length: 16 },
 ];
 
-/// Where in IPv6 an IPv4 address may stand: behind these bits.
+/// An IPv6 prefix that is followed by an embedded IPv4 address.
 struct Embedding {
     bits: u128,
     length: u8,
 }
 
-/// IPv4 addresses that begin with the same bits.
+/// An IPv4 prefix.
 #[derive(Clone, Copy)]
 struct Net4 {
     bits: u32,
@@ -55,16 +55,16 @@ struct Net4 {
 /// The protected subjects of a chain.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Protected {
-    /// Ascending, and none inside another.
+    /// The protected prefixes, sorted and disjoint.
     nets: Vec<Net>,
-    /// Ascending: those that stand for no addresses.
+    /// The protected subjects that are not addresses, sorted.
     exact: Vec<Subject>,
 }
 
 impl Protected {
-    /// The genesis' list, and what is protected on every chain.
+    /// Combines the genesis entries with the addresses that every chain protects.
     ///
-    /// An entry that is not what its kind says protects a subject of exactly that text.
+    /// An entry that is invalid for its kind protects a subject with exactly that text.
     #[must_use]
     pub fn new(entries: &[genesis::Protected]) -> Self {
         let mut nets = Vec::new();
@@ -77,13 +77,13 @@ impl Protected {
             }
         }
         nets.sort_unstable();
-        // A prefix sorts before those inside it, so the last one kept is the only one that can hold the next.
+        // A prefix sorts before its subnets, so only the last retained prefix can contain the next prefix.
         nets.dedup_by(|next, kept| next.overlaps(*kept));
         exact.sort_unstable();
         Self { nets, exact }
     }
 
-    /// Whether no rule may deny or quarantine this subject.
+    /// Returns whether the subject is protected.
     #[must_use]
     pub fn covers(&self, subject: &Subject) -> bool {
         match subject.net() {
@@ -94,7 +94,7 @@ impl Protected {
 
     fn overlaps(&self, net: Net) -> bool {
         let last = Net::new(net.last(), 128);
-        // Of those that begin before its end only the last can reach it: they are apart from each other.
+        // The prefixes are disjoint, so it is enough to test the last prefix that starts before `net` ends.
         let begun = self.nets.partition_point(|kept| *kept <= last);
         begun.checked_sub(1).and_then(|at| self.nets.get(at)).is_some_and(|kept| kept.overlaps(net))
     }
@@ -105,7 +105,7 @@ impl Embedding {
         Net::new(self.bits, self.length)
     }
 
-    /// Which IPv4 addresses a prefix inside this place stands for.
+    /// Returns the embedded IPv4 prefix if `net` is inside this embedding.
     fn ipv4(&self, net: Net) -> Option<Net4> {
         let inside = net.length >= self.length && self.net().overlaps(net);
         let bits = u32::try_from(net.bits.checked_shl(self.length.into())?.checked_shr(96)?).ok()?;
@@ -128,7 +128,7 @@ fn ipv4(net: Net) -> Option<Net4> {
     EMBEDDINGS.iter().find_map(|embedding| embedding.ipv4(net))
 }
 
-/// The prefix in every spelling; as it is when it stands for no IPv4 addresses.
+/// Returns an IPv4 prefix in all four embeddings, or any other prefix unchanged.
 fn equivalents(net: Net) -> Vec<Net> {
     ipv4(net)
         .map_or_else(|| vec![net], |ipv4| EMBEDDINGS.iter().map(|embedding| embedding.embed(ipv4)).collect())

@@ -1,5 +1,8 @@
-//! Publisher's terms, the reports of what arrived, and the confirmed cursor. Only where there is a bus.
-//! `docs/governance.md`.
+//! Rotates the publisher and tracks which outbound records have reached the bus.
+//!
+//! Validators report how far they have verified each partition. The confirmed cursor is the highest sequence
+//! number that f+1 validators have reached. A chain without a bus has no publisher and refuses reports. See
+//! `docs/governance.md`, section 7.
 
 use cybermesh_proto::agree::{OutboxHeads, RunEnd, RunReport, Validator, ValidatorSet};
 use cybermesh_proto::audit::{AuditEntry, SourceGap, Term};
@@ -14,10 +17,10 @@ use crate::outbound;
 use crate::rows::{Confirmed, ConfirmedEnd, Heads, Logs, Publisher, Reported, Runs, Space, keys};
 use crate::view::{View, ViewError};
 
-/// Newest numbers by topic and partition.
+/// The newest sequence numbers, by topic and partition.
 pub(crate) type Seqs = Vec<(u16, Vec<u64>)>;
 
-/// Counts a validator's report.
+/// Validates and stores a validator's report.
 pub(crate) fn apply_report(ctx: &mut BlockContext<'_>, report: &RunReport) -> ItemResult {
     if ctx.chain.bus == Bus::None {
         return Ok(Code::ReportNoBus);
@@ -47,9 +50,10 @@ pub(crate) fn apply_report(ctx: &mut BlockContext<'_>, report: &RunReport) -> It
     Ok(Code::ReportApplied)
 }
 
-/// The newest number of a partition before this block; it changes only when the block is finished.
+/// Returns the newest sequence number of a partition before this block, or `None` if the partition does not
+/// exist.
 fn head(ctx: &mut BlockContext<'_>, end: &RunEnd) -> Result<Option<u64>, ViewError> {
-    // Offsets of a source: the chain knows none.
+    // The chain does not know the offsets of inbound topics, so any offset is accepted.
     if source(end.topic).is_some() {
         return Ok(Some(u64::MAX));
     }
@@ -68,7 +72,7 @@ fn head(ctx: &mut BlockContext<'_>, end: &RunEnd) -> Result<Option<u64>, ViewErr
     }
 }
 
-/// Notes the ends that a validator reports of one topic; gives the partitions whose end moved.
+/// Stores the positions that a validator reports for one topic. Returns the partitions that advanced.
 fn store_ends(
     ctx: &mut BlockContext<'_>,
     author: &Validator,
@@ -89,7 +93,8 @@ fn store_ends(
     Ok(moved)
 }
 
-/// Records of a source that f+1 validators could not read any more: one of them is honest. It closes nobody's places.
+/// Logs the inbound records that f+1 validators, and thus one honest validator, found expired. A source gap
+/// closes no sequence numbers of any producer.
 fn find_gaps(ctx: &mut BlockContext<'_>, topic: u16, name: &str, moved: &[u32]) -> Result<(), ViewError> {
     let set = newest_set(ctx)?;
     for (partition, until) in advance(ctx, &set, topic, moved)? {
@@ -99,7 +104,7 @@ fn find_gaps(ctx: &mut BlockContext<'_>, topic: u16, name: &str, moved: &[u32]) 
     Ok(())
 }
 
-/// Confirms what the reports of this block amount to: once for all of them, however many there are.
+/// Advances the confirmed cursors once for all reports of this block.
 fn confirm_all(ctx: &mut BlockContext<'_>) -> Result<(), ViewError> {
     let moved: Vec<_> = std::mem::take(&mut ctx.reported).into_iter().collect();
     if moved.is_empty() {
@@ -119,7 +124,8 @@ fn confirm_all(ctx: &mut BlockContext<'_>) -> Result<(), ViewError> {
     Ok(())
 }
 
-/// What f+1 validators report at least is confirmed; gives the partitions that advanced, and how far.
+/// Advances a topic's cursors to the positions that f+1 validators have reached. Returns the advanced
+/// partitions with their new positions.
 fn advance(
     ctx: &mut BlockContext<'_>,
     set: &ValidatorSet,
@@ -143,7 +149,7 @@ fn advance(
     Ok(advanced)
 }
 
-/// The end that f+1 validators of a set reach: one of them is honest.
+/// Returns the highest position that f+1 validators, and thus one honest validator, have reached.
 fn confirmed_end(
     ctx: &mut BlockContext<'_>,
     set: &ValidatorSet,
@@ -160,7 +166,7 @@ fn confirmed_end(
     Ok(seen.get(set.f()).copied().unwrap_or(0))
 }
 
-/// The place of a partition in a list that is long enough for it.
+/// Extends `list` to cover `partition` and returns the partition's index.
 fn ensure_slot<T: Clone + Default>(list: &mut Vec<T>, partition: u32) -> usize {
     let index = usize::try_from(partition).unwrap_or(usize::MAX);
     if index >= list.len() && index < usize::MAX {
@@ -169,7 +175,7 @@ fn ensure_slot<T: Clone + Default>(list: &mut Vec<T>, partition: u32) -> usize {
     index
 }
 
-/// Begins the next term when this one is over: by its length, by a partition that stands still, by another epoch.
+/// Starts the next term if the current term has expired, a partition has stalled or the epoch has changed.
 pub(crate) fn rotate_term(ctx: &mut BlockContext<'_>) -> Result<(), ViewError> {
     if ctx.chain.bus == Bus::None {
         return Ok(());
@@ -212,7 +218,7 @@ fn begin_term(ctx: &mut BlockContext<'_>, term: u64, stall_ms: u64) -> Result<()
     Ok(())
 }
 
-/// When the earliest of the partitions that are behind will have stood still for too long.
+/// Returns the earliest time at which a partition with unconfirmed records exceeds the stall timeout.
 fn stall_deadline(
     ctx: &mut BlockContext<'_>,
     term: &Publisher,
@@ -232,7 +238,8 @@ fn stall_deadline(
     Ok(earliest)
 }
 
-/// Confirms what this block's reports amount to, then notes the time for partitions whose head gets ahead of it.
+/// Applies this block's reports to the cursors. Starts the stall timer of each partition whose head has just
+/// passed its cursor.
 pub(crate) fn update_cursors(
     ctx: &mut BlockContext<'_>,
     before: &Seqs,
@@ -260,7 +267,7 @@ pub(crate) fn update_cursors(
     Ok(())
 }
 
-/// When the term falls due, in ms.
+/// Returns the time in ms at which the term expires or stalls.
 pub(crate) fn next_due(ctx: &mut BlockContext<'_>, heads: &Seqs) -> Result<Option<u64>, ViewError> {
     if ctx.chain.bus == Bus::None {
         return Ok(None);
@@ -272,7 +279,7 @@ pub(crate) fn next_due(ctx: &mut BlockContext<'_>, heads: &Seqs) -> Result<Optio
     Ok(Some(stall_deadline(ctx, &term, heads)?.map_or(end, |at| at.min(end))))
 }
 
-/// How many leaves the heads are ahead of the confirmed cursor, as of a view. Without a bus nothing waits.
+/// Returns the number of unconfirmed records. The backlog is 0 on a chain without a bus.
 pub fn backlog(chain: &Chain, view: &dyn View, epoch: cybermesh_proto::Epoch) -> Result<u64, ViewError> {
     let mut waiting = 0_u64;
     if chain.bus == Bus::None {
@@ -289,7 +296,7 @@ pub fn backlog(chain: &Chain, view: &dyn View, epoch: cybermesh_proto::Epoch) ->
     Ok(waiting)
 }
 
-/// The heads of all topics, as plain numbers.
+/// Reads the heads of all topics as integers.
 pub(crate) fn seqs_of(
     chain: &Chain,
     view: &dyn View,
@@ -298,7 +305,7 @@ pub(crate) fn seqs_of(
     Ok(to_seqs(&outbound::heads(chain, view, epoch)?))
 }
 
-/// Heads as plain numbers.
+/// Converts heads to integers.
 pub(crate) fn to_seqs(heads: &OutboxHeads) -> Seqs {
     let to_seqs = |one: &cybermesh_proto::agree::TopicHeads| {
         (one.topic, one.seqs.iter().map(|seq| seq.get()).collect())

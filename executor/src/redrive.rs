@@ -1,7 +1,9 @@
-//! Redrives: a rejected event, or one whose place was closed unused, tried again on an operator's word.
+//! Applies redrives. A redrive is an operator's request to retry an event that was rejected, or whose
+//! sequence number was closed unused.
 //!
-//! The operator's signature was checked before the block; what is checked here is the proof, and the event: of one
-//! whose place was closed nobody has seen size or signatures yet. `docs/governance.md`.
+//! Voters verified the operator's signature before the block was decided. This module verifies the proof and
+//! the embedded event, because no validator has checked the size or signatures of an event from a closed gap.
+//! See `docs/governance.md`, section 6.
 
 use cybermesh_proto::agree::{Decision, Item};
 use cybermesh_proto::audit::{AuditEntry, AuditLeaf, Places};
@@ -23,10 +25,10 @@ use crate::registry::active_key_at;
 use crate::rows::{CHUNK_SEQS, KeyRow, RecentRoots, Redriven, Space, keys};
 use crate::view::ViewError;
 
-/// 5 attempts; then the event is given up.
+/// The maximum number of redrive attempts for one sequence number.
 pub const ATTEMPTS_MAX: u32 = 5;
 
-/// Tries an event again.
+/// Validates a redrive and retries its event.
 pub(crate) fn apply(ctx: &mut BlockContext<'_>, signed: &SignedRedrive) -> ItemResult {
     let redrive = signed.redrive();
     let Ok(origin) = signed.origin() else { return Ok(Code::RedriveProof) };
@@ -73,10 +75,10 @@ fn check_operator(
     Ok((row.tenant.as_str() != origin.event().tenant).then_some(Code::AuthzDenyTenant))
 }
 
-/// Whether it had its effect this time.
+/// Executes the embedded event and returns whether it was applied.
 fn attempt(ctx: &mut BlockContext<'_>, origin: &SignedEvent) -> Result<bool, ViewError> {
     let Ok(producer) = event::authorize_producer(ctx, origin)? else { return Ok(false) };
-    // A key of this very block has signed nothing that was rejected before.
+    // Reading the view is enough: a key registered in this block has no earlier event to redrive.
     let Some(known) = active_key_at(ctx.state.view, &producer.kid, ctx.height)? else { return Ok(false) };
     if origin.event_bytes().len() > usize::try_from(ctx.chain.limits.event_bytes).unwrap_or(usize::MAX) {
         return Ok(false);
@@ -102,7 +104,7 @@ fn check_proof(
             Ok((!proves_rejection(proof, origin, &recent)).then_some(Code::RedriveProof))
         }
         Some(Proof::Gap(proof)) => {
-            // What stands before the next height is the log after this one.
+            // The row of the next height contains the audit root after `proof.height`.
             let Some(recent) = recent(ctx, proof.height.saturating_add(1))? else {
                 return Ok(Some(Code::RedriveRootUnknown));
             };
@@ -112,7 +114,7 @@ fn check_proof(
     }
 }
 
-/// The roots of a height, if it is one of the newest.
+/// Returns the roots of a height, unless the height is too old or not applied yet.
 fn recent(ctx: &mut BlockContext<'_>, height: u64) -> Result<Option<RecentRoots>, ViewError> {
     let height = Height::new(height);
     let row = ctx.state.get::<RecentRoots>(&keys::recent(height))?;
@@ -137,7 +139,7 @@ fn proves_rejection(proof: &pb::RejectionProof, origin: &SignedEvent, recent: &R
     same && is_rejection(leaf.outcome) && in_block && in_history
 }
 
-/// A final outcome that used the place and had no effect.
+/// Returns whether an outcome is final and means neither success nor a duplicate.
 fn is_rejection(outcome: u16) -> bool {
     Code::from_number(outcome).is_some_and(|code| {
         let effective = matches!(code, Code::EventApplied | Code::EventAppliedLate | Code::EventSeqUsed);
@@ -154,7 +156,7 @@ fn proves_gap(proof: &pb::GapProof, origin: &SignedEvent, recent: &RecentRoots) 
     in_log && was_unused(range, origin)
 }
 
-/// Whether these closed places hold that of an event, and no event had used it.
+/// Returns whether the closed range contains the event's sequence number as an unused number.
 #[must_use]
 pub fn was_unused(range: &Places, origin: &SignedEvent) -> bool {
     let event = origin.event();

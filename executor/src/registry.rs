@@ -1,4 +1,4 @@
-//! Keys that come, change and end. A key that was ever in use, anywhere, is never taken again.
+//! The key registry. A public key that has been used in any role can never be registered again.
 
 use cybermesh_proto::agree::Validator;
 use cybermesh_proto::event::Demand;
@@ -12,20 +12,20 @@ use crate::rows::{Bundle, Conduct, KeyPart, KeyRow, Space, Terms, keys};
 use crate::state::State;
 use crate::view::{View, ViewError};
 
-/// A registered key as a batch is checked against it.
+/// A key that is valid at a given height, with the data needed to verify a batch.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ActiveKey {
-    /// What it is for.
+    /// The key's role.
     pub role: Role,
-    /// The tenant it speaks for.
+    /// The tenant that owns the key.
     pub tenant: Text<64>,
-    /// What it may do.
+    /// The key's permissions.
     pub terms: Terms,
-    /// Its public keys.
+    /// The public keys.
     pub bundle: KeyBundle,
 }
 
-/// A key as the registry had it after a height, read from the state of that height or any later one.
+/// Returns a key as it was registered after `height`. The view may be of that height or of a later height.
 pub fn active_key_at(view: &dyn View, kid: &Kid, height: Height) -> Result<Option<ActiveKey>, ViewError> {
     let Some(row) = crate::rows::read::<KeyRow>(view, &keys::by_kid(Space::Keys, kid))? else {
         return Ok(None);
@@ -36,7 +36,7 @@ pub fn active_key_at(view: &dyn View, kid: &Kid, height: Height) -> Result<Optio
     Ok(Some(ActiveKey { role: row.role, tenant: row.tenant, terms, bundle: bundle.ok_or_else(missing)?.0 }))
 }
 
-/// The height at which a key ends, as far as this state has it settled.
+/// Returns the height at which a key ends, if an end is set.
 pub fn end_of(view: &dyn View, kid: &Kid) -> Result<Option<Height>, ViewError> {
     Ok(crate::rows::read::<KeyRow>(view, &keys::by_kid(Space::Keys, kid))?.and_then(|row| row.end))
 }
@@ -53,7 +53,7 @@ pub(crate) struct Candidate {
     pub(crate) reach: Reach,
 }
 
-/// Registers a key, or says why not.
+/// Registers a key, or returns the code of the refusal.
 pub(crate) fn register(ctx: &mut BlockContext<'_>, key: Candidate) -> Result<Option<Code>, ViewError> {
     if !is_valid(&key, ctx.signatures) {
         return Ok(Some(Code::GovernanceKeyUnsound));
@@ -65,7 +65,7 @@ pub(crate) fn register(ctx: &mut BlockContext<'_>, key: Candidate) -> Result<Opt
     Ok(None)
 }
 
-/// Writes a key that was judged already.
+/// Writes the rows of a key that has already been validated.
 pub(crate) fn put(state: &mut State<'_>, height: Height, key: Candidate) -> Result<(), ViewError> {
     let kid = key.bundle.kid();
     let terms = Terms {
@@ -89,7 +89,7 @@ pub(crate) fn live(ctx: &mut BlockContext<'_>, kid: &Kid) -> Result<Option<KeyRo
     Ok(row.filter(|row| row.end.is_none_or(|end| end > height)).cloned())
 }
 
-/// Gives a key's successor the conduct that the key has come to.
+/// Copies a key's conduct to its successor.
 pub(crate) fn inherit_conduct(ctx: &mut BlockContext<'_>, old: &Kid, new: &Kid) -> Result<(), ViewError> {
     let Conduct { bp, .. } = ctx.state.get_or_default(&keys::by_kid(Space::Conduct, old))?;
     let conduct = Conduct { bp, ..Conduct::default() };
@@ -100,8 +100,8 @@ pub(crate) fn inherit_conduct(ctx: &mut BlockContext<'_>, old: &Kid, new: &Kid) 
     }
 }
 
-/// Whether a bundle may stand for what it is meant for: no weak key, and a post-quantum half unless it is spared;
-/// only producers are.
+/// Returns whether the bundle has no weak key and includes a post-quantum key. Only producers may be exempt
+/// from the post-quantum key.
 fn is_valid(key: &Candidate, signatures: &dyn SignatureCheck) -> bool {
     let enough = match key.demand {
         Demand::WholeBundle => is_hybrid(&key.bundle),
@@ -110,17 +110,17 @@ fn is_valid(key: &Candidate, signatures: &dyn SignatureCheck) -> bool {
     enough && key.bundle.check_for_registration(signatures).is_ok()
 }
 
-/// Whether a bundle has a post-quantum half.
+/// Returns whether a bundle includes a post-quantum key.
 pub(crate) fn is_hybrid(bundle: &KeyBundle) -> bool {
     bundle.keys().iter().any(|one| one.algorithm != Algorithm::Ed25519)
 }
 
-/// The public keys of a bundle.
+/// Returns the row keys that reserve a bundle's public keys.
 pub(crate) fn parts_of(bundle: &KeyBundle) -> Vec<Vec<u8>> {
     bundle.keys().iter().map(|one| keys::key_part(one.algorithm, one.key.as_slice())).collect()
 }
 
-/// The public keys of a validator.
+/// Returns the row keys that reserve a validator's public keys.
 pub(crate) fn parts_of_validator(validator: &Validator) -> Vec<Vec<u8>> {
     vec![
         keys::key_part(Algorithm::Ed25519, &validator.ed25519.0),

@@ -1,4 +1,7 @@
-//! Rules as they are made, renewed and lifted: the row, its due time, the record that goes out, the audit leaf.
+//! Creates, lifts and expires rules, and applies operators' rule requests.
+//!
+//! Every change updates the rule's row and expiry, and produces an outbound record and an audit entry. See
+//! `docs/effects.md`, section 7.
 
 use cybermesh_proto::audit::{AuditEntry, RuleMoved};
 use cybermesh_proto::genesis::Reach;
@@ -12,14 +15,15 @@ use crate::outbound;
 use crate::rows::{Conduct, Due, Key, Origin, RecentRoots, RuleAction, RuleRow, Space, keys};
 use crate::view::ViewError;
 
-/// 4,096 expiries are worked off in one block: a flood of rules that end at once cannot hold a block up.
+/// The maximum number of rules that expire in one block, so that a mass expiry cannot delay the block.
 const EXPIRIES_MAX: usize = 4096;
 
-/// Makes a rule, in place of the one that stood under this key.
+/// Stores a rule, replacing any rule under the same key.
 pub(crate) fn put(ctx: &mut BlockContext<'_>, key: Key, row: RuleRow) -> Result<(), ViewError> {
     if let Some(before) = ctx.state.get::<RuleRow>(&key)?.cloned() {
         ctx.state.delete::<Due>(keys::due(before.expires_ms, &key))?;
-        // The records of another scope have another key: without this one, the old rule would stand there for ever.
+        // The record key includes the scope. Without a lift record, consumers would keep the rule of the old
+        // scope forever.
         if before.scope != row.scope {
             record_change(ctx, &before, Some("its scope changed"));
         }
@@ -39,7 +43,7 @@ pub(crate) fn lift(ctx: &mut BlockContext<'_>, key: &Key, row: &RuleRow, why: &s
     ctx.state.delete::<RuleRow>(key.clone())
 }
 
-/// Lifts the rules whose time has come, oldest first.
+/// Lifts the expired rules, oldest first.
 pub(crate) fn expire(ctx: &mut BlockContext<'_>) -> Result<(), ViewError> {
     let parent = Height::new(ctx.height.get().saturating_sub(1));
     let settled = ctx.state.get::<RecentRoots>(&keys::recent(parent))?.map_or(0, |row| row.settled_ms);
@@ -53,7 +57,7 @@ pub(crate) fn expire(ctx: &mut BlockContext<'_>) -> Result<(), ViewError> {
         };
         from = keys::successor(&key);
         let due = ctx.state.get_required::<Due>(&key)?.clone();
-        // Others may end in the same millisecond.
+        // More rules may expire in the same millisecond.
         ctx.settled_ms = due.at_ms.saturating_sub(1);
         let about = due.rule.as_slice().to_vec();
         let row = ctx.state.get_required::<RuleRow>(&about)?.clone();
@@ -69,7 +73,7 @@ pub(crate) fn next_due(ctx: &mut BlockContext<'_>) -> Result<Option<u64>, ViewEr
     Ok(Some(ctx.state.get_required::<Due>(&key)?.at_ms))
 }
 
-/// A producer under an automatic quarantine is in quarantine.
+/// Updates a producer's quarantine flag if `row` is an automatic rule about that producer.
 fn set_producer_quarantine(
     ctx: &mut BlockContext<'_>,
     row: &RuleRow,
@@ -95,7 +99,7 @@ fn record_change(ctx: &mut BlockContext<'_>, row: &RuleRow, lifted: Option<&str>
     outbound::emit_rule(ctx, row, lifted);
 }
 
-/// Makes a rule, or makes it anew.
+/// Creates or replaces a rule at an operator's request.
 pub(crate) fn apply_request(
     ctx: &mut BlockContext<'_>,
     input: &EventContext<'_>,
@@ -125,7 +129,7 @@ pub(crate) fn apply_request(
     Ok(Code::EventApplied)
 }
 
-/// Lifts a rule that was asked for.
+/// Lifts a requested rule at an operator's request.
 pub(crate) fn apply_lift(
     ctx: &mut BlockContext<'_>,
     input: &EventContext<'_>,

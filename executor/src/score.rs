@@ -1,13 +1,15 @@
-//! The score of a subject: what the findings about it weigh together, now.
+//! Computes a subject's score from the findings about it.
 //!
-//! **Promises**: the score is at most 10,000 basis points and falls with time; many findings of one producer
-//! weigh what its strongest weighs; a refuted finding weighs nothing, as if it had never weighed anything; a
-//! producer that floods displaces its own findings, not those of producers that have fewer.
+//! - The score is at most 10,000 basis points and decays with time.
+//! - Only the strongest finding of each producer counts.
+//! - A refuted finding counts as if its weight had always been 0.
+//! - A producer that floods a subject evicts its own findings, not the findings of producers that have fewer.
 //!
-//! **Limits**: [`CONTRIBUTIONS_MAX`] findings; of those that had to go, the strongest remains as *residue*.
+//! A row stores at most [`CONTRIBUTIONS_MAX`] findings. Evicted findings are *folded*: the largest evicted
+//! weight remains as the *residue*.
 //!
-//! Time comes in as an argument and is that of the block. Numbers of the parameters are at most those of
-//! `docs/effects.md`, §9; beyond them sums are cut off, not wrapped.
+//! The caller passes the block time. Arithmetic saturates if parameters exceed the bounds in
+//! `docs/effects.md`, section 9.
 
 use std::sync::Arc;
 
@@ -16,95 +18,97 @@ use cybermesh_proto::{Code, ItemId, Kid, Refusal};
 use serde::{Deserialize, Deserializer};
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
-/// 64 findings for a subject: enough for a dozen producers with their last five each, and a row below 10 KiB.
+/// The maximum number of findings for a subject. The limit fits five findings of a dozen producers in a row
+/// below 10 KiB.
 pub const CONTRIBUTIONS_MAX: usize = 64;
-/// 16 findings are named as the reasons of an automatic rule.
+/// The maximum number of findings that an automatic rule cites.
 pub const REASONS_MAX: usize = 16;
 
-/// 10,000 basis points.
+/// The value 1 in basis points.
 pub(crate) const BP_SCALE: u64 = 10_000;
-/// A whole of a whole: the product over the producers is kept in this unit.
+/// The fixed-point scale of the product over all producers.
 const BP_SCALE_SQUARED: u64 = BP_SCALE * BP_SCALE;
-/// After 14 half-lives nothing of 10,000 is left.
+/// The number of half-lives after which a weight of 10,000 reaches 0.
 const HALVINGS_MAX: u64 = 14;
-/// 500 basis points: consumers are never further from the score than a band of this width.
+/// The width of a score band, in basis points. A consumer's extrapolation is off by less than one band.
 const BAND: u16 = 500;
-/// 16 scores: after 14 half-lives nothing is left.
+/// The maximum length of a published projection. Every score reaches 0 after 14 half-lives.
 const SCORES_MAX: usize = 16;
 
-/// A producer with a finding here, as it was registered when it last contributed.
+/// A producer with a finding in this row, as registered at its latest contribution.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct Contributor {
-    /// Its key.
+    /// The producer's key id.
     pub kid: Kid,
-    /// The tenant it speaks for.
+    /// The producer's tenant.
     pub tenant: Text<64>,
-    /// Whether it needs nobody else to agree.
+    /// Whether the producer can trigger a rule without corroboration.
     pub denies_alone: bool,
 }
 
-/// What analysts say of a finding.
+/// The result of the latest verdict on a finding.
 #[derive(
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, serde::Serialize, serde::Deserialize,
 )]
 #[serde(try_from = "u8", into = "u8")]
 #[repr(u8)]
 pub enum ReviewStatus {
-    /// Nothing.
+    /// No analyst has reviewed the finding.
     #[default]
     None = 0,
-    /// It is true.
+    /// The finding is correct.
     Confirmed = 1,
-    /// It does not hold.
+    /// The finding is wrong.
     Refuted = 2,
-    /// It does not hold, and its producer should have known.
+    /// The finding is wrong, and its producer should have known.
     FalsePositive = 3,
 }
 
 /// One finding about the subject.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct Contribution {
-    /// Whose it is: a place among the backers.
+    /// The producer's index in [`ScoreRow::contributors`].
     pub contributor: u8,
-    /// The event.
+    /// The id of the finding.
     pub event: ItemId,
-    /// What it weighed when it was new, in basis points.
+    /// The initial weight, in basis points.
     pub weight: u16,
-    /// From when on it decays.
+    /// The time from which the weight decays.
     pub at_ms: u64,
-    /// What analysts say of it.
+    /// The latest verdict on the finding.
     pub verdict: ReviewStatus,
 }
 
 /// The state row of a subject.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize_tuple, Deserialize_tuple)]
 pub struct ScoreRow {
-    /// Producers with a contribution here, ascending by kid. They change seldom: a copy of the record shares them.
+    /// The contributing producers, sorted by key id. The list rarely changes, so clones of the row share it.
     #[serde(deserialize_with = "shared")]
     pub contributors: Arc<Vec<Contributor>>,
     /// The contributions, in the order in which they were applied.
     #[serde(deserialize_with = "bounded")]
     pub contributions: Vec<Contribution>,
-    /// The strongest of what was folded.
+    /// The largest weight among the folded contributions.
     pub residue: u16,
-    /// From when on it decays.
+    /// The time from which the residue decays.
     pub residue_at_ms: u64,
-    /// Whether anything was ever folded.
+    /// Whether any contribution has been folded.
     pub folded: bool,
     /// The score as it was last published.
     pub published: PublishedScore,
 }
 
-/// Who agrees about a subject.
+/// The producers whose findings about a subject are heavy enough to count.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Corroboration {
-    /// What those who count come to.
+    /// The corroboration points of the counting producers.
     pub points: u32,
-    /// Whether one of them needs nobody else.
+    /// Whether a counting producer needs no corroboration.
     pub alone: bool,
-    /// The tenants they speak for, ascending, each once.
+    /// The distinct tenants of the counting producers, sorted.
     pub tenants: Vec<Text<64>>,
-    /// Decayed weight, event and producer of the strongest finding of each, heaviest first, then by event.
+    /// The decayed weight, event id and key id of each counting producer's strongest finding, heaviest first,
+    /// then by event id.
     pub counting: Vec<(u16, ItemId, Kid)>,
 }
 
@@ -116,7 +120,7 @@ struct Peak {
     confirmed: bool,
 }
 
-/// What a finding weighs when it is new. Each number is in basis points.
+/// Returns the initial weight of a finding. All values are in basis points.
 #[must_use]
 pub fn weight(severity_weight: u64, confidence_bp: u64, registered_bp: u64, conduct_bp: u64) -> u16 {
     let standing = registered_bp.saturating_mul(conduct_bp) / BP_SCALE;
@@ -124,7 +128,8 @@ pub fn weight(severity_weight: u64, confidence_bp: u64, registered_bp: u64, cond
     basis_points(weight)
 }
 
-/// What is left of a weight at an age: half after each half-life, along straight lines in between.
+/// Returns a weight after decay. The weight halves with each half-life and is interpolated linearly in
+/// between.
 #[must_use]
 pub fn decayed(weight: u16, age_ms: u64, half_life_ms: u64) -> u16 {
     let (Some(halvings), Some(rest)) = (age_ms.checked_div(half_life_ms), age_ms.checked_rem(half_life_ms))
@@ -140,7 +145,7 @@ pub fn decayed(weight: u16, age_ms: u64, half_life_ms: u64) -> u16 {
 }
 
 impl ScoreRow {
-    /// Adds a finding; one of those here is folded first when there is no room.
+    /// Adds a finding. A full row folds one contribution first.
     pub fn add(
         &mut self,
         contributor: Contributor,
@@ -176,7 +181,7 @@ impl ScoreRow {
         combined.max(self.decayed_residue(now_ms, half_life_ms))
     }
 
-    /// Which producers count, those of at least this weight, and what they come to.
+    /// Computes the corroboration from the producers whose decayed weight is at least `floor`.
     #[must_use]
     pub fn corroboration(&self, now_ms: u64, half_life_ms: u64, floor: u64) -> Corroboration {
         let peaks = self.peaks(now_ms, half_life_ms);
@@ -198,19 +203,19 @@ impl ScoreRow {
         found
     }
 
-    /// The place of an event's contribution.
+    /// Returns the position of an event's contribution.
     #[must_use]
     pub fn find(&self, event: ItemId) -> Option<usize> {
         self.contributions.iter().position(|contribution| contribution.event == event)
     }
 
-    /// Whose contribution stands at this place.
+    /// Returns the producer of the contribution at `position`.
     #[must_use]
     pub fn contributor_of(&self, position: usize) -> Option<&Contributor> {
         self.contributors.get(usize::from(self.contributions.get(position)?.contributor))
     }
 
-    /// Sets what analysts say of the contribution at this place, and gives what they said before.
+    /// Sets the verdict on the contribution at `position` and returns the previous verdict.
     pub fn set_verdict(&mut self, position: usize, verdict: ReviewStatus) -> Option<ReviewStatus> {
         let contribution = self.contributions.get_mut(position)?;
         Some(core::mem::replace(&mut contribution.verdict, verdict))
@@ -220,13 +225,14 @@ impl ScoreRow {
         decayed(self.residue, now_ms.saturating_sub(self.residue_at_ms), half_life_ms)
     }
 
-    /// The strongest contribution of each backer, in the backers' order.
+    /// Returns the strongest contribution of each contributor, in contributor order.
     fn peaks(&self, now_ms: u64, half_life_ms: u64) -> [Peak; CONTRIBUTIONS_MAX] {
         let mut peaks = [Peak::default(); CONTRIBUTIONS_MAX];
         for contribution in self.contributions.iter().filter(|one| !one.verdict.refutes()) {
             let Some(peak) = peaks.get_mut(usize::from(contribution.contributor)) else { continue };
             peak.confirmed |= contribution.verdict == ReviewStatus::Confirmed;
-            // Decay only takes: one that weighed no more when it was new is not worth the division.
+            // Decay only lowers a weight, so this contribution cannot exceed the peak. Skipping it saves a
+            // division.
             if contribution.weight <= peak.weight {
                 continue;
             }
@@ -238,11 +244,11 @@ impl ScoreRow {
         peaks
     }
 
-    /// The place of a backer among those here, made for it if it has none.
+    /// Inserts or updates a contributor and returns its index.
     fn insert_contributor(&mut self, contributor: Contributor) -> u8 {
         let found = self.contributors.binary_search_by(|other| other.kid.cmp(&contributor.kid));
         let position = found.unwrap_or_else(|position| position);
-        // There are no more backers than contributions.
+        // The index fits, because a row has no more contributors than contributions.
         let index = u8::try_from(position).unwrap_or(u8::MAX);
         if self.contributors.get(position) == Some(&contributor) {
             return index;
@@ -259,7 +265,7 @@ impl ScoreRow {
         index
     }
 
-    /// Lets the oldest contribution go of those whose producers have the most.
+    /// Evicts the oldest contribution among the producers with the most contributions.
     fn fold(&mut self, now_ms: u64, half_life_ms: u64) {
         let mut counts = [0_usize; CONTRIBUTIONS_MAX];
         for contribution in &self.contributions {
@@ -298,31 +304,36 @@ impl Contribution {
 }
 
 impl Corroboration {
-    /// The events that a rule made now rests on.
+    /// Returns the events that a new automatic rule cites.
     pub fn reasons(&self) -> impl Iterator<Item = ItemId> {
         self.counting.iter().take(REASONS_MAX).map(|(_, event, _)| *event)
     }
 }
 
 impl ReviewStatus {
-    /// Whether a contribution of this standing weighs nothing.
+    /// Returns whether this status cancels the contribution's weight.
     #[must_use]
     pub fn refutes(self) -> bool {
         matches!(self, Self::Refuted | Self::FalsePositive)
     }
 }
 
-/// A score as it was last published.
+/// A score as consumers of `control.reputation.v1` know it: the last published value and its projected decay.
+///
+/// Publishing every step of the decay would cost more than the findings did. A record therefore projects the
+/// score for each half-life, and a new record follows only when a finding or verdict moves the score to
+/// another band.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize_tuple, Deserialize_tuple)]
 pub struct PublishedScore {
-    /// When, in ms.
+    /// The publication time, in ms.
     pub at_ms: u64,
-    /// The score at that time, and after each half-life since. Behind the last one it is below 500 basis points.
+    /// The score at `at_ms` and after each further half-life. The list ends when the score falls below 500
+    /// basis points.
     pub scores: List<u16, SCORES_MAX>,
 }
 
 impl PublishedScore {
-    /// How a score stands now, and how it fades if nothing more is found. `score_at` gives it for a time in ms.
+    /// Projects a score from `now_ms`. `score_at` returns the score at a time in ms.
     #[must_use]
     pub fn new(now_ms: u64, half_life_ms: u64, score_at: impl Fn(u64) -> u16) -> Self {
         let after = |halvings: u64| now_ms.saturating_add(half_life_ms.saturating_mul(halvings));
@@ -331,7 +342,7 @@ impl PublishedScore {
         Self { at_ms: now_ms, scores: List::new(scores).unwrap_or_default() }
     }
 
-    /// The score that consumers compute now: between two half-lives it falls along a straight line.
+    /// Returns the score that consumers compute by linear interpolation between half-lives.
     #[must_use]
     pub fn expected(&self, now_ms: u64, half_life_ms: u64) -> u16 {
         let age = now_ms.saturating_sub(self.at_ms);
@@ -350,13 +361,13 @@ impl PublishedScore {
         u16::try_from(before.saturating_sub(lost)).unwrap_or(u16::MAX)
     }
 
-    /// Whether a score has to be sent out: it lies in another band than the one that consumers expect.
+    /// Returns whether `score` is outside the band that consumers expect, and must therefore be published.
     #[must_use]
     pub fn is_outdated(&self, score: u16, now_ms: u64, half_life_ms: u64) -> bool {
         score / BAND != self.expected(now_ms, half_life_ms) / BAND
     }
 
-    /// The score as it was last sent out.
+    /// Returns the last published score.
     #[must_use]
     pub fn score(&self) -> u16 {
         self.scores.first().copied().unwrap_or_default()
@@ -364,8 +375,9 @@ impl PublishedScore {
 }
 
 impl Wire for ScoreRow {
-    const NAME: &'static str = "subject record";
-    /// 12 KiB: 64 backers of at most 104 bytes, 64 contributions of at most 51, and 96 bytes.
+    const NAME: &'static str = "score row";
+    /// The size limit: 64 contributors of at most 104 bytes, 64 contributions of at most 51 bytes, and 96
+    /// other bytes.
     const BYTES_MAX: usize = 12 * 1024;
 
     fn check_shape(&self) -> Result<(), Refusal> {
@@ -373,7 +385,11 @@ impl Wire for ScoreRow {
         let in_range =
             self.contributions.iter().all(|one| usize::from(one.contributor) < self.contributors.len());
         let valid = ascending && in_range;
-        if valid { Ok(()) } else { Err(Refusal::new(Code::WireMalformed, "backers out of order or missing")) }
+        if valid {
+            Ok(())
+        } else {
+            Err(Refusal::new(Code::WireMalformed, "contributors are unsorted or missing"))
+        }
     }
 }
 
@@ -392,7 +408,7 @@ impl TryFrom<u8> for ReviewStatus {
             1 => Ok(Self::Confirmed),
             2 => Ok(Self::Refuted),
             3 => Ok(Self::FalsePositive),
-            _ => Err("unknown standing of a finding"),
+            _ => Err("unknown review status of a finding"),
         }
     }
 }

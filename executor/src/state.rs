@@ -1,4 +1,7 @@
-//! All rows that a block may change, over the view of the state before it.
+//! The write buffer of a block, layered over the state after the previous block.
+//!
+//! Each row is read and decoded once, and encoded once at the end of the block. An undo log rolls back the
+//! changes of an item that panics.
 
 use std::collections::BTreeMap;
 
@@ -15,29 +18,29 @@ use crate::view::{View, ViewError, Writes};
 
 macro_rules! state {
     ($($field:ident: $row:ty,)+) => {
-        /// The rows of the state.
+        /// The buffered rows, in one table for each row type.
         pub(crate) struct State<'v> {
             pub(crate) view: &'v dyn View,
             $(pub(crate) $field: Table<$row>,)+
         }
 
         impl<'v> State<'v> {
-            /// The state as the view has it.
+            /// Creates an empty buffer over `view`.
             pub(crate) fn new(view: &'v dyn View) -> Self {
                 Self { view, $($field: Table::default(),)+ }
             }
 
-            /// From here on changes can be taken back.
+            /// Sets the savepoint for [`Self::roll_back`].
             pub(crate) fn begin(&mut self) {
                 $(self.$field.begin();)+
             }
 
-            /// Takes back all changes since [`Self::begin`].
+            /// Undoes all changes since [`Self::begin`].
             pub(crate) fn roll_back(&mut self) {
                 $(self.$field.roll_back();)+
             }
 
-            /// What has to be written, ascending by key.
+            /// Returns the changed rows, sorted by key.
             pub(crate) fn writes(self) -> Writes {
                 let mut out = Writes::new();
                 $(self.$field.writes(&mut out);)+
@@ -54,7 +57,7 @@ macro_rules! state {
     };
 }
 
-/// That a state has rows of a kind.
+/// Selects the table of a row type.
 pub(crate) trait HasTable<R> {
     fn table(&mut self) -> (&dyn View, &mut Table<R>);
 }
@@ -87,7 +90,7 @@ state! {
 }
 
 impl State<'_> {
-    /// The row of a key.
+    /// Returns the row under a key.
     pub(crate) fn get<R: Row>(&mut self, key: &[u8]) -> Result<Option<&R>, ViewError>
     where
         Self: HasTable<R>,
@@ -96,7 +99,7 @@ impl State<'_> {
         table.get(view, key)
     }
 
-    /// The row of a key, or what stands for none.
+    /// Returns the row under a key, or the default row.
     pub(crate) fn get_or_default<R: Row + Default>(&mut self, key: &[u8]) -> Result<R, ViewError>
     where
         Self: HasTable<R>,
@@ -104,7 +107,7 @@ impl State<'_> {
         Ok(self.get(key)?.cloned().unwrap_or_default())
     }
 
-    /// A row that must be there.
+    /// Returns the row under a key, or an error if the row is missing.
     pub(crate) fn get_required<R: Row>(&mut self, key: &[u8]) -> Result<&R, ViewError>
     where
         Self: HasTable<R>,
@@ -140,23 +143,23 @@ impl State<'_> {
         table.first(view, from, below)
     }
 
-    /// The numbers in force.
+    /// Returns the current parameters.
     pub(crate) fn parameters(&mut self) -> Result<Parameters, ViewError> {
         Ok(*self.get_required::<Parameters>(&keys::single(Parameters::SPACE))?)
     }
 }
 
-/// A row and what it was.
+/// A cached row with its original bytes.
 struct Slot<R> {
     now: Option<R>,
-    /// Its bytes before the block: what it is compared with at the end.
+    /// The row's bytes before the block, used to omit writes that change nothing.
     stored: Option<Vec<u8>>,
     changed: bool,
 }
 
-/// Rows of one kind.
+/// The cached rows of one type.
 pub(crate) struct Table<R> {
-    /// Where the slot of a key is: one look for reading and changing, and none for taking back.
+    /// The slot index of each key. The undo log stores indices, so a rollback needs no lookup.
     indices: BTreeMap<Key, usize>,
     slots: Vec<Slot<R>>,
     undo: Vec<(usize, Option<R>)>,
@@ -169,7 +172,7 @@ impl<R> Default for Table<R> {
 }
 
 impl<R: Row> Table<R> {
-    /// The row as it is now.
+    /// Returns the current value of a row.
     pub(crate) fn get(&mut self, view: &dyn View, key: &[u8]) -> Result<Option<&R>, ViewError> {
         let index = self.slot_index(view, key)?;
         Ok(self.slots.get(index).and_then(|slot| slot.now.as_ref()))
@@ -185,20 +188,20 @@ impl<R: Row> Table<R> {
         Ok(())
     }
 
-    /// The first row of a range, as it is now.
+    /// Returns the first key in a range, taking buffered changes into account.
     pub(crate) fn first(
         &mut self,
         view: &dyn View,
         from: &[u8],
         below: &[u8],
     ) -> Result<Option<Key>, ViewError> {
-        // A range that ends before it begins is no range of a map.
+        // `BTreeMap::range` panics on a reversed range.
         if from >= below {
             return Ok(None);
         }
         let mut from = from.to_vec();
         let is_there = |index: &usize| self.slots.get(*index).is_some_and(|slot| slot.now.is_some());
-        // Found once: rows that were deleted are passed without another look at all of them.
+        // The cache is searched once, outside the loop, so that skipping deleted rows stays linear.
         let mut known = self.indices.range(from.clone()..below.to_vec());
         let added = known.find(|(_, index)| is_there(index)).map(|(key, _)| key.clone());
         loop {
@@ -208,7 +211,7 @@ impl<R: Row> Table<R> {
                     if self.get(view, &stored)?.is_some() {
                         return Ok(Some(stored));
                     }
-                    // Deleted in this block: go on behind it.
+                    // This block deleted the row, so the scan continues after it.
                     from = keys::successor(&stored);
                 }
                 _ => return Ok(added),
@@ -216,12 +219,12 @@ impl<R: Row> Table<R> {
         }
     }
 
-    /// From here on changes can be taken back.
+    /// Sets the savepoint for [`Self::roll_back`].
     pub(crate) fn begin(&mut self) {
         self.undo.clear();
     }
 
-    /// Takes back all changes since [`Self::begin`].
+    /// Undoes all changes since [`Self::begin`].
     pub(crate) fn roll_back(&mut self) {
         while let Some((index, before)) = self.undo.pop() {
             if let Some(slot) = self.slots.get_mut(index) {
@@ -230,7 +233,7 @@ impl<R: Row> Table<R> {
         }
     }
 
-    /// What has to be written, ascending by key; nothing that came out as it was.
+    /// Appends the rows whose bytes have changed, sorted by key.
     pub(crate) fn writes(self, out: &mut Writes) {
         for (key, index) in self.indices {
             let Some(slot) = self.slots.get(index).filter(|slot| slot.changed) else { continue };
@@ -238,7 +241,7 @@ impl<R: Row> Table<R> {
             let is_readable = |bytes: &Vec<u8>| decode::<R>(&key, bytes).is_ok();
             debug_assert!(
                 bytes.as_ref().is_none_or(is_readable),
-                "a {} that no node can read again",
+                "the written {} cannot be decoded",
                 R::NAME
             );
             if bytes != slot.stored {
@@ -247,7 +250,7 @@ impl<R: Row> Table<R> {
         }
     }
 
-    /// Where the slot of a key is; the row is read when it is asked for the first time.
+    /// Returns the slot index of a key, and loads the row on first access.
     fn slot_index(&mut self, view: &dyn View, key: &[u8]) -> Result<usize, ViewError> {
         if let Some(index) = self.indices.get(key) {
             return Ok(*index);

@@ -1,12 +1,12 @@
-//! Subjects: whom a finding or a rule is about, in one spelling.
+//! Parses the subjects of findings and rules into canonical form.
 //!
-//! **Promises**: two texts that name the same subject become the same [`Subject`], and reading a subject's own
-//! spelling again gives that subject. Scores and rules are kept under it, so that nobody escapes a rule by
-//! writing an address in another way.
+//! Two texts that name the same subject yield the same [`Subject`], and parsing is idempotent. Scores and
+//! rules are keyed by the canonical form, so a different notation of an address cannot evade a rule.
 //!
-//! **Refuses** with `None` what is not what its kind says; the event then ends as `event.subject`.
+//! The parser returns `None` for a value that is invalid for its kind. The event then ends as
+//! `event.subject`.
 //!
-//! An address or prefix is a `Net` in the space of IPv6, IPv4 being its mapped part (`::ffff:0:0/96`).
+//! Addresses and prefixes are represented in IPv6, with IPv4 in the mapped range (`::ffff:0:0/96`).
 
 use core::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -15,23 +15,23 @@ use cybermesh_proto::wire::Text;
 use cybermesh_proto::{Digest, Kid};
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
-/// 253 bytes: the longest name that DNS can ask for.
+/// The maximum length of a DNS name.
 const HOST_BYTES_MAX: usize = 253;
-/// 63 bytes: the longest label of such a name.
+/// The maximum length of a DNS label.
 const LABEL_BYTES_MAX: usize = 63;
 /// Digits of a file's hash: MD5, SHA-1, SHA-256, SHA-384, SHA-512.
 const FILE_DIGITS: [usize; 5] = [32, 40, 64, 96, 128];
 /// Digits of a producer's key identity.
 const KID_DIGITS: [usize; 1] = [64];
 
-/// What sort of thing a subject is.
+/// The kind of a subject.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Kind {
     /// One address.
     Ip,
     /// A prefix of more than one address.
     Cidr,
-    /// A name in the DNS, or one that could be.
+    /// A host name in DNS syntax.
     Host,
     /// A person's account.
     User,
@@ -45,27 +45,27 @@ pub enum Kind {
     Device,
     /// A key that signs events.
     Producer,
-    /// A node that decides.
+    /// A validator of the chain.
     Validator,
-    /// Anything else: recorded, without score and without rules.
+    /// Any other kind. Events about such a subject are recorded, but produce no score or rule.
     Other,
 }
 
-/// A subject in its one spelling.
+/// A subject in canonical form.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct Subject {
-    /// Its kind, as in an event.
+    /// The kind, as written in events.
     pub kind: Text<32>,
-    /// Its name among those of its kind.
+    /// The canonical value.
     pub value: Text<256>,
 }
 
-/// Addresses that begin with the same bits; the bits behind them are zero.
+/// An IPv6 prefix whose host bits are zero.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct Net {
     /// The first address.
     pub(crate) bits: u128,
-    /// How many bits all of them share, at most 128.
+    /// The prefix length, at most 128.
     pub(crate) length: u8,
 }
 
@@ -86,13 +86,13 @@ impl Kind {
         }
     }
 
-    /// Whether findings about it add up to a score.
+    /// Returns whether subjects of this kind have a score.
     #[must_use]
     pub fn has_score(self) -> bool {
         self != Self::Other
     }
 
-    /// Whether an operator may ask for a rule about it.
+    /// Returns whether operators may request rules for subjects of this kind.
     #[must_use]
     pub fn takes_rules(self) -> bool {
         !matches!(self, Self::Producer | Self::Validator | Self::Other)
@@ -100,7 +100,7 @@ impl Kind {
 }
 
 impl Subject {
-    /// The subject that a kind and a text name, or `None` when the text is not what the kind says.
+    /// Parses and normalizes a subject. Returns `None` if the value is invalid for the kind.
     #[must_use]
     pub fn parse(kind: &str, value: &str) -> Option<Self> {
         match Kind::of(kind) {
@@ -116,7 +116,7 @@ impl Subject {
         }
     }
 
-    /// What sort of thing it is.
+    /// Returns the subject's kind.
     #[must_use]
     pub fn kind(&self) -> Kind {
         Kind::of(self.kind.as_str())
@@ -130,7 +130,7 @@ impl Subject {
         }
     }
 
-    /// The addresses that it stands for, if it stands for any.
+    /// Returns the prefix of an `ip` or `cidr` subject.
     pub(crate) fn net(&self) -> Option<Net> {
         match self.kind() {
             Kind::Ip => Net::parse_address(self.value.as_str()),
@@ -150,13 +150,13 @@ impl Subject {
 }
 
 impl Net {
-    /// The addresses that share the first `length` bits with this one.
+    /// Creates a prefix and clears its host bits.
     pub(crate) fn new(bits: u128, length: u8) -> Self {
         let length = length.min(128);
         Self { bits: bits & mask(length), length }
     }
 
-    /// Whether an address is in both. Of two prefixes that share one, one holds the other.
+    /// Returns whether two prefixes share an address, which means that one prefix contains the other.
     pub(crate) fn overlaps(self, other: Self) -> bool {
         (self.bits ^ other.bits) & mask(self.length.min(other.length)) == 0
     }
@@ -183,7 +183,7 @@ impl fmt::Display for Net {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let address = Ipv6Addr::from_bits(self.bits);
         let (address, before, full_length) = match address.to_ipv4_mapped() {
-            // A mapped one is at least /96: behind its length all bits are zero.
+            // A mapped prefix is at least /96, because its host bits are zero.
             Some(address) => (IpAddr::V4(address), 96, 32),
             _ => (IpAddr::V6(address), 0, 128),
         };
@@ -207,7 +207,7 @@ fn bits(address: IpAddr) -> u128 {
     }
 }
 
-/// Numbers are parsed with a plus sign and with leading zeros, too; a length has one spelling.
+/// Parses a prefix length. Unlike `str::parse`, this function refuses a plus sign and leading zeros.
 fn parse_length(text: &str) -> Option<u8> {
     let plain = text.bytes().all(|byte| byte.is_ascii_digit()) && (text == "0" || !text.starts_with('0'));
     text.parse().ok().filter(|_| plain)
@@ -219,7 +219,8 @@ fn parse_host(text: &str) -> Option<Subject> {
         return Subject::of(address);
     }
     let fits = text.len() <= HOST_BYTES_MAX && text.split('.').all(is_label);
-    // Resolvers read such a name as an IPv4 address, in spellings that we do not.
+    // Resolvers treat a name with a numeric last label as an IPv4 address, in notations that this parser does
+    // not support.
     let last = text.rsplit('.').next().unwrap_or_default();
     let number = last.starts_with("0x") || last.bytes().all(|byte| byte.is_ascii_digit());
     if fits && !number { Subject::from_parts("host", &text) } else { None }

@@ -1,12 +1,12 @@
-//! What the executor may read: the rows of the state as they were after the block before.
+//! The executor's interface to a store: reads of the state after a block, and the writes that a block
+//! produces.
 //!
-//! The trait is stated here and filled by whoever keeps rows: the store in memory beside it, and RocksDB in the
-//! state room. A read that fails is our own fault, never that of a transaction: it ends the block, and the
-//! node halts.
+//! The in-memory store and the RocksDB store of the state crate implement [`View`]. A failed read is a local
+//! fault, never the fault of an item. The error aborts the block, and the node halts.
 
 use thiserror::Error;
 
-/// The store could not answer; whoever asked cannot go on.
+/// A failure of the store, after which execution cannot continue.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 #[error("the state cannot be read: {0}")]
 pub struct ViewError(pub String);
@@ -33,5 +33,6 @@ impl<V: View + ?Sized> View for &V {
     }
 }
 
-/// Rows to write (`Some`) and to delete (`None`), ascending by key, each key once, none that changes nothing.
+/// Rows to write (`Some`) or delete (`None`). The keys are strictly ascending, and every entry changes its
+/// row.
 pub type Writes = Vec<(Vec<u8>, Option<Vec<u8>>)>;

@@ -1,4 +1,8 @@
-//! The window of a stream: which places are used, and how it moves. `docs/effects.md`, section 3.
+//! The replay window of a stream, which lets each sequence number be consumed once.
+//!
+//! Events may arrive out of order within [`SPAN`] numbers. Bitmaps exist only while the window has holes. The
+//! audit log records old holes, and the unused numbers that an advancing window closes. See
+//! `docs/effects.md`, section 3.
 
 use cybermesh_proto::audit::{AuditEntry, Places};
 use cybermesh_proto::{Count, ItemId, Kid};
@@ -8,31 +12,31 @@ use crate::marks::StreamMarks;
 use crate::rows::{CHUNK_SEQS, Chunk, Conduct, STREAMS_MAX, Space, Stream, keys, read};
 use crate::view::{View, ViewError};
 
-/// 262,144 places: as far as a stream may run ahead of its first hole.
+/// The window size: a stream may run 262,144 sequence numbers ahead of its first hole.
 pub const SPAN: u64 = 1 << 18;
 
-/// 257 chunks can hold a bitmap at once: the span, and one more when it begins inside a chunk.
+/// The maximum number of chunks in a window. A window that starts inside a chunk touches one extra chunk.
 const CHUNKS_MAX: u64 = SPAN / CHUNK_SEQS + 1;
 
-/// 4 chunks are looked at for holes at each event.
+/// The maximum number of chunks that one event scans for holes.
 const CHUNKS_SCANNED_MAX: u32 = 4;
 
-/// What became of a place.
+/// The result of claiming a sequence number.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum SeqClaim {
-    /// It was free, and is used now.
+    /// The number was free and is now used.
     Granted,
-    /// It was used by this very event, or used or closed so long ago that its mark is gone.
+    /// The event is a duplicate, or no mark is available to prove a conflict.
     Used,
-    /// It was used by another event.
+    /// A different event used the number.
     UsedByAnother,
-    /// The window has not come this far, and does not move yet.
+    /// The number is beyond the window, and the window cannot advance yet.
     BeyondWindow,
     /// The producer may not begin another stream.
     TooManyStreams,
 }
 
-/// Whether a place is used or closed, as of a view.
+/// Returns whether a sequence number is used or closed.
 pub fn is_used(view: &dyn View, kid: &Kid, stream: u32, seq: u64) -> Result<bool, ViewError> {
     let Some(window) = read::<Stream>(view, &keys::stream(kid, stream))? else { return Ok(false) };
     if seq < window.low || seq > window.top {
@@ -42,9 +46,11 @@ pub fn is_used(view: &dyn View, kid: &Kid, stream: u32, seq: u64) -> Result<bool
     Ok(read::<Chunk>(view, &keys::chunk(kid, stream, chunk))?.is_some_and(|chunk| chunk.contains(offset)))
 }
 
-/// Whether a place beyond the window moves it without a wait: half of the places that it would leave behind are used.
-/// `bitmap` reads a chunk. It is called only if all used places together could be so many, because an event far beyond the window
-/// may come again and again.
+/// Returns whether `seq` advances the window without waiting, which requires that at least half of the
+/// numbers left behind are used.
+///
+/// `bitmap` reads a chunk. Chunks are read only if the stream has enough used numbers in total, so repeated
+/// events far beyond the window stay cheap.
 pub fn moves_at_once(
     stream: &Stream,
     seq: u64,
@@ -67,7 +73,7 @@ pub fn moves_at_once(
     Ok(used.saturating_mul(2) >= left)
 }
 
-/// One stream at work.
+/// The window of one stream during an update.
 struct Window<'r, 'a> {
     ctx: &'r mut BlockContext<'a>,
     kid: Kid,
@@ -75,7 +81,7 @@ struct Window<'r, 'a> {
     stream: Stream,
 }
 
-/// Uses a place for an event.
+/// Claims `seq` in stream `number` for an event.
 pub(crate) fn claim(
     ctx: &mut BlockContext<'_>,
     kid: Kid,
@@ -116,13 +122,13 @@ fn begin_stream(ctx: &mut BlockContext<'_>, kid: &Kid) -> Result<bool, ViewError
     Ok(true)
 }
 
-/// The chunk of a place, and its place there.
+/// Splits a sequence number into its chunk and its offset in the chunk.
 const fn split(seq: u64) -> (u64, u64) {
     let offset = seq.saturating_sub(1);
     (offset / CHUNK_SEQS, offset % CHUNK_SEQS)
 }
 
-/// The first place of a chunk.
+/// Returns the first sequence number of a chunk.
 const fn start(chunk: u64) -> u64 {
     chunk.saturating_mul(CHUNK_SEQS).saturating_add(1)
 }
@@ -145,7 +151,7 @@ impl Window<'_, '_> {
             self.stream.above = self.stream.above.saturating_add(1);
             self.ctx.state.put(self.key(number), chunk)?;
         } else if self.stream.top < seq {
-            // In order and without holes, which is almost always: `low` alone tells it.
+            // The common case needs no bitmap: the event is in order and the stream has no holes.
             self.move_to(seq.saturating_add(1));
             self.stream.top = seq;
             return Ok(SeqClaim::Granted);
@@ -157,14 +163,14 @@ impl Window<'_, '_> {
         Ok(SeqClaim::Granted)
     }
 
-    /// Lets `low` pass one place, and forgets the bitmap of a chunk that is behind it then.
+    /// Advances `low` by one, and deletes the bitmap if `low` leaves its chunk.
     fn skip_one(&mut self, number: u64, offset: u64) -> Result<(), ViewError> {
         self.move_to(self.stream.low.saturating_add(1));
         let behind = offset.saturating_add(1) >= CHUNK_SEQS;
         if behind { self.delete_chunk(number) } else { Ok(()) }
     }
 
-    /// Moves the window so far that a place beyond it fits, if the time has come.
+    /// Advances the window to cover `seq` if enough numbers are used or `gap_ms` has passed.
     fn try_advance(&mut self, seq: u64) -> Result<bool, ViewError> {
         let first = split(self.stream.low).0;
         let new_start = seq.saturating_sub(SPAN).div_ceil(CHUNK_SEQS);
@@ -180,7 +186,7 @@ impl Window<'_, '_> {
         Ok(true)
     }
 
-    /// Closes the places of the chunks from `first` up to `end`.
+    /// Closes the chunks `first..end` and logs their unused sequence numbers.
     fn close_chunks(&mut self, first: u64, end: u64) -> Result<(), ViewError> {
         let mut empty_from = first;
         let mut used = 0_u64;
@@ -196,13 +202,13 @@ impl Window<'_, '_> {
             self.delete_chunk(number)?;
         }
         self.close_empty(empty_from, end);
-        // Those below `low` are not among the places above it.
+        // `used` includes the numbers below `low`, which `above` does not count.
         let closed = used.saturating_sub(split(self.stream.low).1);
         self.stream.above = self.stream.above.saturating_sub(closed);
         Ok(())
     }
 
-    /// Notes that no place of these chunks was ever used.
+    /// Logs a range of chunks that were closed entirely unused.
     fn close_empty(&mut self, first: u64, end: u64) {
         if first < end {
             let range = self.seq_range(first, end, None);
@@ -210,7 +216,8 @@ impl Window<'_, '_> {
         }
     }
 
-    /// Lets `low` pass what is used; then bitmaps are kept only while there are holes, and that of `low` with them.
+    /// Advances `low` to the first hole and deletes the bitmaps behind it. The chunk of `low` keeps a bitmap
+    /// only while holes remain.
     fn advance_low(&mut self) -> Result<(), ViewError> {
         loop {
             let (number, offset) = split(self.stream.low);
@@ -242,7 +249,7 @@ impl Window<'_, '_> {
         }
     }
 
-    /// Lets `low` pass places that were used above it.
+    /// Advances `low` over numbers that were used out of order.
     fn skip_used(&mut self, low: u64) {
         let passed = low.saturating_sub(self.stream.low);
         self.stream.above = self.stream.above.saturating_sub(passed);
@@ -256,7 +263,7 @@ impl Window<'_, '_> {
         }
     }
 
-    /// Reports chunks whose holes have stood for long, oldest first, a few at a time.
+    /// Logs chunks whose holes are older than `max_age_ms`, oldest first and a few for each event.
     fn report_gaps(&mut self) -> Result<(), ViewError> {
         let newest = split(self.stream.top).0;
         let mut number = self.stream.unreported.max(split(self.stream.low).0);
@@ -301,7 +308,7 @@ impl Window<'_, '_> {
         Ok(self.ctx.state.get::<Chunk>(&key)?.cloned())
     }
 
-    /// The used places of a chunk, if there are any: its bitmap, and what `low` says.
+    /// Returns a chunk's bitmap with the numbers below `low` set, or `None` if the chunk is unused.
     fn used_in(&mut self, number: u64) -> Result<Option<Chunk>, ViewError> {
         let (at, below) = split(self.stream.low);
         let used = if number == at { below } else { 0 };

@@ -1,4 +1,4 @@
-//! The store in memory does what every store must.
+//! Runs the store conformance suite on the in-memory store.
 
 use cybermesh_executor::applied::Writes;
 use cybermesh_executor::memory::MemoryStore;
@@ -8,7 +8,7 @@ use cybermesh_executor::tree::{TreeStore, TreeUpdate};
 use cybermesh_executor::view::{View, ViewError};
 use cybermesh_proto::Height;
 
-/// Its memory is all it has: it is opened again as a copy.
+/// The store under test. The store has no disk, so reopening clones it.
 struct Memory(MemoryStore);
 
 impl SuiteStore for Memory {

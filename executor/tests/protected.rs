@@ -1,4 +1,4 @@
-//! Who can never be denied.
+//! Tests which subjects are protected from deny and quarantine rules.
 #![allow(clippy::unwrap_used, missing_docs)]
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -46,7 +46,7 @@ fn very_wide_prefixes_are_protected() {
     let none = protecting(&[]);
     assert_covers(&none, &["0.0.0.0/0", "16.0.0.0/7", "64.0.0.0/4", "::/0", "2001:db0::/31", "4000::/3"]);
     assert_not_covered(&none, &["16.0.0.0/8", "64.0.0.0/9", "2001:db8::/32", "4000::/32"]);
-    // 16.0.0.0/7 in other spellings.
+    // These prefixes embed 16.0.0.0/7 or a part of it.
     assert_covers(&none, &["64:ff9b::1000:0/103", "::1000:0/103", "2002:1000::/23", "2002:1000::/31"]);
     assert_not_covered(&none, &["64:ff9b::1000:0/104", "::1000:0/104", "2002:1000::/32"]);
 }
@@ -133,7 +133,7 @@ fn malformed_entry_protects_its_exact_text() {
     assert!(!protected.covers(&text("192.0.2.005")));
 }
 
-/// Prefixes that meet each other often: few distinct bits, every place of IPv4.
+/// Generates prefixes that often overlap, in every embedding of IPv4.
 fn prefix() -> impl Strategy<Value = (u128, u8)> {
     let address = prop_oneof![
         (0..16_u128).prop_map(|low| 0xffff_0a00_0000 | low << 20),
@@ -150,7 +150,7 @@ fn text((bits, length): (u128, u8)) -> String {
     format!("{}/{length}", Ipv6Addr::from_bits(bits))
 }
 
-/// The page's rule, bit by bit: the IPv4 prefix a prefix stands for, as its bits and their number.
+/// Returns the bits and length of the embedded IPv4 prefix, as `docs/effects.md` defines it.
 fn ipv4(bits: u128, length: u8) -> Option<(u32, u8)> {
     let embeddings = [(0xffff_u128 << 32, 96_u8), (0, 96), (0x64_ff9b << 96, 96), (0x2002 << 112, 16)];
     let embedding = embeddings

@@ -1,4 +1,4 @@
-//! Consumers can compute a score that only fades.
+//! Tests that consumers can extrapolate a decaying score from its last record.
 #![allow(clippy::unwrap_used, missing_docs)]
 
 use cybermesh_executor::score::{Contributor, PublishedScore, ScoreRow};
@@ -24,7 +24,7 @@ proptest! {
         let score = |at| record.score(at, HALF_LIFE_MS);
         let published = PublishedScore::new(now, HALF_LIFE_MS, score);
         let expected = published.expected(now + age, HALF_LIFE_MS);
-        prop_assert!(expected.abs_diff(score(now + age)) < 500, "{expected}, it is {}", score(now + age));
+        prop_assert!(expected.abs_diff(score(now + age)) < 500, "extrapolated {expected}, actual {}", score(now + age));
         prop_assert!(!published.is_outdated(score(now), now, HALF_LIFE_MS));
     }
 }
@@ -33,6 +33,6 @@ proptest! {
 fn a_finding_that_renews_a_faded_score_is_sent_out() {
     let published = PublishedScore::new(0, HALF_LIFE_MS, |at| if at == 0 { 9_000 } else { 4_500 });
     assert!(!published.is_outdated(9_000, 0, HALF_LIFE_MS));
-    assert!(!published.is_outdated(6_750, HALF_LIFE_MS / 2, HALF_LIFE_MS), "it has only faded");
-    assert!(published.is_outdated(9_000, HALF_LIFE_MS / 2, HALF_LIFE_MS), "it is back where it was");
+    assert!(!published.is_outdated(6_750, HALF_LIFE_MS / 2, HALF_LIFE_MS), "the score has only decayed");
+    assert!(published.is_outdated(9_000, HALF_LIFE_MS / 2, HALF_LIFE_MS), "the score has risen again");
 }

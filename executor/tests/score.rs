@@ -1,18 +1,18 @@
-//! The score of a subject: what findings weigh together, how that fades, what analysts change.
+//! Tests how findings combine into a score, how the score decays and how verdicts change it.
 #![allow(clippy::unwrap_used, missing_docs)]
 
 use std::sync::Arc;
 
-use cybermesh_executor::replay::PublishedScore;
 use cybermesh_executor::score::{
-    CONTRIBUTIONS_MAX, Contribution, Contributor, REASONS_MAX, ReviewStatus, ScoreRow, decayed, weight,
+    CONTRIBUTIONS_MAX, Contribution, Contributor, PublishedScore, REASONS_MAX, ReviewStatus, ScoreRow,
+    decayed, weight,
 };
 use cybermesh_proto::wire::{Text, Wire, decode_canonical, encode_canonical};
 use cybermesh_proto::{Digest, ItemId, Kid};
 
-/// An hour.
+/// A half-life of one hour.
 const HALF_LIFE_MS: u64 = 3_600_000;
-/// The floor of corroboration.
+/// The minimum weight that counts towards corroboration.
 const FLOOR: u64 = 500;
 
 fn kid(number: u8) -> Kid {
@@ -25,12 +25,12 @@ fn event(number: u64) -> ItemId {
     ItemId(Digest::new(bytes))
 }
 
-/// A producer of a tenant that is named by one letter.
+/// Returns a producer of the given tenant.
 fn producer(number: u8, tenant: &str) -> Contributor {
     Contributor { kid: kid(number), tenant: Text::new(tenant).unwrap(), denies_alone: false }
 }
 
-/// A record of fresh findings, (producer, event, weight), applied and asked at time 0.
+/// Builds a score row from `(producer, event, weight)` findings at time 0.
 fn fresh(findings: &[(u8, u64, u16)]) -> ScoreRow {
     let mut record = ScoreRow::default();
     for (number, id, weight) in findings {
@@ -43,7 +43,7 @@ fn score(record: &ScoreRow) -> u16 {
     record.score(0, HALF_LIFE_MS)
 }
 
-/// What a record counts for each producer, by the producer's number.
+/// Returns the number of contributions of each producer.
 fn counts(record: &ScoreRow) -> Vec<(u8, usize)> {
     let of = |index: usize| {
         record.contributions.iter().filter(|one| usize::from(one.contributor) == index).count()
@@ -79,11 +79,11 @@ fn half_is_left_after_each_half_life_and_nothing_after_fourteen() {
     }
     assert_eq!([left(1), left(500), left(999), left(1_500), left(13_999)], [9_995, 7_500, 5_005, 3_750, 1]);
     assert_eq!(left(u64::MAX), 0);
-    assert_eq!(decayed(u16::MAX, 14_000, 1_000), 0, "nor of more than there can be");
+    assert_eq!(decayed(u16::MAX, 14_000, 1_000), 0, "an oversized weight also reaches 0");
     assert_eq!(decayed(10_000, 1, 31_536_000_000), 10_000);
     assert_eq!(decayed(10_000, 31_535_999_999, 31_536_000_000), 5_001);
-    assert_eq!(decayed(10_000, 0, 0), 0, "a half-life of nothing leaves nothing");
-    assert_eq!(decayed(u16::MAX, u64::MAX / 2, u64::MAX), 10_000, "beyond all bounds it is cut off");
+    assert_eq!(decayed(10_000, 0, 0), 0, "a half-life of 0 gives weight 0");
+    assert_eq!(decayed(u16::MAX, u64::MAX / 2, u64::MAX), 10_000, "the result saturates");
 }
 
 #[test]
@@ -121,7 +121,7 @@ fn finding_dated_after_the_block_decays_from_the_block_on() {
     record.add(producer(1, "t"), event(1), 8_000, u64::MAX, 1_000, HALF_LIFE_MS);
     assert_eq!(record.score(1_000, HALF_LIFE_MS), 8_000);
     assert_eq!(record.score(1_000 + HALF_LIFE_MS, HALF_LIFE_MS), 4_000);
-    assert_eq!(record.score(0, HALF_LIFE_MS), 8_000, "before its time it is whole");
+    assert_eq!(record.score(0, HALF_LIFE_MS), 8_000, "the weight does not decay before its start time");
 }
 
 #[test]
@@ -129,7 +129,7 @@ fn old_finding_arrives_decayed() {
     let mut record = ScoreRow::default();
     record.add(producer(1, "t"), event(1), 8_000, 1_000, 1_000 + HALF_LIFE_MS, HALF_LIFE_MS);
     record.add(producer(1, "t"), event(2), 5_000, 1_000 + HALF_LIFE_MS, 1_000 + HALF_LIFE_MS, HALF_LIFE_MS);
-    assert_eq!(record.score(1_000 + HALF_LIFE_MS, HALF_LIFE_MS), 5_000, "the younger is the stronger now");
+    assert_eq!(record.score(1_000 + HALF_LIFE_MS, HALF_LIFE_MS), 5_000, "the newer finding is now stronger");
 }
 
 #[test]
@@ -145,7 +145,7 @@ fn refutation_leaves_the_score_as_if_the_event_had_weighed_nothing() {
             record.set_verdict(record.find(event(1)).unwrap(), ReviewStatus::Confirmed),
             Some(verdict)
         );
-        assert_eq!(score(&record), 6_000, "it weighs again");
+        assert_eq!(score(&record), 6_000, "the confirmed finding counts again");
     }
 }
 
@@ -171,7 +171,8 @@ fn flood_displaces_only_its_own_findings() {
     (100..1_100).for_each(|id| record.add(producer(1, "t"), event(id), 100, 0, 0, HALF_LIFE_MS));
     assert_eq!(record.contributions.len(), CONTRIBUTIONS_MAX);
     (0..20).for_each(|id| assert!(record.find(event(id)).is_some(), "finding {id} was lost"));
-    (1_056..1_100).for_each(|id| assert!(record.find(event(id)).is_some(), "the flood keeps its newest"));
+    (1_056..1_100)
+        .for_each(|id| assert!(record.find(event(id)).is_some(), "the flood's newest findings remain"));
     assert_eq!(counts(&record)[0], (1, 44));
 }
 
@@ -188,7 +189,7 @@ fn fold_evicts_oldest_contribution_of_the_largest_contributors() {
     assert_eq!(
         (record.find(event(0)), record.find(event(1))),
         (Some(0), None),
-        "the oldest of all is spared"
+        "the oldest contribution overall remains"
     );
     record.add(producer(9, "t"), event(65), 1_000, 0, 0, HALF_LIFE_MS);
     assert_eq!((counts(&record), record.find(event(2))), (vec![(3, 30), (5, 30), (8, 1), (9, 3)], None));
@@ -217,10 +218,18 @@ fn strongest_folded_contribution_remains_as_residue() {
     record.add(producer(1, "t"), event(64), 100, 0, HALF_LIFE_MS, HALF_LIFE_MS);
     assert_eq!((record.residue, record.residue_at_ms), (4_500, HALF_LIFE_MS));
     record.add(producer(1, "t"), event(65), 100, 0, HALF_LIFE_MS, HALF_LIFE_MS);
-    assert_eq!((record.residue, record.residue_at_ms), (4_500, HALF_LIFE_MS), "2,500 is less");
+    assert_eq!(
+        (record.residue, record.residue_at_ms),
+        (4_500, HALF_LIFE_MS),
+        "a weight of 2,500 does not replace the residue"
+    );
     assert_eq!(record.score(HALF_LIFE_MS, HALF_LIFE_MS), 4_500);
-    assert_eq!(record.score(2 * HALF_LIFE_MS, HALF_LIFE_MS), 2_250, "it decays");
-    assert_eq!(record.corroboration(HALF_LIFE_MS, HALF_LIFE_MS, FLOOR).points, 0, "and corroborates nothing");
+    assert_eq!(record.score(2 * HALF_LIFE_MS, HALF_LIFE_MS), 2_250, "the residue decays");
+    assert_eq!(
+        record.corroboration(HALF_LIFE_MS, HALF_LIFE_MS, FLOOR).points,
+        0,
+        "the residue gives no corroboration"
+    );
 }
 
 #[test]
@@ -230,7 +239,11 @@ fn residue_is_replaced_only_by_a_larger_decayed_weight() {
     record.add(producer(1, "t"), event(64), 0, 0, 0, HALF_LIFE_MS);
     record.contributions[..2].iter_mut().for_each(|one| one.at_ms = HALF_LIFE_MS);
     record.add(producer(1, "t"), event(65), 0, 0, HALF_LIFE_MS, HALF_LIFE_MS);
-    assert_eq!((record.residue, record.residue_at_ms), (4_000, 0), "equals change nothing");
+    assert_eq!(
+        (record.residue, record.residue_at_ms),
+        (4_000, 0),
+        "an equal weight does not replace the residue"
+    );
     record.add(producer(1, "t"), event(66), 0, 0, HALF_LIFE_MS, HALF_LIFE_MS);
     assert_eq!((record.residue, record.residue_at_ms), (2_001, HALF_LIFE_MS));
 }
@@ -272,13 +285,13 @@ fn confirmation_is_one_point_for_each_producer_that_counts() {
     let mut record = fresh(&[(1, 1, 600), (1, 2, 10), (1, 3, 20), (2, 4, 400)]);
     let points = |record: &ScoreRow| record.corroboration(0, HALF_LIFE_MS, FLOOR).points;
     record.set_verdict(1, ReviewStatus::Confirmed);
-    assert_eq!(points(&record), 3, "the confirmed one need not be the strongest");
+    assert_eq!(points(&record), 3, "the confirmed finding need not be the strongest");
     record.set_verdict(2, ReviewStatus::Confirmed);
     assert_eq!(points(&record), 3);
     record.set_verdict(3, ReviewStatus::Confirmed);
     assert_eq!(points(&record), 3, "a producer below the floor has no points");
     record.set_verdict(0, ReviewStatus::Refuted);
-    assert_eq!(points(&record), 0, "the rest of it is below the floor");
+    assert_eq!(points(&record), 0, "the remaining findings are below the floor");
 }
 
 #[test]
@@ -289,7 +302,7 @@ fn denies_alone_follows_the_latest_contribution() {
     let named = Contributor { denies_alone: true, ..producer(1, "t") };
     record.add(named, event(2), 1, 0, 0, HALF_LIFE_MS);
     assert!(alone(&record, FLOOR));
-    assert!(!alone(&record, 601), "it has to count");
+    assert!(!alone(&record, 601), "the producer must reach the floor");
     record.add(producer(1, "t"), event(3), 1, 0, 0, HALF_LIFE_MS);
     assert!(!alone(&record, FLOOR));
 }
@@ -300,7 +313,11 @@ fn reasons_are_the_strongest_of_each_heaviest_first_then_by_event() {
         fresh(&[(1, 9, 700), (1, 5, 700), (2, 8, 600), (2, 7, 900), (3, 3, 700), (4, 1, 700), (5, 2, 499)]);
     let found = record.corroboration(0, HALF_LIFE_MS, FLOOR);
     let reasons: Vec<_> = found.reasons().collect();
-    assert_eq!(reasons, [7, 1, 3, 9].map(event), "of equals of one producer the older, 9 before 5");
+    assert_eq!(
+        reasons,
+        [7, 1, 3, 9].map(event),
+        "among a producer's equal findings the older wins: 9, not 5"
+    );
     let many = fresh(&(0..40).map(|number| (number, 100 - u64::from(number), 1_000)).collect::<Vec<_>>());
     let found = many.corroboration(0, HALF_LIFE_MS, FLOOR);
     assert_eq!(found.counting.len(), 40);
@@ -314,7 +331,7 @@ fn equal_weights_prefer_the_contribution_applied_first() {
     record.add(producer(1, "t"), event(2), 600, HALF_LIFE_MS, HALF_LIFE_MS, HALF_LIFE_MS);
     record.add(producer(1, "t"), event(1), 1_200, 0, HALF_LIFE_MS, HALF_LIFE_MS);
     let found = record.corroboration(HALF_LIFE_MS, HALF_LIFE_MS, FLOOR);
-    assert_eq!(found.counting, [(600, event(2), kid(1))], "whatever its author dates it");
+    assert_eq!(found.counting, [(600, event(2), kid(1))], "the creation time does not break the tie");
 }
 
 #[test]
@@ -360,7 +377,7 @@ fn malformed_row_is_refused() {
     assert!(!refused(&valid));
     let mut dangling = valid.clone();
     dangling.contributions[0].contributor = 2;
-    assert!(refused(&dangling), "a contribution of nobody");
+    assert!(refused(&dangling), "the contributor index is out of range");
     let mut disordered = valid.clone();
     Arc::make_mut(&mut disordered.contributors).reverse();
     assert!(refused(&disordered));
@@ -372,6 +389,6 @@ fn malformed_row_is_refused() {
     let mut too_many = valid;
     too_many.contributors = Arc::new((0..65).map(|number| producer(number, "t")).collect());
     assert!(refused(&too_many));
-    assert_eq!(ReviewStatus::try_from(4), Err("unknown standing of a finding"));
+    assert_eq!(ReviewStatus::try_from(4), Err("unknown review status of a finding"));
     assert!(encode_canonical(&ScoreRow::default()).len() < ScoreRow::BYTES_MAX);
 }

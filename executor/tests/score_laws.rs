@@ -1,4 +1,4 @@
-//! Laws of the score over all histories, and a plain model of it: every number from the list of findings alone.
+//! Property tests of the score, including a comparison with a simple reference model.
 #![allow(clippy::unwrap_used, missing_docs)]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,10 +10,10 @@ use cybermesh_proto::wire::{Text, decode_canonical, encode_canonical};
 use cybermesh_proto::{Digest, ItemId, Kid};
 use proptest::prelude::*;
 
-/// A minute: the shortest half-life there is.
+/// The shortest allowed half-life.
 const HALF_LIFE_MS: u64 = 60_000;
 
-/// One finding of a history, and how the time goes on before it.
+/// One finding of a history, with the delay before it.
 #[derive(Clone, Copy, Debug)]
 struct Finding {
     producer: u8,
@@ -21,7 +21,7 @@ struct Finding {
     wait_ms: u64,
     age_ms: u64,
     alone: bool,
-    /// After it, an earlier finding (by a number to choose one with) is judged.
+    /// A verdict to apply afterwards, with a number that selects its target.
     verdict: Option<(usize, ReviewStatus)>,
 }
 
@@ -61,7 +61,7 @@ fn add(record: &mut ScoreRow, number: usize, finding: &Finding, now_ms: u64) {
     record.add(contributor, event(number), weight, now_ms.saturating_sub(age_ms), now_ms, HALF_LIFE_MS);
 }
 
-/// Applies a history without its verdicts; gives the record and the time.
+/// Applies a history without its verdicts. Returns the score row and the final time.
 fn replay(history: &[Finding]) -> (ScoreRow, u64) {
     let (mut record, mut now_ms) = (ScoreRow::default(), 1_000_000);
     for (number, finding) in history.iter().enumerate() {
@@ -71,7 +71,7 @@ fn replay(history: &[Finding]) -> (ScoreRow, u64) {
     (record, now_ms)
 }
 
-/// What the page says, without seats, peaks or indices.
+/// A direct, unoptimized implementation of `docs/effects.md`, section 4.
 #[derive(Default)]
 struct Model {
     findings: Vec<(u8, usize, u16, u64, ReviewStatus)>,

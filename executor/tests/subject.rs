@@ -1,4 +1,4 @@
-//! One spelling for each subject.
+//! Tests the parsing and normalization of subjects.
 #![allow(clippy::unwrap_used, missing_docs)]
 
 use cybermesh_executor::subject::{Kind, Subject};

@@ -1,4 +1,4 @@
-//! Where the logs and the outbound partitions stand.
+//! The rows for log frontiers, outbound heads and recent roots.
 
 use cybermesh_proto::limits::PARTITIONS_MAX;
 use cybermesh_proto::merkle::Frontier;
@@ -8,14 +8,14 @@ use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
 use super::row;
 
-/// The right edge of a log.
+/// The frontier (right edge) of an append-only Merkle log.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct LogRow {
-    /// How many leaves.
+    /// The number of leaves.
     pub size: u64,
     /// Roots of the perfect subtrees, largest first.
     pub peaks: List<Digest, 64>,
-    /// Hash of the newest leaf; zeros for none.
+    /// The hash of the newest leaf, or zeros for an empty log.
     pub last: Digest,
 }
 
@@ -32,7 +32,7 @@ impl LogRow {
         Frontier::from_parts(self.size, self.peaks.to_vec())
     }
 
-    /// The row of a frontier.
+    /// Creates the row for a frontier.
     #[must_use]
     pub fn of(frontier: &Frontier, last: Digest) -> Self {
         let peaks = List::new(frontier.peaks().to_vec()).unwrap_or_default();
@@ -40,50 +40,53 @@ impl LogRow {
     }
 }
 
-/// All logs, and the number of the newest record of commits.
+/// The frontiers of all logs, and the head of the commits topic.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize_tuple, Deserialize_tuple)]
 pub struct Logs {
-    /// Decisions of the heights below.
+    /// The log of all earlier decisions.
     pub history: LogRow,
-    /// Decided events.
+    /// The log of decided events.
     pub events: LogRow,
-    /// Audit leaves.
+    /// The audit log.
     pub audit: LogRow,
-    /// How many heights had leaves: the seq of the newest record of `control.commits.v1`.
+    /// The number of heights with outbound records, which is also the newest sequence number of
+    /// `control.commits.v1`.
     pub commits: u64,
 }
 
-/// The newest numbers of a topic's partitions.
+/// The newest sequence numbers of a topic's partitions.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize_tuple, Deserialize_tuple)]
 pub struct Heads {
-    /// By partition.
+    /// The sequence numbers, indexed by partition.
     pub seqs: List<u64, { PARTITIONS_MAX as usize }>,
 }
 
-/// What proofs of recent heights, and leaders, are checked against.
+/// The roots and the anchor of a recent height. Redrive proofs and the pruning of quarantines depend on these
+/// rows.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct RecentRoots {
     /// The height.
     pub height: Height,
-    /// Root over the decisions below it.
+    /// The root of the decisions below this height.
     pub history_root: Digest,
-    /// Leaves of the audit log before it.
+    /// The size of the audit log before this height.
     pub audit_size: u64,
-    /// Root of the audit log before it.
+    /// The root of the audit log before this height.
     pub audit_root: Digest,
-    /// The certified height that its block names: what later leaders depend on.
+    /// The certified height that the block names. Later leader selection depends on this anchor.
     pub anchor: Height,
-    /// No rule is left that ended by this time, in ms. The next block searches behind it: a database passes every row that was
-    /// deleted in front of the first one.
+    /// The time in ms up to which all expired rules have been lifted. The next block scans from here, so that
+    /// the database does not iterate over the tombstones of earlier expiries.
     pub settled_ms: u64,
 }
 
 impl RecentRoots {
-    /// 4,096 heights: minutes under load, half a day at rest; a proof is made and sent within seconds.
+    /// The number of heights whose roots are stored: minutes under load, half a day when idle. A client
+    /// builds and submits a proof within seconds.
     pub const KEPT: u64 = 4096;
 }
 
-/// 8 KiB: three frontiers of at most 64 hashes.
+/// The size limit of three frontiers with at most 64 hashes each.
 const LOGS_BYTES: usize = 8 * 1024;
 
 row!(Logs, Logs, "logs row", LOGS_BYTES);

@@ -1,7 +1,7 @@
-//! The rows of the state: their keys, their values, and what each is for.
+//! The schema of the state: key spaces and row types.
 //!
-//! A key is `[space, version of the space, …]`, a value the canonical bytes of its type. Numbers in keys are
-//! big-endian, so that rows stand in their order. `docs/state.md` lists every space.
+//! A key is `[space, version of the space, …]`. A value is the canonical encoding of its row type. Numbers in
+//! keys are big-endian, so rows sort numerically. `docs/state.md` lists every space.
 
 pub mod keys;
 mod log;
@@ -24,41 +24,41 @@ use cybermesh_proto::wire::{Wire, decode_canonical};
 
 use crate::view::{View, ViewError};
 
-/// The kinds of rows. A number is never used for another kind.
+/// The key spaces, one for each row type. The number of a space is never reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 #[repr(u8)]
 pub enum Space {
-    /// The numbers of the effects.
+    /// The execution parameters.
     Parameters = 1,
     /// Validator sets by epoch.
     Epochs = 2,
-    /// Administrators by the height they began.
+    /// Administrator sets, by start height.
     Administrators = 3,
     /// Registered keys.
     Keys = 4,
-    /// Their public-key bundles.
+    /// The public-key bundles of registered keys.
     Bundles = 5,
     /// Every public key in use or used, by its hash.
     KeyParts = 6,
-    /// What became of a key's conduct, and how many streams it has.
+    /// The conduct and stream count of each producer.
     Conduct = 7,
     /// Streams of producers.
     Streams = 8,
-    /// Their bitmaps.
+    /// The bitmaps of used sequence numbers.
     Chunks = 9,
     /// Scores of subjects.
     Subjects = 10,
-    /// Rules.
+    /// Active rules.
     Rules = 11,
-    /// What falls due, in order of time.
+    /// Rule expiries, in time order.
     Due = 12,
     /// Validators in quarantine.
     Quarantines = 13,
-    /// Misdeeds that were counted.
+    /// Recorded offenses of validators.
     Offenses = 14,
-    /// Governance transactions that came to an end, by their last height.
+    /// Governance transactions with a final outcome, by their last valid height.
     Seen = 15,
-    /// Places that were redriven.
+    /// The redrive state of sequence numbers.
     Redriven = 16,
     /// Newest numbers of the outbound partitions, by topic.
     Heads = 17,
@@ -70,17 +70,17 @@ pub enum Space {
     Publisher = 20,
     /// Number of each validator's newest report.
     Reported = 21,
-    /// Ends of runs that a validator reported, by topic.
+    /// The positions that each validator reported, by topic.
     Runs = 22,
     /// Confirmed cursor, by topic.
     Confirmed = 23,
-    /// Which events used the places of streams.
+    /// The id prefixes of the events that used recent sequence numbers.
     Marks = 24,
 }
 
 /// A kind of row.
 pub trait Row: Wire + Clone + PartialEq {
-    /// Where rows of this kind stand.
+    /// The key space of this row type.
     const SPACE: Space;
 }
 
@@ -107,14 +107,14 @@ pub fn read<R: Row>(view: &dyn View, key: &[u8]) -> Result<Option<R>, ViewError>
     view.get(key)?.map(|bytes| decode(key, &bytes)).transpose()
 }
 
-/// Decodes the value of a row. Our own rows always decode; anything else is damage.
+/// Decodes the value of a row. A failure means that the store is corrupt.
 pub fn decode<R: Row>(key: &[u8], bytes: &[u8]) -> Result<R, ViewError> {
     decode_canonical(bytes).map_err(|refusal| {
-        ViewError(format!("the row {} is no {}: {}", hex_prefix(key), R::NAME, refusal.note))
+        ViewError(format!("row {} is not a valid {}: {}", hex_prefix(key), R::NAME, refusal.note))
     })
 }
 
-/// A key for people: the beginning of its hex digits.
+/// Formats the start of a key as hex, for error messages.
 fn hex_prefix(key: &[u8]) -> String {
     key.iter().take(40).map(|byte| format!("{byte:02x}")).collect()
 }

@@ -1,4 +1,4 @@
-//! Who publishes, and how far that has been seen to come.
+//! The rows for the publisher's term, the validators' reports and the confirmed cursors.
 
 use cybermesh_proto::limits::PARTITIONS_MAX;
 use cybermesh_proto::wire::List;
@@ -12,47 +12,47 @@ const PARTITIONS: usize = PARTITIONS_MAX as usize;
 /// The term of a publisher.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct Publisher {
-    /// Its number, from 1.
+    /// The term number, starting at 1.
     pub term: u64,
-    /// The epoch in which it began.
+    /// The epoch in which the term began.
     pub epoch: Epoch,
-    /// Who publishes, by its index in that epoch.
+    /// The publisher's validator index in that epoch.
     pub holder: ValidatorIndex,
-    /// When it began, in ms.
+    /// The start time of the term, in ms.
     pub began_ms: u64,
-    /// How long a partition may stand still, in ms; doubles with each fruitless term.
+    /// The stall timeout, in ms. The timeout doubles after each term without progress.
     pub stall_ms: u64,
-    /// 1 once some partition advanced in this term.
+    /// A flag that is 1 once any partition has advanced in this term.
     pub progressed: u8,
 }
 
 /// The newest report of a validator.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize_tuple, Deserialize_tuple)]
 pub struct Reported {
-    /// Its number.
+    /// The report's sequence number.
     pub seq: u64,
 }
 
-/// Ends of runs that one validator reported of one topic.
+/// The positions up to which one validator has verified a topic without a gap.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize_tuple, Deserialize_tuple)]
 pub struct Runs {
-    /// By partition.
+    /// The positions, indexed by partition.
     pub ends: List<u64, PARTITIONS>,
 }
 
-/// How far one partition is confirmed.
+/// The confirmed cursor of one partition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize_tuple, Deserialize_tuple)]
 pub struct ConfirmedEnd {
-    /// What f+1 validators reported at least.
+    /// The highest sequence number that f+1 validators have reached.
     pub seq: u64,
-    /// The latest of: when it last advanced, when the head got ahead of it; in ms.
+    /// The time in ms at which the cursor last advanced or the head passed the cursor, whichever is later.
     pub since_ms: u64,
 }
 
 /// The confirmed cursor of one topic.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize_tuple, Deserialize_tuple)]
 pub struct Confirmed {
-    /// By partition.
+    /// The cursors, indexed by partition.
     pub ends: List<ConfirmedEnd, PARTITIONS>,
 }
 

@@ -1,4 +1,4 @@
-//! Who may speak: keys, administrators, validators.
+//! The rows for keys, administrators, validators and redrives.
 
 use cybermesh_proto::agree::ValidatorSet;
 use cybermesh_proto::event::Demand;
@@ -12,50 +12,50 @@ use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
 use super::row;
 
-/// 4 terms: so many times may a key be amended within the heights that a batch may look back.
+/// The maximum number of versions of a key's terms within the heights that a batch may refer to.
 pub const TERMS_MAX: usize = 4;
 
-/// What a key may do, from a height on.
+/// The permissions of a key from a given height.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct Terms {
-    /// The first height whose result has them.
+    /// The first height at which these terms apply.
     pub from: Height,
-    /// The event types it may sign, ascending.
+    /// The event types that the key may sign, sorted.
     pub types: List<Text<EVENT_TEXT_MAX>, KEY_TYPES_MAX>,
-    /// Which halves it owes.
+    /// The signatures that the key's events must carry.
     pub demand: Demand,
-    /// How much its findings weigh, in basis points.
+    /// The weight factor of the key's findings, in basis points.
     pub standing_bp: u16,
-    /// How far its word goes.
+    /// The key's authority to deny without corroboration and to request rules for other tenants.
     pub reach: Reach,
 }
 
 impl Terms {
-    /// Whether events of this type may be signed.
+    /// Returns whether the key may sign events of this type.
     #[must_use]
     pub fn allows(&self, event_type: &str) -> bool {
         is_covered(self.types.iter().map(Text::as_str), event_type)
     }
 }
 
-/// A registered key. It stays after its end: a key that was registered once is never registered again, so a used
-/// place stays used.
+/// A registered key. The row stays after the key ends and the key is never registered again, so its used
+/// sequence numbers stay used.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct KeyRow {
-    /// What it is for.
+    /// The key's role.
     pub role: Role,
-    /// The tenant it speaks for.
+    /// The tenant that owns the key.
     pub tenant: Text<NAME_BYTES_MAX>,
-    /// Who holds it.
+    /// The name of the key's owner.
     pub subject: Text<NAME_BYTES_MAX>,
-    /// What it may do, the newest last.
+    /// The history of the key's terms, oldest first.
     pub terms: List<Terms, TERMS_MAX>,
-    /// The first height whose result has it no longer.
+    /// The first height at which the key is no longer valid.
     pub end: Option<Height>,
 }
 
 impl KeyRow {
-    /// What it may do as of the state after `height`; nothing before its registration and after its end.
+    /// Returns the terms in force after `height`, or `None` if the key was not valid then.
     #[must_use]
     pub fn at(&self, height: Height) -> Option<&Terms> {
         if self.end.is_some_and(|end| end <= height) {
@@ -70,21 +70,21 @@ impl KeyRow {
 #[serde(transparent)]
 pub struct Bundle(pub KeyBundle);
 
-/// A public key that is or was in use somewhere.
+/// The reservation of a public key that is or was in use.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct KeyPart {
-    /// The height that brought it.
+    /// The height at which the public key was first used.
     pub since: Height,
 }
 
-/// How a producer has fared.
+/// The track record of a producer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct Conduct {
-    /// From 10,000 down, by verdicts.
+    /// The conduct in basis points. Conduct starts at 10,000, and verdicts change it.
     pub bp: u16,
-    /// 1 while an automatic quarantine stands.
+    /// A flag that is 1 while an automatic rule quarantines the producer.
     pub quarantined: u8,
-    /// How many streams it has begun.
+    /// The number of streams that the producer has started.
     pub streams: u16,
 }
 
@@ -97,64 +97,64 @@ impl Default for Conduct {
 /// The administrators from a height on.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct Administrators {
-    /// How many must agree.
+    /// The number of administrators that must sign a transaction.
     pub threshold: u8,
-    /// Their keys, ascending by kid.
+    /// The administrators' bundles, sorted by key id.
     pub keys: List<KeyBundle, ADMINISTRATORS_MAX>,
 }
 
 /// The validators of an epoch.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct EpochRow {
-    /// The height of the decision it grows from.
+    /// The height of the previous epoch's last decision.
     pub root: Height,
-    /// Its validators.
+    /// The validator set.
     pub set: ValidatorSet,
 }
 
 /// A validator that may not lead.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct ValidatorQuarantine {
-    /// Its key of statements.
+    /// The validator's Ed25519 signing key.
     pub ed25519: Fixed<32>,
-    /// Its name at that time.
+    /// The validator's name when the quarantine began.
     pub name: Text<NAME_BYTES_MAX>,
-    /// The first height whose result has it.
+    /// The first height of the quarantine.
     pub begin: Height,
-    /// The first height whose result has it no longer.
+    /// The first height after the quarantine.
     pub end: Height,
-    /// Why.
+    /// The id of the offense that caused the quarantine.
     pub offense: ItemId,
 }
 
-/// A misdeed that was counted.
+/// A recorded offense of a validator.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct Offense {
-    /// When.
+    /// The height at which the evidence was applied.
     pub height: Height,
 }
 
-/// A governance transaction that came to an end: applied, or refused for what it asks.
+/// The replay marker of a governance transaction that was applied or finally refused.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct SeenTransaction {
-    /// When.
+    /// The height at which the transaction was executed.
     pub height: Height,
 }
 
-/// What became of redrives of a place.
+/// The redrive state of one sequence number.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize_tuple, Deserialize_tuple)]
 pub struct Redriven {
-    /// How many were tried.
+    /// The number of attempts so far.
     pub attempts: u32,
-    /// 1 once one was applied.
+    /// A flag that is 1 once an attempt has succeeded.
     pub applied: u8,
 }
 
-/// 80 KiB: four terms of 64 types of 256 bytes.
+/// The size limit of four terms with 64 types of 256 bytes each.
 const KEY_BYTES: usize = 80 * 1024;
-/// 128 KiB: 16 hybrid bundles.
+/// The size limit of 16 hybrid bundles.
 const ADMINISTRATORS_BYTES: usize = 128 * 1024;
-/// 512 KiB: 128 validators of 3.4 KB, and a height.
+/// The size limit of 128 validators of 3.4 KB each, plus a height.
 const EPOCH_BYTES: usize = 513 * 1024;
 
 row!(KeyRow, Keys, "key row", KEY_BYTES);
@@ -164,6 +164,6 @@ row!(Conduct, Conduct, "conduct row", 16);
 row!(Administrators, Administrators, "administrators row", ADMINISTRATORS_BYTES);
 row!(EpochRow, Epochs, "epoch row", EPOCH_BYTES);
 row!(ValidatorQuarantine, Quarantines, "quarantine row", 256);
-row!(Offense, Offenses, "misdeed row", 16);
+row!(Offense, Offenses, "offense row", 16);
 row!(SeenTransaction, Seen, "seen row", 16);
 row!(Redriven, Redriven, "redriven row", 16);

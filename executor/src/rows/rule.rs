@@ -1,4 +1,4 @@
-//! Rules, and what falls due.
+//! The rows for rules and their expiries.
 
 use cybermesh_proto::limits::{NAME_BYTES_MAX, VALUE_BYTES_MAX};
 use cybermesh_proto::wire::{Blob, List, Text};
@@ -8,10 +8,10 @@ use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 use super::row;
 use crate::subject::Subject;
 
-/// 16 events that a rule names: one for each of the producers that matter.
+/// The maximum number of events that a rule cites, one for each of the strongest producers.
 pub const RESTS_ON_MAX: usize = 16;
 
-/// Declares an enum that travels as a small number.
+/// Declares an enum that is encoded as a `u8`.
 macro_rules! numbered {
     ($(#[$doc:meta])* $name:ident { $($(#[$one:meta])* $variant:ident = $number:literal,)+ }) => {
         $(#[$doc])*
@@ -40,29 +40,29 @@ macro_rules! numbered {
 }
 
 numbered! {
-    /// What a rule says.
+    /// The action that a rule prescribes.
     RuleAction {
-        /// Refuse.
+        /// Blocks the subject.
         Deny = 1,
-        /// Let through.
+        /// Allows the subject.
         Allow = 2,
-        /// Cut off until somebody has looked.
+        /// Isolates the subject pending review.
         Quarantine = 3,
     }
 }
 
 numbered! {
-    /// What made a rule.
+    /// The cause of a rule.
     Origin {
-        /// The score.
+        /// The subject's score triggered the rule.
         Automatic = 1,
-        /// An operator.
+        /// An operator requested the rule.
         Requested = 2,
     }
 }
 
 impl RuleAction {
-    /// The word for people.
+    /// Returns the action's display name.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -73,35 +73,35 @@ impl RuleAction {
     }
 }
 
-/// A rule that stands.
+/// An active rule.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct RuleRow {
-    /// About whom.
+    /// The subject to which the rule applies.
     pub subject: Subject,
-    /// What made it.
+    /// The cause of the rule.
     pub origin: Origin,
-    /// What it says.
+    /// The action to enforce.
     pub action: RuleAction,
-    /// Whom it binds: a tenant, or `*`.
+    /// The tenant for which the rule applies, or `*` for all tenants.
     pub scope: Text<NAME_BYTES_MAX>,
-    /// The larger wins.
+    /// The priority. The rule with the higher priority wins.
     pub priority: u16,
-    /// When it was made, in ms.
+    /// The creation time, in ms.
     pub made_ms: u64,
-    /// When it ends by itself, in ms.
+    /// The expiry time, in ms.
     pub expires_ms: u64,
-    /// Why, for people (UTF-8).
+    /// The human-readable reason, in UTF-8.
     pub reason: Blob<VALUE_BYTES_MAX>,
-    /// The events it rests on, heaviest first.
+    /// The events that caused the rule, heaviest first.
     pub rests_on: List<ItemId, RESTS_ON_MAX>,
-    /// Who asked for it.
+    /// The operator that requested the rule.
     pub by: Option<Kid>,
 }
 
-/// Something that falls due.
+/// An entry of the expiry queue.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct Due {
-    /// When, in ms.
+    /// The expiry time, in ms.
     pub at_ms: u64,
     /// The key of the rule that ends.
     pub rule: Blob<512>,

@@ -1,49 +1,52 @@
-//! Places of a producer's streams.
+//! The rows that track the used sequence numbers of a producer's streams.
 
 use cybermesh_proto::wire::{Fixed, List};
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
 use super::row;
 
-/// 1,024 places in one bitmap: 128 bytes, one row.
+/// The sequence numbers in one chunk. A chunk's bitmap takes 128 bytes in one row.
 pub const CHUNK_SEQS: u64 = 1024;
 
-/// 64 streams of one producer: one for each partition it writes to.
+/// The maximum number of streams of a producer, which uses one stream for each partition that it writes to.
 pub const STREAMS_MAX: u16 = 64;
 
-/// 32 places have the marks of their events together: a row of some 170 bytes.
+/// The sequence numbers in one group. The marks of a group share a row of about 170 bytes.
 pub const GROUP_SEQS: u64 = USERS_MAX as u64;
-/// 32 events use the places of a group.
+/// The number of events that consume the sequence numbers of a group.
 const USERS_MAX: usize = 32;
 
-/// 64 further events that came with a number of one group are told apart: two for each place.
+/// The maximum number of conflicting events recorded in a group: two for each sequence number.
 pub const OTHERS_MAX: usize = 64;
 
-/// Which events came with the numbers of 32 neighbouring places. A mark is the first four bytes of an event's identity.
+/// The marks of the events seen for 32 consecutive sequence numbers. A mark is the first four bytes of an
+/// event id.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize_tuple, Deserialize_tuple)]
 pub struct Marks {
-    /// The event that used each place, up to the last one used; 0 for none.
+    /// The mark of the event that consumed each sequence number, up to the last used number. An unused number
+    /// has mark 0.
     pub users: List<u32, USERS_MAX>,
-    /// Other events that came with one of these numbers later, in their order.
+    /// The marks of later, conflicting events, in arrival order.
     pub others: List<u32, OTHERS_MAX>,
 }
 
-/// A stream.
+/// The replay window of a stream.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct Stream {
-    /// Everything below is used or closed; from 1.
+    /// The start of the window, initially 1. All lower sequence numbers are used or closed.
     pub low: u64,
-    /// The highest place used.
+    /// The highest used sequence number.
     pub top: u64,
-    /// When the first copy beyond the span came, since `low` last changed.
+    /// The time of the first event beyond the window since `low` last changed.
     pub beyond_since_ms: Option<u64>,
-    /// Chunks below this one are reported, or have nothing to report.
+    /// The first chunk that may still have unreported holes.
     pub unreported: u64,
-    /// How many places above `low` are used.
+    /// The count of used sequence numbers above `low`.
     pub above: u64,
-    /// Groups below this one have no marks any more.
+    /// The oldest group whose marks have not been pruned.
     pub marked_from: u64,
-    /// The marks of the group that holds `top`: written with this row, they cost no row of their own.
+    /// The marks of the group that contains `top`. Storing these marks inline saves a row write for each
+    /// event.
     pub newest: Marks,
 }
 
@@ -64,14 +67,14 @@ impl Default for Stream {
 /// The bitmap of one chunk.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct Chunk {
-    /// Bit i of byte j is place `1024 c + 8 j + i + 1`.
+    /// Bit i of byte j in chunk c represents sequence number `1024 c + 8 j + i + 1`.
     pub bits: Fixed<128>,
-    /// Since when there is this bitmap, in ms: that is how old its holes are.
+    /// The creation time of the bitmap in ms, which determines the age of its holes.
     pub created_ms: u64,
 }
 
 impl Chunk {
-    /// A bitmap that begins now, with the first places used.
+    /// Creates a bitmap with the first `used` offsets set.
     #[must_use]
     pub fn new(now_ms: u64, used: u64) -> Self {
         let mut chunk = Self { bits: Fixed([0; 128]), created_ms: now_ms };
@@ -79,18 +82,18 @@ impl Chunk {
         chunk
     }
 
-    /// Uses the first places.
+    /// Sets the first `used` offsets.
     pub fn fill(&mut self, used: u64) {
         (0..used.min(CHUNK_SEQS)).for_each(|offset| self.set(offset));
     }
 
-    /// Whether a place of this chunk (0–1,023) is used.
+    /// Returns whether an offset (0–1,023) is set.
     #[must_use]
     pub fn contains(&self, offset: u64) -> bool {
         self.byte(offset).is_some_and(|byte| byte & bit(offset) != 0)
     }
 
-    /// Uses a place.
+    /// Sets one offset.
     pub fn set(&mut self, offset: u64) {
         let Some(byte) = usize::try_from(offset >> 3).ok().and_then(|at| self.bits.0.get_mut(at)) else {
             return;
@@ -98,19 +101,19 @@ impl Chunk {
         *byte |= bit(offset);
     }
 
-    /// How many places are used.
+    /// Returns the number of set offsets.
     #[must_use]
     pub fn used(&self) -> u64 {
         self.bits.0.iter().map(|byte| u64::from(byte.count_ones())).sum()
     }
 
-    /// Whether every place is used.
+    /// Returns whether all offsets are set.
     #[must_use]
     pub fn is_full(&self) -> bool {
         self.used() >= CHUNK_SEQS
     }
 
-    /// The first unused place at or above one, if any.
+    /// Returns the first unset offset at or above `from`.
     #[must_use]
     pub fn first_hole(&self, from: u64) -> Option<u64> {
         (from..CHUNK_SEQS).find(|offset| !self.contains(*offset))

@@ -1,4 +1,4 @@
-//! The cases, one idea each.
+//! The test cases of the store conformance suite.
 
 use cybermesh_proto::Height;
 use cybermesh_proto::state_proof::{EMPTY_STATE, key_hash};
@@ -9,7 +9,7 @@ use crate::tree::{genesis, next_version, prove, root};
 
 const FIRST: &[(&str, &str)] = &[("a", "1"), ("b", "2"), ("ba", "3"), ("c", "4"), ("d", "")];
 
-/// Heights come one after another, from 0 on, each once.
+/// A store accepts heights only in order, starting at 0.
 pub fn heights_are_contiguous<S: SuiteStore>() -> Result<(), SuiteError> {
     let mut harness = Harness::<S>::begin(FIRST)?;
     let (writes, update) = harness.next(&[("a", Some("5"))])?;
@@ -21,11 +21,11 @@ pub fn heights_are_contiguous<S: SuiteStore>() -> Result<(), SuiteError> {
     expect_error(harness.store.apply(Height::ZERO, &Vec::new(), &empty), "height 0 twice")?;
     harness.step(&[("a", Some("5"))])?;
     expect_error(harness.store.apply(Height::new(1), &writes, &update), "height 1 twice")?;
-    expect_error(S::open()?.apply(Height::new(1), &writes, &update), "height 1 on nothing")?;
+    expect_error(S::open()?.apply(Height::new(1), &writes, &update), "height 1 on an empty store")?;
     harness.verify_from(0)
 }
 
-/// A tree grows on nothing but the state of the parent.
+/// A new tree version must build on the parent's state root.
 pub fn wrong_parent_root_is_refused<S: SuiteStore>() -> Result<(), SuiteError> {
     let mut harness = Harness::<S>::begin(FIRST)?;
     let before = harness.root();
@@ -42,17 +42,19 @@ pub fn wrong_parent_root_is_refused<S: SuiteStore>() -> Result<(), SuiteError> {
     )?;
     ensure(gap.to_string().contains("no tree of height 2"), || gap.to_string())?;
     let first = next_version(harness.store.tree(), Height::ZERO, &before, &writes);
-    expect_error(first, "height 0 on something")?;
+    expect_error(first, "height 0 on an existing tree")?;
     harness.verify_from(0)
 }
 
-/// An empty block has a version of its own with the root of the one before.
+/// An empty block creates a new version with the same root.
 pub fn an_empty_block_keeps_the_root<S: SuiteStore>() -> Result<(), SuiteError> {
     let mut harness = Harness::<S>::begin(FIRST)?;
     let before = harness.root();
     for _ in 0..3 {
         harness.step(&[])?;
-        ensure(harness.root() == before, || format!("an empty block made {} of {before}", harness.root()))?;
+        ensure(harness.root() == before, || {
+            format!("an empty block changed the root from {before} to {}", harness.root())
+        })?;
     }
     harness.step(&[("e", Some("5"))])?;
     harness.verify_from(0)?;
@@ -60,14 +62,16 @@ pub fn an_empty_block_keeps_the_root<S: SuiteStore>() -> Result<(), SuiteError> 
     harness.verify_from(4)
 }
 
-/// A chain may begin with nothing, lose all it has, and go on.
+/// The state may start empty, become empty and be filled again.
 pub fn the_state_may_be_empty<S: SuiteStore>() -> Result<(), SuiteError> {
     let mut harness = Harness::<S>::begin(&[])?;
-    ensure(harness.root() == EMPTY_STATE, || format!("root {} of nothing", harness.root()))?;
+    ensure(harness.root() == EMPTY_STATE, || format!("the empty state has root {}", harness.root()))?;
     harness.step(&[])?;
     harness.step(&[("a", Some("1"))])?;
     harness.step(&[("a", None)])?;
-    ensure(harness.root() == EMPTY_STATE, || format!("root {} after the last row went", harness.root()))?;
+    ensure(harness.root() == EMPTY_STATE, || {
+        format!("the root is {} after the last row was deleted", harness.root())
+    })?;
     harness.step(&[("a", Some("2")), ("b", Some("3")), ("c", Some("4"))])?;
     harness.step(&[("a", None), ("b", None), ("c", None)])?;
     harness.step(&[("c", Some("5"))])?;
@@ -81,7 +85,7 @@ pub fn the_state_may_be_empty<S: SuiteStore>() -> Result<(), SuiteError> {
 pub fn deleted_rows_are_gone_and_can_come_back<S: SuiteStore>() -> Result<(), SuiteError> {
     let mut harness = Harness::<S>::begin(FIRST)?;
     harness.step(&[("b", None), ("d", None)])?;
-    ensure(harness.store.view()?.get(b"b")?.is_none(), || "a deleted row is there".to_owned())?;
+    ensure(harness.store.view()?.get(b"b")?.is_none(), || "a deleted row is still readable".to_owned())?;
     harness.step(&[("b", Some("again"))])?;
     harness.step(&[("b", None), ("a", None)])?;
     harness.step(&[("b", Some("2"))])?;
@@ -90,7 +94,7 @@ pub fn deleted_rows_are_gone_and_can_come_back<S: SuiteStore>() -> Result<(), Su
     harness.verify_from(2)
 }
 
-/// Every kept height is read as it was, whatever came later.
+/// Later writes do not change the rows of a stored height.
 pub fn old_heights_are_read_as_they_were<S: SuiteStore>() -> Result<(), SuiteError> {
     let mut harness = Harness::<S>::begin(FIRST)?;
     scramble(&mut harness, 24)?;
@@ -103,7 +107,7 @@ pub fn old_heights_are_read_as_they_were<S: SuiteStore>() -> Result<(), SuiteErr
     harness.verify_from(20)
 }
 
-/// The proofs of keys that were deleted or never written say so, at every height.
+/// Deleted and unwritten keys have proofs of absence at every height.
 pub fn absence_is_proven<S: SuiteStore>() -> Result<(), SuiteError> {
     let mut harness = Harness::<S>::begin(FIRST)?;
     harness.step(&[("c", None)])?;
@@ -117,7 +121,7 @@ pub fn absence_is_proven<S: SuiteStore>() -> Result<(), SuiteError> {
     harness.verify_from(0)
 }
 
-/// Heights below the horizon answer with an error that says why, never with wrong rows.
+/// Reading a pruned height returns a descriptive error, never wrong rows.
 pub fn reading_a_pruned_height_fails<S: SuiteStore>() -> Result<(), SuiteError> {
     let mut harness = Harness::<S>::begin(FIRST)?;
     scramble(&mut harness, 5)?;
@@ -136,7 +140,7 @@ pub fn reading_a_pruned_height_fails<S: SuiteStore>() -> Result<(), SuiteError> 
     harness.verify_from(3)
 }
 
-/// After pruning to the newest height exactly its own tree and rows are left, whatever happened before.
+/// Pruning to the newest height leaves exactly the tree and rows of that height.
 pub fn pruning_leaves_exactly_the_newest_tree<S: SuiteStore>() -> Result<(), SuiteError> {
     let mut harness = Harness::<S>::begin(FIRST)?;
     scramble(&mut harness, 20)?;
@@ -146,7 +150,9 @@ pub fn pruning_leaves_exactly_the_newest_tree<S: SuiteStore>() -> Result<(), Sui
     harness.store.prune(newest)?;
     let Some((rows, last)) = harness.heights.last() else { return Ok(()) };
     let alone = genesis(&rows.iter().map(|(key, value)| (key.clone(), Some(value.clone()))).collect())?;
-    ensure(alone.root == *last, || format!("the root depends on the past: {last}, afresh {}", alone.root))?;
+    ensure(alone.root == *last, || {
+        format!("the root is {last}, but a new tree of the same rows has root {}", alone.root)
+    })?;
     let left = harness.store.node_count()?;
     let needed = alone.nodes.len();
     ensure(left == needed && left < before, || {
@@ -160,14 +166,14 @@ pub fn pruning_leaves_exactly_the_newest_tree<S: SuiteStore>() -> Result<(), Sui
     harness.verify_from(newest.get())
 }
 
-/// The newest height is never pruned, nor one that is still to come.
+/// A store refuses to prune its newest height or a future height.
 pub fn pruning_beyond_the_newest_height_is_refused<S: SuiteStore>() -> Result<(), SuiteError> {
     let mut harness = Harness::<S>::begin(FIRST)?;
     harness.step(&[("a", Some("5"))])?;
     expect_error(harness.store.prune(Height::new(2)), "pruning the newest height")?;
-    expect_error(S::open()?.prune(Height::ZERO), "pruning a store of nothing")?;
+    expect_error(S::open()?.prune(Height::ZERO), "pruning an empty store")?;
     harness.store.prune(Height::new(1))?;
-    // The horizon never goes back.
+    // The pruning horizon never decreases.
     harness.store.prune(Height::ZERO)?;
     expect_error(harness.store.view_at(Height::ZERO).map(|_| ()), "reading below an older horizon")?;
     harness.verify_from(1)
@@ -176,7 +182,7 @@ pub fn pruning_beyond_the_newest_height_is_refused<S: SuiteStore>() -> Result<()
 /// The key that is found, if any.
 type Found = Option<&'static [u8]>;
 
-/// `first` goes by the bytes of keys, from the lower end on, the upper one left out.
+/// `first` orders keys by their bytes. The lower bound is inclusive and the upper bound is exclusive.
 pub fn rows_come_in_order<S: SuiteStore>() -> Result<(), SuiteError> {
     let mut harness = Harness::<S>::begin(FIRST)?;
     harness.step(&[("b", None)])?;
@@ -197,10 +203,10 @@ pub fn rows_come_in_order<S: SuiteStore>() -> Result<(), SuiteError> {
         ensure(found.as_deref() == *expected, || format!("first of {from:x?}..{below:x?} is {found:x?}"))?;
     }
     let old = harness.store.view_at(Height::ZERO)?.first(b"b", b"ba")?;
-    ensure(old == Some((b"b".to_vec(), b"2".to_vec())), || format!("at height 0 it is {old:x?}"))
+    ensure(old == Some((b"b".to_vec(), b"2".to_vec())), || format!("the first row at height 0 is {old:x?}"))
 }
 
-/// Rows and tree of one height are of the same changes.
+/// The rows and the tree of a height must describe the same changes.
 pub fn mismatched_rows_and_tree_are_refused<S: SuiteStore>() -> Result<(), SuiteError> {
     let mut harness = Harness::<S>::begin(FIRST)?;
     let (writes, update) = harness.next(&[("a", Some("5")), ("b", None)])?;
@@ -213,7 +219,7 @@ pub fn mismatched_rows_and_tree_are_refused<S: SuiteStore>() -> Result<(), Suite
     harness.store.apply(height, &writes, &update).map_err(SuiteError::from)
 }
 
-/// A store that is opened again goes on where it was.
+/// A reopened store has the same content and pruning horizon.
 pub fn nothing_is_lost_on_reopening<S: SuiteStore>() -> Result<(), SuiteError> {
     let mut harness = Harness::<S>::begin(FIRST)?;
     scramble(&mut harness, 6)?;
@@ -221,20 +227,23 @@ pub fn nothing_is_lost_on_reopening<S: SuiteStore>() -> Result<(), SuiteError> {
     let nodes = harness.store.node_count()?;
     let Harness { store, heights } = harness;
     let mut harness = Harness { store: store.reopen()?, heights };
-    ensure(harness.store.node_count()? == nodes, || "nodes came or went on reopening".to_owned())?;
+    ensure(harness.store.node_count()? == nodes, || "the node count changed on reopening".to_owned())?;
     harness.verify_from(2)?;
-    expect_error(harness.store.view_at(Height::new(1)).map(|_| ()), "the horizon is forgotten")?;
+    expect_error(
+        harness.store.view_at(Height::new(1)).map(|_| ()),
+        "reading a pruned height after reopening",
+    )?;
     scramble(&mut harness, 3)?;
     let newest = harness.newest();
     harness.store.prune(newest)?;
     ensure(
         harness.store.version_count()? == harness.heights.last().map_or(0, |(rows, _)| rows.len()),
-        || "what was stale before reopening is kept for ever".to_owned(),
+        || "versions that were stale before reopening were not pruned".to_owned(),
     )?;
     harness.verify_from(newest.get())
 }
 
-/// Heights of writes and deletions over forty keys, always the same ones.
+/// Applies a fixed pattern of writes and deletions to forty keys.
 fn scramble<S: SuiteStore>(harness: &mut Harness<S>, heights: u64) -> Result<(), SuiteError> {
     let keys: Vec<String> = (0..40).map(|number| format!("k{number}")).collect();
     for _ in 0..heights {

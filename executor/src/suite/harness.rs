@@ -1,4 +1,4 @@
-//! Playing heights into a store, and what each of them must hold.
+//! Applies heights to a store and compares the store with a model.
 
 use std::collections::BTreeMap;
 
@@ -9,13 +9,13 @@ use super::SuiteStore;
 use crate::tree::{TreeUpdate, genesis, next_version, prove, root};
 use crate::view::{View, ViewError, Writes};
 
-/// What a store did wrong.
+/// A failure of the store under test.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum SuiteError {
-    /// It does other than it must.
+    /// The store returned a wrong result.
     #[error("{0}")]
     Wrong(String),
-    /// It fails where it must answer.
+    /// The store returned an unexpected error.
     #[error(transparent)]
     Failed(#[from] ViewError),
 }
@@ -24,25 +24,25 @@ pub(super) fn ensure(condition: bool, what: impl FnOnce() -> String) -> Result<(
     if condition { Ok(()) } else { Err(SuiteError::Wrong(what())) }
 }
 
-/// Demands that an answer is an error, and gives it.
+/// Returns the error in `answer`, or fails if the operation succeeded.
 pub(super) fn expect_error<T>(answer: Result<T, ViewError>, what: &str) -> Result<ViewError, SuiteError> {
     match answer {
-        Ok(_) => Err(SuiteError::Wrong(format!("accepted: {what}"))),
+        Ok(_) => Err(SuiteError::Wrong(format!("the store wrongly accepted {what}"))),
         Err(error) => Ok(error),
     }
 }
 
 pub(super) type Rows = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// A store, and what it must hold.
+/// A store with its expected content.
 pub(super) struct Harness<S> {
     pub store: S,
-    /// What each height must hold; with its root.
+    /// The expected rows and root of each height.
     pub heights: Vec<(Rows, Digest)>,
 }
 
 impl<S: SuiteStore> Harness<S> {
-    /// A fresh store after a first height with these rows.
+    /// Creates a store with these rows at height 0.
     pub(super) fn begin(rows: &[(&str, &str)]) -> Result<Self, SuiteError> {
         let mut harness = Self { store: S::open()?, heights: Vec::new() };
         let changes: Vec<_> = rows.iter().map(|(key, value)| (*key, Some(*value))).collect();
@@ -58,7 +58,7 @@ impl<S: SuiteStore> Harness<S> {
         self.heights.last().map_or(Digest::ZERO, |(_, root)| *root)
     }
 
-    /// The next height, made but not taken in. What changes nothing is left out.
+    /// Builds the next height without applying it. Writes that change nothing are omitted.
     pub(super) fn next(&self, changes: &[(&str, Option<&str>)]) -> Result<(Writes, TreeUpdate), SuiteError> {
         let rows = self.heights.last().map(|(rows, _)| rows.clone()).unwrap_or_default();
         let mut wanted = BTreeMap::new();
@@ -75,7 +75,7 @@ impl<S: SuiteStore> Harness<S> {
         Ok((writes, update))
     }
 
-    /// Plays the next height.
+    /// Applies the next height.
     pub(super) fn step(&mut self, changes: &[(&str, Option<&str>)]) -> Result<(), SuiteError> {
         let (writes, update) = self.next(changes)?;
         self.store.apply(update.height, &writes, &update)?;
@@ -90,7 +90,7 @@ impl<S: SuiteStore> Harness<S> {
         Ok(())
     }
 
-    /// Demands that every height from this one on is there as it was: rows, order, root and proofs.
+    /// Verifies the rows, order, root and proofs of every height from `lowest`.
     pub(super) fn verify_from(&self, lowest: u64) -> Result<(), SuiteError> {
         let keys: Vec<_> = self.heights.iter().flat_map(|(rows, _)| rows.keys().cloned()).collect();
         for (height, (rows, expected)) in (0..).zip(&self.heights) {
@@ -125,7 +125,7 @@ impl<S: SuiteStore> Harness<S> {
     }
 }
 
-/// Demands these rows: one by one, and all of them in order.
+/// Verifies the rows by point lookups and by an ordered scan.
 fn verify_rows(view: &dyn View, rows: &Rows, keys: &[Vec<u8>], name: &str) -> Result<(), SuiteError> {
     for key in keys {
         let found = view.get(key)?;

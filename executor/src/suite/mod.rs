@@ -1,8 +1,8 @@
-//! What every store of the state must do, as a suite that each of them runs: [`store_suite!`](crate::store_suite)
-//! makes one test of each case.
+//! The conformance suite for state stores. [`store_suite!`](crate::store_suite) generates one test for each
+//! case.
 //!
-//! A case plays heights into a fresh store, keeps what each of them must hold in plain maps, and compares rows,
-//! order, roots and proofs. Only for tests; behind the feature `suite`.
+//! A case applies heights to a new store and to plain maps, then compares rows, order, roots and proofs. The
+//! feature `suite` enables this module for tests.
 
 mod cases;
 mod harness;
@@ -23,31 +23,31 @@ pub use harness::SuiteError;
 
 /// A store under test.
 pub trait SuiteStore: Sized {
-    /// A store that holds nothing yet.
+    /// Opens an empty store.
     fn open() -> Result<Self, ViewError>;
 
-    /// Takes in the result of the next height, from 0 on.
+    /// Stores the result of the next height, starting at 0.
     fn apply(&mut self, height: Height, writes: &Writes, update: &TreeUpdate) -> Result<(), ViewError>;
 
-    /// What the tree is made of.
+    /// Returns the storage of the Merkle tree.
     fn tree(&self) -> &dyn TreeStore;
 
     /// The rows after the newest height.
     fn view(&self) -> Result<Box<dyn View + '_>, ViewError>;
 
-    /// The rows after a height that is kept.
+    /// Returns the rows after a stored height.
     fn view_at(&self, height: Height) -> Result<Box<dyn View + '_>, ViewError>;
 
-    /// Forgets all heights below this one.
+    /// Deletes all heights below `below`.
     fn prune(&mut self, below: Height) -> Result<(), ViewError>;
 
-    /// How many nodes it keeps.
+    /// Returns the number of stored tree nodes.
     fn node_count(&self) -> Result<usize, ViewError>;
 
-    /// How many versions of values it keeps, deletions included.
+    /// Returns the number of stored value versions, including deletions.
     fn version_count(&self) -> Result<usize, ViewError>;
 
-    /// The same store after its process ended and began again.
+    /// Closes and reopens the store, as a restart would.
     fn reopen(self) -> Result<Self, ViewError>;
 }
 

@@ -1,11 +1,11 @@
-//! Names of nodes, as stores keep them.
+//! The storage keys of tree nodes.
 //!
-//! `version (8 bytes, big endian) ‖ number of nibbles (1 byte) ‖ nibbles, two in a byte, the first one high; half a
-//! byte is filled up with 0`. What one version adds lies together, and its root comes first.
+//! A key is `version (8 bytes, big-endian) ‖ nibble count (1 byte) ‖ nibbles`. Nibbles are packed high first
+//! and padded with 0. The nodes of one version are adjacent, and the root sorts first.
 
 use cybermesh_proto::{Digest, Height};
 
-/// The name of a node under its path.
+/// Encodes the key of the node at a path.
 pub(super) fn encode(version: u64, nibbles: impl Iterator<Item = u8>) -> Vec<u8> {
     let mut path = Vec::with_capacity(32);
     let mut count = 0_u8;
@@ -14,13 +14,13 @@ pub(super) fn encode(version: u64, nibbles: impl Iterator<Item = u8>) -> Vec<u8>
             Some(last) if count % 2 == 1 => *last |= nibble,
             _ => path.push(nibble << 4),
         }
-        // A path has at most 64 nibbles: those of a digest.
+        // A path has at most the 64 nibbles of a digest.
         count = count.saturating_add(1);
     }
     [version.to_be_bytes().as_slice(), &[count], &path].concat()
 }
 
-/// The name of the root after a height.
+/// Returns the key of a height's root node.
 pub(super) fn root(height: Height) -> Vec<u8> {
     encode(height.get(), std::iter::empty())
 }
@@ -30,7 +30,7 @@ pub(super) fn nibbles(key: &Digest) -> impl Iterator<Item = u8> + '_ {
     key.as_bytes().iter().flat_map(|byte| [byte >> 4, byte & 0x0f])
 }
 
-/// One of them.
+/// Returns the nibble of a hashed key at `depth`.
 pub(super) fn nibble(key: &Digest, depth: usize) -> Option<u8> {
     let byte = key.as_bytes().get(depth / 2)?;
     Some(if depth.is_multiple_of(2) { byte >> 4 } else { byte & 0x0f })

@@ -1,12 +1,13 @@
-//! The versioned Merkle tree over the state's rows: one version for each height, also for empty blocks.
+//! The versioned Jellyfish Merkle tree over the state. Every height has a version, even for an empty block.
 //!
-//! **Refuses** to grow from another root than that of the parent's state: on top of a version that is missing it would
-//! begin anew, and say nothing. Refuses keys out of order or twice, and writes that change nothing.
+//! [`next_version`] refuses a root other than the parent's, because a missing version would otherwise
+//! silently start a new tree. The function also refuses unsorted or duplicate keys, and writes that change
+//! nothing.
 //!
-//! Every root is stale from the next version on, also that of an empty block: nothing stays for ever that pruning does
-//! not know of. A store that lost or swapped nodes is found out by an error, at the latest by a root that nobody attests.
+//! Each version marks the previous root as stale, so pruning can reclaim every node. Lost or swapped nodes
+//! cause an error, or at worst a root that no other validator attests.
 //!
-//! The tree is that of the `jmt` library, node for node; the tests hold `growth` to it.
+//! The nodes match the nodes of the `jmt` library, which the tests use as an oracle.
 
 mod key;
 mod node;
@@ -23,21 +24,21 @@ pub use prove::{prove, prove_range};
 
 use update::Updater;
 
-/// What a store must answer for the tree to grow and to give proofs.
+/// The reads that tree updates and proofs need from a store.
 pub trait TreeStore {
     /// A node by its encoded key.
     fn node(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ViewError>;
 
-    /// The value of a hashed key as of a height: that of the newest version at or below it.
+    /// Returns the newest value of a hashed key at or below a height.
     fn value(&self, key: &Digest, at: Height) -> Result<Option<Vec<u8>>, ViewError>;
 }
 
-/// What one version adds to the tree, and what it supersedes.
+/// The nodes and values that one version adds or supersedes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TreeUpdate {
     /// The version.
     pub height: Height,
-    /// The root after it.
+    /// The root of this version.
     pub root: Digest,
     /// Encoded node keys (version first, big endian) and nodes.
     pub nodes: Vec<(Vec<u8>, Vec<u8>)>,
@@ -47,12 +48,12 @@ pub struct TreeUpdate {
     pub stale_nodes: Vec<Vec<u8>>,
 }
 
-/// The first version of a tree, that of height 0.
+/// Builds the tree of height 0.
 pub fn genesis(writes: &Writes) -> Result<TreeUpdate, ViewError> {
     put(&EmptyStore, Height::ZERO, Node::Empty, writes)
 }
 
-/// The tree's next version after these writes.
+/// Builds the version of `height` by applying `writes` to the tree with root `before`.
 pub fn next_version(
     store: &dyn TreeStore,
     height: Height,
@@ -60,11 +61,11 @@ pub fn next_version(
     writes: &Writes,
 ) -> Result<TreeUpdate, ViewError> {
     let below = height.get().checked_sub(1).map(Height::new);
-    let below = below.ok_or_else(|| ViewError("height 0 has no tree to grow from".to_owned()))?;
+    let below = below.ok_or_else(|| ViewError("height 0 has no previous tree version".to_owned()))?;
     let root = at_height(store, below)?;
     let found = root.hash();
     if found != *before {
-        return Err(ViewError(format!("the tree of {below} has root {found}, the parent's state {before}")));
+        return Err(ViewError(format!("the tree of height {below} has root {found}, expected {before}")));
     }
     let mut update = put(store, height, root, writes)?;
     update.stale_nodes.push(key::root(below));
@@ -77,7 +78,7 @@ pub fn root(store: &dyn TreeStore, height: Height) -> Result<Digest, ViewError> 
     at_height(store, height).map(|shape| shape.hash())
 }
 
-/// The name under which a store finds the root of a height.
+/// Returns the storage key of a height's root node.
 #[must_use]
 pub fn root_key(height: Height) -> Vec<u8> {
     key::root(height)
@@ -87,11 +88,11 @@ fn at_height(store: &dyn TreeStore, height: Height) -> Result<Node, ViewError> {
     read(store, &key::root(height))?.ok_or_else(|| ViewError(format!("no tree of height {height} is kept")))
 }
 
-/// What the caller promises: ascending keys, each once, nothing beyond its bound.
+/// Checks that the keys are strictly ascending and that keys and values are within their size limits.
 fn check_writes(writes: &Writes) -> Result<(), ViewError> {
     let ascending = writes.iter().zip(writes.iter().skip(1)).all(|((one, _), (next, _))| one < next);
     if !ascending {
-        return Err(ViewError("writes are not in ascending order, each key once".to_owned()));
+        return Err(ViewError("the keys of the writes are not strictly ascending".to_owned()));
     }
     let valid = |key: &[u8], value: usize| {
         !key.is_empty() && key.len() <= STATE_KEY_BYTES_MAX && value <= STATE_VALUE_BYTES_MAX
@@ -99,7 +100,7 @@ fn check_writes(writes: &Writes) -> Result<(), ViewError> {
     match writes.iter().find(|(key, value)| !valid(key, value.as_ref().map_or(0, Vec::len))) {
         None => Ok(()),
         Some((key, _)) => {
-            Err(ViewError(format!("a write of a key of {} bytes breaks its bounds", key.len())))
+            Err(ViewError(format!("a write with a key of {} bytes is outside the size bounds", key.len())))
         }
     }
 }

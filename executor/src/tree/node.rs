@@ -1,13 +1,13 @@
-//! Nodes: what stands under a name, as the tree reads it and as stores keep it.
+//! Tree nodes and their storage encoding.
 //!
 //! ```text
 //!   empty   0
-//!   inner   1 ‖ for each of 16 places: 0, or 1 ‖ hash (32) ‖ version (8) ‖ kind ‖ children (8) ‖ leaves below (8)
+//!   inner   1 ‖ for each of 16 slots: 0, or 1 ‖ hash (32) ‖ version (8) ‖ kind ‖ children (8) ‖ leaves below (8)
 //!   leaf    2 ‖ hash of the key (32) ‖ hash of the value (32)
 //!   kind    0 leaf, or 1 inner ‖ leaves below (8)
 //! ```
 //!
-//! Numbers are little-endian. The bytes are those of the `jmt` library, which the tests compare them with.
+//! Numbers are little-endian. The tests check that the encoding matches the `jmt` library.
 
 use cybermesh_proto::Digest;
 use cybermesh_proto::state_proof::{EMPTY_STATE, StateLeaf, inner_hash};
@@ -19,24 +19,24 @@ const EMPTY: u8 = 0;
 const INNER: u8 = 1;
 const LEAF: u8 = 2;
 
-/// 16 children of at most 50 bytes, and 17 around them.
+/// The maximum size of a node: 16 children of at most 50 bytes, and 17 other bytes.
 const BYTES_MAX: usize = 16 * 50 + 17;
 
 /// A child of an inner node.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Child {
-    /// Its hash.
+    /// The child's hash.
     pub hash: Digest,
-    /// The version it was made by.
+    /// The version that wrote the child.
     pub version: u64,
-    /// How many leaves stand below it. An inner node has two at least, so 1 means that it is a leaf itself.
+    /// The number of leaves in the child's subtree. An inner node has at least two, so 1 denotes a leaf.
     pub leaves: u64,
 }
 
 /// The children of an inner node, by the next nibble of their path.
 pub(super) type Children = [Option<Child>; 16];
 
-/// What stands under a name: four levels of the tree at once, or a leaf.
+/// A stored node. An inner node covers four levels of the binary tree.
 #[derive(Clone, Debug)]
 pub(super) enum Node {
     Empty,
@@ -44,10 +44,10 @@ pub(super) enum Node {
     Inner(Box<Children>),
 }
 
-/// What a part of an inner node's children is in the binary tree.
+/// A range of an inner node's children, viewed as a binary subtree.
 pub(super) enum Part {
     Empty,
-    /// One child stands for the part: a lone leaf, or the only place.
+    /// A single child represents the range: either the only leaf, or the child in a range of one slot.
     One(u8, Child),
     Several,
 }
@@ -68,7 +68,7 @@ impl Node {
         }
     }
 
-    /// The node as it is stored.
+    /// Encodes the node for storage.
     pub(super) fn encode(&self) -> Vec<u8> {
         match self {
             Self::Empty => vec![EMPTY],
@@ -77,7 +77,7 @@ impl Node {
         }
     }
 
-    /// The node that was stored, or `None` if these bytes are none.
+    /// Decodes a stored node. Returns `None` for invalid bytes.
     fn decode(bytes: &[u8]) -> Option<Self> {
         let (kind, rest) = bytes.split_first()?;
         let mut rest = Reader(rest);
@@ -127,7 +127,7 @@ fn decode_inner(rest: &mut Reader<'_>) -> Option<Box<Children>> {
     (sums(&children) == (rest.number()?, rest.number()?)).then_some(children)
 }
 
-/// How many children there are, and how many leaves below them.
+/// Returns the number of children and the total number of leaves below them.
 fn sums(children: &Children) -> (u64, u64) {
     let sum = |(count, leaves): (u64, u64), child: &Child| {
         (count.saturating_add(1), leaves.saturating_add(child.leaves))
@@ -135,7 +135,7 @@ fn sums(children: &Children) -> (u64, u64) {
     children.iter().flatten().fold((0, 0), sum)
 }
 
-/// What is left to decode.
+/// The remaining input of the decoder.
 struct Reader<'a>(&'a [u8]);
 
 impl Reader<'_> {
@@ -162,7 +162,7 @@ impl Reader<'_> {
     }
 }
 
-/// What these neighbouring children are together; their number is a power of two.
+/// Classifies a range of children whose length is a power of two.
 pub(super) fn part(children: &[Option<Child>]) -> Part {
     let mut present = (0_u8..).zip(children).filter_map(|(slot, child)| child.map(|child| (slot, child)));
     match (present.next(), present.next()) {
@@ -172,7 +172,7 @@ pub(super) fn part(children: &[Option<Child>]) -> Part {
     }
 }
 
-/// The hash over neighbouring children.
+/// Returns the Merkle hash of a range of children.
 pub(super) fn fold(children: &[Option<Child>]) -> Digest {
     match part(children) {
         Part::Empty => EMPTY_STATE,
@@ -184,14 +184,14 @@ pub(super) fn fold(children: &[Option<Child>]) -> Digest {
     }
 }
 
-/// The node under a name.
+/// Reads the node under a storage key.
 pub(super) fn read(store: &dyn TreeStore, name: &[u8]) -> Result<Option<Node>, ViewError> {
     let Some(bytes) = store.node(name)? else { return Ok(None) };
-    let damaged = || ViewError(format!("a damaged node of the tree: {name:02x?}"));
+    let damaged = || ViewError(format!("tree node {name:02x?} is damaged"));
     Node::decode(&bytes).map(Some).ok_or_else(damaged)
 }
 
-/// The node that must stand under a name.
+/// Reads a node, or returns an error if the node is missing.
 pub(super) fn read_required(store: &dyn TreeStore, name: &[u8]) -> Result<Node, ViewError> {
-    read(store, name)?.ok_or_else(|| ViewError(format!("the tree lacks its node {name:02x?}")))
+    read(store, name)?.ok_or_else(|| ViewError(format!("tree node {name:02x?} is missing")))
 }

@@ -1,4 +1,5 @@
-//! Proofs of single keys, at any height the store still has.
+//! Builds proofs of single keys and of key ranges, at any stored height. Range proofs are meant for snapshot
+//! transfer.
 
 use cybermesh_proto::limits::STATE_RANGE_LEAVES_MAX;
 use cybermesh_proto::state_proof::{StateKey, StateLeaf, StateProof, StateValue, key_hash, value_hash};
@@ -10,10 +11,10 @@ use super::node::{Child, Node, Part, fold, part, read_required};
 use super::{TreeStore, at_height, key};
 use crate::view::ViewError;
 
-/// The proof of what a key held after a height, or that it held nothing.
+/// Proves the value or the absence of a key after a height.
 pub fn prove(store: &dyn TreeStore, height: Height, key: &[u8]) -> Result<StateProof, ViewError> {
     let name = StateKey::new(key.to_vec()).filter(|name| !name.as_slice().is_empty());
-    let name = name.ok_or_else(|| ViewError(format!("{} bytes are no key of the state", key.len())))?;
+    let name = name.ok_or_else(|| ViewError(format!("invalid key length: {} bytes", key.len())))?;
     let hashed = key_hash(key);
     let (leaf, siblings) = walk(store, height, &hashed)?;
     let (value, neighbour) = match leaf {
@@ -21,18 +22,19 @@ pub fn prove(store: &dyn TreeStore, height: Height, key: &[u8]) -> Result<StateP
         other => (None, other),
     };
     let siblings =
-        List::new(siblings).ok_or_else(|| ViewError("a path of more than 256 steps".to_owned()))?;
+        List::new(siblings).ok_or_else(|| ViewError("the proof has more than 256 siblings".to_owned()))?;
     Ok(StateProof { version: StateProof::VERSION, height, key: name, value, neighbour, siblings })
 }
 
-/// The value of a leaf. It has to be the one that the leaf was made of: a proof is not given out unproven.
+/// Reads a leaf's value and checks it against the leaf, so that a corrupt value never enters a proof.
 fn value(store: &dyn TreeStore, height: Height, leaf: &StateLeaf) -> Result<StateValue, ViewError> {
     let found = store.value(&leaf.key, height)?;
     let valid = found.filter(|value| value_hash(value) == leaf.value).and_then(StateValue::new);
-    valid.ok_or_else(|| ViewError(format!("no value of the key {} fits the tree of {height}", leaf.key)))
+    valid
+        .ok_or_else(|| ViewError(format!("no value of key {} matches the tree of height {height}", leaf.key)))
 }
 
-/// The leaf that a path ends in, and the other halves on the way, the nearest to the leaf first.
+/// Returns the leaf at the end of a key's path and the sibling hashes, deepest first.
 fn walk(
     store: &dyn TreeStore,
     height: Height,
@@ -48,8 +50,8 @@ fn walk(
             Node::Leaf(leaf) => break Some(leaf),
             Node::Inner(children) => children,
         };
-        // 64 nibbles end every path; a longer one is a circle in a damaged store.
-        let nibble = nibbles.next().ok_or_else(|| ViewError("a path without an end".to_owned()))?;
+        // A path has at most 64 nibbles. A longer path indicates a corrupt store.
+        let nibble = nibbles.next().ok_or_else(|| ViewError("a tree path exceeds 64 nibbles".to_owned()))?;
         let Some((slot, version)) = descend(children.as_slice(), nibble, &mut siblings) else { break None };
         path.push(slot);
         shape = read_required(store, &key::encode(version, path.iter().copied()))?;
@@ -58,11 +60,11 @@ fn walk(
     Ok((found, siblings))
 }
 
-/// The child that stands where the nibble leads, after at most four choices between halves.
+/// Descends up to four binary levels within an inner node. Returns the slot and version of the child reached.
 fn descend(children: &[Option<Child>], nibble: u8, siblings: &mut Vec<Digest>) -> Option<(u8, u64)> {
     let mut own = children;
     let mut first = 0_u8;
-    // A whole inner node is never a lone leaf: the first choice is always made.
+    // An inner node has at least two leaves, so the first level always exists.
     for bit in [8_u8, 4, 2, 1] {
         let (left, right) = own.split_at(own.len() / 2);
         if nibble & bit == 0 {
@@ -82,17 +84,17 @@ fn descend(children: &[Option<Child>], nibble: u8, siblings: &mut Vec<Digest>) -
     None
 }
 
-/// The next leaves from a hashed key on, in order, at most so many. The range ends with the last of them, or with the
-/// highest key there can be; the next one begins above.
+/// Proves up to `limit` consecutive leaves, starting at the hashed key `from`. The range ends at the last
+/// leaf if the limit is reached, and otherwise at the highest possible key.
 pub fn prove_range(
     store: &dyn TreeStore,
     height: Height,
     from: &Digest,
     limit: usize,
 ) -> Result<StateRange, ViewError> {
-    // Two more may stand beside the range.
+    // The proof may include one extra leaf on each side of the range.
     if limit == 0 || limit > STATE_RANGE_LEAVES_MAX.saturating_sub(2) {
-        return Err(ViewError(format!("a range of {limit} leaves")));
+        return Err(ViewError(format!("invalid range limit: {limit} leaves")));
     }
     let mut writer = RangeWriter {
         store,
@@ -107,7 +109,7 @@ pub fn prove_range(
     writer.node(at_height(store, height)?, Span::ALL)?;
     let parts = Blob::new(writer.shape).zip(List::new(writer.leaves)).zip(List::new(writer.outside));
     let ((shape, leaves), outside) =
-        parts.ok_or_else(|| ViewError("a range of too many parts".to_owned()))?;
+        parts.ok_or_else(|| ViewError("the range proof exceeds its size limits".to_owned()))?;
     let from = writer.from;
     let to = writer.to;
     Ok(StateRange { version: StateRange::VERSION, height, from, to, shape, leaves, outside })
@@ -116,7 +118,8 @@ pub fn prove_range(
 struct RangeWriter<'a> {
     store: &'a dyn TreeStore,
     from: Digest,
-    /// Drawn in when there are enough leaves: all that comes later lies to the right, and is outside then.
+    /// The end of the range. The end moves to the current leaf when the limit is reached, which excludes all
+    /// later subtrees.
     to: Digest,
     limit: usize,
     shape: Vec<u8>,
@@ -161,7 +164,8 @@ impl RangeWriter<'_> {
             Part::Several => {
                 self.shape.push(StateRange::INNER);
                 let halves = children.split_at(children.len() / 2);
-                let spans = span.halves().ok_or_else(|| ViewError("a path without an end".to_owned()))?;
+                let spans =
+                    span.halves().ok_or_else(|| ViewError("a tree path exceeds 64 nibbles".to_owned()))?;
                 let second = u8::try_from(halves.0.len()).unwrap_or_default();
                 self.children(halves.0, first, spans.0)?;
                 self.children(halves.1, first | second, spans.1)?;

@@ -1,14 +1,13 @@
-//! The next version of the tree: one walk down for all keys of a block, each node read, hashed and written once.
+//! Builds the next tree version in one descent for all keys of a block. Each affected node is read, hashed
+//! and written once.
 //!
-//! An inner node stands where two leaves or more share a path, a leaf as high as it stands alone. So what a subtree
-//! becomes depends on its leaves alone, not on the order in which they came:
+//! An inner node exists where at least two leaves share a path. A leaf sits at the shortest path that no
+//! other leaf shares. A subtree therefore depends only on its leaves, not on their insertion order.
 //!
-//! ```text
-//!   inner node  each child with the changes below it; if a lone leaf is left, that leaf
-//!   leaf        it and the changes that reach it: nothing, a leaf, or inner nodes down to where they part
-//! ```
+//! - An inner node passes the changes to its children, and collapses if only one leaf remains.
+//! - A leaf merges with the changes that reach it, which yields an empty subtree, a leaf or new inner nodes.
 //!
-//! A leaf is written by the node above it: only there is it known how high it stands.
+//! The parent writes a leaf, because only the parent knows the leaf's final depth.
 
 use cybermesh_proto::Digest;
 use cybermesh_proto::state_proof::StateLeaf;
@@ -20,30 +19,30 @@ use crate::view::{Row, ViewError};
 /// A hashed key, and the hash of its new value; `None` where it is deleted.
 pub(super) type Change = (Digest, Option<Digest>);
 
-/// A version in the making.
+/// The builder of one tree version.
 pub(super) struct Updater<'a> {
     store: &'a dyn TreeStore,
     version: u64,
-    /// The way to the node at work.
+    /// The nibble path of the current node.
     path: Vec<u8>,
-    /// Names and nodes of this version.
+    /// The keys and encodings of the new nodes.
     pub(super) nodes: Vec<Row>,
-    /// Names of the nodes that it supersedes.
+    /// The keys of the superseded nodes.
     pub(super) stale: Vec<Vec<u8>>,
 }
 
-/// What a subtree has become.
+/// A subtree after the update.
 enum Subtree {
     Empty,
-    /// Not written yet.
+    /// A single leaf that has not been written yet.
     Leaf(StateLeaf),
     Inner(Child),
 }
 
-/// An inner node at work.
+/// An inner node being updated.
 struct Inner {
     children: Box<Children>,
-    /// Leaves among them that are not written yet, by their place.
+    /// The child leaves that have not been written yet, with their slots.
     fresh: Vec<(u8, StateLeaf)>,
 }
 
@@ -52,7 +51,8 @@ impl<'a> Updater<'a> {
         Self { store, version, path: Vec::with_capacity(64), nodes: Vec::new(), stale: Vec::new() }
     }
 
-    /// Grows the tree from the root before it, and gives the new root's hash. The changes ascend, each key once.
+    /// Applies `changes` to the root `before` and returns the new root hash. The keys must be strictly
+    /// ascending.
     pub(super) fn update(&mut self, before: Node, changes: &[Change]) -> Result<Digest, ViewError> {
         let root = match self.change(before, changes)? {
             Subtree::Inner(root) => return Ok(root.hash),
@@ -63,13 +63,13 @@ impl<'a> Updater<'a> {
         Ok(root.hash())
     }
 
-    /// The node at the end of the path, with the changes below it.
+    /// Applies `changes` to the node at the current path.
     fn change(&mut self, node: Node, changes: &[Change]) -> Result<Subtree, ViewError> {
         let children = match node {
             Node::Empty => return self.build(&merged(None, changes)?),
             Node::Leaf(leaf) => {
                 if !key::nibbles(&leaf.key).take(self.path.len()).eq(self.path.iter().copied()) {
-                    return Err(ViewError(format!("the leaf {} stands in a foreign place", leaf.key)));
+                    return Err(ViewError(format!("leaf {} is stored under the wrong path", leaf.key)));
                 }
                 return self.build(&merged(Some(leaf), changes)?);
             }
@@ -91,7 +91,7 @@ impl<'a> Updater<'a> {
         self.finish(inner)
     }
 
-    /// New nodes over these leaves.
+    /// Builds a new subtree from sorted leaves.
     fn build(&mut self, leaves: &[StateLeaf]) -> Result<Subtree, ViewError> {
         match leaves {
             [] => return Ok(Subtree::Empty),
@@ -110,7 +110,7 @@ impl<'a> Updater<'a> {
         self.finish(inner)
     }
 
-    /// Goes to each child that keys lead to, and does its work there.
+    /// Groups `keyed` by the next nibble and calls `work` for each group.
     fn each_nibble<T>(
         &mut self,
         keyed: &[T],
@@ -121,8 +121,9 @@ impl<'a> Updater<'a> {
         let depth = self.path.len();
         let mut rest = keyed;
         while let Some(first) = rest.first() {
-            // 64 nibbles end every path; a longer one is a circle in a damaged store.
-            let slot = nibble(first, depth).ok_or_else(|| ViewError("a path without an end".to_owned()))?;
+            // A path has at most 64 nibbles. A longer path indicates a corrupt store.
+            let slot =
+                nibble(first, depth).ok_or_else(|| ViewError("a tree path exceeds 64 nibbles".to_owned()))?;
             let (own, others) = rest.split_at(rest.partition_point(|one| nibble(one, depth) <= Some(slot)));
             self.path.push(slot);
             work(self, slot, own)?;
@@ -132,7 +133,7 @@ impl<'a> Updater<'a> {
         Ok(())
     }
 
-    /// What an inner node has become. One with a single leaf below it gives way to that leaf.
+    /// Writes an updated inner node, or collapses the node if it has fewer than two leaves.
     fn finish(&mut self, inner: Inner) -> Result<Subtree, ViewError> {
         let leaves = inner.children.iter().flatten().map(|child| child.leaves).fold(0, u64::saturating_add);
         match leaves {
@@ -150,13 +151,13 @@ impl<'a> Updater<'a> {
         Ok(Subtree::Inner(Child { hash: node.hash(), version: self.version, leaves }))
     }
 
-    /// The one leaf that an inner node has left.
+    /// Returns the only remaining leaf of an inner node.
     fn only_leaf(&mut self, inner: &Inner) -> Result<StateLeaf, ViewError> {
         if let Some((_, leaf)) = inner.fresh.first() {
             return Ok(*leaf);
         }
         let found = (0_u8..).zip(inner.children.iter()).find_map(|(slot, child)| Some((slot, (*child)?)));
-        let lost = || ViewError("an inner node of the tree has no leaf where it names one".to_owned());
+        let lost = || ViewError("an inner tree node refers to a missing leaf".to_owned());
         let (slot, child) = found.ok_or_else(lost)?;
         self.path.push(slot);
         let node = self.supersede(&child)?;
@@ -164,7 +165,7 @@ impl<'a> Updater<'a> {
         if let Node::Leaf(leaf) = node { Ok(leaf) } else { Err(lost()) }
     }
 
-    /// The node at the end of the path as it was; from this version on it is no part of the tree.
+    /// Reads the old node at the current path and marks it as stale.
     fn supersede(&mut self, child: &Child) -> Result<Node, ViewError> {
         let name = key::encode(child.version, self.path.iter().copied());
         let node = read_required(self.store, &name)?;
@@ -172,7 +173,7 @@ impl<'a> Updater<'a> {
         Ok(node)
     }
 
-    /// Writes the node at the end of the path.
+    /// Writes a node at the current path.
     fn write(&mut self, node: &Node) {
         self.nodes.push((key::encode(self.version, self.path.iter().copied()), node.encode()));
     }
@@ -198,7 +199,7 @@ impl Inner {
     }
 }
 
-/// The leaves that a leaf and the changes in its place come to, ascending.
+/// Merges an existing leaf with `changes` and returns the resulting leaves, sorted.
 fn merged(mut before: Option<StateLeaf>, changes: &[Change]) -> Result<Vec<StateLeaf>, ViewError> {
     let mut leaves = Vec::with_capacity(changes.len().saturating_add(1));
     for (key, value) in changes {

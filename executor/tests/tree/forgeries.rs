@@ -1,4 +1,4 @@
-//! A proof with one change is refused, or what it says is true.
+//! Tests that a modified proof is either refused or still states the truth.
 
 use cybermesh_executor::tree::prove;
 use cybermesh_proto::agree::{Decision, LogState, Outbox};
@@ -10,7 +10,7 @@ use cybermesh_verify::check_state;
 use super::history::{Changes, History, height, key};
 use super::reference::Rows;
 
-/// Three heights: 60 rows, a third of them deleted, some written again.
+/// Builds three heights that write 60 rows, delete a third of the rows and rewrite some.
 fn history() -> History {
     let first: Changes = (0..60).map(|number| (number, Some(number as u8))).collect();
     let second: Changes = (0..60).step_by(3).map(|number| (number, None)).collect();
@@ -40,7 +40,7 @@ fn decision(height: Height, state_root: Digest) -> Decision {
     }
 }
 
-/// A proof with the decision of its height, and what is true there.
+/// A proof with the decision and the actual rows of its height.
 struct Case {
     proof: StateProof,
     decision: Decision,
@@ -66,7 +66,7 @@ impl Case {
     }
 }
 
-/// Proofs of all forms: present, absent beside another leaf, absent where nothing is.
+/// Returns proofs of all forms: presence, absence beside another leaf, and absence in an empty subtree.
 fn cases() -> Vec<Case> {
     let history = history();
     let mut cases = Vec::new();
@@ -85,7 +85,7 @@ fn cases() -> Vec<Case> {
     cases
 }
 
-/// Fewer than all, with all forms among them.
+/// Returns a subset of the cases that still includes every form.
 fn sample() -> impl Iterator<Item = Case> {
     cases().into_iter().step_by(7)
 }
@@ -106,14 +106,14 @@ fn flipped_bit_never_proves_a_false_claim() {
             flipped[bit / 8] ^= 1 << (bit % 8);
             let Ok(proof) = decode_canonical::<StateProof>(&flipped) else { continue };
             if one.check(&proof).is_ok() {
-                // Another key may be absent for the same reason; nothing else can change and hold.
+                // The same path may prove the absence of another key. No other change may pass.
                 assert!(one.is_true(&proof) && proof.value.is_none(), "{proof:?}");
                 assert_eq!(StateProof { key: one.proof.key.clone(), ..proof }, one.proof);
                 accepted += 1;
             }
         }
     }
-    assert!(accepted > 0, "no other key is absent for the same reason: the exception is dead");
+    assert!(accepted > 0, "no flip produced another absent key, so the exception is untested");
 }
 
 #[test]
@@ -159,7 +159,7 @@ fn leaf_on_another_path_does_not_prove_absence() {
     let at = |number: usize| all.iter().filter(move |one| one.proof.height == height(number));
     let mut tried = 0;
     for target in at(0).filter(|one| one.proof.value.is_some()) {
-        // The whole path of another leaf, and the key's own leaf: both end in the right root.
+        // The path of any existing leaf, including the key's own leaf, hashes to the correct root.
         for honest in at(0).filter(|one| one.proof.value.is_some()) {
             let value = honest.proof.value.as_ref().unwrap();
             let leaf = StateLeaf::of(honest.proof.key.as_slice(), value.as_slice());

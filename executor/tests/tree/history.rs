@@ -1,4 +1,4 @@
-//! A history of heights over a store in memory, and what each of them holds.
+//! An in-memory store with the expected rows and root of each height.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use cybermesh_proto::{Digest, Height};
 
 use super::reference::Rows;
 
-/// What happens to some of the keys at one height; keys and values by number.
+/// The writes and deletions of one height, with keys and values given as numbers.
 pub type Changes = BTreeMap<u16, Option<u8>>;
 
 pub fn key(number: u16) -> Vec<u8> {

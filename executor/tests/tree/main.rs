@@ -1,4 +1,4 @@
-//! The tree against its definition, its proofs against every lie of one change, its refusals.
+//! Tests the Merkle tree against its definition, forged proofs and invalid input.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
 
 mod forgeries;

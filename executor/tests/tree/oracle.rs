@@ -1,7 +1,7 @@
-//! The same blocks put on the same tree by the `jmt` library, key after key.
+//! Compares the tree with the `jmt` library, which applies the same blocks key by key.
 //!
-//! Without deletions both make the same nodes, byte for byte. With them jmt can lift a leaf and lower it again, and then
-//! writes anew what had not changed: such a leaf, and nothing else, may differ.
+//! Without deletions both trees have identical nodes. With deletions jmt can move an unchanged leaf up and
+//! back down, which rewrites the leaf. Only such leaves may differ.
 
 use std::collections::BTreeMap;
 
@@ -32,18 +32,18 @@ impl TreeReader for Reader<'_> {
     }
 
     fn get_rightmost_leaf(&self) -> anyhow::Result<Option<(NodeKey, LeafNode)>> {
-        unreachable!("nothing is restored here")
+        unreachable!("these tests never restore a tree")
     }
 }
 
-/// Our name of a node: version, number of nibbles, nibbles.
+/// Converts a jmt node key to the executor's encoding.
 fn name(key: &NodeKey) -> Vec<u8> {
     let nibbles: Vec<u8> = key.nibble_path().nibbles().map(u8::from).collect();
     let path = nibbles.chunks(2).map(|pair| pair[0] << 4 | pair.get(1).copied().unwrap_or(0));
     key.version().to_be_bytes().into_iter().chain([nibbles.len() as u8]).chain(path).collect()
 }
 
-/// What jmt makes of the writes: root, nodes, stale nodes.
+/// Returns the root, new nodes and stale nodes that jmt computes for the writes.
 fn by_jmt(store: &MemoryStore, at: Height, writes: &Writes) -> (Digest, Nodes, Vec<Vec<u8>>) {
     let mut changes: Vec<_> =
         writes.iter().map(|(key, value)| (KeyHash(*key_hash(key).as_bytes()), value.clone())).collect();
@@ -52,14 +52,14 @@ fn by_jmt(store: &MemoryStore, at: Height, writes: &Writes) -> (Digest, Nodes, V
     let nodes = batch.node_batch.nodes().iter();
     let nodes = nodes.map(|(key, node)| (name(key), borsh::to_vec(node).unwrap())).collect();
     let mut stale: Vec<_> = batch.stale_node_index_batch.iter().map(|stale| name(&stale.node_key)).collect();
-    // jmt forgets roots that are copied or were empty.
+    // jmt does not mark copied or empty roots as stale.
     stale.extend(at.get().checked_sub(1).map(|below| root_key(Height::new(below))));
     stale.sort();
     stale.dedup();
     (Digest::new(root.0), nodes, stale)
 }
 
-/// Rows that change at each block, without what changes nothing.
+/// Applies the blocks, omitting writes that change nothing, and calls `see` before each update is stored.
 fn play(blocks: &[Changes], mut see: impl FnMut(&MemoryStore, Height, &Writes, &TreeUpdate)) -> MemoryStore {
     let (mut store, mut root, mut rows) = (MemoryStore::default(), None, BTreeMap::new());
     for (number, changes) in blocks.iter().enumerate() {
@@ -84,7 +84,7 @@ fn play(blocks: &[Changes], mut see: impl FnMut(&MemoryStore, Height, &Writes, &
     store
 }
 
-/// The children of an inner node: place, hash, leaves below, and version unless it is a leaf.
+/// Returns the slot, hash, leaf count and version of each child. The version of a leaf is reported as 0.
 fn children(node: &[u8]) -> Vec<(u8, [u8; 32], usize, u64)> {
     let Node::Internal(inner) = borsh::from_slice(node).unwrap() else { return Vec::new() };
     let listed = inner.children_sorted().map(|(nibble, child)| {
@@ -149,9 +149,9 @@ proptest! {
     }
 }
 
-/// How many nodes a tree has from this one down.
+/// Counts the nodes reachable from a node.
 fn reachable(store: &MemoryStore, name: &[u8]) -> usize {
-    let node = store.node(name).unwrap().expect("a node that is named");
+    let node = store.node(name).unwrap().expect("a referenced node exists");
     let Node::Internal(inner) = borsh::from_slice(&node).unwrap() else { return 1 };
     let below = inner.children_sorted().map(|(nibble, child)| {
         let mut below = child.version.to_be_bytes().to_vec();

@@ -9,7 +9,7 @@ use proptest::prelude::*;
 use super::history::{Changes, History, height, key};
 use super::reference;
 
-/// 300 keys, so that most paths share some bits; a few more are asked for than are ever written.
+/// The number of keys, large enough that most paths share a prefix.
 const KEYS: u16 = 300;
 
 fn blocks() -> impl Strategy<Value = Vec<Changes>> {
@@ -37,7 +37,7 @@ proptest! {
         let lowest = pruned.min(history.heights.len() - 1);
         history.store.prune(height(lowest)).unwrap();
         for (number, (rows, own)) in history.heights.iter().enumerate().skip(lowest) {
-            // Every third key, all of them over the cases, and some that were never written.
+            // Each height checks a different third of the keys, plus keys that were never written.
             for at in (u16::try_from(number).unwrap() % 3..KEYS + 6).step_by(3) {
                 let proof = prove(&history.store, height(number), &key(at)).unwrap();
                 let value = proof.value.as_ref().map(|value| value.as_slice().to_vec());

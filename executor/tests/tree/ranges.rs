@@ -1,4 +1,4 @@
-//! Ranges of leaves: each by itself, and all of them together the whole state.
+//! Tests range proofs, individually and as a cover of the whole state.
 
 use cybermesh_executor::tree::prove_range;
 use cybermesh_proto::state_proof::StateLeaf;
@@ -55,7 +55,10 @@ fn consecutive_ranges_cover_the_state() {
                     let range = prove_range(&history.store, height(number), &begin, most).unwrap();
                     let found = check_state_range(&range, root).unwrap();
                     assert_eq!(found, within(rows, &range));
-                    assert!(range.leaves.len() <= found.len() + 2, "what is outside is not cut off");
+                    assert!(
+                        range.leaves.len() <= found.len() + 2,
+                        "the proof has too many leaves outside the range"
+                    );
                     assert!(found.len() == most || range.to == Digest::new([0xff; 32]));
                     all.extend(found);
                     from = next(&range.to);
@@ -83,14 +86,15 @@ fn a_range_with_one_change_is_refused_or_true() {
             let Ok(range) = decode_canonical::<StateRange>(&flipped) else { continue };
             if let Ok(found) = check_state_range(&range, root) {
                 assert_eq!(found, within(rows, &range), "bit {bit}");
-                // Only where the range ends can be moved, and the height is told by the decision.
+                // Only the bounds and the height may change. The caller checks the height against the
+                // decision.
                 let ends = StateRange { from: honest.from, to: honest.to, height: honest.height, ..range };
                 assert_eq!(ends, honest);
                 accepted += 1;
             }
         }
     }
-    assert!(accepted > 0, "no end of a range can be moved: the exception is dead");
+    assert!(accepted > 0, "no flip moved a bound, so the exception is untested");
 }
 
 #[test]
@@ -119,7 +123,7 @@ fn parts_left_out_or_added_are_refused() {
     assert_eq!(refused(&|_, leaves, _| leaves.swap(0, 1)), Code::StateProofForm);
     assert_eq!(
         refused(&|shape, leaves, outside| {
-            // A whole state of one leaf.
+            // The forged proof claims that the state has one leaf.
             *shape = vec![StateRange::LEAF];
             leaves.truncate(1);
             outside.clear();
@@ -128,7 +132,7 @@ fn parts_left_out_or_added_are_refused() {
     );
     assert_eq!(
         refused(&|shape, leaves, outside| {
-            // Halves without an end.
+            // The forged proof nests deeper than any key.
             *shape = vec![StateRange::INNER; 1000];
             leaves.clear();
             outside.resize(512, Digest::ZERO);

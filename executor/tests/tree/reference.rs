@@ -1,4 +1,4 @@
-//! The state's root and paths from the definition alone: a map of leaves, halved bit by bit.
+//! Computes the state root directly from its definition, by splitting the leaves bit by bit.
 
 use std::collections::BTreeMap;
 

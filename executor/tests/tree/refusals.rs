@@ -1,4 +1,4 @@
-//! What the tree does not take, and stores that fail it.
+//! Tests the tree with invalid writes and with failing stores.
 
 use std::cell::Cell;
 
@@ -46,8 +46,8 @@ fn keys_and_values_have_bounds() {
     refused(one(vec![1], 1024 * 1024 + 1), "bounds");
     refused(genesis(&vec![(Vec::new(), Some(Vec::new()))]), "bounds");
     assert!(one(vec![1; 600], 1024 * 1024).is_ok());
-    refused(prove(&history.store, height(1), b""), "no key");
-    refused(prove(&history.store, height(1), &[1; 601]), "no key");
+    refused(prove(&history.store, height(1), b""), "invalid key");
+    refused(prove(&history.store, height(1), &[1; 601]), "invalid key");
 }
 
 #[test]
@@ -56,11 +56,11 @@ fn a_write_that_changes_nothing_is_refused() {
     let (rows, _) = history.heights.last().unwrap();
     let same = |number: u16| (key(number), rows.get(&key(number)).cloned());
     refused(next(&history, &vec![same(1)]), "changes nothing");
-    // Deleted at the height before, and never there.
+    // Key 4 is already deleted, and key 999 never existed.
     refused(next(&history, &vec![(key(4), None)]), "changes nothing");
     refused(next(&history, &vec![(key(999), None)]), "changes nothing");
     refused(genesis(&vec![(key(1), None)]), "changes nothing");
-    // Among others, whatever they do to the leaves around it.
+    // A no-op write is also detected when other writes delete the leaves around it.
     for at in 0..50 {
         let mut writes: Writes =
             (0..50).filter(|number| *number != 4).map(|number| (key(number), None)).collect();
@@ -87,7 +87,7 @@ fn update_lists_only_superseded_nodes_as_stale() {
     assert_eq!((empty.nodes.len(), empty.values.len()), (1, 0));
 }
 
-/// Fails at one of its reads, or knows nothing of one of its nodes.
+/// A store that returns errors, or no data, after a given number of reads.
 struct Failing<'a> {
     store: &'a MemoryStore,
     reads: Cell<usize>,
@@ -116,7 +116,7 @@ impl TreeStore for Failing<'_> {
     }
 }
 
-/// Has another value for every key.
+/// A store that returns a wrong value for every key.
 struct Swapped<'a>(&'a MemoryStore);
 
 impl TreeStore for Swapped<'_> {

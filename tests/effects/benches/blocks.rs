@@ -1,7 +1,8 @@
-//! What a block costs apart from the disk: decoding, executing with logs and outbox, the tree. In memory.
+//! Measures the in-memory cost of a block: decoding, execution and the tree update.
 //!
-//! `cargo bench -p cybermesh-effects --bench blocks`: µs per event by stage, the best of several blocks, after a warm
-//! state, in processor time. Decoding is done ahead on other threads in a node; signatures are not checked here.
+//! `cargo bench -p cybermesh-effects --bench blocks` prints the CPU time per event and stage, for the best of
+//! several blocks on a warm state. A node decodes ahead on other threads. The benchmark verifies no
+//! signatures.
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "a bench prints its table")]
 
 use cybermesh_effects::chain::BEGIN_MS;
@@ -73,9 +74,9 @@ fn cost_of(fixture: &mut TestChain, load: &mut Load, now: u64, block: usize, hyb
     let (executed, execute) = measured(|| {
         simulate(&fixture.store, &fixture.chain, &AcceptAll, &fixture.parent, &header, &decoded).unwrap()
     });
-    let grow =
+    let update_tree =
         || next_version(&fixture.store, header.height, &fixture.parent.state_root, &executed.writes).unwrap();
-    let (_, tree) = measured(next_version);
+    let (_, tree) = measured(update_tree);
     let applied =
         apply(&fixture.store, &fixture.chain, &AcceptAll, &fixture.parent, &header, &decoded).unwrap();
     fixture.store.apply(applied.decision.height, &applied.writes, &applied.tree).unwrap();

@@ -1,6 +1,6 @@
-//! What the tree costs by itself: distinct keys changed in one block, over states of two sizes, all in memory.
+//! Measures the in-memory cost of tree updates and proofs on states of two sizes.
 //!
-//! `cargo bench -p cybermesh-effects --bench tree`: processor time, the best of several blocks.
+//! `cargo bench -p cybermesh-effects --bench tree` prints the CPU time of the best of several blocks.
 #![allow(clippy::unwrap_used, clippy::print_stdout, missing_docs, reason = "a bench prints its table")]
 
 use cybermesh_effects::clock::measured;
@@ -9,14 +9,14 @@ use cybermesh_executor::memory::MemoryStore;
 use cybermesh_executor::tree::{genesis, next_version, prove};
 use cybermesh_proto::{Digest, Height};
 
-/// Blocks measured for each line; the best one counts.
+/// The number of blocks measured for each line. The fastest block is reported.
 const BLOCKS: usize = 7;
 
 fn key(number: u64) -> Vec<u8> {
     format!("state/row/{number:012}").into_bytes()
 }
 
-/// A store of so many rows of 100 bytes after height 0.
+/// Builds a store with `rows` rows of 100 bytes at height 0.
 fn filled(rows: u64) -> (MemoryStore, Digest) {
     let writes: Writes = (0..rows).map(|number| (key(number), Some(vec![1; 100]))).collect();
     let update = genesis(&writes).unwrap();
@@ -25,7 +25,7 @@ fn filled(rows: u64) -> (MemoryStore, Digest) {
     (store, update.root)
 }
 
-/// New values for keys all over the state, three of four that are there and one that is new.
+/// Returns writes spread over the state. Three of four writes update a key, and the fourth adds a key.
 fn changes(rows: u64, count: u64) -> Writes {
     let spread = |index: u64| if index % 4 == 3 { rows + index } else { index * (rows / count) };
     let mut writes: Writes = (0..count).map(|index| (key(spread(index)), Some(vec![2; 100]))).collect();

@@ -1,4 +1,4 @@
-//! Who speaks: keys of random bytes, with the lengths and shapes of real ones.
+//! Test accounts, whose keys are random bytes of the correct length.
 
 use cybermesh_fixtures::fake::bundle;
 use cybermesh_proto::Kid;
@@ -6,33 +6,33 @@ use cybermesh_proto::event::Demand;
 use cybermesh_proto::genesis::{Reach, RegisteredKey, Role};
 use cybermesh_proto::wire::{List, Text};
 
-/// Somebody with a key.
+/// The owner of a registered key.
 #[derive(Clone, Debug)]
 pub struct Account {
-    /// As registered.
+    /// The registry entry.
     pub key: RegisteredKey,
 }
 
 impl Account {
-    /// A producer with both halves that may sign everything but what binds others.
+    /// Creates a hybrid producer that may sign all types except verdicts and rules.
     #[must_use]
     pub fn producer(name: &str, tenant: &str) -> Self {
         Self::new(name, tenant, Role::Producer, &["*"])
     }
 
-    /// An analyst.
+    /// Creates an analyst, which may sign verdicts.
     #[must_use]
     pub fn analyst(name: &str, tenant: &str) -> Self {
         Self::new(name, tenant, Role::Producer, &["Verdict.*"])
     }
 
-    /// An operator who asks for rules.
+    /// Creates an operator, which may request rules.
     #[must_use]
     pub fn operator(name: &str, tenant: &str) -> Self {
         Self::new(name, tenant, Role::Producer, &["Rule.*"])
     }
 
-    /// Somebody with a key for these types.
+    /// Creates an account that may sign these types.
     #[must_use]
     pub fn new(name: &str, tenant: &str, role: Role, types: &[&str]) -> Self {
         let types = types.iter().map(|one| Text::new(one).unwrap()).collect();
@@ -50,34 +50,34 @@ impl Account {
         }
     }
 
-    /// With another registered standing.
+    /// Sets the registered standing.
     #[must_use]
     pub fn standing(mut self, bp: u16) -> Self {
         self.key.standing_bp = bp;
         self
     }
 
-    /// Whose word goes alone.
+    /// Lets the account deny without corroboration.
     #[must_use]
     pub fn denies_alone(mut self) -> Self {
         self.key.reach = Reach::Alone;
         self
     }
 
-    /// Who is spared the post-quantum half.
+    /// Exempts the account from the post-quantum signature.
     #[must_use]
     pub fn ed25519_only(mut self) -> Self {
         self.key.demand = Demand::Ed25519;
         self
     }
 
-    /// Its key id.
+    /// Returns the key id.
     #[must_use]
     pub fn kid(&self) -> Kid {
         self.key.bundle.kid()
     }
 
-    /// Its tenant.
+    /// Returns the tenant.
     #[must_use]
     pub fn tenant(&self) -> &str {
         self.key.tenant.as_str()

@@ -1,4 +1,4 @@
-//! One chain, its state in memory, and the blocks that are decided on it.
+//! An in-memory chain that applies each block immediately.
 
 use cybermesh_executor::applied::Applied;
 use cybermesh_executor::block::{DecodedBatch, Parent, apply};
@@ -21,18 +21,18 @@ use cybermesh_proto::{
 use crate::accounts::Account;
 use crate::items::NETWORK;
 
-/// When worlds begin: in the year 2026, in ms.
+/// The genesis time of all test chains, in ms (in the year 2026).
 pub const BEGIN_MS: u64 = 1_790_000_000_000;
 
-/// How a world is made.
+/// The configuration of a test chain.
 pub struct Setup {
-    /// Who is registered.
+    /// The registered accounts.
     pub accounts: Vec<Account>,
-    /// Who is protected.
+    /// The protected subjects, as kind and value.
     pub protected: Vec<(&'static str, &'static str)>,
-    /// Where records go.
+    /// The bus named in the genesis.
     pub bus: Bus,
-    /// How many validators.
+    /// The number of validators.
     pub n: usize,
 }
 
@@ -42,23 +42,23 @@ impl Default for Setup {
     }
 }
 
-/// A chain.
+/// A chain with its state in memory.
 #[derive(Clone)]
 pub struct TestChain {
-    /// Its genesis.
+    /// The genesis.
     pub trusted: TrustedGenesis,
-    /// What stays the same.
+    /// The constants of the chain.
     pub chain: Chain,
-    /// Its state.
+    /// The state.
     pub store: MemoryStore,
-    /// What the next block stands on.
+    /// The parent of the next block.
     pub parent: Parent,
     /// The epoch of the next block.
     pub epoch: Epoch,
 }
 
 impl TestChain {
-    /// A chain at its beginning.
+    /// Creates a chain at height 0.
     #[must_use]
     pub fn new(setup: &Setup) -> Self {
         let trusted = TrustedGenesis::own(genesis(setup), &AcceptAll).unwrap();
@@ -91,7 +91,7 @@ impl TestChain {
         }
     }
 
-    /// What the next block would come to, without keeping it.
+    /// Executes the next block without storing its result.
     #[must_use]
     pub fn try_block(&self, now_ms: u64, batches: Vec<Vec<Item>>) -> Applied {
         let decoded: Vec<_> = batches.into_iter().map(|items| decoded(self, items)).collect();
@@ -114,7 +114,7 @@ impl TestChain {
         codes(&self.batches(now_ms, vec![items]))
     }
 
-    /// A row as it is now.
+    /// Reads a row of the current state.
     #[must_use]
     pub fn row<R: Row>(&self, key: &[u8]) -> Option<R> {
         read(&self.store, key).unwrap()

@@ -1,18 +1,18 @@
-//! What a piece of work takes: processor time of its own thread, and time on the wall.
+//! Measures thread CPU time and wall-clock time.
 //!
-//! On a machine that others use too, only the first is a figure of the program. What other threads do for it (the disk's
-//! housekeeping) is in neither; [`process_us`] has all of it.
+//! On a shared machine only CPU time is meaningful. Thread CPU time excludes background work such as
+//! compaction, which [`process_us`] includes.
 
 use std::time::Instant;
 
 use rustix::time::{ClockId, clock_gettime};
 
-/// What some work took, in µs.
+/// The duration of a measured call, in µs.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
 pub struct Elapsed {
-    /// The processor's time for this thread.
+    /// The CPU time of the calling thread.
     pub cpu: f64,
-    /// Time that went by.
+    /// The wall-clock time.
     pub wall: f64,
 }
 
@@ -23,7 +23,7 @@ impl std::ops::AddAssign for Elapsed {
     }
 }
 
-/// Does some work and says what it took.
+/// Runs `work` and returns its result and duration.
 pub fn measured<T>(work: impl FnOnce() -> T) -> (T, Elapsed) {
     let (wall, cpu) = (Instant::now(), read(ClockId::ThreadCPUTime));
     let done = work();
@@ -31,7 +31,7 @@ pub fn measured<T>(work: impl FnOnce() -> T) -> (T, Elapsed) {
     (done, Elapsed { cpu, wall: wall.elapsed().as_secs_f64() * 1e6 })
 }
 
-/// The processor's time for all threads of this process so far, in µs.
+/// Returns the CPU time of the whole process so far, in µs.
 #[must_use]
 pub fn process_us() -> f64 {
     read(ClockId::ProcessCPUTime)

@@ -1,4 +1,4 @@
-//! What stories by seed come to: the newest decision, and a hash over everything that went out.
+//! The golden results of seeded scenarios: the last decision and a hash of all outbound records.
 
 use std::fmt::Write as _;
 
@@ -6,7 +6,7 @@ use cybermesh_proto::hash::sha256;
 
 use crate::scenario::Scenario;
 
-/// One line for each of four stories: seed, height, decision, outbound leaves.
+/// Returns one line for each of four scenarios: seed, height, decision and the hash of the outbound leaves.
 #[must_use]
 pub fn lines() -> String {
     let mut lines = String::new();

@@ -1,4 +1,4 @@
-//! Items of batches: events and transactions, with signatures of the right shape.
+//! Builders for events and governance transactions, with dummy signatures of the correct length.
 
 use cybermesh_fixtures::fake::bundle;
 use cybermesh_proto::agree::{Item, ItemKind};
@@ -14,10 +14,10 @@ use prost::Message as _;
 
 use crate::accounts::Account;
 
-/// The network of all worlds.
+/// The network name of all test chains.
 pub const NETWORK: &str = "effects";
 
-/// An event, with everything but its signatures.
+/// Returns an unsigned finding.
 #[must_use]
 pub fn event(account: &Account, stream: u32, seq: u64, now_ms: u64, kind: &str, value: &str) -> pb::Event {
     pb::Event {
@@ -38,7 +38,7 @@ pub fn event(account: &Account, stream: u32, seq: u64, now_ms: u64, kind: &str, 
     }
 }
 
-/// Sets the payload and what hangs on it.
+/// Sets the payload with its content type and hash.
 #[must_use]
 pub fn with_payload(mut event: pb::Event, content_type: &str, payload: Vec<u8>) -> pb::Event {
     event.content_type = content_type.into();
@@ -47,14 +47,14 @@ pub fn with_payload(mut event: pb::Event, content_type: &str, payload: Vec<u8>) 
     event
 }
 
-/// Makes an event ask for a rule.
+/// Turns an event into a rule request.
 #[must_use]
 pub fn with_rule_request(mut event: pb::Event, event_type: &str, request: &pb::RuleRequest) -> pb::Event {
     event.r#type = event_type.into();
     with_payload(event, RULE_REQUEST_TYPE, request.encode_to_vec())
 }
 
-/// Makes an event a verdict on another.
+/// Turns an event into a verdict on the event `about`.
 #[must_use]
 pub fn with_verdict(mut event: pb::Event, event_type: &str, about: ItemId) -> pb::Event {
     event.r#type = event_type.into();
@@ -62,7 +62,7 @@ pub fn with_verdict(mut event: pb::Event, event_type: &str, about: ItemId) -> pb
     event
 }
 
-/// Signs an event with halves of these algorithms, all zeros.
+/// Attaches an all-zero signature for each algorithm.
 #[must_use]
 pub fn signed_with(account: &Account, event: &pb::Event, algorithms: &[Algorithm]) -> Item {
     let halves = algorithms.iter().map(|one| (*one, vec![0; one.signature_bytes()])).collect();

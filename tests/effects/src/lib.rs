@@ -7,7 +7,7 @@
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
-    reason = "a fixture: what cannot be made must be seen"
+    reason = "a broken fixture must fail loudly"
 )]
 
 pub mod accounts;

@@ -1,4 +1,4 @@
-//! The load that speed is measured by: a thousand producers, 512 bytes of payload, and subjects either few or many.
+//! The benchmark workload: events with 512 bytes of payload, from many producers, about few or many subjects.
 
 use cybermesh_fixtures::rng::Rng;
 use cybermesh_proto::agree::Item;
@@ -6,29 +6,29 @@ use cybermesh_proto::agree::Item;
 use crate::accounts::Account;
 use crate::items::{event, signed, with_payload};
 
-/// How subjects are drawn.
+/// The distribution of subjects.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Subjects {
-    /// Recorded, without score: what changes is the producers' streams alone.
+    /// Subjects without a score, so that only the producers' streams change.
     Unscored,
-    /// By Zipf with exponent 1.1, over so many.
+    /// A Zipf distribution with exponent 1.1 over the given number of subjects.
     Zipf(u64),
 }
 
-/// A load, item by item.
+/// A generator of benchmark events.
 pub struct Load {
-    /// Who speaks.
+    /// The producers.
     pub accounts: Vec<Account>,
     next: Vec<u64>,
     rng: Rng,
     subjects: Subjects,
-    /// Cumulative weights of the subjects' ranks, in parts of the whole.
+    /// The cumulative weights of the subjects' ranks.
     ranks: Vec<u64>,
     payload: Vec<u8>,
 }
 
 impl Load {
-    /// A load of so many producers; with both halves, or Ed25519 alone.
+    /// Creates a workload whose producers sign with hybrid keys, or with Ed25519 alone.
     #[must_use]
     pub fn new(producers: usize, hybrid: bool, subjects: Subjects) -> Self {
         let account = |number: usize| {
@@ -46,7 +46,7 @@ impl Load {
         }
     }
 
-    /// From now on subjects are drawn in another way.
+    /// Changes the distribution of subjects.
     pub fn set_subjects(&mut self, subjects: Subjects) {
         (self.subjects, self.ranks) = (subjects, ranks(subjects));
     }
@@ -81,10 +81,10 @@ impl Load {
     }
 }
 
-/// The subject of a rank: each has another one, none is protected.
+/// Maps a rank to a distinct, unprotected address.
 #[must_use]
 pub fn address_of(rank: u32) -> String {
-    // 16.0.0.0 to 31.255.255.255; an odd factor sends no two ranks to one address.
+    // The range is 16.0.0.0 to 31.255.255.255. An odd factor makes the mapping injective.
     let spread = rank.wrapping_mul(2_654_435_761) & 0x0fff_ffff;
     std::net::Ipv4Addr::from(0x1000_0000 | spread).to_string()
 }

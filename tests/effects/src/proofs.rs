@@ -1,5 +1,5 @@
-//! What a node keeps to prove the past: decisions, transactions and audit leaves of every height; and redrives made
-//! with it.
+//! Archives the decisions, transactions and audit leaves of a test chain, and builds redrives with proofs
+//! from them.
 
 use cybermesh_executor::applied::Applied;
 use cybermesh_proto::agree::{Decision, Item, ItemKind};
@@ -15,13 +15,13 @@ use prost::Message as _;
 use crate::accounts::Account;
 use crate::chain::TestChain;
 
-/// A world whose past is kept.
+/// A test chain with its history.
 pub struct Archive {
-    /// The world.
+    /// The test chain.
     pub fixture: TestChain,
     /// Decisions from height 1 on.
     pub decisions: Vec<Decision>,
-    /// Transactions of each of those heights.
+    /// The transactions of each height from 1.
     pub blocks: Vec<Vec<TxLeaf>>,
     /// All audit leaves.
     pub audit: Vec<Vec<u8>>,
@@ -30,7 +30,7 @@ pub struct Archive {
 }
 
 impl Archive {
-    /// The past of a world that is at its beginning.
+    /// Starts an archive for a chain at height 0.
     #[must_use]
     pub fn new(fixture: TestChain) -> Self {
         let mut history = Log::default();
@@ -39,14 +39,14 @@ impl Archive {
         Self { fixture, decisions, blocks, audit, history, audit_log: Log::default() }
     }
 
-    /// Decides a block and keeps what proves it.
+    /// Applies and archives a block.
     pub fn block(&mut self, now_ms: u64, items: Vec<Item>) -> Applied {
         let applied = self.fixture.batches(now_ms, vec![items.clone()]);
         self.record(items, &applied);
         applied
     }
 
-    /// Keeps what proves a block.
+    /// Archives an applied block.
     pub fn record(&mut self, items: Vec<Item>, applied: &Applied) {
         let leaf =
             |(index, (item, decided)): (u64, (Item, &cybermesh_executor::applied::DecidedItem))| TxLeaf {
@@ -109,7 +109,7 @@ impl Archive {
     }
 }
 
-/// Signs a redrive, with halves of zeros.
+/// Attaches all-zero signatures to a redrive.
 #[must_use]
 pub fn signed(operator: &Account, redrive: &pb::Redrive) -> Item {
     let keys = operator.key.bundle.keys().iter();

@@ -1,4 +1,5 @@
-//! A long random tale by seed: honest producers, liars, floods, gaps, verdicts, rules, changes of keys and numbers.
+//! A seeded random scenario with valid and hostile events, replays, gaps, verdicts, rules and governance
+//! changes.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +19,7 @@ use crate::accounts::Account;
 use crate::chain::{BEGIN_MS, Setup, TestChain};
 use crate::items::{event, governance, signed, signed_with, with_payload, with_rule_request, with_verdict};
 
-/// A tale, told block by block.
+/// A generator of random blocks.
 pub struct Scenario {
     rng: Rng,
     accounts: Vec<Account>,
@@ -68,7 +69,7 @@ const SUBJECTS: [(&str, &str); 34] = [
 ];
 
 impl Scenario {
-    /// A tale of a seed, and the world it takes place in.
+    /// Creates the scenario of a seed and its test chain.
     #[must_use]
     pub fn new(seed: u64) -> (Self, TestChain) {
         let mut rng = Rng::new(seed);
@@ -158,7 +159,7 @@ impl Scenario {
             _ => 0,
         };
         let seq = *next + leap;
-        // A leap is often a slip: the stream goes on where it was.
+        // Most large jumps are outliers, after which the stream continues at its old position.
         if leap < 5 || self.rng.once_in(3) {
             *next = seq + 1;
         }
@@ -189,7 +190,7 @@ impl Scenario {
         }
     }
 
-    /// Makes verdicts of analysts' events and rules of operators'.
+    /// Turns analysts' events into verdicts and operators' events into rule requests.
     fn shape(&mut self, account: &Account, event: Event) -> Event {
         let may = |word: &str| account.key.types.iter().any(|pattern| pattern.as_str().starts_with(word));
         let is_verdict = may("Verdict") && (!may("Anomaly") || self.rng.once_in(2));
@@ -270,7 +271,7 @@ impl Scenario {
         governance(fixture.chain.id, until, self.nonce, action, &["admin-1", "admin-2"])
     }
 
-    /// A new producer.
+    /// Registers a new producer.
     fn join(&mut self) -> Action {
         let account = Account::producer(&format!("new-{}", self.nonce), "initech");
         let standing_bp = self.rng.below(10_001) as u32;
@@ -288,7 +289,7 @@ impl Scenario {
         Action::RegisterKey(key)
     }
 
-    /// One or two numbers, some of them out of bounds.
+    /// Returns a random parameter change, which is sometimes out of bounds.
     fn parameters(&mut self) -> Vec<control::Parameter> {
         let (name, _, least, most) = *self.rng.pick(Parameters::TABLE);
         let span = (most - least).min(1 << 40);

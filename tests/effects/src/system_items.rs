@@ -1,4 +1,4 @@
-//! What administrators and validators say: changes, evidence, reports; and blocks with headers of one's own.
+//! Builders for governance actions, evidence and reports, and for chains and blocks with custom settings.
 
 use cybermesh_executor::applied::Applied;
 use cybermesh_executor::block::{DecodedBatch, DecodedItem, Parent, apply};
@@ -22,7 +22,7 @@ use cybermesh_proto::{BlockId, Count, Digest, Epoch, Height, Kid, ValidatorIndex
 use crate::accounts::Account;
 use crate::chain::TestChain;
 
-/// The chain of a genesis, at its beginning.
+/// Creates a test chain from a custom genesis.
 #[must_use]
 pub fn chain_of(genesis: Genesis) -> TestChain {
     let trusted = TrustedGenesis::own(genesis, &AcceptAll).unwrap();
@@ -32,7 +32,7 @@ pub fn chain_of(genesis: Genesis) -> TestChain {
     TestChain { chain: Chain::new(&trusted), trusted, store, parent: first.parent, epoch: Epoch::ZERO }
 }
 
-/// Decides a block under a header of one's own, by a check of signatures of one's own.
+/// Applies a block with a custom header and signature verifier.
 pub fn decide(
     fixture: &mut TestChain,
     header: &Header,
@@ -50,7 +50,7 @@ pub fn decide(
     Ok(applied)
 }
 
-/// Registers somebody.
+/// Returns the action that registers an account.
 #[must_use]
 pub fn register(account: &Account) -> Action {
     let key = &account.key;
@@ -66,7 +66,7 @@ pub fn register(account: &Account) -> Action {
     })
 }
 
-/// Amends a key: another standing, everything else as it was.
+/// Returns an amendment that changes only the key's standing.
 #[must_use]
 pub fn amend(account: &Account, standing_bp: u32) -> control::AmendKey {
     control::AmendKey {
@@ -109,7 +109,7 @@ pub fn validators(remove: &[&str], add: &[Validator]) -> Action {
     })
 }
 
-/// Changes numbers.
+/// Changes parameters.
 #[must_use]
 pub fn parameters(values: &[(&str, u64)]) -> Action {
     let parameters =
@@ -117,7 +117,7 @@ pub fn parameters(values: &[(&str, u64)]) -> Action {
     Action::ChangeParameters(control::ChangeParameters { parameters })
 }
 
-/// Two votes of one validator in one view.
+/// Returns evidence of two conflicting votes by one validator.
 #[must_use]
 pub fn two_votes(fixture: &TestChain, author: u16, epoch: u64, view: u64) -> Item {
     let vote = |byte: u8| Signed {
@@ -135,13 +135,13 @@ pub fn two_votes(fixture: &TestChain, author: u16, epoch: u64, view: u64) -> Ite
     ItemKind::Evidence.item(encode_canonical(&evidence)).unwrap()
 }
 
-/// A report of run ends, `(topic, partition, seq)`.
+/// Returns a report of `(topic, partition, seq)` positions in the current epoch.
 #[must_use]
 pub fn report(fixture: &TestChain, author: u16, report_seq: u64, ends: &[(u16, u32, u64)]) -> Item {
     report_of(fixture, fixture.epoch, author, report_seq, ends)
 }
 
-/// A report in an epoch.
+/// Returns a report for the given epoch.
 #[must_use]
 pub fn report_of(
     fixture: &TestChain,

@@ -1,4 +1,4 @@
-//! A story as lines of JSON, for the second implementation: what was decided, how it ended, which rows changed.
+//! Exports a scenario as JSON lines for the Python reference executor: items, outcomes and changed rows.
 
 use std::collections::BTreeSet;
 
@@ -72,7 +72,7 @@ fn item(item: &Item) -> Value {
             let signed = SignedGovernance::decode(bytes.as_slice()).unwrap();
             json!({"governance": action(signed.transaction().action.as_ref().unwrap())})
         }
-        other => panic!("no {} in a trace", other.kind().name()),
+        other => panic!("a trace cannot contain a {} item", other.kind().name()),
     }
 }
 
@@ -219,7 +219,7 @@ fn stream(fixture: &TestChain, name: &[u8]) -> Value {
         }
     }
     let above: u64 = used.iter().map(|[first, last]| last - first + 1).sum();
-    assert_eq!(row.above, above, "the count of used places of stream {number}");
+    assert_eq!(row.above, above, "the count of used sequence numbers of stream {number}");
     json!({"kid": hex(kid.0.as_bytes()), "stream": number, "low": row.low, "used": used})
 }
 
@@ -236,7 +236,7 @@ fn gap(leaf: &[u8]) -> Option<Value> {
     }))
 }
 
-/// Kind and value in a key, and what follows them.
+/// Splits a row key into the subject's kind, its value and the remaining bytes.
 fn named(key: &[u8]) -> (String, String, &[u8]) {
     let rest = &key[2..];
     let end = rest.iter().position(|byte| *byte == 0).unwrap();

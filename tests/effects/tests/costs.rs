@@ -21,7 +21,7 @@ use cybermesh_proto::{Code, Digest, Height};
 const NOW: u64 = BEGIN_MS + 1000;
 const HOUR: u64 = 3_600_000;
 
-/// A store that counts how often it is searched for the first row of a range, and asked for a bitmap of a stream.
+/// A store that counts range searches and bitmap reads.
 struct Counted<'a> {
     store: &'a MemoryStore,
     searches: Cell<usize>,
@@ -52,7 +52,7 @@ impl TreeStore for Counted<'_> {
     }
 }
 
-/// The result of a block, how often it searched, and how many bitmaps it asked for.
+/// Executes a block. Returns the result and the counts of searches and bitmap reads.
 fn count(fixture: &TestChain, now_ms: u64, items: Vec<Item>) -> (Applied, usize, usize) {
     let counted = Counted { store: &fixture.store, searches: Cell::new(0), bitmaps: Cell::new(0) };
     let batch = DecodedBatch::new(fixture.batch(items)).unwrap();
@@ -75,7 +75,7 @@ fn rules_that_end_together_take_a_few_searches_each() {
     fixture.block(NOW, (0..RULES).map(deny).collect());
     let (_, before, _) = count(&fixture, NOW + HOUR - 1, vec![]);
     let (applied, searches, _) = count(&fixture, NOW + HOUR, vec![]);
-    assert_eq!((applied.audit_leaves.len(), applied.due), (RULES, None), "all of them ended");
+    assert_eq!((applied.audit_leaves.len(), applied.due), (RULES, None), "all rules expired");
     assert!(searches <= before + 3 * RULES, "{searches} searches for {RULES} rules");
 }
 
@@ -84,7 +84,7 @@ fn events_far_beyond_the_window_read_no_bitmaps() {
     let det = Account::producer("det", "acme");
     let mut fixture = TestChain::new(&Setup { accounts: vec![det.clone()], ..Setup::default() });
     let item_for = |seq| signed(&det, &event(&det, 0, seq, NOW, "mailbox", "x@y"));
-    // A hole at the beginning, and something used in every second chunk.
+    // The stream has a hole at its start and one used number in every second chunk.
     fixture.block(NOW, (0..128).map(|chunk| item_for(2048 * chunk + 2)).collect());
     let beyond = (0..200).map(|number| item_for(2 * SPAN + 1000 * number)).collect();
     let (applied, _, bitmaps) = count(&fixture, NOW + 1, beyond);

@@ -1,5 +1,5 @@
-//! The same blocks give the same bytes: whoever decodes them, in whatever order, however they are cut into batches
-//! on the way, on this machine or another.
+//! Tests that the same blocks give the same bytes, regardless of the machine and of the thread or order of
+//! decoding.
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
 use cybermesh_effects::chain::BEGIN_MS;
@@ -16,7 +16,7 @@ use cybermesh_proto::{Code, ValidatorIndex};
 use proptest::prelude::*;
 use prost::Message as _;
 
-/// A story as blocks of items.
+/// Returns a new chain and the blocks of a seeded scenario.
 fn generate(seed: u64, blocks: usize) -> (TestChain, Vec<(u64, Vec<Item>)>) {
     let (mut scenario, mut fixture) = Scenario::new(seed);
     let first = fixture.clone();
@@ -101,13 +101,13 @@ fn check_outbound(fixture: &TestChain, now: u64, items: &[Item], applied: &Appli
     assert_eq!(heads.hash(), applied.decision.outbox.heads_hash);
 }
 
-/// Roots of stories by seed. They change only with the rules, on purpose, with a line in the changelog.
+/// The golden roots change only with an intended rule change, which needs a changelog entry.
 #[test]
 fn golden_decisions_are_those_of_the_protocol_version() {
     assert_eq!(
         cybermesh_effects::golden::lines(),
         include_str!("golden.txt"),
-        "`make bless`, if that was meant"
+        "run `make bless` if the change is intended"
     );
 }
 

@@ -1,4 +1,4 @@
-//! What effects must be like, as a security engineer would ask: each test is one sentence.
+//! Tests the security properties of findings, verdicts and rules.
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
 use cybermesh_effects::chain::BEGIN_MS;
@@ -52,8 +52,8 @@ fn one_producer_alone_cannot_deny_a_subject() {
         let found = critical(&det, seq, NOW + seq, "ip", "198.51.100.9");
         assert_eq!(fixture.block(NOW + seq, vec![signed(&det, &found)]), [Code::EventApplied]);
     }
-    assert_eq!(score(&fixture, "ip", "198.51.100.9", NOW + 200), 10_000, "as bad as can be");
-    assert_eq!(automatic(&fixture, "ip", "198.51.100.9"), None, "and still one voice");
+    assert_eq!(score(&fixture, "ip", "198.51.100.9", NOW + 200), 10_000, "the score is at its maximum");
+    assert_eq!(automatic(&fixture, "ip", "198.51.100.9"), None, "one producer is not enough for a rule");
 }
 
 #[test]
@@ -168,7 +168,7 @@ fn a_rules_expiry_lifts_it_at_its_header_time() {
     let applied =
         fixture.batches(NOW, vec![vec![signed(&det, &critical(&det, 1, NOW, "ip", "198.51.100.9"))]]);
     let end = automatic(&fixture, "ip", "198.51.100.9").unwrap().expires_ms;
-    assert_eq!(applied.due.unwrap().get(), end * 1000, "the state says when it falls due");
+    assert_eq!(applied.due.unwrap().get(), end * 1000, "the result reports the expiry time");
     fixture.block(end - 1, vec![]);
     assert!(automatic(&fixture, "ip", "198.51.100.9").is_some());
     let applied = fixture.batches(end, vec![vec![]]);
@@ -191,7 +191,7 @@ fn a_refutation_leaves_the_score_as_if_the_event_had_weighed_nothing() {
     without.block(NOW, vec![signed(&b, &right)]);
     fixture.block(NOW, vec![signed(&a, &wrong), signed(&b, &right)]);
     let rule = automatic(&fixture, "ip", "198.51.100.9").unwrap();
-    assert_eq!(rule.rests_on.to_vec(), [id(&wrong), id(&right)], "the rule names what it rests on");
+    assert_eq!(rule.rests_on.to_vec(), [id(&wrong), id(&right)], "the rule cites its findings");
     let verdict =
         with_verdict(event(&analyst, 0, 1, NOW, "ip", "198.51.100.9"), "Verdict.Refute.v1", id(&wrong));
     assert_eq!(fixture.block(NOW + 1, vec![signed(&analyst, &verdict)]), [Code::EventApplied]);
@@ -199,7 +199,7 @@ fn a_refutation_leaves_the_score_as_if_the_event_had_weighed_nothing() {
         score(&fixture, "ip", "198.51.100.9", NOW + 1),
         score(&without, "ip", "198.51.100.9", NOW + 1)
     );
-    assert_eq!(automatic(&fixture, "ip", "198.51.100.9"), None, "and the rule is lifted");
+    assert_eq!(automatic(&fixture, "ip", "198.51.100.9"), None, "the rule is lifted");
     let conduct: Conduct = fixture.row(&keys::by_kid(Space::Conduct, &a.kid())).unwrap();
     assert_eq!(conduct.bp, 9500, "the producer has lost conduct");
 }

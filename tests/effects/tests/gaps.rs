@@ -1,4 +1,5 @@
-//! Redrives of events whose places were closed unused: nobody has ever looked at them. `docs/governance.md`.
+//! Tests redrives of events whose sequence numbers were closed unused. No validator has verified such an
+//! event before.
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
 use cybermesh_effects::chain::{BEGIN_MS, genesis};
@@ -40,8 +41,8 @@ fn code(archive: &mut Archive, now: u64, item: Item) -> Code {
     codes(&archive.block(now, vec![item]))[0]
 }
 
-/// An archive whose stream has left places behind. Its audit leaves: holes of 1–1024 reported, 1–1024 closed with a
-/// bitmap (5 and 6 are used), 1025–2048 closed without one.
+/// Returns an archive whose stream has closed gaps. The three audit leaves report holes in 1–1024, close
+/// 1–1024 with a bitmap (5 and 6 are used), and close 1025–2048 without a bitmap.
 fn with_gaps() -> (Archive, Account) {
     let det = Account::producer("det-1", "acme");
     let mut archive = archive(&[&det, &operator()]);
@@ -96,7 +97,7 @@ fn closed_seq_can_be_redriven_only_if_unused() {
     for (leaf, stream, seq, expected) in cases {
         let origin = signed(&det, &event(&det, stream, seq, now, "user", "mallory"));
         let redrive = archive.redrive(&operator(), &origin, 0, Proof::Gap(archive.gap(leaf)));
-        assert_eq!(code(&mut archive, now, redrive), expected, "leaf {leaf}, stream {stream}, place {seq}");
+        assert_eq!(code(&mut archive, now, redrive), expected, "leaf {leaf}, stream {stream}, seq {seq}");
     }
     assert_eq!(contribution_count(&archive), 6);
 }
@@ -113,7 +114,7 @@ fn closed_seq_accepts_only_the_first_redrive() {
     let applied = archive.block(now, [items, vec![third]].concat());
     assert_eq!(codes(&applied), [Code::RedriveApplied, Code::RedriveRepeated, Code::RedriveRepeated]);
     let applied = archive.block(now + 1, origins.to_vec());
-    assert_eq!(codes(&applied), [Code::EventSeqUsed; 2], "nor does it take another in its own turn");
+    assert_eq!(codes(&applied), [Code::EventSeqUsed; 2], "a closed number accepts no direct event");
 }
 
 #[test]
@@ -177,7 +178,7 @@ fn gap_redrive_verifies_the_event_signatures() {
         [&origin, &half].map(|one| archive.redrive(&operator(), one, 0, Proof::Gap(archive.gap(1))));
     let header = archive.fixture.header(now);
     let applied = decide(&mut archive.fixture.clone(), &header, vec![full.clone()], &NoPostQuantum).unwrap();
-    assert_eq!(codes(&applied), [Code::RedriveRejected], "a forged half");
+    assert_eq!(codes(&applied), [Code::RedriveRejected], "the ML-DSA signature is invalid");
     assert_eq!(
         codes(&archive.block(now, vec![lacking, full])),
         [Code::RedriveRejected, Code::RedriveApplied]

@@ -1,5 +1,5 @@
-//! Transactions of administrators: once, in time, by enough of those who are administrators now, and wholly or not at
-//! all. `docs/governance.md`.
+//! Tests that a governance transaction applies atomically, at most once, before its expiry, and only with a
+//! quorum of the current administrators.
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
 use cybermesh_effects::chain::BEGIN_MS;
@@ -51,7 +51,7 @@ fn seen(fixture: &TestChain, item: &Item) -> Option<SeenTransaction> {
     fixture.row(&keys::seen(signed.transaction().valid_until_height, &signed.id()))
 }
 
-/// A bundle of one key of each of two others.
+/// Combines the Ed25519 key of one bundle with the ML-DSA key of another.
 fn mixed(classical: &KeyBundle, post_quantum: &KeyBundle) -> KeyBundle {
     let half = |bundle: &KeyBundle, algorithm| (algorithm, bundle.key(algorithm).unwrap().to_vec());
     KeyBundle::new(vec![half(classical, Algorithm::Ed25519), half(post_quantum, Algorithm::MlDsa44)]).unwrap()
@@ -75,11 +75,11 @@ fn a_transaction_takes_effect_once_and_up_to_its_last_height() {
     assert_eq!(
         codes,
         [Code::GovernanceRepeated, Code::GovernanceApplied],
-        "remembered as long as it is valid"
+        "the replay marker stays while the transaction is valid"
     );
     assert!(seen(&fixture, &item).is_some());
     assert_eq!(fixture.block(NOW + 3, vec![item.clone(), last.clone()]), [Code::GovernanceExpired; 2]);
-    assert_eq!((seen(&fixture, &item), seen(&fixture, &last)), (None, None), "and no longer");
+    assert_eq!((seen(&fixture, &item), seen(&fixture, &last)), (None, None), "expired markers are pruned");
     assert_eq!(fixture.row::<Parameters>(&keys::single(Space::Parameters)).unwrap().deny_score, 9100);
 }
 
@@ -149,11 +149,15 @@ fn transaction_below_the_threshold_writes_nothing() {
     assert_eq!(
         applied.writes,
         fixture.try_block(NOW, vec![vec![]]).writes,
-        "no state of what nobody agreed to"
+        "a transaction without a quorum writes nothing"
     );
     let codes = fixture.block(NOW, [items, vec![complete]].concat());
     let lost = Code::GovernanceQuorumLost;
-    assert_eq!(codes, [lost, lost, lost, Code::GovernanceApplied], "and the same, agreed to, still counts");
+    assert_eq!(
+        codes,
+        [lost, lost, lost, Code::GovernanceApplied],
+        "the same transaction applies once it has a quorum"
+    );
 }
 
 #[test]
@@ -237,7 +241,11 @@ fn validator_with_a_reused_key_is_refused() {
     };
     let theft = with_bundle(&inside, half(&validator("node-5").libp2p.0).unwrap());
     let codes = act(&mut fixture, 1, &[validators(&[], &[validator("node-5")]), register(&theft)]);
-    assert_eq!(codes, [Code::GovernanceApplied, Code::GovernanceKeyExists], "keys of this very block too");
+    assert_eq!(
+        codes,
+        [Code::GovernanceApplied, Code::GovernanceKeyExists],
+        "keys added in the same block are reserved"
+    );
 }
 
 #[test]
@@ -257,7 +265,7 @@ fn retired_keys_cannot_be_registered_again() {
         [Code::GovernanceApplied]
     );
     let again = act(&mut fixture, 21, &[validators(&["node-5"], &[validator("node-1")])]);
-    assert_eq!(again, [Code::GovernanceKeyExists], "validators neither");
+    assert_eq!(again, [Code::GovernanceKeyExists], "a removed validator cannot return with its old keys");
 }
 
 #[test]
@@ -279,13 +287,13 @@ fn an_overlap_never_lengthens_the_life_of_a_key() {
     assert_eq!(act(&mut fixture, 2, &[renew(det.kid(), &bundle("det-1c"), 500)]), [Code::GovernanceApplied]);
     assert_eq!(end_of(&fixture, det.kid()), Some(11), "the longer overlap changes nothing");
     assert_eq!(act(&mut fixture, 3, &[renew(det.kid(), &bundle("det-1d"), 2)]), [Code::GovernanceApplied]);
-    assert_eq!(end_of(&fixture, det.kid()), Some(5), "the shorter one does");
+    assert_eq!(end_of(&fixture, det.kid()), Some(5), "the shorter overlap moves the end");
     let item_for = |seq| signed(&det, &event(&det, 0, seq, NOW, "user", "mallory"));
     assert_eq!(fixture.block(NOW + 3, vec![item_for(1)]), [Code::EventApplied], "height 4");
     let ended =
         [renew(det.kid(), &bundle("det-1e"), 500), revoke(det.kid()), Action::AmendKey(amend(&det, 1))];
     let codes = act(&mut fixture, 4, &ended);
-    assert_eq!(codes, [Code::GovernanceKeyUnknown; 3], "height 5: what has ended stays ended");
+    assert_eq!(codes, [Code::GovernanceKeyUnknown; 3], "the key has ended at height 5");
     assert_eq!(fixture.block(NOW + 5, vec![item_for(2)]), [Code::AuthnDenyRevoked]);
     assert_eq!(end_of(&fixture, det.kid()), Some(5));
 }
@@ -316,7 +324,7 @@ fn renewed_key_inherits_terms_and_conduct() {
     let next = with_bundle(&det, bundle("det-1b"));
     act(&mut fixture, 1, &[renew(det.kid(), &next.key.bundle, 9)]);
     let conduct: Conduct = fixture.row(&keys::by_kid(Space::Conduct, &next.kid())).unwrap();
-    assert_eq!((conduct.bp, conduct.streams), (8000, 0), "its conduct, not its streams");
+    assert_eq!((conduct.bp, conduct.streams), (8000, 0), "the new key inherits conduct, but no streams");
     let (old, new) = (key_row(&fixture, det.kid()).unwrap(), key_row(&fixture, next.kid()).unwrap());
     let mut terms = old.terms[0].clone();
     terms.from = Height::new(2);
@@ -351,13 +359,13 @@ fn only_producers_may_omit_the_post_quantum_signature() {
             renew(service.kid(), &KeyBundle::new(vec![(Algorithm::Ed25519, vec![7; 32])]).unwrap(), 1),
         ],
     );
-    assert_eq!(codes, [Code::GovernanceKeyUnsound; 5], "a key that owes a half has it");
+    assert_eq!(codes, [Code::GovernanceKeyUnsound; 5], "the post-quantum key is required");
     let mut mute = amend(&small, 1);
     mute.types.clear();
     assert_eq!(
         act(&mut fixture, 9, &[Action::AmendKey(mute)]),
         [Code::GovernanceKeyUnsound],
-        "a producer says something"
+        "a producer needs at least one event type"
     );
 }
 

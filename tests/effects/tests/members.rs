@@ -1,5 +1,4 @@
-//! Validators: how a set follows another, what a misdeed costs, and what is remembered of it for how long.
-//! `docs/governance.md`.
+//! Tests validator set changes, quarantines, and the pruning of old sets and offenses.
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
 use cybermesh_effects::chain::{BEGIN_MS, genesis};
@@ -19,7 +18,7 @@ use cybermesh_proto::{Code, Epoch, Height, ValidatorIndex};
 
 const NOW: u64 = BEGIN_MS + 1000;
 
-/// A world of n validators that looks back 64 heights.
+/// Returns a chain of n validators with a lookback of 64 heights.
 fn short_lookback_chain(n: usize) -> TestChain {
     let mut genesis = genesis(&Setup { n, ..Setup::default() });
     (genesis.limits.anchor_lag, genesis.limits.registry_lag) = (8, 32);
@@ -74,7 +73,7 @@ fn an_epoch_ends_with_the_block_that_changes_its_validators() {
     let old = fixture.trusted.genesis().validators.hash();
     let applied = block(&mut fixture, vec![change]);
     let next = applied.next.unwrap();
-    assert_eq!(names(&next), ["node-1", "node-3", "node-4", "node-5", "node-6"], "who joins comes last");
+    assert_eq!(names(&next), ["node-1", "node-3", "node-4", "node-5", "node-6"], "new validators come last");
     assert_eq!((applied.decision.epoch, applied.decision.validator_set_hash), (Epoch::ZERO, old));
     assert_eq!(applied.decision.next_validator_set_hash, next.hash());
     let row: EpochRow = fixture.row(&keys::epoch(Epoch::new(1))).unwrap();
@@ -144,10 +143,10 @@ fn sets_that_are_not_safe_are_refused() {
     weak.ml_dsa_44.0 = [0; 1312];
     let cases = [
         ("three are too few", validators(&["node-1"], &[])),
-        ("nobody of that name", validators(&["node-9"], &[validator("node-5")])),
+        ("an unknown name", validators(&["node-9"], &[validator("node-5")])),
         ("one name twice", validators(&["node-1", "node-1"], &[validator("node-5")])),
-        ("a key for two things", validators(&[], &[same_key])),
-        ("no label", validators(&[], &[bad_name])),
+        ("one key in two roles", validators(&[], &[same_key])),
+        ("an invalid name", validators(&[], &[bad_name])),
         ("a name that is taken", validators(&[], &[another])),
         ("one validator twice", validators(&[], &[validator("node-5"), validator("node-5")])),
         ("a weak key", validators(&[], &[weak])),
@@ -174,7 +173,7 @@ fn offense_quarantines_the_validator_for_quarantine_heights() {
     let leaf: AuditLeaf = decode_canonical(&applied.audit_leaves[0]).unwrap();
     let AuditEntry::Isolation(entry) = leaf.entry else { panic!("{leaf:?}") };
     assert_eq!((entry.validator.as_str(), entry.until.get()), ("node-3", 102));
-    assert_eq!(applied.outbound.len(), 2, "one leaf for the misdeed, one for the audit log");
+    assert_eq!(applied.outbound.len(), 2, "one leaf for the offense, one for the audit log");
     to_height(&mut fixture, 100);
     assert_eq!(code(&mut fixture, second.clone()), Code::EvidenceRepeated, "height 101");
     assert_eq!(code(&mut fixture, first.clone()), Code::EvidenceRepeated, "height 102: known");
@@ -182,11 +181,11 @@ fn offense_quarantines_the_validator_for_quarantine_heights() {
     assert_eq!(
         codes(&applied),
         [Code::EvidenceApplied, Code::EvidenceRepeated],
-        "one that was never counted"
+        "only the unrecorded offense applies"
     );
     let ends: Vec<_> =
         applied.quarantines.iter().map(|one| (one.begin.get(), one.end.unwrap().get())).collect();
-    assert_eq!(ends, [(2, 102), (103, 203)], "both stay while leaders can depend on them");
+    assert_eq!(ends, [(2, 102), (103, 203)], "both quarantines stay while they affect leader selection");
 }
 
 #[test]
@@ -209,7 +208,7 @@ fn evidence_counts_only_for_recent_epochs_and_current_members() {
     let items = vec![early.clone(), change, gone.clone(), two_votes(&fixture, 4, 0, 4)];
     let applied = block(&mut fixture, items);
     let expected = [Code::EvidenceEpoch, Code::GovernanceApplied, Code::EvidenceEpoch, Code::EvidenceEpoch];
-    assert_eq!(codes(&applied), expected, "no epoch ahead, nobody who leaves");
+    assert_eq!(codes(&applied), expected, "future epochs and removed validators are refused");
     let items =
         vec![two_votes(&fixture, 3, 0, 9), two_votes(&fixture, 4, 1, 3), two_votes(&fixture, 5, 1, 3)];
     let applied = block(&mut fixture, items);
@@ -218,11 +217,15 @@ fn evidence_counts_only_for_recent_epochs_and_current_members() {
     assert_eq!(
         (account.len(), account.contains(&3), account.contains(&4)),
         (2, true, true),
-        "by the indices of the present set"
+        "quarantines use the indices of the current set"
     );
     to_height(&mut fixture, 64);
     let late = two_votes(&fixture, 1, 0, 3);
-    assert_eq!(code(&mut fixture, inside), Code::EvidenceApplied, "height 65: 64 after its end");
+    assert_eq!(
+        code(&mut fixture, inside),
+        Code::EvidenceApplied,
+        "height 65 is 64 heights after the epoch's end"
+    );
     assert_eq!(code(&mut fixture, late), Code::EvidenceEpoch, "height 66");
     assert_eq!(code(&mut fixture, gone), Code::EvidenceEpoch);
 }
@@ -238,7 +241,11 @@ fn a_quarantine_follows_the_key_and_not_the_name() {
     let applied = block(&mut fixture, vec![change]);
     assert_eq!((codes(&applied)[0], applied.quarantines.len()), (Code::GovernanceApplied, 0));
     let again = two_votes(&fixture, 3, 1, 3);
-    assert_eq!(code(&mut fixture, again), Code::EvidenceApplied, "the newcomer answers for itself");
+    assert_eq!(
+        code(&mut fixture, again),
+        Code::EvidenceApplied,
+        "the new validator is not in quarantine yet"
+    );
 }
 
 #[test]
@@ -248,11 +255,11 @@ fn a_quarantine_is_remembered_until_no_leader_can_depend_on_it() {
     let offense = two_votes(&fixture, 2, 0, 3);
     anchored(&mut fixture, 0, vec![shorter, offense]);
     let remembered = |applied: &Applied| applied.quarantines.len();
-    // Nothing is certified for long: whoever asks who leads still asks about height 5.
+    // No decision is certified for a long time, so leader selection still uses height 5.
     while fixture.parent.height.get() < 700 {
         assert_eq!(remembered(&anchored(&mut fixture, 5, vec![])), 1, "at height {}", fixture.parent.height);
     }
-    // Height 701 names an anchor at which the quarantine stood for the last time, height 702 a later one.
+    // Block 701 anchors at the last height of the quarantine. Block 702 anchors after the quarantine.
     anchored(&mut fixture, 100, vec![]);
     anchored(&mut fixture, 101, vec![]);
     while fixture.parent.height.get() < 702 + 511 {
@@ -266,7 +273,7 @@ fn a_quarantine_is_remembered_until_no_leader_can_depend_on_it() {
     assert_eq!(
         remembered(&anchored(&mut fixture, 700, vec![])),
         0,
-        "512 heights later no window begins so early"
+        "after 512 heights no leader window uses the old anchor"
     );
     assert_eq!(rows(&fixture.store, Space::Quarantines), 0);
 }
@@ -285,7 +292,7 @@ fn offenses_and_sets_of_old_epochs_are_pruned() {
     assert_eq!(
         codes(&block(&mut fixture, items)),
         [Code::EvidenceEpoch; 3],
-        "and nobody can bring them back"
+        "pruned offenses cannot be replayed"
     );
     let fresh = two_votes(&fixture, 4, 1, 3);
     assert_eq!(code(&mut fixture, fresh), Code::EvidenceApplied);
@@ -295,7 +302,7 @@ fn offenses_and_sets_of_old_epochs_are_pruned() {
     let kept =
         |fixture: &TestChain, epoch| fixture.row::<EpochRow>(&keys::epoch(Epoch::new(epoch))).is_some();
     assert!(!kept(&fixture, 0) && kept(&fixture, 1) && kept(&fixture, 2), "epoch 0 ended 130 heights ago");
-    assert_eq!(rows(&fixture.store, Space::Offenses), 1, "that of the epoch just over stays");
+    assert_eq!(rows(&fixture.store, Space::Offenses), 1, "the offense of the previous epoch stays");
 }
 
 #[test]
@@ -315,7 +322,11 @@ fn a_set_stays_known_as_long_as_evidence_of_its_epoch_counts() {
     assert_eq!(rows(&fixture.store, Space::Epochs), 5, "epoch 0 ended 128 heights ago");
     let change = by_two(&fixture, 10, validators(&[], &[validator("node-9")]));
     assert_eq!(code(&mut fixture, change), Code::GovernanceApplied, "height 130");
-    assert_eq!(rows(&fixture.store, Space::Epochs), 5, "and now 129: it goes, epoch 1 stays");
+    assert_eq!(
+        rows(&fixture.store, Space::Epochs),
+        5,
+        "epoch 0 is pruned after 129 heights, and epoch 1 stays"
+    );
 }
 
 #[test]
@@ -327,7 +338,7 @@ fn all_validators_can_be_quarantined_at_once() {
     let mut members: Vec<_> = applied.quarantines.iter().map(|one| one.validator).collect();
     members.sort();
     members.dedup();
-    assert_eq!(members.len(), 16, "how many of them lead all the same is for the rule of leaders");
+    assert_eq!(members.len(), 16, "the executor lists every quarantine, and consensus selects the leaders");
     let row = keys::quarantine(&validator("node-1").ed25519.0, Height::new(10_001));
     let row: ValidatorQuarantine = fixture.row(&row).unwrap();
     assert_eq!((row.name.as_str(), row.begin.get()), ("node-1", 1));

@@ -1,4 +1,4 @@
-//! What leaves: dense numbers, one partition for one key, a tree for each block and heads over all of it.
+//! Tests the sequence numbers, partitions, outbox roots and heads of outbound records.
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
 use std::collections::BTreeMap;
@@ -29,7 +29,7 @@ const EVENTS: u16 = 4;
 const POLICY: u16 = 6;
 const REPUTATION: u16 = 7;
 
-/// The bytes of a leaf, made anew from the item where it is a reference.
+/// Returns a row's leaf, rebuilding it from the item if the row is a reference.
 fn leaf(items: &[Item], applied: &Applied, row: &cybermesh_executor::applied::OutboundRow, now: u64) -> Leaf {
     match &row.body {
         OutboundBody::Inline(bytes) => Leaf::decode(bytes.as_slice()).unwrap(),
@@ -41,7 +41,8 @@ fn leaf(items: &[Item], applied: &Applied, row: &cybermesh_executor::applied::Ou
     }
 }
 
-/// Everything that can make a leaf, by seed: events good and bad, rules, misdeeds, redrives, terms, reports.
+/// A seeded generator of valid and invalid events, evidence, redrives and reports, which together cover all
+/// record types.
 struct Generator {
     archive: Archive,
     rng: Rng,
@@ -67,7 +68,7 @@ impl Generator {
         if self.rng.once_in(9) {
             items.push(report(&self.archive.fixture, 0, height, &[]));
         }
-        // Proven only once a later block stands on it.
+        // A rejection is provable only after a later block has added it to the history.
         let ripe = self.bad.first().is_some_and(|(rejected, _, _)| rejected + 1 < height);
         if ripe && self.rng.once_in(3) {
             let (height, index, origin) = self.bad.remove(0);
@@ -137,7 +138,7 @@ fn record_seqs_have_no_gaps_and_match_the_heads() {
             check_heads(&heads, &newest, with_leaves);
         }
         for code in [Code::RedriveApplied, Code::EventApplied, Code::EventDatedAhead, Code::EvidenceApplied] {
-            assert!(codes.contains(&code.number()), "seed {seed} met no {}", code.name());
+            assert!(codes.contains(&code.number()), "seed {seed} produced no {}", code.name());
         }
         let topics: std::collections::BTreeSet<_> = newest.keys().map(|(topic, _)| *topic).collect();
         assert_eq!(topics.into_iter().collect::<Vec<_>>(), [0, 2, 4, 5, 6, 7], "seed {seed}");
@@ -230,12 +231,20 @@ fn heads_count_heights_with_leaves_and_epochs() {
     let applied = fixture.batches(NOW, vec![vec![]]);
     assert_eq!((applied.outbound.len(), of(&fixture, 1)), (1, vec![1]), "the first term has its audit leaf");
     let applied = fixture.batches(NOW + 1, vec![vec![]]);
-    assert_eq!((applied.outbound.len(), of(&fixture, 1)), (0, vec![1]), "an empty height has none");
+    assert_eq!(
+        (applied.outbound.len(), of(&fixture, 1)),
+        (0, vec![1]),
+        "an empty height has no commit record"
+    );
     let action = validators(&[], &[validator("node-5")]);
     let change = governance(fixture.chain.id, 50, 1, action, &["admin-1", "admin-2"]);
     let ending = fixture.batches(NOW + 2, vec![vec![change]]);
     let epoch_before = heads(&fixture.chain, &fixture.store, ending.decision.epoch).unwrap();
-    assert_eq!(ending.decision.outbox.heads_hash, epoch_before.hash(), "a decision tells of its own epoch");
+    assert_eq!(
+        ending.decision.outbox.heads_hash,
+        epoch_before.hash(),
+        "a decision covers the heads of its own epoch"
+    );
     let applied = fixture.batches(NOW + 3, vec![vec![]]);
     let now = heads(&fixture.chain, &fixture.store, applied.decision.epoch).unwrap();
     assert_eq!(
@@ -256,7 +265,7 @@ fn without_a_bus_every_topic_has_one_partition_and_its_numbers() {
 
 #[test]
 fn partitioning_matches_the_wire_specification() {
-    // The first eight bytes of SHA-256, big-endian, modulo the count.
+    // The partition is the first eight bytes of SHA-256, big-endian, modulo the partition count.
     let hash = cybermesh_proto::hash::sha256(&[b"acme\0x@y"]);
     let number = u64::from_be_bytes(hash.as_bytes()[..8].try_into().unwrap());
     for count in [1, 2, 12, 4096] {

@@ -1,4 +1,4 @@
-//! Who publishes, what reports are worth, and how far the confirmed cursor has come. `docs/governance.md`.
+//! Tests publisher terms, reports and the confirmed cursor.
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
 use cybermesh_effects::chain::BEGIN_MS;
@@ -37,7 +37,7 @@ fn confirmed(fixture: &TestChain, topic: u16, partition: usize) -> u64 {
     row.ends.get(partition).copied().unwrap_or_default().seq
 }
 
-/// The newest numbers of all partitions that have any, as ends of a report.
+/// Returns the heads of all non-empty partitions, in the form of a report.
 fn all_heads(fixture: &TestChain) -> Vec<(u16, u32, u64)> {
     let heads = heads(&fixture.chain, &fixture.store, fixture.epoch).unwrap();
     let of = |topic: &cybermesh_proto::agree::TopicHeads| {
@@ -50,7 +50,7 @@ fn all_heads(fixture: &TestChain) -> Vec<(u16, u32, u64)> {
     heads.0.iter().flat_map(of).filter(|(_, _, seq)| *seq > 0).collect()
 }
 
-/// A world in which one partition of events has ten records: its place, too.
+/// Returns a chain with ten event records in one partition, and that partition.
 fn ten_records() -> (TestChain, u32) {
     let det = Account::producer("det-1", "acme");
     let mut fixture = kafka(&[&det], 4);
@@ -74,7 +74,7 @@ fn confirmed_cursor_follows_f_plus_one_reports_and_never_falls() {
         (report_seq, now) = (report_seq + 1, now + 1);
         let item = report(fixture, author, report_seq, &[(EVENTS, at, seq)]);
         assert_eq!(fixture.block(now, vec![item]), [Code::ReportApplied]);
-        assert_eq!(confirmed(fixture, EVENTS, at as usize), expected, "{author} says {seq}");
+        assert_eq!(confirmed(fixture, EVENTS, at as usize), expected, "validator {author} reports {seq}");
     };
     send_report(&mut fixture, 0, 10, 0);
     send_report(&mut fixture, 1, 3, 3);
@@ -137,7 +137,11 @@ fn reports_above_the_head_or_of_no_partition_leave_no_trace() {
     }
     let exact = [(AUDIT, audit, 1), (COMMITS, 0, 1), (EPOCHS, 0, 0), (EVENTS, at, 10)];
     let item = report(&fixture, 0, 5, &exact);
-    assert_eq!(fixture.block(NOW + 1, vec![item]), [Code::ReportApplied], "all of what is there");
+    assert_eq!(
+        fixture.block(NOW + 1, vec![item]),
+        [Code::ReportApplied],
+        "a report of the exact heads is accepted"
+    );
 }
 
 #[test]
@@ -196,11 +200,11 @@ fn source_gap_is_logged_after_f_plus_one_reports() {
         found
     };
     let gap = |until| vec![("ai.evidence.v1".to_owned(), 2, until)];
-    assert_eq!(send_report(0, 900), [], "one may lie, or be slow alone");
+    assert_eq!(send_report(0, 900), [], "a single validator may be faulty or slow");
     assert_eq!(send_report(1, 500), gap(500));
     assert_eq!(send_report(1, 500), [], "once");
     assert_eq!(send_report(2, 700), gap(700));
-    assert_eq!(term(&fixture).progressed, 0, "nothing was published by that");
+    assert_eq!(term(&fixture).progressed, 0, "a source gap is not publisher progress");
 }
 
 #[test]
@@ -216,14 +220,18 @@ fn expired_term_passes_to_the_next_validator() {
         let AuditEntry::Term(entry) = leaf.entry else { panic!("{leaf:?}") };
         assert_eq!((entry.term.get(), &entry.holder), (number, &set.get(row.holder).unwrap().name));
         holders.push(row.holder.as_usize());
-        // Everything of it is seen at once, so that nothing stands still.
+        // Two validators confirm all records at once, so no partition stalls.
         let ends = all_heads(&fixture);
         let reports = [0, 1].map(|author| report(&fixture, author, number, &ends));
         fixture.block(now + 1, reports.to_vec());
         assert_eq!(backlog(&fixture.chain, &fixture.store, fixture.epoch).unwrap(), 0);
         let end = now + 60_000;
-        assert_eq!(empty_block(&mut fixture, end - 1).due.unwrap().get(), end * 1000, "the state says when");
-        assert_eq!(term(&fixture).term, number, "not a moment earlier");
+        assert_eq!(
+            empty_block(&mut fixture, end - 1).due.unwrap().get(),
+            end * 1000,
+            "the result reports the end of the term"
+        );
+        assert_eq!(term(&fixture).term, number, "the term does not end early");
         now = end;
     }
     assert_eq!(holders, [1, 2, 3, 0, 1, 2]);
@@ -245,7 +253,7 @@ fn stall_ends_the_term_and_doubles_the_timeout() {
         empty_block(&mut fixture, began);
     }
     assert_eq!(term(&fixture).term, 6);
-    // An advance anywhere gives the base back, to this term and the next.
+    // Progress in any partition resets the timeout for this term and the next term.
     let ends = [(COMMITS, 0, 1)];
     let reports = [0, 1].map(|author| report(&fixture, author, 1, &ends));
     fixture.block(began + 5000, reports.to_vec());
@@ -257,7 +265,7 @@ fn stall_ends_the_term_and_doubles_the_timeout() {
     assert_eq!(
         (row.term, row.stall_ms, row.progressed),
         (7, 10_000, 0),
-        "another partition stood still all along"
+        "another partition stalled throughout"
     );
 }
 
@@ -273,11 +281,11 @@ fn stall_timeout_starts_when_the_head_passes_the_cursor() {
     let items = reports(&fixture, 1);
     fixture.block(NOW + 1, items);
     empty_block(&mut fixture, NOW + 30_000);
-    assert_eq!(term(&fixture).term, 1, "nothing waits");
+    assert_eq!(term(&fixture).term, 1, "no record is unconfirmed");
     let item_for = |seq| signed(&det, &event(&det, 0, seq, NOW, "mailbox", "x@y"));
     let applied = fixture.batches(NOW + 31_000, vec![vec![item_for(1)]]);
     assert_eq!(applied.due.unwrap().get(), (NOW + 41_000) * 1000);
-    // A second record does not renew it; an advance that leaves records behind does.
+    // A second record does not restart the stall timer. An advance of the cursor restarts the timer.
     fixture.block(NOW + 35_000, vec![item_for(2)]);
     let items = reports(&fixture, 2);
     let applied = fixture.batches(NOW + 36_000, vec![[items, vec![item_for(3)]].concat()]);
@@ -308,7 +316,7 @@ fn validators_in_quarantine_do_not_publish() {
     assert_eq!(
         holders[6..].iter().collect::<std::collections::BTreeSet<_>>().len(),
         4,
-        "all of them: somebody must"
+        "all validators take turns when all are quarantined"
     );
 }
 
@@ -324,14 +332,15 @@ fn epoch_change_starts_a_term_and_drops_reports_of_removed_validators() {
     let items = vec![change, all(&fixture, 3, 2), report(&fixture, 0, 1, &[(EVENTS, at, 6)])];
     let codes = fixture.block(NOW + 2, items);
     assert_eq!(codes, [Code::GovernanceApplied, Code::ReportStale, Code::ReportApplied]);
-    assert_eq!(confirmed(&fixture, EVENTS, at as usize), 0, "who has left confirms nothing");
+    assert_eq!(confirmed(&fixture, EVENTS, at as usize), 0, "a removed validator confirms nothing");
     assert_eq!(fixture.row::<Reported>(&keys::by_validator(Space::Reported, &gone)), None);
     assert_eq!(fixture.row::<Runs>(&keys::runs(&gone, EVENTS)), None);
     assert_eq!(term(&fixture).term, 1);
     empty_block(&mut fixture, NOW + 3);
     let row = term(&fixture);
     assert_eq!((row.term, row.epoch, row.began_ms, row.holder.as_usize()), (2, Epoch::new(1), NOW + 3, 2));
-    // Index 3 is another now, and its numbers begin anew; those of who stayed go on.
+    // Index 3 is now a new validator, whose report numbers start over. The remaining validators keep their
+    // numbers.
     let items = vec![all(&fixture, 3, 1), report(&fixture, 0, 1, &[(EVENTS, at, 10)])];
     assert_eq!(fixture.block(NOW + 4, items), [Code::ReportApplied, Code::ReportStale]);
     assert_eq!(confirmed(&fixture, EVENTS, at as usize), 6);
@@ -346,7 +355,7 @@ fn only_reports_of_the_next_set_confirm_the_cursor() {
     let items =
         vec![item_for(&fixture, 0, 1, 10), item_for(&fixture, 1, 1, 10), change, item_for(&fixture, 2, 1, 3)];
     fixture.block(NOW + 1, items);
-    assert_eq!(confirmed(&fixture, EVENTS, at as usize), 0, "two who leave are not f+1 of those who stay");
+    assert_eq!(confirmed(&fixture, EVENTS, at as usize), 0, "removed validators do not count towards f+1");
 }
 
 #[test]

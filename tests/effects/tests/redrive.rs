@@ -1,4 +1,4 @@
-//! Redrives: what proves that an event may be tried again, who may ask for it, and how often. `docs/governance.md`.
+//! Tests the proofs, authorization and attempt limit of redrives.
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
 use cybermesh_effects::chain::{BEGIN_MS, genesis};
@@ -31,7 +31,7 @@ fn archive(accounts: &[&Account]) -> Archive {
     Archive::new(TestChain::new(&Setup { accounts, ..Setup::default() }))
 }
 
-/// An event dated an hour ahead: rejected now, sound later.
+/// Returns an event dated an hour ahead, which is rejected now and valid later.
 fn ahead(account: &Account, seq: u64) -> Event {
     event(account, 0, seq, NOW + 3_600_000, "user", "mallory")
 }
@@ -73,8 +73,12 @@ fn a_rejected_event_is_redriven_with_effect_once() {
     let before = streams(&archive);
     let applied = archive.block(LATER, vec![redrive.clone(), redrive.clone()]);
     assert_eq!(codes(&applied), [Code::RedriveApplied, Code::RedriveRepeated]);
-    assert_eq!((contribution_count(&archive), streams(&archive)), (1, before), "it uses no place");
-    assert_eq!(applied.event_leaves.len(), 1, "the event log tells of it");
+    assert_eq!(
+        (contribution_count(&archive), streams(&archive)),
+        (1, before),
+        "a redrive consumes no sequence number"
+    );
+    assert_eq!(applied.event_leaves.len(), 1, "the event log has an entry for the redrive");
     let second = archive.redrive(&operator(), &origin, 1, proof);
     assert_eq!(codes(&archive.block(LATER + 1, vec![redrive, second])), [Code::RedriveRepeated; 2]);
     assert_eq!(code(&mut archive, LATER + 2, origin), Code::EventSeqUsed);
@@ -191,7 +195,7 @@ fn a_proof_that_was_altered_in_any_part_proves_nothing() {
             "another height",
             alter(&|proof| proof.decision = of_decision(&|decision| decision.height = 2.try_into().unwrap())),
         ),
-        ("a root from before it", alter(&|proof| proof.history_size = height)),
+        ("a root older than the decision", alter(&|proof| proof.history_size = height)),
     ];
     for (why, proof) in cases {
         let one = if why == "another event" || why == "a forged decision" { &origin } else { &others[1] };
@@ -200,7 +204,7 @@ fn a_proof_that_was_altered_in_any_part_proves_nothing() {
         assert_eq!(codes(&applied), [Code::RedriveProof], "{why}");
     }
     let redrive = archive.redrive(&operator(), &origin, 0, Proof::Rejection(good.clone()));
-    assert_eq!(code(&mut archive, LATER, redrive), Code::RedriveProof, "of another event altogether");
+    assert_eq!(code(&mut archive, LATER, redrive), Code::RedriveProof, "the proof is for another event");
     let redrive = archive.redrive(&operator(), &others[1], 0, Proof::Rejection(good));
     assert_eq!(code(&mut archive, LATER, redrive), Code::RedriveApplied);
 }
@@ -238,11 +242,7 @@ fn a_root_is_known_for_4096_heights() {
     };
     for redrive in [before, ahead(3), ahead(4098), ahead(i64::MAX as u64)] {
         let applied = archive.fixture.try_block(NOW + 2, vec![vec![redrive]]);
-        assert_eq!(
-            codes(&applied),
-            [Code::RedriveRootUnknown],
-            "no such height yet, or none that proves anything"
-        );
+        assert_eq!(codes(&applied), [Code::RedriveRootUnknown], "height 0 and future heights have no roots");
     }
     while archive.fixture.parent.height.get() < 4097 {
         archive.fixture.block(NOW + archive.fixture.parent.height.get(), vec![]);
@@ -252,7 +252,7 @@ fn a_root_is_known_for_4096_heights() {
     assert_eq!(codes(&applied), [Code::RedriveRejected], "height 4098 still knows height 2");
     archive.fixture.block(now, vec![]);
     let codes = archive.fixture.block(now + 1, vec![proof]);
-    assert_eq!(codes, [Code::RedriveRootUnknown], "height 4099 knows 4098 in its place");
+    assert_eq!(codes, [Code::RedriveRootUnknown], "height 4098 has overwritten height 2");
 }
 
 #[test]
@@ -272,7 +272,7 @@ fn only_a_service_of_the_events_tenant_may_redrive() {
     assert_eq!(
         codes(&applied),
         [Code::GovernanceApplied, Code::AuthnDenyRevoked],
-        "nor one who has just ended"
+        "a revoked operator is refused in the same block"
     );
 }
 
@@ -283,7 +283,7 @@ fn redrive_with_a_transform_is_refused() {
     let mut redrive = SignedRedrive::decode(good.bytes()).unwrap().redrive().clone();
     redrive.transform = "lower_severity".into();
     assert_eq!(code(&mut archive, LATER, signed_redrive(&operator(), &redrive)), Code::RedriveTransform);
-    assert_eq!(code(&mut archive, LATER + 1, good), Code::RedriveApplied, "and cost no attempt");
+    assert_eq!(code(&mut archive, LATER + 1, good), Code::RedriveApplied, "the refusal consumed no attempt");
 }
 
 #[test]
@@ -334,7 +334,7 @@ fn redriven_verdicts_and_rule_requests_take_effect() {
     assert_eq!(
         (row.by, row.made_ms, row.expires_ms),
         (Some(requester.kid()), NOW + 2, NOW + 9002),
-        "it counts from now"
+        "the lifetime starts at the redrive"
     );
     assert_eq!(
         archive.fixture.row::<ScoreRow>(&keys::subject(&subject)).unwrap().score(NOW + 2, 86_400_000),
@@ -349,7 +349,7 @@ fn a_rejected_redrive_leaves_no_effect_but_its_count() {
     let now = NOW + 5;
     let (with, without) =
         (archive.fixture.try_block(now, vec![vec![redrive]]), archive.fixture.try_block(now, vec![vec![]]));
-    assert_eq!(codes(&with), [Code::RedriveRejected], "dated ahead, still");
+    assert_eq!(codes(&with), [Code::RedriveRejected], "the event is still dated ahead");
     let own = [Space::Redriven, Space::Heads, Space::Logs].map(|space| space as u8);
     let others = with.writes.iter().filter(|(key, _)| !own.contains(&key[0])).cloned().collect::<Vec<_>>();
     let plain = without.writes.iter().filter(|(key, _)| !own.contains(&key[0])).cloned().collect::<Vec<_>>();

@@ -1,5 +1,4 @@
-//! The registry by height: what a later state says of an earlier one, and how often it may change so that it can.
-//! `docs/governance.md`.
+//! Tests historical reads of the registry, and the rate limits that keep its history bounded.
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
 use std::collections::BTreeMap;
@@ -18,7 +17,7 @@ use cybermesh_proto::{Code, Height, Kid};
 
 const NOW: u64 = BEGIN_MS + 1000;
 
-/// A world that looks back 64 heights only.
+/// Returns a chain with a lookback of 64 heights.
 fn fixture(accounts: &[&Account]) -> TestChain {
     let setup = Setup { accounts: accounts.iter().map(|&one| one.clone()).collect(), ..Setup::default() };
     let mut genesis = genesis(&setup);
@@ -54,17 +53,13 @@ fn amendments_within_the_lookback_are_limited() {
     let (applied, often) = (Code::GovernanceApplied, Code::GovernanceTooOften);
     assert_eq!(codes, [applied, applied, applied, often], "heights 1 to 4");
     empty_blocks(&mut fixture, 60);
-    assert_eq!(
-        step(&mut fixture, 65),
-        applied,
-        "at height 65 the terms of height 1 are the oldest one can ask for"
-    );
-    assert_eq!(step(&mut fixture, 66), applied, "at height 66 those of height 1 are out of reach");
-    assert_eq!(step(&mut fixture, 67), applied, "and so on");
+    assert_eq!(step(&mut fixture, 65), applied, "at height 65 the terms of height 1 are the oldest needed");
+    assert_eq!(step(&mut fixture, 66), applied, "at height 66 the terms of height 1 are obsolete");
+    assert_eq!(step(&mut fixture, 67), applied, "at height 67 the terms of height 2 are obsolete");
     assert_eq!(step(&mut fixture, 68), often);
     let twice = [Action::AmendKey(amend(&det, 1)), Action::AmendKey(amend(&det, 2))];
     empty_blocks(&mut fixture, 64);
-    assert_eq!(act(&mut fixture, 80, &twice), [applied; 2], "in one block the last one counts");
+    assert_eq!(act(&mut fixture, 80, &twice), [applied; 2], "the last amendment in a block wins");
     let row: KeyRow = fixture.row(&keys::by_kid(Space::Keys, &det.kid())).unwrap();
     assert_eq!((row.terms.len(), row.terms.last().unwrap().standing_bp), (2, 2));
 }
@@ -85,10 +80,10 @@ fn administrator_changes_within_the_lookback_are_limited() {
     empty_blocks(&mut fixture, 64);
     assert_eq!(act(&mut fixture, 90, &[set(90)]), [applied]);
     let kept = |height| fixture.row::<Administrators>(&keys::administrators(Height::new(height)));
-    assert!(kept(0).is_none() && kept(14).is_none(), "those whom no batch can ask for are gone");
+    assert!(kept(0).is_none() && kept(14).is_none(), "obsolete sets are pruned");
 }
 
-/// Random changes of six keys and of the administrators, each height's answers noted as they are given.
+/// The test changes six keys and the administrators at random, and records the registry at each height.
 #[test]
 fn the_registry_at_a_height_reads_the_same_from_every_later_state() {
     for seed in 0..2 {
@@ -112,7 +107,8 @@ fn the_registry_at_a_height_reads_the_same_from_every_later_state() {
                 3..16 => Action::AmendKey(key),
                 _ => parameters(&[("deny_score", 9000)]),
             };
-            // One key, and the administrators, change as soon as they may again: at the very edge of what is told.
+            // One key and the administrators change as often as allowed, which exercises the edge of the
+            // lookback.
             let frequent = Action::AmendKey(control_amend(accounts[0].kid(), rng.below(10_001) as u32));
             let admins = [bundle("admin-1"), bundle("admin-2"), bundle(&format!("a-{seed}-{nonce}"))];
             for code in act(&mut fixture, 3 * nonce, &[action, frequent, administrators(2, &admins)]) {
@@ -128,12 +124,15 @@ fn the_registry_at_a_height_reads_the_same_from_every_later_state() {
                 let at = Height::new(height.get() - back);
                 let (known, administrators) = &answers[&at.get()];
                 assert_eq!(ask(at)[..known.len()], known[..], "seed {seed}: height {at} asked at {height}");
-                assert!(ask(at)[known.len()..].iter().all(Option::is_none), "nobody is known before it came");
+                assert!(
+                    ask(at)[known.len()..].iter().all(Option::is_none),
+                    "no key is active before its registration"
+                );
                 assert_eq!(&administrators_at(&fixture.store, at).unwrap(), administrators);
             }
         }
         for code in ["governance.applied", "governance.too_often", "governance.key_unknown"] {
-            assert!(counts.contains_key(code), "seed {seed} met no {code}: {counts:?}");
+            assert!(counts.contains_key(code), "seed {seed} produced no {code}: {counts:?}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Used numbers: the same event again, and another one.
+//! Tests duplicates and conflicting events with a used sequence number.
 #![allow(clippy::unwrap_used, missing_docs)]
 
 use cybermesh_effects::chain::BEGIN_MS;
@@ -21,7 +21,7 @@ fn fixture() -> TestChain {
     TestChain::new(&Setup { accounts: vec![detector()], ..Setup::default() })
 }
 
-/// An event about a subject with this number.
+/// Returns an event with the given sequence number and subject.
 fn item_for(seq: u64, about: &str) -> Item {
     signed(&detector(), &event(&detector(), 0, seq, NOW, "mailbox", about))
 }
@@ -62,7 +62,8 @@ fn seqs_used_by_another_program_are_reported_as_taken() {
 #[test]
 fn sparse_stream_stays_within_the_limit_of_marks() {
     let mut fixture = fixture();
-    // A step of 71 places begins a new group with each event, and leaves some out. All 3,600 lie within the span.
+    // A step of 71 starts a new group with each event and skips other groups. All 3,600 events are within the
+    // window.
     let mut seq = 1;
     for _ in 0..18 {
         let leaps = (0..200).map(|_| {

@@ -1,4 +1,4 @@
-//! No content of a block stops a block: what fails costs itself alone, and has a code.
+//! Tests that no item can abort a block. A failing item gets an outcome code and affects no other item.
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
 use cybermesh_effects::chain::BEGIN_MS;
@@ -19,7 +19,7 @@ fn panicking(account: &Account, seq: u64) -> Event {
     Event { r#type: "Planted.Panic.v1".into(), ..event(account, 0, seq, NOW, "user", "mallory") }
 }
 
-/// Runs with a fault planted and a hook that stays quiet about panics of items only.
+/// Runs `work` with the panic fault planted. The panic hook tolerates only panics inside items.
 fn with_planted_panics<T>(work: impl FnOnce() -> T) -> T {
     plant(Some(Fault::ReducerPanics));
     let before = std::panic::take_hook();
@@ -43,8 +43,8 @@ fn panicking_event_is_rolled_back_and_consumes_its_seq() {
     });
     assert_eq!(codes(&applied), [Code::EventApplied, Code::ExecutorFault, Code::EventApplied]);
     let leaf: AuditLeaf = decode_canonical(&applied.audit_leaves[0]).unwrap();
-    assert_eq!(leaf.entry, AuditEntry::Fault(applied.items[1].id), "and it is an alarm");
-    // What it had written before it failed is gone: the subject weighs what the two others make it weigh.
+    assert_eq!(leaf.entry, AuditEntry::Fault(applied.items[1].id), "the audit log records the fault");
+    // The failed event's writes are rolled back, so only the two other events contribute to the score.
     let without = Event { severity_id: 1, confidence_bp: 0, ..panicking(&det, 2) };
     let without = Event { r#type: "Anomaly.Found.v1".into(), ..without };
     healthy.batches(NOW, vec![vec![normal(1), signed(&det, &without), normal(3)]]);
@@ -55,7 +55,7 @@ fn panicking_event_is_rolled_back_and_consumes_its_seq() {
     assert_eq!(subject(&faulty), subject(&healthy));
     let again =
         with_planted_panics(|| faulty.block(NOW + 1, vec![signed(&det, &panicking(&det, 2)), normal(4)]));
-    assert_eq!(again, [Code::EventSeqUsed, Code::EventApplied], "it does not come again");
+    assert_eq!(again, [Code::EventSeqUsed, Code::EventApplied], "the redelivered event is a duplicate");
 }
 
 #[test]

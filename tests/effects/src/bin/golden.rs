@@ -1,4 +1,4 @@
-//! Writes the golden roots anew: `golden tests/effects/tests/golden.txt`, after a change of rules that is meant.
+//! Regenerates the golden roots after an intended rule change: `golden tests/effects/tests/golden.txt`.
 
 use std::path::PathBuf;
 
@@ -6,7 +6,7 @@ use clap::Parser;
 
 #[derive(Parser)]
 struct Arguments {
-    /// The file.
+    /// The output file.
     file: PathBuf,
 }
 

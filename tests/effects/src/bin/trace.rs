@@ -1,4 +1,4 @@
-//! Writes traces for the second implementation of the effects: `trace --seed 1 --events 10000`.
+//! Writes a trace for the Python reference executor: `trace --seed 1 --events 10000`.
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "a tool of the tests")]
 
 use std::io::Write as _;
@@ -9,13 +9,13 @@ use cybermesh_effects::trace;
 
 #[derive(Parser)]
 struct Arguments {
-    /// The seed of the story.
+    /// The seed of the scenario.
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// How many items it has at least.
+    /// The minimum number of items in the trace.
     #[arg(long, default_value_t = 10_000)]
     events: usize,
-    /// The most items of a block.
+    /// The maximum number of items in a block.
     #[arg(long, default_value_t = 60)]
     block: u64,
 }
