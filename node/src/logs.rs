@@ -47,24 +47,24 @@ const HIDDEN: &[&str] = &[
 ];
 
 /// How the names of all our crates begin.
-const OURS: &str = "cybermesh";
+const OWN_CRATES: &str = "cybermesh";
 
 /// Begins to write what the process says. Once for a process.
 pub fn start(log: &Log) -> Result<(), SetupError> {
     let lines = tracing_subscriber::fmt::layer().event_format(Lines(log.format)).with_writer(std::io::stderr);
-    let begun = tracing_subscriber::registry()
+    let started = tracing_subscriber::registry()
         .with(targets(&log.level))
         .with(RateLimit::new(WINDOW))
         .with(lines)
         .try_init();
-    begun.map_err(|error| SetupError::new(Code::ConfigField, "the log cannot begin", error.to_string()))
+    started.map_err(|error| SetupError::new(Code::ConfigField, "the log cannot begin", error.to_string()))
 }
 
 /// Which events are written. The level for all holds for our own parts. Libraries say errors only unless the setting names them: peers
 /// and clients can make them warn as often as they like, which would fill the disk and rotate away what matters.
 fn targets(levels: &Levels) -> Targets {
     let libraries = levels.all.min(LevelFilter::ERROR);
-    let targets = Targets::new().with_default(libraries).with_target(OURS, levels.all);
+    let targets = Targets::new().with_default(libraries).with_target(OWN_CRATES, levels.all);
     targets.with_targets(levels.parts.clone())
 }
 
@@ -189,7 +189,9 @@ fn text(time: &str, level: &str, fields: &Map<String, Value>) -> String {
     for (name, value) in fields.iter().filter(|(name, _)| *name != "event") {
         let value = match value {
             Value::String(text)
-                if text.chars().all(|letter| letter.is_alphanumeric() || "-_.:/".contains(letter)) =>
+                if text
+                    .chars()
+                    .all(|character| character.is_alphanumeric() || "-_.:/".contains(character)) =>
             {
                 text.clone()
             }
@@ -203,7 +205,7 @@ fn text(time: &str, level: &str, fields: &Map<String, Value>) -> String {
 }
 
 fn one_line(text: &str) -> String {
-    text.chars().map(|letter| if letter.is_control() { '·' } else { letter }).collect()
+    text.chars().map(|character| if character.is_control() { '·' } else { character }).collect()
 }
 
 #[cfg(test)]
@@ -214,12 +216,12 @@ mod tests {
     use super::*;
 
     /// What an event comes to in a format.
-    fn written(format: LogFormat, say: impl FnOnce()) -> String {
+    fn written(format: LogFormat, log: impl FnOnce()) -> String {
         let buffer = Arc::new(Mutex::new(Vec::new()));
         let out = Arc::clone(&buffer);
         let make = move || Buffer(Arc::clone(&out));
         let lines = tracing_subscriber::fmt::layer().event_format(Lines(format)).with_writer(make);
-        tracing::subscriber::with_default(tracing_subscriber::registry().with(lines), say);
+        tracing::subscriber::with_default(tracing_subscriber::registry().with(lines), log);
         let bytes = buffer.lock().unwrap().clone();
         String::from_utf8(bytes).unwrap()
     }
@@ -237,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn a_library_that_a_peer_makes_warn_without_end_writes_nothing_unless_it_is_named() {
+    fn library_warnings_are_logged_only_if_the_library_is_named() {
         let lines = |all, parts: &[&str]| {
             let parts = parts.iter().map(|part| ((*part).to_owned(), LevelFilter::WARN)).collect();
             let (buffer, levels) = (Arc::new(Mutex::new(Vec::new())), Levels { all, parts });
@@ -250,7 +252,7 @@ mod tests {
                 for _ in 0..1000 {
                     tracing::warn!(target: "libp2p_gossipsub::behaviour", "GRAFT: peer within its backoff");
                 }
-                tracing::info!(target: "cybermesh_net::hub", "ours");
+                tracing::info!(target: "cybermesh_net::swarm_task", "ours");
                 tracing::error!(target: "yamux", "broken");
             });
             buffer.lock().unwrap().iter().filter(|byte| **byte == b'\n').count()
@@ -286,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn a_text_makes_no_second_line_and_moves_no_cursor() {
+    fn control_characters_are_escaped() {
         for format in [LogFormat::Json, LogFormat::Text] {
             let line = written(format, || tracing::warn!(peer = "a\n\u{1b}[2Jb", "c\nd"));
             assert_eq!(line.matches('\n').count(), 1, "{line}");
@@ -295,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn a_json_line_has_its_head_and_a_long_text_is_cut() {
+    fn json_line_keeps_its_fixed_fields_and_truncates_long_text() {
         let long = "x".repeat(10 * TEXT_MAX);
         let line = written(LogFormat::Json, || tracing::error!(level = "none", long, "full"));
         let line: Value = serde_json::from_str(&line).unwrap();

@@ -25,27 +25,27 @@ impl SetupError {
 
     /// A file that cannot be read or written.
     #[must_use]
-    pub fn file(place: &Path, error: &std::io::Error) -> Self {
+    pub fn file(path: &Path, error: &std::io::Error) -> Self {
         let what = match error.kind() {
-            std::io::ErrorKind::NotFound => format!("{} is missing", place.display()),
+            std::io::ErrorKind::NotFound => format!("{} is missing", path.display()),
             std::io::ErrorKind::AlreadyExists => {
-                format!("{} is there already, and is never overwritten", place.display())
+                format!("{} is there already, and is never overwritten", path.display())
             }
-            _ => format!("{} cannot be used", place.display()),
+            _ => format!("{} cannot be used", path.display()),
         };
         Self::new(Code::ConfigHome, what, error.to_string())
     }
 
     /// A key file that is not accepted.
     #[must_use]
-    pub fn key(place: &Path, error: KeyError) -> Self {
+    pub fn key(path: &Path, error: KeyError) -> Self {
         match error {
             KeyError::Io { path, source } => Self::file(&path, &source),
             KeyError::Refused(refusal) => {
-                Self { what: format!("{} is not accepted", place.display()), refusal }
+                Self { what: format!("{} is not accepted", path.display()), refusal }
             }
             other => {
-                Self::new(Code::ConfigHome, format!("{} cannot be used", place.display()), other.to_string())
+                Self::new(Code::ConfigHome, format!("{} cannot be used", path.display()), other.to_string())
             }
         }
     }

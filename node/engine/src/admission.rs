@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn while_one_client_floods_the_bus_the_reports_and_other_clients_are_admitted() {
+    fn flooding_client_does_not_delay_bus_reports_or_other_clients() {
         let node = TestNode::new();
         let put = |from, kind, bytes| {
             let (answer, answered) = oneshot::channel();
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn while_the_desk_stands_still_submissions_stay_in_their_bounded_queues() {
+    fn stalled_mempool_leaves_submissions_in_their_bounded_queues() {
         let node = TestNode::new();
         let event = signed(&anomaly(&node.producer, 1), &node.producer);
         for bytes in [event, vec![0]].into_iter().cycle().take(3 * GROUP_MAX) {

@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn blocks_are_told_once_they_are_certified_and_once_only() {
+    fn blocks_are_delivered_once_after_certification() {
         let bus_feed = BusFeed::default();
         bus_feed.push(|| applied(1, 1));
         bus_feed.subscribe();
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn marks_are_written_with_a_block_and_once() {
+    fn positions_are_written_once_with_the_next_block() {
         let (mut node, bus_feed) =
             (crate::test_node::TestNode::new(), std::sync::Arc::new(BusFeed::default()));
         bus_feed.subscribe();
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn more_sources_than_a_block_takes_are_written_by_turns() {
+    fn excess_positions_are_written_round_robin() {
         let (mut node, bus_feed) =
             (crate::test_node::TestNode::new(), std::sync::Arc::new(BusFeed::default()));
         let name = |number: usize| format!("{number:04}").into_bytes();
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn who_never_reads_costs_no_more_than_the_bound() {
+    fn stalled_reader_loses_the_oldest_blocks() {
         let bus_feed = BusFeed::default();
         bus_feed.subscribe();
         (1..=5).for_each(|height| bus_feed.push(|| applied(height, ITEMS_MAX / 2)));

@@ -162,7 +162,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_signature_that_held_is_not_checked_again_and_no_other_passes_for_it() {
+    fn only_the_same_valid_signature_hits_the_cache() {
         let cache = SignatureCache::default();
         let refused = |parts: [&[u8]; 3]| !cache.is_valid(parts, || false);
         assert!(refused([b"key", b"message", b"signature"]), "one that does not hold");
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn so_many_are_remembered_and_the_newest_among_them() {
+    fn full_signature_cache_evicts_the_older_generation() {
         let cache = SignatureCache::default();
         let cached = |number: usize, check: bool| cache.is_valid([&number.to_be_bytes(), b"", b""], || check);
         assert!((0..3 * GENERATION).all(|number| cached(number, true)));

@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_each_author_so_many_are_passed_on_and_again_after_a_while() {
+    fn limit_applies_per_author_kind_and_window() {
         let (mut limiter, now) = (GossipLimiter::default(), Instant::now());
         let mut forwarded = |at, kind, author| {
             let author = ValidatorIndex::new(author).unwrap();

@@ -249,7 +249,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_client_that_floods_and_reconnects_leaves_little_behind_and_displaces_no_other() {
+    fn reconnecting_flooder_is_swept_without_displacing_others() {
         const MIB: usize = 1024 * 1024;
         let submissions = Submissions::new(IntCounter::new("refused", "Refused items").unwrap());
         let put = |from| {

@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_posted_comes_first_and_is_never_refused() {
+    fn internal_items_come_first_and_are_never_refused() {
         let mailbox = mailbox();
         assert!(mailbox.offer(HONEST, 0, 0));
         (1..10_000).for_each(|item| mailbox.send(item));
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_finds_its_own_line_full_and_nobody_elses() {
+    fn flood_fills_only_the_queue_of_its_sender() {
         let mailbox = mailbox();
         let taken = (0..5000).filter(|_| mailbox.offer(FLOODER, 0, "ask")).count();
         assert_eq!((taken, mailbox.refused.get()), (1536, 5000 - 1536));
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_are_served_by_bytes_and_a_large_item_is_paid_for_when_its_line_is_empty() {
+    fn large_item_counts_against_its_sender_after_the_queue_drains() {
         let mailbox = mailbox();
         assert!(mailbox.offer(FLOODER, 4 * MIB, "large"));
         assert_eq!(mailbox.try_take(), Some("large"));
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_saves_up_turns_by_staying_away() {
+    fn idle_sender_accumulates_no_credit() {
         let mailbox = mailbox();
         (0..500).for_each(|_| assert!(mailbox.offer(HONEST, 0, "honest")));
         assert!((0..400).all(|_| mailbox.try_take().is_some()));
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn who_waits_is_woken_by_whatever_comes() {
+    fn send_and_offer_wake_a_waiting_thread() {
         let (there, back) = (mailbox(), mailbox());
         let minute = Some(Instant::now() + std::time::Duration::from_secs(60));
         let answered = std::thread::scope(|scope| {
@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_wakes_who_waits() {
+    fn close_wakes_a_waiting_thread() {
         let mailbox = mailbox::<u8>();
         std::thread::scope(|scope| {
             let taker = scope.spawn(|| mailbox.take(None));

@@ -201,7 +201,7 @@ mod tests {
     use crate::test_node::TestNode;
 
     #[test]
-    fn a_start_holds_no_more_blocks_than_its_bound() {
+    fn too_many_unapplied_blocks_are_not_loaded() {
         let node = TestNode::new();
         let (shared, chain) = (&node.shared, node.chain(BLOCKS_ABOVE_MAX as u64 + 1));
         let ids: Vec<_> = chain.iter().map(|block| block.header.id()).collect();

@@ -75,7 +75,7 @@ mod tests {
     use crate::test_node::TestNode;
 
     #[test]
-    fn a_start_keeps_nothing_that_was_read_at_a_height_before_the_newest() {
+    fn key_read_below_the_newest_height_is_not_cached_after_start() {
         let mut node = TestNode::new();
         node.apply_first(&Arc::default());
         let (keys, kid) = (KeyCache::new(&node.shared.state), node.producer.bundle().kid());

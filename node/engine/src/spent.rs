@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn a_decided_event_that_used_no_place_is_admitted_again_only_when_it_can_use_one() {
+    fn event_that_used_no_seq_is_readmitted_only_when_it_can_succeed() {
         let mut node = TestNode::new();
         // The first event of stream 1 moves its window, and so resets the time since which it waits.
         let slots = [(0, 2 * SPAN), (1, 2 * SPAN), (1, SPAN + 1)].into_iter().chain((1..=64).map(|n| (n, 1)));
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn a_decided_redrive_that_used_no_attempt_is_admitted_again_only_when_its_root_has_come() {
+    fn redrive_that_used_no_attempt_is_readmitted_only_when_its_root_is_known() {
         let mut node = TestNode::new();
         let redrive = |tenant: &str, transform: &str, height| {
             let redrive = Redrive {

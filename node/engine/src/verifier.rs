@@ -248,10 +248,10 @@ mod tests {
     }
 
     #[test]
-    fn what_a_liar_signs_without_end_is_not_multiplied_by_honest_nodes() {
+    fn validly_signed_flood_is_not_forwarded() {
         let (node, mut limiter, now) = (TestNode::new(), GossipLimiter::default(), Instant::now());
         let mut verify = |time_us| verify_small(&node.shared, &mut limiter, now, &heartbeat(&node, time_us));
-        let first: Vec<_> = (0..3).map(&mut decode_and_verify).collect();
+        let first: Vec<_> = (0..3).map(&mut verify).collect();
         assert_eq!(first, [MessageAcceptance::Accept; 3]);
         assert!((3..100).map(&mut verify).any(|acceptance| acceptance == MessageAcceptance::Ignore));
     }
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn who_brings_a_bad_message_is_blamed_once_on_either_way() {
+    fn invalid_message_is_penalized_once_whether_gossiped_or_direct() {
         let (node, mut limiter, now) = (TestNode::new(), GossipLimiter::default(), Instant::now());
         let mut raw = heartbeat(&node, 1);
         raw.bytes.pop();
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn gossip_that_finds_no_room_is_judged_all_the_same() {
+    fn gossip_dropped_by_a_full_queue_is_reported_as_ignored() {
         let node = TestNode::new();
         let sink = InboundSink(Arc::clone(&node.shared));
         for gossip_id in 0..10_000 {
@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn who_signed_a_batch_that_does_not_hold_is_blamed_and_nobody_else() {
+    fn invalid_batch_penalizes_only_its_author() {
         let node = TestNode::new();
         let rules = Rules::new(&node.shared.genesis);
         let unregistered = Named::new("stranger", &[Algorithm::Ed25519]);

@@ -66,7 +66,7 @@ fn no_batch_is_ordered_twice_while_results_are_written() {
 }
 
 #[test]
-fn decided_items_that_are_handed_in_again_are_known_and_come_into_no_block() {
+fn resubmitted_decided_items_are_known_and_not_ordered_again() {
     run(async |cluster| {
         let parameter = Parameter { name: "rule_ttl_ms".into(), value: 3_600_000 };
         let action = || Action::ChangeParameters(ChangeParameters { parameters: vec![parameter.clone()] });
@@ -102,7 +102,7 @@ fn decided_items_that_are_handed_in_again_are_known_and_come_into_no_block() {
 }
 
 #[test]
-fn one_that_was_away_comes_back_and_catches_up() {
+fn restarted_node_catches_up() {
     run(async |cluster| {
         cluster.submit(0, 1).await;
         cluster.until(3, |certified| certified.height >= Height::new(2)).await;
@@ -121,7 +121,7 @@ fn one_that_was_away_comes_back_and_catches_up() {
 }
 
 #[test]
-fn what_a_node_took_in_alone_is_decided_after_its_restart() {
+fn event_admitted_in_isolation_is_decided_after_restart() {
     run(async |cluster| {
         cluster.until(0, |certified| certified.height >= Height::new(1)).await;
         cluster.set_isolated(0, true);
@@ -138,7 +138,7 @@ fn what_a_node_took_in_alone_is_decided_after_its_restart() {
 }
 
 #[test]
-fn a_clock_ten_minutes_from_the_others_makes_a_node_not_ready_until_it_is_right() {
+fn skewed_clock_makes_a_node_not_ready_until_corrected() {
     run(async |cluster| {
         let status = cluster.node(0).handle().status.clone();
         cluster.poll_until(|| status.borrow().state == NodeState::Ready).await;
@@ -162,7 +162,7 @@ fn a_clock_ten_minutes_from_the_others_makes_a_node_not_ready_until_it_is_right(
 
 #[test]
 #[should_panic(expected = "penalizes")]
-fn a_thread_that_panicked_is_heard_of_when_its_engine_stops() {
+fn stop_propagates_the_panic_of_a_thread() {
     run(async |cluster| {
         cluster.send_raw(0, 3, Kind::Vote, b"no vote");
         cluster.poll_until(|| cluster.penalized()).await;
@@ -170,7 +170,7 @@ fn a_thread_that_panicked_is_heard_of_when_its_engine_stops() {
 }
 
 #[test]
-fn who_sees_too_few_others_for_a_decision_is_not_ready_and_says_so() {
+fn node_without_links_to_a_quorum_is_not_ready() {
     run(async |cluster| {
         let state = || cluster.node(0).handle().status.borrow().state.clone();
         cluster.poll_until(|| state() == NodeState::Ready).await;

@@ -10,7 +10,7 @@ use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::{Epoch, Height};
 
 #[tokio::test]
-async fn a_lost_state_comes_back_through_an_end_of_an_epoch_and_a_restart_on_the_way() {
+async fn lost_state_is_rebuilt_across_an_epoch_change_and_a_restart() {
     let mut cluster = Cluster::start_of(5);
     for seq in 1..=3 {
         cluster.submit(0, seq).await;
@@ -44,7 +44,7 @@ async fn a_lost_state_comes_back_through_an_end_of_an_epoch_and_a_restart_on_the
 }
 
 #[tokio::test]
-async fn an_older_copy_of_the_payload_is_refused_until_the_state_is_made_anew() {
+async fn stale_payload_store_is_refused_until_the_state_is_recreated() {
     let mut cluster = Cluster::start();
     cluster.submit(0, 1).await;
     let copied = cluster.until(3, |certified| certified.height > Height::ZERO).await;

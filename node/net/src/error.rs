@@ -27,7 +27,7 @@ pub enum NetError {
     },
     /// A part of libp2p does not take its settings.
     #[error("{part}: {reason}")]
-    Part {
+    Libp2p {
         /// Which one.
         part: &'static str,
         /// What it said.

@@ -41,27 +41,27 @@
 //!
 //! libp2p's own: a stream buffers what its window allows, gossip for a slow peer `hub::gossip::WAITING_MAX` messages.
 
-mod arrivals;
-mod error;
-mod gate;
-mod hub;
-mod link;
-mod links;
-mod metrics;
-mod outbox;
-mod peer;
-mod redial;
+mod allowlist;
 #[cfg(test)]
-mod rogue;
+mod byzantine_peer;
+mod dialer;
+mod error;
+mod events;
+mod handle;
+mod handshake;
+mod link;
+mod metrics;
+mod peer;
 mod score;
+mod send_queue;
 mod settings;
 mod start;
+mod swarm_task;
 
-pub use arrivals::EventReceiver;
 pub use error::NetError;
-pub use gate::KeyExchange;
-pub use hub::crowd::address_range;
-pub use links::NetworkHandle;
-pub use peer::{LinkError, LinkState, PeerRole, PeerState};
+pub use events::EventReceiver;
+pub use handle::NetworkHandle;
+pub use peer::{KeyExchange, LinkError, LinkState, PeerRole, PeerState};
 pub use settings::{Member, PeerAddress, Settings};
 pub use start::start;
+pub use swarm_task::connection_limiter::address_range;

@@ -1,15 +1,13 @@
 //! A link: the streams of a connection, what goes over them, and who writes when a peer has two connections.
 
-mod farewell;
+mod close_timeout;
 mod frame;
 mod handler;
-mod lane;
-mod relay;
 mod state;
+mod tasks;
 
-pub(crate) use farewell::Farewell;
-pub(crate) use frame::Violation;
-pub(crate) use handler::{Event as StreamEvent, Happening, Streams};
-pub(crate) use lane::Lane;
-pub(crate) use relay::{End, Place, Reader, Writer};
+pub(crate) use close_timeout::CloseTimeout;
+pub(crate) use frame::{Lane, Violation};
+pub(crate) use handler::{Event as StreamEvent, HandlerEvent, Streams};
 pub(crate) use state::{Connection, Link};
+pub(crate) use tasks::{Reader, StreamEnd, StreamKey, Writer};

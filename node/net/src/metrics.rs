@@ -15,9 +15,9 @@ pub(crate) struct Metrics {
     bytes: IntCounterVec,
     dropped: IntCounterVec,
     waiting: IntGaugeVec,
-    calls_dropped: IntCounter,
-    blames: IntCounter,
-    shut_out: IntCounter,
+    commands_dropped: IntCounter,
+    penalties: IntCounter,
+    bans: IntCounter,
 }
 
 impl Metrics {
@@ -37,30 +37,30 @@ impl Metrics {
             registry.register(Box::new(counter.clone()))?;
             Ok::<_, prometheus::Error>(counter)
         };
-        let way = &["kind", "direction"];
+        let labels = &["kind", "direction"];
         Ok(Self {
-            links: gauges("links", "Links that stand.", &["key_exchange", "standing"])?,
+            links: gauges("links", "Links that stand.", &["key_exchange", "role"])?,
             refused: counters(
                 "refused_total",
                 "Connections that did not pass the hello.",
                 &["reason", "by"],
             )?,
-            messages: counters("messages_total", "Messages from and to peers; gossip once.", way)?,
-            bytes: counters("bytes_total", "Bytes of these messages.", way)?,
+            messages: counters("messages_total", "Messages from and to peers; gossip once.", labels)?,
+            bytes: counters("bytes_total", "Bytes of these messages.", labels)?,
             dropped: counters(
                 "dropped_total",
                 "Messages that found no room or no peer.",
                 &["kind", "reason"],
             )?,
             waiting: gauges("waiting_messages", "Messages that wait to be written.", &["stream"])?,
-            calls_dropped: counter("calls_dropped_total", "Verdicts and blames that found no room.")?,
-            blames: counter("blames_total", "Messages and streams that no honest peer sends.")?,
-            shut_out: counter("shut_out_total", "Times that a peer was shut out for a while.")?,
+            commands_dropped: counter("commands_dropped_total", "Verdicts and blames that found no room.")?,
+            penalties: counter("penalties_total", "Messages and streams that no honest peer sends.")?,
+            bans: counter("bans_total", "Times that a peer was shut out for a while.")?,
         })
     }
 
-    pub(crate) fn link(&self, key_exchange: KeyExchange, standing: PeerRole, change: i64) {
-        self.links.with_label_values(&[key_exchange.name(), standing.name()]).add(change);
+    pub(crate) fn link(&self, key_exchange: KeyExchange, role: PeerRole, change: i64) {
+        self.links.with_label_values(&[key_exchange.name(), role.name()]).add(change);
     }
 
     /// `by` is `us` or `peer`.
@@ -90,14 +90,14 @@ impl Metrics {
         self.waiting.with_label_values(&[lane.name()]).add(change);
     }
 
-    pub(crate) fn call_dropped(&self) {
-        self.calls_dropped.inc();
+    pub(crate) fn command_dropped(&self) {
+        self.commands_dropped.inc();
     }
 
-    pub(crate) fn penalized(&self, shut_out: bool) {
-        self.blames.inc();
-        if shut_out {
-            self.shut_out.inc();
+    pub(crate) fn penalized(&self, is_banned: bool) {
+        self.penalties.inc();
+        if is_banned {
+            self.bans.inc();
         }
     }
 }

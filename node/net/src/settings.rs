@@ -68,12 +68,12 @@ impl From<&Validator> for Member {
 
 /// A host and a port; the host is looked up anew for each dial, since peers move.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Place {
+pub(crate) struct HostPort {
     pub host: String,
     pub port: u16,
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for HostPort {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.host.contains(':') {
             write!(formatter, "[{}]:{}", self.host, self.port)
@@ -83,27 +83,29 @@ impl fmt::Display for Place {
     }
 }
 
-impl FromStr for Place {
+impl FromStr for HostPort {
     type Err = NetError;
 
     fn from_str(text: &str) -> Result<Self, NetError> {
-        let place = if text.starts_with('/') { from_multiaddr(text) } else { from_pair(text) };
-        place.filter(|place| !place.host.is_empty()).ok_or_else(|| NetError::Address(text.to_owned()))
+        let endpoint = if text.starts_with('/') { from_multiaddr(text) } else { from_pair(text) };
+        endpoint
+            .filter(|endpoint| !endpoint.host.is_empty())
+            .ok_or_else(|| NetError::Address(text.to_owned()))
     }
 }
 
-fn from_pair(text: &str) -> Option<Place> {
+fn from_pair(text: &str) -> Option<HostPort> {
     let (host, port) = text.rsplit_once(':')?;
     let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
     let port = port.parse().ok()?;
     match bare {
-        Some(host) => Some(Place { host: host.to_owned(), port }),
+        Some(host) => Some(HostPort { host: host.to_owned(), port }),
         None if host.contains(':') => None,
-        None => Some(Place { host: host.to_owned(), port }),
+        None => Some(HostPort { host: host.to_owned(), port }),
     }
 }
 
-fn from_multiaddr(text: &str) -> Option<Place> {
+fn from_multiaddr(text: &str) -> Option<HostPort> {
     let address: Multiaddr = text.parse().ok()?;
     let mut parts = address.iter();
     let host = match parts.next()? {
@@ -113,7 +115,7 @@ fn from_multiaddr(text: &str) -> Option<Place> {
         _ => return None,
     };
     match parts.next()? {
-        Protocol::Tcp(port) => Some(Place { host, port }),
+        Protocol::Tcp(port) => Some(HostPort { host, port }),
         _ => None,
     }
 }
@@ -123,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_place_is_read_from_a_pair_and_from_a_multiaddr() {
+    fn host_port_and_multiaddr_are_parsed() {
         for (text, shown) in [
             ("node-1:7400", "node-1:7400"),
             ("[::1]:7400", "[::1]:7400"),
@@ -131,15 +133,15 @@ mod tests {
             ("/ip4/10.0.0.1/tcp/7400", "10.0.0.1:7400"),
             ("/ip6/::1/tcp/7400", "[::1]:7400"),
         ] {
-            assert_eq!(text.parse::<Place>().unwrap().to_string(), shown);
+            assert_eq!(text.parse::<HostPort>().unwrap().to_string(), shown);
         }
     }
 
     #[test]
-    fn what_names_no_host_and_port_is_no_place() {
+    fn address_without_host_or_tcp_port_is_refused() {
         for text in ["node-1", ":7400", "node-1:seven", "::1:7400", "/ip4/10.0.0.1/udp/7400", "/tcp/7400", ""]
         {
-            assert!(text.parse::<Place>().is_err(), "{text}");
+            assert!(text.parse::<HostPort>().is_err(), "{text}");
         }
     }
 }

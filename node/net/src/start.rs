@@ -16,15 +16,16 @@ use rustls::crypto::CryptoProvider;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
-use crate::arrivals::arrivals;
-use crate::gate::{Door, Gate, Guests};
-use crate::hub::crowd::Crowd;
-use crate::hub::{Behaviour, Former, Hub, Said, Tickets};
-use crate::link::Farewell;
-use crate::links::{Board, CALLS_MAX, Directory};
+use crate::allowlist::PeerAllowlist;
+use crate::dialer::{Dialer, multiaddr};
+use crate::events::event_channel;
+use crate::handle::{COMMANDS_MAX, Directory, PeerTable};
+use crate::handshake::{Handshake, HandshakeConfig};
+use crate::link::CloseTimeout;
 use crate::metrics::Metrics;
 use crate::peer::{network_key, peer_id};
-use crate::redial::{Book, multiaddr};
+use crate::swarm_task::connection_limiter::ConnectionLimiter;
+use crate::swarm_task::{Behaviour, PastPeers, PendingValidations, PublishedIds, SwarmTask};
 use crate::{EventReceiver, Member, NetError, NetworkHandle, Settings};
 
 /// 10 s for a connection to become a link: a little more than the gate gives itself, which knows why it refuses.
@@ -60,17 +61,17 @@ pub fn start(
     }
 
     let metrics = Metrics::new(registry)?;
-    let guests = Arc::new(Guests::new(&settings.observers, known.iter().map(|(peer, _)| *peer)));
-    let door = Door {
+    let allowlist = Arc::new(PeerAllowlist::new(&settings.observers, known.iter().map(|(peer, _)| *peer)));
+    let config = HandshakeConfig {
         chain: settings.chain,
         network_key: network_key(&own).ok_or_else(own_key)?,
         signer: settings.signer,
-        guests: guests.clone(),
+        allowlist: allowlist.clone(),
         require_post_quantum: settings.require_post_quantum,
         metrics: metrics.clone(),
     };
-    let gate = Gate::new(&identity, Arc::new(door))?;
-    let mut swarm = swarm(&identity, gate, Behaviour::new(members.len())?);
+    let handshake = Handshake::new(&identity, Arc::new(config))?;
+    let mut swarm = swarm(&identity, handshake, Behaviour::new(members.len())?);
     for address in settings.listen {
         let failed = |reason| NetError::Listen { address, reason };
         // libp2p shares its port with whoever does the same: two nodes would each get some of the links.
@@ -78,52 +79,55 @@ pub fn start(
         swarm.listen_on(multiaddr(address)).map_err(|error| failed(reason(error)))?;
     }
 
-    let (inbox, arrivals) = arrivals();
-    let (calls, calls_end) = mpsc::channel(CALLS_MAX);
-    let (members, mut members_end) = watch::channel(members);
+    let (sender, events) = event_channel();
+    let (commands, commands_rx) = mpsc::channel(COMMANDS_MAX);
+    let (members, mut members_rx) = watch::channel(members);
     // The hub puts the first members in place as it does all later ones.
-    members_end.mark_changed();
-    let (board, board_end) = watch::channel(Board::default());
+    members_rx.mark_changed();
+    let (peer_table, peer_table_rx) = watch::channel(PeerTable::default());
     let directory = Arc::new(Directory::default());
-    let hub = Hub {
+    let swarm_task = SwarmTask {
         own,
         swarm,
-        guests,
-        book: Book::new(own, known),
+        allowlist,
+        dialer: Dialer::new(own, known),
         links: BTreeMap::new(),
         next: 1,
         scores: BTreeMap::new(),
-        former: Former::default(),
-        tickets: Tickets::default(),
-        said: Said::default(),
+        past_peers: PastPeers::default(),
+        validations: PendingValidations::default(),
+        published: PublishedIds::default(),
         listening: Vec::new(),
         tasks: JoinSet::new(),
-        inbox,
+        sender,
         directory: directory.clone(),
-        calls: calls_end,
-        members: members_end,
-        alone: None,
-        board,
+        commands: commands_rx,
+        members: members_rx,
+        isolated_since: None,
+        peer_table,
         metrics: metrics.clone(),
     };
     // Its end closes the arrivals: whoever listens notices.
-    tokio::spawn(hub.run());
-    Ok((NetworkHandle { calls, members: Arc::new(members), board: board_end, directory, metrics }, arrivals))
+    tokio::spawn(swarm_task.run());
+    Ok((
+        NetworkHandle { commands, members: Arc::new(members), peer_table: peer_table_rx, directory, metrics },
+        events,
+    ))
 }
 
 /// Connections that pass the gate, and what runs on them.
-pub(crate) fn swarm<B: NetworkBehaviour>(identity: &Keypair, gate: Gate, behaviour: B) -> Swarm<B> {
-    let metrics = gate.metrics();
+pub(crate) fn swarm<B: NetworkBehaviour>(identity: &Keypair, handshake: Handshake, behaviour: B) -> Swarm<B> {
+    let metrics = handshake.metrics();
     let mut streams = yamux::Config::default();
     streams.set_max_num_streams(STREAMS_MAX);
     let transport = tcp::tokio::Transport::new(tcp::Config::default().nodelay(true))
         .upgrade(Version::V1Lazy)
-        .authenticate(gate)
+        .authenticate(handshake)
         .multiplex(streams)
         .timeout(CONNECT_MAX)
-        .map(|(peer, muxer), _| (peer, StreamMuxerBox::new(Farewell::new(muxer))))
+        .map(|(peer, muxer), _| (peer, StreamMuxerBox::new(CloseTimeout::new(muxer))))
         .boxed();
-    let transport = Crowd::new(transport, metrics).boxed();
+    let transport = ConnectionLimiter::new(transport, metrics).boxed();
     let own = identity.public().to_peer_id();
     Swarm::new(transport, behaviour, own, swarm::Config::with_tokio_executor())
 }

@@ -15,14 +15,14 @@ use common::{Node, Plan, cluster, member, until, validator, within};
 
 /// A message of this kind, as long as it may be.
 fn longest(kind: Kind) -> Vec<u8> {
-    (0..kind.bytes_max()).map(|place| (place % 251) as u8).collect()
+    (0..kind.bytes_max()).map(|index| (index % 251) as u8).collect()
 }
 
 #[tokio::test]
 async fn four_nodes_link_with_post_quantum_keys() {
     let nodes = cluster(0..4).await;
     for node in &nodes {
-        let peers = node.links.peers();
+        let peers = node.network.peers();
         assert_eq!(peers.len(), 3);
         assert!(
             peers.iter().all(|peer| peer.link.as_ref().unwrap().key_exchange == KeyExchange::X25519MlKem768)
@@ -35,7 +35,7 @@ async fn four_nodes_link_with_post_quantum_keys() {
 async fn every_kind_arrives_at_its_full_length() {
     let mut nodes = cluster(0..2).await;
     let mut receiver = nodes.remove(1);
-    let sender = nodes[0].links.clone();
+    let sender = nodes[0].network.clone();
     // The heartbeat comes last, because it can arrive twice.
     for kind in Kind::ALL.iter().filter(|kind| **kind != Kind::Heartbeat).chain([&Kind::Heartbeat]) {
         let bytes = longest(*kind);
@@ -49,10 +49,10 @@ async fn every_kind_arrives_at_its_full_length() {
 #[tokio::test]
 async fn a_message_goes_to_the_member_or_the_peer_it_is_meant_for() {
     let mut nodes = cluster(0..3).await;
-    let links = nodes[0].links.clone();
-    links.send(Destination::Member(member(1).network), Kind::Vote, vec![1].into());
-    links.send(Destination::Peer(nodes[0].number(2)), Kind::Vote, vec![2].into());
-    links.send(Destination::All, Kind::Vote, vec![3].into());
+    let network = nodes[0].network.clone();
+    network.send(Destination::Member(member(1).network), Kind::Vote, vec![1].into());
+    network.send(Destination::Peer(nodes[0].number(2)), Kind::Vote, vec![2].into());
+    network.send(Destination::All, Kind::Vote, vec![3].into());
     for (node, first) in [(1, 1), (2, 2)] {
         assert_eq!(nodes[node].message().await.2, [first]);
         assert_eq!(nodes[node].message().await.2, [3]);
@@ -62,8 +62,8 @@ async fn a_message_goes_to_the_member_or_the_peer_it_is_meant_for() {
 #[tokio::test]
 async fn a_message_too_long_or_without_a_peer_is_dropped_and_counted() {
     let node = Plan::new(0).start().await;
-    node.links.send(Destination::All, Kind::Vote, vec![0; Kind::Vote.bytes_max() + 1].into());
-    node.links.send(Destination::All, Kind::Vote, vec![0].into());
+    node.network.send(Destination::All, Kind::Vote, vec![0; Kind::Vote.bytes_max() + 1].into());
+    node.network.send(Destination::All, Kind::Vote, vec![0].into());
     assert_eq!(node.count("dropped_total", &["vote", "too_long"]), 1.0);
     assert_eq!(node.count("dropped_total", &["vote", "no_link"]), 1.0);
 }
@@ -74,39 +74,39 @@ async fn a_vote_arrives_while_batches_wait_for_a_reader() {
     let (sender, receiver) = (&nodes[0], &nodes[1]);
     let batch: std::sync::Arc<[u8]> = longest(Kind::Batch).into();
     for _ in 0..14 {
-        sender.links.send(Destination::All, Kind::Batch, batch.clone());
+        sender.network.send(Destination::All, Kind::Batch, batch.clone());
     }
     // Eight wait for the listener and one for room: from here on the stream of batches stands still.
     until(|| receiver.count("messages_total", &["batch", "in"]) >= 9.0).await;
-    sender.links.send(Destination::All, Kind::Vote, vec![1].into());
+    sender.network.send(Destination::All, Kind::Vote, vec![1].into());
     until(|| receiver.count("messages_total", &["vote", "in"]) == 1.0).await;
     assert_eq!(receiver.count("messages_total", &["batch", "in"]), 9.0);
 }
 
 #[tokio::test]
-async fn a_peer_that_never_reads_holds_up_nobody_else() {
+async fn stalled_peer_does_not_block_other_peers() {
     let mut nodes = cluster(0..3).await;
     let mut reader = nodes.remove(2);
-    let (sender, _deaf) = (&nodes[0], &nodes[1]);
+    let (sender, _stalled) = (&nodes[0], &nodes[1]);
     let batch: std::sync::Arc<[u8]> = longest(Kind::Batch).into();
     let dropped = || sender.count("dropped_total", &["batch", "queue_full"]) > 0.0;
     let mut rounds = 0_u8;
     while !dropped() {
         rounds += 1;
-        sender.links.send(Destination::All, Kind::Batch, batch.clone());
-        sender.links.send(Destination::All, Kind::Vote, vec![rounds].into());
+        sender.network.send(Destination::All, Kind::Batch, batch.clone());
+        sender.network.send(Destination::All, Kind::Vote, vec![rounds].into());
         let arrived = [reader.message().await.1, reader.message().await.1];
         assert_eq!(BTreeSet::from(arrived), BTreeSet::from([Kind::Vote, Kind::Batch]));
     }
 }
 
 #[tokio::test]
-async fn a_node_that_comes_back_is_linked_again_under_another_number() {
+async fn reconnected_peer_gets_a_new_number() {
     let mut nodes = cluster(0..2).await;
     let (mut caller, gone) = (nodes.remove(1), nodes.remove(0));
-    let (before, port) = (caller.number(0), gone.links.listening()[0].port());
+    let (before, port) = (caller.number(0), gone.network.listening()[0].port());
     assert!(matches!(caller.next().await, NetworkEvent::Connected(peer, _) if peer == before));
-    within(gone.links.stop()).await;
+    within(gone.network.stop()).await;
     caller.linked(0).await;
     let back = Plan { port, ..Plan::new(0) }.start().await;
     back.linked(1).await;
@@ -114,14 +114,14 @@ async fn a_node_that_comes_back_is_linked_again_under_another_number() {
 
     let after = caller.number(0);
     assert_ne!(before, after);
-    let mut told = Vec::new();
-    while told.last() != Some(&after) {
-        told.push(match caller.next().await {
+    let mut reported = Vec::new();
+    while reported.last() != Some(&after) {
+        reported.push(match caller.next().await {
             NetworkEvent::Connected(peer, _) | NetworkEvent::Disconnected(peer) => peer,
             NetworkEvent::Message(..) => panic!("nobody sent anything"),
         });
     }
-    assert_eq!(told, [before, after]);
+    assert_eq!(reported, [before, after]);
 }
 
 fn free_ports<const N: usize>() -> [u16; N] {
@@ -130,7 +130,7 @@ fn free_ports<const N: usize>() -> [u16; N] {
 }
 
 #[tokio::test]
-async fn two_that_dial_each_other_have_one_link_and_lose_nothing() {
+async fn simultaneous_dials_yield_one_link_without_loss() {
     let ports = free_ports::<2>();
     let plan = |name: u8, other: u8| Plan {
         port: ports[usize::from(name)],
@@ -141,7 +141,7 @@ async fn two_that_dial_each_other_have_one_link_and_lose_nothing() {
     one.linked(1).await;
     two.linked(1).await;
     let exchange = async |from: &Node, to: &mut Node, byte: u8| {
-        from.links.send(Destination::All, Kind::Vote, vec![byte].into());
+        from.network.send(Destination::All, Kind::Vote, vec![byte].into());
         loop {
             match to.next().await {
                 NetworkEvent::Message(RawMessage { bytes, .. }) => return assert_eq!(bytes, [byte]),
@@ -157,13 +157,13 @@ async fn two_that_dial_each_other_have_one_link_and_lose_nothing() {
 }
 
 #[tokio::test]
-async fn kinds_that_are_gossiped_need_a_verdict_and_others_have_none() {
+async fn only_gossiped_kinds_need_validation() {
     let mut nodes = cluster(0..2).await;
     for kind in [Kind::Proposal, Kind::Vote] {
         // Until the peer has said that it takes gossip, the message comes straight.
         let gossiped = loop {
             let unique = nodes[0].count("messages_total", &["out"]).to_le_bytes();
-            nodes[0].links.send(Destination::All, kind, unique.to_vec().into());
+            nodes[0].network.send(Destination::All, kind, unique.to_vec().into());
             let (_, arrived, _, gossip_id) = nodes[1].message().await;
             if arrived == kind && (gossip_id.is_some() || kind.way() == Way::Direct) {
                 break gossip_id.is_some();
@@ -174,12 +174,12 @@ async fn kinds_that_are_gossiped_need_a_verdict_and_others_have_none() {
 }
 
 #[tokio::test]
-async fn a_node_that_finds_no_known_member_is_linked_to_known_peers_until_it_does() {
+async fn isolated_node_falls_back_to_configured_peers() {
     let present = Plan { members: vec![4, 5, 6, 7], observers: vec![9], ..Plan::new(4) }.start().await;
     let late = Plan::new(9).knows([&present]).start().await;
     late.linked(1).await;
     assert_eq!(late.peer(4).role, PeerRole::Observer);
     // The node learns the present members through that link.
-    late.links.set_members([4, 5, 6, 7].map(validator).into());
+    late.network.set_members([4, 5, 6, 7].map(validator).into());
     late.until(|peers| peers.iter().any(|peer| peer.role == PeerRole::Member && peer.link.is_some())).await;
 }

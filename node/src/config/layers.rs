@@ -7,8 +7,9 @@ use cybermesh_proto::Code;
 use toml::{Table, Value};
 
 use super::nearest::nearest;
+use super::renamed;
 use super::settings::{Config, KEYS};
-use super::value::Setting;
+use super::value::{Origin, Values};
 use crate::setup::SetupError;
 
 /// Variables of the environment that are settings begin like this and have two more underscores between section and key.
@@ -17,23 +18,6 @@ const PREFIX: &str = "CYBERMESH_";
 const ALIASES: &[(&str, &str)] = &[("QUORUM_SIZE", "chain.quorum"), ("LOG_LEVEL", "log.level")];
 /// 1 MiB: hundreds of peers take less than a tenth of it.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
-
-/// Which layer gave a value.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Origin {
-    /// Nobody: it is the default.
-    Default,
-    /// The file.
-    File,
-    /// This variable of the environment.
-    Environment(String),
-    /// A flag.
-    Flag,
-}
-
-/// The texts of all layers, the strongest for each key.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Values(BTreeMap<&'static str, (String, Origin)>);
 
 impl Config {
     /// The configuration of a home, as this process is told: its file, the environment, and these flags.
@@ -74,73 +58,89 @@ impl Config {
         variables: impl IntoIterator<Item = (String, String)>,
         flags: &[(String, String)],
     ) -> Result<Self, SetupError> {
+        let mut assignments = file_assignments(file)?;
+        assignments.extend(environment_assignments(variables.into_iter().collect()));
+        assignments.extend(flags.iter().map(|(name, text)| Assignment {
+            name: name.clone(),
+            text: text.clone(),
+            origin: Origin::Flag,
+        }));
+        renamed::check(assignments.iter().map(|one| (one.name.as_str(), &one.origin)))?;
+
         let mut values = Values::default();
-        values.take_file(file)?;
-        let variables: BTreeMap<_, _> = variables.into_iter().collect();
-        for (alias, name) in ALIASES {
-            if let Some(text) = variables.get(*alias) {
-                values.put(name, alias, text.clone(), Origin::Environment((*alias).to_owned()))?;
-            }
-        }
-        for (variable, text) in variables {
-            let words = variable.strip_prefix(PREFIX).and_then(|rest| rest.split_once("__"));
-            if let Some((section, key)) = words {
-                let name = format!("{section}.{key}").to_lowercase();
-                values.put(&name, &variable, text, Origin::Environment(variable.clone()))?;
-            }
-        }
-        for (name, text) in flags {
-            values.put(name, name, text.clone(), Origin::Flag)?;
+        for Assignment { name, text, origin } in assignments {
+            let Some(key) = KEYS.iter().find(|key| key.name == name) else {
+                return Err(unknown(&name, origin.spelling(&name)));
+            };
+            values.0.insert(key.name, (text, origin));
         }
         Self::read(values)
     }
+
+    /// Returns a `config.toml` with the meaning and default of every key. Keys without a default are commented out.
+    #[must_use]
+    pub fn example() -> String {
+        let (mut text, mut section) = (String::new(), "");
+        for key in KEYS {
+            if key.section != section {
+                let gap = if section.is_empty() { "" } else { "\n" };
+                section = key.section;
+                text.push_str(&format!("{gap}[{section}]\n"));
+            }
+            for line in key.meaning.lines() {
+                text.push_str(&format!("# {}\n", line.trim()));
+            }
+            let hidden = if key.default.is_empty() { "# " } else { "" };
+            let line = format!("{hidden}{} = {}", without_section(key.name), (key.form.toml)(key.default));
+            text.push_str(line.trim_end());
+            text.push('\n');
+        }
+        text
+    }
 }
 
-impl Values {
-    fn take_file(&mut self, text: &str) -> Result<(), SetupError> {
-        let table: Table = text.parse().map_err(|error: toml::de::Error| {
-            // The library's own text shows the line, and with it whatever somebody put there.
-            let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
-            let line = before.matches('\n').count() + 1;
-            SetupError::new(Code::ConfigField, format!("config.toml, line {line}"), "this is no TOML")
-        })?;
-        for (section, value) in table {
-            let Value::Table(keys) = value else {
-                return Err(unknown(&section, &section));
-            };
-            for (key, value) in keys {
-                let name = format!("{section}.{key}");
-                self.put(&name, &name, plain(&value).unwrap_or("\u{fffd}".into()), Origin::File)?;
-            }
+/// A value that one layer gives to a setting. A later assignment overrides an earlier one.
+struct Assignment {
+    name: String,
+    text: String,
+    origin: Origin,
+}
+
+fn file_assignments(text: &str) -> Result<Vec<Assignment>, SetupError> {
+    let table: Table = text.parse().map_err(|error: toml::de::Error| {
+        // The library's own text shows the line, and with it whatever somebody put there.
+        let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
+        let line = before.matches('\n').count() + 1;
+        SetupError::new(Code::ConfigField, format!("config.toml, line {line}"), "this is no TOML")
+    })?;
+    let mut assignments = Vec::new();
+    for (section, value) in table {
+        let Value::Table(keys) = value else {
+            return Err(unknown(&section, &section));
+        };
+        for (key, value) in keys {
+            let text = as_text(&value).unwrap_or("\u{fffd}".into());
+            assignments.push(Assignment { name: format!("{section}.{key}"), text, origin: Origin::File });
         }
-        Ok(())
     }
+    Ok(assignments)
+}
 
-    /// Lays a value over weaker ones; `written` is how its key was spelled.
-    fn put(&mut self, name: &str, written: &str, text: String, origin: Origin) -> Result<(), SetupError> {
-        let key = KEYS.iter().find(|key| key.name == name).ok_or_else(|| unknown(name, written))?;
-        self.0.insert(key.name, (text, origin));
-        Ok(())
+fn environment_assignments(variables: BTreeMap<String, String>) -> Vec<Assignment> {
+    let mut assignments = Vec::new();
+    for &(alias, name) in ALIASES {
+        if let Some(text) = variables.get(alias) {
+            let origin = Origin::Environment(alias.to_owned());
+            assignments.push(Assignment { name: name.to_owned(), text: text.clone(), origin });
+        }
     }
-
-    pub(super) fn read<T: Setting>(&self, name: &'static str, default: &str) -> Result<T, SetupError> {
-        T::parse(self.text(name).unwrap_or(default)).ok_or_else(|| {
-            let what = match self.origin(name) {
-                Origin::Environment(variable) => variable,
-                Origin::Default | Origin::File | Origin::Flag => name.to_owned(),
-            };
-            let what = format!("{what} has a value that it cannot have");
-            SetupError::new(Code::ConfigField, what, format!("it takes {}", T::form()))
-        })
+    for (variable, text) in variables {
+        if let Some((section, key)) = variable.strip_prefix(PREFIX).and_then(|rest| rest.split_once("__")) {
+            let name = format!("{section}.{key}").to_lowercase();
+            assignments.push(Assignment { name, text, origin: Origin::Environment(variable) });
+        }
     }
-
-    pub(super) fn text(&self, name: &str) -> Option<&str> {
-        self.0.get(name).map(|(text, _)| text.as_str())
-    }
-
-    pub(super) fn origin(&self, name: &str) -> Origin {
-        self.0.get(name).map_or(Origin::Default, |(_, origin)| origin.clone())
-    }
+    assignments
 }
 
 fn unknown(name: &str, written: &str) -> SetupError {
@@ -154,14 +154,14 @@ fn unknown(name: &str, written: &str) -> SetupError {
 }
 
 /// A value of a file as a variable would spell it; `None` for what no setting takes.
-fn plain(value: &Value) -> Option<String> {
+fn as_text(value: &Value) -> Option<String> {
     match value {
         Value::String(text) => Some(text.clone()),
         Value::Integer(number) => Some(number.to_string()),
         Value::Boolean(truth) => Some(truth.to_string()),
-        Value::Array(list) => list.iter().map(plain).collect::<Option<Vec<_>>>().map(|list| list.join(",")),
+        Value::Array(list) => list.iter().map(as_text).collect::<Option<Vec<_>>>().map(|list| list.join(",")),
         Value::Table(table) => {
-            let entry = |(name, value): (&String, &Value)| Some(format!("{name}={}", plain(value)?));
+            let entry = |(name, value): (&String, &Value)| Some(format!("{name}={}", as_text(value)?));
             table.iter().map(entry).collect::<Option<Vec<_>>>().map(|list| list.join(","))
         }
         Value::Float(_) | Value::Datetime(_) => None,
@@ -170,6 +170,7 @@ fn plain(value: &Value) -> Option<String> {
 
 /// A `config.toml` with these settings, by section.
 pub(crate) fn file_text(settings: &[(String, String)]) -> Result<String, SetupError> {
+    renamed::check(settings.iter().map(|(name, _)| (name.as_str(), &Origin::Flag)))?;
     for (name, _) in settings {
         if !KEYS.iter().any(|key| key.name == name) {
             return Err(unknown(name, name));
@@ -187,30 +188,11 @@ pub(crate) fn file_text(settings: &[(String, String)]) -> Result<String, SetupEr
             section = key.section;
             text.push_str(&format!("\n[{section}]\n"));
         }
-        text.push_str(&format!("{} = {}\n", short(key.name), (key.form.toml)(value)));
+        text.push_str(&format!("{} = {}\n", without_section(key.name), (key.form.toml)(value)));
     }
     Ok(text)
 }
 
-pub(super) fn example() -> String {
-    let (mut text, mut section) = (String::new(), "");
-    for key in KEYS {
-        if key.section != section {
-            let gap = if section.is_empty() { "" } else { "\n" };
-            section = key.section;
-            text.push_str(&format!("{gap}[{section}]\n"));
-        }
-        for line in key.meaning.lines() {
-            text.push_str(&format!("# {}\n", line.trim()));
-        }
-        let hidden = if key.default.is_empty() { "# " } else { "" };
-        let line = format!("{hidden}{} = {}", short(key.name), (key.form.toml)(key.default));
-        text.push_str(line.trim_end());
-        text.push('\n');
-    }
-    text
-}
-
-fn short(name: &str) -> &str {
+fn without_section(name: &str) -> &str {
     name.split_once('.').map_or(name, |(_, key)| key)
 }

@@ -12,13 +12,13 @@
 
 mod layers;
 mod nearest;
+mod renamed;
 mod schema;
 mod settings;
 mod value;
 
-pub use layers::Origin;
 pub use settings::{Admin, Api, Audit, Chain, Config, Core, KEYS, Kafka, Keys, Log, Network, Storage};
-pub use value::{Form, Hex32, Host, Key, Levels, LogFormat, Pairs, Peers, Setting, Within};
+pub use value::{Form, Hex32, Host, Key, Levels, LogFormat, Origin, Pairs, Peers, Setting, Within};
 
 pub(crate) use layers::file_text;
 pub(crate) use nearest::nearest;

@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use cybermesh_proto::ChainId;
 
-use super::layers::{Origin, Values};
-use super::value::{Form, Hex32, Host, Key, Levels, LogFormat, Pairs, Peers, Within};
+use super::value::{Form, Hex32, Host, Key, Levels, LogFormat, Origin, Pairs, Peers, Values, Within};
 use crate::setup::SetupError;
 
 macro_rules! settings {
@@ -147,7 +146,7 @@ settings! {
         /// Pause between heartbeats, in ms.
         heartbeat_ms: Within<10, 60_000> = "1000";
         /// How many threads check the signatures of batches.
-        clerks: Within<1, 64> = "1";
+        workers: Within<1, 64> = "1";
     }
 }
 
@@ -162,12 +161,6 @@ impl Config {
     #[must_use]
     pub fn text(&self, key: &Key) -> String {
         self.values.text(key.name).unwrap_or(key.default).to_owned()
-    }
-
-    /// Every key with meaning and default, as a `config.toml`. What has no default is commented out.
-    #[must_use]
-    pub fn example() -> String {
-        super::layers::example()
     }
 }
 

@@ -7,9 +7,11 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use cybermesh_proto::{ChainId, Digest};
+use cybermesh_proto::{ChainId, Code, Digest};
 use serde_json::{Value, json};
 use tracing_subscriber::filter::LevelFilter;
+
+use crate::setup::SetupError;
 
 /// A type that a setting can have.
 pub trait Setting: Sized {
@@ -66,9 +68,9 @@ pub struct Key {
 
 /// A whole number between two bounds.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct Within<const LEAST: u64, const MOST: u64>(u64);
+pub struct Within<const MIN: u64, const MAX: u64>(u64);
 
-impl<const LEAST: u64, const MOST: u64> Within<LEAST, MOST> {
+impl<const MIN: u64, const MAX: u64> Within<MIN, MAX> {
     /// The number.
     #[must_use]
     pub const fn get(self) -> u64 {
@@ -110,13 +112,13 @@ pub enum LogFormat {
     Text,
 }
 
-impl<const LEAST: u64, const MOST: u64> Setting for Within<LEAST, MOST> {
+impl<const MIN: u64, const MAX: u64> Setting for Within<MIN, MAX> {
     fn form() -> String {
-        format!("a whole number from {LEAST} to {MOST}")
+        format!("a whole number from {MIN} to {MAX}")
     }
 
     fn parse(text: &str) -> Option<Self> {
-        text.parse().ok().filter(|number| (LEAST..=MOST).contains(number)).map(Self)
+        text.parse().ok().filter(|number| (MIN..=MAX).contains(number)).map(Self)
     }
 
     fn toml(text: &str) -> String {
@@ -124,7 +126,7 @@ impl<const LEAST: u64, const MOST: u64> Setting for Within<LEAST, MOST> {
     }
 
     fn schema() -> Value {
-        json!({ "type": "integer", "minimum": LEAST, "maximum": MOST })
+        json!({ "type": "integer", "minimum": MIN, "maximum": MAX })
     }
 }
 
@@ -332,4 +334,48 @@ fn entries(text: &str) -> impl Iterator<Item = &str> {
 
 fn quoted(text: &str) -> String {
     toml::Value::String(text.to_owned()).to_string()
+}
+
+/// Which layer gave a value.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Origin {
+    /// Nobody: it is the default.
+    Default,
+    /// The file.
+    File,
+    /// This variable of the environment.
+    Environment(String),
+    /// A flag.
+    Flag,
+}
+
+impl Origin {
+    /// Returns the name of a setting as it was written in this layer.
+    pub(super) fn spelling<'a>(&'a self, name: &'a str) -> &'a str {
+        match self {
+            Self::Environment(variable) => variable,
+            Self::Default | Self::File | Self::Flag => name,
+        }
+    }
+}
+
+/// The texts of all layers, the strongest for each key.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Values(pub(super) BTreeMap<&'static str, (String, Origin)>);
+
+impl Values {
+    pub(super) fn read<T: Setting>(&self, name: &'static str, default: &str) -> Result<T, SetupError> {
+        T::parse(self.text(name).unwrap_or(default)).ok_or_else(|| {
+            let what = format!("{} has an invalid value", self.origin(name).spelling(name));
+            SetupError::new(Code::ConfigField, what, format!("it takes {}", T::form()))
+        })
+    }
+
+    pub(super) fn text(&self, name: &str) -> Option<&str> {
+        self.0.get(name).map(|(text, _)| text.as_str())
+    }
+
+    pub(super) fn origin(&self, name: &str) -> Origin {
+        self.0.get(name).map_or(Origin::Default, |(_, origin)| origin.clone())
+    }
 }

@@ -21,8 +21,9 @@ use rustls::pki_types::ServerName;
 use x509_parser::pem::parse_x509_pem;
 use zeroize::Zeroizing;
 
-use super::layout::{self, For};
-use super::make::{Seal, in_new_folder};
+use super::layout::{self, Readers};
+use super::make::in_new_folder;
+use super::plan::Seal;
 use crate::api::TlsSettings;
 use crate::setup::SetupError;
 
@@ -44,19 +45,19 @@ impl Authority {
     /// Makes a new one; its certificate goes beside its key.
     pub(super) fn make(key_file: &Path, network: &str, seal: &Seal) -> Result<Self, SetupError> {
         let key = KeyPair::generate().map_err(failed)?;
-        let mut wanted = lasting(AUTHORITY_DAYS, &format!("{network} authority"), Vec::new())?;
-        wanted.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-        wanted.key_usages = vec![KeyUsagePurpose::KeyCertSign];
-        let certificate = wanted.self_signed(&key).map_err(failed)?.pem();
+        let mut params = certificate_params(AUTHORITY_DAYS, &format!("{network} authority"), Vec::new())?;
+        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+        params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+        let certificate = params.self_signed(&key).map_err(failed)?.pem();
         let private = match seal {
             Seal::Open => key.serialize_pem(),
             Seal::Passphrase { text, .. } => {
                 seal_block(key.serialized_der(), text).map_err(|error| SetupError::key(key_file, error))?
             }
         };
-        layout::write_new(key_file, Zeroizing::new(private).as_bytes(), For::Owner)?;
-        layout::write_new(&key_file.with_extension("crt"), certificate.as_bytes(), For::All)?;
-        Ok(Self { issuer: Issuer::new(wanted, key), certificate })
+        layout::write_new(key_file, Zeroizing::new(private).as_bytes(), Readers::Owner)?;
+        layout::write_new(&key_file.with_extension("crt"), certificate.as_bytes(), Readers::All)?;
+        Ok(Self { issuer: Issuer::new(params, key), certificate })
     }
 
     /// Opens one by its key. The passphrase is asked for only if there is a seal.
@@ -94,36 +95,36 @@ impl Authority {
     /// Makes a folder with a certificate: for a node that clients reach at these hosts; without hosts, for a client.
     pub fn issue(&self, folder: &Path, name: &str, hosts: &[String]) -> Result<(), SetupError> {
         let key = KeyPair::generate().map_err(failed)?;
-        let mut wanted = lasting(ISSUED_DAYS, name, hosts.to_vec())?;
-        wanted.is_ca = IsCa::ExplicitNoCa;
-        wanted.use_authority_key_identifier_extension = true;
-        wanted.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        let mut params = certificate_params(ISSUED_DAYS, name, hosts.to_vec())?;
+        params.is_ca = IsCa::ExplicitNoCa;
+        params.use_authority_key_identifier_extension = true;
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         let (client, node) = (ExtendedKeyUsagePurpose::ClientAuth, ExtendedKeyUsagePurpose::ServerAuth);
-        wanted.extended_key_usages = vec![if hosts.is_empty() { client } else { node }];
-        let certificate = wanted.signed_by(&key, &self.issuer).map_err(failed)?.pem();
+        params.extended_key_usages = vec![if hosts.is_empty() { client } else { node }];
+        let certificate = params.signed_by(&key, &self.issuer).map_err(failed)?.pem();
         let files = TlsSettings::in_directory(folder);
         in_new_folder(folder, || {
-            layout::write_new(&files.key, Zeroizing::new(key.serialize_pem()).as_bytes(), For::Owner)?;
-            layout::write_new(&files.certificate, certificate.as_bytes(), For::All)?;
-            layout::write_new(&files.authority, self.certificate.as_bytes(), For::All)
+            layout::write_new(&files.key, Zeroizing::new(key.serialize_pem()).as_bytes(), Readers::Owner)?;
+            layout::write_new(&files.certificate, certificate.as_bytes(), Readers::All)?;
+            layout::write_new(&files.authority, self.certificate.as_bytes(), Readers::All)
         })
     }
 }
 
 /// A certificate from yesterday on, for clocks that are behind.
-fn lasting(days: u32, name: &str, hosts: Vec<String>) -> Result<CertificateParams, SetupError> {
+fn certificate_params(days: u32, name: &str, hosts: Vec<String>) -> Result<CertificateParams, SetupError> {
     if let Some(wrong) = hosts.iter().find(|host| ServerName::try_from(host.as_str()).is_err()) {
         let note = "a host is a name or an IP address, without a port";
         return Err(SetupError::new(Code::ConfigField, format!("{wrong} is no host"), note));
     }
-    let mut wanted = CertificateParams::new(hosts).map_err(failed)?;
-    wanted.distinguished_name = DistinguishedName::new();
-    wanted.distinguished_name.push(DnType::CommonName, name);
+    let mut params = CertificateParams::new(hosts).map_err(failed)?;
+    params.distinguished_name = DistinguishedName::new();
+    params.distinguished_name.push(DnType::CommonName, name);
     let today = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let start = rcgen::date_time_ymd(1970, 1, 1) + today.saturating_sub(DAY);
-    wanted.not_before = start;
-    wanted.not_after = start + DAY * days;
-    Ok(wanted)
+    params.not_before = start;
+    params.not_after = start + DAY * days;
+    Ok(params)
 }
 
 fn read_text(file: &Path) -> Result<String, SetupError> {

@@ -27,8 +27,8 @@ use cybermesh_proto::wire::{Fixed, List, Text, encode_canonical};
 use cybermesh_proto::{Code, TimeUs};
 
 use super::authority::Authority;
-use super::layout::{self, For, GENESIS, KEY, TLS};
-use super::make::{HomePlan, finish, in_new_folder, new_keys};
+use super::layout::{self, GENESIS, KEY, Readers, TLS};
+use super::make::{HomePlan, in_new_folder, new_keys, write_home};
 use super::plan::{Cluster, ClusterPlan, MadeNode, NodePlan, ProducerPlan};
 use crate::setup::SetupError;
 
@@ -64,7 +64,7 @@ fn make(folder: &Path, plan: &ClusterPlan) -> Result<Cluster, SetupError> {
     let producers = plan.producers.iter().map(producer).collect::<Result<Vec<_>, SetupError>>()?;
     let producers = keys_of(folder, plan, producers.into_iter())?;
     let validators =
-        ValidatorSet::new(validators).ok_or_else(|| impossible("more validators than any chain has"))?;
+        ValidatorSet::new(validators).ok_or_else(|| invalid_genesis("more validators than any chain has"))?;
     let genesis = genesis(plan, validators, &administrators, &producers, operator(folder, plan)?)?;
     let refused = |refusal| SetupError { what: "this makes no sound genesis".into(), refusal };
     let genesis = TrustedGenesis::own(genesis, &Fast).map_err(refused)?;
@@ -78,9 +78,9 @@ fn make(folder: &Path, plan: &ClusterPlan) -> Result<Cluster, SetupError> {
             peers: &peers,
             settings: &plan.settings,
         };
-        finish(&home(node), &home_plan, &plan.seal)?;
+        write_home(&home(node), &home_plan, &plan.seal)?;
     }
-    layout::write_new(&folder.join(GENESIS), &bytes, For::All)?;
+    layout::write_new(&folder.join(GENESIS), &bytes, Readers::All)?;
     let client = certify(folder, plan)?;
     let nodes = plan.nodes.iter().map(|node| MadeNode { home: home(node), node: node.clone() }).collect();
     let files = |keys: Vec<(PathBuf, KeySet)>| keys.into_iter().map(|(file, _)| file).collect();
@@ -132,7 +132,7 @@ fn genesis(
 ) -> Result<Genesis, SetupError> {
     let mut nonce = [0; 32];
     getrandom::fill(&mut nonce)
-        .map_err(|error| impossible(&format!("the system gives no randomness: {error}")))?;
+        .map_err(|error| invalid_genesis(&format!("the system gives no randomness: {error}")))?;
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros();
     let mut registry = producers
         .iter()
@@ -148,7 +148,7 @@ fn genesis(
     protected.sort();
     protected.dedup();
     let keys = administrators.iter().map(|(_, keys)| keys.bundle().clone()).collect();
-    let limits = plan.limits.unwrap_or_else(|| usual_limits(validators.n()));
+    let limits = plan.limits.unwrap_or_else(|| default_limits(validators.n()));
     Ok(Genesis {
         version: Genesis::VERSION,
         network: text(&plan.network, "the network's name")?,
@@ -194,7 +194,7 @@ fn registered(keys: &KeySet, plan: &ProducerPlan) -> Result<RegisteredKey, Setup
     })
 }
 
-fn usual_limits(n: usize) -> Limits {
+fn default_limits(n: usize) -> Limits {
     let bytes = |size: usize| u32::try_from(size).unwrap_or(u32::MAX);
     Limits {
         event_bytes: bytes(if n > LARGE_SET { EVENT_BYTES_MAX / 2 } else { EVENT_BYTES_MAX }),
@@ -207,22 +207,24 @@ fn usual_limits(n: usize) -> Limits {
 
 /// Names of nodes and producers become names of files before the genesis is checked.
 fn check_file_name(name: &str) -> Result<(), SetupError> {
-    let sound = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
-    if !name.is_empty() && !name.starts_with('.') && name.bytes().all(sound) {
+    let valid = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+    if !name.is_empty() && !name.starts_with('.') && name.bytes().all(valid) {
         return Ok(());
     }
-    Err(impossible("a name of a node or producer has other letters than A-Z, a-z, 0-9, `.`, `_`, `-`"))
+    Err(invalid_genesis("a name of a node or producer has other letters than A-Z, a-z, 0-9, `.`, `_`, `-`"))
 }
 
 fn text<const MAX: usize>(value: &str, what: &str) -> Result<Text<MAX>, SetupError> {
-    let sound = Text::new(value).filter(|_| !value.is_empty());
-    sound.ok_or_else(|| impossible(&format!("{what} is empty, too long or has letters that it may not have")))
+    let valid = Text::new(value).filter(|_| !value.is_empty());
+    valid.ok_or_else(|| {
+        invalid_genesis(&format!("{what} is empty, too long or has letters that it may not have"))
+    })
 }
 
 fn list<T, const MAX: usize>(items: Vec<T>, what: &str) -> Result<List<T, MAX>, SetupError> {
-    List::new(items).ok_or_else(|| impossible(&format!("more than {MAX} {what}")))
+    List::new(items).ok_or_else(|| invalid_genesis(&format!("more than {MAX} {what}")))
 }
 
-fn impossible(note: &str) -> SetupError {
+fn invalid_genesis(note: &str) -> SetupError {
     SetupError::new(Code::GenesisField, "this makes no genesis", note)
 }

@@ -32,14 +32,14 @@ pub(super) struct Data {
 impl Data {
     pub(super) fn of(home: &Path) -> Self {
         let folder = home.join("data");
-        let place = |name| folder.join(name);
+        let path = |name| folder.join(name);
         Self {
-            instance: place("instance"),
-            safety: place("safety"),
-            payload: place("payload"),
-            state: place("state"),
-            lost: place("lost"),
-            lock: place("lock"),
+            instance: path("instance"),
+            safety: path("safety"),
+            payload: path("payload"),
+            state: path("state"),
+            lost: path("lost"),
+            lock: path("lock"),
             folder,
         }
     }
@@ -47,7 +47,7 @@ impl Data {
 
 /// Who may read a file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum For {
+pub(super) enum Readers {
     /// Its owner alone.
     Owner,
     /// Everybody.
@@ -55,46 +55,46 @@ pub(super) enum For {
 }
 
 /// Writes a new file, on disk when this returns.
-pub(super) fn write_new(place: &Path, bytes: &[u8], readers: For) -> Result<(), SetupError> {
-    let mode = if readers == For::Owner { 0o600 } else { 0o644 };
+pub(super) fn write_new(path: &Path, bytes: &[u8], readers: Readers) -> Result<(), SetupError> {
+    let mode = if readers == Readers::Owner { 0o600 } else { 0o644 };
     let written = fs::OpenOptions::new()
         .write(true)
         .create_new(true)
         .mode(mode)
-        .open(place)
+        .open(path)
         .and_then(|mut file| file.write_all(bytes).and_then(|()| file.sync_all()))
-        .and_then(|()| sync_folder_of(place));
-    written.map_err(|error| SetupError::file(place, &error))
+        .and_then(|()| sync_folder_of(path));
+    written.map_err(|error| SetupError::file(path, &error))
 }
 
 /// Refuses a private file that others than its owner may read.
-pub(super) fn check_private(place: &Path) -> Result<(), SetupError> {
-    let mode = fs::metadata(place).map_err(|error| SetupError::file(place, &error))?.permissions().mode();
+pub(super) fn check_private(path: &Path) -> Result<(), SetupError> {
+    let mode = fs::metadata(path).map_err(|error| SetupError::file(path, &error))?.permissions().mode();
     if mode & 0o077 == 0 {
         return Ok(());
     }
     let refusal = Refusal::new(Code::KeyFileMode, format!("it has mode {:o}", mode & 0o777));
-    Err(SetupError::key(place, refusal.into()))
+    Err(SetupError::key(path, refusal.into()))
 }
 
 /// Makes a folder and those above it.
-pub(super) fn make_folder(place: &Path) -> Result<(), SetupError> {
-    fs::create_dir_all(place).map_err(|error| SetupError::file(place, &error))
+pub(super) fn make_folder(path: &Path) -> Result<(), SetupError> {
+    fs::create_dir_all(path).map_err(|error| SetupError::file(path, &error))
 }
 
-pub(super) fn sync_folder_of(place: &Path) -> std::io::Result<()> {
-    let parent = place.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+pub(super) fn sync_folder_of(path: &Path) -> std::io::Result<()> {
+    let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
     fs::File::open(parent)?.sync_all()
 }
 
 /// Reads a file of at most `bytes_max` bytes.
-pub(super) fn read(place: &Path, bytes_max: usize) -> Result<Vec<u8>, SetupError> {
+pub(super) fn read(path: &Path, bytes_max: usize) -> Result<Vec<u8>, SetupError> {
     let limit = u64::try_from(bytes_max).unwrap_or(u64::MAX).saturating_add(1);
     let mut bytes = Vec::new();
-    let read = fs::File::open(place).and_then(|file| file.take(limit).read_to_end(&mut bytes));
-    read.map_err(|error| SetupError::file(place, &error))?;
+    let read = fs::File::open(path).and_then(|file| file.take(limit).read_to_end(&mut bytes));
+    read.map_err(|error| SetupError::file(path, &error))?;
     if bytes.len() > bytes_max {
-        let what = format!("{} is not what it should be", place.display());
+        let what = format!("{} is not what it should be", path.display());
         return Err(SetupError::new(Code::ConfigHome, what, format!("it has more than {bytes_max} bytes")));
     }
     Ok(bytes)

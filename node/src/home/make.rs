@@ -9,27 +9,13 @@ use cybermesh_proto::genesis::{Bus, TrustedGenesis};
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::{ChainId, Code};
 
-use super::layout::{self, CONFIG, For, GENESIS, KEY, TLS};
+use super::layout::{self, CONFIG, GENESIS, KEY, Readers, TLS};
 use super::open::peer_key;
-use super::plan::NodePlan;
+use super::plan::{NodePlan, Seal};
 use super::{open_keys, stores};
 use crate::api::TlsSettings;
 use crate::config::{Config, file_text};
 use crate::setup::SetupError;
-
-/// How new private keys rest.
-#[derive(Clone, PartialEq, Eq)]
-pub enum Seal {
-    /// As a file that its owner alone may read.
-    Open,
-    /// Sealed by a passphrase.
-    Passphrase {
-        /// The passphrase.
-        text: String,
-        /// The file in which a starting node finds it.
-        file: Option<PathBuf>,
-    },
-}
 
 /// A home for a node that joins a chain that is there.
 #[derive(Clone, Debug)]
@@ -68,7 +54,7 @@ pub fn make_joining(folder: &Path, plan: &JoinPlan, seal: &Seal) -> Result<(Vali
             peers: &plan.peers,
             settings: &plan.settings,
         };
-        finish(folder, &home, seal)?;
+        write_home(folder, &home, seal)?;
         Ok((validator, public))
     })
 }
@@ -83,7 +69,7 @@ pub(super) struct HomePlan<'a> {
 }
 
 /// Puts settings, genesis and the beginning of `data/` beside the keys of a node.
-pub(super) fn finish(folder: &Path, plan: &HomePlan<'_>, seal: &Seal) -> Result<(), SetupError> {
+pub(super) fn write_home(folder: &Path, plan: &HomePlan<'_>, seal: &Seal) -> Result<(), SetupError> {
     let peers = plan.peers.iter().filter(|(name, _)| *name != plan.node.name);
     let peers: Vec<_> = peers.map(|(name, address)| format!("{name}={address}")).collect();
     let mut settings: Vec<(String, String)> = [
@@ -110,9 +96,9 @@ pub(super) fn finish(folder: &Path, plan: &HomePlan<'_>, seal: &Seal) -> Result<
     let text = file_text(&settings)?;
     // A value that a start would refuse is refused now.
     Config::layered(&text, [], &[])?;
-    layout::write_new(&folder.join(CONFIG), text.as_bytes(), For::All)?;
-    layout::write_new(&folder.join(GENESIS), plan.genesis, For::All)?;
-    stores::begin(folder, plan.chain)
+    layout::write_new(&folder.join(CONFIG), text.as_bytes(), Readers::All)?;
+    layout::write_new(&folder.join(GENESIS), plan.genesis, Readers::All)?;
+    stores::init_data(folder, plan.chain)
 }
 
 /// Makes new keys: the private file, and the public one beside it, whose name is given back.
@@ -137,11 +123,11 @@ pub fn new_keys(
     let public = PublicKeys::of(&keys).map_err(failed)?;
     let text = serde_json::to_string_pretty(&public).unwrap_or_default() + "\n";
     // `det-1.key` → `det-1.key.pub`: one rule, whatever the name.
-    let mut place = file.as_os_str().to_owned();
-    place.push(".pub");
-    let place = PathBuf::from(place);
-    layout::write_new(&place, text.as_bytes(), For::All)?;
-    Ok((keys, place))
+    let mut path = file.as_os_str().to_owned();
+    path.push(".pub");
+    let path = PathBuf::from(path);
+    layout::write_new(&path, text.as_bytes(), Readers::All)?;
+    Ok((keys, path))
 }
 
 /// Lets something be made in a folder that is missing or empty; what fails leaves it as it was.
@@ -156,13 +142,13 @@ pub(super) fn in_new_folder<T>(
         let exists = std::io::Error::new(std::io::ErrorKind::AlreadyExists, "the folder is not empty");
         return Err(SetupError::file(folder, &exists));
     }
-    let made = make();
-    if made.is_err() {
+    let result = make();
+    if result.is_err() {
         // It was empty: everything in it was made a moment ago.
         fs::remove_dir_all(folder).map_err(failed)?;
         if was_there {
             layout::make_folder(folder)?;
         }
     }
-    made
+    result
 }

@@ -31,26 +31,22 @@
 //! **Made** by [`make_cluster`] and [`make_joining`]; nothing that is there is overwritten.
 
 mod authority;
-mod brokers;
 mod cluster;
+mod connections;
 mod layout;
-mod links;
-mod lost;
 mod make;
 mod open;
 mod open_keys;
 mod plan;
 mod stores;
-mod tls;
 
 pub use authority::Authority;
-pub(crate) use brokers::redacted;
 pub(crate) use cluster::OPERATOR_KEY;
 pub use cluster::make_cluster;
+pub(crate) use connections::redacted;
 pub(crate) use layout::AUDIT;
-pub use lost::LostStore;
-pub use make::{JoinPlan, Seal, make_joining, new_keys};
+pub use make::{JoinPlan, make_joining, new_keys};
 pub use open::Home;
 pub use open_keys::open_keys;
-pub use plan::{Administrators, Cluster, ClusterPlan, MadeNode, NodePlan, ProducerPlan};
-pub use stores::{HomeLock, Stores};
+pub use plan::{Administrators, Cluster, ClusterPlan, MadeNode, NodePlan, ProducerPlan, Seal};
+pub use stores::{HomeLock, LostStore, Stores};

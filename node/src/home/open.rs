@@ -109,10 +109,10 @@ fn open_genesis(folder: &Path, config: &Config) -> Result<TrustedGenesis, SetupE
         SetupError::new(Code::ConfigHome, "chain.genesis is missing", note)
     };
     let trusted = config.chain.genesis.ok_or_else(untrusted)?;
-    let place = folder.join(GENESIS);
-    let bytes = layout::read(&place, GENESIS_BYTES_MAX)?;
+    let path = folder.join(GENESIS);
+    let bytes = layout::read(&path, GENESIS_BYTES_MAX)?;
     let refused = |refusal| SetupError {
-        what: format!("{} is not the genesis that this node trusts", place.display()),
+        what: format!("{} is not the genesis that this node trusts", path.display()),
         refusal,
     };
     let genesis = TrustedGenesis::open(&bytes, trusted, &Fast).map_err(refused)?;
@@ -125,8 +125,8 @@ fn open_genesis(folder: &Path, config: &Config) -> Result<TrustedGenesis, SetupE
 }
 
 /// The secret in a file.
-pub(super) fn first_line(place: &Path) -> Result<String, SetupError> {
-    let text = String::from_utf8(layout::read(place, PASSPHRASE_BYTES_MAX)?).unwrap_or_default();
+pub(super) fn first_line(path: &Path) -> Result<String, SetupError> {
+    let text = String::from_utf8(layout::read(path, PASSPHRASE_BYTES_MAX)?).unwrap_or_default();
     Ok(text.lines().next().unwrap_or_default().to_owned())
 }
 

@@ -19,7 +19,7 @@ use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::{Code, Digest, Refusal};
 use zeroize::Zeroizing;
 
-use super::layout::{self, For};
+use super::layout::{self, Readers};
 use crate::setup::SetupError;
 
 const TITLE: &str = "CyberMesh open keys";
@@ -55,7 +55,7 @@ pub(super) fn make(file: &Path, role: KeyRole, level: Algorithm) -> Result<KeySe
     let seed_text = Zeroizing::new(Digest::new(*seed).to_string());
     let text = Zeroizing::new(format!("{head}{}\n", *seed_text));
     let keys = derive(role, level, &seed).map_err(failed)?;
-    layout::write_new(file, text.as_bytes(), For::Owner)?;
+    layout::write_new(file, text.as_bytes(), Readers::Owner)?;
     Ok(keys)
 }
 

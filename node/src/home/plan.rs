@@ -7,8 +7,6 @@ use cybermesh_proto::event::Demand;
 use cybermesh_proto::genesis::{Limits, Reach, STANDING_MAX, TrustedGenesis};
 use cybermesh_proto::keys::Scheme;
 
-use super::make::Seal;
-
 /// 10 ports for each node on one machine.
 const PORTS: u16 = 10;
 
@@ -186,4 +184,18 @@ impl ClusterPlan {
             settings: Vec::new(),
         }
     }
+}
+
+/// How new private keys rest.
+#[derive(Clone, PartialEq, Eq)]
+pub enum Seal {
+    /// As a file that its owner alone may read.
+    Open,
+    /// Sealed by a passphrase.
+    Passphrase {
+        /// The passphrase.
+        text: String,
+        /// The file in which a starting node finds it.
+        file: Option<PathBuf>,
+    },
 }

@@ -2,7 +2,8 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::ErrorKind::NotFound;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use cybermesh_consensus::record::Writer;
 use cybermesh_executor::genesis::GenesisState;
@@ -14,8 +15,7 @@ use cybermesh_state::{
 };
 
 use super::Home;
-use super::layout::{self, AUDIT, Data, For};
-use super::lost::LostStore;
+use super::layout::{self, AUDIT, Data, Readers};
 use crate::audit::{Log, Rotation};
 use crate::setup::SetupError;
 
@@ -52,7 +52,7 @@ impl Home {
         let lost = LostStore::at(&data.lost);
         check_pair(&data)?;
         let owner = Owner { chain: self.genesis.chain(), instance: instance(&data)? };
-        let refused = |place: &Path, error| refused(place, &error, &owner);
+        let refused = |path: &Path, error| refused(path, &error, &owner);
         if !data.safety.join("safety.owner").exists() {
             RecordFile::create_after_loss(&data.safety, &owner)
                 .map_err(|error| refused(&data.safety, error))?;
@@ -60,9 +60,9 @@ impl Home {
         let (record, found) =
             RecordFile::open(&data.safety, &owner).map_err(|error| refused(&data.safety, error))?;
         // While the marker stands, nothing was ever said upon a store: it is made, not lost.
-        let silent = found.first_boot && found.bytes.is_empty();
+        let never_signed = found.first_boot && found.bytes.is_empty();
         let missing = !data.payload.exists() || !data.state.exists();
-        if missing && !silent {
+        if missing && !never_signed {
             lost.mark()?;
         }
         let memory = self.memory();
@@ -71,14 +71,16 @@ impl Home {
                 .map_err(|error| refused(&data.payload, error))?;
         }
         if !data.state.exists() {
-            self.first_state(&data.state, &owner, &memory)?;
+            self.create_genesis_state(&data.state, &owner, &memory)?;
         }
         let payload = PayloadStore::open(&data.payload, &owner, &memory)
             .map_err(|error| refused(&data.payload, error))?;
         let singletons = singletons();
         let state = StateStore::open(&data.state, &owner, &memory, &singletons.each_ref().map(Vec::as_slice))
             .map_err(|error| refused(&data.state, error))?;
-        if !holds_last_vote(&found, &payload, &state).map_err(|error| refused(&data.payload, error))? {
+        if !contains_last_voted_block(&found, &payload, &state)
+            .map_err(|error| refused(&data.payload, error))?
+        {
             lost.mark()?;
         }
         Ok(Stores { record, found, payload, state, lost, lock })
@@ -89,7 +91,7 @@ impl Home {
         let data = Data::of(&self.folder);
         let _lock = data.lock.exists().then(|| lock(&data)).transpose()?;
         check_pair(&data)?;
-        let Some(instance) = found_instance(&data)? else { return Ok(()) };
+        let Some(instance) = read_instance(&data)? else { return Ok(()) };
         let (owner, memory) = (Owner { chain: self.genesis.chain(), instance }, self.memory());
         RecordFile::check(&data.safety, &owner).map_err(|error| refused(&data.safety, &error, &owner))?;
         if data.payload.exists() {
@@ -110,11 +112,11 @@ impl Home {
 
     /// The node's own log, for the one process that has the stores.
     pub fn audit(&self) -> Result<Log, SetupError> {
-        let place = self.folder.join(AUDIT);
+        let path = self.folder.join(AUDIT);
         let audit = &self.config.audit;
         let rotation =
             Rotation { file_bytes: audit.file_mib.get() * MIB, files_kept: audit.files_kept.get() };
-        Log::open(&place, rotation).map_err(|error| SetupError::file(&place, &error))
+        Log::open(&path, rotation).map_err(|error| SetupError::file(&path, &error))
     }
 
     fn memory(&self) -> MemoryBudget {
@@ -123,14 +125,19 @@ impl Home {
         MemoryBudget::new(bytes(storage.cache_mib.get()), bytes(storage.buffer_mib.get()))
     }
 
-    fn first_state(&self, place: &Path, owner: &Owner, memory: &MemoryBudget) -> Result<(), SetupError> {
+    fn create_genesis_state(
+        &self,
+        path: &Path,
+        owner: &Owner,
+        memory: &MemoryBudget,
+    ) -> Result<(), SetupError> {
         let first = GenesisState::new(&self.genesis).map_err(|error| {
             SetupError::new(Code::ConfigHome, "the genesis has no first state", error.to_string())
         })?;
         let block = self.genesis.genesis().first_header().id();
         let first =
             InitialState { writes: &first.writes, tree: &first.tree, block, quarantines: &[], due: None };
-        StateStore::create(place, owner, memory, &first).map_err(|error| refused(place, &error, owner))
+        StateStore::create(path, owner, memory, &first).map_err(|error| refused(path, &error, owner))
     }
 }
 
@@ -146,7 +153,7 @@ fn check_pair(data: &Data) -> Result<(), SetupError> {
 }
 
 /// Makes the name of a new installation and its empty safety record, with the marker of a first boot.
-pub(super) fn begin(home: &Path, chain: cybermesh_proto::ChainId) -> Result<(), SetupError> {
+pub(super) fn init_data(home: &Path, chain: cybermesh_proto::ChainId) -> Result<(), SetupError> {
     let data = Data::of(home);
     layout::make_folder(&data.folder)?;
     let owner = Owner { chain, instance: new_instance()? };
@@ -169,7 +176,7 @@ fn lock(data: &Data) -> Result<HomeLock, SetupError> {
 
 /// The name of this installation. Only a folder that holds nothing at all gets a new one.
 fn instance(data: &Data) -> Result<InstanceId, SetupError> {
-    if let Some(instance) = found_instance(data)? {
+    if let Some(instance) = read_instance(data)? {
         return Ok(instance);
     }
     // The mark first: after a crash in between, all is still known to be lost.
@@ -180,7 +187,7 @@ fn instance(data: &Data) -> Result<InstanceId, SetupError> {
 }
 
 /// The name that stands there; none where nothing does.
-fn found_instance(data: &Data) -> Result<Option<InstanceId>, SetupError> {
+fn read_instance(data: &Data) -> Result<Option<InstanceId>, SetupError> {
     if data.instance.exists() {
         let bytes = layout::read(&data.instance, INSTANCE_BYTES_MAX)?;
         let text = std::str::from_utf8(&bytes).unwrap_or_default().trim();
@@ -190,10 +197,10 @@ fn found_instance(data: &Data) -> Result<Option<InstanceId>, SetupError> {
             SetupError::new(Code::ConfigHome, what, "it should have 32 hex digits")
         });
     }
-    for place in [&data.safety, &data.payload, &data.state] {
-        if place.exists() {
+    for path in [&data.safety, &data.payload, &data.state] {
+        if path.exists() {
             let what = format!("{} is missing", data.instance.display());
-            let note = format!("without it, nobody knows whose {} is", place.display());
+            let note = format!("without it, nobody knows whose {} is", path.display());
             return Err(SetupError::new(Code::ConfigHome, what, note));
         }
     }
@@ -215,12 +222,12 @@ fn new_instance() -> Result<InstanceId, SetupError> {
 
 fn write_instance(data: &Data, instance: InstanceId) -> Result<(), SetupError> {
     let text = format!("{:032x}\n", u128::from_be_bytes(instance.0));
-    layout::write_new(&data.instance, text.as_bytes(), For::All)
+    layout::write_new(&data.instance, text.as_bytes(), Readers::All)
 }
 
 /// A vote leaves only when its block is on disk. Where the block is neither there nor decided, the payload store is an
 /// older copy.
-fn holds_last_vote(
+fn contains_last_voted_block(
     found: &FoundRecord,
     payload: &PayloadStore,
     state: &StateStore,
@@ -234,24 +241,68 @@ fn holds_last_vote(
 }
 
 /// What a store says, as a person can act on it.
-fn refused(place: &Path, error: &StateError, owner: &Owner) -> SetupError {
-    let away = "move it away, and the node fetches everything from the others";
-    let place = place.display();
+fn refused(path: &Path, error: &StateError, owner: &Owner) -> SetupError {
+    let remedy = "move it away, and the node fetches everything from the others";
+    let path = path.display();
     let (what, note) = match error {
         StateError::Mismatch { what, found, .. } if what.starts_with("the owner of") => {
             let ours = found.trim_matches('"').starts_with(&owner.chain.to_string());
             let whose = if ours { "of another installation" } else { "of another chain" };
-            (format!("{place} is {whose}"), away.to_owned())
+            (format!("{path} is {whose}"), remedy.to_owned())
         }
         StateError::Mismatch { .. } | StateError::Damaged { .. } | StateError::Tree(_) => {
-            (format!("{place} is damaged"), format!("{error}; {away}"))
+            (format!("{path} is damaged"), format!("{error}; {remedy}"))
         }
         // The database's own word for bytes that are not as it wrote them.
         StateError::Disk { cause, .. } if cause.starts_with("Corruption") => {
-            (format!("{place} is damaged"), format!("{error}; {away}"))
+            (format!("{path} is damaged"), format!("{error}; {remedy}"))
         }
-        StateError::Missing { .. } => (format!("{place} holds no store"), away.to_owned()),
-        _ => (format!("{place} cannot be opened"), error.to_string()),
+        StateError::Missing { .. } => (format!("{path} holds no store"), remedy.to_owned()),
+        _ => (format!("{path} cannot be opened"), error.to_string()),
     };
     SetupError::new(Code::ConfigHome, what, note)
+}
+
+/// Whether a store was lost, durably.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct LostStore {
+    path: PathBuf,
+}
+
+impl LostStore {
+    pub(super) fn at(path: &Path) -> Self {
+        Self { path: path.to_owned() }
+    }
+
+    /// Whether the mark stands.
+    #[must_use]
+    pub fn stands(&self) -> bool {
+        self.path.exists()
+    }
+
+    /// Sets the mark, and says so; on disk when this returns.
+    pub(super) fn mark(&self) -> Result<(), SetupError> {
+        if self.stands() {
+            // It may have been written right before a loss of power.
+            return layout::sync_folder_of(&self.path).map_err(|error| SetupError::file(&self.path, &error));
+        }
+        // First: a node that dies in between finds the mark, and would say nothing.
+        tracing::warn!(
+            event = "store_lost",
+            remedy = "none: it fetches what it lacks, and does not vote until then"
+        );
+        layout::write_new(
+            &self.path,
+            b"a store was lost; removed when everything is held again\n",
+            Readers::All,
+        )
+    }
+
+    /// Takes the mark away, durably: only when the core says that everything is held again.
+    pub fn clear(&self) -> io::Result<()> {
+        match fs::remove_file(&self.path) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            Ok(()) | Err(_) => layout::sync_folder_of(&self.path),
+        }
+    }
 }

@@ -20,27 +20,27 @@ const BYTES_MAX: usize = 1024 * 1024 * 1024;
 pub(super) struct Capture {
     /// None once it is full or could not be written.
     file: Option<File>,
-    room: usize,
+    remaining: usize,
 }
 
 impl Capture {
     /// Goes on with a file, or begins it.
-    pub(super) fn open(place: &Path) -> io::Result<Self> {
-        let file = OpenOptions::new().create(true).append(true).open(place)?;
-        Ok(Self { file: Some(file), room: BYTES_MAX })
+    pub(super) fn open(path: &Path) -> io::Result<Self> {
+        let file = OpenOptions::new().create(true).append(true).open(path)?;
+        Ok(Self { file: Some(file), remaining: BYTES_MAX })
     }
 
     /// Keeps a message.
-    pub(super) fn keep(&mut self, kind: Kind, bytes: &[u8]) {
+    pub(super) fn append(&mut self, kind: Kind, bytes: &[u8]) {
         let Some(file) = self.file.as_mut().filter(|_| kind.way() != Way::Payload) else { return };
         // Longer ones were refused by the network.
         let length = u32::try_from(bytes.len()).unwrap_or(u32::MAX).to_be_bytes();
         let record = [&[kind as u8], length.as_slice(), bytes].concat();
-        let kept = match self.room.checked_sub(record.len()) {
-            Some(room) => file.write_all(&record).map(|()| self.room = room),
+        let written = match self.remaining.checked_sub(record.len()) {
+            Some(remaining) => file.write_all(&record).map(|()| self.remaining = remaining),
             None => Err(io::Error::from(io::ErrorKind::FileTooLarge)),
         };
-        if let Err(error) = kept {
+        if let Err(error) = written {
             tracing::error!(event = "capture_ended", %error);
             self.file = None;
         }

@@ -16,13 +16,13 @@ pub(super) struct StoresMemory {
 }
 
 impl StoresMemory {
-    pub(super) fn new(door: &EngineHandle) -> Result<Self, prometheus::Error> {
+    pub(super) fn new(handle: &EngineHandle) -> Result<Self, prometheus::Error> {
         let options =
             Opts::new("cybermesh_stores_memory_bytes", "What the stores keep in memory, by what it is");
         Ok(Self {
             gauge: IntGaugeVec::new(options, &["what"])?,
-            state: door.state.clone(),
-            payload: Arc::clone(&door.payload),
+            state: handle.state.clone(),
+            payload: Arc::clone(&handle.payload),
         })
     }
 }

@@ -61,14 +61,14 @@ pub async fn start(folder: &Path, flags: &[(String, String)], embedded: bool) ->
     let refusals = Refusals::default();
     let (api_listener, http_listener) =
         (api_listener.with_refusals(&refusals), http_listener.with_refusals(&refusals));
-    raise_files();
+    raise_open_file_limit();
     let capture = capture(&home)?;
     let registry = prometheus::Registry::new();
     // Memory, processor and open files, where the system tells them.
     drop(registry.register(Box::new(prometheus::process_collector::ProcessCollector::for_self())));
     let Stores { record, found, payload, state, lost, lock } = home.stores()?;
     let log = home.audit()?;
-    let (links, arrivals) = cybermesh_net::start(home.links()?, &registry, home.members())
+    let (links, events) = cybermesh_net::start(home.links()?, &registry, home.members())
         .map_err(|error| SetupError::new(Code::ConfigField, "the network cannot start", error.to_string()))?;
     let engine = Engine::start(EngineParts {
         genesis: Arc::clone(&home.genesis),
@@ -80,7 +80,7 @@ pub async fn start(folder: &Path, flags: &[(String, String)], embedded: bool) ->
         payload,
         state,
         network: Arc::new(links.clone()),
-        workers: usize::try_from(home.config.core.clerks.get()).unwrap_or(1),
+        workers: usize::try_from(home.config.core.workers.get()).unwrap_or(1),
         metrics: registry.clone(),
     })
     .map_err(|error| SetupError::new(Code::ConfigHome, "the node cannot start", error.to_string()))?;
@@ -96,20 +96,20 @@ pub async fn start(folder: &Path, flags: &[(String, String)], embedded: bool) ->
         stopped.wait_for(|stop| *stop).await.map(drop).unwrap_or_default();
     };
     let mut tasks = JoinSet::new();
-    let ear = engine.inbound_sink();
+    let sink = engine.inbound_sink();
     tasks.spawn(async move {
-        forward_events(arrivals, ear, capture).await;
+        forward_events(events, sink, capture).await;
         Ok(())
     });
-    let (door, told) = (engine.handle().clone(), links.clone());
-    let peers: PeerList = Arc::new(move || told.peers());
-    let (told, end) = (Arc::clone(&peers), ended(stopped.clone()));
-    tasks.spawn(
-        async move { api::serve(door, told, api_listener, end).await.map_err(|error| error.to_string()) },
-    );
-    let (door, end) = (engine.handle().clone(), ended(stopped.clone()));
+    let (handle, network) = (engine.handle().clone(), links.clone());
+    let peers: PeerList = Arc::new(move || network.peers());
+    let (peer_list, end) = (Arc::clone(&peers), ended(stopped.clone()));
     tasks.spawn(async move {
-        api::http::serve(door, http_listener, end).await.map_err(|error| error.to_string())
+        api::serve(handle, peer_list, api_listener, end).await.map_err(|error| error.to_string())
+    });
+    let (handle, end) = (engine.handle().clone(), ended(stopped.clone()));
+    tasks.spawn(async move {
+        api::http::serve(handle, http_listener, end).await.map_err(|error| error.to_string())
     });
     if let Some(bus) = Bus::new(&home, embedded, engine.handle(), &registry, stopped.clone())? {
         tasks.spawn(bus.clone().run_inbound());
@@ -128,31 +128,31 @@ pub async fn start(folder: &Path, flags: &[(String, String)], embedded: bool) ->
 
 impl Running {
     /// Runs until `asked` is done, or until the engine halts.
-    pub async fn until(mut self, asked: impl Future<Output = ()>) -> Ended {
+    pub async fn until(mut self, shutdown: impl Future<Output = ()>) -> Ended {
         let mut status = self.engine.handle().status.clone();
         let halted = async move {
             let halts = |status: &cybermesh_engine::Status| matches!(status.state, NodeState::Halted(_));
             match status.wait_for(halts).await {
                 Ok(status) => match &status.state {
-                    NodeState::Halted(why) => why.clone(),
+                    NodeState::Halted(reason) => reason.clone(),
                     _ => String::new(),
                 },
                 Err(_) => "the engine is gone".to_owned(),
             }
         };
-        tokio::pin!(asked);
+        tokio::pin!(shutdown);
         let ended = tokio::select! {
-            () = &mut asked => Ended::Asked,
-            why = halted => {
+            () = &mut shutdown => Ended::Asked,
+            reason = halted => {
                 // Neither votes nor serves; health and metrics go on saying why until somebody has looked.
                 self.links.clone().stop().await;
-                tracing::error!(event = "halted", why, remedy = "the admin port says so until this process is ended");
-                asked.await;
-                Ended::Halted(why)
+                tracing::error!(event = "halted", reason, remedy = "the admin port says so until this process is ended");
+                shutdown.await;
+                Ended::Halted(reason)
             }
             Some(task) = self.tasks.join_next() => match task {
                 Ok(Ok(())) => Ended::Halted("a part of the node ended by itself".into()),
-                Ok(Err(why)) => Ended::Halted(why),
+                Ok(Err(reason)) => Ended::Halted(reason),
                 Err(error) => Ended::Halted(error.to_string()),
             },
         };
@@ -173,13 +173,13 @@ impl Running {
 }
 
 /// Tables of the stores, links and streams are open files: as many as the system lets this process have.
-fn raise_files() {
+fn raise_open_file_limit() {
     let files = getrlimit(Resource::Nofile);
     let raised = setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files });
-    if raised.is_err() || files.maximum.is_some_and(|most| most < FILES) {
+    if raised.is_err() || files.maximum.is_some_and(|limit| limit < FILES) {
         tracing::warn!(
             event = "few_open_files",
-            most = files.maximum,
+            limit = files.maximum,
             wanted = FILES,
             remedy = "raise the hard limit: ulimit -Hn"
         );
@@ -187,15 +187,15 @@ fn raise_files() {
 }
 
 fn capture(home: &Home) -> Result<Option<Capture>, SetupError> {
-    let place = home.config.log.capture.as_ref().map(|file| home.folder.join(file));
-    place.map(|place| Capture::open(&place).map_err(|error| SetupError::file(&place, &error))).transpose()
+    let path = home.config.log.capture.as_ref().map(|file| home.folder.join(file));
+    path.map(|path| Capture::open(&path).map_err(|error| SetupError::file(&path, &error))).transpose()
 }
 
 /// Forwards the events of the network to the engine until the network stops.
 async fn forward_events(mut events: EventReceiver, sink: InboundSink, mut capture: Option<Capture>) {
     while let Some(event) = events.next().await {
         if let (Some(capture), NetworkEvent::Message(message)) = (&mut capture, &event) {
-            capture.keep(message.kind, &message.bytes);
+            capture.append(message.kind, &message.bytes);
         }
         sink.on_event(event);
     }

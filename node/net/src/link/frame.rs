@@ -5,10 +5,45 @@
 
 use std::io;
 
-use cybermesh_proto::peer::Kind;
+use cybermesh_proto::peer::{Kind, Way};
 use futures::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
-use super::Lane;
+/// A stream by what it carries.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub(crate) enum Lane {
+    /// Everything that agreement waits for; gossip that has to go straight, too.
+    Small,
+    /// Batches and blocks.
+    Payload,
+}
+
+impl Lane {
+    pub(crate) const ALL: [Self; 2] = [Self::Small, Self::Payload];
+
+    /// The lane of a kind that goes straight.
+    pub(crate) const fn of(kind: Kind) -> Self {
+        match kind.way() {
+            Way::Gossip | Way::Direct => Self::Small,
+            Way::Payload => Self::Payload,
+        }
+    }
+
+    /// Its name in metrics.
+    pub(crate) const fn name(self) -> &'static str {
+        match self {
+            Self::Small => "small",
+            Self::Payload => "payload",
+        }
+    }
+
+    /// Its name on the wire.
+    pub(super) const fn protocol(self) -> &'static str {
+        match self {
+            Self::Small => "/cybermesh/small/1",
+            Self::Payload => "/cybermesh/payload/1",
+        }
+    }
+}
 
 /// 64 KiB taken before the first byte of a message is there; then as much again as has come.
 const AHEAD_MAX: usize = 64 * 1024;
@@ -26,7 +61,7 @@ pub(crate) enum Violation {
 
 /// Why no message was read.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Unread {
+pub(super) enum ReadError {
     #[error(transparent)]
     Violation(#[from] Violation),
     #[error(transparent)]
@@ -37,7 +72,7 @@ pub(super) enum Unread {
 pub(super) async fn read<S: AsyncRead + Unpin>(
     stream: &mut S,
     lane: Lane,
-) -> Result<(Kind, Vec<u8>), Unread> {
+) -> Result<(Kind, Vec<u8>), ReadError> {
     let mut head = [0; 5];
     stream.read_exact(&mut head).await?;
     let [number, length @ ..] = head;
@@ -52,9 +87,9 @@ pub(super) async fn read<S: AsyncRead + Unpin>(
     }
     let mut bytes = Vec::new();
     while bytes.len() < wanted {
-        let come = bytes.len();
-        bytes.resize(wanted.min(come + come.max(AHEAD_MAX)), 0);
-        stream.read_exact(bytes.split_at_mut(come).1).await?;
+        let received = bytes.len();
+        bytes.resize(wanted.min(received + received.max(AHEAD_MAX)), 0);
+        stream.read_exact(bytes.split_at_mut(received).1).await?;
     }
     Ok((kind, bytes))
 }
@@ -91,7 +126,7 @@ mod tests {
     fn refused(number: u8, length: u32, lane: Lane) -> Violation {
         let head = [&[number], length.to_be_bytes().as_slice()].concat();
         match block_on(read(&mut Head(Cursor::new(head)), lane)) {
-            Err(Unread::Violation(violation)) => violation,
+            Err(ReadError::Violation(violation)) => violation,
             other => panic!("{other:?}"),
         }
     }
@@ -113,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_read_and_a_torn_message_is_none() {
+    fn frame_round_trips_and_truncated_frame_fails() {
         let mut wire = Cursor::new(Vec::new());
         block_on(write(&mut wire, Kind::Vote, b"aye")).unwrap();
         let wire = wire.into_inner();
@@ -121,6 +156,6 @@ mod tests {
         let read_back = block_on(read(&mut Cursor::new(wire.clone()), Lane::Small)).unwrap();
         assert_eq!(read_back, (Kind::Vote, b"aye".to_vec()));
         let torn = block_on(read(&mut Cursor::new(&wire[..7]), Lane::Small));
-        assert!(matches!(torn, Err(Unread::Broken(_))));
+        assert!(matches!(torn, Err(ReadError::Broken(_))));
     }
 }

@@ -24,11 +24,11 @@ use super::Lane;
 
 /// What happened to a stream.
 #[derive(Debug)]
-pub(crate) enum Happening {
+pub(crate) enum HandlerEvent {
     /// We opened it: to write.
-    Ours(Lane, Stream),
+    Outbound(Lane, Stream),
     /// The peer opened it: to read.
-    Theirs(Lane, Stream),
+    Inbound(Lane, Stream),
     /// The peer does not take one of ours: it does not speak our protocol.
     Refused,
 }
@@ -38,7 +38,7 @@ pub(crate) enum Happening {
 pub(crate) struct Event {
     pub peer: PeerId,
     pub connection: ConnectionId,
-    pub happening: Happening,
+    pub event: HandlerEvent,
 }
 
 /// The lanes that one side offers or asks for.
@@ -92,18 +92,18 @@ pub(crate) struct Handler {
     /// Lanes the peer may still open; a second stream of a lane is dropped.
     offered: Vec<Lane>,
     /// Two streams each way and one refusal at most.
-    happenings: VecDeque<Happening>,
+    events: VecDeque<HandlerEvent>,
 }
 
 impl Handler {
     fn new() -> Self {
-        Self { wanted: Lane::ALL.iter(), offered: Lane::ALL.to_vec(), happenings: VecDeque::new() }
+        Self { wanted: Lane::ALL.iter(), offered: Lane::ALL.to_vec(), events: VecDeque::new() }
     }
 }
 
 impl ConnectionHandler for Handler {
     type FromBehaviour = Infallible;
-    type ToBehaviour = Happening;
+    type ToBehaviour = HandlerEvent;
     type InboundProtocol = Lanes;
     type OutboundProtocol = Lanes;
     type InboundOpenInfo = ();
@@ -118,13 +118,13 @@ impl ConnectionHandler for Handler {
         true
     }
 
-    fn poll(&mut self, _: &mut Context<'_>) -> Poll<ConnectionHandlerEvent<Lanes, (), Happening>> {
+    fn poll(&mut self, _: &mut Context<'_>) -> Poll<ConnectionHandlerEvent<Lanes, (), HandlerEvent>> {
         if let Some(lane) = self.wanted.next() {
             let protocol = SubstreamProtocol::new(Lanes(std::slice::from_ref(lane)), ());
             return Poll::Ready(ConnectionHandlerEvent::OutboundSubstreamRequest { protocol });
         }
-        match self.happenings.pop_front() {
-            Some(happening) => Poll::Ready(ConnectionHandlerEvent::NotifyBehaviour(happening)),
+        match self.events.pop_front() {
+            Some(event) => Poll::Ready(ConnectionHandlerEvent::NotifyBehaviour(event)),
             // Every change comes by `on_connection_event`, after which the connection polls again.
             None => Poll::Pending,
         }
@@ -140,18 +140,18 @@ impl ConnectionHandler for Handler {
                 protocol: (lane, stream),
                 ..
             }) => {
-                if let Some(place) = self.offered.iter().position(|offered| *offered == lane) {
-                    self.offered.swap_remove(place);
-                    self.happenings.push_back(Happening::Theirs(lane, stream));
+                if let Some(index) = self.offered.iter().position(|offered| *offered == lane) {
+                    self.offered.swap_remove(index);
+                    self.events.push_back(HandlerEvent::Inbound(lane, stream));
                 }
             }
             ConnectionEvent::FullyNegotiatedOutbound(FullyNegotiatedOutbound {
                 protocol: (lane, stream),
                 ..
             }) => {
-                self.happenings.push_back(Happening::Ours(lane, stream));
+                self.events.push_back(HandlerEvent::Outbound(lane, stream));
             }
-            ConnectionEvent::DialUpgradeError(_) => self.happenings.push_back(Happening::Refused),
+            ConnectionEvent::DialUpgradeError(_) => self.events.push_back(HandlerEvent::Refused),
             _ => {}
         }
     }
@@ -195,9 +195,9 @@ impl NetworkBehaviour for Streams {
         &mut self,
         peer: PeerId,
         connection: ConnectionId,
-        happening: THandlerOutEvent<Self>,
+        event: THandlerOutEvent<Self>,
     ) {
-        self.events.push_back(Event { peer, connection, happening });
+        self.events.push_back(Event { peer, connection, event });
     }
 
     fn poll(&mut self, _: &mut Context<'_>) -> Poll<ToSwarm<Event, THandlerInEvent<Self>>> {

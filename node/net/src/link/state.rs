@@ -14,12 +14,12 @@ use libp2p::swarm::ConnectionId;
 use libp2p::{PeerId, Stream};
 use tokio::sync::oneshot;
 
-use super::{Lane, Place, Writer};
-use crate::outbox::Outbox;
+use super::{Lane, StreamKey, Writer};
+use crate::send_queue::SendQueue;
 use crate::{KeyExchange, PeerRole};
 
 /// 10 s: a dial, TLS and a hello take no longer, so connections further apart were not made at once.
-const DUEL_MAX: Duration = Duration::from_secs(10);
+const SIMULTANEOUS_WITHIN: Duration = Duration::from_secs(10);
 /// 2 s for what is under way on a connection that is given up.
 const GRACE: Duration = Duration::from_secs(2);
 
@@ -27,13 +27,13 @@ const GRACE: Duration = Duration::from_secs(2);
 pub(crate) struct Link {
     pub peer: PeerId,
     pub number: Peer,
-    pub standing: PeerRole,
+    pub role: PeerRole,
     pub key_exchange: KeyExchange,
     pub since: SystemTime,
     pub round_trip: Option<Duration>,
-    pub outbox: Arc<Outbox>,
+    pub send_queue: Arc<SendQueue>,
     /// Kinds whose gossip the peer takes.
-    pub takes: BTreeSet<Kind>,
+    pub subscriptions: BTreeSet<Kind>,
     /// In the order in which they came.
     connections: Vec<Connection>,
 }
@@ -45,13 +45,13 @@ pub(crate) struct Connection {
     pub by_lower: bool,
     pub since: Instant,
     pub remote: String,
-    pens: [Pen; 2],
+    writers: [WriterState; 2],
 }
 
 /// A stream that this node writes.
-enum Pen {
+enum WriterState {
     /// Not opened yet, or with a writer that is finishing.
-    Away,
+    Unavailable,
     Idle(Stream),
     /// Dropping the sender stops the writer after its message.
     Writing {
@@ -61,11 +61,11 @@ enum Pen {
 
 impl Connection {
     pub(crate) fn new(id: ConnectionId, by_lower: bool, since: Instant, remote: String) -> Self {
-        Self { id, by_lower, since, remote, pens: [Pen::Away, Pen::Away] }
+        Self { id, by_lower, since, remote, writers: [WriterState::Unavailable, WriterState::Unavailable] }
     }
 
-    fn pen(&mut self, lane: Lane) -> &mut Pen {
-        let [small, payload] = &mut self.pens;
+    fn writer(&mut self, lane: Lane) -> &mut WriterState {
+        let [small, payload] = &mut self.writers;
         match lane {
             Lane::Small => small,
             Lane::Payload => payload,
@@ -77,12 +77,22 @@ impl Link {
     pub(crate) fn new(
         peer: PeerId,
         number: Peer,
-        standing: PeerRole,
+        role: PeerRole,
         key_exchange: KeyExchange,
-        outbox: Arc<Outbox>,
+        send_queue: Arc<SendQueue>,
     ) -> Self {
-        let (since, takes, connections) = (SystemTime::now(), BTreeSet::new(), Vec::new());
-        Self { peer, number, standing, key_exchange, since, round_trip: None, outbox, takes, connections }
+        let (since, subscriptions, connections) = (SystemTime::now(), BTreeSet::new(), Vec::new());
+        Self {
+            peer,
+            number,
+            role,
+            key_exchange,
+            since,
+            round_trip: None,
+            send_queue,
+            subscriptions,
+            connections,
+        }
     }
 
     pub(crate) fn add(&mut self, connection: Connection) {
@@ -98,7 +108,7 @@ impl Link {
     /// Puts a stream of ours back, or in for the first time.
     pub(crate) fn put(&mut self, id: ConnectionId, lane: Lane, stream: Stream) {
         if let Some(connection) = self.connections.iter_mut().find(|connection| connection.id == id) {
-            *connection.pen(lane) = Pen::Idle(stream);
+            *connection.writer(lane) = WriterState::Idle(stream);
         }
     }
 
@@ -110,29 +120,29 @@ impl Link {
     /// The connection that is written.
     fn chosen(&self) -> Option<&Connection> {
         self.connections.iter().reduce(|chosen, next| {
-            let at_once = next.since.saturating_duration_since(chosen.since) < DUEL_MAX;
+            let at_once = next.since.saturating_duration_since(chosen.since) < SIMULTANEOUS_WITHIN;
             if at_once && chosen.by_lower && !next.by_lower { chosen } else { next }
         })
     }
 
     /// Stops the writers of all connections but the chosen one, and gives the writers to be started there.
-    pub(crate) fn settle(&mut self) -> Vec<Writer> {
+    pub(crate) fn assign_writers(&mut self) -> Vec<Writer> {
         let Some(chosen) = self.chosen().map(|connection| connection.id) else { return Vec::new() };
-        let (peer, outbox) = (self.peer, self.outbox.clone());
+        let (peer, send_queue) = (self.peer, self.send_queue.clone());
         let mut writers = Vec::new();
         for connection in &mut self.connections {
             let id = connection.id;
             for lane in Lane::ALL {
-                let pen = connection.pen(lane);
-                *pen = match std::mem::replace(pen, Pen::Away) {
-                    Pen::Idle(stream) if id == chosen => {
+                let writer = connection.writer(lane);
+                *writer = match std::mem::replace(writer, WriterState::Unavailable) {
+                    WriterState::Idle(stream) if id == chosen => {
                         let (stopper, stop) = oneshot::channel();
-                        let place = Place { peer, connection: id, lane };
-                        writers.push(Writer { place, stream, outbox: outbox.clone(), stop });
-                        Pen::Writing { _stop: stopper }
+                        let key = StreamKey { peer, connection: id, lane };
+                        writers.push(Writer { key, stream, send_queue: send_queue.clone(), stop });
+                        WriterState::Writing { _stop: stopper }
                     }
-                    Pen::Writing { .. } if id != chosen => Pen::Away,
-                    as_it_was => as_it_was,
+                    WriterState::Writing { .. } if id != chosen => WriterState::Unavailable,
+                    unchanged => unchanged,
                 };
             }
         }
@@ -156,8 +166,8 @@ mod tests {
 
     fn link() -> Link {
         let metrics = Metrics::new(&prometheus::Registry::new()).unwrap();
-        let outbox = Arc::new(Outbox::new(&metrics));
-        Link::new(PeerId::random(), Peer(1), PeerRole::Member, KeyExchange::X25519MlKem768, outbox)
+        let send_queue = Arc::new(SendQueue::new(&metrics));
+        Link::new(PeerId::random(), Peer(1), PeerRole::Member, KeyExchange::X25519MlKem768, send_queue)
     }
 
     fn connection(id: usize, by_lower: bool, since: Instant) -> Connection {
@@ -169,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn of_two_connections_made_at_once_both_sides_choose_the_one_of_the_lower_key() {
+    fn simultaneous_connections_resolve_to_the_one_dialled_by_the_lower_key() {
         let now = Instant::now();
         for order in [[true, false], [false, true]] {
             let mut link = link();
@@ -187,12 +197,12 @@ mod tests {
     fn a_connection_that_comes_long_after_another_takes_over() {
         let (mut link, now) = (link(), Instant::now());
         link.add(connection(0, true, now));
-        link.add(connection(1, false, now + DUEL_MAX));
+        link.add(connection(1, false, now + SIMULTANEOUS_WITHIN));
         assert_eq!(chosen(&link), ConnectionId::new_unchecked(1));
     }
 
     #[test]
-    fn the_connection_given_up_is_closed_after_a_grace_and_the_last_one_never() {
+    fn surplus_connection_closes_after_the_grace_period() {
         let (mut link, now) = (link(), Instant::now());
         link.add(connection(0, true, now));
         link.add(connection(1, false, now));

@@ -19,13 +19,13 @@ use prometheus::Registry;
 pub use cybermesh_fixtures::keys::validator_keys as keys;
 
 /// Ends a test that hangs. No test asserts how long anything takes.
-const HANGS: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A running network and who listens to it.
 pub struct Node {
     pub name: u8,
-    pub links: NetworkHandle,
-    pub arrivals: EventReceiver,
+    pub network: NetworkHandle,
+    pub events: EventReceiver,
     pub registry: Registry,
 }
 
@@ -81,9 +81,9 @@ impl Plan {
             require_post_quantum: self.require_post_quantum,
         };
         let members = self.members.iter().map(|name| member(*name)).collect();
-        let (links, arrivals) = start(settings, &registry, members).unwrap();
-        let node = Node { name: self.name, links, arrivals, registry };
-        within(node.links.wait_until(|_| !node.links.listening().is_empty())).await;
+        let (network, events) = start(settings, &registry, members).unwrap();
+        let node = Node { name: self.name, network, events, registry };
+        within(node.network.wait_until(|_| !node.network.listening().is_empty())).await;
         node
     }
 }
@@ -111,13 +111,13 @@ pub async fn cluster(names: impl IntoIterator<Item = u8>) -> Vec<Node> {
 
 /// The outcome of what must not take for ever.
 pub async fn within<T>(future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(HANGS, future).await.expect("it hangs")
+    tokio::time::timeout(TIMEOUT, future).await.expect("it hangs")
 }
 
 /// Waits for what only a counter shows.
-pub async fn until(holds: impl Fn() -> bool) {
+pub async fn until(condition: impl Fn() -> bool) {
     within(async {
-        while !holds() {
+        while !condition() {
             tokio::task::yield_now().await;
         }
     })
@@ -126,7 +126,7 @@ pub async fn until(holds: impl Fn() -> bool) {
 
 impl Node {
     pub fn address(&self) -> String {
-        self.links.listening()[0].to_string()
+        self.network.listening()[0].to_string()
     }
 
     pub fn key(&self) -> Fixed<32> {
@@ -135,7 +135,7 @@ impl Node {
 
     pub fn peer(&self, name: u8) -> PeerState {
         let key = member(name).network;
-        self.links.peers().into_iter().find(|peer| peer.key == key).unwrap()
+        self.network.peers().into_iter().find(|peer| peer.key == key).unwrap()
     }
 
     pub fn number(&self, name: u8) -> Peer {
@@ -147,12 +147,12 @@ impl Node {
         self.until(|peers| peers.iter().filter(|peer| peer.link.is_some()).count() == count).await;
     }
 
-    pub async fn until(&self, holds: impl FnMut(&[PeerState]) -> bool) {
-        assert!(within(self.links.wait_until(holds)).await, "the network has ended");
+    pub async fn until(&self, condition: impl FnMut(&[PeerState]) -> bool) {
+        assert!(within(self.network.wait_until(condition)).await, "the network has ended");
     }
 
     pub async fn next(&mut self) -> NetworkEvent {
-        within(self.arrivals.next()).await.expect("the network has ended")
+        within(self.events.next()).await.expect("the network has ended")
     }
 
     /// The next message, past news of links: who, what, and the ticket of gossip.

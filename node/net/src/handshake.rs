@@ -1,5 +1,7 @@
 //! How a connection passes the gate: TLS, then the hello, within one limit of time.
 
+mod proof;
+
 use std::future::Future;
 use std::io;
 use std::pin::Pin;
@@ -16,102 +18,106 @@ use libp2p::core::upgrade::{InboundConnectionUpgrade, OutboundConnectionUpgrade}
 use libp2p::tls::{self, TlsStream};
 use tokio::time::timeout;
 
-use super::hello::{Claim, GREETING, SIGNATURE_MAX, Side, greeted, greeting};
-use super::{Guests, Invitation, KeyExchange};
+use crate::allowlist::{AllowedPeer, PeerAllowlist};
 use crate::metrics::Metrics;
 use crate::peer::network_key;
-use crate::{LinkError, NetError};
+use crate::{KeyExchange, LinkError, NetError};
+use proof::{Claim, GREETING_BYTES, SIGNATURE_MAX, Side, greeting, parse_greeting};
 
 /// 8 s for TLS and hello: three round trips around the world on a loaded machine, many times over.
-const PASS_MAX: Duration = Duration::from_secs(8);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Names TLS and hello together, so that whoever speaks only one of them is turned away at the first word.
 const PROTOCOL: &str = "/cybermesh/gate/1";
 
 /// What the gate knows.
-pub(crate) struct Door {
+pub(crate) struct HandshakeConfig {
     pub chain: ChainId,
     pub network_key: Fixed<32>,
     pub signer: Arc<dyn Signer>,
-    pub guests: Arc<Guests>,
+    pub allowlist: Arc<PeerAllowlist>,
     pub require_post_quantum: bool,
     pub metrics: Metrics,
 }
 
 /// The gate, as libp2p applies it to each connection.
 #[derive(Clone)]
-pub(crate) struct Gate {
+pub(crate) struct Handshake {
     tls: tls::Config,
-    door: Arc<Door>,
+    config: Arc<HandshakeConfig>,
 }
 
 /// Why a connection did not pass.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum NotPassed {
+pub(crate) enum HandshakeError {
     #[error("TLS: {0}")]
     Tls(#[from] tls::UpgradeError),
     #[error("the connection broke: {0}")]
-    Broken(#[from] io::Error),
-    #[error("no hello within {} s", PASS_MAX.as_secs())]
-    Slow,
+    Io(#[from] io::Error),
+    #[error("no hello within {} s", HANDSHAKE_TIMEOUT.as_secs())]
+    TimedOut,
     #[error("refused: {0}")]
     Refused(Code),
     #[error("refused by the peer: {0}")]
     RefusedByPeer(Code),
 }
 
-impl NotPassed {
+impl HandshakeError {
     /// The reason as a metric's label.
     fn reason(&self) -> &'static str {
         match self {
             Self::Tls(_) => "tls",
-            Self::Broken(_) => "broken",
-            Self::Slow => "slow",
+            Self::Io(_) => "broken",
+            Self::TimedOut => "slow",
             Self::Refused(code) | Self::RefusedByPeer(code) => code.name(),
         }
     }
 
-    fn trouble(&self) -> LinkError {
+    fn link_error(&self) -> LinkError {
         match self {
-            Self::Tls(_) | Self::Broken(_) | Self::Slow => LinkError::Unreachable,
+            Self::Tls(_) | Self::Io(_) | Self::TimedOut => LinkError::Unreachable,
             Self::Refused(code) => LinkError::Refused(*code),
             Self::RefusedByPeer(code) => LinkError::RefusedByPeer(*code),
         }
     }
 }
 
-impl Gate {
-    pub(crate) fn new(identity: &libp2p::identity::Keypair, door: Arc<Door>) -> Result<Self, NetError> {
+impl Handshake {
+    pub(crate) fn new(
+        identity: &libp2p::identity::Keypair,
+        config: Arc<HandshakeConfig>,
+    ) -> Result<Self, NetError> {
         let refused =
-            |error: tls::certificate::GenError| NetError::Part { part: "TLS", reason: error.to_string() };
-        Ok(Self { tls: tls::Config::new(identity).map_err(refused)?, door })
+            |error: tls::certificate::GenError| NetError::Libp2p { part: "TLS", reason: error.to_string() };
+        Ok(Self { tls: tls::Config::new(identity).map_err(refused)?, config })
     }
 
     pub(crate) fn metrics(&self) -> Metrics {
-        self.door.metrics.clone()
+        self.config.metrics.clone()
     }
 
-    async fn pass<C, H>(self, side: Side, handshake: H) -> Result<(PeerId, TlsStream<C>), NotPassed>
+    async fn run<C, H>(self, side: Side, tls: H) -> Result<(PeerId, TlsStream<C>), HandshakeError>
     where
         C: AsyncRead + AsyncWrite + Unpin,
         H: Future<Output = Result<(PeerId, TlsStream<C>), tls::UpgradeError>>,
     {
         let mut known = None;
-        let whole = async {
-            let (peer, mut stream) = handshake.await?;
+        let handshake = async {
+            let (peer, mut stream) = tls.await?;
             known = Some(peer);
-            self.door.greet(&mut stream, peer, side).await?;
-            self.door.guests.passed(peer, KeyExchange::of(stream.get_ref().1));
+            self.config.authenticate(&mut stream, peer, side).await?;
+            self.config.allowlist.record_success(peer, KeyExchange::of(stream.get_ref().1));
             Ok((peer, stream))
         };
-        let outcome = timeout(PASS_MAX, whole).await.unwrap_or(Err(NotPassed::Slow));
+        let outcome = timeout(HANDSHAKE_TIMEOUT, handshake).await.unwrap_or(Err(HandshakeError::TimedOut));
         if let Err(error) = &outcome {
-            let by = if matches!(error, NotPassed::RefusedByPeer(_)) { "peer" } else { "us" };
-            self.door.metrics.refused(error.reason(), by);
-            let on_a_list = known.is_some_and(|peer| self.door.guests.failed(peer, error.trouble()));
+            let by = if matches!(error, HandshakeError::RefusedByPeer(_)) { "peer" } else { "us" };
+            self.config.metrics.refused(error.reason(), by);
+            let is_allowed =
+                known.is_some_and(|peer| self.config.allowlist.record_failure(peer, error.link_error()));
             let peer = known.map(tracing::field::display);
             // Strangers fill no log; they are counted.
-            if on_a_list {
+            if is_allowed {
                 tracing::info!(event = "link_refused", peer, %error);
             } else {
                 tracing::debug!(event = "link_refused", peer, %error);
@@ -121,52 +127,57 @@ impl Gate {
     }
 }
 
-impl Door {
+impl HandshakeConfig {
     /// The three turns of the hello.
-    async fn greet<C>(&self, stream: &mut TlsStream<C>, peer: PeerId, side: Side) -> Result<(), NotPassed>
+    async fn authenticate<C>(
+        &self,
+        stream: &mut TlsStream<C>,
+        peer: PeerId,
+        side: Side,
+    ) -> Result<(), HandshakeError>
     where
         C: AsyncRead + AsyncWrite + Unpin,
     {
         let (key_exchange, channel) = (KeyExchange::of(stream.get_ref().1), channel(stream)?);
-        say(stream, &greeting(self.chain)).await?;
-        let mut bytes = [0; GREETING];
+        send(stream, &greeting(self.chain)).await?;
+        let mut bytes = [0; GREETING_BYTES];
         stream.read_exact(&mut bytes).await?;
 
-        let judged = self.judge(peer, greeted(&bytes), key_exchange);
-        let (own, other) = match &judged {
+        let checked = self.precheck(peer, parse_greeting(&bytes), key_exchange);
+        let (own, other) = match &checked {
             Ok((_, key)) => {
                 let (chain, here, there) = (self.chain, self.network_key, *key);
-                let own = Claim { side, chain, signer: here, checker: there, channel };
-                let other = Claim { side: side.other(), chain, signer: there, checker: here, channel };
-                (proof(0, &self.signed(own).await), Some(other))
+                let own = Claim { side, chain, signer: here, verifier: there, channel };
+                let other = Claim { side: side.other(), chain, signer: there, verifier: here, channel };
+                (encode_proof(0, &self.sign(own).await), Some(other))
             }
-            Err(code) => (proof(code.number(), &[]), None),
+            Err(code) => (encode_proof(code.number(), &[]), None),
         };
-        say(stream, &own).await?;
+        send(stream, &own).await?;
         // Heard to the end also from whoever is refused: closed before, the connection could swallow the reason.
-        let heard = hear_proof(stream).await;
-        let (invitation, _) = judged.map_err(NotPassed::Refused)?;
-        let (code, signature) = heard?;
+        let received = read_proof(stream).await;
+        let (entry, _) = checked.map_err(HandshakeError::Refused)?;
+        let (code, signature) = received?;
         refused_by_peer(code)?;
 
-        let verdict = match (&invitation, other) {
-            (Invitation::Member(member), Some(claim)) => claim.holds(member, &signature),
-            (Invitation::Observer, _) => Ok(()),
-            (Invitation::Member(_), None) => Err(Code::PeerHello),
+        let result = match (&entry, other) {
+            (AllowedPeer::Member(member), Some(claim)) => claim.verify(member, &signature),
+            (AllowedPeer::Observer, _) => Ok(()),
+            (AllowedPeer::Member(_), None) => Err(Code::PeerHello),
         };
-        say(stream, &verdict.err().map_or(0, Code::number).to_be_bytes()).await?;
-        let code = hear_number(stream).await?;
-        verdict.map_err(NotPassed::Refused)?;
+        send(stream, &result.err().map_or(0, Code::number).to_be_bytes()).await?;
+        let code = read_u16(stream).await?;
+        result.map_err(HandshakeError::Refused)?;
         refused_by_peer(code)
     }
 
     /// What is known before any signature: whoever fails here costs none.
-    fn judge(
+    fn precheck(
         &self,
         peer: PeerId,
         chain: Option<ChainId>,
         key_exchange: KeyExchange,
-    ) -> Result<(Invitation, Fixed<32>), Code> {
+    ) -> Result<(AllowedPeer, Fixed<32>), Code> {
         let chain = chain.ok_or(Code::PeerHello)?;
         if self.require_post_quantum && !key_exchange.is_post_quantum() {
             return Err(Code::PeerClassical);
@@ -175,11 +186,11 @@ impl Door {
             return Err(Code::ChainOther);
         }
         let key = network_key(&peer).ok_or(Code::PeerStranger)?;
-        Ok((self.guests.invited(&peer)?, key))
+        Ok((self.allowlist.check(&peer)?, key))
     }
 
     /// Signs on a thread for what may block: the key can lie in a token or far away.
-    async fn signed(&self, claim: Claim) -> Vec<u8> {
+    async fn sign(&self, claim: Claim) -> Vec<u8> {
         let signer = self.signer.clone();
         tokio::task::spawn_blocking(move || claim.sign(signer.as_ref())).await.unwrap_or_default()
     }
@@ -195,42 +206,42 @@ fn channel<C>(stream: &TlsStream<C>) -> io::Result<[u8; 32]> {
     exported.map_err(io::Error::other)
 }
 
-fn proof(code: u16, signature: &[u8]) -> Vec<u8> {
+fn encode_proof(code: u16, signature: &[u8]) -> Vec<u8> {
     let length = u16::try_from(signature.len()).unwrap_or_default();
     [&code.to_be_bytes(), &length.to_be_bytes(), signature].concat()
 }
 
 /// 0 goes on; a code that this version does not know is a refusal all the same.
-fn refused_by_peer(code: u16) -> Result<(), NotPassed> {
+fn refused_by_peer(code: u16) -> Result<(), HandshakeError> {
     if code == 0 {
         return Ok(());
     }
-    Err(NotPassed::RefusedByPeer(Code::from_number(code).unwrap_or(Code::PeerHello)))
+    Err(HandshakeError::RefusedByPeer(Code::from_number(code).unwrap_or(Code::PeerHello)))
 }
 
-async fn say<S: AsyncWrite + Unpin>(stream: &mut S, bytes: &[u8]) -> io::Result<()> {
+async fn send<S: AsyncWrite + Unpin>(stream: &mut S, bytes: &[u8]) -> io::Result<()> {
     stream.write_all(bytes).await?;
     stream.flush().await
 }
 
-async fn hear_number<S: AsyncRead + Unpin>(stream: &mut S) -> io::Result<u16> {
+async fn read_u16<S: AsyncRead + Unpin>(stream: &mut S) -> io::Result<u16> {
     let mut bytes = [0; 2];
     stream.read_exact(&mut bytes).await?;
     Ok(u16::from_be_bytes(bytes))
 }
 
-async fn hear_proof<S: AsyncRead + Unpin>(stream: &mut S) -> Result<(u16, Vec<u8>), NotPassed> {
-    let code = hear_number(stream).await?;
-    let length = usize::from(hear_number(stream).await?);
+async fn read_proof<S: AsyncRead + Unpin>(stream: &mut S) -> Result<(u16, Vec<u8>), HandshakeError> {
+    let code = read_u16(stream).await?;
+    let length = usize::from(read_u16(stream).await?);
     if length > SIGNATURE_MAX {
-        return Err(NotPassed::Refused(Code::PeerHello));
+        return Err(HandshakeError::Refused(Code::PeerHello));
     }
     let mut signature = vec![0; length];
     stream.read_exact(&mut signature).await?;
     Ok((code, signature))
 }
 
-impl UpgradeInfo for Gate {
+impl UpgradeInfo for Handshake {
     type Info = &'static str;
     type InfoIter = std::iter::Once<Self::Info>;
 
@@ -239,33 +250,34 @@ impl UpgradeInfo for Gate {
     }
 }
 
-type Passing<C> = Pin<Box<dyn Future<Output = Result<(PeerId, TlsStream<C>), NotPassed>> + Send>>;
+type HandshakeFuture<C> =
+    Pin<Box<dyn Future<Output = Result<(PeerId, TlsStream<C>), HandshakeError>> + Send>>;
 
-impl<C> InboundConnectionUpgrade<C> for Gate
+impl<C> InboundConnectionUpgrade<C> for Handshake
 where
     C: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
     type Output = (PeerId, TlsStream<C>);
-    type Error = NotPassed;
-    type Future = Passing<C>;
+    type Error = HandshakeError;
+    type Future = HandshakeFuture<C>;
 
     fn upgrade_inbound(self, socket: C, info: Self::Info) -> Self::Future {
-        let handshake = self.tls.clone().upgrade_inbound(socket, info);
-        Box::pin(self.pass(Side::Listener, handshake))
+        let tls = self.tls.clone().upgrade_inbound(socket, info);
+        Box::pin(self.run(Side::Listener, tls))
     }
 }
 
-impl<C> OutboundConnectionUpgrade<C> for Gate
+impl<C> OutboundConnectionUpgrade<C> for Handshake
 where
     C: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
     type Output = (PeerId, TlsStream<C>);
-    type Error = NotPassed;
-    type Future = Passing<C>;
+    type Error = HandshakeError;
+    type Future = HandshakeFuture<C>;
 
     fn upgrade_outbound(self, socket: C, info: Self::Info) -> Self::Future {
-        let handshake = self.tls.clone().upgrade_outbound(socket, info);
-        Box::pin(self.pass(Side::Dialler, handshake))
+        let tls = self.tls.clone().upgrade_outbound(socket, info);
+        Box::pin(self.run(Side::Dialer, tls))
     }
 }
 
@@ -280,7 +292,7 @@ mod tests {
     fn a_proof_longer_than_any_signature_is_refused_before_it_is_read() {
         let length = u16::try_from(SIGNATURE_MAX).unwrap() + 1;
         let head = [[0, 0], length.to_be_bytes()].concat();
-        let heard = block_on(hear_proof(&mut Cursor::new(head)));
-        assert!(matches!(heard, Err(NotPassed::Refused(Code::PeerHello))));
+        let received = block_on(read_proof(&mut Cursor::new(head)));
+        assert!(matches!(received, Err(HandshakeError::Refused(Code::PeerHello))));
     }
 }

@@ -10,18 +10,18 @@ use libp2p::swarm::ConnectionId;
 use libp2p::{PeerId, Stream};
 use tokio::sync::oneshot;
 
-use super::frame::{self, Unread};
+use super::frame::{self, ReadError};
 use super::{Lane, Violation};
-use crate::arrivals::Inbox;
+use crate::events::EventSender;
 use crate::metrics::Metrics;
-use crate::outbox::Outbox;
+use crate::send_queue::SendQueue;
 
 /// 32 KiB: some dozen small messages in one piece; larger ones pass by the buffer.
 const BUFFER: usize = 32 * 1024;
 
 /// Which stream of whom.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Place {
+pub(crate) struct StreamKey {
     pub peer: PeerId,
     pub connection: ConnectionId,
     pub lane: Lane,
@@ -29,32 +29,32 @@ pub(crate) struct Place {
 
 /// How a task of a stream ended.
 #[derive(Debug)]
-pub(crate) enum End {
+pub(crate) enum StreamEnd {
     /// The writer was told to stop, and has finished its message.
-    Stopped(Place, Stream),
+    Stopped(StreamKey, Stream),
     /// The stream is gone.
-    Broken(Place),
+    Broken(StreamKey),
     /// The peer wrote what no honest one does.
-    Violated(Place, Violation),
+    Violated(StreamKey, Violation),
 }
 
 /// Writes what waits in a lane of an outbox.
 pub(crate) struct Writer {
-    pub place: Place,
+    pub key: StreamKey,
     pub stream: Stream,
-    pub outbox: Arc<Outbox>,
+    pub send_queue: Arc<SendQueue>,
     /// Rings, or is dropped, when another connection takes over.
     pub stop: oneshot::Receiver<()>,
 }
 
 impl Writer {
-    pub(crate) async fn run(mut self) -> End {
+    pub(crate) async fn run(mut self) -> StreamEnd {
         let mut stream = BufWriter::with_capacity(BUFFER, self.stream);
-        match write_all(&mut stream, &self.outbox, self.place.lane, &mut self.stop).await {
-            Ok(()) => End::Stopped(self.place, stream.into_inner()),
+        match write_all(&mut stream, &self.send_queue, self.key.lane, &mut self.stop).await {
+            Ok(()) => StreamEnd::Stopped(self.key, stream.into_inner()),
             Err(error) => {
-                tracing::debug!(event = "stream_broken", peer = %self.place.peer, lane = self.place.lane.name(), %error);
-                End::Broken(self.place)
+                tracing::debug!(event = "stream_broken", peer = %self.key.peer, lane = self.key.lane.name(), %error);
+                StreamEnd::Broken(self.key)
             }
         }
     }
@@ -63,7 +63,7 @@ impl Writer {
 /// Returns when it is told to stop, with everything it took written.
 async fn write_all(
     stream: &mut BufWriter<Stream>,
-    outbox: &Outbox,
+    send_queue: &SendQueue,
     lane: Lane,
     stop: &mut oneshot::Receiver<()>,
 ) -> io::Result<()> {
@@ -71,11 +71,11 @@ async fn write_all(
         let (kind, bytes) = tokio::select! {
             biased;
             _ = &mut *stop => return stream.flush().await,
-            message = outbox.next(lane) => message,
+            message = send_queue.next(lane) => message,
         };
         frame::write(stream, kind, &bytes).await?;
         // Under load many small messages leave as one piece; alone, each leaves at once.
-        if outbox.is_empty(lane) {
+        if send_queue.is_empty(lane) {
             stream.flush().await?;
         }
     }
@@ -83,27 +83,27 @@ async fn write_all(
 
 /// Reads a stream into the inbox. Waits when that is full, and so does the peer.
 pub(crate) struct Reader {
-    pub place: Place,
+    pub key: StreamKey,
     pub number: Peer,
     pub stream: Stream,
-    pub inbox: Inbox,
+    pub sender: EventSender,
     pub metrics: Metrics,
 }
 
 impl Reader {
-    pub(crate) async fn run(self) -> End {
-        let Self { place, number, stream, inbox, metrics } = self;
+    pub(crate) async fn run(self) -> StreamEnd {
+        let Self { key, number, stream, sender, metrics } = self;
         let mut stream = BufReader::with_capacity(BUFFER, stream);
         loop {
-            match frame::read(&mut stream, place.lane).await {
+            match frame::read(&mut stream, key.lane).await {
                 Ok((kind, bytes)) => {
                     metrics.received(kind, bytes.len());
-                    if inbox.put(place.lane, number, kind, bytes).await.is_err() {
-                        return End::Broken(place);
+                    if sender.put(key.lane, number, kind, bytes).await.is_err() {
+                        return StreamEnd::Broken(key);
                     }
                 }
-                Err(Unread::Violation(violation)) => return End::Violated(place, violation),
-                Err(Unread::Broken(_)) => return End::Broken(place),
+                Err(ReadError::Violation(violation)) => return StreamEnd::Violated(key, violation),
+                Err(ReadError::Broken(_)) => return StreamEnd::Broken(key),
             }
         }
     }

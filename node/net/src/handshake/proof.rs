@@ -27,7 +27,7 @@ use crate::Member;
 /// Changes when a hello changes.
 const VERSION: u8 = 2;
 /// Bytes of a greeting.
-pub(super) const GREETING: usize = 33;
+pub(super) const GREETING_BYTES: usize = 33;
 /// Bytes of a hybrid signature; a longer one is not read.
 pub(super) const SIGNATURE_MAX: usize = Scheme::Hybrid.signature_bytes();
 /// Bytes of an Ed25519 signature.
@@ -36,15 +36,15 @@ const ED25519: usize = Scheme::Ed25519.signature_bytes();
 /// Which side of a connection somebody is on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Side {
-    Dialler = 1,
+    Dialer = 1,
     Listener = 2,
 }
 
 impl Side {
     pub(super) const fn other(self) -> Self {
         match self {
-            Self::Dialler => Self::Listener,
-            Self::Listener => Self::Dialler,
+            Self::Dialer => Self::Listener,
+            Self::Listener => Self::Dialer,
         }
     }
 }
@@ -55,7 +55,7 @@ pub(super) fn greeting(chain: ChainId) -> Vec<u8> {
 }
 
 /// The chain that a greeting names; `None`: of another version.
-pub(super) fn greeted(bytes: &[u8; GREETING]) -> Option<ChainId> {
+pub(super) fn parse_greeting(bytes: &[u8; GREETING_BYTES]) -> Option<ChainId> {
     let (version, chain) = bytes.split_first()?;
     (*version == VERSION).then_some(ChainId(Digest::new(chain.try_into().ok()?)))
 }
@@ -68,7 +68,7 @@ pub(super) struct Claim {
     /// Network key of the one who proves.
     pub signer: Fixed<32>,
     /// Network key of the one it is proven to.
-    pub checker: Fixed<32>,
+    pub verifier: Fixed<32>,
     /// What TLS exports to the two ends of this connection.
     pub channel: [u8; 32],
 }
@@ -76,7 +76,7 @@ pub(super) struct Claim {
 impl Claim {
     fn signed_bytes(&self) -> Vec<u8> {
         let parts: [&[u8]; 5] =
-            [&[self.side as u8], self.chain.0.as_bytes(), &self.signer.0, &self.checker.0, &self.channel];
+            [&[self.side as u8], self.chain.0.as_bytes(), &self.signer.0, &self.verifier.0, &self.channel];
         pae(Domain::HELLO, &parts.concat())
     }
 
@@ -87,14 +87,14 @@ impl Claim {
         match signature {
             Ok(signature) => signature.0.as_slice().to_vec(),
             Err(error) => {
-                tracing::debug!(event = "hello_unsigned", %error);
+                tracing::debug!(event = "handshake_unsigned", %error);
                 Vec::new()
             }
         }
     }
 
     /// Whether both halves are by the keys of this member.
-    pub(super) fn holds(&self, member: &Member, signature: &[u8]) -> Result<(), Code> {
+    pub(super) fn verify(&self, member: &Member, signature: &[u8]) -> Result<(), Code> {
         let message = self.signed_bytes();
         let (ed25519, ml_dsa) = signature.split_first_chunk::<ED25519>().ok_or(Code::PeerHello)?;
         let both = Fast.ed25519_strict(&member.ed25519.0, &message, ed25519)
@@ -117,39 +117,39 @@ mod tests {
     }
 
     #[test]
-    fn a_greeting_names_a_chain_in_this_version_only() {
+    fn greeting_of_another_version_is_refused() {
         let chain = ChainId(Digest::new([7; 32]));
-        let mut bytes: [u8; GREETING] = greeting(chain).try_into().unwrap();
-        assert_eq!(greeted(&bytes), Some(chain));
+        let mut bytes: [u8; GREETING_BYTES] = greeting(chain).try_into().unwrap();
+        assert_eq!(parse_greeting(&bytes), Some(chain));
         bytes[0] = VERSION - 1;
-        assert_eq!(greeted(&bytes), None);
+        assert_eq!(parse_greeting(&bytes), None);
     }
 
     #[test]
-    fn a_proof_holds_for_one_side_of_one_channel_and_takes_both_keys() {
+    fn proof_is_bound_to_side_chain_peers_channel_and_both_keys() {
         let ((keys, member), (_, other)) = (keys(1), keys(2));
         let chain = ChainId(Digest::new([1; 32]));
-        let (signer, checker) = (member.network, other.network);
-        let claim = Claim { side: Side::Dialler, chain, signer, checker, channel: [1; 32] };
+        let (signer, verifier) = (member.network, other.network);
+        let claim = Claim { side: Side::Dialer, chain, signer, verifier, channel: [1; 32] };
         let proof = claim.sign(&keys);
-        assert_eq!(claim.holds(&member, &proof), Ok(()));
+        assert_eq!(claim.verify(&member, &proof), Ok(()));
 
         let elsewhere = [
             Claim { side: Side::Listener, ..claim },
             Claim { chain: ChainId(Digest::new([2; 32])), ..claim },
-            Claim { signer: checker, ..claim },
-            Claim { checker: signer, ..claim },
+            Claim { signer: verifier, ..claim },
+            Claim { verifier: signer, ..claim },
             Claim { channel: [2; 32], ..claim },
         ];
         for claim in elsewhere {
-            assert_eq!(claim.holds(&member, &proof), Err(Code::PeerHello), "{claim:?}");
+            assert_eq!(claim.verify(&member, &proof), Err(Code::PeerHello), "{claim:?}");
         }
         let one_key = [
             Member { ed25519: other.ed25519, ..member.clone() },
             Member { ml_dsa_65: other.ml_dsa_65, ..member },
         ];
         for member in one_key {
-            assert_eq!(claim.holds(&member, &proof), Err(Code::PeerHello));
+            assert_eq!(claim.verify(&member, &proof), Err(Code::PeerHello));
         }
     }
 }

@@ -13,34 +13,39 @@
 //! **Refuses**, on loopback, requests for any host name but `localhost`: a web page could point its own name there. There is no other
 //! access control. The port listens on loopback unless the configuration says otherwise, and answers hold no secret and no event.
 
-mod answers;
-
+use std::collections::BTreeMap;
 use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use axum::Router;
+use axum::extract::State;
+use axum::http::{StatusCode, header};
 use axum::middleware::from_fn_with_state;
-use cybermesh_engine::Status;
+use axum::response::{IntoResponse, Response};
+use axum::routing::get;
+use cybermesh_engine::{NodeState, Status};
 use cybermesh_proto::Code;
 use hyper::server::conn::http1::Builder;
 use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
-use prometheus::Registry;
+use prometheus::{Encoder as _, Registry, TextEncoder};
+use serde_json::json;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
-use crate::api::PeerList;
 use crate::api::http::check_host_header;
 use crate::api::limiter::ConnectionLimiter;
+use crate::api::{PeerList, pb};
 use crate::audit::Refusals;
 use crate::setup::SetupError;
 
 /// 32 links: two scrapers, a supervisor and people; each link costs some kilobytes.
 pub const LINKS_MAX: usize = 32;
 /// 60 s: several scrapes over one link.
-const LINK: Duration = Duration::from_secs(60);
+const CONNECTION_LIFETIME: Duration = Duration::from_secs(60);
 /// 100 ms between attempts to accept after a failed one.
 const PAUSE: Duration = Duration::from_millis(100);
 
@@ -62,26 +67,65 @@ pub async fn serve(
     refusals: Refusals,
     stop: impl Future<Output = ()> + Send + 'static,
 ) {
-    let mut router = answers::router(registry, status, peers);
+    let mut router = routes(registry, status, peers);
     if listener.local_addr().is_ok_and(|address| address.ip().is_loopback()) {
         router = router.layer(from_fn_with_state(("admin.listen", refusals), check_host_header));
     }
     let service = TowerToHyperService::new(router);
     let answering = async {
-        let (mut links, mut pause) = (ConnectionLimiter::new(LINKS_MAX), interval(PAUSE));
+        let (mut connections, mut pause) = (ConnectionLimiter::new(LINKS_MAX), interval(PAUSE));
         pause.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            let Ok((link, from)) = listener.accept().await else {
+            let Ok((stream, from)) = listener.accept().await else {
                 pause.tick().await;
                 continue;
             };
-            let served = Builder::new().serve_connection(TokioIo::new(link), service.clone());
+            let served = Builder::new().serve_connection(TokioIo::new(stream), service.clone());
             // However it ends: who asks has his answer, or asks again.
-            links.spawn(from.ip(), async move { drop(timeout(LINK, served).await) });
+            connections.spawn(from.ip(), async move { drop(timeout(CONNECTION_LIFETIME, served).await) });
         }
     };
     tokio::select! {
         () = answering => {}
         () = stop => {}
     }
+}
+
+fn routes(registry: Registry, status: watch::Receiver<Status>, peers: PeerList) -> Router {
+    Router::new()
+        .route("/metrics", get(metrics).with_state(registry))
+        .route("/readyz", get(ready).with_state((status, peers)))
+        .route("/livez", get(|| async { "alive\n" }))
+        .route("/startupz", get(|| async { "started\n" }))
+}
+
+async fn metrics(State(registry): State<Registry>) -> Response {
+    let (encoder, mut text) = (TextEncoder::new(), Vec::new());
+    match encoder.encode(&registry.gather(), &mut text) {
+        Ok(()) => ([(header::CONTENT_TYPE, encoder.format_type().to_owned())], text).into_response(),
+        Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")).into_response(),
+    }
+}
+
+async fn ready(State((status, peers)): State<(watch::Receiver<Status>, PeerList)>) -> Response {
+    let status = status.borrow().clone();
+    let missing = peers().into_iter().map(pb::Peer::from).filter(|peer| peer.link.is_none());
+    let missing: BTreeMap<_, _> = missing.map(|peer| (peer.name, peer.last_error)).collect();
+    let (code, word, reason) = match status.state {
+        NodeState::Ready => (StatusCode::OK, "ready", None),
+        NodeState::Waiting(reason) => (StatusCode::SERVICE_UNAVAILABLE, "waiting", Some(reason)),
+        NodeState::Halted(reason) => (StatusCode::SERVICE_UNAVAILABLE, "halted", Some(reason)),
+    };
+    let answer = json!({
+        "state": word,
+        "reason": reason,
+        "epoch": status.epoch.get(),
+        "view": status.view.get(),
+        "applied": status.applied.get(),
+        "certified": status.certified.get(),
+        "waiting": status.waiting,
+        "links": status.linked.len(),
+        "missing": missing,
+    });
+    (code, [(header::CONTENT_TYPE, "application/json")], format!("{answer}\n")).into_response()
 }

@@ -17,8 +17,8 @@ use libp2p::gossipsub::{
     PeerScoreThresholds, TopicHash, ValidationMode,
 };
 
-use super::Hub;
-use super::topics::{Known, gossiped, kind_of, topic};
+use super::SwarmTask;
+use super::topics::{TopicFilter, gossiped, kind_of, topic};
 use crate::score::BAD_MESSAGE;
 use crate::{NetError, PeerRole};
 
@@ -27,36 +27,36 @@ const FLOOD_MAX: usize = 8;
 /// 300 ms between repairs of the mesh.
 const HEARTBEAT: Duration = Duration::from_millis(300);
 /// 20 heartbeats, 6 s: longer than anybody takes to judge a message.
-const KEPT: usize = 20;
+const HISTORY_LENGTH: usize = 20;
 /// 2 min: more than ten times the longest timeout of a view. Old copies must not come back as new.
-const REMEMBERED: Duration = Duration::from_secs(120);
+const DUPLICATE_CACHE_TIME: Duration = Duration::from_secs(120);
 /// 16 KiB beyond the largest message: its envelope, and up to 8 KiB of the next ones, which the library has read by then and counts in.
-const BEYOND: usize = 16 * 1024;
+const TRANSMIT_MARGIN: usize = 16 * 1024;
 /// 4,096 messages under judgement: sixteen times what waits to be judged.
-const TICKETS_MAX: usize = 4096;
+const VALIDATIONS_MAX: usize = 4096;
 /// 1,024 messages of ours: what is sent again was said within the last views.
-const SAID_MAX: usize = 1024;
+const PUBLISHED_MAX: usize = 1024;
 /// 1,024 messages that wait for one slow peer, for 5 s at most: 16 MiB of usual ones. Further ones it misses, and nobody else.
-const WAITING_MAX: usize = 1024;
+const PEER_QUEUE_MAX: usize = 1024;
 
 /// Below every threshold: such a peer's messages are not looked at.
-pub(super) const DOUBTED: f64 = -2.0;
+pub(super) const GRAYLISTED: f64 = -2.0;
 const THRESHOLD: f64 = -1.0;
 
 /// Messages that wait for a verdict. The oldest give way: their message is then not passed on.
 #[derive(Default)]
-pub(crate) struct Tickets {
+pub(crate) struct PendingValidations {
     next: u64,
-    open: BTreeMap<MessageId, (gossipsub::MessageId, PeerId)>,
+    pending: BTreeMap<MessageId, (gossipsub::MessageId, PeerId)>,
 }
 
-impl Tickets {
-    fn open(&mut self, message: gossipsub::MessageId, source: PeerId) -> MessageId {
+impl PendingValidations {
+    fn insert(&mut self, message: gossipsub::MessageId, source: PeerId) -> MessageId {
         let gossip_id = MessageId(self.next);
         self.next = self.next.wrapping_add(1);
-        self.open.insert(gossip_id, (message, source));
-        if self.open.len() > TICKETS_MAX {
-            self.open.pop_first();
+        self.pending.insert(gossip_id, (message, source));
+        if self.pending.len() > VALIDATIONS_MAX {
+            self.pending.pop_first();
         }
         gossip_id
     }
@@ -64,11 +64,11 @@ impl Tickets {
 
 /// What this node has gossiped: the same bytes again would be refused, with a warning for each.
 #[derive(Default)]
-pub(crate) struct Said(VecDeque<gossipsub::MessageId>);
+pub(crate) struct PublishedIds(VecDeque<gossipsub::MessageId>);
 
-impl Said {
-    fn note(&mut self, id: gossipsub::MessageId) {
-        self.0.truncate(SAID_MAX - 1);
+impl PublishedIds {
+    fn insert(&mut self, id: gossipsub::MessageId) {
+        self.0.truncate(PUBLISHED_MAX - 1);
         self.0.push_front(id);
     }
 }
@@ -83,22 +83,22 @@ pub(super) fn id(topic: &TopicHash, bytes: &[u8]) -> gossipsub::MessageId {
 }
 
 /// Gossip that knows our topics alone.
-pub(super) type Gossip = Behaviour<Known, Known>;
+pub(super) type Gossip = Behaviour<TopicFilter, TopicFilter>;
 
 /// Gossip set up for a small, closed group.
 pub(super) fn behaviour(members: usize) -> Result<Gossip, NetError> {
-    let wrong = |reason: String| NetError::Part { part: "gossipsub", reason };
+    let wrong = |reason: String| NetError::Libp2p { part: "gossipsub", reason };
     let mut config = ConfigBuilder::default();
     config
         .heartbeat_initial_delay(Duration::from_millis(100))
         .heartbeat_interval(HEARTBEAT)
-        .history_length(KEPT)
-        .duplicate_cache_time(REMEMBERED)
-        .max_transmit_size(GOSSIP_BYTES_MAX + BEYOND)
+        .history_length(HISTORY_LENGTH)
+        .duplicate_cache_time(DUPLICATE_CACHE_TIME)
+        .max_transmit_size(GOSSIP_BYTES_MAX + TRANSMIT_MARGIN)
         .validation_mode(ValidationMode::Anonymous)
         .validate_messages()
         .message_id_fn(message_id)
-        .connection_handler_queue_len(WAITING_MAX)
+        .connection_handler_queue_len(PEER_QUEUE_MAX)
         .flood_publish(members <= FLOOD_MAX);
     if members <= FLOOD_MAX {
         // With three peers the usual low mark of five is never met, and the mesh is repaired for ever.
@@ -108,8 +108,8 @@ pub(super) fn behaviour(members: usize) -> Result<Gossip, NetError> {
     let gossip = Gossip::new_with_subscription_filter_and_transform(
         MessageAuthenticity::Anonymous,
         config,
-        Known,
-        Known,
+        TopicFilter,
+        TopicFilter,
     );
     let mut gossip = gossip.map_err(|error| wrong(error.into()))?;
     // The score is ours alone: the library's own would punish peers for being quiet, or behind one address.
@@ -133,17 +133,18 @@ pub(super) fn behaviour(members: usize) -> Result<Gossip, NetError> {
     Ok(gossip)
 }
 
-impl Hub {
+impl SwarmTask {
     /// Gossips a message, and sends it straight to the members whom gossip does not reach: all of them when it has carried these
     /// bytes before. Heartbeats always go straight, too: a validator can make a node drop gossip by relaying it first into a full
     /// queue, and a leader without heartbeats loses its view.
     pub(super) fn publish(&mut self, kind: Kind, bytes: &Arc<[u8]>) {
         let published = self.gossip(kind, bytes);
         let now = Instant::now();
-        for link in self.links.values().filter(|link| link.standing == PeerRole::Member) {
-            let reached = published && link.takes.contains(&kind) && !self.is_doubted(&link.peer, now);
+        for link in self.links.values().filter(|link| link.role == PeerRole::Member) {
+            let reached =
+                published && link.subscriptions.contains(&kind) && !self.is_graylisted(&link.peer, now);
             if !reached || kind == Kind::Heartbeat {
-                link.outbox.push(kind, bytes.clone());
+                link.send_queue.push(kind, bytes.clone());
             }
         }
     }
@@ -151,17 +152,17 @@ impl Hub {
     /// Answers whether gossip carries it.
     fn gossip(&mut self, kind: Kind, bytes: &[u8]) -> bool {
         let topic = topic(kind).hash();
-        if self.said.0.contains(&id(&topic, bytes)) {
+        if self.published.0.contains(&id(&topic, bytes)) {
             return false;
         }
         match self.swarm.behaviour_mut().gossip.publish(topic, bytes) {
             Ok(id) => {
-                self.said.note(id);
+                self.published.insert(id);
                 self.metrics.sent(kind, bytes.len());
                 true
             }
             Err(error) => {
-                tracing::debug!(event = "gossip_goes_straight", kind = kind.name(), %error);
+                tracing::debug!(event = "gossip_sent_directly", kind = kind.name(), %error);
                 false
             }
         }
@@ -174,17 +175,17 @@ impl Hub {
             }
             Event::Subscribed { peer_id, topic } => {
                 if let (Some(link), Some(kind)) = (self.links.get_mut(&peer_id), kind_of(&topic)) {
-                    link.takes.insert(kind);
+                    link.subscriptions.insert(kind);
                 }
             }
             Event::Unsubscribed { peer_id, topic } => {
                 if let (Some(link), Some(kind)) = (self.links.get_mut(&peer_id), kind_of(&topic)) {
-                    link.takes.remove(&kind);
+                    link.subscriptions.remove(&kind);
                 }
             }
             Event::SlowPeer { peer_id, .. } => tracing::debug!(event = "gossip_slow_peer", peer = %peer_id),
             Event::GossipsubNotSupported { peer_id } => {
-                tracing::warn!(event = "gossip_not_spoken", peer = %peer_id);
+                tracing::warn!(event = "gossip_not_supported", peer = %peer_id);
             }
         }
     }
@@ -201,17 +202,17 @@ impl Hub {
             self.penalize(source, BAD_MESSAGE);
             return;
         }
-        let gossip_id = self.tickets.open(id.clone(), source);
-        if !self.inbox.put_gossip(number, kind, message.data, gossip_id) {
-            self.metrics.dropped(kind, "listener_busy");
-            self.tickets.open.remove(&gossip_id);
+        let gossip_id = self.validations.insert(id.clone(), source);
+        if !self.sender.put_gossip(number, kind, message.data, gossip_id) {
+            self.metrics.dropped(kind, "receiver_busy");
+            self.validations.pending.remove(&gossip_id);
             self.report(&id, &source, gossipsub::MessageAcceptance::Ignore);
         }
     }
 
-    pub(super) fn report_validation(&mut self, gossip_id: MessageId, verdict: MessageAcceptance) {
-        let Some((id, source)) = self.tickets.open.remove(&gossip_id) else { return };
-        match verdict {
+    pub(super) fn report_validation(&mut self, gossip_id: MessageId, acceptance: MessageAcceptance) {
+        let Some((id, source)) = self.validations.pending.remove(&gossip_id) else { return };
+        match acceptance {
             MessageAcceptance::Accept => self.report(&id, &source, gossipsub::MessageAcceptance::Accept),
             MessageAcceptance::Ignore => self.report(&id, &source, gossipsub::MessageAcceptance::Ignore),
             MessageAcceptance::Reject => {
@@ -228,7 +229,7 @@ impl Hub {
         acceptance: gossipsub::MessageAcceptance,
     ) {
         if !self.swarm.behaviour_mut().gossip.report_message_validation_result(id, source, acceptance) {
-            tracing::debug!(event = "gossip_judged_late", peer = %source);
+            tracing::debug!(event = "gossip_validated_late", peer = %source);
         }
     }
 }

@@ -17,25 +17,25 @@ pub(crate) type Outgoing = (Kind, Arc<[u8]>);
 
 /// How much waits at most.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Room {
+pub(crate) struct Capacity {
     messages: usize,
     bytes: usize,
 }
 
 /// 4,096 messages: a view sends a peer a handful, so these are hundreds of views behind; 16 MiB of certificates at the most.
-pub(crate) const SMALL: Room = Room { messages: 4096, bytes: 16 * 1024 * 1024 };
+pub(crate) const SMALL: Capacity = Capacity { messages: 4096, bytes: 16 * 1024 * 1024 };
 /// 64 MiB: four full blocks; half a second on a 1 Gbit/s link.
-pub(crate) const PAYLOAD: Room = Room { messages: 1024, bytes: 64 * 1024 * 1024 };
+pub(crate) const PAYLOAD: Capacity = Capacity { messages: 1024, bytes: 64 * 1024 * 1024 };
 
 /// What waits to be written to one peer.
-pub(crate) struct Outbox {
+pub(crate) struct SendQueue {
     small: Queue,
     payload: Queue,
 }
 
 struct Queue {
     lane: Lane,
-    room: Room,
+    capacity: Capacity,
     waiting: Mutex<Waiting>,
     /// Rings for the writer when something has come.
     arrived: Notify,
@@ -48,7 +48,7 @@ struct Waiting {
     bytes: usize,
 }
 
-impl Outbox {
+impl SendQueue {
     pub(crate) fn new(metrics: &Metrics) -> Self {
         Self {
             small: Queue::new(Lane::Small, SMALL, metrics),
@@ -86,9 +86,9 @@ impl Outbox {
 }
 
 impl Queue {
-    fn new(lane: Lane, room: Room, metrics: &Metrics) -> Self {
+    fn new(lane: Lane, capacity: Capacity, metrics: &Metrics) -> Self {
         let (waiting, arrived, metrics) = (Mutex::default(), Notify::new(), metrics.clone());
-        Self { lane, room, waiting, arrived, metrics }
+        Self { lane, capacity, waiting, arrived, metrics }
     }
 
     fn waiting(&self) -> MutexGuard<'_, Waiting> {
@@ -97,11 +97,13 @@ impl Queue {
 
     fn push(&self, kind: Kind, bytes: Arc<[u8]>) {
         let mut waiting = self.waiting();
-        while waiting.messages.len() >= self.room.messages || waiting.bytes + bytes.len() > self.room.bytes {
+        while waiting.messages.len() >= self.capacity.messages
+            || waiting.bytes + bytes.len() > self.capacity.bytes
+        {
             self.metrics.dropped(kind, "queue_full");
             let same = |(waits, _): &Outgoing| *waits == kind;
             let oldest = waiting.messages.iter().position(same).filter(|_| self.lane == Lane::Small);
-            let Some((_, old)) = oldest.and_then(|place| waiting.messages.remove(place)) else {
+            let Some((_, old)) = oldest.and_then(|index| waiting.messages.remove(index)) else {
                 return;
             };
             waiting.bytes -= old.len();
@@ -138,7 +140,7 @@ mod tests {
 
     fn queue(lane: Lane) -> Queue {
         let metrics = Metrics::new(&prometheus::Registry::new()).unwrap();
-        Queue::new(lane, Room { messages: 3, bytes: 8 }, &metrics)
+        Queue::new(lane, Capacity { messages: 3, bytes: 8 }, &metrics)
     }
 
     fn rest(queue: &Queue) -> Vec<(Kind, Vec<u8>)> {
@@ -146,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_vote_takes_the_place_of_the_oldest_vote_when_there_is_no_room() {
+    fn full_small_lane_evicts_the_oldest_message_of_the_same_kind() {
         let queue = queue(Lane::Small);
         for (kind, byte) in [(Kind::SyncRequest, 1), (Kind::Vote, 2), (Kind::Vote, 3), (Kind::Vote, 4)] {
             queue.push(kind, vec![byte].into());
@@ -158,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn a_kind_that_has_nothing_to_give_up_is_dropped_when_there_is_no_room() {
+    fn full_small_lane_drops_a_message_of_another_kind() {
         let queue = queue(Lane::Small);
         for byte in 1..=3 {
             queue.push(Kind::Vote, vec![byte].into());
@@ -168,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_beyond_the_bytes_that_may_wait_is_dropped_and_the_older_ones_stay() {
+    fn full_payload_lane_drops_the_new_batch() {
         let queue = queue(Lane::Payload);
         queue.push(Kind::Batch, vec![1; 5].into());
         queue.push(Kind::Batch, vec![2; 4].into());

@@ -20,29 +20,29 @@ use crate::metrics::Metrics;
 
 /// 256 in all, eight times the largest hybrid set. Many more would take the last of the 1,024 files that a process usually may
 /// open, and a store that cannot open its next one ends the node.
-const CROWD_MAX: usize = 256;
+const PENDING_MAX: usize = 256;
 
 /// A connection that has passed the gate.
-type Passed = (PeerId, StreamMuxerBox);
+type Authenticated = (PeerId, StreamMuxerBox);
 
 /// A transport that takes connections within the limit.
-pub(crate) struct Crowd {
-    inner: Boxed<Passed>,
-    waiting: Waiting,
+pub(crate) struct ConnectionLimiter {
+    inner: Boxed<Authenticated>,
+    pending: PendingConnections,
     metrics: Metrics,
 }
 
 /// The connections in their handshake, the oldest first, and where they come from. Without its sender a handshake ends.
 #[derive(Default)]
-struct Waiting(VecDeque<(oneshot::Sender<()>, IpAddr)>);
+struct PendingConnections(VecDeque<(oneshot::Sender<()>, IpAddr)>);
 
-impl Waiting {
+impl PendingConnections {
     /// Takes one more. Answers what tells it to end, and whether another one had to.
-    fn enter(&mut self, from: IpAddr) -> (oneshot::Receiver<()>, bool) {
-        if self.0.len() >= CROWD_MAX {
+    fn insert(&mut self, from: IpAddr) -> (oneshot::Receiver<()>, bool) {
+        if self.0.len() >= PENDING_MAX {
             self.0.retain(|(stop, _)| !stop.is_closed());
         }
-        let is_full = self.0.len() >= CROWD_MAX;
+        let is_full = self.0.len() >= PENDING_MAX;
         if is_full {
             self.evict();
         }
@@ -52,13 +52,13 @@ impl Waiting {
     }
 
     fn evict(&mut self) {
-        let mut places = BTreeMap::new();
-        for (_, place) in &self.0 {
-            *places.entry(*place).or_insert(0_usize) += 1;
+        let mut ranges = BTreeMap::new();
+        for (_, range) in &self.0 {
+            *ranges.entry(*range).or_insert(0_usize) += 1;
         }
-        let most = places.values().copied().max();
+        let most = ranges.values().copied().max();
         // Of several that are equally busy, the one with the oldest connection.
-        let oldest = self.0.iter().position(|(_, place)| places.get(address_range).copied() == most);
+        let oldest = self.0.iter().position(|(_, range)| ranges.get(range).copied() == most);
         drop(oldest.and_then(|oldest| self.0.remove(oldest)));
     }
 }
@@ -72,17 +72,17 @@ pub fn address_range(address: IpAddr) -> IpAddr {
     }
 }
 
-impl Crowd {
-    pub(crate) fn new(inner: Boxed<Passed>, metrics: Metrics) -> Self {
-        Self { inner, waiting: Waiting::default(), metrics }
+impl ConnectionLimiter {
+    pub(crate) fn new(inner: Boxed<Authenticated>, metrics: Metrics) -> Self {
+        Self { inner, pending: PendingConnections::default(), metrics }
     }
 }
 
-impl Transport for Crowd {
-    type Output = Passed;
+impl Transport for ConnectionLimiter {
+    type Output = Authenticated;
     type Error = io::Error;
-    type ListenerUpgrade = BoxFuture<'static, io::Result<Passed>>;
-    type Dial = BoxFuture<'static, io::Result<Passed>>;
+    type ListenerUpgrade = BoxFuture<'static, io::Result<Authenticated>>;
+    type Dial = BoxFuture<'static, io::Result<Authenticated>>;
 
     fn listen_on(&mut self, id: ListenerId, address: Multiaddr) -> Result<(), TransportError<io::Error>> {
         self.inner.listen_on(id, address)
@@ -104,13 +104,13 @@ impl Transport for Crowd {
             TransportEvent::Incoming { listener_id, upgrade, local_addr, send_back_addr } => {
                 let from =
                     socket_address(&send_back_addr).map_or(Ipv4Addr::UNSPECIFIED.into(), |one| one.ip());
-                let (stopped, evicted) = self.waiting.enter(from);
+                let (stopped, evicted) = self.pending.insert(from);
                 if evicted {
-                    self.metrics.refused("no_room", "us");
+                    self.metrics.refused("connection_limit", "us");
                 }
                 let upgrade: Self::ListenerUpgrade = Box::pin(async move {
                     tokio::select! {
-                        passed = upgrade => passed,
+                        result = upgrade => result,
                         _ = stopped => Err(io::Error::other("too many connections in their handshake")),
                     }
                 });
@@ -126,9 +126,9 @@ mod tests {
     use super::*;
 
     /// Which of so many are still in their handshake after the last one came, the n-th from where it says.
-    fn left(count: usize, from: impl Fn(usize) -> String) -> Vec<usize> {
-        let mut waiting = Waiting::default();
-        let mut stops: Vec<_> = (0..count).map(|n| waiting.enter(from(n).parse().unwrap()).0).collect();
+    fn survivors(count: usize, from: impl Fn(usize) -> String) -> Vec<usize> {
+        let mut pending = PendingConnections::default();
+        let mut stops: Vec<_> = (0..count).map(|n| pending.insert(from(n).parse().unwrap()).0).collect();
         let stays = |stop: &mut oneshot::Receiver<()>| {
             stop.try_recv().is_err_and(|error| error == oneshot::error::TryRecvError::Empty)
         };
@@ -140,17 +140,17 @@ mod tests {
         // One honest peer comes in the middle of a flood, from a place of its own.
         let flood =
             |n: usize| if n == 500 { "192.0.2.1".into() } else { format!("2001:db8:0:{:x}::{n:x}", n % 32) };
-        let stay = left(10_000, flood);
+        let stay = survivors(10_000, flood);
         assert!(stay.contains(&500));
-        assert_eq!(stay.len(), CROWD_MAX);
+        assert_eq!(stay.len(), PENDING_MAX);
     }
 
     #[test]
-    fn behind_one_address_the_newest_stay_and_a_finished_handshake_needs_no_place() {
-        assert_eq!(left(1000, |_| "192.0.2.1".into()), (1000 - CROWD_MAX..1000).collect::<Vec<_>>());
-        let mut waiting = Waiting::default();
-        for _ in 0..10 * CROWD_MAX {
-            let (stopped, evicted) = waiting.enter([192, 0, 2, 1].into());
+    fn newest_connections_stay_and_finished_handshakes_free_their_slots() {
+        assert_eq!(survivors(1000, |_| "192.0.2.1".into()), (1000 - PENDING_MAX..1000).collect::<Vec<_>>());
+        let mut pending = PendingConnections::default();
+        for _ in 0..10 * PENDING_MAX {
+            let (stopped, evicted) = pending.insert([192, 0, 2, 1].into());
             assert!(!evicted);
             drop(stopped);
         }

@@ -16,7 +16,7 @@ use tokio::net::TcpListener;
 use common::{Plan, keys};
 
 /// What both sides say before TLS.
-const WORDS: &[u8] = b"\x13/multistream/1.0.0\n\x12/cybermesh/gate/1\n";
+const NEGOTIATION: &[u8] = b"\x13/multistream/1.0.0\n\x12/cybermesh/gate/1\n";
 
 fn tls_as(name: u8) -> tls::Config {
     let identity = Keypair::ed25519_from_bytes(*keys(name).network_seed().unwrap()).unwrap();
@@ -24,14 +24,14 @@ fn tls_as(name: u8) -> tls::Config {
 }
 
 /// Is node 1 to node 0 and node 0 to node 1, and passes on what they say to each other.
-async fn sit_between(caller: tokio::net::TcpStream, host: &str) {
+async fn intercept(caller: tokio::net::TcpStream, host: &str) {
     let (mut caller, host) = (TcpStream(caller), tokio::net::TcpStream::connect(host).await.unwrap());
     let mut host = TcpStream(host);
-    let mut words = vec![0; WORDS.len()];
-    caller.read_exact(&mut words).await.unwrap();
-    caller.write_all(WORDS).await.unwrap();
-    host.write_all(WORDS).await.unwrap();
-    host.read_exact(&mut words).await.unwrap();
+    let mut negotiation = vec![0; NEGOTIATION.len()];
+    caller.read_exact(&mut negotiation).await.unwrap();
+    caller.write_all(NEGOTIATION).await.unwrap();
+    host.write_all(NEGOTIATION).await.unwrap();
+    host.read_exact(&mut negotiation).await.unwrap();
     let (_, caller) = tls_as(1).upgrade_inbound(caller, "").await.unwrap();
     let (_, host) = tls_as(0).upgrade_outbound(host, "").await.unwrap();
     let ((from_caller, mut to_caller), (from_host, mut to_host)) = (caller.split(), host.split());
@@ -41,22 +41,22 @@ async fn sit_between(caller: tokio::net::TcpStream, host: &str) {
 }
 
 #[tokio::test]
-async fn whoever_passes_on_the_hellos_of_two_others_links_them_to_nobody() {
+async fn relayed_handshake_is_refused() {
     let host = Plan::new(1).start().await;
     let middle = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let known = vec![(1, middle.local_addr().unwrap().to_string())];
     let address = host.address();
     tokio::spawn(async move {
         while let Ok((caller, _)) = middle.accept().await {
-            sit_between(caller, &address).await;
+            intercept(caller, &address).await;
         }
     });
     let caller = Plan { known, ..Plan::new(0) }.start().await;
-    let heard = |peers: &[cybermesh_net::PeerState]| {
+    let has_result = |peers: &[cybermesh_net::PeerState]| {
         peers
             .iter()
             .any(|peer| peer.link.is_some() || peer.last_error == Some(LinkError::Refused(Code::PeerHello)))
     };
-    caller.until(heard).await;
-    assert!(caller.links.peers().iter().chain(&host.links.peers()).all(|peer| peer.link.is_none()));
+    caller.until(has_result).await;
+    assert!(caller.network.peers().iter().chain(&host.network.peers()).all(|peer| peer.link.is_none()));
 }

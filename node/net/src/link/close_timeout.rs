@@ -12,21 +12,21 @@ use libp2p::core::muxing::{StreamMuxer, StreamMuxerEvent};
 use tokio::time::Sleep;
 
 /// 2 s to flush: what takes longer is lost.
-const FAREWELL_MAX: Duration = Duration::from_secs(2);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A multiplexer whose end has a limit.
-pub(crate) struct Farewell<M> {
+pub(crate) struct CloseTimeout<M> {
     inner: M,
     limit: Option<Pin<Box<Sleep>>>,
 }
 
-impl<M> Farewell<M> {
+impl<M> CloseTimeout<M> {
     pub(crate) fn new(inner: M) -> Self {
         Self { inner, limit: None }
     }
 }
 
-impl<M: StreamMuxer + Unpin> StreamMuxer for Farewell<M> {
+impl<M: StreamMuxer + Unpin> StreamMuxer for CloseTimeout<M> {
     type Substream = M::Substream;
     type Error = M::Error;
 
@@ -49,7 +49,7 @@ impl<M: StreamMuxer + Unpin> StreamMuxer for Farewell<M> {
             return Poll::Ready(closed);
         }
         #[allow(clippy::disallowed_methods, reason = "a limit for others, not a wait of ours")]
-        let limit = self.limit.get_or_insert_with(|| Box::pin(tokio::time::sleep(FAREWELL_MAX)));
+        let limit = self.limit.get_or_insert_with(|| Box::pin(tokio::time::sleep(CLOSE_TIMEOUT)));
         limit.as_mut().poll(context).map(Ok)
     }
 

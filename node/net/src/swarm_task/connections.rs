@@ -1,5 +1,6 @@
 //! Connections that come and go, their streams, and dialling.
 
+use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Instant;
@@ -11,15 +12,15 @@ use libp2p::swarm::dial_opts::{DialOpts, PeerCondition};
 use libp2p::swarm::{ConnectionId, DialError, ListenError, SwarmEvent};
 use libp2p::{Multiaddr, PeerId, ping};
 
-use super::{BehaviourEvent, Done, Hub};
+use super::{BehaviourEvent, SwarmTask, TaskResult};
 use crate::LinkError;
-use crate::link::{Connection, End, Happening, Link, Reader, StreamEvent};
-use crate::links::Entry;
-use crate::outbox::Outbox;
+use crate::handle::Entry;
+use crate::link::{Connection, HandlerEvent, Link, Reader, StreamEnd, StreamEvent};
 use crate::peer::network_key;
-use crate::score::{BAD_STREAM, Score};
+use crate::score::{BAD_MESSAGE, BAD_STREAM, PeerScore};
+use crate::send_queue::SendQueue;
 
-impl Hub {
+impl SwarmTask {
     pub(super) fn on_connection(&mut self, event: SwarmEvent<BehaviourEvent>) {
         match event {
             SwarmEvent::ConnectionEstablished { peer_id, connection_id, endpoint, .. } => {
@@ -35,13 +36,13 @@ impl Hub {
             // Strangers cause this as often as they like: it costs a count. The gate counts whom it refuses itself.
             SwarmEvent::IncomingConnectionError { error, .. } => {
                 if matches!(error, ListenError::Denied { .. }) {
-                    self.metrics.refused("no_room", "us");
+                    self.metrics.refused("connection_limit", "us");
                 }
                 tracing::debug!(event = "incoming_failed", %error);
             }
             SwarmEvent::NewListenAddr { address, .. } => {
                 self.listening.extend(socket_address(&address));
-                self.show();
+                self.publish_peer_table();
             }
             SwarmEvent::ListenerClosed { reason, .. } => {
                 tracing::error!(event = "listener_closed", error = reason.err().map(tracing::field::display));
@@ -53,7 +54,7 @@ impl Hub {
 
     fn on_established(&mut self, peer: PeerId, id: ConnectionId, endpoint: &ConnectedPoint) {
         // The lists may have changed since the gate.
-        let (Ok(invitation), Some(key)) = (self.guests.invited(&peer), network_key(&peer)) else {
+        let (Ok(entry), Some(key)) = (self.allowlist.check(&peer), network_key(&peer)) else {
             self.swarm.close_connection(id);
             return;
         };
@@ -64,88 +65,88 @@ impl Hub {
         if !self.links.contains_key(&peer) {
             let number = Peer(self.next);
             self.next = self.next.wrapping_add(1);
-            let (standing, key_exchange) = (invitation.standing(), self.guests.key_exchange(&peer));
-            let outbox = Arc::new(Outbox::new(&self.metrics));
-            self.links.insert(peer, Link::new(peer, number, standing, key_exchange, outbox.clone()));
-            self.scores.entry(peer).or_insert_with(|| Score::new(now));
-            self.metrics.link(key_exchange, standing, 1);
-            self.inbox.connected(number, key);
-            self.directory.add(number, Entry { key, standing, outbox });
-            tracing::info!(event = "linked", %peer, remote, standing = standing.name(), key_exchange = key_exchange.name());
+            let (role, key_exchange) = (entry.role(), self.allowlist.key_exchange(&peer));
+            let send_queue = Arc::new(SendQueue::new(&self.metrics));
+            self.links.insert(peer, Link::new(peer, number, role, key_exchange, send_queue.clone()));
+            self.scores.entry(peer).or_insert_with(|| PeerScore::new(now));
+            self.metrics.link(key_exchange, role, 1);
+            self.sender.connected(number, key);
+            self.directory.add(number, Entry { key, role, send_queue });
+            tracing::info!(event = "linked", %peer, remote, role = role.name(), key_exchange = key_exchange.name());
         }
         if let Some(link) = self.links.get_mut(&peer) {
             link.add(Connection::new(id, by_lower, now, remote));
         }
-        self.book.linked(&peer, now);
-        self.settle(&peer);
-        self.show();
+        self.dialer.linked(&peer, now);
+        self.assign_writers(&peer);
+        self.publish_peer_table();
     }
 
     fn on_closed(&mut self, peer: &PeerId, id: ConnectionId) {
         let Some(link) = self.links.get_mut(peer) else {
             // It was closed as soon as it came.
-            self.book.lost(peer, Instant::now());
+            self.dialer.lost(peer, Instant::now());
             return;
         };
         if !link.remove(id) {
-            self.settle(peer);
+            self.assign_writers(peer);
             return;
         }
         if let Some(link) = self.links.remove(peer) {
             self.directory.remove(link.number);
-            self.former.note(link.number, *peer);
-            self.metrics.link(link.key_exchange, link.standing, -1);
-            self.inbox.gone(link.number);
+            self.past_peers.insert(link.number, *peer);
+            self.metrics.link(link.key_exchange, link.role, -1);
+            self.sender.disconnected(link.number);
             tracing::info!(event = "link_lost", %peer);
         }
-        self.book.lost(peer, Instant::now());
-        self.show();
+        self.dialer.lost(peer, Instant::now());
+        self.publish_peer_table();
     }
 
     /// Starts and stops writers as the choice of connection wants it.
-    fn settle(&mut self, peer: &PeerId) {
-        let writers = self.links.get_mut(peer).map(Link::settle).unwrap_or_default();
+    fn assign_writers(&mut self, peer: &PeerId) {
+        let writers = self.links.get_mut(peer).map(Link::assign_writers).unwrap_or_default();
         for writer in writers {
-            self.tasks.spawn(async move { Done::Stream(writer.run().await) });
+            self.tasks.spawn(async move { TaskResult::Stream(writer.run().await) });
         }
     }
 
     pub(super) fn on_stream(&mut self, event: StreamEvent) {
-        let StreamEvent { peer, connection, happening } = event;
+        let StreamEvent { peer, connection, event } = event;
         let Some(link) = self.links.get_mut(&peer) else { return };
-        match happening {
-            Happening::Ours(lane, stream) => {
+        match event {
+            HandlerEvent::Outbound(lane, stream) => {
                 link.put(connection, lane, stream);
-                self.settle(&peer);
+                self.assign_writers(&peer);
             }
-            Happening::Theirs(lane, stream) => {
-                let place = crate::link::Place { peer, connection, lane };
-                let (number, inbox, metrics) = (link.number, self.inbox.clone(), self.metrics.clone());
-                let reader = Reader { place, number, stream, inbox, metrics };
-                self.tasks.spawn(async move { Done::Stream(reader.run().await) });
+            HandlerEvent::Inbound(lane, stream) => {
+                let key = crate::link::StreamKey { peer, connection, lane };
+                let (number, sender, metrics) = (link.number, self.sender.clone(), self.metrics.clone());
+                let reader = Reader { key, number, stream, sender, metrics };
+                self.tasks.spawn(async move { TaskResult::Stream(reader.run().await) });
             }
-            Happening::Refused => {
+            HandlerEvent::Refused => {
                 self.swarm.close_connection(connection);
             }
         }
     }
 
-    pub(super) fn on_stream_end(&mut self, end: End) {
+    pub(super) fn on_stream_end(&mut self, end: StreamEnd) {
         match end {
-            End::Stopped(place, stream) => {
-                if let Some(link) = self.links.get_mut(&place.peer) {
-                    link.put(place.connection, place.lane, stream);
+            StreamEnd::Stopped(key, stream) => {
+                if let Some(link) = self.links.get_mut(&key.peer) {
+                    link.put(key.connection, key.lane, stream);
                 }
-                self.settle(&place.peer);
+                self.assign_writers(&key.peer);
             }
             // One stream less is no link any more: a new one heals it.
-            End::Broken(place) => {
-                self.swarm.close_connection(place.connection);
+            StreamEnd::Broken(key) => {
+                self.swarm.close_connection(key.connection);
             }
-            End::Violated(place, violation) => {
-                tracing::warn!(event = "stream_violated", peer = %place.peer, %violation);
-                self.swarm.close_connection(place.connection);
-                self.penalize(place.peer, BAD_STREAM);
+            StreamEnd::Violated(key, violation) => {
+                tracing::warn!(event = "stream_violated", peer = %key.peer, %violation);
+                self.swarm.close_connection(key.connection);
+                self.penalize(key.peer, BAD_STREAM);
             }
         }
     }
@@ -156,10 +157,10 @@ impl Hub {
                 if let Some(link) = self.links.get_mut(&event.peer) {
                     link.round_trip = Some(round_trip);
                 }
-                self.show();
+                self.publish_peer_table();
             }
             Err(error) => {
-                tracing::info!(event = "peer_silent", peer = %event.peer, %error);
+                tracing::info!(event = "ping_failed", peer = %event.peer, %error);
                 self.swarm.close_connection(event.connection);
             }
         }
@@ -183,7 +184,7 @@ impl Hub {
             .condition(PeerCondition::DisconnectedAndNotDialing)
             .allocate_new_port()
             .build();
-        self.guests.dialled(&peer);
+        self.allowlist.dialled(&peer);
         if let Err(error) = self.swarm.dial(dial) {
             self.on_dial_failed(peer, &error);
         }
@@ -197,13 +198,13 @@ impl Hub {
         match error {
             DialError::WrongPeerId { obtained, .. } => {
                 tracing::warn!(event = "other_peer_at_address", %peer, found = %obtained);
-                self.guests.failed(peer, LinkError::Refused(cybermesh_proto::Code::PeerHello));
+                self.allowlist.record_failure(peer, LinkError::Refused(cybermesh_proto::Code::PeerHello));
             }
             // The gate has noted more than this, if the peer got that far.
-            _ => self.guests.unreachable(peer),
+            _ => self.allowlist.unreachable(peer),
         }
-        self.book.again(&peer, Instant::now());
-        self.show();
+        self.dialer.retry(&peer, Instant::now());
+        self.publish_peer_table();
     }
 }
 
@@ -218,5 +219,64 @@ pub(super) fn socket_address(address: &Multiaddr) -> Option<SocketAddr> {
     match parts.next()? {
         Protocol::Tcp(port) => Some(SocketAddr::new(host, port)),
         _ => None,
+    }
+}
+
+/// 1,024 links that ended: a peer would have to come back that often before the check of its message is done.
+const PAST_PEERS_MAX: usize = 1024;
+
+/// Whose the links were that have ended, the newest first: blame comes later than the message, and follows the peer.
+#[derive(Default)]
+pub(crate) struct PastPeers(VecDeque<(Peer, PeerId)>);
+
+impl PastPeers {
+    pub(super) fn insert(&mut self, number: Peer, peer: PeerId) {
+        self.0.truncate(PAST_PEERS_MAX - 1);
+        self.0.push_front((number, peer));
+    }
+}
+
+impl SwarmTask {
+    pub(super) fn penalize_link(&mut self, number: Peer) {
+        let present = self.links.values().map(|link| (link.number, link.peer));
+        let peer = present.chain(self.past_peers.0.iter().copied()).find(|(other, _)| *other == number);
+        if let Some((_, peer)) = peer {
+            self.penalize(peer, BAD_MESSAGE);
+        }
+    }
+
+    pub(super) fn penalize(&mut self, peer: PeerId, points: f64) {
+        let now = Instant::now();
+        let Some(score) = self.scores.get_mut(&peer) else { return };
+        let ban = score.penalize(points, now);
+        self.metrics.penalized(ban.is_some());
+        tracing::warn!(event = "peer_penalized", %peer, points = score.penalty(now), ban_s = ban.map(|ban| ban.as_secs()));
+        if let Some(ban) = ban {
+            self.allowlist.ban(peer, now + ban);
+            self.close(&peer);
+            self.dialer.retry(&peer, now + ban);
+        }
+        self.update_gossip_score(&peer, now);
+        self.publish_peer_table();
+    }
+
+    /// Lets blame fade where there is some.
+    pub(super) fn decay_penalties(&mut self, now: Instant) {
+        let penalized: Vec<_> =
+            self.scores.iter().filter(|(_, score)| score.penalty(now) > 0.0).map(|(peer, _)| *peer).collect();
+        for peer in penalized {
+            self.update_gossip_score(&peer, now);
+        }
+    }
+
+    /// Gossip takes the score over: below its threshold a peer's messages are not looked at.
+    fn update_gossip_score(&mut self, peer: &PeerId, now: Instant) {
+        let graylisted = self.is_graylisted(peer, now);
+        let score = if graylisted { super::gossip::GRAYLISTED } else { 0.0 };
+        self.swarm.behaviour_mut().gossip.set_application_score(peer, score);
+    }
+
+    pub(super) fn is_graylisted(&self, peer: &PeerId, now: Instant) -> bool {
+        self.scores.get(peer).is_some_and(|score| score.is_graylisted(now))
     }
 }

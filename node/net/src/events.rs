@@ -22,18 +22,18 @@ pub(crate) const GOSSIP_MAX: usize = 256;
 
 /// The end that listens.
 pub struct EventReceiver {
-    news: Arc<News>,
+    link_events: Arc<LinkEvents>,
     small: mpsc::Receiver<NetworkEvent>,
     payload: mpsc::Receiver<NetworkEvent>,
     gossip: mpsc::Receiver<NetworkEvent>,
     /// A message that was taken when news came: they go first.
-    held: Option<NetworkEvent>,
+    deferred: Option<NetworkEvent>,
 }
 
 /// The end that tells; each reader has one.
 #[derive(Clone)]
-pub(crate) struct Inbox {
-    news: Arc<News>,
+pub(crate) struct EventSender {
+    link_events: Arc<LinkEvents>,
     small: mpsc::Sender<NetworkEvent>,
     payload: mpsc::Sender<NetworkEvent>,
     gossip: mpsc::Sender<NetworkEvent>,
@@ -41,40 +41,49 @@ pub(crate) struct Inbox {
 
 /// Nobody listens any more.
 #[derive(Debug)]
-pub(crate) struct Deaf;
+pub(crate) struct ReceiverDropped;
 
 /// News of links: at most two for each peer, because one that came and went unseen leaves none.
 #[derive(Default)]
-struct News {
+struct LinkEvents {
     waiting: Mutex<VecDeque<NetworkEvent>>,
     arrived: Notify,
 }
 
-pub(crate) fn arrivals() -> (Inbox, EventReceiver) {
-    let news = Arc::new(News::default());
-    let (small, small_end) = mpsc::channel(SMALL_MAX);
-    let (payload, payload_end) = mpsc::channel(PAYLOAD_MAX);
-    let (gossip, gossip_end) = mpsc::channel(GOSSIP_MAX);
-    let inbox = Inbox { news: news.clone(), small, payload, gossip };
-    (inbox, EventReceiver { news, small: small_end, payload: payload_end, gossip: gossip_end, held: None })
+pub(crate) fn event_channel() -> (EventSender, EventReceiver) {
+    let link_events = Arc::new(LinkEvents::default());
+    let (small, small_rx) = mpsc::channel(SMALL_MAX);
+    let (payload, payload_rx) = mpsc::channel(PAYLOAD_MAX);
+    let (gossip, gossip_rx) = mpsc::channel(GOSSIP_MAX);
+    let sender = EventSender { link_events: link_events.clone(), small, payload, gossip };
+    (
+        sender,
+        EventReceiver {
+            link_events,
+            small: small_rx,
+            payload: payload_rx,
+            gossip: gossip_rx,
+            deferred: None,
+        },
+    )
 }
 
 impl EventReceiver {
     /// Waits for the next arrival; `None` when the network has ended. May be dropped while it waits: nothing is lost.
     pub async fn next(&mut self) -> Option<NetworkEvent> {
         loop {
-            if let Some(news) = self.news.take() {
-                return Some(news);
+            if let Some(link_events) = self.link_events.take() {
+                return Some(link_events);
             }
-            if let Some(message) = self.held.take() {
+            if let Some(message) = self.deferred.take() {
                 return Some(message);
             }
             tokio::select! {
                 biased;
-                () = self.news.arrived.notified() => {}
+                () = self.link_events.arrived.notified() => {}
                 message = next_of(&mut self.small, &mut self.payload, &mut self.gossip) => match message {
-                    Some(message) => self.held = Some(message),
-                    None => return self.news.take(),
+                    Some(message) => self.deferred = Some(message),
+                    None => return self.link_events.take(),
                 }
             }
         }
@@ -94,17 +103,23 @@ async fn next_of(
     }
 }
 
-impl Inbox {
+impl EventSender {
     pub(crate) fn connected(&self, peer: Peer, key: Fixed<32>) {
-        self.news.tell(NetworkEvent::Connected(peer, key));
+        self.link_events.push(NetworkEvent::Connected(peer, key));
     }
 
-    pub(crate) fn gone(&self, peer: Peer) {
-        self.news.tell(NetworkEvent::Disconnected(peer));
+    pub(crate) fn disconnected(&self, peer: Peer) {
+        self.link_events.push(NetworkEvent::Disconnected(peer));
     }
 
     /// Puts in what came straight; waits for room.
-    pub(crate) async fn put(&self, lane: Lane, from: Peer, kind: Kind, bytes: Vec<u8>) -> Result<(), Deaf> {
+    pub(crate) async fn put(
+        &self,
+        lane: Lane,
+        from: Peer,
+        kind: Kind,
+        bytes: Vec<u8>,
+    ) -> Result<(), ReceiverDropped> {
         let channel = match lane {
             Lane::Small => &self.small,
             Lane::Payload => &self.payload,
@@ -112,7 +127,7 @@ impl Inbox {
         channel
             .send(NetworkEvent::Message(RawMessage { from, kind, bytes, gossip_id: None }))
             .await
-            .map_err(|_| Deaf)
+            .map_err(|_| ReceiverDropped)
     }
 
     /// Puts in what came by gossip, if there is room: the hub waits for nobody.
@@ -123,16 +138,16 @@ impl Inbox {
     }
 }
 
-impl News {
-    fn tell(&self, arrival: NetworkEvent) {
+impl LinkEvents {
+    fn push(&self, event: NetworkEvent) {
         let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
-        let unseen = waiting.iter().position(|earlier| match (earlier, &arrival) {
+        let unseen = waiting.iter().position(|earlier| match (earlier, &event) {
             (NetworkEvent::Connected(peer, _), NetworkEvent::Disconnected(gone)) => peer == gone,
             _ => false,
         });
         match unseen {
-            Some(place) => drop(waiting.remove(place)),
-            None => waiting.push_back(arrival),
+            Some(index) => drop(waiting.remove(index)),
+            None => waiting.push_back(event),
         }
         drop(waiting);
         self.arrived.notify_one();
@@ -151,42 +166,42 @@ mod tests {
         NetworkEvent::Connected(Peer(peer), Fixed([7; 32]))
     }
 
-    fn tell(inbox: &Inbox, peer: u32) {
-        inbox.connected(Peer(peer), Fixed([7; 32]));
+    fn push(sender: &EventSender, peer: u32) {
+        sender.connected(Peer(peer), Fixed([7; 32]));
     }
 
     #[tokio::test]
-    async fn a_link_is_told_before_the_messages_that_were_there_first() {
-        let (inbox, mut arrivals) = arrivals();
-        inbox.put(Lane::Small, Peer(1), Kind::Vote, vec![1]).await.unwrap();
-        tell(&inbox, 1);
-        assert_eq!(arrivals.next().await, Some(connected(1)));
-        assert!(matches!(arrivals.next().await, Some(NetworkEvent::Message(..))));
+    async fn connected_event_overtakes_queued_messages() {
+        let (sender, mut events) = event_channel();
+        sender.put(Lane::Small, Peer(1), Kind::Vote, vec![1]).await.unwrap();
+        push(&sender, 1);
+        assert_eq!(events.next().await, Some(connected(1)));
+        assert!(matches!(events.next().await, Some(NetworkEvent::Message(..))));
     }
 
     #[tokio::test]
-    async fn a_link_that_came_and_went_unseen_is_not_told() {
-        let (inbox, mut arrivals) = arrivals();
-        tell(&inbox, 1);
-        tell(&inbox, 2);
-        inbox.gone(Peer(1));
-        assert_eq!(arrivals.next().await, Some(connected(2)));
-        inbox.gone(Peer(2));
-        drop(inbox);
-        assert_eq!(arrivals.next().await, Some(NetworkEvent::Disconnected(Peer(2))));
-        assert_eq!(arrivals.next().await, None);
+    async fn link_closed_before_it_was_seen_yields_no_event() {
+        let (sender, mut events) = event_channel();
+        push(&sender, 1);
+        push(&sender, 2);
+        sender.disconnected(Peer(1));
+        assert_eq!(events.next().await, Some(connected(2)));
+        sender.disconnected(Peer(2));
+        drop(sender);
+        assert_eq!(events.next().await, Some(NetworkEvent::Disconnected(Peer(2))));
+        assert_eq!(events.next().await, None);
     }
 
     #[tokio::test]
-    async fn a_full_lane_of_payload_holds_up_no_vote() {
-        let (inbox, mut arrivals) = arrivals();
+    async fn full_payload_lane_does_not_block_votes() {
+        let (sender, mut events) = event_channel();
         for _ in 0..PAYLOAD_MAX {
-            inbox.put(Lane::Payload, Peer(1), Kind::Batch, vec![0]).await.unwrap();
+            sender.put(Lane::Payload, Peer(1), Kind::Batch, vec![0]).await.unwrap();
         }
-        inbox.put(Lane::Small, Peer(1), Kind::Vote, vec![1]).await.unwrap();
+        sender.put(Lane::Small, Peer(1), Kind::Vote, vec![1]).await.unwrap();
         let mut kinds = Vec::new();
         while !kinds.contains(&Kind::Vote) {
-            let Some(NetworkEvent::Message(RawMessage { kind, .. })) = arrivals.next().await else {
+            let Some(NetworkEvent::Message(RawMessage { kind, .. })) = events.next().await else {
                 panic!("no message")
             };
             kinds.push(kind);

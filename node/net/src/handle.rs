@@ -11,23 +11,23 @@ use cybermesh_proto::wire::Fixed;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::metrics::Metrics;
-use crate::outbox::Outbox;
+use crate::send_queue::SendQueue;
 use crate::{Member, PeerRole, PeerState};
 
 /// 1,024 calls: the hub takes one within microseconds; this many wait only when it gets no processor.
-pub(crate) const CALLS_MAX: usize = 1024;
+pub(crate) const COMMANDS_MAX: usize = 1024;
 
 /// What the hub is asked for.
-pub(crate) enum Call {
+pub(crate) enum Command {
     Publish(Kind, Arc<[u8]>),
-    Judged(MessageId, MessageAcceptance),
-    Blame(Peer),
+    ReportValidation(MessageId, MessageAcceptance),
+    Penalize(Peer),
     Stop(oneshot::Sender<()>),
 }
 
 /// What everybody may see.
 #[derive(Clone, Default)]
-pub(crate) struct Board {
+pub(crate) struct PeerTable {
     pub peers: Vec<PeerState>,
     pub listening: Vec<SocketAddr>,
 }
@@ -38,8 +38,8 @@ pub(crate) struct Directory(RwLock<BTreeMap<Peer, Entry>>);
 
 pub(crate) struct Entry {
     pub key: Fixed<32>,
-    pub standing: PeerRole,
-    pub outbox: Arc<Outbox>,
+    pub role: PeerRole,
+    pub send_queue: Arc<SendQueue>,
 }
 
 impl Directory {
@@ -52,11 +52,16 @@ impl Directory {
     }
 
     /// Puts a message into the outbox of each peer that is meant; counts it as dropped when there is none.
-    pub(crate) fn post(&self, kind: Kind, bytes: &Arc<[u8]>, meant: impl Fn(Peer, &Entry) -> bool) -> bool {
+    pub(crate) fn enqueue(
+        &self,
+        kind: Kind,
+        bytes: &Arc<[u8]>,
+        is_recipient: impl Fn(Peer, &Entry) -> bool,
+    ) -> bool {
         let entries = self.0.read().unwrap_or_else(PoisonError::into_inner);
         let mut found = false;
-        for (_, entry) in entries.iter().filter(|(number, entry)| meant(**number, entry)) {
-            entry.outbox.push(kind, bytes.clone());
+        for (_, entry) in entries.iter().filter(|(number, entry)| is_recipient(**number, entry)) {
+            entry.send_queue.push(kind, bytes.clone());
             found = true;
         }
         found
@@ -67,9 +72,9 @@ impl Directory {
 /// last handle.
 #[derive(Clone)]
 pub struct NetworkHandle {
-    pub(crate) calls: mpsc::Sender<Call>,
+    pub(crate) commands: mpsc::Sender<Command>,
     pub(crate) members: Arc<watch::Sender<Vec<Member>>>,
-    pub(crate) board: watch::Receiver<Board>,
+    pub(crate) peer_table: watch::Receiver<PeerTable>,
     pub(crate) directory: Arc<Directory>,
     pub(crate) metrics: Metrics,
 }
@@ -83,19 +88,19 @@ impl Network for NetworkHandle {
         let sent = match to {
             Destination::All => {
                 let gossip = kind.way() == Way::Gossip;
-                (gossip && self.calls.try_send(Call::Publish(kind, bytes.clone())).is_ok())
-                    || self.directory.post(kind, &bytes, |_, entry| entry.standing == PeerRole::Member)
+                (gossip && self.commands.try_send(Command::Publish(kind, bytes.clone())).is_ok())
+                    || self.directory.enqueue(kind, &bytes, |_, entry| entry.role == PeerRole::Member)
             }
-            Destination::Member(key) => self.directory.post(kind, &bytes, |_, entry| entry.key == key),
-            Destination::Peer(peer) => self.directory.post(kind, &bytes, |number, _| number == peer),
+            Destination::Member(key) => self.directory.enqueue(kind, &bytes, |_, entry| entry.key == key),
+            Destination::Peer(peer) => self.directory.enqueue(kind, &bytes, |number, _| number == peer),
         };
         if !sent {
             self.metrics.dropped(kind, "no_link");
         }
     }
 
-    fn report_validation(&self, gossip_id: MessageId, verdict: MessageAcceptance) {
-        self.call(Call::Judged(gossip_id, verdict));
+    fn report_validation(&self, gossip_id: MessageId, acceptance: MessageAcceptance) {
+        self.command(Command::ReportValidation(gossip_id, acceptance));
     }
 
     fn set_members(&self, members: Vec<Validator>) {
@@ -103,7 +108,7 @@ impl Network for NetworkHandle {
     }
 
     fn penalize(&self, peer: Peer) {
-        self.call(Call::Blame(peer));
+        self.command(Command::Penalize(peer));
     }
 }
 
@@ -111,32 +116,32 @@ impl NetworkHandle {
     /// How all known peers stand, linked or not.
     #[must_use]
     pub fn peers(&self) -> Vec<PeerState> {
-        self.board.borrow().peers.clone()
+        self.peer_table.borrow().peers.clone()
     }
 
     /// Where the network listens.
     #[must_use]
     pub fn listening(&self) -> Vec<SocketAddr> {
-        self.board.borrow().listening.clone()
+        self.peer_table.borrow().listening.clone()
     }
 
     /// Waits until the peers stand as asked; `false` when the network ends before.
-    pub async fn wait_until(&self, mut holds: impl FnMut(&[PeerState]) -> bool) -> bool {
-        self.board.clone().wait_for(|board| holds(&board.peers)).await.is_ok()
+    pub async fn wait_until(&self, mut condition: impl FnMut(&[PeerState]) -> bool) -> bool {
+        self.peer_table.clone().wait_for(|peer_table| condition(&peer_table.peers)).await.is_ok()
     }
 
     /// Ends the network: closes all links, frees its addresses, then returns. What waits to be written is dropped.
     pub async fn stop(self) {
         let (answer, ended) = oneshot::channel();
-        if self.calls.send(Call::Stop(answer)).await.is_ok() {
+        if self.commands.send(Command::Stop(answer)).await.is_ok() {
             // An error says that the hub has ended by itself: that is what is wanted.
             ended.await.unwrap_or_default();
         }
     }
 
-    fn call(&self, call: Call) {
-        if self.calls.try_send(call).is_err() {
-            self.metrics.call_dropped();
+    fn command(&self, command: Command) {
+        if self.commands.try_send(command).is_err() {
+            self.metrics.command_dropped();
         }
     }
 }

@@ -18,10 +18,11 @@ use libp2p::swarm::dial_opts::{DialOpts, PeerCondition};
 use libp2p::{Multiaddr, PeerId, Swarm};
 use prometheus::Registry;
 
-use crate::gate::{Door, Gate, Guests};
+use crate::allowlist::PeerAllowlist;
+use crate::dialer::multiaddr;
+use crate::handshake::{Handshake, HandshakeConfig};
 use crate::metrics::Metrics;
 use crate::peer::peer_id;
-use crate::redial::multiaddr;
 use crate::start::swarm;
 use crate::{EventReceiver, Member, NetworkHandle, Settings, start};
 
@@ -31,18 +32,18 @@ const PROTOCOLS: [&str; 4] =
 
 /// Writes the bytes it is given, and neither reads nor answers.
 #[derive(Clone, Default)]
-pub(crate) struct Pen;
+pub(crate) struct RawCodec;
 
-pub(crate) type Scribbler = request_response::Behaviour<Pen>;
+pub(crate) type RawWriter = request_response::Behaviour<RawCodec>;
 
 /// Writes on streams of one protocol; takes those of all others, too.
-pub(crate) fn scribbler(protocol: &'static str) -> Scribbler {
+pub(crate) fn raw_writer(protocol: &'static str) -> RawWriter {
     let others = PROTOCOLS.into_iter().filter(|other| *other != protocol);
     let protocols = std::iter::once(protocol).chain(others).map(|name| (name, ProtocolSupport::Full));
-    Scribbler::with_codec(Pen, protocols, request_response::Config::default())
+    RawWriter::with_codec(RawCodec, protocols, request_response::Config::default())
 }
 
-impl request_response::Codec for Pen {
+impl request_response::Codec for RawCodec {
     type Protocol = &'static str;
     type Request = Vec<u8>;
     type Response = ();
@@ -77,7 +78,7 @@ impl request_response::Codec for Pen {
 }
 
 /// Some protobuf with its length before it; below 16 KiB.
-fn counted(content: &[u8]) -> Vec<u8> {
+fn length_prefixed(content: &[u8]) -> Vec<u8> {
     let (low, high) = ((content.len() % 128) as u8, u8::try_from(content.len() / 128).unwrap());
     let length = if high == 0 { vec![low] } else { vec![low | 128, high] };
     [length.as_slice(), content].concat()
@@ -85,10 +86,11 @@ fn counted(content: &[u8]) -> Vec<u8> {
 
 /// Subscribes to a topic of gossip, and says something there.
 pub(crate) fn gossiped(topic: &str, bytes: &[u8]) -> Vec<u8> {
-    let field = |number: u8, content: &[u8]| [&[number << 3 | 2], counted(content).as_slice()].concat();
+    let field =
+        |number: u8, content: &[u8]| [&[number << 3 | 2], length_prefixed(content).as_slice()].concat();
     let subscription = [[8, 1].as_slice(), &field(2, topic.as_bytes())].concat();
     let message = [field(2, bytes), field(4, topic.as_bytes())].concat();
-    counted(&[field(1, &subscription), field(2, &message)].concat())
+    length_prefixed(&[field(1, &subscription), field(2, &message)].concat())
 }
 
 fn members() -> Vec<Member> {
@@ -107,27 +109,27 @@ async fn host(registry: &Registry) -> (NetworkHandle, EventReceiver, PeerId, Mul
         observers: Vec::new(),
         require_post_quantum: true,
     };
-    let (links, arrivals) = start(settings, registry, members()).unwrap();
+    let (links, events) = start(settings, registry, members()).unwrap();
     assert!(links.wait_until(|_| !links.listening().is_empty()).await);
     let address = multiaddr(links.listening()[0]);
-    (links, arrivals, peer_id(&members()[0].network).unwrap(), address)
+    (links, events, peer_id(&members()[0].network).unwrap(), address)
 }
 
 /// The member with the second keys, as it pleases.
-fn rogue(protocol: &'static str) -> Swarm<Scribbler> {
-    let guests = Arc::new(Guests::new(&[], std::iter::empty()));
-    guests.replace(&members());
+fn byzantine_peer(protocol: &'static str) -> Swarm<RawWriter> {
+    let allowlist = Arc::new(PeerAllowlist::new(&[], std::iter::empty()));
+    allowlist.replace(&members());
     let identity = Keypair::ed25519_from_bytes(keys(2).network_seed().unwrap()).unwrap();
-    let door = Door {
+    let config = HandshakeConfig {
         chain: ChainId(Digest::new([1; 32])),
         network_key: members()[1].network,
         signer: Arc::new(keys(2)),
-        guests,
+        allowlist,
         require_post_quantum: true,
         metrics: Metrics::new(&Registry::new()).unwrap(),
     };
-    let gate = Gate::new(&identity, Arc::new(door)).unwrap();
-    swarm(&identity, gate, scribbler(protocol))
+    let handshake = Handshake::new(&identity, Arc::new(config)).unwrap();
+    swarm(&identity, handshake, raw_writer(protocol))
 }
 
 /// Ends a test that hangs.
@@ -136,32 +138,32 @@ async fn within<T>(future: impl Future<Output = T>) -> T {
 }
 
 /// Lets a node hear something, and waits until that has consequences.
-async fn is_blamed_for(protocol: &'static str, bytes: Vec<u8>) {
+async fn assert_penalized_for(protocol: &'static str, bytes: Vec<u8>) {
     let (links, _arrivals, host, address) = host(&Registry::new()).await;
-    let mut rogue = rogue(protocol);
-    rogue.behaviour_mut().send_request_with_addresses(&host, bytes, vec![address]);
-    tokio::spawn(async move { while rogue.next().await.is_some() {} });
+    let mut byzantine_peer = byzantine_peer(protocol);
+    byzantine_peer.behaviour_mut().send_request_with_addresses(&host, bytes, vec![address]);
+    tokio::spawn(async move { while byzantine_peer.next().await.is_some() {} });
     assert!(within(links.wait_until(|peers| peers.iter().any(|peer| peer.penalty > 0.0))).await);
 }
 
 #[tokio::test]
-async fn gossip_longer_than_its_kind_allows_is_blamed() {
+async fn oversized_gossip_is_penalized() {
     let bytes = vec![0; Kind::Heartbeat.bytes_max() + 1];
-    is_blamed_for("/meshsub/1.1.0", gossiped("consensus/heartbeat", &bytes)).await;
+    assert_penalized_for("/meshsub/1.1.0", gossiped("consensus/heartbeat", &bytes)).await;
 }
 
 #[tokio::test]
-async fn a_frame_longer_than_its_kind_allows_is_blamed() {
+async fn oversized_frame_is_penalized() {
     let length = u32::try_from(Kind::Vote.bytes_max()).unwrap() + 1;
     let head = [&[Kind::Vote as u8], length.to_be_bytes().as_slice()].concat();
-    is_blamed_for("/cybermesh/small/1", head).await;
+    assert_penalized_for("/cybermesh/small/1", head).await;
 }
 
 #[tokio::test]
 async fn a_peer_gets_no_fourth_connection() {
     let registry = Registry::new();
     let (_links, _arrivals, host, address) = host(&registry).await;
-    let mut rogue = rogue("/cybermesh/small/1");
+    let mut byzantine_peer = byzantine_peer("/cybermesh/small/1");
     let refused = || {
         let families = registry.gather();
         let refusals = families.iter().filter(|family| family.name() == "cybermesh_net_refused_total");
@@ -171,9 +173,9 @@ async fn a_peer_gets_no_fourth_connection() {
         while !refused() {
             let dial =
                 DialOpts::peer_id(host).addresses(vec![address.clone()]).condition(PeerCondition::Always);
-            rogue.dial(dial.build()).unwrap();
+            byzantine_peer.dial(dial.build()).unwrap();
             // One after the other: the gate has a limit of its own.
-            while !matches!(rogue.next().await, Some(SwarmEvent::ConnectionEstablished { .. })) {}
+            while !matches!(byzantine_peer.next().await, Some(SwarmEvent::ConnectionEstablished { .. })) {}
         }
     })
     .await;

@@ -17,15 +17,15 @@ use crate::{KeyExchange, LinkError, Member, PeerRole};
 
 /// What a guest has to prove.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Invitation {
+pub(crate) enum AllowedPeer {
     /// Its validator keys.
     Member(Arc<Member>),
     /// Its network key alone.
     Observer,
 }
 
-impl Invitation {
-    pub(crate) fn standing(&self) -> PeerRole {
+impl AllowedPeer {
+    pub(crate) fn role(&self) -> PeerRole {
         match self {
             Self::Member(_) => PeerRole::Member,
             Self::Observer => PeerRole::Observer,
@@ -35,7 +35,7 @@ impl Invitation {
 
 /// The lists.
 #[derive(Debug, Default)]
-pub(crate) struct Guests(Mutex<Lists>);
+pub(crate) struct PeerAllowlist(Mutex<Lists>);
 
 #[derive(Debug, Default)]
 struct Lists {
@@ -44,29 +44,29 @@ struct Lists {
     /// Peers with an address in the settings.
     known: BTreeSet<PeerId>,
     /// This node finds too few members: known peers are let in, too.
-    seeks: bool,
-    shut_out: BTreeMap<PeerId, Instant>,
+    fallback: bool,
+    banned: BTreeMap<PeerId, Instant>,
     key_exchange: BTreeMap<PeerId, KeyExchange>,
-    trouble: BTreeMap<PeerId, Noted>,
+    error: BTreeMap<PeerId, LastError>,
 }
 
 /// Why a peer has not passed.
 #[derive(Clone, Copy, Debug)]
-struct Noted {
-    trouble: LinkError,
+struct LastError {
+    error: LinkError,
     /// Whether that was at an earlier dial than the newest.
-    old: bool,
+    is_stale: bool,
 }
 
 impl Lists {
-    fn invitation(&self, peer: &PeerId) -> Option<Invitation> {
-        let member = self.members.get(peer).cloned().map(Invitation::Member);
-        let other = self.observers.contains(peer) || (self.seeks && self.known.contains(peer));
-        member.or_else(|| other.then_some(Invitation::Observer))
+    fn entry(&self, peer: &PeerId) -> Option<AllowedPeer> {
+        let member = self.members.get(peer).cloned().map(AllowedPeer::Member);
+        let other = self.observers.contains(peer) || (self.fallback && self.known.contains(peer));
+        member.or_else(|| other.then_some(AllowedPeer::Observer))
     }
 }
 
-impl Guests {
+impl PeerAllowlist {
     pub(crate) fn new(observers: &[Fixed<32>], known: impl Iterator<Item = PeerId>) -> Self {
         let observers = observers.iter().filter_map(peer_id).collect();
         Self(Mutex::new(Lists { observers, known: known.collect(), ..Lists::default() }))
@@ -86,9 +86,9 @@ impl Guests {
     }
 
     /// Lets in known peers that are no members, or no longer. Answers as [`Self::replace`]; `None` if it was so already.
-    pub(crate) fn seek(&self, seeks: bool) -> Option<Vec<PeerId>> {
-        let changes = self.lists().seeks != seeks;
-        changes.then(|| self.change(|lists| lists.seeks = seeks))
+    pub(crate) fn set_fallback(&self, fallback: bool) -> Option<Vec<PeerId>> {
+        let changes = self.lists().fallback != fallback;
+        changes.then(|| self.change(|lists| lists.fallback = fallback))
     }
 
     /// How many members there are.
@@ -101,61 +101,61 @@ impl Guests {
         let before = lists.all();
         change(&mut lists);
         let after = lists.all();
-        let Lists { shut_out, key_exchange, trouble, .. } = &mut *lists;
-        shut_out.retain(|peer, _| after.contains_key(peer));
+        let Lists { banned, key_exchange, error, .. } = &mut *lists;
+        banned.retain(|peer, _| after.contains_key(peer));
         key_exchange.retain(|peer, _| after.contains_key(peer));
-        trouble.retain(|peer, _| after.contains_key(peer));
+        error.retain(|peer, _| after.contains_key(peer));
         before.into_iter().filter(|(peer, was)| after.get(peer) != Some(was)).map(|(peer, _)| peer).collect()
     }
 
     /// Everybody on a list.
-    pub(crate) fn all(&self) -> BTreeMap<PeerId, Invitation> {
+    pub(crate) fn all(&self) -> BTreeMap<PeerId, AllowedPeer> {
         self.lists().all()
     }
 
     /// Whether a peer is let in, and what it has to prove.
-    pub(crate) fn invited(&self, peer: &PeerId) -> Result<Invitation, Code> {
+    pub(crate) fn check(&self, peer: &PeerId) -> Result<AllowedPeer, Code> {
         let lists = self.lists();
-        let invitation = lists.invitation(peer).ok_or(Code::PeerStranger)?;
-        match lists.shut_out.get(peer) {
+        let entry = lists.entry(peer).ok_or(Code::PeerStranger)?;
+        match lists.banned.get(peer) {
             Some(until) if *until > Instant::now() => Err(Code::PeerShutOut),
-            _ => Ok(invitation),
+            _ => Ok(entry),
         }
     }
 
-    pub(crate) fn shut_out(&self, peer: PeerId, until: Instant) {
-        self.lists().shut_out.insert(peer, until);
+    pub(crate) fn ban(&self, peer: PeerId, until: Instant) {
+        self.lists().banned.insert(peer, until);
     }
 
     /// Notes that a peer has passed.
-    pub(crate) fn passed(&self, peer: PeerId, key_exchange: KeyExchange) {
+    pub(crate) fn record_success(&self, peer: PeerId, key_exchange: KeyExchange) {
         let mut lists = self.lists();
         lists.key_exchange.insert(peer, key_exchange);
-        lists.trouble.remove(&peer);
+        lists.error.remove(&peer);
     }
 
     /// Notes why a peer has not, if it is a known one. Answers whether it is.
-    pub(crate) fn failed(&self, peer: PeerId, trouble: LinkError) -> bool {
+    pub(crate) fn record_failure(&self, peer: PeerId, error: LinkError) -> bool {
         let mut lists = self.lists();
-        let known = lists.invitation(&peer).is_some();
+        let known = lists.entry(&peer).is_some();
         if known {
-            lists.trouble.insert(peer, Noted { trouble, old: false });
+            lists.error.insert(peer, LastError { error, is_stale: false });
         }
         known
     }
 
     /// A peer is dialled anew: what is noted is old from now on.
     pub(crate) fn dialled(&self, peer: &PeerId) {
-        if let Some(noted) = self.lists().trouble.get_mut(peer) {
-            noted.old = true;
+        if let Some(last) = self.lists().error.get_mut(peer) {
+            last.is_stale = true;
         }
     }
 
     /// Notes that a peer could not be reached, unless the gate has noted more about this dial.
     pub(crate) fn unreachable(&self, peer: PeerId) {
-        let known = self.lists().trouble.get(&peer).is_some_and(|noted| !noted.old);
+        let known = self.lists().error.get(&peer).is_some_and(|last| !last.is_stale);
         if !known {
-            self.failed(peer, LinkError::Unreachable);
+            self.record_failure(peer, LinkError::Unreachable);
         }
     }
 
@@ -163,16 +163,16 @@ impl Guests {
         self.lists().key_exchange.get(peer).copied().unwrap_or(KeyExchange::Other)
     }
 
-    pub(crate) fn trouble(&self, peer: &PeerId) -> Option<LinkError> {
-        self.lists().trouble.get(peer).map(|noted| noted.trouble)
+    pub(crate) fn last_error(&self, peer: &PeerId) -> Option<LinkError> {
+        self.lists().error.get(peer).map(|last| last.error)
     }
 }
 
 impl Lists {
-    fn all(&self) -> BTreeMap<PeerId, Invitation> {
-        let known = self.known.iter().filter(|_| self.seeks);
-        let observers = self.observers.iter().chain(known).map(|peer| (*peer, Invitation::Observer));
-        let members = self.members.iter().map(|(peer, member)| (*peer, Invitation::Member(member.clone())));
+    fn all(&self) -> BTreeMap<PeerId, AllowedPeer> {
+        let known = self.known.iter().filter(|_| self.fallback);
+        let observers = self.observers.iter().chain(known).map(|peer| (*peer, AllowedPeer::Observer));
+        let members = self.members.iter().map(|(peer, member)| (*peer, AllowedPeer::Member(member.clone())));
         observers.chain(members).collect()
     }
 }

@@ -11,7 +11,7 @@ use libp2p::gossipsub::{
 };
 
 /// Lets in our topics alone.
-pub(crate) struct Known;
+pub(crate) struct TopicFilter;
 
 pub(super) fn topic(kind: Kind) -> IdentTopic {
     IdentTopic::new(format!("consensus/{}", kind.name()))
@@ -26,13 +26,13 @@ pub(super) fn gossiped() -> impl Iterator<Item = Kind> {
     Kind::ALL.iter().copied().filter(|kind| kind.way() == Way::Gossip)
 }
 
-impl TopicSubscriptionFilter for Known {
+impl TopicSubscriptionFilter for TopicFilter {
     fn can_subscribe(&mut self, topic: &TopicHash) -> bool {
         kind_of(topic).is_some()
     }
 }
 
-impl DataTransform for Known {
+impl DataTransform for TopicFilter {
     fn inbound_transform(&self, message: RawMessage) -> io::Result<Message> {
         kind_of(&message.topic).ok_or(io::ErrorKind::Unsupported)?;
         IdentityTransform.inbound_transform(message)
@@ -52,7 +52,7 @@ mod tests {
 
     use super::super::gossip::{behaviour, id};
     use super::*;
-    use crate::rogue::{gossiped, scribbler};
+    use crate::byzantine_peer::{gossiped, raw_writer};
 
     fn swarm<B: NetworkBehaviour>(behaviour: B) -> Swarm<B> {
         rustls::crypto::aws_lc_rs::default_provider().install_default().ok();
@@ -62,7 +62,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_topic_that_is_not_ours_and_its_messages_are_not_kept() {
+    async fn unknown_topic_and_its_messages_are_not_kept() {
         let mut host = swarm(behaviour(4).unwrap());
         host.listen_on("/ip4/127.0.0.1/tcp/0".parse().unwrap()).unwrap();
         let address = loop {
@@ -72,7 +72,7 @@ mod tests {
         };
         let (ours, other) = (topic(Kind::Heartbeat).hash(), TopicHash::from_raw("consensus/vote"));
         let bytes = [gossiped(other.as_str(), b"junk"), gossiped(ours.as_str(), b"beat")].concat();
-        let mut flooder = swarm(scribbler("/meshsub/1.1.0"));
+        let mut flooder = swarm(raw_writer("/meshsub/1.1.0"));
         flooder.behaviour_mut().send_request_with_addresses(host.local_peer_id(), bytes, vec![address]);
         tokio::spawn(async move { while flooder.next().await.is_some() {} });
 
