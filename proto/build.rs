@@ -58,11 +58,13 @@ fn codes(source: &str) -> Result<String, Box<dyn Error>> {
         "];\n\n    /// The number.\n    #[must_use]\n    pub const fn number(self) -> u16 { self as u16 }\n",
     );
     arm(&mut text, &rows, "The dotted name.", "name", "&'static str", |row| format!("{:?}", row.name))?;
-    arm(&mut text, &rows, "What it does to a transaction.", "class", "Class", |row| {
+    arm(&mut text, &rows, "The effect of the code on a transaction.", "class", "Class", |row| {
         format!("Class::{}", row.class)
     })?;
-    arm(&mut text, &rows, "What it means.", "meaning", "&'static str", |row| format!("{:?}", row.meaning))?;
-    arm(&mut text, &rows, "What to do about it.", "remedy", "&'static str", |row| {
+    arm(&mut text, &rows, "The explanation of the code.", "meaning", "&'static str", |row| {
+        format!("{:?}", row.meaning)
+    })?;
+    arm(&mut text, &rows, "The recommended action.", "remedy", "&'static str", |row| {
         format!("{:?}", row.remedy)
     })?;
     text.push_str("    /// The code with this number.\n    #[must_use]\n    pub const fn from_number(number: u16) -> Option<Self> {\n        match number {\n");

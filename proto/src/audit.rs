@@ -1,7 +1,7 @@
-//! Leaves of the audit log: what was done, by whom or by what, in one chain that nobody can edit unseen.
+//! The leaves of the tamper-evident audit log and event log.
 //!
-//! The log is an RFC 6962 tree; each leaf also holds the hash of the leaf before it, so that a copy of the leaves
-//! alone shows whether one is missing.
+//! Each log is an RFC 6962 tree. Each leaf also contains the hash of the previous leaf, so a missing leaf is
+//! detectable without the tree.
 
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
@@ -11,19 +11,19 @@ use crate::refusal::ensure;
 use crate::wire::{Blob, Fixed, Text, Wire, encode_canonical, union};
 use crate::{Code, Count, Digest, Height, ItemId, Kid, Refusal, TimeUs};
 
-/// Places of a stream. The bitmap, where there is one, is that of the chunk: bit i of byte j stands for place
-/// `first + 8 j + i`, and is set if the place was used.
+/// A range of sequence numbers in a stream. Bit i of byte j of the bitmap is set if sequence number `first +
+/// 8 j + i` was used.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct Places {
     /// The producer.
     pub kid: Kid,
-    /// Its stream.
+    /// The stream.
     pub stream: u32,
-    /// The first place.
+    /// The first sequence number.
     pub first: Count,
-    /// The last place.
+    /// The last sequence number.
     pub last: Count,
-    /// Which of them were used; none if no place was.
+    /// The chunk's bitmap of used sequence numbers, or `None` if all are unused.
     pub bitmap: Option<Fixed<128>>,
 }
 
@@ -32,81 +32,81 @@ pub struct Places {
 pub struct Change {
     /// The transaction.
     pub id: ItemId,
-    /// What it did, in one word.
+    /// The name of the action.
     pub action: Text<32>,
-    /// The reason it gave (UTF-8).
+    /// The reason stated in the transaction (UTF-8).
     pub reason: Blob<VALUE_BYTES_MAX>,
 }
 
-/// A rule that was made, made anew or lifted.
+/// The creation, renewal or lifting of a rule.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct RuleMoved {
-    /// Kind of its subject.
+    /// The kind of the subject.
     pub kind: Text<32>,
-    /// Its subject.
+    /// The subject.
     pub value: Text<VALUE_BYTES_MAX>,
-    /// 1 deny, 2 allow, 3 quarantine.
+    /// The action: 1 deny, 2 allow, 3 quarantine.
     pub action: u8,
-    /// Whom it binds.
+    /// The tenant that the rule applies to, or `*`.
     pub scope: Text<NAME_BYTES_MAX>,
-    /// 1 made by the score, 2 by a request.
+    /// The origin of the rule: 1 the score, 2 a request.
     pub origin: u8,
-    /// 1 it was made or made anew, 2 it was lifted.
+    /// The kind of change: 1 created or renewed, 2 lifted.
     pub change: u8,
 }
 
-/// A validator that may not lead for a while.
+/// The temporary exclusion of a validator from leader rotation.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct Isolation {
-    /// Who.
+    /// The validator's name.
     pub validator: Text<NAME_BYTES_MAX>,
-    /// The misdeed.
+    /// The id of the evidence.
     pub misdeed: ItemId,
-    /// The first height at which it may lead again.
+    /// The first height at which the validator may lead again.
     pub until: Height,
 }
 
 /// An analyst's verdict.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct Judgement {
-    /// The event it is about.
+    /// The reviewed event.
     pub event: ItemId,
     /// The analyst's key.
     pub analyst: Kid,
-    /// 1 confirmed, 2 refuted, 3 false positive.
+    /// The verdict: 1 confirmed, 2 refuted, 3 false positive.
     pub verdict: u8,
 }
 
 /// The beginning of a publisher's term.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct Term {
-    /// Its number.
+    /// The term number.
     pub term: Count,
-    /// Who publishes.
+    /// The name of the validator that publishes.
     pub holder: Text<NAME_BYTES_MAX>,
 }
 
-/// Records of a source that were gone before f+1 validators could read them.
+/// Inbound records that the broker deleted before f + 1 validators could read them.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct SourceGap {
     /// The topic.
     pub topic: Text<NAME_BYTES_MAX>,
     /// The partition.
     pub partition: u32,
-    /// The first offset that was still there.
+    /// The first offset that was still available.
     pub until: Count,
 }
 
-/// What was done.
+/// The content of an audit leaf.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum AuditEntry {
-    /// Places of a stream are missing for long.
+    /// Sequence numbers of a stream have been missing for a long time.
     Gap(Places),
-    /// Places of a stream were left unused for ever.
+    /// Unused sequence numbers of a stream were closed permanently.
     GapClosed(Places),
-    /// Administrators changed something.
+    /// A governance transaction was applied.
     Change(Change),
-    /// A rule moved.
+    /// A rule changed.
     Rule(RuleMoved),
     /// A validator was put in quarantine.
     Isolation(Isolation),
@@ -116,7 +116,7 @@ pub enum AuditEntry {
     Fault(ItemId),
     /// A publisher's term began.
     Term(Term),
-    /// Records were lost in front of the cluster.
+    /// Inbound records were lost before they reached the cluster.
     SourceGap(SourceGap),
 }
 
@@ -135,23 +135,23 @@ union!(AuditEntry {
 /// A leaf of the audit log.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct AuditLeaf {
-    /// Format of the leaf; 1.
+    /// The format version, which is 1.
     pub version: u16,
-    /// Hash of the leaf before it; zeros for the first.
+    /// The hash of the previous leaf, or zeros for the first leaf.
     pub previous: Digest,
-    /// The height it was decided at.
+    /// The height of the deciding block.
     pub height: Height,
     /// The time of that block.
     pub time_us: TimeUs,
-    /// What was done.
+    /// The audited action.
     pub entry: AuditEntry,
 }
 
 impl AuditLeaf {
-    /// The format this code writes and reads.
+    /// The format version that this code writes and reads.
     pub const VERSION: u16 = 1;
 
-    /// Its hash in the log.
+    /// The hash in the log.
     #[must_use]
     pub fn hash(&self) -> Digest {
         leaf_hash(&encode_canonical(self))
@@ -160,32 +160,32 @@ impl AuditLeaf {
 
 impl Wire for AuditLeaf {
     const NAME: &'static str = "audit leaf";
-    /// 1 KiB: the longest is a rule about a subject of 256 bytes.
+    /// The longest leaf describes a rule about a subject of 256 bytes.
     const BYTES_MAX: usize = 1024;
 
     fn check_shape(&self) -> Result<(), Refusal> {
         let known = self.version == Self::VERSION;
-        ensure(known, Code::WireVersion, || format!("audit leaf version {}", self.version).into())
+        ensure(known, Code::WireVersion, || format!("unsupported audit leaf version {}", self.version).into())
     }
 }
 
 /// A leaf of the event log: one for each event with a final outcome.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct EventLeaf {
-    /// Hash of the leaf before it; zeros for the first.
+    /// The hash of the previous leaf, or zeros for the first leaf.
     pub previous: Digest,
     /// The event.
     pub id: ItemId,
-    /// The number of the code it ended with.
+    /// The number of the outcome code.
     pub outcome: u16,
-    /// The height it was decided at.
+    /// The height of the deciding block.
     pub height: Height,
-    /// Its place in that block.
+    /// The event's index in that block.
     pub index: Count,
 }
 
 impl EventLeaf {
-    /// Its hash in the log.
+    /// The hash in the log.
     #[must_use]
     pub fn hash(&self) -> Digest {
         leaf_hash(&encode_canonical(self))
@@ -194,6 +194,6 @@ impl EventLeaf {
 
 impl Wire for EventLeaf {
     const NAME: &'static str = "event leaf";
-    /// 128 bytes: two hashes and three numbers.
+    /// The limit covers two hashes and three numbers.
     const BYTES_MAX: usize = 128;
 }

@@ -1,24 +1,25 @@
-//! Stable codes: one number and one dotted name for each way a thing can end, generated from `codes.toml`.
+//! Stable codes for outcomes and refusals, generated from `codes.toml`. Each code has a number and a dotted
+//! name.
 //!
-//! Outcome, dead letter, audit leaf, API error and metric use the same name. Numbers are never used again.
+//! Outcomes, dead letters, audit leaves, API errors and metrics use the same names. A number is never reused.
 
 use core::fmt;
 
-/// What a code means for the transaction that ends with it.
+/// The effect of a code on the transaction that receives it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Class {
-    /// An outcome that uses the event's place (or finds it used).
+    /// An outcome that consumes the event's sequence number, or finds the number already consumed.
     Final,
-    /// An outcome of one copy, through the fault of who packed it; the event may still be decided.
+    /// The outcome of one copy, caused by the batch's author. Another copy of the event can still be decided.
     Author,
-    /// Judged before a block: the event never enters one.
+    /// A rejection at admission. The event never enters a block.
     NotInBlock,
-    /// Not about an event: a message, certificate, receipt, key or file is not accepted.
+    /// The refusal of a message, certificate, receipt, key or file.
     Refusal,
 }
 
 impl Class {
-    /// The word used in documents.
+    /// Returns the name of the class in documents.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {

@@ -1,5 +1,5 @@
-//! The value of a record on `control.commits.v1`: a decision that sends something out, why it is to be believed, and the newest
-//! number of every outbound partition. It proves itself, and all records of its height.
+//! The value of a record on `control.commits.v1`. Each height with outbound records has one commits record.
+//! The commits record is self-authenticating, and proves all other records of its height.
 
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
@@ -15,15 +15,15 @@ use crate::{Code, Refusal};
 pub struct CommitsRecord {
     /// The decision.
     pub decision: Decision,
-    /// Its certificate, or that of a later decision in whose history it stands.
+    /// The proof that the decision is certified.
     pub grounds: Grounds,
-    /// The newest numbers after it.
+    /// The newest sequence number of every outbound partition after the decision.
     pub heads: OutboxHeads,
 }
 
 impl Wire for CommitsRecord {
     const NAME: &'static str = "commits record";
-    /// Two decisions, a certificate, the path between them, the heads.
+    /// The limit covers two decisions, a certificate, the history path and the heads.
     const BYTES_MAX: usize = 2 * DECISION_BYTES_MAX + QC_BYTES_MAX + 4 * 1024 + OutboxHeads::BYTES_MAX;
 
     fn check_shape(&self) -> Result<(), Refusal> {
@@ -31,9 +31,10 @@ impl Wire for CommitsRecord {
         self.grounds.check_shape()?;
         self.heads.check_shape()?;
         let named = self.decision.outbox.heads_hash == self.heads.hash();
-        ensure(named, Code::RecordHeads, || "the heads are not those that the decision names".into())?;
-        // Heads of a height that sends nothing are those of the one before: it would pass for that one.
+        ensure(named, Code::RecordHeads, || "the heads do not match the decision".into())?;
+        // A height without records has the heads of the previous height, so its commits record could replace
+        // the real one.
         let sends = self.decision.outbox.count.get() > 0;
-        ensure(sends, Code::RecordHeads, || "a height that sends nothing has no commits record".into())
+        ensure(sends, Code::RecordHeads, || "a height without outbound records has no commits record".into())
     }
 }

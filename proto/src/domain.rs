@@ -1,11 +1,11 @@
-//! Every domain of a hash or a signature, in one place.
+//! The domain separators of all hashes and signatures.
 //!
-//! A value that was hashed or signed for one purpose must be worthless for every other. The domain stands in
-//! front of what is hashed ([`crate::hash::tagged`]) or signed ([`crate::pae`]).
+//! A hash or signature for one purpose must be useless for every other purpose. [`crate::hash::tagged`] and
+//! [`crate::pae`] therefore prefix their input with a domain.
 
 use core::fmt;
 
-/// The name of one purpose.
+/// A domain separator.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Domain(&'static str);
 
@@ -28,7 +28,7 @@ macro_rules! domains {
         impl Domain {
             $($(#[$doc])+ pub const $name: Self = Self($text);)+
 
-            /// All of them; a test keeps them distinct.
+            /// All domains. A test checks that they are distinct.
             pub const ALL: &'static [Self] = &[$(Self::$name),+];
         }
     };
@@ -37,21 +37,21 @@ macro_rules! domains {
 domains! {
     /// Signature of a producer over event bytes.
     EVENT = "cybermesh/event/v1";
-    /// Hash that names an event.
+    /// Hash that identifies an event.
     EVENT_ID = "cybermesh/event-id/v1";
-    /// Signature of one holder of a piece of evidence.
+    /// Signature of a custodian of evidence.
     CUSTODY = "cybermesh/custody/v1";
-    /// Hash that names a public-key bundle (kid).
+    /// Hash that identifies a public-key bundle (kid).
     KID = "cybermesh/kid/v1";
-    /// Hash that names a chain.
+    /// Hash that identifies a chain.
     GENESIS = "cybermesh/genesis/v1";
-    /// Hash that names a block: over its header.
+    /// Hash that identifies a block: over its header.
     BLOCK = "cybermesh/block/v1";
-    /// Hash of what a QC certifies.
+    /// Hash of the statement that a QC certifies.
     QC = "cybermesh/qc/v1";
     /// Signature of a leader.
     PROPOSAL = "cybermesh/proposal/v1";
-    /// Hash of what travels beside a header.
+    /// Hash of the certificates and batch references of a proposal.
     CARRIED = "cybermesh/carried/v1";
     /// Signature of a voter.
     VOTE = "cybermesh/vote/v1";
@@ -61,34 +61,34 @@ domains! {
     HEARTBEAT = "cybermesh/heartbeat/v1";
     /// Signature of a batch's author over its header.
     BATCH = "cybermesh/batch/v1";
-    /// Hash that names a batch: over its header.
+    /// Hash that identifies a batch: over its header.
     BATCH_ID = "cybermesh/batch-id/v1";
     /// Hash of a decision.
     DECISION = "cybermesh/decision/v1";
-    /// Hash of a record of a source, as it was read.
+    /// Hash of an inbound record as it was read.
     SOURCE_RECORD = "cybermesh/source-record/v1";
-    /// Hash over the newest numbers of all outbound partitions.
+    /// Hash of the newest sequence numbers of all outbound partitions.
     HEADS = "cybermesh/heads/v1";
     /// Signature of a validator over a decision's hash.
     ATTESTATION = "cybermesh/attestation/v1";
     /// Hash of a validator set.
     VALIDATOR_SET = "cybermesh/validator-set/v1";
-    /// Hash that names a piece of evidence.
+    /// Hash that identifies a piece of evidence.
     EVIDENCE = "cybermesh/evidence/v1";
-    /// Signature of a report to a node that lost its memory.
+    /// Signature of a recovery report.
     RECOVERY_REPORT = "cybermesh/amnesia-report/v1";
-    /// Signature of a publisher's report.
+    /// Signature of a run report.
     RUN_REPORT = "cybermesh/run-report/v1";
-    /// Hash that names a publisher's report.
+    /// Hash that identifies a run report.
     RUN_REPORT_ID = "cybermesh/run-report-id/v1";
     /// Signature of an administrator over a governance transaction.
     GOVERNANCE = "cybermesh/governance/v1";
-    /// Hash that names a governance transaction.
+    /// Hash that identifies a governance transaction.
     GOVERNANCE_ID = "cybermesh/governance-id/v1";
     /// Signature of an operator over a redrive transaction.
     REDRIVE = "cybermesh/redrive/v1";
-    /// Hash that names a redrive transaction.
+    /// Hash that identifies a redrive transaction.
     REDRIVE_ID = "cybermesh/redrive-id/v1";
-    /// Signature of a validator over a link to a peer.
+    /// Signature of a validator in the peer handshake.
     HELLO = "cybermesh/hello/v1";
 }

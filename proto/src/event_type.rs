@@ -2,7 +2,7 @@
 
 use crate::limits::EVENT_TEXT_MAX;
 
-/// Whether a text is an event type: two words of letters and digits that begin with a capital, and a version
+/// Returns whether a text is an event type: two words of letters and digits that begin with a capital, and a version
 /// from 1 to 99,999.
 #[must_use]
 pub fn is_event_type(text: &str) -> bool {
@@ -15,7 +15,7 @@ pub fn is_event_type(text: &str) -> bool {
     }
 }
 
-/// Whether a text is `*`, `Entity.*` or a whole event type.
+/// Returns whether a text is `*`, `Entity.*` or a whole event type.
 #[must_use]
 pub fn is_type_pattern(text: &str) -> bool {
     match text.strip_suffix(".*") {
@@ -24,16 +24,16 @@ pub fn is_type_pattern(text: &str) -> bool {
     }
 }
 
-/// Words whose events bind others than the producer: verdicts of analysts, rules of operators.
+/// The prefixes of privileged event types: verdicts of analysts, and rule requests of operators.
 pub const RESERVED: [&str; 2] = ["Verdict.", "Rule."];
 
-/// Whether a type begins with a reserved word.
+/// Returns whether a type has a reserved prefix.
 #[must_use]
 pub fn is_reserved(event_type: &str) -> bool {
     RESERVED.iter().any(|word| event_type.starts_with(word))
 }
 
-/// Whether any of these patterns lets a key sign events of this type.
+/// Returns whether any of these patterns lets a key sign events of this type.
 #[must_use]
 pub fn is_covered<'a>(patterns: impl IntoIterator<Item = &'a str>, event_type: &str) -> bool {
     patterns.into_iter().any(|pattern| TypePattern(pattern).covers(event_type))
@@ -43,7 +43,7 @@ pub fn is_covered<'a>(patterns: impl IntoIterator<Item = &'a str>, event_type: &
 struct TypePattern<'a>(pub &'a str);
 
 impl TypePattern<'_> {
-    /// `*` covers what anybody may say, not what binds others: those words must be named.
+    /// The pattern `*` does not cover reserved types. A key must be granted those types explicitly.
     fn covers(&self, event_type: &str) -> bool {
         match self.0.strip_suffix('*') {
             Some("") => !is_reserved(event_type),

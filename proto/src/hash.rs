@@ -1,4 +1,4 @@
-//! SHA-256, and the rule that every hash says what it is a hash of.
+//! SHA-256 with domain separation.
 
 use core::fmt;
 use std::sync::OnceLock;
@@ -15,7 +15,7 @@ use crate::wire::Fixed;
 pub struct Digest(Fixed<32>);
 
 impl Digest {
-    /// Thirty-two zero bytes: stands where nothing precedes.
+    /// The all-zero digest, which marks a missing predecessor.
     pub const ZERO: Self = Self::new([0; 32]);
 
     /// Wraps a value that was hashed elsewhere.
@@ -51,14 +51,14 @@ impl Digest {
     }
 }
 
-/// SHA-256 of some parts, one after the other.
+/// A function that returns the SHA-256 of the concatenated parts.
 pub type Hasher = fn(&[&[u8]]) -> [u8; 32];
 
-/// Hashes in place of the portable code.
+/// The installed replacement for the portable implementation.
 static FASTER: OnceLock<Hasher> = OnceLock::new();
 
-/// Lets other code hash from now on, in this whole process: for programs that have a faster one, and link more than this crate does.
-/// Code that does not give the same hashes is not taken.
+/// Installs a faster SHA-256 implementation for the whole process. Returns false if the implementation
+/// disagrees with the portable one on sample inputs, or if a replacement is already installed.
 pub fn hash_by(faster: Hasher) -> bool {
     let long = [0xa5; 300];
     let agrees = [0, 1, 55, 56, 64, 119, 300].iter().all(|len| {
@@ -74,13 +74,14 @@ fn portable(parts: &[&[u8]]) -> [u8; 32] {
     hasher.finalize().into()
 }
 
-/// Plain SHA-256, only for what other standards define that way (content hashes, RFC 6962).
+/// Computes SHA-256 without a domain. Use this function only where another standard requires it (content
+/// hashes, RFC 6962).
 #[must_use]
 pub fn sha256(parts: &[&[u8]]) -> Digest {
     Digest::new(FASTER.get().map_or_else(|| portable(parts), |faster| faster(parts)))
 }
 
-/// SHA-256 of some bytes and the canonical bytes of a value.
+/// Hashes a prefix followed by the canonical encoding of a value.
 pub(crate) fn sha256_canonical<T: Serialize + ?Sized>(before: &[u8], value: &T) -> Digest {
     let mut bytes = Vec::new();
     let written = ciborium::into_writer(value, &mut bytes);
@@ -88,7 +89,7 @@ pub(crate) fn sha256_canonical<T: Serialize + ?Sized>(before: &[u8], value: &T) 
     sha256(&[before, &bytes])
 }
 
-/// `SHA-256(domain ‖ 0x00 ‖ bytes)`. No domain holds a zero byte, so no two of them can be confused.
+/// Computes `SHA-256(domain ‖ 0x00 ‖ bytes)`. No domain contains a zero byte, so the input is unambiguous.
 #[must_use]
 pub fn tagged(domain: Domain, bytes: &[u8]) -> Digest {
     sha256(&[domain.as_str().as_bytes(), &[0], bytes])

@@ -1,4 +1,4 @@
-//! Names and numbers, one type for each kind, so that a height is never taken for a view.
+//! Newtypes for ids and numbers, so that the compiler rejects a height where a view is expected.
 
 use core::fmt;
 
@@ -6,7 +6,8 @@ use crate::limits::VALIDATORS_MAX;
 use crate::wire::{digest_newtype, number_newtype};
 
 number_newtype! {
-    /// A turn of one leader; starts from 1 in each epoch, 0 is the epoch's root.
+    /// A consensus round with one leader. Views start at 1 in each epoch, and view 0 belongs to the epoch's
+    /// root.
     View
 }
 number_newtype! {
@@ -14,11 +15,11 @@ number_newtype! {
     Height
 }
 number_newtype! {
-    /// The reign of one validator set; the first is 0.
+    /// The period of one validator set. The first epoch is 0.
     Epoch
 }
 number_newtype! {
-    /// The author's own number of a batch; strictly growing, may have gaps.
+    /// An author's batch number. The numbers increase strictly and may have gaps.
     BatchSeq
 }
 number_newtype! {
@@ -31,7 +32,7 @@ number_newtype! {
 }
 
 digest_newtype! {
-    /// The hash of a genesis: names a chain.
+    /// The genesis hash, which identifies a chain.
     ChainId
 }
 digest_newtype! {
@@ -47,7 +48,7 @@ digest_newtype! {
     DecisionHash
 }
 digest_newtype! {
-    /// The identity of a batch item: of an event, over its event bytes alone.
+    /// The identity of a batch item, which does not depend on the item's signatures.
     ItemId
 }
 digest_newtype! {
@@ -55,7 +56,7 @@ digest_newtype! {
     Kid
 }
 
-/// The place of a validator in its epoch's set; below [`VALIDATORS_MAX`].
+/// The position of a validator in its epoch's set, below [`VALIDATORS_MAX`].
 #[derive(
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, serde::Serialize, serde::Deserialize,
 )]
@@ -63,14 +64,14 @@ digest_newtype! {
 pub struct ValidatorIndex(u16);
 
 impl ValidatorIndex {
-    /// The index, if it is one.
+    /// Creates an index, or returns `None` if the value is out of range.
     #[must_use]
     pub fn new(index: usize) -> Option<Self> {
         let index = u16::try_from(index).ok()?;
         Self::try_from(index).ok()
     }
 
-    /// For looking up in a list.
+    /// Returns the index as a `usize`.
     #[must_use]
     pub fn as_usize(self) -> usize {
         usize::from(self.0)

@@ -1,18 +1,24 @@
-//! The words everyone speaks: messages, canonical bytes, hashes, trees, decisions, receipts.
+//! The data formats of the protocol: messages, canonical encodings, hashes, Merkle trees, decisions and
+//! receipts.
 //!
-//! **Promises**: one accepted encoding for every message, bounded before it is parsed; every hash and signature
-//! in a domain of its own; who must have signed what, decided here once for every reader; total functions, no
-//! panic on any input; the same bytes on every machine.
+//! **Promises.** Every message has exactly one accepted encoding, and its size is checked before it is
+//! parsed. Every hash and signature has its own domain. No input causes a panic, and every machine produces
+//! the same bytes.
 //!
-//! **Refuses**: everything else, as a [`Refusal`] with a stable [`Code`].
+//! **Refusals.** Invalid input yields a [`Refusal`] with a stable [`Code`].
 //!
-//! **Knows nothing of**: signing, I/O, clocks, randomness, other crates of ours. The arithmetic of signatures
-//! comes in through [`keys::SignatureCheck`].
+//! The crate does not sign, and uses no I/O, clock or randomness. The caller supplies signature verification
+//! through [`keys::SignatureCheck`].
 //!
-//! Where things live: [`wire`] bytes and trust · [`hash`], [`domain`], [`pae`] what is hashed and signed · [`ids`]
-//! names and numbers · [`keys`] public keys · [`event`] events · [`agree`] statements and certificates ·
-//! [`genesis`] · [`merkle`] trees · [`message`] protobuf · [`peer`] kinds of messages between peers · [`receipt`], [`commits`] ·
-//! [`state_proof`] · [`limits`] · [`code`].
+//! | modules | content |
+//! |---|---|
+//! | [`wire`], [`limits`] | canonical CBOR, size limits, and the types for unverified and verified input |
+//! | [`hash`], [`domain`], [`pae`], [`keys`] | hashing, signed bytes and public keys |
+//! | [`ids`], [`code`] | newtypes and stable codes |
+//! | [`event`], [`message`] | events and other protobuf messages |
+//! | [`agree`], [`peer`] | consensus messages, certificates, and the kinds of peer messages |
+//! | [`genesis`] | the root of trust |
+//! | [`merkle`], [`receipt`], [`commits`], [`state_proof`], [`state_range`] | trees and proofs |
 #![cfg_attr(
     not(test),
     deny(

@@ -1,122 +1,125 @@
-//! Every ceiling of a message, with its unit and its reason. A genesis may set lower ones, never higher ones.
+//! The protocol's limits, each with its reason. A genesis may set lower limits, but not higher ones.
 
-/// 128 validators: a bitmap of signers is one 16-byte word; agreement with votes to all is O(n²) beyond use here.
+/// The size of the largest validator set. A signer bitmap fits 16 bytes, and all-to-all voting costs O(n²).
 pub const VALIDATORS_MAX: usize = 128;
 
-/// 31 validators with hybrid signatures: a certificate of 21 × 3,373 bytes still fits a gossip message.
+/// The size of the largest set with hybrid signatures. Certificates of 21 × 3,373 bytes still fit a gossip
+/// message.
 pub const HYBRID_VALIDATORS_MAX: usize = 31;
 
-/// 4 validators: the smallest set that survives one liar.
+/// The size of the smallest set that tolerates one Byzantine validator.
 pub const VALIDATORS_MIN: usize = 4;
 
-/// 80 KiB: 21 hybrid signatures (71 KB) or 86 classical ones, and the fields around them.
+/// A QC contains up to 21 hybrid signatures (71 KB) or 86 classical signatures, and a few fields.
 pub const QC_BYTES_MAX: usize = 80 * 1024;
 
-/// 160 KiB: 21 hybrid signatures with their claims (73 KB), and one QC.
+/// A TC contains up to 21 hybrid signatures with their claims (73 KB), and one QC.
 pub const TC_BYTES_MAX: usize = 160 * 1024;
 
-/// 256 KiB: header, QC, TC and [`BLOCK_BATCHES_MAX`] references; the cap of a consensus gossip topic.
+/// The largest gossip message contains a header, a QC, a TC and [`BLOCK_BATCHES_MAX`] batch references.
 pub const GOSSIP_BYTES_MAX: usize = 256 * 1024;
 
-/// 512 batches in a block: 4 from each of 128 authors; 24 KB of references.
+/// A block can order 4 batches from each of 128 authors. The references take 24 KB.
 pub const BLOCK_BATCHES_MAX: usize = 512;
 
-/// 16 MiB of items in a block: thousands of hybrid-signed events, about 0.15 s on a 1 Gbit/s link.
+/// The item bytes of a block. The limit allows thousands of hybrid-signed events, and takes about 0.15 s at 1
+/// Gbit/s.
 pub const BLOCK_BYTES_MAX: usize = 16 * 1024 * 1024;
 
-/// 4 MiB of items in a batch: 1/n of a full block at n = 4.
+/// The item bytes of a batch, which are one validator's share of a full block at n = 4.
 pub const BATCH_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// 16,384 items in a batch: 4 MiB of the smallest useful signed events.
+/// The number of items in a batch. This many of the smallest useful events fill 4 MiB.
 pub const BATCH_ITEMS_MAX: usize = 16 * 1024;
 
-/// 256 KiB for one batch item: evidence of two batch headers or proposals with hybrid signatures is 14 KB, a
-/// redrive carries an event twice and two proofs; room for both.
+/// The size of a batch item. The largest item is a redrive, which contains its event twice and two proofs.
 pub const ITEM_BYTES_MAX: usize = 256 * 1024;
 
-/// 64 KiB for the signed bytes of an event: one security finding with its raw record.
+/// The signed bytes of an event, enough for one security finding with its raw record.
 pub const EVENT_BYTES_MAX: usize = 64 * 1024;
 
-/// 16 KiB around the event bytes: one signature of each algorithm takes 10,420 bytes, key ids and framing 200 more.
+/// The bytes that signatures add to an event. All four algorithms take 10,420 bytes, and key ids and framing
+/// take 200 more.
 pub const SIGNED_EVENT_OVERHEAD_MAX: usize = 16 * 1024;
 
-/// 256 bytes in a text field of an event, unless its field says otherwise.
+/// The default size limit of a text field in an event, in bytes.
 pub const EVENT_TEXT_MAX: usize = 256;
 
-/// 16 hops in a chain of custody: collector, broker, analyst, archive, and some more.
+/// The number of hops in a chain of custody. A typical chain has four: collector, broker, analyst and
+/// archive.
 pub const CUSTODY_HOPS_MAX: usize = 16;
 
-/// 4 signatures on one object: one for each algorithm there is.
+/// A signer attaches at most one signature for each of the four algorithms.
 pub const SIGNATURES_MAX: usize = 4;
 
-/// 64 types that one key may speak of; beyond that, a wildcard says it better.
+/// The number of event type patterns of one key. A key that needs more should use a wildcard.
 pub const KEY_TYPES_MAX: usize = 64;
 
-/// 64 bytes for the name of a validator, tenant or network: fits a metric label and a line of a table.
+/// The name of a validator, tenant or network must fit a metric label and a table row.
 pub const NAME_BYTES_MAX: usize = 64;
 
-/// 256 bytes for a subject, resource or protected value.
+/// The size of a subject, a resource or a protected value.
 pub const VALUE_BYTES_MAX: usize = 256;
 
-/// 16 administrators: k-of-n by people who meet.
+/// The number of administrators, a group that has to coordinate its signatures by hand.
 pub const ADMINISTRATORS_MAX: usize = 16;
 
-/// 4,096 keys in the first registry; further ones are registered by governance.
+/// The number of keys in the initial registry. Governance can register further keys.
 pub const GENESIS_KEYS_MAX: usize = 4096;
 
-/// 1,024 subjects protected from the first block on.
+/// The number of protected subjects in a genesis.
 pub const PROTECTED_MAX: usize = 1024;
 
-/// 32 topics with a partition count.
+/// The number of outbound topics in a genesis.
 pub const TOPICS_MAX: usize = 32;
 
-/// 4,096 partitions of one topic: above what a broker serves well.
+/// The number of partitions of one topic, which is more than a broker serves well.
 pub const PARTITIONS_MAX: u32 = 4096;
 
-/// 16 MiB for a genesis: [`GENESIS_KEYS_MAX`] hybrid bundles (about 1.5 KB each) and 128 validators.
+/// A genesis contains up to [`GENESIS_KEYS_MAX`] hybrid bundles of about 1.5 KB each, and 128 validators.
 pub const GENESIS_BYTES_MAX: usize = 16 * 1024 * 1024;
 
-/// 64 steps in a proof: a tree of 2^63 leaves has no longer one.
+/// A proof in a tree of 2^63 leaves has at most 64 steps.
 pub const PROOF_STEPS_MAX: usize = 64;
 
-/// 4 KiB for a decision: all its fields together take less than 1 KiB.
+/// All fields of a decision together take less than 1 KiB.
 pub const DECISION_BYTES_MAX: usize = 4 * 1024;
 
-/// 1 MiB for an epoch change: a decision, a certificate (80 KiB) and a set of 128 validators (440 KiB).
+/// An epoch change contains a decision, a certificate (80 KiB) and up to 128 validators (440 KiB).
 pub const EPOCH_CHANGE_BYTES_MAX: usize = 1024 * 1024;
 
-/// 1,024 epoch changes in a receipt: a change of members every week for 19 years.
+/// The number of epoch changes in a receipt, enough for one change a week for 19 years.
 pub const EPOCH_CHANGES_MAX: usize = 1024;
 
-/// 64 MiB for a receipt: 1,024 epoch changes of 7 hybrid validators, or 350 of 31.
+/// A receipt can contain 1,024 epoch changes of 7 hybrid validators, or 350 epoch changes of 31.
 pub const RECEIPT_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// 64 heights in one request for blocks: an answer is paid for before the asker is known to be honest.
+/// The number of blocks in one response. The limit bounds the work that a hostile request can cause.
 pub const RESPONSE_BLOCKS_MAX: usize = 64;
 
-/// 128 KiB for a governance transaction: a bundle or validator with all its keys, and 16 hybrid signatures.
+/// A governance transaction contains a bundle or a validator with all keys, and up to 16 hybrid signatures.
 pub const GOVERNANCE_BYTES_MAX: usize = 128 * 1024;
 
-/// 1,024 run ends in one publisher's report: a larger cluster of topics reports in turns.
+/// The number of run ends in one report. A chain with more partitions needs several reports.
 pub const REPORT_ENDS_MAX: usize = 1024;
 
-/// 600 bytes for a key of the state: two texts of [`VALUE_BYTES_MAX`] and what stands around them.
+/// A state key contains up to two texts of [`VALUE_BYTES_MAX`], and framing.
 pub const STATE_KEY_BYTES_MAX: usize = 600;
 
-/// 1 MiB for a value of the state: a set of 128 validators (440 KiB) is the largest there is.
+/// The largest state value is a set of 128 validators (440 KiB).
 pub const STATE_VALUE_BYTES_MAX: usize = 1024 * 1024;
 
-/// 256 steps in a proof of the state: one for each bit of a hashed key.
+/// A state proof has at most one step for each bit of the hashed key.
 pub const STATE_PROOF_STEPS_MAX: usize = 256;
 
-/// 4,098 leaves in a proof of a range: 4,096 in it, and one beside each end.
+/// A range proof contains up to 4,096 leaves in the range, and one neighbour at each end.
 pub const STATE_RANGE_LEAVES_MAX: usize = 4098;
 
-/// 64 KiB for the shape of a range: 4,096 leaves of hashed keys take about 20 KB; nothing else is so deep.
+/// The size of a range proof's shape, in bytes. The shape for 4,096 hashed keys takes about 20 KB.
 pub const STATE_RANGE_SHAPE_MAX: usize = 64 * 1024;
 
-/// 64 numbers changed in one transaction: more than there are.
+/// The number of parameters that one transaction can change. The executor has fewer parameters.
 pub const PARAMETERS_MAX: usize = 64;
 
-/// 1 KiB for the payload of a rule request: a scope, a reason of 256 bytes, three numbers.
+/// A rule request contains a scope, a reason of up to 256 bytes and three numbers.
 pub const RULE_REQUEST_BYTES_MAX: usize = 1024;

@@ -1,8 +1,8 @@
-//! Pre-authentication encoding (the one of DSSE): what is really signed.
+//! The pre-authentication encoding of DSSE, which produces the bytes that are signed.
 //!
-//! `"DSSEv1" SP len(domain) SP domain SP len(body) SP body`, lengths in decimal. Domain and body cannot run into
-//! each other, so the domain inside the message separates what the context argument of ML-DSA (always empty
-//! here) would.
+//! The format is `"DSSEv1" SP len(domain) SP domain SP len(body) SP body`, with decimal lengths. The lengths
+//! make the boundary between domain and body unambiguous. The domain replaces the context argument of ML-DSA,
+//! which is always empty.
 
 use crate::domain::Domain;
 

@@ -1,7 +1,7 @@
-//! What peers send each other: the kind of each message, its number on the wire, its limit, and its way.
+//! The kinds of peer messages, each with its wire number, size limit and transport.
 //!
-//! **Ways.** Gossip reaches everybody even where two peers have no link, and may lose, delay or reorder; what has to arrive
-//! goes straight to its peer. Payload has a stream of its own, so that no vote waits behind a batch.
+//! Gossip reaches peers without a direct connection, but may lose, delay or reorder messages. A message that
+//! must arrive is sent directly. Payload has its own stream, so that a vote never waits behind a batch.
 
 use crate::agree::{
     Attestation, Batch, BlocksResponse, CatchUpResponse, Evidence, Heartbeat, OwnStatements,
@@ -9,20 +9,21 @@ use crate::agree::{
 };
 use crate::wire::Wire;
 
-/// How a message travels.
+/// The transport of a message kind.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Way {
-    /// To everybody, passed on by those who have checked it. Sent again, it goes straight.
+    /// Gossip to all peers, which validate the message before they forward it. A retransmission is sent
+    /// directly.
     Gossip,
-    /// Straight to its peer, before anything large.
+    /// The direct stream for small messages.
     Direct,
-    /// Straight to its peer, beside what is small.
+    /// The direct stream for batches and blocks.
     Payload,
 }
 
 macro_rules! kinds {
     ($($(#[$doc:meta])* $kind:ident = $number:literal, $name:literal, $way:ident, $max:expr;)+) => {
-        /// What a message between peers is.
+        /// The kind of a peer message.
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
         #[repr(u8)]
         pub enum Kind {
@@ -33,19 +34,19 @@ macro_rules! kinds {
             /// All kinds, ascending by number.
             pub const ALL: &'static [Self] = &[$(Self::$kind,)+];
 
-            /// Its name in metrics and logs; gossip topics are `consensus/<name>`.
+            /// The name in metrics and logs; gossip topics are `consensus/<name>`.
             #[must_use]
             pub const fn name(self) -> &'static str {
                 match self { $(Self::$kind => $name,)+ }
             }
 
-            /// How it travels.
+            /// Returns the transport of this kind.
             #[must_use]
             pub const fn way(self) -> Way {
                 match self { $(Self::$kind => Way::$way,)+ }
             }
 
-            /// The most bytes that a message of this kind has; more are refused before they are read.
+            /// Returns the size limit of this kind. A longer message is refused before it is read.
             #[must_use]
             pub const fn bytes_max(self) -> usize {
                 match self { $(Self::$kind => $max,)+ }
@@ -65,30 +66,30 @@ kinds! {
     Proposal = 1, "proposal", Gossip, Proposal::BYTES_MAX;
     /// A vote.
     Vote = 2, "vote", Direct, Vote::BYTES_MAX;
-    /// A timeout, with the certificates beside it.
+    /// A timeout with its certificates. The gossip topic is named after the view change that timeouts cause.
     Timeout = 3, "viewchange", Gossip, Timeout::BYTES_MAX;
     /// An attestation of a decision.
     Attestation = 4, "attest", Direct, Attestation::BYTES_MAX;
-    /// A sign of life.
+    /// A heartbeat.
     Heartbeat = 5, "heartbeat", Gossip, Heartbeat::BYTES_MAX;
     /// Evidence against a validator.
     Evidence = 6, "evidence", Gossip, Evidence::BYTES_MAX;
-    /// A question: what is newer, blocks, a batch.
+    /// A request for newer certificates, blocks or a batch.
     SyncRequest = 7, "sync-request", Direct, SyncRequest::BYTES_MAX;
-    /// The certificates that moved a peer on.
+    /// Certificates that bring a lagging peer up to date.
     CatchUpResponse = 8, "catch-up-response", Direct, CatchUpResponse::BYTES_MAX;
-    /// Blocks that were asked for.
+    /// Requested blocks.
     BlocksResponse = 9, "blocks-response", Payload, BlocksResponse::BYTES_MAX;
-    /// A batch, pushed or asked for.
+    /// A batch, broadcast by its author or sent on request.
     Batch = 10, "batch", Payload, Batch::BYTES_MAX;
-    /// A timeout has arrived: 16 bytes, epoch and view.
+    /// The acknowledgement of a timeout: epoch and view in 16 bytes.
     Acknowledgement = 11, "acknowledgement", Direct, 16;
-    /// A question for the newest statements of the one who asks.
+    /// A request for the requester's own newest statements.
     OwnStatementsRequest = 12, "own-statements-request", Direct, OwnStatementsRequest::BYTES_MAX;
-    /// The answer to it.
+    /// The response with the requester's own statements.
     OwnStatements = 13, "own-statements", Direct, OwnStatements::BYTES_MAX;
-    /// A question of a node that forgot what it signed.
+    /// A request of a validator that has lost its safety record.
     RecoveryRequest = 14, "recovery-request", Direct, RecoveryRequest::BYTES_MAX;
-    /// The signed report to it.
+    /// The signed response to a recovery request.
     RecoveryReport = 15, "recovery-report", Direct, RecoveryReport::BYTES_MAX;
 }

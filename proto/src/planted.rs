@@ -1,23 +1,23 @@
-//! Classic mistakes, put in on purpose: the test rig must find every one of them.
+//! Planted faults are deliberate bugs that show whether the tests can detect a broken rule.
 //!
-//! Without the feature `planted-faults` the question [`planted`] is a constant `false` and nothing of this file is
-//! in the build. With it, one fault at a time is chosen per thread, at run time; and the rules of agreement count how often
-//! each of them decided something ([`reached`]), because a test that never came to a rule has not tested it.
+//! Without the feature `planted-faults`, [`planted`] is a constant `false` and the faulty branches are
+//! compiled out. With the feature, a test enables one fault for each thread at run time. The consensus rules
+//! also count how often they apply ([`reached`]), so that a test can prove its coverage.
 
-/// A mistake that somebody made in a protocol like this one, or could have.
+/// A deliberate bug. R1 to R16 are the rules in the documentation of `cybermesh-consensus`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Fault {
-    /// R7 takes blocks of consecutive heights for blocks of consecutive views.
+    /// R7 requires consecutive heights instead of consecutive views.
     DecideOnHeight,
-    /// R2 does not ask whether the parent is the block that the QC certifies.
+    /// R2 does not check that the QC certifies the parent.
     ParentUntied,
-    /// R8: a vote leaves before the record is on disk.
+    /// R8: a vote is sent before the safety record is on disk.
     VoteBeforePersist,
     /// R2 does not compare with `last_voted_view`.
     ForgetLastVoted,
     /// A quorum is one too small.
     QuorumTooSmall,
-    /// R4 claims the root instead of the newest QC, whatever the lock says.
+    /// R4 claims the root instead of the highest QC, and so ignores the lock.
     TimeoutSkipsLock,
     /// R2 does not compare the QC with the highest claim of the TC.
     IgnoreTcQc,
@@ -31,73 +31,74 @@ pub enum Fault {
     TimeoutSentOnce,
     /// R6: a QC of a view that was left is dropped.
     IgnoreLateQc,
-    /// R16: who is behind gets no answer.
+    /// R16: a lagging peer gets no response.
     LaggardsUnanswered,
-    /// Only blocks decided live are attested, not those of catching up.
+    /// A validator does not attest the blocks that it decides during catch-up.
     AttestOnlyLive,
-    /// Who is behind waits for the newest certificate that it heard of, and for another one each time.
+    /// A lagging node always waits for the newest certificate that it has seen, so its target keeps moving.
     NewestAwaited,
-    /// R12: leaders follow from what this node saw, not from the chain.
+    /// R12: leaders are derived from local observations instead of the chain.
     LeaderFromLocal,
-    /// R12: any number of members is left out.
+    /// R12: the number of excluded leaders has no limit.
     ExclusionUncapped,
-    /// Blocks of catching up are taken without checking their certificates.
+    /// Synced blocks are accepted without verification of their certificates.
     SyncUnverified,
     /// R7: one QC decides.
     QcIsDecision,
-    /// R15: who forgot votes at once.
+    /// R15: a validator that has lost its safety record votes immediately.
     RejoinVotesAtOnce,
     /// R15: the fence is kept in memory only.
     FenceNotInRecord,
-    /// R15: the mark goes with the first block applied.
+    /// R15: the marker for a lost safety record is cleared when the first block is applied.
     MarkDroppedEarly,
-    /// The mirror names a generation whose sync has not returned.
+    /// The state store records a generation of the safety record before its sync has completed.
     MirrorBeforeSync,
-    /// A record that is found at a start is not synced before the other slot is written over.
+    /// The safety record that is read at startup is not synced before the other slot is overwritten.
     FoundNotSynced,
     /// R2: a vote does not wait for block and batches to be on disk.
     PayloadNotDurable,
-    /// R10: a set counts before the block that names it is certified.
+    /// R10: a validator set takes effect before the block that names it is certified.
     SetFromUndecided,
     /// Statements are compared by view alone, whatever their epoch.
     EpochlessStatements,
     /// R9: a leader may date a block as early as it likes.
     NoLowerTimeBound,
-    /// R13: a due time makes blocks without end.
+    /// R13: a due time causes an unbounded number of blocks.
     DueUnbounded,
-    /// R14: payload is ordered however far ahead of the certified decisions.
+    /// R14: payload may run arbitrarily far ahead of the certified decisions.
     OrderingUnbounded,
-    /// R13: no timer runs while nothing waits.
+    /// R13: an idle replica runs no timer.
     NoIdleTimer,
-    /// R11: statements are compared with their signatures.
+    /// R11: the comparison of statements includes their signatures.
     CompareSignatures,
     /// A voter does not count the bytes of a block's batches.
     PayloadUnbounded,
-    /// Batches of duties are filled up with events: they get stuck when only duties may be ordered.
+    /// Batches of system items are filled up with events, and so get stuck when only system items may be
+    /// ordered.
     DutiesBehindEvents,
-    /// The items of a block that will not be applied wait again although their batch may still be ordered.
+    /// The items of an abandoned block are queued again although their batch may still be ordered.
     ItemsReturnTwice,
     /// The mempool forgets which batches were ordered.
     OrderedForgotten,
-    /// The executor does not ask whether the place of an event was used before.
+    /// The executor does not check whether an event's sequence number is already used.
     PlaceUsedAgain,
     /// A reducer of the executor panics at an event of type `Planted.Panic.v1`, after it has written.
     ReducerPanics,
-    /// A source's position moves past an event as soon as it was handed in.
+    /// The consumer's offset moves past an event as soon as the event is submitted.
     PositionBeforeFinality,
-    /// A record is the affair of the node whose turn it is, whatever becomes of that node.
+    /// No node takes over an inbound record when the responsible node fails.
     NoTakeover,
-    /// A dead letter counts whoever wrote it, unseen.
+    /// Dead letters are trusted without validation.
     DeadLettersTrusted,
-    /// A publisher reads where the topics end, and fences the others off after that.
+    /// A publisher reads the ends of the topics before it fences other publishers.
     ScanBeforeFence,
-    /// Whatever is proven is taken for the end of its partition.
+    /// Any proven record is accepted as the next record of its partition, even after a gap.
     TailTrusted,
-    /// A consumer applies what it has applied before.
+    /// A consumer applies duplicate records.
     RepetitionsApplied,
 }
 
-/// R1 to R16, and nothing at 0.
+/// The number of rule counters. Indexes 1 to 16 belong to R1 to R16.
 pub const RULES: usize = 17;
 
 #[cfg(feature = "planted-faults")]
@@ -106,7 +107,7 @@ std::thread_local! {
     static REACHED: core::cell::Cell<[u64; RULES]> = const { core::cell::Cell::new([0; RULES]) };
 }
 
-/// A rule decided something.
+/// Counts one application of a rule.
 #[cfg(feature = "planted-faults")]
 pub fn reached(rule: usize) {
     let mut counts = REACHED.get();
@@ -114,11 +115,11 @@ pub fn reached(rule: usize) {
     REACHED.set(counts);
 }
 
-/// A rule decided something: nobody counts, in this build.
+/// Does nothing, because this build does not count rules.
 #[cfg(not(feature = "planted-faults"))]
 pub const fn reached(_rule: usize) {}
 
-/// How often each rule decided something on this thread since the last time of asking.
+/// Returns and resets this thread's rule counters.
 #[cfg(feature = "planted-faults")]
 pub fn take_reached() -> [u64; RULES] {
     REACHED.replace([0; RULES])
@@ -130,14 +131,14 @@ pub fn plant(fault: Option<Fault>) {
     CHOSEN.set(fault);
 }
 
-/// Whether this fault was put in on purpose.
+/// Returns whether this fault is enabled on this thread.
 #[cfg(feature = "planted-faults")]
 #[must_use]
 pub fn planted(fault: Fault) -> bool {
     CHOSEN.get() == Some(fault)
 }
 
-/// Whether this fault was put in on purpose: never, in this build.
+/// Returns false, because this build has no planted faults.
 #[cfg(not(feature = "planted-faults"))]
 #[must_use]
 pub const fn planted(_fault: Fault) -> bool {
@@ -145,7 +146,7 @@ pub const fn planted(_fault: Fault) -> bool {
 }
 
 impl Fault {
-    /// All that the tests of the bus edge must find.
+    /// The faults that the tests of `cybermesh-ingest` must detect.
     pub const OF_THE_BUS: [Self; 6] = [
         Self::PositionBeforeFinality,
         Self::NoTakeover,
@@ -155,7 +156,7 @@ impl Fault {
         Self::RepetitionsApplied,
     ];
 
-    /// All that break a rule of agreement, of the mempool or of effects, in a way that the simulator can see.
+    /// The faults in consensus, the mempool and the executor that the simulator must detect.
     pub const ALL: [Self; 37] = [
         Self::DecideOnHeight,
         Self::ParentUntied,

@@ -1,11 +1,11 @@
-//! The receipt (`.cmr`): one file that proves what a transaction ended with, to anyone who trusts one genesis hash.
+//! A receipt (`.cmr`) proves the outcome of a transaction to a verifier that trusts only the genesis hash.
 //!
 //! ```text
 //! item, outcome ─▶ tx leaf ─▶ tx root in a decision ─▶ (history root in a newer decision) ─▶ certificate
-//!                                                                   genesis ─▶ epoch changes ──────┘
+//!                                                               genesis ─▶ epoch changes ──────┘
 //! ```
 //!
-//! This module is the format. `cybermesh-verify` checks it.
+//! This module defines the format. `cybermesh-verify` verifies receipts.
 
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
@@ -16,14 +16,14 @@ use crate::refusal::ensure;
 use crate::wire::{Blob, List, Wire, encode_canonical, union};
 use crate::{Code, Count, Digest, Refusal, ValidatorIndex};
 
-/// A leaf of a block's transaction tree: an item as it was received, and what became of it.
+/// A leaf of a block's transaction tree: an item as received, and its outcome.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct TxLeaf {
-    /// Place in the block, from 0.
+    /// The index in the block, from 0.
     pub index: Count,
-    /// Who packed the batch it came in.
+    /// The author of the item's batch.
     pub author: ValidatorIndex,
-    /// The number of the code it ended with.
+    /// The number of the outcome code.
     pub outcome: u16,
     /// The item as received.
     pub item: Item,
@@ -34,18 +34,18 @@ pub struct TxLeaf {
 pub struct HistoryProof {
     /// The newer decision.
     pub decision: Decision,
-    /// Its certificate.
+    /// The certificate of the newer decision.
     pub certificate: DecisionCertificate,
     /// The path from the older decision's hash to the newer one's history root.
     pub path: Path,
 }
 
-/// Why the decision of a receipt is to be believed.
+/// The proof that a decision belongs to the chain.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum Grounds {
-    /// It is certified itself.
+    /// The decision has its own certificate.
     Certificate(DecisionCertificate),
-    /// It stands in the history of a certified one.
+    /// The history of a newer certified decision contains the decision.
     History(Box<HistoryProof>),
 }
 
@@ -69,19 +69,19 @@ impl Grounds {
 /// A receipt.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct Receipt {
-    /// Format of the receipt; 1.
+    /// The format version, which is 1.
     pub version: u16,
     /// The canonical bytes of the genesis.
     pub genesis: Blob<GENESIS_BYTES_MAX>,
     /// The epoch changes of epochs 0, 1, … in order.
     pub epoch_changes: List<EpochChange, EPOCH_CHANGES_MAX>,
-    /// What was decided about.
+    /// The item and its outcome.
     pub leaf: TxLeaf,
     /// The path from the leaf to the decision's tx root.
     pub path: Path,
-    /// The decision of the block it was in.
+    /// The decision of the block that contains the item.
     pub decision: Decision,
-    /// Why that decision is to be believed.
+    /// The proof of that decision.
     pub grounds: Grounds,
 }
 
@@ -102,12 +102,12 @@ impl TxLeaf {
 
 impl Wire for TxLeaf {
     const NAME: &'static str = "tx leaf";
-    /// The item, and 64 bytes around it.
+    /// The limit covers the item and 64 bytes for the other fields.
     const BYTES_MAX: usize = ITEM_BYTES_MAX + 64;
 }
 
 impl Receipt {
-    /// The format this code writes and reads.
+    /// The format version that this code writes and reads.
     pub const VERSION: u16 = 1;
 }
 
@@ -117,7 +117,7 @@ impl Wire for Receipt {
 
     fn check_shape(&self) -> Result<(), Refusal> {
         let known = self.version == Self::VERSION;
-        ensure(known, Code::WireVersion, || format!("receipt version {}", self.version).into())?;
+        ensure(known, Code::WireVersion, || format!("unsupported receipt version {}", self.version).into())?;
         self.epoch_changes.iter().try_for_each(Wire::check_shape)?;
         self.decision.check_shape()?;
         self.grounds.check_shape()

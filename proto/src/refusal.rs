@@ -1,17 +1,17 @@
-//! Why something from outside was not accepted.
+//! The error type for invalid external input.
 
 use std::borrow::Cow;
 
 use crate::Code;
 
-/// A refusal: a stable code for machines, a note for people. It is a value about somebody else's bytes, never a
-/// fault of ours.
+/// The rejection of external input, with a stable code and a human-readable note. A refusal never signals an
+/// internal error.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{code}: {note}")]
 pub struct Refusal {
-    /// What kind of refusal; numbered, named and explained in `codes.toml`.
+    /// The stable code, as defined in `codes.toml`.
     pub code: Code,
-    /// What was wrong with what. Not stable, not for comparison.
+    /// The details. The text is not stable, so programs must not match on it.
     pub note: Cow<'static, str>,
 }
 
@@ -22,7 +22,7 @@ impl Refusal {
     }
 }
 
-/// Refuses unless the condition holds.
+/// Returns a refusal if the condition is false.
 pub(crate) fn ensure(
     condition: bool,
     code: Code,

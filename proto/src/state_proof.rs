@@ -1,11 +1,12 @@
-//! A proof of what one key of the state held after one height, or that it held nothing.
+//! A proof of the value or the absence of one state key at one height.
 //!
-//! The state is a sparse Merkle tree over the bits of hashed keys, the first bit at the root. A subtree without a
-//! key is [`EMPTY_STATE`], one with a single key is that key's leaf however deep it stands, every other one is
-//! [`inner_hash`] of its halves. The three hashes are of domains of their own, and the key is in the leaf: no part
-//! of the tree passes for another.
+//! The state is a sparse Merkle tree over hashed keys, with the first bit at the root. An empty subtree
+//! hashes to [`EMPTY_STATE`]. A subtree with a single key hashes to that key's leaf, at any depth. Every
+//! other subtree hashes to the [`inner_hash`] of its children. The three cases have separate domains and a
+//! leaf includes its key, so no node can be passed off as another.
 //!
-//! This module is the format and the hashing. `cybermesh-verify` compares with a decision, the executor makes proofs.
+//! This module defines the format and the hashing. The executor creates proofs, and `cybermesh-verify`
+//! verifies them against a decision.
 
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
@@ -15,13 +16,13 @@ use crate::refusal::ensure;
 use crate::wire::{Blob, List, Wire};
 use crate::{Code, Digest, Height, Refusal};
 
-/// Stands for a subtree without a key, and for the whole tree of no keys.
+/// The hash of an empty subtree or an empty tree.
 pub const EMPTY_STATE: Digest = Digest::new(*b"SPARSE_MERKLE_PLACEHOLDER_HASH__");
 
-/// In front of what the hash of a leaf is taken over.
+/// The hash prefix of a leaf.
 const LEAF: &[u8] = b"JMT::LeafNode";
 
-/// In front of what the hash of two halves is taken over; sixteen bytes, one vowel short.
+/// The hash prefix of an inner node. The misspelling comes from the `jmt` crate and is part of the format.
 const INNER: &[u8] = b"JMT::IntrnalNode";
 
 /// A key of the state.
@@ -30,25 +31,25 @@ pub type StateKey = Blob<STATE_KEY_BYTES_MAX>;
 /// A value of the state.
 pub type StateValue = Blob<STATE_VALUE_BYTES_MAX>;
 
-/// Where a key stands in the tree: each bit of this hash chooses a half.
+/// Returns the path of a key in the tree. Each bit selects a child.
 #[must_use]
 pub fn key_hash(key: &[u8]) -> Digest {
     sha256(&[key])
 }
 
-/// What a leaf holds of its value.
+/// Returns the hash under which a leaf commits to its value.
 #[must_use]
 pub fn value_hash(value: &[u8]) -> Digest {
     sha256(&[value])
 }
 
-/// Hash of two halves.
+/// Returns the hash of an inner node.
 #[must_use]
 pub fn inner_hash(left: &Digest, right: &Digest) -> Digest {
     sha256(&[INNER, left.as_bytes(), right.as_bytes()])
 }
 
-/// One key with its value, as the tree holds them.
+/// A leaf of the state tree.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct StateLeaf {
     /// Hash of the key.
@@ -64,35 +65,35 @@ impl StateLeaf {
         Self { key: key_hash(key), value: value_hash(value) }
     }
 
-    /// Its hash.
+    /// The hash.
     #[must_use]
     pub fn hash(&self) -> Digest {
         sha256(&[LEAF, self.key.as_bytes(), self.value.as_bytes()])
     }
 }
 
-/// What one key held after one height.
+/// A proof of the value or the absence of one key.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct StateProof {
-    /// Format of the proof; 1.
+    /// The format version, which is 1.
     pub version: u16,
-    /// The height after which this was so.
+    /// The height of the proven state.
     pub height: Height,
     /// The key.
     pub key: StateKey,
-    /// Its value; nothing if the state did not hold the key.
+    /// The value, or `None` if the key is absent.
     pub value: Option<StateValue>,
-    /// Of an absent key: the only leaf where the key would have stood, if there is one.
+    /// For an absent key, the leaf of another key at which the path ends, if any.
     pub neighbour: Option<StateLeaf>,
-    /// The other halves on the way to the root, the nearest to the leaf first.
+    /// The sibling hashes from the leaf up to the root.
     pub siblings: List<Digest, STATE_PROOF_STEPS_MAX>,
 }
 
 impl StateProof {
-    /// The format this code writes and reads.
+    /// The format version that this code writes and reads.
     pub const VERSION: u16 = 1;
 
-    /// The root of the state of which the proof says something true. Whoever trusts a root compares.
+    /// Computes the root that the proof leads to. The caller must compare the result with a trusted root.
     pub fn root(&self) -> Result<Digest, Refusal> {
         self.check_shape()?;
         let key = key_hash(self.key.as_slice());
@@ -100,10 +101,10 @@ impl StateProof {
         let end = match (&self.value, &self.neighbour) {
             (Some(value), _) => StateLeaf { key, value: value_hash(value.as_slice()) }.hash(),
             (None, Some(leaf)) => {
-                // A leaf elsewhere says nothing of this key's place, and the key's own leaf proves that it is there.
+                // The neighbour proves absence only if it is on the key's path and has a different key.
                 let shared = shared_bits(&leaf.key, &key);
                 ensure(shared >= depth && leaf.key != key, Code::StateProofNeighbour, || {
-                    format!("{shared} bits shared at depth {depth}").into()
+                    format!("invalid neighbour: {shared} bits shared at depth {depth}").into()
                 })?;
                 leaf.hash()
             }
@@ -119,7 +120,7 @@ impl StateProof {
 /// The bits of a digest.
 const KEY_BITS: usize = 256;
 
-/// The choices between halves on the way to a hashed key, from the root on: `true` is right.
+/// Returns the path from the root to a hashed key. `true` selects the right child.
 fn bits(key: &Digest) -> impl DoubleEndedIterator<Item = bool> + '_ {
     key.as_bytes().iter().flat_map(|byte| [7_u8, 6, 5, 4, 3, 2, 1, 0].map(|place| (byte >> place) & 1 == 1))
 }
@@ -130,15 +131,18 @@ fn shared_bits(one: &Digest, other: &Digest) -> usize {
 
 impl Wire for StateProof {
     const NAME: &'static str = "state proof";
-    /// Key, value, one leaf, all steps with two bytes of framing each, and 256 bytes around them.
+    /// The limit covers the key, the value, one leaf, all steps with their framing, and 256 bytes for the
+    /// rest.
     const BYTES_MAX: usize =
         STATE_KEY_BYTES_MAX + STATE_VALUE_BYTES_MAX + 64 + STATE_PROOF_STEPS_MAX * 34 + 256;
 
     fn check_shape(&self) -> Result<(), Refusal> {
         let known = self.version == Self::VERSION;
-        ensure(known, Code::WireVersion, || format!("state proof version {}", self.version).into())?;
-        ensure(!self.key.as_slice().is_empty(), Code::StateProofForm, || "no key".into())?;
+        ensure(known, Code::WireVersion, || {
+            format!("unsupported state proof version {}", self.version).into()
+        })?;
+        ensure(!self.key.as_slice().is_empty(), Code::StateProofForm, || "the key is empty".into())?;
         let one = self.value.is_none() || self.neighbour.is_none();
-        ensure(one, Code::StateProofForm, || "a neighbour beside a value".into())
+        ensure(one, Code::StateProofForm, || "the proof has both a value and a neighbour".into())
     }
 }

@@ -1,8 +1,8 @@
-//! A proof of every leaf of the state between two hashed keys: that these are there, and no other.
+//! A proof of the complete set of state leaves between two hashed keys.
 //!
-//! It is the tree from the root on, with everything outside the range cut off and replaced by its hash. It needs
-//! no earlier part: whoever has a certified root checks any range by itself. The order is that of hashed keys, so a
-//! range says nothing of keys that begin alike.
+//! The proof is the state tree with every subtree outside the range replaced by its hash. Each range can be
+//! verified independently against a certified root. Ranges follow the order of hashed keys, so a range cannot
+//! prove a key prefix.
 
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
@@ -12,37 +12,38 @@ use crate::state_proof::{EMPTY_STATE, StateLeaf, inner_hash};
 use crate::wire::{Blob, List, Wire};
 use crate::{Code, Digest, Height, Refusal};
 
-/// All leaves with `from <= key <= to`, and what else it takes to come to the root.
+/// All leaves with `from <= key <= to`, and the hashes that are needed to compute the root.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct StateRange {
-    /// Format of the proof; 1.
+    /// The format version, which is 1.
     pub version: u16,
-    /// The height after which this was so.
+    /// The height of the proven state.
     pub height: Height,
     /// The lowest hashed key of the range.
     pub from: Digest,
-    /// The highest one.
+    /// The highest hashed key of the range.
     pub to: Digest,
-    /// One byte for each subtree that reaches into the range, from the root on, left before right: nothing in it
-    /// ([`Self::EMPTY`]), one leaf ([`Self::LEAF`]), or two halves ([`Self::INNER`]).
+    /// The type of each subtree that overlaps the range, in pre-order: [`Self::EMPTY`], [`Self::LEAF`] or
+    /// [`Self::INNER`].
     pub shape: Blob<STATE_RANGE_SHAPE_MAX>,
-    /// The leaves of that shape in order. At most two are outside the range: alone in a subtree that reaches into it.
+    /// The leaves of the shape, in order. Up to two leaves are outside the range, each alone in a subtree
+    /// that overlaps the range.
     pub leaves: List<StateLeaf, STATE_RANGE_LEAVES_MAX>,
     /// Hashes of the subtrees outside the range, in order.
     pub outside: List<Digest, { 2 * STATE_PROOF_STEPS_MAX }>,
 }
 
 impl StateRange {
-    /// The format this code writes and reads.
+    /// The format version that this code writes and reads.
     pub const VERSION: u16 = 1;
-    /// A subtree of nothing.
+    /// An empty subtree.
     pub const EMPTY: u8 = 0;
     /// A subtree of one leaf.
     pub const LEAF: u8 = 1;
-    /// A subtree of two halves.
+    /// An inner node.
     pub const INNER: u8 = 2;
 
-    /// The root of the state that has these leaves and no other ones in the range, and the leaves.
+    /// Returns the root that the proof leads to, and the leaves within the range.
     pub fn root(&self) -> Result<(Digest, Vec<StateLeaf>), Refusal> {
         self.check_shape()?;
         let mut reader = Reader {
@@ -54,20 +55,23 @@ impl StateRange {
         };
         let root = reader.subtree(Span::ALL)?;
         let rest = reader.shape.len().max(reader.leaves.len()).max(reader.outside.len());
-        ensure(rest == 0, Code::StateProofForm, || format!("{rest} parts too many").into())?;
+        ensure(rest == 0, Code::StateProofForm, || format!("the proof has {rest} unused elements").into())?;
         Ok((root, reader.found))
     }
 }
 
 impl Wire for StateRange {
     const NAME: &'static str = "state range";
-    /// Shape, leaves with 69 bytes each, hashes with 34 each, and 256 bytes around them.
+    /// The limit covers the shape, 69 bytes for each leaf, 34 bytes for each hash, and 256 bytes for the
+    /// rest.
     const BYTES_MAX: usize =
         STATE_RANGE_SHAPE_MAX + STATE_RANGE_LEAVES_MAX * 69 + 2 * STATE_PROOF_STEPS_MAX * 34 + 256;
 
     fn check_shape(&self) -> Result<(), Refusal> {
         let known = self.version == Self::VERSION;
-        ensure(known, Code::WireVersion, || format!("state range version {}", self.version).into())?;
+        ensure(known, Code::WireVersion, || {
+            format!("unsupported state range version {}", self.version).into()
+        })?;
         ensure(self.from <= self.to, Code::StateProofForm, || "the range ends before it begins".into())
     }
 }
@@ -81,22 +85,22 @@ pub struct Span {
 }
 
 impl Span {
-    /// That of the root.
+    /// The span of the whole tree.
     pub const ALL: Self = Self { low: [0; 32], high: [0xff; 32], depth: 0 };
 
-    /// Whether any of its keys is in a range.
+    /// Returns whether the span overlaps an inclusive range.
     #[must_use]
     pub fn reaches_into(&self, from: &Digest, to: &Digest) -> bool {
         self.high >= *from.as_bytes() && self.low <= *to.as_bytes()
     }
 
-    /// Whether a key is one of them.
+    /// Returns whether the span contains a key.
     #[must_use]
     pub fn holds(&self, key: &Digest) -> bool {
         (self.low..=self.high).contains(key.as_bytes())
     }
 
-    /// Its halves; nothing for a single key.
+    /// Returns the spans of both children, or `None` for a span of a single key.
     #[must_use]
     pub fn halves(&self) -> Option<(Self, Self)> {
         let (mut left, mut right) = (*self, *self);
@@ -118,9 +122,9 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    /// At most 256 deep, and as many calls as there are parts: each one takes a part.
+    /// The recursion is at most 256 calls deep, and each call consumes one element of the proof.
     fn subtree(&mut self, span: Span) -> Result<Digest, Refusal> {
-        let short = || Refusal::new(Code::StateProofForm, "a part is missing or misplaced");
+        let short = || Refusal::new(Code::StateProofForm, "an element of the proof is missing or misplaced");
         let (from, to) = (&self.range.from, &self.range.to);
         if !span.reaches_into(from, to) {
             return self.outside.next().copied().ok_or_else(short);

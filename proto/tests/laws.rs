@@ -1,4 +1,4 @@
-//! Laws over all inputs: of trees, of bytes, of sets.
+//! Property tests of trees, encodings and index sets.
 #![allow(clippy::unwrap_used, missing_docs)]
 
 use cybermesh_proto::agree::{Decision, IndexSet, LogState, Outbox};

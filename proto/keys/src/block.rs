@@ -1,6 +1,7 @@
-//! One private key at rest: a PEM block of encrypted PKCS#8, which OpenSSL and other libraries open alone.
+//! Encrypts one private key as a PEM block of PKCS#8, which OpenSSL and other libraries can decrypt.
 //!
-//! PBES2 with scrypt and AES-256-CBC, which does not authenticate: whoever opens a block compares the public key.
+//! The scheme is PBES2 with scrypt and AES-256-CBC. CBC does not authenticate, so the caller must compare the
+//! decrypted key with the expected public key.
 
 use cybermesh_proto::{Code, Refusal};
 use pkcs8::der::pem::LineEnding;
@@ -12,56 +13,61 @@ use crate::KeyError;
 
 const LABEL: &str = "ENCRYPTED PRIVATE KEY";
 
-/// 256 MiB, twice what we write: a file that asks for more is an attack on who opens it.
+/// Key derivation may use 256 MiB, twice the amount that this crate configures. The limit keeps a hostile
+/// file from exhausting memory.
 const SCRYPT_BYTES_MAX: u64 = 256 * 1024 * 1024;
-/// 2^14: below that, a passphrase is little protection; also keeps zero away from the library.
+/// A cost below 2^14 protects the passphrase too little. The minimum also keeps a cost of zero from reaching
+/// the library.
 const SCRYPT_COST_MIN: u64 = 1 << 14;
 
-/// Seals the PKCS#8 form of a private key, of any algorithm.
+/// Encrypts a PKCS#8 private key of any algorithm.
 pub fn seal_block(key: &[u8], passphrase: &str) -> Result<String, KeyError> {
     if passphrase.is_empty() {
-        return Err(Refusal::new(Code::KeyFilePassphrase, "an empty passphrase").into());
+        return Err(Refusal::new(Code::KeyFilePassphrase, "the passphrase is empty").into());
     }
-    let key = PrivateKeyInfoRef::try_from(key).map_err(|_| KeyError::format("a key that is no PKCS#8"))?;
+    let key =
+        PrivateKeyInfoRef::try_from(key).map_err(|_| KeyError::format("the key is not valid PKCS#8"))?;
     let sealed = key.encrypt_with_params(parameters()?, passphrase);
-    let sealed = sealed.map_err(|_| KeyError::format("encryption"))?;
-    let pem = sealed.to_pem(LABEL, LineEnding::LF).map_err(|_| KeyError::format("encoding"))?;
+    let sealed = sealed.map_err(|_| KeyError::format("encryption of the key failed"))?;
+    let pem =
+        sealed.to_pem(LABEL, LineEnding::LF).map_err(|_| KeyError::format("encoding of the key failed"))?;
     Ok(pem.to_string())
 }
 
-/// Opens a block, and gives the key's PKCS#8 form.
+/// Decrypts a block and returns the PKCS#8 private key.
 pub fn open_block(pem: &str, passphrase: &str) -> Result<Zeroizing<Vec<u8>>, KeyError> {
-    let (label, sealed) = Document::from_pem(pem).map_err(|_| KeyError::format("a damaged key block"))?;
+    let (label, sealed) = Document::from_pem(pem).map_err(|_| KeyError::format("a key block is corrupt"))?;
     let sealed = EncryptedPrivateKeyInfoRef::try_from(sealed.as_bytes())
-        .map_err(|_| KeyError::format("a damaged key block"))?;
+        .map_err(|_| KeyError::format("a key block is corrupt"))?;
     if label != LABEL {
-        return Err(KeyError::format("a key block of another kind"));
+        return Err(KeyError::format("a PEM block is not an encrypted private key"));
     }
     check_cost(&sealed)?;
     let opened = sealed.decrypt(passphrase).map_err(|_| unopened())?;
     Ok(opened.to_bytes())
 }
 
-/// What a wrong passphrase looks like, and an altered block.
+/// Returns the error for a wrong passphrase or a modified block. The two cases are indistinguishable.
 pub(crate) fn unopened() -> KeyError {
-    Refusal::new(Code::KeyFilePassphrase, "the passphrase does not open it, or it was altered").into()
+    Refusal::new(Code::KeyFilePassphrase, "the passphrase is wrong, or the key file was modified").into()
 }
 
-/// scrypt with 128 MiB and a third of a second for each guess.
+/// Returns scrypt parameters that cost 128 MiB and about a third of a second for each guess.
 fn parameters() -> Result<pbes2::Parameters, KeyError> {
     let (mut salt, mut iv) = ([0; 16], [0; 16]);
     for part in [&mut salt, &mut iv] {
         getrandom::fill(part).map_err(|error| KeyError::Randomness(error.to_string()))?;
     }
-    let scrypt = scrypt::Params::new(17, 8, 1).map_err(|_| KeyError::format("key derivation"))?;
+    let scrypt =
+        scrypt::Params::new(17, 8, 1).map_err(|_| KeyError::format("invalid key derivation parameters"))?;
     pbes2::Parameters::generate_scrypt_aes256cbc(scrypt, &salt, iv)
-        .map_err(|_| KeyError::format("key derivation"))
+        .map_err(|_| KeyError::format("invalid key derivation parameters"))
 }
 
-/// The file says how dear it is to open: bounded before anything is derived.
+/// Checks the scrypt parameters that the file declares, before any key is derived with them.
 fn check_cost(sealed: &EncryptedPrivateKeyInfoRef<'_>) -> Result<(), KeyError> {
     let scrypt = sealed.encryption_algorithm.pbes2().and_then(|parameters| parameters.kdf.scrypt());
-    let scrypt = scrypt.ok_or_else(|| KeyError::format("a key block that is not sealed with scrypt"))?;
+    let scrypt = scrypt.ok_or_else(|| KeyError::format("a key block does not use scrypt"))?;
     let (cost, block) = (scrypt.cost_parameter, u64::from(scrypt.block_size));
     let memory = cost.saturating_mul(128 * block.max(1));
     let sane = cost >= SCRYPT_COST_MIN
@@ -69,5 +75,5 @@ fn check_cost(sealed: &EncryptedPrivateKeyInfoRef<'_>) -> Result<(), KeyError> {
         && block > 0
         && memory <= SCRYPT_BYTES_MAX
         && scrypt.parallelization == 1;
-    if sane { Ok(()) } else { Err(KeyError::format("key-derivation costs outside sane bounds")) }
+    if sane { Ok(()) } else { Err(KeyError::format("the scrypt parameters are out of range")) }
 }

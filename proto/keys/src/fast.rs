@@ -1,8 +1,9 @@
-//! The fast checks: Ed25519 in batches, ML-DSA by aws-lc.
+//! Fast signature verification: Ed25519 in batches, and ML-DSA through aws-lc.
 //!
-//! A batch is one equation over random coefficients; ZIP-215 makes its verdict that of the single checks. A
-//! batch that fails is halved, three times at most, and what still fails is judged one by one: a few bad
-//! signatures cost little, and many at most twice what single checks would.
+//! Batch verification evaluates one equation with random coefficients. ZIP-215 guarantees the same result as
+//! single verification. A failing batch is halved at most three times, and the parts that still fail are
+//! verified one by one. A few bad signatures therefore cost little, and many cost at most twice as much as
+//! single verification.
 
 use aws_lc_rs::signature::{ML_DSA_44, ML_DSA_65, ML_DSA_87, UnparsedPublicKey};
 use curve25519_dalek::edwards::CompressedEdwardsY;
@@ -11,13 +12,13 @@ use ed25519_zebra::{Signature, VerificationKey, VerificationKeyBytes, batch};
 use rand_chacha::ChaCha20Rng;
 use rand_core::SeedableRng as _;
 
-/// 4: below that, single checks are as fast as an equation.
+/// Below 4 signatures, single verification is as fast as a batch.
 const BATCH_MIN: usize = 4;
 
-/// 3: each further one would cost an attacker nothing and us another equation over everything.
+/// Each further halving would cost the verifier another pass over all signatures, at no cost to an attacker.
 const HALVINGS_MAX: u32 = 3;
 
-/// The fast checks.
+/// The signature verifier that nodes use.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Fast;
 
@@ -30,7 +31,7 @@ impl SignatureCheck for Fast {
     fn ed25519_zip215_batch(&self, items: &[Zip215Item<'_>]) -> Vec<bool> {
         let mut coins = [0; 32];
         if getrandom::fill(&mut coins).is_err() {
-            // Without coins a batch could be fooled; one by one it cannot.
+            // Batch verification is secure only with unpredictable coefficients.
             return items.iter().map(|item| self.ed25519_zip215(*item)).collect();
         }
         let queued: Vec<_> = items.iter().map(queued).collect();
@@ -63,8 +64,8 @@ impl SignatureCheck for Fast {
     }
 }
 
-/// The key as SubjectPublicKeyInfo. aws-lc takes a bare key too, but looks for this form first: a bare key whose
-/// first bytes look like it would be read as another one, and get another verdict than elsewhere.
+/// Wraps a raw key in a SubjectPublicKeyInfo. aws-lc also accepts raw keys, but tries this format first. A
+/// raw key that resembles the format would be misread, and aws-lc would then disagree with other verifiers.
 fn encoded_key(level: MlDsa, key: &[u8]) -> Option<Vec<u8>> {
     let (algorithm, arc) = match level {
         MlDsa::L44 => (Algorithm::MlDsa44, 0x11),
@@ -88,7 +89,7 @@ fn queued(item: &Zip215Item<'_>) -> batch::Item {
     (VerificationKeyBytes::from(*item.key), Signature::from_bytes(item.signature), item.message).into()
 }
 
-/// Marks the bad signatures. `verdicts` starts as all true and has the length of `items`.
+/// Marks the invalid signatures. `results` starts as all true and has the length of `items`.
 fn bisect(items: &[batch::Item], verdicts: &mut [bool], coins: &mut ChaCha20Rng, halvings: u32) {
     if items.len() >= BATCH_MIN && all_hold(items, coins) {
         return;

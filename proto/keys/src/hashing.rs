@@ -3,8 +3,8 @@
 use aws_lc_rs::digest::{Context, SHA256};
 use cybermesh_proto::hash::hash_by;
 
-/// Lets aws-lc hash for this whole process where the processor has no instructions for SHA-256: there it takes two thirds of the time.
-/// To be called once, at the start of a program.
+/// Makes the process hash with aws-lc if the processor has no SHA-256 instructions. On such processors aws-lc
+/// needs two thirds of the time. Call this function once at startup.
 pub fn hash_fast() {
     #[cfg(target_arch = "x86_64")]
     if !std::is_x86_feature_detected!("sha") {
@@ -26,7 +26,7 @@ mod tests {
 
     #[test]
     fn it_hashes_as_the_portable_code_does() {
-        // `hash_by` compares the two, and takes code once.
+        // `install_hasher` compares the two implementations.
         assert!(hash_by(sha256));
     }
 }

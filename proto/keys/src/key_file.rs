@@ -1,26 +1,28 @@
-//! Private keys at rest: one text file, one encrypted PKCS#8 block for each key.
+//! The private key file: a text file with one encrypted PKCS#8 block for each key.
 //!
 //! ```text
 //! CyberMesh private keys
 //! version: 1
 //! role: producer
 //! kid: 5f1c…
-//! seal: 77ab…                            over role, uses and all seeds
+//! seal: 77ab…                              checksum over role, uses and all seeds
 //!
 //! use: sign
-//! public: 9c03…                           SHA-256 of the public key
-//! -----BEGIN ENCRYPTED PRIVATE KEY-----   PBES2: scrypt, AES-256-CBC
-//! …                                       inside: PKCS#8 with the 32-byte seed (RFC 8410, RFC 9881)
+//! public: 9c03…                            SHA-256 of the public key
+//! -----BEGIN ENCRYPTED PRIVATE KEY-----    PBES2: scrypt, AES-256-CBC
+//! …                                        PKCS#8 with the 32-byte seed (RFC 8410, RFC 9881)
 //! -----END ENCRYPTED PRIVATE KEY-----
 //!
 //! use: sign
 //! …
 //! ```
 //!
-//! Each block is a standard key that OpenSSL and other libraries open alone. AES-CBC does not authenticate; what
-//! an altered block decrypts to has another public key than its `public` line says. The `seal` ties role, uses and
-//! keys together, so that no block can be exchanged, renamed or left out. Files are written with mode 0600 and
-//! refused if others may read them. The file is created, never overwritten.
+//! OpenSSL and other libraries can decrypt each block separately. AES-CBC does not authenticate, but a
+//! modified block decrypts to a key that does not match its `public` line. The checksum in `seal` detects
+//! blocks that were swapped, relabeled or removed.
+//!
+//! This module creates files with mode 0600, never overwrites a file, and refuses a file that other users can
+//! access.
 
 use std::fs;
 use std::io::{Read as _, Write as _};
@@ -41,12 +43,12 @@ const TITLE: &str = "CyberMesh private keys";
 const BEGIN: &str = "-----BEGIN ENCRYPTED PRIVATE KEY-----";
 const END: &str = "-----END ENCRYPTED PRIVATE KEY-----";
 
-/// 64 KiB: four blocks of less than 1 KiB; a larger file is none of ours.
+/// A valid file has at most four blocks of less than 1 KiB each.
 const FILE_BYTES_MAX: u64 = 64 * 1024;
-/// 4 keys: a validator's, the most that any role has. Each costs a key derivation.
+/// A validator has 4 keys, the most of any role. Each key costs one key derivation.
 const BLOCKS_MAX: usize = 4;
 
-/// Writes a new key file. Fails if the file is there; leaves none behind that is not whole.
+/// Creates a key file, and fails if the file exists. A failed write removes the partial file.
 pub fn write_key_file(path: &Path, keys: &KeySet, passphrase: &str) -> Result<(), KeyError> {
     let text = key_text(keys, passphrase)?;
     let io = |source| KeyError::Io { path: path.to_owned(), source };
@@ -57,11 +59,12 @@ pub fn write_key_file(path: &Path, keys: &KeySet, passphrase: &str) -> Result<()
     written.or_else(|error| fs::remove_file(path).and(Err(error))).map_err(io)
 }
 
-/// Opens a key file. Facts are read from the opened file, so that nothing can be exchanged in between.
+/// Reads and decrypts a key file. The mode is read from the open handle, so the file cannot be swapped after
+/// the check.
 pub fn open_key_file(path: &Path, passphrase: &str) -> Result<KeySet, KeyError> {
     let io = |source| KeyError::Io { path: path.to_owned(), source };
     if !fs::metadata(path).map_err(io)?.is_file() {
-        return Err(KeyError::format(format!("{} is no file", path.display())));
+        return Err(KeyError::format(format!("{} is not a regular file", path.display())));
     }
     let file = fs::File::open(path).map_err(io)?;
     let mode = file.metadata().map_err(io)?.permissions().mode();
@@ -77,7 +80,7 @@ pub fn open_key_file(path: &Path, passphrase: &str) -> Result<KeySet, KeyError> 
     open_key_text(&text, passphrase)
 }
 
-/// The text of a key file.
+/// Encrypts the keys and returns the text of a key file.
 pub fn key_text(keys: &KeySet, passphrase: &str) -> Result<String, KeyError> {
     let (role, kid) = (keys.role().as_str(), keys.bundle().kid());
     let seal = seal(keys.role(), keys.keys())?;
@@ -91,52 +94,55 @@ pub fn key_text(keys: &KeySet, passphrase: &str) -> Result<String, KeyError> {
 }
 
 fn encrypt(seed: &Seed, passphrase: &str) -> Result<String, KeyError> {
-    // Ed25519: OCTET STRING; ML-DSA: the seed alternative, [0] IMPLICIT OCTET STRING. Both of 32 bytes.
+    // The 32-byte seed is an OCTET STRING for Ed25519, and a [0] IMPLICIT OCTET STRING for ML-DSA.
     let tag = if seed.algorithm().ml_dsa().is_some() { 0x80 } else { 0x04 };
     let mut content = Zeroizing::new(vec![tag, 0x20]);
     content.extend_from_slice(seed.expose());
-    let octets = OctetStringRef::new(&content).map_err(|_| KeyError::format("encoding"))?;
+    let octets = OctetStringRef::new(&content).map_err(|_| KeyError::format("encoding of the key failed"))?;
     let algorithm = AlgorithmIdentifierRef { oid: oid(seed.algorithm()), parameters: None };
     let key = SecretDocument::try_from(PrivateKeyInfoRef::new(algorithm, octets));
-    seal_block(key.map_err(|_| KeyError::format("encoding"))?.as_bytes(), passphrase)
+    seal_block(key.map_err(|_| KeyError::format("encoding of the key failed"))?.as_bytes(), passphrase)
 }
 
-/// Opens the text of a key file.
+/// Parses and decrypts the text of a key file.
 pub fn open_key_text(text: &str, passphrase: &str) -> Result<KeySet, KeyError> {
-    let (head, mut rest) = text.split_once("\n\n").ok_or_else(|| KeyError::format("no header"))?;
+    let (head, mut rest) =
+        text.split_once("\n\n").ok_or_else(|| KeyError::format("the header is missing"))?;
     let mut lines = head.lines();
     if lines.next() != Some(TITLE) || lines.next() != Some("version: 1") {
-        return Err(KeyError::format("the first two lines are not those of a key file"));
+        return Err(KeyError::format("the file does not begin with the title and version of a key file"));
     }
     let role = role_from(lines.next().and_then(|line| line.strip_prefix("role: ")))?;
     let kid = lines.next().and_then(|line| line.strip_prefix("kid: ")).and_then(Digest::from_hex);
-    let kid = Kid(kid.ok_or_else(|| KeyError::format("no kid"))?);
+    let kid = Kid(kid.ok_or_else(|| KeyError::format("the `kid` line is missing or invalid"))?);
     let sealed = lines.next().and_then(|line| line.strip_prefix("seal: ")).and_then(Digest::from_hex);
-    let sealed = sealed.ok_or_else(|| KeyError::format("no seal"))?;
+    let sealed = sealed.ok_or_else(|| KeyError::format("the `seal` line is missing or invalid"))?;
     if rest.matches(BEGIN).count() > BLOCKS_MAX {
-        return Err(KeyError::format("more keys than any role has"));
+        return Err(KeyError::format("the file contains too many keys"));
     }
     let mut keys = Vec::new();
     while !rest.trim().is_empty() {
-        let (facts, after) = rest.split_once(BEGIN).ok_or_else(|| KeyError::format("no key block"))?;
+        let (facts, after) =
+            rest.split_once(BEGIN).ok_or_else(|| KeyError::format("a key block is missing"))?;
         let (body, after) =
-            after.split_once(END).ok_or_else(|| KeyError::format("an unfinished key block"))?;
+            after.split_once(END).ok_or_else(|| KeyError::format("a key block is truncated"))?;
         let seed = decrypt(&format!("{BEGIN}{body}{END}\n"), passphrase)?;
         keys.push((check_facts(facts, &seed)?, seed));
         rest = after;
     }
     if seal(role, &keys)? != sealed {
-        return Err(KeyError::format("role, uses or keys are not those that were sealed"));
+        return Err(KeyError::format("the role, uses or keys do not match the `seal` line"));
     }
     let set = KeySet::new(role, keys)?;
     if set.bundle().kid() == kid {
         Ok(set)
     } else {
-        Err(KeyError::format("the keys are not those of the header"))
+        Err(KeyError::format("the keys do not match the `kid` line"))
     }
 }
 
-/// Ties role, uses and keys together: only who knows every seed can make it. SHA-256 over inputs of fixed length.
+/// Hashes the role, the uses and the keys, with inputs of fixed length. Computing the checksum requires every
+/// seed.
 fn seal(role: KeyRole, keys: &[(Use, Seed)]) -> Result<Digest, KeyError> {
     let mut bytes =
         Zeroizing::new(format!("cybermesh key file 1 {} {}\n", role.as_str(), keys.len()).into_bytes());
@@ -154,12 +160,12 @@ fn check_facts(facts: &str, seed: &Seed) -> Result<Use, KeyError> {
         Some("use: sign") => Use::Sign,
         Some("use: checkpoint") => Use::Checkpoint,
         Some("use: network") => Use::Network,
-        _ => return Err(KeyError::format("a key without a known use")),
+        _ => return Err(KeyError::format("a `use` line is missing or invalid")),
     };
     let expected = sha256(&[&seed.public_key()?]).to_string();
     match lines.next().and_then(|line| line.strip_prefix("public: ")) {
         Some(public) if public == expected => Ok(purpose),
-        _ => Err(KeyError::format("a key is not the one its header names")),
+        _ => Err(KeyError::format("a key does not match its `public` line")),
     }
 }
 
@@ -167,12 +173,12 @@ fn decrypt(pem: &str, passphrase: &str) -> Result<Seed, KeyError> {
     let opened = open_block(pem, passphrase)?;
     let info = PrivateKeyInfoRef::try_from(opened.as_slice()).map_err(|_| unopened())?;
     let algorithm = Algorithm::ALL.into_iter().find(|algorithm| oid(*algorithm) == info.algorithm.oid);
-    let algorithm = algorithm.ok_or_else(|| KeyError::format("a key of an unknown algorithm"))?;
+    let algorithm = algorithm.ok_or_else(|| KeyError::format("a key has an unknown algorithm"))?;
     let seed = match (algorithm.ml_dsa().is_some(), info.private_key.as_bytes()) {
         (true, [0x80, 0x20, seed @ ..]) | (false, [0x04, 0x20, seed @ ..]) => seed,
-        _ => return Err(KeyError::format("a private key that is no 32-byte seed")),
+        _ => return Err(KeyError::format("a private key is not a 32-byte seed")),
     };
-    let bytes = seed.try_into().map_err(|_| KeyError::format("a private key that is no 32-byte seed"))?;
+    let bytes = seed.try_into().map_err(|_| KeyError::format("a private key is not a 32-byte seed"))?;
     Ok(Seed::from_bytes(algorithm, bytes))
 }
 
@@ -189,7 +195,7 @@ fn role_from(word: Option<&str>) -> Result<KeyRole, KeyError> {
     let roles =
         [KeyRole::Producer, KeyRole::Service, KeyRole::Agent, KeyRole::Administrator, KeyRole::Validator];
     let found = roles.into_iter().find(|role| Some(role.as_str()) == word);
-    found.ok_or_else(|| KeyError::format("no known role"))
+    found.ok_or_else(|| KeyError::format("the `role` line is missing or invalid"))
 }
 
 const fn use_word(purpose: Use) -> &'static str {

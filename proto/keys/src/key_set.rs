@@ -1,4 +1,4 @@
-//! The keys of one holder, by what each is for.
+//! The private keys of one owner, each with its purpose.
 
 use cybermesh_proto::agree::Validator;
 use cybermesh_proto::keys::{Algorithm, KeyBundle};
@@ -9,7 +9,7 @@ use zeroize::Zeroizing;
 use crate::seed::SigningKey;
 use crate::{KeyError, Seed, SignError, Signer};
 
-/// Whose keys they are.
+/// The role of a key set's owner.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum KeyRole {
@@ -19,25 +19,25 @@ pub enum KeyRole {
     Service,
     /// Signs acknowledgements.
     Agent,
-    /// Agrees to governance.
+    /// Signs governance transactions.
     Administrator,
-    /// Votes.
+    /// Signs consensus messages.
     Validator,
 }
 
-/// What a key is for.
+/// The purpose of a key.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Use {
-    /// Signs what its holder says; these keys make the bundle and its kid.
+    /// Signs the owner's messages. These keys form the bundle and determine its kid.
     Sign,
     /// Cosigns checkpoints.
     Checkpoint,
-    /// Is the identity of a network peer.
+    /// Identifies a network peer.
     Network,
 }
 
-/// All keys of one holder. Each has a seed of its own, so that one can be replaced alone.
+/// All keys of one owner. Each key has its own seed, so it can be replaced separately.
 pub struct KeySet {
     role: KeyRole,
     keys: Vec<(Use, Seed)>,
@@ -46,7 +46,7 @@ pub struct KeySet {
 }
 
 impl KeyRole {
-    /// The word used in files and commands.
+    /// Returns the role's name in files and commands.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -58,7 +58,7 @@ impl KeyRole {
         }
     }
 
-    /// The keys such a holder has; `post_quantum` chooses the level of a producer.
+    /// Lists the keys that this role needs. `post_quantum` selects the ML-DSA level of a producer.
     fn uses(self, post_quantum: Algorithm) -> Vec<(Use, Algorithm)> {
         let sign = |algorithm| (Use::Sign, algorithm);
         match self {
@@ -77,14 +77,14 @@ impl KeyRole {
 }
 
 impl KeySet {
-    /// Fresh keys from the operating system's randomness.
+    /// Generates keys from the operating system's randomness.
     pub fn generate(role: KeyRole, post_quantum: Algorithm) -> Result<Self, KeyError> {
         let seed = |(purpose, algorithm)| Ok((purpose, Seed::generate(algorithm)?));
         let keys = role.uses(post_quantum).into_iter().map(seed).collect::<Result<_, KeyError>>()?;
         Self::new(role, keys)
     }
 
-    /// Keys from known seeds, with the same uses; `seed` gives the seed of the n-th key.
+    /// Derives keys from known seeds. `seed(n)` returns the seed of the n-th key.
     pub fn from_seeds(
         role: KeyRole,
         post_quantum: Algorithm,
@@ -95,11 +95,11 @@ impl KeySet {
         Self::new(role, keys.collect())
     }
 
-    /// Exactly the keys of a role, each with its use: nothing missing, nothing more.
+    /// Creates a key set, and fails unless `keys` are exactly the keys that the role needs.
     pub(crate) fn new(role: KeyRole, keys: Vec<(Use, Seed)>) -> Result<Self, KeyError> {
         let has: Vec<_> = keys.iter().map(|(purpose, seed)| (*purpose, seed.algorithm())).collect();
         if !Algorithm::ALL.into_iter().any(|level| level.ml_dsa().is_some() && role.uses(level) == has) {
-            return Err(KeyError::format(format!("not the keys of a {}", role.as_str())));
+            return Err(KeyError::format(format!("the keys do not match the role {}", role.as_str())));
         }
         let signs = keys.iter().filter(|(purpose, _)| *purpose == Use::Sign).map(|(_, seed)| seed);
         let public = signs.clone().map(|seed| Ok((seed.algorithm(), seed.public_key()?)));
@@ -108,7 +108,7 @@ impl KeySet {
         Ok(Self { role, keys, bundle, signing })
     }
 
-    /// Whose keys they are.
+    /// Returns the owner's role.
     #[must_use]
     pub fn role(&self) -> KeyRole {
         self.role
@@ -123,7 +123,7 @@ impl KeySet {
         self.keys.iter().map(|(purpose, seed)| Ok((*purpose, seed.algorithm(), seed.public_key()?))).collect()
     }
 
-    /// One half of a signature: for producers who owe no other.
+    /// Signs with a single algorithm, for producers that are registered as Ed25519-only.
     pub fn sign_half(&self, algorithm: Algorithm, message: &[u8]) -> Result<Vec<u8>, SignError> {
         let key = self.signing.iter().find(|key| key.algorithm() == algorithm);
         Ok(key.ok_or(SignError::Missing(algorithm.name()))?.sign(message)?)
@@ -134,8 +134,7 @@ impl KeySet {
         validator_of(name, &self.public_keys()?)
     }
 
-    /// The seed of the network key, for the library of the links, which holds that key itself. `None` where the role
-    /// has none.
+    /// Returns the seed of the network key, if the role has one. libp2p needs its own copy of this key.
     #[must_use]
     pub fn network_seed(&self) -> Option<Zeroizing<[u8; 32]>> {
         let found = self.keys.iter().find(|(purpose, _)| *purpose == Use::Network);
@@ -147,10 +146,14 @@ impl KeySet {
 pub(crate) fn validator_of(name: &str, public: &[(Use, Algorithm, Vec<u8>)]) -> Result<Validator, KeyError> {
     let key = |wanted: Use, algorithm: Algorithm| {
         let found = public.iter().find(|(purpose, found, _)| *purpose == wanted && *found == algorithm);
-        found.map(|(_, _, key)| key.as_slice()).ok_or_else(|| KeyError::format("not the keys of a validator"))
+        found
+            .map(|(_, _, key)| key.as_slice())
+            .ok_or_else(|| KeyError::format("the keys do not match the role validator"))
     };
     Ok(Validator {
-        name: Text::new(name).ok_or_else(|| KeyError::format("a name of at most 64 printable characters"))?,
+        name: Text::new(name).ok_or_else(|| {
+            KeyError::format("a validator name must have at most 64 printable ASCII characters")
+        })?,
         ed25519: fixed(key(Use::Sign, Algorithm::Ed25519)?)?,
         ml_dsa_65: fixed(key(Use::Sign, Algorithm::MlDsa65)?)?,
         ml_dsa_44: fixed(key(Use::Checkpoint, Algorithm::MlDsa44)?)?,
@@ -159,7 +162,7 @@ pub(crate) fn validator_of(name: &str, public: &[(Use, Algorithm, Vec<u8>)]) -> 
 }
 
 fn fixed<const N: usize>(bytes: &[u8]) -> Result<Fixed<N>, KeyError> {
-    bytes.try_into().map(Fixed).map_err(|_| KeyError::format("a key of the wrong length"))
+    bytes.try_into().map(Fixed).map_err(|_| KeyError::format("a key has the wrong length"))
 }
 
 impl Signer for KeySet {

@@ -1,15 +1,14 @@
-//! Signers, key files, and the fast checks of signatures.
+//! Signers, key files and fast signature verification.
 //!
-//! **Promises**: a private key leaves this crate only as a signature or inside an encrypted file of mode 0600, but for a
-//! validator's network key, which the library of the links holds itself ([`KeySet::network_seed`]), and keys of other kinds, which
-//! are only sealed here ([`open_block`]);
-//! seeds that are kept are cleared from memory when they are dropped; the verdicts of [`Fast`] are those of the pure-Rust
-//! checks, signature by signature, alone and in batches.
+//! **Promises.** A private key leaves this crate only inside an encrypted file of mode 0600. The two
+//! exceptions are a validator's network key, which libp2p needs ([`KeySet::network_seed`]), and foreign keys
+//! that this crate only encrypts ([`decrypt_block`]). Seeds are zeroized on drop. [`Fast`] accepts exactly
+//! the signatures that the pure-Rust verifier accepts, singly and in batches.
 //!
-//! **Refuses**: key files that others may read, a wrong passphrase, files whose content is not what their header
-//! says, key-derivation costs outside sane bounds.
+//! **Refusals.** The crate refuses a key file that other users can access, a wrong passphrase, keys that do
+//! not match the file's header, and scrypt parameters that are out of range.
 //!
-//! **Knows**: `cybermesh-proto`, aws-lc for ML-DSA, the dalek family for Ed25519.
+//! The crate uses aws-lc for ML-DSA, and the dalek libraries for Ed25519.
 
 mod block;
 mod fast;

@@ -1,4 +1,4 @@
-//! The public half of a key file: JSON, for people and other programs.
+//! The public key file, in JSON.
 
 use std::fs;
 use std::path::Path;
@@ -10,16 +10,16 @@ use serde::{Deserialize, Serialize};
 use crate::key_set::validator_of;
 use crate::{KeyError, KeyRole, KeySet, Signer as _, Use};
 
-/// 64 KiB: four keys in hex are below 16 KiB.
+/// Four keys in hex need less than 16 KiB.
 const FILE_BYTES_MAX: u64 = 64 * 1024;
 
-/// The public keys of one holder.
+/// The public keys of one owner.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PublicKeys {
-    /// Format; 1.
+    /// The format version, which is 1.
     pub version: u32,
-    /// Whose keys they are.
+    /// The owner's role.
     pub role: KeyRole,
     /// The kid of the keys that sign, in hex.
     pub kid: String,
@@ -27,21 +27,21 @@ pub struct PublicKeys {
     pub keys: Vec<PublicKey>,
 }
 
-/// One public key.
+/// A public key.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PublicKey {
-    /// What it is for.
+    /// The purpose of the key.
     #[serde(rename = "use")]
     pub purpose: Use,
-    /// The name of its algorithm.
+    /// The name of the algorithm.
     pub algorithm: String,
     /// The key in hex.
     pub key: String,
 }
 
 impl PublicKeys {
-    /// The public half of these keys.
+    /// Returns the public keys of a key set.
     pub fn of(keys: &KeySet) -> Result<Self, KeyError> {
         let entry = |(purpose, algorithm, key): (Use, Algorithm, Vec<u8>)| PublicKey {
             purpose,
@@ -52,18 +52,18 @@ impl PublicKeys {
         Ok(Self { version: 1, role: keys.role(), kid: keys.bundle().kid().to_string(), keys: public })
     }
 
-    /// The keys that sign, as a bundle whose kid is the stated one.
+    /// Returns the bundle of signing keys, and fails if the bundle does not match `kid`.
     pub fn bundle(&self) -> Result<KeyBundle, KeyError> {
         let signs = self.decoded()?.into_iter().filter(|(purpose, ..)| *purpose == Use::Sign);
         let bundle = KeyBundle::new(signs.map(|(_, algorithm, key)| (algorithm, key)).collect())?;
         if bundle.kid().to_string() == self.kid {
             Ok(bundle)
         } else {
-            Err(KeyError::format("the kid is of other keys"))
+            Err(KeyError::format("the keys do not match the kid"))
         }
     }
 
-    /// The entry of a validator's keys in a set, under the same condition.
+    /// Returns the entry for a validator set, and fails if the signing keys do not match `kid`.
     pub fn validator(&self, name: &str) -> Result<Validator, KeyError> {
         self.bundle()?;
         validator_of(name, &self.decoded()?)
@@ -89,15 +89,19 @@ pub fn read_public_file(path: &Path) -> Result<PublicKeys, KeyError> {
     public_from_json(&fs::read(path).map_err(io)?)
 }
 
-/// Reads the content of a public key file. Whether its keys are those of its kid, [`PublicKeys::bundle`] says.
+/// Parses a public key file. [`PublicKeys::bundle`] checks that the keys match the kid.
 pub fn public_from_json(bytes: &[u8]) -> Result<PublicKeys, KeyError> {
     let keys: PublicKeys = serde_json::from_slice(bytes)
-        .map_err(|error| KeyError::format(format!("no public key file: {error}")))?;
-    if keys.version == 1 { Ok(keys) } else { Err(KeyError::format(format!("version {}", keys.version))) }
+        .map_err(|error| KeyError::format(format!("invalid public key file: {error}")))?;
+    if keys.version == 1 {
+        Ok(keys)
+    } else {
+        Err(KeyError::format(format!("unsupported unsupported version {}", keys.version)))
+    }
 }
 
 fn hex(text: &str) -> Result<Vec<u8>, KeyError> {
-    let bad = || KeyError::format("a key that is not hex");
+    let bad = || KeyError::format("a key is not valid hex");
     if !text.bytes().all(|byte| byte.is_ascii_hexdigit()) || !text.len().is_multiple_of(2) {
         return Err(bad());
     }

@@ -1,4 +1,4 @@
-//! One private key: the 32-byte seed that Ed25519 and every level of ML-DSA are derived from.
+//! A private key is a 32-byte seed, both for Ed25519 and for every level of ML-DSA.
 
 use aws_lc_rs::signature::KeyPair as _;
 use aws_lc_rs::signature::{
@@ -9,27 +9,27 @@ use cybermesh_proto::{Code, Refusal};
 use ed25519_dalek::Signer as _;
 use zeroize::{Zeroize, ZeroizeOnDrop};
 
-/// Why a key could not be made, opened or used.
+/// An error in generating, loading or using a key.
 #[derive(Debug, thiserror::Error)]
 pub enum KeyError {
     /// The file or its content is not accepted.
     #[error("{0}")]
     Refused(#[from] Refusal),
-    /// The operating system would not read or write a file.
+    /// A file could not be read or written.
     #[error("{path}: {source}")]
     Io {
-        /// Which file.
+        /// The path of the file.
         path: std::path::PathBuf,
-        /// What the system said.
+        /// The error of the operating system.
         source: std::io::Error,
     },
-    /// The operating system gave no randomness.
-    #[error("the operating system gives no randomness: {0}")]
+    /// The operating system's random number generator failed.
+    #[error("the operating system's random number generator failed: {0}")]
     Randomness(String),
-    /// The library would not make or use the key.
+    /// The cryptographic library rejected the key.
     #[error("the {algorithm} key cannot be used")]
     Library {
-        /// Of which algorithm.
+        /// The name of the key's algorithm.
         algorithm: &'static str,
     },
 }
@@ -40,7 +40,7 @@ impl KeyError {
     }
 }
 
-/// The seed of one key of one algorithm; cleared when it is dropped.
+/// The seed of one key. The seed is zeroized on drop.
 #[derive(Clone, Zeroize, ZeroizeOnDrop)]
 pub struct Seed {
     #[zeroize(skip)]
@@ -56,13 +56,13 @@ impl Seed {
         Ok(Self { algorithm, bytes })
     }
 
-    /// A known seed: for files and for deterministic vectors.
+    /// Wraps a known seed, from a key file or a test vector.
     #[must_use]
     pub fn from_bytes(algorithm: Algorithm, bytes: [u8; 32]) -> Self {
         Self { algorithm, bytes }
     }
 
-    /// Its algorithm.
+    /// The algorithm.
     #[must_use]
     pub fn algorithm(&self) -> Algorithm {
         self.algorithm
@@ -80,7 +80,7 @@ impl Seed {
         })
     }
 
-    /// Makes the key ready to sign: ML-DSA keys are expanded once, not for each signature.
+    /// Expands the seed once, so that ML-DSA does not repeat the expansion for each signature.
     pub(crate) fn expand(&self) -> Result<SigningKey, KeyError> {
         Ok(match self.algorithm.ml_dsa() {
             None => SigningKey::Ed25519(Box::new(ed25519_dalek::SigningKey::from_bytes(&self.bytes))),
@@ -108,7 +108,7 @@ fn signing_algorithm(level: MlDsa) -> &'static PqdsaSigningAlgorithm {
     }
 }
 
-/// A key ready to sign. ed25519-dalek clears its key on drop, aws-lc its own.
+/// An expanded private key. Both libraries zeroize their keys on drop.
 pub(crate) enum SigningKey {
     Ed25519(Box<ed25519_dalek::SigningKey>),
     MlDsa(Algorithm, PqdsaKeyPair),
@@ -122,8 +122,8 @@ impl SigningKey {
         }
     }
 
-    /// ML-DSA signing is hedged: the same message gives other bytes each time. Whoever must repeat a signature
-    /// stores it.
+    /// Signs a message. ML-DSA signing is randomized, so a caller that must resend the same signature has to
+    /// store it.
     pub(crate) fn sign(&self, message: &[u8]) -> Result<Vec<u8>, KeyError> {
         match self {
             Self::Ed25519(key) => Ok(key.sign(message).to_bytes().to_vec()),

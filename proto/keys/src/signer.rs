@@ -1,4 +1,4 @@
-//! The seam between what is signed and where the key lives: file today, token or remote service later.
+//! The signing interface, which hides where the private keys are stored.
 
 use cybermesh_proto::ValidatorIndex;
 use cybermesh_proto::agree::{Signed, Statement};
@@ -6,10 +6,10 @@ use cybermesh_proto::keys::{Algorithm, KeyBundle, Scheme, ValidatorSignature};
 
 use crate::KeyError;
 
-/// Why a signature could not be made.
+/// An error in signing.
 #[derive(Debug, thiserror::Error)]
 pub enum SignError {
-    /// The key failed.
+    /// The key could not be used.
     #[error("signing failed: {0}")]
     Key(#[from] KeyError),
     /// The signer lacks a key that is needed.
@@ -17,16 +17,16 @@ pub enum SignError {
     Missing(&'static str),
 }
 
-/// Signs with every key of one bundle. May block; never called from a core.
+/// Signs with every key of one bundle. Signing may block, so the pure state machines never call a signer.
 pub trait Signer: Send + Sync {
     /// The public keys.
     fn bundle(&self) -> &KeyBundle;
 
-    /// One signature for each key of the bundle, ascending by algorithm.
+    /// Returns one signature for each key of the bundle, ascending by algorithm.
     fn sign(&self, message: &[u8]) -> Result<Vec<(Algorithm, Vec<u8>)>, SignError>;
 }
 
-/// Puts halves together as the scheme of a chain wants them.
+/// Concatenates the signatures that the chain's scheme requires.
 pub fn validator_signature(
     halves: &[(Algorithm, Vec<u8>)],
     scheme: Scheme,

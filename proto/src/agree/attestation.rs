@@ -1,4 +1,4 @@
-//! Attestations of a decision, and the decision certificate that q of them make.
+//! Attestations of a decision, and the decision certificate that a quorum of attestations forms.
 
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
@@ -10,32 +10,33 @@ use crate::refusal::ensure;
 use crate::wire::{Checked, Wire};
 use crate::{ChainId, Code, DecisionHash, Epoch, Height, Refusal};
 
-/// What a validator signs once it has applied a block.
+/// The statement that a validator signs after it has applied a block.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct AttestationStatement {
     /// The chain.
     pub chain: ChainId,
     /// The epoch of the decision.
     pub epoch: Epoch,
-    /// Its height.
+    /// The height of the decision.
     pub height: Height,
-    /// Its hash.
+    /// The hash of the decision.
     pub decision: DecisionHash,
 }
 
 /// A signed attestation.
 pub type Attestation = Signed<AttestationStatement>;
 
-/// Proof that q validators came to one result. Through the history it certifies every decision below.
+/// Proof that a quorum computed the same decision. Through the history root, the certificate also covers all
+/// earlier decisions.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct DecisionCertificate {
     /// The epoch of the decision.
     pub epoch: Epoch,
-    /// Its height.
+    /// The height of the decision.
     pub height: Height,
-    /// Its hash.
+    /// The hash of the decision.
     pub decision: DecisionHash,
-    /// The signatures of those who attest it.
+    /// The signatures of the attesting validators.
     pub attestations: QuorumSignatures,
 }
 
@@ -49,7 +50,7 @@ impl AttestationStatement {
 }
 
 impl DecisionCertificate {
-    /// What each of its signers signed.
+    /// Returns the statement that each signer signed.
     #[must_use]
     pub fn statement(&self, chain: ChainId) -> AttestationStatement {
         AttestationStatement { chain, epoch: self.epoch, height: self.height, decision: self.decision }
@@ -64,7 +65,7 @@ impl DecisionCertificate {
     ) -> Result<(), Refusal> {
         committee.check_place(decision.chain, decision.epoch)?;
         let same = self.statement(decision.chain) == AttestationStatement::of(decision);
-        ensure(same, Code::CertificateDecision, || "the certificate is of another decision".into())?;
+        ensure(same, Code::CertificateDecision, || "the certificate belongs to a different decision".into())?;
         let set = decision.validator_set_hash == committee.set_hash();
         ensure(set, Code::DecisionValidatorSet, || "the decision names another validator set".into())?;
         self.check(committee, signatures)
@@ -92,7 +93,7 @@ impl Slotted for AttestationStatement {
 
 impl Wire for AttestationStatement {
     const NAME: &'static str = "attestation statement";
-    /// 256 bytes: four fields, two of them hashes.
+    /// The limit covers four fields, two of them hashes.
     const BYTES_MAX: usize = 256;
 }
 

@@ -1,4 +1,4 @@
-//! A batch: items as received, under a signed header. Blocks order batches by their names.
+//! A batch is a list of items under a header that its author has signed. Blocks refer to batches by id.
 
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
@@ -12,20 +12,20 @@ use crate::refusal::ensure;
 use crate::wire::{Checked, List, Wire, encode_canonical};
 use crate::{BatchId, BatchSeq, ChainId, Code, Count, Digest, Epoch, Height, Refusal, ValidatorIndex};
 
-/// What the author of a batch signs.
+/// The header that the author of a batch signs.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct BatchHeader {
     /// The chain.
     pub chain: ChainId,
-    /// Who packed it.
+    /// The validator that packed the batch.
     pub author: ValidatorIndex,
-    /// The epoch it was packed in.
+    /// The epoch in which the batch was packed.
     pub epoch: Epoch,
-    /// The author's number for it: strictly growing, may have gaps.
+    /// The author's batch number. The numbers increase strictly and may have gaps.
     pub batch_seq: BatchSeq,
-    /// The certified height whose key registry its items were checked against.
+    /// The certified height whose key registry the items were validated against.
     pub reg: Height,
-    /// How many items.
+    /// The number of items.
     pub count: Count,
     /// The sum of the items' bytes.
     pub bytes: Count,
@@ -33,30 +33,30 @@ pub struct BatchHeader {
     pub root: Digest,
 }
 
-/// A batch as it is pushed and stored.
+/// A batch as it is sent and stored.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct Batch {
-    /// Its header.
+    /// The header.
     pub header: BatchHeader,
     /// The author's signature over the header.
     pub signature: ValidatorSignature,
-    /// Its items, as they were received.
+    /// The items, as they were received.
     pub items: List<Item, BATCH_ITEMS_MAX>,
 }
 
-/// How a block names a batch.
+/// A block's reference to a batch.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct BatchRef {
-    /// Its name.
+    /// The batch id.
     pub id: BatchId,
-    /// Its author.
+    /// The author.
     pub author: ValidatorIndex,
-    /// The author's number for it.
+    /// The author's batch number.
     pub batch_seq: BatchSeq,
 }
 
 impl BatchHeader {
-    /// The batch's name.
+    /// Returns the batch id.
     #[must_use]
     pub fn id(&self) -> BatchId {
         BatchId(tagged(Domain::BATCH_ID, &encode_canonical(self)))
@@ -64,7 +64,7 @@ impl BatchHeader {
 }
 
 impl Batch {
-    /// The root that a header gives for these items.
+    /// Computes the value of [`BatchHeader::root`] for these items.
     #[must_use]
     pub fn root(items: &[Item]) -> Digest {
         let encoded: Vec<_> = items.iter().map(encode_canonical).collect();
@@ -78,7 +78,7 @@ impl Batch {
         Count::new(u64::try_from(bytes).unwrap_or(u64::MAX))
     }
 
-    /// The signed header, without the items: what evidence needs.
+    /// Returns the signed header without the items, as used in evidence.
     #[must_use]
     pub fn signed(&self) -> Signed<BatchHeader> {
         Signed {
@@ -114,7 +114,7 @@ impl Slotted for BatchHeader {
 
 impl Wire for BatchHeader {
     const NAME: &'static str = "batch header";
-    /// 256 bytes: eight fields, two of them hashes.
+    /// The limit covers eight fields, two of them hashes.
     const BYTES_MAX: usize = 256;
 }
 
@@ -127,18 +127,20 @@ impl Wire for Batch {
         let header = &self.header;
         let counted = u64::try_from(self.items.len()).ok().map(Count::new) == Some(header.count)
             && Self::item_bytes(&self.items) == header.bytes;
-        ensure(counted, Code::BatchItems, || "the header counts other items or bytes".into())?;
+        ensure(counted, Code::BatchItems, || {
+            "the item count or byte count does not match the header".into()
+        })?;
         let fits = usize::try_from(header.bytes.get()).is_ok_and(|bytes| bytes <= BATCH_BYTES_MAX);
-        ensure(fits, Code::BatchItems, || "items above the ceiling of a batch".into())?;
-        ensure(!self.items.is_empty(), Code::BatchItems, || "a batch without items".into())?;
+        ensure(fits, Code::BatchItems, || "the items exceed the size limit of a batch".into())?;
+        ensure(!self.items.is_empty(), Code::BatchItems, || "the batch is empty".into())?;
         ensure(Self::root(&self.items) == header.root, Code::BatchItems, || {
-            "the header has another root".into()
+            "the items do not match the root in the header".into()
         })
     }
 }
 
 impl Checked for Batch {
-    /// The author's signature. The items are checked by the pure function of bytes and key registry.
+    /// Verifies the author's signature. The mempool validates the items against the key registry.
     fn check(&self, committee: &Committee, signatures: &dyn SignatureCheck) -> Result<(), Refusal> {
         self.signed().check(committee, signatures)
     }

@@ -1,6 +1,6 @@
-//! Questions and answers between peers: how one that fell behind is brought up.
+//! The requests and responses with which a lagging node catches up.
 //!
-//! Answers prove themselves. None says more than the certificates in it, so nobody has to trust who answers.
+//! A response claims only what its certificates prove, so the requester need not trust the responder.
 
 use serde::{Deserialize, Serialize};
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
@@ -14,38 +14,39 @@ use crate::refusal::ensure;
 use crate::wire::{Checked, List, Wire, union};
 use crate::{BatchId, BlockId, ChainId, Code, Epoch, Height, Refusal, View};
 
-/// Where a node stands.
+/// A node's progress in consensus.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct Position {
     /// The chain.
     pub chain: ChainId,
-    /// Its epoch.
+    /// The node's epoch.
     pub epoch: Epoch,
-    /// Its view.
+    /// The node's view.
     pub view: View,
-    /// The height of its newest certified decision.
+    /// The height of the node's newest certified decision.
     pub height: Height,
 }
 
-/// The blocks on the way up to one of them.
+/// A range of blocks that ends at a given block.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct Branch {
     /// The chain.
     pub chain: ChainId,
-    /// The height of the newest block that the asker holds of this branch; blocks above it are wanted.
+    /// The height of the newest block of this branch that the requester has. The range begins above this
+    /// height.
     pub above: Height,
     /// The block at the end of the branch.
     pub tip: BlockId,
 }
 
-/// A question to the peer that delivered something newer.
+/// A request for data that the node lacks.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum SyncRequest {
-    /// What moved you past this position?
+    /// Requests the certificates that are newer than this position.
     CatchUp(Position),
-    /// The blocks up to one of them, decided or not.
+    /// Requests the blocks of a branch, decided or not.
     Blocks(Branch),
-    /// A batch by its name.
+    /// Requests a batch by id.
     Batch(BatchId),
 }
 
@@ -55,27 +56,28 @@ union!(SyncRequest {
     3 => Batch(BatchId),
 });
 
-/// The certificates that moved a peer past the asked position; all absent when it holds nothing newer.
+/// The certificates that are newer than the requested position. All fields are `None` if the peer has none.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default, Serialize_tuple, Deserialize_tuple)]
 pub struct CatchUpResponse {
-    /// A newer QC of the asked epoch.
+    /// A newer QC of the requested epoch.
     pub qc: Option<Qc>,
-    /// A newer TC of the asked epoch.
+    /// A newer TC of the requested epoch.
     pub tc: Option<Tc>,
-    /// The newest certified decision above the asked height.
+    /// The newest certified decision above the requested height.
     pub decision: Option<(Decision, DecisionCertificate)>,
-    /// The epoch change out of the asked epoch.
+    /// The epoch change that ended the requested epoch.
     pub epoch_change: Option<EpochChange>,
 }
 
-/// A block as it is synced: no leader or time rule binds it any more, so it carries no TC and no signature.
+/// A block as it is stored and synced. The rules on leaders and time apply only to proposals, so a block has
+/// no TC and no signature.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct Block {
-    /// Its header.
+    /// The header.
     pub header: Header,
-    /// The certificate of its parent.
+    /// The QC of the parent block.
     pub qc: Qc,
-    /// The batches it orders.
+    /// The batches that the block orders.
     pub batches: List<BatchRef, BLOCK_BATCHES_MAX>,
 }
 
@@ -86,7 +88,7 @@ pub struct BlocksResponse(pub List<Block, RESPONSE_BLOCKS_MAX>);
 
 impl Wire for SyncRequest {
     const NAME: &'static str = "sync request";
-    /// 128 bytes: a chain and three numbers.
+    /// The limit covers a chain and three numbers.
     const BYTES_MAX: usize = 128;
 }
 
@@ -103,7 +105,7 @@ impl Wire for Block {
 
 impl Wire for BlocksResponse {
     const NAME: &'static str = "blocks response";
-    /// 4 MiB: 64 blocks of small sets, or 16 of the largest.
+    /// The limit covers 64 blocks of a small validator set or 16 blocks of the largest set, with a margin.
     const BYTES_MAX: usize = GOSSIP_BYTES_MAX + EPOCH_CHANGE_BYTES_MAX + 4 * 1024 * 1024;
 
     fn check_shape(&self) -> Result<(), Refusal> {
@@ -112,7 +114,7 @@ impl Wire for BlocksResponse {
 }
 
 impl Checked for Block {
-    /// Its QC: that of its parent. Whether the block itself is certified, only a later one shows.
+    /// Verifies the QC of the parent. Only a later QC can show that this block is certified.
     fn check(&self, committee: &Committee, signatures: &dyn SignatureCheck) -> Result<(), Refusal> {
         committee.check_place(self.header.chain, self.header.epoch)?;
         if planted(Fault::SyncUnverified) {
@@ -150,7 +152,8 @@ impl Checked for CatchUpResponse {
 
 fn check_blocks(blocks: &[Block]) -> Result<(), Refusal> {
     blocks.iter().try_for_each(Wire::check_shape)?;
-    // Also across the end of an epoch: its root is the parent of the next one's first block.
+    // The rule also applies across an epoch change, because the last block of an epoch is the root of the
+    // next epoch.
     let follows = |pair: &[Block]| matches!(pair, [a, b] if a.header.id() == b.header.parent);
-    ensure(blocks.windows(2).all(follows), Code::AskRange, || "blocks with a gap".into())
+    ensure(blocks.windows(2).all(follows), Code::AskRange, || "the blocks do not form a chain".into())
 }

@@ -1,7 +1,7 @@
-//! The signatures of a certificate: exactly q distinct members of the epoch's set over one message.
+//! The signatures of a certificate: exactly q distinct validators of the epoch sign one message.
 //!
-//! Exactly q, so that the cost of a certificate is known before its first signature is checked, and a
-//! certificate cannot be padded. A signer cannot stand twice: the signers are a bitmap.
+//! The exact count fixes the cost of verification in advance and prevents padding. The signers are a bitmap,
+//! so a signer cannot appear twice.
 
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
@@ -12,17 +12,17 @@ use crate::refusal::ensure;
 use crate::wire::List;
 use crate::{Code, Refusal, ValidatorIndex};
 
-/// Who signed, and the signatures in ascending order of the signers.
+/// A set of signers with their signatures, in ascending order of the signers.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default, Serialize_tuple, Deserialize_tuple)]
 pub struct QuorumSignatures {
     /// The signers.
     pub signers: IndexSet,
-    /// One signature for each of them.
+    /// The signature of each signer.
     pub signatures: List<ValidatorSignature, VALIDATORS_MAX>,
 }
 
 impl QuorumSignatures {
-    /// Puts signatures in order; `None` when a signer stands twice or there are too many.
+    /// Sorts the signatures by signer. Returns `None` for a duplicate signer or too many signatures.
     #[must_use]
     pub fn new(mut signatures: Vec<(ValidatorIndex, ValidatorSignature)>) -> Option<Self> {
         signatures.sort_by_key(|(signer, _)| *signer);
@@ -39,14 +39,14 @@ impl QuorumSignatures {
         ensure(same, Code::CertificateSigners, || "signers and signatures differ in number".into())
     }
 
-    /// Who and how many, then every length.
+    /// Checks the signers, their number and the signature lengths.
     pub(crate) fn check_form(&self, committee: &Committee) -> Result<(), Refusal> {
         self.check_shape()?;
         check_signer_count(committee, self.signers)?;
         self.signatures.iter().try_for_each(|signature| signature.check_length(committee.scheme))
     }
 
-    /// The form, then every signature.
+    /// Checks the form, and then verifies every signature.
     pub(crate) fn check(
         &self,
         committee: &Committee,
@@ -61,11 +61,11 @@ impl QuorumSignatures {
     }
 }
 
-/// Strangers and any number of signers but q are refused.
+/// Refuses unknown signers, and any number of signers other than q.
 pub(crate) fn check_signer_count(committee: &Committee, signers: IndexSet) -> Result<(), Refusal> {
     signers.iter().try_for_each(|signer| committee.set.get(signer).map(drop))?;
     let (found, expected) = (signers.len(), committee.quorum());
     ensure(found == expected, Code::CertificateQuorum, || {
-        format!("{found} signers, the quorum is {expected}").into()
+        format!("the certificate has {found} signers, but the quorum is {expected}").into()
     })
 }

@@ -1,31 +1,31 @@
-//! Whose signatures count: the chain, the epoch, its validators, and where the epoch is rooted.
+//! The context for verifying consensus messages: the chain, the epoch, its validators and its root block.
 
 use super::{Decision, ValidatorSet, quorum};
 use crate::keys::Scheme;
 use crate::planted::{Fault, planted};
 use crate::{BlockId, ChainId, Code, Digest, Epoch, Height, Refusal};
 
-/// The block an epoch grows from: certified by definition, as view 0.
+/// The block that an epoch starts from. The root counts as certified in view 0.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct EpochRoot {
-    /// Its height.
+    /// The height.
     pub height: Height,
-    /// Its name.
+    /// The block id.
     pub block: BlockId,
 }
 
-/// All that a check of a statement or certificate needs to know.
+/// The validators of one epoch, with the context that is needed to verify their statements and certificates.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Committee {
     /// The chain, by its genesis hash.
     pub chain: ChainId,
     /// The epoch.
     pub epoch: Epoch,
-    /// How its validators sign.
+    /// The signature scheme of the validators.
     pub scheme: Scheme,
-    /// Its validators.
+    /// The validators.
     pub set: ValidatorSet,
-    /// What it grows from.
+    /// The block that the epoch starts from.
     pub root: EpochRoot,
     /// The hash of the set, computed once: every check of a decision certificate compares it.
     set_hash: Digest,
@@ -39,7 +39,7 @@ impl Committee {
         Self { chain, epoch, scheme, set, root, set_hash }
     }
 
-    /// The hash of its validators.
+    /// Returns the hash of the validator set.
     #[must_use]
     pub const fn set_hash(&self) -> Digest {
         self.set_hash
@@ -58,12 +58,12 @@ impl Committee {
         Self::new(self.chain, self.epoch.next(), self.scheme, next, root)
     }
 
-    /// Refuses what belongs to another chain or epoch, before any key is looked up.
+    /// Refuses a message of another chain or epoch, before any key is looked up.
     pub(crate) fn check_place(&self, chain: ChainId, epoch: Epoch) -> Result<(), Refusal> {
         if chain != self.chain {
             return Err(Refusal::new(
                 Code::ChainOther,
-                format!("of chain {chain:?}, ours is {:?}", self.chain),
+                format!("the message belongs to chain {chain:?}, not {:?}", self.chain),
             ));
         }
         self.check_epoch(epoch)
@@ -75,7 +75,7 @@ impl Committee {
         }
         Err(Refusal::new(
             Code::EpochOther,
-            format!("of epoch {epoch}, checked with the keys of {}", self.epoch),
+            format!("the message belongs to epoch {epoch}, not {}", self.epoch),
         ))
     }
 }

@@ -1,4 +1,4 @@
-//! The decision: what executing one decided block came to. This is what the quorum attests.
+//! A decision summarizes the result of executing one decided block. Validators attest its hash.
 
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
@@ -12,18 +12,18 @@ use crate::{BlockId, ChainId, Code, Count, DecisionHash, Digest, Epoch, Height, 
 /// Size and root of a log or of a list.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct LogState {
-    /// How many leaves it has.
+    /// The number of leaves.
     pub size: Count,
-    /// Its RFC 6962 root.
+    /// The RFC 6962 root.
     pub root: Digest,
 }
 
-/// The outbound leaves of one block, and where every outbound partition stands after it.
+/// The commitment to a block's outbound records, and to the head of every outbound partition after the block.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct Outbox {
-    /// How many leaves this block sends out.
+    /// The number of records that the block emits.
     pub count: Count,
-    /// Their RFC 6962 root.
+    /// The RFC 6962 root of the records.
     pub root: Digest,
     /// Hash over the newest seq of every (topic, partition).
     pub heads_hash: Digest,
@@ -32,19 +32,19 @@ pub struct Outbox {
 /// The result of one decided block.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct Decision {
-    /// Format of the decision; 1.
+    /// The format version, which is 1.
     pub version: u16,
     /// The chain.
     pub chain: ChainId,
-    /// The epoch whose validators attest it.
+    /// The epoch whose validators attest the decision.
     pub epoch: Epoch,
-    /// Its height; the index of its leaf in the history.
+    /// The height, which is also the index of the decision's leaf in the history.
     pub height: Height,
-    /// The block it is the result of.
+    /// The executed block.
     pub block: BlockId,
     /// The block's time in µs.
     pub time_us: TimeUs,
-    /// The decision one height below.
+    /// The hash of the previous decision.
     pub previous: DecisionHash,
     /// RFC 6962 root over the hashes of all decisions below this height.
     pub history_root: Digest,
@@ -56,27 +56,27 @@ pub struct Decision {
     pub event_log: LogState,
     /// The log of all audit leaves.
     pub audit_log: LogState,
-    /// What this block sends out.
+    /// The outbound records of this block.
     pub outbox: Outbox,
-    /// The validators of this epoch.
+    /// The hash of this epoch's validator set.
     pub validator_set_hash: Digest,
-    /// The validators after this decision; another hash ends the epoch here.
+    /// The hash of the validator set after this decision. The epoch ends here if the two hashes differ.
     pub next_validator_set_hash: Digest,
-    /// The rules it was executed by.
+    /// The protocol version under which the block was executed.
     pub protocol_version: u32,
 }
 
 impl Decision {
-    /// The format this code writes and reads.
+    /// The format version that this code writes and reads.
     pub const VERSION: u16 = 1;
 
-    /// Its hash: what is attested, and its leaf in the history.
+    /// Returns the hash that validators attest and that the history contains.
     #[must_use]
     pub fn hash(&self) -> DecisionHash {
         DecisionHash(tagged(Domain::DECISION, &encode_canonical(self)))
     }
 
-    /// Whether this is the last decision of its epoch.
+    /// Returns whether this is the last decision of its epoch.
     #[must_use]
     pub fn ends_epoch(&self) -> bool {
         self.validator_set_hash != self.next_validator_set_hash
@@ -89,6 +89,6 @@ impl Wire for Decision {
 
     fn check_shape(&self) -> Result<(), Refusal> {
         let known = self.version == Self::VERSION;
-        ensure(known, Code::WireVersion, || format!("decision version {}", self.version).into())
+        ensure(known, Code::WireVersion, || format!("unsupported decision version {}", self.version).into())
     }
 }

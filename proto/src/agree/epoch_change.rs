@@ -1,5 +1,4 @@
-//! The epoch change from one epoch to the next: the last decision of the old one, certified by the old set, and the
-//! validators it names.
+//! The proof that one validator set has appointed the next.
 
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
@@ -10,19 +9,19 @@ use crate::refusal::ensure;
 use crate::wire::{Checked, Wire};
 use crate::{Code, Refusal};
 
-/// An epoch change.
+/// The last decision of an epoch, with its certificate and the validator set that it names.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct EpochChange {
     /// The last decision of the epoch.
     pub decision: Decision,
-    /// Its certificate, by the validators of the epoch that ends.
+    /// The certificate of the decision, signed by the old validators.
     pub certificate: DecisionCertificate,
     /// The validators of the next epoch.
     pub next: ValidatorSet,
 }
 
 impl EpochChange {
-    /// Checks the epoch change with the keys of the epoch that ends, and gives the committee of the next.
+    /// Verifies the epoch change with the old committee, and returns the next committee.
     pub fn follow(&self, old: &Committee, signatures: &dyn SignatureCheck) -> Result<Committee, Refusal> {
         self.check(old, signatures)?;
         Ok(old.after(&self.decision, self.next.clone()))
@@ -37,10 +36,10 @@ impl Wire for EpochChange {
         self.decision.check_shape()?;
         self.certificate.check_shape()?;
         ensure(self.decision.ends_epoch(), Code::EpochChangeDecision, || {
-            "this decision ends no epoch".into()
+            "the decision does not end its epoch".into()
         })?;
         let named = self.decision.next_validator_set_hash == self.next.hash();
-        ensure(named, Code::EpochChangeSet, || "the next set is not the one the decision names".into())
+        ensure(named, Code::EpochChangeSet, || "the next validator set does not match the decision".into())
     }
 }
 
@@ -48,14 +47,16 @@ impl Checked for EpochChange {
     fn check_form(&self, committee: &Committee) -> Result<(), Refusal> {
         committee.check_place(self.decision.chain, self.decision.epoch)?;
         let above = self.decision.height > committee.root.height;
-        ensure(above, Code::EpochChangeDecision, || "an epoch that ends before it begins".into())?;
+        ensure(above, Code::EpochChangeDecision, || {
+            "the last decision is not above the root of its epoch".into()
+        })?;
         self.certificate.check_form(committee)
     }
 
     fn check(&self, committee: &Committee, signatures: &dyn SignatureCheck) -> Result<(), Refusal> {
         self.check_form(committee)?;
         self.certificate.check_decision(&self.decision, committee, signatures)?;
-        // The quorum may be trusted to name a safe set; a verifier still never works with an unsafe one.
+        // An honest quorum names only safe sets. This check is defense in depth.
         self.next.check(committee.scheme, signatures)
     }
 }

@@ -1,4 +1,4 @@
-//! Proof that a validator said two different things where it may say one.
+//! Evidence that a validator signed two conflicting statements.
 
 use serde::{Deserialize, Serialize};
 
@@ -11,13 +11,13 @@ use crate::refusal::ensure;
 use crate::wire::{Checked, Wire, encode_canonical, union};
 use crate::{Code, Epoch, ItemId, Refusal, ValidatorIndex};
 
-/// Two signed statements of one author and one slot, the smaller content first. Signatures may differ between two
-/// reports of one misdeed; its identity does not.
+/// Two signed statements of the same author and slot, with the smaller content first. Two reports of one
+/// offense have the same identity, even if their signatures differ.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Pair<S> {
     /// The statement with the smaller content.
     pub first: Signed<S>,
-    /// The other one.
+    /// The statement with the larger content.
     pub second: Signed<S>,
 }
 
@@ -32,7 +32,7 @@ pub enum Evidence {
     Timeouts(Pair<TimeoutStatement>),
     /// Two results attested for one height.
     Attestations(Pair<AttestationStatement>),
-    /// Two batches of one number.
+    /// Two batches with the same batch number.
     Batches(Pair<BatchHeader>),
 }
 
@@ -58,7 +58,7 @@ impl<'de, S: serde::de::DeserializeOwned> Deserialize<'de> for Pair<S> {
 }
 
 impl<S: Slotted> Pair<S> {
-    /// A pair in its one order.
+    /// Creates a pair in canonical order.
     #[must_use]
     pub fn new(one: Signed<S>, other: Signed<S>) -> Self {
         let in_order = one.statement.content() <= other.statement.content();
@@ -75,9 +75,11 @@ impl<S: Slotted> Pair<S> {
             (signed.author, said.chain(), said.epoch(), said.slot())
         };
         let one_slot = place(&self.first) == place(&self.second);
-        ensure(one_slot, Code::EvidenceSlot, || "two slots are no equivocation".into())?;
+        ensure(one_slot, Code::EvidenceSlot, || {
+            "the statements differ in author, chain, epoch or slot".into()
+        })?;
         let differ = a.content() < b.content();
-        ensure(differ, Code::EvidenceContent, || "equal content, or the larger one first".into())
+        ensure(differ, Code::EvidenceContent, || "the statements are equal or not in canonical order".into())
     }
 
     fn check_form(&self, committee: &Committee) -> Result<(), Refusal> {
@@ -90,7 +92,8 @@ impl<S: Slotted> Pair<S> {
         self.second.check(committee, signatures)
     }
 
-    /// Over the slot, not over the pair: k statements in one slot are one misdeed, not k (k − 1) / 2.
+    /// Hashes the slot instead of the pair, so that k statements in one slot count as one offense and not as
+    /// k (k − 1) / 2.
     fn identity(&self, kind: u8) -> ItemId {
         let said = &self.first.statement;
         let slot = (kind, said.chain(), said.epoch(), self.first.author, said.slot());
@@ -99,7 +102,7 @@ impl<S: Slotted> Pair<S> {
 }
 
 impl Evidence {
-    /// Who did it, and in which epoch.
+    /// Returns the offending validator and the epoch of the offense.
     #[must_use]
     pub fn offender(&self) -> (ValidatorIndex, Epoch) {
         match self {
@@ -111,7 +114,7 @@ impl Evidence {
         }
     }
 
-    /// The identity of the misdeed: kind, chain, epoch, author and slot, however often and with what it was done.
+    /// Returns the identity of the offense, which depends only on the kind, chain, epoch, author and slot.
     #[must_use]
     pub fn identity(&self) -> ItemId {
         match self {
@@ -126,7 +129,7 @@ impl Evidence {
 
 impl Wire for Evidence {
     const NAME: &'static str = "evidence";
-    /// 16 KiB: two statements with hybrid signatures take 8 KB.
+    /// Two statements with hybrid signatures take 8 KB.
     const BYTES_MAX: usize = 16 * 1024;
 
     fn check_shape(&self) -> Result<(), Refusal> {

@@ -1,4 +1,4 @@
-//! The header of a block: what its name commits to. Nothing in it needs execution.
+//! The block header, whose hash is the block id. A leader can build a header without executing the block.
 
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
@@ -11,56 +11,57 @@ use crate::{BlockId, ChainId, Count, DecisionHash, Digest, Epoch, Height, TimeUs
 /// The newest certified decision that a proposer had applied.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Anchor {
-    /// Its height.
+    /// The height.
     pub height: Height,
-    /// Its hash.
+    /// The hash.
     pub decision: DecisionHash,
 }
 
 /// A block header.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct Header {
-    /// Format of the header; 1.
+    /// The format version, which is 1.
     pub version: u16,
     /// The chain.
     pub chain: ChainId,
     /// The epoch.
     pub epoch: Epoch,
-    /// One above its parent's.
+    /// The parent's height plus one.
     pub height: Height,
-    /// The view it was proposed in.
+    /// The view in which the block was proposed.
     pub view: View,
-    /// The block it extends.
+    /// The parent block.
     pub parent: BlockId,
-    /// The hash of what the QC beside it certifies.
+    /// The hash of the statement that the parent's QC certifies.
     pub qc_hash: Digest,
-    /// Its leader.
+    /// The leader of the view.
     pub proposer: ValidatorIndex,
-    /// The leader's clock in µs, above its parent's; the time of everything executed in it.
+    /// The leader's clock in µs, later than the parent's time. The executor uses this time for the whole
+    /// block.
     pub time_us: TimeUs,
-    /// RFC 6962 root over the references to its batches.
+    /// The RFC 6962 root of the batch references.
     pub payload_root: Digest,
-    /// How many batches it orders.
+    /// The number of batches that the block orders.
     pub batch_count: Count,
     /// Height of the newest certified decision its proposer had applied.
     pub anchor_height: Height,
     /// Hash of that decision.
     pub anchor_hash: DecisionHash,
-    /// The validators left out as leaders in its window of views.
+    /// The validators that are excluded from leader rotation in this window of views.
     pub left_out: IndexSet,
 }
 
 impl Header {
-    /// The format this code writes and reads.
+    /// The format version that this code writes and reads.
     pub const VERSION: u16 = 1;
 
-    /// The block's name.
+    /// Returns the block id.
     #[must_use]
     pub fn id(&self) -> BlockId {
         BlockId(tagged(Domain::BLOCK, &encode_canonical(self)))
     }
 
-    /// Its anchor.
+    /// The anchor.
     #[must_use]
     pub const fn anchor(&self) -> Anchor {
         Anchor { height: self.anchor_height, decision: self.anchor_hash }
@@ -69,12 +70,12 @@ impl Header {
 
 impl Wire for Header {
     const NAME: &'static str = "header";
-    /// 512 bytes: fourteen fields, five of them hashes.
+    /// The limit covers fourteen fields, five of them hashes.
     const BYTES_MAX: usize = 512;
 
     fn check_shape(&self) -> Result<(), crate::Refusal> {
         crate::refusal::ensure(self.version == Self::VERSION, crate::Code::WireVersion, || {
-            format!("header version {}", self.version).into()
+            format!("unsupported header version {}", self.version).into()
         })
     }
 }

@@ -9,16 +9,17 @@ use crate::refusal::ensure;
 use crate::wire::{List, Wire, encode_canonical};
 use crate::{Code, Count, Digest, Refusal};
 
-/// The newest numbers of one topic.
+/// The newest sequence number in each partition of one topic.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct TopicHeads {
-    /// The topic, by its place in the genesis.
+    /// The topic's index in the genesis.
     pub topic: u16,
-    /// By partition; 0 where nothing was sent.
+    /// The sequence numbers by partition. An empty partition has 0.
     pub seqs: List<Count, { PARTITIONS_MAX as usize }>,
 }
 
-/// The newest numbers of all topics, ascending by topic.
+/// The newest sequence numbers of all outbound partitions, ascending by topic. A consumer uses them to detect
+/// missing records.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, serde::Serialize, serde::Deserialize)]
 #[serde(transparent)]
 pub struct OutboxHeads(pub List<TopicHeads, TOPICS_MAX>);
@@ -33,11 +34,11 @@ impl OutboxHeads {
 
 impl Wire for OutboxHeads {
     const NAME: &'static str = "outbox heads";
-    /// 512 KiB: eight topics of 4,096 partitions, at most 9 bytes each, and room.
+    /// The limit covers eight topics of 4,096 partitions with at most 9 bytes each.
     const BYTES_MAX: usize = 512 * 1024;
 
     fn check_shape(&self) -> Result<(), Refusal> {
         let ascending = self.0.windows(2).all(|pair| matches!(pair, [a, b] if a.topic < b.topic));
-        ensure(ascending, Code::WireMalformed, || "heads not ascending by topic".into())
+        ensure(ascending, Code::WireMalformed, || "the heads are not sorted by topic".into())
     }
 }

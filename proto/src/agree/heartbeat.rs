@@ -1,4 +1,5 @@
-//! A sign of life. Advisory: it may start catching up or a clock alarm, never a vote or a change of leader.
+//! Heartbeats are advisory. A heartbeat can trigger catch-up or a clock alarm, but never a vote or a view
+//! change.
 
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
@@ -7,20 +8,20 @@ use crate::domain::Domain;
 use crate::wire::Wire;
 use crate::{ChainId, DecisionHash, Epoch, Height, TimeUs, View};
 
-/// Where a validator stands.
+/// A validator's progress and clock.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct HeartbeatStatement {
     /// The chain.
     pub chain: ChainId,
-    /// The epoch it is in.
+    /// The validator's epoch.
     pub epoch: Epoch,
-    /// The view it is in.
+    /// The validator's view.
     pub view: View,
-    /// The height of its newest certified decision.
+    /// The height of the validator's newest certified decision.
     pub certified_height: Height,
     /// The hash of that decision.
     pub certified_hash: DecisionHash,
-    /// Its clock in µs.
+    /// The validator's clock in µs.
     pub time_us: TimeUs,
 }
 
@@ -42,6 +43,6 @@ impl Statement for HeartbeatStatement {
 
 impl Wire for HeartbeatStatement {
     const NAME: &'static str = "heartbeat statement";
-    /// 256 bytes: six fields, two of them hashes.
+    /// The limit covers six fields, two of them hashes.
     const BYTES_MAX: usize = 256;
 }

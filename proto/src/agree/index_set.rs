@@ -13,26 +13,26 @@ use crate::wire::Blob;
 pub struct IndexSet(u128);
 
 impl IndexSet {
-    /// Adds an index; false if it was there already.
+    /// Adds an index. Returns false if the set already contained the index.
     pub fn insert(&mut self, index: ValidatorIndex) -> bool {
         let before = self.0;
         self.0 |= bit(index);
         self.0 != before
     }
 
-    /// Whether an index is in the set.
+    /// Returns whether an index is in the set.
     #[must_use]
     pub fn contains(&self, index: ValidatorIndex) -> bool {
         self.0 & bit(index) != 0
     }
 
-    /// How many indexes there are.
+    /// Returns the number of indexes.
     #[must_use]
     pub fn len(&self) -> usize {
         usize::try_from(self.0.count_ones()).unwrap_or(usize::MAX)
     }
 
-    /// Whether there is none.
+    /// Returns whether the set is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0 == 0

@@ -1,7 +1,7 @@
-//! What a batch can hold, each as it was received.
+//! The items of a batch. Each item keeps the bytes in which it was received.
 //!
-//! The wire page has the table: for each kind its signer, its identity, its replay rule, and the check that
-//! every replica makes before it counts the batch as held.
+//! The section "Batch items" of `docs/wire.md` lists the signer, the identity, the replay rule and the
+//! validation of each kind.
 
 use super::{Evidence, RunReport};
 use crate::domain::Domain;
@@ -14,7 +14,7 @@ use crate::{ItemId, Refusal};
 
 type Bytes = Blob<ITEM_BYTES_MAX>;
 
-/// One item of a batch.
+/// An item of a batch.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum Item {
     /// A signed event of a producer (protobuf).
@@ -23,7 +23,7 @@ pub enum Item {
     Governance(Bytes),
     /// Evidence against a validator.
     Evidence(Bytes),
-    /// A publisher's report of a validator.
+    /// A validator's report on the publisher's progress.
     Report(Bytes),
     /// An operator's redrive of a rejected event (protobuf).
     Redrive(Bytes),
@@ -48,14 +48,14 @@ pub enum ItemKind {
     Governance = 2,
     /// Evidence against a validator.
     Evidence = 3,
-    /// A publisher's report.
+    /// A run report.
     Report = 4,
     /// A redrive.
     Redrive = 5,
 }
 
 impl ItemKind {
-    /// An item of this kind, or `None` when the bytes are too many for any.
+    /// Wraps bytes in an item of this kind. Returns `None` if the bytes exceed the size limit of items.
     #[must_use]
     pub fn item(self, bytes: Vec<u8>) -> Option<Item> {
         let bytes = Blob::new(bytes)?;
@@ -68,7 +68,7 @@ impl ItemKind {
         })
     }
 
-    /// The word used in documents and tables.
+    /// Returns the kind's name in documents and tables.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -82,7 +82,7 @@ impl ItemKind {
 }
 
 impl Item {
-    /// Its kind.
+    /// The kind.
     #[must_use]
     pub const fn kind(&self) -> ItemKind {
         match self {
@@ -94,7 +94,7 @@ impl Item {
         }
     }
 
-    /// Its bytes as received.
+    /// The bytes as received.
     #[must_use]
     pub fn bytes(&self) -> &[u8] {
         match self {
@@ -106,7 +106,7 @@ impl Item {
         }
     }
 
-    /// Decodes it and gives its identity: a hash of what was meant, never of the signatures around it.
+    /// Decodes the item and returns its identity, a hash that covers the content but not the signatures.
     pub fn identity(&self) -> Result<ItemId, Refusal> {
         let bytes = self.bytes();
         Ok(match self {
@@ -124,7 +124,7 @@ impl Item {
 
 impl Wire for Item {
     const NAME: &'static str = "batch item";
-    /// The item's bytes, and 16 around them.
+    /// The limit covers the item's bytes and 16 bytes of framing.
     const BYTES_MAX: usize = ITEM_BYTES_MAX + 16;
 }
 

@@ -1,9 +1,15 @@
-//! Agreement: what validators say to each other, and what q of them together prove.
+//! Consensus messages and certificates.
 //!
-//! A **statement** is what a validator signs; [`Signed`] puts author and signature beside it; a certificate is a
-//! statement with the signatures of exactly q validators. Every statement names its chain and epoch, and is
-//! signed in the domain of its kind, so none can be taken for another. Checks come in one order: shape, who,
-//! how many, how long, and only then arithmetic.
+//! A **statement** is the content that a validator signs, and [`Signed`] adds the author and the signature. A
+//! **certificate** is a statement with the signatures of exactly q validators. Every statement names its
+//! chain and epoch and is signed in the domain of its kind, so a signature cannot be reused in another
+//! context.
+//!
+//! Validation has three stages, the cheapest first:
+//!
+//! 1. The **shape** needs only the message: ranges, ordering and consistency between fields.
+//! 2. The **form** needs the committee: chain, epoch, signers, their number and signature lengths.
+//! 3. The **signatures** are verified last.
 
 mod attestation;
 mod batch;

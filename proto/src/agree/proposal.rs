@@ -1,8 +1,7 @@
 //! A leader's proposal: a header, the certificates that justify it, and the batches it orders.
 //!
-//! The leader signs the block's name *and* a hash of everything that travels beside the header. Whoever
-//! forwards a proposal can therefore neither swap its certificates nor cut it short without being the one who
-//! sent something invalid.
+//! The leader signs both the block id and a hash of the certificates and batch references. A peer that
+//! forwards a proposal therefore cannot replace or remove any part without invalidating the signature.
 
 use std::collections::BTreeSet;
 
@@ -19,18 +18,18 @@ use crate::refusal::ensure;
 use crate::wire::{Checked, List, Wire, encode_canonical};
 use crate::{BlockId, ChainId, Code, Count, Digest, Epoch, Height, Refusal, View};
 
-/// What a leader signs.
+/// The statement that a leader signs.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct ProposalStatement {
     /// The chain.
     pub chain: ChainId,
     /// The epoch.
     pub epoch: Epoch,
-    /// The view led.
+    /// The view of the proposal.
     pub view: View,
     /// The block's height.
     pub height: Height,
-    /// The block's name.
+    /// The block id.
     pub block: BlockId,
     /// The hash of QC, TC and batch references.
     pub carried: Digest,
@@ -43,29 +42,29 @@ pub struct Proposal {
     pub header: Header,
     /// The certificate of the parent.
     pub qc: Qc,
-    /// The certificate of the view before, where the QC is not of that view.
+    /// The TC of the previous view, unless the QC is from that view.
     pub tc: Option<Tc>,
-    /// The batches ordered, in this order.
+    /// The batches, in execution order.
     pub batches: List<BatchRef, BLOCK_BATCHES_MAX>,
     /// The leader's signature.
     pub signature: ValidatorSignature,
 }
 
 impl Proposal {
-    /// The hash of what travels beside a header.
+    /// Hashes the certificates and batch references that accompany a header.
     #[must_use]
     pub fn carried(qc: &Qc, tc: Option<&Tc>, batches: &[BatchRef]) -> Digest {
         tagged(Domain::CARRIED, &encode_canonical(&(qc, tc, batches)))
     }
 
-    /// The root that a header gives for these references.
+    /// Computes the value of [`Header::payload_root`] for these references.
     #[must_use]
     pub fn payload_root(batches: &[BatchRef]) -> Digest {
         let encoded: Vec<_> = batches.iter().map(encode_canonical).collect();
         BlockTree::new(encoded.iter().map(Vec::as_slice)).root()
     }
 
-    /// The signed statement, without the certificates: what evidence needs.
+    /// Returns the signed statement without the certificates, as used in evidence.
     #[must_use]
     pub fn signed(&self) -> Signed<ProposalStatement> {
         let header = &self.header;
@@ -99,7 +98,7 @@ impl Slotted for ProposalStatement {
         self.view.get()
     }
 
-    /// Two envelopes around one block are no equivocation.
+    /// Two proposals of the same block are not an equivocation, even if their certificates differ.
     fn content(&self) -> Vec<u8> {
         self.block.0.as_bytes().to_vec()
     }
@@ -107,11 +106,11 @@ impl Slotted for ProposalStatement {
 
 impl Wire for ProposalStatement {
     const NAME: &'static str = "proposal statement";
-    /// 256 bytes: six fields, three of them hashes.
+    /// The limit covers six fields, three of them hashes.
     const BYTES_MAX: usize = 256;
 
     fn check_shape(&self) -> Result<(), Refusal> {
-        ensure(self.view > View::ZERO, Code::WireView, || "nobody leads view 0".into())
+        ensure(self.view > View::ZERO, Code::WireView, || "view 0 has no leader".into())
     }
 }
 
@@ -130,20 +129,20 @@ impl Wire for Proposal {
 }
 
 impl Proposal {
-    /// A TC goes with a proposal exactly when the QC is not of the view before.
+    /// Checks that the proposal has a TC if and only if its QC is not from the previous view.
     fn check_entry(&self) -> Result<(), Refusal> {
         let (header, follows) = (&self.header, self.qc.view.next() == self.header.view);
         let enters = match &self.tc {
             None => follows,
             Some(tc) => !follows && tc.epoch == header.epoch && tc.view.next() == header.view,
         };
-        ensure(enters, Code::WireView, || "the certificates do not let into this view".into())
+        ensure(enters, Code::WireView, || "the certificates do not justify the view of the proposal".into())
     }
 }
 
-/// What binds a block to its parent's certificate and to its batches; no batch stands in it twice.
+/// Checks that the QC certifies the header's parent, and that the batches match the header and are distinct.
 pub(super) fn check_block(header: &Header, qc: &Qc, batches: &[BatchRef]) -> Result<(), Refusal> {
-    ensure(header.view > View::ZERO, Code::WireView, || "nobody leads view 0".into())?;
+    ensure(header.view > View::ZERO, Code::WireView, || "view 0 has no leader".into())?;
     let certified = qc.epoch == header.epoch
         && qc.view < header.view
         && ((qc.block == header.parent && qc.height.next() == header.height) || planted(Fault::ParentUntied))
@@ -151,10 +150,10 @@ pub(super) fn check_block(header: &Header, qc: &Qc, batches: &[BatchRef]) -> Res
     ensure(certified, Code::ProposalParent, || "the QC does not certify the parent".into())?;
     let count = u64::try_from(batches.len()).ok().map(Count::new);
     let payload = count == Some(header.batch_count) && Proposal::payload_root(batches) == header.payload_root;
-    ensure(payload, Code::ProposalPayload, || "the batches are not those of the header".into())?;
+    ensure(payload, Code::ProposalPayload, || "the batches do not match the header".into())?;
     let mut seen = BTreeSet::new();
     let once = batches.iter().all(|batch| seen.insert(batch.id));
-    ensure(once, Code::ProposalPayload, || "a batch stands twice in the block".into())
+    ensure(once, Code::ProposalPayload, || "the block contains a batch twice".into())
 }
 
 impl Checked for Proposal {

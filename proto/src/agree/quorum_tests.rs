@@ -8,9 +8,9 @@ use crate::limits::{VALIDATORS_MAX, VALIDATORS_MIN};
 fn l1_two_quorums_always_share_an_honest_node() {
     for n in VALIDATORS_MIN..=VALIDATORS_MAX {
         let (f, q) = (faults(n), quorum(n));
-        assert!(2 * q - n > f, "n = {n}: two quorums may share liars only");
-        assert!(q <= n - f, "n = {n}: the honest alone are no quorum");
-        assert!(q > 2 * f, "n = {n}: a quorum may lack f + 1 honest ones");
+        assert!(2 * q - n > f, "n = {n}: two quorums may share only Byzantine validators");
+        assert!(q <= n - f, "n = {n}: the honest validators do not form a quorum");
+        assert!(q > 2 * f, "n = {n}: a quorum may lack f + 1 honest validators");
         assert!(2 * (q - 1) - n <= f || q == n - f, "n = {n}: a smaller quorum would do");
     }
 }

@@ -1,4 +1,7 @@
-//! What a starting node asks the others about itself, and the signed reports that let one back that forgot.
+//! The messages of signer recovery.
+//!
+//! A starting validator requests its own newest statements, to detect an outdated safety record. A validator
+//! that has lost its record collects recovery reports, to learn from which view on it may sign again.
 
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
@@ -11,20 +14,20 @@ use crate::refusal::ensure;
 use crate::wire::{Checked, Fixed, Wire, union};
 use crate::{BlockId, ChainId, Code, Epoch, Refusal, ValidatorIndex, View};
 
-/// A starting node asks for the newest statements that carry its own key.
+/// A starting validator's request for the newest statements that its own key has signed.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct OwnStatementsRequest {
     /// The chain.
     pub chain: ChainId,
-    /// The newest epoch the asker knows.
+    /// The newest epoch that the requester knows.
     pub epoch: Epoch,
-    /// The asker's index in that epoch.
+    /// The requester's index in that epoch.
     pub asker: ValidatorIndex,
 }
 
-/// The answer: the newest of each kind that this peer holds, and its newest certificates.
+/// The requester's newest statement of each kind that a peer has seen, and the peer's newest certificates.
 ///
-/// The statements prove themselves by the asker's own signature.
+/// The requester's own signature authenticates the statements.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct OwnStatements {
     /// The newest proposal.
@@ -35,48 +38,49 @@ pub struct OwnStatements {
     pub timeout: Option<Signed<TimeoutStatement>>,
     /// The newest QC of the peer.
     pub high_qc: Qc,
-    /// Its newest TC of a view above that.
+    /// The peer's newest TC, if its view is above the view of `high_qc`.
     pub high_tc: Option<Tc>,
 }
 
-/// A node that forgot asks how far the views of an epoch have come.
+/// A request for the highest view that a peer has entered. A validator sends the request after losing its
+/// safety record.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct RecoveryRequest {
     /// The chain.
     pub chain: ChainId,
-    /// The newest epoch the asker knows.
+    /// The newest epoch that the requester knows.
     pub epoch: Epoch,
-    /// The asker's index in that epoch.
+    /// The requester's index in that epoch.
     pub asker: ValidatorIndex,
-    /// Fresh randomness: an older report cannot answer it.
+    /// A fresh nonce, which prevents the replay of an older report.
     pub nonce: Fixed<32>,
 }
 
-/// What the report of a validator signs.
+/// The signed content of a recovery report.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct RecoveryReportStatement {
     /// The chain.
     pub chain: ChainId,
-    /// The epoch asked about.
+    /// The requested epoch.
     pub epoch: Epoch,
-    /// Who asked.
+    /// The validator that requested the report.
     pub asker: ValidatorIndex,
-    /// The nonce of the question.
+    /// The nonce of the request.
     pub nonce: Fixed<32>,
-    /// The highest view of that epoch that its author entered; 0 if none.
+    /// The highest view that the author has entered in that epoch, or 0.
     pub entered: View,
-    /// The view of its newest QC of that epoch.
+    /// The view of the author's newest QC in that epoch.
     pub hqc_view: View,
     /// The block of that QC.
     pub hqc_block: BlockId,
 }
 
-/// The certificate that let a node into a view.
+/// The certificate with which a node entered a view.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum Entry {
-    /// A QC of the view before.
+    /// A QC of the previous view.
     Qc(Qc),
-    /// A TC of the view before.
+    /// A TC of the previous view.
     Tc(Tc),
 }
 
@@ -90,9 +94,9 @@ union!(Entry {
 pub struct RecoveryReport {
     /// The signed report.
     pub report: Signed<RecoveryReportStatement>,
-    /// What let its author into the highest view; none for views 0 and 1.
+    /// The certificate with which the author entered the reported view. Views 0 and 1 need no certificate.
     pub entry: Option<Entry>,
-    /// Its newest QC.
+    /// The author's newest QC.
     pub high_qc: Qc,
 }
 
@@ -120,19 +124,19 @@ impl Statement for RecoveryReportStatement {
 
 impl Wire for RecoveryReportStatement {
     const NAME: &'static str = "recovery report statement";
-    /// 256 bytes: seven fields, three of them hashes.
+    /// The limit covers seven fields, three of them hashes.
     const BYTES_MAX: usize = 256;
 }
 
 impl Wire for OwnStatementsRequest {
     const NAME: &'static str = "own statements request";
-    /// 128 bytes: three fields.
+    /// The limit covers three fields.
     const BYTES_MAX: usize = 128;
 }
 
 impl Wire for OwnStatements {
     const NAME: &'static str = "own statements";
-    /// Three signed statements and two certificates.
+    /// The limit covers three signed statements and two certificates.
     const BYTES_MAX: usize = GOSSIP_BYTES_MAX;
 
     fn check_shape(&self) -> Result<(), Refusal> {
@@ -156,13 +160,13 @@ impl Checked for OwnStatements {
 
 impl Wire for RecoveryRequest {
     const NAME: &'static str = "recovery request";
-    /// 128 bytes: four fields, two of them of 32 bytes.
+    /// The limit covers four fields, two of them of 32 bytes.
     const BYTES_MAX: usize = 128;
 }
 
 impl Wire for RecoveryReport {
     const NAME: &'static str = "recovery report";
-    /// A signed statement and two certificates.
+    /// The limit covers a signed statement and two certificates.
     const BYTES_MAX: usize = GOSSIP_BYTES_MAX;
 
     fn check_shape(&self) -> Result<(), Refusal> {
@@ -178,9 +182,9 @@ impl Wire for RecoveryReport {
             None => said.entered <= View::new(1),
             Some(entry) => entry.view() > View::ZERO && entry.view().next() == said.entered,
         };
-        ensure(backed, Code::RecoveryReport, || "no certificate lets into the reported view".into())?;
+        ensure(backed, Code::RecoveryReport, || "no certificate justifies the reported view".into())?;
         let newest = self.high_qc.view == said.hqc_view && self.high_qc.block == said.hqc_block;
-        ensure(newest, Code::RecoveryReport, || "the QC is not the reported one".into())
+        ensure(newest, Code::RecoveryReport, || "the QC does not match the report".into())
     }
 }
 

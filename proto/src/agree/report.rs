@@ -1,4 +1,5 @@
-//! A publisher's report: how far a validator has seen each outbound partition carry proven records.
+//! A run report states the publisher's progress as one validator has observed it. A *run* is a gapless
+//! sequence of proven records in an outbound partition.
 
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
@@ -12,7 +13,7 @@ use crate::{ChainId, Code, Count, Epoch, Refusal};
 /// The end of the run seen in one partition.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct RunEnd {
-    /// The topic, by its place in the genesis.
+    /// The topic's index in the genesis.
     pub topic: u16,
     /// The partition.
     pub partition: u32,
@@ -20,22 +21,22 @@ pub struct RunEnd {
     pub seq: Count,
 }
 
-/// What a validator reports.
+/// The signed content of a run report.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct RunReportStatement {
     /// The chain.
     pub chain: ChainId,
     /// The epoch.
     pub epoch: Epoch,
-    /// The author's number for it: strictly growing.
+    /// The author's report number, which increases strictly.
     pub report_seq: Count,
-    /// The publisher's term it was made in.
+    /// The publisher term during which the report was created.
     pub term: Count,
-    /// Run ends, ascending by (topic, partition), each place at most once.
+    /// The run ends, strictly ascending by (topic, partition).
     pub ends: List<RunEnd, REPORT_ENDS_MAX>,
 }
 
-/// A signed publisher's report.
+/// A signed run report.
 pub type RunReport = Signed<RunReportStatement>;
 
 impl Statement for RunReportStatement {
@@ -53,14 +54,16 @@ impl Statement for RunReportStatement {
 
 impl Wire for RunReportStatement {
     const NAME: &'static str = "run report statement";
-    /// 32 KiB: 1,024 ends of at most 18 bytes.
+    /// The limit covers 1,024 ends of at most 18 bytes.
     const BYTES_MAX: usize = 32 * 1024;
 
     fn check_shape(&self) -> Result<(), Refusal> {
         let place = |end: &RunEnd| (end.topic, end.partition);
         let ascending = self.ends.windows(2).all(|pair| matches!(pair, [a, b] if place(a) < place(b)));
-        ensure(ascending, Code::ReportEnds, || "run ends not ascending, or a partition twice".into())?;
+        ensure(ascending, Code::ReportEnds, || "the run ends are not strictly ascending".into())?;
         let known = |end: &RunEnd| usize::from(end.topic) < TOPICS_MAX && end.partition < PARTITIONS_MAX;
-        ensure(self.ends.iter().all(known), Code::ReportEnds, || "no such topic or partition".into())
+        ensure(self.ends.iter().all(known), Code::ReportEnds, || {
+            "a topic or partition is out of range".into()
+        })
     }
 }

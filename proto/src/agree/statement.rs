@@ -1,4 +1,4 @@
-//! What a validator signs, and the signature beside it.
+//! Statements of validators, and their signed form.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -11,21 +11,22 @@ use crate::refusal::ensure;
 use crate::wire::{Checked, Wire, encode_canonical};
 use crate::{ChainId, Code, Epoch, Refusal, ValidatorIndex};
 
-/// Signed content without its signature. It names its chain and epoch; its domain names its kind.
+/// The content that a validator signs. A statement names its chain and epoch, and the signing domain
+/// identifies its kind.
 pub trait Statement: Wire {
-    /// The domain it is signed in.
+    /// The signing domain.
     const DOMAIN: Domain;
 
     /// The name of a signed statement of this kind.
     const SIGNED_NAME: &'static str;
 
-    /// Its chain.
+    /// The chain.
     fn chain(&self) -> ChainId;
 
-    /// Its epoch.
+    /// The epoch.
     fn epoch(&self) -> Epoch;
 
-    /// The author, where the statement names one itself.
+    /// Returns the author, if the statement itself names an author.
     fn named_author(&self) -> Option<ValidatorIndex> {
         None
     }
@@ -36,12 +37,14 @@ pub trait Statement: Wire {
     }
 }
 
-/// A statement of which an author may make one for each slot; two that differ are evidence.
+/// A statement that an author may sign only once for each slot. Two different statements in one slot are
+/// evidence of equivocation.
 pub trait Slotted: Statement {
-    /// Its slot beside (chain, epoch, kind, author): the view, height or batch number.
+    /// Returns the view, height or batch number. Together with chain, epoch, kind and author, this number
+    /// identifies the slot.
     fn slot(&self) -> u64;
 
-    /// What must not differ within the slot.
+    /// Returns the bytes that must be equal for all statements in one slot.
     fn content(&self) -> Vec<u8> {
         encode_canonical(self)
     }
@@ -50,15 +53,15 @@ pub trait Slotted: Statement {
 /// A statement with its author and signature.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Signed<S> {
-    /// What is said.
+    /// The signed content.
     pub statement: S,
-    /// Who says it.
+    /// The validator that signed the statement.
     pub author: ValidatorIndex,
-    /// The proof.
+    /// The author's signature.
     pub signature: ValidatorSignature,
 }
 
-// By hand, because derived tuples do not carry the bounds of a generic part.
+// These impls are written by hand, because `serde_tuple` does not propagate generic bounds.
 impl<S: Serialize> Serialize for Signed<S> {
     fn serialize<R: serde::Serializer>(&self, serializer: R) -> Result<R::Ok, R::Error> {
         (&self.statement, self.author, &self.signature).serialize(serializer)

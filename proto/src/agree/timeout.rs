@@ -1,4 +1,4 @@
-//! Timeouts (`Timeout`), and the timeout certificate (TC) that q of them make.
+//! Timeouts, and the timeout certificate (TC) that a quorum of timeouts forms.
 
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
@@ -12,53 +12,54 @@ use crate::refusal::ensure;
 use crate::wire::{Checked, List, Wire};
 use crate::{BlockId, ChainId, Code, Epoch, Refusal, ValidatorIndex, View};
 
-/// What a validator signs when it gives a view up: the view, and the newest QC it knew.
+/// The statement that a validator signs when it times out in a view.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct TimeoutStatement {
     /// The chain.
     pub chain: ChainId,
     /// The epoch.
     pub epoch: Epoch,
-    /// The view given up.
+    /// The view that timed out.
     pub view: View,
-    /// The view of the newest QC its author knew; its claim.
+    /// The view of the author's highest QC. This view is the author's *claim*.
     pub hqc_view: View,
     /// The block of that QC.
     pub hqc_block: BlockId,
 }
 
-/// A timeout as it is sent: what was signed, and the certificates that bring a laggard up to it.
+/// A timeout message: the signed statement, and the certificates that bring a lagging node to its view.
 ///
-/// The certificates are not part of what was signed: they prove themselves, and newer ones may replace them.
+/// The signature does not cover the certificates. The certificates are self-authenticating, and a sender may
+/// replace them with newer certificates.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct Timeout {
     /// The signed timeout.
     pub timeout: Signed<TimeoutStatement>,
     /// A QC of at least the claimed view.
     pub high_qc: Qc,
-    /// The TC that let its author into the view, unless a QC did.
+    /// The TC with which the author entered the view, unless the author entered with a QC.
     pub entry: Option<Tc>,
 }
 
-/// One timeout inside a TC.
+/// A validator's timeout inside a TC.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct Claim {
-    /// Who gave the view up.
+    /// The validator that timed out.
     pub author: ValidatorIndex,
-    /// The view of the newest QC it knew.
+    /// The view of the author's highest QC.
     pub hqc_view: View,
     /// The block of that QC.
     pub hqc_block: BlockId,
-    /// Its signature over its own claim.
+    /// The author's signature over its timeout statement.
     pub signature: ValidatorSignature,
 }
 
-/// Proof that q validators gave one view up, each with its own claim, and a QC no older than the highest claim.
+/// Proof that a quorum timed out in one view. A TC includes a QC that is at least as high as every claim.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct Tc {
     /// The epoch.
     pub epoch: Epoch,
-    /// The view given up.
+    /// The view that timed out.
     pub view: View,
     /// The claims, ascending by author.
     pub claims: List<Claim, VALIDATORS_MAX>,
@@ -73,7 +74,7 @@ impl Tc {
         self.claims.iter().map(|claim| claim.hqc_view).max().unwrap_or_default()
     }
 
-    /// What the author of a claim signed.
+    /// Returns the statement that the author of a claim signed.
     #[must_use]
     pub fn statement(&self, chain: ChainId, claim: &Claim) -> TimeoutStatement {
         let (hqc_view, hqc_block) = (claim.hqc_view, claim.hqc_block);
@@ -102,12 +103,14 @@ impl Slotted for TimeoutStatement {
 
 impl Wire for TimeoutStatement {
     const NAME: &'static str = "timeout statement";
-    /// 256 bytes: five fields, two of them hashes.
+    /// The limit covers five fields, two of them hashes.
     const BYTES_MAX: usize = 256;
 
     fn check_shape(&self) -> Result<(), Refusal> {
         let below = self.hqc_view < self.view;
-        ensure(below, Code::CertificateClaim, || "a QC of this view or a later one is claimed".into())
+        ensure(below, Code::CertificateClaim, || {
+            "the claimed QC is not older than the view that timed out".into()
+        })
     }
 }
 
@@ -121,14 +124,16 @@ impl Wire for Timeout {
         self.high_qc.check_shape()?;
         let newest = self.high_qc.view >= timeout.hqc_view || planted(Fault::TcWithoutQc);
         let proves = self.high_qc.epoch == timeout.epoch && newest;
-        ensure(proves, Code::CertificateClaim, || "the QC beside a timeout is older than its claim".into())?;
+        ensure(proves, Code::CertificateClaim, || "the QC of the timeout does not support its claim".into())?;
         let Some(entry) = &self.entry else {
             let enters = self.high_qc.view.next() >= timeout.view;
-            return ensure(enters, Code::WireView, || "neither QC nor TC lets into the view".into());
+            return ensure(enters, Code::WireView, || {
+                "no certificate justifies the view of the timeout".into()
+            });
         };
         entry.check_shape()?;
         let enters = entry.epoch == timeout.epoch && entry.view.next() == timeout.view;
-        ensure(enters, Code::WireView, || "the TC beside a timeout is not of the view before it".into())
+        ensure(enters, Code::WireView, || "the TC of the timeout is not from the previous view".into())
     }
 }
 
@@ -155,11 +160,13 @@ impl Wire for Tc {
         let twice = planted(Fault::DuplicateSigner);
         let follows = |a: &Claim, b: &Claim| a.author < b.author || (twice && a.author == b.author);
         let ascending = self.claims.windows(2).all(|pair| matches!(pair, [a, b] if follows(a, b)));
-        ensure(ascending, Code::CertificateSigners, || "claims not ascending, or an author twice".into())?;
+        ensure(ascending, Code::CertificateSigners, || {
+            "the claims are not strictly ascending by author".into()
+        })?;
         let highest = self.highest_claim();
         let below = highest < self.view;
         ensure(below, Code::CertificateClaim, || {
-            "a QC of the given-up view or a later one is claimed".into()
+            "a claimed QC is not older than the view that timed out".into()
         })?;
         let newest = self.high_qc.view >= highest || planted(Fault::TcWithoutQc);
         let proven = self.high_qc.epoch == self.epoch && newest;

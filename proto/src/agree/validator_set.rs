@@ -1,4 +1,4 @@
-//! The validators of one epoch, and which sets are refused.
+//! The validator set of an epoch, and the rules for a safe set.
 
 use std::collections::BTreeSet;
 
@@ -13,55 +13,60 @@ use crate::refusal::ensure;
 use crate::wire::{Fixed, List, Text, Wire, encode_canonical};
 use crate::{Code, Digest, Refusal, ValidatorIndex};
 
-/// One validator: its name for people and its four public keys.
+/// A validator's name and its four public keys.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct Validator {
-    /// Unique in its set; a label, never a proof.
+    /// A label that is unique within the set. The name is never used for authentication.
     pub name: Text<NAME_BYTES_MAX>,
-    /// Classical half of its statements.
+    /// The classical key for statements.
     pub ed25519: Fixed<32>,
-    /// Post-quantum half of its statements.
+    /// The post-quantum key for statements.
     pub ml_dsa_65: Fixed<1952>,
-    /// Key of its checkpoint cosignatures.
+    /// The key for checkpoint cosignatures.
     pub ml_dsa_44: Fixed<1312>,
-    /// Identity (Ed25519) of its network peer.
+    /// The Ed25519 key that identifies the validator's network peer.
     pub libp2p: Fixed<32>,
 }
 
-/// The validators of one epoch; a validator's index is its place here.
+/// The validators of one epoch. A validator's index is its position in this list.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, serde::Serialize, serde::Deserialize)]
 #[serde(transparent)]
 pub struct ValidatorSet(List<Validator, VALIDATORS_MAX>);
 
 impl ValidatorSet {
-    /// A set of these validators; `None` when they are too many. Whether it is safe, [`Self::check`] says.
+    /// Creates a set, or returns `None` for too many validators. [`Self::check`] tests whether the set is
+    /// safe.
     #[must_use]
     pub fn new(validators: Vec<Validator>) -> Option<Self> {
         List::new(validators).map(Self)
     }
 
-    /// How many there are.
+    /// Returns the number of validators.
     #[must_use]
     pub fn n(&self) -> usize {
         self.0.len()
     }
 
-    /// How many of them may lie.
+    /// Returns the number of Byzantine validators that the set tolerates.
     #[must_use]
     pub fn f(&self) -> usize {
         faults(self.n())
     }
 
-    /// How many of them decide.
+    /// Returns the quorum size.
     #[must_use]
     pub fn q(&self) -> usize {
         quorum(self.n())
     }
 
-    /// The validator at an index, or a refusal: a stranger.
+    /// Returns the validator at an index, and refuses an index outside the set.
     pub fn get(&self, index: ValidatorIndex) -> Result<&Validator, Refusal> {
-        let stranger =
-            || Refusal::new(Code::ValidatorUnknown, format!("no validator {index} in a set of {}", self.n()));
+        let stranger = || {
+            Refusal::new(
+                Code::ValidatorUnknown,
+                format!("validator {index} does not exist in a set of {}", self.n()),
+            )
+        };
         self.0.get(index.as_usize()).ok_or_else(stranger)
     }
 
@@ -76,7 +81,8 @@ impl ValidatorSet {
         tagged(Domain::VALIDATOR_SET, &encode_canonical(self))
     }
 
-    /// Refuses unsafe sets: too small, too large for the scheme, a name or key twice, a key that is not sound.
+    /// Refuses a set that is too small or too large for the scheme, repeats a name or key, or contains a weak
+    /// key.
     pub fn check(&self, scheme: Scheme, signatures: &dyn SignatureCheck) -> Result<(), Refusal> {
         self.check_size(scheme)?;
         self.check_distinct()?;
@@ -89,7 +95,7 @@ impl ValidatorSet {
         Ok(())
     }
 
-    /// All keys of all members: none may serve twice, neither here nor elsewhere in a genesis.
+    /// Returns all keys of all validators. Each key must be unique in the set and in the genesis.
     pub(crate) fn all_keys(&self) -> impl Iterator<Item = &[u8]> {
         self.iter().flat_map(|validator| {
             let post_quantum: [&[u8]; 2] = [&validator.ml_dsa_65.0, &validator.ml_dsa_44.0];
@@ -105,7 +111,7 @@ impl ValidatorSet {
             Scheme::Hybrid => HYBRID_VALIDATORS_MAX,
         };
         ensure((VALIDATORS_MIN..=most).contains(&n), Code::ValidatorSetSize, || {
-            format!("{n} validators, this scheme takes {VALIDATORS_MIN} to {most}").into()
+            format!("the set has {n} validators, but this scheme requires {VALIDATORS_MIN} to {most}").into()
         })
     }
 
@@ -114,15 +120,15 @@ impl ValidatorSet {
         let named =
             self.iter().all(|one| label_is_sound(one.name.as_str()) && names.insert(one.name.as_str()));
         ensure(named, Code::ValidatorSetName, || {
-            "a name that is no label of a-z, 0-9, `.`, `_`, `-`, or a name twice".into()
+            "validator names must be unique and consist of a-z, 0-9, `.`, `_` and `-`".into()
         })?;
         let mut keys = BTreeSet::new();
         let distinct = self.all_keys().all(|key| keys.insert(key));
-        ensure(distinct, Code::KeyDuplicate, || "one key stands twice in the validator set".into())
+        ensure(distinct, Code::KeyDuplicate, || "the validator set contains a key twice".into())
     }
 }
 
-/// A label that reads alike everywhere: in tables, metrics and the cosigner lines of checkpoints.
+/// Returns whether a name needs no escaping in tables, metrics and the cosigner lines of checkpoints.
 fn label_is_sound(name: &str) -> bool {
     let sound = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"._-".contains(&byte);
     !name.is_empty() && name.bytes().all(sound)
@@ -130,6 +136,6 @@ fn label_is_sound(name: &str) -> bool {
 
 impl Wire for ValidatorSet {
     const NAME: &'static str = "validator set";
-    /// 512 KiB: 128 validators of 3.4 KB.
+    /// The limit covers 128 validators of 3.4 KB.
     const BYTES_MAX: usize = 512 * 1024;
 }

@@ -1,4 +1,4 @@
-//! Votes, and the quorum certificate (QC) that q of them make.
+//! Votes, and the quorum certificate (QC) that a quorum of votes forms.
 
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
@@ -11,14 +11,14 @@ use crate::refusal::ensure;
 use crate::wire::{Checked, Wire, encode_canonical};
 use crate::{BlockId, ChainId, Code, Digest, Epoch, Height, Refusal, View};
 
-/// What a voter signs.
+/// The statement that a voter signs.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct VoteStatement {
     /// The chain.
     pub chain: ChainId,
     /// The epoch.
     pub epoch: Epoch,
-    /// The view voted in.
+    /// The view of the vote.
     pub view: View,
     /// The block's height.
     pub height: Height,
@@ -55,13 +55,13 @@ impl Qc {
         Self { epoch: committee.epoch, view: View::ZERO, height: root.height, block: root.block, votes }
     }
 
-    /// What each of its voters signed.
+    /// Returns the statement that each voter signed.
     #[must_use]
     pub fn statement(&self, chain: ChainId) -> VoteStatement {
         VoteStatement { chain, epoch: self.epoch, view: self.view, height: self.height, block: self.block }
     }
 
-    /// The hash of what it certifies: the same for every quorum that voted, since one is as good as another.
+    /// Hashes the certified statement. The hash does not depend on which quorum signed the statement.
     #[must_use]
     pub fn hash(&self, chain: ChainId) -> Digest {
         tagged(Domain::QC, &encode_canonical(&self.statement(chain)))
@@ -89,11 +89,11 @@ impl Slotted for VoteStatement {
 
 impl Wire for VoteStatement {
     const NAME: &'static str = "vote statement";
-    /// 256 bytes: five fields, two of them hashes.
+    /// The limit covers five fields, two of them hashes.
     const BYTES_MAX: usize = 256;
 
     fn check_shape(&self) -> Result<(), Refusal> {
-        ensure(self.view > View::ZERO, Code::WireView, || "nobody votes in view 0".into())
+        ensure(self.view > View::ZERO, Code::WireView, || "view 0 has no votes".into())
     }
 }
 
@@ -115,7 +115,7 @@ impl Checked for Qc {
             return self.votes.check_form(committee);
         }
         let is_root = self.height == committee.root.height && self.block == committee.root.block;
-        ensure(is_root, Code::CertificateRoot, || "view 0, but another block than the root".into())
+        ensure(is_root, Code::CertificateRoot, || "a QC of view 0 must name the root of the epoch".into())
     }
 
     fn check(&self, committee: &Committee, signatures: &dyn SignatureCheck) -> Result<(), Refusal> {

@@ -1,4 +1,4 @@
-//! A producer's signatures against the registry: every demanded half, over the event bytes as received.
+//! Verifies a producer's signatures over the received event bytes, against the producer's registry entry.
 
 use super::{SignedEvent, event_signing_bytes};
 use crate::keys::{Algorithm, KeyBundle, SignatureCheck, Zip215Item};
@@ -6,23 +6,23 @@ use crate::refusal::ensure;
 use crate::wire::Verified;
 use crate::{Code, Refusal};
 
-/// Which halves a producer's registry entry demands.
+/// The signatures that a registry entry requires.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, serde::Serialize, serde::Deserialize)]
 #[serde(try_from = "u8", into = "u8")]
 #[repr(u8)]
 pub enum Demand {
-    /// A signature with every key of the bundle.
+    /// Every key of the bundle must sign.
     WholeBundle = 1,
-    /// The Ed25519 half is enough; whatever else is there must still hold.
+    /// The Ed25519 signature suffices. Any other signature that is present must still be valid.
     Ed25519 = 2,
 }
 
-/// What the registry says of a signer.
+/// The part of a registry entry that verification needs.
 #[derive(Clone, Copy, Debug)]
 pub struct Signer<'a> {
-    /// Its public keys.
+    /// The public keys.
     pub bundle: &'a KeyBundle,
-    /// Which halves it owes.
+    /// The required signatures.
     pub demand: Demand,
 }
 
@@ -34,20 +34,20 @@ impl SignedEvent {
         signatures: &dyn SignatureCheck,
     ) -> Result<Verified<Self>, Refusal> {
         let mut verdicts = verify_batch(vec![(self, signer)], signatures);
-        let nothing = || Err(Refusal::new(Code::AuthnDenySignature, "no verdict"));
+        let nothing = || Err(Refusal::new(Code::AuthnDenySignature, "batch verification returned no result"));
         verdicts.pop().unwrap_or_else(nothing)
     }
 
     fn check_halves(&self, signer: Signer<'_>) -> Result<(), Refusal> {
         let known = self.producer() == signer.bundle.kid();
-        ensure(known, Code::AuthnDenyUnknownKey, || "the event's producer has other keys".into())?;
+        ensure(known, Code::AuthnDenyUnknownKey, || "the keys do not belong to the event's producer".into())?;
         let has = |algorithm| self.halves.iter().any(|half| half.algorithm == algorithm);
         let owed = |algorithm| signer.demand == Demand::WholeBundle || algorithm == Algorithm::Ed25519;
         let complete = signer.bundle.keys().iter().all(|key| has(key.algorithm) || !owed(key.algorithm));
-        ensure(complete, Code::AuthnDenyHalfMissing, || "a demanded half is missing".into())?;
+        ensure(complete, Code::AuthnDenyHalfMissing, || "a required signature is missing".into())?;
         let registered = self.halves.iter().all(|half| signer.bundle.key(half.algorithm).is_some());
         ensure(registered, Code::AuthnDenyAlgorithm, || {
-            "signed with an algorithm without registered key".into()
+            "a signature uses an algorithm for which no key is registered".into()
         })
     }
 
@@ -69,14 +69,17 @@ impl SignedEvent {
                 return Ok(());
             };
             let holds = signatures.ml_dsa(level, key, message, &half.bytes);
-            ensure(holds, Code::AuthnDenySignature, || format!("the {} half", half.algorithm.name()).into())
+            ensure(holds, Code::AuthnDenySignature, || {
+                format!("the {} signature is invalid", half.algorithm.name()).into()
+            })
         })
     }
 }
 
-/// Checks many events: the Ed25519 halves together, the post-quantum halves only of those whose first half held.
+/// Verifies many events. The Ed25519 signatures are verified as one batch, and ML-DSA signatures only for the
+/// events that pass.
 ///
-/// Each verdict is the one the event would get alone.
+/// Each event gets the same result as from [`SignedEvent::verify`].
 pub fn verify_batch(
     events: Vec<(SignedEvent, Signer<'_>)>,
     signatures: &dyn SignatureCheck,
@@ -95,7 +98,7 @@ pub fn verify_batch(
         results.push(shape.and_then(|()| {
             let item = event.zip215_item(*signer, message);
             let holds = item.is_some() && verdicts.next() == Some(true);
-            ensure(holds, Code::AuthnDenySignature, || "the Ed25519 half".into())?;
+            ensure(holds, Code::AuthnDenySignature, || "the Ed25519 signature is invalid".into())?;
             event.check_post_quantum(*signer, message, signatures)
         }));
     }

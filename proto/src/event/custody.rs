@@ -1,4 +1,5 @@
-//! The chain of custody inside an event: every hop signs the payload's hash, the hop before it, and itself.
+//! The chain of custody inside an event. Each custodian signs the payload's hash, the previous hop and its
+//! own hop.
 
 use prost::Message as _;
 
@@ -12,7 +13,8 @@ use crate::pae::pae;
 use crate::wire::encode_canonical;
 use crate::{Code, Digest, Kid, Refusal};
 
-/// What a holder signs: `[content hash, hash of the hop before (zeros for the first), kid, time, hash of note]`.
+/// Returns the bytes that a custodian signs: `[content hash, hash of the previous hop or zeros, kid, time,
+/// hash of note]`.
 #[must_use]
 pub fn custody_statement(content: &Digest, before: Option<&CustodyHop>, hop: &CustodyHop) -> Vec<u8> {
     let before = before.map_or(Digest::ZERO, |hop| sha256(&[&hop.encode_to_vec()]));
@@ -22,7 +24,7 @@ pub fn custody_statement(content: &Digest, before: Option<&CustodyHop>, hop: &Cu
 }
 
 impl SignedEvent {
-    /// Checks every hop with the keys that `holder` knows; an unknown holder breaks the chain.
+    /// Verifies every hop with the keys that `custodian` returns. An unknown custodian invalidates the chain.
     pub fn check_custody<'a>(
         &self,
         holder: impl Fn(&Kid) -> Option<&'a KeyBundle>,
@@ -32,11 +34,11 @@ impl SignedEvent {
         let mut before = None;
         for (number, hop) in self.event().custody.iter().enumerate() {
             let broken = |note: &str| Refusal::new(Code::EventCustody, format!("hop {number}: {note}"));
-            let kid = Digest::from_slice(&hop.kid).map(Kid).ok_or_else(|| broken("no key id"))?;
-            let bundle = holder(&kid).ok_or_else(|| broken("unknown holder"))?;
+            let kid = Digest::from_slice(&hop.kid).map(Kid).ok_or_else(|| broken("invalid key id"))?;
+            let bundle = holder(&kid).ok_or_else(|| broken("unknown custodian"))?;
             let earlier = before.is_some_and(|before: &CustodyHop| before.at_ms > hop.at_ms);
             if earlier {
-                return Err(broken("earlier than the hop before it"));
+                return Err(broken("the time is earlier than that of the previous hop"));
             }
             let message = custody_statement(&content, before, hop);
             check_by_bundle(bundle, hop.signatures.clone(), &message, signatures)

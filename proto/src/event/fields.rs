@@ -1,4 +1,4 @@
-//! The rules of an event's fields. They need nothing but the event.
+//! Stateless validation of an event's fields.
 
 use crate::event_type::is_event_type;
 use crate::limits::{CUSTODY_HOPS_MAX, EVENT_TEXT_MAX, SIGNATURES_MAX};
@@ -7,17 +7,17 @@ use crate::message::{name_is_sound, signature_halves, text_is_clean, value_is_so
 use crate::refusal::ensure;
 use crate::{Code, Digest, Refusal};
 
-/// 2^63 − 1: the largest place in a stream, so that every language holds it in a signed integer.
+/// The largest sequence number fits a signed 64-bit integer, which every language has.
 const SEQ_MAX: u64 = i64::MAX as u64;
-/// 2^53 − 1 ms: the largest time that JavaScript and JSON numbers hold exactly; the year 287,396.
+/// The largest time in ms that JavaScript and JSON numbers represent exactly (the year 287,396).
 const TIME_MS_MAX: u64 = (1 << 53) - 1;
-/// 10,000 basis points are certainty.
+/// Full confidence, in basis points.
 const CONFIDENCE_MAX: u32 = 10_000;
-/// 128 bytes hold every registered media type with its parameters.
+/// Every registered media type fits 128 bytes, including its parameters.
 const MEDIA_TYPE_MAX: usize = 128;
-/// 55 bytes: version, trace id, parent id, flags.
+/// The limit covers version, trace id, parent id, flags.
 const TRACEPARENT_BYTES: usize = 55;
-/// 2,048 bytes: X25519 public key, ML-KEM-768 ciphertext (1,088) and the wrapped key.
+/// The limit covers X25519 public key, ML-KEM-768 ciphertext (1,088) and the wrapped key.
 const WRAPPED_KEY_MAX: usize = 2048;
 
 pub(super) fn check_fields(event: &Event) -> Result<(), Refusal> {
@@ -77,7 +77,7 @@ fn check_parts(event: &Event) -> Result<(), Refusal> {
     })
 }
 
-/// Whether a text is the kind of a subject: `[a-z0-9_]`, 1 to 32 of them.
+/// Returns whether a text is a valid subject kind: 1 to 32 characters of `[a-z0-9_]`.
 pub(crate) fn kind_is_sound(kind: &str) -> bool {
     (1..=32).contains(&kind.len())
         && kind.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_')

@@ -1,4 +1,5 @@
-//! Events: decoded once, kept as received, trusted after their producer's signatures held.
+//! Decoding and verification of events. An event keeps its received bytes, and is trusted only after its
+//! signatures are verified.
 
 mod check;
 mod custody;

@@ -1,8 +1,8 @@
-//! The signed event: what a record on `ai.*` holds.
+//! The signed event, which is the value of a record on `ai.*`.
 //!
-//! Decoding checks, in this order: size, the one encoding of the wrapper, that it is signed at all, size and
-//! encoding of the event, every field, the payload's hash, the signatures' shape. No arithmetic is done on any
-//! key before all of that held.
+//! Decoding checks, in this order: the size and encoding of the wrapper, the presence of a signature, the
+//! size and encoding of the event, every field, the payload's hash, and the shape of the signature list.
+//! Signatures are verified only after all these checks pass.
 
 use prost::Message as _;
 
@@ -22,7 +22,7 @@ const WRAPPER: StrictCodes =
 const EVENT: StrictCodes =
     StrictCodes { name: "an event", too_large: Code::EventTooLarge, malformed: Code::EventMalformed };
 
-/// A decoded signed event. Nobody has checked its signatures.
+/// A decoded event whose signatures are not verified yet.
 #[derive(Clone, PartialEq, Debug)]
 pub struct SignedEvent {
     event: pb::Event,
@@ -32,23 +32,25 @@ pub struct SignedEvent {
 }
 
 impl SignedEvent {
-    /// Decodes a signed event and checks all that its bytes alone can tell.
+    /// Decodes a signed event and runs all checks that need no keys.
     pub fn decode(bytes: &[u8]) -> Result<Self, Refusal> {
         let signed: pb::SignedEvent =
             decode_strict(bytes, EVENT_BYTES_MAX + SIGNED_EVENT_OVERHEAD_MAX, &WRAPPER)?;
-        ensure(!signed.signatures.is_empty(), Code::EventUnsigned, || "no signature at all".into())?;
+        ensure(!signed.signatures.is_empty(), Code::EventUnsigned, || "the event has no signature".into())?;
         let event: pb::Event = decode_strict(&signed.event, EVENT_BYTES_MAX, &EVENT)?;
         check_fields(&event)?;
         let content = sha256(&[&event.payload]);
         let same = event.content_sha256 == content.as_bytes();
-        ensure(same, Code::EventContentHash, || "the payload has another SHA-256".into())?;
+        ensure(same, Code::EventContentHash, || "the payload does not match content_sha256".into())?;
         let halves = signature_halves(signed.signatures, SIGNATURES_MAX, Code::AuthnDenySignatureList)?;
         let by_producer = halves.iter().all(|half| half.kid.0.as_bytes() == event.producer.as_slice());
-        ensure(by_producer, Code::AuthnDenyOtherKey, || "signed by another key than its producer".into())?;
+        ensure(by_producer, Code::AuthnDenyOtherKey, || {
+            "a signature names a key other than the event's producer".into()
+        })?;
         Ok(Self { event, event_bytes: signed.event, received: bytes.to_vec(), halves })
     }
 
-    /// The event, to be believed only as far as its signatures were checked.
+    /// Returns the event, which is untrusted until its signatures are verified.
     #[must_use]
     pub fn event(&self) -> &pb::Event {
         &self.event
@@ -66,40 +68,40 @@ impl SignedEvent {
         &self.received
     }
 
-    /// The identity: over the event bytes alone, never over the signatures around them.
+    /// Returns the event id, a hash that covers the event bytes but not the signatures.
     #[must_use]
     pub fn id(&self) -> ItemId {
         ItemId(tagged(Domain::EVENT_ID, &self.event_bytes))
     }
 
-    /// The key id that its producer claims.
+    /// Returns the key id of the claimed producer.
     #[must_use]
     pub fn producer(&self) -> Kid {
         Kid(Digest::from_slice(&self.event.producer).unwrap_or(Digest::ZERO))
     }
 
-    /// The algorithms it is signed with, ascending.
+    /// Returns the algorithms of the signatures, ascending.
     pub fn algorithms(&self) -> impl Iterator<Item = Algorithm> {
         self.halves.iter().map(|half| half.algorithm)
     }
 
-    /// The event inside, decoded from bare event bytes, with every field checked: for those who sign.
+    /// Decodes and validates bare event bytes. A producer calls this function before signing.
     pub fn decode_unsigned(event_bytes: &[u8]) -> Result<pb::Event, Refusal> {
         let event: pb::Event = decode_strict(event_bytes, EVENT_BYTES_MAX, &EVENT)?;
         check_fields(&event)?;
         let same = event.content_sha256 == sha256(&[&event.payload]).as_bytes();
-        ensure(same, Code::EventContentHash, || "the payload has another SHA-256".into())?;
+        ensure(same, Code::EventContentHash, || "the payload does not match content_sha256".into())?;
         Ok(event)
     }
 
-    /// Puts event bytes and signatures together, as a producer does.
+    /// Encodes event bytes and their signatures as a signed event.
     #[must_use]
     pub fn assemble(event_bytes: Vec<u8>, signatures: Vec<pb::Signature>) -> Vec<u8> {
         pb::SignedEvent { event: event_bytes, signatures }.encode_to_vec()
     }
 }
 
-/// What a producer signs.
+/// Returns the bytes that a producer signs.
 #[must_use]
 pub fn event_signing_bytes(event_bytes: &[u8]) -> Vec<u8> {
     pae(Domain::EVENT, event_bytes)

@@ -1,4 +1,4 @@
-//! What a genesis says.
+//! The fields of a genesis.
 
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
@@ -15,38 +15,38 @@ use crate::merkle::empty_root;
 use crate::wire::{Fixed, List, Text, Wire, encode_canonical};
 use crate::{BlockId, ChainId, Count, DecisionHash, Digest, Epoch, Height, TimeUs, ValidatorIndex, View};
 
-/// Where events come from and records go.
+/// The message bus for inbound events and outbound records.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, serde::Serialize, serde::Deserialize)]
 #[serde(try_from = "u8", into = "u8")]
 #[repr(u8)]
 pub enum Bus {
-    /// No bus: events by API, records by API and stream.
+    /// The chain has no bus. Events and records use only the API.
     None = 0,
-    /// Kafka, both ways.
+    /// Kafka carries both events and records.
     Kafka = 1,
 }
 
-/// The people who may change the registry, the validators and the rules.
+/// The administrators, who may change the registry, the validators and the parameters.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct AdministratorSet {
-    /// How many must agree.
+    /// The number of administrators that must sign a transaction.
     pub threshold: u8,
-    /// Their keys; both halves of each are demanded.
+    /// The administrators' keys. Each administrator signs with both keys of the bundle.
     pub keys: List<KeyBundle, ADMINISTRATORS_MAX>,
 }
 
-/// The limits of this chain, none above the ceilings of [`crate::limits`].
+/// The limits of this chain, which must not exceed the protocol's [`crate::limits`].
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct Limits {
-    /// Bytes of an event.
+    /// The maximum size of an event, in bytes.
     pub event_bytes: u32,
-    /// Bytes of the items of a batch.
+    /// The maximum size of a batch's items, in bytes.
     pub batch_bytes: u32,
-    /// Bytes of the items of a block.
+    /// The maximum size of a block's items, in bytes.
     pub block_bytes: u32,
-    /// How far payload may run ahead of the certified decisions, in heights (K).
+    /// The number of heights by which payload may run ahead of the certified decisions (K).
     pub anchor_lag: u32,
-    /// How old the registry may be that a batch was checked against, in heights (R; at least 4K).
+    /// The maximum age, in heights, of the registry that a batch was validated against (R; at least 4K).
     pub registry_lag: u32,
 }
 
@@ -55,7 +55,7 @@ pub struct Limits {
 pub struct TopicPartitions {
     /// The topic.
     pub topic: Text<NAME_BYTES_MAX>,
-    /// Its partitions.
+    /// The number of partitions.
     pub partitions: u32,
 }
 
@@ -71,17 +71,17 @@ pub struct Protected {
 /// The genesis of a chain.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct Genesis {
-    /// Format of the genesis; 1.
+    /// The format version, which is 1.
     pub version: u16,
-    /// Name of the cluster; outlives a recovery.
+    /// The name of the cluster, which a disaster recovery preserves.
     pub network: Text<NAME_BYTES_MAX>,
-    /// Makes two clusters of equal content two chains.
+    /// A nonce that gives otherwise equal clusters different chain ids.
     pub nonce: Fixed<32>,
-    /// When it was made, in µs; the time of the first block is later.
+    /// The creation time in µs. The first proposed block has a later time.
     pub time_us: TimeUs,
-    /// How validators sign.
+    /// The signature scheme of the validators.
     pub scheme: Scheme,
-    /// Where events come from and records go.
+    /// The message bus.
     pub bus: Bus,
     /// The validators of epoch 0.
     pub validators: ValidatorSet,
@@ -95,23 +95,24 @@ pub struct Genesis {
     pub registry: List<RegisteredKey, GENESIS_KEYS_MAX>,
     /// Subjects no rule may deny, ascending.
     pub protected: List<Protected, PROTECTED_MAX>,
-    /// The rules that decisions are executed by.
+    /// The protocol version under which blocks are executed.
     pub protocol_version: u32,
-    /// For a recovery: the certified decision of the old chain that this one goes on from.
+    /// The certified decision of an old chain that this chain continues after a disaster recovery.
     pub continues: Option<Decision>,
 }
 
 impl Genesis {
-    /// The format this code writes and reads.
+    /// The format version that this code writes and reads.
     pub const VERSION: u16 = 1;
 
-    /// The name of the chain.
+    /// Returns the chain id, which is the hash of the genesis.
     #[must_use]
     pub fn chain(&self) -> ChainId {
         ChainId(tagged(Domain::GENESIS, &encode_canonical(self)))
     }
 
-    /// The block that the chain grows from: of this chain, so that no other chain's first block fits on it.
+    /// Returns the header of the root block. The header contains the chain id, so blocks of another chain
+    /// cannot extend it.
     #[must_use]
     pub fn first_header(&self) -> Header {
         let old = self.continues.as_ref();
@@ -135,7 +136,8 @@ impl Genesis {
 }
 
 impl Genesis {
-    /// What the first blocks are anchored at: nothing was executed before them, the genesis stands for it.
+    /// Returns the anchor of the first blocks. No decision exists yet, so the genesis hash replaces the
+    /// decision hash.
     #[must_use]
     pub fn first_anchor(&self) -> Anchor {
         let first = self.continues.as_ref().map_or(Height::ZERO, |decision| decision.height);
@@ -149,14 +151,14 @@ impl Wire for Genesis {
 
     fn check_shape(&self) -> Result<(), crate::Refusal> {
         crate::refusal::ensure(self.version == Self::VERSION, crate::Code::WireVersion, || {
-            format!("genesis version {}", self.version).into()
+            format!("unsupported genesis version {}", self.version).into()
         })
     }
 }
 
 impl Wire for Validator {
     const NAME: &'static str = "validator";
-    /// 4 KiB: four keys of 3,328 bytes and a name.
+    /// The limit covers four keys of 3,328 bytes and a name.
     const BYTES_MAX: usize = 4096;
 }
 

@@ -1,4 +1,4 @@
-//! The genesis: the one thing that is trusted, named by its hash.
+//! The genesis of a chain. The genesis hash is the only root of trust.
 
 mod content;
 mod registry;

@@ -1,4 +1,4 @@
-//! A registered key: who holds it, for whom it speaks, and of what.
+//! An entry of the key registry: a key bundle with its owner, tenant and permissions.
 
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
@@ -10,7 +10,7 @@ use crate::refusal::ensure;
 use crate::wire::{List, Text};
 use crate::{Code, Refusal};
 
-/// What a registered key is for.
+/// The role of a registered key.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, serde::Serialize, serde::Deserialize)]
 #[serde(try_from = "u8", into = "u8")]
 #[repr(u8)]
@@ -23,43 +23,45 @@ pub enum Role {
     Agent = 3,
 }
 
-/// How far the word of a key goes.
+/// The authority of a key over rules.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, serde::Serialize, serde::Deserialize)]
 #[serde(try_from = "u8", into = "u8")]
 #[repr(u8)]
 pub enum Reach {
-    /// Its findings need those of others to lead to a rule; its requested rules bind its own tenant.
+    /// The key's findings need corroboration to create a rule, and its requested rules apply only to its own
+    /// tenant.
     Together = 1,
-    /// Its findings alone may lead to a rule; its requested rules may bind all tenants.
+    /// The key's findings can create a rule without corroboration, and its requested rules may apply to all
+    /// tenants.
     Alone = 2,
 }
 
-/// A key of the first registry.
+/// A key in the initial registry.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct RegisteredKey {
-    /// What it is for.
+    /// The role of the key.
     pub role: Role,
     /// The public keys.
     pub bundle: KeyBundle,
-    /// The tenant it speaks for.
+    /// The tenant that the key belongs to.
     pub tenant: Text<NAME_BYTES_MAX>,
-    /// Who holds it.
+    /// The name of the key's owner.
     pub subject: Text<NAME_BYTES_MAX>,
-    /// The event types it may sign, ascending: exact, `Entity.*`, or `*`.
+    /// The event types that the key may sign, ascending: exact, `Entity.*`, or `*`.
     pub types: List<Text<EVENT_TEXT_MAX>, KEY_TYPES_MAX>,
-    /// Which halves it owes.
+    /// The required signatures.
     pub demand: Demand,
-    /// How much its findings weigh, in basis points.
+    /// The weight of the key's findings, in basis points.
     pub standing_bp: u16,
-    /// How far its word goes.
+    /// The key's authority over rules.
     pub reach: Reach,
 }
 
-/// 10,000 basis points are the whole.
+/// The full weight, in basis points.
 pub const STANDING_MAX: u16 = 10_000;
 
 impl RegisteredKey {
-    /// Whether the key may sign events of this type.
+    /// Returns whether the key may sign events of this type.
     #[must_use]
     pub fn allows(&self, event_type: &str) -> bool {
         is_covered(self.types.iter().map(Text::as_str), event_type)
@@ -67,15 +69,19 @@ impl RegisteredKey {
 
     pub(super) fn check(&self) -> Result<(), Refusal> {
         let named = !self.tenant.as_str().is_empty() && !self.subject.as_str().is_empty();
-        ensure(named, Code::GenesisRegistry, || "a key without tenant or subject".into())?;
+        ensure(named, Code::GenesisRegistry, || "a key has no tenant or no subject".into())?;
         let sound = self.types.iter().all(|pattern| is_type_pattern(pattern.as_str()));
-        ensure(sound, Code::GenesisRegistry, || "an event type that is no type".into())?;
+        ensure(sound, Code::GenesisRegistry, || "a key has an invalid event type pattern".into())?;
         let ascending = self.types.windows(2).all(|pair| matches!(pair, [a, b] if a < b));
-        ensure(ascending, Code::GenesisRegistry, || "event types not ascending, or one twice".into())?;
+        ensure(ascending, Code::GenesisRegistry, || {
+            "the event types of a key are not strictly ascending".into()
+        })?;
         let possible = self.standing_bp <= STANDING_MAX;
-        ensure(possible, Code::GenesisRegistry, || "a standing above 10,000 basis points".into())?;
+        ensure(possible, Code::GenesisRegistry, || {
+            "the standing of a key exceeds 10,000 basis points".into()
+        })?;
         let speaks = self.role != Role::Producer || !self.types.is_empty();
-        ensure(speaks, Code::GenesisRegistry, || "a producer that may sign nothing".into())
+        ensure(speaks, Code::GenesisRegistry, || "a producer has no permitted event type".into())
     }
 }
 

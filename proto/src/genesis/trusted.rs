@@ -1,4 +1,4 @@
-//! A genesis that has the hash one trusts, and passed every rule.
+//! Authenticates a genesis against a trusted hash.
 
 use super::Genesis;
 use crate::agree::{Committee, EpochRoot};
@@ -7,7 +7,7 @@ use crate::refusal::ensure;
 use crate::wire::{decode_canonical, encode_canonical};
 use crate::{ChainId, Code, Epoch, Refusal};
 
-/// A genesis to build on.
+/// A valid genesis that matches the trusted hash.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TrustedGenesis {
     genesis: Genesis,
@@ -15,21 +15,23 @@ pub struct TrustedGenesis {
 }
 
 impl TrustedGenesis {
-    /// Opens a genesis from its bytes: the hash first, so that nothing untrusted is even looked at.
+    /// Decodes and validates a genesis. The hash is compared first, so untrusted bytes are never parsed.
     pub fn open(bytes: &[u8], trusted: ChainId, signatures: &dyn SignatureCheck) -> Result<Self, Refusal> {
         use crate::wire::Wire as _;
         let fits = bytes.len() <= Genesis::BYTES_MAX;
-        ensure(fits, Code::WireTooLarge, || format!("a genesis of {} bytes", bytes.len()).into())?;
+        ensure(fits, Code::WireTooLarge, || {
+            format!("the genesis is too large: {} bytes", bytes.len()).into()
+        })?;
         let found = ChainId(crate::hash::tagged(crate::domain::Domain::GENESIS, bytes));
         ensure(found == trusted, Code::GenesisOther, || {
-            format!("its hash is {found}, trusted is {trusted}").into()
+            format!("the genesis hash is {found}, but the trusted hash is {trusted}").into()
         })?;
         let genesis: Genesis = decode_canonical(bytes)?;
         genesis.check(signatures)?;
         Ok(Self { genesis, chain: found })
     }
 
-    /// Takes a genesis just made here, under the same rules.
+    /// Validates a locally created genesis.
     pub fn own(genesis: Genesis, signatures: &dyn SignatureCheck) -> Result<Self, Refusal> {
         let chain = genesis.chain();
         Self::open(&encode_canonical(&genesis), chain, signatures)
@@ -41,7 +43,7 @@ impl TrustedGenesis {
         &self.genesis
     }
 
-    /// The name of the chain.
+    /// Returns the chain id.
     #[must_use]
     pub fn chain(&self) -> ChainId {
         self.chain

@@ -11,12 +11,12 @@ pub enum MlDsa {
     L87,
 }
 
-/// A signature algorithm. The number orders the signatures of one object and stands on the wire.
+/// A signature algorithm. The number is the wire encoding, and orders the signatures of one object.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, serde::Serialize, serde::Deserialize)]
 #[serde(try_from = "u8", into = "u8")]
 #[repr(u8)]
 pub enum Algorithm {
-    /// Ed25519 (RFC 8032); which acceptance rule applies depends on who signs.
+    /// Ed25519 (RFC 8032). Events are verified by ZIP-215, and all other messages by the strict rule.
     Ed25519 = 1,
     /// ML-DSA-44.
     MlDsa44 = 2,
@@ -27,7 +27,7 @@ pub enum Algorithm {
 }
 
 impl Algorithm {
-    /// All of them, in the order of their numbers.
+    /// All algorithms, ascending by number.
     pub const ALL: [Self; 4] = [Self::Ed25519, Self::MlDsa44, Self::MlDsa65, Self::MlDsa87];
 
     /// The algorithm with this number.
@@ -36,7 +36,7 @@ impl Algorithm {
         Self::ALL.into_iter().find(|algorithm| u32::from(u8::from(*algorithm)) == number)
     }
 
-    /// The level, for the post-quantum ones.
+    /// Returns the ML-DSA level, or `None` for Ed25519.
     #[must_use]
     pub const fn ml_dsa(self) -> Option<MlDsa> {
         match self {
@@ -69,7 +69,7 @@ impl Algorithm {
         }
     }
 
-    /// The name people use.
+    /// Returns the display name.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {

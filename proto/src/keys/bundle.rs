@@ -1,7 +1,7 @@
-//! A public-key bundle: all keys that one signer signs with, and the one name (kid) they share.
+//! A bundle contains all public keys of one signer, under one key id (kid).
 //!
-//! `[[algorithm, key], …]`, algorithms in the order of their numbers, each at most once. The kid is the tagged
-//! hash of these bytes, so a signature's kid names every half of a hybrid and none can be swapped.
+//! The encoding is `[[algorithm, key], …]`, strictly ascending by algorithm. The kid is the tagged hash of
+//! this encoding, so no key of a bundle can be replaced without changing the kid.
 
 use std::cmp::Ordering;
 use std::hash::{Hash, Hasher};
@@ -17,15 +17,15 @@ use crate::refusal::ensure;
 use crate::wire::{Blob, List, Wire, encode_canonical};
 use crate::{Code, Kid, Refusal};
 
-/// The longest public key there is (ML-DSA-87).
+/// The length of the longest public key (ML-DSA-87).
 const KEY_BYTES_MAX: usize = 2592;
 
 /// One public key of a bundle.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct BundleKey {
-    /// Its algorithm.
+    /// The algorithm.
     pub algorithm: Algorithm,
-    /// Its bytes; the length is that of the algorithm.
+    /// The bytes; the length is that of the algorithm.
     pub key: Blob<KEY_BYTES_MAX>,
 }
 
@@ -38,14 +38,15 @@ pub struct KeyBundle {
     kid: OnceKnown,
 }
 
-/// The kid once somebody asked for it: every event of a producer does. It follows from the keys, so it tells no two bundles apart.
+/// The cached kid, which is needed for every event. The kid is derived from the keys, so comparisons and
+/// hashing ignore the cache.
 #[derive(Clone, Default, Debug)]
 struct OnceKnown(OnceLock<Kid>);
 
 impl KeyBundle {
-    /// A bundle of these keys, or why it is none.
+    /// Creates a bundle and checks its shape.
     pub fn new(keys: Vec<(Algorithm, Vec<u8>)>) -> Result<Self, Refusal> {
-        let shape = || Refusal::new(Code::KeyBundle, "too many or too long keys");
+        let shape = || Refusal::new(Code::KeyBundle, "the bundle has too many keys, or a key is too long");
         let keys =
             keys.into_iter().map(|(algorithm, key)| Some(BundleKey { algorithm, key: Blob::new(key)? }));
         let keys = keys.collect::<Option<Vec<_>>>().and_then(List::new).ok_or_else(shape)?;
@@ -54,7 +55,7 @@ impl KeyBundle {
         Ok(bundle)
     }
 
-    /// The name of this bundle.
+    /// Returns the key id.
     #[must_use]
     pub fn kid(&self) -> Kid {
         *self.kid.0.get_or_init(|| Kid(tagged(Domain::KID, &encode_canonical(self))))
@@ -75,16 +76,16 @@ impl KeyBundle {
 
 impl Wire for KeyBundle {
     const NAME: &'static str = "key bundle";
-    /// 16 KiB: all four keys take 5,900 bytes.
+    /// The keys of all four algorithms take 5,900 bytes.
     const BYTES_MAX: usize = 16 * 1024;
 
     fn check_shape(&self) -> Result<(), Refusal> {
         let (keys, code) = (&self.keys, Code::KeyBundle);
-        ensure(!keys.is_empty(), code, || "a bundle without keys".into())?;
+        ensure(!keys.is_empty(), code, || "the bundle is empty".into())?;
         let ascending = keys.windows(2).all(|pair| matches!(pair, [a, b] if a.algorithm < b.algorithm));
-        ensure(ascending, code, || "algorithms not ascending, or one twice".into())?;
+        ensure(ascending, code, || "the keys are not strictly ascending by algorithm".into())?;
         let length_is_right = |key: &BundleKey| key.key.as_slice().len() == key.algorithm.key_bytes();
-        ensure(keys.iter().all(length_is_right), Code::KeyLength, || "a key of the wrong length".into())
+        ensure(keys.iter().all(length_is_right), Code::KeyLength, || "a key has the wrong length".into())
     }
 }
 

@@ -1,8 +1,10 @@
-//! Public keys, signatures and what a check of them is.
+//! Public keys, signatures and the interface for verifying them.
 //!
-//! This crate signs nothing and links no cryptography but SHA-256: who may sign what, with which algorithms,
-//! over which bytes is decided here, once; [`SignatureCheck`] is filled by `cybermesh-verify` (pure Rust), by
-//! `cybermesh-keys` (fast) and by the simulator.
+//! A hybrid signature has two *halves* over the same bytes: an Ed25519 signature and an ML-DSA signature.
+//!
+//! This crate defines which keys must sign which bytes, but links no cryptography except SHA-256.
+//! [`SignatureCheck`] is implemented by `cybermesh-verify` (pure Rust), by `cybermesh-keys` (fast) and by
+//! tests.
 
 mod algorithm;
 mod bundle;

@@ -1,4 +1,4 @@
-//! The signature of a validator: Ed25519 alone or Ed25519 AND ML-DSA-65, as the genesis says.
+//! A validator's keys and signatures. The genesis selects Ed25519 alone, or Ed25519 together with ML-DSA-65.
 
 use super::{Algorithm, MlDsa, SignatureCheck};
 use crate::agree::Validator;
@@ -8,7 +8,7 @@ use crate::{Code, Refusal};
 const ED25519_BYTES: usize = Algorithm::Ed25519.signature_bytes();
 const HYBRID_BYTES: usize = ED25519_BYTES + Algorithm::MlDsa65.signature_bytes();
 
-/// How the validators of a chain sign. It comes from the genesis, never from a message.
+/// The signature scheme of a chain's validators. The scheme comes from the genesis, never from a message.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, serde::Serialize, serde::Deserialize)]
 #[serde(try_from = "u8", into = "u8")]
 #[repr(u8)]
@@ -54,19 +54,19 @@ impl TryFrom<u8> for Scheme {
 pub struct ValidatorSignature(pub Blob<HYBRID_BYTES>);
 
 impl ValidatorSignature {
-    /// Takes the halves as one byte string; `None` when it is longer than a hybrid signature.
+    /// Wraps the concatenated halves. Returns `None` if the bytes are longer than a hybrid signature.
     #[must_use]
     pub fn new(bytes: Vec<u8>) -> Option<Self> {
         Blob::new(bytes).map(Self)
     }
 
-    /// Refuses a signature with a half too few or too many, before any arithmetic.
+    /// Refuses a signature whose length does not match the scheme.
     pub(crate) fn check_length(&self, scheme: Scheme) -> Result<(), Refusal> {
         let (found, expected) = (self.0.as_slice().len(), scheme.signature_bytes());
         if found == expected {
             return Ok(());
         }
-        let note = format!("a signature of {found} bytes, this chain's have {expected}");
+        let note = format!("the signature has {found} bytes, but this chain requires {expected}");
         Err(Refusal::new(Code::SignatureLength, note))
     }
 
@@ -79,18 +79,19 @@ impl ValidatorSignature {
         signatures: &dyn SignatureCheck,
     ) -> Result<(), Refusal> {
         self.check_length(scheme)?;
-        let invalid =
-            |half: &str| Refusal::new(Code::SignatureInvalid, format!("{half} of {}", validator.name));
+        let invalid = |half: &str| {
+            Refusal::new(Code::SignatureInvalid, format!("{half} of {} is invalid", validator.name))
+        };
         let Some((ed25519, ml_dsa)) = self.0.as_slice().split_first_chunk::<ED25519_BYTES>() else {
-            return Err(invalid("the Ed25519 half"));
+            return Err(invalid("the Ed25519 signature"));
         };
         if !signatures.ed25519_strict(&validator.ed25519.0, message, ed25519) {
-            return Err(invalid("the Ed25519 half"));
+            return Err(invalid("the Ed25519 signature"));
         }
         let needed = match scheme {
             Scheme::Ed25519 => return Ok(()),
             Scheme::Hybrid => signatures.ml_dsa(MlDsa::L65, &validator.ml_dsa_65.0, message, ml_dsa),
         };
-        if needed { Ok(()) } else { Err(invalid("the ML-DSA-65 half")) }
+        if needed { Ok(()) } else { Err(invalid("the ML-DSA-65 signature")) }
     }
 }

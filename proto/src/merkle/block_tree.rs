@@ -1,8 +1,8 @@
-//! The tree of one block's transactions (and of any other list that is complete when it is hashed).
+//! The Merkle tree over a complete list, such as the transactions of a block.
 //!
-//! It is rs_merkle with the hasher of RFC 6962. Its default hasher has no domain separation: a tree of two
-//! inner nodes would have the root of the tree of four leaves. Here the leaves are hashed by the one
-//! constructor, and the count stands beside every root, because a proof alone does not authenticate it.
+//! The tree is `rs_merkle` with the hashing of RFC 6962. The library's default hasher has no domain
+//! separation, so two inner nodes could be passed off as leaves. A proof does not authenticate the number of
+//! leaves, so every root is stored together with its count.
 
 use rs_merkle::{Hasher, MerkleTree};
 
@@ -19,7 +19,7 @@ impl Hasher for Rfc6962 {
         *leaf_hash(data).as_bytes()
     }
 
-    /// A row's last node without sibling rises unchanged: that is RFC 6962's split in other words.
+    /// A node without a sibling moves up unchanged, which is equivalent to the split rule of RFC 6962.
     fn concat_and_hash(left: &[u8; 32], right: Option<&[u8; 32]>) -> [u8; 32] {
         match right {
             Some(right) => *node_hash(&Digest::new(*left), &Digest::new(*right)).as_bytes(),
@@ -40,14 +40,14 @@ impl BlockTree {
         Self { tree: MerkleTree::from_leaves(&leaves) }
     }
 
-    /// Builds the tree over leaves that are hashed already, by [`leaf_hash`] and nothing else.
+    /// Builds the tree from leaf hashes, which must come from [`leaf_hash`].
     #[must_use]
     pub fn of_hashes(leaves: &[Digest]) -> Self {
         let leaves: Vec<_> = leaves.iter().map(|leaf| *leaf.as_bytes()).collect();
         Self { tree: MerkleTree::from_leaves(&leaves) }
     }
 
-    /// How many leaves there are.
+    /// Returns the number of leaves.
     #[must_use]
     pub fn count(&self) -> usize {
         self.tree.leaves_len()

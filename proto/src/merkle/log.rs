@@ -1,9 +1,9 @@
-//! Append-only logs: the frontier that grows them, and a list of all leaves that makes proofs.
+//! Append-only Merkle logs. A [`Frontier`] suffices to append leaves, and a [`Log`] can also create proofs.
 
 use super::{empty_root, leaf_hash, node_hash};
 use crate::Digest;
 
-/// The right edge of a log: everything that is needed to append and to give the root, in at most 64 hashes.
+/// The right edge of a log. At most 64 hashes suffice to append a leaf and to compute the root.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 pub struct Frontier {
     size: u64,
@@ -12,13 +12,13 @@ pub struct Frontier {
 }
 
 impl Frontier {
-    /// Rebuilds a frontier from what was stored; `None` if the peaks do not fit the size.
+    /// Rebuilds a stored frontier. Returns `None` if the number of peaks does not match the size.
     #[must_use]
     pub fn from_parts(size: u64, peaks: Vec<Digest>) -> Option<Self> {
         (u32::try_from(peaks.len()) == Ok(size.count_ones())).then_some(Self { size, peaks })
     }
 
-    /// How many leaves there are.
+    /// Returns the number of leaves.
     #[must_use]
     pub const fn size(&self) -> u64 {
         self.size
@@ -35,7 +35,7 @@ impl Frontier {
         self.append_hash(leaf_hash(data));
     }
 
-    /// Appends one leaf that is hashed already, by [`leaf_hash`] and nothing else.
+    /// Appends a leaf hash, which must come from [`leaf_hash`].
     pub fn append_hash(&mut self, leaf: Digest) {
         let mut hash = leaf;
         // Each trailing one-bit of the size is a perfect subtree that the new leaf completes to a larger one.
@@ -71,7 +71,7 @@ impl Log {
         self.leaves.push(leaf_hash(data));
     }
 
-    /// How many leaves there are.
+    /// Returns the number of leaves.
     #[must_use]
     pub fn size(&self) -> usize {
         self.leaves.len()
@@ -109,7 +109,7 @@ fn split(leaves: &[Digest]) -> (&[Digest], &[Digest]) {
     leaves.split_at_checked(half).unwrap_or((leaves, &[]))
 }
 
-/// The root over leaves that are hashed already, by [`leaf_hash`] and nothing else.
+/// Computes the root over leaf hashes, which must come from [`leaf_hash`].
 #[must_use]
 pub fn root_of(leaves: &[Digest]) -> Digest {
     match leaves {
@@ -136,7 +136,8 @@ fn inclusion(leaves: &[Digest], index: usize, path: &mut Vec<Digest>) {
     }
 }
 
-/// `whole` says that the old tree is the whole of this subtree's left part seen so far, whose root is known.
+/// Computes SUBPROOF of RFC 6962. `leftmost` is true while the subtree starts at the first leaf, where the
+/// verifier already knows the old root.
 fn consistency(leaves: &[Digest], old: usize, whole: bool, path: &mut Vec<Digest>) {
     if old == leaves.len() {
         if !whole {

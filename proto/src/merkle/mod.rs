@@ -1,8 +1,8 @@
-//! Trees: RFC 6962 hashing everywhere, so that every proof of ours can be checked by other people's code.
+//! Merkle trees with the hashing of RFC 6962, so that third-party libraries can verify the proofs.
 //!
-//! Leaf = `SHA-256(0x00 ‖ data)`, node = `SHA-256(0x01 ‖ left ‖ right)`, the empty tree is `SHA-256("")`. A tree
-//! of n leaves splits at the largest power of two below n. Leaf and node hashes can never be confused, which
-//! is what makes a second preimage worthless.
+//! A leaf hashes to `SHA-256(0x00 ‖ data)`, a node to `SHA-256(0x01 ‖ left ‖ right)`, and the empty tree to
+//! `SHA-256("")`. A tree of n leaves splits at the largest power of two below n. The distinct prefixes
+//! prevent second-preimage attacks.
 
 mod block_tree;
 mod hashing;

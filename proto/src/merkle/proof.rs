@@ -1,7 +1,9 @@
-//! Checking a proof. Sizes and roots come from a certified decision, never from the proof.
+//! Verifies inclusion and consistency proofs. Sizes and roots must come from a certified decision, never from
+//! the proof.
 //!
-//! Defined for every size: the empty tree contains nothing and is a prefix of every tree; equal sizes are
-//! consistent exactly when the roots are equal. A proof of the wrong length is refused before it is hashed.
+//! The functions accept every size. The empty tree contains no leaf and is a prefix of every tree. Trees of
+//! equal size are consistent if and only if their roots are equal. An inclusion proof of the wrong length is
+//! refused before any hashing.
 
 use super::{empty_root, node_hash};
 use crate::limits::PROOF_STEPS_MAX;
@@ -20,15 +22,22 @@ pub fn verify_inclusion(
     root: &Digest,
 ) -> Result<(), Refusal> {
     let Some(mut last) = size.checked_sub(1).filter(|last| index <= *last) else {
-        return Err(Refusal::new(Code::ProofIndex, format!("leaf {index} of a tree of {size} leaves")));
+        return Err(Refusal::new(
+            Code::ProofIndex,
+            format!("leaf {index} does not exist in a tree of {size} leaves"),
+        ));
     };
     let expected = path_length(index, last);
     if path.len() != expected {
-        return Err(Refusal::new(Code::ProofLength, format!("{} steps, it takes {expected}", path.len())));
+        return Err(Refusal::new(
+            Code::ProofLength,
+            format!("the path has {} steps, expected {expected}", path.len()),
+        ));
     }
     let (mut node, mut hash) = (index, *leaf);
     for sibling in path {
-        // A right child, or the last node of its row: skip the rows in which the last node has no sibling.
+        // The node is a right child or the last node of its level. The loop skips the levels in which the
+        // last node has no sibling.
         if node & 1 == 1 || node == last {
             hash = node_hash(sibling, &hash);
             while node & 1 == 0 && node != 0 {
@@ -41,10 +50,14 @@ pub fn verify_inclusion(
         node >>= 1;
         last >>= 1;
     }
-    if hash == *root { Ok(()) } else { Err(Refusal::new(Code::ProofRoot, "the path ends in another root")) }
+    if hash == *root {
+        Ok(())
+    } else {
+        Err(Refusal::new(Code::ProofRoot, "the path leads to a different root"))
+    }
 }
 
-/// How many siblings there are on the way from leaf `index` up, when `last` is the last leaf.
+/// Returns the length of the path for leaf `index` in a tree whose last leaf is `last`.
 fn path_length(index: u64, last: u64) -> usize {
     let (mut node, mut last, mut steps) = (index, last, 0_usize);
     while last > 0 {
@@ -79,12 +92,12 @@ pub fn verify_consistency(
     }
     let start = if old_size.is_power_of_two() { Some(old_root) } else { steps.next() };
     let Some(start) = start else {
-        return Err(Refusal::new(Code::ProofLength, "an empty consistency proof"));
+        return Err(Refusal::new(Code::ProofLength, "the consistency proof is empty"));
     };
     let (mut old_hash, mut new_hash) = (*start, *start);
     for sibling in steps {
         if last == 0 {
-            return Err(Refusal::new(Code::ProofLength, "a consistency proof that is too long"));
+            return Err(Refusal::new(Code::ProofLength, "the consistency proof is too long"));
         }
         if node & 1 == 1 || node == last {
             old_hash = node_hash(sibling, &old_hash);
@@ -100,10 +113,10 @@ pub fn verify_consistency(
         last >>= 1;
     }
     if last != 0 {
-        return Err(Refusal::new(Code::ProofLength, "a consistency proof that is too short"));
+        return Err(Refusal::new(Code::ProofLength, "the consistency proof is too short"));
     }
     if old_hash != *old_root || new_hash != *new_root {
-        return Err(Refusal::new(Code::ProofRoot, "the proof ends in other roots"));
+        return Err(Refusal::new(Code::ProofRoot, "the proof leads to different roots"));
     }
     Ok(())
 }
@@ -114,7 +127,7 @@ fn trivial_consistency(
     path: &[Digest],
 ) -> Result<(), Refusal> {
     if !path.is_empty() {
-        return Err(Refusal::new(Code::ProofLength, "this consistency takes no step"));
+        return Err(Refusal::new(Code::ProofLength, "the proof must be empty for these sizes"));
     }
     let old_is_sound = if old_size == 0 { *old_root == empty_root() } else { old_root == new_root };
     let new_is_sound = new_size != 0 || *new_root == empty_root();

@@ -1,4 +1,4 @@
-//! Governance transactions: what k of n administrators change.
+//! Decoding and verification of governance transactions, which k of n administrators sign.
 
 use std::collections::BTreeSet;
 
@@ -29,16 +29,16 @@ const CODES: StrictCodes = StrictCodes {
     malformed: Code::GovernanceMalformed,
 };
 
-/// Who may change what: `threshold` of these must agree.
+/// The administrators against which a transaction is verified.
 #[derive(Clone, Copy, Debug)]
 pub struct Administrators<'a> {
-    /// How many must agree.
+    /// The number of administrators that must sign.
     pub threshold: usize,
-    /// Their keys.
+    /// The administrators' keys.
     pub keys: &'a [KeyBundle],
 }
 
-/// A decoded governance transaction. Nobody has checked its signatures.
+/// A decoded governance transaction whose signatures are not verified yet.
 #[derive(Clone, PartialEq, Debug)]
 pub struct SignedGovernance {
     transaction: pb::GovernanceTransaction,
@@ -50,11 +50,13 @@ impl SignedGovernance {
     /// Decodes a transaction and checks its shape.
     pub fn decode(bytes: &[u8]) -> Result<Self, Refusal> {
         let decoded = Self::decode_proposed(bytes)?;
-        ensure(!decoded.halves.is_empty(), Code::AuthnDenySignatureList, || "0 signatures".into())?;
+        ensure(!decoded.halves.is_empty(), Code::AuthnDenySignatureList, || {
+            "the transaction has no signature".into()
+        })?;
         Ok(decoded)
     }
 
-    /// The same for one that is on its way from administrator to administrator: nobody needs to have signed it yet.
+    /// Decodes a proposed transaction, which may still be unsigned.
     pub fn decode_proposed(bytes: &[u8]) -> Result<Self, Refusal> {
         let signed: pb::SignedGovernance = decode_strict(bytes, GOVERNANCE_BYTES_MAX, &CODES)?;
         let transaction = decode_strict(&signed.transaction, GOVERNANCE_BYTES_MAX, &CODES)?;
@@ -66,13 +68,14 @@ impl SignedGovernance {
         Ok(Self { transaction, bytes: signed.transaction, halves })
     }
 
-    /// What an administrator signs.
+    /// Returns the bytes that an administrator signs.
     #[must_use]
     pub fn signing_bytes(&self) -> Vec<u8> {
         pae(Domain::GOVERNANCE, &self.bytes)
     }
 
-    /// The bytes with the signatures of one more administrator; those that it made before are replaced.
+    /// Encodes the transaction with this administrator's signatures added. Earlier signatures of the same
+    /// administrator are replaced.
     #[must_use]
     pub fn signed_by(&self, kid: Kid, signatures: Vec<(Algorithm, Vec<u8>)>) -> Vec<u8> {
         let others = self.halves.iter().filter(|half| half.kid != kid);
@@ -84,25 +87,25 @@ impl SignedGovernance {
         pb::SignedGovernance { transaction: self.bytes.clone(), signatures: list }.encode_to_vec()
     }
 
-    /// The identity: over the transaction, whoever signed it.
+    /// Returns the id, a hash that covers the transaction but not the signatures.
     #[must_use]
     pub fn id(&self) -> ItemId {
         ItemId(tagged(Domain::GOVERNANCE_ID, &self.bytes))
     }
 
-    /// What it says, before anybody has checked who said it.
+    /// Returns the unverified transaction.
     #[must_use]
     pub const fn transaction(&self) -> &pb::GovernanceTransaction {
         &self.transaction
     }
 
-    /// Who signed, ascending, each once.
+    /// Returns the key ids of the claimed signers.
     #[must_use]
     pub fn signers(&self) -> BTreeSet<Kid> {
         self.halves.iter().map(|half| half.kid).collect()
     }
 
-    /// The transaction, if this chain's administrators agreed to it.
+    /// Verifies that enough administrators of this chain signed the transaction, and returns the transaction.
     pub fn verify(
         &self,
         chain: ChainId,
@@ -110,16 +113,18 @@ impl SignedGovernance {
         signatures: &dyn SignatureCheck,
     ) -> Result<&pb::GovernanceTransaction, Refusal> {
         let same = self.transaction.chain == chain.0.as_bytes();
-        ensure(same, Code::ChainOther, || "a transaction for another chain".into())?;
+        ensure(same, Code::ChainOther, || "the transaction is for another chain".into())?;
         let signers = self.signers();
         let enough = signers.len() >= administrators.threshold;
         ensure(enough, Code::GovernanceQuorum, || {
-            format!("{} administrators, it takes {}", signers.len(), administrators.threshold).into()
+            format!("{} administrators signed, but {} are required", signers.len(), administrators.threshold)
+                .into()
         })?;
         let message = self.signing_bytes();
         for kid in signers {
             let bundle = administrators.keys.iter().find(|bundle| bundle.kid() == kid);
-            let unknown = || Refusal::new(Code::AuthnDenyUnknownKey, format!("{kid} is no administrator"));
+            let unknown =
+                || Refusal::new(Code::AuthnDenyUnknownKey, format!("{kid} is not an administrator"));
             let halves: Vec<_> = self.halves.iter().filter(|half| half.kid == kid).collect();
             check_all_of_bundle(bundle.ok_or_else(unknown)?, &halves, &message, signatures)?;
         }

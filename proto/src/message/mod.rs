@@ -1,4 +1,5 @@
-//! Protobuf messages beside the event: outbound records, and the transactions of administrators and operators.
+//! Protobuf messages other than events: outbound records, governance transactions, redrives and rule
+//! requests.
 
 mod governance;
 mod record;
@@ -30,7 +31,7 @@ pub mod pb {
                 include!(concat!(env!("OUT_DIR"), "/cybermesh.event.v1.rs"));
             }
         }
-        /// What is decided about, and what leaves.
+        /// Governance transactions, redrives and outbound records.
         pub mod control {
             /// Version 1.
             pub mod v1 {

@@ -10,11 +10,11 @@ use crate::merkle::{leaf_hash, verify_inclusion};
 use crate::refusal::ensure;
 use crate::{Code, Digest, Refusal};
 
-/// 256 KiB: the largest value (128 KiB), key, path and room.
+/// The limit covers the largest value (128 KiB), the key and the path.
 const RECORD_BYTES_MAX: usize = 256 * 1024;
-/// 128 KiB: a signed event at its limit and what is said about it.
+/// The limit covers the largest signed event and its outcome.
 const VALUE_MAX: usize = 128 * 1024;
-/// 512 bytes: tenant, separator, entity.
+/// The limit covers tenant, separator, entity.
 const KEY_MAX: usize = 512;
 
 const CODES: StrictCodes = StrictCodes {
@@ -23,7 +23,7 @@ const CODES: StrictCodes = StrictCodes {
     malformed: Code::RecordMalformed,
 };
 
-/// The bytes of a leaf: what the outbox root covers.
+/// Returns the encoding of a leaf, which the outbox root covers.
 #[must_use]
 pub fn leaf_bytes(leaf: &Leaf) -> Vec<u8> {
     leaf.encode_to_vec()
@@ -43,14 +43,15 @@ pub fn record_from_bytes(bytes: &[u8]) -> Result<ControlRecord, Refusal> {
     Ok(record)
 }
 
-/// Checks that a decision sends this record out. The decision itself must be certified.
+/// Verifies that a decision emits this record. The caller must verify that the decision is certified.
 pub fn check_record(record: &ControlRecord, decision: &Decision) -> Result<(), Refusal> {
     let here = record.height == decision.height.get();
-    ensure(here, Code::RecordHeight, || format!("a record of height {}", record.height).into())?;
+    ensure(here, Code::RecordHeight, || format!("the record belongs to height {}", record.height).into())?;
     check_in_outbox(record, &decision.outbox)
 }
 
-/// Checks that a record is among the leaves of a height: that of the record, by a certified decision.
+/// Verifies that an outbox contains the record. The outbox must come from the certified decision at the
+/// record's height.
 pub fn check_in_outbox(record: &ControlRecord, outbox: &Outbox) -> Result<(), Refusal> {
     let leaf = record.leaf.as_ref().ok_or_else(|| Refusal::new(Code::RecordField, "leaf"))?;
     let path: Option<Vec<_>> = record.path.iter().map(|step| Digest::from_slice(step)).collect();

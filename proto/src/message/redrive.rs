@@ -1,4 +1,4 @@
-//! Redrives: a rejected event, tried again on an operator's word and with proof of its rejection.
+//! A redrive is an operator's request to retry a rejected event, with proof of the rejection.
 
 use super::pb::control::v1 as pb;
 use super::{StrictCodes, check_by_bundle, decode_strict, number_is_sound, signature_halves, text_is_clean};
@@ -18,7 +18,7 @@ use crate::{ChainId, Code, Digest, ItemId, Refusal};
 const CODES: StrictCodes =
     StrictCodes { name: "a redrive", too_large: Code::RedriveTooLarge, malformed: Code::RedriveMalformed };
 
-/// A decoded redrive. Nobody has checked its signatures or its proof.
+/// A decoded redrive whose signatures and proof are not verified yet.
 #[derive(Clone, PartialEq, Debug)]
 pub struct SignedRedrive {
     redrive: pb::Redrive,
@@ -36,24 +36,24 @@ impl SignedRedrive {
         Ok(Self { redrive, bytes: signed.redrive, signatures: signed.signatures })
     }
 
-    /// The identity: over the redrive, whatever the signatures around it.
+    /// Returns the id, a hash that covers the redrive but not the signatures.
     #[must_use]
     pub fn id(&self) -> ItemId {
         ItemId(tagged(Domain::REDRIVE_ID, &self.bytes))
     }
 
-    /// What it says, before anybody has checked who said it.
+    /// Returns the unverified redrive.
     #[must_use]
     pub const fn redrive(&self) -> &pb::Redrive {
         &self.redrive
     }
 
-    /// The event it tries again.
+    /// Decodes the event to retry.
     pub fn origin(&self) -> Result<SignedEvent, Refusal> {
         SignedEvent::decode(&self.redrive.origin)
     }
 
-    /// The redrive, if it is of this chain and this operator signed it.
+    /// Verifies the chain and the operator's signatures, and returns the redrive.
     pub fn verify(
         &self,
         chain: ChainId,
@@ -61,7 +61,7 @@ impl SignedRedrive {
         signatures: &dyn SignatureCheck,
     ) -> Result<&pb::Redrive, Refusal> {
         let same = self.redrive.chain == chain.0.as_bytes();
-        ensure(same, Code::ChainOther, || "a redrive for another chain".into())?;
+        ensure(same, Code::ChainOther, || "the redrive is for another chain".into())?;
         let named = self.redrive.operator == operator.kid().0.as_bytes();
         ensure(named, Code::AuthnDenyOtherKey, || "the redrive names another operator".into())?;
         let message = redrive_signing_bytes(&self.bytes);
@@ -70,7 +70,7 @@ impl SignedRedrive {
     }
 }
 
-/// What an operator signs: the bytes of a redrive in their domain.
+/// Returns the bytes that an operator signs.
 #[must_use]
 pub fn redrive_signing_bytes(redrive: &[u8]) -> Vec<u8> {
     pae(Domain::REDRIVE, redrive)

@@ -9,13 +9,13 @@ use crate::{Code, Refusal};
 /// Media type of the payload.
 pub const RULE_REQUEST_TYPE: &str = "application/vnd.cybermesh.rule.v1+protobuf";
 
-/// 1,000: the largest priority.
+/// The highest priority of a rule.
 pub const PRIORITY_MAX: u32 = 1000;
 
 const CODES: StrictCodes =
     StrictCodes { name: "a rule request", too_large: Code::RuleRequest, malformed: Code::RuleRequest };
 
-/// Decodes a request and checks its fields. `lift` says that it takes a rule back instead of making one.
+/// Decodes a request and checks its fields. `lift` is true for a request to lift a rule.
 pub fn rule_request(bytes: &[u8], lift: bool) -> Result<RuleRequest, Refusal> {
     let request: RuleRequest = decode_strict(bytes, RULE_REQUEST_BYTES_MAX, &CODES)?;
     let field = |sound: bool, name: &'static str| ensure(sound, Code::RuleRequest, || name.into());

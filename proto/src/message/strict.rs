@@ -1,9 +1,9 @@
-//! The guard of protobuf: one accepted encoding.
+//! Canonical decoding of protobuf, and the rules for text fields.
 //!
-//! Protobuf allows any field order, repeated single fields (the last wins), longer varints and unknown fields;
-//! decoders drop what they do not know. A signature over such bytes can cover things that one reader sees and
-//! another does not. So a message is accepted only in the form that every library writes by default: it is
-//! decoded, encoded again and compared. The received bytes stay what is hashed, stored and forwarded.
+//! Protobuf allows any field order, duplicate fields, overlong varints and unknown fields. Two decoders could
+//! therefore read different content from the same signed bytes. This module accepts only the encoding that
+//! libraries write by default: it decodes the message, encodes it again and compares the bytes. Nodes hash,
+//! store and forward the received bytes.
 
 use prost::Message;
 
@@ -11,26 +11,29 @@ use crate::limits::{NAME_BYTES_MAX, VALUE_BYTES_MAX};
 use crate::wire::NUMBER_MAX;
 use crate::{Code, Refusal};
 
-/// Codes of one message's decoding.
+/// The name and the refusal codes of one message type.
 pub(crate) struct StrictCodes {
     pub name: &'static str,
     pub too_large: Code,
     pub malformed: Code,
 }
 
-/// Decodes a message from its one encoding, size first.
+/// Checks the size, and then decodes a message from its canonical encoding.
 pub(crate) fn decode_strict<M: Message + Default>(
     bytes: &[u8],
     bytes_max: usize,
     codes: &StrictCodes,
 ) -> Result<M, Refusal> {
     if bytes.len() > bytes_max {
-        let note = format!("{} bytes, {} takes at most {bytes_max}", bytes.len(), codes.name);
+        let note =
+            format!("the input has {} bytes, but {} may have at most {bytes_max}", bytes.len(), codes.name);
         return Err(Refusal::new(codes.too_large, note));
     }
-    let malformed = || Refusal::new(codes.malformed, format!("not the one encoding of {}", codes.name));
+    let malformed = || {
+        Refusal::new(codes.malformed, format!("the input is not the canonical encoding of {}", codes.name))
+    };
     let message = M::decode(bytes).map_err(|_| malformed())?;
-    // Lengths first: an unknown field or a doubled one almost always changes it, and nothing is allocated.
+    // The length comparison catches almost all unknown or duplicate fields without an allocation.
     if message.encoded_len() == bytes.len() && message.encode_to_vec() == bytes {
         Ok(message)
     } else {
@@ -38,24 +41,25 @@ pub(crate) fn decode_strict<M: Message + Default>(
     }
 }
 
-/// A name: printable ASCII, because two spellings of one name must not exist.
+/// Names are printable ASCII, so that a name has only one spelling.
 pub(crate) fn name_is_sound(text: &str) -> bool {
     (1..=NAME_BYTES_MAX).contains(&text.len()) && text.bytes().all(|byte| (0x20..0x7f).contains(&byte))
 }
 
-/// The value of a subject: printable ASCII, for the same reason. Other scripts are spelled in their ASCII form
-/// (punycode, percent encoding), so that a rule about a subject is never evaded by a look-alike.
+/// Subject values are printable ASCII, so that a look-alike cannot evade a rule. Other scripts use punycode
+/// or percent encoding.
 pub(crate) fn value_is_sound(text: &str) -> bool {
     (1..=VALUE_BYTES_MAX).contains(&text.len()) && text.bytes().all(|byte| (0x20..0x7f).contains(&byte))
 }
 
-/// Free text that may stand in a log line or on a screen: bounded, and no character that hides or reorders others.
+/// Returns whether a text is safe to log or display: the text is bounded and has no invisible or reordering
+/// characters.
 pub(crate) fn text_is_clean(text: &str, bytes_min: usize, bytes_max: usize) -> bool {
     (bytes_min..=bytes_max).contains(&text.len()) && !text.chars().any(hides)
 }
 
-/// Controls, format characters, line and paragraph separators, noncharacters. A list of our own, because every
-/// node and every release must agree on it whatever Unicode tables it was built with.
+/// Matches control characters, format characters, line and paragraph separators, and noncharacters. The list
+/// is fixed here, because all nodes must agree regardless of their Unicode tables.
 fn hides(character: char) -> bool {
     let code = u32::from(character);
     code & 0xfffe == 0xfffe || HIDING.iter().any(|(first, last)| (*first..=*last).contains(&code))
@@ -88,7 +92,7 @@ const HIDING: [(u32, u32); 24] = [
     (0xe0100, 0xe01ef),
 ];
 
-/// A number within the bound that every number on the wire has: it fits a signed integer of any language.
+/// Returns whether a number fits a signed 64-bit integer, as every number on the wire must.
 pub(crate) const fn number_is_sound(number: u64) -> bool {
     number <= NUMBER_MAX
 }

@@ -10,16 +10,17 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Fixed<const N: usize>(pub [u8; N]);
 
-/// A byte string of at most `MAX` bytes. Copies share them: certificates and items are handed on far more often than made.
+/// A byte string of at most `MAX` bytes. Clones share the buffer, because certificates and items are cloned
+/// often.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Blob<const MAX: usize>(Arc<[u8]>);
 
-/// Printable ASCII text of at most `MAX` bytes. ASCII, because two spellings of one name must not exist.
+/// Printable ASCII text of at most `MAX` bytes. ASCII ensures that a name has only one spelling.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Text<const MAX: usize>(String);
 
 impl<const MAX: usize> Blob<MAX> {
-    /// Takes the bytes, or gives `None` when they are too many.
+    /// Wraps the bytes, or returns `None` if they exceed `MAX`.
     #[must_use]
     pub fn new(bytes: Vec<u8>) -> Option<Self> {
         (bytes.len() <= MAX).then(|| Self(bytes.into()))
@@ -33,7 +34,7 @@ impl<const MAX: usize> Blob<MAX> {
 }
 
 impl<const MAX: usize> Text<MAX> {
-    /// Takes the text, or gives `None` when it is too long or holds anything but printable ASCII.
+    /// Copies the text, or returns `None` if it is too long or not printable ASCII.
     #[must_use]
     pub fn new(text: &str) -> Option<Self> {
         let printable = text.bytes().all(|byte| (0x20..0x7f).contains(&byte));
@@ -136,13 +137,13 @@ impl<const MAX: usize> fmt::Display for Text<MAX> {
     }
 }
 
-/// Keys and signatures are long: a debug print shows how a byte string begins, and its length.
+/// Prints only the first bytes and the length, because keys and signatures are long.
 fn write_hex(formatter: &mut fmt::Formatter<'_>, bytes: &[u8]) -> fmt::Result {
     bytes.iter().take(8).try_for_each(|byte| write!(formatter, "{byte:02x}"))?;
     if bytes.len() > 8 { write!(formatter, "…({})", bytes.len()) } else { Ok(()) }
 }
 
-/// Declares a digest of one kind of thing, so that a block's name is never taken for a batch's.
+/// Declares a newtype around a digest, so that a block id cannot be confused with a batch id.
 macro_rules! digest_newtype {
     ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*

@@ -1,4 +1,4 @@
-//! Lists that state how many elements they may hold.
+//! Lists whose maximum length is part of their type.
 
 use core::fmt;
 use core::marker::PhantomData;
@@ -12,13 +12,13 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 pub struct List<T, const MAX: usize>(Vec<T>);
 
 impl<T, const MAX: usize> List<T, MAX> {
-    /// Takes the elements, or gives `None` when they are too many.
+    /// Wraps the elements, or returns `None` if there are more than `MAX`.
     #[must_use]
     pub fn new(elements: Vec<T>) -> Option<Self> {
         (elements.len() <= MAX).then_some(Self(elements))
     }
 
-    /// Gives the elements back.
+    /// Returns the elements.
     #[must_use]
     pub fn into_vec(self) -> Vec<T> {
         self.0
@@ -63,7 +63,7 @@ impl<'de, T: Deserialize<'de>, const MAX: usize> Visitor<'de> for ListVisitor<T,
     fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<Self::Value, A::Error> {
         let mut elements = Vec::new();
         while let Some(element) = seq.next_element()? {
-            // The bound is tested before the element is kept: a hostile count costs nothing.
+            // The declared length is ignored, so a hostile length causes no allocation.
             if elements.len() == MAX {
                 return Err(A::Error::invalid_length(MAX.saturating_add(1), &self));
             }

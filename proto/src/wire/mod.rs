@@ -1,8 +1,8 @@
-//! Bytes: one canonical encoding per message, bounded before it is decoded, trusted only after it is verified.
+//! The canonical CBOR encoding, and the types that track validation.
 //!
-//! Consensus messages are positional CBOR arrays. [`decode_canonical`] is the only way in: size limit, decode
-//! with a recursion limit, encode again, demand the same bytes. [`Received`], [`Decoded`] and [`Verified`]
-//! carry what has been done so far in the type, so that an unchecked message cannot reach a core.
+//! Consensus messages are positional CBOR arrays. [`decode_canonical`] is the only decoder: it limits size
+//! and nesting, and requires that re-encoding yields the same bytes. The types [`Received`], [`Decoded`] and
+//! [`Verified`] ensure that an unverified message cannot reach a state machine.
 
 mod bytes;
 mod canonical;

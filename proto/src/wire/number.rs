@@ -1,7 +1,7 @@
-//! Numbers of one kind each, at most 2^63 − 1.
+//! Number newtypes, bounded by 2^63 − 1.
 //!
-//! The bound leaves room to add to a number that came from outside without overflow, and lets every language
-//! and database hold it in a signed integer.
+//! The bound lets code add to an external number without overflow, and lets every language and database store
+//! the number in a signed integer.
 
 /// The largest number that is ever decoded.
 pub(crate) const NUMBER_MAX: u64 = i64::MAX as u64;
@@ -17,10 +17,10 @@ macro_rules! number_newtype {
         pub struct $name(u64);
 
         impl $name {
-            /// Nought.
+            /// The value 0.
             pub const ZERO: Self = Self(0);
 
-            /// The number, cut off at 2^63 − 1.
+            /// Creates a number, saturating at 2^63 − 1.
             #[must_use]
             pub const fn new(value: u64) -> Self {
                 if value > $crate::wire::NUMBER_MAX { Self($crate::wire::NUMBER_MAX) } else { Self(value) }
@@ -32,7 +32,7 @@ macro_rules! number_newtype {
                 self.0
             }
 
-            /// The next number. The bound is out of reach of anything that counts by one.
+            /// Returns the successor. A counter that steps by one never reaches the bound.
             #[must_use]
             pub const fn next(self) -> Self {
                 Self::new(self.0.saturating_add(1))

@@ -1,8 +1,9 @@
-//! One element out of a message that was accepted before: nothing else of it is decoded.
+//! Extracts single elements from an already validated encoding, without decoding the rest.
 
-/// The encoding of an element: its place in the outermost array, its place in that element, and so on. None if there is none.
+/// Returns the encoding of the element at a path of array indexes, or `None` if the element does not exist.
 ///
-/// For canonical bytes alone. Others give nothing, or something that the guard refuses.
+/// The input must be canonical. Other input yields `None` or arbitrary bytes, which still have to pass
+/// canonical decoding.
 #[must_use]
 pub fn part<'a>(mut bytes: &'a [u8], path: &[usize]) -> Option<&'a [u8]> {
     for place in path {
@@ -15,7 +16,7 @@ pub fn part<'a>(mut bytes: &'a [u8], path: &[usize]) -> Option<&'a [u8]> {
     nth(bytes, 0)
 }
 
-/// One of several encodings that stand one after the other.
+/// Returns the encoding at `index` in a concatenation of encodings.
 #[must_use]
 pub fn nth(bytes: &[u8], place: usize) -> Option<&[u8]> {
     let bytes = (0..place).try_fold(bytes, |rest, _| behind(rest))?;
@@ -23,7 +24,7 @@ pub fn nth(bytes: &[u8], place: usize) -> Option<&[u8]> {
     bytes.get(..bytes.len().checked_sub(rest.len())?)
 }
 
-/// Where each element of an inner array ends, from the beginning of all bytes.
+/// Returns the end offset in `bytes` of each element of the inner array at `index`.
 #[must_use]
 pub fn ends(bytes: &[u8], place: usize) -> Option<Vec<usize>> {
     let (_, rest) = array(bytes)?;
@@ -36,7 +37,7 @@ pub fn ends(bytes: &[u8], place: usize) -> Option<Vec<usize>> {
     Some(ends)
 }
 
-/// How many elements an array has, and what follows its head.
+/// Returns the length of an array, and the bytes after its head.
 fn array(bytes: &[u8]) -> Option<(u64, &[u8])> {
     let (kind, elements, rest) = head(bytes)?;
     (kind == Kind::Array).then_some((elements, rest))
@@ -50,14 +51,14 @@ enum Kind {
     Array,
 }
 
-/// The first element's kind, its number or length, and what follows its head.
+/// Returns the first element's kind, its value or length, and the bytes after its head.
 fn head(bytes: &[u8]) -> Option<(Kind, u64, &[u8])> {
     let (first, rest) = bytes.split_first()?;
     let kind = match first >> 5 {
         0 | 1 => Kind::Number,
         2 | 3 => Kind::Text,
         4 => Kind::Array,
-        // `null`, `false`, `true`.
+        // These values are `false`, `true` and `null`.
         7 if (20..=22).contains(&(first & 31)) => return Some((Kind::Number, 0, rest)),
         _ => return None,
     };
@@ -73,9 +74,9 @@ fn head(bytes: &[u8]) -> Option<(Kind, u64, &[u8])> {
     Some((kind, number.iter().fold(0, |number, byte| number << 8 | u64::from(*byte)), rest))
 }
 
-/// What follows the first element.
+/// Returns the bytes after the first element.
 fn behind(bytes: &[u8]) -> Option<&[u8]> {
-    // Elements that are still to come, at any depth: no recursion, whatever the bytes say.
+    // `open` counts the remaining elements at all depths, so deep nesting needs no recursion.
     let (mut open, mut bytes) = (1_u64, bytes);
     while open > 0 {
         let (kind, number, rest) = head(bytes)?;

@@ -1,8 +1,8 @@
-//! How far a message is trusted, in its type: `Received → Decoded → Verified`.
+//! Types that track the validation of a message: `Received → Decoded → Verified`.
 //!
-//! Bytes from outside are [`Received`]. Decoding checks size, encoding and shape and gives [`Decoded`], which
-//! keeps the bytes as they came. Verifying checks every signature inside and gives [`Verified`], the only form
-//! that a core accepts. There is no other way to make either.
+//! External bytes are [`Received`]. Decoding checks size, encoding and shape, and yields [`Decoded`], which
+//! keeps the original bytes. Verification checks every signature and yields [`Verified`], the only type that
+//! the state machines accept. Other crates cannot construct these types in any other way.
 
 use core::marker::PhantomData;
 use std::sync::Arc;
@@ -19,24 +19,24 @@ pub struct Received<T> {
     kind: PhantomData<T>,
 }
 
-/// A `T` in its one encoding and of sound shape. Nobody has checked its signatures.
+/// A canonically encoded `T` of valid shape, whose signatures are not verified yet.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Decoded<T> {
     value: T,
     bytes: Arc<Vec<u8>>,
 }
 
-/// A `T` whose signatures all hold under the keys of its epoch.
+/// A `T` whose signatures are all valid under the keys of its epoch.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Verified<T> {
     value: T,
-    /// Shared by copies: batches have megabytes of them.
+    /// Clones share the bytes, because a batch can have several megabytes.
     bytes: Arc<Vec<u8>>,
 }
 
 /// A message that can be verified with the keys of its epoch.
 pub trait Checked: Wire {
-    /// Who signed, how many, how long: everything that costs no arithmetic, in all nested certificates.
+    /// Runs the cheap checks on all nested certificates: the signers, their number and the signature lengths.
     fn check_form(&self, _committee: &Committee) -> Result<(), Refusal> {
         Ok(())
     }
@@ -46,25 +46,25 @@ pub trait Checked: Wire {
 }
 
 impl<T: Wire> Received<T> {
-    /// Bytes as they came from outside.
+    /// Wraps external bytes.
     #[must_use]
     pub fn new(bytes: Vec<u8>) -> Self {
         Self { bytes, kind: PhantomData }
     }
 
-    /// Size, encoding, shape.
+    /// Checks size, encoding and shape.
     pub fn decode(self) -> Result<Decoded<T>, Refusal> {
         Ok(Decoded { value: decode_canonical(&self.bytes)?, bytes: Arc::new(self.bytes) })
     }
 }
 
 impl<T: Wire> Decoded<T> {
-    /// A message made here: it passes the same checks as one received.
+    /// Passes a locally created message through the same checks as a received message.
     pub fn own(value: &T) -> Result<Self, Refusal> {
         Received::new(encode_canonical(value)).decode()
     }
 
-    /// The message, still to be distrusted.
+    /// Returns the unverified message.
     #[must_use]
     pub fn untrusted(&self) -> &T {
         &self.value
@@ -78,7 +78,7 @@ impl<T: Wire> Decoded<T> {
 }
 
 impl<T: Checked> Decoded<T> {
-    /// Every count and length first, then every signature.
+    /// Checks all counts and lengths, and then verifies every signature.
     pub fn verify(
         self,
         committee: &Committee,
@@ -103,13 +103,13 @@ impl<T> Verified<T> {
         &self.bytes
     }
 
-    /// The message without its proof of having been verified.
+    /// Unwraps the message.
     #[must_use]
     pub fn into_inner(self) -> T {
         self.value
     }
 
-    /// For the checks of this crate that are no [`Checked`] (an event against its registry entry).
+    /// Wraps a value that this crate has verified without [`Checked`], such as an event.
     pub(crate) fn vouched(value: T, bytes: Vec<u8>) -> Self {
         Self { value, bytes: Arc::new(bytes) }
     }

@@ -1,6 +1,6 @@
-//! Tagged unions: `[tag, content]`, with a tag that is a small number fixed for ever.
+//! Tagged unions, encoded as `[tag, content]`. A tag is a small number that never changes.
 
-/// Implements the encoding of an enum whose variants hold one content each.
+/// Implements the encoding of an enum whose variants have one field each.
 macro_rules! union {
     ($name:ident { $($tag:literal => $variant:ident($content:ty)),+ $(,)? }) => {
         impl serde::Serialize for $name {

@@ -1,18 +1,20 @@
-//! The check of saved topics: whatever is wrong with them, each thing once, at its place, under its own code.
+//! Audits saved topics offline, and reports each defect once with its position and code.
 //!
-//! | what was done to a record | code |
+//! | manipulation of a record | code |
 //! |---|---|
 //! | removed | `record.missing` |
-//! | moved behind later ones | `record.order` |
+//! | moved behind later records | `record.order` |
 //! | written twice | `record.repeated` |
-//! | altered, or made up | that of the rule it breaks: `proof.root`, `record.malformed`, `record.unproven`, … |
+//! | modified or forged | the code of the violated rule: `proof.root`, `record.malformed`, `record.unproven`, … |
 //!
-//! Records are read in three passes, so that whatever proves a record is known before it and nothing has to wait: files of any
-//! size take the memory of their heights, some 150 bytes each. How many records there should be, the newest commits record tells:
-//! what was cut off behind it, with it and all that rests on it, nobody can know without a node.
+//! The audit reads the records in three passes, so every proof is known before the record that needs it.
+//! Memory use is about 150 bytes for each height, regardless of file size. The newest commits record
+//! determines how many records must exist. An offline audit cannot detect that the newest heights were
+//! removed completely.
 //!
-//! In a [`Scope::part`], the first records of a partition can be older than every saved commits record. The check counts them in
-//! [`Report::unchecked`]. They can be forged, so a caller must not call such a report verified.
+//! In a [`Scope::partial`] audit, the first records of a partition can be older than every saved commits
+//! record. The audit counts them in [`Report::unchecked`]. Such records can be forged, so a caller must not
+//! call that report verified.
 
 use std::collections::BTreeMap;
 
@@ -23,76 +25,79 @@ use cybermesh_proto::{Code, Epoch, Height, Refusal};
 
 use crate::{Followed, Judged, Partition, Read, Records, STARTS_ANYWHERE, Saved, Topics};
 
-/// 1,000 findings: whoever has so many needs no further one.
+/// The audit stops after this many defects, because further defects add no information.
 const FINDINGS_MAX: usize = 1000;
 
-/// What is read in one go through all files.
+/// A pass over all files.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Pass {
-    /// `control.epochs.v1`: who could sign.
+    /// Reads `control.epochs.v1`, which establishes the validator sets.
     Epochs,
-    /// `control.commits.v1`: what was decided.
+    /// Reads `control.commits.v1`, which establishes the decisions.
     Commits,
-    /// Everything that is proven by it.
+    /// Reads all other topics.
     Others,
 }
 
 impl Pass {
-    /// All, in order.
+    /// All passes, in order.
     pub const ALL: [Self; 3] = [Self::Epochs, Self::Commits, Self::Others];
 }
 
-/// What should be there.
+/// The records that the audit expects.
 #[derive(Clone, Default, Debug)]
 pub struct Scope {
-    /// These topics, by their places; all, if none is named. Commits and epochs always.
+    /// The indexes of the expected topics, or empty for all topics. Commits and epochs are always expected.
     pub topics: Vec<u16>,
-    /// Each partition may begin and end anywhere; between, nothing may be missing.
+    /// If true, each partition may begin and end anywhere, but must have no gap.
     pub part: bool,
 }
 
-/// Something that is wrong.
+/// A defect in the saved topics.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Finding {
     /// The topic.
     pub topic: String,
     /// The partition.
     pub partition: u32,
-    /// Where it stands; `None` if it is not there.
+    /// The record's offset, or `None` for a missing record.
     pub offset: Option<u64>,
-    /// The record's number, as far as it can be told.
+    /// The record's sequence number, if known.
     pub number: Option<u64>,
-    /// What is wrong.
+    /// The violated rule.
     pub refusal: Refusal,
 }
 
-/// What was found out.
+/// The result of an audit.
 #[derive(Clone, Debug)]
 pub struct Report {
-    /// Everything that is wrong; 1,000 findings at most.
+    /// The first 1,000 defects.
     pub findings: Vec<Finding>,
-    /// By topic and partition, how many of its first records are older than every commits record. Nothing proves or refutes them.
+    /// For each topic and partition, the number of leading records that are older than every commits record.
+    /// The audit can neither prove nor refute these records.
     pub unchecked: BTreeMap<(String, u32), u64>,
-    /// How many records are proven, and stand where they belong.
+    /// The number of records that are proven and in order.
     pub records: u64,
-    /// The newest height that sends one of them.
+    /// The highest height of a proven record.
     pub height: Height,
-    /// An epoch that has ended and whose keys some of them rest on.
+    /// The oldest ended epoch on whose keys a proof depends.
     pub retired: Option<Epoch>,
 }
 
-/// One partition, as far as it was read.
+/// The audit's state for one partition.
 #[derive(Default)]
 struct Way {
-    /// Numbers not seen yet below the newest one: the first of each run, with the last one.
+    /// The missing ranges of sequence numbers, as a map from the first number to the last.
     missing: BTreeMap<u64, u64>,
-    /// The findings since the last proven record: one of them may stand in the place of a missing one.
+    /// The indexes of the defects since the last proven record. Each refused record may account for a missing
+    /// number.
     strange: Vec<usize>,
-    /// Whether a record of this partition was proven or refused. Unchecked records stand only before that.
+    /// True once a record of this partition was proven or refused. Unchecked records can occur only before
+    /// that.
     begun: bool,
 }
 
-/// The check of saved topics.
+/// An offline audit of saved topics.
 pub struct Audit {
     records: Records,
     scope: Scope,
@@ -106,7 +111,7 @@ pub struct Audit {
 }
 
 impl Audit {
-    /// A check that has read nothing yet.
+    /// Starts an audit.
     #[must_use]
     pub fn new(genesis: TrustedGenesis, topics: Topics, scope: Scope) -> Self {
         let begin = if scope.part { STARTS_ANYWHERE } else { Some(0) };
@@ -125,7 +130,8 @@ impl Audit {
         }
     }
 
-    /// Looks at a record, if this is its pass. Those of a partition are handed in as they stand there.
+    /// Checks a record if it belongs to this pass. The caller must push the records of each partition in
+    /// offset order.
     pub fn take(&mut self, pass: Pass, saved: Saved, signatures: &dyn SignatureCheck) {
         let topics = self.records.topics();
         let place = topics.place(&saved.topic);
@@ -147,7 +153,7 @@ impl Audit {
         self.records.take(partition, saved.offset, saved.value);
         let mut read = self.records.judge(signatures);
         if read.is_empty() {
-            // Whatever could prove it was read in an earlier pass.
+            // Earlier passes have read all proofs, so the record need not wait.
             self.records.asks();
             self.records.settle();
             read = self.records.judge(signatures);
@@ -162,7 +168,8 @@ impl Audit {
         }
     }
 
-    /// Whether a record stands at the beginning of its partition and names a height whose commits record can have expired.
+    /// Returns whether a record is at the beginning of its partition and names a height whose commits record
+    /// may have expired.
     fn proof_expired(&self, read: &Read) -> bool {
         let Some((number, height)) = self.first_commit else { return false };
         self.scope.part
@@ -182,15 +189,16 @@ impl Audit {
                 way.strange.push(self.findings.len());
                 (None, refusal)
             }
-            // Who signed it cannot be known.
+            // The signers are unknown without the previous epoch change.
             Judged::Gap { after } if epochs => {
                 way.missing.entry(after.saturating_add(1)).or_insert(seq.saturating_sub(1));
-                (Some(seq), Refusal::new(Code::RecordUnproven, "the epoch change before it is missing"))
+                (Some(seq), Refusal::new(Code::RecordUnproven, "the previous epoch change is missing"))
             }
-            Judged::Repeated if way.found(seq) => {
-                (Some(seq), Refusal::new(Code::RecordOrder, "it stands behind later ones"))
-            }
-            Judged::Repeated => (Some(seq), Refusal::new(Code::RecordRepeated, "it was there before")),
+            Judged::Repeated if way.found(seq) => (
+                Some(seq),
+                Refusal::new(Code::RecordOrder, "the record comes after records with higher numbers"),
+            ),
+            Judged::Repeated => (Some(seq), Refusal::new(Code::RecordRepeated, "the record is a duplicate")),
             Judged::Gap { .. } | Judged::Next => {
                 if let Judged::Gap { after } = read.judged {
                     self.jump(partition, after, seq);
@@ -208,8 +216,8 @@ impl Audit {
         self.find(partition, Some(offset), number, refusal);
     }
 
-    /// Nothing proven stands between these two numbers of a partition. If as many refused records do, each stands in the place of
-    /// one: it was altered, and none is missing.
+    /// Records a gap between two proven sequence numbers. If the refused records fill the gap exactly, the
+    /// audit reports them as modified and reports no missing records.
     fn jump(&mut self, partition: Partition, after: u64, next: u64) {
         let Some(way) = self.ways.get_mut(&partition) else { return };
         let (first, last) = (after.saturating_add(1), next.saturating_sub(1));
@@ -230,7 +238,7 @@ impl Audit {
         self.findings.push(Finding { topic, partition: partition.number, offset, number, refusal });
     }
 
-    /// All passes are over: what is missing, and what all comes to.
+    /// Adds the missing records and returns the report. Call this method after the last pass.
     #[must_use]
     pub fn end(mut self) -> Report {
         let (commits, epochs) = (self.records.topics().commits(), self.records.topics().epochs());
@@ -246,12 +254,12 @@ impl Audit {
         }
         for (partition, way) in std::mem::take(&mut self.ways) {
             for (first, last) in way.missing {
-                let note = format!("numbers {first} to {last} are not there");
+                let note = format!("numbers {first} to {last} are missing");
                 let refusal = Refusal::new(Code::RecordMissing, note);
                 self.find(partition, None, Some(first), refusal);
             }
         }
-        // What else would have proven others comes first: it explains them.
+        // Defects in epochs and commits come first, because they often cause the other defects.
         let passes = [epochs, commits].map(|one| self.records.topics().name(one.topic).to_owned());
         self.findings
             .sort_by_key(|one| passes.iter().position(|pass| *pass == one.topic).unwrap_or(passes.len()));
@@ -268,7 +276,7 @@ impl Audit {
 }
 
 impl Way {
-    /// Whether this number was missing until now.
+    /// Removes a number from the missing ranges, and returns whether the number was missing.
     fn found(&mut self, number: u64) -> bool {
         let run = self.missing.range(..=number).next_back().map(|(first, last)| (*first, *last));
         let Some((first, last)) = run.filter(|(_, last)| *last >= number) else { return false };

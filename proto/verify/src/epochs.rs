@@ -1,8 +1,8 @@
-//! The epochs a verifier knows: how each one ended, and what it remembers of that between two receipts.
+//! The verifier's knowledge of epochs, and the part of that knowledge that persists between receipts.
 //!
-//! A chain of epoch changes is remembered by content. One that is neither prefix nor extension of it is refused:
-//! with honest validators there is only one. What a prefix leaves out still counts: an epoch that is known to
-//! have ended stays ended.
+//! Honest validators produce only one sequence of epoch changes. The verifier therefore refuses a sequence
+//! that is neither a prefix nor an extension of the known sequence. An epoch that is known to have ended
+//! stays ended, even if a receipt omits its epoch change.
 
 use cybermesh_proto::agree::{Committee, Decision, EpochChange};
 use cybermesh_proto::genesis::TrustedGenesis;
@@ -12,21 +12,21 @@ use cybermesh_proto::wire::{List, Wire, decode_canonical, encode_canonical};
 use cybermesh_proto::{ChainId, Code, Count, DecisionHash, Epoch, Height, Refusal};
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
-/// How an epoch ended.
+/// The summary of an epoch's last decision.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct EpochEnd {
-    /// The height of its last decision.
+    /// The height of the decision.
     pub height: Height,
-    /// That decision; it names the next validators too.
+    /// The hash of the decision, which also commits to the next validators.
     pub decision: DecisionHash,
-    /// The size of the event log then.
+    /// The size of the event log at that height.
     pub event_log_size: Count,
-    /// The size of the audit log then.
+    /// The size of the audit log at that height.
     pub audit_log_size: Count,
 }
 
 impl EpochEnd {
-    /// The end that a decision makes.
+    /// Summarizes the last decision of an epoch.
     #[must_use]
     pub fn of(decision: &Decision) -> Self {
         Self {
@@ -38,10 +38,10 @@ impl EpochEnd {
     }
 }
 
-/// What a verifier remembers: the ends of epochs 0, 1, … of one chain.
+/// The persistent state of a verifier: the ends of epochs 0, 1, … of one chain.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct EpochMemory {
-    /// Format of the memory; 1.
+    /// The format version, which is 1.
     pub version: u16,
     /// The chain.
     pub chain: ChainId,
@@ -50,24 +50,24 @@ pub struct EpochMemory {
 }
 
 impl EpochMemory {
-    /// A memory of nothing yet.
+    /// Creates an empty memory.
     #[must_use]
     pub fn new(chain: ChainId) -> Self {
         Self { version: 1, chain, ends: List::default() }
     }
 
-    /// Reads what [`Self::to_bytes`] wrote for this chain.
+    /// Decodes the output of [`Self::to_bytes`], and checks the chain.
     pub fn from_bytes(bytes: &[u8], chain: ChainId) -> Result<Self, Refusal> {
         let damaged = |refusal: Refusal| Refusal::new(Code::ReceiptMemory, refusal.note);
         let memory: Self = decode_canonical(bytes).map_err(damaged)?;
         if memory.chain == chain {
             Ok(memory)
         } else {
-            Err(Refusal::new(Code::ReceiptMemory, "of another chain"))
+            Err(Refusal::new(Code::ReceiptMemory, "the epoch memory belongs to another chain"))
         }
     }
 
-    /// The bytes to keep.
+    /// Encodes the memory for storage.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
         encode_canonical(self)
@@ -76,7 +76,7 @@ impl EpochMemory {
 
 impl Wire for EpochMemory {
     const NAME: &'static str = "epoch memory";
-    /// 64 KiB: 1,024 ends of at most 62 bytes.
+    /// The limit covers 1,024 ends of at most 62 bytes.
     const BYTES_MAX: usize = 64 * 1024;
 
     fn check_shape(&self) -> Result<(), Refusal> {
@@ -84,12 +84,15 @@ impl Wire for EpochMemory {
         if ascending && self.version == 1 {
             Ok(())
         } else {
-            Err(Refusal::new(Code::ReceiptMemory, "epochs out of order, or a later format"))
+            Err(Refusal::new(
+                Code::ReceiptMemory,
+                "the epochs are out of order, or the version is unsupported",
+            ))
         }
     }
 }
 
-/// The committees whose keys are known, and the ends of epochs, known from either side.
+/// The known committees, and the epoch ends that are known from proofs or from the epoch memory.
 pub(crate) struct KnownEpochs {
     first: Height,
     earlier: Vec<Committee>,
@@ -98,15 +101,15 @@ pub(crate) struct KnownEpochs {
 }
 
 impl KnownEpochs {
-    /// The first epoch of a chain.
+    /// Starts at epoch 0.
     pub(crate) fn begin(genesis: &TrustedGenesis) -> Self {
         let first = genesis.committee();
         Self { first: first.root.height, earlier: Vec::new(), newest: first, ends: Vec::new() }
     }
 
-    /// Follows the epoch changes from the genesis, checking each with the keys of the epoch it ends.
+    /// Follows the epoch changes from the genesis, and verifies each with the keys of the epoch that it ends.
     ///
-    /// What contradicts the memory is refused before the first signature is checked.
+    /// An epoch change that contradicts the memory is refused before any signature is verified.
     pub(crate) fn follow(
         genesis: &TrustedGenesis,
         epoch_changes: &[EpochChange],
@@ -123,7 +126,7 @@ impl KnownEpochs {
         Ok(known)
     }
 
-    /// Goes on by the epoch change out of the newest epoch.
+    /// Verifies and applies the epoch change that ends the newest epoch.
     pub(crate) fn extend(
         &mut self,
         epoch_change: &EpochChange,
@@ -166,24 +169,28 @@ impl KnownEpochs {
             place => self.end_of(place.and_then(|place| place.checked_sub(1)), epoch)?.height,
         };
         if height <= begun {
-            let note = format!("height {height}, epoch {epoch} grows from {begun}");
+            let note = format!("height {height} is not in epoch {epoch}, which begins after height {begun}");
             return Err(Refusal::new(Code::ReceiptEpochNotBegun, note));
         }
         let Some(end) = place(epoch).and_then(|place| self.ends.get(place)) else {
             return Ok(());
         };
         if height > end.height {
-            let note = format!("height {height}, epoch {epoch} ended at {}", end.height);
+            let note =
+                format!("height {height} is not in epoch {epoch}, which ended at height {}", end.height);
             return Err(Refusal::new(Code::ReceiptEpochEnded, note));
         }
-        // The last decision is the one that ends the epoch, and no other one does.
+        // Only the known last decision may have the last height or end the epoch.
         if (height == end.height || decision.ends_epoch()) && EpochEnd::of(decision) != *end {
-            return Err(Refusal::new(Code::ReceiptEpochChangeFork, "another decision than the epoch's last"));
+            return Err(Refusal::new(
+                Code::ReceiptEpochChangeFork,
+                "the decision conflicts with the known end of its epoch",
+            ));
         }
         Ok(())
     }
 
-    /// Takes note of a proven decision: the first one that is known to end its epoch ends it.
+    /// Records the end of an epoch, if this proven decision is the first one seen to end it.
     pub(crate) fn learn(&mut self, decision: &Decision) {
         let next = place(decision.epoch) == Some(self.ends.len()) && self.ends.len() < EPOCH_CHANGES_MAX;
         if decision.ends_epoch() && next {
@@ -191,29 +198,29 @@ impl KnownEpochs {
         }
     }
 
-    /// How many epochs are known to have ended.
+    /// Returns the number of epochs that are known to have ended.
     pub(crate) const fn ends_known(&self) -> usize {
         self.ends.len()
     }
 
-    /// Takes back what was learned beyond so many ends.
+    /// Rolls back to the first `ends` epoch ends.
     pub(crate) fn forget_beyond(&mut self, ends: usize) {
         self.ends.truncate(ends);
     }
 
-    /// Whether an epoch is known to have ended.
+    /// Returns whether an epoch is known to have ended.
     pub(crate) fn has_ended(&self, epoch: Epoch) -> bool {
         place(epoch).is_some_and(|place| self.ends.get(place).is_some())
     }
 
-    /// What to remember now.
+    /// Returns the state that the verifier should persist.
     pub(crate) fn memory(&self, chain: ChainId) -> EpochMemory {
         EpochMemory { version: 1, chain, ends: List::new(self.ends.clone()).unwrap_or_default() }
     }
 }
 
 fn other_end() -> Refusal {
-    Refusal::new(Code::ReceiptEpochChangeFork, "an epoch ended otherwise")
+    Refusal::new(Code::ReceiptEpochChangeFork, "an epoch change conflicts with the known end of its epoch")
 }
 
 fn unknown(epoch: Epoch) -> Refusal {

@@ -1,4 +1,4 @@
-//! A chain that is followed from its genesis: what a client keeps between the answers of a node it does not trust.
+//! A light client follows a chain from its genesis and verifies the responses of untrusted nodes.
 
 use cybermesh_proto::agree::{Committee, Decision, EpochChange};
 use cybermesh_proto::genesis::TrustedGenesis;
@@ -10,25 +10,26 @@ use crate::Standing;
 use crate::epochs::KnownEpochs;
 use crate::ground::top;
 
-/// The epochs of a chain as far as they were shown, and how each one ended.
+/// Tracks the epochs of a chain, and verifies decisions against them.
 ///
-/// **Promise**: what [`Self::prove`] accepts was decided by a quorum of a committee to which epoch changes lead from the genesis,
-/// and contradicts nothing that was accepted before. A refusal changes nothing.
+/// [`Self::prove`] accepts a decision only if a quorum certified it, epoch changes lead from the genesis to
+/// that quorum's committee, and the decision agrees with all known epoch ends. A refusal leaves the state
+/// unchanged.
 pub struct Followed {
     genesis: TrustedGenesis,
     known: KnownEpochs,
-    /// The lowest epoch with whose keys anything was proven.
+    /// The oldest epoch whose keys a proof has used.
     rests_on: Option<Epoch>,
 }
 
 impl Followed {
-    /// The chain of a genesis, at its first epoch.
+    /// Starts at epoch 0 of a chain.
     #[must_use]
     pub fn new(genesis: TrustedGenesis) -> Self {
         Self { known: KnownEpochs::begin(&genesis), genesis, rests_on: None }
     }
 
-    /// Where it begins.
+    /// Returns the genesis.
     #[must_use]
     pub const fn genesis(&self) -> &TrustedGenesis {
         &self.genesis
@@ -40,24 +41,25 @@ impl Followed {
         self.known.newest().epoch
     }
 
-    /// Its validators.
+    /// Returns the committee of the newest epoch.
     #[must_use]
     pub fn committee(&self) -> &Committee {
         self.known.newest()
     }
 
-    /// The validators of an epoch that was followed.
+    /// Returns the committee of a known epoch.
     pub fn committee_of(&self, epoch: Epoch) -> Result<&Committee, Refusal> {
         self.known.committee(epoch)
     }
 
-    /// An epoch that has ended and whose keys something proven rests on, the lowest one: who stole them could have made it since.
+    /// Returns the oldest ended epoch on whose keys a proof depends. An attacker with those retired keys
+    /// could have forged the proof.
     #[must_use]
     pub fn retired(&self) -> Option<Epoch> {
         self.rests_on.filter(|epoch| self.known.has_ended(*epoch))
     }
 
-    /// Goes on to the next epoch by the epoch change out of the newest one.
+    /// Verifies the epoch change that ends the newest epoch, and enters the next epoch.
     pub fn enter(
         &mut self,
         epoch_change: &EpochChange,
@@ -66,7 +68,7 @@ impl Followed {
         self.known.extend(epoch_change, signatures)
     }
 
-    /// Proves a decision.
+    /// Verifies the proof of a decision.
     pub fn prove(
         &mut self,
         decision: &Decision,

@@ -12,14 +12,15 @@ use crate::epochs::KnownEpochs;
 /// The decision that has to be certified, and its certificate.
 pub(crate) type Top<'a> = (&'a Decision, &'a DecisionCertificate);
 
-/// Leads from a decision to the certified one it rests on: itself, or the newer one whose history holds it.
+/// Verifies the history path, if there is one, and returns the decision whose certificate remains to be
+/// verified.
 pub(crate) fn top<'a>(
     decision: &'a Decision,
     grounds: &'a Grounds,
     chain: ChainId,
 ) -> Result<Top<'a>, Refusal> {
     let same_chain = |decision: &Decision| {
-        let note = || Refusal::new(Code::ChainOther, "the decision is of another chain");
+        let note = || Refusal::new(Code::ChainOther, "the decision belongs to another chain");
         if decision.chain == chain { Ok(()) } else { Err(note()) }
     };
     same_chain(decision)?;
@@ -37,7 +38,7 @@ pub(crate) fn top<'a>(
 }
 
 impl KnownEpochs {
-    /// Proves a decision by its top: places first, signatures last.
+    /// Checks the heights of both decisions against their epochs, and then verifies the certificate.
     pub(crate) fn prove(
         &mut self,
         decision: &Decision,
@@ -47,7 +48,8 @@ impl KnownEpochs {
         let both = [decision, top];
         both.iter().try_for_each(|decision| self.check_within(decision))?;
         certificate.check_decision(top, self.committee(top.epoch)?, signatures)?;
-        // Both are proven now: an epoch that one of them ends has ended, whether or not its epoch change is shown.
+        // Both decisions are now proven. If either decision ends its epoch, the epoch has ended even without
+        // an epoch change.
         let known = self.ends_known();
         both.iter().for_each(|decision| self.learn(decision));
         if let Err(refusal) = both.iter().try_for_each(|decision| self.check_within(decision)) {

@@ -1,15 +1,47 @@
-//! Checks events, certificates, receipts, outbound records and state proofs, given one genesis hash. Pure Rust, no I/O, no panic.
+//! Verifies receipts, outbound records and state proofs against one trusted genesis hash.
 //!
-//! **Promises**: what is accepted here was decided by a quorum of the chain that the hash names, or the verdict
-//! says on what weaker ground it rests. The same verdict on every machine, with no network and no clock.
+//! **Promises.** An accepted result was certified by a quorum of the chain that the hash identifies. The
+//! crate is pure Rust, uses no I/O and no clock, never panics, and gives the same result on every machine.
 //!
-//! **Refuses**: everything else, with a stable code; costs are bounded before the first signature is checked.
+//! **Refusals.** Invalid input is refused with a stable code. Size limits bound the cost before any signature
+//! is verified.
 //!
-//! **Knows**: `cybermesh-proto` and pure-Rust arithmetic ([`PureRust`]). It signs nothing and reads no file.
+//! **Limit.** A genesis hash cannot reveal that an attacker stole the keys of a *past* epoch and signed
+//! another history. Three measures reduce this risk: [`Assurance`] reports retired keys, nodes prove old
+//! decisions under the newest epoch, and a verifier that keeps an [`EpochMemory`] refuses conflicting
+//! histories.
 //!
-//! What no verifier can know from a genesis hash alone: whether the keys of a *past* epoch were stolen later and
-//! used to sign another past. That is why a verdict names the epoch it rests on, why receipts prove old
-//! decisions under the newest epoch, and why a verifier that keeps [`EpochMemory`] refuses contradictions.
+//! | input | entry point |
+//! |---|---|
+//! | a receipt | [`verify_receipt`] |
+//! | the responses of a node | [`LightClient`], [`check_state`], [`check_range`] |
+//! | live `control.*` topics | [`RecordVerifier`] |
+//! | saved `control.*` topics | [`Audit`] |
+//!
+//! # Example
+//!
+//! ```
+//! use cybermesh_proto::{ChainId, Code, Digest};
+//! use cybermesh_verify::{Assurance, PureRust, Trust, verify_receipt};
+//! # use cybermesh_proto::{keys::Scheme, wire::encode_canonical};
+//! # let chain = cybermesh_fixtures::scenario::Scenario::new(Scheme::Hybrid, 4, 1).chain;
+//! # let genesis_hash = chain.genesis.chain();
+//! # let receipt = encode_canonical(&chain.receipt_under_newest(1, 0));
+//!
+//! // `receipt` is the content of an untrusted `.cmr` file. `genesis_hash` comes from a trusted source.
+//! let trust = Trust { chain: genesis_hash, memory: None, producer: None };
+//! let (verified, memory) = verify_receipt(&receipt, trust, &PureRust)?;
+//! assert_eq!(verified.outcome, Code::EventApplied);
+//! assert_eq!(verified.assurance, Assurance::Verified);
+//!
+//! // Pass the memory to later calls, so that the verifier detects a conflicting history.
+//! verify_receipt(&receipt, Trust { memory: Some(&memory), ..trust }, &PureRust)?;
+//!
+//! // The receipt is invalid for every other chain.
+//! let other = Trust { chain: ChainId(Digest::ZERO), ..trust };
+//! assert_eq!(verify_receipt(&receipt, other, &PureRust).unwrap_err().code, Code::GenesisOther);
+//! # Ok::<(), cybermesh_proto::Refusal>(())
+//! ```
 #![deny(
     clippy::indexing_slicing,
     clippy::arithmetic_side_effects,

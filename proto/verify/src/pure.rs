@@ -1,13 +1,14 @@
-//! The arithmetic of signatures in pure Rust, for every target, over public data only.
+//! Signature verification in pure Rust, for every target. The code handles only public data.
 //!
-//! Producers' Ed25519 by ZIP-215 (ed25519-zebra), everybody else's by the strict rule (ed25519-dalek), ML-DSA by
-//! fips204 with the empty context. Shared vectors hold it to the verdicts of the fast implementation.
+//! `ed25519-zebra` implements ZIP-215 for events, `ed25519-dalek` the strict rule for all other messages, and
+//! `fips204` ML-DSA with the empty context. Shared vectors ensure that the results equal those of the fast
+//! verifier.
 
 use curve25519_dalek::edwards::CompressedEdwardsY;
 use cybermesh_proto::keys::{MlDsa, SignatureCheck, Zip215Item};
 use fips204::traits::{SerDes, Verifier};
 
-/// The pure-Rust checks.
+/// The pure-Rust signature verifier.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct PureRust;
 

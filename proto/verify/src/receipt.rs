@@ -1,8 +1,7 @@
-//! Checking a receipt: `event → tx leaf → decision → history → certificate → epoch_changes → genesis`.
+//! Verifies a receipt: `event → tx leaf → decision → history → certificate → epoch changes → genesis`.
 //!
-//! The order is the one in which a lie is cheapest to find: size, encoding, genesis hash, contradiction with what
-//! is remembered, places and lengths; then tree hashes; signatures last. The verifier trusts the genesis hash
-//! and its own memory, nothing in the file.
+//! The cheap checks come first: size, encoding, genesis, Merkle paths and conflicts with the epoch memory.
+//! Signatures are verified last. The verifier trusts only the genesis hash and its own memory.
 
 use cybermesh_proto::agree::Item;
 use cybermesh_proto::event::{Demand, SignedEvent, Signer};
@@ -17,25 +16,26 @@ use crate::epochs::{EpochMemory, KnownEpochs};
 use crate::ground::top;
 use crate::{ProducerCheck, Verdict};
 
-/// What a verifier trusts, and what it happens to have.
+/// The trusted inputs of a verifier.
 #[derive(Clone, Copy)]
 pub struct Trust<'a> {
     /// The genesis hash: the only root of trust.
     pub chain: ChainId,
-    /// What it remembers of earlier receipts, if anything.
+    /// The epoch memory that an earlier call returned, if any.
     pub memory: Option<&'a EpochMemory>,
     /// The producer's public keys, to re-check its own signature as well.
     pub producer: Option<&'a KeyBundle>,
 }
 
-/// Checks a receipt; gives the verdict and what to remember from now on.
+/// Verifies a receipt. Returns the proven facts and the updated epoch memory. The [crate
+/// documentation](crate) has an example.
 pub fn verify_receipt(
     bytes: &[u8],
     trust: Trust<'_>,
     signatures: &dyn SignatureCheck,
 ) -> Result<(Verdict, EpochMemory), Refusal> {
     if trust.memory.is_some_and(|memory| memory.chain != trust.chain) {
-        return Err(Refusal::new(Code::ReceiptMemory, "the memory is of another chain"));
+        return Err(Refusal::new(Code::ReceiptMemory, "the epoch memory belongs to another chain"));
     }
     let receipt: Receipt = decode_canonical(bytes)?;
     let genesis = TrustedGenesis::open(receipt.genesis.as_slice(), trust.chain, signatures)?;
@@ -65,7 +65,7 @@ pub fn verify_receipt(
 
 fn check_outcome(number: u16) -> Result<Code, Refusal> {
     let code = Code::from_number(number).filter(|code| matches!(code.class(), Class::Final | Class::Author));
-    code.ok_or_else(|| Refusal::new(Code::ReceiptOutcome, format!("outcome number {number}")))
+    code.ok_or_else(|| Refusal::new(Code::ReceiptOutcome, format!("{number} is not an outcome code")))
 }
 
 fn check_leaf(receipt: &Receipt) -> Result<(), Refusal> {
@@ -82,7 +82,7 @@ fn check_producer(
     let (Item::Event(bytes), Some(bundle)) = (item, producer) else {
         return Ok(ProducerCheck::NotChecked);
     };
-    // The registry may have demanded the Ed25519 half alone; every half that is there must hold.
+    // The registry may have required only Ed25519. Every signature that is present must be valid.
     let signer = Signer { bundle, demand: Demand::Ed25519 };
     let event = SignedEvent::decode(bytes.as_slice())?;
     if event.producer() != bundle.kid() {

@@ -1,20 +1,24 @@
-//! The rule of whoever consumes `control.*`: **a record is applied only if it is proven and its number follows**.
+//! Verifies the records of `control.*`: **a consumer applies a record only if the record is proven and has
+//! the next sequence number**.
 //!
-//! Nodes that watch the topics, the check of saved topics and agents that enforce rules run this one code. It reads nothing
-//! itself: records are handed in as they stand in their partitions, in order of their offsets.
+//! Nodes, the offline audit and agents share this code. The verifier does no I/O. The caller pushes the
+//! records of each partition in offset order, and polls for results.
 //!
 //! ```text
-//!   epochs ─▶ epoch changes: whose signatures count ─┐
-//!   commits ─▶ certified decisions ──────────────┴▶ outbox roots by height ─▶ every other record: in it? next in number?
+//! epochs  ─▶ validator sets ───────┐
+//! commits ─▶ certified decisions ──┴▶ outbox roots by height ─▶ inclusion and order of all other records
 //! ```
 //!
-//! **Waiting.** A record whose commits record was not seen yet waits, and what stands behind it in its partition with it; other
-//! partitions go on. It is given up as `record.unproven` only after [`Records::asks`] and [`Records::settle`]: between them the
-//! caller reads commits and epochs up to their high watermarks. Publishers write a height's commits record no later than its
-//! other records, so an honest one is never given up; a liar's costs one such reading.
+//! **Pending records.** A record is buffered until its commits record arrives, and blocks only its own
+//! partition. To time out pending records, the caller calls [`RecordVerifier::mark_pending`], reads commits
+//! and epochs up to their high watermarks, and calls [`RecordVerifier::expire_marked`]. Marked records that
+//! are still unproven are then refused with `record.unproven`. Publishers write a commits record no later
+//! than the other records of its height, so a genuine record never expires. A forged record costs one such
+//! round.
 //!
-//! **Bounds**: [`WAITING_MAX`] records and [`WAITING_BYTES_MAX`] wait in a partition; the caller reads on when [`Records::has_room`]. The roots of as many
-//! heights as asked for are kept.
+//! **Limits.** The caller pauses a partition while [`RecordVerifier::has_capacity`] is false, which bounds
+//! its buffer by [`WAITING_MAX`] and [`WAITING_BYTES_MAX`]. The caller also sets the number of outbox roots
+//! to keep.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -29,53 +33,54 @@ use cybermesh_proto::{Code, DecisionHash, Epoch, Height, Refusal};
 
 use crate::Followed;
 
-/// 1,024 records of a partition wait for their proof: a commits record is rarely far.
+/// The number of pending records in one partition. A commits record rarely lags further behind.
 const WAITING_MAX: usize = 1024;
-/// 4 MiB of them: brokers take a megabyte in each.
+/// The pending bytes in one partition. Brokers accept about a megabyte in a single record.
 const WAITING_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// Where a consumer without memory begins: at the first proven record that it is shown.
+/// The start position of a consumer without saved state, which begins at the first proven record.
 pub const STARTS_ANYWHERE: Option<u64> = None;
 
-/// A partition of an outbound topic, the topic by its place in the genesis.
+/// A partition of an outbound topic.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Partition {
-    /// The topic.
+    /// The topic's index in the genesis.
     pub topic: u16,
     /// The partition.
     pub number: u32,
 }
 
-/// What became of a record.
+/// The result of verifying a record.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Judged {
-    /// It is proven and follows: apply it.
+    /// The record is proven and has the next sequence number. The consumer applies the record.
     Next,
-    /// It is proven, and was applied before, or lies below the beginning.
+    /// The record is proven, but was already applied or precedes the start position.
     Repeated,
-    /// It is proven, but what lies between is missing: fill it from a node's API, or go on with [`Records::raise`].
+    /// The record is proven, but earlier records are missing. The consumer can fetch them from a node's API,
+    /// and continues with [`RecordVerifier::skip_to`].
     Gap {
         /// The newest number before the gap.
         after: u64,
     },
-    /// It proves nothing.
+    /// The record is invalid or unproven.
     Refused(Refusal),
 }
 
-/// A record that was judged.
+/// A record with the result of its verification.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Read {
-    /// Where it stands.
+    /// The partition that the record was read from.
     pub partition: Partition,
-    /// Its offset, as it was handed in.
+    /// The record's offset.
     pub offset: u64,
-    /// Its number; 0 if it was refused.
+    /// The sequence number, or 0 for a refused record.
     pub seq: u64,
-    /// The height that sends it; 0 if it was refused.
+    /// The height that emitted the record, or 0 for a refused record.
     pub height: Height,
-    /// What became of it.
+    /// The result of verification.
     pub judged: Judged,
-    /// The record as it was handed in.
+    /// The record's original bytes.
     pub value: Vec<u8>,
 }
 
@@ -88,7 +93,7 @@ pub struct Topics {
 }
 
 impl Topics {
-    /// Those that a genesis names; none without a bus.
+    /// Returns the topics of a genesis, or `None` for a chain without a bus.
     #[must_use]
     pub fn new(genesis: &TrustedGenesis) -> Option<Self> {
         let topics = genesis.genesis().topics.iter();
@@ -101,7 +106,7 @@ impl Topics {
         Some(Self { names, commits, epochs })
     }
 
-    /// The place of a topic.
+    /// Returns the index of a topic in the genesis.
     #[must_use]
     pub fn place(&self, name: &str) -> Option<u16> {
         self.names.iter().position(|(one, _)| one == name).and_then(|place| u16::try_from(place).ok())
@@ -113,7 +118,7 @@ impl Topics {
         self.names.get(usize::from(topic)).map_or("", |(name, _)| name)
     }
 
-    /// Every partition there is.
+    /// Returns all partitions of all topics.
     pub fn partitions(&self) -> impl Iterator<Item = Partition> {
         (0_u16..)
             .zip(&self.names)
@@ -133,14 +138,14 @@ impl Topics {
     }
 }
 
-/// How long a record may wait yet.
+/// The stage of a pending record's timeout.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Patience {
-    /// Nobody has looked for its proof.
+    /// The record has not been marked yet.
     New,
-    /// Watermarks taken from now on are above its proof.
+    /// The record's proof, if it exists, is below any watermark that is read from now on.
     Asked,
-    /// Everything up to them was read.
+    /// The caller has read commits and epochs up to those watermarks.
     Over,
 }
 
@@ -153,17 +158,17 @@ struct Waiting {
 #[derive(Default)]
 struct Stream {
     last: Option<u64>,
-    /// The height that sent it.
+    /// The height that emitted the last accepted record.
     height: Height,
     waiting: VecDeque<Waiting>,
-    /// The bytes of what waits.
+    /// The total size of the pending records.
     bytes: usize,
 }
 
-/// A record's number and height, and how it fits; `None` while its proof may still come.
+/// A record's sequence number and height, or its refusal. `None` means that the proof may still arrive.
 type Verdict = Option<Result<(u64, Height), Refusal>>;
 
-/// What a consumer knows and how far it is.
+/// A consumer's verification state: the known decisions, and the position in each partition.
 pub struct Records {
     topics: Topics,
     followed: Followed,
@@ -171,13 +176,13 @@ pub struct Records {
     heights_max: usize,
     heads: OutboxHeads,
     streams: BTreeMap<Partition, Stream>,
-    /// Whether the past may be told after what came later.
+    /// True if a commits record may arrive after one of a greater height.
     any_order: bool,
 }
 
 impl Records {
-    /// A consumer of some partitions, each from after a number on. Commits and epochs belong to all of them.
-    /// `heights_max` heights are provable at once.
+    /// Creates a verifier. `from` lists the partitions, each with its last applied sequence number. Commits
+    /// and epochs are always included. The verifier keeps the outbox roots of at most `heights_max` heights.
     #[must_use]
     pub fn new(
         topics: Topics,
@@ -193,8 +198,8 @@ impl Records {
         Self { topics, followed, heights, heights_max, heads, streams, any_order: false }
     }
 
-    /// For records that somebody saved, in whatever order: commits records prove what they can, also behind later ones. Who consumes
-    /// live does without: by then their keys may have ended, and be stolen.
+    /// Accepts commits records out of order, for an audit of saved topics. A live consumer must not use this
+    /// mode, because retired and stolen keys could have signed an old height.
     #[must_use]
     pub fn in_any_order(self) -> Self {
         Self { any_order: true, ..self }
@@ -206,7 +211,8 @@ impl Records {
         &self.topics
     }
 
-    /// Takes note of a certified decision whose commits record was read before: what a node knows at its start.
+    /// Adds a trusted decision whose commits record was consumed earlier. A node calls this method at
+    /// startup.
     pub fn know(&mut self, height: Height, decision: DecisionHash, outbox: Outbox) {
         self.heights.insert(height, (decision, outbox));
         if let Some(commits) = self.streams.get_mut(&self.topics.commits) {
@@ -214,7 +220,7 @@ impl Records {
         }
     }
 
-    /// Whether a partition takes more now.
+    /// Returns whether the buffer of a partition can take another record.
     #[must_use]
     pub fn has_room(&self, partition: Partition) -> bool {
         let has_room =
@@ -222,7 +228,7 @@ impl Records {
         self.streams.get(&partition).is_none_or(has_room)
     }
 
-    /// Takes the next record of a partition. What is not followed is dropped.
+    /// Buffers the next record of a partition. Records of untracked partitions are dropped.
     pub fn take(&mut self, partition: Partition, offset: u64, value: Vec<u8>) {
         if let Some(stream) = self.streams.get_mut(&partition) {
             stream.bytes = stream.bytes.saturating_add(value.len());
@@ -230,7 +236,7 @@ impl Records {
         }
     }
 
-    /// Judges whatever can be judged now.
+    /// Verifies the buffered records, and returns the records whose status is now known.
     pub fn judge(&mut self, signatures: &dyn SignatureCheck) -> Vec<Read> {
         let mut read = Vec::new();
         let (epochs, commits) = (self.topics.epochs, self.topics.commits);
@@ -254,7 +260,8 @@ impl Records {
         } else {
             self.control(partition, &front.value)
         };
-        let unproven = || Err(Refusal::new(Code::RecordUnproven, "nothing in the topics proves it"));
+        let unproven =
+            || Err(Refusal::new(Code::RecordUnproven, "no commits record or epoch change proves the record"));
         let verdict = match verdict {
             None if front.patience != Patience::Over => {
                 self.streams.get_mut(&partition)?.waiting.push_front(front);
@@ -291,12 +298,17 @@ impl Records {
         let seq = head(&record.heads, self.topics.commits);
         let known = self.heights.get(&decision.height).is_some_and(|(known, _)| *known == hash);
         if !known {
-            // The past is not told anew: whoever stole keys that have ended could sign any.
+            // A live consumer accepts no new decision for an old height, because stolen retired keys could
+            // have signed it.
             let commits = self.streams.get(&self.topics.commits);
             if let Some(commits) = commits.filter(|commits| !self.any_order && height <= commits.height) {
                 let repeated = commits.last.is_some_and(|last| seq <= last);
-                let late =
-                    || Refusal::new(Code::RecordOrder, format!("height {height}, behind {}", commits.height));
+                let late = || {
+                    Refusal::new(
+                        Code::RecordOrder,
+                        format!("height {height} arrived after height {}", commits.height),
+                    )
+                };
                 return Some(if repeated { Ok((seq, height)) } else { Err(late()) });
             }
             match self.followed.prove(decision, &record.grounds, signatures) {
@@ -319,7 +331,7 @@ impl Records {
         };
         let leaf = record.leaf.as_ref()?;
         if leaf.topic != self.topics.name(partition.topic) || leaf.partition != partition.number {
-            let note = format!("it belongs to {}/{}", leaf.topic, leaf.partition);
+            let note = format!("the record belongs to {}/{}", leaf.topic, leaf.partition);
             return Some(Err(Refusal::new(Code::RecordPlace, note)));
         }
         let height = Height::new(record.height);
@@ -327,13 +339,13 @@ impl Records {
         Some(check_in_outbox(&record, outbox).map(|()| (leaf.seq, height)))
     }
 
-    /// Whether records wait for a proof.
+    /// Returns whether records wait for a proof.
     #[must_use]
     pub fn waits(&self) -> bool {
         self.streams.values().any(|stream| !stream.waiting.is_empty())
     }
 
-    /// Whether one of those does that stand below these ends.
+    /// Returns whether a pending record has an offset below the given end of its partition.
     #[must_use]
     pub fn waits_below(&self, ends: &BTreeMap<Partition, u64>) -> bool {
         let waits = |(partition, end): (&Partition, &u64)| {
@@ -343,31 +355,33 @@ impl Records {
         ends.iter().any(waits)
     }
 
-    /// Whether records wait, and takes note of which: watermarks of commits and epochs that are taken after this call are above
-    /// their proofs. Whoever calls it again before [`Self::settle`] takes them anew.
+    /// Marks all pending records, and returns whether there are any. The caller must then read the watermarks
+    /// of commits and epochs, and must read them again after each further call.
     pub fn asks(&mut self) -> bool {
         let waiting = self.streams.values_mut().flat_map(|stream| &mut stream.waiting);
         waiting.filter(|one| one.patience == Patience::New).for_each(|one| one.patience = Patience::Asked);
         self.waits()
     }
 
-    /// Commits and epochs were read up to the watermarks and handed in: what was asked about and is not proven then is nothing.
+    /// Expires the marked records, so that the next poll refuses those without a proof. The caller must first
+    /// push commits and epochs up to their watermarks.
     pub fn settle(&mut self) {
         self.streams.values_mut().for_each(Stream::settle);
     }
 
-    /// Epochs alone were: that is enough for commits. Many may wait behind a made-up one, and then nobody reads them further.
+    /// Expires only the marked commits records, for which reading the epochs topic suffices. A forged commits
+    /// record can fill the buffer behind it, so that the caller never reaches the watermark of commits.
     pub fn settle_commits(&mut self) {
         self.streams.get_mut(&self.topics.commits).into_iter().for_each(Stream::settle);
     }
 
-    /// An epoch that has ended and whose keys a proof rests on.
+    /// Returns the oldest ended epoch on whose keys a proof depends.
     #[must_use]
     pub fn retired(&self) -> Option<Epoch> {
         self.followed.retired()
     }
 
-    /// The newest number applied of a partition.
+    /// Returns the last accepted sequence number of a partition.
     #[must_use]
     pub fn last(&self, partition: Partition) -> Option<u64> {
         if partition == self.topics.epochs {
@@ -376,21 +390,23 @@ impl Records {
         self.streams.get(&partition)?.last
     }
 
-    /// Goes on after this number, if that is further: a gap was filled, or is given up.
+    /// Advances a partition to sequence number `last`, after the caller has filled or abandoned a gap. The
+    /// position never moves back.
     pub fn raise(&mut self, partition: Partition, last: u64) {
         if let Some(stream) = self.streams.get_mut(&partition).filter(|stream| stream.last < Some(last)) {
             stream.last = Some(last);
         }
     }
 
-    /// Partitions that the newest commits record knows to be further, with the number they have there.
+    /// Returns the partitions that lag behind the newest commits record, each with its head.
     #[must_use]
     pub fn behind(&self) -> Vec<(Partition, u64)> {
         let heads = self.streams.keys().map(|partition| (*partition, head(&self.heads, *partition)));
         heads.filter(|(partition, head)| self.last(*partition).unwrap_or(0) < *head).collect()
     }
 
-    /// Lets go of heights that no record can need any more; of the oldest ones, where there are too many.
+    /// Enforces `heights_max`. The method drops the heights that no record still needs, and then the oldest
+    /// heights.
     fn forget(&mut self) {
         if self.heights.len() <= self.heights_max {
             return;
@@ -430,7 +446,7 @@ impl Stream {
     }
 }
 
-/// The newest number of a partition; 0 where nothing was sent.
+/// Returns the newest sequence number of a partition, or 0 for an empty partition.
 fn head(heads: &OutboxHeads, partition: Partition) -> u64 {
     let topic = heads.0.iter().find(|one| one.topic == partition.topic);
     let place = usize::try_from(partition.number).ok();

@@ -1,15 +1,15 @@
-//! Saved records: what `kcat -f '%t %p %o %S\n%s\n'` writes, one record after the other.
+//! Parses saved records, in the format that `kcat -f '%t %p %o %S\n%s\n'` writes.
 //!
 //! ```text
-//!   control.events.v1 3 17 412 ⏎      topic, partition, offset, length of the value (-1: none)
-//!   the 412 bytes of the value ⏎
+//! control.events.v1 3 17 412 ⏎     topic, partition, offset, length of the value (-1: none)
+//! the 412 bytes of the value ⏎
 //! ```
 
 use cybermesh_proto::{Code, Refusal};
 
-/// 512 bytes: a topic's name has 249 at most.
+/// The size limit of a header line. A topic name has at most 249 bytes.
 const HEAD_BYTES_MAX: usize = 512;
-/// 2 MiB: above an epoch change and a commits record.
+/// The limit exceeds the largest epoch change and the largest commits record.
 const VALUE_BYTES_MAX: usize = 2 * 1024 * 1024;
 
 /// A record as it was saved.
@@ -17,41 +17,46 @@ const VALUE_BYTES_MAX: usize = 2 * 1024 * 1024;
 pub struct Saved {
     /// The topic's name.
     pub topic: String,
-    /// Its partition.
+    /// The partition.
     pub partition: u32,
-    /// Its offset there.
+    /// The offset in the partition.
     pub offset: u64,
-    /// Its value.
+    /// The value.
     pub value: Vec<u8>,
 }
 
 impl Saved {
-    /// Takes the next record off the front of these bytes; `None` where they end before it does.
+    /// Parses one record and advances `bytes`. Returns `None` if the record is incomplete.
     pub fn next(bytes: &mut &[u8]) -> Result<Option<Self>, Refusal> {
         let damaged = |note: &'static str| Refusal::new(Code::WireMalformed, note);
         let begin = bytes.get(..HEAD_BYTES_MAX).unwrap_or(bytes);
         let Some(end) = begin.iter().position(|byte| *byte == b'\n') else {
             let long = begin.len() == HEAD_BYTES_MAX;
-            return if long { Err(damaged("no line `topic partition offset length`")) } else { Ok(None) };
+            return if long {
+                Err(damaged("expected a line `topic partition offset length`"))
+            } else {
+                Ok(None)
+            };
         };
         let head = begin.get(..end).and_then(Self::head);
-        let (mut saved, length) = head.ok_or_else(|| damaged("no line `topic partition offset length`"))?;
+        let (mut saved, length) =
+            head.ok_or_else(|| damaged("expected a line `topic partition offset length`"))?;
         if length > VALUE_BYTES_MAX {
-            return Err(Refusal::new(Code::WireTooLarge, format!("a value of {length} bytes")));
+            return Err(Refusal::new(Code::WireTooLarge, format!("a value of {length} bytes is too large")));
         }
-        // Behind the line and its end.
+        // The value begins after the newline.
         let body = end.saturating_add(1);
         let after = body.saturating_add(length);
         let (Some(value), Some(last)) = (bytes.get(body..after), bytes.get(after)) else { return Ok(None) };
         if *last != b'\n' {
-            return Err(damaged("a value that is longer than its line says"));
+            return Err(damaged("a value does not have its declared length"));
         }
         saved.value = value.to_vec();
         *bytes = bytes.get(after.saturating_add(1)..).unwrap_or_default();
         Ok(Some(saved))
     }
 
-    /// The line before a value, and the length it tells.
+    /// Parses a header line into a record without a value, and the declared length.
     fn head(line: &[u8]) -> Option<(Self, usize)> {
         let mut words = std::str::from_utf8(line).ok()?.split(' ');
         let (topic, partition, offset) = (words.next()?, words.next()?, words.next()?);

@@ -3,49 +3,51 @@
 use cybermesh_proto::agree::ItemKind;
 use cybermesh_proto::{Code, Count, Epoch, Height, ItemId, TimeUs};
 
-/// How strong the ground is.
+/// The strength of a valid proof.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Standing {
-    /// The certificate is of the newest epoch that receipt and verifier know.
+    /// The certificate belongs to the newest epoch that the receipt and the verifier know.
     Verified,
-    /// The certificate is of an epoch that has ended; who stole its keys could have made it since.
+    /// The certificate belongs to an ended epoch. An attacker with that epoch's retired keys could have
+    /// forged the proof.
     RetiredKeys(Epoch),
 }
 
-/// What was found about the producer's own signature. The verdict does not rest on it.
+/// The result of the optional check of the producer's signatures. The proof of the outcome does not depend on
+/// this check.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ProducerCheck {
-    /// No public key of the producer was given, or the item is no event.
+    /// The caller gave no producer keys, or the item is not an event.
     NotChecked,
     /// The given public keys are not those of the event's producer.
     OtherKeys,
-    /// Every signature of the producer holds under the given key.
+    /// Every signature of the producer is valid under the given keys.
     Holds,
 }
 
-/// The verdict on a receipt.
+/// The facts that a valid receipt proves.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Verdict {
-    /// How strong the ground is.
+    /// The strength of the proof.
     pub standing: Standing,
-    /// What kind of item was decided about.
+    /// The kind of the decided item.
     pub kind: ItemKind,
-    /// Its identity.
+    /// The item's id.
     pub item: ItemId,
-    /// What it ended with.
+    /// The item's outcome.
     pub outcome: Code,
-    /// The height it was decided at.
+    /// The height of the deciding block.
     pub height: Height,
-    /// Its place in that block.
+    /// The item's index in that block.
     pub index: Count,
     /// The block's time.
     pub time_us: TimeUs,
-    /// The epoch it was decided in.
+    /// The epoch of that block.
     pub epoch: Epoch,
-    /// The height of the certificate that proves it.
+    /// The height of the certificate in the receipt.
     pub certified_height: Height,
     /// The epoch of that certificate.
     pub certified_epoch: Epoch,
-    /// What was found about the producer's own signature.
+    /// The result of checking the producer's signatures.
     pub producer: ProducerCheck,
 }
