@@ -1,9 +1,10 @@
-//! What a block costs, all of it: events of a thousand producers, executed on the state store, grown into the tree, written
-//! and synced.
+//! Measures the full cost of a block with events from 1,000 producers: execution, tree update, write and
+//! sync.
 //!
-//! `EVENTS=1000000 cargo bench -p cybermesh-state --bench blocks` prints the tables: µs of processor time for each event, and
-//! the time on the wall beside it; then the same with so many events stored before. `unscored` subjects change nothing but the
-//! rows of the producers' streams: 0.2 of them for each event of a block of 5,000. Decoding is done ahead, on other threads.
+//! `EVENTS=1000000 cargo bench -p cybermesh-state --bench blocks` prints CPU time and wall time in µs per
+//! event, first for a new store and then with `EVENTS` events stored. Events about `unscored` subjects change
+//! only the producers' stream rows, which is 0.2 rows per event in a block of 5,000. The figures exclude
+//! decoding, which a node does earlier on other threads.
 #![allow(clippy::unwrap_used, clippy::print_stdout, missing_docs, reason = "a bench prints its table")]
 
 use cybermesh_effects::clock::{Elapsed, measured, process_us};
@@ -24,9 +25,9 @@ use cybermesh_proto::{Digest, ItemId};
 use cybermesh_state::{Commit, InitialState, InstanceId, MemoryBudget, Owner, StateStore};
 use tempfile::TempDir;
 
-/// Blocks measured for each line.
+/// The number of blocks measured for each table row.
 const BLOCKS: u64 = 8;
-/// Point reads and proofs measured.
+/// The number of point reads, and of proofs, to measure.
 const READS: u32 = 4000;
 
 struct Bench {
@@ -38,7 +39,7 @@ struct Bench {
     now_ms: u64,
 }
 
-/// What some blocks took.
+/// The accumulated cost of several blocks.
 #[derive(Default)]
 struct Cost {
     execute: Elapsed,
@@ -52,7 +53,7 @@ fn row_of(rank: u32) -> Vec<u8> {
     keys::subject(&Subject::parse("ip", &address_of(rank)).unwrap())
 }
 
-/// The genesis, and so many subjects with one finding each.
+/// Returns the genesis rows plus `subjects` subjects with one finding each.
 fn first(world: &TestChain, load: &Load, subjects: u32) -> Writes {
     let mut writes = GenesisState::new(&world.trusted).unwrap().writes;
     writes.extend((0..subjects).map(|rank| {
@@ -112,7 +113,7 @@ impl Bench {
 
     fn line(&mut self, what: &str, subjects: Subjects, events: usize, hybrid: bool) {
         self.load.set_subjects(subjects);
-        // The first block after a change reads what nobody has read for long.
+        // An unmeasured block warms the caches for the new workload.
         self.block(events, hybrid, &mut Cost::default());
         let (mut cost, process) = (Cost::default(), process_us());
         let ((), own) = measured(|| (0..BLOCKS).for_each(|_| self.block(events, hybrid, &mut cost)));
@@ -168,7 +169,7 @@ impl Bench {
         self.store.reader().table_bytes().unwrap().iter().map(|(_, bytes)| bytes).sum()
     }
 
-    /// Stores events, and says what each took on disk.
+    /// Stores `events` events and prints the disk usage per event.
     fn store(&mut self, events: usize) {
         self.load.set_subjects(Subjects::Unscored);
         let before = self.bytes();

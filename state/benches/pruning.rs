@@ -1,4 +1,4 @@
-//! What the disk gives back: bytes in both stores before and after nine of ten events are pruned.
+//! Measures the size of both stores before and after 90% of the events are pruned.
 //!
 //! `EVENTS=1000000 cargo bench -p cybermesh-state --bench pruning` prints the table.
 #![allow(clippy::unwrap_used, clippy::print_stdout, missing_docs, reason = "a bench prints its table")]
@@ -15,7 +15,7 @@ use cybermesh_state::{
 };
 use tempfile::TempDir;
 
-/// 5,000 events in a block, 512 bytes each.
+/// Each block has 5,000 events of 512 bytes.
 const SHAPE: BlockShape = BlockShape {
     seed: 7,
     items: 5000,
@@ -25,7 +25,7 @@ const SHAPE: BlockShape = BlockShape {
     subjects: 100_000,
     delete_one_in: 0,
 };
-/// Topic and partitions that the made blocks send to.
+/// The topics that the generated blocks publish to, as (topic, partition count).
 const EVENTS_TOPIC: (u16, u32) = (1, 12);
 const POLICY_TOPIC: (u16, u32) = (2, 1);
 
@@ -69,14 +69,14 @@ fn main() {
     state.prune(&Horizon { state: height, journal: height, confirmed: &confirmed }).unwrap();
     payload.drop_below(Period(floor), &BTreeSet::new()).unwrap();
     let took = began.elapsed().as_secs_f64();
-    line("nine of ten pruned");
+    line("90% pruned");
     state.compact().unwrap();
     payload.compact().unwrap();
-    line("the same, compacted");
+    line("90% pruned, compacted");
     println!("\npruning took {took:.1} s");
 }
 
-/// What the files of a folder take.
+/// Returns the total size of the files in a directory, in MB.
 fn megabytes(directory: &Path) -> f64 {
     let sizes = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().metadata().unwrap().len());
     sizes.sum::<u64>() as f64 / 1e6

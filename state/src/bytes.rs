@@ -1,8 +1,8 @@
-//! How compact rows are written: numbers of seven bits a byte, and byte strings behind their length.
+//! A compact row encoding made of LEB128 varints and length-prefixed byte strings.
 //!
-//! Reading is total: whatever the bytes are, it ends, and gives `None` when they are not what was written.
+//! The reader terminates on any input and returns `None` for malformed bytes.
 
-/// Appends a number, least significant seven bits first.
+/// Appends `number` as a LEB128 varint.
 pub(crate) fn put_varint(row: &mut Vec<u8>, mut number: u64) {
     while number >= 0x80 {
         row.push((number & 0x7f) as u8 | 0x80);
@@ -11,13 +11,13 @@ pub(crate) fn put_varint(row: &mut Vec<u8>, mut number: u64) {
     row.push(number as u8);
 }
 
-/// Appends a byte string behind its length.
+/// Appends a length-prefixed byte string.
 pub(crate) fn put_bytes(row: &mut Vec<u8>, bytes: &[u8]) {
     put_varint(row, bytes.len() as u64);
     row.extend_from_slice(bytes);
 }
 
-/// Reads what the functions above wrote.
+/// A cursor that decodes the output of [`put_varint`] and [`put_bytes`].
 pub(crate) struct Reader<'a>(&'a [u8]);
 
 impl<'a> Reader<'a> {
@@ -41,7 +41,7 @@ impl<'a> Reader<'a> {
 
     pub(crate) fn varint(&mut self) -> Option<u64> {
         let mut number = 0_u64;
-        // Ten groups of seven bits hold 64; the last one holds the top bit alone.
+        // A `u64` needs at most ten groups of seven bits. The tenth group carries only the top bit.
         for shift in (0..64).step_by(7) {
             let byte = self.array::<1>()?[0];
             let bits = u64::from(byte & 0x7f);

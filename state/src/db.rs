@@ -1,11 +1,14 @@
-//! One database, opened with care: every row sealed, every write synced, nothing done after a failure.
+//! A RocksDB wrapper that checksums every row, syncs every write and stops working after a failed write.
 //!
-//! **Promise**: [`Db::write`] returns after the batch is on disk, all of it. There is no other way to write. After the first
-//! write or removal of files that fails, the handle answers [`StateError::Poisoned`] to everything: the kernel may have
-//! dropped the pages that it failed to write, so a second try could succeed and lie.
+//! **Durability.** [`Db::write`] is the only write path, and it returns after the whole batch is on disk.
 //!
-//! **Making and opening are two things.** A database is made beside its place and moved there when it is whole. So what is
-//! missing at its place was lost, and is never made anew in silence.
+//! **Poisoning.** After a write or a file deletion fails, every later read and write returns
+//! [`StateError::Poisoned`]. The kernel may have dropped the pages that it failed to write, so a retry could
+//! report success although data is lost.
+//!
+//! **Creation is separate from opening.** [`Db::create`] builds the database in a staging directory and
+//! renames it when it is complete. A missing database therefore means data loss, and [`Db::open`] never
+//! recreates it.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -22,7 +25,7 @@ use crate::failpoints::{self, Failpoint, SyncKind};
 use crate::family::{self, AccessPattern, Family, MemoryBudget};
 use crate::{checksum, directory};
 
-/// What tells two databases apart.
+/// The static description of a database: its name, column families and failpoints.
 #[derive(Clone, Copy)]
 pub(crate) struct DbSpec {
     pub(crate) name: &'static str,
@@ -42,18 +45,18 @@ pub(crate) struct Db {
     poison: OnceLock<String>,
 }
 
-/// A row with its seal taken off.
+/// A key and its verified value, without the checksum.
 pub(crate) type Row = (Vec<u8>, Vec<u8>);
 
-/// Rows to be written at once.
+/// A set of changes that [`Db::write`] applies atomically.
 pub(crate) struct Batch<'a> {
     db: &'a Db,
     inner: WriteBatch,
-    /// The family that was written to last: rows come family by family.
+    /// The most recently used family handle, cached because consecutive rows usually share a family.
     family: Option<(&'static str, &'a ColumnFamily)>,
-    /// The value at work with its seal.
+    /// A reusable buffer for a value and its checksum.
     stored: Vec<u8>,
-    /// The first family that is missing; told when the batch is written.
+    /// The first family that was not found. [`Db::write`] reports it as an error.
     missing: Option<&'static str>,
 }
 
@@ -63,17 +66,17 @@ fn check_exists(spec: DbSpec, path: &Path) -> Result<(), StateError> {
 }
 
 impl Db {
-    /// Makes a database with its first rows. What an attempt before left unfinished is removed.
+    /// Creates a database with its initial rows, after removing the remains of an interrupted attempt.
     pub(crate) fn create(
         spec: DbSpec,
         path: &Path,
         memory: &MemoryBudget,
         first: impl FnOnce(&mut Batch<'_>),
     ) -> Result<(), StateError> {
-        let to_error = |cause: std::io::Error| StateError::disk(spec.name, "make the database", cause);
+        let to_error = |cause: std::io::Error| StateError::disk(spec.name, "create the database", cause);
         let staging = staging_path(path);
         if path.exists() {
-            return Err(StateError::disk(spec.name, "make the database", "something is at its place"));
+            return Err(StateError::disk(spec.name, "create the database", "the path already exists"));
         }
         if staging.exists() {
             fs::remove_dir_all(&staging).map_err(to_error)?;
@@ -89,13 +92,13 @@ impl Db {
         directory::sync_parent(path).map_err(to_error)
     }
 
-    /// Opens a database that was made.
+    /// Opens an existing database.
     pub(crate) fn open(spec: DbSpec, path: &Path, memory: &MemoryBudget) -> Result<Self, StateError> {
         check_exists(spec, path)?;
         Self::open_writable(spec, path, memory, false)
     }
 
-    /// Opens one to look at it; no file of it changes.
+    /// Opens an existing database without changing any file.
     pub(crate) fn open_read_only(
         spec: DbSpec,
         path: &Path,
@@ -133,7 +136,7 @@ impl Db {
         Ok(Self { spec, inner, cache: memory.cache.clone(), poison: OnceLock::new() })
     }
 
-    /// Refuses everything after a failure.
+    /// Returns [`StateError::Poisoned`] if an earlier write failed.
     pub(crate) fn check_not_poisoned(&self) -> Result<(), StateError> {
         match self.poison.get() {
             None => Ok(()),
@@ -159,7 +162,7 @@ impl Db {
         Batch { db: self, inner: WriteBatch::default(), family: None, stored: Vec::new(), missing: None }
     }
 
-    /// The one commit path: returns after the batch is on disk.
+    /// Writes the batch atomically and returns after it is synced to disk.
     pub(crate) fn write(&self, batch: Batch<'_>) -> Result<(), StateError> {
         self.check_not_poisoned()?;
         if let Some(name) = batch.missing {
@@ -173,7 +176,7 @@ impl Db {
         Ok(())
     }
 
-    /// The value of a key.
+    /// Returns the value of `key`, after verifying its checksum.
     pub(crate) fn get(&self, family: &Family, key: &[u8]) -> Result<Option<Vec<u8>>, StateError> {
         self.check_not_poisoned()?;
         let handle = self.handle(family.name)?;
@@ -181,12 +184,12 @@ impl Db {
         found.map(|stored| verify_row(family, key, &stored).map(<[u8]>::to_vec)).transpose()
     }
 
-    /// The value of a key that must be there.
+    /// Returns the value of `key`, and treats a missing row as corruption.
     pub(crate) fn get_required(&self, family: &Family, key: &[u8]) -> Result<Vec<u8>, StateError> {
-        self.get(family, key)?.ok_or_else(|| StateError::damaged(family.name, key, "it is missing"))
+        self.get(family, key)?.ok_or_else(|| StateError::damaged(family.name, key, "missing row"))
     }
 
-    /// The rows with `from <= key < below`, in order.
+    /// Iterates over the rows with `from <= key < below`, in key order.
     pub(crate) fn scan(
         &self,
         family: &Family,
@@ -196,12 +199,12 @@ impl Db {
         self.iterate(family, from, below, ScanOrder::Ascending)
     }
 
-    /// The last row with `from <= key < below`.
+    /// Returns the last row with `from <= key < below`.
     pub(crate) fn last(&self, family: &Family, from: &[u8], below: &[u8]) -> Result<Option<Row>, StateError> {
         self.iterate(family, from, below, ScanOrder::Descending)?.next().transpose()
     }
 
-    /// The first row with `from <= key < below`.
+    /// Returns the first row with `from <= key < below`.
     pub(crate) fn first(
         &self,
         family: &Family,
@@ -225,7 +228,8 @@ impl Db {
         options.set_iterate_lower_bound(from);
         options.set_iterate_upper_bound(below);
         match family.shape {
-            // Inside one group the filter spares the read; across groups only the order of all keys is right.
+            // A scan within one prefix can use the prefix bloom filter. Any other scan needs a total-order
+            // seek.
             AccessPattern::Grouped(shared)
                 if order == ScanOrder::Ascending && same_prefix(from, below, shared) =>
             {
@@ -246,14 +250,15 @@ impl Db {
         }))
     }
 
-    /// Drops the rows with `from <= key < below`, and the files that hold nothing else.
+    /// Deletes the rows with `from <= key < below`, and the table files that contain only such rows.
     pub(crate) fn drop_range(&self, family: &Family, from: &[u8], below: &[u8]) -> Result<(), StateError> {
         if from >= below {
             return Ok(());
         }
         let mut batch = self.batch();
         batch.delete_range(family, from, below);
-        // First the tombstone, durably: a file must not go while older rows below it would come back.
+        // The range tombstone must be durable first. Otherwise deleting a file could resurrect older rows
+        // from lower levels.
         self.write(batch)?;
         failpoints::hit(Failpoint::RangeDropped);
         let handle = self.handle(family.name)?;
@@ -261,7 +266,8 @@ impl Db {
         dropped.map_err(|cause| self.poisoned(cause))
     }
 
-    /// Gives the space of deleted rows back to the disk. Takes long; for quiet times and tests.
+    /// Compacts all families to reclaim the space of deleted rows. The call is slow, so it suits only idle
+    /// periods and tests.
     pub(crate) fn compact(&self) -> Result<(), StateError> {
         self.check_not_poisoned()?;
         let mut options = CompactOptions::default();
@@ -275,7 +281,7 @@ impl Db {
         waited.map_err(|cause| self.poisoned(cause))
     }
 
-    /// The bytes of rows that are in logs only, and so in memory.
+    /// Returns the size of all memtables in bytes.
     pub(crate) fn memtable_bytes(&self) -> Result<u64, StateError> {
         self.check_not_poisoned()?;
         let of = |family: &Family| {
@@ -285,12 +291,12 @@ impl Db {
         self.spec.families.iter().map(of).sum()
     }
 
-    /// The bytes of table files that are kept in memory, by all stores that share them.
+    /// Returns the bytes used by the block cache, which all stores share.
     pub(crate) fn cached_bytes(&self) -> u64 {
         self.cache.get_usage() as u64
     }
 
-    /// The bytes of table files, by family.
+    /// Returns the size of each family's table files in bytes.
     pub(crate) fn table_bytes(&self) -> Result<Vec<(&'static str, u64)>, StateError> {
         self.check_not_poisoned()?;
         self.spec
@@ -351,7 +357,7 @@ impl<'a> Batch<'a> {
 
 fn verify_row<'a>(family: &Family, key: &[u8], stored: &'a [u8]) -> Result<&'a [u8], StateError> {
     checksum::verify(family.name, key, stored)
-        .ok_or_else(|| StateError::damaged(family.name, key, "its checksum is another"))
+        .ok_or_else(|| StateError::damaged(family.name, key, "checksum mismatch"))
 }
 
 fn same_prefix(from: &[u8], below: &[u8], shared: usize) -> bool {

@@ -1,4 +1,4 @@
-//! What can go wrong with a store, told apart by what the caller must do.
+//! Store errors. The variants differ in how the caller must react.
 
 use std::fmt::Display;
 
@@ -6,88 +6,90 @@ use cybermesh_executor::view::ViewError;
 use cybermesh_proto::Height;
 use thiserror::Error;
 
-/// A call to a store that could not do its work.
+/// The error of a store operation.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum StateError {
-    /// A write or a sync failed once: nobody knows what is on disk, and asking again would hide it. The process ends.
-    #[error("{store} takes nothing any more after a failed write; end the process: {cause}")]
+    /// A write or sync failed, so the content of the disk is unknown. A retry would hide the failure, so the
+    /// process must exit.
+    #[error("the {store} is unusable after a failed write, and the process must exit: {cause}")]
     Poisoned {
-        /// Which store.
+        /// The name of the store.
         store: &'static str,
-        /// What failed.
+        /// The error of the first failed write.
         cause: String,
     },
-    /// The disk or the database did not answer.
-    #[error("{store}: cannot {doing}: {cause}")]
+    /// The file system or RocksDB returned an error.
+    #[error("{store}: cannot {operation}: {cause}")]
     Disk {
-        /// Which store.
+        /// The name of the store.
         store: &'static str,
-        /// What was tried.
+        /// The operation that failed.
         operation: &'static str,
-        /// What failed.
+        /// The underlying error.
         cause: String,
     },
-    /// A row is not as it was written, or one that must be there is not.
+    /// A row is corrupt, or a required row is missing.
     #[error("{family}: the row {key} is damaged: {cause}")]
     Damaged {
         /// The column family.
         family: &'static str,
         /// The row's key in hexadecimal digits.
         key: String,
-        /// How it shows.
+        /// The check that the row failed.
         cause: &'static str,
     },
-    /// Two things that must be equal are not. Nothing was changed.
+    /// Two values that must be equal differ. The store is unchanged.
     #[error("{what}: expected {expected}, found {found}")]
     Mismatch {
-        /// What was compared.
+        /// The name of the compared value.
         what: &'static str,
-        /// What it had to be.
+        /// The expected value.
         expected: String,
-        /// What it is.
+        /// The actual value.
         found: String,
     },
-    /// There is no store where one was to be opened.
-    #[error("{store}: nothing to open at {place}")]
+    /// A store, or data that it should contain, does not exist.
+    #[error("{store}: cannot find {location}")]
     Missing {
-        /// Which store.
+        /// The name of the store.
         store: &'static str,
-        /// Where it was looked for.
+        /// The path of the store, or a description of the missing data.
         location: String,
     },
     /// The height was pruned.
     #[error("height {} was pruned; the oldest kept one is {}", .height, .oldest)]
     Pruned {
-        /// The height asked for.
+        /// The requested height.
         height: Height,
-        /// The oldest one that can be answered.
+        /// The oldest retained height.
         oldest: Height,
     },
-    /// The height is not reached yet.
+    /// The store has not reached the height yet.
     #[error("height {} is above the newest one, {}", .height, .newest)]
     Ahead {
-        /// The height asked for.
+        /// The requested height.
         height: Height,
-        /// The newest one.
+        /// The newest applied height.
         newest: Height,
     },
-    /// Something is larger than its declared limit.
+    /// A size or count exceeds its limit.
     #[error("{what}: {size} is above the limit of {limit}")]
     TooLarge {
-        /// What.
+        /// The name of the oversized value.
         what: &'static str,
-        /// Its size.
+        /// The actual size.
         size: usize,
-        /// The limit.
+        /// The maximum size.
         limit: usize,
     },
-    /// The executor's tree refused.
-    #[error("the tree of the state: {0}")]
+    /// An operation on the state tree failed.
+    #[error("state tree error: {0}")]
     Tree(String),
 }
 
 impl StateError {
-    /// Whether a promise is in danger: the node stops at once ([`end_process`]) or refuses to start.
+    /// Returns whether the error threatens durability or integrity. In that case the node aborts
+    /// ([`end_process`]) or refuses to start.
     #[must_use]
     pub const fn is_fatal(&self) -> bool {
         match self {
@@ -122,7 +124,7 @@ impl From<ViewError> for StateError {
     }
 }
 
-/// Equal, or the error that says what differs.
+/// Returns [`StateError::Mismatch`] unless both values are equal.
 pub(crate) fn ensure_equal<T: PartialEq + std::fmt::Debug>(
     what: &'static str,
     expected: &T,
@@ -134,13 +136,14 @@ pub(crate) fn ensure_equal<T: PartialEq + std::fmt::Debug>(
     Err(StateError::Mismatch { what, expected: format!("{expected:?}"), found: format!("{found:?}") })
 }
 
-/// Within the limit, or the error that says by how much it is not.
+/// Returns [`StateError::TooLarge`] if `size` exceeds `limit`.
 pub(crate) const fn ensure_within(what: &'static str, size: usize, limit: usize) -> Result<(), StateError> {
     if size <= limit { Ok(()) } else { Err(StateError::TooLarge { what, size, limit }) }
 }
 
-/// Ends the process at once, without another write: no destructor of a database may run after a failed sync, because it
-/// would flush what nobody knows to be right. Called by the node for every fatal error of a store.
+/// Aborts the process. The node calls this function for every fatal store error.
+///
+/// No database destructor may run after a failed sync, because it would flush data that may be wrong.
 pub fn end_process(error: &StateError) -> ! {
     eprintln!("fatal: {error}");
     std::process::abort()

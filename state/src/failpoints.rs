@@ -1,41 +1,41 @@
-//! The places at which a crash hurts most, by number.
+//! Numbered failpoints around the writes and syncs where a crash is most dangerous.
 //!
-//! What ships knows them as nothing: the functions are constants. With the feature `failpoints`, which only the crash rig
-//! asks for, two variables of the environment choose what happens, once for a process:
+//! The hooks do nothing in production builds. Only `tests/crash` enables the `failpoints` feature, under
+//! which each process reads two environment variables once:
 //!
-//! - `CYBERMESH_FAILPOINT=<point>:<times>` ends the process the n-th time it comes to a point;
-//! - `CYBERMESH_SKIP_SYNC=<sync>` leaves one kind of sync out, to show that the rig finds it.
+//! - `CYBERMESH_FAILPOINT=<point>:<n>` aborts the process when it hits that failpoint for the n-th time.
+//! - `CYBERMESH_SKIP_SYNC=<kind>` skips one kind of sync, to show that the crash tests detect the omission.
 
-/// A place right before or after something becomes durable.
+/// A point in the code just before or after a write becomes durable.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum Failpoint {
-    /// Before a batch of the payload store.
+    /// The payload store is about to write a batch.
     PayloadBefore = 0,
-    /// After it.
+    /// The payload store has synced a batch.
     PayloadAfter = 1,
-    /// Before a batch of the state store.
+    /// The state store is about to write a batch.
     StateBefore = 2,
-    /// After it.
+    /// The state store has synced a batch.
     StateAfter = 3,
-    /// Before a write of the safety record.
+    /// The safety record is about to be written.
     RecordBefore = 4,
-    /// Between that write and its sync.
+    /// The safety record is written but not synced.
     RecordWritten = 5,
-    /// After the sync.
+    /// The safety record is synced.
     RecordSynced = 6,
-    /// After the sync of the record's folder, before the marker of the first boot goes.
+    /// The record's directory is synced, and the first-boot marker is not yet removed.
     DirectorySynced = 7,
-    /// Between the removal of the marker and the sync of the folder.
+    /// The first-boot marker is removed, but the removal is not synced.
     MarkerRemoved = 8,
-    /// Between two batches of pruning.
+    /// Pruning has written one of its batches.
     Pruning = 9,
-    /// Between the batch that drops a range and the removal of its files.
+    /// A range tombstone is synced, but the files of the range still exist.
     RangeDropped = 10,
 }
 
 impl Failpoint {
-    /// All of them, by number.
+    /// All failpoints in numeric order.
     pub const ALL: [Self; 11] = [
         Self::PayloadBefore,
         Self::PayloadAfter,
@@ -51,18 +51,18 @@ impl Failpoint {
     ];
 }
 
-/// A kind of sync.
+/// A kind of sync that a test can skip.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SyncKind {
-    /// Of a batch of the payload store.
+    /// The sync of a write batch in the payload store.
     Payload,
-    /// Of a batch of the state store.
+    /// The sync of a write batch in the state store.
     State,
-    /// Of the safety record.
+    /// The sync after a write of the safety record.
     Record,
-    /// Of the safety record that a start finds.
+    /// The sync of the safety record found at startup.
     Found,
-    /// Of a folder.
+    /// The sync of a directory.
     Directory,
 }
 

@@ -1,43 +1,45 @@
-//! Column families and the options of the database: the one place that chooses them, with the reasons.
+//! Column families and all RocksDB options, with the reason for each choice.
 //!
-//! **Shapes.** Hashes do not compress and are looked up one by one: no compression, a bloom filter of 10 bits. Bodies compress
-//! and are mostly read in order: LZ4. Families in which many rows share a key's beginning (versions of a value, places
-//! of an item) have the filter over that beginning.
+//! The [`AccessPattern`] of a family selects its options. Hashes do not compress and are read by key, so they
+//! get a bloom filter and no compression. Bodies and ordered rows use LZ4. A family whose rows share key
+//! prefixes, such as the versions of a value, gets a prefix bloom filter.
 
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType, DBRecoveryMode,
     LogLevel, LruCacheOptions, Options, SliceTransform,
 };
 
-/// 256 MB: families that are rarely written would otherwise pin old logs for ever.
+/// The write-ahead logs are limited to 256 MiB, because rarely written families would otherwise pin old logs
+/// forever.
 const WAL_BYTES_MAX: u64 = 256 * 1024 * 1024;
-/// 512 files: two stores and all sockets fit the usual limit of a process.
+/// With 512 open files per store, both stores and all sockets fit within the usual process limit.
 const OPEN_FILES_MAX: i32 = 512;
-/// 4 MiB and 4 files for what RocksDB logs about itself.
+/// RocksDB's info log is limited to 4 files of 4 MiB.
 const INFO_LOG_BYTES_MAX: usize = 4 * 1024 * 1024;
 const INFO_LOGS_MAX: usize = 4;
-/// 16 MiB: the manifest is read whole at every start.
+/// The manifest is limited to 16 MiB, because every start reads all of it.
 const MANIFEST_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// 10 bits a key: one needless read in a hundred.
+/// A bloom filter with 10 bits per key has about 1% false positives.
 const BLOOM_BITS: f64 = 10.0;
-/// 16 KiB: proofs read single rows; larger blocks only compress better.
+/// Table blocks are 16 KiB. Larger blocks compress better, but proofs read single rows.
 const BLOCK_BYTES: usize = 16 * 1024;
-/// 4 shards of the cache: few threads read, and a shard must have room for what one look takes.
+/// The block cache has only 4 shards, because few threads read and each shard must fit the blocks of one
+/// lookup.
 const CACHE_SHARD_BITS: i32 = 2;
 
-/// 64 KiB of unwritten rows are taken at once.
+/// A memtable allocates 64 KiB at a time.
 const ARENA_BLOCK_BYTES: usize = 64 * 1024;
 
-/// How the rows of a family are read, and what that asks of its files.
+/// The content and read pattern of a family, which determine its table options.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum AccessPattern {
-    /// Hashes, found one by one.
+    /// Incompressible values that are read by key.
     Hashes,
-    /// Bodies, found one by one.
+    /// Compressible values that are read by key.
     Bodies,
-    /// Rows in order of their keys.
+    /// Rows that are scanned in key order.
     Ordered,
-    /// Hashes in groups that share the first bytes of their keys.
+    /// Incompressible rows that are grouped by a key prefix of the given length.
     Grouped(usize),
 }
 
@@ -54,7 +56,7 @@ impl Family {
     }
 }
 
-/// What the stores of one process may use of its memory.
+/// The memory limits for the stores of one process.
 #[derive(Clone)]
 pub struct MemoryBudget {
     pub(crate) cache: Cache,
@@ -63,8 +65,9 @@ pub struct MemoryBudget {
 }
 
 impl MemoryBudget {
-    /// One cache for blocks, indexes and filters of all stores, and three quarters as much for nodes of the state's tree;
-    /// `buffer_bytes` for the unwritten rows of each store.
+    /// Creates a budget in which all stores share one block cache of `cache_bytes` for data, indexes and
+    /// filters. The cache of state tree nodes gets another three quarters of that size. Each store gets
+    /// `buffer_bytes` for its memtables.
     #[must_use]
     pub fn new(cache_bytes: usize, buffer_bytes: usize) -> Self {
         let mut options = LruCacheOptions::default();
@@ -75,17 +78,19 @@ impl MemoryBudget {
 }
 
 impl Default for MemoryBudget {
-    /// 64 MiB and 32 MiB: a loaded node stays below 400 MB with both stores, an idle one below 150 MB.
+    /// Uses 64 MiB of cache and 32 MiB of memtables. A node then stays below 400 MB under load and below 150
+    /// MB when idle.
     fn default() -> Self {
         Self::new(64 * 1024 * 1024, 32 * 1024 * 1024)
     }
 }
 
-/// The options of a database.
+/// Returns the database-wide options.
 pub(crate) fn database(memory: &MemoryBudget) -> Options {
     let mut options = Options::default();
     options.set_paranoid_checks(true);
-    // The default drops everything after a damaged record without a word: a node could forget what it acknowledged.
+    // The default mode silently discards all records after a corrupt one, so a node could lose acknowledged
+    // writes.
     options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
     options.set_track_and_verify_wals_in_manifest(true);
     options.set_max_total_wal_size(WAL_BYTES_MAX);
@@ -100,21 +105,22 @@ pub(crate) fn database(memory: &MemoryBudget) -> Options {
     options.set_stats_dump_period_sec(0);
     options.set_stats_persist_period_sec(0);
     options.set_max_background_jobs(2);
-    // Table files reach the disk as they are written, not all at once when a commit waits for its own sync.
+    // Incremental syncs of table files avoid a burst of I/O that would delay the sync of a commit.
     options.set_bytes_per_sync(1024 * 1024);
     options.set_avoid_unnecessary_blocking_io(true);
     options.set_db_write_buffer_size(memory.buffer_bytes);
     options
 }
 
-/// The descriptor of a family.
+/// Returns the RocksDB descriptor and options for a family.
 pub(crate) fn descriptor(family: &Family, memory: &MemoryBudget) -> ColumnFamilyDescriptor {
     let mut table = BlockBasedOptions::default();
     table.set_block_cache(&memory.cache);
     table.set_cache_index_and_filter_blocks(true);
     table.set_pin_l0_filter_and_index_blocks_in_cache(true);
     table.set_block_size(BLOCK_BYTES);
-    // Index and filter of a large file are larger than a shard of the cache. Whole, they were read and checked anew for every row.
+    // The index and filter of a large file exceed a cache shard. Without partitioning, every lookup would
+    // reload and verify them.
     table.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
     table.set_partition_filters(true);
     table.set_metadata_block_size(BLOCK_BYTES);
@@ -136,10 +142,11 @@ pub(crate) fn descriptor(family: &Family, memory: &MemoryBudget) -> ColumnFamily
     }
     options.set_block_based_table_factory(&table);
     options.set_write_buffer_size(memory.buffer_bytes);
-    // Every family takes a block at its first row: of the default size, sixteen of them would be the whole buffer.
+    // Each family allocates an arena block for its first row. Sixteen blocks of the default size would fill
+    // the write buffer.
     options.set_arena_block_size(ARENA_BLOCK_BYTES);
     options.set_level_compaction_dynamic_level_bytes(true);
-    // Pruning deletes row by row; a file full of deletions is compacted before its turn, so that the disk shrinks.
+    // Pruning deletes row by row. Compacting files with many tombstones early returns their space sooner.
     options.add_compact_on_deletion_collector_factory(4096, 2048, 0.5);
     ColumnFamilyDescriptor::new(family.name, options)
 }

@@ -1,12 +1,13 @@
-//! The right edge of a log, appended to by leaf hashes, and paths in short lists of them.
+//! The frontier (right edge) of an append-only Merkle log, and inclusion paths over short lists of leaf
+//! hashes.
 //!
-//! [`cybermesh_proto::merkle`] has the same arithmetic over leaf data; a store gets hashes, and has to know which inner nodes
-//! complete a tile.
+//! [`cybermesh_proto::merkle`] has the same arithmetic over leaf data. The store needs its own version
+//! because it receives hashes and must learn which inner nodes complete a tile.
 
 use cybermesh_proto::Digest;
 use cybermesh_proto::merkle::{empty_root, node_hash, root_of};
 
-/// 8: a tile holds 2^8 hashes of one level.
+/// A tile contains 2^8 hashes of one level.
 pub(crate) const TILE_BITS: u32 = 8;
 
 /// The roots of a log's perfect subtrees, largest first, and its size.
@@ -16,11 +17,11 @@ pub(crate) struct Frontier {
     peaks: Vec<Digest>,
 }
 
-/// A hash that takes its place in a tile: level, index, hash.
+/// A hash to store in a tile, as (level, index, hash).
 pub(crate) type TileHash = (u8, u64, Digest);
 
 impl Frontier {
-    /// From what was read; the peaks are one for each bit of the size.
+    /// Creates a frontier. `peaks` has one root for each set bit of `size`.
     pub(crate) const fn new(size: u64, peaks: Vec<Digest>) -> Self {
         Self { size, peaks }
     }
@@ -29,7 +30,7 @@ impl Frontier {
         self.size
     }
 
-    /// Appends a leaf; what is new in tiles is added to `tiles`.
+    /// Appends a leaf and pushes the resulting new tile hashes to `tiles`.
     pub(crate) fn append(&mut self, leaf: Digest, tiles: &mut Vec<TileHash>) {
         tiles.push((0, self.size, leaf));
         let mut hash = leaf;
@@ -54,12 +55,12 @@ impl Frontier {
     }
 }
 
-/// The largest power of two below a size of at least 2.
+/// Returns the largest power of two below `size`, which must be at least 2.
 pub(crate) const fn split_point(size: u64) -> u64 {
     size.next_power_of_two() / 2
 }
 
-/// The path from one of a list of leaf hashes to the root over all.
+/// Returns the inclusion path of `leaves[index]`, or `None` if the index is out of range.
 pub(crate) fn path_in(leaves: &[Digest], index: usize) -> Option<Vec<Digest>> {
     let mut part = leaves;
     let mut index = index;

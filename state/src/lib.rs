@@ -1,18 +1,23 @@
-//! The state room: durability.
+//! The durable storage of a node.
 //!
-//! **Three places, three syncs**, so that a vote never waits behind a large commit: the [safety record](record)'s file, the
-//! [payload store](payload) (batches, blocks, certificates, as they arrive) and the [state store](store) (one batch for each
-//! decided block). All three carry one [owner](owner::Owner).
+//! A node has three stores. Each store syncs on its own, so a vote never waits for a large commit:
 //!
-//! **Promises**: what a call returned for is on disk; after a crash or a loss of power at any moment the stores open to a
-//! state they had promised, or refuse and say what differs; what was changed behind their back is found when it is read;
-//! after the first failed write nothing is taken any more ([`StateError::Poisoned`]).
+//! - The [safety record](record) file contains the validator's voting state.
+//! - The [payload store](payload) contains batches, blocks and certificates, written as they arrive.
+//! - The [state store](store) contains the result of each decided block, written as one atomic batch.
 //!
-//! **Refuses**: to repair, to make anew what is missing, to serve what does not fit.
+//! All three stores record the same [`Owner`].
 //!
-//! **May know**: `cybermesh-proto` and the executor's shapes. The only crate that links RocksDB.
+//! **Guarantees.** A write is on disk when its call returns. After a crash or power loss, a store either
+//! opens with every acknowledged write or reports the inconsistency. A read detects a row that was modified
+//! externally. After a failed write, the store refuses all operations with [`StateError::Poisoned`].
 //!
-//! `docs/storage.md` says what is assumed of the disk, and lists every family and key.
+//! **Refusals.** A store never repairs data, recreates missing files or returns data that fails a check.
+//!
+//! **Dependencies.** This crate uses `cybermesh-proto` and the executor's types. No other crate links
+//! RocksDB.
+//!
+//! `docs/storage.md` states the assumptions about the disk and lists every column family and key.
 
 mod bytes;
 mod checksum;

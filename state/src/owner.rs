@@ -1,32 +1,32 @@
-//! Which installation a store belongs to: one random name in the record's folder, the payload store and the state store.
+//! The identity of the installation that owns a store. All three stores of a node record the same identity.
 //!
-//! A store of another instance is a store of another node or of another time, put there by a restore or by mistake. It is
-//! refused; what that means is the rule of a lost store.
+//! A store with a different identity comes from another node or an earlier installation, through a restore or
+//! a mistake. Such a store fails to open, and the operator must treat the original as lost.
 
 use cybermesh_proto::ChainId;
 
 use crate::error::{StateError, ensure_equal};
 
-/// The name of an installation; random, chosen once by `init`.
+/// The random ID of an installation, chosen once by `init`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct InstanceId(pub [u8; 16]);
 
-/// What a store belongs to.
+/// The chain and installation that a store belongs to.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Owner {
-    /// The chain.
+    /// The chain ID.
     pub chain: ChainId,
-    /// The installation.
+    /// The installation ID.
     pub instance: InstanceId,
 }
 
 impl Owner {
-    /// 48 bytes: the chain, then the instance.
+    /// Encodes the chain ID and then the instance ID, in 48 bytes.
     pub(crate) fn to_bytes(self) -> Vec<u8> {
         [self.chain.0.as_bytes().as_slice(), &self.instance.0].concat()
     }
 
-    /// Refuses a store of somebody else.
+    /// Returns an error unless `found` encodes this owner.
     pub(crate) fn check(self, what: &'static str, found: &[u8]) -> Result<(), StateError> {
         ensure_equal(what, &hex(&self.to_bytes()), &hex(found))
     }

@@ -1,13 +1,14 @@
-//! The payload store: batches, blocks and their certificates, as they arrive.
+//! The payload store, which persists batches, blocks, decision certificates and epoch changes as they arrive.
 //!
-//! **Promise**: [`PayloadStore::put`] returns after everything handed to it is on disk, in one batch with one sync. What was
-//! put is found by its name until its period is dropped; epoch changes are kept for ever.
+//! **Guarantees.** [`PayloadStore::put`] writes its arguments atomically and returns after one sync. A body
+//! (a batch or a block) stays readable by its ID until it is dropped. Epoch changes are never dropped.
 //!
-//! **Periods.** Bodies are keyed by the period in which they arrived, so that old ones go by whole ranges and files, and names
-//! are mapped to periods. What is a period (an hour, a thousand heights) is the caller's choice; it only has to grow.
-//! What was put before stays where it is; dropping a period carries over what the caller still needs.
+//! **Periods.** The key of a body starts with its arrival period, so old bodies can be deleted by key range
+//! and by whole files. An index maps each ID to its period. The caller defines the length of a period, and
+//! period numbers must never decrease. A second put of a body has no effect. Dropping a period moves the
+//! bodies that the caller still needs into a newer period.
 //!
-//! **Bounds**: every body has the limit of its message, checked when it is put and when it is read.
+//! **Limits.** Both writes and reads check a body against the size limit of its wire message.
 
 mod chunks;
 mod drop;
@@ -26,9 +27,9 @@ use crate::family::{AccessPattern, Family, MemoryBudget};
 use crate::owner::Owner;
 
 const NAME: &str = "payload store";
-/// The version of every key space here.
+/// The layout version, which is the first byte of every key.
 const KEY_VERSION: u8 = 2;
-/// 64 MiB in one put: four full blocks.
+/// One put is limited to 64 MiB, the size of four full blocks.
 const PUT_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 const MARKS: Family = Family::new("marks", AccessPattern::Ordered);
@@ -47,28 +48,28 @@ pub(crate) const SPEC: DbSpec = DbSpec {
     before: Failpoint::PayloadBefore,
     after: Failpoint::PayloadAfter,
 };
-/// RocksDB always has it; nothing is kept in it.
+/// RocksDB requires this family. The store leaves it empty.
 const DEFAULT: Family = Family::new("default", AccessPattern::Ordered);
 const OWNER_KEY: &[u8] = &[KEY_VERSION, b'o'];
 
-/// When a body arrived. Only ever grows.
+/// The period in which a body arrived. Period numbers never decrease.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Period(pub u32);
 
-/// Something to keep, in the bytes in which it travels.
+/// A value to store, in its wire encoding.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Payload<'a> {
     /// A batch.
     Batch(BatchId, &'a [u8]),
     /// A block.
     Block(BlockId, &'a [u8]),
-    /// A decision certificate. A later one of that height replaces it.
+    /// A decision certificate. A later certificate for the same height replaces it.
     Certificate(Height, &'a [u8]),
-    /// The epoch change out of an epoch; kept for ever.
+    /// The epoch change that ends the given epoch. The store never drops it.
     EpochChange(Epoch, &'a [u8]),
 }
 
-/// Bodies by name: family, number in the index, limit.
+/// A kind of body, with its column family, its tag in index keys and its size limit.
 #[derive(Clone, Copy)]
 struct BodyKind {
     family: Family,
@@ -80,25 +81,26 @@ const BATCH_KIND: BodyKind = BodyKind { family: BATCHES, number: 1, limit: Batch
 const BLOCK_KIND: BodyKind = BodyKind { family: BLOCKS, number: 2, limit: Block::BYTES_MAX };
 const BODY_KINDS: [BodyKind; 2] = [BATCH_KIND, BLOCK_KIND];
 
-/// The open store.
+/// An open payload store.
 pub struct PayloadStore {
     db: Db,
-    /// One writer at a time: a put looks before it writes.
+    /// Serializes writers, because a put reads the index before it writes.
     write_lock: Mutex<()>,
 }
 
 impl PayloadStore {
-    /// Makes an empty store; fails if something is at its place.
+    /// Creates an empty store. The call fails if `path` exists.
     pub fn create(path: &Path, owner: &Owner, memory: &MemoryBudget) -> Result<(), StateError> {
         Db::create(SPEC, path, memory, |batch| batch.put(&MARKS, OWNER_KEY, &owner.to_bytes()))
     }
 
-    /// Opens a store of this owner.
+    /// Opens the store and checks that it belongs to `owner`.
     pub fn open(path: &Path, owner: &Owner, memory: &MemoryBudget) -> Result<Self, StateError> {
         Self::from_db(Db::open(SPEC, path, memory)?, owner)
     }
 
-    /// Whether it would open. Changes nothing; nobody may work on it meanwhile.
+    /// Checks that the store would open, without modifying it. No other process may write to the store
+    /// meanwhile.
     pub fn check(path: &Path, owner: &Owner, memory: &MemoryBudget) -> Result<(), StateError> {
         Self::from_db(Db::open_read_only(SPEC, path, memory)?, owner).map(drop)
     }
@@ -108,12 +110,12 @@ impl PayloadStore {
         Ok(Self { db, write_lock: Mutex::new(()) })
     }
 
-    /// The bytes of rows that no table file has yet: they are kept in memory.
+    /// Returns the size of all memtables in bytes.
     pub fn memtable_bytes(&self) -> Result<u64, StateError> {
         self.db.memtable_bytes()
     }
 
-    /// Keeps all of these; returns when they are on disk.
+    /// Writes all payloads atomically and returns after they are synced to disk.
     pub fn put(&self, period: Period, payloads: &[Payload<'_>]) -> Result<(), StateError> {
         let _guard = self.write_lock.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         let mut batch = self.db.batch();
@@ -134,7 +136,7 @@ impl PayloadStore {
                     batch.put(&EPOCH_CHANGES, &number_key(epoch.get()), bytes);
                 }
             }
-            ensure_within("one put of payload", batch.size_in_bytes(), PUT_BYTES_MAX)?;
+            ensure_within("total size of a payload write", batch.size_in_bytes(), PUT_BYTES_MAX)?;
         }
         self.db.write(batch)
     }
@@ -154,18 +156,19 @@ impl PayloadStore {
         Ok(())
     }
 
-    /// The period under which a body stands.
+    /// Returns the period under which a body is stored.
     fn period(&self, kind: BodyKind, id: &Digest) -> Result<Option<Period>, StateError> {
         let key = index_key(kind, id);
         let Some(found) = self.db.get(&PERIODS, &key)? else {
             return Ok(None);
         };
-        let period = found.try_into().map_err(|_| StateError::damaged(PERIODS.name, &key, "no period"))?;
+        let period =
+            found.try_into().map_err(|_| StateError::damaged(PERIODS.name, &key, "invalid period"))?;
         Ok(Some(Period(u32::from_be_bytes(period))))
     }
 
-    /// A body that is dropped between the reads of its index and its bytes looks damaged. So a read that fails is repeated
-    /// while no writer runs.
+    /// Reads a body. A concurrent drop between the index read and the body read looks like corruption, so a
+    /// failed read is retried under the write lock.
     fn find(&self, kind: BodyKind, id: &Digest) -> Result<Option<Vec<u8>>, StateError> {
         self.read(kind, id).or_else(|_| {
             let _guard = self.write_lock.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
@@ -191,69 +194,71 @@ impl PayloadStore {
         }
     }
 
-    /// The bytes of a batch.
+    /// Returns the encoded batch, if it is stored.
     pub fn batch(&self, id: &BatchId) -> Result<Option<Vec<u8>>, StateError> {
         self.find(BATCH_KIND, &id.0)
     }
 
-    /// One item of a batch, without reading the others; none if the batch is not held or has no such item.
+    /// Reads one item without loading its whole batch. Returns `None` if the batch is not stored or has no
+    /// such item.
     pub fn item(&self, batch: &BatchId, index: u32) -> Result<Option<Item>, StateError> {
         let Some(period) = self.period(BATCH_KIND, &batch.0)? else { return Ok(None) };
         chunks::item(&self.db, &body_key(period, &batch.0), index)
     }
 
-    /// The batches that arrived in a period.
+    /// Returns the IDs of the batches that arrived in `period`.
     pub fn batches_of(&self, period: Period) -> Result<Vec<BatchId>, StateError> {
         let from = [&[KEY_VERSION], period.0.to_be_bytes().as_slice(), &[BATCH_KIND.number]].concat();
         let below = [&[KEY_VERSION], period.0.to_be_bytes().as_slice(), &[BATCH_KIND.number + 1]].concat();
         let named = |row: Result<Row, StateError>| {
             let (key, _) = row?;
             let id = key.get(from.len()..).and_then(Digest::from_slice);
-            id.map(BatchId).ok_or_else(|| StateError::damaged(ARRIVALS.name, &key, "no name of a batch"))
+            id.map(BatchId).ok_or_else(|| StateError::damaged(ARRIVALS.name, &key, "invalid batch ID"))
         };
         self.db.scan(&ARRIVALS, &from, &below)?.map(named).collect()
     }
 
-    /// Whether a batch is held, without reading it.
+    /// Returns whether a batch is stored, without reading its body.
     pub fn contains_batch(&self, id: &BatchId) -> Result<bool, StateError> {
         Ok(self.period(BATCH_KIND, &id.0)?.is_some())
     }
 
-    /// Whether a block is held, without reading it.
+    /// Returns whether a block is stored, without reading its body.
     pub fn contains_block(&self, id: &BlockId) -> Result<bool, StateError> {
         Ok(self.period(BLOCK_KIND, &id.0)?.is_some())
     }
 
-    /// The bytes of a block.
+    /// Returns the encoded block, if it is stored.
     pub fn block(&self, id: &BlockId) -> Result<Option<Vec<u8>>, StateError> {
         self.find(BLOCK_KIND, &id.0)
     }
 
-    /// The first decision certificate of this height or above: by the history it proves this height too.
+    /// Returns the first decision certificate at or above `height`. A later certificate also proves `height`,
+    /// through the history root.
     pub fn certificate_from(&self, height: Height) -> Result<Option<(Height, Vec<u8>)>, StateError> {
         let row = self.db.first(&CERTIFICATES, &number_key(height.get()), &[KEY_VERSION + 1])?;
         parse_numbered_row(&CERTIFICATES, row)
             .map(|found| found.map(|(number, bytes)| (Height::new(number), bytes)))
     }
 
-    /// The newest decision certificate of this height or below.
+    /// Returns the newest decision certificate at or below `height`.
     pub fn certificate_to(&self, height: Height) -> Result<Option<(Height, Vec<u8>)>, StateError> {
         let row = self.db.last(&CERTIFICATES, &[KEY_VERSION], &number_key(height.next().get()))?;
         parse_numbered_row(&CERTIFICATES, row)
             .map(|found| found.map(|(number, bytes)| (Height::new(number), bytes)))
     }
 
-    /// The epoch change out of an epoch.
+    /// Returns the encoded epoch change that ends `epoch`.
     pub fn epoch_change(&self, epoch: Epoch) -> Result<Option<Vec<u8>>, StateError> {
         self.db.get(&EPOCH_CHANGES, &number_key(epoch.get()))
     }
 
-    /// The bytes of table files, by family.
+    /// Returns the size of each family's table files in bytes.
     pub fn table_bytes(&self) -> Result<Vec<(&'static str, u64)>, StateError> {
         self.db.table_bytes()
     }
 
-    /// Gives the space of what was dropped back to the disk; takes long.
+    /// Reclaims the disk space of dropped data. The call is slow.
     pub fn compact(&self) -> Result<(), StateError> {
         self.db.compact()
     }
@@ -270,22 +275,22 @@ fn write_body(batch: &mut Batch<'_>, kind: BodyKind, period: Period, id: &Digest
     batch.put(&ARRIVALS, &arrival_key(period, kind, id), &[]);
 }
 
-/// 37 bytes: version, period, id.
+/// Builds the 37-byte key `version ‖ period ‖ id`.
 fn body_key(period: Period, id: &Digest) -> Vec<u8> {
     [&[KEY_VERSION], period.0.to_be_bytes().as_slice(), id.as_bytes()].concat()
 }
 
-/// 34 bytes: version, number of the kind, id.
+/// Builds the 34-byte key `version ‖ kind ‖ id`.
 fn index_key(kind: BodyKind, id: &Digest) -> Vec<u8> {
     [&[KEY_VERSION, kind.number], id.as_bytes().as_slice()].concat()
 }
 
-/// 38 bytes: version, period, number of the kind, id.
+/// Builds the 38-byte key `version ‖ period ‖ kind ‖ id`.
 fn arrival_key(period: Period, kind: BodyKind, id: &Digest) -> Vec<u8> {
     [&[KEY_VERSION], period.0.to_be_bytes().as_slice(), &[kind.number], id.as_bytes()].concat()
 }
 
-/// 9 bytes: version, number.
+/// Builds the 9-byte key `version ‖ number`.
 fn number_key(number: u64) -> Vec<u8> {
     [&[KEY_VERSION], number.to_be_bytes().as_slice()].concat()
 }
@@ -300,5 +305,5 @@ fn parse_numbered_row(
     let number = key.get(1..).and_then(|number| number.try_into().ok()).map(u64::from_be_bytes);
     number
         .map(|number| Some((number, bytes)))
-        .ok_or_else(|| StateError::damaged(family.name, &key, "no number"))
+        .ok_or_else(|| StateError::damaged(family.name, &key, "invalid number in the key"))
 }

@@ -1,19 +1,21 @@
-//! The file of the safety record: where the codec of the consensus room says what to write, and this says when it is on disk.
+//! Durable I/O for the safety record. The consensus crate encodes the record, and this module writes and
+//! syncs it.
 //!
 //! ```text
-//!   safety.owner     48 bytes: chain, instance; 8 bytes of checksum
-//!   safety.first     the marker of a first boot: nothing has left this node yet
-//!   safety.record    the two slots
+//!   safety.owner     chain ID and instance ID (48 bytes), checksum (8 bytes)
+//!   safety.first     first-boot marker: the node has not sent a signed statement yet
+//!   safety.record    the two record slots
 //! ```
 //!
-//! **Promise**: [`RecordFile::open`] and [`RecordFile::write`] return after the bytes that they found or wrote are on disk. The
-//! first write also puts the file's name on disk, then takes the marker away, durably; only then does it return, and only then
-//! may a statement leave.
+//! **Guarantees.** [`RecordFile::open`] and [`RecordFile::write`] return after the bytes that they read or
+//! wrote are on disk. The first write also syncs the file's directory entry and then durably removes the
+//! marker. The node may send a signed statement only after that write returns.
 //!
-//! **Refuses**: a folder of another owner; everything after a failed write or sync.
+//! **Refusals.** A directory of another owner fails to open. After a failed write or sync, every later write
+//! fails.
 //!
-//! **Says, and does not judge**: which bytes were found and whether the marker stands. [`record_status`] is the judgement, from
-//! the generation that the codec found and the mirror of the state store.
+//! **Recovery.** [`RecordFile::open`] only reports the bytes and the marker. [`record_status`] classifies the
+//! record by comparing its generation with the synced generation in the state store.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read as _, Write as _};
@@ -30,39 +32,40 @@ const OWNER_FILE: &str = "safety.owner";
 const OWNER_UNFINISHED: &str = "safety.owner.unfinished";
 const MARKER_FILE: &str = "safety.first";
 const RECORD_FILE: &str = "safety.record";
-/// 2 MiB: two slots of 1 MiB.
+/// The record file has two slots of 1 MiB.
 const RECORD_BYTES_MAX: usize = 2 * 1024 * 1024;
-/// 1 KiB: an owner file is far smaller; more is not one of ours.
+/// A valid owner file is far smaller than this limit of 1 KiB.
 const OWNER_BYTES_MAX: usize = 1024;
 
-/// What stood in the folder.
+/// The content of the record's directory at startup.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct FoundRecord {
-    /// The file's bytes; empty when there is no file.
+    /// The bytes of the record file, or an empty vector if the file does not exist.
     pub bytes: Vec<u8>,
-    /// Whether the marker of a first boot stands: no statement has left this node.
+    /// True if the first-boot marker exists, which means that the node has never sent a signed statement.
     pub first_boot: bool,
 }
 
-/// Whether a node remembers everything that it signed.
+/// The condition of the safety record at startup.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RecordStatus {
-    /// It signed nothing yet.
+    /// The node has never signed a statement.
     FirstBoot,
-    /// The record is the newest one that anything was said upon.
+    /// The record is at least as new as the synced generation in the state store.
     Intact,
-    /// There is no whole record.
+    /// No valid record exists.
     RecordMissing,
-    /// The record is older than one that was synced before.
+    /// The record is older than a record that was synced earlier.
     RecordOlder {
-        /// The generation found.
+        /// The generation of the record on disk.
         found: u64,
         /// The generation that the state store knows to have been synced.
         synced_generation: u64,
     },
 }
 
-/// Judges by the generation of the newest whole record and the mirror in the state store (R15).
+/// Classifies the newest valid record by comparing its generation with the state store's synced generation
+/// (R15).
 #[must_use]
 pub const fn record_status(
     generation: Option<u64>,
@@ -72,31 +75,31 @@ pub const fn record_status(
     match generation {
         Some(found) if found < synced_generation => RecordStatus::RecordOlder { found, synced_generation },
         Some(_) => RecordStatus::Intact,
-        // A mirror was written, so a record was synced: the marker lies.
+        // A nonzero synced generation proves that a record existed, so it overrides the marker.
         None if first_boot && synced_generation == 0 => RecordStatus::FirstBoot,
         None => RecordStatus::RecordMissing,
     }
 }
 
-/// The open file.
+/// The open safety record file.
 pub struct RecordFile {
     directory: PathBuf,
-    /// None before the first write.
+    /// The file handle, or `None` until the first write creates the file.
     file: Option<File>,
-    /// Whether name and marker still have to be settled.
+    /// True until a write has synced the directory entry and removed the first-boot marker.
     first_write_pending: bool,
     poison: Option<String>,
 }
 
 impl RecordFile {
-    /// Makes the marker of a first boot and the owner file, which comes last: without it, nothing was made and this may be
-    /// called again. Refuses a folder that has an owner or a record.
+    /// Creates the first-boot marker and then the owner file. An interrupted call leaves no owner file and
+    /// can be repeated. The call fails if the directory already has an owner file or a record.
     pub fn create(directory: &Path, owner: &Owner) -> Result<(), StateError> {
         Self::initialize(directory, owner, true)
     }
 
-    /// The same after a loss, without the marker: nobody knows what this node said, so it is no first boot. A marker that
-    /// stands there is taken away.
+    /// Recreates the directory after the safety record was lost. The node may have signed statements before,
+    /// so this function writes no first-boot marker and removes an existing one.
     pub fn create_after_loss(directory: &Path, owner: &Owner) -> Result<(), StateError> {
         Self::initialize(directory, owner, false)
     }
@@ -104,7 +107,7 @@ impl RecordFile {
     fn initialize(directory: &Path, owner: &Owner, first_boot: bool) -> Result<(), StateError> {
         for name in [OWNER_FILE, RECORD_FILE] {
             if directory.join(name).exists() {
-                return Err(disk("make its folder", format!("{name} is there already")));
+                return Err(disk("create the directory", format!("{name} already exists")));
             }
         }
         let initialize = || -> io::Result<()> {
@@ -122,29 +125,29 @@ impl RecordFile {
             fs::rename(directory.join(OWNER_UNFINISHED), directory.join(OWNER_FILE))?;
             directory::sync(directory)
         };
-        initialize().map_err(|cause| disk("make its folder", cause))
+        initialize().map_err(|cause| disk("create the directory", cause))
     }
 
-    /// Whether a start can open it, or may make it. Changes nothing.
+    /// Checks that a starting node could open or create the record, without changing any file.
     pub fn check(directory: &Path, owner: &Owner) -> Result<(), StateError> {
         if directory.join(OWNER_FILE).exists() {
             return Self::open(directory, owner).map(drop);
         }
         let has_record = directory.join(RECORD_FILE).exists();
         if has_record {
-            Err(disk("make its folder", format!("{RECORD_FILE} is there already")))
+            Err(disk("create the directory", format!("{RECORD_FILE} already exists")))
         } else {
             Ok(())
         }
     }
 
-    /// Opens the folder: the file, and what stood in it.
+    /// Opens the record and returns it together with the content found on disk.
     pub fn open(directory: &Path, owner: &Owner) -> Result<(Self, FoundRecord), StateError> {
         let Some(stored) = read(&directory.join(OWNER_FILE), OWNER_BYTES_MAX)? else {
             return Err(StateError::Missing { store: NAME, location: directory.display().to_string() });
         };
         let found = checksum::verify(NAME, &[], &stored)
-            .ok_or_else(|| StateError::damaged(NAME, OWNER_FILE.as_bytes(), "its checksum is another"))?;
+            .ok_or_else(|| StateError::damaged(NAME, OWNER_FILE.as_bytes(), "checksum mismatch"))?;
         owner.check("the owner of the safety record", found)?;
         let first_boot = directory.join(MARKER_FILE).exists();
         let bytes = read(&directory.join(RECORD_FILE), RECORD_BYTES_MAX)?;
@@ -152,12 +155,13 @@ impl RecordFile {
             Some(_) => Some(open_synced(directory).map_err(|cause| disk("open", cause))?),
             None => None,
         };
-        // The name of a file that is found may itself not be durable yet: the first write settles it.
+        // The directory entry of an existing file may not be durable yet, so the first write syncs it.
         let record = Self { directory: directory.to_owned(), file, first_write_pending: true, poison: None };
         Ok((record, FoundRecord { bytes: bytes.unwrap_or_default(), first_boot }))
     }
 
-    /// Writes bytes at an offset and returns when they are on disk. After a failure, never again.
+    /// Writes `bytes` at `offset` and returns after they are on disk. After an I/O error, every later call
+    /// fails.
     pub fn write(&mut self, offset: usize, bytes: &[u8]) -> Result<(), StateError> {
         if let Some(cause) = &self.poison {
             return Err(StateError::Poisoned { store: NAME, cause: cause.clone() });
@@ -191,7 +195,7 @@ impl RecordFile {
         Ok(())
     }
 
-    /// The file's name on disk, then the marker gone from disk.
+    /// Syncs the record's directory entry, then durably removes the first-boot marker.
     fn finish_first_write(&mut self) -> io::Result<()> {
         directory::sync(&self.directory)?;
         failpoints::hit(Failpoint::DirectorySynced);
@@ -206,8 +210,8 @@ impl RecordFile {
     }
 }
 
-/// A process that was killed may have written the record without its sync. The next write goes over the record before that one:
-/// only when the found one is on disk can it stand in for it.
+/// Opens and syncs the record file. A killed process may have written the newest record without syncing it.
+/// The next write overwrites the older slot, so the newest record must be durable first.
 fn open_synced(directory: &Path) -> io::Result<File> {
     let file = open_record(directory)?;
     if failpoints::sync_enabled(SyncKind::Found) {
@@ -226,7 +230,7 @@ fn write_synced(path: &Path, bytes: &[u8]) -> io::Result<()> {
     file.sync_all()
 }
 
-/// A file of at most `limit` bytes; `None` when there is none.
+/// Reads a file of at most `limit` bytes, or returns `None` if the file does not exist.
 fn read(path: &Path, limit: usize) -> Result<Option<Vec<u8>>, StateError> {
     let to_error = |cause: io::Error| disk("read", cause);
     let file = match File::open(path) {

@@ -1,4 +1,4 @@
-//! What was changed behind the store's back is found at the start or at the first read, and is never served.
+//! The store detects external corruption at startup or on the first read, and never returns corrupt data.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
 
 mod common;
@@ -16,7 +16,8 @@ use cybermesh_state::{StateError, StateReader, StateStore};
 
 const BLOCKS: usize = 12;
 
-/// Everything that can be asked, and compared with what was committed. An error is an answer; another value is not.
+/// Runs every query and compares the results with the committed blocks. A store error is returned, while a
+/// wrong value panics.
 fn read_everything(reader: &StateReader, blocks: &[TestBlock]) -> Result<(), StateError> {
     let newest = reader.newest().height;
     reader.consensus_context()?;
@@ -57,7 +58,7 @@ fn read_everything(reader: &StateReader, blocks: &[TestBlock]) -> Result<(), Sta
     Ok(())
 }
 
-/// Every row that ever was, as it was after a height.
+/// Reads and proves every subject's row at `height`.
 fn read_state(reader: &StateReader, height: Height) -> Result<(), StateError> {
     for subject in 0..40 {
         let key = format!("subject/{subject:08}").into_bytes();
@@ -69,7 +70,7 @@ fn read_state(reader: &StateReader, height: Height) -> Result<(), StateError> {
     Ok(())
 }
 
-/// A closed store of some blocks.
+/// Returns a closed store and the blocks committed to it.
 fn closed_store() -> (TestDir, Vec<TestBlock>) {
     let dir = TestDir::new(30);
     let mut store = dir.open();
@@ -100,7 +101,7 @@ fn files(path: &Path, wanted: impl Fn(&str) -> bool) -> Vec<PathBuf> {
     files
 }
 
-/// Opens and reads all of it; says whether damage was found.
+/// Opens the store, reads all its data, and returns whether it reported an error.
 fn detects_corruption(dir: &TestDir, blocks: &[TestBlock], min_height: u64) -> bool {
     let store: StateStore = match dir.try_open() {
         Ok(store) => store,
@@ -110,7 +111,7 @@ fn detects_corruption(dir: &TestDir, blocks: &[TestBlock], min_height: u64) -> b
         }
     };
     let height = store.reader().newest().height;
-    assert!(height >= Height::new(min_height), "height {height} of {min_height} was served");
+    assert!(height >= Height::new(min_height), "the store opened at height {height}, below {min_height}");
     read_everything(store.reader(), blocks).is_err()
 }
 
@@ -137,14 +138,14 @@ fn corrupt_value_is_detected_in_every_family() {
     let (dir, blocks) = closed_store();
     for family in families {
         let rows = dir.open().reader().count_rows(family).unwrap();
-        assert!(rows > 0, "{family} holds nothing");
+        assert!(rows > 0, "family {family} is empty");
         for row in [0, rows / 2, rows - 1] {
             let undo = cybermesh_state::fixtures::corrupt(&dir.path(), family, row).unwrap();
             let found = dir.try_open().map_or_else(
                 |_| true,
                 |store| {
                     let read = read_everything(store.reader(), &blocks);
-                    // The stale list is read by pruning alone.
+                    // Only pruning reads the stale list.
                     read.is_err() || family == "stale" && store.reader().count_rows(family).is_err()
                 },
             );
@@ -163,7 +164,7 @@ fn corrupt_table_file_is_never_served() {
     store.compact().unwrap();
     drop(store);
     let tables = files(&dir.path(), |name| name.ends_with(".sst"));
-    assert!(tables.len() >= 15, "one for each family: {tables:?}");
+    assert!(tables.len() >= 15, "expected a table file for each family: {tables:?}");
     let mut random = Rng::new(11);
     let mut found_at = 0;
     for table in &tables {
@@ -173,16 +174,23 @@ fn corrupt_table_file_is_never_served() {
             let at = random.below(bytes.len() as u64) as usize;
             bytes[at] ^= 1 << random.below(8);
             fs::write(table, &bytes).unwrap();
-            // Bytes that nobody reads (padding, statistics) may change without harm; no answer may.
+            // A flip in unused bytes (padding, statistics) may go undetected, but it must not change any
+            // result.
             found_at += usize::from(detects_corruption(&dir, &blocks, BLOCKS as u64));
         }
         fs::write(table, &valid[..valid.len() / 2]).unwrap();
-        assert!(detects_corruption(&dir, &blocks, BLOCKS as u64), "half of {table:?} was enough");
+        assert!(
+            detects_corruption(&dir, &blocks, BLOCKS as u64),
+            "the truncation of {table:?} was not detected"
+        );
         fs::remove_file(table).unwrap();
-        assert!(detects_corruption(&dir, &blocks, BLOCKS as u64), "{table:?} was missed by nobody");
+        assert!(
+            detects_corruption(&dir, &blocks, BLOCKS as u64),
+            "the deletion of {table:?} was not detected"
+        );
         fs::write(table, &valid).unwrap();
     }
-    assert!(found_at * 2 > tables.len() * 6, "only {found_at} changes mattered");
+    assert!(found_at * 2 > tables.len() * 6, "only {found_at} bit flips were detected");
     assert!(!detects_corruption(&dir, &blocks, BLOCKS as u64));
 }
 
@@ -199,13 +207,17 @@ fn corrupt_manifest_is_detected_or_harmless() {
             let mut bytes = valid.clone();
             let at = random.below(bytes.len() as u64) as usize;
             bytes[at] ^= 1 << random.below(8);
-            // A store that is opened is changed by it: each try has a copy of its own.
+            // Opening a store modifies it, so each attempt uses a copy.
             let copy = TestDir::copy(&dir);
             fs::write(copy.path().join(manifest.file_name().unwrap()), &bytes).unwrap();
             refused += usize::from(detects_corruption(&copy, &blocks, BLOCKS as u64));
         }
     }
-    assert!(refused >= 30 * manifests.len(), "only {refused} of {} were found", 40 * manifests.len());
+    assert!(
+        refused >= 30 * manifests.len(),
+        "only {refused} of {} bit flips were detected",
+        40 * manifests.len()
+    );
 }
 
 #[test]
@@ -217,16 +229,16 @@ fn corruption_in_middle_of_wal_is_detected() {
     let mut random = Rng::new(13);
     let mut refused = 0;
     for _ in 0..60 {
-        // The newest record is what an unfinished write looks like: there damage cannot be told from a crash.
+        // The flip avoids the last record, where corruption is indistinguishable from a torn write.
         let at = random.below(valid.len() as u64 * 3 / 4) as usize;
         let mut bytes = valid.clone();
         bytes[at] ^= 1 << random.below(8);
-        // A store that is opened is changed by it: each try has a copy of its own.
+        // Opening a store modifies it, so each attempt uses a copy.
         let copy = TestDir::copy(&dir);
         fs::write(copy.path().join(log.file_name().unwrap()), &bytes).unwrap();
         refused += usize::from(detects_corruption(&copy, &blocks, BLOCKS as u64));
     }
-    assert_eq!(refused, 60, "damage in the middle of the log was served");
+    assert_eq!(refused, 60, "corruption in the middle of the write-ahead log was not detected");
 }
 
 #[test]
@@ -237,7 +249,7 @@ fn truncated_wal_yields_only_complete_blocks() {
     let valid = fs::read(log).unwrap();
     let mut heights = std::collections::BTreeSet::new();
     for part in 0..40 {
-        // A store that is opened is changed by it: each try has a copy of its own.
+        // Opening a store modifies it, so each attempt uses a copy.
         let copy = TestDir::copy(&dir);
         let kept = valid.len() * part / 40;
         fs::write(copy.path().join(log.file_name().unwrap()), &valid[..kept]).unwrap();
@@ -255,7 +267,7 @@ fn flat_row_differing_from_tree_fails_open() {
         blocks.last().unwrap().applied.writes.iter().find(|(_, value)| value.is_some()).unwrap().0.clone();
     let open = || StateStore::open(&dir.path(), &owner(), &common::memory(), &[&key]);
     drop(open().unwrap());
-    // With a checksum of its own: only the tree tells.
+    // The forged row has a valid checksum, so only the comparison with the tree detects it.
     fixtures::forge_row(&dir.path(), &key, b"forged").unwrap();
     assert!(matches!(open(), Err(StateError::Mismatch { .. })));
 }

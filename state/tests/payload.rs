@@ -1,4 +1,4 @@
-//! The payload store: found by name, dropped by period, kept for ever, bounded.
+//! Tests of the payload store: lookup by ID, dropping by period, and size limits.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
 mod common;
@@ -124,7 +124,7 @@ fn dropping_periods_retains_listed_bodies() {
         assert_eq!(store.block(&BlockId(id(number))).unwrap().is_some(), stays, "block {number}");
     }
     assert!(store.epoch_change(Epoch::ZERO).unwrap().is_some());
-    // What moved goes with the period it moved into.
+    // A moved body is dropped with its new period.
     store.drop_below(Period(7), &BTreeSet::new()).unwrap();
     assert_eq!(store.batch(&BatchId(id(3))).unwrap(), None);
     assert!(store.batch(&BatchId(id(70))).unwrap().is_some());
@@ -197,7 +197,7 @@ fn foreign_and_missing_stores_give_different_errors() {
     assert!(matches!(PayloadStore::open(&path, &other, &memory()), Err(StateError::Mismatch { .. })));
     let nowhere = directory.path().join("nowhere");
     assert!(matches!(PayloadStore::open(&nowhere, &owner(), &memory()), Err(StateError::Missing { .. })));
-    assert!(!nowhere.exists(), "a missing store was made in silence");
+    assert!(!nowhere.exists(), "opening created the missing store");
 }
 
 #[test]
@@ -227,7 +227,8 @@ fn single_item_is_read_from_chunked_batch() {
         assert_eq!(store.item(&id, 500).unwrap(), None);
         store.drop_below(Period(2), &BTreeSet::from([id.0])).unwrap();
     }
-    // Whichever piece is lost: the batch is refused, and each of its items is what it was, or refused.
+    // After a chunk is lost, reading the batch fails. Reading an item either fails or returns the original
+    // item.
     drop(store);
     let at = directory.path().join("payload");
     for nth in [1, 0] {

@@ -1,4 +1,4 @@
-//! Pruning: every kept height stays as it was, the rest says that it is pruned, and the disk shrinks.
+//! Pruning leaves retained heights unchanged, reports older heights as pruned, and frees disk space.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
 
 mod common;
@@ -18,7 +18,7 @@ fn horizon(state: u64, journal: u64) -> Horizon<'static> {
     Horizon { state: Height::new(state), journal: Height::new(journal), confirmed: &[] }
 }
 
-/// What some keys hold, by height.
+/// Returns the values of 60 keys at `height`, after checking them against their proofs.
 fn rows(store: &StateStore, height: u64) -> BTreeMap<Vec<u8>, Option<Vec<u8>>> {
     let at = store.reader().at(Height::new(height)).unwrap();
     (0..60)
@@ -44,7 +44,8 @@ proptest! {
         let dir = TestDir::new(40);
         let mut store = dir.open();
         for block in 0..40 {
-            // Blocks that change nothing copy the root: the trap of a tree that grows for ever.
+            // A block without changes copies the root. The tree would grow forever if pruning missed those
+            // copies.
             let rows = if block % (quiet + 1) == 0 { 6 } else { 0 };
             commit_blocks(&mut store, &BlockShape { seed, rows, items: 3, subjects: 60, delete_one_in: 3, ..BlockShape::default() }, 1);
         }
@@ -70,7 +71,7 @@ proptest! {
         let mut store = dir.open();
         prop_assert_eq!(rows(&store, 40), before[40].clone());
         commit_blocks(&mut store, &BlockShape { seed, rows: 6, subjects: 60, ..BlockShape::default() }, 2);
-        // What is left at the last height is one version of each row and its tree, and nothing else.
+        // Pruning up to the newest height leaves only the current tree and one version of each row.
         store.prune(&horizon(42, 0)).unwrap();
         let kept = store.reader().count_rows("rows").unwrap();
         prop_assert_eq!(store.reader().count_rows("values").unwrap(), kept);
@@ -120,7 +121,7 @@ fn pruned_journal_still_proves_retained_leaves() {
         let id: ItemId = block.applied.items[3].id;
         assert_eq!(reader.positions_of(&id).unwrap().is_empty(), !kept);
         assert_eq!(reader.items(height).is_ok(), kept);
-        assert!(reader.decision(height).unwrap().is_some(), "decisions stay for ever");
+        assert!(reader.decision(height).unwrap().is_some(), "decisions are never pruned");
     }
     assert!(matches!(reader.items(Height::new(8)), Err(StateError::Pruned { .. })));
     let newest = blocks.last().unwrap().applied.decision.event_log;
@@ -132,7 +133,7 @@ fn pruned_journal_still_proves_retained_leaves() {
     }
     assert!(matches!(reader.inclusion(Log::Events, 5, newest.size.get()), Err(StateError::Pruned { .. })));
     assert!(reader.consistency(Log::Events, 1024, newest.size.get()).unwrap().is_some());
-    assert_eq!(reader.audit_leaves(0, 48).unwrap().len(), 48, "the audit log stays for ever");
+    assert_eq!(reader.audit_leaves(0, 48).unwrap().len(), 48, "the audit log is never pruned");
     commit_blocks(&mut store, &shape, 3);
 }
 
@@ -152,7 +153,7 @@ fn unconfirmed_outbox_rows_are_never_pruned() {
     store.prune(&horizon(20, 20)).unwrap();
     assert!((1..=20).all(|height| !store.reader().outbox(Height::new(height)).unwrap().is_empty()));
 
-    // Everything up to height 12 is confirmed, but for one leaf of height 8.
+    // All partitions are confirmed up to height 12, except one that stops before its leaf of height 8.
     let mut confirmed = cursors(&blocks[..12]);
     let late = blocks[7].applied.outbound.last().unwrap();
     let lagging = confirmed.iter_mut().find(|one| (one.topic, one.partition) == (late.topic, late.partition));
@@ -164,13 +165,13 @@ fn unconfirmed_outbox_rows_are_never_pruned() {
     }
     for row in blocks[8..].iter().flat_map(|block| &block.applied.outbound) {
         let found = store.reader().outbox_above(row.topic, row.partition, row.seq - 1, 1).unwrap();
-        assert_eq!(&found[0].row, row, "a leaf that is kept is found by its seq");
+        assert_eq!(&found[0].row, row, "a retained leaf is found by its sequence number");
     }
     let all = cursors(&blocks);
     store.prune(&Horizon { confirmed: &all, ..horizon(20, 20) }).unwrap();
     assert_eq!(store.reader().outbox_from(Height::ZERO).unwrap(), None);
     drop(store);
-    // The seqs go on where they were, though no leaf is left.
+    // Sequence numbers continue after a restart, although all leaves are pruned.
     let mut store = dir.open();
     assert!(all.iter().all(|one| store.reader().outbox_head(one.topic, one.partition) == one.seq));
     commit_blocks(&mut store, &BlockShape::default(), 2);
@@ -190,7 +191,7 @@ fn height_pruned_during_read_returns_pruned() {
             let (mut read, mut subject) = (0_u64, 0);
             while !done.load(Ordering::SeqCst) || read == 0 {
                 subject = (subject + 7) % 40;
-                // The oldest height is the one that goes next.
+                // The oldest height is pruned next, so reading it provokes the race.
                 let height = reader.oldest();
                 let key = format!("subject/{subject:08}");
                 match reader.proof(height, key.as_bytes()) {
@@ -218,7 +219,7 @@ fn height_pruned_during_read_returns_pruned() {
 fn key_deleted_again_above_horizon_is_still_scanned() {
     let dir = TestDir::new(1);
     let mut store = dir.open();
-    // The same key goes, comes back, goes again: the first end is pruned, the second is not.
+    // The key is deleted, recreated and deleted again. Pruning removes only the first tombstone.
     let shape = BlockShape { items: 1, rows: 1, subjects: 1, delete_one_in: 1, ..BlockShape::default() };
     commit_blocks(&mut store, &shape, 3);
     let ends: Vec<_> = (0..=3).map(|height| store.reader().at(Height::new(height)).unwrap()).collect();
@@ -228,7 +229,7 @@ fn key_deleted_again_above_horizon_is_still_scanned() {
     store.prune(&horizon(2, 0)).unwrap();
     let at =
         |height| store.reader().at(Height::new(height)).unwrap().first(b"subject/", b"subject0").unwrap();
-    assert!(at(2).is_some(), "its name was forgotten while a height that is kept has it");
+    assert!(at(2).is_some(), "a scan at a retained height missed the key");
     assert!(at(3).is_none());
 }
 
@@ -250,7 +251,7 @@ fn pruning_nine_tenths_shrinks_the_disk_in_proportion() {
     store.prune(&Horizon { confirmed: &confirmed, ..horizon(91, 91) }).unwrap();
     store.compact().unwrap();
     let after = [size(&store, &of_height), size(&store, &of_state)];
-    assert!(after[0] * 100 < before[0] * 15, "of {before:?} bytes {after:?} are left");
-    // Of the state, the newest version of each row stays besides the ten heights.
-    assert!(after[1] * 100 < before[1] * 25, "of {before:?} bytes {after:?} are left");
+    assert!(after[0] * 100 < before[0] * 15, "{before:?} bytes shrank only to {after:?}");
+    // The state keeps the newest version of each row in addition to the ten retained heights.
+    assert!(after[1] * 100 < before[1] * 25, "{before:?} bytes shrank only to {after:?}");
 }

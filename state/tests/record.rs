@@ -1,4 +1,4 @@
-//! The file of the safety record: what a write leaves, what a folder says at the next start, and whose it is.
+//! Tests of the safety record file: writes, the status at the next start, and ownership.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
 
 mod common;
@@ -26,7 +26,7 @@ fn record(generation: u64) -> SafetyRecord {
     SafetyRecord::fresh(&committee, Generation(generation))
 }
 
-/// Writes a record as the node will: by the codec's offset and bytes.
+/// Writes a record as the node does, with the offset and bytes from the consensus codec.
 fn write(file: &mut RecordFile, writer: &mut Writer, generation: u64) {
     let slot = writer.write(&record(generation));
     file.write(slot.offset, &slot.bytes).unwrap();
@@ -62,7 +62,7 @@ fn torn_write_leaves_previous_record() {
     assert_eq!(generation(&fs::read(&path).unwrap()), Some(5));
 
     let torn = writer.write(&record(6));
-    // Of the head, every byte but the first eight differs from the record that stood in the slot.
+    // After its first eight bytes, the new header differs from the header already in the slot.
     for kept in [0, 1, 13, 40, 55] {
         let mut bytes = fs::read(&path).unwrap();
         bytes.resize(2 * SLOT_BYTES, 0);
@@ -80,7 +80,7 @@ fn corrupt_newest_record_is_never_returned() {
     (1..=2).for_each(|number| write(&mut file, &mut writer, number));
     let (_, valid) = RecordFile::open(dir.path(), &owner()).unwrap();
     let slot = writer.write(&record(2));
-    // The newest one lies in the slot that the next write would not take.
+    // The newest record is in the slot that the next write does not use.
     let newest = SLOT_BYTES - slot.offset;
     for byte in newest..newest + slot.bytes.len() {
         let mut bytes = valid.bytes.clone();
@@ -103,7 +103,7 @@ fn older_or_missing_record_counts_as_lost() {
     assert_eq!(record_status(Some(7), 7, false), RecordStatus::Intact);
     assert_eq!(record_status(Some(8), 7, false), RecordStatus::Intact);
     assert_eq!(record_status(None, 0, false), RecordStatus::RecordMissing);
-    // A marker that came back from a backup beside a store that knows better.
+    // The state store's synced generation overrides a marker that was restored from a backup.
     assert_eq!(record_status(None, 7, true), RecordStatus::RecordMissing);
     assert_eq!(record_status(None, 0, true), RecordStatus::FirstBoot);
 }
@@ -158,12 +158,12 @@ fn failed_write_poisons_file() {
     RecordFile::create(dir.path(), &owner()).unwrap();
     let (mut file, _) = RecordFile::open(dir.path(), &owner()).unwrap();
     let path = dir.path().join("safety.record");
-    // A folder in the file's place: the open inside the write fails.
+    // A directory at the file's path makes the write fail when it opens the file.
     fs::create_dir(&path).unwrap();
     assert!(matches!(file.write(0, b"x"), Err(StateError::Poisoned { .. })));
     fs::remove_dir(&path).unwrap();
     assert!(matches!(file.write(0, b"x"), Err(StateError::Poisoned { .. })));
-    assert!(!path.exists(), "it was tried again");
+    assert!(!path.exists(), "the poisoned file retried the write");
 }
 
 #[test]

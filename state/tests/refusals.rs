@@ -1,4 +1,4 @@
-//! What does not follow, or does not fit together, is refused with the name of what differs, and leaves no trace.
+//! The store refuses an out-of-order or inconsistent commit, names the mismatch, and stays unchanged.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
 
 mod common;
@@ -12,7 +12,8 @@ fn next(store: &StateStore) -> TestBlock {
     fixtures::next_block(store.reader(), &owner(), &BlockShape::default()).unwrap()
 }
 
-/// What a spoiled block is refused for. The sound block is taken afterwards: nothing of the other one stayed.
+/// Commits a corrupted block and returns the name of the failed check. The valid block must still commit
+/// afterwards.
 fn refused(corrupt: impl FnOnce(&mut TestBlock)) -> &'static str {
     let dir = TestDir::new(50);
     let mut store = dir.open();
@@ -54,7 +55,7 @@ fn tree_differing_from_decision_is_refused() {
     };
     assert_eq!(refused(lost), "values of the tree");
     let other = |generated: &mut TestBlock| generated.applied.writes[3].1 = Some(b"another value".to_vec());
-    assert_eq!(refused(other), "rows that are those of the tree");
+    assert_eq!(refused(other), "rows match the tree");
     assert_eq!(refused(|generated| generated.applied.writes.swap(0, 1)), "ascending keys");
 }
 
@@ -148,7 +149,7 @@ fn missing_store_is_not_recreated() {
     let dir = TestDir::new(10);
     std::fs::remove_dir_all(dir.path()).unwrap();
     assert!(matches!(dir.try_open(), Err(StateError::Missing { .. })));
-    assert!(!dir.path().exists(), "it was made anew in silence");
+    assert!(!dir.path().exists(), "opening recreated the missing store");
 }
 
 #[test]

@@ -1,5 +1,5 @@
-//! Real blocks through the real executor, on the store in memory and on RocksDB: equal in every byte, also after the store was
-//! closed, or lost and made again from the blocks; and every proof made from it verifies.
+//! Runs the real executor on the in-memory store and on RocksDB. Both stores must produce identical
+//! decisions, also after a restart or a full replay. Every proof from the RocksDB store must verify.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
 mod common;
@@ -21,7 +21,7 @@ use cybermesh_verify::check_state;
 use prost::Message as _;
 use tempfile::TempDir;
 
-/// A block as it was decided, and what it came to in memory.
+/// A decided block and the decision that the in-memory store produced for it.
 struct RecordedBlock {
     header: Header,
     batch: Batch,
@@ -68,7 +68,7 @@ fn reference(batch: &Batch) -> BatchRef {
     BatchRef { id: batch.header.id(), author: batch.header.author, batch_seq: batch.header.batch_seq }
 }
 
-/// Executes a block on what is on disk, and puts the result there.
+/// Executes a block against the RocksDB store and commits the result.
 fn commit(store: &mut StateStore, world: &TestChain, parent: &Parent, block: &RecordedBlock) -> Decision {
     let ready = [DecodedBatch::new(block.batch.clone()).unwrap()];
     let applied = apply(store.reader(), &world.chain, &AcceptAll, parent, &block.header, &ready).unwrap();
@@ -139,7 +139,7 @@ fn rows_are_proven_at_every_height() {
     }
     let other = &blocks[3].decision;
     let proof = store.reader().proof(Height::new(2), &keys[1]).unwrap();
-    assert!(check_state(&proof, other).is_err(), "of another height");
+    assert!(check_state(&proof, other).is_err(), "a proof from another height must fail");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! The checks of the start, each against a store in which one thing was changed and given a sound checksum.
+//! Tests of the startup checks. Each case changes one row and gives it a valid checksum.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
 
 mod common;
@@ -11,7 +11,7 @@ use cybermesh_state::StateError;
 use cybermesh_state::fixtures::{self, BlockShape};
 
 const BLOCKS: usize = 5;
-/// The second of the singletons, by name: what stands before it is `a`.
+/// The index of the head row in `marks`. Only the consensus context sorts before it.
 const HEAD: usize = 1;
 
 fn filled_store() -> TestDir {
@@ -20,7 +20,7 @@ fn filled_store() -> TestDir {
     dir
 }
 
-/// What the start says after a row was forged.
+/// Forges a row and returns the error from opening the store.
 fn open_error(family: &'static str, nth: usize, change: impl FnOnce(&mut Vec<u8>)) -> String {
     let dir = filled_store();
     fixtures::forge(&dir.path(), family, nth, change).unwrap();
@@ -31,7 +31,7 @@ fn open_error(family: &'static str, nth: usize, change: impl FnOnce(&mut Vec<u8>
     }
 }
 
-/// The newest decision, changed.
+/// Wraps `change` so that it edits an encoded decision.
 fn decision(change: impl FnOnce(&mut Decision)) -> impl FnOnce(&mut Vec<u8>) {
     |row| {
         let mut decision: Decision = decode_canonical(row).unwrap();
@@ -42,14 +42,14 @@ fn decision(change: impl FnOnce(&mut Decision)) -> impl FnOnce(&mut Vec<u8>) {
 
 #[test]
 fn forged_head_fails_open() {
-    // One height too low: rows stand above it.
+    // The head's height is one too low, so its decision hash does not match.
     assert!(open_error("marks", HEAD, |row| row[7] -= 1).contains("the newest decision"));
-    // One too high: its decision is missing.
-    assert!(open_error("marks", HEAD, |row| row[7] += 1).contains("it is missing"));
+    // The head's height is one too high, so its decision is missing.
+    assert!(open_error("marks", HEAD, |row| row[7] += 1).contains("missing row"));
     assert_eq!(open_error("marks", HEAD, |row| row[8] ^= 1), "the newest decision");
     assert_eq!(open_error("marks", HEAD, |row| row[40] ^= 1), "block of the newest decision");
     assert_eq!(open_error("marks", HEAD, |row| row[72] ^= 1), "state of the newest decision");
-    assert!(open_error("marks", HEAD, |row| row.push(0)).contains("no height and hashes"));
+    assert!(open_error("marks", HEAD, |row| row.push(0)).contains("invalid head"));
 }
 
 #[test]
@@ -61,24 +61,25 @@ fn forged_newest_decision_fails_open() {
     assert_eq!(open_error("decisions", newest, height), "height of a decision");
     let chain = decision(|one| one.chain.0 = Digest::ZERO);
     assert_eq!(open_error("decisions", newest, chain), "chain of the newest decision");
-    assert!(open_error("decisions", newest, Vec::clear).contains("no decision"));
+    assert!(open_error("decisions", newest, Vec::clear).contains("invalid decision"));
 }
 
 #[test]
 fn forged_log_leaves_fail_open() {
-    // One row for each block and log, and the genesis in the history: events, audit, history.
+    // The logs sort as events, audit, history. Each log has one row per block, and the history also has a
+    // genesis row.
     let rows = |log: usize, block: usize| log * BLOCKS + block;
     assert_eq!(open_error("tiles", rows(0, 2), |row| row[3] ^= 1), "event log");
     assert_eq!(open_error("tiles", rows(1, 4), |row| row[40] ^= 1), "audit log");
     assert_eq!(open_error("tiles", rows(2, 2), |row| row[3] ^= 1), "root of the history");
-    // The newest leaf stands above the root that the newest decision names.
+    // The newest decision's history root does not cover the newest leaf, so that leaf has its own check.
     assert_eq!(open_error("tiles", rows(2, BLOCKS), |row| row[3] ^= 1), "newest leaf of the history");
-    // A leaf more than there is.
+    // The last row gets a surplus leaf.
     for log in [0, 1] {
         assert_eq!(open_error("tiles", rows(log, 4), |row| row.extend([7; 32])), "leaves of a log");
     }
     assert_eq!(open_error("tiles", rows(2, BLOCKS), |row| row.extend([7; 32])), "leaves of a log");
-    // A row shorter or longer than its place.
+    // A truncated row leaves a gap before the next row.
     assert!(open_error("tiles", rows(0, 2), |row| row.truncate(32)).contains("does not follow"));
 }
 
@@ -92,7 +93,7 @@ fn forged_tree_root_fails_open() {
     let newest = blocks.last().unwrap().applied.tree.nodes.len();
     let root = store.reader().count_rows("nodes").unwrap() - newest;
     drop(store);
-    // Inside the hash of the first child.
+    // Byte 12 is inside the hash of the first child.
     fixtures::forge(&dir.path(), "nodes", root, |node| node[12] ^= 1).unwrap();
     let found = dir.try_open().err().unwrap();
     assert!(matches!(found, StateError::Mismatch { what: "root of the tree", .. }), "{found}");
@@ -109,7 +110,7 @@ fn forged_genesis_hash_fails_open() {
 #[test]
 fn proof_with_wrong_root_is_not_returned() {
     let dir = filled_store();
-    // The state of the chain's beginning is not looked at by the start.
+    // The startup checks do not read old decisions, so the forged store still opens.
     let store = dir.open();
     let height = cybermesh_proto::Height::new(2);
     let valid = store.reader().proof(height, b"subject/00000003").unwrap();

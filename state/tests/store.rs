@@ -1,4 +1,5 @@
-//! What was committed is read: rows, proofs, logs, journal, outbox, receipts, and it is the same after a restart.
+//! Committed rows, proofs, logs, journal entries, outbox leaves and receipts are readable, also after a
+//! restart.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
 
 mod common;
@@ -16,7 +17,7 @@ use cybermesh_state::{Commit, ItemPosition, SourcePosition, StateError, StateRea
 
 const BLOCKS: usize = 30;
 
-/// A store of some blocks, opened again, and the blocks.
+/// Commits several blocks, reopens the store, and returns it with the blocks.
 fn filled_store() -> (TestDir, cybermesh_state::StateStore, Vec<TestBlock>) {
     let dir = TestDir::new(100);
     let mut store = dir.open();
@@ -26,7 +27,7 @@ fn filled_store() -> (TestDir, cybermesh_state::StateStore, Vec<TestBlock>) {
     (dir, store, blocks)
 }
 
-/// The rows after each height, by the writes alone.
+/// Computes the expected rows at each height from the blocks' writes.
 fn model(blocks: &[TestBlock]) -> Vec<BTreeMap<Vec<u8>, Vec<u8>>> {
     let (writes, _) = fixtures::genesis_rows(100).unwrap();
     let mut rows: BTreeMap<_, _> = writes.into_iter().map(|(key, value)| (key, value.unwrap())).collect();
@@ -80,7 +81,7 @@ fn every_log_proves_every_leaf_at_every_size() {
     let blocks = commit_blocks(&mut store, &shape, 8);
     let reader = store.reader();
     let leaves: Vec<_> = blocks.iter().flat_map(|block| block.applied.event_leaves.clone()).collect();
-    assert_eq!(reader.log_size(Log::Events), 720, "more than two whole tiles");
+    assert_eq!(reader.log_size(Log::Events), 720, "the log must span more than two tiles");
     let mut oracle = cybermesh_proto::merkle::Frontier::default();
     let mut roots = vec![oracle.root()];
     let datas: Vec<_> =
@@ -218,14 +219,10 @@ fn final_outcome_is_listed_before_earlier_attempts() {
     };
     for height in 1..=20_u64 {
         let newest: Vec<_> = (1..=height).rev().take(16).collect();
-        assert_eq!(again(Code::EventBeyondSpan), newest, "the newest try comes first");
+        assert_eq!(again(Code::EventBeyondSpan), newest, "the newest attempt comes first");
     }
     assert_eq!(again(Code::EventApplied)[..2], [21, 20]);
-    assert_eq!(
-        again(Code::EventSeqUsed)[..3],
-        [21, 22, 20],
-        "a copy stands behind the one that had its effect"
-    );
+    assert_eq!(again(Code::EventSeqUsed)[..3], [21, 22, 20], "a duplicate sorts after the applied original");
 }
 
 #[test]
@@ -270,7 +267,8 @@ fn receipts_are_rebuilt_from_batches_and_outcomes() {
 fn forged_outcome_yields_no_receipt() {
     let (dir, store, blocks) = filled_store();
     drop(store);
-    // The last number of the row is the outcome of the last run; with a checksum of its own, only the root tells.
+    // The last byte of the row is the outcome of the last run. The checksum is valid, so only the root check
+    // detects the change.
     let change = |row: &mut Vec<u8>| *row.last_mut().unwrap() = 2;
     fixtures::forge(&dir.path(), "items", 11, change).unwrap();
     let store = dir.open();

@@ -1,4 +1,4 @@
-//! The suite that every store of the state must pass, run by the store on RocksDB.
+//! Runs the executor's store conformance suite against the RocksDB store.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
 
 mod common;
@@ -14,7 +14,7 @@ use cybermesh_state::fixtures::{self, BlockShape};
 use cybermesh_state::{Horizon, StateStore};
 use tempfile::TempDir;
 
-/// The store is made with its first height.
+/// An adapter for the suite that creates the store when height 0 is applied.
 struct OnDisk {
     directory: TempDir,
     store: Option<StateStore>,

@@ -14,6 +14,7 @@ mod proofs;
 use std::sync::Arc;
 
 use cybermesh_engine::{CertifiedHead, EngineHandle};
+use cybermesh_proto::wire::{Wire, decode_canonical};
 use cybermesh_proto::{Code, Digest, Height, Refusal};
 use cybermesh_state::StateError;
 
@@ -85,4 +86,13 @@ pub(crate) fn path_bytes(path: &[Digest]) -> Vec<Vec<u8>> {
 
 pub(crate) fn missing_data(what: impl Into<String>) -> ReadError {
     ReadError::State(StateError::Missing { store: "this node", location: what.into() })
+}
+
+/// What this node wrote itself is readable, or the store is damaged.
+pub(crate) fn decode_stored<T: Wire>(bytes: &[u8]) -> Result<T, ReadError> {
+    decode_canonical(bytes).map_err(|refusal| {
+        let expected = "readable".to_owned();
+        let found = refusal.to_string();
+        ReadError::State(StateError::Mismatch { what: T::NAME, expected, found })
+    })
 }

@@ -6,11 +6,11 @@
 use cybermesh_proto::agree::{Decision, DecisionCertificate, EpochChange};
 use cybermesh_proto::limits::EPOCH_CHANGES_MAX;
 use cybermesh_proto::receipt::{Grounds, HistoryProof, Receipt, TxLeaf};
-use cybermesh_proto::wire::{Blob, List, Wire, decode_canonical, encode_canonical};
+use cybermesh_proto::wire::{Blob, List, encode_canonical};
 use cybermesh_proto::{Epoch, Height, ItemId};
 use cybermesh_state::{ItemPosition, StateError};
 
-use super::{CertifiedView, ReadError};
+use super::{CertifiedView, ReadError, decode_stored};
 
 impl CertifiedView {
     /// The decision of a certified height, and why it is to be believed.
@@ -144,13 +144,4 @@ impl CertifiedView {
             .map(Some)
             .ok_or_else(|| StateError::Missing { store: "payload store", location: format!("batch {id}") })
     }
-}
-
-/// What this node wrote itself is readable, or the store is damaged.
-pub(crate) fn stored<T: Wire>(bytes: &[u8]) -> Result<T, ReadError> {
-    decode_canonical(bytes).map_err(|refusal| {
-        let expected = "readable".to_owned();
-        let found = refusal.to_string();
-        ReadError::State(StateError::Mismatch { what: T::NAME, expected, found })
-    })
 }

@@ -1,4 +1,4 @@
-//! Dropping what is old: whole periods, and certificates that later ones have replaced.
+//! Deletes old payload: whole periods, single batches and superseded certificates.
 
 use std::collections::BTreeSet;
 
@@ -12,15 +12,16 @@ use crate::db::Batch;
 use crate::error::StateError;
 use crate::failpoints::{self, Failpoint};
 
-/// 4 MiB or 4,096 rows: what one batch of dropping moves at most, so that no vote waits long behind it.
+/// One write batch handles at most about 4 MiB or 4,096 rows, which keeps each sync short.
 const STEP_BYTES: usize = 4 * 1024 * 1024;
 const STEP_ROWS: usize = 4096;
 
 impl PayloadStore {
-    /// Drops every body that arrived before `period`, but for those named in `keep`, which move into it.
+    /// Drops every body that arrived before `period`. Bodies listed in `keep` move into `period` instead.
     ///
-    /// In this order, each step durable: what is kept is written anew and the names of the rest go; then the ranges. A crash
-    /// between two steps leaves bodies without names, which the next call drops.
+    /// The first step rewrites the retained bodies and deletes the index entries of the others. The second
+    /// step deletes the key ranges. Each step is durable. A crash between the steps leaves unindexed bodies,
+    /// which the next call drops.
     pub fn drop_below(&self, period: Period, keep: &BTreeSet<Digest>) -> Result<(), StateError> {
         let _guard = self.write_lock.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         let below = [&[KEY_VERSION], period.0.to_be_bytes().as_slice()].concat();
@@ -28,8 +29,8 @@ impl PayloadStore {
         let mut rows = 0;
         for row in self.db.scan(&ARRIVALS, &[KEY_VERSION], &below)? {
             let (key, _) = row?;
-            let (arrived, kind, id) =
-                arrival(&key).ok_or_else(|| StateError::damaged(ARRIVALS.name, &key, "no arrival"))?;
+            let (arrived, kind, id) = arrival(&key)
+                .ok_or_else(|| StateError::damaged(ARRIVALS.name, &key, "invalid arrival key"))?;
             self.move_or_unindex(&mut batch, arrived, kind, &id, keep.contains(&id).then_some(period))?;
             rows += 1;
             if rows == STEP_ROWS || batch.size_in_bytes() >= STEP_BYTES {
@@ -45,7 +46,7 @@ impl PayloadStore {
         self.db.drop_range(&ARRIVALS, &[KEY_VERSION], &below)
     }
 
-    /// Drops single batches that no block can name. A batch that is not stored is skipped.
+    /// Drops individual batches that no block can include. A batch that is not stored is skipped.
     pub fn drop_batches(&self, ids: &[BatchId]) -> Result<(), StateError> {
         let _guard = self.write_lock.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         let mut batch = self.db.batch();
@@ -58,7 +59,8 @@ impl PayloadStore {
         self.db.write(batch)
     }
 
-    /// Takes a body's name away, or moves it. One that was moved before has another period and is left alone.
+    /// Moves a body to the period `into`, or deletes its index entry if `into` is `None`. A body that has
+    /// already moved is skipped.
     fn move_or_unindex(
         &self,
         batch: &mut Batch<'_>,
@@ -80,7 +82,8 @@ impl PayloadStore {
         Ok(())
     }
 
-    /// Drops decision certificates and the blocks of heights below `height`. Epoch changes hold their own certificates.
+    /// Drops the decision certificates below `height`. Epoch changes contain their own certificates and stay
+    /// verifiable.
     pub fn drop_certificates_below(&self, height: Height) -> Result<(), StateError> {
         self.db.drop_range(&CERTIFICATES, &[KEY_VERSION], &number_key(height.get()))
     }

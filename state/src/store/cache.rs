@@ -1,17 +1,17 @@
-//! Nodes of the tree that were read or written lately. A block reads the way to each of its keys: without this, every step of
-//! it is a look into the files, with a checksum.
+//! A cache of recently read or written state tree nodes. A block reads the path to each key that it changes,
+//! and each uncached node costs a RocksDB lookup and a checksum.
 //!
-//! A node's name holds its version, so what is kept here never becomes another one. Only what was read and found sound, or
-//! written and synced, gets in.
+//! A node's key includes its version, so a cached node never changes. The cache contains only nodes that were
+//! read and verified, or written and synced.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// What an entry costs besides its bytes.
+/// The estimated overhead of one entry in bytes.
 const ENTRY_BYTES: usize = 96;
 
-/// Two generations: when the young one is full, the old one goes and the young one is old. What is read moves into the young
-/// one, so what is in use stays.
+/// A two-generation cache. When the young generation is full, it replaces the old generation. A hit moves the
+/// node into the young generation, so nodes in use stay cached.
 pub(super) struct NodeCache {
     bytes_max: usize,
     generations: Mutex<Generations>,
@@ -22,17 +22,18 @@ struct Generations {
     young: HashMap<Vec<u8>, Arc<[u8]>>,
     old: HashMap<Vec<u8>, Arc<[u8]>>,
     young_bytes: usize,
-    /// What the old one had when it was young.
+    /// The size that the old generation had at the last rotation.
     old_bytes: usize,
 }
 
 impl NodeCache {
-    /// 48 MiB hold the upper four levels of a million keys (65,536 nodes of some 500 bytes), and the newest blocks.
+    /// Creates a cache of `bytes_max` bytes. A cache of 48 MiB fits the newest blocks and the top four levels
+    /// of a tree with a million keys (65,536 nodes of about 500 bytes).
     pub(super) fn new(bytes_max: usize) -> Self {
         Self { bytes_max, generations: Mutex::default() }
     }
 
-    /// About so many bytes are held.
+    /// Returns the approximate size of the cache in bytes.
     pub(super) fn bytes(&self) -> u64 {
         let generations = self.lock();
         generations.young_bytes.saturating_add(generations.old_bytes) as u64
@@ -52,7 +53,7 @@ impl NodeCache {
         Some(node)
     }
 
-    /// Forgets nodes that were replaced, and those that were pruned: a height that is gone must not be answered from memory.
+    /// Removes replaced or pruned nodes. The cache must not serve a pruned height.
     pub(super) fn remove(&self, names: &[Vec<u8>]) {
         let mut generations = self.lock();
         names.iter().for_each(|name| generations.remove(name));

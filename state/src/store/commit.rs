@@ -1,4 +1,7 @@
-//! The one write: everything that a block came to, in one batch with one sync.
+//! Commits a block: validates its execution result against the head, then writes it in one atomic, synced
+//! batch.
+//!
+//! Validation reports the first mismatch and leaves the store unchanged. The store never repairs a result.
 
 use std::collections::BTreeMap;
 
@@ -23,35 +26,36 @@ use crate::error::{StateError, ensure_equal, ensure_within};
 use crate::frontier::{Frontier, TileHash};
 use crate::owner::Owner;
 
-/// 1,024 entries in a part of the stale list: what pruning reads at once.
+/// One row of the stale list has at most 1,024 entries, which bounds a single read during pruning.
 const STALE_PART: usize = 1024;
 
-/// 8 KiB: a hybrid attestation is half of that.
+/// An attestation is limited to 8 KiB, about twice the size of a hybrid attestation.
 const ATTESTATION_BYTES_MAX: usize = 8 * 1024;
-/// 4,096 sources may move with one block; a chain can have more, and they take turns.
+/// One commit updates at most 4,096 source positions. A chain with more sources spreads the updates over
+/// several blocks.
 pub const SOURCES_MAX: usize = 4096;
-/// 512 bytes for the name of a source, and for its position.
+/// A source name and a source position are each limited to 512 bytes.
 const POSITION_BYTES_MAX: usize = 512;
 
-/// The state that the chain begins with.
+/// The genesis state from which a store is created.
 #[derive(Clone, Copy, Debug)]
 pub struct InitialState<'a> {
     /// The rows of the genesis.
     pub writes: &'a Writes,
-    /// Their tree, of height 0.
+    /// The state tree at height 0.
     pub tree: &'a TreeUpdate,
-    /// The block that the chain grows from.
+    /// The ID of the genesis block.
     pub block: BlockId,
-    /// Who begins in quarantine.
+    /// The validators that start in quarantine.
     pub quarantines: &'a [Quarantined],
-    /// The earliest moment at which something falls due.
+    /// The earliest time at which scheduled work, such as a rule expiry, is due.
     pub due: Option<TimeUs>,
 }
 
-/// A block's result with what this node adds to it.
+/// A block's execution result and the node-local data that is written with it.
 #[derive(Clone, Copy, Debug)]
 pub struct Commit<'a> {
-    /// What the executor made of the block.
+    /// The execution result of the block.
     pub applied: &'a Applied,
     /// The block's batches, in order.
     pub batches: &'a [BatchRef],
@@ -59,12 +63,12 @@ pub struct Commit<'a> {
     pub attestation: Option<&'a [u8]>,
     /// The newest generation of the safety record whose sync has returned.
     pub synced_generation: u64,
-    /// Sources whose position moved.
+    /// The source positions that changed.
     pub positions: &'a [SourcePosition],
 }
 
 impl StateStore {
-    /// Checks that the result follows the newest one, writes all of it, and returns when it is on disk.
+    /// Checks that the result extends the head, writes it atomically, and returns after it is on disk.
     pub fn commit(&mut self, commit: &Commit<'_>) -> Result<(), StateError> {
         let reader = &self.reader;
         reader.db.check_not_poisoned()?;
@@ -92,7 +96,7 @@ impl StateStore {
         put_node_metadata(&mut batch, commit)?;
         batch.put(&MARKS, keys::HEAD, &validated.next.newest().to_bytes());
         reader.db.write(batch)?;
-        // Only a look at an older height would read them again.
+        // Only reads of older heights need stale nodes, so the cache drops them.
         reader.nodes.remove(&applied.tree.stale_nodes);
         reader.nodes.insert(applied.tree.nodes.iter().map(|(name, node)| (name.as_slice(), node.as_slice())));
         reader.set_head(validated.next);
@@ -100,7 +104,7 @@ impl StateStore {
     }
 }
 
-/// What belongs to this node alone, and what agreement goes on from.
+/// Writes the consensus context and the node-local data: synced generation, attestation and source positions.
 fn put_node_metadata(batch: &mut Batch<'_>, commit: &Commit<'_>) -> Result<(), StateError> {
     let applied = commit.applied;
     let context = ConsensusContext::of(applied.next.as_ref(), &applied.quarantines, applied.due);
@@ -120,12 +124,12 @@ fn put_node_metadata(batch: &mut Batch<'_>, commit: &Commit<'_>) -> Result<(), S
     Ok(())
 }
 
-/// The first rows of a store.
+/// Writes the initial rows of a new store.
 pub(super) fn put_initial(batch: &mut Batch<'_>, owner: &Owner, first: &InitialState<'_>) {
     let genesis = DecisionHash(owner.chain.0);
     put_state(batch, Height::ZERO, first.writes, first.tree);
     tiles::put(batch, Log::History, vec![(0, 0, leaf_hash(genesis.0.as_bytes()))]);
-    // A genesis that quarantines more validators than there can be was refused where it was read.
+    // Genesis validation has already rejected an oversized quarantine list.
     let context = ConsensusContext::of(None, first.quarantines, first.due).unwrap_or_default();
     batch.put(&MARKS, keys::CONSENSUS_CONTEXT, &encode_canonical(&context));
     batch.put(&MARKS, keys::SYNCED_GENERATION, &0_u64.to_be_bytes());
@@ -142,7 +146,7 @@ pub(super) fn put_initial(batch: &mut Batch<'_>, owner: &Owner, first: &InitialS
     batch.put(&MARKS, keys::OWNER, &owner.to_bytes());
 }
 
-/// Rows, their versions, the tree, and what all this made stale.
+/// Writes the changed rows, their versions, the new tree nodes and the stale list.
 fn put_state(batch: &mut Batch<'_>, height: Height, writes: &Writes, tree: &TreeUpdate) {
     for (name, value) in writes {
         match value {
@@ -166,7 +170,8 @@ fn put_state(batch: &mut Batch<'_>, height: Height, writes: &Writes, tree: &Tree
     put_stale_list(batch, height, writes, tree);
 }
 
-/// The stale list: nodes, and the keys whose older versions no height from this one on sees.
+/// Writes the stale list, which names the tree nodes and the keys whose earlier versions this height
+/// supersedes.
 fn put_stale_list(batch: &mut Batch<'_>, height: Height, writes: &Writes, tree: &TreeUpdate) {
     let nodes = tree.stale_nodes.iter().map(|node| (0, node.as_slice()));
     let rows = writes.iter().map(|(name, value)| (if value.is_some() { 1 } else { 2 }, name.as_slice()));
@@ -181,7 +186,7 @@ fn put_stale_list(batch: &mut Batch<'_>, height: Height, writes: &Writes, tree: 
     }
 }
 
-/// What a result adds to the logs, found while it was checked.
+/// The output of validation: the new tile hashes of each log, and the next head.
 struct Validated {
     events: Vec<TileHash>,
     audit: Vec<TileHash>,
@@ -189,13 +194,13 @@ struct Validated {
     next: Head,
 }
 
-/// The rows of the genesis and their tree belong together.
+/// Checks that the genesis tree has height 0 and matches the genesis rows.
 pub(super) fn check_initial(first: &InitialState<'_>) -> Result<(), StateError> {
-    ensure_equal("height of the first state", &Height::ZERO, &first.tree.height)?;
+    ensure_equal("height of the initial state", &Height::ZERO, &first.tree.height)?;
     check_rows(first.writes, first.tree)
 }
 
-/// Checks a result against the head, and gives the head after it.
+/// Validates a commit against the head and computes the next head.
 fn validate(chain: ChainId, head: &Head, commit: &Commit<'_>) -> Result<Validated, StateError> {
     let decision = &commit.applied.decision;
     ensure_equal("chain of the decision", &chain, &decision.chain)?;
@@ -208,7 +213,7 @@ fn validate(chain: ChainId, head: &Head, commit: &Commit<'_>) -> Result<Validate
     check_items(commit.applied, commit.batches)?;
     if commit.synced_generation < head.synced_generation {
         ensure_equal(
-            "mirror of the safety record, which never falls",
+            "synced generation of the safety record, which must not decrease",
             &head.synced_generation,
             &commit.synced_generation,
         )?;
@@ -218,7 +223,7 @@ fn validate(chain: ChainId, head: &Head, commit: &Commit<'_>) -> Result<Validate
     advance_head(head, commit, seqs)
 }
 
-/// Keys ascend, and the tree holds exactly these rows.
+/// Checks that the keys ascend and that the tree update contains exactly these rows.
 fn check_rows(writes: &Writes, tree: &TreeUpdate) -> Result<(), StateError> {
     let ascend = writes.iter().zip(writes.iter().skip(1)).all(|((one, _), (other, _))| one < other);
     ensure_equal("ascending keys", &true, &ascend)?;
@@ -226,7 +231,7 @@ fn check_rows(writes: &Writes, tree: &TreeUpdate) -> Result<(), StateError> {
     let mut hashed: Vec<_> = writes.iter().map(|(key, value)| (key_hash(key), value)).collect();
     hashed.sort_unstable_by_key(|(key, _)| *key);
     let belong = hashed.into_iter().eq(tree.values.iter().map(|(key, value)| (*key, value)));
-    ensure_equal("rows that are those of the tree", &true, &belong)
+    ensure_equal("rows match the tree", &true, &belong)
 }
 
 fn check_items(applied: &Applied, batches: &[BatchRef]) -> Result<(), StateError> {
@@ -244,7 +249,8 @@ fn check_sizes(commit: &Commit<'_>) -> Result<(), StateError> {
     })
 }
 
-/// The leaves are those of the decision, and every partition's seqs go on without a gap.
+/// Checks that the outbound leaves match the decision and that each partition's sequence numbers continue
+/// without a gap.
 fn check_outbox(head: &Head, applied: &Applied) -> Result<BTreeMap<(u16, u32), u64>, StateError> {
     let outbox = &applied.decision.outbox;
     ensure_equal("outbound leaves", &outbox.count.get(), &(applied.outbound.len() as u64))?;

@@ -1,4 +1,5 @@
-//! Where the store stands: in memory beside the database, changed after each commit, rebuilt and checked at each start.
+//! The in-memory head of the state store. Each commit advances the head, and each start rebuilds and verifies
+//! it.
 
 use std::collections::BTreeMap;
 
@@ -7,20 +8,20 @@ use cybermesh_proto::{BlockId, DecisionHash, Digest, Height};
 use crate::bytes::Reader;
 use crate::frontier::Frontier;
 
-/// The newest height, and what stands there.
+/// The newest applied height and its hashes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct HeadSummary {
-    /// The height.
+    /// The height of the last applied block.
     pub height: Height,
-    /// Its decision; at height 0 the genesis hash.
+    /// The hash of the decision, or the genesis hash at height 0.
     pub decision: DecisionHash,
-    /// Its block.
+    /// The ID of the block.
     pub block: BlockId,
-    /// The root of the state.
+    /// The state root after the block.
     pub state_root: Digest,
 }
 
-/// All that the next commit is checked against.
+/// The values against which the next commit is validated.
 #[derive(Clone, Debug)]
 pub(crate) struct Head {
     pub(crate) height: Height,
@@ -29,16 +30,16 @@ pub(crate) struct Head {
     pub(crate) state_root: Digest,
     pub(crate) events: Frontier,
     pub(crate) audit: Frontier,
-    /// Decisions 0 … height.
+    /// The frontier over the decisions from height 0 through `height`.
     pub(crate) history: Frontier,
-    /// The newest seq of each outbound (topic, partition).
+    /// The newest sequence number of each outbound (topic, partition).
     pub(crate) seqs: BTreeMap<(u16, u32), u64>,
     /// The newest synced generation of the safety record.
     pub(crate) synced_generation: u64,
 }
 
 impl HeadSummary {
-    /// 104 bytes: height, decision, block, root.
+    /// Encodes the height, decision hash, block ID and state root, in 104 bytes.
     pub(super) fn to_bytes(self) -> Vec<u8> {
         let height = self.height.get().to_be_bytes();
         let hashes = [self.decision.0, self.block.0, self.state_root];

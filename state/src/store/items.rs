@@ -1,12 +1,16 @@
-//! What became of a block's items, in few bytes: the block's batches, and runs of neighbours that ended alike.
+//! The outcomes of a block's items, and the inclusion proofs that receipts need.
+//!
+//! Each block has one run-length encoded row. If all items have the same outcome, the row has one run per
+//! batch.
 //!
 //! ```text
-//!   length of batches, batches (canonical), then for each run:
-//!   batch, first place, items, outcome      (numbers of seven bits a byte)
+//!   length-prefixed batch references (canonical CBOR)
+//!   for each run: batch, index of the first item, item count, outcome      (varints)
 //! ```
 //!
-//! Item n of the block is found by counting through the runs: a block of thousands in which everything was applied is one
-//! run for each batch.
+//! The store keeps no proof per item. A proof rebuilds the block's leaves from these outcomes and from the
+//! batches in the payload store. The rebuilt root must equal the root in the decision, which detects a
+//! modified batch or outcome.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -24,14 +28,14 @@ use super::{ITEMS, StateReader, check_height, keys};
 use crate::bytes::{Reader, put_bytes, put_varint};
 use crate::error::{StateError, ensure_equal};
 
-/// Where an item stands, and what it ended with.
+/// The location and outcome of a decided item.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ItemEntry {
-    /// Its batch.
+    /// The batch that contains the item.
     pub batch: BatchRef,
-    /// Its place in the batch.
+    /// The index of the item in that batch.
     pub index_in_batch: u32,
-    /// The number of the code it ended with.
+    /// The numeric outcome code.
     pub outcome: u16,
 }
 
@@ -45,7 +49,7 @@ impl Wire for Batches {
     const BYTES_MAX: usize = 64 * BLOCK_BATCHES_MAX + 16;
 }
 
-/// Neighbours in one batch that ended alike.
+/// Consecutive items of one batch that have the same outcome.
 struct OutcomeRun {
     batch: u32,
     first_index: u32,
@@ -53,7 +57,7 @@ struct OutcomeRun {
     outcome: u16,
 }
 
-/// The row of a block; nothing if there are more batches than a block can have.
+/// Encodes the row of a block, or returns `None` if the block has too many batches.
 pub(super) fn encode(batches: &[BatchRef], items: &[DecidedItem]) -> Option<Vec<u8>> {
     let mut row = Vec::new();
     put_bytes(&mut row, &encode_canonical(&Batches(List::new(batches.to_vec())?)));
@@ -94,7 +98,7 @@ fn decode(row: &[u8]) -> Option<(Vec<BatchRef>, Vec<OutcomeRun>)> {
     Some((batches.0.into_vec(), runs))
 }
 
-/// The item at a place, counted through the runs.
+/// Finds the item at `index` of the block by counting through the runs.
 fn find(batches: &[BatchRef], runs: &[OutcomeRun], mut index: u32) -> Option<ItemEntry> {
     for run in runs {
         if index < run.count {
@@ -111,7 +115,7 @@ fn find(batches: &[BatchRef], runs: &[OutcomeRun], mut index: u32) -> Option<Ite
 }
 
 impl StateReader {
-    /// The items of a block in order; none at height 0.
+    /// Returns the items of a block in order. Height 0 has no items.
     pub fn items(&self, height: Height) -> Result<Vec<ItemEntry>, StateError> {
         if height == Height::ZERO {
             return Ok(Vec::new());
@@ -131,13 +135,13 @@ impl StateReader {
         Ok(items)
     }
 
-    /// One item of a block, without a list of the others; none if the block has no such item.
+    /// Returns one item of a block without listing the others, or `None` if `index` is out of range.
     pub fn item(&self, height: Height, index: u32) -> Result<Option<ItemEntry>, StateError> {
         let (batches, runs) = self.runs(height)?;
         Ok(find(&batches, &runs, index))
     }
 
-    /// The batches of a block, in order.
+    /// Returns the batch references of a block in order.
     pub fn batches(&self, height: Height) -> Result<Vec<BatchRef>, StateError> {
         Ok(self.runs(height)?.0)
     }
@@ -147,7 +151,7 @@ impl StateReader {
         let key = keys::at(height);
         let row =
             self.db.get_required(&ITEMS, &key).map_err(|cause| self.or_journal_pruned(height, cause))?;
-        decode(&row).ok_or_else(|| StateError::damaged(ITEMS.name, &key, "no items"))
+        decode(&row).ok_or_else(|| StateError::damaged(ITEMS.name, &key, "invalid item list"))
     }
 
     pub(super) fn or_journal_pruned(&self, height: Height, cause: StateError) -> StateError {
@@ -155,19 +159,19 @@ impl StateReader {
     }
 }
 
-/// An item with its outcome, proven under a decision.
+/// An item and its outcome, with an inclusion proof against a decision.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TxProof {
-    /// The item and what it ended with.
+    /// The item and its outcome.
     pub leaf: TxLeaf,
-    /// The path to the decision's root of transactions.
+    /// The path to the decision's transaction root.
     pub path: Path,
-    /// The decision.
+    /// The decision of the item's block.
     pub decision: Decision,
 }
 
 impl StateReader {
-    /// The leaves of a block's transactions. `load` gives a batch's bytes.
+    /// Rebuilds the transaction leaves of a block. `load` returns the bytes of a batch.
     pub fn tx_leaves(
         &self,
         height: Height,
@@ -194,7 +198,7 @@ impl StateReader {
         Ok(leaves)
     }
 
-    /// An item of a block with its proof; none if the block has no such item.
+    /// Returns an item with its inclusion proof, or `None` if the block has no such item.
     pub fn tx_proof(
         &self,
         height: Height,
@@ -222,8 +226,8 @@ fn load_batch(
     let bytes =
         bytes.ok_or_else(|| StateError::damaged(ITEMS.name, key, "a batch of the block is missing"))?;
     let batch: Batch = decode_canonical(&bytes)
-        .map_err(|_| StateError::damaged(ITEMS.name, key, "a batch of the block is not readable"))?;
-    ensure_equal("name of a batch", &reference.id, &batch.header.id())?;
+        .map_err(|_| StateError::damaged(ITEMS.name, key, "a batch of the block cannot be decoded"))?;
+    ensure_equal("batch ID", &reference.id, &batch.header.id())?;
     Ok(batch)
 }
 

@@ -1,10 +1,14 @@
-//! The journal: where an item was decided, by its identity, by the case it belongs to, by its subject.
+//! The journal, which indexes decided items by ID, by correlation ID (case) and by subject.
 //!
-//! Identities are keys with the place in them, and writing needs no look at what is there. The redrive that gave a rejected
-//! event its effect comes first, under the identity of the event, too. Places with a final outcome follow: where the item had
-//! its effect, then its copies. Tries that left it open stand behind them, the newest first. So the one that counts is found
-//! at once, however often an item was packed. Cases and subjects have one row for each of their values and block, with the
-//! places in the block as differences.
+//! The ID index encodes the position in the key, so a write needs no read. The entries of one ID sort in this
+//! order:
+//!
+//! 1. The redrive that applied the event after it was rejected.
+//! 2. Positions with a final outcome: the original first, then its duplicates.
+//! 3. Attempts without a final outcome, newest first.
+//!
+//! The first entry is therefore the authoritative one, however often the item was batched. The case and
+//! subject indexes have one row per value and block, which lists delta-encoded item indices.
 
 use cybermesh_executor::applied::DecidedItem;
 use cybermesh_proto::{Class, Code, Height, ItemId};
@@ -15,36 +19,36 @@ use crate::db::Batch;
 use crate::error::{StateError, ensure_within};
 use crate::family::Family;
 
-/// 1,000 places in a page: an answer of some kilobytes.
+/// A page has at most 1,000 entries, which keeps responses small.
 pub(crate) const PAGE_MAX: usize = 1000;
-/// 16 places of one item are named; more say nothing new.
+/// A lookup returns at most 16 positions of one item, because further duplicates add no information.
 const COPIES_MAX: usize = 16;
-/// In the key of an identity, before its place: a redrive gave it its effect, the outcome is final, or the item is still open.
+/// The tags that sort the entries of one ID: applied by a redrive, final outcome, no final outcome.
 const REDRIVEN: u8 = 0;
 const FINAL: u8 = 1;
 const OPEN: u8 = 2;
 
-/// The place of an item in the chain.
+/// The position of an item in the chain.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct ItemPosition {
-    /// The height.
+    /// The height of the item's block.
     pub height: Height,
-    /// Its number in the block.
+    /// The index of the item in the block.
     pub index: u32,
 }
 
-/// Some places in order, and where to go on.
+/// One page of the results of a journal query.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Page {
-    /// The places, ascending.
+    /// The positions in ascending order.
     pub positions: Vec<ItemPosition>,
-    /// The first place of the next page; none if this is the last one.
+    /// The first position of the next page, or `None` on the last page.
     pub next: Option<ItemPosition>,
 }
 
-/// Writes what the items of a block can be found by.
+/// Writes the index entries for the items of a block.
 pub(super) fn put(batch: &mut Batch<'_>, height: Height, items: &[DecidedItem]) {
-    // In order of their keys: neighbours find their places in the database's memory faster than strangers.
+    // The keys are sorted first, because the memtable inserts sorted keys faster.
     let positioned = || (0_u32..).zip(items).map(|(index, item)| (item, ItemPosition { height, index }));
     let redriven = positioned().filter_map(|(item, position)| {
         let event = item.search_keys.as_ref()?.redriven?;
@@ -67,7 +71,7 @@ pub(super) fn put(batch: &mut Batch<'_>, height: Height, items: &[DecidedItem]) 
     );
 }
 
-/// Whether an outcome is the last word on an item.
+/// Returns whether an outcome is final, so that resubmitting the item cannot change it.
 #[must_use]
 pub fn is_final(outcome: u16) -> bool {
     Code::from_number(outcome).is_some_and(|code| code.class() == Class::Final)
@@ -82,7 +86,7 @@ fn key_of(id: &ItemId, kind: u8, ItemPosition { height, index }: ItemPosition) -
     keys::key(&[id.0.as_bytes(), &[kind], &height.to_be_bytes(), &index.to_be_bytes()])
 }
 
-/// One row for each name with the places that have it.
+/// Writes one posting list of item indices for each distinct name.
 fn postings(
     batch: &mut Batch<'_>,
     family: &Family,
@@ -102,7 +106,7 @@ fn subject(kind: &str, value: &str) -> Vec<u8> {
     [keys::text(kind), keys::text(value)].concat()
 }
 
-/// Ascending numbers as differences.
+/// Delta-encodes ascending indices.
 fn encode(indices: impl Iterator<Item = u32>) -> Vec<u8> {
     let mut row = Vec::new();
     let mut last = 0;
@@ -125,26 +129,30 @@ fn decode(row: &[u8]) -> Option<Vec<u32>> {
 }
 
 impl StateReader {
-    /// Where an item was decided: the redrive that gave it its effect, then its first final outcome, then copies without
-    /// effect, then tries that left it open, the newest first; at most 16.
+    /// Returns up to 16 positions at which an item was decided. A redrive that applied the item comes first.
+    /// The first final outcome and its duplicates follow, and then the attempts without a final outcome,
+    /// newest first.
     pub fn positions_of(&self, id: &ItemId) -> Result<Vec<ItemPosition>, StateError> {
         let from = keys::key(&[id.0.as_bytes()]);
         let below = keys::key(&[id.0.as_bytes(), &[OPEN + 1]]);
         let mut positions = Vec::new();
         for row in self.db.scan(&EVENTS, &from, &below)?.take(COPIES_MAX) {
             let (key, _) = row?;
-            positions.push(position(&key).ok_or_else(|| StateError::damaged(EVENTS.name, &key, "no place"))?);
+            positions.push(
+                position(&key)
+                    .ok_or_else(|| StateError::damaged(EVENTS.name, &key, "invalid item position"))?,
+            );
         }
         Ok(positions)
     }
 
-    /// Whether an item came to its end in a block that the journal still has.
+    /// Returns whether the item has a final outcome in a block that the journal retains.
     pub fn has_final_outcome(&self, id: &ItemId) -> Result<bool, StateError> {
         let [from, below] = [FINAL, OPEN].map(|kind| keys::key(&[id.0.as_bytes(), &[kind]]));
         Ok(self.db.first(&EVENTS, &from, &below)?.is_some())
     }
 
-    /// The items of a case, from a place on.
+    /// Returns a page of the items with this correlation ID, starting at `from`.
     pub fn by_correlation_id(
         &self,
         correlation: &str,
@@ -154,7 +162,7 @@ impl StateReader {
         self.page(&CASES, &keys::text(correlation), from, limit)
     }
 
-    /// The items about a subject, from a place on.
+    /// Returns a page of the items about a subject, starting at `from`.
     pub fn by_subject(
         &self,
         kind: &str,
@@ -172,14 +180,14 @@ impl StateReader {
         from: Option<ItemPosition>,
         limit: usize,
     ) -> Result<Page, StateError> {
-        ensure_within("places in a page", limit, PAGE_MAX)?;
+        ensure_within("page size", limit, PAGE_MAX)?;
         let from = from.unwrap_or(ItemPosition { height: Height::ZERO, index: 0 });
         let first = keys::key(&[name, &from.height.get().to_be_bytes()]);
         let below = keys::key(&[name, &[0xff; 8]]);
         let mut page = Page::default();
         for row in self.db.scan(family, &first, &below)? {
             let (key, list) = row?;
-            let damaged = || StateError::damaged(family.name, &key, "no list of places");
+            let damaged = || StateError::damaged(family.name, &key, "invalid posting list");
             let height = key.get(name.len() + 1..).and_then(|height| height.try_into().ok());
             let height = Height::new(u64::from_be_bytes(height.ok_or_else(damaged)?));
             for index in decode(&list).ok_or_else(damaged)? {
@@ -198,7 +206,7 @@ impl StateReader {
     }
 }
 
-/// The place at the end of an identity's key.
+/// Decodes the position at the end of an ID index key.
 pub(super) fn position(key: &[u8]) -> Option<ItemPosition> {
     let (kind, position) = key.get(33..)?.split_first()?;
     let (height, index) = position.split_first_chunk::<8>()?;
@@ -222,7 +230,7 @@ mod tests {
         fn index_lists_round_trip(set: std::collections::BTreeSet<u32>, noise: Vec<u8>) {
             let list: Vec<_> = set.into_iter().collect();
             prop_assert_eq!(decode(&encode(list.iter().copied())), Some(list));
-            // Total on anything.
+            // Decoding arbitrary bytes must not panic.
             let _read = decode(&noise);
         }
     }

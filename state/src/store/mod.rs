@@ -1,16 +1,19 @@
-//! The state store: the result of every decided block, all of it in one synced batch.
+//! The state store, which persists the result of each decided block in one atomic, synced batch.
 //!
-//! **Promise**: after [`StateStore::commit`] has returned, everything the block came to is on disk: decision, state with its
-//! tree, logs, journal, outcomes, outbox, attestation, positions, height, mirror. Before it returned, either all of it or
-//! nothing is found after a crash. What is read is what was written, or an error says that it is damaged.
+//! **Guarantees.** When [`StateStore::commit`] returns, the block's whole result is on disk: decision, rows,
+//! tree, logs, journal, outcomes, outbox, attestation, source positions and synced generation. A crash during
+//! a commit leaves either the whole result or no part of it. A read returns the written value or reports
+//! corruption.
 //!
-//! **Refuses**: a block that does not follow the newest one; a result whose parts do not fit each other; to open when height,
-//! decision, tree and logs differ, when it is of another owner, or when a family is missing. It never repairs.
+//! **Refusals.** A commit fails if the block does not extend the head or its result is inconsistent. Opening
+//! fails if the owner differs, a family is missing, or head, decision, tree and logs disagree. The store
+//! never repairs data.
 //!
-//! **One writer, many readers**: commit and prune take the store for themselves; [`StateReader`] is cloned freely. What a
-//! reader sees of one height never changes; a height that is pruned while it is read says so.
+//! **Concurrency.** Committing and pruning need exclusive access, while any number of [`StateReader`] clones
+//! can read. The data of a height never changes. A read that races with pruning returns
+//! [`StateError::Pruned`].
 //!
-//! `docs/storage.md` has the table of all families and keys.
+//! `docs/storage.md` lists all column families and keys.
 
 mod cache;
 mod commit;
@@ -67,7 +70,7 @@ pub(crate) const SUBJECTS: Family = Family::new("subjects", AccessPattern::Order
 pub(crate) const OUTBOX: Family = Family::new("outbox", AccessPattern::Ordered);
 pub(crate) const RUNS: Family = Family::new("runs", AccessPattern::Ordered);
 pub(crate) const ATTESTATIONS: Family = Family::new("attestations", AccessPattern::Ordered);
-/// RocksDB always has it; nothing is kept in it.
+/// RocksDB requires this family. The store leaves it empty.
 const DEFAULT: Family = Family::new("default", AccessPattern::Ordered);
 
 pub(crate) const SPEC: DbSpec = DbSpec {
@@ -97,12 +100,12 @@ pub(crate) const SPEC: DbSpec = DbSpec {
     after: Failpoint::StateAfter,
 };
 
-/// The store, for its one writer.
+/// The single write handle of the state store.
 pub struct StateStore {
     reader: StateReader,
 }
 
-/// The store, for whoever reads.
+/// A cloneable read handle of the state store.
 #[derive(Clone)]
 pub struct StateReader {
     db: Arc<Db>,
@@ -112,7 +115,8 @@ pub struct StateReader {
     nodes: Arc<cache::NodeCache>,
 }
 
-/// The oldest of what is kept. Raised before anything goes, so that no reader takes a pruned row for a lost one.
+/// The oldest retained heights. Pruning raises them before it deletes rows, so readers never mistake a pruned
+/// row for a lost row.
 struct Floors {
     /// The oldest height whose rows can be read and proven.
     state: AtomicU64,
@@ -121,7 +125,7 @@ struct Floors {
 }
 
 impl StateStore {
-    /// Makes a store that holds the state of the genesis, at height 0.
+    /// Creates a store that contains the genesis state at height 0.
     pub fn create(
         path: &Path,
         owner: &Owner,
@@ -132,7 +136,7 @@ impl StateStore {
         Db::create(SPEC, path, memory, |batch| commit::put_initial(batch, owner, first))
     }
 
-    /// Opens the store of this owner, after the checks of the start. `singletons` are rows whose flat copy is compared with
+    /// Opens the store and runs the startup checks. The rows listed in `singletons` are also compared with
     /// the tree.
     pub fn open(
         path: &Path,
@@ -145,7 +149,8 @@ impl StateStore {
         Ok(Self { reader })
     }
 
-    /// Whether it would open. Changes nothing; nobody may work on it meanwhile.
+    /// Checks that the store would open, without modifying it. No other process may write to the store
+    /// meanwhile.
     pub fn check(
         path: &Path,
         owner: &Owner,
@@ -155,13 +160,13 @@ impl StateStore {
         open::open(Arc::new(Db::open_read_only(SPEC, path, memory)?), owner, memory)?.verify_rows(singletons)
     }
 
-    /// For whoever reads; to be cloned.
+    /// Returns the read handle, which callers may clone.
     #[must_use]
     pub const fn reader(&self) -> &StateReader {
         &self.reader
     }
 
-    /// Gives the space of what was pruned back to the disk; takes long.
+    /// Reclaims the disk space of pruned data. The call is slow.
     pub fn compact(&self) -> Result<(), StateError> {
         self.reader.db.compact()
     }
@@ -188,18 +193,18 @@ impl StateReader {
         Height::new(self.floors.journal.load(Ordering::SeqCst))
     }
 
-    /// Refuses heights that are pruned or not there yet.
+    /// Returns an error if `height` is pruned or not yet applied.
     fn check_retained(&self, height: Height) -> Result<(), StateError> {
         check_height(height, self.oldest(), self.head().height)
     }
 
-    /// What is kept in memory, in bytes: rows that no table file has yet, blocks of table files (of all stores of the node), nodes of
-    /// the tree.
+    /// Returns the bytes used by the memtables, the shared block cache and the tree node cache, in this
+    /// order.
     pub fn memory_usage(&self) -> Result<[u64; 3], StateError> {
         Ok([self.db.memtable_bytes()?, self.db.cached_bytes(), self.nodes.bytes()])
     }
 
-    /// The bytes of table files, by family.
+    /// Returns the size of each family's table files in bytes.
     pub fn table_bytes(&self) -> Result<Vec<(&'static str, u64)>, StateError> {
         self.db.table_bytes()
     }
@@ -217,7 +222,7 @@ fn check_height(height: Height, oldest: Height, newest: Height) -> Result<(), St
 
 #[cfg(feature = "fixtures")]
 impl StateReader {
-    /// How many rows a family has, each of them read and checked; for tests.
+    /// Counts the rows of a family and verifies their checksums. Only tests call this method.
     pub fn count_rows(&self, name: &str) -> Result<usize, StateError> {
         let family = SPEC.families.iter().find(|family| family.name == name);
         let family = family.ok_or_else(|| StateError::disk(NAME, "count rows", "no such family"))?;

@@ -1,4 +1,4 @@
-//! The checks of the start: whatever must be equal is compared, and what differs ends the start with its name.
+//! The consistency checks at startup. The first mismatch fails the start with an error that names the value.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
@@ -17,12 +17,12 @@ use crate::family::{Family, MemoryBudget};
 use crate::frontier::Frontier;
 use crate::owner::Owner;
 
-/// Opens and checks: owner, head, decision, tree, logs, outbox.
+/// Builds a reader after checking the owner, head, newest decision, tree, logs and outbox.
 pub(super) fn open(db: Arc<Db>, owner: &Owner, memory: &MemoryBudget) -> Result<StateReader, StateError> {
     owner.check("the owner of the state store", &db.get_required(&MARKS, keys::OWNER)?)?;
     let row = db.get_required(&MARKS, keys::HEAD)?;
     let newest = HeadSummary::from_bytes(&row)
-        .ok_or_else(|| StateError::damaged(MARKS.name, keys::HEAD, "no height and hashes"))?;
+        .ok_or_else(|| StateError::damaged(MARKS.name, keys::HEAD, "invalid head"))?;
     let floors = Floors {
         state: AtomicU64::new(read_u64_mark(&db, keys::FLOOR_STATE)?),
         journal: AtomicU64::new(read_u64_mark(&db, keys::FLOOR_JOURNAL)?),
@@ -56,7 +56,7 @@ pub(super) fn open(db: Arc<Db>, owner: &Owner, memory: &MemoryBudget) -> Result<
 
 fn read_u64_mark(db: &Db, key: &[u8]) -> Result<u64, StateError> {
     let row = db.get_required(&MARKS, key)?;
-    let number = row.try_into().map_err(|_| StateError::damaged(MARKS.name, key, "no number"))?;
+    let number = row.try_into().map_err(|_| StateError::damaged(MARKS.name, key, "invalid number"))?;
     Ok(u64::from_be_bytes(number))
 }
 
@@ -78,24 +78,24 @@ impl StateReader {
     fn check_tree(&self, newest: &HeadSummary) -> Result<(), StateError> {
         let root = tree::root(self, newest.height)?;
         ensure_equal("root of the tree", &newest.state_root, &root)?;
-        // Whatever the horizon, its root must be there to be read.
+        // The root of the oldest retained height must also be readable.
         tree::root(self, self.oldest())?;
         Ok(())
     }
 
-    /// No family that is keyed by height holds anything above the newest one.
+    /// Checks that no family keyed by height has a row above `newest`.
     fn check_nothing_above(&self, newest: Height) -> Result<(), StateError> {
         let from = keys::at(newest.next());
         for family in [&DECISIONS, &ITEMS, &STALE, &super::NODES, &super::OUTBOX, &super::ATTESTATIONS] {
             let above = self.db.first(family, &from, keys::END)?.map(|(key, _)| key);
             if let Some(key) = above {
-                return Err(StateError::damaged(family.name, &key, "it is above the newest height"));
+                return Err(StateError::damaged(family.name, &key, "the row is above the newest height"));
             }
         }
         Ok(())
     }
 
-    /// The edges of the logs, from their tiles, at the sizes that the newest decision names.
+    /// Rebuilds the log frontiers from their tiles and checks them against the newest decision.
     fn with_logs(&self, mut head: Head, decision: Option<&Decision>) -> Result<Head, StateError> {
         let empty = LogState { size: Count::ZERO, root: cybermesh_proto::merkle::empty_root() };
         let (events, audit) = decision.map_or((empty, empty), |one| (one.event_log, one.audit_log));
@@ -121,7 +121,7 @@ impl StateReader {
         Ok(frontier)
     }
 
-    /// The last row of leaves ends where the log does.
+    /// Checks that the last row of leaf hashes ends exactly at `size`.
     fn check_no_leaf_above(&self, log: Log, size: u64) -> Result<(), StateError> {
         let from = keys::tile(log as u8, 0, 0);
         let below = keys::tile(log as u8, 1, 0);
@@ -133,7 +133,7 @@ impl StateReader {
         ensure_equal("leaves of a log", &Some(size), &end)
     }
 
-    /// The newest seq of every partition, from the last row of each and the block that it names.
+    /// Reads the newest sequence number of each partition from its last row in `runs`.
     fn read_seqs(&self) -> Result<BTreeMap<(u16, u32), u64>, StateError> {
         let mut seqs = BTreeMap::new();
         let mut from = keys::START.to_vec();
@@ -157,5 +157,5 @@ fn partition_of(family: &Family, key: &[u8]) -> Result<(u16, u32), StateError> {
         let (partition, _) = rest.split_first_chunk::<4>()?;
         Some((u16::from_be_bytes(*topic), u32::from_be_bytes(*partition)))
     };
-    parts().ok_or_else(|| StateError::damaged(family.name, key, "no partition"))
+    parts().ok_or_else(|| StateError::damaged(family.name, key, "invalid partition key"))
 }

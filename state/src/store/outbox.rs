@@ -1,8 +1,9 @@
-//! The outbox: what each block sends out, as references, until the topics confirm it.
+//! The outbox, which stores each block's outbound records until they are confirmed and pruned.
 //!
-//! One row for each block holds its leaves in order: topic, partition, seq, hash, and either the leaf itself when it is small
-//! or the item it is made of. One short row for each partition and block says where a seq is found. A leaf that is made
-//! anew is compared with its hash before it is given out, so a wrong item can never leave.
+//! One row per block lists its leaves in order. An entry has a topic, partition, sequence number and hash,
+//! plus either a small inline leaf or the index of the item from which the leaf is rebuilt. One row per
+//! partition and block maps sequence numbers to heights. A rebuilt leaf is checked against its hash, so the
+//! node never publishes a wrong item.
 
 use std::collections::BTreeMap;
 
@@ -17,14 +18,14 @@ use crate::db::Batch;
 use crate::error::{StateError, ensure_equal, ensure_within};
 use crate::frontier;
 
-/// A leaf of the outbox and where it stands.
+/// An outbox leaf and its position in the chain.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct OutboxLeaf {
-    /// The block that sends it.
+    /// The height of the block that produced the leaf.
     pub height: Height,
-    /// Its number among the block's leaves.
+    /// The index of the leaf in the block's outbox.
     pub position: u32,
-    /// What is stored of it.
+    /// The stored entry.
     pub row: OutboundRow,
 }
 
@@ -44,7 +45,7 @@ pub(super) fn put(batch: &mut Batch<'_>, height: Height, leaves: &[OutboundRow])
     }
 }
 
-/// The seqs that a block sends to a partition.
+/// The height of a block and the last sequence number that it produced for a partition.
 pub(super) struct SeqRange {
     pub(super) height: Height,
     pub(super) last: u64,
@@ -53,7 +54,7 @@ pub(super) struct SeqRange {
 pub(super) fn run(key: &[u8], row: &[u8]) -> Result<SeqRange, StateError> {
     let mut reader = Reader::new(row);
     let run = reader.array().zip(reader.array()).filter(|_| reader.is_empty());
-    let (height, last) = run.ok_or_else(|| StateError::damaged(RUNS.name, key, "no run of seqs"))?;
+    let (height, last) = run.ok_or_else(|| StateError::damaged(RUNS.name, key, "invalid sequence range"))?;
     Ok(SeqRange { height: Height::new(u64::from_be_bytes(height)), last: u64::from_be_bytes(last) })
 }
 
@@ -99,14 +100,16 @@ pub(super) fn decode(key: &[u8], row: &[u8]) -> Result<Vec<OutboundRow>, StateEr
     let mut reader = Reader::new(row);
     let mut leaves = Vec::new();
     while !reader.is_empty() {
-        let next = leaf(&mut reader).ok_or_else(|| StateError::damaged(OUTBOX.name, key, "no leaves"))?;
+        let next =
+            leaf(&mut reader).ok_or_else(|| StateError::damaged(OUTBOX.name, key, "invalid leaf list"))?;
         leaves.push(next);
     }
     Ok(leaves)
 }
 
 impl StateReader {
-    /// The leaves that a block sends out, in order; none if it sends nothing or they were confirmed and pruned.
+    /// Returns the outbound leaves of a block in order. The list is empty if the block has no leaves or they
+    /// were pruned.
     pub fn outbox(&self, height: Height) -> Result<Vec<OutboxLeaf>, StateError> {
         let key = keys::at(height);
         let Some(row) = self.db.get(&OUTBOX, &key)? else {
@@ -116,19 +119,19 @@ impl StateReader {
         Ok(leaves.map(|(position, row)| OutboxLeaf { height, position, row }).collect())
     }
 
-    /// The first block from a height on that sends something out and is kept.
+    /// Returns the first height at or above `height` that has retained outbound leaves.
     pub fn outbox_from(&self, height: Height) -> Result<Option<Height>, StateError> {
         let found = self.db.first(&OUTBOX, &keys::at(height), keys::END)?;
         let height = |key: &[u8]| Some(Height::new(u64::from_be_bytes(key.get(1..)?.try_into().ok()?)));
         match found {
             None => Ok(None),
             Some((key, _)) => {
-                height(&key).map(Some).ok_or_else(|| StateError::damaged(OUTBOX.name, &key, "no height"))
+                height(&key).map(Some).ok_or_else(|| StateError::damaged(OUTBOX.name, &key, "invalid height"))
             }
         }
     }
 
-    /// The leaves of a partition above a seq, in order, at most `limit`.
+    /// Returns up to `limit` leaves of a partition with sequence numbers above `seq`, in order.
     pub fn outbox_above(
         &self,
         topic: u16,
@@ -140,7 +143,7 @@ impl StateReader {
         let start = keys::partition(topic, partition);
         let end = run_key(topic, partition, u64::MAX);
         let wanted = run_key(topic, partition, seq.saturating_add(2));
-        // The wanted seq may stand in the middle of a block.
+        // The first requested sequence number may be in the middle of a block's range.
         let first = self.db.last(&RUNS, &start, &wanted)?.map_or(start, |(key, _)| key);
         let mut found = Vec::new();
         for row in self.db.scan(&RUNS, &first, &end)? {
@@ -157,19 +160,20 @@ impl StateReader {
         Ok(found)
     }
 
-    /// The newest seq of a partition; 0 if nothing was ever sent there.
+    /// Returns the newest sequence number of a partition, or 0 if it has never had a record.
     #[must_use]
     pub fn outbox_head(&self, topic: u16, partition: u32) -> u64 {
         self.head().seqs.get(&(topic, partition)).copied().unwrap_or(0)
     }
 
-    /// The path from a leaf to the outbox root of its block's decision.
+    /// Returns the path from a leaf to the outbox root in its block's decision.
     pub fn outbox_path(&self, height: Height, position: u32) -> Result<Option<Vec<Digest>>, StateError> {
         let hashes: Vec<_> = self.outbox(height)?.iter().map(|leaf| leaf.row.leaf_hash).collect();
         Ok(frontier::path_in(&hashes, position as usize))
     }
 
-    /// The bytes of a leaf: the stored ones, or what `make` makes of the item; compared with the leaf's hash.
+    /// Returns the bytes of a leaf after checking them against its hash. `rebuild` derives a leaf from its
+    /// item if the leaf is not inline.
     pub fn outbox_bytes<E: From<StateError>>(
         &self,
         leaf: &OutboxLeaf,

@@ -1,13 +1,14 @@
-//! Pruning: what no kept height needs goes, and nothing else.
+//! Pruning, which deletes only data that no retained height needs.
 //!
-//! - **State**: nodes and versions named by the stale list of heights up to the horizon. Never "everything older": a node of
-//!   height 1 may be part of today's tree. The root of the horizon stays, and so does the last one.
-//! - **Journal**: outcomes, identities, cases, subjects, attestations and the leaves of the event log below a height.
-//!   Decisions, their history, the audit log and the upper levels of every log stay for ever.
-//! - **Outbox**: blocks all of whose leaves are confirmed, from the oldest on.
+//! - **State.** Pruning deletes the nodes and versions on the stale lists up to the horizon. Age alone is not
+//!   enough, because a node from height 1 can still be part of the current tree. The roots from the horizon
+//!   onward remain.
+//! - **Journal.** Pruning deletes outcomes, indexes, attestations and event log leaves below the horizon.
+//!   Decisions, the history, the audit log and the upper levels of every log remain forever.
+//! - **Outbox.** Pruning deletes blocks, oldest first, until it reaches an unconfirmed leaf.
 //!
-//! The floor is raised durably before the first row goes, so that a crash in the middle leaves nothing that looks whole and is
-//! not; what is left over goes the next time.
+//! The floor (the oldest retained height) is raised durably before the first deletion, so a partly pruned
+//! height never looks complete after a crash. The next call deletes the remaining rows.
 
 use cybermesh_executor::applied::OutboundRow;
 use cybermesh_proto::Height;
@@ -27,50 +28,50 @@ use crate::error::StateError;
 use crate::failpoints::{self, Failpoint};
 use crate::family::Family;
 
-/// 4,096 deletions in one batch: no commit waits long behind it.
+/// One write batch has at most 4,096 deletions, which keeps each sync short.
 const STEP_ROWS: usize = 4096;
 
-/// How far a partition is confirmed.
+/// The confirmed position of an outbound partition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Cursor {
-    /// The topic, by its place among the outbound topics.
+    /// The index of the topic among the outbound topics.
     pub topic: u16,
-    /// The partition.
+    /// The partition number.
     pub partition: u32,
-    /// The newest confirmed seq.
+    /// The newest confirmed sequence number.
     pub seq: u64,
 }
 
-/// What may go.
+/// The bounds below which pruning may delete data.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Horizon<'a> {
     /// The oldest height whose rows have to be readable and provable.
     pub state: Height,
-    /// The oldest height whose outcomes and journal are wanted.
+    /// The oldest height whose outcomes and journal must be retained.
     pub journal: Height,
-    /// What is confirmed of the outbox.
+    /// The confirmed position of each outbound partition.
     pub confirmed: &'a [Cursor],
 }
 
-/// What went.
+/// The amounts of data that one call pruned.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Pruned {
-    /// Nodes of the tree.
+    /// The number of deleted tree nodes.
     pub nodes: u64,
-    /// Versions of values.
+    /// The number of deleted value versions.
     pub versions: u64,
-    /// Rows of the journal.
+    /// The number of deleted journal rows.
     pub journal_rows: u64,
-    /// Blocks of the outbox.
+    /// The number of blocks whose outbox was deleted.
     pub outbox: u64,
 }
 
-/// Deletions that are written whenever enough have come together.
+/// Collects deletions and writes them in batches of [`STEP_ROWS`].
 struct DeleteBatcher<'a> {
     store: &'a StateStore,
     batch: Batch<'a>,
     rows: usize,
-    /// Nodes among them.
+    /// The keys of deleted tree nodes, to be removed from the cache.
     nodes: Vec<Vec<u8>>,
 }
 
@@ -96,7 +97,7 @@ impl<'a> DeleteBatcher<'a> {
 }
 
 impl StateStore {
-    /// Lets go of what the horizon no longer asks for. The newest height always stays.
+    /// Deletes the data below `horizon`. The newest height is always retained.
     pub fn prune(&mut self, horizon: &Horizon<'_>) -> Result<Pruned, StateError> {
         let newest = self.reader.head().height;
         for height in [horizon.state, horizon.journal] {
@@ -112,7 +113,7 @@ impl StateStore {
         Ok(pruned)
     }
 
-    /// Floors only rise: first for readers, then on disk.
+    /// Raises the floors, first in memory for readers and then on disk. A floor never decreases.
     fn raise_floors(&self, horizon: &Horizon<'_>) -> Result<(), StateError> {
         let floors = &self.reader.floors;
         floors.state.fetch_max(horizon.state.get(), Ordering::SeqCst);
@@ -123,13 +124,14 @@ impl StateStore {
         self.reader.db.write(batch)
     }
 
-    /// Everything that was stale at the floor: no height from it on refers to it.
+    /// Deletes the nodes and versions that became stale at or below the floor. No retained height refers to
+    /// them.
     fn prune_state(&self, pruned: &mut Pruned) -> Result<(), StateError> {
         let below = keys::at(self.reader.oldest().next());
         let mut deletes = DeleteBatcher::new(self);
         for row in self.reader.db.scan(&STALE, keys::START, &below)? {
             let (name, list) = row?;
-            let damaged = || StateError::damaged(STALE.name, &name, "no list of what is stale");
+            let damaged = || StateError::damaged(STALE.name, &name, "invalid stale list");
             let height = name.get(1..9).and_then(|height| height.try_into().ok()).ok_or_else(damaged)?;
             let height = Height::new(u64::from_be_bytes(height));
             let mut reader = Reader::new(&list);
@@ -151,7 +153,8 @@ impl StateStore {
         deletes.write()
     }
 
-    /// The versions of a key before the one of `height`, and that one too if it only says that there is none.
+    /// Deletes the versions of a key that are older than `height`, and the version at `height` if it is a
+    /// tombstone.
     fn prune_versions(
         &self,
         deletes: &mut DeleteBatcher<'_>,
@@ -161,7 +164,7 @@ impl StateStore {
     ) -> Result<u64, StateError> {
         let hashed = key_hash(name);
         let mut versions = 0;
-        // Versions of a key stand newest first.
+        // The versions of a key sort newest first.
         let from = keys::value(&hashed, height);
         for row in self.reader.db.scan(&VALUES, &from, &keys::value_end(&hashed))? {
             let (version, _) = row?;
@@ -176,7 +179,7 @@ impl StateStore {
         Ok(versions)
     }
 
-    /// Whether a key that ended at a height never came back.
+    /// Returns whether a key that was deleted at `height` has no later version.
     fn is_deleted_since(&self, hashed: &cybermesh_proto::Digest, height: Height) -> Result<bool, StateError> {
         let newest = self.reader.db.first(&VALUES, &key(&[hashed.as_bytes()]), &keys::value_end(hashed))?;
         Ok(newest.is_none_or(|(version, _)| keys::value_since(&version).is_some_and(|since| since <= height)))
@@ -190,7 +193,7 @@ impl StateStore {
         if let Some(decision) =
             floor.get().checked_sub(1).map(Height::new).map(|last| self.reader.decision(last))
         {
-            // Whole tiles only: the one in which the floor lies is still read.
+            // Pruning deletes only whole tiles, because proofs still read the tile that contains the floor.
             let leaves = decision?.map_or(0, |decision| decision.event_log.size.get());
             let from = keys::tile(Log::Events as u8, 0, 0);
             let below = keys::tile(Log::Events as u8, 0, leaves - leaves % TILE);
@@ -206,8 +209,8 @@ impl StateStore {
         for (family, height_of) in [(&EVENTS, of_identity), (&CASES, of_posting), (&SUBJECTS, of_posting)] {
             for row in db.scan(family, keys::START, keys::END)? {
                 let (name, _) = row?;
-                let height =
-                    height_of(&name).ok_or_else(|| StateError::damaged(family.name, &name, "no height"))?;
+                let height = height_of(&name)
+                    .ok_or_else(|| StateError::damaged(family.name, &name, "invalid height"))?;
                 if height < floor {
                     deletes.delete(family, &name)?;
                     pruned.journal_rows += 1;
@@ -228,7 +231,8 @@ impl StateStore {
             let (name, leaves) = row?;
             if !outbox::decode(&name, &leaves)?.iter().all(is_confirmed) {
                 let height = name.get(1..).and_then(|height| height.try_into().ok());
-                let height = height.ok_or_else(|| StateError::damaged(OUTBOX.name, &name, "no height"))?;
+                let height =
+                    height.ok_or_else(|| StateError::damaged(OUTBOX.name, &name, "invalid height"))?;
                 floor = Height::new(u64::from_be_bytes(height));
                 break;
             }
@@ -238,7 +242,7 @@ impl StateStore {
         for (topic, partition) in self.reader.head().seqs.keys() {
             let start = keys::partition(*topic, *partition);
             let end = keys::prefix_end(&start);
-            // The newest run of a partition stays: it says where the seqs go on.
+            // The newest row of a partition remains, because startup reads the last sequence number from it.
             let Some((last, _)) = db.last(&RUNS, &start, &end)? else {
                 continue;
             };

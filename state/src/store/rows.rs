@@ -1,8 +1,8 @@
-//! Rows of the state: as they are now, as they were at a height, and what the tree is made of.
+//! Reads of current state rows, historical rows and tree nodes.
 //!
-//! Three families hold one thing from three sides. `rows` is the flat copy of the newest rows, for the executor. `values`
-//! holds the versions of every value by its hashed key, for proofs and past heights. `gone` names the keys that are no
-//! longer rows but still have versions, so that a walk in order at a past height meets them.
+//! Three column families store the state. `rows` is a flat copy of the current rows, for the executor.
+//! `values` contains every version of a value under its hashed key, for proofs and historical reads. `gone`
+//! lists deleted keys that still have versions, so that a range scan at a past height finds them.
 
 use cybermesh_executor::tree::{self, TreeStore};
 use cybermesh_executor::view::{Row, View, ViewError};
@@ -12,20 +12,20 @@ use cybermesh_proto::{Digest, Height};
 use super::{GONE, NODES, ROWS, StateReader, VALUES, keys};
 use crate::error::{StateError, ensure_equal};
 
-/// The rows after a height.
+/// A view of the state after the block at one height.
 pub struct AtHeight<'a> {
     reader: &'a StateReader,
     height: Height,
 }
 
 impl StateReader {
-    /// The rows after a height that is kept.
+    /// Returns a view of the state after `height`, which must be retained.
     pub fn at(&self, height: Height) -> Result<AtHeight<'_>, StateError> {
         self.check_retained(height)?;
         Ok(AtHeight { reader: self, height })
     }
 
-    /// A row with its proof after a height, compared with the root of that height's decision before it is given out.
+    /// Returns a row and its proof at `height`, after checking the proof against the decision's state root.
     pub fn proof(&self, height: Height, key: &[u8]) -> Result<StateProof, StateError> {
         self.check_retained(height)?;
         let proof = tree::prove(self, height, key).map_err(|cause| self.or_pruned(height, cause.into()))?;
@@ -35,7 +35,7 @@ impl StateReader {
         Ok(proof)
     }
 
-    /// A height may be pruned while it is read: then a row that is missing is not a lost one.
+    /// Replaces `cause` with [`StateError::Pruned`] if `height` was pruned during the read.
     pub(super) fn or_pruned(&self, height: Height, cause: StateError) -> StateError {
         self.check_retained(height).err().unwrap_or(cause)
     }
@@ -59,7 +59,7 @@ impl StateReader {
         self.db.get(&ROWS, &keys::key(&[key]))
     }
 
-    /// The newest version of a value at or below a height; a version may say that there is none.
+    /// Returns the value at height `at`, or `None` if the key was absent or deleted.
     fn version(&self, hashed: &Digest, at: Height) -> Result<Option<Vec<u8>>, StateError> {
         let from = keys::value(hashed, at);
         let below = keys::value_end(hashed);
@@ -69,11 +69,11 @@ impl StateReader {
         match version.split_first() {
             Some((1, value)) => Ok(Some(value.to_vec())),
             Some((0, [])) => Ok(None),
-            _ => Err(StateError::damaged(VALUES.name, &key, "neither a value nor its end")),
+            _ => Err(StateError::damaged(VALUES.name, &key, "neither a value nor a tombstone")),
         }
     }
 
-    /// The first key with a row or a past in `from <= key < below`.
+    /// Returns the first current or deleted key with `from <= key < below`.
     fn candidate(&self, from: &[u8], below: &[u8]) -> Result<Option<Vec<u8>>, StateError> {
         let from = keys::key(&[from]);
         let below = keys::key(&[below]);
@@ -87,7 +87,7 @@ impl StateReader {
     }
 }
 
-/// The rows after the newest height.
+/// Reads the state after the newest block.
 impl View for StateReader {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ViewError> {
         Ok(self.row(key)?)
@@ -112,7 +112,7 @@ impl View for AtHeight<'_> {
             if let Some(value) = self.get(&key)? {
                 return Ok(Some((key, value)));
             }
-            // The key right behind this one.
+            // Appending a zero byte gives the next possible key.
             from = key;
             from.push(0);
         }

@@ -1,8 +1,8 @@
-//! Logs as tiles: the hashes of each level in groups of 256, from which every proof of every size is made.
+//! Merkle logs stored as tiles of 256 hashes, from which the store builds proofs for any log size.
 //!
-//! Level 0 holds the leaves' hashes, level n + 1 the roots of the full groups of level n. A block adds its hashes as rows of
-//! their own, cut at the borders of the groups: nothing that was written is ever written again. A group is read by
-//! putting its rows together; they must follow each other without a gap.
+//! Level 0 contains the leaf hashes, and level n + 1 contains the roots of the full tiles of level n. A block
+//! appends its hashes as new rows, split at tile boundaries, so no row is ever rewritten. A read concatenates
+//! the rows of a tile and fails if they have a gap.
 
 use cybermesh_proto::Digest;
 use cybermesh_proto::merkle::{node_hash, root_of};
@@ -12,21 +12,21 @@ use crate::db::Batch;
 use crate::error::StateError;
 use crate::frontier::{Frontier, TILE_BITS, TileHash, split_point};
 
-/// 256 hashes in a tile.
+/// The number of hashes in a tile (256).
 pub(super) const TILE: u64 = 1 << TILE_BITS;
 
-/// One of the three logs.
+/// The three Merkle logs of the chain.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Log {
-    /// Every decided event.
+    /// The log of all decided events.
     Events = 0,
-    /// Every audit leaf.
+    /// The log of all audit leaves.
     Audit = 1,
-    /// The hash of every decision; the genesis hash is leaf 0.
+    /// The log of all decision hashes. The genesis hash is leaf 0.
     History = 2,
 }
 
-/// Writes what a block adds to the tiles of a log.
+/// Writes a block's new tile hashes for one log.
 pub(super) fn put(batch: &mut Batch<'_>, log: Log, mut added: Vec<TileHash>) {
     added.sort_unstable_by_key(|(level, index, _)| (*level, *index));
     let mut rest = added.as_slice();
@@ -43,7 +43,7 @@ pub(super) fn put(batch: &mut Batch<'_>, log: Log, mut added: Vec<TileHash>) {
 }
 
 impl StateReader {
-    /// How many leaves a log has.
+    /// Returns the number of leaves in a log.
     #[must_use]
     pub fn log_size(&self, log: Log) -> u64 {
         let head = self.head();
@@ -54,13 +54,14 @@ impl StateReader {
         }
     }
 
-    /// The root over the first `size` leaves.
+    /// Returns the root over the first `size` leaves.
     pub fn log_root(&self, log: Log, size: u64) -> Result<Digest, StateError> {
         self.check_log_size(log, size)?;
         Ok(self.frontier(log, size)?.root())
     }
 
-    /// The path from leaf `index` to the root over the first `size` leaves; none if the leaf is not among them.
+    /// Returns the path from leaf `index` to the root over the first `size` leaves, or `None` if `index >=
+    /// size`.
     pub fn inclusion(&self, log: Log, index: u64, size: u64) -> Result<Option<Vec<Digest>>, StateError> {
         self.check_log_size(log, size)?;
         if index >= size {
@@ -83,7 +84,8 @@ impl StateReader {
         Ok(Some(path))
     }
 
-    /// The proof that the first `old` leaves are a prefix of the first `new` ones; none if `old` is larger.
+    /// Returns the proof that the first `old` leaves are a prefix of the first `new` leaves, or `None` if
+    /// `old > new`.
     pub fn consistency(&self, log: Log, old: u64, new: u64) -> Result<Option<Vec<Digest>>, StateError> {
         self.check_log_size(log, new)?;
         if old > new {
@@ -93,7 +95,8 @@ impl StateReader {
         if old == 0 || old == new {
             return Ok(Some(path));
         }
-        // The old tree's root is known to who asks as long as it is a whole left part.
+        // If the old tree is a complete left subtree, the verifier already knows its root and the proof omits
+        // it.
         let mut low = 0;
         let mut high = new;
         let mut old_root_known = true;
@@ -127,7 +130,7 @@ impl StateReader {
         })
     }
 
-    /// The right edge of a log at a size, from its tiles.
+    /// Rebuilds the frontier of a log at `size` from its tiles.
     pub(super) fn frontier(&self, log: Log, size: u64) -> Result<Frontier, StateError> {
         let mut low = 0;
         let mut peaks = Vec::new();
@@ -139,7 +142,7 @@ impl StateReader {
         Ok(Frontier::new(size, peaks))
     }
 
-    /// The root over leaves `low … high`, a subtree of some tree.
+    /// Returns the root of the subtree over the leaves `low..high`.
     fn range_root(&self, log: Log, low: u64, high: u64) -> Result<Digest, StateError> {
         let size = high - low;
         if size.is_power_of_two() {
@@ -150,7 +153,7 @@ impl StateReader {
         Ok(node_hash(&self.range_root(log, low, middle)?, &self.range_root(log, middle, high)?))
     }
 
-    /// The root of the perfect subtree of 2^bits leaves, by its index among its like.
+    /// Returns the root of the `index`-th perfect subtree of 2^bits leaves.
     fn perfect_root(&self, log: Log, bits: u32, index: u64) -> Result<Digest, StateError> {
         let level = (bits / TILE_BITS) as u8;
         let inside = bits % TILE_BITS;
@@ -159,7 +162,7 @@ impl StateReader {
         Ok(root_of(&self.hashes(log, level, low, high)?))
     }
 
-    /// Hashes `low … high` of a level, within one tile.
+    /// Returns the hashes `low..high` of one level. The range must be within one tile.
     pub(super) fn hashes(&self, log: Log, level: u8, low: u64, high: u64) -> Result<Vec<Digest>, StateError> {
         let start = low - low % TILE;
         let from = keys::tile(log as u8, level, start);
@@ -169,7 +172,11 @@ impl StateReader {
             let (key, bytes) = row?;
             let follows = key == keys::tile(log as u8, level, start + found.len() as u64);
             if !follows || bytes.is_empty() || bytes.len() % 32 != 0 {
-                return Err(StateError::damaged(TILES.name, &key, "it does not follow the hashes before it"));
+                return Err(StateError::damaged(
+                    TILES.name,
+                    &key,
+                    "the row does not follow the preceding hashes",
+                ));
             }
             found.extend(bytes.chunks_exact(32).filter_map(Digest::from_slice));
         }
@@ -177,13 +184,14 @@ impl StateReader {
         wanted.map(<[Digest]>::to_vec).ok_or_else(|| self.missing_hashes_error(log, level, low))
     }
 
-    /// Leaves of events go with the journal; everything else must be there.
+    /// Returns the error for missing hashes. Event leaves are pruned with the journal, while any other gap
+    /// means corruption.
     fn missing_hashes_error(&self, log: Log, level: u8, index: u64) -> StateError {
         let height = self.oldest_journal();
         let oldest = self.oldest_journal();
         if log == Log::Events && level == 0 && height.get() > 0 {
             return StateError::Pruned { height, oldest };
         }
-        StateError::damaged(TILES.name, &keys::tile(log as u8, level, index), "it is missing")
+        StateError::damaged(TILES.name, &keys::tile(log as u8, level, index), "missing row")
     }
 }

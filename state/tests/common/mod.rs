@@ -1,5 +1,5 @@
-//! A store in a folder of its own, and blocks made up for it.
-#![allow(dead_code)] // Each test binary uses its own part.
+//! Test helpers: a state store in a temporary directory, and generated blocks for it.
+#![allow(dead_code)] // Each test binary uses only some of the helpers.
 
 use std::path::{Path, PathBuf};
 
@@ -12,7 +12,7 @@ pub fn owner() -> Owner {
     Owner { chain: ChainId(Digest::new([9; 32])), instance: InstanceId([1; 16]) }
 }
 
-/// 8 MiB each: many stores are open at once in a test binary.
+/// Returns a small memory budget, because a test binary opens many stores at once.
 pub fn memory() -> MemoryBudget {
     MemoryBudget::new(8 * 1024 * 1024, 8 * 1024 * 1024)
 }
@@ -22,7 +22,7 @@ pub struct TestDir {
 }
 
 impl TestDir {
-    /// A folder with a new state store.
+    /// Creates a directory with a new state store.
     pub fn new(rows: u64) -> Self {
         let dir = Self { directory: TempDir::new().unwrap() };
         let (writes, tree) = fixtures::genesis_rows(rows).unwrap();
@@ -31,7 +31,7 @@ impl TestDir {
         dir
     }
 
-    /// A folder with a copy of a closed store.
+    /// Creates a directory with a copy of a closed store.
     pub fn copy(other: &Self) -> Self {
         let dir = Self { directory: TempDir::new().unwrap() };
         std::fs::create_dir(dir.path()).unwrap();
@@ -59,7 +59,7 @@ impl TestDir {
     }
 }
 
-/// Commits so many blocks, and gives them.
+/// Generates and commits `blocks` blocks, and returns them.
 pub fn commit_blocks(store: &mut StateStore, shape: &BlockShape, blocks: usize) -> Vec<TestBlock> {
     (0..blocks)
         .map(|_| {

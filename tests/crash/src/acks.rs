@@ -1,26 +1,26 @@
-//! What a process said that it was promised, line by line.
+//! Acknowledgements of durable writes, which the child process prints one per line.
 
 use std::fmt;
 
-/// The newest of each kind; 0 if there was none.
+/// The highest acknowledgement from each store, or 0 if the store has given none.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Acks {
     /// The payload of every height up to this one is on disk.
     pub payload: u64,
-    /// The safety record of this generation is on disk, and a statement has left upon it.
+    /// The safety record of this generation is on disk, so a node could have sent a vote that depends on it.
     pub record: u64,
     /// The result of every height up to this one is on disk.
     pub state: u64,
 }
 
-/// One promise.
+/// The acknowledgement of one durable write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Ack {
-    /// Of the payload store.
+    /// The payload store has synced this height.
     Payload(u64),
-    /// Of the safety record.
+    /// The safety record of this generation is synced.
     Record(u64),
-    /// Of the state store.
+    /// The state store has committed this height.
     State(u64),
 }
 
@@ -35,7 +35,7 @@ impl fmt::Display for Ack {
 }
 
 impl Ack {
-    /// A line, if it is a whole one.
+    /// Parses a line, or returns `None` if the line is not an acknowledgement.
     #[must_use]
     pub fn read(line: &str) -> Option<Self> {
         let (kind, number) = line.split_once(' ')?;
@@ -50,7 +50,7 @@ impl Ack {
 }
 
 impl Acks {
-    /// Takes in one more.
+    /// Records an acknowledgement.
     pub fn add(&mut self, ack: Ack) {
         match ack {
             Ack::Payload(height) => self.payload = self.payload.max(height),
@@ -59,7 +59,7 @@ impl Acks {
         }
     }
 
-    /// All of them, counted.
+    /// Returns the total number of acknowledged writes.
     #[must_use]
     pub const fn sum(&self) -> u64 {
         self.payload + self.record + self.state

@@ -1,8 +1,8 @@
-//! What must hold after a crash, whatever the moment.
+//! The invariants that the stores must satisfy after a crash at any moment.
 //!
-//! 1. Everything promised is there: payload, record, results.
-//! 2. No half block: of the newest result every part is there and fits the decision.
-//! 3. The record is never older than what left, and never said to be lost.
+//! 1. Every acknowledged payload, safety record and block result is present.
+//! 2. The newest block result is complete and matches its decision.
+//! 3. The safety record is never older than the last acknowledged generation, and is never reported as lost.
 
 use std::path::Path;
 
@@ -18,18 +18,22 @@ use crate::child::{RETAINED_HEIGHTS, attestation};
 use crate::stores::{Stores, block};
 use crate::{CrashError, ensure};
 
-/// Opens what is left, holds it against the promises, and gives what from now on has to be there.
+/// Opens the stores, checks them against `acks`, and returns the writes that must survive all later crashes.
 pub fn check(directory: &Path, seed: u64, acks: &Acks) -> Result<Acks, CrashError> {
     if *acks == Acks::default() {
-        // Perhaps it ended inside `init`: that is called again.
+        // The child may have died during `init`, which is safe to repeat.
         Stores::init(directory)?;
     }
     let stores = Stores::open(directory)?;
     record(&stores, acks)?;
     let reader = stores.state.reader();
     let height = reader.newest().height.get();
-    ensure(height >= acks.state, || format!("height {height} of {} promised", acks.state))?;
-    ensure(height <= acks.state + 1, || format!("height {height}, only {} was begun", acks.state + 1))?;
+    ensure(height >= acks.state, || {
+        format!("the store is at height {height}, but height {} was acknowledged", acks.state)
+    })?;
+    ensure(height <= acks.state + 1, || {
+        format!("the store is at height {height}, but the last commit to start was {}", acks.state + 1)
+    })?;
     payload(&stores, seed, height.max(acks.payload))?;
     for height in height.saturating_sub(1).max(1)..=height {
         block_complete(&stores, Height::new(height))?;
@@ -41,10 +45,12 @@ pub fn check(directory: &Path, seed: u64, acks: &Acks) -> Result<Acks, CrashErro
 fn record(stores: &Stores, acks: &Acks) -> Result<(), CrashError> {
     let generation = stores.generation();
     let found = generation.unwrap_or(0);
-    ensure(found >= acks.record, || format!("record {found}, {} has left", acks.record))?;
+    ensure(found >= acks.record, || {
+        format!("the safety record has generation {found}, but {} was acknowledged", acks.record)
+    })?;
     let synced_generation = stores.state.reader().synced_generation();
     ensure(synced_generation <= acks.record, || {
-        format!("mirror {synced_generation} of a record that was not synced")
+        format!("the state store has synced generation {synced_generation}, which was never acknowledged")
     })?;
     let status = record_status(generation, synced_generation, stores.first_boot);
     let correct = match status {
@@ -52,14 +58,18 @@ fn record(stores: &Stores, acks: &Acks) -> Result<(), CrashError> {
         RecordStatus::FirstBoot => acks.record == 0,
         RecordStatus::RecordMissing | RecordStatus::RecordOlder { .. } => false,
     };
-    ensure(correct, || format!("{status:?} after generation {} was promised", acks.record))
+    ensure(correct, || {
+        format!("the record status is {status:?} after generation {} was acknowledged", acks.record)
+    })
 }
 
-/// The payload of every height that was promised and not let go.
+/// Checks the payload of the newest acknowledged heights, which pruning cannot have dropped.
 fn payload(stores: &Stores, seed: u64, acknowledged: u64) -> Result<(), CrashError> {
     for height in acknowledged.saturating_sub(RETAINED_HEIGHTS / 2).max(1)..=acknowledged {
         let id = block(seed, height);
-        let missing = |what: &str| format!("{what} of height {height} of {acknowledged}");
+        let missing = |what: &str| {
+            format!("{what} of height {height} is missing, although height {acknowledged} was acknowledged")
+        };
         let names = stores.payload.block(&id)?;
         let names = names.ok_or_else(|| CrashError::Violation(missing("the block")))?;
         let certificate = stores.payload.certificate_from(Height::new(height))?;
@@ -72,24 +82,27 @@ fn payload(stores: &Stores, seed: u64, acknowledged: u64) -> Result<(), CrashErr
     Ok(())
 }
 
-/// Every part of a result, each against the decision.
+/// Checks every part of a block's result against its decision.
 fn block_complete(stores: &Stores, height: Height) -> Result<(), CrashError> {
     let reader = stores.state.reader();
-    let decision =
-        reader.decision(height)?.ok_or_else(|| CrashError::Violation(format!("no decision of {height}")))?;
+    let decision = reader
+        .decision(height)?
+        .ok_or_else(|| CrashError::Violation(format!("height {height} has no decision")))?;
     let load = |batch: &BatchRef| stores.payload.batch(&batch.id);
     let items = reader.items(height)?;
-    ensure(items.len() as u64 == decision.tx.size.get(), || format!("items of {height}"))?;
+    ensure(items.len() as u64 == decision.tx.size.get(), || format!("wrong item count at height {height}"))?;
     let proof = reader.tx_proof(height, 0, load)?;
-    let proof = proof.ok_or_else(|| CrashError::Violation(format!("no item of {height}")))?;
+    let proof = proof.ok_or_else(|| CrashError::Violation(format!("height {height} has no items")))?;
     let size = decision.tx.size.get();
     let valid = verify_inclusion(&proof.leaf.hash(), 0, size, &proof.path, &decision.tx.root);
-    ensure(valid.is_ok(), || format!("the first item of {height}"))?;
+    ensure(valid.is_ok(), || format!("invalid proof for the first item at height {height}"))?;
     outbox(reader, height)?;
     let own = reader.attestation(height)?;
-    ensure(own == Some(attestation(height.get())), || format!("the attestation of {height}"))?;
+    ensure(own == Some(attestation(height.get())), || format!("wrong attestation at height {height}"))?;
     for (log, state) in [(Log::Events, decision.event_log), (Log::Audit, decision.audit_log)] {
-        ensure(reader.log_root(log, state.size.get())? == state.root, || format!("{log:?} at {height}"))?;
+        ensure(reader.log_root(log, state.size.get())? == state.root, || {
+            format!("wrong root of log {log:?} at height {height}")
+        })?;
     }
     for subject in 0..80 {
         reader.proof(height, format!("subject/{subject:08}").as_bytes())?;
@@ -97,7 +110,7 @@ fn block_complete(stores: &Stores, height: Height) -> Result<(), CrashError> {
     if height == reader.newest().height {
         let position = height.get().to_be_bytes();
         ensure(reader.source_position(b"source")?.as_deref() == Some(&position), || {
-            format!("position at {height}")
+            format!("wrong source position at height {height}")
         })?;
         let all: Vec<_> = (0..80).map(|subject| format!("subject/{subject:08}").into_bytes()).collect();
         reader.verify_rows(&all.iter().map(Vec::as_slice).collect::<Vec<_>>())?;
@@ -107,16 +120,17 @@ fn block_complete(stores: &Stores, height: Height) -> Result<(), CrashError> {
 
 fn outbox(reader: &StateReader, height: Height) -> Result<(), CrashError> {
     let leaves = reader.outbox(height)?;
-    let decision =
-        reader.decision(height)?.ok_or_else(|| CrashError::Violation(format!("no decision of {height}")))?;
+    let decision = reader
+        .decision(height)?
+        .ok_or_else(|| CrashError::Violation(format!("height {height} has no decision")))?;
     let count = decision.outbox.count.get();
-    ensure(leaves.len() as u64 == count, || format!("outbox of {height}"))?;
+    ensure(leaves.len() as u64 == count, || format!("wrong outbox size at height {height}"))?;
     for leaf in leaves.iter().step_by(5) {
         let bytes = reader.outbox_bytes(leaf, |index| Ok::<_, StateError>(leaf_bytes(height, index)))?;
         let path = reader.outbox_path(height, leaf.position)?.unwrap_or_default();
         let position = u64::from(leaf.position);
         let valid = verify_inclusion(&leaf_hash(&bytes), position, count, &path, &decision.outbox.root);
-        ensure(valid.is_ok(), || format!("outbound leaf {position} of {height}"))?;
+        ensure(valid.is_ok(), || format!("invalid proof for outbound leaf {position} at height {height}"))?;
     }
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! The process that is killed: heights one after another, as a node works, and a line for every promise.
+//! The child process under test. The child writes one height after another as a node does, and prints each
+//! acknowledgement.
 
 use std::collections::BTreeSet;
 use std::io::Write as _;
@@ -12,16 +13,16 @@ use crate::acks::Ack;
 use crate::stores::{Stores, block, owner, period, record, shape};
 use crate::{CrashError, ensure};
 
-/// Prunes every so many heights, and keeps so many.
+/// The pruning interval in heights.
 const PRUNED_EVERY: u64 = 6;
-/// Heights whose payload and state stay.
+/// The number of recent heights whose payload and state survive pruning.
 pub const RETAINED_HEIGHTS: u64 = 8;
 
-/// What a child prints when a store refused everything after its first failed write.
+/// The line that the child prints once it has verified that a failed write poisoned the store.
 pub const POISONED_LINE: &str = "refuses";
 
 fn print_ack(ack: Ack) -> Result<(), CrashError> {
-    // The line is whole in the pipe before anything else happens: what was said was promised.
+    // The child flushes the complete line before its next write, so the parent sees acknowledgements in time.
     let mut line = ack.to_string();
     line.push('\n');
     let mut out = std::io::stdout().lock();
@@ -29,32 +30,33 @@ fn print_ack(ack: Ack) -> Result<(), CrashError> {
     Ok(out.flush()?)
 }
 
-/// Runs until it is killed, or for so many heights.
+/// Writes `heights` heights, unless the process is killed first.
 pub fn run(directory: &Path, seed: u64, heights: u64) -> Result<(), CrashError> {
     Stores::init(directory)?;
     run_heights(&mut Stores::open(directory)?, seed, heights)
 }
 
-/// Runs until the state store fails, and demands that it then refuses everything.
+/// Writes until the state store fails, then checks that the store is poisoned.
 pub fn run_until_full(directory: &Path, seed: u64) -> Result<(), CrashError> {
     Stores::init(directory)?;
     let mut stores = Stores::open_with(directory, &MemoryBudget::new(8 * 1024 * 1024, 64 * 1024 * 1024))?;
     let poisoned = |result: Result<(), StateError>| matches!(result, Err(StateError::Poisoned { .. }));
     let failed = run_heights(&mut stores, seed, u64::MAX);
     let failed = matches!(failed, Err(CrashError::Store(StateError::Poisoned { .. })));
-    ensure(failed, || "the store took everything".to_owned())?;
+    ensure(failed, || "the run did not end with a poisoned store".to_owned())?;
     let reader = stores.state.reader();
     let refuses = poisoned(reader.decision(Height::new(1)).map(drop))
         && poisoned(reader.source_positions().map(drop))
         && poisoned(stores.state.compact());
-    ensure(refuses, || "it answers after a failed write".to_owned())?;
+    ensure(refuses, || "the store still works after a failed write".to_owned())?;
     println!("{POISONED_LINE}");
     Ok(())
 }
 
 fn run_heights(stores: &mut Stores, seed: u64, heights: u64) -> Result<(), CrashError> {
     let mut generation = stores.generation().unwrap_or(0);
-    // As the core does: what was read may never have been synced, so it is written once more before anything leaves.
+    // Like the consensus core, the child rewrites the record first, because the record that it read may never
+    // have been synced.
     generation = vote(stores, generation, 0)?;
     for _ in 0..heights {
         let generated = fixtures::next_block(stores.state.reader(), &owner(), &shape(seed))?;
@@ -81,7 +83,8 @@ fn put(stores: &Stores, seed: u64, height: u64, generated: &TestBlock) -> Result
 
 fn vote(stores: &mut Stores, generation: u64, height: u64) -> Result<u64, CrashError> {
     let next = generation + 1;
-    let record = record(next, height).ok_or_else(|| CrashError::Violation("no record".to_owned()))?;
+    let record = record(next, height)
+        .ok_or_else(|| CrashError::Violation("cannot build a safety record".to_owned()))?;
     let slot = stores.writer.write(&record);
     stores.file.write(slot.offset, &slot.bytes)?;
     stores.writer.synced();
@@ -107,17 +110,17 @@ fn commit(
     print_ack(Ack::State(height))
 }
 
-/// What this node attests of a height.
+/// Returns the placeholder attestation for a height.
 #[must_use]
 pub fn attestation(height: u64) -> Vec<u8> {
     format!("attestation of {height}").into_bytes()
 }
 
-/// Lets go of everything below a height, but for the outbox of the newest heights.
+/// Prunes both stores below the height `below`, and keeps the unconfirmed part of the outbox.
 fn prune(stores: &mut Stores, seed: u64, below: u64) -> Result<(), CrashError> {
     let reader = stores.state.reader();
     let last = reader.outbox(Height::new(below))?;
-    ensure(!last.is_empty(), || format!("the outbox of {below} is gone"))?;
+    ensure(!last.is_empty(), || format!("the outbox of height {below} is missing"))?;
     let mut confirmed: Vec<Cursor> = Vec::new();
     for leaf in last {
         let topic = leaf.row.topic;

@@ -1,9 +1,9 @@
-//! A disk as harsh as the standard allows: what was not synced may be lost, in whole or in part, in any order.
+//! A model of the weakest disk that POSIX allows: unsynced writes may be lost, torn or reordered.
 //!
-//! - The bytes of a file are as they were at its last sync; of the writes since, any part may have reached it, each of them
-//!   whole or torn at a sector.
-//! - A name in a folder is as it was at the folder's last sync; of the changes since, the first few may have reached it.
-//!   Syncing a file does not sync its name.
+//! - A file keeps its content as of its last sync. Each later write may survive completely, in some sectors,
+//!   or not at all.
+//! - A directory keeps its entries as of its last sync, plus any prefix of the later changes. Syncing a file
+//!   does not sync its directory entry.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,7 +14,7 @@ use cybermesh_fixtures::rng::Rng;
 
 use crate::trace::Step;
 
-/// 512 bytes are written whole or not at all.
+/// The disk writes a sector of 512 bytes atomically.
 const SECTOR: usize = 512;
 
 type Id = usize;
@@ -44,25 +44,25 @@ struct Directory {
     pending: Vec<EntryChange>,
 }
 
-/// A change of names that happens whole or not at all.
+/// An atomic change to the entries of a directory.
 #[derive(Clone, Debug)]
 struct EntryChange {
     gone: Option<String>,
     set: Option<(String, Id)>,
 }
 
-/// How much of what was not synced is kept.
+/// The policy that selects which unsynced changes survive a power cut.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Survival {
-    /// Nothing.
+    /// No unsynced change survives.
     Nothing,
-    /// Everything before a random moment, for each file and folder.
+    /// Each file and directory keeps a random prefix of its unsynced changes.
     Prefix,
-    /// Any part, torn at sectors.
+    /// A random subset of the writes survives, and writes may be torn at sector boundaries.
     AnyPart,
 }
 
-/// The folder of a run, as a disk holds it.
+/// The synced and unsynced content of a directory tree.
 #[derive(Clone, Debug)]
 pub struct Disk {
     root: PathBuf,
@@ -71,7 +71,7 @@ pub struct Disk {
 }
 
 impl Disk {
-    /// What stands in a folder, all of it synced.
+    /// Loads a directory tree and treats all its content as synced.
     pub fn load(root: &Path) -> io::Result<Self> {
         let mut disk = Self { root: root.to_owned(), nodes: Vec::new(), open: BTreeMap::new() };
         disk.load_directory(root)?;
@@ -102,11 +102,12 @@ impl Disk {
         Ok(id)
     }
 
-    /// Plays the trace of a process, which has nothing open at first.
+    /// Replays the trace of a process, starting with no open descriptors.
     pub fn replay(&mut self, steps: Vec<Step>) {
         self.open.clear();
         for step in steps {
-            // Files that the C library made by itself (RocksDB's own log) are unknown here; they hold no promise.
+            // The trace misses files that libc opens internally, such as RocksDB's info log. Those files
+            // contain no acknowledged data.
             let _known = self.step(step);
         }
     }
@@ -198,7 +199,7 @@ impl Disk {
         Some(())
     }
 
-    /// The power goes: what is left is written to an empty folder.
+    /// Simulates a power cut and writes the surviving content to the empty directory `to`.
     pub fn cut(&self, survival: Survival, random: &mut Rng, to: &Path) -> io::Result<()> {
         self.write(0, survival, random, to)
     }
@@ -226,7 +227,7 @@ impl Change {
         }
     }
 
-    /// Applies some sectors of a write.
+    /// Applies a random subset of the sectors of a write.
     fn apply_torn(&self, content: &mut Vec<u8>, random: &mut Rng) {
         let Self::Write(offset, bytes) = self else { return self.apply(content) };
         let mut at = 0;

@@ -1,4 +1,4 @@
-//! Kills without a loss of power: at random moments, and at every numbered write point.
+//! Kills the child without a power loss, at random moments and at every failpoint.
 
 use std::collections::BTreeMap;
 use std::process::Command;
@@ -14,26 +14,26 @@ use crate::child::POISONED_LINE;
 use crate::process::{ChildRun, Kill};
 use crate::{CrashError, ensure};
 
-/// A folder lives through so many rounds.
+/// The number of rounds that reuse one data directory.
 const ROUNDS_PER_DIRECTORY: u64 = 20;
-/// Heights of a child that nobody kills.
+/// The number of heights after which a child exits if no failpoint aborts it.
 const HEIGHTS: u64 = 40;
 
-/// 1.1 MiB in blocks of 512 bytes, as `ulimit` of a POSIX shell counts.
+/// A file size limit of 1.1 MiB, in the 512-byte blocks that POSIX `ulimit` counts.
 const FILE_BLOCKS_MAX: u64 = 2250;
 
-/// What a run of rounds came to.
+/// The statistics of a series of kills.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Summary {
-    /// Rounds that ended as they were to.
+    /// The number of rounds that passed.
     pub rounds: u64,
-    /// Promises held against what was left.
+    /// The number of acknowledged writes that survived.
     pub acks: u64,
-    /// How often each write point ended a process.
+    /// The number of aborts at each failpoint.
     pub failpoints: BTreeMap<u8, u64>,
 }
 
-/// One folder with what was promised about it.
+/// A data directory and the writes acknowledged in it.
 struct Installation {
     directory: TempDir,
     seed: u64,
@@ -47,7 +47,7 @@ impl Installation {
     }
 }
 
-/// Kills so many times. Every third time at a write point, by turns.
+/// Runs `kills` rounds. Every third round aborts at a failpoint, cycling through all failpoints.
 pub fn run(kills: u64, seed: u64) -> Result<Summary, CrashError> {
     let mut random = Rng::new(seed);
     let mut summary = Summary::default();
@@ -74,11 +74,11 @@ pub fn run(kills: u64, seed: u64) -> Result<Summary, CrashError> {
     let missed: Vec<_> =
         Failpoint::ALL.iter().filter(|point| !summary.failpoints.contains_key(&(**point as u8))).collect();
     let enough = kills < 3 * Failpoint::ALL.len() as u64 || missed.is_empty();
-    ensure(enough, || format!("write points that ended no process: {missed:?}"))?;
+    ensure(enough, || format!("these failpoints never aborted a child: {missed:?}"))?;
     Ok(summary)
 }
 
-/// The folder of a broken promise stays to be looked at.
+/// Keeps the directory of a failed round for inspection, and adds its path to the error.
 fn preserve_directory(
     installation: &mut Installation,
     round: u64,
@@ -88,7 +88,7 @@ fn preserve_directory(
     installation.directory.disable_cleanup(true);
     let path = installation.directory.path().display();
     CrashError::Violation(format!(
-        "round {round} of seed {seed}, {:?}, folder {path}: {error}",
+        "round {round} of seed {seed}, {:?}, directory {path}: {error}",
         installation.acks
     ))
 }
@@ -110,7 +110,7 @@ fn at_point(
         kill: Kill::Never,
     };
     let status = run.run(&mut installation.acks)?;
-    // A child that came to its last height first ended well.
+    // A child that reaches its last height before the failpoint exits successfully.
     if !status.success() {
         ensure(status.code().is_none(), || format!("the child failed: {status}"))?;
         *summary.failpoints.entry(point as u8).or_insert(0) += 1;
@@ -118,10 +118,12 @@ fn at_point(
     Ok(())
 }
 
-/// Files cannot grow any more: the first write that fails must be the last one, and nothing promised before is lost.
+/// Limits the file size until a write fails. The store must then refuse all operations and keep every
+/// acknowledged write.
 pub fn failed_write(seed: u64) -> Result<Acks, CrashError> {
     let installation = Installation::new(seed)?;
-    // Buffers that never fill, so that it is the log of the state store that cannot grow; the record's second slot just fits.
+    // The child's memtables never fill, so the state store's write-ahead log reaches the limit first. The
+    // record's second slot just fits.
     let run = format!("ulimit -f {FILE_BLOCKS_MAX}; trap '' XFSZ; exec \"$0\" full \"$1\" \"$2\"");
     let mut command = Command::new("sh");
     command

@@ -1,11 +1,11 @@
-//! The crash rig: a process runs the three places under load and says what it was promised; it is killed, or its power is power_cut;
-//! then everything it was promised must still be there.
+//! Crash tests for the three stores. A child process writes under load until it is killed or loses power.
+//! Every write that a store acknowledged must survive.
 //!
-//! - [`child`]: the process that is killed. It prints one line for each promise, after the call that gave it returned.
-//! - [`check`]: opens what is left and holds it against the promises.
-//! - [`kill`]: kills at random moments and at every numbered write point.
-//! - [`disk`] and [`power_cut`]: what a disk may keep when the power goes, from a trace of all writes and syncs that a preloaded
-//!   library (`tests/powerloss`) writes; and the proof that the rig finds every sync that is left out.
+//! - [`child`] is the process under test. The child prints one line after each durable write returns.
+//! - [`check`] reopens the stores and compares them with the acknowledgements.
+//! - [`kill`] kills the child at random moments and at every failpoint.
+//! - [`disk`] and [`power_cut`] simulate a power loss from a trace of all writes and syncs, which a preloaded
+//!   library (`tests/powerloss`) records. [`power_cut`] also shows that the tests detect every skipped sync.
 
 pub mod acks;
 pub mod check;
@@ -19,21 +19,21 @@ pub mod trace;
 
 use thiserror::Error;
 
-/// Why a run ended.
+/// The reason why a crash test failed.
 #[derive(Debug, Error)]
 pub enum CrashError {
-    /// A promise was broken.
-    #[error("broken: {0}")]
+    /// A check failed.
+    #[error("check failed: {0}")]
     Violation(String),
-    /// A store failed where it must answer.
+    /// A store returned an unexpected error.
     #[error("a store failed: {0}")]
     Store(#[from] cybermesh_state::StateError),
-    /// The rig itself failed.
-    #[error("the rig failed: {0}")]
+    /// The test harness had an I/O error.
+    #[error("the test harness failed: {0}")]
     Harness(#[from] std::io::Error),
 }
 
-/// Demands something that was promised.
+/// Returns [`CrashError::Violation`] unless `condition` is true.
 pub(crate) fn ensure(condition: bool, what: impl FnOnce() -> String) -> Result<(), CrashError> {
     if condition { Ok(()) } else { Err(CrashError::Violation(what())) }
 }

@@ -1,5 +1,10 @@
-//! `kills <n> <seed>` kills, `cuts <n> <seed>` cuts the power, `finds <seed>` leaves every sync out once and demands that it is
-//! found; `refuses <seed>` lets a write fail; `child` is the process that is killed.
+//! The command line of the crash tests.
+//!
+//! - `kills <n> <seed>` kills the child n times.
+//! - `cuts <n> <seed>` simulates n power cuts.
+//! - `finds <seed>` skips each kind of sync and checks that a power cut exposes the omission.
+//! - `refuses <seed>` makes a write fail and checks that the store is poisoned.
+//! - `child` and `full` run the process under test.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -21,7 +26,7 @@ fn main() -> ExitCode {
 }
 
 fn number(text: &str) -> Result<u64, CrashError> {
-    text.parse().map_err(|_| CrashError::Violation(format!("{text} is no number")))
+    text.parse().map_err(|_| CrashError::Violation(format!("{text} is not a number")))
 }
 
 fn run(arguments: &[&str]) -> Result<(), CrashError> {
@@ -33,7 +38,7 @@ fn run(arguments: &[&str]) -> Result<(), CrashError> {
         ["full", directory, seed] => child::run_until_full(Path::new(directory), number(seed)?),
         ["refuses", seed] => {
             let acks = kill::failed_write(number(seed)?)?;
-            println!("after the first failed write nothing is taken, nothing was lost: {acks:?}");
+            println!("the failed write poisoned the store, and all acknowledged writes survived: {acks:?}");
             Ok(())
         }
         ["kills", kills, seed] => {
@@ -47,7 +52,10 @@ fn run(arguments: &[&str]) -> Result<(), CrashError> {
                 );
             }
             let seconds = began.elapsed().as_secs();
-            println!("kills: {} rounds, {} promises held, {seconds} s", summary.rounds, summary.acks);
+            println!(
+                "kills: {} rounds, {} acknowledged writes survived, {seconds} s",
+                summary.rounds, summary.acks
+            );
             Ok(())
         }
         ["cuts", cuts, seed] => {
@@ -57,14 +65,16 @@ fn run(arguments: &[&str]) -> Result<(), CrashError> {
             let steps = summary.steps;
             let acks = summary.acks;
             let seconds = began.elapsed().as_secs();
-            println!("cuts: {cuts} of power, {steps} writes and syncs, {acks} promises held, {seconds} s");
+            println!(
+                "cuts: {cuts} power cuts, {steps} writes and syncs, {acks} acknowledged writes survived, {seconds} s"
+            );
             Ok(())
         }
         ["finds", seed] => {
             println!("seed {seed}");
             for sync in power_cut::SYNCS {
                 let (disks, how) = power_cut::detect_skipped_sync(sync, number(seed)?)?;
-                println!("  without the sync of {sync}: found with disk {disks}: {how}");
+                println!("  skipped sync `{sync}` was detected on disk {disks}: {how}");
             }
             Ok(())
         }

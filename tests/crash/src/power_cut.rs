@@ -1,4 +1,5 @@
-//! Cuts of power: a run under the preloaded library, its trace played onto a harsh disk, and what is left checked.
+//! Simulated power cuts. Each round traces the child, replays the trace onto the disk model, and checks the
+//! surviving files.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -15,27 +16,28 @@ use crate::process::{ChildRun, Kill};
 use crate::trace;
 use crate::{CrashError, ensure};
 
-/// A disk lives through so many cuts.
+/// The number of power cuts that reuse one simulated disk.
 const CUTS_PER_DISK: u64 = 8;
-/// A sync that is left out is found within so many cuts.
+/// The number of power cuts within which a skipped sync must be detected.
 const CUTS_TO_DETECT: u64 = 64;
-/// The syncs that can be left out.
+/// The kinds of sync that a run can skip.
 pub const SYNCS: [&str; 5] = ["payload", "state", "record", "found", "directory"];
-/// One cut in 3 follows a kill between the write of a record and its sync, and comes at the same point of the next process.
+/// One round in 3 first kills a child between a record write and its sync, then cuts the power at the same
+/// failpoint in the next child.
 const KILLED_BEFORE: u64 = 3;
 
-/// What a run of cuts came to.
+/// The statistics of a series of power cuts.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Summary {
-    /// Cuts after which everything promised was there.
+    /// The number of power cuts that lost no acknowledged write.
     pub cuts: u64,
-    /// Writes, syncs and names in all traces.
+    /// The number of file operations in all traces.
     pub steps: u64,
-    /// Promises held against what was left.
+    /// The number of acknowledged writes that survived.
     pub acks: u64,
 }
 
-/// Builds the library that is preloaded.
+/// Compiles the tracing library for `LD_PRELOAD`.
 pub fn library(directory: &Path) -> Result<PathBuf, CrashError> {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../powerloss/powerloss.c");
     let library = directory.join("powerloss.so");
@@ -46,14 +48,14 @@ pub fn library(directory: &Path) -> Result<PathBuf, CrashError> {
 }
 
 struct Installation {
-    /// Always a fresh folder: what the disk kept of the one before.
+    /// A new directory with the files that survived the previous cut.
     directory: TempDir,
     seed: u64,
     acks: Acks,
     cuts: u64,
 }
 
-/// Cuts so many times.
+/// Simulates `cuts` power cuts, optionally skipping one kind of sync.
 pub fn run(cuts: u64, seed: u64, skipped_sync: Option<&str>) -> Result<Summary, CrashError> {
     let tools = TempDir::new()?;
     let library = library(tools.path())?;
@@ -68,7 +70,8 @@ pub fn run(cuts: u64, seed: u64, skipped_sync: Option<&str>) -> Result<Summary, 
         installation.cuts += 1;
         let before = installation.acks;
         let mut acknowledged = before;
-        // A folder's sync matters most when things are made; the others are left out of stores that were made well.
+        // Directory syncs matter most while the stores are created. The other syncs are skipped only after a
+        // correct creation.
         let skipped_sync = skipped_sync.filter(|sync| installation.cuts > 1 || *sync == "directory");
         let (directory, steps) =
             cut_once(&installation, &library, skipped_sync, &mut random, &mut acknowledged)?;
@@ -85,7 +88,7 @@ pub fn run(cuts: u64, seed: u64, skipped_sync: Option<&str>) -> Result<Summary, 
     Ok(summary)
 }
 
-/// One run with its cut: the folder that the disk kept.
+/// Runs the child and cuts the power. Returns the surviving directory and the number of traced operations.
 fn cut_once(
     installation: &Installation,
     library: &Path,
@@ -136,7 +139,8 @@ fn cut_once(
     Ok((left, count))
 }
 
-/// Leaves one sync out and demands that a cut shows it: after how many, and how.
+/// Skips one kind of sync until a power cut causes a violation. Returns the number of disks tried and the
+/// violation.
 pub fn detect_skipped_sync(sync: &str, seed: u64) -> Result<(u64, String), CrashError> {
     for try_number in 1..=CUTS_TO_DETECT / CUTS_PER_DISK {
         match run(CUTS_PER_DISK, seed.wrapping_add(try_number), Some(sync)) {
@@ -145,5 +149,7 @@ pub fn detect_skipped_sync(sync: &str, seed: u64) -> Result<(u64, String), Crash
             Err(error) => return Err(error),
         }
     }
-    Err(CrashError::Violation(format!("{CUTS_TO_DETECT} cuts without the sync of {sync} broke nothing")))
+    Err(CrashError::Violation(format!(
+        "{CUTS_TO_DETECT} power cuts did not detect the skipped sync `{sync}`"
+    )))
 }

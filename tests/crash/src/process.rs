@@ -1,4 +1,4 @@
-//! One run of the child: started, heard, killed at some moment.
+//! Starts the child, collects its acknowledgements and kills it.
 
 use std::io::{BufRead as _, BufReader};
 use std::path::Path;
@@ -9,36 +9,36 @@ use std::time::{Duration, Instant};
 use crate::CrashError;
 use crate::acks::{Ack, Acks};
 
-/// 1,024 lines wait to be heard; a child that is not heard waits too.
+/// The parent buffers at most 1,024 lines. A full buffer applies backpressure to the child.
 const LINES_MAX: usize = 1024;
-/// A child that says nothing for so long hangs.
+/// A child that prints no line for 120 s counts as hung.
 const SILENCE_MAX: Duration = Duration::from_secs(120);
 
-/// When the child is killed.
+/// The moment at which the parent kills the child.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kill {
-    /// So long after it has said so many lines.
+    /// The parent waits for this many acknowledgements and then for the delay.
     After(u64, Duration),
-    /// It ends by itself: at a write point, or at its last height.
+    /// The child exits by itself, at a failpoint or after its last height.
     Never,
 }
 
-/// What to run.
+/// The parameters of one child process.
 pub struct ChildRun<'a> {
-    /// The folder of the three places.
+    /// The directory that contains the three stores.
     pub directory: &'a Path,
     /// The seed of the blocks.
     pub seed: u64,
-    /// Heights after which the child ends by itself.
+    /// The number of heights after which the child exits.
     pub heights: u64,
-    /// Variables of its environment.
+    /// Additional environment variables for the child.
     pub variables: &'a [(&'a str, String)],
-    /// When it is killed.
+    /// The moment at which the child is killed.
     pub kill: Kill,
 }
 
 impl ChildRun<'_> {
-    /// Runs, takes in every promise that was said, and tells how the child ended.
+    /// Runs the child, adds its acknowledgements to `acks`, and returns its exit status.
     pub fn run(&self, acks: &mut Acks) -> Result<ExitStatus, CrashError> {
         let mut command = Command::new(std::env::current_exe()?);
         command.arg("child").arg(self.directory).arg(self.seed.to_string()).arg(self.heights.to_string());
@@ -47,7 +47,7 @@ impl ChildRun<'_> {
         let lines = spawn_reader(&mut child)?;
         let result = self.read_acks(&lines, &mut child, acks);
         child.kill()?;
-        // What it said before it died is still in the pipe.
+        // The pipe still contains the lines that the child printed before it died.
         while let Ok(line) = lines.recv() {
             record_line(&line, acks);
         }
@@ -76,7 +76,9 @@ impl ChildRun<'_> {
                     return Ok(());
                 }
                 Err(RecvTimeoutError::Timeout) => {
-                    return Err(CrashError::Violation(format!("nothing was said for {SILENCE_MAX:?}")));
+                    return Err(CrashError::Violation(format!(
+                        "the child printed no line for {SILENCE_MAX:?}"
+                    )));
                 }
             }
         }
@@ -84,10 +86,13 @@ impl ChildRun<'_> {
 }
 
 fn spawn_reader(child: &mut Child) -> Result<Receiver<String>, CrashError> {
-    let out = child.stdout.record_line().ok_or_else(|| CrashError::Violation("no pipe".to_owned()))?;
+    let out = child
+        .stdout
+        .record_line()
+        .ok_or_else(|| CrashError::Violation("the child has no stdout pipe".to_owned()))?;
     let (send, lines) = sync_channel(LINES_MAX);
     std::thread::spawn(move || {
-        // A line without an end was not said.
+        // An unterminated line does not count as an acknowledgement.
         let mut reader = BufReader::new(out);
         let mut line = String::new();
         while matches!(reader.read_line(&mut line), Ok(1..)) && line.ends_with('\n') {

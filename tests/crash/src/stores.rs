@@ -1,4 +1,4 @@
-//! The three places of a node in one folder, and the words in which a run writes to them.
+//! A node's three stores in one directory, and the test data that the child writes to them.
 
 use std::path::{Path, PathBuf};
 
@@ -15,43 +15,43 @@ use cybermesh_state::{
 
 use crate::CrashError;
 
-/// 8 heights arrive in one period.
+/// The number of heights per payload period.
 const PERIOD_HEIGHTS: u64 = 8;
-/// Rows that the state begins with.
+/// The number of rows in the genesis state.
 const FIRST_ROWS: u64 = 50;
 
-/// Whose stores these are.
+/// Returns the owner of the test stores.
 #[must_use]
 pub const fn owner() -> Owner {
     Owner { chain: ChainId(Digest::new([5; 32])), instance: InstanceId([6; 16]) }
 }
 
-/// Small: a thousand rounds open it.
+/// Returns a small memory budget, because a run may open the stores a thousand times.
 #[must_use]
 pub fn memory() -> MemoryBudget {
-    // 2 MiB of unwritten rows: table files, manifests and new logs come about within some rounds.
+    // With 2 MiB of memtables, RocksDB creates table files, manifests and new logs within a few rounds.
     MemoryBudget::new(8 * 1024 * 1024, 2 * 1024 * 1024)
 }
 
-/// What blocks look like; their batches are stored in two pieces.
+/// Returns the block parameters. Each batch is large enough to need two chunks.
 #[must_use]
 pub fn shape(seed: u64) -> BlockShape {
     BlockShape { seed, items: 24, batch_items: 8, item_bytes: 2600, rows: 12, subjects: 80, delete_one_in: 5 }
 }
 
-/// The period in which a height arrives.
+/// Returns the payload period of a height.
 #[must_use]
 pub fn period(height: u64) -> Period {
     Period(u32::try_from(height / PERIOD_HEIGHTS).unwrap_or(u32::MAX))
 }
 
-/// The name of the block of a height.
+/// Returns the block ID for a height.
 #[must_use]
 pub fn block(seed: u64, height: u64) -> BlockId {
     BlockId(sha256(&[b"block", &seed.to_be_bytes(), &height.to_be_bytes()]))
 }
 
-/// The record that a vote for a height leaves upon.
+/// Builds the safety record that a validator would write before voting at `height`.
 #[must_use]
 pub fn record(generation: u64, height: u64) -> Option<SafetyRecord> {
     let root = EpochRoot { height: Height::ZERO, block: BlockId(Digest::ZERO) };
@@ -60,7 +60,7 @@ pub fn record(generation: u64, height: u64) -> Option<SafetyRecord> {
     let fresh = SafetyRecord::fresh(&committee, Generation(generation));
     let view = View::new(height);
     let statement = fresh.high_qc.statement(owner().chain);
-    // As long as a hybrid one: a record of many sectors can be torn.
+    // A signature of hybrid length makes the record span several sectors, so a write can be torn.
     let signature = ValidatorSignature::new(vec![height.to_le_bytes()[0]; Scheme::Hybrid.signature_bytes()])?;
     let vote = Signed {
         statement: VoteStatement { view, ..statement },
@@ -70,15 +70,15 @@ pub fn record(generation: u64, height: u64) -> Option<SafetyRecord> {
     Some(SafetyRecord { last_voted_view: view, last_vote: Some(vote), ..fresh })
 }
 
-/// All three, open.
+/// The three open stores.
 pub struct Stores {
     /// The file of the safety record.
     pub file: RecordFile,
-    /// Its codec.
+    /// The encoder for the safety record.
     pub writer: Writer,
-    /// The record found.
+    /// The safety record found at startup.
     pub found: Option<Box<SafetyRecord>>,
-    /// Whether the marker of a first boot stood.
+    /// True if the first-boot marker existed at startup.
     pub first_boot: bool,
     /// The payload store.
     pub payload: PayloadStore,
@@ -91,7 +91,7 @@ fn paths(directory: &Path) -> [PathBuf; 3] {
 }
 
 impl Stores {
-    /// Makes what is missing of the three, once: `init`, which can be called again when it was interrupted.
+    /// Creates the stores that do not exist yet. An interrupted call can be repeated.
     pub fn init(directory: &Path) -> Result<(), CrashError> {
         let [safety, payload, state] = paths(directory);
         if !payload.exists() {
@@ -107,12 +107,12 @@ impl Stores {
         Ok(())
     }
 
-    /// Opens all three.
+    /// Opens all three stores.
     pub fn open(directory: &Path) -> Result<Self, StateError> {
         Self::open_with(directory, &memory())
     }
 
-    /// Opens all three with this memory.
+    /// Opens all three stores with the given memory budget.
     pub fn open_with(directory: &Path, memory: &MemoryBudget) -> Result<Self, StateError> {
         let [safety, payload, state] = paths(directory);
         let (file, found) = RecordFile::open(&safety, &owner())?;
@@ -127,7 +127,7 @@ impl Stores {
         })
     }
 
-    /// The generation of the record found.
+    /// Returns the generation of the safety record found at startup.
     #[must_use]
     pub fn generation(&self) -> Option<u64> {
         self.found.as_ref().map(|record| record.generation.0)

@@ -1,58 +1,59 @@
-//! The trace of a process: what it did to files, in order (`tests/powerloss/powerloss.c` writes it).
+//! Parses the trace of file operations that `tests/powerloss/powerloss.c` records.
 
 use std::path::PathBuf;
 
-/// One thing done.
+/// A traced file operation.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Step {
-    /// A descriptor stands for a path from now on.
+    /// The process opened a file or directory.
     Open {
-        /// The descriptor.
+        /// The new file descriptor.
         fd: i32,
-        /// The path.
+        /// The opened path.
         path: PathBuf,
-        /// Whether the content was thrown away.
+        /// True if `O_TRUNC` was set.
         truncate: bool,
-        /// Whether the file is made if there is none.
+        /// True if `O_CREAT` was set.
         create: bool,
     },
-    /// Bytes were written.
+    /// The process wrote to a file.
     Write {
         /// The descriptor.
         fd: i32,
-        /// Where.
+        /// The file offset of the write.
         offset: usize,
-        /// What.
+        /// The written bytes.
         bytes: Vec<u8>,
     },
-    /// A file got another length.
+    /// The process changed the length of a file.
     Truncate {
         /// The descriptor.
         fd: i32,
-        /// The length.
+        /// The new length in bytes.
         length: usize,
     },
-    /// A file or folder was synced.
+    /// The process synced a file or directory.
     Sync {
         /// The descriptor.
         fd: i32,
     },
-    /// A name was moved.
+    /// The process renamed a file or directory.
     Rename {
-        /// The old name.
+        /// The old path.
         from: PathBuf,
-        /// The new one.
+        /// The new path.
         to: PathBuf,
     },
-    /// A file's name was taken away.
+    /// The process unlinked a file.
     Unlink(PathBuf),
-    /// A folder was made.
+    /// The process created a directory.
     CreateDirectory(PathBuf),
-    /// A folder was removed.
+    /// The process removed a directory.
     RemoveDirectory(PathBuf),
 }
 
-/// The whole records of a trace; a torn last one is of a call that never returned.
+/// Parses the complete records of a trace. A torn last record belongs to a call that never returned and is
+/// ignored.
 #[must_use]
 pub fn read(mut trace: &[u8]) -> Vec<Step> {
     let mut steps = Vec::new();
