@@ -3,7 +3,29 @@
 use core::fmt;
 
 use crate::limits::VALIDATORS_MAX;
-use crate::wire::{digest_newtype, number_newtype};
+use crate::wire::number_newtype;
+
+/// Declares a newtype around a digest, so that a block id cannot be confused with a batch id.
+macro_rules! digest_newtype {
+    ($(#[$doc:meta])* $name:ident) => {
+        $(#[$doc])*
+        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize)]
+        #[serde(transparent)]
+        pub struct $name(pub $crate::Digest);
+
+        impl core::fmt::Debug for $name {
+            fn fmt(&self, formatter: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
+                write!(formatter, "{}({:?})", stringify!($name), self.0)
+            }
+        }
+
+        impl core::fmt::Display for $name {
+            fn fmt(&self, formatter: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
+                core::fmt::Display::fmt(&self.0, formatter)
+            }
+        }
+    };
+}
 
 number_newtype! {
     /// A consensus round with one leader. Views start at 1 in each epoch, and view 0 belongs to the epoch's

@@ -42,6 +42,7 @@ pub mod event_type;
 pub mod genesis;
 pub mod hash;
 pub mod ids;
+mod item_id;
 pub mod keys;
 pub mod limits;
 pub mod merkle;

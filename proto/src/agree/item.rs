@@ -3,14 +3,8 @@
 //! The section "Batch items" of `docs/wire.md` lists the signer, the identity, the replay rule and the
 //! validation of each kind.
 
-use super::{Evidence, RunReport};
-use crate::domain::Domain;
-use crate::event::SignedEvent;
-use crate::hash::tagged;
 use crate::limits::ITEM_BYTES_MAX;
-use crate::message::{SignedGovernance, SignedRedrive};
-use crate::wire::{Blob, Wire, decode_canonical, encode_canonical, union};
-use crate::{ItemId, Refusal};
+use crate::wire::{Blob, Wire, union};
 
 type Bytes = Blob<ITEM_BYTES_MAX>;
 
@@ -104,21 +98,6 @@ impl Item {
             | Self::Report(bytes)
             | Self::Redrive(bytes) => bytes.as_slice(),
         }
-    }
-
-    /// Decodes the item and returns its identity, a hash that covers the content but not the signatures.
-    pub fn identity(&self) -> Result<ItemId, Refusal> {
-        let bytes = self.bytes();
-        Ok(match self {
-            Self::Event(_) => SignedEvent::decode(bytes)?.id(),
-            Self::Governance(_) => SignedGovernance::decode(bytes)?.id(),
-            Self::Redrive(_) => SignedRedrive::decode(bytes)?.id(),
-            Self::Evidence(_) => decode_canonical::<Evidence>(bytes)?.identity(),
-            Self::Report(_) => {
-                let report: RunReport = decode_canonical(bytes)?;
-                ItemId(tagged(Domain::RUN_REPORT_ID, &encode_canonical(&(&report.statement, report.author))))
-            }
-        })
     }
 }
 

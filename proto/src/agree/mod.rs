@@ -20,14 +20,11 @@ mod decision;
 mod epoch_change;
 mod evidence;
 mod header;
-mod heads;
 mod heartbeat;
 mod index_set;
 mod item;
 mod proposal;
 mod quorum;
-#[cfg(test)]
-mod quorum_tests;
 mod recovery;
 mod report;
 mod statement;
@@ -40,11 +37,10 @@ pub use batch::{Batch, BatchHeader, BatchRef};
 pub use catch_up::{Block, BlocksResponse, Branch, CatchUpResponse, Position, SyncRequest};
 pub use certificate::QuorumSignatures;
 pub use committee::{Committee, EpochRoot};
-pub use decision::{Decision, LogState, Outbox};
+pub use decision::{Decision, LogState, Outbox, OutboxHeads, TopicHeads};
 pub use epoch_change::EpochChange;
 pub use evidence::{Evidence, Pair};
 pub use header::{Anchor, Header};
-pub use heads::{OutboxHeads, TopicHeads};
 pub use heartbeat::{Heartbeat, HeartbeatStatement};
 pub use index_set::IndexSet;
 pub use item::{Item, ItemKind};
@@ -56,5 +52,7 @@ pub use recovery::{
 pub use report::{RunEnd, RunReport, RunReportStatement};
 pub use statement::{Signed, Slotted, Statement};
 pub use timeout::{Claim, Tc, Timeout, TimeoutStatement};
-pub use validator_set::{Validator, ValidatorSet};
+pub use validator_set::ValidatorSet;
 pub use vote::{Qc, Vote, VoteStatement};
+
+pub use crate::keys::Validator;

@@ -2,31 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use serde_tuple::{Deserialize_tuple, Serialize_tuple};
-
 use super::{faults, quorum};
 use crate::domain::Domain;
 use crate::hash::tagged;
-use crate::keys::{Scheme, SignatureCheck, check_sound_ed25519, check_sound_ml_dsa};
-use crate::limits::{HYBRID_VALIDATORS_MAX, NAME_BYTES_MAX, VALIDATORS_MAX, VALIDATORS_MIN};
+use crate::keys::{Scheme, SignatureCheck, Validator, check_sound_ed25519, check_sound_ml_dsa};
+use crate::limits::{HYBRID_VALIDATORS_MAX, VALIDATORS_MAX, VALIDATORS_MIN};
 use crate::refusal::ensure;
-use crate::wire::{Fixed, List, Text, Wire, encode_canonical};
+use crate::wire::{List, Wire, encode_canonical};
 use crate::{Code, Digest, Refusal, ValidatorIndex};
-
-/// A validator's name and its four public keys.
-#[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
-pub struct Validator {
-    /// A label that is unique within the set. The name is never used for authentication.
-    pub name: Text<NAME_BYTES_MAX>,
-    /// The classical key for statements.
-    pub ed25519: Fixed<32>,
-    /// The post-quantum key for statements.
-    pub ml_dsa_65: Fixed<1952>,
-    /// The key for checkpoint cosignatures.
-    pub ml_dsa_44: Fixed<1312>,
-    /// The Ed25519 key that identifies the validator's network peer.
-    pub libp2p: Fixed<32>,
-}
 
 /// The validators of one epoch. A validator's index is its position in this list.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, serde::Serialize, serde::Deserialize)]

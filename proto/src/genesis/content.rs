@@ -3,7 +3,7 @@
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
 use super::RegisteredKey;
-use crate::agree::{Anchor, Decision, Header, IndexSet, Validator, ValidatorSet};
+use crate::agree::{Anchor, Decision, Header, IndexSet, ValidatorSet};
 use crate::domain::Domain;
 use crate::hash::tagged;
 use crate::keys::{KeyBundle, Scheme};
@@ -154,12 +154,6 @@ impl Wire for Genesis {
             format!("unsupported genesis version {}", self.version).into()
         })
     }
-}
-
-impl Wire for Validator {
-    const NAME: &'static str = "validator";
-    /// The limit covers four keys of 3,328 bytes and a name.
-    const BYTES_MAX: usize = 4096;
 }
 
 impl From<Bus> for u8 {

@@ -14,6 +14,6 @@ mod validator;
 pub use algorithm::{Algorithm, MlDsa};
 pub use bundle::{BundleKey, KeyBundle};
 pub use check::{SignatureCheck, Zip215Item};
-pub use validator::{Scheme, ValidatorSignature};
+pub use validator::{Scheme, Validator, ValidatorSignature};
 
 pub(crate) use check::{check_sound_ed25519, check_sound_ml_dsa};

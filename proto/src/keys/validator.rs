@@ -1,12 +1,33 @@
 //! A validator's keys and signatures. The genesis selects Ed25519 alone, or Ed25519 together with ML-DSA-65.
 
 use super::{Algorithm, MlDsa, SignatureCheck};
-use crate::agree::Validator;
-use crate::wire::Blob;
+use crate::limits::NAME_BYTES_MAX;
+use crate::wire::{Blob, Fixed, Text, Wire};
 use crate::{Code, Refusal};
 
 const ED25519_BYTES: usize = Algorithm::Ed25519.signature_bytes();
 const HYBRID_BYTES: usize = ED25519_BYTES + Algorithm::MlDsa65.signature_bytes();
+
+/// A validator's name and its four public keys.
+#[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
+pub struct Validator {
+    /// A label that is unique within the set. The name is never used for authentication.
+    pub name: Text<NAME_BYTES_MAX>,
+    /// The classical key for statements.
+    pub ed25519: Fixed<32>,
+    /// The post-quantum key for statements.
+    pub ml_dsa_65: Fixed<1952>,
+    /// The key for checkpoint cosignatures.
+    pub ml_dsa_44: Fixed<1312>,
+    /// The Ed25519 key that identifies the validator's network peer.
+    pub libp2p: Fixed<32>,
+}
+
+impl Wire for Validator {
+    const NAME: &'static str = "validator";
+    /// The limit covers four keys of 3,328 bytes and a name.
+    const BYTES_MAX: usize = 4096;
+}
 
 /// The signature scheme of a chain's validators. The scheme comes from the genesis, never from a message.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, serde::Serialize, serde::Deserialize)]

@@ -142,26 +142,3 @@ fn write_hex(formatter: &mut fmt::Formatter<'_>, bytes: &[u8]) -> fmt::Result {
     bytes.iter().take(8).try_for_each(|byte| write!(formatter, "{byte:02x}"))?;
     if bytes.len() > 8 { write!(formatter, "…({})", bytes.len()) } else { Ok(()) }
 }
-
-/// Declares a newtype around a digest, so that a block id cannot be confused with a batch id.
-macro_rules! digest_newtype {
-    ($(#[$doc:meta])* $name:ident) => {
-        $(#[$doc])*
-        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize)]
-        #[serde(transparent)]
-        pub struct $name(pub $crate::Digest);
-
-        impl core::fmt::Debug for $name {
-            fn fmt(&self, formatter: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
-                write!(formatter, "{}({:?})", stringify!($name), self.0)
-            }
-        }
-
-        impl core::fmt::Display for $name {
-            fn fmt(&self, formatter: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
-                core::fmt::Display::fmt(&self.0, formatter)
-            }
-        }
-    };
-}
-pub(crate) use digest_newtype;

@@ -18,6 +18,5 @@ pub use list::List;
 pub use part::{ends, nth, part};
 pub use trust::{Checked, Decoded, Received, Verified};
 
-pub(crate) use bytes::digest_newtype;
 pub(crate) use number::{NUMBER_MAX, number_newtype};
 pub(crate) use union::union;

@@ -4,10 +4,12 @@
 //! that is neither a prefix nor an extension of the known sequence. An epoch that is known to have ended
 //! stays ended, even if a receipt omits its epoch change.
 
-use cybermesh_proto::agree::{Committee, Decision, EpochChange};
+use cybermesh_proto::agree::{Committee, Decision, DecisionCertificate, EpochChange};
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::limits::EPOCH_CHANGES_MAX;
+use cybermesh_proto::merkle::{leaf_hash, verify_inclusion};
+use cybermesh_proto::receipt::Grounds;
 use cybermesh_proto::wire::{List, Wire, decode_canonical, encode_canonical};
 use cybermesh_proto::{ChainId, Code, Count, DecisionHash, Epoch, Height, Refusal};
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
@@ -92,6 +94,44 @@ impl Wire for EpochMemory {
     }
 }
 
+/// The strength of a valid proof.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Standing {
+    /// The certificate belongs to the newest epoch that the receipt and the verifier know.
+    Verified,
+    /// The certificate belongs to an ended epoch. An attacker with that epoch's retired keys could have
+    /// forged the proof.
+    RetiredKeys(Epoch),
+}
+
+/// The decision that has to be certified, and its certificate.
+pub(crate) type Top<'a> = (&'a Decision, &'a DecisionCertificate);
+
+/// Verifies the history path, if there is one, and returns the decision whose certificate remains to be
+/// verified.
+pub(crate) fn certified_top<'a>(
+    decision: &'a Decision,
+    grounds: &'a Grounds,
+    chain: ChainId,
+) -> Result<Top<'a>, Refusal> {
+    let same_chain = |decision: &Decision| {
+        let note = || Refusal::new(Code::ChainOther, "the decision belongs to another chain");
+        if decision.chain == chain { Ok(()) } else { Err(note()) }
+    };
+    same_chain(decision)?;
+    match grounds {
+        Grounds::Certificate(certificate) => Ok((decision, certificate)),
+        Grounds::History(proof) => {
+            same_chain(&proof.decision)?;
+            let leaf = leaf_hash(decision.hash().0.as_bytes());
+            let (index, size) = (decision.height.get(), proof.decision.height.get());
+            verify_inclusion(&leaf, index, size, &proof.path, &proof.decision.history_root)
+                .map_err(|refusal| Refusal::new(Code::ReceiptHistory, refusal.note))?;
+            Ok((&proof.decision, &proof.certificate))
+        }
+    }
+}
+
 /// The known committees, and the epoch ends that are known from proofs or from the epoch memory.
 pub(crate) struct KnownEpochs {
     first: Height,
@@ -161,6 +201,27 @@ impl KnownEpochs {
         place.and_then(|place| self.ends.get(place)).ok_or_else(|| unknown(epoch))
     }
 
+    /// Checks the heights of both decisions against their epochs, and then verifies the certificate.
+    pub(crate) fn prove(
+        &mut self,
+        decision: &Decision,
+        (top, certificate): Top<'_>,
+        signatures: &dyn SignatureCheck,
+    ) -> Result<Standing, Refusal> {
+        let both = [decision, top];
+        both.iter().try_for_each(|decision| self.check_within(decision))?;
+        certificate.check_decision(top, self.committee(top.epoch)?, signatures)?;
+        // Both decisions are now proven. If either decision ends its epoch, the epoch has ended even without
+        // an epoch change.
+        let known = self.ends.len();
+        both.iter().for_each(|decision| self.learn(decision));
+        if let Err(refusal) = both.iter().try_for_each(|decision| self.check_within(decision)) {
+            self.ends.truncate(known);
+            return Err(refusal);
+        }
+        Ok(if self.has_ended(top.epoch) { Standing::RetiredKeys(top.epoch) } else { Standing::Verified })
+    }
+
     /// Refuses a decision outside the heights of its epoch, or one that contradicts the epoch's end.
     pub(crate) fn check_within(&self, decision: &Decision) -> Result<(), Refusal> {
         let (epoch, height) = (decision.epoch, decision.height);
@@ -196,16 +257,6 @@ impl KnownEpochs {
         if decision.ends_epoch() && next {
             self.ends.push(EpochEnd::of(decision));
         }
-    }
-
-    /// Returns the number of epochs that are known to have ended.
-    pub(crate) const fn ends_known(&self) -> usize {
-        self.ends.len()
-    }
-
-    /// Rolls back to the first `ends` epoch ends.
-    pub(crate) fn forget_beyond(&mut self, ends: usize) {
-        self.ends.truncate(ends);
     }
 
     /// Returns whether an epoch is known to have ended.

@@ -51,21 +51,18 @@
 
 mod audit;
 mod epochs;
-mod follow;
-mod ground;
+mod light_client;
 mod pure;
 mod receipt;
 mod records;
 mod saved;
 mod state;
-mod verdict;
 
 pub use audit::{Audit, Finding, Pass, Report, Scope};
-pub use epochs::{EpochEnd, EpochMemory};
-pub use follow::Followed;
+pub use epochs::{EpochEnd, EpochMemory, Standing};
+pub use light_client::Followed;
 pub use pure::PureRust;
-pub use receipt::{Trust, verify_receipt};
+pub use receipt::{ProducerCheck, Trust, Verdict, verify_receipt};
 pub use records::{Judged, Partition, Read, Records, STARTS_ANYWHERE, Topics};
 pub use saved::Saved;
 pub use state::{check_range, check_state, check_state_proof, check_state_range};
-pub use verdict::{ProducerCheck, Standing, Verdict};

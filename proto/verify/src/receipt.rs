@@ -3,17 +3,16 @@
 //! The cheap checks come first: size, encoding, genesis, Merkle paths and conflicts with the epoch memory.
 //! Signatures are verified last. The verifier trusts only the genesis hash and its own memory.
 
-use cybermesh_proto::agree::Item;
+use cybermesh_proto::agree::{Item, ItemKind};
 use cybermesh_proto::event::{Demand, SignedEvent, Signer};
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::keys::{KeyBundle, SignatureCheck};
 use cybermesh_proto::merkle::verify_inclusion;
 use cybermesh_proto::receipt::Receipt;
 use cybermesh_proto::wire::decode_canonical;
-use cybermesh_proto::{ChainId, Class, Code, Refusal};
+use cybermesh_proto::{ChainId, Class, Code, Count, Epoch, Height, ItemId, Refusal, TimeUs};
 
-use crate::epochs::{EpochMemory, KnownEpochs};
-use crate::ground::top;
+use crate::epochs::{EpochMemory, KnownEpochs, Standing, certified_top};
 use crate::{ProducerCheck, Verdict};
 
 /// The trusted inputs of a verifier.
@@ -25,6 +24,45 @@ pub struct Trust<'a> {
     pub memory: Option<&'a EpochMemory>,
     /// The producer's public keys, to re-check its own signature as well.
     pub producer: Option<&'a KeyBundle>,
+}
+
+/// The result of the optional check of the producer's signatures. The proof of the outcome does not depend on
+/// this check.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ProducerCheck {
+    /// The caller gave no producer keys, or the item is not an event.
+    NotChecked,
+    /// The given public keys are not those of the event's producer.
+    OtherKeys,
+    /// Every signature of the producer is valid under the given keys.
+    Holds,
+}
+
+/// The facts that a valid receipt proves.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Verdict {
+    /// The strength of the proof.
+    pub standing: Standing,
+    /// The kind of the decided item.
+    pub kind: ItemKind,
+    /// The item's id.
+    pub item: ItemId,
+    /// The item's outcome.
+    pub outcome: Code,
+    /// The height of the deciding block.
+    pub height: Height,
+    /// The item's index in that block.
+    pub index: Count,
+    /// The block's time.
+    pub time_us: TimeUs,
+    /// The epoch of that block.
+    pub epoch: Epoch,
+    /// The height of the certificate in the receipt.
+    pub certified_height: Height,
+    /// The epoch of that certificate.
+    pub certified_epoch: Epoch,
+    /// The result of checking the producer's signatures.
+    pub producer: ProducerCheck,
 }
 
 /// Verifies a receipt. Returns the proven facts and the updated epoch memory. The [crate
@@ -41,7 +79,7 @@ pub fn verify_receipt(
     let genesis = TrustedGenesis::open(receipt.genesis.as_slice(), trust.chain, signatures)?;
     let outcome = check_outcome(receipt.leaf.outcome)?;
     check_leaf(&receipt)?;
-    let certified = top(&receipt.decision, &receipt.grounds, trust.chain)?;
+    let certified = certified_top(&receipt.decision, &receipt.grounds, trust.chain)?;
     let mut known = KnownEpochs::follow(&genesis, &receipt.epoch_changes, trust.memory, signatures)?;
     let standing = known.prove(&receipt.decision, certified, signatures)?;
     let item = receipt.leaf.item.identity()?;

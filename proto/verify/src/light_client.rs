@@ -7,8 +7,7 @@ use cybermesh_proto::receipt::Grounds;
 use cybermesh_proto::{Epoch, Refusal};
 
 use crate::Standing;
-use crate::epochs::KnownEpochs;
-use crate::ground::top;
+use crate::epochs::{KnownEpochs, Standing, certified_top};
 
 /// Tracks the epochs of a chain, and verifies decisions against them.
 ///
@@ -75,7 +74,7 @@ impl Followed {
         grounds: &Grounds,
         signatures: &dyn SignatureCheck,
     ) -> Result<Standing, Refusal> {
-        let top = top(decision, grounds, self.genesis.chain())?;
+        let top = certified_top(decision, grounds, self.genesis.chain())?;
         let standing = self.known.prove(decision, top, signatures)?;
         self.rests_on = Some(self.rests_on.map_or(top.0.epoch, |lowest| lowest.min(top.0.epoch)));
         Ok(standing)

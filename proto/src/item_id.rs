@@ -1,0 +1,29 @@
+//! Computes the identity of a batch item.
+//!
+//! The computation needs the decoder of every item kind, while evidence and redrives in turn refer to batches
+//! and items. This module therefore sits above all of them.
+
+use crate::agree::{Evidence, Item, RunReport};
+use crate::domain::Domain;
+use crate::event::SignedEvent;
+use crate::hash::tagged;
+use crate::message::{SignedGovernance, SignedRedrive};
+use crate::wire::{decode_canonical, encode_canonical};
+use crate::{ItemId, Refusal};
+
+impl Item {
+    /// Decodes the item and returns its identity, a hash that covers the content but not the signatures.
+    pub fn identity(&self) -> Result<ItemId, Refusal> {
+        let bytes = self.bytes();
+        Ok(match self {
+            Self::Event(_) => SignedEvent::decode(bytes)?.id(),
+            Self::Governance(_) => SignedGovernance::decode(bytes)?.id(),
+            Self::Redrive(_) => SignedRedrive::decode(bytes)?.id(),
+            Self::Evidence(_) => decode_canonical::<Evidence>(bytes)?.identity(),
+            Self::Report(_) => {
+                let report: RunReport = decode_canonical(bytes)?;
+                ItemId(tagged(Domain::RUN_REPORT_ID, &encode_canonical(&(&report.statement, report.author))))
+            }
+        })
+    }
+}
