@@ -87,7 +87,7 @@ fn row(value: &toml::Value) -> Result<Row, Box<dyn Error>> {
         other => return Err(format!("codes.toml: unknown class {other}").into()),
     };
     u16::try_from(number)?;
-    let variant = field("variant").unwrap_or_else(|| name.split(['.', '_']).map(capitalised).collect());
+    let variant = name.split(['.', '_']).map(capitalised).collect();
     let meaning = field("meaning").ok_or_else(|| missing("meaning"))?;
     let remedy = field("remedy").ok_or_else(|| missing("remedy"))?;
     Ok(Row { number, name, variant, class, meaning, remedy })

@@ -36,7 +36,7 @@ pub(crate) fn apply(ctx: &mut BlockContext<'_>, decoded: &DecodedEvent) -> ItemR
     };
     let event = decoded.signed.event();
     match window::claim(ctx, producer.kid, event.stream, event.seq, decoded.id)? {
-        SeqClaim::Used if !planted(Fault::PlaceUsedAgain) => return Ok(Code::EventSeqUsed),
+        SeqClaim::Used if !planted(Fault::SeqUsedAgain) => return Ok(Code::EventSeqUsed),
         SeqClaim::UsedByAnother => return Ok(Code::EventSeqTaken),
         SeqClaim::Granted | SeqClaim::Used => {}
         SeqClaim::BeyondWindow => return Ok(Code::EventBeyondSpan),

@@ -112,7 +112,7 @@ fn a_record_of_another_partition_is_refused() {
     let foreign =
         saved.topics.iter().find(|(one, _)| one.topic == busy.topic && *one != busy).unwrap().1[0].clone();
     saved.of(busy).push(foreign);
-    assert_eq!(saved.check().0.iter().map(|one| one.2).collect::<Vec<_>>(), [Err(Code::RecordPlace)]);
+    assert_eq!(saved.check().0.iter().map(|one| one.2).collect::<Vec<_>>(), [Err(Code::RecordPartition)]);
 }
 
 #[test]

@@ -142,7 +142,7 @@ impl OwnItems {
         let mut free = bytes;
         while items.len() < count {
             let mut next = if system { self.queue.pop_system(free) } else { self.queue.pop(free, &weight) };
-            if next.is_none() && planted(Fault::DutiesBehindEvents) {
+            if next.is_none() && planted(Fault::SystemItemsBehindEvents) {
                 next = self.queue.pop(free, &weight);
             }
             let Some(queued) = next else { break };

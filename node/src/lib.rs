@@ -32,7 +32,7 @@ pub use setup::SetupError;
 /// Parses the command line, runs the command and returns its exit code.
 #[must_use]
 pub fn run() -> ExitCode {
-    cybermesh_keys::hash_fast();
+    cybermesh_keys::install_fast_hasher();
     exit_on_panic();
     choose_tls();
     cli::run(cli::Arguments::parse())

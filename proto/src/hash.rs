@@ -59,7 +59,7 @@ static FASTER: OnceLock<Hasher> = OnceLock::new();
 
 /// Installs a faster SHA-256 implementation for the whole process. Returns false if the implementation
 /// disagrees with the portable one on sample inputs, or if a replacement is already installed.
-pub fn hash_by(faster: Hasher) -> bool {
+pub fn install_hasher(faster: Hasher) -> bool {
     let long = [0xa5; 300];
     let agrees = [0, 1, 55, 56, 64, 119, 300].iter().all(|len| {
         let parts: [&[u8]; 2] = [b"parts", long.get(..*len).unwrap_or_default()];
@@ -112,9 +112,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn code_that_hashes_otherwise_is_not_taken() {
-        assert!(!hash_by(|_| [0; 32]));
-        assert!(!hash_by(|parts| portable(&parts[..1])));
+    fn wrong_hasher_is_not_installed() {
+        assert!(!install_hasher(|_| [0; 32]));
+        assert!(!install_hasher(|parts| portable(&parts[..1])));
         assert!(FASTER.get().is_none());
     }
 }

@@ -11,7 +11,7 @@ use crate::wire::Wire;
 
 /// The transport of a message kind.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Way {
+pub enum Transport {
     /// Gossip to all peers, which validate the message before they forward it. A retransmission is sent
     /// directly.
     Gossip,
@@ -22,7 +22,7 @@ pub enum Way {
 }
 
 macro_rules! kinds {
-    ($($(#[$doc:meta])* $kind:ident = $number:literal, $name:literal, $way:ident, $max:expr;)+) => {
+    ($($(#[$doc:meta])* $kind:ident = $number:literal, $name:literal, $transport:ident, $max:expr;)+) => {
         /// The kind of a peer message.
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
         #[repr(u8)]
@@ -42,8 +42,8 @@ macro_rules! kinds {
 
             /// Returns the transport of this kind.
             #[must_use]
-            pub const fn way(self) -> Way {
-                match self { $(Self::$kind => Way::$way,)+ }
+            pub const fn transport(self) -> Transport {
+                match self { $(Self::$kind => Transport::$transport,)+ }
             }
 
             /// Returns the size limit of this kind. A longer message is refused before it is read.
@@ -83,7 +83,7 @@ kinds! {
     /// A batch, broadcast by its author or sent on request.
     Batch = 10, "batch", Payload, Batch::BYTES_MAX;
     /// The acknowledgement of a timeout: epoch and view in 16 bytes.
-    Acknowledgement = 11, "acknowledgement", Direct, 16;
+    TimeoutAck = 11, "acknowledgement", Direct, 16;
     /// A request for the requester's own newest statements.
     OwnStatementsRequest = 12, "own-statements-request", Direct, OwnStatementsRequest::BYTES_MAX;
     /// The response with the requester's own statements.

@@ -52,7 +52,7 @@ pub enum Fault {
     /// R15: the marker for a lost safety record is cleared when the first block is applied.
     MarkDroppedEarly,
     /// The state store records a generation of the safety record before its sync has completed.
-    MirrorBeforeSync,
+    GenerationBeforeSync,
     /// The safety record that is read at startup is not synced before the other slot is overwritten.
     FoundNotSynced,
     /// R2: a vote does not wait for block and batches to be on disk.
@@ -75,13 +75,13 @@ pub enum Fault {
     PayloadUnbounded,
     /// Batches of system items are filled up with events, and so get stuck when only system items may be
     /// ordered.
-    DutiesBehindEvents,
+    SystemItemsBehindEvents,
     /// The items of an abandoned block are queued again although their batch may still be ordered.
     ItemsReturnTwice,
     /// The mempool forgets which batches were ordered.
     OrderedForgotten,
     /// The executor does not check whether an event's sequence number is already used.
-    PlaceUsedAgain,
+    SeqUsedAgain,
     /// A reducer of the executor panics at an event of type `Planted.Panic.v1`, after it has written.
     ReducerPanics,
     /// The consumer's offset moves past an event as soon as the event is submitted.
@@ -147,7 +147,7 @@ pub const fn planted(_fault: Fault) -> bool {
 
 impl Fault {
     /// The faults that the tests of `cybermesh-ingest` must detect.
-    pub const OF_THE_BUS: [Self; 6] = [
+    pub const INGEST: [Self; 6] = [
         Self::PositionBeforeFinality,
         Self::NoTakeover,
         Self::DeadLettersTrusted,
@@ -180,7 +180,7 @@ impl Fault {
         Self::RejoinVotesAtOnce,
         Self::FenceNotInRecord,
         Self::MarkDroppedEarly,
-        Self::MirrorBeforeSync,
+        Self::GenerationBeforeSync,
         Self::FoundNotSynced,
         Self::PayloadNotDurable,
         Self::SetFromUndecided,
@@ -191,9 +191,9 @@ impl Fault {
         Self::NoIdleTimer,
         Self::CompareSignatures,
         Self::PayloadUnbounded,
-        Self::DutiesBehindEvents,
+        Self::SystemItemsBehindEvents,
         Self::ItemsReturnTwice,
         Self::OrderedForgotten,
-        Self::PlaceUsedAgain,
+        Self::SeqUsedAgain,
     ];
 }

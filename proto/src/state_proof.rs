@@ -122,7 +122,7 @@ const KEY_BITS: usize = 256;
 
 /// Returns the path from the root to a hashed key. `true` selects the right child.
 fn bits(key: &Digest) -> impl DoubleEndedIterator<Item = bool> + '_ {
-    key.as_bytes().iter().flat_map(|byte| [7_u8, 6, 5, 4, 3, 2, 1, 0].map(|place| (byte >> place) & 1 == 1))
+    key.as_bytes().iter().flat_map(|byte| [7_u8, 6, 5, 4, 3, 2, 1, 0].map(|shift| (byte >> shift) & 1 == 1))
 }
 
 fn shared_bits(one: &Digest, other: &Digest) -> usize {

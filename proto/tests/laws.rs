@@ -48,7 +48,7 @@ prop_compose! {
 
 proptest! {
     #[test]
-    fn what_is_encoded_is_decoded_and_nothing_else(decision in decision(), at in any::<prop::sample::Index>(), bit in 0..8_u8) {
+    fn decision_round_trips_and_bit_flip_changes_hash(decision in decision(), at in any::<prop::sample::Index>(), bit in 0..8_u8) {
         let bytes = encode_canonical(&decision);
         prop_assert_eq!(&decode_canonical::<Decision>(&bytes).unwrap(), &decision);
         let mut altered = bytes.clone();
@@ -84,7 +84,7 @@ proptest! {
     }
 
     #[test]
-    fn a_proof_holds_for_its_place_alone(size in 1_usize..200, a in any::<prop::sample::Index>(), b in any::<prop::sample::Index>()) {
+    fn proof_is_valid_only_for_its_index(size in 1_usize..200, a in any::<prop::sample::Index>(), b in any::<prop::sample::Index>()) {
         let mut log = Log::default();
         (0..size).for_each(|index| log.append(&index.to_le_bytes()));
         let (index, other) = (a.index(size), b.index(size));
@@ -101,7 +101,7 @@ proptest! {
     }
 
     #[test]
-    fn sizes_of_any_magnitude_are_answered(index in any::<u64>(), size in any::<u64>(), steps in 0_usize..70) {
+    fn arbitrary_sizes_are_refused_without_panic(index in any::<u64>(), size in any::<u64>(), steps in 0_usize..70) {
         let path = vec![Digest::ZERO; steps];
         prop_assert!(verify_inclusion(&Digest::ZERO, index, size, &path, &Digest::ZERO).is_err());
         let state = (index, &Digest::ZERO);

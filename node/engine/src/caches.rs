@@ -65,8 +65,8 @@ impl SignatureCheck for SignatureCache {
         self.is_valid([key, message, signature], || Fast.ml_dsa(level, key, message, signature))
     }
 
-    fn ed25519_key_is_sound(&self, key: &[u8; 32]) -> bool {
-        Fast.ed25519_key_is_sound(key)
+    fn ed25519_key_is_valid(&self, key: &[u8; 32]) -> bool {
+        Fast.ed25519_key_is_valid(key)
     }
 }
 

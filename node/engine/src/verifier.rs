@@ -11,7 +11,7 @@ use cybermesh_keys::Fast;
 use cybermesh_mempool::{CheckError, Checker, Rules};
 use cybermesh_proto::agree::Batch;
 use cybermesh_proto::network::{MessageAcceptance, NetworkEvent, RawMessage};
-use cybermesh_proto::peer::{Kind, Way};
+use cybermesh_proto::peer::{Kind, Transport};
 use cybermesh_proto::wire::Verified;
 use cybermesh_proto::{BatchId, Code, Epoch, Refusal, ValidatorIndex};
 
@@ -46,7 +46,7 @@ impl InboundSink {
 
     fn on_message(&self, raw: RawMessage) {
         let shared = &self.0;
-        if raw.kind.way() == Way::Payload {
+        if raw.kind.transport() == Transport::Payload {
             return shared.offer_task(raw.from, WorkerTask::Verify(raw));
         }
         let from = shared.committees.key_of(raw.from);

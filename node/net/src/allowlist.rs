@@ -116,9 +116,9 @@ impl PeerAllowlist {
     /// Whether a peer is let in, and what it has to prove.
     pub(crate) fn check(&self, peer: &PeerId) -> Result<AllowedPeer, Code> {
         let lists = self.lists();
-        let entry = lists.entry(peer).ok_or(Code::PeerStranger)?;
+        let entry = lists.entry(peer).ok_or(Code::PeerUnknown)?;
         match lists.banned.get(peer) {
-            Some(until) if *until > Instant::now() => Err(Code::PeerShutOut),
+            Some(until) if *until > Instant::now() => Err(Code::PeerBanned),
             _ => Ok(entry),
         }
     }

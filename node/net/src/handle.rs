@@ -6,7 +6,7 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 use cybermesh_proto::agree::Validator;
 use cybermesh_proto::network::{Destination, MessageAcceptance, MessageId, Network, Peer};
-use cybermesh_proto::peer::{Kind, Way};
+use cybermesh_proto::peer::{Kind, Transport};
 use cybermesh_proto::wire::Fixed;
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -87,7 +87,7 @@ impl Network for NetworkHandle {
         }
         let sent = match to {
             Destination::All => {
-                let gossip = kind.way() == Way::Gossip;
+                let gossip = kind.transport() == Transport::Gossip;
                 (gossip && self.commands.try_send(Command::Publish(kind, bytes.clone())).is_ok())
                     || self.directory.enqueue(kind, &bytes, |_, entry| entry.role == PeerRole::Member)
             }

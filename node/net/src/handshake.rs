@@ -163,7 +163,7 @@ impl HandshakeConfig {
         let result = match (&entry, other) {
             (AllowedPeer::Member(member), Some(claim)) => claim.verify(member, &signature),
             (AllowedPeer::Observer, _) => Ok(()),
-            (AllowedPeer::Member(_), None) => Err(Code::PeerHello),
+            (AllowedPeer::Member(_), None) => Err(Code::PeerHandshake),
         };
         send(stream, &result.err().map_or(0, Code::number).to_be_bytes()).await?;
         let code = read_u16(stream).await?;
@@ -178,14 +178,14 @@ impl HandshakeConfig {
         chain: Option<ChainId>,
         key_exchange: KeyExchange,
     ) -> Result<(AllowedPeer, Fixed<32>), Code> {
-        let chain = chain.ok_or(Code::PeerHello)?;
+        let chain = chain.ok_or(Code::PeerHandshake)?;
         if self.require_post_quantum && !key_exchange.is_post_quantum() {
             return Err(Code::PeerClassical);
         }
         if chain != self.chain {
             return Err(Code::ChainOther);
         }
-        let key = network_key(&peer).ok_or(Code::PeerStranger)?;
+        let key = network_key(&peer).ok_or(Code::PeerUnknown)?;
         Ok((self.allowlist.check(&peer)?, key))
     }
 
@@ -216,7 +216,7 @@ fn refused_by_peer(code: u16) -> Result<(), HandshakeError> {
     if code == 0 {
         return Ok(());
     }
-    Err(HandshakeError::RefusedByPeer(Code::from_number(code).unwrap_or(Code::PeerHello)))
+    Err(HandshakeError::RefusedByPeer(Code::from_number(code).unwrap_or(Code::PeerHandshake)))
 }
 
 async fn send<S: AsyncWrite + Unpin>(stream: &mut S, bytes: &[u8]) -> io::Result<()> {
@@ -234,7 +234,7 @@ async fn read_proof<S: AsyncRead + Unpin>(stream: &mut S) -> Result<(u16, Vec<u8
     let code = read_u16(stream).await?;
     let length = usize::from(read_u16(stream).await?);
     if length > SIGNATURE_MAX {
-        return Err(HandshakeError::Refused(Code::PeerHello));
+        return Err(HandshakeError::Refused(Code::PeerHandshake));
     }
     let mut signature = vec![0; length];
     stream.read_exact(&mut signature).await?;
@@ -293,6 +293,6 @@ mod tests {
         let length = u16::try_from(SIGNATURE_MAX).unwrap() + 1;
         let head = [[0, 0], length.to_be_bytes()].concat();
         let received = block_on(read_proof(&mut Cursor::new(head)));
-        assert!(matches!(received, Err(HandshakeError::Refused(Code::PeerHello))));
+        assert!(matches!(received, Err(HandshakeError::Refused(Code::PeerHandshake))));
     }
 }

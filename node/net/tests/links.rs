@@ -9,7 +9,7 @@ use std::net::TcpListener;
 
 use cybermesh_net::{KeyExchange, PeerRole};
 use cybermesh_proto::network::{Destination, Network as _, NetworkEvent, RawMessage};
-use cybermesh_proto::peer::{Kind, Way};
+use cybermesh_proto::peer::{Kind, Transport};
 
 use common::{Node, Plan, cluster, member, until, validator, within};
 
@@ -165,11 +165,11 @@ async fn only_gossiped_kinds_need_validation() {
             let unique = nodes[0].count("messages_total", &["out"]).to_le_bytes();
             nodes[0].network.send(Destination::All, kind, unique.to_vec().into());
             let (_, arrived, _, gossip_id) = nodes[1].message().await;
-            if arrived == kind && (gossip_id.is_some() || kind.way() == Way::Direct) {
+            if arrived == kind && (gossip_id.is_some() || kind.transport() == Transport::Direct) {
                 break gossip_id.is_some();
             }
         };
-        assert_eq!(gossiped, kind.way() == Way::Gossip);
+        assert_eq!(gossiped, kind.transport() == Transport::Gossip);
     }
 }
 

@@ -53,9 +53,9 @@ async fn relayed_handshake_is_refused() {
     });
     let caller = Plan { known, ..Plan::new(0) }.start().await;
     let has_result = |peers: &[cybermesh_net::PeerState]| {
-        peers
-            .iter()
-            .any(|peer| peer.link.is_some() || peer.last_error == Some(LinkError::Refused(Code::PeerHello)))
+        peers.iter().any(|peer| {
+            peer.link.is_some() || peer.last_error == Some(LinkError::Refused(Code::PeerHandshake))
+        })
     };
     caller.until(has_result).await;
     assert!(caller.network.peers().iter().chain(&host.network.peers()).all(|peer| peer.link.is_none()));

@@ -25,8 +25,8 @@ async fn expect_refusal(host: &Node, plan: Plan, error: LinkError) -> Node {
 #[tokio::test]
 async fn member_of_the_next_epoch_is_refused_until_it_begins() {
     let host = Plan { members: vec![0, 1], ..Plan::new(0) }.start().await;
-    let client = expect_refusal(&host, Plan::new(2), LinkError::RefusedByPeer(Code::PeerStranger)).await;
-    until(|| host.count("refused_total", &["peer.stranger", "us"]) >= 1.0).await;
+    let client = expect_refusal(&host, Plan::new(2), LinkError::RefusedByPeer(Code::PeerUnknown)).await;
+    until(|| host.count("refused_total", &["peer.unknown", "us"]) >= 1.0).await;
     host.network.set_members(vec![validator(0), validator(2)]);
     client.linked(1).await;
     host.linked(1).await;
@@ -37,9 +37,13 @@ async fn member_of_the_next_epoch_is_refused_until_it_begins() {
 #[tokio::test]
 async fn network_key_without_validator_keys_is_refused() {
     let host = Plan::new(0).start().await;
-    expect_refusal(&host, Plan { signs_as: 2, ..Plan::new(1) }, LinkError::RefusedByPeer(Code::PeerHello))
-        .await;
-    until(|| host.count("refused_total", &["peer.hello", "us"]) >= 1.0).await;
+    expect_refusal(
+        &host,
+        Plan { signs_as: 2, ..Plan::new(1) },
+        LinkError::RefusedByPeer(Code::PeerHandshake),
+    )
+    .await;
+    until(|| host.count("refused_total", &["peer.handshake", "us"]) >= 1.0).await;
 }
 
 #[tokio::test]
@@ -50,7 +54,7 @@ async fn a_member_whose_validator_keys_change_has_to_prove_the_new_ones() {
     let mut renewed = validator(1);
     (renewed.ed25519, renewed.ml_dsa_65) = (validator(2).ed25519, validator(2).ml_dsa_65);
     host.network.set_members(vec![validator(0), renewed]);
-    let refused = Some(LinkError::RefusedByPeer(Code::PeerHello));
+    let refused = Some(LinkError::RefusedByPeer(Code::PeerHandshake));
     client.until(|peers| peers.iter().any(|peer| peer.last_error == refused)).await;
 }
 
@@ -66,7 +70,7 @@ async fn unexpected_peer_at_an_address_is_refused() {
     let host = Plan::new(0).start().await;
     let known = vec![(2, host.address())];
     let client = Plan { known, ..Plan::new(1) }.start().await;
-    let refused = Some(LinkError::Refused(Code::PeerHello));
+    let refused = Some(LinkError::Refused(Code::PeerHandshake));
     client
         .until(|peers| peers.iter().any(|peer| peer.key == member(2).network && peer.last_error == refused))
         .await;
@@ -96,7 +100,7 @@ async fn repeated_penalties_cause_a_temporary_ban() {
     for _ in 0..10 {
         host.network.penalize(host.number(1));
     }
-    let banned = Some(LinkError::RefusedByPeer(Code::PeerShutOut));
+    let banned = Some(LinkError::RefusedByPeer(Code::PeerBanned));
     client.until(|peers| peers.iter().any(|peer| peer.last_error == banned)).await;
     assert_eq!(host.count("bans_total", &[]), 1.0);
     client.linked(1).await;

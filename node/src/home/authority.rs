@@ -11,7 +11,7 @@
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use cybermesh_keys::{open_block, seal_block};
+use cybermesh_keys::{decrypt_block, encrypt_block};
 use cybermesh_proto::{Code, Refusal};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
@@ -52,7 +52,7 @@ impl Authority {
         let private = match seal {
             Seal::Open => key.serialize_pem(),
             Seal::Passphrase { text, .. } => {
-                seal_block(key.serialized_der(), text).map_err(|error| SetupError::key(key_file, error))?
+                encrypt_block(key.serialized_der(), text).map_err(|error| SetupError::key(key_file, error))?
             }
         };
         layout::write_new(key_file, Zeroizing::new(private).as_bytes(), Readers::Owner)?;
@@ -69,7 +69,7 @@ impl Authority {
         let text = Zeroizing::new(read_text(key_file)?);
         let key = if text.contains("ENCRYPTED") {
             let opened =
-                open_block(&text, &passphrase()?).map_err(|error| SetupError::key(key_file, error))?;
+                decrypt_block(&text, &passphrase()?).map_err(|error| SetupError::key(key_file, error))?;
             KeyPair::try_from(opened.as_slice())
         } else {
             KeyPair::from_pem(&text)

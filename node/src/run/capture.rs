@@ -11,7 +11,7 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, Write as _};
 use std::path::Path;
 
-use cybermesh_proto::peer::{Kind, Way};
+use cybermesh_proto::peer::{Kind, Transport};
 
 /// 1 GiB: some ten thousand views of four validators. Then nothing more is kept, and the log says so.
 const BYTES_MAX: usize = 1024 * 1024 * 1024;
@@ -32,7 +32,9 @@ impl Capture {
 
     /// Keeps a message.
     pub(super) fn append(&mut self, kind: Kind, bytes: &[u8]) {
-        let Some(file) = self.file.as_mut().filter(|_| kind.way() != Way::Payload) else { return };
+        let Some(file) = self.file.as_mut().filter(|_| kind.transport() != Transport::Payload) else {
+            return;
+        };
         // Longer ones were refused by the network.
         let length = u32::try_from(bytes.len()).unwrap_or(u32::MAX).to_be_bytes();
         let record = [&[kind as u8], length.as_slice(), bytes].concat();

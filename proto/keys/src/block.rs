@@ -21,34 +21,36 @@ const SCRYPT_BYTES_MAX: u64 = 256 * 1024 * 1024;
 const SCRYPT_COST_MIN: u64 = 1 << 14;
 
 /// Encrypts a PKCS#8 private key of any algorithm.
-pub fn seal_block(key: &[u8], passphrase: &str) -> Result<String, KeyError> {
+pub fn encrypt_block(key: &[u8], passphrase: &str) -> Result<String, KeyError> {
     if passphrase.is_empty() {
         return Err(Refusal::new(Code::KeyFilePassphrase, "the passphrase is empty").into());
     }
     let key =
         PrivateKeyInfoRef::try_from(key).map_err(|_| KeyError::format("the key is not valid PKCS#8"))?;
-    let sealed = key.encrypt_with_params(parameters()?, passphrase);
-    let sealed = sealed.map_err(|_| KeyError::format("encryption of the key failed"))?;
-    let pem =
-        sealed.to_pem(LABEL, LineEnding::LF).map_err(|_| KeyError::format("encoding of the key failed"))?;
+    let encrypted = key.encrypt_with_params(parameters()?, passphrase);
+    let encrypted = encrypted.map_err(|_| KeyError::format("encryption of the key failed"))?;
+    let pem = encrypted
+        .to_pem(LABEL, LineEnding::LF)
+        .map_err(|_| KeyError::format("encoding of the key failed"))?;
     Ok(pem.to_string())
 }
 
 /// Decrypts a block and returns the PKCS#8 private key.
-pub fn open_block(pem: &str, passphrase: &str) -> Result<Zeroizing<Vec<u8>>, KeyError> {
-    let (label, sealed) = Document::from_pem(pem).map_err(|_| KeyError::format("a key block is corrupt"))?;
-    let sealed = EncryptedPrivateKeyInfoRef::try_from(sealed.as_bytes())
+pub fn decrypt_block(pem: &str, passphrase: &str) -> Result<Zeroizing<Vec<u8>>, KeyError> {
+    let (label, encrypted) =
+        Document::from_pem(pem).map_err(|_| KeyError::format("a key block is corrupt"))?;
+    let encrypted = EncryptedPrivateKeyInfoRef::try_from(encrypted.as_bytes())
         .map_err(|_| KeyError::format("a key block is corrupt"))?;
     if label != LABEL {
         return Err(KeyError::format("a PEM block is not an encrypted private key"));
     }
-    check_cost(&sealed)?;
-    let opened = sealed.decrypt(passphrase).map_err(|_| unopened())?;
-    Ok(opened.to_bytes())
+    check_cost(&encrypted)?;
+    let decrypted = encrypted.decrypt(passphrase).map_err(|_| decryption_failed())?;
+    Ok(decrypted.to_bytes())
 }
 
 /// Returns the error for a wrong passphrase or a modified block. The two cases are indistinguishable.
-pub(crate) fn unopened() -> KeyError {
+pub(crate) fn decryption_failed() -> KeyError {
     Refusal::new(Code::KeyFilePassphrase, "the passphrase is wrong, or the key file was modified").into()
 }
 
@@ -65,8 +67,8 @@ fn parameters() -> Result<pbes2::Parameters, KeyError> {
 }
 
 /// Checks the scrypt parameters that the file declares, before any key is derived with them.
-fn check_cost(sealed: &EncryptedPrivateKeyInfoRef<'_>) -> Result<(), KeyError> {
-    let scrypt = sealed.encryption_algorithm.pbes2().and_then(|parameters| parameters.kdf.scrypt());
+fn check_cost(encrypted: &EncryptedPrivateKeyInfoRef<'_>) -> Result<(), KeyError> {
+    let scrypt = encrypted.encryption_algorithm.pbes2().and_then(|parameters| parameters.kdf.scrypt());
     let scrypt = scrypt.ok_or_else(|| KeyError::format("a key block does not use scrypt"))?;
     let (cost, block) = (scrypt.cost_parameter, u64::from(scrypt.block_size));
     let memory = cost.saturating_mul(128 * block.max(1));

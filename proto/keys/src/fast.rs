@@ -29,15 +29,15 @@ impl SignatureCheck for Fast {
     }
 
     fn ed25519_zip215_batch(&self, items: &[Zip215Item<'_>]) -> Vec<bool> {
-        let mut coins = [0; 32];
-        if getrandom::fill(&mut coins).is_err() {
+        let mut seed = [0; 32];
+        if getrandom::fill(&mut seed).is_err() {
             // Batch verification is secure only with unpredictable coefficients.
             return items.iter().map(|item| self.ed25519_zip215(*item)).collect();
         }
         let queued: Vec<_> = items.iter().map(queued).collect();
-        let mut verdicts = vec![true; items.len()];
-        bisect(&queued, &mut verdicts, &mut ChaCha20Rng::from_seed(coins), HALVINGS_MAX);
-        verdicts
+        let mut results = vec![true; items.len()];
+        bisect(&queued, &mut results, &mut ChaCha20Rng::from_seed(seed), HALVINGS_MAX);
+        results
     }
 
     fn ed25519_strict(&self, key: &[u8; 32], message: &[u8], signature: &[u8; 64]) -> bool {
@@ -57,7 +57,7 @@ impl SignatureCheck for Fast {
         encoded_key(level, key).is_some_and(verifies)
     }
 
-    fn ed25519_key_is_sound(&self, key: &[u8; 32]) -> bool {
+    fn ed25519_key_is_valid(&self, key: &[u8; 32]) -> bool {
         CompressedEdwardsY(*key).decompress().is_some_and(|point| {
             point.compress().as_bytes() == key && !point.is_small_order() && point.is_torsion_free()
         })
@@ -90,25 +90,25 @@ fn queued(item: &Zip215Item<'_>) -> batch::Item {
 }
 
 /// Marks the invalid signatures. `results` starts as all true and has the length of `items`.
-fn bisect(items: &[batch::Item], verdicts: &mut [bool], coins: &mut ChaCha20Rng, halvings: u32) {
-    if items.len() >= BATCH_MIN && all_hold(items, coins) {
+fn bisect(items: &[batch::Item], results: &mut [bool], rng: &mut ChaCha20Rng, halvings: u32) {
+    if items.len() >= BATCH_MIN && all_valid(items, rng) {
         return;
     }
     let Some(halvings) = halvings.checked_sub(1).filter(|_| items.len() >= BATCH_MIN) else {
-        for (item, verdict) in items.iter().zip(verdicts) {
-            *verdict = item.clone().verify_single().is_ok();
+        for (item, result) in items.iter().zip(results) {
+            *result = item.clone().verify_single().is_ok();
         }
         return;
     };
     let half = items.len() / 2;
     let (left, right) = items.split_at(half);
-    let (left_verdicts, right_verdicts) = verdicts.split_at_mut(half);
-    bisect(left, left_verdicts, coins, halvings);
-    bisect(right, right_verdicts, coins, halvings);
+    let (left_results, right_results) = results.split_at_mut(half);
+    bisect(left, left_results, rng, halvings);
+    bisect(right, right_results, rng, halvings);
 }
 
-fn all_hold(items: &[batch::Item], coins: &mut ChaCha20Rng) -> bool {
+fn all_valid(items: &[batch::Item], rng: &mut ChaCha20Rng) -> bool {
     let mut verifier = batch::Verifier::new();
     items.iter().for_each(|item| verifier.queue(item.clone()));
-    verifier.verify(coins).is_ok()
+    verifier.verify(rng).is_ok()
 }

@@ -1,14 +1,14 @@
 //! SHA-256 by aws-lc.
 
 use aws_lc_rs::digest::{Context, SHA256};
-use cybermesh_proto::hash::hash_by;
+use cybermesh_proto::hash::install_hasher;
 
 /// Makes the process hash with aws-lc if the processor has no SHA-256 instructions. On such processors aws-lc
 /// needs two thirds of the time. Call this function once at startup.
-pub fn hash_fast() {
+pub fn install_fast_hasher() {
     #[cfg(target_arch = "x86_64")]
     if !std::is_x86_feature_detected!("sha") {
-        hash_by(sha256);
+        install_hasher(sha256);
     }
 }
 
@@ -25,8 +25,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_hashes_as_the_portable_code_does() {
+    fn aws_lc_matches_portable_sha256() {
         // `install_hasher` compares the two implementations.
-        assert!(hash_by(sha256));
+        assert!(install_hasher(sha256));
     }
 }

@@ -36,7 +36,7 @@ use pkcs8::der::asn1::OctetStringRef;
 use pkcs8::{AlgorithmIdentifierRef, ObjectIdentifier, PrivateKeyInfoRef, SecretDocument};
 use zeroize::Zeroizing;
 
-use crate::block::{open_block, seal_block, unopened};
+use crate::block::{decrypt_block, decryption_failed, encrypt_block};
 use crate::{KeyError, KeyRole, KeySet, Seed, Signer as _, Use};
 
 const TITLE: &str = "CyberMesh private keys";
@@ -83,12 +83,12 @@ pub fn open_key_file(path: &Path, passphrase: &str) -> Result<KeySet, KeyError> 
 /// Encrypts the keys and returns the text of a key file.
 pub fn key_text(keys: &KeySet, passphrase: &str) -> Result<String, KeyError> {
     let (role, kid) = (keys.role().as_str(), keys.bundle().kid());
-    let seal = seal(keys.role(), keys.keys())?;
-    let mut text = format!("{TITLE}\nversion: 1\nrole: {role}\nkid: {kid}\nseal: {seal}\n");
+    let checksum = checksum(keys.role(), keys.keys())?;
+    let mut text = format!("{TITLE}\nversion: 1\nrole: {role}\nkid: {kid}\nseal: {checksum}\n");
     for (purpose, seed) in keys.keys() {
         let public = sha256(&[&seed.public_key()?]);
         let block = encrypt(seed, passphrase)?;
-        text.push_str(&format!("\nuse: {}\npublic: {public}\n{block}", use_word(*purpose)));
+        text.push_str(&format!("\nuse: {}\npublic: {public}\n{block}", use_name(*purpose)));
     }
     Ok(text)
 }
@@ -101,7 +101,7 @@ fn encrypt(seed: &Seed, passphrase: &str) -> Result<String, KeyError> {
     let octets = OctetStringRef::new(&content).map_err(|_| KeyError::format("encoding of the key failed"))?;
     let algorithm = AlgorithmIdentifierRef { oid: oid(seed.algorithm()), parameters: None };
     let key = SecretDocument::try_from(PrivateKeyInfoRef::new(algorithm, octets));
-    seal_block(key.map_err(|_| KeyError::format("encoding of the key failed"))?.as_bytes(), passphrase)
+    encrypt_block(key.map_err(|_| KeyError::format("encoding of the key failed"))?.as_bytes(), passphrase)
 }
 
 /// Parses and decrypts the text of a key file.
@@ -115,22 +115,24 @@ pub fn open_key_text(text: &str, passphrase: &str) -> Result<KeySet, KeyError> {
     let role = role_from(lines.next().and_then(|line| line.strip_prefix("role: ")))?;
     let kid = lines.next().and_then(|line| line.strip_prefix("kid: ")).and_then(Digest::from_hex);
     let kid = Kid(kid.ok_or_else(|| KeyError::format("the `kid` line is missing or invalid"))?);
-    let sealed = lines.next().and_then(|line| line.strip_prefix("seal: ")).and_then(Digest::from_hex);
-    let sealed = sealed.ok_or_else(|| KeyError::format("the `seal` line is missing or invalid"))?;
+    let stored_checksum =
+        lines.next().and_then(|line| line.strip_prefix("seal: ")).and_then(Digest::from_hex);
+    let stored_checksum =
+        stored_checksum.ok_or_else(|| KeyError::format("the `seal` line is missing or invalid"))?;
     if rest.matches(BEGIN).count() > BLOCKS_MAX {
         return Err(KeyError::format("the file contains too many keys"));
     }
     let mut keys = Vec::new();
     while !rest.trim().is_empty() {
-        let (facts, after) =
+        let (header, after) =
             rest.split_once(BEGIN).ok_or_else(|| KeyError::format("a key block is missing"))?;
         let (body, after) =
             after.split_once(END).ok_or_else(|| KeyError::format("a key block is truncated"))?;
         let seed = decrypt(&format!("{BEGIN}{body}{END}\n"), passphrase)?;
-        keys.push((check_facts(facts, &seed)?, seed));
+        keys.push((check_block_header(header, &seed)?, seed));
         rest = after;
     }
-    if seal(role, &keys)? != sealed {
+    if checksum(role, &keys)? != stored_checksum {
         return Err(KeyError::format("the role, uses or keys do not match the `seal` line"));
     }
     let set = KeySet::new(role, keys)?;
@@ -143,19 +145,19 @@ pub fn open_key_text(text: &str, passphrase: &str) -> Result<KeySet, KeyError> {
 
 /// Hashes the role, the uses and the keys, with inputs of fixed length. Computing the checksum requires every
 /// seed.
-fn seal(role: KeyRole, keys: &[(Use, Seed)]) -> Result<Digest, KeyError> {
+fn checksum(role: KeyRole, keys: &[(Use, Seed)]) -> Result<Digest, KeyError> {
     let mut bytes =
         Zeroizing::new(format!("cybermesh key file 1 {} {}\n", role.as_str(), keys.len()).into_bytes());
     for (purpose, seed) in keys {
         bytes.extend_from_slice(seed.expose());
         bytes.extend_from_slice(sha256(&[&seed.public_key()?]).as_bytes());
-        bytes.extend_from_slice(format!("{} {}\n", use_word(*purpose), seed.algorithm().name()).as_bytes());
+        bytes.extend_from_slice(format!("{} {}\n", use_name(*purpose), seed.algorithm().name()).as_bytes());
     }
     Ok(sha256(&[&bytes]))
 }
 
-fn check_facts(facts: &str, seed: &Seed) -> Result<Use, KeyError> {
-    let mut lines = facts.lines().map(str::trim).filter(|line| !line.is_empty());
+fn check_block_header(header: &str, seed: &Seed) -> Result<Use, KeyError> {
+    let mut lines = header.lines().map(str::trim).filter(|line| !line.is_empty());
     let purpose = match lines.next() {
         Some("use: sign") => Use::Sign,
         Some("use: checkpoint") => Use::Checkpoint,
@@ -170,8 +172,8 @@ fn check_facts(facts: &str, seed: &Seed) -> Result<Use, KeyError> {
 }
 
 fn decrypt(pem: &str, passphrase: &str) -> Result<Seed, KeyError> {
-    let opened = open_block(pem, passphrase)?;
-    let info = PrivateKeyInfoRef::try_from(opened.as_slice()).map_err(|_| unopened())?;
+    let opened = decrypt_block(pem, passphrase)?;
+    let info = PrivateKeyInfoRef::try_from(opened.as_slice()).map_err(|_| decryption_failed())?;
     let algorithm = Algorithm::ALL.into_iter().find(|algorithm| oid(*algorithm) == info.algorithm.oid);
     let algorithm = algorithm.ok_or_else(|| KeyError::format("a key has an unknown algorithm"))?;
     let seed = match (algorithm.ml_dsa().is_some(), info.private_key.as_bytes()) {
@@ -198,7 +200,7 @@ fn role_from(word: Option<&str>) -> Result<KeyRole, KeyError> {
     found.ok_or_else(|| KeyError::format("the `role` line is missing or invalid"))
 }
 
-const fn use_word(purpose: Use) -> &'static str {
+const fn use_name(purpose: Use) -> &'static str {
     match purpose {
         Use::Sign => "sign",
         Use::Checkpoint => "checkpoint",

@@ -19,9 +19,9 @@ mod public_file;
 mod seed;
 mod signer;
 
-pub use block::{open_block, seal_block};
+pub use block::{decrypt_block, encrypt_block};
 pub use fast::Fast;
-pub use hashing::hash_fast;
+pub use hashing::install_fast_hasher;
 pub use key_file::{key_text, open_key_file, open_key_text, write_key_file};
 pub use key_set::{KeyRole, KeySet, Use};
 pub use public_file::{PublicKey, PublicKeys, public_from_json, read_public_file};

@@ -63,7 +63,7 @@ impl DecisionCertificate {
         committee: &Committee,
         signatures: &dyn SignatureCheck,
     ) -> Result<(), Refusal> {
-        committee.check_place(decision.chain, decision.epoch)?;
+        committee.check_chain_and_epoch(decision.chain, decision.epoch)?;
         let same = self.statement(decision.chain) == AttestationStatement::of(decision);
         ensure(same, Code::CertificateDecision, || "the certificate belongs to a different decision".into())?;
         let set = decision.validator_set_hash == committee.set_hash();

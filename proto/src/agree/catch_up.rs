@@ -116,7 +116,7 @@ impl Wire for BlocksResponse {
 impl Checked for Block {
     /// Verifies the QC of the parent. Only a later QC can show that this block is certified.
     fn check(&self, committee: &Committee, signatures: &dyn SignatureCheck) -> Result<(), Refusal> {
-        committee.check_place(self.header.chain, self.header.epoch)?;
+        committee.check_chain_and_epoch(self.header.chain, self.header.epoch)?;
         if planted(Fault::SyncUnverified) {
             return Ok(());
         }
@@ -155,5 +155,5 @@ fn check_blocks(blocks: &[Block]) -> Result<(), Refusal> {
     // The rule also applies across an epoch change, because the last block of an epoch is the root of the
     // next epoch.
     let follows = |pair: &[Block]| matches!(pair, [a, b] if a.header.id() == b.header.parent);
-    ensure(blocks.windows(2).all(follows), Code::AskRange, || "the blocks do not form a chain".into())
+    ensure(blocks.windows(2).all(follows), Code::SyncRange, || "the blocks do not form a chain".into())
 }

@@ -59,7 +59,7 @@ impl Committee {
     }
 
     /// Refuses a message of another chain or epoch, before any key is looked up.
-    pub(crate) fn check_place(&self, chain: ChainId, epoch: Epoch) -> Result<(), Refusal> {
+    pub(crate) fn check_chain_and_epoch(&self, chain: ChainId, epoch: Epoch) -> Result<(), Refusal> {
         if chain != self.chain {
             return Err(Refusal::new(
                 Code::ChainOther,

@@ -45,7 +45,7 @@ impl Wire for EpochChange {
 
 impl Checked for EpochChange {
     fn check_form(&self, committee: &Committee) -> Result<(), Refusal> {
-        committee.check_place(self.decision.chain, self.decision.epoch)?;
+        committee.check_chain_and_epoch(self.decision.chain, self.decision.epoch)?;
         let above = self.decision.height > committee.root.height;
         ensure(above, Code::EpochChangeDecision, || {
             "the last decision is not above the root of its epoch".into()

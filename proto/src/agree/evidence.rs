@@ -70,11 +70,11 @@ impl<S: Slotted> Pair<S> {
         self.first.check_shape()?;
         self.second.check_shape()?;
         let (a, b) = (&self.first.statement, &self.second.statement);
-        let place = |signed: &Signed<S>| {
-            let said = &signed.statement;
-            (signed.author, said.chain(), said.epoch(), said.slot())
+        let slot = |signed: &Signed<S>| {
+            let statement = &signed.statement;
+            (signed.author, statement.chain(), statement.epoch(), statement.slot())
         };
-        let one_slot = place(&self.first) == place(&self.second);
+        let one_slot = slot(&self.first) == slot(&self.second);
         ensure(one_slot, Code::EvidenceSlot, || {
             "the statements differ in author, chain, epoch or slot".into()
         })?;
@@ -95,8 +95,8 @@ impl<S: Slotted> Pair<S> {
     /// Hashes the slot instead of the pair, so that k statements in one slot count as one offense and not as
     /// k (k − 1) / 2.
     fn identity(&self, kind: u8) -> ItemId {
-        let said = &self.first.statement;
-        let slot = (kind, said.chain(), said.epoch(), self.first.author, said.slot());
+        let statement = &self.first.statement;
+        let slot = (kind, statement.chain(), statement.epoch(), self.first.author, statement.slot());
         ItemId(tagged(Domain::EVIDENCE, &encode_canonical(&slot)))
     }
 }

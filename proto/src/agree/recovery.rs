@@ -150,9 +150,9 @@ impl Wire for OwnStatements {
 
 impl Checked for OwnStatements {
     fn check(&self, committee: &Committee, signatures: &dyn SignatureCheck) -> Result<(), Refusal> {
-        self.proposal.as_ref().map_or(Ok(()), |said| said.check(committee, signatures))?;
-        self.vote.as_ref().map_or(Ok(()), |said| said.check(committee, signatures))?;
-        self.timeout.as_ref().map_or(Ok(()), |said| said.check(committee, signatures))?;
+        self.proposal.as_ref().map_or(Ok(()), |statement| statement.check(committee, signatures))?;
+        self.vote.as_ref().map_or(Ok(()), |statement| statement.check(committee, signatures))?;
+        self.timeout.as_ref().map_or(Ok(()), |statement| statement.check(committee, signatures))?;
         self.high_qc.check(committee, signatures)?;
         self.high_tc.as_ref().map_or(Ok(()), |tc| tc.check(committee, signatures))
     }
@@ -170,8 +170,8 @@ impl Wire for RecoveryReport {
     const BYTES_MAX: usize = GOSSIP_BYTES_MAX;
 
     fn check_shape(&self) -> Result<(), Refusal> {
-        let said = &self.report.statement;
-        said.check_shape()?;
+        let statement = &self.report.statement;
+        statement.check_shape()?;
         self.high_qc.check_shape()?;
         match &self.entry {
             Some(Entry::Qc(qc)) => qc.check_shape()?,
@@ -179,11 +179,11 @@ impl Wire for RecoveryReport {
             None => {}
         }
         let backed = match &self.entry {
-            None => said.entered <= View::new(1),
-            Some(entry) => entry.view() > View::ZERO && entry.view().next() == said.entered,
+            None => statement.entered <= View::new(1),
+            Some(entry) => entry.view() > View::ZERO && entry.view().next() == statement.entered,
         };
         ensure(backed, Code::RecoveryReport, || "no certificate justifies the reported view".into())?;
-        let newest = self.high_qc.view == said.hqc_view && self.high_qc.block == said.hqc_block;
+        let newest = self.high_qc.view == statement.hqc_view && self.high_qc.block == statement.hqc_block;
         ensure(newest, Code::RecoveryReport, || "the QC does not match the report".into())
     }
 }

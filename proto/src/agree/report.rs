@@ -58,8 +58,8 @@ impl Wire for RunReportStatement {
     const BYTES_MAX: usize = 32 * 1024;
 
     fn check_shape(&self) -> Result<(), Refusal> {
-        let place = |end: &RunEnd| (end.topic, end.partition);
-        let ascending = self.ends.windows(2).all(|pair| matches!(pair, [a, b] if place(a) < place(b)));
+        let sort_key = |end: &RunEnd| (end.topic, end.partition);
+        let ascending = self.ends.windows(2).all(|pair| matches!(pair, [a, b] if sort_key(a) < sort_key(b)));
         ensure(ascending, Code::ReportEnds, || "the run ends are not strictly ascending".into())?;
         let known = |end: &RunEnd| usize::from(end.topic) < TOPICS_MAX && end.partition < PARTITIONS_MAX;
         ensure(self.ends.iter().all(known), Code::ReportEnds, || {

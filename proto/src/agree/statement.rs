@@ -89,7 +89,7 @@ impl<S: Statement> Wire for Signed<S> {
 
 impl<S: Statement> Checked for Signed<S> {
     fn check_form(&self, committee: &Committee) -> Result<(), Refusal> {
-        committee.check_place(self.statement.chain(), self.statement.epoch())?;
+        committee.check_chain_and_epoch(self.statement.chain(), self.statement.epoch())?;
         committee.set.get(self.author)?;
         self.signature.check_length(committee.scheme)
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use super::{faults, quorum};
 use crate::domain::Domain;
 use crate::hash::tagged;
-use crate::keys::{Scheme, SignatureCheck, Validator, check_sound_ed25519, check_sound_ml_dsa};
+use crate::keys::{Scheme, SignatureCheck, Validator, check_ed25519_key, check_ml_dsa_key};
 use crate::limits::{HYBRID_VALIDATORS_MAX, VALIDATORS_MAX, VALIDATORS_MIN};
 use crate::refusal::ensure;
 use crate::wire::{List, Wire, encode_canonical};
@@ -44,13 +44,13 @@ impl ValidatorSet {
 
     /// Returns the validator at an index, and refuses an index outside the set.
     pub fn get(&self, index: ValidatorIndex) -> Result<&Validator, Refusal> {
-        let stranger = || {
+        let unknown = || {
             Refusal::new(
                 Code::ValidatorUnknown,
                 format!("validator {index} does not exist in a set of {}", self.n()),
             )
         };
-        self.0.get(index.as_usize()).ok_or_else(stranger)
+        self.0.get(index.as_usize()).ok_or_else(unknown)
     }
 
     /// The validators in their order.
@@ -70,10 +70,10 @@ impl ValidatorSet {
         self.check_size(scheme)?;
         self.check_distinct()?;
         for validator in self.iter() {
-            check_sound_ed25519(&validator.ed25519.0, signatures)?;
-            check_sound_ed25519(&validator.libp2p.0, signatures)?;
-            check_sound_ml_dsa(&validator.ml_dsa_65.0)?;
-            check_sound_ml_dsa(&validator.ml_dsa_44.0)?;
+            check_ed25519_key(&validator.ed25519.0, signatures)?;
+            check_ed25519_key(&validator.libp2p.0, signatures)?;
+            check_ml_dsa_key(&validator.ml_dsa_65.0)?;
+            check_ml_dsa_key(&validator.ml_dsa_44.0)?;
         }
         Ok(())
     }
@@ -89,19 +89,19 @@ impl ValidatorSet {
 
     fn check_size(&self, scheme: Scheme) -> Result<(), Refusal> {
         let n = self.n();
-        let most = match scheme {
+        let max = match scheme {
             Scheme::Ed25519 => VALIDATORS_MAX,
             Scheme::Hybrid => HYBRID_VALIDATORS_MAX,
         };
-        ensure((VALIDATORS_MIN..=most).contains(&n), Code::ValidatorSetSize, || {
-            format!("the set has {n} validators, but this scheme requires {VALIDATORS_MIN} to {most}").into()
+        ensure((VALIDATORS_MIN..=max).contains(&n), Code::ValidatorSetSize, || {
+            format!("the set has {n} validators, but this scheme requires {VALIDATORS_MIN} to {max}").into()
         })
     }
 
     fn check_distinct(&self) -> Result<(), Refusal> {
         let mut names = BTreeSet::new();
         let named =
-            self.iter().all(|one| label_is_sound(one.name.as_str()) && names.insert(one.name.as_str()));
+            self.iter().all(|one| label_is_valid(one.name.as_str()) && names.insert(one.name.as_str()));
         ensure(named, Code::ValidatorSetName, || {
             "validator names must be unique and consist of a-z, 0-9, `.`, `_` and `-`".into()
         })?;
@@ -112,9 +112,9 @@ impl ValidatorSet {
 }
 
 /// Returns whether a name needs no escaping in tables, metrics and the cosigner lines of checkpoints.
-fn label_is_sound(name: &str) -> bool {
-    let sound = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"._-".contains(&byte);
-    !name.is_empty() && name.bytes().all(sound)
+fn label_is_valid(name: &str) -> bool {
+    let valid = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"._-".contains(&byte);
+    !name.is_empty() && name.bytes().all(valid)
 }
 
 impl Wire for ValidatorSet {

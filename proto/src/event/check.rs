@@ -33,17 +33,17 @@ impl SignedEvent {
         signer: Signer<'_>,
         signatures: &dyn SignatureCheck,
     ) -> Result<Verified<Self>, Refusal> {
-        let mut verdicts = verify_batch(vec![(self, signer)], signatures);
-        let nothing = || Err(Refusal::new(Code::AuthnDenySignature, "batch verification returned no result"));
-        verdicts.pop().unwrap_or_else(nothing)
+        let mut outcomes = verify_batch(vec![(self, signer)], signatures);
+        let missing = || Err(Refusal::new(Code::AuthnDenySignature, "batch verification returned no result"));
+        outcomes.pop().unwrap_or_else(missing)
     }
 
     fn check_halves(&self, signer: Signer<'_>) -> Result<(), Refusal> {
         let known = self.producer() == signer.bundle.kid();
         ensure(known, Code::AuthnDenyUnknownKey, || "the keys do not belong to the event's producer".into())?;
         let has = |algorithm| self.halves.iter().any(|half| half.algorithm == algorithm);
-        let owed = |algorithm| signer.demand == Demand::WholeBundle || algorithm == Algorithm::Ed25519;
-        let complete = signer.bundle.keys().iter().all(|key| has(key.algorithm) || !owed(key.algorithm));
+        let required = |algorithm| signer.demand == Demand::WholeBundle || algorithm == Algorithm::Ed25519;
+        let complete = signer.bundle.keys().iter().all(|key| has(key.algorithm) || !required(key.algorithm));
         ensure(complete, Code::AuthnDenyHalfMissing, || "a required signature is missing".into())?;
         let registered = self.halves.iter().all(|half| signer.bundle.key(half.algorithm).is_some());
         ensure(registered, Code::AuthnDenyAlgorithm, || {
@@ -68,8 +68,8 @@ impl SignedEvent {
             else {
                 return Ok(());
             };
-            let holds = signatures.ml_dsa(level, key, message, &half.bytes);
-            ensure(holds, Code::AuthnDenySignature, || {
+            let valid = signatures.ml_dsa(level, key, message, &half.bytes);
+            ensure(valid, Code::AuthnDenySignature, || {
                 format!("the {} signature is invalid", half.algorithm.name()).into()
             })
         })
@@ -92,23 +92,23 @@ pub fn verify_batch(
             items.extend(event.zip215_item(*signer, message));
         }
     }
-    let mut verdicts = signatures.ed25519_zip215_batch(&items).into_iter();
+    let mut outcomes = signatures.ed25519_zip215_batch(&items).into_iter();
     let mut results = Vec::with_capacity(events.len());
     for (((event, signer), message), shape) in events.iter().zip(&messages).zip(shapes) {
         results.push(shape.and_then(|()| {
             let item = event.zip215_item(*signer, message);
-            let holds = item.is_some() && verdicts.next() == Some(true);
-            ensure(holds, Code::AuthnDenySignature, || "the Ed25519 signature is invalid".into())?;
+            let valid = item.is_some() && outcomes.next() == Some(true);
+            ensure(valid, Code::AuthnDenySignature, || "the Ed25519 signature is invalid".into())?;
             event.check_post_quantum(*signer, message, signatures)
         }));
     }
-    let vouch = |(event, result): (SignedEvent, Result<(), Refusal>)| {
+    let wrap = |(event, result): (SignedEvent, Result<(), Refusal>)| {
         result.map(|()| {
             let bytes = event.received().to_vec();
-            Verified::vouched(event, bytes)
+            Verified::new_unchecked(event, bytes)
         })
     };
-    events.into_iter().map(|(event, _)| event).zip(results).map(vouch).collect()
+    events.into_iter().map(|(event, _)| event).zip(results).map(wrap).collect()
 }
 
 impl From<Demand> for u8 {

@@ -27,7 +27,7 @@ impl SignedEvent {
     /// Verifies every hop with the keys that `custodian` returns. An unknown custodian invalidates the chain.
     pub fn check_custody<'a>(
         &self,
-        holder: impl Fn(&Kid) -> Option<&'a KeyBundle>,
+        custodian: impl Fn(&Kid) -> Option<&'a KeyBundle>,
         signatures: &dyn SignatureCheck,
     ) -> Result<(), Refusal> {
         let content = sha256(&[&self.event().payload]);
@@ -35,7 +35,7 @@ impl SignedEvent {
         for (number, hop) in self.event().custody.iter().enumerate() {
             let broken = |note: &str| Refusal::new(Code::EventCustody, format!("hop {number}: {note}"));
             let kid = Digest::from_slice(&hop.kid).map(Kid).ok_or_else(|| broken("invalid key id"))?;
-            let bundle = holder(&kid).ok_or_else(|| broken("unknown custodian"))?;
+            let bundle = custodian(&kid).ok_or_else(|| broken("unknown custodian"))?;
             let earlier = before.is_some_and(|before: &CustodyHop| before.at_ms > hop.at_ms);
             if earlier {
                 return Err(broken("the time is earlier than that of the previous hop"));

@@ -3,7 +3,7 @@
 use crate::event_type::is_event_type;
 use crate::limits::{CUSTODY_HOPS_MAX, EVENT_TEXT_MAX, SIGNATURES_MAX};
 use crate::message::pb::event::v1::{Event, Tlp};
-use crate::message::{name_is_sound, signature_halves, text_is_clean, value_is_sound};
+use crate::message::{name_is_valid, signature_halves, text_is_clean, value_is_valid};
 use crate::refusal::ensure;
 use crate::{Code, Digest, Refusal};
 
@@ -21,16 +21,16 @@ const TRACEPARENT_BYTES: usize = 55;
 const WRAPPED_KEY_MAX: usize = 2048;
 
 pub(super) fn check_fields(event: &Event) -> Result<(), Refusal> {
-    let field = |sound: bool, name: &'static str| ensure(sound, Code::EventField, || name.into());
+    let field = |valid: bool, name: &'static str| ensure(valid, Code::EventField, || name.into());
     field(is_event_type(&event.r#type), "type")?;
     field(event.schema_version > 0, "schema_version")?;
-    field(name_is_sound(&event.network), "network")?;
-    field(name_is_sound(&event.tenant), "tenant")?;
+    field(name_is_valid(&event.network), "network")?;
+    field(name_is_valid(&event.tenant), "tenant")?;
     field(Digest::from_slice(&event.producer).is_some(), "producer")?;
     field((1..=SEQ_MAX).contains(&event.seq), "seq")?;
     field(event.created_at_ms <= TIME_MS_MAX, "created_at_ms")?;
-    field(kind_is_sound(&event.entity_kind), "entity_kind")?;
-    field(value_is_sound(&event.entity_value), "entity_value")?;
+    field(kind_is_valid(&event.entity_kind), "entity_kind")?;
+    field(value_is_valid(&event.entity_value), "entity_value")?;
     let resource = &event.resource;
     field(
         resource.is_empty() || resource.starts_with("urn:") && text_is_clean(resource, 5, EVENT_TEXT_MAX),
@@ -40,14 +40,14 @@ pub(super) fn check_fields(event: &Event) -> Result<(), Refusal> {
     field(event.confidence_bp <= CONFIDENCE_MAX, "confidence_bp")?;
     field(text_is_clean(&event.device_id, 0, EVENT_TEXT_MAX), "device_id")?;
     field(Tlp::try_from(event.tlp).is_ok(), "tlp")?;
-    let least = usize::from(!event.payload.is_empty());
-    field(text_is_clean(&event.content_type, least, MEDIA_TYPE_MAX), "content_type")?;
+    let min = usize::from(!event.payload.is_empty());
+    field(text_is_clean(&event.content_type, min, MEDIA_TYPE_MAX), "content_type")?;
     field(event.content_sha256.len() == 32, "content_sha256")?;
     check_parts(event)
 }
 
 fn check_parts(event: &Event) -> Result<(), Refusal> {
-    let field = |sound: bool, name: &'static str| ensure(sound, Code::EventField, || name.into());
+    let field = |valid: bool, name: &'static str| ensure(valid, Code::EventField, || name.into());
     if let Some(trace) = &event.trace {
         let texts = [&trace.correlation_id, &trace.user, &trace.tenant_user, &trace.device];
         field(texts.iter().all(|text| text_is_clean(text, 0, EVENT_TEXT_MAX)), "trace")?;
@@ -78,7 +78,7 @@ fn check_parts(event: &Event) -> Result<(), Refusal> {
 }
 
 /// Returns whether a text is a valid subject kind: 1 to 32 characters of `[a-z0-9_]`.
-pub(crate) fn kind_is_sound(kind: &str) -> bool {
+pub(crate) fn kind_is_valid(kind: &str) -> bool {
     (1..=32).contains(&kind.len())
         && kind.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_')
 }

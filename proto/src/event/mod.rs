@@ -6,7 +6,7 @@ mod custody;
 mod fields;
 mod signed;
 
-pub(crate) use fields::kind_is_sound;
+pub(crate) use fields::kind_is_valid;
 
 pub use check::{Demand, Signer, verify_batch};
 pub use custody::custody_statement;

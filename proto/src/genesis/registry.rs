@@ -70,8 +70,8 @@ impl RegisteredKey {
     pub(super) fn check(&self) -> Result<(), Refusal> {
         let named = !self.tenant.as_str().is_empty() && !self.subject.as_str().is_empty();
         ensure(named, Code::GenesisRegistry, || "a key has no tenant or no subject".into())?;
-        let sound = self.types.iter().all(|pattern| is_type_pattern(pattern.as_str()));
-        ensure(sound, Code::GenesisRegistry, || "a key has an invalid event type pattern".into())?;
+        let valid = self.types.iter().all(|pattern| is_type_pattern(pattern.as_str()));
+        ensure(valid, Code::GenesisRegistry, || "a key has an invalid event type pattern".into())?;
         let ascending = self.types.windows(2).all(|pair| matches!(pair, [a, b] if a < b));
         ensure(ascending, Code::GenesisRegistry, || {
             "the event types of a key are not strictly ascending".into()
@@ -80,8 +80,8 @@ impl RegisteredKey {
         ensure(possible, Code::GenesisRegistry, || {
             "the standing of a key exceeds 10,000 basis points".into()
         })?;
-        let speaks = self.role != Role::Producer || !self.types.is_empty();
-        ensure(speaks, Code::GenesisRegistry, || "a producer has no permitted event type".into())
+        let has_types = self.role != Role::Producer || !self.types.is_empty();
+        ensure(has_types, Code::GenesisRegistry, || "a producer has no permitted event type".into())
     }
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use super::{Bus, Genesis, Limits, Protected, Role, TopicPartitions};
 use crate::agree::{Decision, ValidatorSet};
-use crate::event::{Demand, kind_is_sound};
+use crate::event::{Demand, kind_is_valid};
 use crate::keys::{Algorithm, KeyBundle, SignatureCheck};
 use crate::limits::{
     BATCH_BYTES_MAX, BLOCK_BYTES_MAX, EVENT_BYTES_MAX, GOVERNANCE_BYTES_MAX, PARTITIONS_MAX,
@@ -57,7 +57,7 @@ impl Genesis {
         self.check_topics()?;
         let ascending = self.protected.windows(2).all(|pair| matches!(pair, [a, b] if a < b));
         ensure(ascending, Code::GenesisField, || "the protected subjects are not strictly ascending".into())?;
-        let possible = |one: &Protected| kind_is_sound(one.kind.as_str()) && !one.value.as_str().is_empty();
+        let possible = |one: &Protected| kind_is_valid(one.kind.as_str()) && !one.value.as_str().is_empty();
         let possible = self.protected.iter().all(possible);
         ensure(possible, Code::GenesisField, || {
             "a protected subject has an invalid kind or an empty value".into()
@@ -89,8 +89,8 @@ impl Genesis {
             key.bundle.check_shape()?;
             key.check()?;
             let hybrid = key.bundle.keys().iter().any(|key| key.algorithm != Algorithm::Ed25519);
-            let spared = key.role == Role::Producer && key.demand == Demand::Ed25519;
-            ensure(hybrid || spared, Code::GenesisRegistry, || {
+            let exempt = key.role == Role::Producer && key.demand == Demand::Ed25519;
+            ensure(hybrid || exempt, Code::GenesisRegistry, || {
                 "only an Ed25519-only producer may lack an ML-DSA key".into()
             })?;
             key.bundle.check_for_registration(signatures)
@@ -117,11 +117,11 @@ impl Genesis {
             Bus::Kafka => names.eq(TOPICS.iter().map(|(name, _)| *name)),
         };
         ensure(complete, Code::GenesisTopics, || "the topics do not match the bus".into())?;
-        let known = |name: &str| TOPICS.iter().find(|(topic, _)| *topic == name).map(|(_, most)| *most);
-        let sound = |topic: &TopicPartitions| {
-            known(topic.topic.as_str()).is_some_and(|most| (1..=most).contains(&topic.partitions))
+        let known = |name: &str| TOPICS.iter().find(|(topic, _)| *topic == name).map(|(_, max)| *max);
+        let valid = |topic: &TopicPartitions| {
+            known(topic.topic.as_str()).is_some_and(|max| (1..=max).contains(&topic.partitions))
         };
-        ensure(self.topics.iter().all(sound), Code::GenesisTopics, || {
+        ensure(self.topics.iter().all(valid), Code::GenesisTopics, || {
             "a partition count is out of range".into()
         })
     }
@@ -138,7 +138,7 @@ impl Genesis {
 }
 
 fn check_limits(limits: &Limits, validators: &ValidatorSet) -> Result<(), Refusal> {
-    let fits = |value: u32, most: usize| usize::try_from(value).is_ok_and(|value| value <= most);
+    let fits = |value: u32, max: usize| usize::try_from(value).is_ok_and(|value| value <= max);
     let ceilings = fits(limits.event_bytes, EVENT_BYTES_MAX)
         && fits(limits.batch_bytes, BATCH_BYTES_MAX)
         && fits(limits.block_bytes, BLOCK_BYTES_MAX);
@@ -148,8 +148,8 @@ fn check_limits(limits: &Limits, validators: &ValidatorSet) -> Result<(), Refusa
     let redrive =
         u64::from(limits.event_bytes).saturating_add(to_u64(SIGNED_EVENT_OVERHEAD_MAX)).saturating_mul(2);
     let largest = redrive.saturating_add(PROOFS_BYTES).max(to_u64(GOVERNANCE_BYTES_MAX));
-    let room = limits.event_bytes >= EVENT_BYTES_MIN && u64::from(limits.batch_bytes) >= largest;
-    ensure(room, Code::GenesisLimits, || {
+    let large_enough = limits.event_bytes >= EVENT_BYTES_MIN && u64::from(limits.batch_bytes) >= largest;
+    ensure(large_enough, Code::GenesisLimits, || {
         format!("event_bytes must be at least 1024, and batch_bytes at least {largest}").into()
     })?;
     let share = u64::from(limits.batch_bytes).saturating_mul(to_u64(validators.n()));

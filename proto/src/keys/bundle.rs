@@ -35,13 +35,13 @@ pub struct BundleKey {
 pub struct KeyBundle {
     keys: List<BundleKey, SIGNATURES_MAX>,
     #[serde(skip)]
-    kid: OnceKnown,
+    kid: CachedKid,
 }
 
 /// The cached kid, which is needed for every event. The kid is derived from the keys, so comparisons and
 /// hashing ignore the cache.
 #[derive(Clone, Default, Debug)]
-struct OnceKnown(OnceLock<Kid>);
+struct CachedKid(OnceLock<Kid>);
 
 impl KeyBundle {
     /// Creates a bundle and checks its shape.
@@ -50,7 +50,7 @@ impl KeyBundle {
         let keys =
             keys.into_iter().map(|(algorithm, key)| Some(BundleKey { algorithm, key: Blob::new(key)? }));
         let keys = keys.collect::<Option<Vec<_>>>().and_then(List::new).ok_or_else(shape)?;
-        let bundle = Self { keys, kid: OnceKnown::default() };
+        let bundle = Self { keys, kid: CachedKid::default() };
         bundle.check_shape()?;
         Ok(bundle)
     }
@@ -89,26 +89,26 @@ impl Wire for KeyBundle {
     }
 }
 
-impl PartialEq for OnceKnown {
+impl PartialEq for CachedKid {
     fn eq(&self, _: &Self) -> bool {
         true
     }
 }
 
-impl Eq for OnceKnown {}
+impl Eq for CachedKid {}
 
-impl PartialOrd for OnceKnown {
+impl PartialOrd for CachedKid {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl Ord for OnceKnown {
+impl Ord for CachedKid {
     fn cmp(&self, _: &Self) -> Ordering {
         Ordering::Equal
     }
 }
 
-impl Hash for OnceKnown {
+impl Hash for CachedKid {
     fn hash<H: Hasher>(&self, _: &mut H) {}
 }

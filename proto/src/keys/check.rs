@@ -34,14 +34,14 @@ pub trait SignatureCheck: Send + Sync {
 
     /// Returns whether a key may be registered: the key must be the canonical encoding of a point of prime
     /// order.
-    fn ed25519_key_is_sound(&self, key: &[u8; 32]) -> bool;
+    fn ed25519_key_is_valid(&self, key: &[u8; 32]) -> bool;
 }
 
 /// Refuses weak keys. Under a small-order key one signature is valid for every message, and a mixed-order key
 /// makes verifiers disagree.
-pub(crate) fn check_sound_ed25519(key: &[u8; 32], signatures: &dyn SignatureCheck) -> Result<(), Refusal> {
-    let sound = signatures.ed25519_key_is_sound(key);
-    ensure(sound, Code::KeyWeak, || "an Ed25519 key is weak, non-canonical or of mixed order".into())
+pub(crate) fn check_ed25519_key(key: &[u8; 32], signatures: &dyn SignatureCheck) -> Result<(), Refusal> {
+    let valid = signatures.ed25519_key_is_valid(key);
+    ensure(valid, Code::KeyWeak, || "an Ed25519 key is weak, non-canonical or of mixed order".into())
 }
 
 impl KeyBundle {
@@ -51,9 +51,9 @@ impl KeyBundle {
             return Err(Refusal::new(Code::KeyBundle, "the bundle has no Ed25519 key"));
         };
         let length = || Refusal::new(Code::KeyLength, "the Ed25519 key has the wrong length");
-        check_sound_ed25519(key.try_into().map_err(|_| length())?, signatures)?;
+        check_ed25519_key(key.try_into().map_err(|_| length())?, signatures)?;
         let post_quantum = self.keys().iter().filter(|key| key.algorithm != Algorithm::Ed25519);
-        post_quantum.map(|key| key.key.as_slice()).try_for_each(check_sound_ml_dsa)
+        post_quantum.map(|key| key.key.as_slice()).try_for_each(check_ml_dsa_key)
     }
 }
 
@@ -67,10 +67,10 @@ const VALUES_MIN: u32 = 128;
 /// If `t1` is zero, or another constant near zero modulo q, signatures can be forged without a secret. The
 /// check cannot detect every compromised key, because an owner can also publish the secret. In the encoding,
 /// the rows of `t1` follow a seed of 32 bytes.
-pub(crate) fn check_sound_ml_dsa(key: &[u8]) -> Result<(), Refusal> {
+pub(crate) fn check_ml_dsa_key(key: &[u8]) -> Result<(), Refusal> {
     let rows = key.get(32..).unwrap_or_default();
-    let sound = !rows.is_empty() && rows.chunks(ROW_BYTES).all(|row| different_values(row) >= VALUES_MIN);
-    ensure(sound, Code::KeyWeak, || "an ML-DSA key is weak: a row has too few distinct values".into())
+    let valid = !rows.is_empty() && rows.chunks(ROW_BYTES).all(|row| different_values(row) >= VALUES_MIN);
+    ensure(valid, Code::KeyWeak, || "an ML-DSA key is weak: a row has too few distinct values".into())
 }
 
 fn different_values(row: &[u8]) -> u32 {
@@ -80,8 +80,8 @@ fn different_values(row: &[u8]) -> u32 {
         word.iter_mut().zip(five).for_each(|(to, from)| *to = *from);
         let bits = u64::from_le_bytes(word);
         for value in [0, 10, 20, 30].map(|shift| (bits >> shift) & 0x3ff) {
-            let place = usize::try_from(value / 64).ok().and_then(|word| seen.get_mut(word));
-            place.into_iter().for_each(|word| *word |= 1 << (value % 64));
+            let entry = usize::try_from(value / 64).ok().and_then(|word| seen.get_mut(word));
+            entry.into_iter().for_each(|word| *word |= 1 << (value % 64));
         }
     }
     seen.iter().map(|word| word.count_ones()).sum()

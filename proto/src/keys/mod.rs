@@ -16,4 +16,4 @@ pub use bundle::{BundleKey, KeyBundle};
 pub use check::{SignatureCheck, Zip215Item};
 pub use validator::{Scheme, Validator, ValidatorSignature};
 
-pub(crate) use check::{check_sound_ed25519, check_sound_ml_dsa};
+pub(crate) use check::{check_ed25519_key, check_ml_dsa_key};

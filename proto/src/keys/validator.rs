@@ -109,10 +109,10 @@ impl ValidatorSignature {
         if !signatures.ed25519_strict(&validator.ed25519.0, message, ed25519) {
             return Err(invalid("the Ed25519 signature"));
         }
-        let needed = match scheme {
+        let valid = match scheme {
             Scheme::Ed25519 => return Ok(()),
             Scheme::Hybrid => signatures.ml_dsa(MlDsa::L65, &validator.ml_dsa_65.0, message, ml_dsa),
         };
-        if needed { Ok(()) } else { Err(invalid("the ML-DSA-65 signature")) }
+        if valid { Ok(()) } else { Err(invalid("the ML-DSA-65 signature")) }
     }
 }

@@ -138,9 +138,9 @@ fn inclusion(leaves: &[Digest], index: usize, path: &mut Vec<Digest>) {
 
 /// Computes SUBPROOF of RFC 6962. `leftmost` is true while the subtree starts at the first leaf, where the
 /// verifier already knows the old root.
-fn consistency(leaves: &[Digest], old: usize, whole: bool, path: &mut Vec<Digest>) {
+fn consistency(leaves: &[Digest], old: usize, leftmost: bool, path: &mut Vec<Digest>) {
     if old == leaves.len() {
-        if !whole {
+        if !leftmost {
             path.push(root_of(leaves));
         }
         return;
@@ -152,7 +152,7 @@ fn consistency(leaves: &[Digest], old: usize, whole: bool, path: &mut Vec<Digest
             path.push(root_of(left));
         }
         None => {
-            consistency(left, old, whole, path);
+            consistency(left, old, leftmost, path);
             path.push(root_of(right));
         }
     }

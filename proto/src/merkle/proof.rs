@@ -129,7 +129,7 @@ fn trivial_consistency(
     if !path.is_empty() {
         return Err(Refusal::new(Code::ProofLength, "the proof must be empty for these sizes"));
     }
-    let old_is_sound = if old_size == 0 { *old_root == empty_root() } else { old_root == new_root };
-    let new_is_sound = new_size != 0 || *new_root == empty_root();
-    if old_is_sound && new_is_sound { Ok(()) } else { Err(Refusal::new(Code::ProofRoot, "the roots differ")) }
+    let old_is_valid = if old_size == 0 { *old_root == empty_root() } else { old_root == new_root };
+    let new_is_valid = new_size != 0 || *new_root == empty_root();
+    if old_is_valid && new_is_valid { Ok(()) } else { Err(Refusal::new(Code::ProofRoot, "the roots differ")) }
 }

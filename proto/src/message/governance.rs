@@ -7,7 +7,7 @@ use prost::Message as _;
 use super::pb::control::v1 as pb;
 use super::pb::control::v1::governance_transaction::Action;
 use super::{
-    Half, StrictCodes, check_all_of_bundle, decode_strict, name_is_sound, number_is_sound, signature_halves,
+    Half, StrictCodes, check_all_of_bundle, decode_strict, name_is_valid, number_is_valid, signature_halves,
     signature_list, text_is_clean,
 };
 use crate::domain::Domain;
@@ -133,9 +133,9 @@ impl SignedGovernance {
 }
 
 fn check_shape(transaction: &pb::GovernanceTransaction) -> Result<(), Refusal> {
-    let field = |sound: bool, name: &'static str| ensure(sound, Code::GovernanceField, || name.into());
+    let field = |valid: bool, name: &'static str| ensure(valid, Code::GovernanceField, || name.into());
     field(Digest::from_slice(&transaction.chain).is_some(), "chain")?;
-    field(number_is_sound(transaction.valid_until_height), "valid_until_height")?;
+    field(number_is_valid(transaction.valid_until_height), "valid_until_height")?;
     field(transaction.nonce.len() == 16, "nonce")?;
     field(text_is_clean(&transaction.reason, 1, VALUE_BYTES_MAX), "reason")?;
     let is_bundle = |bytes: &[u8]| decode_canonical::<KeyBundle>(bytes).is_ok();
@@ -144,29 +144,29 @@ fn check_shape(transaction: &pb::GovernanceTransaction) -> Result<(), Refusal> {
         Some(Action::RegisterKey(key)) => {
             field(pb::Role::try_from(key.role).is_ok_and(|role| role != pb::Role::Unspecified), "role")?;
             field(is_bundle(&key.bundle), "bundle")?;
-            field(name_is_sound(&key.tenant), "tenant")?;
-            field(name_is_sound(&key.subject), "subject")?;
+            field(name_is_valid(&key.tenant), "tenant")?;
+            field(name_is_valid(&key.subject), "subject")?;
             field(key.role != i32::from(pb::Role::Producer) || !key.types.is_empty(), "types")?;
-            field(types_are_sound(&key.types), "types")?;
-            field(standing_is_sound(key.standing_bp), "standing_bp")
+            field(types_are_valid(&key.types), "types")?;
+            field(standing_is_valid(key.standing_bp), "standing_bp")
         }
         Some(Action::RenewKey(key)) => {
             field(is_kid(&key.kid), "kid")?;
-            field(number_is_sound(key.overlap_heights), "overlap_heights")?;
+            field(number_is_valid(key.overlap_heights), "overlap_heights")?;
             field(is_bundle(&key.bundle), "bundle")
         }
         Some(Action::RevokeKey(key)) => field(is_kid(&key.kid), "kid"),
         Some(Action::ChangeValidators(change)) => {
             let some = !change.add.is_empty() || !change.remove.is_empty();
             field(some && change.add.len() <= 16 && change.remove.len() <= 128, "add and remove")?;
-            field(change.remove.iter().all(|name| name_is_sound(name)), "remove")?;
+            field(change.remove.iter().all(|name| name_is_valid(name)), "remove")?;
             let is_validator = |bytes: &Vec<u8>| decode_canonical::<crate::agree::Validator>(bytes).is_ok();
             field(change.add.iter().all(is_validator), "add")
         }
         Some(Action::AmendKey(key)) => {
             field(is_kid(&key.kid), "kid")?;
-            field(types_are_sound(&key.types), "types")?;
-            field(standing_is_sound(key.standing_bp), "standing_bp")
+            field(types_are_valid(&key.types), "types")?;
+            field(standing_is_valid(key.standing_bp), "standing_bp")
         }
         Some(Action::ChangeAdministrators(change)) => {
             let kids =
@@ -174,24 +174,24 @@ fn check_shape(transaction: &pb::GovernanceTransaction) -> Result<(), Refusal> {
             let kids = kids.collect::<Result<Vec<_>, _>>().unwrap_or_default();
             field((1..=ADMINISTRATORS_MAX).contains(&kids.len()), "bundles")?;
             field(ascends(&kids), "bundles")?;
-            let most = u32::try_from(kids.len()).unwrap_or(0);
-            field((1..=most).contains(&change.threshold), "threshold")
+            let max = u32::try_from(kids.len()).unwrap_or(0);
+            field((1..=max).contains(&change.threshold), "threshold")
         }
         Some(Action::ChangeParameters(change)) => {
             let names: Vec<_> = change.parameters.iter().map(|one| one.name.as_str()).collect();
             field((1..=PARAMETERS_MAX).contains(&names.len()) && ascends(&names), "parameters")?;
-            field(names.iter().all(|name| name_is_sound(name)), "name")?;
-            field(change.parameters.iter().all(|one| number_is_sound(one.value)), "value")
+            field(names.iter().all(|name| name_is_valid(name)), "name")?;
+            field(change.parameters.iter().all(|one| number_is_valid(one.value)), "value")
         }
         None => field(false, "action"),
     }
 }
 
-fn types_are_sound(types: &[String]) -> bool {
+fn types_are_valid(types: &[String]) -> bool {
     types.len() <= KEY_TYPES_MAX && ascends(types) && types.iter().all(|pattern| is_type_pattern(pattern))
 }
 
-fn standing_is_sound(standing: u32) -> bool {
+fn standing_is_valid(standing: u32) -> bool {
     standing <= u32::from(STANDING_MAX)
 }
 

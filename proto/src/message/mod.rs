@@ -16,7 +16,7 @@ pub use signatures::{check_by_bundle, signature_list};
 
 pub(crate) use signatures::{Half, check_all_of_bundle, signature_halves};
 pub(crate) use strict::{
-    StrictCodes, decode_strict, name_is_sound, number_is_sound, text_is_clean, value_is_sound,
+    StrictCodes, decode_strict, name_is_valid, number_is_valid, text_is_clean, value_is_valid,
 };
 
 /// The generated messages, as the `.proto` files document them.

@@ -3,7 +3,7 @@
 use prost::Message as _;
 
 use super::pb::control::v1::{ControlRecord, Leaf};
-use super::{StrictCodes, decode_strict, number_is_sound, text_is_clean};
+use super::{StrictCodes, decode_strict, number_is_valid, text_is_clean};
 use crate::agree::{Decision, Outbox};
 use crate::limits::{NAME_BYTES_MAX, PROOF_STEPS_MAX};
 use crate::merkle::{leaf_hash, verify_inclusion};
@@ -32,11 +32,11 @@ pub fn leaf_bytes(leaf: &Leaf) -> Vec<u8> {
 /// Decodes a record and checks its shape.
 pub fn record_from_bytes(bytes: &[u8]) -> Result<ControlRecord, Refusal> {
     let record: ControlRecord = decode_strict(bytes, RECORD_BYTES_MAX, &CODES)?;
-    let field = |sound: bool, name: &'static str| ensure(sound, Code::RecordField, || name.into());
+    let field = |valid: bool, name: &'static str| ensure(valid, Code::RecordField, || name.into());
     let leaf = record.leaf.as_ref().ok_or_else(|| Refusal::new(Code::RecordField, "leaf"))?;
     field(text_is_clean(&leaf.topic, 1, NAME_BYTES_MAX), "topic")?;
-    field(leaf.seq > 0 && number_is_sound(leaf.seq), "seq")?;
-    field(number_is_sound(record.height) && number_is_sound(record.index), "height or index")?;
+    field(leaf.seq > 0 && number_is_valid(leaf.seq), "seq")?;
+    field(number_is_valid(record.height) && number_is_valid(record.index), "height or index")?;
     field(leaf.key.len() <= KEY_MAX, "key")?;
     field(leaf.value.len() <= VALUE_MAX, "value")?;
     field(record.path.len() <= PROOF_STEPS_MAX, "path")?;

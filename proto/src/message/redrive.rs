@@ -1,7 +1,7 @@
 //! A redrive is an operator's request to retry a rejected event, with proof of the rejection.
 
 use super::pb::control::v1 as pb;
-use super::{StrictCodes, check_by_bundle, decode_strict, number_is_sound, signature_halves, text_is_clean};
+use super::{StrictCodes, check_by_bundle, decode_strict, number_is_valid, signature_halves, text_is_clean};
 use crate::agree::Decision;
 use crate::domain::Domain;
 use crate::event::SignedEvent;
@@ -77,7 +77,7 @@ pub fn redrive_signing_bytes(redrive: &[u8]) -> Vec<u8> {
 }
 
 fn check_shape(redrive: &pb::Redrive) -> Result<(), Refusal> {
-    let field = |sound: bool, name: &'static str| ensure(sound, Code::RedriveField, || name.into());
+    let field = |valid: bool, name: &'static str| ensure(valid, Code::RedriveField, || name.into());
     field(Digest::from_slice(&redrive.chain).is_some(), "chain")?;
     field(Digest::from_slice(&redrive.operator).is_some(), "operator")?;
     field(SignedEvent::decode(&redrive.origin).is_ok(), "origin")?;
@@ -87,13 +87,13 @@ fn check_shape(redrive: &pb::Redrive) -> Result<(), Refusal> {
     };
     match &redrive.proof {
         Some(pb::redrive::Proof::Rejection(proof)) => {
-            field(number_is_sound(proof.history_size), "history_size")?;
+            field(number_is_valid(proof.history_size), "history_size")?;
             field(decode_canonical::<Decision>(&proof.decision).is_ok(), "decision")?;
             field(decode_canonical::<TxLeaf>(&proof.leaf).is_ok(), "leaf")?;
             field(is_path(&proof.tx_path) && is_path(&proof.history_path), "path")
         }
         Some(pb::redrive::Proof::Gap(proof)) => {
-            field(number_is_sound(proof.index) && number_is_sound(proof.height), "index or height")?;
+            field(number_is_valid(proof.index) && number_is_valid(proof.height), "index or height")?;
             field(proof.leaf.len() <= DECISION_BYTES_MAX, "leaf")?;
             field(is_path(&proof.path), "path")
         }

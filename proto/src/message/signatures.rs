@@ -17,13 +17,13 @@ pub struct Half {
 }
 
 /// Reads a list of signatures: known algorithms, right lengths, strictly ascending by (kid, algorithm).
-pub(crate) fn signature_halves(list: Vec<Signature>, most: usize, code: Code) -> Result<Vec<Half>, Refusal> {
-    ensure((1..=most).contains(&list.len()), code, || {
+pub(crate) fn signature_halves(list: Vec<Signature>, max: usize, code: Code) -> Result<Vec<Half>, Refusal> {
+    ensure((1..=max).contains(&list.len()), code, || {
         format!("invalid number of signatures: {}", list.len()).into()
     })?;
     let halves = list.into_iter().map(|signature| half(signature, code)).collect::<Result<Vec<_>, _>>()?;
-    let place = |half: &Half| (half.kid, half.algorithm);
-    let ascending = halves.windows(2).all(|pair| matches!(pair, [a, b] if place(a) < place(b)));
+    let sort_key = |half: &Half| (half.kid, half.algorithm);
+    let ascending = halves.windows(2).all(|pair| matches!(pair, [a, b] if sort_key(a) < sort_key(b)));
     ensure(ascending, code, || "the signatures are not strictly ascending by key id and algorithm".into())?;
     Ok(halves)
 }
@@ -65,8 +65,8 @@ pub(crate) fn check_all_of_bundle(
     ensure(complete, Code::AuthnDenyHalfMissing, || "each key of the bundle must sign exactly once".into())?;
     halves.iter().try_for_each(|half| {
         let key = bundle.key(half.algorithm).unwrap_or_default();
-        let holds = check_half(half.algorithm, key, message, &half.bytes, signatures);
-        ensure(holds, Code::AuthnDenySignature, || {
+        let valid = check_half(half.algorithm, key, message, &half.bytes, signatures);
+        ensure(valid, Code::AuthnDenySignature, || {
             format!("the {} signature is invalid", half.algorithm.name()).into()
         })
     })

@@ -42,30 +42,30 @@ pub(crate) fn decode_strict<M: Message + Default>(
 }
 
 /// Names are printable ASCII, so that a name has only one spelling.
-pub(crate) fn name_is_sound(text: &str) -> bool {
+pub(crate) fn name_is_valid(text: &str) -> bool {
     (1..=NAME_BYTES_MAX).contains(&text.len()) && text.bytes().all(|byte| (0x20..0x7f).contains(&byte))
 }
 
 /// Subject values are printable ASCII, so that a look-alike cannot evade a rule. Other scripts use punycode
 /// or percent encoding.
-pub(crate) fn value_is_sound(text: &str) -> bool {
+pub(crate) fn value_is_valid(text: &str) -> bool {
     (1..=VALUE_BYTES_MAX).contains(&text.len()) && text.bytes().all(|byte| (0x20..0x7f).contains(&byte))
 }
 
 /// Returns whether a text is safe to log or display: the text is bounded and has no invisible or reordering
 /// characters.
 pub(crate) fn text_is_clean(text: &str, bytes_min: usize, bytes_max: usize) -> bool {
-    (bytes_min..=bytes_max).contains(&text.len()) && !text.chars().any(hides)
+    (bytes_min..=bytes_max).contains(&text.len()) && !text.chars().any(is_invisible)
 }
 
 /// Matches control characters, format characters, line and paragraph separators, and noncharacters. The list
 /// is fixed here, because all nodes must agree regardless of their Unicode tables.
-fn hides(character: char) -> bool {
+fn is_invisible(character: char) -> bool {
     let code = u32::from(character);
-    code & 0xfffe == 0xfffe || HIDING.iter().any(|(first, last)| (*first..=*last).contains(&code))
+    code & 0xfffe == 0xfffe || INVISIBLE.iter().any(|(first, last)| (*first..=*last).contains(&code))
 }
 
-const HIDING: [(u32, u32); 24] = [
+const INVISIBLE: [(u32, u32); 24] = [
     (0x0000, 0x001f),
     (0x007f, 0x009f),
     (0x00ad, 0x00ad),
@@ -93,6 +93,6 @@ const HIDING: [(u32, u32); 24] = [
 ];
 
 /// Returns whether a number fits a signed 64-bit integer, as every number on the wire must.
-pub(crate) const fn number_is_sound(number: u64) -> bool {
+pub(crate) const fn number_is_valid(number: u64) -> bool {
     number <= NUMBER_MAX
 }

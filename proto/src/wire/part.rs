@@ -6,32 +6,32 @@
 /// canonical decoding.
 #[must_use]
 pub fn part<'a>(mut bytes: &'a [u8], path: &[usize]) -> Option<&'a [u8]> {
-    for place in path {
+    for index in path {
         let (elements, rest) = array(bytes)?;
-        if *place as u64 >= elements {
+        if *index as u64 >= elements {
             return None;
         }
-        bytes = (0..*place).try_fold(rest, |rest, _| behind(rest))?;
+        bytes = (0..*index).try_fold(rest, |rest, _| skip_element(rest))?;
     }
     nth(bytes, 0)
 }
 
 /// Returns the encoding at `index` in a concatenation of encodings.
 #[must_use]
-pub fn nth(bytes: &[u8], place: usize) -> Option<&[u8]> {
-    let bytes = (0..place).try_fold(bytes, |rest, _| behind(rest))?;
-    let rest = behind(bytes)?;
+pub fn nth(bytes: &[u8], index: usize) -> Option<&[u8]> {
+    let bytes = (0..index).try_fold(bytes, |rest, _| skip_element(rest))?;
+    let rest = skip_element(bytes)?;
     bytes.get(..bytes.len().checked_sub(rest.len())?)
 }
 
 /// Returns the end offset in `bytes` of each element of the inner array at `index`.
 #[must_use]
-pub fn ends(bytes: &[u8], place: usize) -> Option<Vec<usize>> {
+pub fn ends(bytes: &[u8], index: usize) -> Option<Vec<usize>> {
     let (_, rest) = array(bytes)?;
-    let (elements, mut rest) = array((0..place).try_fold(rest, |rest, _| behind(rest))?)?;
+    let (elements, mut rest) = array((0..index).try_fold(rest, |rest, _| skip_element(rest))?)?;
     let mut ends = Vec::new();
     for _ in 0..elements {
-        rest = behind(rest)?;
+        rest = skip_element(rest)?;
         ends.push(bytes.len().checked_sub(rest.len())?);
     }
     Some(ends)
@@ -75,7 +75,7 @@ fn head(bytes: &[u8]) -> Option<(Kind, u64, &[u8])> {
 }
 
 /// Returns the bytes after the first element.
-fn behind(bytes: &[u8]) -> Option<&[u8]> {
+fn skip_element(bytes: &[u8]) -> Option<&[u8]> {
     // `open` counts the remaining elements at all depths, so deep nesting needs no recursion.
     let (mut open, mut bytes) = (1_u64, bytes);
     while open > 0 {
@@ -101,36 +101,36 @@ mod tests {
 
     proptest! {
         #[test]
-        fn each_part_is_what_its_own_encoding_is(
+        fn extracted_element_equals_its_encoding(
             lists in prop::collection::vec(prop::collection::vec(any::<i64>(), 0..40), 0..30),
             texts in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..300), 0..30),
         ) {
             let texts: Vec<_> = texts.into_iter().map(|text| Blob::<300>::new(text).unwrap()).collect();
-            let whole = encode_canonical(&(Option::<u8>::None, &lists, true, &texts));
-            prop_assert_eq!(part(&whole, &[]), Some(whole.as_slice()));
-            for (place, list) in lists.iter().enumerate() {
-                prop_assert_eq!(part(&whole, &[1, place]).map(<[u8]>::to_vec), Some(encode_canonical(list)));
+            let message = encode_canonical(&(Option::<u8>::None, &lists, true, &texts));
+            prop_assert_eq!(part(&message, &[]), Some(message.as_slice()));
+            for (index, list) in lists.iter().enumerate() {
+                prop_assert_eq!(part(&message, &[1, index]).map(<[u8]>::to_vec), Some(encode_canonical(list)));
                 for (inner, number) in list.iter().enumerate() {
-                    prop_assert_eq!(part(&whole, &[1, place, inner]).map(<[u8]>::to_vec), Some(encode_canonical(number)));
+                    prop_assert_eq!(part(&message, &[1, index, inner]).map(<[u8]>::to_vec), Some(encode_canonical(number)));
                 }
             }
-            for (place, text) in texts.iter().enumerate() {
-                prop_assert_eq!(part(&whole, &[3, place]).map(<[u8]>::to_vec), Some(encode_canonical(text)));
+            for (index, text) in texts.iter().enumerate() {
+                prop_assert_eq!(part(&message, &[3, index]).map(<[u8]>::to_vec), Some(encode_canonical(text)));
             }
-            prop_assert!(part(&whole, &[3, texts.len()]).is_none() && part(&whole, &[4]).is_none());
-            prop_assert!(part(&whole, &[2, 0]).is_none());
-            let (ends, mut begin) = (ends(&whole, 3).unwrap(), whole.len());
-            for (place, text) in texts.iter().enumerate().rev() {
+            prop_assert!(part(&message, &[3, texts.len()]).is_none() && part(&message, &[4]).is_none());
+            prop_assert!(part(&message, &[2, 0]).is_none());
+            let (ends, mut begin) = (ends(&message, 3).unwrap(), message.len());
+            for (index, text) in texts.iter().enumerate().rev() {
                 let encoded = encode_canonical(text);
-                prop_assert_eq!(ends[place], begin);
+                prop_assert_eq!(ends[index], begin);
                 begin -= encoded.len();
-                prop_assert_eq!(nth(&whole[begin..], 0).map(<[u8]>::to_vec), Some(encoded));
+                prop_assert_eq!(nth(&message[begin..], 0).map(<[u8]>::to_vec), Some(encoded));
             }
             prop_assert_eq!(ends.len(), texts.len());
         }
 
         #[test]
-        fn whatever_the_bytes_are_it_ends(bytes in prop::collection::vec(any::<u8>(), 0..200), path in prop::collection::vec(0_usize..4, 0..4)) {
+        fn extraction_terminates_on_arbitrary_bytes(bytes in prop::collection::vec(any::<u8>(), 0..200), path in prop::collection::vec(0_usize..4, 0..4)) {
             if let Some(found) = part(&bytes, &path) {
                 prop_assert!(found.len() <= bytes.len());
             }

@@ -110,7 +110,7 @@ impl<T> Verified<T> {
     }
 
     /// Wraps a value that this crate has verified without [`Checked`], such as an event.
-    pub(crate) fn vouched(value: T, bytes: Vec<u8>) -> Self {
+    pub(crate) fn new_unchecked(value: T, bytes: Vec<u8>) -> Self {
         Self { value, bytes: Arc::new(bytes) }
     }
 }

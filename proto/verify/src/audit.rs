@@ -26,7 +26,7 @@ use cybermesh_proto::{Code, Epoch, Height, Refusal};
 use crate::{Followed, Judged, Partition, Read, Records, STARTS_ANYWHERE, Saved, Topics};
 
 /// The audit stops after this many defects, because further defects add no information.
-const FINDINGS_MAX: usize = 1000;
+const DEFECTS_MAX: usize = 1000;
 
 /// A pass over all files.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -86,12 +86,12 @@ pub struct Report {
 
 /// The audit's state for one partition.
 #[derive(Default)]
-struct Way {
+struct PartitionState {
     /// The missing ranges of sequence numbers, as a map from the first number to the last.
     missing: BTreeMap<u64, u64>,
     /// The indexes of the defects since the last proven record. Each refused record may account for a missing
     /// number.
-    strange: Vec<usize>,
+    refused: Vec<usize>,
     /// True once a record of this partition was proven or refused. Unchecked records can occur only before
     /// that.
     begun: bool,
@@ -101,7 +101,7 @@ struct Way {
 pub struct Audit {
     records: Records,
     scope: Scope,
-    ways: BTreeMap<Partition, Way>,
+    partitions: BTreeMap<Partition, PartitionState>,
     findings: Vec<Finding>,
     unchecked: BTreeMap<(String, u32), u64>,
     /// The number and the height of the first proven commits record.
@@ -115,13 +115,14 @@ impl Audit {
     #[must_use]
     pub fn new(genesis: TrustedGenesis, topics: Topics, scope: Scope) -> Self {
         let begin = if scope.part { STARTS_ANYWHERE } else { Some(0) };
-        let ways: BTreeMap<_, _> = topics.partitions().map(|one| (one, Way::default())).collect();
-        let from: Vec<_> = ways.keys().map(|one| (*one, begin)).collect();
+        let partitions: BTreeMap<_, _> =
+            topics.partitions().map(|one| (one, PartitionState::default())).collect();
+        let from: Vec<_> = partitions.keys().map(|one| (*one, begin)).collect();
         let records = Records::new(topics, Followed::new(genesis), from, usize::MAX).in_any_order();
         Self {
             records,
             scope,
-            ways,
+            partitions,
             findings: Vec::new(),
             unchecked: BTreeMap::new(),
             first_commit: None,
@@ -134,18 +135,18 @@ impl Audit {
     /// offset order.
     pub fn take(&mut self, pass: Pass, saved: Saved, signatures: &dyn SignatureCheck) {
         let topics = self.records.topics();
-        let place = topics.place(&saved.topic);
-        let partition = place.map(|topic| Partition { topic, number: saved.partition });
+        let index = topics.place(&saved.topic);
+        let partition = index.map(|topic| Partition { topic, number: saved.partition });
         let own = match partition {
             Some(one) if one == topics.epochs() => Pass::Epochs,
             Some(one) if one == topics.commits() => Pass::Commits,
             _ => Pass::Others,
         };
-        if own != pass || self.findings.len() >= FINDINGS_MAX {
+        if own != pass || self.findings.len() >= DEFECTS_MAX {
             return;
         }
-        let Some(partition) = partition.filter(|one| self.ways.contains_key(one)) else {
-            let refusal = Refusal::new(Code::RecordPlace, "the chain has no such topic or partition");
+        let Some(partition) = partition.filter(|one| self.partitions.contains_key(one)) else {
+            let refusal = Refusal::new(Code::RecordPartition, "the chain has no such topic or partition");
             let Saved { topic, partition, offset, .. } = saved;
             self.findings.push(Finding { topic, partition, offset: Some(offset), number: None, refusal });
             return;
@@ -175,36 +176,36 @@ impl Audit {
         self.scope.part
             && number > 1
             && matches!(&read.judged, Judged::Refused(refusal) if refusal.code == Code::RecordUnproven)
-            && self.ways.get(&read.partition).is_some_and(|way| !way.begun)
+            && self.partitions.get(&read.partition).is_some_and(|state| !state.begun)
             && record_from_bytes(&read.value).is_ok_and(|record| record.height < height.get())
     }
 
     fn note(&mut self, read: Read) {
         let Read { partition, offset, seq, .. } = read;
         let epochs = partition == self.records.topics().epochs();
-        let Some(way) = self.ways.get_mut(&partition) else { return };
-        way.begun = true;
+        let Some(state) = self.partitions.get_mut(&partition) else { return };
+        state.begun = true;
         let (number, refusal) = match read.judged {
             Judged::Refused(refusal) => {
-                way.strange.push(self.findings.len());
+                state.refused.push(self.findings.len());
                 (None, refusal)
             }
             // The signers are unknown without the previous epoch change.
             Judged::Gap { after } if epochs => {
-                way.missing.entry(after.saturating_add(1)).or_insert(seq.saturating_sub(1));
+                state.missing.entry(after.saturating_add(1)).or_insert(seq.saturating_sub(1));
                 (Some(seq), Refusal::new(Code::RecordUnproven, "the previous epoch change is missing"))
             }
-            Judged::Repeated if way.found(seq) => (
+            Judged::Repeated if state.remove_missing(seq) => (
                 Some(seq),
                 Refusal::new(Code::RecordOrder, "the record comes after records with higher numbers"),
             ),
             Judged::Repeated => (Some(seq), Refusal::new(Code::RecordRepeated, "the record is a duplicate")),
             Judged::Gap { .. } | Judged::Next => {
                 if let Judged::Gap { after } = read.judged {
-                    self.jump(partition, after, seq);
+                    self.record_gap(partition, after, seq);
                     self.records.raise(partition, seq);
                 }
-                self.ways.entry(partition).or_default().strange.clear();
+                self.partitions.entry(partition).or_default().refused.clear();
                 if partition == self.records.topics().commits() {
                     self.first_commit.get_or_insert((seq, read.height));
                 }
@@ -213,27 +214,33 @@ impl Audit {
                 return;
             }
         };
-        self.find(partition, Some(offset), number, refusal);
+        self.add_defect(partition, Some(offset), number, refusal);
     }
 
     /// Records a gap between two proven sequence numbers. If the refused records fill the gap exactly, the
     /// audit reports them as modified and reports no missing records.
-    fn jump(&mut self, partition: Partition, after: u64, next: u64) {
-        let Some(way) = self.ways.get_mut(&partition) else { return };
+    fn record_gap(&mut self, partition: Partition, after: u64, next: u64) {
+        let Some(state) = self.partitions.get_mut(&partition) else { return };
         let (first, last) = (after.saturating_add(1), next.saturating_sub(1));
-        let strange = std::mem::take(&mut way.strange);
-        if u64::try_from(strange.len()) != Ok(next.saturating_sub(first)) {
-            way.missing.entry(first).or_insert(last);
+        let refused = std::mem::take(&mut state.refused);
+        if u64::try_from(refused.len()) != Ok(next.saturating_sub(first)) {
+            state.missing.entry(first).or_insert(last);
             return;
         }
-        for (number, place) in (first..=last).zip(strange) {
-            if let Some(finding) = self.findings.get_mut(place) {
-                finding.number = Some(number);
+        for (number, index) in (first..=last).zip(refused) {
+            if let Some(defect) = self.findings.get_mut(index) {
+                defect.number = Some(number);
             }
         }
     }
 
-    fn find(&mut self, partition: Partition, offset: Option<u64>, number: Option<u64>, refusal: Refusal) {
+    fn add_defect(
+        &mut self,
+        partition: Partition,
+        offset: Option<u64>,
+        number: Option<u64>,
+        refusal: Refusal,
+    ) {
         let topic = self.records.topics().name(partition.topic).to_owned();
         self.findings.push(Finding { topic, partition: partition.number, offset, number, refusal });
     }
@@ -242,28 +249,29 @@ impl Audit {
     #[must_use]
     pub fn end(mut self) -> Report {
         let (commits, epochs) = (self.records.topics().commits(), self.records.topics().epochs());
-        let asked = |one: &Partition| {
+        let expected = |one: &Partition| {
             let named = self.scope.topics.is_empty() || self.scope.topics.contains(&one.topic);
             named || *one == commits || *one == epochs
         };
         let behind = self.records.behind();
-        let behind: Vec<_> = behind.into_iter().filter(|(one, _)| !self.scope.part && asked(one)).collect();
+        let behind: Vec<_> =
+            behind.into_iter().filter(|(one, _)| !self.scope.part && expected(one)).collect();
         for (partition, head) in behind {
             let last = self.records.last(partition).unwrap_or(0);
-            self.jump(partition, last, head.saturating_add(1));
+            self.record_gap(partition, last, head.saturating_add(1));
         }
-        for (partition, way) in std::mem::take(&mut self.ways) {
-            for (first, last) in way.missing {
+        for (partition, state) in std::mem::take(&mut self.partitions) {
+            for (first, last) in state.missing {
                 let note = format!("numbers {first} to {last} are missing");
                 let refusal = Refusal::new(Code::RecordMissing, note);
-                self.find(partition, None, Some(first), refusal);
+                self.add_defect(partition, None, Some(first), refusal);
             }
         }
         // Defects in epochs and commits come first, because they often cause the other defects.
         let passes = [epochs, commits].map(|one| self.records.topics().name(one.topic).to_owned());
         self.findings
             .sort_by_key(|one| passes.iter().position(|pass| *pass == one.topic).unwrap_or(passes.len()));
-        self.findings.truncate(FINDINGS_MAX);
+        self.findings.truncate(DEFECTS_MAX);
         let (records, height) = (self.proven, self.height);
         Report {
             findings: self.findings,
@@ -275,9 +283,9 @@ impl Audit {
     }
 }
 
-impl Way {
+impl PartitionState {
     /// Removes a number from the missing ranges, and returns whether the number was missing.
-    fn found(&mut self, number: u64) -> bool {
+    fn remove_missing(&mut self, number: u64) -> bool {
         let run = self.missing.range(..=number).next_back().map(|(first, last)| (*first, *last));
         let Some((first, last)) = run.filter(|(_, last)| *last >= number) else { return false };
         self.missing.remove(&first);

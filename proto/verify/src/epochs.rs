@@ -158,9 +158,9 @@ impl KnownEpochs {
     ) -> Result<Self, Refusal> {
         let mut known = Self::begin(genesis);
         known.ends = memory.map_or_else(Vec::new, |memory| memory.ends.to_vec());
-        let told = epoch_changes.iter().map(|epoch_change| EpochEnd::of(&epoch_change.decision));
-        if told.zip(&known.ends).any(|(told, remembered)| told != *remembered) {
-            return Err(other_end());
+        let claimed = epoch_changes.iter().map(|epoch_change| EpochEnd::of(&epoch_change.decision));
+        if claimed.zip(&known.ends).any(|(claimed, remembered)| claimed != *remembered) {
+            return Err(conflicting_end());
         }
         epoch_changes.iter().try_for_each(|epoch_change| known.extend(epoch_change, signatures))?;
         Ok(known)
@@ -172,12 +172,12 @@ impl KnownEpochs {
         epoch_change: &EpochChange,
         signatures: &dyn SignatureCheck,
     ) -> Result<(), Refusal> {
-        let (end, place) = (EpochEnd::of(&epoch_change.decision), self.earlier.len());
-        if self.ends.get(place).is_some_and(|known| *known != end) {
-            return Err(other_end());
+        let (end, index) = (EpochEnd::of(&epoch_change.decision), self.earlier.len());
+        if self.ends.get(index).is_some_and(|known| *known != end) {
+            return Err(conflicting_end());
         }
         let next = epoch_change.follow(&self.newest, signatures)?;
-        if self.ends.len() == place {
+        if self.ends.len() == index {
             self.ends.push(end);
         }
         self.earlier.push(std::mem::replace(&mut self.newest, next));
@@ -194,11 +194,11 @@ impl KnownEpochs {
         if epoch == self.newest.epoch {
             return Ok(&self.newest);
         }
-        place(epoch).and_then(|place| self.earlier.get(place)).ok_or_else(|| unknown(epoch))
+        index(epoch).and_then(|index| self.earlier.get(index)).ok_or_else(|| unknown(epoch))
     }
 
-    fn end_of(&self, place: Option<usize>, epoch: Epoch) -> Result<&EpochEnd, Refusal> {
-        place.and_then(|place| self.ends.get(place)).ok_or_else(|| unknown(epoch))
+    fn end_of(&self, index: Option<usize>, epoch: Epoch) -> Result<&EpochEnd, Refusal> {
+        index.and_then(|index| self.ends.get(index)).ok_or_else(|| unknown(epoch))
     }
 
     /// Checks the heights of both decisions against their epochs, and then verifies the certificate.
@@ -225,15 +225,15 @@ impl KnownEpochs {
     /// Refuses a decision outside the heights of its epoch, or one that contradicts the epoch's end.
     pub(crate) fn check_within(&self, decision: &Decision) -> Result<(), Refusal> {
         let (epoch, height) = (decision.epoch, decision.height);
-        let begun = match place(epoch) {
+        let begun = match index(epoch) {
             Some(0) => self.first,
-            place => self.end_of(place.and_then(|place| place.checked_sub(1)), epoch)?.height,
+            index => self.end_of(index.and_then(|index| index.checked_sub(1)), epoch)?.height,
         };
         if height <= begun {
             let note = format!("height {height} is not in epoch {epoch}, which begins after height {begun}");
             return Err(Refusal::new(Code::ReceiptEpochNotBegun, note));
         }
-        let Some(end) = place(epoch).and_then(|place| self.ends.get(place)) else {
+        let Some(end) = index(epoch).and_then(|index| self.ends.get(index)) else {
             return Ok(());
         };
         if height > end.height {
@@ -253,7 +253,7 @@ impl KnownEpochs {
 
     /// Records the end of an epoch, if this proven decision is the first one seen to end it.
     pub(crate) fn learn(&mut self, decision: &Decision) {
-        let next = place(decision.epoch) == Some(self.ends.len()) && self.ends.len() < EPOCH_CHANGES_MAX;
+        let next = index(decision.epoch) == Some(self.ends.len()) && self.ends.len() < EPOCH_CHANGES_MAX;
         if decision.ends_epoch() && next {
             self.ends.push(EpochEnd::of(decision));
         }
@@ -261,7 +261,7 @@ impl KnownEpochs {
 
     /// Returns whether an epoch is known to have ended.
     pub(crate) fn has_ended(&self, epoch: Epoch) -> bool {
-        place(epoch).is_some_and(|place| self.ends.get(place).is_some())
+        index(epoch).is_some_and(|index| self.ends.get(index).is_some())
     }
 
     /// Returns the state that the verifier should persist.
@@ -270,7 +270,7 @@ impl KnownEpochs {
     }
 }
 
-fn other_end() -> Refusal {
+fn conflicting_end() -> Refusal {
     Refusal::new(Code::ReceiptEpochChangeFork, "an epoch change conflicts with the known end of its epoch")
 }
 
@@ -278,6 +278,6 @@ fn unknown(epoch: Epoch) -> Refusal {
     Refusal::new(Code::ReceiptEpochUnknown, format!("no epoch change leads to epoch {epoch}"))
 }
 
-fn place(epoch: Epoch) -> Option<usize> {
+fn index(epoch: Epoch) -> Option<usize> {
     usize::try_from(epoch.get()).ok()
 }

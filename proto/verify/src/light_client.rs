@@ -18,14 +18,14 @@ pub struct Followed {
     genesis: TrustedGenesis,
     known: KnownEpochs,
     /// The oldest epoch whose keys a proof has used.
-    rests_on: Option<Epoch>,
+    oldest_used: Option<Epoch>,
 }
 
 impl Followed {
     /// Starts at epoch 0 of a chain.
     #[must_use]
     pub fn new(genesis: TrustedGenesis) -> Self {
-        Self { known: KnownEpochs::begin(&genesis), genesis, rests_on: None }
+        Self { known: KnownEpochs::begin(&genesis), genesis, oldest_used: None }
     }
 
     /// Returns the genesis.
@@ -55,7 +55,7 @@ impl Followed {
     /// could have forged the proof.
     #[must_use]
     pub fn retired(&self) -> Option<Epoch> {
-        self.rests_on.filter(|epoch| self.known.has_ended(*epoch))
+        self.oldest_used.filter(|epoch| self.known.has_ended(*epoch))
     }
 
     /// Verifies the epoch change that ends the newest epoch, and enters the next epoch.
@@ -76,7 +76,7 @@ impl Followed {
     ) -> Result<Standing, Refusal> {
         let top = certified_top(decision, grounds, self.genesis.chain())?;
         let standing = self.known.prove(decision, top, signatures)?;
-        self.rests_on = Some(self.rests_on.map_or(top.0.epoch, |lowest| lowest.min(top.0.epoch)));
+        self.oldest_used = Some(self.oldest_used.map_or(top.0.epoch, |lowest| lowest.min(top.0.epoch)));
         Ok(standing)
     }
 }

@@ -33,7 +33,7 @@ impl SignatureCheck for PureRust {
         }
     }
 
-    fn ed25519_key_is_sound(&self, key: &[u8; 32]) -> bool {
+    fn ed25519_key_is_valid(&self, key: &[u8; 32]) -> bool {
         CompressedEdwardsY(*key).decompress().is_some_and(|point| {
             point.compress().as_bytes() == key && !point.is_small_order() && point.is_torsion_free()
         })

@@ -99,8 +99,8 @@ impl Topics {
         let topics = genesis.genesis().topics.iter();
         let names: Vec<_> = topics.map(|one| (one.topic.as_str().to_owned(), one.partitions)).collect();
         let only = |wanted: &str| {
-            let place = names.iter().position(|(name, _)| name == wanted)?;
-            Some(Partition { topic: u16::try_from(place).ok()?, number: 0 })
+            let index = names.iter().position(|(name, _)| name == wanted)?;
+            Some(Partition { topic: u16::try_from(index).ok()?, number: 0 })
         };
         let (commits, epochs) = (only("control.commits.v1")?, only("control.epochs.v1")?);
         Some(Self { names, commits, epochs })
@@ -109,7 +109,7 @@ impl Topics {
     /// Returns the index of a topic in the genesis.
     #[must_use]
     pub fn place(&self, name: &str) -> Option<u16> {
-        self.names.iter().position(|(one, _)| one == name).and_then(|place| u16::try_from(place).ok())
+        self.names.iter().position(|(one, _)| one == name).and_then(|index| u16::try_from(index).ok())
     }
 
     /// The name of a topic.
@@ -140,19 +140,19 @@ impl Topics {
 
 /// The stage of a pending record's timeout.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Patience {
+enum Expiry {
     /// The record has not been marked yet.
-    New,
+    Unmarked,
     /// The record's proof, if it exists, is below any watermark that is read from now on.
-    Asked,
+    Marked,
     /// The caller has read commits and epochs up to those watermarks.
-    Over,
+    Expired,
 }
 
 struct Waiting {
     offset: u64,
     value: Vec<u8>,
-    patience: Patience,
+    expiry: Expiry,
 }
 
 #[derive(Default)]
@@ -166,12 +166,12 @@ struct Stream {
 }
 
 /// A record's sequence number and height, or its refusal. `None` means that the proof may still arrive.
-type Verdict = Option<Result<(u64, Height), Refusal>>;
+type Verification = Option<Result<(u64, Height), Refusal>>;
 
 /// A consumer's verification state: the known decisions, and the position in each partition.
 pub struct Records {
     topics: Topics,
-    followed: Followed,
+    client: Followed,
     heights: BTreeMap<Height, (DecisionHash, Outbox)>,
     heights_max: usize,
     heads: OutboxHeads,
@@ -186,16 +186,16 @@ impl Records {
     #[must_use]
     pub fn new(
         topics: Topics,
-        followed: Followed,
+        client: Followed,
         from: impl IntoIterator<Item = (Partition, Option<u64>)>,
         heights_max: usize,
     ) -> Self {
         let stream = |(partition, last)| (partition, Stream { last, ..Stream::default() });
-        let own = [(topics.commits, STARTS_ANYWHERE), (topics.epochs, Some(followed.epoch().get()))];
+        let own = [(topics.commits, STARTS_ANYWHERE), (topics.epochs, Some(client.epoch().get()))];
         let mut streams: BTreeMap<_, _> = own.into_iter().map(stream).collect();
         streams.extend(from.into_iter().filter(|(partition, _)| *partition != topics.epochs).map(stream));
         let (heights, heads) = (BTreeMap::new(), OutboxHeads(Default::default()));
-        Self { topics, followed, heights, heights_max, heads, streams, any_order: false }
+        Self { topics, client, heights, heights_max, heads, streams, any_order: false }
     }
 
     /// Accepts commits records out of order, for an audit of saved topics. A live consumer must not use this
@@ -232,7 +232,7 @@ impl Records {
     pub fn take(&mut self, partition: Partition, offset: u64, value: Vec<u8>) {
         if let Some(stream) = self.streams.get_mut(&partition) {
             stream.bytes = stream.bytes.saturating_add(value.len());
-            stream.waiting.push_back(Waiting { offset, value, patience: Patience::New });
+            stream.waiting.push_back(Waiting { offset, value, expiry: Expiry::Unmarked });
         }
     }
 
@@ -243,17 +243,17 @@ impl Records {
         let others = self.streams.keys().copied().filter(|one| *one != epochs && *one != commits);
         let order: Vec<_> = [epochs, commits].into_iter().chain(others).collect();
         for partition in order {
-            while let Some(next) = self.judge_next(partition, signatures) {
+            while let Some(next) = self.poll_partition(partition, signatures) {
                 read.push(next);
             }
         }
-        self.forget();
+        self.prune_heights();
         read
     }
 
-    fn judge_next(&mut self, partition: Partition, signatures: &dyn SignatureCheck) -> Option<Read> {
+    fn poll_partition(&mut self, partition: Partition, signatures: &dyn SignatureCheck) -> Option<Read> {
         let front = self.streams.get_mut(&partition)?.waiting.pop_front()?;
-        let verdict = if partition == self.topics.epochs {
+        let result = if partition == self.topics.epochs {
             self.epoch_change(&front.value, signatures)
         } else if partition == self.topics.commits {
             self.commit(&front.value, signatures)
@@ -262,34 +262,34 @@ impl Records {
         };
         let unproven =
             || Err(Refusal::new(Code::RecordUnproven, "no commits record or epoch change proves the record"));
-        let verdict = match verdict {
-            None if front.patience != Patience::Over => {
+        let result = match result {
+            None if front.expiry != Expiry::Expired => {
                 self.streams.get_mut(&partition)?.waiting.push_front(front);
                 return None;
             }
-            verdict => verdict.unwrap_or_else(unproven),
+            result => result.unwrap_or_else(unproven),
         };
         let stream = self.streams.get_mut(&partition)?;
         stream.bytes = stream.bytes.saturating_sub(front.value.len());
-        let (seq, height, judged) = match verdict {
+        let (seq, height, judged) = match result {
             Err(refusal) => (0, Height::ZERO, Judged::Refused(refusal)),
             Ok((seq, height)) => (seq, height, stream.number(seq, height)),
         };
         Some(Read { partition, offset: front.offset, seq, height, judged, value: front.value })
     }
 
-    fn epoch_change(&mut self, value: &[u8], signatures: &dyn SignatureCheck) -> Verdict {
+    fn epoch_change(&mut self, value: &[u8], signatures: &dyn SignatureCheck) -> Verification {
         let epoch_change: EpochChange = match decode_canonical(value) {
             Ok(epoch_change) => epoch_change,
             Err(refusal) => return Some(Err(refusal)),
         };
         let (seq, height) = (epoch_change.decision.epoch.next().get(), epoch_change.decision.height);
-        let follows = epoch_change.decision.epoch == self.followed.epoch();
-        let entered = if follows { self.followed.enter(&epoch_change, signatures) } else { Ok(()) };
+        let follows = epoch_change.decision.epoch == self.client.epoch();
+        let entered = if follows { self.client.enter(&epoch_change, signatures) } else { Ok(()) };
         Some(entered.map(|()| (seq, height)))
     }
 
-    fn commit(&mut self, value: &[u8], signatures: &dyn SignatureCheck) -> Verdict {
+    fn commit(&mut self, value: &[u8], signatures: &dyn SignatureCheck) -> Verification {
         let record: CommitsRecord = match decode_canonical(value) {
             Ok(record) => record,
             Err(refusal) => return Some(Err(refusal)),
@@ -311,7 +311,7 @@ impl Records {
                 };
                 return Some(if repeated { Ok((seq, height)) } else { Err(late()) });
             }
-            match self.followed.prove(decision, &record.grounds, signatures) {
+            match self.client.prove(decision, &record.grounds, signatures) {
                 Ok(_) => {}
                 Err(refusal) if refusal.code == Code::ReceiptEpochUnknown => return None,
                 Err(refusal) => return Some(Err(refusal)),
@@ -324,7 +324,7 @@ impl Records {
         Some(Ok((seq, height)))
     }
 
-    fn control(&self, partition: Partition, value: &[u8]) -> Verdict {
+    fn control(&self, partition: Partition, value: &[u8]) -> Verification {
         let record = match record_from_bytes(value) {
             Ok(record) => record,
             Err(refusal) => return Some(Err(refusal)),
@@ -332,7 +332,7 @@ impl Records {
         let leaf = record.leaf.as_ref()?;
         if leaf.topic != self.topics.name(partition.topic) || leaf.partition != partition.number {
             let note = format!("the record belongs to {}/{}", leaf.topic, leaf.partition);
-            return Some(Err(Refusal::new(Code::RecordPlace, note)));
+            return Some(Err(Refusal::new(Code::RecordPartition, note)));
         }
         let height = Height::new(record.height);
         let (_, outbox) = self.heights.get(&height)?;
@@ -359,7 +359,7 @@ impl Records {
     /// of commits and epochs, and must read them again after each further call.
     pub fn asks(&mut self) -> bool {
         let waiting = self.streams.values_mut().flat_map(|stream| &mut stream.waiting);
-        waiting.filter(|one| one.patience == Patience::New).for_each(|one| one.patience = Patience::Asked);
+        waiting.filter(|one| one.expiry == Expiry::Unmarked).for_each(|one| one.expiry = Expiry::Marked);
         self.waits()
     }
 
@@ -378,14 +378,14 @@ impl Records {
     /// Returns the oldest ended epoch on whose keys a proof depends.
     #[must_use]
     pub fn retired(&self) -> Option<Epoch> {
-        self.followed.retired()
+        self.client.retired()
     }
 
     /// Returns the last accepted sequence number of a partition.
     #[must_use]
     pub fn last(&self, partition: Partition) -> Option<u64> {
         if partition == self.topics.epochs {
-            return Some(self.followed.epoch().get());
+            return Some(self.client.epoch().get());
         }
         self.streams.get(&partition)?.last
     }
@@ -407,7 +407,7 @@ impl Records {
 
     /// Enforces `heights_max`. The method drops the heights that no record still needs, and then the oldest
     /// heights.
-    fn forget(&mut self) {
+    fn prune_heights(&mut self) {
         if self.heights.len() <= self.heights_max {
             return;
         }
@@ -424,8 +424,8 @@ impl Records {
 
 impl Stream {
     fn settle(&mut self) {
-        for waiting in self.waiting.iter_mut().filter(|one| one.patience == Patience::Asked) {
-            waiting.patience = Patience::Over;
+        for waiting in self.waiting.iter_mut().filter(|one| one.expiry == Expiry::Marked) {
+            waiting.expiry = Expiry::Expired;
         }
     }
 
@@ -449,6 +449,6 @@ impl Stream {
 /// Returns the newest sequence number of a partition, or 0 for an empty partition.
 fn head(heads: &OutboxHeads, partition: Partition) -> u64 {
     let topic = heads.0.iter().find(|one| one.topic == partition.topic);
-    let place = usize::try_from(partition.number).ok();
-    topic.zip(place).and_then(|(topic, place)| topic.seqs.get(place)).map_or(0, |seq| seq.get())
+    let index = usize::try_from(partition.number).ok();
+    topic.zip(index).and_then(|(topic, index)| topic.seqs.get(index)).map_or(0, |seq| seq.get())
 }

@@ -163,8 +163,8 @@ impl SignatureCheck for NoPostQuantum {
         false
     }
 
-    fn ed25519_key_is_sound(&self, key: &[u8; 32]) -> bool {
-        AcceptAll.ed25519_key_is_sound(key)
+    fn ed25519_key_is_valid(&self, key: &[u8; 32]) -> bool {
+        AcceptAll.ed25519_key_is_valid(key)
     }
 }
 

@@ -141,7 +141,7 @@ impl SignatureCheck for KeyedHash {
         *hash == keyed(secret, &[0; 32], message) && rest.iter().all(|byte| *byte == 0)
     }
 
-    fn ed25519_key_is_sound(&self, _: &[u8; 32]) -> bool {
+    fn ed25519_key_is_valid(&self, _: &[u8; 32]) -> bool {
         true
     }
 }

@@ -79,7 +79,7 @@ const PLANTED: &[(Fault, &str, u64, &str)] = &[
     (Fault::ExclusionUncapped, "lossy", 5, "at-most-f-are-left-out"),
     (Fault::OrderingUnbounded, "slow-executor", 3, "ordering-is-bounded"),
     (Fault::SetFromUndecided, "reconfigure", 3, "epoch-begins-certified"),
-    (Fault::MirrorBeforeSync, "power-cut", 5, "no-fence-without-cause"),
+    (Fault::GenerationBeforeSync, "power-cut", 5, "no-fence-without-cause"),
     (Fault::FoundNotSynced, "kill-then-cut", 5, "synced-records-are-found"),
     (Fault::MarkDroppedEarly, "lost-record", 3, "fence-is-not-lifted-early"),
     (Fault::RejoinVotesAtOnce, "lost-record", 3, "fence-covers-signed-views"),
@@ -88,10 +88,10 @@ const PLANTED: &[(Fault, &str, u64, &str)] = &[
     (Fault::NoLowerTimeBound, "byz-clock-stall", 10, "votes-bound-the-time"),
     (Fault::CompareSignatures, "twin", 3, "evidence-verifies"),
     (Fault::PayloadUnbounded, "byz-stuffer", 3, "payload-is-bounded"),
-    (Fault::DutiesBehindEvents, "flood", 3, "duties-have-batches-of-their-own"),
+    (Fault::SystemItemsBehindEvents, "flood", 3, "duties-have-batches-of-their-own"),
     (Fault::ItemsReturnTwice, "byz-silent-crash", 3, "items-are-packed-once"),
     (Fault::OrderedForgotten, "calm", 3, "batches-are-ordered-once"),
-    (Fault::PlaceUsedAgain, "twins-drawn", 5, "effects-happen-once"),
+    (Fault::SeqUsedAgain, "twins-drawn", 5, "effects-happen-once"),
 ];
 
 #[test]

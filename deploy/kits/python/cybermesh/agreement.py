@@ -242,6 +242,6 @@ class EpochChange(Record):
     def check_shape(self) -> None:
         self.decision.check_shape()
         self.certificate.check_shape()
-        ensure(self.decision.ends_epoch(), "handover.decision", "this decision ends no epoch")
+        ensure(self.decision.ends_epoch(), "epoch_change.decision", "this decision ends no epoch")
         named = self.decision.next_validator_set_hash == self.next.hash()
-        ensure(named, "handover.set", "the next set is not the one the decision names")
+        ensure(named, "epoch_change.set", "the next set is not the one the decision names")

@@ -5,7 +5,7 @@ all nested certificates (place, who, how many, how long), and only then arithmet
 q signers, so that its cost is known before the first signature is checked.
 
 Refuses with `chain.other`, `epoch.other`, `validator.unknown`, `certificate.*`, `signature.length`,
-`signature.invalid`, `decision.*`, `handover.*`, `validator_set.*`, `key.*`.
+`signature.invalid`, `decision.*`, `epoch_change.*`, `validator_set.*`, `key.*`.
 """
 
 from . import ed25519, mldsa
@@ -156,7 +156,7 @@ def _decision_certificate_form(certificate: DecisionCertificate, committee: Comm
 def _epoch_change_form(epoch_change: EpochChange, committee: Committee) -> None:
     committee.check_place(epoch_change.decision.chain, epoch_change.decision.epoch)
     above = epoch_change.decision.height > committee.root_height
-    ensure(above, "handover.decision", "an epoch that ends before it begins")
+    ensure(above, "epoch_change.decision", "an epoch that ends before it begins")
     _form(epoch_change.certificate, committee)
 
 

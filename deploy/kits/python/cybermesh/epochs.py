@@ -1,7 +1,7 @@
 """The epochs a verifier knows: how each one ended, and what it remembers of that between two receipts.
 
 A chain of epoch changes is remembered by content. One that is neither prefix nor extension of what is
-remembered is refused (`receipt.handover_fork`): honest validators make only one. What a shorter chain
+remembered is refused (`receipt.epoch_change_fork`): honest validators make only one. What a shorter chain
 leaves out still counts: an epoch that is known to have ended stays ended.
 """
 
@@ -61,7 +61,7 @@ class KnownEpochs:
         told = [EpochEnd.of(epoch_change.decision) for epoch_change in epoch_changes]
         kept = memory.ends if memory else []
         same = all(one.encoded() == other.encoded() for one, other in zip(told, kept))
-        ensure(same, "receipt.handover_fork", "an epoch ended otherwise")
+        ensure(same, "receipt.epoch_change_fork", "an epoch ended otherwise")
         self.committees = [genesis.committee()]
         for epoch_change in epoch_changes:
             self.committees.append(follow(epoch_change, self.committees[-1]))
@@ -71,7 +71,7 @@ class KnownEpochs:
         """Goes on by the epoch change out of the newest epoch."""
         end, place = EpochEnd.of(epoch_change.decision), len(self.committees) - 1
         same = place >= len(self.ends) or self.ends[place].encoded() == end.encoded()
-        ensure(same, "receipt.handover_fork", "an epoch ended otherwise")
+        ensure(same, "receipt.epoch_change_fork", "an epoch ended otherwise")
         self.committees.append(follow(epoch_change, self.committees[-1]))
         if len(self.ends) == place:
             self.ends.append(end)
@@ -96,7 +96,7 @@ class KnownEpochs:
             # The last decision ends the epoch, and no other one does.
             inner = height < end.height and not decision.ends_epoch()
             last = inner or EpochEnd.of(decision).encoded() == end.encoded()
-            ensure(last, "receipt.handover_fork", "another decision than the epoch's last")
+            ensure(last, "receipt.epoch_change_fork", "another decision than the epoch's last")
 
     def learn(self, decision: Decision) -> None:
         """Takes note of a proven decision: the first one that is known to end its epoch ends it."""

@@ -61,7 +61,7 @@ class BlocksResponse(Word):
         check_shapes(*blocks)
         # By parents and not by heights: the root of an epoch is the parent of the next one's first block.
         dense = all(a.header.id() == b.header.parent for a, b in zip(blocks, blocks[1:]))
-        ensure(dense, "ask.range", "blocks with a gap")
+        ensure(dense, "sync.range", "blocks with a gap")
 
 
 class OwnStatementsRequest(Record):
@@ -115,9 +115,9 @@ class RecoveryReport(Record):
             backed = said.entered <= 1
         else:
             backed = entry.view > 0 and following(entry.view) == said.entered
-        ensure(backed, "amnesia.report", "no certificate lets into the reported view")
+        ensure(backed, "recovery.report", "no certificate lets into the reported view")
         newest = self.high_qc.view == said.hqc_view and self.high_qc.block == said.hqc_block
-        ensure(newest, "amnesia.report", "the QC is not the reported one")
+        ensure(newest, "recovery.report", "the QC is not the reported one")
 
 
 class Pair(Record):

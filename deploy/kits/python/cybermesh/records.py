@@ -8,7 +8,7 @@ whose proof was not seen yet waits, and what stands behind it in its partition t
 `record.unproven` only after `asks` and `settle`: between them the caller reads commits and epochs up to their
 ends. A waiting partition should be paused once `room` says so.
 
-Refuses with `record.*`, `wire.*`, `proof.*`, `handover.*`, `certificate.*` and `receipt.*`.
+Refuses with `record.*`, `wire.*`, `proof.*`, `epoch_change.*`, `certificate.*` and `receipt.*`.
 """
 
 from collections import deque
@@ -102,7 +102,7 @@ class Records:
         trusted = open_genesis(genesis, chain)
         self.chain, self.known = chain, KnownEpochs(trusted, [], None)
         self.topics = [(one.topic, one.partitions) for one in trusted.topics]
-        ensure(bool(self.topics), "record.place", "a chain without a bus sends nothing")
+        ensure(bool(self.topics), "record.partition", "a chain without a bus sends nothing")
         named = {COMMITS[0], EPOCHS[0], *(topics or [topic for topic, _ in self.topics])}
         places = [
             (topic, number) for topic, count in self.topics if topic in named for number in range(count)
@@ -155,7 +155,7 @@ class Records:
         record = record_from_bytes(value)
         leaf = record.leaf
         ensure(
-            (leaf.topic, leaf.partition) == place, "record.place", f"it is of {leaf.topic}/{leaf.partition}"
+            (leaf.topic, leaf.partition) == place, "record.partition", f"it is of {leaf.topic}/{leaf.partition}"
         )
         if record.height not in self.outboxes:
             return None

@@ -108,7 +108,7 @@ class _Audit:
 
     def take(self, place: tuple, offset: int, value: bytes) -> None:
         if place not in self.records.streams:
-            refusal = Refusal("record.place", "the chain has no such topic or partition")
+            refusal = Refusal("record.partition", "the chain has no such topic or partition")
             self.findings.append(Finding(place, offset, None, refusal))
             return
         self.records.take(place, offset, value)

@@ -96,10 +96,10 @@ impl Claim {
     /// Whether both halves are by the keys of this member.
     pub(super) fn verify(&self, member: &Member, signature: &[u8]) -> Result<(), Code> {
         let message = self.signed_bytes();
-        let (ed25519, ml_dsa) = signature.split_first_chunk::<ED25519>().ok_or(Code::PeerHello)?;
+        let (ed25519, ml_dsa) = signature.split_first_chunk::<ED25519>().ok_or(Code::PeerHandshake)?;
         let both = Fast.ed25519_strict(&member.ed25519.0, &message, ed25519)
             && Fast.ml_dsa(MlDsa::L65, &member.ml_dsa_65.0, &message, ml_dsa);
-        both.then_some(()).ok_or(Code::PeerHello)
+        both.then_some(()).ok_or(Code::PeerHandshake)
     }
 }
 
@@ -142,14 +142,14 @@ mod tests {
             Claim { channel: [2; 32], ..claim },
         ];
         for claim in elsewhere {
-            assert_eq!(claim.verify(&member, &proof), Err(Code::PeerHello), "{claim:?}");
+            assert_eq!(claim.verify(&member, &proof), Err(Code::PeerHandshake), "{claim:?}");
         }
         let one_key = [
             Member { ed25519: other.ed25519, ..member.clone() },
             Member { ml_dsa_65: other.ml_dsa_65, ..member },
         ];
         for member in one_key {
-            assert_eq!(claim.verify(&member, &proof), Err(Code::PeerHello));
+            assert_eq!(claim.verify(&member, &proof), Err(Code::PeerHandshake));
         }
     }
 }

@@ -5,7 +5,7 @@
 
 use std::io;
 
-use cybermesh_proto::peer::{Kind, Way};
+use cybermesh_proto::peer::{Kind, Transport};
 use futures::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
 /// A stream by what it carries.
@@ -22,9 +22,9 @@ impl Lane {
 
     /// The lane of a kind that goes straight.
     pub(crate) const fn of(kind: Kind) -> Self {
-        match kind.way() {
-            Way::Gossip | Way::Direct => Self::Small,
-            Way::Payload => Self::Payload,
+        match kind.transport() {
+            Transport::Gossip | Transport::Direct => Self::Small,
+            Transport::Payload => Self::Payload,
         }
     }
 

@@ -198,7 +198,7 @@ impl SwarmTask {
         match error {
             DialError::WrongPeerId { obtained, .. } => {
                 tracing::warn!(event = "other_peer_at_address", %peer, found = %obtained);
-                self.allowlist.record_failure(peer, LinkError::Refused(cybermesh_proto::Code::PeerHello));
+                self.allowlist.record_failure(peer, LinkError::Refused(cybermesh_proto::Code::PeerHandshake));
             }
             // The gate has noted more than this, if the peer got that far.
             _ => self.allowlist.unreachable(peer),

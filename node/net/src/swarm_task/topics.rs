@@ -5,7 +5,7 @@
 
 use std::io;
 
-use cybermesh_proto::peer::{Kind, Way};
+use cybermesh_proto::peer::{Kind, Transport};
 use libp2p::gossipsub::{
     DataTransform, IdentTopic, IdentityTransform, Message, RawMessage, TopicHash, TopicSubscriptionFilter,
 };
@@ -23,7 +23,7 @@ pub(super) fn kind_of(topic: &TopicHash) -> Option<Kind> {
 }
 
 pub(super) fn gossiped() -> impl Iterator<Item = Kind> {
-    Kind::ALL.iter().copied().filter(|kind| kind.way() == Way::Gossip)
+    Kind::ALL.iter().copied().filter(|kind| kind.transport() == Transport::Gossip)
 }
 
 impl TopicSubscriptionFilter for TopicFilter {

@@ -39,7 +39,7 @@ impl SignatureCheck for Counting<'_> {
         self.inner.ml_dsa(level, key, message, signature)
     }
 
-    fn ed25519_key_is_sound(&self, key: &[u8; 32]) -> bool {
-        self.inner.ed25519_key_is_sound(key)
+    fn ed25519_key_is_valid(&self, key: &[u8; 32]) -> bool {
+        self.inner.ed25519_key_is_valid(key)
     }
 }

@@ -205,7 +205,7 @@ impl Node {
 
     /// The generation that a write batch of the state store names as on disk.
     pub(crate) fn synced_generation(&self) -> cybermesh_consensus::Generation {
-        if planted(Fault::MirrorBeforeSync) {
+        if planted(Fault::GenerationBeforeSync) {
             self.disks.safety.requested()
         } else {
             self.disks.safety.generation()
