@@ -37,6 +37,45 @@ pub enum PayloadPolicy {
     SystemOnly,
 }
 
+/// The number of outbound records that wait to be published, relative to the chain's limit.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Backlog {
+    /// Every record is published, and the reports of f+1 nodes confirm it.
+    Empty,
+    /// The backlog is within the limit.
+    Normal,
+    /// The backlog exceeds the limit, so leaders propose no events.
+    High,
+    /// The backlog exceeds twice the limit, so voters refuse events. Voters allow this margin because a leader may
+    /// know other reports than they do.
+    Excessive,
+}
+
+impl Backlog {
+    /// Classifies a number of unpublished records.
+    #[must_use]
+    pub const fn new(records: u64, limit: u64) -> Self {
+        if records == 0 {
+            Self::Empty
+        } else if records <= limit {
+            Self::Normal
+        } else if records <= limit.saturating_mul(2) {
+            Self::High
+        } else {
+            Self::Excessive
+        }
+    }
+
+    /// Returns the kinds of items that a leader proposes with this backlog.
+    #[must_use]
+    pub const fn leader_policy(self) -> PayloadPolicy {
+        match self {
+            Self::Empty | Self::Normal => PayloadPolicy::Any,
+            Self::High | Self::Excessive => PayloadPolicy::SystemOnly,
+        }
+    }
+}
+
 /// The block that is made or judged. All of it stands in its header, or in the state at its anchor.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct BlockParams {
@@ -67,11 +106,10 @@ pub(crate) fn choose(
     limits: &Limits,
     n: usize,
     params: &BlockParams,
-    exclude: &[BatchId],
+    is_excluded: impl Fn(&BatchId) -> bool,
 ) -> Vec<BatchRef> {
-    let exclude: BTreeSet<_> = exclude.iter().collect();
     let fits = |id: &BatchId, entry: &IndexEntry| {
-        may_order(limits, params, entry) && entry.header().reg <= params.anchor && !exclude.contains(id)
+        may_order(limits, params, entry) && entry.header().reg <= params.anchor && !is_excluded(id)
     };
     let waiting: Vec<_> = index.open().filter(|(id, entry)| fits(id, entry)).collect();
     let mut block = BlockBuilder {

@@ -264,7 +264,8 @@ impl UnsignedBatch {
 
     /// The batch, once its header is signed; `None` if another one was.
     #[must_use]
-    pub fn signed(self, signed: Signed<BatchHeader>) -> Option<CheckedBatch> {
+    pub fn sign(self, sign: impl FnOnce(BatchHeader) -> Option<Signed<BatchHeader>>) -> Option<CheckedBatch> {
+        let signed = sign(self.header.clone())?;
         if signed.statement != self.header {
             return None;
         }

@@ -45,15 +45,17 @@ mod block;
 mod check;
 mod checked;
 mod index;
+mod machine;
 mod own;
 mod pool;
 mod queue;
 mod quota;
 mod rules;
 
-pub use block::{Availability, BlockParams, PayloadPolicy};
+pub use block::{Availability, Backlog, BlockParams, PayloadPolicy};
 pub use check::{CheckError, Checker};
 pub use checked::{BatchDraft, CheckedBatch, CheckedItem, Lane, Rechecked, StreamPosition, UnsignedBatch};
+pub use machine::{BatchData, BatchMachine, BlockSummary, Effect, Input, Source, Start};
 pub use own::{Admission, DroppedItem};
 pub use pool::{ItemOutcome, Pool, PoolLoad};
 pub use quota::PoolSettings;

@@ -6,7 +6,7 @@
 //!
 //! **Time** comes in as µs of a clock that never goes back; only differences count.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use cybermesh_proto::agree::{Batch, BatchRef, Evidence};
 use cybermesh_proto::limits::BATCH_ITEMS_MAX;
@@ -259,7 +259,9 @@ impl Pool {
     /// The batches for a block of this node, without those that its chain has already.
     #[must_use]
     pub fn choose(&self, params: &BlockParams, exclude: &[BatchId]) -> Vec<BatchRef> {
-        choose(&self.index, &self.settings.limits, self.n, params, exclude)
+        let exclude: BTreeSet<_> = exclude.iter().collect();
+        let is_excluded = |id: &BatchId| exclude.contains(id) || self.ordered.contains(id);
+        choose(&self.index, &self.settings.limits, self.n, params, is_excluded)
     }
 
     /// Judges the batches of a block. Unless they are refused, they stay until the block is applied or [`Pool::forget`] names
@@ -281,6 +283,13 @@ impl Pool {
             self.index.named_by(blocks).iter().for_each(|batch| self.own.release_batch(batch));
         }
         self.index.release(blocks);
+    }
+
+    /// Marks the batches of an executed block as ordered, because consensus no longer excludes them from proposals.
+    pub(crate) fn executed(&mut self, batches: &[BatchRef]) {
+        if !planted(Fault::OrderedForgotten) {
+            batches.iter().for_each(|batch| self.ordered.insert(batch.id));
+        }
     }
 
     /// A block was applied. Whatever ended for good is done with; a copy that failed through its packing goes back to its
@@ -326,6 +335,21 @@ impl Pool {
         self.own.has_waiting(true)
             || (params.policy == PayloadPolicy::Any && self.own.has_waiting(false))
             || self.index.open().any(|(_, entry)| may_order(&self.settings.limits, params, entry))
+    }
+
+    pub(crate) const fn applied_height(&self) -> Height {
+        self.applied
+    }
+
+    /// Returns the parameters of the block that would follow the last applied one.
+    pub(crate) fn next_block(&self, policy: PayloadPolicy) -> BlockParams {
+        BlockParams { epoch: self.epoch, height: self.applied.next(), anchor: self.certified, policy }
+    }
+
+    /// Returns the validator with the index `rotation` modulo n, unless that validator is this node.
+    pub(crate) fn other_validator(&self, rotation: usize) -> Option<ValidatorIndex> {
+        let index = ValidatorIndex::new(rotation.checked_rem(self.n)?);
+        if index == self.me { None } else { index }
     }
 
     /// What is in here.

@@ -1,13 +1,16 @@
 //! The numbers of a pool that a node may choose. None of them is anybody else's business: no replica depends on them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use cybermesh_proto::agree::BatchHeader;
 use cybermesh_proto::genesis::Limits;
-use cybermesh_proto::{Code, Refusal};
+use cybermesh_proto::planted::{Fault, planted};
+use cybermesh_proto::{BatchId, Code, Epoch, Height, Refusal, ValidatorIndex};
 
 use crate::checked::{CheckedItem, Lane, Owner};
+use crate::rules::readable_until;
 
 /// 64 MiB of items that are under way here: some seconds of full load.
 const BYTES_MAX: u64 = 64 * 1024 * 1024;
@@ -152,5 +155,87 @@ fn subtract<K: Ord + Clone>(counts: &mut BTreeMap<K, u64>, key: &K, cost: u64) {
         if *count == 0 {
             counts.remove(key);
         }
+    }
+}
+
+/// Each author may have 4 blocks' worth of unordered batches on disk. An honest author has at most one block's worth in
+/// flight, and packs more only after those batches have become too old.
+const DISK_QUOTA_BLOCKS: u64 = 4;
+/// Each stored batch counts 4 KiB beyond its items, for header, signature and index.
+const BATCH_OVERHEAD: u64 = 4 * 1024;
+
+/// The batches that no applied block has ordered, with their expiry and the disk usage of each author.
+///
+/// A node writes a pushed batch before any block names it, so that a vote need not wait for the disk. Without a quota
+/// and an expiry, an author whose batches are never ordered could fill the disks of all other nodes.
+///
+/// An ordered batch never expires. The machine inserts a batch before it writes it, and no block that names the batch
+/// can be applied before that write. Applying the block removes the entry.
+#[derive(Debug)]
+pub(crate) struct UnorderedBatches {
+    limits: Limits,
+    batches: BTreeMap<BatchId, DiskUsage>,
+    by_expiry: BTreeSet<(Height, BatchId)>,
+    by_author: BTreeMap<(Epoch, ValidatorIndex), u64>,
+}
+
+#[derive(Debug)]
+struct DiskUsage {
+    /// The last height whose block may name the batch.
+    expiry: Height,
+    author: (Epoch, ValidatorIndex),
+    bytes: u64,
+}
+
+impl UnorderedBatches {
+    pub(crate) const fn new(limits: Limits) -> Self {
+        Self { limits, batches: BTreeMap::new(), by_expiry: BTreeSet::new(), by_author: BTreeMap::new() }
+    }
+
+    fn usage(&self, header: &BatchHeader) -> DiskUsage {
+        DiskUsage {
+            expiry: readable_until(&self.limits, header.reg),
+            author: (header.epoch, header.author),
+            bytes: header.bytes.get().saturating_add(BATCH_OVERHEAD),
+        }
+    }
+
+    /// Returns whether a pushed batch fits into the quota of its author.
+    pub(crate) fn has_quota(&self, header: &BatchHeader) -> bool {
+        let usage = self.usage(header);
+        let used = self.by_author.get(&usage.author).copied().unwrap_or_default();
+        let quota = u64::from(self.limits.block_bytes).saturating_mul(DISK_QUOTA_BLOCKS);
+        used.saturating_add(usage.bytes) <= quota || planted(Fault::DiskQuotaIgnored)
+    }
+
+    pub(crate) fn insert(&mut self, header: &BatchHeader) {
+        let id = header.id();
+        let usage = self.usage(header);
+        if self.by_expiry.insert((usage.expiry, id)) {
+            add(&mut self.by_author, &usage.author, usage.bytes);
+            self.batches.insert(id, usage);
+        }
+    }
+
+    /// Stops counting the batch of a decided block against its author. The batch still expires if the block is void.
+    pub(crate) fn release_quota(&mut self, id: &BatchId) {
+        if let Some(usage) = self.batches.get_mut(id) {
+            subtract(&mut self.by_author, &usage.author, std::mem::take(&mut usage.bytes));
+        }
+    }
+
+    pub(crate) fn remove(&mut self, id: &BatchId) {
+        self.release_quota(id);
+        if let Some(usage) = self.batches.remove(id) {
+            self.by_expiry.remove(&(usage.expiry, *id));
+        }
+    }
+
+    /// Removes and returns the batches that no block above this height can name.
+    pub(crate) fn take_expired(&mut self, applied: Height) -> Vec<BatchId> {
+        let expired = self.by_expiry.iter().take_while(|(expiry, _)| *expiry <= applied);
+        let expired: Vec<_> = expired.map(|(_, id)| *id).collect();
+        expired.iter().for_each(|id| self.remove(id));
+        expired
     }
 }

@@ -59,7 +59,7 @@ impl Real {
         let draft = self.book.checker().recheck(&parcel, BatchSeq::new(1)).unwrap().unsigned.unwrap();
         let signer = &*self.members[1].signer;
         let signed = sign_statement(draft.header().clone(), author, Scheme::Hybrid, signer).unwrap();
-        draft.signed(signed).unwrap()
+        draft.sign(|_| Some(signed)).unwrap()
     }
 
     fn hold(&self, batch: &CheckedBatch) -> Result<CheckedBatch, CheckError> {

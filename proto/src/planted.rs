@@ -80,6 +80,18 @@ pub enum Fault {
     ItemsReturnTwice,
     /// The mempool forgets which batches were ordered.
     OrderedForgotten,
+    /// A restarted node numbers its batches by the clock alone.
+    BatchNumberNotRecovered,
+    /// A node keeps requesting batches that only abandoned proposals name.
+    AbandonedBatchesRequested,
+    /// A batch that was fetched for a proposal stays on disk although the proposal was abandoned.
+    AbandonedBatchesKept,
+    /// A node stores any amount of unordered batches of one author.
+    DiskQuotaIgnored,
+    /// A lagging node checks the batches of decided blocks again.
+    DecidedBatchesChecked,
+    /// The batches of applied blocks expire like unordered batches.
+    DecidedBatchesDeleted,
     /// The executor does not check whether an event's sequence number is already used.
     SeqUsedAgain,
     /// A reducer of the executor panics at an event of type `Planted.Panic.v1`, after it has written.
@@ -157,7 +169,7 @@ impl Fault {
     ];
 
     /// The faults in consensus, the mempool and the executor that the simulator must detect.
-    pub const ALL: [Self; 37] = [
+    pub const ALL: [Self; 43] = [
         Self::DecideOnHeight,
         Self::ParentUntied,
         Self::VoteBeforePersist,
@@ -194,6 +206,12 @@ impl Fault {
         Self::SystemItemsBehindEvents,
         Self::ItemsReturnTwice,
         Self::OrderedForgotten,
+        Self::BatchNumberNotRecovered,
+        Self::AbandonedBatchesRequested,
+        Self::AbandonedBatchesKept,
+        Self::DiskQuotaIgnored,
+        Self::DecidedBatchesChecked,
+        Self::DecidedBatchesDeleted,
         Self::SeqUsedAgain,
     ];
 }

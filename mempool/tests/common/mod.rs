@@ -106,7 +106,7 @@ impl Book {
         assert_eq!(drafted.refused, []);
         let draft = drafted.unsigned.unwrap();
         let signed = Signed { statement: draft.header().clone(), author, signature: signature() };
-        draft.signed(signed).unwrap()
+        draft.sign(|_| Some(signed)).unwrap()
     }
 
     /// The same batch as a peer gets it.

@@ -16,6 +16,7 @@ use cybermesh_consensus::{Execution, Input, Quarantine};
 use cybermesh_executor::applied::Applied;
 use cybermesh_executor::block::{DecodedBatch, Parent, apply};
 use cybermesh_keys::Fast;
+use cybermesh_mempool::Input as BatchInput;
 use cybermesh_mempool::PayloadPolicy;
 use cybermesh_proto::agree::{Attestation, Batch, BatchRef, Block};
 use cybermesh_proto::wire::{decode_canonical, encode_canonical};
@@ -26,7 +27,7 @@ use crate::bus_feed::{AppliedBlock, BusFeed};
 use crate::clock;
 use crate::handle::CertifiedHead;
 use crate::mailbox::Taken;
-use crate::mempool::lag;
+use crate::mempool::backlog;
 use crate::messages::{ApplyMsg, MempoolMsg};
 use crate::shared::Shared;
 
@@ -51,7 +52,7 @@ impl Applier {
         while let Taken::Item(next) = self.shared.apply.take(None) {
             match next {
                 ApplyMsg::Decide(block) => {
-                    self.shared.mempool.send(MempoolMsg::Decided(Arc::clone(&block)));
+                    self.shared.mempool.send(BatchInput::Decided(Arc::clone(&block)).into());
                     self.decided.push_back(block);
                 }
                 ApplyMsg::Commit(height, attestation) => self.commit(height, attestation.as_deref()),
@@ -76,7 +77,7 @@ impl Applier {
         };
         let Some(missing) = self.missing(&block) else { return };
         if !missing.is_empty() {
-            return self.shared.mempool.send(MempoolMsg::Want(missing));
+            return self.shared.mempool.send(BatchInput::ExecutorNeeds(missing).into());
         }
         self.decided.pop_front();
         let begin = Instant::now();
@@ -84,7 +85,7 @@ impl Applier {
             Ok((applied, had_capacity)) => {
                 self.shared.metrics.execute.observe(begin.elapsed().as_secs_f64());
                 // Before the core forgets that these are ordered: no leader here may name them again.
-                self.shared.mempool.send(MempoolMsg::Executed(Arc::clone(&block)));
+                self.shared.mempool.send(BatchInput::Executed(Arc::clone(&block)).into());
                 self.shared.consensus.send(Input::Executed(Box::new(execution(&applied))));
                 self.result = Some((block, applied, had_capacity));
             }
@@ -116,7 +117,7 @@ impl Applier {
             batches.push(DecodedBatch::new(batch).map_err(|refusal| refusal.to_string())?);
         }
         let limits = &self.shared.chain.limits;
-        let is_open = lag::payload(&self.shared, newest.height, lag::LEADER) == PayloadPolicy::Any;
+        let is_open = backlog(&self.shared, newest.height).leader_policy() == PayloadPolicy::Any;
         let had_capacity = is_open && bytes + u64::from(limits.batch_bytes) <= u64::from(limits.block_bytes);
         let applied = apply(reader, &self.shared.chain, &Fast, &parent, &block.header, &batches);
         Ok((applied.map_err(|error| error.to_string())?, had_capacity))
@@ -162,9 +163,10 @@ impl Applier {
             self.epoch = applied.decision.epoch.next();
         }
         self.bus_feed.push(|| applied_block(&applied, had_capacity));
+        // The mempool must know the backlog of this height before consensus can use it as an anchor.
+        self.shared.mempool.send(MempoolMsg::Applied(block, applied.items));
         self.shared.consensus.send(Input::Committed(height));
         self.shared.status.send_modify(|status| status.applied = height);
-        self.shared.mempool.send(MempoolMsg::Applied(block, applied.items));
     }
 
     /// Tells whoever waits for outcomes.

@@ -43,6 +43,11 @@ impl Committees {
         self.read().get(&epoch).cloned()
     }
 
+    /// Returns all known committees, oldest first.
+    pub(crate) fn all(&self) -> Vec<Arc<Committee>> {
+        self.read().values().cloned().collect()
+    }
+
     /// The committee of the present epoch.
     pub(crate) fn current(&self) -> Option<Arc<Committee>> {
         self.read().last_key_value().map(|(_, committee)| Arc::clone(committee))

@@ -14,10 +14,11 @@ use std::time::{Duration, Instant};
 
 use cybermesh_consensus::record::Writer;
 use cybermesh_consensus::{
-    Alarm, Core, Effect, Failure, Halt, Input, Outbound, Recipient as CoreTo, SafetyRecord, SignedStatement,
-    Timer, ToSign, codec,
+    Alarm, Build, Core, Effect, Failure, Halt, Input, Outbound, Recipient as CoreTo, SafetyRecord,
+    SignedStatement, Timer, ToSign, codec,
 };
 use cybermesh_keys::sign_statement;
+use cybermesh_mempool::Input as BatchInput;
 use cybermesh_proto::agree::{Committee, Signed, Statement, Validator};
 use cybermesh_proto::network::Destination;
 use cybermesh_proto::{Height, TimeUs, ValidatorIndex};
@@ -27,7 +28,7 @@ use crate::clock;
 use crate::committees::validator_index;
 use crate::handle::NodeState;
 use crate::mailbox::Taken;
-use crate::messages::{ApplyMsg, MempoolMsg, PayloadWrite, WorkerTask};
+use crate::messages::{ApplyMsg, PayloadWrite, WorkerTask};
 use crate::shared::Shared;
 
 /// 32 inputs between two syncs of the record: more would make the first of them wait.
@@ -156,11 +157,13 @@ impl ConsensusTask {
             }
             Effect::Schedule(timer, after) => self.timers.start(timer, after),
             Effect::Store(block) => shared.payload_writer.send(PayloadWrite::Block(block)),
-            Effect::Fetch(block, peer) => shared.mempool.send(MempoolMsg::Fetch(block, peer)),
-            Effect::Forget(blocks) => shared.mempool.send(MempoolMsg::Forget(blocks)),
-            Effect::Build(build) => shared.mempool.send(MempoolMsg::Build(build)),
+            Effect::Fetch(block, peer) => shared.mempool.send(BatchInput::Fetch(block, peer).into()),
+            Effect::Forget(blocks) => shared.mempool.send(BatchInput::Forget(blocks).into()),
+            Effect::Build(Build { epoch, view, height, anchor, exclude }) => {
+                shared.mempool.send(BatchInput::Build { epoch, view, height, anchor, exclude }.into());
+            }
             Effect::Decide(block) => shared.apply.send(ApplyMsg::Decide(block)),
-            Effect::Void(blocks) => shared.mempool.send(MempoolMsg::Void(blocks)),
+            Effect::Void(blocks) => shared.mempool.send(BatchInput::Void(blocks).into()),
             Effect::Commit(height, attestation) => shared.apply.send(ApplyMsg::Commit(height, attestation)),
             Effect::StoreCertificate(certified, epoch_change) => {
                 shared.payload_writer.send(PayloadWrite::Certificate(certified, epoch_change));
@@ -175,7 +178,7 @@ impl ConsensusTask {
                     shared.halt(reason);
                 }
             }
-            Effect::Evidence(evidence) => shared.mempool.send(MempoolMsg::Evidence(evidence)),
+            Effect::Evidence(evidence) => shared.mempool.send(BatchInput::Evidence(evidence).into()),
             Effect::Misbehaved(validator, what) => {
                 shared.metrics.misbehaved.inc();
                 tracing::warn!(event = "misbehaved", validator = %validator, what = ?what);
@@ -250,7 +253,7 @@ impl ConsensusTask {
         self.shared.certified_height.store(height.get(), Ordering::Release);
         self.shared.metrics.certified.set(i64::try_from(height.get()).unwrap_or(i64::MAX));
         self.shared.apply.send(ApplyMsg::Certified(height));
-        self.shared.mempool.send(MempoolMsg::Certified(height));
+        self.shared.mempool.send(BatchInput::Certified(height).into());
     }
 
     fn on_epoch_entered(&self, committee: Committee) {
@@ -258,7 +261,7 @@ impl ConsensusTask {
         tracing::info!(event = "epoch", epoch = %committee.epoch, validators = committee.set.n());
         self.shared.committees.insert(Arc::clone(&committee));
         self.shared.network.set_members(self.shared.committees.members());
-        self.shared.mempool.send(MempoolMsg::Entered(committee));
+        self.shared.mempool.send(BatchInput::EpochStarted(committee).into());
     }
 
     /// Says where the core stands; seldom, since people and health checks read it.

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use cybermesh_consensus::{Config, Core, Effect};
 use cybermesh_keys::Signer;
-use cybermesh_mempool::{Pool, PoolSettings};
 use cybermesh_proto::agree::Committee;
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::keys::Algorithm;
@@ -27,12 +26,6 @@ use crate::recovery::{Recovered, Recovery};
 use crate::shared::{Shared, SharedParts};
 use crate::verifier::InboundSink;
 use crate::{admission, payload_writer, verifier};
-
-/// 10 s until an undecided batch is pushed again: who missed it asks for it sooner, and a busy cluster has enough to carry.
-const OFFER: Duration = Duration::from_secs(10);
-/// 10 ms for each own batch under way: a batch costs every node a millisecond whatever is in it, and under load that is most of
-/// what events wait for.
-const LINGER: Duration = Duration::from_millis(10);
 
 /// What an engine is made of.
 pub struct EngineParts {
@@ -115,8 +108,6 @@ impl Engine {
             parts.on_recovered,
             heartbeat,
         );
-        let limits = shared.genesis.genesis().limits;
-        let pool = Pool::new(PoolSettings { resend: OFFER, linger: LINGER, ..PoolSettings::new(limits) });
         let handle = EngineHandle::new(
             Arc::clone(&shared.genesis),
             shared.state.clone(),
@@ -125,13 +116,8 @@ impl Engine {
             shared.status.subscribe(),
             shared.submissions.clone(),
         );
-        let mempool = MempoolTask::new(
-            Arc::clone(&shared),
-            pool,
-            &committee,
-            handle.dropped.clone(),
-            Arc::clone(&handle.bus_feed),
-        );
+        let mempool =
+            MempoolTask::new(Arc::clone(&shared), handle.dropped.clone(), Arc::clone(&handle.bus_feed));
         let applier = Applier::new(Arc::clone(&shared), parts.state, epoch, Arc::clone(&handle.bus_feed));
         let mut engine = Self { shared, handle, threads: Vec::new() };
         engine.launch(consensus, effects, mempool, applier, parts.workers)?;

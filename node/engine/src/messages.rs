@@ -4,56 +4,32 @@
 
 use std::sync::Arc;
 
-use cybermesh_consensus::Build;
 use cybermesh_executor::applied::DecidedItem;
-use cybermesh_mempool::{CheckedBatch, CheckedItem};
-use cybermesh_proto::agree::{
-    Attestation, Batch, BatchRef, Block, Branch, Committee, Decision, DecisionCertificate, EpochChange,
-    Evidence,
-};
+use cybermesh_mempool::{CheckedItem, Input as BatchInput};
+use cybermesh_proto::agree::{Attestation, Batch, Block, Branch, Decision, DecisionCertificate, EpochChange};
 use cybermesh_proto::network::{Peer, RawMessage};
 use cybermesh_proto::wire::Verified;
-use cybermesh_proto::{BatchId, BlockId, Epoch, Height};
+use cybermesh_proto::{BatchId, Epoch, Height};
 use tokio::sync::oneshot;
 
 use crate::handle::Answer;
 
 /// What the desk is told.
 pub(crate) enum MempoolMsg {
-    /// The core relies on this block from now on; the peer delivered it.
-    Fetch(Arc<Block>, Option<Peer>),
-    /// It no longer relies on these.
-    Forget(Vec<BlockId>),
-    /// A block is decided.
-    Decided(Arc<Block>),
-    /// These were ordered after the end of an epoch.
-    Void(Vec<Arc<Block>>),
-    /// Payload is wanted for a proposal.
-    Build(Build),
-    /// Somebody said two things in one slot.
-    Evidence(Box<Evidence>),
-    /// A height is certified.
-    Certified(Height),
-    /// An epoch has begun.
-    Entered(Arc<Committee>),
-    /// A block is executed, and its result not on disk yet.
-    Executed(Arc<Block>),
-    /// A block is applied; what its items came to.
-    Applied(Arc<Block>, Vec<DecidedItem>),
-    /// The executor lacks these.
-    Want(Vec<BatchRef>),
-    /// A batch is on disk.
-    Stored(BatchId),
-    /// Submissions that passed every check, and who waits for an answer. The gate sends the next ones when the sender is dropped.
+    /// An input that goes to the batch state machine unchanged.
+    Input(BatchInput),
+    /// Checked submissions with their answer channels. Admission sends the next group when the sender is dropped.
     Admit(Vec<(CheckedItem, Answer)>, oneshot::Sender<()>),
-    /// A peer delivered a batch; its author's signature holds.
-    Pushed(Arc<Verified<Batch>>),
-    /// All items of a batch passed.
-    Held(Box<CheckedBatch>),
-    /// A batch was checked against a registry that this node does not have yet.
-    Early(Arc<Verified<Batch>>, Height),
-    /// A batch came to nothing.
-    Refused(BatchId),
+    /// A batch from a peer, with a verified author's signature.
+    Received(Arc<Verified<Batch>>),
+    /// An applied block with the outcomes of its items.
+    Applied(Arc<Block>, Vec<DecidedItem>),
+}
+
+impl From<BatchInput> for MempoolMsg {
+    fn from(input: BatchInput) -> Self {
+        Self::Input(input)
+    }
 }
 
 /// Something to keep.

@@ -6,12 +6,13 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use cybermesh_consensus::Input;
+use cybermesh_mempool::Input as BatchInput;
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{BatchId, BlockId, Epoch, Height};
 use cybermesh_state::{Payload, Period};
 
 use crate::mailbox::Taken;
-use crate::messages::{ApplyMsg, MempoolMsg, PayloadWrite};
+use crate::messages::{ApplyMsg, PayloadWrite};
 use crate::shared::Shared;
 
 /// 16 MiB in one write: a full block's batches; then whoever waits is told.
@@ -104,7 +105,7 @@ fn notify(shared: &Shared, row: &Row) {
             shared.consensus.send(Input::Stored(*id));
             shared.apply.send(ApplyMsg::PayloadStored);
         }
-        Row::Batch(id, _) => shared.mempool.send(MempoolMsg::Stored(*id)),
+        Row::Batch(id, _) => shared.mempool.send(BatchInput::Written(*id).into()),
         Row::Certificate(height, _) => shared.consensus.send(Input::CertificateStored(*height)),
         Row::EpochChange(..) => {}
     }

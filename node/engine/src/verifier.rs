@@ -8,6 +8,7 @@ use std::time::Instant;
 use cybermesh_consensus::codec::{Inbound, decode_and_verify};
 use cybermesh_consensus::{Input, Message};
 use cybermesh_keys::Fast;
+use cybermesh_mempool::Input as BatchInput;
 use cybermesh_mempool::{CheckError, Checker, Rules};
 use cybermesh_proto::agree::Batch;
 use cybermesh_proto::network::{MessageAcceptance, NetworkEvent, RawMessage};
@@ -170,7 +171,7 @@ fn verify_large(shared: &Shared, raw: &RawMessage) {
     let (from, bytes) = (raw.from, raw.bytes.len());
     match decode_and_verify(raw.kind, &raw.bytes, &shared.committees, &shared.signatures) {
         Inbound::Batch(batch) => {
-            shared.mempool.offer(shared.committees.key_of(from), bytes, MempoolMsg::Pushed(batch));
+            shared.mempool.offer(shared.committees.key_of(from), bytes, MempoolMsg::Received(batch));
         }
         Inbound::Message(message) => shared.offer_input(from, bytes, Input::Message { from, message }),
         Inbound::FutureEpoch => shared.offer_input(from, 0, Input::FutureEpoch(from)),
@@ -187,8 +188,8 @@ fn check_batch(shared: &Shared, rules: &Rules, batch: Arc<Verified<Batch>>) {
     let checked = checker.check_batch(Verified::clone(&batch));
     shared.metrics.check.observe(begin.elapsed().as_secs_f64());
     match checked {
-        Ok(checked) => shared.mempool.send(MempoolMsg::Held(Box::new(checked))),
-        Err(CheckError::Wait(height)) => shared.mempool.send(MempoolMsg::Early(batch, height)),
+        Ok(checked) => shared.mempool.send(BatchInput::CheckPassed(Arc::new(checked)).into()),
+        Err(CheckError::Wait(_)) => shared.mempool.send(BatchInput::CheckDeferred(batch).into()),
         Err(CheckError::Refused(refusal)) => {
             let (author, epoch) = (batch.get().header.author, batch.get().header.epoch);
             shared.metrics.refused.with_label_values(&["batch", refusal.code.name()]).inc();
@@ -201,7 +202,7 @@ fn check_batch(shared: &Shared, rules: &Rules, batch: Arc<Verified<Batch>>) {
             {
                 shared.network.penalize(author);
             }
-            shared.mempool.send(MempoolMsg::Refused(id));
+            shared.mempool.send(BatchInput::CheckFailed(id).into());
         }
         Err(CheckError::Unreadable(reason)) => shared.halt(reason.0),
     }
@@ -209,11 +210,11 @@ fn check_batch(shared: &Shared, rules: &Rules, batch: Arc<Verified<Batch>>) {
 
 fn reload(shared: &Shared, rules: &Rules, id: BatchId) {
     let Some(Some(bytes)) = shared.or_halt(shared.payload.batch(&id)) else {
-        return shared.mempool.send(MempoolMsg::Refused(id));
+        return shared.mempool.send(BatchInput::CheckFailed(id).into());
     };
     match decode_and_verify(Kind::Batch, &bytes, &shared.committees, &Fast) {
         Inbound::Batch(batch) => check_batch(shared, rules, batch),
-        _ => shared.mempool.send(MempoolMsg::Refused(id)),
+        _ => shared.mempool.send(BatchInput::CheckFailed(id).into()),
     }
 }
 

@@ -88,7 +88,7 @@ const PLANTED: &[(Fault, &str, u64, &str)] = &[
     (Fault::NoLowerTimeBound, "byz-clock-stall", 10, "votes-bound-the-time"),
     (Fault::CompareSignatures, "twin", 3, "evidence-verifies"),
     (Fault::PayloadUnbounded, "byz-stuffer", 3, "payload-is-bounded"),
-    (Fault::SystemItemsBehindEvents, "flood", 3, "duties-have-batches-of-their-own"),
+    (Fault::SystemItemsBehindEvents, "flood", 3, "system-items-have-their-own-batches"),
     (Fault::ItemsReturnTwice, "byz-silent-crash", 3, "items-are-packed-once"),
     (Fault::OrderedForgotten, "calm", 3, "batches-are-ordered-once"),
     (Fault::SeqUsedAgain, "twins-drawn", 5, "effects-happen-once"),

@@ -1,351 +1,281 @@
-//! The desk: the one owner of the mempool, which also sees to it that this node holds what blocks name.
+//! The `mempool` thread, which drives the [`BatchMachine`].
 //!
-//! ```text
-//!   submissions, evidence ─▶ admitted ─▶ packed, signed ─▶ on disk ─▶ pushed to all
-//!   pushed or asked for   ─▶ wanted or room? ─▶ items checked ─▶ on disk ─▶ held: may be ordered, lets this node vote
-//! ```
-//!
-//! **Promises**: a batch is named to the core only when it is verified and on disk; nothing is asked for twice at once; whoever owes a
-//! batch is not the only one asked.
+//! The machine makes every decision about batches. This thread reads the clock and the stores for it, signs its
+//! batches, and passes its other effects to the threads that perform them. It never writes to disk itself.
 
-mod decided;
-mod early;
-mod hold;
-pub(crate) mod lag;
-mod pack;
-#[cfg(test)]
-mod tests;
-mod unordered;
-
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use cybermesh_consensus::Input;
+use cybermesh_consensus::Input as ConsensusInput;
 use cybermesh_executor::applied::DecidedItem;
-use cybermesh_mempool::{BlockParams, CheckedBatch, ItemOutcome, PayloadPolicy, Pool};
-use cybermesh_proto::agree::{Batch, BatchHeader, BatchRef, Block, Committee};
-use cybermesh_proto::limits::BLOCK_BATCHES_MAX;
-use cybermesh_proto::network::Peer;
-use cybermesh_proto::wire::{List, Verified, decode_canonical};
-use cybermesh_proto::{BatchId, BatchSeq, BlockId, Code, Epoch, Height, ValidatorIndex};
-use cybermesh_state::Period;
+use cybermesh_executor::parameters::Parameters;
+use cybermesh_executor::publisher;
+use cybermesh_executor::rows::{Space, keys, read};
+use cybermesh_executor::view::View as _;
+use cybermesh_keys::{Fast, sign_statement};
+use cybermesh_mempool::{
+    Admission, Backlog, BatchDraft, BatchMachine, BlockSummary, Checker, DroppedItem, Effect, Input,
+    ItemOutcome, PoolSettings, Rechecked, Rules, Source, Start,
+};
+use cybermesh_proto::agree::{Batch, BatchHeader, Block, Evidence, ItemKind, Signed, SyncRequest};
+use cybermesh_proto::genesis::Bus;
+use cybermesh_proto::network::Destination;
+use cybermesh_proto::peer::Kind;
+use cybermesh_proto::wire::{decode_canonical, encode_canonical};
+use cybermesh_proto::{BatchId, BatchSeq, Code, Height, ItemId};
+use cybermesh_state::{Period, StateError};
 use tokio::sync::broadcast;
 
+use crate::admission::refuse;
 use crate::bus_feed::BusFeed;
 use crate::clock;
-use crate::committees::validator_index;
-use crate::handle::Dropped;
+use crate::handle::{Admitted, Answer, Dropped};
 use crate::mailbox::Taken;
-use crate::messages::{MempoolMsg, PayloadWrite, WorkerTask};
+use crate::messages::{ApplyMsg, MempoolMsg, PayloadWrite, WorkerTask};
 use crate::payload_writer::{first_height_of, period_of};
+use crate::registry::StateRegistry;
 use crate::shared::Shared;
-use early::Early;
-use hold::Want;
-use unordered::Unordered;
 
-/// 100 ms between two looks at what is overdue.
-const TICK: Duration = Duration::from_millis(100);
+/// The thread updates the metrics of the pool and the queues about every 100 ms.
+const METRICS_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The thread's own.
+/// The state of the `mempool` thread.
 pub(crate) struct MempoolTask {
     shared: Arc<Shared>,
-    pool: Pool,
-    left: broadcast::Sender<Dropped>,
-    epoch: Epoch,
-    applied: Height,
-    /// What this node orders where it leads.
-    payload: PayloadPolicy,
-    /// Batches that are asked for.
-    wants: BTreeMap<BatchId, Want>,
-    /// Blocks that lack a batch, with the peer that delivered them.
-    holding: BTreeMap<BlockId, (Arc<Block>, Option<Peer>)>,
-    /// Checked, on their way to the disk; true for own ones.
-    storing: BTreeMap<BatchId, (CheckedBatch, bool)>,
-    /// Of decided blocks, on their way to the disk.
-    unchecked: BTreeMap<BatchId, Arc<Verified<Batch>>>,
-    /// Batches of the executed block whose result is being written.
-    executed: Vec<BatchId>,
-    /// At the clerks.
-    checking: BTreeSet<BatchId>,
-    /// Wait for a height to be applied.
-    early: Early<Arc<Verified<Batch>>>,
-    /// Batches of others that no block has ordered.
-    unordered: Unordered,
-    /// Batches of this node that no applied block has ordered.
-    own_unordered: Unordered,
-    /// Whom evidence was packed against since the last tick.
-    convicted: BTreeSet<(ValidatorIndex, Epoch)>,
-    last_seq: BatchSeq,
-    works: bool,
+    machine: BatchMachine,
+    rules: Rules,
+    dropped: broadcast::Sender<Dropped>,
     bus_feed: Arc<BusFeed>,
-    /// Items that were taken here are not final yet.
-    waiting: bool,
-    /// All records of the state are published.
-    published: bool,
-    /// The last value of `Input::Unsettled` that the core got.
+    /// The submitters of the items that the machine is admitting.
+    submitters: Vec<Answer>,
+    /// Whether the pool contained items at the last update of the metrics.
+    has_items: bool,
+    /// The last value of `Input::Unsettled` that consensus received.
     unsettled: bool,
-    ticked: Instant,
-    /// A parcel came to nothing: none is made before that.
-    rests_until: Instant,
-}
-
-/// The periods whose batches a start looks through: what is undecided is no older.
-fn late_periods(applied: Height) -> [Period; 2] {
-    let newest = period_of(applied);
-    [Period(newest.0.saturating_sub(1)), newest]
-}
-
-/// The batches that the block of a height has ordered.
-struct Ordered {
-    height: Height,
-    epoch: Epoch,
-    batches: List<BatchRef, BLOCK_BATCHES_MAX>,
-}
-
-/// The batches that blocks of late have ordered: offered again, or found on disk, they are not ordered again.
-fn ordered_lately(shared: &Shared, applied: Height) -> Vec<Ordered> {
-    let lag = u64::from(shared.genesis.genesis().limits.registry_lag).saturating_mul(2);
-    let first = applied.get().saturating_sub(lag).min(first_height_of(late_periods(applied)[0]).get());
-    let heights = (first..=applied.get()).map(Height::new);
-    let batches = |height| {
-        let decision = shared.or_halt(shared.state.decision(height)).flatten();
-        let epoch = decision.as_ref().map(|decision| decision.epoch).unwrap_or_default();
-        let block = decision.and_then(|decision| shared.block(decision.block));
-        Ordered { height, epoch, batches: block.map(|block| block.batches).unwrap_or_default() }
-    };
-    heights.map(batches).collect()
-}
-
-/// Batches on disk that no block of late has ordered, this node's own among them: whoever handed their items in counts on it.
-fn undecided(shared: &Shared, applied: Height, ordered: &BTreeSet<BatchId>) -> BTreeSet<BatchId> {
-    let found = late_periods(applied)
-        .into_iter()
-        .flat_map(|period| shared.or_halt(shared.payload.batches_of(period)).unwrap_or_default());
-    found.filter(|id| !ordered.contains(id)).collect()
-}
-
-/// Reads the headers of batches on disk.
-fn headers(shared: &Shared, batches: &BTreeSet<BatchId>) -> Vec<BatchHeader> {
-    let header = |id| {
-        let bytes = shared.or_halt(shared.payload.batch(id))??;
-        // One that cannot be decoded is refused when it is taken up again.
-        Some(decode_canonical::<Batch>(&bytes).ok()?.header)
-    };
-    batches.iter().filter_map(header).collect()
-}
-
-/// The highest number that an own batch has, of those that were ordered lately and those on disk. The clock may have been set back
-/// since: two batches of one number are evidence against their author.
-fn newest_number(
-    lately: &[Ordered],
-    found: &[BatchHeader],
-    own: impl Fn(Epoch) -> Option<ValidatorIndex>,
-) -> BatchSeq {
-    let ordered = lately.iter().flat_map(|one| {
-        let own = own(one.epoch);
-        one.batches.iter().filter(move |batch| Some(batch.author) == own).map(|batch| batch.batch_seq)
-    });
-    let found = found.iter().filter(|header| own(header.epoch) == Some(header.author));
-    ordered.chain(found.map(|header| header.batch_seq)).max().unwrap_or_default()
 }
 
 impl MempoolTask {
+    /// Starts the machine from the stores.
     pub(crate) fn new(
         shared: Arc<Shared>,
-        mut pool: Pool,
-        committee: &Committee,
-        left: broadcast::Sender<Dropped>,
+        dropped: broadcast::Sender<Dropped>,
         bus_feed: Arc<BusFeed>,
     ) -> Self {
-        let applied = shared.state.newest().height;
-        pool.enter_epoch(committee.epoch, validator_index(committee, &shared.key), committee.set.n());
-        let lately = ordered_lately(&shared, applied);
-        let ordered: BTreeSet<_> =
-            lately.iter().flat_map(|one| one.batches.iter().map(|one| one.id)).collect();
-        for one in &lately {
-            pool.applied(one.height, &one.batches, &[]);
-        }
-        pool.certified(shared.certified_height());
-        let published = lag::is_published(&shared, applied);
-        let checking = undecided(&shared, applied, &ordered);
-        let found = headers(&shared, &checking);
-        let own = |epoch| {
-            shared.committees.of(epoch).and_then(|committee| validator_index(&committee, &shared.key))
-        };
-        let last_seq = newest_number(&lately, &found, own);
-        let mut unordered = Unordered::new(&shared.genesis.genesis().limits);
-        let mut own_unordered = Unordered::new(&shared.genesis.genesis().limits);
-        for header in &found {
-            let is_own = own(header.epoch) == Some(header.author);
-            if is_own { own_unordered.put(header) } else { unordered.put(header) }
-        }
-        checking.iter().for_each(|id| shared.workers.send(WorkerTask::Reload(*id)));
-        Self {
-            payload: lag::payload(&shared, applied, lag::LEADER),
+        let (machine, effects) = BatchMachine::start(recover(&shared));
+        let rules = Rules::new(&shared.genesis);
+        let mut task = Self {
             shared,
-            pool,
-            left,
-            epoch: committee.epoch,
-            applied,
-            wants: BTreeMap::new(),
-            holding: BTreeMap::new(),
-            storing: BTreeMap::new(),
-            unchecked: BTreeMap::new(),
-            executed: Vec::new(),
-            checking,
-            early: Early::default(),
-            unordered,
-            own_unordered,
-            convicted: BTreeSet::new(),
-            last_seq,
-            works: false,
+            machine,
+            rules,
+            dropped,
             bus_feed,
-            waiting: false,
-            published,
+            submitters: Vec::new(),
+            has_items: false,
             unsettled: false,
-            ticked: Instant::now(),
-            rests_until: Instant::now(),
-        }
+        };
+        task.perform_all(effects);
+        task
     }
 
-    /// Works until the end.
+    /// Runs until the mailbox is closed.
     pub(crate) fn run(mut self) {
+        let mut next_metrics = Instant::now();
         loop {
-            match self.shared.mempool.take(Some(self.next())) {
-                Taken::Item(next) => self.handle(next),
+            let wait = self.machine.next_poll().get().saturating_sub(clock::monotonic().get());
+            let deadline = next_metrics.min(Instant::now() + Duration::from_micros(wait));
+            match self.shared.mempool.take(Some(deadline)) {
+                Taken::Item(message) => self.handle(message),
                 Taken::TimedOut => {}
                 Taken::Closed => return,
             }
-            // What came together is packed together.
-            while let Some(next) = self.shared.mempool.try_take() {
-                self.handle(next);
+            while let Some(message) = self.shared.mempool.try_take() {
+                self.handle(message);
             }
-            self.pack();
-            if self.ticked.elapsed() >= TICK {
-                self.tick();
+            self.step(Input::Poll);
+            if Instant::now() >= next_metrics {
+                next_metrics = Instant::now() + METRICS_INTERVAL;
+                self.update_metrics();
             }
-            self.tell_left();
-            self.say_whether_work_waits();
-            self.say_whether_all_is_settled();
+            self.report_unsettled();
         }
     }
 
-    fn next(&self) -> Instant {
-        let tick = self.ticked + TICK;
-        let pack = self.pool.pack_at().map(|at| {
-            let wait = at.get().saturating_sub(clock::monotonic().get());
-            Instant::now() + Duration::from_micros(wait)
-        });
-        pack.map_or(tick, |pack| pack.max(self.rests_until).min(tick))
-    }
-
-    fn handle(&mut self, next: MempoolMsg) {
-        match next {
-            MempoolMsg::Fetch(block, peer) => self.fetch(block, peer),
-            MempoolMsg::Forget(blocks) => self.forget(&blocks),
-            MempoolMsg::Decided(block) => {
-                block.batches.iter().for_each(|one| self.unordered.remove(&one.id));
-                self.decided(&block);
+    fn handle(&mut self, message: MempoolMsg) {
+        match message {
+            MempoolMsg::Input(input) => self.step(input),
+            MempoolMsg::Admit(submissions, _done) => {
+                let (items, submitters) = submissions.into_iter().unzip();
+                self.submitters = submitters;
+                self.step(Input::Submit(items));
             }
-            MempoolMsg::Void(blocks) => self.void(&blocks),
-            MempoolMsg::Build(build) => {
-                // What voters would refuse is not proposed, however much was confirmed since.
-                let payload = match self.payload {
-                    PayloadPolicy::Any => lag::payload(&self.shared, build.anchor, lag::VOTER),
-                    PayloadPolicy::SystemOnly => PayloadPolicy::SystemOnly,
-                };
-                let turn = BlockParams {
-                    epoch: build.epoch,
-                    height: build.height,
-                    anchor: build.anchor,
-                    policy: payload,
-                };
-                let exclude = [build.exclude, self.executed.clone()].concat();
-                let chosen = self.pool.choose(&turn, &exclude);
-                self.shared.consensus.send(Input::Built(build.epoch, build.view, chosen));
+            MempoolMsg::Received(batch) => {
+                if let Some(stored) = self.is_stored(&batch.get().header.id()) {
+                    self.step(Input::Received { batch, stored });
+                }
             }
-            MempoolMsg::Evidence(evidence) => self.convict(&evidence),
-            MempoolMsg::Certified(height) => self.pool.certified(height),
-            MempoolMsg::Entered(committee) => {
-                self.epoch = committee.epoch;
-                let me = validator_index(&committee, &self.shared.key);
-                self.pool.enter_epoch(committee.epoch, me, committee.set.n());
-            }
-            MempoolMsg::Executed(block) => self.executed = block.batches.iter().map(|one| one.id).collect(),
-            MempoolMsg::Applied(block, items) => self.applied(&block, &items),
-            MempoolMsg::Want(batches) => batches.into_iter().for_each(|batch| self.want(batch, None, None)),
-            MempoolMsg::Stored(id) => self.stored(id),
-            MempoolMsg::Admit(items, _done) => self.admit(items),
-            MempoolMsg::Pushed(batch) => self.pushed(batch),
-            MempoolMsg::Held(batch) => {
-                // An own one comes back from the disk after a start, perhaps of an epoch in which this node had another place.
-                let header = &batch.batch().header;
-                let committee = self.shared.committees.of(header.epoch);
-                let own =
-                    committee.and_then(|one| validator_index(&one, &self.shared.key)) == Some(header.author);
-                self.keep(*batch, own);
-            }
-            MempoolMsg::Early(batch, height) => self.wait_for(batch, height),
-            MempoolMsg::Refused(id) => drop(self.checking.remove(&id)),
+            MempoolMsg::Applied(block, items) => self.on_applied(&block, &items),
         }
     }
 
-    fn applied(&mut self, block: &Block, items: &[DecidedItem]) {
-        let height = block.header.height;
-        let ended = |item: &DecidedItem| {
-            Code::from_number(item.outcome).map(|code| ItemOutcome { id: item.id, code, batch: item.batch })
+    fn on_applied(&mut self, block: &Block, items: &[DecidedItem]) {
+        // The executor may have read a batch from disk just before the batch entered the cache.
+        for batch in block.batches.iter() {
+            self.shared.batch_cache.take(&batch.id);
+        }
+        let outcome = |item: &DecidedItem| {
+            Some(ItemOutcome { id: item.id, code: Code::from_number(item.outcome)?, batch: item.batch })
         };
-        let ended: Vec<_> = items.iter().filter_map(ended).collect();
-        self.pool.applied(height, &block.batches, &ended);
-        self.executed.retain(|id| !block.batches.iter().any(|one| one.id == *id));
-        // The executor may have read them from disk a moment before they got in there.
-        block.batches.iter().for_each(|one| drop(self.shared.batch_cache.take(&one.id)));
-        block.batches.iter().for_each(|one| self.unordered.remove(&one.id));
-        block.batches.iter().for_each(|one| self.own_unordered.remove(&one.id));
-        let over = self.unordered.over(height);
-        if !over.is_empty() {
-            self.shared.payload_writer.send(PayloadWrite::DeleteBatches(over));
-        }
-        self.applied = height;
-        self.payload = lag::payload(&self.shared, height, lag::LEADER);
-        self.published = lag::is_published(&self.shared, height);
-        // No other block of these heights is ever decided, whatever its leader named.
-        let over = self.holding.iter().filter(|(_, (held, _))| held.header.height <= height);
-        let over: Vec<_> = over.map(|(id, _)| *id).collect();
-        self.forget(&over);
-        self.early.due(height).into_iter().for_each(|batch| self.check(batch));
+        let summary = BlockSummary::new(block, backlog(&self.shared, block.header.height));
+        self.step(Input::Applied(summary, items.iter().filter_map(outcome).collect()));
     }
 
-    /// Tells the core whenever it is worth asking for payload, and once when it is not any more.
-    fn say_whether_work_waits(&mut self) {
-        let turn = BlockParams {
-            epoch: self.epoch,
-            height: self.applied.next(),
-            anchor: self.shared.certified_height(),
-            policy: self.payload,
-        };
-        let works = self.pool.has_payload(&turn);
-        if works != self.works {
-            self.works = works;
-            self.shared.consensus.send(Input::PayloadAvailable(works));
+    fn step(&mut self, input: Input) {
+        let mut effects = self.machine.step(Input::Clock(clock::monotonic()));
+        effects.extend(self.machine.step(input));
+        self.perform_all(effects);
+    }
+
+    fn perform_all(&mut self, effects: Vec<Effect>) {
+        let mut effects = VecDeque::from(effects);
+        while let Some(effect) = effects.pop_front() {
+            if let Some(answer) = self.perform(effect) {
+                effects.extend(self.machine.step(answer));
+            }
         }
     }
 
-    /// Tells the core whether only blocks at the fast pace bring everything that was submitted to its end.
-    fn say_whether_all_is_settled(&mut self) {
-        let unsettled = self.waiting || !self.published || self.bus_feed.has_pending();
+    /// Performs an effect, and returns the answer if the effect is a query.
+    fn perform(&mut self, effect: Effect) -> Option<Input> {
+        let shared = &self.shared;
+        match effect {
+            Effect::Lookup(id) => return Some(Input::LookedUp { id, stored: self.is_stored(&id)? }),
+            Effect::Sign(draft, number) => return Some(self.sign(&draft, number)),
+            Effect::CheckEvidence(evidence) => return self.check_evidence(&evidence),
+            Effect::Admitted(admissions) => self.answer_submitters(admissions),
+            Effect::Dropped(DroppedItem { id, reason }) => {
+                tracing::debug!(event = "item_dropped", id = %id, refusal = %reason);
+                // The channel may have no subscriber.
+                drop(self.dropped.send(Dropped { id, reason }));
+            }
+            Effect::Check(batch) => shared.workers.send(WorkerTask::CheckBatch(batch)),
+            Effect::Reload(id) => shared.workers.send(WorkerTask::Reload(id)),
+            Effect::Write(id, batch) => {
+                shared.payload_writer.send(PayloadWrite::Batch(id, batch.bytes().into()))
+            }
+            Effect::Delete(batches) => shared.payload_writer.send(PayloadWrite::DeleteBatches(batches)),
+            Effect::Cache(id, batch) => shared.batch_cache.put(id, Arc::new(batch.into_batch())),
+            Effect::Broadcast(batch) => {
+                shared.network.send(Destination::All, Kind::Batch, batch.bytes().into())
+            }
+            Effect::Resend(id) => {
+                let bytes = shared.or_halt(shared.payload.batch(&id))??;
+                shared.network.send(Destination::All, Kind::Batch, bytes.into());
+            }
+            Effect::Request(id, source) => {
+                let request = encode_canonical(&SyncRequest::Batch(id));
+                shared.network.send(self.destination(source)?, Kind::SyncRequest, request.into());
+            }
+            Effect::BatchesAvailable(block) => shared.consensus.send(ConsensusInput::BatchesAvailable(block)),
+            Effect::BlockRefused(block, refusal) => {
+                shared.metrics.refused.with_label_values(&["block", refusal.code.name()]).inc();
+                tracing::warn!(event = "block_refused", height = %block.header.height, refusal = %refusal);
+            }
+            Effect::Built(epoch, view, batches) => {
+                shared.consensus.send(ConsensusInput::Built(epoch, view, batches))
+            }
+            Effect::PayloadAvailable(any) => shared.consensus.send(ConsensusInput::PayloadAvailable(any)),
+            Effect::WakeExecutor => shared.apply.send(ApplyMsg::PayloadStored),
+        }
+        None
+    }
+
+    fn is_stored(&self, id: &BatchId) -> Option<bool> {
+        self.shared.or_halt(self.shared.payload.contains_batch(id))
+    }
+
+    fn destination(&self, source: Source) -> Option<Destination> {
+        let committees = &self.shared.committees;
+        match source {
+            Source::Peer(peer) => Some(Destination::Peer(peer)),
+            Source::Validator { index, rotation } => {
+                let key = committees.current()?.set.get(index).ok()?.libp2p;
+                Some(committees.destination_for(key, rotation))
+            }
+        }
+    }
+
+    fn answer_submitters(&mut self, admissions: Vec<(ItemId, Admission)>) {
+        for ((id, admission), answer) in admissions.into_iter().zip(self.submitters.drain(..)) {
+            if let Admission::Refused(refusal) = admission {
+                refuse(&self.shared, answer, refusal);
+            } else {
+                // The item stays admitted even if its submitter has disconnected.
+                drop(answer.send(Ok(Admitted { id, known: admission == Admission::Known })));
+            }
+        }
+    }
+
+    fn sign(&self, draft: &BatchDraft, number: BatchSeq) -> Input {
+        let registry = StateRegistry::new(&self.shared);
+        let checker = Checker { rules: &self.rules, registry: &registry, signatures: &Fast };
+        match checker.recheck(draft, number) {
+            Ok(Rechecked { unsigned, refused }) => {
+                let batch = unsigned.and_then(|batch| batch.sign(|header| self.sign_header(header)));
+                Input::Signed { batch: batch.map(Arc::new), refused }
+            }
+            Err(error) => {
+                tracing::warn!(event = "draft_check_failed", error = ?error);
+                Input::Signed { batch: None, refused: Vec::new() }
+            }
+        }
+    }
+
+    fn sign_header(&self, header: BatchHeader) -> Option<Signed<BatchHeader>> {
+        let scheme = self.shared.committees.of(header.epoch)?.scheme;
+        let author = header.author;
+        sign_statement(header, author, scheme, &*self.shared.signer)
+            .map_err(|error| self.shared.halt(error))
+            .ok()
+    }
+
+    fn check_evidence(&self, evidence: &Evidence) -> Option<Input> {
+        if self.is_offender_quarantined(evidence) {
+            return None;
+        }
+        let item = ItemKind::Evidence.item(encode_canonical(evidence))?;
+        let registry = StateRegistry::new(&self.shared);
+        let checker = Checker { rules: &self.rules, registry: &registry, signatures: &Fast };
+        match checker.check_items(vec![item], self.shared.certified_height()).pop()? {
+            Ok(item) => Some(Input::EvidenceChecked(item)),
+            Err(error) => {
+                tracing::warn!(event = "evidence_check_failed", error = ?error);
+                None
+            }
+        }
+    }
+
+    fn is_offender_quarantined(&self, evidence: &Evidence) -> bool {
+        let (index, epoch) = evidence.offender();
+        let Some(committee) = self.shared.committees.of(epoch) else { return false };
+        let Ok(offender) = committee.set.get(index) else { return false };
+        let state = &self.shared.state;
+        let (from, below) = keys::quarantines_after(&offender.ed25519.0, state.newest().height.next());
+        // If the state is unreadable, the apply thread halts the engine.
+        state.first(&from, &below).is_ok_and(|row| row.is_some())
+    }
+
+    /// Tells consensus whether items or records are still in flight, so that it keeps up the fast pace of blocks.
+    fn report_unsettled(&mut self) {
+        let unsettled =
+            self.has_items || self.machine.backlog() != Backlog::Empty || self.bus_feed.has_pending();
         if unsettled != self.unsettled {
             self.unsettled = unsettled;
-            self.shared.consensus.send(Input::Unsettled(unsettled));
+            self.shared.consensus.send(ConsensusInput::Unsettled(unsettled));
         }
     }
 
-    fn tick(&mut self) {
-        self.ticked = Instant::now();
-        self.convicted.clear();
-        self.ask_again();
-        self.offer();
+    fn update_metrics(&mut self) {
         let shared = &self.shared;
         let depths = [
             ("admission", shared.submissions.depth()),
@@ -357,9 +287,89 @@ impl MempoolTask {
             ("apply", shared.apply.depth()),
         ];
         for (queue, depth) in depths {
-            let depth = i64::try_from(depth).unwrap_or(i64::MAX);
-            shared.metrics.depth.with_label_values(&[queue]).set(depth);
+            shared.metrics.depth.with_label_values(&[queue]).set(i64::try_from(depth).unwrap_or(i64::MAX));
         }
-        self.measure();
+        let load = self.machine.load();
+        let items = load.lanes.values().map(|(items, _)| items).sum();
+        let contents = [
+            ("items", items),
+            ("bytes", load.lanes.values().map(|(_, bytes)| bytes).sum()),
+            ("own_batches", load.own_batches as u64),
+            ("open_batches", load.open_batches as u64),
+        ];
+        for (label, value) in contents {
+            shared.metrics.pool.with_label_values(&[label]).set(i64::try_from(value).unwrap_or(i64::MAX));
+        }
+        self.has_items = items > 0;
+        shared.status.send_if_modified(|status| {
+            status.waiting = items;
+            false
+        });
     }
 }
+
+/// Returns the backlog of outbound records after a height. It counts as empty if this node lacks that state.
+pub(crate) fn backlog(shared: &Shared, height: Height) -> Backlog {
+    if shared.chain.bus == Bus::None {
+        return Backlog::Empty;
+    }
+    match read_backlog(shared, height) {
+        Err(StateError::Ahead { .. } | StateError::Pruned { .. }) => Backlog::Empty,
+        result => shared.or_halt(result).unwrap_or(Backlog::Empty),
+    }
+}
+
+fn read_backlog(shared: &Shared, height: Height) -> Result<Backlog, StateError> {
+    let state = shared.state.at(height)?;
+    let epoch = shared.state.decision(height)?.map(|decision| decision.epoch).unwrap_or_default();
+    let parameters: Parameters = read(&state, &keys::single(Space::Parameters))?.unwrap_or_default();
+    Ok(Backlog::new(publisher::backlog(&shared.chain, &state, epoch)?, parameters.backlog))
+}
+
+/// Reads the starting state of the machine from the stores.
+fn recover(shared: &Shared) -> Start {
+    let height = shared.state.newest().height;
+    let applied = recent_blocks(shared, height);
+    let mut stored = BTreeSet::new();
+    for period in recent_periods(height) {
+        stored.extend(shared.or_halt(shared.payload.batches_of(period)).unwrap_or_default());
+    }
+    for batch in applied.iter().flat_map(|block| &block.batches) {
+        stored.remove(&batch.id);
+    }
+    let read_batch = |id| decode_canonical::<Batch>(&shared.or_halt(shared.payload.batch(id))??).ok();
+    Start {
+        settings: PoolSettings::new(shared.chain.limits),
+        key: shared.key,
+        now: clock::monotonic(),
+        committees: shared.committees.all(),
+        certified: shared.certified_height(),
+        applied,
+        unordered: stored.iter().filter_map(read_batch).map(|batch| batch.header).collect(),
+    }
+}
+
+/// Returns the storage periods that can contain undecided batches.
+fn recent_periods(applied: Height) -> [Period; 2] {
+    let newest = period_of(applied);
+    [Period(newest.0.saturating_sub(1)), newest]
+}
+
+/// Returns the blocks of the recent periods, and at least those of two registry lags.
+fn recent_blocks(shared: &Shared, applied: Height) -> Vec<BlockSummary> {
+    let oldest_anchor =
+        Height::new(applied.get().saturating_sub(2 * u64::from(shared.chain.limits.registry_lag)));
+    let first = oldest_anchor.min(first_height_of(recent_periods(applied)[0]));
+    let summary = |height| {
+        let decision = shared.or_halt(shared.state.decision(height)).flatten();
+        let epoch = decision.as_ref().map(|decision| decision.epoch).unwrap_or_default();
+        let block = decision.and_then(|decision| shared.block(decision.block));
+        let batches = block.map(|block| block.batches.into_vec()).unwrap_or_default();
+        let backlog = if height < oldest_anchor { Backlog::Empty } else { backlog(shared, height) };
+        BlockSummary { epoch, height, batches, backlog }
+    };
+    (first.get()..=applied.get()).map(Height::new).map(summary).collect()
+}
+
+#[cfg(test)]
+mod tests;

@@ -9,6 +9,7 @@ mod batch_refiller;
 mod batch_withholder;
 mod claim_liar;
 mod clock_cheat;
+mod disk_filler;
 mod equivocating_proposer;
 mod equivocating_voter;
 mod foreign_parent;
@@ -59,6 +60,7 @@ pub const BEHAVIOURS: &[(&str, Constructor)] = &[
     ("tail-forker", || Box::<tail_forker::TailForker>::default()),
     ("recovery-abuser", || Box::<recovery_abuser::RecoveryAbuser>::default()),
     ("attestation-liar", || Box::<attestation_liar::AttestationLiar>::default()),
+    ("disk-filler", || Box::<disk_filler::DiskFiller>::default()),
     ("stuffer", || Box::<stuffer::Stuffer>::default()),
     ("number-jumper", || Box::<number_jumper::NumberJumper>::default()),
     ("split-brain", || Box::<split_brain::SplitBrain>::default()),

@@ -31,7 +31,7 @@ pub struct Stuffer {
 }
 
 /// A large event that was in somebody's batch.
-fn large_event(context: &Context<'_>) -> Option<Item> {
+pub(super) fn large_event(context: &Context<'_>) -> Option<Item> {
     let batches = context.payload().batches().filter_map(|(_, packet)| packet.decode::<Batch>());
     let mut events = batches.flat_map(|batch| batch.items.into_vec());
     events.find(|item| item.kind() == ItemKind::Event && item.bytes().len() >= LARGE)

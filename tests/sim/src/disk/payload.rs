@@ -17,6 +17,8 @@ pub enum PayloadWrite {
     Block(BlockId, Arc<Block>),
     /// A batch as it travels.
     Batch(BatchId, Rc<Packet>),
+    /// The deletion of expired batches.
+    DeleteBatches(Vec<BatchId>),
 }
 
 /// The store.
@@ -44,6 +46,7 @@ impl PayloadStore {
         match write {
             PayloadWrite::Block(id, block) => drop(self.blocks.insert(id, block)),
             PayloadWrite::Batch(id, batch) => drop(self.batches.insert(id, batch)),
+            PayloadWrite::DeleteBatches(ids) => ids.iter().for_each(|id| drop(self.batches.remove(id))),
         }
     }
 
@@ -65,6 +68,12 @@ impl PayloadStore {
     #[must_use]
     pub fn batch(&self, id: &BatchId) -> Option<&Rc<Packet>> {
         self.batches.get(id)
+    }
+
+    /// Returns whether an unsynced write deletes this batch.
+    #[must_use]
+    pub fn is_deleting(&self, id: &BatchId) -> bool {
+        self.pending.iter().any(|write| matches!(write, PayloadWrite::DeleteBatches(ids) if ids.contains(id)))
     }
 
     /// All blocks on disk.

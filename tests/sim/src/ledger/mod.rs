@@ -15,7 +15,8 @@ use cybermesh_executor::applied::{Applied, DecidedItem};
 use cybermesh_executor::block::{DecodedBatch, Parent, apply};
 use cybermesh_executor::chain::Chain;
 use cybermesh_executor::genesis::GenesisState;
-use cybermesh_executor::view::ViewError;
+use cybermesh_executor::rows::keys;
+use cybermesh_executor::view::{View as _, ViewError};
 use cybermesh_proto::agree::{Batch, BatchHeader, Block};
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::hash::sha256;
@@ -60,6 +61,15 @@ pub struct Ledger {
 }
 
 impl State {
+    /// Returns whether the validator with this key is in quarantine at the next height.
+    #[must_use]
+    pub fn is_quarantined(&self, key: &[u8; 32]) -> bool {
+        let (from, below) = keys::quarantines_after(key, self.height().next());
+        let branch = self.branch.borrow();
+        let row = branch.store().at(self.height()).and_then(|view| view.first(&from, &below));
+        row.expect("the state in memory is readable").is_some()
+    }
+
     /// The height.
     #[must_use]
     pub const fn height(&self) -> Height {

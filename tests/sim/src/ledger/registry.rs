@@ -4,7 +4,6 @@
 //! whose chain has the same decision there, and now and then once more, to see whether that is true.
 
 use std::cell::Ref;
-use std::rc::Rc;
 use std::sync::Arc;
 
 use cybermesh_executor::administrators_at;
@@ -27,7 +26,7 @@ use crate::world::Committees;
 const RECHECK_EVERY: u64 = 32;
 
 /// A verdict on a batch, with the signature that its author gave.
-pub(super) type CachedCheck = (Vec<u8>, Result<Rc<CheckedBatch>, Refusal>);
+pub(super) type CachedCheck = (Vec<u8>, Result<Arc<CheckedBatch>, Refusal>);
 
 /// Where a verdict belongs: the batch, and the decision of its `reg`.
 pub(super) type CheckKey = (BatchId, DecisionHash);
@@ -108,11 +107,11 @@ impl Ledger {
         state: &State,
         bench: CheckContext<'_>,
         batch: &Verified<Batch>,
-    ) -> Result<Rc<CheckedBatch>, CheckError> {
+    ) -> Result<Arc<CheckedBatch>, CheckError> {
         let check = || {
             let registry = StateRegistry::new(state, bench.committees);
             let checker = Checker { rules: bench.rules, registry: &registry, signatures: bench.signatures };
-            checker.check_batch(batch.clone()).map(Rc::new)
+            checker.check_batch(batch.clone()).map(Arc::new)
         };
         let (header, lag) = (&batch.get().header, u64::from(bench.rules.limits.registry_lag));
         let readable = header.reg <= state.height() && state.height().get() < header.reg.get() + 2 * lag;

@@ -1,6 +1,7 @@
 //! Inputs and effects in a few words each, for the readable trace.
 
 use cybermesh_consensus::{Effect, Input, Message, Outbound, SignedStatement, ToSign};
+use cybermesh_mempool::Effect as BatchEffect;
 use cybermesh_proto::BlockId;
 
 pub(super) fn input(input: &Input) -> String {
@@ -77,7 +78,7 @@ fn message_words(message: &Message) -> String {
                 newer.epoch_change.is_some()
             )
         }
-        Message::Blocks(blocks) => {
+        Message::BlocksResponse(blocks) => {
             let heights = blocks.iter().map(|block| block.get().header.height.get());
             format!("blocks {:?}", heights.collect::<Vec<_>>())
         }
@@ -207,4 +208,23 @@ fn signed(statement: &SignedStatement) -> String {
 
 fn short(id: &BlockId) -> String {
     id.to_string()[..6].to_owned()
+}
+
+pub(super) fn batch_effect(effect: &BatchEffect) -> String {
+    let text = match effect {
+        BatchEffect::Sign(draft, number) => {
+            let items: Vec<_> = draft.items.iter().map(|item| item.id()).collect();
+            format!("sign batch {number} reg {} {items:?}", draft.reg)
+        }
+        BatchEffect::CheckEvidence(evidence) => format!("check evidence against {:?}", evidence.offender()),
+        BatchEffect::Check(batch) => format!("check {}", batch.get().header.id()),
+        BatchEffect::Write(id, batch) => format!("write {id} reg {}", batch.header().reg),
+        BatchEffect::Cache(id, _) => format!("cache {id}"),
+        BatchEffect::Broadcast(batch) => format!("broadcast {}", batch.id()),
+        BatchEffect::BlockRefused(block, refusal) => {
+            format!("refuse {}: {refusal}", short(&block.header.id()))
+        }
+        other => format!("{other:?}"),
+    };
+    format!("mempool -> {text}")
 }

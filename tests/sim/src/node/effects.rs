@@ -1,8 +1,10 @@
 //! Performing effects, one after the other, with a possible power cut after each.
 
 use std::rc::Rc;
+use std::sync::Arc;
 
-use cybermesh_consensus::{Effect, Halt, SignedStatement, Timer, ToSign};
+use cybermesh_consensus::{Build, Effect, Failure, Halt, Input, SignedStatement, Timer, ToSign};
+use cybermesh_mempool::Input as BatchInput;
 use cybermesh_proto::agree::{EpochChange, Signed, Statement};
 use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::wire::{decode_canonical, encode_canonical};
@@ -49,14 +51,16 @@ impl Node {
             Effect::Send(to, outbound) => self.release(env, to, &outbound),
             Effect::Schedule(timer, pause) => self.schedule(env, timer, micros(pause)),
             Effect::Store(block) => self.store(env, &block),
-            Effect::Fetch(block, peer) => self.fetch(env, block, peer),
-            Effect::Forget(blocks) => self.forget(&blocks),
+            Effect::Fetch(block, peer) => {
+                env.checker.batches_named(self.number, &block);
+                self.feed_mempool(env, BatchInput::Fetch(block, peer));
+            }
+            Effect::Forget(blocks) => self.feed_mempool(env, BatchInput::Forget(blocks)),
             Effect::Build(build) => self.later(env, 20, Work::Build(Box::new(build))),
             Effect::Decide(block) => self.decide(env, block),
             Effect::Void(blocks) => {
                 env.checker.void(self.number, &blocks);
-                let ids: Vec<_> = blocks.iter().map(|block| block.header.id()).collect();
-                self.forget(&ids);
+                self.feed_mempool(env, BatchInput::Void(blocks));
             }
             Effect::Commit(height, attestation) => self.commit(env, height, attestation),
             Effect::StoreCertificate(certified, epoch_change) => {
@@ -72,17 +76,19 @@ impl Node {
             }
             Effect::Certified(height) => {
                 self.process.certified = self.process.certified.max(height);
-                self.desk().pool.certified(height);
+                self.feed_mempool(env, BatchInput::Certified(height));
                 env.checker.certified(self.number, height);
                 if let Some(meter) = &mut env.meter {
                     meter.certified(self.number, height, env.now);
                 }
-                self.turn_soon(env);
             }
             Effect::EnteredEpoch(committee) => self.entered(env, &committee),
             Effect::Recovered => self.disks.lost_store = false,
             Effect::ServeEpochChange(peer, epoch) => self.serve_epoch_change(env, peer, epoch),
-            Effect::Evidence(evidence) => self.found(env, &evidence),
+            Effect::Evidence(evidence) => {
+                self.observe_evidence(env, &evidence);
+                self.feed_mempool(env, BatchInput::Evidence(evidence));
+            }
             Effect::Misbehaved(who, what) => {
                 let key = self.process.committees.current().key(who);
                 env.checker.accused(self.number, key, what);
@@ -139,12 +145,12 @@ impl Node {
         self.later(env, done - env.now, Work::StateSynced);
     }
 
-    fn store(&mut self, env: &mut Env, block: &std::sync::Arc<cybermesh_proto::agree::Block>) {
+    fn store(&mut self, env: &mut Env, block: &Arc<cybermesh_proto::agree::Block>) {
         let id = block.header.id();
         if self.disks.payload.block(&id).is_some() {
-            return self.later(env, 1, Work::Stored(id));
+            return self.later(env, 1, Work::CoreInput(Box::new(Input::Stored(id))));
         }
-        self.write_payload(env, PayloadWrite::Block(id, std::sync::Arc::clone(block)));
+        self.write_payload(env, PayloadWrite::Block(id, Arc::clone(block)));
     }
 
     fn sign(&mut self, env: &mut Env, statement: ToSign) {
@@ -162,12 +168,12 @@ impl Node {
         let Some(signed) = signed else {
             return env.checker.violation(
                 self.number,
-                "sign-as-stranger",
+                "only-validators-sign",
                 "asked to sign in an epoch it is no part of",
             );
         };
         let us = env.rng.range(env.plan.disk.sign_us);
-        self.later(env, us, Work::Signed(Box::new(signed)));
+        self.later(env, us, Work::CoreInput(Box::new(Input::Signed(Box::new(signed)))));
     }
 
     /// A statement with this node's signature.
@@ -189,7 +195,7 @@ impl Node {
         env.checker.entered_epoch(self.number, &interned);
         self.process.previous_committee = Some(Rc::clone(self.process.committees.current()));
         self.process.committees.learn(interned);
-        self.desk_entered(env, committee);
+        self.feed_mempool(env, BatchInput::EpochStarted(Arc::new(committee.clone())));
     }
 
     fn halt(&mut self, env: &mut Env, halt: &Halt) {
@@ -230,5 +236,60 @@ fn kind(timer: Timer) -> u8 {
         Timer::Heartbeat => 6,
         Timer::Retry => 7,
         Timer::ResendProposal(..) => 8,
+    }
+}
+
+impl Node {
+    /// Something is finished.
+    pub fn finish(&mut self, env: &mut Env, work: Work) {
+        if work.is_sync() && self.fail_next_sync.is_some() {
+            env.inject("storage-error");
+            env.checker.storage_failed(self.number);
+            return self.feed(env, Input::Failed(Failure::Storage));
+        }
+        match work {
+            Work::CoreInput(input) => self.feed(env, *input),
+            Work::SafetySynced => self.safety_synced(env),
+            Work::PayloadSynced => self.payload_synced(env),
+            Work::StateSynced => self.state_synced(env),
+            Work::WakeExecutor => self.execute_next(env),
+            Work::Executed => self.executed(env),
+            Work::Build(build) => {
+                let Build { epoch, view, height, anchor, exclude } = *build;
+                self.feed_mempool(env, BatchInput::Build { epoch, view, height, anchor, exclude });
+            }
+            Work::Submitted(item) => self.admit(env, *item),
+            Work::Check(batch) => self.check_batch(env, batch),
+            Work::Reload(id) => self.reload_batch(env, id),
+            Work::Poll => self.poll_mempool(env),
+        }
+    }
+
+    fn safety_synced(&mut self, env: &mut Env) {
+        let Some((generation, more)) = self.disks.safety.sync() else {
+            return;
+        };
+        if more {
+            self.sync_safety(env);
+        }
+        self.feed(env, Input::Persisted(generation));
+    }
+
+    fn payload_synced(&mut self, env: &mut Env) {
+        match self.disks.payload.sync() {
+            Some(PayloadWrite::Block(id, _)) => self.feed(env, Input::Stored(id)),
+            Some(PayloadWrite::Batch(id, _)) => self.feed_mempool(env, BatchInput::Written(id)),
+            Some(PayloadWrite::DeleteBatches(_)) | None => {}
+        }
+    }
+
+    fn state_synced(&mut self, env: &mut Env) {
+        match self.disks.state.sync() {
+            Some(StateWrite::Applied(applied)) => self.applied(env, &applied),
+            Some(StateWrite::StoredCertificate(certified)) => {
+                self.feed(env, Input::CertificateStored(certified.decision.height));
+            }
+            None => {}
+        }
     }
 }

@@ -4,6 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use cybermesh_consensus::Input;
+use cybermesh_mempool::Input as BatchInput;
 use cybermesh_proto::Height;
 use cybermesh_proto::agree::{Attestation, BatchRef, Block};
 
@@ -20,6 +21,8 @@ impl Node {
         if let Some(meter) = &mut env.meter {
             meter.decided(&block.header, env.now);
         }
+        env.checker.batches_named(self.number, &block);
+        self.feed_mempool(env, BatchInput::Decided(Arc::clone(&block)));
         self.process.queue.push_back(block);
         self.execute_next(env);
     }
@@ -37,13 +40,11 @@ impl Node {
         let Some(block) = self.process.queue.front().cloned() else {
             return;
         };
-        if self.asks_to_execute() {
-            return;
-        }
         let missing: Vec<_> =
             block.batches.iter().filter(|one| self.disks.payload.batch(&one.id).is_none()).copied().collect();
+        self.process.awaited.clone_from(&missing);
         if !missing.is_empty() {
-            return missing.into_iter().for_each(|batch| self.want(env, batch, None, None));
+            return self.feed_mempool(env, BatchInput::ExecutorNeeds(missing));
         }
         self.process.executing = true;
         let us = env.rng.range(env.plan.executor.delay_us) * self.slow.1;
@@ -60,7 +61,7 @@ impl Node {
         };
         env.checker.executed(self.number, &executed);
         // Before the core forgets that these are ordered.
-        self.desk_executed(&block);
+        self.feed_mempool(env, BatchInput::Executed(Arc::clone(&block)));
         self.process.head = Some(Rc::clone(&executed.state));
         self.process.executed = Some((block.header.epoch, block.header.view));
         self.process.results.insert(block.header.height, (block, Rc::clone(&executed)));
@@ -104,8 +105,8 @@ impl Node {
             return env.checker.violation(self.number, "commit-unexecuted", &format!("height {height}"));
         };
         let attestation = attestation.map(|attestation| *attestation);
-        let mirror = self.synced_generation();
-        let applied = Applied { block, executed, attestation, synced_generation: mirror };
+        let synced_generation = self.synced_generation();
+        let applied = Applied { block, executed, attestation, synced_generation };
         self.write_state(env, StateWrite::Applied(Rc::new(applied)));
     }
 
@@ -116,9 +117,7 @@ impl Node {
             env.checker.unattested(self.number, header);
         }
         self.process.applied = header.height;
+        self.mempool_applied(env, applied);
         self.feed(env, Input::Committed(header.height));
-        if self.core.is_some() {
-            self.desk_applied(env, applied);
-        }
     }
 }

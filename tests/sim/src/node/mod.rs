@@ -5,16 +5,11 @@
 
 pub mod behaviour;
 mod describe;
-mod desk;
 mod effects;
 mod execute;
-mod hold;
-mod life;
-mod pack;
-mod receive;
-mod send;
-mod serve;
-mod start;
+mod lifecycle;
+mod mempool;
+mod network;
 mod work;
 
 use std::cell::Cell;
@@ -23,7 +18,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use cybermesh_consensus::{Core, Input};
-use cybermesh_proto::agree::Block;
+use cybermesh_proto::agree::{BatchRef, Block};
 use cybermesh_proto::{Epoch, Height, ItemId, TimeUs, View};
 
 use self::behaviour::{Behaviour, without_signer_recovery};
@@ -33,7 +28,7 @@ use crate::ledger::{Executed, State};
 use crate::setup::START_US;
 use crate::world::{Committees, Env, Interned};
 
-use desk::Desk;
+use mempool::Mempool;
 pub use work::Work;
 
 /// A node of a run.
@@ -92,7 +87,9 @@ pub struct Process {
     pub(crate) view_timeouts_us: [u64; 2],
     pub(crate) clock: Option<TimeUs>,
     /// There while the process runs.
-    pub(crate) desk: Option<Desk>,
+    pub(crate) mempool: Option<Mempool>,
+    /// The batches for which the executor waits.
+    pub(crate) awaited: Vec<BatchRef>,
     pub(crate) queue: VecDeque<Arc<Block>>,
     pub(crate) executing: bool,
     pub(crate) head: Option<Rc<State>>,

@@ -1,118 +1,58 @@
-//! What the shell has under way, and what it brings the core when it is finished.
+//! The operations that a node has started and that finish later.
 
 use std::sync::Arc;
 
-use cybermesh_consensus::{Build, Failure, Input, SignedStatement};
-use cybermesh_proto::BlockId;
+use cybermesh_consensus::{Build, Input};
+use cybermesh_proto::BatchId;
 use cybermesh_proto::agree::{Batch, Item};
 use cybermesh_proto::wire::Verified;
 
-use super::Node;
-use crate::disk::{PayloadWrite, StateWrite};
-use crate::world::Env;
-
-/// Something finished.
+/// An operation whose simulated delay has passed.
 pub enum Work {
-    /// A signature.
-    Signed(Box<SignedStatement>),
-    /// A sync of the safety file.
+    /// An input reaches the consensus core.
+    CoreInput(Box<Input>),
+    /// The safety record is synced.
     SafetySynced,
-    /// The oldest write of the payload store.
+    /// The oldest write of the payload store is synced.
     PayloadSynced,
-    /// The oldest write of the state store.
+    /// The oldest write of the state store is synced.
     StateSynced,
-    /// A block that was on disk already.
-    Stored(BlockId),
-    /// Batches that were on disk already.
-    Held(BlockId),
-    /// The block at the head of the executor's queue.
+    /// The executor learns that a missing batch is on disk.
+    WakeExecutor,
+    /// The first block in the executor's queue is executed.
     Executed,
-    /// The choice of payload.
+    /// The leader's request for a payload reaches the mempool.
     Build(Box<Build>),
-    /// The check of an item that was handed in.
+    /// The node checks a submitted item.
     Submitted(Box<Item>),
-    /// The check of a batch.
-    Checked(Arc<Verified<Batch>>),
-    /// The desk's next turn.
-    Turn,
-    /// Time to look at what is overdue.
-    Tick,
+    /// The node checks a received batch.
+    Check(Arc<Verified<Batch>>),
+    /// The node checks a stored batch.
+    Reload(BatchId),
+    /// The node polls the batch state machine.
+    Poll,
 }
 
 impl Work {
-    /// A number for the trace.
+    /// Returns the number that stands for this operation in the trace.
     #[must_use]
     pub fn tag(&self) -> u64 {
         match self {
-            Self::Signed(_) => 1,
+            Self::CoreInput(_) => 1,
             Self::SafetySynced => 2,
             Self::PayloadSynced => 3,
             Self::StateSynced => 4,
-            Self::Stored(_) => 5,
-            Self::Held(_) => 6,
-            Self::Executed => 7,
-            Self::Build(_) => 8,
-            Self::Submitted(_) => 9,
-            Self::Checked(_) => 10,
-            Self::Turn => 11,
-            Self::Tick => 12,
+            Self::WakeExecutor => 5,
+            Self::Executed => 6,
+            Self::Build(_) => 7,
+            Self::Submitted(_) => 8,
+            Self::Check(_) => 9,
+            Self::Reload(_) => 10,
+            Self::Poll => 11,
         }
     }
 
-    fn is_sync(&self) -> bool {
+    pub(super) fn is_sync(&self) -> bool {
         matches!(self, Self::SafetySynced | Self::PayloadSynced | Self::StateSynced)
-    }
-}
-
-impl Node {
-    /// Something is finished.
-    pub fn finish(&mut self, env: &mut Env, work: Work) {
-        if work.is_sync() && self.fail_next_sync.is_some() {
-            env.inject("storage-error");
-            env.checker.storage_failed(self.number);
-            return self.feed(env, Input::Failed(Failure::Storage));
-        }
-        match work {
-            Work::Signed(statement) => self.feed(env, Input::Signed(statement)),
-            Work::SafetySynced => self.safety_synced(env),
-            Work::PayloadSynced => self.payload_synced(env),
-            Work::StateSynced => self.state_synced(env),
-            Work::Stored(id) => self.feed(env, Input::Stored(id)),
-            Work::Held(id) => self.feed(env, Input::BatchesAvailable(id)),
-            Work::Executed => self.executed(env),
-            Work::Build(build) => self.build(env, &build),
-            Work::Submitted(item) => self.admit(env, *item),
-            Work::Checked(batch) => self.judged(env, batch),
-            Work::Turn => self.turn(env),
-            Work::Tick => self.tick(env),
-        }
-    }
-
-    fn safety_synced(&mut self, env: &mut Env) {
-        let Some((generation, more)) = self.disks.safety.sync() else {
-            return;
-        };
-        if more {
-            self.sync_safety(env);
-        }
-        self.feed(env, Input::Persisted(generation));
-    }
-
-    fn payload_synced(&mut self, env: &mut Env) {
-        match self.disks.payload.sync() {
-            Some(PayloadWrite::Block(id, _)) => self.feed(env, Input::Stored(id)),
-            Some(PayloadWrite::Batch(id, packet)) => self.stored(env, id, &packet),
-            None => {}
-        }
-    }
-
-    fn state_synced(&mut self, env: &mut Env) {
-        match self.disks.state.sync() {
-            Some(StateWrite::Applied(applied)) => self.applied(env, &applied),
-            Some(StateWrite::StoredCertificate(certified)) => {
-                self.feed(env, Input::CertificateStored(certified.decision.height));
-            }
-            None => {}
-        }
     }
 }

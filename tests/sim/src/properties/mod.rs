@@ -5,6 +5,7 @@
 //! lies, was rolled back, runs twice or computes wrongly is *faulty* and bound by nothing.
 
 mod accusations;
+mod batches;
 mod chain;
 mod evidence;
 mod payload;
@@ -22,6 +23,7 @@ use crate::keys::SignScheme;
 use crate::plan::Bounds;
 use crate::setup::Setup;
 
+use batches::Batches;
 use chain::Chain;
 use evidence::Equivocations;
 use payload::Payload;
@@ -86,6 +88,7 @@ pub struct Checker {
     shown: ReceivedQcs,
     uniqueness: Uniqueness,
     payload: Payload,
+    batches: Batches,
     progress: Progress,
     /// Alarms and blames by name, for the table.
     pub noted: BTreeMap<String, u64>,
@@ -110,6 +113,7 @@ impl Checker {
             shown: ReceivedQcs::default(),
             uniqueness: Uniqueness::default(),
             payload: Payload::new(setup.genesis.genesis().limits),
+            batches: Batches::new(setup.rules.limits),
             progress: Progress::new(n),
             noted: BTreeMap::new(),
         }

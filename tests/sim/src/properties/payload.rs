@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use cybermesh_mempool::{CheckedBatch, CheckedItem, DroppedItem, Lane};
-use cybermesh_proto::agree::{BatchHeader, Header};
+use cybermesh_proto::agree::{Batch, BatchHeader, Header};
 use cybermesh_proto::genesis::Limits;
 use cybermesh_proto::{Epoch, Height, ItemId, Refusal};
 
@@ -16,12 +16,12 @@ use crate::ledger::Executed;
 pub(super) struct Payload {
     limits: Limits,
     /// Where each item of an honest author stands, by node and incarnation: epoch and `reg` of its newest batch.
-    places: BTreeMap<(u32, u32, ItemId), (Epoch, Height)>,
+    newest_batch: BTreeMap<(u32, u32, ItemId), (Epoch, Height)>,
 }
 
 impl Payload {
     pub(super) const fn new(limits: Limits) -> Self {
-        Self { limits, places: BTreeMap::new() }
+        Self { limits, newest_batch: BTreeMap::new() }
     }
 }
 
@@ -33,44 +33,45 @@ impl Checker {
         }
         self.expect_included(batch.id());
         let (items, header) = (batch.items(), &batch.batch().header);
-        let duties = items.iter().filter(|item| item.lane() == Lane::System).count();
-        if duties > 0 && duties < items.len() {
-            let what = format!("{duties} of {} items are duties", items.len());
-            self.violation(node, "duties-have-batches-of-their-own", &what);
+        let system = items.iter().filter(|item| item.lane() == Lane::System).count();
+        if system > 0 && system < items.len() {
+            let detail = format!("{system} of {} items are system items", items.len());
+            self.violation(node, "system-items-have-their-own-batches", &detail);
         }
         for id in items.iter().map(CheckedItem::id) {
-            if self.stands(node, incarnation, id, header) || self.is_final_at(id, header.reg) {
+            if self.is_in_live_batch(node, incarnation, id, header) || self.is_final_at(id, header.reg) {
                 self.violation(node, "items-are-packed-once", &format!("item {id} again"));
             }
         }
-        self.took_up(node, incarnation, batch);
+        self.check_batch_number(node, header.batch_seq);
+        self.owns_batch(node, incarnation, batch.batch());
     }
 
     /// Whether an item is in another batch of this node that blocks may still name: that is not too old, and its epoch not over.
-    fn stands(&self, node: u32, incarnation: u32, id: ItemId, header: &BatchHeader) -> bool {
+    fn is_in_live_batch(&self, node: u32, incarnation: u32, id: ItemId, header: &BatchHeader) -> bool {
         let lag = u64::from(self.payload.limits.registry_lag);
-        let before = self.payload.places.get(&(node, incarnation, id));
+        let before = self.payload.newest_batch.get(&(node, incarnation, id));
         before.is_some_and(|(epoch, reg)| *epoch == header.epoch && reg.get() + lag > self.height().get())
     }
 
     /// A node answers for an own batch, a new one or one that it found on its disk.
-    pub fn took_up(&mut self, node: u32, incarnation: u32, batch: &CheckedBatch) {
-        let header = &batch.batch().header;
-        for item in batch.items() {
-            self.payload.places.insert((node, incarnation, item.id()), (header.epoch, header.reg));
+    pub fn owns_batch(&mut self, node: u32, incarnation: u32, batch: &Batch) {
+        for id in batch.items.iter().filter_map(|item| item.identity().ok()) {
+            let newest = self.payload.newest_batch.entry((node, incarnation, id)).or_default();
+            *newest = (batch.header.epoch, batch.header.reg).max(*newest);
         }
     }
 
     /// A node handed back an item that it had taken.
-    pub fn left(&mut self, node: u32, incarnation: u32, left: &DroppedItem) {
-        self.payload.places.remove(&(node, incarnation, left.id));
-        self.turned_away(node, &left.reason);
+    pub fn item_dropped(&mut self, node: u32, incarnation: u32, item: &DroppedItem) {
+        self.payload.newest_batch.remove(&(node, incarnation, item.id));
+        self.item_refused(node, &item.reason);
     }
 
     /// A node did not take an item, or handed it back.
-    pub fn turned_away(&mut self, node: u32, why: &Refusal) {
+    pub fn item_refused(&mut self, node: u32, reason: &Refusal) {
         if !self.is_faulty(node) {
-            self.note(format!("turned away: {}", why.code.name()));
+            self.note(format!("refused item: {}", reason.code.name()));
         }
     }
 
@@ -80,25 +81,26 @@ impl Checker {
         node: u32,
         author: Option<[u8; 32]>,
         header: &BatchHeader,
-        why: &Refusal,
+        reason: &Refusal,
     ) {
-        self.note(format!("refused batch: {}", why.code.name()));
+        self.note(format!("refused batch: {}", reason.code.name()));
         if author.is_some_and(|key| self.key_is_honest(&key)) {
-            let what = format!("batch {} of validator {}: {why}", header.batch_seq, header.author);
-            self.violation(node, "nothing-honest-is-refused", &what);
+            let detail = format!("batch {} of validator {}: {reason}", header.batch_seq, header.author);
+            self.violation(node, "nothing-honest-is-refused", &detail);
         }
     }
 
     /// A node refused a block for its payload.
-    pub fn block_refused(&mut self, node: u32, proposer: Option<[u8; 32]>, height: Height, why: &Refusal) {
+    pub fn block_refused(&mut self, node: u32, proposer: Option<[u8; 32]>, height: Height, reason: &Refusal) {
         self.note("refused block".to_owned());
         if proposer.is_some_and(|key| self.key_is_honest(&key)) {
-            self.violation(node, "nothing-honest-is-refused", &format!("block {height}: {why}"));
+            self.violation(node, "nothing-honest-is-refused", &format!("block {height}: {reason}"));
         }
     }
 
     /// A block was applied for the first time: by this judge's own reckoning it may have this payload.
     pub(super) fn payload_fits(&mut self, header: &Header, executed: &Executed) {
+        self.batches.ordered.extend(&executed.batches);
         let limits = self.payload.limits;
         let bytes: u64 = executed.payload.iter().map(|batch| batch.bytes.get()).sum();
         let readable = 2 * u64::from(limits.registry_lag);
@@ -113,9 +115,9 @@ impl Checker {
             let found = executed.payload.iter().find(foreign);
             found.map(|batch| format!("a batch of epoch {} and registry {}", batch.epoch, batch.reg))
         };
-        if let Some(what) = wrong {
-            let what = format!("height {} of epoch {}: {what}", header.height, header.epoch);
-            self.report(RunStatus::Diverged, "payload-is-bounded", None, what);
+        if let Some(detail) = wrong {
+            let detail = format!("height {} of epoch {}: {detail}", header.height, header.epoch);
+            self.report(RunStatus::Diverged, "payload-is-bounded", None, detail);
         }
     }
 }

@@ -147,7 +147,7 @@ impl Checker {
     }
 
     /// Whether an item had a final outcome at this height or below.
-    pub(super) fn is_final_at(&self, item: ItemId, height: Height) -> bool {
+    pub(crate) fn is_final_at(&self, item: ItemId, height: Height) -> bool {
         self.progress.finals.get(&item).is_some_and(|(ended, _)| *ended <= height)
     }
 

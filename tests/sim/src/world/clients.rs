@@ -196,8 +196,8 @@ impl World {
     fn is_answered_for(&self, submission: &Submission) -> bool {
         let Some((number, incarnation)) = submission.given.get() else { return false };
         let node = &self.nodes[number as usize];
-        let desk = node.process.desk.as_ref().filter(|_| node.incarnation == incarnation);
-        let has = desk.is_some_and(|desk| desk.answers_for.contains(&submission.id));
+        let mempool = node.process.mempool.as_ref().filter(|_| node.incarnation == incarnation);
+        let has = mempool.is_some_and(|mempool| mempool.accepted.contains(&submission.id));
         !self.env.checker.is_faulty(number) && (has || node.promised.contains(&submission.id))
     }
 }

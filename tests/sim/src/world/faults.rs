@@ -324,6 +324,7 @@ impl World {
         node.disks.lose(what);
         if matches!(what, Storage::Payload | Storage::Everything) {
             node.promised.clear();
+            self.env.checker.payload_lost(node.number);
         }
     }
 

@@ -1,0 +1,335 @@
+//! The batch state machine, which the node and the simulator both drive.
+//!
+//! This file dispatches the inputs, packs own batches and follows the chain. `pipeline` moves each batch
+//! through its stages until it is on disk.
+//!
+//! **Promises**
+//! - The machine pushes or proposes a batch, or lets the node vote for it, only when it is checked and on disk.
+//! - The numbers of own batches rise, also across a restart after which the clock shows an earlier time. Two
+//!   batches with one number would be evidence against this node.
+//! - The machine never deletes a batch that an applied block has ordered.
+//!
+//! **After a crash** only the stored batches remain. [`BatchMachine::start`] reloads the unordered ones.
+
+mod io;
+mod pipeline;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use cybermesh_proto::agree::{Committee, Evidence};
+use cybermesh_proto::genesis::Limits;
+use cybermesh_proto::planted::{Fault, planted};
+use cybermesh_proto::wire::Fixed;
+use cybermesh_proto::{BatchId, BatchSeq, Epoch, Height, ItemId, Refusal, TimeUs, ValidatorIndex};
+
+use crate::block::{Backlog, BlockParams, PayloadPolicy};
+use crate::checked::{CheckedBatch, CheckedItem};
+use crate::own::later;
+use crate::pool::{ItemOutcome, Pool, PoolLoad};
+use crate::quota::UnorderedBatches;
+use crate::rules::readable_until;
+pub use io::{BatchData, BlockSummary, Effect, Input, Source, Start};
+use pipeline::Pending;
+
+/// The machine looks for overdue requests and resends every 100 ms.
+const TICK_US: u64 = 100_000;
+/// The machine remembers this node's index in 64 epochs. A node cannot verify batches of older epochs.
+const EPOCHS_KEPT: usize = 64;
+
+/// All batch logic of a node, without clock, disk, network or keys.
+///
+/// # Example
+///
+/// This driver takes submitted items as far as a broadcast batch. A node performs the slow effects on other threads.
+///
+/// ```
+/// use std::collections::{BTreeMap, VecDeque};
+/// use std::sync::Arc;
+///
+/// use cybermesh_mempool::{BatchMachine, CheckError, CheckedItem, Checker, Effect, Input};
+/// use cybermesh_proto::BatchId;
+/// use cybermesh_proto::agree::{BatchHeader, Signed};
+///
+/// fn submit(
+///     machine: &mut BatchMachine,
+///     items: Vec<CheckedItem>,
+///     checker: Checker<'_>,
+///     disk: &mut BTreeMap<BatchId, Vec<u8>>,
+///     sign: impl Fn(BatchHeader) -> Option<Signed<BatchHeader>>,
+///     broadcast: impl Fn(&[u8]),
+/// ) -> Result<(), CheckError> {
+///     let mut inputs = VecDeque::from([Input::Submit(items), Input::Poll]);
+///     while let Some(input) = inputs.pop_front() {
+///         for effect in machine.step(input) {
+///             match effect {
+///                 Effect::Sign(draft, number) => {
+///                     let checked = checker.recheck(&draft, number)?;
+///                     let batch = checked.unsigned.and_then(|batch| batch.sign(&sign)).map(Arc::new);
+///                     // The answer to a query goes before all other inputs.
+///                     inputs.push_front(Input::Signed { batch, refused: checked.refused });
+///                 }
+///                 Effect::Write(id, batch) => {
+///                     disk.insert(id, batch.bytes().to_vec());
+///                     inputs.push_back(Input::Written(id));
+///                 }
+///                 Effect::Broadcast(batch) => broadcast(batch.bytes()),
+///                 _ => {} // A real driver performs every effect.
+///             }
+///         }
+///     }
+///     Ok(())
+/// }
+/// ```
+#[derive(Debug)]
+pub struct BatchMachine {
+    /// The stage of every batch that is on its way to the disk.
+    pending: BTreeMap<BatchId, Pending>,
+    /// The submitted items, and the batches that have reached the disk.
+    pool: Pool,
+    /// The disk usage of other validators' unordered batches.
+    unordered: UnorderedBatches,
+    /// The disk usage of this node's unordered batches.
+    own_unordered: UnorderedBatches,
+
+    limits: Limits,
+    key: Fixed<32>,
+    /// The index of this node in each recent epoch in which it was a validator.
+    own_index: BTreeMap<Epoch, ValidatorIndex>,
+    /// The backlog after the last applied block.
+    backlog: Backlog,
+    /// The heights of the last two registry lags after which the backlog was [`Backlog::Excessive`].
+    excessive_backlog: BTreeSet<Height>,
+
+    /// The highest number that this node has given to a batch.
+    last_number: BatchSeq,
+    /// The items of the draft that the driver is signing.
+    signing: Vec<ItemId>,
+    /// The validators against which the machine has seen evidence since the last tick.
+    accused: BTreeSet<(ValidatorIndex, Epoch)>,
+    /// The last value of [`Effect::PayloadAvailable`]. A new batch resets it, so that consensus is told again.
+    payload_announced: bool,
+
+    now: TimeUs,
+    next_tick: TimeUs,
+    /// After a draft has yielded no batch, the machine packs nothing before this time.
+    paused_until: TimeUs,
+    effects: Vec<Effect>,
+}
+
+impl BatchMachine {
+    /// Creates the machine from the stored state and returns it with its first effects.
+    #[must_use]
+    pub fn start(start: Start) -> (Self, Vec<Effect>) {
+        let limits = start.settings.limits;
+        let mut machine = Self {
+            pending: BTreeMap::new(),
+            pool: Pool::new(start.settings),
+            unordered: UnorderedBatches::new(limits),
+            own_unordered: UnorderedBatches::new(limits),
+            limits,
+            key: start.key,
+            own_index: BTreeMap::new(),
+            backlog: Backlog::Empty,
+            excessive_backlog: BTreeSet::new(),
+            last_number: BatchSeq::ZERO,
+            signing: Vec::new(),
+            accused: BTreeSet::new(),
+            payload_announced: false,
+            now: start.now,
+            next_tick: later(start.now, TICK_US),
+            paused_until: start.now,
+            effects: Vec::new(),
+        };
+        for committee in &start.committees {
+            machine.on_epoch_started(committee);
+        }
+        for block in &start.applied {
+            machine.on_applied(block, &[]);
+            for batch in &block.batches {
+                if machine.is_own(block.epoch, batch.author) {
+                    machine.last_number = machine.last_number.max(batch.batch_seq);
+                }
+            }
+        }
+        machine.pool.certified(start.certified);
+        for header in &start.unordered {
+            if machine.is_own(header.epoch, header.author) {
+                machine.last_number = machine.last_number.max(header.batch_seq);
+                machine.own_unordered.insert(header);
+            } else {
+                machine.unordered.insert(header);
+            }
+            machine.reload(header.id());
+        }
+        if planted(Fault::BatchNumberNotRecovered) {
+            machine.last_number = BatchSeq::ZERO;
+        }
+        let effects = std::mem::take(&mut machine.effects);
+        (machine, effects)
+    }
+
+    /// Handles one input and returns the effects that the driver must perform.
+    #[must_use]
+    pub fn step(&mut self, input: Input) -> Vec<Effect> {
+        match input {
+            Input::Clock(now) => self.now = now,
+            Input::Poll => self.poll(),
+            Input::Submit(items) => self.on_submit(items),
+            Input::Received { batch, stored } => self.on_received(batch, stored),
+            Input::Fetch(block, peer) => self.validate_block(block, peer),
+            Input::Forget(blocks) => self.forget(&blocks),
+            Input::Build { epoch, view, height, anchor, exclude } => {
+                // A leader never proposes a payload that voters would refuse, even if the backlog has shrunk since.
+                let policy = match self.backlog.leader_policy() {
+                    PayloadPolicy::Any => self.voter_policy(anchor),
+                    PayloadPolicy::SystemOnly => PayloadPolicy::SystemOnly,
+                };
+                let batches = self.pool.choose(&BlockParams { epoch, height, anchor, policy }, &exclude);
+                self.effects.push(Effect::Built(epoch, view, batches));
+            }
+            Input::Decided(block) => self.on_decided(&block),
+            Input::Void(blocks) => self.on_void(&blocks),
+            Input::Certified(height) => self.pool.certified(height),
+            Input::EpochStarted(committee) => self.on_epoch_started(&committee),
+            Input::Evidence(evidence) => self.on_evidence(*evidence),
+            Input::ExecutorNeeds(batches) => {
+                for batch in batches {
+                    self.need(batch, None).by_executor = true;
+                }
+            }
+            Input::Executed(block) => self.pool.executed(&block.batches),
+            Input::Applied(block, outcomes) => self.on_applied(&block, &outcomes),
+            Input::LookedUp { id, stored } => self.on_looked_up(id, stored),
+            Input::Signed { batch, refused } => self.on_signed(batch, refused),
+            // No submitter waits for an answer, and the pool counts its refusals.
+            Input::EvidenceChecked(item) => drop(self.pool.admit(self.now, item)),
+            Input::CheckPassed(batch) => self.on_check_passed(batch),
+            Input::CheckDeferred(batch) => self.on_check_deferred(batch),
+            Input::CheckFailed(id) => self.discard(id),
+            Input::Written(id) => self.on_written(id),
+        }
+        std::mem::take(&mut self.effects)
+    }
+
+    /// Returns the time at which the driver must send [`Input::Poll`] if no other input arrives.
+    #[must_use]
+    pub fn next_poll(&self) -> TimeUs {
+        match self.pool.pack_at() {
+            Some(due) => due.max(self.paused_until).min(self.next_tick),
+            None => self.next_tick,
+        }
+    }
+
+    /// Returns the contents of the pool, for metrics.
+    #[must_use]
+    pub fn load(&self) -> PoolLoad {
+        self.pool.load()
+    }
+
+    /// Returns the backlog of outbound records after the last applied block.
+    #[must_use]
+    pub const fn backlog(&self) -> Backlog {
+        self.backlog
+    }
+
+    fn on_submit(&mut self, items: Vec<CheckedItem>) {
+        let answers = items.into_iter().map(|item| (item.id(), self.pool.admit(self.now, item))).collect();
+        self.effects.push(Effect::Admitted(answers));
+    }
+
+    /// Packs the next batch if one is due, and otherwise does the periodic work.
+    fn poll(&mut self) {
+        if self.now >= self.paused_until
+            && let Some(draft) = self.pool.pack(self.now)
+        {
+            // The number also follows the clock, so that a node that has lost its store repeats none.
+            self.last_number = BatchSeq::new(self.now.get().max(self.last_number.get().saturating_add(1)));
+            self.signing = draft.items.iter().map(CheckedItem::id).collect();
+            // `on_signed` continues the poll.
+            return self.effects.push(Effect::Sign(draft, self.last_number));
+        }
+        if self.now >= self.next_tick {
+            self.next_tick = later(self.now, TICK_US);
+            self.accused.clear();
+            self.retry_requests();
+            self.effects.extend(self.pool.due_resends(self.now).into_iter().map(Effect::Resend));
+        }
+        self.effects.extend(self.pool.take_dropped().into_iter().map(Effect::Dropped));
+        let has_payload = self.pool.has_payload(&self.pool.next_block(self.backlog.leader_policy()));
+        if has_payload != self.payload_announced {
+            self.payload_announced = has_payload;
+            self.effects.push(Effect::PayloadAvailable(has_payload));
+        }
+    }
+
+    fn on_signed(&mut self, batch: Option<Arc<CheckedBatch>>, refused: Vec<(ItemId, Refusal)>) {
+        let items = std::mem::take(&mut self.signing);
+        self.pool.refused(refused);
+        if let Some(batch) = batch {
+            // Expired own batches stay on disk until a newer one is written, so that a restart finds the highest number.
+            let mut expired = self.own_unordered.take_expired(self.pool.applied_height());
+            // A batch that is still being reloaded stays until pruning.
+            expired.retain(|id| !self.is_in_progress(id));
+            self.own_unordered.insert(&batch.batch().header);
+            self.write(batch.id(), BatchData::Checked(batch));
+            self.delete(expired);
+        } else {
+            self.paused_until = later(self.now, TICK_US);
+            self.pool.requeue(&items);
+        }
+        self.poll();
+    }
+
+    /// Accepts one piece of evidence per offender and tick. An offender can equivocate without limit, and each piece
+    /// costs two signature checks.
+    fn on_evidence(&mut self, evidence: Evidence) {
+        if self.accused.insert(evidence.offender()) {
+            self.effects.push(Effect::CheckEvidence(Box::new(evidence)));
+        }
+    }
+
+    fn on_epoch_started(&mut self, committee: &Committee) {
+        let position = committee.set.iter().position(|member| member.ed25519 == self.key);
+        let index = position.and_then(ValidatorIndex::new);
+        if let Some(index) = index {
+            self.own_index.insert(committee.epoch, index);
+        }
+        if self.own_index.len() > EPOCHS_KEPT {
+            self.own_index.pop_first();
+        }
+        self.pool.enter_epoch(committee.epoch, index, committee.set.n());
+    }
+
+    fn on_applied(&mut self, block: &BlockSummary, outcomes: &[ItemOutcome]) {
+        self.pool.applied(block.height, &block.batches, outcomes);
+        if !planted(Fault::DecidedBatchesDeleted) {
+            for batch in &block.batches {
+                self.unordered.remove(&batch.id);
+                self.own_unordered.remove(&batch.id);
+            }
+        }
+        let expired = self.unordered.take_expired(block.height);
+        self.delete(expired);
+
+        self.backlog = block.backlog;
+        if block.backlog == Backlog::Excessive {
+            self.excessive_backlog.insert(block.height);
+        }
+        // A block with an older anchor can name no batch at all.
+        self.excessive_backlog.retain(|anchor| readable_until(&self.limits, *anchor) > block.height);
+
+        self.forget_up_to(block.height);
+        self.resume_deferred(block.height);
+    }
+
+    /// Returns the payload that voters accept in a block with this anchor. A node that has not applied the anchor
+    /// accepts any payload, and leaves the decision to the voters that have.
+    fn voter_policy(&self, anchor: Height) -> PayloadPolicy {
+        if self.excessive_backlog.contains(&anchor) { PayloadPolicy::SystemOnly } else { PayloadPolicy::Any }
+    }
+
+    fn is_own(&self, epoch: Epoch, author: ValidatorIndex) -> bool {
+        self.own_index.get(&epoch) == Some(&author)
+    }
+}

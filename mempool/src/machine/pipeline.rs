@@ -1,0 +1,459 @@
+//! The stages of a batch on its way to the disk.
+//!
+//! ```text
+//!                          pushed   Deferred                own batch signed
+//!                             │      ▲   │ registry applied      │
+//!                             ▼      │   ▼                       ▼
+//!   needed ─▶ Missing ─ received ─▶ Checking ─── passed ───▶ Writing ─ synced ─▶ pool, executor
+//!                └───────── received, and its block is decided ──▲
+//! ```
+//!
+//! **Requests.** The machine asks one peer at a time: first the peer that delivered the block, then the author,
+//! then every validator in turn. It stops when the block is abandoned or its height is applied.
+//!
+//! **Decided blocks.** Their batches skip the check, because a quorum checked them before it voted. A check would
+//! wait for the results of nearly all earlier blocks, so a lagging node would never catch up with a busy cluster.
+//!
+//! **Limits.** The machine drops a batch that exceeds a limit of this file, and requests it again if a block needs it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use cybermesh_proto::agree::{Batch, BatchHeader, BatchRef, Block};
+use cybermesh_proto::network::Peer;
+use cybermesh_proto::planted::{Fault, planted};
+use cybermesh_proto::wire::Verified;
+use cybermesh_proto::{BatchId, BlockId, Height, TimeUs, ValidatorIndex};
+
+use super::BatchMachine;
+use super::io::{BatchData, Effect, Source};
+use crate::block::{Availability, BlockParams};
+use crate::checked::CheckedBatch;
+use crate::own::later;
+
+/// The first retry of a request comes after 300 ms.
+const RETRY_US: u64 = 300_000;
+/// The delay doubles up to 4.8 s, because the answer may already wait in a queue of this node.
+const RETRY_MAX_US: u64 = 16 * RETRY_US;
+/// A batch younger than 2 s is not requested at once. Its author's push is probably on the way, so it would arrive twice.
+const YOUNG_US: u64 = 2_000_000;
+/// At most 64 batches are deferred. Other validators pack about that many while this node lags by a few blocks.
+const DEFERRED_MAX: usize = 64;
+/// At most 16 deferred batches have the same author, so that an author that names unreachable heights displaces no other.
+const DEFERRED_PER_AUTHOR_MAX: usize = 16;
+/// At most 256 batches are fetched ahead of the executor. The executor asks for those of its next block itself.
+const PREFETCH_MAX: usize = 256;
+/// At most 32 MiB of unchecked batches, or two full blocks, wait for the disk.
+const UNCHECKED_BYTES_MAX: usize = 32 * 1024 * 1024;
+
+/// A batch on its way to the disk. A missing batch has an entry only while it is needed.
+#[derive(Debug, Default)]
+pub(super) struct Pending {
+    stage: Stage,
+    need: Option<Need>,
+    /// Whether the payload store already contains a copy, which an applied block may have ordered.
+    stored: bool,
+}
+
+#[derive(Debug, Default)]
+enum Stage {
+    /// The machine waits for a peer to deliver the batch.
+    #[default]
+    Missing,
+    /// The driver is checking the items.
+    Checking,
+    /// The check must wait until this node has applied the batch's registry height.
+    Deferred(Arc<Verified<Batch>>),
+    /// The driver is writing the batch.
+    Writing(BatchData),
+}
+
+/// The parties that wait for a batch, and the state of the requests for it.
+#[derive(Debug)]
+pub(super) struct Need {
+    /// The undecided blocks that name the batch, each with the peer that delivered it.
+    blocks: BTreeMap<BlockId, (Arc<Block>, Option<Peer>)>,
+    /// Whether a decided block names the batch.
+    pub(super) by_executor: bool,
+    batch: BatchRef,
+    first_peer: Option<Peer>,
+    attempts: usize,
+    retry_at: TimeUs,
+    retry_us: u64,
+}
+
+impl Pending {
+    const fn is_missing(&self) -> bool {
+        matches!(self.stage, Stage::Missing)
+    }
+}
+
+// These methods track the batches that blocks need.
+impl BatchMachine {
+    /// Validates the payload of a block, and starts to fetch the missing batches.
+    pub(super) fn validate_block(&mut self, block: Arc<Block>, peer: Option<Peer>) {
+        let header = &block.header;
+        let id = header.id();
+        let anchor = header.anchor_height;
+        let params = BlockParams {
+            epoch: header.epoch,
+            height: header.height,
+            anchor,
+            policy: self.voter_policy(anchor),
+        };
+        match self.pool.validate(id, &params, &block.batches) {
+            Availability::Available => self.effects.push(Effect::BatchesAvailable(id)),
+            Availability::Missing(batches) => {
+                for batch in batches {
+                    self.need(batch, peer).blocks.insert(id, (Arc::clone(&block), peer));
+                }
+            }
+            Availability::Refused(refusal) => {
+                self.effects.push(Effect::BlockRefused(block, refusal));
+                self.forget(&[id]);
+            }
+        }
+    }
+
+    /// Marks a batch as needed. The search for an unknown batch begins on the local disk.
+    pub(super) fn need(&mut self, batch: BatchRef, first_peer: Option<Peer>) -> &mut Need {
+        let pending = self.pending.entry(batch.id).or_insert_with(|| {
+            self.effects.push(Effect::Lookup(batch.id));
+            Pending::default()
+        });
+        pending.need.get_or_insert_with(|| Need {
+            blocks: BTreeMap::new(),
+            by_executor: false,
+            batch,
+            first_peer,
+            attempts: 0,
+            retry_at: later(self.now, RETRY_US),
+            retry_us: RETRY_US,
+        })
+    }
+
+    fn need_mut(&mut self, id: &BatchId) -> Option<&mut Need> {
+        self.pending.get_mut(id)?.need.as_mut()
+    }
+
+    pub(super) fn on_looked_up(&mut self, id: BatchId, stored: bool) {
+        let Some(Pending { stage: Stage::Missing, need: Some(need), .. }) = self.pending.get(&id) else {
+            return;
+        };
+        // An honest author uses its clock as the batch number.
+        let is_young = self.now.get() < need.batch.batch_seq.get().saturating_add(YOUNG_US);
+        if stored && need.by_executor {
+            self.complete(id);
+        } else if stored {
+            self.reload(id);
+        } else if !is_young {
+            match need.first_peer {
+                Some(peer) => self.effects.push(Effect::Request(id, Source::Peer(peer))),
+                None => self.request_from_next_validator(id),
+            }
+        }
+    }
+
+    pub(super) fn retry_requests(&mut self) {
+        let overdue = self.select(|pending| {
+            pending.is_missing() && pending.need.as_ref().is_some_and(|need| need.retry_at <= self.now)
+        });
+        for id in overdue {
+            self.request_from_next_validator(id);
+        }
+    }
+
+    fn request_from_next_validator(&mut self, id: BatchId) {
+        let now = self.now;
+        let Some(need) = self.need_mut(&id) else { return };
+        let rotation = need.batch.author.as_usize().saturating_add(need.attempts);
+        need.attempts = need.attempts.saturating_add(1);
+        need.retry_at = later(now, need.retry_us);
+        need.retry_us = need.retry_us.saturating_mul(2).min(RETRY_MAX_US);
+        if let Some(index) = self.pool.other_validator(rotation) {
+            self.effects.push(Effect::Request(id, Source::Validator { index, rotation }));
+        }
+    }
+
+    /// Ends the wait for a vote on the block, and fetches its batches for the executor instead.
+    pub(super) fn on_decided(&mut self, block: &Block) {
+        let id = block.header.id();
+        let mut waiting = None;
+        for batch in block.batches.iter() {
+            self.unordered.release_quota(&batch.id);
+            if let Some(need) = self.need_mut(&batch.id) {
+                waiting = need.blocks.remove(&id).or(waiting);
+            }
+        }
+        let Some((_, peer)) = waiting else { return };
+        let mut needed = self.pending.values().filter(|pending| pending.need.is_some()).count();
+        for batch in block.batches.iter() {
+            if let Some(need) = self.need_mut(&batch.id) {
+                need.by_executor = true;
+            } else if needed < PREFETCH_MAX {
+                needed = needed.saturating_add(1);
+                self.need(*batch, peer).by_executor = true;
+            }
+            if let Some(deferred) = self.deferred(&batch.id) {
+                self.write_unchecked(batch.id, deferred);
+            }
+        }
+    }
+
+    pub(super) fn on_void(&mut self, blocks: &[Arc<Block>]) {
+        for batch in blocks.iter().flat_map(|block| block.batches.iter()) {
+            if let Some(need) = self.need_mut(&batch.id) {
+                need.by_executor = false;
+            }
+        }
+        let ids: Vec<_> = blocks.iter().map(|block| block.header.id()).collect();
+        self.forget(&ids);
+    }
+
+    /// Stops fetching the batches that only these blocks need.
+    pub(super) fn forget(&mut self, blocks: &[BlockId]) {
+        self.pool.forget(blocks);
+        self.retain_blocks(|id, _| !blocks.contains(id));
+    }
+
+    /// Stops fetching for the blocks at or below an applied height, because none of them can still be decided.
+    pub(super) fn forget_up_to(&mut self, applied: Height) {
+        self.retain_blocks(|_, block| block.header.height > applied);
+    }
+
+    fn retain_blocks(&mut self, is_live: impl Fn(&BlockId, &Block) -> bool) {
+        if planted(Fault::AbandonedBatchesRequested) {
+            return;
+        }
+        self.pending.retain(|_, pending| {
+            if let Some(need) = &mut pending.need {
+                need.blocks.retain(|id, (block, _)| is_live(id, block));
+                if need.blocks.is_empty() && !need.by_executor {
+                    pending.need = None;
+                }
+            }
+            pending.need.is_some() || !pending.is_missing()
+        });
+    }
+}
+
+// These methods move a batch from stage to stage.
+impl BatchMachine {
+    /// Accepts a batch that is needed, or that is new and within the limits of its author.
+    pub(super) fn on_received(&mut self, batch: Arc<Verified<Batch>>, stored: bool) {
+        let header = &batch.get().header;
+        let id = header.id();
+        if self.is_in_progress(&id) {
+            return;
+        }
+        if !self.is_needed(&id) {
+            if !self.pool.accepts_push(&batch) || !self.unordered.has_quota(header) {
+                if let Some(evidence) = self.pool.record_header(&batch) {
+                    self.on_evidence(evidence);
+                }
+                return;
+            }
+            if stored {
+                return;
+            }
+        }
+        self.pending.entry(id).or_default().stored = stored;
+        self.check(id, batch);
+    }
+
+    /// Starts the check of a batch, or skips it if a decided block names the batch.
+    fn check(&mut self, id: BatchId, batch: Arc<Verified<Batch>>) {
+        if self.is_decided(&id) && !planted(Fault::DecidedBatchesChecked) {
+            return self.write_unchecked(id, batch);
+        }
+        self.track_disk_usage(&id, &batch.get().header);
+        self.set_stage(id, Stage::Checking);
+        self.effects.push(Effect::Check(batch));
+    }
+
+    /// Starts the check of a stored batch that the pool does not know.
+    pub(super) fn reload(&mut self, id: BatchId) {
+        let pending = self.pending.entry(id).or_default();
+        pending.stage = Stage::Checking;
+        pending.stored = true;
+        self.effects.push(Effect::Reload(id));
+    }
+
+    pub(super) fn on_check_passed(&mut self, batch: Arc<CheckedBatch>) {
+        let id = batch.id();
+        let header = &batch.batch().header;
+        if self.is_own(header.epoch, header.author) {
+            // The submitters of its items rely on an own batch, also across a restart.
+            self.unordered.remove(&id);
+        } else {
+            // The batch may have expired during its check, when there was nothing to delete yet.
+            self.track_disk_usage(&id, header);
+        }
+        self.write(id, BatchData::Checked(batch));
+    }
+
+    pub(super) fn on_check_deferred(&mut self, batch: Arc<Verified<Batch>>) {
+        let header = &batch.get().header;
+        let id = header.id();
+        if self.is_decided(&id) {
+            return self.write_unchecked(id, batch);
+        }
+        if header.reg <= self.pool.applied_height() {
+            return self.check(id, batch);
+        }
+        if !self.is_stored(&id) {
+            // The height may never come. If it does, the next check counts the batch again.
+            self.unordered.remove(&id);
+        }
+        let author = header.author;
+        self.set_stage(id, Stage::Deferred(batch));
+        self.limit_deferred(DEFERRED_PER_AUTHOR_MAX, Some(author));
+        self.limit_deferred(DEFERRED_MAX, None);
+    }
+
+    /// Drops the deferred batches with the highest registry heights until `max` remain, of one author or of all.
+    fn limit_deferred(&mut self, max: usize, author: Option<ValidatorIndex>) {
+        let deferred = self.deferred_by_height(|header| author.is_none_or(|author| author == header.author));
+        for (_, id) in deferred.into_iter().skip(max) {
+            self.discard(id);
+        }
+    }
+
+    /// Checks the batches that waited for this height.
+    pub(super) fn resume_deferred(&mut self, applied: Height) {
+        for (_, id) in self.deferred_by_height(|header| header.reg <= applied) {
+            let Some(batch) = self.deferred(&id) else { continue };
+            if self.is_needed(&id) || self.is_stored(&id) || self.unordered.has_quota(&batch.get().header) {
+                self.check(id, batch);
+            } else {
+                self.discard(id);
+            }
+        }
+    }
+
+    fn write_unchecked(&mut self, id: BatchId, batch: Arc<Verified<Batch>>) {
+        let unchecked_bytes = |pending: &Pending| match &pending.stage {
+            Stage::Writing(BatchData::Decided(batch)) => batch.bytes().len(),
+            _ => 0,
+        };
+        if self.pending.values().map(unchecked_bytes).sum::<usize>() >= UNCHECKED_BYTES_MAX {
+            return self.discard(id);
+        }
+        // The batch uses no quota, but it must expire if its block turns out to be void.
+        self.track_disk_usage(&id, &batch.get().header);
+        self.unordered.release_quota(&id);
+        self.write(id, BatchData::Decided(batch));
+    }
+
+    pub(super) fn write(&mut self, id: BatchId, batch: BatchData) {
+        self.set_stage(id, Stage::Writing(batch.clone()));
+        self.effects.push(Effect::Write(id, batch));
+    }
+
+    pub(super) fn on_written(&mut self, id: BatchId) {
+        let Some(Pending { stage: Stage::Writing(data), .. }) = self.pending.get(&id) else { return };
+        let data = data.clone();
+        if let BatchData::Checked(batch) = &data {
+            let header = &batch.batch().header;
+            let evidence = if self.is_own(header.epoch, header.author) {
+                self.effects.push(Effect::Broadcast(Arc::clone(batch)));
+                self.pool.add_own_batch(self.now, batch)
+            } else {
+                self.pool.add_batch(batch)
+            };
+            if let Some(evidence) = evidence {
+                self.on_evidence(evidence);
+            }
+            self.payload_announced = false;
+        }
+        self.effects.push(Effect::Cache(id, data));
+        self.complete(id);
+    }
+
+    /// Removes a stored batch from the pipeline, and resumes the executor and the blocks that waited for it.
+    fn complete(&mut self, id: BatchId) {
+        let Some(Pending { need: Some(need), .. }) = self.pending.remove(&id) else { return };
+        if need.by_executor {
+            self.effects.push(Effect::WakeExecutor);
+        }
+        for (block, peer) in need.blocks.into_values() {
+            self.validate_block(block, peer);
+        }
+    }
+
+    /// Drops the copy of a batch that is in memory. A needed batch is requested again.
+    pub(super) fn discard(&mut self, id: BatchId) {
+        if self.is_needed(&id) {
+            self.set_stage(id, Stage::Missing);
+        } else {
+            self.pending.remove(&id);
+        }
+    }
+
+    pub(super) fn delete(&mut self, batches: Vec<BatchId>) {
+        for id in &batches {
+            if let Some(pending) = self.pending.get_mut(id) {
+                pending.stored = false;
+            }
+        }
+        if !batches.is_empty() {
+            self.effects.push(Effect::Delete(batches));
+        }
+    }
+
+    /// Counts a batch against its author's quota and schedules its deletion. A stored batch is exempt: either it is
+    /// counted already, or a block has ordered it and it must stay.
+    fn track_disk_usage(&mut self, id: &BatchId, header: &BatchHeader) {
+        if planted(Fault::AbandonedBatchesKept) && self.is_needed(id) {
+            return;
+        }
+        if !self.is_stored(id) {
+            self.unordered.insert(header);
+        }
+    }
+
+    fn set_stage(&mut self, id: BatchId, stage: Stage) {
+        self.pending.entry(id).or_default().stage = stage;
+    }
+
+    pub(super) fn is_in_progress(&self, id: &BatchId) -> bool {
+        self.pending.get(id).is_some_and(|pending| !pending.is_missing())
+    }
+
+    fn is_stored(&self, id: &BatchId) -> bool {
+        self.pending.get(id).is_some_and(|pending| pending.stored)
+    }
+
+    fn is_needed(&self, id: &BatchId) -> bool {
+        self.pending.get(id).is_some_and(|pending| pending.need.is_some())
+    }
+
+    fn is_decided(&self, id: &BatchId) -> bool {
+        matches!(self.pending.get(id), Some(Pending { need: Some(need), .. }) if need.by_executor)
+    }
+
+    fn deferred(&self, id: &BatchId) -> Option<Arc<Verified<Batch>>> {
+        match &self.pending.get(id)?.stage {
+            Stage::Deferred(batch) => Some(Arc::clone(batch)),
+            _ => None,
+        }
+    }
+
+    /// Returns the matching deferred batches with their registry heights, lowest first.
+    fn deferred_by_height(&self, matches: impl Fn(&BatchHeader) -> bool) -> Vec<(Height, BatchId)> {
+        let mut found = Vec::new();
+        for (id, pending) in &self.pending {
+            if let Stage::Deferred(batch) = &pending.stage
+                && matches(&batch.get().header)
+            {
+                found.push((batch.get().header.reg, *id));
+            }
+        }
+        found.sort_unstable();
+        found
+    }
+
+    fn select(&self, matches: impl Fn(&Pending) -> bool) -> Vec<BatchId> {
+        self.pending.iter().filter(|(_, pending)| matches(pending)).map(|(id, _)| *id).collect()
+    }
+}

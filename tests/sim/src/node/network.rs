@@ -1,0 +1,218 @@
+//! Packets that arrive: opened, verified, and brought to whom they are for.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+use cybermesh_consensus::codec::{Inbound, encode};
+use cybermesh_consensus::{Input, Message, Outbound, Peer, Recipient, Timer};
+use cybermesh_mempool::Input as BatchInput;
+use cybermesh_proto::agree::{Block, BlocksResponse, Branch, CatchUpResponse};
+use cybermesh_proto::limits::RESPONSE_BLOCKS_MAX;
+use cybermesh_proto::wire::{List, encode_canonical};
+use cybermesh_proto::{BatchId, Digest, Epoch, ValidatorIndex, View};
+
+use super::Node;
+use super::behaviour::{Context, Incoming, Outgoing};
+use crate::net::{Kind, Packet, VerifyContext};
+use crate::properties::ClockReading;
+use crate::world::Env;
+
+impl Node {
+    /// A packet arrives.
+    pub fn receive(&mut self, env: &mut Env, from: u32, packet: &Rc<Packet>) {
+        if self.core.is_none() {
+            return;
+        }
+        if let Some(mut behaviour) = self.behaviour.take() {
+            let mut context = Context::new(self, env);
+            let incoming = behaviour.inbound(&mut context, from, packet);
+            self.behaviour = Some(behaviour);
+            if incoming == Incoming::Drop {
+                return;
+            }
+        }
+        let setup = Rc::clone(&env.setup);
+        let known = VerifyContext { committees: &self.process.committees, check: setup.scheme.check() };
+        match packet.decode_and_verify(&known) {
+            Inbound::Message(message) => self.message(env, from, message),
+            Inbound::OwnStatements(own) => {
+                let key = env.key_of(from);
+                let index = self.process.committees.current().index(&key);
+                if let Some(index) = index {
+                    self.message(env, from, Message::OwnStatements(index, own));
+                }
+            }
+            Inbound::RecoveryRequest(ask) => {
+                let key = env.key_of(from);
+                if let Some(index) = self.process.committees.current().index(&key) {
+                    self.message(env, from, Message::RecoveryRequest(index, ask));
+                }
+            }
+            Inbound::BlocksRequest(branch) => self.serve_blocks(env, from, &branch),
+            Inbound::BatchRequest(id) => self.serve_batch(env, from, id),
+            Inbound::Batch(batch) => {
+                let stored = self.disks.payload.batch(&batch.get().header.id()).is_some();
+                self.feed_mempool(env, BatchInput::Received { batch, stored });
+            }
+            Inbound::TimeoutAck(epoch, view) => {
+                let key = env.key_of(from);
+                let index = self.process.committees.get(epoch).and_then(|one| one.index(&key));
+                if let Some(index) = index {
+                    self.feed(env, Input::TimeoutAck(index, epoch, view));
+                }
+            }
+            Inbound::FutureEpoch => self.feed(env, Input::FutureEpoch(Peer(from))),
+            Inbound::UnknownEpoch(why) | Inbound::Refused(why) => {
+                env.trace.line(env.now, Some(self.number), || {
+                    format!("refuses {:?} of n{from}: {why}", packet.kind)
+                });
+                env.checker.refused(self.number, from, packet.kind, &why.to_string());
+            }
+        }
+    }
+
+    fn message(&mut self, env: &mut Env, from: u32, message: Message) {
+        env.checker.delivered(
+            self.number,
+            self.incarnation,
+            self.process.view,
+            &message,
+            &self.process.committees,
+        );
+        self.feed(env, Input::Message { from: Peer(from), message });
+    }
+
+    /// A timer of the core ran out.
+    pub fn timer(&mut self, env: &mut Env, timer: Timer, number: u64) {
+        if self.core.is_some() && self.is_current_timer(timer, number) {
+            self.feed(env, Input::Timer(timer));
+        }
+    }
+
+    /// Somebody has a new connection to this node.
+    pub fn connected(&mut self, env: &mut Env, peer: u32) {
+        if self.core.is_none() {
+            return;
+        }
+        if let Some(index) = self.process.committees.current().index(&env.key_of(peer)) {
+            self.feed(env, Input::Reconnected(index));
+        }
+    }
+}
+
+impl Node {
+    pub(crate) fn serve_batch(&mut self, env: &mut Env, to: u32, id: BatchId) {
+        if let Some(packet) = self.disks.payload.batch(&id).cloned() {
+            self.transmit(env, to, &packet);
+        }
+    }
+
+    /// The blocks on the way up to one of them, lowest first, at most 64, of one epoch; none if it is not known here.
+    pub(crate) fn serve_blocks(&mut self, env: &mut Env, to: u32, branch: &Branch) {
+        let mut way: Vec<Block> = Vec::new();
+        let mut next = self.disks.payload.block(&branch.tip);
+        while let Some(block) = next.filter(|block| block.header.height > branch.above) {
+            way.push(Block::clone(block));
+            next = self.disks.payload.block(&block.header.parent);
+        }
+        way.reverse();
+        way.truncate(RESPONSE_BLOCKS_MAX);
+        let epoch = way.first().map(|block| block.header.epoch);
+        way.retain(|block| Some(block.header.epoch) == epoch);
+        let name = way.last().map_or(Digest::ZERO, |tip| tip.header.id().0);
+        let answer = BlocksResponse(List::new(way).unwrap_or_default());
+        let packet = env.packets.get(name, Kind::BlocksResponse, &encode_canonical(&answer));
+        self.transmit(env, to, &packet);
+    }
+
+    pub(crate) fn serve_epoch_change(&mut self, env: &mut Env, to: Peer, epoch: Epoch) {
+        let epoch_change = self.disks.state.epoch_changes().find(|one| one.decision.epoch == epoch).cloned();
+        if epoch_change.is_some() {
+            let newer = CatchUpResponse { epoch_change, ..CatchUpResponse::default() };
+            self.release(
+                env,
+                cybermesh_consensus::Recipient::Peer(to),
+                &Outbound::CatchUpResponse(Box::new(newer)),
+            );
+        }
+    }
+}
+
+impl Node {
+    /// A message of the core leaves.
+    pub(crate) fn release(&mut self, env: &mut Env, to: Recipient, outbound: &Outbound) {
+        let clock = ClockReading {
+            clock: self.clock(env.now),
+            patience_us: self.process.view_timeouts_us.into_iter().max().unwrap_or_default(),
+        };
+        env.checker.released(self.number, self.key, outbound, &self.disks, clock);
+        let packet = packet(outbound);
+        match to {
+            Recipient::All => self.broadcast(env, &packet),
+            Recipient::Validator(index) => self.send_to_validator(env, index, &packet),
+            Recipient::Peer(peer) => self.transmit(env, peer.0, &packet),
+        }
+    }
+
+    /// Sends a packet to every other node that runs with the key of a validator.
+    pub(crate) fn send_to_validator(&mut self, env: &mut Env, index: ValidatorIndex, packet: &Rc<Packet>) {
+        let Some(key) = self.process.committees.current().key(index) else {
+            return;
+        };
+        let nodes = env.running.get(&key).cloned().unwrap_or_default();
+        for node in nodes {
+            if node != self.number {
+                self.transmit(env, node, packet);
+            }
+        }
+    }
+
+    /// To every other validator of this epoch, and of the one before while its members are still talked to.
+    pub(crate) fn broadcast(&mut self, env: &mut Env, packet: &Rc<Packet>) {
+        let present = Rc::clone(self.process.committees.current());
+        if self.process.certified > present.committee.root.height {
+            self.process.previous_committee = None;
+        }
+        let lingering = self.process.previous_committee.clone();
+        let keys = present.keys().chain(lingering.iter().flat_map(|old| old.keys()));
+        let others = keys.filter(|key| *key != self.key);
+        let nodes: BTreeSet<u32> =
+            others.filter_map(|key| env.running.get(&key)).flatten().copied().collect();
+        nodes.into_iter().for_each(|node| self.transmit(env, node, packet));
+    }
+
+    /// To one node; a lying one may send something else, or nothing.
+    pub(crate) fn transmit(&mut self, env: &mut Env, to: u32, packet: &Rc<Packet>) {
+        let Some(mut behaviour) = self.behaviour.take() else {
+            return env.send(self.number, to, packet);
+        };
+        let mut context = Context::new(self, env);
+        let outgoing = behaviour.outbound(&mut context, to, packet);
+        self.behaviour = Some(behaviour);
+        match outgoing {
+            Outgoing::Pass => env.send(self.number, to, packet),
+            Outgoing::Drop => env.inject("byzantine"),
+            Outgoing::Replace(packet) => {
+                env.inject("byzantine");
+                env.send(self.number, to, &packet);
+            }
+        }
+    }
+}
+
+/// A message as a packet.
+#[must_use]
+pub fn packet(outbound: &Outbound) -> Rc<Packet> {
+    let (kind, bytes) = encode(outbound);
+    Packet::new(kind, bytes, epoch_and_view(outbound))
+}
+
+fn epoch_and_view(outbound: &Outbound) -> Option<(Epoch, View)> {
+    match outbound {
+        Outbound::Proposal(one) => Some((one.header.epoch, one.header.view)),
+        Outbound::Vote(one) => Some((one.statement.epoch, one.statement.view)),
+        Outbound::Timeout(one) => Some((one.timeout.statement.epoch, one.timeout.statement.view)),
+        Outbound::TimeoutAck(epoch, view) => Some((*epoch, *view)),
+        _ => None,
+    }
+}
