@@ -112,7 +112,7 @@ fn refused_transaction_writes_only_its_replay_marker() {
     let det = Account::producer("det-1", "acme");
     let spare = Account::new("svc", "acme", Role::Service, &[]).ed25519_only();
     let fixture = fixture(&[&det]);
-    let outsider = Account::producer("stranger", "acme").kid();
+    let outsider = Account::producer("outsider", "acme").kid();
     let cases = [
         (register(&det), Code::GovernanceKeyExists),
         (register(&spare), Code::GovernanceKeyUnsound),
