@@ -1,9 +1,10 @@
-//! Messages between peers as bytes: what leaves, and what an arrival comes to.
+//! Encodes outbound peer messages, and decodes and verifies inbound ones.
 //!
-//! **Promise**: nothing comes out of [`decode_and_verify`] but what was decoded in its one encoding and verified with the keys of its epoch.
-//! Who has to be known by the connection (an answer about own statements, a question for a report) is left to the caller.
+//! [`decode_and_verify`] accepts only the canonical encoding, and verifies every signature with the committee
+//! of the message's epoch. `OwnStatements` and `RecoveryRequest` are not signed by their sender, so the
+//! caller identifies the sender by the connection.
 //!
-//! **Limit**: the caller has refused more bytes than [`Kind::bytes_max`] before.
+//! The caller must first refuse messages that are longer than [`Kind::bytes_max`].
 
 use std::sync::Arc;
 
@@ -29,32 +30,32 @@ pub trait Committees {
     fn newest(&self) -> Epoch;
 }
 
-/// What opening a message came to.
+/// The result of decoding and verifying a peer message.
 #[derive(Clone, Debug)]
 pub enum Inbound {
     /// A message for the core.
     Message(Message),
-    /// Blocks up to one of them are asked for.
+    /// A request for blocks, which the driver serves from its store.
     BlocksRequest(Branch),
-    /// A batch is asked for.
+    /// A request for a batch, which the driver serves from its store.
     BatchRequest(BatchId),
-    /// A batch under its author's signature; its items are not checked yet.
+    /// A batch with a valid signature of its author. The items are not verified yet.
     Batch(Arc<Verified<Batch>>),
-    /// A timeout has arrived.
+    /// An acknowledgement of this node's timeout.
     TimeoutAck(Epoch, View),
-    /// Own statements; whose answer they are, the connection says.
+    /// A peer's copies of this node's newest statements. The caller adds the sender's index.
     OwnStatements(Box<Verified<OwnStatements>>),
-    /// A question for a report; who asks, the connection says.
+    /// A request for a recovery report. The caller adds the sender's index.
     RecoveryRequest(RecoveryRequest),
-    /// Of a later epoch: nobody here can verify it yet.
+    /// The message belongs to a later epoch, so this node cannot verify it yet.
     FutureEpoch,
-    /// Of an epoch whose keys are not kept any more, or were never known: no fault of who delivered it.
+    /// This node does not have the keys of the message's epoch. The sender is not at fault.
     UnknownEpoch(Refusal),
-    /// No honest node sends this.
+    /// The message is invalid, so the sender is faulty.
     Refused(Refusal),
 }
 
-/// A message of the core as it travels.
+/// Returns the wire kind and the canonical bytes of a message.
 #[must_use]
 pub fn encode(outbound: &Outbound) -> (Kind, Vec<u8>) {
     match outbound {
@@ -63,7 +64,7 @@ pub fn encode(outbound: &Outbound) -> (Kind, Vec<u8>) {
         Outbound::Timeout(one) => (Kind::Timeout, encode_canonical(&**one)),
         Outbound::Attestation(one) => (Kind::Attestation, encode_canonical(one)),
         Outbound::TimeoutAck(epoch, view) => {
-            (Kind::Acknowledgement, [epoch.get().to_be_bytes(), view.get().to_be_bytes()].concat())
+            (Kind::TimeoutAck, [epoch.get().to_be_bytes(), view.get().to_be_bytes()].concat())
         }
         Outbound::Heartbeat(one) => (Kind::Heartbeat, encode_canonical(one)),
         Outbound::Evidence(one) => (Kind::Evidence, encode_canonical(&**one)),
@@ -77,7 +78,7 @@ pub fn encode(outbound: &Outbound) -> (Kind, Vec<u8>) {
     }
 }
 
-/// Opens a message: decodes it, finds the committee of its epoch, verifies it.
+/// Decodes a message and verifies it with the committee of its epoch.
 pub fn decode_and_verify(
     kind: Kind,
     bytes: &[u8],
@@ -119,7 +120,7 @@ pub fn decode_and_verify(
         Kind::RecoveryRequest => {
             decoder.unsigned(|request: &RecoveryRequest| Inbound::RecoveryRequest(request.clone()))
         }
-        Kind::Acknowledgement => acknowledgement(bytes),
+        Kind::TimeoutAck => acknowledgement(bytes),
     };
     inbound.unwrap_or_else(Inbound::Refused)
 }
@@ -154,7 +155,7 @@ impl Decoder<'_> {
         }
         Inbound::UnknownEpoch(Refusal::new(
             Code::EpochOther,
-            format!("of epoch {epoch}, whose keys are not known"),
+            format!("the message belongs to epoch {epoch}, whose keys are not known"),
         ))
     }
 
@@ -162,14 +163,14 @@ impl Decoder<'_> {
         let decoded = self.decoded::<BlocksResponse>()?;
         let BlocksResponse(blocks) = decoded.untrusted();
         let Some(first) = blocks.first() else {
-            return Ok(Inbound::Message(Message::Blocks(Vec::new())));
+            return Ok(Inbound::Message(Message::BlocksResponse(Vec::new())));
         };
         let Some(committee) = self.committees.get(first.header.epoch) else {
             return Ok(self.without_keys(first.header.epoch));
         };
-        let verify = |block: &Block| Decoded::own(block)?.verify(&committee, self.check);
+        let verify = |block: &Block| Decoded::from_local(block)?.verify(&committee, self.check);
         let blocks = blocks.iter().map(verify).collect::<Result<Vec<_>, _>>()?;
-        Ok(Inbound::Message(Message::Blocks(blocks)))
+        Ok(Inbound::Message(Message::BlocksResponse(blocks)))
     }
 
     fn request(&self) -> Result<Inbound, Refusal> {
@@ -185,7 +186,7 @@ impl Decoder<'_> {
     }
 }
 
-/// All its parts are of one epoch; nothing at all is of any.
+/// Returns the epoch that all parts of the response share, or epoch 0 for an empty response.
 fn epoch_of_response(response: &CatchUpResponse) -> Epoch {
     let qc = response.qc.as_ref().map(|qc| qc.epoch);
     let tc = response.tc.as_ref().map(|tc| tc.epoch);
@@ -198,6 +199,6 @@ fn acknowledgement(bytes: &[u8]) -> Result<Inbound, Refusal> {
     let numbers = bytes.split_first_chunk::<8>().and_then(|(epoch, view)| {
         Some((u64::from_be_bytes(*epoch), u64::from_be_bytes(view.try_into().ok()?)))
     });
-    let malformed = || Refusal::new(Code::WireMalformed, "an acknowledgement of other than 16 bytes");
+    let malformed = || Refusal::new(Code::WireMalformed, "a timeout acknowledgement must be 16 bytes long");
     numbers.map(|(epoch, view)| Inbound::TimeoutAck(Epoch::new(epoch), View::new(view))).ok_or_else(malformed)
 }

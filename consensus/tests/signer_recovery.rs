@@ -121,14 +121,14 @@ fn report(replica: &Replica, author: usize, entered: u64) -> RecoveryReport {
     let statement = RecoveryReportStatement {
         chain: asked.chain,
         epoch: asked.epoch,
-        asker: asked.asker,
+        requester: asked.requester,
         nonce: asked.nonce,
         entered: View::new(entered),
         hqc_view: View::ZERO,
         hqc_block: forge.committee.root.block,
     };
     let tc = forge.tc(entered - 1, &[forge.root_qc()]);
-    let entry = (entered > 1).then_some(cybermesh_proto::agree::Entry::Tc(tc));
+    let entry = (entered > 1).then_some(cybermesh_proto::agree::EntryCertificate::Tc(tc));
     RecoveryReport { report: sign(statement, author), entry, high_qc: forge.root_qc() }
 }
 
@@ -170,7 +170,7 @@ fn r15_fence_is_above_the_highest_of_q_reports() {
 
 /// The question of validator 2, which forgot.
 fn recovery_request() -> RecoveryRequest {
-    RecoveryRequest { chain: common::CHAIN, epoch: Epoch::ZERO, asker: index(2), nonce: Fixed([5; 32]) }
+    RecoveryRequest { chain: common::CHAIN, epoch: Epoch::ZERO, requester: index(2), nonce: Fixed([5; 32]) }
 }
 
 fn reports(replica: &Replica) -> usize {
@@ -226,7 +226,7 @@ fn r1_fenced_leader_does_not_propose_at_or_below_its_fence() {
     // Validator 0 leads view 4.
     for (mut replica, proposals) in [(fenced, 0), (Replica::ready(4, 0), 1)] {
         let entry = forge.tc(3, &[forge.root_qc()]);
-        replica.receive_timeout(&forge.view_change(1, 4, &forge.root_qc(), Some(entry)));
+        replica.receive_timeout(&forge.timeout_message(1, 4, &forge.root_qc(), Some(entry)));
         replica.input(Input::Timer(Timer::Propose(Epoch::ZERO, View::new(4))));
         assert_eq!((replica.core.view(), replica.proposals().len()), (View::new(4), proposals));
     }

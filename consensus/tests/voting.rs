@@ -64,7 +64,7 @@ fn r8_a_proposal_that_is_written_late_starts_no_resending_in_a_later_view() {
     replica.input(Input::Timer(Timer::Propose(replica.core.committee().epoch, View::new(1))));
     let slow_write = std::mem::take(&mut replica.other);
     for author in [0, 2, 3] {
-        replica.receive_timeout(&forge.view_change(author, 1, &forge.root_qc(), None));
+        replica.receive_timeout(&forge.timeout_message(author, 1, &forge.root_qc(), None));
     }
     replica.stuck = None;
     replica.perform(slow_write);
@@ -147,7 +147,7 @@ fn r2_parent_must_be_the_block_its_qc_certifies() {
     let mut header = forge.header(3, &qc);
     header.parent = first.id();
     let forged = forge.propose(header, &qc, None);
-    let refused = cybermesh_proto::wire::Decoded::own(&forged).unwrap_err();
+    let refused = cybermesh_proto::wire::Decoded::from_local(&forged).unwrap_err();
     assert_eq!(refused.code, cybermesh_proto::Code::ProposalParent);
 }
 
@@ -157,7 +157,7 @@ fn r2_no_vote_after_a_timeout_of_the_view() {
     replica.receive_vote(&forge.vote(1, &forge.header(2, &qc)));
     let third = forge.proposal(3, &qc, None);
     // The QC lets into view 3, whose timer runs out before its block comes.
-    replica.receive_timeout(&forge.view_change(1, 3, &qc, None));
+    replica.receive_timeout(&forge.timeout_message(1, 3, &qc, None));
     replica.expire();
     replica.receive_proposal(&third);
     assert_eq!(replica.timeouts().last().unwrap().timeout.statement.view, View::new(3));

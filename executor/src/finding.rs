@@ -3,7 +3,7 @@
 //! Both kinds of events change a subject's score and can create or lift its automatic rule. A verdict also
 //! changes the conduct of the finding's producer. See `docs/effects.md`, sections 4, 6 and 7.
 
-use cybermesh_proto::audit::{AuditEntry, Judgement};
+use cybermesh_proto::audit::{AnalystVerdict, AuditEntry};
 use cybermesh_proto::genesis::Reach;
 use cybermesh_proto::wire::{Blob, List, Text};
 use cybermesh_proto::{Code, Digest, ItemId, Kid};
@@ -166,7 +166,11 @@ pub(crate) fn apply_verdict(
         return Ok(Code::VerdictRepeated);
     }
     update_conduct(ctx, &contributor.kid, verdict)?;
-    ctx.audit.push(AuditEntry::Judgement(Judgement { event, analyst: analyst.kid, verdict: verdict.into() }));
+    ctx.audit.push(AuditEntry::AnalystVerdict(AnalystVerdict {
+        event,
+        analyst: analyst.kid,
+        verdict: verdict.into(),
+    }));
     update_automatic_rule(ctx, input.subject, &record)?;
     ctx.state.put(key, record)?;
     Ok(Code::EventApplied)

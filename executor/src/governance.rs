@@ -3,7 +3,7 @@
 //! A transaction takes effect at most once, and only if enough current administrators signed it. See
 //! `docs/governance.md`.
 
-use cybermesh_proto::audit::{AuditEntry, Change};
+use cybermesh_proto::audit::{AuditEntry, GovernanceChange};
 use cybermesh_proto::event::Demand;
 use cybermesh_proto::genesis::{Reach, Role};
 use cybermesh_proto::keys::KeyBundle;
@@ -54,7 +54,7 @@ pub(crate) fn apply(ctx: &mut BlockContext<'_>, signed: &SignedGovernance) -> It
     if let Some(code) = refused {
         return Ok(code);
     }
-    ctx.audit.push(AuditEntry::Change(Change {
+    ctx.audit.push(AuditEntry::GovernanceChange(GovernanceChange {
         id: signed.id(),
         action: Text::new(action).unwrap_or_default(),
         reason: Blob::new(transaction.reason.clone().into_bytes()).unwrap_or_default(),

@@ -233,7 +233,7 @@ pub(crate) fn apply_evidence(ctx: &mut BlockContext<'_>, evidence: &Evidence, it
     ctx.state.put(keys::quarantine(&offender.ed25519.0, end), row)?;
     ctx.state.put(known, Offense { height: ctx.height })?;
     outbound::emit_offense(ctx, &id, item, offender.name.as_str());
-    ctx.audit.push(AuditEntry::Isolation(Isolation { validator: offender.name, misdeed: id, until: end }));
+    ctx.audit.push(AuditEntry::Isolation(Isolation { validator: offender.name, offense: id, until: end }));
     Ok(Code::EvidenceApplied)
 }
 

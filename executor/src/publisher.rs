@@ -214,7 +214,7 @@ fn begin_term(ctx: &mut BlockContext<'_>, term: u64, stall_ms: u64) -> Result<()
     let began_ms = ctx.now_ms;
     let row = Publisher { term, epoch, holder, began_ms, stall_ms, progressed: 0 };
     ctx.state.put(keys::single(Space::Publisher), row)?;
-    ctx.audit.push(AuditEntry::Term(Term { term: Count::new(term), holder: name }));
+    ctx.audit.push(AuditEntry::Term(Term { term: Count::new(term), publisher: name }));
     Ok(())
 }
 

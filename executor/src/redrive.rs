@@ -6,7 +6,7 @@
 //! See `docs/governance.md`, section 6.
 
 use cybermesh_proto::agree::{Decision, Item};
-use cybermesh_proto::audit::{AuditEntry, AuditLeaf, Places};
+use cybermesh_proto::audit::{AuditEntry, AuditLeaf, SeqRange};
 use cybermesh_proto::event::{SignedEvent, Signer};
 use cybermesh_proto::genesis::Role;
 use cybermesh_proto::merkle::{leaf_hash, verify_inclusion};
@@ -158,7 +158,7 @@ fn proves_gap(proof: &pb::GapProof, origin: &SignedEvent, recent: &RecentRoots) 
 
 /// Returns whether the closed range contains the event's sequence number as an unused number.
 #[must_use]
-pub fn was_unused(range: &Places, origin: &SignedEvent) -> bool {
+pub fn was_unused(range: &SeqRange, origin: &SignedEvent) -> bool {
     let event = origin.event();
     let within = (range.first.get()..=range.last.get()).contains(&event.seq);
     let here = range.kid == origin.producer() && range.stream == event.stream && within;

@@ -3,7 +3,7 @@
 //! Every change updates the rule's row and expiry, and produces an outbound record and an audit entry. See
 //! `docs/effects.md`, section 7.
 
-use cybermesh_proto::audit::{AuditEntry, RuleMoved};
+use cybermesh_proto::audit::{AuditEntry, RuleChange};
 use cybermesh_proto::genesis::Reach;
 use cybermesh_proto::message::pb::event::v1::RuleRequest;
 use cybermesh_proto::message::{RULE_REQUEST_TYPE, rule_request};
@@ -88,7 +88,7 @@ fn set_producer_quarantine(
 }
 
 fn record_change(ctx: &mut BlockContext<'_>, row: &RuleRow, lifted: Option<&str>) {
-    ctx.audit.push(AuditEntry::Rule(RuleMoved {
+    ctx.audit.push(AuditEntry::Rule(RuleChange {
         kind: row.subject.kind.clone(),
         value: row.subject.value.clone(),
         action: row.action.into(),

@@ -4,7 +4,7 @@
 //! audit log records old holes, and the unused numbers that an advancing window closes. See
 //! `docs/effects.md`, section 3.
 
-use cybermesh_proto::audit::{AuditEntry, Places};
+use cybermesh_proto::audit::{AuditEntry, SeqRange};
 use cybermesh_proto::{Count, ItemId, Kid};
 
 use crate::context::BlockContext;
@@ -293,8 +293,8 @@ impl Window<'_, '_> {
         Ok(())
     }
 
-    fn seq_range(&self, first: u64, end: u64, chunk: Option<&Chunk>) -> Places {
-        Places {
+    fn seq_range(&self, first: u64, end: u64, chunk: Option<&Chunk>) -> SeqRange {
+        SeqRange {
             kid: self.kid,
             stream: self.number,
             first: Count::new(start(first)),

@@ -21,7 +21,7 @@ use cybermesh_ingest::relay::{Follower, OutboundRecord};
 use cybermesh_ingest::source::Limits;
 use cybermesh_proto::limits::PARTITIONS_MAX;
 use cybermesh_proto::{Digest, Kid};
-use cybermesh_verify::{Followed, Partition, Records};
+use cybermesh_verify::{LightClient, Partition, RecordVerifier};
 use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer as _};
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};
 
@@ -124,7 +124,8 @@ fn a_gateway_asks_the_chain_when_the_metadata_of_its_offset_is_not_utf8() {
 #[test]
 fn a_loss_in_a_partition_beyond_the_limit_does_not_invalidate_reports() {
     let chain = Chain::new();
-    let mut follower = Follower::new(Records::new(chain.topics, Followed::new(chain.world.trusted), [], 1));
+    let mut follower =
+        Follower::new(RecordVerifier::new(chain.topics, LightClient::new(chain.world.trusted), [], 1));
     for number in [0, PARTITIONS_MAX] {
         follower.lost(Partition { topic: SOURCES_FROM, number }, 5);
     }

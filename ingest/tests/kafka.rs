@@ -18,7 +18,7 @@ use cybermesh_ingest::kafka::{
 };
 use cybermesh_ingest::relay::{Follower, OutboundRecord, PublishError, Term};
 use cybermesh_ingest::source::{Limits, Record};
-use cybermesh_verify::{Followed, Partition, Records};
+use cybermesh_verify::{LightClient, Partition, RecordVerifier};
 use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, TopicReplication};
 use rdkafka::client::DefaultClientContext;
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};
@@ -106,8 +106,8 @@ fn alternating_publishers_write_each_record_once_in_order() {
     create(&names.into_iter().collect::<Vec<_>>());
     let relay = |name: &str| {
         let from = topics.partitions().map(|one| (one, Some(0)));
-        let followed = Followed::new(Chain::new().world.trusted);
-        let follower = Follower::new(Records::new(topics.clone(), followed, from, 10_000));
+        let followed = LightClient::new(Chain::new().world.trusted);
+        let follower = Follower::new(RecordVerifier::new(topics.clone(), followed, from, 10_000));
         Relay::new(connection(), "cybermesh-publisher", name, follower, &BTreeMap::new()).unwrap()
     };
     let mut relays = [relay("cybermesh-1"), relay("cybermesh-2")];

@@ -7,10 +7,10 @@ use common::chain::{Chain, certificate};
 use cybermesh_fixtures::fake::AcceptAll;
 use cybermesh_proto::agree::OutboxHeads;
 use cybermesh_proto::commits::CommitsRecord;
-use cybermesh_proto::receipt::Grounds;
+use cybermesh_proto::receipt::DecisionProof;
 use cybermesh_proto::wire::{List, decode_canonical, encode_canonical};
 use cybermesh_proto::{Code, Count, Epoch};
-use cybermesh_verify::{Followed, Judged, Partition, Read, Records};
+use cybermesh_verify::{CheckedRecord, LightClient, Partition, RecordStatus, RecordVerifier};
 
 /// What is wrong at an offset: a repetition, a gap after a number, or a refusal.
 type Finding = (Partition, u64, Result<Option<u64>, Code>);
@@ -44,27 +44,27 @@ impl Saved {
 
     /// A partition with several records of events.
     fn busy(&self) -> Partition {
-        let events = self.chain.topics.place("control.events.v1").unwrap();
+        let events = self.chain.topics.index_of("control.events.v1").unwrap();
         self.topics.iter().find(|(one, records)| one.topic == events && records.len() > 5).unwrap().0
     }
 
     /// Everything that is wrong, by offset, and which partitions end before their heads.
     fn check(&self) -> (Vec<Finding>, Vec<(Partition, u64)>) {
         let from = self.chain.topics.partitions().map(|one| (one, Some(0)));
-        let followed = Followed::new(self.chain.world.trusted.clone());
-        let mut records = Records::new(self.chain.topics.clone(), followed, from, 10_000);
+        let followed = LightClient::new(self.chain.world.trusted.clone());
+        let mut records = RecordVerifier::new(self.chain.topics.clone(), followed, from, 10_000);
         for (partition, values) in &self.topics {
-            (0..).zip(values).for_each(|(offset, value)| records.take(*partition, offset, value.clone()));
+            (0..).zip(values).for_each(|(offset, value)| records.push(*partition, offset, value.clone()));
         }
-        let mut read = records.judge(&AcceptAll);
-        records.asks();
-        records.settle();
-        read.extend(records.judge(&AcceptAll));
-        let findings = read.into_iter().filter_map(|read| match read.judged {
-            Judged::Next => None,
-            Judged::Repeated => Some((read.partition, read.offset, Ok(None))),
-            Judged::Gap { after } => Some((read.partition, read.offset, Ok(Some(after)))),
-            Judged::Refused(refusal) => Some((read.partition, read.offset, Err(refusal.code))),
+        let mut read = records.poll(&AcceptAll);
+        records.mark_pending();
+        records.expire_marked();
+        read.extend(records.poll(&AcceptAll));
+        let findings = read.into_iter().filter_map(|read| match read.status {
+            RecordStatus::Next => None,
+            RecordStatus::Repeated => Some((read.partition, read.offset, Ok(None))),
+            RecordStatus::Gap { after } => Some((read.partition, read.offset, Ok(Some(after)))),
+            RecordStatus::Refused(refusal) => Some((read.partition, read.offset, Err(refusal.code))),
         });
         (findings.collect(), records.behind())
     }
@@ -142,44 +142,46 @@ fn a_commits_record_of_an_epoch_that_never_begins_does_not_stop_the_reading_of_c
     let genuine = &saved.topics.iter().find(|(one, _)| *one == commits).unwrap().1[0];
     let mut forged: CommitsRecord = decode_canonical(genuine).unwrap();
     forged.decision.epoch = Epoch::new(99);
-    let followed = Followed::new(saved.chain.world.trusted.clone());
-    let mut records = Records::new(saved.chain.topics.clone(), followed, [], 10_000);
-    records.take(commits, 0, encode_canonical(&forged));
+    let followed = LightClient::new(saved.chain.world.trusted.clone());
+    let mut records = RecordVerifier::new(saved.chain.topics.clone(), followed, [], 10_000);
+    records.push(commits, 0, encode_canonical(&forged));
     for offset in 1.. {
-        if !records.has_room(commits) {
+        if !records.has_capacity(commits) {
             break;
         }
-        records.take(commits, offset, genuine.clone());
+        records.push(commits, offset, genuine.clone());
     }
-    assert!(records.judge(&AcceptAll).is_empty() && records.asks());
-    records.settle_commits();
-    let read = records.judge(&AcceptAll);
-    assert!(matches!(&read[0].judged, Judged::Refused(refusal) if refusal.code == Code::RecordUnproven));
-    assert!(read[1].judged == Judged::Next && records.has_room(commits));
+    assert!(records.poll(&AcceptAll).is_empty() && records.mark_pending());
+    records.expire_marked_commits();
+    let read = records.poll(&AcceptAll);
+    assert!(
+        matches!(&read[0].status, RecordStatus::Refused(refusal) if refusal.code == Code::RecordUnproven)
+    );
+    assert!(read[1].status == RecordStatus::Next && records.has_capacity(commits));
 }
 
 #[test]
 fn unproven_records_are_limited_in_bytes_and_queried_by_offset() {
     let saved = Saved::new();
     let busy = saved.busy();
-    let followed = Followed::new(saved.chain.world.trusted.clone());
-    let mut records = Records::new(saved.chain.topics.clone(), followed, [(busy, Some(0))], 10_000);
+    let followed = LightClient::new(saved.chain.world.trusted.clone());
+    let mut records = RecordVerifier::new(saved.chain.topics.clone(), followed, [(busy, Some(0))], 10_000);
     // Nothing proves the first one, and a megabyte stands behind it, again and again.
-    records.take(busy, 7, saved.chain.record(busy, 1).unwrap().value.clone());
+    records.push(busy, 7, saved.chain.record(busy, 1).unwrap().value.clone());
     let mut taken = 0;
-    while records.has_room(busy) {
-        records.take(busy, 8 + taken, vec![0; 1024 * 1024]);
+    while records.has_capacity(busy) {
+        records.push(busy, 8 + taken, vec![0; 1024 * 1024]);
         taken += 1;
-        assert!(records.judge(&AcceptAll).is_empty());
+        assert!(records.poll(&AcceptAll).is_empty());
     }
     assert_eq!(taken, 4);
     let below = |end: u64| [(busy, end)].into();
-    assert_eq!((records.waits_below(&below(7)), records.waits_below(&below(8))), (false, true));
+    assert_eq!((records.has_pending_below(&below(7)), records.has_pending_below(&below(8))), (false, true));
 
-    records.asks();
-    records.settle();
-    assert_eq!(records.judge(&AcceptAll).len(), 5);
-    assert!(records.has_room(busy) && !records.waits_below(&below(u64::MAX)));
+    records.mark_pending();
+    records.expire_marked();
+    assert_eq!(records.poll(&AcceptAll).len(), 5);
+    assert!(records.has_capacity(busy) && !records.has_pending_below(&below(u64::MAX)));
 }
 
 #[test]
@@ -188,12 +190,12 @@ fn retired_keys_cannot_rewrite_history() {
     let commits = saved.chain.topics.commits();
     let of = |partition| &saved.topics.iter().find(|(one, _)| *one == partition).unwrap().1;
     let from = [commits, saved.chain.topics.epochs()];
-    let followed = Followed::new(saved.chain.world.trusted.clone());
-    let mut records = Records::new(saved.chain.topics.clone(), followed, [(commits, Some(0))], 10_000);
+    let followed = LightClient::new(saved.chain.world.trusted.clone());
+    let mut records = RecordVerifier::new(saved.chain.topics.clone(), followed, [(commits, Some(0))], 10_000);
     for partition in from {
-        (0..).zip(of(partition)).for_each(|(offset, value)| records.take(partition, offset, value.clone()));
+        (0..).zip(of(partition)).for_each(|(offset, value)| records.push(partition, offset, value.clone()));
     }
-    assert!(records.judge(&AcceptAll).iter().all(|read| read.judged == Judged::Next));
+    assert!(records.poll(&AcceptAll).iter().all(|read| read.status == RecordStatus::Next));
 
     // A decision of the first epoch that never was, with the next number.
     let (first, last): (CommitsRecord, CommitsRecord) =
@@ -205,11 +207,12 @@ fn retired_keys_cannot_rewrite_history() {
     let heads = OutboxHeads(List::new(heads).unwrap());
     let mut decision = first.decision;
     decision.outbox.heads_hash = heads.hash();
-    let forged = CommitsRecord { grounds: Grounds::Certificate(certificate(&decision)), decision, heads };
-    records.take(commits, 999, encode_canonical(&forged));
-    let read = records.judge(&AcceptAll);
+    let forged =
+        CommitsRecord { decision_proof: DecisionProof::Certificate(certificate(&decision)), decision, heads };
+    records.push(commits, 999, encode_canonical(&forged));
+    let read = records.poll(&AcceptAll);
     assert!(
-        matches!(&read[..], [Read { judged: Judged::Refused(refusal), .. }] if refusal.code == Code::RecordOrder),
+        matches!(&read[..], [CheckedRecord { status: RecordStatus::Refused(refusal), .. }] if refusal.code == Code::RecordOrder),
         "{read:?}"
     );
 }
@@ -220,13 +223,13 @@ fn saved_commits_prove_records_in_any_order() {
     let commits = saved.chain.topics.commits();
     saved.of(commits).swap(1, 4);
     let from = saved.chain.topics.partitions().map(|one| (one, Some(0)));
-    let followed = Followed::new(saved.chain.world.trusted.clone());
-    let records = Records::new(saved.chain.topics.clone(), followed, from, 10_000);
+    let followed = LightClient::new(saved.chain.world.trusted.clone());
+    let records = RecordVerifier::new(saved.chain.topics.clone(), followed, from, 10_000);
     let mut records = records.in_any_order();
     for (partition, values) in &saved.topics {
-        (0..).zip(values).for_each(|(offset, value)| records.take(*partition, offset, value.clone()));
+        (0..).zip(values).for_each(|(offset, value)| records.push(*partition, offset, value.clone()));
     }
-    let read = records.judge(&AcceptAll);
-    assert!(read.iter().all(|one| one.partition == commits || one.judged == Judged::Next));
-    assert!(!records.waits(), "something is not proven");
+    let read = records.poll(&AcceptAll);
+    assert!(read.iter().all(|one| one.partition == commits || one.status == RecordStatus::Next));
+    assert!(!records.has_pending(), "something is not proven");
 }

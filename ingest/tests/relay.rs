@@ -13,7 +13,7 @@ use cybermesh_executor::publisher::backlog;
 use cybermesh_fixtures::fake::AcceptAll;
 use cybermesh_fixtures::rng::Rng;
 use cybermesh_proto::planted::{Fault, plant};
-use cybermesh_verify::{Followed, Judged, Partition, Records};
+use cybermesh_verify::{LightClient, Partition, RecordStatus, RecordVerifier};
 
 /// What may go wrong in a run.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -179,26 +179,26 @@ impl Simulation {
 fn consume(run: &Simulation) -> (BTreeMap<Partition, Vec<u64>>, u64) {
     let topics = run.chain.topics.clone();
     let from = topics.partitions().map(|one| (one, Some(0)));
-    let followed = Followed::new(run.chain.world.trusted.clone());
-    let mut records = Records::new(topics.clone(), followed, from, 100_000);
+    let followed = LightClient::new(run.chain.world.trusted.clone());
+    let mut records = RecordVerifier::new(topics.clone(), followed, from, 100_000);
     let mut applied = BTreeMap::<_, Vec<_>>::new();
     let mut filled = 0;
     let own = [topics.epochs(), topics.commits()];
     for partition in own.into_iter().chain(topics.partitions().filter(|one| !own.contains(one))) {
         for (offset, value) in run.bus.read(partition, 0, usize::MAX).0 {
-            records.take(partition, offset, value);
-            records.asks();
-            records.settle();
-            for read in records.judge(&AcceptAll) {
+            records.push(partition, offset, value);
+            records.mark_pending();
+            records.expire_marked();
+            for read in records.poll(&AcceptAll) {
                 let applied = applied.entry(read.partition).or_default();
-                match read.judged {
-                    Judged::Next => applied.push(read.seq),
-                    Judged::Gap { after } => {
+                match read.status {
+                    RecordStatus::Next => applied.push(read.seq),
+                    RecordStatus::Gap { after } => {
                         applied.extend(after + 1..=read.seq);
                         filled += read.seq - after - 1;
-                        records.raise(partition, read.seq);
+                        records.skip_to(partition, read.seq);
                     }
-                    Judged::Repeated | Judged::Refused(_) => {}
+                    RecordStatus::Repeated | RecordStatus::Refused(_) => {}
                 }
             }
         }

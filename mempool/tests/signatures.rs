@@ -29,7 +29,8 @@ impl Real {
     fn new(producers: &[&Named]) -> Self {
         let members = members("node", 4);
         let registered: Vec<_> = producers.iter().map(|one| (one.bundle(), one.name())).collect();
-        let trusted = TrustedGenesis::own(genesis(&members, Scheme::Hybrid, &registered), &Fast).unwrap();
+        let trusted =
+            TrustedGenesis::from_local(genesis(&members, Scheme::Hybrid, &registered), &Fast).unwrap();
         let mut book = Book::new(&[], 4);
         book.rules = Rules::new(&trusted);
         book.committees = vec![PastCommittee { committee: Arc::new(trusted.committee()), ended: None }];

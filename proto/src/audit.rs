@@ -14,7 +14,7 @@ use crate::{Code, Count, Digest, Height, ItemId, Kid, Refusal, TimeUs};
 /// A range of sequence numbers in a stream. Bit i of byte j of the bitmap is set if sequence number `first +
 /// 8 j + i` was used.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
-pub struct Places {
+pub struct SeqRange {
     /// The producer.
     pub kid: Kid,
     /// The stream.
@@ -29,7 +29,7 @@ pub struct Places {
 
 /// A change by administrators.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
-pub struct Change {
+pub struct GovernanceChange {
     /// The transaction.
     pub id: ItemId,
     /// The name of the action.
@@ -40,7 +40,7 @@ pub struct Change {
 
 /// The creation, renewal or lifting of a rule.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
-pub struct RuleMoved {
+pub struct RuleChange {
     /// The kind of the subject.
     pub kind: Text<32>,
     /// The subject.
@@ -61,14 +61,14 @@ pub struct Isolation {
     /// The validator's name.
     pub validator: Text<NAME_BYTES_MAX>,
     /// The id of the evidence.
-    pub misdeed: ItemId,
+    pub offense: ItemId,
     /// The first height at which the validator may lead again.
     pub until: Height,
 }
 
 /// An analyst's verdict.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
-pub struct Judgement {
+pub struct AnalystVerdict {
     /// The reviewed event.
     pub event: ItemId,
     /// The analyst's key.
@@ -83,7 +83,7 @@ pub struct Term {
     /// The term number.
     pub term: Count,
     /// The name of the validator that publishes.
-    pub holder: Text<NAME_BYTES_MAX>,
+    pub publisher: Text<NAME_BYTES_MAX>,
 }
 
 /// Inbound records that the broker deleted before f + 1 validators could read them.
@@ -101,17 +101,17 @@ pub struct SourceGap {
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum AuditEntry {
     /// Sequence numbers of a stream have been missing for a long time.
-    Gap(Places),
+    Gap(SeqRange),
     /// Unused sequence numbers of a stream were closed permanently.
-    GapClosed(Places),
+    GapClosed(SeqRange),
     /// A governance transaction was applied.
-    Change(Change),
+    GovernanceChange(GovernanceChange),
     /// A rule changed.
-    Rule(RuleMoved),
+    Rule(RuleChange),
     /// A validator was put in quarantine.
     Isolation(Isolation),
     /// An analyst judged an event.
-    Judgement(Judgement),
+    AnalystVerdict(AnalystVerdict),
     /// Executing this item failed.
     Fault(ItemId),
     /// A publisher's term began.
@@ -121,12 +121,12 @@ pub enum AuditEntry {
 }
 
 union!(AuditEntry {
-    1 => Gap(Places),
-    2 => GapClosed(Places),
-    3 => Change(Change),
-    4 => Rule(RuleMoved),
+    1 => Gap(SeqRange),
+    2 => GapClosed(SeqRange),
+    3 => GovernanceChange(GovernanceChange),
+    4 => Rule(RuleChange),
     5 => Isolation(Isolation),
-    6 => Judgement(Judgement),
+    6 => AnalystVerdict(AnalystVerdict),
     7 => Fault(ItemId),
     8 => Term(Term),
     9 => SourceGap(SourceGap),

@@ -5,7 +5,7 @@ use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
 use crate::agree::{Decision, OutboxHeads};
 use crate::limits::{DECISION_BYTES_MAX, QC_BYTES_MAX};
-use crate::receipt::Grounds;
+use crate::receipt::DecisionProof;
 use crate::refusal::ensure;
 use crate::wire::Wire;
 use crate::{Code, Refusal};
@@ -16,7 +16,7 @@ pub struct CommitsRecord {
     /// The decision.
     pub decision: Decision,
     /// The proof that the decision is certified.
-    pub grounds: Grounds,
+    pub decision_proof: DecisionProof,
     /// The newest sequence number of every outbound partition after the decision.
     pub heads: OutboxHeads,
 }
@@ -28,7 +28,7 @@ impl Wire for CommitsRecord {
 
     fn check_shape(&self) -> Result<(), Refusal> {
         self.decision.check_shape()?;
-        self.grounds.check_shape()?;
+        self.decision_proof.check_shape()?;
         self.heads.check_shape()?;
         let named = self.decision.outbox.heads_hash == self.heads.hash();
         ensure(named, Code::RecordHeads, || "the heads do not match the decision".into())?;

@@ -42,19 +42,19 @@ pub struct HistoryProof {
 
 /// The proof that a decision belongs to the chain.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub enum Grounds {
+pub enum DecisionProof {
     /// The decision has its own certificate.
     Certificate(DecisionCertificate),
     /// The history of a newer certified decision contains the decision.
     History(Box<HistoryProof>),
 }
 
-union!(Grounds {
+union!(DecisionProof {
     1 => Certificate(DecisionCertificate),
     2 => History(Box<HistoryProof>),
 });
 
-impl Grounds {
+impl DecisionProof {
     pub(crate) fn check_shape(&self) -> Result<(), Refusal> {
         match self {
             Self::Certificate(certificate) => certificate.check_shape(),
@@ -82,7 +82,7 @@ pub struct Receipt {
     /// The decision of the block that contains the item.
     pub decision: Decision,
     /// The proof of that decision.
-    pub grounds: Grounds,
+    pub decision_proof: DecisionProof,
 }
 
 impl TxLeaf {
@@ -120,6 +120,6 @@ impl Wire for Receipt {
         ensure(known, Code::WireVersion, || format!("unsupported receipt version {}", self.version).into())?;
         self.epoch_changes.iter().try_for_each(Wire::check_shape)?;
         self.decision.check_shape()?;
-        self.grounds.check_shape()
+        self.decision_proof.check_shape()
     }
 }

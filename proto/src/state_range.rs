@@ -90,13 +90,13 @@ impl Span {
 
     /// Returns whether the span overlaps an inclusive range.
     #[must_use]
-    pub fn reaches_into(&self, from: &Digest, to: &Digest) -> bool {
+    pub fn overlaps(&self, from: &Digest, to: &Digest) -> bool {
         self.high >= *from.as_bytes() && self.low <= *to.as_bytes()
     }
 
     /// Returns whether the span contains a key.
     #[must_use]
-    pub fn holds(&self, key: &Digest) -> bool {
+    pub fn contains(&self, key: &Digest) -> bool {
         (self.low..=self.high).contains(key.as_bytes())
     }
 
@@ -126,13 +126,13 @@ impl Reader<'_> {
     fn subtree(&mut self, span: Span) -> Result<Digest, Refusal> {
         let short = || Refusal::new(Code::StateProofForm, "an element of the proof is missing or misplaced");
         let (from, to) = (&self.range.from, &self.range.to);
-        if !span.reaches_into(from, to) {
+        if !span.overlaps(from, to) {
             return self.outside.next().copied().ok_or_else(short);
         }
         match self.shape.next().copied().ok_or_else(short)? {
             StateRange::EMPTY => Ok(EMPTY_STATE),
             StateRange::LEAF => {
-                let leaf = self.leaves.next().filter(|leaf| span.holds(&leaf.key)).ok_or_else(short)?;
+                let leaf = self.leaves.next().filter(|leaf| span.contains(&leaf.key)).ok_or_else(short)?;
                 if (from..=to).contains(&&leaf.key) {
                     self.found.push(*leaf);
                 }

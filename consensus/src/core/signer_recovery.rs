@@ -1,21 +1,29 @@
-//! Who may sign: nobody who might have forgotten (R15).
+//! Signer recovery (R15): keeps a validator that lost its safety record from equivocating.
 //!
 //! ```text
-//!   start ─▶ asks what others hold of its own signatures ─ q−1 answers ─▶ whole chain held? ─▶ ready
-//!                 │ something the record does not cover
+//!   start ─▶ request own statements from peers ─ q−1 responses ─▶ chain available ─▶ ready
+//!                 │ a statement that the record does not cover
 //!                 ▼
-//!   forgot ─▶ asks q others how far the views have come ─▶ fence at m+1, on disk ─▶ whole chain held? ─▶ ready
+//!   record lost ─▶ collect q reports, highest view m ─▶ persist fence at m+1 ─▶ chain available ─▶ ready
 //! ```
 //!
-//! **Why the fence is high enough.** Whoever signed in view w ≥ 2 of an epoch did so after q members had entered w − 1.
-//! Of the q others that report, one is an honest one of those; it reports w − 1 or more. So w ≤ m + 1, and nothing at or
-//! below m + 1 is signed again. A node in an epoch is in view 1 at the least, and reports that.
+//! The core also checks its own signatures in incoming messages and certificates, because a certificate may
+//! contain the only remaining copy. A signature that the record does not cover means that the record is
+//! stale, or that another process uses the same key. The node then persists that its record is lost, and
+//! counts as one of the f faulty validators.
+//!
+//! # Why the fence is high enough
+//!
+//! A validator signs in view w ≥ 2 of an epoch only after q validators have entered w − 1. That quorum and
+//! the q reporters share an honest validator, which reports w − 1 or more. So w ≤ m + 1, and the node never
+//! again signs at or below m + 1. View 1 is covered too, because every node in an epoch reports at least view
+//! 1.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use cybermesh_proto::agree::{
-    Entry, OwnStatements, OwnStatementsRequest, ProposalStatement, Qc, RecoveryReport,
+    EntryCertificate, OwnStatements, OwnStatementsRequest, ProposalStatement, Qc, RecoveryReport,
     RecoveryReportStatement, RecoveryRequest, Signed, Tc, TimeoutStatement, Vote,
 };
 use cybermesh_proto::hash::sha256;
@@ -30,21 +38,21 @@ use crate::input::Peer;
 use crate::invariants::covers;
 use crate::record::{Generation, RecordState};
 
-/// 16 answers to nodes that forgot are being signed at most; more ask again.
+/// The maximum number of recovery reports that wait for the signer. Further requesters must retry.
 const REPORTS_MAX: usize = 16;
 
-/// How far this node is on its way to sign.
+/// The state of this node's recovery, and of the reports that it gives to peers.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub(super) struct SignerRecovery {
     phase: Phase,
     nonce: Fixed<32>,
-    /// Something was lost: nothing is signed before the chain of the newest QC is held.
+    /// Data was lost, so the node must not sign until the chain of its newest QC is available.
     needs_chain: bool,
-    /// Reports being signed for others, with the certificates that back them, and who asked.
+    /// The reports that wait for the signer, by requester.
     reports: BTreeMap<ValidatorIndex, (Peer, UnsignedReport)>,
-    /// Who was given a report since the last tick.
+    /// The validators that got a report in this tick.
     reported: BTreeSet<ValidatorIndex>,
-    /// The view reported to somebody who forgot, until this node is two views further.
+    /// The view last reported to a recovering peer. That peer can sign again two views later.
     reported_view: Option<View>,
 }
 
@@ -52,19 +60,19 @@ pub(super) struct SignerRecovery {
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 struct UnsignedReport {
     statement: RecoveryReportStatement,
-    entry: Option<Entry>,
+    entry: Option<EntryCertificate>,
     high_qc: Arc<Qc>,
 }
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 enum Phase {
-    /// Asks what others hold of its signatures.
+    /// The node requests its own statements from peers. The set lists the validators that have responded.
     QueryingStatements(BTreeSet<ValidatorIndex>),
-    /// Forgot, and asks how far the views have come.
+    /// The record is lost, and the node collects the current view of each peer.
     CollectingReports(BTreeMap<ValidatorIndex, View>),
-    /// Fenced; the record that says so is being written.
+    /// The record with the fence is being written.
     Fencing(Generation),
-    /// Waits until it holds the chain of its newest QC.
+    /// The node waits until the chain of its newest QC is available.
     FetchingChain,
     Ready,
 }
@@ -72,7 +80,8 @@ enum Phase {
 impl SignerRecovery {
     pub(super) fn new(nonce: Fixed<32>, needs_chain: bool) -> Self {
         let phase = Phase::QueryingStatements(BTreeSet::new());
-        let (reports, reported) = (BTreeMap::new(), BTreeSet::new());
+        let reports = BTreeMap::new();
+        let reported = BTreeSet::new();
         Self { phase, nonce, needs_chain, reports, reported, reported_view: None }
     }
 }
@@ -84,14 +93,14 @@ impl Core {
         self.me.is_some() && same_epoch && self.recovery.phase == Phase::Ready
     }
 
-    /// Whether a view timer matters to somebody who waits for this node's views to pass.
+    /// Returns whether a recovering peer waits for the views to pass its fence.
     pub(super) fn peer_is_recovering(&self) -> bool {
         self.recovery.reported_view.is_some_and(|view| self.view() < view.next().next())
     }
 
-    /// R15: from one step to the next, as soon as it may be.
+    /// R15: moves to the next phase if the current phase is complete.
     pub(super) fn advance_recovery(&mut self) {
-        // In an epoch that the record is ahead of nothing is asked or answered for it.
+        // Recovery waits until the node has caught up with the epoch of its record.
         let same_epoch = self.safety.record().epoch == self.epoch();
         if matches!(self.recovery.phase, Phase::Ready) || self.me.is_none() || !same_epoch {
             return;
@@ -116,7 +125,7 @@ impl Core {
         }
     }
 
-    /// R15: nothing is signed or reported any more; the way back begins with a question.
+    /// R15: stops signing and reporting, and requests recovery reports.
     pub(super) fn restart_recovery(&mut self) {
         self.recovery.needs_chain = true;
         self.recovery.reports.clear();
@@ -129,7 +138,8 @@ impl Core {
             self.push(Effect::Recovered);
         }
         let record = self.safety.record().clone();
-        // R5: own statements count here too: else all nodes, started at once, would be one short for ever.
+        // R5: stored statements count locally too. Otherwise nodes that restart together could stay one short
+        // of a quorum.
         if let Some(vote) = record.last_vote.filter(|vote| vote.statement.epoch == self.epoch()) {
             self.count_vote(vote);
         }
@@ -139,7 +149,8 @@ impl Core {
         }
     }
 
-    /// A node that lost something votes again once it holds what a vote of its own may have rested on.
+    /// Returns whether every block on which an earlier vote may have relied is available again. The check
+    /// applies only after data loss.
     fn chain_is_available(&self) -> bool {
         let record = self.safety.record();
         if !self.recovery.needs_chain {
@@ -156,7 +167,7 @@ impl Core {
         vote_available && branch.iter().all(|node| node.is_available())
     }
 
-    /// Asks again, in another epoch or because nobody has answered.
+    /// Sends the first recovery requests, at startup or in a new epoch.
     pub(super) fn begin_recovery_check(&mut self) {
         if self.me.is_none() {
             return;
@@ -175,12 +186,13 @@ impl Core {
 
     fn request_own_statements(&mut self) {
         let Some(asker) = self.me else { return };
-        let request = OwnStatementsRequest { chain: self.committee.chain, epoch: self.epoch(), asker };
+        let request =
+            OwnStatementsRequest { chain: self.committee.chain, epoch: self.epoch(), requester: asker };
         self.push(Effect::Send(Recipient::All, Outbound::OwnStatementsRequest(request)));
         self.schedule_retry();
     }
 
-    /// R15: asks with a fresh nonce, so that no older report answers.
+    /// R15: requests reports with a fresh nonce, so that old reports cannot be replayed.
     fn begin_collecting_reports(&mut self) {
         let nonce = sha256(&[b"next", &self.recovery.nonce.0]);
         self.recovery.nonce = Fixed(*nonce.as_bytes());
@@ -190,20 +202,22 @@ impl Core {
 
     fn request_reports(&mut self) {
         let Some(asker) = self.me else { return };
-        let (chain, epoch, nonce) = (self.committee.chain, self.epoch(), self.recovery.nonce);
+        let chain = self.committee.chain;
+        let epoch = self.epoch();
+        let nonce = self.recovery.nonce;
         self.push(Effect::Send(
             Recipient::All,
-            Outbound::RecoveryRequest(RecoveryRequest { chain, epoch, asker, nonce }),
+            Outbound::RecoveryRequest(RecoveryRequest { chain, epoch, requester: asker, nonce }),
         ));
         self.schedule_retry();
     }
 
-    /// Whether something of the way to signing is still open.
+    /// Returns whether recovery still waits for peers or blocks.
     pub(super) fn recovery_is_pending(&self) -> bool {
         self.me.is_some() && !matches!(self.recovery.phase, Phase::Fencing(_) | Phase::Ready)
     }
 
-    /// Asks again what has not been answered.
+    /// Repeats the request of the current phase.
     pub(super) fn repeat_recovery_requests(&mut self) {
         match self.recovery.phase {
             Phase::QueryingStatements(_) => self.request_own_statements(),
@@ -212,12 +226,12 @@ impl Core {
         }
     }
 
-    /// Others may ask for a report again.
+    /// Allows each validator to request another report.
     pub(super) fn reset_report_limit(&mut self) {
         self.recovery.reported.clear();
     }
 
-    /// Another node starts: what this one holds of its signatures, at once and from memory.
+    /// Sends a starting validator its newest statements from the tally, without disk access.
     pub(super) fn on_own_statements_request(&mut self, from: Peer, request: &OwnStatementsRequest) {
         let progress = (self.epoch(), self.view(), self.ledger.certified());
         if request.chain != self.committee.chain
@@ -226,16 +240,17 @@ impl Core {
         {
             return;
         }
-        let (proposal, vote, timeout) = self.tally.newest_of(request.asker);
+        let (proposal, vote, timeout) = self.tally.newest_of(request.requester);
         let record = self.safety.record();
-        let (high_qc, high_tc) = ((*record.high_qc).clone(), record.high_tc.as_deref().cloned());
+        let high_qc = (*record.high_qc).clone();
+        let high_tc = record.high_tc.as_deref().cloned();
         let own = OwnStatements { proposal, vote, timeout, high_qc, high_tc };
         if record.epoch == self.epoch() {
             self.push(Effect::Send(Recipient::Peer(from), Outbound::OwnStatements(Box::new(own))));
         }
     }
 
-    /// What a validator holds of this node's signatures.
+    /// Checks a peer's copies of this node's statements against the record.
     pub(super) fn on_own_statements(&mut self, from: Peer, by: ValidatorIndex, own: OwnStatements) {
         if self.handle_other_epoch(own.high_qc.epoch, from) || Some(by) == self.me {
             return;
@@ -252,19 +267,19 @@ impl Core {
         }
     }
 
-    /// A node that forgot asks how far the views have come. Who forgot something itself gives no report.
+    /// Reports the current view to a recovering validator. Only a node with an intact record reports.
     pub(super) fn on_recovery_request(&mut self, from: Peer, by: ValidatorIndex, request: &RecoveryRequest) {
         if request.chain != self.committee.chain || self.handle_other_epoch(request.epoch, from) {
             return;
         }
-        // Nobody asks in another's name, or the answer to that other would be taken for given.
-        if by != request.asker || Some(by) == self.me {
+        // A request in another validator's name would use up that validator's report for this tick.
+        if by != request.requester || Some(by) == self.me {
             return;
         }
         let ready = self.may_sign() && self.safety.record().state == RecordState::Intact;
         let has_capacity = self.recovery.reports.len() < REPORTS_MAX;
-        let known = self.committee.set.get(request.asker).is_ok();
-        if !ready || !has_capacity || !known || !self.recovery.reported.insert(request.asker) {
+        let known = self.committee.set.get(request.requester).is_ok();
+        if !ready || !has_capacity || !known || !self.recovery.reported.insert(request.requester) {
             return;
         }
         self.schedule_retry();
@@ -273,7 +288,7 @@ impl Core {
         let statement = RecoveryReportStatement {
             chain: request.chain,
             epoch: request.epoch,
-            asker: request.asker,
+            requester: request.requester,
             nonce: request.nonce,
             entered: self.view(),
             hqc_view: high_qc.view,
@@ -282,19 +297,19 @@ impl Core {
         let entry = if self.view() <= View::new(1) {
             None
         } else if high_qc.view.next() == self.view() {
-            Some(Entry::Qc((*high_qc).clone()))
+            Some(EntryCertificate::Qc((*high_qc).clone()))
         } else {
-            record.high_tc.as_deref().cloned().map(Entry::Tc)
+            record.high_tc.as_deref().cloned().map(EntryCertificate::Tc)
         };
         let draft = UnsignedReport { statement: statement.clone(), entry, high_qc };
-        self.recovery.reports.insert(request.asker, (from, draft));
+        self.recovery.reports.insert(request.requester, (from, draft));
         self.recovery.reported_view = Some(self.view());
         self.push(Effect::Sign(Box::new(ToSign::RecoveryReport(statement))));
     }
 
-    /// A report is signed: it leaves with the certificates that back it.
+    /// Sends a signed report with the certificates that justify it.
     pub(super) fn report_signed(&mut self, report: Signed<RecoveryReportStatement>) {
-        let asker = report.statement.asker;
+        let asker = report.statement.requester;
         let asked = |(_, draft): &(Peer, UnsignedReport)| draft.statement == report.statement;
         if !self.recovery.reports.get(&asker).is_some_and(asked) {
             return;
@@ -308,19 +323,20 @@ impl Core {
         self.push(Effect::Send(Recipient::Peer(peer), Outbound::RecoveryReport(Box::new(report))));
     }
 
-    /// A report to this node.
+    /// Adopts the certificates of a report, and counts the report if it matches the open request.
     pub(super) fn on_recovery_report(&mut self, from: Peer, report: RecoveryReport) {
-        let (statement, author) = (report.report.statement, report.report.author);
+        let statement = report.report.statement;
+        let author = report.report.author;
         if self.handle_other_epoch(statement.epoch, from) {
             return;
         }
         self.adopt_qc(&report.high_qc, Some(from));
         match report.entry {
-            Some(Entry::Qc(qc)) => self.adopt_qc(&qc, Some(from)),
-            Some(Entry::Tc(tc)) => self.adopt_tc(&tc, Some(from)),
+            Some(EntryCertificate::Qc(qc)) => self.adopt_qc(&qc, Some(from)),
+            Some(EntryCertificate::Tc(tc)) => self.adopt_tc(&tc, Some(from)),
             None => {}
         }
-        let mine = Some(statement.asker) == self.me && statement.nonce == self.recovery.nonce;
+        let mine = Some(statement.requester) == self.me && statement.nonce == self.recovery.nonce;
         if let Phase::CollectingReports(reports) = &mut self.recovery.phase
             && mine
             && Some(author) != self.me
@@ -330,7 +346,7 @@ impl Core {
         }
     }
 
-    /// R15: q others have reported.
+    /// R15: sets the fence after q peers have reported.
     fn fence(&mut self) {
         let Phase::CollectingReports(reports) = &self.recovery.phase else { return };
         let highest = reports.values().copied().max().unwrap_or_default();
@@ -341,7 +357,7 @@ impl Core {
         self.recovery.phase = Phase::Fencing(self.safety.record().generation);
     }
 
-    /// R15: the record is on disk; a fence counts from here on.
+    /// R15: continues recovery once the fence is on disk.
     pub(super) fn fence_persisted(&mut self, generation: Generation) {
         if matches!(self.recovery.phase, Phase::Fencing(awaited) if awaited <= generation) {
             self.recovery.phase = Phase::FetchingChain;
@@ -372,7 +388,7 @@ impl Core {
         }
     }
 
-    /// R15: this node's own signature inside a certificate shows what it signed, too.
+    /// R15: checks this node's signature inside a QC against the record.
     pub(super) fn check_own_vote_in_qc(&mut self, qc: &Qc) {
         if !self.me.is_some_and(|me| qc.votes.signers.contains(me)) {
             return;
@@ -393,7 +409,7 @@ impl Core {
         }
     }
 
-    /// R15: there is something that the record does not cover.
+    /// R15: marks the record as lost, because it does not cover a statement signed with this node's key.
     fn on_unknown_own_signature(&mut self) {
         if planted(Fault::RejoinVotesAtOnce) || self.safety.record().state == RecordState::Lost {
             return;

@@ -78,7 +78,7 @@ pub fn fast_config() -> Config {
 }
 
 pub fn verified<T: Checked>(value: &T, committee: &Committee) -> Verified<T> {
-    Decoded::own(value).unwrap().verify(committee, &AcceptAll).unwrap()
+    Decoded::from_local(value).unwrap().verify(committee, &AcceptAll).unwrap()
 }
 
 pub fn batch(author: usize, seq: u64) -> BatchRef {
@@ -135,5 +135,5 @@ pub fn inbound(
 }
 
 fn check<T: Checked>(value: &T, committee: &Committee, by: &dyn SignatureCheck) -> Option<Verified<T>> {
-    Decoded::own(value).unwrap().verify(committee, by).ok()
+    Decoded::from_local(value).unwrap().verify(committee, by).ok()
 }

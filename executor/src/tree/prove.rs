@@ -148,7 +148,7 @@ impl RangeWriter<'_> {
     }
 
     fn children(&mut self, children: &[Option<Child>], first: u8, span: Span) -> Result<(), ViewError> {
-        if !span.reaches_into(&self.from, &self.to) {
+        if !span.overlaps(&self.from, &self.to) {
             self.outside.push(fold(children));
             return Ok(());
         }

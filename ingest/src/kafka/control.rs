@@ -8,7 +8,7 @@ use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::message::pb::control::v1::EventRecord;
 use cybermesh_proto::message::record_from_bytes;
 use cybermesh_proto::{Code, Digest, ItemId};
-use cybermesh_verify::{Followed, Partition, Read, Records, Topics};
+use cybermesh_verify::{CheckedRecord, LightClient, Partition, RecordVerifier, Topics};
 use prost::Message as _;
 
 use super::reader::{Polled, Reader};
@@ -67,7 +67,7 @@ impl ControlReader {
     }
 
     /// Hands in what has come.
-    pub(super) fn poll_into(&mut self, records: &mut Records) -> Result<(), KafkaError> {
+    pub(super) fn poll_into(&mut self, records: &mut RecordVerifier) -> Result<(), KafkaError> {
         if self.lost_offset {
             self.reset_offsets()?;
             self.lost_offset = false;
@@ -84,10 +84,10 @@ impl ControlReader {
                 Polled::TopicDeleted => continue,
                 Polled::Empty => break,
             };
-            let Some(topic) = self.topics.place(&tp.topic) else { continue };
+            let Some(topic) = self.topics.index_of(&tp.topic) else { continue };
             let partition = Partition { topic, number: tp.partition };
-            records.take(partition, record.offset, record.value.unwrap_or_default());
-            if !records.has_room(partition) {
+            records.push(partition, record.offset, record.value.unwrap_or_default());
+            if !records.has_capacity(partition) {
                 self.reader.pause(&tp, true)?;
                 self.paused.insert((partition, tp));
             }
@@ -97,9 +97,9 @@ impl ControlReader {
 
     /// Once these were judged: reads on where there is room again, and gives up what waits for a proof that would have been read by
     /// now. Whether there is something to be judged again.
-    pub(super) fn expire_unproven(&mut self, records: &mut Records) -> Result<bool, KafkaError> {
+    pub(super) fn expire_unproven(&mut self, records: &mut RecordVerifier) -> Result<bool, KafkaError> {
         for (partition, tp) in std::mem::take(&mut self.paused) {
-            if records.has_room(partition) {
+            if records.has_capacity(partition) {
                 self.reader.pause(&tp, false)?;
             } else {
                 self.paused.insert((partition, tp));
@@ -108,22 +108,22 @@ impl ControlReader {
         let commits = self.topics.commits();
         let epochs = self.topics.epochs();
         let Some(ends) = self.proof_horizon.take() else {
-            if records.asks() {
+            if records.mark_pending() {
                 self.proof_horizon = Some(self.high_watermarks([commits, epochs])?);
             }
             return Ok(false);
         };
         if self.has_read(&ends)? {
-            records.settle();
+            records.expire_marked();
             return Ok(true);
         }
         let of_epochs = ends.iter().filter(|(part, _)| **part == epochs).map(|(part, end)| (*part, *end));
         let knows_epochs = self.has_read(&of_epochs.collect())?;
         if knows_epochs {
-            records.settle_commits();
+            records.expire_marked_commits();
         }
         // So many made-up ones stand there that their end is not read before those behind the first are asked about, too.
-        let is_full = knows_epochs && !records.has_room(commits);
+        let is_full = knows_epochs && !records.has_capacity(commits);
         if !is_full {
             self.proof_horizon = Some(ends);
         }
@@ -172,7 +172,7 @@ fn topic_partition(topics: &Topics, partition: Partition) -> TopicPartition {
 /// Reads every outbound topic from its first record on, and forgets no height.
 pub struct VerifyingConsumer {
     reader: ControlReader,
-    records: Records,
+    records: RecordVerifier,
 }
 
 impl VerifyingConsumer {
@@ -185,18 +185,22 @@ impl VerifyingConsumer {
     ) -> Result<Self, KafkaError> {
         let reader = ControlReader::new(connection, group, &topics, |_| None)?;
         let from: Vec<_> = topics.partitions().map(|part| (part, Some(0))).collect();
-        Ok(Self { reader, records: Records::new(topics, Followed::new(genesis), from, usize::MAX) })
+        Ok(Self { reader, records: RecordVerifier::new(topics, LightClient::new(genesis), from, usize::MAX) })
     }
 
     /// Reads for so long, and says what became of each record.
-    pub fn read(&mut self, wait: Duration, signatures: &dyn SignatureCheck) -> Result<Vec<Read>, KafkaError> {
+    pub fn read(
+        &mut self,
+        wait: Duration,
+        signatures: &dyn SignatureCheck,
+    ) -> Result<Vec<CheckedRecord>, KafkaError> {
         let started = Instant::now();
         let mut read = Vec::new();
         while started.elapsed() < wait {
             self.reader.poll_into(&mut self.records)?;
-            read.extend(self.records.judge(signatures));
+            read.extend(self.records.poll(signatures));
             if self.reader.expire_unproven(&mut self.records)? {
-                read.extend(self.records.judge(signatures));
+                read.extend(self.records.poll(signatures));
             }
         }
         Ok(read)
@@ -204,7 +208,7 @@ impl VerifyingConsumer {
 
     /// What was read, and by which rule.
     #[must_use]
-    pub const fn records(&self) -> &Records {
+    pub const fn records(&self) -> &RecordVerifier {
         &self.records
     }
 }

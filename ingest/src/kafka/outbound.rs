@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use cybermesh_proto::keys::SignatureCheck;
-use cybermesh_verify::{Partition, Read};
+use cybermesh_verify::{CheckedRecord, Partition};
 use rdkafka::error::{KafkaError as Error, RDKafkaErrorCode};
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
 
@@ -57,7 +57,7 @@ impl Relay {
         term: Term,
         outbox: &dyn OutboxReader,
         signatures: &dyn SignatureCheck,
-    ) -> Result<Vec<Read>, PollError> {
+    ) -> Result<Vec<CheckedRecord>, PollError> {
         let mut suspicious = self.follow(signatures)?;
         let mut input = Input::Term(term);
         while let Some(effect) = self.publisher.step(now_ms, input, outbox)? {
@@ -117,7 +117,7 @@ impl Relay {
     }
 
     /// Some records, judged.
-    fn follow(&mut self, signatures: &dyn SignatureCheck) -> Result<Vec<Read>, KafkaError> {
+    fn follow(&mut self, signatures: &dyn SignatureCheck) -> Result<Vec<CheckedRecord>, KafkaError> {
         self.reader.poll_into(self.follower.records())?;
         let mut suspicious = self.follower.verify(signatures);
         if self.reader.expire_unproven(self.follower.records())? {
@@ -130,14 +130,14 @@ impl Relay {
     fn scan(
         &mut self,
         signatures: &dyn SignatureCheck,
-        suspicious: &mut Vec<Read>,
+        suspicious: &mut Vec<CheckedRecord>,
     ) -> Result<Input, KafkaError> {
         let partitions: Vec<_> = self.follower.records().topics().partitions().collect();
         let ends = self.reader.high_watermarks(partitions)?;
         let started = Instant::now();
         while started.elapsed() < SCAN_TIMEOUT {
             suspicious.extend(self.follow(signatures)?);
-            if self.reader.has_read(&ends)? && !self.follower.records().waits_below(&ends) {
+            if self.reader.has_read(&ends)? && !self.follower.records().has_pending_below(&ends) {
                 return Ok(Input::Scanned(self.follower.last_seqs()));
             }
         }

@@ -11,7 +11,7 @@ use cybermesh_proto::agree::RunEnd;
 use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::limits::{PARTITIONS_MAX, REPORT_ENDS_MAX};
 use cybermesh_proto::wire::{List, Wire};
-use cybermesh_verify::{Judged, Partition, Read, Records};
+use cybermesh_verify::{CheckedRecord, Partition, RecordStatus, RecordVerifier};
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
 /// How far a partition was followed: kept in the state beside the positions of sources.
@@ -31,7 +31,7 @@ impl Wire for Checkpoint {
 
 /// A node's eyes on the outbound topics.
 pub struct Follower {
-    records: Records,
+    records: RecordVerifier,
     checkpoints: BTreeMap<Partition, Checkpoint>,
     /// What was reported last.
     reported: BTreeMap<Partition, u64>,
@@ -42,24 +42,24 @@ pub struct Follower {
 impl Follower {
     /// A follower that goes on as these records do.
     #[must_use]
-    pub const fn new(records: Records) -> Self {
+    pub const fn new(records: RecordVerifier) -> Self {
         Self { records, checkpoints: BTreeMap::new(), reported: BTreeMap::new(), lost: BTreeMap::new() }
     }
 
     /// The rule, and what waits for its proof.
-    pub const fn records(&mut self) -> &mut Records {
+    pub const fn records(&mut self) -> &mut RecordVerifier {
         &mut self.records
     }
 
     /// Judges what was taken. What is given back is what no honest publisher writes: the lies, and what comes behind a gap.
-    pub fn verify(&mut self, signatures: &dyn SignatureCheck) -> Vec<Read> {
+    pub fn verify(&mut self, signatures: &dyn SignatureCheck) -> Vec<CheckedRecord> {
         let mut suspicious = Vec::new();
-        for read in self.records.judge(signatures) {
+        for read in self.records.poll(signatures) {
             // Also behind what did not follow: a verdict stands. After a start this node may know more, but consumers do not.
             let seq = self.records.last(read.partition).unwrap_or(0);
             let checkpoint = Checkpoint { offset: Count::new(read.offset), seq: Count::new(seq) };
             self.checkpoints.insert(read.partition, checkpoint);
-            if matches!(read.judged, Judged::Gap { .. } | Judged::Refused(_)) {
+            if matches!(read.status, RecordStatus::Gap { .. } | RecordStatus::Refused(_)) {
                 suspicious.push(read);
             }
         }
@@ -73,7 +73,7 @@ impl Follower {
 
     /// f+1 nodes have seen a partition come so far.
     pub fn on_confirmed(&mut self, partition: Partition, seq: u64) {
-        self.records.raise(partition, seq);
+        self.records.skip_to(partition, seq);
     }
 
     /// Records of a source below this offset were gone before this node could read them: that is reported, too.

@@ -18,7 +18,7 @@ use cybermesh_proto::genesis::Bus;
 use cybermesh_proto::keys::ValidatorSignature;
 use cybermesh_proto::merkle::BlockTree;
 use cybermesh_proto::message::pb::control::v1::{ControlRecord, Leaf};
-use cybermesh_proto::receipt::Grounds;
+use cybermesh_proto::receipt::DecisionProof;
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{DecisionHash, Height, ValidatorIndex};
 use cybermesh_verify::{Partition, Topics};
@@ -110,8 +110,8 @@ impl Chain {
             let heads = heads(&self.world.chain, &self.world.store, epoch).unwrap();
             let seq =
                 heads.0.iter().find(|one| one.topic == self.topics.commits().topic).unwrap().seqs[0].get();
-            let grounds = Grounds::Certificate(certificate(decision));
-            let record = CommitsRecord { decision: decision.clone(), grounds, heads };
+            let grounds = DecisionProof::Certificate(certificate(decision));
+            let record = CommitsRecord { decision: decision.clone(), decision_proof: grounds, heads };
             let partition = self.topics.commits();
             let value = encode_canonical(&record);
             sent.push(OutboundRecord { partition, seq, key: Vec::new(), value });

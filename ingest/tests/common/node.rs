@@ -9,7 +9,7 @@ use cybermesh_ingest::relay::{
 };
 use cybermesh_proto::Height;
 use cybermesh_proto::agree::RunEnd;
-use cybermesh_verify::{Followed, Partition, Read, Records};
+use cybermesh_verify::{CheckedRecord, LightClient, Partition, RecordVerifier};
 
 use super::bus::{Fenced, ModelBroker, Producer};
 use super::chain::Chain;
@@ -53,7 +53,7 @@ pub struct Node {
     producer: Option<Producer>,
     /// The watermarks of commits and epochs that a judgement waits for.
     proof_horizon: Option<[u64; 2]>,
-    pub suspicious: Vec<Read>,
+    pub suspicious: Vec<CheckedRecord>,
 }
 
 impl Node {
@@ -63,7 +63,7 @@ impl Node {
 
     /// A node with these marks in its store.
     fn start(index: u16, chain: &Chain, seen: Height, checkpoints: BTreeMap<Partition, Checkpoint>) -> Self {
-        let mut followed = Followed::new(chain.world.trusted.clone());
+        let mut followed = LightClient::new(chain.world.trusted.clone());
         let known = chain.epoch_changes.iter().filter(|(height, _)| *height <= seen);
         let epochs = checkpoints.get(&chain.topics.epochs()).map_or(0, |mark| mark.seq.get());
         for (_, epoch_change) in known.take(usize::try_from(epochs).unwrap()) {
@@ -75,11 +75,11 @@ impl Node {
             mark.max(confirmed.get(part).copied().unwrap_or(0))
         };
         let from = chain.topics.partitions().map(|part| (part, Some(last(&part))));
-        let mut records = Records::new(chain.topics.clone(), followed, from, 10_000);
+        let mut records = RecordVerifier::new(chain.topics.clone(), followed, from, 10_000);
         chain
             .roots
             .range(..=seen)
-            .for_each(|(height, (decision, outbox))| records.know(*height, *decision, *outbox));
+            .for_each(|(height, (decision, outbox))| records.add_decision(*height, *decision, *outbox));
         let offsets = checkpoints.iter().map(|(part, mark)| (*part, mark.offset.get() + 1)).collect();
         Self {
             index,
@@ -124,16 +124,16 @@ impl Node {
         let (records, next) = bus.read(partition, from, most);
         records
             .into_iter()
-            .for_each(|(offset, value)| self.follower.records().take(partition, offset, value));
+            .for_each(|(offset, value)| self.follower.records().push(partition, offset, value));
         self.offsets.insert(partition, next);
         self.suspicious.extend(self.follower.verify(&AcceptAll));
         let own = [self.follower.records().topics().commits(), self.follower.records().topics().epochs()];
         match self.proof_horizon {
-            None if self.follower.records().asks() => {
+            None if self.follower.records().mark_pending() => {
                 self.proof_horizon = Some(own.map(|part| bus.high(part)))
             }
             Some(ends) if own.iter().zip(ends).all(|(part, end)| self.offset(*part) >= end) => {
-                self.follower.records().settle();
+                self.follower.records().expire_marked();
                 self.suspicious.extend(self.follower.verify(&AcceptAll));
                 self.proof_horizon = None;
             }
@@ -201,7 +201,7 @@ impl Node {
                     self.poll(bus, partition, 100);
                     return Ok(None);
                 }
-                if self.follower.records().waits() {
+                if self.follower.records().has_pending() {
                     self.poll(bus, chain.topics.epochs(), 100);
                     self.poll(bus, chain.topics.commits(), 100);
                     return Ok(None);

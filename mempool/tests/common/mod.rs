@@ -32,7 +32,7 @@ impl Book {
     /// The chain of n validators with these people in its registry, 1,000 heights old.
     pub fn new(people: &[&Account], n: usize) -> Self {
         let setup = Setup { n, ..Setup::default() };
-        let trusted = TrustedGenesis::own(genesis(&setup), &AcceptAll).unwrap();
+        let trusted = TrustedGenesis::from_local(genesis(&setup), &AcceptAll).unwrap();
         let first = PastCommittee { committee: Arc::new(trusted.committee()), ended: None };
         let mut book = Self {
             rules: Rules::new(&trusted),

@@ -80,7 +80,7 @@ impl TestNode {
         let key = registry.iter_mut().find(|key| key.bundle == *service.bundle()).unwrap();
         (key.role, key.types) = (Role::Service, List::default());
         genesis.registry = List::new(registry).unwrap();
-        let genesis = Arc::new(TrustedGenesis::own(genesis, &Fast).unwrap());
+        let genesis = Arc::new(TrustedGenesis::from_local(genesis, &Fast).unwrap());
         let home = TempDir::new().unwrap();
         let (payload, state) = stores(home.path(), &genesis);
         let committees = Committees::new(vec![Arc::new(genesis.committee())]);

@@ -2,7 +2,7 @@
 
 use cybermesh_engine::NodeState;
 use cybermesh_proto::agree::Decision;
-use cybermesh_proto::receipt::{Grounds, TxLeaf};
+use cybermesh_proto::receipt::{DecisionProof, TxLeaf};
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{Epoch, Height};
 use cybermesh_state::store::Log;
@@ -30,11 +30,11 @@ impl CertifiedView {
         let (decision, grounds) = self.decision_with_proof(height)?;
         let decision = encode_canonical(&decision);
         Ok(match grounds {
-            Grounds::Certificate(certificate) => {
+            DecisionProof::Certificate(certificate) => {
                 let certificate = encode_canonical(&certificate);
                 pb::Proven { decision, certificate, ..pb::Proven::default() }
             }
-            Grounds::History(proof) => pb::Proven {
+            DecisionProof::History(proof) => pb::Proven {
                 decision,
                 certificate: encode_canonical(&proof.certificate),
                 newer: encode_canonical(&proof.decision),

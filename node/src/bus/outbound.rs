@@ -15,7 +15,7 @@ use cybermesh_proto::commits::CommitsRecord;
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::wire::{decode_canonical, encode_canonical};
 use cybermesh_state::StateError;
-use cybermesh_verify::{Followed, Partition, Records, Topics};
+use cybermesh_verify::{LightClient, Partition, RecordVerifier, Topics};
 
 use super::membership::Membership;
 use super::metrics::set;
@@ -70,7 +70,7 @@ pub(super) fn run(bus: Bus) -> Result<(), StoreReadError> {
             Ok(suspicious) => suspicious.iter().for_each(|read| {
 let topic = bus.topics.name(read.partition.topic);
 let partition = read.partition.number;
-                tracing::warn!(event = "suspicious_record", topic, partition, offset = read.offset, problem = ?read.judged);
+                tracing::warn!(event = "suspicious_record", topic, partition, offset = read.offset, problem = ?read.status);
             }),
             Err(PollError::Kafka(error)) => bus.back_off(&error),
             Err(PollError::Store(error)) => return Err(error),
@@ -121,7 +121,7 @@ fn connect(
 /// A follower that knows what this node had read before, and what f+1 nodes have confirmed.
 fn follower(bus: &Bus, checkpoints: &BTreeMap<Partition, Checkpoint>) -> Result<Follower, ReadError> {
     let view = CertifiedView::now(&bus.engine);
-    let mut followed = Followed::new((*bus.engine.genesis).clone());
+    let mut followed = LightClient::new((*bus.engine.genesis).clone());
     let entered = checkpoints.get(&bus.topics.epochs()).map_or(0, |checkpoint| checkpoint.seq.get());
     for epoch in 0..entered {
         let Some(bytes) = view.epoch_change(cybermesh_proto::Epoch::new(epoch))? else { break };
@@ -133,7 +133,8 @@ fn follower(bus: &Bus, checkpoints: &BTreeMap<Partition, Checkpoint>) -> Result<
         (one, Some(checkpoint.max(confirmed.get(&one).copied().unwrap_or(0))))
     };
     let heights = usize::try_from(PROVABLE_HEIGHTS).unwrap_or(usize::MAX);
-    let mut records = Records::new(bus.topics.clone(), followed, bus.topics.partitions().map(last), heights);
+    let mut records =
+        RecordVerifier::new(bus.topics.clone(), followed, bus.topics.partitions().map(last), heights);
     // A height whose commits record this node has not read proves nothing yet: others cannot know it either.
     let read = checkpoints.get(&bus.topics.commits()).map_or(0, |checkpoint| checkpoint.seq.get());
     let certified = StoredOutbox {
@@ -145,7 +146,7 @@ fn follower(bus: &Bus, checkpoints: &BTreeMap<Partition, Checkpoint>) -> Result<
     let newest = unread.map_or(view.certified.height.get(), |height| height.get().saturating_sub(1));
     for height in newest.saturating_sub(PROVABLE_HEIGHTS).saturating_add(1)..=newest {
         if let Some(decision) = view.engine.state.decision(Height::new(height))? {
-            records.know(decision.height, decision.hash(), decision.outbox);
+            records.add_decision(decision.height, decision.hash(), decision.outbox);
         }
     }
     Ok(Follower::new(records))
@@ -236,7 +237,7 @@ impl StoredOutbox<'_> {
         let partition = self.topics.commits();
         let seq = self.commits(height)?;
         let leaves = self.view.outbound(height, decision.time_us.get() / 1000)?;
-        let value = encode_canonical(&CommitsRecord { decision, grounds, heads });
+        let value = encode_canonical(&CommitsRecord { decision, decision_proof: grounds, heads });
         sent.push(OutboundRecord { partition, seq, key: Vec::new(), value });
         sent.extend(leaves.into_iter().map(|one| {
             let partition = Partition { topic: one.topic, number: one.leaf.partition };

@@ -5,7 +5,7 @@
 
 use cybermesh_proto::agree::{Decision, DecisionCertificate, EpochChange};
 use cybermesh_proto::limits::EPOCH_CHANGES_MAX;
-use cybermesh_proto::receipt::{Grounds, HistoryProof, Receipt, TxLeaf};
+use cybermesh_proto::receipt::{DecisionProof, HistoryProof, Receipt, TxLeaf};
 use cybermesh_proto::wire::{Blob, List, encode_canonical};
 use cybermesh_proto::{Epoch, Height, ItemId};
 use cybermesh_state::{ItemPosition, StateError};
@@ -14,7 +14,7 @@ use super::{CertifiedView, ReadError, decode_stored};
 
 impl CertifiedView {
     /// The decision of a certified height, and why it is to be believed.
-    pub(crate) fn decision_with_proof(&self, height: Height) -> Result<(Decision, Grounds), ReadError> {
+    pub(crate) fn decision_with_proof(&self, height: Height) -> Result<(Decision, DecisionProof), ReadError> {
         let decision = self.decision(height)?;
         let keys_retired = if height == self.certified.height {
             false
@@ -24,13 +24,13 @@ impl CertifiedView {
             newest.epoch != decision.epoch || newest.ends_epoch()
         };
         if !keys_retired && let Some(certificate) = self.certificate(height)? {
-            return Ok((decision, Grounds::Certificate(certificate)));
+            return Ok((decision, DecisionProof::Certificate(certificate)));
         }
         self.decision_proven_by_newest(height)
     }
 
     /// The same, resting on the newest certified decision, which is another one.
-    fn decision_proven_by_newest(&self, height: Height) -> Result<(Decision, Grounds), ReadError> {
+    fn decision_proven_by_newest(&self, height: Height) -> Result<(Decision, DecisionProof), ReadError> {
         let decision = self.decision(height)?;
         let above = self.certified.height;
         let newer = self.decision(above)?;
@@ -39,7 +39,7 @@ impl CertifiedView {
         let path = self.engine.state.history_path(height, above)?.and_then(List::new);
         let path = path.ok_or_else(|| missing("the history"))?;
         let proof = HistoryProof { decision: newer, certificate, path };
-        Ok((decision, Grounds::History(Box::new(proof))))
+        Ok((decision, DecisionProof::History(Box::new(proof))))
     }
 
     /// The same for whoever follows the chain from epoch to epoch, and does not know the next validators yet: an epoch that is over
@@ -47,22 +47,22 @@ impl CertifiedView {
     pub(crate) fn decision_proven_within_epoch(
         &self,
         height: Height,
-    ) -> Result<(Decision, Grounds), ReadError> {
+    ) -> Result<(Decision, DecisionProof), ReadError> {
         let decision = self.decision(height)?;
         let Some(epoch_change) = self.epoch_change(decision.epoch)? else {
             return self.decision_with_proof(height);
         };
         if let Some(certificate) = self.certificate(height)? {
-            return Ok((decision, Grounds::Certificate(certificate)));
+            return Ok((decision, DecisionProof::Certificate(certificate)));
         }
         let EpochChange { decision: last, certificate, .. } = decode_stored(&epoch_change)?;
         if height == last.height {
-            return Ok((decision, Grounds::Certificate(certificate)));
+            return Ok((decision, DecisionProof::Certificate(certificate)));
         }
         let path = self.engine.state.history_path(height, last.height)?.and_then(List::new);
         let path = path.ok_or_else(|| missing_data(format!("the history of height {height}")))?;
         let proof = HistoryProof { decision: last, certificate, path };
-        Ok((decision, Grounds::History(Box::new(proof))))
+        Ok((decision, DecisionProof::History(Box::new(proof))))
     }
 
     fn decision(&self, height: Height) -> Result<Decision, ReadError> {
@@ -107,8 +107,8 @@ impl CertifiedView {
             self.decision_with_proof(position.height)?
         };
         let top = match &grounds {
-            Grounds::Certificate(_) => decision.epoch,
-            Grounds::History(proof) => proof.decision.epoch,
+            DecisionProof::Certificate(_) => decision.epoch,
+            DecisionProof::History(proof) => proof.decision.epoch,
         };
         let receipt = Receipt {
             version: Receipt::VERSION,
@@ -117,7 +117,7 @@ impl CertifiedView {
             leaf: proof.leaf,
             path: proof.path,
             decision,
-            grounds,
+            decision_proof: grounds,
         };
         Ok(encode_canonical(&receipt))
     }

@@ -11,7 +11,7 @@ use cybermesh_proto::agree::{Item, ItemKind};
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::limits::ITEM_BYTES_MAX;
 use cybermesh_proto::{Class, Code, Digest, ItemId, Refusal};
-use cybermesh_verify::Standing;
+use cybermesh_verify::Assurance;
 
 use super::dlq;
 use super::failure::{Exit, Failure};
@@ -248,9 +248,9 @@ pub(super) fn describe(proven: &ProvenItem) -> Answer {
         outcome,
         Code::EventApplied | Code::EventAppliedLate | Code::GovernanceApplied | Code::RedriveApplied
     );
-    let certificate = match verdict.standing {
-        Standing::Verified => format!("the certificate of height {}", verdict.certified_height),
-        Standing::RetiredKeys(epoch) => {
+    let certificate = match verdict.assurance {
+        Assurance::Verified => format!("the certificate of height {}", verdict.certified_height),
+        Assurance::RetiredKeys(epoch) => {
             format!(
                 "the certificate of height {}, by keys of epoch {epoch}, which has ended",
                 verdict.certified_height

@@ -11,7 +11,7 @@ use cybermesh_proto::limits::RECEIPT_BYTES_MAX;
 use cybermesh_proto::receipt::Receipt;
 use cybermesh_proto::wire::decode_canonical;
 use cybermesh_proto::{ChainId, Code, Refusal};
-use cybermesh_verify::{Audit, Finding, Pass, Report, Saved, Scope, Topics};
+use cybermesh_verify::{Audit, Defect, Pass, Report, SavedRecord, Scope, Topics};
 
 use super::failure::{Exit, Failure};
 use super::files;
@@ -69,16 +69,16 @@ pub(super) fn check(arguments: &Records, chain: ChainId) -> Result<Answer, Failu
     let index = |name: &String| {
         let unknown =
             || Failure::usage(format!("the chain has no topic {name}"), "use one of the `control.*` topics");
-        topics.place(name).ok_or_else(unknown)
+        topics.index_of(name).ok_or_else(unknown)
     };
     let named = arguments.topics.iter().map(index).collect::<Result<_, _>>()?;
-    let mut audit = Audit::new(trusted, topics, Scope { topics: named, part: arguments.part });
+    let mut audit = Audit::new(trusted, topics, Scope { topics: named, partial: arguments.part });
     for pass in Pass::ALL {
         for path in &saved {
-            for_each_record(path, |record| audit.take(pass, record, &Fast))?.map_err(refused(path))?;
+            for_each_record(path, |record| audit.push(pass, record, &Fast))?.map_err(refused(path))?;
         }
     }
-    Ok(answer(&audit.end(), arguments))
+    Ok(answer(&audit.finish(), arguments))
 }
 
 /// Returns whether a file contains saved records. Such a file starts with a topic name, while a genesis or
@@ -91,14 +91,14 @@ fn is_text(path: &Path) -> Result<bool, Failure> {
 }
 
 /// Streams a file of any size, and calls `take` for each record.
-fn for_each_record(path: &Path, mut take: impl FnMut(Saved)) -> Result<Result<(), Refusal>, Failure> {
+fn for_each_record(path: &Path, mut take: impl FnMut(SavedRecord)) -> Result<Result<(), Refusal>, Failure> {
     let failed = |error| Failure::file(path, &error);
     let mut file = File::open(path).map_err(failed)?;
     let mut bytes = Vec::new();
     while file.by_ref().take(READ_BYTES).read_to_end(&mut bytes).map_err(failed)? > 0 {
         let mut rest = bytes.as_slice();
         loop {
-            match Saved::next(&mut rest) {
+            match SavedRecord::next(&mut rest) {
                 Ok(Some(record)) => take(record),
                 Ok(None) => break,
                 Err(refusal) => return Ok(Err(refusal)),
@@ -115,7 +115,7 @@ fn for_each_record(path: &Path, mut take: impl FnMut(Saved)) -> Result<Result<()
 }
 
 fn answer(report: &Report, arguments: &Records) -> Answer {
-    let found = report.findings.len();
+    let found = report.defects.len();
     let what = format!("{} up to height {}", plural(report.records, "record"), report.height);
     let unchecked: u64 = report.unchecked.values().sum();
     let summary = match report.retired {
@@ -144,11 +144,11 @@ fn answer(report: &Report, arguments: &Records) -> Answer {
     answer
         .field_as("records", report.records.to_string(), report.records)
         .field_as("height", report.height.to_string(), report.height.get())
-        .table("findings", &columns, report.findings.iter().map(row).collect())
+        .table("findings", &columns, report.defects.iter().map(row).collect())
 }
 
-fn row(finding: &Finding) -> Vec<String> {
-    let Finding { topic, partition, offset, number, refusal } = finding;
+fn row(finding: &Defect) -> Vec<String> {
+    let Defect { topic, partition, offset, number, refusal } = finding;
     let or_dash = |number: &Option<u64>| number.map_or_else(|| "-".into(), |number| number.to_string());
     let code = refusal.code.name().into();
     let note = refusal.note.to_string();

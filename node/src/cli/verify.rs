@@ -8,7 +8,9 @@ use cybermesh_keys::read_public_file;
 use cybermesh_proto::ChainId;
 use cybermesh_proto::limits::RECEIPT_BYTES_MAX;
 use cybermesh_proto::wire::Wire as _;
-use cybermesh_verify::{EpochMemory, ProducerCheck, PureRust, Standing, Trust, Verdict, verify_receipt};
+use cybermesh_verify::{
+    Assurance, EpochMemory, ProducerCheck, PureRust, Trust, VerifiedReceipt, verify_receipt,
+};
 
 use super::failure::{Exit, Failure};
 use super::files;
@@ -89,11 +91,11 @@ fn remembered(arguments: &Receipt, chain: ChainId) -> Result<Option<EpochMemory>
     memory.map(Some).map_err(|refusal| Failure::refused(what(), refusal))
 }
 
-fn answer(verdict: &Verdict, accept_retired_keys: bool) -> Answer {
+fn answer(verdict: &VerifiedReceipt, accept_retired_keys: bool) -> Answer {
     let what = format!("{} {} ended with {}", verdict.kind.name(), verdict.item, verdict.outcome);
-    let answer = match verdict.standing {
-        Standing::Verified => Answer::new(format!("verified: {what}")),
-        Standing::RetiredKeys(epoch) => {
+    let answer = match verdict.assurance {
+        Assurance::Verified => Answer::new(format!("verified: {what}")),
+        Assurance::RetiredKeys(epoch) => {
             let answer = Answer::new(format!("rests on retired keys of epoch {epoch}: {what}"));
             if accept_retired_keys { answer } else { answer.with_exit(Exit::VerificationFailed) }
         }
@@ -103,7 +105,7 @@ fn answer(verdict: &Verdict, accept_retired_keys: bool) -> Answer {
     let producer = match verdict.producer {
         ProducerCheck::NotChecked => "not checked",
         ProducerCheck::OtherKeys => "not checked: the given keys are not its producer's",
-        ProducerCheck::Holds => "valid",
+        ProducerCheck::Valid => "valid",
     };
     super::outcome::with_id(answer, verdict.kind, verdict.item)
         .field("outcome", verdict.outcome.name())

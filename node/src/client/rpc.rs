@@ -7,11 +7,13 @@ use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::merkle::{Path, verify_inclusion};
 use cybermesh_proto::message::SignedRedrive;
-use cybermesh_proto::receipt::{Grounds, HistoryProof, Receipt, TxLeaf};
+use cybermesh_proto::receipt::{DecisionProof, HistoryProof, Receipt, TxLeaf};
 use cybermesh_proto::state_proof::StateProof;
 use cybermesh_proto::wire::{List, decode_canonical};
 use cybermesh_proto::{ChainId, Code, Digest, Height, ItemId, Refusal};
-use cybermesh_verify::{Followed, PureRust, Standing, Trust, Verdict, check_state, verify_receipt};
+use cybermesh_verify::{
+    Assurance, LightClient, PureRust, Trust, VerifiedReceipt, check_state, verify_receipt,
+};
 use tonic::transport::Channel;
 
 use super::{Channels, ClientError, Endpoint, connect};
@@ -23,7 +25,7 @@ use crate::chain::matching_rules;
 pub struct Client {
     name: String,
     node: NodeClient<Channel>,
-    followed: Followed,
+    followed: LightClient,
 }
 
 /// The proven value of one state key at one height.
@@ -47,7 +49,7 @@ pub struct ProvenBlock {
 /// An item whose outcome is proven.
 pub struct ProvenItem {
     /// The verified content of the receipt.
-    pub verdict: Verdict,
+    pub verdict: VerifiedReceipt,
     /// The item as it was received.
     pub item: Item,
     /// The requested event, if `item` is the redrive that applied this event.
@@ -66,7 +68,7 @@ impl Client {
         let genesis = answer.map_err(|status| ClientError::from_status(&name, &status))?.into_inner().genesis;
         let genesis = TrustedGenesis::open(&genesis, chain, &PureRust);
         let genesis = genesis.map_err(|refusal| ClientError::invalid_reply(&name, refusal))?;
-        Ok(Self { name, node: client, followed: Followed::new(genesis) })
+        Ok(Self { name, node: client, followed: LightClient::new(genesis) })
     }
 
     /// The node's name.
@@ -77,7 +79,7 @@ impl Client {
 
     /// Returns the genesis and the epochs verified so far.
     #[must_use]
-    pub const fn followed(&self) -> &Followed {
+    pub const fn followed(&self) -> &LightClient {
         &self.followed
     }
 
@@ -288,8 +290,8 @@ impl Client {
     async fn prove(&mut self, proven: Option<&pb::Proven>, height: u64) -> Result<Decision, ClientError> {
         let (decision, grounds) = self.verified(decode_proven(proven))?;
         let top = match &grounds {
-            Grounds::Certificate(_) => &decision,
-            Grounds::History(proof) => &proof.decision,
+            DecisionProof::Certificate(_) => &decision,
+            DecisionProof::History(proof) => &proof.decision,
         };
         while self.followed.epoch() < top.epoch {
             self.follow().await?;
@@ -297,7 +299,7 @@ impl Client {
         let standing = self.followed.prove(&decision, &grounds, &PureRust);
         let standing = self.verified(standing)?;
         // The last decision of an epoch stays the newest until the next epoch certifies a block.
-        if standing != Standing::Verified && !top.ends_epoch() {
+        if standing != Assurance::Verified && !top.ends_epoch() {
             return Err(self.mismatch("the certificate belongs to a past epoch"));
         }
         if height != 0 && decision.height != Height::new(height) {
@@ -390,16 +392,16 @@ fn block(bytes: &[u8], decision: &Decision) -> Result<Block, Refusal> {
 }
 
 /// Decodes a decision and its proof without verifying them.
-fn decode_proven(proven: Option<&pb::Proven>) -> Result<(Decision, Grounds), Refusal> {
+fn decode_proven(proven: Option<&pb::Proven>) -> Result<(Decision, DecisionProof), Refusal> {
     let proven = proven.ok_or_else(|| Refusal::new(Code::WireMalformed, "the reply contains no decision"))?;
     let decision: Decision = decode_canonical(&proven.decision)?;
     let certificate = decode_canonical(&proven.certificate)?;
     if proven.newer.is_empty() {
-        return Ok((decision, Grounds::Certificate(certificate)));
+        return Ok((decision, DecisionProof::Certificate(certificate)));
     }
     let newer = decode_canonical(&proven.newer)?;
     let path = decode_path(&proven.path)?;
-    Ok((decision, Grounds::History(Box::new(HistoryProof { decision: newer, certificate, path }))))
+    Ok((decision, DecisionProof::History(Box::new(HistoryProof { decision: newer, certificate, path }))))
 }
 
 fn decode_path(steps: &[Vec<u8>]) -> Result<Path, Refusal> {

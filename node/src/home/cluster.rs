@@ -67,7 +67,7 @@ fn make(folder: &Path, plan: &ClusterPlan) -> Result<Cluster, SetupError> {
         ValidatorSet::new(validators).ok_or_else(|| invalid_genesis("more validators than any chain has"))?;
     let genesis = genesis(plan, validators, &administrators, &producers, operator(folder, plan)?)?;
     let refused = |refusal| SetupError { what: "this makes no sound genesis".into(), refusal };
-    let genesis = TrustedGenesis::own(genesis, &Fast).map_err(refused)?;
+    let genesis = TrustedGenesis::from_local(genesis, &Fast).map_err(refused)?;
     let bytes = encode_canonical(genesis.genesis());
     let peers: Vec<_> = plan.nodes.iter().map(|node| (node.name.clone(), node.address.clone())).collect();
     for node in &plan.nodes {

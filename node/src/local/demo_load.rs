@@ -12,7 +12,7 @@ use cybermesh_proto::agree::ItemKind;
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::{Code, ItemId};
-use cybermesh_verify::{Judged, Topics};
+use cybermesh_verify::{RecordStatus, Topics};
 use tokio::sync::watch;
 
 use crate::SetupError;
@@ -80,7 +80,7 @@ pub(super) fn stream(
             written.map_err(|error| broken(&error))?;
         }
         for read in consumer.read(SEND_INTERVAL, &Fast).map_err(|error| broken(&error))? {
-            if read.judged != Judged::Next {
+            if read.status != RecordStatus::Next {
                 continue;
             }
             let Some((id, code)) = outcome(&read.value) else { continue };

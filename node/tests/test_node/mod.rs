@@ -62,7 +62,7 @@ fn first(members: &[Member], producer: &Named) -> TrustedGenesis {
         key
     });
     let registry = List::new(registry.collect()).unwrap();
-    TrustedGenesis::own(Genesis { bus: Bus::None, topics: List::default(), registry, ..plain }, &Fast)
+    TrustedGenesis::from_local(Genesis { bus: Bus::None, topics: List::default(), registry, ..plain }, &Fast)
         .unwrap()
 }
 

@@ -47,7 +47,8 @@ pub use item::{Item, ItemKind};
 pub use proposal::{Proposal, ProposalStatement};
 pub use quorum::{check_quorum, faults, quorum};
 pub use recovery::{
-    Entry, OwnStatements, OwnStatementsRequest, RecoveryReport, RecoveryReportStatement, RecoveryRequest,
+    EntryCertificate, OwnStatements, OwnStatementsRequest, RecoveryReport, RecoveryReportStatement,
+    RecoveryRequest,
 };
 pub use report::{RunEnd, RunReport, RunReportStatement};
 pub use statement::{Signed, Slotted, Statement};

@@ -22,7 +22,7 @@ pub struct OwnStatementsRequest {
     /// The newest epoch that the requester knows.
     pub epoch: Epoch,
     /// The requester's index in that epoch.
-    pub asker: ValidatorIndex,
+    pub requester: ValidatorIndex,
 }
 
 /// The requester's newest statement of each kind that a peer has seen, and the peer's newest certificates.
@@ -51,7 +51,7 @@ pub struct RecoveryRequest {
     /// The newest epoch that the requester knows.
     pub epoch: Epoch,
     /// The requester's index in that epoch.
-    pub asker: ValidatorIndex,
+    pub requester: ValidatorIndex,
     /// A fresh nonce, which prevents the replay of an older report.
     pub nonce: Fixed<32>,
 }
@@ -64,7 +64,7 @@ pub struct RecoveryReportStatement {
     /// The requested epoch.
     pub epoch: Epoch,
     /// The validator that requested the report.
-    pub asker: ValidatorIndex,
+    pub requester: ValidatorIndex,
     /// The nonce of the request.
     pub nonce: Fixed<32>,
     /// The highest view that the author has entered in that epoch, or 0.
@@ -77,14 +77,14 @@ pub struct RecoveryReportStatement {
 
 /// The certificate with which a node entered a view.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub enum Entry {
+pub enum EntryCertificate {
     /// A QC of the previous view.
     Qc(Qc),
     /// A TC of the previous view.
     Tc(Tc),
 }
 
-union!(Entry {
+union!(EntryCertificate {
     1 => Qc(Qc),
     2 => Tc(Tc),
 });
@@ -95,12 +95,12 @@ pub struct RecoveryReport {
     /// The signed report.
     pub report: Signed<RecoveryReportStatement>,
     /// The certificate with which the author entered the reported view. Views 0 and 1 need no certificate.
-    pub entry: Option<Entry>,
+    pub entry: Option<EntryCertificate>,
     /// The author's newest QC.
     pub high_qc: Qc,
 }
 
-impl Entry {
+impl EntryCertificate {
     fn view(&self) -> View {
         match self {
             Self::Qc(qc) => qc.view,
@@ -174,8 +174,8 @@ impl Wire for RecoveryReport {
         statement.check_shape()?;
         self.high_qc.check_shape()?;
         match &self.entry {
-            Some(Entry::Qc(qc)) => qc.check_shape()?,
-            Some(Entry::Tc(tc)) => tc.check_shape()?,
+            Some(EntryCertificate::Qc(qc)) => qc.check_shape()?,
+            Some(EntryCertificate::Tc(tc)) => tc.check_shape()?,
             None => {}
         }
         let backed = match &self.entry {
@@ -192,8 +192,8 @@ impl Checked for RecoveryReport {
     fn check_form(&self, committee: &Committee) -> Result<(), Refusal> {
         self.report.check_form(committee)?;
         match &self.entry {
-            Some(Entry::Qc(qc)) => qc.check_form(committee)?,
-            Some(Entry::Tc(tc)) => tc.check_form(committee)?,
+            Some(EntryCertificate::Qc(qc)) => qc.check_form(committee)?,
+            Some(EntryCertificate::Tc(tc)) => tc.check_form(committee)?,
             None => {}
         }
         self.high_qc.check_form(committee)
@@ -202,8 +202,8 @@ impl Checked for RecoveryReport {
     fn check(&self, committee: &Committee, signatures: &dyn SignatureCheck) -> Result<(), Refusal> {
         self.report.check(committee, signatures)?;
         match &self.entry {
-            Some(Entry::Qc(qc)) => qc.check(committee, signatures)?,
-            Some(Entry::Tc(tc)) => tc.check(committee, signatures)?,
+            Some(EntryCertificate::Qc(qc)) => qc.check(committee, signatures)?,
+            Some(EntryCertificate::Tc(tc)) => tc.check(committee, signatures)?,
             None => {}
         }
         self.high_qc.check(committee, signatures)

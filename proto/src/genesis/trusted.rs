@@ -32,7 +32,7 @@ impl TrustedGenesis {
     }
 
     /// Validates a locally created genesis.
-    pub fn own(genesis: Genesis, signatures: &dyn SignatureCheck) -> Result<Self, Refusal> {
+    pub fn from_local(genesis: Genesis, signatures: &dyn SignatureCheck) -> Result<Self, Refusal> {
         let chain = genesis.chain();
         Self::open(&encode_canonical(&genesis), chain, signatures)
     }

@@ -60,7 +60,7 @@ impl<T: Wire> Received<T> {
 
 impl<T: Wire> Decoded<T> {
     /// Passes a locally created message through the same checks as a received message.
-    pub fn own(value: &T) -> Result<Self, Refusal> {
+    pub fn from_local(value: &T) -> Result<Self, Refusal> {
         Received::new(encode_canonical(value)).decode()
     }
 

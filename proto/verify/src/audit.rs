@@ -23,7 +23,9 @@ use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::message::record_from_bytes;
 use cybermesh_proto::{Code, Epoch, Height, Refusal};
 
-use crate::{Followed, Judged, Partition, Read, Records, STARTS_ANYWHERE, Saved, Topics};
+use crate::{
+    CheckedRecord, LightClient, Partition, RecordStatus, RecordVerifier, STARTS_ANYWHERE, SavedRecord, Topics,
+};
 
 /// The audit stops after this many defects, because further defects add no information.
 const DEFECTS_MAX: usize = 1000;
@@ -50,12 +52,12 @@ pub struct Scope {
     /// The indexes of the expected topics, or empty for all topics. Commits and epochs are always expected.
     pub topics: Vec<u16>,
     /// If true, each partition may begin and end anywhere, but must have no gap.
-    pub part: bool,
+    pub partial: bool,
 }
 
 /// A defect in the saved topics.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Finding {
+pub struct Defect {
     /// The topic.
     pub topic: String,
     /// The partition.
@@ -72,7 +74,7 @@ pub struct Finding {
 #[derive(Clone, Debug)]
 pub struct Report {
     /// The first 1,000 defects.
-    pub findings: Vec<Finding>,
+    pub defects: Vec<Defect>,
     /// For each topic and partition, the number of leading records that are older than every commits record.
     /// The audit can neither prove nor refute these records.
     pub unchecked: BTreeMap<(String, u32), u64>,
@@ -99,10 +101,10 @@ struct PartitionState {
 
 /// An offline audit of saved topics.
 pub struct Audit {
-    records: Records,
+    records: RecordVerifier,
     scope: Scope,
     partitions: BTreeMap<Partition, PartitionState>,
-    findings: Vec<Finding>,
+    defects: Vec<Defect>,
     unchecked: BTreeMap<(String, u32), u64>,
     /// The number and the height of the first proven commits record.
     first_commit: Option<(u64, Height)>,
@@ -114,16 +116,16 @@ impl Audit {
     /// Starts an audit.
     #[must_use]
     pub fn new(genesis: TrustedGenesis, topics: Topics, scope: Scope) -> Self {
-        let begin = if scope.part { STARTS_ANYWHERE } else { Some(0) };
+        let begin = if scope.partial { STARTS_ANYWHERE } else { Some(0) };
         let partitions: BTreeMap<_, _> =
             topics.partitions().map(|one| (one, PartitionState::default())).collect();
         let from: Vec<_> = partitions.keys().map(|one| (*one, begin)).collect();
-        let records = Records::new(topics, Followed::new(genesis), from, usize::MAX).in_any_order();
+        let records = RecordVerifier::new(topics, LightClient::new(genesis), from, usize::MAX).in_any_order();
         Self {
             records,
             scope,
             partitions,
-            findings: Vec::new(),
+            defects: Vec::new(),
             unchecked: BTreeMap::new(),
             first_commit: None,
             proven: 0,
@@ -133,31 +135,31 @@ impl Audit {
 
     /// Checks a record if it belongs to this pass. The caller must push the records of each partition in
     /// offset order.
-    pub fn take(&mut self, pass: Pass, saved: Saved, signatures: &dyn SignatureCheck) {
+    pub fn push(&mut self, pass: Pass, saved: SavedRecord, signatures: &dyn SignatureCheck) {
         let topics = self.records.topics();
-        let index = topics.place(&saved.topic);
+        let index = topics.index_of(&saved.topic);
         let partition = index.map(|topic| Partition { topic, number: saved.partition });
         let own = match partition {
             Some(one) if one == topics.epochs() => Pass::Epochs,
             Some(one) if one == topics.commits() => Pass::Commits,
             _ => Pass::Others,
         };
-        if own != pass || self.findings.len() >= DEFECTS_MAX {
+        if own != pass || self.defects.len() >= DEFECTS_MAX {
             return;
         }
         let Some(partition) = partition.filter(|one| self.partitions.contains_key(one)) else {
             let refusal = Refusal::new(Code::RecordPartition, "the chain has no such topic or partition");
-            let Saved { topic, partition, offset, .. } = saved;
-            self.findings.push(Finding { topic, partition, offset: Some(offset), number: None, refusal });
+            let SavedRecord { topic, partition, offset, .. } = saved;
+            self.defects.push(Defect { topic, partition, offset: Some(offset), number: None, refusal });
             return;
         };
-        self.records.take(partition, saved.offset, saved.value);
-        let mut read = self.records.judge(signatures);
+        self.records.push(partition, saved.offset, saved.value);
+        let mut read = self.records.poll(signatures);
         if read.is_empty() {
             // Earlier passes have read all proofs, so the record need not wait.
-            self.records.asks();
-            self.records.settle();
-            read = self.records.judge(signatures);
+            self.records.mark_pending();
+            self.records.expire_marked();
+            read = self.records.poll(signatures);
         }
         for read in read {
             if pass == Pass::Others && self.proof_expired(&read) {
@@ -171,39 +173,41 @@ impl Audit {
 
     /// Returns whether a record is at the beginning of its partition and names a height whose commits record
     /// may have expired.
-    fn proof_expired(&self, read: &Read) -> bool {
+    fn proof_expired(&self, read: &CheckedRecord) -> bool {
         let Some((number, height)) = self.first_commit else { return false };
-        self.scope.part
+        self.scope.partial
             && number > 1
-            && matches!(&read.judged, Judged::Refused(refusal) if refusal.code == Code::RecordUnproven)
+            && matches!(&read.status, RecordStatus::Refused(refusal) if refusal.code == Code::RecordUnproven)
             && self.partitions.get(&read.partition).is_some_and(|state| !state.begun)
             && record_from_bytes(&read.value).is_ok_and(|record| record.height < height.get())
     }
 
-    fn note(&mut self, read: Read) {
-        let Read { partition, offset, seq, .. } = read;
+    fn note(&mut self, read: CheckedRecord) {
+        let CheckedRecord { partition, offset, seq, .. } = read;
         let epochs = partition == self.records.topics().epochs();
         let Some(state) = self.partitions.get_mut(&partition) else { return };
         state.begun = true;
-        let (number, refusal) = match read.judged {
-            Judged::Refused(refusal) => {
-                state.refused.push(self.findings.len());
+        let (number, refusal) = match read.status {
+            RecordStatus::Refused(refusal) => {
+                state.refused.push(self.defects.len());
                 (None, refusal)
             }
             // The signers are unknown without the previous epoch change.
-            Judged::Gap { after } if epochs => {
+            RecordStatus::Gap { after } if epochs => {
                 state.missing.entry(after.saturating_add(1)).or_insert(seq.saturating_sub(1));
                 (Some(seq), Refusal::new(Code::RecordUnproven, "the previous epoch change is missing"))
             }
-            Judged::Repeated if state.remove_missing(seq) => (
+            RecordStatus::Repeated if state.remove_missing(seq) => (
                 Some(seq),
                 Refusal::new(Code::RecordOrder, "the record comes after records with higher numbers"),
             ),
-            Judged::Repeated => (Some(seq), Refusal::new(Code::RecordRepeated, "the record is a duplicate")),
-            Judged::Gap { .. } | Judged::Next => {
-                if let Judged::Gap { after } = read.judged {
+            RecordStatus::Repeated => {
+                (Some(seq), Refusal::new(Code::RecordRepeated, "the record is a duplicate"))
+            }
+            RecordStatus::Gap { .. } | RecordStatus::Next => {
+                if let RecordStatus::Gap { after } = read.status {
                     self.record_gap(partition, after, seq);
-                    self.records.raise(partition, seq);
+                    self.records.skip_to(partition, seq);
                 }
                 self.partitions.entry(partition).or_default().refused.clear();
                 if partition == self.records.topics().commits() {
@@ -228,7 +232,7 @@ impl Audit {
             return;
         }
         for (number, index) in (first..=last).zip(refused) {
-            if let Some(defect) = self.findings.get_mut(index) {
+            if let Some(defect) = self.defects.get_mut(index) {
                 defect.number = Some(number);
             }
         }
@@ -242,12 +246,12 @@ impl Audit {
         refusal: Refusal,
     ) {
         let topic = self.records.topics().name(partition.topic).to_owned();
-        self.findings.push(Finding { topic, partition: partition.number, offset, number, refusal });
+        self.defects.push(Defect { topic, partition: partition.number, offset, number, refusal });
     }
 
     /// Adds the missing records and returns the report. Call this method after the last pass.
     #[must_use]
-    pub fn end(mut self) -> Report {
+    pub fn finish(mut self) -> Report {
         let (commits, epochs) = (self.records.topics().commits(), self.records.topics().epochs());
         let expected = |one: &Partition| {
             let named = self.scope.topics.is_empty() || self.scope.topics.contains(&one.topic);
@@ -255,7 +259,7 @@ impl Audit {
         };
         let behind = self.records.behind();
         let behind: Vec<_> =
-            behind.into_iter().filter(|(one, _)| !self.scope.part && expected(one)).collect();
+            behind.into_iter().filter(|(one, _)| !self.scope.partial && expected(one)).collect();
         for (partition, head) in behind {
             let last = self.records.last(partition).unwrap_or(0);
             self.record_gap(partition, last, head.saturating_add(1));
@@ -269,12 +273,12 @@ impl Audit {
         }
         // Defects in epochs and commits come first, because they often cause the other defects.
         let passes = [epochs, commits].map(|one| self.records.topics().name(one.topic).to_owned());
-        self.findings
+        self.defects
             .sort_by_key(|one| passes.iter().position(|pass| *pass == one.topic).unwrap_or(passes.len()));
-        self.findings.truncate(DEFECTS_MAX);
+        self.defects.truncate(DEFECTS_MAX);
         let (records, height) = (self.proven, self.height);
         Report {
-            findings: self.findings,
+            defects: self.defects,
             unchecked: self.unchecked,
             records,
             height,

@@ -9,7 +9,7 @@ use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::limits::EPOCH_CHANGES_MAX;
 use cybermesh_proto::merkle::{leaf_hash, verify_inclusion};
-use cybermesh_proto::receipt::Grounds;
+use cybermesh_proto::receipt::DecisionProof;
 use cybermesh_proto::wire::{List, Wire, decode_canonical, encode_canonical};
 use cybermesh_proto::{ChainId, Code, Count, DecisionHash, Epoch, Height, Refusal};
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
@@ -96,7 +96,7 @@ impl Wire for EpochMemory {
 
 /// The strength of a valid proof.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Standing {
+pub enum Assurance {
     /// The certificate belongs to the newest epoch that the receipt and the verifier know.
     Verified,
     /// The certificate belongs to an ended epoch. An attacker with that epoch's retired keys could have
@@ -111,7 +111,7 @@ pub(crate) type Top<'a> = (&'a Decision, &'a DecisionCertificate);
 /// verified.
 pub(crate) fn certified_top<'a>(
     decision: &'a Decision,
-    grounds: &'a Grounds,
+    grounds: &'a DecisionProof,
     chain: ChainId,
 ) -> Result<Top<'a>, Refusal> {
     let same_chain = |decision: &Decision| {
@@ -120,8 +120,8 @@ pub(crate) fn certified_top<'a>(
     };
     same_chain(decision)?;
     match grounds {
-        Grounds::Certificate(certificate) => Ok((decision, certificate)),
-        Grounds::History(proof) => {
+        DecisionProof::Certificate(certificate) => Ok((decision, certificate)),
+        DecisionProof::History(proof) => {
             same_chain(&proof.decision)?;
             let leaf = leaf_hash(decision.hash().0.as_bytes());
             let (index, size) = (decision.height.get(), proof.decision.height.get());
@@ -207,7 +207,7 @@ impl KnownEpochs {
         decision: &Decision,
         (top, certificate): Top<'_>,
         signatures: &dyn SignatureCheck,
-    ) -> Result<Standing, Refusal> {
+    ) -> Result<Assurance, Refusal> {
         let both = [decision, top];
         both.iter().try_for_each(|decision| self.check_within(decision))?;
         certificate.check_decision(top, self.committee(top.epoch)?, signatures)?;
@@ -219,7 +219,7 @@ impl KnownEpochs {
             self.ends.truncate(known);
             return Err(refusal);
         }
-        Ok(if self.has_ended(top.epoch) { Standing::RetiredKeys(top.epoch) } else { Standing::Verified })
+        Ok(if self.has_ended(top.epoch) { Assurance::RetiredKeys(top.epoch) } else { Assurance::Verified })
     }
 
     /// Refuses a decision outside the heights of its epoch, or one that contradicts the epoch's end.

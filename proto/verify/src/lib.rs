@@ -58,11 +58,11 @@ mod records;
 mod saved;
 mod state;
 
-pub use audit::{Audit, Finding, Pass, Report, Scope};
-pub use epochs::{EpochEnd, EpochMemory, Standing};
-pub use light_client::Followed;
+pub use audit::{Audit, Defect, Pass, Report, Scope};
+pub use epochs::{Assurance, EpochEnd, EpochMemory};
+pub use light_client::LightClient;
 pub use pure::PureRust;
-pub use receipt::{ProducerCheck, Trust, Verdict, verify_receipt};
-pub use records::{Judged, Partition, Read, Records, STARTS_ANYWHERE, Topics};
-pub use saved::Saved;
+pub use receipt::{ProducerCheck, Trust, VerifiedReceipt, verify_receipt};
+pub use records::{CheckedRecord, Partition, RecordStatus, RecordVerifier, STARTS_ANYWHERE, Topics};
+pub use saved::SavedRecord;
 pub use state::{check_range, check_state, check_state_proof, check_state_range};

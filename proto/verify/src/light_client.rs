@@ -3,25 +3,25 @@
 use cybermesh_proto::agree::{Committee, Decision, EpochChange};
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::keys::SignatureCheck;
-use cybermesh_proto::receipt::Grounds;
+use cybermesh_proto::receipt::DecisionProof;
 use cybermesh_proto::{Epoch, Refusal};
 
-use crate::Standing;
-use crate::epochs::{KnownEpochs, Standing, certified_top};
+use crate::Assurance;
+use crate::epochs::{Assurance, KnownEpochs, certified_top};
 
 /// Tracks the epochs of a chain, and verifies decisions against them.
 ///
 /// [`Self::prove`] accepts a decision only if a quorum certified it, epoch changes lead from the genesis to
 /// that quorum's committee, and the decision agrees with all known epoch ends. A refusal leaves the state
 /// unchanged.
-pub struct Followed {
+pub struct LightClient {
     genesis: TrustedGenesis,
     known: KnownEpochs,
     /// The oldest epoch whose keys a proof has used.
     oldest_used: Option<Epoch>,
 }
 
-impl Followed {
+impl LightClient {
     /// Starts at epoch 0 of a chain.
     #[must_use]
     pub fn new(genesis: TrustedGenesis) -> Self {
@@ -71,9 +71,9 @@ impl Followed {
     pub fn prove(
         &mut self,
         decision: &Decision,
-        grounds: &Grounds,
+        grounds: &DecisionProof,
         signatures: &dyn SignatureCheck,
-    ) -> Result<Standing, Refusal> {
+    ) -> Result<Assurance, Refusal> {
         let top = certified_top(decision, grounds, self.genesis.chain())?;
         let standing = self.known.prove(decision, top, signatures)?;
         self.oldest_used = Some(self.oldest_used.map_or(top.0.epoch, |lowest| lowest.min(top.0.epoch)));

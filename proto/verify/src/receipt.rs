@@ -12,8 +12,8 @@ use cybermesh_proto::receipt::Receipt;
 use cybermesh_proto::wire::decode_canonical;
 use cybermesh_proto::{ChainId, Class, Code, Count, Epoch, Height, ItemId, Refusal, TimeUs};
 
-use crate::epochs::{EpochMemory, KnownEpochs, Standing, certified_top};
-use crate::{ProducerCheck, Verdict};
+use crate::epochs::{Assurance, EpochMemory, KnownEpochs, certified_top};
+use crate::{ProducerCheck, VerifiedReceipt};
 
 /// The trusted inputs of a verifier.
 #[derive(Clone, Copy)]
@@ -35,14 +35,14 @@ pub enum ProducerCheck {
     /// The given public keys are not those of the event's producer.
     OtherKeys,
     /// Every signature of the producer is valid under the given keys.
-    Holds,
+    Valid,
 }
 
 /// The facts that a valid receipt proves.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Verdict {
+pub struct VerifiedReceipt {
     /// The strength of the proof.
-    pub standing: Standing,
+    pub assurance: Assurance,
     /// The kind of the decided item.
     pub kind: ItemKind,
     /// The item's id.
@@ -71,7 +71,7 @@ pub fn verify_receipt(
     bytes: &[u8],
     trust: Trust<'_>,
     signatures: &dyn SignatureCheck,
-) -> Result<(Verdict, EpochMemory), Refusal> {
+) -> Result<(VerifiedReceipt, EpochMemory), Refusal> {
     if trust.memory.is_some_and(|memory| memory.chain != trust.chain) {
         return Err(Refusal::new(Code::ReceiptMemory, "the epoch memory belongs to another chain"));
     }
@@ -79,14 +79,14 @@ pub fn verify_receipt(
     let genesis = TrustedGenesis::open(receipt.genesis.as_slice(), trust.chain, signatures)?;
     let outcome = check_outcome(receipt.leaf.outcome)?;
     check_leaf(&receipt)?;
-    let certified = certified_top(&receipt.decision, &receipt.grounds, trust.chain)?;
+    let certified = certified_top(&receipt.decision, &receipt.decision_proof, trust.chain)?;
     let mut known = KnownEpochs::follow(&genesis, &receipt.epoch_changes, trust.memory, signatures)?;
-    let standing = known.prove(&receipt.decision, certified, signatures)?;
+    let assurance = known.prove(&receipt.decision, certified, signatures)?;
     let item = receipt.leaf.item.identity()?;
     let producer = check_producer(&receipt.leaf.item, trust.producer, signatures)?;
     let (decision, newest) = (&receipt.decision, certified.0);
-    let verdict = Verdict {
-        standing,
+    let verdict = VerifiedReceipt {
+        assurance,
         kind: receipt.leaf.item.kind(),
         item,
         outcome,
@@ -127,5 +127,5 @@ fn check_producer(
         return Ok(ProducerCheck::OtherKeys);
     }
     event.verify(signer, signatures)?;
-    Ok(ProducerCheck::Holds)
+    Ok(ProducerCheck::Valid)
 }

@@ -31,7 +31,7 @@ use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::wire::decode_canonical;
 use cybermesh_proto::{Code, DecisionHash, Epoch, Height, Refusal};
 
-use crate::Followed;
+use crate::LightClient;
 
 /// The number of pending records in one partition. A commits record rarely lags further behind.
 const WAITING_MAX: usize = 1024;
@@ -52,7 +52,7 @@ pub struct Partition {
 
 /// The result of verifying a record.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Judged {
+pub enum RecordStatus {
     /// The record is proven and has the next sequence number. The consumer applies the record.
     Next,
     /// The record is proven, but was already applied or precedes the start position.
@@ -69,7 +69,7 @@ pub enum Judged {
 
 /// A record with the result of its verification.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Read {
+pub struct CheckedRecord {
     /// The partition that the record was read from.
     pub partition: Partition,
     /// The record's offset.
@@ -79,7 +79,7 @@ pub struct Read {
     /// The height that emitted the record, or 0 for a refused record.
     pub height: Height,
     /// The result of verification.
-    pub judged: Judged,
+    pub status: RecordStatus,
     /// The record's original bytes.
     pub value: Vec<u8>,
 }
@@ -108,7 +108,7 @@ impl Topics {
 
     /// Returns the index of a topic in the genesis.
     #[must_use]
-    pub fn place(&self, name: &str) -> Option<u16> {
+    pub fn index_of(&self, name: &str) -> Option<u16> {
         self.names.iter().position(|(one, _)| one == name).and_then(|index| u16::try_from(index).ok())
     }
 
@@ -169,9 +169,9 @@ struct Stream {
 type Verification = Option<Result<(u64, Height), Refusal>>;
 
 /// A consumer's verification state: the known decisions, and the position in each partition.
-pub struct Records {
+pub struct RecordVerifier {
     topics: Topics,
-    client: Followed,
+    client: LightClient,
     heights: BTreeMap<Height, (DecisionHash, Outbox)>,
     heights_max: usize,
     heads: OutboxHeads,
@@ -180,13 +180,13 @@ pub struct Records {
     any_order: bool,
 }
 
-impl Records {
+impl RecordVerifier {
     /// Creates a verifier. `from` lists the partitions, each with its last applied sequence number. Commits
     /// and epochs are always included. The verifier keeps the outbox roots of at most `heights_max` heights.
     #[must_use]
     pub fn new(
         topics: Topics,
-        client: Followed,
+        client: LightClient,
         from: impl IntoIterator<Item = (Partition, Option<u64>)>,
         heights_max: usize,
     ) -> Self {
@@ -213,7 +213,7 @@ impl Records {
 
     /// Adds a trusted decision whose commits record was consumed earlier. A node calls this method at
     /// startup.
-    pub fn know(&mut self, height: Height, decision: DecisionHash, outbox: Outbox) {
+    pub fn add_decision(&mut self, height: Height, decision: DecisionHash, outbox: Outbox) {
         self.heights.insert(height, (decision, outbox));
         if let Some(commits) = self.streams.get_mut(&self.topics.commits) {
             commits.height = commits.height.max(height);
@@ -222,14 +222,14 @@ impl Records {
 
     /// Returns whether the buffer of a partition can take another record.
     #[must_use]
-    pub fn has_room(&self, partition: Partition) -> bool {
-        let has_room =
+    pub fn has_capacity(&self, partition: Partition) -> bool {
+        let has_capacity =
             |stream: &Stream| stream.waiting.len() < WAITING_MAX && stream.bytes < WAITING_BYTES_MAX;
-        self.streams.get(&partition).is_none_or(has_room)
+        self.streams.get(&partition).is_none_or(has_capacity)
     }
 
     /// Buffers the next record of a partition. Records of untracked partitions are dropped.
-    pub fn take(&mut self, partition: Partition, offset: u64, value: Vec<u8>) {
+    pub fn push(&mut self, partition: Partition, offset: u64, value: Vec<u8>) {
         if let Some(stream) = self.streams.get_mut(&partition) {
             stream.bytes = stream.bytes.saturating_add(value.len());
             stream.waiting.push_back(Waiting { offset, value, expiry: Expiry::Unmarked });
@@ -237,7 +237,7 @@ impl Records {
     }
 
     /// Verifies the buffered records, and returns the records whose status is now known.
-    pub fn judge(&mut self, signatures: &dyn SignatureCheck) -> Vec<Read> {
+    pub fn poll(&mut self, signatures: &dyn SignatureCheck) -> Vec<CheckedRecord> {
         let mut read = Vec::new();
         let (epochs, commits) = (self.topics.epochs, self.topics.commits);
         let others = self.streams.keys().copied().filter(|one| *one != epochs && *one != commits);
@@ -251,7 +251,11 @@ impl Records {
         read
     }
 
-    fn poll_partition(&mut self, partition: Partition, signatures: &dyn SignatureCheck) -> Option<Read> {
+    fn poll_partition(
+        &mut self,
+        partition: Partition,
+        signatures: &dyn SignatureCheck,
+    ) -> Option<CheckedRecord> {
         let front = self.streams.get_mut(&partition)?.waiting.pop_front()?;
         let result = if partition == self.topics.epochs {
             self.epoch_change(&front.value, signatures)
@@ -271,11 +275,11 @@ impl Records {
         };
         let stream = self.streams.get_mut(&partition)?;
         stream.bytes = stream.bytes.saturating_sub(front.value.len());
-        let (seq, height, judged) = match result {
-            Err(refusal) => (0, Height::ZERO, Judged::Refused(refusal)),
+        let (seq, height, status) = match result {
+            Err(refusal) => (0, Height::ZERO, RecordStatus::Refused(refusal)),
             Ok((seq, height)) => (seq, height, stream.number(seq, height)),
         };
-        Some(Read { partition, offset: front.offset, seq, height, judged, value: front.value })
+        Some(CheckedRecord { partition, offset: front.offset, seq, height, status, value: front.value })
     }
 
     fn epoch_change(&mut self, value: &[u8], signatures: &dyn SignatureCheck) -> Verification {
@@ -311,7 +315,7 @@ impl Records {
                 };
                 return Some(if repeated { Ok((seq, height)) } else { Err(late()) });
             }
-            match self.client.prove(decision, &record.grounds, signatures) {
+            match self.client.prove(decision, &record.decision_proof, signatures) {
                 Ok(_) => {}
                 Err(refusal) if refusal.code == Code::ReceiptEpochUnknown => return None,
                 Err(refusal) => return Some(Err(refusal)),
@@ -341,13 +345,13 @@ impl Records {
 
     /// Returns whether records wait for a proof.
     #[must_use]
-    pub fn waits(&self) -> bool {
+    pub fn has_pending(&self) -> bool {
         self.streams.values().any(|stream| !stream.waiting.is_empty())
     }
 
     /// Returns whether a pending record has an offset below the given end of its partition.
     #[must_use]
-    pub fn waits_below(&self, ends: &BTreeMap<Partition, u64>) -> bool {
+    pub fn has_pending_below(&self, ends: &BTreeMap<Partition, u64>) -> bool {
         let waits = |(partition, end): (&Partition, &u64)| {
             let front = self.streams.get(partition).and_then(|stream| stream.waiting.front());
             front.is_some_and(|front| front.offset < *end)
@@ -357,21 +361,21 @@ impl Records {
 
     /// Marks all pending records, and returns whether there are any. The caller must then read the watermarks
     /// of commits and epochs, and must read them again after each further call.
-    pub fn asks(&mut self) -> bool {
+    pub fn mark_pending(&mut self) -> bool {
         let waiting = self.streams.values_mut().flat_map(|stream| &mut stream.waiting);
         waiting.filter(|one| one.expiry == Expiry::Unmarked).for_each(|one| one.expiry = Expiry::Marked);
-        self.waits()
+        self.has_pending()
     }
 
     /// Expires the marked records, so that the next poll refuses those without a proof. The caller must first
     /// push commits and epochs up to their watermarks.
-    pub fn settle(&mut self) {
+    pub fn expire_marked(&mut self) {
         self.streams.values_mut().for_each(Stream::settle);
     }
 
     /// Expires only the marked commits records, for which reading the epochs topic suffices. A forged commits
     /// record can fill the buffer behind it, so that the caller never reaches the watermark of commits.
-    pub fn settle_commits(&mut self) {
+    pub fn expire_marked_commits(&mut self) {
         self.streams.get_mut(&self.topics.commits).into_iter().for_each(Stream::settle);
     }
 
@@ -392,7 +396,7 @@ impl Records {
 
     /// Advances a partition to sequence number `last`, after the caller has filled or abandoned a gap. The
     /// position never moves back.
-    pub fn raise(&mut self, partition: Partition, last: u64) {
+    pub fn skip_to(&mut self, partition: Partition, last: u64) {
         if let Some(stream) = self.streams.get_mut(&partition).filter(|stream| stream.last < Some(last)) {
             stream.last = Some(last);
         }
@@ -429,18 +433,18 @@ impl Stream {
         }
     }
 
-    fn number(&mut self, seq: u64, height: Height) -> Judged {
+    fn number(&mut self, seq: u64, height: Height) -> RecordStatus {
         match self.last {
             Some(last) if seq <= last && !planted(Fault::RepetitionsApplied) => {
                 self.height = self.height.max(height);
-                Judged::Repeated
+                RecordStatus::Repeated
             }
             Some(last) if seq > last.saturating_add(1) && !planted(Fault::TailTrusted) => {
-                Judged::Gap { after: last }
+                RecordStatus::Gap { after: last }
             }
             _ => {
                 (self.last, self.height) = (Some(seq), height);
-                Judged::Next
+                RecordStatus::Next
             }
         }
     }

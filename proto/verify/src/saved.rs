@@ -14,7 +14,7 @@ const VALUE_BYTES_MAX: usize = 2 * 1024 * 1024;
 
 /// A record as it was saved.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Saved {
+pub struct SavedRecord {
     /// The topic's name.
     pub topic: String,
     /// The partition.
@@ -25,7 +25,7 @@ pub struct Saved {
     pub value: Vec<u8>,
 }
 
-impl Saved {
+impl SavedRecord {
     /// Parses one record and advances `bytes`. Returns `None` if the record is incomplete.
     pub fn next(bytes: &mut &[u8]) -> Result<Option<Self>, Refusal> {
         let damaged = |note: &'static str| Refusal::new(Code::WireMalformed, note);

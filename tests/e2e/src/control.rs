@@ -12,7 +12,7 @@ use cybermesh_proto::message::pb::control::v1::AuditRecord;
 use cybermesh_proto::message::record_from_bytes;
 use cybermesh_proto::wire::decode_canonical;
 use cybermesh_proto::{Code, ItemId};
-use cybermesh_verify::{Judged, Topics};
+use cybermesh_verify::{RecordStatus, Topics};
 use prost::Message as _;
 
 use crate::error::ensure;
@@ -76,12 +76,12 @@ impl ControlObserver {
         }
         for read in received {
             let topic = self.consumer.records().topics().name(read.partition.topic).to_owned();
-            if let Some(dropped) = self.dropped.as_mut().filter(|_| read.judged != Judged::Next) {
+            if let Some(dropped) = self.dropped.as_mut().filter(|_| read.status != RecordStatus::Next) {
                 *dropped += 1;
                 continue;
             }
-            ensure(read.judged == Judged::Next, || {
-                format!("{topic}/{}, offset {}: {:?}", read.partition.number, read.offset, read.judged)
+            ensure(read.status == RecordStatus::Next, || {
+                format!("{topic}/{}, offset {}: {:?}", read.partition.number, read.offset, read.status)
             })?;
             self.read += 1;
             match topic.as_str() {

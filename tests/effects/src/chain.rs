@@ -61,7 +61,7 @@ impl TestChain {
     /// Creates a chain at height 0.
     #[must_use]
     pub fn new(setup: &Setup) -> Self {
-        let trusted = TrustedGenesis::own(genesis(setup), &AcceptAll).unwrap();
+        let trusted = TrustedGenesis::from_local(genesis(setup), &AcceptAll).unwrap();
         let first = GenesisState::new(&trusted).unwrap();
         let mut store = MemoryStore::default();
         store.apply(Height::ZERO, &first.writes, &first.tree).unwrap();

@@ -25,7 +25,7 @@ use crate::chain::TestChain;
 /// Creates a test chain from a custom genesis.
 #[must_use]
 pub fn chain_of(genesis: Genesis) -> TestChain {
-    let trusted = TrustedGenesis::own(genesis, &AcceptAll).unwrap();
+    let trusted = TrustedGenesis::from_local(genesis, &AcceptAll).unwrap();
     let first = GenesisState::new(&trusted).unwrap();
     let mut store = MemoryStore::default();
     store.apply(Height::ZERO, &first.writes, &first.tree).unwrap();

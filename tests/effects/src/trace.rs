@@ -8,7 +8,7 @@ use cybermesh_executor::rows::{CHUNK_SEQS, Chunk, Conduct, RuleRow, Space, Strea
 use cybermesh_executor::score::{ReviewStatus, ScoreRow};
 use cybermesh_executor::window::SPAN;
 use cybermesh_proto::agree::Item;
-use cybermesh_proto::audit::{AuditEntry, AuditLeaf, Places};
+use cybermesh_proto::audit::{AuditEntry, AuditLeaf, SeqRange};
 use cybermesh_proto::event::{Demand, SignedEvent};
 use cybermesh_proto::genesis::{Reach, RegisteredKey};
 use cybermesh_proto::message::SignedGovernance;
@@ -225,7 +225,7 @@ fn stream(fixture: &TestChain, name: &[u8]) -> Value {
 
 fn gap(leaf: &[u8]) -> Option<Value> {
     let leaf: AuditLeaf = decode_canonical(leaf).unwrap();
-    let (word, range): (_, Places) = match leaf.entry {
+    let (word, range): (_, SeqRange) = match leaf.entry {
         AuditEntry::Gap(range) => ("gap", range),
         AuditEntry::GapClosed(range) => ("gap_closed", range),
         _ => return None,

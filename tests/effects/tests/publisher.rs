@@ -218,7 +218,7 @@ fn expired_term_passes_to_the_next_validator() {
         assert_eq!((row.term, row.began_ms, row.epoch), (number, now, Epoch::ZERO));
         let leaf: AuditLeaf = decode_canonical(&applied.audit_leaves[0]).unwrap();
         let AuditEntry::Term(entry) = leaf.entry else { panic!("{leaf:?}") };
-        assert_eq!((entry.term.get(), &entry.holder), (number, &set.get(row.holder).unwrap().name));
+        assert_eq!((entry.term.get(), &entry.publisher), (number, &set.get(row.holder).unwrap().name));
         holders.push(row.holder.as_usize());
         // Two validators confirm all records at once, so no partition stalls.
         let ends = all_heads(&fixture);

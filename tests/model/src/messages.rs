@@ -14,7 +14,6 @@ use cybermesh_proto::agree::{
     Outbox, OwnStatements, Proposal, Qc, QuorumSignatures, Tc, Timeout, TimeoutStatement, ValidatorSet,
     VoteStatement,
 };
-use cybermesh_proto::hash::sha256;
 use cybermesh_proto::keys::Scheme;
 use cybermesh_proto::merkle::empty_root;
 use cybermesh_proto::wire::{Checked, Decoded, Fixed, List, Verified};
@@ -117,7 +116,7 @@ pub struct MessageBuilder<'a> {
 
 impl MessageBuilder<'_> {
     fn verified<T: Checked>(&self, value: &T) -> Verified<T> {
-        Decoded::own(value).unwrap().verify(self.committee, &AcceptAll).unwrap()
+        Decoded::from_local(value).unwrap().verify(self.committee, &AcceptAll).unwrap()
     }
 
     fn others(&self) -> impl Iterator<Item = ValidatorIndex> {
@@ -216,7 +215,7 @@ impl MessageBuilder<'_> {
             let qc = self.qc(entry.parent);
             self.verified(&Block { header: entry.header.clone(), qc, batches: List::default() })
         };
-        Message::Blocks(numbers.into_iter().map(block).collect())
+        Message::BlocksResponse(numbers.into_iter().map(block).collect())
     }
 
     /// What another validator holds of this one's signatures at the start: nothing.

@@ -109,7 +109,7 @@ fn make(Shape { n, spares, anchor_lag, keys }: Shape) -> Setup {
         protocol_version: cybermesh_proto::PROTOCOL_VERSION,
         continues: None,
     };
-    let genesis = TrustedGenesis::own(genesis, scheme.check()).expect("a sound genesis");
+    let genesis = TrustedGenesis::from_local(genesis, scheme.check()).expect("a sound genesis");
     let first = GenesisState::new(&genesis).expect("the state of a sound genesis");
     Setup { rules: Rules::new(&genesis), genesis, members, accounts, first, scheme }
 }

@@ -128,7 +128,7 @@ impl Cluster {
         genesis.time_us = now();
         genesis.bus = cybermesh_proto::genesis::Bus::None;
         genesis.topics = Default::default();
-        let genesis = Arc::new(TrustedGenesis::own(genesis, &Fast).unwrap());
+        let genesis = Arc::new(TrustedGenesis::from_local(genesis, &Fast).unwrap());
         let keys = members.iter().map(|member| member.entry.libp2p).collect();
         let all = n + spare;
         let switch =

@@ -13,7 +13,7 @@ use cybermesh_proto::message::pb::control::v1::{
     GapProof, Redrive, RejectionProof, SignedRedrive, redrive::Proof,
 };
 use cybermesh_proto::message::{redrive_signing_bytes, signature_list};
-use cybermesh_proto::receipt::{Grounds, Receipt};
+use cybermesh_proto::receipt::{DecisionProof, Receipt};
 use cybermesh_proto::wire::{decode_canonical, encode_canonical};
 use cybermesh_proto::{Code, Digest, Refusal};
 use prost::Message as _;
@@ -133,7 +133,7 @@ async fn rejection(client: &mut Client, event: &SignedEvent) -> Result<Rejection
         let proven = proven.ok_or_else(|| refused("no block has rejected the event"))?;
         let receipt: Receipt = decode_canonical(&proven.receipt)
             .map_err(|refusal| Failure::refused("cannot decode a verified receipt", refusal))?;
-        if let Grounds::History(newer) = &receipt.grounds {
+        if let DecisionProof::History(newer) = &receipt.decision_proof {
             return Ok(RejectionProof {
                 leaf: encode_canonical(&receipt.leaf),
                 tx_path: steps(&receipt.path),

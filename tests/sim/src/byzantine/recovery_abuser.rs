@@ -65,7 +65,7 @@ impl RecoveryAbuser {
         let statement = RecoveryReportStatement {
             chain: ask.chain,
             epoch: ask.epoch,
-            asker: ask.asker,
+            requester: ask.requester,
             nonce: ask.nonce,
             entered: View::new(1),
             hqc_view: high_qc.view,
@@ -113,7 +113,8 @@ impl Behaviour for RecoveryAbuser {
     fn timer(&mut self, context: &mut Context<'_>, _token: u64) {
         let (chain, epoch, asker) = (context.chain(), context.view().0, context.me());
         let nonce = Fixed(context.rng().array());
-        let ask = packet_of(Kind::RecoveryRequest, &RecoveryRequest { chain, epoch, asker, nonce });
+        let ask =
+            packet_of(Kind::RecoveryRequest, &RecoveryRequest { chain, epoch, requester: asker, nonce });
         // For ten seconds one node alone is asked, then everybody, in turn.
         let turn = context.now() / 10_000_000;
         if turn.is_multiple_of(2) {
@@ -124,8 +125,10 @@ impl Behaviour for RecoveryAbuser {
             context.send_all(&ask);
         }
         context.inject("report-asked");
-        context
-            .send_all(&packet_of(Kind::OwnStatementsRequest, &OwnStatementsRequest { chain, epoch, asker }));
+        context.send_all(&packet_of(
+            Kind::OwnStatementsRequest,
+            &OwnStatementsRequest { chain, epoch, requester: asker },
+        ));
         for peer in context.peers() {
             if let Some(old) = self.shown(context, peer).filter(|_| context.rng().chance(0.2)) {
                 context.send(peer, &old);

@@ -72,12 +72,13 @@ impl Spammer {
             5 => {
                 packet_of(Kind::SyncRequest, &SyncRequest::Batch(BatchId(Digest::new(context.rng().array()))))
             }
-            6 => {
-                packet_of(Kind::OwnStatementsRequest, &OwnStatementsRequest { chain, epoch, asker: someone })
-            }
+            6 => packet_of(
+                Kind::OwnStatementsRequest,
+                &OwnStatementsRequest { chain, epoch, requester: someone },
+            ),
             _ => {
                 let nonce = Fixed(context.rng().array());
-                packet_of(Kind::RecoveryRequest, &RecoveryRequest { chain, epoch, asker: someone, nonce })
+                packet_of(Kind::RecoveryRequest, &RecoveryRequest { chain, epoch, requester: someone, nonce })
             }
         })
     }

@@ -82,7 +82,7 @@ fn message_words(message: &Message) -> String {
             let heights = blocks.iter().map(|block| block.get().header.height.get());
             format!("blocks {:?}", heights.collect::<Vec<_>>())
         }
-        Message::OwnStatementsRequest(one) => format!("own statements of {}?", one.asker),
+        Message::OwnStatementsRequest(one) => format!("own statements of {}?", one.requester),
         Message::OwnStatements(by, one) => {
             let own = one.get();
             format!(
@@ -93,7 +93,7 @@ fn message_words(message: &Message) -> String {
                 own.high_qc.view
             )
         }
-        Message::RecoveryRequest(_, one) => format!("report to {}?", one.asker),
+        Message::RecoveryRequest(_, one) => format!("report to {}?", one.requester),
         Message::RecoveryReport(one) => {
             let said = &one.get().report.statement;
             format!("report of {}: e{} v{}", one.get().report.author, said.epoch, said.entered)
