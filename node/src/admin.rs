@@ -7,7 +7,7 @@
 //! | `/startupz` | 200 once the stores are open and the node takes part in what it can; before that, nobody answers |
 //! | `/readyz` | 200 when the node takes part, else 503; either way JSON with the reason, where it stands, and which peers are not linked and why |
 //!
-//! **Bounds**: [`LINKS_MAX`] links at once, each for a minute. One more, and the oldest goes: a supervisor's question takes milliseconds,
+//! **Bounds**: [`CONNECTIONS_MAX`] links at once, each for a minute. One more, and the oldest goes: a supervisor's question takes milliseconds,
 //! and nobody keeps him out by holding links.
 //!
 //! **Refuses**, on loopback, requests for any host name but `localhost`: a web page could point its own name there. There is no other
@@ -43,7 +43,7 @@ use crate::audit::Refusals;
 use crate::setup::SetupError;
 
 /// 32 links: two scrapers, a supervisor and people; each link costs some kilobytes.
-pub const LINKS_MAX: usize = 32;
+pub const CONNECTIONS_MAX: usize = 32;
 /// 60 s: several scrapes over one link.
 const CONNECTION_LIFETIME: Duration = Duration::from_secs(60);
 /// 100 ms between attempts to accept after a failed one.
@@ -73,7 +73,7 @@ pub async fn serve(
     }
     let service = TowerToHyperService::new(router);
     let answering = async {
-        let (mut connections, mut pause) = (ConnectionLimiter::new(LINKS_MAX), interval(PAUSE));
+        let (mut connections, mut pause) = (ConnectionLimiter::new(CONNECTIONS_MAX), interval(PAUSE));
         pause.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let Ok((stream, from)) = listener.accept().await else {

@@ -112,7 +112,7 @@ async fn idle_connections_do_not_block_new_clients() {
         std::future::pending(),
     ));
     let mut idle = Vec::new();
-    for _ in 0..4 * admin::LINKS_MAX {
+    for _ in 0..4 * admin::CONNECTIONS_MAX {
         let mut link = TcpStream::connect(at).await.unwrap();
         link.write_all(b"GET /metrics HTTP/1.1\r\nx-slowly: ").await.unwrap();
         idle.push(link);

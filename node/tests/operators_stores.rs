@@ -61,13 +61,13 @@ impl Node {
 fn first_start_creates_stores_and_reports_no_loss() {
     let node = Node::new();
     let stores = node.home.stores().unwrap();
-    assert!(stores.found.first_boot && stores.found.bytes.is_empty() && !stores.lost.stands());
+    assert!(stores.found.first_boot && stores.found.bytes.is_empty() && !stores.lost.is_set());
     assert_eq!(stores.state.reader().newest().height, Height::ZERO);
     drop(stores);
     // The node stopped before it signed anything, so the missing store is no loss.
     fs::remove_dir_all(node.data("state")).unwrap();
     let stores = node.home.stores().unwrap();
-    assert!(stores.found.first_boot && !stores.lost.stands());
+    assert!(stores.found.first_boot && !stores.lost.is_set());
 }
 
 #[test]
@@ -75,16 +75,16 @@ fn missing_stores_stay_marked_lost_until_cleared() {
     for names in [&["state"][..], &["payload", "state"]] {
         let node = Node::new();
         node.write_record(&mut node.home.stores().unwrap(), None);
-        assert!(!node.home.stores().unwrap().lost.stands());
+        assert!(!node.home.stores().unwrap().lost.is_set());
         names.iter().for_each(|name| fs::remove_dir_all(node.data(name)).unwrap());
         let stores = node.home.stores().unwrap();
-        assert!(stores.lost.stands() && !stores.found.first_boot && !stores.found.bytes.is_empty());
+        assert!(stores.lost.is_set() && !stores.found.first_boot && !stores.found.bytes.is_empty());
         drop(stores);
         let stores = node.home.stores().unwrap();
-        assert!(stores.lost.stands(), "{names:?}: a restart does not clear the marker");
+        assert!(stores.lost.is_set(), "{names:?}: a restart does not clear the marker");
         stores.lost.clear().unwrap();
         drop(stores);
-        assert!(!node.home.stores().unwrap().lost.stands(), "{names:?}");
+        assert!(!node.home.stores().unwrap().lost.is_set(), "{names:?}");
     }
 }
 
@@ -108,7 +108,7 @@ fn missing_safety_record_is_not_a_first_boot() {
     fs::remove_dir_all(node.data("safety")).unwrap();
     let stores = node.home.stores().unwrap();
     assert!(!stores.found.first_boot && stores.found.bytes.is_empty());
-    assert!(!stores.lost.stands(), "the stores are there");
+    assert!(!stores.lost.is_set(), "the stores are there");
 }
 
 #[test]
@@ -116,17 +116,17 @@ fn wiped_disk_loses_safety_record_and_stores() {
     let node = Node::new();
     fs::remove_dir_all(node.home.folder.join("data")).unwrap();
     let stores = node.home.stores().unwrap();
-    assert!(!stores.found.first_boot && stores.found.bytes.is_empty() && stores.lost.stands());
+    assert!(!stores.found.first_boot && stores.found.bytes.is_empty() && stores.lost.is_set());
 }
 
 #[test]
 fn a_payload_store_without_the_block_last_voted_for_is_an_older_copy() {
     let node = Node::new();
     node.write_record(&mut node.home.stores().unwrap(), Some(Height::new(1)));
-    assert!(node.home.stores().unwrap().lost.stands());
+    assert!(node.home.stores().unwrap().lost.is_set());
     let node = Node::new();
     node.write_record(&mut node.home.stores().unwrap(), Some(Height::ZERO));
-    assert!(!node.home.stores().unwrap().lost.stands(), "a decided block may have been pruned");
+    assert!(!node.home.stores().unwrap().lost.is_set(), "a decided block may have been pruned");
 }
 
 #[test]

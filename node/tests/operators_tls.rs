@@ -139,7 +139,7 @@ async fn client_without_valid_certificate_is_refused_and_audited() {
     let net = ours.path().join("net");
     let node = cybermesh::run::start(&net.join("node-1"), &[], false).await.unwrap();
     let (stop, stopped) = oneshot::channel::<()>();
-    let running = tokio::spawn(node.until(async { drop(stopped.await) }));
+    let running = tokio::spawn(node.run_until(async { drop(stopped.await) }));
 
     let status = run(ours.path(), &["--output", "json", "status"], &[("CYBERMESH_HOME", "net")]);
     let status: Value = serde_json::from_slice(&status.stdout).unwrap();

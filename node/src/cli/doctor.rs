@@ -19,7 +19,7 @@ use super::health;
 use super::node_home::NodeHome;
 use super::output::{Answer, plural};
 use crate::home::Home;
-use crate::run::FILES;
+use crate::run::OPEN_FILES_MIN;
 use crate::time::{now_ms, utc_from_ms};
 
 /// Timeout for a TCP connection to a peer.
@@ -95,7 +95,7 @@ fn run_checks(home: &Home) -> Vec<CheckResult> {
 /// Checks the state that the running node reports.
 fn check_node(body: &serde_json::Value) -> CheckResult {
     let text = |name: &str| body[name].as_str().unwrap_or("unknown");
-    match text("standing") {
+    match text("state") {
         "ready" => passed("node", format!("ready; height {} is certified", body["certified"])),
         "halted" => {
             failed("node", format!("halted: {}", text("reason")), "see docs/node.md for the causes of a halt")
@@ -158,10 +158,10 @@ fn rate_free_space(free: u64, all: u64) -> CheckResult {
 
 /// Checks the hard limit of open files. The node raises the soft limit itself.
 fn check_open_files() -> Option<CheckResult> {
-    let most = getrlimit(Resource::Nofile).maximum.filter(|most| *most < FILES)?;
+    let most = getrlimit(Resource::Nofile).maximum.filter(|most| *most < OPEN_FILES_MIN)?;
     Some(warning(
         "open files",
-        format!("the limit is {most}, but a busy node needs {FILES}"),
+        format!("the limit is {most}, but a busy node needs {OPEN_FILES_MIN}"),
         "raise the hard limit (ulimit -Hn)",
     ))
 }

@@ -16,8 +16,8 @@ use super::passphrase::{PassphraseFile, new_protection};
 use crate::client::{Endpoint, Endpoints};
 use crate::config::{Host, Setting as _};
 use crate::home::{
-    Administrators, Cluster, ClusterPlan, JoinPlan, NodePlan, OPERATOR_KEY, ProducerPlan, Seal, make_cluster,
-    make_joining,
+    Administrators, Cluster, ClusterPlan, JoinPlan, KeyProtection, NodePlan, OPERATOR_KEY, ProducerPlan,
+    make_cluster, make_joining,
 };
 
 #[derive(Args)]
@@ -112,14 +112,14 @@ enum SchemeArg {
 }
 
 pub(super) fn run(init: &Init) -> Result<Answer, Failure> {
-    let seal = if init.open_keys { Seal::Open } else { init.passphrase.protection()? };
+    let seal = if init.open_keys { KeyProtection::Unencrypted } else { init.passphrase.protection()? };
     match &init.join {
         Some(genesis) => join(init, genesis, &seal),
         None => create(init, seal),
     }
 }
 
-fn create(init: &Init, seal: Seal) -> Result<Answer, Failure> {
+fn create(init: &Init, seal: KeyProtection) -> Result<Answer, Failure> {
     if !init.address.is_empty() && init.address.len() != usize::from(init.nodes) {
         let what = format!(
             "the number of addresses ({}) differs from the number of nodes ({})",
@@ -159,8 +159,8 @@ fn create(init: &Init, seal: Seal) -> Result<Answer, Failure> {
         operator_tenant: init.operator.then(|| init.tenant.clone()),
         protected: pairs(&init.protect, "--protect", "kind=value")?,
         partitions: (init.bus == BusArg::Kafka).then_some(init.partitions),
-        administrators_seal: administrators_seal(init, &seal)?,
-        seal,
+        administrators_protection: administrators_seal(init, &seal)?,
+        protection: seal,
         settings: brokers(&init.broker)?,
         ..ClusterPlan::local(0, init.port)
     };
@@ -171,15 +171,17 @@ fn create(init: &Init, seal: Seal) -> Result<Answer, Failure> {
 
 /// Reads the administrators' passphrase. Every node stores the node passphrase, so the two passphrases must
 /// differ.
-fn administrators_seal(init: &Init, of_nodes: &Seal) -> Result<Seal, Failure> {
+fn administrators_seal(init: &Init, of_nodes: &KeyProtection) -> Result<KeyProtection, Failure> {
     let file = init.admin_passphrase_file.as_deref();
     if init.open_keys && file.is_none() {
-        return Ok(Seal::Open);
+        return Ok(KeyProtection::Unencrypted);
     }
     let seal =
         new_protection(file, "Separate passphrase for the administrators: ", "--admin-passphrase-file")?;
     match (&seal, of_nodes) {
-        (Seal::Passphrase { text, .. }, Seal::Passphrase { text: other, .. }) if text == other => {
+        (KeyProtection::Passphrase { text, .. }, KeyProtection::Passphrase { text: other, .. })
+            if text == other =>
+        {
             let remedy =
                 "choose a separate passphrase for the administrators: every node stores the node passphrase";
             Err(Failure::usage("nodes and administrators have the same passphrase", remedy))
@@ -264,7 +266,7 @@ fn answer(folder: &Path, cluster: &Cluster, plan: &ClusterPlan) -> Answer {
         None => answer,
     };
     let first = homes.first().cloned().unwrap_or_default();
-    let typed = matches!(plan.seal, Seal::Passphrase { file: None, .. });
+    let typed = matches!(plan.protection, KeyProtection::Passphrase { file: None, .. });
     let passphrase = if typed { " --set keys.passphrase_file=FILE" } else { "" };
     answer.field(
         "next",
@@ -272,7 +274,7 @@ fn answer(folder: &Path, cluster: &Cluster, plan: &ClusterPlan) -> Answer {
     )
 }
 
-fn join(init: &Init, genesis: &Path, seal: &Seal) -> Result<Answer, Failure> {
+fn join(init: &Init, genesis: &Path, seal: &KeyProtection) -> Result<Answer, Failure> {
     let chain = parse_genesis(init.genesis.as_deref().unwrap_or_default())?;
     let local = NodePlan { name: init.name.clone(), ..NodePlan::local(0, init.port) };
     let plan = JoinPlan {

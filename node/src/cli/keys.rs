@@ -12,7 +12,7 @@ use super::failure::Failure;
 use super::gov::{self, Proposed};
 use super::output::Answer;
 use super::passphrase::PassphraseFile;
-use crate::home::{Authority, Seal, new_keys};
+use crate::home::{Authority, KeyProtection, new_keys};
 
 #[derive(Subcommand)]
 pub(super) enum Command {
@@ -87,7 +87,7 @@ pub(super) fn run(command: Command) -> Result<Answer, Failure> {
 }
 
 fn make(new: &New) -> Result<Answer, Failure> {
-    let seal = if new.open_keys { Seal::Open } else { new.passphrase.protection()? };
+    let seal = if new.open_keys { KeyProtection::Unencrypted } else { new.passphrase.protection()? };
     let (keys, public_path) = new_keys(&new.file, new.role.into(), new.ml_dsa.into(), &seal)?;
     let public = PublicKeys::of(&keys)?;
     let answer = Answer::new(format!("created {} keys", keys.role().as_str()));

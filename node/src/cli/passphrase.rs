@@ -7,7 +7,7 @@ use cybermesh_keys::{KeySet, Signer as _};
 
 use super::failure::Failure;
 use super::files;
-use crate::home::{Seal, open_keys};
+use crate::home::{KeyProtection, open_keys};
 
 /// Minimum passphrase length in characters. No key derivation makes a shorter passphrase safe.
 const PASSPHRASE_MIN: usize = 12;
@@ -51,13 +51,17 @@ impl PassphraseFile {
     }
 
     /// Reads the passphrase that will encrypt new keys.
-    pub(super) fn protection(&self) -> Result<Seal, Failure> {
+    pub(super) fn protection(&self) -> Result<KeyProtection, Failure> {
         new_protection(self.passphrase_file.as_deref(), "New passphrase: ", "--passphrase-file")
     }
 }
 
 /// Reads a new passphrase from a file, or else asks for it at the terminal. `flag` is the option that names the file.
-pub(super) fn new_protection(file: Option<&Path>, question: &str, flag: &str) -> Result<Seal, Failure> {
+pub(super) fn new_protection(
+    file: Option<&Path>,
+    question: &str,
+    flag: &str,
+) -> Result<KeyProtection, Failure> {
     let text = match file {
         Some(path) => from_file(path)?,
         None => {
@@ -72,7 +76,7 @@ pub(super) fn new_protection(file: Option<&Path>, question: &str, flag: &str) ->
         let what = format!("the passphrase is shorter than {PASSPHRASE_MIN} characters");
         return Err(Failure::usage(what, "use at least four words"));
     }
-    Ok(Seal::Passphrase { text, file: file.map(Path::to_owned) })
+    Ok(KeyProtection::Passphrase { text, file: file.map(Path::to_owned) })
 }
 
 fn from_file(path: &Path) -> Result<String, Failure> {

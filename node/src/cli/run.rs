@@ -17,7 +17,7 @@ use super::output::Answer;
 use crate::SetupError;
 use crate::local::{LocalCluster, demo};
 use crate::produce::SignatureMode;
-use crate::run::{Ended, start};
+use crate::run::{ExitReason, start};
 
 /// Time to wait for new nodes to become ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -80,13 +80,13 @@ pub(super) fn node(arguments: &Start) -> Result<Answer, Failure> {
     let runtime = runtime()?;
     let ended = runtime.block_on(async {
         let running = start(arguments.home.folder()?, &flags, arguments.embedded_broker).await?;
-        Ok::<_, Failure>(running.until(shutdown_signal(with_parent)).await)
+        Ok::<_, Failure>(running.run_until(shutdown_signal(with_parent)).await)
     });
     // The thread that reads standard input cannot be interrupted, so the runtime must not wait for it.
     runtime.shutdown_background();
     match ended? {
-        Ended::Asked => Ok(Answer::new("stopped")),
-        Ended::Halted(why) => Err(SetupError::new(Code::NodeHalted, "the node has halted", why).into()),
+        ExitReason::Requested => Ok(Answer::new("stopped")),
+        ExitReason::Halted(why) => Err(SetupError::new(Code::NodeHalted, "the node has halted", why).into()),
     }
 }
 

@@ -32,7 +32,7 @@ fn object(properties: Map<String, Value>) -> Value {
 fn property(key: &Key) -> Value {
     let mut property = (key.form.schema)();
     let meaning: Vec<_> = key.meaning.lines().map(str::trim).collect();
-    property["description"] = format!("{} Takes {}.", meaning.join(" "), (key.form.words)()).into();
+    property["description"] = format!("{} Takes {}.", meaning.join(" "), (key.form.description)()).into();
     // The default is written as TOML, which knows the type.
     let default = format!("is = {}", (key.form.toml)(key.default)).parse::<toml::Table>();
     if let Some(default) =

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use cybermesh_proto::ChainId;
 
-use super::value::{Form, Hex32, Host, Key, Levels, LogFormat, Origin, Pairs, Peers, Values, Within};
+use super::value::{Bounded, Form, Hex32, Host, Key, Levels, LogFormat, Origin, Pairs, Peers, Values};
 use crate::setup::SetupError;
 
 macro_rules! settings {
@@ -52,7 +52,7 @@ settings! {
         /// The genesis hash that this node trusts. `genesis.cbor` must have it.
         genesis: Option<ChainId> = "";
         /// The number of validators that decide. Needless: it follows from their number, and any other is refused.
-        quorum: Option<Within<1, 128>> = "";
+        quorum: Option<Bounded<1, 128>> = "";
     }
     /// The node's own keys.
     keys: Keys {
@@ -118,35 +118,35 @@ settings! {
     /// The log of refused connections, `data/audit`.
     audit: Audit {
         /// Size at which the log of refused connections begins a new file, in MiB.
-        file_mib: Within<1, 4_096> = "16";
+        file_mib: Bounded<1, 4_096> = "16";
         /// How many full files of that log are kept; older ones are deleted.
-        files_kept: Within<1, 256> = "8";
+        files_kept: Bounded<1, 256> = "8";
     }
     /// Memory of the stores.
     storage: Storage {
         /// Cache of the tables of all stores together, in MiB; the tree of the state may have three quarters as much again.
-        cache_mib: Within<8, 65_536> = "64";
+        cache_mib: Bounded<8, 65_536> = "64";
         /// Rows not written to tables yet, in MiB for each store.
-        buffer_mib: Within<2, 4_096> = "32";
+        buffer_mib: Bounded<2, 4_096> = "32";
     }
     /// Times of agreement. None of them can make it unsafe; they should be alike on all nodes.
     core: Core {
         /// The most a view takes from the moment that work waits, in ms, before it is given up.
-        base_ms: Within<50, 60_000> = "400";
+        base_ms: Bounded<50, 60_000> = "400";
         /// The most a view takes when nothing waits, in ms: more than `idle_block_ms` and `settling_block_ms` together.
-        base_idle_ms: Within<100, 600_000> = "15000";
+        base_idle_ms: Bounded<100, 600_000> = "15000";
         /// The most a view ever takes, in ms: above the worst fetch and check of a full block.
-        timeout_max_ms: Within<1_000, 600_000> = "20000";
+        timeout_max_ms: Bounded<1_000, 600_000> = "20000";
         /// When a leader proposes an empty block although nothing waits for one, in ms.
-        idle_block_ms: Within<10, 60_000> = "10000";
+        idle_block_ms: Bounded<10, 60_000> = "10000";
         /// The same until everything that was submitted is decided, certified and published, in ms.
-        settling_block_ms: Within<10, 60_000> = "1000";
+        settling_block_ms: Bounded<10, 60_000> = "1000";
         /// Pause between sending a timeout or an attestation again, in ms.
-        resend_ms: Within<10, 60_000> = "250";
+        resend_ms: Bounded<10, 60_000> = "250";
         /// Pause between heartbeats, in ms.
-        heartbeat_ms: Within<10, 60_000> = "1000";
+        heartbeat_ms: Bounded<10, 60_000> = "1000";
         /// How many threads check the signatures of batches.
-        workers: Within<1, 64> = "1";
+        workers: Bounded<1, 64> = "1";
     }
 }
 
@@ -167,7 +167,7 @@ impl Config {
 impl Core {
     /// The same as the core takes them; `anchor_lag` is the genesis's.
     #[must_use]
-    pub fn times(&self, anchor_lag: u32) -> cybermesh_consensus::Config {
+    pub fn consensus_config(&self, anchor_lag: u32) -> cybermesh_consensus::Config {
         let ms = |number: u64| Duration::from_millis(number);
         cybermesh_consensus::Config {
             base: ms(self.base_ms.get()),

@@ -36,7 +36,7 @@ pub trait Setting: Sized {
 #[derive(Clone, Copy, Debug)]
 pub struct Form {
     /// See [`Setting::form`].
-    pub words: fn() -> String,
+    pub description: fn() -> String,
     /// See [`Setting::toml`].
     pub toml: fn(&str) -> String,
     /// See [`Setting::schema`].
@@ -47,7 +47,7 @@ impl Form {
     /// That of a type.
     #[must_use]
     pub const fn of<T: Setting>() -> Self {
-        Self { words: T::form, toml: T::toml, schema: T::schema }
+        Self { description: T::form, toml: T::toml, schema: T::schema }
     }
 }
 
@@ -68,9 +68,9 @@ pub struct Key {
 
 /// A whole number between two bounds.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct Within<const MIN: u64, const MAX: u64>(u64);
+pub struct Bounded<const MIN: u64, const MAX: u64>(u64);
 
-impl<const MIN: u64, const MAX: u64> Within<MIN, MAX> {
+impl<const MIN: u64, const MAX: u64> Bounded<MIN, MAX> {
     /// The number.
     #[must_use]
     pub const fn get(self) -> u64 {
@@ -112,7 +112,7 @@ pub enum LogFormat {
     Text,
 }
 
-impl<const MIN: u64, const MAX: u64> Setting for Within<MIN, MAX> {
+impl<const MIN: u64, const MAX: u64> Setting for Bounded<MIN, MAX> {
     fn form() -> String {
         format!("a whole number from {MIN} to {MAX}")
     }

@@ -23,7 +23,7 @@ use zeroize::Zeroizing;
 
 use super::layout::{self, Readers};
 use super::make::in_new_folder;
-use super::plan::Seal;
+use super::plan::KeyProtection;
 use crate::api::TlsSettings;
 use crate::setup::SetupError;
 
@@ -43,15 +43,15 @@ pub struct Authority {
 
 impl Authority {
     /// Makes a new one; its certificate goes beside its key.
-    pub(super) fn make(key_file: &Path, network: &str, seal: &Seal) -> Result<Self, SetupError> {
+    pub(super) fn make(key_file: &Path, network: &str, seal: &KeyProtection) -> Result<Self, SetupError> {
         let key = KeyPair::generate().map_err(failed)?;
         let mut params = certificate_params(AUTHORITY_DAYS, &format!("{network} authority"), Vec::new())?;
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
         let certificate = params.self_signed(&key).map_err(failed)?.pem();
         let private = match seal {
-            Seal::Open => key.serialize_pem(),
-            Seal::Passphrase { text, .. } => {
+            KeyProtection::Unencrypted => key.serialize_pem(),
+            KeyProtection::Passphrase { text, .. } => {
                 encrypt_block(key.serialized_der(), text).map_err(|error| SetupError::key(key_file, error))?
             }
         };

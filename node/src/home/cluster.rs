@@ -29,7 +29,7 @@ use cybermesh_proto::{Code, TimeUs};
 use super::authority::Authority;
 use super::layout::{self, GENESIS, KEY, Readers, TLS};
 use super::make::{HomePlan, in_new_folder, new_keys, write_home};
-use super::plan::{Cluster, ClusterPlan, MadeNode, NodePlan, ProducerPlan};
+use super::plan::{Cluster, ClusterPlan, CreatedNode, NodePlan, ProducerPlan};
 use crate::setup::SetupError;
 
 /// 64 validators: with more, events are half as large, so that a batch of each fits a block.
@@ -52,7 +52,7 @@ fn make(folder: &Path, plan: &ClusterPlan) -> Result<Cluster, SetupError> {
     for node in &plan.nodes {
         check_file_name(&node.name)?;
         let file = home(node).join(KEY);
-        let (keys, _) = new_keys(&file, KeyRole::Validator, Algorithm::MlDsa44, &plan.seal)?;
+        let (keys, _) = new_keys(&file, KeyRole::Validator, Algorithm::MlDsa44, &plan.protection)?;
         validators.push(keys.validator(&node.name).map_err(|error| SetupError::key(&file, error))?);
     }
     let administrator = |number| (format!("administrators/admin-{number}.key"), KeyRole::Administrator);
@@ -78,11 +78,11 @@ fn make(folder: &Path, plan: &ClusterPlan) -> Result<Cluster, SetupError> {
             peers: &peers,
             settings: &plan.settings,
         };
-        write_home(&home(node), &home_plan, &plan.seal)?;
+        write_home(&home(node), &home_plan, &plan.protection)?;
     }
     layout::write_new(&folder.join(GENESIS), &bytes, Readers::All)?;
     let client = certify(folder, plan)?;
-    let nodes = plan.nodes.iter().map(|node| MadeNode { home: home(node), node: node.clone() }).collect();
+    let nodes = plan.nodes.iter().map(|node| CreatedNode { home: home(node), node: node.clone() }).collect();
     let files = |keys: Vec<(PathBuf, KeySet)>| keys.into_iter().map(|(file, _)| file).collect();
     let (administrators, producers) = (files(administrators), files(producers));
     Ok(Cluster { genesis, nodes, administrators, producers, client })
@@ -94,7 +94,7 @@ fn certify(folder: &Path, plan: &ClusterPlan) -> Result<Option<PathBuf>, SetupEr
     if serving.is_empty() {
         return Ok(None);
     }
-    let authority = Authority::make(&folder.join(AUTHORITY), &plan.network, &plan.administrators_seal)?;
+    let authority = Authority::make(&folder.join(AUTHORITY), &plan.network, &plan.administrators_protection)?;
     for node in serving {
         authority.issue(&folder.join(&node.name).join(TLS), &node.name, &node.hosts())?;
     }
@@ -109,7 +109,8 @@ fn keys_of(
 ) -> Result<Vec<(PathBuf, KeySet)>, SetupError> {
     let make = |(name, role)| {
         let file = folder.join::<String>(name);
-        let seal = if role == KeyRole::Administrator { &plan.administrators_seal } else { &plan.seal };
+        let seal =
+            if role == KeyRole::Administrator { &plan.administrators_protection } else { &plan.protection };
         let (keys, _) = new_keys(&file, role, Algorithm::MlDsa44, seal)?;
         Ok((file, keys))
     };
@@ -119,7 +120,8 @@ fn keys_of(
 /// Makes the operator's key, if the plan has an operator.
 fn operator(folder: &Path, plan: &ClusterPlan) -> Result<Option<RegisteredKey>, SetupError> {
     let Some(tenant) = &plan.operator_tenant else { return Ok(None) };
-    let (keys, _) = new_keys(&folder.join(OPERATOR_KEY), KeyRole::Producer, Algorithm::MlDsa44, &plan.seal)?;
+    let (keys, _) =
+        new_keys(&folder.join(OPERATOR_KEY), KeyRole::Producer, Algorithm::MlDsa44, &plan.protection)?;
     registered(&keys, &ProducerPlan::operator(tenant)).map(Some)
 }
 

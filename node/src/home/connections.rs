@@ -20,7 +20,7 @@ impl Home {
     }
 
     /// What the network starts with.
-    pub fn links(&self) -> Result<Settings, SetupError> {
+    pub fn network_settings(&self) -> Result<Settings, SetupError> {
         let network = &self.config.network;
         let seed = self.keys.network_seed().ok_or_else(|| {
             let note = "make them with `cybermesh init`";

@@ -11,7 +11,7 @@ use cybermesh_proto::{ChainId, Code};
 
 use super::layout::{self, CONFIG, GENESIS, KEY, Readers, TLS};
 use super::open::peer_key;
-use super::plan::{NodePlan, Seal};
+use super::plan::{KeyProtection, NodePlan};
 use super::{open_keys, stores};
 use crate::api::TlsSettings;
 use crate::config::{Config, file_text};
@@ -34,7 +34,11 @@ pub struct JoinPlan {
 
 /// Makes the home of a node that joins, with keys of its own, and returns their public half and its file: that is what
 /// administrators add to the validators.
-pub fn make_joining(folder: &Path, plan: &JoinPlan, seal: &Seal) -> Result<(Validator, PathBuf), SetupError> {
+pub fn make_joining(
+    folder: &Path,
+    plan: &JoinPlan,
+    seal: &KeyProtection,
+) -> Result<(Validator, PathBuf), SetupError> {
     let refused = |refusal| SetupError { what: "the genesis is not the one to join".into(), refusal };
     let genesis = TrustedGenesis::open(&plan.genesis, plan.chain, &Fast).map_err(refused)?;
     if genesis.genesis().bus == Bus::Kafka && plan.settings.iter().all(|(name, _)| name != "kafka.brokers") {
@@ -69,7 +73,7 @@ pub(super) struct HomePlan<'a> {
 }
 
 /// Puts settings, genesis and the beginning of `data/` beside the keys of a node.
-pub(super) fn write_home(folder: &Path, plan: &HomePlan<'_>, seal: &Seal) -> Result<(), SetupError> {
+pub(super) fn write_home(folder: &Path, plan: &HomePlan<'_>, seal: &KeyProtection) -> Result<(), SetupError> {
     let peers = plan.peers.iter().filter(|(name, _)| *name != plan.node.name);
     let peers: Vec<_> = peers.map(|(name, address)| format!("{name}={address}")).collect();
     let mut settings: Vec<(String, String)> = [
@@ -82,7 +86,7 @@ pub(super) fn write_home(folder: &Path, plan: &HomePlan<'_>, seal: &Seal) -> Res
     ]
     .map(|(name, text)| (name.to_owned(), text))
     .into();
-    if let Seal::Passphrase { file: Some(file), .. } = seal {
+    if let KeyProtection::Passphrase { file: Some(file), .. } = seal {
         let file = std::path::absolute(file).map_err(|error| SetupError::file(file, &error))?;
         settings.push(("keys.passphrase_file".into(), file.display().to_string()));
     }
@@ -106,15 +110,15 @@ pub fn new_keys(
     file: &Path,
     role: KeyRole,
     level: Algorithm,
-    seal: &Seal,
+    seal: &KeyProtection,
 ) -> Result<(KeySet, PathBuf), SetupError> {
     let failed = |error| SetupError::key(file, error);
     if let Some(folder) = file.parent() {
         layout::make_folder(folder)?;
     }
     let keys = match seal {
-        Seal::Open => open_keys::make(file, role, level)?,
-        Seal::Passphrase { text, .. } => {
+        KeyProtection::Unencrypted => open_keys::make(file, role, level)?,
+        KeyProtection::Passphrase { text, .. } => {
             let keys = KeySet::generate(role, level).map_err(failed)?;
             write_key_file(file, &keys, text).map_err(failed)?;
             keys

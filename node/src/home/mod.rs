@@ -48,5 +48,5 @@ pub(crate) use layout::AUDIT;
 pub use make::{JoinPlan, make_joining, new_keys};
 pub use open::Home;
 pub use open_keys::open_keys;
-pub use plan::{Administrators, Cluster, ClusterPlan, MadeNode, NodePlan, ProducerPlan, Seal};
-pub use stores::{HomeLock, LostStore, Stores};
+pub use plan::{Administrators, Cluster, ClusterPlan, CreatedNode, KeyProtection, NodePlan, ProducerPlan};
+pub use stores::{HomeLock, LostStoreMarker, Stores};

@@ -74,7 +74,7 @@ impl Home {
     /// The times of agreement, as the core takes them.
     #[must_use]
     pub fn core_settings(&self) -> cybermesh_consensus::Config {
-        self.config.core.times(self.genesis.genesis().limits.anchor_lag)
+        self.config.core.consensus_config(self.genesis.genesis().limits.anchor_lag)
     }
 
     /// Half a validator would be refused by every peer, one at a time and hours later.

@@ -32,9 +32,9 @@ pub struct ClusterPlan {
     /// Limits of the chain; `None` for the usual ones.
     pub limits: Option<Limits>,
     /// How the private keys of nodes and producers rest.
-    pub seal: Seal,
+    pub protection: KeyProtection,
     /// How the private keys in `administrators/` rest.
-    pub administrators_seal: Seal,
+    pub administrators_protection: KeyProtection,
     /// Further settings of every `config.toml`.
     pub settings: Vec<(String, String)>,
 }
@@ -87,7 +87,7 @@ pub struct Cluster {
     /// Its genesis.
     pub genesis: TrustedGenesis,
     /// Its nodes.
-    pub nodes: Vec<MadeNode>,
+    pub nodes: Vec<CreatedNode>,
     /// The key files of its administrators.
     pub administrators: Vec<PathBuf>,
     /// The key files of its producers.
@@ -98,7 +98,7 @@ pub struct Cluster {
 
 /// A node's home that was made.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct MadeNode {
+pub struct CreatedNode {
     /// Where it is.
     pub home: PathBuf,
     /// Name and addresses.
@@ -179,8 +179,8 @@ impl ClusterPlan {
             protected: Vec::new(),
             partitions: None,
             limits: None,
-            seal: Seal::Open,
-            administrators_seal: Seal::Open,
+            protection: KeyProtection::Unencrypted,
+            administrators_protection: KeyProtection::Unencrypted,
             settings: Vec::new(),
         }
     }
@@ -188,9 +188,9 @@ impl ClusterPlan {
 
 /// How new private keys rest.
 #[derive(Clone, PartialEq, Eq)]
-pub enum Seal {
+pub enum KeyProtection {
     /// As a file that its owner alone may read.
-    Open,
+    Unencrypted,
     /// Sealed by a passphrase.
     Passphrase {
         /// The passphrase.

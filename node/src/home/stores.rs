@@ -34,7 +34,7 @@ pub struct Stores {
     /// The state.
     pub state: StateStore,
     /// Whether a store was lost.
-    pub lost: LostStore,
+    pub lost: LostStoreMarker,
     /// To be kept as long as the process works here.
     pub lock: HomeLock,
 }
@@ -49,7 +49,7 @@ impl Home {
         let data = Data::of(&self.folder);
         layout::make_folder(&data.folder)?;
         let lock = lock(&data)?;
-        let lost = LostStore::at(&data.lost);
+        let lost = LostStoreMarker::at(&data.lost);
         check_pair(&data)?;
         let owner = Owner { chain: self.genesis.chain(), instance: instance(&data)? };
         let refused = |path: &Path, error| refused(path, &error, &owner);
@@ -180,7 +180,7 @@ fn instance(data: &Data) -> Result<InstanceId, SetupError> {
         return Ok(instance);
     }
     // The mark first: after a crash in between, all is still known to be lost.
-    LostStore::at(&data.lost).mark()?;
+    LostStoreMarker::at(&data.lost).mark()?;
     let instance = new_instance()?;
     write_instance(data, instance)?;
     Ok(instance)
@@ -265,24 +265,24 @@ fn refused(path: &Path, error: &StateError, owner: &Owner) -> SetupError {
 
 /// Whether a store was lost, durably.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct LostStore {
+pub struct LostStoreMarker {
     path: PathBuf,
 }
 
-impl LostStore {
+impl LostStoreMarker {
     pub(super) fn at(path: &Path) -> Self {
         Self { path: path.to_owned() }
     }
 
     /// Whether the mark stands.
     #[must_use]
-    pub fn stands(&self) -> bool {
+    pub fn is_set(&self) -> bool {
         self.path.exists()
     }
 
     /// Sets the mark, and says so; on disk when this returns.
     pub(super) fn mark(&self) -> Result<(), SetupError> {
-        if self.stands() {
+        if self.is_set() {
             // It may have been written right before a loss of power.
             return layout::sync_folder_of(&self.path).map_err(|error| SetupError::file(&self.path, &error));
         }

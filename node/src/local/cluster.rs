@@ -62,7 +62,7 @@ impl LocalCluster {
     /// binary.
     pub fn make(folder: &Path, program: &Path, plan: &ClusterPlan) -> Result<Self, SetupError> {
         let Cluster { genesis, nodes, administrators, producers, client: _ } = make_cluster(folder, plan)?;
-        let node = |made: crate::home::MadeNode| LocalNode {
+        let node = |made: crate::home::CreatedNode| LocalNode {
             plan: made.node,
             home: made.home,
             starts: 0,

@@ -8,5 +8,5 @@ mod capture;
 mod memory;
 mod node;
 
-pub(crate) use node::FILES;
-pub use node::{Ended, Running, start};
+pub(crate) use node::OPEN_FILES_MIN;
+pub use node::{ExitReason, RunningNode, start};

@@ -24,19 +24,19 @@ use crate::home::{Home, HomeLock, Stores};
 use crate::{SetupError, admin};
 
 /// 4,096 open files: two stores with 512 each, and every link and stream there may be.
-pub(crate) const FILES: u64 = 4096;
+pub(crate) const OPEN_FILES_MIN: u64 = 4096;
 
 /// How a node ended.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Ended {
+pub enum ExitReason {
     /// It was told to.
-    Asked,
+    Requested,
     /// It could keep a promise no more, and says which.
     Halted(String),
 }
 
 /// A running node.
-pub struct Running {
+pub struct RunningNode {
     engine: Engine,
     links: NetworkHandle,
     tasks: JoinSet<Result<(), String>>,
@@ -45,7 +45,11 @@ pub struct Running {
 }
 
 /// Starts the node of a home on the current runtime. `embedded` says that its broker is the one inside `cybermesh dev`.
-pub async fn start(folder: &Path, flags: &[(String, String)], embedded: bool) -> Result<Running, SetupError> {
+pub async fn start(
+    folder: &Path,
+    flags: &[(String, String)],
+    embedded: bool,
+) -> Result<RunningNode, SetupError> {
     let home = Home::open(folder, flags)?;
     crate::logs::start(&home.config.log)?;
     let api_settings = ApiSettings { listen: home.config.api.listen, tls: home.tls()? };
@@ -68,14 +72,14 @@ pub async fn start(folder: &Path, flags: &[(String, String)], embedded: bool) ->
     drop(registry.register(Box::new(prometheus::process_collector::ProcessCollector::for_self())));
     let Stores { record, found, payload, state, lost, lock } = home.stores()?;
     let log = home.audit()?;
-    let (links, events) = cybermesh_net::start(home.links()?, &registry, home.members())
+    let (links, events) = cybermesh_net::start(home.network_settings()?, &registry, home.members())
         .map_err(|error| SetupError::new(Code::ConfigField, "the network cannot start", error.to_string()))?;
     let engine = Engine::start(EngineParts {
         genesis: Arc::clone(&home.genesis),
         signer: home.keys.clone(),
         core: home.core_settings(),
         record: (record, found),
-        lost_store: lost.stands(),
+        lost_store: lost.is_set(),
         on_recovered: Box::new(move || lost.clear().map_err(|error| error.to_string())),
         payload,
         state,
@@ -123,12 +127,12 @@ pub async fn start(folder: &Path, flags: &[(String, String)], embedded: bool) ->
         Ok(())
     });
     tracing::info!(event = "started", chain = %home.genesis.chain());
-    Ok(Running { engine, links, tasks, stop, _lock: lock })
+    Ok(RunningNode { engine, links, tasks, stop, _lock: lock })
 }
 
-impl Running {
+impl RunningNode {
     /// Runs until `asked` is done, or until the engine halts.
-    pub async fn until(mut self, shutdown: impl Future<Output = ()>) -> Ended {
+    pub async fn run_until(mut self, shutdown: impl Future<Output = ()>) -> ExitReason {
         let mut status = self.engine.handle().status.clone();
         let halted = async move {
             let halts = |status: &cybermesh_engine::Status| matches!(status.state, NodeState::Halted(_));
@@ -142,18 +146,18 @@ impl Running {
         };
         tokio::pin!(shutdown);
         let ended = tokio::select! {
-            () = &mut shutdown => Ended::Asked,
+            () = &mut shutdown => ExitReason::Requested,
             reason = halted => {
                 // Neither votes nor serves; health and metrics go on saying why until somebody has looked.
                 self.links.clone().stop().await;
                 tracing::error!(event = "halted", reason, remedy = "the admin port says so until this process is ended");
                 shutdown.await;
-                Ended::Halted(reason)
+                ExitReason::Halted(reason)
             }
             Some(task) = self.tasks.join_next() => match task {
-                Ok(Ok(())) => Ended::Halted("a part of the node ended by itself".into()),
-                Ok(Err(reason)) => Ended::Halted(reason),
-                Err(error) => Ended::Halted(error.to_string()),
+                Ok(Ok(())) => ExitReason::Halted("a part of the node ended by itself".into()),
+                Ok(Err(reason)) => ExitReason::Halted(reason),
+                Err(error) => ExitReason::Halted(error.to_string()),
             },
         };
         self.end().await;
@@ -176,11 +180,11 @@ impl Running {
 fn raise_open_file_limit() {
     let files = getrlimit(Resource::Nofile);
     let raised = setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files });
-    if raised.is_err() || files.maximum.is_some_and(|limit| limit < FILES) {
+    if raised.is_err() || files.maximum.is_some_and(|limit| limit < OPEN_FILES_MIN) {
         tracing::warn!(
             event = "few_open_files",
             limit = files.maximum,
-            wanted = FILES,
+            wanted = OPEN_FILES_MIN,
             remedy = "raise the hard limit: ulimit -Hn"
         );
     }

@@ -25,7 +25,8 @@ pub(crate) fn impersonate(cluster: &TestCluster, index: usize) -> Result<JoinHan
     cybermesh::choose_tls();
     let missing = || std::io::Error::other("no such node");
     let home = Home::open(&cluster.local.nodes.get(index).ok_or_else(missing)?.home, &[])?;
-    let started = cybermesh_net::start(home.links()?, &::prometheus::Registry::new(), home.members());
+    let started =
+        cybermesh_net::start(home.network_settings()?, &::prometheus::Registry::new(), home.members());
     let (links, mut arrivals) = started.map_err(std::io::Error::other)?;
     let author = ValidatorIndex::new(index).ok_or_else(missing)?;
     let honest = cluster.local.endpoints().nodes.into_iter().next().ok_or_else(missing)?;
