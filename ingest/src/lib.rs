@@ -1,10 +1,14 @@
-//! The ingest room: the bus edge, both ways.
+//! Connects a node to Apache Kafka: events come in on `ai.*`, and proven records go out on `control.*`.
 //!
-//! **Promises**: no position moves past an event that is not final for this node; every decided record comes to stand in its topic,
-//! once and in order for whoever follows the rule; neither a dead node nor a lying one withholds anything.
+//! [`source`] (inbound) and [`relay`] (outbound) are pure state machines, and [`kafka`] drives them against a
+//! broker. [`gateway`] contains the logic of a separate process that signs events for detectors.
+//! `docs/bus.md` describes the threads and limits.
 //!
-//! **Two pure cores**, `step(input) → effects`, and thin threads around them: [`source`] for what comes in, [`relay`] for what
-//! goes out. `docs/bus.md` has the map, the threads and the bounds. [`gateway`] is a process of its own, which signs for others.
+//! # Guarantees
+//!
+//! - A partition's position never passes an event that is not final for this node, so a crash loses no event.
+//! - Every decided record reaches its topic. A verifying consumer applies each record once and in order.
+//! - A crashed or Byzantine node cannot suppress events or records, because another node takes over.
 
 // A broker chooses most numbers here, and an overflow would end the process.
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects, clippy::indexing_slicing))]

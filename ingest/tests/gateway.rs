@@ -144,8 +144,8 @@ impl Fixture {
         let mut copies = 0;
         for record in self.read("ai.anomalies.v1", 2, committed_only) {
             let meta = event_meta(&record).unwrap();
-            if event_meta.producer == self.account.kid() {
-                events.entry((event_meta.stream, event_meta.seq)).or_default().insert(event_meta.id);
+            if meta.producer == self.account.kid() {
+                events.entry((meta.stream, meta.seq)).or_default().insert(meta.id);
                 copies += 1;
             }
         }

@@ -71,11 +71,11 @@ impl Model {
         let committed = self.committed.as_ref().map(|(offset, text)| (*offset, Checkpoint::parse(text)));
         let top = || Ok::<_, Infallible>(self.sent.keys().next_back().copied().unwrap_or(0));
         let resume = resume_point(committed, log, StartAt::Oldest, &author, top).unwrap();
-        let mut stream = Stream::new(0, author, resume_point.next_seq);
-        if !resume_point.is_committed {
-            self.committed = Some((resume_point.offset, stream.checkpoint().to_string()));
+        let mut stream = Stream::new(0, author, resume.next_seq);
+        if !resume.is_committed {
+            self.committed = Some((resume.offset, stream.checkpoint().to_string()));
         }
-        let mut next = usize::try_from(resume_point.offset).unwrap();
+        let mut next = usize::try_from(resume.offset).unwrap();
         for batch in 1..=batches {
             let mut left = if batch == batches { sent } else { usize::MAX };
             let until = (next + records).min(self.records.len());

@@ -115,8 +115,8 @@ fn invalid_configuration_is_refused_with_its_reason() {
     let cases = [
         ("type = 'A.B.v1'".to_owned(), "entity_kind has no rule"),
         (format!("type = 'A.B.v1'\nseverity_id = {{ at = 'level' }}{rest}"), "severity_id has level"),
-        (format!("type = 'A.B.v1'\nseverity_id = {{ at = [] }}{rest}"), "severity_id names no place"),
-        (format!("type = 'A.B.v1'\nseverity_id = {{ att = '/a' }}{rest}"), "write a text, a number, or"),
+        (format!("type = 'A.B.v1'\nseverity_id = {{ at = [] }}{rest}"), "severity_id has no JSON pointer"),
+        (format!("type = 'A.B.v1'\nseverity_id = {{ att = '/a' }}{rest}"), "expected a string, a number, or"),
         ("sevrity_id = 1".to_owned(), "unknown variant `sevrity_id`"),
     ];
     for (rules, why) in cases {
@@ -127,10 +127,10 @@ fn invalid_configuration_is_refused_with_its_reason() {
         format!("[[source]]\ntopic = '{topic}'\nnumber = {number}\nto = '{to}'\nformat = 'ocsf'\n")
     };
     for (sources, why) in [
-        (source("a", 0, "ai.anomalies.v2"), "to is one of"),
+        (source("a", 0, "ai.anomalies.v2"), "must be one of"),
         (source("ai.evidence.v1", 0, "ai.evidence.v1"), "signed already"),
-        (source("a", 0, "ai.evidence.v1") + &source("b", 0, "ai.evidence.v1"), "one number"),
-        (source("a", 0, "ai.evidence.v1") + &source("a", 1, "ai.evidence.v1"), "one topic"),
+        (source("a", 0, "ai.evidence.v1") + &source("b", 0, "ai.evidence.v1"), "same number"),
+        (source("a", 0, "ai.evidence.v1") + &source("a", 1, "ai.evidence.v1"), "same topic"),
     ] {
         let refusal = Settings::parse(&format!("network = 'n'\ntenant = 't'\n{sources}")).unwrap_err();
         assert!(refusal.note.contains(why), "{sources}: {refusal}");

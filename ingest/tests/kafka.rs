@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use common::chain::Chain;
-use common::instant_node::{Decides, TIMEOUT};
+use common::instant_node::{InstantNode, TIMEOUT};
 use common::raw;
 use cybermesh_effects::Account;
 use cybermesh_effects::items::{event, signed};
@@ -152,11 +152,11 @@ fn alternating_publishers_write_each_record_once_in_order() {
 const TOPIC: &str = "read.events.v1";
 
 /// A node that starts, and reads until the positions stand at the last records.
-fn start_and_read(node: &mut Decides, ends: &BTreeMap<TopicPartition, u64>) {
+fn start_and_read(node: &mut InstantNode, ends: &BTreeMap<TopicPartition, u64>) {
     let mut sources =
         InboundConsumer::new(&connection(), "cybermesh-1", &[TOPIC], Limits::default()).unwrap();
     let begin = node.positions.clone();
-    node.read_on(&mut sources, &begin, ends);
+    node.read_until(&mut sources, &begin, ends);
 }
 
 #[test]
@@ -193,7 +193,7 @@ fn positions_advance_over_final_records_and_recreated_topic_is_detected() {
         let tps = (0..3).map(|partition| TopicPartition { topic: TOPIC.into(), partition });
         tps.map(|tp| (tp.clone(), reader.watermarks(&tp).unwrap().1)).collect::<BTreeMap<_, _>>()
     };
-    let mut node = Decides::default();
+    let mut node = InstantNode::default();
     start_and_read(&mut node, &ends());
     assert_eq!(node.submitted.len(), 900, "all but what is unsigned");
     let dead = read_all(&reader, &TopicPartition { topic: dead_letters, partition: 0 });
@@ -282,22 +282,22 @@ fn expired_records_are_reported_and_reading_continues() {
         InboundConsumer::new(&connection(), "cybermesh-1", &[tp.topic.as_str()], Limits::default()).unwrap()
     };
     let at = |end: u64| BTreeMap::from([(tp.clone(), end)]);
-    let mut node = Decides::default();
+    let mut node = InstantNode::default();
     write_noise(&tp.topic, 10, 100);
-    node.read_on(&mut sources(), &BTreeMap::new(), &at(10));
+    node.read_until(&mut sources(), &BTreeMap::new(), &at(10));
 
     // While the node is down: its position lies before the log.
     write_noise(&tp.topic, 10, 100);
     expire(&tp, 15);
     let mut reads = sources();
     let begin = node.positions.clone();
-    node.read_on(&mut reads, &begin, &at(20));
+    node.read_until(&mut reads, &begin, &at(20));
     assert_eq!(node.anomalies.pop_first().as_deref(), Some("Expired { from: 10, to: 15 }"));
 
     // While it reads: more than any client fetches ahead.
     write_noise(&tp.topic, 40, 900_000);
     expire(&tp, 59);
-    node.read_on(&mut reads, &begin, &at(60));
+    node.read_until(&mut reads, &begin, &at(60));
     let anomaly = node.anomalies.pop_first().unwrap_or_default();
     assert!(anomaly.starts_with("Expired") && anomaly.ends_with("to: 59 }"), "{anomaly}");
 }
@@ -309,10 +309,10 @@ fn record_with_non_utf8_header_name_is_read_without_headers() {
     let det = Account::producer("det-1", "acme");
     let value = signed(&det, &event(&det, 0, 1, 1, "mailbox", "x@y")).bytes().to_vec();
     raw::write(&connection().bootstrap, &tp.topic, &value, b"\xff\xfe");
-    let mut node = Decides::default();
+    let mut node = InstantNode::default();
     let mut sources =
         InboundConsumer::new(&connection(), "cybermesh-1", &[&tp.topic], Limits::default()).unwrap();
-    node.read_on(&mut sources, &BTreeMap::new(), &BTreeMap::from([(tp, 1)]));
+    node.read_until(&mut sources, &BTreeMap::new(), &BTreeMap::from([(tp, 1)]));
     assert_eq!(node.submitted.len(), 1);
 }
 

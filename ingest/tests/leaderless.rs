@@ -5,7 +5,7 @@ mod common;
 
 use std::collections::BTreeMap;
 
-use common::instant_node::Decides;
+use common::instant_node::InstantNode;
 use cybermesh_effects::Account;
 use cybermesh_effects::items::{event, signed};
 use cybermesh_ingest::kafka::{Connection, InboundConsumer, TopicPartition, Writer};
@@ -36,11 +36,11 @@ fn leaderless_partition_blocks_no_other_and_starts_later() {
         ends.clone()
     };
     let sources = || InboundConsumer::new(&connection, "cybermesh-1", &[TOPIC], Limits::default()).unwrap();
-    let mut node = Decides::default();
-    node.read_on(&mut sources(), &BTreeMap::new(), &write(0));
+    let mut node = InstantNode::default();
+    node.read_until(&mut sources(), &BTreeMap::new(), &write(0));
 
     broker.partition_leader(TOPIC, 1, Some(1)).unwrap();
     let begin = node.positions.clone();
-    node.read_on(&mut sources(), &begin, &write(1));
+    node.read_until(&mut sources(), &begin, &write(1));
     assert_eq!((node.submitted.len(), node.anomalies.len()), (20, 0), "each once");
 }

@@ -5,7 +5,7 @@ mod common;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use common::bus::Bus;
+use common::bus::ModelBroker;
 use common::chain::Chain;
 use common::node::Node;
 use cybermesh_effects::system_items::report;
@@ -27,7 +27,7 @@ enum FaultMode {
 struct Simulation {
     rng: Rng,
     chain: Chain,
-    bus: Bus,
+    bus: ModelBroker,
     nodes: Vec<Node>,
     /// Until which step a node is stopped.
     paused_until: Vec<u64>,
@@ -43,7 +43,7 @@ impl Simulation {
         Self {
             rng: Rng::new(seed),
             chain,
-            bus: Bus::default(),
+            bus: ModelBroker::default(),
             nodes,
             paused_until: vec![0; 4],
             report_seq: 0,
@@ -59,7 +59,7 @@ impl Simulation {
             let ends: Vec<_> =
                 node.report().iter().map(|end| (end.topic, end.partition, end.seq.get())).collect();
             if !ends.is_empty() {
-                items.push(report(&self.chain.world, node.tp, self.report_seq, &ends));
+                items.push(report(&self.chain.world, node.index, self.report_seq, &ends));
             }
         }
         let ms = 50 + self.rng.below(1000);
@@ -85,7 +85,7 @@ impl Simulation {
         if chain.height() > node.seen && self.rng.once_in(2) {
             node.apply(chain);
         }
-        node.turn(chain);
+        node.on_term(chain);
         for partition in chain.topics.partitions() {
             if self.rng.once_in(3) {
                 node.poll(&self.bus, partition, 20);
@@ -127,7 +127,7 @@ impl Simulation {
         let future = self.rng.below(self.chain.heads().get(&partition).copied().unwrap_or(0) + 1);
         let mut value = match self.chain.record(partition, future) {
             Some(record) if self.rng.once_in(2) => record.value.clone(),
-            _ => self.bus.anything(from, offset).unwrap_or_else(|| vec![7; 20]),
+            _ => self.bus.read_uncommitted(from, offset).unwrap_or_else(|| vec![7; 20]),
         };
         if self.rng.once_in(4) {
             let index = self.rng.below(value.len() as u64) as usize;
@@ -141,7 +141,7 @@ impl Simulation {
                 self.bus.commit(producer).unwrap();
             }
         } else {
-            self.bus.write_plainly(partition, value);
+            self.bus.write_untransacted(partition, value);
         }
     }
 
@@ -212,7 +212,7 @@ fn crashes(seed: u64) -> Result<Simulation, String> {
     if let Some((partition, _)) = run.chain.heads().iter().find(|(one, head)| !run.is_exact(**one, **head)) {
         return Err(format!("{partition:?} has not every record once and in order"));
     }
-    match run.nodes.iter().flat_map(|node| &node.anomalies).next() {
+    match run.nodes.iter().flat_map(|node| &node.suspicious).next() {
         Some(anomaly) => Err(format!("an honest node is taken for a liar: {anomaly:?}")),
         None => Ok(run),
     }

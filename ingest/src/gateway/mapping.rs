@@ -1,4 +1,6 @@
-//! What a record says, as an event: everything but who signs it and which number it has.
+//! Maps a JSON record to the fields of an event, except producer, stream and sequence number.
+//!
+//! The mapping is deterministic. Records that exceed 1 MiB or are not valid JSON are refused.
 
 use std::collections::BTreeMap;
 
@@ -13,13 +15,13 @@ use time::format_description::well_known::Rfc3339;
 use super::Rule;
 use crate::source::Record;
 
-/// Raised when the same rules make another event of the same record.
+/// Increase this version when a code change makes the same rules map a record to a different event.
 const VERSION: u8 = 1;
 
-/// A field of an event that a record can tell.
+/// An event field that a rule can set.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Deserialize, Serialize)]
 #[serde(rename_all = "snake_case")]
-#[expect(missing_docs, reason = "event.proto says what each of them is")]
+#[expect(missing_docs, reason = "event.proto documents the fields")]
 pub enum Field {
     Type,
     EntityKind,
@@ -34,24 +36,24 @@ pub enum Field {
     Tlp,
 }
 
-/// An event without these has no subject, or no weight.
+/// The fields that need a rule, because they give an event its subject and its weight.
 const REQUIRED: [Field; 5] =
     [Field::Type, Field::EntityKind, Field::EntityValue, Field::SeverityId, Field::ConfidenceBp];
 
-/// How records of a topic become events.
+/// The rules that turn the records of one topic into events.
 #[derive(Clone, Debug)]
 pub struct Mapping {
     network: String,
     tenant: String,
     format: Format,
     rules: BTreeMap<Field, Rule>,
-    /// Whether an event carries its record.
+    /// Whether the record's value becomes the event's payload.
     payload: bool,
     fingerprint: String,
 }
 
 impl Mapping {
-    /// A mapping by what the format knows and, stronger than that, by these rules.
+    /// Combines the format's preset rules with `rules`, which take precedence.
     pub(super) fn new(
         (network, tenant): (&str, &str),
         format: Format,
@@ -83,13 +85,13 @@ impl Mapping {
         Ok(Self { network, tenant, format, rules: all, payload, fingerprint })
     }
 
-    /// Tells this mapping from any other.
+    /// Returns a short hash that identifies this mapping.
     #[must_use]
     pub fn fingerprint(&self) -> String {
         self.fingerprint.clone()
     }
 
-    /// The event of a record, without producer, stream and number.
+    /// Maps a record to an event. Producer, stream and sequence number are left unset.
     pub fn event(&self, record: &Record) -> Result<Event, Refusal> {
         let document = self.format.document(record)?;
         let payload = if self.payload { record.value.clone().unwrap_or_default() } else { Vec::new() };
@@ -123,24 +125,27 @@ impl Mapping {
         self.rules.get(&field)?.value(document)
     }
 
-    /// Empty where nothing was found: the field refuses that, if it has to have a value.
+    /// Returns the field's value, or an empty string. Event validation later refuses an empty required field.
     fn text(&self, field: Field, document: &Value) -> String {
         self.lookup(field, document).unwrap_or_default()
     }
 
     fn number(&self, field: Field, document: &Value) -> Result<u32, Refusal> {
         let text = self.lookup(field, document).ok_or_else(|| field_error(field, "is not in the record"))?;
-        text.parse().map_err(|_| field_error(field, "is no whole number"))
+        text.parse().map_err(|_| field_error(field, "is not a non-negative integer"))
     }
 
-    /// The record's own time where it does not tell another: never the clock, which says something else the next time.
+    /// Returns the mapped time, or else the record's Kafka timestamp. The local clock is never used, because
+    /// rereading a record must give the same event.
     fn created_at_ms(&self, document: &Value, record: &Record) -> Result<u64, Refusal> {
         let Some(text) = self.lookup(Field::CreatedAt, document) else { return Ok(record.time_ms) };
         let rfc3339 = || {
             let moment = OffsetDateTime::parse(&text, &Rfc3339).ok()?;
             u64::try_from(moment.unix_timestamp_nanos() / 1_000_000).ok()
         };
-        text.parse().ok().or_else(rfc3339).ok_or_else(|| field_error(Field::CreatedAt, "is no time"))
+        text.parse().ok().or_else(rfc3339).ok_or_else(|| {
+            field_error(Field::CreatedAt, "is neither an RFC 3339 time nor milliseconds since 1970")
+        })
     }
 
     fn tlp(&self, document: &Value) -> Result<i32, Refusal> {
@@ -148,11 +153,11 @@ impl Mapping {
         let word = word.to_uppercase().replace([' ', '+', '-', ':'], "_");
         let word = word.strip_prefix("TLP_").unwrap_or(&word);
         let tlp = Tlp::from_str_name(&format!("TLP_{word}"));
-        tlp.map(i32::from).ok_or_else(|| field_error(Field::Tlp, "is no marking"))
+        tlp.map(i32::from).ok_or_else(|| field_error(Field::Tlp, "is not a TLP marking"))
     }
 }
 
-/// As the file spells it.
+/// Returns the field's name in the configuration file.
 fn name(field: Field) -> &'static str {
     match field {
         Field::Type => "type",
@@ -173,12 +178,12 @@ fn field_error(field: Field, why: &str) -> Refusal {
     Refusal::new(Code::EventField, format!("{} {why}", name(field)))
 }
 
-/// 1 MiB: what a broker takes by default. As a document it is some ten times as large.
+/// The largest accepted value: 1 MiB, the broker's default limit. The parsed JSON is about ten times larger.
 const DOCUMENT_BYTES_MAX: usize = 1024 * 1024;
-/// What the names of attributes begin with, in headers of Kafka.
+/// The prefix of Kafka headers that carry CloudEvents attributes.
 const ATTRIBUTE_PREFIX: &str = "ce_";
 
-/// How records of a topic are written.
+/// The format of the records in a source topic.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Format {
@@ -186,7 +191,7 @@ pub enum Format {
     Json,
     /// A finding of the Open Cybersecurity Schema Framework.
     Ocsf,
-    /// A CloudEvent: as a whole in the value, or with its attributes in headers and its data in the value.
+    /// A CloudEvent, in structured mode or in binary mode (attributes in headers, data in the value).
     CloudEvents,
 }
 
@@ -194,11 +199,14 @@ impl Format {
     pub(super) fn document(self, record: &Record) -> Result<Value, Refusal> {
         let value = record.value.as_deref().unwrap_or_default();
         if value.len() > DOCUMENT_BYTES_MAX {
-            return Err(Refusal::new(Code::EventTooLarge, format!("a value of {} bytes", value.len())));
+            return Err(Refusal::new(
+                Code::EventTooLarge,
+                format!("the record's value is too large: {} bytes", value.len()),
+            ));
         }
-        // serde_json follows 128 levels and no more.
+        // serde_json limits nesting to 128 levels.
         let invalid_json =
-            |error| Refusal::new(Code::EventMalformed, format!("the record is no JSON: {error}"));
+            |error| Refusal::new(Code::EventMalformed, format!("the record is not valid JSON: {error}"));
         let parse = || serde_json::from_slice(value).map_err(invalid_json);
         let mut event = if self == Self::CloudEvents { attributes(record) } else { Map::new() };
         if !event.contains_key("specversion") {
@@ -209,7 +217,7 @@ impl Format {
     }
 }
 
-/// What headers say of a CloudEvent.
+/// Extracts the CloudEvents attributes from the record's headers.
 fn attributes(record: &Record) -> Map<String, Value> {
     let attribute = |(name, value): &(String, Option<Vec<u8>>)| {
         let text = String::from_utf8(value.clone()?).ok()?;

@@ -1,12 +1,13 @@
-//! The gateway: records of plain topics become events, for detectors that cannot sign.
+//! The gateway turns unsigned records into events, for detectors that cannot sign.
 //!
 //! ```text
-//!   record ─▶ mapping: what does it say? ─▶ stream: its number ─▶ event, to be signed and sent
-//!                      └─ nothing ─▶ letter: to the topic of dead letters, without a number
+//!   record ─▶ Mapping (fields) ─▶ Stream (sequence number) ─▶ event, to be signed and sent
+//!                └─ invalid ─▶ dead letter, which uses no sequence number
 //! ```
 //!
-//! **Promises**: a record gives the same event whenever it is read again, and no two records give events of one number. For that
-//! a partition has a stream of its own, and the next number is kept with the offset that it belongs to ([`Checkpoint`]).
+//! **Guarantees**: rereading a record gives the same event, and no two records share a sequence number. Each
+//! partition has its own stream, and the next sequence number is committed together with the offset
+//! ([`Checkpoint`]), so both guarantees survive a crash.
 
 mod mapping;
 mod rule;

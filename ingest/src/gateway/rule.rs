@@ -1,4 +1,4 @@
-//! Where the value of an event's field comes from: a constant, or a place in the record.
+//! Mapping rules. A rule sets an event field to a constant or to a value from the record.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -6,40 +6,43 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// What a field is set to.
+/// The rule for one field.
 #[derive(Clone, Debug, Deserialize, Serialize)]
-#[serde(untagged, expecting = "write a text, a number, or { at = \"/…\" } with table, times, otherwise")]
+#[serde(
+    untagged,
+    expecting = "expected a string, a number, or { at = \"/…\" } with optional table, times and otherwise"
+)]
 pub enum Rule {
-    /// Always this.
+    /// A fixed value.
     Constant(Literal),
-    /// What the record says.
+    /// A value from the record.
     Lookup(Lookup),
 }
 
-/// A text or a whole number.
+/// A string or an integer.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(untagged)]
 pub enum Literal {
-    /// As it is written.
+    /// A string, used verbatim.
     Text(String),
-    /// In decimals.
+    /// An integer, used in decimal notation.
     Number(u64),
 }
 
-/// A value of the record, and what is made of it.
+/// The location of a value in the record, with optional conversions.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct Lookup {
     at: Pointers,
-    /// Exact values, and what stands for them; any other is as if nothing were there.
+    /// A translation table. A value without an entry counts as missing.
     table: Option<BTreeMap<String, Literal>>,
-    /// What a number is multiplied by.
+    /// The factor by which a number is multiplied.
     times: Option<u32>,
-    /// Where nothing is there.
+    /// The default for a missing value.
     otherwise: Option<Literal>,
 }
 
-/// JSON pointers (RFC 6901): the first that leads to a text, a number or a truth value counts.
+/// JSON pointers (RFC 6901). The first pointer that leads to a string, number or boolean is used.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(untagged)]
 enum Pointers {
@@ -48,7 +51,7 @@ enum Pointers {
 }
 
 impl Rule {
-    /// The value for a record, as text; nothing where the record has none.
+    /// Evaluates the rule. Returns `None` if the value is missing and the rule has no default.
     pub(super) fn value(&self, document: &Value) -> Option<String> {
         match self {
             Self::Constant(literal) => Some(literal.text()),
@@ -58,12 +61,12 @@ impl Rule {
         }
     }
 
-    /// What would never lead anywhere.
+    /// Returns an error message if the rule has no pointer or a malformed pointer.
     pub(super) fn validation_error(&self) -> Option<String> {
         let Self::Lookup(lookup) = self else { return None };
         let pointers = lookup.at.list();
         let wrong = pointers.iter().find(|pointer| !pointer.is_empty() && !pointer.starts_with('/'));
-        let none = || pointers.is_empty().then(|| "names no place".to_owned());
+        let none = || pointers.is_empty().then(|| "has no JSON pointer".to_owned());
         wrong.map(|pointer| format!("has {pointer}, which does not begin with /")).or_else(none)
     }
 }
@@ -94,7 +97,7 @@ impl Lookup {
             None => found,
         };
         Some(match self.times {
-            // What is no number goes on as it is: the field refuses it, and says so.
+            // A non-numeric value passes unchanged, so that the field's parser reports the error.
             Some(times) => multiplied(&found, times).unwrap_or_else(|| found.into_owned()),
             None => found.into_owned(),
         })
@@ -110,7 +113,7 @@ fn scalar(value: &Value) -> Option<Cow<'_, str>> {
     }
 }
 
-/// Rounded to a whole number, in the same way on every machine.
+/// Multiplies and rounds to an integer. The result is the same on every machine.
 fn multiplied(text: &str, times: u32) -> Option<String> {
     let number: f64 = text.parse().ok()?;
     Some(format!("{:.0}", number * f64::from(times)))

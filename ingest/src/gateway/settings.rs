@@ -1,4 +1,4 @@
-//! The file that says which topics become events, and how.
+//! Parses and validates the gateway's configuration file. Unknown settings are refused.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,38 +7,38 @@ use serde::Deserialize;
 
 use super::{Field, Format, Mapping, Rule, StartAt};
 
-/// 64 streams for a producer: the chain takes no more.
+/// The chain's limit on the streams of one producer.
 pub const STREAMS_MAX: u32 = 64;
-/// 2^20 sources: their streams fit a u32 by far.
+/// The limit on source numbers, which keeps all stream numbers well within `u32`.
 const NUMBER_MAX: u32 = 1 << 20;
-/// Where events go.
+/// The topics to which the gateway may write events.
 const OUTPUTS: [&str; 3] = ["ai.anomalies.v1", "ai.evidence.v1", "ai.policy.v1"];
 
-/// What a gateway does.
+/// The configuration of a gateway.
 #[derive(Clone, Debug)]
 pub struct Settings {
     /// The consumer group, which divides the partitions between gateways.
     pub group: String,
-    /// The network that its events name.
+    /// The `network` field of all events.
     pub network: String,
-    /// The tenant that its events name.
+    /// The `tenant` field of all events.
     pub tenant: String,
-    /// The topics.
+    /// The source topics.
     pub sources: Vec<Source>,
 }
 
-/// A topic of plain records.
+/// A topic of unsigned records.
 #[derive(Clone, Debug)]
 pub struct Source {
-    /// Its name.
+    /// The topic name.
     pub topic: String,
-    /// Which one it is for ever: its streams follow from that.
+    /// The source's number. The stream numbers derive from it, so it must never change.
     pub number: u32,
-    /// Where its events go.
+    /// The topic that receives the events.
     pub to: String,
-    /// Where it is begun.
+    /// The starting point for a partition without a committed offset.
     pub begin: StartAt,
-    /// How its records become events.
+    /// The mapping from records to events.
     pub mapping: Mapping,
 }
 
@@ -61,7 +61,7 @@ struct SourceTable {
     format: Format,
     #[serde(default)]
     begin: StartAt,
-    #[serde(default = "yes")]
+    #[serde(default = "default_payload")]
     payload: bool,
     #[serde(default)]
     event: BTreeMap<Field, Rule>,
@@ -76,7 +76,7 @@ const fn default_payload() -> bool {
 }
 
 impl Settings {
-    /// Reads the text of a file.
+    /// Parses the TOML text of a configuration file.
     pub fn parse(text: &str) -> Result<Self, Refusal> {
         let file: File = toml::from_str(text).map_err(|error| invalid(error.to_string().trim_end()))?;
         let network = file.network.as_str();
@@ -84,17 +84,17 @@ impl Settings {
         let sources = file.source.into_iter().map(|table| source(table, (network, tenant)));
         let sources = sources.collect::<Result<Vec<_>, _>>()?;
         if sources.is_empty() {
-            return Err(invalid("there is no [[source]]"));
+            return Err(invalid("the file needs at least one [[source]]"));
         }
         let topics: BTreeSet<_> = sources.iter().map(|source| &source.topic).collect();
         let numbers: BTreeSet<_> = sources.iter().map(|source| source.number).collect();
         if topics.len().min(numbers.len()) < sources.len() {
-            return Err(invalid("two sources have one topic or one number"));
+            return Err(invalid("two sources have the same topic or the same number"));
         }
         Ok(Self { group: file.group, network: file.network, tenant: file.tenant, sources })
     }
 
-    /// The source of a topic.
+    /// Returns the source that reads `topic`.
     #[must_use]
     pub fn source(&self, topic: &str) -> Option<&Source> {
         self.sources.iter().find(|source| source.topic == topic)
@@ -102,13 +102,14 @@ impl Settings {
 }
 
 impl Source {
-    /// The stream of a partition: the same for ever, whatever stands beside this source. None where it would be another source's.
+    /// Returns the stream number of a partition, which does not depend on other sources. Returns `None` if
+    /// the number would fall into another source's range.
     #[must_use]
     pub fn stream(&self, partition: u32) -> Option<u32> {
         (partition < STREAMS_MAX).then_some(self.number.saturating_mul(STREAMS_MAX).saturating_add(partition))
     }
 
-    /// Where records go that are no events.
+    /// Returns the topic for records that cannot be mapped.
     #[must_use]
     pub fn dead_letter_topic(&self) -> String {
         format!("{}.dlq", self.topic)
@@ -119,13 +120,15 @@ fn source(table: SourceTable, scope: (&str, &str)) -> Result<Source, Refusal> {
     let SourceTable { topic, number, to, format, begin, payload, event } = table;
     let invalid_source = |why: &str| invalid(&format!("source {topic}: {why}"));
     if topic.starts_with("ai.") || topic.starts_with("control.") {
-        return Err(invalid_source("its records are signed already, or no events"));
+        return Err(invalid_source(
+            "ai.* and control.* cannot be sources, because their records are signed already or are not events",
+        ));
     }
     if !OUTPUTS.contains(&to.as_str()) {
-        return Err(invalid_source(&format!("to is one of {}", OUTPUTS.join(", "))));
+        return Err(invalid_source(&format!("`to` must be one of {}", OUTPUTS.join(", "))));
     }
     if number >= NUMBER_MAX {
-        return Err(invalid_source("number is too large"));
+        return Err(invalid_source("`number` must be below 2^20"));
     }
     let mapping =
         Mapping::new(scope, format, event, payload).map_err(|refusal| invalid_source(&refusal.note))?;

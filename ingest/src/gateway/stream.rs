@@ -1,4 +1,8 @@
-//! One partition as a stream of events: each record that is one has the next number.
+//! Assigns sequence numbers to the events of one partition, and resumes the numbering after a restart.
+//!
+//! Nodes also read the events of aborted transactions, so a sequence number is used as soon as its event is
+//! sent. Reread records must therefore get the same numbers again. If the gateway cannot guarantee this, it
+//! skips all numbers that it may have used.
 
 use std::fmt;
 
@@ -18,25 +22,26 @@ pub struct Stream {
 }
 
 impl Stream {
-    /// A stream whose next event has the number `next`.
+    /// Creates a stream whose next event gets `next_seq`.
     #[must_use]
     pub const fn new(number: u32, origin: Origin, next_seq: u64) -> Self {
         Self { number, checkpoint: Checkpoint { origin, next_seq } }
     }
 
-    /// What is to be kept with the offset behind the last record.
+    /// Returns the checkpoint to commit with the offset after the last processed record.
     #[must_use]
     pub const fn checkpoint(&self) -> &Checkpoint {
         &self.checkpoint
     }
 
-    /// The key of its records: they stand in one partition, so that its events are decided in their order.
+    /// Returns the Kafka key for this stream's events. A shared key puts them into one partition, so they are
+    /// decided in order.
     #[must_use]
     pub fn record_key(&self) -> String {
         format!("{}/{}", self.checkpoint.origin.producer, self.number)
     }
 
-    /// The event of the next record, to be signed; or why it is none, and then no number is used.
+    /// Maps the next record to an encoded, unsigned event. A refused record uses no sequence number.
     pub fn next_event(&mut self, record: &Record, mapping: &Mapping) -> Result<Vec<u8>, Refusal> {
         let mut event = mapping.event(record)?;
         event.producer = self.checkpoint.origin.producer.0.as_bytes().to_vec();
@@ -49,32 +54,33 @@ impl Stream {
     }
 }
 
-/// 128 records in a transaction: so many numbers may be spent behind the last mark. Four gaps of them in one chunk of the chain's
-/// window still let it move at once (docs/effects.md, §3).
+/// The most records in one transaction, and thus the most sequence numbers in use beyond the last checkpoint.
+/// The chain's window still advances immediately with four gaps of this size in one chunk (docs/effects.md,
+/// §3).
 pub const TRANSACTION_RECORDS_MAX: u64 = 128;
-/// What a mark begins with, for whoever finds it among the offsets of a group.
+/// The prefix that identifies a checkpoint in the metadata of a committed offset.
 const PREFIX: &str = "cybermesh-gateway/1";
 
-/// Whose numbers they are, and what events are made by.
+/// The key and the mapping that produce a stream's events.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Origin {
-    /// The key that signs.
+    /// The ID of the signing key.
     pub producer: Kid,
-    /// The mark of the mapping.
+    /// The fingerprint of the mapping.
     pub mapping: String,
 }
 
-/// What is kept with the offset of a partition, in the same transaction as the events before it.
+/// The metadata of a committed offset. The gateway commits it in one transaction with the preceding events.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Checkpoint {
-    /// By whom.
+    /// The key and mapping in use at the time of the commit.
     pub origin: Origin,
-    /// The number of the next event.
+    /// The sequence number of the next event.
     pub next_seq: u64,
 }
 
 impl Checkpoint {
-    /// The mark of a text, if it is one.
+    /// Parses offset metadata. Returns `None` if the text is not a checkpoint.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let mut words = text.split(' ');
@@ -92,39 +98,42 @@ impl fmt::Display for Checkpoint {
     }
 }
 
-/// Where a topic is begun that was never read.
+/// The starting point for a partition without a committed offset.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum StartAt {
-    /// At its oldest record.
+    /// The oldest retained record.
     Oldest,
-    /// At what comes from now on.
+    /// The end of the log, so that only new records are read.
     #[default]
     Newest,
 }
 
-/// What a partition's log has: the offset of its first record, and the one behind its last.
+/// The offset range of a partition's log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Watermarks {
-    /// The first one.
+    /// The offset of the first record.
     pub low: u64,
-    /// Behind the last one.
+    /// The offset after the last record.
     pub high: u64,
 }
 
-/// Where a partition goes on.
+/// The offset and sequence number at which a partition resumes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ResumePoint {
-    /// With which record.
+    /// The offset of the next record to read.
     pub offset: u64,
-    /// With which number.
+    /// The sequence number of the next event.
     pub next_seq: u64,
-    /// Whether just that is kept already. If not, it has to be before anything is sent.
+    /// Whether both values are already committed. If not, the caller must commit them before it sends an
+    /// event.
     pub is_committed: bool,
 }
 
-/// Where a partition goes on, given the offset that is kept and what stands beside it. `top` asks the chain for the highest
-/// number that the stream has used: only where nobody else knows.
+/// Computes the resume point from the committed offset and its checkpoint.
+///
+/// `highest_seq` asks the chain for the stream's highest used sequence number, and is called only if this key
+/// has no checkpoint.
 pub fn resume_point<E>(
     committed: Option<(u64, Option<Checkpoint>)>,
     log: Watermarks,
@@ -137,20 +146,20 @@ pub fn resume_point<E>(
     let offset = match (committed, start_at) {
         (Some(offset), _) if (log.low..=log.high).contains(&offset) => offset,
         (None, StartAt::Newest) => log.high,
-        // Never read; or records have expired, or another log has taken the place of this one.
+        // The partition was never read, its records have expired, or its log was replaced.
         _ => log.low,
     };
-    // Another key has streams of its own.
+    // A different key has separate streams, so its checkpoint does not apply.
     let checkpoint = checkpoint.filter(|checkpoint| checkpoint.origin.producer == origin.producer);
     let next_seq = match checkpoint {
         Some(checkpoint) if committed == Some(offset) && checkpoint.origin == *origin => {
             return Ok(ResumePoint { offset, next_seq: checkpoint.next_seq, is_committed: true });
         }
-        // What was sent behind the mark would not come again as it was.
+        // Events sent after the checkpoint cannot be reproduced, so their numbers are skipped.
         Some(checkpoint) => checkpoint.next_seq.saturating_add(TRANSACTION_RECORDS_MAX),
         None => match highest_seq()? {
             0 => 1,
-            // What was sent last may not be decided yet.
+            // The most recently sent events may not be decided yet.
             highest_seq => highest_seq.saturating_add(TRANSACTION_RECORDS_MAX).saturating_add(1),
         },
     };

@@ -1,5 +1,7 @@
-//! What the brokers do not let this client do, each with what to grant. They are asked at the start, where nothing is written for it: that
-//! somebody may not write shows when he does.
+//! Detects missing Kafka ACLs and tells the operator which ones to grant.
+//!
+//! Read access is probed at startup. The probe writes nothing, so missing write access shows only when a
+//! write fails.
 
 use std::time::{Duration, Instant};
 
@@ -10,17 +12,17 @@ use rdkafka::topic_partition_list::Offset;
 
 use super::{Connection, KafkaError, REQUEST_TIMEOUT};
 
-/// 1 s for the group: nothing but the view of tools depends on it.
+/// The timeout for probing the consumer group. Only monitoring tools depend on the group.
 const GROUP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Says which of these topics this client may not read.
+/// Returns one message for each topic that this client may not read.
 pub fn missing_acls(
     connection: &Connection,
     group: &str,
     topics: &[String],
 ) -> Result<Vec<String>, KafkaError> {
     let mut config = connection.consumer(group, false);
-    // The end of a log is an answer, too, and nobody waits for more.
+    // An end-of-partition event proves read access, so the probe need not wait for a record.
     let consumer: BaseConsumer =
         config.set("enable.partition.eof", "true").set("fetch.wait.max.ms", "1").create()?;
     let mut missing = Vec::new();
@@ -31,13 +33,13 @@ pub fn missing_acls(
         }
     }
     if !(group_allowed && may_join(&consumer, topics)) {
-        // Tools will not see how far this node is. It reads all the same.
+        // The node can still read, but monitoring tools will not see its lag.
         tracing::error!(event = "topics", problem = grant_hint("Read", "group", group));
     }
     Ok(missing)
 }
 
-/// Says what to grant, if that is why something was not written.
+/// Logs the ACL to grant if a write failed with an authorization error.
 pub(super) fn log_missing_acl(why: Option<RDKafkaErrorCode>, topics: &str, transactional_id: &str) {
     let problem = match why {
         Some(RDKafkaErrorCode::TopicAuthorizationFailed) => grant_hint("Write", "topics", topics),
@@ -49,12 +51,13 @@ pub(super) fn log_missing_acl(why: Option<RDKafkaErrorCode>, topics: &str, trans
     tracing::error!(event = "topics", problem);
 }
 
-/// The line for somebody who can change it.
+/// Formats the message for the operator.
 fn grant_hint(operation: &str, kind: &str, name: &str) -> String {
     format!("the brokers refuse this node: grant its principal {operation} on the {kind} {name}")
 }
 
-/// Whether the group takes this client. A coordinator that is away answers nothing, and one that refuses says so aside.
+/// Returns `false` if access to the group is denied. An unreachable coordinator does not answer at all, and a
+/// denial may arrive as a separate error event.
 fn may_join(consumer: &BaseConsumer, topics: &[String]) -> bool {
     let is_refused =
         |error: &Error| error.rdkafka_error_code() == Some(RDKafkaErrorCode::GroupAuthorizationFailed);
@@ -68,7 +71,8 @@ fn may_join(consumer: &BaseConsumer, topics: &[String]) -> bool {
         && !polled.any(|result| result.is_err_and(|error| is_refused(&error)))
 }
 
-/// Whether the first partition can be fetched at its end; of a topic that is not there yet nobody knows.
+/// Returns `false` if fetching from the topic's first partition is denied. A topic that does not exist yet
+/// counts as readable.
 fn may_read(consumer: &BaseConsumer, topic: &str, group_allowed: &mut bool) -> Result<bool, KafkaError> {
     let found = match consumer.fetch_metadata(Some(topic), REQUEST_TIMEOUT) {
         Err(Error::MetadataFetch(RDKafkaErrorCode::TopicAuthorizationFailed)) => return Ok(false),
@@ -91,10 +95,10 @@ fn may_read(consumer: &BaseConsumer, topic: &str, group_allowed: &mut bool) -> R
                 *group_allowed = false;
             }
             Some(Ok(_) | Err(Error::PartitionEOF(_))) => return Ok(true),
-            // A broker comes and goes.
+            // Other errors are transient, such as a broker restart.
             Some(Err(_)) | None => {}
         }
     }
-    // It has no leader now: that is nobody's refusal, and concerns no other partition.
+    // The partition has no leader. A timeout is not a denial, and must not block other partitions.
     Ok(true)
 }

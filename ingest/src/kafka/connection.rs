@@ -1,4 +1,4 @@
-//! How brokers are reached, and what every client of them is set to.
+//! The client configuration shared by all consumers and producers, and a probe of the connection.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -10,32 +10,34 @@ use rdkafka::{ClientConfig, ClientContext};
 
 use super::{KafkaError, REQUEST_TIMEOUT};
 
-/// 60 s: brokers let no transaction stand open for longer, and a publisher's last word has to come before.
+/// The transaction timeout, equal to the recommended broker maximum. `DELIVERY_MS` must be shorter.
 const TRANSACTION_MS: &str = "60000";
 const DELIVERY_MS: &str = "50000";
-/// 10 ms: a transaction that begins while the broker still ends the one before is refused at first.
+/// The retry backoff. The broker briefly refuses a new transaction while it completes the previous one.
 const RETRY_BACKOFF_MS: &str = "10";
-/// 1 MiB fetched ahead, of all partitions of a client together: whatever comes in a quiet one waits behind that.
+/// The prefetch queue of a consumer. All partitions share the queue, so a larger one would delay the records
+/// of quiet partitions.
 const PREFETCH_KIB: &str = "1024";
-/// 128 KiB of one partition at a time, or one batch of its producer.
+/// The fetch size for one partition. A larger producer batch is still fetched whole.
 const PARTITION_FETCH_BYTES: &str = "131072";
-/// 5 ms until a client looks again whether there is room for more; of itself it would wait a second.
+/// The delay before the client rechecks a full prefetch queue. librdkafka's default is a full second.
 const QUEUE_BACKOFF_MS: &str = "5";
 
-/// The way to the brokers.
+/// The settings for connecting to the brokers.
 #[derive(Clone, Debug, Default)]
 pub struct Connection {
-    /// `host:port`, separated by commas.
+    /// A comma-separated list of `host:port` addresses.
     pub bootstrap: String,
-    /// What the administrator adds: security above all. Names are those of librdkafka.
+    /// Additional librdkafka properties from the operator, mainly for security.
     pub properties: BTreeMap<String, String>,
-    /// Whether it may lead to an [`Embedded`](super::Embedded) broker, and does.
+    /// Whether the connection deliberately leads to an [`EmbeddedBroker`](super::EmbeddedBroker).
     pub embedded: bool,
 }
 
 impl Connection {
     pub(super) fn client(&self) -> ClientConfig {
-        // Begun by the client, it cleans up when the process ends, under threads that still look for a broker: that was a crash.
+        // If librdkafka initialized OpenSSL, OpenSSL would clean up at process exit and crash threads that
+        // are still connecting.
         openssl_sys::init();
         let mut config = ClientConfig::new();
         for (name, value) in &self.properties {
@@ -45,7 +47,7 @@ impl Connection {
         config
     }
 
-    /// Positions are ours: the client neither stores nor guesses any.
+    /// Returns a consumer configuration that never stores, commits or resets offsets automatically.
     pub(super) fn consumer(&self, group: &str, committed_only: bool) -> ClientConfig {
         let mut config = self.client();
         config
@@ -61,7 +63,8 @@ impl Connection {
         config
     }
 
-    /// `transactional_id` is shared by all nodes: whoever initialises it last is the only one who writes.
+    /// Returns a producer configuration. Among producers that share a `transactional_id`, only the most
+    /// recently initialized producer can write.
     pub(super) fn producer(&self, transactional_id: Option<&str>) -> ClientConfig {
         let mut config = self.client();
         config
@@ -78,18 +81,18 @@ impl Connection {
     }
 }
 
-/// 100 ms for what was said while the question waited: it is there already.
+/// The poll timeout for error events, which are already queued when the request fails.
 const ERROR_POLL: Duration = Duration::from_millis(100);
-/// 16 remarks: a few for each broker.
+/// The most error events to read, enough for a few from each broker.
 const ERROR_POLLS_MAX: usize = 16;
 
-/// The last reason that the client gave.
+/// The most recent error that the client reported through its callback.
 #[derive(Default)]
 struct LastError(Mutex<Option<String>>);
 
 impl ClientContext for LastError {
     fn error(&self, error: Error, reason: &str) {
-        // That all are down only counts what was said of each.
+        // `AllBrokersDown` only summarizes the more specific errors before it.
         if error.rdkafka_error_code() != Some(RDKafkaErrorCode::AllBrokersDown) {
             *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(reason.to_owned());
         }
@@ -98,13 +101,16 @@ impl ClientContext for LastError {
 
 impl ConsumerContext for LastError {}
 
-/// How the brokers call their cluster, once one of them has let this client in.
+/// Connects to a broker and returns the cluster ID.
+///
+/// The request fails with "transport failure" for a wrong password, a bad certificate and a closed port
+/// alike, so this function takes the real cause from the error callback.
 pub(super) fn cluster_id(connection: &Connection) -> Result<Option<String>, KafkaError> {
     let client: BaseConsumer<LastError> = connection.client().create_with_context(LastError::default())?;
     let Err(error) = client.fetch_metadata(None, REQUEST_TIMEOUT) else {
         return Ok(client.client().fetch_cluster_id(REQUEST_TIMEOUT));
     };
-    // It reads no partition: nothing but remarks can come.
+    // The client has no partitions, so polling yields only error events.
     for _ in 0..ERROR_POLLS_MAX {
         if client.poll(ERROR_POLL).is_none() {
             break;

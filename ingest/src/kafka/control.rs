@@ -1,4 +1,8 @@
-//! Reading all outbound topics for whoever judges their records, and knowing when a proof that has not come will not come.
+//! Reads all `control.*` topics and feeds their records to the verifier, [`Records`].
+//!
+//! A record can arrive before its proof, which is in another partition. The record is refused as unproven
+//! only after the commits and epochs topics have been read to their ends. A partition is paused while too
+//! many of its records wait for a proof.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -14,28 +18,28 @@ use prost::Message as _;
 use super::reader::{Polled, Reader};
 use super::{Connection, KafkaError, TopicPartition};
 
-/// 256 records are judged together; nobody waits for more of them.
+/// The most records that one poll passes to the verifier.
 const POLL_RECORDS_MAX: usize = 256;
-/// 10 ms at most are waited for records in a turn; then what is there already is taken.
+/// The longest wait in one poll. After the timeout, the poll takes only prefetched records.
 const POLL_TIMEOUT: Duration = Duration::from_millis(10);
 
 /// A reader of every outbound partition.
 pub(super) struct ControlReader {
     topics: Topics,
     reader: Reader,
-    /// Sees the ends of logs as they are, whatever transactions are open.
+    /// A `read_uncommitted` reader, which sees the true log ends even while transactions are open.
     watermark_reader: Reader,
     start_offsets: BTreeMap<TopicPartition, u64>,
-    /// Ends of commits and epochs that have to be read before what waits is settled.
+    /// The offsets up to which commits and epochs must be read before waiting records count as unproven.
     proof_horizon: Option<BTreeMap<Partition, u64>>,
-    /// Too much waits in these.
+    /// The partitions in which too many records wait for a proof.
     paused: BTreeSet<(Partition, TopicPartition)>,
-    /// The client has lost its place in some partition, and reads no more of it.
+    /// Whether the client has stopped reading some partition because its offset is out of range.
     lost_offset: bool,
 }
 
 impl ControlReader {
-    /// Begins each partition where `next` says, and at the beginning of its log where that says nothing.
+    /// Starts each partition at the offset from `next`, or at the start of its log if `next` returns `None`.
     pub(super) fn new(
         connection: &Connection,
         group: &str,
@@ -48,7 +52,7 @@ impl ControlReader {
         for partition in topics.partitions() {
             let tp = topic_partition(topics, partition);
             let (low, high) = ends.watermarks(&tp)?;
-            // What lies outside the log is of another log.
+            // An offset outside the log has expired or belongs to a replaced log.
             let next = next(partition).filter(|next| (low..=high).contains(next)).unwrap_or(low);
             reader.assign(&tp, next)?;
             start_offsets.insert(tp, next);
@@ -66,7 +70,7 @@ impl ControlReader {
         })
     }
 
-    /// Hands in what has come.
+    /// Polls the broker and adds the received records to `records`.
     pub(super) fn poll_into(&mut self, records: &mut RecordVerifier) -> Result<(), KafkaError> {
         if self.lost_offset {
             self.reset_offsets()?;
@@ -80,7 +84,7 @@ impl ControlReader {
                     self.lost_offset = true;
                     break;
                 }
-                // Somebody has to make it anew; the rest is followed.
+                // An operator has to recreate the topic. The other topics are still read.
                 Polled::TopicDeleted => continue,
                 Polled::Empty => break,
             };
@@ -95,8 +99,8 @@ impl ControlReader {
         Ok(())
     }
 
-    /// Once these were judged: reads on where there is room again, and gives up what waits for a proof that would have been read by
-    /// now. Whether there is something to be judged again.
+    /// Resumes partitions that have capacity again, and gives up on records whose proof should have arrived
+    /// by now. Call this method after verifying. Returns `true` if the caller must verify again.
     pub(super) fn expire_unproven(&mut self, records: &mut RecordVerifier) -> Result<bool, KafkaError> {
         for (partition, tp) in std::mem::take(&mut self.paused) {
             if records.has_capacity(partition) {
@@ -122,7 +126,8 @@ impl ControlReader {
         if knows_epochs {
             records.expire_marked_commits();
         }
-        // So many made-up ones stand there that their end is not read before those behind the first are asked about, too.
+        // Forged commits records can fill the buffer, so that the horizon is never reached. Dropping the
+        // horizon starts a new round, which also covers the forgeries that arrived since.
         let is_full = knows_epochs && !records.has_capacity(commits);
         if !is_full {
             self.proof_horizon = Some(ends);
@@ -130,7 +135,7 @@ impl ControlReader {
         Ok(false)
     }
 
-    /// Reads every partition on from where it was, or from the beginning of its log where that lies outside.
+    /// Reassigns every partition at its current offset, or at the log's start if that offset is out of range.
     fn reset_offsets(&mut self) -> Result<(), KafkaError> {
         let positions = self.reader.positions()?;
         for partition in self.topics.partitions() {
@@ -144,7 +149,7 @@ impl ControlReader {
         Ok(())
     }
 
-    /// Where these end now.
+    /// Fetches the current end offsets of `partitions`.
     pub(super) fn high_watermarks(
         &self,
         partitions: impl IntoIterator<Item = Partition>,
@@ -154,7 +159,7 @@ impl ControlReader {
         partitions.into_iter().map(end).collect()
     }
 
-    /// Whether everything below these ends was handed in.
+    /// Returns whether all records below `ends` have been read.
     pub(super) fn has_read(&self, ends: &BTreeMap<Partition, u64>) -> Result<bool, KafkaError> {
         let positions = self.reader.positions()?;
         Ok(ends.iter().all(|(partition, end)| {
@@ -169,14 +174,15 @@ fn topic_partition(topics: &Topics, partition: Partition) -> TopicPartition {
     TopicPartition { topic: topics.name(partition.topic).to_owned(), partition: partition.number }
 }
 
-/// Reads every outbound topic from its first record on, and forgets no height.
+/// A consumer that trusts only the genesis. The consumer reads every outbound topic from its start and keeps
+/// the roots of all heights.
 pub struct VerifyingConsumer {
     reader: ControlReader,
     records: RecordVerifier,
 }
 
 impl VerifyingConsumer {
-    /// A consumer that has read nothing. `group` is shown by tools.
+    /// Creates a consumer. `group` only identifies it in monitoring tools.
     pub fn new(
         connection: &Connection,
         group: &str,
@@ -188,7 +194,7 @@ impl VerifyingConsumer {
         Ok(Self { reader, records: RecordVerifier::new(topics, LightClient::new(genesis), from, usize::MAX) })
     }
 
-    /// Reads for so long, and says what became of each record.
+    /// Reads for the duration `wait` and returns each record with its verification result.
     pub fn read(
         &mut self,
         wait: Duration,
@@ -206,14 +212,14 @@ impl VerifyingConsumer {
         Ok(read)
     }
 
-    /// What was read, and by which rule.
+    /// Returns the verifier's state.
     #[must_use]
     pub const fn records(&self) -> &RecordVerifier {
         &self.records
     }
 }
 
-/// Which event a record of `control.events.v1` tells of, and what that ended with.
+/// Extracts the event ID and the outcome from a record of `control.events.v1`.
 #[must_use]
 pub fn outcome(record: &[u8]) -> Option<(ItemId, Code)> {
     let leaf = record_from_bytes(record).ok()?.leaf?;

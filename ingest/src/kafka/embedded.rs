@@ -1,7 +1,8 @@
-//! A broker inside this process, to try things out with: the one that the authors of the client test it with.
+//! An in-process broker for development, based on librdkafka's mock cluster.
 //!
-//! It is no Apache Kafka. It forgets everything when its process ends, keeps the newest 5 MiB of each partition, shows records of
-//! aborted transactions, and fences nobody off. What rests on these is tried against the real one.
+//! Unlike Apache Kafka, this broker loses all data on exit, keeps only the newest 5 MiB of each partition,
+//! exposes records of aborted transactions, and does not fence producers. Tests that depend on these
+//! properties run against Apache Kafka.
 
 use rdkafka::mocking::MockCluster;
 use rdkafka::producer::DefaultProducerContext;
@@ -9,25 +10,25 @@ use rdkafka::producer::DefaultProducerContext;
 use super::connection::cluster_id;
 use super::{Connection, KafkaError, TopicSpec};
 
-/// How such a broker's cluster is called, before a number.
+/// The prefix of a mock cluster's ID.
 const CLUSTER_ID_PREFIX: &str = "mockCluster";
 
-/// A broker on loopback. It ends with this value.
+/// A broker on the loopback interface. Dropping the value stops the broker.
 pub struct EmbeddedBroker(MockCluster<'static, DefaultProducerContext>);
 
 impl EmbeddedBroker {
-    /// Starts it, on a port that is free.
+    /// Starts a broker on a free port.
     pub fn start() -> Result<Self, KafkaError> {
         Ok(Self(MockCluster::new(1)?))
     }
 
-    /// Where it is: host and port.
+    /// Returns the broker's address as `host:port`.
     #[must_use]
     pub fn address(&self) -> String {
         self.0.bootstrap_servers()
     }
 
-    /// Makes topics, which its clients cannot.
+    /// Creates topics directly, because this broker does not support the admin API.
     pub fn create(&self, topics: &[TopicSpec]) -> Result<(), KafkaError> {
         for topic in topics {
             self.0.create_topic(&topic.name, topic.partitions.try_into().unwrap_or(i32::MAX), 1)?;
@@ -36,7 +37,7 @@ impl EmbeddedBroker {
     }
 }
 
-/// Whether the broker that answers is such a one.
+/// Returns whether `connection` leads to an embedded broker.
 pub fn is_embedded(connection: &Connection) -> Result<bool, KafkaError> {
     Ok(cluster_id(connection)?.is_some_and(|name| name.starts_with(CLUSTER_ID_PREFIX)))
 }

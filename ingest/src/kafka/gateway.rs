@@ -1,4 +1,7 @@
-//! The gateway's loop: reads records as one of a group, and sends their events with the marks behind them, all or nothing.
+//! The gateway's consume-transform-produce loop.
+//!
+//! A gateway reads as a member of a consumer group. Each batch of events, dead letters, offsets and
+//! checkpoints is written in one transaction, so a crashed gateway's successor resumes at the last commit.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -19,40 +22,40 @@ use crate::gateway::{
 };
 use crate::source::{Record, dead_letter};
 
-/// 20 ms without a record end a batch.
+/// A batch ends when no record arrives for this long.
 const POLL_TIMEOUT: Duration = Duration::from_millis(20);
-/// 8 MiB of records in a batch; one more may come on top.
+/// The size at which a batch ends. The last record may exceed the limit.
 const BATCH_BYTES: usize = 8 * 1024 * 1024;
-/// 10 s for the broker to take a batch, and for a member of the group to be silent.
+/// The delivery timeout of a batch, and the session timeout of a group member.
 const TIMEOUT_MS: &str = "10000";
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// 1 s, and everybody knows that the group has changed.
+/// The heartbeat interval, which bounds the time until a member learns of a rebalance.
 const HEARTBEAT_MS: &str = "1000";
-/// 15 s: so long a gateway that was killed amid a transaction holds up the next one.
+/// The transaction timeout. A gateway killed during a transaction blocks its successor for this long.
 const TRANSACTION_MS: &str = "15000";
 
-/// Who has the key, and knows how far its streams have come.
+/// Signs the gateway's events and looks up its streams on the chain.
 pub trait GatewaySigner {
-    /// The key.
+    /// Returns the ID of the signing key.
     fn producer(&self) -> Kid;
 
-    /// The signed event of these event bytes.
+    /// Signs an encoded event and returns the encoded signed event.
     fn sign(&mut self, event: Vec<u8>) -> Result<Vec<u8>, String>;
 
-    /// The highest number that the chain has seen in a stream; 0 for a new one.
+    /// Returns the highest sequence number that the chain has seen in `stream`, or 0 for a new stream.
     fn highest_seq(&mut self, stream: u32) -> Result<u64, String>;
 }
 
-/// Why a gateway ended. Another one goes on where it was.
+/// An error that ends a [`Gateway`]. A new instance resumes at the last commit.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum GatewayError {
-    /// The broker is away, or refuses.
+    /// The broker is unreachable or refused a request.
     #[error(transparent)]
     Kafka(#[from] KafkaError),
-    /// Whoever signs cannot.
+    /// The signer could not sign or could not query the chain.
     #[error("{0}")]
-    GatewaySigner(String),
-    /// No other one could do better.
+    Signer(String),
+    /// The source topics have more partitions than a key has streams. A restart does not help.
     #[error("the topics have {0} partitions, and a key has {STREAMS_MAX} streams")]
     TooManyPartitions(usize),
 }
@@ -63,14 +66,15 @@ impl From<Error> for GatewayError {
     }
 }
 
-/// What the group has said since it was looked at.
+/// Stores the newest partition assignment until the gateway takes it.
 #[derive(Default)]
 struct RebalanceListener(Mutex<Option<Vec<TopicPartition>>>);
 
 impl ClientContext for RebalanceListener {}
 
 impl ConsumerContext for RebalanceListener {
-    /// New partitions stand at their end until [`Gateway::resume`] has found out where they go on: before the next record is read.
+    /// Assigns new partitions at their end offset. [`Gateway::resume`] sets the real offsets before the next
+    /// record is read.
     fn rebalance(
         &self,
         consumer: &BaseConsumer<Self>,
@@ -88,25 +92,27 @@ impl ConsumerContext for RebalanceListener {
     }
 }
 
-/// A member of the group.
+/// One gateway instance, which is a member of the consumer group.
 pub struct Gateway<'a> {
     settings: &'a Settings,
     consumer: BaseConsumer<RebalanceListener>,
     producer: BaseProducer,
-    /// Those of the partitions that are its own for now.
+    /// The streams of the currently assigned partitions.
     streams: BTreeMap<TopicPartition, Stream>,
-    /// Who it was in the group when it was given its partitions: whoever is not that any more commits nothing.
+    /// The group metadata at the time of the assignment. The broker refuses commits once the metadata is
+    /// stale.
     member: Option<ConsumerGroupMetadata>,
 }
 
 impl<'a> Gateway<'a> {
-    /// A new member. `id` is its own alone, among all that write in transactions.
+    /// Joins the group. `id` is the transactional ID and must be unique.
     pub fn new(connection: &Connection, settings: &'a Settings, id: &str) -> Result<Self, GatewayError> {
         let mut producer = connection.producer(Some(id));
         producer.set("transaction.timeout.ms", TRANSACTION_MS).set("delivery.timeout.ms", TIMEOUT_MS);
         let producer: BaseProducer = producer.create()?;
         producer.init_transactions(TIMEOUT)?;
-        // What others have under way is waited for: only `read_committed` asks for offsets so.
+        // With `read_committed`, fetching the group's offsets waits for the open transactions of other
+        // members.
         let mut consumer = connection.consumer(&settings.group, true);
         consumer
             .set("partition.assignment.strategy", "range")
@@ -119,7 +125,7 @@ impl<'a> Gateway<'a> {
         Ok(Self { settings, consumer, producer, streams: BTreeMap::new(), member: None })
     }
 
-    /// Goes on for a moment. After a failure there is no gateway any more: what it has read is read again by the next one.
+    /// Processes one batch. An error consumes the gateway, and the next instance rereads the batch.
     pub fn poll(mut self, signer: &mut dyn GatewaySigner) -> Result<Self, GatewayError> {
         let batch = self.read_batch(signer)?;
         if batch.is_empty() {
@@ -133,7 +139,7 @@ impl<'a> Gateway<'a> {
             let Some(stream) = self.streams.get_mut(&tp) else { continue };
             records.push(match stream.next_event(&record, &source.mapping) {
                 Ok(event) => {
-                    let value = Some(signer.sign(event).map_err(GatewayError::GatewaySigner)?);
+                    let value = Some(signer.sign(event).map_err(GatewayError::Signer)?);
                     let key = Some(stream.record_key().into_bytes());
                     (source.to.clone(), Record { key, value, ..Record::default() })
                 }
@@ -156,7 +162,8 @@ impl<'a> Gateway<'a> {
         Ok(self)
     }
 
-    /// The next records. Those of partitions that somebody else has by now are his.
+    /// Reads the next batch. A rebalance discards the records read so far, because their partitions may have
+    /// moved.
     fn read_batch(
         &mut self,
         signer: &mut dyn GatewaySigner,
@@ -182,14 +189,14 @@ impl<'a> Gateway<'a> {
                 }
                 Ok(None) => break,
                 Err(error) if is_fatal(&error) => return Err(error.into()),
-                // The client goes on by itself.
+                // The client recovers from other errors automatically.
                 Err(error) => tracing::warn!(event = "gateway_read", %error),
             }
         }
         Ok(batch)
     }
 
-    /// Finds out where these partitions go on, and keeps that before anything rests on it.
+    /// Computes the resume point of each assigned partition, and commits it before any event is sent.
     fn resume(&mut self, tps: &[TopicPartition], signer: &mut dyn GatewaySigner) -> Result<(), GatewayError> {
         self.streams.clear();
         self.member = self.consumer.group_metadata();
@@ -203,17 +210,17 @@ impl<'a> Gateway<'a> {
             let Some(source) = self.settings.source(&tp.topic) else { continue };
             let number = source.stream(tp.partition).ok_or(GatewayError::TooManyPartitions(tps.len()))?;
             let origin = Origin { producer: signer.producer(), mapping: source.mapping.fingerprint() };
-            let highest_seq = || signer.highest_seq(number).map_err(GatewayError::GatewaySigner);
+            let highest_seq = || signer.highest_seq(number).map_err(GatewayError::Signer);
             let resume =
                 resume_point(self.committed(tp)?, self.watermarks(tp)?, source.begin, &origin, highest_seq)?;
             let topic = tp.topic.as_str();
             let partition = tp.partition;
-            let offset = resume_point.offset;
-            let seq = resume_point.next_seq;
+            let offset = resume.offset;
+            let seq = resume.next_seq;
             tracing::info!(event = "gateway_resume", topic, partition, offset, stream = number, seq);
             list.add_partition_offset(topic, kafka_partition(partition), kafka_offset(offset))?;
             let stream = Stream::new(number, origin, seq);
-            if !resume_point.is_committed {
+            if !resume.is_committed {
                 checkpoints.insert(tp.clone(), (offset, stream.checkpoint().clone()));
             }
             self.streams.insert(tp.clone(), stream);
@@ -224,7 +231,7 @@ impl<'a> Gateway<'a> {
         Ok(self.consumer.assign(&list)?)
     }
 
-    /// Whether the chain has a stream for each partition.
+    /// Fails if the source topics have more partitions than a key has streams.
     fn check_partition_count(&self) -> Result<(), GatewayError> {
         let mut count = 0;
         for source in &self.settings.sources {
@@ -239,7 +246,7 @@ impl<'a> Gateway<'a> {
         if is_fine { Ok(()) } else { Err(GatewayError::TooManyPartitions(count)) }
     }
 
-    /// What the group knows of a partition.
+    /// Fetches the group's committed offset and checkpoint for a partition.
     fn committed(&self, tp: &TopicPartition) -> Result<Option<(u64, Option<Checkpoint>)>, GatewayError> {
         let mut list = TopicPartitionList::new();
         list.add_partition(&tp.topic, kafka_partition(tp.partition));
@@ -258,7 +265,7 @@ impl<'a> Gateway<'a> {
         Ok(Watermarks { low: low.try_into().unwrap_or(0), high: high.try_into().unwrap_or(0) })
     }
 
-    /// Writes records and marks, all or nothing.
+    /// Writes records and checkpoints in one transaction.
     fn transact(
         &self,
         records: &[(String, Record)],
@@ -269,7 +276,7 @@ impl<'a> Gateway<'a> {
         if written.is_err()
             && let Err(error) = self.producer.abort_transaction(TIMEOUT)
         {
-            // The broker does it by itself after a while.
+            // The broker aborts the transaction after its timeout.
             tracing::warn!(event = "gateway_abort", %error);
         }
         Ok(written?)
@@ -286,7 +293,7 @@ impl<'a> Gateway<'a> {
             message.payload = record.value.as_deref();
             self.producer.send(message).map_err(|(error, _)| error)?;
         }
-        // All of it acknowledged first: a commit would wait a flat tenth of a second otherwise.
+        // A commit with outstanding deliveries would wait a fixed 100 ms.
         await_deliveries(&self.producer, TIMEOUT);
         let mut list = TopicPartitionList::new();
         for (tp, (next, mark)) in checkpoints {
@@ -294,14 +301,14 @@ impl<'a> Gateway<'a> {
             entry.set_offset(kafka_offset(*next))?;
             entry.set_metadata(mark.to_string());
         }
-        let no_member = Error::Subscription("no member of the group".to_owned());
+        let no_member = Error::Subscription("the gateway is not a member of the consumer group".to_owned());
         let member = self.member.as_ref().ok_or(no_member)?;
         self.producer.send_offsets_to_transaction(&list, member, TIMEOUT)?;
         self.producer.commit_transaction(TIMEOUT)
     }
 }
 
-/// Records have expired before they were read, or the client is of no use any more.
+/// Returns whether records expired before they were read, or the client has failed permanently.
 const fn is_fatal(error: &Error) -> bool {
     match error {
         Error::MessageConsumption(code) => is_out_of_range(*code),

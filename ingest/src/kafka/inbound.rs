@@ -1,4 +1,8 @@
-//! The thread that reads `ai.*`.
+//! Reads the `ai.*` topics and drives one [`PartitionState`] for each partition.
+//!
+//! The consumer executes the effects: it submits events through a [`SourceHandler`], writes dead letters and
+//! pauses partitions. After a restart, reading resumes at the positions in the node's state store. Expired
+//! records and replaced logs are reported, and reading continues.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -14,108 +18,112 @@ use crate::source::{
     dead_letter_ref, event_meta, resume_point, signed_event,
 };
 
-/// 512 records in a round; then the news of the node are heard again.
+/// The most records read in one poll, so that the node's notifications are handled regularly.
 const POLL_RECORDS_MAX: usize = 512;
-/// 10 ms at most are waited for records in a round; then what is there already is taken.
+/// The longest wait in one poll. After the timeout, the poll takes only prefetched records.
 const POLL_TIMEOUT: Duration = Duration::from_millis(10);
-/// 30 s between two looks for new partitions.
+/// The interval between checks for new partitions.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
-/// 1 s between two tries at what a broker refuses.
+/// The interval between retries of a failed broker request.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// What is added to the name of a topic for that of its dead letters.
+/// The suffix that turns a topic name into the name of its dead-letter topic.
 const DLQ_SUFFIX: &str = ".dlq";
 
-/// What the sources hear of the node.
+/// A message from the node to the inbound consumer.
 #[derive(Clone, Debug)]
 pub enum Notification {
-    /// The gate has answered about some event of this partition.
+    /// Admission has accepted or refused one event of this partition.
     Answered(TopicPartition),
-    /// This very record was refused.
+    /// Admission refused the record at this offset.
     Refused(TopicPartition, u64, ItemId, Refusal),
-    /// Something that may concern any partition.
+    /// An input for all partitions.
     Broadcast(Input),
 }
 
-/// What the sources need of the node.
+/// The node's side of the inbound path.
 pub trait SourceHandler {
-    /// Hands the event of a record in; one [`Notification::Answered`] follows. What becomes of it comes back as [`Input::Decided`],
-    /// [`Input::Left`] or [`Notification::Refused`], also if it became of it before.
+    /// Submits a record's event. Exactly one [`Notification::Answered`] follows.
+    ///
+    /// The result arrives as [`Input::Decided`], [`Input::Dropped`] or [`Notification::Refused`], even if the
+    /// event was decided before this call.
     fn submit(&mut self, tp: &TopicPartition, offset: u64, id: ItemId, event: Vec<u8>);
 
-    /// Whether an event is decided by a certified block, or as good as that.
+    /// Returns whether the event has a final outcome in a certified block. A pruned outcome counts, too.
     fn is_decided(&mut self, meta: &EventMeta) -> Result<bool, StoreReadError>;
 
-    /// How many nodes come before this one in a partition now.
+    /// Returns this node's current [rank](crate::source::rank) for a partition.
     fn rank(&self, partition: u32) -> usize;
 
-    /// A partition is done up to here: to be written with the next block.
+    /// Receives a partition's new position, which the node stores with the next block.
     fn on_position(&mut self, tp: &TopicPartition, position: Position);
 
-    /// Something that a person should know.
+    /// Receives an anomaly that an operator should know about.
     fn on_anomaly(&mut self, tp: &TopicPartition, anomaly: LogAnomaly);
 }
 
 struct AssignedPartition {
     state: PartitionState,
-    /// The record that it began behind, if any.
+    /// The stored position at which reading resumed, if any.
     resumed_after: Option<Position>,
-    /// That record, or the newest one since, is to come once more: another one in its place means another log.
+    /// Whether the next record must equal the newest known record. A mismatch means that the log was
+    /// replaced.
     verify_next: bool,
-    /// The client may have lost its place.
+    /// Whether the client's offset may be invalid.
     lost_offset: bool,
     /// The offset that is read next.
     next: u64,
-    /// Everything below is final.
+    /// All records below this offset are final.
     final_below: u64,
-    /// The end of its log, when that was looked at.
+    /// The high watermark at the last refresh.
     end: u64,
 }
 
-/// How the sources stand.
+/// Statistics of the inbound consumer, summed over all partitions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct InboundStats {
-    /// Records that are not final for this node, of all partitions.
+    /// Records after this node's positions.
     pub lag: u64,
-    /// Those of them that were read.
+    /// Records after the positions that this node has already read.
     pub pending: u64,
     /// Records read since the start.
     pub read: u64,
-    /// Letters written by this one.
+    /// Dead letters written since the start.
     pub dead_letters: u64,
 }
 
-/// The sources of one node. Whoever owns the thread calls [`Self::poll`] until it ends.
+/// A node's consumer of the source topics. The inbound thread calls [`Self::poll`] in a loop.
 pub struct InboundConsumer {
     limits: Limits,
     topics: Vec<String>,
     reader: Reader,
     sources: BTreeMap<TopicPartition, AssignedPartition>,
-    /// Reads the letters of others.
+    /// Reads the dead letters that other nodes write.
     dlq_reader: Reader,
     dlq_sender: Sender,
-    /// Letters that were sent, by number.
+    /// The source records of unacknowledged dead letters, by delivery ID.
     sent: BTreeMap<usize, (TopicPartition, u64)>,
-    /// Letters that do not stand; tried again after a while.
+    /// The source records of failed dead letters, which are retried after `RETRY_INTERVAL`.
     unwritten: Vec<(TopicPartition, u64)>,
     last_retry: Option<Instant>,
     last_delivery_id: usize,
-    /// Records that came, and letters that stand.
+    /// The number of records read.
     read: u64,
+    /// The number of dead letters that the broker has acknowledged.
     written: u64,
     last_refresh: Option<Instant>,
-    /// Something has no partition that is served.
+    /// Whether the last refresh lost a partition or found a topic without available partitions.
     partitions_missing: bool,
 }
 
 impl AssignedPartition {
-    /// The newest record that is known.
+    /// Returns the offset and hash of the newest known record.
     fn newest(&self) -> Option<Position> {
         self.state.newest().or(self.resumed_after)
     }
 }
 
 impl InboundConsumer {
-    /// Sources of some topics, read by nobody yet.
+    /// Creates a consumer of `topics`. The first poll assigns the partitions.
     pub fn new(
         connection: &Connection,
         group: &str,
@@ -127,7 +135,7 @@ impl InboundConsumer {
             topics: topics.iter().map(|&topic| topic.to_owned()).collect(),
             reader: Reader::new(connection, group, false)?,
             sources: BTreeMap::new(),
-            // A letter in a transaction that is aborted later would be none.
+            // Only committed dead letters count, because an open transaction may still abort.
             dlq_reader: Reader::new(connection, group, true)?,
             dlq_sender: Sender::new(connection)?,
             sent: BTreeMap::new(),
@@ -141,7 +149,7 @@ impl InboundConsumer {
         })
     }
 
-    /// How it stands; the ends of logs are looked at now and then.
+    /// Returns the current statistics. The lag uses the log ends of the last refresh.
     #[must_use]
     pub fn stats(&self) -> InboundStats {
         let mut stats =
@@ -154,14 +162,15 @@ impl InboundConsumer {
         stats
     }
 
-    /// Goes on for a moment. `positions` are those of the state: asked for when a partition is begun.
+    /// Handles the notifications, then reads one batch of records. `positions` looks up the stored position
+    /// of a newly assigned partition.
     pub fn poll(
         &mut self,
         notifications: &[Notification],
         positions: &dyn Fn(&TopicPartition) -> Result<Option<Position>, StoreReadError>,
         handler: &mut dyn SourceHandler,
     ) -> Result<(), PollError> {
-        // First, and without a way to fail: news do not come twice.
+        // Notifications are delivered only once, so they are handled before any call that can fail.
         let tps: Vec<_> = self.sources.keys().cloned().collect();
         for notification in notifications {
             match notification {
@@ -223,7 +232,7 @@ impl InboundConsumer {
         }
     }
 
-    /// Looks for partitions that are not read yet, and for those that the client has lost.
+    /// Assigns new partitions, and reassigns partitions whose offset the client has lost.
     fn refresh_partitions(
         &mut self,
         positions: &dyn Fn(&TopicPartition) -> Result<Option<Position>, StoreReadError>,
@@ -234,7 +243,8 @@ impl InboundConsumer {
         if self.last_refresh.is_some_and(|last_refresh| last_refresh.elapsed() < pause) {
             return Ok(());
         }
-        // A broker that is away is not asked again at once: each question takes seconds, in which no news are heard.
+        // A failed refresh is not repeated immediately: each request to an unreachable broker delays
+        // notifications for seconds.
         self.last_refresh = self.last_refresh.map(|_| Instant::now());
         self.partitions_missing = false;
         for topic in self.topics.clone() {
@@ -247,7 +257,7 @@ impl InboundConsumer {
                 } else {
                     self.start_partition(&tp, positions(&tp)?.as_ref(), handler)
                 };
-                // One partition that does not answer holds up no other.
+                // A failing partition must not block the others.
                 if let Err(error) = result {
                     tracing::warn!(event = "source", topic, partition, %error);
                 }
@@ -256,7 +266,7 @@ impl InboundConsumer {
             if self.last_refresh.is_none() {
                 for partition in self.dlq_reader.partitions(&dead_letters)? {
                     let tp = TopicPartition { topic: dead_letters.clone(), partition };
-                    // Older ones are not missed: this node writes its own where it has to.
+                    // Skipping older dead letters is safe, because this node writes its own if necessary.
                     self.dlq_reader.assign(&tp, self.reader.watermarks(&tp)?.1)?;
                 }
             }
@@ -265,7 +275,8 @@ impl InboundConsumer {
         Ok(())
     }
 
-    /// Lets go of partitions that nobody serves any more. Should they come back, they are begun as after a start: it may be another log.
+    /// Unassigns partitions that no longer have a leader. A partition that returns is resumed as after a
+    /// restart, because its log may have been replaced.
     fn unassign_missing(&mut self, topic: &str, served: &[u32]) -> Result<(), KafkaError> {
         let is_gone = |tp: &&TopicPartition| tp.topic == topic && !served.contains(&tp.partition);
         let gone: Vec<_> = self.sources.keys().filter(is_gone).cloned().collect();
@@ -277,8 +288,10 @@ impl InboundConsumer {
         Ok(())
     }
 
-    /// Where a partition ends now. After the client has lost its place in one, it does not say in which: each is read on behind the
-    /// newest record that is known, if that is still there.
+    /// Updates a partition's high watermark, and recovers a lost offset.
+    ///
+    /// The client does not report which partition lost its offset, so every partition is reassigned at its
+    /// newest known record, if the log still contains that record.
     fn refresh_partition(
         &mut self,
         tp: &TopicPartition,
@@ -291,16 +304,18 @@ impl InboundConsumer {
             return Ok(());
         }
         let resume = resume_point(source.newest().as_ref(), low, high);
-        if resume_point.anomaly == Some(LogAnomaly::Replaced) {
+        if resume.anomaly == Some(LogAnomaly::Replaced) {
             handler.on_anomaly(tp, LogAnomaly::Replaced);
             return self.start_partition(tp, None, handler);
         }
-        self.reader.assign(tp, resume_point.offset)?;
+        self.reader.assign(tp, resume.offset)?;
         self.reader.pause(tp, source.state.is_paused())?;
-        resume_point.anomaly.into_iter().for_each(|anomaly| handler.on_anomaly(tp, anomaly));
-        source.verify_next = resume_point.expected_hash.is_some();
+        if let Some(anomaly) = resume.anomaly {
+            handler.on_anomaly(tp, anomaly);
+        }
+        source.verify_next = resume.expected_hash.is_some();
         source.lost_offset = false;
-        source.next = resume_point.offset;
+        source.next = resume.offset;
         Ok(())
     }
 
@@ -312,14 +327,16 @@ impl InboundConsumer {
     ) -> Result<(), KafkaError> {
         let (low, high) = self.reader.watermarks(tp)?;
         let resume = resume_point(position, low, high);
-        self.reader.assign(tp, resume_point.offset)?;
+        self.reader.assign(tp, resume.offset)?;
         self.reader.pause(tp, false)?;
-        resume_point.anomaly.into_iter().for_each(|anomaly| handler.on_anomaly(tp, anomaly));
-        // What was said of another log's records says nothing of these.
+        if let Some(anomaly) = resume.anomaly {
+            handler.on_anomaly(tp, anomaly);
+        }
+        // Pending dead letters refer to offsets of the previous log.
         self.sent.retain(|_, (sent, _)| sent != tp);
         self.unwritten.retain(|(unwritten, _)| unwritten != tp);
-        let verify_next = resume_point.expected_hash.is_some();
-        let next = resume_point.offset;
+        let verify_next = resume.expected_hash.is_some();
+        let next = resume.offset;
         let source = AssignedPartition {
             state: PartitionState::new(self.limits),
             resumed_after: if verify_next { position.copied() } else { None },
@@ -339,10 +356,12 @@ impl InboundConsumer {
         record: Record,
         handler: &mut dyn SourceHandler,
     ) -> Result<(), PollError> {
-        // What comes before the place is found again may be of another log, and comes once more.
-        let Some(source) = self.sources.get_mut(tp).filter(|source| !source.lost_offset) else {
+        // Until the offset is recovered, records may come from a replaced log. The consumer reads them again
+        // later.
+        let Some(source) = self.sources.get_mut(tp) else { return Ok(()) };
+        if source.lost_offset {
             return Ok(());
-        };
+        }
         source.next = record.offset.saturating_add(1);
         self.read = self.read.saturating_add(1);
         if std::mem::take(&mut source.verify_next) {
@@ -351,16 +370,16 @@ impl InboundConsumer {
             {
                 return Ok(());
             }
-            // Should the broker not answer now, it is found out again.
+            // If the next call fails, the flag makes a later refresh repeat the check.
             source.lost_offset = true;
             self.start_partition(tp, None, handler)?;
             handler.on_anomaly(tp, LogAnomaly::Replaced);
             return Ok(());
         }
         let meta = event_meta(&record);
-        let decided = event_meta.as_ref().map_or(Ok(false), |meta| handler.is_decided(event_meta))?;
+        let decided = meta.as_ref().map_or(Ok(false), |meta| handler.is_decided(meta))?;
         let rank = handler.rank(tp.partition);
-        self.step(tp, Input::Read { record, event_meta, decided, rank }, handler);
+        self.step(tp, Input::Read { record, meta, decided, rank }, handler);
         Ok(())
     }
 
@@ -371,9 +390,9 @@ impl InboundConsumer {
         for effect in source.state.step(input) {
             let done = match effect {
                 Effect::Submit(record) => {
-                    // What could be read once can be read again.
+                    // Decoding succeeded when the record was read, so it succeeds again.
                     if let (Ok(meta), Ok(event)) = (event_meta(&record), signed_event(&record)) {
-                        handler.submit(tp, record.offset, event_meta.id, event.into_owned());
+                        handler.submit(tp, record.offset, meta.id, event.into_owned());
                     }
                     Ok(())
                 }

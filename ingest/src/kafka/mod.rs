@@ -1,11 +1,13 @@
-//! Apache Kafka, as far as the cores need it: thin wrappers of librdkafka that block, each for a thread of its own.
+//! Blocking wrappers around librdkafka, and the loops that connect the pure state machines to Kafka.
 //!
-//! What is known of the client and costs dearly when forgotten:
-//! - A paused partition has to be polled on; it throws away what it had fetched ahead.
-//! - A commit that finds acknowledgements outstanding waits a tenth of a second for them: here they are awaited first.
-//! - A poll spins through the part of its time that is no whole millisecond, and one of a producer lasts as long as it may, whatever comes. One
-//!   that may not last takes a single event, which is what the broker acknowledged together.
-//! - A fenced producer is of no use any more, and one whose commit timed out cannot say what became of it: both are dropped.
+//! The code depends on these properties of the client:
+//! - A consumer must keep polling while a partition is paused. Pausing discards the prefetched records.
+//! - A commit with outstanding deliveries waits a fixed 100 ms, so this module awaits deliveries first.
+//! - A poll busy-waits for the sub-millisecond part of its timeout.
+//! - A producer's poll always lasts its full timeout. With a zero timeout, the poll handles a single event,
+//!   which covers one acknowledged batch.
+//! - A fenced producer is unusable, and a timed-out commit has an unknown result. In both cases the producer
+//!   is dropped.
 
 mod acls;
 mod connection;
@@ -39,22 +41,22 @@ use rdkafka::error::RDKafkaErrorCode;
 
 use crate::relay::StoreReadError;
 
-/// 10 s for a question to the broker; whoever asks comes again.
+/// The timeout of one broker request. Retrying is up to the caller.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The broker did not do what it was asked for.
+/// A failed broker request.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum KafkaError {
-    /// As the client says it.
+    /// An error from the client library.
     #[error("kafka: {}", redacted(.0))]
     Client(#[from] rdkafka::error::KafkaError),
-    /// No broker has let this client in, for this reason.
-    #[error("kafka: no broker lets this client in: {0}")]
+    /// The client could not connect or authenticate to any broker. The text gives the cause.
+    #[error("kafka: cannot connect to any broker: {0}")]
     Unreachable(String),
 }
 
 impl KafkaError {
-    /// What the broker or the client calls it.
+    /// Returns the error code of the broker or the client.
     fn code(&self) -> Option<RDKafkaErrorCode> {
         match self {
             Self::Client(error) => code(error),
@@ -70,7 +72,7 @@ fn code(error: &rdkafka::error::KafkaError) -> Option<RDKafkaErrorCode> {
     }
 }
 
-/// The client repeats the value of a setting that it refuses, and that may be a secret.
+/// Formats a client error. The value of a refused setting is omitted, because it may be a secret.
 fn redacted(error: &rdkafka::error::KafkaError) -> String {
     match error {
         rdkafka::error::KafkaError::ClientConfig(_, why, name, _) => format!("{why} ({name})"),
@@ -78,22 +80,22 @@ fn redacted(error: &rdkafka::error::KafkaError) -> String {
     }
 }
 
-/// Where a partition is read from.
+/// A Kafka partition, identified by topic name and number.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct TopicPartition {
-    /// The topic.
+    /// The topic name.
     pub topic: String,
-    /// The partition.
+    /// The partition number.
     pub partition: u32,
 }
 
-/// Why the thread cannot go on for now.
+/// An error from one iteration of the inbound or outbound loop.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum PollError {
-    /// The broker is away, or refuses.
+    /// The broker is unreachable or refused a request. The caller can retry.
     #[error(transparent)]
     Kafka(#[from] KafkaError),
-    /// The node's own store cannot be read: it must stop.
+    /// The node's own store cannot be read. The node must stop.
     #[error(transparent)]
     Store(#[from] StoreReadError),
 }

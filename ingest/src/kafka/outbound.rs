@@ -1,4 +1,7 @@
-//! The thread that follows `control.*`, and writes to it when it is this node's turn.
+//! Drives the [`Follower`] and the [`Publisher`] against Kafka.
+//!
+//! Every node reads and verifies `control.*`. The node that holds the publisher term also writes the records,
+//! through a transactional [`Writer`]. After a failed write, the publisher fences and scans again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -16,10 +19,10 @@ use crate::relay::{
     Checkpoint, Effect, Follower, Input, OutboundRecord, OutboxReader, PublishError, Publisher, Term,
 };
 
-/// 60 s to read on: a transaction that somebody left open is over by then.
+/// The time limit for a scan. An abandoned transaction times out within this period.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Follower and publisher of one node. Whoever owns the thread calls [`Self::poll`] until it ends.
+/// A node's follower and publisher. The outbound thread calls [`Self::poll`] in a loop.
 pub struct Relay {
     connection: Connection,
     transactional_id: String,
@@ -30,7 +33,7 @@ pub struct Relay {
 }
 
 impl Relay {
-    /// Goes on where the marks say, and at the beginning of the log where there is none.
+    /// Creates a relay that resumes each partition after its checkpoint, or else at the start of its log.
     pub fn new(
         connection: Connection,
         transactional_id: &str,
@@ -45,12 +48,13 @@ impl Relay {
         Ok(Self { connection, transactional_id, reader, follower, publisher, writer: None })
     }
 
-    /// What it has seen.
+    /// Returns the follower.
     pub const fn follower(&mut self) -> &mut Follower {
         &mut self.follower
     }
 
-    /// Follows for a moment, and publishes if it is this node's turn. Gives back what no honest publisher writes.
+    /// Verifies one batch of records, and publishes if this node holds the term. Returns the records that an
+    /// honest publisher would not have written.
     pub fn poll(
         &mut self,
         now_ms: u64,
@@ -68,7 +72,8 @@ impl Relay {
                 }
                 Effect::Fence => {
                     tracing::debug!(event = "publisher", step = "fence", term = term.number);
-                    // The old one first: two of one name in a process would fence each other.
+                    // The old writer is dropped first, because two producers with the same ID would fence
+                    // each other.
                     self.writer = None;
                     self.on_fence_result(Writer::fence(&self.connection, &self.transactional_id))
                 }
@@ -116,7 +121,7 @@ impl Relay {
         }
     }
 
-    /// Some records, judged.
+    /// Reads and verifies one batch. Returns the suspicious records.
     fn follow(&mut self, signatures: &dyn SignatureCheck) -> Result<Vec<CheckedRecord>, KafkaError> {
         self.reader.poll_into(self.follower.records())?;
         let mut suspicious = self.follower.verify(signatures);
@@ -126,7 +131,7 @@ impl Relay {
         Ok(suspicious)
     }
 
-    /// Reads everything up to the ends that the logs have now, and gives how far each partition carries what it should.
+    /// Reads all partitions to their current ends, to find the last valid sequence number of each.
     fn scan(
         &mut self,
         signatures: &dyn SignatureCheck,
@@ -145,17 +150,18 @@ impl Relay {
     }
 }
 
-/// 30 s to fence, to have everything acknowledged, to commit: half of what the broker gives a transaction.
+/// The timeout for fencing, for delivery and for committing: half of the transaction timeout.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The one who may write to `control.*` until somebody else is.
+/// A producer for `control.*`. A transactional writer works until another writer fences it.
 pub struct Writer {
     producer: BaseProducer<DeliveryReports>,
     transactions: bool,
 }
 
 impl Writer {
-    /// Fences all others off: what they had open is aborted, and everything that stands, stands before this returns.
+    /// Creates a transactional writer and fences all other writers. When the call returns, their earlier
+    /// transactions have been either completed or aborted.
     pub fn fence(connection: &Connection, transactional_id: &str) -> Result<Self, PublishError> {
         let producer = producer(connection, Some(transactional_id)).map_err(|error| failure(&error))?;
         producer.init_transactions(WRITE_TIMEOUT).map_err(|error| {
@@ -166,13 +172,13 @@ impl Writer {
         Ok(Self { producer, transactions: true })
     }
 
-    /// A writer that nobody can fence off, and that fences nobody.
+    /// Creates a writer without transactions, which neither fences nor can be fenced.
     pub fn non_transactional(connection: &Connection) -> Result<Self, PublishError> {
         let producer = producer(connection, None).map_err(|error| failure(&error))?;
         Ok(Self { producer, transactions: false })
     }
 
-    /// Writes these, all or nothing. After a failure the writer is to be dropped.
+    /// Writes the records, atomically if the writer is transactional. Drop the writer after an error.
     pub fn publish(&self, records: &[(String, OutboundRecord)]) -> Result<(), PublishError> {
         let written = self.try_publish(records);
         written.map_err(|error| {
@@ -184,13 +190,14 @@ impl Writer {
         })
     }
 
-    /// Whoever is stopped amid its records hears of each that it was dropped; why, the client says aside.
+    /// Finds the cause of a failed write. When a producer is fenced during a write, its delivery reports only
+    /// say that the records were purged.
     fn root_cause(&self, error: Error) -> Error {
         if let Some((code, _)) = self.producer.client().fatal_error() {
             return Error::MessageProduction(code);
         }
         let dropped = error.rdkafka_error_code() == Some(RDKafkaErrorCode::PurgeQueue);
-        // A transaction that it gave up answers for whatever is asked next.
+        // The next transactional call returns the error that aborted the transaction.
         match self.producer.begin_transaction() {
             Err(why @ Error::Transaction(_)) if dropped => why,
             _ => error,
@@ -209,7 +216,7 @@ impl Writer {
                 .key(record.key.as_slice());
             send(&self.producer, message)?;
         }
-        // All of it acknowledged first: a commit would wait a flat tenth of a second otherwise.
+        // A commit with outstanding deliveries would wait a fixed 100 ms.
         await_deliveries(&self.producer, WRITE_TIMEOUT);
         let acknowledged = self.producer.context().take();
         let count = acknowledged.len();

@@ -1,4 +1,4 @@
-//! Writing: records of a term, each group in one transaction; and single records, dead letters above all.
+//! Delivery tracking for producers, and a [`Sender`] for single records such as dead letters.
 
 use std::sync::{Mutex, PoisonError};
 use std::thread::park_timeout;
@@ -12,7 +12,7 @@ use rdkafka::producer::{BaseProducer, BaseRecord, DeliveryResult, Producer as _,
 use super::{Connection, KafkaError};
 use crate::source::Record;
 
-/// What became of what was sent, by the number it was sent with.
+/// Collects the delivery result of each record, with the number under which it was sent.
 #[derive(Default)]
 pub(super) struct DeliveryReports(Mutex<Vec<(usize, Result<(), Error>)>>);
 
@@ -40,7 +40,7 @@ pub(super) fn producer(
     connection.producer(id).create_with_context(DeliveryReports::default())
 }
 
-/// Waits while the client's own queue is full.
+/// Enqueues a message. Blocks while the client's queue is full.
 pub(super) fn send(
     producer: &BaseProducer<DeliveryReports>,
     mut message: BaseRecord<'_, [u8], [u8], Box<usize>>,
@@ -58,18 +58,18 @@ pub(super) fn send(
     }
 }
 
-/// Writes records one by one, as they come.
+/// A non-transactional producer of individual records.
 pub struct Sender {
     producer: BaseProducer<DeliveryReports>,
 }
 
 impl Sender {
-    /// A sender to any topic.
+    /// Creates a sender that can write to any topic.
     pub fn new(connection: &Connection) -> Result<Self, KafkaError> {
         Ok(Self { producer: producer(connection, None)? })
     }
 
-    /// Sends a record; its number comes back from [`Self::delivery_reports`].
+    /// Sends a record. [`Self::delivery_reports`] later returns `number` with the result.
     pub fn send(&self, topic: &str, record: &Record, number: usize) -> Result<(), KafkaError> {
         let mut message = BaseRecord::with_opaque_to(topic, Box::new(number)).headers(headers(record));
         message.key = record.key.as_deref();
@@ -77,7 +77,7 @@ impl Sender {
         Ok(send(&self.producer, message)?)
     }
 
-    /// Records that stand now, and those that do not, with the broker's reason.
+    /// Returns the delivery results that have arrived since the last call.
     pub fn delivery_reports(&self) -> Vec<(usize, Result<(), KafkaError>)> {
         let mut all = Vec::new();
         loop {
@@ -97,10 +97,10 @@ pub(super) fn headers(record: &Record) -> OwnedHeaders {
     headers.fold(OwnedHeaders::new(), |all, (key, value)| all.insert(Header { key, value: value.as_ref() }))
 }
 
-/// 1 ms until a producer is asked again what was acknowledged.
+/// The interval between polls for delivery reports.
 const DELIVERY_POLL: Duration = Duration::from_millis(1);
 
-/// Waits until everything was acknowledged, or for so long.
+/// Waits until every sent record has a delivery report, or until `timeout` has passed.
 pub(super) fn await_deliveries<C: ProducerContext>(producer: &BaseProducer<C>, timeout: Duration) {
     let started = Instant::now();
     let mut open = producer.in_flight_count();

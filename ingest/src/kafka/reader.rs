@@ -1,4 +1,4 @@
-//! Reading partitions by manual assignment.
+//! A blocking Kafka consumer with manual partition assignment.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -13,31 +13,30 @@ use rdkafka::topic_partition_list::{Offset, TopicPartitionListElem};
 use super::{Connection, KafkaError, REQUEST_TIMEOUT, TopicPartition, text};
 use crate::source::Record;
 
-/// 10 s between two lines about a broker that is away: the client says it many times a second.
+/// The minimum interval between warnings. The client reports an unreachable broker many times a second.
 const WARN_INTERVAL: Duration = Duration::from_secs(10);
 
-/// What a poll came to.
+/// The result of a poll.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Polled {
     /// The next record of a partition.
     Record(TopicPartition, Record),
-    /// The offset of some partition is not in its log any more. The client does not say of which one.
+    /// The offset of a partition is outside its log. The client does not report which partition is affected.
     OutOfRange,
-    /// Some topic was deleted.
+    /// An assigned topic was deleted.
     TopicDeleted,
-    /// Nothing for now.
+    /// No record arrived in time.
     Empty,
 }
 
-/// A reader of partitions.
+/// A consumer that reads explicitly assigned partitions.
 pub struct Reader {
     consumer: BaseConsumer,
-    /// When it was last said that something is wrong.
     last_warning: Cell<Option<Instant>>,
 }
 
 impl Reader {
-    /// A reader of nothing yet. `group` shows lags to tools, and divides nothing.
+    /// Creates a reader without partitions. `group` serves only to expose the lag to monitoring tools.
     pub fn new(connection: &Connection, group: &str, committed_only: bool) -> Result<Self, KafkaError> {
         Ok(Self {
             consumer: connection.consumer(group, committed_only).create()?,
@@ -45,7 +44,7 @@ impl Reader {
         })
     }
 
-    /// The partitions of a topic that are served now: one without a leader answers nothing.
+    /// Returns the partitions of `topic` that currently have a leader.
     pub fn partitions(&self, topic: &str) -> Result<Vec<u32>, KafkaError> {
         let found = self.consumer.fetch_metadata(Some(topic), REQUEST_TIMEOUT)?;
         let named = found.topics().iter().filter(|entry| text::topic_name(entry) == Some(topic));
@@ -53,12 +52,13 @@ impl Reader {
         Ok(served.filter_map(|entry| entry.id().try_into().ok()).collect())
     }
 
-    /// The first offset that a partition still has, and the one behind its last.
+    /// Returns the partition's first retained offset and the offset after its last record.
     pub fn watermarks(&self, tp: &TopicPartition) -> Result<(u64, u64), KafkaError> {
         let ask =
             || self.consumer.fetch_watermarks(&tp.topic, kafka_partition(tp.partition), REQUEST_TIMEOUT);
         let (low, high) = match ask() {
-            // The client remembers a topic that was not there, or had no leader yet; a look at it is news.
+            // The client caches that a topic was missing or had no leader. Fetching the metadata refreshes
+            // that cache.
             Err(Error::MetadataFetch(
                 RDKafkaErrorCode::UnknownPartition | RDKafkaErrorCode::NotLeaderForPartition,
             )) => {
@@ -70,7 +70,8 @@ impl Reader {
         Ok((low.try_into().unwrap_or(0), high.try_into().unwrap_or(0)))
     }
 
-    /// The first offset of a partition whose record is not older than a moment; the end of its log if all are.
+    /// Returns the first offset with a timestamp of at least `time_ms`, or the log's end if all records are
+    /// older.
     pub fn offset_for_time(&self, tp: &TopicPartition, time_ms: u64) -> Result<u64, KafkaError> {
         let mut list = TopicPartitionList::new();
         let moment = Offset::Offset(time_ms.try_into().unwrap_or(i64::MAX));
@@ -80,7 +81,7 @@ impl Reader {
         first.map_or_else(|| Ok(self.watermarks(tp)?.1), Ok)
     }
 
-    /// Reads a partition from an offset on, whether it was read before or not.
+    /// Starts reading a partition at `offset`, replacing any earlier assignment of the partition.
     pub fn assign(&self, tp: &TopicPartition, offset: u64) -> Result<(), KafkaError> {
         let mut list = TopicPartitionList::new();
         let offset = Offset::Offset(offset.try_into().unwrap_or(i64::MAX));
@@ -91,18 +92,19 @@ impl Reader {
         Ok(self.consumer.incremental_assign(&list)?)
     }
 
-    /// Reads a partition no more. The client then forgets what it knows of its leaders, which another topic of that name does not have.
+    /// Stops reading a partition. The client also drops its leader information, which would be wrong for a
+    /// recreated topic.
     pub fn unassign(&self, tp: &TopicPartition) -> Result<(), KafkaError> {
         Ok(self.consumer.incremental_unassign(&list(tp))?)
     }
 
-    /// Fetches nothing more of a partition, or goes on.
+    /// Pauses or resumes fetching from a partition.
     pub fn pause(&self, tp: &TopicPartition, pause: bool) -> Result<(), KafkaError> {
         let list = list(tp);
         Ok(if pause { self.consumer.pause(&list) } else { self.consumer.resume(&list) }?)
     }
 
-    /// Waits for the next record, at most so many whole milliseconds.
+    /// Waits for the next record. `wait` is rounded down to whole milliseconds.
     pub fn poll(&self, wait: Duration) -> Result<Polled, KafkaError> {
         let started = Instant::now();
         loop {
@@ -116,8 +118,8 @@ impl Reader {
                     return Ok(Polled::TopicDeleted);
                 }
                 Some(Err(error @ Error::MessageConsumptionFatal(_))) => return Err(error.into()),
-                // The client goes on by itself: a broker is away, or comes back. After minutes thousands of these stand before the next
-                // record.
+                // The client reconnects automatically. After a long outage thousands of errors precede the
+                // next record, so this loop drains them.
                 Some(Err(error)) => self.warn(&error),
             }
         }
@@ -130,7 +132,8 @@ impl Reader {
         }
     }
 
-    /// The offsets that would be read next, behind the marks of transactions; none where nothing was read yet.
+    /// Returns the next offset of each partition, counting transaction markers as read. Partitions that have
+    /// not been read yet are omitted.
     pub fn positions(&self) -> Result<BTreeMap<TopicPartition, u64>, KafkaError> {
         let positions = self.consumer.position()?;
         let position = |entry: TopicPartitionListElem<'_>| {
@@ -140,7 +143,7 @@ impl Reader {
         Ok(positions.elements().into_iter().filter_map(position).collect())
     }
 
-    /// Shows tools how far a partition is done. Nothing rests on it.
+    /// Commits an offset asynchronously, for monitoring tools. Correctness never depends on this offset.
     pub fn commit_offset(&self, tp: &TopicPartition, next: u64) -> Result<(), KafkaError> {
         let mut list = TopicPartitionList::new();
         let offset = Offset::Offset(next.try_into().unwrap_or(i64::MAX));
@@ -149,7 +152,7 @@ impl Reader {
     }
 }
 
-/// The client knows no parts of a millisecond: it would ask without a pause until they are over.
+/// Rounds down to whole milliseconds, because the client would busy-wait for the remainder.
 fn truncate_to_ms(wait: Duration) -> Duration {
     wait.saturating_sub(Duration::from_nanos((wait.subsec_nanos() % 1_000_000).into()))
 }
@@ -158,7 +161,7 @@ pub(super) const fn is_out_of_range(code: RDKafkaErrorCode) -> bool {
     matches!(code, RDKafkaErrorCode::AutoOffsetReset | RDKafkaErrorCode::OffsetOutOfRange)
 }
 
-/// The topic was deleted: the next one of its name is another log.
+/// Returns whether the code reports a deleted topic. A later topic of the same name has a different log.
 const fn is_topic_deleted(code: RDKafkaErrorCode) -> bool {
     use RDKafkaErrorCode as Is;
     matches!(code, Is::UnknownTopicOrPartition | Is::UnknownTopic | Is::UnknownPartition)

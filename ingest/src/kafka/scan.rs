@@ -1,4 +1,4 @@
-//! Whole topics at once, for people who look into them and tidy them up.
+//! Reads and purges whole topics, for commands such as `cybermesh dlq`.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -12,12 +12,13 @@ use rdkafka::topic_partition_list::Offset;
 use super::{Connection, KafkaError, Polled, REQUEST_TIMEOUT, Reader, TopicPartition};
 use crate::source::Record;
 
-/// What tools see of such a reader.
+/// The consumer group that monitoring tools show for these readers.
 const GROUP: &str = "cybermesh-cli";
-/// 100 ms for the next record; then the positions are looked at.
+/// The poll timeout, and the interval between checks of the reader's progress.
 const POLL_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Hands out every record that these topics have now, in the order of each partition. A topic that is not there has none.
+/// Calls `on_record` for every committed record now in `topics`, in order within each partition. A missing
+/// topic counts as empty.
 pub fn scan(
     connection: &Connection,
     topics: &[String],
@@ -50,7 +51,7 @@ pub fn scan(
             continue;
         }
         last_check = Instant::now();
-        // The last offsets may be marks of transactions, which nobody is given.
+        // The last offsets may be transaction markers, which the client never delivers.
         let positions = reader.positions()?;
         open.retain(|tp, end| positions.get(tp).is_none_or(|next| next < end));
         if last_record.elapsed() > REQUEST_TIMEOUT {
@@ -60,7 +61,7 @@ pub fn scan(
     Ok(())
 }
 
-/// The record at an offset, if it is there.
+/// Returns the record at `offset`, if it exists.
 pub fn read_at(
     connection: &Connection,
     tp: &TopicPartition,
@@ -81,7 +82,7 @@ pub fn read_at(
     Ok(None)
 }
 
-/// Deletes the records of these topics that are older than a moment, and gives how many offsets that were.
+/// Deletes the records older than `before_ms`, and returns the number of deleted offsets.
 pub async fn purge(connection: &Connection, topics: &[String], before_ms: u64) -> Result<u64, KafkaError> {
     let mut list = TopicPartitionList::new();
     let mut count = 0;

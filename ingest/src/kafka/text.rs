@@ -1,7 +1,8 @@
-//! Texts that a broker sends: names of topics and headers, and the metadata of offsets.
+//! Safe access to strings from a broker: topic names, header names and offset metadata.
 //!
-//! The client library panics over a text that is not UTF-8. These functions catch that panic and treat the text as absent.
-#![expect(clippy::disallowed_methods, reason = "the one place that calls them, behind a guard")]
+//! The client library panics on a string that is not UTF-8. These functions catch that panic and treat the
+//! string as absent.
+#![expect(clippy::disallowed_methods, reason = "this module catches the panics of these methods")]
 
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -16,8 +17,8 @@ thread_local! {
     static READS_TEXT: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Whether a panic on this thread, now, would be the client's over a header or another text of a broker. A hook that ends the process
-/// on panics asks this first.
+/// Returns whether this thread is decoding a string from a broker. The panic hook must not end the process in
+/// that case, because this module catches the panic.
 #[must_use]
 pub fn is_decoding_broker_text() -> bool {
     READS_TEXT.get()
@@ -30,7 +31,7 @@ fn guarded<T>(read: impl FnOnce() -> T) -> Option<T> {
     text.ok()
 }
 
-/// The headers of a record; none at all if one name is not UTF-8.
+/// Returns the headers of a record, or an empty list if any name is not UTF-8.
 pub(super) fn headers(message: &BorrowedMessage<'_>) -> Vec<(String, Option<Vec<u8>>)> {
     let all = || {
         let headers = message.headers().into_iter().flat_map(|headers| headers.iter());

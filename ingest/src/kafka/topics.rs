@@ -1,4 +1,4 @@
-//! The topics that a chain needs: made where they are missing, and looked at for what would lose records.
+//! Creates missing topics, and checks existing topics for settings that can lose records.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -11,24 +11,24 @@ use rdkafka::error::RDKafkaErrorCode;
 
 use super::{Connection, KafkaError, REQUEST_TIMEOUT, text};
 
-/// The broker's own default.
+/// The value -1 selects the broker's default replication factor.
 const REPLICATION: TopicReplication<'_> = TopicReplication::Fixed(-1);
 
-/// A topic that there has to be.
+/// The requirements for one topic.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TopicSpec {
-    /// Its name.
+    /// The topic name.
     pub name: String,
-    /// Its partitions, where it has to be made.
+    /// The partition count with which a missing topic is created.
     pub partitions: u32,
-    /// Whether it may have no other number of them.
+    /// Whether an existing topic must have exactly that partition count.
     pub exact_partitions: bool,
-    /// Whether its first record is needed for ever.
+    /// Whether the topic's records must never expire.
     pub retain_forever: bool,
 }
 
-/// Makes the topics that are missing, where the credential may, and says what is wrong with those that are there: one line for each
-/// thing that a person has to change.
+/// Creates missing topics if the ACLs allow it, and checks all topics. Returns one message for each problem
+/// that an operator has to fix.
 pub async fn ensure_topics(connection: &Connection, specs: &[TopicSpec]) -> Result<Vec<String>, KafkaError> {
     let admin: AdminClient<DefaultClientContext> = connection.client().create()?;
     let options =
@@ -44,7 +44,7 @@ pub async fn ensure_topics(connection: &Connection, specs: &[TopicSpec]) -> Resu
             match created {
                 Ok(_) | Err((_, RDKafkaErrorCode::TopicAlreadyExists)) => {}
                 Err((name, why)) => {
-                    problems.push(format!("topic {name} is missing and cannot be made: {why}"))
+                    problems.push(format!("topic {name} is missing and cannot be created: {why}"))
                 }
             }
         }
@@ -53,16 +53,16 @@ pub async fn ensure_topics(connection: &Connection, specs: &[TopicSpec]) -> Resu
         return Ok(problems);
     }
     let mut found = partitions(&admin)?;
-    // The broker says that a topic is made before it is served.
+    // The broker confirms the creation before the topic is available.
     let started = Instant::now();
     while started.elapsed() < REQUEST_TIMEOUT && !specs.iter().all(|spec| found.contains_key(&spec.name)) {
         found = partitions(&admin)?;
     }
     for spec in specs {
         match found.get(&spec.name).map(|served| served.partitions) {
-            None => problems.push(format!("topic {} is not served yet", spec.name)),
+            None => problems.push(format!("topic {} is not available yet", spec.name)),
             Some(count) if spec.exact_partitions && count != spec.partitions => problems.push(format!(
-                "topic {} has {count} partitions, the genesis says {}: make it anew",
+                "topic {} has {count} partitions, the genesis says {}: recreate the topic",
                 spec.name, spec.partitions
             )),
             Some(_) => {}
@@ -77,19 +77,21 @@ fn new_topic(spec: &TopicSpec) -> NewTopic<'_> {
     let topic = NewTopic::new(&spec.name, partitions, REPLICATION)
         .set("cleanup.policy", "delete")
         .set("unclean.leader.election.enable", "false")
-        // The broker then measures batches as they are when opened: a few KB of zeros would fill the memory of every reader.
+        // The broker's size limit then applies to decompressed batches. Otherwise a few KB of compressed
+        // zeros could exhaust the memory of every consumer.
         .set("compression.type", "uncompressed");
     if spec.retain_forever { topic.set("retention.ms", "-1").set("retention.bytes", "-1") } else { topic }
 }
 
-/// A topic as the brokers serve it.
+/// The partition and replica counts of an existing topic.
 struct TopicLayout {
     partitions: u32,
-    /// The fewest replicas that one of its partitions has.
+    /// The lowest replica count among the partitions.
     replicas: usize,
 }
 
-/// All topics that are served, by name. A question for one name could make the broker create that topic with its own defaults.
+/// Lists all available topics. A request for a single topic could make the broker auto-create it with default
+/// settings.
 fn partitions(
     admin: &AdminClient<DefaultClientContext>,
 ) -> Result<BTreeMap<String, TopicLayout>, KafkaError> {
@@ -102,7 +104,7 @@ fn partitions(
     Ok(served.collect())
 }
 
-/// The setting by which the loss of one broker loses acknowledged records.
+/// Returns the setting, if any, under which the failure of one broker can lose acknowledged records.
 fn single_copy(replicas: Option<usize>, in_sync: Option<&str>) -> Option<&'static str> {
     match (replicas, in_sync) {
         (Some(1), _) => Some("replication.factor=1"),
@@ -111,7 +113,7 @@ fn single_copy(replicas: Option<usize>, in_sync: Option<&str>) -> Option<&'stati
     }
 }
 
-/// Settings by which records that were acknowledged may go.
+/// Returns one message for each topic setting that can lose acknowledged records.
 async fn unsafe_settings(
     admin: &AdminClient<DefaultClientContext>,
     specs: &[TopicSpec],
@@ -125,13 +127,12 @@ async fn unsafe_settings(
         match described {
             Ok(resource) => {
                 let set = |name| resource.entries.iter().find(|entry| entry.name == name)?.value.as_deref();
-                // It costs memory, but no record.
+                // Compression risks memory but loses no records, so it only causes a warning.
                 if set("compression.type") != Some("uncompressed") {
-                    let remedy =
-                        "set compression.type=uncompressed: few bytes that open to many fill every reader";
+                    let remedy = "set compression.type=uncompressed: a decompression bomb can exhaust the memory of every consumer";
                     tracing::warn!(event = "topic_compressed", topic = spec.name, remedy);
                 }
-                // A warning only: a cluster with one broker has no choice.
+                // A single copy only causes a warning, because a cluster with one broker cannot avoid it.
                 let replicas = served.get(&spec.name).map(|served| served.replicas);
                 if let Some(setting) = single_copy(replicas, set("min.insync.replicas")) {
                     let remedy = "acknowledged records can be lost with one broker: use 3 replicas and min.insync.replicas=2";
@@ -139,7 +140,7 @@ async fn unsafe_settings(
                 }
                 problems.extend(check_settings(spec, &resource));
             }
-            // Who may not ask has to know.
+            // If the node cannot read the settings, the operator is responsible for them.
             Err(why) => tracing::warn!(event = "topic_not_described", topic = spec.name, %why),
         }
     }
@@ -164,7 +165,7 @@ fn check_settings(spec: &TopicSpec, resource: &ConfigResource) -> Vec<String> {
     if expires {
         problems.push(line(
             "a retention other than retention.ms=-1, retention.bytes=-1",
-            "what every later record is proven by",
+            "the epoch changes that prove all later records",
         ));
     }
     if unclean {

@@ -1,8 +1,9 @@
-//! A node as a consumer of its own records: how far each partition carries what it should, by the rule that all consumers follow.
+//! Tracks how far each outbound partition has been published correctly.
 //!
-//! What it finds is reported, and becomes the confirmed cursor once f+1 say so. The cursor in turn raises whoever fell behind: what
-//! f+1 nodes have seen stands. A node that begins without a memory reads a partition from its start, with the cursor as the newest
-//! number.
+//! Each node verifies `control.*` like any other consumer and reports its progress to the chain. A sequence
+//! number that f+1 nodes have reported becomes the *confirmed cursor*, and a lagging follower skips ahead to
+//! that cursor. A node without a checkpoint reads a partition from its start and takes the cursor as the last
+//! accepted sequence number.
 
 use std::collections::BTreeMap;
 
@@ -14,48 +15,49 @@ use cybermesh_proto::wire::{List, Wire};
 use cybermesh_verify::{CheckedRecord, Partition, RecordStatus, RecordVerifier};
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
-/// How far a partition was followed: kept in the state beside the positions of sources.
+/// The follower's progress in one partition. The state store keeps it beside the source positions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct Checkpoint {
-    /// The offset of the last record that was judged.
+    /// The offset of the last checked record.
     pub offset: Count,
-    /// The newest number that followed.
+    /// The last accepted sequence number.
     pub seq: Count,
 }
 
 impl Wire for Checkpoint {
-    const NAME: &'static str = "mark of a follower";
-    /// 32 bytes: two numbers.
+    const NAME: &'static str = "checkpoint of a follower";
+    /// The limit covers two encoded integers.
     const BYTES_MAX: usize = 32;
 }
 
-/// A node's eyes on the outbound topics.
+/// A node's verifying consumer of the outbound topics.
 pub struct Follower {
     records: RecordVerifier,
     checkpoints: BTreeMap<Partition, Checkpoint>,
-    /// What was reported last.
+    /// The last reported value for each partition.
     reported: BTreeMap<Partition, u64>,
-    /// Offsets of sources below which records were gone before this node could read them.
+    /// For each source partition, the offset below which records expired unread.
     lost: BTreeMap<Partition, u64>,
 }
 
 impl Follower {
-    /// A follower that goes on as these records do.
+    /// Creates a follower that continues from the state of `records`.
     #[must_use]
     pub const fn new(records: RecordVerifier) -> Self {
         Self { records, checkpoints: BTreeMap::new(), reported: BTreeMap::new(), lost: BTreeMap::new() }
     }
 
-    /// The rule, and what waits for its proof.
+    /// Returns the verifier, which also buffers the records that wait for a proof.
     pub const fn records(&mut self) -> &mut RecordVerifier {
         &mut self.records
     }
 
-    /// Judges what was taken. What is given back is what no honest publisher writes: the lies, and what comes behind a gap.
+    /// Verifies the buffered records. Returns the suspicious ones: invalid records, and records after a gap.
     pub fn verify(&mut self, signatures: &dyn SignatureCheck) -> Vec<CheckedRecord> {
         let mut suspicious = Vec::new();
         for read in self.records.poll(signatures) {
-            // Also behind what did not follow: a verdict stands. After a start this node may know more, but consumers do not.
+            // The checkpoint also passes records that were not accepted. Rechecking them after a restart
+            // could accept a record that other consumers have dropped.
             let seq = self.records.last(read.partition).unwrap_or(0);
             let checkpoint = Checkpoint { offset: Count::new(read.offset), seq: Count::new(seq) };
             self.checkpoints.insert(read.partition, checkpoint);
@@ -66,19 +68,20 @@ impl Follower {
         suspicious
     }
 
-    /// Marks that moved since the last call.
+    /// Takes the checkpoints that have changed since the last call.
     pub fn checkpoints(&mut self) -> BTreeMap<Partition, Checkpoint> {
         std::mem::take(&mut self.checkpoints)
     }
 
-    /// f+1 nodes have seen a partition come so far.
+    /// Advances a partition to a sequence number that f+1 nodes have confirmed.
     pub fn on_confirmed(&mut self, partition: Partition, seq: u64) {
         self.records.skip_to(partition, seq);
     }
 
-    /// Records of a source below this offset were gone before this node could read them: that is reported, too.
+    /// Notes for the next report that source records below `until` expired unread.
     pub fn lost(&mut self, source: Partition, until: u64) {
-        // The broker numbers partitions. A report that names one beyond the limit is refused as a whole, each time.
+        // The broker chooses partition numbers. A number beyond the limit would invalidate every report that
+        // contains it.
         if source.number >= PARTITIONS_MAX {
             return;
         }
@@ -86,14 +89,15 @@ impl Follower {
         *known = until.max(*known);
     }
 
-    /// The newest number of each partition.
+    /// Returns the last accepted sequence number of each partition.
     #[must_use]
     pub fn last_seqs(&self) -> BTreeMap<Partition, u64> {
         let partitions = self.records.topics().partitions();
         partitions.map(|part| (part, self.records.last(part).unwrap_or(0))).collect()
     }
 
-    /// What to report: the ends that moved, as many as a report takes. None if nothing moved.
+    /// Returns up to `REPORT_ENDS_MAX` partitions that have advanced since their last report, or `None` if
+    /// there are none.
     pub fn report(&mut self) -> Option<List<RunEnd, REPORT_ENDS_MAX>> {
         let ends = self.last_seqs().into_iter().chain(self.lost.clone());
         let moved = ends.filter(|(part, end)| self.reported.get(part).copied().unwrap_or(0) < *end);
@@ -107,7 +111,7 @@ impl Follower {
         List::new(moved.into_iter().map(end).collect()).filter(|ends| !ends.is_empty())
     }
 
-    /// A report came to nothing: everything is told again.
+    /// Makes the next reports cover all partitions again. Call this method when a report was lost.
     pub fn reset_reported(&mut self) {
         self.reported.clear();
     }

@@ -1,9 +1,9 @@
-//! What goes out: the records of `control.*`, written by one node at a time, followed by all.
+//! The pure logic of the outbound path. One node at a time writes `control.*`, and all nodes verify it.
 //!
 //! ```text
-//!   topics ─▶ follower (a consumer, by the rule of consumers) ─▶ how far each partition is ─▶ reports ─▶ state: confirmed cursor
-//!                 ▲                                                     │
-//!   term is ours ─▶ publisher: fence ─▶ read on ─▶ publish from there ◀─┘   outbox: certified heights
+//!   certified outbox ─▶ Publisher (fence, scan, publish) ─▶ control.* ─▶ Follower ─▶ reports to the chain
+//!                           ▲                                               │
+//!                           └─────────── last sequence numbers ─────────────┘
 //! ```
 
 mod follower;

@@ -1,18 +1,19 @@
-//! The publisher's part of one node.
+//! The state machine that publishes outbound records while this node holds the publisher term.
 //!
 //! ```text
-//!                 our term, and we are up to date
-//!   idle ─────────────────────────────────────────▶ fencing ─▶ reading on ─▶ publishing ─▶ …
-//!    ▲                                                 ▲                         │
-//!    └── somebody else's term ──                       └──── lost: after a pause ┘
+//!          own term, node up to date
+//!   Idle ───────────────────────────▶ Fencing ─▶ Scanning ─▶ Waiting ◀─▶ Publishing
+//!    ▲                                   ▲                                   │
+//!    └── another node's term             └──────── BackingOff ◀── failure ───┘
 //! ```
 //!
-//! **Promise**: every transaction begins where the topics ended when nobody else could write any more, so that a crash at any
-//! moment leaves neither a gap nor a repetition. A height goes out as a whole: what proves a record is never missing where the
-//! record stands.
+//! **Guarantees**: the publisher first fences all other writers, then scans the topics, and continues where
+//! they end. A crash at any moment therefore causes neither a gap nor a duplicate. One transaction contains
+//! all records of a height, so a record never appears without its proof.
 //!
-//! **Against a liar** who fences without end, the holder writes without transactions after [`FENCED_MAX`] times in one term.
-//! Numbers and proofs carry it then.
+//! A Byzantine node could fence the publisher forever. After being fenced more than [`FENCED_MAX`] times in
+//! one term, the publisher writes without transactions. Consumers then rely on sequence numbers and proofs
+//! alone.
 
 use std::collections::BTreeMap;
 
@@ -20,86 +21,88 @@ use cybermesh_proto::Height;
 use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_verify::Partition;
 
-/// 4 MiB of records in a transaction, or one height: several heights share the cost of a commit under load.
+/// The size limit of a transaction, unless a single height is larger. Under load, several heights share the
+/// cost of one commit.
 const TRANSACTION_BYTES: usize = 4 * 1024 * 1024;
-/// 16 heights in the first transaction, then twice as many in each: who takes long to gather a backlog would lose his term over it, and so
-/// would the next one.
+/// The most heights in the first transaction; the limit doubles with each transaction. Loading a large
+/// backlog at once could take so long that every publisher loses its term before it writes.
 const INITIAL_HEIGHTS: usize = 16;
-/// 5 s: whose newest certified block is older than that may have slept through its term.
+/// The greatest age of the newest certified block at which a node still trusts that it holds the term.
 const FRESH_MS: u64 = 5000;
-/// 8 times fenced in one term without having published anything: sleepers wake up once each.
+/// The number of fencings without a successful write that one term tolerates. An honest former publisher
+/// fences at most once when it resumes from a pause.
 const FENCED_MAX: u32 = 8;
-/// 100 ms before the first new try, twice as long before each further one, up to 3 s.
+/// The first retry delay. The delay doubles with each failure, up to 3.2 s.
 const BACKOFF_MS: u64 = 100;
 const BACKOFF_DOUBLINGS_MAX: u32 = 5;
 
-/// Whose turn it is, by the newest certified state.
+/// The publisher term according to the newest certified state. One validator publishes in each term.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Term {
-    /// Its number; 0 before the first.
+    /// The term number, or 0 before the first term.
     pub number: u64,
-    /// Whether this node holds it.
+    /// Whether this node is the term's publisher.
     pub ours: bool,
     /// The time of the newest certified block, in ms.
     pub certified_ms: u64,
 }
 
-/// Why something was not written, or nobody can say whether it was.
+/// The reason why a write failed or has an unknown result.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum PublishError {
-    /// Somebody else has fenced this node off.
+    /// Another producer has fenced this node.
     Fenced,
-    /// Anything else: the broker is away, the transaction was aborted.
+    /// Any other failure, such as an unreachable broker or an aborted transaction.
     Other,
 }
 
-/// What a publisher hears.
+/// An input to [`Publisher::step`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Input {
     /// A block was certified, or time has passed.
     Term(Term),
-    /// All others are fenced off.
+    /// This node has fenced all other writers.
     FenceAcquired,
-    /// Everything that stood in the topics after that was read: the newest number of each partition.
+    /// The scan is complete. The map contains the last valid sequence number of each partition.
     Scanned(BTreeMap<Partition, u64>),
-    /// What was to be published stands.
+    /// The records have been written.
     Published,
-    /// It does not, or perhaps not: everything begins anew.
+    /// The last effect failed or has an unknown result. The publisher backs off and starts over.
     Failed(PublishError),
 }
 
-/// What it does.
+/// An action that the caller must perform for the publisher.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Effect {
-    /// Fence all others off.
+    /// Fence all other writers.
     Fence,
-    /// Read all topics up to the ends that they have now.
+    /// Read all outbound topics to their current ends.
     Scan,
-    /// Write these in one transaction, or without one.
+    /// Write records.
     Publish {
-        /// In this order.
+        /// The records, in the order in which to write them.
         records: Vec<OutboundRecord>,
-        /// False against a liar who fences without end.
+        /// Whether to use a transaction. The flag is false after repeated fencing.
         transaction: bool,
     },
-    /// Let the producer go.
+    /// Drop the Kafka producer, because the term has ended.
     Release,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Stage {
     Idle,
-    /// Until then nothing is tried.
+    /// The publisher retries at this time, in ms.
     BackingOff(u64),
     Fencing,
     Scanning,
-    /// Everything certified stands.
+    /// The publisher waits for a certified height with unpublished records.
     Waiting,
-    /// Up to this height, once it is done.
+    /// The publisher is writing the records up to this height.
     Publishing(Height),
 }
 
-/// The publisher's part of a node.
+/// The publisher state machine of one node.
 #[derive(Clone, Debug)]
 pub struct Publisher {
     stage: Stage,
@@ -108,7 +111,7 @@ pub struct Publisher {
     fenced: u32,
     last_seqs: BTreeMap<Partition, u64>,
     next: Height,
-    /// Heights in the next transaction.
+    /// The most heights in the next transaction.
     heights: usize,
 }
 
@@ -129,7 +132,7 @@ impl Default for Publisher {
 }
 
 impl Publisher {
-    /// Takes note of what it heard, and says what to do next. `now_ms` is this node's clock.
+    /// Handles an input and returns the next effect, if any. `now_ms` is this node's wall clock.
     pub fn step(
         &mut self,
         now_ms: u64,
@@ -193,13 +196,13 @@ impl Publisher {
         }
         let due = match self.stage {
             Stage::Idle => true,
-            // An end further ahead than any pause lasts is of a clock that was set back since.
+            // A deadline beyond the longest backoff means that the clock was set back.
             Stage::BackingOff(until) => {
                 until <= now_ms || until > now_ms.saturating_add(BACKOFF_MS << BACKOFF_DOUBLINGS_MAX)
             }
             _ => false,
         };
-        // Who slept would fence off the one whose turn it is by now.
+        // A node with stale state would fence the publisher of a newer term.
         let fresh = now_ms.saturating_sub(term.certified_ms) <= FRESH_MS;
         if due && fresh {
             if self.fenced > FENCED_MAX || planted(Fault::ScanBeforeFence) {
@@ -216,8 +219,8 @@ impl Publisher {
         Effect::Scan
     }
 
-    /// The first height of which something does not stand yet, or the one after the newest that stands: a chain may be long,
-    /// and its first heights pruned.
+    /// Returns the first height with an unpublished record, or else the height after the last published one.
+    /// The search uses sequence numbers, because the chain may be long and its first heights may be pruned.
     fn first_unpublished(&self, outbox: &dyn OutboxReader) -> Result<Height, StoreReadError> {
         let mut missing = None;
         let mut after = self.next;
@@ -267,7 +270,7 @@ impl Publisher {
     }
 }
 
-/// The chain could not be read.
+/// The node's stores could not be read.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("the outbox cannot be read: {0}")]
 pub struct StoreReadError(pub String);
@@ -275,24 +278,25 @@ pub struct StoreReadError(pub String);
 /// A record to be written.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct OutboundRecord {
-    /// Where to.
+    /// The target partition.
     pub partition: Partition,
-    /// Its number there.
+    /// The record's sequence number within the partition.
     pub seq: u64,
-    /// Its key; commits and epochs have none.
+    /// The Kafka key, which is empty for commits and epochs.
     pub key: Vec<u8>,
-    /// Its value.
+    /// The Kafka value.
     pub value: Vec<u8>,
 }
 
-/// The outbound records of certified heights. What is not confirmed is there.
+/// Read access to the outbound records of certified heights. All unconfirmed records must be available.
 pub trait OutboxReader {
-    /// The first certified height from this one on that sends something.
+    /// Returns the first certified height at or above `from` that has outbound records.
     fn next_height(&self, from: Height) -> Result<Option<Height>, StoreReadError>;
 
-    /// All that a height sends: the epoch change, if it ends an epoch; its commits record; the others in order of their numbers.
+    /// Returns the records of a height in publishing order: the epoch change if the height ends an epoch, the
+    /// commits record, then the other records by sequence number.
     fn records(&self, height: Height) -> Result<Vec<OutboundRecord>, StoreReadError>;
 
-    /// The certified height that sends this record; none if there is none yet.
+    /// Returns the certified height that contains this record, or `None` if no such height exists yet.
     fn height_of(&self, partition: Partition, seq: u64) -> Result<Option<Height>, StoreReadError>;
 }

@@ -1,28 +1,29 @@
-//! Dead letters: records that no block takes, kept as they were, with the reason.
+//! The format of dead letters, which preserve refused records together with the reason.
 //!
-//! Key, value and headers are those of the record; behind its headers stand [`DEAD_LETTER_HEADERS`] more. Where all of it would be too large for
-//! the topic, the letter has the beginnings of key and value, and length and hash of the whole. Kafka Connect's names stand beside
-//! ours, so that its tools find their way.
+//! A dead letter has the key, value and headers of its record, followed by [`DEAD_LETTER_HEADERS`] extra
+//! headers. An oversized record is truncated, and the headers then give its original length and hash. The
+//! extra headers also use Kafka Connect's names, so that its tools can read them.
 
 use cybermesh_proto::{Digest, Refusal};
 
 use super::Record;
 
-/// How many headers a letter has more than its record.
+/// The number of headers that a dead letter adds to its record.
 pub const DEAD_LETTER_HEADERS: usize = 11;
 
-/// Which record a letter is about. Whoever wrote it may lie: the mark is made of what the letter holds.
+/// The source record to which a dead letter refers. The writer is untrusted, so the hash is computed from the
+/// dead letter's content.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RecordRef {
-    /// The partition it was read from.
+    /// The source partition.
     pub partition: u32,
-    /// Its offset there.
+    /// The source offset.
     pub offset: u64,
-    /// The mark of what the letter holds.
+    /// The [`Record::hash`] of the contained record.
     pub hash: Digest,
 }
 
-/// The letter about a record of a topic's partition.
+/// Builds the dead letter for a refused record.
 #[must_use]
 pub fn dead_letter(topic: &str, partition: u32, record: &Record, refusal: &Refusal) -> Record {
     let (mut dead_letter, whole) = record.truncated();
@@ -49,24 +50,24 @@ pub fn dead_letter(topic: &str, partition: u32, record: &Record, refusal: &Refus
     dead_letter
 }
 
-/// A letter as people read it. Whoever wrote it may lie.
+/// A parsed dead letter. All fields are unverified claims of its writer.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DeadLetter {
-    /// The topic of the record.
+    /// The source topic.
     pub topic: String,
-    /// Its partition.
+    /// The source partition.
     pub partition: u32,
-    /// The code that it ended with.
+    /// The name of the refusal code.
     pub code: String,
-    /// Why, for people.
+    /// The human-readable reason.
     pub note: String,
-    /// The length of the whole record, where only its beginning is kept.
+    /// The record's original length in bytes, if the record was truncated.
     pub original_len: Option<u64>,
-    /// The record as it was, or its beginning.
+    /// The source record, possibly truncated.
     pub record: Record,
 }
 
-/// What a letter is about, if it is one.
+/// Identifies the source record of a dead letter. Returns `None` if the headers are missing or malformed.
 #[must_use]
 pub fn dead_letter_ref(dead_letter: &Record) -> Option<RecordRef> {
     let (headers, ours) =
@@ -88,7 +89,7 @@ pub fn dead_letter_ref(dead_letter: &Record) -> Option<RecordRef> {
     Some(RecordRef { partition, offset, hash: kept.hash_truncated(whole) })
 }
 
-/// Opens a letter, if it is one.
+/// Parses a dead letter. Returns `None` if the headers are missing or malformed.
 #[must_use]
 pub fn parse_dead_letter(mut dead_letter: Record) -> Option<DeadLetter> {
     let ours = dead_letter.headers.split_off(dead_letter.headers.len().checked_sub(DEAD_LETTER_HEADERS)?);

@@ -1,89 +1,91 @@
-//! What a refusal by the mempool, or an outcome without effect, means for a record.
+//! The inputs, effects, limits and retry policy of the partition state machine.
 
 use cybermesh_proto::{Code, Digest, ItemId, Refusal};
 
 use super::{EventMeta, Position, Record};
 
-/// What one partition may take of memory and time.
+/// The memory and time limits of one partition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Limits {
-    /// Records that are not final.
+    /// The most buffered records that are not final.
     pub records: usize,
-    /// Their bytes.
+    /// The most bytes in those records.
     pub bytes: usize,
-    /// Events that are with the gate at once: it checks in the order in which they come, and what comes from elsewhere stands behind them.
-    /// Those it has let in, the mempool shares out.
+    /// The most events that wait for admission. All partitions share one admission queue, so this limit keeps
+    /// a busy partition from delaying the others. After admission, the mempool ensures fairness.
     pub in_flight: usize,
-    /// After how many ms the next node takes over.
+    /// The delay after which the node of the next rank submits an undecided event.
     pub takeover_ms: u64,
-    /// For how many ms an event that is refused for now is handed in again.
+    /// The period during which a temporarily refused event is resubmitted.
     pub retry_ms: u64,
 }
 
 impl Default for Limits {
-    /// 8,192 records and 4 MiB: some seconds of a busy partition. 256 at the gate: it checks so many together. Takeover after 2 s, several times what a decision takes.
+    /// The buffer covers a few seconds of a busy partition. `in_flight` equals the number of events that
+    /// admission verifies together. The takeover delay is several times the usual decision latency.
     fn default() -> Self {
         Self { records: 8192, bytes: 4 * 1024 * 1024, in_flight: 256, takeover_ms: 2000, retry_ms: 30_000 }
     }
 }
 
-/// What happened.
+/// An input to the partition state machine.
 #[derive(Clone, Debug)]
 pub enum Input {
-    /// The next record was read. What is final of it already was looked up after the last [`Input::Decided`].
+    /// The next record was read. The caller must look up `decided` after the last [`Input::Decided`].
     Read {
         /// The record.
         record: Record,
-        /// What it says of itself, or why it is no event.
+        /// The event's unverified metadata, or the reason why the record contains no event.
         meta: Result<EventMeta, Refusal>,
-        /// Whether it is decided, certified, or as good as that.
+        /// Whether the event already has a certified final outcome, including a pruned one.
         decided: bool,
-        /// How many nodes come before this one.
+        /// The number of nodes that submit this record before this node does.
         rank: usize,
     },
-    /// The gate has let something in, or refused it.
+    /// Admission has accepted or refused one submitted event.
     Answered,
     /// An event has its final outcome in a certified block.
     Decided(ItemId),
-    /// The record of this event at this offset was refused. Another one may be signed otherwise, and sound.
+    /// Admission refused the record at this offset. Another record may contain the same event with a valid
+    /// signature.
     Refused(u64, ItemId, Refusal),
-    /// The mempool let an event go without a final outcome.
+    /// The mempool dropped an event without a final outcome.
     Dropped(ItemId, Refusal),
-    /// A block was decided; the time by which others take over.
+    /// A block was decided. The value is the time of the takeover clock, in ms.
     Block(u64),
-    /// A letter about this offset stands committed, with this mark.
+    /// The dead-letter topic contains a committed dead letter for this offset and record hash.
     DeadLetterSeen(u64, Digest),
-    /// The broker has acknowledged this node's letter.
+    /// The broker has acknowledged this node's dead letter for this offset.
     DeadLetterWritten(u64),
-    /// This node's letter could not be written.
+    /// This node's dead letter for this offset could not be written.
     DeadLetterFailed(u64),
 }
 
-/// What is to be done.
+/// An action that the caller must perform for the partition.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Effect {
-    /// Hand the event of this record in.
+    /// Submit this record's event to the engine.
     Submit(Record),
-    /// Write a letter about this record.
+    /// Write a dead letter for this record.
     DeadLetter(Record, Refusal),
-    /// Read no more, but keep polling.
+    /// Stop fetching from the partition, but keep polling.
     Pause,
-    /// Read on.
+    /// Resume fetching from the partition.
     Resume,
-    /// Everything up to here is final.
+    /// Store this position: all records up to it are final.
     Advanced(Position),
 }
 
-/// Whether it helps to hand the same event in again.
+/// The retry policy for a refused event.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Retry {
-    /// This node takes nothing now: with the next block, for as long as it takes.
+    /// The node accepts no events now. Retry after each block, indefinitely.
     NodeBusy,
-    /// Its producer has its share: with the next block, while there is patience.
+    /// The producer has used its mempool share. Retry after each block, for [`Limits::retry_ms`].
     OverQuota,
-    /// Something has to change first: after a while, while there is patience.
+    /// The chain's state must change first. Retry after each takeover delay, for [`Limits::retry_ms`].
     AfterStateChange,
-    /// Never as it stands.
+    /// The refusal is permanent.
     Never,
 }
 
@@ -91,7 +93,7 @@ pub(super) const fn retry_policy(code: Code) -> Retry {
     match code {
         Code::MempoolFull | Code::NodeNotReady | Code::NodeStopping | Code::NodeHalted => Retry::NodeBusy,
         Code::MempoolShare => Retry::OverQuota,
-        // The key may be registered and not certified here yet; the window of a stream may move.
+        // The key's registration may not be certified on this node yet, or the stream's window may advance.
         Code::AuthnDenyUnknownKey | Code::EventBeyondSpan => Retry::AfterStateChange,
         _ => Retry::Never,
     }

@@ -1,8 +1,11 @@
-//! What comes in: records of `ai.*`, read by every node, handed in by one of them.
+//! The pure logic of the inbound path.
+//!
+//! Every node reads every partition of the *source* topics, `ai.*`. One node submits a partition's events
+//! immediately, and the others take over if the events remain undecided.
 //!
 //! ```text
-//!   record ─▶ value: a signed event? ─▶ partition: whose turn, decided, refused? ─▶ position moves over what is final
-//!                     └─ no ─▶ letter: to the topic of dead letters
+//!   Record ─▶ event_meta ─▶ PartitionState ─▶ submit ─▶ decided ─────────▶ Position advances
+//!                                 └─ invalid or refused ─▶ dead letter ──────┘
 //! ```
 
 mod dead_letter;

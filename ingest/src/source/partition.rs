@@ -1,20 +1,22 @@
-//! One partition of a source, as one node sees it.
+//! The state machine for one source partition on one node.
 //!
-//! **Promise**: the position lies behind a record only when that record and all before it are final for this node: decided in a
-//! certified block, or judged by this node as fit for none and standing in the topic of dead letters.
+//! **Guarantee**: the position passes a record only when that record and all earlier ones are *final*. A
+//! record is final if its event is decided in a certified block, or if this node has rejected it and its dead
+//! letter is stored. Only the position survives a crash; later records are read again.
 //!
 //! ```text
-//!            due          taken              decided
-//!   waiting ─────▶ offered ─────▶ (mempool) ─────────▶ final ─▶ position
-//!      ▲  └───── refused for now ─────┘ │                ▲
-//!      │                                ▼ refused        │
-//!      └─ another node's turn         dead ── its letter stands
+//!             due                  decided
+//!   Waiting ───────▶ Submitted ──────────────────────────────────▶ final
+//!      ▲               │   │                                         ▲
+//!      └─ temporary ───┘   └─ permanent ─▶ Rejected ─ dead letter ───┘
+//!         refusal             refusal                 stored
 //! ```
 //!
-//! **Time** is that of [`Takeover`](super::Takeover): it passes only while events could have been decided.
+//! **Time** comes from the [`TakeoverClock`](super::TakeoverClock), which advances only while events could
+//! have been decided.
 //!
-//! **Bounds**: [`Limits`]. At 80 % of them the partition asks for a pause, at 50 % to go on: a paused client throws away what it
-//! had fetched ahead.
+//! **Limits**: the partition pauses at 80 % of its [`Limits`] and resumes at 50 %. The gap keeps pauses rare,
+//! because each pause discards the client's prefetched records.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,13 +26,14 @@ use cybermesh_proto::{Count, Digest, ItemId, Kid, Refusal};
 use super::messages::{Effect, Input, Limits, Retry, retry_policy};
 use super::{EventMeta, Position, Record};
 
-/// 1,024 letters about records that this node has not read yet; of further ones it writes its own.
+/// The most dead letters remembered for unread records. Beyond the limit, this node writes its own.
 const EARLY_DEAD_LETTERS_MAX: usize = 1024;
 
-/// 1,024 events that wait for a key, or for their producer's window: of further ones the first refusal stands. Whoever may write to a
-/// topic can make up any number of them.
+/// The most events that may wait for a key or for their stream's window. Any client with write access can
+/// fabricate such events, so beyond the limit the first refusal is permanent.
 const RETRY_LATER_MAX: usize = 1024;
-/// 131,072 records are read ahead of one that is not final: after a start they are read again, and a log keeps them only for so long.
+/// The most records read beyond the oldest non-final record. A restart rereads them, and the log's retention
+/// is limited.
 const READ_AHEAD_MAX: u64 = 128 * 1024;
 
 /// The state of a partition.
@@ -39,24 +42,25 @@ pub struct PartitionState {
     limits: Limits,
     now: u64,
     window: Window,
-    /// The mempool takes nothing before the next block.
+    /// Whether the mempool accepts no events until the next block.
     mempool_full: bool,
-    /// Nor anything of these producers.
+    /// The producers that have used their mempool share until the next block.
     throttled: BTreeSet<Kid>,
-    /// What has to wait for that block.
+    /// The offsets that wait for the next block.
     deferred: Vec<u64>,
-    /// How many events are with the gate, and what is due and would have to stand in line there.
+    /// The number of submitted events that admission has not answered yet.
     in_flight: usize,
+    /// Offsets that are due but exceed [`Limits::in_flight`].
     queued: BTreeSet<u64>,
-    /// Records that wait for a key or a window, and some that did.
+    /// The offsets that wait for a key or a stream's window. Stale entries are removed when the set is full.
     retry_later: BTreeSet<u64>,
-    /// Letters about records that were not read yet.
+    /// The record hashes from dead letters for offsets that have not been read yet.
     early_dead_letters: BTreeMap<u64, Digest>,
     paused: bool,
 }
 
 impl PartitionState {
-    /// A partition of which nothing was read yet.
+    /// Creates the state of an unread partition.
     #[must_use]
     pub fn new(limits: Limits) -> Self {
         Self {
@@ -74,12 +78,12 @@ impl PartitionState {
         }
     }
 
-    /// Takes note of what happened and says what is to be done.
+    /// Handles one input and returns the effects that the caller must perform.
     #[must_use]
     pub fn step(&mut self, input: Input) -> Vec<Effect> {
         match input {
             Input::Read { record, meta, decided, rank } => self.on_record(record, meta, decided, rank),
-            // What was handed in before this partition was begun anew is answered, too.
+            // Answers can also arrive for events submitted before this partition was reset.
             Input::Answered => self.in_flight = self.in_flight.saturating_sub(1),
             Input::Decided(id) => {
                 self.window.find(&id).into_iter().for_each(|offset| self.window.finish(offset))
@@ -115,13 +119,13 @@ impl PartitionState {
         effects
     }
 
-    /// The newest record that was read.
+    /// Returns the offset and hash of the newest record read.
     #[must_use]
     pub const fn newest(&self) -> Option<Position> {
         self.window.newest()
     }
 
-    /// Whether nothing more is to be read for now.
+    /// Returns whether fetching should be paused.
     #[must_use]
     pub const fn is_paused(&self) -> bool {
         self.paused
@@ -160,7 +164,7 @@ impl PartitionState {
         }
         let Some(entry) = self.window.get_mut(offset).filter(|entry| entry.hash == hash) else { return };
         entry.has_dead_letter = true;
-        // A letter about an event that this node takes for sound changes nothing: its writer may lie.
+        // A dead letter counts only if this node has rejected the record, too. Its writer may be Byzantine.
         if matches!(entry.stage, Stage::Rejected(_)) || planted(Fault::DeadLettersTrusted) {
             self.window.finish(offset);
         }
@@ -173,7 +177,7 @@ impl PartitionState {
             return;
         }
         let retry = retry_policy(refusal.code);
-        // What is full says nothing about the event: patience begins with a refusal that does.
+        // A busy node says nothing about the event, so only other refusals start the retry period.
         let no_slot = retry == Retry::AfterStateChange && !self.reserve_retry_slot(offset);
         let Some(entry) = self.window.get_mut(offset) else { return };
         let since = if retry == Retry::NodeBusy { now } else { *entry.first_refused.get_or_insert(now) };
@@ -182,7 +186,7 @@ impl PartitionState {
             entry.stage = Stage::Rejected(refusal.clone());
             self.queued.remove(&offset);
             let has_dead_letter = entry.has_dead_letter;
-            // This node has judged it in its own turn: nobody else is waited for.
+            // This node has already waited for its rank, so it writes the dead letter immediately.
             self.window.schedule(offset, Some(0));
             if has_dead_letter {
                 self.window.finish(offset);
@@ -206,7 +210,7 @@ impl PartitionState {
         self.window.schedule(offset, Some(due));
     }
 
-    /// Whether a record may wait until something changes. Whoever waits already goes on.
+    /// Returns whether the record may wait for a state change. A record that already has a slot keeps it.
     fn reserve_retry_slot(&mut self, offset: u64) -> bool {
         if self.retry_later.len() >= RETRY_LATER_MAX && !self.retry_later.contains(&offset) {
             let waits = |entry: &mut Entry| !matches!(entry.stage, Stage::Rejected(_));
@@ -219,13 +223,13 @@ impl PartitionState {
         has_slot || self.retry_later.contains(&offset)
     }
 
-    /// What is to be done next: who stands in line was due before.
+    /// Takes the next offset to process. Queued offsets come first, because they were due earlier.
     fn next_due(&mut self) -> Option<u64> {
         let first = if self.in_flight < self.limits.in_flight { self.queued.pop_first() } else { None };
         first.or_else(|| self.window.pop_due(self.now))
     }
 
-    /// Does what is due.
+    /// Submits, defers or dead-letters every record that is due.
     fn run_due(&mut self) -> Vec<Effect> {
         let mut effects = Vec::new();
         while let Some(offset) = self.next_due() {
@@ -246,7 +250,7 @@ impl PartitionState {
             self.in_flight = self.in_flight.saturating_add(1);
             entry.stage = Stage::Submitted;
             effects.push(Effect::Submit(entry.record.clone()));
-            // Whoever lets it go says so; should that be missed, it is handed in once more.
+            // The timer resubmits the event in case a notification about it is lost.
             self.window.schedule(offset, Some(self.now.saturating_add(self.limits.retry_ms)));
             if planted(Fault::PositionBeforeFinality) {
                 self.window.finish(offset);
@@ -271,14 +275,14 @@ impl PartitionState {
     }
 }
 
-/// Where a record is.
+/// The stage of a record that is not final.
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Stage {
-    /// It is another node's turn, or refused for now.
+    /// The record waits for this node's turn, or for a retry.
     Waiting,
-    /// The mempool has it.
+    /// The event is in admission or in the mempool.
     Submitted,
-    /// This node judged it fit for no block; its letter has to stand.
+    /// This node has refused the record permanently, and waits until a dead letter is stored.
     Rejected(Refusal),
 }
 
@@ -288,13 +292,13 @@ struct Entry {
     hash: Digest,
     meta: Option<EventMeta>,
     stage: Stage,
-    /// A letter with its mark stands committed.
+    /// Whether a committed dead letter with this record's hash exists.
     has_dead_letter: bool,
-    /// Since when it is refused for now.
+    /// The start of the retry period.
     first_refused: Option<u64>,
-    /// When something is to be done about it.
+    /// The time at which the record is processed next.
     due: Option<u64>,
-    /// The newest final record between this one and the next open one.
+    /// The newest final record between this entry and the next entry.
     final_after: Option<Position>,
 }
 
@@ -313,6 +317,10 @@ impl Entry {
     }
 }
 
+/// The records of a partition that are not final, each with a timer.
+///
+/// From each run of final records the window keeps only the last position. A record that waits for a long
+/// time therefore blocks the partition's position, but later records are still processed and freed.
 #[derive(Clone, Debug, Default)]
 struct Window {
     entries: BTreeMap<u64, Entry>,
@@ -320,7 +328,7 @@ struct Window {
     timers: BTreeSet<(u64, u64)>,
     newest: Option<Position>,
     bytes: usize,
-    /// The newest final record before all open ones, until it is told.
+    /// The new position, until `advance` takes it.
     reached: Option<Position>,
 }
 
@@ -333,12 +341,11 @@ impl Window {
         self.entries.insert(offset, entry);
     }
 
-    /// The newest record that was read.
     const fn newest(&self) -> Option<Position> {
         self.newest
     }
 
-    /// How far the newest record is ahead of the first open one.
+    /// Returns the distance from the oldest non-final record to the newest record.
     fn read_ahead(&self) -> u64 {
         let first = self.entries.first_key_value().map(|(offset, _)| *offset);
         let newest = self.newest.map(|newest| newest.offset.get());
@@ -349,12 +356,12 @@ impl Window {
         self.entries.get_mut(&offset)
     }
 
-    /// The records that hold this event.
+    /// Returns the offsets of the records that contain this event.
     fn find(&self, id: &ItemId) -> Vec<u64> {
         self.ids.range((*id, 0)..=(*id, u64::MAX)).map(|(_, offset)| *offset).collect()
     }
 
-    /// Something is due about a record then, and not before; never about one that is final.
+    /// Replaces or clears a record's timer. Does nothing for a final record.
     fn schedule(&mut self, offset: u64, due: Option<u64>) {
         let Some(entry) = self.entries.get_mut(&offset) else { return };
         if let Some(old) = std::mem::replace(&mut entry.due, due) {
@@ -363,14 +370,14 @@ impl Window {
         self.timers.extend(due.map(|due| (due, offset)));
     }
 
-    /// The oldest record about which something is due now; it is not due any more.
+    /// Clears the earliest expired timer and returns its offset.
     fn pop_due(&mut self, now: u64) -> Option<u64> {
         let (_, offset) = *self.timers.first().filter(|(due, _)| *due <= now)?;
         self.schedule(offset, None);
         Some(offset)
     }
 
-    /// Nothing remains to be done about a record.
+    /// Marks a record as final and frees its entry.
     fn finish(&mut self, offset: u64) {
         self.schedule(offset, None);
         let Some(entry) = self.entries.remove(&offset) else { return };
@@ -385,12 +392,12 @@ impl Window {
         }
     }
 
-    /// The last record that is final with all before it, if that is another one than was told before.
+    /// Returns the position if it has advanced since the last call.
     const fn advance(&mut self) -> Option<Position> {
         self.reached.take()
     }
 
-    /// How many records are not final, and their bytes.
+    /// Returns the number and the total size of the records that are not final.
     fn usage(&self) -> (usize, usize) {
         (self.entries.len(), self.bytes)
     }

@@ -1,50 +1,53 @@
-//! How far a partition is done: what the state keeps of a source, in the write of a block.
+//! The stored position of a source partition, and the offset at which reading resumes.
+//!
+//! The node writes positions atomically with a block, so they survive a crash.
 
 use cybermesh_proto::wire::Wire;
 use cybermesh_proto::{Count, Digest};
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
-/// The end of what is final.
+/// The last record of a partition's final prefix.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct Position {
-    /// Offset of the last record that is final, with all before it.
+    /// The record's offset. This record and all earlier ones are final.
     pub offset: Count,
-    /// Its mark. It is read again at each beginning: another record there means another log.
+    /// The record's hash. The node rereads the record on resuming, to detect a replaced log.
     pub hash: Digest,
 }
 
 impl Wire for Position {
     const NAME: &'static str = "position of a source";
-    /// 64 bytes: a number and a hash.
+    /// The limit covers an encoded integer and a hash.
     const BYTES_MAX: usize = 64;
 }
 
-/// Something about a log that a person should know.
+/// An unexpected change of a partition's log, which is reported to the operator.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum LogAnomaly {
-    /// Records went before this node had read them.
+    /// Records were deleted before this node read them.
     Expired {
         /// The first offset that is missing.
         from: u64,
-        /// The first one that is there.
+        /// The first offset that still exists.
         to: u64,
     },
-    /// This is another log than the one that was read: the topic was made anew, or cut off.
+    /// The log differs from the log read earlier: the topic was recreated or truncated.
     Replaced,
 }
 
-/// The beginning of reading.
+/// The point at which reading resumes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ResumePoint {
-    /// The offset.
+    /// The first offset to read.
     pub offset: u64,
-    /// The mark of the record there, which was read before: another one means another log.
+    /// The hash of the record at `offset`, if it was read before. A mismatch means that the log was replaced.
     pub expected_hash: Option<Digest>,
-    /// What is strange about it.
+    /// The anomaly that the offsets alone reveal, if any.
     pub anomaly: Option<LogAnomaly>,
 }
 
-/// Where to begin in a log of the offsets from `low` on, below `high`. Without a position: with the oldest record there is.
+/// Computes the resume point in a log with the offsets `low..high`. Without a position, reading starts at the
+/// oldest record.
 #[must_use]
 pub fn resume_point(position: Option<&Position>, low: u64, high: u64) -> ResumePoint {
     let oldest = |anomaly| ResumePoint { offset: low, expected_hash: None, anomaly };
@@ -70,12 +73,12 @@ mod tests {
     fn resume_rereads_last_record_and_reports_anomalies() {
         let position = Position { offset: Count::new(7), hash: Digest::ZERO };
         let at = |low, high| {
-            let resume_point = resume_point(Some(&position), low, high);
-            (resume_point.offset, resume_point.expected_hash.is_some(), resume_point.anomaly)
+            let resume = resume_point(Some(&position), low, high);
+            (resume.offset, resume.expected_hash.is_some(), resume.anomaly)
         };
         assert_eq!(at(0, 8), (7, true, None));
         assert_eq!(at(7, 9), (7, true, None));
-        assert_eq!(at(8, 9), (8, false, None), "it went, and nothing else");
+        assert_eq!(at(8, 9), (8, false, None), "only final records expired");
         assert_eq!(at(10, 12), (10, false, Some(LogAnomaly::Expired { from: 8, to: 10 })));
         assert_eq!(at(0, 7), (0, false, Some(LogAnomaly::Replaced)));
         assert_eq!(resume_point(None, 3, 9), ResumePoint { offset: 3, expected_hash: None, anomaly: None });

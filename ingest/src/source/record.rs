@@ -1,4 +1,15 @@
-//! A record as it was read, and the mark by which it is known again.
+//! A Kafka record, its hash, and the extraction of its signed event.
+//!
+//! | format | location of the signed event |
+//! |---|---|
+//! | plain | the value |
+//! | schema registry framing: `0`, schema ID, optional message index | after the frame header |
+//! | CloudEvents, binary | the value, or the OCSF object in the value |
+//! | CloudEvents, structured | `data_base64`, or the OCSF object in `data` |
+//! | OCSF object | `unmapped.cybermesh_signed_event`, in base64 |
+//!
+//! The envelope is unsigned, so nodes ignore its other fields. This module verifies no signatures, and
+//! refuses values above 512 KiB.
 
 use std::borrow::Cow;
 
@@ -10,43 +21,44 @@ use cybermesh_proto::hash::{sha256, tagged};
 use cybermesh_proto::{Code, Digest, ItemId, Kid, Refusal};
 use serde::Deserialize;
 
-/// 960 KiB: with the headers of a letter it stays below the megabyte that brokers take by default.
+/// The largest record that a dead letter contains in full. With the extra headers, the dead letter stays
+/// below the broker's default limit of 1 MiB.
 const UNTRUNCATED_MAX: usize = 960 * 1024;
-/// 64 bytes for a header beside its name and value: it takes so much in memory, and less on its way.
+/// The bytes that a header occupies in memory beyond its name and value. The wire overhead is smaller.
 const HEADER_OVERHEAD: usize = 64;
-/// 4 KiB of what is larger: enough to see what it was.
+/// The bytes of key and value that truncation keeps, enough to recognize the record.
 const PREFIX: usize = 4096;
 
-/// A record of a partition.
+/// A Kafka record.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Record {
-    /// Its offset.
+    /// The offset within the partition.
     pub offset: u64,
-    /// Its key.
+    /// The record key.
     pub key: Option<Vec<u8>>,
-    /// Its value.
+    /// The record value.
     pub value: Option<Vec<u8>>,
-    /// Its headers, in order.
+    /// The headers, in order.
     pub headers: Vec<(String, Option<Vec<u8>>)>,
-    /// When it was written, by the broker's clock or its writer's; 0 if nobody says. It is no part of the mark.
+    /// The timestamp from the broker or the writer, or 0 if there is none. The hash does not cover it.
     pub time_ms: u64,
 }
 
 impl Record {
-    /// What it takes in memory, about.
+    /// Returns the approximate size in memory, in bytes.
     #[must_use]
     pub fn memory_size(&self) -> usize {
         self.bytes().saturating_add(HEADER_OVERHEAD.saturating_mul(self.headers.len()))
     }
 
-    /// The length of its parts.
+    /// Returns the total length of key, value and headers.
     fn bytes(&self) -> usize {
         let length = |part: &Option<Vec<u8>>| part.as_ref().map_or(0, Vec::len);
         let headers = self.headers.iter().flat_map(|(name, value)| [name.len(), length(value)]);
         headers.chain([length(&self.key), length(&self.value)]).fold(0, usize::saturating_add)
     }
 
-    /// The record as a letter holds it, and length and hash of the whole if that is not all of it.
+    /// Returns the record as a dead letter stores it, plus the original length and hash if it was truncated.
     pub(super) fn truncated(&self) -> (Self, Option<(u64, Digest)>) {
         if self.memory_size() <= UNTRUNCATED_MAX {
             return (self.clone(), None);
@@ -58,7 +70,7 @@ impl Record {
         (truncated, Some(original))
     }
 
-    /// What tells it from any other record at its offset. A letter of it has the same.
+    /// Returns a hash of the content. The same hash can be computed from the record's dead letter.
     #[must_use]
     pub fn hash(&self) -> Digest {
         let (truncated, original) = self.truncated();
@@ -69,7 +81,7 @@ impl Record {
         tagged(Domain::SOURCE_RECORD, &self.encode(original))
     }
 
-    /// Every part with its length before it; an absent part is not an empty one.
+    /// Encodes each part with a length prefix. An absent part and an empty part have different encodings.
     fn encode(&self, original: Option<(u64, Digest)>) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(self.bytes().saturating_add(64));
         let mut put = |part: Option<&[u8]>| {
@@ -90,27 +102,27 @@ impl Record {
     }
 }
 
-/// 512 KiB: an event at its limit in base64, and as much again around it.
+/// The largest accepted value. The limit covers the largest event in base64, plus its envelope.
 const VALUE_MAX: usize = 512 * 1024;
-/// 16 steps down to a nested message: registries count from the file's first message.
+/// The longest accepted message index, which is the schema registry's path to a nested protobuf message.
 const INDEX_MAX: u64 = 16;
 
-/// What an event says of itself.
+/// The identifying fields of an event, read before its signature is verified.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct EventMeta {
-    /// Its identity.
+    /// The event ID.
     pub id: ItemId,
-    /// Who made it.
+    /// The producer's key ID.
     pub producer: Kid,
-    /// In which stream.
+    /// The producer's stream.
     pub stream: u32,
-    /// Its place there.
+    /// The sequence number within the stream.
     pub seq: u64,
-    /// When, in ms.
+    /// The creation time, in ms since 1970.
     pub created_at_ms: u64,
 }
 
-/// What the event of a record says of itself; a refusal is a verdict on the record that every node comes to.
+/// Decodes the metadata of a record's event. A refusal depends only on the record, so all nodes agree on it.
 pub fn event_meta(record: &Record) -> Result<EventMeta, Refusal> {
     let signed = SignedEvent::decode(&signed_event(record)?)?;
     let event = signed.event();
@@ -122,20 +134,23 @@ pub fn event_meta(record: &Record) -> Result<EventMeta, Refusal> {
     Ok(EventMeta { id: signed.id(), producer, stream, seq, created_at_ms })
 }
 
-/// The bytes of the signed event in a record.
+/// Extracts the encoded signed event from a record.
 pub fn signed_event(record: &Record) -> Result<Cow<'_, [u8]>, Refusal> {
     let value = record.value.as_deref().unwrap_or_default();
     if value.len() > VALUE_MAX {
-        return Err(Refusal::new(Code::EventTooLarge, format!("a value of {} bytes", value.len())));
+        return Err(Refusal::new(
+            Code::EventTooLarge,
+            format!("the record's value is too large: {} bytes", value.len()),
+        ));
     }
     let inner = match value {
-        [] => return Err(unsigned("a record without a value")),
+        [] => return Err(unsigned("the record has no value")),
         [0, _, _, _, _, message @ ..] => after_index(message),
         _ => value,
     };
     match inner.trim_ascii_start() {
         json @ [b'{', ..] => match from_json(json) {
-            // A length in front of an event can look like a line break and a brace.
+            // The protobuf tag and length at the start of an event can look like a newline and a brace.
             Err(refusal) if refusal.code == Code::EventMalformed && inner.starts_with(b"\n") => {
                 Ok(Cow::Borrowed(inner))
             }
@@ -145,9 +160,10 @@ pub fn signed_event(record: &Record) -> Result<Cow<'_, [u8]>, Refusal> {
     }
 }
 
-/// Behind the path to the message: how many steps, and the steps, as signed numbers of variable length. JSON has none.
+/// Skips the message index: a count followed by that many zigzag varints. JSON values have no index.
 fn after_index(message: &[u8]) -> &[u8] {
-    // Some serializers write no index. The tag of a signed event's first field would read as one of five steps.
+    // Some serializers write no index. The tag of a signed event's first field would be misread as a count of
+    // five.
     if message.first() == Some(&0x0a) {
         return message;
     }
@@ -162,7 +178,7 @@ fn after_index(message: &[u8]) -> &[u8] {
     rest
 }
 
-/// A number as the registry's clients write it, if it is not negative.
+/// Decodes a non-negative zigzag varint, and returns it with the remaining bytes.
 fn varint(bytes: &[u8]) -> Option<(u64, &[u8])> {
     let mut value = 0_u64;
     let mut rest = bytes.iter();
@@ -195,13 +211,13 @@ struct Unmapped {
 
 fn from_json(json: &[u8]) -> Result<Vec<u8>, Refusal> {
     let envelope: Envelope = serde_json::from_slice(json).map_err(|error| match error.classify() {
-        serde_json::error::Category::Data => unsigned("an object of another shape"),
-        _ => Refusal::new(Code::EventMalformed, "no JSON"),
+        serde_json::error::Category::Data => unsigned("the JSON object has an unsupported structure"),
+        _ => Refusal::new(Code::EventMalformed, "invalid JSON"),
     })?;
     let unmapped = envelope.unmapped.or_else(|| envelope.data.and_then(|data| data.unmapped));
     let text = envelope.data_base64.or_else(|| unmapped.and_then(|one| one.cybermesh_signed_event));
-    let text = text.ok_or_else(|| unsigned("an object without a signed event"))?;
-    STANDARD.decode(text).map_err(|_| Refusal::new(Code::EventMalformed, "no base64"))
+    let text = text.ok_or_else(|| unsigned("the JSON object contains no signed event"))?;
+    STANDARD.decode(text).map_err(|_| Refusal::new(Code::EventMalformed, "invalid base64"))
 }
 
 fn unsigned(note: &'static str) -> Refusal {

@@ -1,14 +1,15 @@
-//! Whose turn a record is, and the clock by which the next one takes over.
+//! The order in which nodes submit a partition's events, and the clock that times a takeover.
 
 use cybermesh_proto::{Epoch, Height, TimeUs};
 
-/// 1,024 heights: half a minute under load, some hours at rest. Everything of a partition goes through one node for so
-/// long, which keeps its order.
+/// The number of heights for which one node submits all events of a partition, which preserves their order.
+/// The period is about half a minute under load and several hours when idle.
 const ROTATION_HEIGHTS: u64 = 1024;
-/// 1 s: a block adds no more to the clock, however long nothing was decided before it.
+/// The most time that one block adds to the clock, even after a long stall.
 const BLOCK_MS_MAX: u64 = 1000;
 
-/// How many others come before this node in a partition: 0 for the one whose turn it is. `place` is this node's, of `n`.
+/// Returns the rank of the validator with index `validator`, out of `n`, for a partition. Rank 0 submits
+/// immediately, and each further rank waits one more takeover delay.
 #[must_use]
 pub fn rank(partition: u32, epoch: Epoch, decided: Height, validator: usize, n: usize) -> usize {
     let turns = u64::from(partition)
@@ -18,28 +19,33 @@ pub fn rank(partition: u32, epoch: Epoch, decided: Height, validator: usize, n: 
     validator.saturating_add(n).saturating_sub(first).checked_rem(n).unwrap_or(0)
 }
 
-/// 3 s of real time count at most for blocks that come at once.
+/// The most real time that a burst of blocks can add to the clock.
 const UNCOUNTED_MS_MAX: u64 = 3000;
 
-/// Time in which an event could have been decided: that between blocks which had room for more, as far as it really passed. A node that
-/// catches up sees hours in a moment, and does not know yet what the others know.
+/// Measures the time in which an event could have been decided.
+///
+/// The clock counts only intervals that end in a block with spare capacity, and never runs ahead of real
+/// time. Otherwise a node that catches up on hours of blocks would resubmit events that are already decided.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct TakeoverClock {
     last: Option<TimeUs>,
-    /// Real time of the last block, and what has passed without being counted.
+    /// The local time at which the last block arrived.
     now_ms: u64,
+    /// Real time that has elapsed but has not been counted yet.
     uncounted_ms: u64,
     ms: u64,
 }
 
 impl TakeoverClock {
-    /// Counts a block that was decided at `time` and heard of at `now_ms`, by any clock that only goes on; gives the time in ms.
+    /// Counts a block dated `time` that arrived at the monotonic time `now_ms`. Returns the clock's value in
+    /// ms.
     pub fn on_block(&mut self, time: TimeUs, had_capacity: bool, now_ms: u64) -> u64 {
         let last = self.last.replace(time).unwrap_or(time);
         let since = now_ms.saturating_sub(std::mem::replace(&mut self.now_ms, now_ms));
         self.uncounted_ms = self.uncounted_ms.saturating_add(since).min(UNCOUNTED_MS_MAX);
         if had_capacity {
-            // Blocks a µs apart are dated ahead of all clocks, which were set back: only real time says how long they took.
+            // Blocks are 1 µs apart after all clocks were set back. Only real time then shows how long they
+            // took.
             let apart =
                 if time == last.next() { BLOCK_MS_MAX } else { time.get().saturating_sub(last.get()) / 1000 };
             let more = apart.min(BLOCK_MS_MAX).min(self.uncounted_ms);
@@ -62,7 +68,11 @@ mod tests {
             time += step_ms * 1000;
             takeover.on_block(TimeUs::new(time), true, now_ms)
         };
-        assert_eq!((0..10).map(|number| block(500, number * 500)).last(), Some(4500), "as they are decided");
+        assert_eq!(
+            (0..10).map(|number| block(500, number * 500)).last(),
+            Some(4500),
+            "live blocks count in full"
+        );
         let before = block(500, 5000);
         let caught_up = (0..3600).map(|number| block(1000, 5000 + number / 4)).last().unwrap();
         assert!(caught_up - before <= UNCOUNTED_MS_MAX + 900, "{caught_up}");

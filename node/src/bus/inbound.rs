@@ -1,4 +1,8 @@
-//! What the sources need of the node: the way in, and what became of what went there.
+//! The inbound thread, which submits events from `ai.*` to the engine and feeds their results back to the
+//! consumer.
+//!
+//! Only certified outcomes count as decided. Positions go to the engine, which stores them with the next
+//! block.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, PoisonError};
@@ -27,7 +31,7 @@ use super::membership::Membership;
 use super::{Bus, SourceGaps, inbound_topics, position_key, store_error};
 use crate::chain::{CertifiedView, ReadError};
 
-/// Reads until the node ends.
+/// Runs the inbound loop until the node stops.
 pub(super) fn run(bus: Bus) -> Result<(), StoreReadError> {
     let own = bus.keys.bundle().key(Algorithm::Ed25519).unwrap_or_default().to_vec();
     let mut node = EngineSource::new(&bus, Membership::new(&bus.engine, &own));
@@ -53,16 +57,16 @@ pub(super) fn run(bus: Bus) -> Result<(), StoreReadError> {
     Ok(())
 }
 
-/// The node as its sources see it.
+/// The [`SourceHandler`] that connects the consumer to the engine.
 struct EngineSource {
     view: CertifiedView,
     membership: Membership,
     takeover: TakeoverClock,
     started: Instant,
     dropped: broadcast::Receiver<Dropped>,
-    /// Handed in; answers come in this order.
+    /// The events that wait for admission. The answers arrive in this order.
     submitted: VecDeque<(TopicPartition, u64, ItemId, PendingAdmission)>,
-    /// Not even taken at the engine.
+    /// Notifications for events that the engine refused to enqueue.
     refused: Vec<Notification>,
     source_gaps: SourceGaps,
 }
@@ -82,9 +86,9 @@ impl EngineSource {
         }
     }
 
-    /// What happened since the last call.
+    /// Collects the admission results, dropped events and certified blocks since the last call.
     fn notifications(&mut self) -> Result<Vec<Notification>, StoreReadError> {
-        // Before anything is looked up: what is certified from here on is news of the next call.
+        // The view is fixed before any lookup, so the next call reports every block that is certified later.
         self.view = CertifiedView::now(&self.view.engine);
         self.membership.refresh(&self.view.engine)?;
         let mut notifications = std::mem::take(&mut self.refused);
@@ -93,14 +97,15 @@ impl EngineSource {
                 Ok(answer) => answer,
                 Err(oneshot::error::TryRecvError::Empty) => break,
                 Err(oneshot::error::TryRecvError::Closed) => {
-                    Err(Refusal::new(Code::NodeStopping, "the engine has ended"))
+                    Err(Refusal::new(Code::NodeStopping, "the engine has stopped"))
                 }
             };
             let Some((tp, offset, id, _)) = self.submitted.pop_front() else { break };
             notifications.push(Notification::Answered(tp.clone()));
             match answer {
                 Ok(Admitted { known: false, .. }) => {}
-                // It may have been decided before anybody here asked, and news may have been missed: the state tells.
+                // The event may have been decided earlier, or its notification may have been lost, so the
+                // state is checked.
                 _ if self.has_final_outcome(&id)? => {
                     notifications.push(Notification::Broadcast(Input::Decided(id)))
                 }
@@ -115,7 +120,7 @@ impl EngineSource {
                 Ok(Dropped { id, reason }) => {
                     notifications.push(Notification::Broadcast(Input::Dropped(id, reason)))
                 }
-                // What was missed is handed in once more after a while.
+                // The partition's timer resubmits events whose notifications were lost.
                 Err(TryRecvError::Lagged(_)) => {}
                 Err(TryRecvError::Empty | TryRecvError::Closed) => break,
             }
@@ -130,7 +135,8 @@ impl EngineSource {
         Ok(notifications)
     }
 
-    /// A node that is behind does not know the newest keys: then it only takes nothing yet.
+    /// Replaces "unknown key" by "not ready" while this node is not ready, because it may lack the newest
+    /// keys.
     fn soften_if_behind(&self, refusal: Refusal) -> Refusal {
         let behind = self.view.engine.status.borrow().state != NodeState::Ready;
         if refusal.code == Code::AuthnDenyUnknownKey && behind {
@@ -144,7 +150,8 @@ impl EngineSource {
         Ok(outcome.is_some_and(|(_, outcome)| is_final(outcome)))
     }
 
-    /// Whether an event's place is used, and it was made before the journal begins: its outcome is not kept any more.
+    /// Returns whether the event's outcome has been pruned: its sequence number is used, and it was created
+    /// before the oldest journal entry.
     fn is_pruned(&self, meta: &EventMeta) -> Result<bool, ReadError> {
         let state = &self.view.engine.state;
         let oldest = self.view.engine.state.oldest_journal();
@@ -178,7 +185,7 @@ impl SourceHandler for EngineSource {
         let committee = &self.membership.committee;
         let height = self.view.certified.height;
         let n = committee.set.n();
-        // Who is no member comes last.
+        // A node that is not a validator ranks last.
         self.membership
             .own_index()
             .map_or(n, |own| rank(partition, committee.epoch, height, own.as_usize(), n))

@@ -1,4 +1,4 @@
-//! Whose turn it is: the committee of the present epoch, and this node's place in it.
+//! Tracks the current committee and this node's index in it, for both bus threads.
 
 use cybermesh_engine::EngineHandle;
 use cybermesh_ingest::relay::StoreReadError;
@@ -8,19 +8,19 @@ use cybermesh_proto::wire::decode_canonical;
 
 use super::store_error;
 
-/// The committee of the present epoch.
+/// The committee of the current epoch, and this node's public key.
 pub(super) struct Membership {
     pub(super) committee: Committee,
     key: Vec<u8>,
 }
 
 impl Membership {
-    /// That of the first epoch, for the holder of an Ed25519 key.
+    /// Starts with the genesis committee. `key` is this node's Ed25519 public key.
     pub(super) fn new(engine: &EngineHandle, key: &[u8]) -> Self {
         Self { committee: engine.genesis.committee(), key: key.to_vec() }
     }
 
-    /// Goes on as far as the stored epoch changes lead; true if that is further.
+    /// Applies the stored epoch changes. Returns whether the epoch has advanced.
     pub(super) fn refresh(&mut self, engine: &EngineHandle) -> Result<bool, StoreReadError> {
         let before = self.committee.epoch;
         while let Some(bytes) = engine.payload.epoch_change(self.committee.epoch).map_err(store_error)? {
@@ -30,7 +30,7 @@ impl Membership {
         Ok(self.committee.epoch != before)
     }
 
-    /// This node's place; none if it is no member.
+    /// Returns this node's validator index, or `None` if the node is not in the committee.
     pub(super) fn own_index(&self) -> Option<ValidatorIndex> {
         let own = self.committee.set.iter().position(|member| member.ed25519.0.as_slice() == self.key);
         own.and_then(ValidatorIndex::new)

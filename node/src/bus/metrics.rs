@@ -1,31 +1,23 @@
-//! What the bus edge counts, all named `cybermesh_bus_…`.
+//! The `cybermesh_bus_…` metrics.
 
 use cybermesh_ingest::kafka::InboundStats;
 use prometheus::{IntGauge, Registry};
 
-/// The edge's metrics.
+/// The gauges of both bus threads. The help texts in [`Self::new`] describe them.
 #[derive(Clone)]
 pub(super) struct Metrics {
-    /// Records of sources behind the positions.
     lag: IntGauge,
-    /// Those of them that were read.
     pending: IntGauge,
-    /// Records of sources that this node has read since its start.
     read: IntGauge,
-    /// Dead letters that this node has written since its start.
     dead_letters: IntGauge,
-    /// The publisher's term.
     pub(super) term: IntGauge,
-    /// Whether this node publishes.
     pub(super) is_publisher: IntGauge,
-    /// Outbound records that were decided and not seen in their topics.
     pub(super) unpublished: IntGauge,
-    /// What a person has to change about topics.
     pub(super) topic_problems: IntGauge,
 }
 
 impl Metrics {
-    /// Makes and registers them.
+    /// Creates and registers the gauges.
     pub(super) fn new(registry: &Registry) -> Result<Self, prometheus::Error> {
         let gauge = |name: &str, help: &str| {
             let gauge = IntGauge::new(format!("cybermesh_bus_{name}"), help)?;
@@ -33,7 +25,7 @@ impl Metrics {
         };
         Ok(Self {
             lag: gauge("source_lag", "Records of ai.* that are not final for this node")?,
-            pending: gauge("source_pending", "Those of them that this node has read")?,
+            pending: gauge("source_pending", "Records of ai.* that this node has read beyond its positions")?,
             read: gauge("source_read", "Records of ai.* that this node has read since its start")?,
             dead_letters: gauge("dead_letters", "Dead letters that this node has written since its start")?,
             term: gauge("term", "The publisher's term")?,
@@ -44,7 +36,7 @@ impl Metrics {
             )?,
             topic_problems: gauge(
                 "topic_problems",
-                "What has to be changed about topics before they are used; the log says what",
+                "Topic problems that an operator must fix before the topics are used; the log lists them",
             )?,
         })
     }

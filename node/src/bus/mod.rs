@@ -1,13 +1,14 @@
-//! The bus edge of a running node: two threads between the engine and Apache Kafka. `docs/bus.md` has the rules; here is what the
-//! edge asks of the chain, and what the chain keeps for it.
-//!
-//! **Promises**: agreement never waits for a broker. Topics that would lose records are not used: the threads say what is wrong
-//! with them until somebody has changed it.
+//! The two threads that connect the engine to Apache Kafka. `docs/bus.md` describes the protocol.
 //!
 //! ```text
-//!   ai.*      ─▶ sources ─▶ engine (submissions) ─▶ engine ─▶ engine (news, state) ─▶ sources: positions, with the next block
-//!   control.* ◀─ relay   ◀─ outbox (certified heights)   ·   relay ─▶ reports ─▶ engine
+//!   ai.*      ─▶ inbound thread  ─▶ engine: events, and positions to store with the next block
+//!   control.* ◀─ outbound thread ◀─ stores: the outbox of certified heights
+//!                       └─────────▶ engine: reports on the published records
 //! ```
+//!
+//! **Guarantees**: consensus never waits for a broker. The threads do not use topics whose settings can lose
+//! records; they log the problem and wait until an operator fixes it. Kafka errors are retried, and a failed
+//! store read stops the node.
 
 // Numbers come from a broker here, and an overflow would end the process.
 #![deny(clippy::arithmetic_side_effects, clippy::indexing_slicing)]
@@ -41,19 +42,20 @@ use crate::chain::ReadError;
 use crate::home::Home;
 use metrics::Metrics;
 
-/// 1 s between two tries at a broker that is away.
+/// The interval between retries while the broker is unreachable.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// 5 s for a thread to end: it may wait for a broker that is away, and nothing is lost with it.
+/// The time that shutdown waits for a thread. The thread may be blocked on an unreachable broker, and
+/// abandoning it loses no data.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What both threads have.
+/// The context that both bus threads share.
 #[derive(Clone)]
 pub(crate) struct Bus {
     connection: Connection,
     engine: EngineHandle,
     topics: Topics,
     keys: Arc<KeySet>,
-    /// Under which name tools see this node's positions.
+    /// The consumer group under which monitoring tools see this node's positions.
     group: String,
     runtime: Handle,
     metrics: Metrics,
@@ -61,11 +63,13 @@ pub(crate) struct Bus {
     stopped: watch::Receiver<bool>,
 }
 
-/// What the sources found gone, for the next report: each partition and the first offset that is still there.
+/// Source partitions whose records expired unread, each with its first remaining offset. The inbound thread
+/// adds entries, and the outbound thread reports them.
 type SourceGaps = Arc<Mutex<Vec<(Partition, u64)>>>;
 
 impl Bus {
-    /// The bus of a home, if its chain has one. `embedded` says that its broker is the one inside `cybermesh dev`.
+    /// Creates the context, or returns `None` if the chain has no bus. `embedded` allows the in-process
+    /// broker of `cybermesh dev`.
     pub(crate) fn new(
         home: &Home,
         embedded: bool,
@@ -76,8 +80,9 @@ impl Bus {
         let Some((connection, topics)) = home.brokers()?.zip(Topics::new(&home.genesis)) else {
             return Ok(None);
         };
-        let metrics = Metrics::new(registry)
-            .map_err(|error| SetupError::new(Code::ConfigHome, "no metrics of the bus", error.to_string()))?;
+        let metrics = Metrics::new(registry).map_err(|error| {
+            SetupError::new(Code::ConfigHome, "cannot register the bus metrics", error.to_string())
+        })?;
         let kid = || home.keys.bundle().kid().to_string();
         let connection = Connection { embedded, ..connection };
         let name = home.member().map_or_else(kid, |member| member.name.as_str().to_owned());
@@ -94,12 +99,12 @@ impl Bus {
         }))
     }
 
-    /// Reads events until the node ends; an error ends the node.
+    /// Runs the inbound thread until the node stops. An error stops the node.
     pub(crate) async fn run_inbound(self) -> Result<(), String> {
         self.run(inbound::run).await
     }
 
-    /// Follows the outbound topics, and publishes in this node's terms, until the node ends; an error ends the node.
+    /// Runs the outbound thread until the node stops. An error stops the node.
     pub(crate) async fn run_outbound(self) -> Result<(), String> {
         self.run(outbound::run).await
     }
@@ -111,7 +116,7 @@ impl Bus {
             work(self).map_err(|error| error.to_string())
         });
         let stop_requested = async {
-            // An error says that the node is gone: that is an end, too.
+            // A closed channel also means that the node has stopped.
             stopped.wait_for(|stop| *stop).await.map(drop).unwrap_or_default();
         };
         let ended = tokio::select! {
@@ -128,7 +133,7 @@ impl Bus {
         *self.stopped.borrow()
     }
 
-    /// Waits a moment, or until the node ends.
+    /// Logs the error, then waits for the retry interval or until the node stops.
     fn back_off(&self, error: &KafkaError) {
         tracing::warn!(event = "kafka_unavailable", %error);
         self.wait();
@@ -136,11 +141,11 @@ impl Bus {
 
     fn wait(&self) {
         let mut stopped = self.stopped.clone();
-        // Either way the caller looks again.
+        // The caller rechecks the stop flag, so the result is not needed.
         drop(self.runtime.block_on(timeout(RETRY_INTERVAL, stopped.wait_for(|stop| *stop))));
     }
 
-    /// Tries until it succeeds; nothing once the node ends.
+    /// Repeats `work` until it succeeds. Returns `None` if the node stops first.
     fn retry<T>(&self, mut work: impl FnMut() -> Result<T, KafkaError>) -> Option<T> {
         while !self.is_stopped() {
             match work() {
@@ -151,18 +156,18 @@ impl Bus {
         None
     }
 
-    /// A broker that forgets is for children of `cybermesh dev` alone.
+    /// Refuses the embedded broker, which is not durable, unless `cybermesh dev` started this node.
     fn check_broker(&self) -> Result<(), String> {
         let is_dev_broker =
             !self.connection.embedded && self.retry(|| is_embedded(&self.connection)) == Some(true);
-        let refusal = "kafka.brokers leads to the broker inside `cybermesh dev`, which forgets what it is given: name Apache Kafka";
+        let refusal = "kafka.brokers points to the broker inside `cybermesh dev`, which does not store records durably: use Apache Kafka";
         if is_dev_broker { Err(refusal.to_owned()) } else { Ok(()) }
     }
 
-    /// Makes topics that are missing, and waits until all of them are safe to use and this node may read them. What a person has to change
-    /// is said once.
+    /// Creates missing topics, and waits until all topics are safe to use and readable. Each problem is
+    /// logged once.
     fn await_topics(&self, specs: &[TopicSpec]) {
-        // Made with the broker, which can neither make nor describe any.
+        // The embedded broker starts with its topics, and has no admin API.
         if self.connection.embedded {
             return;
         }
@@ -173,12 +178,12 @@ impl Bus {
             if problems.is_empty() {
                 problems = self.runtime.block_on(ensure_topics(&self.connection, specs))?;
             }
-            // Topics that were made by now can be asked about.
+            // Read access to newly created topics can only be checked now.
             if problems.is_empty() { refused() } else { Ok(problems) }
         };
         let mut logged: Vec<String> = Vec::new();
         while let Some(problems) = self.retry(problems) {
-            // The other thread counts its own topics here.
+            // Both threads share this gauge, so each adds only its own change.
             let count = |problems: &[String]| i64::try_from(problems.len()).unwrap_or(i64::MAX);
             self.metrics.topic_problems.add(count(&problems).saturating_sub(count(&logged)));
             let new = problems.iter().filter(|problem| !logged.contains(problem));
@@ -192,7 +197,7 @@ impl Bus {
     }
 }
 
-/// Under which name the state keeps how far a partition is done.
+/// Returns the state store's key for a partition's position or checkpoint.
 fn position_key(tp: &TopicPartition) -> Vec<u8> {
     format!("{}/{}", tp.topic, tp.partition).into_bytes()
 }
@@ -202,7 +207,7 @@ fn now_us() -> u64 {
     u64::try_from(now.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// The node's own stores could not be read.
+/// Converts a failed read of the node's stores.
 fn store_error(error: impl Into<ReadError>) -> StoreReadError {
     StoreReadError(match error.into() {
         ReadError::State(error) => error.to_string(),
@@ -210,12 +215,12 @@ fn store_error(error: impl Into<ReadError>) -> StoreReadError {
     })
 }
 
-/// Whoever lacks one record of these can check nothing that comes later.
+/// This topic must never expire: a consumer that misses an epoch change cannot verify any later record.
 const EPOCH_CHANGES: &str = "control.epochs.v1";
-/// Where events have their outcomes: sources get as many partitions.
+/// The topic of event outcomes. New source topics get the same partition count.
 const EVENTS_TOPIC: &str = "control.events.v1";
 
-/// Those that records go out by.
+/// Returns the requirements for the `control.*` topics.
 pub(crate) fn outbound_topics(genesis: &TrustedGenesis) -> Vec<TopicSpec> {
     let specs = genesis.genesis().topics.iter().map(|topic| TopicSpec {
         name: topic.topic.as_str().to_owned(),
@@ -226,7 +231,8 @@ pub(crate) fn outbound_topics(genesis: &TrustedGenesis) -> Vec<TopicSpec> {
     specs.collect()
 }
 
-/// Those that events come in by, and those of their dead letters, which are few.
+/// Returns the requirements for the `ai.*` topics and their dead-letter topics. Dead letters are rare, so one
+/// partition suffices for them.
 pub(crate) fn inbound_topics(genesis: &TrustedGenesis) -> Vec<TopicSpec> {
     let outcomes = genesis.genesis().topics.iter().find(|topic| topic.topic.as_str() == EVENTS_TOPIC);
     let partitions = outcomes.map_or(1, |topic| topic.partitions);

@@ -1,4 +1,7 @@
-//! The thread that follows the outbound topics, and writes to them in this node's terms.
+//! The outbound thread, which verifies `control.*` and publishes records during this node's terms.
+//!
+//! The thread builds records from the node's stores, and only for certified heights. The follower's
+//! checkpoints are stored with the next block, so verification resumes there after a restart.
 
 use std::collections::BTreeMap;
 use std::sync::PoisonError;
@@ -23,12 +26,12 @@ use super::reports::Reporter;
 use super::{Bus, now_us, outbound_topics, position_key, store_error};
 use crate::chain::{CertifiedView, ReadError};
 
-/// The one name under which all nodes publish: whoever took it last is the only one who writes.
+/// The transactional ID that all nodes share, so that each new publisher fences the previous one.
 const TRANSACTIONAL_ID: &str = "cybermesh-publisher";
-/// 10,000 heights are provable at once: a day at rest, minutes under load.
+/// The number of recent heights whose roots the follower keeps: about a day when idle, minutes under load.
 const PROVABLE_HEIGHTS: u64 = 10_000;
 
-/// Follows and publishes until the node ends.
+/// Runs the outbound loop until the node stops.
 pub(super) fn run(bus: Bus) -> Result<(), StoreReadError> {
     let own = bus.keys.bundle().key(Algorithm::Ed25519).unwrap_or_default().to_vec();
     let chain = Chain::new(&bus.engine.genesis);
@@ -43,7 +46,7 @@ pub(super) fn run(bus: Bus) -> Result<(), StoreReadError> {
     while !bus.is_stopped() {
         let view = CertifiedView::now(&bus.engine);
         if membership.refresh(&bus.engine)? {
-            // What was said in another epoch may not have counted.
+            // Reports signed in the previous epoch may not have been applied.
             relay.follower().reset_reported();
         }
         if seen.replace(view.certified.height) != Some(view.certified.height) {
@@ -88,7 +91,7 @@ fn topic_partition(bus: &Bus, partition: Partition) -> TopicPartition {
     TopicPartition { topic: bus.topics.name(partition.topic).to_owned(), partition: partition.number }
 }
 
-/// How far this node had followed each partition.
+/// Loads the follower's stored checkpoints.
 fn checkpoints(bus: &Bus) -> Result<BTreeMap<Partition, Checkpoint>, StoreReadError> {
     let mut checkpoints = BTreeMap::new();
     for partition in bus.topics.partitions() {
@@ -118,7 +121,7 @@ fn connect(
     Ok(None)
 }
 
-/// A follower that knows what this node had read before, and what f+1 nodes have confirmed.
+/// Restores the follower from its checkpoints and from the confirmed cursor.
 fn follower(bus: &Bus, checkpoints: &BTreeMap<Partition, Checkpoint>) -> Result<Follower, ReadError> {
     let view = CertifiedView::now(&bus.engine);
     let mut followed = LightClient::new((*bus.engine.genesis).clone());
@@ -135,7 +138,8 @@ fn follower(bus: &Bus, checkpoints: &BTreeMap<Partition, Checkpoint>) -> Result<
     let heights = usize::try_from(PROVABLE_HEIGHTS).unwrap_or(usize::MAX);
     let mut records =
         RecordVerifier::new(bus.topics.clone(), followed, bus.topics.partitions().map(last), heights);
-    // A height whose commits record this node has not read proves nothing yet: others cannot know it either.
+    // The follower learns only heights whose commits record it has already read, because other consumers
+    // cannot verify later heights either.
     let read = checkpoints.get(&bus.topics.commits()).map_or(0, |checkpoint| checkpoint.seq.get());
     let certified = StoredOutbox {
         view: CertifiedView::now(&bus.engine),
@@ -152,7 +156,7 @@ fn follower(bus: &Bus, checkpoints: &BTreeMap<Partition, Checkpoint>) -> Result<
     Ok(Follower::new(records))
 }
 
-/// The confirmed cursor.
+/// Reads the confirmed cursor: for each partition, the sequence number that f+1 nodes have reported.
 fn confirmed(bus: &Bus, view: &CertifiedView) -> Result<BTreeMap<Partition, u64>, ReadError> {
     let state_view = view.engine.state.at(view.certified.height)?;
     let mut confirmed = BTreeMap::new();
@@ -166,7 +170,7 @@ fn confirmed(bus: &Bus, view: &CertifiedView) -> Result<BTreeMap<Partition, u64>
     Ok(confirmed)
 }
 
-/// Records that were decided and not seen yet.
+/// Counts the certified records that the follower has not seen on `control.*` yet.
 fn count_unpublished(
     view: &CertifiedView,
     chain: &Chain,
@@ -246,13 +250,14 @@ impl StoredOutbox<'_> {
         Ok(sent)
     }
 
-    /// How many heights up to this one send something: the number of its commits record.
+    /// Counts the heights up to `height` that have outbound records. The count is the sequence number of the
+    /// commits record.
     fn commits(&self, height: Height) -> Result<u64, ReadError> {
         let logs = read::<Logs>(&self.view.engine.state.at(height)?, &keys::single(Space::Logs))?;
         Ok(logs.map_or(0, |logs| logs.commits))
     }
 
-    /// The height with this commits record: the first one that counts so many.
+    /// Finds the height of the commits record `seq` by binary search.
     fn height_of_commit(&self, seq: u64) -> Result<Option<Height>, ReadError> {
         let mut low = self.view.engine.state.oldest().get();
         let mut high = self.view.certified.height.get();
@@ -270,7 +275,7 @@ impl StoredOutbox<'_> {
         Ok(Some(Height::new(low)))
     }
 
-    /// The height that ends the epoch before this one.
+    /// Returns the last height of the epoch before `epoch`.
     fn end_of_epoch(&self, epoch: u64) -> Result<Option<Height>, ReadError> {
         let Some(before) = epoch.checked_sub(1) else { return Ok(None) };
         let Some(bytes) = self.view.epoch_change(cybermesh_proto::Epoch::new(before))? else {

@@ -1,4 +1,6 @@
-//! What this node reports of the outbound topics: a small item for the next block, one at a time.
+//! Reports the follower's progress to the chain, as signed system items.
+//!
+//! At most one report is pending. If a report is lost, the next report repeats its content.
 
 use std::time::{Duration, Instant};
 
@@ -15,9 +17,9 @@ use super::membership::Membership;
 use super::{now_us, store_error};
 use crate::chain::{CertifiedView, ReadError};
 
-/// 500 ms between two reports: a term that stands still is over after 10 s.
+/// The minimum interval between reports, well below the 10 s after which a term without progress ends.
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);
-/// 10 s for a report to be decided; then it is made anew.
+/// The time after which an undecided report counts as lost.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 enum Stage {
@@ -25,7 +27,7 @@ enum Stage {
     Admitted(ItemId),
 }
 
-/// The reports of this node.
+/// Submits this node's reports and tracks their outcomes.
 pub(super) struct Reporter {
     last_report: Instant,
     pending: Option<Stage>,
@@ -36,7 +38,7 @@ impl Reporter {
         Self { last_report: Instant::now(), pending: None }
     }
 
-    /// Goes on with the report that is under way, or makes the next one if something moved.
+    /// Checks the pending report, or submits a new report if the follower has advanced.
     pub(super) fn step(
         &mut self,
         follower: &mut Follower,
@@ -112,7 +114,7 @@ fn sign(
     let statement = RunReportStatement {
         chain: committee.chain,
         epoch: committee.epoch,
-        // Above what an earlier life has said, whatever became of it.
+        // The timestamp keeps the number above all reports from before a restart, including undecided ones.
         report_seq: Count::new(now_us().max(last.saturating_add(1))),
         term: Count::new(term),
         ends,

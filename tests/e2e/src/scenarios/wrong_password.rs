@@ -14,7 +14,7 @@ const IN_FLIGHT: usize = 50;
 /// 500 events while it is shut out.
 const EVENTS: u64 = 500;
 /// What the node says.
-const REASON: &str = "no broker lets this client in";
+const REASON: &str = "cannot connect to any broker";
 
 /// Gives what the node said.
 pub async fn run(plan: &Plan) -> Result<String, TestError> {
