@@ -8,7 +8,7 @@ use std::sync::Arc;
 use common::Book;
 use cybermesh_fixtures::cluster::{Member, genesis, members, producer};
 use cybermesh_fixtures::events::{anomaly, signed};
-use cybermesh_fixtures::keys::Named;
+use cybermesh_fixtures::keys::NamedSigner;
 use cybermesh_keys::{Fast, Signer, sign_statement};
 use cybermesh_mempool::{BatchDraft, CheckError, CheckedBatch, Checker, KnownKey, PastCommittee, Rules};
 use cybermesh_proto::agree::{Batch, Item, ItemKind};
@@ -26,7 +26,7 @@ struct Real {
 }
 
 impl Real {
-    fn new(producers: &[&Named]) -> Self {
+    fn new(producers: &[&NamedSigner]) -> Self {
         let members = members("node", 4);
         let registered: Vec<_> = producers.iter().map(|one| (one.bundle(), one.name())).collect();
         let trusted =
@@ -70,12 +70,12 @@ impl Real {
     }
 }
 
-fn event(producer: &Named, seq: u64) -> Item {
+fn event(producer: &NamedSigner, seq: u64) -> Item {
     ItemKind::Event.item(signed(&anomaly(producer, seq), producer)).unwrap()
 }
 
 /// An event with the signatures of another one of the same producer.
-fn forged(producer: &Named, seq: u64) -> Item {
+fn forged(producer: &NamedSigner, seq: u64) -> Item {
     let bytes = anomaly(producer, seq).encode_to_vec();
     let other = event_signing_bytes(&anomaly(producer, seq + 1).encode_to_vec());
     let halves = signature_list(producer.bundle().kid(), producer.sign(&other).unwrap());

@@ -263,7 +263,7 @@ fn saved_records_verify_and_tampering_is_reported() {
     let chain = bus.chain.genesis.chain().to_string();
     fs::write(home.path("genesis.cbor"), encode_canonical(bus.chain.genesis.genesis())).unwrap();
     let (commits, others): (Vec<_>, Vec<_>) =
-        bus.kept.iter().cloned().partition(|record| record.topic == "control.commits.v1");
+        bus.published.iter().cloned().partition(|record| record.topic == "control.commits.v1");
     fs::write(home.path("commits"), saved(&commits)).unwrap();
     fs::write(home.path("others"), saved(&others)).unwrap();
     let verify = ["verify", "records", "genesis.cbor", "others", "commits", "--genesis", &chain];

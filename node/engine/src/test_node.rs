@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use cybermesh_executor::genesis::GenesisState;
 use cybermesh_fixtures::cluster::{self, Member};
 use cybermesh_fixtures::events;
-use cybermesh_fixtures::keys::Named;
+use cybermesh_fixtures::keys::NamedSigner;
 use cybermesh_keys::{Fast, Signer, sign_statement};
 use cybermesh_proto::agree::{
     Batch, BatchHeader, BatchRef, Block, Header, IndexSet, Item, ItemKind, Proposal, Qc, Validator,
@@ -61,9 +61,9 @@ pub(crate) struct TestNode {
     pub(crate) shared: Arc<Shared>,
     pub(crate) network: Arc<RecordingNetwork>,
     pub(crate) members: Vec<Member>,
-    pub(crate) producer: Named,
+    pub(crate) producer: NamedSigner,
     /// Signs redrives.
-    pub(crate) service: Named,
+    pub(crate) service: NamedSigner,
     /// Whoever writes to it takes it.
     pub(crate) state: Option<StateStore>,
     _home: TempDir,
@@ -72,8 +72,8 @@ pub(crate) struct TestNode {
 impl TestNode {
     pub(crate) fn new() -> Self {
         let members = cluster::members("test", 4);
-        let producer = Named::new("detector", &[Algorithm::Ed25519, Algorithm::MlDsa44]);
-        let service = Named::validator("service");
+        let producer = NamedSigner::new("detector", &[Algorithm::Ed25519, Algorithm::MlDsa44]);
+        let service = NamedSigner::validator("service");
         let keys = [(producer.bundle(), "detector"), (service.bundle(), "service")];
         let mut genesis = cluster::genesis(&members, Scheme::Hybrid, &keys);
         let mut registry = genesis.registry.to_vec();
@@ -112,7 +112,7 @@ impl TestNode {
     }
 
     /// A batch of a validator with one event of this producer, as a peer delivers it.
-    pub(crate) fn batch(&self, author: usize, number: u64, producer: &Named) -> Arc<Verified<Batch>> {
+    pub(crate) fn batch(&self, author: usize, number: u64, producer: &NamedSigner) -> Arc<Verified<Batch>> {
         let event = events::signed(&events::anomaly(producer, number), producer);
         self.batch_of(author, number, vec![ItemKind::Event.item(event).unwrap()])
     }

@@ -220,7 +220,7 @@ fn reload(shared: &Shared, rules: &Rules, id: BatchId) {
 
 #[cfg(test)]
 mod tests {
-    use cybermesh_fixtures::keys::Named;
+    use cybermesh_fixtures::keys::NamedSigner;
     use cybermesh_keys::sign_statement;
     use cybermesh_proto::agree::HeartbeatStatement;
     use cybermesh_proto::keys::Algorithm;
@@ -331,7 +331,7 @@ mod tests {
     fn invalid_batch_penalizes_only_its_author() {
         let node = TestNode::new();
         let rules = Rules::new(&node.shared.genesis);
-        let unregistered = Named::new("stranger", &[Algorithm::Ed25519]);
+        let unregistered = NamedSigner::new("stranger", &[Algorithm::Ed25519]);
         check_batch(&node.shared, &rules, node.batch(2, 1, &node.producer));
         assert_eq!(*node.network.penalized.lock().unwrap(), []);
         check_batch(&node.shared, &rules, node.batch(2, 2, &unregistered));

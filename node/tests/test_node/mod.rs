@@ -12,7 +12,7 @@ use cybermesh_executor::chain::Chain;
 use cybermesh_executor::genesis::GenesisState;
 use cybermesh_fixtures::cluster::{Member, genesis, members, producer};
 use cybermesh_fixtures::events::{anomaly, signed};
-use cybermesh_fixtures::keys::Named;
+use cybermesh_fixtures::keys::NamedSigner;
 use cybermesh_keys::{Fast, Signer as _, sign_statement};
 use cybermesh_proto::agree::*;
 use cybermesh_proto::domain::Domain;
@@ -36,7 +36,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 /// Everything that decides, and the stores it writes.
 pub struct Node {
     pub genesis: Arc<TrustedGenesis>,
-    pub producer: Named,
+    pub producer: NamedSigner,
     pub payload: Arc<PayloadStore>,
     chain: Chain,
     members: Vec<Member>,
@@ -53,7 +53,7 @@ pub struct Node {
 }
 
 /// A genesis whose one producer needs nobody to agree.
-fn first(members: &[Member], producer: &Named) -> TrustedGenesis {
+fn first(members: &[Member], producer: &NamedSigner) -> TrustedGenesis {
     let plain = genesis(members, Scheme::Ed25519, &[(producer.bundle(), "det-1")]);
     let registry = plain.registry.iter().cloned().map(|mut key| {
         key.standing_bp = 10_000;
@@ -160,7 +160,7 @@ impl Node {
         let transaction = transaction.encode_to_vec();
         let message = pae(Domain::GOVERNANCE, &transaction);
         let signatures_of = |name: &str| {
-            let named = Named::validator(name);
+            let named = NamedSigner::validator(name);
             signature_list(named.bundle().kid(), named.sign(&message).unwrap())
         };
         let mut signatures: Vec<_> = ["admin-1", "admin-2"].into_iter().flat_map(signatures_of).collect();

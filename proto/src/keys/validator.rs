@@ -1,5 +1,7 @@
 //! A validator's keys and signatures. The genesis selects Ed25519 alone, or Ed25519 together with ML-DSA-65.
 
+use serde_tuple::{Deserialize_tuple, Serialize_tuple};
+
 use super::{Algorithm, MlDsa, SignatureCheck};
 use crate::limits::NAME_BYTES_MAX;
 use crate::wire::{Blob, Fixed, Text, Wire};

@@ -2,7 +2,7 @@
 
 use cybermesh_fixtures::cluster::{self, set_of};
 use cybermesh_fixtures::events;
-use cybermesh_fixtures::keys::Named;
+use cybermesh_fixtures::keys::NamedSigner;
 use cybermesh_mempool::{CheckedItem, Lane};
 use cybermesh_proto::agree::{BatchRef, Committee, Pair};
 use cybermesh_proto::keys::Algorithm;
@@ -19,7 +19,7 @@ fn start(node: &TestNode) -> MempoolTask {
 
 /// Returns evidence that a validator gave one number to two batches.
 fn equivocation(node: &TestNode, author: usize, number: u64) -> Evidence {
-    let other = Named::new("other", &[Algorithm::Ed25519]);
+    let other = NamedSigner::new("other", &[Algorithm::Ed25519]);
     let [first, second] =
         [&node.producer, &other].map(|producer| node.batch(author, number, producer).get().signed());
     Evidence::Batches(Pair::new(first, second))

@@ -11,7 +11,7 @@ use cybermesh_consensus::{Config, Outbound, codec};
 use cybermesh_engine::{CertifiedHead, Engine, EngineError, EngineParts, InboundSink, Submitter};
 use cybermesh_executor::genesis::GenesisState;
 use cybermesh_fixtures::cluster::{self, Member};
-use cybermesh_fixtures::keys::Named;
+use cybermesh_fixtures::keys::NamedSigner;
 use cybermesh_fixtures::vectors::governed;
 use cybermesh_keys::{Fast, Signer, sign_statement};
 use cybermesh_proto::agree::{HeartbeatStatement, ItemKind, Validator};
@@ -96,7 +96,7 @@ impl Network for SwitchPort {
 /// Some engines of one chain.
 pub struct Cluster {
     pub genesis: Arc<TrustedGenesis>,
-    pub producer: Named,
+    pub producer: NamedSigner,
     pub nodes: Vec<Option<Engine>>,
     members: Vec<Member>,
     /// Who lost a store, until it holds everything again.
@@ -123,7 +123,7 @@ impl Cluster {
     /// The same, with places for further ones that are no validators at first, and not started.
     pub fn start_with(n: usize, spare: usize) -> Self {
         let members = cluster::members("engine", n + spare);
-        let producer = Named::new("detector", &[Algorithm::Ed25519, Algorithm::MlDsa44]);
+        let producer = NamedSigner::new("detector", &[Algorithm::Ed25519, Algorithm::MlDsa44]);
         let mut genesis = cluster::genesis(&members[..n], Scheme::Hybrid, &[(producer.bundle(), "detector")]);
         genesis.time_us = now();
         genesis.bus = cybermesh_proto::genesis::Bus::None;

@@ -8,7 +8,7 @@
 
 use std::rc::Rc;
 
-use cybermesh_fixtures::keys::{self, Named};
+use cybermesh_fixtures::keys::{self, NamedSigner};
 use cybermesh_proto::agree::Validator;
 use cybermesh_proto::keys::{Algorithm, Scheme, SignatureCheck, ValidatorSignature};
 use cybermesh_verify::PureRust;
@@ -39,7 +39,7 @@ impl SignScheme for RealKeys {
     fn validator(&self, name: &str) -> (Validator, Rc<dyn Signer>) {
         let ed25519 = keys::KeyPair::new(name, Algorithm::Ed25519);
         let ml_dsa_65 = keys::KeyPair::new(name, Algorithm::MlDsa65);
-        (Named::validator(name).entry(), Rc::new(HybridSigner { ed25519, ml_dsa_65 }))
+        (NamedSigner::validator(name).entry(), Rc::new(HybridSigner { ed25519, ml_dsa_65 }))
     }
 
     fn pair(&self, name: &str, algorithm: Algorithm) -> KeyPair {
