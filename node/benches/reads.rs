@@ -1,7 +1,8 @@
-//! Questions to a node that has stored many events: the timeline of a case over HTTP, and a row with its proof over gRPC.
+//! Measures query latency on a node with many stored events: a case timeline over HTTP, and a row with its
+//! proof over gRPC.
 //!
-//! `EVENTS=1000000 cargo bench -p cybermesh --bench reads` prints the table. Each question comes over a socket of this machine, one after
-//! the other; the node has caches of its default size.
+//! `EVENTS=1000000 cargo bench -p cybermesh --bench reads` prints the table. The queries run sequentially
+//! over loopback, and the node uses its default cache sizes.
 #![allow(
     clippy::unwrap_used,
     clippy::print_stdout,
@@ -32,20 +33,20 @@ use test_node::Node;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-/// 1,000 events in a block.
+/// The number of events per block.
 const BLOCK: u64 = 1000;
-/// 100 events of each case, each in a block of its own.
+/// The number of events per case. Each of them is in a different block.
 const EVENTS_PER_CASE: u64 = 100;
-/// 65,536 addresses.
+/// The number of distinct addresses.
 const SUBJECTS: u64 = 1 << 16;
-/// 2,000 questions of each sort, about anything.
+/// The number of queries of each kind.
 const QUERIES: u64 = 2000;
 
 fn main() {
     let events: u64 = std::env::var("EVENTS").ok().and_then(|text| text.parse().ok()).unwrap_or(100_000);
     let cases = (events / EVENTS_PER_CASE).max(1);
     let mut node = Node::with(&MemoryBudget::default());
-    // The executor leaves signatures to those who admit events: one serves for all.
+    // Admission verifies signatures and the executor does not, so all events can share one signature.
     let signatures = signature_list(node.producer.bundle().kid(), node.producer.sign(b"any").unwrap());
     for block in 0..events / BLOCK {
         let event = |index| {
@@ -69,7 +70,7 @@ fn address(number: u64) -> String {
 }
 
 async fn run_queries(node: &Node, events: u64, cases: u64) {
-    println!("| {events} events stored | median | 99 of 100 |\n|---|---:|---:|");
+    println!("| {events} events stored | median | p99 |\n|---|---:|---:|");
     let settings = ApiSettings { listen: "127.0.0.1:0".parse().unwrap(), tls: None };
     let listener = bind(&settings).await.unwrap();
     let at = listener.address();
@@ -106,10 +107,10 @@ async fn run_queries(node: &Node, events: u64, cases: u64) {
         proven.push(begin.elapsed());
     }
     line("row of a subject with its proof", fetched);
-    line("the same, and checking it", proven);
+    line("row with its proof, verified by the client", proven);
 }
 
-/// Places that follow no order.
+/// Maps a counter to a pseudo-random number.
 const fn scattered(number: u64) -> u64 {
     number.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 16
 }

@@ -1,4 +1,5 @@
-//! The API over a socket, on real stores: what was handed in comes back with its proof, and every limit holds.
+//! Tests the gRPC API over a socket with real stores: submissions return verifiable outcomes, and the limits
+//! are enforced.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
 mod test_node;
@@ -32,7 +33,7 @@ fn refused<T>(result: Result<T, ClientError>) -> Code {
     match result {
         Err(ClientError::Refused { refusal, .. }) => refusal.code,
         Err(other) => panic!("{other}"),
-        Ok(_) => panic!("was answered"),
+        Ok(_) => panic!("expected a refusal, but the call succeeded"),
     }
 }
 
@@ -42,13 +43,17 @@ async fn submitted_event_is_applied_with_receipt() {
     let (chain, event) = (node.chain_id(), node.event(1));
     let (endpoint, _stop) = serve_grpc(node.engine.clone()).await;
     let (_stop_deciding, _deciding) = node.spawn_deciding();
-    // The first one does not answer: the same bytes go to the next.
+    // The first node is unreachable, so the client sends the same bytes to the second node.
     let nodes = [endpoint_at("127.0.0.1:1"), endpoint];
     let sent = send(&Channels::default(), &nodes, chain, &event, TIMEOUT).await.unwrap();
     assert_eq!((sent.proven.verdict.outcome, sent.attempts), (Code::EventApplied, 2));
     assert_eq!(sent.proven.item, event);
     let again = send(&Channels::default(), &nodes[1..], chain, &event, TIMEOUT).await.unwrap();
-    assert_eq!(again.proven.verdict.outcome, Code::EventApplied, "sent twice, it is still its first outcome");
+    assert_eq!(
+        again.proven.verdict.outcome,
+        Code::EventApplied,
+        "a resubmitted event keeps its first outcome"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -124,7 +129,11 @@ async fn old_outcome_is_proven_by_newest_epoch() {
     let transaction = node.fifth_validator();
     let last = node.decide(vec![transaction]);
     assert!(last.ends_epoch(), "the transaction was applied");
-    assert_eq!(client.status().await.unwrap().1.unwrap(), last, "the last decision of its epoch is believed");
+    assert_eq!(
+        client.status().await.unwrap().1.unwrap(),
+        last,
+        "the client verifies the last decision of the epoch"
+    );
     let next = node.decide(vec![node.event(2)]);
     assert_eq!(client.status().await.unwrap().1.unwrap(), next);
     assert_eq!((client.followed().epoch(), client.followed().committee().set.n()), (Epoch::new(1), 5));
@@ -187,7 +196,10 @@ async fn load_reports_outcome_of_each_event() {
     }
     applied.sort_unstable();
     assert_eq!((applied, refused), ((0..300).collect(), vec![300]));
-    assert!(certified >= highest, "the call ends when everything is certified: {certified}, {highest}");
+    assert!(
+        certified >= highest,
+        "the call ended at certified height {certified}, below the last outcome at {highest}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -215,7 +227,7 @@ async fn unread_loads_block_neither_other_clients_nor_bus() {
     let mut unread = Vec::new();
     for _ in 0..16 {
         let requests = vec![pb::LoadRequest { events: vec![vec![0]; 8192] }; 4];
-        // The node may close this connection for the memory that it holds.
+        // The node may close this connection because of its memory use.
         unread.push(stalled.raw().load(tokio_stream::iter(requests)).await);
     }
     for pair in events.chunks(2) {
@@ -289,7 +301,7 @@ async fn request_beyond_limit_is_refused_or_truncated() {
     let mut node = Node::new();
     let (endpoint, _stop) = serve_grpc(node.engine.clone()).await;
     let mut client = client(&endpoint, node.chain_id()).await;
-    assert_eq!(refused(client.block(0, 0, 0).await), Code::NodeNotReady, "nothing is certified yet");
+    assert_eq!(refused(client.block(0, 0, 0).await), Code::NodeNotReady, "no height is certified yet");
     node.decide((1..=150).map(|seq| node.event(seq)).collect());
     assert_eq!(client.block(0, 0, 1000).await.unwrap().items.len(), 100);
     assert_eq!(client.block(0, 140, 100).await.unwrap().items.len(), 10);
@@ -319,7 +331,7 @@ async fn health_and_reflection_are_served() {
         health.watch(HealthCheckRequest { service: service.clone() }).await.unwrap().into_inner();
     let mut until = async |status| while updates.message().await.unwrap().unwrap().status() != status {};
     timeout(TIMEOUT, until(ServingStatus::Serving)).await.unwrap();
-    node.status.send_modify(|status| status.state = NodeState::Waiting("sees nobody".into()));
+    node.status.send_modify(|status| status.state = NodeState::Waiting("no validator is connected".into()));
     timeout(TIMEOUT, until(ServingStatus::NotServing)).await.unwrap();
 
     let question = MessageRequest::ListServices(String::new());

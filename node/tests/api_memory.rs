@@ -1,4 +1,4 @@
-//! A client that makes the node hold requests or answers loses its connection, and other clients are served meanwhile.
+//! A client that exhausts the memory budget loses its connection, while the node keeps serving other clients.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
 mod test_node;
@@ -22,7 +22,7 @@ use tonic::transport::Endpoint;
 
 const TIMEOUT: Duration = Duration::from_secs(90);
 
-/// A message with gRPC's prefix.
+/// Encodes a message with the gRPC length prefix.
 fn framed(message: &impl prost::Message) -> Bytes {
     let length = u32::try_from(message.encoded_len()).unwrap().to_be_bytes();
     [&[0][..], &length, &message.encode_to_vec()].concat().into()

@@ -1,4 +1,4 @@
-//! Who may listen where, and who is let in.
+//! Tests the TLS requirement for listen addresses, and client authentication.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
 
 mod test_node;
@@ -12,7 +12,7 @@ use cybermesh_proto::Code;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 use test_node::{Node, endpoint_at};
 
-/// An authority with a certificate for `127.0.0.1`, as files.
+/// Writes a new CA and a certificate for `127.0.0.1` to files.
 fn identity(folder: &Path, name: &str) -> TlsSettings {
     let file = |kind: &str| folder.join(format!("{name}.{kind}"));
     let mut authority = CertificateParams::new(Vec::new()).unwrap();
@@ -59,10 +59,10 @@ async fn only_clients_of_the_authority_are_served() {
     };
     let mut client = ask(Some(&ours)).await.unwrap();
     assert_eq!(client.status().await.unwrap().1, Some(decision));
-    // Trusts the node, but shows a certificate of another authority.
+    // This client trusts the node but presents a certificate from another CA.
     let foreign = TlsSettings { authority: ours.authority.clone(), ..untrusted.clone() };
     assert!(ask(Some(&foreign)).await.is_err());
-    // Does not trust the node.
+    // This client does not trust the node's CA.
     assert!(ask(Some(&TlsSettings { authority: untrusted.authority, ..ours.clone() })).await.is_err());
     assert!(ask(None).await.is_err());
 }

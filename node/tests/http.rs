@@ -1,4 +1,4 @@
-//! The API over HTTP, on real stores: every path of its document, refusals as problems, and streams that go on where they were.
+//! Tests the HTTP API with real stores: the OpenAPI paths, problem documents and resumable streams.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
 mod test_node;
@@ -31,14 +31,15 @@ async fn open(engine: EngineHandle) -> (SocketAddr, oneshot::Sender<()>) {
     (address, stop)
 }
 
-/// Asks, and reads until the answer holds enough; HTTP/1.0 has no chunks.
+/// Sends a request and reads until `enough` accepts the response. The tests use HTTP/1.0 to avoid chunked
+/// encoding.
 async fn request(address: SocketAddr, head: &str, body: &[u8], enough: impl Fn(&str) -> bool) -> String {
     let mut socket = TcpStream::connect(address).await.unwrap();
     let length = if body.is_empty() { String::new() } else { format!("Content-Length: {}\r\n", body.len()) };
     let host = if head.contains("Host:") { "" } else { "Host: localhost\r\n" };
     let request = format!("{head}\r\n{host}{length}\r\n");
     socket.write_all(request.as_bytes()).await.unwrap();
-    // The answer may come before all of a body that is too large.
+    // The server may respond and close before an oversized body is fully sent.
     drop(socket.write_all(body).await);
     let (mut answer, mut part) = (Vec::new(), vec![0; 65_536]);
     let read = async {
@@ -59,7 +60,7 @@ async fn get(address: SocketAddr, path: &str) -> (u16, Value) {
     (head[9..12].parse().unwrap(), serde_json::from_str(body).unwrap_or(Value::Null))
 }
 
-/// Ids and data of a stream, until there are so many.
+/// Reads at least `count` messages from a stream and returns their IDs and data.
 async fn stream(address: SocketAddr, path: &str, last: &str, count: usize) -> Vec<(String, Value)> {
     let head = format!(
         "GET {path} HTTP/1.0{}",
@@ -155,7 +156,7 @@ async fn stream_resumes_after_any_id_without_gap_or_repeat() {
     let (address, _stop) = open(node.engine.clone()).await;
     let first = stream(address, "/v1/events/stream?from=start", "", 12).await;
     assert_eq!(first.len(), 12);
-    // Some of what comes is there already when it asks, some is not.
+    // The new blocks race with the request, so the stream may mix replayed and live events.
     let last = first[11].0.clone();
     let live = tokio::spawn(async move { stream(address, "/events/stream", &last, 9).await });
     blocks(&mut node, 3);
@@ -164,7 +165,7 @@ async fn stream_resumes_after_any_id_without_gap_or_repeat() {
     assert_eq!([first, live].concat(), all);
     for (index, (id, _)) in all.iter().enumerate().take(20) {
         let rest = stream(address, "/v1/events/stream", id, 20 - index).await;
-        assert_eq!(rest, all[index + 1..], "behind {id}");
+        assert_eq!(rest, all[index + 1..], "resumed after {id}");
     }
 }
 
@@ -203,7 +204,7 @@ impl Reader {
         reader
     }
 
-    /// The next message that contains this text.
+    /// Returns the next message that contains `wanted`.
     async fn next(&mut self, wanted: &str) -> String {
         let mut message = String::new();
         while !message.contains(wanted) {
@@ -248,7 +249,7 @@ async fn filters_match_rejected_events_and_rank_severity_99_as_low() {
     let mut node = Node::new();
     let of_severity = |(seq, severity)| node.event_with(seq, |event| event.severity_id = severity);
     let mut items: Vec<_> = (1..).zip([99, 0, 1, 2, 3, 4, 5, 6]).map(of_severity).collect();
-    // This event is rejected: its payload is no rule.
+    // The executor rejects this event, because its payload is not a rule request.
     items.push(node.event_with(9, |event| {
         event.r#type = "Rule.Deny.v1".into();
         event.entity_value = "2001:DB8::1".into();

@@ -1,12 +1,13 @@
-/* Writes down what a process does to the files of one folder, in order: the power-loss rig (tests/crash) plays it again
- * and keeps only what was synced, and a random part of the rest.
+/* Traces the file operations of a process within one directory. The crash tests (tests/crash) replay the trace and keep
+ * only the synced data plus a random part of the unsynced data.
  *
  *   cc -shared -fPIC -O2 -o powerloss.so powerloss.c -ldl -lpthread
  *   LD_PRELOAD=powerloss.so POWERLOSS_FOLDER=<folder> POWERLOSS_TRACE=<file> program …
  *
- * A record of the trace, little-endian: operation (1), descriptor (4), offset (8), length (4), then so many bytes. A record is
- * written after the call it tells of, in one write, under one lock: what the process was told is always in the trace.
- * Writes through memory maps and from inside the C library (fopen) are not seen; the databases use neither for data. */
+ * A trace record is little-endian: operation (1 byte), descriptor (4), offset (8), length (4), then `length` bytes.
+ * Each wrapper writes its record after the real call and before it returns, in one write under one lock. The trace therefore
+ * contains every call that returned. The trace misses writes through memory maps and from inside libc (fopen), but the stores
+ * use neither for data. */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <fcntl.h>
@@ -110,7 +111,7 @@ ssize_t write(int fd, const void *bytes, size_t count) {
 ssize_t writev(int fd, const struct iovec *parts, int count) {
     REAL(ssize_t, "writev", int, const struct iovec *, int);
     if (!is_watched(fd)) return real(fd, parts, count);
-    /* One part at a time: a short write is allowed, and what was written is known. */
+    /* POSIX allows a short write, so the wrapper writes and traces only the first non-empty part. */
     for (int i = 0; i < count; i++)
         if (parts[i].iov_len) return write(fd, parts[i].iov_base, parts[i].iov_len);
     return 0;
@@ -146,7 +147,7 @@ TRUNCATES(ftruncate64, off64_t)
         REAL(int, #name, int); \
         if (!is_watched(fd)) return real(fd); \
         pthread_mutex_lock(&lock); \
-        /* No disk is asked: the rig decides what it kept. */ \
+        /* The real sync is skipped, because the disk model decides which data survives. */ \
         (void)real; \
         note(SYNC, fd, 0, "", 0); \
         pthread_mutex_unlock(&lock); \
@@ -155,7 +156,7 @@ TRUNCATES(ftruncate64, off64_t)
 SYNCS(fsync)
 SYNCS(fdatasync)
 
-/* Promises nothing about a crash: no sync. */
+/* This call gives no durability guarantee, so the trace does not record it as a sync. */
 int sync_file_range(int fd, off64_t offset, off64_t count, unsigned flags) {
     REAL(int, "sync_file_range", int, off64_t, off64_t, unsigned);
     return is_watched(fd) ? 0 : real(fd, offset, count, flags);

@@ -1,7 +1,8 @@
-//! From a stranger to a link. **Here it is decided who may ask**, and nowhere else: roles and tokens will have their place here.
+//! Accepts and authenticates API connections. This module alone decides which clients may connect.
 //!
-//! On loopback it is whoever is on this machine and has something to say. Everywhere else it is who shows a certificate of the authority.
-//! A stranger costs one handshake of limited time, and nobody his place.
+//! A plaintext listener on loopback accepts any local client that sends data. A TLS listener requires a
+//! certificate from the configured CA. A pending (unauthenticated) connection gets one time-limited handshake
+//! and occupies no connection slot.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -21,34 +22,35 @@ use super::connection::{Connection, Slot, Socket};
 use super::limiter::ConnectionLimiter;
 use crate::audit::Refusals;
 
-/// 256 strangers at once: each has as long as so many others take to come.
+/// At most 256 connections are pending. During a flood, a handshake must finish before newer connections
+/// evict it.
 const PENDING_MAX: usize = 256;
-/// 5 s for a handshake: many times that of a slow link.
+/// A handshake may take 5 s, which is ample even on a slow network.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// 5 s for somebody to go, where all places are taken.
+/// An authenticated client waits up to 5 s for a free connection slot.
 const SLOT_TIMEOUT: Duration = Duration::from_secs(5);
-/// 100 ms between attempts to accept after a failed one: a process without free descriptors must not spin.
+/// The acceptor waits 100 ms after a failed accept, so that it does not spin when file descriptors run out.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// What is served at an address.
+/// The connection limits and protocols of one service.
 #[derive(Clone, Copy)]
 pub(crate) struct ServiceLimits {
-    /// The setting that names the address.
+    /// The name of the setting that configures the listen address.
     pub(crate) setting: &'static str,
-    /// So many connections at once.
+    /// The maximum number of concurrent connections.
     pub(crate) connections: usize,
-    /// So many of them for one certificate.
+    /// The maximum number of concurrent connections per client certificate.
     pub(crate) share: usize,
-    /// What TLS lets a client choose from.
+    /// The ALPN protocols that the service offers.
     pub(crate) protocols: &'static [&'static [u8]],
 }
 
-/// Who lets people in.
+/// Turns incoming TCP sockets into authenticated connections.
 pub(super) struct Acceptor {
     service: ServiceLimits,
     tls: Option<TlsAcceptor>,
     slots: Arc<Semaphore>,
-    /// What each client may have of them, by its certificate.
+    /// The connection quota of each client, by certificate hash.
     shares: Mutex<BTreeMap<Digest, Arc<Semaphore>>>,
     budget: Arc<Budget>,
     refusals: Arc<Refusals>,
@@ -62,7 +64,7 @@ impl Acceptor {
         Self { service, tls, slots, shares: Mutex::default(), budget, refusals }
     }
 
-    /// Lets people in until nobody takes them any more.
+    /// Accepts connections and sends them to `accepted` until the task is aborted.
     pub(super) async fn run(self, tcp: TcpListener, accepted: mpsc::Sender<Connection>) {
         let acceptor = Arc::new(self);
         let mut pending = ConnectionLimiter::new(PENDING_MAX);
@@ -81,16 +83,22 @@ impl Acceptor {
             let accepted = accepted.clone();
             let evicted = pending.spawn(from, async move { inner.accept(socket, from, &accepted).await });
             if let Some(evicted) = evicted {
-                acceptor.refuse(evicted, Refusal::new(Code::ApiSilent, "others came"));
+                acceptor.refuse(
+                    evicted,
+                    Refusal::new(
+                        Code::ApiSilent,
+                        "newer connections evicted this one before its handshake finished",
+                    ),
+                );
             }
         }
     }
 
     async fn accept(&self, socket: TcpStream, from: IpAddr, accepted: &mpsc::Sender<Connection>) {
-        let late = |_| Refusal::new(Code::ApiSilent, "no handshake in time");
+        let late = |_| Refusal::new(Code::ApiSilent, "the handshake timed out");
         let authenticated = timeout(HANDSHAKE_TIMEOUT, self.handshake(socket)).await.map_err(late).flatten();
         let connection = match authenticated {
-            // Somebody looked whether the port is there.
+            // The client closed the socket without sending data, as a port probe does.
             Ok(None) => return,
             Ok(Some((socket, client))) => self
                 .acquire_slot(client)
@@ -108,9 +116,10 @@ impl Acceptor {
         self.refusals.add(self.service.setting, from, refusal);
     }
 
-    /// What it is said over, and by which certificate; none where nothing is said.
+    /// Returns the socket and, under TLS, the hash of the client certificate. Returns `None` if the client
+    /// closes without sending data.
     async fn handshake(&self, socket: TcpStream) -> Result<Option<(Socket, Option<Digest>)>, Refusal> {
-        // Small answers leave at once.
+        // `TCP_NODELAY` sends small responses immediately.
         if socket.set_nodelay(true).is_err() || !matches!(socket.peek(&mut [0]).await, Ok(1..)) {
             return Ok(None);
         }
@@ -124,27 +133,27 @@ impl Acceptor {
         Ok(Some((Box::new(connection), client)))
     }
 
-    /// One of the client's own places, and one of all.
+    /// Acquires a permit from the client's quota and then a connection slot of the service.
     async fn acquire_slot(&self, client: Option<Digest>) -> Result<Slot, Refusal> {
         let full = |note: &'static str| Refusal::new(Code::ApiFull, note);
         let own = client.map(|client| self.share(client).try_acquire_owned()).transpose();
-        let own = own.map_err(|_| full("this client has its share"))?;
+        let own = own.map_err(|_| full("this client certificate has reached its connection limit"))?;
         match timeout(SLOT_TIMEOUT, Arc::clone(&self.slots).acquire_owned()).await {
             Ok(Ok(slot)) => Ok((slot, own)),
-            _ => Err(full("nobody went")),
+            _ => Err(full("no connection slot became free in time")),
         }
     }
 
     fn share(&self, client: Digest) -> Arc<Semaphore> {
         let mut shares = self.shares.lock().unwrap_or_else(PoisonError::into_inner);
-        // Who has no connection left is forgotten.
+        // The map drops clients that have no open connection.
         shares.retain(|_, share| Arc::strong_count(share) > 1);
         let share = shares.entry(client).or_insert_with(|| Arc::new(Semaphore::new(self.service.share)));
         Arc::clone(share)
     }
 }
 
-/// Why a handshake failed, by whose mistake it was.
+/// Maps a TLS handshake error to a refusal code.
 fn handshake_refusal(cause: &io::Error) -> Refusal {
     let tls = cause.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>());
     let code = match tls {

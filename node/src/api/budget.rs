@@ -1,8 +1,9 @@
-//! The memory that one service holds for its clients: unfinished requests, events under way and unread answers.
+//! The memory budget of one service, which covers unfinished requests, events in flight and unread responses.
 //!
-//! Each connection has an [`Account`], and each buffer holds a [`Charge`] on it. A charge never waits, so calls cannot block each other.
-//! When the sum exceeds [`BYTES_MAX`], the service closes the largest connection of the client that holds most: a flood evicts only
-//! itself. The audit log and `cybermesh_refused_total` count each eviction as `api.full`.
+//! Each connection has an [`Account`], and each buffer owns a [`Charge`] on that account. A charge never
+//! waits, so calls cannot block each other. When the total exceeds [`BYTES_MAX`], the service closes the
+//! largest connection of the client that uses the most memory, so a flood evicts only itself. The audit log
+//! and `cybermesh_refused_total` count each eviction as `api.full`.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -15,12 +16,12 @@ use futures::channel::oneshot;
 
 use crate::audit::Refusals;
 
-/// 128 MiB for all connections of a service: the largest receipt fits, also in base64.
+/// All connections of a service share 128 MiB, which fits the largest receipt even in base64.
 const BYTES_MAX: usize = 128 * 1024 * 1024;
-/// From 96 MiB on, calls stop reading ahead, so that honest load slows down before a connection is closed.
+/// Above 96 MiB, calls stop reading ahead, so that honest load slows down before a connection is closed.
 const READ_AHEAD_MAX: usize = BYTES_MAX / 4 * 3;
 
-/// Numbers the connections of all services of the process.
+/// The process-wide counter for connection IDs.
 static CONNECTIONS: AtomicU64 = AtomicU64::new(0);
 
 /// Completes when the connection has to be closed.
@@ -30,7 +31,8 @@ pub(super) type Evicted = oneshot::Receiver<()>;
 pub(super) struct Budget {
     /// The setting that names the address of the service.
     listener: &'static str,
-    /// Weak, because a stopping node waits for every copy of it, and a connection may outlive its listener.
+    /// The reference is weak because a stopping node waits until all clones are dropped, and a connection may
+    /// outlive its listener.
     refusals: Weak<Refusals>,
     ledger: Mutex<Ledger>,
 }
@@ -56,7 +58,7 @@ pub(super) struct Account {
     pub(super) client: Submitter,
 }
 
-/// Bytes that count for an account until this value is dropped.
+/// A number of bytes that counts against an account until this value is dropped.
 pub(super) struct Charge {
     account: Arc<Account>,
     bytes: usize,
@@ -67,7 +69,7 @@ impl Budget {
         Arc::new(Self { listener, refusals, ledger: Mutex::default() })
     }
 
-    /// Opens the account of a new connection. A connection without a certificate is a client of its own.
+    /// Opens the account of a new connection. A connection without a certificate counts as a separate client.
     pub(super) fn open(
         self: &Arc<Self>,
         certificate: Option<Digest>,
@@ -86,7 +88,7 @@ impl Budget {
 }
 
 impl Ledger {
-    /// Removes the largest connection of the client that holds most.
+    /// Removes the largest connection of the client that uses the most memory.
     fn evict(&mut self) -> Option<Usage> {
         let mut clients = BTreeMap::<_, usize>::new();
         for usage in self.connections.values() {
@@ -108,7 +110,7 @@ impl Account {
         charge
     }
 
-    /// Whether a call may hold so many more bytes that it could also do without.
+    /// Returns whether the budget allows `bytes` of optional buffering.
     pub(super) fn can_spare(&self, bytes: usize) -> bool {
         self.budget.lock().total.saturating_add(bytes) <= READ_AHEAD_MAX
     }
@@ -133,15 +135,17 @@ impl Charge {
         }
         let budget = &self.account.budget;
         let mut ledger = budget.lock();
-        // An evicted connection counts no longer: its buffers are about to be freed.
+        // An evicted connection no longer counts, because its buffers are about to be freed.
         let Some(usage) = ledger.connections.get_mut(&self.account.connection) else { return };
         usage.bytes = usage.bytes.saturating_sub(before).saturating_add(bytes);
         ledger.total = ledger.total.saturating_sub(before).saturating_add(bytes);
         while ledger.total > BYTES_MAX
             && let Some(usage) = ledger.evict()
         {
-            let note =
-                format!("the connection was closed: it held {} bytes of requests and answers", usage.bytes);
+            let note = format!(
+                "the memory budget is exhausted, so the node closed this connection, which used {} bytes",
+                usage.bytes
+            );
             if let Some(refusals) = budget.refusals.upgrade() {
                 refusals.add(budget.listener, usage.from, Refusal::new(Code::ApiFull, note));
             }

@@ -1,4 +1,4 @@
-//! Who decides, and what was decided: status, epoch changes, blocks, decisions as they come.
+//! Builds the replies about the chain: status, epoch changes, blocks, audit leaves and the decision stream.
 
 use cybermesh_engine::NodeState;
 use cybermesh_proto::agree::Decision;
@@ -15,17 +15,17 @@ use super::pb;
 use super::reads::{Cost, ReadPool};
 use crate::chain::{CertifiedView, ReadError, decode_stored, path_bytes};
 
-/// 100 items of a block in an answer.
+/// A reply contains at most 100 items of a block.
 const ITEMS_MAX: usize = 100;
-/// 256 leaves in a page: at most 256 KiB.
+/// A page contains at most 256 audit leaves, or 256 KiB.
 const LEAVES_MAX: usize = 256;
-/// 2 MiB of items or epoch changes in an answer: the largest of each fits.
+/// A reply contains about 2 MiB of items or epoch changes at most, which fits the largest of either.
 const ANSWER_BYTES: usize = 2 * 1024 * 1024;
-/// 1,000 decisions in a message: 600 KB.
+/// A stream message contains at most 1,000 decisions, or about 600 KB.
 const DECISIONS_MAX: u64 = 1000;
 
 impl CertifiedView {
-    /// The decision of a height, as a message.
+    /// Returns the decision at `height` and its proof as a protobuf message.
     pub(super) fn proven(&self, height: Height) -> Result<pb::Proven, ReadError> {
         let (decision, grounds) = self.decision_with_proof(height)?;
         let decision = encode_canonical(&decision);
@@ -49,7 +49,7 @@ impl CertifiedView {
         Ok(pb::StatusReply { newest, ..self.local_status() })
     }
 
-    /// What the node says of itself.
+    /// Returns the node's status from memory, without the proven decision.
     pub(super) fn local_status(&self) -> pb::StatusReply {
         let status = self.engine.status.borrow().clone();
         let (state, reason) = match status.state {
@@ -133,7 +133,8 @@ impl CertifiedView {
         Ok(pb::AuditLeavesReply { decision: Some(proven), leaves, path: path_bytes(&path) })
     }
 
-    /// Decisions from a height on: to the end of its epoch, to the newest certified one, or as many as fit.
+    /// Returns a page of decisions starting at `from`, and the next height. A page stops at the end of an
+    /// epoch, the newest certified height or the page limit.
     fn decisions(&self, from: Height) -> Result<(pb::DecisionsReply, Height), ReadError> {
         let last = from.get().saturating_add(DECISIONS_MAX - 1).min(self.certified.height.get());
         let mut reply = pb::DecisionsReply::default();
@@ -154,7 +155,7 @@ impl CertifiedView {
     }
 }
 
-/// Sends decisions until the asker or the node goes.
+/// Streams decisions until the client disconnects or the node stops.
 pub(super) async fn stream_decisions(
     reads: &ReadPool,
     from: u64,
@@ -167,7 +168,7 @@ pub(super) async fn stream_decisions(
         Height::ZERO => certified.borrow().height.next(),
         height => height,
     };
-    // The next answer is read only after the connection has taken the last one.
+    // The loop reads the next page only after the connection has consumed the previous page.
     while let Ok(slot) = answers.reserve().await {
         unread.set(0);
         let newest = certified.borrow_and_update().height;

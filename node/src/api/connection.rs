@@ -1,4 +1,5 @@
-//! An accepted connection. It fails when the budget evicts it, or when the client reads nothing for a minute.
+//! An accepted connection. The connection fails when the budget evicts it, or when the client stops reading
+//! for a minute.
 
 use std::future::{Pending, pending};
 use std::io;
@@ -22,13 +23,13 @@ pub(super) trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 
-/// One of all, and one of the client's own.
+/// A permit from the service's connection limit and, under TLS, a permit from the client's quota.
 pub(super) type Slot = (OwnedSemaphorePermit, Option<OwnedSemaphorePermit>);
 
-/// 60 s for a client that does not read from its socket.
+/// A write fails after 60 s if the client does not read from its socket.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// One connection; its place is free again when it is dropped.
+/// An accepted connection. Dropping the connection frees its slot.
 pub(super) struct Connection {
     socket: Socket,
     pub(super) account: Arc<Account>,
@@ -63,7 +64,7 @@ impl Connection {
     }
 }
 
-/// All connections, as they come.
+/// The stream of accepted connections.
 pub(super) struct Incoming {
     pub(super) connections: mpsc::Receiver<Connection>,
     pub(super) _acceptor: JoinSet<()>,

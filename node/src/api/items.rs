@@ -1,4 +1,4 @@
-//! Single items: handing one in, and what became of it.
+//! Submits single items and looks up their outcomes.
 
 use std::time::Duration;
 
@@ -13,7 +13,8 @@ use tonic::Status;
 use super::reads::{Cost, ReadPool};
 use super::{pb, status};
 
-/// 30 s of waiting in one call: shorter than the patience of proxies; who still waits asks again.
+/// One call waits at most 30 s, which is below common proxy timeouts. A client can repeat the call to wait
+/// longer.
 pub(super) const WAIT_MS_MAX: u32 = 30_000;
 
 pub(super) async fn submit(
@@ -26,18 +27,24 @@ pub(super) async fn submit(
         Some(Item::Event(bytes)) => (ItemKind::Event, bytes),
         Some(Item::Governance(bytes)) => (ItemKind::Governance, bytes),
         Some(Item::Redrive(bytes)) => (ItemKind::Redrive, bytes),
-        None => return Err(status::from_refusal(&Refusal::new(Code::ApiArgument, "nothing was handed in"))),
+        None => {
+            return Err(status::from_refusal(&Refusal::new(
+                Code::ApiArgument,
+                "the request contains no item",
+            )));
+        }
     };
     let received =
         reads.engine.submit(client, kind, bytes).await.map_err(|refusal| status::from_refusal(&refusal))?;
     Ok(pb::SubmitReply { id: received.id.0.as_bytes().to_vec(), known: received.known })
 }
 
-/// Looks an item up, again after each certified decision until it is final or the time is over.
+/// Looks up an item, and retries after each certified decision until the outcome is final or the wait
+/// expires.
 pub(super) async fn find(reads: &ReadPool, request: &pb::ItemRequest) -> Result<pb::ItemReply, Status> {
     let id = Digest::from_slice(&request.id).map(ItemId);
     let id =
-        id.ok_or_else(|| status::from_refusal(&Refusal::new(Code::ApiArgument, "id: 32 bytes are needed")))?;
+        id.ok_or_else(|| status::from_refusal(&Refusal::new(Code::ApiArgument, "id: expected 32 bytes")))?;
     let wait = Duration::from_millis(request.wait_ms.min(WAIT_MS_MAX).into());
     let until = Instant::now() + wait;
     let mut certified = reads.engine.certified.clone();
@@ -71,12 +78,12 @@ pub(super) async fn find(reads: &ReadPool, request: &pb::ItemRequest) -> Result<
     }
 }
 
-/// Waits until this node has given an item up, and says why.
+/// Waits until this node drops the item, and returns the reason.
 async fn wait_dropped(dropped: &mut broadcast::Receiver<Dropped>, id: ItemId) -> Refusal {
     loop {
         match dropped.recv().await {
             Ok(dropped) if dropped.id == id => return dropped.reason,
-            // Who missed some finds no outcome, and sends again.
+            // If the notification was missed, the call returns no outcome and the client resubmits the item.
             Ok(_) | Err(RecvError::Lagged(_)) => {}
             Err(RecvError::Closed) => std::future::pending().await,
         }

@@ -1,4 +1,5 @@
-//! So many at once; one more, and of the range that most came from, the first has to go. So a range that floods keeps out itself alone.
+//! Limits the number of connection tasks. When the limiter is full, it aborts the oldest task of the busiest
+//! address range, so a flood evicts only itself.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
@@ -6,7 +7,7 @@ use std::net::IpAddr;
 use cybermesh_net::address_range;
 use tokio::task::{AbortHandle, JoinSet};
 
-/// Those who are there, the oldest first. All of them go with it.
+/// The running connection tasks, oldest first. Dropping the limiter aborts all tasks.
 pub(crate) struct ConnectionLimiter {
     capacity: usize,
     tasks: JoinSet<()>,
@@ -18,7 +19,7 @@ impl ConnectionLimiter {
         Self { capacity, tasks: JoinSet::new(), order: VecDeque::new() }
     }
 
-    /// Takes one more, and says whence the one came who had to go.
+    /// Spawns a task, and returns the address range of the task that it evicted, if any.
     pub(crate) fn spawn(
         &mut self,
         from: IpAddr,
@@ -38,7 +39,7 @@ impl ConnectionLimiter {
         for (_, range) in &self.order {
             *counts.entry(*range).or_insert(0) += 1;
         }
-        // Of several that are equally full, the one with the oldest: no address is better than another.
+        // Age breaks a tie between equally busy ranges, so no address has an advantage.
         let highest = counts.values().copied().max()?;
         let oldest = self.order.iter().position(|(_, range)| counts.get(range) == Some(&highest))?;
         let (task, range) = self.order.remove(oldest)?;
@@ -75,9 +76,9 @@ mod tests {
         }
         assert_eq!(limiter.spawn(one, pending()), None);
         assert!(first.try_recv().is_err_and(|error| error == oneshot::error::TryRecvError::Empty));
-        assert_eq!(limiter.spawn(other, pending()), Some(one), "the fullest range");
-        assert!(first.await.is_err(), "the first one of it went");
-        assert_eq!(limiter.spawn(one, pending()), Some(other), "now the other one is");
+        assert_eq!(limiter.spawn(other, pending()), Some(one), "the busiest range loses a task");
+        assert!(first.await.is_err(), "the oldest task of that range is aborted");
+        assert_eq!(limiter.spawn(one, pending()), Some(other), "the other range is now the busiest");
         assert_eq!(limiter.spawn(other, pending()), Some(one));
         let mut limiter = ConnectionLimiter::new(2);
         for host in [9, 1, 5] {
@@ -85,7 +86,7 @@ mod tests {
             assert_eq!(
                 evicted,
                 (host == 5).then_some(Ipv4Addr::new(192, 0, 2, 9).into()),
-                "the oldest of equals"
+                "a tie evicts the oldest task"
             );
         }
     }

@@ -1,5 +1,5 @@
-//! Where the API listens. Loopback is open to whoever is on the machine. Any other address takes TLS with a client authority; without it
-//! the node does not start.
+//! Binds the API's listen addresses. A loopback address is open to all local processes. Any other address
+//! requires TLS with a client CA, and the node refuses to start without it.
 
 use std::io;
 use std::net::SocketAddr;
@@ -17,37 +17,40 @@ use super::connection::Incoming;
 use super::tls::PROTOCOL;
 use crate::audit::Refusals;
 
-/// 256 connections: every process of a large site, with one each.
+/// The limit of 256 connections allows one for every client process of a large site.
 pub(super) const GRPC: ServiceLimits =
     ServiceLimits { setting: "api.listen", connections: 256, share: 64, protocols: &[PROTOCOL] };
 
-/// 256 KiB that a client has not read; the system alone would keep 4 MiB for each.
+/// The kernel buffers 256 KiB of unread data per connection, instead of its default of up to 4 MiB.
 const SEND_BUFFER_BYTES: u32 = 256 * 1024;
-/// 1,024 connections that the system holds until they are looked at.
+/// The kernel queues up to 1,024 connections that are not yet accepted.
 const BACKLOG: u32 = 1024;
 
-/// Where the API listens, and by which keys.
+/// The listen address and TLS settings of a service.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ApiSettings {
-    /// The address; port 0 takes a free one.
+    /// The listen address. Port 0 selects a free port.
     pub listen: SocketAddr,
-    /// Needed for anything but loopback.
+    /// The TLS files, which every address except loopback requires.
     pub tls: Option<TlsSettings>,
 }
 
 impl ApiSettings {
-    /// Refuses an address that other machines could reach without TLS. `setting` is the name of the address.
+    /// Refuses an address that other machines could reach without TLS. `setting` names the address in the
+    /// error.
     pub(crate) fn check(&self, setting: &str) -> Result<(), Refusal> {
         let listen = self.listen;
         if self.tls.is_some() || listen.ip().is_loopback() {
             return Ok(());
         }
-        let note = format!("{setting} {listen} is not loopback: that takes TLS and an authority for clients");
+        let note = format!(
+            "{setting} {listen} is not loopback, so it requires TLS and a CA for client certificates"
+        );
         Err(Refusal::new(Code::ConfigUnsafe, note))
     }
 }
 
-/// An address that was taken and is not served yet.
+/// A bound socket that does not accept connections yet.
 pub struct Listener {
     tcp: TcpListener,
     address: SocketAddr,
@@ -56,12 +59,13 @@ pub struct Listener {
     refusals: Refusals,
 }
 
-/// Takes the address, so that a bad setting ends a start before anything else has begun.
+/// Binds the gRPC address. The node binds early, so that a bad setting fails the start before other
+/// components run.
 pub async fn bind(settings: &ApiSettings) -> Result<Listener, Refusal> {
     bind_service(settings, &GRPC).await
 }
 
-/// The same for any service.
+/// Validates the settings and binds the address of a service.
 pub(crate) async fn bind_service(
     settings: &ApiSettings,
     service: &ServiceLimits,
@@ -87,31 +91,31 @@ fn open(listen: SocketAddr) -> io::Result<TcpListener> {
 }
 
 impl Listener {
-    /// Whoever is refused is counted there.
+    /// Makes the listener count its refusals in `refusals`.
     #[must_use]
     pub fn with_refusals(self, refusals: &Refusals) -> Self {
         Self { refusals: refusals.clone(), ..self }
     }
 
-    /// The address with the port that was taken.
+    /// Returns the bound address, including the actual port.
     #[must_use]
     pub const fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Whether it takes whoever is on this machine.
+    /// Returns whether the listener runs without TLS and therefore accepts every local client.
     pub(super) const fn is_plaintext(&self) -> bool {
         self.tls.is_none()
     }
 
-    /// Where refusals are counted.
+    /// Returns the listener's refusal counters.
     pub(super) const fn refusals(&self) -> &Refusals {
         &self.refusals
     }
 
-    /// Connections of those who were let in. Nothing listens any more once this is dropped.
+    /// Starts the acceptor and returns its connections. Dropping the stream closes the listening socket.
     pub(super) fn accept(self) -> Incoming {
-        // 16 links between porter and server: it takes them at once.
+        // A queue of 16 is enough, because the server takes connections immediately.
         let (accepted, connections) = mpsc::channel(16);
         let mut tasks = JoinSet::new();
         let acceptor = Acceptor::new(self.service, self.tls, self.refusals);

@@ -1,9 +1,12 @@
-//! Many events in one call: handed in as they come, and told what became of each.
+//! The streaming `Load` call, which submits many events and reports the outcome of each.
 //!
-//! An event is refused at once or admitted; an admitted one is reported when this node has applied its block, and is certified
-//! when `certified` reaches that height. An outcome that is not final is not reported: the event may still be decided.
-//! One that this node gives up is reported as refused, with the reason: it can be sent again.
-//! Who reads no answers is read no further. When the call breaks off, the same events can be sent again.
+//! The node refuses or admits each event. The call reports an admitted event once this node has applied its
+//! block, and the outcome is certified when `certified` reaches that height. The call omits non-final
+//! outcomes, because the event may still be decided. If the node drops an event, the call reports a refusal
+//! with the reason, and the client may resend the event.
+//!
+//! If the client stops reading replies, the server stops reading its requests. After an interrupted call, the
+//! client can safely resend the same events.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -23,38 +26,40 @@ use super::reads::{Cost, ReadPool};
 use super::{pb, status};
 use crate::chain::{CertifiedView, ReadError};
 
-/// 32,768 events of one call under way: a second and a half at 20,000 a second.
+/// One call has at most 32,768 events in flight, which is about 1.5 s at 20,000 events per second.
 const IN_FLIGHT_MAX: usize = 32 * 1024;
-/// 8 MiB of them not admitted yet, each counted as in its client's queue: with one more full message they fit into that queue. The mempool
-/// bounds the admitted ones.
+/// Reading pauses when 8 MiB of events await admission, counted as the client's submission queue counts them.
+/// One more full message still fits in that queue. The mempool bounds the admitted events.
 const BYTES_MAX: usize = 8 * 1024 * 1024;
-/// 8,192 events in a message, 512 bytes each in a full one: empty ones would cost many times their bytes.
+/// A message has at most 8,192 events, or 512 bytes per event at the maximum size. Without this limit, tiny
+/// events would cost many times their size in memory.
 const EVENTS_MAX: usize = 8 * 1024;
-/// 128 bytes that an admitted event counts in the budget: its number and identity, and their copy during a lookup.
+/// The budget charges 128 bytes per admitted event, for its number, its ID and their copies during a lookup.
 const WAITING_BYTES: usize = 128;
-/// 256 results of admission are taken at once, so that their refusals share an answer.
+/// One iteration handles up to 256 admission results, so that their refusals share a reply.
 const RESULTS_MAX: usize = 256;
 
-/// What one call has handed in.
+/// The progress of one `Load` call.
 #[derive(Default)]
 struct LoadState {
-    /// Whether the caller has said that nothing more comes.
+    /// True once the client has closed its request stream.
     input_closed: bool,
-    /// Events that are not admitted yet, and their bytes.
+    /// The number and total size of the events that await admission.
     submitted: usize,
     bytes: usize,
-    /// Admitted, without a final outcome, by number.
+    /// The admitted events without a final outcome, by their number in the call.
     waiting: BTreeMap<u64, ItemId>,
     next: u64,
-    /// The newest height in which one of them ended.
+    /// The newest height at which an event of this call got its final outcome.
     last_outcome_height: Height,
-    /// The newest certified height that the caller was told.
+    /// The newest certified height that was reported to the client.
     reported_height: Height,
-    /// The height that was looked at last; none when one came that may have ended before.
+    /// The applied height of the last outcome lookup. `None` forces a lookup, because an already known event
+    /// may have an earlier outcome.
     checked_height: Option<Height>,
 }
 
-/// Waits until the server ends. What the wait gives back may not be kept while others run.
+/// Waits for shutdown. The function drops the watch guard, which must not live across an await point.
 async fn wait_shutdown(shutdown: &mut watch::Receiver<bool>) {
     drop(shutdown.wait_for(|shutdown| *shutdown).await);
 }
@@ -75,11 +80,12 @@ pub(super) async fn run(
     while !load.is_done() {
         charge.set(load.waiting.len().saturating_mul(WAITING_BYTES).saturating_add(load.bytes));
         let answer = tokio::select! {
-            // In this order: what was admitted before a block was applied is known when the block is looked at.
+            // The fixed order records an admission before the loop looks up outcomes in a block that was
+            // applied after it.
             biased;
             () = answers.closed() => return,
             () = wait_shutdown(&mut shutdown) => {
-                Err(status::from_refusal(&Refusal::new(Code::NodeStopping, "send what has no outcome to another node")))
+                Err(status::from_refusal(&Refusal::new(Code::NodeStopping, "the node is stopping; send the events without an outcome to another node")))
             }
             Some(first) = admissions.next(), if !admissions.is_empty() => {
                 let ready = std::iter::from_fn(|| admissions.next().now_or_never().flatten());
@@ -100,19 +106,20 @@ pub(super) async fn run(
                 }
             }
             Ok(()) = certified.changed() => Ok(pb::LoadReply::default()),
-            // Other calls may fill this client's queue or the budget: while they do, an answer to this call is a reason to look again.
+            // Other calls may fill this client's queue or the budget. The call then pauses, and rechecks
+            // after each of its admission results.
             request = requests.message(), if load.can_read()
                 && (load.submitted == 0 || (reads.engine.has_capacity(account.client) && account.can_spare(0)))
             => match request {
                 Ok(Some(request)) if request.events.len() > EVENTS_MAX => {
-                    let note = format!("events: at most {EVENTS_MAX} in a message");
+                    let note = format!("events: a message may contain at most {EVENTS_MAX}");
                     Err(status::from_refusal(&Refusal::new(Code::ApiArgument, note)))
                 }
                 Ok(Some(request)) => {
                     for event in request.events {
                         let bytes = event.len().saturating_add(SUBMISSION_BYTES);
                         let number = load.register(bytes);
-                        // From here on the event is in the queue, whether this call goes on or not.
+                        // The event stays in the queue even if this call ends.
                         let answered = reads.engine.enqueue(account.client, ItemKind::Event, event);
                         admissions.push(async move {
                             let received = match answered {
@@ -128,7 +135,8 @@ pub(super) async fn run(
                     load.input_closed = true;
                     continue;
                 }
-                // Not the end: the caller would take what was not read for handed in.
+                // A read error must fail the call. After a normal end, the client would assume that all its
+                // events were submitted.
                 Err(status) => Err(status),
             }
         };
@@ -142,13 +150,14 @@ pub(super) async fn run(
 }
 
 impl LoadState {
-    /// Whether more may be read.
+    /// Returns whether the call may read another request.
     fn can_read(&self) -> bool {
         let in_flight = self.submitted.saturating_add(self.waiting.len());
         !self.input_closed && in_flight < IN_FLIGHT_MAX && self.bytes < BYTES_MAX
     }
 
-    /// Whether each event has its outcome, and the caller knows that it is certified.
+    /// Returns whether the input is closed, every event has an outcome, and the client knows that those
+    /// outcomes are certified.
     fn is_done(&self) -> bool {
         self.input_closed
             && self.submitted == 0
@@ -156,7 +165,7 @@ impl LoadState {
             && self.reported_height >= self.last_outcome_height
     }
 
-    /// The number of the next event, which begins to wait for its admission.
+    /// Counts a new event as awaiting admission and returns its number.
     const fn register(&mut self, bytes: usize) -> u64 {
         self.submitted = self.submitted.saturating_add(1);
         self.bytes = self.bytes.saturating_add(bytes);
@@ -183,7 +192,7 @@ impl LoadState {
         }
     }
 
-    /// Forgets those that left without an outcome, this one and all that are known to have.
+    /// Drains the drop notifications, and turns those about this call's events into refusals.
     fn on_dropped(
         &mut self,
         first: Dropped,
@@ -201,7 +210,7 @@ impl LoadState {
         refused
     }
 
-    /// Finds those that have ended up to this height, by the journal, and forgets them.
+    /// Removes the waiting events that have a final outcome in the journal, and returns their outcomes.
     async fn collect_outcomes(
         &mut self,
         reads: &ReadPool,
@@ -222,7 +231,7 @@ impl LoadState {
     }
 }
 
-/// The answer that reports these refusals, if there are any.
+/// Builds a reply for these refusals, or returns `None` if the list is empty.
 fn refusals(refused: Vec<pb::Refused>) -> Option<pb::LoadReply> {
     if refused.is_empty() {
         return None;
@@ -235,12 +244,14 @@ fn refused(number: u64, Refusal { code, note }: Refusal) -> pb::Refused {
 }
 
 impl CertifiedView {
-    /// Those of these items that have a final outcome, whether it is certified or not, by height.
+    /// Returns the final outcomes of the given items, grouped by height. The outcomes need not be certified
+    /// yet.
     fn final_outcomes(&self, waiting: &[(u64, ItemId)]) -> Result<Vec<pb::Applied>, ReadError> {
         let state = &self.engine.state;
         let mut blocks = BTreeMap::new();
         let mut outcomes = BTreeMap::new();
-        // The journal has a block a moment before its height is the newest.
+        // A block appears in the journal shortly before the head advances, so the loop ignores positions
+        // above the head.
         let newest = state.newest().height;
         for (number, id) in waiting {
             let positions = state.positions_of(id)?;

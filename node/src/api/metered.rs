@@ -1,7 +1,8 @@
-//! Charges the bodies of all requests and answers to the account of their connection, whichever call they belong to.
+//! Middleware that charges every request and response body to the account of its connection.
 //!
-//! A request counts until its call has ended. A part of an answer counts until it is written to the socket. The gRPC codec keeps its
-//! buffers for the whole call, so there the largest message of each direction counts until the end.
+//! A request counts until its call ends. A response frame counts until it is written to the socket. The gRPC
+//! codec keeps its buffers for the whole call, so for gRPC the largest message in each direction counts until
+//! the call ends.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -16,9 +17,9 @@ use hyper::body::{Frame, SizeHint};
 
 use super::budget::{Account, Charge};
 
-/// 32 KiB for each gRPC call: its headers, its tasks and the first buffers of the codec.
+/// Each gRPC call is charged 32 KiB for its headers, its tasks and the codec's initial buffers.
 const CALL_BYTES: usize = 32 * 1024;
-/// 512 bytes for each part of an answer: its entry in the queue of the connection.
+/// Each response frame is charged 512 extra bytes for its entry in the connection's queue.
 const PART_BYTES: usize = 512;
 /// A gRPC message begins with one byte of flags and four of length.
 const PREFIX_BYTES: usize = 5;
@@ -29,7 +30,7 @@ pub(super) enum Protocol {
     Http,
 }
 
-/// The middleware around all routes of a service.
+/// Meters one request and its response. Every route of a service uses this middleware.
 pub(super) async fn meter(
     State(protocol): State<Protocol>,
     Extension(account): Extension<Arc<Account>>,
@@ -52,7 +53,7 @@ pub(super) async fn meter(
     let response = next.run(request.map(|body| Body::new(MapData { body, map: count_request }))).await;
     let mut largest = Arc::new(account.charge(0));
     let count_answer = move |data: Bytes| {
-        // The answer owns the charge of the call from here on.
+        // The response body now owns the charge of the call.
         let _call = &call;
         let charge = Arc::new(account.charge(data.len().saturating_add(PART_BYTES)));
         if protocol == Protocol::Grpc && charge.bytes() > largest.bytes() {
@@ -74,18 +75,18 @@ impl AsRef<[u8]> for Charged {
     }
 }
 
-/// Follows the boundaries of gRPC messages in a stream of bytes.
+/// Tracks the boundaries of gRPC messages in a byte stream.
 #[derive(Default)]
 struct Messages {
-    /// The bytes of the present message that have arrived, with its prefix.
+    /// The number of bytes received of the current message, including its prefix.
     arrived: usize,
-    /// The last four bytes of its prefix.
+    /// The message length, from the last four bytes of the prefix.
     length: u32,
     largest: usize,
 }
 
 impl Messages {
-    /// The most bytes that have arrived of any one message, these included.
+    /// Consumes `data` and returns the largest number of bytes received for any single message so far.
     fn largest_after(&mut self, mut data: &[u8]) -> usize {
         while let Some(first) = data.first() {
             let taken = if self.arrived < PREFIX_BYTES {
@@ -109,7 +110,7 @@ impl Messages {
     }
 }
 
-/// A body whose data passes through a function. Its length and its trailers stay as they are.
+/// A body whose data frames pass through a function. The length and the trailers are unchanged.
 struct MapData<F> {
     body: Body,
     map: F,

@@ -1,20 +1,22 @@
-//! The API of a node: gRPC for whoever asks and submits.
+//! The node's gRPC API for queries and submissions. The [`http`] module serves the same data as JSON.
 //!
-//! **Promises**: what was decided is answered as of one certified height, named in the answer, with everything it takes to
-//! check it from the genesis hash. What was admitted will be decided by this node, or said to be refused. Each refusal has a
-//! stable code and what to do about it.
+//! **Guarantees.** A reply about decided data refers to one certified height, names it, and carries a proof
+//! that verifies from the genesis hash. An admitted item is either decided or reported as refused. Each
+//! refusal has a stable code and a remedy.
 //!
-//! **Refuses**: to listen anywhere but on loopback without TLS and an authority for clients; to answer from a node that has
-//! halted; every request beyond its limit.
+//! **Refusals.** The API does not listen beyond loopback without mutual TLS. The API refuses oversized
+//! requests, and all store reads after the node has halted.
 //!
-//! **Limits**: 256 connections, 128 MiB for their requests and answers, and the constants beside each call. Reads wait for a place, at most 16 at once, so that askers
-//! never take the disk from agreement.
+//! **Limits.** The server allows 256 connections and 128 MiB for their requests and replies. At most 16 row
+//! reads and 2 block reads run at once, so clients cannot starve consensus of disk I/O. Each call declares
+//! its other limits as constants.
 //!
-//! **After a crash** nothing of it is left: whoever has no outcome asks again by the item's identity, or sends the same bytes.
+//! **Crashes.** The API has no persistent state. A client without an outcome queries the item ID again or
+//! resends the same bytes.
 //!
 //! ```text
-//! listener ─▶ calls (chain, rows, items, load) ─▶ reads ─▶ stores        as of one certified height
-//!                                             └▶ door ─▶ engine        what is handed in
+//! listener ─▶ acceptor ─▶ service ─┬▶ ReadPool ─▶ crate::chain ─▶ stores     queries
+//!                                  └▶ EngineHandle ─▶ engine                 submissions
 //! ```
 
 mod acceptor;
@@ -41,11 +43,11 @@ pub use service::PeerList;
 pub(crate) use tls::Certificate;
 pub use tls::TlsSettings;
 
-/// The generated messages and service, as the `.proto` files document them.
+/// The generated protobuf messages and service. The `.proto` files document them.
 #[allow(missing_docs, clippy::all, clippy::unwrap_used)]
 pub mod pb {
     tonic::include_proto!("cybermesh.api.v1");
 
-    /// The same, for whoever asks a node what it speaks.
+    /// The encoded file descriptors for gRPC reflection.
     pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 }

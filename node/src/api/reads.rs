@@ -1,4 +1,4 @@
-//! Reads of the stores: beside the tasks that serve sockets, few at once, each as of one certified height.
+//! Runs store reads on blocking threads with bounded concurrency. Each read sees one certified height.
 
 use std::sync::Arc;
 
@@ -11,28 +11,30 @@ use tonic::Status;
 use super::status;
 use crate::chain::{CertifiedView, ReadError};
 
-/// 16 reads at once: point reads are short, and the disk answers no faster to more.
+/// At most 16 row reads run at once. Point reads are short, and more concurrency would not make the disk
+/// faster.
 pub(super) const READS_MAX: usize = 16;
-/// 2 reads at once that make the tree of a block anew: some ten milliseconds and the bytes of the block each.
+/// At most 2 reads rebuild a block's Merkle tree at once. Each rebuild takes tens of milliseconds and loads
+/// the whole block.
 const TREES_MAX: usize = 2;
 
-/// What a read takes.
+/// The cost class of a read, which selects its concurrency limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Cost {
-    /// Some rows.
+    /// The read fetches a few rows.
     Rows,
-    /// The items of a whole block.
+    /// The read loads all items of a block.
     Block,
 }
 
-/// The way to the stores.
+/// A service's concurrency-limited access to the stores.
 pub(super) struct ReadPool {
     pub(super) engine: EngineHandle,
     /// The canonical bytes of the genesis.
     pub(super) genesis: Arc<[u8]>,
     rows: Arc<Semaphore>,
     trees: Arc<Semaphore>,
-    /// The first fatal error of a store: who serves ends by it.
+    /// Publishes the first fatal store error, which stops the server.
     fatal_error: watch::Sender<Option<StateError>>,
 }
 
@@ -44,7 +46,8 @@ impl ReadPool {
         Self { engine, genesis, rows, trees, fatal_error }
     }
 
-    /// Runs a read on a thread that may wait for the disk. Dropping the future gives up the answer, not the read.
+    /// Runs `read` on a blocking thread. Dropping the future discards the result but does not cancel a
+    /// running read.
     pub(super) async fn run<T: Send + 'static>(
         &self,
         cost: Cost,
@@ -71,12 +74,13 @@ impl ReadPool {
         CertifiedView { engine: self.engine.clone(), genesis: Arc::clone(&self.genesis), certified }
     }
 
-    /// The status of a node that has halted; nothing is read for it.
+    /// Returns the status without reading the stores, so the call also works on a halted node.
     pub(super) fn local_status(&self) -> super::pb::StatusReply {
         self.view().local_status()
     }
 
-    /// What was changed behind the store's back ends the node; everything else is the asker's affair.
+    /// Maps a read error to a gRPC status. A damaged store also stops the node, while other errors affect
+    /// only the request.
     fn error_status(&self, error: ReadError) -> Status {
         let refusal = match error {
             ReadError::Refused(refusal) => refusal,

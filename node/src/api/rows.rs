@@ -1,4 +1,5 @@
-//! Rows of the state with their proofs: one, a range, and the rules that bear on a subject.
+//! Builds the replies that contain proven state rows: a single row, a key range, or the rules that match a
+//! subject.
 
 use cybermesh_executor::subject::Subject;
 use cybermesh_executor::view::{View as _, ViewError};
@@ -9,12 +10,13 @@ use cybermesh_proto::{Code, Height, Refusal};
 use super::pb;
 use crate::chain::{CertifiedView, ReadError, matching_rules};
 
-/// 200 rows in a page: some hundred kilobytes with their proofs.
+/// A page has at most 200 rows, which take a few hundred kilobytes with their proofs.
 const ROWS_MAX: usize = 200;
-/// 2 MiB of proofs in a page: the largest row fits, and no answer is larger than two of them.
+/// A page ends once its proofs reach 2 MiB. The largest row is smaller than this limit, so a page stays below
+/// 4 MiB.
 const PAGE_BYTES: usize = 2 * 1024 * 1024;
 
-/// Rows on their way into an answer.
+/// The row proofs collected for one reply.
 #[derive(Default)]
 struct Page {
     proofs: Vec<Vec<u8>>,
@@ -49,19 +51,21 @@ impl CertifiedView {
     }
 
     pub(super) fn rules(&self, request: &pb::RulesRequest) -> Result<pb::RowsReply, ReadError> {
-        let note = || Refusal::new(Code::ApiArgument, "kind and value name no subject");
+        let note = || Refusal::new(Code::ApiArgument, "kind and value are not a valid subject");
         let subject = Subject::parse(&request.kind, &request.value).ok_or_else(note)?;
         let height = self.height(request.height)?;
         let mut page = Page::default();
         let mut ranges = matching_rules(&subject);
         if !request.from.is_empty() {
             check_key(&request.from, "from")?;
-            // The ranges stand in the order of the prefixes, not of their keys.
+            // The ranges are ordered by prefix length, not by key.
             ranges = ranges
                 .into_iter()
                 .skip_while(|(from, below)| !(from..below).contains(&&request.from))
                 .collect();
-            let foreign = || Refusal::new(Code::ApiArgument, "from: use `next` of a page about this subject");
+            let foreign = || {
+                Refusal::new(Code::ApiArgument, "from: expected the `next` value of a page for this subject")
+            };
             ranges.first_mut().ok_or_else(foreign)?.0.clone_from(&request.from);
         }
         let mut next = Vec::new();
@@ -75,7 +79,8 @@ impl CertifiedView {
         Ok(pb::RowsReply { decision, proofs: page.proofs, next })
     }
 
-    /// Adds the rows of a range while there is room; gives the key at which the next page begins, or nothing.
+    /// Adds the rows of a range until the page is full. Returns the first key of the next page, or an empty
+    /// key at the end of the range.
     fn scan_into(
         &self,
         height: Height,
@@ -85,7 +90,7 @@ impl CertifiedView {
     ) -> Result<Vec<u8>, ReadError> {
         let state = &self.engine.state;
         let rows = state.at(height)?;
-        // A height may be pruned during the walk: then the store says so, and is not damaged.
+        // If the height is pruned during the scan, the error must report pruning rather than corruption.
         let fault = |cause: ViewError| state.at(height).err().unwrap_or_else(|| cause.into());
         let mut from = from.to_vec();
         while let Some((key, _)) = rows.first(&from, below).map_err(fault)? {
@@ -95,7 +100,7 @@ impl CertifiedView {
             let proof = encode_canonical(&state.proof(height, &key)?);
             page.bytes = page.bytes.saturating_add(proof.len());
             page.proofs.push(proof);
-            // The key right behind this one.
+            // Appending a zero byte gives the next possible key.
             from = key;
             from.push(0);
         }
@@ -107,6 +112,6 @@ fn check_key(key: &[u8], name: &str) -> Result<(), ReadError> {
     if (1..=STATE_KEY_BYTES_MAX).contains(&key.len()) {
         return Ok(());
     }
-    let note = format!("{name}: {} bytes, a key has 1 to {STATE_KEY_BYTES_MAX}", key.len());
+    let note = format!("{name}: the key has {} bytes, but must have 1 to {STATE_KEY_BYTES_MAX}", key.len());
     Err(Refusal::new(Code::ApiArgument, note).into())
 }

@@ -1,4 +1,4 @@
-//! The service from its first connection to its last.
+//! The gRPC server: transport limits, health checks, reflection and shutdown.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,46 +22,48 @@ use super::reads::ReadPool;
 use super::service::Service;
 use super::{PeerList, pb};
 
-/// 4 MiB and 64 KiB for a request: a full load of events, and what stands around them.
+/// A request may contain 4 MiB of events plus 64 KiB of framing.
 const REQUEST_BYTES_MAX: usize = 4 * 1024 * 1024 + 64 * 1024;
-/// 64 MiB and 1 MiB for an answer: the largest receipt. Only chains of a thousand epochs have such.
+/// A reply may contain the largest receipt (64 MiB) plus 1 MiB. Only a chain with about a thousand epochs has
+/// such receipts.
 pub(crate) const ANSWER_BYTES_MAX: usize = cybermesh_proto::limits::RECEIPT_BYTES_MAX + 1024 * 1024;
-/// 128 calls at once on one connection; the client queues further ones.
+/// A connection has at most 128 concurrent calls. The client queues further calls.
 const CALLS_MAX: u32 = 128;
-/// 512 KiB a stream: 50 MB/s over 10 ms. The budget does not see the bytes in a window, so a connection has only 1 MiB.
+/// A stream window of 512 KiB allows 50 MB/s at a round trip of 10 ms. The budget does not count bytes in a
+/// window, so the connection window is only 1 MiB.
 const STREAM_WINDOW: u32 = 512 * 1024;
 const CONNECTION_WINDOW: u32 = 2 * STREAM_WINDOW;
-/// 4 KiB for a request about health or reflection: it holds a name.
+/// A health or reflection request contains only a name, so 4 KiB is enough.
 const TOOL_REQUEST_BYTES_MAX: usize = 4 * 1024;
-/// 16 KiB of headers.
+/// The headers of a request are limited to 16 KiB.
 const HEADERS_MAX: u32 = 16 * 1024;
-/// 64 streams reset by a client before the server has looked at them; beyond that it is a flood.
+/// A client may reset 64 streams that the server has not accepted yet. More resets count as a flood.
 const RESETS_MAX: usize = 64;
-/// A call that waits for an outcome, and 10 s.
+/// A call may take the longest wait for an outcome plus 10 s.
 const CALL_TIMEOUT: Duration = Duration::from_millis(WAIT_MS_MAX as u64 + 10_000);
-/// 30 s of silence, then a question; 10 s for its answer.
+/// The server pings after 30 s of silence and waits 10 s for the acknowledgement.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
-/// 1 h, then the client connects anew: certificates are looked at again.
+/// A client must reconnect after one hour, so that its certificate is verified again.
 pub(super) const CONNECTION_AGE_MAX: Duration = Duration::from_secs(3600);
-/// 5 s for open calls when the service ends.
+/// Open calls get 5 s to finish at shutdown.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(5);
 
-/// Why the service ended without being asked to.
+/// The reason why the server stopped unexpectedly.
 #[derive(Debug, Error)]
 pub enum ServeError {
-    /// A reader met a damaged store: the process ends by `cybermesh_state::end_process`.
+    /// A read found a damaged store, so the node must stop.
     #[error(transparent)]
     Store(#[from] StateError),
-    /// The description of the service.
-    #[error("the API cannot describe itself: {0}")]
+    /// The reflection service could not be built.
+    #[error("cannot set up gRPC reflection: {0}")]
     Reflection(#[from] tonic_reflection::server::Error),
-    /// The server itself.
-    #[error("the API cannot serve: {0}")]
+    /// The gRPC transport failed.
+    #[error("the gRPC server failed: {0}")]
     Server(#[from] tonic::transport::Error),
 }
 
-/// Serves until `stop` is done and open calls have ended.
+/// Serves until `stop` completes and open calls have finished or used up their grace period.
 pub async fn serve(
     engine: EngineHandle,
     peers: PeerList,
@@ -103,7 +105,7 @@ pub async fn serve(
         }
         _ = shutdown_rx.wait_for(|shutdown| *shutdown) => {}
     }
-    // Whoever is not done by then has no outcome, and sends again.
+    // A client whose call outlasts the grace period gets no outcome and must resend.
     timeout(SHUTDOWN_GRACE, serving).await.map_or(Ok(()), |result| Ok(result?))
 }
 
@@ -123,7 +125,7 @@ fn limits() -> Server {
         .max_connection_age_grace(CALL_TIMEOUT)
 }
 
-/// Says so of the node and of its service, until the engine is gone.
+/// Publishes the node's readiness to the gRPC health service until the engine stops.
 async fn report_health(reporter: HealthReporter, mut status: watch::Receiver<Status>) {
     let mut reported = None;
     loop {

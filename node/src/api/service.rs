@@ -1,4 +1,4 @@
-//! The calls of the service, each handed to the module that answers it.
+//! The `Node` gRPC service, which dispatches each call to the module that handles it.
 
 use std::sync::Arc;
 use std::time::UNIX_EPOCH;
@@ -14,17 +14,17 @@ use super::reads::{Cost, ReadPool};
 use super::{chain, items, load, pb};
 use crate::chain::CertifiedView;
 
-/// One answer of a stream that its reader has not taken: then the stream waits.
+/// A stream buffers one unread reply and then waits for the client.
 const UNREAD_MAX: usize = 1;
 
 pub(super) struct Service {
     pub(super) reads: Arc<ReadPool>,
     pub(super) peers: PeerList,
-    /// Becomes true when streams have to end.
+    /// Becomes true when the server shuts down.
     pub(super) shutdown: watch::Receiver<bool>,
 }
 
-/// The account of the connection that a request came over.
+/// Returns the memory account of the request's connection.
 fn account<T>(request: &Request<T>) -> Result<Arc<Account>, Status> {
     request.extensions().get().cloned().ok_or_else(|| Status::internal("the connection has no account"))
 }
@@ -39,7 +39,7 @@ impl pb::node_server::Node for Service {
 
     async fn status(&self, _: Request<pb::StatusRequest>) -> RpcResult<pb::StatusReply> {
         let halted = matches!(self.reads.engine.status.borrow().state, NodeState::Halted(_));
-        // A node that has halted says so, and reads nothing for it.
+        // A halted node reports its status without reading the stores.
         let status = if halted {
             self.reads.local_status()
         } else {
@@ -77,7 +77,7 @@ impl pb::node_server::Node for Service {
         let shutdown = self.shutdown.clone();
         let unread = account(&request)?.charge(0);
         let from = request.into_inner().from_height;
-        // Ends with its reader, or with the service.
+        // The task ends when the client disconnects or the server shuts down.
         tokio::spawn(async move {
             tokio::select! {
                 () = chain::stream_decisions(&reads, from, &answers, unread, shutdown) => {}
@@ -122,13 +122,13 @@ impl pb::node_server::Node for Service {
         let (answers, stream) = mpsc::channel(UNREAD_MAX);
         let reads = Arc::clone(&self.reads);
         let shutdown = self.shutdown.clone();
-        // Ends with its reader, or with the service.
+        // The task ends when the client disconnects or the server shuts down.
         tokio::spawn(load::run(reads, account(&request)?, request.into_inner(), answers, shutdown));
         Ok(Response::new(ReceiverStream::new(stream)))
     }
 }
 
-/// Gives the peers as they are now.
+/// A callback that returns the current state of all peers.
 pub type PeerList = Arc<dyn Fn() -> Vec<PeerState> + Send + Sync>;
 
 impl From<PeerState> for pb::Peer {

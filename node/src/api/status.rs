@@ -1,4 +1,4 @@
-//! Refusals as they travel: a gRPC status with a `google.rpc.ErrorInfo`, and back again.
+//! Converts between a refusal and a gRPC status that carries a `google.rpc.ErrorInfo`.
 
 use std::collections::BTreeMap;
 
@@ -6,11 +6,11 @@ use cybermesh_proto::{Code, Refusal};
 use prost::Message as _;
 use tonic::Status;
 
-/// The name of what our reasons belong to.
+/// The `ErrorInfo` domain of CyberMesh's codes.
 const DOMAIN: &str = "cybermesh";
 const ERROR_INFO: &str = "type.googleapis.com/google.rpc.ErrorInfo";
 
-/// `google.rpc.Status`, which every gRPC tool reads.
+/// The `google.rpc.Status` message, which standard gRPC tools can decode.
 #[derive(Clone, PartialEq, prost::Message)]
 struct Details {
     #[prost(int32, tag = "1")]
@@ -21,7 +21,7 @@ struct Details {
     details: Vec<Any>,
 }
 
-/// `google.protobuf.Any`.
+/// The `google.protobuf.Any` message.
 #[derive(Clone, PartialEq, prost::Message)]
 struct Any {
     #[prost(string, tag = "1")]
@@ -30,7 +30,7 @@ struct Any {
     value: Vec<u8>,
 }
 
-/// `google.rpc.ErrorInfo`.
+/// The `google.rpc.ErrorInfo` message.
 #[derive(Clone, PartialEq, prost::Message)]
 struct ErrorInfo {
     #[prost(string, tag = "1")]
@@ -41,7 +41,7 @@ struct ErrorInfo {
     metadata: BTreeMap<String, String>,
 }
 
-/// The status that says this refusal.
+/// Encodes a refusal as a gRPC status.
 pub(crate) fn from_refusal(refusal: &Refusal) -> Status {
     let code = refusal.code;
     let metadata = [("number", code.number().to_string()), ("remedy", code.remedy().to_owned())];
@@ -54,7 +54,7 @@ pub(crate) fn from_refusal(refusal: &Refusal) -> Status {
     Status::with_details(grpc, message, details.encode_to_vec().into())
 }
 
-/// The refusal that a status says; none if it is of another origin.
+/// Decodes the refusal in a status, or returns `None` if the status carries no CyberMesh code.
 pub(crate) fn to_refusal(status: &Status) -> Option<Refusal> {
     let details = Details::decode(status.details()).ok()?.details;
     let info = details.into_iter().find(|any| any.type_url == ERROR_INFO)?;
@@ -64,7 +64,7 @@ pub(crate) fn to_refusal(status: &Status) -> Option<Refusal> {
     Some(Refusal::new(code, status.message().to_owned()))
 }
 
-/// What a client that knows gRPC only should make of a code: whether to try again, here or elsewhere.
+/// Maps a code to the gRPC code that tells a generic client whether and where to retry.
 fn kind(code: Code) -> tonic::Code {
     match code {
         Code::NodeStopping | Code::NodeNotReady | Code::NodeHalted => tonic::Code::Unavailable,
@@ -76,7 +76,7 @@ fn kind(code: Code) -> tonic::Code {
     }
 }
 
-/// Whether a code says that the sender is not recognised or lacks a right.
+/// Returns whether a code is an authentication or authorization failure.
 pub(super) fn is_denial(code: Code) -> bool {
     matches!(code.name().split_once('.'), Some(("authn" | "authz", _)))
 }

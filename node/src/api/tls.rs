@@ -1,4 +1,4 @@
-//! TLS of the API: both sides show a certificate, and the key exchange is hybrid wherever the client can.
+//! Mutual TLS for the API. The key exchange is post-quantum hybrid if the client supports it.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -13,18 +13,18 @@ use rustls::{RootCertStore, ServerConfig};
 use x509_parser::extensions::GeneralName;
 use x509_parser::parse_x509_certificate;
 
-/// By which files a side proves who it is, and whom it trusts. All are PEM.
+/// The PEM files with the identity and the trusted CA of a server or client.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TlsSettings {
-    /// Its own certificate, and those between it and its authority.
+    /// The certificate chain: the leaf certificate, followed by any intermediates.
     pub certificate: PathBuf,
-    /// The key of that certificate.
+    /// The private key of the leaf certificate.
     pub key: PathBuf,
-    /// The authority that the other side's certificate must go back to.
+    /// The CA to which the other side's certificate must chain.
     pub authority: PathBuf,
 }
 
-/// What both sides read from their files.
+/// The parsed content of the TLS files.
 pub(crate) struct Identity {
     pub(crate) chain: Vec<CertificateDer<'static>>,
     pub(crate) key: PrivateKeyDer<'static>,
@@ -32,18 +32,19 @@ pub(crate) struct Identity {
     pub(crate) provider: Arc<CryptoProvider>,
 }
 
-/// HTTP/2: gRPC knows no other.
+/// The ALPN name of HTTP/2, which gRPC requires.
 pub(crate) const PROTOCOL: &[u8] = b"h2";
 
 impl TlsSettings {
-    /// The three files as `cybermesh` makes them, in one folder: named as Kubernetes names them in a secret.
+    /// Returns the paths of the three files that `cybermesh` writes to a directory. The names match those of
+    /// a Kubernetes TLS secret.
     #[must_use]
     pub fn in_directory(folder: &Path) -> Self {
         let file = |name| folder.join(name);
         Self { certificate: file("tls.crt"), key: file("tls.key"), authority: file("ca.crt") }
     }
 
-    /// What a node would show, if it can serve by these files.
+    /// Checks that a server can use these files, and returns the details of its certificate.
     pub(crate) fn check(&self) -> Result<Certificate, Refusal> {
         self.server(&[])?;
         Certificate::read(&self.read()?.chain).map_err(|cause| invalid_file(&self.certificate, &cause))
@@ -64,7 +65,7 @@ impl TlsSettings {
         Ok(Identity { chain: certificates(&self.certificate)?, key, authority, provider })
     }
 
-    /// What the node presents, and whom it lets in.
+    /// Builds a TLS 1.3 server configuration that requires client certificates.
     pub(super) fn server(&self, protocols: &[&[u8]]) -> Result<ServerConfig, Refusal> {
         let Identity { chain, key, authority, provider } = self.read()?;
         let clients = WebPkiClientVerifier::builder_with_provider(authority.into(), Arc::clone(&provider));
@@ -75,32 +76,33 @@ impl TlsSettings {
         let config = config.with_client_cert_verifier(clients).with_single_cert(chain, key);
         let mut config = config.map_err(|cause| invalid_file(&self.certificate, &cause))?;
         config.alpn_protocols = protocols.iter().map(|one| one.to_vec()).collect();
-        // Who resumes a session shows no certificate again, and would be let in when it has long ended.
+        // Session resumption is disabled, because a resuming client presents no certificate and could connect
+        // after it has expired.
         (config.send_tls13_tickets, config.session_storage) = (0, Arc::new(NoServerSessionStorage {}));
         Ok(config)
     }
 }
 
 fn unreadable(path: &Path, cause: &pem::Error) -> Refusal {
-    Refusal::new(Code::ConfigField, format!("{}: no PEM to use: {cause}", path.display()))
+    Refusal::new(Code::ConfigField, format!("{}: cannot read the PEM file: {cause}", path.display()))
 }
 
 pub(crate) fn invalid_file(path: &Path, cause: &dyn std::fmt::Display) -> Refusal {
     Refusal::new(Code::ConfigField, format!("{}: {cause}", path.display()))
 }
 
-/// A certificate as a person looks at it. Nothing of it is verified.
+/// The names and expiry time of a certificate, parsed for display without verification.
 pub(crate) struct Certificate {
-    /// Host names and addresses.
+    /// The host names and IP addresses among the subject alternative names.
     pub(crate) names: Vec<String>,
-    /// When it ends, in ms since 1970.
+    /// The expiry time in ms since the Unix epoch.
     pub(crate) expires_ms: u64,
 }
 
 impl Certificate {
-    /// Reads the first of a chain, which is its holder's own.
+    /// Parses the first (leaf) certificate of a chain.
     fn read(chain: &[CertificateDer<'_>]) -> Result<Self, String> {
-        let der = chain.first().ok_or("it holds no certificate")?;
+        let der = chain.first().ok_or("the file contains no certificate")?;
         let (_, certificate) = parse_x509_certificate(der).map_err(|cause| cause.to_string())?;
         let names = certificate.subject_alternative_name().map_err(|cause| cause.to_string())?;
         let names = names.iter().flat_map(|names| &names.value.general_names).filter_map(host).collect();

@@ -1,4 +1,4 @@
-//! Whether a log is whole.
+//! Verifies the hash chain of the audit log across all its files.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
@@ -9,22 +9,22 @@ use cybermesh_proto::merkle::{Frontier, leaf_hash};
 
 use super::log::{INITIAL_HASH, LINE_MAX, Leaf, full_files};
 
-/// What a log holds.
+/// The result of verifying a log.
 pub(crate) struct CheckReport {
-    /// Its newest lines, the oldest of them first.
+    /// The newest lines in chronological order.
     pub(crate) newest: Vec<Leaf>,
     pub(crate) lines: u64,
-    /// The root of the tree over all lines.
+    /// The Merkle root over all verified lines.
     pub(crate) root: Digest,
-    /// The first line that does not follow from the one before it, and why.
+    /// The number of the first invalid line, and the reason.
     pub(crate) broken: Option<(u64, String)>,
 }
 
-/// Checks all files of a log as one chain, and keeps so many of the newest lines.
+/// Verifies all files of a log as one chain. The report includes the newest `keep` lines.
 pub(crate) fn check_files(path: &Path, keep: usize) -> io::Result<CheckReport> {
     let full = full_files(path)?;
     let mut log: Box<dyn Read> = match File::open(path) {
-        // A crash or a full disk ended the node between the rename and the new file.
+        // A crash or a full disk stopped the node after the rename, before it created the new file.
         Err(error) if error.kind() == io::ErrorKind::NotFound && !full.is_empty() => Box::new(io::empty()),
         file => Box::new(file?),
     };
@@ -32,28 +32,28 @@ pub(crate) fn check_files(path: &Path, keep: usize) -> io::Result<CheckReport> {
         log = Box::new(File::open(file)?.chain(log));
     }
     if full_files(path)? != full {
-        return Err(io::Error::other("the node began a new file meanwhile; try again"));
+        return Err(io::Error::other("the node rotated the log during the check; try again"));
     }
     let pruned = full.first().is_some_and(|(number, _)| *number > 1);
     check(BufReader::new(log), if pruned { None } else { Some(INITIAL_HASH) }, keep)
 }
 
-/// Reads a log from its first line on, and keeps so many of the newest. `previous` is the hash that the first line must name,
-/// or `None` if older lines were deleted.
+/// Verifies a log from its first line and collects the newest `keep` lines. `previous` is the hash that the
+/// first line must reference, or `None` if older lines were deleted.
 fn check(mut log: impl BufRead, mut previous: Option<Digest>, keep: usize) -> io::Result<CheckReport> {
     let mut tree = Frontier::default();
     let mut report = CheckReport { newest: Vec::new(), lines: 0, root: tree.root(), broken: None };
     let mut line = Vec::new();
-    // One byte more than a line may have shows that it is too long.
+    // Reading one byte beyond the limit detects an oversized line.
     while log.by_ref().take(LINE_MAX as u64 + 1).read_until(b'\n', &mut line)? > 0 {
         let text = line.strip_suffix(b"\n");
         let found = match text.map(serde_json::from_slice::<Leaf>) {
-            // It is being written, or never was to its end: the next start removes it.
+            // The last line is still being written, or a crash tore it and the next start removes it.
             None if line.len() <= LINE_MAX => break,
-            None => Err("it has no end".to_owned()),
+            None => Err("the line is too long".to_owned()),
             Some(Err(error)) => Err(error.to_string()),
             Some(Ok(leaf)) if previous.is_some_and(|hash| leaf.previous != hash.to_string()) => {
-                Err("it names another line before it".to_owned())
+                Err("the `previous` hash does not match the preceding line".to_owned())
             }
             Some(Ok(leaf)) => Ok(leaf),
         };
@@ -88,7 +88,7 @@ mod tests {
 
     const NEVER: Rotation = Rotation { file_bytes: u64::MAX, files_kept: 1 };
 
-    /// A line of every note is as long as any may be, and no line breaks another.
+    /// Returns a count whose note tests the length limit and contains characters that could break a line.
     fn count(number: usize) -> RefusalCount {
         let refusal = Refusal::new(Code::AuthnDenyCertificate, "\u{7}\"\n".repeat(number));
         let from = Some(Ipv4Addr::LOCALHOST.into());
@@ -106,7 +106,7 @@ mod tests {
         for number in 0..8 {
             Log::open(&path, NEVER).unwrap().add(&[count(number), count(1000)]).unwrap();
             let complete = fs::read(&path).unwrap();
-            // A crash left a part of a line.
+            // The appended partial line simulates a crash during a write.
             let part =
                 complete.get(..number * 40).unwrap_or(&complete).split(|byte| *byte == b'\n').next().unwrap();
             fs::write(&path, [complete.as_slice(), part].concat()).unwrap();
@@ -114,7 +114,7 @@ mod tests {
         fs::write(&path, [&fs::read(&path).unwrap(), &b"{\"version\":1"[..]].concat()).unwrap();
         assert!(
             check_text(&fs::read(&path).unwrap()).broken.is_none(),
-            "a line that is being written is no change"
+            "an unfinished last line does not count as tampering"
         );
         drop(Log::open(&path, NEVER).unwrap());
         let text = fs::read(&path).unwrap();
@@ -132,7 +132,7 @@ mod tests {
         let mut changed = text.clone();
         *changed.iter_mut().find(|byte| **byte == b'6').unwrap() = b'7';
         assert!(check_text(&changed).broken.is_some());
-        // Nothing follows the last line: whoever has the root of before finds out.
+        // Removing the last line keeps the chain valid, so only a saved root reveals the truncation.
         let shorter = check_text(&without(15));
         assert!(shorter.broken.is_none() && shorter.root != complete.root);
     }

@@ -1,4 +1,8 @@
-//! The file: lines are added to its end, and nowhere else.
+//! The append-only files of the audit log: the current file, and rotated files with an increasing numeric
+//! suffix.
+//!
+//! A rotation is a single rename. The first line of a new file contains the hash of the previous file's last
+//! line, even after a crash.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
@@ -11,48 +15,48 @@ use serde::{Deserialize, Serialize};
 
 use crate::time::utc_from_ms;
 
-/// 1 KiB for a line.
+/// A line is limited to 1 KiB.
 pub(super) const LINE_MAX: usize = 1024;
-/// 256 characters of a reason: others have a part in it.
+/// A note is truncated to 256 characters, because clients control part of its text.
 const NOTE_MAX: usize = 256;
-/// What the first line has for the one before it.
+/// The `previous` hash of the first line.
 pub(crate) const INITIAL_HASH: Digest = Digest::ZERO;
 
-/// What a line counts.
+/// The aggregated refusals that become one log line.
 #[derive(Clone, Debug)]
 pub(crate) struct RefusalCount {
-    /// The setting of the address that was asked.
+    /// The name of the listener's address setting.
     pub(crate) listener: &'static str,
-    /// None for places beyond the bound.
+    /// The client address, or `None` for the overflow entry.
     pub(crate) from: Option<IpAddr>,
-    /// Why the last of them was refused.
+    /// The most recent refusal.
     pub(crate) refusal: Refusal,
     pub(crate) times: u64,
-    /// When that was, in ms since 1970.
+    /// The time of the most recent refusal, in ms since the Unix epoch.
     pub(crate) last_ms: u64,
 }
 
-/// A line.
+/// One JSON line of the log.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Leaf {
     pub(crate) version: u16,
-    /// Hash of the line before it.
+    /// The hash of the previous line.
     pub(crate) previous: String,
-    /// When the last of them came, in UTC.
+    /// The time of the most recent refusal, in UTC.
     pub(crate) at: String,
-    /// What was done: `refused`.
+    /// The action, which is always `refused`.
     pub(crate) what: String,
-    /// The setting of the address.
+    /// The name of the listener's address setting.
     pub(crate) listener: String,
-    /// Whose address, or `others`.
+    /// The client address, or `others` for the overflow entry.
     pub(crate) from: String,
     pub(crate) code: String,
     pub(crate) note: String,
-    /// How many since the line before.
+    /// The number of refusals that this line aggregates.
     pub(crate) times: u64,
 }
 
-/// A log that is open.
+/// An audit log that is open for appending.
 pub struct Log {
     file: File,
     previous: Digest,
@@ -61,11 +65,11 @@ pub struct Log {
 }
 
 impl Log {
-    /// Goes on with a file, or begins it.
+    /// Opens the log at `path`, creating the file if necessary.
     pub fn open(path: &Path, rotation: Rotation) -> io::Result<Self> {
         let open = |file: &Path| OpenOptions::new().create(true).read(true).append(true).open(file);
         let file = open(path)?;
-        // The name of a new file is on disk before its lines count as written.
+        // The directory entry of a new file must be durable before its lines count as written.
         File::open(path.with_file_name("."))?.sync_all()?;
         let mut previous = recover(&file)?;
         if previous.is_none()
@@ -76,7 +80,7 @@ impl Log {
         Ok(Self { file, previous: previous.unwrap_or(INITIAL_HASH), path: path.to_owned(), rotation })
     }
 
-    /// Adds a line for each; on disk when this returns.
+    /// Appends one line per count and returns after the lines are on disk.
     pub(crate) fn add(&mut self, all: &[RefusalCount]) -> io::Result<()> {
         if self.file.metadata()?.len() >= self.rotation.file_bytes {
             self.rotation.rotate(&self.path)?;
@@ -109,12 +113,13 @@ impl Log {
     }
 }
 
-/// Removes a half-written line from the end of a file, and returns the hash of the last whole line.
+/// Removes a torn line from the end of a file, and returns the hash of the last complete line.
 fn recover(mut file: &File) -> io::Result<Option<Digest>> {
     let length = file.metadata()?.len();
     let mut tail = Vec::new();
     let mut begin = length;
-    // Two lines, as one may be half written, and more where a loss of power left anything else behind them.
+    // The tail starts at two lines, because the last line may be torn. The tail grows if a power loss left
+    // garbage after them.
     while begin > 0 && tail.iter().filter(|byte| **byte == b'\n').count() < 2 {
         begin = begin.saturating_sub((2 * LINE_MAX).max(tail.len()) as u64);
         file.seek(SeekFrom::Start(begin))?;
@@ -131,12 +136,13 @@ fn recover(mut file: &File) -> io::Result<Option<Digest>> {
     Ok(last.map(leaf_hash))
 }
 
-/// Bounds the disk space of a log.
+/// The limits on the disk space of a log.
 #[derive(Clone, Copy, Debug)]
 pub struct Rotation {
-    /// A file of so many bytes is full. The last write may exceed this size.
+    /// The size in bytes at which a file is rotated. The last write may exceed this size.
     pub file_bytes: u64,
-    /// So many full files are kept: at least one, because the chain of hashes continues from it.
+    /// The number of rotated files to keep. The minimum is one, because the hash chain continues from the
+    /// newest rotated file.
     pub files_kept: u64,
 }
 
@@ -155,7 +161,7 @@ impl Rotation {
     }
 }
 
-/// Lists the full files with their numbers, the oldest first.
+/// Lists the rotated files with their numbers, oldest first.
 pub(super) fn full_files(path: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     let mut full = Vec::new();
     for entry in fs::read_dir(path.with_file_name("."))? {

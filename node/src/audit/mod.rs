@@ -1,14 +1,17 @@
-//! A node's own log: whom it turned away, and why.
+//! The node's local audit log of refused connections and requests.
 //!
-//! One JSON object a line. `previous` is the hash of the line before it, as a leaf of an RFC 6962 tree: who has a copy of the last line, or
-//! of the root, finds out whether anything before it was changed, removed or put in between.
+//! Each line is a JSON object whose `previous` field is the RFC 6962 leaf hash of the preceding line. An
+//! auditor with a copy of the last line or of the root can detect any earlier modification, deletion or
+//! insertion.
 //!
-//! **Promises**: nobody is refused at an address of this node without a line that counts him; a node that cannot write it ends.
+//! **Guarantees.** A log line counts every client that a listener refuses. A node that cannot write the log
+//! stops.
 //!
-//! **Bounds**: those of one place and reason are counted together, and at most [`ENTRIES_MAX`] places at once; while it goes on, a line
-//! comes every minute. [`Rotation`] bounds the size and the number of the files.
+//! **Limits.** Refusals with the same listener, address and code share one count, and at most [`ENTRIES_MAX`]
+//! counts name an address. During sustained refusals, the node writes one line per count each minute.
+//! [`Rotation`] bounds the size and number of the files.
 //!
-//! **After a crash** a line that was half written is removed. Up to a minute of knocking can be missing.
+//! **Crashes.** The next start removes a torn line. Up to one minute of refusals can be missing.
 
 mod check;
 mod log;

@@ -1,4 +1,4 @@
-//! Who was refused, counted until the next lines are written.
+//! Aggregates refusals in memory and periodically writes them to the audit log.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -13,25 +13,25 @@ use tokio::time::{Instant, timeout};
 
 use super::log::{Log, RefusalCount};
 
-/// 64 places at once; further ones are counted together.
+/// At most 64 counts name a client address. Further addresses share one count per listener and code.
 pub const ENTRIES_MAX: usize = 64;
-/// 1 s until the first lines.
+/// The first refusal after a quiet period is written within 1 s.
 const FLUSH_INTERVAL_MIN: Duration = Duration::from_secs(1);
-/// 60 s between lines while somebody goes on.
+/// The interval doubles up to 60 s while refusals continue.
 const FLUSH_INTERVAL_MAX: Duration = Duration::from_secs(60);
 
-/// 20 ms between two looks whether the last listener is gone.
+/// During shutdown, the writer checks every 20 ms whether all listeners have stopped.
 const SHUTDOWN_POLL: Duration = Duration::from_millis(20);
 
-/// Where, from where, why.
+/// The listener, client address and code that identify a count.
 type CountKey = (&'static str, Option<IpAddr>, Code);
 
-/// Takes word of refusals, from whoever refuses.
+/// The pending refusal counts, shared by all listeners.
 #[derive(Clone, Debug, Default)]
 pub struct Refusals(Arc<Mutex<BTreeMap<CountKey, RefusalCount>>>);
 
 impl Refusals {
-    /// Counts one.
+    /// Counts one refusal.
     pub(crate) fn add(&self, listener: &'static str, from: IpAddr, refusal: Refusal) {
         let last_ms = u64::try_from(UNIX_EPOCH.elapsed().unwrap_or_default().as_millis()).unwrap_or(u64::MAX);
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -47,14 +47,14 @@ impl Refusals {
     }
 }
 
-/// Writes down what was counted, until the node ends.
+/// Writes the pending counts to the log and the metric until the node stops.
 pub async fn run_writer(
     mut log: Log,
     refusals: Refusals,
     registry: Registry,
     mut stopped: watch::Receiver<bool>,
 ) -> Result<(), String> {
-    let about = Opts::new("cybermesh_refused_total", "Connections and requests that were turned away.");
+    let about = Opts::new("cybermesh_refused_total", "Refused connections and requests.");
     let counter = IntCounterVec::new(about, &["listener", "code"]).map_err(|error| error.to_string())?;
     registry.register(Box::new(counter.clone())).map_err(|error| error.to_string())?;
     let mut pause = FLUSH_INTERVAL_MIN;
@@ -66,7 +66,7 @@ pub async fn run_writer(
             stopped.wait_for(|stop| *stop && !stopping),
         );
         stopping |= stop.await.is_ok();
-        // Whoever can still refuse has a copy.
+        // Every running listener owns a clone, so a count of one means that no more refusals can arrive.
         let finished = stopping && Arc::strong_count(&refusals.0) == 1;
         let since = last.map_or(FLUSH_INTERVAL_MAX, |last| last.elapsed());
         if !finished && (stopping || since < pause) {
@@ -77,7 +77,7 @@ pub async fn run_writer(
             counter.with_label_values(&[one.listener, one.refusal.code.name()]).inc_by(one.times);
         }
         if !count.is_empty() {
-            // Only silence brings the next line at once.
+            // The interval returns to its minimum only after a minute without a write.
             (pause, last) = (
                 if since < FLUSH_INTERVAL_MAX {
                     FLUSH_INTERVAL_MAX.min(pause * 2)
@@ -88,7 +88,7 @@ pub async fn run_writer(
             );
             let written = spawn_blocking(move || log.add(&count).map(|()| log)).await;
             let written = written.map_err(|error| error.to_string())?;
-            log = written.map_err(|error| format!("the log of refusals cannot be written: {error}"))?;
+            log = written.map_err(|error| format!("cannot write the audit log of refusals: {error}"))?;
         }
         if finished {
             return Ok(());

@@ -1,5 +1,7 @@
-//! Which rules bear on a subject: those about itself, and for an address or prefix those about everything it is a part of. The
-//! node answers by it, and who asks checks by it.
+//! Maps subjects and human-readable row names to state keys.
+//!
+//! A rule matches a subject if it names that subject or an enclosing address prefix. The node uses these key
+//! ranges to answer a query, and the client uses them to check the reply.
 
 use std::net::IpAddr;
 
@@ -7,12 +9,13 @@ use cybermesh_executor::rows::{Space, keys};
 use cybermesh_executor::subject::{Kind, Subject};
 use cybermesh_proto::{Digest, Epoch, Kid};
 
-/// The ranges of keys in which these rules stand, those of the narrowest subject first.
+/// Returns the key ranges of all rules that match `subject`, most specific subject first.
 pub(crate) fn matching_rules(subject: &Subject) -> Vec<(Vec<u8>, Vec<u8>)> {
     covering(subject).iter().map(rules_of).collect()
 }
 
-/// The range of all rules about exactly this subject: the automatic one, then the requested ones.
+/// Returns the key range of the rules for exactly this subject. The automatic rule sorts before the requested
+/// rules.
 fn rules_of(subject: &Subject) -> (Vec<u8>, Vec<u8>) {
     let from = keys::rule(subject, None);
     let mut below = from.clone();
@@ -22,7 +25,8 @@ fn rules_of(subject: &Subject) -> (Vec<u8>, Vec<u8>) {
     (from, below)
 }
 
-/// The subject, and for an address or prefix everything it is a part of, the narrowest first.
+/// Returns the subject, followed by all enclosing prefixes from longest to shortest if it is an address or
+/// prefix.
 fn covering(subject: &Subject) -> Vec<Subject> {
     let value = subject.value.as_str();
     let (address, length) = match subject.kind() {
@@ -41,24 +45,24 @@ fn covering(subject: &Subject) -> Vec<Subject> {
     std::iter::once(subject.clone()).chain(wider).collect()
 }
 
-/// A row that can be asked for by name.
+/// A state row that users can query by name.
 pub(crate) enum RowName {
-    /// `ip 10.0.0.5`: the score of a subject.
+    /// The score of a subject, written `ip 10.0.0.5`.
     Subject(Subject),
-    /// `key KID`: who holds a key, and what it may do.
+    /// The owner and permissions of a key, written `key KID`.
     Key(Kid),
-    /// `conduct KID`: how its holder behaves.
+    /// The conduct score of a key's owner, written `conduct KID`.
     Conduct(Kid),
-    /// `stream KID/N`: how far a stream of events has come.
+    /// The sequence numbers used in a producer's stream, written `stream KID/N`.
     Stream(Kid, u32),
-    /// `epoch N`: its validators.
+    /// The validator set of an epoch, written `epoch N`.
     Epoch(Epoch),
-    /// `parameters`: numbers of the effects.
+    /// The execution parameters, written `parameters`.
     Parameters,
 }
 
 impl RowName {
-    /// The row of a name, if it is one.
+    /// Parses a row name, or returns `None` if the name is invalid.
     pub(crate) fn parse(kind: &str, value: &str) -> Option<Self> {
         let kid = || Digest::from_hex(value).map(Kid);
         match kind {
@@ -74,7 +78,7 @@ impl RowName {
         }
     }
 
-    /// Its key.
+    /// Returns the state key of the row.
     pub(crate) fn key(&self) -> Vec<u8> {
         match self {
             Self::Subject(subject) => keys::subject(subject),

@@ -21,7 +21,7 @@ use cybermesh_state::StateError;
 pub(crate) use keys::{RowName, matching_rules};
 pub(crate) use outbound::OutboundRecord;
 
-/// The stores, as of the newest certified height when the read began.
+/// A view of the stores at the height that was the newest certified height when the view was created.
 pub(crate) struct CertifiedView {
     pub(crate) engine: EngineHandle,
     pub(crate) genesis: Arc<[u8]>,
@@ -29,13 +29,15 @@ pub(crate) struct CertifiedView {
 }
 
 impl CertifiedView {
-    /// For other parts of this process, which make no receipts.
+    /// Creates a view at the newest certified height. This view lacks the genesis bytes, so it cannot build
+    /// receipts.
     pub(crate) fn now(engine: &EngineHandle) -> Self {
         let certified = *engine.certified.borrow();
         Self { engine: engine.clone(), genesis: Arc::default(), certified }
     }
 
-    /// The height that is asked for: the newest certified one for 0, none that is not certified.
+    /// Resolves a requested height, where 0 means the newest certified height. An uncertified height is an
+    /// error.
     pub(crate) fn height(&self, requested: u64) -> Result<Height, ReadError> {
         let newest = self.certified.height;
         if newest == Height::ZERO {
@@ -52,12 +54,12 @@ impl CertifiedView {
     }
 }
 
-/// Why a read gave no answer.
+/// The error of a chain read.
 #[derive(Debug)]
 pub(crate) enum ReadError {
-    /// The store could not.
+    /// A store returned an error.
     State(StateError),
-    /// It was asked for something that there is not.
+    /// The request is invalid or refers to data that does not exist.
     Refused(Refusal),
 }
 
@@ -79,7 +81,7 @@ impl From<cybermesh_executor::view::ViewError> for ReadError {
     }
 }
 
-/// The steps of a path as they travel.
+/// Converts a Merkle path to its protobuf form.
 pub(crate) fn path_bytes(path: &[Digest]) -> Vec<Vec<u8>> {
     path.iter().map(|step| step.as_bytes().to_vec()).collect()
 }
@@ -88,7 +90,7 @@ pub(crate) fn missing_data(what: impl Into<String>) -> ReadError {
     ReadError::State(StateError::Missing { store: "this node", location: what.into() })
 }
 
-/// What this node wrote itself is readable, or the store is damaged.
+/// Decodes bytes that this node stored. A decoding failure means that the store is damaged.
 pub(crate) fn decode_stored<T: Wire>(bytes: &[u8]) -> Result<T, ReadError> {
     decode_canonical(bytes).map_err(|refusal| {
         let expected = "readable".to_owned();

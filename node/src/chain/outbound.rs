@@ -1,4 +1,5 @@
-//! Outbound records of a height, each with its proof: the very bytes that Kafka gets.
+//! Rebuilds the outbound records of a block with their proofs. Kafka and the HTTP streams receive the same
+//! bytes.
 
 use cybermesh_executor::applied::OutboundBody;
 use cybermesh_executor::outbound::{leaf_of_item, name};
@@ -10,20 +11,20 @@ use prost::Message as _;
 
 use super::{CertifiedView, ReadError, missing_data, path_bytes};
 
-/// A record as it leaves.
+/// An outbound record that is ready to publish.
 pub(crate) struct OutboundRecord {
-    /// Its topic, by the place in the genesis.
+    /// The index of the record's topic in the genesis.
     pub(crate) topic: u16,
-    /// Topic, partition, number, key and content.
+    /// The record's topic, partition, sequence number, key and value.
     pub(crate) leaf: Leaf,
-    /// The whole record.
+    /// The encoded record, including its inclusion proof.
     pub(crate) record: Vec<u8>,
-    /// The place in the block of the item that the record is about.
+    /// The index in the block of the item from which the record derives, if any.
     pub(crate) item: Option<u32>,
 }
 
 impl CertifiedView {
-    /// The records that a height sends out, in their order.
+    /// Returns the outbound records of a block in order.
     pub(crate) fn outbound(
         &self,
         height: Height,
@@ -32,7 +33,7 @@ impl CertifiedView {
         Ok(self.outbound_with_items(height, decided_at_ms)?.0)
     }
 
-    /// The same, and the items of the block if any record is about one.
+    /// Returns the outbound records, and also the block's items if any record derives from an item.
     pub(crate) fn outbound_with_items(
         &self,
         height: Height,

@@ -1,7 +1,8 @@
-//! Why an answer is to be believed: the decision of its height, and the certificate that it rests on.
+//! Builds proofs of decisions, and receipts.
 //!
-//! A decision rests on its own certificate as long as its epoch lasts. After that, and where it has none, it rests on the
-//! newest certified one, through the history: a client then needs no trust in keys that were retired.
+//! During its epoch, a decision is proven by its own certificate. After the epoch, or if it has no
+//! certificate, the decision is proven through the history of the newest certified decision. A client
+//! therefore never has to trust retired keys.
 
 use cybermesh_proto::agree::{Decision, DecisionCertificate, EpochChange};
 use cybermesh_proto::limits::EPOCH_CHANGES_MAX;
@@ -13,7 +14,7 @@ use cybermesh_state::{ItemPosition, StateError};
 use super::{CertifiedView, ReadError, decode_stored};
 
 impl CertifiedView {
-    /// The decision of a certified height, and why it is to be believed.
+    /// Returns the decision at a certified height with its proof.
     pub(crate) fn decision_with_proof(&self, height: Height) -> Result<(Decision, DecisionProof), ReadError> {
         let decision = self.decision(height)?;
         let keys_retired = if height == self.certified.height {
@@ -29,7 +30,7 @@ impl CertifiedView {
         self.decision_proven_by_newest(height)
     }
 
-    /// The same, resting on the newest certified decision, which is another one.
+    /// Returns an older decision, proven through the history of the newest certified decision.
     fn decision_proven_by_newest(&self, height: Height) -> Result<(Decision, DecisionProof), ReadError> {
         let decision = self.decision(height)?;
         let above = self.certified.height;
@@ -42,8 +43,9 @@ impl CertifiedView {
         Ok((decision, DecisionProof::History(Box::new(proof))))
     }
 
-    /// The same for whoever follows the chain from epoch to epoch, and does not know the next validators yet: an epoch that is over
-    /// rests on its own last decision.
+    /// Returns a decision proven by the validators of its own epoch, for a consumer that follows the chain in
+    /// order and does not know later validators yet. In a finished epoch, a decision without a certificate is
+    /// proven through the epoch's last decision.
     pub(crate) fn decision_proven_within_epoch(
         &self,
         height: Height,
@@ -72,18 +74,19 @@ impl CertifiedView {
             .ok_or_else(|| missing_data(format!("the decision of height {height}")))
     }
 
-    /// The certificate of exactly this height.
+    /// Returns the certificate for exactly this height, if one is stored.
     fn certificate(&self, height: Height) -> Result<Option<DecisionCertificate>, ReadError> {
         let found = self.engine.payload.certificate_from(height)?.filter(|(at, _)| *at == height);
         found.map(|(_, bytes)| decode_stored(&bytes)).transpose()
     }
 
-    /// The epoch change out of an epoch, as it is kept.
+    /// Returns the encoded epoch change that ends `epoch`.
     pub(crate) fn epoch_change(&self, epoch: Epoch) -> Result<Option<Vec<u8>>, ReadError> {
         Ok(self.engine.payload.epoch_change(epoch)?)
     }
 
-    /// Where an item ended, and with which code: its first final outcome, or the newest one that is its author's.
+    /// Returns the position and code of an item's certified outcome. A final outcome takes precedence over
+    /// the newest non-final outcome.
     pub(crate) fn certified_outcome(&self, id: &ItemId) -> Result<Option<(ItemPosition, u16)>, ReadError> {
         let positions = self.engine.state.positions_of(id)?;
         let Some(position) = positions.into_iter().find(|position| position.height <= self.certified.height)
@@ -95,7 +98,8 @@ impl CertifiedView {
         Ok(Some((position, item.outcome)))
     }
 
-    /// The receipt of the item at a place; `by_newest`: resting on a newer decision, if there is one.
+    /// Builds the receipt for the item at `position`. With `by_newest`, the proof goes through the newest
+    /// certified decision if that decision is newer.
     pub(crate) fn receipt(&self, position: ItemPosition, by_newest: bool) -> Result<Vec<u8>, ReadError> {
         let proof =
             self.engine.state.tx_proof(position.height, position.index, |batch| self.load(&batch.id))?;
@@ -129,15 +133,16 @@ impl CertifiedView {
             decode_stored(&self.epoch_change(epoch)?.ok_or_else(|| missing(epoch))?)
         };
         let all = (0..epoch.get()).map(one).collect::<Result<Vec<_>, ReadError>>()?;
-        List::new(all).ok_or_else(|| missing_data("a receipt over so many epochs"))
+        List::new(all).ok_or_else(|| missing_data("a receipt within the limit on epoch changes"))
     }
 
-    /// The items of a block with their outcomes.
+    /// Returns the items of a block with their outcomes.
     pub(crate) fn leaves(&self, height: Height) -> Result<Vec<TxLeaf>, ReadError> {
         Ok(self.engine.state.tx_leaves(height, |batch| self.load(&batch.id))?)
     }
 
-    /// The bytes of a batch; payload may be dropped before the journal that names it.
+    /// Loads a batch. A missing batch is not corruption, because payload may be pruned before the journal
+    /// that refers to it.
     fn load(&self, id: &cybermesh_proto::BatchId) -> Result<Option<Vec<u8>>, StateError> {
         let found = self.engine.payload.batch(id)?;
         found

@@ -1,6 +1,6 @@
-//! A node without peers: real stores, real executor, real keys; what is handed in is decided at once, by validators who all
-//! live here.
-#![allow(dead_code)] // Each test binary uses its own part.
+//! A test node with real stores, executor and keys, but no network or consensus. The node owns all validator
+//! keys and decides blocks immediately.
+#![allow(dead_code)] // Each test binary uses only some of the helpers.
 
 use std::sync::Arc;
 
@@ -33,7 +33,7 @@ use prost::Message as _;
 use tempfile::TempDir;
 use tokio::sync::{mpsc, oneshot, watch};
 
-/// Everything that decides, and the stores it writes.
+/// The test node's validators, chain head and stores.
 pub struct Node {
     pub genesis: Arc<TrustedGenesis>,
     pub producer: NamedSigner,
@@ -52,7 +52,7 @@ pub struct Node {
     _folder: TempDir,
 }
 
-/// A genesis whose one producer needs nobody to agree.
+/// Builds a genesis whose only producer can trigger rules without corroboration.
 fn first(members: &[Member], producer: &NamedSigner) -> TrustedGenesis {
     let plain = genesis(members, Scheme::Ed25519, &[(producer.bundle(), "det-1")]);
     let registry = plain.registry.iter().cloned().map(|mut key| {
@@ -71,7 +71,7 @@ impl Node {
         Self::with(&MemoryBudget::new(8 * 1024 * 1024, 8 * 1024 * 1024))
     }
 
-    /// One with this much memory for its stores.
+    /// Creates a node with the given memory budget for its stores.
     pub fn with(memory: &MemoryBudget) -> Self {
         let (folder, members) = (TempDir::new().unwrap(), members("node", 4));
         let producer = producer("det-1", Algorithm::MlDsa44);
@@ -134,7 +134,7 @@ impl Node {
         self.genesis.chain()
     }
 
-    /// The n-th event of the producer: critical, and about one address.
+    /// Returns the producer's event number `seq`, which reports a fixed address with the highest severity.
     pub fn event(&self, seq: u64) -> Item {
         self.event_with(seq, |_| {})
     }
@@ -148,7 +148,7 @@ impl Node {
         ItemKind::Event.item(signed(&event, &self.producer)).unwrap()
     }
 
-    /// What two of three administrators agree to.
+    /// Returns a governance transaction signed by two of the three administrators.
     pub fn governance_item(&self, action: Action) -> Item {
         let transaction = control::GovernanceTransaction {
             chain: self.chain_id().0.as_bytes().to_vec(),
@@ -170,12 +170,12 @@ impl Node {
             .unwrap()
     }
 
-    /// A transaction after which `node-5` decides too.
+    /// Returns a transaction that adds `node-5` as a validator.
     pub fn fifth_validator(&self) -> Item {
         self.next_validator(5)
     }
 
-    /// A transaction after which the next one decides too, and they are `n`.
+    /// Returns a transaction that adds the n-th validator.
     pub fn next_validator(&self, n: usize) -> Item {
         let add = vec![encode_canonical(&members("node", n)[n - 1].entry)];
         self.governance_item(Action::ChangeValidators(control::ChangeValidators { remove: Vec::new(), add }))
@@ -188,7 +188,7 @@ impl Node {
         decision
     }
 
-    /// Decides a block and applies it; nobody has attested it yet.
+    /// Decides and applies a block without certifying it.
     pub fn apply(&mut self, items: Vec<Item>) -> Decision {
         let batches = self.batches(items);
         let references: Vec<_> = batches.iter().map(reference).collect();
@@ -216,7 +216,7 @@ impl Node {
         applied.decision
     }
 
-    /// Puts the certificate of a decision on disk and says so.
+    /// Stores the certificate of a decision and publishes the new certified height.
     pub fn certify(&mut self, decision: &Decision) {
         let certificate = self.certificate(decision);
         let bytes = encode_canonical(&certificate);
@@ -238,10 +238,11 @@ impl Node {
         self.status.send_modify(|status| status.epoch = decision.epoch.next());
     }
 
-    /// By the members of the decision's epoch, this one or the last: the first ones of today's.
+    /// Signs a certificate with the validators of the decision's epoch, which is the current or the previous
+    /// epoch.
     fn certificate(&self, decision: &Decision) -> DecisionCertificate {
         let statement = AttestationStatement::of(decision);
-        // Each epoch has one member more.
+        // Each epoch appends one validator, so the previous set is a prefix of the current set.
         let n = self.members.len() - usize::from(decision.epoch != self.committee.epoch);
         let attestations = self.quorum(&statement, n);
         DecisionCertificate {
@@ -312,7 +313,7 @@ impl Node {
         admit(self.submissions.recv().await.unwrap());
     }
 
-    /// Decides what is handed in from now on, until told to stop; gives the node back.
+    /// Spawns a task that decides all submissions until it is stopped. The task then returns the node.
     pub fn spawn_deciding(mut self) -> (oneshot::Sender<()>, tokio::task::JoinHandle<Self>) {
         let (stop, mut stopped) = oneshot::channel();
         let task = tokio::spawn(async move {
@@ -335,7 +336,7 @@ impl Node {
     }
 }
 
-/// The queues of the door, for a task that waits for several things.
+/// Forwards the engine's blocking submission queue to an async channel.
 fn forwarded(queue: Submissions) -> mpsc::Receiver<Submission> {
     let (forward, submissions) = mpsc::channel(64);
     std::thread::spawn(move || {
@@ -348,12 +349,12 @@ fn forwarded(queue: Submissions) -> mpsc::Receiver<Submission> {
     submissions
 }
 
-/// Every item that is one is admitted.
+/// Admits every item that has a valid ID.
 fn admit(submission: Submission) -> Option<Item> {
     let item = submission.kind.item(submission.bytes).unwrap();
     let id = item.identity();
     let admitted = id.is_ok();
-    // Who asked may be gone.
+    // The submitter may have disconnected.
     drop(submission.answer.send(id.map(|id| Admitted { id, known: false })));
     admitted.then_some(item)
 }
@@ -362,7 +363,7 @@ fn reference(batch: &Batch) -> BatchRef {
     BatchRef { id: batch.header.id(), author: batch.header.author, batch_seq: batch.header.batch_seq }
 }
 
-/// The API of a door on a free port; ends with the returned sender.
+/// Serves the gRPC API on a free port until the returned sender is dropped.
 pub async fn serve_grpc(engine: EngineHandle) -> (Endpoint, oneshot::Sender<()>) {
     let settings = ApiSettings { listen: "127.0.0.1:0".parse().unwrap(), tls: None };
     let listener = bind(&settings).await.unwrap();

@@ -1,4 +1,4 @@
-//! A newcomer's first commands after the demo, all on one cluster.
+//! Runs the commands that a new user tries after the demo, all on one cluster.
 
 use std::time::Instant;
 
@@ -20,7 +20,7 @@ impl Dev {
         answer
     }
 
-    /// The answer of a command that every node refuses. It must not stand still until its own time is over.
+    /// Returns the output of a command that every node refuses. The command must fail before its timeout.
     fn refusal(&self, line: &str) -> String {
         let begun = Instant::now();
         let answer = self.line(&format!("{line} --within {}", TIMEOUT.as_secs()));
@@ -28,7 +28,7 @@ impl Dev {
         answer.to_string()
     }
 
-    /// Signs and sends the event of the README.
+    /// Signs and sends the example event from the README.
     fn report(&self, producer: &str, tenant: &str) -> String {
         let (_, rest) = include_str!("../../../README.md").split_once("<<'JSON'\n").unwrap();
         let event = rest.split_once("\nJSON").unwrap().0.replace("acme", tenant);
@@ -75,7 +75,7 @@ fn rules_are_created_and_lifted(dev: &Dev) {
     assert_eq!(rule["reason"], "theft");
     dev.expect("rule lift eve --kind user --tenant * --reason done", "result", "lifted: quarantine");
 
-    // The attacker of the demo has an automatic rule.
+    // The demo has already created an automatic rule for its attacker.
     dev.expect("rule lift 203.0.113.66 --reason ours", "do", "rule allow");
     let allowed = dev.expect("rule allow 203.0.113.66 --reason ours", "result", "created");
     assert!(allowed["overridden_by"].is_null(), "{allowed}");
@@ -109,10 +109,11 @@ fn concurrent_commands_all_take_effect(dev: &Dev) {
 
 fn false_positive_lowers_score(dev: &Dev) {
     let explain = format!("rule explain {SUBJECT}");
-    // The demo signed with the same key, and has left number 1 of stream 0 unused.
+    // The demo signed with the same key, but left sequence number 1 of stream 0 unused.
     let first = dev.report("edge-1", "acme");
     dev.expect(&explain, "because", "1 producer, 2 of 3 points");
-    // A used number is reported at once, however long the sender would wait, and although one node is silent.
+    // The command reports a reused sequence number immediately, despite a long timeout and one unreachable
+    // node.
     let mut endpoints = dev.endpoints.clone();
     endpoints.nodes.last_mut().unwrap().grpc = "127.0.0.1:1".into();
     endpoints.write(&dev.path("")).unwrap();

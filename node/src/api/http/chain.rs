@@ -1,4 +1,4 @@
-//! Who decides, and what was decided.
+//! HTTP handlers for the status, genesis, validators, decisions and blocks.
 
 use std::sync::Arc;
 
@@ -19,17 +19,19 @@ use crate::api::pb;
 use crate::api::reads::Cost;
 use crate::chain::CertifiedView;
 
-/// The newest certified height by name.
+/// The path segment that selects the newest certified height.
 const NEWEST: &str = "newest";
 
-/// A height as paths have it.
+/// Parses a height from a path segment. `newest` becomes 0.
 pub(super) fn height(text: &str) -> Result<u64, Problem> {
     let number = if text == NEWEST { Some(0) } else { text.parse().ok().filter(|height| *height > 0) };
-    number.ok_or_else(|| Problem::argument(format!("{text} is no height: a number from 1, or {NEWEST}")))
+    number.ok_or_else(|| {
+        Problem::argument(format!("invalid height {text}: use a positive number or `{NEWEST}`"))
+    })
 }
 
 pub(super) async fn status(State(app): State<Arc<AppState>>) -> Result<Json, Problem> {
-    // A node that has halted says so: nothing is read for it.
+    // The status comes from memory, so a halted node can still report it.
     let status = app.reads.local_status();
     let state = match status.state() {
         pb::NodeState::Ready => "ready",
@@ -86,7 +88,7 @@ pub(super) async fn decision(
     Ok(with_etag(&headers, &body))
 }
 
-/// Which items of a block.
+/// The query parameters that select a page of a block's items.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct ItemsQuery {

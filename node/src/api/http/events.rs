@@ -1,4 +1,4 @@
-//! Events: handing one in, what became of it, and what belongs to a case or a subject.
+//! HTTP handlers that submit an event, return its outcome, and search events by case or subject.
 
 use std::sync::Arc;
 
@@ -23,10 +23,10 @@ use crate::api::reads::Cost;
 use crate::api::{items, pb};
 use crate::chain::{CertifiedView, ReadError, missing_data};
 
-/// 100 items in a page.
+/// The maximum number of items per page.
 const PAGE_MAX: u32 = 100;
 
-/// How long to wait for an outcome, and whether the receipt is wanted.
+/// The query parameters of an outcome lookup.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct OutcomeQuery {
@@ -36,7 +36,7 @@ pub(super) struct OutcomeQuery {
     receipt: bool,
 }
 
-/// A signed event in JSON.
+/// A JSON request body with a base64-encoded signed event.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct SubmitBody {
@@ -54,7 +54,7 @@ pub(super) async fn submit(
     let event = if kind.starts_with("application/json") {
         let parsed: SubmitBody =
             serde_json::from_slice(&body).map_err(|error| Problem::argument(error.to_string()))?;
-        from_base64(&parsed.signed_event).ok_or_else(|| Problem::argument("signed_event: no base64"))?
+        from_base64(&parsed.signed_event).ok_or_else(|| Problem::argument("signed_event: invalid base64"))?
     } else {
         body.to_vec()
     };
@@ -71,8 +71,7 @@ pub(super) async fn find(
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
     let (Path(text), Query(params)) = (path?, query?);
-    let id =
-        Digest::from_hex(&text).ok_or_else(|| Problem::argument("an event is named by 64 hex digits"))?;
+    let id = Digest::from_hex(&text).ok_or_else(|| Problem::argument("an event ID must be 64 hex digits"))?;
     let accepts = headers.get(header::ACCEPT).and_then(|kind| kind.to_str().ok()).unwrap_or_default();
     let raw = accepts.starts_with("application/octet-stream");
     let request = pb::ItemRequest {
@@ -97,18 +96,18 @@ pub(super) async fn find(
     if params.receipt {
         body["receipt"] = base64(&decided.receipt).into();
     }
-    // What is not final may come to something else.
+    // A non-final outcome may still change, so its response has no ETag.
     Ok(if is_final(outcome) { with_etag(&headers, &body) } else { Json(body).into_response() })
 }
 
-/// Which events, and where the page begins.
+/// The query parameters of an event search.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct SearchQuery {
     correlation_id: Option<String>,
     kind: Option<String>,
     value: Option<String>,
-    /// As the page before said.
+    /// The `next` value of the previous page.
     from: Option<String>,
     #[serde(default = "default_limit")]
     limit: u32,
@@ -136,7 +135,8 @@ pub(super) async fn case(
 }
 
 async fn page(app: &AppState, params: SearchQuery) -> Result<Json, Problem> {
-    let bad_position = || Problem::argument("from: write height-index, as `next` says");
+    let bad_position =
+        || Problem::argument("from: expected <height>-<index>, as in `next` of the previous page");
     let from =
         params.from.as_deref().map(|text| parse_position(text).ok_or_else(bad_position)).transpose()?;
     let limit = params.limit.clamp(1, PAGE_MAX) as usize;
@@ -161,24 +161,25 @@ async fn page(app: &AppState, params: SearchQuery) -> Result<Json, Problem> {
         Ok(Some(json!({ "as_of": { "height": view.certified.height.get() }, "events": items, "next": next })))
     };
     let found = app.reads.run(Cost::Rows, read).await?;
-    found.map(Json).ok_or_else(|| Problem::argument("ask by correlation_id, or by kind and value"))
+    found.map(Json).ok_or_else(|| Problem::argument("specify either correlation_id, or both kind and value"))
 }
 
-/// A subject as the journal spells it.
+/// Returns a subject in the canonical form that the journal indexes. An invalid subject is returned
+/// unchanged.
 pub(super) fn normalize_subject(kind: &str, value: &str) -> (String, String) {
     let unchanged = || (kind.to_owned(), value.to_owned());
     Subject::parse(kind, value)
         .map_or_else(unchanged, |one| (one.kind.as_str().into(), one.value.as_str().into()))
 }
 
-/// `height-index`
+/// Parses a position of the form `<height>-<index>`.
 pub(super) fn parse_position(text: &str) -> Option<ItemPosition> {
     let (height, index) = text.split_once('-')?;
     Some(ItemPosition { height: Height::new(height.parse().ok()?), index: index.parse().ok()? })
 }
 
 impl CertifiedView {
-    /// The item at a place, with what it ended with.
+    /// Returns the item at `position` with its outcome.
     fn item_at(&self, position: ItemPosition) -> Result<TxLeaf, ReadError> {
         let lost = || missing_data(format!("item {} of height {}", position.index, position.height));
         let found = self.engine.state.item(position.height, position.index)?.ok_or_else(lost)?;

@@ -1,4 +1,7 @@
-//! What happened at each height, made into lines once for all streams.
+//! Renders the decision and records of each height as JSON once, and caches them for all event streams.
+//!
+//! The cache evicts the least recently used height, but never the highest height or the height just read. A
+//! stream that has read a height from the stores pins it until it is sent, if the memory budget allows.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -19,28 +22,28 @@ use crate::api::budget::{Account, Charge};
 use crate::api::reads::{Cost, ReadPool};
 use crate::chain::{CertifiedView, OutboundRecord, ReadError, decode_stored, missing_data};
 
-/// 64 MiB of lines are kept: streams that are at the tip never read the disk.
+/// The cache keeps 64 MiB of JSON, so streams at the tip of the chain share one read per height.
 const CACHE_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// A stream that is more than 64 heights behind replays history: 1.5 s under full load.
+/// A stream counts as replaying history if it is more than 64 heights behind, which is 1.5 s under full load.
 const LIVE_HEIGHTS: u64 = 64;
 /// The topic whose records are rules.
 const POLICY: &str = "control.policy.v1";
-/// The topic whose records tell of events.
+/// The topic whose records describe events.
 pub(super) const EVENTS: &str = "control.events.v1";
 
-/// One thing that happened.
+/// A decision or an outbound record, rendered for streaming.
 pub(super) struct FeedEntry {
-    /// Its place among what the height sent out; the decision itself comes first, and has none.
+    /// The index in the block's outbox, or `None` for the decision, which is the first entry.
     pub(super) index: Option<u32>,
-    /// Its topic; empty for a decision.
+    /// The record's topic, or an empty string for the decision.
     pub(super) topic: String,
-    /// What streams filter by: an event's type, subject, case, tenant and severity.
+    /// The filterable fields, if the record describes an event.
     pub(super) event: Option<FilterFields>,
-    /// Its line of data.
+    /// The JSON text for the `data:` line.
     pub(super) data: String,
 }
 
-/// What an event can be found by.
+/// The event fields that stream filters match.
 pub(super) struct FilterFields {
     pub(super) r#type: String,
     pub(super) kind: String,
@@ -49,11 +52,12 @@ pub(super) struct FilterFields {
     pub(super) severity: u32,
 }
 
-/// The heights, as streams want them.
+/// The shared source of entries for all streams.
 pub(super) struct Feed {
     reads: Arc<ReadPool>,
     cache: Cache,
-    /// Streams that replay history read one block at a time. The other read of whole blocks stays free for new heights and receipts.
+    /// Replaying streams read one block at a time. The pool's other permit for whole blocks stays free for
+    /// new heights and receipts.
     replay: tokio::sync::Mutex<()>,
 }
 
@@ -62,7 +66,7 @@ impl Feed {
         Self { reads, cache: Cache::default(), replay: tokio::sync::Mutex::new(()) }
     }
 
-    /// What happened at a certified height.
+    /// Returns the entries of a certified height.
     pub(super) async fn at(&self, height: Height, cursor: &mut Cursor) -> Result<Arc<[FeedEntry]>, Problem> {
         let read = async {
             let behind = self.reads.engine.certified.borrow().height.get().saturating_sub(height.get());
@@ -81,7 +85,7 @@ fn read_entries(view: &CertifiedView, height: Height) -> Result<Vec<FeedEntry>, 
     let time_ms = decision.time_us.get() / 1000;
     let (sent, items) = view.outbound_with_items(height, time_ms)?;
     if sent.len() as u64 != decision.outbox.count.get() {
-        return Err(missing_data(format!("what height {height} sent out")));
+        return Err(missing_data(format!("the outbound records of height {height}")));
     }
     for (index, sent) in (0..).zip(sent) {
         let item = sent.item.and_then(|position| items.get(position as usize));
@@ -114,8 +118,8 @@ fn record(
     FeedEntry { index: Some(index), topic: leaf.topic.clone(), event, data: data.to_string() }
 }
 
-/// Adds what an event's record says; only what was applied is told in full. The traits come from the item, so filters match rejected
-/// events, too.
+/// Adds the event's ID and outcome to `data`, and the full event if it was applied. The returned filter
+/// fields come from the item, so filters also match rejected events.
 fn add_event_fields(event: &EventRecord, item: Option<&TxLeaf>, data: &mut Value) -> Option<FilterFields> {
     data["id"] = Digest::from_slice(&event.event_id).map(|id| id.to_string()).into();
     data["outcome"] = views::outcome(u16::try_from(event.outcome).unwrap_or_default());
@@ -131,7 +135,7 @@ fn add_event_fields(event: &EventRecord, item: Option<&TxLeaf>, data: &mut Value
     Some(FilterFields { r#type, kind, value, correlation, severity })
 }
 
-/// A rule with the field names of `/v1/rules`.
+/// Renders a rule with the same field names as `/v1/rules`.
 fn rule_view(rule: PolicyRule) -> Value {
     let subject = rule.subject.unwrap_or_default();
     let verb = u8::try_from(rule.action).ok().and_then(|action| RuleAction::try_from(action).ok());
@@ -160,7 +164,7 @@ pub(super) struct Cache(Mutex<CacheState>);
 struct CacheState {
     heights: BTreeMap<Height, CachedHeight>,
     bytes: usize,
-    /// Counts the lookups.
+    /// A logical clock that advances with each lookup.
     clock: u64,
 }
 
@@ -171,14 +175,14 @@ struct CachedHeight {
     used: u64,
 }
 
-/// The height that one stream holds, and the account that pays for it.
+/// The height that one stream has pinned, and the account charged for it.
 pub(super) struct Cursor {
     pub(super) account: Arc<Account>,
     pub(super) pinned: Option<(Height, Entries, Charge)>,
 }
 
 impl Cache {
-    /// The lines of a height. `read` runs only if neither the cursor nor the cache has them.
+    /// Returns the entries of a height. `read` runs only if neither the cursor nor the cache has them.
     pub(super) async fn get(
         &self,
         height: Height,
@@ -216,7 +220,7 @@ impl CacheState {
         entry
     }
 
-    /// Counts a height that was just read, and makes room for it.
+    /// Adds a height that was just read, and evicts other heights while the cache is over its limit.
     fn insert(&mut self, height: Height, entries: &Arc<OnceCell<Entries>>, bytes: usize) {
         let entry = self.touch(height);
         // The entry may have been dropped during the read.
@@ -242,7 +246,8 @@ mod tests {
         let cache = Cache::default();
         let (account, _evicted) =
             Budget::new("http.listen", std::sync::Weak::new()).open(None, [0; 4].into());
-        // The first and the last stream find no room in the budget, and depend on the cache.
+        // The budget cannot pin the heights of the first and last streams, so those streams depend on the
+        // cache.
         let mut streams = [(9, 100), (1, 40), (2, 40), (3, 40)]
             .map(|(height, mib)| (height, mib, Cursor { account: Arc::clone(&account), pinned: None }));
         let mut reads = Vec::new();

@@ -1,16 +1,18 @@
-//! The same answers over HTTP, as JSON, for whoever has no gRPC; and what happens, as it happens, by server-sent events.
+//! The HTTP API: JSON versions of the gRPC calls, and live streams as server-sent events.
 //!
-//! **Promises**: what was decided is answered as of one certified height, which the answer names, with canonical bytes in base64 beside
-//! the readable view: who verifies, verifies those. Each refusal is a problem document (RFC 9457) with its stable code. A stream that
-//! breaks off goes on where it was, without gap or repeat.
+//! **Guarantees.** A response about decided data refers to one certified height and names it. The response
+//! carries the canonical bytes in base64 beside the readable fields, and clients verify those bytes. Each
+//! refusal is a problem document (RFC 9457) with a stable code. A client can resume an interrupted stream
+//! without gaps or duplicates.
 //!
-//! **Refuses**: what the API refuses at its address; bodies beyond their limit, and compressed ones; everything once the node
-//! has halted.
+//! **Refusals.** The server authenticates connections as the gRPC API does. The server refuses oversized or
+//! compressed bodies, and all store reads after the node has halted.
 //!
-//! **Limits**: 2,048 connections, of which each has 10 s for its headers and 60 s to take what it asked for; 2,000 streams;
-//! 128 MiB for all requests and answers. A connection lasts an hour.
+//! **Limits.** The server allows 2,048 connections, 2,000 streams and 128 MiB for all requests and responses.
+//! A client has 10 s to send its headers and may stop reading for at most 60 s. A connection lasts at most an
+//! hour.
 //!
-//! `openapi.json` lists every path; a test holds it to the routes below.
+//! `openapi.json` lists every path, and a test compares it with the routes below.
 
 mod chain;
 mod events;
@@ -43,21 +45,21 @@ use feed::Feed;
 use problem::Problem;
 pub use server::{bind, serve};
 
-/// The document that describes all of it.
+/// The OpenAPI description of all routes.
 pub const OPENAPI: &str = include_str!("openapi.json");
-/// What a person sees who opens the address.
+/// The HTML index page served at `/`.
 const PAGE: &str = include_str!("page.html");
-/// An event in base64, and what JSON puts around it.
+/// The body limit fits the largest event in base64 plus its JSON wrapper.
 const BODY_MAX: usize = ITEM_BYTES_MAX / 3 * 4 + 1024;
-/// 2,000 streams: each costs a task, and its part of what happens.
+/// At most 2,000 streams are open, because each stream costs a task and a buffered chunk.
 const STREAMS_MAX: usize = 2000;
 
-/// What every call needs.
+/// The state shared by all handlers.
 pub(super) struct AppState {
     reads: Arc<ReadPool>,
     feed: Feed,
     streams: Arc<Semaphore>,
-    /// Whether the service ends.
+    /// Becomes true when the server shuts down.
     shutdown: watch::Receiver<bool>,
 }
 
@@ -68,7 +70,8 @@ impl AppState {
     }
 }
 
-/// `own`: whoever is on this machine may ask, but no page that a browser has from elsewhere; those are counted there.
+/// Builds the router. A plaintext listener passes `loopback`, which enables the `Host` check and counts its
+/// refusals.
 fn routes(app: Arc<AppState>, loopback: Option<Refusals>) -> Router {
     let answers = Router::new()
         .route("/v1/status", get(chain::status))
@@ -102,7 +105,8 @@ fn routes(app: Arc<AppState>, loopback: Option<Refusals>) -> Router {
     }
 }
 
-/// A name that leads here may be anybody's: a browser would let the pages of that name read what stands on loopback.
+/// Refuses a request whose `Host` is neither `localhost` nor an IP address. The check prevents DNS rebinding,
+/// by which a web page could read a loopback service.
 pub(crate) async fn check_host_header(
     State((listener, refusals)): State<(&'static str, Refusals)>,
     request: Request,
@@ -122,12 +126,12 @@ pub(crate) async fn check_host_header(
     Problem::from(refusal).into_response()
 }
 
-/// Ends calls that take too long, and refuses what would grow when opened.
+/// Applies the request timeout, and refuses compressed bodies because they could expand without bound.
 async fn limit_request(request: Request, next: Next) -> Response {
     if request.headers().contains_key(header::CONTENT_ENCODING) {
-        return Problem::from(Refusal::new(Code::ApiArgument, "compressed bodies are not taken"))
+        return Problem::from(Refusal::new(Code::ApiArgument, "compressed request bodies are not supported"))
             .into_response();
     }
-    let late = || Problem::from(Refusal::new(Code::NodeNotReady, "no answer in time")).into_response();
+    let late = || Problem::from(Refusal::new(Code::NodeNotReady, "the request timed out")).into_response();
     timeout(server::CALL_TIMEOUT, next.run(request)).await.unwrap_or_else(|_| late())
 }

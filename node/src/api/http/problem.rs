@@ -1,4 +1,4 @@
-//! Refusals as problem documents (RFC 9457).
+//! Converts refusals to problem documents (RFC 9457).
 
 use axum::extract::rejection::{BytesRejection, PathRejection, QueryRejection};
 use axum::http::{StatusCode, header};
@@ -10,12 +10,12 @@ use tonic::Status;
 use crate::api::status;
 use crate::chain::{ReadError, decode_stored};
 
-/// Why there is no answer.
+/// A refusal that is returned as an HTTP error response.
 #[derive(Debug)]
 pub(super) struct Problem(Refusal);
 
 impl Problem {
-    /// The asker's own mistake.
+    /// Creates an `api.argument` problem for an invalid request.
     pub(super) fn argument(note: impl Into<String>) -> Self {
         Self(Refusal::new(Code::ApiArgument, note.into()))
     }
@@ -85,7 +85,7 @@ impl From<BytesRejection> for Problem {
     }
 }
 
-/// What this node wrote itself.
+/// Decodes bytes that this node encoded, and reports a failure as a problem document.
 pub(super) fn decode_or_problem<T: cybermesh_proto::wire::Wire>(bytes: &[u8]) -> Result<T, Problem> {
     decode_stored(bytes).map_err(|error| match error {
         ReadError::Refused(refusal) => refusal.into(),

@@ -1,4 +1,4 @@
-//! From the first connection to the last.
+//! The HTTP server's accept loop, connection lifetime and shutdown.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,25 +23,26 @@ use crate::api::listener::{ApiSettings, Listener, bind_service};
 use crate::api::reads::ReadPool;
 use crate::api::serve::CONNECTION_AGE_MAX;
 
-/// 2,048 connections: a thousand streams and those who ask. HTTP/1.1 alone: in HTTP/2 a reader can stall without stalling its
-/// connection, and hold a hundred answers on each.
+/// The limit of 2,048 connections covers the streams and ordinary requests. The server speaks only HTTP/1.1,
+/// because an HTTP/2 client could stall a hundred responses per connection without stalling the socket.
 const HTTP: ServiceLimits =
     ServiceLimits { setting: "http.listen", connections: 2048, share: 1024, protocols: &[b"http/1.1"] };
-/// A call that waits for an outcome, and 10 s.
+/// A request may take the longest wait for an outcome plus 10 s.
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_millis(WAIT_MS_MAX as u64 + 10_000);
-/// 10 s for the headers of a request.
+/// A client has 10 s to send the headers of a request.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
-/// 64 KiB of them, and of what waits to be written.
+/// The request headers and the write buffer are each limited to 64 KiB.
 const BUFFER_BYTES_MAX: usize = 64 * 1024;
-/// 5 s for open calls when the service ends.
+/// Open requests get 5 s to finish at shutdown.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(5);
 
-/// Takes the address, so that a bad setting ends a start before anything else has begun.
+/// Binds the listen address. The node binds early, so that a bad setting fails the start before other
+/// components run.
 pub async fn bind(settings: &ApiSettings) -> Result<Listener, Refusal> {
     bind_service(settings, &HTTP).await
 }
 
-/// Serves until `stop` is done; an error is a damaged store.
+/// Serves requests until `stop` completes. An error means that a store is damaged.
 pub async fn serve(
     engine: EngineHandle,
     listener: Listener,
@@ -71,13 +72,13 @@ pub async fn serve(
     }
     shutdown_tx.send_replace(true);
     drop(connections);
-    // Whoever is not done by then asks another node.
+    // A client whose request outlasts the grace period must retry at another node.
     timeout(SHUTDOWN_GRACE, open.join_all()).await.map(drop).unwrap_or_default();
     Ok(())
 }
 
-/// Serves one connection. After `age` it takes no further request, so that the client has to show its certificate again. A stream that
-/// is still open after `grace` is cut, and its reader resumes it by id.
+/// Serves one connection. After `age` the connection accepts no new request, so the client must present its
+/// certificate again. A stream that is still open after `grace` is closed, and the client resumes it by ID.
 async fn serve_connection(
     connection: impl AsyncRead + AsyncWrite + Unpin,
     router: Router,
@@ -87,7 +88,7 @@ async fn serve_connection(
 ) {
     let mut builder = Builder::new();
     builder.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT).max_buf_size(BUFFER_BYTES_MAX);
-    // Without this, hyper may copy an answer into a buffer that the budget does not see.
+    // Without vectored writes, hyper may copy a response into a buffer that the budget does not count.
     builder.writev(true);
     let served = builder.serve_connection(TokioIo::new(connection), TowerToHyperService::new(router));
     tokio::pin!(served);

@@ -1,4 +1,4 @@
-//! The state: rows by their names, and the rules.
+//! HTTP handlers for named state rows and for rules.
 
 use std::sync::Arc;
 
@@ -20,7 +20,7 @@ use crate::api::pb;
 use crate::api::reads::Cost;
 use crate::chain::RowName;
 
-/// After which height, and whether the proof is wanted.
+/// The query parameters of a row lookup.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct RowQuery {
@@ -30,7 +30,7 @@ pub(super) struct RowQuery {
     proof: bool,
 }
 
-/// A row that has no value in its name, such as `parameters`.
+/// Returns a singleton row, such as `parameters`.
 pub(super) async fn single(
     app: State<Arc<AppState>>,
     path: Result<Path<String>, PathRejection>,
@@ -68,7 +68,7 @@ async fn read_row(app: &AppState, kind: &str, value: &str, params: &RowQuery) ->
     Ok(Json(body))
 }
 
-/// The decision that a row rests on, as JSON, and the row.
+/// Returns the height and time of the row's decision as JSON, and the decoded proof.
 pub(super) fn proven_row(reply: &pb::RowReply) -> Result<(Value, StateProof), Problem> {
     Ok((height_and_time(reply.decision.as_ref())?, decode_or_problem(&reply.proof)?))
 }
@@ -79,7 +79,7 @@ fn height_and_time(proven: Option<&pb::Proven>) -> Result<Value, Problem> {
     Ok(json!({ "height": decision.height.get(), "time_ms": decision.time_us.get() / 1000 }))
 }
 
-/// A row for people; none if a later version wrote it.
+/// Renders a row as readable JSON, or returns `None` if this version cannot decode it.
 fn describe(row: &RowName, value: &[u8]) -> Option<Value> {
     fn read<R: Row>(value: &[u8]) -> Option<R> {
         decode(&[], value).ok()
@@ -141,7 +141,7 @@ const fn verdict(status: ReviewStatus) -> &'static str {
     }
 }
 
-/// Which rules: all, in pages, or those that bear on a subject.
+/// The query parameters that select all rules, or the rules that match one subject.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct RulesQuery {
@@ -149,7 +149,7 @@ pub(super) struct RulesQuery {
     value: Option<String>,
     #[serde(default)]
     height: u64,
-    /// Where the next page begins, as the last one said.
+    /// The `next` value of the previous page.
     from: Option<String>,
 }
 
@@ -158,7 +158,8 @@ pub(super) async fn rules(
     query: Result<Query<RulesQuery>, QueryRejection>,
 ) -> Result<Json, Problem> {
     let Query(RulesQuery { kind, value, height, from }) = query?;
-    let from = from.map(|from| views::from_base64(&from).ok_or_else(|| Problem::argument("from: no base64")));
+    let from =
+        from.map(|from| views::from_base64(&from).ok_or_else(|| Problem::argument("from: invalid base64")));
     let from = from.transpose()?;
     let reply = match (kind, value) {
         (Some(kind), Some(value)) => {
@@ -171,9 +172,9 @@ pub(super) async fn rules(
             let request = pb::RowsRequest { from, below, height, limit: 0 };
             app.reads.run(Cost::Rows, move |view| view.rows(&request)).await?
         }
-        _ => return Err(Problem::argument("kind and value belong together")),
+        _ => return Err(Problem::argument("specify both kind and value, or neither")),
     };
-    // An agent goes on in `control.policy.v1` behind the records that these rules include.
+    // The topic heads tell an agent where to resume `control.policy.v1` after it has loaded these rules.
     let decision: Decision =
         decode_or_problem(reply.decision.as_ref().map(|one| one.decision.as_slice()).unwrap_or_default())?;
     let request = pb::RowRequest {

@@ -1,9 +1,12 @@
-//! Server-sent events: what happened from a place on, and then as it happens.
+//! Server-sent event streams, which replay history from a position and then follow the chain.
 //!
-//! The id of each is `<height>-<index>`; who comes back with `Last-Event-ID` goes on behind it. Old heights are read from the stores,
-//! new ones as they are certified, by one and the same loop: there is no seam. A stream is pulled by its reader and holds nobody else;
-//! one that takes a part of it for too long is told `lagged`, and ends. Every message carries the id to resume from, the first and the
-//! last one too. A node that is behind a reader's id waits until it has caught up.
+//! Every message, including the first and the last, has an ID of the form `<height>-<index>`. A client that
+//! reconnects with `Last-Event-ID` resumes after that position. A node that has not reached the position
+//! waits until it has caught up.
+//!
+//! One loop serves both old and newly certified heights, so the switch from replay to live data has no gap.
+//! The client pulls its stream, so a slow client delays no other client. If the client takes too long to read
+//! a chunk, the stream ends with a `lagged` event.
 
 use std::convert::Infallible;
 use std::fmt::Write as _;
@@ -30,35 +33,35 @@ use super::feed::{Cursor, EVENTS, FeedEntry};
 use super::problem::Problem;
 use crate::api::budget::Account;
 
-/// What these would tell is told by decisions.
+/// These topics have no record stream, because the decision stream carries their content.
 const DECISION_TOPICS: [&str; 2] = ["control.commits.v1", "control.epochs.v1"];
-/// 15 s without news, then a comment: proxies end what is silent.
+/// An idle stream sends a comment every 15 s, because proxies close silent connections.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
-/// 30 s for what was sent at once.
+/// A client has 30 s to read one chunk.
 const LAG_TIMEOUT: Duration = Duration::from_secs(30);
-/// 256 KiB at once.
+/// The target size of a chunk is 256 KiB.
 const CHUNK_BYTES: usize = 256 * 1024;
-/// 16 KiB at once while the memory budget is nearly used up.
+/// Chunks shrink to 16 KiB while the memory budget is nearly exhausted.
 const LOW_MEMORY_CHUNK_BYTES: usize = 16 * 1024;
-/// Severity 99 means "other". It ranks like 2, "low", whose default weight it has.
+/// Severity 99 means "other". Filters rank it as severity 2 ("low"), which has the same default weight.
 const SEVERITY_OTHER: u32 = 99;
 const SEVERITY_LOW: u32 = 2;
 
-/// What of all that happens.
+/// The query parameters of a stream: topic, filters and start position.
 #[derive(Clone, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct StreamQuery {
     topic: Option<String>,
     #[serde(rename = "correlationId")]
     correlation: Option<String>,
-    /// `kind:value`
+    /// The subject to match, as `kind:value`.
     entity: Option<String>,
     r#type: Option<String>,
-    /// At least so severe.
+    /// The minimum severity.
     severity: Option<u32>,
-    /// Behind this id; `Last-Event-ID` wins.
+    /// The ID to resume after. The `Last-Event-ID` header takes precedence.
     after: Option<String>,
-    /// `tail`, or `start` for the oldest that is kept.
+    /// The start without an ID: `tail`, or `start` for the oldest retained height.
     from: Option<String>,
 }
 
@@ -120,7 +123,7 @@ pub(super) async fn records(
     let has_records =
         |topic: &String| !DECISION_TOPICS.contains(&topic.as_str()) && TOPICS.contains(&topic.as_str());
     if !params.topic.as_ref().is_some_and(has_records) {
-        let note = "topic: control.events.v1, control.policy.v1 and their like; /v1/decisions/stream has what proves them";
+        let note = "topic: specify an outbound topic such as control.events.v1 or control.policy.v1; for commits and epochs use /v1/decisions/stream";
         return Err(Problem::argument(note));
     }
     open(app.0, account, &headers, params, "record")
@@ -134,19 +137,20 @@ fn open(
     name: &'static str,
 ) -> Result<Response, Problem> {
     if has_halted(&app) {
-        return Err(Refusal::new(Code::NodeHalted, "ask another node").into());
+        return Err(Refusal::new(Code::NodeHalted, "this node has halted; use another node").into());
     }
     if params.has_filter() && params.topic.as_deref() != Some(EVENTS) {
-        let note = "correlationId, entity, type and severity filter only events: leave them out";
+        let note = "the filters correlationId, entity, type and severity apply only to events; remove them";
         return Err(Problem::argument(note));
     }
     let entity = params.entity.as_deref().map(|entity| {
-        let (kind, value) = entity.split_once(':').ok_or_else(|| Problem::argument("entity: kind:value"))?;
+        let (kind, value) =
+            entity.split_once(':').ok_or_else(|| Problem::argument("entity: expected <kind>:<value>"))?;
         let (kind, value) = normalize_subject(kind, value);
         Ok::<_, Problem>(format!("{kind}:{value}"))
     });
     let params = StreamQuery { entity: entity.transpose()?, ..params };
-    let full = || Refusal::new(Code::ApiFull, "as many streams as this node has are open");
+    let full = || Refusal::new(Code::ApiFull, "the node has reached its limit of open streams");
     let permit = Arc::clone(&app.streams).try_acquire_owned().map_err(|_| full())?;
     let certified = app.reads.engine.certified.clone();
     let last = headers.get("last-event-id").map(|id| id.to_str().unwrap_or("-").to_owned());
@@ -179,7 +183,7 @@ fn open(
     Ok((head, body).into_response())
 }
 
-/// The first place that is wanted.
+/// Returns the position of the first entry to send.
 fn start_position(
     app: &AppState,
     newest: Height,
@@ -192,27 +196,27 @@ fn start_position(
         return match from {
             None | Some("tail") => Ok(tail),
             Some("start") => Ok(ItemPosition { height: oldest, index: 0 }),
-            Some(_) => Err(Problem::argument("from: tail or start")),
+            Some(_) => Err(Problem::argument("from: expected `tail` or `start`")),
         };
     };
-    let after = parse_position(&after).ok_or_else(|| Problem::argument("an id is <height>-<index>"))?;
+    let after = parse_position(&after)
+        .ok_or_else(|| Problem::argument("invalid stream ID: expected <height>-<index>"))?;
     let next = match after.index.checked_add(1) {
         Some(index) => ItemPosition { height: after.height, index },
         None => ItemPosition { height: after.height.next(), index: 0 },
     };
     if next.height < oldest {
-        let note = format!("last_event_id_outside_replay_window: height {oldest} is the oldest that is kept");
+        let note = format!("last_event_id_outside_replay_window: the oldest retained height is {oldest}");
         return Err(Refusal::new(Code::ApiPruned, note).into());
     }
     Ok(next)
 }
 
-/// Whether the node keeps no promise any more.
 fn has_halted(app: &AppState) -> bool {
     matches!(app.reads.engine.status.borrow().state, NodeState::Halted(_))
 }
 
-/// One reader.
+/// The state of one client's stream.
 struct Subscription {
     app: Arc<AppState>,
     cursor: Cursor,
@@ -221,7 +225,7 @@ struct Subscription {
     next: ItemPosition,
     certified: watch::Receiver<CertifiedHead>,
     shutdown: watch::Receiver<bool>,
-    /// When it was given the last part.
+    /// The time at which the previous chunk was passed to the connection.
     sent: Option<Instant>,
     finished: bool,
     _permit: OwnedSemaphorePermit,
@@ -235,7 +239,7 @@ impl Subscription {
             return None;
         }
         let text = match self.sent {
-            // At once, so that a reader knows that it stands.
+            // The first message goes out immediately, so the client knows that the stream is open.
             None => self.with_id("retry: 1000"),
             Some(sent) if sent.elapsed() > LAG_TIMEOUT => self.end("lagged"),
             Some(_) => self.wait().await?,
@@ -244,7 +248,7 @@ impl Subscription {
         Some((Ok(text.into()), self))
     }
 
-    /// The next part: something that happened, or that nothing did.
+    /// Waits for the next chunk, which contains new entries or a keepalive.
     async fn wait(&mut self) -> Option<String> {
         let until = Instant::now() + KEEPALIVE_INTERVAL;
         let mut text = String::new();
@@ -268,25 +272,27 @@ impl Subscription {
                 return Some(self.keepalive());
             };
             tokio::select! {
-                // Late is no error: the loop says that nothing happened.
+                // A timeout is not an error, because the next iteration sends a keepalive.
                 changed = timeout(rest, self.certified.changed()) => if matches!(changed, Ok(Err(_))) { return None },
                 _ = self.shutdown.wait_for(|shutdown| *shutdown) => return None,
             }
         }
     }
 
-    /// That nothing happened, and how far that goes: an id without data moves the reader's place and says nothing else.
+    /// Returns a keepalive whose ID advances the client's resume position. If the node has halted, the stream
+    /// ends instead.
     fn keepalive(&mut self) -> String {
         if has_halted(&self.app) { self.end("ended") } else { self.with_id(": alive") }
     }
 
-    /// The last message of the stream.
+    /// Finishes the stream and returns its last message.
     fn end(&mut self, event: &str) -> String {
         self.finished = true;
         self.with_id(&format!("event: {event}\ndata: {{}}"))
     }
 
-    /// A message whose id is the place right before the next one: a reader that resumes there gets no gap and no repeat.
+    /// Formats a message whose ID is the position just before `next`. A client that resumes from this ID sees
+    /// no gap or duplicate.
     fn with_id(&self, lines: &str) -> String {
         let (height, index) = match self.next.index.checked_sub(1) {
             Some(index) => (self.next.height.get(), index),
@@ -299,7 +305,8 @@ impl Subscription {
         if self.cursor.account.can_spare(CHUNK_BYTES) { CHUNK_BYTES } else { LOW_MEMORY_CHUNK_BYTES }
     }
 
-    /// Adds what a height has for this reader; false if it is enough for now.
+    /// Appends the matching entries of a height to `text`. Returns false if the chunk fills up before the
+    /// height is complete.
     fn write(&mut self, entries: &[FeedEntry], text: &mut String) -> bool {
         let height = self.next.height;
         let name = self.name;

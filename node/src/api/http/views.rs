@@ -1,4 +1,5 @@
-//! What was decided as JSON: numbers as numbers, hashes in hex, whatever can be verified in base64 as it is.
+//! JSON renderings of decided data. Hashes are hexadecimal, and verifiable data is the base64 of its
+//! canonical bytes.
 
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
@@ -14,7 +15,7 @@ use serde_json::{Value, json};
 
 use crate::api::pb;
 
-/// An answer as JSON.
+/// A JSON response.
 pub(super) struct Json(pub(super) Value);
 
 impl IntoResponse for Json {
@@ -23,7 +24,8 @@ impl IntoResponse for Json {
     }
 }
 
-/// An answer that stays as it is, but for its proof, which may come to rest on newer keys: who has it already is told so.
+/// Returns `body` with an ETag, or 304 if the client already has it. The data is immutable, but its proof may
+/// later use a newer certificate.
 pub(super) fn with_etag(headers: &HeaderMap, body: &Value) -> Response {
     let tag = format!("\"{}\"", sha256(&[body.to_string().as_bytes()]));
     let known = headers.get(header::IF_NONE_MATCH).is_some_and(|known| known.as_bytes() == tag.as_bytes());
@@ -43,7 +45,7 @@ pub(super) fn from_base64(text: &str) -> Option<Vec<u8>> {
     STANDARD.decode(text).ok()
 }
 
-/// The name and meaning of a code, by its number.
+/// Renders a numeric outcome code with its name and meaning.
 pub(super) fn outcome(number: u16) -> Value {
     let code = Code::from_number(number);
     json!({ "code": code.map(Code::name), "number": number, "meaning": code.map(Code::meaning) })
@@ -63,7 +65,7 @@ pub(super) fn decision(decision: &Decision) -> Value {
     })
 }
 
-/// Why a decision is to be believed, in canonical bytes.
+/// Renders the proof of a decision as canonical bytes in base64.
 pub(super) fn proof(proven: &pb::Proven) -> Value {
     json!({
         "decision": base64(&proven.decision),
@@ -95,7 +97,7 @@ pub(super) fn event(signed: &SignedEvent) -> Value {
     })
 }
 
-/// The event of an item. A redrive has the event that it tries again.
+/// Returns the event in an item. For a redrive, the result is the retried event.
 pub(super) fn event_of(item: &Item) -> Option<SignedEvent> {
     match item {
         Item::Event(bytes) => SignedEvent::decode(bytes.as_slice()).ok(),
@@ -104,7 +106,7 @@ pub(super) fn event_of(item: &Item) -> Option<SignedEvent> {
     }
 }
 
-/// An item of a block with what it ended with.
+/// Renders an item of a block with its outcome.
 pub(super) fn item(leaf: &TxLeaf) -> Value {
     let event = event_of(&leaf.item).map(|signed| event(&signed));
     json!({
