@@ -1,8 +1,10 @@
-//! The lists of peers: members, observers, and peers shut out for a while. Known peers that are no members are let in only while this node
-//! finds too few members: all validators that it knows may have been replaced.
+//! The peers that may connect: members and observers, unless they are banned.
 //!
-//! Shared by the gate, which asks for each connection, and the hub, which writes. What is kept of a peer is bounded by the lists:
-//! strangers leave nothing behind.
+//! Other configured peers are accepted only as a fallback, while this node reaches too few members. All
+//! validators that the node knows may have been replaced.
+//!
+//! The handshake checks each connection against the allowlist, and the swarm task updates it. Only listed
+//! peers have state here, so unknown peers use no memory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -15,12 +17,12 @@ use libp2p::PeerId;
 use crate::peer::peer_id;
 use crate::{KeyExchange, LinkError, Member, PeerRole};
 
-/// What a guest has to prove.
+/// The role of an allowed peer, with the keys that the peer has to prove.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum AllowedPeer {
-    /// Its validator keys.
+    /// A member proves its network key and its validator keys.
     Member(Arc<Member>),
-    /// Its network key alone.
+    /// An observer proves only its network key.
     Observer,
 }
 
@@ -33,7 +35,7 @@ impl AllowedPeer {
     }
 }
 
-/// The lists.
+/// The allowed peers, with their bans and the results of their last handshakes.
 #[derive(Debug, Default)]
 pub(crate) struct PeerAllowlist(Mutex<Lists>);
 
@@ -43,18 +45,18 @@ struct Lists {
     observers: BTreeSet<PeerId>,
     /// Peers with an address in the settings.
     known: BTreeSet<PeerId>,
-    /// This node finds too few members: known peers are let in, too.
+    /// Whether all configured peers are accepted, because this node reaches too few members.
     fallback: bool,
     banned: BTreeMap<PeerId, Instant>,
     key_exchange: BTreeMap<PeerId, KeyExchange>,
     error: BTreeMap<PeerId, LastError>,
 }
 
-/// Why a peer has not passed.
+/// The last connection error of a peer.
 #[derive(Clone, Copy, Debug)]
 struct LastError {
     error: LinkError,
-    /// Whether that was at an earlier dial than the newest.
+    /// Whether the peer was dialled again after the error.
     is_stale: bool,
 }
 
@@ -72,26 +74,28 @@ impl PeerAllowlist {
         Self(Mutex::new(Lists { observers, known: known.collect(), ..Lists::default() }))
     }
 
-    /// A panic elsewhere ends the process; until then the lists are as good as they were.
+    /// Locks the lists. A poisoned lock is still usable: the lists stay valid until the panic ends the
+    /// process.
     fn lists(&self) -> MutexGuard<'_, Lists> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Puts other members in place. Answers with those whose link no longer stands for what they are: gone from the lists, or
-    /// with other keys to prove.
+    /// Replaces the members. Returns the peers whose links must close, because they were removed or their
+    /// role or keys changed.
     pub(crate) fn replace(&self, members: &[Member]) -> Vec<PeerId> {
         let named =
             members.iter().filter_map(|member| Some((peer_id(&member.network)?, Arc::new(member.clone()))));
         self.change(|lists| lists.members = named.collect())
     }
 
-    /// Lets in known peers that are no members, or no longer. Answers as [`Self::replace`]; `None` if it was so already.
+    /// Enables or disables the fallback. Returns the peers whose links must close, or `None` if the fallback
+    /// is unchanged.
     pub(crate) fn set_fallback(&self, fallback: bool) -> Option<Vec<PeerId>> {
         let changes = self.lists().fallback != fallback;
         changes.then(|| self.change(|lists| lists.fallback = fallback))
     }
 
-    /// How many members there are.
+    /// Returns the number of members.
     pub(crate) fn members(&self) -> usize {
         self.lists().members.len()
     }
@@ -108,12 +112,12 @@ impl PeerAllowlist {
         before.into_iter().filter(|(peer, was)| after.get(peer) != Some(was)).map(|(peer, _)| peer).collect()
     }
 
-    /// Everybody on a list.
+    /// Returns all listed peers, including banned peers.
     pub(crate) fn all(&self) -> BTreeMap<PeerId, AllowedPeer> {
         self.lists().all()
     }
 
-    /// Whether a peer is let in, and what it has to prove.
+    /// Returns the entry of a peer, or the refusal code if the peer is unknown or banned.
     pub(crate) fn check(&self, peer: &PeerId) -> Result<AllowedPeer, Code> {
         let lists = self.lists();
         let entry = lists.entry(peer).ok_or(Code::PeerUnknown)?;
@@ -127,14 +131,14 @@ impl PeerAllowlist {
         self.lists().banned.insert(peer, until);
     }
 
-    /// Notes that a peer has passed.
+    /// Records a successful handshake.
     pub(crate) fn record_success(&self, peer: PeerId, key_exchange: KeyExchange) {
         let mut lists = self.lists();
         lists.key_exchange.insert(peer, key_exchange);
         lists.error.remove(&peer);
     }
 
-    /// Notes why a peer has not, if it is a known one. Answers whether it is.
+    /// Records a failed connection attempt of a listed peer. Returns whether the peer is listed.
     pub(crate) fn record_failure(&self, peer: PeerId, error: LinkError) -> bool {
         let mut lists = self.lists();
         let known = lists.entry(&peer).is_some();
@@ -144,14 +148,14 @@ impl PeerAllowlist {
         known
     }
 
-    /// A peer is dialled anew: what is noted is old from now on.
+    /// Marks the last error of a peer as stale, because a new dial begins.
     pub(crate) fn dialled(&self, peer: &PeerId) {
         if let Some(last) = self.lists().error.get_mut(peer) {
             last.is_stale = true;
         }
     }
 
-    /// Notes that a peer could not be reached, unless the gate has noted more about this dial.
+    /// Records that a peer is unreachable, unless the handshake recorded a more specific error for this dial.
     pub(crate) fn unreachable(&self, peer: PeerId) {
         let known = self.lists().error.get(&peer).is_some_and(|last| !last.is_stale);
         if !known {

@@ -1,4 +1,5 @@
-//! A member that has passed the gate and then writes whatever it likes, where it likes; and what a node makes of it.
+//! Tests with a Byzantine member, which completes the handshake and then writes arbitrary bytes to any
+//! stream.
 
 use std::future::{Future, pending};
 use std::io;
@@ -6,8 +7,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cybermesh_fixtures::keys::validator_keys as keys;
-use cybermesh_keys::{KeyRole, KeySet};
-use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::peer::Kind;
 use cybermesh_proto::{ChainId, Digest};
 use futures::{AsyncRead, AsyncWrite, AsyncWriteExt as _, StreamExt as _};
@@ -26,7 +25,7 @@ use crate::peer::peer_id;
 use crate::start::swarm;
 use crate::{EventReceiver, Member, NetworkHandle, Settings, start};
 
-/// What a peer has to speak, or it is left.
+/// The protocols that a peer must support to stay connected.
 const PROTOCOLS: [&str; 4] =
     ["/meshsub/1.1.0", "/cybermesh/small/1", "/cybermesh/payload/1", "/ipfs/ping/1.0.0"];
 
@@ -36,7 +35,7 @@ pub(crate) struct RawCodec;
 
 pub(crate) type RawWriter = request_response::Behaviour<RawCodec>;
 
-/// Writes on streams of one protocol; takes those of all others, too.
+/// Returns a behaviour that writes to streams of `protocol` and accepts streams of all protocols.
 pub(crate) fn raw_writer(protocol: &'static str) -> RawWriter {
     let others = PROTOCOLS.into_iter().filter(|other| *other != protocol);
     let protocols = std::iter::once(protocol).chain(others).map(|name| (name, ProtocolSupport::Full));
@@ -77,14 +76,14 @@ impl request_response::Codec for RawCodec {
     }
 }
 
-/// Some protobuf with its length before it; below 16 KiB.
+/// Prefixes less than 16 KiB of content with its length as a protobuf varint.
 fn length_prefixed(content: &[u8]) -> Vec<u8> {
     let (low, high) = ((content.len() % 128) as u8, u8::try_from(content.len() / 128).unwrap());
     let length = if high == 0 { vec![low] } else { vec![low | 128, high] };
     [length.as_slice(), content].concat()
 }
 
-/// Subscribes to a topic of gossip, and says something there.
+/// Encodes a gossipsub RPC that subscribes to a topic and publishes `bytes` on it.
 pub(crate) fn gossiped(topic: &str, bytes: &[u8]) -> Vec<u8> {
     let field =
         |number: u8, content: &[u8]| [&[number << 3 | 2], length_prefixed(content).as_slice()].concat();
@@ -97,7 +96,7 @@ fn members() -> Vec<Member> {
     [1, 2].map(|seed| Member::from(&keys(seed).validator("somebody").unwrap())).into()
 }
 
-/// An honest node, which has the first keys; and where it is.
+/// Starts an honest node with the keys of the first member.
 async fn host(registry: &Registry) -> (NetworkHandle, EventReceiver, PeerId, Multiaddr) {
     rustls::crypto::aws_lc_rs::default_provider().install_default().ok();
     let settings = Settings {
@@ -115,7 +114,7 @@ async fn host(registry: &Registry) -> (NetworkHandle, EventReceiver, PeerId, Mul
     (links, events, peer_id(&members()[0].network).unwrap(), address)
 }
 
-/// The member with the second keys, as it pleases.
+/// Builds a Byzantine peer with the keys of the second member.
 fn byzantine_peer(protocol: &'static str) -> Swarm<RawWriter> {
     let allowlist = Arc::new(PeerAllowlist::new(&[], std::iter::empty()));
     allowlist.replace(&members());
@@ -132,12 +131,12 @@ fn byzantine_peer(protocol: &'static str) -> Swarm<RawWriter> {
     swarm(&identity, handshake, raw_writer(protocol))
 }
 
-/// Ends a test that hangs.
+/// Awaits a future, and fails the test if the future hangs.
 async fn within<T>(future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(Duration::from_secs(120), future).await.expect("it hangs")
+    tokio::time::timeout(Duration::from_secs(120), future).await.expect("timed out")
 }
 
-/// Lets a node hear something, and waits until that has consequences.
+/// Sends `bytes` to an honest node, and waits until the node penalizes the sender.
 async fn assert_penalized_for(protocol: &'static str, bytes: Vec<u8>) {
     let (links, _arrivals, host, address) = host(&Registry::new()).await;
     let mut byzantine_peer = byzantine_peer(protocol);
@@ -174,7 +173,7 @@ async fn a_peer_gets_no_fourth_connection() {
             let dial =
                 DialOpts::peer_id(host).addresses(vec![address.clone()]).condition(PeerCondition::Always);
             byzantine_peer.dial(dial.build()).unwrap();
-            // One after the other: the gate has a limit of its own.
+            // The peer dials sequentially, because concurrent handshakes have a separate limit.
             while !matches!(byzantine_peer.next().await, Some(SwarmEvent::ConnectionEstablished { .. })) {}
         }
     })

@@ -1,8 +1,8 @@
-//! Whom to dial, where, and when again.
+//! Schedules outgoing connections.
 //!
-//! Every invited peer with an address and no link is dialled, with a wait that doubles up to [`BACKOFF_MAX`] and is spread by chance, so
-//! that a cluster that comes back at once does not dial in step. Only a link that lasted makes the wait short again: one that is lost at
-//! once, again and again, costs two hellos each time. There is no last attempt: a validator is missed until it returns.
+//! The node dials every allowed peer that has an address and no link, and never gives up. The backoff doubles
+//! up to [`BACKOFF_MAX`]. Jitter keeps the nodes of a restarted cluster from dialling in step. Only a lasting
+//! link resets the backoff, because a flapping link costs both sides a handshake each time.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -11,16 +11,16 @@ use libp2p::{Multiaddr, PeerId};
 
 use crate::settings::HostPort;
 
-/// 100 ms before the second attempt: a peer that starts at the same time is there by then.
+/// The first backoff, 100 ms. A peer that starts at the same time is listening by then.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
-/// 3 s: a validator that returns is linked within a view or two.
+/// The longest backoff, 3 s. A restarted validator is connected within one or two views.
 const BACKOFF_MAX: Duration = Duration::from_secs(3);
-/// 300 ms for the peer with the lower key to dial first, so that two seldom meet halfway.
+/// The peer with the lower key dials 300 ms earlier, so simultaneous dials are rare.
 const HEAD_START: Duration = Duration::from_millis(300);
-/// 8 addresses of one host name.
+/// A dial tries at most 8 resolved addresses.
 const ADDRESSES_MAX: usize = 8;
 
-/// Whom to dial.
+/// The dial schedule of all configured peers.
 pub(crate) struct Dialer {
     own: PeerId,
     entries: BTreeMap<PeerId, Entry>,
@@ -34,13 +34,13 @@ struct Entry {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum DialState {
-    /// Not invited.
+    /// The peer is not on the allowlist.
     Never,
-    /// To be dialled then.
+    /// The next dial is due at this time.
     At(Instant),
-    /// Being dialled.
+    /// A dial is in progress.
     Dialing,
-    /// Linked since then.
+    /// The link has existed since this time.
     Linked(Instant),
 }
 
@@ -54,7 +54,7 @@ impl Dialer {
         Self { own, entries }
     }
 
-    /// Dials those who are invited from now on, and nobody else.
+    /// Schedules dials for newly allowed peers, and cancels the dials of peers that are no longer allowed.
     pub(crate) fn set_allowed(&mut self, allowed: impl Fn(&PeerId) -> bool, now: Instant) {
         for (peer, entry) in &mut self.entries {
             entry.state = match (allowed(peer), entry.state) {
@@ -67,12 +67,13 @@ impl Dialer {
         }
     }
 
-    /// Where a peer is dialled, for people.
+    /// Returns the first configured address of a peer, for display.
     pub(crate) fn address(&self, peer: &PeerId) -> Option<String> {
         self.entries.get(peer)?.endpoints.first().map(ToString::to_string)
     }
 
-    /// Waits until somebody is to be dialled, who then is busy. Waits for ever when nobody is. May be dropped while it waits.
+    /// Waits for the next due dial and marks it as in progress. Never returns if no dial is scheduled. This
+    /// method is cancel safe.
     pub(crate) async fn due(&mut self) -> (PeerId, Vec<HostPort>) {
         let next = self.entries.iter().filter_map(|(peer, entry)| match entry.state {
             DialState::At(at) => Some((at, *peer)),
@@ -95,7 +96,8 @@ impl Dialer {
         }
     }
 
-    /// A link is gone: dialled again after a while, unless it is known to be in vain until later.
+    /// Schedules a dial after a lost link, unless a dial is already scheduled or the peer is no longer
+    /// allowed.
     pub(crate) fn lost(&mut self, peer: &PeerId, now: Instant) {
         let Some(entry) = self.entries.get_mut(peer) else { return };
         match entry.state {
@@ -106,7 +108,7 @@ impl Dialer {
         self.retry(peer, now);
     }
 
-    /// Another attempt after a while, not before `earliest`.
+    /// Schedules the next dial one backoff after `earliest`.
     pub(crate) fn retry(&mut self, peer: &PeerId, earliest: Instant) {
         let Some(entry) = self.entries.get_mut(peer).filter(|entry| entry.state != DialState::Never) else {
             return;
@@ -116,13 +118,14 @@ impl Dialer {
     }
 }
 
-/// Half of the wait is certain, half is chance.
+/// Returns the delay before the next dial. Half of the delay is fixed, and half is jitter.
 fn backoff(failures: u32, jitter: u32) -> Duration {
     let full = BACKOFF_MIN.saturating_mul(2_u32.saturating_pow(failures)).min(BACKOFF_MAX);
     full / 2 + (full / 2).mul_f64(f64::from(jitter) / f64::from(u32::MAX))
 }
 
-/// Without randomness all wait the same, which is only slower.
+/// Returns a random number. If the system has no randomness, all nodes wait equally long, which is only
+/// slower.
 fn jitter() -> u32 {
     getrandom::u32().unwrap_or(u32::MAX)
 }
@@ -132,7 +135,7 @@ async fn wait_until(at: Instant) {
     tokio::time::sleep_until(at.into()).await;
 }
 
-/// Looks a peer's places up; empty when no name is known.
+/// Resolves the host names of a peer. Names that do not resolve are skipped.
 pub(crate) async fn resolve(endpoints: Vec<HostPort>) -> Vec<Multiaddr> {
     let mut found = Vec::new();
     for HostPort { host, port } in endpoints {
@@ -145,7 +148,7 @@ pub(crate) async fn resolve(endpoints: Vec<HostPort>) -> Vec<Multiaddr> {
     found
 }
 
-/// An address as libp2p writes it.
+/// Converts a socket address to a libp2p multiaddr.
 pub(crate) fn multiaddr(address: std::net::SocketAddr) -> Multiaddr {
     Multiaddr::from(address.ip()).with(libp2p::multiaddr::Protocol::Tcp(address.port()))
 }
@@ -182,7 +185,7 @@ mod tests {
         dialer.set_allowed(|_| true, start);
         let mut waits_after = |lasted: Duration| {
             dialer.linked(&peer, start);
-            // A second connection of the same link.
+            // The link gets a second connection.
             dialer.linked(&peer, start + lasted);
             dialer.lost(&peer, start + lasted);
             let DialState::At(at) = dialer.entries[&peer].state else { panic!("not dialled again") };

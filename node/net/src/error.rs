@@ -1,36 +1,36 @@
-//! Why a network cannot start.
+//! The error type of the crate.
 
 use std::net::SocketAddr;
 
-/// Why a network cannot start.
+/// An error that prevents the network from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum NetError {
-    /// The process has no TLS provider: the first act of `main` is to install aws-lc's.
+    /// The process has no TLS provider. `main` must first install the provider of aws-lc.
     #[error("no TLS provider is installed in this process")]
     Provider,
     /// The environment asks for the secrets of every TLS session to be written to a file.
     #[error("SSLKEYLOGFILE is set: the secrets of every link would be written to disk; unset it")]
     KeyLog,
-    /// A key is none.
-    #[error("{0} has a network key that is no Ed25519 key")]
+    /// The network key of the named peer is invalid.
+    #[error("the network key of {0} is not a valid Ed25519 key")]
     Key(String),
-    /// An address of a peer cannot be read.
-    #[error("`{0}` is no address: give host:port, or a multiaddr of a host and a TCP port")]
+    /// The address of a peer cannot be parsed.
+    #[error("`{0}` is not a valid address: use host:port, or a multiaddr with a host and a TCP port")]
     Address(String),
-    /// The address to listen on cannot be had.
+    /// A listen address cannot be bound.
     #[error("cannot listen on {address}: {reason}")]
     Listen {
-        /// Which one.
+        /// The listen address.
         address: SocketAddr,
-        /// What the system said.
+        /// The error of the operating system.
         reason: String,
     },
-    /// A part of libp2p does not take its settings.
+    /// A libp2p component rejected its configuration.
     #[error("{part}: {reason}")]
     Libp2p {
-        /// Which one.
+        /// The name of the component.
         part: &'static str,
-        /// What it said.
+        /// The error of the component.
         reason: String,
     },
     /// A metric cannot be registered, most likely because another network is registered there.

@@ -1,7 +1,8 @@
-//! What a network tells, and how it reaches whoever listens.
+//! The channels that carry [`NetworkEvent`]s out of the network.
 //!
-//! News of links are never lost and come first: nobody gets a message of a peer before its [`NetworkEvent::Connected`]. Small
-//! messages, gossip and payload have a channel each, emptied in turn, so that a flood in one holds up none of the others.
+//! Link events have priority and are never dropped for lack of capacity, so [`NetworkEvent::Connected`]
+//! precedes the messages of its peer. Small messages, gossip and payload each have a channel. The receiver
+//! polls the three fairly, so a flood in one channel does not block the others.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -13,24 +14,25 @@ use tokio::sync::{Notify, mpsc};
 
 use crate::link::Lane;
 
-/// 256 messages that came straight: some views of 31 members; at most 1.25 MiB each, most have 4 KiB.
+/// The channel takes 256 direct messages, enough for several views of 31 members. A message has about 4 KiB,
+/// at most 1.25 MiB.
 pub(crate) const SMALL_MAX: usize = 256;
-/// 8 batches or answers with blocks: 40 MiB at most.
+/// The channel takes 8 batches or block responses, at most 40 MiB in total.
 pub(crate) const PAYLOAD_MAX: usize = 8;
-/// 256 gossiped messages: 64 MiB at most, most have 16 KiB.
+/// The channel takes 256 gossiped messages, at most 64 MiB in total. A typical message has 16 KiB.
 pub(crate) const GOSSIP_MAX: usize = 256;
 
-/// The end that listens.
+/// The receiving end of the network's events.
 pub struct EventReceiver {
     link_events: Arc<LinkEvents>,
     small: mpsc::Receiver<NetworkEvent>,
     payload: mpsc::Receiver<NetworkEvent>,
     gossip: mpsc::Receiver<NetworkEvent>,
-    /// A message that was taken when news came: they go first.
+    /// A received message that waits until all link events are delivered.
     deferred: Option<NetworkEvent>,
 }
 
-/// The end that tells; each reader has one.
+/// The sending end of the network's events. Each stream reader has a clone.
 #[derive(Clone)]
 pub(crate) struct EventSender {
     link_events: Arc<LinkEvents>,
@@ -39,11 +41,12 @@ pub(crate) struct EventSender {
     gossip: mpsc::Sender<NetworkEvent>,
 }
 
-/// Nobody listens any more.
+/// The [`EventReceiver`] was dropped.
 #[derive(Debug)]
 pub(crate) struct ReceiverDropped;
 
-/// News of links: at most two for each peer, because one that came and went unseen leaves none.
+/// Undelivered link events. A peer has at most two, because `Disconnected` cancels an undelivered
+/// `Connected`.
 #[derive(Default)]
 struct LinkEvents {
     waiting: Mutex<VecDeque<NetworkEvent>>,
@@ -69,7 +72,7 @@ pub(crate) fn event_channel() -> (EventSender, EventReceiver) {
 }
 
 impl EventReceiver {
-    /// Waits for the next arrival; `None` when the network has ended. May be dropped while it waits: nothing is lost.
+    /// Waits for the next event. Returns `None` once the network has stopped. This method is cancel safe.
     pub async fn next(&mut self) -> Option<NetworkEvent> {
         loop {
             if let Some(link_events) = self.link_events.take() {
@@ -112,7 +115,7 @@ impl EventSender {
         self.link_events.push(NetworkEvent::Disconnected(peer));
     }
 
-    /// Puts in what came straight; waits for room.
+    /// Enqueues a direct message, waiting while its channel is full.
     pub(crate) async fn put(
         &self,
         lane: Lane,
@@ -130,7 +133,8 @@ impl EventSender {
             .map_err(|_| ReceiverDropped)
     }
 
-    /// Puts in what came by gossip, if there is room: the hub waits for nobody.
+    /// Enqueues a gossiped message. Returns `false` if the channel is full, because the swarm task must not
+    /// block.
     pub(crate) fn put_gossip(&self, from: Peer, kind: Kind, bytes: Vec<u8>, gossip_id: MessageId) -> bool {
         self.gossip
             .try_send(NetworkEvent::Message(RawMessage { from, kind, bytes, gossip_id: Some(gossip_id) }))
@@ -202,7 +206,7 @@ mod tests {
         let mut kinds = Vec::new();
         while !kinds.contains(&Kind::Vote) {
             let Some(NetworkEvent::Message(RawMessage { kind, .. })) = events.next().await else {
-                panic!("no message")
+                panic!("expected a message")
             };
             kinds.push(kind);
         }

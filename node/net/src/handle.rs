@@ -14,10 +14,11 @@ use crate::metrics::Metrics;
 use crate::send_queue::SendQueue;
 use crate::{Member, PeerRole, PeerState};
 
-/// 1,024 calls: the hub takes one within microseconds; this many wait only when it gets no processor.
+/// The channel takes 1,024 commands. A command takes microseconds, so the channel fills only if the swarm
+/// task gets no CPU.
 pub(crate) const COMMANDS_MAX: usize = 1024;
 
-/// What the hub is asked for.
+/// A request to the swarm task.
 pub(crate) enum Command {
     Publish(Kind, Arc<[u8]>),
     ReportValidation(MessageId, MessageAcceptance),
@@ -25,14 +26,14 @@ pub(crate) enum Command {
     Stop(oneshot::Sender<()>),
 }
 
-/// What everybody may see.
+/// The snapshot of peers and listen addresses that the swarm task publishes.
 #[derive(Clone, Default)]
 pub(crate) struct PeerTable {
     pub peers: Vec<PeerState>,
     pub listening: Vec<SocketAddr>,
 }
 
-/// The outboxes of all links, written by the hub alone.
+/// The send queues of all links. Only the swarm task adds and removes entries.
 #[derive(Default)]
 pub(crate) struct Directory(RwLock<BTreeMap<Peer, Entry>>);
 
@@ -51,7 +52,7 @@ impl Directory {
         self.0.write().unwrap_or_else(PoisonError::into_inner).remove(&number);
     }
 
-    /// Puts a message into the outbox of each peer that is meant; counts it as dropped when there is none.
+    /// Pushes a message to the send queue of each recipient. Returns `false` if no recipient has a link.
     pub(crate) fn enqueue(
         &self,
         kind: Kind,
@@ -68,8 +69,9 @@ impl Directory {
     }
 }
 
-/// The handle of a running network; to be cloned. No call but [`Self::wait_until`] and [`Self::stop`] waits. The network ends with its
-/// last handle.
+/// A cloneable handle to a running network. The network stops when its last handle is dropped.
+///
+/// Only [`Self::wait_until`] and [`Self::stop`] wait.
 #[derive(Clone)]
 pub struct NetworkHandle {
     pub(crate) commands: mpsc::Sender<Command>,
@@ -113,28 +115,28 @@ impl Network for NetworkHandle {
 }
 
 impl NetworkHandle {
-    /// How all known peers stand, linked or not.
+    /// Returns the state of all allowed peers, connected or not.
     #[must_use]
     pub fn peers(&self) -> Vec<PeerState> {
         self.peer_table.borrow().peers.clone()
     }
 
-    /// Where the network listens.
+    /// Returns the addresses on which the network listens.
     #[must_use]
     pub fn listening(&self) -> Vec<SocketAddr> {
         self.peer_table.borrow().listening.clone()
     }
 
-    /// Waits until the peers stand as asked; `false` when the network ends before.
+    /// Waits until the peers meet a condition. Returns `false` if the network stops first.
     pub async fn wait_until(&self, mut condition: impl FnMut(&[PeerState]) -> bool) -> bool {
         self.peer_table.clone().wait_for(|peer_table| condition(&peer_table.peers)).await.is_ok()
     }
 
-    /// Ends the network: closes all links, frees its addresses, then returns. What waits to be written is dropped.
+    /// Stops the network, and returns after all links and listeners are closed. Queued messages are dropped.
     pub async fn stop(self) {
         let (answer, ended) = oneshot::channel();
         if self.commands.send(Command::Stop(answer)).await.is_ok() {
-            // An error says that the hub has ended by itself: that is what is wanted.
+            // An error means that the swarm task has already stopped.
             ended.await.unwrap_or_default();
         }
     }

@@ -1,4 +1,8 @@
-//! How a connection passes the gate: TLS, then the hello, within one limit of time.
+//! The handshake that authenticates each connection.
+//!
+//! TLS 1.3 proves the network keys. Then a [`proof`] from each side proves its validator keys and its chain.
+//! Both steps share one timeout and run before multiplexing, so an unauthenticated peer can open no stream,
+//! not even for gossip or ping.
 
 mod proof;
 
@@ -24,13 +28,13 @@ use crate::peer::network_key;
 use crate::{KeyExchange, LinkError, NetError};
 use proof::{Claim, GREETING_BYTES, SIGNATURE_MAX, Side, greeting, parse_greeting};
 
-/// 8 s for TLS and hello: three round trips around the world on a loaded machine, many times over.
+/// The handshake may take 8 s, many times more than three intercontinental round trips on a loaded machine.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// Names TLS and hello together, so that whoever speaks only one of them is turned away at the first word.
+/// The protocol id of the whole handshake. A peer that offers only plain TLS already fails the negotiation.
 const PROTOCOL: &str = "/cybermesh/gate/1";
 
-/// What the gate knows.
+/// The identity of this node and its policy for peers.
 pub(crate) struct HandshakeConfig {
     pub chain: ChainId,
     pub network_key: Fixed<32>,
@@ -40,21 +44,21 @@ pub(crate) struct HandshakeConfig {
     pub metrics: Metrics,
 }
 
-/// The gate, as libp2p applies it to each connection.
+/// The security upgrade that libp2p applies to each connection.
 #[derive(Clone)]
 pub(crate) struct Handshake {
     tls: tls::Config,
     config: Arc<HandshakeConfig>,
 }
 
-/// Why a connection did not pass.
+/// The reason why a handshake failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum HandshakeError {
     #[error("TLS: {0}")]
     Tls(#[from] tls::UpgradeError),
     #[error("the connection broke: {0}")]
     Io(#[from] io::Error),
-    #[error("no hello within {} s", HANDSHAKE_TIMEOUT.as_secs())]
+    #[error("the handshake did not finish within {} s", HANDSHAKE_TIMEOUT.as_secs())]
     TimedOut,
     #[error("refused: {0}")]
     Refused(Code),
@@ -63,7 +67,7 @@ pub(crate) enum HandshakeError {
 }
 
 impl HandshakeError {
-    /// The reason as a metric's label.
+    /// Returns the `reason` label of the refusal metric.
     fn reason(&self) -> &'static str {
         match self {
             Self::Tls(_) => "tls",
@@ -116,7 +120,7 @@ impl Handshake {
             let is_allowed =
                 known.is_some_and(|peer| self.config.allowlist.record_failure(peer, error.link_error()));
             let peer = known.map(tracing::field::display);
-            // Strangers fill no log; they are counted.
+            // Unknown peers are logged only at debug level, so they cannot fill the log.
             if is_allowed {
                 tracing::info!(event = "link_refused", peer, %error);
             } else {
@@ -128,7 +132,7 @@ impl Handshake {
 }
 
 impl HandshakeConfig {
-    /// The three turns of the hello.
+    /// Exchanges greeting, proof and result with the peer.
     async fn authenticate<C>(
         &self,
         stream: &mut TlsStream<C>,
@@ -154,7 +158,8 @@ impl HandshakeConfig {
             Err(code) => (encode_proof(code.number(), &[]), None),
         };
         send(stream, &own).await?;
-        // Heard to the end also from whoever is refused: closed before, the connection could swallow the reason.
+        // The proof of a refused peer is read too. Closing with unread data could reset the connection and
+        // lose the refusal code.
         let received = read_proof(stream).await;
         let (entry, _) = checked.map_err(HandshakeError::Refused)?;
         let (code, signature) = received?;
@@ -171,7 +176,7 @@ impl HandshakeConfig {
         refused_by_peer(code)
     }
 
-    /// What is known before any signature: whoever fails here costs none.
+    /// Runs the checks that need no signature, so a peer that fails them is cheap to refuse.
     fn precheck(
         &self,
         peer: PeerId,
@@ -189,14 +194,14 @@ impl HandshakeConfig {
         Ok((self.allowlist.check(&peer)?, key))
     }
 
-    /// Signs on a thread for what may block: the key can lie in a token or far away.
+    /// Signs on a blocking thread, because the key may be in a hardware token or a remote service.
     async fn sign(&self, claim: Claim) -> Vec<u8> {
         let signer = self.signer.clone();
         tokio::task::spawn_blocking(move || claim.sign(signer.as_ref())).await.unwrap_or_default()
     }
 }
 
-/// What only the two ends of a TLS connection know (RFC 9266).
+/// Returns the channel binding of RFC 9266, which only the two ends of the TLS connection know.
 fn channel<C>(stream: &TlsStream<C>) -> io::Result<[u8; 32]> {
     const LABEL: &[u8] = b"EXPORTER-Channel-Binding";
     let exported = match stream {
@@ -211,7 +216,7 @@ fn encode_proof(code: u16, signature: &[u8]) -> Vec<u8> {
     [&code.to_be_bytes(), &length.to_be_bytes(), signature].concat()
 }
 
-/// 0 goes on; a code that this version does not know is a refusal all the same.
+/// Fails unless the peer's code is 0. An unknown code also counts as a refusal.
 fn refused_by_peer(code: u16) -> Result<(), HandshakeError> {
     if code == 0 {
         return Ok(());

@@ -1,45 +1,53 @@
-//! Validators as peers: carries bytes between them, and proves who a peer is.
+//! The peer-to-peer network: authenticates peers and carries opaque messages between them. No other crate
+//! uses libp2p.
 //!
-//! **Promises**: nothing passes on a link before both sides have proven their keys over it (`gate/hello.rs`); votes wait behind
-//! no batch, but for what a connection has taken already, and nobody behind a peer that does not read; a lost link is made
-//! again; no call of [`NetworkHandle`] waits.
+//! [`start`] returns a [`NetworkHandle`] for sending and an [`EventReceiver`] for receiving. Both use the
+//! types of [`cybermesh_proto::network`]. A *member* is a validator as a peer. A *link* is the authenticated
+//! connection to a peer.
 //!
-//! **Refuses**: strangers, other chains, classical key exchange where it is told to, messages longer than their kind allows,
-//! before they are read. Whoever is refused is told a stable code, and [`NetworkHandle::peers`] shows it.
+//! **Guarantees**: a link carries no message before both sides have proved their keys (`handshake.rs`). Votes
+//! do not queue behind batches, except for bytes that the connection has already buffered. A peer that stops
+//! reading delays no other peer. A lost link is redialled. Sending never blocks.
 //!
-//! **Does not promise** delivery: what finds no room is dropped and counted, and whatever matters is sent again by the rules of
-//! agreement. Nothing here survives a restart, bans included.
+//! **Refusals**: the network refuses unknown peers, peers of other chains and, if configured, classical key
+//! exchange. The refused peer receives a stable code, which [`NetworkHandle::peers`] shows. A frame that
+//! exceeds the limit of its kind is refused before it is read.
 //!
-//! **Knows nothing of** what the messages say. The one crate that links libp2p.
+//! **Delivery is not guaranteed.** A message that meets a full queue is dropped and counted, and consensus
+//! resends the messages it needs. No state survives a restart, not even bans.
 //!
-//! # Two ways
+//! # Gossip and direct messages
 //!
-//! Kinds of [`Way::Gossip`](cybermesh_proto::peer::Way) sent to all go by gossipsub, and are passed on by those who judged them
-//! good. Gossip carries the same bytes once; sent again, and to whom it does not reach, they go straight. Everything else goes
-//! straight, on one of two streams of each link: one for what is small, one for payload.
+//! Broadcasts of [gossiped kinds](cybermesh_proto::peer) use gossipsub, and each node forwards them after
+//! validation. Gossipsub carries the same bytes only once, so a resent message goes directly to each member.
+//! Members that gossip does not reach also get a direct copy.
+//!
+//! All other messages go directly, on one of the two streams (*lanes*) of a link. One lane carries small
+//! messages, and the other carries batches and blocks.
 //!
 //! # Tasks and channels
 //!
-//! | task | owner | ends with |
+//! | task | spawned by | ends with |
 //! |---|---|---|
-//! | hub: connections, gossip, dialling | [`start`] | [`NetworkHandle::stop`], or the last [`NetworkHandle`] |
-//! | writer, one for each stream going out | hub | its connection, or when another one takes over |
-//! | reader, one for each stream coming in | hub | its connection |
-//! | look-up of an address | hub | the answer |
-//! | connection: TLS, multiplexing, gossip, ping | libp2p, spawned by the hub's swarm | its connection |
+//! | swarm task: connections, gossip, dialling | [`start`] | [`NetworkHandle::stop`], or the last handle |
+//! | writer, one for each outbound stream | swarm task | its connection, or a switch to another connection |
+//! | reader, one for each inbound stream | swarm task | its connection |
+//! | DNS lookup | swarm task | the result |
+//! | connection: TLS, multiplexing, gossip, ping | libp2p | its connection |
 //!
-//! | channel | from → to | capacity | when it is full |
+//! | channel | from → to | capacity | when full |
 //! |---|---|---|---|
-//! | calls | [`NetworkHandle`] → hub | `links::CALLS_MAX` | gossip goes straight, a verdict or blame is dropped; counted |
-//! | outbox, small | [`NetworkHandle`] → writer | `outbox::SMALL` for each peer | the oldest of the same kind is dropped; counted |
-//! | outbox, payload | [`NetworkHandle`] → writer | `outbox::PAYLOAD` for each peer | the new one is dropped; counted |
-//! | small arrivals | readers → [`EventReceiver`] | `arrivals::SMALL_MAX` | readers wait, and so do the peers behind them |
-//! | payload arrivals | readers → [`EventReceiver`] | `arrivals::PAYLOAD_MAX` | readers wait |
-//! | gossip arrivals | hub → [`EventReceiver`] | `arrivals::GOSSIP_MAX` | the message is dropped, not passed on; counted |
-//! | news of links | hub → [`EventReceiver`] | two for each peer | cannot be: a link that came and went unseen leaves no news |
-//! | members, board | [`NetworkHandle`] → hub → [`NetworkHandle`] | the newest value | it is replaced |
+//! | commands | handle → swarm task | `handle::COMMANDS_MAX` | gossip goes directly; other commands are dropped and counted |
+//! | send queue, small | handle → writer | `send_queue::SMALL` per peer | the oldest message of the same kind is dropped and counted |
+//! | send queue, payload | handle → writer | `send_queue::PAYLOAD` per peer | the new message is dropped and counted |
+//! | small messages | readers → receiver | `events::SMALL_MAX` | readers wait, which slows their peers |
+//! | payload | readers → receiver | `events::PAYLOAD_MAX` | readers wait |
+//! | gossip | swarm task → receiver | `events::GOSSIP_MAX` | the message is dropped and counted |
+//! | link events | swarm task → receiver | two per peer | never full |
+//! | members, peer table | handle ↔ swarm task | the newest value | the value is replaced |
 //!
-//! libp2p's own: a stream buffers what its window allows, gossip for a slow peer `hub::gossip::WAITING_MAX` messages.
+//! In addition, libp2p buffers one flow-control window per stream and `PEER_QUEUE_MAX` gossip messages per
+//! peer.
 
 mod allowlist;
 #[cfg(test)]

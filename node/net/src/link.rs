@@ -1,4 +1,4 @@
-//! A link: the streams of a connection, what goes over them, and who writes when a peer has two connections.
+//! The link to one peer: its connections, their streams, and the framing of messages.
 
 mod close_timeout;
 mod frame;

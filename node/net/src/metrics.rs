@@ -1,4 +1,4 @@
-//! What a network counts.
+//! The metrics named `cybermesh_net_…`.
 
 use cybermesh_proto::peer::Kind;
 use prometheus::{IntCounter, IntCounterVec, IntGaugeVec, Opts, Registry};
@@ -6,7 +6,7 @@ use prometheus::{IntCounter, IntCounterVec, IntGaugeVec, Opts, Registry};
 use crate::link::Lane;
 use crate::{KeyExchange, PeerRole};
 
-/// What a network counts; clones count together.
+/// The metrics of a network. Clones update the same values.
 #[derive(Clone)]
 pub(crate) struct Metrics {
     links: IntGaugeVec,
@@ -39,23 +39,26 @@ impl Metrics {
         };
         let labels = &["kind", "direction"];
         Ok(Self {
-            links: gauges("links", "Links that stand.", &["key_exchange", "role"])?,
+            links: gauges("links", "Established links.", &["key_exchange", "role"])?,
             refused: counters(
                 "refused_total",
-                "Connections that did not pass the hello.",
+                "Connections that failed the handshake or exceeded a limit.",
                 &["reason", "by"],
             )?,
-            messages: counters("messages_total", "Messages from and to peers; gossip once.", labels)?,
-            bytes: counters("bytes_total", "Bytes of these messages.", labels)?,
-            dropped: counters(
-                "dropped_total",
-                "Messages that found no room or no peer.",
-                &["kind", "reason"],
+            messages: counters(
+                "messages_total",
+                "Messages received and sent. A gossiped message counts once.",
+                labels,
             )?,
+            bytes: counters("bytes_total", "Bytes of the messages received and sent.", labels)?,
+            dropped: counters("dropped_total", "Dropped messages, by kind and reason.", &["kind", "reason"])?,
             waiting: gauges("waiting_messages", "Messages that wait to be written.", &["stream"])?,
-            commands_dropped: counter("commands_dropped_total", "Verdicts and blames that found no room.")?,
-            penalties: counter("penalties_total", "Messages and streams that no honest peer sends.")?,
-            bans: counter("bans_total", "Times that a peer was shut out for a while.")?,
+            commands_dropped: counter(
+                "commands_dropped_total",
+                "Validation results and penalties dropped by a full queue.",
+            )?,
+            penalties: counter("penalties_total", "Penalties for invalid messages and frames.")?,
+            bans: counter("bans_total", "Temporary bans of peers.")?,
         })
     }
 
@@ -63,7 +66,7 @@ impl Metrics {
         self.links.with_label_values(&[key_exchange.name(), role.name()]).add(change);
     }
 
-    /// `by` is `us` or `peer`.
+    /// Counts a refused connection. `by` names the refusing side: `us` or `peer`.
     pub(crate) fn refused(&self, reason: &str, by: &str) {
         self.refused.with_label_values(&[reason, by]).inc();
     }

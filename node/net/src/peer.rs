@@ -1,4 +1,4 @@
-//! Who a peer is and how it stands, in our words and in libp2p's.
+//! The observable state of peers and links, and conversions between network keys and libp2p peer ids.
 
 use std::time::{Duration, SystemTime};
 
@@ -9,17 +9,17 @@ use libp2p::PeerId;
 use libp2p::identity::{PublicKey, ed25519};
 use rustls::{CommonState, NamedGroup};
 
-/// What a peer is to this node.
+/// The role in which this node accepts a peer.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum PeerRole {
-    /// A validator of this epoch, its keys proven.
+    /// A validator, which proves its validator keys in the handshake.
     Member,
-    /// A peer of the configuration; only its network key is proven.
+    /// A configured peer that proves only its network key.
     Observer,
 }
 
 impl PeerRole {
-    /// The word used in metrics and logs.
+    /// Returns the name of the role in metrics and logs.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -29,10 +29,10 @@ impl PeerRole {
     }
 }
 
-/// Why there was no link at the last attempt.
+/// The reason why a connection attempt failed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum LinkError {
-    /// Nobody answered, or what answered does not speak our protocol.
+    /// The peer did not respond, or does not support the protocol.
     Unreachable,
     /// This node refused the peer.
     Refused(Code),
@@ -40,64 +40,65 @@ pub enum LinkError {
     RefusedByPeer(Code),
 }
 
-/// How a known peer stands.
+/// The state of an allowed peer.
 #[derive(Clone, PartialEq, Debug)]
 pub struct PeerState {
-    /// Its name, or the beginning of its key.
+    /// The name of the validator, or a prefix of the observer's key.
     pub name: String,
-    /// Its network key.
+    /// The network key of the peer.
     pub key: Fixed<32>,
-    /// What it is to this node.
+    /// The role of the peer.
     pub role: PeerRole,
-    /// Where it is dialled, if this node knows.
+    /// The configured address of the peer, if any.
     pub address: Option<String>,
     /// The link, if there is one.
     pub link: Option<LinkState>,
-    /// Points of blame; they decay.
+    /// The current penalty points, which decay over time.
     pub penalty: f64,
-    /// Why there was no link at the last attempt.
+    /// The error of the last connection attempt, while the peer has no link.
     pub last_error: Option<LinkError>,
 }
 
 /// A link to a peer.
 #[derive(Clone, PartialEq, Debug)]
 pub struct LinkState {
-    /// Its number.
+    /// The local number of the link.
     pub number: Peer,
-    /// The key exchange of its newest connection.
+    /// The key exchange with which the link was established.
     pub key_exchange: KeyExchange,
-    /// Where the peer is, as this node sees it.
+    /// The remote address of the connection.
     pub remote: String,
-    /// Since when.
+    /// The time at which the link was established.
     pub since: SystemTime,
-    /// How long an answer takes, once measured.
+    /// The round-trip time of the last ping.
     pub round_trip: Option<Duration>,
 }
 
-/// The name that libp2p gives to a network key.
+/// Returns the libp2p peer id of a network key.
 pub(crate) fn peer_id(key: &Fixed<32>) -> Option<PeerId> {
     ed25519::PublicKey::try_from_bytes(&key.0).ok().map(|key| PublicKey::from(key).to_peer_id())
 }
 
-/// The network key inside libp2p's name; `None` for keys that are not Ed25519.
+/// Extracts the network key from a peer id. Returns `None` unless the key is an Ed25519 key.
 pub(crate) fn network_key(peer: &PeerId) -> Option<Fixed<32>> {
     let key = PublicKey::try_decode_protobuf(peer.as_ref().digest()).ok()?;
     key.try_into_ed25519().ok().map(|key| Fixed(key.to_bytes()))
 }
 
-/// The key exchange of a link. Whoever records a classical one today reads it when quantum computers come.
+/// The key exchange of a link. A future quantum computer can decrypt recorded traffic of a classical key
+/// exchange.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum KeyExchange {
-    /// X25519 and ML-KEM-768 together; holds as long as one of them does.
+    /// The hybrid of X25519 and ML-KEM-768, which is secure as long as either part is.
     X25519MlKem768,
-    /// X25519 alone: classical.
+    /// Classical X25519.
     X25519,
-    /// Any other: treated as classical.
+    /// Any other key exchange, which is treated as classical.
     Other,
 }
 
 impl KeyExchange {
-    /// Its name in metrics, logs and tables.
+    /// Returns the name of the key exchange in metrics, logs and tables.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -107,13 +108,13 @@ impl KeyExchange {
         }
     }
 
-    /// Whether it withstands a quantum computer.
+    /// Returns whether the key exchange withstands a quantum computer.
     #[must_use]
     pub const fn is_post_quantum(self) -> bool {
         matches!(self, Self::X25519MlKem768)
     }
 
-    /// What a finished handshake agreed on.
+    /// Returns the key exchange that a finished TLS handshake negotiated.
     pub(crate) fn of(state: &CommonState) -> Self {
         match state.negotiated_key_exchange_group().map(|group| group.name()) {
             Some(NamedGroup::X25519MLKEM768) => Self::X25519MlKem768,

@@ -1,31 +1,32 @@
-//! Blame: what a peer did that no honest one does, forgotten with time.
+//! Penalty points for misbehaving peers. The points decay over time.
 //!
-//! From [`GRAYLISTED`] points on its gossip is no longer taken, what it sends straight still is: a wrong suspicion must not cost a
-//! quorum. From [`BANNED`] points on the link is closed and refused for a while, twice as long each time, with an upper bound:
-//! nobody is shut out for good.
+//! At [`GRAYLISTED`] points the node ignores the peer's gossip. Direct messages are still accepted, because a
+//! wrong suspicion must not cost a quorum. At [`BANNED`] points the node closes the link and bans the peer.
+//! Each further ban lasts twice as long, up to a limit, so no ban is permanent.
 
 use std::time::{Duration, Instant};
 
-/// One message that does not hold.
+/// The penalty for an invalid message.
 pub(crate) const BAD_MESSAGE: f64 = 1.0;
-/// A stream that cannot be read on: at once enough to be shut out.
+/// The penalty for an invalid frame, which causes a ban at once.
 pub(crate) const BAD_STREAM: f64 = BANNED;
 
-/// The third bad message in a row: no mishap any more. Half a point is what fades between them.
+/// The third invalid message in a row graylists a peer. Half a point allows for decay between the messages.
 const GRAYLISTED: f64 = 2.5;
-/// The tenth: each costs us the check of a signature.
+/// The tenth invalid message in a row bans a peer, because each message costs a signature check.
 const BANNED: f64 = 9.5;
 /// Points halve in a minute.
 const HALF_LIFE: Duration = Duration::from_secs(60);
-/// Below this they are forgotten: four half-lives after one bad message.
+/// A lower penalty counts as zero. A single invalid message decays to this value in four half-lives.
 const NEGLIGIBLE: f64 = 0.06;
 
-/// 5 s: long enough for a restart, short enough to cost one view change.
+/// The first ban lasts 5 s, which is enough for a restart and costs only one view change.
 const FIRST_BAN: Duration = Duration::from_secs(5);
-/// 5 min: what is wrong with a validator takes a person to mend, and its vote is needed after that.
+/// A ban lasts at most 5 min, because the cluster needs the validator's vote once an operator has repaired
+/// it.
 const LONGEST_BAN: Duration = Duration::from_secs(300);
 
-/// The blame of one peer.
+/// The penalty points and the ban count of one peer.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PeerScore {
     points: f64,
@@ -38,19 +39,19 @@ impl PeerScore {
         Self { points: 0.0, at: now, bans: 0 }
     }
 
-    /// Its points now.
+    /// Returns the points after decay.
     pub(crate) fn penalty(&self, now: Instant) -> f64 {
         let halvings = now.saturating_duration_since(self.at).as_secs_f64() / HALF_LIFE.as_secs_f64();
         let points = self.points * (-halvings).exp2();
         if points < NEGLIGIBLE { 0.0 } else { points }
     }
 
-    /// Whether its gossip is no longer taken.
+    /// Returns whether the peer's gossip is ignored.
     pub(crate) fn is_graylisted(&self, now: Instant) -> bool {
         self.penalty(now) >= GRAYLISTED
     }
 
-    /// Adds points; answers for how long the peer is shut out, if it is.
+    /// Adds points. Returns the duration of the ban if the peer is now banned.
     pub(crate) fn penalize(&mut self, points: f64, now: Instant) -> Option<Duration> {
         let before = self.penalty(now);
         if before == 0.0 {
@@ -62,7 +63,8 @@ impl PeerScore {
         }
         let ban = FIRST_BAN.saturating_mul(2_u32.saturating_pow(self.bans)).min(LONGEST_BAN);
         self.bans = self.bans.saturating_add(1);
-        // It comes back doubted, not at the brink.
+        // The penalty drops to the graylist threshold, so a single further message does not cause the next
+        // ban.
         self.points = GRAYLISTED;
         Some(ban)
     }

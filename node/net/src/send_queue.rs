@@ -1,7 +1,7 @@
-//! What waits to be written to one peer: a queue for each lane.
+//! The outbound messages for one peer, in one bounded queue per lane.
 //!
-//! Senders never wait. On the small lane a newer message replaces the oldest of its kind when there is no room: the rules of
-//! agreement ask for the newest. On the payload lane the new one is dropped: whoever lacks a batch asks for it.
+//! Senders never block. A full small lane evicts the oldest message of the same kind, because consensus needs
+//! the newest. A full payload lane drops the new message, because a peer that lacks a batch requests it.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -12,22 +12,23 @@ use tokio::sync::Notify;
 use crate::link::Lane;
 use crate::metrics::Metrics;
 
-/// A message and what it is; the bytes are shared with the outboxes of other peers.
+/// The kind and bytes of a message. The send queues of all recipients share the bytes.
 pub(crate) type Outgoing = (Kind, Arc<[u8]>);
 
-/// How much waits at most.
+/// The limits of a queue.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Capacity {
     messages: usize,
     bytes: usize,
 }
 
-/// 4,096 messages: a view sends a peer a handful, so these are hundreds of views behind; 16 MiB of certificates at the most.
+/// The small lane takes 4,096 messages or 16 MiB. A peer gets a few messages per view, so the limit covers
+/// hundreds of views.
 pub(crate) const SMALL: Capacity = Capacity { messages: 4096, bytes: 16 * 1024 * 1024 };
-/// 64 MiB: four full blocks; half a second on a 1 Gbit/s link.
+/// The payload lane takes 64 MiB, which is four full blocks, or half a second at 1 Gbit/s.
 pub(crate) const PAYLOAD: Capacity = Capacity { messages: 1024, bytes: 64 * 1024 * 1024 };
 
-/// What waits to be written to one peer.
+/// The outbound messages for one peer.
 pub(crate) struct SendQueue {
     small: Queue,
     payload: Queue,
@@ -37,7 +38,7 @@ struct Queue {
     lane: Lane,
     capacity: Capacity,
     waiting: Mutex<Waiting>,
-    /// Rings for the writer when something has come.
+    /// Wakes the writer when a message is queued.
     arrived: Notify,
     metrics: Metrics,
 }
@@ -61,7 +62,7 @@ impl SendQueue {
         self.queue(Lane::of(kind)).push(kind, bytes);
     }
 
-    /// Waits for the next message of a lane. May be dropped: nothing is taken before it is returned.
+    /// Waits for the next message of a lane. This method is cancel safe.
     pub(crate) async fn next(&self, lane: Lane) -> Outgoing {
         let queue = self.queue(lane);
         loop {
@@ -72,7 +73,6 @@ impl SendQueue {
         }
     }
 
-    /// Whether nothing waits in a lane.
     pub(crate) fn is_empty(&self, lane: Lane) -> bool {
         self.queue(lane).waiting().messages.is_empty()
     }

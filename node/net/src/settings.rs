@@ -1,4 +1,4 @@
-//! What a network is told at its start.
+//! The settings of a network, and the parser for peer addresses.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -15,43 +15,43 @@ use zeroize::Zeroizing;
 
 use crate::NetError;
 
-/// What a network is told at its start.
+/// The settings with which a network starts.
 pub struct Settings {
-    /// The chain; peers of another one are refused.
+    /// The chain of this node. Peers of other chains are refused.
     pub chain: ChainId,
-    /// Where to listen; port 0 takes any, [`Links::listening`](crate::Links::listening) says which.
+    /// The listen addresses. Port 0 selects a free port, which [`crate::NetworkHandle::listening`] reports.
     pub listen: Vec<SocketAddr>,
     /// The seed of this node's network key (Ed25519).
     pub network_key: Zeroizing<[u8; 32]>,
-    /// Signs hellos with the validator keys. May block: it is called on a thread for that.
+    /// Signs handshakes with the validator keys. The signer runs on a blocking thread.
     pub signer: Arc<dyn Signer>,
-    /// Where peers are found. One without an address here has to dial.
+    /// The addresses of peers. A peer without an address here has to dial this node.
     pub known: Vec<PeerAddress>,
-    /// Network keys of peers that are no members, and are let in.
+    /// The network keys of peers that may connect without being members.
     pub observers: Vec<Fixed<32>>,
     /// Whether links without a post-quantum key exchange are refused.
     pub require_post_quantum: bool,
 }
 
-/// A peer and where it is found.
+/// The configured address of a peer.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PeerAddress {
-    /// Its network key.
+    /// The network key of the peer.
     pub key: Fixed<32>,
     /// `host:port`, or a multiaddr such as `/dns4/node-1/tcp/7400`.
     pub address: String,
 }
 
-/// A validator as a peer: whoever holds its network key must hold these keys too.
+/// A validator as a peer. The owner of the network key must also prove both validator keys.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Member {
-    /// Its name, for people.
+    /// The name of the validator, for display.
     pub name: String,
-    /// Its network key.
+    /// The network key of the validator.
     pub network: Fixed<32>,
-    /// Classical half of its signatures.
+    /// The classical validator key.
     pub ed25519: Fixed<32>,
-    /// Post-quantum half of its signatures.
+    /// The post-quantum validator key.
     pub ml_dsa_65: Fixed<1952>,
 }
 
@@ -66,7 +66,7 @@ impl From<&Validator> for Member {
     }
 }
 
-/// A host and a port; the host is looked up anew for each dial, since peers move.
+/// A host and a port. Each dial resolves the host again, because addresses change.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct HostPort {
     pub host: String,

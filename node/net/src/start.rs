@@ -1,4 +1,4 @@
-//! How a network starts.
+//! Builds the libp2p transport and spawns the swarm task.
 
 use std::collections::BTreeMap;
 use std::net::TcpListener;
@@ -28,15 +28,16 @@ use crate::swarm_task::connection_limiter::ConnectionLimiter;
 use crate::swarm_task::{Behaviour, PastPeers, PendingValidations, PublishedIds, SwarmTask};
 use crate::{EventReceiver, Member, NetError, NetworkHandle, Settings};
 
-/// 10 s for a connection to become a link: a little more than the gate gives itself, which knows why it refuses.
+/// Connecting may take 10 s. The handshake times out a little earlier, because its error is more specific.
 const CONNECT_MAX: Duration = Duration::from_secs(10);
-/// 64 streams of a connection: two of ours each way, ping and gossip one each; the rest is room for their renewal.
+/// A connection may have 64 streams. Each direction needs two lanes, ping and gossip, and the rest allows for
+/// reopening them.
 const STREAMS_MAX: usize = 64;
 
 /// Starts a network on the current tokio runtime.
 ///
-/// The process must have a rustls provider: `rustls::crypto::aws_lc_rs::default_provider().install_default()` is the first act of
-/// `main`. With `SSLKEYLOGFILE` set it refuses to start.
+/// The process must first call `rustls::crypto::aws_lc_rs::default_provider().install_default()`. The network
+/// refuses to start if `SSLKEYLOGFILE` is set.
 pub fn start(
     settings: Settings,
     registry: &Registry,
@@ -45,7 +46,7 @@ pub fn start(
     if CryptoProvider::get_default().is_none() {
         return Err(NetError::Provider);
     }
-    // libp2p's TLS writes every session's secrets where this variable says.
+    // libp2p writes the secrets of every TLS session to the file that this variable names.
     if std::env::var_os("SSLKEYLOGFILE").is_some() {
         return Err(NetError::KeyLog);
     }
@@ -74,7 +75,8 @@ pub fn start(
     let mut swarm = swarm(&identity, handshake, Behaviour::new(members.len())?);
     for address in settings.listen {
         let failed = |reason| NetError::Listen { address, reason };
-        // libp2p shares its port with whoever does the same: two nodes would each get some of the links.
+        // A plain bind detects a port in use. libp2p sets `SO_REUSEPORT`, so two nodes would silently share
+        // the connections.
         drop(TcpListener::bind(address).map_err(|error| failed(error.to_string()))?);
         swarm.listen_on(multiaddr(address)).map_err(|error| failed(reason(error)))?;
     }
@@ -82,7 +84,7 @@ pub fn start(
     let (sender, events) = event_channel();
     let (commands, commands_rx) = mpsc::channel(COMMANDS_MAX);
     let (members, mut members_rx) = watch::channel(members);
-    // The hub puts the first members in place as it does all later ones.
+    // The swarm task handles the initial members like any later change.
     members_rx.mark_changed();
     let (peer_table, peer_table_rx) = watch::channel(PeerTable::default());
     let directory = Arc::new(Directory::default());
@@ -107,7 +109,7 @@ pub fn start(
         peer_table,
         metrics: metrics.clone(),
     };
-    // Its end closes the arrivals: whoever listens notices.
+    // The task needs no join handle, because its end closes the event channels.
     tokio::spawn(swarm_task.run());
     Ok((
         NetworkHandle { commands, members: Arc::new(members), peer_table: peer_table_rx, directory, metrics },
@@ -115,7 +117,7 @@ pub fn start(
     ))
 }
 
-/// Connections that pass the gate, and what runs on them.
+/// Builds a swarm over TCP, the handshake and yamux.
 pub(crate) fn swarm<B: NetworkBehaviour>(identity: &Keypair, handshake: Handshake, behaviour: B) -> Swarm<B> {
     let metrics = handshake.metrics();
     let mut streams = yamux::Config::default();

@@ -1,7 +1,7 @@
-//! The hub: the one task that owns connections, gossip and dialling.
+//! The task that drives the libp2p swarm. The task owns the connections, gossip and dialling.
 //!
-//! It waits for nobody: what goes straight passes it by, from [`Links`](crate::Links) into the outboxes and from the readers into the
-//! arrivals.
+//! The task never waits for a peer or for the engine. Direct messages bypass it: [`crate::NetworkHandle`]
+//! writes to the send queues, and the readers write to the event channels.
 
 pub(crate) mod connection_limiter;
 mod connections;
@@ -36,9 +36,10 @@ use gossip::Gossip;
 pub(crate) use connections::PastPeers;
 pub(crate) use gossip::{PendingValidations, PublishedIds};
 
-/// 1 s between looks at what changes by time alone: blame that fades, connections given up; and at whom the gate has refused.
+/// Once per second the task decays penalties, closes replaced connections and publishes the peer table.
 const TICK: Duration = Duration::from_secs(1);
-/// 5 s with links to no more members than may lie: after that, known peers that are no members are linked, too.
+/// After 5 s with links to at most f members, the node also connects to configured peers that are not
+/// members.
 const FALLBACK_AFTER: Duration = Duration::from_secs(5);
 
 /// The owner of connections, gossip and dialling.
@@ -50,7 +51,7 @@ pub(crate) struct SwarmTask {
     pub links: BTreeMap<PeerId, Link>,
     /// The number of the next link.
     pub next: u32,
-    /// One for each peer on a list that was ever linked.
+    /// The score of each listed peer that has ever been connected.
     pub scores: BTreeMap<PeerId, PeerScore>,
     pub past_peers: PastPeers,
     pub validations: PendingValidations,
@@ -61,29 +62,29 @@ pub(crate) struct SwarmTask {
     pub directory: Arc<Directory>,
     pub commands: mpsc::Receiver<Command>,
     pub members: watch::Receiver<Vec<Member>>,
-    /// Since when it has links to so few members that all of them may lie.
+    /// The time since which the node has had links to at most f members.
     pub isolated_since: Option<Instant>,
     pub peer_table: watch::Sender<PeerTable>,
     pub metrics: Metrics,
 }
 
-/// What a task of the hub ended with.
+/// The result of a task that the swarm task spawned.
 pub(crate) enum TaskResult {
-    /// A reader or writer.
+    /// A reader or writer has ended.
     Stream(StreamEnd),
-    /// The look-up of a peer's addresses.
+    /// The addresses of a peer were resolved.
     Resolved(PeerId, Vec<Multiaddr>),
 }
 
-/// Why the hub ends.
+/// The reason why the swarm task stops.
 enum StopReason {
-    /// It was told to; somebody may wait for it.
+    /// A handle requested the stop and awaits a reply, or the last handle was dropped.
     Requested(Option<oneshot::Sender<()>>),
-    /// A task panicked: half a network would look like a whole one.
+    /// A task panicked. The whole network stops, because a partial failure would go unnoticed.
     TaskPanicked(JoinError),
 }
 
-/// What the hub wakes up for.
+/// An event that wakes the swarm task.
 enum Wakeup {
     Swarm(SwarmEvent<BehaviourEvent>),
     Command(Option<Command>),
@@ -94,7 +95,7 @@ enum Wakeup {
 }
 
 impl SwarmTask {
-    /// Runs until it is told to stop, or nobody holds the network any more.
+    /// Runs until a handle requests a stop or the last handle is dropped.
     pub(crate) async fn run(mut self) {
         let mut ticks = interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -151,7 +152,7 @@ impl SwarmTask {
         self.on_allowlist_changed(changed);
     }
 
-    /// A peer whose role in the lists has changed loses its link, and is dialled anew if it is still invited.
+    /// Disconnects the peers whose entries changed. The peers that are still allowed are dialled again.
     fn on_allowlist_changed(&mut self, changed: Vec<PeerId>) {
         for peer in changed {
             self.close(&peer);
@@ -162,8 +163,10 @@ impl SwarmTask {
         self.publish_peer_table();
     }
 
-    /// A node that starts after all validators that it knows were replaced finds none of them. Any known peer can tell it what came
-    /// since. Once enough members are found, the others are let go again.
+    /// Enables the fallback to all configured peers while the node reaches too few members.
+    ///
+    /// All validators that a starting node knows may have been replaced. Any configured peer can send the
+    /// epoch changes that the node missed.
     fn update_fallback(&mut self, now: Instant) {
         let linked = self.links.values().filter(|link| link.role == PeerRole::Member).count();
         let faulty = self.allowlist.members().saturating_sub(1) / 3;
@@ -195,7 +198,7 @@ impl SwarmTask {
         self.publish_peer_table();
     }
 
-    /// Puts on the board how everybody stands.
+    /// Publishes the current state of all peers to the handles.
     pub(crate) fn publish_peer_table(&self) {
         let now = Instant::now();
         let allowlist = self.allowlist.all();
@@ -209,7 +212,7 @@ impl SwarmTask {
         let key = network_key(peer)?;
         let name = match entry {
             AllowedPeer::Member(member) => member.name.clone(),
-            AllowedPeer::Observer => key.to_string().chars().handle(12).collect(),
+            AllowedPeer::Observer => key.to_string().chars().take(12).collect(),
         };
         let link = self.links.get(peer).map(|link| LinkState {
             number: link.number,
@@ -229,7 +232,7 @@ impl SwarmTask {
         })
     }
 
-    /// Closes everything before it answers: whoever waits may take the same address again.
+    /// Closes all sockets before replying, so the caller can bind the same address again.
     async fn shut_down(self, reason: StopReason) {
         let Self { swarm, mut tasks, links, directory, .. } = self;
         drop(swarm);
@@ -245,17 +248,17 @@ impl SwarmTask {
     }
 }
 
-/// 3 of one peer: two made at once, and an old one that does not know that it is dead.
+/// A peer may have 3 connections: two from simultaneous dials, and a dead one that has not timed out yet.
 const PER_PEER_MAX: u32 = 3;
-/// Nine tenths of the machine's memory: then no further connection is taken.
+/// New connections are refused once the process uses 90 % of the machine's memory.
 const MEMORY_MAX: f64 = 0.9;
 
-/// 5 s between pings: a peer that lost its power is noticed within [`PING_MAX`] more.
+/// Each peer is pinged every 5 s, to detect peers that lost power.
 const PING_EVERY: Duration = Duration::from_secs(5);
-/// 10 s for an answer; a machine under full load answers late.
+/// A ping times out after 10 s, because a fully loaded machine responds late.
 const PING_MAX: Duration = Duration::from_secs(10);
 
-/// What runs on every connection.
+/// The libp2p behaviours that run on every connection.
 #[derive(NetworkBehaviour)]
 pub(crate) struct Behaviour {
     limits: connection_limits::Behaviour,
@@ -266,7 +269,7 @@ pub(crate) struct Behaviour {
 }
 
 impl Behaviour {
-    /// `members`: how many there are at the start.
+    /// Creates the behaviours. `members` is the number of members at startup.
     pub(crate) fn new(members: usize) -> Result<Self, NetError> {
         let limits = ConnectionLimits::default().with_max_established_per_peer(Some(PER_PEER_MAX));
         Ok(Self {

@@ -1,4 +1,5 @@
-//! What has to be right before a network starts. One test: the environment belongs to the whole process.
+//! Tests the preconditions of starting a network. The file has a single test, because the preconditions are
+//! process-wide.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
 
@@ -32,7 +33,7 @@ fn attempt() -> NetError {
 fn a_process_without_a_tls_provider_or_with_a_key_log_starts_no_network() {
     if std::env::var_os("SSLKEYLOGFILE").is_none() {
         assert!(matches!(attempt(), NetError::Provider));
-        // The variable is read for the whole process, so another one is asked.
+        // Environment variables are process-wide, so the second case runs in a child process.
         let test = std::env::current_exe().unwrap();
         let asked =
             Command::new(test).args(["--exact", NAME]).env("SSLKEYLOGFILE", "/dev/null").output().unwrap();

@@ -1,4 +1,4 @@
-//! What is gossiped reaches those without a link, if everybody on the way finds it good.
+//! Gossip reaches peers without a direct link if every node on the path accepts the message.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
 
@@ -9,7 +9,7 @@ use cybermesh_proto::peer::Kind;
 
 use common::{Node, Plan};
 
-/// Three in a row: the first and the last have no link.
+/// Starts three nodes in a line. The first and the last node have no link.
 async fn row() -> [Node; 3] {
     let first = Plan::new(0).start().await;
     let middle = Plan::new(1).knows([&first]).start().await;
@@ -20,7 +20,8 @@ async fn row() -> [Node; 3] {
     [first, middle, last]
 }
 
-/// Sends messages with growing numbers from the first on, until one has come by gossip and not straight; answers its number.
+/// Sends numbered messages from `first` until `middle` receives one by gossip. Reports `acceptance` for it
+/// and returns its number.
 async fn until_gossiped(
     first: &Node,
     middle: &mut Node,
@@ -46,7 +47,7 @@ async fn only_accepted_messages_are_forwarded() {
     let accepted = until_gossiped(&first, &mut middle, MessageAcceptance::Accept, &mut number).await;
     let (from, kind, bytes, _) = last.message().await;
     assert_eq!((from, kind), (last.number(1), Kind::Proposal));
-    assert_eq!(bytes, [accepted], "{ignored} was unclear and {rejected} bad");
+    assert_eq!(bytes, [accepted], "message {ignored} was ignored and message {rejected} was rejected");
     middle.until(|peers| peers.iter().any(|peer| peer.penalty > 0.0)).await;
 }
 

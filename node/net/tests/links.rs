@@ -1,4 +1,4 @@
-//! Links that come, carry and come back.
+//! Tests of connecting, message delivery and reconnecting.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
 
@@ -13,7 +13,7 @@ use cybermesh_proto::peer::{Kind, Transport};
 
 use common::{Node, Plan, cluster, member, until, validator, within};
 
-/// A message of this kind, as long as it may be.
+/// Returns a message with the maximum length of its kind.
 fn longest(kind: Kind) -> Vec<u8> {
     (0..kind.bytes_max()).map(|index| (index % 251) as u8).collect()
 }
@@ -42,7 +42,7 @@ async fn every_kind_arrives_at_its_full_length() {
         sender.send(Destination::All, *kind, bytes.clone().into());
         let (from, arrived, content, _) = receiver.message().await;
         assert_eq!((from, arrived), (receiver.number(0), *kind));
-        assert!(content == bytes, "{kind:?} has changed on its way");
+        assert!(content == bytes, "{kind:?} was corrupted in transit");
     }
 }
 
@@ -76,7 +76,7 @@ async fn a_vote_arrives_while_batches_wait_for_a_reader() {
     for _ in 0..14 {
         sender.network.send(Destination::All, Kind::Batch, batch.clone());
     }
-    // Eight wait for the listener and one for room: from here on the stream of batches stands still.
+    // Eight batches fill the channel and the ninth blocks the reader, so the payload lane stalls.
     until(|| receiver.count("messages_total", &["batch", "in"]) >= 9.0).await;
     sender.network.send(Destination::All, Kind::Vote, vec![1].into());
     until(|| receiver.count("messages_total", &["vote", "in"]) == 1.0).await;
@@ -118,7 +118,7 @@ async fn reconnected_peer_gets_a_new_number() {
     while reported.last() != Some(&after) {
         reported.push(match caller.next().await {
             NetworkEvent::Connected(peer, _) | NetworkEvent::Disconnected(peer) => peer,
-            NetworkEvent::Message(..) => panic!("nobody sent anything"),
+            NetworkEvent::Message(..) => panic!("unexpected message"),
         });
     }
     assert_eq!(reported, [before, after]);
@@ -160,7 +160,7 @@ async fn simultaneous_dials_yield_one_link_without_loss() {
 async fn only_gossiped_kinds_need_validation() {
     let mut nodes = cluster(0..2).await;
     for kind in [Kind::Proposal, Kind::Vote] {
-        // Until the peer has said that it takes gossip, the message comes straight.
+        // The message arrives directly until the peer has subscribed to the topic.
         let gossiped = loop {
             let unique = nodes[0].count("messages_total", &["out"]).to_le_bytes();
             nodes[0].network.send(Destination::All, kind, unique.to_vec().into());
@@ -179,7 +179,7 @@ async fn isolated_node_falls_back_to_configured_peers() {
     let late = Plan::new(9).knows([&present]).start().await;
     late.linked(1).await;
     assert_eq!(late.peer(4).role, PeerRole::Observer);
-    // The node learns the present members through that link.
+    // The node learns the current members through that link.
     late.network.set_members([4, 5, 6, 7].map(validator).into());
     late.until(|peers| peers.iter().any(|peer| peer.role == PeerRole::Member && peer.link.is_some())).await;
 }

@@ -1,4 +1,4 @@
-//! Somebody in the middle who has the network keys of both sides, as a quantum computer would find them.
+//! Tests a man in the middle who has the network keys of both sides, which a quantum computer could derive.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
 
@@ -15,7 +15,7 @@ use tokio::net::TcpListener;
 
 use common::{Plan, keys};
 
-/// What both sides say before TLS.
+/// The protocol negotiation that both sides send before TLS.
 const NEGOTIATION: &[u8] = b"\x13/multistream/1.0.0\n\x12/cybermesh/gate/1\n";
 
 fn tls_as(name: u8) -> tls::Config {
@@ -23,7 +23,7 @@ fn tls_as(name: u8) -> tls::Config {
     tls::Config::new(&identity).unwrap()
 }
 
-/// Is node 1 to node 0 and node 0 to node 1, and passes on what they say to each other.
+/// Impersonates each node to the other, and relays their traffic.
 async fn intercept(caller: tokio::net::TcpStream, host: &str) {
     let (mut caller, host) = (TcpStream(caller), tokio::net::TcpStream::connect(host).await.unwrap());
     let mut host = TcpStream(host);

@@ -1,4 +1,4 @@
-//! Who is turned away, and what each side is told.
+//! Tests which peers are refused, and which error each side reports.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
 
@@ -13,7 +13,7 @@ use tokio::net::{TcpSocket, TcpStream};
 
 use common::{Node, Plan, keys, member, until, validator, within};
 
-/// Starts a node that knows the host, and waits until it is told this.
+/// Starts a node that dials the host, and waits until the node reports `error`.
 async fn expect_refusal(host: &Node, plan: Plan, error: LinkError) -> Node {
     let client = plan.knows([host]).start().await;
     client.until(|peers| peers.iter().any(|peer| peer.last_error == Some(error))).await;
@@ -86,7 +86,7 @@ async fn listed_observer_is_accepted_without_validator_keys() {
     let expected = NetworkEvent::Connected(host.number(2), observer.key());
     assert_eq!(host.next().await, expected);
     assert_eq!(host.peer(2).role, PeerRole::Observer);
-    // What is for all members is not for it.
+    // An observer receives no broadcasts.
     host.network.send(Destination::All, Kind::Vote, vec![1].into());
     assert_eq!(host.count("dropped_total", &["vote", "no_link"]), 1.0);
 }
@@ -124,7 +124,7 @@ async fn penalty_for_a_closed_link_applies_to_its_peer() {
 }
 
 mod classical {
-    //! A peer that speaks our protocol, and whose TLS knows no post-quantum key exchange.
+    //! A peer that implements the handshake, but offers no post-quantum key exchange.
 
     use std::sync::Arc;
 
@@ -139,7 +139,7 @@ mod classical {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpStream;
 
-    /// Takes any certificate: it wants to see what it is told.
+    /// Accepts any certificate, because the test needs only the refusal code.
     #[derive(Debug)]
     struct AcceptAnyCertificate(CryptoProvider);
 
@@ -178,7 +178,7 @@ mod classical {
         }
     }
 
-    /// Shows one certificate, whatever rustls thinks of libp2p's extension in it.
+    /// Presents a certificate without letting rustls check its libp2p extension.
     #[derive(Debug)]
     struct FixedCertificate(Arc<CertifiedKey>);
 
@@ -192,7 +192,7 @@ mod classical {
         }
     }
 
-    /// Connects with X25519 alone, greets, and answers with the code it is given.
+    /// Connects with X25519 only, sends a greeting, and returns the host's code.
     pub async fn greet(address: &str, seed: [u8; 32], chain: [u8; 32]) -> u16 {
         let provider =
             CryptoProvider { kx_groups: vec![aws_lc_rs::kx_group::X25519], ..aws_lc_rs::default_provider() };
@@ -222,7 +222,7 @@ mod classical {
         stream.write_all(&[&[2], chain.as_slice()].concat()).await.unwrap();
         stream.read_exact(&mut [0; 33]).await.unwrap();
         let code = stream.read_u16().await.unwrap();
-        assert_eq!(stream.read_u16().await.unwrap(), 0, "a signature for somebody who is refused");
+        assert_eq!(stream.read_u16().await.unwrap(), 0, "a refused peer must get no signature");
         code
     }
 }
@@ -235,7 +235,7 @@ async fn a_peer_without_post_quantum_key_exchange_is_refused_where_that_is_requi
     until(|| host.count("refused_total", &["peer.classical", "us"]) == 1.0).await;
 }
 
-/// A stranger that connects from one of 32 addresses, and says nothing.
+/// Connects from one of 32 addresses and sends nothing.
 async fn idle_connection(host: &Node, number: u8) -> TcpStream {
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind(([127, 0, 0, 2 + number % 32], 0).into()).unwrap();
@@ -255,7 +255,7 @@ async fn idle_connections_time_out_and_do_not_block_members() {
     until(|| host.count("refused_total", &["connection_limit", "us"]) == 32.0).await;
     let _client = Plan::new(1).knows([&host]).start().await;
     host.linked(1).await;
-    // The others are shown out in time, and make room.
+    // The idle connections time out and free their slots.
     for idle_connection in &mut idle_connections {
         within(idle_connection.read(&mut [0])).await.ok();
     }

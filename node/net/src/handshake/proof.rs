@@ -1,19 +1,23 @@
-//! The hello: both sides of a connection prove that their validator keys belong to their network keys, on this chain.
+//! The proof that the owner of a network key also owns its validator keys, on this chain.
 //!
-//! TLS has proven the network keys; libp2p's have no post-quantum form, so whoever breaks one must not become a validator. Three
-//! turns, each written by both sides at once and read by both, so that nobody closes on what the other still has to read:
+//! TLS proves only the network keys, and libp2p has no post-quantum network keys. An attacker who breaks a
+//! network key must not become a validator. The exchange has three rounds. In each round both sides write and
+//! then read, so neither side closes the connection with unread data:
 //!
 //! ```text
 //! greeting   version u8 = 2 ‖ chain 32
-//! proof      code u16 ‖ length u16 ‖ signature       code 0: go on; another one: refused, length 0
-//! verdict    code u16                                code 0: welcome
+//! proof      code u16 ‖ length u16 ‖ signature       code 0: continue; any other: refused, length 0
+//! result     code u16                                code 0: accepted
 //! ```
 //!
-//! Numbers are big-endian. The signature is the hybrid one of a validator, Ed25519 AND ML-DSA-65, over
-//! `PAE("cybermesh/hello/v1", place ‖ chain ‖ signer's network key ‖ checker's network key ‖ channel)`, place u8 = 1 for the side
-//! that dialled and 2 for the other, channel the 32 bytes that TLS exports to its two ends alone (RFC 9266, `tls-exporter`). It is
-//! worthless on another chain, to another peer, on another connection, and sent back to its maker; and whoever sits in the middle
-//! with both network keys has two channels, so that what he passes on holds on neither.
+//! Numbers are big-endian. The signature is the hybrid signature of a validator, Ed25519 AND ML-DSA-65, over
+//! `PAE("cybermesh/hello/v1", side ‖ chain ‖ signer's network key ‖ verifier's network key ‖ channel)`. The
+//! byte `side` is 1 for the dialer and 2 for the listener. `channel` is the 32-byte `tls-exporter` binding of
+//! RFC 9266.
+//!
+//! A proof is therefore invalid on another chain, for another peer, on another connection, and when reflected
+//! to its signer. A man in the middle with both network keys has two different channels, so a relayed proof
+//! fails on both sides.
 
 use cybermesh_keys::{Fast, Signer, validator_signature};
 use cybermesh_proto::domain::Domain;
@@ -24,16 +28,16 @@ use cybermesh_proto::{ChainId, Code, Digest};
 
 use crate::Member;
 
-/// Changes when a hello changes.
+/// The version of the handshake format.
 const VERSION: u8 = 2;
-/// Bytes of a greeting.
+/// The length of a greeting.
 pub(super) const GREETING_BYTES: usize = 33;
-/// Bytes of a hybrid signature; a longer one is not read.
+/// The length of a hybrid signature. A longer signature is refused before it is read.
 pub(super) const SIGNATURE_MAX: usize = Scheme::Hybrid.signature_bytes();
-/// Bytes of an Ed25519 signature.
+/// The length of an Ed25519 signature.
 const ED25519: usize = Scheme::Ed25519.signature_bytes();
 
-/// Which side of a connection somebody is on.
+/// One of the two sides of a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Side {
     Dialer = 1,
@@ -49,27 +53,27 @@ impl Side {
     }
 }
 
-/// What each side says first.
+/// Encodes the first message of each side.
 pub(super) fn greeting(chain: ChainId) -> Vec<u8> {
     [&[VERSION], chain.0.as_bytes().as_slice()].concat()
 }
 
-/// The chain that a greeting names; `None`: of another version.
+/// Returns the chain that a greeting names, or `None` if the greeting has another version.
 pub(super) fn parse_greeting(bytes: &[u8; GREETING_BYTES]) -> Option<ChainId> {
     let (version, chain) = bytes.split_first()?;
     (*version == VERSION).then_some(ChainId(Digest::new(chain.try_into().ok()?)))
 }
 
-/// One side of a hello, as the other checks it.
+/// The statement that one side signs and the other side verifies.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Claim {
     pub side: Side,
     pub chain: ChainId,
-    /// Network key of the one who proves.
+    /// The network key of the signing side.
     pub signer: Fixed<32>,
-    /// Network key of the one it is proven to.
+    /// The network key of the verifying side.
     pub verifier: Fixed<32>,
-    /// What TLS exports to the two ends of this connection.
+    /// The TLS channel binding of this connection.
     pub channel: [u8; 32],
 }
 
@@ -80,7 +84,8 @@ impl Claim {
         pae(Domain::HELLO, &parts.concat())
     }
 
-    /// Signs; empty when the signer has not both keys of a validator, as an observer's. May block.
+    /// Signs the claim, and may block. The result is empty if the signer lacks a validator key, as an
+    /// observer may.
     pub(super) fn sign(&self, signer: &dyn Signer) -> Vec<u8> {
         let halves = signer.sign(&self.signed_bytes());
         let signature = halves.and_then(|halves| validator_signature(&halves, Scheme::Hybrid));
@@ -93,7 +98,7 @@ impl Claim {
         }
     }
 
-    /// Whether both halves are by the keys of this member.
+    /// Verifies both halves of the signature with the keys of `member`.
     pub(super) fn verify(&self, member: &Member, signature: &[u8]) -> Result<(), Code> {
         let message = self.signed_bytes();
         let (ed25519, ml_dsa) = signature.split_first_chunk::<ED25519>().ok_or(Code::PeerHandshake)?;
@@ -105,8 +110,7 @@ impl Claim {
 
 #[cfg(test)]
 mod tests {
-    use cybermesh_keys::{KeyRole, KeySet};
-    use cybermesh_proto::keys::Algorithm;
+    use cybermesh_keys::KeySet;
 
     use super::*;
 

@@ -1,7 +1,8 @@
-//! A multiplexer that does not wait for ever to say goodbye.
+//! Limits the time that closing a connection may take.
 //!
-//! Closing flushes what is under way. A peer that has lost its power, or does not read, never takes it, and until the system gives
-//! the connection up, after a quarter of an hour, libp2p would hold it for one and dial nobody.
+//! Closing flushes buffered data, but a peer that lost power or stopped reading never takes that data. The
+//! operating system gives up only after about 15 minutes. Until then libp2p would count the peer as connected
+//! and would not redial it.
 
 use std::future::Future as _;
 use std::pin::Pin;
@@ -11,10 +12,10 @@ use std::time::Duration;
 use libp2p::core::muxing::{StreamMuxer, StreamMuxerEvent};
 use tokio::time::Sleep;
 
-/// 2 s to flush: what takes longer is lost.
+/// Closing may take 2 s. Data that is not flushed by then is lost.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A multiplexer whose end has a limit.
+/// A multiplexer whose `poll_close` times out.
 pub(crate) struct CloseTimeout<M> {
     inner: M,
     limit: Option<Pin<Box<Sleep>>>,
@@ -48,7 +49,7 @@ impl<M: StreamMuxer + Unpin> StreamMuxer for CloseTimeout<M> {
         if let Poll::Ready(closed) = Pin::new(&mut self.inner).poll_close(context) {
             return Poll::Ready(closed);
         }
-        #[allow(clippy::disallowed_methods, reason = "a limit for others, not a wait of ours")]
+        #[allow(clippy::disallowed_methods, reason = "the sleep is a timeout")]
         let limit = self.limit.get_or_insert_with(|| Box::pin(tokio::time::sleep(CLOSE_TIMEOUT)));
         limit.as_mut().poll(context).map(Ok)
     }

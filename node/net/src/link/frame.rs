@@ -1,17 +1,17 @@
-//! A message on a stream: `kind u8 ‖ length u32, big-endian ‖ bytes`.
+//! The two lanes of a link, and the framing of their messages: `kind u8 ‖ length u32, big-endian ‖ bytes`.
 //!
-//! The length is checked against the kind before a byte of the message is read, and memory is taken only as bytes come: a claimed
-//! length costs nothing.
+//! The reader checks the length against the limit of the kind before it reads the body. The buffer grows only
+//! as bytes arrive, so a peer cannot exhaust memory by claiming a large length.
 
 use std::io;
 
 use cybermesh_proto::peer::{Kind, Transport};
 use futures::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
-/// A stream by what it carries.
+/// One of the two streams that each side of a connection writes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(crate) enum Lane {
-    /// Everything that agreement waits for; gossip that has to go straight, too.
+    /// Consensus messages, including gossiped kinds that are sent directly.
     Small,
     /// Batches and blocks.
     Payload,
@@ -20,7 +20,7 @@ pub(crate) enum Lane {
 impl Lane {
     pub(crate) const ALL: [Self; 2] = [Self::Small, Self::Payload];
 
-    /// The lane of a kind that goes straight.
+    /// Returns the lane for direct messages of this kind.
     pub(crate) const fn of(kind: Kind) -> Self {
         match kind.transport() {
             Transport::Gossip | Transport::Direct => Self::Small,
@@ -28,7 +28,7 @@ impl Lane {
         }
     }
 
-    /// Its name in metrics.
+    /// Returns the name of the lane in metrics.
     pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::Small => "small",
@@ -36,7 +36,7 @@ impl Lane {
         }
     }
 
-    /// Its name on the wire.
+    /// Returns the libp2p protocol id of the lane.
     pub(super) const fn protocol(self) -> &'static str {
         match self {
             Self::Small => "/cybermesh/small/1",
@@ -45,21 +45,21 @@ impl Lane {
     }
 }
 
-/// 64 KiB taken before the first byte of a message is there; then as much again as has come.
+/// The reader allocates 64 KiB before the body arrives, and doubles the buffer each time it is full.
 const AHEAD_MAX: usize = 64 * 1024;
 
-/// What no honest peer writes.
+/// A frame header that no honest peer writes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub(crate) enum Violation {
-    #[error("there is no kind of message {0}")]
+    #[error("unknown message kind {0}")]
     Kind(u8),
     #[error("{0:?} does not belong on this stream")]
     Lane(Kind),
-    #[error("{kind:?} of {length} bytes")]
+    #[error("{kind:?} of {length} bytes exceeds the limit of its kind")]
     Length { kind: Kind, length: u32 },
 }
 
-/// Why no message was read.
+/// The reason why a frame could not be read.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ReadError {
     #[error(transparent)]
@@ -68,7 +68,7 @@ pub(super) enum ReadError {
     Broken(#[from] io::Error),
 }
 
-/// Reads the next message. Not to be dropped halfway: what follows could not be read any more.
+/// Reads the next message. This function is not cancel safe: a partial read loses the frame boundary.
 pub(super) async fn read<S: AsyncRead + Unpin>(
     stream: &mut S,
     lane: Lane,
@@ -94,7 +94,7 @@ pub(super) async fn read<S: AsyncRead + Unpin>(
     Ok((kind, bytes))
 }
 
-/// Writes a message; it is on its way only after a flush.
+/// Writes a message. The caller must flush the stream.
 pub(super) async fn write<S: AsyncWrite + Unpin>(stream: &mut S, kind: Kind, bytes: &[u8]) -> io::Result<()> {
     let length = u32::try_from(bytes.len()).map_err(io::Error::other)?;
     let [a, b, c, d] = length.to_be_bytes();
@@ -109,7 +109,7 @@ mod tests {
 
     use super::*;
 
-    /// A head, and then a stream that must not be read.
+    /// A stream that yields a frame header and panics if the body is read.
     struct Head(Cursor<Vec<u8>>);
 
     impl AsyncRead for Head {
@@ -118,7 +118,7 @@ mod tests {
             context: &mut std::task::Context<'_>,
             buffer: &mut [u8],
         ) -> std::task::Poll<io::Result<usize>> {
-            assert!(self.0.position() < 5, "read on behind the head");
+            assert!(self.0.position() < 5, "the body was read");
             std::pin::Pin::new(&mut self.0).poll_read(context, buffer)
         }
     }

@@ -1,6 +1,7 @@
-//! Our streams as libp2p sees them: each side opens both lanes at once when a connection stands, and writes on what it opened.
+//! The libp2p behaviour that opens the lanes. Each side opens both lanes on a new connection and writes to
+//! the streams it opened.
 //!
-//! Streams are handed out to readers and writers of their own; nothing of ours runs on the connection's task.
+//! The streams go to separate reader and writer tasks, so the connection task handles no direct messages.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -22,18 +23,19 @@ use libp2p::{PeerId, Stream};
 
 use super::Lane;
 
-/// What happened to a stream.
+/// The result of negotiating a stream.
 #[derive(Debug)]
 pub(crate) enum HandlerEvent {
-    /// We opened it: to write.
+    /// This node opened the stream and writes to it.
     Outbound(Lane, Stream),
-    /// The peer opened it: to read.
+    /// The peer opened the stream, and this node reads it.
     Inbound(Lane, Stream),
-    /// The peer does not take one of ours: it does not speak our protocol.
+    /// An outbound stream could not be negotiated, for example because the peer does not support the
+    /// protocol.
     Refused,
 }
 
-/// What happened to a stream of a connection.
+/// A [`HandlerEvent`] with its peer and connection.
 #[derive(Debug)]
 pub(crate) struct Event {
     pub peer: PeerId,
@@ -84,14 +86,14 @@ impl OutboundUpgrade<Stream> for Lanes {
     }
 }
 
-/// The part of a connection that opens and takes our streams.
+/// Opens and accepts the lanes of one connection.
 #[derive(Debug)]
 pub(crate) struct Handler {
     /// Lanes still to be opened.
     wanted: std::slice::Iter<'static, Lane>,
     /// Lanes the peer may still open; a second stream of a lane is dropped.
     offered: Vec<Lane>,
-    /// Two streams each way and one refusal at most.
+    /// Unreported events: at most one for each lane and direction.
     events: VecDeque<HandlerEvent>,
 }
 
@@ -113,7 +115,7 @@ impl ConnectionHandler for Handler {
         SubstreamProtocol::new(Lanes(&Lane::ALL), ())
     }
 
-    /// Validators keep their links through the longest silence.
+    /// Keeps idle connections open.
     fn connection_keep_alive(&self) -> bool {
         true
     }
@@ -125,7 +127,8 @@ impl ConnectionHandler for Handler {
         }
         match self.events.pop_front() {
             Some(event) => Poll::Ready(ConnectionHandlerEvent::NotifyBehaviour(event)),
-            // Every change comes by `on_connection_event`, after which the connection polls again.
+            // No waker is needed: the state changes only in `on_connection_event`, after which libp2p polls
+            // again.
             None => Poll::Pending,
         }
     }
@@ -157,10 +160,10 @@ impl ConnectionHandler for Handler {
     }
 }
 
-/// Gives every connection its handler, and passes on what happens there.
+/// Creates a [`Handler`] for each connection and forwards its events to the swarm.
 #[derive(Debug, Default)]
 pub(crate) struct Streams {
-    /// Emptied by each poll of the swarm; five for each connection at most.
+    /// At most five events per connection. Each poll of the swarm drains the queue.
     events: VecDeque<Event>,
 }
 

@@ -1,8 +1,11 @@
-//! The link to one peer, over one connection or, for a moment, several.
+//! The state of a link, which briefly may have several connections.
 //!
-//! Two validators that dial each other at once get two connections. Both read both, so nothing is lost; both write on the one that
-//! the peer with the lower key dialled, and that peer closes the other one. A connection that comes long after another is no such
-//! coincidence: the peer has lost the old one, which is dead and does not know it, so the new one is taken.
+//! Two validators that dial each other simultaneously get two connections. Both validators read both
+//! connections, so no message is lost. Both write to the connection that the peer with the lower key dialled,
+//! and that peer closes the other connection.
+//!
+//! A connection that arrives much later replaces the old connection, because the peer has evidently lost the
+//! old one.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,9 +21,10 @@ use super::{Lane, StreamKey, Writer};
 use crate::send_queue::SendQueue;
 use crate::{KeyExchange, PeerRole};
 
-/// 10 s: a dial, TLS and a hello take no longer, so connections further apart were not made at once.
+/// Connections within 10 s of each other count as simultaneous, because a dial and its handshake take no
+/// longer.
 const SIMULTANEOUS_WITHIN: Duration = Duration::from_secs(10);
-/// 2 s for what is under way on a connection that is given up.
+/// A replaced connection stays open for 2 s, so that messages in flight arrive.
 const GRACE: Duration = Duration::from_secs(2);
 
 /// The link to one peer.
@@ -32,25 +36,25 @@ pub(crate) struct Link {
     pub since: SystemTime,
     pub round_trip: Option<Duration>,
     pub send_queue: Arc<SendQueue>,
-    /// Kinds whose gossip the peer takes.
+    /// The kinds whose gossip topics the peer subscribes to.
     pub subscriptions: BTreeSet<Kind>,
-    /// In the order in which they came.
+    /// The connections, oldest first.
     connections: Vec<Connection>,
 }
 
 /// One connection of a link.
 pub(crate) struct Connection {
     pub id: ConnectionId,
-    /// Whether the side with the lower key dialled it.
+    /// Whether the peer with the lower key dialled this connection.
     pub by_lower: bool,
     pub since: Instant,
     pub remote: String,
     writers: [WriterState; 2],
 }
 
-/// A stream that this node writes.
+/// The state of an outbound stream.
 enum WriterState {
-    /// Not opened yet, or with a writer that is finishing.
+    /// The stream is not open yet, or a stopping writer still owns it.
     Unavailable,
     Idle(Stream),
     /// Dropping the sender stops the writer after its message.
@@ -99,25 +103,25 @@ impl Link {
         self.connections.push(connection);
     }
 
-    /// Takes a connection away; its writers stop. Answers whether it was the last one.
+    /// Removes a connection and stops its writers. Returns whether no connection is left.
     pub(crate) fn remove(&mut self, id: ConnectionId) -> bool {
         self.connections.retain(|connection| connection.id != id);
         self.connections.is_empty()
     }
 
-    /// Puts a stream of ours back, or in for the first time.
+    /// Stores an outbound stream that was just opened, or that a stopped writer returned.
     pub(crate) fn put(&mut self, id: ConnectionId, lane: Lane, stream: Stream) {
         if let Some(connection) = self.connections.iter_mut().find(|connection| connection.id == id) {
             *connection.writer(lane) = WriterState::Idle(stream);
         }
     }
 
-    /// Where the peer is, by the connection that is written.
+    /// Returns the remote address of the chosen connection.
     pub(crate) fn remote(&self) -> String {
         self.chosen().map(|connection| connection.remote.clone()).unwrap_or_default()
     }
 
-    /// The connection that is written.
+    /// Returns the connection to which this node writes.
     fn chosen(&self) -> Option<&Connection> {
         self.connections.iter().reduce(|chosen, next| {
             let at_once = next.since.saturating_duration_since(chosen.since) < SIMULTANEOUS_WITHIN;
@@ -125,7 +129,7 @@ impl Link {
         })
     }
 
-    /// Stops the writers of all connections but the chosen one, and gives the writers to be started there.
+    /// Stops the writers of all other connections, and returns the writers to start on the chosen connection.
     pub(crate) fn assign_writers(&mut self) -> Vec<Writer> {
         let Some(chosen) = self.chosen().map(|connection| connection.id) else { return Vec::new() };
         let (peer, send_queue) = (self.peer, self.send_queue.clone());
@@ -149,7 +153,7 @@ impl Link {
         writers
     }
 
-    /// Connections that nobody needs any more.
+    /// Returns the replaced connections whose grace period is over.
     pub(crate) fn surplus(&self, now: Instant) -> Vec<ConnectionId> {
         let newest = self.connections.iter().map(|connection| connection.since).max();
         let Some(chosen) = self.chosen().filter(|_| newest.is_some_and(|newest| now > newest + GRACE)) else {

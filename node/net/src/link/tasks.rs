@@ -1,4 +1,4 @@
-//! Writers and readers: one task for each stream, so that no stream waits for another, and no peer for another.
+//! The reader and writer tasks. Each stream has its own task, so a slow stream or peer blocks no other.
 
 use std::io;
 use std::sync::Arc;
@@ -16,10 +16,10 @@ use crate::events::EventSender;
 use crate::metrics::Metrics;
 use crate::send_queue::SendQueue;
 
-/// 32 KiB: some dozen small messages in one piece; larger ones pass by the buffer.
+/// A buffer of 32 KiB coalesces small messages. Larger messages bypass the buffer.
 const BUFFER: usize = 32 * 1024;
 
-/// Which stream of whom.
+/// Identifies a stream by peer, connection and lane.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct StreamKey {
     pub peer: PeerId,
@@ -27,23 +27,23 @@ pub(crate) struct StreamKey {
     pub lane: Lane,
 }
 
-/// How a task of a stream ended.
+/// The result of a reader or writer task.
 #[derive(Debug)]
 pub(crate) enum StreamEnd {
     /// The writer was told to stop, and has finished its message.
     Stopped(StreamKey, Stream),
-    /// The stream is gone.
+    /// The stream was closed or failed.
     Broken(StreamKey),
-    /// The peer wrote what no honest one does.
+    /// The peer sent an invalid frame.
     Violated(StreamKey, Violation),
 }
 
-/// Writes what waits in a lane of an outbox.
+/// Writes one lane of a send queue to a stream.
 pub(crate) struct Writer {
     pub key: StreamKey,
     pub stream: Stream,
     pub send_queue: Arc<SendQueue>,
-    /// Rings, or is dropped, when another connection takes over.
+    /// The stop signal, which fires when another connection takes over.
     pub stop: oneshot::Receiver<()>,
 }
 
@@ -60,7 +60,7 @@ impl Writer {
     }
 }
 
-/// Returns when it is told to stop, with everything it took written.
+/// Writes messages until the stop signal fires, and then flushes the stream.
 async fn write_all(
     stream: &mut BufWriter<Stream>,
     send_queue: &SendQueue,
@@ -74,14 +74,14 @@ async fn write_all(
             message = send_queue.next(lane) => message,
         };
         frame::write(stream, kind, &bytes).await?;
-        // Under load many small messages leave as one piece; alone, each leaves at once.
+        // Flushing only an empty queue coalesces messages under load, and sends a single message at once.
         if send_queue.is_empty(lane) {
             stream.flush().await?;
         }
     }
 }
 
-/// Reads a stream into the inbox. Waits when that is full, and so does the peer.
+/// Reads the messages of a stream into the event channel. A full channel applies backpressure to the peer.
 pub(crate) struct Reader {
     pub key: StreamKey,
     pub number: Peer,

@@ -1,7 +1,7 @@
-//! Limits how many connections may wait for their handshake.
+//! Limits the number of inbound connections that have not finished their handshake.
 //!
-//! When all places are taken, the oldest connection from the busiest address range is closed. So a flood evicts only itself, and a validator
-//! that comes back gets in, also from behind the same address as the flood.
+//! At the limit, the oldest connection from the busiest address range is closed, so a flood evicts only
+//! itself. A reconnecting validator gets in even if it shares its address with the flood.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -18,26 +18,26 @@ use tokio::sync::oneshot;
 use super::connections::socket_address;
 use crate::metrics::Metrics;
 
-/// 256 in all, eight times the largest hybrid set. Many more would take the last of the 1,024 files that a process usually may
-/// open, and a store that cannot open its next one ends the node.
+/// At most 256 handshakes are pending, eight times the largest hybrid validator set. Many more could exhaust
+/// the usual limit of 1,024 open files, and a store that cannot open a file ends the node.
 const PENDING_MAX: usize = 256;
 
-/// A connection that has passed the gate.
+/// A connection that has completed the handshake.
 type Authenticated = (PeerId, StreamMuxerBox);
 
-/// A transport that takes connections within the limit.
+/// A transport that limits the number of pending handshakes.
 pub(crate) struct ConnectionLimiter {
     inner: Boxed<Authenticated>,
     pending: PendingConnections,
     metrics: Metrics,
 }
 
-/// The connections in their handshake, the oldest first, and where they come from. Without its sender a handshake ends.
+/// The pending handshakes with their address ranges, oldest first. Dropping a sender aborts its handshake.
 #[derive(Default)]
 struct PendingConnections(VecDeque<(oneshot::Sender<()>, IpAddr)>);
 
 impl PendingConnections {
-    /// Takes one more. Answers what tells it to end, and whether another one had to.
+    /// Adds a handshake. Returns its abort signal, and whether another handshake was evicted.
     fn insert(&mut self, from: IpAddr) -> (oneshot::Receiver<()>, bool) {
         if self.0.len() >= PENDING_MAX {
             self.0.retain(|(stop, _)| !stop.is_closed());
@@ -57,13 +57,14 @@ impl PendingConnections {
             *ranges.entry(*range).or_insert(0_usize) += 1;
         }
         let most = ranges.values().copied().max();
-        // Of several that are equally busy, the one with the oldest connection.
+        // Among equally busy ranges, the oldest connection is evicted.
         let oldest = self.0.iter().position(|(_, range)| ranges.get(range).copied() == most);
         drop(oldest.and_then(|oldest| self.0.remove(oldest)));
     }
 }
 
-/// Where somebody comes from: whoever has one address of IPv6 has the 2^64 of its network.
+/// Returns the range that counts as one source: the IPv4 address itself, or the /64 of an IPv6 address, which
+/// one host can control.
 #[must_use]
 pub fn address_range(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
@@ -111,7 +112,7 @@ impl Transport for ConnectionLimiter {
                 let upgrade: Self::ListenerUpgrade = Box::pin(async move {
                     tokio::select! {
                         result = upgrade => result,
-                        _ = stopped => Err(io::Error::other("too many connections in their handshake")),
+                        _ = stopped => Err(io::Error::other("too many pending handshakes")),
                     }
                 });
                 TransportEvent::Incoming { listener_id, upgrade, local_addr, send_back_addr }
@@ -125,7 +126,7 @@ impl Transport for ConnectionLimiter {
 mod tests {
     use super::*;
 
-    /// Which of so many are still in their handshake after the last one came, the n-th from where it says.
+    /// Opens `count` connections, the n-th from `from(n)`, and returns the indices that were not evicted.
     fn survivors(count: usize, from: impl Fn(usize) -> String) -> Vec<usize> {
         let mut pending = PendingConnections::default();
         let mut stops: Vec<_> = (0..count).map(|n| pending.insert(from(n).parse().unwrap()).0).collect();
@@ -137,7 +138,7 @@ mod tests {
 
     #[test]
     fn a_flood_evicts_only_itself() {
-        // One honest peer comes in the middle of a flood, from a place of its own.
+        // An honest peer connects in the middle of a flood, from another address range.
         let flood =
             |n: usize| if n == 500 { "192.0.2.1".into() } else { format!("2001:db8:0:{:x}::{n:x}", n % 32) };
         let stay = survivors(10_000, flood);

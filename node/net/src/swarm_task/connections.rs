@@ -1,4 +1,4 @@
-//! Connections that come and go, their streams, and dialling.
+//! The swarm task's handlers for connections, streams, dials and penalties.
 
 use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
@@ -33,7 +33,8 @@ impl SwarmTask {
             SwarmEvent::OutgoingConnectionError { peer_id: Some(peer), error, .. } => {
                 self.on_dial_failed(peer, &error)
             }
-            // Strangers cause this as often as they like: it costs a count. The gate counts whom it refuses itself.
+            // Unknown peers can cause this event at will, so handling it must be cheap. The handshake counts
+            // its own refusals.
             SwarmEvent::IncomingConnectionError { error, .. } => {
                 if matches!(error, ListenError::Denied { .. }) {
                     self.metrics.refused("connection_limit", "us");
@@ -53,7 +54,7 @@ impl SwarmTask {
     }
 
     fn on_established(&mut self, peer: PeerId, id: ConnectionId, endpoint: &ConnectedPoint) {
-        // The lists may have changed since the gate.
+        // The allowlist may have changed since the handshake.
         let (Ok(entry), Some(key)) = (self.allowlist.check(&peer), network_key(&peer)) else {
             self.swarm.close_connection(id);
             return;
@@ -84,7 +85,7 @@ impl SwarmTask {
 
     fn on_closed(&mut self, peer: &PeerId, id: ConnectionId) {
         let Some(link) = self.links.get_mut(peer) else {
-            // It was closed as soon as it came.
+            // The connection was closed before it became a link.
             self.dialer.lost(peer, Instant::now());
             return;
         };
@@ -103,7 +104,7 @@ impl SwarmTask {
         self.publish_peer_table();
     }
 
-    /// Starts and stops writers as the choice of connection wants it.
+    /// Moves the writers of a link to its chosen connection.
     fn assign_writers(&mut self, peer: &PeerId) {
         let writers = self.links.get_mut(peer).map(Link::assign_writers).unwrap_or_default();
         for writer in writers {
@@ -139,7 +140,7 @@ impl SwarmTask {
                 }
                 self.assign_writers(&key.peer);
             }
-            // One stream less is no link any more: a new one heals it.
+            // A link needs all its streams. Closing the connection causes a redial.
             StreamEnd::Broken(key) => {
                 self.swarm.close_connection(key.connection);
             }
@@ -166,7 +167,7 @@ impl SwarmTask {
         }
     }
 
-    /// Closes all connections to a peer; what follows, follows from their end.
+    /// Closes all connections to a peer. The resulting `ConnectionClosed` events remove the link.
     pub(super) fn close(&mut self, peer: &PeerId) {
         if self.swarm.disconnect_peer_id(*peer).is_err() {
             tracing::debug!(event = "closed_already", %peer);
@@ -177,8 +178,8 @@ impl SwarmTask {
         if self.links.contains_key(&peer) {
             return;
         }
-        // A port of its own: dialled from the port it listens on, two peers that dial at once would meet in one connection, with
-        // nobody to answer.
+        // Each dial uses a new port. Two peers that dial each other from their listen ports could cause a TCP
+        // simultaneous open, in which neither side is the listener.
         let dial = DialOpts::peer_id(peer)
             .addresses(addresses)
             .condition(PeerCondition::DisconnectedAndNotDialing)
@@ -200,7 +201,7 @@ impl SwarmTask {
                 tracing::warn!(event = "other_peer_at_address", %peer, found = %obtained);
                 self.allowlist.record_failure(peer, LinkError::Refused(cybermesh_proto::Code::PeerHandshake));
             }
-            // The gate has noted more than this, if the peer got that far.
+            // The handshake has recorded a more specific error if the dial got that far.
             _ => self.allowlist.unreachable(peer),
         }
         self.dialer.retry(&peer, Instant::now());
@@ -208,7 +209,7 @@ impl SwarmTask {
     }
 }
 
-/// The address as people write it; `None` for anything but TCP over IP.
+/// Converts a multiaddr to a socket address. Returns `None` unless the multiaddr is TCP over IP.
 pub(super) fn socket_address(address: &Multiaddr) -> Option<SocketAddr> {
     let mut parts = address.iter();
     let host: IpAddr = match parts.next()? {
@@ -222,10 +223,12 @@ pub(super) fn socket_address(address: &Multiaddr) -> Option<SocketAddr> {
     }
 }
 
-/// 1,024 links that ended: a peer would have to come back that often before the check of its message is done.
+/// The node remembers 1,024 closed links. To escape a penalty, a peer must reconnect that often while its
+/// message is verified.
 const PAST_PEERS_MAX: usize = 1024;
 
-/// Whose the links were that have ended, the newest first: blame comes later than the message, and follows the peer.
+/// The peers of closed links, newest first. A penalty can arrive after its link has closed, and still applies
+/// to the peer.
 #[derive(Default)]
 pub(crate) struct PastPeers(VecDeque<(Peer, PeerId)>);
 
@@ -260,7 +263,7 @@ impl SwarmTask {
         self.publish_peer_table();
     }
 
-    /// Lets blame fade where there is some.
+    /// Updates the gossipsub score of each peer whose penalty is decaying.
     pub(super) fn decay_penalties(&mut self, now: Instant) {
         let penalized: Vec<_> =
             self.scores.iter().filter(|(_, score)| score.penalty(now) > 0.0).map(|(peer, _)| *peer).collect();
@@ -269,7 +272,7 @@ impl SwarmTask {
         }
     }
 
-    /// Gossip takes the score over: below its threshold a peer's messages are not looked at.
+    /// Sets the gossipsub score of a peer. Gossipsub ignores the messages of a graylisted peer.
     fn update_gossip_score(&mut self, peer: &PeerId, now: Instant) {
         let graylisted = self.is_graylisted(peer, now);
         let score = if graylisted { super::gossip::GRAYLISTED } else { 0.0 };

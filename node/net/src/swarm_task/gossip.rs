@@ -1,7 +1,8 @@
-//! Gossip: what everybody has to see, passed on by those who judged it good.
+//! Broadcasts over gossipsub. A node forwards a message only after its engine has accepted it.
 //!
-//! The message's name is the hash of its topic and of all its bytes. A hash of the signed content alone would let a poisoned first
-//! copy, with its signature spoilt, stand for the good one that follows. The envelope is anonymous: signatures are inside.
+//! The message id is the hash of the topic and of all bytes. With a hash of only the signed content, a first
+//! copy with a corrupt signature would suppress the valid copy as a duplicate. The gossipsub envelope is
+//! anonymous, because the messages carry their own signatures.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -22,28 +23,33 @@ use super::topics::{TopicFilter, gossiped, kind_of, topic};
 use crate::score::BAD_MESSAGE;
 use crate::{NetError, PeerRole};
 
-/// Up to 8 members each message goes to all of them at once: one hop, and seven copies at most.
+/// With up to 8 members, the author sends each message to all members, which takes one hop and at most seven
+/// copies.
 const FLOOD_MAX: usize = 8;
-/// 300 ms between repairs of the mesh.
+/// Gossipsub repairs its mesh every 300 ms.
 const HEARTBEAT: Duration = Duration::from_millis(300);
-/// 20 heartbeats, 6 s: longer than anybody takes to judge a message.
+/// Gossipsub caches a message for 20 heartbeats (6 s), which is longer than validation takes.
 const HISTORY_LENGTH: usize = 20;
-/// 2 min: more than ten times the longest timeout of a view. Old copies must not come back as new.
+/// Gossipsub recognizes duplicates for 2 min, several times the default limit of a view, so old copies do not
+/// return as new.
 const DUPLICATE_CACHE_TIME: Duration = Duration::from_secs(120);
-/// 16 KiB beyond the largest message: its envelope, and up to 8 KiB of the next ones, which the library has read by then and counts in.
+/// The size limit exceeds the largest message by 16 KiB. Gossipsub also counts the envelope and up to 8 KiB
+/// of read-ahead.
 const TRANSMIT_MARGIN: usize = 16 * 1024;
-/// 4,096 messages under judgement: sixteen times what waits to be judged.
+/// At most 4,096 messages await validation, sixteen times the capacity of the gossip channel.
 const VALIDATIONS_MAX: usize = 4096;
-/// 1,024 messages of ours: what is sent again was said within the last views.
+/// The node remembers its last 1,024 published messages, because consensus resends only messages of recent
+/// views.
 const PUBLISHED_MAX: usize = 1024;
-/// 1,024 messages that wait for one slow peer, for 5 s at most: 16 MiB of usual ones. Further ones it misses, and nobody else.
+/// At most 1,024 messages (typically 16 MiB) wait for a slow peer, for up to 5 s. Only that peer misses
+/// further messages.
 const PEER_QUEUE_MAX: usize = 1024;
 
-/// Below every threshold: such a peer's messages are not looked at.
+/// A score below every threshold, at which gossipsub ignores the peer.
 pub(super) const GRAYLISTED: f64 = -2.0;
 const THRESHOLD: f64 = -1.0;
 
-/// Messages that wait for a verdict. The oldest give way: their message is then not passed on.
+/// The messages that await validation. At the limit the oldest message is evicted and never forwarded.
 #[derive(Default)]
 pub(crate) struct PendingValidations {
     next: u64,
@@ -62,7 +68,7 @@ impl PendingValidations {
     }
 }
 
-/// What this node has gossiped: the same bytes again would be refused, with a warning for each.
+/// The ids that this node has published. Gossipsub would refuse each duplicate with a warning.
 #[derive(Default)]
 pub(crate) struct PublishedIds(VecDeque<gossipsub::MessageId>);
 
@@ -82,10 +88,10 @@ pub(super) fn id(topic: &TopicHash, bytes: &[u8]) -> gossipsub::MessageId {
     gossipsub::MessageId::new(hash.as_bytes().first_chunk::<20>().map_or(&[], |id| id))
 }
 
-/// Gossip that knows our topics alone.
+/// Gossipsub, restricted to the consensus topics.
 pub(super) type Gossip = Behaviour<TopicFilter, TopicFilter>;
 
-/// Gossip set up for a small, closed group.
+/// Configures gossipsub for a small, closed group.
 pub(super) fn behaviour(members: usize) -> Result<Gossip, NetError> {
     let wrong = |reason: String| NetError::Libp2p { part: "gossipsub", reason };
     let mut config = ConfigBuilder::default();
@@ -101,7 +107,8 @@ pub(super) fn behaviour(members: usize) -> Result<Gossip, NetError> {
         .connection_handler_queue_len(PEER_QUEUE_MAX)
         .flood_publish(members <= FLOOD_MAX);
     if members <= FLOOD_MAX {
-        // With three peers the usual low mark of five is never met, and the mesh is repaired for ever.
+        // Three peers never reach the default low watermark of five, so gossipsub would keep repairing the
+        // mesh.
         config.mesh_outbound_min(1).mesh_n_low(2).mesh_n(3).mesh_n_high(6);
     }
     let config = config.build().map_err(|error| wrong(error.to_string()))?;
@@ -112,7 +119,8 @@ pub(super) fn behaviour(members: usize) -> Result<Gossip, NetError> {
         TopicFilter,
     );
     let mut gossip = gossip.map_err(|error| wrong(error.into()))?;
-    // The score is ours alone: the library's own would punish peers for being quiet, or behind one address.
+    // Only the application score counts. The built-in scores would punish peers that are quiet or share an
+    // address.
     let score = PeerScoreParams {
         app_specific_weight: 1.0,
         ip_colocation_factor_weight: 0.0,
@@ -134,9 +142,11 @@ pub(super) fn behaviour(members: usize) -> Result<Gossip, NetError> {
 }
 
 impl SwarmTask {
-    /// Gossips a message, and sends it straight to the members whom gossip does not reach: all of them when it has carried these
-    /// bytes before. Heartbeats always go straight, too: a validator can make a node drop gossip by relaying it first into a full
-    /// queue, and a leader without heartbeats loses its view.
+    /// Gossips a message, and sends it directly to the members that gossip does not reach. A duplicate goes
+    /// directly to all members.
+    ///
+    /// Heartbeats always go directly too. A validator can make a node drop gossip by relaying it first into a
+    /// full queue, and a leader without heartbeats loses its view.
     pub(super) fn publish(&mut self, kind: Kind, bytes: &Arc<[u8]>) {
         let published = self.gossip(kind, bytes);
         let now = Instant::now();
@@ -149,7 +159,7 @@ impl SwarmTask {
         }
     }
 
-    /// Answers whether gossip carries it.
+    /// Publishes a message. Returns whether gossipsub accepted it.
     fn gossip(&mut self, kind: Kind, bytes: &[u8]) -> bool {
         let topic = topic(kind).hash();
         if self.published.0.contains(&id(&topic, bytes)) {

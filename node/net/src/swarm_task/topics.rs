@@ -1,7 +1,7 @@
-//! The topics of gossip: one for each kind that is gossiped, and no others.
+//! The gossip topics, one for each gossiped kind.
 //!
-//! The library keeps every name that a peer subscribes to, and for seconds every message of a topic that nobody here asked for. What
-//! is not ours is therefore refused before anything of it is kept.
+//! By default gossipsub stores every topic name that a peer subscribes to, and caches messages of unknown
+//! topics for seconds. The filter refuses unknown topics before they use memory.
 
 use std::io;
 
@@ -10,7 +10,7 @@ use libp2p::gossipsub::{
     DataTransform, IdentTopic, IdentityTransform, Message, RawMessage, TopicHash, TopicSubscriptionFilter,
 };
 
-/// Lets in our topics alone.
+/// Refuses subscriptions and messages of unknown topics.
 pub(crate) struct TopicFilter;
 
 pub(super) fn topic(kind: Kind) -> IdentTopic {

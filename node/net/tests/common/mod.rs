@@ -1,4 +1,4 @@
-//! Networks in one process, over real sockets.
+//! Runs several networks in one process, over real sockets.
 
 #![allow(dead_code, missing_docs, reason = "each test file uses its part")]
 
@@ -18,10 +18,10 @@ use prometheus::Registry;
 
 pub use cybermesh_fixtures::keys::validator_keys as keys;
 
-/// Ends a test that hangs. No test asserts how long anything takes.
+/// The timeout that fails a hanging test. No test asserts elapsed time.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A running network and who listens to it.
+/// A running network with its event receiver and metrics.
 pub struct Node {
     pub name: u8,
     pub network: NetworkHandle,
@@ -29,11 +29,11 @@ pub struct Node {
     pub registry: Registry,
 }
 
-/// How a node is set up: like every other one, but for what a test changes.
+/// The settings of a test node.
 #[derive(Clone)]
 pub struct Plan {
     pub name: u8,
-    /// Whose validator keys it signs with; its own, if it is honest.
+    /// The node whose validator keys sign the handshake. An honest node uses its own keys.
     pub signs_as: u8,
     pub chain: u8,
     pub members: Vec<u8>,
@@ -96,7 +96,7 @@ pub fn member(name: u8) -> Member {
     Member::from(&validator(name))
 }
 
-/// Nodes of one set, each knowing those before it.
+/// Starts fully connected nodes. Each node knows the addresses of the earlier nodes.
 pub async fn cluster(names: impl IntoIterator<Item = u8>) -> Vec<Node> {
     let mut nodes = Vec::new();
     for name in names {
@@ -109,12 +109,12 @@ pub async fn cluster(names: impl IntoIterator<Item = u8>) -> Vec<Node> {
     nodes
 }
 
-/// The outcome of what must not take for ever.
+/// Awaits a future, and fails the test if the future hangs.
 pub async fn within<T>(future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(TIMEOUT, future).await.expect("it hangs")
+    tokio::time::timeout(TIMEOUT, future).await.expect("timed out")
 }
 
-/// Waits for what only a counter shows.
+/// Polls a condition that has no notification, such as the value of a metric.
 pub async fn until(condition: impl Fn() -> bool) {
     within(async {
         while !condition() {
@@ -142,7 +142,7 @@ impl Node {
         self.peer(name).link.unwrap().number
     }
 
-    /// Waits until there are links to so many peers.
+    /// Waits until exactly `count` peers are connected.
     pub async fn linked(&self, count: usize) {
         self.until(|peers| peers.iter().filter(|peer| peer.link.is_some()).count() == count).await;
     }
@@ -155,7 +155,7 @@ impl Node {
         within(self.events.next()).await.expect("the network has ended")
     }
 
-    /// The next message, past news of links: who, what, and the ticket of gossip.
+    /// Returns the sender, kind, bytes and gossip id of the next message. Skips link events.
     pub async fn message(&mut self) -> (Peer, Kind, Vec<u8>, Option<MessageId>) {
         loop {
             if let NetworkEvent::Message(RawMessage { from, kind, bytes, gossip_id }) = self.next().await {
