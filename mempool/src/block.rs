@@ -1,18 +1,19 @@
-//! The payload of a block: what a leader chooses, and what a voter accepts.
+//! The rules by which a leader chooses the payload of a block and a voter validates it.
 //!
-//! Both are functions of the block and of what its batches say, never of how far this node has come, so that no honest leader
-//! is refused by a voter that is ahead of it or behind:
+//! The rules depend on the block and its batches, never on the progress of this node. A voter therefore
+//! accepts the choice of an honest leader, whether the voter is ahead or behind. R is the chain's registry
+//! lag.
 //!
 //! | a batch in a block of height h | leader | voter |
 //! |---|---|---|
-//! | epoch | that of the block | the same |
+//! | epoch | the block's epoch | the same |
 //! | `reg` | at most the anchor; h ≤ reg + R | at most the anchor; h ≤ reg + 2R |
-//! | bytes of all | at most `block_bytes` | the same |
-//! | order and share | the oldest first; 1/n for each author while others wait | – |
-//! | while outbound records lag | duties only | duties only |
+//! | total bytes | at most `block_bytes` | the same |
+//! | order and share | oldest first; 1/n for each author while others wait | – |
+//! | while outbound records lag | system items only | system items only |
 //!
-//! That a batch stands in an earlier block is no reason to refuse one: who restarted may not know it, and who knows must not
-//! be alone. Its items end as used, and the leader's turn is wasted.
+//! A voter accepts a batch that an earlier block has already ordered, because a restarted node may not know
+//! about that block. The repeated items have no effect.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,15 +26,16 @@ use cybermesh_proto::{BatchId, Code, Epoch, Height, Refusal, ValidatorIndex};
 use crate::index::{BatchIndex, IndexEntry, Status};
 use crate::rules::{block_share, fresh_until, readable_until};
 
-/// 32 batches that a voter asks for at once, 128 MiB at worst: a liar can name 512 that nobody could order together.
+/// A voter requests at most 32 batches of a block at once, or 128 MiB. A Byzantine leader can name 512
+/// batches that do not fit into a block.
 const MISSING_MAX: usize = 32;
 
-/// What a block may order.
+/// The kinds of items that a block may order.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum PayloadPolicy {
-    /// Anything.
+    /// The block may order all kinds.
     Any,
-    /// Governance, evidence and reports: the outbound topics are too far behind for more events.
+    /// The block may order only governance, evidence and reports, because the outbound topics lag too far.
     SystemOnly,
 }
 
@@ -76,31 +78,34 @@ impl Backlog {
     }
 }
 
-/// The block that is made or judged. All of it stands in its header, or in the state at its anchor.
+/// The properties of a block that restrict its payload. They follow from its header and from the state at its
+/// anchor.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct BlockParams {
-    /// Its epoch.
+    /// The epoch of the block.
     pub epoch: Epoch,
-    /// Its height.
+    /// The height of the block.
     pub height: Height,
-    /// The height of its anchor.
+    /// The height of the block's anchor.
     pub anchor: Height,
-    /// What it may order.
+    /// The kinds of items that the block may order.
     pub policy: PayloadPolicy,
 }
 
-/// What a voter makes of the batches of a block.
+/// The result of validating the payload of a block.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Availability {
-    /// All of them are held, and a block may order them together.
+    /// All batches are available, and a block may order them together.
     Available,
-    /// These are not held. Fetch them, and judge again whenever one has come: perhaps nothing more has to be fetched.
+    /// These batches must be fetched. The caller validates again after each arrival, because the block may
+    /// then be refused.
     Missing(Vec<BatchRef>),
-    /// No honest leader names these.
+    /// No honest leader proposes this payload.
     Refused(Refusal),
 }
 
-/// Chooses the batches for a block: first by the shares of their authors, then whatever still fits.
+/// Chooses the batches for a block. The first pass respects each author's share, and the second fills the
+/// remaining space.
 pub(crate) fn choose(
     index: &BatchIndex,
     limits: &Limits,
@@ -126,7 +131,7 @@ pub(crate) fn choose(
     block.chosen
 }
 
-/// Whether a leader may order this batch, now or as soon as its anchor has come up to it.
+/// Returns whether a leader may order this batch once its anchor has reached the batch's registry height.
 pub(crate) fn may_order(limits: &Limits, params: &BlockParams, entry: &IndexEntry) -> bool {
     let header = entry.header();
     entry.status == Status::Open
@@ -135,12 +140,13 @@ pub(crate) fn may_order(limits: &Limits, params: &BlockParams, entry: &IndexEntr
         && (entry.system || params.policy == PayloadPolicy::Any)
 }
 
-/// A block in the making.
+/// The payload that a leader has chosen so far.
 struct BlockBuilder {
     free: u64,
     share: u64,
     count: usize,
-    /// What each author has in it; `None` once something of it had to wait, so that its order stays.
+    /// The number and bytes of each author's batches. The value is `None` after a batch was skipped, which
+    /// preserves the author's order.
     authors: BTreeMap<ValidatorIndex, Option<(usize, u64)>>,
     chosen: Vec<BatchRef>,
     names: BTreeSet<BatchId>,
@@ -157,7 +163,7 @@ impl BlockBuilder {
             let part = self.authors.entry(author).or_insert(Some((0, 0)));
             let Some((count, sum)) = *part else { return };
             let more = sum.saturating_add(bytes);
-            // The first one of an author always has a place, however small the shares have become.
+            // The first batch of an author may exceed its share, because shares shrink as the set grows.
             if !fits || count >= self.count || (count > 0 && more > self.share) {
                 *part = None;
                 return;
@@ -172,7 +178,7 @@ impl BlockBuilder {
     }
 }
 
-/// Judges the batches of somebody's block.
+/// Validates the batches of a proposed block.
 pub(crate) fn validate(
     index: &BatchIndex,
     limits: &Limits,
@@ -184,7 +190,7 @@ pub(crate) fn validate(
     let mut bytes = 0_u64;
     for one in batches {
         if !names.insert(one.id) {
-            return refused("a batch twice");
+            return refused("the block names a batch twice");
         }
         let Some(entry) = index.get(&one.id).filter(|entry| entry.is_available()) else {
             missing.push(*one);
@@ -192,20 +198,20 @@ pub(crate) fn validate(
         };
         let header = entry.header();
         if (header.author, header.batch_seq) != (one.author, one.batch_seq) {
-            return refused("a batch under another author or number");
+            return refused("the block names a batch with the wrong author or number");
         }
         if header.epoch != params.epoch {
-            return refused("a batch of another epoch");
+            return refused("the block names a batch of another epoch");
         }
         if header.reg > params.anchor || params.height > readable_until(limits, header.reg) {
-            return refused("a batch checked against a registry that is too old, or newer than the anchor");
+            return refused("the registry height of a batch is too old, or newer than the block's anchor");
         }
         if !entry.system && params.policy == PayloadPolicy::SystemOnly {
-            return refused("events, while outbound records are too far behind");
+            return refused("the block orders events although the outbound records lag too far");
         }
         bytes = bytes.saturating_add(header.bytes.get());
         if bytes > limits.block_bytes.into() && !planted(Fault::PayloadUnbounded) {
-            return refused("more bytes than a block may have");
+            return refused("the batches exceed the size limit of a block");
         }
     }
     missing.truncate(MISSING_MAX);

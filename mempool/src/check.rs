@@ -1,18 +1,20 @@
-//! The check of items: the pure function that every replica repeats before it counts a batch as held, and what this node
-//! asks besides of those who hand in items here.
+//! The stateless checks of submitted items and of batches.
 //!
-//! | | held-check | when handed in, also |
+//! Every replica checks a batch before it votes for it. The check reads the key registry at the height `reg`
+//! in the batch's header.
+//!
+//! | item | checked in a batch | also checked at admission |
 //! |---|---|---|
-//! | event | size, fields, content hash; every signature demanded at `reg`; custody | network, tenant and type are those of its key |
-//! | governance | k administrators of `reg` | |
-//! | evidence, report | signatures of its epoch, begun by `reg` and not ended a registry lag before | |
-//! | redrive | every key of an operator registered at `reg`; custody, if no replica has seen its event | |
+//! | event | size, fields, content hash; all signatures required at `reg`; custody | network, tenant and type match the key |
+//! | governance | signatures of k administrators at `reg` | |
+//! | evidence, report | signatures of an epoch that began by `reg` and ended at most a registry lag earlier | |
+//! | redrive | all signatures of an operator registered at `reg`; custody, if no replica has seen the event | |
 //!
-//! What this node asks besides would cost the submitter its place in a block for nothing: the executor would refuse it. It
-//! is no part of the held-check, because others may have another state by then.
+//! The additional checks refuse early the events that the executor would refuse. They do not apply to
+//! batches, because the state may change before execution.
 //!
-//! Cheap before dear: size, decoding, registry, access, signatures. No part of it depends on anything newer than `reg`, and
-//! a replica that has not applied `reg` yet waits instead of guessing.
+//! Cheap checks come first: size, decoding, registry, authorization, signatures. No check reads state newer
+//! than `reg`, and a replica that has not applied `reg` must wait.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -36,17 +38,17 @@ use crate::rules::{
     item_bytes_max, readable_until,
 };
 
-/// 256 items at once: larger batches of signatures gain nothing more, and decoded events take several times their bytes.
+/// The signatures of 256 items are verified together. Larger groups are no faster, and decoded events need
+/// several times their encoded size.
 const CHUNK_ITEMS: usize = 256;
 
-/// Why there is no checked item or batch.
+/// The reason why an item or a batch did not pass.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum CheckError {
-    /// The registry of this height is not applied here yet: nothing can be said before. Whoever keeps what waits needs a
-    /// bound for it; a batch that was only pushed may be dropped, it is fetched when a block names it.
-    #[error("height {0} is not applied here yet")]
+    /// This node has not applied the registry height yet. The caller may try again later.
+    #[error("this node has not applied height {0} yet")]
     Wait(Height),
-    /// It breaks a rule.
+    /// The item or batch breaks a rule.
     #[error(transparent)]
     Refused(#[from] Refusal),
     /// The state could not be read.
@@ -54,29 +56,31 @@ pub enum CheckError {
     Unreadable(#[from] Unreadable),
 }
 
-/// The check, with all that it depends on. Free of state: any number of threads may use one.
+/// Checks items and batches. A checker has no state of its own, so checks can run on any number of threads.
 #[derive(Clone, Copy)]
 pub struct Checker<'a> {
     /// The chain's rules.
     pub rules: &'a Rules,
-    /// The state.
+    /// The key registry.
     pub registry: &'a dyn Registry,
-    /// The arithmetic.
+    /// The signature verifier.
     pub signatures: &'a dyn SignatureCheck,
 }
 
-/// Who asks.
+/// The occasion of a check.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Purpose {
-    /// Somebody hands an item in here.
+    /// A client submits an item to this node.
     Admission,
-    /// A replica holds a batch.
+    /// A replica checks a received batch.
     Batch,
 }
 
 impl<'a> Checker<'a> {
-    /// Checks items that are handed in here, against the registry of a certified height. The verdicts stand in the order of
-    /// the items, and each is the one that the item would get alone; but signatures are cheaper by the hundred.
+    /// Checks submitted items against the registry of a certified height.
+    ///
+    /// The results have the order of the items. Signatures are verified in groups, but each item gets the
+    /// result that it would get alone.
     #[must_use]
     pub fn check_items(&self, items: Vec<Item>, reg: Height) -> Vec<Result<CheckedItem, CheckError>> {
         let mut results = Vec::with_capacity(items.len());
@@ -92,16 +96,22 @@ impl<'a> Checker<'a> {
         pairs.map(|(item, info)| Ok(CheckedItem::new(item, info?))).collect()
     }
 
-    /// The held-check of a batch: all of its items, and that it is no larger than its author's part of a block.
+    /// Checks all items of a batch, and that the batch does not exceed its author's share of a block.
     pub fn check_batch(&self, batch: Verified<Batch>) -> Result<CheckedBatch, CheckError> {
         let header = &batch.get().header;
         let mut view = self.view(header.reg)?;
         let Some(PastCommittee { committee, .. }) = self.registry.committee(header.epoch) else {
-            return Err(refused(Code::EpochOther, format!("a batch of epoch {}", header.epoch)));
+            return Err(refused(
+                Code::EpochOther,
+                format!("the batch names the unknown epoch {}", header.epoch),
+            ));
         };
         let max = batch_bytes_max(&self.rules.limits, committee.set.n());
         if header.bytes.get() > max {
-            return Err(refused(Code::BatchItems, format!("{} bytes, it may have {max}", header.bytes)));
+            return Err(refused(
+                Code::BatchItems,
+                format!("the batch has {} bytes; the limit is {max}", header.bytes),
+            ));
         }
         let mut info = Vec::with_capacity(batch.get().items.len());
         for chunk in batch.get().items.chunks(CHUNK_ITEMS) {
@@ -113,7 +123,13 @@ impl<'a> Checker<'a> {
         Ok(CheckedBatch::received(batch, info))
     }
 
-    /// Makes the header for a parcel. The number is above every one that this author ever used.
+    /// Checks the items of a draft against the draft's registry height, and builds the batch header.
+    ///
+    /// A key may have been revoked since its item was admitted, and every replica would then refuse the
+    /// batch. The earlier result is reused if the key's registry entry has not changed. An event with a chain
+    /// of custody depends on several entries, so it is always checked again.
+    ///
+    /// `number` must exceed every batch number that this author has used.
     pub fn recheck(&self, draft: &BatchDraft, number: BatchSeq) -> Result<Rechecked, CheckError> {
         let mut view = self.view(draft.reg)?;
         let (mut items, mut info, mut refused) = (Vec::new(), Vec::new(), Vec::new());
@@ -141,31 +157,31 @@ impl<'a> Checker<'a> {
         Ok(Rechecked { unsigned: draft, refused })
     }
 
-    /// The state after `reg`, if it can be read.
+    /// Returns a view of the registry at height `reg`.
     fn view(&self, reg: Height) -> Result<RegistryView<'a>, CheckError> {
         let applied = self.registry.applied();
         if reg > applied {
             return Err(CheckError::Wait(reg));
         }
-        // No block after the applied one may name such a batch: nobody loses anything.
+        // No future block may name such a batch, so refusing it is harmless.
         if readable_until(&self.rules.limits, reg) <= applied {
             return Err(refused(
                 Code::BatchRegistryAge,
-                format!("the registry of {reg} at height {applied}"),
+                format!("registry height {reg} is too old at height {applied}"),
             ));
         }
         Ok(RegistryView { checker: *self, reg, keys: BTreeMap::new() })
     }
 }
 
-/// The state after one height, with the keys asked for so far.
+/// The registry at one height, with a cache of the keys read so far.
 struct RegistryView<'a> {
     checker: Checker<'a>,
     reg: Height,
     keys: BTreeMap<Kid, Option<Arc<KnownKey>>>,
 }
 
-/// An item before the arithmetic of events, which is done for many together.
+/// An item that has passed all checks except the signatures of events, which are verified in groups.
 enum Prechecked {
     Done(ItemInfo),
     Event(Box<SignedEvent>, Arc<KnownKey>),
@@ -205,7 +221,7 @@ impl RegistryView<'_> {
         let mut verified = verified.into_iter().zip(&keys);
         let mut event = || match verified.next() {
             Some((result, key)) => self.event_info(&result?, key),
-            None => Err(Unreadable("an event without a verdict".into()).into()),
+            None => Err(Unreadable("the signature verifier returned too few results".into()).into()),
         };
         done.into_iter().map(|one| one?.map_or_else(&mut event, Ok)).collect()
     }
@@ -216,7 +232,7 @@ impl RegistryView<'_> {
             return Err(refused(Code::BatchKind, kind.name()));
         }
         if length > item_bytes_max(&self.checker.rules.limits) {
-            return Err(refused(too_large(kind), format!("{length} bytes")));
+            return Err(refused(too_large(kind), format!("the item has {length} bytes")));
         }
         match item {
             Item::Event(bytes) => self.precheck_event(bytes.as_slice(), purpose),
@@ -257,9 +273,9 @@ impl RegistryView<'_> {
     fn describe_mismatch(&self, event: &Event, tenant: &str) -> String {
         let network = &self.checker.rules.network;
         if event.network == *network {
-            format!("the event names tenant \"{}\", its key is of tenant \"{tenant}\"", event.tenant)
+            format!("the event names tenant \"{}\", but its key belongs to tenant \"{tenant}\"", event.tenant)
         } else {
-            format!("the event names network \"{}\", this one is \"{network}\"", event.network)
+            format!("the event names network \"{}\", but this network is \"{network}\"", event.network)
         }
     }
 
@@ -267,7 +283,10 @@ impl RegistryView<'_> {
         let (length, max) =
             (bytes(signed.event_bytes().len()), u64::from(self.checker.rules.limits.event_bytes));
         if length > max {
-            return Err(refused(Code::EventTooLarge, format!("{length} bytes, this chain takes {max}")));
+            return Err(refused(
+                Code::EventTooLarge,
+                format!("the event has {length} bytes; the limit of this chain is {max}"),
+            ));
         }
         Ok(())
     }
@@ -286,29 +305,36 @@ impl RegistryView<'_> {
         })
     }
 
-    /// Checks the chain of custody, if there is one. Holders of evidence are registered keys of any role.
+    /// Checks the chain of custody and returns whether the event has one. A custodian is a registered key of
+    /// any role.
     fn check_custody(&mut self, signed: &SignedEvent) -> Result<bool, CheckError> {
         if signed.event().custody.is_empty() {
             return Ok(false);
         }
-        let mut holders = BTreeMap::new();
+        let mut custodians = BTreeMap::new();
         for hop in &signed.event().custody {
             let kid = Digest::from_slice(&hop.kid).map(Kid);
             if let Some(kid) = kid
                 && let Some(key) = self.find(kid)?
             {
-                holders.insert(kid, key.bundle.clone());
+                custodians.insert(kid, key.bundle.clone());
             }
         }
-        let holder = |kid: &Kid| holders.get(kid).map(|bundle| &**bundle);
-        signed.check_custody(holder, self.checker.signatures)?;
+        let custodian = |kid: &Kid| custodians.get(kid).map(|bundle| &**bundle);
+        signed.check_custody(custodian, self.checker.signatures)?;
         Ok(true)
     }
 
     fn governance(&self, bytes: &[u8]) -> Result<ItemInfo, CheckError> {
         let signed = SignedGovernance::decode(bytes)?;
-        // The state keeps them for as long as a batch can name `reg`, and a block that was applied during this check may have ended that.
-        let missing = || refused(Code::BatchRegistryAge, format!("no administrators of height {}", self.reg));
+        // The state keeps old administrators only while a block can name `reg`. A block applied during this
+        // check may have ended that period.
+        let missing = || {
+            refused(
+                Code::BatchRegistryAge,
+                format!("the administrators of height {} are no longer stored", self.reg),
+            )
+        };
         let set = self.checker.registry.administrators(self.reg)?.ok_or_else(missing)?;
         let administrators = Administrators { threshold: set.threshold.into(), keys: &set.keys };
         signed.verify(self.checker.rules.chain, administrators, self.checker.signatures)?;
@@ -333,21 +359,29 @@ impl RegistryView<'_> {
         signed.verify(self.checker.rules.chain, &key.bundle, self.checker.signatures)?;
         let owner = Owner::Key(key.tenant.clone(), operator);
         let lane = Lane::of(ItemKind::Redrive, 0);
-        // An event that was rejected was in a batch, and checked with it; its holders' keys may have ended since.
+        // A rejected event was already checked in its batch, and the keys of its custodians may have been
+        // revoked since.
         let is_new = matches!(signed.redrive().proof, Some(Proof::Gap(_)));
         let has_custody = is_new && self.check_custody(&origin)?;
         Ok(ItemInfo { id: signed.id(), lane, owner, position: None, has_custody, reg: self.reg })
     }
 
-    /// Checks what validators signed with the keys of its epoch: one that `reg` knows, and that did not end long before.
+    /// Verifies a message of validators. Its epoch must have begun by `reg`, and ended at most a registry lag
+    /// earlier.
     fn verify<T: Checked>(&self, message: Decoded<T>, epoch: Epoch) -> Result<(), CheckError> {
         let past = self.checker.registry.committee(epoch);
         let Some(past) = past.filter(|past| past.committee.root.height <= self.reg) else {
-            return Err(refused(Code::EpochOther, format!("epoch {epoch} at height {}", self.reg)));
+            return Err(refused(
+                Code::EpochOther,
+                format!("epoch {epoch} is unknown at height {}", self.reg),
+            ));
         };
         let limits = &self.checker.rules.limits;
         if past.ended.is_some_and(|ended| fresh_until(limits, ended) < self.reg) {
-            return Err(refused(Code::BatchEvidenceAge, format!("epoch {epoch} at height {}", self.reg)));
+            return Err(refused(
+                Code::BatchEvidenceAge,
+                format!("epoch {epoch} ended too long before height {}", self.reg),
+            ));
         }
         message.verify(&past.committee, self.checker.signatures)?;
         Ok(())
@@ -358,7 +392,7 @@ impl RegistryView<'_> {
         Ok(ItemInfo { id: item.identity()?, lane, owner, position: None, has_custody: false, reg: self.reg })
     }
 
-    /// A key registered for this role.
+    /// Returns the key if it is registered for this role.
     fn key(&mut self, kid: Kid, role: Role) -> Result<Arc<KnownKey>, CheckError> {
         if let Some(key) = self.find(kid)?.filter(|key| key.role == role) {
             return Ok(key);

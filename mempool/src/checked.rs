@@ -1,4 +1,6 @@
-//! How urgent an item is.
+//! Items and batches that have passed their check, and the lanes of items.
+//!
+//! Only [`crate::Checker`] creates checked values, and the pool accepts no others.
 
 use std::sync::Arc;
 
@@ -8,8 +10,8 @@ use cybermesh_proto::{BatchId, Epoch, Height, ItemId, Kid, Refusal, ValidatorInd
 
 use crate::rules::bytes;
 
-/// The lanes of the pool. Events and redrives share their batches by weight; duties have batches of their own, so that they
-/// can be ordered when events may not.
+/// The priority class of an item. Events and redrives share batches by the weight of their lanes. System
+/// items have separate batches, so that they can be ordered while events cannot.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Lane {
     /// Governance, evidence and reports.
@@ -25,10 +27,10 @@ pub enum Lane {
 }
 
 impl Lane {
-    /// All of them.
+    /// All lanes, most urgent first.
     pub const ALL: [Self; 5] = [Self::System, Self::Critical, Self::High, Self::Normal, Self::Low];
 
-    /// The word used in metrics and documents.
+    /// Returns the name of the lane.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -51,7 +53,7 @@ impl Lane {
         }
     }
 
-    /// Its part of a batch while all lanes wait: 8 to 4 to 2 to 1. The lowest gets a fifteenth, so that nothing starves.
+    /// Returns the lane's weight in a batch. The lowest lane gets at least a fifteenth, so it never starves.
     pub(crate) const fn weight(self) -> u32 {
         match self {
             Self::System | Self::Critical => 8,
@@ -61,7 +63,8 @@ impl Lane {
         }
     }
 
-    /// How many eighths of the pool this lane and the less urgent ones may fill together: what is urgent finds room.
+    /// Returns how many eighths of the pool this lane and the less urgent lanes may fill together. The rest
+    /// is reserved for more urgent items.
     pub(crate) const fn eighths(self) -> u64 {
         match self {
             Self::System | Self::Critical => 8,
@@ -72,7 +75,7 @@ impl Lane {
     }
 }
 
-/// An item whose signatures held. Cheap to clone.
+/// An item with valid signatures. Clones share the data.
 #[derive(Clone, Debug)]
 pub struct CheckedItem(Arc<Checked>);
 
@@ -82,42 +85,42 @@ struct Checked {
     info: ItemInfo,
 }
 
-/// What the check learned of an item.
+/// The properties of an item that its check has established.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct ItemInfo {
     pub(crate) id: ItemId,
     pub(crate) lane: Lane,
     pub(crate) owner: Owner,
     pub(crate) position: Option<StreamPosition>,
-    /// Whether its chain of custody rests on further keys.
+    /// Whether the item has a chain of custody, which depends on further keys.
     pub(crate) has_custody: bool,
-    /// The height whose registry it was checked against.
+    /// The registry height against which the item was checked.
     pub(crate) reg: Height,
 }
 
-/// Whose share of the pool an item takes.
+/// The party whose quota an item uses.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(crate) enum Owner {
     /// A registered key, with its tenant.
     Key(Arc<str>, Kid),
     /// The administrators together.
     Administrators,
-    /// The validator who reports, or whom evidence is against.
+    /// The author of a report, or the offender that evidence names.
     Validator(Epoch, ValidatorIndex),
 }
 
-/// The place of an event: used once.
+/// The position of an event in its producer's stream. Only one event can use a position.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct StreamPosition {
-    /// Its producer.
+    /// The key ID of the producer.
     pub producer: Kid,
     /// The producer's stream.
     pub stream: u32,
-    /// Its number in that stream.
+    /// The sequence number in that stream.
     pub seq: u64,
 }
 
-/// A batch whose author's signature and every item held. Whether it is on disk is for whoever has it to know.
+/// A batch with a valid author's signature and valid items. The batch is not necessarily on disk.
 #[derive(Clone, Debug)]
 pub struct CheckedBatch {
     id: BatchId,
@@ -141,25 +144,25 @@ impl CheckedItem {
         &self.0.item
     }
 
-    /// Its identity.
+    /// Returns the ID of the item.
     #[must_use]
     pub fn id(&self) -> ItemId {
         self.0.info.id
     }
 
-    /// Its lane.
+    /// Returns the lane of the item.
     #[must_use]
     pub fn lane(&self) -> Lane {
         self.0.info.lane
     }
 
-    /// The place of an event, `None` for anything else.
+    /// Returns the stream position of an event, or `None` for other items.
     #[must_use]
     pub fn position(&self) -> Option<StreamPosition> {
         self.0.info.position
     }
 
-    /// Its length in bytes.
+    /// Returns the length of the item in bytes.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         bytes(self.0.item.bytes().len())
@@ -167,7 +170,7 @@ impl CheckedItem {
 }
 
 impl CheckedBatch {
-    /// A batch of others, after its check.
+    /// Wraps a received batch that has passed its check.
     pub(crate) fn received(batch: Verified<Batch>, info: Vec<ItemInfo>) -> Self {
         let bytes = batch.bytes().to_vec();
         Self::new(batch.into_inner(), bytes, info)
@@ -181,60 +184,60 @@ impl CheckedBatch {
         &self.info
     }
 
-    /// Its name.
+    /// Returns the ID of the batch.
     #[must_use]
     pub const fn id(&self) -> BatchId {
         self.id
     }
 
-    /// How blocks name it.
+    /// Returns the reference by which a block names the batch.
     #[must_use]
     pub const fn reference(&self) -> BatchRef {
         let header = &self.batch.header;
         BatchRef { id: self.id, author: header.author, batch_seq: header.batch_seq }
     }
 
-    /// The batch.
+    /// Returns the decoded batch.
     #[must_use]
     pub const fn batch(&self) -> &Batch {
         &self.batch
     }
 
-    /// The batch as it is stored and pushed.
+    /// Returns the encoded batch, as it is stored and pushed.
     #[must_use]
     pub fn bytes(&self) -> &[u8] {
         &self.bytes
     }
 
-    /// The batch, to be executed.
+    /// Returns the decoded batch for execution.
     #[must_use]
     pub fn into_batch(self) -> Batch {
         self.batch
     }
 
-    /// Its items one by one, copied.
+    /// Returns a copy of each item.
     #[must_use]
     pub fn items(&self) -> Vec<CheckedItem> {
         let pairs = self.batch.items.iter().zip(&self.info);
         pairs.map(|(item, info)| CheckedItem::new(item.clone(), info.clone())).collect()
     }
 
-    /// Whether it holds nothing but duties.
+    /// Returns whether the batch contains only system items.
     pub(crate) fn is_system(&self) -> bool {
         self.info.iter().all(|info| info.lane == Lane::System)
     }
 }
 
-/// Items for one batch of this node.
+/// The items that the pool has selected for the next own batch.
 #[derive(Clone, Debug)]
 pub struct BatchDraft {
-    /// The epoch it is packed in.
+    /// The current epoch.
     pub epoch: Epoch,
-    /// This node in that epoch.
+    /// The index of this node in that epoch.
     pub author: ValidatorIndex,
-    /// The newest certified height: the batch is judged by the registry of then.
+    /// The newest certified height, whose registry replicas will use to check the batch.
     pub reg: Height,
-    /// In the order of their turns.
+    /// The items, in the order of the fair queue.
     pub items: Vec<CheckedItem>,
 }
 
@@ -246,23 +249,23 @@ pub struct UnsignedBatch {
     pub(crate) info: Vec<ItemInfo>,
 }
 
-/// What came of a parcel.
+/// The result of [`crate::Checker::recheck`].
 #[derive(Clone, Debug)]
 pub struct Rechecked {
-    /// The batch to be signed, if anything is left for it.
+    /// The batch to sign, or `None` if all items were refused.
     pub unsigned: Option<UnsignedBatch>,
-    /// Items that the newer registry refuses: for [`crate::Pool::refused`].
+    /// The items that the newer registry refuses.
     pub refused: Vec<(ItemId, Refusal)>,
 }
 
 impl UnsignedBatch {
-    /// What its author signs.
+    /// Returns the header that the author signs.
     #[must_use]
     pub const fn header(&self) -> &BatchHeader {
         &self.header
     }
 
-    /// The batch, once its header is signed; `None` if another one was.
+    /// Signs the batch. Returns `None` if `sign` fails or signs a different header.
     #[must_use]
     pub fn sign(self, sign: impl FnOnce(BatchHeader) -> Option<Signed<BatchHeader>>) -> Option<CheckedBatch> {
         let signed = sign(self.header.clone())?;

@@ -1,15 +1,15 @@
-//! The batches that are known here: which may go into a block, which a block may still name, and who made two of one number.
+//! The index of known batches, which serves proposals and votes and detects equivocation.
 //!
 //! ```text
-//!            hold                    ordered, too old, epoch over
-//!  nothing ───────▶ open: chosen ───────────────────────────────▶ closed: held, not chosen ─▶ forgotten
-//!     └─ header verified, batch not taken ─▶ noted: only its header counts ──────────────────────┘
+//!  checked and stored ─▶ Open ── ordered or too old ─▶ Closed ─────▶ evicted
+//!  push declined, or epoch over ─────────────────────▶ HeaderOnly ─▶ evicted
 //! ```
 //!
-//! **Evidence (R11)**: the signed header of everything on the shelf is remembered, in the order in which it came and not by
-//! its number: no flood of high numbers makes room for a second batch of a low one. What is open is never forgotten.
+//! **Evidence (R11).** The index keeps signed headers and evicts them in order of arrival, not by number. An
+//! open batch is never evicted, so a flood of high numbers cannot hide a second batch with its number.
 //!
-//! **What a vote relies on** stays: a batch that a live block names is neither closed for its age nor forgotten.
+//! **Pinning.** A batch that a live block names is neither closed for its age nor evicted, because a vote may
+//! rely on it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -19,23 +19,24 @@ use cybermesh_proto::{BatchId, BatchSeq, BlockId, Epoch, Height, ValidatorIndex}
 
 use crate::rules::fresh_until;
 
-/// 576 open batches of one author: its window of pushes, and one whole block of them that a leader named.
+/// An author has at most 576 open batches: its window of 64 pushes, plus one full block that a leader named.
 const OPEN_MAX: usize = 64 + cybermesh_proto::limits::BLOCK_BATCHES_MAX;
-/// 128 closed or noted batches of one author: twice its window. With hybrid signatures each takes 4 KB.
+/// The index keeps 128 closed or header-only batches per author, twice the push window. Each takes 4 KB with
+/// hybrid signatures.
 const CLOSED_MAX: usize = 128;
 
-/// How far a batch may be used.
+/// The uses for which a known batch qualifies.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Status {
-    /// Held, and may be ordered.
+    /// The batch is available, and this node may propose it.
     Open,
-    /// Held; nothing here orders it any more, but another node's block may.
+    /// The batch is available for votes, but this node no longer proposes it.
     Closed,
-    /// Not held: only the header was verified.
+    /// The batch is not available, and its verified header serves only as evidence.
     HeaderOnly,
 }
 
-/// A batch on the shelf.
+/// A batch in the index.
 #[derive(Clone, Debug)]
 pub(crate) struct IndexEntry {
     pub(crate) signed: Signed<BatchHeader>,
@@ -44,7 +45,7 @@ pub(crate) struct IndexEntry {
     arrival: u64,
 }
 
-/// Open batches in the order in which they came, and how many of each author, with their bytes.
+/// The open batches in order of arrival, with the count and bytes of each author.
 #[derive(Clone, Debug, Default)]
 struct Open {
     order: BTreeMap<u64, BatchId>,
@@ -69,16 +70,16 @@ impl Open {
     }
 }
 
-/// The batches known here.
+/// The batches that this node knows.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct BatchIndex {
     batches: BTreeMap<BatchId, IndexEntry>,
     open: Open,
     /// The first batch seen of each number.
     numbers: BTreeMap<(Epoch, ValidatorIndex, BatchSeq), BatchId>,
-    /// Closed and noted ones of each author, the oldest first.
+    /// The closed and header-only batches of each author, oldest first.
     closed: BTreeMap<ValidatorIndex, VecDeque<BatchId>>,
-    /// What live blocks name.
+    /// The batches that each live block names.
     pinned: BTreeMap<BlockId, (Height, Vec<BatchId>)>,
     arrivals: u64,
 }
@@ -94,7 +95,8 @@ impl IndexEntry {
 }
 
 impl BatchIndex {
-    /// Puts a batch on the shelf, or raises it to what is known of it now. Two of one number are evidence.
+    /// Inserts a batch or upgrades its header-only entry. Returns evidence if the author has used the number
+    /// before.
     pub(crate) fn put(
         &mut self,
         signed: Signed<BatchHeader>,
@@ -130,14 +132,14 @@ impl BatchIndex {
         Some(Evidence::Batches(Pair::new(other.signed.clone(), signed.clone())))
     }
 
-    /// Remembers a closed or noted one, and forgets the author's oldest if they are too many.
+    /// Records a closed or header-only batch, and evicts the author's oldest if there are too many.
     fn push_closed(&mut self, author: ValidatorIndex, id: BatchId) {
         let closed = self.closed.entry(author).or_default();
         closed.push_back(id);
         if closed.len() <= CLOSED_MAX {
             return;
         }
-        // One that a live block names waits for the next round, behind all others.
+        // A pinned batch moves to the back of the queue instead.
         if let Some(oldest) = closed.pop_front() {
             if self.is_pinned(&oldest) {
                 self.closed.entry(author).or_default().push_back(oldest);
@@ -160,7 +162,8 @@ impl BatchIndex {
         }
     }
 
-    /// Only blocks can bring more than its window of an author: the oldest that no live one names is closed.
+    /// Closes the author's oldest unpinned batch if it has too many open ones. Only batches fetched for
+    /// blocks can cause that.
     fn enforce_open_limit(&mut self, author: ValidatorIndex) {
         if self.window(author).0 <= OPEN_MAX {
             return;
@@ -170,7 +173,7 @@ impl BatchIndex {
         oldest.into_iter().for_each(|id| self.close(&id));
     }
 
-    /// Nothing here orders it any more.
+    /// Stops proposing a batch.
     pub(crate) fn close(&mut self, id: &BatchId) {
         let Some(entry) = self.batches.get_mut(id).filter(|entry| entry.status == Status::Open) else {
             return;
@@ -181,7 +184,7 @@ impl BatchIndex {
         self.push_closed(author, *id);
     }
 
-    /// Closes what no leader may name any more above this height.
+    /// Closes the batches that no leader may name above this height.
     pub(crate) fn close_stale(&mut self, limits: &Limits, applied: Height) {
         let stale = |entry: &IndexEntry| fresh_until(limits, entry.header().reg) <= applied;
         let stale = self.open().filter(|(id, entry)| stale(entry) && !self.is_pinned(id));
@@ -189,7 +192,8 @@ impl BatchIndex {
         stale.iter().for_each(|id| self.close(id));
     }
 
-    /// Another epoch began: batches of older ones can be named no more. The last one's headers may still convict.
+    /// Begins an epoch. Batches of older epochs become unavailable, but the headers of the previous epoch
+    /// remain as evidence.
     pub(crate) fn enter(&mut self, epoch: Epoch) {
         self.pinned.clear();
         let old = self.batches.iter_mut().filter(|(_, entry)| entry.header().epoch < epoch);
@@ -207,12 +211,12 @@ impl BatchIndex {
         header_only.into_iter().for_each(|(author, id)| self.push_closed(author, id));
     }
 
-    /// A live block names these.
+    /// Pins the batches of a live block.
     pub(crate) fn pin(&mut self, block: BlockId, height: Height, batches: &[BatchRef]) {
         self.pinned.insert(block, (height, batches.iter().map(|one| one.id).collect()));
     }
 
-    /// What these live blocks name.
+    /// Returns the batches that these live blocks name.
     pub(crate) fn named_by(&self, blocks: &[BlockId]) -> Vec<BatchId> {
         blocks
             .iter()
@@ -221,12 +225,12 @@ impl BatchIndex {
             .collect()
     }
 
-    /// Blocks that are live no more.
+    /// Removes the pins of abandoned blocks.
     pub(crate) fn release(&mut self, blocks: &[BlockId]) {
         blocks.iter().for_each(|block| drop(self.pinned.remove(block)));
     }
 
-    /// Blocks up to this height were applied, or never will be.
+    /// Removes the pins of all blocks at or below an applied height.
     pub(crate) fn release_up_to(&mut self, applied: Height) {
         self.pinned.retain(|_, (height, _)| *height > applied);
     }
@@ -239,18 +243,18 @@ impl BatchIndex {
         self.batches.get(id)
     }
 
-    /// Open batches, the oldest first.
+    /// Returns the open batches, oldest first.
     pub(crate) fn open(&self) -> impl Iterator<Item = (BatchId, &IndexEntry)> {
         self.open.order.values().filter_map(|id| Some((*id, self.batches.get(id)?)))
     }
 
-    /// How many open batches there are of an author, and their bytes.
+    /// Returns the count and bytes of an author's open batches.
     pub(crate) fn window(&self, author: ValidatorIndex) -> (usize, u64) {
         self.open.windows.get(&author).copied().unwrap_or_default()
     }
 }
 
-/// The newest names, at most so many: the oldest are forgotten.
+/// A bounded set of IDs that evicts the oldest.
 #[derive(Clone, Debug)]
 pub(crate) struct RecentIds<T> {
     max: usize,

@@ -1,33 +1,39 @@
-//! The mempool room: from received bytes to batches, and from batches to the payload of a block.
+//! The mempool turns submitted items into batches, and batches into the payload of blocks.
 //!
-//! **Promises**
-//! - Nothing unchecked gets in: only [`Checker`] makes a [`CheckedItem`] or a [`CheckedBatch`], and the pool takes nothing
-//!   else. Its verdict on a batch is a function of the batch's bytes and of the state at the `reg` of its header, so that
-//!   all replicas come to the same one.
-//! - What was taken leaves with a final outcome, or its submitter is told ([`Pool::left`]). Room is kept free for what is
-//!   urgent and for those who have little here; nothing is thrown out to make some.
-//! - Nobody's flood holds up others: lanes, tenants and producers share by weight, authors of batches by block.
-//! - What a leader chooses by these rules, every voter accepts, however far either of them is behind.
-//!
-//! **Refuses**: what breaks its kind's rules, with the code of that rule; what finds no room (`mempool.full`,
-//! `mempool.share`); blocks that name too much, too old or foreign batches (`block.share`).
-//!
-//! **Limits** stand beside what they bound: settings of the pool in [`PoolSettings`], windows of authors and memory of
-//! past batches in `shelf`, a block's payload in `block`.
-//!
-//! **After a crash** nothing of this is left. Batches are on disk before [`Pool::hold`] hears of them, and whoever starts
-//! hands them in again: the items of own ones are taken up with them. Items that were in no batch yet are gone, and their
-//! submitters know, because no outcome came.
-//!
-//! **Knows nothing of** clocks, threads, disks, randomness, sockets; of our crates, `cybermesh-proto` alone.
+//! The entry points are [`BatchMachine`], a pure state machine that the node and the simulator both drive,
+//! and [`Checker`], which verifies items on any thread. The crate uses no clock, thread, disk, socket or
+//! randomness.
 //!
 //! ```text
-//! item ─▶ admit ─▶ lane ▸ tenant ▸ producer ─▶ pack ─▶ draft ─▶ signed, stored ─▶ hold ┐
-//!                                                  pushed batch ─▶ check ─▶ stored ─▶ hold ┴▶ choose ─▶ block ─▶ judge
+//! item ─▶ check ─▶ fair queue ─▶ draft ─▶ sign ─▶ write ─▶ push ─┐
+//!                   batch of a peer ─▶ check ─▶ write ───────────┴▶ index ─▶ proposal, vote
 //! ```
 //!
-//! Where things live: `check`, `renew` the checks · `registry`, `rules` what they read · `checked` what passed · `lane`,
-//! `turns`, `queue` who is next · `own` items taken here · `shelf` batches known here · `block` payload of blocks · `pool`.
+//! **Promises**
+//! - The pool accepts only checked items and batches. The result of a batch check depends only on the batch
+//!   and on the state at the registry height in its header, so all replicas agree on it.
+//! - An accepted item gets a final outcome, or its submitter is notified ([`Effect::Dropped`]). The pool
+//!   never evicts an item in favour of another.
+//! - A flood delays only its sender. Lanes, tenants and producers share batches by weight, and authors share
+//!   blocks.
+//! - Every voter accepts the payload that an honest leader chooses, however far either of them lags.
+//!
+//! **Refusals.** An invalid item gets the code of the rule that it breaks. An item beyond a quota gets
+//! `mempool.full` or `mempool.share`. A block with too many bytes, or with stale batches or batches of
+//! another epoch, gets `block.share`.
+//!
+//! **Limits** are declared beside the data that they bound. `docs/mempool.md` lists them.
+//!
+//! **After a crash** the machine reloads the stored batches, including the items of its own. Items that were
+//! not yet in a batch are lost, and their submitters get no outcome.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `machine` | the state machine: packing, fetching, storing and deleting batches |
+//! | `check`, `checked`, `rules` | the checks, their results and their inputs |
+//! | `pool` | the items and available batches in memory, made of `own` and `index` |
+//! | `queue`, `quota` | fairness, and the limits of memory and disk |
+//! | `block` | the rules for the payload of a block |
 #![cfg_attr(
     not(test),
     deny(

@@ -1,9 +1,9 @@
-//! The items that this node has taken and still answers for: waiting, in a parcel, or in an undecided batch of its own.
+//! The items that this node has accepted and that have no final outcome yet.
 //!
 //! ```text
-//!            ┌─────── nothing came of it, too old, epoch over ───────┐
-//!            ▼                                                      │
-//! taken ─▶ waiting ─▶ in a parcel ─▶ in an own batch ─▶ final: gone ─┘ otherwise: its submitter is told
+//!                ┌── signing failed, batch too old, or epoch over ──┐
+//!                ▼                                                  │
+//! accepted ─▶ Waiting ─▶ Packing (in a draft) ─▶ Batched (on disk) ─┴▶ final outcome, or dropped
 //! ```
 
 use std::collections::BTreeMap;
@@ -15,30 +15,30 @@ use crate::checked::{CheckedBatch, CheckedItem, Lane};
 use crate::queue::{Arrival, Queue, QueueEntry};
 use crate::quota::{PoolSettings, Quota};
 
-/// 65,536 items whose submitters were not told yet: whoever owns the pool asks after every call, or nothing more is taken.
+/// At most 65,536 dropped items wait for the caller to collect them. Beyond that, the pool accepts no items.
 const DROPPED_MAX: usize = 64 * 1024;
 
-/// 512 KiB of events are under way at first, some hundred to a thousand. What is packed is decided in the order in which it was packed, so
-/// whoever comes later waits behind it: turns are shared out among those that wait here.
+/// The window of undecided event batches starts at 512 KiB, or up to a thousand events. Batches are decided
+/// in packing order, so a small window keeps the waiting items in the fair queue.
 const WINDOW_FIRST: u64 = 512 * 1024;
 
-/// What became of an item that was handed in.
+/// The pool's answer to a submitted item.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Admission {
-    /// This node will have it decided, or say why not.
+    /// This node will get the item decided, or report why it could not.
     Accepted,
-    /// It was taken before, or has been decided lately.
+    /// The item was accepted earlier or decided recently.
     Known,
-    /// There is no room for it now.
+    /// The pool cannot accept the item now.
     Refused(Refusal),
 }
 
-/// An item that was taken, and left without a final outcome. Its submitter may send it again.
+/// An accepted item that has left the pool without a final outcome. The submitter may send it again.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DroppedItem {
-    /// Which.
+    /// The ID of the item.
     pub id: ItemId,
-    /// Why; the code may be the author's outcome that it was decided with.
+    /// The reason, whose code may be the non-final outcome of this node's copy.
     pub reason: Refusal,
 }
 
@@ -63,12 +63,12 @@ struct OwnBatch {
     items: Vec<ItemId>,
     system: bool,
     bytes: u64,
-    /// When it is pushed again, and after how long once more.
+    /// The time of the next push.
     resend_at: TimeUs,
     pause: u64,
 }
 
-/// What is under way of one kind of batches.
+/// The undecided own batches of one kind, either system items or events.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct InFlight {
     pub(crate) batches: usize,
@@ -82,10 +82,10 @@ pub(crate) struct OwnItems {
     pub(crate) queue: Queue,
     events: Quota,
     system: Quota,
-    /// Parcels that are being made into batches: whether of duties, and how many items are out.
+    /// For each draft that is not on disk yet, whether it contains system items, and its number of items.
     drafts: BTreeMap<Arrival, (bool, usize)>,
     batches: BTreeMap<BatchId, OwnBatch>,
-    /// How many bytes of events may be under way beyond [`WINDOW_FIRST`].
+    /// The bytes by which the window has grown beyond [`WINDOW_FIRST`].
     window: u64,
     numbers: Arrival,
     lanes: BTreeMap<Lane, (u64, u64)>,
@@ -98,7 +98,10 @@ impl OwnItems {
             return Admission::Known;
         }
         if self.dropped.len() >= DROPPED_MAX {
-            return Admission::Refused(Refusal::new(Code::MempoolFull, "too many submitters are to be told"));
+            return Admission::Refused(Refusal::new(
+                Code::MempoolFull,
+                "too many dropped items are not reported yet",
+            ));
         }
         let max = if item.lane() == Lane::System { settings.system_bytes_max } else { settings.bytes_max };
         if let Err(refusal) = self.quota(item.lane()).check(max, &item) {
@@ -130,7 +133,7 @@ impl OwnItems {
         self.numbers
     }
 
-    /// Takes items out of the queue, at most so many and of so many bytes.
+    /// Takes items for a draft from the queue, up to the given count and bytes.
     pub(crate) fn pack(
         &mut self,
         system: bool,
@@ -158,7 +161,8 @@ impl OwnItems {
         items
     }
 
-    /// An own batch is on disk. Items that are not known here come from before a start.
+    /// Records an own batch that is on disk. Unknown items date from before a restart, and the pool adopts
+    /// them.
     pub(crate) fn add_batch(
         &mut self,
         now: TimeUs,
@@ -187,8 +191,8 @@ impl OwnItems {
         self.batches.insert(id, OwnBatch { items: ids, system, bytes, resend_at, pause });
     }
 
-    /// An own batch was decided. If as much was under way as may be, twice as much may be from then on; and as little as at first, if it
-    /// took so long that it was pushed again.
+    /// Adapts the window after an own batch is decided. A window that was at least half full grows by the
+    /// size of the batch. The window is reset if the batch took so long that it was pushed again.
     pub(crate) fn decided(&mut self, id: &BatchId, pause: u64) {
         let Some(batch) = self.batches.get(id).filter(|batch| !batch.system) else { return };
         if batch.pause > pause {
@@ -198,12 +202,13 @@ impl OwnItems {
         }
     }
 
-    /// How many bytes of events may be under way.
+    /// Returns the bytes of events that may be in undecided batches.
     pub(crate) const fn window(&self) -> u64 {
         self.window.saturating_add(WINDOW_FIRST)
     }
 
-    /// An own batch will not be decided any more, or was: those of its items that are still here wait again.
+    /// Forgets an own batch that is decided or can no longer be ordered, and queues its remaining items
+    /// again.
     pub(crate) fn release_batch(&mut self, id: &BatchId) {
         let Some(batch) = self.batches.remove(id) else { return };
         for item in &batch.items {
@@ -213,7 +218,7 @@ impl OwnItems {
         }
     }
 
-    /// Nothing came of a parcel: its items wait again.
+    /// Queues the items of a failed draft again.
     pub(crate) fn requeue(&mut self, items: &[ItemId]) {
         for item in items {
             if self.entries.get(item).is_some_and(|entry| matches!(entry.stage, Stage::Packing(_))) {
@@ -222,7 +227,7 @@ impl OwnItems {
         }
     }
 
-    /// False if the item is not here.
+    /// Moves an item to a stage. Returns false if the item is unknown.
     fn move_to(&mut self, id: &ItemId, stage: Stage) -> bool {
         let Some(entry) = self.entries.get_mut(id) else { return false };
         let before = std::mem::replace(&mut entry.stage, stage);
@@ -248,7 +253,7 @@ impl OwnItems {
         }
     }
 
-    /// An item has a final outcome, or leaves: nothing of it stays.
+    /// Removes an item and releases its quota.
     pub(crate) fn remove(&mut self, id: &ItemId) -> bool {
         let Some(entry) = self.entries.remove(id) else { return false };
         let info = entry.item.info();
@@ -263,14 +268,14 @@ impl OwnItems {
         true
     }
 
-    /// An item leaves without a final outcome.
+    /// Removes an item without a final outcome, and records it for its submitter.
     pub(crate) fn drop_item(&mut self, id: ItemId, reason: Refusal) {
         if self.remove(&id) {
             self.dropped.push(DroppedItem { id, reason });
         }
     }
 
-    /// The copy in this batch was decided with an author's outcome: only if it is this node's own is the item done with.
+    /// Handles a non-final outcome. The item is dropped only if the failed copy was in this node's own batch.
     pub(crate) fn failed(&mut self, id: ItemId, batch: Option<BatchId>, reason: Refusal) {
         let own = self.entries.get(&id).is_some_and(|entry| batch.map(Stage::Batched) == Some(entry.stage));
         if own {
@@ -278,16 +283,16 @@ impl OwnItems {
         }
     }
 
-    /// Lets items go that have waited too long.
+    /// Drops the items that have waited longer than `ttl`.
     pub(crate) fn expire(&mut self, now: TimeUs, ttl: u64) {
         while let Some(id) = self.queue.oldest()
             && self.entries.get(&id).is_some_and(|entry| later(entry.since, ttl) <= now)
         {
-            self.drop_item(id, Refusal::new(Code::MempoolFull, "it waited too long for its turn"));
+            self.drop_item(id, Refusal::new(Code::MempoolFull, "the item waited too long for a batch"));
         }
     }
 
-    /// Everything that waits leaves.
+    /// Drops all queued items.
     pub(crate) fn drop_waiting(&mut self, reason: &Refusal) {
         let has_waiting = |(id, entry): (&ItemId, &Entry)| (entry.stage == Stage::Waiting).then_some(*id);
         let waiting: Vec<_> = self.entries.iter().filter_map(has_waiting).collect();
@@ -298,12 +303,12 @@ impl OwnItems {
         std::mem::take(&mut self.dropped)
     }
 
-    /// Since when an item has been here.
+    /// Returns the time at which an item was accepted.
     pub(crate) fn since(&self, id: ItemId) -> Option<TimeUs> {
         self.entries.get(&id).map(|entry| entry.since)
     }
 
-    /// Parcels and own batches of duties, or of events.
+    /// Counts the drafts and undecided batches of system items, or those of events.
     pub(crate) fn in_flight(&self, system: bool) -> InFlight {
         let drafts = self.drafts.values().filter(|(is_system, _)| *is_system == system).count();
         let batches = self.batches.values().filter(|batch| batch.system == system);
@@ -318,7 +323,7 @@ impl OwnItems {
         self.batches.keys().copied()
     }
 
-    /// Own batches that are due to be pushed again, at most so many; each waits twice as long for the next time.
+    /// Returns up to `max` own batches that are due for another push, and doubles their delays.
     pub(crate) fn due_resends(&mut self, now: TimeUs, max: usize, longest: u64) -> Vec<BatchId> {
         let due = self.batches.iter_mut().filter(|(_, batch)| batch.resend_at <= now).take(max);
         due.map(|(id, batch)| {
@@ -329,19 +334,19 @@ impl OwnItems {
         .collect()
     }
 
-    /// Items taken and not final, and their bytes.
+    /// Returns the count and bytes of the items in each lane.
     pub(crate) const fn lanes(&self) -> &BTreeMap<Lane, (u64, u64)> {
         &self.lanes
     }
 
-    /// Whether items wait that are in no batch yet: duties, or others.
+    /// Returns whether any system items, or any events, are not in a batch yet.
     pub(crate) fn has_waiting(&self, system: bool) -> bool {
         let queued = if system { self.queue.oldest_system() } else { self.queue.oldest() };
         queued.is_some() || self.drafts.values().any(|(is_system, _)| *is_system == system)
     }
 }
 
-/// A moment so many µs later.
+/// Adds microseconds to a time.
 pub(crate) fn later(time: TimeUs, us: u64) -> TimeUs {
     TimeUs::new(time.get().saturating_add(us))
 }

@@ -1,10 +1,10 @@
-//! The pool: one owner calls it, no call waits, and what it says depends on nothing but the calls before.
+//! The in-memory pool of submitted items and available batches, which [`crate::BatchMachine`] owns.
 //!
-//! **When a batch is packed.** At once if nothing of this node is under way: an idle node adds no delay. With each own batch
-//! that is not decided, the next one waits [`PoolSettings::linger`] longer for company, and none at all once it is full. So
-//! batches are tiny when there is little to do, and large under load.
+//! **Packing.** A node without undecided batches packs an item at once. Each undecided own batch delays the
+//! next one by another [`PoolSettings::linger`], unless that batch is full. Batches are therefore small on an
+//! idle node and large under load.
 //!
-//! **Time** comes in as µs of a clock that never goes back; only differences count.
+//! **Time.** The caller passes the microseconds of a monotonic clock. The pool uses only differences.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,47 +23,48 @@ use crate::own::{Admission, DroppedItem, OwnItems, later};
 use crate::quota::{PoolSettings, micros};
 use crate::rules::{batch_bytes_max, fresh_until, push_horizon};
 
-/// 32 own batches of events under way: half of the window that others keep for this node, so that it is never full there.
+/// At most 32 own event batches are undecided. This limit is half of the push window, so peers never decline
+/// a push for it.
 const EVENT_BATCHES_MAX: usize = 32;
-/// 4 own batches of duties under way, whatever becomes of events.
+/// At most 4 own system batches are undecided, independently of the event batches.
 const SYSTEM_BATCHES_MAX: usize = 4;
-/// 64 undecided batches of one author are taken from pushes; further ones when a block names them.
+/// A node accepts 64 undecided pushed batches per author. It fetches further ones when a block names them.
 const WINDOW_BATCHES: usize = 64;
-/// Undecided pushes of one author may have as many bytes as 2 blocks; its own rule is 1.
+/// The undecided pushes of an author may total 2 blocks' worth of bytes. An honest author stops at 1.
 const WINDOW_BLOCKS: u64 = 2;
-/// 65,536 identities of decided items, and as many names of ordered batches: some seconds of full load. Whoever asks later
-/// finds them in the state.
+/// The pool remembers 65,536 final items and as many ordered batches, or several seconds of full load.
+/// Admission finds older items in the state.
 const DECIDED_MAX: usize = 64 * 1024;
-/// 8 batches offered again at once.
+/// At most 8 batches are pushed again at once.
 const RESENDS_MAX: usize = 8;
-/// 32 times the first pause between two offers of a batch is the longest.
+/// The delay between two pushes of a batch grows to at most 32 times its first value.
 const RESEND_BACKOFF_MAX: u64 = 32;
 
-/// How one item of an applied block ended.
+/// The outcome of one item of an applied block.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ItemOutcome {
-    /// Which.
+    /// The ID of the item.
     pub id: ItemId,
-    /// Its outcome.
+    /// The outcome code.
     pub code: Code,
-    /// Which of the block's batches this copy was in.
+    /// The index, within the block, of the batch that contained this copy.
     pub batch: u32,
 }
 
-/// What is in the pool, for metrics.
+/// The contents of the pool, for metrics.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct PoolLoad {
-    /// Items taken here that are not final, and their bytes, by lane.
+    /// The count and bytes of the accepted items without a final outcome, by lane.
     pub lanes: BTreeMap<Lane, (u64, u64)>,
-    /// Undecided batches of this node, those in the making included.
+    /// The number of undecided own batches, including drafts.
     pub own_batches: usize,
-    /// Batches that may be ordered, of all authors.
+    /// The number of batches of all authors that this node may propose.
     pub open_batches: usize,
-    /// Items refused since the start, by code.
+    /// The number of items refused since the start, by code.
     pub refused: BTreeMap<Code, u64>,
 }
 
-/// Items that were taken here, and the batches of everybody.
+/// The items that this node has accepted, and the available batches of all authors.
 #[derive(Clone, Debug)]
 pub struct Pool {
     settings: PoolSettings,
@@ -80,9 +81,7 @@ pub struct Pool {
 }
 
 impl Pool {
-    /// An empty pool, which takes nothing yet. Before anything else it is told where this node stands, by [`Pool::enter_epoch`]
-    /// and [`Pool::certified`]; then, by [`Pool::applied`], which batches the blocks of the last two registry lags ordered;
-    /// and then it gets the others that are on disk, by [`Pool::add_own_batch`] and [`Pool::add_batch`].
+    /// Creates an empty pool. The pool refuses items until [`Pool::enter_epoch`] makes this node a validator.
     #[must_use]
     pub fn new(settings: PoolSettings) -> Self {
         Self {
@@ -100,7 +99,7 @@ impl Pool {
         }
     }
 
-    /// Takes an item, if there is room for it.
+    /// Accepts an item if its quota allows it.
     pub fn admit(&mut self, now: TimeUs, item: CheckedItem) -> Admission {
         self.own.expire(now, micros(self.settings.ttl));
         if self.finals.contains(&item.id()) {
@@ -117,14 +116,14 @@ impl Pool {
         admission
     }
 
-    /// The moment from which [`Pool::pack`] gives something; `None` while only another call can change that.
+    /// Returns the time at which the next batch is due, or `None` if waiting alone makes none due.
     #[must_use]
     pub fn pack_at(&self) -> Option<TimeUs> {
         self.due(true).into_iter().chain(self.due(false)).min()
     }
 
-    /// Items for the next batch of this node, if one is due. To be asked until there are none. What is given out comes back by
-    /// exactly one of [`Pool::add_own_batch`], [`Pool::refused`] and [`Pool::requeue`].
+    /// Returns the draft of the next own batch, if one is due. The caller must give each item back through
+    /// [`Pool::add_own_batch`], [`Pool::refused`] or [`Pool::requeue`].
     pub fn pack(&mut self, now: TimeUs) -> Option<BatchDraft> {
         self.own.expire(now, micros(self.settings.ttl));
         let author = self.me?;
@@ -135,10 +134,11 @@ impl Pool {
         (!items.is_empty()).then_some(BatchDraft { epoch: self.epoch, author, reg: self.certified, items })
     }
 
-    /// When a batch of duties, or of events, is due.
+    /// Returns the time at which a batch of system items, or of events, is due.
     fn due(&self, system: bool) -> Option<TimeUs> {
         let limits = &self.settings.limits;
-        // Without certificates for half the time that a batch has, it would be too old before it is ordered.
+        // If certification lags by half a batch's lifetime, a new batch would be too old before it is
+        // ordered.
         let is_stalled = fresh_until(limits, self.certified).get().saturating_sub(self.applied.get())
             < u64::from(limits.registry_lag / 2);
         if self.me.is_none() || is_stalled {
@@ -162,8 +162,8 @@ impl Pool {
         Some(later(since, micros(self.settings.linger).saturating_mul(others)))
     }
 
-    /// An own batch is signed and on disk; also one that was found there at the start, whose items are taken up with it. If it
-    /// can be ordered no more, its items wait for the next one.
+    /// Adds an own batch that is on disk, and adopts its items if it dates from before a restart. If the
+    /// batch can no longer be ordered, its items are queued again.
     pub fn add_own_batch(&mut self, now: TimeUs, batch: &CheckedBatch) -> Option<Evidence> {
         let id = batch.id();
         let evidence = self.add_batch(batch);
@@ -178,7 +178,7 @@ impl Pool {
         evidence
     }
 
-    /// An own batch that may not be ordered any more gives back what of its items is not final.
+    /// Queues the remaining items of the own batches that can no longer be ordered.
     fn requeue_closed(&mut self) {
         let is_open = |id: &BatchId| self.index.get(id).is_some_and(|entry| entry.status == Status::Open);
         let lost: Vec<_> = self.own.batches().filter(|id| !is_open(id)).collect();
@@ -188,24 +188,24 @@ impl Pool {
         }
     }
 
-    /// Nothing came of a parcel, or of what was left of it: its items wait again, in their old place.
+    /// Returns the items of a failed draft to their former positions in the queue.
     pub fn requeue(&mut self, items: &[ItemId]) {
         self.own.requeue(items);
         self.requeue_closed();
     }
 
-    /// Items that a newer registry refuses leave.
+    /// Drops the items that a newer registry refuses.
     pub fn refused(&mut self, items: Vec<(ItemId, Refusal)>) {
         items.into_iter().for_each(|(id, reason)| self.own.drop_item(id, reason));
     }
 
-    /// Items that left without a final outcome since the last call. To be asked after every other call.
+    /// Returns the items that were dropped since the last call.
     #[must_use]
     pub fn take_dropped(&mut self) -> Vec<DroppedItem> {
         self.own.take_dropped()
     }
 
-    /// Own undecided batches that are due to be pushed once more, to peers that may have missed them.
+    /// Returns the undecided own batches that are due for another push, because peers may have missed them.
     pub fn due_resends(&mut self, now: TimeUs) -> Vec<BatchId> {
         self.own.due_resends(
             now,
@@ -214,7 +214,8 @@ impl Pool {
         )
     }
 
-    /// Whether a pushed batch is worth its check: wanted by a live block, or within its author's window.
+    /// Returns whether a pushed batch should be checked: a live block names it, or it fits into its author's
+    /// window.
     #[must_use]
     pub fn accepts_push(&self, pushed: &Verified<Batch>) -> bool {
         let header = &pushed.get().header;
@@ -236,12 +237,12 @@ impl Pool {
                 <= u64::from(limits.block_bytes).saturating_mul(WINDOW_BLOCKS)
     }
 
-    /// Remembers the header of a batch that is not taken: with another of the same number it convicts their author.
+    /// Records the header of a declined batch. Returns evidence if the author has used the number before.
     pub fn record_header(&mut self, batch: &Verified<Batch>) -> Option<Evidence> {
         self.index.put(batch.get().signed(), false, Status::HeaderOnly)
     }
 
-    /// A batch of another author is on disk.
+    /// Adds a batch that is on disk. Returns evidence if the author has used the number before.
     pub fn add_batch(&mut self, batch: &CheckedBatch) -> Option<Evidence> {
         let header = &batch.batch().header;
         let status = if header.epoch < self.epoch {
@@ -256,7 +257,7 @@ impl Pool {
         self.index.put(batch.batch().signed(), batch.is_system(), status)
     }
 
-    /// The batches for a block of this node, without those that its chain has already.
+    /// Chooses the batches for a proposal, omitting those that its ancestors have ordered.
     #[must_use]
     pub fn choose(&self, params: &BlockParams, exclude: &[BatchId]) -> Vec<BatchRef> {
         let exclude: BTreeSet<_> = exclude.iter().collect();
@@ -264,8 +265,8 @@ impl Pool {
         choose(&self.index, &self.settings.limits, self.n, params, is_excluded)
     }
 
-    /// Judges the batches of a block. Unless they are refused, they stay until the block is applied or [`Pool::forget`] names
-    /// it: a vote relies on them.
+    /// Validates the batches of a block. Unless the block is refused, its batches stay pinned until it is
+    /// applied or passed to [`Pool::forget`].
     pub fn validate(&mut self, block: BlockId, params: &BlockParams, batches: &[BatchRef]) -> Availability {
         let availability = validate(&self.index, &self.settings.limits, params, batches);
         match &availability {
@@ -277,7 +278,7 @@ impl Pool {
         availability
     }
 
-    /// Blocks that will not be applied: another one was decided, or the epoch was over.
+    /// Unpins the batches of blocks that will never be applied.
     pub fn forget(&mut self, blocks: &[BlockId]) {
         if planted(Fault::ItemsReturnTwice) {
             self.index.named_by(blocks).iter().for_each(|batch| self.own.release_batch(batch));
@@ -292,8 +293,8 @@ impl Pool {
         }
     }
 
-    /// A block was applied. Whatever ended for good is done with; a copy that failed through its packing goes back to its
-    /// submitter if it was this node's, and changes nothing if it was another's.
+    /// Processes an applied block. Items with a final outcome leave the pool. A non-final outcome drops an
+    /// item only if the failed copy was in this node's own batch.
     pub fn applied(&mut self, height: Height, batches: &[BatchRef], outcomes: &[ItemOutcome]) {
         for one in outcomes {
             if one.code.class() == Class::Final {
@@ -301,7 +302,10 @@ impl Pool {
                 self.own.remove(&one.id);
             } else {
                 let batch = usize::try_from(one.batch).ok().and_then(|batch| batches.get(batch));
-                let reason = Refusal::new(one.code, "decided without effect, through its packing");
+                let reason = Refusal::new(
+                    one.code,
+                    "this copy of the item had no effect; the item may be submitted again",
+                );
                 self.own.failed(one.id, batch.map(|batch| batch.id), reason);
             }
         }
@@ -316,20 +320,20 @@ impl Pool {
         self.requeue_closed();
     }
 
-    /// The newest height that is certified and applied here: the next batches are judged by its registry.
+    /// Sets the newest certified and applied height, which new batches name as their registry height.
     pub fn certified(&mut self, height: Height) {
         self.certified = self.certified.max(height);
     }
 
-    /// This node is in an epoch, as this member of n or as none. Undecided batches of older epochs leave; the items of this
-    /// node's wait again, or leave with it.
+    /// Begins an epoch of `n` validators, in which this node has the index `me`. The items of its undecided
+    /// batches are queued again, or dropped if it is no longer a validator.
     pub fn enter_epoch(&mut self, epoch: Epoch, me: Option<ValidatorIndex>, n: usize) {
         (self.epoch, self.me, self.n) = (epoch, me, n.max(1));
         self.index.enter(epoch);
         self.requeue_closed();
     }
 
-    /// R13 (b): whether there is anything here that such a block may order, now or after the next certificates.
+    /// Returns whether such a block could order anything, now or after the next certificates (R13 b).
     #[must_use]
     pub fn has_payload(&self, params: &BlockParams) -> bool {
         self.own.has_waiting(true)
@@ -352,7 +356,7 @@ impl Pool {
         if index == self.me { None } else { index }
     }
 
-    /// What is in here.
+    /// Returns the contents of the pool, for metrics.
     #[must_use]
     pub fn load(&self) -> PoolLoad {
         let own = [true, false].map(|system| self.own.in_flight(system).batches);
@@ -366,5 +370,5 @@ impl Pool {
 }
 
 fn not_a_validator() -> Refusal {
-    Refusal::new(Code::NodeNotReady, "this node is no validator of the present epoch")
+    Refusal::new(Code::NodeNotReady, "this node is not a validator of the current epoch")
 }

@@ -1,6 +1,8 @@
-//! The items that wait to be packed: lane ▸ tenant ▸ producer ▸ order of arrival, each but the last by weighted turns.
+//! The queue of items that wait to be packed.
 //!
-//! Duties stand apart, in order of arrival: they are few, and they are packed apart.
+//! Events pass three levels of weighted fair queuing: lane, tenant and producer. The events of one producer
+//! in one lane keep their order. System items are few and have separate batches, so they wait in a plain FIFO
+//! queue.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,10 +11,10 @@ use cybermesh_proto::{ItemId, Kid};
 
 use crate::checked::{ItemInfo, Lane, Owner};
 
-/// Where an item stood when it came; given back to it when it returns.
+/// The arrival number of an item. A requeued item keeps its number and therefore its position.
 pub(crate) type Arrival = u64;
 
-/// An item in its place.
+/// An item in the queue.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct QueueEntry {
     pub(crate) number: Arrival,
@@ -24,7 +26,7 @@ type Fifo = BTreeMap<Arrival, QueueEntry>;
 type Producers = FairQueue<Kid, Fifo>;
 type Tenants = FairQueue<Arc<str>, Producers>;
 
-/// What waits.
+/// All items that wait to be packed.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Queue {
     events: FairQueue<Lane, Tenants>,
@@ -47,7 +49,7 @@ impl Queue {
         self.bytes = self.bytes.saturating_add(queued.bytes);
     }
 
-    /// Takes an item out of its place, if it stands there.
+    /// Removes an item if it is queued.
     pub(crate) fn remove(&mut self, info: &ItemInfo, number: Arrival) {
         let Some((tenant, kid)) = producer_of(info) else {
             self.system.remove(&number);
@@ -59,7 +61,7 @@ impl Queue {
         self.on_removed(found);
     }
 
-    /// The next duty, if it has at most so many bytes.
+    /// Takes the next system item, unless it is larger than `max` bytes.
     pub(crate) fn pop_system(&mut self, max: u64) -> Option<QueueEntry> {
         let (_, next) = self.system.first_key_value()?;
         if next.bytes > max {
@@ -68,16 +70,16 @@ impl Queue {
         self.system.pop_first().map(|(_, queued)| queued)
     }
 
-    /// The next event or redrive, if it has at most so many bytes.
+    /// Takes the next event or redrive, unless it is larger than `max` bytes.
     pub(crate) fn pop(&mut self, max: u64, weight: impl Fn(&str) -> u32) -> Option<QueueEntry> {
         let (_, next) = self.events.peek()?.peek()?.peek()?.first_key_value()?;
         if next.bytes > max {
             return None;
         }
         let first = |fifo: &mut Fifo| fifo.pop_first().map(|(_, queued)| (queued, queued.bytes));
-        let of_tenant = |producers: &mut Producers| producers.serve(|_| 1, first);
-        let of_lane = |tenants: &mut Tenants| tenants.serve(|tenant| weight(tenant), of_tenant);
-        let found = self.events.serve(|lane| lane.weight(), of_lane).map(|(queued, _)| queued);
+        let from_tenant = |producers: &mut Producers| producers.serve(|_| 1, first);
+        let from_lane = |tenants: &mut Tenants| tenants.serve(|tenant| weight(tenant), from_tenant);
+        let found = self.events.serve(|lane| lane.weight(), from_lane).map(|(queued, _)| queued);
         self.on_removed(found);
         found
     }
@@ -94,12 +96,12 @@ impl Queue {
         self.ages.first_key_value().map(|(_, id)| *id)
     }
 
-    /// The oldest duty.
+    /// The oldest system item.
     pub(crate) fn oldest_system(&self) -> Option<ItemId> {
         self.system.first_key_value().map(|(_, queued)| queued.id)
     }
 
-    /// How many events and redrives wait, and their bytes.
+    /// Returns the count and bytes of the queued events and redrives.
     pub(crate) fn events(&self) -> (usize, u64) {
         (self.ages.len(), self.bytes)
     }
@@ -112,16 +114,21 @@ fn producer_of(info: &ItemInfo) -> Option<(&Arc<str>, &Kid)> {
     }
 }
 
-/// 1,024 steps for a byte at weight 1: divisions by weights lose next to nothing, and a mark lasts for 10^16 bytes.
+/// One byte at weight 1 advances the virtual time by 1,024 steps. Rounding is then negligible, and the
+/// counter lasts for 10^16 bytes.
 const STEPS: u64 = 1024;
 
-/// Something that may have come to its end.
+/// The queue of one key of a [`FairQueue`].
 pub(crate) trait Subqueue {
-    /// Whether anything is left of it.
+    /// Returns whether the queue contains items.
     fn has_waiting(&self) -> bool;
 }
 
-/// Those who wait, with what each waits for.
+/// A weighted fair queue with one subqueue per key.
+///
+/// The key with the lowest virtual time is served next, and its time advances by the bytes served divided by
+/// its weight. Each key thus gets its share, whatever the size and number of its items. A new key starts at
+/// the time of the last service, so it has neither credit nor debt.
 #[derive(Clone, Debug)]
 pub(crate) struct FairQueue<K, V> {
     waiting: BTreeMap<K, (u64, V)>,
@@ -148,7 +155,7 @@ impl<K: Ord, V> Subqueue for BTreeMap<K, V> {
 }
 
 impl<K: Ord + Clone, V: Default + Subqueue> FairQueue<K, V> {
-    /// What this one waits for; it joins the line if it did not wait yet.
+    /// Returns the subqueue of a key, creating it if necessary.
     pub(crate) fn entry(&mut self, key: &K) -> &mut V {
         let (served_at, order) = (self.served_at, &mut self.order);
         let (_, queue) = self.waiting.entry(key.clone()).or_insert_with(|| {
@@ -158,13 +165,13 @@ impl<K: Ord + Clone, V: Default + Subqueue> FairQueue<K, V> {
         queue
     }
 
-    /// What the next one waits for.
+    /// Returns the subqueue that is served next.
     pub(crate) fn peek(&self) -> Option<&V> {
         let (_, key) = self.order.first()?;
         self.waiting.get(key).map(|(_, queue)| queue)
     }
 
-    /// Serves the next one: `take` takes something of what it waits for, and says how much that is.
+    /// Serves the next subqueue. `take` removes an item from it and returns the item with its cost.
     pub(crate) fn serve<T>(
         &mut self,
         weight: impl Fn(&K) -> u32,
@@ -187,7 +194,7 @@ impl<K: Ord + Clone, V: Default + Subqueue> FairQueue<K, V> {
         Some((taken, cost))
     }
 
-    /// Takes something away from one out of its turn.
+    /// Removes an item from a key's subqueue without advancing the virtual time.
     pub(crate) fn withdraw<T>(&mut self, key: &K, take: impl FnOnce(&mut V) -> Option<T>) -> Option<T> {
         let (virtual_time, queue) = self.waiting.get_mut(key)?;
         let taken = take(queue);

@@ -1,4 +1,7 @@
-//! The numbers of a pool that a node may choose. None of them is anybody else's business: no replica depends on them.
+//! The resource limits of the mempool: its settings, the memory quota of items, and the disk quota of
+//! batches.
+//!
+//! All of these limits are local. The validity of a block never depends on them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,38 +15,41 @@ use cybermesh_proto::{BatchId, Code, Epoch, Height, Refusal, ValidatorIndex};
 use crate::checked::{CheckedItem, Lane, Owner};
 use crate::rules::readable_until;
 
-/// 64 MiB of items that are under way here: some seconds of full load.
+/// The pool keeps up to 64 MiB of events, or several seconds of full load.
 const BYTES_MAX: u64 = 64 * 1024 * 1024;
-/// 8 MiB of duties: 60 of the largest transactions, or hundreds of reports.
+/// The pool keeps up to 8 MiB of system items: 60 of the largest transactions, or hundreds of reports.
 const SYSTEM_BYTES_MAX: u64 = 8 * 1024 * 1024;
-/// 2 ms for each own batch under way: two or three ride in every block, and an idle node waits for nothing.
+/// A batch waits 10 ms per undecided own batch. Even a tiny batch costs every node a millisecond, which
+/// dominates the latency under load.
 const LINGER: Duration = Duration::from_millis(10);
-/// 15 minutes: what a cluster could not order in that time should be sent to another node.
+/// An item waits at most 15 minutes for a batch. After that, its submitter should try another node.
 const TTL: Duration = Duration::from_secs(15 * 60);
-/// 1 s until an undecided batch is pushed again, doubled each time.
+/// An undecided batch is pushed again after 10 s. A peer that needs it requests it sooner, and resends add
+/// load to a busy cluster.
 const RESEND: Duration = Duration::from_secs(10);
 
-/// How much a pool takes, and how long things wait in it.
+/// The capacity and the delays of a pool.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PoolSettings {
     /// The chain's limits.
     pub limits: Limits,
-    /// Bytes of events and redrives taken here that are not final, in batches or not; each counts 512 bytes more than it has.
+    /// The capacity for events and redrives without a final outcome, in bytes. Each item counts 512 bytes
+    /// beyond its size.
     pub bytes_max: u64,
-    /// The same for duties.
+    /// The capacity for system items, in bytes.
     pub system_bytes_max: u64,
-    /// How long a batch waits for company, for each own batch that is not decided.
+    /// The time that a batch waits for more items, per undecided own batch.
     pub linger: Duration,
-    /// How long an item may wait before it is packed.
+    /// The longest time that an item may wait for a batch.
     pub ttl: Duration,
-    /// How long after a push an undecided batch is offered again.
+    /// The delay before an undecided batch is pushed again. It doubles with each push.
     pub resend: Duration,
-    /// Tenants with another weight than 1, by name.
+    /// The weights of tenants by name. The default weight is 1.
     pub weights: BTreeMap<String, u32>,
 }
 
 impl PoolSettings {
-    /// The usual ones.
+    /// Returns the settings that nodes use.
     #[must_use]
     pub const fn new(limits: Limits) -> Self {
         Self {
@@ -58,27 +64,34 @@ impl PoolSettings {
     }
 
     pub(crate) fn weight(&self, tenant: &str) -> u32 {
-        // A weight of nought would never be served.
+        // A tenant with weight zero would never be served.
         self.weights.get(tenant).copied().unwrap_or(1).max(1)
     }
 }
 
-/// A span in µs.
+/// Converts a duration to microseconds.
 pub(crate) fn micros(span: Duration) -> u64 {
     u64::try_from(span.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// 512 bytes around each item: its names, its place in the queue, what was learned of it.
+/// Each item counts 512 bytes beyond its size, for its metadata and its queue entry.
 const ITEM_OVERHEAD: u64 = 512;
-/// A tenant may hold twice what one producer may: two thirds of the pool, if it is alone.
+/// A tenant may use twice the share of a producer, which is two thirds of an otherwise empty pool.
 const TENANT_PARTS: u64 = 2;
-/// 16 KiB that reports and evidence count at least, whatever the signatures take.
+/// A report or a piece of evidence counts at least 16 KiB, whatever the signature scheme.
 const SYSTEM_BYTES_MIN: u64 = 16 * 1024;
-/// 80 KiB of reports by one validator and evidence against it: two of the largest of the one, four of the other. More of
-/// either says nothing new, and a liar can make any number.
+/// The reports of one validator and the evidence against it may use 80 KiB: two of the largest reports, or
+/// four pieces of evidence. Further items add nothing, and a Byzantine validator can cause any number of
+/// them.
 const VALIDATOR_BYTES_MAX: u64 = 80 * 1024;
 
-/// What is taken, by urgency and by whom.
+/// The memory usage of items by lane, owner and tenant.
+///
+/// An owner may use as many bytes as are still free. One flooding producer thus fills half of the pool, and
+/// two fill a third each. A small producer always finds space, without tuning and without eviction.
+///
+/// The limit of a lane counts only that lane and the less urgent ones. It reserves space for urgent items,
+/// and a flood of critical items does not lock out the low-severity items of other producers.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Quota {
     lanes: BTreeMap<Lane, u64>,
@@ -86,14 +99,14 @@ pub(crate) struct Quota {
     tenants: BTreeMap<Arc<str>, u64>,
 }
 
-/// What an item takes.
+/// Returns the bytes that an item counts against the quota.
 fn cost(item: &CheckedItem) -> u64 {
     let least = if matches!(item.info().owner, Owner::Validator(..)) { SYSTEM_BYTES_MIN } else { 0 };
     item.bytes().max(least).saturating_add(ITEM_OVERHEAD)
 }
 
 impl Quota {
-    /// Whether an item finds room, in a pool of so many bytes.
+    /// Checks whether an item fits into a pool of `max` bytes.
     pub(crate) fn check(&self, max: u64, item: &CheckedItem) -> Result<(), Refusal> {
         let (info, cost) = (item.info(), cost(item));
         let lane_limit = (max / 8).saturating_mul(info.lane.eighths());
@@ -101,7 +114,10 @@ impl Quota {
         let used = self.lanes.values().sum();
         let free = lane_limit.saturating_sub(below).min(max.saturating_sub(used));
         if cost > free {
-            return Err(Refusal::new(Code::MempoolFull, format!("{free} bytes are free")));
+            return Err(Refusal::new(
+                Code::MempoolFull,
+                format!("the mempool has only {free} bytes free for this lane"),
+            ));
         }
         let owner = self.owners.get(&info.owner).copied().unwrap_or(0).saturating_add(cost);
         let share = match &info.owner {
@@ -109,11 +125,17 @@ impl Quota {
             Owner::Key(..) | Owner::Administrators => free,
         };
         if owner > share {
-            return Err(Refusal::new(Code::MempoolShare, format!("{owner} bytes, {share} are its share")));
+            return Err(Refusal::new(
+                Code::MempoolShare,
+                format!("the signer would use {owner} bytes of the mempool; its share is {share}"),
+            ));
         }
         let tenant = self.tenant(&info.owner).saturating_add(cost);
         if tenant > free.saturating_mul(TENANT_PARTS) {
-            return Err(Refusal::new(Code::MempoolShare, format!("{tenant} bytes of one tenant")));
+            return Err(Refusal::new(
+                Code::MempoolShare,
+                format!("the tenant would use {tenant} bytes of the mempool, which exceeds its share"),
+            ));
         }
         Ok(())
     }

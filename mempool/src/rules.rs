@@ -1,4 +1,4 @@
-//! What a genesis says of items and batches.
+//! The inputs of the checks: the rules of the genesis, and the key registry of the state.
 
 use std::sync::Arc;
 
@@ -12,24 +12,24 @@ use cybermesh_proto::limits::{
 use cybermesh_proto::wire::{List, Text};
 use cybermesh_proto::{ChainId, Epoch, Height, Kid};
 
-/// 32 KiB around the two copies of its event that a redrive holds: proofs and signatures.
+/// A redrive may carry 32 KiB of proofs and signatures besides the two copies of its event.
 const REDRIVE_OVERHEAD: u64 = 32 * 1024;
 
-/// What stays the same for the life of a chain.
+/// The parameters that stay fixed for the life of a chain.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Rules {
-    /// The chain.
+    /// The ID of the chain.
     pub chain: ChainId,
     /// The network that events must name.
     pub network: String,
-    /// Its limits.
+    /// The limits of the chain.
     pub limits: Limits,
-    /// The rules that blocks are executed by.
+    /// The version of the execution rules.
     pub protocol_version: u32,
 }
 
 impl Rules {
-    /// The rules of the chain of a genesis.
+    /// Reads the rules from a genesis.
     #[must_use]
     pub fn new(trusted: &TrustedGenesis) -> Self {
         let genesis = trusted.genesis();
@@ -54,19 +54,19 @@ impl Rules {
     }
 }
 
-/// The bytes of the largest item that fits a batch of any author in any set. A genesis gives every batch this much room.
+/// Returns the size limit of an item. A valid genesis allows at least this size for every batch.
 pub(crate) fn item_bytes_max(limits: &Limits) -> u64 {
     let event = u64::from(limits.event_bytes).saturating_add(bytes(SIGNED_EVENT_OVERHEAD_MAX));
     event.saturating_mul(2).saturating_add(REDRIVE_OVERHEAD).max(bytes(GOVERNANCE_BYTES_MAX))
 }
 
-/// The bytes that one of n authors may put into a batch: 1/n of a block, also after the set has grown, but never less than
-/// one item may take.
+/// Returns the size limit of a batch among `n` validators: 1/n of a block, but never less than the largest
+/// item.
 pub(crate) fn batch_bytes_max(limits: &Limits, n: usize) -> u64 {
     block_share(limits, n).max(item_bytes_max(limits)).min(limits.batch_bytes.into())
 }
 
-/// 1/n of the bytes of a block.
+/// Returns 1/n of the bytes of a block.
 pub(crate) fn block_share(limits: &Limits, n: usize) -> u64 {
     u64::from(limits.block_bytes).checked_div(bytes(n)).unwrap_or(0)
 }
@@ -76,19 +76,19 @@ pub(crate) fn fresh_until(limits: &Limits, reg: Height) -> Height {
     Height::new(reg.get().saturating_add(limits.registry_lag.into()))
 }
 
-/// The last height at which a voter takes such a batch: twice as far, because what a leader saw may be older by then than
-/// what it depends on. Up to here the registry of `reg` can be read.
+/// The last height at which a voter accepts such a batch. Voters allow twice the leader's span as a safety
+/// margin. The state keeps the registry of `reg` up to this height.
 pub(crate) fn readable_until(limits: &Limits, reg: Height) -> Height {
     fresh_until(limits, fresh_until(limits, reg))
 }
 
-/// The highest registry that the author of a pushed batch may know while this height is applied here: further ahead, this node
-/// has blocks to fetch, and their batches with them.
+/// Returns the highest registry height that a pushed batch may name. A node that lags further must fetch
+/// blocks first, and gets their batches with them.
 pub(crate) fn push_horizon(limits: &Limits, applied: Height) -> Height {
     Height::new(applied.get().saturating_add(u64::from(limits.anchor_lag).saturating_mul(2)))
 }
 
-/// A length as it is counted on the wire.
+/// Converts a length to the integer type of the wire format.
 pub(crate) fn bytes(length: usize) -> u64 {
     u64::try_from(length).unwrap_or(u64::MAX)
 }
@@ -96,40 +96,40 @@ pub(crate) fn bytes(length: usize) -> u64 {
 /// A registered key as it was after a height.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct KnownKey {
-    /// The height from which it has been so: at every height between the two, the answer is the same.
+    /// The height since which this entry has not changed.
     pub since: Height,
-    /// What it is for.
+    /// The role of the key.
     pub role: Role,
-    /// The tenant it speaks for.
+    /// The tenant to which the key belongs.
     pub tenant: Arc<str>,
-    /// The event types it may sign.
+    /// The event types that the key may sign.
     pub types: List<Text<EVENT_TEXT_MAX>, KEY_TYPES_MAX>,
-    /// Which halves it owes.
+    /// The signatures that each event of this key must carry.
     pub demand: Demand,
-    /// Its public keys.
+    /// The public keys.
     pub bundle: Arc<KeyBundle>,
 }
 
 /// The committee of an epoch that has begun.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PastCommittee {
-    /// Its validators, and what the epoch grows from.
+    /// The validators and the root block of the epoch.
     pub committee: Arc<Committee>,
-    /// The height whose decision ended it, if that is known.
+    /// The last height of the epoch, if it has ended.
     pub ended: Option<Height>,
 }
 
-/// The store could not be read: a fault of this node, and nobody's misdeed.
+/// A failure to read the local store. No peer is at fault.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("the state cannot be read: {0}")]
 pub struct Unreadable(pub String);
 
-/// The state, as far as the checks depend on it. All answers come from one state: that after `applied`.
+/// The part of the state that the checks read. A node answers from its store, and the simulator from memory.
 ///
-/// A key is asked for once in every call of a check, and calls are many: whoever answers from disk keeps what was decoded
-/// until governance changes it.
+/// Every check reads its keys again, so an implementation on disk should cache decoded keys until governance
+/// changes them.
 pub trait Registry {
-    /// The newest height that this state holds the result of.
+    /// Returns the applied height from whose state all answers come.
     fn applied(&self) -> Height;
 
     /// A key as of the state after `reg`, which is at most two registry lags old.

@@ -1,4 +1,4 @@
-//! Laws of the pool that hold whatever happens in whatever order.
+//! Property tests of the pool under random sequences of actions.
 #![allow(clippy::unwrap_used, clippy::panic, missing_docs)]
 
 mod common;
@@ -11,99 +11,99 @@ use cybermesh_mempool::{Admission, CheckedBatch};
 use cybermesh_proto::{BatchId, Code, Epoch, ItemId, ValidatorIndex};
 use proptest::prelude::*;
 
-/// Something that happens to a node.
+/// An action that the test performs on a node.
 #[derive(Clone, Copy, Debug)]
-enum Deed {
+enum Action {
     Submit {
-        who: usize,
+        producer: usize,
         seq: u64,
         severity: u32,
     },
     Wait(u64),
-    /// A parcel becomes a batch, or nothing.
+    /// The node packs a draft, and signing succeeds or fails.
     Pack {
-        works: bool,
+        succeeds: bool,
     },
     /// The leader's choice is decided, and every item has this outcome.
     Decide(Code),
-    /// Nobody's batch is decided for so long.
+    /// The node applies this number of empty blocks.
     Idle(u64),
     Enter,
 }
 
-fn deeds() -> impl Strategy<Value = Vec<Deed>> {
+fn actions() -> impl Strategy<Value = Vec<Action>> {
     let outcome = prop_oneof![
         4 => Just(Code::EventApplied),
         1 => Just(Code::EventSeqUsed),
         1 => Just(Code::EventBeyondSpan)
     ];
-    let deed = prop_oneof![
-        8 => (0..3_usize, 1..40_u64, 0..7_u32).prop_map(|(who, seq, severity)| Deed::Submit { who, seq, severity }),
-        3 => (0..20_000_u64).prop_map(Deed::Wait),
-        4 => any::<bool>().prop_map(|works| Deed::Pack { works }),
-        2 => outcome.prop_map(Deed::Decide),
-        1 => (1..150_u64).prop_map(Deed::Idle),
-        1 => Just(Deed::Enter),
+    let action = prop_oneof![
+        8 => (0..3_usize, 1..40_u64, 0..7_u32).prop_map(|(producer, seq, severity)| Action::Submit { producer, seq, severity }),
+        3 => (0..20_000_u64).prop_map(Action::Wait),
+        4 => any::<bool>().prop_map(|succeeds| Action::Pack { succeeds }),
+        2 => outcome.prop_map(Action::Decide),
+        1 => (1..150_u64).prop_map(Action::Idle),
+        1 => Just(Action::Enter),
     ];
-    proptest::collection::vec(deed, 1..120)
+    proptest::collection::vec(action, 1..120)
 }
 
-/// What the submitters know.
+/// The submitters' view of their items.
 #[derive(Default)]
-struct Ledger {
+struct Model {
     open: BTreeSet<ItemId>,
     done: BTreeSet<ItemId>,
     batches: BTreeMap<BatchId, CheckedBatch>,
     epoch: Epoch,
 }
 
-impl Ledger {
-    fn play(&mut self, node: &mut Node, people: &[Account], deed: Deed) {
-        match deed {
-            Deed::Submit { who, seq, severity } => {
-                let item = node.book.check(small_event(&people[who], seq, severity)).unwrap();
+impl Model {
+    fn play(&mut self, node: &mut Node, accounts: &[Account], action: Action) {
+        match action {
+            Action::Submit { producer, seq, severity } => {
+                let item = node.registry.check(small_event(&accounts[producer], seq, severity)).unwrap();
                 let id = item.id();
                 let known = self.open.contains(&id) || self.done.contains(&id);
                 let admission = node.pool.admit(node.now, item);
                 assert_eq!(admission == Admission::Known, known, "{admission:?}");
                 self.open.extend((admission == Admission::Accepted).then_some(id));
             }
-            Deed::Wait(us) => node.wait(us),
-            Deed::Pack { works: true } => {
+            Action::Wait(us) => node.wait(us),
+            Action::Pack { succeeds: true } => {
                 if let Some(batch) = node.pack() {
                     assert!(
                         ids(&batch).iter().all(|id| self.open.contains(id)),
-                        "only what is open is packed"
+                        "only open items are packed"
                     );
                     self.batches.insert(batch.id(), batch);
                 }
             }
-            Deed::Pack { works: false } => {
-                if let Some(parcel) = node.pool.pack(node.now) {
-                    node.pool.requeue(&parcel.items.iter().map(|item| item.id()).collect::<Vec<_>>());
+            Action::Pack { succeeds: false } => {
+                if let Some(draft) = node.pool.pack(node.now) {
+                    node.pool.requeue(&draft.items.iter().map(|item| item.id()).collect::<Vec<_>>());
                 }
             }
-            Deed::Decide(code) => self.decide(node, code),
-            Deed::Idle(heights) => (0..heights).for_each(|_| node.apply(&[], Code::EventApplied)),
-            Deed::Enter => {
+            Action::Decide(code) => self.decide(node, code),
+            Action::Idle(heights) => (0..heights).for_each(|_| node.apply(&[], Code::EventApplied)),
+            Action::Enter => {
                 self.epoch = self.epoch.next();
-                node.book.hand_over(node.book.applied.get(), 4);
+                node.registry.change_epoch(node.registry.applied.get(), 4);
                 node.pool.enter_epoch(self.epoch, ValidatorIndex::new(0), 4);
             }
         }
-        for left in node.pool.take_dropped() {
-            assert!(self.open.remove(&left.id), "told once, and only of what was open");
+        for dropped in node.pool.take_dropped() {
+            assert!(self.open.remove(&dropped.id), "only an open item is dropped, and only once");
         }
     }
 
     fn decide(&mut self, node: &mut Node, code: Code) {
-        let mut turn = node.turn();
-        turn.epoch = self.epoch;
-        let chosen = node.pool.choose(&turn, &[]);
+        let mut next_block = node.next_block();
+        next_block.epoch = self.epoch;
+        let chosen = node.pool.choose(&next_block, &[]);
         let batches: Vec<_> = chosen.iter().map(|one| self.batches[&one.id].clone()).collect();
         let mut seen = BTreeSet::new();
         for id in batches.iter().flat_map(ids) {
-            assert!(seen.insert(id), "packed twice at once");
+            assert!(seen.insert(id), "an item is in two batches at once");
         }
         node.apply(&batches.iter().collect::<Vec<_>>(), code);
         if code != Code::EventBeyondSpan {
@@ -117,18 +117,18 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 200, ..ProptestConfig::default() })]
 
     #[test]
-    fn nothing_taken_is_lost_or_packed_twice(deeds in deeds()) {
-        let people = ["a", "b", "c"].map(|name| sensor(name, name));
-        let mut node = Node::new(&people.each_ref());
-        let mut ledger = Ledger::default();
-        deeds.into_iter().for_each(|deed| ledger.play(&mut node, &people, deed));
-        // In the end everything that is open can be decided.
+    fn accepted_item_is_never_lost_or_packed_twice(actions in actions()) {
+        let accounts = ["a", "b", "c"].map(|name| sensor(name, name));
+        let mut node = Node::new(&accounts.each_ref());
+        let mut model = Model::default();
+        actions.into_iter().for_each(|action| model.play(&mut node, &accounts, action));
+        // Every open item must eventually be decided.
         for _ in 0..200 {
-            ledger.play(&mut node, &people, Deed::Wait(100_000));
-            ledger.play(&mut node, &people, Deed::Pack { works: true });
-            ledger.play(&mut node, &people, Deed::Decide(Code::EventApplied));
+            model.play(&mut node, &accounts, Action::Wait(100_000));
+            model.play(&mut node, &accounts, Action::Pack { succeeds: true });
+            model.play(&mut node, &accounts, Action::Decide(Code::EventApplied));
         }
-        prop_assert_eq!(&ledger.open, &BTreeSet::new());
+        prop_assert_eq!(&model.open, &BTreeSet::new());
         let load = node.pool.load();
         prop_assert!(load.lanes.values().all(|lane| *lane == (0, 0)));
         prop_assert_eq!((load.own_batches, load.open_batches), (0, 0));

@@ -1,4 +1,4 @@
-//! When and what this node packs, and what its submitters are told.
+//! Tests of packing, and of the answers to submitters.
 #![allow(clippy::unwrap_used, clippy::panic, missing_docs)]
 
 mod common;
@@ -11,78 +11,78 @@ use cybermesh_mempool::{Admission, CheckedBatch, DroppedItem};
 use cybermesh_proto::event::Demand;
 use cybermesh_proto::{BatchSeq, Code, Epoch, Height, TimeUs, ValidatorIndex};
 
-fn who() -> Account {
+fn test_sensor() -> Account {
     sensor("sensor-1", "acme")
 }
 
 #[test]
-fn an_idle_node_packs_a_single_event_at_once() {
-    let person = who();
-    let mut node = Node::new(&[&person]);
+fn idle_node_packs_single_event_at_once() {
+    let account = test_sensor();
+    let mut node = Node::new(&[&account]);
     assert_eq!(node.pool.pack_at(), None);
-    assert_eq!(node.submit(small_event(&person, 1, 4)), Admission::Accepted);
+    assert_eq!(node.submit(small_event(&account, 1, 4)), Admission::Accepted);
     assert_eq!(node.pool.pack_at(), Some(node.now));
     assert_eq!(node.pack().unwrap().batch().items.len(), 1);
     assert_eq!(node.pool.pack_at(), None);
 }
 
 #[test]
-fn under_load_events_wait_for_company_and_a_full_batch_waits_for_nothing() {
-    let person = who();
-    let mut node = Node::new(&[&person]);
+fn batch_lingers_under_load_unless_full() {
+    let account = test_sensor();
+    let mut node = Node::new(&[&account]);
     for seq in 1..=3 {
-        node.submit(small_event(&person, seq, 4));
+        node.submit(small_event(&account, seq, 4));
         let due = node.pool.pack_at().unwrap();
-        assert_eq!(due.get() - node.now.get(), 10_000 * (seq - 1), "one pause for each batch under way");
+        assert_eq!(due.get() - node.now.get(), 10_000 * (seq - 1), "each undecided batch adds one delay");
         assert!(node.pool.pack(TimeUs::new(due.get() - 1)).is_none());
         node.now = due;
         assert!(node.pack().is_some());
     }
-    // A batch has room for 1 MiB: 16 events of 60,000 bytes, and one more waits.
+    // A batch of 1 MiB fits 16 events of 60,000 bytes, so the 17th event makes it due.
     for seq in 10..27 {
-        assert_ne!(node.pool.pack_at(), Some(node.now), "not full yet");
-        node.submit(event_of(&person, seq, 4, 60_000));
+        assert_ne!(node.pool.pack_at(), Some(node.now), "the batch is not full yet");
+        node.submit(event_of(&account, seq, 4, 60_000));
     }
     assert_eq!(node.pool.pack_at(), Some(node.now));
     assert_eq!(node.pack().unwrap().items().len(), 16);
 }
 
 #[test]
-fn as_much_is_packed_ahead_as_is_decided_in_time() {
-    let person = who();
-    let mut node = Node::new(&[&person]);
-    (1..=200).for_each(|seq| drop(node.submit(event_of(&person, seq, 4, 60_000))));
+fn window_grows_with_timely_decisions_and_resets_after_resend() {
+    let account = test_sensor();
+    let mut node = Node::new(&[&account]);
+    (1..=200).for_each(|seq| drop(node.submit(event_of(&account, seq, 4, 60_000))));
     let pack_all = |node: &mut Node| -> Vec<_> { std::iter::from_fn(|| node.pack()).collect() };
     let decide = |node: &mut Node, batches: &[CheckedBatch]| {
         node.apply(&batches.iter().collect::<Vec<_>>(), Code::EventApplied);
     };
     let first = pack_all(&mut node);
-    assert_eq!(first.len(), 1, "a batch of 1 MiB is more than may be under way at first");
+    assert_eq!(first.len(), 1, "a batch of 1 MiB exceeds the initial window");
     decide(&mut node, &first);
     let second = pack_all(&mut node);
     assert_eq!(second.len(), 2);
     node.wait(20_000_000);
-    assert!(!node.pool.due_resends(node.now).is_empty(), "it takes long");
+    assert!(!node.pool.due_resends(node.now).is_empty(), "the batches are overdue");
     decide(&mut node, &second);
     assert_eq!(pack_all(&mut node).len(), 1);
 }
 
 #[test]
-fn duties_are_packed_apart_from_events_and_while_events_may_not_be_packed() {
-    let person = who();
+fn system_items_are_packed_separately_even_when_events_are_blocked() {
+    let account = test_sensor();
     let world = TestChain::new(&Setup::default());
-    let mut node = Node::new(&[&person]);
-    // As many event batches as may be under way.
+    let mut node = Node::new(&[&account]);
+    // The node reaches its limit of undecided event batches.
     for seq in 1..=32 {
-        node.submit(small_event(&person, seq, 6));
+        node.submit(small_event(&account, seq, 6));
         node.wait(1_000_000);
         assert!(node.pack().is_some());
     }
-    node.submit(small_event(&person, 33, 6));
+    node.submit(small_event(&account, 33, 6));
     assert_eq!(node.pool.pack_at(), None);
     node.submit(two_votes(&world, 2, 0, 5));
     let change = governance(
-        node.book.rules.chain,
+        node.registry.rules.chain,
         2000,
         1,
         parameters(&[("half_life_ms", 1)]),
@@ -95,14 +95,14 @@ fn duties_are_packed_apart_from_events_and_while_events_may_not_be_packed() {
 }
 
 #[test]
-fn what_came_to_nothing_waits_again_in_its_old_place() {
-    let person = who();
-    let mut node = Node::new(&[&person]);
-    (1..=3).for_each(|seq| drop(node.submit(small_event(&person, seq, 4))));
-    let parcel = node.pool.pack(node.now).unwrap();
-    let before: Vec<_> = parcel.items.iter().map(|item| item.id()).collect();
-    assert_eq!(node.submit(small_event(&person, 1, 4)), Admission::Known);
-    node.submit(small_event(&person, 4, 4));
+fn items_of_failed_draft_keep_their_queue_position() {
+    let account = test_sensor();
+    let mut node = Node::new(&[&account]);
+    (1..=3).for_each(|seq| drop(node.submit(small_event(&account, seq, 4))));
+    let draft = node.pool.pack(node.now).unwrap();
+    let before: Vec<_> = draft.items.iter().map(|item| item.id()).collect();
+    assert_eq!(node.submit(small_event(&account, 1, 4)), Admission::Known);
+    node.submit(small_event(&account, 4, 4));
     node.pool.requeue(&before);
     let batch = node.pack().unwrap();
     assert_eq!(ids(&batch)[..3], before);
@@ -110,107 +110,113 @@ fn what_came_to_nothing_waits_again_in_its_old_place() {
 }
 
 #[test]
-fn a_key_that_ended_while_its_event_waited_is_told_and_taints_no_batch() {
-    let (good, bad) = (who(), sensor("sensor-2", "acme"));
+fn event_of_key_revoked_while_queued_is_dropped() {
+    let (good, bad) = (test_sensor(), sensor("sensor-2", "acme"));
     let mut node = Node::new(&[&good, &bad]);
     node.submit(small_event(&good, 1, 4));
     node.submit(small_event(&bad, 1, 4));
-    node.book.end_key(&bad, 1001);
+    node.registry.end_key(&bad, 1001);
     node.apply(&[], Code::EventApplied);
-    let parcel = node.pool.pack(node.now).unwrap();
-    assert_eq!((parcel.items.len(), parcel.reg), (2, Height::new(1001)));
-    let drafted = node.book.checker().recheck(&parcel, BatchSeq::new(1)).unwrap();
-    assert_eq!(drafted.unsigned.unwrap().header().count.get(), 1);
-    assert_eq!(drafted.refused.len(), 1);
-    let id = drafted.refused[0].0;
-    node.pool.refused(drafted.refused);
-    let left = node.pool.take_dropped();
+    let draft = node.pool.pack(node.now).unwrap();
+    assert_eq!((draft.items.len(), draft.reg), (2, Height::new(1001)));
+    let rechecked = node.registry.checker().recheck(&draft, BatchSeq::new(1)).unwrap();
+    assert_eq!(rechecked.unsigned.unwrap().header().count.get(), 1);
+    assert_eq!(rechecked.refused.len(), 1);
+    let id = rechecked.refused[0].0;
+    node.pool.refused(rechecked.refused);
+    let dropped = node.pool.take_dropped();
     assert_eq!(
-        left.iter().map(|left| (left.id, left.reason.code)).collect::<Vec<_>>(),
+        dropped.iter().map(|dropped| (dropped.id, dropped.reason.code)).collect::<Vec<_>>(),
         [(id, Code::AuthnDenyRevoked)]
     );
     assert_eq!(node.pool.take_dropped(), []);
 }
 
 #[test]
-fn a_key_that_owes_more_since_its_event_came_is_asked_again() {
-    let person = who();
-    let mut node = Node::new(&[&person]);
-    node.submit(small_event(&person, 1, 4));
-    // From here on it owes the other half too, which this event lacks.
-    let mut stricter = person.clone();
+fn event_is_rechecked_when_its_key_requires_more_signatures() {
+    let account = test_sensor();
+    let mut node = Node::new(&[&account]);
+    node.submit(small_event(&account, 1, 4));
+    // The registry now also requires the ML-DSA signature, which this event lacks.
+    let mut stricter = account.clone();
     stricter.key.demand = Demand::WholeBundle;
-    node.book.register(&stricter, 1001);
+    node.registry.register(&stricter, 1001);
     node.apply(&[], Code::EventApplied);
-    let parcel = node.pool.pack(node.now).unwrap();
-    let drafted = node.book.checker().recheck(&parcel, BatchSeq::new(1)).unwrap();
-    assert!(drafted.unsigned.is_none());
-    assert_eq!(drafted.refused[0].1.code, Code::AuthnDenyHalfMissing);
+    let draft = node.pool.pack(node.now).unwrap();
+    let rechecked = node.registry.checker().recheck(&draft, BatchSeq::new(1)).unwrap();
+    assert!(rechecked.unsigned.is_none());
+    assert_eq!(rechecked.refused[0].1.code, Code::AuthnDenyHalfMissing);
 }
 
 #[test]
-fn an_authors_outcome_goes_back_to_the_submitter_only_from_this_nodes_own_copy() {
-    let person = who();
-    let mut node = Node::new(&[&person]);
-    node.submit(small_event(&person, 1, 4));
-    let copy = node.book.check(small_event(&person, 1, 4)).unwrap();
-    let foreign = node.book.batch(2, 1, 1000, vec![copy.clone()]);
+fn non_final_outcome_drops_item_only_for_own_copy() {
+    let account = test_sensor();
+    let mut node = Node::new(&[&account]);
+    node.submit(small_event(&account, 1, 4));
+    let copy = node.registry.check(small_event(&account, 1, 4)).unwrap();
+    let foreign = node.registry.batch(2, 1, 1000, vec![copy.clone()]);
     node.pool.add_batch(&foreign);
     node.apply(&[&foreign], Code::EventBeyondSpan);
     assert_eq!(node.pool.take_dropped(), []);
     let own = node.pack().expect("the item still waits");
     node.apply(&[&own], Code::EventBeyondSpan);
-    let told = |left: &[DroppedItem]| left.iter().map(|left| (left.id, left.reason.code)).collect::<Vec<_>>();
-    assert_eq!(told(&node.pool.take_dropped()), [(copy.id(), Code::EventBeyondSpan)]);
-    assert_eq!(node.submit(small_event(&person, 1, 4)), Admission::Accepted, "it may come again");
+    let codes = |dropped: &[DroppedItem]| {
+        dropped.iter().map(|dropped| (dropped.id, dropped.reason.code)).collect::<Vec<_>>()
+    };
+    assert_eq!(codes(&node.pool.take_dropped()), [(copy.id(), Code::EventBeyondSpan)]);
+    assert_eq!(
+        node.submit(small_event(&account, 1, 4)),
+        Admission::Accepted,
+        "the item may be submitted again"
+    );
 }
 
 #[test]
-fn what_another_node_had_decided_is_not_packed_again() {
-    let person = who();
-    let mut node = Node::new(&[&person]);
-    node.submit(small_event(&person, 1, 4));
-    let copy = node.book.check(small_event(&person, 1, 4)).unwrap();
-    let foreign = node.book.batch(2, 1, 1000, vec![copy]);
+fn item_decided_in_another_batch_is_not_packed() {
+    let account = test_sensor();
+    let mut node = Node::new(&[&account]);
+    node.submit(small_event(&account, 1, 4));
+    let copy = node.registry.check(small_event(&account, 1, 4)).unwrap();
+    let foreign = node.registry.batch(2, 1, 1000, vec![copy]);
     node.apply(&[&foreign], Code::EventApplied);
     assert_eq!(node.pool.pack_at(), None);
-    assert_eq!(node.submit(small_event(&person, 1, 4)), Admission::Known);
+    assert_eq!(node.submit(small_event(&account, 1, 4)), Admission::Known);
     assert_eq!(node.pool.take_dropped(), []);
 }
 
 #[test]
-fn items_of_undecided_batches_return_with_a_new_epoch_and_their_submitters_hear_when_the_node_is_out() {
-    let person = who();
-    let mut node = Node::new(&[&person]);
-    node.submit(small_event(&person, 1, 4));
+fn epoch_change_requeues_items_or_drops_them_on_removed_validator() {
+    let account = test_sensor();
+    let mut node = Node::new(&[&account]);
+    node.submit(small_event(&account, 1, 4));
     let old = node.pack().unwrap();
-    node.submit(small_event(&person, 2, 4));
-    node.book.hand_over(1000, 5);
+    node.submit(small_event(&account, 2, 4));
+    node.registry.change_epoch(1000, 5);
     node.pool.enter_epoch(Epoch::new(1), ValidatorIndex::new(3), 5);
-    let parcel = node.pool.pack(node.now).unwrap();
+    let draft = node.pool.pack(node.now).unwrap();
     assert_eq!(
-        (parcel.epoch, parcel.author, parcel.items.len()),
+        (draft.epoch, draft.author, draft.items.len()),
         (Epoch::new(1), ValidatorIndex::new(3).unwrap(), 2)
     );
-    assert_eq!(parcel.items[0].id(), ids(&old)[0]);
+    assert_eq!(draft.items[0].id(), ids(&old)[0]);
 
     node.pool.enter_epoch(Epoch::new(2), None, 5);
-    node.pool.requeue(&parcel.items.iter().map(|item| item.id()).collect::<Vec<_>>());
-    let left = node.pool.take_dropped();
-    assert_eq!(left.len(), 2);
-    assert!(left.iter().all(|left| left.reason.code == Code::NodeNotReady));
-    let refused = node.submit(small_event(&person, 3, 4));
+    node.pool.requeue(&draft.items.iter().map(|item| item.id()).collect::<Vec<_>>());
+    let dropped = node.pool.take_dropped();
+    assert_eq!(dropped.len(), 2);
+    assert!(dropped.iter().all(|dropped| dropped.reason.code == Code::NodeNotReady));
+    let refused = node.submit(small_event(&account, 3, 4));
     assert!(matches!(refused, Admission::Refused(refusal) if refusal.code == Code::NodeNotReady));
 }
 
 #[test]
-fn a_batch_that_was_signed_while_its_epoch_ended_gives_its_items_back() {
-    let person = who();
-    let mut node = Node::new(&[&person]);
-    node.submit(small_event(&person, 1, 4));
-    let parcel = node.pool.pack(node.now).unwrap();
-    let late = node.book.batch(0, 1, 1000, parcel.items);
-    node.book.hand_over(1000, 4);
+fn batch_signed_during_epoch_change_requeues_its_items() {
+    let account = test_sensor();
+    let mut node = Node::new(&[&account]);
+    node.submit(small_event(&account, 1, 4));
+    let draft = node.pool.pack(node.now).unwrap();
+    let late = node.registry.batch(0, 1, 1000, draft.items);
+    node.registry.change_epoch(1000, 4);
     node.pool.enter_epoch(Epoch::new(1), ValidatorIndex::new(0), 4);
     assert_eq!(node.pool.pack_at(), None);
     node.pool.add_own_batch(node.now, &late);
@@ -218,25 +224,25 @@ fn a_batch_that_was_signed_while_its_epoch_ended_gives_its_items_back() {
 }
 
 #[test]
-fn own_undecided_batches_found_at_the_start_come_back_with_their_items() {
-    let person = who();
-    let mut before = Node::new(&[&person]);
+fn restart_adopts_items_of_undecided_own_batches() {
+    let account = test_sensor();
+    let mut before = Node::new(&[&account]);
     for seq in 1..=3 {
-        before.submit(small_event(&person, seq, 4));
+        before.submit(small_event(&account, seq, 4));
         before.wait(10_000);
         before.pack().unwrap();
     }
     let batches: Vec<_> = before.batches.values().cloned().collect();
 
-    let mut node = Node::new(&[&person]);
+    let mut node = Node::new(&[&account]);
     node.pool.applied(Height::new(1000), &[batches[0].reference()], &[]);
     batches.iter().for_each(|batch| drop(node.pool.add_own_batch(node.now, batch)));
-    assert_eq!(node.pool.choose(&node.turn(), &[]).len(), 2);
-    // Nothing decides them: too old in the end, their items are packed anew.
+    assert_eq!(node.pool.choose(&node.next_block(), &[]).len(), 2);
+    // No block orders the batches, so they become too old and their items are packed again.
     for _ in 0..128 {
         node.apply(&[], Code::EventApplied);
     }
-    assert_eq!(node.pool.choose(&node.turn(), &[]).len(), 0);
+    assert_eq!(node.pool.choose(&node.next_block(), &[]).len(), 0);
     let mut again = ids(&node.pack().unwrap());
     let mut expected = [ids(&batches[1]), ids(&batches[2])].concat();
     again.sort();
@@ -245,46 +251,46 @@ fn own_undecided_batches_found_at_the_start_come_back_with_their_items() {
 }
 
 #[test]
-fn without_certificates_nothing_is_packed_that_would_be_too_old_at_once() {
-    let person = who();
-    let mut node = Node::new(&[&person]);
-    node.submit(small_event(&person, 1, 4));
+fn packing_pauses_while_certification_lags() {
+    let account = test_sensor();
+    let mut node = Node::new(&[&account]);
+    node.submit(small_event(&account, 1, 4));
     node.pool.applied(Height::new(1064), &[], &[]);
     assert!(node.pool.pack_at().is_some());
     node.pool.applied(Height::new(1065), &[], &[]);
     assert_eq!(node.pool.pack_at(), None);
-    assert!(node.pool.has_payload(&node.turn()));
+    assert!(node.pool.has_payload(&node.next_block()));
     node.pool.certified(Height::new(1065));
     assert!(node.pool.pack_at().is_some());
 }
 
 #[test]
-fn an_item_that_waited_too_long_leaves_and_one_in_a_batch_does_not() {
-    let person = who();
-    let mut node = Node::new(&[&person]);
-    node.submit(small_event(&person, 1, 4));
+fn queued_item_expires_but_batched_item_does_not() {
+    let account = test_sensor();
+    let mut node = Node::new(&[&account]);
+    node.submit(small_event(&account, 1, 4));
     node.pack().unwrap();
-    node.submit(small_event(&person, 2, 4));
-    let second = node.book.check(small_event(&person, 2, 4)).unwrap().id();
+    node.submit(small_event(&account, 2, 4));
+    let second = node.registry.check(small_event(&account, 2, 4)).unwrap().id();
     node.wait(15 * 60 * 1_000_000);
     assert!(node.pack().is_none());
-    let left = node.pool.take_dropped();
-    assert_eq!(left.iter().map(|left| left.id).collect::<Vec<_>>(), [second]);
-    assert_eq!(node.submit(small_event(&person, 1, 4)), Admission::Known);
+    let dropped = node.pool.take_dropped();
+    assert_eq!(dropped.iter().map(|dropped| dropped.id).collect::<Vec<_>>(), [second]);
+    assert_eq!(node.submit(small_event(&account, 1, 4)), Admission::Known);
 }
 
 #[test]
-fn an_undecided_batch_is_offered_again_after_ever_longer_pauses() {
-    let person = who();
-    let mut node = Node::new(&[&person]);
-    node.submit(small_event(&person, 1, 4));
+fn undecided_batch_is_resent_with_backoff() {
+    let account = test_sensor();
+    let mut node = Node::new(&[&account]);
+    node.submit(small_event(&account, 1, 4));
     let batch = node.pack().unwrap();
-    let mut offered = Vec::new();
+    let mut resent = Vec::new();
     for second in 1..=700 {
         node.wait(1_000_000);
-        offered.extend(node.pool.due_resends(node.now).into_iter().map(|id| (second, id)));
+        resent.extend(node.pool.due_resends(node.now).into_iter().map(|id| (second, id)));
     }
-    assert_eq!(offered, [10, 30, 70, 150, 310, 630].map(|second| (second, batch.id())));
+    assert_eq!(resent, [10, 30, 70, 150, 310, 630].map(|second| (second, batch.id())));
     node.apply(&[&batch], Code::EventApplied);
     node.wait(600_000_000);
     assert_eq!(node.pool.due_resends(node.now), []);

@@ -1,4 +1,4 @@
-//! Nobody's flood holds up others, and the pool's bounds hold.
+//! Tests of the pool's quotas and of its fairness under floods.
 #![allow(clippy::unwrap_used, clippy::panic, missing_docs)]
 
 mod common;
@@ -20,71 +20,72 @@ fn refusal(admission: &Admission) -> Option<Code> {
     }
 }
 
-/// Submits events of 60,000 bytes until one is refused; gives how many were taken, and why no more.
-fn flood(node: &mut Node, person: &Account, severity: u32) -> (u64, Code) {
+/// Submits events of 60,000 bytes until one is refused. Returns the number of accepted events and the refusal
+/// code.
+fn flood(node: &mut Node, account: &Account, severity: u32) -> (u64, Code) {
     for seq in 1.. {
-        if let Some(code) = refusal(&node.submit(event_of(person, seq, severity, 60_000))) {
+        if let Some(code) = refusal(&node.submit(event_of(account, seq, severity, 60_000))) {
             return (seq - 1, code);
         }
     }
-    unreachable!("a pool without bounds");
+    unreachable!("the pool has no limit");
 }
 
 #[test]
-fn one_producer_fills_half_of_the_pool_and_the_next_half_of_the_rest() {
-    let people = ["a", "b", "c", "d"].map(|name| sensor(name, name));
-    let mut node = Node::with(&people.each_ref(), |settings| settings.bytes_max = 8 * MIB);
-    let taken = people.each_ref().map(|person| flood(&mut node, person, 5));
-    assert!(taken.iter().all(|(_, code)| *code == Code::MempoolShare));
-    assert_eq!(taken.map(|(count, _)| count), [66, 33, 17, 8]);
+fn each_flooding_producer_fills_half_of_the_free_space() {
+    let accounts = ["a", "b", "c", "d"].map(|name| sensor(name, name));
+    let mut node = Node::with(&accounts.each_ref(), |settings| settings.bytes_max = 8 * MIB);
+    let accepted = accounts.each_ref().map(|account| flood(&mut node, account, 5));
+    assert!(accepted.iter().all(|(_, code)| *code == Code::MempoolShare));
+    assert_eq!(accepted.map(|(count, _)| count), [66, 33, 17, 8]);
 }
 
 #[test]
-fn a_tenant_cannot_fill_the_pool_with_many_keys() {
-    let people: Vec<_> = (0..50).map(|number| sensor(&format!("bot-{number}"), "one")).collect();
+fn tenant_cannot_fill_pool_with_many_keys() {
+    let accounts: Vec<_> = (0..50).map(|number| sensor(&format!("bot-{number}"), "one")).collect();
     let other = sensor("other", "two");
-    let all: Vec<_> = people.iter().chain([&other]).collect();
+    let all: Vec<_> = accounts.iter().chain([&other]).collect();
     let mut node = Node::with(&all, |settings| settings.bytes_max = 8 * MIB);
-    let taken: u64 = people.iter().map(|person| flood(&mut node, person, 5).0).sum();
-    assert_eq!(taken, 89);
+    let accepted: u64 = accounts.iter().map(|account| flood(&mut node, account, 5).0).sum();
+    assert_eq!(accepted, 89);
     assert_eq!(flood(&mut node, &other, 5).0, 22);
 }
 
 #[test]
-fn what_is_urgent_finds_room_when_nothing_else_does() {
-    let people = ["a", "b", "c", "d", "e", "f", "g"].map(|name| sensor(name, name));
-    let mut node = Node::with(&people.each_ref(), |settings| settings.bytes_max = 8 * MIB);
-    for person in &people {
-        flood(&mut node, person, 1);
+fn urgent_event_is_accepted_when_low_lane_is_full() {
+    let accounts = ["a", "b", "c", "d", "e", "f", "g"].map(|name| sensor(name, name));
+    let mut node = Node::with(&accounts.each_ref(), |settings| settings.bytes_max = 8 * MIB);
+    for account in &accounts {
+        flood(&mut node, account, 1);
     }
-    let late = event_of(&people[6], 1000, 1, 60_000);
+    let late = event_of(&accounts[6], 1000, 1, 60_000);
     assert!(refusal(&node.submit(late)).is_some());
     for severity in [3, 4, 5] {
         assert_eq!(
-            node.submit(event_of(&people[6], 2000 + u64::from(severity), severity, 60_000)),
+            node.submit(event_of(&accounts[6], 2000 + u64::from(severity), severity, 60_000)),
             Admission::Accepted
         );
     }
 }
 
 #[test]
-fn a_flood_of_critical_events_leaves_room_for_the_low_ones_of_others() {
-    let (loud, quiet) = (sensor("loud", "loud"), sensor("quiet", "quiet"));
-    let mut node = Node::with(&[&loud, &quiet], |settings| settings.bytes_max = 8 * MIB);
-    flood(&mut node, &loud, 5);
+fn critical_flood_leaves_space_for_low_events_of_others() {
+    let (flooder, quiet) = (sensor("loud", "loud"), sensor("quiet", "quiet"));
+    let mut node = Node::with(&[&flooder, &quiet], |settings| settings.bytes_max = 8 * MIB);
+    flood(&mut node, &flooder, 5);
     assert_eq!(node.submit(event_of(&quiet, 1, 1, 60_000)), Admission::Accepted);
 }
 
 #[test]
-fn in_one_batch_producers_share_evenly_however_much_each_has_sent() {
-    let (loud, quiet) = (sensor("loud", "acme"), sensor("quiet", "acme"));
-    let mut node = Node::new(&[&loud, &quiet]);
-    (1..=60).for_each(|seq| drop(node.submit(event_of(&loud, seq, 4, 60_000))));
+fn producers_share_a_batch_evenly() {
+    let (flooder, quiet) = (sensor("loud", "acme"), sensor("quiet", "acme"));
+    let mut node = Node::new(&[&flooder, &quiet]);
+    (1..=60).for_each(|seq| drop(node.submit(event_of(&flooder, seq, 4, 60_000))));
     (1..=6).for_each(|seq| drop(node.submit(event_of(&quiet, seq, 4, 60_000))));
     let batch = node.pack().unwrap();
     let mut counts: BTreeMap<Kid, usize> = BTreeMap::new();
     batch.items().iter().for_each(|item| *counts.entry(item.position().unwrap().producer).or_default() += 1);
-    assert_eq!((counts[&loud.kid()], counts[&quiet.kid()]), (10, 6));
+    assert_eq!((counts[&flooder.kid()], counts[&quiet.kid()]), (10, 6));
 }
 
 #[test]
@@ -101,12 +102,12 @@ fn tenants_share_by_weight() {
 }
 
 #[test]
-fn lanes_share_by_urgency_and_the_lowest_is_never_starved() {
-    let people = ["a", "b", "c", "d"].map(|name| sensor(name, name));
-    let mut node = Node::new(&people.each_ref());
+fn lanes_share_by_weight_and_lowest_never_starves() {
+    let accounts = ["a", "b", "c", "d"].map(|name| sensor(name, name));
+    let mut node = Node::new(&accounts.each_ref());
     for seq in 1..=30 {
-        for (person, severity) in people.iter().zip([6, 4, 3, 1]) {
-            node.submit(event_of(person, seq, severity, 60_000));
+        for (account, severity) in accounts.iter().zip([6, 4, 3, 1]) {
+            node.submit(event_of(account, seq, severity, 60_000));
         }
     }
     let mut lanes: BTreeMap<Lane, usize> = BTreeMap::new();
@@ -116,28 +117,28 @@ fn lanes_share_by_urgency_and_the_lowest_is_never_starved() {
 }
 
 #[test]
-fn evidence_without_end_against_one_liar_takes_little_room() {
+fn evidence_against_one_offender_is_bounded() {
     let world = TestChain::new(&Setup::default());
     let mut node = Node::new(&[]);
-    let taken = |node: &mut Node, author| {
+    let accepted = |node: &mut Node, author| {
         let all = (1..=2000).map(|view| node.submit(two_votes(&world, author, 0, view)));
         all.filter(|admission| *admission == Admission::Accepted).count()
     };
-    assert_eq!(taken(&mut node, 1), 4);
-    assert_eq!(taken(&mut node, 2), 4, "the other liar is convicted all the same");
+    assert_eq!(accepted(&mut node, 1), 4);
+    assert_eq!(accepted(&mut node, 2), 4, "evidence against another offender is still accepted");
 }
 
 #[test]
-fn a_decided_event_makes_room_again() {
-    let person = sensor("a", "a");
-    let mut node = Node::with(&[&person], |settings| settings.bytes_max = MIB);
-    let (taken, _) = flood(&mut node, &person, 5);
+fn decided_event_releases_its_quota() {
+    let account = sensor("a", "a");
+    let mut node = Node::with(&[&account], |settings| settings.bytes_max = MIB);
+    let (accepted, _) = flood(&mut node, &account, 5);
     let batch = node.pack().unwrap();
-    assert_eq!(batch.items().len() as u64, taken);
-    assert!(refusal(&node.submit(event_of(&person, 99, 1, 60_000))).is_some());
+    assert_eq!(batch.items().len() as u64, accepted);
+    assert!(refusal(&node.submit(event_of(&account, 99, 1, 60_000))).is_some());
     node.apply(&[&batch], Code::EventApplied);
-    assert_eq!(node.submit(event_of(&person, 1, 5, 60_000)), Admission::Known);
-    assert_eq!(node.submit(event_of(&person, 99, 1, 60_000)), Admission::Accepted);
+    assert_eq!(node.submit(event_of(&account, 1, 5, 60_000)), Admission::Known);
+    assert_eq!(node.submit(event_of(&account, 99, 1, 60_000)), Admission::Accepted);
     let load = node.pool.load();
     assert_eq!(load.lanes[&Lane::Critical], (0, 0));
     assert_eq!(load.refused[&Code::MempoolShare], 2);

@@ -1,11 +1,11 @@
-//! The checks with real keys and real arithmetic.
+//! Tests of the checks with real keys and signatures.
 #![allow(clippy::unwrap_used, clippy::panic, missing_docs)]
 
 mod common;
 
 use std::sync::Arc;
 
-use common::Book;
+use common::TestRegistry;
 use cybermesh_fixtures::cluster::{Member, genesis, members, producer};
 use cybermesh_fixtures::events::{anomaly, signed};
 use cybermesh_fixtures::keys::NamedSigner;
@@ -21,7 +21,7 @@ use cybermesh_proto::{BatchSeq, Code, Epoch, Height, ValidatorIndex};
 use prost::Message as _;
 
 struct Real {
-    book: Book,
+    registry: TestRegistry,
     members: Vec<Member>,
 }
 
@@ -31,9 +31,10 @@ impl Real {
         let registered: Vec<_> = producers.iter().map(|one| (one.bundle(), one.name())).collect();
         let trusted =
             TrustedGenesis::from_local(genesis(&members, Scheme::Hybrid, &registered), &Fast).unwrap();
-        let mut book = Book::new(&[], 4);
-        book.rules = Rules::new(&trusted);
-        book.committees = vec![PastCommittee { committee: Arc::new(trusted.committee()), ended: None }];
+        let mut registry = TestRegistry::new(&[], 4);
+        registry.rules = Rules::new(&trusted);
+        registry.committees =
+            vec![PastCommittee { committee: Arc::new(trusted.committee()), outcomes: None }];
         for one in producers {
             let known = KnownKey {
                 since: Height::ZERO,
@@ -43,28 +44,28 @@ impl Real {
                 demand: Demand::WholeBundle,
                 bundle: Arc::new(one.bundle().clone()),
             };
-            book.enter(known);
+            registry.enter(known);
         }
-        Self { book, members }
+        Self { registry, members }
     }
 
     fn checker(&self) -> Checker<'_> {
-        Checker { rules: &self.book.rules, registry: &self.book, signatures: &Fast }
+        Checker { rules: &self.registry.rules, registry: &self.registry, signatures: &Fast }
     }
 
-    /// A batch by somebody who does not care whether its events hold: nobody but a liar checks nothing.
+    /// Returns the batch of a Byzantine author, which does not verify its events.
     fn batch(&self, items: Vec<Item>) -> CheckedBatch {
-        let items = items.into_iter().map(|item| self.book.check(item).unwrap()).collect();
+        let items = items.into_iter().map(|item| self.registry.check(item).unwrap()).collect();
         let author = ValidatorIndex::new(1).unwrap();
-        let parcel = BatchDraft { epoch: Epoch::ZERO, author, reg: Height::new(1000), items };
-        let draft = self.book.checker().recheck(&parcel, BatchSeq::new(1)).unwrap().unsigned.unwrap();
+        let draft = BatchDraft { epoch: Epoch::ZERO, author, reg: Height::new(1000), items };
+        let draft = self.registry.checker().recheck(&draft, BatchSeq::new(1)).unwrap().unsigned.unwrap();
         let signer = &*self.members[1].signer;
         let signed = sign_statement(draft.header().clone(), author, Scheme::Hybrid, signer).unwrap();
         draft.sign(|_| Some(signed)).unwrap()
     }
 
-    fn hold(&self, batch: &CheckedBatch) -> Result<CheckedBatch, CheckError> {
-        let committee = &self.book.committees[0].committee;
+    fn check_batch(&self, batch: &CheckedBatch) -> Result<CheckedBatch, CheckError> {
+        let committee = &self.registry.committees[0].committee;
         let received = Received::<Batch>::new(batch.bytes().to_vec()).decode().unwrap();
         self.checker().check_batch(received.verify(committee, &Fast).unwrap())
     }
@@ -83,34 +84,34 @@ fn forged(producer: &NamedSigner, seq: u64) -> Item {
 }
 
 #[test]
-fn one_forged_event_in_a_batch_refuses_it_and_a_sound_batch_is_held() {
+fn forged_event_fails_batch_and_valid_batch_passes() {
     let sensor = producer("sensor-1", Algorithm::MlDsa44);
     let real = Real::new(&[&sensor]);
-    let sound: Vec<_> = (1..=6).map(|seq| event(&sensor, seq)).collect();
-    let held = real.hold(&real.batch(sound.clone())).unwrap();
-    assert_eq!(held.items().len(), 6);
-    let tainted = [sound, vec![forged(&sensor, 7)]].concat();
-    match real.hold(&real.batch(tainted)) {
+    let valid: Vec<_> = (1..=6).map(|seq| event(&sensor, seq)).collect();
+    let checked = real.check_batch(&real.batch(valid.clone())).unwrap();
+    assert_eq!(checked.items().len(), 6);
+    let tainted = [valid, vec![forged(&sensor, 7)]].concat();
+    match real.check_batch(&real.batch(tainted)) {
         Err(CheckError::Refused(refusal)) => assert_eq!(refusal.code, Code::AuthnDenySignature),
         other => panic!("{other:?}"),
     }
 }
 
 #[test]
-fn among_many_each_item_gets_the_verdict_it_would_get_alone() {
+fn grouped_check_gives_same_results_as_single_checks() {
     let (one, two) = (producer("sensor-1", Algorithm::MlDsa44), producer("sensor-2", Algorithm::MlDsa65));
-    let stranger = producer("stranger", Algorithm::MlDsa44);
+    let unregistered = producer("unregistered", Algorithm::MlDsa44);
     let real = Real::new(&[&one, &two]);
     let items = vec![
         event(&one, 1),
         forged(&one, 2),
-        event(&stranger, 1),
+        event(&unregistered, 1),
         event(&two, 1),
         ItemKind::Event.item(vec![1, 2, 3]).unwrap(),
         forged(&two, 2),
         event(&one, 3),
     ];
-    let code = |verdict: Result<_, CheckError>| match verdict {
+    let code = |result: Result<_, CheckError>| match result {
         Ok(_) => None,
         Err(CheckError::Refused(refusal)) => Some(refusal.code),
         Err(other) => panic!("{other}"),

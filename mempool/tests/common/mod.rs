@@ -1,4 +1,4 @@
-//! A registry in memory, people with keys of random bytes, and one node with its pool.
+//! Test helpers: an in-memory registry, accounts with fake keys, and a node with a pool.
 #![allow(dead_code, reason = "each test uses a part of it")]
 
 use std::collections::BTreeMap;
@@ -17,8 +17,8 @@ use cybermesh_proto::keys::{Scheme, ValidatorSignature};
 use cybermesh_proto::wire::{List, Received, Verified};
 use cybermesh_proto::{BatchSeq, BlockId, Code, Digest, Epoch, Height, ItemId, Kid, TimeUs, ValidatorIndex};
 
-/// A registry that says what it is told.
-pub struct Book {
+/// An in-memory registry that tests modify directly.
+pub struct TestRegistry {
     pub rules: Rules,
     pub applied: Height,
     /// The terms of each key, the newest last, and the height of its end.
@@ -28,13 +28,13 @@ pub struct Book {
     pub broken: bool,
 }
 
-impl Book {
-    /// The chain of n validators with these people in its registry, 1,000 heights old.
-    pub fn new(people: &[&Account], n: usize) -> Self {
+impl TestRegistry {
+    /// Creates a chain at height 1,000 with `n` validators and these registered accounts.
+    pub fn new(accounts: &[&Account], n: usize) -> Self {
         let setup = Setup { n, ..Setup::default() };
         let trusted = TrustedGenesis::from_local(genesis(&setup), &AcceptAll).unwrap();
-        let first = PastCommittee { committee: Arc::new(trusted.committee()), ended: None };
-        let mut book = Self {
+        let first = PastCommittee { committee: Arc::new(trusted.committee()), outcomes: None };
+        let mut registry = Self {
             rules: Rules::new(&trusted),
             applied: Height::new(1000),
             keys: BTreeMap::new(),
@@ -42,12 +42,12 @@ impl Book {
             committees: vec![first],
             broken: false,
         };
-        people.iter().for_each(|person| book.register(person, 0));
-        book
+        accounts.iter().for_each(|account| registry.register(account, 0));
+        registry
     }
 
-    pub fn register(&mut self, person: &Account, since: u64) {
-        let key = &person.key;
+    pub fn register(&mut self, account: &Account, since: u64) {
+        let key = &account.key;
         let known = KnownKey {
             since: Height::new(since),
             role: key.role,
@@ -64,18 +64,18 @@ impl Book {
         terms.push(Arc::new(key));
     }
 
-    pub fn end_key(&mut self, person: &Account, at: u64) {
-        self.keys.get_mut(&person.kid()).unwrap().1 = Some(Height::new(at));
+    pub fn end_key(&mut self, account: &Account, at: u64) {
+        self.keys.get_mut(&account.kid()).unwrap().1 = Some(Height::new(at));
     }
 
-    /// Ends the present epoch at a height; n validators go on.
-    pub fn hand_over(&mut self, at: u64, n: usize) {
+    /// Ends the current epoch at a height and begins one with `n` validators.
+    pub fn change_epoch(&mut self, at: u64, n: usize) {
         let last = self.committees.last_mut().unwrap();
-        last.ended = Some(Height::new(at));
+        last.outcomes = Some(Height::new(at));
         let (chain, epoch) = (last.committee.chain, last.committee.epoch.next());
         let root = EpochRoot { height: Height::new(at), block: BlockId(Digest::new([9; 32])) };
         let committee = Committee::new(chain, epoch, Scheme::Ed25519, validators(n), root);
-        self.committees.push(PastCommittee { committee: Arc::new(committee), ended: None });
+        self.committees.push(PastCommittee { committee: Arc::new(committee), outcomes: None });
     }
 
     pub fn checker(&self) -> Checker<'_> {
@@ -87,7 +87,7 @@ impl Book {
         self.checker().check_items(vec![item], self.applied).pop().unwrap()
     }
 
-    /// A batch as any author may make it, with a signature that counts as good.
+    /// Builds a batch of any author, with a fake signature.
     pub fn batch(&self, author: u16, number: u64, reg: u64, items: Vec<CheckedItem>) -> CheckedBatch {
         self.batch_of(Epoch::ZERO, author, number, reg, items)
     }
@@ -101,15 +101,15 @@ impl Book {
         items: Vec<CheckedItem>,
     ) -> CheckedBatch {
         let author = ValidatorIndex::try_from(author).unwrap();
-        let parcel = BatchDraft { epoch, author, reg: Height::new(reg), items };
-        let drafted = self.checker().recheck(&parcel, BatchSeq::new(number)).unwrap();
-        assert_eq!(drafted.refused, []);
-        let draft = drafted.unsigned.unwrap();
+        let draft = BatchDraft { epoch, author, reg: Height::new(reg), items };
+        let rechecked = self.checker().recheck(&draft, BatchSeq::new(number)).unwrap();
+        assert_eq!(rechecked.refused, []);
+        let draft = rechecked.unsigned.unwrap();
         let signed = Signed { statement: draft.header().clone(), author, signature: signature() };
         draft.sign(|_| Some(signed)).unwrap()
     }
 
-    /// The same batch as a peer gets it.
+    /// Returns the batch as a peer receives it.
     pub fn received(&self, batch: &CheckedBatch) -> Verified<Batch> {
         let epoch = batch.batch().header.epoch;
         let committee = self.committee(epoch).unwrap().committee;
@@ -122,7 +122,7 @@ pub fn signature() -> ValidatorSignature {
     ValidatorSignature::new(vec![0; 64]).unwrap()
 }
 
-impl Registry for Book {
+impl Registry for TestRegistry {
     fn applied(&self) -> Height {
         self.applied
     }
@@ -148,30 +148,30 @@ impl Registry for Book {
     }
 }
 
-/// An event of this severity with a payload of so many bytes.
-pub fn event_of(person: &Account, seq: u64, severity: u32, payload: usize) -> Item {
-    let mut event = event(person, 0, seq, BEGIN_MS, "ip", "203.0.113.7");
+/// Returns an event of this severity with `payload` bytes of payload.
+pub fn event_of(account: &Account, seq: u64, severity: u32, payload: usize) -> Item {
+    let mut event = event(account, 0, seq, BEGIN_MS, "ip", "203.0.113.7");
     event.severity_id = severity;
     if payload > 0 {
         event = with_payload(event, "text/plain", vec![b'x'; payload]);
     }
-    signed(person, &event)
+    signed(account, &event)
 }
 
-/// A sensor that owes Ed25519 alone: its events are small.
+/// Returns a sensor that signs only with Ed25519, so that its events are small.
 pub fn sensor(name: &str, tenant: &str) -> Account {
     Account::new(name, tenant, cybermesh_proto::genesis::Role::Producer, &["Anomaly.*"]).ed25519_only()
 }
 
-pub fn small_event(person: &Account, seq: u64, severity: u32) -> Item {
-    let event = event(person, 0, seq, BEGIN_MS, "ip", "203.0.113.7");
+pub fn small_event(account: &Account, seq: u64, severity: u32) -> Item {
+    let event = event(account, 0, seq, BEGIN_MS, "ip", "203.0.113.7");
     let event = cybermesh_proto::message::pb::event::v1::Event { severity_id: severity, ..event };
-    cybermesh_effects::items::signed_with(person, &event, &[cybermesh_proto::keys::Algorithm::Ed25519])
+    cybermesh_effects::items::signed_with(account, &event, &[cybermesh_proto::keys::Algorithm::Ed25519])
 }
 
 /// One node of four with its pool, and the registry that it reads.
 pub struct Node {
-    pub book: Book,
+    pub registry: TestRegistry,
     pub pool: Pool,
     pub now: TimeUs,
     pub number: u64,
@@ -179,23 +179,23 @@ pub struct Node {
 }
 
 impl Node {
-    pub fn new(people: &[&Account]) -> Self {
-        Self::with(people, |_| {})
+    pub fn new(accounts: &[&Account]) -> Self {
+        Self::with(accounts, |_| {})
     }
 
-    pub fn with(people: &[&Account], change: impl FnOnce(&mut PoolSettings)) -> Self {
-        let book = Book::new(people, 4);
-        let mut settings = PoolSettings::new(book.rules.limits);
+    pub fn with(accounts: &[&Account], change: impl FnOnce(&mut PoolSettings)) -> Self {
+        let registry = TestRegistry::new(accounts, 4);
+        let mut settings = PoolSettings::new(registry.rules.limits);
         change(&mut settings);
         let mut pool = Pool::new(settings);
         pool.enter_epoch(Epoch::ZERO, ValidatorIndex::new(0), 4);
-        pool.applied(book.applied, &[], &[]);
-        pool.certified(book.applied);
-        Self { book, pool, now: TimeUs::new(1_000_000), number: 0, batches: BTreeMap::new() }
+        pool.applied(registry.applied, &[], &[]);
+        pool.certified(registry.applied);
+        Self { registry, pool, now: TimeUs::new(1_000_000), number: 0, batches: BTreeMap::new() }
     }
 
     pub fn limits(&self) -> Limits {
-        self.book.rules.limits
+        self.registry.rules.limits
     }
 
     pub fn wait(&mut self, us: u64) {
@@ -204,37 +204,41 @@ impl Node {
 
     /// Checks an item and hands it to the pool.
     pub fn submit(&mut self, item: Item) -> Admission {
-        let item = self.book.check(item).unwrap();
+        let item = self.registry.check(item).unwrap();
         self.pool.admit(self.now, item)
     }
 
-    /// What is due now becomes a batch: signed, on disk, told to the pool.
+    /// Packs and signs the batch that is due, and adds it to the pool.
     pub fn pack(&mut self) -> Option<CheckedBatch> {
-        let parcel = self.pool.pack(self.now)?;
+        let draft = self.pool.pack(self.now)?;
         self.number += 1;
-        let (author, reg) = (u16::from(parcel.author), parcel.reg.get());
-        let batch = self.book.batch_of(parcel.epoch, author, self.number, reg, parcel.items);
+        let (author, reg) = (u16::from(draft.author), draft.reg.get());
+        let batch = self.registry.batch_of(draft.epoch, author, self.number, reg, draft.items);
         self.pool.add_own_batch(self.now, &batch);
         self.batches.insert(batch.id(), batch.clone());
         Some(batch)
     }
 
-    /// The next block, with everything allowed.
-    pub fn turn(&self) -> BlockParams {
-        let anchor = self.book.applied;
+    /// Returns the parameters of the next block, which may order any items.
+    pub fn next_block(&self) -> BlockParams {
+        let anchor = self.registry.applied;
         BlockParams { epoch: Epoch::ZERO, height: anchor.next(), anchor, policy: PayloadPolicy::Any }
     }
 
     /// Applies a block of these batches, every item with this outcome, and certifies it.
     pub fn apply(&mut self, batches: &[&CheckedBatch], code: Code) {
         let references: Vec<BatchRef> = batches.iter().map(|batch| batch.reference()).collect();
-        let mut ended = Vec::new();
+        let mut outcomes = Vec::new();
         for (batch, number) in batches.iter().zip(0..) {
-            ended.extend(batch.items().iter().map(|item| ItemOutcome { id: item.id(), code, batch: number }));
+            outcomes.extend(batch.items().iter().map(|item| ItemOutcome {
+                id: item.id(),
+                code,
+                batch: number,
+            }));
         }
-        self.book.applied = self.book.applied.next();
-        self.pool.applied(self.book.applied, &references, &ended);
-        self.pool.certified(self.book.applied);
+        self.registry.applied = self.registry.applied.next();
+        self.pool.applied(self.registry.applied, &references, &outcomes);
+        self.pool.certified(self.registry.applied);
     }
 }
 
@@ -250,8 +254,8 @@ pub fn code<T: std::fmt::Debug>(result: Result<T, CheckError>) -> Code {
     }
 }
 
-pub fn admins(people: &[&str], threshold: u8) -> Option<Arc<AdministratorSet>> {
-    let mut keys: Vec<_> = people.iter().map(|name| bundle(name)).collect();
+pub fn admins(accounts: &[&str], threshold: u8) -> Option<Arc<AdministratorSet>> {
+    let mut keys: Vec<_> = accounts.iter().map(|name| bundle(name)).collect();
     keys.sort_by_key(|bundle| bundle.kid());
     Some(Arc::new(AdministratorSet { threshold, keys: List::new(keys).unwrap() }))
 }

@@ -1,8 +1,8 @@
-//! The three places that a node keeps things in, each with writes that are not synced yet.
+//! The three simulated stores of a node, each with its unsynced writes.
 //!
-//! **Promise of a disk here**: what a sync has returned for is kept. What was written and not synced is kept or lost
-//! in a crash, by chance: from the record's file the newest slot or the one before, from a store with a log the first
-//! so many writes. No order holds between the three.
+//! A synced write survives a crash, and an unsynced write survives at random. The safety file keeps its
+//! newest record or the previous one. A store with a log keeps a prefix of its unsynced writes. Writes to
+//! different stores are not ordered.
 
 use cybermesh_fixtures::rng::Rng;
 
@@ -16,7 +16,7 @@ pub use state::{Applied, StateStore, StateWrite, StoredCertificate};
 
 use crate::plan::Storage;
 
-/// All that survives of a node.
+/// The persistent state of a node.
 #[derive(Clone, Debug, Default)]
 pub struct Disks {
     /// The safety record.
@@ -30,43 +30,43 @@ pub struct Disks {
 }
 
 impl Disks {
-    /// The power goes off; gives how many writes were half-way.
+    /// Simulates a power cut and returns the number of unsynced writes.
     pub fn crash(&mut self, rng: &mut Rng) -> u64 {
         self.safety.crash(rng) + self.payload.crash(rng) + self.state.crash(rng)
     }
 
-    /// The process is killed, and the machine goes on: written data stays, and reaches the disk in time. Stores with a
-    /// log sync it when they are opened.
+    /// Simulates a killed process. Written data survives, and the stores sync their logs when they are
+    /// reopened.
     pub fn kill(&mut self) {
         self.safety.kill();
         while self.payload.sync().is_some() {}
         while self.state.sync().is_some() {}
     }
 
-    /// A node that is down loses something.
-    pub fn lose(&mut self, what: Storage) {
-        let everything = what == Storage::Everything;
-        if everything || what == Storage::Record {
+    /// Erases a store of a stopped node.
+    pub fn lose(&mut self, storage: Storage) {
+        let everything = storage == Storage::Everything;
+        if everything || storage == Storage::Record {
             self.safety = SafetyFile::lost();
         }
-        if everything || what == Storage::Payload {
+        if everything || storage == Storage::Payload {
             self.payload = PayloadStore::default();
         }
-        if everything || what == Storage::State {
+        if everything || storage == Storage::State {
             self.state = StateStore::default();
         }
-        // The mark stays until the node says that it holds everything again.
+        // The flag stays set until the core reports that it has recovered.
         self.lost_store =
-            !everything && (self.lost_store || matches!(what, Storage::Payload | Storage::State));
+            !everything && (self.lost_store || matches!(storage, Storage::Payload | Storage::State));
     }
 
-    /// A node that is down gets an older copy back.
-    pub fn restore(&mut self, copy: &Self, what: Storage) {
-        match what {
-            Storage::Record => self.safety = copy.safety.clone(),
-            Storage::Payload => self.payload = copy.payload.clone(),
-            Storage::State => self.state = copy.state.clone(),
-            Storage::Everything => *self = copy.clone(),
+    /// Restores a store of a stopped node from a backup.
+    pub fn restore(&mut self, backup: &Self, storage: Storage) {
+        match storage {
+            Storage::Record => self.safety = backup.safety.clone(),
+            Storage::Payload => self.payload = backup.payload.clone(),
+            Storage::State => self.state = backup.state.clone(),
+            Storage::Everything => *self = backup.clone(),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The payload store: blocks and batches, with a log of its own. Nothing is pruned within a run.
+//! The simulated payload store, which contains blocks and batches. A run never prunes ordered payload.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
@@ -10,18 +10,18 @@ use cybermesh_proto::{BatchId, BlockId};
 
 use crate::net::Packet;
 
-/// One write.
+/// A write to the payload store.
 #[derive(Clone, Debug)]
 pub enum PayloadWrite {
     /// A block.
     Block(BlockId, Arc<Block>),
-    /// A batch as it travels.
+    /// An encoded batch.
     Batch(BatchId, Rc<Packet>),
     /// The deletion of expired batches.
     DeleteBatches(Vec<BatchId>),
 }
 
-/// The store.
+/// The synced blocks and batches, and the log of unsynced writes.
 #[derive(Clone, Debug, Default)]
 pub struct PayloadStore {
     blocks: BTreeMap<BlockId, Arc<Block>>,
@@ -35,7 +35,7 @@ impl PayloadStore {
         self.pending.push_back(write);
     }
 
-    /// The oldest write is synced.
+    /// Syncs the oldest write and returns it.
     pub fn sync(&mut self) -> Option<PayloadWrite> {
         let write = self.pending.pop_front()?;
         self.apply(write.clone());
@@ -50,7 +50,7 @@ impl PayloadStore {
         }
     }
 
-    /// The power goes off: the log is whole up to some write.
+    /// Simulates a power cut, which a random prefix of the log survives.
     pub fn crash(&mut self, rng: &mut Rng) -> u64 {
         let pending = std::mem::take(&mut self.pending);
         let (count, kept) = (pending.len(), rng.index(pending.len() + 1));

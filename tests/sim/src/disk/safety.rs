@@ -1,43 +1,44 @@
-//! The file of the safety record, and the marker of the first boot.
+//! The simulated file of the safety record, and the marker of the first boot.
 //!
-//! While a node runs, records are kept as they are; when its power goes off, the bytes of the file are made with the real
-//! codec, the write under way is torn at some byte, and what the codec recovers from that is what a start finds. When only its
-//! process is killed, the next one reads what was written, and the disk may still hold something older.
+//! Records stay decoded while the node runs. At a power cut, the production codec encodes the file, the
+//! current write is torn at a random byte, and the codec recovers a record from the result. After a killed
+//! process, the next process reads the written record although the disk may still contain an older one.
 
 use cybermesh_consensus::record::{FILE_BYTES, SlotWrite, Writer};
 use cybermesh_consensus::{Generation, SafetyRecord, StoredRecord};
 use cybermesh_fixtures::rng::Rng;
 use cybermesh_proto::planted::{Fault, planted};
 
-/// The file.
+/// The two slots of the safety record, and the writes to them.
 #[derive(Clone, Debug)]
 pub struct SafetyFile {
     /// `init` ran, and no record was synced since.
     marker: bool,
-    /// What the slot holds that is written next.
+    /// The record in the slot that is overwritten next.
     older: Option<Box<SafetyRecord>>,
     /// The newest record whose sync has returned.
     synced: Option<Box<SafetyRecord>>,
-    /// Written into the other slot; its sync has not returned.
+    /// The record that is written but not synced yet.
     writing: Option<Box<SafetyRecord>>,
-    /// Waits for that sync; a newer one replaces it.
+    /// The record that waits for the current sync. A newer record replaces it.
     waiting: Option<Box<SafetyRecord>>,
     /// The newest generation that was asked to be written.
     requested: Generation,
-    /// The newest generation whose sync has ever returned: the disk owes it.
+    /// The newest generation that was ever synced, which the disk must not lose.
     durable: Generation,
-    /// The bytes that the disk may hold in place of `synced`, which a killed process wrote and did not sync.
+    /// The record that the disk may contain instead of `synced`, if a killed process did not sync its last
+    /// write.
     unsynced: Option<Older>,
 }
 
-/// A record that another one replaces, if there was any.
+/// The previous content of a slot.
 type Older = Option<Box<SafetyRecord>>;
 
 fn perform(file: &mut [u8], write: &SlotWrite) {
     file[write.offset..write.offset + write.bytes.len()].copy_from_slice(&write.bytes);
 }
 
-/// The part of a write that reaches the disk when the power goes: the whole of it, nothing, a beginning or an end.
+/// Returns the part of a write that survives a power cut: all of it, none, a prefix or a suffix.
 fn torn(mut write: SlotWrite, rng: &mut Rng) -> SlotWrite {
     let length = u64::try_from(write.bytes.len()).unwrap_or(u64::MAX);
     let cut = usize::try_from(rng.below(length + 1)).unwrap_or(usize::MAX);
@@ -69,13 +70,13 @@ impl Default for SafetyFile {
 }
 
 impl SafetyFile {
-    /// A file that is gone, and the marker with it.
+    /// Returns the state after the loss of both the file and the marker.
     #[must_use]
     pub fn lost() -> Self {
         Self { marker: false, ..Self::default() }
     }
 
-    /// Takes a record; true if its write begins now.
+    /// Queues a record, and returns true if its write begins now.
     #[must_use]
     pub fn write(&mut self, record: Box<SafetyRecord>) -> bool {
         self.requested = record.generation;
@@ -87,7 +88,7 @@ impl SafetyFile {
         true
     }
 
-    /// The sync has returned; gives the generation, and whether the next write begins.
+    /// Completes the sync. Returns the synced generation, and whether another write begins.
     pub fn sync(&mut self) -> Option<(Generation, bool)> {
         let record = self.writing.take()?;
         let generation = record.generation;
@@ -99,13 +100,13 @@ impl SafetyFile {
         Some((generation, self.writing.is_some()))
     }
 
-    /// What is surely on disk.
+    /// Returns the newest synced record.
     #[must_use]
     pub fn synced(&self) -> Option<&SafetyRecord> {
         self.synced.as_deref()
     }
 
-    /// The newest that was asked to be written, if it or an older one is there.
+    /// Returns the newest record, whether synced or not.
     #[must_use]
     pub fn newest(&self) -> Option<&SafetyRecord> {
         self.waiting.as_deref().or(self.writing.as_deref()).or(self.synced.as_deref())
@@ -123,7 +124,7 @@ impl SafetyFile {
         self.requested
     }
 
-    /// The process is killed: the next one finds what was written, whether it reached the disk or not.
+    /// Simulates a killed process. The next process reads the last write even if it has not reached the disk.
     pub fn kill(&mut self) {
         self.waiting = None;
         if let Some(record) = self.writing.take() {
@@ -132,7 +133,7 @@ impl SafetyFile {
         }
     }
 
-    /// A process opens the file, and syncs what it found.
+    /// Opens the file and syncs its content.
     pub fn open(&mut self) {
         if !planted(Fault::FoundNotSynced) {
             self.unsynced = None;
@@ -151,7 +152,7 @@ impl SafetyFile {
         self.writing.is_some()
     }
 
-    /// The power goes off: the slot that is written may hold the new record whole, or nothing that can be read.
+    /// Simulates a power cut, which may tear the slot that is being written.
     pub fn crash(&mut self, rng: &mut Rng) -> u64 {
         self.waiting = None;
         let writing = self.writing.take();
@@ -161,8 +162,8 @@ impl SafetyFile {
             None => {}
         }
         let (mut file, mut writer) = (vec![0; FILE_BYTES], Writer::default());
-        for held in [&self.older, &self.synced] {
-            if let Some(record) = held {
+        for slot in [&self.older, &self.synced] {
+            if let Some(record) = slot {
                 perform(&mut file, &writer.write(record));
             }
             writer.synced();
@@ -175,7 +176,7 @@ impl SafetyFile {
         1
     }
 
-    /// What a start finds.
+    /// Returns the record that a starting node reads.
     #[must_use]
     pub fn found(&self) -> StoredRecord {
         match &self.synced {

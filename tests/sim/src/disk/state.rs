@@ -16,7 +16,7 @@ use crate::ledger::Executed;
 pub struct Applied {
     /// The block.
     pub block: Arc<Block>,
-    /// Its result.
+    /// The result of the block.
     pub executed: Rc<Executed>,
     /// This node's attestation, unless it needed none.
     pub attestation: Option<Attestation>,
@@ -29,22 +29,22 @@ pub struct Applied {
 pub struct StoredCertificate {
     /// The decision.
     pub decision: Decision,
-    /// Its certificate.
+    /// The certificate of the decision.
     pub certificate: DecisionCertificate,
     /// The next validators.
     pub epoch_change: Option<EpochChange>,
 }
 
-/// One write.
+/// A write to the state store.
 #[derive(Clone, Debug)]
 pub enum StateWrite {
-    /// A height.
+    /// The result of a block.
     Applied(Rc<Applied>),
     /// A certificate.
     StoredCertificate(Rc<StoredCertificate>),
 }
 
-/// The store.
+/// The synced results and certificates, and the log of unsynced writes.
 #[derive(Clone, Debug, Default)]
 pub struct StateStore {
     applied: BTreeMap<Height, Rc<Applied>>,
@@ -58,7 +58,7 @@ impl StateStore {
         self.pending.push_back(write);
     }
 
-    /// The oldest write is synced.
+    /// Syncs the oldest write and returns it.
     pub fn sync(&mut self) -> Option<StateWrite> {
         let write = self.pending.pop_front()?;
         self.apply(write.clone());
@@ -76,7 +76,7 @@ impl StateStore {
         }
     }
 
-    /// The power goes off: the log is whole up to some write.
+    /// Simulates a power cut, which a random prefix of the log survives.
     pub fn crash(&mut self, rng: &mut Rng) -> u64 {
         let pending = std::mem::take(&mut self.pending);
         let (count, kept) = (pending.len(), rng.index(pending.len() + 1));

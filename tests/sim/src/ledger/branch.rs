@@ -1,4 +1,4 @@
-//! One chain of results in a store in memory, which answers for every height of it.
+//! One chain of execution results in an in-memory store that is readable at every height.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -11,20 +11,20 @@ use cybermesh_executor::tree::TreeUpdate;
 use cybermesh_executor::view::ViewError;
 use cybermesh_proto::{DecisionHash, Height};
 
-/// The store, and what made it: another result of an old height begins a branch of its own.
+/// A store with its history. A different result at an old height starts a new branch.
 pub(super) struct Branch {
     store: MemoryStore,
     steps: Vec<Rc<Step>>,
 }
 
-/// What one height added.
+/// The writes of one height.
 struct Step {
     decision: DecisionHash,
     writes: Writes,
     tree: TreeUpdate,
 }
 
-/// The branch that grows from this height: the same one, or one that leaves it there.
+/// Returns a branch whose tip is this height, forking the given branch if necessary.
 pub(super) fn at(branch: &Rc<RefCell<Branch>>, height: Height) -> Result<Rc<RefCell<Branch>>, ViewError> {
     if branch.borrow().store.newest() == Some(height) {
         return Ok(Rc::clone(branch));
@@ -49,7 +49,7 @@ impl Branch {
         &self.store
     }
 
-    /// The next height.
+    /// Appends the next height.
     pub(super) fn grow(
         &mut self,
         decision: DecisionHash,

@@ -1,7 +1,7 @@
-//! What decided blocks come to: the real executor over its store in memory, shared by all nodes of a run.
+//! The production executor on an in-memory store, shared by all nodes of a run.
 //!
-//! **Promises**: a block is executed once on each decision it stands on, however many nodes decide it; every node reads the
-//! state of the height that it has come to, also after a start. Nodes with different results stand on different branches.
+//! The ledger executes a block once per parent decision, however many nodes decide it. Each node reads the
+//! state of its own height, also after a restart. Nodes with different results are on different branches.
 
 mod branch;
 mod registry;
@@ -39,15 +39,15 @@ pub struct State {
 /// The result of one block.
 #[derive(Debug)]
 pub struct Executed {
-    /// What the core is told.
+    /// The result as the consensus core receives it.
     pub execution: Execution,
-    /// The state afterwards.
+    /// The state after the block.
     pub state: Rc<State>,
-    /// How each item ended.
+    /// The outcome of each item.
     pub items: Vec<DecidedItem>,
     /// The batches of the block.
     pub batches: Vec<BatchId>,
-    /// Their headers.
+    /// The headers of these batches.
     pub payload: Vec<BatchHeader>,
 }
 
@@ -70,13 +70,13 @@ impl State {
         row.expect("the state in memory is readable").is_some()
     }
 
-    /// The height.
+    /// Returns the height of this state.
     #[must_use]
     pub const fn height(&self) -> Height {
         self.parent.height
     }
 
-    /// The decision of this height; the genesis stands for that of height 0.
+    /// Returns the hash of this height's decision, or the genesis hash at height 0.
     #[must_use]
     pub const fn decision(&self) -> DecisionHash {
         self.parent.decision
@@ -84,7 +84,7 @@ impl State {
 }
 
 impl Ledger {
-    /// The ledger of a chain that begins.
+    /// Creates the ledger of a new chain.
     #[must_use]
     pub fn new(genesis: &TrustedGenesis, first: &GenesisState) -> Self {
         let branch = Rc::new(RefCell::new(Branch::new(first)));
@@ -104,7 +104,7 @@ impl Ledger {
         &self.first
     }
 
-    /// The result of a block on a state, if somebody came to it before.
+    /// Returns the result of a block if another node has already executed it on this state.
     #[must_use]
     pub fn cached(&self, before: &State, block: BlockId) -> Option<&Rc<Executed>> {
         self.results.get(&(before.decision(), block))
@@ -119,7 +119,7 @@ impl Ledger {
         signatures: &dyn SignatureCheck,
     ) -> Result<Rc<Executed>, ViewError> {
         let payload = batches.iter().map(|batch| batch.header.clone()).collect();
-        let refused = |refusal| ViewError(format!("an item that nobody may hold: {refusal}"));
+        let refused = |refusal| ViewError(format!("a decided batch contains an invalid item: {refusal}"));
         let ready =
             batches.into_iter().map(DecodedBatch::new).collect::<Result<Vec<_>, _>>().map_err(refused)?;
         let branch = branch::at(&before.branch, before.height())?;
@@ -142,7 +142,7 @@ impl Ledger {
 }
 
 impl Executed {
-    /// What a broken machine comes to: the same with another state root.
+    /// Returns the result of a faulty machine, which has a different state root.
     #[must_use]
     pub fn corrupted(&self, salt: u32) -> Self {
         let mut execution = self.execution.clone();

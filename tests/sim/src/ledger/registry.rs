@@ -1,7 +1,7 @@
-//! The held-check of batches over the state in memory.
+//! The batch check on the in-memory state, with a cache of its results.
 //!
-//! Its verdict is a function of the batch's bytes and of the state at the `reg` of its header. So it is found once for all nodes
-//! whose chain has the same decision there, and now and then once more, to see whether that is true.
+//! The result depends only on the batch and on the state at its registry height. Nodes with the same decision
+//! at that height therefore share one result. The ledger repeats some checks to test this assumption.
 
 use std::cell::Ref;
 use std::sync::Arc;
@@ -22,13 +22,13 @@ use super::branch::Branch;
 use super::{Ledger, State};
 use crate::world::Committees;
 
-/// 1 in 32 verdicts that are known is found again.
+/// The ledger repeats 1 in 32 cached checks.
 const RECHECK_EVERY: u64 = 32;
 
-/// A verdict on a batch, with the signature that its author gave.
+/// The author's signature of a batch, and the result of its check.
 pub(super) type CachedCheck = (Vec<u8>, Result<Arc<CheckedBatch>, Refusal>);
 
-/// Where a verdict belongs: the batch, and the decision of its `reg`.
+/// The key of the cache: the batch, and the decision at its registry height.
 pub(super) type CheckKey = (BatchId, DecisionHash);
 
 /// The state of a node as the mempool's checks read it.
@@ -39,7 +39,7 @@ pub struct StateRegistry<'a> {
 }
 
 impl<'a> StateRegistry<'a> {
-    /// The registry of a node that has come to this state and knows these committees.
+    /// Creates the registry of a node with this state and these committees.
     #[must_use]
     pub fn new(state: &'a State, committees: &'a Committees) -> Self {
         Self { branch: state.branch.borrow(), height: state.height(), committees }
@@ -89,54 +89,56 @@ impl Registry for StateRegistry<'_> {
     }
 }
 
-/// What a node checks with.
+/// The inputs of a check other than the state.
 #[derive(Clone, Copy)]
 pub struct CheckContext<'a> {
     /// The chain's rules.
     pub rules: &'a Rules,
     /// The committees that the node knows.
     pub committees: &'a Committees,
-    /// The arithmetic.
+    /// The signature verifier.
     pub signatures: &'a dyn SignatureCheck,
 }
 
 impl Ledger {
-    /// The held-check of a batch by a node that has come to this state.
+    /// Checks a batch for a node with this state.
     pub fn check_batch(
         &mut self,
         state: &State,
-        bench: CheckContext<'_>,
+        context: CheckContext<'_>,
         batch: &Verified<Batch>,
     ) -> Result<Arc<CheckedBatch>, CheckError> {
         let check = || {
-            let registry = StateRegistry::new(state, bench.committees);
-            let checker = Checker { rules: bench.rules, registry: &registry, signatures: bench.signatures };
+            let registry = StateRegistry::new(state, context.committees);
+            let checker =
+                Checker { rules: context.rules, registry: &registry, signatures: context.signatures };
             checker.check_batch(batch.clone()).map(Arc::new)
         };
-        let (header, lag) = (&batch.get().header, u64::from(bench.rules.limits.registry_lag));
+        let (header, lag) = (&batch.get().header, u64::from(context.rules.limits.registry_lag));
         let readable = header.reg <= state.height() && state.height().get() < header.reg.get() + 2 * lag;
         let decision = state.branch.borrow().decision(header.reg).filter(|_| readable);
-        // Nothing can be said yet, or nothing any more: that depends on the node.
+        // The registry is too new or too old for this node, so the result cannot be shared.
         let Some(decision) = decision else { return check() };
-        let place = (header.id(), decision);
+        let key = (header.id(), decision);
         let signature = batch.get().signature.0.as_slice();
         self.check_count += 1;
-        let known = self.checks.get(&place).filter(|(signed, _)| signed == signature);
-        if let Some((_, verdict)) = known {
-            let verdict = verdict.clone().map_err(CheckError::Refused);
+        let known = self.checks.get(&key).filter(|(signed, _)| signed == signature);
+        if let Some((_, result)) = known {
+            let result = result.clone().map_err(CheckError::Refused);
             if self.check_count.is_multiple_of(RECHECK_EVERY) {
                 let again = check();
-                let same = again.as_ref().map(|held| held.id()) == verdict.as_ref().map(|held| held.id());
-                assert!(same, "two verdicts on one batch: {again:?} and {verdict:?}");
+                let same =
+                    again.as_ref().map(|checked| checked.id()) == result.as_ref().map(|checked| checked.id());
+                assert!(same, "two checks of one batch differ: {again:?} and {result:?}");
             }
-            return verdict;
+            return result;
         }
-        let verdict = match check() {
-            Ok(held) => Ok(held),
+        let result = match check() {
+            Ok(checked) => Ok(checked),
             Err(CheckError::Refused(refusal)) => Err(refusal),
             Err(other) => return Err(other),
         };
-        self.checks.insert(place, (signature.to_vec(), verdict.clone()));
-        verdict.map_err(CheckError::Refused)
+        self.checks.insert(key, (signature.to_vec(), result.clone()));
+        result.map_err(CheckError::Refused)
     }
 }

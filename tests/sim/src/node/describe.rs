@@ -1,4 +1,4 @@
-//! Inputs and effects in a few words each, for the readable trace.
+//! Short descriptions of inputs and effects for the readable trace.
 
 use cybermesh_consensus::{Effect, Input, Message, Outbound, SignedStatement, ToSign};
 use cybermesh_mempool::Effect as BatchEffect;
@@ -6,7 +6,7 @@ use cybermesh_proto::BlockId;
 
 pub(super) fn input(input: &Input) -> String {
     match input {
-        Input::Message { from, message } => format!("<- n{} {}", from.0, message_words(message)),
+        Input::Message { from, message } => format!("<- n{} {}", from.0, describe_message(message)),
         Input::Signed(statement) => format!("<- signed {}", signed(statement)),
         Input::Executed(execution) => format!(
             "<- executed h{} of {}{}",
@@ -15,7 +15,7 @@ pub(super) fn input(input: &Input) -> String {
             if execution.next.is_some() { ", ends the epoch" } else { "" }
         ),
         Input::Stored(id) => format!("<- stored {}", short(id)),
-        Input::BatchesAvailable(id) => format!("<- held {}", &id.to_string()[..6]),
+        Input::BatchesAvailable(id) => format!("<- batches available {}", &id.to_string()[..6]),
         Input::Built(epoch, view, batches) => format!("<- built e{epoch} v{view}: {} batches", batches.len()),
         Input::Clock(_)
         | Input::Timer(_)
@@ -31,7 +31,7 @@ pub(super) fn input(input: &Input) -> String {
     }
 }
 
-fn message_words(message: &Message) -> String {
+fn describe_message(message: &Message) -> String {
     match message {
         Message::Proposal(one) => {
             let (header, proposal) = (&one.get().header, one.get());
@@ -48,55 +48,67 @@ fn message_words(message: &Message) -> String {
             )
         }
         Message::Vote(one) => {
-            let said = &one.get().statement;
-            format!("vote of {} e{} v{} {}", one.get().author, said.epoch, said.view, short(&said.block))
+            let statement = &one.get().statement;
+            format!(
+                "vote of {} e{} v{} {}",
+                one.get().author,
+                statement.epoch,
+                statement.view,
+                short(&statement.block)
+            )
         }
         Message::Timeout(one) => {
-            let said = &one.get().timeout.statement;
+            let statement = &one.get().timeout.statement;
             let author = one.get().timeout.author;
-            format!("timeout of {author} e{} v{} claim v{}", said.epoch, said.view, said.hqc_view)
+            format!(
+                "timeout of {author} e{} v{} claim v{}",
+                statement.epoch, statement.view, statement.hqc_view
+            )
         }
         Message::Attestation(one) => {
             format!("attestation of {} h{}", one.get().author, one.get().statement.height)
         }
         Message::Heartbeat(one) => {
-            let said = &one.get().statement;
+            let statement = &one.get().statement;
             let author = one.get().author;
-            format!("heartbeat of {author} e{} v{} h{}", said.epoch, said.view, said.certified_height)
+            format!(
+                "heartbeat of {author} e{} v{} h{}",
+                statement.epoch, statement.view, statement.certified_height
+            )
         }
         Message::Evidence(one) => format!("evidence against {:?}", one.get().offender()),
         Message::CatchUpRequest(one) => {
-            format!("what is newer than e{} v{} h{}?", one.epoch, one.view, one.height)
+            format!("catch-up request e{} v{} h{}", one.epoch, one.view, one.height)
         }
         Message::CatchUpResponse(one) => {
-            let newer = one.get();
+            let response = one.get();
             format!(
-                "newer: qc {:?} tc {:?} decision {:?} epoch change {}",
-                newer.qc.as_ref().map(|qc| qc.view.get()),
-                newer.tc.as_ref().map(|tc| tc.view.get()),
-                newer.decision.as_ref().map(|(decision, _)| decision.height.get()),
-                newer.epoch_change.is_some()
+                "catch-up response: qc {:?} tc {:?} decision {:?} epoch change {}",
+                response.qc.as_ref().map(|qc| qc.view.get()),
+                response.tc.as_ref().map(|tc| tc.view.get()),
+                response.decision.as_ref().map(|(decision, _)| decision.height.get()),
+                response.epoch_change.is_some()
             )
         }
         Message::BlocksResponse(blocks) => {
             let heights = blocks.iter().map(|block| block.get().header.height.get());
             format!("blocks {:?}", heights.collect::<Vec<_>>())
         }
-        Message::OwnStatementsRequest(one) => format!("own statements of {}?", one.requester),
+        Message::OwnStatementsRequest(one) => format!("own-statements request of {}", one.requester),
         Message::OwnStatements(by, one) => {
             let own = one.get();
             format!(
-                "own from {by}: proposal {:?} vote {:?} timeout {:?} qc v{}",
-                own.proposal.as_ref().map(|said| said.statement.view.get()),
-                own.vote.as_ref().map(|said| said.statement.view.get()),
-                own.timeout.as_ref().map(|said| said.statement.view.get()),
+                "own statements from {by}: proposal {:?} vote {:?} timeout {:?} qc v{}",
+                own.proposal.as_ref().map(|statement| statement.statement.view.get()),
+                own.vote.as_ref().map(|statement| statement.statement.view.get()),
+                own.timeout.as_ref().map(|statement| statement.statement.view.get()),
                 own.high_qc.view
             )
         }
-        Message::RecoveryRequest(_, one) => format!("report to {}?", one.requester),
+        Message::RecoveryRequest(_, one) => format!("recovery request of {}", one.requester),
         Message::RecoveryReport(one) => {
-            let said = &one.get().report.statement;
-            format!("report of {}: e{} v{}", one.get().report.author, said.epoch, said.entered)
+            let statement = &one.get().report.statement;
+            format!("report of {}: e{} v{}", one.get().report.author, statement.epoch, statement.entered)
         }
     }
 }
@@ -116,7 +128,7 @@ pub(super) fn effect(effect: &Effect) -> String {
             record.last_proposal_view,
             record.state
         ),
-        Effect::Send(to, outbound) => format!("-> {to:?} {}", outbound_words(outbound)),
+        Effect::Send(to, outbound) => format!("-> {to:?} {}", describe_outbound(outbound)),
         Effect::Store(block) => format!("-> store h{} {}", block.header.height, short(&block.header.id())),
         Effect::Fetch(block, peer) => {
             format!("-> fetch {} batches of {} from {peer:?}", block.batches.len(), short(&block.header.id()))
@@ -148,18 +160,18 @@ pub(super) fn effect(effect: &Effect) -> String {
     }
 }
 
-fn outbound_words(outbound: &Outbound) -> String {
+fn describe_outbound(outbound: &Outbound) -> String {
     match outbound {
         Outbound::Proposal(one) => {
             format!("proposal v{} h{} {}", one.header.view, one.header.height, short(&one.header.id()))
         }
         Outbound::Vote(one) => format!("vote v{} {}", one.statement.view, short(&one.statement.block)),
         Outbound::Timeout(one) => {
-            let said = &one.timeout.statement;
+            let statement = &one.timeout.statement;
             let entry = one.entry.as_ref().map(|tc| tc.view.get());
             format!(
                 "timeout v{} claim v{} qc v{} entry {entry:?}",
-                said.view, said.hqc_view, one.high_qc.view
+                statement.view, statement.hqc_view, one.high_qc.view
             )
         }
         Outbound::TimeoutAck(epoch, view) => format!("acknowledged e{epoch} v{view}"),
@@ -167,19 +179,19 @@ fn outbound_words(outbound: &Outbound) -> String {
         Outbound::Heartbeat(one) => format!("heartbeat v{}", one.statement.view),
         Outbound::Evidence(one) => format!("evidence against {:?}", one.offender()),
         Outbound::CatchUpRequest(one) => {
-            format!("ask newer than e{} v{} h{}", one.epoch, one.view, one.height)
+            format!("catch-up request e{} v{} h{}", one.epoch, one.view, one.height)
         }
         Outbound::CatchUpResponse(one) => format!(
-            "newer: qc {:?} tc {:?} decision {:?} epoch change {}",
+            "catch-up response: qc {:?} tc {:?} decision {:?} epoch change {}",
             one.qc.as_ref().map(|qc| qc.view.get()),
             one.tc.as_ref().map(|tc| tc.view.get()),
             one.decision.as_ref().map(|(decision, _)| decision.height.get()),
             one.epoch_change.is_some()
         ),
-        Outbound::BlocksRequest(one) => format!("ask blocks above h{} to {}", one.above, short(&one.tip)),
-        Outbound::OwnStatementsRequest(_) => "ask own".to_owned(),
+        Outbound::BlocksRequest(one) => format!("blocks request above h{} to {}", one.above, short(&one.tip)),
+        Outbound::OwnStatementsRequest(_) => "own-statements request".to_owned(),
         Outbound::OwnStatements(_) => "own".to_owned(),
-        Outbound::RecoveryRequest(_) => "ask report".to_owned(),
+        Outbound::RecoveryRequest(_) => "recovery request".to_owned(),
         Outbound::RecoveryReport(one) => format!("report v{}", one.report.statement.entered),
     }
 }

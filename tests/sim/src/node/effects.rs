@@ -1,4 +1,4 @@
-//! Performing effects, one after the other, with a possible power cut after each.
+//! Performs the effects of the consensus core in order, with a possible power cut after each.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -66,8 +66,12 @@ impl Node {
             Effect::StoreCertificate(certified, epoch_change) => {
                 let (decision, certificate) = *certified;
                 let epoch_change = epoch_change.map(|epoch_change| *epoch_change);
-                if let Some(Err(why)) = epoch_change.as_ref().map(readable) {
-                    env.checker.violation(self.number, "stored-epoch-changes-can-be-read", &why.to_string());
+                if let Some(Err(reason)) = epoch_change.as_ref().map(readable) {
+                    env.checker.violation(
+                        self.number,
+                        "stored-epoch-changes-can-be-read",
+                        &reason.to_string(),
+                    );
                 }
                 let committee = self.process.committees.get(decision.epoch).cloned();
                 env.checker.certificate(self.number, &decision, &certificate, committee.as_deref());
@@ -89,16 +93,16 @@ impl Node {
                 self.observe_evidence(env, &evidence);
                 self.feed_mempool(env, BatchInput::Evidence(evidence));
             }
-            Effect::Misbehaved(who, what) => {
-                let key = self.process.committees.current().key(who);
-                env.checker.accused(self.number, key, what);
+            Effect::Misbehaved(validator, offense) => {
+                let key = self.process.committees.current().key(validator);
+                env.checker.accused(self.number, key, offense);
             }
             Effect::Alarm(alarm) => env.checker.alarm(self.number, &alarm),
             Effect::Halt(halt) => self.halt(env, &halt),
         }
     }
 
-    /// The answer to something, in so many µs.
+    /// Schedules an operation to finish after `us` microseconds.
     pub(crate) fn later(&self, env: &mut Env, us: u64, work: Work) {
         env.after(us.max(1), Event::Work(self.number, self.incarnation, work));
     }
@@ -169,14 +173,14 @@ impl Node {
             return env.checker.violation(
                 self.number,
                 "only-validators-sign",
-                "asked to sign in an epoch it is no part of",
+                "the core asked for a signature in an epoch in which the node is not a validator",
             );
         };
         let us = env.rng.range(env.plan.disk.sign_us);
         self.later(env, us, Work::CoreInput(Box::new(Input::Signed(Box::new(signed)))));
     }
 
-    /// A statement with this node's signature.
+    /// Signs a statement with this node's key.
     pub(crate) fn signed<S: Statement>(&self, statement: S) -> Option<Signed<S>> {
         let author = self.index_in(statement.epoch())?;
         let salt = self.signatures.get();
@@ -185,7 +189,7 @@ impl Node {
         Some(Signed { statement, author, signature })
     }
 
-    /// The place of this node in the set of an epoch.
+    /// Returns the index of this node in the validator set of an epoch.
     pub(crate) fn index_in(&self, epoch: Epoch) -> Option<ValidatorIndex> {
         self.process.committees.get(epoch)?.index(&self.key)
     }
@@ -209,7 +213,7 @@ impl Node {
         }
     }
 
-    /// The generation that a write batch of the state store names as on disk.
+    /// Returns the generation of the safety record that the state store records as synced.
     pub(crate) fn synced_generation(&self) -> cybermesh_consensus::Generation {
         if planted(Fault::GenerationBeforeSync) {
             self.disks.safety.requested()
@@ -240,7 +244,7 @@ fn kind(timer: Timer) -> u8 {
 }
 
 impl Node {
-    /// Something is finished.
+    /// Completes an operation whose delay has passed.
     pub fn finish(&mut self, env: &mut Env, work: Work) {
         if work.is_sync() && self.fail_next_sync.is_some() {
             env.inject("storage-error");

@@ -1,4 +1,4 @@
-//! The way of a decided block: executed in order, written with its attestation, applied.
+//! Executes decided blocks in order, and writes each result with its attestation.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -27,13 +27,13 @@ impl Node {
         self.execute_next(env);
     }
 
-    /// Starts on the next block, if its batches are at hand.
+    /// Starts to execute the next block if its batches are on disk.
     pub(crate) fn execute_next(&mut self, env: &mut Env) {
         if self.process.executing || self.core.is_none() {
             return;
         }
         let epoch = self.head().epoch;
-        // What was decided after the last block of an epoch is never executed.
+        // Blocks that were decided after the last block of their epoch are never executed.
         while self.process.queue.front().is_some_and(|block| block.header.epoch < epoch) {
             self.process.queue.pop_front();
         }
@@ -60,7 +60,8 @@ impl Node {
             return;
         };
         env.checker.executed(self.number, &executed);
-        // Before the core forgets that these are ordered.
+        // The mempool must learn this first, because the core stops excluding the batches of an executed
+        // block.
         self.feed_mempool(env, BatchInput::Executed(Arc::clone(&block)));
         self.process.head = Some(Rc::clone(&executed.state));
         self.process.executed = Some((block.header.epoch, block.header.view));
@@ -69,7 +70,7 @@ impl Node {
         self.execute_next(env);
     }
 
-    /// The result of a block. None when there is none: then no node may go on.
+    /// Returns the result of a block. If execution fails, the node reports a violation and stops.
     fn result(&mut self, env: &mut Env, block: &Block) -> Option<Rc<Executed>> {
         let head = Rc::clone(self.head());
         let executed = match env.ledger.cached(&head, block.header.id()) {

@@ -1,4 +1,4 @@
-//! Starting and stopping a process.
+//! Starts a node's process from its disks, and stops it.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -12,11 +12,11 @@ use super::behaviour::Context;
 use super::{Node, Process};
 use crate::world::{Env, Event};
 
-/// 5 ms until a process that was killed is started again.
+/// A killed process restarts after 5 ms.
 const KILLED_US: u64 = 5_000;
 
 impl Node {
-    /// Starts the process from what is on its disks.
+    /// Starts the process from its disks.
     pub fn start(&mut self, env: &mut Env) {
         if self.core.is_some() || self.stopped {
             return;
@@ -25,7 +25,11 @@ impl Node {
         self.process = Process::default();
         self.disks.safety.open();
         if self.disks.safety.lost_synced_record() {
-            env.checker.violation(self.number, "synced-records-are-found", "the newest one is gone");
+            env.checker.violation(
+                self.number,
+                "synced-records-are-found",
+                "the newest synced record is lost",
+            );
         }
         let start = self.recover(env);
         let newest = self.disks.state.newest();
@@ -63,7 +67,7 @@ impl Node {
         }
     }
 
-    /// The power goes off.
+    /// Simulates a power cut.
     pub fn crash(&mut self, env: &mut Env) {
         if self.core.take().is_none() {
             return;
@@ -77,8 +81,8 @@ impl Node {
         env.checker.stopped(self.number);
     }
 
-    /// The process is killed while it writes its record; its next incarnation loses power at its own first write. False if it writes
-    /// none at the moment.
+    /// Kills the process while it writes its safety record. The next incarnation loses power at its first
+    /// write. Returns false if no write is in progress.
     pub fn kill(&mut self, env: &mut Env, down_us: u64) -> bool {
         if self.core.is_none() || !self.disks.safety.is_writing() {
             return false;
@@ -99,12 +103,12 @@ fn record(start: &cybermesh_consensus::Start) -> String {
         cybermesh_consensus::StoredRecord::FirstBoot => "of a first boot".into(),
         cybermesh_consensus::StoredRecord::Missing => "lost".into(),
         cybermesh_consensus::StoredRecord::Record(record) => {
-            format!("{} (mirror {})", record.generation.0, start.synced_generation.0)
+            format!("{} (synced generation {})", record.generation.0, start.synced_generation.0)
         }
     }
 }
 
-/// 11 windows of 2n views.
+/// Leader selection depends on the last 11 windows of 2n views.
 const WINDOWS: u64 = 11;
 
 impl Node {
@@ -161,7 +165,7 @@ impl Node {
         start.past = self.past(start);
     }
 
-    /// Headers of this epoch: of the last 11 windows, and the newest one before them.
+    /// Returns this epoch's headers from the last 11 windows, and the newest header before them.
     fn past(&self, start: &Start) -> Vec<Header> {
         let epoch = start.committee.epoch;
         let all = self.disks.state.all_applied().map(|applied| &applied.block.header);

@@ -1,7 +1,7 @@
-//! A node: the shell around one core. It performs effects in their order and brings back what came of them.
+//! A simulated node, which drives the production consensus core and batch state machine.
 //!
-//! **Promises**: an answer comes only after what it stands for is on the simulated disk; a crash may fall between any
-//! two effects; what the process knew dies with it, and a start sees the disks only.
+//! The node confirms a write only after the simulated disk has synced it. A crash may occur between any two
+//! effects of the core. A restarted process sees only the disks.
 
 pub mod behaviour;
 mod describe;
@@ -33,60 +33,60 @@ pub use work::Work;
 
 /// A node of a run.
 pub struct Node {
-    /// Its number; also that of the connection to it.
+    /// The number of the node, which is also its peer number.
     pub number: u32,
-    /// Its public key.
+    /// The public key of the node.
     pub key: [u8; 32],
-    /// Its signer.
+    /// The signer for that key.
     pub signer: Rc<dyn Signer>,
-    /// How many signatures it made: no two are alike.
+    /// A counter that makes every signature unique.
     pub signatures: Cell<u64>,
-    /// How often it was started.
+    /// The number of times that the node has started.
     pub incarnation: u32,
     /// The core, while the process runs.
     pub core: Option<Core>,
-    /// What dies with the process.
+    /// The volatile state.
     pub process: Process,
-    /// What does not.
+    /// The persistent state.
     pub disks: Disks,
-    /// An old copy of that.
+    /// An older copy of the disks.
     pub backup: Option<Disks>,
-    /// Items in own batches on its disk, which it has not handed back: a start must not forget them.
+    /// The items in stored own batches that the node has not dropped. A restart must not lose them.
     pub promised: BTreeSet<ItemId>,
-    /// How its clock goes wrong: µs now, and µs in each second.
+    /// The error of the clock: an offset in µs, and a drift in µs per second.
     pub clock_us: (i64, i64),
-    /// How many times slower disk and executor are.
+    /// The slowdown factors of the disk and the executor.
     pub slow: (u64, u64),
-    /// From this height on its results are wrong.
+    /// The height from which the node computes wrong results.
     pub diverges_from: Option<u64>,
-    /// The next sync fails; it starts again after so many µs.
+    /// If set, the next sync fails and the node restarts after this time in µs.
     pub fail_next_sync: Option<u64>,
-    /// The power goes off at the next write of the record, for so many µs.
+    /// If set, the power fails at the next write of the safety record, for this time in µs.
     pub cut_at_write: Option<u64>,
-    /// How many effects it has performed in all its lives.
+    /// The number of core effects that the node has performed in all incarnations.
     pub effects: u64,
-    /// The power goes off after these, for so many µs.
+    /// The effect counts at which the power fails, each with the downtime in µs.
     pub crash_points: BTreeMap<u64, u64>,
-    /// It has stopped for good: its result is not the certified one, or a rule was broken.
+    /// Whether the node has halted permanently, because it diverged or broke an invariant.
     pub stopped: bool,
-    /// How it lies.
+    /// The Byzantine behaviour of the node, if any.
     pub behaviour: Option<Box<dyn Behaviour>>,
 }
 
-/// What dies with the process.
+/// The state that a node loses when its process stops.
 #[derive(Default)]
 pub struct Process {
     pub(crate) committees: Committees,
-    /// The epoch before, while its validators are still talked to.
+    /// The committee of the previous epoch, while the node still sends to its validators.
     pub(crate) previous_committee: Option<Rc<Interned>>,
     pub(crate) timers: BTreeMap<u8, u64>,
     pub(crate) timer_number: u64,
     /// The newest view entered.
     pub(crate) view: (Epoch, View),
-    /// How long the present view and the one before may take, in µs.
+    /// The timeouts of the previous and the current view, in µs.
     pub(crate) view_timeouts_us: [u64; 2],
     pub(crate) clock: Option<TimeUs>,
-    /// There while the process runs.
+    /// The mempool, while the process runs.
     pub(crate) mempool: Option<Mempool>,
     /// The batches for which the executor waits.
     pub(crate) awaited: Vec<BatchRef>,
@@ -98,7 +98,7 @@ pub struct Process {
     pub(crate) executed: Option<(Epoch, View)>,
     pub(crate) applied: Height,
     pub(crate) certified: Height,
-    /// When the newest writes of payload store and state store are synced.
+    /// The times at which the last writes to the payload store and the state store will be synced.
     pub(crate) busy_until: (u64, u64),
 }
 
@@ -129,13 +129,13 @@ impl Node {
         }
     }
 
-    /// Whether its process runs.
+    /// Returns whether the process runs.
     #[must_use]
     pub fn is_up(&self) -> bool {
         self.core.is_some()
     }
 
-    /// What its clock says.
+    /// Returns the reading of the node's wall clock.
     #[must_use]
     pub fn clock(&self, now: u64) -> TimeUs {
         let (offset, rate) = self.clock_us;
@@ -143,13 +143,13 @@ impl Node {
         TimeUs::new((START_US + now).saturating_add_signed(wrong))
     }
 
-    /// The state after the newest block that it has executed.
+    /// Returns the state after the last executed block.
     #[must_use]
     pub fn head(&self) -> &Rc<State> {
         self.process.head.as_ref().expect("a running node has a state")
     }
 
-    /// The core's reading of the clock, then an input, with all that follows.
+    /// Gives the core the current time and an input, and performs the effects.
     pub fn feed(&mut self, env: &mut Env, input: Input) {
         let clock = self.clock(env.now);
         if self.process.clock != Some(clock) {

@@ -1,4 +1,5 @@
-//! Packets that arrive: opened, verified, and brought to whom they are for.
+//! The network side of a node, which verifies and dispatches packets, serves requests from the stores, and
+//! sends messages.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -18,7 +19,7 @@ use crate::properties::ClockReading;
 use crate::world::Env;
 
 impl Node {
-    /// A packet arrives.
+    /// Verifies an arriving packet and dispatches it.
     pub fn receive(&mut self, env: &mut Env, from: u32, packet: &Rc<Packet>) {
         if self.core.is_none() {
             return;
@@ -32,8 +33,8 @@ impl Node {
             }
         }
         let setup = Rc::clone(&env.setup);
-        let known = VerifyContext { committees: &self.process.committees, check: setup.scheme.check() };
-        match packet.decode_and_verify(&known) {
+        let context = VerifyContext { committees: &self.process.committees, check: setup.scheme.check() };
+        match packet.decode_and_verify(&context) {
             Inbound::Message(message) => self.message(env, from, message),
             Inbound::OwnStatements(own) => {
                 let key = env.key_of(from);
@@ -62,11 +63,11 @@ impl Node {
                 }
             }
             Inbound::FutureEpoch => self.feed(env, Input::FutureEpoch(Peer(from))),
-            Inbound::UnknownEpoch(why) | Inbound::Refused(why) => {
+            Inbound::UnknownEpoch(reason) | Inbound::Refused(reason) => {
                 env.trace.line(env.now, Some(self.number), || {
-                    format!("refuses {:?} of n{from}: {why}", packet.kind)
+                    format!("refuses {:?} of n{from}: {reason}", packet.kind)
                 });
-                env.checker.refused(self.number, from, packet.kind, &why.to_string());
+                env.checker.refused(self.number, from, packet.kind, &reason.to_string());
             }
         }
     }
@@ -82,14 +83,14 @@ impl Node {
         self.feed(env, Input::Message { from: Peer(from), message });
     }
 
-    /// A timer of the core ran out.
+    /// Delivers an expired timer to the core, unless a newer timer has replaced it.
     pub fn timer(&mut self, env: &mut Env, timer: Timer, number: u64) {
         if self.core.is_some() && self.is_current_timer(timer, number) {
             self.feed(env, Input::Timer(timer));
         }
     }
 
-    /// Somebody has a new connection to this node.
+    /// Tells the core that a peer has reconnected.
     pub fn connected(&mut self, env: &mut Env, peer: u32) {
         if self.core.is_none() {
             return;
@@ -107,20 +108,21 @@ impl Node {
         }
     }
 
-    /// The blocks on the way up to one of them, lowest first, at most 64, of one epoch; none if it is not known here.
+    /// Sends up to 64 blocks of one epoch from the requested branch, lowest first. The answer is empty if the
+    /// tip is unknown.
     pub(crate) fn serve_blocks(&mut self, env: &mut Env, to: u32, branch: &Branch) {
-        let mut way: Vec<Block> = Vec::new();
+        let mut chain: Vec<Block> = Vec::new();
         let mut next = self.disks.payload.block(&branch.tip);
         while let Some(block) = next.filter(|block| block.header.height > branch.above) {
-            way.push(Block::clone(block));
+            chain.push(Block::clone(block));
             next = self.disks.payload.block(&block.header.parent);
         }
-        way.reverse();
-        way.truncate(RESPONSE_BLOCKS_MAX);
-        let epoch = way.first().map(|block| block.header.epoch);
-        way.retain(|block| Some(block.header.epoch) == epoch);
-        let name = way.last().map_or(Digest::ZERO, |tip| tip.header.id().0);
-        let answer = BlocksResponse(List::new(way).unwrap_or_default());
+        chain.reverse();
+        chain.truncate(RESPONSE_BLOCKS_MAX);
+        let epoch = chain.first().map(|block| block.header.epoch);
+        chain.retain(|block| Some(block.header.epoch) == epoch);
+        let name = chain.last().map_or(Digest::ZERO, |tip| tip.header.id().0);
+        let answer = BlocksResponse(List::new(chain).unwrap_or_default());
         let packet = env.packets.get(name, Kind::BlocksResponse, &encode_canonical(&answer));
         self.transmit(env, to, &packet);
     }
@@ -139,7 +141,7 @@ impl Node {
 }
 
 impl Node {
-    /// A message of the core leaves.
+    /// Shows a message of the core to the property checker, and sends it.
     pub(crate) fn release(&mut self, env: &mut Env, to: Recipient, outbound: &Outbound) {
         let clock = ClockReading {
             clock: self.clock(env.now),
@@ -167,21 +169,22 @@ impl Node {
         }
     }
 
-    /// To every other validator of this epoch, and of the one before while its members are still talked to.
+    /// Sends a packet to the other validators. Those of the previous epoch get it until a height of the new
+    /// epoch is certified.
     pub(crate) fn broadcast(&mut self, env: &mut Env, packet: &Rc<Packet>) {
-        let present = Rc::clone(self.process.committees.current());
-        if self.process.certified > present.committee.root.height {
+        let current = Rc::clone(self.process.committees.current());
+        if self.process.certified > current.committee.root.height {
             self.process.previous_committee = None;
         }
-        let lingering = self.process.previous_committee.clone();
-        let keys = present.keys().chain(lingering.iter().flat_map(|old| old.keys()));
+        let previous = self.process.previous_committee.clone();
+        let keys = current.keys().chain(previous.iter().flat_map(|old| old.keys()));
         let others = keys.filter(|key| *key != self.key);
         let nodes: BTreeSet<u32> =
             others.filter_map(|key| env.running.get(&key)).flatten().copied().collect();
         nodes.into_iter().for_each(|node| self.transmit(env, node, packet));
     }
 
-    /// To one node; a lying one may send something else, or nothing.
+    /// Sends a packet to one node. A Byzantine behaviour may replace or drop it.
     pub(crate) fn transmit(&mut self, env: &mut Env, to: u32, packet: &Rc<Packet>) {
         let Some(mut behaviour) = self.behaviour.take() else {
             return env.send(self.number, to, packet);
@@ -200,7 +203,7 @@ impl Node {
     }
 }
 
-/// A message as a packet.
+/// Encodes a message as a packet.
 #[must_use]
 pub fn packet(outbound: &Outbound) -> Rc<Packet> {
     let (kind, bytes) = encode(outbound);

@@ -1,5 +1,7 @@
-//! Batches and what blocks make of them: honest ones are refused by nobody, an item stands in one undecided batch of a node at a
-//! time, and no decided block has more than a block may have.
+//! Properties of the contents of batches and blocks.
+//!
+//! No node refuses an honest batch or block. A node keeps an item in only one undecided batch at a time. The
+//! payload of every decided block is within the limits.
 
 use std::collections::BTreeMap;
 
@@ -11,11 +13,11 @@ use cybermesh_proto::{Epoch, Height, ItemId, Refusal};
 use super::{Checker, RunStatus};
 use crate::ledger::Executed;
 
-/// What is known of batches.
+/// The observations about packed items.
 #[derive(Debug)]
 pub(super) struct Payload {
     limits: Limits,
-    /// Where each item of an honest author stands, by node and incarnation: epoch and `reg` of its newest batch.
+    /// The epoch and registry height of the newest batch that contains an item, by node and incarnation.
     newest_batch: BTreeMap<(u32, u32, ItemId), (Epoch, Height)>,
 }
 
@@ -26,7 +28,7 @@ impl Payload {
 }
 
 impl Checker {
-    /// An honest author packed a batch.
+    /// Checks a batch that a node has just packed.
     pub fn packed(&mut self, node: u32, incarnation: u32, batch: &CheckedBatch) {
         if self.is_faulty(node) {
             return;
@@ -40,21 +42,21 @@ impl Checker {
         }
         for id in items.iter().map(CheckedItem::id) {
             if self.is_in_live_batch(node, incarnation, id, header) || self.is_final_at(id, header.reg) {
-                self.violation(node, "items-are-packed-once", &format!("item {id} again"));
+                self.violation(node, "items-are-packed-once", &format!("item {id} is packed again"));
             }
         }
         self.check_batch_number(node, header.batch_seq);
         self.owns_batch(node, incarnation, batch.batch());
     }
 
-    /// Whether an item is in another batch of this node that blocks may still name: that is not too old, and its epoch not over.
+    /// Returns whether an item is in another batch of this node that a leader may still propose.
     fn is_in_live_batch(&self, node: u32, incarnation: u32, id: ItemId, header: &BatchHeader) -> bool {
         let lag = u64::from(self.payload.limits.registry_lag);
         let before = self.payload.newest_batch.get(&(node, incarnation, id));
         before.is_some_and(|(epoch, reg)| *epoch == header.epoch && reg.get() + lag > self.height().get())
     }
 
-    /// A node answers for an own batch, a new one or one that it found on its disk.
+    /// Records the items of an own batch that a node has packed or found on its disk.
     pub fn owns_batch(&mut self, node: u32, incarnation: u32, batch: &Batch) {
         for id in batch.items.iter().filter_map(|item| item.identity().ok()) {
             let newest = self.payload.newest_batch.entry((node, incarnation, id)).or_default();
@@ -62,20 +64,20 @@ impl Checker {
         }
     }
 
-    /// A node handed back an item that it had taken.
+    /// Records that a node has dropped an accepted item.
     pub fn item_dropped(&mut self, node: u32, incarnation: u32, item: &DroppedItem) {
         self.payload.newest_batch.remove(&(node, incarnation, item.id));
         self.item_refused(node, &item.reason);
     }
 
-    /// A node did not take an item, or handed it back.
+    /// Counts an item that a node has refused or dropped.
     pub fn item_refused(&mut self, node: u32, reason: &Refusal) {
         if !self.is_faulty(node) {
             self.note(format!("refused item: {}", reason.code.name()));
         }
     }
 
-    /// A node refused a batch whose author's signature holds.
+    /// Checks that a refused batch does not come from an honest author.
     pub fn batch_refused(
         &mut self,
         node: u32,
@@ -90,7 +92,7 @@ impl Checker {
         }
     }
 
-    /// A node refused a block for its payload.
+    /// Checks that a refused payload does not come from an honest leader.
     pub fn block_refused(&mut self, node: u32, proposer: Option<[u8; 32]>, height: Height, reason: &Refusal) {
         self.note("refused block".to_owned());
         if proposer.is_some_and(|key| self.key_is_honest(&key)) {
@@ -98,7 +100,7 @@ impl Checker {
         }
     }
 
-    /// A block was applied for the first time: by this judge's own reckoning it may have this payload.
+    /// Checks the payload of a newly applied block, independently of the mempool's rules.
     pub(super) fn payload_fits(&mut self, header: &Header, executed: &Executed) {
         self.batches.ordered.extend(&executed.batches);
         let limits = self.payload.limits;

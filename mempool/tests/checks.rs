@@ -1,0 +1,266 @@
+//! Tests of the batch check, which depends only on the batch and on the registry at `reg`.
+#![allow(clippy::unwrap_used, clippy::panic, missing_docs)]
+
+mod common;
+
+use common::{TestRegistry, admins, code, event_of, sensor, small_event};
+use cybermesh_effects::items::{event, governance, signed, signed_with};
+use cybermesh_effects::system_items::{administrators, report, two_votes};
+use cybermesh_effects::{Account, BEGIN_MS, Setup, TestChain};
+use cybermesh_mempool::{BatchDraft, CheckError, Lane};
+use cybermesh_proto::agree::Item;
+use cybermesh_proto::genesis::Role;
+use cybermesh_proto::keys::Algorithm;
+use cybermesh_proto::message::pb::event::v1::{CustodyHop, Event};
+use cybermesh_proto::message::signature_list;
+use cybermesh_proto::{BatchSeq, Code, Epoch, Height, ValidatorIndex};
+
+fn sensor_7() -> Account {
+    Account::new("sensor-7", "acme", Role::Producer, &["Anomaly.*"])
+}
+
+#[test]
+fn check_waits_for_unapplied_registry_height() {
+    let account = sensor_7();
+    let mut registry = TestRegistry::new(&[&account], 4);
+    let item = registry.check(event_of(&account, 1, 4, 0)).unwrap();
+    let batch = registry.received(&registry.batch(1, 1, 1000, vec![item]));
+    registry.applied = Height::new(999);
+    assert_eq!(
+        registry.checker().check_batch(batch.clone()).unwrap_err(),
+        CheckError::Wait(Height::new(1000))
+    );
+    registry.applied = Height::new(1000);
+    assert!(registry.checker().check_batch(batch).is_ok());
+}
+
+#[test]
+fn result_depends_on_registry_height_not_on_applied_height() {
+    let account = sensor_7();
+    let mut registry = TestRegistry::new(&[&account], 4);
+    let item = registry.check(event_of(&account, 1, 4, 0)).unwrap();
+    let batch = registry.received(&registry.batch(1, 1, 1000, vec![item]));
+    // The key is revoked at the next height. The batch stays valid for two registry lags.
+    registry.end_key(&account, 1001);
+    for applied in [1000, 1001, 1255] {
+        registry.applied = Height::new(applied);
+        assert!(registry.checker().check_batch(batch.clone()).is_ok(), "{applied}");
+    }
+    registry.applied = Height::new(1256);
+    assert_eq!(code(registry.checker().check_batch(batch)), Code::BatchRegistryAge);
+}
+
+#[test]
+fn key_revoked_at_registry_height_fails_the_batch() {
+    let account = sensor_7();
+    let mut registry = TestRegistry::new(&[&account], 4);
+    let item = registry.check(event_of(&account, 1, 4, 0)).unwrap();
+    let batch = registry.received(&registry.batch(1, 1, 1000, vec![item]));
+    registry.end_key(&account, 1000);
+    assert_eq!(code(registry.checker().check_batch(batch)), Code::AuthnDenyRevoked);
+}
+
+#[test]
+fn invalid_item_fails_the_batch_and_is_named() {
+    let (account, unregistered) = (sensor_7(), sensor("unregistered", "acme"));
+    let both = TestRegistry::new(&[&account, &unregistered], 4);
+    let items = [event_of(&account, 1, 4, 0), small_event(&unregistered, 1, 4)];
+    let items = items.map(|item| both.check(item).unwrap()).to_vec();
+    let batch = both.batch(1, 1, 1000, items);
+    let registry = TestRegistry::new(&[&account], 4);
+    match registry.checker().check_batch(registry.received(&batch)) {
+        Err(CheckError::Refused(refusal)) => {
+            assert_eq!(refusal.code, Code::AuthnDenyUnknownKey);
+            assert!(refusal.note.starts_with("item 1:"), "{refusal}");
+        }
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn wrong_role_or_missing_signature_is_refused() {
+    let account = sensor_7();
+    let operator = Account::new("operator", "acme", Role::Service, &[]);
+    let registry = TestRegistry::new(&[&account, &operator], 4);
+    assert_eq!(code(registry.check(event_of(&operator, 1, 4, 0))), Code::AuthnDenyUnknownKey);
+    let half =
+        signed_with(&account, &event(&account, 0, 1, BEGIN_MS, "ip", "192.0.2.1"), &[Algorithm::Ed25519]);
+    assert_eq!(code(registry.check(half)), Code::AuthnDenyHalfMissing);
+}
+
+#[test]
+fn unauthorized_event_is_refused_at_admission_but_not_in_a_batch() {
+    let account = sensor_7();
+    let mut registry = TestRegistry::new(&[&account], 4);
+    let mut foreign = event(&account, 0, 1, BEGIN_MS, "ip", "192.0.2.1");
+    foreign.tenant = "other".into();
+    assert_eq!(code(registry.check(signed(&account, &foreign))), Code::AuthzDenyTenant);
+    let mut verdict = event(&account, 0, 1, BEGIN_MS, "ip", "192.0.2.1");
+    verdict.r#type = "Verdict.Confirm.v1".into();
+    let verdict = signed(&account, &verdict);
+    assert_eq!(code(registry.check(verdict.clone())), Code::AuthzDenyType);
+
+    // All honest nodes have the same registry at a height, so only a Byzantine author packs this event.
+    let byzantine = Account::new("sensor-7", "acme", Role::Producer, &["*", "Verdict.*"]);
+    let item = TestRegistry::new(&[&byzantine], 4).check(verdict).unwrap();
+    let batch = TestRegistry::new(&[&byzantine], 4).batch(1, 1, 1000, vec![item]);
+    assert!(registry.checker().check_batch(registry.received(&batch)).is_ok());
+    registry.broken = true;
+    assert!(matches!(
+        registry.checker().check_batch(registry.received(&batch)),
+        Err(CheckError::Unreadable(_))
+    ));
+}
+
+/// Returns an event with two custody hops at the given times.
+fn in_custody(account: &Account, custodian: &Account, times: [u64; 2]) -> Item {
+    let mut event = event(account, 0, 1, BEGIN_MS, "ip", "192.0.2.1");
+    let halves = || {
+        custodian
+            .key
+            .bundle
+            .keys()
+            .iter()
+            .map(|key| (key.algorithm, vec![0; key.algorithm.signature_bytes()]))
+    };
+    event.custody = times
+        .map(|at_ms| CustodyHop {
+            kid: custodian.kid().0.as_bytes().to_vec(),
+            at_ms,
+            note: "archived".into(),
+            signatures: signature_list(custodian.kid(), halves().collect()),
+        })
+        .to_vec();
+    signed(account, &event)
+}
+
+#[test]
+fn broken_chain_of_custody_fails_the_batch() {
+    let (account, custodian) = (sensor_7(), sensor("archive", "acme"));
+    let registry = TestRegistry::new(&[&account, &custodian], 4);
+    let valid = registry.check(in_custody(&account, &custodian, [1, 2])).unwrap();
+    assert!(
+        registry.checker().check_batch(registry.received(&registry.batch(1, 1, 1000, vec![valid]))).is_ok()
+    );
+    assert_eq!(code(registry.check(in_custody(&account, &custodian, [2, 1]))), Code::EventCustody);
+
+    // The Byzantine author accepts a custodian that no other replica knows.
+    let unregistered = sensor("unregistered", "acme");
+    let byzantine = TestRegistry::new(&[&account, &unregistered], 4);
+    let forged = byzantine.check(in_custody(&account, &unregistered, [1, 2])).unwrap();
+    let batch = byzantine.batch(1, 1, 1000, vec![forged]);
+    assert_eq!(code(registry.checker().check_batch(registry.received(&batch))), Code::EventCustody);
+}
+
+#[test]
+fn event_whose_custodian_was_revoked_is_removed_from_draft() {
+    let (account, custodian) = (sensor_7(), sensor("archive", "acme"));
+    let mut registry = TestRegistry::new(&[&account, &custodian], 4);
+    let item = registry.check(in_custody(&account, &custodian, [1, 2])).unwrap();
+    registry.end_key(&custodian, 1001);
+    registry.applied = Height::new(1001);
+    let (epoch, author) = (Epoch::ZERO, ValidatorIndex::default());
+    let draft = BatchDraft { epoch, author, reg: registry.applied, items: vec![item] };
+    let rechecked = registry.checker().recheck(&draft, BatchSeq::new(1)).unwrap();
+    assert!(rechecked.unsigned.is_none());
+    assert_eq!(rechecked.refused[0].1.code, Code::EventCustody);
+}
+
+#[test]
+fn tenant_or_network_refusal_names_both_values() {
+    let account = sensor_7();
+    let registry = TestRegistry::new(&[&account], 4);
+    let note = |change: fn(&mut Event)| {
+        let mut event = event(&account, 0, 1, BEGIN_MS, "ip", "192.0.2.1");
+        change(&mut event);
+        match registry.check(signed(&account, &event)) {
+            Err(CheckError::Refused(refusal)) if refusal.code == Code::AuthzDenyTenant => refusal.note,
+            other => panic!("{other:?}"),
+        }
+    };
+    let tenant = note(|event| event.tenant = "other".into());
+    assert!(tenant.contains("\"other\"") && tenant.contains("\"acme\""), "{tenant}");
+    let network = note(|event| event.network = "staging".into());
+    assert!(network.contains("\"staging\"") && network.contains(&registry.rules.network), "{network}");
+}
+
+#[test]
+fn revoked_and_unknown_keys_get_different_codes() {
+    let (account, unregistered) = (sensor_7(), sensor("unregistered", "acme"));
+    let mut registry = TestRegistry::new(&[&account], 4);
+    registry.end_key(&account, 900);
+    assert_eq!(code(registry.check(event_of(&account, 1, 4, 0))), Code::AuthnDenyRevoked);
+    assert_eq!(code(registry.check(small_event(&unregistered, 1, 4))), Code::AuthnDenyUnknownKey);
+}
+
+#[test]
+fn batch_without_stored_administrators_is_too_old() {
+    let mut registry = TestRegistry::new(&[], 4);
+    let action = administrators(2, &["admin-1", "admin-2"].map(cybermesh_fixtures::fake::bundle));
+    let item =
+        registry.check(governance(registry.rules.chain, 2000, 1, action, &["admin-1", "admin-2"])).unwrap();
+    let batch = registry.received(&registry.batch(1, 1, 1000, vec![item]));
+    registry.administrators = None;
+    assert_eq!(code(registry.checker().check_batch(batch)), Code::BatchRegistryAge);
+}
+
+#[test]
+fn event_above_chain_limit_is_refused() {
+    let account = sensor_7();
+    let mut registry = TestRegistry::new(&[&account], 4);
+    let item = event_of(&account, 1, 4, 5000);
+    assert!(registry.check(item.clone()).is_ok());
+    registry.rules.limits.event_bytes = 4096;
+    assert_eq!(code(registry.check(item)), Code::EventTooLarge);
+}
+
+#[test]
+fn batch_above_share_of_grown_set_is_refused() {
+    let account = sensor_7();
+    let mut registry = TestRegistry::new(&[&account], 4);
+    registry.change_epoch(900, 64);
+    let items: Vec<_> =
+        (1..=5).map(|seq| registry.check(event_of(&account, seq, 4, 60_000)).unwrap()).collect();
+    let batch = |epoch, items| registry.received(&registry.batch_of(epoch, 1, 1, 1000, items));
+    let (old, new) = (registry.committees[0].committee.epoch, registry.committees[1].committee.epoch);
+    // The limit of a batch is 256 KiB among 64 validators, and 1 MiB among 4.
+    assert!(registry.checker().check_batch(batch(old, items.clone())).is_ok());
+    assert_eq!(code(registry.checker().check_batch(batch(new, items.clone()))), Code::BatchItems);
+    assert!(registry.checker().check_batch(batch(new, items[..4].to_vec())).is_ok());
+}
+
+#[test]
+fn governance_needs_administrators_of_registry_height() {
+    let mut registry = TestRegistry::new(&[], 4);
+    let action = administrators(2, &["admin-1", "admin-2"].map(cybermesh_fixtures::fake::bundle));
+    let transaction = governance(registry.rules.chain, 2000, 1, action, &["admin-1", "admin-2"]);
+    assert_eq!(registry.check(transaction.clone()).unwrap().lane(), Lane::System);
+    registry.administrators = admins(&["admin-1", "admin-2", "admin-3"], 3);
+    assert_eq!(code(registry.check(transaction.clone())), Code::GovernanceQuorum);
+    registry.administrators = admins(&["admin-1", "admin-4"], 1);
+    assert_eq!(code(registry.check(transaction)), Code::AuthnDenyUnknownKey);
+}
+
+#[test]
+fn evidence_and_reports_are_valid_until_a_registry_lag_after_their_epoch() {
+    let world = TestChain::new(&Setup::default());
+    let mut registry = TestRegistry::new(&[], 4);
+    registry.change_epoch(900, 4);
+    let (evidence, run_report) = (two_votes(&world, 2, 0, 5), report(&world, 1, 1, &[(0, 0, 1)]));
+    for item in [evidence, run_report] {
+        let at = |reg| registry.checker().check_items(vec![item.clone()], Height::new(reg)).pop().unwrap();
+        assert_eq!(at(1000).unwrap().lane(), Lane::System);
+        assert!(at(1000).is_ok());
+    }
+    registry.applied = Height::new(1029);
+    let late = |reg| {
+        registry.checker().check_items(vec![two_votes(&world, 2, 0, 5)], Height::new(reg)).pop().unwrap()
+    };
+    assert!(late(1028).is_ok());
+    assert_eq!(code(late(1029)), Code::BatchEvidenceAge);
+    let early = |reg| {
+        registry.checker().check_items(vec![two_votes(&world, 2, 1, 5)], Height::new(reg)).pop().unwrap()
+    };
+    assert!(early(900).is_ok());
+    assert_eq!(code(early(899)), Code::EpochOther);
+}
