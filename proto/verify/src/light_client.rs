@@ -6,7 +6,6 @@ use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::receipt::DecisionProof;
 use cybermesh_proto::{Epoch, Refusal};
 
-use crate::Assurance;
 use crate::epochs::{Assurance, KnownEpochs, certified_top};
 
 /// Tracks the epochs of a chain, and verifies decisions against them.

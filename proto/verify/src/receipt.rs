@@ -13,7 +13,6 @@ use cybermesh_proto::wire::decode_canonical;
 use cybermesh_proto::{ChainId, Class, Code, Count, Epoch, Height, ItemId, Refusal, TimeUs};
 
 use crate::epochs::{Assurance, EpochMemory, KnownEpochs, certified_top};
-use crate::{ProducerCheck, VerifiedReceipt};
 
 /// The trusted inputs of a verifier.
 #[derive(Clone, Copy)]
