@@ -1,18 +1,18 @@
 #!/usr/bin/env bash
-# Apache Kafka (KRaft, one broker) on this machine's loopback, from the official Maven artifacts. Needs Java 17 and Maven.
+# Runs Apache Kafka (KRaft, one broker) on the loopback interface, from the official Maven artifacts. Needs Java 17 and Maven.
 #
-#   scripts/kafka.sh run <command…>   a broker for the length of a command, which finds it in KAFKA_BOOTSTRAP
-#   scripts/kafka.sh fetch            what it is made of; prints the folder of its jars
-#   scripts/kafka.sh start [folder]   one that stays; prints its folder, where `bootstrap` names it
-#   scripts/kafka.sh down <folder>    ends the broker of that folder, and keeps what it has
-#   scripts/kafka.sh up <folder>      starts it again, on the same port
-#   scripts/kafka.sh stop <folder>    ends the broker of that folder, by its process id, and removes the folder
-#   scripts/kafka.sh acls <folder> <arguments…>   kafka-acls.sh, by somebody who may give rights
+#   scripts/kafka.sh run <command…>   runs a command with a temporary broker, whose address is in KAFKA_BOOTSTRAP
+#   scripts/kafka.sh fetch            downloads the jars and prints their folder
+#   scripts/kafka.sh start [folder]   starts a broker and prints its folder; the file `bootstrap` there has its address
+#   scripts/kafka.sh down <folder>    stops the broker and keeps its data
+#   scripts/kafka.sh up <folder>      restarts the broker on the same port
+#   scripts/kafka.sh stop <folder>    stops the broker and removes the folder
+#   scripts/kafka.sh acls <folder> <arguments…>   runs kafka-acls.sh as the superuser
 #
-# KAFKA_VERSION (4.1.0) · KAFKA_HEAP (320m) · the jars are kept in the cache, everything else in a temporary folder.
-# KAFKA_SECURE=1 for one that is reached by TLS alone, and asks its clients for a password (SCRAM). `cybermesh` may do everything there,
-# node-1 to node-4 what a node needs, all with one password. What the first needs to be let in stands in the file `client`, as
-# `cybermesh dlq --kafka-settings` takes it; a command under `run` finds that in KAFKA_CLIENT.
+# KAFKA_VERSION defaults to 4.1.0 and KAFKA_HEAP to 320m. The jars are cached; all other files go to a temporary folder.
+# With KAFKA_SECURE=1 the broker requires TLS and a password (SCRAM). The user `cybermesh` is the superuser, and node-1 to node-4 have
+# the ACLs of a node. All users share one password. The file `client` contains the superuser's settings in the format of
+# `cybermesh dlq --kafka-settings`; under `run`, KAFKA_CLIENT names that file.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 . scripts/env.sh
@@ -23,15 +23,15 @@ nodes=(node-1 node-2 node-3 node-4)
 
 fail() { echo "kafka: $*" >&2; exit 1; }
 
-# The jars of the broker and what they need, whole or not at all.
+# Downloads the broker and its dependencies. The cache folder appears atomically.
 fetch() {
     [ -d "$jars" ] && return
     command -v java >/dev/null && command -v mvn >/dev/null || fail "Java 17 and Maven are needed"
     echo "kafka: fetching Apache Kafka $version" >&2
     mkdir -p "$CYBERMESH_CACHE"
-    local place
-    place=$(mktemp -d "$CYBERMESH_CACHE/kafka.XXXXXX")
-    cat >"$place/pom.xml" <<POM
+    local staging
+    staging=$(mktemp -d "$CYBERMESH_CACHE/kafka.XXXXXX")
+    cat >"$staging/pom.xml" <<POM
 <project xmlns="http://maven.apache.org/POM/4.0.0"><modelVersion>4.0.0</modelVersion>
   <groupId>local</groupId><artifactId>broker</artifactId><version>1</version><packaging>pom</packaging>
   <dependencies>
@@ -40,13 +40,13 @@ fetch() {
     <dependency><groupId>org.slf4j</groupId><artifactId>slf4j-simple</artifactId><version>1.7.36</version></dependency>
   </dependencies></project>
 POM
-    mvn -q -B -f "$place/pom.xml" dependency:copy-dependencies -DincludeScope=runtime \
-        -DoutputDirectory="$place/jars" >&2 || fail "the artifacts could not be fetched"
-    mv -T "$place/jars" "$jars" 2>/dev/null || [ -d "$jars" ] || fail "$jars cannot be written"
-    rm -rf "$place"
+    mvn -q -B -f "$staging/pom.xml" dependency:copy-dependencies -DincludeScope=runtime \
+        -DoutputDirectory="$staging/jars" >&2 || fail "the artifacts could not be fetched"
+    mv -T "$staging/jars" "$jars" 2>/dev/null || [ -d "$jars" ] || fail "$jars cannot be written"
+    rm -rf "$staging"
 }
 
-# Two ports that nobody listens on now.
+# Prints two free ports.
 ports() {
     python3 -c 'import socket
 both = [socket.socket() for _ in range(2)]
@@ -54,7 +54,7 @@ for one in both: one.bind(("127.0.0.1", 0))
 print(*(one.getsockname()[1] for one in both))'
 }
 
-# For a subshell, which becomes the broker: its process id is the one to end.
+# Replaces the calling subshell by Java, so that the subshell's process ID is the broker's.
 java_in() { # java_in <folder> <class> <arguments…>
     local folder=$1
     shift
@@ -62,7 +62,7 @@ java_in() { # java_in <folder> <class> <arguments…>
         >>"$folder/log" 2>&1
 }
 
-# A certificate and a password for the broker of a folder, what its clients have to know of them, and its `users`.
+# Creates the broker's certificate, the password and the client settings, and fills the array `users`.
 secure() {
     command -v openssl >/dev/null || fail "openssl is needed"
     local folder=$1 password login=org.apache.kafka.common.security.scram.ScramLoginModule
@@ -102,12 +102,12 @@ PROPERTIES
     done
 }
 
-# The rights of nodes are those that an administrator would give them.
+# Grants the nodes their ACLs with the script that operators use.
 rights() {
-    local name all=() way=(--bootstrap-server "$(cat "$1/bootstrap")" --command-config "$1/admin.properties")
+    local name all=() connection=(--bootstrap-server "$(cat "$1/bootstrap")" --command-config "$1/admin.properties")
     for name in "${nodes[@]}"; do
         KAFKA_ACLS="java -Dorg.slf4j.simpleLogger.defaultLogLevel=warn -cp $jars/* org.apache.kafka.tools.AclCommand" \
-            MAKES_TOPICS=1 deploy/kafka-rights.sh "$name" "User:$name" "${way[@]}" >>"$1/log" 2>&1 &
+            MAKES_TOPICS=1 deploy/kafka-rights.sh "$name" "User:$name" "${connection[@]}" >>"$1/log" 2>&1 &
         all+=($!)
     done
     wait "${all[@]}"
@@ -120,21 +120,21 @@ acls() {
 
 start() {
     fetch
-    local folder=${1:-$(mktemp -d "${TMPDIR:-/tmp}/cybermesh-kafka.XXXXXX")} port controller way=PLAINTEXT users=()
+    local folder=${1:-$(mktemp -d "${TMPDIR:-/tmp}/cybermesh-kafka.XXXXXX")} port controller protocol=PLAINTEXT users=()
     mkdir -p "$folder"
     read -r port controller < <(ports)
-    [ -z "${KAFKA_SECURE:-}" ] || way=SASL_SSL
-    # Transactions end after a minute at most, as everywhere; topics come into being only by those who know how many partitions
-    # they have.
+    [ -z "${KAFKA_SECURE:-}" ] || protocol=SASL_SSL
+    # Transactions time out after a minute, as docs/bus.md recommends. Auto-creation is off, because it would give topics the wrong
+    # partition count.
     cat >"$folder/broker.properties" <<PROPERTIES
 process.roles=broker,controller
 node.id=1
 controller.quorum.voters=1@127.0.0.1:$controller
-listeners=$way://127.0.0.1:$port,CONTROLLER://127.0.0.1:$controller
-advertised.listeners=$way://127.0.0.1:$port
-inter.broker.listener.name=$way
+listeners=$protocol://127.0.0.1:$port,CONTROLLER://127.0.0.1:$controller
+advertised.listeners=$protocol://127.0.0.1:$port
+inter.broker.listener.name=$protocol
 controller.listener.names=CONTROLLER
-listener.security.protocol.map=$way:$way,CONTROLLER:PLAINTEXT
+listener.security.protocol.map=$protocol:$protocol,CONTROLLER:PLAINTEXT
 log.dirs=$folder/data
 auto.create.topics.enable=false
 offsets.topic.replication.factor=1
@@ -145,13 +145,13 @@ transaction.state.log.num.partitions=1
 transaction.max.timeout.ms=60000
 group.initial.rebalance.delay.ms=0
 PROPERTIES
-    [ "$way" = PLAINTEXT ] || secure "$folder"
+    [ "$protocol" = PLAINTEXT ] || secure "$folder"
     (java_in "$folder" kafka.tools.StorageTool format -t AAAAAAAAAAAAAAAAAAAAAQ -c "$folder/broker.properties" \
         "${users[@]}") ||
         fail "the storage could not be made: $(tail -n 3 "$folder/log")"
     echo "127.0.0.1:$port" >"$folder/bootstrap"
     up "$folder"
-    [ "$way" = PLAINTEXT ] || rights "$folder"
+    [ "$protocol" = PLAINTEXT ] || rights "$folder"
     echo "$folder"
 }
 
@@ -162,9 +162,9 @@ up() {
     local pid=$! tries=0
     echo "$pid" >"$folder/pid"
     until (exec 3<>"/dev/tcp/127.0.0.1/$port") 2>/dev/null; do
-        kill -0 "$pid" 2>/dev/null || fail "it ended: $(tail -n 3 "$folder/log")"
+        kill -0 "$pid" 2>/dev/null || fail "the broker exited: $(tail -n 3 "$folder/log")"
         tries=$((tries + 1))
-        [ "$tries" -lt 600 ] || { stop "$folder"; fail "it serves nobody after two minutes"; }
+        [ "$tries" -lt 600 ] || { stop "$folder"; fail "the broker is not listening after two minutes"; }
         sleep 0.2
     done
 }
@@ -198,7 +198,7 @@ case "${1:-}" in
         trap 'stop "$folder"' EXIT
         start "$folder" >/dev/null
         [ -z "${KAFKA_SECURE:-}" ] || export KAFKA_CLIENT=$folder/client
-        # The client kit, for whoever checks records with it.
+        # Scenarios use the Python client to verify records.
         export KAFKA_PYTHON=$PY PYTHONPATH=$PWD/deploy/kits/python
         KAFKA_BOOTSTRAP=$(cat "$folder/bootstrap") KAFKA_FOLDER=$folder KAFKA_SCRIPT=$PWD/scripts/kafka.sh "$@"
         ;;

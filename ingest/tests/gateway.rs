@@ -1,4 +1,5 @@
-//! Gateways of one group against a real broker: `scripts/kafka.sh run cargo test --workspace --test gateway`.
+//! Tests a group of gateways against a real broker: `scripts/kafka.sh run cargo test --workspace --test
+//! gateway`.
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,17 +17,17 @@ use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::{ItemId, Kid};
 use prost::Message as _;
 
-/// Two minutes for anything: a loaded machine is no failure, a standstill is.
+/// The timeout for every wait, long enough for a heavily loaded machine.
 const TIMEOUT: Duration = Duration::from_secs(120);
 const PARTITIONS: u32 = 3;
 
-/// Signs, and may be kept from it.
+/// A signer that calls `interrupt` before signature number `interrupt_at`.
 struct TestSigner<'a> {
     account: &'a Account,
     signed: u32,
     interrupt_at: u32,
     interrupt: Box<dyn FnMut() -> Result<(), String> + 'a>,
-    /// How often it had to ask the chain.
+    /// The number of calls to `highest_seq`.
     chain_queries: u32,
 }
 
@@ -59,7 +60,7 @@ impl GatewaySigner for TestSigner<'_> {
     }
 }
 
-/// A topic of its own for a test, and who signs for it.
+/// The source topic and the gateway key of one test.
 struct Fixture {
     connection: Connection,
     settings: Settings,
@@ -95,7 +96,7 @@ impl Fixture {
         }
     }
 
-    /// Writes records about addresses, every tenth of them about nothing.
+    /// Writes `count` records. Every tenth record lacks its address and cannot be mapped.
     fn write(&self, count: usize) {
         let writer = Sender::new(&self.connection).unwrap();
         let started = Instant::now();
@@ -114,7 +115,7 @@ impl Fixture {
     }
 
     fn member(&self, id: &str) -> Result<Gateway<'_>, GatewayError> {
-        // The shortest that a group allows: who does not read for longer has lost its partitions.
+        // A member that does not poll for this long loses its partitions. The value is the lowest allowed.
         let more = BTreeMap::from([("max.poll.interval.ms".to_owned(), "10000".to_owned())]);
         let connection = Connection { properties: more, ..self.connection.clone() };
         Gateway::new(&connection, &self.settings, &format!("{}-{id}", self.settings.group))
@@ -138,7 +139,7 @@ impl Fixture {
         records
     }
 
-    /// The events by stream and number, and how many copies of them there are.
+    /// Returns the event IDs by stream and sequence number, and the total number of copies.
     fn events(&self, committed_only: bool) -> (BTreeMap<(u32, u64), BTreeSet<ItemId>>, usize) {
         let mut events = BTreeMap::<_, BTreeSet<_>>::new();
         let mut copies = 0;
@@ -152,13 +153,13 @@ impl Fixture {
         (events, copies)
     }
 
-    /// Every record has one event or one letter; and nodes, who read what was aborted too, see no other event. Gives back how many
-    /// events were aborted.
+    /// Checks that every record has exactly one event or dead letter, and that aborted transactions contain
+    /// no other events. Returns the number of aborted events.
     fn check(&self, count: usize) -> usize {
         let (events, copies) = self.events(true);
         assert_eq!((events.len(), copies), (count - count / 10, count - count / 10), "each event once");
         let (all, copies) = self.events(false);
-        assert_eq!(all, events, "what was aborted is what came later");
+        assert_eq!(all, events, "aborted events must equal the events committed later");
         for stream in 0..PARTITIONS {
             let numbers: Vec<_> = events.keys().filter(|key| key.0 == stream).map(|key| key.1).collect();
             assert!(numbers.iter().copied().eq(1..=numbers.len() as u64), "stream {stream} has no gap");
@@ -176,7 +177,7 @@ impl Fixture {
 fn failing_gateways_produce_one_event_or_dead_letter_per_record() {
     let fixture = Fixture::new("fails");
     fixture.write(1500);
-    let fails = || Err("the pen is empty".to_owned());
+    let fails = || Err("injected signer failure".to_owned());
     let mut signers =
         [TestSigner::new(&fixture.account, 60, fails), TestSigner::new(&fixture.account, 170, fails)];
     let mut members = [None, None];
@@ -195,10 +196,7 @@ fn failing_gateways_produce_one_event_or_dead_letter_per_record() {
     }
     fixture.check(1500);
     let chain_queries: u32 = signers.iter().map(|signer| signer.chain_queries).sum();
-    assert_eq!(
-        chain_queries, PARTITIONS,
-        "the chain was asked once for each partition, and the group knew ever after"
-    );
+    assert_eq!(chain_queries, PARTITIONS, "the chain must be queried only once for each partition");
 }
 
 #[test]
@@ -215,7 +213,7 @@ fn gateway_paused_through_rebalance_commits_nothing() {
                 last_check = Instant::now();
             }
             member = member.poll(&mut signer).unwrap();
-            assert!(started.elapsed() < TIMEOUT, "nobody else gets the partitions");
+            assert!(started.elapsed() < TIMEOUT, "the second gateway did not get the partitions");
         }
         Ok(())
     };
@@ -227,8 +225,8 @@ fn gateway_paused_through_rebalance_commits_nothing() {
             Ok(again) => member = again,
             Err(error) => break error,
         }
-        assert!(started.elapsed() < TIMEOUT, "it has committed");
+        assert!(started.elapsed() < TIMEOUT, "the paused gateway was able to commit");
     };
     assert!(matches!(error, GatewayError::Kafka(_)), "{error}");
-    assert!(fixture.check(300) > 0, "it had sent some events, and they count as those of the other");
+    assert!(fixture.check(300) > 0, "the paused gateway must have sent events that were aborted");
 }

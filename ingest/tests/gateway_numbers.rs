@@ -1,5 +1,5 @@
-//! A gateway that dies anywhere, again and again, while its file changes, records expire and the group forgets: no number is ever
-//! that of two records, and no record is lost.
+//! Property tests of the gateway's numbering under crashes, mapping changes, expired records and lost
+//! offsets. No two records may share a sequence number, and crashes may lose no record.
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,20 +13,21 @@ use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::{Digest, Kid};
 use proptest::prelude::*;
 
-/// What happens next.
+/// One step of a test case.
 #[derive(Clone, Copy, Debug)]
 enum Step {
-    /// A gateway begins, and sends so many batches of so many records. It dies in the last one, after so many events.
+    /// A gateway starts and sends `batches` batches of `records` records. The gateway crashes after `sent`
+    /// events of the last batch.
     Run { batches: usize, records: usize, sent: usize },
-    /// From now on with the other mapping.
+    /// The configuration switches to the other mapping.
     Change,
-    /// The oldest records expire, up to so many behind the kept offset.
+    /// Records expire up to this distance beyond the committed offset.
     Expire(u64),
-    /// The group forgets, when the chain has seen all that was sent.
+    /// The group loses its offsets after the chain has seen all sent events.
     LoseOffsets,
 }
 
-/// Two mappings that take other records: one those with `a`, the other those with `b`.
+/// Returns a source that accepts only records with the JSON field `which`.
 fn source(which: &str) -> Source {
     let text = format!(
         "network = 'n'\ntenant = 't'\n[[source]]\ntopic = 'ids'\nnumber = 0\nto = 'ai.anomalies.v1'\nformat = 'json'
@@ -41,13 +42,13 @@ struct Model {
     low: u64,
     sources: [Source; 2],
     committed: Option<(u64, String)>,
-    /// By number, every event that was ever sent with it.
+    /// All events ever sent, by sequence number.
     sent: BTreeMap<u64, BTreeSet<Vec<u8>>>,
 }
 
 impl Model {
     fn new() -> Self {
-        // Every third record is nothing for one mapping, every fifth for the other.
+        // One mapping refuses every third record, and the other mapping refuses every fifth.
         let record = |offset: u64| {
             let a = if offset.is_multiple_of(3) { "x" } else { "a" };
             let b = if offset.is_multiple_of(5) { "x" } else { "b" };
@@ -102,7 +103,7 @@ impl Model {
         }
     }
 
-    /// The records whose events were sent with each number.
+    /// Returns the source records that were sent under each sequence number.
     fn sent_records(&self) -> BTreeMap<u64, BTreeSet<Vec<u8>>> {
         let payload = |event: &Vec<u8>| SignedEvent::decode_unsigned(event).unwrap().payload;
         self.sent.iter().map(|(seq, events)| (*seq, events.iter().map(payload).collect())).collect()

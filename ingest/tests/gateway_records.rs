@@ -1,4 +1,4 @@
-//! Plain records as events: what stock formats say, what hostile ones do not, and what a file may not ask for.
+//! Tests the gateway's mapping with standard formats, hostile records and invalid configuration files.
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
 use cybermesh_ingest::gateway::{Origin, Settings, Stream};
@@ -29,7 +29,7 @@ fn record(value: impl Into<Vec<u8>>) -> Record {
     Record { offset: 9, value: Some(value.into()), time_ms: 1_790_000_000_000, ..Record::default() }
 }
 
-/// The event of a record as a stream makes it, and its bytes.
+/// Maps a record, and returns the event both decoded and encoded.
 fn map_record(settings: &Settings, record: &Record) -> Result<(Event, Vec<u8>), Refusal> {
     let source = &settings.sources[0];
     let author = Origin { producer: Kid(Digest::ZERO), mapping: source.mapping.fingerprint() };
@@ -38,7 +38,7 @@ fn map_record(settings: &Settings, record: &Record) -> Result<(Event, Vec<u8>), 
     assert_eq!(
         stream.checkpoint().next_seq,
         7 + u64::from(bytes.is_ok()),
-        "a number for an event, and for nothing else"
+        "only a mapped record may use a sequence number"
     );
     let bytes = bytes?;
     Ok((SignedEvent::decode_unsigned(&bytes).unwrap(), bytes))
@@ -53,7 +53,8 @@ fn json_record_is_mapped_by_its_rules() {
     assert_eq!((event.entity_kind.as_str(), event.entity_value.as_str()), ("host", "evil.example"));
     assert_eq!((event.severity_id, event.confidence_bp, event.tlp), (4, 8700, 4));
     assert_eq!((event.created_at_ms, event.payload.as_slice()), (1_790_000_000_250, value.as_bytes()));
-    // Another hash means that a later build makes other events of old records: then the mapping's VERSION has to be raised.
+    // If this hash changes, old records map to different events, and the mapping's `VERSION` must be
+    // increased.
     let hash = sha256(&[&bytes]).to_string();
     assert_eq!(hash, "b5068dccb0a610cb711e419546e7a3ba094b5ea0d0779a93879f7e4b4e10ed6b");
 }
@@ -93,16 +94,16 @@ fn a_hostile_record_is_refused_and_uses_no_number() {
     let cases: [(&str, Vec<u8>, Code); 12] = [
         ("nothing", Vec::new(), Code::EventMalformed),
         ("half an object", br#"{"who":"#.to_vec(), Code::EventMalformed),
-        ("a bottomless object", [br#"{"a":"#.to_vec(), vec![b'['; 100_000]].concat(), Code::EventMalformed),
+        ("excessive nesting", [br#"{"a":"#.to_vec(), vec![b'['; 100_000]].concat(), Code::EventMalformed),
         ("no UTF-8", b"{\"who\":\"\xff\"}".to_vec(), Code::EventMalformed),
-        ("too much", vec![b' '; 2 << 20], Code::EventTooLarge),
-        ("more than an event holds", with("1", &format!(r#""{}""#, "a".repeat(70_000))), Code::EventTooLarge),
+        ("an oversized record", vec![b' '; 2 << 20], Code::EventTooLarge),
+        ("an oversized event", with("1", &format!(r#""{}""#, "a".repeat(70_000))), Code::EventTooLarge),
         ("a list for a name", with("1", r#"["10.0.0.1"]"#), Code::EventField),
-        ("letters that hide", with("1", r#""10.0.0.1\u202e""#), Code::EventField),
-        ("more than certain", with("1.5", r#""a""#), Code::EventField),
-        ("less than nothing", with("-1", r#""a""#), Code::EventField),
-        ("a number beyond all", with("1e308", r#""a""#), Code::EventField),
-        ("a score in words", with(r#""NaN""#, r#""a""#), Code::EventField),
+        ("a control character", with("1", r#""10.0.0.1\u202e""#), Code::EventField),
+        ("a score above 1", with("1.5", r#""a""#), Code::EventField),
+        ("a negative score", with("-1", r#""a""#), Code::EventField),
+        ("an overflowing score", with("1e308", r#""a""#), Code::EventField),
+        ("a non-numeric score", with(r#""NaN""#, r#""a""#), Code::EventField),
     ];
     for (what, value, code) in cases {
         assert_eq!(map_record(&settings, &record(value)).unwrap_err().code, code, "{what}");

@@ -1,4 +1,5 @@
-//! A broker answers with numbers and names that no honest one has. A proxy in front of the embedded broker alters its answers.
+//! Tests against a broker that sends extreme offsets and invalid strings. A proxy alters the embedded
+//! broker's responses.
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
 mod common;
@@ -37,7 +38,8 @@ fn broker(topics: &[TopicSpec]) -> EmbeddedBroker {
     broker
 }
 
-/// A connection on which `honest` is replaced by `hostile` in every answer. Both have the same length.
+/// Returns a connection that replaces `honest` by `hostile` in every response. The two byte strings must have
+/// the same length.
 fn altered(broker: &EmbeddedBroker, honest: &[u8], hostile: &[u8]) -> Connection {
     let bootstrap = proxy::start(&broker.address(), vec![(honest.to_vec(), hostile.to_vec())], None);
     Connection { bootstrap, ..Connection::default() }
@@ -81,7 +83,7 @@ fn a_topic_name_that_is_not_utf8_is_skipped_and_other_topics_are_served() {
     assert_eq!(reader.partitions(TOPIC).unwrap(), [0, 1]);
 }
 
-/// Notes whether the gateway asked the chain for its numbers.
+/// A signer that records whether the gateway queried the chain.
 struct QueryRecorder(bool);
 
 impl GatewaySigner for QueryRecorder {

@@ -1,4 +1,5 @@
-//! The threads' work against a real broker: `scripts/kafka.sh run cargo test -p cybermesh-ingest --test kafka`.
+//! Tests the inbound and outbound loops against a real broker: `scripts/kafka.sh run cargo test -p
+//! cybermesh-ingest --test kafka`.
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
 mod common;
@@ -45,7 +46,8 @@ fn create(topics: &[(String, u32)]) {
 
 fn make(new: &[NewTopic<'_>], topics: &[(String, i32)]) {
     let made = futures::executor::block_on(admin().create_topics(new, &AdminOptions::new())).unwrap();
-    // A busy broker says that it took too long, and makes them all the same; an idle one says so before it serves them.
+    // The response is unreliable: a busy broker reports a timeout but creates the topics, and an idle broker
+    // reports success before they are available.
     let reader = Reader::new(&connection(), "check", false).unwrap();
     let started = Instant::now();
     for (topic, count) in topics {
@@ -123,7 +125,7 @@ fn alternating_publishers_write_each_record_once_in_order() {
         }
         let seen = chain.up_to(chain.height());
         for (index, relay) in relays.iter_mut().enumerate() {
-            // Every third time the other one has not heard yet that its term is over.
+            // In every third term, the previous publisher has not yet learned that its term is over.
             let ours = number / 2 % 2 == index as u64 || number % 6 == 5;
             let term = Term { number: number / 2 + 1, ours, certified_ms: chain.now_ms };
             let anomaly = relay.poll(chain.now_ms + number, term, &seen, &AcceptAll).unwrap();
@@ -136,7 +138,7 @@ fn alternating_publishers_write_each_record_once_in_order() {
         if number > 12 && relays.iter_mut().all(done) {
             break;
         }
-        assert!(started.elapsed() < TIMEOUT, "the topics do not come to their heads");
+        assert!(started.elapsed() < TIMEOUT, "not all records were published");
     }
     let reader = Reader::new(&connection(), "check", true).unwrap();
     for (partition, head) in chain.heads() {
@@ -148,10 +150,10 @@ fn alternating_publishers_write_each_record_once_in_order() {
     }
 }
 
-/// Its own: the suites share a broker, and make topics of other sizes.
+/// A dedicated topic, because the test suites share a broker and need different partition counts.
 const TOPIC: &str = "read.events.v1";
 
-/// A node that starts, and reads until the positions stand at the last records.
+/// Starts a new consumer and reads until the positions reach `ends`.
 fn start_and_read(node: &mut InstantNode, ends: &BTreeMap<TopicPartition, u64>) {
     let mut sources =
         InboundConsumer::new(&connection(), "cybermesh-1", &[TOPIC], Limits::default()).unwrap();
@@ -195,19 +197,19 @@ fn positions_advance_over_final_records_and_recreated_topic_is_detected() {
     };
     let mut node = InstantNode::default();
     start_and_read(&mut node, &ends());
-    assert_eq!(node.submitted.len(), 900, "all but what is unsigned");
+    assert_eq!(node.submitted.len(), 900, "all signed events are submitted");
     let dead = read_all(&reader, &TopicPartition { topic: dead_letters, partition: 0 });
     assert_eq!(dead.len(), 200);
     assert!(dead.iter().all(|dead_letter| dead_letter.headers[0].0 == "traceparent"));
 
     write(100);
     start_and_read(&mut node, &ends());
-    assert_eq!((node.submitted.len(), node.anomalies.len()), (990, 0), "nothing twice after a start");
+    assert_eq!((node.submitted.len(), node.anomalies.len()), (990, 0), "a restart must not resubmit events");
 
     futures::executor::block_on(admin().delete_topics(&[TOPIC], &AdminOptions::new())).unwrap();
     let started = Instant::now();
     while !reader.partitions(TOPIC).unwrap_or_default().is_empty() {
-        assert!(started.elapsed() < TIMEOUT, "the topic does not go");
+        assert!(started.elapsed() < TIMEOUT, "the topic was not deleted");
     }
     create(&[(TOPIC.into(), 3)]);
     write(600);
@@ -251,7 +253,7 @@ fn scan_reads_all_records_and_purge_deletes_old_ones() {
     assert_eq!((purge(middle.time_ms + 3_600_000), all().len()), (500, 0));
 }
 
-/// Writes so many records of so many bytes that are no events, and waits until they stand.
+/// Writes `count` invalid records of `bytes` bytes each, and waits for their delivery.
 fn write_noise(topic: &str, count: usize, bytes: usize) {
     let writer = Sender::new(&connection()).unwrap();
     let started = Instant::now();
@@ -265,7 +267,7 @@ fn write_noise(topic: &str, count: usize, bytes: usize) {
     }
 }
 
-/// Deletes what stands below an offset, as retention does.
+/// Deletes the records below an offset, as retention does.
 fn expire(tp: &TopicPartition, below: u64) {
     let mut list = TopicPartitionList::new();
     let offset = Offset::Offset(below.try_into().unwrap());
@@ -286,7 +288,7 @@ fn expired_records_are_reported_and_reading_continues() {
     write_noise(&tp.topic, 10, 100);
     node.read_until(&mut sources(), &BTreeMap::new(), &at(10));
 
-    // While the node is down: its position lies before the log.
+    // Records expire while the node is down, so its position is before the start of the log.
     write_noise(&tp.topic, 10, 100);
     expire(&tp, 15);
     let mut reads = sources();
@@ -294,7 +296,7 @@ fn expired_records_are_reported_and_reading_continues() {
     node.read_until(&mut reads, &begin, &at(20));
     assert_eq!(node.anomalies.pop_first().as_deref(), Some("Expired { from: 10, to: 15 }"));
 
-    // While it reads: more than any client fetches ahead.
+    // Records expire while the node is reading. The volume exceeds the client's prefetch queue.
     write_noise(&tp.topic, 40, 900_000);
     expire(&tp, 59);
     node.read_until(&mut reads, &begin, &at(60));
@@ -324,10 +326,10 @@ fn writer_fenced_during_publish_reports_fenced() {
         ("fenced".to_owned(), OutboundRecord { partition, seq, key: Vec::new(), value: vec![7; 10_000] })
     };
     let records: Vec<_> = (1..=1000).map(record).collect();
-    let first = Writer::fence(&connection(), "somebody").unwrap();
+    let first = Writer::fence(&connection(), "shared-id").unwrap();
     first.publish(&records).unwrap();
-    let second = Writer::fence(&connection(), "somebody").unwrap();
-    // Most of them never leave: the client drops them with a reason of its own.
+    let second = Writer::fence(&connection(), "shared-id").unwrap();
+    // The client purges most of these records from its queue, which hides the fencing error.
     assert_eq!(first.publish(&records), Err(PublishError::Fenced));
     second.publish(&records).unwrap();
 }

@@ -1,4 +1,5 @@
-//! A partition has no leader. The broker is the one inside this process: Apache Kafka needs a second one to die for that.
+//! Tests a partition without a leader. The test uses the mock broker, because Apache Kafka would need a
+//! second broker that fails.
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
 mod common;
@@ -42,5 +43,5 @@ fn leaderless_partition_blocks_no_other_and_starts_later() {
     broker.partition_leader(TOPIC, 1, Some(1)).unwrap();
     let begin = node.positions.clone();
     node.read_until(&mut sources(), &begin, &write(1));
-    assert_eq!((node.submitted.len(), node.anomalies.len()), (20, 0), "each once");
+    assert_eq!((node.submitted.len(), node.anomalies.len()), (20, 0), "each event is submitted once");
 }

@@ -1,4 +1,4 @@
-//! The state of one partition against a plain list of records.
+//! Tests the partition state machine, directly and against a simple reference model.
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
 use std::collections::BTreeMap;
@@ -10,7 +10,7 @@ use proptest::prelude::*;
 
 const LIMITS: Limits =
     Limits { records: 100, bytes: 1 << 20, in_flight: 1 << 20, takeover_ms: 100, retry_ms: 1000 };
-/// Of the model: a narrow gate.
+/// The limits for the model test, with few events in flight.
 const NARROW: Limits = Limits { in_flight: 3, ..LIMITS };
 
 fn record(offset: u64, content: u8) -> Record {
@@ -73,7 +73,7 @@ fn event_decided_while_deferred_is_not_resubmitted() {
     assert_eq!(advanced(&partition.step(Input::Decided(id(1)))), Some(2));
 }
 
-/// One record as a plain reader of the rules keeps it.
+/// One record in the reference model.
 #[derive(Clone, Copy, Default)]
 struct ModelRecord {
     content: u8,
@@ -183,13 +183,13 @@ let mut position = None;
                 }
             };
             in_flight += submitted(&effects).len();
-            prop_assert!(in_flight <= NARROW.in_flight, "{in_flight} at the gate");
+            prop_assert!(in_flight <= NARROW.in_flight, "{in_flight} events are in flight");
             for offset in submitted(&effects) {
-                prop_assert!(!list[&offset].rejected, "{offset} is dead");
+                prop_assert!(!list[&offset].rejected, "rejected record {offset} was submitted");
                 list.get_mut(&offset).unwrap().submitted = true;
             }
             for (offset, _) in dead_lettered(&effects) {
-                prop_assert!(list[&offset].rejected && !list[&offset].dead_letter, "{offset} needs no letter");
+                prop_assert!(list[&offset].rejected && !list[&offset].dead_letter, "{offset} needs no dead letter");
             }
             if let Some(reached) = advanced(&effects) {
                 prop_assert!(position < Some(reached));
@@ -198,7 +198,7 @@ let mut position = None;
             let expected = list.iter().take_while(|(_, one)| one.is_final()).last().map(|(offset, _)| *offset);
             prop_assert_eq!(position, expected);
         }
-        // Nobody stands at the gate for ever: once it answers, everything that is due was handed in.
+        // Once admission has answered all events, every due record must have been submitted.
         let mut was_submitted = submitted(&partition.step(Input::Block(now + 10 * LIMITS.retry_ms)));
         in_flight += was_submitted.len();
         while in_flight > 0 {
@@ -213,7 +213,7 @@ let mut position = None;
 }
 
 impl ModelRecord {
-    /// What is no event has no identity to be decided under.
+    /// Returns whether the record contains no event, and thus has no ID that could be decided.
     const fn is_undecodable(&self) -> bool {
         self.rejected && !self.submitted && self.refused.is_none()
     }
@@ -244,14 +244,15 @@ fn false_dead_letter_does_not_suppress_a_valid_event() {
     assert!(partition.step(Input::DeadLetterSeen(0, record(0, 1).hash())).is_empty());
     let effects = partition.step(Input::Block(100));
     assert_eq!((submitted(&effects), advanced(&effects)), (vec![0], None));
-    // This node finds its signature bad after all: the letter stands, and nothing is written twice.
+    // This node now refuses the signature, too. The existing dead letter suffices, so no second one is
+    // written.
     let effects = partition.step(refused(1, Code::AuthnDenySignature));
     assert_eq!((dead_lettered(&effects), advanced(&effects)), (vec![], Some(0)));
 }
 
 #[test]
 fn planted_faults_are_detected() {
-    // A silent node in turn, and one that buries what is sound.
+    // The node of rank 0 submits nothing, and writes a dead letter for a valid event.
     let scenario = || {
         let mut partition = PartitionState::new(LIMITS);
         let mut effects = partition.step(read(0, 1, 1));
@@ -281,7 +282,7 @@ fn producer_over_quota_delays_only_itself_until_the_retry_limit() {
         dead_letters = dead_lettered(&partition.step(refused(3, Code::MempoolShare)));
     }
     assert_eq!(dead_letters, [(0, Code::MempoolShare)]);
-    assert!(partition.step(Input::DeadLetterFailed(0)).len() == 1, "until it stands");
+    assert!(partition.step(Input::DeadLetterFailed(0)).len() == 1, "a failed dead letter is retried");
     assert_eq!(advanced(&partition.step(Input::DeadLetterWritten(0))), Some(0));
 }
 
@@ -338,10 +339,14 @@ fn unknown_keys_beyond_the_retry_limit_become_dead_letters() {
 fn copy_with_invalid_signature_does_not_affect_the_original() {
     let mut partition = PartitionState::new(LIMITS);
     assert_eq!(submitted(&partition.step(read(0, 1, 0))), [0]);
-    assert_eq!(submitted(&partition.step(read(1, 1, 0))), [1], "the same event, signed otherwise");
+    assert_eq!(submitted(&partition.step(read(1, 1, 0))), [1], "the same event with another signature");
     let effects = partition.step(Input::Refused(1, id(1), Refusal::new(Code::AuthnDenySignature, "")));
     assert_eq!((dead_lettered(&effects), advanced(&effects)), (vec![(1, Code::AuthnDenySignature)], None));
-    assert_eq!(advanced(&partition.step(Input::DeadLetterWritten(1))), None, "the sound one is not decided");
+    assert_eq!(
+        advanced(&partition.step(Input::DeadLetterWritten(1))),
+        None,
+        "the valid copy is not decided yet"
+    );
     assert_eq!(advanced(&partition.step(Input::Decided(id(1)))), Some(1));
 }
 

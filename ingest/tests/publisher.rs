@@ -1,4 +1,4 @@
-//! The publisher and a long chain: what stands in the topics is never read again.
+//! Tests that the publisher never rereads heights that are already published.
 #![allow(clippy::unwrap_used, missing_docs)]
 
 use std::cell::RefCell;
@@ -10,7 +10,7 @@ use cybermesh_verify::Partition;
 
 const PARTITION: Partition = Partition { topic: 3, number: 0 };
 
-/// A chain whose every height sends one record, of the height's number; the heights below the first are pruned.
+/// A chain with one record at each height, numbered like the height. Heights below `first` are pruned.
 struct LongChain {
     first: u64,
     newest: u64,
@@ -38,7 +38,7 @@ impl OutboxReader for LongChain {
     }
 }
 
-/// A publisher of a process that has just begun, where the topics end with this number.
+/// Starts a publisher whose scan finds `end` as the last sequence number.
 fn start_publisher(chain: &LongChain, end: u64) -> (Publisher, Option<Effect>) {
     let mut publisher = Publisher::default();
     let term = Input::Term(Term { number: 1, ours: true, certified_ms: 0 });

@@ -1,4 +1,5 @@
-//! Saved topics, checked from the genesis alone: what was removed, altered, moved, repeated or made up has a name.
+//! Verifies saved topics from the genesis alone. The verifier must report removed, altered, moved, repeated
+//! and forged records.
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
 mod common;
@@ -12,10 +13,10 @@ use cybermesh_proto::wire::{List, decode_canonical, encode_canonical};
 use cybermesh_proto::{Code, Count, Epoch};
 use cybermesh_verify::{CheckedRecord, LightClient, Partition, RecordStatus, RecordVerifier};
 
-/// What is wrong at an offset: a repetition, a gap after a number, or a refusal.
+/// A problem at an offset: a duplicate, a gap after a sequence number, or a refusal.
 type Finding = (Partition, u64, Result<Option<u64>, Code>);
 
-/// What somebody saved: all records of each partition, in order.
+/// All saved records of each partition, in order.
 struct Saved {
     chain: Chain,
     topics: Vec<(Partition, Vec<Vec<u8>>)>,
@@ -48,7 +49,7 @@ impl Saved {
         self.topics.iter().find(|(one, records)| one.topic == events && records.len() > 5).unwrap().0
     }
 
-    /// Everything that is wrong, by offset, and which partitions end before their heads.
+    /// Returns all findings, and the partitions whose last records are missing.
     fn check(&self) -> (Vec<Finding>, Vec<(Partition, u64)>) {
         let from = self.chain.topics.partitions().map(|one| (one, Some(0)));
         let followed = LightClient::new(self.chain.world.trusted.clone());
@@ -101,7 +102,7 @@ fn tampered_record_is_reported_at_its_offset() {
     assert_eq!(
         changed(&|records| records[2] = vec![1, 2, 3]).0,
         Some((2, Err(Code::RecordMalformed))),
-        "made up"
+        "forged"
     );
 }
 
@@ -166,7 +167,7 @@ fn unproven_records_are_limited_in_bytes_and_queried_by_offset() {
     let busy = saved.busy();
     let followed = LightClient::new(saved.chain.world.trusted.clone());
     let mut records = RecordVerifier::new(saved.chain.topics.clone(), followed, [(busy, Some(0))], 10_000);
-    // Nothing proves the first one, and a megabyte stands behind it, again and again.
+    // The first record has no proof, and records of 1 MiB queue up after it.
     records.push(busy, 7, saved.chain.record(busy, 1).unwrap().value.clone());
     let mut taken = 0;
     while records.has_capacity(busy) {
@@ -197,7 +198,7 @@ fn retired_keys_cannot_rewrite_history() {
     }
     assert!(records.poll(&AcceptAll).iter().all(|read| read.status == RecordStatus::Next));
 
-    // A decision of the first epoch that never was, with the next number.
+    // The forged record has a decision of the first epoch and the next sequence number.
     let (first, last): (CommitsRecord, CommitsRecord) =
         (decode_canonical(&of(commits)[1]).unwrap(), decode_canonical(of(commits).last().unwrap()).unwrap());
     assert!(first.decision.epoch < last.decision.epoch);
@@ -231,5 +232,5 @@ fn saved_commits_prove_records_in_any_order() {
     }
     let read = records.poll(&AcceptAll);
     assert!(read.iter().all(|one| one.partition == commits || one.status == RecordStatus::Next));
-    assert!(!records.has_pending(), "something is not proven");
+    assert!(!records.has_pending(), "some records are not proven");
 }

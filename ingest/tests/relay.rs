@@ -1,4 +1,4 @@
-//! Four nodes, one bus, and everything that can happen to whoever publishes.
+//! A seeded simulation of four nodes that publish to one broker, with crashes, pauses and forged records.
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
 mod common;
@@ -15,12 +15,12 @@ use cybermesh_fixtures::rng::Rng;
 use cybermesh_proto::planted::{Fault, plant};
 use cybermesh_verify::{LightClient, Partition, RecordStatus, RecordVerifier};
 
-/// What may go wrong in a run.
+/// The faults injected in a run.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum FaultMode {
-    /// Nodes die and sleep.
+    /// Nodes crash and pause.
     Crashes,
-    /// And somebody with the credentials of a publisher writes what it likes.
+    /// Nodes crash and pause, and an attacker with a publisher's credentials writes records.
     Forgeries,
 }
 
@@ -29,10 +29,10 @@ struct Simulation {
     chain: Chain,
     bus: ModelBroker,
     nodes: Vec<Node>,
-    /// Until which step a node is stopped.
+    /// The step until which each node is paused.
     paused_until: Vec<u64>,
     report_seq: u64,
-    /// How often a publisher was killed at each of its works.
+    /// The number of crashes during each publisher activity.
     killed: BTreeMap<&'static str, u32>,
 }
 
@@ -81,7 +81,7 @@ impl Simulation {
         }
         let chain = &self.chain;
         let node = &mut self.nodes[index];
-        // Who has slept acts on what it knew before it hears of anything new.
+        // A resumed node may act on stale state before it applies new blocks.
         if chain.height() > node.seen && self.rng.once_in(2) {
             node.apply(chain);
         }
@@ -93,7 +93,7 @@ impl Simulation {
         }
         for _ in 0..4 {
             let at = node.work.name();
-            if faults.is_some() && self.rng.once_in(if at == "rest" { 400 } else { 10 }) {
+            if faults.is_some() && self.rng.once_in(if at == "idle" { 400 } else { 10 }) {
                 *self.killed.entry(at).or_default() += 1;
                 let wipe_store = self.rng.once_in(4);
                 node.kill(chain, wipe_store);
@@ -117,8 +117,8 @@ impl Simulation {
         }
     }
 
-    /// Something that no honest publisher writes: of the past, of the future, altered, in another place, in a transaction that
-    /// stays open.
+    /// Writes a hostile record: replayed, premature, altered, in the wrong partition, or in a transaction
+    /// that stays open.
     fn forge(&mut self) {
         let partitions: Vec<_> = self.chain.topics.partitions().collect();
         let partition = *self.rng.pick(&partitions);
@@ -149,7 +149,7 @@ impl Simulation {
         backlog(&self.chain.world.chain, &self.chain.world.store, self.chain.world.epoch).unwrap()
     }
 
-    /// A long trouble, and then peace until everything is confirmed.
+    /// Runs with faults for 2,000 steps, then without faults until all records are confirmed.
     fn play(seed: u64, faults: FaultMode) -> Result<Self, String> {
         let mut run = Self::new(seed);
         let steps = 2000;
@@ -166,7 +166,7 @@ impl Simulation {
         Ok(run)
     }
 
-    /// Whether a plain reader of committed records finds each of them once and in order.
+    /// Returns whether a `read_committed` consumer sees each record once and in order.
     fn is_exact(&self, partition: Partition, head: u64) -> bool {
         let (records, _) = self.bus.read(partition, 0, usize::MAX);
         let expected = (1..=head).map(|seq| &self.chain.record(partition, seq).unwrap().value);
@@ -174,8 +174,8 @@ impl Simulation {
     }
 }
 
-/// Reads everything by the rule, from the first record on, and fills gaps from the chain as an agent does from an API. Gives the
-/// numbers applied, and how many of them were filled.
+/// Reads all topics as a verifying consumer, and fills gaps as an agent would from the API. Returns the
+/// applied sequence numbers and the count of filled records.
 fn consume(run: &Simulation) -> (BTreeMap<Partition, Vec<u64>>, u64) {
     let topics = run.chain.topics.clone();
     let from = topics.partitions().map(|one| (one, Some(0)));
@@ -206,19 +206,20 @@ fn consume(run: &Simulation) -> (BTreeMap<Partition, Vec<u64>>, u64) {
     (applied, filled)
 }
 
-/// Nodes die and sleep: even who knows no rule reads every record once and in order.
+/// Checks that under crashes even a non-verifying consumer reads every record once and in order.
 fn crashes(seed: u64) -> Result<Simulation, String> {
     let run = Simulation::play(seed, FaultMode::Crashes)?;
     if let Some((partition, _)) = run.chain.heads().iter().find(|(one, head)| !run.is_exact(**one, **head)) {
-        return Err(format!("{partition:?} has not every record once and in order"));
+        return Err(format!("{partition:?} does not have every record once and in order"));
     }
     match run.nodes.iter().flat_map(|node| &node.suspicious).next() {
-        Some(anomaly) => Err(format!("an honest node is taken for a liar: {anomaly:?}")),
+        Some(anomaly) => Err(format!("an honest node's record was flagged: {anomaly:?}")),
         None => Ok(run),
     }
 }
 
-/// Somebody lies besides: who follows the rule applies every record once and in order, and every record stands.
+/// Checks that under forgeries every record is published, and that a verifying consumer applies each once and
+/// in order.
 fn forgeries(seed: u64) -> Result<u64, String> {
     let run = Simulation::play(seed, FaultMode::Forgeries)?;
     let (applied, filled) = consume(&run);
@@ -235,7 +236,7 @@ fn forgeries(seed: u64) -> Result<u64, String> {
     Ok(filled)
 }
 
-/// SEEDS=… plays more of them.
+/// Returns the seeds to run. The environment variable `SEEDS` sets their count.
 fn seeds() -> std::ops::Range<u64> {
     0..std::env::var("SEEDS").ok().and_then(|seeds| seeds.parse().ok()).unwrap_or(20)
 }
@@ -248,7 +249,7 @@ fn crashes_and_pauses_leave_each_record_once_in_order() {
         run.killed.iter().for_each(|(at, times)| *killed.entry(at).or_default() += times);
     }
     for at in ["fence", "scan", "produce", "commit"] {
-        assert!(killed.get(at).is_some_and(|times| *times >= 3), "hardly killed at {at}: {killed:?}");
+        assert!(killed.get(at).is_some_and(|times| *times >= 3), "too few crashes during {at}: {killed:?}");
     }
 }
 

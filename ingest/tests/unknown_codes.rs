@@ -23,9 +23,9 @@ use rdkafka::{ClientConfig, Offset, TopicPartitionList};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(10);
-/// Below the known codes, in two holes between them, and above them.
+/// Codes below the known range, in two gaps within it, and above it.
 const UNKNOWN: [i16; 5] = [i16::MIN, -50, 98, 140, 30000];
-/// The embedded broker takes known codes only. The proxy replaces this one.
+/// A placeholder code that the proxy replaces, because the embedded broker accepts only known codes.
 const MARKER: RDKafkaRespErr = RDKafkaRespErr::RD_KAFKA_RESP_ERR_DUPLICATE_VOTER;
 /// The count of an array with one element.
 const ONE: &[u8] = &[0, 0, 0, 1];
@@ -197,7 +197,7 @@ fn options() -> AdminOptions {
 #[test]
 fn creating_a_topic_fails_with_an_unknown_error() {
     expect_unknown(|code| {
-        // One topic with its code and an empty message.
+        // The response has one topic with its code and an empty message.
         let answer = [ONE, TOPIC_NAME, &code.to_be_bytes(), &[0; 2]].concat();
         let broker = Broker::start(code, Some((Kind::CreateTopics as u8, answer)));
         let topic = NewTopic::new("t", 1, TopicReplication::Fixed(1));
@@ -209,7 +209,8 @@ fn creating_a_topic_fails_with_an_unknown_error() {
 #[test]
 fn deleting_records_fails_with_an_unknown_error() {
     expect_unknown(|code| {
-        // Throttle time; one topic; one partition with its number, first offset and code.
+        // The response has a throttle time, one topic, and one partition with its number, first offset and
+        // code.
         let answer = [&[0; 4], ONE, TOPIC_NAME, ONE, &[0; 12], &code.to_be_bytes()].concat();
         let broker = Broker::start(code, Some((Kind::DeleteRecords as u8, answer)));
         let results = block_on(broker.admin().delete_records(&list(), &AdminOptions::new())).unwrap();
@@ -220,7 +221,8 @@ fn deleting_records_fails_with_an_unknown_error() {
 #[test]
 fn a_setting_from_an_unknown_source_is_read() {
     for source in [6, 100, 255] {
-        // Throttle time; one topic without an error; the setting k=v with its source and without synonyms.
+        // The response has a throttle time, one topic without an error, and the setting k=v with its source
+        // and no synonyms.
         let topic = [&[0; 4], ONE, &[0, 0, 0, 0, 2], TOPIC_NAME].concat();
         let answer = [&topic, ONE, b"\0\x01k\0\x01v", &[0, source, 0], &[0; 4]].concat();
         let broker = Broker::start(0, Some((Kind::DescribeConfigs as u8, answer)));

@@ -1,4 +1,5 @@
-//! Records in every shape that stock clients write, and letters about what is none of them.
+//! Tests the extraction of events from every supported record format, and the dead letters of invalid
+//! records.
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
 use base64::Engine as _;
@@ -33,7 +34,7 @@ fn a_signed_event_is_found_in_every_shape() {
     let shapes = [
         ("plain", event.clone()),
         ("framed, the file's first message", framed(&[0], &event)),
-        ("framed, its eighth", framed(&[2, 14], &event)),
+        ("framed, the file's eighth message", framed(&[2, 14], &event)),
         ("framed JSON", framed(&[], ocsf.as_bytes())),
         ("CloudEvents, binary, OCSF", ocsf.clone().into_bytes()),
         ("after a line break", format!("\n{ocsf}").into_bytes()),
@@ -66,11 +67,11 @@ fn invalid_values_are_refused_with_their_codes() {
         ("an OCSF object", br#"{"class_uid":2004,"unmapped":{"a":1}}"#.to_vec(), Code::EventUnsigned),
         ("a CloudEvent of text", br#"{"specversion":"1.0","data":"hello"}"#.to_vec(), Code::EventUnsigned),
         ("half an object", br#"{"data_base64":"#.to_vec(), Code::EventMalformed),
-        ("no base64", br#"{"data_base64":"%%%"}"#.to_vec(), Code::EventMalformed),
+        ("invalid base64", br#"{"data_base64":"%%%"}"#.to_vec(), Code::EventMalformed),
         ("a key twice", br#"{"data_base64":"AA==","data_base64":"AA=="}"#.to_vec(), Code::EventUnsigned),
         ("a word", b"hello".to_vec(), Code::EventMalformed),
-        ("too much", vec![b' '; 600 * 1024], Code::EventTooLarge),
-        ("a bottomless object", [br#"{"a":"#.to_vec(), vec![b'['; 100_000]].concat(), Code::EventMalformed),
+        ("an oversized record", vec![b' '; 600 * 1024], Code::EventTooLarge),
+        ("excessive nesting", [br#"{"a":"#.to_vec(), vec![b'['; 100_000]].concat(), Code::EventMalformed),
     ];
     for (what, value, code) in cases {
         assert_eq!(event_meta(&record(value)).unwrap_err().code, code, "{what}");
@@ -133,6 +134,6 @@ fn empty_headers_count_towards_the_size() {
     assert!(record.memory_size() > 1_500_000);
     let refusal = Refusal::new(Code::EventMalformed, "no event");
     let dead_letter = dead_letter("ai.anomalies.v1", 3, &record, &refusal);
-    assert!(dead_letter.memory_size() < 10_000, "a broker takes it");
+    assert!(dead_letter.memory_size() < 10_000, "the dead letter must fit the broker's size limit");
     assert_eq!(dead_letter_ref(&dead_letter).unwrap().hash, record.hash());
 }

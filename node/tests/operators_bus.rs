@@ -68,7 +68,7 @@ fn embedded_broker_is_refused_outside_dev() {
     let arguments: Vec<_> = ["start", "--home", "cluster/node-1"].into_iter().chain(settings).collect();
     let output = workspace.run(&arguments, &[]);
     let printed = String::from_utf8(output.stderr).unwrap();
-    assert!(!output.status.success() && printed.contains("which forgets what it is given"), "{printed}");
+    assert!(!output.status.success() && printed.contains("does not store records durably"), "{printed}");
 }
 
 #[test]

@@ -1,5 +1,7 @@
-"""Writes a line `id hash` for each event that a node tells of: `follow.py kit NODE…` by the client kit, `follow.py browser NODE` by the
-EventSource of a page in Chromium, which is looked for on the PATH."""
+"""Prints a line `id hash` for each event in a node's HTTP stream.
+
+`follow.py kit NODE…` uses the Python client. `follow.py browser NODE` uses an EventSource in Chromium, which must be on the PATH.
+"""
 
 import base64
 import hashlib
@@ -11,20 +13,20 @@ import sys
 import tempfile
 
 PATH = "/v1/events/stream?from=start"
-# What a page would write, but for the hashes.
+# The script of a typical web page, plus hashing.
 PAGE = """
-window.told = []; let before = Promise.resolve();
+window.received = []; let before = Promise.resolve();
 const stream = new EventSource('%s');
 stream.addEventListener('event', message => { before = before.then(async () => {
-  const record = Uint8Array.from(atob(JSON.parse(message.data).record), letter => letter.charCodeAt(0));
+  const record = Uint8Array.from(atob(JSON.parse(message.data).record), char => char.charCodeAt(0));
   const hash = new Uint8Array(await crypto.subtle.digest('SHA-256', record));
-  told.push(message.lastEventId + ' ' + Array.from(hash, byte => byte.toString(16).padStart(2, '0')).join(''));
+  received.push(message.lastEventId + ' ' + Array.from(hash, byte => byte.toString(16).padStart(2, '0')).join(''));
 }); });
 """ % PATH
 
 
 class Browser:
-    """Chromium without a window, spoken to through a pipe."""
+    """A headless Chromium, controlled through a pipe."""
 
     def __init__(self, folder: str):
         program = shutil.which("chromium") or shutil.which("google-chrome")
@@ -34,7 +36,7 @@ class Browser:
         # Chromium does not start as root otherwise.
         quiet += ["--no-sandbox"] if os.geteuid() == 0 else []
         theirs, ours = os.pipe(), os.pipe()
-        # It reads from 3 and writes to 4.
+        # Chromium reads from file descriptor 3 and writes to 4.
         shell = f'exec "$@" 3<&{theirs[0]} 4>&{ours[1]}'
         command = [program, "--headless", "--remote-debugging-pipe", f"--user-data-dir={folder}", *quiet]
         fds = (theirs[0], ours[1])
@@ -42,48 +44,48 @@ class Browser:
         self.into, self.out, self.number = os.fdopen(theirs[1], "wb", 0), os.fdopen(ours[0], "rb"), 0
         self.session = {}
 
-    def ask(self, method: str, **terms) -> dict:
-        """Sends a command and gives its result."""
+    def call(self, method: str, **params) -> dict:
+        """Sends a command and returns its result."""
         self.number += 1
-        order = {"id": self.number, "method": method, "params": terms, **self.session}
-        self.into.write(json.dumps(order).encode() + b"\0")
-        answer = self.hear("id", self.number)
+        request = {"id": self.number, "method": method, "params": params, **self.session}
+        self.into.write(json.dumps(request).encode() + b"\0")
+        answer = self.wait_for("id", self.number)
         if "error" in answer:
             sys.exit(f"{method}: {answer['error']['message']}")
         return answer["result"]
 
-    def hear(self, field: str, value) -> dict:
-        """The next message like this."""
+    def wait_for(self, field: str, value) -> dict:
+        """Returns the next message whose `field` equals `value`."""
         while True:
-            said = json.loads(b"".join(iter(lambda: self.out.read(1), b"\0")))
-            if said.get(field) == value:
-                return said
+            message = json.loads(b"".join(iter(lambda: self.out.read(1), b"\0")))
+            if message.get(field) == value:
+                return message
 
     def run(self, script: str):
-        """The value of a script in the page."""
-        done = self.ask("Runtime.evaluate", expression=script, returnByValue=True, awaitPromise=True)
+        """Evaluates a script in the page and returns its value."""
+        done = self.call("Runtime.evaluate", expression=script, returnByValue=True, awaitPromise=True)
         return done["result"].get("value")
 
 
 def browser(node: str) -> None:
-    """Opens the node's own page, and lets it listen."""
+    """Opens the node's page and subscribes to the stream from there."""
     with tempfile.TemporaryDirectory() as folder:
         chromium = Browser(folder)
-        target = chromium.ask("Target.createTarget", url="about:blank")["targetId"]
-        chromium.session = {"sessionId": chromium.ask("Target.attachToTarget", targetId=target, flatten=True)["sessionId"]}
-        chromium.ask("Page.enable")
-        chromium.ask("Page.navigate", url=node + "/")
-        chromium.hear("method", "Page.loadEventFired")
+        target = chromium.call("Target.createTarget", url="about:blank")["targetId"]
+        chromium.session = {"sessionId": chromium.call("Target.attachToTarget", targetId=target, flatten=True)["sessionId"]}
+        chromium.call("Page.enable")
+        chromium.call("Page.navigate", url=node + "/")
+        chromium.wait_for("method", "Page.loadEventFired")
         chromium.run(PAGE)
         while chromium.run("stream.readyState") != 2:
-            # Half a second for the next ones.
-            for line in chromium.run("new Promise(done => setTimeout(() => done(told.splice(0)), 500))"):
+            # The page collects events for half a second.
+            for line in chromium.run("new Promise(done => setTimeout(() => done(received.splice(0)), 500))"):
                 print(line, flush=True)
-        sys.exit("the browser gave the stream up")
+        sys.exit("the browser closed the stream")
 
 
 def kit(nodes: list) -> None:
-    """By the client kit, from node to node."""
+    """Follows the stream with the Python client, which fails over between nodes."""
     from cybermesh.streams import follow_stream
 
     for message in follow_stream(nodes, PATH):

@@ -97,14 +97,14 @@ WRAP(event_message_next, const rd_kafka_message_t *, rd_kafka_event_t *event) {
     return message;
 }
 
-/* Delivery reports. */
+/* Delivery reports arrive through this call. */
 WRAP(event_message_array, size_t, rd_kafka_event_t *event, const rd_kafka_message_t **messages, size_t size) {
     size_t count = REAL(event_message_array)(event, messages, size);
     for (size_t i = 0; i < count; i++) clean_message(messages[i]);
     return count;
 }
 
-/* Every step of a transaction. */
+/* Every step of a transaction reports its error through this call. */
 WRAP(error_code, code_t, const rd_kafka_error_t *error) {
     return known(REAL(error_code)(error));
 }

@@ -1,21 +1,21 @@
-//! A broker as far as transactions go: fencing, aborted records, the last stable offset, and marks that reach the partitions of a
-//! transaction one after the other.
+//! A model of Kafka's transactions: fencing, aborted records, the last stable offset, and transaction markers
+//! that reach the partitions one at a time.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use cybermesh_verify::Partition;
 
-/// A producer of the one transactional id.
+/// A producer with the shared transactional ID, identified by its producer epoch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Producer(u64);
 
-/// Somebody else has the transactional id.
+/// A newer producer has taken the transactional ID.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Fenced;
 
 #[derive(Clone)]
 struct Entry {
-    /// None for the mark of a transaction.
+    /// The record's value, or `None` for a transaction marker.
     value: Option<Vec<u8>>,
     transaction: Option<u64>,
 }
@@ -25,15 +25,15 @@ pub struct ModelBroker {
     logs: BTreeMap<Partition, Vec<Entry>>,
     epoch: u64,
     transactions: u64,
-    /// The open transaction and where it wrote.
+    /// The open transaction and the partitions that it has written to.
     open: Option<(u64, Vec<Partition>)>,
-    /// Marks on their way: the transaction ended so in this partition.
+    /// Undelivered markers: partition, transaction, and whether the transaction committed.
     markers: VecDeque<(Partition, u64, bool)>,
     ended: BTreeMap<(Partition, u64), bool>,
 }
 
 impl ModelBroker {
-    /// `init_transactions`: what another producer has open is aborted, and every mark has arrived before it returns.
+    /// Models `init_transactions`: aborts the open transaction and delivers all markers before it returns.
     pub fn fence(&mut self) -> Producer {
         self.end(false);
         while self.deliver() {}
@@ -41,7 +41,7 @@ impl ModelBroker {
         Producer(self.epoch)
     }
 
-    /// The coordinator loses patience with an open transaction.
+    /// Aborts the open transaction, as the coordinator does after a timeout.
     pub fn expire(&mut self) {
         if self.open.is_some() {
             self.fence();
@@ -73,7 +73,6 @@ impl ModelBroker {
         Ok(())
     }
 
-    /// Without a transaction.
     pub fn write_untransacted(&mut self, partition: Partition, value: Vec<u8>) {
         self.logs.entry(partition).or_default().push(Entry { value: Some(value), transaction: None });
     }
@@ -88,7 +87,7 @@ impl ModelBroker {
         }
     }
 
-    /// The next mark arrives.
+    /// Delivers the next marker. Returns `false` if no marker is pending.
     pub fn deliver(&mut self) -> bool {
         let Some((partition, transaction, commit)) = self.markers.pop_front() else { return false };
         self.ended.insert((partition, transaction), commit);
@@ -102,7 +101,7 @@ impl ModelBroker {
         self.logs.get(&partition).map_or(0, Vec::len) as u64
     }
 
-    /// The last stable offset: where the first open transaction begins.
+    /// Returns the last stable offset, at which the first open transaction starts.
     pub fn stable(&self, partition: Partition) -> u64 {
         let log = self.logs.get(&partition).map_or(&[][..], Vec::as_slice);
         let open =
@@ -110,7 +109,7 @@ impl ModelBroker {
         log.iter().position(open).unwrap_or(log.len()) as u64
     }
 
-    /// The next records from an offset on under `read_committed`, and where to go on.
+    /// Reads with `read_committed`. Returns the records and the next offset.
     pub fn read(&self, partition: Partition, from: u64, most: usize) -> (Vec<(u64, Vec<u8>)>, u64) {
         let to = self.stable(partition).min(from.saturating_add(most as u64)).max(from);
         let mut found = Vec::new();
@@ -122,7 +121,7 @@ impl ModelBroker {
         (found, to)
     }
 
-    /// Anything that was ever written, aborted or not: what a liar may repeat.
+    /// Returns the record at `offset`, even if it was aborted. An attacker can replay any such record.
     pub fn read_uncommitted(&self, partition: Partition, offset: u64) -> Option<Vec<u8>> {
         self.logs.get(&partition)?.get(usize::try_from(offset).ok()?)?.value.clone()
     }

@@ -1,4 +1,4 @@
-//! A chain whose blocks are decided by a word, with all that it sends out.
+//! A chain that decides blocks on demand and keeps all their outbound records.
 
 use std::collections::BTreeMap;
 
@@ -33,7 +33,7 @@ pub struct Chain {
     sent: BTreeMap<Height, Vec<OutboundRecord>>,
     heights: BTreeMap<(Partition, u64), Height>,
     pub roots: BTreeMap<Height, (DecisionHash, Roots)>,
-    /// Term and confirmed cursor after each height.
+    /// The publisher term, the confirmed cursor and the time after each height.
     pub states: BTreeMap<Height, (Publisher, BTreeMap<Partition, u64>, u64)>,
     pub epoch_changes: Vec<(Height, EpochChange)>,
 }
@@ -44,7 +44,7 @@ impl Chain {
         let world =
             TestChain::new(&Setup { accounts: vec![det.clone()], bus: Bus::Kafka, ..Setup::default() });
         let topics = Topics::new(&world.trusted).unwrap();
-        // Short terms: what goes wrong goes wrong between them.
+        // Terms are short, because most bugs show when the publisher changes.
         let short = parameters(&[("stall_cap_ms", 6000), ("stall_ms", 2000), ("term_ms", 3000)]);
         let short = governance(world.chain.id, 50, 1, short, &["admin-1", "admin-2"]);
         let mut chain = Self {
@@ -63,7 +63,7 @@ impl Chain {
         chain
     }
 
-    /// One validator leaves and another one comes: the epoch ends.
+    /// Replaces one validator, which ends the epoch.
     pub fn change_validators(&mut self) {
         let action = validators(&["node-4"], &[validator("node-5")]);
         let until = self.height().get() + 50;
@@ -76,14 +76,14 @@ impl Chain {
         self.world.parent.height
     }
 
-    /// An event about one of some subjects.
+    /// Creates the next signed event, about the subject with this number.
     pub fn event(&mut self, subject: u64) -> Item {
         self.seq += 1;
         let value = format!("user-{subject}@example");
         signed(&self.det, &event(&self.det, 0, self.seq, self.now_ms, "mailbox", &value))
     }
 
-    /// Decides and certifies a block so much later.
+    /// Advances the time by `ms`, then decides and certifies a block.
     pub fn block(&mut self, ms: u64, items: Vec<Item>) -> Applied {
         self.now_ms += ms;
         let epoch = self.world.epoch;
@@ -152,25 +152,25 @@ impl Chain {
         applied.outbound.iter().enumerate().map(leaf).collect()
     }
 
-    /// What one sees who knows the chain up to a height.
+    /// Returns the outbox of a node that knows the chain up to `height`.
     pub const fn up_to(&self, height: Height) -> ChainView<'_> {
         ChainView { chain: self, height }
     }
 
-    /// The newest number of each partition.
+    /// Returns the highest sequence number of each partition.
     pub fn heads(&self) -> BTreeMap<Partition, u64> {
-        // Ascending: the last number of a partition stays.
+        // The keys ascend, so each partition's highest number overwrites the others.
         self.heights.keys().copied().collect()
     }
 
-    /// The record of a number: what an API answers.
+    /// Returns the record with this sequence number, as a node's API would.
     pub fn record(&self, partition: Partition, seq: u64) -> Option<&OutboundRecord> {
         let height = self.heights.get(&(partition, seq))?;
         self.sent[height].iter().find(|one| (one.partition, one.seq) == (partition, seq))
     }
 }
 
-/// Three of four validators sign.
+/// Builds a certificate with dummy signatures from three of four validators.
 pub fn certificate(decision: &Decision) -> DecisionCertificate {
     let AttestationStatement { epoch, height, decision, .. } = AttestationStatement::of(decision);
     let by = |index| (ValidatorIndex::new(index).unwrap(), ValidatorSignature::new(vec![0; 64]).unwrap());

@@ -1,4 +1,4 @@
-//! A node that decides everything at once, but what it is told to refuse.
+//! A fake node that decides every event immediately, and refuses events that contain the word "forged".
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -8,7 +8,7 @@ use cybermesh_ingest::relay::StoreReadError;
 use cybermesh_ingest::source::{EventMeta, Input, LogAnomaly, Position};
 use cybermesh_proto::{Code, ItemId, Refusal};
 
-/// Two minutes for anything: a loaded machine is no failure, a standstill is.
+/// The timeout for every wait, long enough for a heavily loaded machine.
 pub const TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Default)]
@@ -50,7 +50,7 @@ impl SourceHandler for InstantNode {
 }
 
 impl InstantNode {
-    /// Reads until the positions stand at the last records; partitions are begun where these positions say.
+    /// Polls until the positions reach `ends`. Partitions resume at the positions in `begin`.
     pub fn read_until(
         &mut self,
         sources: &mut InboundConsumer,

@@ -1,11 +1,11 @@
-//! A chain, a bus and nodes without processes, disks or sockets.
+//! Test fixtures: an in-memory chain, a broker model and simulated nodes.
 #![allow(
     clippy::unwrap_used,
     clippy::panic,
     clippy::indexing_slicing,
     missing_docs,
     dead_code,
-    reason = "a fixture: what cannot be made must be seen, and no test uses all of it"
+    reason = "fixtures should fail loudly, and no test uses all of them"
 )]
 
 pub mod bus;

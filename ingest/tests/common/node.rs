@@ -1,4 +1,5 @@
-//! A node's threads around the pure cores of the relay, one small step at a time, so that it can die between any two of them.
+//! A simulated node that drives follower and publisher in small steps, so that it can crash between any two
+//! steps.
 
 use std::collections::BTreeMap;
 
@@ -14,12 +15,12 @@ use cybermesh_verify::{CheckedRecord, LightClient, Partition, RecordVerifier};
 use super::bus::{Fenced, ModelBroker, Producer};
 use super::chain::Chain;
 
-/// What the publisher's thread is at. Named by where it may be killed.
+/// The publisher's current activity. Each activity is a possible crash point.
 #[derive(Clone, Debug)]
 pub enum Work {
     Idle,
     Fence,
-    /// Up to these ends, once they were taken.
+    /// A scan up to these high watermarks, once they have been fetched.
     Scan(Option<BTreeMap<Partition, u64>>),
     Produce {
         records: Vec<OutboundRecord>,
@@ -32,7 +33,7 @@ pub enum Work {
 impl Work {
     pub const fn name(&self) -> &'static str {
         match self {
-            Self::Idle => "rest",
+            Self::Idle => "idle",
             Self::Fence => "fence",
             Self::Scan(_) => "scan",
             Self::Produce { .. } => "produce",
@@ -46,12 +47,12 @@ pub struct Node {
     pub seen: Height,
     pub work: Work,
     pub follower: Follower,
-    /// What its state store keeps.
+    /// The checkpoints in the node's state store.
     checkpoints: BTreeMap<Partition, Checkpoint>,
     offsets: BTreeMap<Partition, u64>,
     publisher: Publisher,
     producer: Option<Producer>,
-    /// The watermarks of commits and epochs that a judgement waits for.
+    /// The offsets up to which commits and epochs must be read before waiting records count as unproven.
     proof_horizon: Option<[u64; 2]>,
     pub suspicious: Vec<CheckedRecord>,
 }
@@ -61,7 +62,7 @@ impl Node {
         Self::start(index, chain, Height::ZERO, BTreeMap::new())
     }
 
-    /// A node with these marks in its store.
+    /// Starts a node with these stored checkpoints.
     fn start(index: u16, chain: &Chain, seen: Height, checkpoints: BTreeMap<Partition, Checkpoint>) -> Self {
         let mut followed = LightClient::new(chain.world.trusted.clone());
         let known = chain.epoch_changes.iter().filter(|(height, _)| *height <= seen);
@@ -95,16 +96,16 @@ impl Node {
         }
     }
 
-    /// It is killed and starts again; what its store held is there, or not even that.
+    /// Crashes and restarts the node, with or without its stored checkpoints.
     pub fn kill(&mut self, chain: &Chain, wipe_store: bool) {
         let checkpoints = if wipe_store { BTreeMap::new() } else { std::mem::take(&mut self.checkpoints) };
         *self = Self::start(self.index, chain, self.seen, checkpoints);
     }
 
-    /// A block is written, and the marks with it.
+    /// Applies the newest block and stores the checkpoints with it.
     pub fn apply(&mut self, chain: &Chain) {
         let epoch = |height: &Height| chain.states.get(height).map(|state| state.0.epoch);
-        // What was said in another epoch may not have counted.
+        // Reports signed in the previous epoch may not have been applied.
         if epoch(&self.seen) != epoch(&chain.height()) {
             self.follower.reset_reported();
         }
@@ -118,7 +119,7 @@ impl Node {
         self.follower.report().map(|ends| ends.to_vec()).unwrap_or_default()
     }
 
-    /// The consumer's thread: some records of one partition.
+    /// Reads and verifies up to `most` records of one partition.
     pub fn poll(&mut self, bus: &ModelBroker, partition: Partition, most: usize) {
         let from = self.offsets.get(&partition).copied().unwrap_or(0);
         let (records, next) = bus.read(partition, from, most);
@@ -158,7 +159,7 @@ impl Node {
         }
     }
 
-    /// Whose turn it is, as far as this node has seen.
+    /// Passes the newest term that this node knows to the publisher.
     pub fn on_term(&mut self, chain: &Chain) {
         let Some((term, _, certified_ms)) = chain.states.get(&self.seen) else { return };
         let ours = u16::from(term.holder) == self.index;
@@ -166,7 +167,7 @@ impl Node {
         self.step(chain, chain.now_ms, Input::Term(term));
     }
 
-    /// The publisher's thread: one call to the broker.
+    /// Performs the publisher's next broker call.
     pub fn publish(&mut self, chain: &Chain, bus: &mut ModelBroker, rng: &mut Rng) {
         match self.try_publish(chain, bus, rng) {
             Ok(None) => {}

@@ -1,12 +1,12 @@
-//! A record as no client of ours writes it: with a header whose name is any bytes.
+//! Writes a record with arbitrary bytes as a header name, which the client library cannot do.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 
-/// Writes one record to partition 0 of a topic, by version 3 of `Produce`.
+/// Writes one record to partition 0 with a version 3 `Produce` request.
 pub fn write(broker: &str, topic: &str, value: &[u8], header: &[u8]) {
     let record = [
-        &[0, 0, 0][..], // attributes, time and offset behind those of the batch
+        &[0, 0, 0][..], // attributes, timestamp delta, offset delta
         &varint(-1),    // no key
         &sized(value),
         &varint(1),
@@ -16,13 +16,14 @@ pub fn write(broker: &str, topic: &str, value: &[u8], header: &[u8]) {
     .concat();
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap();
     let now = i64::try_from(now.as_millis()).unwrap().to_be_bytes();
-    // Attributes, last offset, times, no producer: id -1, epoch -1, sequence -1; one record.
+    // The fields are attributes, last offset, timestamps, an absent producer (all -1), and one record.
     let checked = [&[0; 6][..], &now, &now, &[0xff; 14], &[0, 0, 0, 1], &sized(&record)].concat();
     let batch = [&[0; 4][..], &[2], &crc32c(&checked).to_be_bytes(), &checked].concat();
     let batch = [&[0; 8][..], &long(batch.len()), &batch].concat();
     let name = [&u16::try_from(topic.len()).unwrap().to_be_bytes()[..], topic.as_bytes()].concat();
     let one = long(1);
-    // Produce, version 3, number 7, no client, no transaction; acknowledged by the leader within 10 s.
+    // The header selects `Produce` v3, correlation ID 7, no client ID, no transaction, acks=1 and a 10 s
+    // timeout.
     let head = [0, 0, 0, 3, 0, 0, 0, 7, 0xff, 0xff, 0xff, 0xff, 0, 1, 0, 0, 0x27, 0x10];
     let request = [&head[..], &one, &name, &one, &[0; 4], &long(batch.len()), &batch].concat();
     let mut stream = TcpStream::connect(broker).unwrap();
@@ -32,7 +33,7 @@ pub fn write(broker: &str, topic: &str, value: &[u8], header: &[u8]) {
     let mut answer = vec![0; u32::from_be_bytes(length) as usize];
     stream.read_exact(&mut answer).unwrap();
     let code = 4 + 4 + name.len() + 4 + 4;
-    assert_eq!(answer[code..code + 2], [0, 0], "the broker refuses it: {answer:?}");
+    assert_eq!(answer[code..code + 2], [0, 0], "the broker refused the record: {answer:?}");
 }
 
 fn long(number: usize) -> [u8; 4] {
@@ -43,7 +44,7 @@ fn sized(bytes: &[u8]) -> Vec<u8> {
     [varint(i64::try_from(bytes.len()).unwrap()), bytes.to_vec()].concat()
 }
 
-/// Zigzag, seven bits in each byte.
+/// Encodes a zigzag varint.
 fn varint(number: i64) -> Vec<u8> {
     let mut rest = ((number << 1) ^ (number >> 63)) as u64;
     let mut bytes = Vec::new();

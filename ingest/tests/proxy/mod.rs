@@ -9,7 +9,8 @@ type Change = (Vec<u8>, Vec<u8>);
 /// The key of a request kind, and the body of its answer.
 type Invented = (u8, Vec<u8>);
 
-/// Starts a proxy and returns its address. It applies `changes` to every answer, and gives the `invented` answer itself.
+/// Starts a proxy and returns its address. The proxy applies `changes` to every response, and sends the
+/// `invented` response itself.
 pub fn start(broker: &str, mut changes: Vec<Change>, invented: Option<Invented>) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let proxy = listener.local_addr().unwrap();

@@ -1,4 +1,4 @@
-//! The broker that `scripts/kafka.sh run` has started for this command.
+//! Controls the broker that `scripts/kafka.sh run` has started for this process.
 
 use std::process::{Command, Stdio};
 
@@ -9,7 +9,7 @@ use cybermesh_verify::Partition;
 use crate::error::ensure;
 use crate::{TestCluster, TestError};
 
-/// The way to it, with what it asks of its clients; none where that script does not run.
+/// Returns the broker's address and client settings, or `None` outside `scripts/kafka.sh run`.
 pub fn connection() -> Result<Option<Connection>, TestError> {
     let Ok(bootstrap) = std::env::var("KAFKA_BOOTSTRAP") else { return Ok(None) };
     let settings =
@@ -19,17 +19,17 @@ pub fn connection() -> Result<Option<Connection>, TestError> {
     Ok(Some(Connection { bootstrap, properties: more, embedded: false }))
 }
 
-/// Why a story that needs it cannot be told.
+/// Returns the error for a scenario that needs a broker but has none.
 pub(crate) fn missing() -> TestError {
-    std::io::Error::other("there is no broker: scripts/kafka.sh run …").into()
+    std::io::Error::other("this scenario needs a broker: start it with scripts/kafka.sh run …").into()
 }
 
-/// Ends it, or starts it again where it was.
+/// Stops the broker (`"down"`) or restarts it with its data (`"up"`).
 pub(crate) fn set_state(what: &str) -> Result<(), TestError> {
     script(what, &[])
 }
 
-/// Gives a right to all nodes, or takes it from them.
+/// Adds or removes an ACL for all nodes.
 pub(crate) fn acls(cluster: &TestCluster, how: &str, right: &[&str]) -> Result<(), TestError> {
     let mut arguments: Vec<_> =
         [how, "--force"].into_iter().chain(right.iter().copied()).map(str::to_owned).collect();
@@ -42,19 +42,19 @@ pub(crate) fn acls(cluster: &TestCluster, how: &str, right: &[&str]) -> Result<(
 fn script(what: &str, arguments: &[String]) -> Result<(), TestError> {
     let variable = |name| std::env::var(name).map_err(|_| missing());
     let mut command = Command::new(variable("KAFKA_SCRIPT")?);
-    // What it says of itself is nobody's verdict.
+    // The script's output would clutter the scenario's report.
     let ended =
         command.args([what, &variable("KAFKA_FOLDER")?]).args(arguments).stdout(Stdio::null()).status()?;
-    ensure(ended.success(), || format!("the broker does not do this: {what} {}", arguments.join(" ")))
+    ensure(ended.success(), || format!("scripts/kafka.sh {what} {} failed", arguments.join(" ")))
 }
 
-/// Writes these values, each to its place, as if nobody else did.
+/// Writes each value to its partition, without a transaction.
 pub(crate) fn write(
     connection: &Connection,
     values: Vec<(TopicPartition, Vec<u8>)>,
 ) -> Result<(), TestError> {
     let record = |(variable, value): (TopicPartition, Vec<u8>)| {
-        // The topic goes by its name.
+        // The writer uses the topic name and ignores the topic index.
         let partition = Partition { topic: 0, number: variable.partition };
         (variable.topic, OutboundRecord { partition, seq: 0, key: Vec::new(), value })
     };

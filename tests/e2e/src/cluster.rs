@@ -1,4 +1,6 @@
-//! A cluster that is treated badly, with what was seen of it.
+//! A local cluster of node processes that scenarios can start, kill and inspect.
+//!
+//! Every wait has a timeout, and fails as soon as a node exits unexpectedly.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -22,69 +24,70 @@ use crate::error::ensure;
 use crate::power::Power;
 use crate::statements::Statements;
 
-/// The network that events of the rig name.
+/// The `network` field of all test events.
 const NETWORK: &str = "cybermesh";
 
-/// Has nodes say their steps, and when they hold a certificate.
+/// The log filter under which nodes log their publisher steps and certified heights.
 const LOG_LEVEL: (&str, &str) =
     ("log.level", "info,cybermesh::bus=debug,cybermesh_ingest::kafka=debug,cybermesh_engine::apply=debug");
-/// The tenant that all producers of the rig speak for.
+/// The tenant of all test producers.
 pub(crate) const TENANT: &str = "acme";
-/// The file of each node with what it tells brokers to be let in.
+/// The file in a node's home that contains its Kafka password.
 pub(crate) const PASSWORD_FILE: &str = "kafka.password";
-/// The setting of the client that says who they are, as their files have it.
+/// The start of the Kafka user setting in `config.toml`.
 const USER: &str = r#""sasl.username" = "#;
-/// The setting of the client that holds it.
+/// The librdkafka property for the password.
 const SASL_PASSWORD: &str = "sasl.password";
-/// The file in which a node writes down what its peers say.
-pub(crate) const CAPTURE_FILE: &str = "heard";
-/// 100 ms between two looks at a condition.
+/// The file in which a node captures the messages of its peers.
+pub(crate) const CAPTURE_FILE: &str = "capture";
+/// The interval between checks of a condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// 180 s for whatever is waited for: many times what a healthy cluster takes on a busy machine.
+/// The timeout for every wait, many times longer than a healthy cluster needs on a busy machine.
 pub const TIMEOUT: Duration = Duration::from_secs(180);
 
-/// What a rig is made of.
+/// The configuration of a test cluster.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// Fixes who is hurt, and after how many events.
+    /// The seed that determines which nodes fail, and after how many events.
     pub seed: u64,
-    /// The program of a node: `cybermesh`, or one that holds all of it.
+    /// The node binary: `cybermesh`, or a binary that embeds it.
     pub program: PathBuf,
-    /// Validators.
+    /// The number of validators.
     pub nodes: u16,
-    /// Producers.
+    /// The number of producers.
     pub producers: u16,
     /// The first port that is tried.
     pub port: u16,
-    /// Whether a kill takes the power with it.
+    /// Whether each kill also simulates a power loss.
     pub power: bool,
-    /// The way to the brokers of Apache Kafka, for a chain that has them as its bus.
+    /// The Kafka connection, if the chain uses Kafka as its bus.
     pub brokers: Option<Connection>,
 }
 
 /// A running cluster.
 pub struct TestCluster {
-    /// Its processes.
+    /// The node processes.
     pub local: LocalCluster,
-    /// What its validators said.
+    /// The signed statements captured from all validators.
     pub statements: Statements,
-    /// How often each node was killed.
+    /// The number of kills of each node.
     pub kills: Vec<u64>,
-    /// The node whose disk was hurt on purpose: it may say that it lost something, nobody else.
+    /// The node whose disk was damaged on purpose. Only this node may report lost data.
     pub damaged_node: Option<usize>,
-    /// The program of its nodes, for people's commands.
+    /// The binary for CLI commands.
     pub program: PathBuf,
     power: Option<Power>,
-    /// The way to the brokers of its bus.
+    /// The Kafka connection, if any.
     pub(crate) brokers: Option<Connection>,
-    /// Somebody else writes to that bus, and no record of his is anybody's fault.
+    /// Whether an attacker writes to `control.*`, so that invalid records do not fail the scenario.
     pub(crate) expects_forgeries: bool,
     random: Rng,
     folder: TempDir,
 }
 
 impl TestCluster {
-    /// Makes a cluster for a story. The folder of one that failed stays to be looked at.
+    /// Starts a cluster and runs `scenario` on it. After a failure, the cluster's directory is kept for
+    /// inspection.
     pub async fn run<T>(
         plan: &Plan,
         scenario: impl AsyncFnOnce(&mut Self) -> Result<T, TestError>,
@@ -92,11 +95,11 @@ impl TestCluster {
         let mut cluster = Self::start(plan).await?;
         scenario(&mut cluster).await.map_err(|fault| {
             cluster.folder.disable_cleanup(true);
-            TestError::Violation(format!("{fault}; everything is in {}", cluster.folder.path().display()))
+            TestError::Violation(format!("{fault}; logs and data are in {}", cluster.folder.path().display()))
         })
     }
 
-    /// Makes a cluster and waits until all of it takes part.
+    /// Starts a cluster and waits until all nodes are ready.
     async fn start(plan: &Plan) -> Result<Self, TestError> {
         let folder = TempDir::new()?;
         let port = cybermesh::local::free_ports(plan.port, plan.nodes);
@@ -109,7 +112,7 @@ impl TestCluster {
         let plan_of_cluster = ClusterPlan {
             producers: (1..=plan.producers).map(producer).collect(),
             partitions: plan.brokers.as_ref().map(|_| 3),
-            // Stories wait for heights although nothing else happens.
+            // Idle blocks are frequent, because scenarios wait for heights without any load.
             settings: [("log.capture", CAPTURE_FILE), ("core.idle_block_ms", "1000"), LOG_LEVEL]
                 .into_iter()
                 .map(|(name, value)| (name.to_owned(), value.to_owned()))
@@ -152,7 +155,7 @@ impl TestCluster {
         Ok(cluster)
     }
 
-    /// How many nodes there are.
+    /// Returns the number of nodes.
     #[must_use]
     pub fn n(&self) -> usize {
         self.local.nodes.len()
@@ -164,7 +167,7 @@ impl TestCluster {
         self.local.nodes.get(index).map(|node| node.plan.name.clone()).unwrap_or_default()
     }
 
-    /// One of those that were killed least, by chance.
+    /// Picks a random node among the nodes with the fewest kills.
     pub fn least_killed(&mut self) -> usize {
         let least = self.kills.iter().min().copied().unwrap_or_default();
         let candidates: Vec<_> =
@@ -173,18 +176,19 @@ impl TestCluster {
         candidates.get(chosen).copied().unwrap_or_default()
     }
 
-    /// A number below a bound.
+    /// Returns a seeded random number below `bound`.
     pub fn random_below(&mut self, bound: u64) -> u64 {
         self.random.below(bound)
     }
 
-    /// The producers of the genesis, to be shared out once.
+    /// Loads the genesis producers. Use the result for only one load, because each call restarts the sequence
+    /// numbers.
     pub fn producers(&self) -> Result<Vec<Producer>, TestError> {
         let classical = |one| Producer { signature_mode: SignatureMode::Ed25519, ..one };
         self.local.producers.iter().map(|file| producer(file).map(classical)).collect()
     }
 
-    /// Starts a node that does not run.
+    /// Starts a stopped node.
     pub fn start_node(&mut self, index: usize) -> Result<(), TestError> {
         if let (Some(power), Some(node)) = (&mut self.power, self.local.nodes.get(index)) {
             power.on(index, &node.home)?;
@@ -192,19 +196,19 @@ impl TestCluster {
         Ok(self.local.start(index)?)
     }
 
-    /// Starts all nodes that do not run.
+    /// Starts all stopped nodes.
     pub fn start_all(&mut self) -> Result<(), TestError> {
         let down: Vec<_> = (0..self.n()).filter(|index| !self.running().any(|one| one == *index)).collect();
         down.into_iter().try_for_each(|index| self.start_node(index))
     }
 
-    /// Kills a node as a fault would: SIGKILL. What it heard is taken in.
+    /// Kills a node with SIGKILL and reads its capture file.
     pub fn kill(&mut self, index: usize) -> Result<(), TestError> {
         self.local.kill(index)?;
         self.after_kill(index)
     }
 
-    /// Kills all nodes at one moment.
+    /// Kills all nodes simultaneously.
     pub fn kill_all(&mut self) -> Result<(), TestError> {
         self.local.kill_all()?;
         (0..self.n()).try_for_each(|index| self.after_kill(index))
@@ -221,13 +225,13 @@ impl TestCluster {
         self.statements.read_capture(&node.home.join(CAPTURE_FILE))
     }
 
-    /// What a node says of itself.
+    /// Returns a node's status, or `None` if the node does not answer.
     pub async fn status(&self, index: usize) -> Option<pb::StatusReply> {
         let (status, _) = self.local.client(index).await?.status().await.ok()?;
         Some(status)
     }
 
-    /// A client of some node that answers.
+    /// Connects to the first node that answers.
     pub async fn client(&self) -> Result<Client, TestError> {
         let mut failed = None;
         for node in &self.local.endpoints().nodes {
@@ -248,14 +252,15 @@ impl TestCluster {
         newest
     }
 
-    /// Whether a block that was made after this moment is certified: nodes that start know decisions of before, each at its time.
+    /// Returns whether a block created after `started` is certified. Heights would be misleading here,
+    /// because restarted nodes load their old decisions at different times.
     pub async fn has_decided_since(&self, started: SystemTime) -> bool {
         let started = started.duration_since(UNIX_EPOCH).unwrap_or_default().as_micros();
         let Ok(mut client) = self.client().await else { return false };
         client.block(0, 0, 0).await.is_ok_and(|facts| u128::from(facts.decision.time_us.get()) > started)
     }
 
-    /// Who leads the view that the cluster is in, as well as it can be known from outside.
+    /// Estimates the leader of the current view from a node's status and newest block.
     pub async fn leader(&self) -> Option<usize> {
         for index in 0..self.n() {
             let Some(mut client) = self.local.client(index).await else { continue };
@@ -271,77 +276,77 @@ impl TestCluster {
         None
     }
 
-    /// Waits until all nodes take part.
+    /// Waits until all running nodes are ready.
     pub async fn ready(&mut self) -> Result<(), TestError> {
         let ready = |status: pb::StatusReply| status.state() == pb::NodeState::Ready && status.certified > 0;
-        self.until("all nodes take part", async |cluster| cluster.all(ready).await).await
+        self.until("all nodes are ready", async |cluster| cluster.all(ready).await).await
     }
 
-    /// Whether all nodes that run say so of themselves.
-    pub async fn all(&self, holds: impl Fn(pb::StatusReply) -> bool) -> bool {
+    /// Returns whether the status of every running node satisfies `condition`.
+    pub async fn all(&self, condition: impl Fn(pb::StatusReply) -> bool) -> bool {
         for index in self.running() {
-            if !self.status(index).await.is_some_and(&holds) {
+            if !self.status(index).await.is_some_and(&condition) {
                 return false;
             }
         }
         true
     }
 
-    /// The nodes that have a process.
+    /// Returns the indexes of the running nodes.
     pub fn running(&self) -> impl Iterator<Item = usize> {
         self.local.nodes.iter().enumerate().filter(|(_, node)| node.pid().is_some()).map(|(index, _)| index)
     }
 
-    /// Waits until something holds; a node that ends by itself ends the wait.
+    /// Waits until `condition` is true. Fails after [`TIMEOUT`] or when a node exits.
     pub async fn until(
         &mut self,
         what: &str,
-        mut holds: impl AsyncFnMut(&Self) -> bool,
+        mut condition: impl AsyncFnMut(&Self) -> bool,
     ) -> Result<(), TestError> {
         let started = Instant::now();
         let mut ticks = interval(POLL_INTERVAL);
-        while !holds(self).await {
+        while !condition(self).await {
             ticks.tick().await;
             self.check_alive()?;
             ensure(started.elapsed() < TIMEOUT, || {
-                format!("waited {} s in vain: {what}", TIMEOUT.as_secs())
+                format!("timed out after {} s waiting until {what}", TIMEOUT.as_secs())
             })?;
         }
         Ok(())
     }
 
-    /// No node ends by itself.
+    /// Fails if a node has exited without being killed.
     pub fn check_alive(&mut self) -> Result<(), TestError> {
         let Some((index, status)) = self.local.take_exited() else { return Ok(()) };
         Err(TestError::Violation(format!(
-            "{} ended by itself ({status}): {}",
+            "{} exited unexpectedly ({status}): {}",
             self.name(index),
             self.log_tail(index)
         )))
     }
 
-    /// The last lines that a node said.
+    /// Returns the last lines of a node's log.
     #[must_use]
     pub fn log_tail(&self, index: usize) -> String {
         let lines = self.log_lines(index, "");
         lines.split_at(lines.len().saturating_sub(6)).1.join("\n")
     }
 
-    /// The lines of a node's log that hold this.
+    /// Returns the lines of a node's log that contain `what`.
     #[must_use]
     pub fn log_lines(&self, index: usize, what: &str) -> Vec<String> {
         let log = self.local.nodes.get(index).and_then(|node| std::fs::read_to_string(node.log_file()).ok());
         log.unwrap_or_default().lines().filter(|line| line.contains(what)).map(str::to_owned).collect()
     }
 
-    /// How many those are.
+    /// Counts the lines of a node's log that contain `what`.
     #[must_use]
     pub fn count_log_lines(&self, index: usize, what: &str) -> usize {
         self.log_lines(index, what).len()
     }
 }
 
-/// What the homes of nodes say about their bus. The password has a file of its own.
+/// Returns the Kafka settings for the nodes. The password goes into a separate file.
 fn settings(brokers: &Connection) -> Vec<(String, String)> {
     let open = brokers.properties.iter().filter(|(name, _)| *name != SASL_PASSWORD);
     let client: Vec<_> = open.map(|(name, value)| format!("{name}={value}")).collect();
@@ -353,7 +358,7 @@ fn settings(brokers: &Connection) -> Vec<(String, String)> {
     settings
 }
 
-/// Each node goes to the brokers under its own name, and not as the one who may do everything there.
+/// Makes a node authenticate with its own principal instead of the broker's superuser.
 fn set_credentials(node: &LocalNode, password: &str) -> std::io::Result<()> {
     std::fs::write(node.home.join(PASSWORD_FILE), password)?;
     let file = node.home.join("config.toml");
@@ -363,8 +368,9 @@ fn set_credentials(node: &LocalNode, password: &str) -> std::io::Result<()> {
     std::fs::write(file, settings)
 }
 
-/// A producer by its key file, which is not sealed.
+/// Loads a producer from an unencrypted key file.
 pub(crate) fn producer(file: &Path) -> Result<Producer, TestError> {
-    let sealed = || Err(SetupError::new(Code::ConfigHome, "a key is sealed", "those of the rig are not"));
+    let sealed =
+        || Err(SetupError::new(Code::ConfigHome, "a key file is encrypted", "test keys must be unencrypted"));
     Ok(Producer::new(open_keys(file, sealed)?, NETWORK, TENANT))
 }

@@ -1,4 +1,4 @@
-//! What the outbound topics tell whoever takes nothing but what is proven and next.
+//! Observes `control.*` as a verifying consumer, and collects the dead letters of the source topic.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -18,33 +18,33 @@ use prost::Message as _;
 use crate::error::ensure;
 use crate::{TestCluster, TestError};
 
-/// 20 ms for the next records.
+/// The duration of one read.
 const POLL_TIMEOUT: Duration = Duration::from_millis(20);
-/// 1 s at most before anybody else has a look, while records keep coming.
+/// The time after which a poll returns even if records keep arriving.
 const POLL_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// What the topics have told.
+/// The data read from the topics so far.
 pub(crate) struct ControlObserver {
     consumer: VerifyingConsumer,
     dlq_reader: Reader,
-    /// What each event ended with.
+    /// The outcome of each event.
     pub(crate) events: BTreeMap<ItemId, Code>,
-    /// Records that were applied, of all topics.
+    /// The number of accepted records, over all topics.
     pub(crate) read: u64,
     /// Dead letters of the sources.
     pub(crate) dead_letters: Vec<Record>,
-    /// Records of sources that the chain says were lost in front of it.
+    /// The ranges of source records that the chain reports as expired unread.
     pub(crate) gaps: Vec<SourceGap>,
-    /// Records that were dropped; none where nobody lies, and then any is a fault.
+    /// The number of dropped records. With `None`, any dropped record fails the scenario.
     pub(crate) dropped: Option<u64>,
 }
 
 impl ControlObserver {
     pub(crate) fn new(connection: &Connection, cluster: &LocalCluster) -> Result<Self, TestError> {
         let topics = Topics::new(&cluster.genesis)
-            .ok_or_else(|| TestError::Violation("a chain without a bus".into()))?;
-        let consumer = VerifyingConsumer::new(connection, "cybermesh-judge", cluster.genesis.clone(), topics);
-        let dlq_reader = Reader::new(connection, "cybermesh-judge", true).map_err(std::io::Error::other)?;
+            .ok_or_else(|| TestError::Violation("the chain has no bus".into()))?;
+        let consumer = VerifyingConsumer::new(connection, "cybermesh-e2e", cluster.genesis.clone(), topics);
+        let dlq_reader = Reader::new(connection, "cybermesh-e2e", true).map_err(std::io::Error::other)?;
         let dead_letters = TopicPartition { topic: "ai.anomalies.v1.dlq".to_owned(), partition: 0 };
         dlq_reader.assign(&dead_letters, 0).map_err(std::io::Error::other)?;
         Ok(Self {
@@ -58,7 +58,8 @@ impl ControlObserver {
         })
     }
 
-    /// Reads what has come. Under `read_committed` a consumer of honest nodes sees each number once, and in order.
+    /// Reads the available records. With honest nodes, a `read_committed` consumer must see each sequence
+    /// number once and in order.
     pub(crate) fn poll(&mut self) -> Result<(), TestError> {
         while let Polled::Record(_, dead_letter) =
             self.dlq_reader.poll(Duration::ZERO).map_err(std::io::Error::other)?
@@ -93,17 +94,17 @@ impl ControlObserver {
         Ok(())
     }
 
-    /// Reads until something holds.
+    /// Reads until `condition` is true.
     pub(crate) async fn until(
         &mut self,
         cluster: &mut TestCluster,
         what: &str,
-        mut holds: impl FnMut(&Self) -> bool,
+        mut condition: impl FnMut(&Self) -> bool,
     ) -> Result<(), TestError> {
         let mut result = Ok(());
         let waited = cluster.until(what, async |_| {
             result = self.poll();
-            result.is_err() || holds(self)
+            result.is_err() || condition(self)
         });
         let waited = waited.await;
         result?;
@@ -113,10 +114,11 @@ impl ControlObserver {
     /// Waits for the record of one more event.
     pub(crate) async fn await_next_event(&mut self, cluster: &mut TestCluster) -> Result<(), TestError> {
         let goal = self.events.len() + 1;
-        self.until(cluster, "records go on", |control| control.events.len() >= goal).await
+        self.until(cluster, "another record is published", |control| control.events.len() >= goal).await
     }
 
-    /// Whether so many events have their record, and no other record is missing that a commits record names.
+    /// Returns whether `events` events have their records, and every record announced by a commits record has
+    /// arrived.
     pub(crate) fn has_all(&self, events: usize) -> bool {
         self.events.len() >= events && self.consumer.records().behind().is_empty()
     }
@@ -129,7 +131,7 @@ impl ControlObserver {
     }
 }
 
-/// What a record of `control.audit.v1` says of records that were lost, if that is its matter.
+/// Decodes a record of `control.audit.v1` if it reports a source gap.
 fn source_gap(record: &[u8]) -> Option<SourceGap> {
     let value = record_from_bytes(record).ok()?.leaf?.value;
     let leaf = AuditRecord::decode(value.as_slice()).ok()?.leaf;

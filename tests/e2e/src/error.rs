@@ -1,27 +1,27 @@
-//! Why a run ended before its end.
+//! The error type of all scenarios.
 
 use cybermesh::SetupError;
 use cybermesh::client::ClientError;
 use thiserror::Error;
 
-/// Why a run ended.
+/// The reason why a scenario failed.
 #[derive(Debug, Error)]
 pub enum TestError {
-    /// The cluster broke a promise.
-    #[error("broken: {0}")]
+    /// The cluster violated a guarantee.
+    #[error("check failed: {0}")]
     Violation(String),
-    /// A node did not answer where it must, or not truthfully.
+    /// A node gave no answer or an invalid answer.
     #[error("a node failed: {0}")]
     Node(#[from] ClientError),
-    /// The cluster could not be made or started.
-    #[error("no cluster: {0}")]
+    /// The cluster could not be created or started.
+    #[error("cannot start the cluster: {0}")]
     Setup(#[from] SetupError),
-    /// The rig itself failed.
-    #[error("the rig failed: {0}")]
+    /// The test harness failed.
+    #[error("the test harness failed: {0}")]
     Harness(#[from] std::io::Error),
 }
 
-/// Demands something that was promised.
-pub(crate) fn ensure(holds: bool, what: impl FnOnce() -> String) -> Result<(), TestError> {
-    if holds { Ok(()) } else { Err(TestError::Violation(what())) }
+/// Returns a [`TestError::Violation`] unless `condition` is true.
+pub(crate) fn ensure(condition: bool, what: impl FnOnce() -> String) -> Result<(), TestError> {
+    if condition { Ok(()) } else { Err(TestError::Violation(what())) }
 }

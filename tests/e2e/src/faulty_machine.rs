@@ -1,4 +1,4 @@
-//! Machines that are odd: the clock of one is ahead, the disk of another is slow.
+//! Simulates a skewed clock or a slow disk for one node, through `LD_PRELOAD`.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -9,13 +9,13 @@ use tempfile::TempDir;
 use crate::error::ensure;
 use crate::{Plan, TestCluster, TestError};
 
-/// So many seconds is a clock ahead.
+/// The environment variable for the clock's offset, in seconds.
 pub(crate) const CLOCK: &str = "CLOCK_AHEAD";
-/// So many ms does a sync take.
+/// The environment variable for the delay of each sync, in ms.
 pub(crate) const DISK: &str = "SYNC_MS";
-/// The file in a node's home that says what is odd about its machine.
+/// The file in a node's home that selects the fault.
 const FILE: &str = "fault";
-/// A library that is asked before the one of the system.
+/// The source of the preloaded library, which wraps functions of libc.
 const LIBRARY: &str = r#"
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -27,9 +27,9 @@ static long fault(const char *what) { return getenv(what) ? atol(getenv(what)) :
 
 int clock_gettime(clockid_t clock, struct timespec *now) {
     int (*real)(clockid_t, struct timespec *) = (int (*)(clockid_t, struct timespec *))dlsym(RTLD_NEXT, "clock_gettime");
-    int said = real(clock, now);
-    if (said == 0 && clock == CLOCK_REALTIME) now->tv_sec += fault("CLOCK_AHEAD");
-    return said;
+    int result = real(clock, now);
+    if (result == 0 && clock == CLOCK_REALTIME) now->tv_sec += fault("CLOCK_AHEAD");
+    return result;
 }
 
 static int sync_slowly(const char *name, int file) {
@@ -42,7 +42,7 @@ int fsync(int file) { return sync_slowly("fsync", file); }
 int fdatasync(int file) { return sync_slowly("fdatasync", file); }
 "#;
 
-/// A plan whose nodes run on machines that can be made odd.
+/// A plan whose nodes start through a wrapper script that can inject faults.
 pub(crate) struct FaultyMachines {
     pub(crate) plan: Plan,
     _folder: TempDir,
@@ -56,8 +56,8 @@ impl FaultyMachines {
         fs::write(&source, LIBRARY)?;
         let compiler = ["-shared", "-fPIC", "-o"];
         let compiled = Command::new("cc").args(compiler).args([&library, &source]).arg("-ldl").status()?;
-        ensure(compiled.success(), || "the library of odd machines does not compile".into())?;
-        // As a local cluster starts a node: `start --with-parent --home HOME`.
+        ensure(compiled.success(), || "the fault injection library does not compile".into())?;
+        // `$4` is the home directory in `start --with-parent --home HOME`.
         let text = format!(
             "#!/bin/sh\nif [ -e \"$4/{FILE}\" ]; then export \"$(cat \"$4/{FILE}\")\" LD_PRELOAD='{}'; fi\nexec '{}' \"$@\"\n",
             library.display(),
@@ -69,18 +69,13 @@ impl FaultyMachines {
     }
 }
 
-/// Makes a machine odd, from the next start of its node on.
-pub(crate) fn inject(
-    cluster: &TestCluster,
-    index: usize,
-    what: &str,
-    how_much: u64,
-) -> Result<(), TestError> {
+/// Injects a fault, which takes effect at the node's next start.
+pub(crate) fn inject(cluster: &TestCluster, index: usize, what: &str, amount: u64) -> Result<(), TestError> {
     let node = cluster.local.nodes.get(index).ok_or_else(|| std::io::Error::other("no such node"))?;
-    Ok(fs::write(node.home.join(FILE), format!("{what}={how_much}"))?)
+    Ok(fs::write(node.home.join(FILE), format!("{what}={amount}"))?)
 }
 
-/// Makes it like all others again.
+/// Removes the fault, from the node's next start on.
 pub(crate) fn clear(cluster: &TestCluster, index: usize) -> Result<(), TestError> {
     let node = cluster.local.nodes.get(index).ok_or_else(|| std::io::Error::other("no such node"))?;
     Ok(fs::remove_file(node.home.join(FILE))?)

@@ -1,4 +1,4 @@
-//! The account at the end: what became of each event, read out of the chain itself.
+//! The checks at the end of a scenario. Event outcomes are read from the chain with their proofs.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,30 +15,30 @@ use crate::error::ensure;
 use crate::load::Sent;
 use crate::{TestCluster, TestError};
 
-/// 100 items in one answer: the most that a node gives.
+/// The most items that a node returns in one response.
 const PAGE: u32 = 100;
-/// 10 names of events are enough to look for a fault.
+/// The most events listed in a failure message.
 const LISTED_MAX: usize = 10;
 
-/// Producer, stream, seq.
+/// An event's producer, stream and sequence number.
 type EventKey = (Digest, u32, u64);
 
-/// What a chain says about events.
+/// The event outcomes and statistics of a chain.
 #[derive(Debug, Default)]
 pub struct ChainSummary {
-    /// Final outcomes by place in a stream, without those that found the place used.
+    /// The final outcomes for each sequence number, except `event.seq_used`.
     outcomes: BTreeMap<EventKey, Vec<Code>>,
     /// Events that were sent and applied, once each.
     pub applied: u64,
-    /// Copies that found their place used: sent twice, applied once.
+    /// Resent events that ended with `event.seq_used`.
     pub duplicates: u64,
-    /// From the making of each event to the time of its block.
+    /// The time from each event's creation to its block.
     pub latencies: Vec<Duration>,
-    /// Blocks read.
+    /// The number of blocks read.
     pub blocks: u64,
-    /// Blocks of them with items.
+    /// The number of blocks that contain items.
     pub non_empty: u64,
-    /// Validators found guilty by the chain.
+    /// The number of applied evidence items against validators.
     convicted: u64,
 }
 
@@ -65,7 +65,8 @@ impl ChainSummary {
         Ok(summary)
     }
 
-    /// Events that have their outcome. A place can have several: each further event with its number ends with `event.seq_taken`.
+    /// Counts the events with an outcome. Several events can share a sequence number; all but the first end
+    /// with `event.seq_taken`.
     #[must_use]
     pub fn events(&self) -> usize {
         self.outcomes.values().map(Vec::len).sum()
@@ -84,7 +85,8 @@ impl ChainSummary {
             return Ok(());
         }
         let event = SignedEvent::decode(leaf.item.bytes());
-        let event = event.map_err(|refusal| TestError::Violation(format!("a decided event: {refusal}")))?;
+        let event = event
+            .map_err(|refusal| TestError::Violation(format!("a decided event does not decode: {refusal}")))?;
         let producer = event.producer().0;
         let event = event.event();
         self.latencies.push(time.saturating_sub(Duration::from_millis(event.created_at_ms)));
@@ -92,7 +94,8 @@ impl ChainSummary {
         Ok(())
     }
 
-    /// Demands that each event that was sent was applied, and once; and that nobody was found guilty: all are honest here.
+    /// Checks that each sent event was applied exactly once, and that no validator was convicted. All
+    /// validators in these scenarios are honest.
     pub(crate) fn check(&mut self, sent: &Sent) -> Result<(), TestError> {
         ensure(self.convicted == 0, || format!("{} honest validators were found guilty", self.convicted))?;
         let mut lost = Vec::new();
@@ -122,8 +125,12 @@ impl ChainSummary {
 }
 
 impl TestCluster {
-    /// The end of every story, given all that was sent: all nodes have the same decisions, and so the same state; by their blocks each
-    /// event was applied, and once; nobody was blamed, lost anything that was not taken from it, or said two things in one slot.
+    /// Runs the final checks of a scenario and stops the nodes.
+    ///
+    /// - All nodes have the same decisions, and thus the same state.
+    /// - Each event in `sent` was applied exactly once, and was published if the chain has a bus.
+    /// - No node logged misbehaviour, or a data loss that the scenario did not cause.
+    /// - No validator equivocated.
     pub async fn check_invariants(&mut self, sent: &Sent) -> Result<ChainSummary, TestError> {
         self.ready().await?;
         let newest = self.check_agreement().await?;
@@ -133,7 +140,7 @@ impl TestCluster {
             let lost = ["SafetyRecordLost", "store_lost"].iter().filter(|_| self.damaged_node != Some(index));
             for what in lost.chain(&["misbehaved"]) {
                 let times = self.count_log_lines(index, what);
-                ensure(times == 0, || format!("{} says {times} times: {what}", self.name(index)))?;
+                ensure(times == 0, || format!("{} logged `{what}` {times} times", self.name(index)))?;
             }
         }
         if let Some(connection) = self.brokers.clone() {
@@ -141,42 +148,40 @@ impl TestCluster {
             let events = summary.events();
             control.dropped = self.expects_forgeries.then_some(0);
             control.until(self, "every record is published", |control| control.has_all(events)).await?;
-            let statements = control.events.len();
-            ensure(statements == events, || {
-                format!("{statements} events have a record, {events} an outcome")
-            })?;
+            let published = control.events.len();
+            ensure(published == events, || format!("{published} events have a record, {events} an outcome"))?;
         }
         self.check_no_equivocation()?;
         Ok(summary)
     }
 
-    /// Waits until every node has the same newest height, and demands that they have the same decision of it: through the
-    /// history that it names, they agree on every height below.
+    /// Waits until all nodes reach a common height, and checks that their decisions are equal. A decision
+    /// commits to the history, so the nodes then agree on all lower heights, too.
     async fn check_agreement(&mut self) -> Result<Decision, TestError> {
         let goal = self.height().await;
-        self.until("all nodes come to one height", async |cluster| {
+        self.until("all nodes reach the same height", async |cluster| {
             cluster.all(|status| status.certified >= goal).await
         })
         .await?;
         let mut agreed: Option<Decision> = None;
         for index in self.running() {
-            let silent = || TestError::Violation(format!("{} is silent", self.name(index)));
+            let silent = || TestError::Violation(format!("{} does not answer", self.name(index)));
             let mut client = self.local.client(index).await.ok_or_else(silent)?;
             let decision = client.block(goal, 0, 0).await?.decision;
             let same = agreed.as_ref().is_none_or(|agreed| *agreed == decision);
-            ensure(same, || format!("{} has another decision of height {goal}", self.name(index)))?;
+            ensure(same, || format!("{} has a different decision at height {goal}", self.name(index)))?;
             agreed = Some(decision);
         }
         agreed.ok_or_else(|| std::io::Error::other("no nodes").into())
     }
 
-    /// Ends all processes, and demands that nobody ever said two things in one slot.
+    /// Kills all nodes, and checks their capture files for equivocations.
     fn check_no_equivocation(&mut self) -> Result<(), TestError> {
         self.local.kill_all()?;
         for node in &self.local.nodes {
             self.statements.read_capture(&node.home.join(CAPTURE_FILE))?;
         }
-        ensure(self.statements.slots() > 0, || "nothing was heard of any validator".to_owned())?;
+        ensure(self.statements.slots() > 0, || "no validator statement was captured".to_owned())?;
         ensure(self.statements.equivocations.is_empty(), || self.statements.equivocations.join("; "))
     }
 }
@@ -185,7 +190,7 @@ impl TestCluster {
 mod tests {
     use super::*;
 
-    /// Whether an account is accepted in which one event of three ended like this.
+    /// Returns whether the check passes when the second of three events has these outcomes.
     fn passes(outcomes: &[Code], convicted: u64) -> bool {
         let of = |seq, codes: &[Code]| ((Digest::ZERO, 0, seq), codes.to_vec());
         let applied = [Code::EventApplied];

@@ -1,16 +1,16 @@
-//! Real processes under fire: a cluster on this machine is loaded, killed, robbed of its disks and governed; then everything it
-//! promised is looked up.
+//! End-to-end tests with real node processes. Each of the [`scenarios`] puts a local cluster under load,
+//! injects faults, and checks the cluster's guarantees.
 //!
-//! **Promises**: every event that was sent is accounted for *by list*, read with proofs out of the chain and not out of what nodes
-//! said; whatever peers said in all lives of all nodes is compared, slot by slot; a run names its seed first and its replay last.
+//! **Checks**: every sent event is looked up individually in the chain, with proofs. The signed statements of
+//! all validators are compared across restarts, to detect equivocation.
 //!
-//! **Cannot promise**: the same run twice. The seed fixes who is killed and after how many events, not what the system's clock,
-//! its scheduler and its disks do meanwhile.
+//! **Limits**: runs are not deterministic. The seed fixes which node is killed and after how many events, but
+//! not the timing of clock, scheduler and disks. Each run prints its seed and the command that repeats it.
 //!
 //! ```text
-//!   lanes ── the same bytes, at one node after the other, until there is an outcome ──▶ nodes ◀── SIGKILL, start
-//!     │ list of what was sent                                                             │ what peers said
-//!     └──────────────▶ account ◀── every block with proofs ── one node                    └──▶ statements by slot
+//!   Load ── resends each event until it has an outcome ──▶ nodes ◀── TestCluster: kill, restart
+//!     │ sent events                                        │   │ captured peer messages
+//!     └─────────▶ ChainSummary ◀── blocks with proofs ─────┘   └──▶ Statements
 //! ```
 
 pub mod broker;

@@ -1,4 +1,7 @@
-//! Events from many producers to all nodes, until each of them has an outcome.
+//! A load generator that sends events over gRPC until each event has a certified outcome.
+//!
+//! The load has one session for each node. If a connection breaks or stalls, its session resends the same
+//! bytes to the next node.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -20,21 +23,21 @@ use crate::cluster::TIMEOUT;
 use crate::error::ensure;
 use crate::{TestCluster, TestError};
 
-/// The newest seq that each producer has used: its events are 1, 2, 3, … up to it.
+/// The highest sequence number of each producer. The producer has sent all events from 1 up to that number.
 pub type Sent = BTreeMap<Digest, u64>;
 
-/// How the load stands.
+/// The counters that all sessions share.
 #[derive(Debug, Default)]
 pub struct Counters {
     /// Events with a certified outcome.
     pub done: AtomicU64,
-    /// How often an event went to a further node.
+    /// The number of times an event was resent to another node.
     pub resent: AtomicU64,
     /// Streams that broke.
     pub broken: AtomicU64,
 }
 
-/// Lanes at work, one for each node, until they are told to finish.
+/// A running load.
 pub struct Load {
     count: Arc<Counters>,
     sessions: JoinSet<Result<Session, TestError>>,
@@ -42,12 +45,13 @@ pub struct Load {
 }
 
 impl Load {
-    /// Begins: each lane has producers of its own and begins at a node of its own; `under_way` events in each at most.
+    /// Starts an unpaced load. Each session has its own producers, starts at a different node, and keeps at
+    /// most `in_flight` events pending.
     pub fn start(cluster: &TestCluster, in_flight: usize) -> Result<Self, TestError> {
         Self::paced(cluster, in_flight, u64::MAX)
     }
 
-    /// The same, with so many events a second at most.
+    /// Starts a load of at most `rate` events per second.
     pub fn paced(cluster: &TestCluster, in_flight: usize, rate: u64) -> Result<Self, TestError> {
         let (count, (end, ended)) = (Arc::new(Counters::default()), watch::channel(false));
         let nodes = cluster.local.endpoints().nodes;
@@ -70,7 +74,7 @@ impl Load {
         Ok(Self { count, sessions, end })
     }
 
-    /// How it stands.
+    /// Returns the counters.
     #[must_use]
     pub fn count(&self) -> &Counters {
         &self.count
@@ -82,12 +86,12 @@ impl Load {
         self.count.done.load(Ordering::Relaxed)
     }
 
-    /// Waits until so many more events have their outcome; a lane that gives up ends the wait.
+    /// Waits until `events` more events have an outcome. Fails if a session fails.
     pub async fn await_events(&mut self, cluster: &mut TestCluster, events: u64) -> Result<(), TestError> {
         let goal = self.done() + events;
         let mut sessions = Ok(());
         cluster
-            .until("events go on", async |_| {
+            .until("more events are decided", async |_| {
                 sessions = self
                     .sessions
                     .try_join_next()
@@ -98,7 +102,7 @@ impl Load {
         sessions
     }
 
-    /// Nothing new is sent any more; waits until everything that was sent has its outcome, and gives the list.
+    /// Stops generating events, waits for all outcomes, and returns the sent sequence numbers.
     pub async fn finish(&mut self) -> Result<Sent, TestError> {
         self.end.send_replace(true);
         let mut sent = Sent::new();
@@ -114,45 +118,45 @@ impl Load {
     }
 }
 
-/// 20 ms between two looks at what may be sent.
+/// The interval between sends.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// 10 s for a node to come to any outcome; then the same bytes go to another one.
+/// The time without any outcome after which a session moves to the next node.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
-/// 256 events in a message: some 100 KiB.
+/// The most events in one request, about 100 KiB.
 const EVENTS_PER_MESSAGE: usize = 256;
-/// 4 messages that the connection has not taken.
+/// The most requests queued for the connection.
 const MESSAGES: usize = 4;
 
-/// How fast a lane sends.
+/// The limits on a session's sending speed.
 struct Pace {
-    /// Events under way at most.
+    /// The most events without an outcome.
     in_flight: usize,
-    /// Events a second at most, from the begin on: what could not be sent in its time is sent later.
+    /// The average events per second since the start. A delayed session catches up.
     rate: u64,
     started: Instant,
 }
 
-/// Producers with what they have sent.
+/// A group of producers that send through one connection at a time.
 struct Session {
     producers: Vec<Producer>,
     nodes: Vec<Endpoint>,
     chain: ChainId,
     pace: Pace,
     count: Arc<Counters>,
-    /// How many were made.
+    /// The number of events generated so far.
     generated: u64,
-    /// Without a certified outcome, by number.
+    /// The events without a certified outcome, by their number in the session.
     waiting: BTreeMap<u64, Vec<u8>>,
 }
 
-/// One call, from its begin to its end.
+/// The state of one streaming gRPC call.
 #[derive(Default)]
 struct Call {
-    /// The lane's number of each event, in the order of the call.
+    /// The session's number for each event, in the order of sending.
     numbers: Vec<u64>,
-    /// To be sent in this call.
+    /// The events still to be sent in this call.
     next: VecDeque<u64>,
-    /// Ended in a height that is not certified yet.
+    /// The applied events of each height that is not certified yet.
     applied: BTreeMap<u64, Vec<u64>>,
 }
 
@@ -167,7 +171,7 @@ impl Session {
         Self { producers, nodes, chain, pace, count, generated: 0, waiting: BTreeMap::new() }
     }
 
-    /// Sends until everything has its outcome.
+    /// Sends until the load has ended and every event has an outcome.
     async fn run(mut self, end: watch::Receiver<bool>) -> Result<Self, TestError> {
         let mut pause = Backoff::default();
         let mut progress = Instant::now();
@@ -177,7 +181,7 @@ impl Session {
             if matches!(&ended, Err(TestError::Violation(_))) {
                 ended?;
             }
-            // One call may have lasted for minutes, and left nothing.
+            // An empty list also counts as progress, because a long call may have completed all its events.
             if self.waiting.is_empty() || self.waiting.first_key_value().map(|(number, _)| *number) != before
             {
                 pause = Backoff::default();
@@ -234,7 +238,7 @@ impl Session {
                     if !events.is_empty() && messages.try_send(pb::LoadRequest { events }).is_ok() {
                         call.numbers.extend(numbers);
                     } else {
-                        // The connection is full: in their order, later.
+                        // The queue is full, so the events are put back in their original order.
                         numbers.into_iter().rev().for_each(|number| call.next.push_front(number));
                     }
                 }
@@ -261,14 +265,14 @@ impl Session {
         Ok(())
     }
 
-    /// Takes an answer in; whether any event came to an end by it.
+    /// Handles a reply. Returns whether any event got its certified outcome.
     fn on_reply(&mut self, call: &mut Call, reply: &pb::LoadReply) -> Result<bool, TestError> {
         let index = |number: u64| usize::try_from(number).ok();
         for refused in &reply.refused {
             let code = u16::try_from(refused.code).ok().and_then(Code::from_number);
             let busy = code
                 .is_none_or(|code| code.class() != Class::NotInBlock || code.name().starts_with("mempool"));
-            ensure(busy, || format!("an event in order was refused: {code:?}, {}", refused.note))?;
+            ensure(busy, || format!("a valid event was refused: {code:?}, {}", refused.note))?;
             let number = index(refused.number).and_then(|index| call.numbers.get(index));
             call.next.extend(number);
         }

@@ -1,7 +1,8 @@
-//! `cybermesh-cluster`: one story of a cluster under fire, with its verdict.
+//! `cybermesh-cluster` runs one scenario and prints its result.
 //!
-//! Called with a word that is none of its stories, this is the program `cybermesh` itself: so nodes and people's commands can be run
-//! without a second binary. `--program` takes the one that ships.
+//! If the first argument is not a scenario, this binary acts as `cybermesh`, so nodes and CLI commands need
+//! no second binary. A scenario must therefore not share its name with a command. `--program` selects the
+//! real `cybermesh` binary instead.
 
 mod tables;
 
@@ -19,9 +20,10 @@ use cybermesh_e2e::scenarios::{
 };
 use cybermesh_e2e::{Plan, TestError, broker};
 
-/// Real validators on this machine, and what can happen to them.
+/// Runs a fault scenario against four real validators on this machine.
 ///
-/// Run by `scripts/kafka.sh run`, every chain has Apache Kafka as its bus, and all records on it are checked in the end.
+/// Under `scripts/kafka.sh run`, the chain uses Apache Kafka as its bus, and all published records are
+/// checked at the end.
 #[derive(Parser)]
 #[command(name = "cybermesh-cluster", version)]
 struct Arguments {
@@ -33,13 +35,13 @@ struct Arguments {
 
 #[derive(Args)]
 struct Options {
-    /// Fixes who is hurt, and after how many events; by the clock without it.
+    /// The seed that determines which nodes fail and when. The default is the current time.
     #[arg(long, global = true)]
     seed: Option<u64>,
-    /// The `cybermesh` to run.
+    /// The `cybermesh` binary to run.
     #[arg(long, global = true)]
     program: Option<PathBuf>,
-    /// Producers.
+    /// The number of producers.
     #[arg(long, global = true, default_value_t = 16)]
     producers: u16,
     /// The first port that is tried.
@@ -49,139 +51,139 @@ struct Options {
 
 #[derive(Subcommand, Clone, Copy)]
 enum Scenario {
-    /// Nodes are killed at random moments under load; then every event is accounted for.
+    /// Kills nodes at random moments under load, then checks every event.
     Kills {
-        /// How many kills.
+        /// The number of kills.
         #[arg(long, default_value_t = 8)]
         kills: u64,
-        /// How many events at least.
+        /// The minimum number of events.
         #[arg(long, default_value_t = 5000)]
         events: u64,
     },
-    /// The leader is killed again and again: how long nothing is decided.
+    /// Kills the leader repeatedly and measures the pauses between decisions.
     LeaderKills {
-        /// How many kills.
+        /// The number of kills.
         #[arg(long, default_value_t = 5)]
         kills: u64,
     },
-    /// Two of four are down: nothing is decided until they are back.
+    /// Kills two of four nodes and checks that decisions stop until they return.
     QuorumLoss {
-        /// How many times.
+        /// The number of rounds.
         #[arg(long, default_value_t = 1)]
         rounds: u64,
     },
-    /// All are killed at one moment, under load.
+    /// Kills all nodes simultaneously under load.
     ClusterCrash {
-        /// How many times.
+        /// The number of rounds.
         #[arg(long, default_value_t = 3)]
         rounds: u64,
-        /// The power goes: disks keep what was synced, and any part of the rest.
+        /// Simulates a power loss: disks keep synced data and an arbitrary part of the rest.
         #[arg(long)]
         power: bool,
     },
-    /// The data of a node is deleted.
+    /// Deletes all data of one node.
     WipedDisk,
-    /// The payload store of a node is deleted.
+    /// Deletes the payload store of one node.
     LostPayload,
-    /// An older copy of a node's data is put back.
+    /// Restores an outdated copy of one node's data.
     StaleBackup,
-    /// Bytes of a node's tables are changed.
+    /// Corrupts the state store of one node.
     CorruptState,
-    /// The clock of a node is ten minutes ahead.
+    /// Sets the clock of one node ten minutes ahead.
     ClockSkew,
-    /// Nobody is hurt: what nodes take of processor and memory, idle and under a steady load.
+    /// Measures the CPU and memory use of nodes, idle and under a steady load.
     SteadyLoad {
-        /// How long.
+        /// The duration in minutes.
         #[arg(long, default_value_t = 10)]
         minutes: u64,
-        /// Events a second.
+        /// The rate in events per second.
         #[arg(long, default_value_t = 500)]
         rate: u64,
     },
-    /// Events come in by Apache Kafka and records go out by it, while nodes are killed and the broker goes and comes back. To be run by
-    /// `scripts/kafka.sh run`.
+    /// Sends events through Kafka while nodes are killed and the broker restarts. Needs `scripts/kafka.sh
+    /// run`.
     Kafka {
-        /// How many kills.
+        /// The number of kills.
         #[arg(long, default_value_t = 4)]
         kills: u64,
-        /// How many events.
+        /// The number of events.
         #[arg(long, default_value_t = 3000)]
         events: u64,
     },
-    /// The node that publishes to Apache Kafka sleeps through its term, and wakes in that of another one.
+    /// Pauses the publisher, and resumes it during another node's term.
     PausedPublisher {
-        /// How many times.
+        /// The number of rounds.
         #[arg(long, default_value_t = 3)]
         rounds: u64,
     },
-    /// Somebody with a publisher's credentials writes what he likes to Apache Kafka.
+    /// Writes forged records to Kafka with a publisher's credentials.
     ByzantinePublisher,
-    /// Validators, one after the other, hand no event in, and call all of them unfit.
+    /// Makes each validator in turn submit no events and write false dead letters.
     CensoringValidator,
-    /// One producer writes tens of thousands of events at once, and keeps no rule for their numbers.
+    /// Floods one partition with events that have irregular sequence numbers.
     EventFlood {
-        /// How many.
+        /// The number of events.
         #[arg(long, default_value_t = 50_000)]
         events: u64,
     },
-    /// Topics get more partitions, lose records, are made anew.
+    /// Adds partitions to a source topic, expires its records, and recreates it.
     TopicChanges,
-    /// Nobody is hurt: how long events take from Apache Kafka and back to it.
+    /// Measures the latency from an event on Kafka to its proven record.
     Latency {
-        /// Events a second.
+        /// The rate in events per second.
         #[arg(long, default_value_t = 1000)]
         rate: u64,
-        /// How long.
+        /// The duration in seconds.
         #[arg(long, default_value_t = 10)]
         seconds: u64,
     },
-    /// A browser and the client kit follow the streams of nodes that are killed.
+    /// Kills nodes while a browser and the Python client follow their HTTP streams.
     StreamFailover {
-        /// How many kills.
+        /// The number of kills.
         #[arg(long, default_value_t = 6)]
         kills: u64,
-        /// How many events.
+        /// The number of events.
         #[arg(long, default_value_t = 5000)]
         events: u64,
     },
-    /// A thousand listen to the streams of one node, and ten never read.
+    /// Opens many HTTP streams to one node, plus ten streams that are never read.
     StreamFanout {
-        /// How many listen.
+        /// The number of streams that are read.
         #[arg(long, default_value_t = 1000)]
         streams: usize,
-        /// Events a second.
+        /// The rate in events per second.
         #[arg(long, default_value_t = 20)]
         rate: u64,
-        /// How long.
+        /// The duration in seconds.
         #[arg(long, default_value_t = 90)]
         seconds: u64,
     },
-    /// Prometheus watches with the rules that ship, and each alert is given its cause.
+    /// Triggers every alert rule under a real Prometheus.
     Alerts,
-    /// Thousands of strangers sit at the ports of a node, say nothing, too little or far too much.
+    /// Floods a node's ports with idle connections, slow requests and oversized requests.
     ConnectionFlood,
-    /// A gateway signs for those who write plain records, and is killed.
+    /// Kills the gateway repeatedly while it signs records.
     GatewayKills {
-        /// How many kills.
+        /// The number of kills.
         #[arg(long, default_value_t = 4)]
         kills: u64,
-        /// How many records.
+        /// The number of records.
         #[arg(long, default_value_t = 5000)]
         events: u64,
     },
-    /// Apache Kafka is away for long, while events come by the API.
+    /// Stops the broker while events arrive through the API.
     BrokerOutage {
-        /// How long; a producer of the rig gives up after 180.
+        /// The duration of the outage in seconds. The load generator gives up after 180.
         #[arg(long, default_value_t = 60)]
         seconds: u64,
     },
-    /// Apache Kafka is away for three times as long as events stay young, while producers go on.
+    /// Stops the broker for three times the maximum event age while producers keep writing.
     LongOutage,
-    /// A node has a wrong password for Apache Kafka: `KAFKA_SECURE=1 scripts/kafka.sh run …`.
+    /// Gives one node a wrong Kafka password. Needs `KAFKA_SECURE=1 scripts/kafka.sh run`.
     WrongPassword,
-    /// Nodes lack a right at Apache Kafka, one after the other: `KAFKA_SECURE=1 scripts/kafka.sh run …`.
+    /// Removes each required Kafka ACL in turn. Needs `KAFKA_SECURE=1 scripts/kafka.sh run`.
     MissingAcls,
-    /// Administrators register, renew and revoke a key, and change the validators.
+    /// Registers, renews and revokes a key, and changes the validator set.
     Governance,
 }
 
@@ -272,7 +274,7 @@ async fn run_scenario(plan: &Plan, scenario: Scenario) -> Result<tables::Table, 
         Scenario::LostPayload => tables::disk(disk_faults::run(plan, DiskFault::Payload).await?),
         Scenario::StaleBackup => tables::disk(disk_faults::run(plan, DiskFault::OldCopy).await?),
         Scenario::CorruptState => tables::disk(disk_faults::run(plan, DiskFault::Tampered).await?),
-        Scenario::ClockSkew => vec![("the node said", clock_skew::run(plan).await?)],
+        Scenario::ClockSkew => vec![("the node reported", clock_skew::run(plan).await?)],
         Scenario::SteadyLoad { minutes, rate } => {
             tables::steady_load(&steady_load::run(plan, minutes, rate).await?)
         }
@@ -303,9 +305,9 @@ async fn run_scenario(plan: &Plan, scenario: Scenario) -> Result<tables::Table, 
             tables::broker_outage(&broker_outage::run(plan, seconds).await?)
         }
         Scenario::LongOutage => tables::long_outage(&long_outage::run(plan).await?),
-        Scenario::WrongPassword => vec![("the node said", wrong_password::run(plan).await?)],
+        Scenario::WrongPassword => vec![("the node reported", wrong_password::run(plan).await?)],
         Scenario::MissingAcls => {
-            missing_acls::run(plan).await?.into_iter().map(|line| ("a node said", line)).collect()
+            missing_acls::run(plan).await?.into_iter().map(|line| ("a node reported", line)).collect()
         }
         Scenario::Governance => governance::run(plan).await?.into_iter().map(|line| ("done", line)).collect(),
     })

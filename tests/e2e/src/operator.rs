@@ -1,4 +1,4 @@
-//! Questions to a node over plain HTTP, as any tool asks them.
+//! Inspects and controls a cluster as an operator would: through HTTP, the CLI, logs, signals and `/proc`.
 
 use std::ffi::OsStr;
 use std::net::SocketAddr;
@@ -13,17 +13,18 @@ use tokio::process::Command;
 use crate::error::ensure;
 use crate::{TestCluster, TestError};
 
-/// The lines of an answer, head and all: a stream has no end.
+/// Sends a GET request. Returns a line reader that includes the headers, since a streamed response never
+/// ends.
 pub(crate) async fn get(address: SocketAddr, path: &str) -> Result<Lines<BufReader<TcpStream>>, TestError> {
     let mut stream = TcpStream::connect(address).await?;
-    let question = format!("GET {path} HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n\r\n");
-    stream.write_all(question.as_bytes()).await?;
+    let request = format!("GET {path} HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n\r\n");
+    stream.write_all(request.as_bytes()).await?;
     Ok(BufReader::new(stream).lines())
 }
 
-/// One of a node's metrics.
+/// Reads one integer metric of a node.
 pub(crate) async fn metric(cluster: &TestCluster, index: usize, name: &str) -> Result<u64, TestError> {
-    let missing = || TestError::Violation(format!("{} does not count {name}", cluster.name(index)));
+    let missing = || TestError::Violation(format!("{} has no metric {name}", cluster.name(index)));
     let node = cluster.local.nodes.get(index).ok_or_else(missing)?;
     let mut lines = get(node.plan.admin, "/metrics").await?;
     while let Some(line) = lines.next_line().await? {
@@ -34,7 +35,7 @@ pub(crate) async fn metric(cluster: &TestCluster, index: usize, name: &str) -> R
     Err(missing())
 }
 
-/// The most records of sources that some node has before itself, as far as it has looked.
+/// Returns the highest source lag that any node reports.
 pub(crate) async fn lag(cluster: &TestCluster) -> Result<u64, TestError> {
     let mut most = 0;
     for index in 0..cluster.n() {
@@ -43,7 +44,7 @@ pub(crate) async fn lag(cluster: &TestCluster) -> Result<u64, TestError> {
     Ok(most)
 }
 
-/// Runs a command, demands that it succeeds, and gives what it says.
+/// Runs a `cybermesh` command, checks that it succeeds, and returns its output.
 pub(crate) async fn run_cli<S: AsRef<OsStr>>(
     cluster: &TestCluster,
     arguments: &[S],
@@ -63,7 +64,7 @@ pub(crate) async fn run_cli<S: AsRef<OsStr>>(
     Ok(output)
 }
 
-/// The newest term, and the node whose it is, by what nodes say.
+/// Returns the newest publisher term and its node, according to the logs.
 pub(crate) fn publisher(cluster: &TestCluster) -> Option<(u64, usize)> {
     let term = |index: usize| {
         let lines = cluster.log_lines(index, "\"publisher_term_started\"");
@@ -73,9 +74,10 @@ pub(crate) fn publisher(cluster: &TestCluster) -> Option<(u64, usize)> {
     cluster.running().filter_map(|index| Some((term(index)?, index))).max()
 }
 
-/// Stops the node that publishes, wherever in its work it is.
+/// Pauses the current publisher with SIGSTOP and returns its index.
 pub(crate) fn pause_publisher(cluster: &TestCluster) -> Result<usize, TestError> {
-    let (_, index) = publisher(cluster).ok_or_else(|| TestError::Violation("nobody publishes".into()))?;
+    let (_, index) =
+        publisher(cluster).ok_or_else(|| TestError::Violation("no node is the publisher".into()))?;
     signal(cluster, index, Signal::STOP)?;
     Ok(index)
 }
@@ -84,11 +86,11 @@ pub(crate) fn pause_publisher(cluster: &TestCluster) -> Result<usize, TestError>
 pub(crate) fn signal(cluster: &TestCluster, index: usize, signal: Signal) -> Result<(), TestError> {
     let pid = cluster.local.nodes.get(index).and_then(|node| node.pid());
     let pid = pid.and_then(|pid| Pid::from_raw(pid.try_into().ok()?));
-    ensure(pid.is_some(), || format!("{} does not run", cluster.name(index)))?;
+    ensure(pid.is_some(), || format!("{} is not running", cluster.name(index)))?;
     pid.map_or(Ok(()), |pid| Ok(kill_process(pid, signal).map_err(std::io::Error::from)?))
 }
 
-/// Memory of a process, as Linux tells it: what is resident now, or the most that ever was.
+/// Reads a memory figure of a process from `/proc`, in MB: `VmRSS:` (current) or `VmHWM:` (peak).
 pub(crate) fn memory_mb(pid: u32, which: &str) -> Result<f64, TestError> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
     let line = status.lines().find_map(|line| line.strip_prefix(which));
@@ -96,21 +98,21 @@ pub(crate) fn memory_mb(pid: u32, which: &str) -> Result<f64, TestError> {
     Ok(kib.unwrap_or_default() * 1024.0 / 1e6)
 }
 
-/// Thousands of connections are as many open files.
+/// Raises this process's limit on open files, for scenarios with thousands of connections.
 pub(crate) fn raise_file_limit() -> Result<(), TestError> {
     let files = getrlimit(Resource::Nofile);
     let raised = setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files });
     Ok(raised.map_err(std::io::Error::from)?)
 }
 
-/// A change on its way: written, signed by two administrators, handed in.
+/// Proposes a governance change, signs it as two administrators, and submits it.
 pub(crate) async fn govern(cluster: &TestCluster, change: &[&str]) -> Result<(), TestError> {
-    // Heights only grow: each change has a file of its own.
+    // The height makes the file name unique.
     let height = cluster.height().await;
     let until = (height + 100_000).to_string();
     let chain = cluster.local.chain.to_string();
     let file = path(cluster, &format!("change-{height}.gov"));
-    let terms = ["--reason", "the rig tries it", "--until", &until, "--genesis", &chain, "--out", &file];
+    let terms = ["--reason", "end-to-end test", "--until", &until, "--genesis", &chain, "--out", &file];
     run_cli(cluster, &[change, &terms].concat()).await?;
     for key in cluster.local.administrators.iter().take(2) {
         run_cli(cluster, &["gov", "sign", &file, "--key", &key.display().to_string()]).await?;

@@ -1,7 +1,8 @@
-//! The power goes: of what nodes wrote, their disks keep what was synced and any part of the rest.
+//! Simulates power loss: a disk keeps the synced data and an arbitrary part of the rest.
 //!
-//! A node runs under the library of the crash rig, which notes every write and sync below its `data/`. When it is dead, the notes are
-//! played onto a disk as harsh as the standard allows, and what that kept is the node's data from then on.
+//! Each node runs with the preloaded library of the crash tests, which traces every write and sync under
+//! `data/`. After a kill, the trace is replayed on a disk model that gives only the POSIX guarantees. The
+//! surviving files replace the node's data.
 
 use std::fs;
 use std::io;
@@ -14,7 +15,7 @@ use cybermesh_fixtures::rng::Rng;
 
 use crate::TestError;
 
-/// The file with the notes, in a node's home.
+/// The trace file in a node's home.
 const TRACE: &str = "trace";
 
 /// The disks of all nodes, as they were when each was started.
@@ -24,11 +25,11 @@ pub struct Power {
 }
 
 impl Power {
-    /// Makes a program that runs the nodes of another one under the library.
+    /// Writes a wrapper script that runs `program` with the tracing library.
     pub fn program(folder: &Path, program: &Path) -> Result<PathBuf, TestError> {
         let library = cut::library(folder).map_err(io::Error::other)?;
         let wrapped = folder.join("node.sh");
-        // As a local cluster starts a node: `start --with-parent --home HOME`.
+        // `$4` is the home directory in `start --with-parent --home HOME`.
         let text = format!(
             "#!/bin/sh\nexport POWERLOSS_FOLDER=\"$4/data\" POWERLOSS_TRACE=\"$4/{TRACE}\" LD_PRELOAD='{}'\nexec '{}' \"$@\"\n",
             library.display(),
@@ -39,13 +40,13 @@ impl Power {
         Ok(wrapped)
     }
 
-    /// So many disks, nothing on them yet.
+    /// Creates the simulation for `nodes` nodes.
     #[must_use]
     pub fn new(nodes: usize, seed: u64) -> Self {
         Self { disks: vec![None; nodes], random: Rng::new(seed) }
     }
 
-    /// A node is about to start: everything there is on its disk.
+    /// Takes a snapshot of a node's data before the node starts. The snapshot counts as synced.
     pub fn on(&mut self, index: usize, home: &Path) -> Result<(), TestError> {
         if let Some(disk) = self.disks.get_mut(index) {
             *disk = Some(Disk::load(&home.join("data"))?);
@@ -53,20 +54,20 @@ impl Power {
         Ok(())
     }
 
-    /// Its power went: what its disk kept takes the place of its data.
+    /// Replaces a killed node's data by the data that survives a power loss.
     pub fn off(&mut self, index: usize, home: &Path) -> Result<(), TestError> {
         let Some(mut disk) = self.disks.get_mut(index).and_then(Option::take) else { return Ok(()) };
         let data = home.join("data");
-        let left = home.join("left");
-        let notes = home.join(TRACE);
-        if notes.exists() {
-            disk.play(trace::read(&fs::read(&notes)?));
-            fs::remove_file(&notes)?;
+        let survived = home.join("left");
+        let trace_file = home.join(TRACE);
+        if trace_file.exists() {
+            disk.play(trace::read(&fs::read(&trace_file)?));
+            fs::remove_file(&trace_file)?;
         }
         let keeps = [Keeps::Nothing, Keeps::Beginning, Keeps::AnyPart];
         let chosen = usize::try_from(self.random.below(3)).ok().and_then(|one| keeps.get(one).copied());
-        disk.cut(chosen.unwrap_or(Keeps::Nothing), &mut self.random, &left)?;
+        disk.cut(chosen.unwrap_or(Keeps::Nothing), &mut self.random, &survived)?;
         fs::remove_dir_all(&data)?;
-        Ok(fs::rename(left, data)?)
+        Ok(fs::rename(survived, data)?)
     }
 }

@@ -1,4 +1,6 @@
-//! Producers that write to `ai.*`, and the list of what has to become of it.
+//! Producers that write to `ai.*` and track the expected outcome of each record.
+//!
+//! The last producer is faulty: some of its records are dated ahead, unsigned or wrongly signed.
 
 use std::collections::BTreeSet;
 
@@ -17,36 +19,36 @@ use crate::{TestCluster, TestError, broker};
 
 /// The topic that producers write to.
 pub(crate) const TOPIC: &str = "ai.anomalies.v1";
-/// Every 50th record of the careless one is of each kind that comes to nothing.
+/// The faulty producer makes each kind of mistake once in this many records.
 const MISTAKE_PERIOD: u64 = 50;
-/// 1 h ahead of its time: no block applies that.
+/// A time offset of one hour, which makes the executor reject the event.
 const AHEAD_MS: u64 = 3_600_000;
 
-/// Producers with what they wrote.
+/// The producers and the records that they have written.
 pub(crate) struct KafkaProducers {
     producers: Vec<Producer>,
     writer: Sender,
-    /// Records written.
+    /// The number of records written.
     pub(crate) written: u64,
-    /// Their bytes.
+    /// The total size of their values.
     pub(crate) bytes: u64,
-    /// Written, and not acknowledged yet.
+    /// The number of records without a delivery report.
     unacknowledged: usize,
-    /// Events that are fit for a block.
+    /// The events that must be decided.
     pub(crate) events: BTreeSet<ItemId>,
-    /// Those of them that come to nothing there.
+    /// The subset of `events` that the executor must reject.
     dated_ahead: BTreeSet<ItemId>,
-    /// What is fit for none, as it was written.
+    /// The record values that must become dead letters.
     pub(crate) invalid: BTreeSet<Vec<u8>>,
-    /// Somebody else writes to their topics, or about their records: there is more than what follows from theirs.
+    /// Whether the scenario causes additional events or dead letters that this struct does not track.
     pub(crate) foreign_records: bool,
 }
 
 impl KafkaProducers {
-    /// Begins once all nodes read; with whoever reads the other end.
+    /// Waits until the nodes use Kafka, then returns the producers and an observer of the outbound topics.
     pub(crate) async fn start(cluster: &mut TestCluster) -> Result<(Self, ControlObserver), TestError> {
         let connection = cluster.brokers.clone().ok_or_else(broker::missing)?;
-        // By then they have made all topics.
+        // Nodes start reading and publishing only after they have created the topics.
         let ready = async |cluster: &TestCluster| {
             (0..cluster.n()).all(|producer| cluster.count_log_lines(producer, "\"inbound_started\"") > 0)
                 && publisher(cluster).is_some()
@@ -66,12 +68,12 @@ impl KafkaProducers {
         Ok((producers, ControlObserver::new(&connection, &cluster.local)?))
     }
 
-    /// The next records, by each producer in turn; the last one is careless.
+    /// Writes `records` records, rotating through the producers.
     pub(crate) fn write(&mut self, records: u64) -> Result<(), TestError> {
         (0..records).try_for_each(|_| self.write_one())
     }
 
-    /// Writes so many, and waits until all events have their record.
+    /// Writes `records` records and waits until all outcomes are published.
     pub(crate) async fn write_and_wait(
         &mut self,
         cluster: &mut TestCluster,
@@ -82,14 +84,14 @@ impl KafkaProducers {
         control.until(cluster, "every event has its record", |control| self.all_published(control)).await
     }
 
-    /// Whether every event that is fit for a block has its record.
+    /// Returns whether every event in `events` has its outbound record.
     fn all_published(&self, control: &ControlObserver) -> bool {
         control.events.len() >= self.events.len()
             && self.events.iter().all(|id| control.events.contains_key(id))
     }
 
-    /// The careless one leaves the others, and writes so many events to another topic: with holes in their numbers, two with the same
-    /// one, and some far ahead.
+    /// Takes the faulty producer out of the rotation and floods `topic` with its events. Some sequence
+    /// numbers are skipped, reused or far ahead.
     pub(crate) fn flood(&mut self, topic: &str, records: u64) -> Result<(), TestError> {
         let Some(mut producer) = self.producers.pop() else { return Ok(()) };
         self.foreign_records = true;
@@ -113,7 +115,7 @@ impl KafkaProducers {
         Ok(())
     }
 
-    /// Learns anew which partitions their topics have.
+    /// Creates a new Kafka client, which fetches the current partition counts.
     pub(crate) fn reconnect(&mut self, connection: &Connection) -> Result<(), TestError> {
         self.writer = Sender::new(connection).map_err(std::io::Error::other)?;
         Ok(())
@@ -135,7 +137,7 @@ impl KafkaProducers {
         let value = match mistake {
             2 => format!(r#"{{"class_uid":2004,"number":{number}}}"#).into_bytes(),
             3 => {
-                // A place that is not used: the next event takes it.
+                // A forged event uses no sequence number, so the next event reuses it.
                 let mut forged = producer.sign(event).map_err(std::io::Error::other)?;
                 producer.seq -= 1;
                 forged.last_mut().into_iter().for_each(|byte| *byte ^= 1);
@@ -157,7 +159,7 @@ impl KafkaProducers {
         Ok(())
     }
 
-    /// Whether everything that was written stands.
+    /// Returns whether the broker has acknowledged all records.
     fn all_delivered(&mut self) -> Result<bool, TestError> {
         let acknowledged = self.writer.delivery_reports();
         self.unacknowledged -= acknowledged.len();
@@ -167,7 +169,7 @@ impl KafkaProducers {
         Ok(self.unacknowledged == 0)
     }
 
-    /// The newest seq of each producer that makes no mistakes.
+    /// Returns the highest sequence number of each producer except the faulty one.
     pub(crate) fn sent_by_correct(&self) -> Sent {
         let sent_by_correct =
             self.producers.split_last().map_or(&[][..], |(_, sent_by_correct)| sent_by_correct);
@@ -177,7 +179,8 @@ impl KafkaProducers {
             .collect()
     }
 
-    /// Waits until everything has its outcome, and compares that with what was written, as lists. Gives how many events were rejected.
+    /// Waits for all outcomes and dead letters, and compares them with the expected sets. Returns the number
+    /// of rejected events.
     pub(crate) async fn check_outcomes(
         &mut self,
         cluster: &mut TestCluster,
@@ -185,7 +188,7 @@ impl KafkaProducers {
     ) -> Result<u64, TestError> {
         let mut all_delivered = Ok(false);
         cluster
-            .until("everything stands that was written", async |_| {
+            .until("all records are delivered", async |_| {
                 all_delivered = self.all_delivered();
                 !matches!(all_delivered, Ok(false))
             })
@@ -195,24 +198,24 @@ impl KafkaProducers {
             control.dead_letters.iter().filter_map(|dead_letter| dead_letter.value.clone()).collect()
         };
         control
-            .until(cluster, "everything has its outcome", |control| {
+            .until(cluster, "every record has an outcome or a dead letter", |control| {
                 self.all_published(control) && dead_lettered(control).is_superset(&self.invalid)
             })
             .await?;
         let rejected = |id: &ItemId| control.events.get(id).is_some_and(|code| !is_applied(*code));
         let rejected: BTreeSet<_> = self.events.iter().copied().filter(rejected).collect();
         ensure(self.foreign_records || control.events.len() == self.events.len(), || {
-            "other events than were sent".into()
+            "the published events differ from the sent events".into()
         })?;
         ensure(rejected == self.dated_ahead, || format!("{} events were rejected", rejected.len()))?;
         ensure(self.foreign_records || dead_lettered(control) == self.invalid, || {
-            "there are letters about other records than those unfit for a block".into()
+            "valid records have dead letters".into()
         })?;
         Ok(rejected.len() as u64)
     }
 }
 
-/// Whether an event had its effect.
+/// Returns whether the outcome means that the event was applied.
 pub(crate) const fn is_applied(code: Code) -> bool {
     matches!(code, Code::EventApplied | Code::EventAppliedLate)
 }

@@ -1,4 +1,4 @@
-//! A Prometheus with the rules that ship, which watches the nodes of a rig.
+//! Runs Prometheus with the shipped alert rules against a test cluster.
 
 use std::fmt::Write as _;
 use std::fs::{self, File};
@@ -13,19 +13,19 @@ use tokio::time::interval;
 use crate::error::ensure;
 use crate::{TestCluster, TestError, operator};
 
-/// 10 minutes: an alert looks back over five, and waits for two.
+/// The timeout for an alert to fire. A rule looks back up to five minutes, then stays pending for up to two.
 const TIMEOUT: Duration = Duration::from_secs(600);
-/// 1 s between two looks.
+/// The interval between queries.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Its process.
+/// A running Prometheus process.
 pub(crate) struct Prometheus {
     address: SocketAddr,
     process: Child,
 }
 
 impl Prometheus {
-    /// Starts it, and waits until it has asked every node.
+    /// Starts Prometheus and waits until it has scraped every node.
     pub(crate) async fn start(cluster: &mut TestCluster) -> Result<Self, TestError> {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
         let folder = cluster.local.folder.join("prometheus");
@@ -67,7 +67,7 @@ impl Prometheus {
         Ok(prometheus)
     }
 
-    /// Those of these alerts that fire now.
+    /// Returns the subset of `alerts` that is firing.
     pub(crate) async fn firing(&self, alerts: &[&'static str]) -> Result<Vec<&'static str>, TestError> {
         let all = self.query("alerts").await?;
         let all = all["alerts"].as_array().cloned().unwrap_or_default();
@@ -77,7 +77,7 @@ impl Prometheus {
         Ok(alerts.iter().filter(fires).copied().collect())
     }
 
-    /// Waits until one of these fires.
+    /// Waits until at least one of `alerts` fires.
     pub(crate) async fn next(
         &self,
         cluster: &mut TestCluster,
@@ -104,13 +104,13 @@ impl Prometheus {
                 return Ok(answer["data"].clone());
             }
         }
-        Err(std::io::Error::other("Prometheus says nothing").into())
+        Err(std::io::Error::other("Prometheus sent no JSON response").into())
     }
 }
 
 impl Drop for Prometheus {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // The process may have exited already.
         drop(self.process.kill());
         drop(self.process.wait());
     }

@@ -1,6 +1,7 @@
-//! What consumers saved, in the hands of somebody who has nothing but the genesis hash: no node runs, and no broker.
+//! Verifies saved topics offline, with only the genesis hash and without nodes or a broker.
 //!
-//! **Demands**: both implementations take all of it, and name the one record that was removed, altered, moved or repeated.
+//! **Checks**: the Rust and Python verifiers accept the intact file, and both report a record that was
+//! removed, altered, moved or repeated.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -16,14 +17,15 @@ use tokio::process::Command;
 use crate::error::ensure;
 use crate::{TestCluster, TestError, broker};
 
-/// The exit code of whoever finds something wrong.
+/// The exit code of a failed verification.
 const VERIFICATION_FAILED: i32 = 6;
-/// The topic whose record is touched.
+/// The topic in which one record is tampered with.
 const TAMPERED_TOPIC: &str = "control.events.v1";
 
-/// A record and where it stood.
+/// A record with its partition.
 type Saved = (TopicPartition, Record);
-/// What is done to the record with this number, and the code it is named with; an altered one breaks one rule or another.
+/// A name, a change to the record at an index, and the expected error code. An altered record can fail with
+/// various codes.
 type Tampering = (&'static str, fn(&mut Vec<Saved>, usize), &'static str);
 
 const TAMPERINGS: [Tampering; 4] = [
@@ -38,7 +40,7 @@ fn alter(all: &mut [Saved], one: usize) {
     value.flat_map(|value| value.last_mut()).for_each(|byte| *byte ^= 1);
 }
 
-/// Saves all topics, ends the broker, and has them checked. Gives how many records there are.
+/// Saves all outbound topics, stops the broker, and runs the checks. Returns the number of records.
 pub(crate) async fn check(cluster: &TestCluster) -> Result<usize, TestError> {
     let connection = cluster.brokers.clone().ok_or_else(broker::missing)?;
     let topics = Topics::new(&cluster.local.genesis).ok_or_else(broker::missing)?;
@@ -52,14 +54,16 @@ pub(crate) async fn check(cluster: &TestCluster) -> Result<usize, TestError> {
     let file = cluster.local.folder.join("saved.records");
     save(&file, &saved)?;
     for (verifier, output) in run_verifiers(cluster, &file).await? {
-        ensure(output.status.success(), || format!("{verifier} refuses what was saved: {}", text(&output)))?;
+        ensure(output.status.success(), || {
+            format!("{verifier} refuses the intact records: {}", text(&output))
+        })?;
     }
     let alike =
         |pair: &[Saved]| matches!(pair, [(one, _), (next, _)] if one == next && one.topic == TAMPERED_TOPIC);
     let tampered: Vec<_> =
         (0..).zip(saved.windows(2)).filter(|(_, pair)| alike(pair)).map(|(one, _)| one).collect();
     let one = tampered.get(tampered.len() / 2).copied();
-    let one = one.ok_or_else(|| TestError::Violation(format!("{TAMPERED_TOPIC} has hardly any records")))?;
+    let one = one.ok_or_else(|| TestError::Violation(format!("{TAMPERED_TOPIC} has too few records")))?;
     for (what, tamper, code) in TAMPERINGS {
         let mut tampered = saved.clone();
         tamper(&mut tampered, one);
@@ -69,14 +73,14 @@ pub(crate) async fn check(cluster: &TestCluster) -> Result<usize, TestError> {
             let ended = output.status.code();
             let named = text.contains(code) && text.contains(TAMPERED_TOPIC);
             ensure(named && ended == Some(VERIFICATION_FAILED), || {
-                format!("{verifier}, one {what}: {ended:?}, {text}")
+                format!("{verifier}, record {what}: {ended:?}, {text}")
             })?;
         }
     }
     Ok(saved.len())
 }
 
-/// As `docs/bus.md` has people save them.
+/// Writes the records in the file format that `docs/bus.md` describes.
 fn save(file: &Path, saved: &[Saved]) -> std::io::Result<()> {
     let mut file = BufWriter::new(File::create(file)?);
     for (TopicPartition { topic, partition }, record) in saved {
@@ -88,7 +92,7 @@ fn save(file: &Path, saved: &[Saved]) -> std::io::Result<()> {
     file.flush()
 }
 
-/// What the program says, and what the client kit.
+/// Runs the Rust and Python verifiers on `file`.
 async fn run_verifiers(cluster: &TestCluster, file: &Path) -> Result<[(&'static str, Output); 2], TestError> {
     let python = std::env::var("KAFKA_PYTHON").map_err(|_| broker::missing())?;
     let genesis = cluster.local.nodes.first().map(|node| node.home.join("genesis.cbor")).unwrap_or_default();

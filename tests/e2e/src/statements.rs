@@ -1,8 +1,8 @@
-//! What validators said, over all their lives: nobody says two different things in one slot.
+//! Detects equivocation: no validator may sign two different statements for one slot, even across restarts.
 //!
-//! **Read** from what each node wrote down of its peers (`log.capture`): proposals, votes, timeouts, attestations, and the same
-//! once more inside the certificates that travel with them. Signatures are not checked again; the nodes have done that, and all
-//! of them are honest here.
+//! The input is each node's capture of peer messages (`log.capture`): proposals, votes, timeouts and
+//! attestations, including the statements inside certificates. Signatures are not verified again, because all
+//! nodes in these scenarios are honest.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -19,33 +19,33 @@ use cybermesh_proto::{ChainId, Digest, ValidatorIndex};
 use crate::TestError;
 use crate::error::ensure;
 
-/// Kind, epoch, place within it, author.
+/// A statement's kind, epoch, view or height, and author.
 type Slot = (&'static str, u64, u64, ValidatorIndex);
 
-/// Everything that was heard.
+/// The hash of the first captured statement in each slot.
 pub struct Statements {
     chain: ChainId,
     slots: BTreeMap<Slot, Digest>,
-    /// Messages read.
+    /// The number of messages read.
     pub messages: u64,
     /// Slots in which two different statements were made.
     pub equivocations: Vec<String>,
 }
 
 impl Statements {
-    /// Nothing was heard on this chain.
+    /// Creates an empty collection for a chain.
     #[must_use]
     pub fn new(chain: ChainId) -> Self {
         Self { chain, slots: BTreeMap::new(), messages: 0, equivocations: Vec::new() }
     }
 
-    /// How many slots have a statement.
+    /// Returns the number of slots with a statement.
     #[must_use]
     pub fn slots(&self) -> usize {
         self.slots.len()
     }
 
-    /// Takes in the file of a process that has ended, and removes it.
+    /// Reads and deletes the capture file of a stopped node.
     pub fn read_capture(&mut self, file: &Path) -> Result<(), TestError> {
         if !file.exists() {
             return Ok(());
@@ -58,7 +58,7 @@ impl Statements {
             rest = after;
         }
         ensure(is_torn_tail(rest), || {
-            format!("{} is no capture from byte {} on", file.display(), bytes.len() - rest.len())
+            format!("the capture {} is corrupt from byte {} on", file.display(), bytes.len() - rest.len())
         })?;
         Ok(std::fs::remove_file(file)?)
     }
@@ -118,7 +118,7 @@ impl Statements {
     }
 }
 
-/// The first record, and what follows it; none where it is not whole.
+/// Splits off the first record. Returns `None` if the record is incomplete.
 fn record(bytes: &[u8]) -> Option<(Kind, &[u8], &[u8])> {
     let (kind, rest) = bytes.split_first()?;
     let (length, rest) = rest.split_first_chunk::<4>()?;
@@ -126,7 +126,7 @@ fn record(bytes: &[u8]) -> Option<(Kind, &[u8], &[u8])> {
     Some((Kind::from_number(*kind)?, message, rest))
 }
 
-/// Whether a kill can have left this behind the last whole record: nothing, or the beginning of one more.
+/// Returns whether `rest` is empty or an incomplete record, as a kill can leave it.
 fn is_torn_tail(rest: &[u8]) -> bool {
     let Some((kind, rest)) = rest.split_first() else { return true };
     let Some(kind) = Kind::from_number(*kind) else { return false };
@@ -136,8 +136,9 @@ fn is_torn_tail(rest: &[u8]) -> bool {
 }
 
 fn read<T: Wire>(bytes: &[u8]) -> Result<T, TestError> {
-    decode_canonical(bytes)
-        .map_err(|refusal| TestError::Violation(format!("a validator sent no {}: {refusal}", T::NAME)))
+    decode_canonical(bytes).map_err(|refusal| {
+        TestError::Violation(format!("a validator sent an invalid {}: {refusal}", T::NAME))
+    })
 }
 
 #[cfg(test)]
@@ -168,8 +169,8 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let mut statements = Statements::new(ChainId(Digest::ZERO));
         for capture in captures {
-            std::fs::write(folder.path().join("heard"), capture).unwrap();
-            statements.read_capture(&folder.path().join("heard"))?;
+            std::fs::write(folder.path().join("capture"), capture).unwrap();
+            statements.read_capture(&folder.path().join("capture"))?;
         }
         Ok(statements)
     }
@@ -193,7 +194,7 @@ mod tests {
         let mut endless = vote(1);
         endless[1] = u8::MAX;
         for rest in [unknown, endless] {
-            // Another vote behind it would go unread.
+            // Accepting the corruption would hide the conflicting vote after it.
             assert!(take(&[[vote(1), rest, vote(2)].concat()]).is_err());
         }
     }

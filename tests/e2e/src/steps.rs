@@ -1,4 +1,4 @@
-//! A publisher's steps, as nodes say them on the level debug: who reads along finds one in the midst of any.
+//! Follows the nodes' debug logs, to catch the publisher during a chosen step.
 
 use std::fs::File;
 use std::io::{Read as _, Seek as _, SeekFrom};
@@ -12,26 +12,26 @@ use crate::error::ensure;
 use crate::operator::publisher;
 use crate::{TestCluster, TestError};
 
-/// 1 ms between two looks: a step lasts a few at least.
+/// The interval between reads of the logs. A step lasts at least a few ms.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// What a publisher does.
+/// A step of the publisher.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Step {
-    /// It hands records to the broker.
+    /// The publisher sends records to the broker.
     Produce,
-    /// It fences all others off.
+    /// The publisher fences all other writers.
     Fence,
-    /// It has the broker end the transaction.
+    /// The publisher commits its transaction.
     Commit,
-    /// It reads what stands already.
+    /// The publisher reads the topics to their ends.
     Scan,
-    /// It tells the chain how far records stand.
+    /// The publisher reports its progress to the chain.
     Report,
 }
 
 impl Step {
-    /// All of them.
+    /// All steps.
     pub const ALL: [Self; 5] = [Self::Produce, Self::Fence, Self::Commit, Self::Scan, Self::Report];
 
     const fn line(self) -> &'static str {
@@ -48,19 +48,20 @@ impl Step {
 /// Waits for a step that has not begun yet.
 pub(crate) struct StepWatcher {
     step: Step,
-    /// Nodes that may take it, with their words and how much of these is old.
+    /// The candidate nodes, each with its log file and the number of bytes already read.
     nodes: Vec<(usize, PathBuf, u64)>,
 }
 
 impl StepWatcher {
-    /// From now on. Who publishes already has its beginning behind itself: killed, it, or the next one, begins anew.
+    /// Starts watching. Fencing and scanning happen only when a publisher starts, so for these steps the
+    /// current publisher is restarted.
     pub(crate) fn start(step: Step, cluster: &mut TestCluster) -> Result<Self, TestError> {
         let holder = publisher(cluster).map(|(_, index)| index);
         if let (Step::Fence | Step::Scan, Some(index)) = (step, holder) {
             cluster.kill(index)?;
             cluster.start_node(index)?;
         }
-        // All nodes report; the others say the rest in their own terms alone.
+        // All nodes log reports, but only the publisher logs the other steps.
         let may = |index: &usize| step != Step::Report || holder.is_none_or(|holder| holder == *index);
         let log = |index: usize| {
             let log = cluster.local.nodes.get(index)?.log_file();
@@ -70,7 +71,7 @@ impl StepWatcher {
         Ok(Self { step, nodes: cluster.running().filter(may).filter_map(log).collect() })
     }
 
-    /// Gives the node that takes it now.
+    /// Waits until a node is in the step, and returns its index.
     pub(crate) async fn wait(mut self, cluster: &mut TestCluster) -> Result<usize, TestError> {
         let started = Instant::now();
         let mut ticks = interval(POLL_INTERVAL);
@@ -80,11 +81,11 @@ impl StepWatcher {
                 let mut file = File::open(log)?;
                 file.seek(SeekFrom::Start(*old))?;
                 file.read_to_end(&mut new)?;
-                // A line that is not whole yet is read again.
+                // An incomplete line is read again next time.
                 new.truncate(new.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1));
                 *old += new.len() as u64;
                 let new = String::from_utf8_lossy(&new);
-                // A step before the last one is over.
+                // Only the most recently logged step is still in progress.
                 if new
                     .lines()
                     .rfind(|line| line.contains(r#""step":"#))
@@ -95,7 +96,7 @@ impl StepWatcher {
             }
             ticks.tick().await;
             cluster.check_alive()?;
-            ensure(started.elapsed() < TIMEOUT, || format!("nobody came to the step {:?}", self.step))?;
+            ensure(started.elapsed() < TIMEOUT, || format!("no node reached the step {:?}", self.step))?;
         }
     }
 }

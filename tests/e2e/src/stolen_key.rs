@@ -1,4 +1,4 @@
-//! Somebody has a validator's keys, and says two things with them where one is allowed.
+//! An attacker that equivocates with a validator's stolen keys.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,10 +17,10 @@ use tokio::time::interval;
 
 use crate::{TestCluster, TestError};
 
-/// 100 ms between two lies.
+/// The interval between equivocations.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Takes the place of a node that does not run, until told to go.
+/// Impersonates a stopped node until the returned task is aborted.
 pub(crate) fn impersonate(cluster: &TestCluster, index: usize) -> Result<JoinHandle<()>, TestError> {
     cybermesh::choose_tls();
     let missing = || std::io::Error::other("no such node");

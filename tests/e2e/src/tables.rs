@@ -1,4 +1,4 @@
-//! What the stories tell, as lines for people.
+//! Formats the results of the scenarios as tables.
 
 use std::time::Duration;
 
@@ -9,12 +9,12 @@ use cybermesh_e2e::scenarios::{
     stream_fanout, topic_changes,
 };
 
-/// What, and how much.
+/// Rows of a label and a value.
 pub(super) type Table = Vec<(&'static str, String)>;
 
 pub(super) fn kills(report: &kills::Report) -> Table {
     vec![
-        ("events applied", format!("{}; lost 0, twice 0, by list", report.applied)),
+        ("events applied", format!("{}; lost 0, duplicated 0", report.applied)),
         ("under load", format!("{} s", report.seconds)),
         ("kills of each node", format!("{:?}, {} meant for the leader", report.kills, report.leaders)),
         ("streams that broke", format!("{}; {} events went to another node", report.broken, report.resent)),
@@ -29,12 +29,12 @@ pub(super) fn kills(report: &kills::Report) -> Table {
 
 pub(super) fn kafka(report: &kafka::Report) -> Table {
     vec![
-        ("events sent", format!("{}; {} of them unfit for a block", report.sent, report.invalid)),
-        ("applied, rejected", format!("{}, {}; each once, by list", report.applied, report.rejected)),
+        ("events sent", format!("{}; {} of them invalid", report.sent, report.invalid)),
+        ("applied, rejected", format!("{}, {}; each once", report.applied, report.rejected)),
         ("dead letters", report.dead_letters.to_string()),
         ("records", format!("{}, proven and without a gap", report.records)),
-        ("checked offline", format!("{}, in Rust and Python; each of 4 forgeries named", report.saved)),
-        ("kills of each node", format!("{:?}; once all at one moment", report.kills)),
+        ("checked offline", format!("{}, in Rust and Python; all 4 forgeries detected", report.saved)),
+        ("kills of each node", format!("{:?}; once simultaneously", report.kills)),
         ("kills of the publisher", format!("{:?}", report.publishers)),
         ("under load", format!("{} s", report.seconds)),
     ]
@@ -42,16 +42,16 @@ pub(super) fn kafka(report: &kafka::Report) -> Table {
 
 pub(super) fn paused_publisher(report: &paused_publisher::Report) -> Table {
     vec![
-        ("events", format!("{}; each once, by list", report.events)),
+        ("events", format!("{}; each once", report.events)),
         ("records", format!("{}, proven and without a gap", report.records)),
-        ("until what waited was out", spread(&report.waited)),
+        ("time to publish the backlog", spread(&report.waited)),
     ]
 }
 
 pub(super) fn stream_failover(report: &stream_failover::Report) -> Table {
     vec![
         (
-            "events told",
+            "events delivered",
             format!("{}, to a browser and to the client kit, each once, as Kafka has them", report.received),
         ),
         ("kills of each node", format!("{:?}", report.kills)),
@@ -61,71 +61,71 @@ pub(super) fn stream_failover(report: &stream_failover::Report) -> Table {
 pub(super) fn stream_fanout(report: &stream_fanout::Report) -> Table {
     let (second, event) = report.processor;
     vec![
-        ("events told", format!("{} by each stream, once and in order", report.events)),
+        ("events delivered", format!("{} by each stream, once and in order", report.events)),
         ("from certificate to reader", spread(&report.delays)),
         ("processor", format!("{second:.0} µs a second for each stream, {event:.1} µs for each event in it")),
         ("memory for each stream", format!("{:.0} KB", report.memory)),
-        ("who never read", format!("{}, all let go", report.stalled)),
+        ("stalled clients", format!("{}, all disconnected", report.stalled)),
     ]
 }
 
 pub(super) fn connection_flood(report: &connection_flood::Report) -> Table {
     let [before, during] = &report.waited;
     vec![
-        ("others had their answers", spread(before)),
-        ("beside the strangers", spread(during)),
-        ("strangers were let go", format!("{} times", report.reconnects)),
-        ("events applied", format!("{}; no stream of them broke", report.applied)),
+        ("response time before flood", spread(before)),
+        ("response time during flood", spread(during)),
+        ("attackers disconnected", format!("{} times", report.reconnects)),
+        ("events applied", format!("{}; no stream broke", report.applied)),
     ]
 }
 
 pub(super) fn gateway_kills(report: &gateway_kills::Report) -> Table {
     vec![
-        ("records", format!("{}; each signed and applied once, by list", report.events)),
-        ("events of each stream", format!("{:?}, without a hole", report.streams)),
+        ("records", format!("{}; each signed and applied once", report.events)),
+        ("events of each stream", format!("{:?}, without a gap", report.streams)),
         ("kills of the gateway", report.kills.to_string()),
-        ("until all had their record", format!("{} s", report.seconds)),
+        ("time to the last record", format!("{} s", report.seconds)),
     ]
 }
 
 pub(super) fn long_outage(report: &long_outage::Report) -> Table {
     let [before, most] = report.memory;
     vec![
-        ("events", format!("{}, {} of them late; each once, by list", report.events, report.late)),
-        ("until all had their record", format!("{} s", report.catch_up.as_secs())),
-        ("most memory of a node", format!("{most:.0} MB, {before:.0} before")),
+        ("events", format!("{}, {} of them late; each once", report.events, report.late)),
+        ("time to the last record", format!("{} s", report.catch_up.as_secs())),
+        ("peak memory of a node", format!("{most:.0} MB, {before:.0} before")),
     ]
 }
 
 pub(super) fn byzantine_publisher(report: &byzantine_publisher::Report) -> Table {
     vec![
-        ("events", format!("{}; each once, by list", report.events)),
+        ("events", format!("{}; each once", report.events)),
         ("records dropped", report.dropped.to_string()),
-        ("named by each node", format!("{:?}", report.logged)),
-        ("behind open transactions", format!("{} s", report.waited.as_secs())),
+        ("logged by each node", format!("{:?}", report.logged)),
+        ("delay by open transactions", format!("{} s", report.waited.as_secs())),
     ]
 }
 
 pub(super) fn censoring_validator(report: &censoring_validator::Report) -> Table {
     vec![
-        ("events", format!("{}; each once, by list", report.events)),
-        ("records called unfit", report.false_dead_letters.to_string()),
-        ("until all were decided", spread(&report.waited)),
+        ("events", format!("{}; each once", report.events)),
+        ("false dead letters", report.false_dead_letters.to_string()),
+        ("time to the last outcome", spread(&report.waited)),
     ]
 }
 
 pub(super) fn event_flood(report: &event_flood::Report) -> Table {
     let [before, during] = report.waited.map(|waited| waited.as_millis());
     vec![
-        ("what others waited", format!("{before} ms before, {during} ms beside it")),
-        ("what it still lagged by then", format!("{} records", report.lag)),
-        ("until nobody lagged", format!("{} s", report.drained.as_secs())),
+        ("latency of other producers", format!("{before} ms before, {during} ms during the flood")),
+        ("remaining lag at that time", format!("{} records", report.lag)),
+        ("time to drain the flood", format!("{} s", report.drained.as_secs())),
     ]
 }
 
 pub(super) fn topic_changes(report: &topic_changes::Report) -> Table {
     vec![
-        ("events", format!("{}; each once, by list", report.events)),
+        ("events", format!("{}; each once", report.events)),
         ("losses found and proven", format!("in {} partitions", report.gaps)),
     ]
 }
@@ -135,20 +135,20 @@ pub(super) fn latency(report: &latency::Report) -> Table {
     vec![
         ("plain records", spread(&report.plain)),
         ("events to their blocks", spread(&report.blocks)),
-        ("and to proven records", spread(&report.events)),
-        ("all had theirs after", format!("{} ms", report.drain.as_millis())),
-        ("µs of processor an event", each.collect::<Vec<_>>().join(", ")),
+        ("events to proven records", spread(&report.events)),
+        ("time to drain", format!("{} ms", report.drain.as_millis())),
+        ("CPU µs per event", each.collect::<Vec<_>>().join(", ")),
     ]
 }
 
 pub(super) fn broker_outage(report: &broker_outage::Report) -> Table {
     vec![
-        ("events applied", format!("{}; lost 0, twice 0, by list", report.applied)),
+        ("events applied", format!("{}; lost 0, duplicated 0", report.applied)),
         (
-            "while it was away",
-            format!("{}; then {} records waited, and no more", report.decided_in_outage, report.waiting),
+            "decided during the outage",
+            format!("{}; at most {} records were unpublished", report.decided_in_outage, report.waiting),
         ),
-        ("from its return to events", format!("{} ms", report.resumed.as_millis())),
+        ("time to resume", format!("{} ms", report.resumed.as_millis())),
         ("lines in each log", format!("{:?}", report.lines)),
     ]
 }
@@ -173,7 +173,7 @@ pub(super) fn leader_kills(pauses: &leader_kills::Pauses) -> Table {
 pub(super) fn node_outage(report: &node_outage::Report) -> Table {
     vec![
         ("rounds", report.rounds.to_string()),
-        ("events applied", format!("{}; lost 0, twice 0, by list", report.applied)),
+        ("events applied", format!("{}; lost 0, duplicated 0", report.applied)),
         ("from start to decisions", spread(&report.resumed)),
     ]
 }
@@ -189,29 +189,29 @@ pub(super) fn steady_load(report: &steady_load::Report) -> Table {
         ("idle", takes(&report.idle)),
         ("under load", takes(&report.busy)),
         (
-            "memory grows in the end by",
+            "final memory growth",
             format!("{} % a minute", each(&report.busy, |one| format!("{:.2}", one.growth))),
         ),
-        ("events applied", format!("{}; lost 0, twice 0, by list", report.applied)),
+        ("events applied", format!("{}; lost 0, duplicated 0", report.applied)),
     ]
 }
 
 pub(super) fn disk(log_line: String) -> Table {
     let log_line = if log_line.is_empty() {
-        "that it forgot; fenced, caught up, and took part again".into()
+        "a lost safety record; the node caught up and participated again".into()
     } else {
         log_line
     };
-    vec![("the node said", log_line)]
+    vec![("the node reported", log_line)]
 }
 
-/// Of sorted times.
+/// Summarizes sorted durations.
 fn spread(times: &[Duration]) -> String {
     let at = |index: usize| times.get(index).copied().unwrap_or_default().as_millis();
     let part = |hundredth: usize| at(times.len() * hundredth / 100);
-    let most = if times.len() > 100 { format!(", 99 of 100 {} ms", part(99)) } else { String::new() };
+    let most = if times.len() > 100 { format!(", p99 {} ms", part(99)) } else { String::new() };
     format!(
-        "median {} ms{most}, longest {} ms, {} times",
+        "median {} ms{most}, longest {} ms, {} samples",
         part(50),
         at(times.len().saturating_sub(1)),
         times.len()

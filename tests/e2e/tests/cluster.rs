@@ -1,4 +1,4 @@
-//! The short form of `make cluster`: real processes, some kills, every event accounted for.
+//! A short version of `make cluster`: kills real node processes under load and checks every event.
 
 use std::path::PathBuf;
 

@@ -1,6 +1,6 @@
-//! Each alert of `deploy/prometheus/rules.yml`, fired by what it is for.
+//! Triggers each alert of `deploy/prometheus/rules.yml` through its real cause.
 //!
-//! **Demands**: a real Prometheus says that it fires, and did not say so before its cause was there.
+//! **Checks**: Prometheus fires each alert after its cause, and not before.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -14,28 +14,28 @@ use crate::prometheus::Prometheus;
 use crate::scenarios::topic_changes;
 use crate::{Plan, TestCluster, TestError, broker, stolen_key};
 
-/// 50 events a second, all the while.
+/// The background load, in events per second.
 const RATE: u64 = 50;
 const IN_FLIGHT: usize = 500;
-/// 200 records that are no events.
+/// The number of records that become dead letters.
 const INVALID_RECORDS: usize = 200;
-/// 300 ms for a sync: three times what is too slow.
+/// The injected sync delay, three times the alert's threshold.
 const SYNC_MS: u64 = 300;
-/// 10 minutes, in seconds.
+/// The clock's offset, in seconds.
 const AHEAD: u64 = 600;
 /// A topic that gets more partitions than the genesis says.
 const TOPIC: &str = "control.policy.v1";
 const PARTITIONS: usize = 9;
-/// The node that everything happens to, and one that follows it.
+/// The node that gets all faults. `OTHER` is killed in addition to break the quorum.
 const FAULTY: usize = 3;
 const OTHER: usize = 2;
-/// Where nobody listens.
+/// A port without a listener.
 const CLOSED_PORT: u16 = 9;
 
 /// Each alert with the time from its cause to its firing.
 pub type Fired = Vec<(&'static str, Duration)>;
 
-/// Goes through all of them.
+/// Triggers all alerts in sequence.
 pub async fn run(plan: &Plan) -> Result<Fired, TestError> {
     let faulty_machine = FaultyMachines::new(plan)?;
     TestCluster::run(&faulty_machine.plan, async |cluster| scenario(cluster).await).await
@@ -52,7 +52,7 @@ async fn scenario(cluster: &mut TestCluster) -> Result<Fired, TestError> {
     broker::write(&connection, vec![(tp, b"no event".to_vec()); INVALID_RECORDS])?;
     alerts.await_firing(cluster).await?;
 
-    // Both take their time.
+    // These two alerts are slow, so they are triggered together.
     alerts.expect(&["RecordsWait", "NodeBehind"]).await?;
     broker::set_state("down")?;
     cluster.kill(FAULTY)?;
@@ -63,11 +63,11 @@ async fn scenario(cluster: &mut TestCluster) -> Result<Fired, TestError> {
     cluster.kill(FAULTY)?;
     fs::write(file, original)?;
 
-    for (alert, what, how_much) in
+    for (alert, what, amount) in
         [("SlowDisk", faulty_machine::DISK, SYNC_MS), ("NeedsAPerson", faulty_machine::CLOCK, AHEAD)]
     {
         alerts.expect(&[alert]).await?;
-        faulty_machine::inject(cluster, FAULTY, what, how_much)?;
+        faulty_machine::inject(cluster, FAULTY, what, amount)?;
         cluster.start_node(FAULTY)?;
         alerts.await_firing(cluster).await?;
         cluster.kill(FAULTY)?;
@@ -95,7 +95,7 @@ async fn scenario(cluster: &mut TestCluster) -> Result<Fired, TestError> {
     Ok(alerts.fired)
 }
 
-/// What Prometheus has said, and is about to say.
+/// Tracks the expected and the fired alerts.
 struct AlertWatcher {
     prometheus: Prometheus,
     expected: Vec<&'static str>,
@@ -109,7 +109,7 @@ impl AlertWatcher {
         Ok(Self { prometheus, expected: Vec::new(), since: Instant::now(), fired: Fired::new() })
     }
 
-    /// Their cause comes now; nothing has fired them before.
+    /// Starts the timer for `alerts`, and checks that none is firing yet.
     async fn expect(&mut self, alerts: &[&'static str]) -> Result<(), TestError> {
         self.expected = alerts.to_vec();
         self.since = Instant::now();
@@ -117,11 +117,11 @@ impl AlertWatcher {
         if fires.is_empty() {
             Ok(())
         } else {
-            Err(TestError::Violation(format!("{fires:?} without a cause")))
+            Err(TestError::Violation(format!("{fires:?} fired without a cause")))
         }
     }
 
-    /// Waits until all of them fire.
+    /// Waits until all expected alerts have fired.
     async fn await_firing(&mut self, cluster: &mut TestCluster) -> Result<(), TestError> {
         while !self.expected.is_empty() {
             let fires = self.prometheus.next(cluster, &self.expected).await?;
@@ -135,14 +135,15 @@ impl AlertWatcher {
     }
 }
 
-/// A node's settings lead to nobody, and nobody finds it. Gives the file, and how it was.
+/// Rewrites the faulty node's ports so that no peer connection is possible. Returns the configuration file
+/// and its original content.
 fn isolate(cluster: &TestCluster) -> Result<(std::path::PathBuf, String), TestError> {
     let missing = || std::io::Error::other("no such node");
     let file = cluster.local.nodes.get(FAULTY).ok_or_else(missing)?.home.join("config.toml");
     let original = fs::read_to_string(&file)?;
     let mut alone = original.clone();
     for node in &cluster.local.nodes {
-        // Port 0 is any that is free.
+        // Port 0 makes the node listen on a random port.
         let port = if node.plan.name == cluster.name(FAULTY) { 0 } else { CLOSED_PORT };
         alone = alone.replace(&format!(":{}\"", node.plan.p2p.port()), &format!(":{port}\""));
     }

@@ -1,7 +1,7 @@
-//! The broker is away for long, while events come by the API.
+//! Stops the broker while events arrive through the API.
 //!
-//! **Demands**: events are decided until as many records wait as administrators allow, then held back; once the broker is there, all of
-//! it goes out, and nothing is lost.
+//! **Checks**: events are decided until the unpublished records reach the `backlog` limit, and are then
+//! deferred. After the broker returns, all records are published and no event is lost.
 
 use std::time::{Duration, Instant};
 
@@ -10,29 +10,29 @@ use crate::load::Load;
 use crate::operator::{govern, metric};
 use crate::{Plan, TestCluster, TestError, broker};
 
-/// 1,000 records may wait: the least that administrators can allow.
+/// The limit on unpublished records, set to the lowest allowed value.
 const BACKLOG: u64 = 1000;
-/// 100 events under way in each lane.
+/// The most events in flight for each session.
 const IN_FLIGHT: usize = 100;
-/// 500 events before, and after.
+/// The number of events before the outage and after it.
 const EVENTS: u64 = 500;
 
-/// What came of a run.
+/// The results of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
-    /// Events applied, once each.
+    /// The number of applied events.
     pub applied: u64,
-    /// Those of them that were decided from its end on, until it came back.
+    /// The number of events decided during the outage.
     pub decided_in_outage: u64,
-    /// The most records that waited.
+    /// The peak number of unpublished records.
     pub waiting: u64,
-    /// From the broker's return until events went on.
+    /// The time from the broker's return until `EVENTS` more events were decided.
     pub resumed: Duration,
-    /// Lines that each node wrote about it.
+    /// The number of lines that each node logged during the outage.
     pub lines: Vec<usize>,
 }
 
-/// Takes the broker away for so many seconds.
+/// Runs the scenario with an outage of `seconds`.
 pub async fn run(plan: &Plan, seconds: u64) -> Result<Report, TestError> {
     TestCluster::run(plan, async |cluster| scenario(cluster, Duration::from_secs(seconds)).await).await
 }
@@ -51,7 +51,7 @@ async fn scenario(cluster: &mut TestCluster, outage: Duration) -> Result<Report,
     let mut waiting = 0;
     let mut failed = None;
     cluster
-        .until("the broker may come back", async |cluster| {
+        .until("the outage is over", async |cluster| {
             for index in 0..cluster.n() {
                 match metric(cluster, index, "cybermesh_bus_unpublished_records").await {
                     Ok(behind) => waiting = waiting.max(behind),
@@ -63,9 +63,11 @@ async fn scenario(cluster: &mut TestCluster, outage: Duration) -> Result<Report,
         .await?;
     failed.map_or(Ok(()), Err)?;
     let decided_in_outage = load.done() - before;
-    // Voters let pass twice of what leaders propose by.
+    // Voters tolerate twice the backlog at which leaders stop proposing events.
     ensure((BACKLOG..=2 * BACKLOG).contains(&waiting), || {
-        format!("{waiting} records waited, {BACKLOG} may; {decided_in_outage} events were decided")
+        format!(
+            "{waiting} records were unpublished, the limit is {BACKLOG}; {decided_in_outage} events were decided"
+        )
     })?;
     let lines = log_lengths(cluster).iter().zip(lines_before).map(|(now, before)| now - before).collect();
     broker::set_state("up")?;

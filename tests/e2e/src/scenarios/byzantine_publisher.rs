@@ -1,6 +1,7 @@
-//! Somebody with a publisher's credentials writes to `control.*` himself.
+//! An attacker with a publisher's credentials writes to `control.*`.
 //!
-//! **Demands**: whoever follows the rule drops that, and has every record once all the same; nodes name it; terms go on.
+//! **Checks**: a verifying consumer drops the forgeries and still gets every record once. The nodes log the
+//! forgeries and keep publishing.
 
 use std::time::{Duration, Instant};
 
@@ -17,31 +18,31 @@ use crate::operator::{get, pause_publisher, signal};
 use crate::producers::KafkaProducers;
 use crate::{Plan, TestCluster, TestError, broker};
 
-/// Where he lies: what proves, and what is proven.
+/// The attacked topics: the topic of proofs, and one topic of proven records.
 const TOPICS: [&str; 2] = ["control.commits.v1", "control.events.v1"];
-/// 300 records between two of his works.
+/// The number of honest records between two attacks.
 const RECORDS: u64 = 300;
-/// 50 lies at once.
+/// The number of forged records in one attack.
 const FORGERIES: u64 = 50;
-/// Under which name nodes publish.
+/// The transactional ID of the nodes.
 const PUBLISHER: &str = "cybermesh-publisher";
-/// 60 s: brokers let no transaction stand open for longer.
+/// The longest transaction timeout that the broker allows.
 const OPEN_MS: &str = "60000";
 
-/// What came of a run.
+/// The results of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
-    /// Events with an outcome, each once.
+    /// The number of events with an outcome.
     pub events: usize,
     /// Records that a consumer dropped.
     pub dropped: u64,
-    /// How many of them each node has named.
+    /// The number of suspicious records that each node logged.
     pub logged: Vec<usize>,
-    /// The longest that a consumer waited behind a transaction that was left open.
+    /// The longest delay that an open transaction caused for the consumer.
     pub waited: Duration,
 }
 
-/// Lies in every way there is.
+/// Runs all attacks in sequence.
 pub async fn run(plan: &Plan) -> Result<Report, TestError> {
     TestCluster::run(plan, async |cluster| scenario(cluster).await).await
 }
@@ -57,8 +58,8 @@ async fn scenario(cluster: &mut TestCluster) -> Result<Report, TestError> {
     write_premature(cluster, &connection, &mut producers).await?;
     producers.write_and_wait(cluster, &mut control, RECORDS).await?;
     let mut waited = Duration::ZERO;
-    for name in [PUBLISHER, "anybody"] {
-        // It stays open until its time is over, as if he had died.
+    for name in [PUBLISHER, "attacker"] {
+        // The transaction stays open until it times out, as after a crash.
         let open = leave_open(&connection, name)?;
         let started = Instant::now();
         producers.write_and_wait(cluster, &mut control, RECORDS).await?;
@@ -68,12 +69,12 @@ async fn scenario(cluster: &mut TestCluster) -> Result<Report, TestError> {
     producers.check_outcomes(cluster, &mut control).await?;
     let logged: Vec<_> =
         (0..cluster.n()).map(|index| cluster.count_log_lines(index, "suspicious_record")).collect();
-    ensure(logged.iter().all(|lines| *lines > 0), || format!("lies that nodes have named: {logged:?}"))?;
+    ensure(logged.iter().all(|lines| *lines > 0), || format!("not every node logged a forgery: {logged:?}"))?;
     cluster.check_invariants(&producers.sent_by_correct()).await?;
     Ok(Report { events: control.events.len(), dropped: control.dropped.unwrap_or_default(), logged, waited })
 }
 
-/// True records once more, altered, at another place; and mere bytes.
+/// Writes replayed, altered and misrouted records, and garbage.
 fn write_forgeries(cluster: &mut TestCluster, connection: &Connection) -> Result<(), TestError> {
     let mut known = Vec::new();
     let topics = TOPICS.map(str::to_owned);
@@ -94,7 +95,7 @@ fn write_forgeries(cluster: &mut TestCluster, connection: &Connection) -> Result
     broker::write(connection, forgeries)
 }
 
-/// True records that are decided, but stand nowhere yet: the last one first, and without what proves them.
+/// Writes genuine records before the publisher does, in reverse order and without their commits records.
 async fn write_premature(
     cluster: &mut TestCluster,
     connection: &Connection,
@@ -118,7 +119,7 @@ async fn write_premature(
     signal(cluster, paused, Signal::CONT)
 }
 
-/// A record as a node tells it.
+/// Parses a record from the node's HTTP stream.
 fn record(data: &str) -> Option<(TopicPartition, Vec<u8>)> {
     let data: serde_json::Value = serde_json::from_str(data).ok()?;
     let partition = data.get("partition")?.as_u64()?.try_into().ok()?;
@@ -126,7 +127,7 @@ fn record(data: &str) -> Option<(TopicPartition, Vec<u8>)> {
     Some((tp, STANDARD.decode(data.get("record")?.as_str()?).ok()?))
 }
 
-/// Begins a transaction under a name, and never ends it.
+/// Opens a transaction under the transactional ID `name` and never ends it.
 fn leave_open(connection: &Connection, name: &str) -> Result<BaseProducer, TestError> {
     let open = || {
         let mut config = ClientConfig::new();

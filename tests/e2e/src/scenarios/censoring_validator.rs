@@ -1,7 +1,7 @@
-//! A validator that cheats where events come in: it hands none in, calls every record unfit in a dead letter of its own, and shows
-//! tools that it has read all of them. Each validator does it once.
+//! Each validator in turn censors events: it submits none, writes a false dead letter for every record, and
+//! commits its Kafka offsets.
 //!
-//! **Demands**: every event is decided through another one.
+//! **Checks**: every event is decided through another validator.
 
 use std::time::{Duration, Instant};
 
@@ -12,23 +12,22 @@ use cybermesh_proto::{Code, Refusal};
 use crate::producers::{KafkaProducers, TOPIC};
 use crate::{Plan, TestCluster, TestError, broker};
 
-/// 300 records for each cheat.
+/// The number of records in each validator's round.
 const RECORDS: u64 = 300;
-/// 1 ms for the next record.
 const POLL_TIMEOUT: Duration = Duration::from_millis(1);
 
-/// What came of a run.
+/// The results of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
-    /// Events with an outcome, each once.
+    /// The number of events with an outcome.
     pub events: usize,
-    /// Letters that call records unfit.
+    /// The number of dead letters that the censors wrote.
     pub false_dead_letters: u64,
-    /// From the writing of records to the outcome of the last of them, sorted.
+    /// The time from writing each round's records to their last outcome, sorted.
     pub waited: Vec<Duration>,
 }
 
-/// Every validator cheats in its turn.
+/// Runs one round for each validator.
 pub async fn run(plan: &Plan) -> Result<Report, TestError> {
     TestCluster::run(plan, async |cluster| scenario(cluster).await).await
 }
@@ -38,20 +37,21 @@ async fn scenario(cluster: &mut TestCluster) -> Result<Report, TestError> {
     let (mut producers, mut control) = KafkaProducers::start(cluster).await?;
     producers.foreign_records = true;
     let mut report = Report::default();
-    // Publishers take turns by number: the next one to die is none, and what is measured is the taking over of sources.
+    // Publisher terms rotate in ascending order. The reverse order avoids killing the publisher, so the
+    // measurement covers only the takeover of the source partitions.
     for index in (0..cluster.n()).rev() {
-        // Whoever takes no part hands nothing in. What it says to the broker is said here, in its name.
+        // A killed node submits nothing. `Censor` performs the Kafka writes in the node's name.
         cluster.kill(index)?;
         let mut censor = Censor::new(&connection, &cluster.name(index))?;
         producers.write(RECORDS)?;
         let started = Instant::now();
         let events = producers.events.len();
         let mut failed = None;
-        let mut false_dead_letters = async |_: &TestCluster| {
+        let mut all_decided = async |_: &TestCluster| {
             failed = censor.poll().and_then(|()| control.poll()).err();
             failed.is_some() || control.events.len() >= events
         };
-        cluster.until("every event is decided through others", &mut false_dead_letters).await?;
+        cluster.until("every event is decided through other validators", &mut all_decided).await?;
         failed.map_or(Ok(()), Err)?;
         report.waited.push(started.elapsed());
         report.false_dead_letters += censor.false_dead_letters;
@@ -64,7 +64,7 @@ async fn scenario(cluster: &mut TestCluster) -> Result<Report, TestError> {
     Ok(Report { events: control.events.len(), ..report })
 }
 
-/// What it does with its credentials.
+/// The Kafka clients of the censoring validator.
 struct Censor {
     reader: Reader,
     writer: Sender,
@@ -87,9 +87,9 @@ impl Censor {
         })
     }
 
-    /// Takes what has come, and lies about it.
+    /// Writes a false dead letter for each new record, and commits its offset.
     fn poll(&mut self) -> Result<(), TestError> {
-        let refusal = Refusal::new(Code::EventUnsigned, "believe me");
+        let refusal = Refusal::new(Code::EventUnsigned, "false dead letter");
         while let Polled::Record(tp, record) =
             self.reader.poll(POLL_TIMEOUT).map_err(std::io::Error::other)?
         {

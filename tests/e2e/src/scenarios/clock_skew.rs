@@ -1,6 +1,7 @@
-//! The clock of one node is ten minutes ahead.
+//! Sets the clock of one node ten minutes ahead.
 //!
-//! **Demands**: it says so and does not call itself ready, while the others go on; with the right time it takes part again.
+//! **Checks**: the node reports the skew and is not ready, while the other nodes keep deciding. With a
+//! correct clock, the node becomes ready again.
 
 use cybermesh::api::pb;
 
@@ -8,14 +9,14 @@ use crate::faulty_machine::{self, FaultyMachines};
 use crate::load::Load;
 use crate::{Plan, TestCluster, TestError};
 
-/// 10 minutes, in seconds.
+/// The clock's offset, in seconds.
 const AHEAD: u64 = 600;
-/// 50 events under way in each lane.
+/// The most events in flight for each session.
 const IN_FLIGHT: usize = 50;
-/// 500 events each time.
+/// The number of events in each phase.
 const EVENTS: u64 = 500;
 
-/// Gives what the node said.
+/// Runs the scenario and returns the reason from the node's status.
 pub async fn run(plan: &Plan) -> Result<String, TestError> {
     let faulty_machine = FaultyMachines::new(plan)?;
     TestCluster::run(&faulty_machine.plan, async |cluster| scenario(cluster).await).await

@@ -1,7 +1,7 @@
-//! Strangers from another place sit at all ports of a node: a thousand say nothing, a thousand speak endlessly slowly, others send what is far too large, or
-//! would be if it were opened.
+//! Attackers flood all ports of a node from another address, with idle connections, endless slow requests,
+//! and oversized or compressed bodies.
 //!
-//! **Demands**: others have their answers at the first try, and events go on as if nothing were.
+//! **Checks**: honest clients get an answer at the first attempt, and no event stream breaks.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -18,24 +18,24 @@ use crate::error::ensure;
 use crate::load::Load;
 use crate::{Plan, TestCluster, TestError, operator};
 
-/// 1,000 of each sort.
+/// The number of idle connections, and of slow connections, for each attacked port.
 const CONNECTIONS: usize = 1000;
-/// 10 s before them, and 20 s with them.
+/// The measuring periods before and during the attack.
 const BEFORE: Duration = Duration::from_secs(10);
 const DURING: Duration = Duration::from_secs(20);
-/// 50 ms between two questions of others.
+/// The interval between the honest client's requests.
 const PAUSE: Duration = Duration::from_millis(50);
-/// 1 s between two letters.
+/// The interval between an attacker's writes.
 const DRIP_INTERVAL: Duration = Duration::from_secs(1);
-/// 5 s until somebody comes back who was let go.
+/// The minimum interval between an attacker's connection attempts.
 const RECONNECT_INTERVAL: Duration = Duration::from_secs(5);
-/// 100 events a second, all the while.
+/// The background load, in events per second.
 const RATE: u64 = 100;
 const IN_FLIGHT: usize = 500;
-/// 1 MiB of what is too large, again and again.
+/// The size of each write of an oversized request.
 const CHUNK_BYTES: usize = 1024 * 1024;
 
-/// How what is too large begins.
+/// The beginnings of the oversized requests.
 const OVERSIZED: [&str; 4] = [
     "POST /v1/events HTTP/1.1\r\nhost: localhost\r\ncontent-length: 1000000000000\r\n\r\n",
     "POST /v1/events HTTP/1.1\r\nhost: localhost\r\ntransfer-encoding: chunked\r\n\r\nffffffff\r\n",
@@ -43,18 +43,18 @@ const OVERSIZED: [&str; 4] = [
     "GET /v1/status HTTP/1.1\r\nhost: localhost\r\nx-long: ",
 ];
 
-/// What came of a run.
+/// The results of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
-    /// What others waited for an answer, sorted: before, and beside the strangers.
+    /// The honest client's response times before and during the attack, sorted.
     pub waited: [Vec<Duration>; 2],
-    /// How often strangers were let go, and came again.
+    /// The number of times the node disconnected an attacker.
     pub reconnects: u64,
-    /// Events applied meanwhile.
+    /// The number of applied events.
     pub applied: u64,
 }
 
-/// Besieges the first node.
+/// Attacks the first node.
 pub async fn run(plan: &Plan) -> Result<Report, TestError> {
     operator::raise_file_limit()?;
     TestCluster::run(plan, scenario).await
@@ -66,7 +66,7 @@ async fn scenario(cluster: &mut TestCluster) -> Result<Report, TestError> {
     let before = probe(cluster, BEFORE).await?;
     let node = cluster.local.nodes.first().map(|node| node.plan.clone());
     let node = node.ok_or_else(|| std::io::Error::other("no nodes"))?;
-    // Threads of their own: whoever else asks from here has to wait for none of them.
+    // The attackers get their own runtime, so that they do not delay the honest client inside this process.
     let attackers = Builder::new_multi_thread().enable_all().build()?;
     let reconnects = Arc::new(AtomicU64::new(0));
     let attack =
@@ -92,10 +92,10 @@ async fn scenario(cluster: &mut TestCluster) -> Result<Report, TestError> {
     Ok(Report { waited: [before, during], reconnects, applied })
 }
 
-/// Others operator, each time by a connection of its own; gives what they waited, sorted.
+/// Sends honest requests, each on a new connection. Returns the sorted response times.
 async fn probe(cluster: &mut TestCluster, time: Duration) -> Result<Vec<Duration>, TestError> {
-    let silent = |what: &str| TestError::Violation(format!("somebody else had no answer from {what}"));
-    let node = cluster.local.nodes.first().map(|node| node.plan.clone()).ok_or_else(|| silent("anybody"))?;
+    let silent = |what: &str| TestError::Violation(format!("an honest client got no answer from {what}"));
+    let node = cluster.local.nodes.first().map(|node| node.plan.clone()).ok_or_else(|| silent("any node"))?;
     let started = Instant::now();
     let mut pause = interval(PAUSE);
     let mut waited = Vec::new();
@@ -107,7 +107,7 @@ async fn probe(cluster: &mut TestCluster, time: Duration) -> Result<Vec<Duration
             for (port, path) in [(node.http, "/v1/status"), (node.admin, "/readyz")] {
                 let head = operator::get(port, path).await?.next_line().await?;
                 ensure(head.is_some_and(|head| head.ends_with("200 OK")), || {
-                    format!("{port}{path} is shut")
+                    format!("{port}{path} did not return 200 OK")
                 })?;
             }
             cluster.status(0).await.ok_or_else(|| silent("the API"))
@@ -119,7 +119,7 @@ async fn probe(cluster: &mut TestCluster, time: Duration) -> Result<Vec<Duration
     Ok(waited)
 }
 
-/// Sits there, and comes back when it is let go.
+/// Occupies one connection, and reconnects whenever the node closes it.
 async fn attack(port: SocketAddr, prefix: &'static str, more: Option<Vec<u8>>, reconnects: Arc<AtomicU64>) {
     let mut drips = interval(DRIP_INTERVAL);
     let mut returns = interval(RECONNECT_INTERVAL);
@@ -141,7 +141,7 @@ async fn attack(port: SocketAddr, prefix: &'static str, more: Option<Vec<u8>>, r
     }
 }
 
-/// A connection from an address that is not that of others.
+/// Connects from a loopback address that honest clients do not use.
 async fn connect_as_attacker(port: SocketAddr) -> std::io::Result<TcpStream> {
     let socket = TcpSocket::new_v4()?;
     socket.bind(SocketAddr::from(([127, 0, 0, 2], 0)))?;

@@ -1,8 +1,8 @@
-//! What can happen to the disk of a node: it is lost, or a part of it; an old copy of it is put back; bytes of it are changed.
+//! Damages the disk of one node: the data is deleted, partly deleted, rolled back or corrupted.
 //!
-//! **Demands**: a node that lost what it signed says so, signs nothing it may have signed before, and takes part again once it has
-//! caught up; a node that lacks its payload, or whose tables were changed, does not serve, and one line says why; moving the state
-//! away is all the help it needs.
+//! **Checks**: a node with a lost or outdated safety record logs the loss, does not equivocate, and
+//! participates again after catching up. A node with a missing payload store or a corrupt state store exits
+//! with a message that gives the cause. Moving the state store away suffices for recovery.
 
 use std::fs;
 use std::path::Path;
@@ -13,27 +13,27 @@ use crate::error::ensure;
 use crate::load::Load;
 use crate::{Plan, TestCluster, TestError};
 
-/// 50 events under way in each lane.
+/// The most events in flight for each session.
 const IN_FLIGHT: usize = 50;
-/// 300 events between two steps: some blocks that the node signs.
+/// The number of events between two steps, enough for the node to sign several blocks.
 const STEP: u64 = 300;
-/// One byte of every 1,024 is changed: every block of a table, and its index.
+/// The distance between corrupted bytes, small enough to hit every block and the index of an SST file.
 const CORRUPT_EVERY: usize = 1024;
 
-/// What happens.
+/// The kind of damage.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum DiskFault {
-    /// All data is gone.
+    /// All data is deleted.
     Wiped,
-    /// The payload store alone is gone.
+    /// Only the payload store is deleted.
     Payload,
-    /// An older copy of all data is put back.
+    /// An outdated copy of all data is restored.
     OldCopy,
-    /// Bytes of the state's tables are changed.
+    /// The SST files of the state store are corrupted.
     Tampered,
 }
 
-/// Lets it happen to one node under load; gives what the node said about it.
+/// Damages one node under load. Returns the node's error message, or an empty string if it recovered unaided.
 pub async fn run(plan: &Plan, fault: DiskFault) -> Result<String, TestError> {
     TestCluster::run(plan, async |cluster| scenario(cluster, fault).await).await
 }
@@ -51,7 +51,8 @@ async fn scenario(cluster: &mut TestCluster, fault: DiskFault) -> Result<String,
         copy_folder(&data, &copy)?;
     }
     if matches!(fault, DiskFault::OldCopy | DiskFault::Tampered) {
-        // Once more, so that its statements are newer than the copy, and its rows are in tables.
+        // The extra run makes the node sign statements that the copy lacks, and flushes its rows to SST
+        // files.
         cluster.start_node(index)?;
         cluster.ready().await?;
         load.await_events(cluster, STEP).await?;
@@ -87,18 +88,19 @@ async fn scenario(cluster: &mut TestCluster, fault: DiskFault) -> Result<String,
         "store_lost"
     };
     ensure(cluster.count_log_lines(index, lost) > 0, || {
-        format!("{} never noticed what it lost", cluster.name(index))
+        format!("{} did not log its data loss", cluster.name(index))
     })?;
     cluster.check_invariants(&load.finish().await?).await?;
     Ok(log)
 }
 
-/// Waits until the node leads or votes again. It is ready: what it said before it was killed is in blocks that are certified by now.
+/// Waits until the node proposes or votes again. The node is ready, so its votes from before the kill are in
+/// blocks that are already certified.
 async fn await_participation(cluster: &mut TestCluster, index: usize) -> Result<(), TestError> {
     let above = cluster.height().await;
     let mut next = above;
     cluster
-        .until("its voice counts again", async |cluster| {
+        .until("the node proposes or votes again", async |cluster| {
             let Ok(mut client) = cluster.client().await else { return false };
             while let Ok(facts) = client.block(next + 1, 0, 0).await {
                 next += 1;
@@ -114,7 +116,7 @@ async fn await_participation(cluster: &mut TestCluster, index: usize) -> Result<
         .await
 }
 
-/// Starts the node and waits until it has ended by itself, or says that it has halted; gives its line with this word.
+/// Starts the node and waits until it exits. Returns its last log line that contains `word`.
 async fn expect_exit(cluster: &mut TestCluster, index: usize, word: &str) -> Result<String, TestError> {
     cluster.start_node(index)?;
     let started = Instant::now();
@@ -123,16 +125,18 @@ async fn expect_exit(cluster: &mut TestCluster, index: usize, word: &str) -> Res
             .status(index)
             .await
             .is_some_and(|status| status.state() == cybermesh::api::pb::NodeState::Ready);
-        ensure(!served, || format!("{} serves from such a store", cluster.name(index)))?;
-        ensure(started.elapsed() < TIMEOUT, || format!("{} neither serves nor ends", cluster.name(index)))?;
+        ensure(!served, || format!("{} became ready with a damaged store", cluster.name(index)))?;
+        ensure(started.elapsed() < TIMEOUT, || {
+            format!("{} neither became ready nor exited", cluster.name(index))
+        })?;
         cybermesh::client::Backoff::default().wait().await;
     }
     let log = cluster.log_tail(index);
     let line = log.lines().rfind(|line| line.contains(word)).map(str::to_owned);
-    line.ok_or_else(|| TestError::Violation(format!("it does not say that anything is {word}: {log}")))
+    line.ok_or_else(|| TestError::Violation(format!("the log does not contain `{word}`: {log}")))
 }
 
-/// Changes bytes in all tables of a store.
+/// Corrupts all SST files of a store.
 fn tamper(store: &Path) -> Result<(), TestError> {
     let mut tables = 0;
     for entry in fs::read_dir(store)? {

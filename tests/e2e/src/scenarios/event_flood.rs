@@ -1,7 +1,7 @@
-//! One producer keeps no rule: it writes tens of thousands of events at once, with holes in their numbers, numbers used twice, and some
-//! far ahead.
+//! One producer floods a partition with events whose sequence numbers are skipped, reused or far ahead.
 //!
-//! **Demands**: what others write meanwhile has its outcome while that partition still lags; and it does not lag for ever.
+//! **Checks**: the events of other producers are decided while the flooded partition still lags, and the lag
+//! eventually reaches zero.
 
 use std::time::{Duration, Instant};
 
@@ -9,23 +9,23 @@ use crate::error::ensure;
 use crate::producers::KafkaProducers;
 use crate::{Plan, TestCluster, TestError, operator};
 
-/// Where the flood comes in, in one partition: others write elsewhere.
+/// The flooded topic. The other producers write to a different topic.
 const TOPIC: &str = "ai.evidence.v1";
-/// 300 records of the others, before and meanwhile.
+/// The number of records from the other producers, both before and during the flood.
 const RECORDS: u64 = 300;
 
-/// What came of a run.
+/// The results of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
-    /// What the others waited for all of their outcomes: before, and beside the flood.
+    /// The time until the other producers had all their outcomes, before and during the flood.
     pub waited: [Duration; 2],
-    /// Records that a node still had before itself when the others had theirs.
+    /// The highest source lag at the moment when the other producers had their outcomes.
     pub lag: u64,
-    /// From the flood's begin until no node lagged.
+    /// The time from the start of the flood until no node lagged.
     pub drained: Duration,
 }
 
-/// Floods one partition with so many events.
+/// Floods one partition with `events` events.
 pub async fn run(plan: &Plan, events: u64) -> Result<Report, TestError> {
     TestCluster::run(plan, async |cluster| scenario(cluster, events).await).await
 }
@@ -40,10 +40,10 @@ async fn scenario(cluster: &mut TestCluster, events: u64) -> Result<Report, Test
     producers.write_and_wait(cluster, &mut control, RECORDS).await?;
     let waited = [before, started.elapsed()];
     let lag = operator::lag(cluster).await?;
-    ensure(lag > 0, || "the flood was over before the others had their outcomes".into())?;
+    ensure(lag > 0, || "the flood was drained before the other producers had their outcomes".into())?;
     let mut left = Ok(lag);
     cluster
-        .until("nobody lags", async |cluster| {
+        .until("no node lags", async |cluster| {
             left = operator::lag(cluster).await;
             !matches!(left, Ok(1..))
         })

@@ -1,6 +1,6 @@
-//! Detectors that cannot sign write plain records; `cybermesh gateway` signs for them, and is killed again and again.
+//! Kills `cybermesh gateway` repeatedly while it signs the records of a source topic.
 //!
-//! **Demands**: each record has one event, the numbers of every stream have no hole, and every event was applied.
+//! **Checks**: each record has exactly one event, no stream has a gap, and every event is applied.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -18,13 +18,13 @@ use crate::load::Sent;
 use crate::producers::{self, KafkaProducers};
 use crate::{Plan, TestCluster, TestError, broker};
 
-/// Where detectors write.
+/// The topic of unsigned records.
 const TOPIC: &str = "ids.alerts";
-/// As many streams of the gateway's key.
+/// The number of source partitions, and thus of gateway streams.
 const PARTITIONS: u32 = 3;
-/// 1 s at most from one more event to the kill: longer than a transaction.
+/// The longest random delay before a kill, longer than a transaction takes.
 const KILL_MS_MAX: u64 = 1000;
-/// What the gateway is told.
+/// The gateway's configuration file.
 const SETTINGS: &str = r#"
 network = "cybermesh"
 tenant = "acme"
@@ -44,20 +44,20 @@ severity_id = 1
 confidence_bp = 1000
 "#;
 
-/// What came of a run.
+/// The results of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
-    /// Plain records, each with one event that was applied.
+    /// The number of applied events, one for each record.
     pub events: usize,
     /// The last number of each stream.
     pub streams: Vec<usize>,
-    /// Kills of the gateway.
+    /// The number of kills of the gateway.
     pub kills: u64,
-    /// Seconds until everything had its outcome.
+    /// The time until every event had an outcome, in seconds.
     pub seconds: u64,
 }
 
-/// Spreads so many kills over so many records.
+/// Spreads `kills` kills over `events` records.
 pub async fn run(plan: &Plan, kills: u64, events: u64) -> Result<Report, TestError> {
     TestCluster::run(plan, async |cluster| scenario(cluster, kills, events).await).await
 }
@@ -72,7 +72,7 @@ async fn scenario(cluster: &mut TestCluster, kills: u64, events: u64) -> Result<
         retain_forever: false,
     };
     ensure_topics(&connection, &[spec]).await.map_err(std::io::Error::other)?;
-    // Nodes have made their topics by then.
+    // This call waits until the nodes have created their topics.
     let (_, mut control) = KafkaProducers::start(cluster).await?;
     write(cluster, &connection, events).await?;
     let mut gateway = Gateway::start(cluster)?;
@@ -80,7 +80,7 @@ async fn scenario(cluster: &mut TestCluster, kills: u64, events: u64) -> Result<
         let goal = usize::try_from(events * kill / (kills + 1)).unwrap_or_default();
         gateway.until(cluster, &mut control, goal).await?;
         let end = Instant::now() + Duration::from_millis(cluster.random_below(KILL_MS_MAX));
-        cluster.until("the gateway is killed", async |_| Instant::now() >= end).await?;
+        cluster.until("the kill is due", async |_| Instant::now() >= end).await?;
         drop(gateway);
         gateway = Gateway::start(cluster)?;
     }
@@ -89,10 +89,10 @@ async fn scenario(cluster: &mut TestCluster, kills: u64, events: u64) -> Result<
     drop(gateway);
     let refused = control.events.values().filter(|code| !producers::is_applied(**code)).count();
     ensure(refused == 0, || format!("{refused} events were not applied"))?;
-    // What stands behind the open transaction of a gateway that was killed is to be had when the broker has given that up.
+    // Records after a killed gateway's open transaction become readable only when the broker aborts it.
     let mut streams = Ok(None);
     cluster
-        .until("everything is committed", async |_| {
+        .until("all events are committed", async |_| {
             streams = check_exactly_once(&connection, events);
             !matches!(streams, Ok(None))
         })
@@ -102,7 +102,7 @@ async fn scenario(cluster: &mut TestCluster, kills: u64, events: u64) -> Result<
     Ok(Report { events: control.events.len(), streams, kills, seconds })
 }
 
-/// Records that name their number, over all partitions.
+/// Writes numbered records to all partitions.
 async fn write(cluster: &mut TestCluster, connection: &Connection, events: u64) -> Result<(), TestError> {
     let sender = Sender::new(connection).map_err(std::io::Error::other)?;
     for number in 0..events {
@@ -115,7 +115,7 @@ async fn write(cluster: &mut TestCluster, connection: &Connection, events: u64) 
     let mut delivered = 0;
     let mut refused = 0;
     cluster
-        .until("all records stand", async |_| {
+        .until("all records are delivered", async |_| {
             for (_, written) in sender.delivery_reports() {
                 delivered += 1;
                 refused += u64::from(written.is_err());
@@ -126,7 +126,8 @@ async fn write(cluster: &mut TestCluster, connection: &Connection, events: u64) 
     ensure(refused == 0, || format!("the broker refused {refused} records"))
 }
 
-/// Reads what the gateway wrote and committed, and gives how far each stream went; none if there is more to come.
+/// Checks the gateway's committed events. Returns the length of each stream, or `None` if events are still
+/// missing.
 fn check_exactly_once(connection: &Connection, events: u64) -> Result<Option<Vec<usize>>, TestError> {
     let mut records = BTreeSet::new();
     let mut streams = BTreeMap::<u32, BTreeSet<u64>>::new();
@@ -142,16 +143,18 @@ fn check_exactly_once(connection: &Connection, events: u64) -> Result<Option<Vec
         twice += u64::from(!(new & streams.entry(event.stream).or_default().insert(event.seq)));
     })
     .map_err(std::io::Error::other)?;
-    ensure(unread == 0 && twice == 0, || format!("{twice} events came twice, {unread} are none"))?;
+    ensure(unread == 0 && twice == 0, || {
+        format!("{twice} events are duplicates, {unread} records do not decode")
+    })?;
     if (records.len() as u64) < events {
         return Ok(None);
     }
     let contiguous = |numbers: &BTreeSet<u64>| numbers.iter().copied().eq(1..=numbers.len() as u64);
-    ensure(streams.values().all(contiguous), || "a stream has a hole".to_owned())?;
+    ensure(streams.values().all(contiguous), || "a stream has a gap".to_owned())?;
     Ok(Some(streams.values().map(BTreeSet::len).collect()))
 }
 
-/// The process; it dies with this, as by a fault.
+/// The gateway process. Dropping the value kills the process with SIGKILL.
 struct Gateway(Child);
 
 impl Gateway {
@@ -167,7 +170,7 @@ impl Gateway {
         Ok(Self(command.env("CYBERMESH_HOME", folder).stdout(log.try_clone()?).stderr(log).spawn()?))
     }
 
-    /// Waits until so many events have their record.
+    /// Waits until `events` events have their outbound records.
     async fn until(
         &mut self,
         cluster: &mut TestCluster,
@@ -175,18 +178,18 @@ impl Gateway {
         events: usize,
     ) -> Result<(), TestError> {
         let mut ended = None;
-        let come = control.until(cluster, "events come", |control| {
+        let come = control.until(cluster, "the gateway's events are published", |control| {
             ended = self.0.try_wait().ok().flatten();
             ended.is_some() || control.events.len() >= events
         });
         come.await?;
-        ensure(ended.is_none(), || format!("the gateway ended by itself, {ended:?}: see gateway.log"))
+        ensure(ended.is_none(), || format!("the gateway exited unexpectedly, {ended:?}: see gateway.log"))
     }
 }
 
 impl Drop for Gateway {
     fn drop(&mut self) {
-        // It may have ended by itself: then no events come, and the story says so.
+        // The process may have exited already, which `until` reports.
         drop(self.0.kill());
         drop(self.0.wait());
     }

@@ -1,8 +1,11 @@
-//! Administrators change who may speak and who decides, with nothing but files and the command line, under load.
+//! Administrators change producer keys and the validator set through the CLI, under load.
 //!
-//! **Demands**: a key that 2 of 3 register produces; renewed, both count while they overlap and the old one does not after it;
-//! revoked, it is refused. A fifth validator joins and a first one leaves; receipts of all epochs hold, given the genesis hash.
-//! No node that stays is ever started again.
+//! **Checks**:
+//! - A key registered by two of three administrators is accepted.
+//! - After a renewal, the old key is accepted only during the overlap.
+//! - A revoked key is refused.
+//! - A fifth validator joins and the first one leaves, without a restart of any remaining node.
+//! - Receipts of all epochs verify against the genesis hash.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -20,14 +23,14 @@ use crate::load::Load;
 use crate::operator::{govern, path, run_cli};
 use crate::{Plan, TestCluster, TestError};
 
-/// 50 events under way in each lane.
+/// The most events in flight for each session.
 const IN_FLIGHT: usize = 50;
-/// 300 heights in which an old key and its successor both count.
+/// The number of heights during which an old key and its successor are both valid.
 const OVERLAP: u64 = 300;
-/// 60 s for one event to come to an outcome.
+/// The timeout for one event's outcome.
 const EVENT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Lets people work; gives what they did, a line each.
+/// Runs the scenario and returns one line for each completed check.
 pub async fn run(plan: &Plan) -> Result<Vec<String>, TestError> {
     TestCluster::run(plan, async |cluster| scenario(cluster).await).await
 }
@@ -44,7 +47,7 @@ async fn scenario(cluster: &mut TestCluster) -> Result<Vec<String>, TestError> {
 
 async fn keys(cluster: &mut TestCluster) -> Result<Vec<String>, TestError> {
     let mut first = new_producer(cluster, "first").await?;
-    expect_refused(send_event(cluster, &mut first).await?, "strange")?;
+    expect_refused(send_event(cluster, &mut first).await?, "not yet registered")?;
     first.seq = 1;
     let first_file = public(cluster, "first");
     let next_file = public(cluster, "next");
@@ -68,9 +71,9 @@ async fn keys(cluster: &mut TestCluster) -> Result<Vec<String>, TestError> {
     govern(cluster, &["keys", "revoke", &next_file]).await?;
     expect_refused(send_event(cluster, &mut next).await?, "revoked")?;
     Ok(vec![
-        "a key registered by 2 of 3 administrators produces".into(),
-        format!("renewed: both count for {OVERLAP} heights, then the old one ends"),
-        "revoked: refused".into(),
+        "a key registered by 2 of 3 administrators is accepted".into(),
+        format!("a renewed key stays valid for {OVERLAP} heights, then expires"),
+        "a revoked key is refused".into(),
     ])
 }
 
@@ -85,7 +88,7 @@ async fn validators(cluster: &mut TestCluster) -> Result<Vec<String>, TestError>
     govern(cluster, &["gov", "propose", "change-validators", "--add", &format!("node-5={key}")]).await?;
     cluster.start_node(index)?;
     cluster
-        .until("five take part in epoch 1", async |cluster| {
+        .until("five nodes are ready in epoch 1", async |cluster| {
             cluster
                 .all(|status| status.state() == cybermesh::api::pb::NodeState::Ready && status.epoch == 1)
                 .await
@@ -95,7 +98,7 @@ async fn validators(cluster: &mut TestCluster) -> Result<Vec<String>, TestError>
 
     govern(cluster, &["gov", "propose", "change-validators", "--remove", "node-1"]).await?;
     cluster
-        .until("four others are in epoch 2", async |cluster| {
+        .until("the four remaining nodes are in epoch 2", async |cluster| {
             let mut entered = 0;
             for index in 1..cluster.n() {
                 entered += u32::from(cluster.status(index).await.is_some_and(|status| status.epoch == 2));
@@ -115,11 +118,11 @@ async fn validators(cluster: &mut TestCluster) -> Result<Vec<String>, TestError>
     }
     Ok(vec![
         "a fifth validator joined, a first one left, under load and without a restart".into(),
-        format!("receipts of {} epochs hold, given the genesis hash alone", seen.len()),
+        format!("receipts of {} epochs verify against the genesis hash", seen.len()),
     ])
 }
 
-/// Makes the home of a fifth node; its number, and the file of its public keys.
+/// Creates the home of a fifth node. Returns the node's index and the path of its public key.
 async fn init_fifth_node(cluster: &mut TestCluster) -> Result<(usize, String), TestError> {
     let used = cluster.local.nodes.iter().map(|node| node.plan.p2p.port()).max().unwrap_or_default();
     let port = cybermesh::local::free_ports(used.saturating_add(10), 1);
@@ -158,7 +161,7 @@ fn public(cluster: &TestCluster, name: &str) -> String {
     path(cluster, &format!("{name}.key.pub"))
 }
 
-/// Sends one event, and gives its outcome or why every node refuses it.
+/// Sends one event. Returns its ID and outcome, or the code with which the nodes refused it.
 async fn send_event(
     cluster: &TestCluster,
     producer: &mut Producer,
@@ -173,7 +176,7 @@ async fn send_event(
         ..Event::default()
     };
     let bytes = producer.sign(event).map_err(std::io::Error::other)?;
-    let item = ItemKind::Event.item(bytes).ok_or_else(|| std::io::Error::other("an event too large"))?;
+    let item = ItemKind::Event.item(bytes).ok_or_else(|| std::io::Error::other("the event is too large"))?;
     let nodes: Vec<_> =
         cluster.local.endpoints().nodes.into_iter().filter(|node| node.pid.is_some()).collect();
     match send(&Channels::default(), &nodes, cluster.local.chain, &item, EVENT_TIMEOUT).await {
@@ -192,7 +195,7 @@ fn expect_applied(result: Result<(ItemId, Code), Code>, which: &str) -> Result<I
     }
 }
 
-/// Demands that a node says that it knows no such key, or none any more.
+/// Checks that the event was refused for an unknown or revoked key.
 fn expect_refused(result: Result<(ItemId, Code), Code>, which: &str) -> Result<(), TestError> {
     let code = result.map_or_else(|code| code, |(_, code)| code);
     ensure(matches!(code, Code::AuthnDenyUnknownKey | Code::AuthnDenyRevoked), || {

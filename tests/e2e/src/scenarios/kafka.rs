@@ -1,8 +1,8 @@
-//! Events come in by Apache Kafka and records go out by it, while nodes are killed and the broker goes and comes back. Half of the kills
-//! are for the publisher: at each of its steps in turn. Once all nodes are killed at one moment.
+//! Sends events through Kafka while nodes are killed and the broker restarts. Every second kill hits the
+//! publisher, at each of its steps in turn. At one point all nodes are killed simultaneously.
 //!
-//! **Demands**: what producers wrote is what was applied, what was rejected and what became a dead letter, compared as lists; every
-//! record on `control.*` is proven and the next one of its partition, each once; and whoever saved them can check all that alone.
+//! **Checks**: the applied events, rejected events and dead letters match exactly what the producers wrote.
+//! Every record on `control.*` is proven, unique and in order. The saved topics verify offline.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -11,35 +11,35 @@ use crate::producers::KafkaProducers;
 use crate::steps::{Step, StepWatcher};
 use crate::{Plan, TestCluster, TestError, broker, saved};
 
-/// 3 s at most until a killed node is started again: shorter and longer than a takeover.
+/// The longest downtime of a killed node. Random downtimes fall on both sides of the takeover delay.
 const DOWN_MS_MAX: u64 = 3000;
 
-/// What came of a run.
+/// The results of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
     /// Records written by producers.
     pub sent: u64,
-    /// Events applied.
+    /// The number of applied events.
     pub applied: u64,
     /// Events decided without effect.
     pub rejected: u64,
-    /// Records that no block takes.
+    /// Records that are unsigned or wrongly signed.
     pub invalid: u64,
-    /// Letters about them: at least one each.
+    /// The number of dead letters, at least one for each invalid record.
     pub dead_letters: u64,
-    /// Records of all outbound topics.
+    /// The number of records on all outbound topics.
     pub records: u64,
-    /// Kills of each node.
+    /// The number of kills of each node.
     pub kills: Vec<u64>,
-    /// Kills of the publisher at each of its steps.
+    /// The number of kills of the publisher at each of its steps.
     pub publishers: BTreeMap<Step, u64>,
-    /// Seconds until everything had its outcome.
+    /// The time until every event had an outcome, in seconds.
     pub seconds: u64,
-    /// Records that were saved, and checked without anybody's help.
+    /// The number of records verified offline.
     pub saved: usize,
 }
 
-/// Spreads so many kills over so many events, takes the broker away once, then settles the account.
+/// Spreads `kills` kills over `events` events, restarts the broker once, and runs the final checks.
 pub async fn run(plan: &Plan, kills: u64, events: u64) -> Result<Report, TestError> {
     TestCluster::run(plan, async |cluster| scenario(cluster, kills, events).await).await
 }
@@ -70,13 +70,13 @@ async fn scenario(cluster: &mut TestCluster, kills: u64, events: u64) -> Result<
             expected.wait(cluster).await?
         } else {
             producers.write(share)?;
-            // Some of it is under way: whoever dies, dies at work.
+            // The kill should hit a node while events are in flight.
             control.await_next_event(cluster).await?;
             cluster.least_killed()
         };
         cluster.kill(index)?;
         let up = Instant::now() + Duration::from_millis(cluster.random_below(DOWN_MS_MAX));
-        cluster.until("the killed node may come back", async |_| Instant::now() >= up).await?;
+        cluster.until("the downtime is over", async |_| Instant::now() >= up).await?;
         cluster.start_node(index)?;
     }
     producers.write(events.saturating_sub(producers.written))?;

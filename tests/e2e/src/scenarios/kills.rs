@@ -1,7 +1,7 @@
-//! Nodes are killed at random moments under load; half of the kills are meant for the leader.
+//! Kills nodes at random moments under load. Every second kill targets the leader.
 //!
-//! **Demands**: every event that was sent is applied, once, by the list; all nodes have the same decisions; nobody said two things in
-//! one slot; nobody who remembers everything is taken for one that forgot.
+//! **Checks**: every sent event is applied exactly once, all nodes have the same decisions, and no validator
+//! equivocates. No node wrongly reports a lost safety record.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -9,35 +9,35 @@ use std::time::{Duration, Instant};
 use crate::load::Load;
 use crate::{Plan, TestCluster, TestError};
 
-/// 1.5 s at most until a killed node is started again: shorter and longer than a view.
+/// The longest downtime of a killed node. Random downtimes fall on both sides of the view timeout.
 const DOWN_MS_MAX: u64 = 1500;
-/// 500 events under way in each lane.
+/// The most events in flight for each session.
 const IN_FLIGHT: usize = 500;
 
-/// What came of a run.
+/// The results of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
-    /// Events applied, once each.
+    /// The number of applied events.
     pub applied: u64,
-    /// Kills of each node.
+    /// The number of kills of each node.
     pub kills: Vec<u64>,
-    /// Kills of them that were meant for the leader.
+    /// The number of kills that targeted the leader.
     pub leaders: u64,
-    /// Streams that broke and went on at another node.
+    /// The number of gRPC streams that broke and moved to another node.
     pub broken: u64,
     /// Events that were sent again.
     pub resent: u64,
     /// Copies that were decided and had no effect.
     pub duplicates: u64,
-    /// Blocks read with proofs, and those with items.
+    /// The number of verified blocks, and the number of those that contain items.
     pub blocks: (u64, u64),
-    /// Messages of validators that were compared, and slots in which they spoke.
+    /// The number of compared validator messages, and the number of slots that they cover.
     pub statements: (u64, usize),
     /// Seconds under load.
     pub seconds: u64,
 }
 
-/// Spreads so many kills over at least so many events, then settles the account.
+/// Spreads `kills` kills over at least `events` events, and runs the final checks.
 pub async fn run(plan: &Plan, kills: u64, events: u64) -> Result<Report, TestError> {
     TestCluster::run(plan, async |cluster| scenario(cluster, kills, events).await).await
 }
@@ -47,16 +47,16 @@ async fn scenario(cluster: &mut TestCluster, kills: u64, events: u64) -> Result<
     let mut load = Load::start(cluster, IN_FLIGHT)?;
     let mut leaders = 0;
     for kill in 0..kills {
-        // Moments are counted in events, from the kill before: whoever dies, dies at work.
+        // The gap between kills is measured in events, so every kill hits a busy node.
         let gap = cluster.random_below(2 * events / (kills + 1));
         load.await_events(cluster, 1 + gap).await?;
         let leader = if kill % 2 == 0 { cluster.leader().await } else { None };
         leaders += u64::from(leader.is_some());
         let index = leader.unwrap_or_else(|| cluster.least_killed());
         cluster.kill(index)?;
-        // Two down of four stop the cluster; that has a story of its own.
+        // The node returns before the next kill. The `quorum-loss` scenario covers two stopped nodes.
         let up = Instant::now() + Duration::from_millis(cluster.random_below(DOWN_MS_MAX));
-        cluster.until("the killed node may come back", async |_| Instant::now() >= up).await?;
+        cluster.until("the downtime is over", async |_| Instant::now() >= up).await?;
         cluster.start_node(index)?;
     }
     let missing = events.saturating_sub(load.done());

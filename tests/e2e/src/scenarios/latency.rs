@@ -1,7 +1,8 @@
-//! Events in by Apache Kafka and records out by it at a fixed rate: how long each takes, and before that the same for plain records.
+//! Measures the latency from an event on Kafka to its proven record, at a fixed rate. Plain Kafka records
+//! give the baseline.
 //!
-//! **Tells** figures and judges none of them, but that every event has its record. Each counts from the moment at which it was due,
-//! whether or not it was sent then.
+//! The only check is that every event gets its record. Each latency counts from the scheduled sending time,
+//! even if the event was sent later.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -23,31 +24,31 @@ use crate::load::finding;
 use crate::producers::TOPIC;
 use crate::{Plan, TestCluster, TestError, broker};
 
-/// A topic of plain records, for what the broker takes by itself.
+/// The topic for measuring the broker's own latency.
 const PLAIN: &str = "plain";
-/// 512 bytes in each event and plain record.
+/// The payload size of each event and plain record, in bytes.
 const PAYLOAD: usize = 512;
-/// 5 s of the same before anything is measured.
+/// The warm-up time before each measurement.
 const WARM_SECONDS: u64 = 5;
-/// 2 ms for the next records: within the last one the client would not wait.
+/// The poll timeout. The client does not wait during the last millisecond, so 2 ms is the minimum.
 const POLL_TIMEOUT: Duration = Duration::from_millis(2);
 
-/// What came of a run.
+/// The results of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
-    /// From a plain record's time to its reading, sorted.
+    /// The round-trip times of plain records, sorted.
     pub plain: Vec<Duration>,
-    /// From an event's time to its proven record, sorted.
+    /// The times from each event to its proven record, sorted.
     pub events: Vec<Duration>,
-    /// From the making of an event to the time of its block, sorted.
+    /// The times from each event's creation to its block, sorted.
     pub blocks: Vec<Duration>,
-    /// From the time of the last event until all had their record.
+    /// The time from the last event until all records had arrived.
     pub drain: Duration,
-    /// Processor time in µs for each event: nodes, the broker, this program.
+    /// The CPU time per event of the broker, each node and this process, in µs.
     pub cpu_times: Vec<(String, u64)>,
 }
 
-/// So many events a second.
+/// Measures for `seconds` at `rate` events per second.
 pub async fn run(plan: &Plan, rate: u64, seconds: u64) -> Result<Report, TestError> {
     TestCluster::run(plan, async |cluster| measure(cluster, rate.max(1), seconds).await).await
 }
@@ -57,7 +58,7 @@ async fn measure(cluster: &mut TestCluster, rate: u64, seconds: u64) -> Result<R
     let ready = async |cluster: &TestCluster| {
         (0..cluster.n()).all(|one| cluster.count_log_lines(one, "\"inbound_started\"") > 0)
     };
-    cluster.until("nodes read", ready).await?;
+    cluster.until("the nodes read from Kafka", ready).await?;
     let spec =
         TopicSpec { name: PLAIN.to_owned(), partitions: 1, exact_partitions: true, retain_forever: false };
     let wrong = ensure_topics(&connection, &[spec]).await.map_err(std::io::Error::other)?;
@@ -69,7 +70,7 @@ async fn measure(cluster: &mut TestCluster, rate: u64, seconds: u64) -> Result<R
     plain.measure(pace, WARM_SECONDS * rate)?;
     let (plain, _) = plain.measure(pace, count)?;
     let mut events = Events::new(cluster, &connection)?;
-    // A virtual machine learns its work by doing it.
+    // The broker's JVM needs a warm-up.
     events.measure(pace, WARM_SECONDS * rate)?;
     let before = cpu_times(cluster)?;
     let (events, drain) = events.measure(pace, count)?;
@@ -81,16 +82,16 @@ async fn measure(cluster: &mut TestCluster, rate: u64, seconds: u64) -> Result<R
     Ok(Report { plain, events, blocks, drain, cpu_times })
 }
 
-/// What is written and read at once.
+/// A path on which numbered messages are written and read back.
 trait RoundTrip {
-    /// Writes number so-and-so.
+    /// Writes the message with this number.
     fn write(&mut self, number: u64) -> Result<(), TestError>;
 
-    /// Reads for a moment: which numbers came.
+    /// Polls briefly and returns the numbers that have arrived.
     fn read(&mut self) -> Result<Vec<u64>, TestError>;
 
-    /// Writes each number at its time, whatever came of those before. Gives what each took, sorted, and the time from the last one's to
-    /// the end of all.
+    /// Writes each message on schedule, without waiting for earlier messages. Returns the sorted latencies,
+    /// and the time from the end of the schedule to the last arrival.
     fn measure(
         &mut self,
         pace: impl Fn(u64) -> Duration,
@@ -107,7 +108,9 @@ trait RoundTrip {
             let received = self.read()?;
             let now = started.elapsed();
             times.extend(received.into_iter().map(|number| now.saturating_sub(pace(number))));
-            ensure(now < pace(count) + TIMEOUT, || format!("{} of {count} came", times.len()))?;
+            ensure(now < pace(count) + TIMEOUT, || {
+                format!("only {} of {count} messages arrived", times.len())
+            })?;
         }
         times.sort_unstable();
         Ok((times, started.elapsed().saturating_sub(pace(count))))
@@ -117,13 +120,13 @@ trait RoundTrip {
 struct Plain {
     writer: Sender,
     reader: Reader,
-    /// In the order of their partition.
+    /// The numbers of the unread records, in partition order.
     in_flight: VecDeque<u64>,
 }
 
 impl Plain {
     fn new(connection: &Connection) -> Result<Self, TestError> {
-        let reader = Reader::new(connection, "cybermesh-judge", true).map_err(std::io::Error::other)?;
+        let reader = Reader::new(connection, "cybermesh-e2e", true).map_err(std::io::Error::other)?;
         reader
             .assign(&TopicPartition { topic: PLAIN.to_owned(), partition: 0 }, 0)
             .map_err(std::io::Error::other)?;
@@ -160,7 +163,7 @@ impl Events {
     fn new(cluster: &TestCluster, connection: &Connection) -> Result<Self, TestError> {
         let genesis = &cluster.local.genesis;
         let topics = Topics::new(genesis).ok_or_else(broker::missing)?;
-        let consumer = VerifyingConsumer::new(connection, "cybermesh-judge", genesis.clone(), topics);
+        let consumer = VerifyingConsumer::new(connection, "cybermesh-e2e", genesis.clone(), topics);
         Ok(Self {
             producers: cluster.producers()?,
             writer: Sender::new(connection).map_err(std::io::Error::other)?,
@@ -192,7 +195,7 @@ impl RoundTrip for Events {
     }
 }
 
-/// What each process has used so far.
+/// Returns the CPU time that each process has used so far, in µs.
 fn cpu_times(cluster: &TestCluster) -> Result<Vec<(String, u64)>, TestError> {
     let folder = std::env::var("KAFKA_FOLDER").map_err(|_| broker::missing())?;
     let pid = std::fs::read_to_string(format!("{folder}/pid"))?;

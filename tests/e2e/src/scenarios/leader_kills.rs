@@ -1,7 +1,8 @@
-//! The leader is killed again and again: how long nothing is decided.
+//! Kills the leader repeatedly and measures the pauses between decisions.
 //!
-//! A dead leader is noticed when its turn comes. So the figure is the longest pause between two decisions while it is away, on a
-//! cluster with work to do. Progress is due within two timeouts of a view: how often it came later is told, and judged by people.
+//! The cluster notices a dead leader only in that leader's views. The scenario therefore measures the longest
+//! pause under load while the node is down. Pauses above two view timeouts are counted, but do not fail the
+//! scenario.
 
 use std::time::{Duration, Instant};
 
@@ -13,9 +14,10 @@ use crate::error::ensure;
 use crate::load::Load;
 use crate::{Plan, TestCluster, TestError};
 
-/// 12 decisions without it: all others have led, and its turn has come at least twice.
+/// The number of decisions to observe. Every other node leads during this span, and the dead node's turn
+/// comes at least twice.
 const DECISIONS: usize = 12;
-/// 20 events under way in each lane: work for every view, and time left to notice.
+/// The events in flight for each session: enough for every view, without saturating the machine.
 const IN_FLIGHT: usize = 20;
 
 /// Pauses between decisions, sorted: one for each kill.
@@ -25,19 +27,19 @@ pub struct Pauses {
     pub dead: Vec<Duration>,
     /// The longest pause among as many decisions before each kill.
     pub alive: Vec<Duration>,
-    /// How long a view may take while work waits, by the settings of the nodes.
+    /// The configured view timeout under load.
     pub timeout: Duration,
 }
 
 impl Pauses {
-    /// How many kills stopped the cluster for longer than two timeouts.
+    /// Counts the kills that stalled the cluster for more than two timeouts.
     #[must_use]
     pub fn late(&self) -> usize {
         self.dead.iter().filter(|pause| **pause > 2 * self.timeout).count()
     }
 }
 
-/// Kills so many leaders, one after the other.
+/// Kills `kills` leaders in sequence.
 pub async fn run(plan: &Plan, kills: u64) -> Result<Pauses, TestError> {
     TestCluster::run(plan, async |cluster| measure(cluster, kills).await).await
 }
@@ -62,9 +64,9 @@ async fn measure(cluster: &mut TestCluster, kills: u64) -> Result<Pauses, TestEr
     Ok(pauses)
 }
 
-/// The longest wait for any of the next decisions, as a node tells them.
+/// Returns the longest gap between the next decisions that the node `witness` streams.
 async fn longest_pause(cluster: &TestCluster, witness: usize) -> Result<Duration, TestError> {
-    let gone = || TestError::Violation(format!("{} tells no decisions", cluster.name(witness)));
+    let gone = || TestError::Violation(format!("{} does not stream decisions", cluster.name(witness)));
     let mut client = cluster.local.client(witness).await.ok_or_else(gone)?;
     let request = cybermesh::api::pb::DecisionsRequest { from_height: 0 };
     let mut decisions = client.raw().decisions(request).await.map_err(|_| gone())?.into_inner();
@@ -73,7 +75,7 @@ async fn longest_pause(cluster: &TestCluster, witness: usize) -> Result<Duration
     let mut seen = 0;
     while seen < DECISIONS {
         let next = timeout(TIMEOUT, decisions.message()).await;
-        ensure(next.is_ok(), || format!("nothing was decided for {} s", TIMEOUT.as_secs()))?;
+        ensure(next.is_ok(), || format!("no block was decided for {} s", TIMEOUT.as_secs()))?;
         let reply = next.ok().and_then(Result::ok).flatten().ok_or_else(gone)?;
         seen += reply.decisions.len();
         longest = longest.max(last.elapsed());

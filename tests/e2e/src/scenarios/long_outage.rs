@@ -1,7 +1,8 @@
-//! The broker is away for three times as long as events stay young, while producers go on: far more waits for the nodes then than they
-//! read ahead.
+//! Stops the broker for three times the maximum event age while producers keep writing. The resulting backlog
+//! far exceeds the nodes' prefetch queues.
 //!
-//! **Demands**: everything is applied, what is old as late; no node lags in the end, nor holds more memory than its bounds allow.
+//! **Checks**: no event is lost, and old events end with `event.applied_late`. Every node catches up within
+//! its memory limits.
 
 use std::time::{Duration, Instant};
 
@@ -12,29 +13,29 @@ use crate::operator::{govern, lag, memory_mb, metric};
 use crate::producers::KafkaProducers;
 use crate::{Plan, TestCluster, TestError, broker};
 
-/// 5 s until an event is late.
+/// The age from which an event counts as late.
 const AGE: Duration = Duration::from_secs(5);
-/// 10 MB of records: ten times what the client of a node reads ahead.
+/// The size of the backlog, ten times a node's prefetch queue.
 const BYTES: u64 = 10_000_000;
-/// 256 MB more than before: what waits in all partitions, in the mempool and in the caches of the stores.
+/// The allowed memory growth, which covers the partition buffers, the mempool and the store caches.
 const MEMORY_MB: f64 = 256.0;
-/// 300 events at a time.
+/// The number of records in each write.
 const RECORDS: u64 = 300;
 
-/// What came of a run.
+/// The results of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
-    /// Events decided.
+    /// The number of decided events.
     pub events: usize,
-    /// Those of them that were late.
+    /// The number of events that were applied late.
     pub late: usize,
-    /// From the broker's return until everything had its record.
+    /// The time from the broker's return until all outcomes were published.
     pub catch_up: Duration,
-    /// The most memory of a node, in MB: before, and while it caught up.
+    /// The peak memory of any node before the outage and after catching up, in MB.
     pub memory: [f64; 2],
 }
 
-/// Takes the broker away once.
+/// Runs the scenario with one outage.
 pub async fn run(plan: &Plan) -> Result<Report, TestError> {
     TestCluster::run(plan, async |cluster| scenario(cluster).await).await
 }
@@ -51,13 +52,13 @@ async fn scenario(cluster: &mut TestCluster) -> Result<Report, TestError> {
     while producers.bytes < BYTES {
         producers.write(RECORDS)?;
     }
-    cluster.until("what was written is old", async |_| started.elapsed() > 3 * AGE).await?;
+    cluster.until("the written events are old", async |_| started.elapsed() > 3 * AGE).await?;
     broker::set_state("up")?;
 
     let started = Instant::now();
     producers.write_and_wait(cluster, &mut control, RECORDS).await?;
     let catch_up = started.elapsed();
-    // Each node reads all of it, whoever hands it in.
+    // Every node reads all records, including the records that another node submits.
     cluster.until("every node has read everything", async |cluster| {
         for index in 0..cluster.n() {
             if !matches!(metric(cluster, index, "cybermesh_bus_source_read").await, Ok(read) if read >= producers.written) {
@@ -71,13 +72,13 @@ async fn scenario(cluster: &mut TestCluster) -> Result<Report, TestError> {
     ensure(most < before + MEMORY_MB, || format!("a node took {most:.0} MB, {before:.0} before"))?;
     producers.check_outcomes(cluster, &mut control).await?;
     let late = control.events.values().filter(|code| **code == Code::EventAppliedLate).count();
-    ensure(late > 0, || "nothing was late".to_owned())?;
+    ensure(late > 0, || "no event was applied late".to_owned())?;
     let events = control.events.len();
     cluster.check_invariants(&producers.sent_by_correct()).await?;
     Ok(Report { events, late, catch_up, memory: [before, most] })
 }
 
-/// The most memory that a node ever had.
+/// Returns the highest peak memory of any node, in MB.
 fn memory(cluster: &TestCluster) -> Result<f64, TestError> {
     let pids = cluster.local.nodes.iter().filter_map(|node| node.pid());
     pids.map(|pid| memory_mb(pid, "VmHWM:")).try_fold(0.0, |most: f64, memory| Ok(most.max(memory?)))

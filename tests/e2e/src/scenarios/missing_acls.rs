@@ -1,15 +1,16 @@
-//! The nodes may not do something at the brokers that they need there: one right after the other is taken from them.
+//! Removes each Kafka ACL that the nodes need, one at a time.
 //!
-//! **Demands**: for each there is a line of its own, that says what to grant; with it they go on, and nothing is missing.
+//! **Checks**: a node logs which ACL to grant. Once the ACL is restored, the nodes continue without losing a
+//! record.
 
 use crate::operator::{metric, publisher};
 use crate::producers::KafkaProducers;
 use crate::{Plan, TestCluster, TestError, broker};
 
-/// 850 records: some of them are fit for no block.
+/// The number of records in each write, enough to include invalid ones.
 const RECORDS: u64 = 850;
 
-/// A right, as the tool of Apache Kafka takes it, and what nodes say without it.
+/// Each ACL as arguments of `kafka-acls.sh`, with the log message that its absence causes.
 const ACLS: [(&[&str], &str); 6] = [
     (&["--operation", "Read", "--topic", "ai.anomalies.v1"], "Read on the topic ai.anomalies.v1"),
     (
@@ -36,7 +37,7 @@ const ACLS: [(&[&str], &str); 6] = [
     ),
 ];
 
-/// Gives what nodes said.
+/// Runs the scenario and returns the logged messages.
 pub async fn run(plan: &Plan) -> Result<Vec<String>, TestError> {
     TestCluster::run(plan, async |cluster| scenario(cluster).await).await
 }
@@ -50,18 +51,18 @@ async fn scenario(cluster: &mut TestCluster) -> Result<Vec<String>, TestError> {
         };
         let before = logged(cluster).len();
         broker::acls(cluster, "--remove", acl)?;
-        // Whoever comes next begins a term, and whoever is back reads from the start.
+        // Restarting the publisher forces a new fencing, and makes the node check its read access again.
         let index = publisher(cluster).map_or_else(|| cluster.least_killed(), |(_, index)| index);
         let reads = cluster.count_log_lines(index, "\"inbound_started\"");
         cluster.kill(index)?;
         cluster.start_node(index)?;
         producers.write(RECORDS)?;
         cluster
-            .until(&format!("a node says: {line}"), async |cluster| logged(cluster).len() > before)
+            .until(&format!("a node logs: {line}"), async |cluster| logged(cluster).len() > before)
             .await?;
         broker::acls(cluster, "--add", acl)?;
         cluster
-            .until("that node reads again", async |cluster| {
+            .until("the restarted node reads again", async |cluster| {
                 let wrong = metric(cluster, index, "cybermesh_bus_topic_problems").await;
                 cluster.count_log_lines(index, "\"inbound_started\"") > reads && matches!(wrong, Ok(0))
             })

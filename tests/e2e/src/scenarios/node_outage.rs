@@ -1,4 +1,6 @@
-//! More nodes are down than the cluster can bear: it stands still, forgets nothing, and goes on.
+//! Kills more nodes than the cluster tolerates.
+//!
+//! **Checks**: the cluster stops deciding, loses no event, and continues when the nodes return.
 
 use std::time::{Duration, Instant, SystemTime};
 
@@ -8,32 +10,32 @@ use crate::error::ensure;
 use crate::load::Load;
 use crate::{Plan, TestCluster, TestError};
 
-/// 100 events under way in each lane.
+/// The most events in flight for each session.
 const IN_FLIGHT: usize = 100;
-/// 5 s in which nothing may be decided: many views, had there been a quorum.
+/// The period in which no block may be decided. With a quorum, the period would span many views.
 const STALL: Duration = Duration::from_secs(5);
 
-/// What came of a run.
+/// The results of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
-    /// Rounds of it.
+    /// The number of outages.
     pub rounds: u64,
-    /// Events applied, once each.
+    /// The number of applied events.
     pub applied: u64,
-    /// From the start of the nodes to the next decision, sorted.
+    /// The times from each restart to the next decision, sorted.
     pub resumed: Vec<Duration>,
 }
 
-/// What goes down.
+/// The nodes to kill.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Down {
-    /// Half of the nodes: those left must decide nothing.
+    /// Half of the nodes. The remaining nodes must not decide any block.
     Half,
-    /// All of them, at one moment.
+    /// All nodes simultaneously.
     All,
 }
 
-/// Takes nodes down and up again, so many times, under load.
+/// Kills and restarts the nodes `rounds` times under load.
 pub async fn run(plan: &Plan, down: Down, rounds: u64) -> Result<Report, TestError> {
     TestCluster::run(plan, async |cluster| scenario(cluster, down, rounds).await).await
 }
@@ -57,7 +59,7 @@ async fn scenario(cluster: &mut TestCluster, down: Down, rounds: u64) -> Result<
         let started = SystemTime::now();
         cluster.start_all()?;
         cluster
-            .until("something is decided again", async |cluster| cluster.has_decided_since(started).await)
+            .until("a new block is decided", async |cluster| cluster.has_decided_since(started).await)
             .await?;
         report.resumed.push(started.elapsed().unwrap_or_default());
         cluster.ready().await?;
@@ -68,7 +70,7 @@ async fn scenario(cluster: &mut TestCluster, down: Down, rounds: u64) -> Result<
     Ok(report)
 }
 
-/// Without a quorum nothing is decided: only what was certified already may still be told around.
+/// Checks that the height stops growing. Certificates formed before the kills may still arrive at first.
 async fn expect_stall(cluster: &mut TestCluster) -> Result<(), TestError> {
     let mut ticks = interval(STALL / 10);
     let mut height = cluster.height().await;
@@ -82,7 +84,9 @@ async fn expect_stall(cluster: &mut TestCluster) -> Result<(), TestError> {
             height = newer;
             since = Instant::now();
         }
-        ensure(started.elapsed() < 2 * STALL, || "half of the nodes go on deciding".to_owned())?;
+        ensure(started.elapsed() < 2 * STALL, || {
+            "half of the nodes keep deciding without a quorum".to_owned()
+        })?;
     }
     Ok(())
 }

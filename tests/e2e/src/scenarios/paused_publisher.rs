@@ -1,6 +1,7 @@
-//! The node that publishes sleeps through its term, and wakes while another one publishes.
+//! Pauses the publisher until its term is over, and resumes it while another node publishes.
 //!
-//! **Demands**: whoever reads committed records sees each once and in order all the while; the next term sends what waited.
+//! **Checks**: a `read_committed` consumer sees each record once and in order. The next publisher writes the
+//! backlog.
 
 use std::time::{Duration, Instant};
 
@@ -10,21 +11,21 @@ use crate::operator::{pause_publisher, signal};
 use crate::producers::KafkaProducers;
 use crate::{Plan, TestCluster, TestError};
 
-/// 300 records each before it sleeps, while it does, and when it wakes.
+/// The number of records written before, during and at the end of each pause.
 const RECORDS: u64 = 300;
 
-/// What came of a run.
+/// The results of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
-    /// Events with an outcome, each once.
+    /// The number of events with an outcome.
     pub events: usize,
-    /// Records of all outbound topics.
+    /// The number of records on all outbound topics.
     pub records: u64,
-    /// From falling asleep until everything that waited had gone out, sorted.
+    /// The times from each pause until the backlog was published, sorted.
     pub waited: Vec<Duration>,
 }
 
-/// So many publishers fall asleep, one after the other.
+/// Pauses `rounds` publishers in sequence.
 pub async fn run(plan: &Plan, rounds: u64) -> Result<Report, TestError> {
     TestCluster::run(plan, async |cluster| scenario(cluster, rounds).await).await
 }
@@ -40,7 +41,7 @@ async fn scenario(cluster: &mut TestCluster, rounds: u64) -> Result<Report, Test
         producers.write(RECORDS)?;
         let events = producers.events.len();
         control
-            .until(cluster, "the next term sends what waited", |control| control.events.len() >= events)
+            .until(cluster, "the next publisher writes the backlog", |control| control.events.len() >= events)
             .await?;
         waited.push(started.elapsed());
         producers.write(RECORDS)?;

@@ -1,6 +1,6 @@
-//! A steady load for minutes: what nodes take of the processor and of memory, and whether their memory grows.
+//! Measures the CPU use, memory and memory growth of nodes under a steady load.
 //!
-//! **Tells** these figures and judges none of them: they are the machine's as well. The account of events is judged as ever.
+//! The figures depend on the machine, so they are only reported. The usual final checks still apply.
 
 use std::time::{Duration, Instant};
 
@@ -11,38 +11,39 @@ use crate::load::Load;
 use crate::operator::memory_mb;
 use crate::{Plan, TestCluster, TestError};
 
-/// 30 s without a load, at first.
+/// The duration of the idle measurement.
 const IDLE: Duration = Duration::from_secs(30);
-/// 5 min at the end of a load tell how memory grows: by then caches are full. Of a short load, its second half.
+/// Memory growth is measured over this final period, when the caches are full. A short run uses its second
+/// half.
 const GROWTH_SECONDS: f64 = 300.0;
-/// 1 s between two looks at a node.
+/// The sampling interval.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// 500 events under way in each lane: the pace is kept through a change of views.
+/// The events in flight for each session, enough to keep the rate during a view change.
 const IN_FLIGHT: usize = 500;
 
-/// What came of a run.
+/// The results of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
-    /// Each node without a load.
+    /// The usage of each idle node.
     pub idle: Vec<Usage>,
-    /// Each node under the load.
+    /// The usage of each node under load.
     pub busy: Vec<Usage>,
-    /// Events applied, once each.
+    /// The number of applied events.
     pub applied: u64,
 }
 
-/// What a node used in a while.
+/// The resource usage of a node over one period.
 #[derive(Clone, Copy, Debug)]
 pub struct Usage {
     /// Processor time, in % of a core.
     pub processor: f64,
     /// Resident memory at the end, in MB.
     pub memory: f64,
-    /// How its memory grew in the end, in % a minute.
+    /// The memory growth at the end of the period, in % per minute.
     pub growth: f64,
 }
 
-/// So many minutes at so many events a second.
+/// Runs for `minutes` at `rate` events per second.
 pub async fn run(plan: &Plan, minutes: u64, rate: u64) -> Result<Report, TestError> {
     TestCluster::run(plan, async |cluster| measure(cluster, minutes, rate).await).await
 }
@@ -55,7 +56,7 @@ async fn measure(cluster: &mut TestCluster, minutes: u64, rate: u64) -> Result<R
     Ok(Report { idle, busy, applied })
 }
 
-/// Looks at all nodes for a while.
+/// Samples all nodes for the duration `time`.
 async fn watch(cluster: &mut TestCluster, time: Duration) -> Result<Vec<Usage>, TestError> {
     let pids: Vec<_> = cluster.local.nodes.iter().filter_map(|node| node.pid()).collect();
     let processor = || pids.iter().map(|pid| processor_us(&pid.to_string()).unwrap_or_default());
@@ -79,7 +80,7 @@ async fn watch(cluster: &mut TestCluster, time: Duration) -> Result<Vec<Usage>, 
     Ok(used.collect())
 }
 
-/// How steeply the end of these points (seconds, amount) rises, in % of their mean a minute: the line that is nearest to all.
+/// Returns the least-squares slope of the final `(seconds, amount)` samples, in % of their mean per minute.
 fn growth(points: &[(f64, f64)]) -> f64 {
     let end = points.last().map(|(at, _)| *at).unwrap_or_default();
     let from = end - GROWTH_SECONDS.min(end / 2.0);
@@ -99,9 +100,12 @@ mod tests {
     #[test]
     fn growth_covers_only_the_last_five_minutes() {
         let second = |at: u32| (f64::from(at), if at < 300 { f64::from(at) } else { 300.0 });
-        assert!(growth(&(0..=600).map(second).collect::<Vec<_>>()).abs() < 1e-9, "it grew before only");
+        assert!(
+            growth(&(0..=600).map(second).collect::<Vec<_>>()).abs() < 1e-9,
+            "earlier growth must not count"
+        );
         let steady: Vec<_> = (0..=600).map(|at| (f64::from(at), 100.0 + f64::from(at))).collect();
-        // One a second around a mean of 550.
+        // The samples grow by 1 per second around a mean of 550.
         assert!((growth(&steady) - 6000.0 / 550.0).abs() < 1e-9);
     }
 }

@@ -1,7 +1,7 @@
-//! Streams are followed while nodes are killed: by the client kit, which goes from node to node, and by the page of a browser, which
-//! waits until its node is back.
+//! Kills nodes while two clients follow the HTTP event stream. The Python client fails over to another node,
+//! and the browser waits until its node returns.
 //!
-//! **Demands**: each tells every event once, in order, with the very bytes that Kafka has.
+//! **Checks**: each client receives every event once and in order, with the same bytes as on Kafka.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -16,21 +16,21 @@ use crate::load::Load;
 use crate::operator::metric;
 use crate::{Plan, TestCluster, TestError, broker};
 
-/// What is read there and here.
+/// The topic with which the streams are compared.
 const TOPIC: &str = "control.events.v1";
-/// 100 events under way in each lane.
+/// The most events in flight for each session.
 const IN_FLIGHT: usize = 100;
 
-/// What came of a run.
+/// The results of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
-    /// Events that each of them told.
+    /// The number of events that each client received.
     pub received: usize,
-    /// Kills of each node.
+    /// The number of kills of each node.
     pub kills: Vec<u64>,
 }
 
-/// Spreads so many kills over so many events.
+/// Spreads `kills` kills over `events` events.
 pub async fn run(plan: &Plan, kills: u64, events: u64) -> Result<Report, TestError> {
     TestCluster::run(plan, async |cluster| scenario(cluster, kills, events).await).await
 }
@@ -45,12 +45,14 @@ async fn scenario(cluster: &mut TestCluster, kills: u64, events: u64) -> Result<
     let mut load = Load::start(cluster, IN_FLIGHT)?;
     for reader in &mut readers {
         cluster
-            .until("somebody listens", async |_| !reader.received().is_empty() || reader.has_ended())
+            .until("the client receives its first event", async |_| {
+                !reader.received().is_empty() || reader.has_ended()
+            })
             .await?;
     }
     for kill in 0..kills {
         load.await_events(cluster, events / (kills + 1)).await?;
-        // The browser's node above all.
+        // Every second kill hits the browser's node.
         let index = if kill % 2 == 0 { 0 } else { cluster.least_killed() };
         cluster.kill(index)?;
         cluster.start_node(index)?;
@@ -73,7 +75,7 @@ async fn scenario(cluster: &mut TestCluster, kills: u64, events: u64) -> Result<
             received.iter().zip(&published).take_while(|(received, published)| received == published).count();
         ensure(received == published, || {
             format!(
-                "{} told {} of {} events, the first {same} alike",
+                "{} received {} of {} events; the first {same} match",
                 reader.name,
                 received.len(),
                 published.len()
@@ -84,7 +86,7 @@ async fn scenario(cluster: &mut TestCluster, kills: u64, events: u64) -> Result<
     Ok(Report { received: published.len(), kills: cluster.kills.clone() })
 }
 
-/// The hashes of all records of events, in the order of their blocks.
+/// Returns the hashes of all event records on Kafka, in block order.
 fn published(cluster: &TestCluster) -> Result<Vec<String>, TestError> {
     let connection = cluster.brokers.clone().ok_or_else(broker::missing)?;
     let mut all = Vec::new();
@@ -99,7 +101,7 @@ fn published(cluster: &TestCluster) -> Result<Vec<String>, TestError> {
     Ok(all.into_iter().map(|(_, hash)| hash).collect())
 }
 
-/// Somebody who listens, with what he wrote down.
+/// A client process and its output file.
 struct Reader {
     name: &'static str,
     output: PathBuf,
@@ -116,7 +118,7 @@ impl Reader {
         Ok(Self { name, output, process })
     }
 
-    /// The hashes of what he heard.
+    /// Returns the hashes of the records that the client has received.
     fn received(&self) -> Vec<String> {
         let output = std::fs::read_to_string(&self.output).unwrap_or_default();
         output.lines().filter_map(|line| Some(line.split_once(' ')?.1.to_owned())).collect()
@@ -129,7 +131,7 @@ impl Reader {
 
 impl Drop for Reader {
     fn drop(&mut self) {
-        // He may have ended by himself.
+        // The process may have exited already.
         drop(self.process.kill());
         drop(self.process.wait());
     }

@@ -1,8 +1,9 @@
-//! A thousand listen to the streams of one node, and some of them never read.
+//! Opens many HTTP event streams to one node, some of which are never read.
 //!
-//! **Demands**: whoever reads is told every event once and in order; whoever does not is let go.
+//! **Checks**: each reading client receives every event once and in order. The node disconnects the stalled
+//! clients.
 //!
-//! **Tells** how long news takes from the moment at which the node holds its certificate until it is read, and what a stream costs.
+//! The scenario also reports the delay from certification to delivery, and the cost of a stream.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,35 +21,35 @@ use crate::load::Load;
 use crate::operator::{memory_mb, raise_file_limit};
 use crate::{Plan, TestCluster, TestError};
 
-/// 10 who never read.
+/// The number of clients that never read.
 const STALLED: usize = 10;
-/// 4 KiB: with so small a buffer, little is on its way to who does not read.
+/// The receive buffer of a stalled client, small so that it fills quickly.
 const BUFFER: u32 = 4096;
-/// 500 events under way in each lane.
+/// The most events in flight for each session.
 const IN_FLIGHT: usize = 500;
-/// 64 KiB read at once.
+/// The size of the read buffer.
 const READ_BYTES: usize = 64 * 1024;
-/// 10 s for what was on its way; the node says something every 15.
+/// The time to drain a closed stream, shorter than the node's keep-alive interval of 15 s.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// What a node says when it holds a certificate.
+/// The log event for a newly certified height.
 const CERTIFIED: &str = "\"event\":\"certified\"";
 
-/// What came of a run.
+/// The results of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
-    /// From the certificate to the reader, sorted: of every event and every stream.
+    /// The delays from certification to delivery, over all events and streams, sorted.
     pub delays: Vec<Duration>,
-    /// Who never read, and was let go.
+    /// The number of stalled clients that the node disconnected.
     pub stalled: usize,
-    /// Events that each stream told.
+    /// The number of events that each stream delivered.
     pub events: usize,
-    /// What each stream took of the node's processor, in µs a second; and what each event in each stream took.
+    /// The node's CPU time for one stream, in µs per second and in µs per event.
     pub processor: (f64, f64),
-    /// Memory that each stream took of the node, in KB.
+    /// The node's memory for one stream, in KB.
     pub memory: f64,
 }
 
-/// So many streams of one node, at so many events a second.
+/// Serves `streams` streams from one node for `seconds`, at `rate` events per second.
 pub async fn run(plan: &Plan, streams: usize, rate: u64, seconds: u64) -> Result<Report, TestError> {
     raise_file_limit()?;
     TestCluster::run(plan, async |cluster| listen(cluster, streams, rate, seconds).await).await
@@ -75,7 +76,9 @@ async fn listen(
         let stream = subscribe(TcpStream::connect(address).await?).await?;
         readers.spawn(read(stream, Arc::clone(&connected)));
     }
-    cluster.until("all streams stand", async |_| connected.load(Ordering::Relaxed) >= streams as u64).await?;
+    cluster
+        .until("all streams are open", async |_| connected.load(Ordering::Relaxed) >= streams as u64)
+        .await?;
     let mut load = Load::paced(cluster, IN_FLIGHT, rate)?;
     load.await_events(cluster, rate * seconds).await?;
     let sent = load.finish().await?;
@@ -83,9 +86,9 @@ async fn listen(
 
     for stream in &mut stalled {
         let mut rest = Vec::new();
-        // What was on its way, and then no more, however that ends.
+        // The stream must end after the buffered data, by either a close or a reset.
         let ended = timeout(CLOSE_TIMEOUT, stream.read_to_end(&mut rest)).await;
-        ensure(ended.is_ok(), || "a stream that nobody read was not let go".to_owned())?;
+        ensure(ended.is_ok(), || "the node did not close a stalled stream".to_owned())?;
     }
     cluster.kill(0)?;
     let certified = certified(cluster);
@@ -94,9 +97,9 @@ async fn listen(
     while let Some(received) = readers.join_next().await {
         let received = received.map_err(std::io::Error::other)??;
         let ids: Vec<_> = received.iter().map(|(id, _)| *id).collect();
-        ensure(ids.is_sorted_by(|one, next| one < next), || "a stream goes back".to_owned())?;
+        ensure(ids.is_sorted_by(|one, next| one < next), || "a stream is out of order".to_owned())?;
         let same = expected.as_ref().is_none_or(|expected| *expected == ids);
-        ensure(same && !ids.is_empty(), || "two streams told other events".to_owned())?;
+        ensure(same && !ids.is_empty(), || "two streams delivered different events".to_owned())?;
         expected = Some(ids);
         let delay = |((height, _), at): &((u64, u64), u64)| Some(at.saturating_sub(*certified.get(height)?));
         delays.extend(received.iter().filter_map(delay).map(Duration::from_micros));
@@ -112,7 +115,7 @@ async fn listen(
     Ok(Report { delays, stalled: stalled.len(), events, processor, memory: 1000.0 * memory })
 }
 
-/// What the node that is listened to has used of µs and MB beyond what others have.
+/// Returns the first node's CPU time (µs) and memory (MB) above the average of the other nodes.
 fn used(cluster: &TestCluster) -> [f64; 2] {
     let pids: Vec<_> = cluster.local.nodes.iter().filter_map(|node| node.pid()).collect();
     let beyond = |each: Vec<f64>| {
@@ -130,7 +133,7 @@ async fn subscribe(mut stream: TcpStream) -> Result<TcpStream, TestError> {
     Ok(stream)
 }
 
-/// Each id with the moment at which it came, until the node ends.
+/// Reads until the connection closes. Returns each event ID with its arrival time.
 async fn read(mut stream: TcpStream, connected: Arc<AtomicU64>) -> Result<Vec<((u64, u64), u64)>, TestError> {
     let mut received = Vec::new();
     let mut text = Vec::new();
@@ -147,7 +150,7 @@ async fn read(mut stream: TcpStream, connected: Arc<AtomicU64>) -> Result<Vec<((
             let position = id.and_then(|id| id.split_once('-'));
             let position =
                 position.and_then(|(height, index)| Some((height.parse().ok()?, index.parse().ok()?)));
-            // That nothing happened up to there is no event.
+            // The maximum index marks progress without an event.
             let position = position.filter(|(_, index)| *index < u64::from(u32::MAX));
             received.extend(position.map(|position| (position, u64::try_from(now).unwrap_or(u64::MAX))));
         }
@@ -155,7 +158,7 @@ async fn read(mut stream: TcpStream, connected: Arc<AtomicU64>) -> Result<Vec<((
     Ok(received)
 }
 
-/// When the first node held the certificate of each height, in µs since 1970.
+/// Returns the time at which the first node certified each height, in µs since 1970.
 fn certified(cluster: &TestCluster) -> BTreeMap<u64, u64> {
     let number = |line: &str, name: &str| -> Option<u64> {
         let (_, rest) = line.split_once(&format!("\"{name}\":"))?;

@@ -1,7 +1,8 @@
-//! What happens to topics while a cluster reads them: they get more partitions, records expire unread, one is made anew, and what tools
-//! know of positions is deleted.
+//! Changes the source topic of a cluster: adds partitions, deletes the group offsets, expires unread records,
+//! and recreates the topic.
 //!
-//! **Demands**: every event that could be read has its outcome, once; what nobody could read is a finding that is proven.
+//! **Checks**: every readable event gets exactly one outcome. Expired records appear as proven gaps in the
+//! audit log.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -20,25 +21,25 @@ use crate::error::ensure;
 use crate::producers::{KafkaProducers, TOPIC};
 use crate::{Plan, TestCluster, TestError, broker};
 
-/// 300 records after each change.
+/// The number of records after each change.
 const RECORDS: u64 = 300;
-/// 3 blocks later every node has written what it had read.
+/// The number of blocks after which every node has stored its positions.
 const BLOCKS: u64 = 3;
-/// 5 partitions, where there were fewer.
+/// The increased partition count.
 const PARTITIONS: usize = 5;
-/// 100 ms between two looks at the topic.
+/// The interval between checks of the topic's metadata.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// What came of a run.
+/// The results of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
-    /// Events with an outcome, each once.
+    /// The number of events with an outcome.
     pub events: usize,
-    /// Partitions in which the chain has found a loss.
+    /// The number of partitions with a reported gap.
     pub gaps: usize,
 }
 
-/// Changes topics in every way there is.
+/// Applies all changes in sequence.
 pub async fn run(plan: &Plan) -> Result<Report, TestError> {
     TestCluster::run(plan, async |cluster| scenario(cluster).await).await
 }
@@ -54,7 +55,7 @@ async fn scenario(cluster: &mut TestCluster) -> Result<Report, TestError> {
     producers.reconnect(&connection)?;
     producers.write(RECORDS)?;
     producers.check_outcomes(cluster, &mut control).await?;
-    // How far a partition is done is written with the next block.
+    // Positions are stored with the next block.
     let goal = cluster.height().await + BLOCKS;
     cluster
         .until("positions are on disk", async |cluster| cluster.all(|status| status.certified >= goal).await)
@@ -63,30 +64,32 @@ async fn scenario(cluster: &mut TestCluster) -> Result<Report, TestError> {
     cluster.kill_all()?;
     let groups: Vec<_> = (0..cluster.n()).map(|index| format!("cybermesh-{}", cluster.name(index))).collect();
     topic.delete_groups(&groups).await?;
-    // Whoever has never read anything of a partition misses nothing in it.
-    let tps = topic.used()?;
-    broker::write(&connection, tps.iter().map(|tp| (tp.clone(), vec![7])).collect())?;
-    topic.expire(&tps).await?;
+    // A node can detect a gap only in a partition for which it has a position.
+    let partition_list = topic.used()?;
+    broker::write(&connection, partition_list.iter().map(|tp| (tp.clone(), vec![7])).collect())?;
+    topic.expire(&partition_list).await?;
     cluster.start_all()?;
-    control.until(cluster, "the loss is a finding", |control| losses(control) == tps.len()).await?;
+    control
+        .until(cluster, "the gaps are reported", |control| losses(control) == partition_list.len())
+        .await?;
     producers.write(RECORDS)?;
     producers.check_outcomes(cluster, &mut control).await?;
 
     topic.recreate().await?;
     producers.reconnect(&connection)?;
-    // More than the old log had: by offsets alone nobody sees that it is another one.
+    // The new log is longer than the old one, so offsets alone do not reveal the replacement.
     producers.write(5 * RECORDS)?;
     producers.check_outcomes(cluster, &mut control).await?;
     cluster.check_invariants(&producers.sent_by_correct()).await?;
     Ok(Report { events: control.events.len(), gaps: losses(&control) })
 }
 
-/// Partitions in which records were lost, by what is proven.
+/// Counts the partitions with a proven gap.
 fn losses(control: &ControlObserver) -> usize {
     control.gaps.iter().map(|gap| gap.partition).collect::<BTreeSet<_>>().len()
 }
 
-/// The topic of events, in the hands of somebody who may do anything with it.
+/// Administrative access to the source topic.
 struct Topic {
     admin: Admin,
     reader: Reader,
@@ -94,7 +97,7 @@ struct Topic {
 
 type Admin = AdminClient<DefaultClientContext>;
 
-/// Somebody who may do anything.
+/// Creates an admin client with the superuser's credentials.
 pub(crate) fn admin(connection: &Connection) -> Result<Admin, TestError> {
     let mut config = ClientConfig::new();
     config.extend(connection.properties.clone());
@@ -110,11 +113,11 @@ pub(crate) async fn add_partitions(admin: &Admin, topic: &str, partitions: usize
 
 impl Topic {
     fn new(connection: &Connection) -> Result<Self, TestError> {
-        let reader = Reader::new(connection, "cybermesh-judge", false).map_err(std::io::Error::other)?;
+        let reader = Reader::new(connection, "cybermesh-e2e", false).map_err(std::io::Error::other)?;
         Ok(Self { admin: admin(connection)?, reader })
     }
 
-    fn tps(&self) -> Result<Vec<TopicPartition>, TestError> {
+    fn partition_list(&self) -> Result<Vec<TopicPartition>, TestError> {
         let partitions = self.reader.partitions(TOPIC).map_err(std::io::Error::other)?;
         Ok(partitions
             .into_iter()
@@ -122,10 +125,10 @@ impl Topic {
             .collect())
     }
 
-    /// Partitions in which something stands.
+    /// Returns the partitions that have been written to.
     fn used(&self) -> Result<Vec<TopicPartition>, TestError> {
         let mut used = Vec::new();
-        for tp in self.tps()? {
+        for tp in self.partition_list()? {
             let (_, end) = self.reader.watermarks(&tp).map_err(std::io::Error::other)?;
             used.extend((end > 0).then_some(tp));
         }
@@ -137,16 +140,16 @@ impl Topic {
         self.await_partitions(PARTITIONS).await
     }
 
-    /// Deletes what tools see of these groups.
+    /// Deletes consumer groups with their offsets.
     async fn delete_groups(&self, groups: &[String]) -> Result<(), TestError> {
         let groups: Vec<_> = groups.iter().map(String::as_str).collect();
         check_results(self.admin.delete_groups(&groups, &AdminOptions::new()).await)
     }
 
-    /// Deletes everything that stands in these partitions now.
-    async fn expire(&self, tps: &[TopicPartition]) -> Result<(), TestError> {
+    /// Deletes all records in these partitions.
+    async fn expire(&self, partition_list: &[TopicPartition]) -> Result<(), TestError> {
         let mut list = TopicPartitionList::new();
-        for tp in tps {
+        for tp in partition_list {
             let partition = tp.partition.try_into().unwrap_or(i32::MAX);
             let added = list.add_partition_offset(&tp.topic, partition, Offset::End);
             added.map_err(std::io::Error::other)?;
@@ -166,11 +169,11 @@ impl Topic {
         self.await_partitions(PARTITIONS).await
     }
 
-    /// Waits until it has so many partitions.
+    /// Waits until the topic has exactly `partitions` available partitions.
     async fn await_partitions(&self, partitions: usize) -> Result<(), TestError> {
         let started = Instant::now();
         let mut ticks = interval(POLL_INTERVAL);
-        while self.tps()?.len() != partitions {
+        while self.partition_list()?.len() != partitions {
             ticks.tick().await;
             ensure(started.elapsed() < TIMEOUT, || format!("{TOPIC} does not get {partitions} partitions"))?;
         }
@@ -178,7 +181,7 @@ impl Topic {
     }
 }
 
-/// Whether the broker has done each thing that it was asked for.
+/// Fails if any operation of an admin request failed.
 fn check_results(
     answers: KafkaResult<Vec<Result<String, (String, RDKafkaErrorCode)>>>,
 ) -> Result<(), TestError> {

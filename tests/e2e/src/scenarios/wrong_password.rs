@@ -1,6 +1,7 @@
-//! One node has a wrong password for the brokers.
+//! Gives one node a wrong Kafka password.
 //!
-//! **Demands**: it says so and why, takes part in agreement, and works on the bus again with the right one; nothing is missing there.
+//! **Checks**: the node logs the cause and still takes part in consensus. With the correct password the node
+//! reads from Kafka again, and no record is missing.
 
 use std::path::PathBuf;
 
@@ -9,20 +10,21 @@ use crate::error::ensure;
 use crate::load::Load;
 use crate::{Plan, TestCluster, TestError};
 
-/// 50 events under way in each lane.
+/// The most events in flight for each session.
 const IN_FLIGHT: usize = 50;
-/// 500 events while it is shut out.
+/// The number of events in each phase.
 const EVENTS: u64 = 500;
-/// What the node says.
+/// The expected log message.
 const REASON: &str = "cannot connect to any broker";
 
-/// Gives what the node said.
+/// Runs the scenario and returns the node's log line.
 pub async fn run(plan: &Plan) -> Result<String, TestError> {
     let secured = plan.brokers.as_ref().is_some_and(|brokers| !brokers.properties.is_empty());
     if !secured {
-        return Err(
-            std::io::Error::other("no broker asks for one: KAFKA_SECURE=1 scripts/kafka.sh run …").into()
-        );
+        return Err(std::io::Error::other(
+            "this scenario needs a secured broker: KAFKA_SECURE=1 scripts/kafka.sh run …",
+        )
+        .into());
     }
     TestCluster::run(plan, async |cluster| scenario(cluster).await).await
 }
@@ -41,7 +43,9 @@ async fn scenario(cluster: &mut TestCluster) -> Result<String, TestError> {
     cluster.ready().await?;
     load.await_events(cluster, EVENTS).await?;
     cluster
-        .until("the node says why it is shut out", async |cluster| cluster.count_log_lines(index, REASON) > 0)
+        .until("the node logs why it cannot connect", async |cluster| {
+            cluster.count_log_lines(index, REASON) > 0
+        })
         .await?;
     let line = cluster.log_lines(index, REASON).pop().unwrap_or_default();
     ensure(line.contains("uthentication"), || format!("the reason is not clear: {line}"))?;
@@ -51,7 +55,7 @@ async fn scenario(cluster: &mut TestCluster) -> Result<String, TestError> {
     let reads = cluster.count_log_lines(index, "\"inbound_started\"");
     cluster.start_node(index)?;
     cluster
-        .until("it reads again", async |cluster| {
+        .until("the node reads again", async |cluster| {
             cluster.count_log_lines(index, "\"inbound_started\"") > reads
         })
         .await?;
