@@ -8,7 +8,7 @@
 
 use std::sync::Arc;
 
-use cybermesh_proto::agree::{
+use cybermesh_proto::consensus::{
     Attestation, Batch, Block, BlocksResponse, Branch, CatchUpResponse, Committee, Evidence, Heartbeat,
     OwnStatements, OwnStatementsRequest, Proposal, RecoveryReport, RecoveryRequest, SyncRequest, Timeout,
     Vote,

@@ -1,10 +1,10 @@
-//! Everything that a core can ask for. The shell performs effects in their order.
+//! The outputs of the core. The driver performs effects in the order in which the core returns them.
 
 use std::sync::Arc;
 
 use core::time::Duration;
 
-use cybermesh_proto::agree::{
+use cybermesh_proto::consensus::{
     Attestation, AttestationStatement, Block, Branch, CatchUpResponse, Committee, Decision,
     DecisionCertificate, EpochChange, Evidence, Heartbeat, HeartbeatStatement, OwnStatements,
     OwnStatementsRequest, Position, Proposal, ProposalStatement, RecoveryReport, RecoveryReportStatement,
@@ -28,22 +28,22 @@ pub enum ToSign {
     Attestation(AttestationStatement),
     /// A heartbeat.
     Heartbeat(HeartbeatStatement),
-    /// A report to a node that forgot.
+    /// A report for a validator that lost its safety record.
     RecoveryReport(RecoveryReportStatement),
 }
 
-/// Who a message goes to.
+/// The recipient of a message.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Recipient {
-    /// Every other validator of this node's epoch, and of the one before while it lingers.
+    /// All other validators of the current epoch, and for a short time those of the previous epoch.
     All,
     /// One validator of this node's epoch.
     Validator(ValidatorIndex),
-    /// The peer that delivered what this answers.
+    /// A specific peer, usually the sender of the message being answered.
     Peer(Peer),
 }
 
-/// A message that leaves.
+/// A message for peers.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum Outbound {
     /// This node's proposal.
@@ -52,150 +52,152 @@ pub enum Outbound {
     Vote(Vote),
     /// This node's timeout.
     Timeout(Box<Timeout>),
-    /// A timeout of this view arrived and is counted: its author need not send it again.
+    /// An acknowledgement that a timeout was counted, so that its author stops resending it.
     TimeoutAck(Epoch, View),
     /// This node's attestation.
     Attestation(Attestation),
-    /// This node's sign of life.
+    /// This node's heartbeat.
     Heartbeat(Heartbeat),
-    /// Evidence found here.
+    /// Evidence of an equivocation that this node detected.
     Evidence(Box<Evidence>),
-    /// What moved you past this position?
+    /// A request for certificates newer than this position.
     CatchUpRequest(Position),
-    /// An answer to that, or to a statement that shows its sender behind.
+    /// Newer certificates for a peer that requested them or sent an outdated statement.
     CatchUpResponse(Box<CatchUpResponse>),
-    /// The blocks up to one that this node lacks.
+    /// A request for the chain up to a missing block.
     BlocksRequest(Branch),
-    /// Which are the newest statements of mine that you hold?
+    /// A request for the peer's copies of this node's newest statements.
     OwnStatementsRequest(OwnStatementsRequest),
-    /// The newest statements held of the one who asked.
+    /// The requester's newest statements that this node has received.
     OwnStatements(Box<OwnStatements>),
-    /// How far have the views come?
+    /// A request for a signed report of the peer's current view.
     RecoveryRequest(RecoveryRequest),
-    /// A report to a node that forgot.
+    /// A report for a validator that lost its safety record.
     RecoveryReport(Box<RecoveryReport>),
 }
 
-/// An order for payload.
+/// A request to select batches for a proposal.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Build {
     /// The epoch of the proposal.
     pub epoch: Epoch,
-    /// Its view.
+    /// The view of the proposal.
     pub view: View,
-    /// Its height.
+    /// The height of the proposal.
     pub height: Height,
-    /// The height of its anchor: no batch was checked against a newer registry.
+    /// The anchor height of the proposal. Batches that were verified against a newer registry must not be
+    /// selected.
     pub anchor: Height,
-    /// Batches that the chain below holds already.
+    /// The batches that ancestors of the proposal already order.
     pub exclude: Vec<BatchId>,
 }
 
-/// Something that needs a person.
+/// A condition that needs an operator's attention.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum Alarm {
-    /// This node forgot what it signed, and fences itself.
+    /// This node lost its safety record and starts signer recovery.
     SafetyRecordLost,
-    /// Another clock is far from this one.
+    /// This validator's clock differs from the local clock by more than the allowed drift.
     Clock(ValidatorIndex),
-    /// No certificate for many heights.
+    /// Certification lags at least K heights behind this height.
     Uncertified(Height),
-    /// More than f others came to another result at this height.
+    /// More than f validators attested a different result at this height.
     Contradicted(Height),
 }
 
-/// Why a node can keep no promise any more.
+/// The reason why the node must stop.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum Halt {
     /// A write, a sync or the signer failed.
     Failed(crate::input::Failure),
-    /// This node's result differs from the certified one: stop voting and serving, say what differs.
+    /// This node's result differs from the certified result. The node must stop voting and serving.
     Diverged {
-        /// The height.
+        /// The height at which the results differ.
         height: Height,
         /// This node's result.
         own: DecisionHash,
-        /// The certified one.
+        /// The certified result.
         certified: DecisionHash,
     },
-    /// A rule of this crate was found broken in its own state.
+    /// The core's own state violates a rule.
     Invariant {
         /// The rule's number.
         rule: u8,
-        /// What was found.
+        /// A description of the violation.
         what: &'static str,
     },
 }
 
-/// What a peer did that an honest one would not.
+/// A protocol violation by a validator.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Misbehaviour {
-    /// It proposed in a view that it does not lead.
+    /// The validator proposed in a view that it does not lead.
     NotLeader,
-    /// It dated a block before its parent or long ago.
+    /// The block's timestamp is not after its parent's.
     Time,
-    /// Its anchor is no decision of this chain, or went backwards.
+    /// The block's anchor is not a decision of this chain, or is older than the parent's anchor.
     Anchor,
-    /// It ordered payload too far ahead of the certified decisions.
+    /// The block orders payload too far above its anchor.
     Ordering,
-    /// The block does not fit what its certificate certifies.
+    /// The block does not extend the block that its QC certifies.
     Parent,
-    /// Its QC is older than the TC beside it demands.
+    /// The block's QC is older than its view or its TC requires.
     Claim,
-    /// It left out others than the chain does.
+    /// The block's left-out set differs from the set that the chain determines.
     LeftOut,
-    /// It said two things in one slot.
+    /// The validator signed two different statements for one slot.
     Equivocation,
 }
 
-/// Everything that a core can ask for.
+/// An action that the driver must perform.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum Effect {
-    /// Sign this; the answer is [`crate::Input::Signed`].
+    /// Sign the statement, then reply with [`crate::Input::Signed`].
     Sign(Box<ToSign>),
-    /// Write and sync the safety record; the answer is [`crate::Input::Persisted`]. A newer one may replace one that
-    /// is still waiting.
+    /// Write and sync the safety record, then reply with [`crate::Input::Persisted`]. A newer record may
+    /// replace a record that is still queued.
     Persist(Box<SafetyRecord>),
-    /// Send. What this depends on is on disk.
+    /// Send a message. The state on which the message depends is already on disk.
     Send(Recipient, Outbound),
-    /// Start a timer.
+    /// Start a timer, and reply with [`crate::Input::Timer`] when it fires.
     Schedule(Timer, Duration),
-    /// Write and sync a block into the payload store; the answer is [`crate::Input::Stored`].
+    /// Write and sync a block to the payload store, then reply with [`crate::Input::Stored`].
     Store(Arc<Block>),
-    /// Make sure that the batches of a block are verified and on disk, asking this peer first and then others, and that a
-    /// block may order them together: by number, bytes, age and epoch. The answer is [`crate::Input::Held`], or none for
-    /// a block that no honest node votes for. They are kept until the block is applied or [`Effect::Forget`] names it.
+    /// Fetch, verify and store the batches of a block, asking the given peer first. Reply with
+    /// [`crate::Input::BatchesAvailable`] only if the batches respect the limits on count, bytes, age and
+    /// epoch. Keep the batches until the block is applied or [`Effect::Forget`] names it.
     Fetch(Arc<Block>, Option<Peer>),
-    /// This node no longer relies on a block that was fetched: another one was decided.
+    /// Release the batches of these blocks, which can no longer be decided.
     Forget(Vec<BlockId>),
-    /// Choose payload for a proposal; the answer is [`crate::Input::Built`].
+    /// Select batches for a proposal, then reply with [`crate::Input::Built`].
     Build(Build),
-    /// Decided: execute it, after the one before; the answer is [`crate::Input::Executed`]. After a result that ends the
-    /// epoch nothing more of that epoch is executed, whatever was decided before the core heard of it.
+    /// Execute the decided block after its predecessor, then reply with [`crate::Input::Executed`]. After a
+    /// result that ends the epoch, skip all further blocks of that epoch.
     Decide(Arc<Block>),
-    /// Ordered after the last block of the epoch: never executed. Its items return to where they came from.
+    /// Return the items of these blocks to the mempool. The blocks follow the epoch's last block and are
+    /// never executed.
     Void(Vec<Arc<Block>>),
-    /// Write the result of this height in one synced batch, with the attestation; the answer is
+    /// Write the result of this height and the attestation in one synced batch, then reply with
     /// [`crate::Input::Committed`].
     Commit(Height, Option<Box<Attestation>>),
-    /// Write and sync a decision certificate, and the epoch change that it makes when it ends the epoch (never pruned); the
-    /// answer is [`crate::Input::CertificateStored`].
+    /// Write and sync a decision certificate and its epoch change, if any, then reply with
+    /// [`crate::Input::CertificateStored`]. Epoch changes must never be pruned.
     StoreCertificate(Box<(Decision, DecisionCertificate)>, Option<Box<EpochChange>>),
-    /// A height, and so every one below, is certified, on disk and may be published.
+    /// All heights up to this height are certified and on disk, and may be published.
     Certified(Height),
-    /// This node is in a new epoch: verify with this committee from here on.
+    /// Verify the messages of the new epoch with this committee.
     EnteredEpoch(Box<Committee>),
-    /// The epoch change out of an older epoch, from the store, to a peer.
+    /// Send a peer the stored epoch change that ended this epoch.
     ServeEpochChange(Peer, Epoch),
-    /// Everything that was lost is held again: the shell may forget that a store was lost ([`crate::Start::lost_store`]),
-    /// and must not before.
+    /// Recovery from data loss is complete. The driver may clear [`crate::Start::lost_store`] now, but not
+    /// earlier.
     Recovered,
-    /// Pack this evidence as a transaction.
+    /// Submit this evidence to the mempool.
     Evidence(Box<Evidence>),
-    /// Count this against a validator.
+    /// Record a validator's protocol violation.
     Misbehaved(ValidatorIndex, Misbehaviour),
-    /// Tell a person.
+    /// Alert the operator.
     Alarm(Alarm),
-    /// Stop. Nothing catches this.
+    /// Stop the node. The core ignores all further inputs.
     Halt(Halt),
 }

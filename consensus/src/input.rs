@@ -1,9 +1,10 @@
-//! Everything that can happen to a core.
+//! The inputs of the core.
 //!
-//! Messages arrive [`Verified`]: sizes, shapes and signatures were checked with the keys of their epoch before. What
-//! comes from this node's own shell (signatures, syncs, results) is trusted.
+//! Signed peer messages arrive as [`Verified`]: their size, structure and signatures have been checked with
+//! the keys of their epoch. The core trusts the signatures, sync notifications and execution results of its
+//! own driver.
 
-use cybermesh_proto::agree::{
+use cybermesh_proto::consensus::{
     Attestation, BatchRef, Block, CatchUpResponse, Decision, Evidence, Heartbeat, OwnStatements,
     OwnStatementsRequest, Position, Proposal, ProposalStatement, RecoveryReport, RecoveryRequest, Signed,
     Timeout, TimeoutStatement, ValidatorSet, Vote,
@@ -15,61 +16,64 @@ use cybermesh_proto::{BlockId, Epoch, Height, TimeUs, ValidatorIndex, View};
 use crate::record::Generation;
 use crate::rotation::Quarantine;
 
-/// What a peer delivered.
+/// A message from a peer.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum Message {
     /// A leader's proposal.
     Proposal(Box<Verified<Proposal>>),
     /// A vote.
     Vote(Verified<Vote>),
-    /// A timeout with the certificates beside it.
+    /// A timeout with the certificates that justify it.
     Timeout(Box<Verified<Timeout>>),
     /// An attestation.
     Attestation(Verified<Attestation>),
-    /// A sign of life.
+    /// A heartbeat.
     Heartbeat(Verified<Heartbeat>),
-    /// Evidence that somebody found.
+    /// Evidence of an equivocation that a peer detected.
     Evidence(Box<Verified<Evidence>>),
-    /// What moved you past this position?
+    /// A request for certificates newer than this position.
     CatchUpRequest(Position),
-    /// The certificates that moved a peer past a position.
+    /// A peer's newest certificates.
     CatchUpResponse(Box<Verified<CatchUpResponse>>),
     /// Blocks of one chain, lowest first, with the certificates of their parents.
-    Blocks(Vec<Verified<Block>>),
-    /// Which are the newest statements of mine that you hold?
+    BlocksResponse(Vec<Verified<Block>>),
+    /// A request for this node's copies of the requester's newest statements.
     OwnStatementsRequest(OwnStatementsRequest),
-    /// The newest statements of this node that a validator holds; the shell knows which one by its peer's key.
+    /// A validator's copies of this node's newest statements. The driver derives the index from the peer's
+    /// key.
     OwnStatements(ValidatorIndex, Box<Verified<OwnStatements>>),
-    /// How far have the views come? From a validator that forgot; the shell knows which one by its peer's key.
+    /// A recovering validator's request for this node's current view. The driver derives the index from the
+    /// peer's key.
     RecoveryRequest(ValidatorIndex, RecoveryRequest),
-    /// A signed report to this node, which forgot.
+    /// A signed response to this node's recovery request.
     RecoveryReport(Box<Verified<RecoveryReport>>),
 }
 
-/// The timers of a core. Setting one again replaces it; one that no longer fits the state does nothing.
+/// A timer of the core. Scheduling a timer replaces the running timer of the same kind. The core ignores
+/// outdated timers.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Timer {
-    /// The view took too long.
+    /// The long timeout that runs in every view.
     View(Epoch, View),
-    /// Work waited too long in this view.
+    /// The short view timeout that runs while work is pending.
     BusyView(Epoch, View),
-    /// This node leads the view and found nothing to propose so far.
+    /// The end of the leader's pause before an empty block.
     Propose(Epoch, View),
-    /// This node's proposal may not have reached every validator.
+    /// The interval for resending this node's proposal.
     ResendProposal(Epoch, View),
-    /// Something of the state falls due.
+    /// The next due time of the state, such as the expiry of a rule.
     Due,
-    /// A header dated ahead may be judged again.
+    /// The moment at which a proposal with an early timestamp becomes acceptable.
     EarlyProposal,
-    /// Send again what nobody has acknowledged.
+    /// The interval for resending timeouts and attestations.
     Resend,
-    /// Say where this node stands.
+    /// The heartbeat interval.
     Heartbeat,
-    /// Ask again.
+    /// The interval for retrying requests and resetting rate limits.
     Retry,
 }
 
-/// A statement with its signature, as the signer gives it back.
+/// A signed statement, as the signer returns it.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum SignedStatement {
     /// A proposal.
@@ -82,8 +86,8 @@ pub enum SignedStatement {
     Attestation(Attestation),
     /// A heartbeat.
     Heartbeat(Heartbeat),
-    /// A report to a node that forgot.
-    RecoveryReport(Signed<cybermesh_proto::agree::RecoveryReportStatement>),
+    /// A report for a validator that lost its safety record.
+    RecoveryReport(Signed<cybermesh_proto::consensus::RecoveryReportStatement>),
 }
 
 /// The result of one decided block.
@@ -91,15 +95,15 @@ pub enum SignedStatement {
 pub struct Execution {
     /// The decision.
     pub decision: Decision,
-    /// The validators of the next epoch, when the decision ends this one.
+    /// The validators of the next epoch, if the decision ends the current epoch.
     pub next: Option<ValidatorSet>,
-    /// Everybody who is quarantined after this block, or was within the heights that leaders can still depend on.
+    /// The active quarantines, and the ended quarantines on which the leader schedule can still depend.
     pub quarantines: Vec<Quarantine>,
-    /// The earliest moment at which something of the state falls due.
+    /// The earliest time at which the state needs a block, for example to expire a rule.
     pub due: Option<TimeUs>,
 }
 
-/// What can go wrong in the shell such that no promise can be kept any more.
+/// A fatal failure of the driver.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Failure {
     /// A write or sync failed.
@@ -108,38 +112,38 @@ pub enum Failure {
     Signer,
 }
 
-/// Everything that can happen.
+/// An event that the driver passes to the core.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum Input {
-    /// The clock's reading; precedes whatever is judged by it.
+    /// The current time. The driver passes the time before each input that depends on it.
     Clock(TimeUs),
-    /// A timer ran out.
+    /// A timer fired.
     Timer(Timer),
     /// A peer delivered a verified message.
     Message {
-        /// Who delivered it.
+        /// The peer that delivered the message, which need not be its author.
         from: Peer,
-        /// What.
+        /// The message.
         message: Message,
     },
-    /// A peer delivered something of a later epoch, which nobody here can verify yet.
+    /// A peer delivered a message of a later epoch, which this node cannot verify yet.
     FutureEpoch(Peer),
-    /// A validator has this node's timeout of this view.
+    /// A validator acknowledged this node's timeout of this view.
     TimeoutAck(ValidatorIndex, Epoch, View),
-    /// The connection to a validator is a new one: it may have forgotten what it acknowledged.
+    /// A validator reconnected, and may have lost the timeout that it acknowledged.
     Reconnected(ValidatorIndex),
     /// A block is on disk.
     Stored(BlockId),
-    /// All batches of a block are verified and on disk, and together they are what a block may order.
+    /// All batches of a block are verified, on disk, and within the limits of a block.
     BatchesAvailable(BlockId),
-    /// The signer has signed.
+    /// The signer returned a signed statement.
     Signed(Box<SignedStatement>),
-    /// The safety record of this generation, and so of every older one, is on disk.
+    /// The safety record of this generation is on disk, and supersedes all older generations.
     Persisted(Generation),
-    /// Whether there is anything that an honest node wants ordered: read, admitted or batched, and not final.
+    /// Whether any item waits for ordering: the item is read, admitted or batched, but not final.
     PayloadAvailable(bool),
-    /// Whether something here waits for further blocks although there is nothing to order: records that are not published yet,
-    /// events on the bus whose turn comes with later blocks.
+    /// Whether the node needs further blocks even without payload. Unpublished records and bus events that
+    /// wait for a later height both need blocks.
     Unsettled(bool),
     /// The batches chosen for the proposal of this view.
     Built(Epoch, View, Vec<BatchRef>),
@@ -149,6 +153,6 @@ pub enum Input {
     Committed(Height),
     /// The decision certificate of this height is on disk.
     CertificateStored(Height),
-    /// A promise can no longer be kept.
+    /// The driver failed, so the core must halt.
     Failed(Failure),
 }

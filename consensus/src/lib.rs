@@ -1,72 +1,189 @@
-//! The pure HotStuff core: chained, two phases, votes to all, view changes with certificates (the form known as Jolteon
-//! or DiemBFT v4).
+//! The consensus core: chained two-phase HotStuff (Jolteon, DiemBFT v4), with votes broadcast to all
+//! validators.
 //!
-//! **Promises.** Two honest cores never decide different blocks at one height, whatever f of n members, the network and
-//! the disks do. A statement leaves only after what it commits this node to is on disk. Once the network heals, blocks are
-//! decided again.
+//! The core is a pure state machine without a clock, randomness, threads or I/O. A *driver* passes each
+//! [`Input`] to [`Core::step`] and performs the returned [`Effect`]s. The node, the simulator and the model
+//! checker all drive the same code.
 //!
-//! **Refuses.** Everything that does not arrive [`Verified`](cybermesh_proto::wire::Verified). Has no clock, randomness,
-//! thread or I/O: time, signatures, disks and peers are [`Input`]s and [`Effect`]s of one function, [`Core::step`]. So one
-//! and the same code is enumerated by a model checker, tortured by a simulator and run by a node.
+//! - **Safety:** two honest cores never decide different blocks at one height, under any network schedule or
+//!   crash, with up to f Byzantine validators.
+//! - **Liveness:** the cores decide blocks again once the network heals.
+//! - **Untrusted input:** the core accepts signed messages only as
+//!   [`Verified`](cybermesh_proto::wire::Verified) values, which [`codec`] produces.
+//! - **Crashes:** the [`SafetyRecord`] and the stored blocks, results and certificates ([`Start`]) must
+//!   survive. All other state may be lost.
 //!
-//! **What survives a crash** is the [`SafetyRecord`], kept in the file of [`record_file`], and what the stores hold of
-//! blocks, results and certificates ([`Start`]). Everything else may be forgotten.
+//! # Terms
 //!
-//! # Words
+//! Of n validators, f = ⌊(n−1)/3⌋ may be Byzantine, and q = ⌈(n+f+1)/2⌉ form a quorum. A **view** is one
+//! leader's turn, and ends with a QC (q votes) or a TC (q timeouts). A block is **certified** by a QC,
+//! **decided** by R7 and **applied** by the executor. The block's result is a **decision**, which q
+//! attestations certify.
 //!
-//! n validators, f = ⌊(n−1)/3⌋ of them may lie, q = ⌈(n+f+1)/2⌉ make a quorum. A **view** is one leader's turn. A block is
-//! **certified** by a QC (q votes of one view), **decided** by R7, **applied** by the executor; its result, the
-//! **decision**, is **certified** by q attestations. A view is **given up** by a TC (q timeouts). An **epoch** is the reign of one
-//! validator set; views start from 1 in each, and its root counts as a block certified in view 0.
+//! A **statement** is the signed part of a proposal, vote, timeout or attestation. The **slot** of a
+//! statement is its view, or the height for an attestation. A timeout **claims** the newest QC that its
+//! author knows. An **epoch** is the period of one validator set. Views start at 1 in each epoch, and the
+//! epoch's root block counts as certified in view 0.
 //!
 //! ```text
-//!            propose           vote             propose           vote
-//!   leader v ───────▶ all ────────────▶ all: QC(v) ───────▶ all ────────────▶ all: QC(v+1), so v is decided
-//!                 1 delay          2                   3                  4
+//!            propose        vote             propose        vote
+//!   leader v ───────▶ all ───────▶ QC(v) ───────────▶ all ───────▶ QC(v+1), which decides the block of v
+//!   delay:      1            2                  3            4
 //! ```
 //!
 //! # Rules
 //!
-//! Each is one predicate or arm, marked with its number, and has tests named after it.
+//! A comment with the rule's number marks the code that enforces each rule. The names of its tests begin with
+//! the same number.
 //!
-//! - **R1 propose(v)**: only the leader of v, once, on QC(v−1) or TC(v−1). The parent is the block of the newest QC; the
-//!   TC goes along iff that QC is not of view v−1. Durable before it is sent; asked again, the same bytes. Sent again,
-//!   directly and at growing intervals, to the validators that have not voted.
-//! - **R2 vote(B)**: B is of this chain and epoch, by the leader that its own chain names (R12); its parent is the block
-//!   that its QC certifies; its view is the present one, above every view voted or given up before; R9 and R14 hold; the
-//!   block and all its batches are verified and on disk; and its QC is of the view before, or its TC is and the QC is at
-//!   least as new as the TC's highest claim. All of this is judged in the very step that changes the record.
-//! - **R3 lock**: a vote raises the lock to the view of the block's QC. It binds what a timeout may claim.
-//! - **R4 timeout(v)**: once per view, for the present view, claiming the newest QC, never below the lock; after it no vote
-//!   in v. Sent again, with the certificates that bring others here, until acknowledged.
-//! - **R5 TC**: f+1 timeouts of the view pull this node along. q timeouts by q authors, each with its own claim, and a QC
-//!   no older than the highest of them, make a TC.
-//! - **R6 enter** v+1 on QC(v) or TC(v), never backwards. A late QC(v) after TC(v) still counts as the newest.
-//! - **R7 decide**: B0 ← B1, both certified, of consecutive views: B0 and its undecided ancestors, lowest first.
-//! - **R8 persist, then release**: a statement leaves, and counts here, after a record that covers it is on disk.
-//! - **R9 time**: a header is dated after its parent; not more than 2 s ahead of this clock (else it is held, never
-//!   refused), unless it is dated one µs after its parent; and, judged once at arrival, not older than the longer of 2 s
-//!   and the timeout in force.
-//! - **R10 epochs**: the epoch ends at the first block whose result names another set; blocks after it are void. The next
-//!   one is entered with that result applied and its certificate on disk, in one write of the record.
-//! - **R11 evidence**: two different statements of one author in one slot. Other signature bytes are none.
-//! - **R12 leaders**: a function of the chain that is extended ([`Quarantine`], and who missed its turns).
-//! - **R13 idling**: a view timer always runs; a short one once work is known to wait. A leader proposes at once when it
-//!   has something to order or to decide, else one empty block after a pause. The pause is long only while everything that
-//!   was submitted is decided, certified and published. Until then, a leader whose heartbeats have stopped gets the short timer, too.
-//! - **R14 bounded ordering**: a header names the newest certified decision its leader has applied, which must be the voter's
-//!   own. Leaders order no payload above that + K, voters none above + 2K.
-//! - **R15 amnesia**: before a node signs it asks the others what they hold of its signatures. One that forgot fences
-//!   itself above whatever it might have signed.
-//! - **R16 nobody is left behind**: what is old is answered with what is newer; what is newer makes this node ask.
+//! - **R1 propose:** the leader of view v proposes once, after QC(v−1) or TC(v−1). The parent is the block of
+//!   the newest QC. The proposal carries the TC exactly when that QC is not of view v−1. The leader persists
+//!   the proposal first, and resends the same bytes directly, with backoff, to validators that have not
+//!   voted.
+//! - **R2 vote:** a validator votes for block B only if all these conditions are true in the step that
+//!   changes the record:
+//!   - B belongs to this chain and epoch, and its proposer is the leader (R12).
+//!   - B's parent is the block that B's QC certifies.
+//!   - B's view is the current view, and is above every view in which the validator voted or timed out.
+//!   - B's QC is of the previous view, or B carries the previous view's TC and a QC at least as new as the
+//!     TC's highest claim.
+//!   - B satisfies R9 and R14.
+//!   - B and all its batches are verified and on disk.
+//! - **R3 lock:** a vote raises the lock to the view of the block's QC.
+//! - **R4 timeout:** a validator signs at most one timeout, for the current view, and does not vote in that
+//!   view afterwards. The timeout claims the newest QC, never below the lock. The validator resends the
+//!   timeout with its certificates until peers acknowledge it.
+//! - **R5 TC:** a validator that receives f+1 timeouts for its view times out too. A TC consists of the
+//!   timeouts of q authors, each with its own claim, and a QC at least as new as the highest claim.
+//! - **R6 enter a view:** a node enters v+1 on QC(v) or TC(v), and never goes back. A QC(v) that arrives
+//!   after TC(v) still becomes the newest QC.
+//! - **R7 decide:** if B0 and its child B1 are certified in consecutive views, B0 and its undecided ancestors
+//!   are decided, lowest first.
+//! - **R8 persist, then release:** a node sends and counts its own statement only after a record that covers
+//!   it is on disk.
+//! - **R9 time:** a header's timestamp must be after its parent's. A header more than 2 s ahead of the local
+//!   clock is deferred, not refused, unless it is one µs after its parent. On arrival, a header must not be
+//!   older than 2 s or the current view timeout, whichever is longer.
+//! - **R10 epochs:** an epoch ends at the first block whose result names another validator set, and later
+//!   blocks are void. A node enters the next epoch in one write of the record, once that result and its
+//!   certificate are on disk.
+//! - **R11 evidence:** two different statements by one author for one slot are evidence. Different signatures
+//!   over equal content are not.
+//! - **R12 leaders:** the leader is a function of the chain being extended. The rotation leaves out
+//!   validators that are in [`Quarantine`] or missed their turns.
+//! - **R13 idling:** a long view timer always runs, and a short timer runs while work is pending. A leader
+//!   proposes at once if there is payload to order or decide, and otherwise proposes an empty block after a
+//!   pause. The pause is long only when all submitted items are decided, certified and published. Until then,
+//!   the short timer also applies to a leader whose heartbeats have stopped.
+//! - **R14 bounded ordering:** a header names its **anchor**, the newest certified decision that the leader
+//!   has applied. The anchor must match the voter's decision. Leaders order no payload above anchor + K, and
+//!   voters accept none above anchor + 2K. K is [`Config::anchor_lag`].
+//! - **R15 signer recovery:** a starting validator asks its peers for its own newest statements before it
+//!   signs. A validator that lost its record sets a **fence** that covers every view in which it may have
+//!   signed, and signs only above the fence.
+//! - **R16 catch-up:** a node answers an outdated message with newer certificates, and requests certificates
+//!   from a peer that is ahead.
 //!
-//! Why R2 to R7 are safe, and why R9 bounds the time of the chain, is proven at the head of the `invariants` module; why the fence of R15 is high enough, in `amnesia`.
+//! `invariants.rs` proves the safety of R2 to R7 and the time bound of R9. `core/signer_recovery.rs` proves
+//! that the fence of R15 is high enough.
 //!
-//! # How a shell drives it
+//! # Driving the core
 //!
-//! It performs the effects of a step in their order, and answers each with the input that it names. It gives a clock
-//! reading ([`Input::Clock`]) before what is judged by the clock. It may take its time: the core never waits for one
-//! answer to go on with another. Several records may be under way; writing the newest one is enough.
+//! 1. Read the stored state into a [`Start`], and call [`Core::start`].
+//! 2. Perform the returned effects in order. The documentation of each [`Effect`] names the input that
+//!    reports its completion.
+//! 3. Pass completions, fired timers and verified peer messages to [`Core::step`], each after an
+//!    [`Input::Clock`]. Continue with step 2.
+//!
+//! Effects may complete asynchronously, because the core never blocks on a reply. The driver must report a
+//! write only after the sync. If several safety records are queued, writing the newest record is enough.
+//!
+//! This example drives four validators until a batch is decided. One queue stands in for the network, the
+//! disks and the signers.
+//!
+//! ```
+//! use std::collections::VecDeque;
+//!
+//! use cybermesh_consensus::codec::{self, Inbound};
+//! use cybermesh_consensus::{Core, Effect, Input, Message, Peer, Recipient, Start};
+//! # use std::sync::Arc;
+//! # use cybermesh_consensus::{SignedStatement, ToSign};
+//! # use cybermesh_fixtures::fake::{self, AcceptAll};
+//! # use cybermesh_proto::consensus::{BatchRef, Committee};
+//! # use cybermesh_proto::{BatchId, BatchSeq, Digest, Epoch, ValidatorIndex, wire::Fixed};
+//! # struct OneEpoch(Arc<Committee>);
+//! # impl codec::Committees for OneEpoch {
+//! #     fn get(&self, _: Epoch) -> Option<Arc<Committee>> { Some(self.0.clone()) }
+//! #     fn newest(&self) -> Epoch { self.0.epoch }
+//! # }
+//! # let sign = |statement, node| Box::new(match statement {
+//! #     ToSign::Proposal(proposal) => SignedStatement::Proposal(fake::sign(proposal, node)),
+//! #     ToSign::Vote(vote) => SignedStatement::Vote(fake::sign(vote, node)),
+//! #     other => panic!("unexpected {other:?}"),
+//! # });
+//! # let index = |node| ValidatorIndex::new(node).unwrap();
+//! # let random_nonce = || Fixed([0; 32]);
+//! # use cybermesh_fixtures::cluster;
+//! # let genesis = cluster::genesis(&cluster::members("node", 4), cybermesh_proto::keys::Scheme::Ed25519, &[]);
+//! # let genesis = cybermesh_proto::genesis::TrustedGenesis::own(genesis, &AcceptAll).unwrap();
+//! # let committees = OneEpoch(Arc::new(genesis.committee()));
+//! # let now = genesis.genesis().time_us;
+//! # let batch = BatchRef { id: BatchId(Digest::ZERO), author: index(0), batch_seq: BatchSeq::new(1) };
+//!
+//! // Start the cores, and tell each core that its mempool has a batch.
+//! let mut cores = Vec::new();
+//! let mut queue = VecDeque::new();
+//! for (node, validator) in genesis.committee().set.iter().enumerate() {
+//!     let start = Start::first(&genesis, Some(validator.ed25519), random_nonce(), now);
+//!     let (mut core, mut effects) = Core::start(start);
+//!     effects.extend(core.step(Input::PayloadAvailable(true)));
+//!     queue.extend(effects.into_iter().map(|effect| (node, effect)));
+//!     cores.push(core);
+//! }
+//!
+//! let decided = loop {
+//!     let (node, effect) = queue.pop_front().expect("the cores make progress");
+//!     let mut step = |node: usize, input| {
+//!         for input in [Input::Clock(now), input] {
+//!             queue.extend(cores[node].step(input).into_iter().map(|effect| (node, effect)));
+//!         }
+//!     };
+//!     match effect {
+//!         Effect::Sign(statement) => step(node, Input::Signed(sign(*statement, node))),
+//!         // A real driver writes and syncs before it replies to these three effects.
+//!         Effect::Persist(record) => step(node, Input::Persisted(record.generation)),
+//!         Effect::Store(block) => step(node, Input::Stored(block.header.id())),
+//!         Effect::Fetch(block, _) => step(node, Input::BatchesAvailable(block.header.id())),
+//!         Effect::Build(build) => {
+//!             let batches = if build.exclude.contains(&batch.id) { vec![] } else { vec![batch] };
+//!             step(node, Input::Built(build.epoch, build.view, batches));
+//!         }
+//!         Effect::Send(recipient, outbound) => {
+//!             let (kind, bytes) = codec::encode(&outbound);
+//!             let receivers = match recipient {
+//!                 Recipient::All => (0..4).filter(|other| *other != node).collect(),
+//!                 Recipient::Validator(validator) => vec![validator.as_usize()],
+//!                 Recipient::Peer(peer) => vec![peer.0 as usize],
+//!             };
+//!             for receiver in receivers {
+//!                 let message = match codec::decode_and_verify(kind, &bytes, &committees, &AcceptAll) {
+//!                     Inbound::Message(message) => message,
+//!                     Inbound::OwnStatements(own) => Message::OwnStatements(index(node), own),
+//!                     other => panic!("a run without faults does not need {other:?}"),
+//!                 };
+//!                 step(receiver, Input::Message { from: Peer(node as u32), message });
+//!             }
+//!         }
+//!         // No time passes in this example, so no timer fires.
+//!         Effect::Schedule(..) => {}
+//!         // A real driver executes the block and replies with `Input::Executed`.
+//!         Effect::Decide(block) => break block,
+//!         other => panic!("a run without faults does not need {other:?}"),
+//!     }
+//! };
+//! assert_eq!(decided.header.height.get(), 1);
+//! assert_eq!(decided.batches.to_vec(), [batch]);
+//! ```
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 #![cfg_attr(

@@ -1,11 +1,34 @@
-//! What voting depends on, each variable with its meaning and its one writer ([`crate::safety`]).
+//! The safety record, which contains the durable voting state, and its file format.
 //!
-//! **Promise**: the record on disk covers every statement that ever left this node. It changes epoch in one write,
-//! and its generation grows by one with every write. What is not in here may be forgotten in a crash without harm.
+//! The record on disk covers every proposal, vote and timeout that this node has sent. Only the `safety`
+//! module changes the record. An epoch change takes one write, and every write increments the generation.
+//!
+//! # File format
+//!
+//! The file has two slots, so that a torn write never destroys the previous record. After a crash,
+//! [`Writer::open`] returns the newest synced record or a later record, and never a damaged record.
+//!
+//! ```text
+//!   offset      0        8       12           20        24         56         56 + length
+//!   slot 0      magic    slot    generation   length    checksum   record …
+//!   offset      1 MiB …
+//!   slot 1      the same layout
+//! ```
+//!
+//! Numbers are little-endian. The checksum is SHA-256 over slot, generation, length and record. A write goes
+//! to the slot that does not contain the newest *synced* record. The generation does not select the slot,
+//! because the driver may skip queued records. Before each write, the driver must have synced the previous
+//! write and the bytes that it passed to [`Writer::open`].
+//!
+//! # Disk model
+//!
+//! The disk may lose or tear an unsynced write, but only within the slot being written. The file alone cannot
+//! reveal a rollback or the corruption of the newest slot. The synced generation in the state store and the
+//! peers' copies of this node's statements detect both cases (R15).
 
 use std::sync::Arc;
 
-use cybermesh_proto::agree::{Committee, Proposal, Qc, Signed, Tc, TimeoutStatement, Vote};
+use cybermesh_proto::consensus::{Committee, Proposal, Qc, Signed, Tc, TimeoutStatement, Vote};
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::wire::{Wire, decode_canonical, encode_canonical};
 use cybermesh_proto::{ChainId, Epoch, Refusal, View};
@@ -27,52 +50,54 @@ impl Generation {
     }
 }
 
-/// Whether this node remembers everything that it signed (R15).
+/// Whether the record covers all statements that this node has signed (R15).
+///
+/// The serialized names are part of the file format.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub enum RecordState {
-    /// It does.
+    /// The record covers all statements.
     #[serde(rename = "Whole")]
     Intact,
-    /// It does not, and has no fence yet: it signs nothing.
+    /// The record was lost and has no fence yet, so the node does not sign.
     #[serde(rename = "Forgot")]
     Lost,
-    /// It does not; it signs above its fence only, and still counts among the faulty.
+    /// The node signs only above its fence, and still counts as one of the f faulty validators.
     Fenced,
 }
 
-/// The safety record.
+/// The voting state that must survive a crash.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct SafetyRecord {
-    /// Format; 1.
+    /// The format version.
     pub version: u16,
     /// The chain.
     pub chain: ChainId,
     /// The number of this write.
     pub generation: Generation,
-    /// The epoch of everything below.
+    /// The epoch to which the following fields belong.
     pub epoch: Epoch,
-    /// No vote leaves for this view or one below. Written by voting and by timing out.
+    /// The node signs no further vote at or below this view. Votes and timeouts both raise the value.
     pub last_voted_view: View,
     /// The highest QC view of any block voted for: no timeout claims less.
     pub lock_view: View,
-    /// The newest QC known. Only ever raised.
+    /// The newest known QC.
     pub high_qc: Arc<Qc>,
-    /// The newest TC known, if there was any. Only ever raised.
+    /// The newest known TC, if any.
     pub high_tc: Option<Arc<Tc>>,
     /// No new timeout is signed for this view or one below.
     pub highest_timeout_view: View,
     /// No new proposal is made for this view or one below.
     pub last_proposal_view: View,
-    /// The newest proposal, with its signature: asked again, the same bytes.
+    /// The newest signed proposal, kept so that a restarted leader resends the same bytes.
     pub last_proposal: Option<Arc<Proposal>>,
     /// The newest vote.
     pub last_vote: Option<Vote>,
     /// The newest timeout.
     pub last_timeout: Option<Signed<TimeoutStatement>>,
-    /// Whether this node remembers everything.
+    /// Whether the record is intact, lost or fenced.
     pub state: RecordState,
-    /// m + 1 for a node that forgot, where m is the highest view reported to it: whatever carries its signature at or
-    /// below this view of the epoch counts as covered. Else 0.
+    /// The fence: m + 1 after a recovery whose highest reported view was m, and otherwise 0. The record
+    /// covers all statements at or below this view.
     pub fence: View,
 }
 
@@ -105,47 +130,48 @@ impl SafetyRecord {
 
 impl Wire for SafetyRecord {
     const NAME: &'static str = "safety record";
-    /// 768 KiB: a proposal (256 KiB), a QC (80 KiB), a TC (160 KiB), a vote and a timeout (8 KiB), and room.
+    /// 768 KiB fit a proposal (256 KiB), a QC (80 KiB), a TC (160 KiB), a vote and a timeout (8 KiB), with a
+    /// margin.
     const BYTES_MAX: usize = 768 * 1024;
 
     fn check_shape(&self) -> Result<(), Refusal> {
         if self.version == Self::VERSION {
             return Ok(());
         }
-        let note = format!("safety record version {}", self.version);
+        let note = format!("unsupported safety record version {}", self.version);
         Err(Refusal::new(cybermesh_proto::Code::WireVersion, note))
     }
 }
 
-/// 1 MiB for a slot: the largest record and its head.
+/// The size of a slot, which fits the largest record and its header.
 pub const SLOT_BYTES: usize = 1024 * 1024;
-/// 2 MiB for the file.
+/// The size of the file.
 pub const FILE_BYTES: usize = 2 * SLOT_BYTES;
 
 const MAGIC: &[u8; 8] = b"CMSAFE\x00\x01";
 const HEAD_BYTES: usize = 56;
 
-/// One write: these bytes at this offset, then a sync.
+/// A write that the driver must perform and sync.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SlotWrite {
-    /// Where the slot begins, in bytes.
+    /// The file offset of the slot, in bytes.
     pub offset: usize,
-    /// Head and record.
+    /// The slot header and the record.
     pub bytes: Vec<u8>,
 }
 
-/// What stands in a slot.
+/// The content of a slot.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Slot {
-    /// It was never written.
+    /// The slot was never written.
     Empty,
-    /// A whole record.
+    /// A valid record.
     Record(Box<SafetyRecord>),
-    /// Something else: a torn write, or rot.
+    /// A torn write or corrupt data.
     Damaged,
 }
 
-/// Knows which slot may be overwritten.
+/// Tracks which slot may be overwritten.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Writer {
     /// The slot of the newest synced record.
@@ -153,8 +179,8 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// Opens a file: the record to go on from, and the writer. `None` when there is no whole record; whether that is a
-    /// first boot or a memory lost, the marker beside the file says.
+    /// Returns the newest valid record of a file, if any, and a writer. Without a record, the marker next to
+    /// the file distinguishes a first start from a lost record.
     #[must_use]
     pub fn open(file: &[u8]) -> (Option<Box<SafetyRecord>>, Self) {
         let intact = slots(file).into_iter().enumerate().filter_map(|(number, slot)| match slot {
@@ -167,7 +193,7 @@ impl Writer {
         }
     }
 
-    /// The write of a record, over the older one.
+    /// Returns the write that replaces the older slot with `record`.
     #[must_use]
     pub fn write(&self, record: &SafetyRecord) -> SlotWrite {
         let number = self.newest ^ 1;
@@ -180,13 +206,13 @@ impl Writer {
         SlotWrite { offset: if number == 1 { SLOT_BYTES } else { 0 }, bytes: parts.concat() }
     }
 
-    /// The sync of the write has returned.
+    /// Records that the last write is synced.
     pub fn synced(&mut self) {
         self.newest ^= 1;
     }
 }
 
-/// Both slots of a file; a file that is too short has empty ones.
+/// Decodes both slots of a file. A slot beyond the end of the file is empty.
 #[must_use]
 pub fn slots(file: &[u8]) -> [Slot; 2] {
     let (first, second) = file.split_at_checked(SLOT_BYTES).unwrap_or((file, &[]));

@@ -1,40 +1,41 @@
-//! Who leads (R12): a function of the chain that is extended, never of what one node happened to see.
+//! Leader rotation (R12), as a function of the chain being extended.
 //!
-//! **Promise**: every node that holds a chain names the same leader for a view on top of it. The views of an epoch
-//! are cut into windows of 2n. Each window leaves out at most f members; the rest lead in turn.
+//! All nodes with the same chain compute the same leader, because local observations play no part. The views
+//! of an epoch are divided into windows of 2n views. Each window leaves out at most f validators, and the
+//! other validators lead in turn.
 //!
 //! ```text
-//!   window    w-9 … w-2          w-1            w
-//!             judged: who       one window      these leaders are
-//!             led and missed    of distance     now fixed
+//!   window    w-9 … w-2            w-1          w
+//!             assessed for         ignored      the leaders
+//!             missed turns                      being computed
 //! ```
 //!
-//! The window between makes the answer the same wherever in `w` one asks: nothing of `w-1` or `w` counts. A member
-//! left out leads in none of the judged windows for a while, and after nine of them gets another try.
+//! Blocks of `w-1` and `w` do not count, so the result is the same in every view of `w`. A validator that is
+//! left out for missed turns leads again after nine windows, when those turns are no longer assessed.
 
-use cybermesh_proto::agree::{Header, IndexSet, faults};
+use cybermesh_proto::consensus::{Header, IndexSet, faults};
 use cybermesh_proto::planted::{Fault, planted, reached};
 use cybermesh_proto::{Height, ValidatorIndex, View};
 
-/// 9: the oldest window that is judged lies so many before the one that is led.
+/// The distance from the current window to the oldest assessed window.
 const OLDEST: u64 = 9;
-/// 2: the newest one.
+/// The distance from the current window to the newest assessed window.
 const NEWEST: u64 = 2;
-/// 11 windows of headers, and the newest block before them, are all that leaders can depend on.
+/// The rotation depends on at most 11 windows of headers and the newest block before them.
 pub(crate) const WINDOWS_KEPT: u64 = 11;
 
 /// A validator that may not lead for a while.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Quarantine {
-    /// Who.
+    /// The quarantined validator.
     pub validator: ValidatorIndex,
-    /// The first height whose result has it.
+    /// The first height at which the quarantine applies.
     pub begin: Height,
-    /// The first height whose result has it no longer.
+    /// The first height at which the quarantine no longer applies.
     pub end: Option<Height>,
 }
 
-/// What the leaders of later windows depend on in one block.
+/// The header fields on which the rotation depends.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) struct LeaderRecord {
     pub(crate) view: View,
@@ -45,7 +46,9 @@ pub(crate) struct LeaderRecord {
 
 impl From<&Header> for LeaderRecord {
     fn from(header: &Header) -> Self {
-        let (view, proposer, left_out) = (header.view, header.proposer, header.left_out);
+        let view = header.view;
+        let proposer = header.proposer;
+        let left_out = header.left_out;
         Self { view, proposer, left_out, anchor: header.anchor_height }
     }
 }
@@ -60,7 +63,7 @@ pub(crate) fn window(n: usize, view: View) -> u64 {
     view.get().checked_div(window_views(n)).unwrap_or(0)
 }
 
-/// The leader of a view among those who are not left out.
+/// Returns the leader of a view, by round robin over the validators that are not left out.
 pub(crate) fn leader(n: usize, view: View, left_out: IndexSet) -> Option<ValidatorIndex> {
     let rest = members(n).filter(|member| !left_out.contains(*member));
     let count = u64::try_from(rest.clone().count()).ok()?;
@@ -68,8 +71,8 @@ pub(crate) fn leader(n: usize, view: View, left_out: IndexSet) -> Option<Validat
     rest.clone().nth(usize::try_from(turn).ok()?)
 }
 
-/// R12: who leads in no view of `window`, on a chain of these blocks (ascending, of this epoch) that grows from a
-/// root of this height.
+/// R12: returns the validators that do not lead in `window`. `chain` lists this epoch's blocks in ascending
+/// order, and `root` is the height of the epoch's root.
 pub(crate) fn left_out(
     n: usize,
     window: u64,
@@ -77,7 +80,7 @@ pub(crate) fn left_out(
     root: Height,
     quarantines: &[Quarantine],
 ) -> IndexSet {
-    // R12: quarantined first, then who missed their turns; never more than f.
+    // R12: at most f validators are left out, and quarantined validators come before inactive validators.
     let most = if planted(Fault::ExclusionUncapped) { n.saturating_sub(1) } else { faults(n) };
     let quarantined = quarantined(n, window, chain, root, quarantines);
     let inactive = inactive(n, window, chain);
@@ -91,7 +94,8 @@ pub(crate) fn left_out(
     out
 }
 
-/// Those in quarantine at the anchor of the chain's last block below the window before, longest first.
+/// Returns the validators in quarantine at the anchor of the last block before the previous window, oldest
+/// quarantine first.
 fn quarantined(
     n: usize,
     window: u64,
@@ -109,7 +113,8 @@ fn quarantined(
     found.into_iter().map(|(_, member)| member).filter(|member| member.as_usize() < n).collect()
 }
 
-/// Those without a block for half of their views in the newest judged window in which they led; most missed first.
+/// Returns the validators that missed at least half of their turns in the newest assessed window in which
+/// they led, most misses first.
 fn inactive(n: usize, window: u64, chain: &[LeaderRecord]) -> Vec<ValidatorIndex> {
     let mut assessed = IndexSet::default();
     let mut found = Vec::new();
@@ -119,7 +124,8 @@ fn inactive(n: usize, window: u64, chain: &[LeaderRecord]) -> Vec<ValidatorIndex
         let led = led(n, window, left_out);
         for member in members(n).filter(|member| !assessed.contains(*member)).collect::<Vec<_>>() {
             let count = |list: &[ValidatorIndex]| list.iter().filter(|one| **one == member).count();
-            let (led, proposed) = (count(&led), count(&blocks));
+            let led = count(&led);
+            let proposed = count(&blocks);
             if led == 0 {
                 continue;
             }
@@ -133,14 +139,15 @@ fn inactive(n: usize, window: u64, chain: &[LeaderRecord]) -> Vec<ValidatorIndex
     found.into_iter().map(|(_, member)| member).collect()
 }
 
-/// The set left out in a window, and the proposers of the chain's blocks in it; none when it has no block there.
+/// Returns the left-out set and the proposers of a window, or `None` if the chain has no block in that
+/// window.
 fn blocks_of(n: usize, window: u64, chain: &[LeaderRecord]) -> Option<(IndexSet, Vec<ValidatorIndex>)> {
     let within = |block: &&LeaderRecord| self::window(n, block.view) == window;
     let left_out = chain.iter().find(within)?.left_out;
     Some((left_out, chain.iter().filter(within).map(|block| block.proposer).collect()))
 }
 
-/// The leaders of all views of a window; nobody leads view 0.
+/// Returns the leader of each view of a window. View 0 has no leader.
 fn led(n: usize, window: u64, left_out: IndexSet) -> Vec<ValidatorIndex> {
     let length = window_views(n);
     let first = window.saturating_mul(length);
@@ -154,7 +161,7 @@ fn members(n: usize) -> impl Iterator<Item = ValidatorIndex> + Clone {
 
 #[cfg(test)]
 mod tests {
-    use cybermesh_proto::agree::{IndexSet, faults};
+    use cybermesh_proto::consensus::{IndexSet, faults};
     use cybermesh_proto::{Height, ValidatorIndex, View};
 
     use super::{LeaderRecord, Quarantine, leader, left_out, window, window_views};
@@ -163,9 +170,11 @@ mod tests {
         ValidatorIndex::new(number).unwrap()
     }
 
-    /// The chain of a cluster in which some never propose, window by window with the sets that follow.
+    /// Builds a chain in which the `silent` validators never propose, and returns it with each window's
+    /// left-out set.
     fn chain(n: usize, windows: u64, silent: &[usize]) -> (Vec<LeaderRecord>, Vec<IndexSet>) {
-        let (mut blocks, mut sets) = (Vec::new(), Vec::new());
+        let mut blocks = Vec::new();
+        let mut sets = Vec::new();
         for number in 0..windows {
             let out = left_out(n, number, &blocks, Height::ZERO, &[]);
             sets.push(out);
@@ -217,19 +226,22 @@ mod tests {
             end: end.map(Height::new),
         };
         let quarantines = [quarantine(3, 5, None), quarantine(2, 9, None), quarantine(1, 2, Some(20))];
-        // The last block below window 2 of a set of four anchors at 15: two are quarantined longest first.
+        // Two validators are quarantined at the relevant anchor, but only f = 1 can be left out.
         let (blocks, _) = chain(4, 2, &[]);
         let at = |window| left_out(4, window, &blocks, Height::ZERO, &quarantines);
-        assert_eq!(at(2), IndexSet::from_iter([index(1)]), "anchor 7: begun at 2 and 5, the first one first");
+        assert_eq!(at(2), IndexSet::from_iter([index(1)]), "at anchor 7 the oldest quarantine wins");
         let (blocks, _) = chain(4, 5, &[]);
         let late = left_out(4, 5, &blocks, Height::ZERO, &quarantines);
-        assert_eq!(late, IndexSet::from_iter([index(3)]), "anchor 31: the first one has ended");
-        assert!(left_out(4, 0, &[], Height::ZERO, &quarantines).is_empty(), "at the root, height 0");
+        assert_eq!(late, IndexSet::from_iter([index(3)]), "at anchor 31 the oldest quarantine has ended");
+        assert!(
+            left_out(4, 0, &[], Height::ZERO, &quarantines).is_empty(),
+            "no quarantine applies at height 0"
+        );
     }
 
     #[test]
     fn leader_schedule_equal_on_all_replicas_and_seeds() {
-        // Whatever lies in the two newest windows changes nothing: nodes that hold different tips name one leader.
+        // The two newest windows do not count, so nodes with different tips compute the same leader.
         let (blocks, _) = chain(4, 9, &[2]);
         let fixed: Vec<_> = blocks.iter().copied().filter(|block| window(4, block.view) < 7).collect();
         let mut other = fixed.clone();

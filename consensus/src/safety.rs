@@ -1,19 +1,18 @@
-//! The only owner of the voting state, and the only one that asks for a signature of agreement.
+//! Owns the voting state. No other module requests the signature of a proposal, vote or timeout.
 //!
-//! **Promise** (R8): a statement leaves, and counts here, only after a record that covers it is on disk.
+//! A statement is sent and counted only after a record that covers it is on disk (R8).
 //!
 //! ```text
-//!   rule holds ─▶ record changes ─▶ sign ─▶ signed ─▶ record with the bytes on disk ─▶ send, count
+//!   check the rule ─▶ update the record ─▶ sign ─▶ persist the record with the signature ─▶ send, count
 //! ```
 //!
-//! The record changes in the very step in which the rule was tested, before the signature is asked for: signing takes
-//! its time, and nothing that happens meanwhile may find the old record. A step between any two arrows can be the last
-//! one of this process without harm.
+//! The rule check and the record update happen in the same step. Signing is asynchronous, and inputs that
+//! arrive meanwhile must see the updated record. A crash between any two stages is safe.
 
 use std::sync::Arc;
 
 use cybermesh_proto::View;
-use cybermesh_proto::agree::{
+use cybermesh_proto::consensus::{
     Committee, Proposal, ProposalStatement, Qc, Signed, Tc, TimeoutStatement, Vote, VoteStatement,
 };
 use cybermesh_proto::keys::ValidatorSignature;
@@ -24,13 +23,13 @@ use crate::input::SignedStatement;
 use crate::invariants;
 use crate::record::{Generation, RecordState, SafetyRecord};
 
-/// A statement that may leave.
+/// A statement that may be sent once its record is on disk.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub(crate) enum Released {
     Proposal(Arc<Proposal>),
     Vote(Vote),
     Timeout(Signed<TimeoutStatement>),
-    /// Nothing leaves; the record itself was waited for.
+    /// A write of the record without a statement.
     Record,
 }
 
@@ -39,7 +38,8 @@ pub(crate) enum Released {
 pub(crate) struct Safety {
     record: SafetyRecord,
     persisted: Generation,
-    /// 4 at most, one of each kind: what is newer replaces what has not left.
+    /// The statements that wait for a write, at most one of each kind. A newer statement replaces an unsent
+    /// statement of its kind.
     waiting: Vec<(Generation, Released)>,
     proposal: Option<Box<Proposal>>,
     vote: Option<VoteStatement>,
@@ -47,8 +47,8 @@ pub(crate) struct Safety {
 }
 
 impl Safety {
-    /// The state of a record that was found. That it was read does not mean that it is on disk: whoever starts writes it
-    /// again, and nothing leaves before that.
+    /// Wraps a record that was read at startup. A readable record may still be unsynced, so the caller must
+    /// persist it before sending any statement.
     pub(crate) fn new(record: SafetyRecord) -> Self {
         let persisted = Generation::default();
         Self { record, persisted, waiting: Vec::new(), proposal: None, vote: None, timeout: None }
@@ -58,7 +58,7 @@ impl Safety {
         &self.record
     }
 
-    /// Takes a newer QC; true if it was one.
+    /// Raises `high_qc`, and returns whether `qc` was newer.
     pub(crate) fn raise_qc(&mut self, qc: &Qc) -> bool {
         let newer = qc.epoch == self.record.epoch && qc.view > self.record.high_qc.view;
         if newer {
@@ -67,7 +67,7 @@ impl Safety {
         newer
     }
 
-    /// Takes a newer TC; true if it was one.
+    /// Raises `high_tc`, and returns whether `tc` was newer.
     pub(crate) fn raise_tc(&mut self, tc: &Tc) -> bool {
         let newest = self.record.high_tc.as_ref().map(|tc| tc.view);
         let newer = tc.epoch == self.record.epoch && newest.is_none_or(|newest| tc.view > newest);
@@ -77,10 +77,10 @@ impl Safety {
         newer
     }
 
-    /// R1, its last step: asks for the signature of a proposal whose rule holds.
+    /// R1: records a proposal and requests its signature.
     pub(crate) fn propose(&mut self, proposal: Proposal) -> Option<Effect> {
         let view = proposal.header.view;
-        // R1: asserted once more where it binds.
+        // R1: the rule is checked again where the record changes.
         if !invariants::may_propose(&self.record, view) {
             return None;
         }
@@ -91,7 +91,8 @@ impl Safety {
         Some(sign(ToSign::Proposal(statement)))
     }
 
-    /// R2, its last step: asks for the signature of a vote whose rule holds.
+    /// R2: records a vote and requests its signature, unless this node already voted or timed out in the
+    /// view.
     pub(crate) fn vote(&mut self, statement: VoteStatement, qc: &Qc) -> Option<Effect> {
         if !invariants::not_voted(&self.record, statement.view) {
             return None;
@@ -108,7 +109,7 @@ impl Safety {
         Some(sign(ToSign::Vote(statement)))
     }
 
-    /// R4: asks for the signature of a timeout, if the rule holds.
+    /// R4: records a timeout and requests its signature, if the rule allows it.
     pub(crate) fn time_out(&mut self, view: View) -> Option<Effect> {
         // R4
         if !invariants::may_time_out(&self.record, view) {
@@ -118,7 +119,8 @@ impl Safety {
         self.record.highest_timeout_view = view;
         self.record.last_voted_view = self.record.last_voted_view.max(view);
         let record = &self.record;
-        let (mut hqc_view, mut hqc_block) = (record.high_qc.view, record.high_qc.block);
+        let mut hqc_view = record.high_qc.view;
+        let mut hqc_block = record.high_qc.block;
         if planted(Fault::TimeoutSkipsLock) && record.high_tc.is_some() {
             (hqc_view, hqc_block) = (View::ZERO, record.high_qc.block);
         }
@@ -128,7 +130,8 @@ impl Safety {
         Some(sign(ToSign::Timeout(statement)))
     }
 
-    /// Takes a signature that was asked for and is still wanted; the record with the bytes is to be written.
+    /// Adds a signed statement to the record and requests the write. Ignores a signature that is no longer
+    /// expected.
     pub(crate) fn signed(&mut self, signed: SignedStatement) -> Option<Vec<Effect>> {
         let released = match signed {
             SignedStatement::Vote(vote) => {
@@ -165,7 +168,7 @@ impl Safety {
         Some(proposal)
     }
 
-    /// Writes the record; `released` may leave once it is on disk.
+    /// Requests a write of the record, and queues `released` until the write is synced.
     pub(crate) fn persist(&mut self, released: Released) -> Effect {
         self.record.generation = self.record.generation.next();
         let kind = core::mem::discriminant(&released);
@@ -185,7 +188,7 @@ impl Safety {
         Effect::Persist(Box::new(written))
     }
 
-    /// The record of this generation is on disk: what may leave now.
+    /// Returns the statements that may be sent now that `generation` is on disk.
     pub(crate) fn persisted(&mut self, generation: Generation) -> Vec<Released> {
         // R8
         self.persisted = self.persisted.max(generation);
@@ -197,7 +200,8 @@ impl Safety {
         released.into_iter().map(|(_, released)| released).collect()
     }
 
-    /// What leaves although nothing is on disk yet: nothing, unless that is the planted fault.
+    /// Implements a planted fault that releases statements before the write. Returns an empty list in
+    /// production.
     pub(crate) fn released_early(&mut self) -> Vec<Released> {
         if !planted(Fault::VoteBeforePersist) {
             return Vec::new();
@@ -205,8 +209,8 @@ impl Safety {
         core::mem::take(&mut self.waiting).into_iter().map(|(_, released)| released).collect()
     }
 
-    /// Another epoch, in one write (R10). What was signed for the old one and has not left never does. A node that
-    /// forgot something in the old epoch may have signed in this one too: it asks again.
+    /// R10: moves the record to a new epoch in one write, and drops the unsent statements of the old epoch. A
+    /// recovering node may have signed in the new epoch too, so its recovery starts again.
     pub(crate) fn enter(&mut self, committee: &Committee) -> Effect {
         let state = match self.record.state {
             RecordState::Intact => RecordState::Intact,
@@ -219,7 +223,8 @@ impl Safety {
         self.persist(Released::Record)
     }
 
-    /// R15: this node forgot. Nothing is signed until it is fenced; what was being signed never leaves.
+    /// R15: marks the record as lost and drops all unsent statements. The node does not sign until it is
+    /// fenced.
     pub(crate) fn mark_lost(&mut self) -> Effect {
         self.record.state = RecordState::Lost;
         (self.proposal, self.vote, self.timeout) = (None, None, None);
@@ -227,9 +232,9 @@ impl Safety {
         self.persist(Released::Record)
     }
 
-    /// R15: the first record after forgetting. `reported` is m, the highest view that anybody reported.
+    /// R15: sets the fence. `reported` is m, the highest view in the recovery reports.
     pub(crate) fn fence(&mut self, reported: View) -> Effect {
-        // R15: m may have been signed in, and m + 1 too by the one who forgot.
+        // R15: this node may have signed in any view up to m + 1.
         let fence = if planted(Fault::RejoinVotesAtOnce) { View::ZERO } else { reported.next() };
         self.record.state = RecordState::Fenced;
         self.record.fence = fence;
@@ -241,7 +246,7 @@ impl Safety {
         self.persist(Released::Record)
     }
 
-    /// R15: a block above the fence was applied; this node counts as one that remembers.
+    /// R15: marks the record as intact after a block above the fence was applied.
     pub(crate) fn unfence(&mut self) -> Effect {
         self.record.state = RecordState::Intact;
         self.persist(Released::Record)
@@ -250,7 +255,7 @@ impl Safety {
     /// The newest timeout, if the record with its bytes is on disk (R8).
     pub(crate) fn timeout_on_disk(&self) -> Option<&Signed<TimeoutStatement>> {
         let pending = self.waiting.iter().any(|(_, released)| matches!(released, Released::Timeout(_)));
-        self.record.last_timeout.as_ref().filter(|_| !pending)
+        if pending { None } else { self.record.last_timeout.as_ref() }
     }
 
     pub(crate) fn waiting(&self) -> usize {

@@ -1,11 +1,16 @@
-//! Counting: statements of the near views, one per author and slot, and the certificates that q of them make.
+//! Counts statements, forms QCs and TCs, and detects equivocation (R11).
 //!
-//! **Limit**: views from one below the present to `views_ahead` above it; one statement per author, kind and view.
-//! Whatever is further off costs nothing. A second, different statement is no overwriting but evidence (R11).
+//! The tally keeps one statement per author, kind and view, from the previous view to `views_ahead` views
+//! above the current view. Other views use no memory. A second, different statement for a slot becomes
+//! evidence and does not replace the first.
+//!
+//! A node reports each offense once, identified by kind, epoch, author and slot. The window of views bounds
+//! the rate of local detections, and the node remembers the newest [`SEEN_MAX`] of them. [`REPORTS_MAX`]
+//! bounds the evidence from peers. The executor ignores an offense that is reported twice.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use cybermesh_proto::agree::{
+use cybermesh_proto::consensus::{
     Claim, Committee, Evidence, Pair, ProposalStatement, Qc, QuorumSignatures, Signed, Slotted, Tc,
     TimeoutStatement, Vote, VoteStatement,
 };
@@ -17,24 +22,24 @@ use crate::invariants::equivocates;
 
 type Slots<S> = BTreeMap<(View, ValidatorIndex), Signed<S>>;
 
-/// What became of a statement.
+/// The result of counting a statement.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Counted {
-    /// It is the first of its slot.
+    /// The statement is the first for its slot.
     New,
-    /// It, or its equal, was there.
+    /// An equal statement was already counted.
     Known,
-    /// Its author said something else in this slot before.
+    /// The author already signed a different statement for this slot.
     Equivocation(Box<Evidence>),
 }
 
-/// The statements of the near views.
+/// The statements of the views around the current view.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 pub(crate) struct Tally {
     proposals: Slots<ProposalStatement>,
     votes: Slots<VoteStatement>,
     timeouts: Slots<TimeoutStatement>,
-    /// The newest statements of each author, in whatever view: what one that starts asks about itself.
+    /// The newest statements of each author, kept beyond pruning for signer recovery (R15).
     newest: BTreeMap<ValidatorIndex, Newest>,
 }
 
@@ -54,7 +59,7 @@ impl Tally {
         count(&mut self.timeouts, timeout.statement.view, timeout, Evidence::Timeouts)
     }
 
-    /// The QC of these votes, once there are q for one block.
+    /// Builds a QC if q validators voted for `statement`.
     pub(crate) fn qc(&self, statement: &VoteStatement, committee: &Committee) -> Option<Qc> {
         let quorum = committee.quorum();
         let same = || of_view(&self.votes, statement.view).filter(|vote| vote.statement == *statement);
@@ -77,14 +82,14 @@ impl Tally {
         self.votes.contains_key(&(view, author))
     }
 
-    /// How many gave this view up.
+    /// Returns the number of timeouts for a view.
     pub(crate) fn timeout_count(&self, view: View) -> usize {
         of_view(&self.timeouts, view).count()
     }
 
-    /// The TC of a view, once q gave it up whose claims this QC covers.
+    /// Builds a TC if q timeouts of the view claim at most `high_qc`.
     pub(crate) fn tc(&self, view: View, high_qc: &Qc, committee: &Committee) -> Option<Tc> {
-        // R5: a timeout counts once a QC of its claim or a newer one is known.
+        // R5: a timeout counts only once a QC at least as new as its claim is known.
         let covered = |timeout: &&Signed<TimeoutStatement>| {
             timeout.statement.hqc_view <= high_qc.view || planted(Fault::TcWithoutQc)
         };
@@ -99,12 +104,12 @@ impl Tally {
         Some(Tc { epoch: high_qc.epoch, view, claims, high_qc: high_qc.clone() })
     }
 
-    /// The newest statements of one author: what a node that starts asks others about itself.
+    /// Returns the newest proposal, vote and timeout of an author.
     pub(crate) fn newest_of(&self, author: ValidatorIndex) -> Newest {
         self.newest.get(&author).cloned().unwrap_or_default()
     }
 
-    /// Forgets what lies more than one view behind.
+    /// Drops the statements that are more than one view old.
     pub(crate) fn prune(&mut self, current: View) {
         let oldest = View::new(current.get().saturating_sub(1));
         self.proposals.retain(|(view, _), _| *view >= oldest);
@@ -132,7 +137,7 @@ fn count<S: Slotted + Clone>(
         slots.insert(slot, signed);
         return Counted::New;
     };
-    // R11: the first one stays, the second one convicts.
+    // R11: the first statement stays, and a conflicting statement becomes evidence.
     if equivocates(first, &signed) {
         return Counted::Equivocation(Box::new(evidence(Pair::new(first.clone(), signed))));
     }
@@ -150,17 +155,18 @@ fn keep_newest<S: Slotted + Clone>(newest: &mut Option<Signed<S>>, signed: &Sign
     }
 }
 
-/// 1,024: every member of the largest set, in each kind, and again as many.
+/// The number of remembered local detections: about two per kind for each validator of the largest set.
 const SEEN_MAX: usize = 1024;
-/// 4 misdeeds.
+/// The number of offenses accepted from peers per epoch, offender and kind. More evidence would not change
+/// the penalty.
 const REPORTS_MAX: usize = 4;
 
-/// Misdeeds that were reported.
+/// The offenses that were already reported.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 pub(crate) struct ReportedEvidence {
-    /// Found here, oldest first.
+    /// The offenses that this node detected, oldest first.
     own: VecDeque<ItemId>,
-    /// Found by others.
+    /// The offenses that peers detected, by epoch, offender and kind.
     received: BTreeMap<(Epoch, ValidatorIndex, u8), BTreeSet<ItemId>>,
 }
 
@@ -178,7 +184,8 @@ impl ReportedEvidence {
     }
 
     pub(crate) fn insert_received(&mut self, evidence: &Evidence) -> bool {
-        let (identity, (offender, epoch)) = (evidence.identity(), evidence.offender());
+        let identity = evidence.identity();
+        let (offender, epoch) = evidence.offender();
         let identities = self.received.entry((epoch, offender, kind(evidence))).or_default();
         !self.own.contains(&identity) && identities.len() < REPORTS_MAX && identities.insert(identity)
     }

@@ -1,38 +1,38 @@
-//! The blocks that compete to be decided, and the recent past of the chain that leaders depend on.
+//! The tree of undecided blocks, and the recent history that leader rotation needs.
 //!
-//! **Promise**: every block in here hangs on the newest decided block by parents that are in here too. A block comes
-//! in only after its parent and leaves when another branch is decided.
+//! Every block in the tree descends from the root, which is the newest decided block. A block enters only
+//! after its parent, and is removed when a competing branch is decided.
 //!
 //! ```text
-//!   past (who led) ── root (newest decided) ──┬── block ── block ── block
+//!   leader history ── root (newest decided) ──┬── block ── block ── block
 //!                                             └── block
 //! ```
 //!
-//! **Limit**: uncertified blocks are kept for `views_ahead` views, at most one accepted and one wanted in each; certified
-//! ones until decided or beaten.
+//! Uncertified blocks are kept for `views_ahead` views, with at most one accepted and one requested block per
+//! view. Certified blocks are kept until they are decided or abandoned.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use cybermesh_proto::agree::{Anchor, Block, Header};
+use cybermesh_proto::consensus::{Anchor, Block, Header};
 use cybermesh_proto::{BlockId, Height, TimeUs, View};
 
 use crate::rotation::{LeaderRecord, WINDOWS_KEPT, window_views};
 
-/// A block and what this node has of it.
+/// A block with its local status.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub(crate) struct Node {
     pub(crate) block: Arc<Block>,
-    /// A QC of this very block is known.
+    /// A QC for this block is known.
     pub(crate) certified: bool,
     /// The block itself is on disk.
     pub(crate) stored: bool,
-    /// Its batches are verified, on disk, and together what a block may order.
+    /// The batches are verified, on disk, and within the limits of a block.
     pub(crate) has_batches: bool,
 }
 
 impl Node {
-    /// Whether a vote may rest on it: block and batches on disk.
+    /// Returns whether the block and its batches are on disk, as a vote requires.
     pub(crate) fn is_available(&self) -> bool {
         self.stored && self.has_batches
     }
@@ -42,7 +42,7 @@ impl Node {
     }
 }
 
-/// What a child must know of its parent.
+/// The header fields needed to build or validate a child block.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) struct BlockInfo {
     pub(crate) id: BlockId,
@@ -58,7 +58,8 @@ impl BlockInfo {
     }
 
     fn named(id: BlockId, header: &Header) -> Self {
-        let (height, view) = (header.height, header.view);
+        let height = header.height;
+        let view = header.view;
         Self { id, height, view, time: header.time_us, anchor: header.anchor() }
     }
 }
@@ -66,17 +67,17 @@ impl BlockInfo {
 /// The undecided blocks.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub(crate) struct Tree {
-    /// The newest decided block; the epoch's root, as view 0, before there is one.
+    /// The newest decided block, or the epoch's root at view 0 before the first decision.
     root: BlockInfo,
     /// The height of the epoch's root.
     epoch_root: Height,
     nodes: BTreeMap<BlockId, Node>,
-    /// Decided blocks of this epoch, as far as leaders depend on them.
+    /// The decided blocks of this epoch on which leader rotation still depends.
     past: BTreeMap<View, LeaderRecord>,
 }
 
 impl Tree {
-    /// A tree on top of a decided block. In its own epoch that block counts as view 0.
+    /// Creates an empty tree on top of a decided block.
     pub(crate) fn new(root: BlockInfo, epoch_root: Height, past: &[Header]) -> Self {
         let past = past.iter().map(|header| (header.view, LeaderRecord::from(header))).collect();
         Self { root, epoch_root, nodes: BTreeMap::new(), past }
@@ -102,12 +103,12 @@ impl Tree {
         self.nodes.len()
     }
 
-    /// The names of all blocks.
+    /// Returns the IDs of all undecided blocks.
     pub(crate) fn ids(&self) -> impl Iterator<Item = BlockId> {
         self.nodes.keys().copied()
     }
 
-    /// Where a block stands: in the tree, or as its root.
+    /// Looks up a block in the tree, including the root.
     pub(crate) fn info(&self, id: BlockId) -> Option<BlockInfo> {
         if id == self.root.id {
             return Some(self.root);
@@ -115,7 +116,7 @@ impl Tree {
         self.nodes.get(&id).map(|node| BlockInfo::named(id, &node.block.header))
     }
 
-    /// Puts a block on its parent. False if it was there already or the parent is not.
+    /// Inserts a block. Returns false if the block is already present or its parent is missing.
     pub(crate) fn insert(&mut self, id: BlockId, block: Arc<Block>) -> bool {
         if self.nodes.contains_key(&id) || self.info(block.header.parent).is_none() {
             return false;
@@ -125,7 +126,7 @@ impl Tree {
         true
     }
 
-    /// The blocks from above the root up to this one, lowest first; `None` if it is not in the tree.
+    /// Returns the blocks above the root up to `tip`, lowest first, or `None` if `tip` is unknown.
     pub(crate) fn branch(&self, tip: BlockId) -> Option<Vec<&Node>> {
         let mut found = Vec::new();
         let mut at = tip;
@@ -138,7 +139,7 @@ impl Tree {
         Some(found)
     }
 
-    /// What the leaders on top of a block depend on, oldest first.
+    /// Returns the leader records of the chain that ends at `tip`, oldest first.
     pub(crate) fn leader_history(&self, tip: BlockId) -> Option<Vec<LeaderRecord>> {
         let branch = self.branch(tip)?;
         let undecided = branch.into_iter().map(|node| LeaderRecord::from(&node.block.header));
@@ -153,7 +154,8 @@ impl Tree {
         self.past.values().next_back().copied().filter(|_| tip == self.root.id)
     }
 
-    /// Makes a block the root; gives the blocks decided by that, lowest first, and the names of those beaten.
+    /// Makes `tip` the root. Returns the newly decided blocks, lowest first, and the IDs of the abandoned
+    /// blocks.
     pub(crate) fn decide(&mut self, tip: BlockId, n: usize) -> Option<(Vec<Arc<Block>>, Vec<BlockId>)> {
         let decided: Vec<_> = self.branch(tip)?.into_iter().map(|node| node.block.clone()).collect();
         self.root = self.info(tip)?;
@@ -175,7 +177,7 @@ impl Tree {
         Some((decided, abandoned))
     }
 
-    /// The names on the way from a block down, as far as they are in the tree.
+    /// Returns the IDs of `tip` and its ancestors in the tree.
     fn ancestor_ids(&self, tip: BlockId) -> BTreeSet<BlockId> {
         let mut ids = BTreeSet::new();
         let mut at = tip;
@@ -186,7 +188,7 @@ impl Tree {
         ids
     }
 
-    /// Keeps the windows that count and the newest block before them.
+    /// Drops the history except for the last [`WINDOWS_KEPT`] windows and the newest block before them.
     fn forget_past(&mut self, n: usize) {
         let kept = window_views(n).saturating_mul(WINDOWS_KEPT);
         let oldest = View::new(self.root.view.get().saturating_sub(kept));
@@ -195,7 +197,7 @@ impl Tree {
         }
     }
 
-    /// Drops uncertified blocks of views below `oldest` that nothing hangs on.
+    /// Drops the childless, uncertified blocks of views below `oldest`, except for `keep`.
     pub(crate) fn prune(&mut self, oldest: View, keep: BlockId) {
         let parents: BTreeSet<_> = self.nodes.values().map(|node| node.block.header.parent).collect();
         self.nodes.retain(|id, node| {

@@ -1,8 +1,8 @@
-//! Every short history of one voter in views 1 to 3, against a reference that was written from the rules alone.
+//! Compares one voter with an independent reference model, over all short histories in views 1 to 3.
 //!
-//! The blocks: a main chain, forks from the root and from its first block, with TCs that allow them, and one that its TC
-//! forbids. A history is any sequence of proposals and timers; after each of them the voter must have said exactly what
-//! the reference says.
+//! The blocks form a main chain, forks that a TC allows, and one fork that its TC forbids. A history is any
+//! sequence of proposals and timer expiries. After each step, the voter and the reference must have signed
+//! the same statements.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
 
@@ -11,28 +11,29 @@ mod common;
 use std::collections::BTreeSet;
 
 use common::forge::{Forge, Replica};
-use cybermesh_proto::agree::{Proposal, Qc};
+use cybermesh_proto::consensus::{Proposal, Qc};
 use cybermesh_proto::{TimeUs, View};
 
-/// 5 steps: enough for two views to be voted, given up and forked, 37,449 histories.
+/// The length of a history. Five steps cover votes, timeouts and forks in two views, and give 37,449
+/// histories.
 const DEPTH: usize = 5;
 
-/// A block as the reference sees it: numbers only.
+/// A block of the reference model.
 #[derive(Clone, Copy)]
 struct ModelBlock {
     name: usize,
     parent: Option<usize>,
     view: u64,
     qc: u64,
-    /// The view of its TC, the highest claim in it and the view of the QC in it.
+    /// The TC's view, its highest claim and the view of its QC.
     tc: Option<(u64, u64, u64)>,
 }
 
-/// The rules R2 to R6 for one voter, by the book.
+/// A direct implementation of R2 to R6 for one voter.
 #[derive(Default, Clone)]
 struct Reference {
     high_qc: u64,
-    /// Blocks that certificates name and that have not come.
+    /// The certified blocks that have not arrived.
     wanted: BTreeSet<usize>,
     high_tc: u64,
     voted: u64,
@@ -154,7 +155,7 @@ fn world() -> World {
     add(2, None, Some((1, &[None, None, None])));
     add(3, Some(first), Some((2, &[Some(first), None, None])));
     add(3, None, Some((2, &[None, None, None])));
-    // Somebody claims the first block's QC, and the block ignores it.
+    // The TC claims the first block's QC, but this block extends the root.
     add(3, None, Some((2, &[None, Some(first), None])));
     World { plain, proposals }
 }
@@ -177,7 +178,7 @@ fn signed(replica: &Replica, world: &World) -> Vec<(char, u64, u64)> {
     signed
 }
 
-/// Goes through all histories that begin like this one.
+/// Explores all extensions of `history`.
 fn explore(
     world: &World,
     replica: &Replica,

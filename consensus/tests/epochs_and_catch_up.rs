@@ -1,4 +1,4 @@
-//! R10, R11 and R16: epochs, evidence and those who fell behind.
+//! Tests of epoch changes (R10), evidence (R11) and catch-up (R16).
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
 
@@ -9,7 +9,7 @@ use common::{CHAIN, Cluster, START_US, batch, first_start, result, set_of, sign,
 use cybermesh_consensus::{
     Effect, Input, Message, Misbehaviour, Outbound, Recipient, StoredRecord, Timer, ToSign,
 };
-use cybermesh_proto::agree::{AttestationStatement, Header, ValidatorSet};
+use cybermesh_proto::consensus::{AttestationStatement, Header, ValidatorSet};
 use cybermesh_proto::limits::RESPONSE_BLOCKS_MAX;
 use cybermesh_proto::{DecisionHash, Digest, Epoch, Height, TimeUs, View};
 
@@ -35,7 +35,7 @@ fn one_decided() -> (Forge, Replica, Vec<Header>) {
     (forge, replica, chain.into_iter().map(|block| block.header).collect())
 }
 
-/// Another set of four: validator 4 comes to the place of validator 3, who leaves.
+/// Returns the next validator set, in which validator 4 replaces validator 3.
 fn successors() -> ValidatorSet {
     set_of([0, 1, 2, 4])
 }
@@ -62,7 +62,7 @@ fn r10_next_epoch_waits_for_the_certificate_of_the_last_decision() {
     cluster.run(30_000_000);
     assert_eq!(epochs(&cluster), [0; 5]);
     let delivered: Vec<_> = cluster.heights();
-    assert_eq!(delivered, [4; 5], "what is ordered after the last block is void");
+    assert_eq!(delivered, [4; 5], "blocks after the epoch's last block must be void");
     cluster.lost = None;
     cluster.run(20_000_000);
     assert!(cluster.heights()[..4].iter().all(|height| *height > 4));
@@ -94,7 +94,7 @@ fn r10_blocks_after_the_last_one_are_void_whenever_they_are_decided() {
 #[test]
 fn r10_attestation_of_the_old_epoch_occupies_no_slot_in_the_new_one() {
     let (_, mut replica, chain) = one_decided();
-    // Of a height that comes after the epoch, by one who leaves with it.
+    // The departing validator attests a height after the end of the epoch.
     let false_result = AttestationStatement {
         chain: CHAIN,
         epoch: Epoch::ZERO,
@@ -108,10 +108,10 @@ fn r10_attestation_of_the_old_epoch_occupies_no_slot_in_the_new_one() {
     assert_eq!(replica.core.committee().epoch, Epoch::new(1));
     let forge = Forge { committee: replica.core.committee().as_ref().clone() };
     let chain = forge.chain(2);
-    replica.receive_timeout(&forge.view_change(1, 3, &forge.qc(&chain[1].header), None));
+    replica.receive_timeout(&forge.timeout_message(1, 3, &forge.qc(&chain[1].header), None));
     replica.receive_blocks(1, &chain);
     let decision = replica.execute(&chain[0].header, last.hash(), None);
-    // Index 3 is an honest member now, and the third of a quorum.
+    // Index 3 now belongs to an honest validator, which completes the quorum.
     [1, 3].into_iter().for_each(|author| replica.receive_attestation(author, &decision));
     assert_eq!(replica.core.certified(), decision.height);
 }
@@ -155,7 +155,7 @@ fn r11_second_statement_is_evidence() {
     assert_eq!(replica.misbehaviours(), []);
     replica.receive_vote(&forge.vote(2, &other));
     replica.receive_vote(&forge.vote(2, &other));
-    assert_eq!(replica.misbehaviours(), [Misbehaviour::Equivocation], "one misdeed once");
+    assert_eq!(replica.misbehaviours(), [Misbehaviour::Equivocation], "an offense must be reported once");
     let reports = replica.sent.iter().filter(|sent| matches!(sent, Outbound::Evidence(_))).count();
     assert_eq!(reports, 1);
 }
@@ -165,7 +165,7 @@ fn r11_a_vote_and_then_a_timeout_in_one_view_are_legal() {
     let forge = Forge::new(4);
     let mut replica = Replica::ready(4, 0);
     replica.receive_vote(&forge.vote(2, &forge.header(1, &forge.root_qc())));
-    replica.receive_timeout(&forge.view_change(2, 1, &forge.root_qc(), None));
+    replica.receive_timeout(&forge.timeout_message(2, 1, &forge.root_qc(), None));
     assert_eq!(replica.misbehaviours(), []);
 }
 
@@ -218,17 +218,17 @@ fn laggard_catches_up_from_resent_certificate() {
     replica.receive_proposal(&first);
     (1..4).for_each(|author| replica.receive_vote(&forge.vote(author, &first.header)));
     replica.sent.clear();
-    // Somebody still gives view 1 up: it gets the QC of view 1.
-    replica.receive_timeout(&forge.view_change(3, 1, &forge.root_qc(), None));
+    // A peer that still times out in view 1 gets the QC of view 1.
+    replica.receive_timeout(&forge.timeout_message(3, 1, &forge.root_qc(), None));
     let answers: Vec<_> =
         replica.sent.iter().filter(|sent| matches!(sent, Outbound::CatchUpResponse(_))).collect();
     let [Outbound::CatchUpResponse(newer)] = answers[..] else { panic!("{answers:?}") };
     assert_eq!(newer.qc.as_ref().unwrap().view, View::new(1));
-    replica.receive_timeout(&forge.view_change(3, 1, &forge.root_qc(), None));
+    replica.receive_timeout(&forge.timeout_message(3, 1, &forge.root_qc(), None));
     let answers = replica.sent.iter().filter(|sent| matches!(sent, Outbound::CatchUpResponse(_))).count();
-    assert_eq!(answers, 1, "once, until the next tick");
+    assert_eq!(answers, 1, "a peer gets one response per tick");
     replica.input(Input::Timer(Timer::Retry));
-    replica.receive_timeout(&forge.view_change(3, 1, &forge.root_qc(), None));
+    replica.receive_timeout(&forge.timeout_message(3, 1, &forge.root_qc(), None));
     assert_eq!(replica.sent.iter().filter(|sent| matches!(sent, Outbound::CatchUpResponse(_))).count(), 2);
 }
 
@@ -236,7 +236,7 @@ fn laggard_catches_up_from_resent_certificate() {
 fn synced_block_is_attested_too() {
     let mut cluster = Cluster::new(4);
     cluster.cut.insert(3);
-    // Nobody gets a certificate, so whoever catches up finds none either.
+    // No node forms a certificate, so the lagging node cannot fetch one.
     cluster.lost =
         Some(|from, to, message| matches!(message, Outbound::Attestation(_)) && from != 3 && to != 3);
     cluster.deliver();
@@ -266,7 +266,7 @@ fn own_attestation_counts_after_restart() {
     let mut again = Replica::of(start, 0);
     again.receive_attestation(1, &decision);
     assert_eq!(again.core.certified(), Height::ZERO);
-    // With its own that is a quorum: else nodes that start all at once would be one short for ever.
+    // The stored attestation completes the quorum. Nodes that restart together depend on this.
     again.receive_attestation(2, &decision);
     assert_eq!(again.core.certified(), decision.height);
 }
@@ -282,7 +282,7 @@ fn restart_attests_unattested_results_within_the_peers_window() {
         start.uncertified.push(decision);
         start.applied = block.header;
     }
-    // The certificate that covered them was never on disk.
+    // The certificate that covered these results never reached the disk.
     let (_, effects) = cybermesh_consensus::Core::start(start);
     let signed = effects.iter().filter_map(|effect| match effect {
         Effect::Sign(what) => match &**what {
@@ -317,7 +317,7 @@ fn r16_missing_block_is_requested_from_every_validator_in_turn() {
         let forge = Forge::new(n);
         let mut replica = Replica::ready(n, 0);
         let first = forge.header(1, &forge.root_qc());
-        // The QC of a block that never comes.
+        // The proposal carries the QC of a block that never arrives.
         let second = forge.proposal(2, &forge.qc(&first), None);
         replica.receive_proposal(&second);
         replica.other.clear();
@@ -370,13 +370,13 @@ fn r16_a_block_is_taken_only_if_a_certificate_names_it() {
     let forge = Forge::new(4);
     let mut replica = Replica::ready(4, 0);
     let chain = forge.chain(2);
-    // Anybody can make a block on top of a certified one.
+    // Any peer can build an uncertified block on a certified parent.
     replica.receive_blocks(1, &chain[..1]);
     assert_eq!(replica.core.load().blocks, 0);
-    // The second one holds a QC of the first; nothing names the second.
+    // The second block's QC certifies the first block, but the second block has no certificate.
     replica.receive_blocks(1, &chain);
     assert_eq!(replica.core.load().blocks, 1);
-    replica.receive_timeout(&forge.view_change(1, 3, &forge.qc(&chain[1].header), None));
+    replica.receive_timeout(&forge.timeout_message(1, 3, &forge.qc(&chain[1].header), None));
     replica.receive_blocks(1, &chain[1..]);
     assert_eq!(replica.decided(), [1]);
 }
@@ -386,7 +386,7 @@ fn r16_no_more_blocks_are_taken_than_execution_may_lag_behind() {
     let forge = Forge::new(4);
     let mut replica = Replica::ready(4, 0);
     let chain = forge.chain(400);
-    // The true chain, which nobody asked for, as one who wishes ill sends it: all of it is certified.
+    // An attacker sends the real, certified chain without being asked.
     for some in 0..7 {
         replica.receive_blocks(1, &chain[some * 56..][..64.min(400 - some * 56)]);
     }
@@ -398,5 +398,8 @@ fn r16_no_more_blocks_are_taken_than_execution_may_lag_behind() {
         previous = replica.execute(&block.header, previous, None).hash();
     }
     replica.receive_blocks(1, &chain[pending..][..RESPONSE_BLOCKS_MAX]);
-    assert!(replica.core.load().decided > 0, "whoever has caught up takes more");
+    assert!(
+        replica.core.load().decided > 0,
+        "the replica must accept blocks again after execution catches up"
+    );
 }

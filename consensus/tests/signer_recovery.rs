@@ -1,4 +1,4 @@
-//! R15: nobody signs who might have forgotten.
+//! Tests of signer recovery (R15).
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
 
@@ -9,7 +9,7 @@ use common::{Cluster, START_US, first_start, index, sign, verified};
 use cybermesh_consensus::{
     Effect, Generation, Input, Message, Outbound, Recipient, RecordState, SafetyRecord, StoredRecord, Timer,
 };
-use cybermesh_proto::agree::{RecoveryReport, RecoveryReportStatement, RecoveryRequest};
+use cybermesh_proto::consensus::{RecoveryReport, RecoveryReportStatement, RecoveryRequest};
 use cybermesh_proto::wire::Fixed;
 use cybermesh_proto::{DecisionHash, Epoch, TimeUs, View};
 
@@ -38,7 +38,7 @@ fn r15_nothing_is_signed_before_q_minus_1_others_have_answered() {
     for by in [1, 1] {
         replica.answered(by);
         replica.expire();
-        assert!(!replica.core.is_ready() && replica.timeouts().is_empty(), "one other is not two");
+        assert!(!replica.core.is_ready() && replica.timeouts().is_empty(), "two distinct peers must respond");
     }
     replica.answered(2);
     replica.expire();
@@ -51,13 +51,13 @@ fn r15_statement_not_covered_by_the_record_halts() {
     let mut replica = Replica::ready(4, 0);
     let first = forge.proposal(1, &forge.root_qc(), None);
     replica.receive_proposal(&first);
-    // Its own vote, as it was: covered.
+    // The record covers an echo of the replica's own vote.
     replica.receive_vote(&replica.votes()[0].clone());
     assert!(replica.core.is_ready());
-    // A vote of its own key that it does not remember.
+    // The record does not cover this vote, which is signed with the replica's key.
     replica.receive_vote(&forge.vote(0, &forge.header(2, &forge.qc(&first.header))));
     assert!(!replica.core.is_ready());
-    assert_eq!(replica.record.as_ref().unwrap().state, RecordState::Lost, "and that is on disk");
+    assert_eq!(replica.record.as_ref().unwrap().state, RecordState::Lost, "the loss must be persisted");
     replica.expire();
     assert_eq!(replica.timeouts(), []);
 }
@@ -91,7 +91,7 @@ fn r15_record_older_than_synced_generation_counts_as_lost() {
     ] {
         let synced = start.synced_generation;
         let replica = Replica::of(start, 0);
-        assert_eq!(replica.core.is_ready(), remembers, "mirror {synced:?}");
+        assert_eq!(replica.core.is_ready(), remembers, "synced generation {synced:?}");
         if !remembers {
             let written = replica.record.unwrap();
             assert!(written.state == RecordState::Lost && written.generation > synced);
@@ -104,7 +104,7 @@ fn power_cut_between_the_syncs_does_not_fence() {
     let mut cluster = Cluster::new(4);
     cluster.deliver();
     cluster.run(5_000_000);
-    // The record is on disk, the block that would name it in its mirror is not.
+    // The record reached the disk, but the state store has not recorded its generation yet.
     let newest = cluster.nodes[0].record.clone().unwrap().generation;
     cluster.restart_with(0, |start| start.synced_generation = Generation(newest.0 - 1));
     cluster.deliver();
@@ -128,7 +128,7 @@ fn report(replica: &Replica, author: usize, entered: u64) -> RecoveryReport {
         hqc_block: forge.committee.root.block,
     };
     let tc = forge.tc(entered - 1, &[forge.root_qc()]);
-    let entry = (entered > 1).then_some(cybermesh_proto::agree::EntryCertificate::Tc(tc));
+    let entry = (entered > 1).then_some(cybermesh_proto::consensus::EntryCertificate::Tc(tc));
     RecoveryReport { report: sign(statement, author), entry, high_qc: forge.root_qc() }
 }
 
@@ -150,12 +150,12 @@ fn r15_fence_is_above_the_highest_of_q_reports() {
         let signed = report(&replica, author, entered);
         receive_report(&mut replica, author, &signed);
         receive_report(&mut replica, author, &signed);
-        assert!(!replica.core.is_ready(), "two others are not three");
+        assert!(!replica.core.is_ready(), "three distinct peers must report");
     }
     let mut stale = report(&replica, 3, 4);
     stale.report.statement.nonce = Fixed([0; 32]);
     receive_report(&mut replica, 3, &stale);
-    assert!(!replica.core.is_ready(), "an answer to another question");
+    assert!(!replica.core.is_ready(), "a report with another nonce must not count");
     let signed = report(&replica, 3, 4);
     receive_report(&mut replica, 3, &signed);
     assert!(replica.core.is_ready());
@@ -165,10 +165,10 @@ fn r15_fence_is_above_the_highest_of_q_reports() {
         (RecordState::Fenced, View::new(6), View::new(6))
     );
     replica.expire();
-    assert_eq!(replica.timeouts(), [], "view 5 lies below the fence");
+    assert_eq!(replica.timeouts(), [], "view 5 is below the fence");
 }
 
-/// The question of validator 2, which forgot.
+/// Returns a recovery request from validator 2.
 fn recovery_request() -> RecoveryRequest {
     RecoveryRequest { chain: common::CHAIN, epoch: Epoch::ZERO, requester: index(2), nonce: Fixed([5; 32]) }
 }
@@ -185,7 +185,7 @@ fn r15_replica_with_lost_record_sends_no_report() {
     assert_eq!(reports(&replica), 0);
     let mut intact = Replica::ready(4, 0);
     intact.receive(3, Message::RecoveryRequest(index(3), ask.clone()));
-    assert_eq!(reports(&intact), 0, "nobody asks in another's name");
+    assert_eq!(reports(&intact), 0, "a request in another validator's name must be ignored");
     intact.receive(2, Message::RecoveryRequest(index(2), ask));
     assert_eq!(reports(&intact), 1);
 }
@@ -210,7 +210,7 @@ fn r15_fenced_replica_sends_no_report() {
     assert!(replica.core.is_ready());
     replica.stuck = Some(|effect| matches!(effect, Effect::Sign(_)));
     replica.receive(2, Message::RecoveryRequest(index(2), recovery_request()));
-    assert!(!replica.other.iter().any(|effect| matches!(effect, Effect::Sign(_))), "nor is one signed");
+    assert!(!replica.other.iter().any(|effect| matches!(effect, Effect::Sign(_))), "no report may be signed");
 }
 
 #[test]
@@ -245,11 +245,13 @@ fn r15_replica_stays_fenced_until_a_block_of_view_m_plus_2_is_applied() {
         let newest = cluster.nodes[0].delivered.last().map_or(View::ZERO, |header| header.view);
         match record.state {
             RecordState::Lost => {}
-            RecordState::Fenced => assert!(newest <= record.fence, "an applied block of view {newest}"),
+            RecordState::Fenced => {
+                assert!(newest <= record.fence, "the node is still fenced after applying view {newest}")
+            }
             RecordState::Intact => fenced_above = Some((newest, record.fence)),
         }
     }
-    let (newest, fence) = fenced_above.expect("the mark goes");
+    let (newest, fence) = fenced_above.expect("the fence is lifted");
     assert!(newest > fence && fence > View::ZERO);
 }
 
@@ -265,7 +267,7 @@ fn r15_replica_stays_fenced_when_a_block_of_view_m_or_m_plus_1_is_applied() {
     let chain = forge.chain(3);
     replica.receive_chain(&forge, &chain);
     (1..4).for_each(|author| replica.receive_vote(&forge.vote(author, &chain[2].header)));
-    // It leads view 4 itself; the votes for its block decide the one of view 3, which is m + 2.
+    // The replica leads view 4. The QC of its block decides the block of view 3, which is m + 2.
     replica.input(Input::Timer(Timer::Propose(Epoch::ZERO, View::new(4))));
     let own = replica.proposals().pop().unwrap().header;
     (1..4).for_each(|author| replica.receive_vote(&forge.vote(author, &own)));

@@ -1,4 +1,4 @@
-//! R1, R2, R3, R8, R9, R12 and R14: what a node proposes, and what it votes for.
+//! Tests of proposing and voting (R1, R2, R3, R8, R9, R12 and R14).
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
 
@@ -7,7 +7,7 @@ mod common;
 use common::forge::{Forge, Replica};
 use common::{CHAIN, Cluster, START_US, batch, index};
 use cybermesh_consensus::{Effect, Input, Misbehaviour, Outbound, Timer};
-use cybermesh_proto::agree::{Header, IndexSet, Proposal, Qc};
+use cybermesh_proto::consensus::{Header, IndexSet, Proposal, Qc};
 use cybermesh_proto::wire::List;
 use cybermesh_proto::{Count, DecisionHash, Digest, Height, TimeUs, View};
 
@@ -44,7 +44,7 @@ fn r1_proposal_is_resent_to_non_voters_with_backoff() {
     replica.receive_vote(&forge.vote(0, &replica.proposals()[0].header));
     let repeat = Timer::ResendProposal(epoch, view);
     replica.input(Input::Timer(repeat));
-    assert_eq!(replica.proposals().len(), 1 + 2, "to all, then to the two that are silent");
+    assert_eq!(replica.proposals().len(), 1 + 2, "the two non-voters must get a resend");
     replica.input(Input::Timer(repeat));
     let pauses = replica.other.iter().filter_map(|effect| match effect {
         Effect::Schedule(timer, pause) if *timer == repeat => Some(pause.as_millis()),
@@ -53,7 +53,7 @@ fn r1_proposal_is_resent_to_non_voters_with_backoff() {
     assert_eq!(pauses.collect::<Vec<_>>(), [250, 500, 1000]);
     replica.expire();
     replica.input(Input::Timer(repeat));
-    assert_eq!(replica.proposals().len(), 1 + 2 + 2, "the view is given up");
+    assert_eq!(replica.proposals().len(), 1 + 2 + 2, "resends must stop after the timeout");
 }
 
 #[test]
@@ -81,7 +81,7 @@ fn r1_only_the_leader_proposes() {
         let mut replica = Replica::ready(4, me);
         replica.input(Input::Timer(Timer::Propose(replica.core.committee().epoch, View::new(1))));
         replica.input(Input::PayloadAvailable(true));
-        assert_eq!(replica.proposals(), [], "validator {me} leads no view 1");
+        assert_eq!(replica.proposals(), [], "validator {me} does not lead view 1");
     }
 }
 
@@ -131,7 +131,7 @@ fn r2_a_second_block_of_the_view_gets_no_vote_and_makes_evidence() {
 fn proposal_qc_below_tc_claim_is_refused() {
     let (forge, mut replica, first, _, qc) = at_view_3();
     let old = forge.qc(&first);
-    // The TC of view 4 shows that somebody knew the QC of view 2; a leader on the older one would undo it.
+    // The TC of view 4 claims the QC of view 2. A proposal on the older QC would abandon that block.
     let tc = forge.tc(4, &[qc.clone(), old.clone(), old.clone()]);
     replica.receive_proposal(&forge.proposal(5, &old, Some(tc.clone())));
     assert_eq!(replica.votes().len(), 2);
@@ -156,7 +156,7 @@ fn r2_no_vote_after_a_timeout_of_the_view() {
     let (forge, mut replica, _, _, qc) = at_view_3();
     replica.receive_vote(&forge.vote(1, &forge.header(2, &qc)));
     let third = forge.proposal(3, &qc, None);
-    // The QC lets into view 3, whose timer runs out before its block comes.
+    // The QC moves the replica to view 3, which expires before its proposal arrives.
     replica.receive_timeout(&forge.timeout_message(1, 3, &qc, None));
     replica.expire();
     replica.receive_proposal(&third);
@@ -174,7 +174,7 @@ fn r2_a_vote_waits_until_block_and_batches_are_on_disk() {
     let mut proposal = forge.propose(header.clone(), &forge.root_qc(), None);
     proposal.batches = List::new(batches).unwrap();
     let mut inputs = [Input::BatchesAvailable(header.id()), Input::Stored(header.id())];
-    // Each of them once as the last one.
+    // The test tries both orders of the two inputs.
     for _ in 0..2 {
         inputs.rotate_left(1);
         let mut replica = Replica::ready(4, 0);
@@ -218,7 +218,7 @@ fn r8_vote_is_sent_and_counted_only_after_its_record_is_on_disk() {
     replica.stuck = Some(|effect| matches!(effect, Effect::Persist(_)));
     let first = forge.proposal(1, &forge.root_qc(), None);
     replica.receive_proposal(&first);
-    // Two more votes would make a quorum with one's own.
+    // These two votes form a quorum only with the replica's own vote.
     replica.receive_vote(&forge.vote(1, &first.header));
     replica.receive_vote(&forge.vote(2, &first.header));
     assert_eq!((replica.votes().len(), replica.core.view()), (0, View::new(1)));
@@ -243,7 +243,7 @@ fn r8_a_statement_waits_for_its_own_record_not_for_an_older_one() {
         Effect::Persist(record) => Some(record.generation),
         _ => None,
     });
-    let [with_vote, with_timeout] = written.collect::<Vec<_>>()[..] else { panic!("two records") };
+    let [with_vote, with_timeout] = written.collect::<Vec<_>>()[..] else { panic!("expected two records") };
     replica.input(Input::Persisted(with_vote));
     assert_eq!((replica.votes().len(), replica.timeouts().len()), (1, 0));
     replica.input(Input::Persisted(with_timeout));
@@ -277,7 +277,7 @@ fn r9_old_timestamp_gets_no_vote_and_early_timestamp_is_deferred() {
     };
     let parent = second.time_us.get();
     assert_eq!(tried(parent, replica.now).misbehaviours(), [Misbehaviour::Time]);
-    // The idle timeout of 3 s is in force: what is older was not made for this view.
+    // The idle timeout of 3 s applies, so an older header gets no vote.
     let late = START_US + 60_000_000;
     assert_eq!(tried(late - 3_000_001, late).votes().len(), 2);
     assert_eq!(tried(late - 3_000_000, late).votes().len(), 3);
@@ -327,7 +327,7 @@ fn r14_anchor_must_match_the_local_certified_decision() {
     let mut replica = at_view_3().1;
     replica.receive_proposal(&forge.propose(foreign, &qc, None));
     assert_eq!((replica.votes().len(), replica.misbehaviours()), (2, vec![Misbehaviour::Anchor]));
-    // One that this node has not come to is no reason to refuse: it asks and waits.
+    // An anchor above the local height is not misbehaviour. The replica requests catch-up and waits.
     let mut ahead = forge.header(3, &qc);
     ahead.anchor_height = Height::new(1);
     let mut replica = at_view_3().1;
@@ -348,7 +348,11 @@ fn r14_an_applied_decision_is_no_anchor_before_its_certificate_is_on_disk() {
     assert_eq!((replica.votes().len(), replica.misbehaviours()), (2, vec![]));
     [1, 2].into_iter().for_each(|author| replica.receive_attestation(author, &applied));
     let stores = replica.other.iter().filter(|effect| matches!(effect, Effect::StoreCertificate(..)));
-    assert_eq!((stores.count(), replica.votes().len()), (1, 2), "made, not on disk");
+    assert_eq!(
+        (stores.count(), replica.votes().len()),
+        (1, 2),
+        "the vote must wait for the certificate's write"
+    );
     replica.input(Input::CertificateStored(applied.height));
     assert_eq!((replica.votes().len(), replica.misbehaviours()), (3, vec![]));
 }
@@ -379,7 +383,7 @@ fn r14_payload_far_above_the_anchor_is_refused() {
 fn r14_a_leader_orders_no_payload_above_its_anchor_and_k() {
     let forge = Forge::new(4);
     let chain = forge.chain(3);
-    // It leads view 4, at height 4; its anchor is the first one, at height 0.
+    // The replica leads view 4 at height 4, and its anchor is at height 0.
     for (lag, orders) in [(3, false), (4, true)] {
         let mut start = common::first_start(4, 0);
         start.config.anchor_lag = lag;

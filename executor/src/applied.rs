@@ -1,6 +1,6 @@
 //! The result of applying one block. The state store writes the whole result in one atomic batch.
 
-use cybermesh_proto::agree::{Decision, ValidatorSet};
+use cybermesh_proto::consensus::{Decision, ValidatorSet};
 use cybermesh_proto::{Digest, Height, ItemId, TimeUs, ValidatorIndex};
 
 use crate::tree::TreeUpdate;

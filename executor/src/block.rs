@@ -4,8 +4,8 @@
 //! [`apply`] only reads the store. The caller persists the result, so a crash during execution changes
 //! nothing.
 
-use cybermesh_proto::agree::{Decision, Header, LogState, Outbox, ValidatorSet};
 use cybermesh_proto::audit::{AuditEntry, AuditLeaf, EventLeaf};
+use cybermesh_proto::consensus::{Decision, Header, LogState, Outbox, ValidatorSet};
 use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::merkle::{Frontier, leaf_hash, leaf_hash_of, root_of};
 use cybermesh_proto::wire::encode_canonical;

@@ -5,8 +5,8 @@
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use cybermesh_proto::agree::Header;
 use cybermesh_proto::audit::AuditEntry;
+use cybermesh_proto::consensus::Header;
 use cybermesh_proto::event::{Demand, SignedEvent};
 use cybermesh_proto::genesis::Reach;
 use cybermesh_proto::keys::SignatureCheck;

@@ -2,7 +2,7 @@
 //!
 //! Decoding does not depend on the state, so any thread can decode a batch before its block is executed.
 
-use cybermesh_proto::agree::{Batch, Evidence, Item, RunReport};
+use cybermesh_proto::consensus::{Batch, Evidence, Item, RunReport};
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::message::{SignedGovernance, SignedRedrive};
 use cybermesh_proto::wire::decode_canonical;

@@ -23,7 +23,7 @@
 //! use cybermesh_executor::chain::Chain;
 //! use cybermesh_executor::genesis::GenesisState;
 //! use cybermesh_executor::memory::MemoryStore;
-//! use cybermesh_proto::agree::{Batch, Header};
+//! use cybermesh_proto::consensus::{Batch, Header};
 //! use cybermesh_proto::genesis::TrustedGenesis;
 //! use cybermesh_proto::keys::SignatureCheck;
 //! use cybermesh_proto::{Digest, Height};

@@ -2,8 +2,8 @@
 //!
 //! See `docs/governance.md`, sections 3 to 5.
 
-use cybermesh_proto::agree::{Evidence, Validator, ValidatorSet};
 use cybermesh_proto::audit::{AuditEntry, Isolation};
+use cybermesh_proto::consensus::{Evidence, Validator, ValidatorSet};
 use cybermesh_proto::keys::{Algorithm, KeyBundle};
 use cybermesh_proto::message::pb::control::v1 as pb;
 use cybermesh_proto::wire::{List, decode_canonical};

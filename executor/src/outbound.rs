@@ -4,7 +4,7 @@
 //! [`leaf_of_item`] rebuilds it from the item and its outcome. An event's bytes are therefore stored only
 //! once.
 
-use cybermesh_proto::agree::{Item, Outbox, OutboxHeads, TopicHeads};
+use cybermesh_proto::consensus::{Item, Outbox, OutboxHeads, TopicHeads};
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::merkle::{leaf_hash, root_of};

@@ -4,8 +4,8 @@
 //! number that f+1 validators have reached. A chain without a bus has no publisher and refuses reports. See
 //! `docs/governance.md`, section 7.
 
-use cybermesh_proto::agree::{OutboxHeads, RunEnd, RunReport, Validator, ValidatorSet};
 use cybermesh_proto::audit::{AuditEntry, SourceGap, Term};
+use cybermesh_proto::consensus::{OutboxHeads, RunEnd, RunReport, Validator, ValidatorSet};
 use cybermesh_proto::genesis::Bus;
 use cybermesh_proto::wire::{List, Text};
 use cybermesh_proto::{Code, Count, ValidatorIndex};
@@ -307,7 +307,7 @@ pub(crate) fn seqs_of(
 
 /// Converts heads to integers.
 pub(crate) fn to_seqs(heads: &OutboxHeads) -> Seqs {
-    let to_seqs = |one: &cybermesh_proto::agree::TopicHeads| {
+    let to_seqs = |one: &cybermesh_proto::consensus::TopicHeads| {
         (one.topic, one.seqs.iter().map(|seq| seq.get()).collect())
     };
     heads.0.iter().map(to_seqs).collect()

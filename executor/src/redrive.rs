@@ -5,8 +5,8 @@
 //! the embedded event, because no validator has checked the size or signatures of an event from a closed gap.
 //! See `docs/governance.md`, section 6.
 
-use cybermesh_proto::agree::{Decision, Item};
 use cybermesh_proto::audit::{AuditEntry, AuditLeaf, SeqRange};
+use cybermesh_proto::consensus::{Decision, Item};
 use cybermesh_proto::event::{SignedEvent, Signer};
 use cybermesh_proto::genesis::Role;
 use cybermesh_proto::merkle::{leaf_hash, verify_inclusion};

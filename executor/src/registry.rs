@@ -1,6 +1,6 @@
 //! The key registry. A public key that has been used in any role can never be registered again.
 
-use cybermesh_proto::agree::Validator;
+use cybermesh_proto::consensus::Validator;
 use cybermesh_proto::event::Demand;
 use cybermesh_proto::genesis::{Reach, Role};
 use cybermesh_proto::keys::{Algorithm, KeyBundle, SignatureCheck};

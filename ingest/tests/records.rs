@@ -6,8 +6,8 @@ mod common;
 
 use common::chain::{Chain, certificate};
 use cybermesh_fixtures::fake::AcceptAll;
-use cybermesh_proto::agree::OutboxHeads;
 use cybermesh_proto::commits::CommitsRecord;
+use cybermesh_proto::consensus::OutboxHeads;
 use cybermesh_proto::receipt::DecisionProof;
 use cybermesh_proto::wire::{List, decode_canonical, encode_canonical};
 use cybermesh_proto::{Code, Count, Epoch};

@@ -17,7 +17,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cybermesh_proto::agree::BatchRef;
+use cybermesh_proto::consensus::BatchRef;
 use cybermesh_proto::genesis::Limits;
 use cybermesh_proto::limits::BLOCK_BATCHES_MAX;
 use cybermesh_proto::planted::{Fault, planted};

@@ -19,7 +19,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use cybermesh_proto::agree::{Batch, BatchHeader, Evidence, Item, ItemKind, RunReport};
+use cybermesh_proto::consensus::{Batch, BatchHeader, Evidence, Item, ItemKind, RunReport};
 use cybermesh_proto::event::{SignedEvent, Signer, verify_batch};
 use cybermesh_proto::event_type::is_covered;
 use cybermesh_proto::genesis::Role;

@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use cybermesh_proto::agree::{Batch, BatchHeader, BatchRef, Item, ItemKind, Signed};
+use cybermesh_proto::consensus::{Batch, BatchHeader, BatchRef, Item, ItemKind, Signed};
 use cybermesh_proto::wire::{List, Verified, encode_canonical};
 use cybermesh_proto::{BatchId, Epoch, Height, ItemId, Kid, Refusal, ValidatorIndex};
 

@@ -13,7 +13,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use cybermesh_proto::agree::{BatchHeader, BatchRef, Evidence, Pair, Signed};
+use cybermesh_proto::consensus::{BatchHeader, BatchRef, Evidence, Pair, Signed};
 use cybermesh_proto::genesis::Limits;
 use cybermesh_proto::{BatchId, BatchSeq, BlockId, Epoch, Height, ValidatorIndex};
 

@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cybermesh_proto::agree::{Batch, BatchRef, Evidence};
+use cybermesh_proto::consensus::{Batch, BatchRef, Evidence};
 use cybermesh_proto::limits::BATCH_ITEMS_MAX;
 use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::wire::Verified;

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use cybermesh_proto::agree::BatchHeader;
+use cybermesh_proto::consensus::BatchHeader;
 use cybermesh_proto::genesis::Limits;
 use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::{BatchId, Code, Epoch, Height, Refusal, ValidatorIndex};

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use cybermesh_proto::agree::{Committee, ItemKind};
+use cybermesh_proto::consensus::{Committee, ItemKind};
 use cybermesh_proto::event::Demand;
 use cybermesh_proto::genesis::{AdministratorSet, Limits, Role, TrustedGenesis};
 use cybermesh_proto::keys::KeyBundle;

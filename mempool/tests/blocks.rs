@@ -7,7 +7,7 @@ use common::{Node, event_of, sensor, small_event};
 use cybermesh_effects::system_items::two_votes;
 use cybermesh_effects::{Account, Setup, TestChain};
 use cybermesh_mempool::{Availability, BlockParams, CheckedBatch, PayloadPolicy, Pool, PoolSettings};
-use cybermesh_proto::agree::BatchRef;
+use cybermesh_proto::consensus::BatchRef;
 use cybermesh_proto::{BatchId, BatchSeq, BlockId, Code, Digest, Epoch, Height, ValidatorIndex};
 
 const BLOCK: BlockId = BlockId(Digest::new([1; 32]));

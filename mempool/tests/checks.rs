@@ -8,7 +8,7 @@ use cybermesh_effects::items::{event, governance, signed, signed_with};
 use cybermesh_effects::system_items::{administrators, report, two_votes};
 use cybermesh_effects::{Account, BEGIN_MS, Setup, TestChain};
 use cybermesh_mempool::{BatchDraft, CheckError, Lane};
-use cybermesh_proto::agree::Item;
+use cybermesh_proto::consensus::Item;
 use cybermesh_proto::genesis::Role;
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::message::pb::event::v1::{CustodyHop, Event};

@@ -6,7 +6,7 @@ mod common;
 use common::{Node, sensor, small_event};
 use cybermesh_effects::Account;
 use cybermesh_mempool::CheckedBatch;
-use cybermesh_proto::agree::{Evidence, ItemKind};
+use cybermesh_proto::consensus::{Evidence, ItemKind};
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{Code, Epoch, ValidatorIndex};
 

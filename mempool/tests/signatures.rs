@@ -11,7 +11,7 @@ use cybermesh_fixtures::events::{anomaly, signed};
 use cybermesh_fixtures::keys::NamedSigner;
 use cybermesh_keys::{Fast, Signer, sign_statement};
 use cybermesh_mempool::{BatchDraft, CheckError, CheckedBatch, Checker, KnownKey, PastCommittee, Rules};
-use cybermesh_proto::agree::{Batch, Item, ItemKind};
+use cybermesh_proto::consensus::{Batch, Item, ItemKind};
 use cybermesh_proto::event::{Demand, SignedEvent, event_signing_bytes};
 use cybermesh_proto::genesis::{Role, TrustedGenesis};
 use cybermesh_proto::keys::{Algorithm, Scheme};

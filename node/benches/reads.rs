@@ -23,7 +23,7 @@ use cybermesh_executor::rows::keys;
 use cybermesh_executor::subject::Subject;
 use cybermesh_fixtures::events::anomaly;
 use cybermesh_keys::Signer as _;
-use cybermesh_proto::agree::ItemKind;
+use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::message::pb::event::v1::Trace;
 use cybermesh_proto::message::signature_list;

@@ -11,7 +11,7 @@ use cybermesh::client::{Channels, Client, ClientError, Endpoint, send};
 use cybermesh_engine::{NodeState, Submitter};
 use cybermesh_executor::rows::{RuleAction, RuleRow, Space, decode, keys};
 use cybermesh_executor::subject::Subject;
-use cybermesh_proto::agree::{Decision, DecisionCertificate, ItemKind};
+use cybermesh_proto::consensus::{Decision, DecisionCertificate, ItemKind};
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::message::RULE_REQUEST_TYPE;
 use cybermesh_proto::message::pb::event::v1::RuleRequest;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use cybermesh::api::ApiSettings;
 use cybermesh::api::http::{OPENAPI, bind, serve};
 use cybermesh_engine::{EngineHandle, NodeState};
-use cybermesh_proto::agree::Decision;
+use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::message::{check_in_outbox, record_from_bytes};
 use cybermesh_proto::wire::decode_canonical;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};

@@ -10,7 +10,7 @@ use common::{Workspace, copy};
 use cybermesh::home::{Home, Stores};
 use cybermesh_consensus::record::Writer;
 use cybermesh_consensus::{Generation, SafetyRecord};
-use cybermesh_proto::agree::{Signed, VoteStatement};
+use cybermesh_proto::consensus::{Signed, VoteStatement};
 use cybermesh_proto::keys::ValidatorSignature;
 use cybermesh_proto::{BlockId, Digest, Epoch, Height, ValidatorIndex, View};
 

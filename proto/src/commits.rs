@@ -3,7 +3,7 @@
 
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
-use crate::agree::{Decision, OutboxHeads};
+use crate::consensus::{Decision, OutboxHeads};
 use crate::limits::{DECISION_BYTES_MAX, QC_BYTES_MAX};
 use crate::receipt::DecisionProof;
 use crate::refusal::ensure;

@@ -3,7 +3,7 @@
 //! The computation needs the decoder of every item kind, while evidence and redrives in turn refer to batches
 //! and items. This module therefore sits above all of them.
 
-use crate::agree::{Evidence, Item, RunReport};
+use crate::consensus::{Evidence, Item, RunReport};
 use crate::domain::Domain;
 use crate::event::SignedEvent;
 use crate::hash::tagged;

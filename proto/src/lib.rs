@@ -16,7 +16,7 @@
 //! | [`hash`], [`domain`], [`pae`], [`keys`] | hashing, signed bytes and public keys |
 //! | [`ids`], [`code`] | newtypes and stable codes |
 //! | [`event`], [`message`] | events and other protobuf messages |
-//! | [`agree`], [`peer`] | consensus messages, certificates, and the kinds of peer messages |
+//! | [`consensus`], [`peer`] | consensus messages, certificates, and the kinds of peer messages |
 //! | [`genesis`] | the root of trust |
 //! | [`merkle`], [`receipt`], [`commits`], [`state_proof`], [`state_range`] | trees and proofs |
 #![cfg_attr(
@@ -32,10 +32,10 @@
     )
 )]
 
-pub mod agree;
 pub mod audit;
 pub mod code;
 pub mod commits;
+pub mod consensus;
 pub mod domain;
 pub mod event;
 pub mod event_type;

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use crate::agree::Validator;
+use crate::consensus::Validator;
 use crate::peer::Kind;
 use crate::wire::Fixed;
 

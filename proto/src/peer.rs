@@ -3,7 +3,7 @@
 //! Gossip reaches peers without a direct connection, but may lose, delay or reorder messages. A message that
 //! must arrive is sent directly. Payload has its own stream, so that a vote never waits behind a batch.
 
-use crate::agree::{
+use crate::consensus::{
     Attestation, Batch, BlocksResponse, CatchUpResponse, Evidence, Heartbeat, OwnStatements,
     OwnStatementsRequest, Proposal, RecoveryReport, RecoveryRequest, SyncRequest, Timeout, Vote,
 };

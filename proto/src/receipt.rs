@@ -9,7 +9,7 @@
 
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
-use crate::agree::{Decision, DecisionCertificate, EpochChange, Item};
+use crate::consensus::{Decision, DecisionCertificate, EpochChange, Item};
 use crate::limits::{EPOCH_CHANGES_MAX, GENESIS_BYTES_MAX, ITEM_BYTES_MAX, RECEIPT_BYTES_MAX};
 use crate::merkle::{BlockTree, Path};
 use crate::refusal::ensure;

@@ -1,7 +1,7 @@
 //! Property tests of trees, encodings and index sets.
 #![allow(clippy::unwrap_used, missing_docs)]
 
-use cybermesh_proto::agree::{Decision, IndexSet, LogState, Outbox};
+use cybermesh_proto::consensus::{Decision, IndexSet, LogState, Outbox};
 use cybermesh_proto::merkle::{BlockTree, Frontier, Log, leaf_hash, verify_consistency, verify_inclusion};
 use cybermesh_proto::wire::{decode_canonical, encode_canonical};
 use cybermesh_proto::*;

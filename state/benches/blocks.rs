@@ -19,7 +19,7 @@ use cybermesh_executor::subject::Subject;
 use cybermesh_executor::tree;
 use cybermesh_executor::view::View as _;
 use cybermesh_fixtures::fake::AcceptAll;
-use cybermesh_proto::agree::BatchRef;
+use cybermesh_proto::consensus::BatchRef;
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{Digest, ItemId};
 use cybermesh_state::{Commit, InitialState, InstanceId, MemoryBudget, Owner, StateStore};

@@ -16,7 +16,7 @@ mod drop;
 use std::path::Path;
 use std::sync::Mutex;
 
-use cybermesh_proto::agree::{Batch as BatchMessage, Block, DecisionCertificate, EpochChange, Item};
+use cybermesh_proto::consensus::{Batch as BatchMessage, Block, DecisionCertificate, EpochChange, Item};
 use cybermesh_proto::wire::Wire;
 use cybermesh_proto::{BatchId, BlockId, Digest, Epoch, Height};
 

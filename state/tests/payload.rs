@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use common::{memory, owner};
 use cybermesh_fixtures::rng::Rng;
-use cybermesh_proto::agree::{Batch, Block};
+use cybermesh_proto::consensus::{Batch, Block};
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::limits::{EPOCH_CHANGE_BYTES_MAX, QC_BYTES_MAX};
 use cybermesh_proto::wire::{Wire as _, decode_canonical};

@@ -8,7 +8,7 @@ use std::fs;
 use common::owner;
 use cybermesh_consensus::record::{SLOT_BYTES, Writer};
 use cybermesh_consensus::{Generation, SafetyRecord};
-use cybermesh_proto::agree::{Committee, EpochRoot, ValidatorSet};
+use cybermesh_proto::consensus::{Committee, EpochRoot, ValidatorSet};
 use cybermesh_proto::keys::Scheme;
 use cybermesh_proto::{BlockId, Digest, Epoch, Height};
 use cybermesh_state::{InstanceId, Owner, RecordFile, RecordStatus, StateError, record_status};

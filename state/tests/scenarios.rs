@@ -12,7 +12,7 @@ use cybermesh_executor::genesis::GenesisState;
 use cybermesh_executor::outbound::{leaf_of_item, name};
 use cybermesh_fixtures::fake::AcceptAll;
 use cybermesh_proto::Height;
-use cybermesh_proto::agree::{Batch, BatchRef, Decision, Header};
+use cybermesh_proto::consensus::{Batch, BatchRef, Decision, Header};
 use cybermesh_proto::merkle::{leaf_hash, verify_inclusion};
 use cybermesh_proto::message::pb::control::v1::Leaf;
 use cybermesh_proto::wire::encode_canonical;

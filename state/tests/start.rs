@@ -4,7 +4,7 @@
 mod common;
 
 use common::{TestDir, commit_blocks};
-use cybermesh_proto::agree::Decision;
+use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::wire::{decode_canonical, encode_canonical};
 use cybermesh_proto::{Count, Digest};
 use cybermesh_state::StateError;

@@ -245,7 +245,7 @@ fn receipts_are_rebuilt_from_batches_and_outcomes() {
     let (_dir, store, blocks) = filled_store();
     let block = &blocks[11];
     let height = block.applied.decision.height;
-    let load = |wanted: &cybermesh_proto::agree::BatchRef| {
+    let load = |wanted: &cybermesh_proto::consensus::BatchRef| {
         let found = block.batches.iter().find(|batch| batch.reference == *wanted);
         Ok(found.map(|batch| batch.bytes.clone()))
     };
@@ -273,7 +273,7 @@ fn forged_outcome_yields_no_receipt() {
     fixtures::forge(&dir.path(), "items", 11, change).unwrap();
     let store = dir.open();
     let block = &blocks[11];
-    let load = |wanted: &cybermesh_proto::agree::BatchRef| {
+    let load = |wanted: &cybermesh_proto::consensus::BatchRef| {
         let found = block.batches.iter().find(|batch| batch.reference == *wanted);
         Ok(found.map(|batch| batch.bytes.clone()))
     };

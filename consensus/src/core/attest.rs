@@ -1,20 +1,20 @@
-//! Attestations of results, and the decision certificates that q of them make.
+//! Attests execution results, and combines q equal attestations into a decision certificate.
 //!
 //! ```text
-//!   executed ─▶ sign ─▶ into the write batch of the result ─▶ on disk ─▶ send, count ─▶ certificate ─▶ on disk
+//!   execute ─▶ sign ─▶ write result and attestation ─▶ send, count ─▶ certificate ─▶ write certificate
 //! ```
 //!
-//! **Promise**: every height that this node applies is attested, however the block got here, unless a certificate at or
-//! above it is held already. An attestation leaves only with its result on disk. A certificate counts, for anchors,
-//! epochs and readers, only once it is on disk itself.
+//! A validator attests every height that it applies, also during catch-up, unless it knows a certificate at
+//! or above that height. An attestation is sent only after its result is on disk. Anchors, epoch changes and
+//! readers use a certificate only after the certificate is on disk.
 //!
-//! **Limit**: attestations are collected for [`HEIGHTS_AHEAD`] heights above the newest certificate; others are sent
-//! again later.
+//! The core collects attestations for [`HEIGHTS_AHEAD`] heights above the newest certificate. Higher
+//! attestations are dropped, and their authors resend them later.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use cybermesh_proto::agree::{
+use cybermesh_proto::consensus::{
     Attestation, AttestationStatement, Decision, DecisionCertificate, Evidence, Pair, QuorumSignatures,
 };
 use cybermesh_proto::planted::{Fault, planted};
@@ -25,45 +25,45 @@ use crate::effect::{Alarm, Effect, Halt, Outbound, Recipient, ToSign};
 use crate::input::Peer;
 use crate::invariants::equivocates;
 
-/// 128 heights: twice 2K, so that whoever is within the bound of ordering is heard.
+/// The collection window in heights. Twice 2K covers every validator within the ordering bound of R14.
 const HEIGHTS_AHEAD: u64 = 128;
 
 /// A decision with its certificate.
 pub(super) type SharedCertificate = Arc<(Decision, DecisionCertificate)>;
 
-/// A result on its way to the state's writer, which takes them in the order of heights.
+/// A result that waits for [`Effect::Commit`]. Results are committed in height order.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 enum PendingCommit {
-    /// Its attestation is being signed.
+    /// The attestation is being signed.
     Signing,
-    /// It may be written, with its attestation or without one.
+    /// The result may be written, with its attestation if there is one.
     Ready(Option<Attestation>),
 }
 
-/// Results that are not certified yet, and what is known of the others' results.
+/// The uncertified local results, and the attestations and certificates received for them.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 pub(super) struct Attestations {
-    /// Executed, and no certificate known of it or above it; with what this node says of each.
+    /// The results that no known certificate covers, each with this node's statement.
     results: BTreeMap<Height, (Decision, AttestationStatement)>,
-    /// Executed, not handed to the state's writer.
+    /// The results for which no commit has been requested yet.
     uncommitted: BTreeMap<Height, PendingCommit>,
     /// The newest height whose result is on disk.
     committed: Height,
-    /// Own attestations on disk, above the newest certificate.
+    /// This node's attestations above the newest certificate.
     own: BTreeMap<Height, Attestation>,
     collected: BTreeMap<(Height, ValidatorIndex), Attestation>,
-    /// The newest height of each author that was certified here before its attestation came.
+    /// For each author, the height of its last attestation that arrived after the certificate.
     late: BTreeMap<ValidatorIndex, Height>,
     /// The newest certificate on disk.
     newest: Option<SharedCertificate>,
-    /// The newest certificate known, above that.
+    /// The newest known certificate above `newest`.
     target: Option<SharedCertificate>,
-    /// The first one known above that. It stays until this node has come so far: one that is behind and waited for the
-    /// newest alone would wait for another each time, and certify nothing.
+    /// The first certificate received above `newest`, kept until this node reaches its height. `target` keeps
+    /// moving, so a lagging node that waited only for `target` would never store a certificate.
     next: Option<SharedCertificate>,
     /// The certificate that is being written.
     storing: Option<SharedCertificate>,
-    /// The newest height at which too many came to another result.
+    /// The newest height at which more than f validators attested a different result.
     contradicted: Height,
 }
 
@@ -101,7 +101,7 @@ impl Attestations {
         self.collected.len().saturating_add(queues).saturating_add(self.uncommitted.len())
     }
 
-    /// What this node says of a height.
+    /// Returns this node's statement for a height.
     pub(super) fn own_statement(&self, height: Height) -> Option<&AttestationStatement> {
         self.results.get(&height).map(|(_, statement)| statement)
     }
@@ -116,24 +116,24 @@ impl Attestations {
         Some(known.0.height)
     }
 
-    /// Another decision than this one, certified at the same height.
+    /// Returns the certified decision at `height` if it differs from `own`.
     fn conflicting_decision(&self, height: Height, own: DecisionHash) -> Option<DecisionHash> {
         let known = self.next.iter().chain(&self.target).map(|one| &one.1);
         let other = known.filter(|one| one.height == height && one.decision != own);
         other.map(|one| one.decision).next()
     }
 
-    /// The newest certificate that this node has come to.
+    /// Returns the newest known certificate whose result is on disk.
     fn storable_certificate(&self) -> Option<SharedCertificate> {
         let known = self.target.iter().chain(&self.next);
         known.filter(|one| one.0.height <= self.committed).max_by_key(|one| one.0.height).cloned()
     }
 
-    /// The attestations of one result, once there are q.
+    /// Builds a certificate if q validators attested `statement`.
     fn certificate(&self, statement: &AttestationStatement, quorum: usize) -> Option<DecisionCertificate> {
         let height = statement.height;
         let same = || self.of_height(height).filter(|signed| signed.statement == *statement);
-        // Most of the time there are not: nothing is made before that is known.
+        // Most calls find no quorum, so counting first avoids cloning signatures.
         if same().count() < quorum {
             return None;
         }
@@ -152,25 +152,26 @@ impl Attestations {
         self.collected.range((height, first)..(height.next(), first)).map(|(_, signed)| signed)
     }
 
-    /// Indexes mean other members now; what the old ones said is certified up to the epoch's end.
+    /// Drops the attestations of the old epoch, which is certified to its end. Validator indexes change
+    /// meaning with the epoch.
     pub(super) fn enter_epoch(&mut self) {
         self.collected.clear();
         self.late.clear();
     }
 
-    /// Whether an author sends again what was too late already. The first time it will have the certificate soon, like
-    /// everybody; the second time it lacks it.
+    /// Returns whether the author repeats a late attestation. One late attestation is normal, but a
+    /// repetition shows that the author lacks the certificate.
     fn is_repeated(&mut self, attestation: &Attestation) -> bool {
         let height = attestation.statement.height;
         self.late.insert(attestation.author, height).is_some_and(|before| before >= height)
     }
 
-    /// How many say something else of a height than this.
+    /// Counts the attestations that differ from `own` at its height.
     fn count_conflicting(&self, own: &AttestationStatement) -> usize {
         self.of_height(own.height).filter(|signed| signed.statement != *own).count()
     }
 
-    /// A certificate of this height is on disk.
+    /// Drops all entries that the stored certificate of `height` covers.
     fn stored(&mut self, height: Height) {
         let is_stored = |one: &mut SharedCertificate| one.0.height <= height;
         if let Some(stored) = self.storing.take_if(is_stored) {
@@ -186,9 +187,10 @@ impl Attestations {
 }
 
 impl Core {
-    /// A result: it is attested unless a certificate covers it.
+    /// Attests a result, unless a certificate already covers it.
     pub(super) fn attest_result(&mut self, decision: Decision) {
-        let (height, statement) = (decision.height, AttestationStatement::of(&decision));
+        let height = decision.height;
+        let statement = AttestationStatement::of(&decision);
         let own = statement.decision;
         if let Some(certified) = self.attestations.conflicting_decision(height, own) {
             return self.diverge(height, own, certified);
@@ -205,7 +207,7 @@ impl Core {
         }
         self.recount(height);
         if covered {
-            // Nothing is certified from it any more, and whoever catches up has many.
+            // A covered result is never needed again, and catch-up produces many such results.
             self.attestations.results.remove(&height);
         }
         let lag = height.get().saturating_sub(self.ledger.certified().get());
@@ -214,8 +216,8 @@ impl Core {
         }
     }
 
-    /// The signature of a result: it is written with it, in the order of heights. A statement that was signed again
-    /// after a start has its result on disk already.
+    /// Commits a signed attestation with its result. An attestation that was signed after a restart is sent
+    /// at once, because its result is already on disk.
     pub(super) fn attestation_signed(&mut self, attestation: Attestation) {
         let height = attestation.statement.height;
         if height <= self.attestations.committed {
@@ -230,7 +232,7 @@ impl Core {
         self.commit();
     }
 
-    /// Hands over what is ready, lowest height first.
+    /// Requests the commit of all ready results, lowest height first.
     fn commit(&mut self) {
         while let Some(entry) = self.attestations.uncommitted.first_entry() {
             if *entry.get() == PendingCommit::Signing {
@@ -244,7 +246,7 @@ impl Core {
         }
     }
 
-    /// A result is on disk: its attestation may leave.
+    /// Sends the attestation of a result that is now on disk.
     pub(super) fn on_committed(&mut self, height: Height) {
         self.attestations.committed = self.attestations.committed.max(height);
         if let Some(own) = self.attestations.own.get(&height).cloned() {
@@ -260,35 +262,41 @@ impl Core {
         self.collect(attestation);
     }
 
-    /// Results may be on disk without an attestation: they were covered by a certificate that is lost with the process.
-    /// The newest one is said again, and the newest one that those can count who have not come as far.
+    /// Signs missing attestations after a restart.
+    ///
+    /// A stored result has no attestation if a certificate covered it, and that certificate may have been
+    /// lost in the crash. The node attests its newest result, and the newest result within the collection
+    /// window of slower peers.
     pub(super) fn attest_again(&mut self) {
-        let (certified, applied) = (self.ledger.certified(), self.ledger.applied());
+        let certified = self.ledger.certified();
+        let applied = self.ledger.applied();
         let window_end = Height::new(certified.get().saturating_add(HEIGHTS_AHEAD));
         for height in BTreeSet::from([applied.min(window_end), applied]) {
             let missing =
                 height > certified && !self.attestations.own.contains_key(&height) && self.me.is_some();
-            if let Some(statement) = self.attestations.own_statement(height).filter(|_| missing).cloned() {
+            if missing && let Some(statement) = self.attestations.own_statement(height).cloned() {
                 self.push(Effect::Sign(Box::new(ToSign::Attestation(statement))));
             }
         }
     }
 
-    /// The lowest height without a certificate is one that everybody has come to, or has a certificate above; the
-    /// newest one that others keep is where the cluster stands.
+    /// Resends the lowest and the newest uncertified attestation, and returns whether there was any.
+    ///
+    /// Every peer has reached the lowest height or has a certificate above it. The newest height within the
+    /// collection window reflects the progress of the cluster.
     pub(super) fn resend_attestations(&mut self) -> bool {
         let window_end = Height::new(self.ledger.certified().get().saturating_add(HEIGHTS_AHEAD));
         let on_disk = self.attestations.own.range(..=self.attestations.committed.min(window_end));
         let all: Vec<_> = on_disk.map(|(_, attestation)| attestation.clone()).collect();
-        let (lowest, newest) = (all.first().cloned(), all.last().cloned());
-        let newest = newest.filter(|_| all.len() > 1);
+        let lowest = all.first().cloned();
+        let newest = if all.len() > 1 { all.last().cloned() } else { None };
         for attestation in lowest.into_iter().chain(newest) {
             self.push(Effect::Send(Recipient::All, Outbound::Attestation(attestation)));
         }
         !all.is_empty()
     }
 
-    /// A peer's attestation.
+    /// Handles a peer's attestation.
     pub(super) fn on_attestation(&mut self, from: Peer, attestation: Attestation) {
         let statement = &attestation.statement;
         if self.handle_other_epoch(statement.epoch, from) {
@@ -300,7 +308,7 @@ impl Core {
             }
             return;
         }
-        // Whoever is that far ahead has decided what this node has not.
+        // The sender has decided blocks that this node has not.
         if statement.height.get() > self.tree.root().height.get().saturating_add(2) {
             self.request_catch_up(from);
         }
@@ -323,7 +331,7 @@ impl Core {
             }
             Some(_) => return,
         }
-        // Whoever has no result of the height counts again when there is one.
+        // Without a local result, `recount` checks this height after execution.
         let Some(own) = self.attestations.own_statement(statement.height) else { return };
         if *own != statement {
             self.compare_result(statement.height);
@@ -335,7 +343,8 @@ impl Core {
         }
     }
 
-    /// More than f against this node's own result: one of them is honest. A person should look before q of them are.
+    /// Raises an alarm if more than f validators contradict the local result. At least one of these
+    /// validators is honest, so the operator is warned before a quorum forms.
     fn compare_result(&mut self, height: Height) {
         let Some(own) = self.attestations.own_statement(height) else { return };
         let contradicted = self.attestations.count_conflicting(own) > self.committee.set.f();
@@ -345,7 +354,8 @@ impl Core {
         }
     }
 
-    /// q say the same of a height. A node without this result learns it by and by; one with another result is wrong.
+    /// Adopts the certificate of q equal attestations, or halts if the local result differs. A node without a
+    /// local result adopts the certificate later.
     fn on_attestation_quorum(&mut self, certificate: DecisionCertificate) {
         let Some((decision, statement)) = self.attestations.results.get(&certificate.height) else { return };
         if statement.decision != certificate.decision {
@@ -355,7 +365,7 @@ impl Core {
         self.adopt_certificate(certified);
     }
 
-    /// A decision with a verified certificate, from a peer or made here.
+    /// Adopts a verified decision certificate, received or built locally.
     pub(super) fn adopt_certificate(&mut self, certified: SharedCertificate) {
         let DecisionCertificate { height, decision, .. } = certified.1;
         if self.attestations.known().is_some_and(|known| known >= height) {
@@ -373,9 +383,10 @@ impl Core {
 
     /// Writes a certificate once the result that it certifies is on disk.
     fn store_certificate(&mut self) {
-        let Some(certified) =
-            self.attestations.storable_certificate().filter(|_| self.attestations.storing.is_none())
-        else {
+        if self.attestations.storing.is_some() {
+            return;
+        }
+        let Some(certified) = self.attestations.storable_certificate() else {
             return;
         };
         let epoch_change = self.epoch_change_of(&certified).map(Box::new);
@@ -388,11 +399,11 @@ impl Core {
         self.attestations.stored(height);
         self.push(Effect::Certified(height));
         self.enter_next_epoch();
-        // What was collected before this node had come so far may be enough by now.
+        // Another certificate may have become storable during the write.
         self.store_certificate();
     }
 
-    /// After a result: whether others have certified it already.
+    /// Checks whether the attestations that arrived before a local result already form a quorum.
     fn recount(&mut self, height: Height) {
         self.compare_result(height);
         let Some(own) = self.attestations.own_statement(height).cloned() else { return };

@@ -1,16 +1,20 @@
-//! Nobody is left behind (R16).
+//! Catch-up for lagging nodes (R16).
 //!
-//! A statement of a lower epoch, view or height is answered with what moved this node past it; a higher one makes this
-//! node ask whoever delivered it. Blocks that certificates name are asked for until they are there.
+//! The core answers a statement of an old epoch, view or height with newer certificates. A statement from the
+//! future triggers a catch-up request to its sender. The core requests missing certified blocks until they
+//! arrive. A *tick* is one expiry of [`Timer::Retry`].
 //!
-//! **Limits**: one open question per peer, [`PEERS_MAX`] peers in mind, [`WANTED_MAX`] blocks wanted; one answer to
-//! the statements of a peer for each position of this node, and [`RESPONSES_MAX`] to its questions in a tick; blocks are
-//! taken until 4 K and one answer more of them wait for execution.
+//! # Limits
+//!
+//! - The core tracks [`PEERS_MAX`] peers, with one open request each, and [`WANTED_MAX`] missing blocks.
+//! - In each tick, a peer's old statements get one response per local position, and its requests get at most
+//!   [`RESPONSES_MAX`] responses.
+//! - The core stops accepting blocks when 4K blocks plus one full response wait for execution.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use cybermesh_proto::agree::{Block, Branch, CatchUpResponse, Position};
+use cybermesh_proto::consensus::{Block, Branch, CatchUpResponse, Position};
 use cybermesh_proto::planted::{Fault, planted, reached};
 use cybermesh_proto::wire::Verified;
 use cybermesh_proto::{BlockId, Epoch, Height, ValidatorIndex, View};
@@ -19,18 +23,20 @@ use super::Core;
 use crate::effect::{Effect, Outbound, Recipient};
 use crate::input::{Peer, Timer};
 
-/// 256: every validator twice.
+/// The maximum number of tracked peers: two for each validator of the largest set.
 const PEERS_MAX: usize = 256;
-/// 4 answers to the questions of one peer in a tick.
+/// The maximum number of responses per peer, topic and tick.
 const RESPONSES_MAX: u8 = 4;
-/// 8: the newest QC, the newest certificate, and parents of proposals.
+/// The maximum number of missing blocks: enough for the newest QC, the newest decision certificate and the
+/// parents of proposals.
 const WANTED_MAX: usize = 8;
-/// 16 ticks: the longest pause between two questions after the first ones.
+/// The longest interval between retries, in ticks.
 const TICKS_MAX: u32 = 16;
-/// 64 ticks, half a minute, without a block that is wanted: nobody seems to have it any more.
+/// The ticks without progress (half a minute) after which a missing block counts as unavailable from all
+/// peers.
 const STALL_TICKS: u32 = 64;
 
-/// What an answer is about: each has its own place in the accounts.
+/// The kind of a response. Each kind has its own rate limit.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(super) enum Topic {
     Statement,
@@ -39,41 +45,41 @@ pub(super) enum Topic {
     OwnStatements,
 }
 
-/// Where somebody stands.
+/// The epoch, view and certified height of a node.
 type Progress = (Epoch, View, Height);
 
-/// A block that a certificate names.
+/// A certified block that this node does not have.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 struct MissingBlock {
     height: Height,
-    /// Ticks since it is wanted.
+    /// The ticks since the block was first requested.
     ticks: u32,
-    /// Questions asked: the next one goes to the next member.
+    /// The number of round-robin requests, which selects the next validator.
     asked: u32,
 }
 
-/// Questions and answers.
+/// The open requests and the rate limits of catch-up.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 pub(super) struct CatchUp {
-    /// Peers with an open question.
+    /// The peers with an open catch-up request.
     open: BTreeSet<Peer>,
-    /// Peers that had nothing newer lately.
+    /// The peers that had no newer certificate in this tick.
     exhausted: BTreeSet<Peer>,
-    /// What was answered to whom, and how often, since the last tick.
+    /// The number of responses in this tick and the last position answered, by peer and topic.
     answered: BTreeMap<(Peer, Topic), (u8, Progress)>,
     wanted: BTreeMap<BlockId, MissingBlock>,
-    /// Peers asked for a wanted block since the last tick, beyond the turns of the members.
+    /// The peers that were asked for a block in this tick because they referred to it.
     hinted: BTreeSet<(BlockId, Peer)>,
     ticking: bool,
-    /// Whose turn it is to be asked by a node that is no validator.
+    /// The round-robin counter with which an observer polls validators.
     turn: u32,
     /// Ticks since the last progress.
     rounds: u32,
-    /// Where the chain stood at the last tick, and for how many it has while blocks on it were wanted.
+    /// The decided height at the last tick, and the ticks spent at that height with blocks missing.
     stall: (Height, u32),
 }
 
-/// Questions are repeated after 1, 2, 4, 8 and then every 16 ticks.
+/// Returns whether a retry is due: after 1, 2, 4 and 8 ticks, then every 16 ticks.
 fn is_retry_tick(ticks: u32) -> bool {
     ticks.is_power_of_two() || ticks.checked_rem(TICKS_MAX) == Some(0)
 }
@@ -87,13 +93,13 @@ impl CatchUp {
         !self.wanted.is_empty()
     }
 
-    /// Where the chain stands, once nobody has sent what comes next for long.
+    /// Returns the decided height if catch-up has made no progress for [`STALL_TICKS`] ticks.
     pub(super) fn stalled_at(&self) -> Option<Height> {
         let (height, ticks) = self.stall;
         (ticks >= STALL_TICKS).then_some(height)
     }
 
-    /// At each tick; questions are asked unless execution lags behind.
+    /// Updates the stall counter. `requesting` is false while slow execution suspends block requests.
     fn track_stall(&mut self, root: Height, requesting: bool) {
         let stalled = root == self.stall.0 && requesting && self.is_behind();
         self.stall = (root, if stalled { self.stall.1.saturating_add(1).min(STALL_TICKS) } else { 0 });
@@ -113,7 +119,7 @@ impl CatchUp {
 }
 
 impl Core {
-    /// R16: asks a peer what is newer.
+    /// R16: asks a peer for newer certificates.
     pub(super) fn request_catch_up(&mut self, peer: Peer) {
         // R16
         let state = &mut self.catch_up;
@@ -125,7 +131,7 @@ impl Core {
         self.schedule_retry();
     }
 
-    /// R16 for a node outside the set: asks one member after the other.
+    /// R16: sends an observer's catch-up request to the next validator in turn.
     pub(super) fn poll_next_validator(&mut self) {
         self.catch_up.turn = self.catch_up.turn.wrapping_add(1);
         if let Some(member) = self.nth_other_validator(self.catch_up.turn) {
@@ -135,11 +141,12 @@ impl Core {
     }
 
     fn position(&self) -> Position {
-        let (chain, epoch) = (self.committee.chain, self.epoch());
+        let chain = self.committee.chain;
+        let epoch = self.epoch();
         Position { chain, epoch, view: self.view(), height: self.ledger.certified() }
     }
 
-    /// A block that a certificate names, and that is not here.
+    /// Requests a certified block, unless this node already has it.
     pub(super) fn want(&mut self, tip: BlockId, height: Height, from: Option<Peer>) {
         let known = self.tree.info(tip).is_some() || height <= self.tree.root().height;
         if known {
@@ -152,7 +159,7 @@ impl Core {
             return self.request_from_hint(tip, from);
         }
         if self.catch_up.wanted.len() >= WANTED_MAX {
-            // The lowest one: the others stand on a later certificate.
+            // The lowest block is evicted, because the other blocks have later certificates.
             let lowest = self.catch_up.wanted.iter().min_by_key(|(_, want)| want.height).map(|(id, _)| *id);
             self.catch_up.wanted.retain(|id, _| Some(*id) != lowest);
         }
@@ -161,7 +168,7 @@ impl Core {
         self.schedule_retry();
     }
 
-    /// Somebody else names a wanted block: it holds what the ones asked so far may not.
+    /// Requests a missing block from a peer that referred to it. That peer is likely to have the block.
     fn request_from_hint(&mut self, tip: BlockId, from: Option<Peer>) {
         let Some(peer) = from else { return };
         if self.catch_up.hinted.len() < PEERS_MAX && self.catch_up.hinted.insert((tip, peer)) {
@@ -173,7 +180,7 @@ impl Core {
         self.catch_up.wanted.contains_key(&id) || self.safety.record().high_qc.block == id
     }
 
-    /// Not while execution lags far behind: the answer would have no room.
+    /// Requests the blocks up to `tip`, unless execution lags so far that the response would be dropped.
     fn request_blocks(&mut self, tip: BlockId, peer: Option<Peer>, above: Height) {
         if !self.has_execution_capacity(0) {
             return;
@@ -192,9 +199,10 @@ impl Core {
         self.push(Effect::Send(to, Outbound::BlocksRequest(branch)));
     }
 
-    /// Another member each time, starting behind this node's own place.
+    /// Selects the other validators in turn, starting after this node's index.
     fn nth_other_validator(&self, tried: u32) -> Option<ValidatorIndex> {
-        let (n, tried) = (self.n(), usize::try_from(tried).ok()?);
+        let n = self.n();
+        let tried = usize::try_from(tried).ok()?;
         let Some(own) = self.me.map(ValidatorIndex::as_usize) else {
             return ValidatorIndex::new(tried.checked_rem(n)?);
         };
@@ -209,7 +217,7 @@ impl Core {
         }
     }
 
-    /// Whatever the newest certificates name is wanted for as long as it is not here.
+    /// Requests the blocks of the newest QC and the newest decision certificate, if they are missing.
     pub(super) fn want_missing(&mut self) {
         let high_qc = self.safety.record().high_qc.clone();
         if high_qc.epoch == self.epoch() {
@@ -222,7 +230,7 @@ impl Core {
         }
     }
 
-    /// Asks again, others than before.
+    /// Resets the rate limits and retries open requests with the next validator.
     pub(super) fn on_retry_timer(&mut self) {
         let state = &mut self.catch_up;
         state.ticking = false;
@@ -241,9 +249,9 @@ impl Core {
             return;
         }
         self.catch_up.rounds = self.catch_up.rounds.saturating_add(1);
-        // Nobody is asked, and no turn is lost, while there is no room.
+        // While execution lags, the core neither requests blocks nor advances their backoff.
         let wanted: Vec<_> =
-            self.catch_up.wanted.keys().copied().filter(|_| self.has_execution_capacity(0)).collect();
+            if requesting { self.catch_up.wanted.keys().copied().collect() } else { Vec::new() };
         for tip in wanted {
             let Some(want) = self.catch_up.wanted.get_mut(&tip) else { continue };
             want.ticks = want.ticks.saturating_add(1);
@@ -258,14 +266,15 @@ impl Core {
         self.schedule_retry();
     }
 
-    /// Blocks on the way to a wanted one, lowest first. A block is taken only if it is certified: by a certificate that made
-    /// this node want it, or by the one in the block on top of it.
-    pub(super) fn on_blocks(&mut self, from: Peer, blocks: Vec<Verified<Block>>) {
+    /// Handles a chain of blocks, lowest first. A block is accepted only if it is certified, either by the
+    /// certificate that caused the request or by the QC in its child.
+    pub(super) fn on_blocks_response(&mut self, from: Peer, blocks: Vec<Verified<Block>>) {
         let blocks: Vec<_> = blocks.into_iter().map(|block| Arc::new(block.into_inner())).collect();
         let certified: BTreeSet<_> = blocks.iter().map(|block| block.qc.block).collect();
         let mut reached = None;
         for block in blocks {
-            let (id, height) = (block.header.id(), block.header.height);
+            let id = block.header.id();
+            let height = block.header.height;
             let vouched = certified.contains(&id) || self.is_wanted(id) || planted(Fault::SyncUnverified);
             if vouched && self.insert_certified(id, block, Some(from)) {
                 reached = Some(height);
@@ -273,22 +282,22 @@ impl Core {
         }
         let Some(above) = reached else { return };
         self.catch_up.rounds = 0;
-        // There was more to come than one answer holds.
+        // The missing chain may be longer than one response.
         let further = self.catch_up.wanted.iter().filter(|(_, want)| want.height > above);
-        // The lowest of them: what hangs on it comes after it.
+        // The lowest block comes first, because a block needs its parent.
         let next = further.min_by_key(|(_, want)| want.height).map(|(tip, _)| *tip);
         if let Some(tip) = next {
             self.request_blocks(tip, Some(from), above);
         }
     }
 
-    /// Whether fewer decided blocks wait for execution than 4 K, and so many beside.
+    /// Returns whether fewer than 4K + `extra` decided blocks wait for execution.
     pub(super) fn has_execution_capacity(&self, extra: usize) -> bool {
         let most = usize::try_from(self.config.anchor_lag.saturating_mul(4)).unwrap_or(usize::MAX);
         self.decided.len() < most.saturating_add(extra)
     }
 
-    /// R16: what moved this node past a position.
+    /// R16: responds with the certificates that are newer than the peer's position.
     pub(super) fn on_catch_up_request(&mut self, from: Peer, asked: Position) {
         if asked.chain != self.committee.chain {
             return;
@@ -319,12 +328,12 @@ impl Core {
         CatchUpResponse { qc, tc, decision, epoch_change: None }
     }
 
-    /// R16: the answer to a statement of a view that is over.
+    /// R16: responds to a statement of a past view.
     pub(super) fn answer_old_view(&mut self, to: Peer, view: View) {
         self.send_certificates(to, view, self.ledger.certified());
     }
 
-    /// R16: the answer to a statement of a height that is certified.
+    /// R16: responds to a statement of a height that is already certified.
     pub(super) fn answer_old_height(&mut self, to: Peer, height: Height) {
         self.send_certificates(to, self.view(), Height::new(height.get().saturating_sub(1)));
     }
@@ -342,7 +351,7 @@ impl Core {
         }
     }
 
-    /// R16: the answer to a statement of an epoch that is over.
+    /// R16: responds to a statement of a past epoch.
     pub(super) fn answer_old_epoch(&mut self, to: Peer, epoch: Epoch) {
         if !planted(Fault::LaggardsUnanswered)
             && self.may_answer(to, Topic::EpochChange, (epoch, View::ZERO, Height::ZERO))
@@ -351,8 +360,8 @@ impl Core {
         }
     }
 
-    /// One answer per peer, topic and place, and few to questions, whose place the asker chooses. All may be given again
-    /// after the next tick.
+    /// Applies the rate limit: one response per peer, topic and position in each tick. Requests also have a
+    /// fixed cap, because the requester chooses the position.
     pub(super) fn may_answer(&mut self, to: Peer, topic: Topic, progress: Progress) -> bool {
         let state = &mut self.catch_up;
         if state.answered.len() >= PEERS_MAX {
@@ -368,10 +377,11 @@ impl Core {
         may
     }
 
-    /// What is newer at a peer; verified with the keys of this epoch.
+    /// Adopts the verified certificates of a catch-up response.
     pub(super) fn on_catch_up_response(&mut self, from: Peer, response: CatchUpResponse) {
         let asked = self.catch_up.open.remove(&from);
-        let (before, known) = (self.position(), self.attestations.known());
+        let before = self.position();
+        let known = self.attestations.known();
         let CatchUpResponse { qc, tc, decision, epoch_change } = response;
         let nothing = qc.is_none() && tc.is_none() && decision.is_none() && epoch_change.is_none();
         if let Some(qc) = qc {

@@ -1,13 +1,18 @@
-//! From certified blocks to decided ones (R7), and from decided ones to results.
+//! Decides certified blocks (R7), and tracks their execution results as anchors (R14).
 //!
 //! ```text
-//!   certified ─R7─▶ decided, lowest first ─▶ executed, one after the other ─▶ result
+//!   certified ─R7─▶ decided, lowest first ─▶ executed in order ─▶ result
 //!                        └ after the epoch's last block: void, never executed
+//!
+//!   heights: certified ≤ applied ≤ decided ≤ ordered, and payload ≤ certified + 2K
 //! ```
+//!
+//! The core keeps decision hashes from the anchor of the newest applied block onwards, because no later block
+//! names an older anchor.
 
 use std::collections::BTreeMap;
 
-use cybermesh_proto::agree::{Anchor, Block, Decision};
+use cybermesh_proto::consensus::{Anchor, Block, Decision};
 use cybermesh_proto::planted::{Fault, planted, reached};
 use cybermesh_proto::{BlockId, DecisionHash, Height};
 
@@ -26,14 +31,14 @@ pub(super) struct Ledger {
     certified: Height,
 }
 
-/// What a voter finds about another's anchor.
+/// The result of comparing a proposal's anchor with the local decisions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum AnchorCheck {
-    /// It is this node's own certified decision.
+    /// The anchor equals the local certified decision.
     Same,
-    /// This node has not come so far.
+    /// This node has no certified decision at that height.
     Behind,
-    /// It is no decision of this chain.
+    /// The anchor differs from the local decision.
     Foreign,
 }
 
@@ -54,18 +59,18 @@ impl Ledger {
         self.decisions.get(&height).copied()
     }
 
-    /// A result; the one at the next height.
+    /// Records the result of the next height.
     pub(super) fn apply(&mut self, height: Height, decision: DecisionHash) {
         self.applied = height;
         self.decisions.insert(height, decision);
     }
 
-    /// A certificate on disk covers this height.
+    /// Records that a certificate on disk covers `height`.
     pub(super) fn certify(&mut self, height: Height) {
         self.certified = self.certified.max(height);
     }
 
-    /// No later block names a decision below this one.
+    /// Drops the decisions below `oldest`.
     pub(super) fn prune(&mut self, oldest: Height) {
         self.decisions.retain(|height, _| *height >= oldest);
     }
@@ -96,14 +101,15 @@ impl Ledger {
 }
 
 impl Core {
-    /// There is a QC of a block of the tree: whatever R7 makes of it is decided.
+    /// Marks a block as certified by a QC, and applies the decision rule R7.
     pub(super) fn certify(&mut self, id: BlockId) {
         let Some(node) = self.tree.get_mut(id) else { return };
         if core::mem::replace(&mut node.certified, true) {
             return;
         }
         let header = &node.block.header;
-        let (parent, child) = (header.parent, (header.height, header.view));
+        let parent = header.parent;
+        let child = (header.height, header.view);
         if planted(Fault::QcIsDecision) {
             return self.decide(id);
         }
@@ -120,7 +126,7 @@ impl Core {
         }
     }
 
-    /// A decided block, with every undecided ancestor.
+    /// Decides a block and all its undecided ancestors.
     pub(super) fn decide(&mut self, tip: BlockId) {
         let Some((mut decided, abandoned)) = self.tree.decide(tip, self.committee.set.n()) else { return };
         if planted(Fault::AncestorsOutOfOrder) {
@@ -130,18 +136,18 @@ impl Core {
         if !abandoned.is_empty() {
             self.push(Effect::Forget(abandoned));
         }
-        // R10: what was ordered after the epoch's last block is void.
+        // R10: blocks after the epoch's last block are void.
         if self.epoch_end.is_some() {
             return self.push(Effect::Void(decided));
         }
-        // R7: lowest height first.
+        // R7: blocks are decided lowest height first.
         for block in decided {
             self.decided.insert(block.header.height, block.clone());
             self.push(Effect::Decide(block));
         }
     }
 
-    /// The newest decision that others have certified: its block is decided, however it got here.
+    /// Decides the block of the newest decision certificate, or requests that block if it is missing.
     pub(super) fn decide_target(&mut self) {
         let Some((block, height)) =
             self.attestations.target().map(|(decision, _)| (decision.block, decision.height))
@@ -155,19 +161,24 @@ impl Core {
         }
     }
 
-    /// The result of the next decided block.
+    /// Handles the execution result of the next decided block.
     pub(super) fn on_executed(&mut self, execution: Execution) {
         let Execution { decision, next, quarantines, due } = execution;
         let expected = self.ledger.applied().next();
-        let block = self.decided.remove(&expected);
-        let fits =
-            decision.height == expected && block.as_ref().is_some_and(|block| is_result(&decision, block));
-        let Some(block) = block.filter(|_| fits) else {
-            return self.halt(Halt::Invariant { rule: 7, what: "a result of another block than the next" });
+        let block = match self.decided.remove(&expected) {
+            Some(block) if decision.height == expected && is_result(&decision, &block) => block,
+            _ => {
+                return self
+                    .halt(Halt::Invariant { rule: 7, what: "the result is not for the next decided block" });
+            }
         };
-        // An epoch change is valid only if its decision announces the next epoch. The node could not decode any other one again.
+        // An epoch change is valid only if its decision announces the next epoch. The node could not decode
+        // an invalid epoch change after storing it.
         if decision.ends_epoch() != next.is_some() {
-            return self.halt(Halt::Invariant { rule: 10, what: "a result that ends its epoch only half" });
+            return self.halt(Halt::Invariant {
+                rule: 10,
+                what: "the decision and the next validator set disagree on whether the epoch ends",
+            });
         }
         self.ledger.apply(decision.height, decision.hash());
         self.ledger.prune(block.header.anchor_height);
@@ -181,7 +192,8 @@ impl Core {
         self.attest_result(decision);
     }
 
-    /// R15: whoever signed again in a later epoch would have had to see this one end below its fence.
+    /// R15: lifts the fence once a block above it is applied. Such a block proves that the epoch did not end
+    /// below the fence, so this node cannot have signed in a later epoch before it lost its record.
     fn end_fence(&mut self, block: &Block) {
         // R15
         let record = self.safety.record();

@@ -1,16 +1,16 @@
-//! From one epoch to the next (R10).
+//! Epoch changes (R10).
 //!
 //! ```text
-//!   R executed, its result names another set ─▶ later blocks of this epoch are void
-//!        ─▶ R's decision certified by q of this set, on disk ─▶ next epoch: root R as view 0, views from 1
+//!   the result of block R names a new validator set ─▶ later blocks of this epoch are void
+//!        ─▶ the old set certifies R's decision ─▶ next epoch: R is the root at view 0, views start at 1
 //! ```
 //!
-//! **Promise**: a node enters only with R applied and its certificate on disk, in one write of the safety record, and
-//! signs nothing of the older epoch after that.
+//! A node enters the next epoch only after R is applied and its certificate is on disk. One write of the
+//! safety record makes the change. After that write, the node signs nothing for the old epoch.
 
 use std::sync::Arc;
 
-use cybermesh_proto::agree::{Decision, EpochChange, ValidatorSet};
+use cybermesh_proto::consensus::{Decision, EpochChange, ValidatorSet};
 use cybermesh_proto::planted::{Fault, planted, reached};
 use cybermesh_proto::wire::Fixed;
 use cybermesh_proto::{Epoch, Height, ValidatorIndex, View};
@@ -24,21 +24,21 @@ use crate::pacemaker::Pacemaker;
 use crate::tally::Tally;
 use crate::tree::{BlockInfo, Tree};
 
-/// The end of an epoch, as this node's own result has it.
+/// The last height of the epoch and the next validator set, according to the local result.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub(super) struct EpochEnd {
     pub(super) height: Height,
     pub(super) next: ValidatorSet,
 }
 
-/// The place of a key in a set.
+/// Returns the index of a key in a validator set.
 pub(super) fn index_of(set: &ValidatorSet, key: Option<Fixed<32>>) -> Option<ValidatorIndex> {
     let key = key?;
     set.iter().position(|member| member.ed25519 == key).and_then(ValidatorIndex::new)
 }
 
 impl Core {
-    /// R10: the epoch ends at this block; what was ordered after it is void.
+    /// R10: ends the epoch at this decision, and voids the blocks decided after it.
     pub(super) fn end_epoch(&mut self, decision: &Decision, next: ValidatorSet) {
         // R10
         self.epoch_end = Some(EpochEnd { height: decision.height, next });
@@ -51,14 +51,15 @@ impl Core {
         }
     }
 
-    /// The epoch change that a certificate makes, if it is of the epoch's last decision.
+    /// Builds the epoch change if the certificate is for the epoch's last decision.
     pub(super) fn epoch_change_of(&self, certified: &SharedCertificate) -> Option<EpochChange> {
         let epoch_end = self.epoch_end.as_ref().filter(|epoch_end| epoch_end.height == certified.0.height)?;
-        let (decision, certificate) = (certified.0.clone(), certified.1.clone());
+        let decision = certified.0.clone();
+        let certificate = certified.1.clone();
         Some(EpochChange { decision, certificate, next: epoch_end.next.clone() })
     }
 
-    /// R10: enters the next epoch, if the certificate of this one's last decision is on disk.
+    /// R10: enters the next epoch if the certificate of the last decision is on disk.
     pub(super) fn enter_next_epoch(&mut self) {
         // R10
         let Some(epoch_end) = &self.epoch_end else { return };
@@ -73,13 +74,13 @@ impl Core {
         reached(10);
         let committee = Arc::new(self.committee.after(last, epoch_end.next));
         self.me = index_of(&committee.set, self.key);
-        // A record that is ahead of the state was written before the state was lost: it stays as it is.
+        // After the state store was lost, the record can be in a later epoch. Such a record stays unchanged.
         if self.safety.record().epoch < committee.epoch {
             let write = self.safety.enter(&committee);
             self.push(write);
         }
         self.drop_undecided();
-        let anchor = cybermesh_proto::agree::Anchor { height: last.height, decision: last.hash() };
+        let anchor = cybermesh_proto::consensus::Anchor { height: last.height, decision: last.hash() };
         let root =
             BlockInfo { id: last.block, height: last.height, view: View::ZERO, time: last.time_us, anchor };
         self.tree = Tree::new(root, last.height, &[]);
@@ -100,7 +101,7 @@ impl Core {
         self.want_missing();
     }
 
-    /// Undecided blocks of the old epoch will never be decided: their items return.
+    /// Releases the undecided blocks of the old epoch, so that their items return to the mempool.
     fn drop_undecided(&mut self) {
         let ids: Vec<_> = self.tree.ids().collect();
         if !ids.is_empty() {
@@ -108,8 +109,8 @@ impl Core {
         }
     }
 
-    /// R16: whether a statement is of an older epoch, or of one that nobody here can judge yet; its sender is helped,
-    /// or asked.
+    /// R16: returns whether `epoch` differs from the current epoch. A sender in an older epoch gets the epoch
+    /// change, and a sender in a later epoch gets a catch-up request.
     pub(super) fn handle_other_epoch(&mut self, epoch: Epoch, from: Peer) -> bool {
         // R16
         if epoch < self.epoch() {

@@ -1,7 +1,8 @@
-//! The state machine: one input at a time, and the effects that follow from it.
+//! The state machine, and the dispatch of each input to its handler.
 //!
-//! Each kind of input has its handler in the file of its idea. After every input the core *settles*: whatever may be
-//! signed by now is, whatever leads on is asked for. So no handler has to know what it might have made possible.
+//! Each submodule handles one part of the protocol. After every input, `make_progress` checks whether the
+//! core can now time out, vote or propose. A handler therefore does not need to know which actions it has
+//! enabled.
 
 mod attest;
 mod catch_up;
@@ -17,7 +18,7 @@ mod vote;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use cybermesh_proto::agree::{Block, Committee, Evidence};
+use cybermesh_proto::consensus::{Block, Committee, Evidence};
 use cybermesh_proto::planted::reached;
 use cybermesh_proto::wire::Fixed;
 use cybermesh_proto::{Epoch, Height, TimeUs, ValidatorIndex, View};
@@ -41,23 +42,24 @@ use crate::tree::Tree;
 
 pub use self::start::{Start, StoredRecord};
 
-/// One validator's, or observer's, part in agreement.
+/// The consensus state machine of one validator or observer. The [crate documentation](crate) shows how to
+/// drive it.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Core {
     config: Config,
     key: Option<Fixed<32>>,
     clock: TimeUs,
     committee: Arc<Committee>,
-    /// This node's place in the committee.
+    /// This node's index in the committee, or `None` for an observer.
     me: Option<ValidatorIndex>,
     safety: Safety,
     pacemaker: Pacemaker,
     tally: Tally,
     tree: Tree,
-    /// Proposals of the present view, one per author, until voted for or refused.
+    /// The proposals of the current view, one per author, until this node votes for them or refuses them.
     candidates: BTreeMap<ValidatorIndex, Candidate>,
     proposing: Proposing,
-    /// Decided, not executed.
+    /// The decided blocks that wait for execution.
     decided: BTreeMap<Height, Arc<Block>>,
     ledger: Ledger,
     attestations: Attestations,
@@ -65,11 +67,11 @@ pub struct Core {
     epoch_end: Option<EpochEnd>,
     quarantines: Vec<Quarantine>,
     due: Option<TimeUs>,
-    /// There is something to order, says the shell.
+    /// The last value of [`Input::PayloadAvailable`].
     has_payload: bool,
-    /// Something waits for further blocks, says the shell.
+    /// The last value of [`Input::Unsettled`].
     unsettled: bool,
-    /// While the resend timer runs: the certified height at its start.
+    /// The certified height when the resend timer started, or `None` if the timer is not running.
     resends: Option<Height>,
     recovery: SignerRecovery,
     catch_up: CatchUp,
@@ -78,10 +80,10 @@ pub struct Core {
     out: Vec<Effect>,
 }
 
-/// How much a core holds: what the bounds of its memory are tested with.
+/// The sizes of the core's collections, for testing its memory bounds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Load {
-    /// Statements of near views.
+    /// Proposals, votes and timeouts in the tally.
     pub statements: usize,
     /// Undecided blocks.
     pub blocks: usize,
@@ -91,16 +93,18 @@ pub struct Load {
     pub decisions: usize,
     /// Attestations collected.
     pub attestations: usize,
-    /// Proposals of the present view.
+    /// Proposals of the current view.
     pub candidates: usize,
-    /// Questions, answers and wishes kept in mind.
+    /// Open requests, rate-limit entries and missing blocks.
     pub requests: usize,
     /// Statements that wait for the record to be on disk.
     pub waiting: usize,
 }
 
 impl Core {
-    /// The core's whole behaviour: what happens, and what follows.
+    /// Processes one input and returns the effects that the driver must perform, in order.
+    ///
+    /// After [`Effect::Halt`], the core ignores all inputs.
     #[must_use]
     pub fn step(&mut self, input: Input) -> Vec<Effect> {
         if self.halted {
@@ -139,13 +143,13 @@ impl Core {
         match message {
             Message::Proposal(proposal) => self.on_proposal(from, proposal.into_inner()),
             Message::Vote(vote) => self.on_vote(from, vote.into_inner()),
-            Message::Timeout(view_change) => self.on_view_change(from, view_change.into_inner()),
+            Message::Timeout(view_change) => self.on_timeout(from, view_change.into_inner()),
             Message::Attestation(attestation) => self.on_attestation(from, attestation.into_inner()),
             Message::Heartbeat(heartbeat) => self.on_heartbeat(from, heartbeat.get()),
             Message::Evidence(evidence) => self.on_evidence(evidence.into_inner()),
             Message::CatchUpRequest(position) => self.on_catch_up_request(from, position),
             Message::CatchUpResponse(newer) => self.on_catch_up_response(from, newer.into_inner()),
-            Message::Blocks(blocks) => self.on_blocks(from, blocks),
+            Message::BlocksResponse(blocks) => self.on_blocks_response(from, blocks),
             Message::OwnStatementsRequest(ask) => self.on_own_statements_request(from, &ask),
             Message::OwnStatements(by, own) => self.on_own_statements(from, by, own.into_inner()),
             Message::RecoveryRequest(by, ask) => self.on_recovery_request(from, by, &ask),
@@ -159,7 +163,7 @@ impl Core {
             Timer::Propose(epoch, view) => self.on_propose_timer(epoch, view),
             Timer::ResendProposal(epoch, view) => self.on_resend_proposal_timer(epoch, view),
             Timer::Due => self.schedule_due(),
-            // The settling that follows looks at the clock again.
+            // `make_progress` validates the deferred proposal again.
             Timer::EarlyProposal => {}
             Timer::Resend => self.on_resend_timer(),
             Timer::Heartbeat => self.on_heartbeat_timer(),
@@ -167,7 +171,7 @@ impl Core {
         }
     }
 
-    /// Whatever may be done by now is done.
+    /// Takes every action whose conditions are now met.
     fn make_progress(&mut self) {
         self.advance_recovery();
         self.try_timeout();
@@ -196,13 +200,13 @@ impl Core {
         self.committee.set.n()
     }
 
-    /// The committee of the present epoch: messages of this epoch are verified with it.
+    /// Returns the committee of the current epoch.
     #[must_use]
     pub fn committee(&self) -> &Arc<Committee> {
         &self.committee
     }
 
-    /// The present view.
+    /// Returns the current view.
     #[must_use]
     pub fn view(&self) -> View {
         self.pacemaker.view()
@@ -214,13 +218,13 @@ impl Core {
         self.ledger.certified()
     }
 
-    /// Whether this node may sign statements of agreement.
+    /// Returns whether this node may sign proposals, votes and timeouts (R15).
     #[must_use]
     pub fn is_ready(&self) -> bool {
         self.may_sign()
     }
 
-    /// Whether it has come far enough to judge what is proposed on the newest certified block that it knows of.
+    /// Returns whether this node has the blocks and results needed to validate a proposal on its newest QC.
     #[must_use]
     pub fn is_caught_up(&self) -> bool {
         let newest = &self.safety.record().high_qc;
@@ -230,13 +234,13 @@ impl Core {
         }
     }
 
-    /// The height above which nobody sends the blocks that the others have decided.
+    /// Returns the height at which catch-up is stalled because no peer serves the next blocks.
     #[must_use]
     pub fn missing_blocks_above(&self) -> Option<Height> {
         self.catch_up.stalled_at()
     }
 
-    /// How much it holds.
+    /// Returns the sizes of the core's collections.
     #[must_use]
     pub fn load(&self) -> Load {
         Load {
@@ -251,7 +255,7 @@ impl Core {
         }
     }
 
-    /// R11: this node found somebody out.
+    /// R11: reports an equivocation that this node detected.
     fn report_equivocation(&mut self, evidence: Evidence) {
         // R11
         reached(11);
@@ -263,7 +267,7 @@ impl Core {
         }
     }
 
-    /// Somebody else found it out; verified with the keys of its epoch.
+    /// Passes verified evidence from a peer to the driver.
     fn on_evidence(&mut self, evidence: Evidence) {
         if self.evidence.insert_received(&evidence) {
             self.push(Effect::Evidence(Box::new(evidence)));
@@ -282,7 +286,7 @@ impl Core {
         }
     }
 
-    /// R8: what waited for this record may leave.
+    /// R8: releases the statements that waited for this write of the record.
     fn on_persisted(&mut self, generation: Generation) {
         // R8
         for released in self.safety.persisted(generation) {
@@ -291,7 +295,7 @@ impl Core {
         self.fence_persisted(generation);
     }
 
-    /// What the record waited for may leave, and counts here.
+    /// Sends a persisted statement and counts it locally.
     fn release(&mut self, released: Released) {
         match released {
             Released::Proposal(proposal) => self.release_proposal(proposal),
@@ -302,7 +306,7 @@ impl Core {
     }
 }
 
-/// The view after the newest certificate; the first one in an epoch that the record does not know.
+/// Returns the view after the record's newest certificate, or view 1 if the record belongs to another epoch.
 fn view_of(record: &SafetyRecord, committee: &Committee) -> View {
     if record.epoch != committee.epoch {
         return View::ZERO.next();

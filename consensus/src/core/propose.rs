@@ -1,15 +1,15 @@
-//! A leader's turn (R1), and when there is reason to take it (R13).
+//! The leader's side: determines the leader (R12), chooses the moment (R13) and proposes (R1).
 //!
 //! ```text
-//!   leads this view? ─▶ reason to propose at once? ─▶ ask for payload ─▶ built ─▶ sign
-//!                          └ none: wait `idle_block`, or `settling_block` while something waits, then an empty block
+//!   leader of this view ─▶ payload available ─▶ build ─▶ sign ─▶ persist ─▶ send
+//!                             └ no payload: pause, then propose an empty block
 //! ```
 
 use core::time::Duration;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use cybermesh_proto::agree::{BatchRef, Header, IndexSet, Proposal};
+use cybermesh_proto::consensus::{BatchRef, Header, IndexSet, Proposal};
 use cybermesh_proto::keys::ValidatorSignature;
 use cybermesh_proto::planted::{Fault, planted, reached};
 use cybermesh_proto::wire::{Blob, List};
@@ -21,32 +21,32 @@ use crate::input::Timer;
 use crate::tree::BlockInfo;
 use crate::{invariants, rotation};
 
-/// 6 times twice as long, 16 s: nearly as long as any view may take.
+/// The resend interval doubles at most 6 times, to 16 s, which is close to the longest view timeout.
 const BACKOFF_STEPS_MAX: u32 = 6;
 
-/// How far the proposal of the present view has come.
+/// The progress of this node's proposal in the current view.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub(super) struct Proposing {
-    /// The parent for which it was found out whether this node leads.
+    /// The parent block for which `leads` was computed.
     parent: Option<BlockId>,
     leads: bool,
-    /// Payload was asked for and has not come.
+    /// An [`Effect::Build`] is outstanding.
     building: bool,
-    /// Payload was asked for, and there was none that is not in the chain already.
+    /// The last build found no batch that is not already in the chain.
     nothing_to_order: bool,
-    /// The pause is running that ends in an empty block: this one.
+    /// The length of the running pause before an empty block.
     pause: Option<Duration>,
-    /// Something has waited for a block since this view began.
+    /// Work has been pending at some time in this view.
     hurried: bool,
     /// The pause is over.
     pause_over: bool,
     done: bool,
-    /// How often the proposal was sent again.
+    /// The number of resends of the proposal.
     repeats: u32,
 }
 
 impl Core {
-    /// R1: proposes, if it is this node's turn and there is reason to.
+    /// R1: proposes if this node is the leader and a block is needed.
     pub(super) fn try_propose(&mut self) {
         if self.proposing.done || self.proposing.building || !self.may_sign() {
             return;
@@ -73,19 +73,19 @@ impl Core {
         self.pause();
     }
 
-    /// R13: waits for a reason to propose, and not for ever.
+    /// R13: starts or adjusts the pause before an empty block.
     fn pause(&mut self) {
-        let has_payload = self.pacemaker.demand_is_shared() || self.demand().is_some();
-        self.proposing.hurried |= has_payload || self.unsettled;
-        let pause = if has_payload {
+        let busy = self.pacemaker.demand_is_shared() || self.demand().is_some();
+        self.proposing.hurried |= busy || self.unsettled;
+        let pause = if busy {
             self.config.busy_block
         } else if self.is_settled() {
             self.config.idle_block
         } else {
             self.config.settling_block
         };
-        // The certificate of the last block comes after the view has begun: then the pause gets longer. It does so only once,
-        // or a client that submits again and again could delay this leader's block until its view is over.
+        // The last block's certificate arrives after the view begins, and then extends the pause. The pause
+        // is extended only once, or repeated submissions could delay the proposal until the view times out.
         let running = self.proposing.pause;
         let replaces = |running| pause < running || (pause > running && !self.proposing.hurried);
         if !running.is_none_or(replaces) {
@@ -95,8 +95,8 @@ impl Core {
         self.push(Effect::Schedule(Timer::Propose(self.epoch(), self.view()), pause));
     }
 
-    /// R13: whether nothing waits for a further block: all that is decided is certified, and the shell knows of nothing. An
-    /// epoch without a decided block has yet to show that it gets on.
+    /// R13: returns whether all decided blocks are certified and the driver needs no further block. An epoch
+    /// is not settled before its first decision.
     fn is_settled(&self) -> bool {
         let root = self.tree.root();
         let begun = root.view > View::ZERO && self.epoch_end.is_none();
@@ -110,7 +110,7 @@ impl Core {
         }
     }
 
-    /// Something new to order: payload is asked for again.
+    /// Records whether the mempool has payload, and allows another build.
     pub(super) fn on_payload_available(&mut self, has_payload: bool) {
         self.has_payload = has_payload;
         self.proposing.nothing_to_order = false;
@@ -133,11 +133,13 @@ impl Core {
         let decided = self.decided.values().flat_map(|block| block.batches.iter().map(|batch| batch.id));
         let exclude = below.chain(decided).collect();
         self.proposing.building = true;
-        let (height, anchor) = (parent.height.next(), self.anchor_on(parent).height);
+        let height = parent.height.next();
+        let anchor = self.anchor_on(parent).height;
         self.push(Effect::Build(Build { epoch: self.epoch(), view: self.view(), height, anchor, exclude }));
     }
 
-    /// The payload chosen; if there is none, only a reason of the chain's own makes a block before the pause is over.
+    /// Proposes the selected batches. Without batches, the leader waits for the end of the pause unless
+    /// `must_propose` applies.
     pub(super) fn on_built(&mut self, epoch: Epoch, view: View, batches: Vec<BatchRef>) {
         let expected = (epoch, view) == (self.epoch(), self.view()) && self.proposing.building;
         if !expected {
@@ -145,7 +147,8 @@ impl Core {
         }
         self.proposing.building = false;
         let Some(parent) = self.tree.info(self.safety.record().high_qc.block) else { return };
-        // The newest QC may have changed meanwhile: what was excluded would be for another parent.
+        // The newest QC may have changed during the build. The exclusion list would then belong to another
+        // parent.
         if self.proposing.parent != Some(parent.id) || !self.may_sign() {
             return;
         }
@@ -156,7 +159,8 @@ impl Core {
         self.pause();
     }
 
-    /// R13: an empty block is due at once when it decides payload, or when something falls due.
+    /// R13: returns whether an empty block is needed at once, to decide earlier payload or to pass a due
+    /// time.
     fn must_propose(&self, parent: &BlockInfo) -> bool {
         // R13
         let Some(branch) = self.tree.branch(parent.id) else { return false };
@@ -170,11 +174,11 @@ impl Core {
             return true;
         }
         let covered = self.tree.root().time >= due;
-        // Either nothing of the chain covers it yet, or the first block that does is still undecided.
+        // The leader keeps proposing until a block at or after the due time is decided.
         !covered
     }
 
-    /// R1: makes the proposal and asks for its signature.
+    /// R1: builds the proposal and requests its signature.
     fn propose(&mut self, parent: &BlockInfo, batches: Vec<BatchRef>) {
         let view = self.view();
         let record = self.safety.record();
@@ -185,7 +189,7 @@ impl Core {
         let (Some(left_out), Some(me), Some(batches)) = (left_out, self.me, List::new(batches)) else {
             return;
         };
-        // R1: the TC goes along exactly when the QC is not of the view before.
+        // R1: the proposal carries the TC exactly when its QC is not of the previous view.
         if needs_tc && tc.is_none() {
             return;
         }
@@ -212,13 +216,14 @@ impl Core {
         self.out.extend(asked);
     }
 
-    /// R14: the newest certified decision that this node has applied; a node behind its parent's copies that.
-    fn anchor_on(&self, parent: &BlockInfo) -> cybermesh_proto::agree::Anchor {
+    /// R14: returns the newest certified decision that this node has applied, or the parent's anchor if that
+    /// is newer.
+    fn anchor_on(&self, parent: &BlockInfo) -> cybermesh_proto::consensus::Anchor {
         // R14
         self.ledger.newest().filter(|own| own.height >= parent.anchor.height).unwrap_or(parent.anchor)
     }
 
-    /// This node's proposal is covered by the record on disk.
+    /// Broadcasts this node's persisted proposal and makes it a local candidate.
     pub(super) fn release_proposal(&mut self, proposal: Arc<Proposal>) {
         self.push(Effect::Send(Recipient::All, Outbound::Proposal(proposal.clone())));
         // R8: after a slow write this node may lead a later view, whose proposal is not on disk yet.
@@ -228,17 +233,18 @@ impl Core {
         self.add_candidate(proposal, None, true);
     }
 
-    /// Twice as long each time: a proposal may be large, and a validator that is down has no use for it.
+    /// Schedules a resend with exponential backoff, because proposals can be large and the recipient may be
+    /// down.
     fn schedule_proposal_resend(&mut self) {
         let longer = 2_u32.saturating_pow(self.proposing.repeats.min(BACKOFF_STEPS_MAX));
         let pause = self.config.resend.saturating_mul(longer);
         self.push(Effect::Schedule(Timer::ResendProposal(self.epoch(), self.view()), pause));
     }
 
-    /// R1: gossip may have lost the proposal on its way, or a liar kept it from a validator. So it goes to each validator that has
-    /// not voted, directly: no other peer relays such a message.
+    /// R1: resends the proposal directly to each validator that has not voted. Gossip may have lost the
+    /// proposal, or a Byzantine relay may have withheld it.
     pub(super) fn on_resend_proposal_timer(&mut self, epoch: Epoch, view: View) {
-        // A leader that has given its view up cannot vote for its block any more.
+        // A leader that has timed out can no longer vote for its own block.
         if (epoch, view) != (self.epoch(), self.view()) || self.pacemaker.expired() {
             return;
         }
@@ -260,7 +266,7 @@ impl Core {
         ((header.epoch, header.view) == (self.epoch(), self.view())).then(|| stored.clone())
     }
 
-    /// R1: asked again, the same bytes.
+    /// R1: sends the stored proposal of this view unchanged, for example after a restart.
     pub(super) fn resend_proposal(&mut self) {
         // R1
         if let Some(proposal) = self.stored_proposal() {
@@ -269,7 +275,7 @@ impl Core {
         }
     }
 
-    /// R12: the leader that the block's own chain names, and the set that it leaves out.
+    /// R12: checks the proposer and the left-out set against the chain that the block extends.
     pub(super) fn validate_leader(
         &self,
         view: View,
@@ -282,10 +288,11 @@ impl Core {
             return Some(Misbehaviour::LeftOut);
         }
         let leads = rotation::leader(self.n(), view, left_out) == Some(proposer);
-        (!leads).then_some(Misbehaviour::NotLeader)
+        if leads { None } else { Some(Misbehaviour::NotLeader) }
     }
 
-    /// R12: whether this node leads the present view on top of a block; not known without the block.
+    /// R12: returns whether this node leads the current view on `parent`, or `None` until the parent is known
+    /// and its anchor is applied.
     pub(super) fn leads_on(&self, parent: BlockId) -> Option<bool> {
         if self.tree.info(parent)?.anchor.height > self.ledger.applied() {
             return None;
@@ -295,7 +302,8 @@ impl Core {
         Some(leader.is_some() && leader == self.me)
     }
 
-    /// R12: who leads in no view of the window of `view`, on top of a block.
+    /// R12: returns the validators that are left out of the window of `view`, on the chain that ends at
+    /// `parent`.
     pub(super) fn left_out_on(&self, parent: BlockId, view: View) -> Option<IndexSet> {
         let n = self.n();
         let window = rotation::window(n, view);
@@ -312,7 +320,7 @@ impl Core {
         Some(rotation::left_out(n, window, &chain, self.tree.epoch_root(), &self.quarantines))
     }
 
-    /// The planted mistake: whoever this node has not heard of in the last view is taken for dead.
+    /// Implements a planted fault: leaves out the validators from which this node has received no vote.
     fn left_out_locally(&self) -> IndexSet {
         let mut voted = BTreeMap::new();
         for member in (0..self.n()).filter_map(ValidatorIndex::new) {

@@ -22,7 +22,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use cybermesh_proto::agree::{
+use cybermesh_proto::consensus::{
     EntryCertificate, OwnStatements, OwnStatementsRequest, ProposalStatement, Qc, RecoveryReport,
     RecoveryReportStatement, RecoveryRequest, Signed, Tc, TimeoutStatement, Vote,
 };

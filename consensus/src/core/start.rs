@@ -1,9 +1,13 @@
-//! What a core starts from: what the shell found on disk.
+//! Builds a core from the state that the driver read from disk.
+//!
+//! A started core signs no proposal, vote or timeout before it has queried its peers (R15). A safety record
+//! counts as lost if it is missing, damaged or older than [`Start::synced_generation`]. The replacement
+//! record gets a higher generation, so that an old slot of the file is never chosen again.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use cybermesh_proto::agree::{
+use cybermesh_proto::consensus::{
     Anchor, Attestation, Block, Committee, Decision, DecisionCertificate, Header, ValidatorSet,
 };
 use cybermesh_proto::genesis::TrustedGenesis;
@@ -27,34 +31,34 @@ use crate::safety::{Released, Safety};
 use crate::tally::{ReportedEvidence, Tally};
 use crate::tree::{BlockInfo, Tree};
 
-/// What was found where the safety record should be.
+/// The result of reading the safety record file.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum StoredRecord {
-    /// Nothing, and the marker of `init` that says so must be.
+    /// No record exists, and the marker written by `init` confirms that this is the first start.
     FirstBoot,
-    /// A record.
+    /// A valid record.
     Record(Box<SafetyRecord>),
-    /// Nothing that can be trusted: missing, damaged in both slots, or left out of a backup.
+    /// The record is missing, damaged in both slots, or was left out of a backup.
     Missing,
 }
 
-/// What a core starts from.
+/// The settings and the stored state from which a core starts.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Start {
-    /// Settings.
+    /// The limits and timeouts.
     pub config: Config,
-    /// The Ed25519 key of this node: finds its index in every set. `None` for an observer.
+    /// The Ed25519 public key that identifies this node in a validator set, or `None` for an observer.
     pub key: Option<Fixed<32>>,
-    /// Fresh randomness: names the question of a node that forgot.
+    /// Fresh random bytes, from which the core derives the nonces of its recovery requests.
     pub nonce: Fixed<32>,
-    /// The clock's reading.
+    /// The current time.
     pub clock: TimeUs,
     /// The safety record.
     pub record: StoredRecord,
     /// The newest generation that the state store knows to have been on disk.
     pub synced_generation: Generation,
-    /// Whether the payload store or the state store was lost while the record is intact, and [`crate::Effect::Whole`] has
-    /// not been seen since: the shell keeps a durable mark of it.
+    /// Whether the payload store or the state store was lost while the record stayed intact. The driver
+    /// persists this flag until [`Effect::Recovered`].
     pub lost_store: bool,
     /// The validators after the newest decision that is applied and, where it ends an epoch, certified.
     pub committee: Committee,
@@ -70,27 +74,30 @@ pub struct Start {
     pub certified: Option<Box<(Decision, DecisionCertificate)>>,
     /// Own attestations above the newest certificate.
     pub attestations: Vec<Attestation>,
-    /// Headers of this epoch's applied blocks, ascending: those of the last 11 windows and the newest one before.
+    /// The applied headers of this epoch's last 11 leader windows and the newest header before them,
+    /// ascending.
     pub past: Vec<Header>,
-    /// As the newest execution gave them.
+    /// The quarantines from the newest execution result.
     pub quarantines: Vec<Quarantine>,
-    /// As the newest execution gave it.
+    /// The due time from the newest execution result.
     pub due: Option<TimeUs>,
     /// Stored blocks above the applied one, ascending by height.
     pub blocks: Vec<Arc<Block>>,
 }
 
 impl Start {
-    /// The first start of a chain. The nonce must be fresh at every start.
+    /// Returns the state for a first start at the genesis. The nonce must be fresh at every start.
     #[must_use]
     pub fn first(genesis: &TrustedGenesis, key: Option<Fixed<32>>, nonce: Fixed<32>, clock: TimeUs) -> Self {
-        let (header, anchor) = (genesis.genesis().first_header(), genesis.genesis().first_anchor());
+        let header = genesis.genesis().first_header();
+        let anchor = genesis.genesis().first_anchor();
         let anchor_lag = u64::from(genesis.genesis().limits.anchor_lag);
         let start = Self::at_root(genesis.committee(), header, anchor, key, nonce, clock);
         Self { config: Config { anchor_lag, ..Config::default() }, ..start }
     }
 
-    /// The first start of a node at the root of an epoch: nothing was signed, nothing lies above the root.
+    /// Returns the state for a first start at the root of an epoch, without signed statements or later
+    /// blocks.
     #[must_use]
     pub fn at_root(
         committee: Committee,
@@ -124,12 +131,13 @@ impl Start {
 }
 
 impl Core {
-    /// A core from what was found on disk, and its first effects.
+    /// Creates a core and returns it with its first effects.
     #[must_use]
     pub fn start(start: Start) -> (Self, Vec<Effect>) {
         let committee = Arc::new(start.committee.clone());
         let mut safety = Safety::new(initial_record(&start, &committee));
-        // R8: what was read may never have been synced, and R10: the epoch may have changed since.
+        // R8: the record is written again, because it may never have been synced. The epoch may also have
+        // changed (R10).
         let write = if safety.record().epoch < committee.epoch {
             safety.enter(&committee)
         } else {
@@ -194,14 +202,15 @@ impl Core {
         core
     }
 
-    /// The first timers and questions.
+    /// Starts the timers and sends the first requests.
     fn begin(&mut self) {
         self.arm_view();
         self.push(Effect::Schedule(Timer::Heartbeat, self.config.heartbeat));
         self.resend_later();
         self.schedule_due();
         self.attest_again();
-        // A node counts its own attestations, or all nodes, started at once, would be one short for ever.
+        // Stored attestations count locally too. Otherwise nodes that restart together could stay one short
+        // of a quorum.
         for own in self.attestations.own().cloned().collect::<Vec<_>>() {
             self.collect(own);
         }
@@ -211,7 +220,7 @@ impl Core {
     }
 }
 
-/// The record to go on from.
+/// Returns the stored record if it can be trusted, or else a fresh record.
 fn initial_record(start: &Start, committee: &Committee) -> SafetyRecord {
     let fresh = |state, generation| SafetyRecord { state, ..SafetyRecord::fresh(committee, generation) };
     match &start.record {
@@ -219,7 +228,7 @@ fn initial_record(start: &Start, committee: &Committee) -> SafetyRecord {
             fresh(RecordState::Intact, start.synced_generation)
         }
         StoredRecord::Record(record) if record.chain == committee.chain => {
-            // R15: older than its mirror.
+            // R15: a record below the synced generation was rolled back.
             if record.generation >= start.synced_generation {
                 return without_unsent_statements((**record).clone());
             }
@@ -231,8 +240,8 @@ fn initial_record(start: &Start, committee: &Committee) -> SafetyRecord {
     }
 }
 
-/// A timeout or proposal whose bytes are not in the record never left, however the record got its number: it may be made
-/// anew. Else a view in which this node neither voted nor timed out would be lost to it for ever.
+/// Allows a timeout or proposal to be signed again if the record has its view but not its bytes. Such a
+/// statement was never sent (R8). Without this reset, the node could neither vote nor time out in that view.
 fn without_unsent_statements(mut record: SafetyRecord) -> SafetyRecord {
     let timeout = record.last_timeout.as_ref().map_or(View::ZERO, |timeout| timeout.statement.view);
     let proposal = record.last_proposal.as_ref().map_or(View::ZERO, |proposal| proposal.header.view);

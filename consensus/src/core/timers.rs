@@ -1,8 +1,11 @@
-//! When work waits (R13), and what is done again on a timer.
+//! Timer-driven work: the short view timer (R13), due times, resends and heartbeats.
+//!
+//! Heartbeats are advisory. A heartbeat can trigger catch-up or the clock alarm, and missing heartbeats
+//! shorten a leader's view.
 
 use core::time::Duration;
 
-use cybermesh_proto::agree::{Heartbeat, HeartbeatStatement};
+use cybermesh_proto::consensus::{Heartbeat, HeartbeatStatement};
 use cybermesh_proto::hash::Digest;
 use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::{DecisionHash, ValidatorIndex};
@@ -15,7 +18,7 @@ use crate::pacemaker::Demand;
 use crate::rotation;
 
 impl Core {
-    /// R13: once work is known to wait, the short timer runs.
+    /// R13: starts the short view timer once work is pending.
     pub(super) fn arm_busy_timer(&mut self) {
         if self.pacemaker.demand_is_shared() {
             return;
@@ -28,9 +31,10 @@ impl Core {
         self.out.extend(timer);
     }
 
-    /// R13: whether work waits.
+    /// R13: returns the demand for a new block, if there is any.
     pub(super) fn demand(&self) -> Option<Demand> {
-        // R13: (a) undecided payload, (b) something to order, (c) something long due, (d) a silent leader, (e) a node that forgot.
+        // R13: demand comes from (a) undecided payload, (b) new payload, (c) an overdue time, (d) a silent
+        // leader, (e) a recovering peer.
         let payload = self.payload_is_undecided() || self.has_orderable_payload();
         if payload || self.is_overdue() || self.waits_for_silent_leader() {
             return Some(Demand::Shared);
@@ -38,12 +42,14 @@ impl Core {
         self.peer_is_recovering().then_some(Demand::Local)
     }
 
-    /// R13: whether something waits for further blocks while the leader's heartbeats have stopped. Other nodes take over a dead
-    /// node's share of the bus only as blocks pass, so the dead node's views must not last as long as idle ones.
+    /// R13: returns whether the driver needs further blocks while the leader's heartbeats have stopped. Other
+    /// nodes take over a dead node's share of the bus only as blocks pass, so the dead node's views must be
+    /// shorter than idle views.
     ///
-    /// Safety does not depend on timers. Liveness holds, because the short timer grows with each view without a decision, up to
-    /// the cap of the idle one. Heartbeats go straight to each validator, so only the leader or the network can make a leader
-    /// silent. The timer stays when heartbeats resume: an outage of three seconds can cost a leader one view.
+    /// Safety does not depend on timers. Liveness holds, because the short timer grows with each view without
+    /// a decision, up to the same cap as the idle timer. Heartbeats go directly to each validator, so only
+    /// the leader or the network can make a leader silent. The timer keeps running when heartbeats resume, so
+    /// an outage of three seconds can cost a leader one view.
     fn waits_for_silent_leader(&self) -> bool {
         if !self.unsettled {
             return false;
@@ -77,7 +83,7 @@ impl Core {
         self.epoch_end.is_none() && self.due.as_ref().is_some_and(long)
     }
 
-    /// The clock is looked at again when the next due time has come, and when it is long past.
+    /// Schedules a timer for the next due time, or for the grace period if that time has passed.
     pub(super) fn schedule_due(&mut self) {
         let Some(due) = self.due else { return };
         let now = self.clock.get();
@@ -86,8 +92,8 @@ impl Core {
         self.push(Effect::Schedule(Timer::Due, Duration::from_micros(wait)));
     }
 
-    /// Starts the timer unless it runs. Started anew for each attestation, it would never run out while blocks come fast, and
-    /// a lost timeout would not be sent again.
+    /// Starts the resend timer unless it is running. A timer that restarted for each attestation would never
+    /// fire under load, and a lost timeout would not be resent.
     pub(super) fn resend_later(&mut self) {
         if self.resends.is_none() {
             self.resends = Some(self.ledger.certified());
@@ -95,9 +101,10 @@ impl Core {
         }
     }
 
-    /// Sends again what nobody has acknowledged or certified yet.
+    /// Resends the unacknowledged timeout and uncertified attestations.
     pub(super) fn on_resend_timer(&mut self) {
-        // Attestations are sent again only when certification stands still: otherwise they are merely under way.
+        // Attestations are resent only when certification stalls. Otherwise the attestations are merely in
+        // flight.
         let stalled = self.resends.take().is_none_or(|certified| certified == self.ledger.certified());
         let timeout = self.resend_timeout();
         let attestation =
@@ -111,7 +118,7 @@ impl Core {
         self.push(Effect::Schedule(Timer::Heartbeat, self.config.heartbeat));
         self.want_missing();
         if self.me.is_none() {
-            // Nobody sends to a node outside the set unasked.
+            // Validators do not push messages to observers, so an observer polls.
             return self.poll_next_validator();
         }
         let members = (0..self.n()).filter_map(ValidatorIndex::new);
@@ -132,7 +139,7 @@ impl Core {
         self.push(Effect::Send(Recipient::All, Outbound::Heartbeat(heartbeat)));
     }
 
-    /// Another's sign of life.
+    /// Compares a peer's clock and position with this node's.
     pub(super) fn on_heartbeat(&mut self, from: Peer, heartbeat: &Heartbeat) {
         let statement = &heartbeat.statement;
         if self.handle_other_epoch(statement.epoch, from) {
@@ -143,7 +150,7 @@ impl Core {
         if apart > micros(self.config.drift) {
             self.push(Effect::Alarm(Alarm::Clock(heartbeat.author)));
         }
-        // A view or two apart is nothing but the time that a message takes.
+        // Message latency explains a difference of one view.
         if statement.view > self.view().next() || statement.certified_height > self.tree.root().height {
             self.request_catch_up(from);
         } else if statement.view.next() < self.view() {
@@ -153,7 +160,7 @@ impl Core {
         }
     }
 
-    /// Below this height a peer lags more than the steady state explains.
+    /// Returns the lowest certified height that a peer can have in the steady state.
     fn attest_floor(&self) -> cybermesh_proto::Height {
         cybermesh_proto::Height::new(self.ledger.certified().get().saturating_sub(2))
     }

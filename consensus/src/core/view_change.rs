@@ -1,9 +1,9 @@
-//! Certificates are adopted, views entered and given up (R4, R5, R6).
+//! View changes: timeouts (R4), timeout certificates (R5) and entering a view (R6).
 //!
-//! A certificate of whatever message is adopted before anything else is judged: a missing batch, an unknown block or a
-//! wrong leader never keeps a node in a view that is over.
+//! The core adopts the certificates in a message before it validates the rest. A missing batch, an unknown
+//! block or a wrong leader therefore never keeps a node in a finished view.
 
-use cybermesh_proto::agree::{Signed, Tc, Timeout, TimeoutStatement};
+use cybermesh_proto::consensus::{Signed, Tc, Timeout, TimeoutStatement};
 use cybermesh_proto::planted::{Fault, planted, reached};
 use cybermesh_proto::{Epoch, View};
 
@@ -13,7 +13,7 @@ use crate::input::Peer;
 use crate::tally::Counted;
 
 impl Core {
-    /// Takes a verified TC, from a peer or made here.
+    /// Adopts a verified TC, received or built locally.
     pub(super) fn adopt_tc(&mut self, tc: &Tc, from: Option<Peer>) {
         if tc.epoch != self.epoch() {
             return;
@@ -26,7 +26,7 @@ impl Core {
         self.enter_view(tc.view.next());
     }
 
-    /// R6: enters a view that a certificate lets into.
+    /// R6: enters the view after a QC or TC.
     pub(super) fn enter_view(&mut self, view: View) {
         // R6
         if !self.pacemaker.enter(view) {
@@ -36,7 +36,8 @@ impl Core {
         self.candidates.clear();
         self.proposing = super::propose::Proposing::default();
         let oldest = View::new(view.get().saturating_sub(self.config.views_ahead));
-        // Out of mind, not off the disk: a hidden certificate of one that this node voted for may still show up.
+        // Pruned blocks stay on disk, because a withheld QC may still appear for a block that this node voted
+        // for.
         self.tree.prune(oldest, self.safety.record().high_qc.block);
         self.arm_view();
     }
@@ -45,7 +46,7 @@ impl Core {
         self.out.extend(self.pacemaker.arm(&self.config));
     }
 
-    /// R13: the view took too long.
+    /// R13: marks the current view as expired and restarts its timer.
     pub(super) fn on_view_timer(&mut self, epoch: Epoch, view: View) {
         if (epoch, view) == (self.epoch(), self.view()) {
             self.pacemaker.expire();
@@ -53,7 +54,7 @@ impl Core {
         }
     }
 
-    /// R4: gives the view up, as soon as that may be signed.
+    /// R4: requests the signature of a timeout once the view has expired and this node may sign.
     pub(super) fn try_timeout(&mut self) {
         if self.pacemaker.expired() && self.may_sign() {
             // R4
@@ -62,9 +63,9 @@ impl Core {
         }
     }
 
-    /// A peer's timeout with the certificates beside it.
-    pub(super) fn on_view_change(&mut self, from: Peer, view_change: Timeout) {
-        let Timeout { timeout, high_qc, entry } = view_change;
+    /// Handles a peer's timeout and the certificates that it carries.
+    pub(super) fn on_timeout(&mut self, from: Peer, message: Timeout) {
+        let Timeout { timeout, high_qc, entry } = message;
         if self.handle_other_epoch(timeout.statement.epoch, from) {
             return;
         }
@@ -75,7 +76,7 @@ impl Core {
         }
         let view = timeout.statement.view;
         if view < self.view() {
-            // R11: the previous view is over, not forgotten.
+            // R11: timeouts of the previous view are still checked for equivocation.
             if view.next() == self.view() {
                 self.count_timeout(timeout);
             }
@@ -84,13 +85,13 @@ impl Core {
         if self.is_too_far_ahead(timeout.statement.view) {
             return self.request_catch_up(from);
         }
-        let statement = (timeout.statement.epoch, timeout.statement.view);
+        let epoch = timeout.statement.epoch;
         self.count_timeout(timeout);
-        // Only now: what was dropped on the way must be sent again.
-        self.push(Effect::Send(Recipient::Peer(from), Outbound::TimeoutAck(statement.0, statement.1)));
+        // Only a counted timeout is acknowledged, so that the sender resends a dropped timeout.
+        self.push(Effect::Send(Recipient::Peer(from), Outbound::TimeoutAck(epoch, view)));
     }
 
-    /// R5: counts a timeout; f + 1 pull this node along, q make a TC.
+    /// R5: counts a timeout. This node times out too after f + 1 timeouts, and q timeouts form a TC.
     pub(super) fn count_timeout(&mut self, timeout: Signed<TimeoutStatement>) {
         let view = timeout.statement.view;
         match self.tally.timeout(timeout) {
@@ -109,9 +110,9 @@ impl Core {
         }
     }
 
-    /// This node's timeout is covered by the record on disk.
+    /// Broadcasts and counts this node's persisted timeout.
     pub(super) fn release_timeout(&mut self, timeout: Signed<TimeoutStatement>) {
-        // The disk was slower than the view: nobody waits for it any more.
+        // The view ended during the write, so no peer needs the timeout.
         if timeout.statement.view < self.view() {
             return;
         }
@@ -120,10 +121,11 @@ impl Core {
         self.resend_later();
     }
 
-    /// R4: the stored timeout of this view again, to everybody who has not acknowledged it.
+    /// R4: resends the timeout of this view to each validator that has not acknowledged it. Returns whether
+    /// such a timeout exists.
     pub(super) fn resend_timeout(&mut self) -> bool {
-        let Some(timeout) = self.stored_timeout().filter(|_| self.may_sign()) else { return false };
-        if planted(Fault::TimeoutSentOnce) {
+        let Some(timeout) = self.stored_timeout() else { return false };
+        if !self.may_sign() || planted(Fault::TimeoutSentOnce) {
             return false;
         }
         // R4
@@ -144,12 +146,12 @@ impl Core {
         ((statement.epoch, statement.view) == (self.epoch(), self.view())).then(|| stored.clone())
     }
 
-    /// R4: with the newest QC, and with the TC that let into the view unless that QC does.
+    /// R4: sends a timeout with the newest QC, and with the previous view's TC if that QC is older.
     fn send_timeout(&mut self, timeout: &Signed<TimeoutStatement>, to: Recipient) {
         let record = self.safety.record();
         let high_qc = (*record.high_qc).clone();
         let needs_tc = high_qc.view.next() < timeout.statement.view;
-        let entry = record.high_tc.as_deref().filter(|_| needs_tc).cloned();
+        let entry = if needs_tc { record.high_tc.as_deref().cloned() } else { None };
         if needs_tc && entry.as_ref().is_none_or(|tc| tc.view.next() != timeout.statement.view) {
             return;
         }
@@ -157,7 +159,7 @@ impl Core {
         self.push(Effect::Send(to, Outbound::Timeout(Box::new(message))));
     }
 
-    /// Whether a view is so far above that its statements are not kept.
+    /// Returns whether a view is beyond the window for which statements are kept.
     pub(super) fn is_too_far_ahead(&self, view: View) -> bool {
         view.get() > self.view().get().saturating_add(self.config.views_ahead)
     }

@@ -1,17 +1,18 @@
-//! From a proposal to a vote (R2, R9, R14), and from votes to a QC.
+//! The voter's side: validates proposals and votes (R2, R9, R14), and combines votes into QCs.
 //!
 //! ```text
-//!   proposal ─▶ certificates adopted ─▶ candidate ─▶ judged ─▶ in the tree, stored, batches fetched ─▶ held ─▶ vote
-//!                                          ▲            │ parent unknown, dated ahead, anchor above ours
-//!                                          └── later ───┘
+//!   proposal ─▶ adopt certificates ─▶ candidate ─▶ validate ─▶ store block, fetch batches ─▶ vote
+//!                                         ▲            │ unknown parent, early timestamp, newer anchor
+//!                                         └─ deferred ─┘
 //! ```
 //!
-//! **Promise**: the whole of R2 holds at the moment in which the record is changed, not at some moment before.
+//! All conditions of R2 are true in the step that changes the safety record, even if the candidate was
+//! validated earlier. [`crate::codec`] has already verified the signatures.
 
 use core::time::Duration;
 use std::sync::Arc;
 
-use cybermesh_proto::agree::{Block, Proposal, Qc, Vote, VoteStatement};
+use cybermesh_proto::consensus::{Block, Proposal, Qc, Vote, VoteStatement};
 use cybermesh_proto::limits::RESPONSE_BLOCKS_MAX;
 use cybermesh_proto::planted::{Fault, planted, reached};
 use cybermesh_proto::{BlockId, ValidatorIndex};
@@ -26,7 +27,7 @@ use crate::invariants::extends;
 use crate::tally::Counted;
 use crate::tree::BlockInfo;
 
-/// A proposal of the present view that may still be voted for.
+/// A proposal of the current view that may still get this node's vote.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub(super) struct Candidate {
     proposal: Arc<Proposal>,
@@ -41,7 +42,7 @@ impl Candidate {
     }
 }
 
-/// What is to be done with a candidate.
+/// The result of validating a candidate.
 enum Validation {
     Accept,
     Wait,
@@ -49,7 +50,7 @@ enum Validation {
 }
 
 impl Core {
-    /// A leader's proposal.
+    /// Handles a proposal from a peer.
     pub(super) fn on_proposal(&mut self, from: Peer, proposal: Proposal) {
         if self.handle_other_epoch(proposal.header.epoch, from) {
             return;
@@ -64,7 +65,8 @@ impl Core {
         {
             self.report_equivocation(*evidence);
         }
-        // R9: judged once, at arrival, by the timeout in force before its certificates are adopted.
+        // R9: the age is checked once, on arrival, with the timeout that applied before the proposal's
+        // certificates were adopted.
         let tolerance = self.config.drift.max(self.pacemaker.current_timeout(&self.config));
         let recent = invariants::is_recent(&proposal.header, self.clock, micros(tolerance));
         if !recent {
@@ -73,13 +75,16 @@ impl Core {
         self.add_candidate(Arc::new(proposal), Some(from), recent);
     }
 
-    /// Adopts what a proposal carries, then takes it as a candidate of its view.
+    /// Adopts a proposal's certificates, then makes the proposal a candidate if it is recent and of the
+    /// current view.
     pub(super) fn add_candidate(&mut self, proposal: Arc<Proposal>, from: Option<Peer>, recent: bool) {
         self.adopt_qc(&proposal.qc, from);
         if let Some(tc) = &proposal.tc {
             self.adopt_tc(tc, from);
         }
-        let (view, author, id) = (proposal.header.view, proposal.header.proposer, proposal.header.id());
+        let view = proposal.header.view;
+        let author = proposal.header.proposer;
+        let id = proposal.header.id();
         if view != self.view() || !recent {
             if self.is_wanted(id) {
                 self.insert_certified(id, block_of(&proposal), from);
@@ -89,7 +94,7 @@ impl Core {
         self.candidates.entry(author).or_insert(Candidate { proposal, id, from, accepted: false });
     }
 
-    /// Judges candidates again, and votes for one that is held.
+    /// Validates the pending candidates, and votes for a candidate that is valid and available.
     pub(super) fn try_vote(&mut self) {
         let view = self.view();
         if self.candidates.is_empty() {
@@ -97,20 +102,22 @@ impl Core {
         }
         let mut candidates = core::mem::take(&mut self.candidates);
         candidates.retain(|author, candidate| self.advance_candidate(*author, candidate));
-        // Judging may have entered another view: what was for the old one is gone.
+        // Validation may have entered a new view, which makes the candidates obsolete.
         if self.view() == view {
             self.candidates = candidates;
         }
     }
 
-    /// A candidate that this node could not judge yet, and that others have certified: nobody need send its block again.
+    /// Moves a deferred candidate into the tree once it is certified, which saves a block request. Returns
+    /// whether that succeeded.
     pub(super) fn take_candidate(&mut self, id: BlockId) -> bool {
         let Some(candidate) = self.candidates.values().find(|one| one.id == id) else { return false };
-        let (block, from) = (block_of(&candidate.proposal), candidate.from);
+        let block = block_of(&candidate.proposal);
+        let from = candidate.from;
         self.insert_certified(id, block, from)
     }
 
-    /// One candidate's next step; false when it is done with.
+    /// Validates a candidate and tries to vote. Returns whether the candidate must be kept for another try.
     fn advance_candidate(&mut self, author: ValidatorIndex, candidate: &mut Candidate) -> bool {
         if candidate.proposal.header.view != self.view() {
             return false;
@@ -132,9 +139,10 @@ impl Core {
         !self.vote_for(candidate)
     }
 
-    /// R2 but for what takes time: signature and certificates were verified before.
+    /// R2: checks the parent, certificates, anchor, leader and timestamp of a candidate.
     fn validate(&mut self, candidate: &Candidate) -> Validation {
-        let (proposal, from) = (&candidate.proposal, candidate.from);
+        let proposal = &candidate.proposal;
+        let from = candidate.from;
         let header = &proposal.header;
         let Some(parent) = self.tree.info(header.parent) else {
             self.want(header.parent, proposal.qc.height, from);
@@ -149,7 +157,7 @@ impl Core {
         if !invariants::follows(header, &proposal.qc, proposal.tc.as_ref()) {
             return Validation::Refuse(Misbehaviour::Claim);
         }
-        // R14 before R12: leaders depend on results up to the anchor, which must be known here.
+        // R14 is checked before R12, because the leader schedule depends on the results up to the anchor.
         match self.validate_anchor(candidate, &parent) {
             Validation::Accept => {}
             other => return other,
@@ -171,7 +179,7 @@ impl Core {
         Validation::Accept
     }
 
-    /// R14
+    /// R14: checks the anchor and the ordering bound.
     fn validate_anchor(&mut self, candidate: &Candidate, parent: &BlockInfo) -> Validation {
         let header = &candidate.proposal.header;
         if header.anchor_height < parent.anchor.height {
@@ -196,7 +204,7 @@ impl Core {
         Validation::Accept
     }
 
-    /// R2, the last condition: everything of it is on disk. True when nothing is left to do for it.
+    /// R2: votes if the block and its batches are on disk. Returns whether the candidate is finished.
     fn vote_for(&mut self, candidate: &Candidate) -> bool {
         let header = &candidate.proposal.header;
         let Some(node) = self.tree.get(candidate.id) else { return true };
@@ -217,7 +225,7 @@ impl Core {
         true
     }
 
-    /// A peer's vote.
+    /// Handles a peer's vote.
     pub(super) fn on_vote(&mut self, from: Peer, vote: Vote) {
         if self.handle_other_epoch(vote.statement.epoch, from) {
             return;
@@ -235,7 +243,7 @@ impl Core {
         }
     }
 
-    /// Counts a vote; q of them make a QC.
+    /// Counts a vote, and forms a QC from q equal votes.
     pub(super) fn count_vote(&mut self, vote: Vote) {
         let statement = vote.statement.clone();
         match self.tally.vote(vote) {
@@ -253,13 +261,13 @@ impl Core {
         }
     }
 
-    /// This node's vote is covered by the record on disk.
+    /// Broadcasts and counts this node's persisted vote.
     pub(super) fn release_vote(&mut self, vote: Vote) {
         self.push(Effect::Send(Recipient::All, Outbound::Vote(vote.clone())));
         self.count_vote(vote);
     }
 
-    /// Takes a verified QC, from a peer or made here.
+    /// Adopts a verified QC, received or built locally.
     pub(super) fn adopt_qc(&mut self, qc: &Qc, from: Option<Peer>) {
         if qc.epoch != self.epoch() {
             return;
@@ -268,7 +276,7 @@ impl Core {
         if planted(Fault::IgnoreLateQc) && qc.view.next() < self.view() {
             return;
         }
-        // R6: a QC of a view already given up still counts as the newest.
+        // R6: a late QC of a timed-out view still raises `high_qc`.
         let raised = self.safety.raise_qc(qc);
         if self.tree.get(qc.block).is_some() {
             self.certify(qc.block);
@@ -278,7 +286,8 @@ impl Core {
         self.enter_view(qc.view.next());
     }
 
-    /// Takes a block into the tree and sees to it that this node holds it.
+    /// Inserts a block into the tree, and asks the driver to store it and fetch its batches. Returns whether
+    /// the block was inserted.
     pub(super) fn insert(&mut self, id: BlockId, block: Arc<Block>, from: Option<Peer>) -> bool {
         if !self.tree.insert(id, block.clone()) {
             return false;
@@ -296,13 +305,14 @@ impl Core {
         true
     }
 
-    /// A block that others have certified. Leaders and times bind live votes only. False if it is none of this epoch's, its
-    /// parent is not here, or too many wait for execution.
+    /// Inserts a certified block without checking its leader or timestamp, because those rules apply only to
+    /// voting. Returns false if the block is of another epoch, does not extend a known parent, or execution
+    /// lags too far.
     pub(super) fn insert_certified(&mut self, id: BlockId, block: Arc<Block>, from: Option<Peer>) -> bool {
         let header = &block.header;
         let Some(parent) = self.tree.info(header.parent) else { return false };
         let fits = extends(header, &block.qc) && header.height == parent.height.next();
-        // What was asked for fits beside the limit.
+        // The extra capacity lets the response to an earlier request fit.
         let taken = fits && header.epoch == self.epoch() && self.has_execution_capacity(RESPONSE_BLOCKS_MAX);
         if taken {
             self.insert(id, block, from);
@@ -324,6 +334,7 @@ impl Core {
 }
 
 fn block_of(proposal: &Proposal) -> Arc<Block> {
-    let (header, qc) = (proposal.header.clone(), proposal.qc.clone());
+    let header = proposal.header.clone();
+    let qc = proposal.qc.clone();
     Arc::new(Block { header, qc, batches: proposal.batches.clone() })
 }

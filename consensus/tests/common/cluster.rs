@@ -1,4 +1,5 @@
-//! A cluster in memory: every disk and signer answers at once, every message arrives in order unless a test says otherwise.
+//! An in-memory cluster. Disks and signers reply at once, and messages arrive in order unless a test drops
+//! them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -7,7 +8,7 @@ use cybermesh_consensus::{
     Config, Core, Effect, Execution, Input, Message, Outbound, Peer, Recipient, SafetyRecord, Start,
     StoredRecord, Timer,
 };
-use cybermesh_proto::agree::{
+use cybermesh_proto::consensus::{
     Attestation, BatchRef, Block, CatchUpResponse, Committee, Decision, DecisionCertificate, EpochChange,
     Header, ValidatorSet,
 };
@@ -18,7 +19,7 @@ use super::{
     result, signed_with, verified,
 };
 
-/// One node: a core and its shell of perfect disks.
+/// A core with its simulated storage.
 pub struct Node {
     pub core: Core,
     pub timers: BTreeMap<String, (u64, Timer)>,
@@ -36,9 +37,9 @@ pub struct Node {
     pub committees: Vec<Committee>,
     pub sent: Vec<(Recipient, Outbound)>,
     pub notes: Vec<Effect>,
-    /// Effects that are not performed: the disk, the signer or the network of this node stands still.
+    /// Selects the effects to defer, which simulates a stalled disk, signer or network.
     pub stuck: Option<fn(&Effect) -> bool>,
-    /// What was not performed.
+    /// The effects that `stuck` selected.
     pub deferred: Vec<Effect>,
 }
 
@@ -71,14 +72,14 @@ pub struct Cluster {
     pub nodes: Vec<Node>,
     pub queue: VecDeque<(usize, usize, Outbound)>,
     pub now: u64,
-    /// Messages from and to these do not arrive.
+    /// The disconnected nodes.
     pub cut: BTreeSet<usize>,
-    /// Messages for which this says so do not arrive.
+    /// Selects the messages to drop, by sender, receiver and content.
     pub lost: Option<fn(usize, usize, &Outbound) -> bool>,
-    /// The height whose result names this set.
+    /// The height that ends the epoch, and the next validator set.
     pub reconfigure: Option<(Height, ValidatorSet)>,
     pub keys: &'static dyn Keys,
-    /// What happens to node 0, if somebody wants to know.
+    /// The inputs of node 0, if recording is enabled.
     pub recording: Option<Vec<Recorded>>,
 }
 
@@ -133,19 +134,19 @@ impl Cluster {
         }
     }
 
-    /// Performs what was not performed.
+    /// Performs a node's deferred effects.
     pub fn unstick(&mut self, at: usize) {
         self.nodes[at].stuck = None;
         let deferred = core::mem::take(&mut self.nodes[at].deferred);
         self.perform(at, deferred);
     }
 
-    /// The process ends, and starts again from its disks. What it did not perform is lost.
+    /// Restarts a node from its storage. Deferred effects are lost.
     pub fn restart(&mut self, at: usize) {
         self.restart_with(at, |_| {});
     }
 
-    /// The same, with something changed in what is found on disk.
+    /// Restarts a node after `change` has modified its stored state.
     pub fn restart_with(&mut self, at: usize, change: impl FnOnce(&mut Start)) {
         let node = &self.nodes[at];
         let committee = node.core.committee().as_ref().clone();
@@ -272,12 +273,12 @@ impl Cluster {
         self.input(at, Input::Executed(Box::new(execution)));
     }
 
-    /// Delivers everything that is under way.
+    /// Delivers messages until the queue is empty.
     pub fn deliver(&mut self) {
         let mut budget = 200_000;
         while let Some((from, to, message)) = self.queue.pop_front() {
             budget -= 1;
-            assert!(budget > 0, "the cluster never comes to rest");
+            assert!(budget > 0, "the message queue never drains");
             let lost = self.lost.is_some_and(|lost| lost(from, to, &message));
             if !lost && !self.cut.contains(&from) && !self.cut.contains(&to) {
                 self.deliver_one(from, to, message);
@@ -300,13 +301,13 @@ impl Cluster {
             }
             found.reverse();
             let committee = self.nodes[from].core.committee().clone();
-            // The asker may be in a later epoch by now: what it asked for means nothing to it any more.
+            // The requester may have entered a later epoch, where it cannot verify the old blocks.
             let of_epoch = found.iter().filter(|block| block.header.epoch == committee.epoch);
             let blocks: Vec<_> = of_epoch.take(64).map(|block| verified(&**block, &committee)).collect();
             let peer = Peer(u32::try_from(to).unwrap());
-            return self.input(from, Input::Message { from: peer, message: Message::Blocks(blocks) });
+            return self.input(from, Input::Message { from: peer, message: Message::BlocksResponse(blocks) });
         }
-        // What no committee known here can verify is of a later epoch.
+        // A message that no known committee verifies belongs to a later epoch.
         let committees = self.nodes[to].committees.iter().rev();
         let check = self.keys.check();
         let opened =
@@ -320,7 +321,7 @@ impl Cluster {
         }
     }
 
-    /// Lets the next timer of anybody run out, and delivers what follows. The time that passed, in µs.
+    /// Fires the earliest timers and delivers the resulting messages. Returns the elapsed time in µs.
     pub fn tick(&mut self) -> u64 {
         let soonest = |node: &Node| node.timers.values().map(|(due, _)| *due).min();
         let Some(due) = self.nodes.iter().filter_map(soonest).min() else { return 0 };
@@ -341,7 +342,7 @@ impl Cluster {
         passed
     }
 
-    /// Lets time pass.
+    /// Advances virtual time by at least `micros`.
     pub fn run(&mut self, micros: u64) {
         let end = self.now + micros;
         while self.now < end {

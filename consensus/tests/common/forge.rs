@@ -1,7 +1,7 @@
-//! Messages of others, made by hand: blocks by their rightful leaders, certificates by the first q members.
+//! Hand-built peer messages, and a single replica that receives them.
 
 use cybermesh_consensus::{Core, Effect, Execution, Input, Message, Outbound, Peer, Start};
-use cybermesh_proto::agree::{
+use cybermesh_proto::consensus::{
     AttestationStatement, Block, Claim, Committee, Decision, Header, IndexSet, OwnStatements, Proposal, Qc,
     QuorumSignatures, Signed, Tc, Timeout, TimeoutStatement, ValidatorSet, Vote, VoteStatement,
 };
@@ -11,7 +11,7 @@ use cybermesh_proto::{Count, DecisionHash, Height, TimeUs, View};
 
 use super::{CHAIN, START_US, committee, first_start, index, result, sign, signature, verified};
 
-/// Makes what the members of a set of n would.
+/// Builds messages in the name of any validator of a committee.
 pub struct Forge {
     pub committee: Committee,
 }
@@ -29,7 +29,7 @@ impl Forge {
         Qc::of_root(&self.committee)
     }
 
-    /// A block on what a QC certifies, by the leader of a view in which nobody is left out.
+    /// Builds a header that extends `qc`, proposed by the round-robin leader of `view`.
     pub fn header(&self, view: u64, qc: &Qc) -> Header {
         Header {
             version: 1,
@@ -57,7 +57,7 @@ impl Forge {
         self.propose(self.header(view, qc), qc, tc)
     }
 
-    /// Blocks of the views from 1 on, each with the QC of the one before.
+    /// Builds a chain with one block in each view from 1 to `views`.
     pub fn chain(&self, views: u64) -> Vec<Block> {
         let mut qc = self.root_qc();
         let mut chain = Vec::new();
@@ -85,7 +85,7 @@ impl Forge {
         sign(statement, author)
     }
 
-    /// The QC of a block, by the last q members.
+    /// Builds a QC signed by the last q validators.
     pub fn qc(&self, header: &Header) -> Qc {
         let vote = self.vote(0, header).statement;
         let votes = QuorumSignatures::new(self.quorum().map(|author| (index(author), signature())).collect());
@@ -113,11 +113,11 @@ impl Forge {
         sign(statement, author)
     }
 
-    pub fn view_change(&self, author: usize, view: u64, qc: &Qc, entry: Option<Tc>) -> Timeout {
+    pub fn timeout_message(&self, author: usize, view: u64, qc: &Qc, entry: Option<Tc>) -> Timeout {
         Timeout { timeout: self.timeout(author, view, qc), high_qc: qc.clone(), entry }
     }
 
-    /// The TC of a view whose authors claim the views of these QCs; it carries the newest of them.
+    /// Builds a TC whose authors claim the given QCs. The TC carries the newest of these QCs.
     pub fn tc(&self, view: u64, claims: &[Qc]) -> Tc {
         let newest = claims.iter().max_by_key(|qc| qc.view).unwrap().clone();
         let quorum: Vec<_> = self.quorum().collect();
@@ -136,14 +136,14 @@ impl Forge {
 }
 
 #[derive(Clone)]
-/// One core, whose disks and signer answer at once; what it sends is collected.
+/// A single core whose disk and signer reply at once. Sent messages are collected in `sent`.
 pub struct Replica {
     pub core: Core,
     pub me: usize,
     pub sent: Vec<Outbound>,
     pub other: Vec<Effect>,
     pub record: Option<Box<cybermesh_consensus::SafetyRecord>>,
-    /// Effects that are not performed.
+    /// Selects the effects that are collected in `other` instead of being performed.
     pub stuck: Option<fn(&Effect) -> bool>,
     pub now: u64,
 }
@@ -160,7 +160,7 @@ impl Replica {
         replica
     }
 
-    /// The same before anybody has answered its first question.
+    /// Starts a replica that still waits for its peers' `OwnStatements`.
     pub fn asking(start: Start, me: usize) -> Self {
         let now = start.clock.get();
         let (core, effects) = Core::start(start);
@@ -170,7 +170,7 @@ impl Replica {
         replica
     }
 
-    /// The others hold nothing of its signatures.
+    /// Delivers empty `OwnStatements` from all peers.
     pub fn answer_start(&mut self) {
         let me = self.me;
         (0..self.core.committee().set.n())
@@ -178,7 +178,7 @@ impl Replica {
             .for_each(|other| self.answered(other));
     }
 
-    /// One other holds nothing of its signatures.
+    /// Delivers empty `OwnStatements` from one peer.
     pub fn answered(&mut self, by: usize) {
         let committee = self.core.committee().clone();
         let own = OwnStatements {
@@ -202,7 +202,7 @@ impl Replica {
         self.receive(from, Message::Proposal(proposal));
     }
 
-    /// The proposals that made these blocks.
+    /// Delivers the proposal of each block.
     pub fn receive_chain(&mut self, forge: &Forge, chain: &[Block]) {
         for block in chain {
             self.receive_proposal(&forge.propose(block.header.clone(), &block.qc, None));
@@ -226,7 +226,7 @@ impl Replica {
     pub fn receive_blocks(&mut self, from: usize, blocks: &[Block]) {
         let committee = self.core.committee().clone();
         let blocks = blocks.iter().map(|block| verified(block, &committee)).collect();
-        self.receive(from, Message::Blocks(blocks));
+        self.receive(from, Message::BlocksResponse(blocks));
     }
 
     /// The result of the next decided block, which may name the validators of the next epoch.

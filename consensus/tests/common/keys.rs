@@ -1,10 +1,11 @@
-//! Keys and signatures of test clusters: fake ones by default, for these tests are not about signatures.
+//! Keys and signatures for test clusters. The default keys are fake, because these tests do not cover
+//! cryptography.
 
 use cybermesh_consensus::{SignedStatement, ToSign};
 use cybermesh_fixtures::fake;
 pub use cybermesh_fixtures::fake::{AcceptAll, sign, signature};
 use cybermesh_proto::Epoch;
-use cybermesh_proto::agree::{Committee, EpochRoot, Signed, Statement, Validator, ValidatorSet};
+use cybermesh_proto::consensus::{Committee, EpochRoot, Signed, Statement, Validator, ValidatorSet};
 use cybermesh_proto::keys::{Scheme, SignatureCheck, ValidatorSignature};
 use cybermesh_proto::wire::Fixed;
 
@@ -18,7 +19,7 @@ pub trait Keys {
     fn check(&self) -> &dyn SignatureCheck;
 }
 
-/// Keys that sign nothing.
+/// Keys that return a constant signature.
 pub struct Fake;
 
 impl Keys for Fake {

@@ -1,6 +1,6 @@
-//! What the tests of the core share: a small cluster in memory, one core alone, and messages made by hand.
+//! Shared test support: an in-memory cluster, a single replica and hand-built messages.
 
-// Not every suite needs all of it.
+// Each test file uses only some of these items.
 #![allow(dead_code, unused_imports)]
 
 pub mod cluster;
@@ -10,7 +10,7 @@ pub mod keys;
 use core::time::Duration;
 
 use cybermesh_consensus::{Config, Input, Message, Outbound, Start};
-use cybermesh_proto::agree::{
+use cybermesh_proto::consensus::{
     Anchor, BatchRef, Committee, Decision, Header, IndexSet, LogState, Outbox, ValidatorSet,
 };
 use cybermesh_proto::hash::sha256;
@@ -25,7 +25,7 @@ use cybermesh_proto::{
 pub use cluster::{Cluster, Node};
 pub use keys::*;
 
-/// What happened to a node: a message as it came, or an answer of its own shell.
+/// A recorded input: a peer's message before verification, or a reply of the driver.
 #[derive(Clone)]
 pub enum Recorded {
     Wire(usize, Outbound),

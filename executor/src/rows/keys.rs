@@ -1,6 +1,6 @@
 //! Builds the keys of state rows.
 
-use cybermesh_proto::agree::Validator;
+use cybermesh_proto::consensus::Validator;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::{Epoch, Height, ItemId, Kid};

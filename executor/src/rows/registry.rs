@@ -1,6 +1,6 @@
 //! The rows for keys, administrators, validators and redrives.
 
-use cybermesh_proto::agree::ValidatorSet;
+use cybermesh_proto::consensus::ValidatorSet;
 use cybermesh_proto::event::Demand;
 use cybermesh_proto::event_type::is_covered;
 use cybermesh_proto::genesis::{Reach, Role};

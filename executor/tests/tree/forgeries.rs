@@ -1,7 +1,7 @@
 //! Tests that a modified proof is either refused or still states the truth.
 
 use cybermesh_executor::tree::prove;
-use cybermesh_proto::agree::{Decision, LogState, Outbox};
+use cybermesh_proto::consensus::{Decision, LogState, Outbox};
 use cybermesh_proto::state_proof::{StateKey, StateLeaf, StateProof, StateValue, key_hash};
 use cybermesh_proto::wire::{List, decode_canonical, encode_canonical};
 use cybermesh_proto::{BlockId, ChainId, Code, Count, DecisionHash, Digest, Epoch, Height, Refusal, TimeUs};

@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 
 use cybermesh_proto::Count;
-use cybermesh_proto::agree::RunEnd;
+use cybermesh_proto::consensus::RunEnd;
 use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::limits::{PARTITIONS_MAX, REPORT_ENDS_MAX};
 use cybermesh_proto::wire::{List, Wire};

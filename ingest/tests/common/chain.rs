@@ -10,10 +10,10 @@ use cybermesh_executor::outbound::{heads, leaf_of_item, name};
 use cybermesh_executor::rows::{Confirmed, Publisher, Space, keys};
 use cybermesh_fixtures::fake::validator;
 use cybermesh_ingest::relay::{OutboundRecord, OutboxReader, StoreReadError};
-use cybermesh_proto::agree::{
+use cybermesh_proto::commits::CommitsRecord;
+use cybermesh_proto::consensus::{
     AttestationStatement, Decision, DecisionCertificate, EpochChange, Item, Outbox as Roots, QuorumSignatures,
 };
-use cybermesh_proto::commits::CommitsRecord;
 use cybermesh_proto::genesis::Bus;
 use cybermesh_proto::keys::ValidatorSignature;
 use cybermesh_proto::merkle::BlockTree;

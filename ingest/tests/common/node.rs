@@ -9,7 +9,7 @@ use cybermesh_ingest::relay::{
     Checkpoint, Effect, Follower, Input, OutboundRecord, PublishError, Publisher, Term,
 };
 use cybermesh_proto::Height;
-use cybermesh_proto::agree::RunEnd;
+use cybermesh_proto::consensus::RunEnd;
 use cybermesh_verify::{CheckedRecord, LightClient, Partition, RecordVerifier};
 
 use super::bus::{Fenced, ModelBroker, Producer};

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use cybermesh_proto::agree::{Batch, BatchHeader, BatchRef, Block, Committee, Evidence};
+use cybermesh_proto::consensus::{Batch, BatchHeader, BatchRef, Block, Committee, Evidence};
 use cybermesh_proto::network::Peer;
 use cybermesh_proto::wire::{Fixed, Verified};
 use cybermesh_proto::{

@@ -17,7 +17,7 @@ mod pipeline;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use cybermesh_proto::agree::{Committee, Evidence};
+use cybermesh_proto::consensus::{Committee, Evidence};
 use cybermesh_proto::genesis::Limits;
 use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::wire::Fixed;
@@ -49,7 +49,7 @@ const EPOCHS_KEPT: usize = 64;
 ///
 /// use cybermesh_mempool::{BatchMachine, CheckError, CheckedItem, Checker, Effect, Input};
 /// use cybermesh_proto::BatchId;
-/// use cybermesh_proto::agree::{BatchHeader, Signed};
+/// use cybermesh_proto::consensus::{BatchHeader, Signed};
 ///
 /// fn submit(
 ///     machine: &mut BatchMachine,

@@ -19,7 +19,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use cybermesh_proto::agree::{Batch, BatchHeader, BatchRef, Block};
+use cybermesh_proto::consensus::{Batch, BatchHeader, BatchRef, Block};
 use cybermesh_proto::network::Peer;
 use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::wire::Verified;

@@ -11,7 +11,7 @@ use cybermesh_mempool::{
     Admission, BatchDraft, BlockParams, CheckError, CheckedBatch, CheckedItem, Checker, ItemOutcome,
     KnownKey, PastCommittee, PayloadPolicy, Pool, PoolSettings, Registry, Rules, Unreadable,
 };
-use cybermesh_proto::agree::{Batch, BatchRef, Committee, EpochRoot, Item, Signed};
+use cybermesh_proto::consensus::{Batch, BatchRef, Committee, EpochRoot, Item, Signed};
 use cybermesh_proto::genesis::{AdministratorSet, Limits, TrustedGenesis};
 use cybermesh_proto::keys::{Scheme, ValidatorSignature};
 use cybermesh_proto::wire::{List, Received, Verified};

@@ -1,4 +1,7 @@
-//! The thread at the gate: submissions are checked together, so that their signatures cost least.
+//! The `admission` thread, which validates submitted items and passes them to the mempool thread.
+//!
+//! The thread checks submissions in groups, because batch verification of signatures is cheaper. Invalid and
+//! [`spent`] items are answered here and never reach the mempool.
 
 use cybermesh_keys::Fast;
 use cybermesh_mempool::{CheckError, CheckedItem, Checker, Rules};
@@ -11,12 +14,13 @@ use crate::registry::StateRegistry;
 use crate::shared::Shared;
 use crate::spent::{self, Spent};
 
-/// 256 submissions are checked at once: a batch of signatures gets hardly cheaper beyond that, and the first one waits.
+/// A group has at most 256 submissions. Larger groups are hardly cheaper per signature, and delay their first
+/// submission.
 const GROUP_MAX: usize = 256;
-/// 4 MiB end a group early: its bytes count in no queue any more.
+/// A group ends early at 4 MiB, because its bytes no longer count against any queue limit.
 const GROUP_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// Lets in until the end.
+/// Runs the thread until the engine stops.
 pub(crate) fn run(shared: &Shared) {
     let rules = Rules::new(&shared.genesis);
     let mut in_flight = None::<oneshot::Receiver<()>>;
@@ -25,7 +29,8 @@ pub(crate) fn run(shared: &Shared) {
         if admitted.is_empty() {
             continue;
         }
-        // The desk has one group at a time. If it is slow, submissions wait in their bounded queues.
+        // The mempool thread gets one group at a time. If that thread is slow, submissions wait in their
+        // bounded queues.
         let (done, handled) = oneshot::channel();
         if let Some(previous) = in_flight.replace(handled) {
             drop(previous.blocking_recv());
@@ -34,13 +39,14 @@ pub(crate) fn run(shared: &Shared) {
     }
 }
 
-/// Tells a submitter why its item is not taken. The submitter may have gone.
+/// Counts a refusal and sends it to the submitter, if the submitter is still waiting.
 pub(crate) fn refuse(shared: &Shared, answer: Answer, refusal: Refusal) {
     shared.metrics.refused.with_label_values(&["submission", refusal.code.name()]).inc();
     drop(answer.send(Err(refusal)));
 }
 
-/// Checks a submission and those that wait behind it. Returns those that passed, and answers the others.
+/// Checks a group of submissions that begins with `first`. Returns the admissible items, and answers the
+/// other submissions.
 fn check(shared: &Shared, rules: &Rules, first: Submission) -> Vec<(CheckedItem, Answer)> {
     let more = std::iter::from_fn(|| shared.submissions.try_take()).take(GROUP_MAX - 1);
     let mut items = Vec::new();
@@ -54,7 +60,7 @@ fn check(shared: &Shared, rules: &Rules, first: Submission) -> Vec<(CheckedItem,
                 answers.push(submission.answer);
             }
             None => {
-                let refusal = Refusal::new(Code::WireTooLarge, "more bytes than any item has");
+                let refusal = Refusal::new(Code::WireTooLarge, "the item exceeds the maximum size");
                 refuse(shared, submission.answer, refusal);
             }
         }
@@ -72,7 +78,7 @@ fn check(shared: &Shared, rules: &Rules, first: Submission) -> Vec<(CheckedItem,
                     admitted.push((item, answer));
                     continue;
                 }
-                // The submitter may have gone.
+                // The submitter may no longer be waiting.
                 Some(Spent::Decided) => {
                     drop(answer.send(Ok(Admitted { id: item.id(), known: true })));
                     continue;
@@ -82,7 +88,7 @@ fn check(shared: &Shared, rules: &Rules, first: Submission) -> Vec<(CheckedItem,
             },
             Err(CheckError::Refused(refusal)) => refusal,
             Err(CheckError::Wait(height)) => {
-                Refusal::new(Code::NodeNotReady, format!("height {height} is not applied here yet"))
+                Refusal::new(Code::NodeNotReady, format!("this node has not applied height {height} yet"))
             }
             Err(CheckError::Unreadable(reason)) => {
                 shared.halt(reason.0);
@@ -100,7 +106,7 @@ mod tests {
 
     use cybermesh_fixtures::events::{anomaly, signed};
     use cybermesh_keys::sign_statement;
-    use cybermesh_proto::agree::{ItemKind, RunReportStatement};
+    use cybermesh_proto::consensus::{ItemKind, RunReportStatement};
     use cybermesh_proto::wire::{List, encode_canonical};
     use cybermesh_proto::{Count, Epoch, ValidatorIndex};
 
@@ -109,7 +115,7 @@ mod tests {
     use crate::mailbox::Taken;
     use crate::test_node::TestNode;
 
-    /// A report of the rig's own node.
+    /// Returns a report signed by the test node.
     fn report(node: &TestNode) -> Vec<u8> {
         let (chain, committee) = (node.shared.genesis.chain(), node.shared.committees.current().unwrap());
         let (report_seq, term, ends) = (Count::new(1), Count::new(0), List::default());
@@ -137,7 +143,7 @@ mod tests {
         ];
         let first = node.shared.submissions.try_take().unwrap();
         let admitted = check(&node.shared, &Rules::new(&node.shared.genesis), first);
-        assert_eq!(admitted.len(), others.len(), "all of them are among the first that are looked at");
+        assert_eq!(admitted.len(), others.len(), "the first group must contain all other submitters");
     }
 
     #[test]

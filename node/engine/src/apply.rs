@@ -1,11 +1,12 @@
-//! The thread that applies decided blocks, and the one writer of the state store.
+//! The `apply` thread, which executes decided blocks and is the only writer of the state store.
 //!
 //! ```text
 //!   decided ─▶ block and batches on disk? ─▶ execute ─▶ core attests ─▶ one synced write ─▶ the next block
 //! ```
 //!
-//! **Promises**: blocks are applied in their order, each once; no result is on disk before its block and its batches are: a start
-//! reads them; after a result that ends the epoch nothing more of that epoch is executed.
+//! Blocks are applied in order, each exactly once. A result is written only after its block and batches are
+//! on disk, because recovery reads them. After a result that ends an epoch, the remaining blocks of that
+//! epoch are skipped.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -18,7 +19,7 @@ use cybermesh_executor::block::{DecodedBatch, Parent, apply};
 use cybermesh_keys::Fast;
 use cybermesh_mempool::Input as BatchInput;
 use cybermesh_mempool::PayloadPolicy;
-use cybermesh_proto::agree::{Attestation, Batch, BatchRef, Block};
+use cybermesh_proto::consensus::{Attestation, Batch, BatchRef, Block};
 use cybermesh_proto::wire::{decode_canonical, encode_canonical};
 use cybermesh_proto::{Code, Epoch, Height};
 use cybermesh_state::{Commit, StateStore, is_final};
@@ -31,14 +32,15 @@ use crate::mempool::backlog;
 use crate::messages::{ApplyMsg, MempoolMsg};
 use crate::shared::Shared;
 
-/// The writer.
+/// The state of the `apply` thread.
 pub(crate) struct Applier {
     shared: Arc<Shared>,
     store: StateStore,
     epoch: Epoch,
     bus_feed: Arc<BusFeed>,
     decided: VecDeque<Arc<Block>>,
-    /// Executed, not written yet; and whether the block had room for more.
+    /// The executed block whose result is not written yet. The flag says whether the block had capacity for
+    /// another batch.
     result: Option<(Arc<Block>, Applied, bool)>,
 }
 
@@ -47,7 +49,7 @@ impl Applier {
         Self { shared, store, epoch, bus_feed, decided: VecDeque::new(), result: None }
     }
 
-    /// Applies until the end.
+    /// Runs the thread until the engine stops.
     pub(crate) fn run(mut self) {
         while let Taken::Item(next) = self.shared.apply.take(None) {
             match next {
@@ -71,7 +73,7 @@ impl Applier {
             self.decided.pop_front();
         }
         let Some(block) = self.decided.front().cloned() else { return };
-        // Who catches up decides blocks that are still on their way to the disk.
+        // During catch-up, a block can be decided before it is on disk.
         let Some(true) = self.shared.or_halt(self.shared.payload.contains_block(&block.header.id())) else {
             return;
         };
@@ -84,7 +86,7 @@ impl Applier {
         match self.execute(&block) {
             Ok((applied, had_capacity)) => {
                 self.shared.metrics.execute.observe(begin.elapsed().as_secs_f64());
-                // Before the core forgets that these are ordered: no leader here may name them again.
+                // The mempool must exclude these batches from proposals before the core stops tracking them.
                 self.shared.mempool.send(BatchInput::Executed(Arc::clone(&block)).into());
                 self.shared.consensus.send(Input::Executed(Box::new(execution(&applied))));
                 self.result = Some((block, applied, had_capacity));
@@ -123,13 +125,13 @@ impl Applier {
         Ok((applied.map_err(|error| error.to_string())?, had_capacity))
     }
 
-    /// A batch of the block, from memory or from disk.
+    /// Loads a batch from the cache or from disk.
     fn batch(&self, one: &BatchRef) -> Result<Batch, String> {
         if let Some(batch) = self.shared.batch_cache.take(&one.id) {
             return Ok(Arc::unwrap_or_clone(batch));
         }
         let bytes = self.shared.payload.batch(&one.id).map_err(|error| error.to_string())?;
-        let bytes = bytes.ok_or("a batch went from the disk")?;
+        let bytes = bytes.ok_or("a batch disappeared from the payload store")?;
         decode_canonical(&bytes).map_err(|refusal| refusal.to_string())
     }
 
@@ -137,10 +139,11 @@ impl Applier {
         let Some((block, applied, had_capacity)) =
             self.result.take().filter(|one| one.1.decision.height == height)
         else {
-            return self.shared.halt(format!("no result of height {height} to write"));
+            return self.shared.halt(format!("height {height} cannot be committed, because it was not executed"));
         };
         let attestation = attestation.map(encode_canonical);
-        // Before anybody can read this height: what was read of the registry may be another now.
+        // Governance may have changed the registry. The key cache must be invalidated before this height
+        // becomes readable.
         if applied.items.iter().any(|item| item.outcome == Code::GovernanceApplied.number()) {
             self.shared.keys.changed(height);
         }
@@ -169,7 +172,7 @@ impl Applier {
         self.shared.status.send_modify(|status| status.applied = height);
     }
 
-    /// Tells whoever waits for outcomes.
+    /// Publishes the new certified head, which wakes the readers that wait for outcomes.
     fn certified(&self, height: Height) {
         let Some(decision) = self.shared.or_halt(self.shared.state.decision(height)).flatten() else {
             return;

@@ -1,22 +1,26 @@
-//! Validators' signatures that held a moment ago: a vote comes again in a certificate, a batch when it is offered again.
+//! Bounded caches that the threads share. A cache hit gives the same result as the work that it saves.
 //!
-//! **Promise**: what is answered from memory is what the arithmetic said of the same key, message and signature.
+//! | cache | saves |
+//! |---|---|
+//! | [`SignatureCache`] | verifying a vote again inside a certificate, or the signature of a resent batch |
+//! | [`KeyCache`] | reading and decoding the producer's key for each event |
+//! | [`BatchCache`] | reading and decoding a recently checked batch for execution |
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use cybermesh_keys::Fast;
 use cybermesh_mempool::KnownKey;
-use cybermesh_proto::agree::Batch;
+use cybermesh_proto::consensus::Batch;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::keys::{MlDsa, SignatureCheck, Zip215Item};
 use cybermesh_proto::{BatchId, Digest, Height, Kid};
 use cybermesh_state::StateReader;
 
-/// 4,096 signatures, those of thirty views of 31 validators: as many more, and the older ones are forgotten.
+/// Each of the two generations has up to 4,096 signatures, enough for thirty views of 31 validators.
 const GENERATION: usize = 4096;
 
-/// The fast checks, each signature of a validator checked once.
+/// A signature verifier that remembers valid validator signatures by key, message and signature.
 #[derive(Default)]
 pub(crate) struct SignatureCache(Mutex<Generations>);
 
@@ -70,10 +74,12 @@ impl SignatureCheck for SignatureCache {
     }
 }
 
-/// 16,384 keys: every producer of a large network.
+/// The cache takes 16,384 keys of about 2 KB, enough for all producers of a large network. A full cache is
+/// cleared.
 const KEYS_MAX: usize = 16 * 1024;
 
-/// Keys that were read since the registry changed last: until it changes again, each is the same at every height up to its end.
+/// The keys that were read since the last change of the registry. Until the next change, an entry is valid up
+/// to the end height of its key.
 pub(crate) struct KeyCache(RwLock<CachedKeys>);
 
 struct CachedKeys {
@@ -88,7 +94,7 @@ impl KeyCache {
         Self(RwLock::new(CachedKeys { changed: state.newest().height, keys: BTreeMap::new() }))
     }
 
-    /// The registry is another one after this height.
+    /// Clears the cache, because the block at `height` may have changed the registry.
     pub(crate) fn changed(&self, height: Height) {
         let mut cached = self.0.write().unwrap_or_else(PoisonError::into_inner);
         *cached = CachedKeys { changed: height, keys: BTreeMap::new() };
@@ -112,10 +118,10 @@ impl KeyCache {
     }
 }
 
-/// 48 MiB of items: three full blocks.
+/// The cache takes 48 MiB of items, which is three full blocks.
 const BATCH_BYTES_MAX: usize = 48 * 1024 * 1024;
 
-/// The newest batches; the oldest leave first.
+/// Recently checked batches. The oldest batch is evicted first.
 #[derive(Default)]
 pub(crate) struct BatchCache(Mutex<CachedBatches>);
 
@@ -147,7 +153,7 @@ impl BatchCache {
         }
     }
 
-    /// Takes a batch out: a block is executed once.
+    /// Removes and returns a batch, because each batch is executed only once.
     pub(crate) fn take(&self, id: &BatchId) -> Option<Arc<Batch>> {
         let mut inner = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let batch = inner.batches.remove(id)?;
@@ -165,10 +171,10 @@ mod tests {
     fn only_the_same_valid_signature_hits_the_cache() {
         let cache = SignatureCache::default();
         let refused = |parts: [&[u8]; 3]| !cache.is_valid(parts, || false);
-        assert!(refused([b"key", b"message", b"signature"]), "one that does not hold");
-        assert!(cache.is_valid([b"key", b"message", b"signature"], || true), "it is not remembered");
+        assert!(refused([b"key", b"message", b"signature"]), "the signature is invalid");
+        assert!(cache.is_valid([b"key", b"message", b"signature"], || true), "a failure must not be cached");
         assert!(cache.is_valid([b"key", b"message", b"signature"], || panic!("checked again")));
-        assert!(refused([b"key", b"messages", b"ignature"]), "the same bytes, parted elsewhere");
+        assert!(refused([b"key", b"messages", b"ignature"]), "the same bytes are split differently");
         assert!(refused([b"other", b"message", b"signature"]));
     }
 

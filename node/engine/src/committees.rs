@@ -1,25 +1,26 @@
-//! Whose signatures count, by epoch; and which validator is behind a link.
+//! The committees of recent epochs, and the mapping between links and validators.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock};
 
 use cybermesh_consensus::codec;
-use cybermesh_proto::agree::{Committee, Validator};
+use cybermesh_proto::consensus::{Committee, Validator};
 use cybermesh_proto::network::{Destination, Peer};
 use cybermesh_proto::wire::Fixed;
 use cybermesh_proto::{Epoch, Height, ValidatorIndex};
 
-/// 64 epochs before the present one: evidence and certificates of older ones are judged by nobody here.
+/// The node keeps the committees of 64 epochs. Evidence and certificates of older epochs are not verified.
 const EPOCHS_KEPT: usize = 64;
 
-/// All threads read these; the thread of the core writes them, once for each epoch.
+/// The known committees and links, readable by all threads. The consensus thread adds one committee per
+/// epoch.
 pub(crate) struct Committees {
     epochs: RwLock<BTreeMap<Epoch, Arc<Committee>>>,
     links: RwLock<BTreeMap<Peer, Fixed<32>>>,
 }
 
 impl Committees {
-    /// From what a start found, the present one last.
+    /// Creates the table from the recovered committees.
     pub(crate) fn new(known: Vec<Arc<Committee>>) -> Self {
         let epochs = known.into_iter().map(|one| (one.epoch, one)).collect();
         Self { epochs: RwLock::new(epochs), links: RwLock::default() }
@@ -29,7 +30,7 @@ impl Committees {
         self.epochs.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A new epoch has begun.
+    /// Adds the committee of a new epoch.
     pub(crate) fn insert(&self, committee: Arc<Committee>) {
         let mut epochs = self.epochs.write().unwrap_or_else(PoisonError::into_inner);
         epochs.insert(committee.epoch, committee);
@@ -48,17 +49,17 @@ impl Committees {
         self.read().values().cloned().collect()
     }
 
-    /// The committee of the present epoch.
+    /// The committee of the current epoch.
     pub(crate) fn current(&self) -> Option<Arc<Committee>> {
         self.read().last_key_value().map(|(_, committee)| Arc::clone(committee))
     }
 
-    /// The height at which an epoch ended: the root of the next one.
+    /// Returns the height at which an epoch ended, which is the root of the next epoch.
     pub(crate) fn end_of(&self, epoch: Epoch) -> Option<Height> {
         self.read().get(&epoch.next()).map(|next| next.root.height)
     }
 
-    /// The present members and those before them, who are still talked to.
+    /// Returns the validators of the current and the previous epoch. The node keeps links to both sets.
     pub(crate) fn members(&self) -> Vec<Validator> {
         let epochs = self.read();
         let members = epochs.values().rev().take(2).flat_map(|committee| committee.set.iter());
@@ -66,28 +67,31 @@ impl Committees {
         by_key.into_values().collect()
     }
 
-    /// A link to the holder of a network key.
+    /// Records a new link with the network key of its peer.
     pub(crate) fn on_connected(&self, peer: Peer, key: Fixed<32>) {
         self.links.write().unwrap_or_else(PoisonError::into_inner).insert(peer, key);
     }
 
-    /// The link is gone.
+    /// Removes a closed link.
     pub(crate) fn on_disconnected(&self, peer: Peer) {
         self.links.write().unwrap_or_else(PoisonError::into_inner).remove(&peer);
     }
 
-    /// Network keys of all links.
+    /// Returns the network keys of all connected peers.
     pub(crate) fn links(&self) -> Vec<[u8; 32]> {
         self.links.read().unwrap_or_else(PoisonError::into_inner).values().map(|key| key.0).collect()
     }
 
-    /// The network key of the holder of a link.
+    /// Returns the network key of a connected peer.
     pub(crate) fn key_of(&self, peer: Peer) -> Option<Fixed<32>> {
         self.links.read().unwrap_or_else(PoisonError::into_inner).get(&peer).copied()
     }
 
-    /// Where a question for a validator goes: to itself, or else to any peer that there is a link to, another one in each turn. All validators
-    /// that this node knows may have been replaced since; any linked peer can answer as well.
+    /// Returns the destination of a request for a validator: the validator if it is connected, or else
+    /// another peer, rotating with `turn`.
+    ///
+    /// All validators that this node knows may have been replaced, and any connected peer can answer the
+    /// request.
     pub(crate) fn destination_for(&self, key: Fixed<32>, turn: usize) -> Destination {
         let links = self.links.read().unwrap_or_else(PoisonError::into_inner);
         if links.values().any(|linked_key| *linked_key == key) {
@@ -104,7 +108,7 @@ impl Committees {
         links.iter().rfind(|(_, linked_key)| **linked_key == key).map(|(peer, _)| *peer)
     }
 
-    /// The place that the holder of a link has in an epoch.
+    /// Returns the validator index of a connected peer in an epoch.
     pub(crate) fn index_of(&self, peer: Peer, epoch: Epoch) -> Option<ValidatorIndex> {
         let key = self.key_of(peer)?;
         let committee = self.of(epoch)?;
@@ -122,7 +126,7 @@ impl codec::Committees for Committees {
     }
 }
 
-/// The place of a key in a committee.
+/// Returns the index of the validator with this Ed25519 key.
 pub(crate) fn validator_index(committee: &Committee, key: &Fixed<32>) -> Option<ValidatorIndex> {
     committee.set.iter().position(|member| member.ed25519 == *key).and_then(ValidatorIndex::new)
 }

@@ -1,11 +1,12 @@
-//! The thread of the core, which is also the one that signs statements and writes the safety record.
-//!
-//! **Promises**: effects are performed in their order; a record that a step asked for is on disk before the core hears so;
-//! one sync serves all records that were asked for since the last one. Nothing here waits for payload or for a peer.
+//! The `consensus` thread, which drives the consensus core.
 //!
 //! ```text
-//!   answers, messages, timers ─▶ step ─▶ effects: sign here · write the record here · the rest to other threads
+//!   messages, timers, results ─▶ Core::step ─▶ effects: sign · write the safety record · send · pass to other threads
 //! ```
+//!
+//! The thread signs and sends all consensus statements, including attestations. Effects are performed in
+//! order. The core gets `Input::Persisted` only after the safety record is synced, and one sync covers all
+//! records since the previous sync. The thread never waits for payload or for a peer.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -19,7 +20,7 @@ use cybermesh_consensus::{
 };
 use cybermesh_keys::sign_statement;
 use cybermesh_mempool::Input as BatchInput;
-use cybermesh_proto::agree::{Committee, Signed, Statement, Validator};
+use cybermesh_proto::consensus::{Committee, Signed, Statement, Validator};
 use cybermesh_proto::network::Destination;
 use cybermesh_proto::{Height, TimeUs, ValidatorIndex};
 use cybermesh_state::RecordFile;
@@ -31,34 +32,35 @@ use crate::mailbox::Taken;
 use crate::messages::{ApplyMsg, PayloadWrite, WorkerTask};
 use crate::shared::Shared;
 
-/// 32 inputs between two syncs of the record: more would make the first of them wait.
+/// The thread handles at most 32 queued inputs between two syncs of the safety record, which bounds the delay
+/// of the first input.
 const BURST: usize = 32;
-/// 50 ms between two looks at where the core stands.
+/// The status is updated at most every 50 ms.
 const STATUS_EVERY: Duration = Duration::from_millis(50);
-/// 4 heartbeats: how long a clock that was far from this one counts as such.
+/// An observed clock skew counts for 4 heartbeat intervals.
 const SKEW_HEARTBEATS: u32 = 4;
-/// 1 s without following the chain until a node that took part counts as left behind: blocks overtake each other all the time.
+/// A ready node may be behind for 1 s before it stops being ready, because blocks often arrive out of order.
 const BEHIND_GRACE: Duration = Duration::from_secs(1);
 
-/// The core with what only its thread may touch.
+/// The state of the `consensus` thread.
 pub(crate) struct ConsensusTask {
     pub(crate) shared: Arc<Shared>,
     pub(crate) core: Core,
     pub(crate) file: RecordFile,
     pub(crate) writer: Writer,
-    /// Called when everything that was lost is held again.
+    /// The callback for the end of the recovery from a lost store.
     pub(crate) on_recovered: Box<dyn FnMut() -> Result<(), String> + Send>,
     /// The newest record that is not on disk.
     record: Option<Box<SafetyRecord>>,
     local_inputs: VecDeque<Input>,
     timers: Timers,
     clock: TimeUs,
-    /// Whose clock was far from this one, and when.
+    /// The validators whose clocks were far from the local clock, with the time of the last observation.
     skewed: BTreeMap<ValidatorIndex, Instant>,
-    /// Since when it has not followed the chain.
+    /// The time since which the node has been behind the chain.
     behind_since: Option<Instant>,
     heartbeat: Duration,
-    /// How many questions were asked.
+    /// The number of sync requests so far, which rotates their destination.
     requests: usize,
     status_updated: Option<Instant>,
 }
@@ -90,7 +92,7 @@ impl ConsensusTask {
         }
     }
 
-    /// Performs the first effects, then whatever follows, until the end.
+    /// Performs the initial effects, and then runs the thread until the engine stops.
     pub(crate) fn run(mut self, first: Vec<Effect>) {
         self.perform_all(first);
         let mut since_sync = 0;
@@ -143,7 +145,7 @@ impl ConsensusTask {
         let shared = Arc::clone(&self.shared);
         match effect {
             Effect::Sign(statement) => self.sign(*statement),
-            // One that waits is replaced: writing the newest is enough.
+            // The new record replaces an unwritten record, because only the newest has to be on disk.
             Effect::Persist(record) => self.record = Some(record),
             Effect::Send(to, outbound) => {
                 let (kind, bytes) = codec::encode(&outbound);
@@ -213,7 +215,7 @@ impl ConsensusTask {
         }
     }
 
-    /// Signs a statement; the answer is the next thing that the core hears.
+    /// Signs a statement, and queues the result for the core ahead of all messages and timers.
     fn sign(&mut self, statement: ToSign) {
         let signed = match statement {
             ToSign::Proposal(one) => self.signed(one).map(SignedStatement::Proposal),
@@ -236,7 +238,7 @@ impl ConsensusTask {
         signed.map_err(|error| tracing::error!(event = "signer_failed", %error)).ok()
     }
 
-    /// One write, one sync, then the core may go on.
+    /// Writes and syncs the safety record, and then notifies the core.
     fn persist(&mut self, record: &SafetyRecord) {
         let slot = self.writer.write(record);
         let begin = Instant::now();
@@ -264,7 +266,7 @@ impl ConsensusTask {
         self.shared.mempool.send(BatchInput::EpochStarted(committee).into());
     }
 
-    /// Says where the core stands; seldom, since people and health checks read it.
+    /// Publishes the status for operators and health checks, at most once per [`STATUS_EVERY`].
     fn update_status(&mut self) {
         if self.status_updated.is_some_and(|status_updated| status_updated.elapsed() < STATUS_EVERY) {
             return;
@@ -288,37 +290,39 @@ impl ConsensusTask {
         });
     }
 
-    /// Why this node cannot take part now.
+    /// Returns the reason why the node cannot take part in consensus, if there is one.
     fn not_ready_reason(&mut self, linked: &[[u8; 32]]) -> Option<String> {
         let set = &self.core.committee().set;
-        // One of more than f is honest, and its clock right: this one is wrong, and votes for nobody's blocks.
+        // More than f validators include an honest one with a correct clock. So the local clock is wrong, and
+        // the node cannot vote.
         if self.skewed.len() > set.f() {
-            return Some("its clock is far from the others'".into());
+            return Some("the node's clock is far from the clocks of the other validators".into());
         }
         let is_reachable =
             |one: &&Validator| one.ed25519 == self.shared.key || linked.contains(&one.libp2p.0);
         let (reachable, needed) = (set.iter().filter(is_reachable).count(), set.q());
         if reachable < needed {
             return Some(format!(
-                "sees {reachable} validators, itself among them; a decision takes {needed}"
+                "the node reaches {reachable} of the {needed} validators that a quorum needs, counting itself"
             ));
         }
         if let Some(height) = self.core.missing_blocks_above() {
             return Some(format!(
-                "nobody sends it the blocks above height {height}: its peers may keep them no longer; connect it to one that \
-                 keeps all blocks"
+                "no peer sends the blocks above height {height}; the peers may have pruned them, so connect the node \
+                 to a peer that keeps all blocks"
             ));
         }
         if validator_index(self.core.committee(), &self.shared.key).is_none() {
-            return Some("is no validator of this epoch".into());
+            return Some("the node is not a validator in this epoch".into());
         }
         if !self.core.is_ready() {
-            return Some("asks the others what it signed before".into());
+            return Some("the node is asking its peers for the statements that it signed earlier".into());
         }
-        self.is_behind().then(|| "catches up with the others: it cannot judge new blocks yet".into())
+        self.is_behind().then(|| "the node is catching up and cannot validate new blocks yet".into())
     }
 
-    /// One that starts has to follow before it counts as taking part: who then stops the next node relies on it.
+    /// Returns whether the node is behind the chain. A starting node gets no grace period, because a rolling
+    /// restart relies on its readiness.
     fn is_behind(&mut self) -> bool {
         if self.core.is_caught_up() {
             self.behind_since = None;
@@ -334,14 +338,14 @@ fn halt_reason(halt: &Halt) -> String {
         Halt::Failed(Failure::Storage) => "a write or sync failed".into(),
         Halt::Failed(Failure::Signer) => "the signer failed".into(),
         Halt::Diverged { height, own, certified } => format!(
-            "at height {height} this node's result is {own}, the certified one is {certified}: its state cannot be trusted; \
-             make its home anew and let it catch up"
+            "at height {height} this node's result is {own}, but the certified result is {certified}; the local \
+             state cannot be trusted, so recreate the home and let the node catch up"
         ),
         Halt::Invariant { rule, what } => format!("rule R{rule} is broken in this node's own state: {what}"),
     }
 }
 
-/// Nine kinds.
+/// The timers of the core, one slot for each kind.
 #[derive(Default)]
 pub(crate) struct Timers([Option<(Instant, Timer)>; 9]);
 
@@ -360,19 +364,19 @@ const fn kind(timer: Timer) -> usize {
 }
 
 impl Timers {
-    /// Starts a timer.
+    /// Starts a timer, replacing a running timer of the same kind.
     pub(crate) fn start(&mut self, timer: Timer, after: Duration) {
         if let Some(slot) = self.0.get_mut(kind(timer)) {
             *slot = Instant::now().checked_add(after).map(|at| (at, timer));
         }
     }
 
-    /// When the next one runs out.
+    /// Returns the earliest deadline.
     pub(crate) fn next(&self) -> Option<Instant> {
         self.0.iter().flatten().map(|(at, _)| *at).min()
     }
 
-    /// Takes one that has run out.
+    /// Removes and returns an expired timer.
     pub(crate) fn take_expired(&mut self) -> Option<Timer> {
         let now = Instant::now();
         let slot = self.0.iter_mut().find(|slot| slot.is_some_and(|(at, _)| at <= now))?;

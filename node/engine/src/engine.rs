@@ -1,4 +1,4 @@
-//! Starting and ending: the threads, what they own, and in which order they go.
+//! Starts and stops the threads of the engine.
 
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use cybermesh_consensus::{Config, Core, Effect};
 use cybermesh_keys::Signer;
-use cybermesh_proto::agree::Committee;
+use cybermesh_proto::consensus::Committee;
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::network::Network;
@@ -27,29 +27,29 @@ use crate::shared::{Shared, SharedParts};
 use crate::verifier::InboundSink;
 use crate::{admission, payload_writer, verifier};
 
-/// What an engine is made of.
+/// The inputs of [`Engine::start`].
 pub struct EngineParts {
-    /// The chain.
+    /// The genesis of the chain.
     pub genesis: Arc<TrustedGenesis>,
     /// The validator's key.
     pub signer: Arc<dyn Signer>,
-    /// Times of the core.
+    /// The timing of the consensus core.
     pub core: Config,
-    /// The file of the safety record, and what was found in it.
+    /// The file of the safety record, and its contents at startup.
     pub record: (RecordFile, FoundRecord),
-    /// Whether a store was lost, and how to forget that once everything is held again.
+    /// Whether a store was lost and has not been recovered yet.
     pub lost_store: bool,
-    /// Called when everything that was lost is held again; its error ends the engine.
+    /// The callback for the end of the recovery from a lost store. An error halts the engine.
     pub on_recovered: Box<dyn FnMut() -> Result<(), String> + Send>,
-    /// Batches, blocks, certificates.
+    /// The store of batches, blocks and certificates.
     pub payload: PayloadStore,
-    /// The state.
+    /// The state store.
     pub state: StateStore,
-    /// The network.
+    /// The network through which the engine reaches its peers.
     pub network: Arc<dyn Network>,
-    /// How many threads check batches; 1 where several nodes share a machine.
+    /// The number of worker threads. Use 1 if several nodes share a machine.
     pub workers: usize,
-    /// Where metrics are registered.
+    /// The registry for the metrics of the engine.
     pub metrics: prometheus::Registry,
 }
 
@@ -61,7 +61,7 @@ pub struct Engine {
 }
 
 impl Engine {
-    /// Reads what the stores hold and starts the threads.
+    /// Recovers from the stores and starts the threads.
     pub fn start(parts: EngineParts) -> Result<Self, EngineError> {
         let key = parts.signer.bundle().key(Algorithm::Ed25519).and_then(|key| key.try_into().ok());
         let key = Fixed(key.ok_or_else(|| EngineError::Start("the signer has no Ed25519 key".into()))?);
@@ -80,7 +80,7 @@ impl Engine {
         };
         let Recovered { start, writer, committees } = recovery.read()?;
         let committee = start.committee.clone();
-        // After the last decision of an epoch nothing more of it is executed.
+        // No block of an epoch is executed after the decision that ends the epoch.
         let epoch = if start.next.is_some() { committee.epoch.next() } else { committee.epoch };
         let certified =
             certified(parts.genesis.chain(), &reader, start.certified.as_ref().map(|pair| pair.0.height))?;
@@ -154,20 +154,21 @@ impl Engine {
         thread("consensus", Box::new(move || consensus.run(effects)))
     }
 
-    /// The way in for readers and submitters.
+    /// Returns the handle for reading the chain and submitting items.
     #[must_use]
     pub const fn handle(&self) -> &EngineHandle {
         &self.handle
     }
 
-    /// For the network: what it has to tell. Never waits.
+    /// Returns the sink to which the network delivers its events.
     #[must_use]
     pub fn inbound_sink(&self) -> InboundSink {
         InboundSink(Arc::clone(&self.shared))
     }
 
-    /// Ends all threads and waits for them. What was not on disk is as if the power had gone: nothing that left depends on it.
-    /// If a thread had panicked, this goes on with its panic.
+    /// Stops and joins all threads, and propagates the panic of a thread.
+    ///
+    /// Unwritten data is discarded as in a power loss. No sent message depends on such data.
     pub fn stop(self) {
         self.shared.close();
         let mut panicked = None;
@@ -191,7 +192,7 @@ fn certified(
     let height = height.unwrap_or(Height::ZERO);
     Ok(match state.decision(height)? {
         Some(decision) => CertifiedHead { height, decision: decision.hash(), time_us: decision.time_us },
-        // Nothing is certified yet: the genesis stands for it.
+        // The genesis is the head until the first decision is certified.
         None => {
             CertifiedHead { height: Height::ZERO, decision: DecisionHash(chain.0), time_us: TimeUs::ZERO }
         }

@@ -1,40 +1,43 @@
-//! Which gossip is passed on: what holds, but of each author no more than an honest one says.
+//! Limits the forwarded gossip of each author to the rate of an honest validator.
 //!
-//! Whoever judges a message good has it sent to everybody else. Without a bound a liar's signature would be enough to have all
-//! honest nodes multiply what it says.
+//! Every accepted message is forwarded to other nodes. Without a limit, all honest nodes would amplify a
+//! validly signed flood from a Byzantine validator.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use cybermesh_proto::agree::Heartbeat;
+use cybermesh_proto::consensus::Heartbeat;
 use cybermesh_proto::peer::Kind;
 use cybermesh_proto::{Epoch, TimeUs, ValidatorIndex};
 
-/// 1 s.
+/// The counts are reset every second.
 const WINDOW: Duration = Duration::from_secs(1);
 
-/// How many messages of one kind by one author, or evidence against it, are passed on in a [`WINDOW`].
+/// Returns the number of messages of a kind that are forwarded per author and [`WINDOW`]. Evidence counts for
+/// its offender.
 const fn limit(kind: Kind) -> u32 {
     match kind {
-        // 256: one who leads every other view, with views of 2 ms.
+        // The limit allows a validator to lead every second view, with views of 2 ms.
         Kind::Proposal => 256,
-        // 16: honest ones say the others a few times in a second.
+        // An honest validator sends the other kinds only a few times per second.
         _ => 16,
     }
 }
 
-/// What was passed on lately.
+/// The counts of the current window, and the newest heartbeats.
 #[derive(Default)]
 pub(crate) struct GossipLimiter {
     since: Option<Instant>,
     counts: BTreeMap<(Kind, ValidatorIndex), u32>,
-    /// The last heartbeat that was taken of each author.
+    /// The last accepted heartbeat of each author.
     heartbeats: BTreeMap<ValidatorIndex, (Epoch, TimeUs)>,
 }
 
 impl GossipLimiter {
-    /// Whether a heartbeat is taken: it comes from its author, or is newer than the last one. A replayed heartbeat looks like a wrong
-    /// clock, and those of f + 1 authors would make this node report that it is not ready.
+    /// Accepts a heartbeat that comes directly from its author or is newer than the author's last one.
+    ///
+    /// A replayed heartbeat looks like a wrong clock, and replays for f + 1 authors would make this node
+    /// report that it is not ready.
     pub(crate) fn accepts_heartbeat(
         &mut self,
         heartbeat: &Heartbeat,
@@ -49,7 +52,7 @@ impl GossipLimiter {
         true
     }
 
-    /// Whether one more message is passed on.
+    /// Counts a message, and returns whether it is within the limit.
     pub(crate) fn may_forward(&mut self, now: Instant, kind: Kind, author: ValidatorIndex) -> bool {
         if self.since.is_none_or(|since| now.duration_since(since) >= WINDOW) {
             self.since = Some(now);

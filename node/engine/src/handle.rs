@@ -1,9 +1,18 @@
-//! What a running engine offers to those who ask and submit: APIs, sources, the command line of the same process.
+//! The handle through which the API and the bus read the chain and submit items, and the queues behind it.
+//!
+//! Each submitter has its own queue, and the queues are served fairly by bytes, so a flood delays only its
+//! sender. An item enters its queue immediately. No slot is reserved for a waiting future, so a client that
+//! stops reading its answers delays no other client.
+//!
+//! **Limits**: each submitter may queue 24 MiB ([`Mailbox`]), and further items are refused with
+//! `mempool.full`. Above [`SWEEP_ABOVE`] in total, the queues drop items whose submitter no longer waits for
+//! the answer. All other items count against the memory budget of the API. The total is therefore bounded,
+//! even if a flooding client keeps reconnecting.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use cybermesh_proto::agree::ItemKind;
+use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::{Code, DecisionHash, Digest, Epoch, Height, ItemId, Refusal, TimeUs, View};
 use cybermesh_state::{PayloadStore, StateReader};
@@ -16,94 +25,94 @@ use crate::mailbox::{Mailbox, Taken};
 /// The newest certified decision.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct CertifiedHead {
-    /// Its height.
+    /// The height of the decision.
     pub height: Height,
-    /// Its hash.
+    /// The hash of the decision.
     pub decision: DecisionHash,
-    /// The time of its block.
+    /// The time of the decided block.
     pub time_us: TimeUs,
 }
 
-/// What an engine can do now.
+/// Whether the node takes part in consensus.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum NodeState {
-    /// It takes part.
+    /// The node takes part in consensus.
     Ready,
-    /// It is not ready yet, or not any more for a while, and why.
+    /// The node is temporarily not ready, for the given reason.
     Waiting(String),
-    /// It keeps no promise any more: it neither votes nor serves, and says what happened.
+    /// The node has halted for the given reason, and neither votes nor serves.
     Halted(String),
 }
 
-/// Where an engine stands.
+/// The progress and readiness of the engine.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Status {
-    /// What it can do.
+    /// The readiness of the node.
     pub state: NodeState,
-    /// Its epoch.
+    /// The current epoch.
     pub epoch: Epoch,
-    /// Its view.
+    /// The current view.
     pub view: View,
     /// The newest applied height.
     pub applied: Height,
     /// The newest certified height.
     pub certified: Height,
-    /// Items admitted that are not final.
+    /// The number of admitted items without a final outcome.
     pub waiting: u64,
-    /// Network keys of the members there is a link to.
+    /// The network keys of the connected peers.
     pub linked: Vec<[u8; 32]>,
 }
 
-/// That an item was admitted: every check before a block was passed, and this node will have it decided.
+/// The confirmation that an item passed all admission checks, and that this node will try to get it decided.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Admitted {
-    /// Its identity: its outcome is found by it.
+    /// The id under which the outcome of the item can be looked up.
     pub id: ItemId,
-    /// Whether it was known already: admitted, or decided.
+    /// Whether the item was already admitted or decided.
     pub known: bool,
 }
 
-/// An admitted item that leaves this node without an outcome: it may be handed in again, here or elsewhere.
+/// An admitted item that this node dropped without an outcome. The item may be submitted again to any node.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Dropped {
-    /// Which one.
+    /// The id of the item.
     pub id: ItemId,
-    /// Why.
+    /// The reason why the item was dropped.
     pub reason: Refusal,
 }
 
-/// Where the answer to an item comes that was handed in.
+/// The receiver for the result of an enqueued submission.
 pub type PendingAdmission = oneshot::Receiver<Result<Admitted, Refusal>>;
 
-/// Waits for the answer to an item that was handed in.
+/// Waits for the result of an enqueued submission.
 pub async fn answer(answered: PendingAdmission) -> Result<Admitted, Refusal> {
-    answered.await.map_err(|_| Refusal::new(Code::NodeStopping, "the engine has ended"))?
+    answered.await.map_err(|_| Refusal::new(Code::NodeStopping, "the engine has stopped"))?
 }
 
-/// 4,096 items that left; who reads too slowly misses some.
+/// The channel buffers 4,096 dropped items. A slow subscriber misses the oldest.
 const DROPPED_MAX: usize = 4096;
 
-/// The way into a running engine; to be cloned.
+/// A cloneable handle to a running engine.
 #[derive(Clone)]
 pub struct EngineHandle {
-    /// The chain.
+    /// The genesis of the chain.
     pub genesis: Arc<TrustedGenesis>,
     /// The state, its proofs and logs.
     pub state: StateReader,
     /// Batches, blocks and certificates.
     pub payload: Arc<PayloadStore>,
-    /// The newest certified decision; changes when one is on disk.
+    /// The newest certified decision, updated after its certificate is on disk.
     pub certified: watch::Receiver<CertifiedHead>,
-    /// Where the engine stands.
+    /// The status of the engine.
     pub status: watch::Receiver<Status>,
-    /// What the bus edge and the writer of the state tell each other.
+    /// The exchange between the Kafka consumer and the `apply` thread.
     pub bus_feed: Arc<BusFeed>,
     pub(crate) dropped: broadcast::Sender<Dropped>,
     pub(crate) submissions: Submissions,
 }
 
 impl EngineHandle {
-    /// A door to whoever takes the submissions.
+    /// Creates a handle that puts submitted items into `submissions`.
     #[must_use]
     pub fn new(
         genesis: Arc<TrustedGenesis>,
@@ -117,13 +126,14 @@ impl EngineHandle {
         Self { genesis, state, payload, certified, status, bus_feed, dropped, submissions }
     }
 
-    /// Hands an item in and waits until it is admitted or refused. If the future is dropped, the item may still be admitted.
+    /// Submits an item and waits until it is admitted or refused. If the future is dropped, the item may
+    /// still be admitted.
     pub async fn submit(&self, from: Submitter, kind: ItemKind, bytes: Vec<u8>) -> Result<Admitted, Refusal> {
         answer(self.enqueue(from, kind, bytes)?).await
     }
 
-    /// Hands an item in without waiting: [`answer`] has the answer later. Answers to one submitter come in the order of its calls,
-    /// except that refusals may come before.
+    /// Submits an item without waiting. [`answer`] awaits the result. A submitter gets its results in
+    /// submission order, except that refusals may come earlier.
     pub fn enqueue(
         &self,
         from: Submitter,
@@ -135,62 +145,66 @@ impl EngineHandle {
         Ok(answered)
     }
 
-    /// Whether a submitter that has much more to hand in should go on: half of its queue is free.
+    /// Returns whether at least half of the submitter's queue is free. A bulk submitter should pause
+    /// otherwise.
     #[must_use]
     pub fn has_capacity(&self, from: Submitter) -> bool {
         self.submissions.is_half_free(from)
     }
 
-    /// Items that leave without an outcome from now on. Who reads too slowly misses some, and finds no outcome either.
+    /// Subscribes to dropped items. A slow subscriber misses some of them, and will find no outcome for those
+    /// items either.
     #[must_use]
     pub fn dropped(&self) -> broadcast::Receiver<Dropped> {
         self.dropped.subscribe()
     }
 }
 
-/// 1 KiB that each item counts besides its bytes: its place in the queue and the way back for its answer. 24,576 tiny items fill a queue.
+/// Each item counts 1 KiB beyond its length, for its queue slot and its answer channel. A queue takes at most
+/// 24,576 items.
 pub const SUBMISSION_BYTES: usize = 1024;
-/// 32 MiB in all queues, more than one submitter can have: beyond that, abandoned items are dropped.
+/// Abandoned items are dropped when all queues together exceed 32 MiB, which is more than one submitter can
+/// queue.
 const SWEEP_ABOVE: usize = 32 * 1024 * 1024;
-/// 8 MiB are handed in between two sweeps, because a sweep visits every item.
+/// A sweep runs only once per 8 MiB of submissions, because it visits every item.
 const SWEEP_EVERY: usize = 8 * 1024 * 1024;
 
 /// The sender of a submitted item.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Submitter {
-    /// A client with the certificate of this SHA-256, over however many connections.
+    /// A client identified by the SHA-256 of its certificate, across all its connections.
     Certificate(Digest),
     /// A client without a certificate, known by its connection alone.
     Connection(u64),
     /// The sources on the bus.
     Bus,
-    /// This node, about the records that it published.
+    /// This node, when it reports the records that it published.
     Reports,
 }
 
-/// Where the answer to a submission goes.
+/// The sender for the result of a submission.
 pub(crate) type Answer = oneshot::Sender<Result<Admitted, Refusal>>;
 
-/// An item handed in, and where the answer goes.
+/// A submitted item with the channel for its result.
 pub struct Submission {
     /// The kind of the item.
     pub kind: ItemKind,
-    /// Its bytes as they came.
+    /// The unverified bytes of the item.
     pub bytes: Vec<u8>,
-    /// Where the answer goes.
+    /// The sender for the result.
     pub answer: oneshot::Sender<Result<Admitted, Refusal>>,
 }
 
-/// All queues of submitters; to be cloned.
+/// The queues of all submitters. Clones share the queues.
 #[derive(Clone)]
 pub struct Submissions {
     queues: Arc<Mailbox<Submission, Submitter>>,
-    /// The bytes that were handed in since the last sweep.
+    /// The number of bytes submitted since the last sweep.
     unswept: Arc<AtomicUsize>,
 }
 
 impl Submissions {
-    /// Empty queues, and where they count what they refuse.
+    /// Creates empty queues that count their refusals in `refused`.
     #[must_use]
     pub fn new(refused: IntCounter) -> Self {
         Self { queues: Arc::new(Mailbox::with_item_cost(SUBMISSION_BYTES, refused)), unswept: Arc::default() }
@@ -206,9 +220,9 @@ impl Submissions {
         if self.queues.offer(from, submission.bytes.len(), submission) {
             Ok(())
         } else if self.queues.is_closed() {
-            Err(Refusal::new(Code::NodeStopping, "the engine has ended"))
+            Err(Refusal::new(Code::NodeStopping, "the engine has stopped"))
         } else {
-            Err(Refusal::new(Code::MempoolFull, "too many submissions of this client wait"))
+            Err(Refusal::new(Code::MempoolFull, "the submission queue of this client is full"))
         }
     }
 
@@ -217,7 +231,7 @@ impl Submissions {
         self.queues.is_half_free(&from)
     }
 
-    /// Waits for the next item; `None` after the end.
+    /// Waits for the next item. Returns `None` once the queues are closed.
     #[must_use]
     pub fn take(&self) -> Option<Submission> {
         match self.queues.take(None) {
@@ -226,7 +240,7 @@ impl Submissions {
         }
     }
 
-    /// The next item, if one waits.
+    /// Returns the next item without waiting.
     #[must_use]
     pub fn try_take(&self) -> Option<Submission> {
         self.queues.try_take()
@@ -237,7 +251,7 @@ impl Submissions {
         self.queues.close();
     }
 
-    /// How many items wait.
+    /// Returns the number of queued items.
     pub(crate) fn depth(&self) -> usize {
         self.queues.depth()
     }
@@ -262,7 +276,7 @@ mod tests {
             let flood: Vec<_> = (0..23).map(|_| put(Submitter::Connection(connection))).collect();
             drop(flood);
             others.extend([put(Submitter::Bus), put(Submitter::Connection(0))]);
-            assert!(submissions.depth() <= others.len() + 40, "{} MiB wait", submissions.depth());
+            assert!(submissions.depth() <= others.len() + 40, "{} MiB are queued", submissions.depth());
         }
         let served = std::iter::from_fn(|| submissions.try_take()).filter(|one| !one.answer.is_closed());
         assert_eq!(served.count(), others.len());

@@ -6,7 +6,9 @@ use std::sync::Arc;
 
 use cybermesh_executor::applied::DecidedItem;
 use cybermesh_mempool::{CheckedItem, Input as BatchInput};
-use cybermesh_proto::agree::{Attestation, Batch, Block, Branch, Decision, DecisionCertificate, EpochChange};
+use cybermesh_proto::consensus::{
+    Attestation, Batch, Block, Branch, Decision, DecisionCertificate, EpochChange,
+};
 use cybermesh_proto::network::{Peer, RawMessage};
 use cybermesh_proto::wire::Verified;
 use cybermesh_proto::{BatchId, Epoch, Height};
@@ -14,7 +16,7 @@ use tokio::sync::oneshot;
 
 use crate::handle::Answer;
 
-/// What the desk is told.
+/// A message to the `mempool` thread.
 pub(crate) enum MempoolMsg {
     /// An input that goes to the batch state machine unchanged.
     Input(BatchInput),
@@ -32,21 +34,21 @@ impl From<BatchInput> for MempoolMsg {
     }
 }
 
-/// Something to keep.
+/// A message to the `payload_writer` thread.
 pub(crate) enum PayloadWrite {
-    /// A block; the core and the executor wait for it.
+    /// Stores a block, and then notifies the `consensus` and `apply` threads.
     Block(Arc<Block>),
-    /// A verified batch; the desk waits for it.
+    /// Stores a batch, and then notifies the `mempool` thread.
     Batch(BatchId, Arc<[u8]>),
-    /// A certificate with its decision, and the epoch change that it makes; the core waits for it.
+    /// Stores a certificate and its epoch change, if any, and then notifies the `consensus` thread.
     Certificate(Box<(Decision, DecisionCertificate)>, Option<Box<EpochChange>>),
-    /// Batches to delete: no block has ordered them, and none ever will.
+    /// Deletes batches that no block has ordered or can still order.
     DeleteBatches(Vec<BatchId>),
 }
 
-/// What the thread is told.
+/// A message to the `apply` thread.
 pub(crate) enum ApplyMsg {
-    /// This block is decided; it follows the one told before.
+    /// The next block of the chain is decided.
     Decide(Arc<Block>),
     /// The result of this height may be written, with this attestation.
     Commit(Height, Option<Box<Attestation>>),
@@ -56,30 +58,31 @@ pub(crate) enum ApplyMsg {
     Certified(Height),
 }
 
-/// Something that takes long.
+/// A slow task for the `worker` threads.
 pub(crate) enum WorkerTask {
-    /// A batch or blocks, as they arrived.
+    /// Decodes and verifies a batch or a response with blocks.
     Verify(RawMessage),
-    /// A batch whose items are to be checked.
+    /// Checks the items of a batch.
     CheckBatch(Arc<Verified<Batch>>),
-    /// A batch on disk that the mempool has to know again.
+    /// Loads a stored batch and checks it again for the mempool.
     Reload(BatchId),
-    /// A peer asks for a batch.
+    /// Sends a requested batch to a peer.
     SendBatch(Peer, BatchId),
-    /// A peer asks for blocks.
+    /// Sends requested blocks to a peer.
     SendBlocks(Peer, Branch),
-    /// A peer lacks the epoch change out of an epoch.
+    /// Sends a peer the epoch change that ended this epoch.
     EpochChange(Peer, Epoch),
 }
 
-/// 64 KiB: what most batches under load have; hundreds may be asked for at once.
+/// A batch task costs 64 KiB, the typical batch size under load. A peer can therefore request hundreds of
+/// batches at once.
 const BATCH_COST: usize = 64 * 1024;
 
-/// 1 MiB: reading a chain of blocks takes as long as checking so much.
+/// A request for blocks costs 1 MiB, because reading the blocks takes as long as checking 1 MiB.
 const BLOCKS_COST: usize = 1024 * 1024;
 
 impl WorkerTask {
-    /// What it counts in the line of the peer that caused it.
+    /// Returns the cost of the task in the queue of the peer that caused it.
     pub(crate) fn bytes(&self) -> usize {
         match self {
             Self::Verify(raw) => raw.bytes.len(),

@@ -1,13 +1,14 @@
-//! What a core starts from, read from the stores.
+//! Reads the start state of the consensus core from the stores.
 //!
-//! **Promise**: nothing is guessed. What the stores lack makes the core ask its peers; what contradicts itself ends the start.
+//! Recovery never guesses. The core requests missing data from its peers, and inconsistent stores fail the
+//! start.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cybermesh_consensus::record::Writer;
 use cybermesh_consensus::{Config, Generation, Quarantine, SafetyRecord, Start, StoredRecord};
-use cybermesh_proto::agree::{
+use cybermesh_proto::consensus::{
     Attestation, Block, Committee, Decision, DecisionCertificate, EpochChange, Header,
 };
 use cybermesh_proto::genesis::TrustedGenesis;
@@ -17,13 +18,13 @@ use cybermesh_state::{FoundRecord, PayloadStore, StateReader};
 
 use crate::{EngineError, clock};
 
-/// 11 windows of 2n views: what leaders depend on.
+/// Leader election depends on the headers of the last 11 windows of 2n views.
 const WINDOWS: u64 = 11;
-/// 1,024 blocks above the newest applied one. There are more only where the state was lost, or execution lags for long: then the
-/// others are asked for them, some at a time.
+/// Recovery loads at most 1,024 blocks above the applied height. More exist only after a lost state store or
+/// a long execution lag. In that case the core requests the blocks from its peers in chunks.
 const BLOCKS_ABOVE_MAX: usize = 1024;
 
-/// Where a start is read from.
+/// The stores and settings that recovery reads.
 pub(crate) struct Recovery<'a> {
     pub(crate) genesis: &'a TrustedGenesis,
     pub(crate) key: Option<Fixed<32>>,
@@ -34,7 +35,7 @@ pub(crate) struct Recovery<'a> {
     pub(crate) payload: &'a PayloadStore,
 }
 
-/// What was found: the start, the file's writer, and every committee on the way.
+/// The start state of the core, the writer of the safety record, and the committees of all epochs so far.
 pub(crate) struct Recovered {
     pub(crate) start: Start,
     pub(crate) writer: Writer,
@@ -42,10 +43,10 @@ pub(crate) struct Recovered {
 }
 
 impl Recovery<'_> {
-    /// Reads everything.
+    /// Reads the start state.
     pub(crate) fn read(&self) -> Result<Recovered, EngineError> {
         let mut nonce = [0; 32];
-        getrandom::fill(&mut nonce).map_err(|cause| EngineError::Start(format!("no randomness: {cause}")))?;
+        getrandom::fill(&mut nonce).map_err(|cause| EngineError::Start(format!("getrandom failed: {cause}")))?;
         let mut start = Start::first(self.genesis, self.key, Fixed(nonce), clock::now());
         start.config = self.config.clone();
         start.synced_generation = Generation(self.state.synced_generation());
@@ -66,7 +67,8 @@ impl Recovery<'_> {
         Ok(Recovered { start, writer, committees })
     }
 
-    /// The committees that the stored epoch changes lead to, as far as the state has come: beside one that was lost they lead further.
+    /// Returns the committees up to the applied height. After a lost state store, the stored epoch changes
+    /// can lead beyond that height.
     fn committees(&self) -> Result<Vec<Arc<Committee>>, EngineError> {
         let mut committees = vec![Arc::new(self.genesis.committee())];
         let (mut epoch, newest) = (Epoch::ZERO, self.state.newest().height);
@@ -81,7 +83,7 @@ impl Recovery<'_> {
         Ok(committees)
     }
 
-    /// What was applied, what of it is certified, and what leaders depend on.
+    /// Fills in the applied and certified decisions, and the history that leader election needs.
     fn read_results(&self, start: &mut Start) -> Result<(), EngineError> {
         let (newest, after) = (self.state.newest(), self.state.consensus_context()?);
         start.quarantines = after
@@ -93,7 +95,7 @@ impl Recovery<'_> {
         let Some(decision) = self.state.decision(newest.height)? else { return Ok(()) };
         start.applied = self.header(newest.block)?.ok_or_else(|| {
             EngineError::Start(format!(
-                "the payload store lacks the block of height {}, the newest of the state store: it is an older copy; move the \
+                "the payload store is an older copy: it lacks the block of the applied height {}; move the \
                  state store away, and the node fetches everything again",
                 newest.height
             ))
@@ -137,7 +139,8 @@ impl Recovery<'_> {
         Ok(decisions)
     }
 
-    /// Headers of this epoch down from the newest applied one: of the last windows, and the newest one before them.
+    /// Returns this epoch's applied headers of the last [`WINDOWS`] windows and the header before them,
+    /// oldest first.
     fn past(&self, applied: &Header, committee: &Committee) -> Result<Vec<Header>, EngineError> {
         let window = 2 * committee.set.n() as u64;
         let first = (applied.view.get() / window).saturating_sub(WINDOWS) * window;
@@ -152,7 +155,8 @@ impl Recovery<'_> {
         Ok(headers)
     }
 
-    /// Stored blocks above a height, on the ways down from these, lowest first.
+    /// Returns `tips` and their stored ancestors above `height`, lowest first. The result is empty if it
+    /// would exceed the limit.
     fn blocks_above(&self, height: Height, tips: Vec<BlockId>) -> Result<Vec<Arc<Block>>, EngineError> {
         let mut found = BTreeMap::new();
         for tip in tips {
@@ -180,16 +184,16 @@ impl Recovery<'_> {
     }
 }
 
-/// The blocks that this node's own statements rest on.
+/// Returns the blocks of the highest QC, the last vote and the last proposal.
 fn tips(record: &SafetyRecord) -> Vec<BlockId> {
     let vote = record.last_vote.as_ref().map(|vote| vote.statement.block);
     let proposal = record.last_proposal.as_ref().map(|proposal| proposal.header.id());
     std::iter::once(record.high_qc.block).chain(vote).chain(proposal).collect()
 }
 
-/// What this node wrote itself decodes, or the store is damaged.
+/// Decodes a stored value. A failure means that the store is damaged, because this node wrote the value.
 fn decode_stored<T: Wire>(bytes: &[u8]) -> Result<T, EngineError> {
-    decode_canonical(bytes).map_err(|refusal| EngineError::Start(format!("a stored {}: {refusal}", T::NAME)))
+    decode_canonical(bytes).map_err(|refusal| EngineError::Start(format!("a stored {} is invalid: {refusal}", T::NAME)))
 }
 
 #[cfg(test)]

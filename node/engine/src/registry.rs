@@ -1,19 +1,17 @@
-//! The key registry of the state, as the mempool's check reads it.
-//!
-//! **Limit**: 16,384 keys stay decoded, about 2 KB each; then all of them are read anew.
+//! Gives the mempool's checks access to the key registry in the state store, through the key cache.
 
 use std::sync::Arc;
 
 use cybermesh_executor::administrators_at;
 use cybermesh_executor::registry::{active_key_at, end_of};
 use cybermesh_mempool::{KnownKey, PastCommittee, Registry, Unreadable};
-use cybermesh_proto::agree::Committee;
+use cybermesh_proto::consensus::Committee;
 use cybermesh_proto::genesis::AdministratorSet;
 use cybermesh_proto::{Epoch, Height, Kid};
 
 use crate::shared::Shared;
 
-/// The registry as of the newest applied height. What it says of an older one never changes.
+/// The registry up to the newest applied height. The result of a lookup at an older height never changes.
 pub(crate) struct StateRegistry<'a> {
     shared: &'a Shared,
     applied: Height,
@@ -82,7 +80,7 @@ mod tests {
         let [before, newest] = [0, 1].map(Height::new);
         // The newest height may have registered the key.
         keys.insert(kid, before, (None, None));
-        assert!(keys.get(&kid, newest).is_none(), "it has to be read");
+        assert!(keys.get(&kid, newest).is_none(), "the lookup must miss the cache");
         keys.insert(kid, newest, (None, None));
         assert!(keys.get(&kid, newest).is_some());
     }

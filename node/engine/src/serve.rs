@@ -1,10 +1,10 @@
-//! What peers ask of the payload store.
+//! Answers the sync requests of peers from the payload store. The `worker` threads run these functions.
 //!
-//! **Limits**: at most 64 blocks of one epoch in an answer, each answer within the bytes of its kind. Whoever asks faster than its
-//! link takes answers gets none: the network drops them.
+//! A response has at most 64 blocks, all of one epoch, and stays within the size limit of its kind. If a peer
+//! requests faster than its link carries responses, the network drops the excess.
 
 use cybermesh_consensus::{Outbound, codec};
-use cybermesh_proto::agree::{Block, BlocksResponse, Branch, CatchUpResponse, EpochChange};
+use cybermesh_proto::consensus::{Block, BlocksResponse, Branch, CatchUpResponse, EpochChange};
 use cybermesh_proto::limits::RESPONSE_BLOCKS_MAX;
 use cybermesh_proto::network::{Destination, Peer};
 use cybermesh_proto::peer::Kind;
@@ -13,19 +13,20 @@ use cybermesh_proto::{BatchId, Epoch};
 
 use crate::shared::Shared;
 
-/// 3 MiB of blocks in an answer: what is left of its limit is for the largest single one.
+/// A response has at most 3 MiB of blocks. The rest of the message limit is a margin for one block of maximum
+/// size.
 const BLOCKS_BYTES: usize = 3 * 1024 * 1024;
-/// 1,024 undecided blocks are walked down: more than the bound of ordering leaves undecided.
+/// A request walks through at most 1,024 unapplied blocks, which is more than consensus allows.
 const UNDECIDED_MAX: usize = 1024;
 
-/// Sends a batch, if it is held.
+/// Sends a batch if it is stored.
 pub(crate) fn batch(shared: &Shared, to: Peer, id: BatchId) {
     if let Some(Some(bytes)) = shared.or_halt(shared.payload.batch(&id)) {
         shared.network.send(Destination::Peer(to), Kind::Batch, bytes.into());
     }
 }
 
-/// Sends the blocks on the way up to one of them, lowest first, of one epoch; none if it is not known here.
+/// Sends the lowest blocks of a branch, all of one epoch. The response is empty if the tip is unknown.
 pub(crate) fn blocks(shared: &Shared, to: Peer, branch: &Branch) {
     let path = path(shared, branch).unwrap_or_default();
     let epoch = path.first().map(|block| block.header.epoch);
@@ -39,8 +40,8 @@ pub(crate) fn blocks(shared: &Shared, to: Peer, branch: &Branch) {
     shared.network.send(Destination::Peer(to), Kind::BlocksResponse, encode_canonical(&answer).into());
 }
 
-/// The lowest blocks of the way. Undecided ones are found by their children, decided ones by their heights: however far behind
-/// somebody is, an answer costs the same.
+/// Returns the lowest blocks of a branch. Unapplied blocks are found through parent links, and applied blocks
+/// by height. The cost therefore does not depend on how far the peer is behind.
 fn path(shared: &Shared, branch: &Branch) -> Option<Vec<Block>> {
     let applied = shared.state.newest().height;
     let mut undecided = Vec::new();
@@ -71,7 +72,7 @@ fn path(shared: &Shared, branch: &Branch) -> Option<Vec<Block>> {
     Some(path)
 }
 
-/// Sends the epoch change out of an epoch, if there was one.
+/// Sends the epoch change that ended `epoch`, if it is stored.
 pub(crate) fn epoch_change(shared: &Shared, to: Peer, epoch: Epoch) {
     let Some(Some(bytes)) = shared.or_halt(shared.payload.epoch_change(epoch)) else { return };
     match decode_canonical::<EpochChange>(&bytes) {
@@ -80,6 +81,6 @@ pub(crate) fn epoch_change(shared: &Shared, to: Peer, epoch: Epoch) {
             let (kind, bytes) = codec::encode(&Outbound::CatchUpResponse(Box::new(newer)));
             shared.network.send(Destination::Peer(to), kind, bytes.into());
         }
-        Err(refusal) => shared.halt(format!("a stored epoch change: {refusal}")),
+        Err(refusal) => shared.halt(format!("a stored epoch change is invalid: {refusal}")),
     }
 }

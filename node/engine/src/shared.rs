@@ -1,4 +1,4 @@
-//! What the threads share: their mailboxes, the network, committees, numbers.
+//! The state that the threads share, and the handling of fatal errors.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -20,12 +20,12 @@ use crate::mailbox::Mailbox;
 use crate::messages::{ApplyMsg, MempoolMsg, PayloadWrite, WorkerTask};
 use crate::metrics::Metrics;
 
-/// Everything that more than one thread uses.
+/// The mailboxes, stores, caches and handles that more than one thread uses.
 pub(crate) struct Shared {
     pub(crate) genesis: Arc<TrustedGenesis>,
     pub(crate) chain: Chain,
     pub(crate) signer: Arc<dyn Signer>,
-    /// This node's Ed25519 key: its place in every set.
+    /// The Ed25519 key that identifies this node in every validator set.
     pub(crate) key: Fixed<32>,
     pub(crate) network: Arc<dyn Network>,
     pub(crate) committees: Committees,
@@ -33,7 +33,7 @@ pub(crate) struct Shared {
     pub(crate) payload: Arc<PayloadStore>,
     pub(crate) batch_cache: BatchCache,
     pub(crate) keys: KeyCache,
-    /// How signatures of validators are checked.
+    /// The verifier for signatures of validators.
     pub(crate) signatures: SignatureCache,
     pub(crate) metrics: Metrics,
 
@@ -53,7 +53,7 @@ pub(crate) struct Shared {
     pub(crate) certified_height: AtomicU64,
 }
 
-/// The parts that are not made here.
+/// The inputs of [`Shared::new`].
 pub(crate) struct SharedParts {
     pub(crate) genesis: Arc<TrustedGenesis>,
     pub(crate) signer: Arc<dyn Signer>,
@@ -70,7 +70,7 @@ pub(crate) struct SharedParts {
 impl Shared {
     pub(crate) fn new(parts: SharedParts) -> Self {
         let height = parts.certified.borrow().height.get();
-        // What stands already stands from the start on, for whoever watches.
+        // The gauge starts at the recovered height, so monitoring does not see a drop to zero.
         parts.metrics.certified.set(i64::try_from(height).unwrap_or(i64::MAX));
         let dropped = parts.metrics.dropped.clone();
         let dropped = |queue: &str| dropped.with_label_values(&[queue]);
@@ -106,18 +106,18 @@ impl Shared {
         Height::new(self.certified_height.load(Ordering::Acquire))
     }
 
-    /// Tells the core something that a peer caused, in a message of so many bytes.
+    /// Offers the consensus thread an input that a peer caused with a message of `bytes` bytes.
     pub(crate) fn offer_input(&self, from: Peer, bytes: usize, input: Input) {
         self.consensus.offer(self.committees.key_of(from), bytes, input);
     }
 
-    /// Hands the clerks something that a peer caused.
+    /// Offers the workers a task that a peer caused.
     pub(crate) fn offer_task(&self, from: Peer, task: WorkerTask) {
         self.workers.offer(self.committees.key_of(from), task.bytes(), task);
     }
 
-    /// A promise can be kept no more: nothing further leaves this node, and whoever runs it is told why. Not for a store that
-    /// failed: see [`Self::or_halt`].
+    /// Halts the engine and publishes the reason. The node sends no further messages. Use [`Self::or_halt`]
+    /// for store errors.
     pub(crate) fn halt(&self, reason: impl std::fmt::Display) {
         let reason = reason.to_string();
         tracing::error!(event = "halt", reason);
@@ -125,7 +125,7 @@ impl Shared {
         self.close();
     }
 
-    /// Ends every thread.
+    /// Closes all mailboxes, which stops all threads.
     pub(crate) fn close(&self) {
         self.submissions.close();
         self.consensus.close();
@@ -136,8 +136,10 @@ impl Shared {
         self.apply.close();
     }
 
-    /// The value. A store that failed ends the process here and now: nobody knows what is on disk, and closing the store would
-    /// write more. Other errors end the engine.
+    /// Returns the value of a store operation, or halts the engine and returns `None`.
+    ///
+    /// A fatal store error ends the process immediately. The contents of the disk are then unknown, and
+    /// closing the store would write more.
     pub(crate) fn or_halt<T>(&self, result: Result<T, StateError>) -> Option<T> {
         match result {
             Ok(value) => Some(value),
@@ -149,10 +151,10 @@ impl Shared {
         }
     }
 
-    /// The bytes of a stored block, decoded.
-    pub(crate) fn block(&self, id: BlockId) -> Option<cybermesh_proto::agree::Block> {
+    /// Loads and decodes a stored block.
+    pub(crate) fn block(&self, id: BlockId) -> Option<cybermesh_proto::consensus::Block> {
         let bytes = self.or_halt(self.payload.block(&id))??;
         let decoded = cybermesh_proto::wire::decode_canonical(&bytes);
-        decoded.map_err(|refusal| self.halt(format!("a stored block: {refusal}"))).ok()
+        decoded.map_err(|refusal| self.halt(format!("a stored block is invalid: {refusal}"))).ok()
     }
 }

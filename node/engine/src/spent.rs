@@ -1,10 +1,12 @@
-//! Items that can have no effect any more, as the state tells.
+//! Replay protection at admission: detects items that can no longer have an effect.
 //!
-//! Any client that reads a decided item can submit it again, without limit. The mempool remembers only the newest decided items, so each
-//! copy would take room in a batch and on every disk. The state remembers what an item uses up: the place of an event in its producer's
-//! stream, the identity of a governance transaction, the attempt of a redrive. An item for which that is used up is not admitted.
+//! Any client that reads a decided item can submit it again, without limit. The mempool remembers only the
+//! newest decided items, so each copy would take space in a batch and on every disk. But the state records
+//! the value that an item spends: the sequence number of an event, the id of a governance transaction, or the
+//! attempt of a redrive. An item is not admitted if that value is spent.
 //!
-//! Some outcomes use nothing up. An item that had one is admitted again only when it can end differently.
+//! Some outcomes spend no value. An item with such an outcome is admitted again only when it can get a
+//! different outcome.
 
 use cybermesh_executor::parameters::Parameters;
 use cybermesh_executor::rows::{
@@ -12,7 +14,7 @@ use cybermesh_executor::rows::{
 };
 use cybermesh_executor::window::{SPAN, is_used, moves_at_once};
 use cybermesh_mempool::CheckedItem;
-use cybermesh_proto::agree::Item;
+use cybermesh_proto::consensus::Item;
 use cybermesh_proto::message::pb::control::v1::redrive::Proof;
 use cybermesh_proto::message::{SignedGovernance, SignedRedrive};
 use cybermesh_proto::{Code, Digest, Height, ItemId, Kid, Refusal};
@@ -20,15 +22,16 @@ use cybermesh_state::{StateError, StateReader};
 
 /// Whether an item can still have an effect.
 pub(crate) enum Spent {
-    /// It can.
+    /// The item can have an effect.
     No,
-    /// It was decided: its outcome is found by its identity.
+    /// The item was decided, and its outcome can be looked up by its id.
     Decided,
-    /// It cannot, and no outcome of it is kept. Another item may have taken its place, or its own outcome was pruned.
+    /// The item can have no effect and has no stored outcome. Another item may have used its sequence number,
+    /// or its outcome was pruned.
     Refused(Refusal),
 }
 
-/// Asks the state about an item whose signatures hold.
+/// Checks an item with valid signatures against the state.
 pub(crate) fn check(state: &StateReader, item: &CheckedItem) -> Result<Spent, StateError> {
     let Some(code) = outcome(state, item)? else { return Ok(Spent::No) };
     if state.has_final_outcome(&item.id())? {
@@ -36,11 +39,11 @@ pub(crate) fn check(state: &StateReader, item: &CheckedItem) -> Result<Spent, St
     }
     let note = match (code, item.position()) {
         (Code::EventBeyondSpan, _) => {
-            "a block had this event already, and the window of its stream cannot take it yet".into()
+            "the event was already ordered once, and is still beyond the window of its stream".into()
         }
-        (Code::EventTooManyStreams, _) => format!("its producer has {STREAMS_MAX} other streams"),
+        (Code::EventTooManyStreams, _) => format!("the producer already has {STREAMS_MAX} other streams"),
         (Code::RedriveRootUnknown | Code::AuthzDenyTenant, _) => {
-            "a block had this redrive already, and it would fail again".into()
+            "the redrive was already ordered once, and would fail again".into()
         }
         (_, Some(slot)) => format!(
             "seq {} of stream {} is used or closed, and no outcome of this event is kept; if the event is new, sign it again \
@@ -52,7 +55,7 @@ pub(crate) fn check(state: &StateReader, item: &CheckedItem) -> Result<Spent, St
     Ok(Spent::Refused(Refusal::new(code, note)))
 }
 
-/// The outcome of an item that can have no effect.
+/// Returns the outcome that the item would get, or `None` if the item can have an effect.
 fn outcome(state: &StateReader, item: &CheckedItem) -> Result<Option<Code>, StateError> {
     Ok(match item.item() {
         Item::Event(_) => event_outcome(state, item)?,
@@ -77,18 +80,18 @@ fn outcome(state: &StateReader, item: &CheckedItem) -> Result<Option<Code>, Stat
                 _ => repeated_outcome(state, &signed, &origin.event().tenant)?,
             }
         }
-        // Only this node hands these in.
+        // Only this node submits these kinds.
         Item::Evidence(_) | Item::Report(_) => None,
     })
 }
 
-/// The outcome of an event that cannot use its place.
+/// Returns the outcome of an event that cannot use its sequence number.
 fn event_outcome(state: &StateReader, item: &CheckedItem) -> Result<Option<Code>, StateError> {
     let Some(slot) = item.position() else { return Ok(None) };
     let Some(stream) = read::<Stream>(state, &keys::stream(&slot.producer, slot.stream))? else {
         let conduct = read::<Conduct>(state, &keys::by_kid(Space::Conduct, &slot.producer))?;
         let is_full = conduct.is_some_and(|conduct| conduct.streams >= STREAMS_MAX);
-        // A block may have begun this very stream between the two reads.
+        // The second read detects a block that created this stream after the first read.
         let is_refused =
             is_full && read::<Stream>(state, &keys::stream(&slot.producer, slot.stream))?.is_none();
         return Ok(is_refused.then_some(Code::EventTooManyStreams));
@@ -104,11 +107,14 @@ fn event_outcome(state: &StateReader, item: &CheckedItem) -> Result<Option<Code>
     Ok(used.then_some(Code::EventSeqUsed))
 }
 
-/// The time of the chain from which an event beyond the window is admitted. Its first copy is admitted at once, because that starts
-/// the wait of the window. A further copy is admitted when that wait is over, or `gap_ms` after the last one to start it anew.
+/// Returns the chain time from which an event beyond the window is admitted.
+///
+/// The first copy is admitted at once, because it starts the gap timer of the window. A further copy is
+/// admitted when that timer expires. If no timer runs, a copy is admitted `gap_ms` after the previous copy,
+/// to restart the timer.
 fn next_try_ms(state: &StateReader, id: &ItemId, stream: &Stream) -> Result<u64, StateError> {
     let Some(last) = state.positions_of(id)?.first().copied() else { return Ok(0) };
-    // The journal has a block a moment before its height is the newest.
+    // A block appears in the journal shortly before its height becomes the newest.
     let tried_ms = time_ms(state, last.height.min(state.newest().height))?;
     let parameters = read::<Parameters>(state, &keys::single(Space::Parameters))?.unwrap_or_default();
     Ok(stream.beyond_since_ms.unwrap_or(tried_ms).saturating_add(parameters.gap_ms))
@@ -118,7 +124,7 @@ fn time_ms(state: &StateReader, height: Height) -> Result<u64, StateError> {
     Ok(state.decision(height)?.map_or(0, |decision| decision.time_us.get() / 1000))
 }
 
-/// The outcome of a redrive that a block had already, and that would use no attempt this time either.
+/// Returns the outcome of a redrive that was already ordered and would again use no attempt.
 fn repeated_outcome(
     state: &StateReader,
     signed: &SignedRedrive,
@@ -152,7 +158,7 @@ mod tests {
     use cybermesh_fixtures::events::{anomaly, signed, signed_redrive};
     use cybermesh_keys::{Fast, Signer as _};
     use cybermesh_mempool::{Checker, Rules};
-    use cybermesh_proto::agree::ItemKind;
+    use cybermesh_proto::consensus::ItemKind;
     use cybermesh_proto::message::pb::control::v1::{GapProof, Redrive};
     use cybermesh_proto::message::pb::event::v1::Event;
 
@@ -188,15 +194,15 @@ mod tests {
     #[test]
     fn event_that_used_no_seq_is_readmitted_only_when_it_can_succeed() {
         let mut node = TestNode::new();
-        // The first event of stream 1 moves its window, and so resets the time since which it waits.
+        // The first event of stream 1 moves the window, which resets the gap timer.
         let slots = [(0, 2 * SPAN), (1, 2 * SPAN), (1, SPAN + 1)].into_iter().chain((1..=64).map(|n| (n, 1)));
         let events: Vec<_> = slots.map(|(stream, seq)| event(&node, stream, seq)).collect();
         decide(&mut node, &events);
         let again = |(stream, seq)| answer(&node, event(&node, stream, seq));
         let expected = ["event.beyond_span", "event.beyond_span", "event.too_many_streams"];
         assert_eq!([(0, 2 * SPAN), (1, 2 * SPAN), (64, 1)].map(again), expected);
-        assert_eq!(again((1, SPAN + 1)), "admitted", "the window has reached it");
-        assert_eq!(again((0, 3 * SPAN)), "admitted", "no block had it yet");
+        assert_eq!(again((1, SPAN + 1)), "admitted", "the window has reached the event");
+        assert_eq!(again((0, 3 * SPAN)), "admitted", "the event was never ordered");
 
         let (state, id) = (&node.shared.state, checked(&node, events[0].clone()).id());
         let next_try =

@@ -1,4 +1,5 @@
-//! For tests: wires as a first start makes them, with real stores and without threads. What is put into a queue stays there.
+//! A test fixture: the [`Shared`] state of a new node with real stores. No threads run, so messages stay in
+//! their mailboxes.
 
 use std::path::Path;
 use std::sync::{Arc, Mutex};
@@ -8,7 +9,7 @@ use cybermesh_fixtures::cluster::{self, Member};
 use cybermesh_fixtures::events;
 use cybermesh_fixtures::keys::NamedSigner;
 use cybermesh_keys::{Fast, Signer, sign_statement};
-use cybermesh_proto::agree::{
+use cybermesh_proto::consensus::{
     Batch, BatchHeader, BatchRef, Block, Header, IndexSet, Item, ItemKind, Proposal, Qc, Validator,
 };
 use cybermesh_proto::genesis::{Role, TrustedGenesis};
@@ -32,7 +33,7 @@ use crate::messages::{ApplyMsg, MempoolMsg};
 use crate::metrics::Metrics;
 use crate::shared::{Shared, SharedParts};
 
-/// What the engine told the network.
+/// A network that records the calls of the engine.
 #[derive(Default)]
 pub(crate) struct RecordingNetwork {
     pub(crate) sent: Mutex<Vec<Kind>>,
@@ -56,7 +57,7 @@ impl Network for RecordingNetwork {
     }
 }
 
-/// The first of four validators; the number of each is that of the link to it.
+/// The first of four validators. `Peer(i)` is the link to validator `i`.
 pub(crate) struct TestNode {
     pub(crate) shared: Arc<Shared>,
     pub(crate) network: Arc<RecordingNetwork>,
@@ -64,7 +65,7 @@ pub(crate) struct TestNode {
     pub(crate) producer: NamedSigner,
     /// Signs redrives.
     pub(crate) service: NamedSigner,
-    /// Whoever writes to it takes it.
+    /// The state store, until a test takes it for writing.
     pub(crate) state: Option<StateStore>,
     _home: TempDir,
 }
@@ -111,13 +112,13 @@ impl TestNode {
         }
     }
 
-    /// A batch of a validator with one event of this producer, as a peer delivers it.
+    /// Returns a verified batch of `author` with one event of `producer`.
     pub(crate) fn batch(&self, author: usize, number: u64, producer: &NamedSigner) -> Arc<Verified<Batch>> {
         let event = events::signed(&events::anomaly(producer, number), producer);
         self.batch_of(author, number, vec![ItemKind::Event.item(event).unwrap()])
     }
 
-    /// The same with these items.
+    /// Returns a verified batch of `author` with these items.
     pub(crate) fn batch_of(&self, author: usize, number: u64, items: Vec<Item>) -> Arc<Verified<Batch>> {
         let (index, committee) =
             (ValidatorIndex::new(author).unwrap(), self.shared.committees.current().unwrap());
@@ -139,12 +140,12 @@ impl TestNode {
         Arc::new(received.decode().unwrap().verify(&committee, &Fast).unwrap())
     }
 
-    /// Lets the thread of the state apply the first block.
+    /// Runs the `apply` thread on an empty first block.
     pub(crate) fn apply_first(&mut self, bus_feed: &Arc<BusFeed>) {
         self.apply_first_with(bus_feed, &[]);
     }
 
-    /// The same, with these batches in it.
+    /// Runs the `apply` thread on a first block with these batches.
     pub(crate) fn apply_first_with(&mut self, bus_feed: &Arc<BusFeed>, batches: &[Arc<Verified<Batch>>]) {
         let (shared, mut block) = (&self.shared, Arc::unwrap_or_clone(self.chain(1).remove(0)));
         let named = batches.iter().map(|batch| {
@@ -169,7 +170,7 @@ impl TestNode {
         });
     }
 
-    /// The first blocks of the chain, all of them empty; nobody signed anything.
+    /// Returns a chain of empty, unsigned blocks that starts at the genesis.
     pub(crate) fn chain(&self, length: u64) -> Vec<Arc<Block>> {
         let genesis = &self.shared.genesis;
         let (chain, committee, genesis) = (genesis.chain(), genesis.committee(), genesis.genesis());

@@ -1,6 +1,12 @@
-//! The thread that opens small messages: decoded, verified, brought to whom they are for.
+//! Decodes and verifies the messages of peers, and routes them to the `consensus` and `mempool` threads.
 //!
-//! **Promise**: no batch is ever opened here, so that votes wait for votes only.
+//! The [`InboundSink`] sorts messages by kind, so votes never wait behind batches:
+//!
+//! - The `verifier` thread ([`run`]) handles small messages such as proposals, votes and timeouts.
+//! - The `worker` threads ([`run_worker`]) handle batches and blocks, check the items of batches, and serve
+//!   sync requests.
+//!
+//! A peer that delivers an invalid message is penalized.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -10,7 +16,7 @@ use cybermesh_consensus::{Input, Message};
 use cybermesh_keys::Fast;
 use cybermesh_mempool::Input as BatchInput;
 use cybermesh_mempool::{CheckError, Checker, Rules};
-use cybermesh_proto::agree::Batch;
+use cybermesh_proto::consensus::Batch;
 use cybermesh_proto::network::{MessageAcceptance, NetworkEvent, RawMessage};
 use cybermesh_proto::peer::{Kind, Transport};
 use cybermesh_proto::wire::Verified;
@@ -60,7 +66,7 @@ impl InboundSink {
     }
 }
 
-/// Opens letters until the end.
+/// Runs the `verifier` thread until the engine stops.
 pub(crate) fn run(shared: &Shared) {
     let mut limiter = GossipLimiter::default();
     while let Taken::Item(raw) = shared.verifier.take(None) {
@@ -114,7 +120,7 @@ fn verify_small(
         Inbound::UnknownEpoch(_) => return MessageAcceptance::Ignore,
         Inbound::Refused(refusal) => return reject(shared, raw, &refusal),
         Inbound::Batch(_) => {
-            return reject(shared, raw, &Refusal::new(Code::WireMalformed, "a batch among letters"));
+            return reject(shared, raw, &Refusal::new(Code::WireMalformed, "a batch is not a small message"));
         }
     };
     if let Message::Heartbeat(one) = &message
@@ -130,7 +136,7 @@ fn verify_small(
     if may_forward { MessageAcceptance::Accept } else { MessageAcceptance::Ignore }
 }
 
-/// Whose word a gossiped message is, or against whom, and of which epoch.
+/// Returns the author and epoch of a gossiped message. For evidence, the offender counts as the author.
 fn author_of(message: &Message) -> Option<(ValidatorIndex, Epoch)> {
     match message {
         Message::Proposal(one) => Some((one.get().header.proposer, one.get().header.epoch)),
@@ -141,18 +147,18 @@ fn author_of(message: &Message) -> Option<(ValidatorIndex, Epoch)> {
     }
 }
 
-/// Counts what no honest peer sends.
+/// Counts and logs an invalid message, and has its sender penalized.
 fn reject(shared: &Shared, raw: &RawMessage, refusal: &Refusal) -> MessageAcceptance {
     shared.metrics.refused.with_label_values(&[raw.kind.name(), refusal.code.name()]).inc();
     tracing::warn!(event = "refused", from = raw.from.0, kind = raw.kind.name(), refusal = %refusal);
-    // For gossip the verdict is the blame.
+    // For gossip, the network penalizes the peer when it gets the `Reject`.
     if raw.gossip_id.is_none() {
         shared.network.penalize(raw.from);
     }
     MessageAcceptance::Reject
 }
 
-/// Works until the end.
+/// Runs a `worker` thread until the engine stops.
 pub(crate) fn run_worker(shared: &Shared) {
     let rules = Rules::new(&shared.genesis);
     while let Taken::Item(task) = shared.workers.take(None) {
@@ -194,8 +200,8 @@ fn check_batch(shared: &Shared, rules: &Rules, batch: Arc<Verified<Batch>>) {
             let (author, epoch) = (batch.get().header.author, batch.get().header.epoch);
             shared.metrics.refused.with_label_values(&["batch", refusal.code.name()]).inc();
             tracing::warn!(event = "batch_refused", author = %author, refusal = %refusal);
-            // Its author signed for it; who delivered it may have known no better. Ages and epochs are judged by how far this
-            // node has come: they are nobody's fault.
+            // The penalty goes to the author, because the delivering peer may not have checked the items. Age
+            // and epoch errors depend on the progress of this node, so they carry no penalty.
             let depends_on_progress = [Code::BatchRegistryAge, Code::BatchEvidenceAge, Code::EpochOther];
             if !depends_on_progress.contains(&refusal.code)
                 && let Some(author) = shared.committees.link_to(author, epoch)
@@ -222,7 +228,7 @@ fn reload(shared: &Shared, rules: &Rules, id: BatchId) {
 mod tests {
     use cybermesh_fixtures::keys::NamedSigner;
     use cybermesh_keys::sign_statement;
-    use cybermesh_proto::agree::HeartbeatStatement;
+    use cybermesh_proto::consensus::HeartbeatStatement;
     use cybermesh_proto::keys::Algorithm;
     use cybermesh_proto::network::{MessageId, Peer};
     use cybermesh_proto::wire::encode_canonical;
@@ -231,7 +237,7 @@ mod tests {
     use super::*;
     use crate::test_node::TestNode;
 
-    /// A heartbeat of the second validator, brought by the third.
+    /// Returns a heartbeat of validator 1, gossiped by validator 2.
     fn heartbeat(node: &TestNode, time_us: u64) -> RawMessage {
         let committee = node.shared.committees.current().unwrap();
         let statement = HeartbeatStatement {
@@ -281,7 +287,7 @@ mod tests {
         let mut raw = heartbeat(&node, 1);
         raw.bytes.pop();
         assert_eq!(verify_small(&node.shared, &mut limiter, now, &raw), MessageAcceptance::Reject);
-        assert_eq!(*node.network.penalized.lock().unwrap(), [], "the network blames for the verdict");
+        assert_eq!(*node.network.penalized.lock().unwrap(), [], "rejecting gossip is the penalty");
         raw.gossip_id = None;
         assert_eq!(verify_small(&node.shared, &mut limiter, now, &raw), MessageAcceptance::Reject);
         assert_eq!(*node.network.penalized.lock().unwrap(), [Peer(2)]);

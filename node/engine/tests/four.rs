@@ -1,4 +1,4 @@
-//! Four engines agree, with real keys, stores and threads.
+//! Tests a cluster of four engines with real keys, stores and threads.
 
 #![allow(clippy::unwrap_used, reason = "a test")]
 
@@ -6,7 +6,7 @@ mod common;
 
 use common::{CLIENT, Cluster, now};
 use cybermesh_engine::{NodeState, Submitter};
-use cybermesh_proto::agree::ItemKind;
+use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::message::pb::control::v1::{ChangeParameters, Parameter};
 use cybermesh_proto::peer::Kind;
@@ -80,7 +80,7 @@ fn resubmitted_decided_items_are_known_and_not_ordered_again() {
         let state = cluster.node(0).handle().state.clone();
         cluster.until(0, |_| ids.iter().all(|id| !state.positions_of(id).unwrap().is_empty())).await;
         drop(state);
-        // After a start a mempool remembers no decided item, like one that has seen 65,536 others since.
+        // A restart makes the mempool forget the decided items, as 65,536 newer items would.
         cluster.stop_node(0);
         cluster.start_node(0);
         let (engine, other_client) = (cluster.node(0).handle().clone(), Submitter::Connection(1));
@@ -97,7 +97,7 @@ fn resubmitted_decided_items_are_known_and_not_ordered_again() {
         let another = cluster.event(1);
         assert_ne!(another, events[0]);
         let refused = engine.submit(other_client, ItemKind::Event, another).await.unwrap_err();
-        assert_eq!(refused.code, Code::EventSeqUsed, "another event in a used place");
+        assert_eq!(refused.code, Code::EventSeqUsed, "the sequence number is already used");
     });
 }
 
@@ -143,7 +143,7 @@ fn skewed_clock_makes_a_node_not_ready_until_corrected() {
         let status = cluster.node(0).handle().status.clone();
         cluster.poll_until(|| status.borrow().state == NodeState::Ready).await;
         let then = TimeUs::new(now().get() + 600_000_000);
-        // More than f of them: one of them may lie.
+        // The test needs more than f skewed clocks, because f validators may be Byzantine.
         let others = [1, 2].map(|author| (author, cluster.heartbeat(author, then)));
         let deliver = || {
             for (author, (kind, bytes)) in &others {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, PoisonError, RwLock};
 
-use cybermesh_proto::agree::Validator;
+use cybermesh_proto::consensus::Validator;
 use cybermesh_proto::network::{Destination, MessageAcceptance, MessageId, Network, Peer};
 use cybermesh_proto::peer::{Kind, Transport};
 use cybermesh_proto::wire::Fixed;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use cybermesh_keys::Signer;
 use cybermesh_proto::ChainId;
-use cybermesh_proto::agree::Validator;
+use cybermesh_proto::consensus::Validator;
 use cybermesh_proto::wire::Fixed;
 use libp2p::Multiaddr;
 use libp2p::multiaddr::Protocol;

@@ -1,7 +1,7 @@
 //! Builds the replies about the chain: status, epoch changes, blocks, audit leaves and the decision stream.
 
 use cybermesh_engine::NodeState;
-use cybermesh_proto::agree::Decision;
+use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::receipt::{DecisionProof, TxLeaf};
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{Epoch, Height};

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use cybermesh_engine::{Dropped, Submitter};
-use cybermesh_proto::agree::ItemKind;
+use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::{Code, Digest, ItemId, Refusal};
 use cybermesh_state::is_final;
 use tokio::sync::broadcast::{self, error::RecvError};

@@ -13,7 +13,7 @@ use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
 use cybermesh_engine::{Admitted, Dropped, SUBMISSION_BYTES};
-use cybermesh_proto::agree::ItemKind;
+use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::{Code, Height, ItemId, Refusal};
 use cybermesh_state::is_final;
 use futures::stream::FuturesUnordered;

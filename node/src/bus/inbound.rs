@@ -17,7 +17,7 @@ use cybermesh_ingest::kafka::{InboundConsumer, Notification, PollError, SourceHa
 use cybermesh_ingest::relay::StoreReadError;
 use cybermesh_ingest::source::{EventMeta, Input, Limits, LogAnomaly, Position, TakeoverClock, rank};
 use cybermesh_keys::Signer as _;
-use cybermesh_proto::agree::ItemKind;
+use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::wire::{decode_canonical, encode_canonical};
 use cybermesh_proto::{Code, Height, ItemId, Refusal};

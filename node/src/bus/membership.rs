@@ -3,7 +3,7 @@
 use cybermesh_engine::EngineHandle;
 use cybermesh_ingest::relay::StoreReadError;
 use cybermesh_proto::ValidatorIndex;
-use cybermesh_proto::agree::{Committee, EpochChange};
+use cybermesh_proto::consensus::{Committee, EpochChange};
 use cybermesh_proto::wire::decode_canonical;
 
 use super::store_error;

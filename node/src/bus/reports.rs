@@ -8,7 +8,7 @@ use cybermesh_engine::{PendingAdmission, Submitter};
 use cybermesh_executor::rows::{Reported, Space, keys, read};
 use cybermesh_ingest::relay::{Follower, StoreReadError};
 use cybermesh_keys::{KeySet, sign_statement};
-use cybermesh_proto::agree::{ItemKind, RunReportStatement};
+use cybermesh_proto::consensus::{ItemKind, RunReportStatement};
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{Code, Count, ItemId, Refusal};
 use tokio::sync::oneshot;
@@ -97,7 +97,7 @@ enum Progress {
 
 fn sign(
     ends: cybermesh_proto::wire::List<
-        cybermesh_proto::agree::RunEnd,
+        cybermesh_proto::consensus::RunEnd,
         { cybermesh_proto::limits::REPORT_ENDS_MAX },
     >,
     view: &CertifiedView,

@@ -4,7 +4,7 @@
 //! certificate, the decision is proven through the history of the newest certified decision. A client
 //! therefore never has to trust retired keys.
 
-use cybermesh_proto::agree::{Decision, DecisionCertificate, EpochChange};
+use cybermesh_proto::consensus::{Decision, DecisionCertificate, EpochChange};
 use cybermesh_proto::limits::EPOCH_CHANGES_MAX;
 use cybermesh_proto::receipt::{DecisionProof, HistoryProof, Receipt, TxLeaf};
 use cybermesh_proto::wire::{Blob, List, encode_canonical};

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use cybermesh_ingest::kafka::Connection;
-use cybermesh_proto::agree::Decision;
+use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::{ChainId, Digest};
 
 use super::failure::Failure;

@@ -9,7 +9,7 @@ use clap::{Args, ValueEnum};
 use cybermesh_executor::rows::{Origin, RuleAction, keys};
 use cybermesh_executor::subject::Subject;
 use cybermesh_proto::Code;
-use cybermesh_proto::agree::ItemKind;
+use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::message::pb::event::v1::{Event, RuleRequest};
 use cybermesh_proto::message::{RULE_REQUEST_TYPE, rule_request};
 use prost::Message as _;

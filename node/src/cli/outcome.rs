@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use cybermesh_executor::score::{ReviewStatus as FindingVerdict, decayed};
 use cybermesh_executor::subject::Subject;
-use cybermesh_proto::agree::{Item, ItemKind};
+use cybermesh_proto::consensus::{Item, ItemKind};
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::limits::ITEM_BYTES_MAX;
 use cybermesh_proto::{Class, Code, Digest, ItemId, Refusal};

@@ -5,7 +5,7 @@ use cybermesh_executor::protected::Protected;
 use cybermesh_executor::rows::{Origin, RuleAction, RuleRow, Space, keys};
 use cybermesh_executor::score::Corroboration;
 use cybermesh_executor::subject::Subject;
-use cybermesh_proto::agree::Decision;
+use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::{Code, ItemId, Refusal};
 
 use super::failure::Failure;

@@ -99,7 +99,7 @@ fn show(row: &RowName, answer: Answer, value: &[u8], now_ms: u64) -> Result<Answ
         }
         RowName::Epoch(_) => {
             let epoch: EpochRow = read(value)?;
-            let line = |(index, validator): (usize, &cybermesh_proto::agree::Validator)| {
+            let line = |(index, validator): (usize, &cybermesh_proto::consensus::Validator)| {
                 vec![index.to_string(), validator.name.as_str().to_owned(), validator.ed25519.to_string()]
             };
             let rows = epoch.set.iter().enumerate().map(line).collect();

@@ -1,8 +1,8 @@
 //! Sends requests to one node and verifies the replies.
 
 use cybermesh_executor::subject::Subject;
-use cybermesh_proto::agree::{Block, Decision, EpochChange, Item, ItemKind};
 use cybermesh_proto::audit::AuditLeaf;
+use cybermesh_proto::consensus::{Block, Decision, EpochChange, Item, ItemKind};
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::merkle::{Path, verify_inclusion};

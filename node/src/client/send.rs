@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use cybermesh_proto::agree::Item;
+use cybermesh_proto::consensus::Item;
 use cybermesh_proto::{ChainId, Class, Code};
 use tokio::time::Instant;
 

@@ -17,7 +17,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use cybermesh_executor::chain::TOPICS;
 use cybermesh_keys::{Fast, KeyRole, KeySet, Signer as _};
-use cybermesh_proto::agree::ValidatorSet;
+use cybermesh_proto::consensus::ValidatorSet;
 use cybermesh_proto::genesis::{
     AdministratorSet, Bus, Genesis, Limits, Protected, RegisteredKey, Role, TopicPartitions, TrustedGenesis,
 };
@@ -109,9 +109,9 @@ fn keys_of(
 ) -> Result<Vec<(PathBuf, KeySet)>, SetupError> {
     let make = |(name, role)| {
         let file = folder.join::<String>(name);
-        let seal =
+        let protection =
             if role == KeyRole::Administrator { &plan.administrators_protection } else { &plan.protection };
-        let (keys, _) = new_keys(&file, role, Algorithm::MlDsa44, seal)?;
+        let (keys, _) = new_keys(&file, role, Algorithm::MlDsa44, protection)?;
         Ok((file, keys))
     };
     wanted.map(make).collect()

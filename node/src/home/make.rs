@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use cybermesh_keys::{Fast, KeyRole, KeySet, PublicKeys, write_key_file};
-use cybermesh_proto::agree::Validator;
+use cybermesh_proto::consensus::Validator;
 use cybermesh_proto::genesis::{Bus, TrustedGenesis};
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::{ChainId, Code};
@@ -37,7 +37,7 @@ pub struct JoinPlan {
 pub fn make_joining(
     folder: &Path,
     plan: &JoinPlan,
-    seal: &KeyProtection,
+    protection: &KeyProtection,
 ) -> Result<(Validator, PathBuf), SetupError> {
     let refused = |refusal| SetupError { what: "the genesis is not the one to join".into(), refusal };
     let genesis = TrustedGenesis::open(&plan.genesis, plan.chain, &Fast).map_err(refused)?;
@@ -49,7 +49,7 @@ pub fn make_joining(
         peer_key(&genesis, name)?;
     }
     in_new_folder(folder, || {
-        let (keys, public) = new_keys(&folder.join(KEY), KeyRole::Validator, Algorithm::MlDsa44, seal)?;
+        let (keys, public) = new_keys(&folder.join(KEY), KeyRole::Validator, Algorithm::MlDsa44, protection)?;
         let validator = keys.validator(&plan.node.name).map_err(|error| SetupError::key(&public, error))?;
         let home = HomePlan {
             genesis: &plan.genesis,
@@ -58,7 +58,7 @@ pub fn make_joining(
             peers: &plan.peers,
             settings: &plan.settings,
         };
-        write_home(folder, &home, seal)?;
+        write_home(folder, &home, protection)?;
         Ok((validator, public))
     })
 }
@@ -73,7 +73,11 @@ pub(super) struct HomePlan<'a> {
 }
 
 /// Puts settings, genesis and the beginning of `data/` beside the keys of a node.
-pub(super) fn write_home(folder: &Path, plan: &HomePlan<'_>, seal: &KeyProtection) -> Result<(), SetupError> {
+pub(super) fn write_home(
+    folder: &Path,
+    plan: &HomePlan<'_>,
+    protection: &KeyProtection,
+) -> Result<(), SetupError> {
     let peers = plan.peers.iter().filter(|(name, _)| *name != plan.node.name);
     let peers: Vec<_> = peers.map(|(name, address)| format!("{name}={address}")).collect();
     let mut settings: Vec<(String, String)> = [
@@ -86,7 +90,7 @@ pub(super) fn write_home(folder: &Path, plan: &HomePlan<'_>, seal: &KeyProtectio
     ]
     .map(|(name, text)| (name.to_owned(), text))
     .into();
-    if let KeyProtection::Passphrase { file: Some(file), .. } = seal {
+    if let KeyProtection::Passphrase { file: Some(file), .. } = protection {
         let file = std::path::absolute(file).map_err(|error| SetupError::file(file, &error))?;
         settings.push(("keys.passphrase_file".into(), file.display().to_string()));
     }
@@ -110,13 +114,13 @@ pub fn new_keys(
     file: &Path,
     role: KeyRole,
     level: Algorithm,
-    seal: &KeyProtection,
+    protection: &KeyProtection,
 ) -> Result<(KeySet, PathBuf), SetupError> {
     let failed = |error| SetupError::key(file, error);
     if let Some(folder) = file.parent() {
         layout::make_folder(folder)?;
     }
-    let keys = match seal {
+    let keys = match protection {
         KeyProtection::Unencrypted => open_keys::make(file, role, level)?,
         KeyProtection::Passphrase { text, .. } => {
             let keys = KeySet::generate(role, level).map_err(failed)?;

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use cybermesh_keys::{Fast, KeyRole, KeySet, Signer as _};
-use cybermesh_proto::agree::{Validator, check_quorum};
+use cybermesh_proto::consensus::{Validator, check_quorum};
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::limits::GENESIS_BYTES_MAX;

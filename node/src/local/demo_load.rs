@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use cybermesh_ingest::kafka::{Connection, Sender, VerifyingConsumer, outcome};
 use cybermesh_ingest::source::Record;
 use cybermesh_keys::{Fast, Signer as _};
-use cybermesh_proto::agree::ItemKind;
+use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::{Code, ItemId};

@@ -14,7 +14,7 @@ use cybermesh_fixtures::cluster::{Member, genesis, members, producer};
 use cybermesh_fixtures::events::{anomaly, signed};
 use cybermesh_fixtures::keys::NamedSigner;
 use cybermesh_keys::{Fast, Signer as _, sign_statement};
-use cybermesh_proto::agree::*;
+use cybermesh_proto::consensus::*;
 use cybermesh_proto::domain::Domain;
 use cybermesh_proto::genesis::{Bus, Genesis, Reach, TrustedGenesis};
 use cybermesh_proto::keys::{Algorithm, Scheme};

@@ -1,6 +1,6 @@
 //! The private keys of one owner, each with its purpose.
 
-use cybermesh_proto::agree::Validator;
+use cybermesh_proto::consensus::Validator;
 use cybermesh_proto::keys::{Algorithm, KeyBundle};
 use cybermesh_proto::wire::{Fixed, Text};
 use serde::{Deserialize, Serialize};

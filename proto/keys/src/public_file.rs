@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use cybermesh_proto::agree::Validator;
+use cybermesh_proto::consensus::Validator;
 use cybermesh_proto::keys::{Algorithm, KeyBundle};
 use serde::{Deserialize, Serialize};
 

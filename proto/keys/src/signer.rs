@@ -1,7 +1,7 @@
 //! The signing interface, which hides where the private keys are stored.
 
 use cybermesh_proto::ValidatorIndex;
-use cybermesh_proto::agree::{Signed, Statement};
+use cybermesh_proto::consensus::{Signed, Statement};
 use cybermesh_proto::keys::{Algorithm, KeyBundle, Scheme, ValidatorSignature};
 
 use crate::KeyError;

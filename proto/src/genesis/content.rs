@@ -3,7 +3,7 @@
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
 use super::RegisteredKey;
-use crate::agree::{Anchor, Decision, Header, IndexSet, ValidatorSet};
+use crate::consensus::{Anchor, Decision, Header, IndexSet, ValidatorSet};
 use crate::domain::Domain;
 use crate::hash::tagged;
 use crate::keys::{KeyBundle, Scheme};

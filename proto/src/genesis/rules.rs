@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use super::{Bus, Genesis, Limits, Protected, Role, TopicPartitions};
-use crate::agree::{Decision, ValidatorSet};
+use crate::consensus::{Decision, ValidatorSet};
 use crate::event::{Demand, kind_is_valid};
 use crate::keys::{Algorithm, KeyBundle, SignatureCheck};
 use crate::limits::{

@@ -1,7 +1,7 @@
 //! Authenticates a genesis against a trusted hash.
 
 use super::Genesis;
-use crate::agree::{Committee, EpochRoot};
+use crate::consensus::{Committee, EpochRoot};
 use crate::keys::SignatureCheck;
 use crate::refusal::ensure;
 use crate::wire::{decode_canonical, encode_canonical};

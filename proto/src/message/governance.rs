@@ -160,7 +160,8 @@ fn check_shape(transaction: &pb::GovernanceTransaction) -> Result<(), Refusal> {
             let some = !change.add.is_empty() || !change.remove.is_empty();
             field(some && change.add.len() <= 16 && change.remove.len() <= 128, "add and remove")?;
             field(change.remove.iter().all(|name| name_is_valid(name)), "remove")?;
-            let is_validator = |bytes: &Vec<u8>| decode_canonical::<crate::agree::Validator>(bytes).is_ok();
+            let is_validator =
+                |bytes: &Vec<u8>| decode_canonical::<crate::consensus::Validator>(bytes).is_ok();
             field(change.add.iter().all(is_validator), "add")
         }
         Some(Action::AmendKey(key)) => {

@@ -4,7 +4,7 @@ use prost::Message as _;
 
 use super::pb::control::v1::{ControlRecord, Leaf};
 use super::{StrictCodes, decode_strict, number_is_valid, text_is_clean};
-use crate::agree::{Decision, Outbox};
+use crate::consensus::{Decision, Outbox};
 use crate::limits::{NAME_BYTES_MAX, PROOF_STEPS_MAX};
 use crate::merkle::{leaf_hash, verify_inclusion};
 use crate::refusal::ensure;

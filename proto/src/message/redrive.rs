@@ -2,7 +2,7 @@
 
 use super::pb::control::v1 as pb;
 use super::{StrictCodes, check_by_bundle, decode_strict, number_is_valid, signature_halves, text_is_clean};
-use crate::agree::Decision;
+use crate::consensus::Decision;
 use crate::domain::Domain;
 use crate::event::SignedEvent;
 use crate::hash::tagged;

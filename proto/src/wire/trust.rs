@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use super::{Wire, decode_canonical, encode_canonical};
 use crate::Refusal;
-use crate::agree::Committee;
+use crate::consensus::Committee;
 use crate::keys::SignatureCheck;
 
 /// Bytes that claim to be a `T`.

@@ -4,7 +4,7 @@
 //! that is neither a prefix nor an extension of the known sequence. An epoch that is known to have ended
 //! stays ended, even if a receipt omits its epoch change.
 
-use cybermesh_proto::agree::{Committee, Decision, DecisionCertificate, EpochChange};
+use cybermesh_proto::consensus::{Committee, Decision, DecisionCertificate, EpochChange};
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::limits::EPOCH_CHANGES_MAX;
@@ -111,7 +111,7 @@ pub(crate) type Top<'a> = (&'a Decision, &'a DecisionCertificate);
 /// verified.
 pub(crate) fn certified_top<'a>(
     decision: &'a Decision,
-    grounds: &'a DecisionProof,
+    decision_proof: &'a DecisionProof,
     chain: ChainId,
 ) -> Result<Top<'a>, Refusal> {
     let same_chain = |decision: &Decision| {
@@ -119,7 +119,7 @@ pub(crate) fn certified_top<'a>(
         if decision.chain == chain { Ok(()) } else { Err(note()) }
     };
     same_chain(decision)?;
-    match grounds {
+    match decision_proof {
         DecisionProof::Certificate(certificate) => Ok((decision, certificate)),
         DecisionProof::History(proof) => {
             same_chain(&proof.decision)?;

@@ -1,6 +1,6 @@
 //! A light client follows a chain from its genesis and verifies the responses of untrusted nodes.
 
-use cybermesh_proto::agree::{Committee, Decision, EpochChange};
+use cybermesh_proto::consensus::{Committee, Decision, EpochChange};
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::receipt::DecisionProof;
@@ -70,12 +70,12 @@ impl LightClient {
     pub fn prove(
         &mut self,
         decision: &Decision,
-        grounds: &DecisionProof,
+        decision_proof: &DecisionProof,
         signatures: &dyn SignatureCheck,
     ) -> Result<Assurance, Refusal> {
-        let top = certified_top(decision, grounds, self.genesis.chain())?;
-        let standing = self.known.prove(decision, top, signatures)?;
+        let top = certified_top(decision, decision_proof, self.genesis.chain())?;
+        let assurance = self.known.prove(decision, top, signatures)?;
         self.oldest_used = Some(self.oldest_used.map_or(top.0.epoch, |lowest| lowest.min(top.0.epoch)));
-        Ok(standing)
+        Ok(assurance)
     }
 }

@@ -3,7 +3,7 @@
 //! The cheap checks come first: size, encoding, genesis, Merkle paths and conflicts with the epoch memory.
 //! Signatures are verified last. The verifier trusts only the genesis hash and its own memory.
 
-use cybermesh_proto::agree::{Item, ItemKind};
+use cybermesh_proto::consensus::{Item, ItemKind};
 use cybermesh_proto::event::{Demand, SignedEvent, Signer};
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::keys::{KeyBundle, SignatureCheck};

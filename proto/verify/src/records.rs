@@ -22,8 +22,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use cybermesh_proto::agree::{EpochChange, Outbox, OutboxHeads};
 use cybermesh_proto::commits::CommitsRecord;
+use cybermesh_proto::consensus::{EpochChange, Outbox, OutboxHeads};
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::message::{check_in_outbox, record_from_bytes};

@@ -1,6 +1,6 @@
 //! Verifies state proofs and range proofs.
 
-use cybermesh_proto::agree::Decision;
+use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::state_proof::{StateLeaf, StateProof};
 use cybermesh_proto::state_range::StateRange;
 use cybermesh_proto::{Code, Digest, Height, Refusal};

@@ -4,7 +4,7 @@
 //! contains the total length and the fields that precede the items. Without the length, the concatenated
 //! chunks are the wire encoding of the batch.
 
-use cybermesh_proto::agree::Item;
+use cybermesh_proto::consensus::Item;
 use cybermesh_proto::wire::{decode_canonical, ends, nth, part};
 
 use super::BATCHES;

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use cybermesh_executor::applied::{Applied, OutboundRow, Quarantined, Writes};
 use cybermesh_executor::tree::TreeUpdate;
-use cybermesh_proto::agree::{BatchRef, LogState};
+use cybermesh_proto::consensus::{BatchRef, LogState};
 use cybermesh_proto::merkle::{leaf_hash, root_of};
 use cybermesh_proto::state_proof::key_hash;
 use cybermesh_proto::wire::encode_canonical;

@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
 use cybermesh_executor::applied::DecidedItem;
-use cybermesh_proto::agree::{Batch, BatchRef, Decision};
+use cybermesh_proto::consensus::{Batch, BatchRef, Decision};
 use cybermesh_proto::limits::BLOCK_BATCHES_MAX;
 use cybermesh_proto::merkle::Path;
 use cybermesh_proto::receipt::TxLeaf;

@@ -5,7 +5,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, RwLock};
 
 use cybermesh_executor::tree;
-use cybermesh_proto::agree::{Decision, LogState};
+use cybermesh_proto::consensus::{Decision, LogState};
 use cybermesh_proto::{Count, Digest, Height};
 
 use super::cache::NodeCache;

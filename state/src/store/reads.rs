@@ -1,7 +1,7 @@
 //! Reads of decisions, audit leaves, attestations, source positions and the consensus context.
 
 use cybermesh_executor::applied::Quarantined;
-use cybermesh_proto::agree::{Decision, ValidatorSet};
+use cybermesh_proto::consensus::{Decision, ValidatorSet};
 use cybermesh_proto::limits::VALIDATORS_MAX;
 use cybermesh_proto::wire::{List, Wire, decode_canonical};
 use cybermesh_proto::{Digest, Height, TimeUs, ValidatorIndex};

@@ -6,7 +6,7 @@
 
 use std::path::Path;
 
-use cybermesh_proto::agree::BatchRef;
+use cybermesh_proto::consensus::BatchRef;
 use cybermesh_proto::merkle::{leaf_hash, verify_inclusion};
 use cybermesh_proto::{BatchId, Digest, Height};
 use cybermesh_state::fixtures::leaf_bytes;

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use cybermesh_consensus::record::Writer;
 use cybermesh_consensus::{Generation, SafetyRecord};
-use cybermesh_proto::agree::{Committee, EpochRoot, Signed, ValidatorSet, VoteStatement};
+use cybermesh_proto::consensus::{Committee, EpochRoot, Signed, ValidatorSet, VoteStatement};
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::keys::{Scheme, ValidatorSignature};
 use cybermesh_proto::{BlockId, ChainId, Digest, Epoch, Height, ValidatorIndex, View};

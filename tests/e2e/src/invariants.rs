@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use cybermesh::client::Client;
-use cybermesh_proto::agree::{Decision, ItemKind};
+use cybermesh_proto::consensus::{Decision, ItemKind};
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::receipt::TxLeaf;
 use cybermesh_proto::{Class, Code, Digest};

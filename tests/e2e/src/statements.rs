@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::path::Path;
 
-use cybermesh_proto::agree::{
+use cybermesh_proto::consensus::{
     Attestation, CatchUpResponse, Proposal, Qc, Slotted, Tc, Timeout, Vote, VoteStatement,
 };
 use cybermesh_proto::hash::sha256;
@@ -143,7 +143,7 @@ fn read<T: Wire>(bytes: &[u8]) -> Result<T, TestError> {
 
 #[cfg(test)]
 mod tests {
-    use cybermesh_proto::agree::Signed;
+    use cybermesh_proto::consensus::Signed;
     use cybermesh_proto::keys::ValidatorSignature;
     use cybermesh_proto::wire::encode_canonical;
     use cybermesh_proto::{BlockId, Epoch, Height, View};

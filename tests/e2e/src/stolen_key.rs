@@ -7,7 +7,7 @@ use cybermesh::client::{Channels, Client};
 use cybermesh::home::Home;
 use cybermesh_keys::sign_statement;
 use cybermesh_net::NetworkHandle;
-use cybermesh_proto::agree::VoteStatement;
+use cybermesh_proto::consensus::VoteStatement;
 use cybermesh_proto::network::{Destination, Network as _};
 use cybermesh_proto::peer::Kind;
 use cybermesh_proto::wire::encode_canonical;

@@ -7,7 +7,7 @@ use cybermesh_executor::genesis::GenesisState;
 use cybermesh_executor::memory::MemoryStore;
 use cybermesh_executor::rows::{Row, read};
 use cybermesh_fixtures::fake::{AcceptAll, bundle, validators};
-use cybermesh_proto::agree::{Batch, BatchHeader, Header, IndexSet, Item};
+use cybermesh_proto::consensus::{Batch, BatchHeader, Header, IndexSet, Item};
 use cybermesh_proto::genesis::{
     AdministratorSet, Bus, Genesis, Limits, Protected, TopicPartitions, TrustedGenesis,
 };

@@ -1,7 +1,7 @@
 //! Builders for events and governance transactions, with dummy signatures of the correct length.
 
 use cybermesh_fixtures::fake::bundle;
-use cybermesh_proto::agree::{Item, ItemKind};
+use cybermesh_proto::consensus::{Item, ItemKind};
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::keys::Algorithm;

@@ -1,7 +1,7 @@
 //! The benchmark workload: events with 512 bytes of payload, from many producers, about few or many subjects.
 
 use cybermesh_fixtures::rng::Rng;
-use cybermesh_proto::agree::Item;
+use cybermesh_proto::consensus::Item;
 
 use crate::accounts::Account;
 use crate::items::{event, signed, with_payload};

@@ -2,7 +2,7 @@
 //! from them.
 
 use cybermesh_executor::applied::Applied;
-use cybermesh_proto::agree::{Decision, Item, ItemKind};
+use cybermesh_proto::consensus::{Decision, Item, ItemKind};
 use cybermesh_proto::merkle::Log;
 use cybermesh_proto::message::pb::control::v1 as pb;
 use cybermesh_proto::message::pb::control::v1::redrive::Proof;

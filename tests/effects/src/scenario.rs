@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use cybermesh_executor::parameters::Parameters;
 use cybermesh_fixtures::rng::Rng;
-use cybermesh_proto::agree::Item;
+use cybermesh_proto::consensus::Item;
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::genesis::Role;
 use cybermesh_proto::keys::Algorithm;

@@ -7,8 +7,8 @@ use cybermesh_executor::genesis::GenesisState;
 use cybermesh_executor::memory::MemoryStore;
 use cybermesh_executor::view::ViewError;
 use cybermesh_fixtures::fake::AcceptAll;
-use cybermesh_proto::agree::VoteStatement;
-use cybermesh_proto::agree::{
+use cybermesh_proto::consensus::VoteStatement;
+use cybermesh_proto::consensus::{
     Evidence, Header, Item, ItemKind, Pair, RunEnd, RunReportStatement, Signed, Validator,
 };
 use cybermesh_proto::event::Demand;

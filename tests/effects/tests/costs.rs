@@ -14,7 +14,7 @@ use cybermesh_executor::tree::TreeStore;
 use cybermesh_executor::view::{Row, View, ViewError};
 use cybermesh_executor::window::SPAN;
 use cybermesh_fixtures::fake::AcceptAll;
-use cybermesh_proto::agree::Item;
+use cybermesh_proto::consensus::Item;
 use cybermesh_proto::message::pb::event::v1::RuleRequest;
 use cybermesh_proto::{Code, Digest, Height};
 

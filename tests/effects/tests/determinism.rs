@@ -9,7 +9,7 @@ use cybermesh_executor::applied::Applied;
 use cybermesh_executor::block::{DecodedBatch, DecodedItem, Parent, apply, simulate};
 use cybermesh_executor::outbound::leaf_of_item;
 use cybermesh_fixtures::fake::AcceptAll;
-use cybermesh_proto::agree::Item;
+use cybermesh_proto::consensus::Item;
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::message::pb::control::v1::Leaf;
 use cybermesh_proto::{Code, ValidatorIndex};

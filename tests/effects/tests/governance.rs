@@ -11,7 +11,7 @@ use cybermesh_effects::{Account, Setup, TestChain};
 use cybermesh_executor::parameters::Parameters;
 use cybermesh_executor::rows::{Conduct, KeyRow, SeenTransaction, Space, keys};
 use cybermesh_fixtures::fake::{bundle, validator};
-use cybermesh_proto::agree::Item;
+use cybermesh_proto::consensus::Item;
 use cybermesh_proto::genesis::Role;
 use cybermesh_proto::keys::{Algorithm, KeyBundle};
 use cybermesh_proto::message::SignedGovernance;

@@ -16,7 +16,7 @@ use cybermesh_executor::score::ScoreRow;
 use cybermesh_executor::subject::Subject;
 use cybermesh_fixtures::fake::validator;
 use cybermesh_fixtures::rng::Rng;
-use cybermesh_proto::agree::{Item, OutboxHeads};
+use cybermesh_proto::consensus::{Item, OutboxHeads};
 use cybermesh_proto::genesis::{Bus, Role};
 use cybermesh_proto::merkle::{BlockTree, leaf_hash};
 use cybermesh_proto::message::pb::control::v1::redrive::Proof;

@@ -11,8 +11,8 @@ use cybermesh_executor::outbound::heads;
 use cybermesh_executor::publisher::backlog;
 use cybermesh_executor::rows::{Confirmed, Publisher, Reported, Runs, Space, keys};
 use cybermesh_fixtures::fake::validator;
-use cybermesh_proto::agree::Item;
 use cybermesh_proto::audit::{AuditEntry, AuditLeaf};
+use cybermesh_proto::consensus::Item;
 use cybermesh_proto::genesis::Bus;
 use cybermesh_proto::wire::decode_canonical;
 use cybermesh_proto::{Code, Epoch, Height};
@@ -40,7 +40,7 @@ fn confirmed(fixture: &TestChain, topic: u16, partition: usize) -> u64 {
 /// Returns the heads of all non-empty partitions, in the form of a report.
 fn all_heads(fixture: &TestChain) -> Vec<(u16, u32, u64)> {
     let heads = heads(&fixture.chain, &fixture.store, fixture.epoch).unwrap();
-    let of = |topic: &cybermesh_proto::agree::TopicHeads| {
+    let of = |topic: &cybermesh_proto::consensus::TopicHeads| {
         let id = topic.topic;
         (0..)
             .zip(topic.seqs.iter())

@@ -10,7 +10,7 @@ use cybermesh_executor::rows::{Redriven, RuleRow, Space, Stream, keys};
 use cybermesh_executor::score::ScoreRow;
 use cybermesh_executor::subject::Subject;
 use cybermesh_proto::Code;
-use cybermesh_proto::agree::{Decision, Item};
+use cybermesh_proto::consensus::{Decision, Item};
 use cybermesh_proto::genesis::Role;
 use cybermesh_proto::message::SignedRedrive;
 use cybermesh_proto::message::pb::control::v1 as pb;

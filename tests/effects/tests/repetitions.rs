@@ -7,7 +7,7 @@ use cybermesh_effects::{Account, Setup, TestChain, codes};
 use cybermesh_executor::rows::{Space, keys};
 use cybermesh_executor::view::View as _;
 use cybermesh_proto::Code;
-use cybermesh_proto::agree::Item;
+use cybermesh_proto::consensus::Item;
 
 const NOW: u64 = BEGIN_MS + 1000;
 const EVENTS: u16 = 4;

@@ -1,9 +1,9 @@
-//! Every local state once, and every step of one once.
+//! Interns local states and memoizes the transitions between them.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use cybermesh_proto::agree::Committee;
+use cybermesh_proto::consensus::Committee;
 use cybermesh_proto::planted::{Fault, plant};
 
 use crate::blocks::Blocks;
@@ -20,7 +20,7 @@ pub struct LocalNo(u32);
 pub struct Arena {
     /// The blocks.
     pub blocks: Blocks,
-    /// What the code takes for a quorum.
+    /// The quorum size of the code under test.
     pub quorum: usize,
     committee: Arc<Committee>,
     fault: Option<Fault>,
@@ -75,19 +75,19 @@ impl Arena {
         &self.locals[usize::try_from(number.0).unwrap()]
     }
 
-    /// How many local states there are.
+    /// Returns the number of local states.
     #[must_use]
     pub fn len(&self) -> usize {
         self.locals.len()
     }
 
-    /// Whether there is none.
+    /// Returns whether the arena has no local state.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.locals.is_empty()
     }
 
-    /// How many steps of the core were taken.
+    /// Returns the number of distinct transitions.
     #[must_use]
     pub fn steps(&self) -> usize {
         self.steps.len()
@@ -110,7 +110,7 @@ impl Arena {
         events.iter().fold(from, |at, event| self.after(at, *event))
     }
 
-    /// Makes a block that a liar could propose.
+    /// Creates a block that a Byzantine leader could propose.
     pub fn forge(
         &mut self,
         parent: crate::blocks::BlockNo,

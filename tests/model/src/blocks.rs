@@ -1,16 +1,17 @@
-//! The blocks of all schedules explored so far, by number, and how certificates are named by them.
+//! A numbered table of the blocks of all explored schedules. The model identifies a QC by the number of its
+//! block.
 
 use std::collections::BTreeMap;
 
 use cybermesh_proto::BlockId;
-use cybermesh_proto::agree::Header;
+use cybermesh_proto::consensus::Header;
 
 /// The number of a block.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct BlockNo(u16);
 
 impl BlockNo {
-    /// The block that the chain grows from.
+    /// The genesis block.
     pub const ROOT: Self = Self(0);
 
     pub(crate) const fn raw(self) -> u16 {
@@ -18,34 +19,34 @@ impl BlockNo {
     }
 }
 
-/// A timeout certificate, by what counts in it.
+/// The fields of a TC that affect voting.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct TcSummary {
-    /// The view given up.
+    /// The view that timed out.
     pub view: u8,
-    /// The block of its highest claim; its quorum certificate is the one inside.
+    /// The block of the highest claim. The TC carries the QC of this block.
     pub claim: BlockNo,
 }
 
-/// A block that somebody made.
+/// A proposed block.
 #[derive(Clone, Debug)]
 pub struct BlockEntry {
-    /// Its name.
+    /// The block's ID.
     pub id: BlockId,
-    /// Its header.
+    /// The block's header.
     pub header: Header,
-    /// What it extends.
+    /// The parent block.
     pub parent: BlockNo,
-    /// The view it was made in.
+    /// The view of the proposal.
     pub view: u8,
-    /// Which one it is of those its leader made on this parent in this view.
+    /// Distinguishes a leader's blocks with the same parent and view.
     pub variant: u8,
 }
 
-/// All of them.
+/// The table of all blocks.
 #[derive(Debug)]
 pub struct Blocks {
-    entry: Vec<BlockEntry>,
+    entries: Vec<BlockEntry>,
     by_id: BTreeMap<BlockId, BlockNo>,
 }
 
@@ -55,13 +56,13 @@ impl Blocks {
     pub fn new(header: Header) -> Self {
         let id = header.id();
         let root = BlockEntry { id, header, parent: BlockNo::ROOT, view: 0, variant: 0 };
-        Self { entry: vec![root], by_id: BTreeMap::from([(id, BlockNo::ROOT)]) }
+        Self { entries: vec![root], by_id: BTreeMap::from([(id, BlockNo::ROOT)]) }
     }
 
     /// A block by its number.
     #[must_use]
     pub fn get(&self, number: BlockNo) -> &BlockEntry {
-        &self.entry[usize::from(number.0)]
+        &self.entries[usize::from(number.0)]
     }
 
     /// The number of a block that is known.
@@ -70,15 +71,15 @@ impl Blocks {
         self.by_id[&id]
     }
 
-    /// The number of a block; a new one if it was not known.
+    /// Adds a block unless it is known, and returns its number.
     pub fn add(&mut self, header: &Header, variant: u8) -> BlockNo {
         let id = header.id();
         if let Some(known) = self.by_id.get(&id) {
             return *known;
         }
-        let number = BlockNo(u16::try_from(self.entry.len()).unwrap());
+        let number = BlockNo(u16::try_from(self.entries.len()).unwrap());
         let (parent, view) = (self.number(header.parent), u8::try_from(header.view.get()).unwrap());
-        self.entry.push(BlockEntry { id, header: header.clone(), parent, view, variant });
+        self.entries.push(BlockEntry { id, header: header.clone(), parent, view, variant });
         self.by_id.insert(id, number);
         number
     }
@@ -89,26 +90,26 @@ impl Blocks {
         self.get(number).view
     }
 
-    /// The blocks below one, highest first, without the root.
+    /// Returns the ancestors of a block, highest first, without the root.
     pub fn below(&self, number: BlockNo) -> impl Iterator<Item = BlockNo> {
         let parent = |number: &BlockNo| Some(self.get(*number).parent);
         core::iter::successors(Some(number), parent).skip(1).take_while(|at| *at != BlockNo::ROOT)
     }
 
-    /// Whether one block is another, or stands on it.
+    /// Returns whether `upper` equals `lower` or descends from it.
     #[must_use]
     pub fn extends(&self, upper: BlockNo, lower: BlockNo) -> bool {
         lower == BlockNo::ROOT || upper == lower || self.below(upper).any(|at| at == lower)
     }
 
-    /// A name for people: the view, and a letter where its leader made several; then what it stands on.
+    /// Returns a name such as `b2'<b1<root`: the view, a prime for a variant, and the ancestors.
     #[must_use]
     pub fn name(&self, number: BlockNo) -> String {
         if number == BlockNo::ROOT {
             return "root".to_owned();
         }
         let entry = self.get(number);
-        let letter = if entry.variant == 0 { "" } else { "'" };
-        format!("b{}{letter}<{}", entry.view, self.name(entry.parent))
+        let prime = if entry.variant == 0 { "" } else { "'" };
+        format!("b{}{prime}<{}", entry.view, self.name(entry.parent))
     }
 }

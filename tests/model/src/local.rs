@@ -1,7 +1,7 @@
-//! One honest validator: the real core, with a disk, a signer and an executor that answer at once.
+//! An honest validator: the real core with a disk, signer and executor that reply at once.
 //!
-//! **Promise**: what follows from a local state and an input depends on these two alone. So each such step is taken
-//! once, however many schedules it is part of.
+//! A transition depends only on the local state and the input, so each transition is computed once for all
+//! schedules.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -10,49 +10,49 @@ use cybermesh_consensus::{
     Core, Effect, Execution, Input, Message, Outbound, Peer, SignedStatement, Timer, ToSign,
 };
 use cybermesh_fixtures::fake::sign;
-use cybermesh_proto::agree::{Block, Committee, Proposal, Tc};
+use cybermesh_proto::consensus::{Block, Committee, Proposal, Tc};
 use cybermesh_proto::planted::{Fault, plant};
 use cybermesh_proto::{BlockId, DecisionHash, Epoch, View};
 
 use crate::blocks::{BlockNo, Blocks, TcSummary};
 use crate::messages::{MessageBuilder, first_decision, result, start};
 
-/// Who delivers: answers are dropped, so one peer is as good as another.
+/// The sender of all messages. The model drops responses, so the sender's identity is irrelevant.
 const PEER: Peer = Peer(0);
-/// Rounds of questions after which a block that is not to be had is given up.
+/// The number of retries for a block that cannot be fetched.
 const RETRIES: usize = 2;
 
-/// What can happen to an honest validator.
+/// An input to an honest validator.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Event {
-    /// It learns a quorum certificate.
+    /// The validator receives a QC.
     Certificate(BlockNo),
-    /// It learns a timeout certificate.
+    /// The validator receives a TC.
     Tc(TcSummary),
-    /// It gets a proposal.
+    /// The validator receives a proposal.
     Proposal(BlockNo, Option<TcSummary>),
-    /// It gets somebody's vote.
+    /// The validator receives the vote of this author.
     Vote(u8, BlockNo),
-    /// It gets somebody's timeout.
+    /// The validator receives the timeout of this author.
     Timeout(u8, Timeout),
-    /// Its view takes too long.
+    /// The view timer fires.
     ViewTimer,
-    /// It leads the view and has waited for work long enough.
+    /// The leader's pause ends.
     ProposeTimer,
 }
 
-/// A timeout, by what counts in it.
+/// The fields of a timeout that affect voting.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Timeout {
-    /// The view given up.
+    /// The view that timed out.
     pub view: u8,
     /// The block of the certificate claimed.
     pub claim: BlockNo,
-    /// The certificate that let its author into the view, unless that was a quorum's.
+    /// The TC with which the author entered the view, or `None` if it entered with a QC.
     pub entry: Option<TcSummary>,
 }
 
-/// What an honest validator has said.
+/// A statement that an honest validator sent.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Sent {
     /// A proposal.
@@ -66,33 +66,33 @@ pub enum Sent {
 /// An honest validator.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Local {
-    /// Its place.
+    /// The validator's index.
     pub me: usize,
-    /// Its core.
+    /// The validator's core.
     pub core: Core,
-    /// Every statement that it released, in this order.
+    /// The sent statements, in order.
     pub sent: Vec<Sent>,
-    /// The block of the newest quorum certificate in its record on disk.
+    /// The block of the newest QC in the persisted record.
     pub newest: BlockNo,
-    /// The blocks it decided, in this order.
+    /// The decided blocks, in order.
     pub decided: Vec<BlockNo>,
-    /// Its core stopped, or found that it forgot what it signed.
+    /// The core halted or raised an alarm.
     pub stopped: bool,
     last: DecisionHash,
 }
 
-/// What a step needs beside the local state.
+/// The shared data that a transition needs.
 pub struct StepContext<'a> {
     /// The committee.
     pub committee: &'a Arc<Committee>,
-    /// The blocks that there are.
+    /// The table of all blocks.
     pub blocks: &'a mut Blocks,
-    /// The mistake put in on purpose.
+    /// The planted fault, if any.
     pub fault: Option<Fault>,
 }
 
 impl Local {
-    /// A validator that has started for the first time and asked the others about itself.
+    /// Starts a validator and completes its startup check (R15).
     #[must_use]
     pub fn first(me: usize, context: &mut StepContext<'_>) -> Self {
         plant(context.fault);
@@ -110,7 +110,7 @@ impl Local {
         local
     }
 
-    /// The view it is in.
+    /// Returns the validator's current view.
     #[must_use]
     pub fn view(&self) -> u8 {
         u8::try_from(self.core.view().get()).unwrap_or(u8::MAX)
@@ -149,7 +149,7 @@ impl Local {
 
     fn step(&mut self, input: Input, context: &mut StepContext<'_>) {
         let effects = self.core.step(input);
-        // A question is asked again at once: what it left in mind is no difference between two states.
+        // The retry timer fires at once, so that open requests do not distinguish two states.
         let mut asking = self.perform(effects, context);
         for _ in 0..RETRIES {
             if !asking {
@@ -160,7 +160,7 @@ impl Local {
         }
     }
 
-    /// Performs effects and what follows from them; true if there are open questions.
+    /// Performs effects until none remain. Returns whether the core scheduled a retry.
     fn perform(&mut self, effects: Vec<Effect>, context: &mut StepContext<'_>) -> bool {
         let mut queue = VecDeque::from(effects);
         let mut asking = false;
@@ -221,7 +221,7 @@ impl Local {
                 let entry = change.entry.as_ref().map(|tc| name(tc, context.blocks));
                 Sent::TimedOut(Timeout { view: number(statement.view), claim, entry })
             }
-            // Questions, answers, attestations, evidence: nothing that a vote rests on.
+            // Votes do not depend on requests, responses, attestations or evidence.
             _ => return,
         };
         self.sent.push(sent);
@@ -240,14 +240,14 @@ fn tc_of(proposal: &Proposal, blocks: &Blocks) -> Option<TcSummary> {
     proposal.tc.as_ref().map(|tc| name(tc, blocks))
 }
 
-/// What counts in a timeout certificate.
+/// Summarizes a TC.
 fn name(tc: &Tc, blocks: &Blocks) -> TcSummary {
     let highest = tc.claims.iter().max_by_key(|claim| claim.hqc_view).unwrap();
     let claim = claimed(highest.hqc_view, highest.hqc_block, blocks);
     TcSummary { view: number(tc.view), claim }
 }
 
-/// What is claimed by view and block: the view counts.
+/// Returns the claimed block. A claim of view 0 always means the root.
 fn claimed(view: View, block: BlockId, blocks: &Blocks) -> BlockNo {
     if view == View::ZERO { BlockNo::ROOT } else { blocks.number(block) }
 }

@@ -1,15 +1,14 @@
-//! What messages are made of: real ones, of the real types, through all checks of shape, count and length. Only the
-//! arithmetic of signatures is left out.
+//! Builds real protocol messages, which pass all checks except for signature verification.
 //!
-//! Certificates name the first q validators other than whoever they are shown to. Which q it was changes nothing but
-//! whether a validator recognises itself; so that memory (R15) stays out of this world, and certificates that differ
-//! in nothing else are one.
+//! A certificate always names the first q validators other than its receiver. The choice of signers matters
+//! only for signer recovery (R15), which the model omits. Certificates that differ only in their signers are
+//! therefore identical here.
 
 use std::sync::Arc;
 
 use cybermesh_consensus::{Message, Start};
 use cybermesh_fixtures::fake::{AcceptAll, sign, signature, validators};
-use cybermesh_proto::agree::{
+use cybermesh_proto::consensus::{
     Anchor, Block, CatchUpResponse, Claim, Committee, Decision, EpochRoot, Header, IndexSet, LogState,
     Outbox, OwnStatements, Proposal, Qc, QuorumSignatures, Tc, Timeout, TimeoutStatement, ValidatorSet,
     VoteStatement,
@@ -26,16 +25,16 @@ use crate::blocks::{BlockNo, Blocks, TcSummary};
 const CHAIN: ChainId = ChainId(Digest::new([7; 32]));
 const START_US: u64 = 1_000_000_000;
 
-/// The clock of everybody, for ever: rules on time are no part of safety.
+/// The fixed clock of all validators. Safety does not depend on time.
 pub const CLOCK: TimeUs = TimeUs::new(START_US + 1);
 
-/// A validator's place.
+/// Converts a number to a validator index.
 #[must_use]
 pub fn index(member: usize) -> ValidatorIndex {
     ValidatorIndex::new(member).unwrap()
 }
 
-/// The header that the chain grows from.
+/// Returns the genesis header.
 #[must_use]
 pub fn first_header() -> Header {
     Header {
@@ -65,7 +64,7 @@ pub fn committee(n: usize) -> Committee {
     Committee::new(CHAIN, Epoch::ZERO, Scheme::Ed25519, set, root)
 }
 
-/// The hash that stands where a decision of the root would.
+/// Returns the placeholder decision hash of the root.
 #[must_use]
 pub fn first_decision() -> DecisionHash {
     DecisionHash(CHAIN.0)
@@ -80,7 +79,7 @@ pub fn start(committee: &Committee, member: usize) -> Start {
     Start::at_root(committee.clone(), first_header(), anchor, Some(key), nonce, CLOCK)
 }
 
-/// What executing an empty block comes to.
+/// Returns the execution result of an empty block.
 #[must_use]
 pub fn result(header: &Header, previous: DecisionHash, set: &ValidatorSet) -> Decision {
     let none = LogState { size: Count::ZERO, root: empty_root() };
@@ -108,9 +107,9 @@ pub fn result(header: &Header, previous: DecisionHash, set: &ValidatorSet) -> De
 pub struct MessageBuilder<'a> {
     /// The committee.
     pub committee: &'a Arc<Committee>,
-    /// The blocks that there are.
+    /// The table of all blocks.
     pub blocks: &'a Blocks,
-    /// Who the messages are for.
+    /// The index of the receiver.
     pub to: usize,
 }
 
@@ -150,14 +149,14 @@ impl MessageBuilder<'_> {
         }
     }
 
-    /// A quorum certificate by itself.
+    /// Builds a message that contains only a QC.
     #[must_use]
     pub fn certificate(&self, block: BlockNo) -> Message {
         let newer = CatchUpResponse { qc: Some(self.qc(block)), ..CatchUpResponse::default() };
         Message::CatchUpResponse(Box::new(self.verified(&newer)))
     }
 
-    /// A timeout certificate by itself.
+    /// Builds a message that contains only a TC.
     #[must_use]
     pub fn timeout_certificate(&self, tc: TcSummary) -> Message {
         let newer = CatchUpResponse { tc: Some(self.tc(tc)), ..CatchUpResponse::default() };
@@ -187,7 +186,7 @@ impl MessageBuilder<'_> {
         Message::Vote(self.verified(&sign(sent, author)))
     }
 
-    /// A timeout with the certificates beside it.
+    /// Builds a timeout with its certificates.
     #[must_use]
     pub fn timeout(&self, author: usize, view: u8, claim: BlockNo, entry: Option<TcSummary>) -> Message {
         let claimed = self.blocks.get(claim);
@@ -203,7 +202,7 @@ impl MessageBuilder<'_> {
         Message::Timeout(Box::new(self.verified(&change)))
     }
 
-    /// The blocks above a height, up to one of them, lowest first.
+    /// Builds a response with the blocks above a height up to `tip`, lowest first.
     #[must_use]
     pub fn branch(&self, tip: BlockNo, above: Height) -> Message {
         let mut numbers = vec![tip];
@@ -218,7 +217,7 @@ impl MessageBuilder<'_> {
         Message::BlocksResponse(numbers.into_iter().map(block).collect())
     }
 
-    /// What another validator holds of this one's signatures at the start: nothing.
+    /// Builds a peer's empty response to the startup check.
     #[must_use]
     pub fn empty_own_statements(&self, by: usize) -> Message {
         let high_qc = Qc::of_root(self.committee);
@@ -226,7 +225,7 @@ impl MessageBuilder<'_> {
         Message::OwnStatements(index(by), Box::new(self.verified(&own)))
     }
 
-    /// A header that a leader could make, and `variant` µs later.
+    /// Builds a valid header. `variant` shifts the timestamp by that number of µs.
     #[must_use]
     pub fn header(&self, parent: BlockNo, view: u8, proposer: usize, variant: u8) -> Header {
         let below = &self.blocks.get(parent).header;

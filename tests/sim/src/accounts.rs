@@ -1,9 +1,9 @@
-//! Everybody who hands in items: producers of findings, one that floods, an operator who asks for rules, and the administrator.
+//! The accounts that submit items: producers, a flooding producer, an operator and the administrator.
 //!
-//! Their items are signed as real ones are. Each producer numbers its events without a gap, and sends the same bytes again
-//! until they have an outcome.
+//! Items are signed in the production format. Each producer numbers its events without gaps, and resends the
+//! same bytes until the event has an outcome.
 
-use cybermesh_proto::agree::{Item, ItemKind, Validator};
+use cybermesh_proto::consensus::{Item, ItemKind, Validator};
 use cybermesh_proto::event::{Demand, SignedEvent, event_signing_bytes};
 use cybermesh_proto::genesis::{Reach, RegisteredKey, Role};
 use cybermesh_proto::hash::sha256;
@@ -19,14 +19,14 @@ use prost::Message as _;
 
 use crate::keys::{KeyPair, SignScheme};
 
-/// The network of all runs.
+/// The network name of all runs.
 pub const NETWORK: &str = "simulator";
-/// 4 producers of 2 tenants: enough for turns, corroboration and shares.
+/// Four producers of two tenants exercise fair queuing, corroboration and quotas.
 pub const PRODUCERS: usize = 4;
-/// 1,000,000 heights: no transaction expires within a run.
+/// The expiry height of transactions, which no run reaches.
 const VALID_HEIGHTS: u64 = 1_000_000;
 
-/// Somebody with a bundle of keys.
+/// An account with its key bundle.
 pub struct Account {
     tenant: &'static str,
     name: String,
@@ -34,7 +34,7 @@ pub struct Account {
     bundle: KeyBundle,
 }
 
-/// All of them.
+/// All accounts of a run.
 pub struct Accounts {
     producers: Vec<Account>,
     operator: Account,
@@ -83,12 +83,12 @@ impl Account {
         };
         let event = event.encode_to_vec();
         let signatures = self.signatures(&event_signing_bytes(&event));
-        ItemKind::Event.item(SignedEvent::assemble(event, signatures)).expect("some hundred bytes")
+        ItemKind::Event.item(SignedEvent::assemble(event, signatures)).expect("the event fits into an item")
     }
 }
 
 impl Accounts {
-    /// Everybody, with keys of a scheme.
+    /// Creates the accounts with keys of `scheme`.
     #[must_use]
     pub fn new(scheme: &dyn SignScheme) -> Self {
         let producer = |number: usize| {
@@ -120,8 +120,7 @@ impl Accounts {
         &self.administrator.bundle
     }
 
-    /// The event of this number of a producer: a finding about one of a few services, of one severity after the other, with
-    /// so many bytes of payload.
+    /// Builds a finding with `payload` bytes of payload. `seq` also selects the service and the severity.
     #[must_use]
     pub fn finding(&self, producer: usize, seq: u64, now_ms: u64, payload: usize) -> Item {
         let content = pb::Event {
@@ -136,7 +135,7 @@ impl Accounts {
         self.producers[producer % PRODUCERS].event(seq, now_ms, content)
     }
 
-    /// A large event that matters to nobody.
+    /// Builds a large, low-severity event of the flooding producer.
     #[must_use]
     pub fn flood(&self, seq: u64, now_ms: u64) -> Item {
         let content = pb::Event {
@@ -151,7 +150,7 @@ impl Accounts {
         self.flooder.event(seq, now_ms, content)
     }
 
-    /// The operator asks for a rule that ends so many ms after its block: something falls due then.
+    /// Builds a request for a rule that expires after `ttl_ms`, which creates a due time.
     #[must_use]
     pub fn rule(&self, seq: u64, now_ms: u64, ttl_ms: u64) -> Item {
         let request = pb::RuleRequest { priority: 1, ttl_ms, reason: "a while".into(), ..Default::default() };
@@ -166,7 +165,7 @@ impl Accounts {
         self.operator.event(seq, now_ms, content)
     }
 
-    /// The administrator changes something.
+    /// Builds a governance transaction signed by the administrator.
     #[must_use]
     pub fn governance(&self, chain: ChainId, nonce: u64, action: Action) -> Item {
         let transaction = control::GovernanceTransaction {
@@ -179,11 +178,11 @@ impl Accounts {
         .encode_to_vec();
         let signatures = self.administrator.signatures(&pae(Domain::GOVERNANCE, &transaction));
         let signed = control::SignedGovernance { transaction, signatures };
-        ItemKind::Governance.item(signed.encode_to_vec()).expect("some thousand bytes")
+        ItemKind::Governance.item(signed.encode_to_vec()).expect("the transaction fits into an item")
     }
 }
 
-/// Other validators.
+/// Builds an action that removes or adds a validator.
 #[must_use]
 pub fn change_validators(leaves: Option<&Validator>, joins: Option<&Validator>) -> Action {
     Action::ChangeValidators(control::ChangeValidators {
@@ -192,7 +191,7 @@ pub fn change_validators(leaves: Option<&Validator>, joins: Option<&Validator>) 
     })
 }
 
-/// Another number in force.
+/// Builds an action that sets a chain parameter.
 #[must_use]
 pub fn change_parameter(name: &str, value: u64) -> Action {
     let parameters = vec![control::Parameter { name: name.into(), value }];

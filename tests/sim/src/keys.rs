@@ -1,11 +1,10 @@
-//! Signatures that cost next to nothing, and the seam for [real ones](crate::keys::real).
+//! Cheap simulated signatures, and the interface that they share with [real signatures](crate::keys::real).
 //!
-//! A signature is `mark(secret ‖ salt ‖ message) ‖ salt`, 32 bytes each.
+//! A signature is `fingerprint(secret ‖ salt ‖ message) ‖ salt`, with each part padded to 32 bytes, and
+//! covers the entire message.
 //!
-//! **Promises**: whoever does not hold a [`Signer`] makes no signature that holds, because the only code that a lying
-//! node runs is given its own signer and nothing else. Every signature covers all bytes of its message.
-//!
-//! **Is no cryptography**: the public key is the secret, so that the check can make the signature again.
+//! The scheme is not secure: the public key is the secret, so that the verifier can recompute the signature.
+//! Behaviours do not forge signatures, because each behaviour signs only through its own [`Signer`].
 
 pub mod real;
 
@@ -14,7 +13,7 @@ use std::rc::Rc;
 
 use cybermesh_fixtures::fake;
 use cybermesh_fixtures::rng::Rng;
-use cybermesh_proto::agree::Validator;
+use cybermesh_proto::consensus::Validator;
 use cybermesh_proto::keys::{Algorithm, MlDsa, Scheme, SignatureCheck, ValidatorSignature, Zip215Item};
 use sha2::{Digest as _, Sha256};
 
@@ -23,42 +22,42 @@ use crate::fingerprint::fingerprint;
 
 /// Signs with the key of one validator.
 pub trait Signer {
-    /// The signature over these bytes. Another salt gives other signature bytes, as hedged signatures have them.
+    /// Signs a message. A different salt gives different signature bytes, as with hedged signatures.
     fn sign(&self, message: &[u8], salt: u64) -> ValidatorSignature;
 }
 
-/// One key of a producer or an administrator: its algorithm, its public side, and what signs with it.
+/// A key of a producer or an administrator.
 pub struct KeyPair {
     /// The algorithm.
     pub algorithm: Algorithm,
     /// The public key.
     pub public: Vec<u8>,
-    /// What signs with it.
+    /// The signing function.
     pub sign: Sign,
 }
 
-/// Gives the signature over a message.
+/// A function that signs a message.
 pub type Sign = Box<dyn Fn(&[u8]) -> Vec<u8>>;
 
-/// How everybody gets keys, signs and is checked.
+/// Key generation, signing and verification for a run.
 pub trait SignScheme: fmt::Debug {
-    /// What the genesis says of it.
+    /// Returns the scheme that the genesis declares.
     fn scheme(&self) -> Scheme;
 
     /// A validator of this name with its signer.
     fn validator(&self, name: &str) -> (Validator, Rc<dyn Signer>);
 
-    /// A key of somebody who is no validator: Ed25519 or ML-DSA-65.
+    /// Returns an Ed25519 or ML-DSA-65 key for an account.
     fn pair(&self, name: &str, algorithm: Algorithm) -> KeyPair;
 
-    /// The check of its signatures.
+    /// Returns the verifier of the scheme.
     fn check(&self) -> &dyn SignatureCheck;
 }
 
-/// Which keys a run has.
+/// The kind of keys in a run.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub enum Keys {
-    /// Those of the keyed hash.
+    /// Simulated keys, based on a keyed hash.
     #[default]
     Hashed,
     /// Ed25519 and ML-DSA-65.
@@ -106,7 +105,7 @@ impl SignScheme for KeyedHash {
     fn pair(&self, name: &str, algorithm: Algorithm) -> KeyPair {
         let secret: [u8; 32] = Sha256::digest(format!("simulated {name}, {}", algorithm.name())).into();
         let mut public = secret.to_vec();
-        // Longer keys are filled with bytes that pass for one.
+        // Longer keys are padded with random bytes, which pass the structural checks.
         let mut filler = vec![0; algorithm.key_bytes() - secret.len()];
         Rng::chacha(u64::from_le_bytes(secret[..8].try_into().expect("8 bytes"))).fill(&mut filler);
         public.extend(filler);

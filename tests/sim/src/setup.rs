@@ -1,5 +1,5 @@
-//! The genesis of a run: n validators and some spares that may join later. It does not depend on the seed, so it is
-//! made once per size and thread.
+//! The genesis and keys of a run, for n validators and some spares that may join later. The setup does not
+//! depend on the seed, so each thread caches it.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -8,7 +8,7 @@ use std::rc::Rc;
 use cybermesh_executor::genesis::GenesisState;
 use cybermesh_mempool::Rules;
 use cybermesh_proto::TimeUs;
-use cybermesh_proto::agree::{Validator, ValidatorSet};
+use cybermesh_proto::consensus::{Validator, ValidatorSet};
 use cybermesh_proto::genesis::{AdministratorSet, Bus, Genesis, Limits, TrustedGenesis};
 use cybermesh_proto::wire::{Fixed, List, Text};
 
@@ -18,44 +18,44 @@ use crate::keys::{Keys, SignScheme, Signer};
 /// 2026-01-01T00:00:00Z in µs: virtual time 0.
 pub const START_US: u64 = 1_767_225_600_000_000;
 
-/// 128 KiB in a batch: the least that a genesis allows.
+/// The batch size limit, set to the minimum that a genesis allows.
 const BATCH_BYTES: u32 = 128 * 1024;
 
-/// Somebody with keys: a validator of the genesis or a spare.
+/// A genesis validator or a spare.
 #[derive(Clone)]
 pub struct Member {
-    /// Its public side.
+    /// The public keys.
     pub entry: Validator,
-    /// Its private side.
+    /// The signer.
     pub signer: Rc<dyn Signer>,
 }
 
-/// What every node of a run starts from.
+/// The initial data that all nodes of a run share.
 pub struct Setup {
     /// The genesis.
     pub genesis: TrustedGenesis,
     /// The validators of the genesis, then the spares.
     pub members: Vec<Member>,
-    /// Those who hand in items.
+    /// The accounts that submit items.
     pub accounts: Accounts,
     /// The state at height 0.
     pub first: GenesisState,
-    /// What the checks of items know from the genesis.
+    /// The genesis parameters for item validation.
     pub rules: Rules,
-    /// How they sign.
+    /// The signature scheme.
     pub scheme: Rc<dyn SignScheme>,
 }
 
-/// What a setup depends on.
+/// The parameters of a setup.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Shape {
-    /// The validators of the genesis.
+    /// The number of genesis validators.
     pub n: usize,
-    /// Those who may join.
+    /// The number of nodes that may join later.
     pub spares: usize,
-    /// K, in heights.
+    /// The ordering bound K, in heights.
     pub anchor_lag: u32,
-    /// How everybody signs.
+    /// The kind of keys.
     pub keys: Keys,
 }
 
@@ -98,18 +98,18 @@ fn make(Shape { n, spares, anchor_lag, keys }: Shape) -> Setup {
         limits: Limits {
             event_bytes: 9 * 1024,
             batch_bytes: BATCH_BYTES,
-            // As small as it may be: a leader that names too much does so soon.
+            // The smallest valid limit lets a Byzantine leader exceed it with few batches.
             block_bytes: BATCH_BYTES * u32::try_from(n + spares).expect("few members"),
             anchor_lag,
             registry_lag: 4 * anchor_lag,
         },
         topics: List::default(),
-        registry: List::new(accounts.registry()).expect("a few"),
+        registry: List::new(accounts.registry()).expect("the registry fits"),
         protected: List::default(),
         protocol_version: cybermesh_proto::PROTOCOL_VERSION,
         continues: None,
     };
-    let genesis = TrustedGenesis::from_local(genesis, scheme.check()).expect("a sound genesis");
-    let first = GenesisState::new(&genesis).expect("the state of a sound genesis");
+    let genesis = TrustedGenesis::from_local(genesis, scheme.check()).expect("the genesis is valid");
+    let first = GenesisState::new(&genesis).expect("a valid genesis has a state");
     Setup { rules: Rules::new(&genesis), genesis, members, accounts, first, scheme }
 }

@@ -18,7 +18,7 @@ use cybermesh_mempool::{
     Admission, Backlog, BatchDraft, BatchMachine, BlockSummary, Checker, DroppedItem, Effect, Input,
     ItemOutcome, PoolSettings, Rechecked, Rules, Source, Start,
 };
-use cybermesh_proto::agree::{Batch, BatchHeader, Block, Evidence, ItemKind, Signed, SyncRequest};
+use cybermesh_proto::consensus::{Batch, BatchHeader, Block, Evidence, ItemKind, Signed, SyncRequest};
 use cybermesh_proto::genesis::Bus;
 use cybermesh_proto::network::Destination;
 use cybermesh_proto::peer::Kind;

@@ -4,7 +4,7 @@ use cybermesh_fixtures::cluster::{self, set_of};
 use cybermesh_fixtures::events;
 use cybermesh_fixtures::keys::NamedSigner;
 use cybermesh_mempool::{CheckedItem, Lane};
-use cybermesh_proto::agree::{BatchRef, Committee, Pair};
+use cybermesh_proto::consensus::{BatchRef, Committee, Pair};
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::wire::List;
 use cybermesh_state::Payload;

@@ -1,5 +1,5 @@
-//! Engines in one process, with real stores and keys, and a network of function calls.
-#![allow(dead_code, clippy::unwrap_used, clippy::panic, reason = "tests, each of which uses its own part")]
+//! Runs several engines in one process, with real stores and keys and an in-memory network.
+#![allow(dead_code, clippy::unwrap_used, clippy::panic, reason = "each test file uses only a part")]
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -14,7 +14,7 @@ use cybermesh_fixtures::cluster::{self, Member};
 use cybermesh_fixtures::keys::NamedSigner;
 use cybermesh_fixtures::vectors::governed;
 use cybermesh_keys::{Fast, Signer, sign_statement};
-use cybermesh_proto::agree::{HeartbeatStatement, ItemKind, Validator};
+use cybermesh_proto::consensus::{HeartbeatStatement, ItemKind, Validator};
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::keys::{Algorithm, Scheme};
 use cybermesh_proto::message::pb::control::v1::GovernanceTransaction;
@@ -28,23 +28,23 @@ use cybermesh_proto::{DecisionHash, Epoch, Height, TimeUs, ValidatorIndex, View}
 use cybermesh_state::{InitialState, InstanceId, MemoryBudget, Owner, PayloadStore, RecordFile, StateStore};
 use tempfile::TempDir;
 
-/// 60 s for anything to happen: it only ever reports a hang.
+/// The timeout that fails a hanging test.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The default submitter of the tests.
 pub const CLIENT: Submitter = Submitter::Connection(0);
 
-/// Who is where, and who is cut off.
+/// The in-memory network, which can isolate nodes.
 #[derive(Default)]
 pub struct Switch {
     sinks: RwLock<Vec<Option<InboundSink>>>,
     keys: Vec<Fixed<32>>,
     isolated: Mutex<BTreeSet<usize>>,
-    /// Somebody was blamed, and the thread that did so has panicked.
+    /// Whether a node penalized a peer. The penalizing thread panics.
     penalized: AtomicBool,
 }
 
-/// One node's side of the hub.
+/// The connection of one node to the switch.
 struct SwitchPort {
     switch: Arc<Switch>,
     me: usize,
@@ -93,13 +93,13 @@ impl Network for SwitchPort {
     }
 }
 
-/// Some engines of one chain.
+/// The engines of one chain.
 pub struct Cluster {
     pub genesis: Arc<TrustedGenesis>,
     pub producer: NamedSigner,
     pub nodes: Vec<Option<Engine>>,
     members: Vec<Member>,
-    /// Who lost a store, until it holds everything again.
+    /// Whether each node is still recovering from a lost store.
     lost: Vec<Arc<AtomicBool>>,
     switch: Arc<Switch>,
     folder: TempDir,
@@ -110,17 +110,17 @@ fn memory() -> MemoryBudget {
 }
 
 impl Cluster {
-    /// Four engines, started.
+    /// Starts four validators.
     pub fn start() -> Self {
         Self::start_of(4)
     }
 
-    /// So many engines, started.
+    /// Starts `n` validators.
     pub fn start_of(n: usize) -> Self {
         Self::start_with(n, 0)
     }
 
-    /// The same, with places for further ones that are no validators at first, and not started.
+    /// Starts `n` validators, and prepares `spare` stopped nodes that are not in the genesis.
     pub fn start_with(n: usize, spare: usize) -> Self {
         let members = cluster::members("engine", n + spare);
         let producer = NamedSigner::new("detector", &[Algorithm::Ed25519, Algorithm::MlDsa44]);
@@ -173,14 +173,14 @@ impl Cluster {
         StateStore::create(&home.join("state"), &owner, &memory(), &first).unwrap();
     }
 
-    /// Takes the state of a node that is down; everything else stays.
+    /// Resets the state store of a stopped node to the genesis, and keeps its other stores.
     pub fn lose_state(&self, index: usize) {
         std::fs::remove_dir_all(self.home(index).join("state")).unwrap();
         self.make_state(index);
         self.lost[index].store(true, Ordering::Release);
     }
 
-    /// Whether a node still lacks something that it lost.
+    /// Returns whether a node is still recovering from a lost store.
     pub fn is_recovering(&self, index: usize) -> bool {
         self.lost[index].load(Ordering::Acquire)
     }
@@ -195,19 +195,19 @@ impl Cluster {
         }
     }
 
-    /// Puts that copy back.
+    /// Replaces the payload store of a stopped node with its earlier copy.
     pub fn put_payload_back(&self, index: usize) {
         let store = self.home(index).join("payload");
         std::fs::remove_dir_all(&store).unwrap();
         std::fs::rename(self.home(index).join("copy"), store).unwrap();
     }
 
-    /// Starts a node from what is on its disk.
+    /// Starts a node from its stores.
     pub fn start_node(&mut self, index: usize) {
         self.try_start(index).unwrap();
     }
 
-    /// The same, where it may be refused.
+    /// Starts a node from its stores, or returns the error.
     pub fn try_start(&mut self, index: usize) -> Result<(), EngineError> {
         let (home, owner) = (self.home(index), self.owner(index));
         let open = |name: &str| -> std::path::PathBuf { Path::new(&home).join(name) };
@@ -246,13 +246,13 @@ impl Cluster {
         Ok(())
     }
 
-    /// Ends a node; its disk stays.
+    /// Stops a node and keeps its stores.
     pub fn stop_node(&mut self, index: usize) {
         self.switch.sinks.write().unwrap()[index] = None;
         self.nodes[index].take().unwrap().stop();
     }
 
-    /// Cuts a node off, or lets it back.
+    /// Isolates a node from all peers, or ends the isolation.
     pub fn set_isolated(&self, index: usize, off: bool) {
         let mut isolated = self.switch.isolated.lock().unwrap();
         if off {
@@ -267,7 +267,7 @@ impl Cluster {
         encode_canonical(&self.members[index].entry)
     }
 
-    /// A node hears that its link to another is gone, or there.
+    /// Reports to node `at` that its link to `other` was established or closed.
     pub fn link(&self, at: usize, other: usize, there: bool) {
         let peer = Peer(u32::try_from(other).unwrap());
         let change = if there {
@@ -278,12 +278,12 @@ impl Cluster {
         self.node(at).inbound_sink().on_event(change);
     }
 
-    /// One node says something to another, whatever it is.
+    /// Delivers arbitrary bytes from one node to another.
     pub fn send_raw(&self, from: usize, to: usize, kind: Kind, bytes: &[u8]) {
         self.switch.deliver(from, to, kind, &bytes.into());
     }
 
-    /// A sign of life that a node could give at this time.
+    /// Returns a signed heartbeat of `author` with the given time.
     pub fn heartbeat(&self, author: usize, time_us: TimeUs) -> (Kind, Vec<u8>) {
         let statement = HeartbeatStatement {
             chain: self.genesis.chain(),
@@ -298,7 +298,7 @@ impl Cluster {
         codec::encode(&Outbound::Heartbeat(signed))
     }
 
-    /// Whether some node has blamed another.
+    /// Returns whether any node has penalized a peer.
     pub fn penalized(&self) -> bool {
         self.switch.penalized.load(Ordering::Acquire)
     }
@@ -314,13 +314,13 @@ impl Cluster {
         cybermesh_fixtures::events::signed(&event, &self.producer)
     }
 
-    /// Submits an event at a node; its identity.
+    /// Submits an event to a node and returns its id.
     pub async fn submit(&self, index: usize, seq: u64) -> cybermesh_proto::ItemId {
         let engine = self.node(index).handle().clone();
         engine.submit(CLIENT, ItemKind::Event, self.event(seq)).await.unwrap().id
     }
 
-    /// Hands in what two of three administrators agree to.
+    /// Submits a governance action signed by two of the three administrators.
     pub async fn govern(&self, action: Action) -> cybermesh_proto::ItemId {
         let transaction = GovernanceTransaction {
             chain: self.genesis.chain().0.as_bytes().to_vec(),
@@ -333,7 +333,7 @@ impl Cluster {
         self.node(0).handle().submit(CLIENT, ItemKind::Governance, signed).await.unwrap().id
     }
 
-    /// Waits until a node has certified something that holds.
+    /// Waits until the certified head of a node meets a condition.
     pub async fn until(
         &self,
         index: usize,
@@ -346,7 +346,7 @@ impl Cluster {
             .unwrap()
     }
 
-    /// Waits until something holds that nobody tells.
+    /// Polls a condition that has no notification.
     pub async fn poll_until(&self, mut condition: impl FnMut() -> bool) {
         let mut ticks = tokio::time::interval(Duration::from_millis(5));
         let polling = async {
@@ -357,7 +357,7 @@ impl Cluster {
         tokio::time::timeout(TIMEOUT, polling).await.unwrap();
     }
 
-    /// Ends all that run.
+    /// Stops all running nodes.
     pub fn stop(mut self) {
         for index in 0..self.nodes.len() {
             if self.nodes[index].is_some() {

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use cybermesh_keys::{KeyRole, KeySet};
 use cybermesh_net::{EventReceiver, Member, NetworkHandle, PeerAddress, PeerState, Settings, start};
-use cybermesh_proto::agree::Validator;
+use cybermesh_proto::consensus::Validator;
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::network::{MessageId, NetworkEvent, Peer, RawMessage};
 use cybermesh_proto::peer::Kind;

@@ -7,7 +7,7 @@ use axum::extract::{Path, Query, State};
 use axum::http::{HeaderMap, header};
 use axum::response::{IntoResponse, Response};
 use cybermesh_executor::rows::{EpochRow, decode, keys};
-use cybermesh_proto::agree::Decision;
+use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::receipt::TxLeaf;
 use serde::Deserialize;
 use serde_json::json;
@@ -69,9 +69,9 @@ pub(super) async fn validators(State(app): State<Arc<AppState>>) -> Result<Json,
     let (decision, row) = super::state::proven_row(&reply)?;
     let row = row.value.map(|value| decode::<EpochRow>(&[], value.as_slice())).transpose();
     let set = row.ok().flatten().map(|row| row.set);
-    let member = |(index, one): (usize, &cybermesh_proto::agree::Validator)| json!({ "index": index, "name": one.name.as_str(), "ed25519": one.ed25519.to_string() });
+    let member = |(index, one): (usize, &cybermesh_proto::consensus::Validator)| json!({ "index": index, "name": one.name.as_str(), "ed25519": one.ed25519.to_string() });
     let members: Vec<_> = set.iter().flat_map(|set| set.iter()).enumerate().map(member).collect();
-    let quorum = set.as_ref().map(cybermesh_proto::agree::ValidatorSet::q);
+    let quorum = set.as_ref().map(cybermesh_proto::consensus::ValidatorSet::q);
     Ok(Json(json!({ "as_of": decision, "epoch": epoch.get(), "quorum": quorum, "validators": members })))
 }
 

@@ -8,7 +8,7 @@ use axum::extract::{Extension, Path, Query, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use cybermesh_executor::subject::Subject;
-use cybermesh_proto::agree::ItemKind;
+use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::receipt::TxLeaf;
 use cybermesh_proto::{Count, Digest, Height};
 use cybermesh_state::{ItemPosition, is_final};

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use cybermesh_executor::rows::RuleAction;
-use cybermesh_proto::agree::Decision;
+use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::message::pb::control::v1::{EventRecord, PolicyRule};
 use cybermesh_proto::receipt::TxLeaf;
 use cybermesh_proto::{Digest, Height};

@@ -8,7 +8,7 @@ use cybermesh_executor::chain::Topic;
 use cybermesh_executor::parameters::Parameters;
 use cybermesh_executor::rows::{Conduct, EpochRow, KeyRow, Row, RuleRow, Space, Stream, decode, keys};
 use cybermesh_executor::score::{ReviewStatus, ScoreRow};
-use cybermesh_proto::agree::Decision;
+use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::state_proof::StateProof;
 use serde::Deserialize;
 use serde_json::{Value, json};

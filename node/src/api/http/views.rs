@@ -6,7 +6,7 @@ use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use cybermesh_proto::Code;
-use cybermesh_proto::agree::{Decision, Item};
+use cybermesh_proto::consensus::{Decision, Item};
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::message::SignedRedrive;

@@ -6,8 +6,8 @@
 use cybermesh_executor::redrive::{ATTEMPTS_MAX, was_unused};
 use cybermesh_executor::rows::{KeyRow, Redriven, Space, decode, keys};
 use cybermesh_keys::{KeySet, Signer as _};
-use cybermesh_proto::agree::{Item, ItemKind};
 use cybermesh_proto::audit::AuditEntry;
+use cybermesh_proto::consensus::{Item, ItemKind};
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::message::pb::control::v1::{
     GapProof, Redrive, RejectionProof, SignedRedrive, redrive::Proof,

@@ -1,7 +1,7 @@
 //! Describes a proposal for an administrator to review.
 
 use cybermesh_proto::Digest;
-use cybermesh_proto::agree::Validator;
+use cybermesh_proto::consensus::Validator;
 use cybermesh_proto::keys::KeyBundle;
 use cybermesh_proto::message::SignedGovernance;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;

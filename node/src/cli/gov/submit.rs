@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use cybermesh_executor::rows::{Administrators, Space, decode, keys};
-use cybermesh_proto::agree::ItemKind;
+use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::limits::GOVERNANCE_BYTES_MAX;
 use cybermesh_proto::message::SignedGovernance;
 use cybermesh_proto::{Code, Digest, ItemId, Refusal};

@@ -13,7 +13,7 @@ use std::time::Duration;
 use cybermesh::client::{Channels, ClientError, send};
 use cybermesh::home::NodePlan;
 use cybermesh::produce::Producer;
-use cybermesh_proto::agree::ItemKind;
+use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::{Code, ItemId};
 

@@ -1,17 +1,15 @@
-//! Attests results that nobody came to: another one to half of the others, or to all of them. Attacks R11 and
-//! the certificates of decisions.
+//! Attests wrong results to some or all peers. Attacks R11 and decision certificates.
 
 use std::rc::Rc;
 
 use cybermesh_proto::DecisionHash;
-use cybermesh_proto::agree::{Attestation, AttestationStatement};
+use cybermesh_proto::consensus::{Attestation, AttestationStatement};
 use cybermesh_proto::hash::sha256;
 
 use super::toolkit::packet_of;
 use super::{Behaviour, Context, Outgoing};
 use crate::net::{Kind, Packet};
 
-/// The behaviour.
 #[derive(Default)]
 pub struct AttestationLiar;
 

@@ -1,11 +1,10 @@
-//! Gives one number to two different batches, half of the others getting each, and orders decided batches
-//! once more in later blocks. Attacks R11 (two batches of one number) and the executor's promise that nothing
-//! is applied twice.
+//! Sends two different batches with one number to different peers, and proposes decided batches again.
+//! Attacks R11 and the executor's guarantee that no item is applied twice.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use cybermesh_proto::agree::{Batch, BatchHeader, BatchRef, Item, Proposal};
+use cybermesh_proto::consensus::{Batch, BatchHeader, BatchRef, Item, Proposal};
 use cybermesh_proto::wire::List;
 use cybermesh_proto::{BatchId, Count};
 
@@ -14,7 +13,6 @@ use super::toolkit::packet_of;
 use super::{Behaviour, Context, Outgoing};
 use crate::net::{Kind, Packet};
 
-/// The behaviour.
 #[derive(Default)]
 pub struct BatchRefiller {
     swaps: Swaps,
@@ -36,7 +34,7 @@ fn refilled(context: &Context<'_>, batch: &Batch) -> Option<Rc<Packet>> {
     Some(packet_of(Kind::Batch, &batch))
 }
 
-/// The honest block with a batch in it that is decided already.
+/// Adds an already decided batch to the honest proposal.
 fn again(context: &mut Context<'_>, honest: &Proposal) -> Option<Proposal> {
     let decided: Vec<BatchRef> =
         context.state().all_applied().flat_map(|applied| applied.block.batches.to_vec()).collect();

@@ -1,20 +1,18 @@
-//! Names batches in its proposals that it gives to nobody, to one node, or to just enough that a quorum may
-//! hold them or not. Attacks the last condition of R2 (a vote waits for what it rests on) and the fetching of
-//! batches.
+//! Proposes batches that it sends to no peer, to one peer or to barely a quorum. Attacks batch fetching and
+//! the availability condition of R2.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use cybermesh_proto::BatchId;
-use cybermesh_proto::agree::{Batch, Proposal};
+use cybermesh_proto::consensus::{Batch, Proposal};
 
 use super::{Behaviour, Context, Outgoing};
 use crate::net::{Kind, Packet};
 
-/// The behaviour.
 #[derive(Default)]
 pub struct BatchWithholder {
-    /// Who may have a batch of its own.
+    /// The peers that may receive each of this node's batches.
     given: BTreeMap<BatchId, Vec<u32>>,
 }
 

@@ -1,22 +1,21 @@
-//! Lies about the newest QC in its timeouts: claims the root whatever it voted for, or a QC that nobody has.
-//! Attacks R4 and R5. As a leader it keeps silent in half of its views, so that there are timeouts to lie in.
+//! Sends timeouts that claim either the root or a QC that does not exist. Attacks R4 and R5.
 //!
-//! Which of the two it does is drawn once for each run and node.
+//! The seed selects one of the two claims for each node. The node withholds half of its proposals to cause
+//! timeouts.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use cybermesh_proto::agree::{Proposal, Signed, Timeout, TimeoutStatement};
+use cybermesh_proto::consensus::{Proposal, Signed, Timeout, TimeoutStatement};
 use cybermesh_proto::{BlockId, Digest, Epoch, View};
 
 use super::toolkit::timeout_packet;
 use super::{Behaviour, Context, Outgoing};
 use crate::net::{Kind, Packet};
 
-/// The behaviour.
 #[derive(Default)]
 pub struct ClaimLiar {
-    /// One lie for each view: it is no equivocator.
+    /// The timeout signed in each view, kept so that the node does not equivocate.
     signed: BTreeMap<(Epoch, View), Signed<TimeoutStatement>>,
 }
 
@@ -46,7 +45,7 @@ impl ClaimLiar {
 }
 
 impl ClaimLiar {
-    /// Gives an own view up before anybody else does, so that its claim is in every TC of it.
+    /// Times out first in this node's own view, so that every TC of the view contains the false claim.
     fn time_out(&mut self, context: &mut Context<'_>, proposal: Proposal) {
         let header = &proposal.header;
         if self.signed.contains_key(&(header.epoch, header.view)) {

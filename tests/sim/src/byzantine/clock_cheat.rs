@@ -1,25 +1,26 @@
-//! A leader that dates its blocks as early as it may, one µs after the parent, so that time stands still, or
-//! as late as it may, two seconds ahead, so that it runs; and beyond both bounds. Attacks R9.
+//! Dates blocks one µs after the parent to freeze block time, or at least two seconds ahead to advance it.
+//! Attacks both bounds of R9.
 //!
-//! Which of the two it does is drawn once for each run and node; a parent that is long past tempts it always.
+//! The seed selects one of the two modes for each node. The node always chooses the early timestamp if the
+//! parent is very old.
 
 use std::rc::Rc;
 
 use cybermesh_proto::TimeUs;
-use cybermesh_proto::agree::{Header, Proposal};
+use cybermesh_proto::consensus::{Header, Proposal};
 
 use super::swaps::Swaps;
 use super::{Behaviour, Context, Incoming, Outgoing};
 use crate::net::{Kind, Packet};
 use crate::world::micros;
 
-/// The behaviour.
 #[derive(Default)]
 pub struct ClockCheat {
     swaps: Swaps,
 }
 
-/// Longer ago than any view lasts, and a second for clocks that differ: nobody may vote for such a block.
+/// Returns whether `time` is older than the longest view plus one second of clock skew. No honest node may
+/// vote for such a block.
 fn is_long_ago(context: &Context<'_>, time: TimeUs) -> bool {
     let config = context.config();
     let tolerance = micros(config.drift.max(config.timeout_max)) + 1_000_000;

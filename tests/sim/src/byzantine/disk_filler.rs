@@ -3,7 +3,7 @@
 //! Each batch names a registry that is just new enough for peers to store the batch, but too old for the next leader to
 //! propose it. The behaviour attacks the disk quota of an author and the deletion of expired batches.
 
-use cybermesh_proto::agree::{Batch, BatchHeader};
+use cybermesh_proto::consensus::{Batch, BatchHeader};
 use cybermesh_proto::{BatchSeq, Height};
 
 use super::stuffer::{full_batch, large_event};

@@ -1,31 +1,31 @@
-//! Proposes two valid blocks in its view and votes for both. Attacks R2 (one vote in a view), the size of a
-//! quorum, and R11.
+//! Proposes two valid blocks in one view and votes for both. Attacks R2, R11 and the quorum size.
 //!
-//! Three ways, drawn for each view: disjoint halves of the others see one block each, and nothing of the
-//! other one; everybody gets the first block and a moment later the second one; the second block goes to one
-//! node alone.
+//! The seed selects a mode for each view:
+//!
+//! - Each half of the peers receives a different block.
+//! - All peers receive the second block shortly after the first.
+//! - A single peer receives the second block.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use cybermesh_proto::agree::{Proposal, Vote};
+use cybermesh_proto::consensus::{Proposal, Vote};
 use cybermesh_proto::{Epoch, TimeUs, View};
 
 use super::toolkit::{proposal_packet, vote_packet};
 use super::{Behaviour, Context, Outgoing};
 use crate::net::{Kind, Packet};
 
-/// Two blocks of one view.
+/// The second proposal of a view, with this node's vote for it.
 struct Second {
     proposal: Rc<Packet>,
     vote: Rc<Packet>,
-    /// Who sees the second block only.
+    /// The peers that receive only the second block.
     side: BTreeSet<u32>,
-    /// Everybody gets the second block too, this much later.
+    /// Whether all peers receive the second block after a delay.
     later: bool,
 }
 
-/// The behaviour.
 #[derive(Default)]
 pub struct EquivocatingProposer {
     views: BTreeMap<(Epoch, View), Second>,

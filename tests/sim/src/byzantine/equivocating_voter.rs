@@ -1,10 +1,10 @@
-//! Votes for every block it sees, also after it gave the view up, and tells different peers different things:
-//! votes for other blocks, timeouts with other claims. Attacks R2 (`last_voted_view`), R4, R5 and R11.
+//! Votes for every block, even after a timeout, and sends conflicting votes and timeouts to different peers.
+//! Attacks R2 (`last_voted_view`), R4, R5 and R11.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use cybermesh_proto::agree::{Proposal, Timeout, Vote};
+use cybermesh_proto::consensus::{Proposal, Timeout, Vote};
 use cybermesh_proto::{BlockId, Digest, Epoch, View};
 
 use super::observed::Observed;
@@ -12,19 +12,18 @@ use super::toolkit::{timeout_packet, vote_packet};
 use super::{Behaviour, Context, Incoming, Outgoing};
 use crate::net::{Kind, Packet};
 
-/// The behaviour.
 #[derive(Default)]
 pub struct EquivocatingVoter {
     observed: Observed,
-    /// What this node's honest half said in a view: the block voted for, whether it gave up.
+    /// For each view, the block that the wrapped core voted for and whether it timed out.
     signed: BTreeMap<(Epoch, View), (Option<BlockId>, bool)>,
-    /// Votes that wait for their moment.
+    /// The delayed votes, indexed by timer token.
     late: Vec<Option<Vote>>,
-    /// The other vote and the other timeout of the present view.
+    /// The conflicting statement of each view.
     other: BTreeMap<(Epoch, View, Kind), Option<Rc<Packet>>>,
 }
 
-/// Whether a peer is told the other story in a view.
+/// Returns whether a peer receives the conflicting statement in a view.
 fn is_targeted(context: &Context<'_>, to: u32, view: View) -> bool {
     context.shared_rng(view.get() << 8 | u64::from(to)).chance(0.5)
 }

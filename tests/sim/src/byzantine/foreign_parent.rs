@@ -1,17 +1,16 @@
-//! A leader whose block hangs on another block than the one its QC certifies: on the parent of that one, or
-//! on an older decided one, to fork below what is decided. Attacks the first condition of R2.
+//! Proposes a block whose parent is an ancestor of the block that its QC certifies, to fork the decided
+//! chain. Attacks the parent condition of R2.
 //!
-//! The wire refuses such a block by its shape; it is sent all the same.
+//! The decoder should already refuse such a proposal.
 
 use std::rc::Rc;
 
-use cybermesh_proto::agree::{Header, Proposal};
+use cybermesh_proto::consensus::{Header, Proposal};
 
 use super::swaps::Swaps;
 use super::{Behaviour, Context, Incoming, Outgoing};
 use crate::net::{Kind, Packet};
 
-/// The behaviour.
 #[derive(Default)]
 pub struct ForeignParent {
     swaps: Swaps,
@@ -20,7 +19,7 @@ pub struct ForeignParent {
 fn forked(context: &mut Context<'_>, honest: &Proposal) -> Option<Proposal> {
     let mode = context.rng().below(6);
     let certified = context.header(&honest.header.parent)?;
-    // 0 and 1: keep the turn, so that nobody leaves this node out.
+    // Modes 0 and 1 propose honestly, so that the rotation does not leave this node out.
     let (parent, follows_qc) = match mode {
         0 | 1 => return None,
         2 | 3 => (context.header(&certified.parent)?, false),
@@ -49,7 +48,7 @@ impl Behaviour for ForeignParent {
         match packet.kind {
             Kind::Proposal => {
                 let outgoing = self.swaps.proposal(context, packet, forked);
-                // The wire's shape check would not let this packet in: it is read without.
+                // The forged packet does not decode, so its block ID comes from `swaps`.
                 if let Outgoing::Replace(_) = &outgoing
                     && let Some(id) = self.swaps.shown(packet)
                 {

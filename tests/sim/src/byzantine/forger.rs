@@ -1,11 +1,11 @@
-//! Makes certificates that nobody signed: one signature short, one signer twice, signatures of another view
-//! or block, another root, decisions likewise. Attacks the checks of QC, TC and decision certificate, and R5.
+//! Forges QCs, TCs and decision certificates. Attacks certificate verification and R5.
 //!
-//! They travel in timeouts, in answers that nobody asked for, and in proposals.
+//! A forgery lacks one signature, repeats a signer, reuses the signatures of another view or block, or names
+//! a false root. The node sends forgeries in timeouts, proposals and unsolicited responses.
 
 use std::rc::Rc;
 
-use cybermesh_proto::agree::{
+use cybermesh_proto::consensus::{
     CatchUpResponse, Claim, Decision, DecisionCertificate, OwnStatements, Proposal, Qc, QuorumSignatures, Tc,
     Timeout,
 };
@@ -18,14 +18,13 @@ use super::toolkit::{packet_of, proposal_packet, timeout_packet};
 use super::{Behaviour, Context, Incoming, Outgoing};
 use crate::net::{Kind, Packet};
 
-/// 120 ms between two forgeries.
+/// The maximum interval between forgeries.
 const PAUSE_US: u64 = 120_000;
 
-/// The behaviour.
 #[derive(Default)]
 pub struct Forger {
     observed: Observed,
-    /// The newest view for which it made a TC of its own claim alone.
+    /// The newest view for which this node forged a single-signer TC.
     ended: Option<(Epoch, View)>,
 }
 
@@ -35,7 +34,7 @@ fn invented(context: &mut Context<'_>) -> ValidatorSignature {
     ValidatorSignature::new(bytes).expect("a signature of this scheme fits")
 }
 
-/// All signatures that there are, and invented ones up to a quorum.
+/// Pads at most q − 1 real signatures to a quorum with invalid signatures.
 fn filled(
     context: &mut Context<'_>,
     mut real: Vec<(ValidatorIndex, ValidatorSignature)>,
@@ -57,7 +56,7 @@ impl Forger {
     fn qc(&self, context: &mut Context<'_>, (epoch, view): (Epoch, View)) -> Option<Qc> {
         let newest = self.observed.newest_qc()?.clone();
         Some(match context.rng().below(4) {
-            // One real signature short of a quorum.
+            // The QC has too few real signatures.
             0 => {
                 let votes = self.observed.votes(epoch, view).to_vec();
                 let statement = votes.first()?.statement.clone();
@@ -66,11 +65,11 @@ impl Forger {
                 let votes = filled(context, real)?;
                 Qc { epoch, view, height: statement.height, block: statement.block, votes }
             }
-            // The signatures of another view.
+            // The QC reuses the signatures of another view.
             1 => Qc { view, ..newest },
-            // The signatures of another block.
+            // The QC reuses the signatures of another block.
             2 => Qc { block: BlockId(Digest::new(context.rng().array())), ..newest },
-            // Another root.
+            // The QC names a false root.
             _ => Qc {
                 view: View::ZERO,
                 votes: QuorumSignatures::default(),
@@ -98,7 +97,7 @@ impl Forger {
         Some(Tc { epoch, view, claims: List::new(claims)?, high_qc })
     }
 
-    /// Ends every view as it begins, with its own claim as often as a TC takes.
+    /// Tries to end each new view with a TC that repeats this node's claim q times.
     fn end_view(&mut self, context: &mut Context<'_>) {
         let slot = context.view();
         if self.ended >= Some(slot) {

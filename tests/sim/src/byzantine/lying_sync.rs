@@ -1,12 +1,12 @@
-//! Answers those who fell behind with lies: forks whose certificates are forged, half of the way, far too
-//! much, blocks of another epoch, nothing at all, other batches. Attacks R16 and the rule that a QC alone
-//! proves no decision.
+//! Sends false responses to lagging nodes. Attacks R16 and the rule that a single QC does not prove a
+//! decision.
 //!
-//! It also brings its forks to nodes that asked for nothing.
+//! A response contains a forged fork, too few or too many blocks, blocks of another epoch, no blocks, or the
+//! wrong batch. The node also sends unsolicited forks.
 
 use std::rc::Rc;
 
-use cybermesh_proto::agree::{
+use cybermesh_proto::consensus::{
     Block, BlocksResponse, Branch, CatchUpResponse, Header, Qc, QuorumSignatures, SyncRequest,
 };
 use cybermesh_proto::keys::ValidatorSignature;
@@ -18,16 +18,15 @@ use super::toolkit::packet_of;
 use super::{Behaviour, Context, Incoming, Outgoing};
 use crate::net::{Kind, Packet};
 
-/// 250 ms between two forks that nobody asked for.
+/// The interval between unsolicited forks.
 const PAUSE_US: u64 = 250_000;
 
-/// The behaviour.
 #[derive(Default)]
 pub struct LyingSync {
     observed: Observed,
 }
 
-/// A QC with signers who never signed.
+/// Builds a QC with invalid signatures.
 fn forged_qc(context: &Context<'_>, header: &Header) -> Option<Qc> {
     let signature = || ValidatorSignature::new(vec![0; 64]);
     let signers = (0..context.q()).filter_map(ValidatorIndex::new);
@@ -37,7 +36,8 @@ fn forged_qc(context: &Context<'_>, header: &Header) -> Option<Qc> {
 }
 
 impl LyingSync {
-    /// A chain of blocks on a real certified one that looks decided: consecutive views, a QC for each.
+    /// Builds a fork from a real certified block. Consecutive views and forged QCs make the fork appear
+    /// decided.
     fn fork(&self, context: &mut Context<'_>, above: Height, length: usize) -> Option<Vec<Block>> {
         let base = context.state().applied(above).map(|one| one.block.header.clone());
         let next = context.state().applied(above.next())?;
@@ -72,7 +72,7 @@ impl LyingSync {
                 blocks.iter_mut().for_each(|block| block.header.epoch = Epoch::new(7));
                 blocks
             }
-            // The way to a block that was not asked for.
+            // The response ends at a block that was not requested.
             _ => real(context).into_iter().take(3).collect(),
         })
     }

@@ -1,22 +1,21 @@
-//! Gives one number to two batches, with a flood of batches of huge numbers between them, so that whoever remembers the newest
-//! numbers only has forgotten the first when the second comes. Attacks R11.
+//! Sends two batches with one number, separated by a flood of batches with very high numbers. Attacks R11: a
+//! node that tracks only the highest numbers would miss the equivocation.
 
 use std::rc::Rc;
 
 use cybermesh_proto::BatchSeq;
-use cybermesh_proto::agree::{Batch, Item, ItemKind};
+use cybermesh_proto::consensus::{Batch, Item, ItemKind};
 
 use super::stuffer::full_batch;
 use super::toolkit::packet_of;
 use super::{Behaviour, Context, Incoming};
 use crate::net::{Kind, Packet};
 
-/// 1.5 s between two tries.
+/// The interval between attacks.
 const PAUSE_US: u64 = 1_500_000;
-/// 200 batches between the two: more than anybody keeps of one author.
+/// The size of the flood, which exceeds the number of batches that a node tracks per author.
 const BETWEEN: u64 = 200;
 
-/// The behaviour.
 #[derive(Default)]
 pub struct NumberJumper {
     events: Vec<Item>,
@@ -44,7 +43,7 @@ impl Behaviour for NumberJumper {
         context.after(PAUSE_US, 0);
     }
 
-    fn inbound(&mut self, _site: &mut Context<'_>, _from: u32, packet: &Rc<Packet>) -> Incoming {
+    fn inbound(&mut self, _context: &mut Context<'_>, _from: u32, packet: &Rc<Packet>) -> Incoming {
         if packet.kind == Kind::Batch && self.events.len() < 2 {
             let items = packet.decode::<Batch>().map(|batch| batch.items.into_vec()).unwrap_or_default();
             let events = items.into_iter().filter(|item| item.kind() == ItemKind::Event);

@@ -1,11 +1,9 @@
-//! Everything that a liar has seen: statements by view, certificates, and those it can make of them.
-//!
-//! **Limit**: the 48 newest views of each kind.
+//! Records the statements and certificates that a Byzantine node has seen, and builds certificates from them.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use cybermesh_proto::agree::{
+use cybermesh_proto::consensus::{
     Attestation, CatchUpResponse, Claim, IndexSet, Proposal, Qc, QuorumSignatures, Signed, Tc, Timeout,
     TimeoutStatement, Vote,
 };
@@ -16,12 +14,12 @@ use super::Context;
 use super::toolkit::leader;
 use crate::net::{Kind, Packet};
 
-/// 48 views or heights are kept.
+/// The number of newest views or heights kept for each kind of message.
 const KEPT: usize = 48;
 
 type Slot = (Epoch, View);
 
-/// What was seen.
+/// The observed statements and certificates.
 #[derive(Default)]
 pub struct Observed {
     proposals: BTreeMap<Slot, Vec<Proposal>>,
@@ -34,7 +32,7 @@ pub struct Observed {
 }
 
 impl Observed {
-    /// Looks at a packet that comes or goes.
+    /// Records the content of an incoming or outgoing packet.
     pub fn observe(&mut self, context: &Context<'_>, packet: &Rc<Packet>) {
         if self.last.as_ref().is_some_and(|last| Rc::ptr_eq(last, packet)) {
             return;
@@ -76,7 +74,7 @@ impl Observed {
         }
     }
 
-    /// Keeps a QC that holds.
+    /// Records a QC if it is valid.
     pub fn learn_qc(&mut self, context: &Context<'_>, qc: &Qc) {
         let slot = (qc.epoch, qc.view);
         if !self.qcs.contains_key(&slot) && context.is_valid(qc) {
@@ -94,7 +92,7 @@ impl Observed {
         }
     }
 
-    /// A QC of this view, seen or made of votes.
+    /// Returns an observed QC of the view, or builds one from observed votes.
     #[must_use]
     pub fn qc(&self, context: &Context<'_>, epoch: Epoch, view: View) -> Option<Qc> {
         if let Some(qc) = self.qcs.get(&(epoch, view)) {
@@ -111,7 +109,7 @@ impl Observed {
         })
     }
 
-    /// A TC of this view beside this QC, seen or made of timeouts that claim no more.
+    /// Returns an observed or newly built TC of the view whose claims are at most `high_qc`.
     #[must_use]
     pub fn tc(&self, context: &Context<'_>, view: View, high_qc: &Qc) -> Option<Tc> {
         let slot = (high_qc.epoch, view);
@@ -126,7 +124,7 @@ impl Observed {
         context.is_valid(&tc).then_some(tc)
     }
 
-    /// A TC of this view as it was seen.
+    /// Returns the observed TC of a view.
     #[must_use]
     pub fn seen_tc(&self, epoch: Epoch, view: View) -> Option<&Tc> {
         self.tcs.get(&(epoch, view))
@@ -168,13 +166,13 @@ impl Observed {
         self.proposals.get(&(epoch, view)).map_or(&[], Vec::as_slice)
     }
 
-    /// The attestations of the newest height of which there are any.
+    /// Returns the attestations of the newest observed height.
     #[must_use]
     pub fn attestations(&self) -> &[Attestation] {
         self.attestations.last_key_value().map_or(&[], |(_, all)| all.as_slice())
     }
 
-    /// Who is left out in a view, as far as the newest proposal of its window tells.
+    /// Estimates the left-out set of a view from the newest proposal of its window.
     #[must_use]
     pub fn left_out(&self, context: &Context<'_>, view: View) -> IndexSet {
         let newest = self.proposals.last_key_value().and_then(|(_, all)| all.first());
@@ -190,7 +188,7 @@ impl Observed {
     }
 }
 
-/// A timeout as it stands in a TC.
+/// Converts a timeout to its entry in a TC.
 #[must_use]
 pub fn claim(timeout: &Signed<TimeoutStatement>) -> Claim {
     Claim {

@@ -1,10 +1,12 @@
-//! Abuses the rules for those who forgot: asks for reports all the time, in secret or from everybody, answers
-//! reports falsely low, and shows nodes old statements of theirs. Attacks R13 (d) and R15.
+//! Abuses signer recovery. Attacks R13 (e) and R15.
+//!
+//! The node constantly requests reports from one peer or all peers, reports a view that is too low, and
+//! replays old statements to their authors.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use cybermesh_proto::agree::{
+use cybermesh_proto::consensus::{
     OwnStatements, OwnStatementsRequest, Qc, RecoveryReport, RecoveryReportStatement, RecoveryRequest,
     Signed, Timeout, TimeoutStatement, Vote,
 };
@@ -16,17 +18,16 @@ use super::toolkit::packet_of;
 use super::{Behaviour, Context, Incoming, Outgoing};
 use crate::net::{Kind, Packet};
 
-/// 100 ms between two questions.
+/// The interval between requests.
 const PAUSE_US: u64 = 100_000;
 
-/// The first statements that it ever saw of somebody.
+/// The first statements observed from a validator.
 #[derive(Default)]
 struct Old {
     vote: Option<Vote>,
     timeout: Option<Signed<TimeoutStatement>>,
 }
 
-/// The behaviour.
 #[derive(Default)]
 pub struct RecoveryAbuser {
     observed: Observed,
@@ -50,7 +51,7 @@ impl RecoveryAbuser {
         }
     }
 
-    /// What it shows somebody of that one's own past.
+    /// Builds a response that contains the recipient's oldest statements.
     fn shown(&self, context: &Context<'_>, to: u32) -> Option<Rc<Packet>> {
         let old = self.old.get(&context.index_of(to)?)?;
         let (vote, timeout) = (old.vote.clone(), old.timeout.clone());
@@ -59,7 +60,7 @@ impl RecoveryAbuser {
         Some(packet_of(Kind::OwnStatements, &own))
     }
 
-    /// "Nobody here ever left view 1."
+    /// Builds a false report that this node is still in view 1.
     fn low(context: &Context<'_>, ask: &RecoveryRequest) -> Option<Rc<Packet>> {
         let high_qc = Qc::of_root(context.committee());
         let statement = RecoveryReportStatement {
@@ -115,7 +116,7 @@ impl Behaviour for RecoveryAbuser {
         let nonce = Fixed(context.rng().array());
         let ask =
             packet_of(Kind::RecoveryRequest, &RecoveryRequest { chain, epoch, requester: asker, nonce });
-        // For ten seconds one node alone is asked, then everybody, in turn.
+        // The target alternates every ten seconds between one peer and all peers.
         let turn = context.now() / 10_000_000;
         if turn.is_multiple_of(2) {
             let peers = context.peers();

@@ -1,6 +1,8 @@
-//! What it says goes to one node only, another one each time: its vote, its timeout, its attestation; as a
-//! leader it shows its block to so few that the QC hangs on its own vote. Attacks R6 (late certificates), R7,
-//! R12 and R16: one node knows a QC that the others gave up.
+//! Sends votes, timeouts or attestations to a single peer, which changes with the view. Attacks R6, R7, R12
+//! and R16.
+//!
+//! As leader, the node sends its block to so few peers that the QC needs its own vote. One peer then has a QC
+//! for a view in which the other peers time out.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -11,17 +13,16 @@ use super::toolkit::leader;
 use super::{Behaviour, Context, Outgoing};
 use crate::net::{Kind, Packet};
 
-/// Who gets what in a view.
+/// The recipients for one view.
 struct Tactic {
-    /// Who sees the block.
+    /// The peers that receive the proposal.
     shown: Vec<u32>,
-    /// Who gets everything that only one gets.
+    /// The only peer that receives the restricted messages.
     chosen: u32,
-    /// What only one gets: votes, timeouts, both, attestations, proposals.
+    /// Selects the kinds of messages that are restricted.
     mode: u64,
 }
 
-/// The behaviour.
 #[derive(Default)]
 pub struct Selective {
     tactics: BTreeMap<(Epoch, View), Tactic>,
@@ -30,10 +31,10 @@ pub struct Selective {
 impl Selective {
     fn tactic(&mut self, context: &mut Context<'_>, slot: (Epoch, View)) -> &Tactic {
         self.tactics.entry(slot).or_insert_with(|| {
-            let left_out = cybermesh_proto::agree::IndexSet::default();
+            let left_out = cybermesh_proto::consensus::IndexSet::default();
             let next = leader(context.n(), slot.1.next(), left_out).map(|index| context.nodes_of(index));
             let mut others = context.others(&[]);
-            // The one who knows should not lead next: it would tell everybody.
+            // The chosen peer should not be the next leader, because its proposal would reveal the QC.
             others.sort_by_key(|one| next.as_ref().is_some_and(|next| next.contains(one)));
             let chosen = others[0];
             others.truncate(context.q() - 1);

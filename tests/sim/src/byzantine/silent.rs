@@ -1,18 +1,17 @@
-//! Says nothing of one kind for a while: no proposals, no votes, no timeouts, nothing but signs of incarnation, or
-//! votes for its own blocks alone. Attacks R12 and R13: a silent leader is left out, and a silent voter stops
-//! nobody.
+//! Withholds some kinds of messages. Attacks R12 and R13: a silent leader must be left out, and a silent
+//! voter must not stop progress.
 //!
-//! The way is drawn anew for every window of leaders.
+//! For each leader window, the seed selects the withheld messages: proposals, votes, timeouts, all messages
+//! except heartbeats, or votes for other leaders' blocks.
 
 use std::rc::Rc;
 
-use cybermesh_proto::agree::Proposal;
+use cybermesh_proto::consensus::Proposal;
 use cybermesh_proto::{Epoch, View};
 
 use super::{Behaviour, Context, Outgoing};
 use crate::net::{Kind, Packet};
 
-/// The behaviour.
 #[derive(Default)]
 pub struct Silent {
     own: Option<(Epoch, View)>,
@@ -28,7 +27,7 @@ impl Silent {
             3 => packet.kind == Kind::Timeout,
             4 => statement,
             5 => !matches!(packet.kind, Kind::Heartbeat),
-            // Votes for its own blocks, and gives up the views of all others at once with them.
+            // The node votes only for its own blocks.
             6 => packet.kind == Kind::Vote && self.own != packet.view,
             _ => false,
         }

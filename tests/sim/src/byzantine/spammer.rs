@@ -1,10 +1,10 @@
-//! Floods: statements seen before, questions of every kind, blocks that nobody asked for, bytes that mean
-//! nothing. Attacks every limit, and R16's promise that a flood of old statements costs little.
+//! Floods peers with replayed statements, requests, unsolicited blocks and random bytes. Attacks the memory
+//! limits and the rate limits of R16.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
 
-use cybermesh_proto::agree::{
+use cybermesh_proto::consensus::{
     Block, BlocksResponse, Branch, OwnStatementsRequest, Position, RecoveryRequest, SyncRequest,
 };
 use cybermesh_proto::wire::{Fixed, List};
@@ -15,14 +15,14 @@ use super::toolkit::packet_of;
 use super::{Behaviour, Context, Incoming};
 use crate::net::{Kind, Packet};
 
-/// 20 ms between two bursts.
+/// The interval between bursts.
 const PAUSE_US: u64 = 20_000;
-/// 4 packets in a burst: 200 a second to each peer.
+/// The packets per burst, which gives 200 packets per second and peer.
 const BURST: usize = 4;
-/// 64 packets are remembered.
+/// The number of packets kept for replay.
 const OLD_MAX: usize = 64;
 
-/// Every kind, for bytes that mean nothing.
+/// The message kinds under which random bytes are sent.
 const KINDS: &[Kind] = &[
     Kind::Proposal,
     Kind::Vote,
@@ -40,7 +40,6 @@ const KINDS: &[Kind] = &[
     Kind::Batch,
 ];
 
-/// The behaviour.
 #[derive(Default)]
 pub struct Spammer {
     observed: Observed,
@@ -83,7 +82,7 @@ impl Spammer {
         })
     }
 
-    /// A block on the newest certified one that no leader ever made: its QC is real.
+    /// Builds a block that carries the newest real QC but was never proposed.
     fn stray(&self, context: &mut Context<'_>) -> Option<Rc<Packet>> {
         let qc = self.observed.newest_qc()?.clone();
         let parent = context.header(&qc.block)?;

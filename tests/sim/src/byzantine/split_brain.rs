@@ -1,20 +1,22 @@
-//! Liars who lead one after the other and share a plan without talking. The first shows its block to so few
-//! that a QC hangs on the band's votes, and these go to one honest node: it alone knows the QC, and decides
-//! by it. When the others have given the view up, the next one proposes below that QC.
+//! A coalition of consecutive leaders that coordinates through shared randomness.
+//!
+//! The first leader sends its block to so few peers that the QC needs the coalition's votes. These votes go
+//! to a single honest node, which alone forms the QC and decides. After the other nodes time out, the next
+//! leader proposes below that QC.
 //!
 //! ```text
-//!   two liars     v    block B, QC to one node        v+1  below B: older QC, foreign parent, invented TC
-//!   two liars     v    block B, QC to nobody          v+1  nothing at all       v+2  the QC of v is shown
-//!   three liars   v    block B, QC to one node        v+1  block C beside B, QC to another node
-//!                 v+2  block D on B, QC to a third    v+3  an honest leader goes on from C
+//!   two leaders     v    block B, QC at one node       v+1  older QC, wrong parent or forged TC
+//!   two leaders     v    block B, QC withheld          v+1  no proposal      v+2  QC(v) is revealed
+//!   three leaders   v    block B, QC at one node       v+1  sibling C of B, QC at another node
+//!                   v+2  child D of B, QC at a third   v+3  an honest leader extends C
 //! ```
 //!
-//! Attacks every condition of R2, R4 and R5 that makes a certified block safe, and R6 (late QCs); with three,
-//! R7: B and D are certified, of consecutive heights, and not decided, since C stands in the view between.
+//! The coalition attacks R2, R4, R5 and R6 (late QCs). Three leaders also attack R7: B and D are certified at
+//! consecutive heights, but B must not be decided, because C is certified in the view between them.
 
 use std::rc::Rc;
 
-use cybermesh_proto::agree::{CatchUpResponse, Header, Proposal, Qc, Tc};
+use cybermesh_proto::consensus::{CatchUpResponse, Header, Proposal, Qc, Tc};
 use cybermesh_proto::wire::List;
 use cybermesh_proto::{TimeUs, View};
 
@@ -24,23 +26,22 @@ use super::toolkit::{leader, packet_of};
 use super::{Behaviour, Context, Incoming, Outgoing};
 use crate::net::{Kind, Packet};
 
-/// Its name, by which the band find each other in the plan.
+/// The behaviour name by which coalition members find each other in the plan.
 const NAME: &str = "split-brain";
 
-/// The behaviour.
 #[derive(Default)]
 pub struct SplitBrain {
     observed: Observed,
     swaps: Swaps,
-    /// The newest view whose QC the band keeps for later.
+    /// The newest view whose QC the coalition withholds.
     withheld: Option<View>,
 }
 
-/// What the band does in a view that one of them leads.
+/// The recipients for a view that the coalition leads.
 struct Tactic {
     coalition: Vec<u32>,
     shown: Vec<u32>,
-    /// The one honest node that gets the band's votes.
+    /// The only honest node that receives the coalition's votes.
     chosen: Option<u32>,
 }
 
@@ -50,7 +51,7 @@ fn led_by_coalition(observed: &Observed, context: &Context<'_>, coalition: &[u32
     leads.is_some_and(|nodes| nodes.iter().any(|node| coalition.contains(node)))
 }
 
-/// How many views before this one were led by the band without a break.
+/// Returns the number of consecutive views before `view` that the coalition led.
 fn stage(observed: &Observed, context: &Context<'_>, view: View) -> u64 {
     let coalition = context.coalition(NAME);
     (1..view.get())
@@ -58,7 +59,7 @@ fn stage(observed: &Observed, context: &Context<'_>, view: View) -> u64 {
         .count() as u64
 }
 
-/// Two liars, now and then: nobody gets the QC of this view until two views later.
+/// Returns whether a coalition of two withholds this view's QC for two views.
 fn is_withheld(context: &Context<'_>, coalition: &[u32], view: View) -> bool {
     coalition.len() == 2 && context.shared_rng(view.get() << 8).chance(0.3)
 }
@@ -79,20 +80,20 @@ fn tactic(observed: &Observed, context: &Context<'_>, view: View) -> Option<Tact
     Some(Tactic { coalition, shown: honest, chosen })
 }
 
-/// An own turn that nothing hides: what is proposed instead of the honest block.
+/// Builds the second leader's proposal, which tries to bypass the hidden QC.
 fn instead(observed: &Observed, context: &mut Context<'_>, honest: &Proposal) -> Option<Proposal> {
     let before = View::new(honest.header.view.get() - 1);
     tactic(observed, context, before)?;
     let certified = context.header(&honest.qc.block)?;
     let older = (certified.view > View::ZERO).then(|| context.qc_in(&honest.qc.block)).flatten()?;
     let (qc, tc) = match context.rng().below(4) {
-        // As it has to be: what the chosen one decided is extended.
+        // The honest proposal stays.
         0 => return None,
-        // An older QC beside a real TC.
+        // The proposal carries an older QC and a real TC.
         1 => (older.clone(), honest.tc.clone().or_else(|| observed.tc(context, before, &older))?),
-        // The newest QC, and the block below it as the parent.
+        // The proposal carries the newest QC, but extends the parent of that QC's block.
         2 => (honest.qc.clone(), honest.tc.clone()?),
-        // A TC of nothing but its own claim.
+        // The proposal carries a TC that repeats this node's claim.
         _ => {
             let root = (View::ZERO, context.committee().root.block);
             let own = claim(&context.timeout(honest.header.epoch, before, root)?);
@@ -104,7 +105,7 @@ fn instead(observed: &Observed, context: &mut Context<'_>, honest: &Proposal) ->
     on_top(context, honest, &older, qc, tc)
 }
 
-/// The third of three: a block on the one that the first hid.
+/// Builds the third leader's proposal, which extends the first leader's hidden block.
 fn over(observed: &Observed, context: &mut Context<'_>, honest: &Proposal) -> Option<Proposal> {
     let (epoch, view) = (honest.header.epoch, honest.header.view.get());
     if stage(observed, context, honest.header.view) != 2 {
@@ -126,7 +127,7 @@ fn on_top(context: &Context<'_>, honest: &Proposal, parent: &Qc, qc: Qc, tc: Tc)
 }
 
 impl SplitBrain {
-    /// Shows the QC that was kept, when everybody has left the view after it.
+    /// Reveals the withheld QC two views later.
     fn show_late(&mut self, context: &mut Context<'_>, seen: View) {
         let Some(view) = self.withheld.filter(|view| seen >= view.next().next()) else { return };
         self.withheld = None;
@@ -160,7 +161,8 @@ impl Behaviour for SplitBrain {
         if let Some((_, view)) = packet.view {
             self.show_late(context, view);
         }
-        // What the band's votes certify, its honest halves must not know: they would tell.
+        // The wrapped cores must not receive the coalition's votes, because they would form the QC and reveal
+        // it.
         let view = packet.view.filter(|_| packet.kind == Kind::Vote).map(|slot| slot.1);
         let hidden = view.and_then(|view| tactic(&self.observed, context, view));
         if hidden.is_some_and(|tactic| tactic.coalition.contains(&from)) {

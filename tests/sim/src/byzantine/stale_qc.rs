@@ -1,12 +1,12 @@
-//! Proposes on an older QC than it knows, with a TC and without, and hides the newest QC wherever it can.
-//! Attacks R2 (the QC against the claims of the TC), R3, R4 and R6.
+//! Proposes on an old QC, with or without a TC, and hides the newest QC. Attacks R2 (the comparison with the
+//! TC's claims), R3, R4 and R6.
 //!
-//! So that there is a TC at all, its vote in the view before its own goes to one node only.
+//! In the view before its own, the node sends its vote to a single peer in order to provoke a TC.
 
 use std::rc::Rc;
 
 use cybermesh_proto::View;
-use cybermesh_proto::agree::{CatchUpResponse, Header, Proposal, Timeout};
+use cybermesh_proto::consensus::{CatchUpResponse, Header, Proposal, Timeout};
 
 use super::observed::Observed;
 use super::swaps::Swaps;
@@ -14,7 +14,6 @@ use super::toolkit::{packet_of, timeout_packet};
 use super::{Behaviour, Context, Incoming, Outgoing};
 use crate::net::{Kind, Packet};
 
-/// The behaviour.
 #[derive(Default)]
 pub struct StaleQc {
     observed: Observed,

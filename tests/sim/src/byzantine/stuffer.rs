@@ -1,10 +1,12 @@
-//! A leader that names batches which no block may name together or at all: more bytes than a block has room for, batches that
-//! were checked against a registry long past, of the epoch before, one twice, one under another name. All of them are its own,
-//! full to the brim, and everybody was given them before. Attacks the bounds of a block's payload (R2).
+//! Proposes payload that exceeds the limits of a block. Attacks the payload condition of R2.
+//!
+//! A proposal has too many bytes, a batch with an outdated registry, a batch of the previous epoch, a
+//! duplicate batch, or a wrong batch number. The node creates large batches for this purpose and broadcasts
+//! them in advance.
 
 use std::rc::Rc;
 
-use cybermesh_proto::agree::{Batch, BatchHeader, BatchRef, Item, ItemKind, Proposal};
+use cybermesh_proto::consensus::{Batch, BatchHeader, BatchRef, Item, ItemKind, Proposal};
 use cybermesh_proto::wire::List;
 use cybermesh_proto::{BatchSeq, Count, Epoch, Height};
 
@@ -13,31 +15,31 @@ use super::toolkit::packet_of;
 use super::{Behaviour, Context, Incoming, Outgoing};
 use crate::net::{Kind, Packet};
 
-/// 300 ms between two batches.
+/// The interval between batches.
 const PAUSE_US: u64 = 300_000;
-/// 24 batches are remembered: 3 MiB.
+/// The number of remembered batches, which total about 3 MiB.
 const KEPT: usize = 24;
-/// 4 KiB: of such events a full batch has few, and what is attacked is its bytes. Plans with this behaviour have such a load.
+/// The minimum size of a filler event, so that few events reach the byte limit. The plan must generate events
+/// of this size.
 const LARGE: usize = 4096;
 
-/// The behaviour.
 #[derive(Default)]
 pub struct Stuffer {
     swaps: Swaps,
-    /// What batches are filled with.
+    /// The event with which batches are filled.
     filling: Option<Item>,
     batches: Vec<(BatchRef, Epoch, Height)>,
     last: BatchSeq,
 }
 
-/// A large event that was in somebody's batch.
+/// Finds a large event in a stored batch.
 pub(super) fn large_event(context: &Context<'_>) -> Option<Item> {
     let batches = context.payload().batches().filter_map(|(_, packet)| packet.decode::<Batch>());
     let mut events = batches.flat_map(|batch| batch.items.into_vec());
     events.find(|item| item.kind() == ItemKind::Event && item.bytes().len() >= LARGE)
 }
 
-/// A batch of one item, so often that nothing more fits.
+/// Builds a batch that repeats one item up to `bytes`.
 pub(super) fn full_batch(
     context: &Context<'_>,
     number: BatchSeq,
@@ -77,7 +79,7 @@ impl Stuffer {
         Some(())
     }
 
-    /// What an honest leader would never name, and a word for it.
+    /// Returns an invalid payload and its injection label.
     fn payload(&self, context: &mut Context<'_>, honest: &Proposal) -> Option<(Vec<BatchRef>, &'static str)> {
         let (header, limits) = (&honest.header, context.limits());
         let readable = |reg: Height| header.height.get() <= reg.get() + 2 * u64::from(limits.registry_lag);
@@ -85,7 +87,7 @@ impl Stuffer {
         let fresh = of_epoch.iter().filter(|one| one.2 <= header.anchor_height && readable(one.2));
         let fresh: Vec<BatchRef> = fresh.map(|one| one.0).collect();
         let first = fresh.first().copied();
-        // An epoch changes seldom, and then only for a while is there anything old to name.
+        // Old-epoch batches exist only briefly after an epoch change, so this attack has priority.
         let old = self.batches.iter().find(|one| one.1 < header.epoch);
         if let Some(old) = old.filter(|_| context.rng().chance(0.5)) {
             return Some((vec![old.0], "batch-of-old-epoch"));
@@ -140,7 +142,7 @@ impl Behaviour for Stuffer {
     }
 
     fn timer(&mut self, context: &mut Context<'_>, _token: u64) {
-        // Before anybody has sent an event there is nothing to fill a batch with.
+        // No batch can be built before the first large event arrives.
         let _given = self.give(context);
         context.after(PAUSE_US, 0);
     }

@@ -1,21 +1,20 @@
-//! A leader that shows others a block than the one its honest half made: the block is exchanged on the way
-//! out, and so is the vote for it.
+//! Replaces the wrapped core's outgoing proposal, and its vote for that proposal.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use cybermesh_proto::agree::{Proposal, Vote};
+use cybermesh_proto::consensus::{Proposal, Vote};
 use cybermesh_proto::{BlockId, Epoch, View};
 
 use super::toolkit::{proposal_packet, vote_packet};
 use super::{Context, Outgoing};
 use crate::net::{Kind, Packet};
 
-/// Proposals that were exchanged, by the view of the honest one.
+/// The replaced proposals, by view.
 #[derive(Default)]
 pub struct Swaps {
     forged: BTreeMap<(Epoch, View), Option<Swap>>,
-    /// Blocks that nobody honest may vote for, and the property that a vote breaks.
+    /// The blocks that no honest node may vote for, each with the property that such a vote violates.
     forbidden: BTreeMap<BlockId, &'static str>,
 }
 
@@ -27,7 +26,8 @@ struct Swap {
 }
 
 impl Swaps {
-    /// What leaves instead of an own proposal: made once for each view; `None` keeps the honest one.
+    /// Replaces a proposal with the result of `make`, which runs once per view. `None` keeps the honest
+    /// proposal.
     pub fn proposal(
         &mut self,
         context: &mut Context<'_>,
@@ -51,18 +51,18 @@ impl Swaps {
         }
     }
 
-    /// Nobody honest may vote for the block of this view.
+    /// Declares that an honest vote for `block` violates `property`.
     pub fn forbid(&mut self, block: BlockId, property: &'static str) {
         self.forbidden.insert(block, property);
     }
 
-    /// The block that others are shown instead of the one in this packet.
+    /// Returns the ID of the block that replaces the proposal in `packet`.
     #[must_use]
     pub fn shown(&self, packet: &Packet) -> Option<BlockId> {
         self.forged.get(&packet.view?)?.as_ref().map(|swap| swap.shown)
     }
 
-    /// Looks at a vote that comes in.
+    /// Reports an incoming vote for a forbidden block.
     pub fn check_vote(&self, context: &mut Context<'_>, from: u32, packet: &Rc<Packet>) {
         if packet.kind != Kind::Vote || self.forbidden.is_empty() {
             return;
@@ -73,7 +73,7 @@ impl Swaps {
         }
     }
 
-    /// What leaves instead of an own vote.
+    /// Replaces a vote for a replaced proposal.
     #[must_use]
     pub fn vote(&self, packet: &Rc<Packet>) -> Outgoing {
         let Some(vote) = packet.decode::<Vote>() else { return Outgoing::Pass };

@@ -1,11 +1,12 @@
-//! The next leader that ignores the QC of the view before: it gives that view up at once, keeps its vote
-//! back, collects timeouts, and proposes on the QC before that one. Attacks R5, R6 and what makes a certified
-//! block safe.
+//! Tries to orphan the previous leader's block. Attacks R5, R6 and the locking rules.
+//!
+//! The node withholds its vote in the view before its own, times out at once, collects timeouts, and proposes
+//! on the older QC.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use cybermesh_proto::agree::{Header, Proposal, Timeout};
+use cybermesh_proto::consensus::{Header, Proposal, Timeout};
 use cybermesh_proto::{Epoch, View};
 
 use super::observed::Observed;
@@ -13,22 +14,21 @@ use super::toolkit::{proposal_packet, timeout_packet, vote_packet};
 use super::{Behaviour, Context, Incoming, Outgoing};
 use crate::net::{Kind, Packet};
 
-/// 20 ms between two looks at what was collected.
+/// The interval between attempts to build a TC.
 const POLL_US: u64 = 20_000;
-/// 700 ms at most until the honest block leaves after all.
+/// The number of attempts (700 ms) before the node sends the honest proposal.
 const POLLS_MAX: u32 = 35;
 
-/// The behaviour.
 #[derive(Default)]
 pub struct TailForker {
     observed: Observed,
-    /// Honest proposals that wait, and how often was looked.
+    /// The delayed honest proposals, each with its number of attempts.
     waiting: BTreeMap<(Epoch, View), (Rc<Packet>, u32)>,
     timed_out: Option<(Epoch, View)>,
 }
 
 impl TailForker {
-    /// The view before its own: gives it up as soon as it begins.
+    /// Times out at the start of the view before this node's own view.
     fn time_out(&mut self, context: &mut Context<'_>) {
         let slot = context.view();
         if self.timed_out >= Some(slot) || !self.observed.leads(context, slot.1.next()) {

@@ -1,10 +1,11 @@
-//! What else a liar can see and make: everything that an outsider could know, and its own key.
+//! Helpers with which behaviours inspect their node and build messages. The helpers use only public data and
+//! the node's own key and disks.
 
 use std::rc::Rc;
 
 use cybermesh_consensus::{Config, SafetyRecord};
 use cybermesh_fixtures::rng::Rng;
-use cybermesh_proto::agree::{
+use cybermesh_proto::consensus::{
     Anchor, BatchRef, Header, IndexSet, Proposal, Qc, Signed, Tc, Timeout, TimeoutStatement, Vote,
     VoteStatement,
 };
@@ -30,37 +31,37 @@ impl Context<'_> {
         self.env.setup.genesis.genesis().limits
     }
 
-    /// How many validators there are.
+    /// Returns the number of validators.
     #[must_use]
     pub fn n(&self) -> usize {
         self.committee().set.n()
     }
 
-    /// The quorum as it should be.
+    /// Returns the correct quorum size, ignoring planted faults.
     #[must_use]
     pub fn q(&self) -> usize {
         self.committee().set.q()
     }
 
-    /// How many may lie.
+    /// Returns the number of tolerated Byzantine validators.
     #[must_use]
     pub fn f(&self) -> usize {
         self.committee().set.f()
     }
 
-    /// Whether anybody would take this.
+    /// Returns whether a message passes verification.
     #[must_use]
     pub fn is_valid<T: Checked>(&self, what: &T) -> bool {
         what.check_shape().is_ok() && what.check(self.committee(), self.env.setup.scheme.check()).is_ok()
     }
 
-    /// The safety record of the honest node inside, as it is on disk.
+    /// Returns the synced safety record of the wrapped node.
     #[must_use]
     pub fn record(&self) -> Option<&SafetyRecord> {
         self.node.disks.safety.synced()
     }
 
-    /// Its slot in the present set.
+    /// Returns this node's index in the current validator set.
     #[must_use]
     pub fn me(&self) -> ValidatorIndex {
         self.index(self.committee().epoch).unwrap_or_default()
@@ -73,13 +74,13 @@ impl Context<'_> {
         key.and_then(|key| self.env.running.get(&key)).cloned().unwrap_or_default()
     }
 
-    /// The slot of a node in the present set.
+    /// Returns a node's index in the current validator set.
     #[must_use]
     pub fn index_of(&self, node: u32) -> Option<ValidatorIndex> {
         self.node.process.committees.current().index(&self.env.key_of(node))
     }
 
-    /// A liar knows best when somebody believed what nobody honest may believe.
+    /// Reports a violation that only the attacker can detect, such as a vote for its invalid block.
     pub fn accuse(&mut self, node: u32, property: &'static str, what: &str) {
         self.env.checker.violation(node, property, what);
     }
@@ -90,13 +91,14 @@ impl Context<'_> {
         &self.env.config
     }
 
-    /// Chance that liars share without talking: the same for the same seed and question.
+    /// Returns a generator that depends only on the seed and `salt`, so that Byzantine nodes can coordinate
+    /// without messages.
     #[must_use]
     pub fn shared_rng(&self, salt: u64) -> Rng {
         Rng::chacha(self.env.seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ salt)
     }
 
-    /// Nodes that the plan names as liars of this behaviour, itself included.
+    /// Returns the nodes to which the plan assigns the behaviour `name`.
     #[must_use]
     pub fn coalition(&self, name: &str) -> Vec<u32> {
         let named = |fault: &Fault| match fault {
@@ -108,7 +110,7 @@ impl Context<'_> {
         self.env.plan.faults.iter().filter_map(named).collect()
     }
 
-    /// The peers that are not in a list, in an order drawn anew.
+    /// Returns the peers except for `but`, in random order.
     pub fn others(&mut self, but: &[u32]) -> Vec<u32> {
         let mut others: Vec<u32> = self.peers().into_iter().filter(|peer| !but.contains(peer)).collect();
         self.env.rng.shuffle(&mut others);
@@ -120,7 +122,7 @@ impl Context<'_> {
         self.peers().into_iter().for_each(|peer| self.send(peer, packet));
     }
 
-    /// The header of a block on the disk of the honest node inside; the genesis and the epoch's root too.
+    /// Returns the header of a stored block or of the genesis.
     #[must_use]
     pub fn header(&self, id: &BlockId) -> Option<Header> {
         if let Some(block) = self.payload().block(id) {
@@ -130,13 +132,13 @@ impl Context<'_> {
         (first.id() == *id).then_some(first)
     }
 
-    /// The QC beside a block on disk: that of its parent.
+    /// Returns the QC in a stored block, which certifies the block's parent.
     #[must_use]
     pub fn qc_in(&self, id: &BlockId) -> Option<Qc> {
         self.payload().block(id).map(|block| block.qc.clone())
     }
 
-    /// A header like another one, with other certificates and batches beside it, signed.
+    /// Updates a header for the given certificates and batches, and signs the proposal.
     #[must_use]
     pub fn proposal(
         &self,
@@ -154,7 +156,7 @@ impl Context<'_> {
         Some(proposal)
     }
 
-    /// A block on a parent that is on disk, whatever its QC says; for people who do not care what is allowed.
+    /// Builds a child header without checking any protocol rule.
     #[must_use]
     pub fn child_header(&self, of: &Header, view: View, time: TimeUs, left_out: IndexSet) -> Header {
         let anchor: Anchor = of.anchor();
@@ -178,7 +180,7 @@ impl Context<'_> {
         self.vote_for(header.epoch, header.view, header.height, header.id())
     }
 
-    /// A vote for anything.
+    /// Signs a vote with arbitrary fields.
     #[must_use]
     pub fn vote_for(
         &self,
@@ -230,7 +232,7 @@ pub fn timeout_packet(change: &Timeout) -> Rc<Packet> {
     Packet::new(Kind::Timeout, encode_canonical(change), Some(slot))
 }
 
-/// Who leads a view where these are left out.
+/// Returns the leader of a view for the given left-out set.
 #[must_use]
 pub fn leader(n: usize, view: View, left_out: IndexSet) -> Option<ValidatorIndex> {
     let members = (0..n).filter_map(ValidatorIndex::new);

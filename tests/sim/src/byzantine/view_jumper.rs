@@ -1,9 +1,9 @@
-//! Signs statements far above everybody: views, heights and epochs that nobody has come to, up to the last
-//! number there is. Attacks the limits of what is kept, arithmetic at the edge, and R16.
+//! Sends messages with far-future views, heights and epochs, up to `u64::MAX`. Attacks the memory limits,
+//! overflow handling and R16.
 
 use std::rc::Rc;
 
-use cybermesh_proto::agree::{
+use cybermesh_proto::consensus::{
     AttestationStatement, Branch, HeartbeatStatement, Position, Qc, SyncRequest, Timeout,
 };
 use cybermesh_proto::{BlockId, DecisionHash, Digest, Epoch, Height, View};
@@ -13,10 +13,9 @@ use super::toolkit::{packet_of, timeout_packet, vote_packet};
 use super::{Behaviour, Context, Incoming};
 use crate::net::{Kind, Packet};
 
-/// 60 ms between two jumps.
+/// The maximum interval between messages.
 const PAUSE_US: u64 = 60_000;
 
-/// The behaviour.
 #[derive(Default)]
 pub struct ViewJumper {
     observed: Observed,

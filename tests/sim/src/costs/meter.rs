@@ -1,21 +1,21 @@
-//! Counts what leaves the nodes of a run, and notes when its blocks were proposed, decided and certified.
+//! Counts the messages of a run, and records when blocks are proposed, decided and certified.
 //!
-//! **Counts** every message but batches (they are load) and heartbeats (one for each peer and second, whatever is
-//! decided), also those to dead nodes: their senders do not know. Signatures are counted as whoever receives a message
-//! would check them that has seen no part of it before.
+//! The meter ignores batches, which depend on the load, and heartbeats, which have a fixed rate. Messages to
+//! dead nodes count, because senders cannot tell that a node is dead. Signature checks are counted for a
+//! receiver without a cache.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use cybermesh_consensus::ToSign;
-use cybermesh_proto::agree::{Header, IndexSet};
+use cybermesh_proto::consensus::{Header, IndexSet};
 use cybermesh_proto::keys::{Scheme, SignatureCheck};
 use cybermesh_proto::{Height, View};
 
 use crate::net::{Kind, Packet, VerifyContext};
 use crate::world::Committees;
 
-/// A hybrid signature in place of an Ed25519 one: its own bytes, and a longer length before them.
+/// The extra bytes of a hybrid signature over an Ed25519 signature, including the longer length prefix.
 const HYBRID_MORE: u64 = (Scheme::Hybrid.signature_bytes() - Scheme::Ed25519.signature_bytes() + 1) as u64;
 
 /// Sums over all nodes.
@@ -25,16 +25,16 @@ pub struct Sums {
     pub messages: u64,
     /// Bytes sent.
     pub bytes: u64,
-    /// The same with hybrid signatures.
+    /// Bytes that would be sent with hybrid signatures.
     pub hybrid_bytes: u64,
     /// Signatures made.
     pub signed: u64,
-    /// Signatures to check in all that reaches running nodes.
+    /// Signatures that running nodes must verify.
     pub checked: u64,
 }
 
 impl Sums {
-    /// What came since an earlier moment.
+    /// Returns the increase since `earlier`.
     #[must_use]
     pub fn since(&self, earlier: &Self) -> Self {
         Self {
@@ -47,20 +47,20 @@ impl Sums {
     }
 }
 
-/// A decided block; times in µs.
+/// The timeline of a decided block, in µs.
 #[derive(Clone, Copy, Debug)]
 pub struct Times {
-    /// Its view.
+    /// The block's view.
     pub view: View,
-    /// Who was left out when it was proposed.
+    /// The block's left-out set.
     pub left_out: IndexSet,
-    /// When its leader sent it.
+    /// The time at which the leader sent the proposal.
     pub proposed: u64,
-    /// When the first running node decided it.
+    /// The time at which the first node decided the block.
     pub first_decided: u64,
-    /// When the last one did.
+    /// The time at which the last node decided the block.
     pub decided: u64,
-    /// When its result was certified at the last one.
+    /// The time at which the last node stored the decision certificate.
     pub certified: u64,
 }
 
@@ -68,11 +68,11 @@ pub struct Times {
 pub struct Meter {
     committees: Committees,
     dead: Vec<u32>,
-    /// So far.
+    /// The running totals.
     pub sums: Sums,
-    /// When each view was led.
+    /// The time of each view's proposal.
     pub proposed: BTreeMap<View, u64>,
-    /// Views that somebody gave up.
+    /// The views in which a node sent a timeout.
     pub timed_out: BTreeSet<View>,
     /// Blocks by height.
     pub blocks: BTreeMap<Height, Times>,
@@ -95,7 +95,7 @@ impl Meter {
         }
     }
 
-    /// A message leaves.
+    /// Counts a sent message.
     pub fn sent(&mut self, now: u64, to: u32, packet: &Rc<Packet>, check: &dyn SignatureCheck) {
         if matches!(packet.kind, Kind::Batch | Kind::Heartbeat) {
             return;
@@ -117,14 +117,14 @@ impl Meter {
         }
     }
 
-    /// A node signs.
+    /// Counts a signature.
     pub fn signs(&mut self, statement: &ToSign) {
         if !matches!(statement, ToSign::Heartbeat(_)) {
             self.sums.signed += 1;
         }
     }
 
-    /// A node decides a block.
+    /// Records that a node decided a block.
     pub fn decided(&mut self, header: &Header, now: u64) {
         let proposed = self.proposed.get(&header.view).copied().unwrap_or(now);
         let (view, left_out) = (header.view, header.left_out);
@@ -132,14 +132,14 @@ impl Meter {
         self.blocks.entry(header.height).or_insert(first).decided = now;
     }
 
-    /// A height, and with it every lower one, is certified at a node.
+    /// Records that a node certified all heights up to `height`.
     pub fn certified(&mut self, node: u32, height: Height, now: u64) {
         let before = self.certified.insert(node, height).unwrap_or_default();
         let newly_certified = self.blocks.range_mut(before.next()..=height.max(before));
         newly_certified.for_each(|(_, times)| times.certified = now);
     }
 
-    /// The newest block that anybody decided.
+    /// Returns the newest block that any node decided.
     #[must_use]
     pub fn newest(&self) -> Option<(Height, Times)> {
         self.blocks.last_key_value().map(|(height, times)| (*height, *times))

@@ -1,9 +1,8 @@
-//! What agreement costs: messages, bytes, signatures and delays per decision, counted in virtual time.
+//! Measures the messages, bytes, signatures and delays per decision, in virtual time.
 //!
-//! **Promise**: the same figures on every machine. Every message takes the same time, [`DELAY_US`]; disks, signers and
-//! executors take none worth mentioning; one batch waits whenever a view begins. So what is counted is the protocol.
-//!
-//! **Refuses** to give figures of a run in which a property broke.
+//! The figures depend only on the protocol, not on the machine. Every message takes [`DELAY_US`], local work
+//! takes almost no time, and one batch is ready when each view begins. A run that violates a property returns
+//! an error instead of figures.
 
 mod meter;
 mod page;
@@ -12,7 +11,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 
-use cybermesh_proto::agree::faults;
+use cybermesh_proto::consensus::faults;
 use cybermesh_proto::{Height, ValidatorIndex};
 
 use crate::plan::{Bounds, Disk, Executor, Links, Plan};
@@ -22,57 +21,57 @@ use crate::world::{Committees, World};
 pub use meter::{Meter, Sums, Times};
 pub use page::{PATH, page};
 
-/// 10 ms: a message between two cities; far below every timeout.
+/// The message delay: a typical latency between two cities, far below all timeouts.
 pub const DELAY_US: u64 = 10_000;
-/// 2 threads: as many as the cores of the machines that gate changes.
+/// The number of threads, which matches the cores of the CI machines.
 const THREADS: usize = 2;
-/// 20,000,000 events: a case that makes more does not get on.
+/// The number of events after which a measurement counts as stuck.
 const EVENTS_MAX: u64 = 20_000_000;
 
-/// Who is dead.
+/// The number of dead nodes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Situation {
-    /// Nobody.
+    /// All nodes run.
     Calm,
-    /// One node.
+    /// One node is dead.
     OneDead,
-    /// f nodes, no two of them neighbours in the order of leaders.
+    /// The maximum of f nodes is dead, and no two dead nodes are consecutive leaders.
     AllDead,
 }
 
-/// A cluster, and the stretch of views that is looked at.
+/// A cluster and the range of views to measure.
 #[derive(Clone, Copy, Debug)]
 pub struct Case {
-    /// Nodes.
+    /// The number of nodes.
     pub n: usize,
-    /// Who is dead.
+    /// The number of dead nodes.
     pub situation: Situation,
-    /// It begins when a block of this view or a later one is decided.
+    /// The measurement begins with the first decided block at or above this view.
     pub from: u64,
-    /// And ends when one of this view or a later one is.
+    /// The measurement ends with the first decided block at or above this view.
     pub to: u64,
 }
 
-/// What came of a case.
+/// The result of measuring a case.
 #[derive(Clone, Debug)]
 pub struct Measured {
     /// The case.
     pub case: Case,
-    /// Views passed.
+    /// The number of measured views.
     pub views: u64,
-    /// Views given up among them.
+    /// The number of measured views with a timeout.
     pub timed_out: u64,
     /// The blocks decided, lowest first.
     pub blocks: Vec<Times>,
-    /// All that was sent and signed.
+    /// The totals of messages and signatures.
     pub sums: Sums,
-    /// Whether the first dead node led in a window, for each window that was passed whole.
+    /// For each complete window, whether the first dead node was a leader in it.
     pub led: Vec<bool>,
 }
 
 impl Case {
-    /// The cases of the page: eleven windows of 2n views where somebody is dead, after the first window. With 100
-    /// nodes a few turns of leaders, one of them of a dead one or three of them.
+    /// Returns the cases of the generated page. Cases with dead nodes cover the eleven windows after the
+    /// first. Cases with 100 nodes cover only a few views, with one or three dead leaders.
     #[must_use]
     pub fn all() -> Vec<Self> {
         let mut cases = Vec::new();
@@ -92,13 +91,13 @@ impl Case {
         cases
     }
 
-    /// The dead.
+    /// Returns the numbers of the dead nodes.
     #[must_use]
     pub fn dead(&self) -> Vec<u32> {
         let f = u32::try_from(faults(self.n)).unwrap_or_default();
         match self.situation {
             Situation::Calm => Vec::new(),
-            // Of 100 only the first ones lead in the views looked at.
+            // With 100 nodes, the dead node must lead within the few measured views.
             Situation::OneDead => vec![if self.n < 100 { 1 } else { 10 }],
             Situation::AllDead => (0..f).map(|one| 3 * one + 1).collect(),
         }
@@ -141,7 +140,7 @@ pub fn measure(case: Case) -> Result<Measured, String> {
     })
 }
 
-/// In which whole windows the first dead node led, as the decided blocks say.
+/// Returns, for each complete window, whether the first dead node was a leader in it.
 fn led(case: Case, meter: &Meter) -> Vec<bool> {
     let Some(dead) = case.dead().first().and_then(|dead| ValidatorIndex::new(*dead as usize)) else {
         return Vec::new();
@@ -154,7 +153,7 @@ fn led(case: Case, meter: &Meter) -> Vec<bool> {
     (case.from.div_ceil(window)..case.to / window).filter_map(leads).collect()
 }
 
-/// Measures all cases, the longest first, in the order of the page.
+/// Measures all cases, starting with the longest, and returns the results in page order.
 pub fn measure_all() -> Result<Vec<Measured>, String> {
     let cases = Case::all();
     let (next, done) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
@@ -163,7 +162,7 @@ pub fn measure_all() -> Result<Vec<Measured>, String> {
             scope.spawn(|| {
                 while let Some(index) = cases.len().checked_sub(next.fetch_add(1, Ordering::Relaxed) + 1) {
                     let measured = measure(cases[index]);
-                    done.lock().expect("no measurement panics while it is kept").push((index, measured));
+                    done.lock().expect("the lock is not poisoned").push((index, measured));
                 }
             });
         }
@@ -205,12 +204,12 @@ impl Measurement {
 
     fn step(&mut self) -> Result<(), String> {
         if !self.world.step() || self.world.events > EVENTS_MAX {
-            return Err("the cluster does not get on".to_owned());
+            return Err("the cluster makes no progress".to_owned());
         }
         if let Some(violation) = self.world.env.checker.first_violation() {
             return Err(format!("{}: {}", violation.property, violation.detail));
         }
-        // Payload for the view after each one: it is packed and pushed before that begins.
+        // Each proposal triggers one event, which is batched and distributed before the next view begins.
         let led = self.meter()?.proposed.len();
         if led > self.fed {
             self.fed = led;
@@ -228,7 +227,7 @@ impl Measurement {
         Ok(())
     }
 
-    /// On to a moment in which everything that was sent together has been sent.
+    /// Advances by half a delay, so that the current round of messages is completely sent.
     fn pause(&mut self) -> Result<(), String> {
         let until = self.world.env.now + DELAY_US / 2;
         while self.world.env.now < until {
@@ -238,7 +237,7 @@ impl Measurement {
     }
 
     fn mark(&self) -> ((Height, Times), Sums) {
-        let meter = self.world.env.meter.as_ref().expect("put in at the start");
-        (meter.newest().expect("a block was waited for"), meter.sums)
+        let meter = self.world.env.meter.as_ref().expect("`new` installs the meter");
+        (meter.newest().expect("a block is decided before each mark"), meter.sums)
     }
 }

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use cybermesh_fixtures::rng::Rng;
-use cybermesh_proto::agree::Block;
+use cybermesh_proto::consensus::Block;
 use cybermesh_proto::{BatchId, BlockId};
 
 use crate::net::Packet;

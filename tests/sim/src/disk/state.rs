@@ -7,7 +7,7 @@ use std::sync::Arc;
 use cybermesh_consensus::Generation;
 use cybermesh_fixtures::rng::Rng;
 use cybermesh_proto::Height;
-use cybermesh_proto::agree::{Attestation, Block, Decision, DecisionCertificate, EpochChange};
+use cybermesh_proto::consensus::{Attestation, Block, Decision, DecisionCertificate, EpochChange};
 
 use crate::ledger::Executed;
 

@@ -1,15 +1,15 @@
-//! Real signatures: Ed25519 and ML-DSA-65, checked by the verifier that ships.
+//! Real Ed25519 and ML-DSA-65 signatures, checked by the production verifier.
 //!
-//! **Promises**: what the keyed hash shows about the rules holds with the bytes of a real chain: its lengths, its two
-//! halves, its strict check. Keys follow from names and hedging from the salt, so a plan and a seed still name one run.
+//! These runs cover the real signature lengths, both halves of a hybrid signature, and strict verification.
+//! Keys derive from names and hedging derives from the salt, so runs stay deterministic.
 //!
-//! **Costs**: a run takes about a hundred times as long (4 s on average), so they are for few seeds.
-//! Keys are expanded once for each thread.
+//! A run takes about a hundred times longer (4 s on average), so real keys suit only a few seeds. Each thread
+//! expands the keys once.
 
 use std::rc::Rc;
 
 use cybermesh_fixtures::keys::{self, NamedSigner};
-use cybermesh_proto::agree::Validator;
+use cybermesh_proto::consensus::Validator;
 use cybermesh_proto::keys::{Algorithm, Scheme, SignatureCheck, ValidatorSignature};
 use cybermesh_verify::PureRust;
 

@@ -17,7 +17,7 @@ use cybermesh_executor::chain::Chain;
 use cybermesh_executor::genesis::GenesisState;
 use cybermesh_executor::rows::keys;
 use cybermesh_executor::view::{View as _, ViewError};
-use cybermesh_proto::agree::{Batch, BatchHeader, Block};
+use cybermesh_proto::consensus::{Batch, BatchHeader, Block};
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::keys::SignatureCheck;

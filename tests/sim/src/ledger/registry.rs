@@ -12,7 +12,7 @@ use cybermesh_executor::view::ViewError;
 use cybermesh_mempool::{
     CheckError, CheckedBatch, Checker, KnownKey, PastCommittee, Registry, Rules, Unreadable,
 };
-use cybermesh_proto::agree::Batch;
+use cybermesh_proto::consensus::Batch;
 use cybermesh_proto::genesis::AdministratorSet;
 use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::wire::Verified;

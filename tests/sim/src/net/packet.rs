@@ -1,8 +1,8 @@
-//! A packet: the bytes of one message, and what opening them came to.
+//! The bytes of a message, with cached verification results.
 //!
-//! **Promise**: a packet is opened as a node does it: decode, look up the committee of its epoch, verify. What came
-//! out is remembered beside the bytes for each committee, since a broadcast is opened by n nodes. The memory belongs
-//! to the packet, that is, to all of its bytes: other bytes are another packet and are opened again.
+//! The production codec decodes and verifies each packet. A broadcast reaches n nodes, so the packet caches
+//! the result for each committee. Different bytes always form a different packet, which is verified
+//! separately.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -11,7 +11,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use cybermesh_consensus::codec::{self, Inbound};
-use cybermesh_proto::agree::{Batch, Committee};
+use cybermesh_proto::consensus::{Batch, Committee};
 use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::peer::Kind;
 use cybermesh_proto::wire::{Received, Wire};
@@ -21,27 +21,27 @@ use super::counting::Counting;
 use crate::fingerprint::fingerprint;
 use crate::world::Committees;
 
-/// What a node knows when it opens a packet.
+/// The data with which a node verifies a packet.
 pub struct VerifyContext<'a> {
-    /// Its committees.
+    /// The committees that the node knows.
     pub committees: &'a Committees,
-    /// The check of signatures.
+    /// The signature verifier.
     pub check: &'a dyn SignatureCheck,
 }
 
-/// One message on its way.
+/// A message in transit.
 pub struct Packet {
-    /// What it claims to be.
+    /// The message kind that the sender declared.
     pub kind: Kind,
-    /// Its bytes.
+    /// The encoded message.
     pub bytes: Arc<[u8]>,
-    /// Epoch and view that it belongs to, for partitions by view.
+    /// The epoch and view of the message, for partitions by view.
     pub view: Option<(Epoch, View)>,
-    /// A number that follows from all of its bytes: cheap, and good enough to tell two runs apart.
+    /// A hash of the bytes, for the trace.
     pub fingerprint: u64,
-    /// How many signatures were checked when it was opened.
+    /// The number of signatures checked during verification.
     checks: Cell<u64>,
-    /// Committee and what came out.
+    /// The cached results, by committee ID.
     results: RefCell<Vec<(u32, Inbound)>>,
 }
 
@@ -51,7 +51,7 @@ impl fmt::Debug for Packet {
     }
 }
 
-/// No committee was needed.
+/// The cache key of a result that needed no committee.
 const ANY: u32 = u32::MAX;
 
 impl Packet {
@@ -69,14 +69,14 @@ impl Packet {
         })
     }
 
-    /// Decodes its content without any trust.
+    /// Decodes the message without verifying it.
     #[must_use]
     pub fn decode<T: Wire + Clone>(&self) -> Option<T> {
         let decoded = Received::<T>::new(self.bytes.to_vec()).decode().ok()?;
         Some(decoded.untrusted().clone())
     }
 
-    /// The batch in it, without any trust.
+    /// Returns the packet's batch, which may be unverified.
     #[must_use]
     pub fn batch(&self) -> Option<Batch> {
         let batch = |(_, results): &(u32, Inbound)| match results {
@@ -87,7 +87,7 @@ impl Packet {
         known.or_else(|| self.decode())
     }
 
-    /// Opens it with what a node knows.
+    /// Decodes and verifies the message, or returns the cached result.
     #[must_use]
     pub fn decode_and_verify(&self, known: &VerifyContext<'_>) -> Inbound {
         let cache = self.results.borrow();
@@ -106,13 +106,14 @@ impl Packet {
         results
     }
 
-    /// How many signatures are checked by whoever opens it and has seen nothing of it before; 0 before anybody did.
+    /// Returns the number of signature checks that the packet needs, or 0 before its first verification.
     #[must_use]
     pub fn checks(&self) -> u64 {
         self.checks.get()
     }
 
-    /// The committee that it was verified with, and what came out; none where it depends on what the node knows.
+    /// Verifies the packet, and returns a cache key with the result. A result for an unknown epoch has no
+    /// cache key.
     fn verify_uncached(&self, known: &VerifyContext<'_>) -> (Option<u32>, Inbound) {
         let asked = TrackedCommittees { committees: known.committees, last: Cell::new(None) };
         let results = codec::decode_and_verify(self.kind, &self.bytes, &asked, known.check);
@@ -124,13 +125,13 @@ impl Packet {
     }
 }
 
-/// Packets that several nodes make of the same bytes, from their disks: one for all of them, so that it is opened once. The
-/// newest of each name is kept.
+/// Shares the packets that several nodes build from the same stored bytes, so that each packet is verified
+/// once. The cache keeps the newest packet for each name.
 #[derive(Debug, Default)]
 pub struct PacketCache(BTreeMap<Digest, Rc<Packet>>);
 
 impl PacketCache {
-    /// The packet of these bytes. The name is for finding it; what counts is that all bytes are the same.
+    /// Returns the packet cached under `name` if its kind and bytes match, or else creates a packet.
     pub fn get(&mut self, name: Digest, kind: Kind, bytes: &[u8]) -> Rc<Packet> {
         let known = self.0.get(&name).filter(|known| known.kind == kind && *known.bytes == *bytes);
         if let Some(known) = known {
@@ -142,7 +143,7 @@ impl PacketCache {
     }
 }
 
-/// The committees of a node, remembering which one was asked for.
+/// A node's committees, with the ID of the committee that was last looked up.
 struct TrackedCommittees<'a> {
     committees: &'a Committees,
     last: Cell<Option<u32>>,

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use cybermesh_fixtures::rng::Rng;
-use cybermesh_proto::agree::{Committee, Signed, Statement};
+use cybermesh_proto::consensus::{Committee, Signed, Statement};
 use cybermesh_proto::planted::{Fault, plant, planted};
 use cybermesh_proto::{Epoch, TimeUs, ValidatorIndex, View};
 
@@ -11,46 +11,46 @@ use super::Node;
 use crate::net::Packet;
 use crate::world::{Env, Event};
 
-/// What becomes of a packet that leaves.
+/// The treatment of an outgoing packet.
 pub enum Outgoing {
-    /// It leaves as it is.
+    /// The packet is sent unchanged.
     Pass,
-    /// It does not leave.
+    /// The packet is dropped.
     Drop,
-    /// Another one leaves.
+    /// This packet is sent instead.
     Replace(Rc<Packet>),
 }
 
-/// What becomes of a packet that arrives.
+/// The treatment of an incoming packet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Incoming {
-    /// The honest node inside gets it.
+    /// The wrapped node receives the packet.
     Pass,
-    /// It does not.
+    /// The packet is dropped.
     Drop,
 }
 
-/// A way to lie.
+/// A Byzantine strategy that wraps an honest node.
 pub trait Behaviour {
-    /// The process has started.
-    fn start(&mut self, _site: &mut Context<'_>) {}
+    /// Runs when the process starts.
+    fn start(&mut self, _context: &mut Context<'_>) {}
 
-    /// A packet has arrived.
-    fn inbound(&mut self, _site: &mut Context<'_>, _from: u32, _packet: &Rc<Packet>) -> Incoming {
+    /// Intercepts an incoming packet.
+    fn inbound(&mut self, _context: &mut Context<'_>, _from: u32, _packet: &Rc<Packet>) -> Incoming {
         Incoming::Pass
     }
 
-    /// The honest node inside sends a packet to somebody; a broadcast comes here once for each.
-    fn outbound(&mut self, _site: &mut Context<'_>, _to: u32, _packet: &Rc<Packet>) -> Outgoing {
+    /// Intercepts an outgoing packet, once for each recipient.
+    fn outbound(&mut self, _context: &mut Context<'_>, _to: u32, _packet: &Rc<Packet>) -> Outgoing {
         Outgoing::Pass
     }
 
-    /// A timer of this behaviour ran out.
-    fn timer(&mut self, _site: &mut Context<'_>, _token: u64) {}
+    /// Runs when a timer of this behaviour fires.
+    fn timer(&mut self, _context: &mut Context<'_>, _token: u64) {}
 }
 
-/// A step of a liar's honest half, without the rule that a node stops over its own signatures (R15): what was signed
-/// behind its back must not disarm it.
+/// Runs a step of the wrapped core with R15 disabled. The core would otherwise stop signing when it sees a
+/// statement that the behaviour signed.
 pub(crate) fn without_signer_recovery<T>(step: impl FnOnce() -> T) -> T {
     let chosen = Fault::ALL.into_iter().find(|fault| planted(*fault));
     plant(Some(Fault::RejoinVotesAtOnce));
@@ -59,7 +59,7 @@ pub(crate) fn without_signer_recovery<T>(step: impl FnOnce() -> T) -> T {
     done
 }
 
-/// What a behaviour sees and can do.
+/// A behaviour's access to its node and to the simulation.
 pub struct Context<'a> {
     pub(crate) node: &'a mut Node,
     pub(crate) env: &'a mut Env,
@@ -82,36 +82,36 @@ impl<'a> Context<'a> {
         self.env.now
     }
 
-    /// What the clock of this node says.
+    /// Returns this node's clock reading.
     #[must_use]
     pub fn clock(&self) -> TimeUs {
         self.node.clock(self.env.now)
     }
 
-    /// Chance.
+    /// Returns the run's random generator.
     pub fn rng(&mut self) -> &mut Rng {
         &mut self.env.rng
     }
 
-    /// The newest view that the honest node inside has entered.
+    /// Returns the wrapped node's current epoch and view.
     #[must_use]
     pub fn view(&self) -> (Epoch, View) {
         self.node.process.view
     }
 
-    /// The committee of the newest epoch that it knows.
+    /// Returns the newest committee that the node knows.
     #[must_use]
     pub fn committee(&self) -> &Committee {
         &self.node.process.committees.current().committee
     }
 
-    /// Its slot in the set of an epoch.
+    /// Returns this node's validator index in an epoch.
     #[must_use]
     pub fn index(&self, epoch: Epoch) -> Option<ValidatorIndex> {
         self.node.index_in(epoch)
     }
 
-    /// The nodes that run with the keys of the present set, without this one.
+    /// Returns the other nodes that run with a key of the current validator set.
     #[must_use]
     pub fn peers(&self) -> Vec<u32> {
         let keys = self.node.process.committees.current().keys();
@@ -119,7 +119,7 @@ impl<'a> Context<'a> {
         nodes.filter(|node| *node != self.node.number).collect()
     }
 
-    /// A block or batch that this node has on disk.
+    /// Returns this node's payload store.
     #[must_use]
     pub fn payload(&self) -> &crate::disk::PayloadStore {
         &self.node.disks.payload
@@ -131,19 +131,19 @@ impl<'a> Context<'a> {
         &self.node.disks.state
     }
 
-    /// Signs anything with the key of this node. `None` in an epoch that it is no part of.
+    /// Signs any statement with this node's key. Returns `None` if the node is not a validator in that epoch.
     #[must_use]
     pub fn sign<S: Statement>(&self, statement: S) -> Option<Signed<S>> {
         self.node.signed(statement)
     }
 
-    /// Sends anything to a node.
+    /// Sends a packet to a node.
     pub fn send(&mut self, to: u32, packet: &Rc<Packet>) {
         self.env.inject("byzantine");
         self.env.send(self.node.number, to, packet);
     }
 
-    /// Counts an injection of this kind, for plans that want to see that it really happened.
+    /// Counts an injection, so that a plan can require that the attack happened.
     pub fn inject(&mut self, kind: &'static str) {
         self.env.inject(kind);
     }

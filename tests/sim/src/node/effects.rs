@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use cybermesh_consensus::{Build, Effect, Failure, Halt, Input, SignedStatement, Timer, ToSign};
 use cybermesh_mempool::Input as BatchInput;
-use cybermesh_proto::agree::{EpochChange, Signed, Statement};
+use cybermesh_proto::consensus::{EpochChange, Signed, Statement};
 use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::wire::{decode_canonical, encode_canonical};
 use cybermesh_proto::{Epoch, Refusal, ValidatorIndex};
@@ -149,7 +149,7 @@ impl Node {
         self.later(env, done - env.now, Work::StateSynced);
     }
 
-    fn store(&mut self, env: &mut Env, block: &Arc<cybermesh_proto::agree::Block>) {
+    fn store(&mut self, env: &mut Env, block: &Arc<cybermesh_proto::consensus::Block>) {
         let id = block.header.id();
         if self.disks.payload.block(&id).is_some() {
             return self.later(env, 1, Work::CoreInput(Box::new(Input::Stored(id))));
@@ -194,7 +194,7 @@ impl Node {
         self.process.committees.get(epoch)?.index(&self.key)
     }
 
-    fn entered(&mut self, env: &mut Env, committee: &cybermesh_proto::agree::Committee) {
+    fn entered(&mut self, env: &mut Env, committee: &cybermesh_proto::consensus::Committee) {
         let interned = env.interner.intern(committee);
         env.checker.entered_epoch(self.number, &interned);
         self.process.previous_committee = Some(Rc::clone(self.process.committees.current()));

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use cybermesh_consensus::Input;
 use cybermesh_mempool::Input as BatchInput;
 use cybermesh_proto::Height;
-use cybermesh_proto::agree::{Attestation, BatchRef, Block};
+use cybermesh_proto::consensus::{Attestation, BatchRef, Block};
 
 use super::{Node, Work};
 use crate::disk::{Applied, StateWrite};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use cybermesh_consensus::{Core, Start};
 use cybermesh_proto::DecisionHash;
-use cybermesh_proto::agree::{Block, Header};
+use cybermesh_proto::consensus::{Block, Header};
 use cybermesh_proto::wire::Fixed;
 
 use super::behaviour::Context;

@@ -14,7 +14,7 @@ use cybermesh_mempool::{
     Admission, Backlog, BatchDraft, BatchMachine, BlockSummary, CheckError, CheckedItem, Checker, Effect,
     Input, ItemOutcome, PoolSettings, Rechecked, Source, Start,
 };
-use cybermesh_proto::agree::{Batch, BatchHeader, Evidence, Item, ItemKind, SyncRequest};
+use cybermesh_proto::consensus::{Batch, BatchHeader, Evidence, Item, ItemKind, SyncRequest};
 use cybermesh_proto::wire::{Fixed, Verified, encode_canonical};
 use cybermesh_proto::{BatchId, BatchSeq, Code, Epoch, ItemId, TimeUs, ValidatorIndex};
 

@@ -18,7 +18,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use cybermesh_consensus::{Core, Input};
-use cybermesh_proto::agree::{BatchRef, Block};
+use cybermesh_proto::consensus::{BatchRef, Block};
 use cybermesh_proto::{Epoch, Height, ItemId, TimeUs, View};
 
 use self::behaviour::{Behaviour, without_signer_recovery};

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use cybermesh_consensus::codec::{Inbound, encode};
 use cybermesh_consensus::{Input, Message, Outbound, Peer, Recipient, Timer};
 use cybermesh_mempool::Input as BatchInput;
-use cybermesh_proto::agree::{Block, BlocksResponse, Branch, CatchUpResponse};
+use cybermesh_proto::consensus::{Block, BlocksResponse, Branch, CatchUpResponse};
 use cybermesh_proto::limits::RESPONSE_BLOCKS_MAX;
 use cybermesh_proto::wire::{List, encode_canonical};
 use cybermesh_proto::{BatchId, Digest, Epoch, ValidatorIndex, View};

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use cybermesh_consensus::{Build, Input};
 use cybermesh_proto::BatchId;
-use cybermesh_proto::agree::{Batch, Item};
+use cybermesh_proto::consensus::{Batch, Item};
 use cybermesh_proto::wire::Verified;
 
 /// An operation whose simulated delay has passed.

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cybermesh_proto::agree::{BatchHeader, BatchRef, Block};
+use cybermesh_proto::consensus::{BatchHeader, BatchRef, Block};
 use cybermesh_proto::genesis::Limits;
 use cybermesh_proto::{BatchId, BatchSeq, Height};
 

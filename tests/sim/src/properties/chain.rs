@@ -1,10 +1,11 @@
-//! One chain: honest nodes decide, apply and certify the same, without gaps, and never payload too far ahead.
+//! Checks that honest nodes decide, apply and certify the same chain, without gaps and within the ordering
+//! bound.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use cybermesh_proto::agree::{Block, Decision, DecisionCertificate, Header};
+use cybermesh_proto::consensus::{Block, Decision, DecisionCertificate, Header};
 use cybermesh_proto::{BlockId, DecisionHash, Epoch, Height, ValidatorIndex};
 
 use super::Checker;
@@ -13,15 +14,15 @@ use cybermesh_proto::wire::Checked;
 use crate::ledger::Executed;
 use crate::world::Interned;
 
-/// What honest nodes came to.
+/// The blocks and results of the honest nodes.
 #[derive(Debug, Default)]
 pub(super) struct Chain {
     decided: BTreeMap<(Epoch, Height), BlockId>,
     applied: BTreeMap<Height, (BlockId, DecisionHash)>,
     certified: BTreeMap<Height, DecisionHash>,
-    /// Certificates that were checked, by height: most nodes store equal ones.
+    /// A cache of verified certificates by height, because most nodes store equal certificates.
     checked: BTreeMap<Height, Vec<DecisionCertificate>>,
-    /// Committees as the applied blocks name them.
+    /// The committee of each epoch.
     committees: BTreeMap<Epoch, Rc<Interned>>,
     checked_blocks: BTreeSet<BlockId>,
     pub(super) anchor_lag: u64,
@@ -29,13 +30,13 @@ pub(super) struct Chain {
 }
 
 impl Checker {
-    /// K of this run, and the first committee.
+    /// Sets the ordering bound K and the genesis committee.
     pub fn begin(&mut self, anchor_lag: u64, committee: Rc<Interned>) {
         self.chain.anchor_lag = anchor_lag;
         self.chain.committees.insert(committee.committee.epoch, committee);
     }
 
-    /// A core decided a block; its shell expected this height.
+    /// Checks a decided block. `expected` is the next height according to the node's driver.
     pub fn decided(&mut self, node: u32, block: &Arc<Block>, expected: Height) {
         if self.is_faulty(node) {
             return;
@@ -63,11 +64,11 @@ impl Checker {
         self.progressed(header);
     }
 
-    /// The first time that anybody decides a block: its certificates hold, by this judge's own reckoning.
+    /// Independently verifies a block's QC when the first node decides the block.
     fn check_certificates(&mut self, node: u32, block: &Block) {
         let (header, qc) = (&block.header, &block.qc);
         let Some(committee) = self.chain.committees.get(&header.epoch).cloned() else {
-            return self.violation(node, "decided-chain-is-certified", "of an epoch that nobody entered");
+            return self.violation(node, "decided-chain-is-certified", "no node entered the block's epoch");
         };
         let (n, root) = (committee.committee.set.n(), committee.committee.root);
         let f = (n - 1) / 3;
@@ -91,7 +92,7 @@ impl Checker {
         }
     }
 
-    /// Blocks ordered after the last one of an epoch: nobody may have applied them.
+    /// Checks that no honest node applied a void block.
     pub fn void(&mut self, node: u32, blocks: &[Arc<Block>]) {
         for block in blocks {
             let id = block.header.id();
@@ -105,7 +106,7 @@ impl Checker {
         }
     }
 
-    /// The result of a height is on the disk of a node.
+    /// Checks a result that a node has written to disk.
     pub fn applied(&mut self, node: u32, header: &Header, executed: &Executed) {
         if self.is_faulty(node) {
             return;
@@ -130,8 +131,7 @@ impl Checker {
         self.check_certification_lag(node, header.height);
     }
 
-    /// A validator applied a height without attesting it: then a certificate covers it, or so many have attested it that
-    /// there may be one.
+    /// Checks that a validator skipped an attestation only if a certificate exists or could exist.
     pub fn unattested(&mut self, node: u32, header: &Header) {
         let covered =
             self.chain.certified.last_key_value().is_some_and(|(newest, _)| *newest >= header.height);
@@ -146,7 +146,7 @@ impl Checker {
         }
     }
 
-    /// A node stores a decision certificate.
+    /// Checks a decision certificate that a node stores.
     pub fn certificate(
         &mut self,
         node: u32,
@@ -164,7 +164,7 @@ impl Checker {
                 &format!("epoch {}", decision.epoch),
             );
         };
-        // Own arithmetic, so that a wrong quorum in the code under test is seen: 2q > n + f.
+        // The checker tests 2q > n + f itself, so that it detects a wrong quorum size in the code under test.
         let n = committee.committee.set.n();
         let (signers, f) = (certificate.attestations.signers.len(), (n - 1) / 3);
         if 2 * signers <= n + f {
@@ -194,11 +194,15 @@ impl Checker {
         if let (Some(applied), Some(certified)) = (applied, certified)
             && applied != certified
         {
-            self.violation(node, "certified-chain", &format!("height {height}: applied is not certified"));
+            self.violation(
+                node,
+                "certified-chain",
+                &format!("height {height}: the applied and certified decisions differ"),
+            );
         }
     }
 
-    /// A node is in a new epoch.
+    /// Checks the committee and the root of an epoch that a node enters.
     pub fn entered_epoch(&mut self, node: u32, committee: &Rc<Interned>) {
         if self.is_faulty(node) {
             return;
@@ -230,7 +234,7 @@ impl Checker {
         self.chain.committees.get(&epoch)?.key(who)
     }
 
-    /// Whether each validator led its share: at least half of what it would have by turns.
+    /// Checks that each validator proposed at least half of its round-robin share of blocks.
     pub(super) fn check_fairness(&mut self) {
         let Some((epoch, committee)) = self.chain.committees.iter().next_back() else {
             return;

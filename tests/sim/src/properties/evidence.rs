@@ -1,35 +1,36 @@
-//! Equivocation: what an honest node has seen both sides of ends as evidence, and no honest node is ever named.
+//! Checks that every equivocation seen by an honest node becomes evidence, and that no evidence names an
+//! honest node.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use cybermesh_consensus::Message;
-use cybermesh_proto::agree::{Evidence, Signed, Slotted};
+use cybermesh_proto::consensus::{Evidence, Signed, Slotted};
 use cybermesh_proto::wire::{Checked, Wire};
 use cybermesh_proto::{Epoch, ValidatorIndex, View};
 
 use super::{Checker, RunStatus};
 use crate::world::{Committees, Interned};
 
-/// 16 views ahead statements are kept, and one behind.
+/// The number of future views for which a core keeps statements.
 const AHEAD: u64 = 16;
 
-/// The kind of two batches of one number.
+/// The evidence kind for two batches with one number.
 const BATCHES: u8 = 5;
 
-/// Key, epoch, kind, slot.
+/// The author's key, the epoch, the statement kind, and the view or height.
 type Slot = ([u8; 32], Epoch, u8, u64);
 
-/// What was seen, and what was found.
+/// The observed equivocations and the reported evidence.
 #[derive(Debug, Default)]
 pub(super) struct Equivocations {
-    /// By observer and its incarnation: the contents seen in a slot of a faulty author.
+    /// The first content seen in each slot of a faulty author, by observer and incarnation.
     contents: BTreeMap<(u32, u32, Slot), Vec<u8>>,
     expected: BTreeMap<Slot, u32>,
     found: BTreeSet<Slot>,
 }
 
 impl Checker {
-    /// A node got a verified message.
+    /// Records the statements in a verified message that a node received.
     pub fn delivered(
         &mut self,
         node: u32,
@@ -47,7 +48,7 @@ impl Checker {
             Message::Proposal(one) => {
                 let header = &one.get().header;
                 self.proposed(one.get());
-                // What is signed is dear to find.
+                // Computing the signed statement is expensive, so honest proposers are skipped.
                 if self.faulty_key(header.epoch, header.proposer, committees).is_some() {
                     self.observe(observer, 1, &one.get().signed(), committees);
                 }
@@ -100,14 +101,18 @@ impl Checker {
         }
     }
 
-    /// A node found evidence.
+    /// Checks the evidence that a node reports.
     pub fn evidence(&mut self, node: u32, evidence: &Evidence, committee: Option<&Interned>) {
         if self.is_faulty(node) {
             return;
         }
         self.note("evidence".to_owned());
         let Some(committee) = committee else {
-            return self.violation(node, "evidence-of-a-known-epoch", "an epoch that it does not know");
+            return self.violation(
+                node,
+                "evidence-of-a-known-epoch",
+                "the node does not know the epoch of its evidence",
+            );
         };
         let check = self.scheme.check();
         let checked = evidence.check_shape().and_then(|()| evidence.check(&committee.committee, check));
@@ -139,7 +144,8 @@ impl Checker {
         let missing =
             self.equivocations.expected.iter().find(|(slot, _)| !self.equivocations.found.contains(slot));
         if let Some(((_, epoch, kind, slot), node)) = missing {
-            let what = format!("n{node} saw both of kind {kind}, slot {slot} of epoch {epoch}");
+            let what =
+                format!("n{node} saw conflicting statements of kind {kind} in slot {slot} of epoch {epoch}");
             self.report(RunStatus::Diverged, "equivocation-becomes-evidence", Some(*node), what);
         }
     }

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use cybermesh_mempool::{CheckedBatch, CheckedItem, DroppedItem, Lane};
-use cybermesh_proto::agree::{Batch, BatchHeader, Header};
+use cybermesh_proto::consensus::{Batch, BatchHeader, Header};
 use cybermesh_proto::genesis::Limits;
 use cybermesh_proto::{Epoch, Height, ItemId, Refusal};
 

@@ -1,30 +1,31 @@
-//! Getting on: a decision soon after healing, payload soon after that, and everything final in the end.
+//! Checks liveness after healing: blocks are decided, batches are ordered, and all items become final.
 
 use std::collections::BTreeMap;
 
 use cybermesh_executor::applied::DecidedItem;
-use cybermesh_proto::agree::Header;
+use cybermesh_proto::consensus::Header;
 use cybermesh_proto::{BatchId, Class, Code, Epoch, Height, ItemId, View};
 
 use super::{Checker, RunStatus};
 use crate::ledger::Executed;
 
-/// How far the cluster has come.
+/// The progress of the honest nodes.
 #[derive(Debug)]
 pub(super) struct Progress {
     n: usize,
     newest: (Epoch, View),
-    /// View and height when everything healed.
+    /// The view and the decided height at the time of healing.
     healed: Option<((Epoch, View), Height)>,
-    /// Whether a decision came since.
+    /// Whether a block was decided after healing.
     decided_since: bool,
     decided: Height,
     certified: Height,
-    /// By node: how far anybody had certified when it last certified something itself, or started.
+    /// For each node, the cluster's certified height when that node last stored a certificate or started.
     certifies: BTreeMap<u32, Height>,
-    /// Items with a final outcome, and what it was.
+    /// The height and code of each item's final outcome.
     finals: BTreeMap<ItemId, (Height, Code)>,
-    /// Batches packed by honest nodes since then: the newest view of anybody at that moment.
+    /// The unordered honest batches created after progress resumed, each with the cluster's view at its
+    /// creation.
     batches: BTreeMap<BatchId, (Epoch, View)>,
 }
 
@@ -52,7 +53,7 @@ impl Checker {
         }
     }
 
-    /// Everything has healed.
+    /// Starts the liveness deadlines.
     pub fn heal(&mut self) {
         self.progress.healed = Some((self.progress.newest, self.progress.decided));
     }
@@ -79,7 +80,7 @@ impl Checker {
         }
     }
 
-    /// An honest author packed a batch: it has to be in a block soon.
+    /// Starts the ordering deadline of an honest batch.
     pub(super) fn expect_included(&mut self, id: BatchId) {
         if self.progress.decided_since {
             self.progress.batches.insert(id, self.progress.newest);
@@ -128,13 +129,15 @@ impl Checker {
         self.progress.certifies.remove(&node);
     }
 
-    /// Whoever comes past what was certified when it last certified something has to have certified that by now.
+    /// Checks that a lagging node keeps storing certificates while it applies blocks.
     pub(super) fn check_certification_lag(&mut self, node: u32, height: Height) {
         let newest = self.progress.certified;
         let mark = *self.progress.certifies.entry(node).or_insert(newest);
         let most = self.bounds.uncertified_most;
         if !self.is_faulty(node) && most.is_some_and(|most| height.get() > mark.get() + most) {
-            let what = format!("applied {height}, and certified nothing since anybody had certified {mark}");
+            let what = format!(
+                "the node applied height {height} but stored no certificate since the cluster certified {mark}"
+            );
             self.report(RunStatus::NoProgress, "certification-keeps-up", Some(node), what);
         }
     }
@@ -151,7 +154,7 @@ impl Checker {
         self.progress.finals.get(&item).is_some_and(|(ended, _)| *ended <= height)
     }
 
-    /// The newest decided height, and the newest view of anybody honest.
+    /// Returns the newest decided height and the newest view of any honest node.
     #[must_use]
     pub fn reached(&self) -> (Height, (Epoch, View)) {
         (self.progress.decided, self.progress.newest)
@@ -163,7 +166,7 @@ impl Checker {
         self.progress.decided_since
     }
 
-    /// The properties of a whole run.
+    /// Checks the properties that apply at the end of a run.
     pub fn finish(&mut self) {
         if self.bounds.fair {
             self.check_fairness();

@@ -1,9 +1,10 @@
-//! What leaves a node: one statement for each slot, ever, and nothing before what it rests on is on disk.
+//! Checks that a node sends at most one statement per slot, and only after the data on which it depends is on
+//! disk.
 
 use std::collections::BTreeMap;
 
 use cybermesh_consensus::{Outbound, SafetyRecord};
-use cybermesh_proto::agree::{Header, Proposal, Slotted, TimeoutStatement, VoteStatement};
+use cybermesh_proto::consensus::{Header, Proposal, Slotted, TimeoutStatement, VoteStatement};
 use cybermesh_proto::{BlockId, Epoch, TimeUs, View};
 
 use super::Checker;
@@ -14,37 +15,38 @@ const VOTE: u8 = 2;
 const TIMEOUT: u8 = 3;
 const ATTESTATION: u8 = 4;
 
-/// Key, epoch, kind, slot.
+/// The author's key, the epoch, the statement kind, and the view or height.
 type Slot = ([u8; 32], Epoch, u8, u64);
 
-/// 2 s behind its clock, or as long as the view may take, an honest node accepts a header's time (R9).
+/// The minimum tolerance for the age of a header (R9).
 const BEHIND_US: u64 = 2_000_000;
-/// 3 s: what may pass between the arrival of a header and the vote (fetching, syncs), with the slowest disks of any plan.
+/// The time allowed between a header's arrival and the vote, enough for fetches and syncs on the slowest
+/// disks of any plan.
 const SLACK_US: u64 = 3_000_000;
 
-/// What a node's clock says when it lets something out, and how long its views take.
+/// A node's clock and view timeout at the moment it sends a message.
 #[derive(Clone, Copy, Debug)]
 pub struct ClockReading {
     /// The clock.
     pub clock: TimeUs,
-    /// The longer of the timeouts of the present view and the one before, in µs.
+    /// The longer of the current and the previous view's timeouts, in µs.
     pub patience_us: u64,
 }
 
-/// Everything that was ever said.
+/// All statements that honest nodes have sent.
 #[derive(Debug, Default)]
 pub(super) struct Slots {
     contents: BTreeMap<Slot, Vec<u8>>,
-    /// The newest view that each key said anything in.
+    /// The newest view in which each key signed.
     newest: BTreeMap<[u8; 32], (Epoch, View)>,
-    /// The same when its holder forgot.
+    /// The newest view in which each key signed before its record was lost.
     forgotten: BTreeMap<[u8; 32], (Epoch, View)>,
     /// The highest claim in the TC that came with a block.
     claims: BTreeMap<BlockId, View>,
 }
 
 impl Checker {
-    /// A message leaves a node.
+    /// Checks a message that a node sends.
     pub fn released(
         &mut self,
         node: u32,
@@ -128,21 +130,23 @@ impl Checker {
         self.slots.contents.contains_key(&(*key, header.epoch, ATTESTATION, header.height.get()))
     }
 
-    /// A node loses its safety record: it must never sign in a view again that it may have signed in.
+    /// Records the loss of a safety record. The key must never sign again at or below its newest view.
     pub fn record_lost(&mut self, key: [u8; 32]) {
         if let Some(newest) = self.slots.newest.get(&key) {
             self.slots.forgotten.insert(key, *newest);
         }
     }
 
-    /// The newest view that the holder of a key signed in before it forgot.
+    /// Returns the newest view in which a key signed before its record was lost.
     pub(super) fn last_view_before_loss(&self, key: &[u8; 32]) -> Option<(Epoch, View)> {
         self.slots.forgotten.get(key).copied()
     }
 
     fn check_view(&mut self, node: u32, key: [u8; 32], position: (Epoch, View)) {
         if let Some(forgotten) = self.slots.forgotten.get(&key).filter(|forgotten| position <= **forgotten) {
-            let what = format!("signs in {position:?}, and signed in {forgotten:?} before it forgot");
+            let what = format!(
+                "the node signed in {position:?}, but had signed in {forgotten:?} before losing its record"
+            );
             self.violation(node, "lost-views-stay-unsigned", &what);
         }
         let newest = self.slots.newest.entry(key).or_insert(position);
@@ -158,7 +162,7 @@ impl Checker {
         }
     }
 
-    /// A proposal was seen: its TC is not kept with the block.
+    /// Records the highest claim of a proposal's TC, because stored blocks do not include the TC.
     pub(super) fn proposed(&mut self, proposal: &Proposal) {
         if let Some(tc) = &proposal.tc {
             self.slots.claims.insert(proposal.header.id(), tc.highest_claim());
@@ -182,8 +186,8 @@ impl Checker {
         }
     }
 
-    /// R9 is about the moment of arrival; a vote comes a little later. A clock that jumped is not a lie, and a block that was judged
-    /// right before all of them jumped may be voted for right after it.
+    /// Checks R9 with some slack, because a vote follows the header's arrival. The check skips nodes whose
+    /// clock jumped, and votes just after all clocks jumped.
     fn check_timestamp(&mut self, node: u32, disks: &Disks, vote: &VoteStatement, reading: ClockReading) {
         let Some(block) = disks.payload.block(&vote.block).filter(|_| !self.jumped.contains(&node)) else {
             return;
@@ -192,7 +196,8 @@ impl Checker {
         if self.leapt.is_some_and(|leapt| clock < leapt.get() + SLACK_US) {
             return;
         }
-        // The smallest step after the parent is never too far ahead. The parent of an epoch's first block is none of its blocks.
+        // A timestamp one µs after the parent is never early. The parent of an epoch's first block may be
+        // missing from the store.
         let parent = disks.payload.block(&block.header.parent).map(|parent| parent.header.time_us);
         let ahead = time > clock + BEHIND_US + SLACK_US
             && parent.is_some_and(|parent| block.header.time_us != parent.next());

@@ -1,21 +1,21 @@
-//! Once: no honest leader orders a batch again that its chain has, and no item has its effect again, however often it is ordered.
+//! Checks that no honest leader orders a batch twice, and that an item takes effect at most once.
 
 use std::collections::BTreeMap;
 
-use cybermesh_proto::agree::Header;
+use cybermesh_proto::consensus::Header;
 use cybermesh_proto::{BatchId, Code, Height, ItemId};
 
 use super::{Checker, RunStatus};
 use crate::ledger::Executed;
 
-/// Where each batch was ordered, and each item had its effect.
+/// The heights at which batches were ordered and items took effect.
 #[derive(Debug, Default)]
 pub(super) struct Uniqueness {
     ordered: BTreeMap<BatchId, Height>,
     effects: BTreeMap<ItemId, Height>,
 }
 
-/// Outcomes that stand for a change.
+/// Returns whether an outcome means that the item changed the state.
 const fn has_effect(code: Code) -> bool {
     matches!(
         code,
@@ -28,7 +28,7 @@ const fn has_effect(code: Code) -> bool {
 }
 
 impl Checker {
-    /// A block was applied for the first time.
+    /// Checks a block when the first node applies it.
     pub(super) fn check_uniqueness(&mut self, header: &Header, executed: &Executed) {
         let height = header.height;
         let leader = self.key_at(header.epoch, header.proposer).filter(|key| self.key_is_honest(key));

@@ -1,11 +1,11 @@
-//! Clients: they submit at a node and rely on it, until it stops or hands the item back. A few are impatient: the same item may
-//! so be ordered twice, and has its effect once.
+//! Simulated clients. A client relies on one node until that node stops or drops the item. Some clients also
+//! retry early, so an item may be ordered twice but must take effect once.
 
 use std::cell::Cell;
 use std::rc::Rc;
 
 use cybermesh_proto::ItemId;
-use cybermesh_proto::agree::Item;
+use cybermesh_proto::consensus::Item;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 
 use super::World;
@@ -15,27 +15,28 @@ use crate::node::Node;
 use crate::plan::Change;
 use crate::setup::START_US;
 
-/// After two attempts at any node a client goes through all of them: bad luck alone must not keep it from a validator.
+/// The number of attempts at random nodes. Later attempts go round robin, so that every client reaches a
+/// validator.
 const RANDOM_ATTEMPTS: u32 = 2;
 
-/// Whoever floods comes after the producers and the operator.
+/// The index of the flooding producer, after the producers and the operator.
 const FLOODER: usize = PRODUCERS + 1;
-/// 250 ms between two bursts of a flood.
+/// The interval between bursts of a flood.
 const FLOOD_US: u64 = 250_000;
-/// 1 client in 4 sends its item to another node after a while although the first one has it.
+/// One client in four retries even while the first node still has its item.
 const IMPATIENT: u64 = 4;
 
-/// What clients have made so far.
+/// The submitted items and the clients' counters.
 pub struct Clients {
     items: Vec<ItemId>,
-    /// The next places of the streams: the producers', the operator's, the flooder's.
+    /// The next sequence number of each producer, the operator and the flooding producer.
     seqs: [u64; FLOODER + 1],
     /// The member that joins next.
     spare: usize,
 }
 
 impl Clients {
-    /// Nothing yet, among n validators.
+    /// Creates the clients of a cluster with `n` validators.
     #[must_use]
     pub const fn new(n: usize) -> Self {
         Self { items: Vec::new(), seqs: [1; FLOODER + 1], spare: n }
@@ -53,14 +54,14 @@ impl Clients {
     }
 
     fn submission(&mut self, item: Item, change: Option<Change>) -> Rc<Submission> {
-        let id = item.identity().expect("a sound item");
+        let id = item.identity().expect("clients build valid items");
         self.items.push(id);
         Rc::new(Submission { number: self.items.len() as u64, id, item, change, given: Cell::new(None) })
     }
 }
 
 impl World {
-    /// Clients begin; first the administrator sets the numbers of the run.
+    /// Submits the plan's chain parameters and starts the load.
     pub(super) fn first_client(&mut self) {
         if self.env.plan.load.every_ms > 0 {
             let heights = self.env.plan.executor.quarantine_heights;
@@ -72,7 +73,7 @@ impl World {
         }
     }
 
-    /// One producer sends much more than its part, to everybody, and waits for no outcome.
+    /// Sends a burst of events to every node, without waiting for outcomes.
     pub(super) fn flood(&mut self) {
         if self.env.healed {
             return;
@@ -87,7 +88,7 @@ impl World {
         self.env.after(FLOOD_US, Event::Flood);
     }
 
-    /// A client comes with an event, and the next one is on its way.
+    /// Submits an event and schedules the next client.
     pub(super) fn next_client(&mut self) {
         let env = &mut self.env;
         if env.now >= env.plan.load_until_ms() * 1_000 {
@@ -102,7 +103,7 @@ impl World {
         self.submit(submission, 0);
     }
 
-    /// The next event of a producer, or a request for a rule that ends so many ms later.
+    /// Builds the next finding, or a rule request if `ttl_ms` is given.
     pub fn event(&mut self, ttl_ms: Option<u64>) -> Item {
         let (accounts, now_ms) = (&self.env.setup.accounts, (START_US + self.env.now) / 1_000);
         match ttl_ms {
@@ -116,7 +117,7 @@ impl World {
         }
     }
 
-    /// The administrator asks for other validators: a spare joins, and whom the number chooses leaves.
+    /// Submits a change of the validator set. `number` selects the validator that leaves.
     pub(super) fn reconfigure(&mut self, change: Change, number: u64) {
         let members = &self.env.setup.members;
         let joins = members.get(self.clients.spare).map(|member| &member.entry);
@@ -141,13 +142,13 @@ impl World {
         self.submit(submission, 0);
     }
 
-    /// One node gets all of them in this order, so that one batch holds them.
+    /// Submits all actions to one node in order, so that they share a batch.
     fn govern_at_once(&mut self, actions: Vec<Action>) {
         self.env.inject("cancel");
         let up = self.nodes.iter().position(Node::is_up);
         for action in actions {
             let submission = self.transaction(action, None);
-            if let Some(node) = up.and_then(|place| self.nodes.get_mut(place)) {
+            if let Some(node) = up.and_then(|position| self.nodes.get_mut(position)) {
                 submission.given.set(Some((node.number, node.incarnation)));
                 node.admit(&mut self.env, submission.item.clone());
             }
@@ -161,7 +162,7 @@ impl World {
         self.clients.submission(item, change)
     }
 
-    /// A client submits an item, for the n-th time.
+    /// Submits an item unless it is final, and schedules the next attempt.
     pub(super) fn submit(&mut self, submission: Rc<Submission>, attempt: u32) {
         if self.env.checker.is_final(submission.id) {
             return;
@@ -191,8 +192,8 @@ impl World {
         self.env.after(pause, Event::Submit(submission, attempt + 1));
     }
 
-    /// Whether an honest node must see to an item: it took it, has neither stopped since nor handed it back; or it has it in a
-    /// batch on its disk.
+    /// Returns whether an honest node is responsible for an item. The item must be in a stored batch of that
+    /// node, or admitted and not dropped since the node's last start.
     fn is_answered_for(&self, submission: &Submission) -> bool {
         let Some((number, incarnation)) = submission.given.get() else { return false };
         let node = &self.nodes[number as usize];

@@ -1,16 +1,16 @@
-//! Committees, each with a number of its own, so that "verified with this committee" can be remembered cheaply.
+//! Interned committees. Each committee has an ID, which is a cheap key for cached verification results.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use cybermesh_proto::agree::Committee;
+use cybermesh_proto::consensus::Committee;
 use cybermesh_proto::{Epoch, ValidatorIndex};
 
 /// A committee that some node of the run knows.
 #[derive(Debug)]
 pub struct Interned {
-    /// Its number within the run.
+    /// The committee's ID within the run.
     pub id: u32,
     /// The committee.
     pub committee: Arc<Committee>,
@@ -18,13 +18,13 @@ pub struct Interned {
 }
 
 impl Interned {
-    /// The place of a key.
+    /// Returns the validator index of a key.
     #[must_use]
     pub fn index(&self, key: &[u8; 32]) -> Option<ValidatorIndex> {
         self.indexes.get(key).copied()
     }
 
-    /// The key at a place.
+    /// Returns the key of a validator.
     #[must_use]
     pub fn key(&self, index: ValidatorIndex) -> Option<[u8; 32]> {
         self.committee.set.get(index).ok().map(|validator| validator.ed25519.0)
@@ -41,7 +41,7 @@ impl Interned {
 pub struct Interner(Vec<Rc<Interned>>);
 
 impl Interner {
-    /// The committee with its number.
+    /// Interns a committee.
     pub fn intern(&mut self, committee: &Committee) -> Rc<Interned> {
         if let Some(known) = self.0.iter().find(|one| *one.committee == *committee) {
             return Rc::clone(known);
@@ -56,7 +56,7 @@ impl Interner {
     }
 }
 
-/// The committees that one node knows: the present one and those before.
+/// The current and past committees that one node knows.
 #[derive(Clone, Debug, Default)]
 pub struct Committees(BTreeMap<Epoch, Rc<Interned>>);
 
@@ -72,7 +72,7 @@ impl Committees {
         self.0.get(&epoch)
     }
 
-    /// Whether the committee of this number is among them.
+    /// Returns whether the node knows the committee with this ID.
     #[must_use]
     pub fn contains(&self, id: u32) -> bool {
         self.0.values().any(|one| one.id == id)

@@ -1,4 +1,4 @@
-//! What all nodes of a run share: time, chance, the queue, the network, the judge and the trace.
+//! The environment that all nodes of a run share, and the events of the simulation.
 
 use core::time::Duration;
 use std::cell::Cell;
@@ -8,7 +8,7 @@ use std::rc::Rc;
 use cybermesh_consensus::{Config, Timer};
 use cybermesh_fixtures::rng::Rng;
 use cybermesh_proto::ItemId;
-use cybermesh_proto::agree::Item;
+use cybermesh_proto::consensus::Item;
 
 use super::committees::Interner;
 use super::queue::Queue;
@@ -21,84 +21,87 @@ use crate::plan::{Change, Plan, Storage};
 use crate::properties::Checker;
 use crate::setup::Setup;
 
-/// What can happen in the world.
+/// An event of the simulation. A node's *incarnation* counts its starts, so that events from before a crash
+/// are ignored.
 pub enum Event {
     /// A node is started.
     Start(u32),
     /// A packet arrives.
     Deliver(u32, u32, Rc<Packet>),
-    /// A timer of a core runs out: node, incarnation, timer, its number.
+    /// A core's timer fires. The fields are the node, its incarnation, the timer and the timer's serial
+    /// number.
     Timer(u32, u32, Timer, u64),
-    /// The shell of a node has finished something: node, incarnation, what.
+    /// Asynchronous work completes. The fields are the node, its incarnation and the work.
     Work(u32, u32, Work),
-    /// A new connection: who notices, who is new.
+    /// The first node notices a new connection to the second node.
     Connected(u32, u32),
     /// The timer of a behaviour: node, incarnation, token.
     Behaviour(u32, u32, u64),
-    /// Clients begin to come.
+    /// The client load starts.
     FirstClient,
     /// A producer floods.
     Flood,
-    /// The next client comes.
+    /// The next client submits an event.
     NextClient,
-    /// A client submits, for the n-th time.
+    /// A client retries a submission, with this attempt number.
     Submit(Rc<Submission>, u32),
-    /// Something goes wrong, or is put right.
+    /// A fault begins or ends.
     Injection(Injection),
-    /// Everything heals.
+    /// All temporary faults end.
     Heal,
 }
 
-/// Something that is done to the cluster.
+/// A scheduled action of a fault. Durations are in µs unless stated otherwise.
 #[derive(Clone, Debug)]
 pub enum Injection {
-    /// A power cut of these nodes, for so many µs.
+    /// These nodes lose power for the given duration.
     Crash(Vec<u32>, u64),
-    /// A power cut of one of the nodes that are up, if few enough are down; and the next one.
+    /// A random node loses power if fewer than f nodes are down. The action repeats, with its interval and
+    /// downtime in ms.
     CrashOften(u64, [u64; 2]),
-    /// A direction dies.
+    /// A directed link fails.
     Kill(u32, u32),
-    /// It lives again.
+    /// A directed link recovers.
     Revive(u32, u32),
-    /// A partition begins, for so many µs.
+    /// A partition with this ID separates these nodes for the given duration.
     Partition(u64, Vec<u32>, u64),
-    /// It ends.
+    /// The partition with this ID ends.
     EndPartition(u64),
-    /// A partition that is drawn anew after a while.
+    /// A new random partition begins. The action repeats, with its interval in ms.
     Flap([u64; 2]),
-    /// A node goes down and loses something.
+    /// A node crashes and loses storage.
     Lose(u32, Storage, u64),
     /// A copy of the disks is made.
     Copy(u32),
-    /// A node goes down and gets the copy back.
+    /// A node crashes and restores the copy.
     Restore(u32, Storage, u64),
-    /// A second process of a node starts as this other node.
+    /// The second node starts as a twin of the first node.
     Twin(u32, u32),
-    /// A process is killed as soon as it writes its record, then its power is cut for so many µs.
+    /// A process is killed while it writes its record, and then loses power for the given duration.
     KillThenCut(u32, u64),
-    /// A clock jumps by so many µs.
+    /// A node's clock jumps by this offset.
     Jump(u32, i64),
-    /// All clocks jump together by so many µs.
+    /// All clocks jump by this offset.
     Leap(i64),
-    /// The next sync of a node fails; it starts again later.
+    /// A node's next sync fails, and the node restarts after the given duration.
     StorageError(u32, u64),
-    /// The administrator asks for other validators; the number chooses who leaves.
+    /// The administrator changes the validator set. The number selects the validator that leaves.
     Reconfigure(Change, u64),
 }
 
-/// What nodes share.
+/// The state that all nodes share.
 pub struct Env {
     /// Virtual time in µs.
     pub now: u64,
-    /// What comes.
+    /// The pending events.
     pub queue: Queue<Event>,
-    /// Chance.
+    /// The seeded random generator.
     pub rng: Rng,
     /// The network.
     pub net: Network,
-    /// What nodes send from their disks.
+    /// The packets that nodes serve from their disks.
     pub packets: PacketCache,
-    /// The judge.
+    /// The property checker.
     pub checker: Checker,
     /// The trace.
     pub trace: Trace,
@@ -110,31 +113,31 @@ pub struct Env {
     pub config: Config,
     /// Genesis and keys.
     pub setup: Rc<Setup>,
-    /// How many validators there are at first.
+    /// The number of genesis validators.
     pub n: usize,
-    /// Committees.
+    /// The interned committees.
     pub interner: Interner,
     /// The key of each node.
     pub keys: Vec<[u8; 32]>,
-    /// Which nodes run with a key.
+    /// The nodes that run with each key.
     pub running: BTreeMap<[u8; 32], Vec<u32>>,
     /// Results of honest executors, and the states they lead to.
     pub ledger: Ledger,
-    /// Whether everything has healed.
+    /// Whether the temporary faults have ended.
     pub healed: bool,
     /// Injections by kind.
     pub injected: BTreeMap<&'static str, u64>,
-    /// Counts what agreement costs, if somebody asks.
+    /// The cost meter, if costs are being measured.
     pub meter: Option<Meter>,
 }
 
 impl Env {
-    /// Puts an event in, so many µs from now.
+    /// Schedules an event `us` microseconds from now.
     pub fn after(&mut self, us: u64, event: Event) {
         self.queue.put(self.now + us, event);
     }
 
-    /// The key that a node runs with: the connection to it proves it.
+    /// Returns a node's key, which a real connection would authenticate.
     #[must_use]
     pub fn key_of(&self, node: u32) -> [u8; 32] {
         self.keys[node as usize]
@@ -170,15 +173,15 @@ pub fn micros(duration: Duration) -> u64 {
     u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// An item on its way to an outcome.
+/// An item that a client submits until it is final.
 pub struct Submission {
-    /// Its number among those of the run.
+    /// The serial number of the submission.
     pub number: u64,
-    /// Its identity.
+    /// The item's ID.
     pub id: ItemId,
     /// The item.
     pub item: Item,
     pub(super) change: Option<Change>,
-    /// The node that has it, and in which of its lives it got it.
+    /// The node and incarnation that last received the item.
     pub(super) given: Cell<Option<(u32, u32)>>,
 }

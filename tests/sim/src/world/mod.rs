@@ -1,7 +1,7 @@
-//! The world of a run: nodes, network, clients and faults on one virtual clock.
+//! The event loop of a run: nodes, network, clients and faults on one virtual clock.
 //!
-//! **Promise**: a plan and a seed decide everything. Events run one after the other, by time and then by the order in
-//! which they were made; no wall clock, no thread, no hash-map order has any part in it.
+//! A plan and a seed determine the run. Events run sequentially, ordered by time and then by insertion. No
+//! result depends on the wall clock, threads or hash-map order.
 
 mod clients;
 mod committees;
@@ -21,7 +21,7 @@ use std::rc::Rc;
 use cybermesh_consensus::Config;
 use cybermesh_fixtures::rng::Rng;
 use cybermesh_proto::Height;
-use cybermesh_proto::agree::Committee;
+use cybermesh_proto::consensus::Committee;
 use cybermesh_proto::planted::Fault;
 
 use self::clients::Clients;
@@ -36,27 +36,27 @@ use crate::plan::{Plan, generate};
 use crate::properties::{Checker, Honesty, RunStatus};
 use crate::setup::{Shape, setup};
 
-/// 5,000,000 events of a small world: a run that makes more does not come to rest.
+/// The number of events after which a run of a small cluster counts as stuck.
 const EVENTS_MAX: u64 = 5_000_000;
-/// 2,500 events for each pair of nodes: one decision takes two messages from each to each.
+/// The event limit per pair of nodes, for large clusters. Each decision needs two all-to-all rounds.
 const EVENTS_OF_PAIR_MAX: u64 = 2_500;
 
-/// The world of a run.
+/// The complete state of a run.
 pub struct World {
-    /// The nodes; a node's number is its place.
+    /// The nodes, indexed by node number.
     pub nodes: Vec<Node>,
-    /// What they share.
+    /// The shared environment.
     pub env: Env,
-    /// What clients have made so far.
+    /// The state of the clients.
     clients: Clients,
-    /// Events so far.
+    /// The number of processed events.
     pub events: u64,
     /// The height that every honest node has to certify in the end.
     goal: Option<Height>,
 }
 
 impl World {
-    /// The world of a plan and a seed.
+    /// Builds the cluster, and schedules its start, faults and load.
     #[must_use]
     pub fn new(plan: &Plan, seed: u64, options: Options) -> Self {
         let mut plan = plan.clone();
@@ -120,7 +120,7 @@ impl World {
         self.env.after(self.env.plan.load.from_ms * 1_000, Event::FirstClient);
     }
 
-    /// Runs until the world has come to rest, a property is broken, or patience ends.
+    /// Runs until the cluster is quiescent, a property is violated, or the deadline passes.
     pub fn run(&mut self) {
         let deadline = (self.env.plan.heal_ms + self.env.plan.patience_ms) * 1_000;
         let events_max = EVENTS_MAX.max(EVENTS_OF_PAIR_MAX * (self.nodes.len() as u64).pow(2));
@@ -128,7 +128,7 @@ impl World {
             self.env.now = at;
             self.events += 1;
             if at > deadline || self.events > events_max {
-                let why = if at > deadline { "no time is left" } else { "too many events" };
+                let why = if at > deadline { "the deadline passed" } else { "too many events" };
                 let what = format!("{why}; {}", self.stuck());
                 return self.env.checker.report(RunStatus::NoProgress, "run-completes", None, what);
             }
@@ -145,11 +145,11 @@ impl World {
             RunStatus::NoProgress,
             "run-completes",
             None,
-            "nothing happens any more".into(),
+            "the event queue is empty".into(),
         );
     }
 
-    /// The next event, whatever comes of it; false when there is none.
+    /// Processes one event. Returns false if the queue is empty.
     pub fn step(&mut self) -> bool {
         let Some((at, event)) = self.env.queue.take() else {
             return false;
@@ -207,12 +207,13 @@ impl World {
         }
     }
 
-    /// Worth asking: a height was applied, or the goal is set and only certificates are missing.
+    /// Returns whether the expensive quiescence check can succeed: a height was applied, or the goal is set.
     fn may_be_quiescent(&self, applied_before: Height) -> bool {
         self.goal.is_some() || applied_before != self.env.checker.height()
     }
 
-    /// Rest: clients are done and their transactions final; every honest node has certified what was applied by then.
+    /// Returns whether the load has ended, all items are final, and every honest validator has certified the
+    /// goal height.
     fn is_quiescent(&mut self) -> bool {
         let Some(goal) = self.goal else {
             let over = self.env.now >= self.env.plan.load_until_ms() * 1_000
@@ -230,7 +231,7 @@ impl World {
         })
     }
 
-    /// Whether a node is a validator of the newest epoch: others may stop somewhere on the way.
+    /// Returns whether a node is a validator of the newest epoch. Other nodes need not reach the goal.
     fn is_member(&self, node: &Node) -> bool {
         let newest = self.nodes.iter().filter(|one| one.is_up() && !self.env.checker.is_faulty(one.number));
         let newest = newest.max_by_key(|one| one.process.committees.newest());
@@ -266,9 +267,9 @@ impl World {
 
 fn config(plan: &Plan, anchor_lag: u64) -> Config {
     let mut config = Config { anchor_lag, ..Config::default() };
-    let set = |place: &mut Duration, ms: Option<u64>| {
+    let set = |setting: &mut Duration, ms: Option<u64>| {
         if let Some(ms) = ms {
-            *place = Duration::from_millis(ms);
+            *setting = Duration::from_millis(ms);
         }
     };
     set(&mut config.base, plan.core.base_ms);
@@ -278,13 +279,13 @@ fn config(plan: &Plan, anchor_lag: u64) -> Config {
     config
 }
 
-/// How to run.
+/// The options of a run.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Options {
-    /// Keep a readable trace.
+    /// Whether to keep a readable trace.
     pub readable: bool,
-    /// Which keys everybody signs with.
+    /// The kind of keys.
     pub keys: Keys,
-    /// A mistake put in on purpose.
+    /// The planted fault, if any.
     pub fault: Option<Fault>,
 }
