@@ -1,47 +1,52 @@
-//! What a core is told once: its limits and its times. None of them can make it unsafe.
+//! The limits and timeouts of the core. Safety does not depend on any of these settings.
 
 use core::time::Duration;
 
-/// Growth of timeouts as a fraction: no float decides anything here.
+/// The factor by which timeouts grow. A fraction avoids floating-point arithmetic.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Growth {
-    /// Numerator.
+    /// The numerator of the factor.
     pub numerator: u32,
-    /// Denominator.
+    /// The denominator of the factor.
     pub denominator: u32,
 }
 
 /// The settings of a core.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Config {
-    /// 400 ms: the most a view takes from the moment this node knows that work waits.
+    /// The view timeout, counted from the moment this node learns of pending work. The default is 400 ms.
     pub base: Duration,
-    /// 15 s: the most a view takes when nothing waits. Longer than a leader may take then, which is `settling_block` and
-    /// `idle_block` together: else idle views would time out.
+    /// The view timeout without pending work. The default is 15 s. The value must exceed `settling_block`
+    /// plus `idle_block`, or idle views would time out.
     pub base_idle: Duration,
-    /// 3/2: how much longer every view without a decision gets.
+    /// The growth of the timeout for each view without a decision. The default is 3/2.
     pub growth: Growth,
-    /// 20 s: above the worst fetch and verification of a full block.
+    /// The cap on view timeouts. The default of 20 s exceeds the worst time to fetch and verify a full block.
     pub timeout_max: Duration,
-    /// 10 s: when a leader proposes an empty block although nothing waits for one. Each takes 28 KB on every disk.
+    /// The delay before an idle leader proposes an empty block. The default is 10 s, because each block takes
+    /// 28 KB on every disk.
     pub idle_block: Duration,
-    /// 1 s: the same until everything that was submitted is decided, certified and published.
+    /// The delay before an empty block while submitted items are not yet decided, certified and published.
+    /// The default is 1 s.
     pub settling_block: Duration,
-    /// 100 ms: the same while work waits that may not enter a block.
+    /// The delay before an empty block while pending work cannot enter a block. The default is 100 ms.
     pub busy_block: Duration,
-    /// 250 ms: pause between sending one timeout or attestation again.
+    /// The interval for resending timeouts and attestations. The default is 250 ms.
     pub resend: Duration,
-    /// 1 s: pause between heartbeats.
+    /// The interval between heartbeats. The default is 1 s.
     pub heartbeat: Duration,
-    /// 500 ms: first pause before a question is asked again; it doubles up to 16 of these.
+    /// The first delay before a request is retried. The default is 500 ms, and later delays double up to 16
+    /// times this value.
     pub retry: Duration,
-    /// 2 s: how far ahead of the clock a header may be dated, and how far behind at the least.
+    /// The tolerance for timestamps ahead of the local clock, and the minimum tolerance for timestamps behind
+    /// it. The default is 2 s.
     pub drift: Duration,
-    /// 1 s: how old a due time gets before it counts as waiting work.
+    /// The delay after which a missed due time counts as pending work. The default is 1 s.
     pub due_grace: Duration,
-    /// K, from the genesis: how far leaders put payload above the newest certified decision, in heights.
+    /// The genesis parameter K: leaders order payload at most K heights above the newest certified decision.
     pub anchor_lag: u64,
-    /// 16 views: how far above the present one statements are kept, and below it blocks that nobody has certified.
+    /// The number of future views for which statements are kept, and of past views for which uncertified
+    /// blocks are kept. The default is 16.
     pub views_ahead: u64,
 }
 
@@ -66,7 +71,7 @@ impl Default for Config {
     }
 }
 
-/// A duration in µs, cut off at 2^64 − 1.
+/// Converts a duration to µs, saturating at `u64::MAX`.
 pub(crate) fn micros(duration: Duration) -> u64 {
     u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }

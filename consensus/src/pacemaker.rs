@@ -1,7 +1,7 @@
-//! Views and their timers (R5, R6, R13).
+//! The current view and its timers (R5, R6, R13).
 //!
-//! **Promise**: the view never goes back. A view timer always runs. The length of a view depends on one thing only: how
-//! many views have passed since the last decision, beyond the two that the steady state needs.
+//! The view never decreases, and a view timer always runs. Timeouts grow only with the number of views since
+//! the last decision, not counting the two views that the steady state needs.
 
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,33 +13,33 @@ use crate::config::Config;
 use crate::effect::Effect;
 use crate::input::Timer;
 
-/// Steps of growth after which any timeout is at its cap.
+/// The number of growth steps after which every timeout has reached its cap.
 const GROWTH_STEPS_MAX: u64 = 64;
-/// 3 of this node's heartbeats without one from a validator: jitter alone can make it 2.
+/// The number of missed heartbeat periods after which a validator counts as silent. Jitter alone can cause 2.
 const SILENT_AFTER: u8 = 3;
 
-/// Why a view may not take long.
+/// A need for a new block, which shortens the view timeout.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(crate) enum Demand {
-    /// The leader need not know.
+    /// The leader may be unaware of the need.
     Local,
-    /// Everybody knows, or is being told.
+    /// All validators know of the need, or will learn of it shortly.
     Shared,
 }
 
-/// Where this node is in time.
+/// The current view and its timeout state.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub(crate) struct Pacemaker {
     epoch: Epoch,
     view: View,
     /// The view of the newest decided block of this epoch.
     decided: View,
-    /// Work waits in this view, and its timer runs; whether the leader knows of it, too.
+    /// The demand for which the short timer of this view is running.
     demand: Option<Demand>,
-    /// The view timer ran out; the timeout could not be signed so far.
+    /// The view has expired, so this node must sign a timeout as soon as it may.
     expired: bool,
     acknowledged: BTreeSet<ValidatorIndex>,
-    /// For each other validator: this node's heartbeats since the last one of that validator.
+    /// The heartbeat periods since the last heartbeat of each other validator.
     missed_heartbeats: BTreeMap<ValidatorIndex, u8>,
 }
 
@@ -81,15 +81,16 @@ impl Pacemaker {
         self.expired
     }
 
-    /// The view took too long. Each time it does, everybody is told again, acknowledged or not.
+    /// Marks the view as expired. Each expiry clears the acknowledgements, so that the timeout is resent to
+    /// all validators.
     pub(crate) fn expire(&mut self) {
         self.expired = true;
         self.acknowledged.clear();
     }
 
-    /// R6: a later view; false if it is none.
+    /// R6: enters `view` and returns true if it is later than the current view.
     pub(crate) fn enter(&mut self, view: View) -> bool {
-        // R6: on a QC or TC of the view before, and never backwards.
+        // R6
         if view <= self.view {
             return false;
         }
@@ -100,12 +101,12 @@ impl Pacemaker {
         true
     }
 
-    /// A decision: timeouts start from their base again.
+    /// Records a decision, which resets timeouts to their base.
     pub(crate) fn decided(&mut self, view: View) {
         self.decided = self.decided.max(view);
     }
 
-    /// R13: the timer that runs in every view, work or not.
+    /// R13: schedules the long timer that runs in every view.
     pub(crate) fn arm(&self, config: &Config) -> Option<Effect> {
         // R13
         if planted(Fault::NoIdleTimer) {
@@ -114,9 +115,8 @@ impl Pacemaker {
         Some(Effect::Schedule(Timer::View(self.epoch, self.view), self.length(config, config.base_idle)))
     }
 
-    /// R13: once it is known that work waits, the view takes `base` more at most. Work that the leader cannot know of
-    /// gives it the time of an idle block first: else one who asks a single node in secret could cost honest leaders
-    /// their views.
+    /// R13: schedules the short timer, which starts from `base`. Local demand adds the leader's idle pause.
+    /// Otherwise a request sent to a single node could cost honest leaders their views.
     pub(crate) fn demand(&mut self, config: &Config, demand: Demand) -> Option<Effect> {
         // R13
         if self.demand >= Some(demand) {
@@ -136,7 +136,7 @@ impl Pacemaker {
         self.demand == Some(Demand::Shared)
     }
 
-    /// The longest that this view may take: what a header's age is measured with.
+    /// Returns the timeout of the current view, which also bounds the age of a header (R9).
     pub(crate) fn current_timeout(&self, config: &Config) -> Duration {
         self.length(config, if self.demand_is_shared() { config.base } else { config.base_idle })
     }
@@ -154,14 +154,14 @@ impl Pacemaker {
         length.min(config.timeout_max)
     }
 
-    /// A validator has this node's timeout of this view.
+    /// Records that a validator acknowledged this node's timeout.
     pub(crate) fn acknowledge(&mut self, by: ValidatorIndex, epoch: Epoch, view: View) {
         if (epoch, view) == (self.epoch, self.view) {
             self.acknowledged.insert(by);
         }
     }
 
-    /// A validator may have forgotten what it acknowledged.
+    /// Drops the acknowledgement of a validator that may have restarted.
     pub(crate) fn reconnected(&mut self, validator: ValidatorIndex) {
         self.acknowledged.remove(&validator);
     }

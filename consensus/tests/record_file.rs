@@ -1,4 +1,4 @@
-//! The safety record's file against what a disk may do to it.
+//! Tests the safety record file against torn writes and corruption.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
 
@@ -16,7 +16,7 @@ fn perform(file: &mut [u8], write: &SlotWrite) {
     file[write.offset..write.offset + write.bytes.len()].copy_from_slice(&write.bytes);
 }
 
-/// A file after these records, each synced, and the writer that goes on.
+/// Writes and syncs records of these generations, and returns the file and its writer.
 fn file_of(generations: &[u64]) -> (Vec<u8>, Writer) {
     let (mut file, mut writer) = (vec![0; FILE_BYTES], Writer::default());
     for generation in generations {
@@ -37,19 +37,20 @@ fn the_newest_intact_record_is_recovered() {
     for generations in [&[1][..], &[1, 2], &[1, 2, 3], &[3, 4, 6], &[1, 5, 9, 10]] {
         let (file, writer) = file_of(generations);
         assert_eq!(recovered(&file), generations.last().copied());
-        assert_eq!(Writer::open(&file).1, writer, "goes on where it was");
+        assert_eq!(Writer::open(&file).1, writer, "the reopened writer must select the same slot");
     }
 }
 
 #[test]
 fn a_write_torn_anywhere_leaves_the_record_before_it() {
-    // Also where records that waited were skipped: the newest synced one has the parity of the one being written.
+    // The last two cases skip a generation, so that consecutive writes have the same parity.
     for (synced, next) in [(&[5, 6][..], 7), (&[3, 4], 6), (&[3, 5], 7)] {
         let (before, writer) = file_of(synced);
         let write = writer.write(&record(next));
         let slot = write.offset..write.offset + write.bytes.len();
         for cut in 0..write.bytes.len() {
-            // Either half may reach the disk first; what it shares with the old bytes may complete the write.
+            // Either half may reach the disk first. Old bytes that equal the new bytes may complete the
+            // write.
             for torn in [0..cut, cut..write.bytes.len()] {
                 let mut file = before.clone();
                 file[write.offset + torn.start..write.offset + torn.end].copy_from_slice(&write.bytes[torn]);

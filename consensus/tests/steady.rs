@@ -1,4 +1,4 @@
-//! A cluster in which nothing goes wrong, and in which one member is silent.
+//! Tests of a cluster in the steady state, with at most one silent validator.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
 
@@ -16,7 +16,7 @@ fn an_idle_cluster_decides_empty_blocks_at_the_idle_pace() {
     assert!(heights.iter().all(|height| (6..=12).contains(height)), "{heights:?}");
 }
 
-/// How many heights the first node decides in so many seconds.
+/// Runs the cluster for `seconds`, and returns the number of heights that node 0 decided.
 fn heights_in(cluster: &mut Cluster, seconds: u64) -> u64 {
     let before = cluster.heights()[0];
     cluster.run(seconds * 1_000_000);
@@ -34,7 +34,7 @@ fn blocks_come_every_ten_seconds_and_every_second_while_something_is_not_settled
     (0..4).for_each(|node| cluster.input(node, Input::Unsettled(false)));
     cluster.run(20_000_000);
     assert!((8..=10).contains(&heights_in(&mut cluster, 100)));
-    assert!(cluster.nodes[0].record.as_ref().unwrap().high_tc.is_none(), "no idle view was given up");
+    assert!(cluster.nodes[0].record.as_ref().unwrap().high_tc.is_none(), "no idle view may time out");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! R4 to R7 and R13: views are given up and entered, blocks decided.
+//! Tests of timeouts, view changes and decisions (R4 to R7 and R13).
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)]
 
@@ -30,11 +30,11 @@ fn r4_a_timeout_is_sent_again_until_it_is_acknowledged_or_the_view_ends() {
     replica.expire();
     assert_eq!(replica.timeouts().len(), 1);
     replica.input(Input::Timer(Timer::Resend));
-    assert_eq!(replica.timeouts().len(), 4, "to each of three");
+    assert_eq!(replica.timeouts().len(), 4, "each of the three peers must get a resend");
     replica.input(Input::TimeoutAck(index(1), Epoch::ZERO, View::new(1)));
     replica.input(Input::Timer(Timer::Resend));
     assert_eq!(replica.timeouts().len(), 6);
-    // A new connection, or the next time that the view takes too long: acknowledged or not.
+    // A reconnection cancels the peer's acknowledgement.
     replica.input(Input::Reconnected(index(1)));
     replica.input(Input::Timer(Timer::Resend));
     assert_eq!(replica.timeouts().len(), 9);
@@ -50,7 +50,7 @@ fn r4_an_acknowledgement_lapses_when_the_view_takes_too_long_again() {
     assert_eq!(replica.timeouts(), []);
     replica.expire();
     replica.input(Input::Timer(Timer::Resend));
-    assert_eq!(replica.timeouts().len(), 3, "who acknowledged may have dropped it since");
+    assert_eq!(replica.timeouts().len(), 3, "a new expiry must cancel all acknowledgements");
 }
 
 #[test]
@@ -66,7 +66,7 @@ fn r4_attestations_do_not_delay_timeout_resends() {
     replica.expire();
     assert_eq!((replica.timeouts().len(), replica.decided()), (1, vec![1]));
     replica.execute(&chain[0].header, DecisionHash(CHAIN.0), None);
-    assert_eq!(started(&replica), 1, "the timer that the start has started still runs");
+    assert_eq!(started(&replica), 1, "the resend timer must not be restarted");
     replica.input(Input::Timer(Timer::Resend));
     assert_eq!((replica.timeouts().len(), started(&replica)), (4, 2));
 }
@@ -75,11 +75,11 @@ fn r4_attestations_do_not_delay_timeout_resends() {
 fn r5_f_plus_1_timeouts_trigger_own_timeout() {
     let forge = Forge::new(4);
     let mut replica = Replica::ready(4, 0);
-    replica.receive_timeout(&forge.view_change(1, 1, &forge.root_qc(), None));
+    replica.receive_timeout(&forge.timeout_message(1, 1, &forge.root_qc(), None));
     assert_eq!(replica.timeouts().len(), 0);
-    replica.receive_timeout(&forge.view_change(2, 1, &forge.root_qc(), None));
+    replica.receive_timeout(&forge.timeout_message(2, 1, &forge.root_qc(), None));
     assert_eq!(replica.timeouts().len(), 1);
-    // With its own that is a quorum.
+    // The replica's own timeout completes the quorum.
     assert_eq!(replica.core.view(), View::new(2));
 }
 
@@ -87,7 +87,7 @@ fn r5_f_plus_1_timeouts_trigger_own_timeout() {
 fn r5_one_author_counts_once() {
     let forge = Forge::new(4);
     let mut replica = Replica::ready(4, 0);
-    (0..3).for_each(|_| replica.receive_timeout(&forge.view_change(1, 1, &forge.root_qc(), None)));
+    (0..3).for_each(|_| replica.receive_timeout(&forge.timeout_message(1, 1, &forge.root_qc(), None)));
     assert_eq!((replica.timeouts().len(), replica.core.view()), (0, View::new(1)));
 }
 
@@ -97,7 +97,7 @@ fn r6_late_qc_after_tc_raises_high_qc() {
     let mut replica = Replica::ready(4, 0);
     let first = forge.proposal(1, &forge.root_qc(), None);
     replica.receive_proposal(&first);
-    replica.receive_timeout(&forge.view_change(
+    replica.receive_timeout(&forge.timeout_message(
         1,
         2,
         &forge.root_qc(),
@@ -106,7 +106,7 @@ fn r6_late_qc_after_tc_raises_high_qc() {
     assert_eq!(replica.core.view(), View::new(2));
     (1..4).for_each(|author| replica.receive_vote(&forge.vote(author, &first.header)));
     replica.expire();
-    assert_eq!(replica.core.view(), View::new(2), "never backwards");
+    assert_eq!(replica.core.view(), View::new(2), "the view must not decrease");
     assert_eq!(replica.timeouts().last().unwrap().timeout.statement.hqc_view, View::new(1));
 }
 
@@ -121,7 +121,7 @@ fn far_future_messages_are_refused_and_cost_nothing() {
     let after = replica.core.load();
     assert_eq!((before.statements, before.blocks), (after.statements, after.blocks));
     let asked = replica.sent.iter().filter(|sent| matches!(sent, Outbound::CatchUpRequest(_))).count();
-    assert_eq!(asked, 3, "one question to each who delivered");
+    assert_eq!(asked, 3, "each sender must get one request");
 }
 
 #[test]
@@ -155,7 +155,7 @@ fn four_undecided_ancestors_are_decided_lowest_first() {
     let forge = Forge::new(4);
     let mut replica = Replica::ready(4, 0);
     let mut qc = forge.root_qc();
-    // Every other view is lost, so no two are consecutive; then two are.
+    // Only the last two views are consecutive.
     for view in [1, 3, 5, 7, 8] {
         let tc = (qc.view.get() + 1 != view).then(|| forge.tc(view - 1, std::slice::from_ref(&qc)));
         let block = forge.proposal(view, &qc, tc);
@@ -163,7 +163,7 @@ fn four_undecided_ancestors_are_decided_lowest_first() {
         qc = forge.qc(&block.header);
     }
     assert_eq!(replica.decided(), [0_u64; 0]);
-    replica.receive_timeout(&forge.view_change(1, 9, &qc, None));
+    replica.receive_timeout(&forge.timeout_message(1, 9, &qc, None));
     assert_eq!(replica.decided(), [1, 2, 3, 4]);
 }
 
@@ -229,7 +229,7 @@ fn r13_timeouts_grow_with_the_views_since_the_last_decision() {
     let mut replica = Replica::ready(4, 0);
     for view in 1..=5 {
         let tc = forge.tc(view, &[forge.root_qc()]);
-        replica.receive_timeout(&forge.view_change(1, view + 1, &forge.root_qc(), Some(tc)));
+        replica.receive_timeout(&forge.timeout_message(1, view + 1, &forge.root_qc(), Some(tc)));
     }
     let lengths: Vec<_> = replica
         .other
@@ -247,7 +247,7 @@ fn restart_after_tc_enters_the_view_after_it() {
     let mut cluster = Cluster::new(4);
     cluster.deliver();
     cluster.cut.insert(1);
-    // Leader 1 is cut off: view 1 is given up, and the votes of view 2 rest on its TC.
+    // Leader 1 is disconnected, so view 1 times out and view 2 starts from its TC.
     cluster.run(4_500_000);
     let view = cluster.nodes[0].core.view();
     let record = cluster.nodes[0].record.clone().unwrap();
@@ -296,7 +296,7 @@ fn all_crash_after_timeout_and_recover() {
 fn lossy_links_form_a_tc_by_resending() {
     let mut cluster = Cluster::new(4);
     cluster.cut.insert(3);
-    // The first timeout of everybody is lost; only single re-sends arrive.
+    // Some links drop all timeouts at first, so a TC depends on resends.
     cluster.lost = Some(|from, to, message| matches!(message, Outbound::Timeout(_)) && (from + to) % 2 == 1);
     cluster.deliver();
     cluster.run(4_000_000);
@@ -341,7 +341,8 @@ fn r8_a_timeout_is_not_sent_again_before_it_is_on_disk() {
 fn r4_unsent_timeout_is_signed_again_after_a_crash() {
     let forge = Forge::new(4);
     let mut replica = Replica::ready(4, 0);
-    // The view runs out while the vote is being signed; the vote's record is the last one that reaches the disk.
+    // The view expires while the vote is being signed. The record with the vote is the last record to reach
+    // the disk.
     replica.stuck = Some(|effect| matches!(effect, Effect::Sign(_)));
     replica.receive_proposal(&forge.proposal(1, &forge.root_qc(), None));
     replica.expire();

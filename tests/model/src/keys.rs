@@ -1,11 +1,11 @@
-//! When two states are one: as little as the rest of a schedule can depend on.
+//! State reduction: identifies a state by only the data on which the rest of a schedule can depend.
 //!
-//! In the order by view, everything that is still to be said is of the present view, by those whose turn has not
-//! passed, or of a later one. Later views lie above all that anybody ever voted for or gave up. So of a validator
-//! there remain its newest certificate and what it decided; of the votes and timeouts of past views, the certificates
-//! that they make; and who leads no further view is as good as any other such.
+//! In the order by view, every future statement belongs to a later view, or to a validator whose turn in the
+//! current view has not passed. Later views are above all earlier votes and timeouts. The key therefore keeps
+//! only each validator's newest QC and decisions, and the certificates that past statements can form.
+//! Validators that lead no further view are interchangeable.
 //!
-//! That nothing is lost by that is tested: in smaller worlds the same keys are reached when every state counts.
+//! A test checks on small models that the unreduced search reaches the same keys.
 
 use std::sync::Arc;
 
@@ -16,19 +16,19 @@ use crate::pool::Pool;
 use crate::setting::Setting;
 use crate::steps::{Turn, turn_of};
 
-/// What a state is recognised by.
+/// The identity of a state.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Key {
     /// Every local state, and the turn.
     Full(Vec<LocalNo>, Turn),
-    /// What the rest can depend on.
+    /// The reduced key.
     Short(Vec<u16>),
 }
 
 const DONE: u16 = 0;
 const ACTING: u16 = 1;
 const WAITING: u16 = 2;
-/// Stands between lists of different length.
+/// The separator between lists of variable length.
 const END: u16 = u16::MAX;
 const NONE: u16 = u16::MAX - 1;
 

@@ -1,11 +1,11 @@
-//! A model check of the pure core: every schedule of a bounded world, over the very code that ships.
+//! A model checker that explores every schedule of a bounded model, using the production consensus core.
 //!
-//! Honest validators are real cores with perfect disks. What they say goes into a set that only grows: any of it may
-//! reach anybody at any time, any number of times, or never. Timers run out whenever they like. The others lie: they
-//! sign anything, and combine their signatures with all that were ever released.
+//! Honest validators are real cores with perfect disks. Each sent message may reach any validator at any
+//! time, repeatedly or never. Timers may fire at any time. Byzantine validators sign arbitrary statements,
+//! and combine their signatures with all released signatures.
 //!
-//! **Limits.** One epoch; empty blocks; a fixed clock; no crashes and no lost memory: the simulator has these. Of
-//! catching up, only what brings a block that a certificate names, at once.
+//! The model has one epoch, empty blocks and a fixed clock. Catch-up is reduced to the immediate delivery of
+//! requested blocks. The simulator covers crashes and lost safety records.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 

@@ -1,4 +1,4 @@
-//! `cybermesh-model`: explores worlds, prints a table of them and the schedules that break one.
+//! `cybermesh-model` checks bounded models, and prints a table of results with counterexamples.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
@@ -9,14 +9,14 @@ use cybermesh_model::run::{Outcome, explore};
 use cybermesh_model::setting::Expected;
 use cybermesh_model::worlds;
 
-/// Explores every schedule of bounded worlds over the pure core.
+/// Explores every schedule of bounded models of the consensus core.
 #[derive(Parser)]
 #[command(name = "cybermesh-model", version)]
 struct Arguments {
-    /// More views and more validators: about five minutes.
+    /// Explore more views and validators, which takes about five minutes.
     #[arg(long)]
     deep: bool,
-    /// Only worlds whose names hold this.
+    /// Check only the models whose name contains this text.
     #[arg(long, default_value = "")]
     only: String,
 }
@@ -26,7 +26,7 @@ fn main() -> ExitCode {
     let all = if arguments.deep { worlds::deep() } else { worlds::short() };
     let chosen = all.into_iter().filter(|world| world.name.contains(&arguments.only));
     let (mut passed, mut failed, mut states) = (0_usize, 0_usize, 0_usize);
-    println!("{:<58} {:>9} {:>7} {:>5} {:>8}  verdict", "world", "states", "cores", "steps", "time");
+    println!("{:<58} {:>9} {:>7} {:>5} {:>8}  result", "world", "states", "cores", "steps", "time");
     for world in chosen {
         let outcome = explore(&world);
         print(&outcome);
@@ -43,11 +43,11 @@ fn main() -> ExitCode {
 
 fn print(outcome: &Outcome) {
     let world = &outcome.setting;
-    let extent = if outcome.complete { "all schedules" } else { "to that depth" };
+    let extent = if outcome.complete { "all schedules" } else { "depth-limited" };
     let expected = match (outcome.passed(), world.expected) {
         (false, _) => "NOT AS EXPECTED: ",
         (true, Expected::Safe | Expected::Unbroken) => "",
-        (true, Expected::Fork | Expected::Broken) => "as it must: ",
+        (true, Expected::Fork | Expected::Broken) => "as expected: ",
     };
     let seconds = outcome.took.as_secs_f64();
     println!(

@@ -1,4 +1,4 @@
-//! The world as the checker sees it: states, steps, and what must hold in every state.
+//! The `stateright` model: states, transitions and properties.
 
 use std::hash::{Hash, Hasher};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -13,14 +13,14 @@ use crate::properties::{self, Finding};
 use crate::setting::{Setting, States};
 use crate::steps::{Finder, Step, Turn};
 
-/// Honest validators, by the numbers of their local states. All that was ever said follows from these.
+/// The local states of the honest validators, which also determine all sent messages.
 #[derive(Clone, Debug)]
 pub struct State {
-    /// One for each honest validator.
+    /// The local state of each honest validator.
     pub locals: Vec<LocalNo>,
-    /// The place of the last step in the order of steps.
+    /// The position of the last step in the order by view.
     pub turn: Turn,
-    /// What it is recognised by.
+    /// The key by which states are compared.
     pub key: Key,
     findings: u16,
 }
@@ -38,35 +38,40 @@ impl Hash for State {
 }
 
 impl State {
-    /// Whether something was found in this state.
+    /// Returns whether `finding` applies to this state.
     #[must_use]
     pub fn has(&self, finding: Finding) -> bool {
         self.findings & finding.bit() != 0
     }
 }
 
-/// The world.
+/// A bounded model of a cluster.
 #[derive(Debug)]
 pub struct World {
-    /// What it is made of.
+    /// The parameters of the model.
     pub setting: Setting,
     arena: Arc<Mutex<Arena>>,
     first: Vec<LocalNo>,
 }
 
 impl World {
-    /// A world at its beginning.
+    /// Creates a model in its initial state.
     #[must_use]
     pub fn new(setting: Setting) -> Self {
         let (arena, first) = Arena::new(&setting);
         Self { setting, arena: Arc::new(Mutex::new(arena)), first }
     }
 
-    /// The same validators in the same states, explored in another way: numbers mean the same in both.
+    /// Returns the same model with other search settings. Both models share an arena, so their state numbers
+    /// are comparable.
     #[must_use]
     pub fn with_setting(&self, setting: Setting) -> Self {
         let same = |setting: &Setting| (setting.n, setting.byzantine.clone(), setting.fault);
-        assert_eq!(same(&setting), same(&self.setting), "another world altogether");
+        assert_eq!(
+            same(&setting),
+            same(&self.setting),
+            "the settings must have the same validators and fault"
+        );
         Self { setting, arena: self.arena.clone(), first: self.first.clone() }
     }
 
@@ -108,7 +113,7 @@ impl Model for World {
 
     fn next_state(&self, last: &State, step: Step) -> Option<State> {
         let mut locals = last.locals.clone();
-        *locals.get_mut(step.who)? = step.to;
+        *locals.get_mut(step.validator)? = step.to;
         Some(self.state(&self.arena(), locals, step.turn))
     }
 

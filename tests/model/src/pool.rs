@@ -1,7 +1,6 @@
-//! What the honest validators have said so far, and so what certificates can be put together.
+//! The messages that honest validators have sent, and the certificates that can be built from them.
 //!
-//! Every message ever sent stays: it may arrive at any time, any number of times, or never. The liars add their own
-//! signatures to whatever they like.
+//! A message stays in the pool forever. Byzantine validators can add their signatures to any statement.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,14 +9,14 @@ use crate::blocks::{BlockNo, Blocks, TcSummary};
 use crate::local::{Local, Sent, Timeout};
 use crate::setting::{Claims, Setting};
 
-/// What was said.
+/// The messages sent so far.
 #[derive(Debug, Default)]
 pub struct Pool {
-    /// Proposals of the honest.
+    /// The proposals of honest validators.
     pub proposed: BTreeSet<(BlockNo, Option<TcSummary>)>,
     /// Honest voters of each block.
     pub votes: BTreeMap<BlockNo, BTreeSet<usize>>,
-    /// Timeouts of the honest.
+    /// The timeouts of honest validators.
     pub timeouts: BTreeSet<(usize, Timeout)>,
     /// Blocks that can be certified by now, with the root, in the order of their numbers.
     pub certified: Vec<BlockNo>,
@@ -26,7 +25,7 @@ pub struct Pool {
 }
 
 impl Pool {
-    /// What these validators have said. `quorum` is what the code takes for one.
+    /// Collects the messages of `locals`. `quorum` is the quorum size of the code under test.
     #[must_use]
     pub fn of(setting: &Setting, quorum: usize, locals: &[Arc<Local>]) -> Self {
         let needed = quorum.saturating_sub(setting.byzantine.len());
@@ -45,7 +44,7 @@ impl Pool {
         pool
     }
 
-    /// What the honest claimed who gave a view up, lowest first.
+    /// Returns the claims in the honest timeouts of a view, lowest first.
     #[must_use]
     pub fn claims_of(&self, view: u8, blocks: &Blocks) -> Vec<u8> {
         let mut lowest = BTreeMap::new();
@@ -58,7 +57,8 @@ impl Pool {
         claims
     }
 
-    /// The timeout certificates of a view: any q timeouts make one, those of liars with any claim that is backed.
+    /// Returns the possible TCs of a view. Byzantine validators may contribute any claim for which a QC
+    /// exists.
     #[must_use]
     pub fn tcs_of(&self, view: u8, blocks: &Blocks) -> Vec<TcSummary> {
         let claims = self.claims_of(view, blocks);

@@ -1,4 +1,4 @@
-//! What must never be found in a state, and what must be found in some.
+//! The safety properties of all states, and the conditions that some state must reach.
 
 use std::sync::Arc;
 
@@ -6,31 +6,31 @@ use crate::blocks::{BlockNo, Blocks};
 use crate::local::{Local, Sent};
 use crate::pool::Pool;
 
-/// What can be found in a state.
+/// A condition that the checker detects in a state.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Finding {
     /// Two honest validators decided different blocks at one height.
     Fork,
-    /// An honest validator voted twice in one view, or after giving the view or a later one up.
+    /// An honest validator voted twice in one view, or after a timeout of that view or a later view.
     TwoVotes,
-    /// An honest validator claimed less in a timeout than the newest certificate it had voted on.
+    /// An honest validator's timeout claimed a view below its lock.
     LockLost,
-    /// A block can be certified that does not extend one that could be decided before.
+    /// A certifiable block does not extend an earlier decidable block.
     Overruled,
-    /// An honest core stopped, or believes that it forgot what it signed.
+    /// An honest core halted or raised an alarm.
     Stopped,
-    /// Somebody decided a block.
+    /// An honest validator decided a block.
     Decided,
     /// All honest validators decided the same first block.
     DecidedByAll,
-    /// Somebody decided a block above one that was given a view after a timeout.
+    /// An honest validator decided a block that was proposed after a TC.
     DecidedAfterTimeout,
 }
 
 impl Finding {
-    /// What must never be found.
+    /// The safety violations.
     pub const NEVER: [Self; 5] = [Self::Fork, Self::TwoVotes, Self::LockLost, Self::Overruled, Self::Stopped];
-    /// What must be found somewhere: else nothing was shown.
+    /// The conditions that must be reachable, or the check would be vacuous.
     pub const SOMEWHERE: [Self; 3] = [Self::Decided, Self::DecidedByAll, Self::DecidedAfterTimeout];
 
     pub(crate) const fn bit(self) -> u16 {
@@ -44,16 +44,16 @@ impl Finding {
             Self::Fork => "agreement",
             Self::TwoVotes => "one vote per view",
             Self::LockLost => "the lock holds",
-            Self::Overruled => "later certificates extend what can be decided",
+            Self::Overruled => "later certificates extend decidable blocks",
             Self::Stopped => "no core stops",
             Self::Decided => "a block is decided",
             Self::DecidedByAll => "a block is decided by all",
-            Self::DecidedAfterTimeout => "a block is decided that a timeout let in",
+            Self::DecidedAfterTimeout => "a block proposed after a TC is decided",
         }
     }
 }
 
-/// Everything that is found in a state, as bits.
+/// Returns the findings of a state as a bit set.
 #[must_use]
 pub fn evaluate(locals: &[Arc<Local>], pool: &Pool, blocks: &Blocks) -> u16 {
     let all = locals.iter().all(|local| !local.decided.is_empty());
@@ -76,7 +76,7 @@ pub fn evaluate(locals: &[Arc<Local>], pool: &Pool, blocks: &Blocks) -> u16 {
     found.iter().filter(|(_, is)| *is).fold(0, |bits, (finding, _)| bits | finding.bit())
 }
 
-/// Blocks are decided in the order of heights, without gap: the n-th ones are of one height.
+/// Compares decided blocks by position, because blocks are decided in height order without gaps.
 fn forked(locals: &[Arc<Local>]) -> bool {
     let differ = |one: &Local, other: &Local| one.decided.iter().zip(&other.decided).any(|(a, b)| a != b);
     locals.iter().enumerate().any(|(at, one)| locals.iter().skip(at + 1).any(|other| differ(one, other)))
@@ -112,8 +112,8 @@ fn loses_lock(local: &Local, blocks: &Blocks) -> bool {
     })
 }
 
-/// Whether the rule of decisions is undermined: B0 and a child of the next view can both be certified, and so can a
-/// block of a view above B0's that does not extend B0.
+/// Returns whether B0 and its child of the next view are certifiable, and so is a later block that does not
+/// extend B0.
 fn overruled(pool: &Pool, blocks: &Blocks) -> bool {
     let consecutive = |upper: &BlockNo| {
         let entry = blocks.get(*upper);

@@ -1,4 +1,4 @@
-//! One exploration and what it came to.
+//! Runs the checker on one model.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -10,33 +10,33 @@ use crate::properties::Finding;
 use crate::setting::{Expected, Setting};
 use crate::trace;
 
-/// What an exploration came to.
+/// The result of an exploration.
 #[derive(Clone, Debug)]
 pub struct Outcome {
-    /// What was explored.
+    /// The parameters of the model.
     pub setting: Setting,
-    /// States, each counted once.
+    /// The number of distinct states.
     pub states: usize,
-    /// States with repetitions: steps that were followed.
+    /// The number of visited states, including repetitions.
     pub followed: usize,
-    /// Different states of one core.
+    /// The number of distinct local states.
     pub locals: usize,
-    /// Steps of a core, each taken once.
+    /// The number of distinct local transitions.
     pub steps: usize,
     /// The longest schedule, in steps.
     pub depth: usize,
-    /// Whether nothing was left to explore.
+    /// Whether the search exhausted the state space.
     pub complete: bool,
-    /// How long it took.
+    /// The duration of the search.
     pub took: Duration,
-    /// What was found.
+    /// The conditions that were reached.
     pub found: BTreeSet<Finding>,
-    /// The shortest schedule to what was expected, or to what must never be.
+    /// The shortest schedule that violates safety, if any.
     pub schedule: Vec<String>,
 }
 
 impl Outcome {
-    /// Whether it came to what was expected.
+    /// Returns whether the result matches the expectation.
     #[must_use]
     pub fn passed(&self) -> bool {
         let broken = Finding::NEVER.iter().any(|finding| self.found.contains(finding));
@@ -49,16 +49,16 @@ impl Outcome {
         }
     }
 
-    /// What was found that must never be.
+    /// Describes the violated or unreached properties.
     #[must_use]
     pub fn summary(&self) -> String {
         let broken: Vec<_> = Finding::NEVER.iter().filter(|finding| self.found.contains(finding)).collect();
         if !broken.is_empty() {
             let names: Vec<_> = broken.iter().map(|finding| finding.name()).collect();
-            return format!("broken: {}", names.join("; "));
+            return format!("violated: {}", names.join("; "));
         }
         if self.setting.expected == Expected::Unbroken {
-            return "nothing broken".to_owned();
+            return "no violation".to_owned();
         }
         let missing: Vec<_> =
             Finding::SOMEWHERE.iter().filter(|finding| !self.found.contains(finding)).collect();
@@ -67,7 +67,7 @@ impl Outcome {
     }
 }
 
-/// Explores a world.
+/// Explores a model breadth-first.
 #[must_use]
 pub fn explore(setting: &Setting) -> Outcome {
     let begun = Instant::now();
@@ -77,7 +77,7 @@ pub fn explore(setting: &Setting) -> Outcome {
     };
     let mut builder = World::new(setting.clone()).checker().threads(1).finish_when(enough);
     if let Some(depth) = setting.depth {
-        // The first state counts as one there.
+        // `stateright` counts the initial state as depth 1.
         builder = builder.target_max_depth(depth + 2);
     }
     let checker = builder.spawn_bfs().join();

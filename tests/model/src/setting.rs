@@ -1,90 +1,93 @@
-//! What is explored: how many validators, which of them lie, how many views, and by which search.
+//! The parameters of a model: validators, views and search strategy.
 
 use cybermesh_proto::planted::Fault;
 
-/// The views that the leaders of the first window are known for by counting: more are never explored.
+/// The maximum number of views. The model stays in the first leader window, where leaders rotate by index.
 pub const VIEWS_MAX: u8 = 7;
 
-/// How the schedules are walked through.
+/// The search strategy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Search {
-    /// One order for each set of schedules that differ in nothing but the order of independent steps: by view, and
-    /// in a view the leader first. Certificates are learned as late as they can matter.
+    /// Partial-order reduction: steps are ordered by view, with the leader first. Certificates arrive as late
+    /// as possible.
     ByView,
-    /// Any order, every message by itself, votes and timeouts one by one.
+    /// Individual messages arrive in any order.
     Any,
-    /// Any order, but votes and timeouts only inside of certificates.
+    /// Messages arrive in any order, but votes and timeouts arrive only inside certificates.
     AnyCertified,
 }
 
-/// Which timeout certificates the liars put together.
+/// The TCs that Byzantine validators build.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Claims {
-    /// With the lowest claim that the released timeouts allow: every other one lets fewer votes through.
+    /// Only the TC with the lowest possible claim, which permits the most votes.
     Lowest,
-    /// With every claim that a certificate backs.
+    /// One TC for each claim that has a QC.
     Every,
 }
 
-/// When two states are one.
+/// The equality of states.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum States {
-    /// When every honest core is in the same state.
+    /// Two states are equal if all honest cores are equal.
     Full,
-    /// When nothing differs that the rest of a schedule can depend on; by view only.
+    /// Two states are equal if their reduced keys are equal. This mode requires [`Search::ByView`].
     Short,
 }
 
-/// What the exploration is to come to.
+/// The expected result of an exploration.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Expected {
-    /// Nothing is broken, and blocks are decided.
+    /// No safety property is violated, and blocks are decided.
     Safe,
     /// Two honest validators decide different blocks at one height.
     Fork,
-    /// Any of the safety properties is broken.
+    /// At least one safety property is violated.
     Broken,
-    /// Nothing is broken as far as it was explored.
+    /// No safety property is violated within the depth limit.
     Unbroken,
 }
 
-/// One world to explore.
+/// The parameters of one model.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Setting {
-    /// What it is called in the table.
+    /// The name in the result table.
     pub name: String,
     /// The number of validators.
     pub n: usize,
-    /// The places of those that lie.
+    /// The indexes of the Byzantine validators.
     pub byzantine: Vec<usize>,
-    /// Statements are made in views 1 to this one.
+    /// The last view in which validators sign statements.
     pub views: u8,
-    /// The mistake that is put in on purpose.
+    /// The planted fault, if any.
     pub fault: Option<Fault>,
     /// The order of steps.
     pub search: Search,
-    /// Which states are one.
+    /// The equality of states.
     pub states: States,
-    /// The timeout certificates of liars.
+    /// The TCs that Byzantine validators build.
     pub claims: Claims,
-    /// How many blocks a liar proposes on one parent in one view.
+    /// The number of blocks that a Byzantine leader proposes per parent and view.
     pub variants: u8,
-    /// Whether these go by the order in which they are voted for: then their names make no difference.
+    /// Whether variants are numbered in the order of their first votes, which removes symmetric schedules.
     pub symmetric: bool,
-    /// The longest schedule, in steps; no limit explores all of them.
+    /// The maximum length of a schedule, or `None` for no limit.
     pub depth: Option<usize>,
-    /// What it is to come to.
+    /// The expected result.
     pub expected: Expected,
 }
 
 impl Setting {
-    /// A world without planted mistakes, explored by view to its end.
+    /// Creates a model without planted faults that is explored by view without a depth limit.
     #[must_use]
     pub fn new(n: usize, byzantine: &[usize], views: u8) -> Self {
-        assert!(views <= VIEWS_MAX && n >= 4, "leaders are counted in the first window only");
-        assert!(byzantine.iter().all(|faulty| *faulty < n), "a liar is one of the validators");
+        assert!(
+            views <= VIEWS_MAX && n >= 4,
+            "a model needs at least 4 validators and must stay in the first leader window"
+        );
+        assert!(byzantine.iter().all(|faulty| *faulty < n), "a Byzantine index must be below n");
         Self {
-            name: format!("n={n}, liars {byzantine:?}, {views} views"),
+            name: format!("n={n}, Byzantine {byzantine:?}, {views} views"),
             n,
             byzantine: byzantine.to_vec(),
             views,
@@ -99,14 +102,14 @@ impl Setting {
         }
     }
 
-    /// The same under another name.
+    /// Sets the name.
     #[must_use]
     pub fn named(mut self, name: &str) -> Self {
         name.clone_into(&mut self.name);
         self
     }
 
-    /// The same with a mistake put in, which has to break something.
+    /// Plants a fault and sets the result that it must cause.
     #[must_use]
     pub fn planted(mut self, fault: Fault, expected: Expected) -> Self {
         self.name = format!("{}, {fault:?}", self.name);
@@ -114,7 +117,7 @@ impl Setting {
         self
     }
 
-    /// The same in any order of steps, but no longer schedules than this many steps.
+    /// Explores all message orders, up to `depth` steps.
     #[must_use]
     pub fn in_any_order(mut self, depth: usize) -> Self {
         self.name = format!("{}, any order, message by message", self.name);
@@ -123,13 +126,13 @@ impl Setting {
         self
     }
 
-    /// Who tells the truth, by place.
+    /// Returns the indexes of the honest validators.
     #[must_use]
     pub fn honest(&self) -> Vec<usize> {
         (0..self.n).filter(|member| !self.byzantine.contains(member)).collect()
     }
 
-    /// Who leads a view of the first window: nobody is left out in it.
+    /// Returns the leader of a view in the first window, which leaves out no validator.
     #[must_use]
     pub fn leader(&self, view: u8) -> usize {
         usize::from(view).checked_rem(self.n).unwrap_or_default()

@@ -1,11 +1,15 @@
-//! Which steps there are: who may hear what, or have a timer run out.
+//! Enumerates the enabled steps of a state: message deliveries and timer expiries.
 //!
-//! **By view.** A step belongs to the view that its validator is in after it. Whatever a step needs was said in steps of
-//! no later view, and of the same view only by the leader, who proposes first. So the steps of every schedule can be
-//! put in the order (view, leader first, place) without changing what anybody hears, in which order, and says.
-//! Exploring the schedules of that one order reaches every combination of local histories. Steps that make a validator
-//! say or decide nothing do nothing but let it know something; that can come as late as just before the next thing it
-//! says. For the same reason what can be decided is learned after everything was said.
+//! # Why the order by view is complete
+//!
+//! A step belongs to the view that its validator is in afterwards. A step depends only on messages of earlier
+//! views, and on the proposal that the leader of its own view sends first. Every schedule can therefore be
+//! sorted by (view, leader first, index) without changing the sequence of any validator's inputs and outputs.
+//! The sorted schedules reach every combination of local histories.
+//!
+//! A step in which a validator neither sends nor decides only adds knowledge. Such a step can be delayed
+//! until just before the validator's next statement. For the same reason, deciding steps can follow all
+//! sending steps.
 
 use crate::arena::{Arena, LocalNo};
 use crate::blocks::{BlockNo, TcSummary};
@@ -13,7 +17,7 @@ use crate::local::{Event, Timeout};
 use crate::pool::Pool;
 use crate::setting::{Search, Setting};
 
-/// Where a step stands in the order by view: the view, then the leader, then the others by place.
+/// The position of a step in the order (view, leader first, index).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Turn {
     view: u8,
@@ -36,49 +40,49 @@ pub fn turn_of(setting: &Setting, view: u8, member: usize) -> Turn {
     Turn { view, rank }
 }
 
-/// A step: an honest validator, what happens to it, and the state it is in after that.
+/// A transition of one honest validator.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Step {
-    /// Which of the honest validators, by their order.
-    pub who: usize,
-    /// What happens, in this order.
+    /// The position of the validator among the honest validators.
+    pub validator: usize,
+    /// The inputs, in order.
     pub events: Vec<Event>,
-    /// Its local state after that.
+    /// The resulting local state.
     pub to: LocalNo,
-    /// Its place in the order of steps.
+    /// The position of the step in the order by view.
     pub turn: Turn,
 }
 
 /// Finds the steps of one state.
 pub struct Finder<'a> {
-    /// The world.
+    /// The parameters of the model.
     pub setting: &'a Setting,
     /// The local states.
     pub arena: &'a mut Arena,
-    /// What was said.
+    /// The messages sent so far.
     pub pool: &'a Pool,
     /// The honest validators' states.
     pub locals: &'a [LocalNo],
-    /// The last step's place.
+    /// The position of the last step.
     pub turn: Turn,
 }
 
 impl Finder<'_> {
-    /// All steps.
+    /// Appends all enabled steps.
     pub fn all(&mut self, steps: &mut Vec<Step>) {
-        for who in 0..self.locals.len() {
-            if self.arena.get(self.locals[who]).stopped {
+        for validator in 0..self.locals.len() {
+            if self.arena.get(self.locals[validator]).stopped {
                 continue;
             }
             match self.setting.search {
-                Search::ByView => self.by_view(who, steps),
-                Search::Any | Search::AnyCertified => self.any(who, steps),
+                Search::ByView => self.by_view(validator, steps),
+                Search::Any | Search::AnyCertified => self.any(validator, steps),
             }
         }
     }
 
-    fn by_view(&mut self, who: usize, steps: &mut Vec<Step>) {
-        let local = self.arena.get(self.locals[who]).clone();
+    fn by_view(&mut self, validator: usize, steps: &mut Vec<Step>) {
+        let local = self.arena.get(self.locals[validator]).clone();
         let last = self.setting.views;
         for view in local.view().max(self.turn.view)..=last {
             let turn = turn_of(self.setting, view, local.me);
@@ -86,21 +90,21 @@ impl Finder<'_> {
                 continue;
             }
             for (block, tc) in self.proposals(view, local.me) {
-                self.try_sending(who, vec![Event::Proposal(block, tc)], turn, steps);
+                self.try_sending(validator, vec![Event::Proposal(block, tc)], turn, steps);
             }
             for mut events in self.ways_into(view) {
                 if self.setting.leader(view) == local.me {
                     let events = [events.as_slice(), &[Event::ProposeTimer]].concat();
-                    self.try_sending(who, events, turn, steps);
+                    self.try_sending(validator, events, turn, steps);
                 }
                 events.push(Event::ViewTimer);
-                self.try_sending(who, events, turn, steps);
+                self.try_sending(validator, events, turn, steps);
             }
         }
-        self.try_deciding(who, steps);
+        self.try_deciding(validator, steps);
     }
 
-    /// What a validator may learn to be in a view: the newest certificate it can know there, and what lets it in.
+    /// Returns the sequences of certificates with which a validator can enter a view.
     fn ways_into(&self, view: u8) -> Vec<Vec<Event>> {
         let mut ways = vec![Vec::new()];
         let certified = |below: u8| {
@@ -118,20 +122,23 @@ impl Finder<'_> {
         ways
     }
 
-    /// A step after which the validator is in the view of its turn, and has said something new.
-    fn try_sending(&mut self, who: usize, events: Vec<Event>, turn: Turn, steps: &mut Vec<Step>) {
-        let from = self.locals[who];
+    /// Adds a step if the validator ends in the view of `turn` and sends a new statement.
+    fn try_sending(&mut self, validator: usize, events: Vec<Event>, turn: Turn, steps: &mut Vec<Step>) {
+        let from = self.locals[validator];
         let to = self.arena.after_all(from, &events);
         let (before, after) = (self.arena.get(from), self.arena.get(to));
         let sent = after.sent.len() > before.sent.len() || after.stopped;
-        if sent && after.view() == turn.view && steps.iter().all(|step| (step.who, step.to) != (who, to)) {
-            steps.push(Step { who, events, to, turn });
+        if sent
+            && after.view() == turn.view
+            && steps.iter().all(|step| (step.validator, step.to) != (validator, to))
+        {
+            steps.push(Step { validator, events, to, turn });
         }
     }
 
-    /// Steps after everything was said: somebody decides what nobody has decided so far.
-    fn try_deciding(&mut self, who: usize, steps: &mut Vec<Step>) {
-        let from = self.locals[who];
+    /// Adds the final steps, in which a validator decides a block that no validator has decided yet.
+    fn try_deciding(&mut self, validator: usize, steps: &mut Vec<Step>) {
+        let from = self.locals[validator];
         let turn = turn_of(self.setting, self.setting.views.saturating_add(1), self.arena.get(from).me);
         if turn < self.turn {
             return;
@@ -142,13 +149,13 @@ impl Finder<'_> {
             let events = vec![Event::Certificate(*block)];
             let to = self.arena.after_all(from, &events);
             let new = self.arena.get(to).decided.iter().any(|block| !decided.contains(block));
-            if new && steps.iter().all(|step| (step.who, step.to) != (who, to)) {
-                steps.push(Step { who, events, to, turn });
+            if new && steps.iter().all(|step| (step.validator, step.to) != (validator, to)) {
+                steps.push(Step { validator, events, to, turn });
             }
         }
     }
 
-    /// The proposals of a view: an honest leader's, or whatever a liar can make.
+    /// Returns the honest leader's proposals of a view, or all proposals that a Byzantine leader can build.
     fn proposals(&mut self, view: u8, to: usize) -> Vec<(BlockNo, Option<TcSummary>)> {
         let leader = self.setting.leader(view);
         if leader == to {
@@ -172,7 +179,8 @@ impl Finder<'_> {
                 } else {
                     found.extend(entries.iter().map(|tc| (block, Some(*tc))));
                 }
-                // Equal but for their names: the first one is the first that somebody votes for.
+                // Variants are interchangeable, so the next variant is offered only after this variant has a
+                // vote.
                 if self.setting.symmetric && !self.pool.votes.contains_key(&block) {
                     break;
                 }
@@ -181,8 +189,8 @@ impl Finder<'_> {
         found
     }
 
-    fn any(&mut self, who: usize, steps: &mut Vec<Step>) {
-        let from = self.locals[who];
+    fn any(&mut self, validator: usize, steps: &mut Vec<Step>) {
+        let from = self.locals[validator];
         let local = self.arena.get(from).clone();
         let mut events = Vec::new();
         if local.view() <= self.setting.views {
@@ -204,13 +212,13 @@ impl Finder<'_> {
         }
         for event in events {
             let to = self.arena.after(from, event);
-            if to != from && steps.iter().all(|step| (step.who, step.to) != (who, to)) {
-                steps.push(Step { who, events: vec![event], to, turn: Turn::default() });
+            if to != from && steps.iter().all(|step| (step.validator, step.to) != (validator, to)) {
+                steps.push(Step { validator, events: vec![event], to, turn: Turn::default() });
             }
         }
     }
 
-    /// Statements one by one: those of the honest, and any that a liar can make.
+    /// Adds the individual honest votes and timeouts, and the statements that Byzantine validators can add.
     fn votes_and_timeouts(&self, me: usize, events: &mut Vec<Event>) {
         let member = |index: &usize| u8::try_from(*index).unwrap_or(u8::MAX);
         for (block, voters) in &self.pool.votes {
@@ -229,7 +237,7 @@ impl Finder<'_> {
         }
     }
 
-    /// Timeouts with any claim that is backed, and any certificate that lets into the view.
+    /// Returns a timeout for each combination of a certified claim and an entry certificate.
     fn forged_timeouts(&self, view: u8) -> Vec<Timeout> {
         let blocks = &self.arena.blocks;
         let entries = self.pool.tcs_of(view.saturating_sub(1), blocks);

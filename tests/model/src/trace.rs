@@ -1,4 +1,4 @@
-//! A schedule for people: who learned what, and what it said.
+//! Formats a counterexample with the inputs and outputs of each step.
 
 use stateright::Path;
 
@@ -16,7 +16,7 @@ pub fn lines(world: &World, path: Path<State, Step>) -> Vec<String> {
     let mut lines = Vec::new();
     for (at, (state, step)) in steps.iter().enumerate() {
         let Some(step) = step else { break };
-        let (before, after) = (arena.get(state.locals[step.who]), arena.get(step.to));
+        let (before, after) = (arena.get(state.locals[step.validator]), arena.get(step.to));
         let received: Vec<_> = step.events.iter().map(|event| received(event, &arena.blocks)).collect();
         let sent = outputs(before, after, &arena);
         lines.push(format!("{:>3}. validator {} {}: {sent}", at + 1, after.me, received.join(", ")));
@@ -31,7 +31,7 @@ fn received(event: &Event, blocks: &Blocks) -> String {
         Event::Proposal(block, tc) => format!("gets the proposal {}", proposal(*block, *tc, blocks)),
         Event::Vote(author, block) => format!("gets {author}'s vote for {}", blocks.name(*block)),
         Event::Timeout(author, sent) => format!("gets {author}'s {}", timeout(*sent, blocks)),
-        Event::ViewTimer => "has waited too long".to_owned(),
+        Event::ViewTimer => "times out".to_owned(),
         Event::ProposeTimer => "leads".to_owned(),
     }
 }
@@ -50,7 +50,7 @@ fn outputs(before: &Local, after: &Local, arena: &Arena) -> String {
     let view =
         if before.view() == after.view() { String::new() } else { format!("enters view {}", after.view()) };
     let all: Vec<_> = core::iter::once(view).filter(|view| !view.is_empty()).chain(all).collect();
-    if all.is_empty() { "says nothing".to_owned() } else { all.join(", ") }
+    if all.is_empty() { "sends nothing".to_owned() } else { all.join(", ") }
 }
 
 fn proposal(block: BlockNo, tc: Option<TcSummary>, blocks: &Blocks) -> String {

@@ -1,23 +1,26 @@
-//! The worlds that are explored, in short and in long form.
+//! The models of the short and the deep check.
 
 use cybermesh_proto::planted::Fault;
 
 use crate::setting::{Expected, Setting};
 
-/// Worlds in which nothing may break, explored to their end; in each another validator lies, and so leads another view.
+/// Returns models that must be safe. The Byzantine validator leads a different view in each model.
 fn safe(views: u8) -> Vec<Setting> {
     (0..4).map(|faulty| Setting::new(4, &[faulty], views)).collect()
 }
 
-/// Worlds that must fork: or the check would prove nothing.
+/// Returns models that must fork, which shows that the checker can detect a fork.
 #[must_use]
 pub fn forks() -> Vec<Setting> {
-    let too_many = Setting::new(4, &[1, 2], 2).named("n=4, two liars");
+    let too_many = Setting::new(4, &[1, 2], 2).named("n=4, two Byzantine");
     let too_few = Setting::new(5, &[2], 3).planted(Fault::QuorumTooSmall, Expected::Fork);
-    vec![Setting { expected: Expected::Fork, ..too_many }, too_few.named("n=5, liars [2], a quorum of three")]
+    vec![
+        Setting { expected: Expected::Fork, ..too_many },
+        too_few.named("n=5, Byzantine [2], a quorum of three"),
+    ]
 }
 
-/// Mistakes in single rules that must be found.
+/// Returns models with a planted fault that the checker must detect.
 #[must_use]
 pub fn planted_faults() -> Vec<Setting> {
     let three = Setting::new(4, &[1], 3);
@@ -31,7 +34,7 @@ pub fn planted_faults() -> Vec<Setting> {
     ]
 }
 
-/// The short form.
+/// Returns the models of the short check.
 #[must_use]
 pub fn short() -> Vec<Setting> {
     let mut worlds = safe(4);
@@ -43,7 +46,7 @@ pub fn short() -> Vec<Setting> {
     worlds
 }
 
-/// The long form: about five minutes.
+/// Returns the models of the deep check, which takes about five minutes.
 #[must_use]
 pub fn deep() -> Vec<Setting> {
     let mut worlds = short();

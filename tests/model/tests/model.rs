@@ -1,4 +1,4 @@
-//! The short form of the model check, and that its shortcuts lose nothing.
+//! Runs a short model check, and tests that its reductions lose no behaviour.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
@@ -48,7 +48,7 @@ fn planted_faults_are_found() {
     }
 }
 
-/// A world that notes something of each state it comes to.
+/// A model that records a projection of each visited state.
 struct Recording<T> {
     world: World,
     note: fn(&World, &State) -> T,
@@ -76,7 +76,7 @@ impl<T: Hash + Eq> Model for Recording<T> {
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
-        // One that is never found, so that nothing ends the search early.
+        // An unreachable property keeps the search from ending early.
         vec![Property::sometimes("the end", |_, _| false)]
     }
 }
@@ -122,15 +122,15 @@ fn state_reduction_reaches_the_same_keys() {
 
 #[test]
 fn order_by_view_reaches_all_sent_statements() {
-    // One view, to the end: the very same is said.
+    // In one fully explored view, both searches send the same statements.
     for faulty in [0, 2, 3] {
         let by_view = Setting { states: States::Full, ..Setting::new(4, &[faulty], 1) };
         let any = Setting { search: Search::AnyCertified, ..by_view.clone() };
         let world = World::new(by_view);
         let (in_any_order, in_order) = (recorded(world.with_setting(any), sent), recorded(world, sent));
-        assert!(in_order.len() > 20 && in_order == in_any_order, "{} sayings", in_order.len());
+        assert!(in_order.len() > 20 && in_order == in_any_order, "{} histories", in_order.len());
     }
-    // Two views, as far as it goes: nothing else is said.
+    // In two views, the depth-limited unordered search finds no additional history.
     let by_view = Setting { states: States::Full, symmetric: false, ..Setting::new(4, &[1], 2) };
     let any = Setting { symmetric: false, ..by_view.clone().in_any_order(5) };
     let certified = Setting { search: Search::AnyCertified, depth: Some(6), ..any.clone() };
@@ -139,5 +139,9 @@ fn order_by_view_reaches_all_sent_statements() {
     in_any_order.extend(recorded(world.with_setting(certified), sent));
     let in_order = recorded(world, sent);
     let new = in_any_order.difference(&in_order).next();
-    assert!(in_any_order.len() > 1000 && new.is_none(), "{} sayings, new is {new:?}", in_any_order.len());
+    assert!(
+        in_any_order.len() > 1000 && new.is_none(),
+        "{} histories; missing from the ordered search: {new:?}",
+        in_any_order.len()
+    );
 }

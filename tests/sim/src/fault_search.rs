@@ -1,7 +1,7 @@
-//! The hunt for a planted fault: which plan finds it first, and whether the plans that know nothing of it do.
+//! Searches for a plan and seed that detect a planted fault.
 //!
-//! A mistake that only the plan made for it can find says little about mistakes that nobody thought of. So each is hunted
-//! twice: with all plans, a few seeds of each before more of any, and with the plans whose faults are drawn from the seed.
+//! Detection by a purpose-built plan says little about unknown bugs. The search therefore runs twice: with
+//! all plans, and with only the generic plans that draw their faults from the seed.
 
 use std::fmt;
 
@@ -11,32 +11,32 @@ use crate::plan::Plan;
 use crate::run::Options;
 use crate::sweep::sweep;
 
-/// Plans that draw what they do from the seed and know of no mistake.
+/// The plans that target no specific planted fault.
 const GENERIC_PLANS: [&str; 3] = ["generic", "twins-drawn", "crash-everywhere"];
 
-/// What a hunt came to.
+/// The result of the search for one planted fault.
 #[derive(Debug)]
 pub struct FaultSearch {
-    /// The mistake.
+    /// The planted fault.
     pub fault: Fault,
-    /// Who found it first.
+    /// The first detection by any plan.
     pub first: Option<Detection>,
-    /// Who found it first of those who know nothing of it.
+    /// The first detection by a generic plan.
     pub generic: Option<Detection>,
 }
 
-/// A run that broke.
+/// A run that violated a property.
 #[derive(Debug)]
 pub struct Detection {
-    /// Its plan.
+    /// The name of the plan.
     pub plan: String,
-    /// Its seed.
+    /// The seed of the run.
     pub seed: u64,
-    /// The property.
+    /// The violated property.
     pub property: &'static str,
 }
 
-/// Hunts a mistake over so many seeds of each plan.
+/// Searches for a planted fault with up to `seeds` seeds per plan.
 #[must_use]
 pub fn search(plans: &[Plan], fault: Fault, seeds: u64) -> FaultSearch {
     let generic_plans: Vec<_> =
@@ -47,7 +47,7 @@ pub fn search(plans: &[Plan], fault: Fault, seeds: u64) -> FaultSearch {
 
 fn first(plans: &[&Plan], fault: Fault, seeds: u64) -> Option<Detection> {
     let options = Options { fault: Some(fault), ..Options::default() };
-    // 4, then 8, 16 …: most mistakes show at once in the right plan.
+    // The rounds start small and double, because the right plan detects most faults within a few seeds.
     let (mut from, mut step) = (0, 4);
     while from < seeds {
         for plan in plans {

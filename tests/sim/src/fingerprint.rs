@@ -1,7 +1,7 @@
-//! A number that follows from all of some bytes. Cheap, since a run asks for millions of them; nobody in a run computes bytes that
-//! come to the same one, so it tells packets apart and makes signatures.
+//! A fast, non-cryptographic hash for packets and simulated signatures. A run computes millions of hashes,
+//! and no behaviour searches for collisions.
 
-/// The number of these bytes after what came before them.
+/// Extends the hash `before` with `bytes`.
 #[must_use]
 pub fn fingerprint(before: u64, bytes: &[u8]) -> u64 {
     let mix = |fingerprint: u64, word: u64| {
@@ -22,10 +22,10 @@ mod tests {
     fn every_bit_and_every_border_counts() {
         let bytes: Vec<u8> = (0..100).collect();
         let plain = fingerprint(0, &bytes);
-        for place in 0..8 * bytes.len() {
+        for position in 0..8 * bytes.len() {
             let mut other = bytes.clone();
-            other[place / 8] ^= 1 << (place % 8);
-            assert_ne!(fingerprint(0, &other), plain, "bit {place}");
+            other[position / 8] ^= 1 << (position % 8);
+            assert_ne!(fingerprint(0, &other), plain, "bit {position}");
         }
         assert_ne!(
             fingerprint(fingerprint(0, &bytes[..8]), &bytes[8..]),

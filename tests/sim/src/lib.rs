@@ -1,15 +1,22 @@
-//! The deterministic simulator: real consensus cores on a virtual network, clock and disk.
+//! The deterministic simulator: production cores on a virtual network, clock and disk.
 //!
-//! **Promises**: a plan and a seed name one run, the same on every machine, byte for byte (its trace has a hash).
-//! Every property of [`properties`] is checked in every run as it goes. A failure is one line that runs again.
+//! A plan and a seed determine a run, which has the same trace hash on every machine. The simulator checks
+//! all [`properties`] during the run, and prints a replay command for each failure.
 //!
-//! **Knows** the pure rooms only (proto, verify, consensus, mempool, executor with its store in memory), so that it links
-//! nothing heavy: what it tortures is what a node runs.
+//! The simulator runs the production code of the pure crates: proto, verify, consensus, mempool, and the
+//! executor with its in-memory store.
 //!
-//! Where things live: [`plan`] what a run is made of · [`world`] clock, queue, faults, clients · [`net`] links and
-//! packets · [`disk`] what survives · [`node`] the shell around a core · [`byzantine`] nodes that lie ·
-//! [`properties`] what must hold · [`run`] one run · [`sweep`] many · [`costs`] what a decision takes.
-// A test rig: what cannot happen in it ends the run with a message; nothing of it is built to ship.
+//! | module | content |
+//! |---|---|
+//! | [`plan`] | the description of a run |
+//! | [`world`] | the clock, the event queue, fault injection and clients |
+//! | [`net`], [`disk`] | the simulated network and storage |
+//! | [`node`] | the driver of one node |
+//! | [`byzantine`], [`twins`] | Byzantine behaviours |
+//! | [`properties`] | the safety and liveness checks |
+//! | [`run`], [`sweep`] | a single run, and runs over many seeds |
+//! | [`costs`] | the cost of a decision |
+// The simulator is test code, so an impossible state may panic.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 pub mod accounts;

@@ -1,4 +1,4 @@
-//! `cybermesh-sim`: one run with its trace, or a sweep over seeds and plans with a table and a verdict.
+//! The command line of `cybermesh-sim`.
 
 use std::process::ExitCode;
 
@@ -13,7 +13,7 @@ use cybermesh_sim::run::{Options, Outcome, fault_named, run};
 use cybermesh_sim::sweep::{Row, sweep};
 use cybermesh_sim::twins::exhaustive;
 
-/// The deterministic simulator of agreement.
+/// The deterministic consensus simulator.
 #[derive(Parser)]
 #[command(name = "cybermesh-sim", version)]
 struct Arguments {
@@ -21,16 +21,16 @@ struct Arguments {
     command: Command,
 }
 
-/// What is done to a run beside its plan.
+/// The options that modify a plan's runs.
 #[derive(Args)]
 struct RunArgs {
-    /// Put in a mistake on purpose.
+    /// Enable the planted fault with this name.
     #[arg(long)]
     fault: Option<String>,
     /// Sign with Ed25519 and ML-DSA-65: a run takes about a hundred times as long.
     #[arg(long)]
     real_keys: bool,
-    /// So many validators, whatever the plan says.
+    /// Override the plan's number of validators.
     #[arg(long)]
     nodes: Option<usize>,
 }
@@ -41,7 +41,7 @@ impl RunArgs {
         Ok(Options { readable, keys, fault: self.fault.as_deref().map(planted_fault).transpose()? })
     }
 
-    /// The arguments that make this rig.
+    /// Formats the options for a replay command.
     fn arguments(&self) -> String {
         let fault = self.fault.as_ref().map_or_else(String::new, |fault| format!(" --fault {fault}"));
         let nodes = self.nodes.map_or_else(String::new, |nodes| format!(" --nodes {nodes}"));
@@ -51,7 +51,8 @@ impl RunArgs {
     fn shape(&self, mut plan: Plan) -> Plan {
         if let Some(nodes) = self.nodes {
             if plan.nodes.iter().all(|usual| *usual < nodes) {
-                // A liar's turn to lead comes once in n views: a run of more nodes than planned sees it once, if at all.
+                // A Byzantine node leads once in n views, so a larger cluster sees fewer attacks than the
+                // plan expects.
                 plan.expect.injected.values_mut().for_each(|least| *least = 1.min(*least));
             }
             plan.nodes = vec![nodes];
@@ -62,61 +63,61 @@ impl RunArgs {
 
 #[derive(Subcommand)]
 enum Command {
-    /// One run.
+    /// Run one plan with one seed.
     Run {
-        /// A plan by name, or its file.
+        /// The name of a plan, or the path of a plan file.
         #[arg(long)]
         plan: String,
         /// The seed.
         #[arg(long)]
         seed: u64,
-        /// Print what happened, line by line.
+        /// Print the trace of the run.
         #[arg(long)]
         trace: bool,
         #[command(flatten)]
         args: RunArgs,
     },
-    /// Many runs of each plan.
+    /// Run each plan with many seeds.
     Sweep {
-        /// How many seeds.
+        /// The number of seeds per plan.
         #[arg(long, default_value_t = 20)]
         seeds: u64,
         /// The first seed.
         #[arg(long, default_value_t = 0)]
         first: u64,
-        /// Only this plan.
+        /// Run only this plan.
         #[arg(long)]
         plan: Option<String>,
         #[command(flatten)]
         args: RunArgs,
     },
-    /// Puts in every known mistake, one after the other, and says which plan finds it first.
+    /// Enable each planted fault in turn, and report the first plan that detects it.
     Faults {
-        /// How many seeds of each plan at most.
+        /// The maximum number of seeds per plan.
         #[arg(long, default_value_t = 1000)]
         seeds: u64,
-        /// Only this mistake.
+        /// Search only for this fault.
         #[arg(long)]
         fault: Option<String>,
     },
-    /// All Twins schedules of some views: a key in two processes, and every partition into two groups in each view.
+    /// Run all Twins schedules: one key in two processes, with every two-way partition in each view.
     Twins {
-        /// How many views have a partition.
+        /// The number of partitioned views.
         #[arg(long, default_value_t = 2)]
         depth: u64,
-        /// Only the schedule of this number, with its trace.
+        /// Run only the schedule with this number, and print its trace.
         #[arg(long)]
         only: Option<u64>,
         #[command(flatten)]
         args: RunArgs,
     },
-    /// What a decision costs in messages, bytes, signatures and delays.
+    /// Measure the messages, bytes, signatures and delays per decision.
     Costs {
-        /// Write the page into the documents instead of printing it.
+        /// Write docs/agreement-costs.md instead of printing the page.
         #[arg(long)]
         write: bool,
     },
-    /// The plans.
+    /// List the plans.
     Plans,
 }
 
@@ -140,15 +141,15 @@ fn main() -> ExitCode {
 }
 
 fn planted_fault(name: &str) -> Result<Fault, String> {
-    fault_named(name).ok_or_else(|| format!("no planted fault {name}"))
+    fault_named(name).ok_or_else(|| format!("unknown planted fault {name}"))
 }
 
 fn faults(seeds: u64, only: Option<&str>) -> Result<bool, String> {
     let plans = all()?;
     let only = only.map(planted_fault).transpose()?;
     println!(
-        "{:<20} {:<28} {:>5}  {:<34} by plans that know nothing of it",
-        "planted fault", "found first by plan", "seed", "broken property"
+        "{:<20} {:<28} {:>5}  {:<34} found by generic plan",
+        "planted fault", "found first by plan", "seed", "violated property"
     );
     let (mut missed, mut generic, mut total) = (Vec::new(), 0, 0);
     for fault in Fault::ALL.into_iter().filter(|fault| only.is_none_or(|only| only == *fault)) {
@@ -160,7 +161,7 @@ fn faults(seeds: u64, only: Option<&str>) -> Result<bool, String> {
             missed.push(format!("{fault:?}"));
         }
     }
-    println!("{generic} of {total} found by plans that know nothing of them");
+    println!("{generic} of {total} found by generic plans");
     let good = missed.is_empty() && generic * 2 >= total;
     if good {
         println!("result: pass faults: every planted fault is found");
@@ -220,11 +221,11 @@ fn run_sweep(plan: Option<&str>, first: u64, seeds: u64, args: &RunArgs) -> Resu
     };
     let plans: Vec<_> = plans.into_iter().map(|plan| args.shape(plan)).collect();
     println!(
-        "{seeds} seeds from {first} on that count: those with enough decisions and their faults in them"
+        "{seeds} runs per plan from seed {first}; runs with too few decisions or injections do not count"
     );
     println!(
-        "{:<18} {:>8} {:>6} {:>6} {:>6} {:>10} {:>10}  injections",
-        "plan", "verdict", "seeds", "pass", "hollow", "decisions", "views"
+        "{:<18} {:>8} {:>6} {:>6} {:>7} {:>10} {:>10}  injections",
+        "plan", "status", "seeds", "pass", "vacuous", "decisions", "views"
     );
     let (mut failed, mut rows, mut sum) = (Vec::new(), Vec::new(), Row::default());
     for plan in &plans {
@@ -262,7 +263,7 @@ fn twins(depth: u64, only: Option<u64>, args: &RunArgs) -> Result<bool, String> 
     print_row(&row);
     for outcome in row.failures.iter().take(3) {
         explain(&plan, outcome, args);
-        println!("    which is: cybermesh-sim twins --depth {depth} --only {}", outcome.seed);
+        println!("    replay this schedule: cybermesh-sim twins --depth {depth} --only {}", outcome.seed);
     }
     let word = if row.failures.is_empty() { "pass" } else { "fail" };
     println!(
@@ -272,10 +273,10 @@ fn twins(depth: u64, only: Option<u64>, args: &RunArgs) -> Result<bool, String> 
     Ok(row.failures.is_empty())
 }
 
-/// How often each rule decided something: a plan that never comes to a rule does not test it.
+/// Prints the hit count of each rule, which shows the rules that a plan does not exercise.
 fn print_rules(rows: &[Row], sum: &Row) {
     let heads: String = (1..=16).map(|rule| format!("{:>7}", format!("R{rule}"))).collect();
-    println!("\n{:<28}{heads}", "hits of rules");
+    println!("\n{:<28}{heads}", "rule hits");
     rows.iter().for_each(|row| println!("{:<28}{}", row.plan, row.rules()));
     println!("{:<28}{}\n", "all", sum.rules());
 }
@@ -283,7 +284,7 @@ fn print_rules(rows: &[Row], sum: &Row) {
 fn print_row(row: &Row) {
     let status = if row.is_good() { "pass" } else { "FAIL" };
     println!(
-        "{:<18} {status:>8} {:>6} {:>6} {:>6} {:>10} {:>10}  {}",
+        "{:<18} {status:>8} {:>6} {:>6} {:>7} {:>10} {:>10}  {}",
         row.plan,
         row.seeds,
         row.pass,
@@ -293,7 +294,7 @@ fn print_row(row: &Row) {
         row.injections()
     );
     if let Some(why) = &row.why_vacuous {
-        println!("    hollow: {why}");
+        println!("    vacuous: {why}");
     }
 }
 

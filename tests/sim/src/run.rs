@@ -1,4 +1,4 @@
-//! One run: a plan, a seed, and what came of it.
+//! Runs one plan with one seed.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -11,34 +11,34 @@ use crate::properties::{RunStatus, Violation};
 pub use crate::world::Options;
 use crate::world::World;
 
-/// What came of a run.
+/// The result and statistics of a run.
 #[derive(Clone, Debug)]
 pub struct Outcome {
     /// The seed.
     pub seed: u64,
-    /// How it ended.
+    /// The overall result.
     pub status: RunStatus,
-    /// The first broken property.
+    /// The first violation.
     pub violation: Option<Violation>,
-    /// What the plan wanted to have happened and did not: the run shows nothing.
+    /// The expectation of the plan that the run missed, if any. Such a run does not count.
     pub vacuous: Option<String>,
-    /// Heights applied.
+    /// The number of applied heights.
     pub decisions: u64,
-    /// The newest view, summed over nothing: of the newest epoch.
+    /// The newest view of the newest epoch.
     pub views: u64,
-    /// Epochs begun.
+    /// The number of epoch changes.
     pub epochs: u64,
     /// Injections by kind.
     pub injected: BTreeMap<&'static str, u64>,
-    /// Alarms, blames and the like by name.
+    /// The counts of alarms, refusals and misbehaviour reports.
     pub noted: BTreeMap<String, u64>,
-    /// How often each rule decided something.
+    /// The hit count of each rule.
     pub reached: [u64; RULES],
-    /// Events.
+    /// The number of simulator events.
     pub events: u64,
     /// Virtual time in µs.
     pub time_us: u64,
-    /// The hash over everything that happened.
+    /// The hash of the trace.
     pub trace: Digest,
     /// The readable trace, if it was asked for.
     pub lines: Vec<String>,
@@ -50,7 +50,7 @@ pub fn run(plan: &Plan, seed: u64, options: Options) -> Outcome {
     plant(options.fault);
     take_reached();
     let mut world = World::new(plan, seed, options);
-    // A panic in the code under test is a finding like another, and its seed must be named.
+    // A panic in the code under test becomes a violation, so that its seed is reported.
     let ended = catch_unwind(AssertUnwindSafe(|| world.run()));
     plant(None);
     if let Err(panic) = ended {
@@ -82,7 +82,7 @@ pub fn run(plan: &Plan, seed: u64, options: Options) -> Outcome {
     outcome
 }
 
-/// 20 decisions: what a run must come to for counting at all.
+/// The minimum number of decisions for a run to count.
 const DECISIONS_MIN: u64 = 20;
 
 fn vacuous(plan: &Plan, outcome: &Outcome) -> Option<String> {

@@ -1,7 +1,7 @@
-//! Many runs: seeds × plans, two threads, one table.
+//! Runs a plan with many seeds on two threads.
 //!
-//! A run that passed and showed nothing (too few decisions, or the fault of the plan never struck) is *hollow* and does not
-//! count: further seeds take its place. Where more than half of the runs are hollow, the plan is no good.
+//! A passing run is *vacuous* if it has too few decisions or misses the plan's injections. A vacuous run does
+//! not count, and another seed replaces it. A plan fails if more than about half of its runs are vacuous.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -14,39 +14,39 @@ use crate::plan::Plan;
 use crate::properties::RunStatus;
 use crate::run::{Options, Outcome, run};
 
-/// 2 threads: runs share nothing, and the machines that gate changes have two cores.
+/// The number of threads, which matches the cores of the CI machines.
 const THREADS: usize = 2;
 
-/// What came of one plan.
+/// The totals of one plan.
 #[derive(Debug, Default)]
 pub struct Row {
-    /// Its name.
+    /// The name of the plan.
     pub plan: String,
-    /// How many runs were to count.
+    /// The required number of non-vacuous runs.
     pub wanted: u64,
-    /// Runs.
+    /// The number of runs.
     pub seeds: u64,
-    /// Runs that passed and showed something.
+    /// The number of runs that passed and were not vacuous.
     pub pass: u64,
-    /// Runs that passed and showed nothing.
+    /// The number of vacuous runs.
     pub vacuous: u64,
-    /// Sums over all runs.
+    /// The total number of decisions.
     pub decisions: u64,
-    /// Sums over all runs.
+    /// The total number of views.
     pub views: u64,
-    /// Sums over all runs.
+    /// The total injections by kind.
     pub injected: BTreeMap<&'static str, u64>,
-    /// Sums over all runs.
+    /// The total alarms, refusals and misbehaviour reports by kind.
     pub noted: BTreeMap<String, u64>,
-    /// Sums over all runs: how often each rule decided something.
+    /// The total hit count of each rule.
     pub reached: [u64; RULES],
     /// Runs that failed, by seed.
     pub failures: Vec<Outcome>,
-    /// The first reason of an empty run.
+    /// The reason why the first vacuous run did not count.
     pub why_vacuous: Option<String>,
 }
 
-/// Runs seeds from `first` on until `count` of them count.
+/// Runs seeds from `first` until `count` runs are not vacuous.
 #[must_use]
 pub fn sweep(plan: &Plan, first: u64, count: u64, options: Options) -> Row {
     let (next, counted) = (AtomicU64::new(first), AtomicU64::new(0));
@@ -56,7 +56,7 @@ pub fn sweep(plan: &Plan, first: u64, count: u64, options: Options) -> Row {
         for _ in 0..THREADS {
             scope.spawn(|| {
                 loop {
-                    // A turn is taken before the run, and given back by a hollow one.
+                    // Each run is counted in advance, and a vacuous run is subtracted again.
                     if counted.fetch_add(1, Ordering::SeqCst) >= count {
                         counted.fetch_sub(1, Ordering::SeqCst);
                         return;
@@ -69,7 +69,7 @@ pub fn sweep(plan: &Plan, first: u64, count: u64, options: Options) -> Row {
                     if outcome.vacuous.is_some() {
                         counted.fetch_sub(1, Ordering::SeqCst);
                     }
-                    row.lock().expect("no run panics while it counts").count(outcome);
+                    row.lock().expect("the lock is not poisoned").count(outcome);
                 }
             });
         }
@@ -101,13 +101,13 @@ impl Row {
         }
     }
 
-    /// Nothing broke, and as many runs counted as were to.
+    /// Returns whether no run failed and enough runs counted.
     #[must_use]
     pub fn is_good(&self) -> bool {
         self.failures.is_empty() && self.pass >= self.wanted
     }
 
-    /// Takes another row's counts.
+    /// Adds another row's totals.
     pub fn add(&mut self, other: &Self) {
         (self.seeds, self.pass) = (self.seeds + other.seeds, self.pass + other.pass);
         (self.decisions, self.views) = (self.decisions + other.decisions, self.views + other.views);

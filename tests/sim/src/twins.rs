@@ -1,21 +1,19 @@
-//! Twins: a validator's key runs in two honest processes at once, and for each view it is laid down who hears
-//! whom. So an equivocator is made of nothing but honest code, and every schedule of a few views can be
-//! tried.
+//! Twins testing: one validator key runs in two honest processes, with a network partition for each view. The
+//! twins equivocate without any Byzantine code, so all schedules of a few views can be enumerated.
 //!
 //! ```text
-//!   view 2   {0 1 4} {2 3}      4 is the twin of 0: the key of 0 stands on both sides
-//!   view 3   {0 2 3} {1 4}
+//!   view 2   {0 1 4} {2 3}      process 4 is the twin of process 0
+//!   view 3   {0 2 3} {1 4}      their key is on both sides of the partition
 //! ```
 //!
-//! **What a partition cuts**: messages of its view, and messages without a view from a process that is in it.
-//! It lasts for a while after the first process entered the view, so that no view is waited in for ever.
+//! A partition applies to the messages of its view, and to messages without a view whose sender is in that
+//! view. The partition ends some time after the first process enters the view, so that no view lasts forever.
 //!
-//! **Promises of a run**: agreement always; a decision soon after everything heals. The twins are told
-//! nothing of each other: a process that saw its own key at work would take itself for one that forgot (R15)
-//! and keep silent.
+//! A run must always be safe, and must decide soon after healing. Twins run without signer recovery (R15),
+//! because a twin would otherwise stop signing when it sees the other twin's statements.
 //!
-//! **Limit**: partitions into two groups are numbered: 2^(p − 1) for p processes in each view. More groups,
-//! and more views than one can count through, are drawn.
+//! The enumeration covers the 2^(p − 1) two-way partitions of p processes in each view. Schedules with more
+//! groups or views are drawn at random.
 
 use crate::byzantine::behaviour;
 use crate::net::Schedule;
@@ -23,7 +21,7 @@ use crate::plan::{Fault, Plan};
 use crate::world::World;
 
 impl World {
-    /// Starts twins of some keys and lays the partitions down.
+    /// Starts the twins and installs the partition schedule.
     pub(crate) fn plan_twins(&mut self, fault: &Fault) {
         let Fault::Twins { count, first, depth, hold_ms, exhaustive } = fault else { return };
         let n = self.env.n as u64;
@@ -54,9 +52,13 @@ impl World {
     }
 }
 
-/// The plan of all schedules of this depth, and how many seeds it takes to try them all.
+/// Returns a plan that enumerates all schedules of `views` views, and the number of seeds that it needs.
 pub fn exhaustive(mut plan: Plan, views: u64) -> Result<(Plan, u64), String> {
-    let n = *plan.nodes.first().filter(|_| plan.nodes.len() == 1).ok_or("one size only")?;
+    let n = *plan
+        .nodes
+        .first()
+        .filter(|_| plan.nodes.len() == 1)
+        .ok_or("an exhaustive plan needs exactly one cluster size")?;
     let mut processes = n;
     for fault in &mut plan.faults {
         if let Fault::Twins { count, depth, exhaustive, .. } = fault {

@@ -1,9 +1,9 @@
-//! What agreement costs, as exact facts of virtual time: the documents state them, and `make costs` prints the rest.
+//! Asserts the exact consensus costs that the documents state.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 use cybermesh_sim::costs::{Case, DELAY_US, Measured, Situation, Times, measure};
 
-/// 1 in 100 of a delay: what sixteen steps of a signer, a disk and a leader of 1 to 20 µs each come to, and no message.
+/// The allowance for local work: about sixteen signer, disk and leader steps of 1 to 20 µs each.
 const LOCAL_US: u64 = DELAY_US / 100;
 
 fn measured(situation: Situation, from: u64, to: u64) -> Measured {
@@ -13,7 +13,7 @@ fn measured(situation: Situation, from: u64, to: u64) -> Measured {
 fn delays(blocks: &[Times], us: impl Fn(&Times) -> u64) -> Vec<u64> {
     let whole = |times: &Times| {
         let us = us(times);
-        assert!(us % DELAY_US < LOCAL_US, "{us} µs is no number of delays");
+        assert!(us % DELAY_US < LOCAL_US, "{us} µs is not a multiple of the delay");
         us / DELAY_US
     };
     blocks.iter().map(whole).collect()
@@ -22,7 +22,7 @@ fn delays(blocks: &[Times], us: impl Fn(&Times) -> u64) -> Vec<u64> {
 #[test]
 fn without_faults_a_block_is_decided_four_delays_after_its_proposal_and_certified_after_five() {
     let calm = measured(Situation::Calm, 20, 60);
-    assert_eq!((calm.views, calm.timed_out, calm.blocks.len()), (40, 0, 40), "a block in every view");
+    assert_eq!((calm.views, calm.timed_out, calm.blocks.len()), (40, 0, 40), "every view must have a block");
     for (name, all) in [
         ("first", delays(&calm.blocks, |times| times.first_decided - times.proposed)),
         ("last", delays(&calm.blocks, |times| times.decided - times.proposed)),
@@ -53,8 +53,8 @@ fn a_dead_leader_leads_in_two_windows_of_eleven() {
     assert_eq!(
         led,
         [1, 11, 12, 22, 23, 33],
-        "windows in which it leads; window 0 is the other one of its first two"
+        "the dead node must lead in pairs of windows; window 0 is not measured"
     );
     assert!(dead.led.windows(11).all(|eleven| eleven.iter().filter(|led| **led).count() == 2));
-    assert_eq!(dead.timed_out, 6 * 2, "two turns in each of them, and no other view is lost");
+    assert_eq!(dead.timed_out, 6 * 2, "only the dead node's two turns per window may time out");
 }

@@ -1,4 +1,4 @@
-//! The same runs with Ed25519 and ML-DSA-65 in every statement, checked by the verifier that ships.
+//! Runs plans with real Ed25519 and ML-DSA-65 signatures and the production verifier.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 use cybermesh_sim::keys::Keys;
@@ -6,7 +6,7 @@ use cybermesh_sim::plan::{Plan, named};
 use cybermesh_sim::properties::RunStatus;
 use cybermesh_sim::run::{Options, Outcome, run};
 
-/// A plan of four nodes, over after so many ms of virtual time: real signatures cost real time.
+/// Shortens a plan to four nodes and `ms` of virtual time, because real signatures are slow.
 fn short(name: &str, ms: u64) -> Plan {
     let mut plan = named(name).unwrap();
     plan.nodes = vec![4];
@@ -27,11 +27,7 @@ fn blocks_flow_with_real_keys_and_the_run_repeats() {
     let plan = short("calm", 1_500);
     let first = signed_for_real(&plan, 0);
     assert!(first.decisions >= 10, "{} decisions", first.decisions);
-    assert_eq!(
-        first.trace,
-        signed_for_real(&plan, 0).trace,
-        "signatures depend on something else than the seed"
-    );
+    assert_eq!(first.trace, signed_for_real(&plan, 0).trace, "signatures must depend only on the seed");
     let hashed = run(&plan, 0, Options::default());
     assert_ne!(first.trace, hashed.trace, "the keys have no effect");
 }

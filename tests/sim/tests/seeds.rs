@@ -1,5 +1,5 @@
-//! The simulator holds its own promises: the same seed is the same run, every plan passes on a few seeds, and seeds that
-//! once found something go on being run.
+//! Tests that runs are deterministic, that all plans and regression seeds pass, and that planted faults are
+//! detected.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 use cybermesh_proto::planted::Fault;
@@ -7,25 +7,25 @@ use cybermesh_sim::plan::{all, named};
 use cybermesh_sim::properties::RunStatus;
 use cybermesh_sim::run::{Options, Outcome, run};
 
-/// Plan and seed of runs that found a mistake once, in the core or in the simulator.
+/// The plans and seeds that once exposed a bug in the core or the simulator.
 const REGRESSION_SEEDS: &[(&str, u64)] = &[
     // A timeout was sent again by its timer before the record that covers it was on disk.
     ("slow-disk", 43),
     ("lossy", 33),
     ("power-cut", 35),
     ("reconfigure-silent", 22),
-    // A quarantine that had ended was written anew: leaders of the past changed.
+    // An ended quarantine was overwritten, which changed the leaders of past views.
     ("twin", 38),
-    // A timeout whose record was slow left when its view was over.
+    // A slow write released a timeout after its view had ended.
     ("power-cut", 851),
-    // Questions for a block went to the same few members for ever.
+    // Block requests always went to the same few validators.
     ("reconfigure-silent", 240),
     ("reconfigure-silent", 308),
     ("reconfigure-silent", 418),
-    // A second timeout of the view that had just ended was no evidence.
+    // A conflicting timeout of the previous view did not become evidence.
     ("twins-all", 2489),
     ("twins-all", 3867),
-    // A node that had left the set heard nothing any more and never learned how its transaction ended.
+    // A removed validator received no messages, and never learned the outcome of its transaction.
     ("reconfigure-silent", 11),
 ];
 
@@ -47,7 +47,7 @@ fn the_same_seed_gives_the_same_trace() {
         let (first, second) = (run(&plan, 5, Options::default()), run(&plan, 5, Options::default()));
         assert_eq!(first.trace, second.trace, "plan {name}");
         let readable = run(&plan, 5, Options { readable: true, ..Options::default() });
-        assert_eq!(first.trace, readable.trace, "plan {name}: watching changes the run");
+        assert_eq!(first.trace, readable.trace, "plan {name}: tracing changes the run");
         let other = run(&plan, 6, Options::default());
         assert_ne!(first.trace, other.trace, "plan {name}: the seed has no effect");
     }
@@ -69,7 +69,8 @@ fn regression_seeds_pass() {
     }
 }
 
-/// The plan that was made for a mistake, how many seeds it may take, and the property that must break.
+/// Each planted fault with the plan that targets it, the number of seeds, and the property that must be
+/// violated.
 const PLANTED: &[(Fault, &str, u64, &str)] = &[
     (Fault::VoteBeforePersist, "calm", 1, "persist-then-release"),
     (Fault::PayloadNotDurable, "calm", 1, "payload-is-durable"),

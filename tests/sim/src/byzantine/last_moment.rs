@@ -1,5 +1,5 @@
-//! As a leader proposes just before the others give its view up, as a voter votes just before. Attacks R12
-//! and R13: views get as long as they can be, and some nodes give up what others vote for.
+//! Delays proposals and votes until just before the view times out. Attacks R12 and R13: views last as long
+//! as possible, and some nodes time out while other nodes vote.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -10,12 +10,11 @@ use super::{Behaviour, Context, Incoming, Outgoing};
 use crate::net::{Kind, Packet};
 use crate::world::micros;
 
-/// The behaviour.
 #[derive(Default)]
 pub struct LastMoment {
     /// The newest view, and when this node saw it first.
     entered: (Epoch, View, u64),
-    /// What waits: for the proposal's moment and the vote's.
+    /// The delayed packets and their recipients, by timer token.
     deferred: BTreeMap<u64, Vec<(u32, Rc<Packet>)>>,
     tokens: u64,
     /// Packets with the token that they wait for.
@@ -31,7 +30,7 @@ impl LastMoment {
         }
     }
 
-    /// When the others are about to give up, in µs from now.
+    /// Returns the µs until just before the peers time out.
     fn moment(&self, context: &mut Context<'_>) -> u64 {
         let decided = context.record().map_or(0, |record| record.high_qc.view.get().saturating_sub(1));
         let since = self.entered.1.get().saturating_sub(decided).saturating_sub(2);
@@ -39,7 +38,7 @@ impl LastMoment {
         for _ in 0..since.min(10) {
             length = length * 3 / 2;
         }
-        // Short of it by a latency or two; sometimes too late.
+        // The margin is a few message delays at most, so some packets arrive too late.
         let end = length.saturating_sub(context.rng().between(0, 30_000));
         (self.entered.2 + end).saturating_sub(context.now()).max(1)
     }

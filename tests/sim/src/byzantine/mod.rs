@@ -1,8 +1,8 @@
-//! Nodes that lie. A behaviour wraps a whole honest node, whose core runs under the same key, and stands between it
-//! and the network: what arrives and what leaves passes through it, it can sign with its own key (with no other), say
-//! different things to different peers, and act on timers of its own.
+//! Byzantine behaviours.
 //!
-//! A behaviour lives in a file of its own here and is listed in [`BEHAVIOURS`].
+//! A behaviour wraps an honest node and intercepts all its packets. The behaviour can sign with that node's
+//! key only, send different messages to different peers, and set its own timers. Each behaviour has its own
+//! file and an entry in [`BEHAVIOURS`].
 
 mod attestation_liar;
 mod batch_refiller;
@@ -72,16 +72,16 @@ pub fn behaviour(name: &str) -> Option<Box<dyn Behaviour>> {
     BEHAVIOURS.iter().find(|(known, _)| *known == name).map(|(_, make)| make())
 }
 
-/// Changes nothing: shows that the wrapping does no harm.
+/// Passes all packets unchanged.
 struct Honest;
 
 impl Behaviour for Honest {}
 
-/// Sends nothing at all.
+/// Drops all outgoing packets.
 struct Mute;
 
 impl Behaviour for Mute {
-    fn outbound(&mut self, _site: &mut Context<'_>, _to: u32, _packet: &Rc<Packet>) -> Outgoing {
+    fn outbound(&mut self, _context: &mut Context<'_>, _to: u32, _packet: &Rc<Packet>) -> Outgoing {
         Outgoing::Drop
     }
 }

@@ -1,35 +1,37 @@
-//! The page of figures.
+//! Formats the measured costs as a Markdown page.
 
 use cybermesh_proto::limits::HYBRID_VALIDATORS_MAX;
 
 use super::{DELAY_US, Measured, Situation, Times};
 
-/// Where the page stands, from the root of the repository.
+/// The path of the page, relative to the repository root.
 pub const PATH: &str = "docs/agreement-costs.md";
 
 const HEAD: &str = "\
-<!-- `make costs` writes this page; what is changed by hand is lost. -->
-# What agreement costs
+<!-- `make costs` generates this page and overwrites manual changes. -->
+# The cost of consensus
 
-Counted in the simulator, in virtual time: every message takes one *delay* (10 ms), disks, signers and executors take
-none worth mentioning, and one batch waits whenever a view begins. All figures are per decision, after a warm-up.
-Messages and bytes are what all nodes together send for agreement, also to dead nodes, since a sender does not know
-that they are; batches and heartbeats (one for each peer and second) are not among them. *Per node* divides by the
-nodes that run. Bytes are those of Ed25519 signatures; those of hybrid ones, which at most 31 nodes may use, are
-computed from the number of signatures in each message, 3,310 bytes more for each. *Checked* is what a node would
-have to verify that remembers nothing: a vote that it has checked and finds again in a certificate counts twice.
+The simulator measures these figures in virtual time, per decision and after a warm-up. Every message takes one *delay*
+(10 ms). Disks, signers and executors take almost no time. One batch is ready when each view begins.
 
-Dead nodes are off from the start. Where some are, eleven windows of 2n views are looked at, the period in which a
-dead node is tried again: it leads in two windows of the eleven, where each of its turns takes the 400 ms until all
-others give the view up, and is left out of the other nine. So most decisions are as fast as without faults (the
-median), and a few wait for timeouts (the worst). Of f dead no two are neighbours in the order of leaders. With 100
-nodes eleven windows are too long to run: there the rows of the dead show a few turns while they still lead, one of
-ten views lost in the first row and three of nine in the second. *Decided* and *certified* are delays from the
-moment in which the leader sends its proposal until the last running node has decided the block, or has the
-certificate of its decision on disk.
+- *Messages* and *KB* are the totals of all nodes, including messages to dead nodes. Batches and heartbeats (one per peer
+  and second) are not counted.
+- *Per node* divides a total by the number of running nodes.
+- *KB* assumes Ed25519 signatures. *KB, hybrid* adds 3,310 bytes per signature. The hybrid scheme allows at most 31 nodes.
+- *Checked* counts signature checks without a cache, so a vote that reappears in a certificate counts twice.
+- *Decided* and *certified* count the delays from the proposal until the last running node has decided the block or stored
+  its decision certificate.
+
+Dead nodes are down from the start, and no two dead nodes are consecutive leaders. Rows with dead nodes cover eleven
+windows of 2n views, which is the period of the leader rotation. A dead node is left out of nine of these windows. In the
+other two windows, each of its turns costs a timeout of 400 ms. The median decision is therefore as fast as without faults,
+and the worst decisions wait for timeouts.
+
+Eleven windows take too long to simulate with 100 nodes, so those rows cover a few views in which dead nodes still lead.
+One dead node costs one view of ten, and f dead nodes cost three views of nine.
 ";
 
-/// The whole page.
+/// Renders the page.
 #[must_use]
 pub fn page(all: &[Measured]) -> String {
     let mut page = HEAD.to_owned();
@@ -41,7 +43,7 @@ pub fn page(all: &[Measured]) -> String {
     all.iter().for_each(|one| amounts(&mut page, one));
     page.push_str(
         "\n## Views and delays\n\n\
-         | n | situation | views looked at | views per decision | views lost | dead one led in | decided, median | \
+         | n | situation | views measured | views per decision | views lost | dead node led in | decided, median | \
          worst | certified, median | worst |\n\
          |---:|---|---:|---:|---:|---:|---:|---:|---:|---:|\n",
     );
@@ -93,7 +95,7 @@ fn situation(one: &Measured) -> String {
     }
 }
 
-/// Median and worst, in delays.
+/// Formats the median and the maximum, in delays.
 fn spread(blocks: &[Times], us: impl Fn(&Times) -> u64) -> String {
     let mut all: Vec<u64> = blocks.iter().map(us).collect();
     all.sort_unstable();
@@ -101,13 +103,13 @@ fn spread(blocks: &[Times], us: impl Fn(&Times) -> u64) -> String {
     format!("{:.2} | {:.2}", at(all.len() / 2), at(all.len().saturating_sub(1)))
 }
 
-/// One decimal where it says something.
+/// Formats a number with one decimal, unless the number is an integer or at least 1,000.
 fn short(number: f64) -> String {
     let rounded = (number * 10.0).round() / 10.0;
     if rounded.fract() == 0.0 || rounded >= 1_000.0 { grouped(rounded) } else { format!("{rounded:.1}") }
 }
 
-/// Whole, with commas between thousands.
+/// Formats a rounded number with thousands separators.
 fn grouped(number: f64) -> String {
     let digits = format!("{:.0}", number.round());
     let mut text = String::new();

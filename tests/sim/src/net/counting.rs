@@ -1,11 +1,11 @@
-//! A check that counts what it is asked: what a message costs whoever has not seen any of it before.
+//! Counts the signature checks that a message needs without a cache.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use cybermesh_proto::keys::{MlDsa, SignatureCheck, Zip215Item};
 
-/// Another check, and how many signatures of validators it was asked about. Both halves of a hybrid one count once:
-/// the Ed25519 half comes first in every scheme.
+/// A verifier wrapper that counts validator signatures. The wrapper counts only the Ed25519 half, so a hybrid
+/// signature counts once.
 pub(super) struct Counting<'a> {
     inner: &'a dyn SignatureCheck,
     asked: AtomicU64,

@@ -1,6 +1,7 @@
-//! Links: latency, jitter, spikes, loss, doubling, bandwidth, dead directions, partitions.
+//! Simulated links with latency, jitter, spikes, loss, duplication, bandwidth, one-way failures and
+//! partitions.
 //!
-//! After healing every link is good: nothing is lost or doubled and nothing is cut.
+//! After healing, links no longer lose, duplicate or block messages.
 
 use std::collections::BTreeMap;
 
@@ -10,14 +11,14 @@ use cybermesh_proto::{Epoch, View};
 use super::schedule::Schedule;
 use crate::plan::Links;
 
-/// What became of a message.
+/// The result of routing a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Route {
-    /// It arrives at this time, and perhaps once more at another.
+    /// The arrival time of the message, and of its duplicate if there is one.
     Arrives(u64, Option<u64>),
-    /// It is lost by chance.
+    /// The message is randomly lost.
     Lost,
-    /// A link is dead or a partition lies between.
+    /// A failed link or a partition blocks the message.
     Cut,
 }
 
@@ -28,21 +29,21 @@ pub struct Network {
     healed: bool,
     nodes: u32,
     base_us: Vec<u64>,
-    /// Until when a link is busy with what was sent before.
+    /// The time until which each link transmits earlier messages.
     busy: Vec<u64>,
-    /// Dead directions, counted since faults may overlap.
+    /// The number of active failures of each directed link. Failures may overlap.
     dead: BTreeMap<(u32, u32), u32>,
-    /// Partitions by name: the nodes of one part.
+    /// The nodes on one side of each partition, by partition ID.
     parts: BTreeMap<u64, Vec<u32>>,
-    /// Views whose messages stay within a part drawn for each view.
+    /// The view ranges in which each view has a random partition.
     views: Vec<(u64, u64)>,
-    /// Partitions laid down for each view.
+    /// The Twins schedule, if any.
     schedule: Option<Schedule>,
     seed: u64,
 }
 
 impl Network {
-    /// A network of so many nodes.
+    /// Creates a network, and draws the base latency of each link.
     #[must_use]
     pub fn new(links: Links, nodes: u32, rng: &mut Rng) -> Self {
         let base_us: Vec<_> = (0..nodes * nodes).map(|_| rng.range(links.base_us)).collect();
@@ -61,7 +62,7 @@ impl Network {
         }
     }
 
-    /// Everything is good from here on.
+    /// Ends all network faults for the rest of the run.
     pub fn heal(&mut self) {
         self.healed = true;
         self.dead.clear();
@@ -72,7 +73,7 @@ impl Network {
         (links.loss, links.duplicate, links.spike) = (0.0, 0.0, 0.0);
     }
 
-    /// One direction dies, or lives again.
+    /// Starts or ends the failure of a directed link.
     pub fn kill(&mut self, from: u32, to: u32, dead: bool) {
         if self.healed {
             return;
@@ -81,24 +82,24 @@ impl Network {
         *count = if dead { *count + 1 } else { count.saturating_sub(1) };
     }
 
-    /// A partition begins.
+    /// Separates `nodes` from all other nodes.
     pub fn part(&mut self, name: u64, nodes: Vec<u32>) {
         if !self.healed {
             self.parts.insert(name, nodes);
         }
     }
 
-    /// A partition ends.
+    /// Ends a partition.
     pub fn end_partition(&mut self, name: u64) {
         self.parts.remove(&name);
     }
 
-    /// Messages of these views stay within parts.
+    /// Partitions each view in `from..to` randomly.
     pub fn partition_views(&mut self, from: u64, to: u64) {
         self.views.push((from, to));
     }
 
-    /// Partitions are laid down for each view.
+    /// Installs a Twins schedule.
     pub fn follow(&mut self, schedule: Schedule) {
         self.schedule = Some(schedule);
     }
@@ -110,7 +111,7 @@ impl Network {
         }
     }
 
-    /// Sends so many bytes.
+    /// Determines whether and when a message arrives.
     pub fn route(
         &mut self,
         now: u64,
@@ -149,7 +150,7 @@ impl Network {
             || self.parts.values().any(|part| part.contains(&from) != part.contains(&to))
     }
 
-    /// Each node's part follows from seed and view, so that no state is needed.
+    /// Derives each node's side from the seed and the view, so that no state is needed.
     fn is_cut_by_view(&self, from: u32, to: u32, (epoch, view): (Epoch, View)) -> bool {
         let view = view.get();
         let partitioned = self.views.iter().any(|(first, end)| (*first..*end).contains(&view));

@@ -1,4 +1,4 @@
-//! The network: packets, and the links that delay, lose, double and reorder them.
+//! The simulated network: packets, and links that delay, lose, duplicate and reorder them.
 
 mod counting;
 mod links;

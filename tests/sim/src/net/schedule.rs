@@ -5,21 +5,21 @@ use std::collections::BTreeMap;
 use cybermesh_fixtures::rng::Rng;
 use cybermesh_proto::View;
 
-/// Who hears whom, view by view.
+/// The partition of the processes in each view.
 #[derive(Clone, Debug, Default)]
 pub struct Schedule {
     first: u64,
     /// The group of each process, for each view from the first one on.
     pub(crate) groups: Vec<Vec<u8>>,
     hold_us: u64,
-    /// When the first process entered a view.
+    /// The time at which the first process entered each view.
     began: BTreeMap<u64, u64>,
     /// The view of each process.
     at: BTreeMap<u32, u64>,
 }
 
 impl Schedule {
-    /// The partitions of a number: its digits, each a partition of the processes into two groups.
+    /// Decodes a schedule from `number`. Each digit selects the two-way partition of one view.
     #[must_use]
     pub fn numbered(first: u64, depth: u64, processes: usize, mut number: u64, hold_us: u64) -> Self {
         let ways = 1_u64 << (processes - 1);
@@ -32,7 +32,7 @@ impl Schedule {
         Self { first, groups, hold_us, ..Self::default() }
     }
 
-    /// Partitions drawn by chance: mostly two groups, sometimes three, sometimes none.
+    /// Draws a random schedule with one to three groups per view.
     #[must_use]
     pub fn drawn(first: u64, depth: u64, processes: usize, hold_us: u64, rng: &mut Rng) -> Self {
         let group = |rng: &mut Rng| {
@@ -49,14 +49,14 @@ impl Schedule {
         self.at.insert(process, view.get());
     }
 
-    /// Whether a message of this view is cut; one without a view counts as of the sender's.
+    /// Returns whether the schedule blocks a message. A message without a view uses the sender's view.
     #[must_use]
     pub fn cuts(&self, now: u64, (from, to): (u32, u32), view: Option<View>) -> bool {
         let at = self.at.get(&from).copied().unwrap_or_default();
         let view = view.map_or(at, View::get);
         let over = self.began.get(&view).is_some_and(|began| began + self.hold_us <= now);
-        let place = view.checked_sub(self.first).and_then(|place| usize::try_from(place).ok());
-        let Some(groups) = place.and_then(|place| self.groups.get(place)).filter(|_| !over) else {
+        let position = view.checked_sub(self.first).and_then(|position| usize::try_from(position).ok());
+        let Some(groups) = position.and_then(|position| self.groups.get(position)).filter(|_| !over) else {
             return false;
         };
         groups.get(from as usize) != groups.get(to as usize)

@@ -1,21 +1,21 @@
-//! What can go wrong in a run.
+//! The faults that a plan can inject. A pair of numbers is a range from which the simulator draws a value.
 
 use serde::Deserialize;
 
-/// Which node.
+/// The nodes that a fault affects.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Default)]
 #[serde(rename_all = "snake_case")]
 pub enum Target {
-    /// Drawn from the seed, never the same one twice while others are left.
+    /// A random node, preferably a node without another fault.
     #[default]
     Any,
-    /// All of them.
+    /// All validators.
     All,
     /// The node of this number.
     Node(u32),
 }
 
-/// What a node loses, or gets back from an old copy.
+/// The storage that a node loses or restores from an old copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Storage {
@@ -25,7 +25,7 @@ pub enum Storage {
     Payload,
     /// The state store.
     State,
-    /// All three.
+    /// The record and both stores.
     Everything,
 }
 
@@ -35,26 +35,26 @@ pub enum Storage {
 pub enum Change {
     /// A spare joins.
     Add,
-    /// The last validator leaves.
+    /// A random validator leaves.
     Remove,
-    /// A spare takes the place of a validator.
+    /// A spare replaces a validator.
     Rotate,
-    /// A spare joins and leaves again, by two transactions that mostly come into one block.
+    /// A spare joins and leaves again, in two transactions that usually share a block.
     Cancel,
 }
 
-/// Something that goes wrong, or is done to the cluster.
+/// A fault or an administrative action.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case", deny_unknown_fields)]
 pub enum Fault {
-    /// A power cut, and a start some time later.
+    /// A power cut, followed by a restart.
     Crash {
-        /// Who.
+        /// The affected nodes.
         #[serde(default)]
         who: Target,
-        /// When, from this range.
+        /// The start time.
         at_ms: [u64; 2],
-        /// For how long, from this range.
+        /// The duration of the fault.
         down_ms: [u64; 2],
     },
     /// A process is killed while it writes its record, started again, and loses power at its first write.
@@ -62,183 +62,184 @@ pub enum Fault {
         /// The affected node.
         #[serde(default)]
         who: Target,
-        /// When, from this range.
+        /// The start time.
         at_ms: [u64; 2],
-        /// For how long it is without power, from this range.
+        /// The duration of the power cut.
         down_ms: [u64; 2],
     },
     /// Power cuts at random moments until healing, of at most f nodes at a time.
     CrashOften {
-        /// Mean pause between two.
+        /// The mean interval between power cuts.
         every_ms: u64,
-        /// For how long, from this range.
+        /// The duration of the fault.
         down_ms: [u64; 2],
     },
-    /// A power cut between two effects of a step: which node and which effect follow from the seed, so that the seeds
-    /// of a sweep visit all of them.
+    /// A power cut between two effects of a step. The seed selects the node and the effect, so that a sweep
+    /// covers all combinations.
     CrashAtEffect {
         /// The first effect.
         first: u64,
-        /// How many effects there are to choose from.
+        /// The number of effects to choose from.
         span: u64,
-        /// For how long, from this range.
+        /// The duration of the fault.
         down_ms: [u64; 2],
-        /// How often in a run, so many effects apart.
+        /// The number of power cuts in a run, `span` effects apart.
         #[serde(default = "one")]
         times: u64,
     },
-    /// One direction of one link is dead.
+    /// Links fail in one direction.
     OneWay {
-        /// How many links.
+        /// The number of failed links.
         links: u64,
-        /// From when, from this range.
+        /// The start time.
         at_ms: [u64; 2],
-        /// For how long, from this range.
+        /// The duration of the fault.
         for_ms: [u64; 2],
     },
-    /// The nodes fall into two parts, drawn from the seed.
+    /// The network splits into two random groups.
     Partition {
-        /// How many of the validators are in the smaller part; drawn if 0.
+        /// The size of the smaller group, or 0 for a random size.
         #[serde(default)]
         apart: usize,
-        /// From when, from this range.
+        /// The start time.
         at_ms: [u64; 2],
-        /// For how long, from this range.
+        /// The duration of the fault.
         for_ms: [u64; 2],
     },
-    /// Parts that are drawn anew all the time until healing.
+    /// The network splits into new random groups repeatedly until healing.
     Flapping {
-        /// How long each lasts, from this range.
+        /// The duration of each partition.
         every_ms: [u64; 2],
     },
-    /// Messages of these views reach only nodes of the same part, drawn for each view.
+    /// Each view has a random partition that applies to the messages of that view.
     PartitionViews {
         /// The first view.
         from: u64,
-        /// The view after the last one.
+        /// The first view without a partition.
         to: u64,
     },
-    /// A node loses something while it is down.
+    /// A node loses storage while it is down.
     Lose {
-        /// Who.
+        /// The affected nodes.
         #[serde(default)]
         who: Target,
-        /// What.
+        /// The lost storage.
         what: Storage,
-        /// When, from this range.
+        /// The start time.
         at_ms: [u64; 2],
-        /// For how long it is down, from this range.
+        /// The duration of the fault.
         down_ms: [u64; 2],
     },
-    /// A node gets back an old copy of its disks. Nobody can see that on its disks, so it counts among the faulty.
+    /// A node restores an old copy of its disks. The disks do not reveal the rollback, so the node counts as
+    /// faulty.
     Restore {
-        /// Who.
+        /// The affected nodes.
         #[serde(default)]
         who: Target,
-        /// What: the record, or everything.
+        /// The restored storage: the record or all storage.
         what: Storage,
-        /// When the copy is made, from this range.
+        /// The time of the copy.
         copy_ms: [u64; 2],
-        /// When it is put back, from this range.
+        /// The time of the restore.
         at_ms: [u64; 2],
-        /// For how long it is down, from this range.
+        /// The duration of the fault.
         down_ms: [u64; 2],
     },
     /// A second process with the same key and a copy of the disks is started.
     Twin {
-        /// Of whom.
+        /// The affected nodes.
         #[serde(default)]
         who: Target,
-        /// When, from this range.
+        /// The start time.
         at_ms: [u64; 2],
     },
     /// Syncs take longer.
     SlowDisk {
-        /// Who.
+        /// The affected nodes.
         #[serde(default)]
         who: Target,
-        /// How many times.
+        /// The slowdown factor.
         times: u64,
     },
     /// Executing takes longer.
     SlowExecutor {
-        /// Who.
+        /// The affected nodes.
         #[serde(default)]
         who: Target,
-        /// How many times.
+        /// The slowdown factor.
         times: u64,
     },
-    /// Clocks that stand wrong and drift, in µs and µs per second, at most.
+    /// All clocks get a random offset and drift.
     Drift {
-        /// How wrong at most.
+        /// The maximum offset.
         offset_us: i64,
-        /// How much more in each second at most.
+        /// The maximum drift per second.
         rate_us: i64,
     },
     /// A clock jumps until healing.
     Jump {
-        /// Whose.
+        /// The affected nodes.
         #[serde(default)]
         who: Target,
-        /// When, from this range.
+        /// The start time.
         at_ms: [u64; 2],
-        /// By how much at most, to either side.
+        /// The maximum jump in either direction.
         by_ms: i64,
     },
-    /// All clocks are wrong together, as after a faulty time server: ahead by so much, and right again later.
+    /// All clocks jump ahead together and are corrected later, as with a faulty time server.
     Leap {
-        /// When, from this range.
+        /// The start time.
         at_ms: [u64; 2],
-        /// For how long, from this range.
+        /// The duration of the fault.
         for_ms: [u64; 2],
-        /// By how much.
+        /// The size of the jump.
         by_ms: i64,
     },
-    /// A write fails: the process must end. It is started again later.
+    /// A write fails, so the process must halt. The node restarts later.
     StorageError {
-        /// Where.
+        /// The affected nodes.
         #[serde(default)]
         who: Target,
-        /// When, from this range.
+        /// The start time.
         at_ms: [u64; 2],
-        /// For how long it is down, from this range.
+        /// The duration of the fault.
         down_ms: [u64; 2],
     },
-    /// The executor of a node comes to another result, from this height on.
+    /// A node's executor computes wrong results.
     SplitResult {
-        /// Whose.
+        /// The affected nodes.
         #[serde(default)]
         who: Target,
-        /// From which height on.
+        /// The first height with a wrong result.
         height: u64,
     },
     /// The validators change.
     Reconfigure {
-        /// How.
+        /// The kind of change.
         change: Change,
-        /// When the transaction is submitted, from this range.
+        /// The time at which the transaction is submitted.
         at_ms: [u64; 2],
     },
-    /// Keys run in two processes at once from the start, and who hears whom is laid down view by view.
+    /// Some keys run in two processes from the start, with a network partition for each view.
     Twins {
-        /// How many keys.
+        /// The number of duplicated keys.
         count: usize,
         /// The first view with a partition.
         first: u64,
-        /// How many views have one.
+        /// The number of partitioned views.
         depth: u64,
-        /// How long a partition lasts after the first node entered its view, from this range.
+        /// The duration of a partition, counted from the first entry into its view.
         hold_ms: [u64; 2],
-        /// The seed numbers the partitions instead of drawing them.
+        /// Whether the seed enumerates the schedules instead of drawing one.
         #[serde(default)]
         exhaustive: bool,
     },
-    /// A node lies, by the behaviour of this name.
+    /// A node runs a Byzantine behaviour.
     Byzantine {
-        /// Who.
+        /// The affected nodes.
         #[serde(default)]
         who: Target,
-        /// How.
+        /// The name of the behaviour.
         behaviour: String,
     },
 }

@@ -1,14 +1,14 @@
-//! Faults drawn from the seed, within what the protocol promises to survive.
+//! Generates random faults within the protocol's fault model.
 //!
-//! At most f nodes are faulty at a time in a way that counts among the f (lost or rolled-back disks, another result);
-//! the network and power cuts may be as bad as they like until everything heals.
+//! At most f nodes are Byzantine, lose or roll back storage, or compute wrong results. Network faults and
+//! power cuts are unlimited until healing.
 
 use cybermesh_fixtures::rng::Rng;
 
 use super::{Fault, Plan, Storage, Target};
 use crate::byzantine::BEHAVIOURS;
 
-/// Fills a plan whose faults are left to the seed.
+/// Adds random link settings and faults to a plan.
 pub fn generate(plan: &mut Plan, n: usize, rng: &mut Rng) {
     draw_links(plan, rng);
     for _ in 0..rng.between(1, 4) {
@@ -43,7 +43,7 @@ fn draw_links(plan: &mut Plan, rng: &mut Rng) {
     }
 }
 
-/// What touches no promise of the disks: any number of nodes.
+/// Draws a fault that preserves synced data and may therefore affect any number of nodes.
 fn draw_benign(heal_ms: u64, rng: &mut Rng) -> Fault {
     let at_ms = [200, heal_ms.saturating_sub(500).max(200)];
     let down_ms = [50, 2_000];
@@ -60,12 +60,12 @@ fn draw_benign(heal_ms: u64, rng: &mut Rng) -> Fault {
     }
 }
 
-/// What makes a node one of the f.
+/// Draws a fault that counts against f.
 fn draw_counted(heal_ms: u64, rng: &mut Rng) -> Fault {
     let at_ms = [500, heal_ms.saturating_sub(500).max(500)];
     let down_ms = [100, 1_500];
     if rng.chance(0.5) {
-        // The first two are no liars.
+        // The first two behaviours, `honest` and `mute`, are skipped.
         let behaviour = rng.pick(&BEHAVIOURS[2..]).0.to_owned();
         return Fault::Byzantine { who: Target::Any, behaviour };
     }

@@ -4,7 +4,7 @@ use super::Plan;
 
 macro_rules! plans {
     ($($name:literal),+ $(,)?) => {
-        /// Name and text, in the order of the table.
+        /// The name and TOML text of each plan, in the order of the result table.
         const TEXTS: &[(&str, &str)] =
             &[$(($name, include_str!(concat!("../../plans/", $name, ".toml")))),+];
     };
@@ -89,7 +89,7 @@ pub fn all() -> Result<Vec<Plan>, String> {
     TEXTS.iter().map(|(name, text)| parse(name, text)).collect()
 }
 
-/// The plan of this name, or in this file.
+/// Returns the built-in plan `name`, or else reads `name` as a file path.
 pub fn named(name: &str) -> Result<Plan, String> {
     if let Some((name, text)) = TEXTS.iter().find(|(known, _)| *known == name) {
         return parse(name, text);

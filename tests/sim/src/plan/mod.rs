@@ -1,7 +1,7 @@
-//! Plans: what a run is made of, in words that a person can write down.
+//! Plans: TOML descriptions of a cluster, its load and its faults.
 //!
-//! A plan and a seed name one run. Everything that a plan leaves open (which node, which moment) is drawn from the
-//! seed. Times are virtual, in ms unless their name says µs.
+//! A plan and a seed determine a run. The seed selects all values that the plan leaves open, such as nodes
+//! and times. All times are virtual, and a field's suffix gives its unit.
 
 mod fault;
 mod generate;
@@ -15,25 +15,25 @@ pub use fault::{Change, Fault, Storage, Target};
 pub use generate::generate;
 pub use library::{all, named};
 
-/// A plan.
+/// The description of a run.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Plan {
-    /// Its name; that of its file.
+    /// The name of the plan, which matches its file name.
     pub name: String,
-    /// What it shows.
+    /// A one-line description.
     pub about: String,
-    /// Numbers of validators; one is drawn.
+    /// The possible numbers of validators, of which the seed selects one.
     pub nodes: Vec<usize>,
     /// Nodes that may join later.
     #[serde(default)]
     pub spares: usize,
-    /// When everything heals: links are good and every node that can be is up.
+    /// The time of healing, when network faults end and crashed nodes restart.
     pub heal_ms: u64,
-    /// The longest that a run takes after healing before it counts as stuck.
+    /// The time allowed after healing before the run counts as stuck.
     #[serde(default = "default_patience_ms")]
     pub patience_ms: u64,
-    /// Whether faults are drawn from the seed, beside those listed.
+    /// Whether random faults are added to the listed faults.
     #[serde(default)]
     pub generate: bool,
     /// The network before healing.
@@ -45,25 +45,25 @@ pub struct Plan {
     /// The executor.
     #[serde(default)]
     pub executor: Executor,
-    /// What clients do.
+    /// The client load.
     #[serde(default)]
     pub load: Load,
     /// Settings of the cores that differ from the defaults.
     #[serde(default)]
     pub core: Settings,
-    /// What goes wrong.
+    /// The faults to inject.
     #[serde(default)]
     pub faults: Vec<Fault>,
     /// Bounds of properties.
     #[serde(default)]
     pub bounds: Bounds,
-    /// What must really have happened for a run to count.
+    /// The minimum activity for a run to count.
     #[serde(default)]
     pub expect: Expect,
 }
 
 impl Plan {
-    /// Whether the seed numbers all schedules of some kind: each of them counts, however short.
+    /// Returns whether the seeds enumerate schedules. Every such run counts, even with few decisions.
     #[must_use]
     pub fn is_exhaustive(&self) -> bool {
         self.faults.iter().any(|fault| matches!(fault, Fault::Twins { exhaustive: true, .. }))
@@ -78,17 +78,17 @@ const fn default_patience_ms() -> u64 {
 #[derive(Clone, Debug, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Links {
-    /// The least that a message takes, drawn for each link from this range, in µs.
+    /// The range from which each link's base latency is drawn.
     pub base_us: [u64; 2],
-    /// At most so much more for each message, in µs: this reorders.
+    /// The maximum extra latency per message, which reorders messages.
     pub jitter_us: u64,
-    /// The probability of a spike.
+    /// The probability of a latency spike.
     pub spike: f64,
-    /// How long a spike is, in µs.
+    /// The maximum extra latency of a spike.
     pub spike_us: u64,
     /// The probability that a message is lost.
     pub loss: f64,
-    /// The probability that it arrives twice.
+    /// The probability that a message arrives twice.
     pub duplicate: f64,
     /// Bytes per second of a link.
     pub bytes_per_s: u64,
@@ -108,17 +108,17 @@ impl Default for Links {
     }
 }
 
-/// How long the syncs of the three places take, in µs.
+/// The latency ranges of storage and signing.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Disk {
-    /// The safety record.
+    /// The sync time of the safety record.
     pub safety_us: [u64; 2],
-    /// The payload store.
+    /// The sync time of the payload store.
     pub payload_us: [u64; 2],
-    /// The state store.
+    /// The sync time of the state store.
     pub state_us: [u64; 2],
-    /// How long the signer takes, in µs.
+    /// The time to sign a statement.
     pub sign_us: [u64; 2],
 }
 
@@ -132,11 +132,11 @@ impl Default for Disk {
 #[derive(Clone, Debug, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Executor {
-    /// How long a block takes, in µs.
+    /// The time to execute a block.
     pub delay_us: [u64; 2],
-    /// How long the check of a batch or of an item takes, in µs.
+    /// The time to verify a batch or an item.
     pub check_us: [u64; 2],
-    /// For how many heights a validator is quarantined; 100 at least.
+    /// The length of a quarantine in heights, at least 100.
     pub quarantine_heights: u64,
 }
 
@@ -146,27 +146,28 @@ impl Default for Executor {
     }
 }
 
-/// What clients do.
+/// The client load.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Load {
-    /// When it begins.
+    /// The start of the load.
     pub from_ms: u64,
-    /// When it ends; 0 means one second after healing.
+    /// The end of the load, or 0 for one second after healing.
     pub until_ms: u64,
-    /// Mean pause between two transactions. Two or three blocks come of each: more of them make a run longer, not richer.
+    /// The mean interval between transactions. Each transaction causes two or three blocks, so a higher rate
+    /// mainly makes runs slower.
     pub every_ms: u64,
-    /// Of a hundred transactions, so many set a due time.
+    /// The percentage of transactions that set a due time.
     pub due_percent: u64,
-    /// How far ahead due times lie.
+    /// The delay until such a due time.
     pub due_ms: [u64; 2],
     /// The payload of every third event of a producer; 8 KiB at most.
     pub payload_bytes: usize,
-    /// So many events of 1 KB does one producer send to every node four times a second, beside all that others send.
+    /// The number of extra 1 KB events that one producer sends to every node, four times per second.
     pub flood: u64,
-    /// The bytes of events that a node takes until they are final; 0 means as many as the running one.
+    /// The mempool's capacity for events that are not final, or 0 for the production default.
     pub pool_bytes: u64,
-    /// After how long a client tries another node.
+    /// The delay before a client tries another node.
     pub retry_ms: u64,
 }
 
@@ -190,17 +191,18 @@ impl Default for Load {
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Settings {
-    /// K.
+    /// The ordering bound K of R14.
     pub anchor_lag: Option<u32>,
-    /// Settings of the pace, in ms.
+    /// The view timeout with pending work.
     pub base_ms: Option<u64>,
-    /// The same while idle.
+    /// The view timeout without pending work.
     pub base_idle_ms: Option<u64>,
     /// The cap of timeouts.
     pub timeout_max_ms: Option<u64>,
-    /// When a leader proposes an empty block although nothing waits for one.
+    /// The delay before an idle leader proposes an empty block.
     pub idle_block_ms: Option<u64>,
-    /// The chance in percent that something waits on a node's bus; each node draws it whenever its work begins or ends.
+    /// The probability, in percent, that a node's bus needs further blocks. A node draws again whenever it
+    /// gains or runs out of payload.
     pub unsettled_percent: Option<u64>,
 }
 
@@ -208,20 +210,20 @@ pub struct Settings {
 #[derive(Clone, Debug, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Bounds {
-    /// Views until a decision after healing, beyond 2f + 6.
+    /// The views allowed for the first decision after healing, in addition to 2f + 6.
     pub progress_views_more: u64,
-    /// Views until a batch of an honest author is in a block, beyond 3n. `None`: not asked.
+    /// The views allowed for ordering an honest batch, in addition to 3n. `None` disables the check.
     pub inclusion_views_more: Option<u64>,
-    /// How many heights a node may apply beyond what was certified anywhere when it last certified something itself.
-    /// `None`: not asked.
+    /// The heights that a node may apply above the cluster's certified height at the time of the node's last
+    /// certificate. `None` disables the check.
     pub uncertified_most: Option<u64>,
-    /// The most heights of a run: no blocks are made without need.
+    /// The maximum height of a run, which detects unnecessary blocks.
     pub heights_most: Option<u64>,
     /// Whether each validator must have led its share of the decided blocks.
     pub fair: bool,
     /// Whether every equivocation that an honest node saw must end as evidence.
     pub evidence: bool,
-    /// Whether the liveness properties are asked for at all.
+    /// Whether the liveness properties are checked.
     pub live: bool,
 }
 
@@ -239,13 +241,13 @@ impl Default for Bounds {
     }
 }
 
-/// What must really have happened.
+/// The minimum activity for a run to count.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Expect {
-    /// So many heights were decided.
+    /// The minimum number of decided heights.
     pub decisions: u64,
-    /// Injections by kind, at least so many.
+    /// The minimum number of injections of each kind.
     pub injected: BTreeMap<String, u64>,
 }
 
@@ -254,10 +256,10 @@ impl Plan {
     pub fn parse(text: &str) -> Result<Self, String> {
         let plan: Self = toml::from_str(text).map_err(|error| error.to_string())?;
         let sized = !plan.nodes.is_empty() && plan.nodes.iter().all(|n| (4..=31).contains(n));
-        if sized { Ok(plan) } else { Err(format!("plan {}: 4 to 31 nodes", plan.name)) }
+        if sized { Ok(plan) } else { Err(format!("plan {}: the number of nodes must be 4 to 31", plan.name)) }
     }
 
-    /// When clients stop.
+    /// Returns the time at which the load ends.
     #[must_use]
     pub fn load_until_ms(&self) -> u64 {
         if self.load.until_ms == 0 { self.heal_ms + 1_000 } else { self.load.until_ms }

@@ -1,4 +1,4 @@
-//! What nodes think of each other and of themselves: nobody honest is blamed, refused, fenced or halted without cause.
+//! Checks that no honest node is accused, refused, fenced or halted without cause.
 
 use cybermesh_consensus::{Alarm, Halt, Misbehaviour};
 use cybermesh_proto::TimeUs;
@@ -23,7 +23,7 @@ impl Checker {
     }
 
     /// A process started.
-    pub fn started(&mut self, node: u32, _life: u32) {
+    pub fn started(&mut self, node: u32, _incarnation: u32) {
         self.failed_storage.remove(&node);
         self.starts_to_certify(node);
     }
@@ -41,10 +41,10 @@ impl Checker {
         }
     }
 
-    /// After a storage error a node must stop at once: it never comes so far as to act again.
+    /// Checks that a node halts immediately after a storage error.
     pub fn check_halted(&mut self, node: u32, is_up: bool) {
         if is_up && self.failed_storage.contains(&node) {
-            self.violation(node, "storage-error-halts", "it goes on after a failed write");
+            self.violation(node, "storage-error-halts", "the node kept running after a failed write");
         }
     }
 
@@ -58,27 +58,27 @@ impl Checker {
         };
         self.note(text.to_owned());
         if *alarm == Alarm::SafetyRecordLost && self.honesty(node) == Honesty::Honest {
-            self.violation(node, "no-fence-without-cause", "it believes that it forgot");
+            self.violation(node, "no-fence-without-cause", "the node treats its intact record as lost");
         }
     }
 
-    /// A node counts something against the holder of a key.
+    /// Checks that a report of misbehaviour does not name an honest validator.
     pub fn accused(&mut self, node: u32, key: Option<[u8; 32]>, what: Misbehaviour) {
         self.note(format!("misbehaviour: {what:?}"));
         let Some(key) = key else {
             return;
         };
-        // A clock that jumped dates blocks wrongly without a lie.
+        // An honest node can produce wrong timestamps after a clock jump.
         if what != Misbehaviour::Time && self.key_is_honest(&key) {
             let who = self.keys.iter().position(|one| *one == key).unwrap_or_default();
             self.violation(node, "no-honest-node-is-accused", &format!("{what:?} of n{who}"));
         }
     }
 
-    /// A node refused a packet.
+    /// Checks that a refused packet came from a faulty node.
     pub fn refused(&mut self, node: u32, from: u32, kind: Kind, why: &str) {
         self.note(format!("refused: {kind:?}"));
-        // One that starts anew may not know the keys of an epoch that is long over.
+        // A restarted node may not have the keys of an old epoch.
         let unknown_epoch = why.contains("keys are not known");
         if !unknown_epoch && !self.is_faulty(from) {
             self.violation(node, "nothing-honest-is-refused", &format!("{kind:?} of n{from}: {why}"));

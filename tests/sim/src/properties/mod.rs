@@ -1,8 +1,9 @@
-//! What must hold in every run, checked as it happens and once more at the end.
+//! The safety and liveness properties, checked during each run and at its end.
 //!
-//! The judge sees what nodes do (effects, disks, messages), never what they think. A node is *honest* when its disks
-//! keep what was synced and its code is ours; one that lost its safety record *forgot*, which it must notice; one that
-//! lies, was rolled back, runs twice or computes wrongly is *faulty* and bound by nothing.
+//! The checker observes effects, disks and messages, not the internal decisions of a core. An *honest* node
+//! runs the production code and keeps its synced data. A node that lost its safety record must detect the
+//! loss, and must still satisfy the properties. A *faulty* node is Byzantine, rolled back, duplicated or
+//! computes wrong results, and is exempt.
 
 mod accusations;
 mod batches;
@@ -33,42 +34,42 @@ pub use statements::ClockReading;
 use statements::Slots;
 use uniqueness::Uniqueness;
 
-/// How a run ended.
+/// The overall result of a run.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum RunStatus {
-    /// Every property held.
+    /// No property was violated.
     Pass,
-    /// A safety property was broken.
+    /// A safety property was violated.
     Diverged,
-    /// The cluster did not get on although it should have.
+    /// A liveness property was violated.
     NoProgress,
 }
 
-/// A broken property.
+/// A violated property.
 #[derive(Clone, Debug)]
 pub struct Violation {
-    /// Safety or progress.
+    /// Whether the property concerns safety or liveness.
     pub status: RunStatus,
     /// The property's name.
     pub property: &'static str,
-    /// Who broke it.
+    /// The node that violated the property, if known.
     pub node: Option<u32>,
-    /// What was seen.
+    /// A description of the violation.
     pub detail: String,
 }
 
-/// What a node is.
+/// The fault class of a node.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Honesty {
-    /// Its disks keep what was synced, and its code is ours.
+    /// The node runs the production code and keeps its synced data.
     Honest,
-    /// The same, but it lost its safety record.
+    /// The node is honest but lost its safety record.
     LostRecord,
-    /// Anything may come from it.
+    /// The node may behave arbitrarily.
     Faulty,
 }
 
-/// The judge of a run.
+/// The property checker of a run.
 #[derive(Debug)]
 pub struct Checker {
     honesty: Vec<Honesty>,
@@ -76,11 +77,11 @@ pub struct Checker {
     bounds: Bounds,
     scheme: Rc<dyn SignScheme>,
     first_violation: Option<Violation>,
-    /// Whose storage was made to fail.
+    /// The nodes with an injected storage error.
     failed_storage: BTreeSet<u32>,
-    /// Whose clock jumped.
+    /// The nodes whose clock jumped.
     jumped: BTreeSet<u32>,
-    /// The readings of the clocks right after all of them had jumped together.
+    /// The clock reading just after all clocks jumped together.
     leapt: Option<TimeUs>,
     chain: Chain,
     slots: Slots,
@@ -90,12 +91,12 @@ pub struct Checker {
     payload: Payload,
     batches: Batches,
     progress: Progress,
-    /// Alarms and blames by name, for the table.
+    /// The counts of alarms, refusals and misbehaviour reports, for the result table.
     pub noted: BTreeMap<String, u64>,
 }
 
 impl Checker {
-    /// A judge of nodes with these keys, of which the first `n` are validators.
+    /// Creates a checker for nodes with these keys. The first `n` nodes are validators.
     #[must_use]
     pub fn new(keys: Vec<[u8; 32]>, n: usize, bounds: Bounds, setup: &Setup) -> Self {
         Self {
@@ -119,19 +120,19 @@ impl Checker {
         }
     }
 
-    /// A further node, with the key of another one: a twin.
+    /// Registers a twin, which shares the key of another node.
     pub fn add_node(&mut self, key: [u8; 32]) {
         self.keys.push(key);
         self.honesty.push(Honesty::Faulty);
     }
 
-    /// Says what a node is; it never gets better.
+    /// Raises a node's fault class. The class never decreases.
     pub fn set_honesty(&mut self, node: u32, honesty: Honesty) {
         let place = &mut self.honesty[node as usize];
         *place = (*place).max(honesty);
     }
 
-    /// What a node is.
+    /// Returns a node's fault class.
     #[must_use]
     pub fn honesty(&self, node: u32) -> Honesty {
         self.honesty[node as usize]
@@ -141,26 +142,26 @@ impl Checker {
         self.honesty(node) == Honesty::Faulty
     }
 
-    /// Whether every node with this key is honest, or forgot at most.
+    /// Returns whether no node with this key is faulty.
     pub(crate) fn key_is_honest(&self, key: &[u8; 32]) -> bool {
         let mut nodes = self.keys.iter().zip(&self.honesty).filter(|(one, _)| *one == key);
         nodes.all(|(_, honesty)| *honesty != Honesty::Faulty)
     }
 
-    /// The first broken property.
+    /// Returns the first violation.
     #[must_use]
     pub fn first_violation(&self) -> Option<&Violation> {
         self.first_violation.as_ref()
     }
 
-    /// A node broke a safety property; the faulty may.
+    /// Reports a safety violation, unless the node is faulty.
     pub fn violation(&mut self, node: u32, property: &'static str, what: &str) {
         if !self.is_faulty(node) {
             self.report(RunStatus::Diverged, property, Some(node), what.to_owned());
         }
     }
 
-    /// A property is broken.
+    /// Records a violation if it is the first of the run.
     pub fn report(&mut self, status: RunStatus, property: &'static str, node: Option<u32>, what: String) {
         if self.first_violation.is_none() {
             self.first_violation = Some(Violation { status, property, node, detail: what });

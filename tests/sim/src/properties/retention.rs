@@ -1,4 +1,4 @@
-//! What a node keeps in mind: the newest certificates it was shown, and that it forgot, for as long as that matters.
+//! Checks that a node retains its newest QC and its recovery state, and that its memory stays bounded.
 
 use std::collections::BTreeMap;
 
@@ -8,17 +8,17 @@ use cybermesh_proto::{Epoch, View};
 
 use super::Checker;
 
-/// 18 views of statements are kept: one behind the present one, and 16 ahead.
+/// A core keeps statements of the previous view, the current view and 16 future views.
 const VIEWS_KEPT: usize = 18;
-/// 4 kinds of statements at most in a view: proposal, vote, timeout, and one to spare.
+/// The statements allowed per validator and view: a proposal, a vote, a timeout and one spare.
 const KINDS: usize = 4;
 
-/// Views of the newest QC that each node was shown in its present incarnation, by epoch.
+/// The epoch and view of the newest received QC, by node and incarnation.
 #[derive(Debug, Default)]
 pub(super) struct ReceivedQcs(BTreeMap<(u32, u32), (Epoch, View)>);
 
 impl Checker {
-    /// A message that shows a QC which its receiver must keep (R6), whatever else it thinks of the message.
+    /// Records a QC that the receiver must adopt (R6), even if it ignores the rest of the message.
     pub(super) fn observe_qc(&mut self, node: u32, incarnation: u32, current: Epoch, message: &Message) {
         let qc = match message {
             Message::Timeout(one) => Some(&one.get().high_qc),
@@ -31,9 +31,9 @@ impl Checker {
         }
     }
 
-    /// How much a core holds, in an epoch of n validators: whatever is sent to it, the bounds of its memory hold.
+    /// Checks the sizes of a core's collections in an epoch of `n` validators.
     pub fn loaded(&mut self, node: u32, n: usize, load: Load) {
-        // Execution may lag behind by 4 K, and two answers of blocks more.
+        // Execution may lag by 4K blocks plus two full responses.
         let decided = 4 * self.chain.anchor_lag as usize + 2 * RESPONSE_BLOCKS_MAX;
         let bounds = [
             ("statements", load.statements, VIEWS_KEPT * KINDS * n),
@@ -48,7 +48,7 @@ impl Checker {
         }
     }
 
-    /// A node writes its safety record.
+    /// Checks a safety record that a node writes.
     pub fn recorded(
         &mut self,
         node: u32,
@@ -59,7 +59,8 @@ impl Checker {
     ) {
         let shown = self.shown.0.get(&(node, incarnation)).filter(|shown| shown.0 == record.epoch);
         if let Some((_, view)) = shown.filter(|shown| shown.1 > record.high_qc.view) {
-            let what = format!("was shown a QC of view {view}, records {}", record.high_qc.view);
+            let what =
+                format!("the node received a QC of view {view} but recorded view {}", record.high_qc.view);
             self.violation(node, "the-newest-certificate-is-kept", &what);
         }
         let key = self.keys[node as usize];
@@ -68,7 +69,10 @@ impl Checker {
             && record.state == RecordState::Fenced
             && record.fence < view
         {
-            let what = format!("fence {}, and it signed in view {view} before it forgot", record.fence);
+            let what = format!(
+                "the fence is {}, but the node signed in view {view} before losing its record",
+                record.fence
+            );
             self.violation(node, "fence-covers-signed-views", &what);
         }
         let Some(before) = before.filter(|before| before.state != RecordState::Intact) else {
@@ -77,12 +81,15 @@ impl Checker {
         if record.state != RecordState::Intact {
             return;
         }
-        // R15: only an executed block of this epoch above the fence ends it, never another epoch.
+        // R15: only an executed block above the fence and in the same epoch lifts the fence.
         let ends = before.state == RecordState::Fenced
             && record.epoch == before.epoch
             && executed.is_some_and(|(epoch, view)| epoch == before.epoch && view > before.fence);
         if !ends {
-            let what = format!("the mark goes: fence {}, {:?} before", before.fence, before.state);
+            let what = format!(
+                "the record became intact too early: fence {}, previous state {:?}",
+                before.fence, before.state
+            );
             self.violation(node, "fence-is-not-lifted-early", &what);
         }
     }

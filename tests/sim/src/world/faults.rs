@@ -1,4 +1,4 @@
-//! Faults: what a plan says is drawn from the seed here, and done when its time comes.
+//! Schedules the faults of a plan and injects them.
 
 use std::rc::Rc;
 
@@ -9,16 +9,16 @@ use crate::node::Node;
 use crate::plan::{Fault, Storage, Target};
 use crate::properties::Honesty;
 
-/// Who was drawn already.
+/// The nodes that already have a fault.
 #[derive(Default)]
 struct DrawnNodes(Vec<u32>);
 
 impl World {
-    /// Draws what the plan leaves open and puts it into the queue.
+    /// Draws the nodes and times of all faults, and queues the injections.
     pub(super) fn plan_faults(&mut self) {
         let mut drawn = DrawnNodes::default();
         let faults = self.env.plan.faults.clone();
-        // Those that count among the f draw first, so that no node is drawn twice while others are left.
+        // Faults that count against f draw first, so that they get distinct nodes.
         let (counted, others): (Vec<_>, Vec<_>) = faults.into_iter().partition(counts);
         counted.into_iter().chain(others).for_each(|fault| self.plan_fault(fault, &mut drawn));
     }
@@ -111,7 +111,7 @@ impl World {
         }
     }
 
-    /// Faults that make their node one of the f.
+    /// Schedules a fault that counts against f.
     fn plan_counted(&mut self, fault: Fault, drawn: &mut DrawnNodes) {
         match fault {
             Fault::Lose { who, what, at_ms, down_ms } => {
@@ -151,14 +151,14 @@ impl World {
                 for node in self.draw(&who, drawn) {
                     self.env.checker.set_honesty(node, Honesty::Faulty);
                     self.nodes[node as usize].behaviour = behaviour(&name);
-                    assert!(self.nodes[node as usize].behaviour.is_some(), "no behaviour {name}");
+                    assert!(self.nodes[node as usize].behaviour.is_some(), "unknown behaviour {name}");
                 }
             }
             _ => {}
         }
     }
 
-    /// Which node and which effect follow from the seed alone, so that a sweep visits all of them.
+    /// Derives the node and the effect directly from the seed, so that a sweep covers all combinations.
     fn plan_crash_points(&mut self, first: u64, span: u64, down_ms: [u64; 2], times: u64) {
         let n = self.env.n as u64;
         let (node, effect) = (self.env.seed % n, first + (self.env.seed / n) % span.max(1));
@@ -207,7 +207,7 @@ impl World {
         };
         let number = self.nodes.len() as u32;
         let mut twin = Node::new(number, key, signer);
-        twin.stopped = true; // Until its time comes.
+        twin.stopped = true; // The twin starts later.
         self.nodes.push(twin);
         self.env.keys.push(key);
         self.env.checker.add_node(key);
@@ -215,7 +215,7 @@ impl World {
         number
     }
 
-    /// Does what was planned.
+    /// Performs a scheduled injection.
     pub(super) fn apply_injection(&mut self, injection: Injection) {
         self.env.trace.line(self.env.now, None, || format!("{injection:?}"));
         self.env.trace.note([6, self.env.now]);
@@ -257,7 +257,7 @@ impl World {
                 self.nodes[node as usize].clock_us.0 += by;
             }
             Injection::KillThenCut(node, down) => {
-                // It writes a record for each view: soon again.
+                // The node writes a record in every view, so a retry soon hits a write.
                 if !self.nodes[node as usize].kill(&mut self.env, down.max(1)) && !self.env.healed {
                     self.env.after(100, Event::Injection(Injection::KillThenCut(node, down)));
                 }
@@ -340,9 +340,9 @@ impl World {
         self.env.after(1, Event::Start(twin));
     }
 
-    /// Everything heals: links are good, clocks are right, machines are fast, and who is down comes up.
+    /// Restores links, clocks and machine speeds, and restarts the crashed nodes.
     pub(super) fn heal(&mut self) {
-        self.env.trace.line(self.env.now, None, || "everything heals".to_owned());
+        self.env.trace.line(self.env.now, None, || "all temporary faults end".to_owned());
         self.env.healed = true;
         self.env.net.heal();
         self.env.checker.heal();

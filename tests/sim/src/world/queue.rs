@@ -1,9 +1,10 @@
-//! The queue of events: by time, and within one moment by the order in which they were put in.
+//! The event queue, ordered by time and then by insertion.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-/// A queue of events. What is sorted is small: time, number, and the shelf where the event lies.
+/// A priority queue of events. The heap contains only times, serial numbers and slot indexes, so large events
+/// never move.
 pub struct Queue<E> {
     order: BinaryHeap<Reverse<(u64, u64, usize)>>,
     events: Vec<Option<E>>,
@@ -18,7 +19,7 @@ impl<E> Default for Queue<E> {
 }
 
 impl<E> Queue<E> {
-    /// Puts an event in.
+    /// Schedules an event.
     pub fn put(&mut self, at: u64, event: E) {
         let slot = self.free.pop().unwrap_or_else(|| {
             self.events.push(None);
@@ -29,7 +30,7 @@ impl<E> Queue<E> {
         self.number += 1;
     }
 
-    /// Takes the next one out, with its time.
+    /// Removes the earliest event and returns it with its time.
     pub fn take(&mut self) -> Option<(u64, E)> {
         let Reverse((at, _, slot)) = self.order.pop()?;
         self.free.push(slot);

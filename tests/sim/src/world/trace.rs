@@ -1,13 +1,13 @@
-//! What happened: a hash over all of it, and on demand lines that a person reads.
+//! The trace of a run: a hash of all events, and optional readable lines.
 //!
-//! **Promise**: two runs of one plan and seed give the same hash; the lines are no part of it.
+//! The same plan and seed always give the same hash. The lines do not affect the hash.
 
 use core::fmt;
 
 use cybermesh_proto::Digest;
 use sha2::{Digest as _, Sha256};
 
-/// 200,000 lines are kept at most, the newest.
+/// The maximum number of lines. A full trace drops its older half.
 const LINES_MAX: usize = 200_000;
 
 /// The trace of a run.
@@ -18,18 +18,18 @@ pub struct Trace {
 }
 
 impl Trace {
-    /// A trace, with lines or without.
+    /// Creates a trace, which keeps lines if `readable` is set.
     #[must_use]
     pub fn new(readable: bool) -> Self {
         Self { hash: Sha256::new(), lines: readable.then(Vec::new) }
     }
 
-    /// Something happened: numbers that say what.
+    /// Adds the numeric description of an event to the hash.
     pub fn note<const N: usize>(&mut self, what: [u64; N]) {
         self.hash.update(what.map(u64::to_le_bytes).as_flattened());
     }
 
-    /// A line, made only if somebody reads it.
+    /// Adds a line. `text` is called only if the trace is readable.
     pub fn line(&mut self, now: u64, node: Option<u32>, text: impl FnOnce() -> String) {
         let Some(lines) = &mut self.lines else {
             return;
@@ -47,7 +47,7 @@ impl Trace {
         self.lines.as_deref().unwrap_or_default()
     }
 
-    /// The hash over everything.
+    /// Returns the hash of all events so far.
     #[must_use]
     pub fn hash(&self) -> Digest {
         Digest::new(self.hash.clone().finalize().into())
