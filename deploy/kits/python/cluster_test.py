@@ -1,8 +1,8 @@
-"""The examples against a cluster of `cybermesh dev`, started by the very lines that they and the README show.
+"""Tests the examples against a `cybermesh dev` cluster, using the exact commands shown in the README.
 
-    python cluster_test.py FOLDER        # the folder that holds the program `cybermesh`
+    python cluster_test.py FOLDER      # the folder that contains the `cybermesh` program
 
-Prints a line for each check, and at the end `N passed, M failed`.
+Prints one line for each check, then `N passed, M failed`.
 """
 
 import json
@@ -21,19 +21,19 @@ from unittest.mock import patch
 from urllib.request import urlopen
 
 from cybermesh.kafka import follow
-from cybermesh.records import COMMITS, GAP, NEXT, Records
+from cybermesh.records import COMMITS, GAP, NEXT, RecordVerifier
 from cybermesh.rules import POLICY, load_rules
 from cybermesh.schema import decode_canonical
 from cybermesh.state import StateProof
-from kafka_test import HERE, _publish, same
+from kafka_test import HERE, _publish, assert_equal
 
-# Two minutes for anything: a loaded machine is no failure, a standstill is.
-PATIENCE_S = 120
+# The timeout is generous, so that a hang fails the test but a loaded machine does not.
+TIMEOUT_S = 120
 
 
 @contextmanager
 def running(line: str, **options):
-    """A shell line that runs in the kit's folder until the block ends."""
+    """Runs a shell command in the kit's folder until the `with` block ends."""
     with subprocess.Popen(line, shell=True, cwd=HERE, start_new_session=True, **options) as process:
         try:
             yield process
@@ -41,18 +41,18 @@ def running(line: str, **options):
             os.killpg(process.pid, signal.SIGKILL)
 
 
-def until(what: str, holds) -> None:
-    deadline = time.monotonic() + PATIENCE_S
-    while not holds():
+def until(what: str, condition) -> None:
+    deadline = time.monotonic() + TIMEOUT_S
+    while not condition():
         if time.monotonic() > deadline:
-            raise AssertionError(f"waited in vain for {what}")
+            raise AssertionError(f"timed out waiting for {what}")
         time.sleep(0.1)
 
 
 def shown(example: str) -> str:
-    """The command at the head of an example."""
+    """Returns the command in an example's docstring, which the README must also contain."""
     line = (HERE / "examples" / example).read_text(encoding="utf-8").splitlines()[2]
-    same(line in (HERE / "README.md").read_text(encoding="utf-8"), True)
+    assert_equal(line in (HERE / "README.md").read_text(encoding="utf-8"), True)
     return line
 
 
@@ -69,43 +69,43 @@ class Cluster:
 
     def rule(self, verb: str, address: str, *options: str) -> None:
         command = ["cybermesh", "rule", verb, address, "--reason", "test", *options]
-        same(subprocess.run(command, stdout=subprocess.DEVNULL, check=False).returncode, 0)
+        assert_equal(subprocess.run(command, stdout=subprocess.DEVNULL, check=False).returncode, 0)
 
     def get(self, path: str) -> dict:
-        with urlopen(self.nodes[0] + path, timeout=PATIENCE_S) as answer:
+        with urlopen(self.nodes[0] + path, timeout=TIMEOUT_S) as answer:
             return json.load(answer)
 
-    def judged(self) -> list:
-        """The verdicts of a consumer of rules that begins now."""
-        return [read.judged for read in next(follow(self.settings, *self.trust, [POLICY]))]
+    def status(self) -> list:
+        """Returns the record statuses that a new consumer of rules sees."""
+        return [read.status for read in next(follow(self.settings, *self.trust, [POLICY]))]
 
 
 def the_detector_runs_as_shown_with_a_key_of_dev(cluster: Cluster) -> None:
-    same(subprocess.run(shown("detector.py"), shell=True, cwd=HERE, check=False).returncode, 0)
-    until("its finding", lambda: cluster.get("/v1/state/ip/198.51.100.7")["content"])
-    # An empty line neither uses a number nor loses its neighbours.
+    assert_equal(subprocess.run(shown("detector.py"), shell=True, cwd=HERE, check=False).returncode, 0)
+    until("the detector's finding", lambda: cluster.get("/v1/state/ip/198.51.100.7")["content"])
+    # An empty line consumes no sequence number and does not affect the other lines.
     seqs = cluster.home / "producers" / "edge-1.key.seqs"
     before = seqs.read_bytes()
     subprocess.run(shown("detector.py").replace("198.51.100.7", ""), shell=True, cwd=HERE, check=False)
-    same(seqs.read_bytes(), before)
+    assert_equal(seqs.read_bytes(), before)
     line = shown("detector.py").replace("echo 198.51.100.7", "(echo 198.51.100.8; echo)")
-    same(subprocess.run(line, shell=True, cwd=HERE, check=False).returncode, 0)
-    until("the finding before it", lambda: cluster.get("/v1/state/ip/198.51.100.8")["content"])
+    assert_equal(subprocess.run(line, shell=True, cwd=HERE, check=False).returncode, 0)
+    until("the finding before the empty line", lambda: cluster.get("/v1/state/ip/198.51.100.8")["content"])
 
 
-def a_late_agent_loads_the_rules_and_goes_on(cluster: Cluster) -> None:
+def late_agent_loads_the_rules_and_follows_updates(cluster: Cluster) -> None:
     cluster.rule("deny", "203.0.113.1")
-    until("the record of the rule", lambda: cluster.judged() == [NEXT])
-    # This broker keeps 5 MiB of a partition: the proof of the rule expires.
+    until("the record of the rule", lambda: cluster.status() == [NEXT])
+    # The broker retains 5 MiB of a partition, so these records make the rule's proof expire.
     _publish(cluster.settings, [(COMMITS, bytes(900_000))] * 7)
-    same(GAP in cluster.judged(), True)
+    assert_equal(GAP in cluster.status(), True)
     denied = cluster.home / "denied.txt"
     with running(shown("agent.py").replace("denied.txt", str(denied))) as agent:
         until("the agent's file", denied.exists)
-        same(denied.read_text(), "203.0.113.1\n")
+        assert_equal(denied.read_text(), "203.0.113.1\n")
         cluster.rule("deny", "203.0.113.2")
         until("the second rule", lambda: denied.read_text() == "203.0.113.1\n203.0.113.2\n")
-        # A gap while the agent stands still: the record of the lift loses its proof before it is read.
+        # The lift record loses its proof while the agent is stopped, which creates a gap.
         os.killpg(agent.pid, signal.SIGSTOP)
         reads = follow(cluster.settings, *cluster.trust, [POLICY])
         next(reads)
@@ -118,48 +118,48 @@ def a_late_agent_loads_the_rules_and_goes_on(cluster: Cluster) -> None:
         until("the lifted rule", lambda: denied.read_text() == "203.0.113.2\n")
 
 
-def loaded_through(cluster: Cluster, lies, honest=(), records=None):
-    """The addresses that are loaded from one proxy for each lie, and from honest nodes.
+def loaded_through(cluster: Cluster, forgeries, honest=(), records=None):
+    """Loads rules from one malicious proxy for each forgery and from honest nodes, and returns the addresses.
 
-    A lie changes the answer, or returns the pieces of a whole HTTP response.
+    A forgery either modifies the answer or returns the pieces of a complete HTTP response.
     """
 
-    class Liar(BaseHTTPRequestHandler):
+    class MaliciousProxy(BaseHTTPRequestHandler):
         def do_GET(self):
             _, number, path = self.path.split("/", 2)
             with suppress(OSError):
                 answer = cluster.get("/" + path) | {"asked": path}
-                pieces = lies[int(number)](answer)
+                pieces = forgeries[int(number)](answer)
                 self.wfile.writelines(pieces or [b"HTTP/1.0 200 OK\r\n\r\n" + json.dumps(answer).encode()])
 
-    with ThreadingHTTPServer(("127.0.0.1", 0), Liar) as server:
+    with ThreadingHTTPServer(("127.0.0.1", 0), MaliciousProxy) as server:
         Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
-        liars = [f"http://127.0.0.1:{server.server_port}/{number}" for number in range(len(lies))]
-        rules = load_rules(records or Records(*cluster.trust, [POLICY]), [*liars, *honest])
+        proxies = [f"http://127.0.0.1:{server.server_port}/{number}" for number in range(len(forgeries))]
+        rules = load_rules(records or RecordVerifier(*cluster.trust, [POLICY]), [*proxies, *honest])
         server.shutdown()
     return rules and sorted(rule.subject.value for rule in rules.values())
 
 
 def a_lying_node_neither_adds_nor_hides_a_rule(cluster: Cluster) -> None:
-    def loaded(lie, honest=(), heads=None):
-        records = Records(*cluster.trust, [POLICY])
+    def loaded(forgery, honest=(), heads=None):
+        records = RecordVerifier(*cluster.trust, [POLICY])
         records.heads = heads or {}
-        return loaded_through(cluster, [lie], honest, records)
+        return loaded_through(cluster, [forgery], honest, records)
 
     def alter(answer):
         rule = answer["rules"][0]
         rule["proof"] = b64encode(b64decode(rule["proof"]).replace(b"113.2", b"113.9")).decode()
 
     old = cluster.get("/v1/rules?height=1")
-    same(loaded(alter), None)
-    same(loaded(lambda answer: answer.update(heads=old["heads"])), None)
-    same(loaded(lambda answer: answer["proof"].update(certificate=old["proof"]["certificate"])), None)
-    same(loaded(lambda answer: answer.update(old), heads={(POLICY, 0): 1}), None)
-    same(loaded(lambda answer: answer.update(old), cluster.nodes[:2]), ["203.0.113.2"])
-    same(loaded(lambda answer: answer.update(rules=[]), cluster.nodes[:1]), ["203.0.113.2"])
+    assert_equal(loaded(alter), None)
+    assert_equal(loaded(lambda answer: answer.update(heads=old["heads"])), None)
+    assert_equal(loaded(lambda answer: answer["proof"].update(certificate=old["proof"]["certificate"])), None)
+    assert_equal(loaded(lambda answer: answer.update(old), heads={(POLICY, 0): 1}), None)
+    assert_equal(loaded(lambda answer: answer.update(old), cluster.nodes[:2]), ["203.0.113.2"])
+    assert_equal(loaded(lambda answer: answer.update(rules=[]), cluster.nodes[:1]), ["203.0.113.2"])
 
 
-def the_list_of_a_liar_is_not_enough_when_the_honest_node_fails(cluster: Cluster) -> None:
+def load_fails_if_only_a_malicious_node_answers(cluster: Cluster) -> None:
     def hide(answer):
         answer.update(rules=[])
 
@@ -173,15 +173,15 @@ def the_list_of_a_liar_is_not_enough_when_the_honest_node_fails(cluster: Cluster
 
     cluster.rule("deny", "203.0.113.3")
     until("both rules", lambda: len(cluster.get("/v1/rules")["rules"]) == 2)
-    same(loaded_through(cluster, [hide, one_rule_a_page]), ["203.0.113.2", "203.0.113.3"])
+    assert_equal(loaded_through(cluster, [hide, one_rule_a_page]), ["203.0.113.2", "203.0.113.3"])
     for word in ("rules", "height=", "from="):
-        same(loaded_through(cluster, [hide, busy_at(word)]), None)
+        assert_equal(loaded_through(cluster, [hide, busy_at(word)]), None)
 
 
 def a_second_load_never_goes_behind_the_first(cluster: Cluster) -> None:
-    old, records = cluster.get("/v1/rules?height=1"), Records(*cluster.trust, [POLICY])
-    same(bool(load_rules(records, cluster.nodes)), True)
-    same(loaded_through(cluster, [lambda answer: answer.update(old)], records=records), None)
+    old, records = cluster.get("/v1/rules?height=1"), RecordVerifier(*cluster.trust, [POLICY])
+    assert_equal(bool(load_rules(records, cluster.nodes)), True)
+    assert_equal(loaded_through(cluster, [lambda answer: answer.update(old)], records=records), None)
 
 
 def an_endless_answer_does_not_stop_the_load(cluster: Cluster) -> None:
@@ -189,7 +189,7 @@ def an_endless_answer_does_not_stop_the_load(cluster: Cluster) -> None:
 
     def drip(_answer):
         yield b"HTTP/1.0 200 OK\r\nSlow: "
-        for _ in range(5 * PATIENCE_S):
+        for _ in range(5 * TIMEOUT_S):
             if loaded.wait(0.2):
                 return
             yield b"."
@@ -198,7 +198,7 @@ def an_endless_answer_does_not_stop_the_load(cluster: Cluster) -> None:
     with patch("cybermesh.rules.WAIT_S", 2):
         until("the rules", lambda: loaded_through(cluster, [drip], cluster.nodes))
     loaded.set()
-    same(outlasted.is_set(), False)
+    assert_equal(outlasted.is_set(), False)
 
 
 def the_agent_enforces_prefixes_and_their_exceptions(cluster: Cluster) -> None:
@@ -214,15 +214,15 @@ def the_agent_enforces_prefixes_and_their_exceptions(cluster: Cluster) -> None:
 
 
 def main() -> int:
-    """Runs every check, each on the cluster that the one before has left, and gives the exit code."""
+    """Runs all checks in order on one cluster and returns the exit code."""
     folders = os.path.abspath(sys.argv[1]), os.path.dirname(sys.executable), os.environ["PATH"]
     os.environ["PATH"] = os.pathsep.join(folders)
     os.environ.pop("PYTHONPATH", None)
     checks = (
         the_detector_runs_as_shown_with_a_key_of_dev,
-        a_late_agent_loads_the_rules_and_goes_on,
+        late_agent_loads_the_rules_and_follows_updates,
         a_lying_node_neither_adds_nor_hides_a_rule,
-        the_list_of_a_liar_is_not_enough_when_the_honest_node_fails,
+        load_fails_if_only_a_malicious_node_answers,
         a_second_load_never_goes_behind_the_first,
         an_endless_answer_does_not_stop_the_load,
         the_agent_enforces_prefixes_and_their_exceptions,
@@ -231,7 +231,7 @@ def main() -> int:
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
         start = f"cybermesh dev --port 23800 --dir {folder}/cluster"
         with running(start, stdout=subprocess.PIPE, text=True) as dev:
-            same(any("CYBERMESH_HOME" in line for line in dev.stdout), True)
+            assert_equal(any("CYBERMESH_HOME" in line for line in dev.stdout), True)
             cluster = Cluster(Path(folder) / "cluster")
             for check in checks:
                 try:

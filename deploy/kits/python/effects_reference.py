@@ -1,18 +1,18 @@
-"""Compares what an executor did, written down as a trace, with the rules of `docs/effects.md`.
+"""Compares an executor trace with the rules of `docs/effects.md`.
 
     python effects_reference.py TRACE.jsonl     (`-` reads from stdin)
 
-Prints one line. The exit code is 0 if the trace agrees, 1 at the first disagreement, 2 if it can not be read.
+The script prints one line. The exit code is 0 for a match, 1 for a difference and 2 for an unreadable trace.
 """
 
 import sys
 
 from effects.compare import compare
-from effects.trouble import Disagreement, Unreadable
+from effects.errors import Disagreement, TraceError
 
 
 def main(arguments) -> int:
-    """Runs one comparison and gives the exit code."""
+    """Runs one comparison and returns the exit code."""
     if len(arguments) != 1:
         print("usage: effects_reference.py TRACE.jsonl (or - for stdin)", file=sys.stderr)
         return 2
@@ -25,7 +25,7 @@ def main(arguments) -> int:
     except Disagreement as disagreement:
         print(f"disagree: {disagreement}")
         return 1
-    except (OSError, UnicodeDecodeError, Unreadable) as error:
+    except (OSError, UnicodeDecodeError, TraceError) as error:
         print(f"unreadable: {error}")
         return 2
     print(f"agree: {found}")

@@ -1,18 +1,18 @@
-"""Tests the second implementation of the effects.
+"""Tests the reference implementation of the effects.
 
     python effects_test.py
 
-Every function without parameters in one of the modules below is a case; its name says what holds. Prints a
-line for each module and each failure, and at the end `N passed, M failed`.
+Every function without parameters in `MODULES` is a test. The script prints one line for each module and each
+failure, then `N passed, M failed`.
 """
 
 import inspect
 import sys
 import traceback
 
-from effects_tests import asked, automatic, findings, judgements, kinds, page, spellings, traces, windows
+from effects_tests import requested, automatic, findings, verdicts, kinds, specification, subjects, traces, windows
 
-MODULES = (kinds, windows, findings, spellings, judgements, automatic, asked, page, traces)
+MODULES = (kinds, windows, findings, subjects, verdicts, automatic, requested, specification, traces)
 
 
 def cases(module):
@@ -23,7 +23,7 @@ def cases(module):
 
 
 def failure(case):
-    """What is wrong about a case, or None."""
+    """Runs a test and returns its failure message, or None."""
     try:
         case()
     except AssertionError as error:
@@ -34,7 +34,7 @@ def failure(case):
 
 
 def main() -> int:
-    """Runs everything and gives the exit code."""
+    """Runs all tests and returns the exit code."""
     passed = failed = 0
     for module in MODULES:
         found = [(name, failure(case)) for name, case in cases(module)]

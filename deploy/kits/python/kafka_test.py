@@ -1,8 +1,8 @@
-"""The kit against a broker: that of KAFKA_BOOTSTRAP, or the small one inside the stock client.
+"""Tests the kit against the broker in KAFKA_BOOTSTRAP, or against librdkafka's mock broker.
 
     python kafka_test.py
 
-Prints a line for each check, and at the end `N passed, M failed`.
+Prints one line for each check, then `N passed, M failed`.
 """
 
 import io
@@ -41,17 +41,17 @@ FINDING = {
 }
 
 
-def _small_broker():
-    """The one inside the stock client, for as long as the first value lives; and its address."""
+def _mock_broker():
+    """Starts a mock broker. Returns the client that keeps the broker alive, and the broker's address."""
     inner = client.Producer({"test.mock.num.brokers": 1, "log_level": 0})
-    # It makes a topic when somebody asks for it.
+    # The mock broker creates a topic on the first metadata request.
     brokers = [inner.list_topics(topic, 10).brokers for topic, _ in TOPICS][0]
     return inner, "{0.host}:{0.port}".format(*brokers.values())
 
 
 def main() -> int:
-    """Runs every check and gives the exit code."""
-    inner, broker = _small_broker()
+    """Runs every check and returns the exit code."""
+    inner, broker = _mock_broker()
     if "KAFKA_BOOTSTRAP" in os.environ:
         broker = os.environ["KAFKA_BOOTSTRAP"]
         admin = AdminClient({"bootstrap.servers": broker})
@@ -60,9 +60,9 @@ def main() -> int:
     settings, failed = {"bootstrap.servers": broker, "log_level": 0}, 0
     checks = (
         numbers_are_spent_once,
-        a_lost_file_goes_on_above,
-        proven_records_alone_are_given,
-        an_expired_beginning_is_no_secret,
+        lost_seq_file_resumes_above_used_numbers,
+        only_proven_records_are_applied,
+        expired_beginning_is_reported_as_a_gap,
         expired_proofs_and_partitions_are_gaps,
         the_agent_denies,
     )
@@ -79,14 +79,14 @@ def main() -> int:
     return 1 if failed else 0
 
 
-def same(found, expected) -> None:
+def assert_equal(found, expected) -> None:
     """A plain `assert` would be gone under `python -O`."""
     if found != expected:
         raise AssertionError(f"expected {expected}, found {found}")
 
 
 def numbers_are_spent_once(settings: dict, folder: Path) -> None:
-    """Streams count from 1 without a hole, whoever opens the file; aborted transactions spend numbers."""
+    """Streams count from 1 without holes across producers, and aborted transactions consume numbers."""
     sent = {}
 
     def send(producer, count: int) -> None:
@@ -101,7 +101,7 @@ def numbers_are_spent_once(settings: dict, folder: Path) -> None:
 
     first = producer()
     send(first, 20)
-    same(first.flush(), 0)
+    assert_equal(first.flush(), 0)
     second = producer(**{"transactional.id": "kit-test"})
     second.kafka.init_transactions(30)
     second.kafka.begin_transaction()
@@ -110,24 +110,24 @@ def numbers_are_spent_once(settings: dict, folder: Path) -> None:
     second.kafka.begin_transaction()
     send(second, 20)
     second.kafka.commit_transaction(30)
-    same(len(sent) > 1, True)
-    same({stream: list(range(1, len(seqs) + 1)) for stream, seqs in sent.items()}, sent)
+    assert_equal(len(sent) > 1, True)
+    assert_equal({stream: list(range(1, len(seqs) + 1)) for stream, seqs in sent.items()}, sent)
 
 
-def a_lost_file_goes_on_above(settings: dict, folder: Path) -> None:
-    """What stands in the partition and what the cluster has seen are both spent, whatever the file knows."""
+def lost_seq_file_resumes_above_used_numbers(settings: dict, folder: Path) -> None:
+    """A producer with a new file resumes above the numbers in the partition and in the cluster."""
 
     def first(name: str, highest: int):
         seqs = Seqs(str(folder / name))
         producer = SignedProducer(settings, "ai.anomalies.v1", KEYS, seqs, lambda _kid, _stream: highest)
         event = SignedEvent.decode(producer.send({**FINDING, "entity_value": "10.9.9.9"})).event
-        same(producer.flush(), 0)
+        assert_equal(producer.flush(), 0)
         return event.seq
 
     begun = first("one", 0)
-    same(begun > 1, True)
-    same(first("two", 0), begun + 1)
-    same(first("three", 5000), 5001)
+    assert_equal(begun > 1, True)
+    assert_equal(first("two", 0), begun + 1)
+    assert_equal(first("three", 5000), 5001)
 
 
 def _vector() -> dict:
@@ -136,70 +136,76 @@ def _vector() -> dict:
 
 def _publish(settings: dict, records) -> None:
     producer = client.Producer(settings)
-    for place, value in records:
-        producer.produce(place[0], value, partition=place[1])
-    same(producer.flush(30), 0)
+    for partition_id, value in records:
+        producer.produce(partition_id[0], value, partition=partition_id[1])
+    assert_equal(producer.flush(30), 0)
 
 
-def proven_records_alone_are_given(settings: dict, folder: Path) -> None:
-    """Whatever else stands in the topics is told apart, in the order of the partition."""
+def only_proven_records_are_applied(settings: dict, folder: Path) -> None:
+    """The consumer classifies forged, repeated and reordered records in partition order."""
     case = _vector()
     (folder / "saved").write_bytes(bytes.fromhex(case["bytes"]))
     with open(folder / "saved", "rb") as file:
-        kept = [(place, value) for place, _offset, value in read_saved(file)]
-    events = [value for place, value in kept if place == EVENTS]
+        kept = [(partition_id, value) for partition_id, _offset, value in read_saved(file)]
+    events = [value for partition_id, value in kept if partition_id == EVENTS]
     altered = events[3][:-1] + bytes([events[3][-1] ^ 1])
     unproven = events[3].replace(b"event 4", b"event 9")
-    lies = [events[0], events[1], events[1], altered, unproven, b"made up", events[2], events[4], events[3]]
-    _publish(settings, [(EVENTS, value) for value in lies])
-    # More than may wait, each of an epoch that never begins; and more than may wait behind them.
-    commits = next(value for place, value in kept if place == COMMITS)
-    lie = decode_canonical(CommitsRecord, commits)
-    lie.decision.epoch = 99
-    _publish(settings, [*[(COMMITS, lie.encoded())] * 2500, *[(COMMITS, commits)] * 2000])
-    # What proves them comes last, and they wait for it.
-    _publish(settings, [(place, value) for place, value in kept if place != EVENTS])
+    forgeries = [events[0], events[1], events[1], altered, unproven, b"made up", events[2], events[4], events[3]]
+    _publish(settings, [(EVENTS, value) for value in forgeries])
+    # Forged commits records of an unknown epoch overflow the buffer, as do the valid records behind them.
+    commits = next(value for partition_id, value in kept if partition_id == COMMITS)
+    forgery = decode_canonical(CommitsRecord, commits)
+    forgery.decision.epoch = 99
+    _publish(settings, [*[(COMMITS, forgery.encoded())] * 2500, *[(COMMITS, commits)] * 2000])
+    # The proofs arrive last, so the event records must wait.
+    _publish(settings, [(partition_id, value) for partition_id, value in kept if partition_id != EVENTS])
     genesis, chain = bytes.fromhex(case["genesis"]), bytes.fromhex(case["chain"])
     found = [
-        (read.judged, read.number or read.refusal.code)
+        (read.status, read.number or read.refusal.code)
         for read in next(follow(settings, genesis, chain, [EVENTS[0]]))
     ]
     wrong = [(REFUSED, "proof.root"), (REFUSED, "proof.root"), (REFUSED, "record.malformed")]
-    same(found, [(NEXT, 1), (NEXT, 2), (REPEATED, 2), *wrong, (NEXT, 3), (GAP, 5), (NEXT, 4), (GAP, 8)])
+    assert_equal(found, [(NEXT, 1), (NEXT, 2), (REPEATED, 2), *wrong, (NEXT, 3), (GAP, 5), (NEXT, 4), (GAP, 8)])
 
 
-def an_expired_beginning_is_no_secret(_settings: dict, _folder: Path) -> None:
-    """An agent that silently began with the third rule would let through what the first two deny."""
-    inner, broker = _small_broker()
+def expired_beginning_is_reported_as_a_gap(_settings: dict, _folder: Path) -> None:
+    """An agent that silently started at the third rule would miss the first two denials."""
+    inner, broker = _mock_broker()
     case = _vector()
-    kept = [(place, value) for place, _offset, value in read_saved(io.BytesIO(bytes.fromhex(case["bytes"])))]
-    first = [value for place, value in kept if place == POLICY][:2]
+    kept = [
+        (partition_id, value)
+        for partition_id, _offset, value in read_saved(io.BytesIO(bytes.fromhex(case["bytes"])))
+    ]
+    first = [value for partition_id, value in kept if partition_id == POLICY][:2]
     settings = {"bootstrap.servers": broker, "log_level": 0}
-    _publish(settings, [(place, value) for place, value in kept if value not in first])
+    _publish(settings, [(partition_id, value) for partition_id, value in kept if value not in first])
     genesis, chain = bytes.fromhex(case["genesis"]), bytes.fromhex(case["chain"])
     found = next(follow(settings, genesis, chain, [POLICY[0]]))
-    same([(read.judged, read.number, read.after) for read in found], [(GAP, 3, 0), (NEXT, 4, None)])
+    assert_equal([(read.status, read.number, read.after) for read in found], [(GAP, 3, 0), (NEXT, 4, None)])
     inner.flush()
 
 
 def expired_proofs_and_partitions_are_gaps(_settings: dict, _folder: Path) -> None:
     """No later record shows these gaps by its number."""
     case = _vector()
-    kept = [(place, value) for place, _offset, value in read_saved(io.BytesIO(bytes.fromhex(case["bytes"])))]
+    kept = [
+        (partition_id, value)
+        for partition_id, _offset, value in read_saved(io.BytesIO(bytes.fromhex(case["bytes"])))
+    ]
     genesis, chain = bytes.fromhex(case["genesis"]), bytes.fromhex(case["chain"])
-    commits, rules = ([value for place, value in kept if place == one] for one in (COMMITS, POLICY))
+    commits, rules = ([value for partition_id, value in kept if partition_id == one] for one in (COMMITS, POLICY))
     gaps = []
     for expired in (commits[:-1], commits, rules, rules[-1:], []):
-        inner, broker = _small_broker()
+        inner, broker = _mock_broker()
         settings = {"bootstrap.servers": broker, "log_level": 0}
-        _publish(settings, [(place, value) for place, value in kept if value not in expired])
-        gaps.append(any(read.judged == GAP for read in next(follow(settings, genesis, chain, [POLICY[0]]))))
+        _publish(settings, [(partition_id, value) for partition_id, value in kept if value not in expired])
+        gaps.append(any(read.status == GAP for read in next(follow(settings, genesis, chain, [POLICY[0]]))))
         inner.flush()
-    same(gaps, [True, True, True, True, False])
+    assert_equal(gaps, [True, True, True, True, False])
 
 
 def the_agent_denies(settings: dict, folder: Path) -> None:
-    """The example as it stands: four rules, the second one lifted by the third."""
+    """The unmodified example reads four rule records, of which the third lifts the second."""
     case = _vector()
     (folder / "genesis.cbor").write_bytes(bytes.fromhex(case["genesis"]))
     arguments = [
@@ -218,7 +224,7 @@ def the_agent_denies(settings: dict, folder: Path) -> None:
     finally:
         agent.kill()
         agent.wait()
-    same((folder / "denied").read_text(encoding="utf-8"), "203.0.113.1\n203.0.113.4\n")
+    assert_equal((folder / "denied").read_text(encoding="utf-8"), "203.0.113.1\n203.0.113.4\n")
 
 
 if __name__ == "__main__":

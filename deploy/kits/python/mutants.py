@@ -1,14 +1,13 @@
-"""Finds the rules in the source of the verifier, and loads it with a switch on each.
+"""Finds the checks in the verifier's source and loads the verifier with an off switch on each check.
 
-A rule is:
-
-- each part of a condition that must hold: in `ensure`, in `yield name, condition`, in a predicate;
-- each part of a condition under which the code raises, or returns False;
+The mutation points are:
+- each part of a required condition: in `ensure`, in `yield name, condition` or in a predicate;
+- each part of a condition under which the code raises or returns False;
 - each call of another check;
 - the bound of each field of a CBOR message;
 - each entry of `MISTAKES`.
 
-A switch also records whether its rule refused anything. Only such cases can notice that the rule is left out.
+A switch also records the cases that its check refuses, because only those cases can detect the mutant.
 """
 
 import ast
@@ -18,19 +17,19 @@ import sys
 from contextlib import contextmanager
 from importlib.machinery import PathFinder, SourceFileLoader
 
-MODULES = """agreement cbor certificates ed25519 epochs event event_rules genesis keys logs messages payload peers
+MODULES = """cbor certificates consensus ed25519 epochs event event_rules genesis keys logs messages payload peers
 protobuf receipt records saved schema signatures state state_range statements transactions trees""".split()
-# These functions write, sign, compute or pause a live consumer. They judge no input.
-SKIPPED = {"_head", "new", "of", "sign_event", "room", "asks", "waits_below", "_decode", "_is_neutral"}
+# These functions encode, sign, compute or pause a live consumer, and validate no input.
+SKIPPED = {"_head", "new", "of", "sign_event", "has_capacity", "mark_pending", "waits_below", "_decode", "_is_neutral"}
 CHECK = re.compile(r"check|verify|_form$|_signatures$|^(as_code|halves|validator|rule|learn)$")
 BOUNDED = {"Number", "Choice", "Blob", "Text", "ListOf"}
 # Wrong readings of the specification, by function: an expression and its replacement.
 MISTAKES = {
-    "event._producer_half_holds": [("ed25519.holds_zip215", "ed25519.holds_strict")],
-    "keys.holds_strictly": [("ed25519.holds_strict", "ed25519.holds_zip215")],
-    "certificates.Committee.check_signature": [("ed25519.holds_strict", "ed25519.holds_zip215")],
-    "keys.check_sound_ml_dsa": [("VALUES_MIN", "127"), ("VALUES_MIN", "129"), ("min", "max")],
-    "agreement.ValidatorSet.check": [("HYBRID_VALIDATORS_MAX", "VALIDATORS_MAX")],
+    "event._producer_half_is_valid": [("ed25519.is_valid_zip215", "ed25519.is_valid_strict")],
+    "keys.signature_is_valid": [("ed25519.is_valid_strict", "ed25519.is_valid_zip215")],
+    "certificates.Committee.check_signature": [("ed25519.is_valid_strict", "ed25519.is_valid_zip215")],
+    "keys.check_ml_dsa_key": [("VALUES_MIN", "127"), ("VALUES_MIN", "129"), ("min", "max")],
+    "consensus.ValidatorSet.check": [("HYBRID_VALIDATORS_MAX", "VALIDATORS_MAX")],
     "receipt._check_producer": [("ED25519_ALONE", "1")],
     "epochs.KnownEpochs.__init__": [("one.encoded() == other.encoded()", "one.decision == other.decision")],
     "protobuf._in_range": [("1 << 32", "U64"), ("2", "U64")],
@@ -39,7 +38,7 @@ MISTAKES = {
 
 
 class Switches:
-    """The names of all rules, the one that is left out, and those that refused something."""
+    """The names of all checks, the disabled check, and the checks that refused the current case."""
 
     def __init__(self):
         self.names, self.off, self.reached = [], None, set()
@@ -52,15 +51,15 @@ class Switches:
         return passes if bool(value) != passes and self.is_off(name) else value
 
     def bound(self, name: str, kind):
-        strict, loose = kind.take, copy.copy(kind)
-        loose.most, loose.known = 1 << 64, range(1 << 64)
+        strict, loose = kind.from_cbor, copy.copy(kind)
+        loose.limit, loose.known = 1 << 64, range(1 << 64)
 
-        def take(plain):
+        def from_cbor(plain):
             with self.refusal(name):
                 return strict(plain)
-            return loose.take(plain)
+            return loose.from_cbor(plain)
 
-        kind.take = take
+        kind.from_cbor = from_cbor
         return kind
 
     @contextmanager
@@ -193,7 +192,7 @@ class _Replace(ast.NodeTransformer):
 
 
 class Loader(SourceFileLoader):
-    """An entry for `sys.meta_path`. It changes modules in memory and writes no file."""
+    """An entry for `sys.meta_path` that mutates modules in memory and writes no file."""
 
     @classmethod
     def find_spec(cls, name, path, _target=None):

@@ -1,9 +1,9 @@
-"""Leaves out each rule of the verifier once, and requires that a vector notices it.
+"""Disables each check of the verifier in turn, and requires that a vector detects the change.
 
     python run_mutants.py
 
-A mutant that no vector notices must stand in `harmless_mutants.txt`, below the reason why it is harmless. The
-exit code is 1 if a survivor is not listed, or if a listed mutant does not survive.
+`harmless_mutants.txt` must list each surviving mutant below the reason why it is harmless. The exit code is 1 if a
+survivor is not listed, or if a listed mutant does not survive.
 """
 
 import json
@@ -31,7 +31,7 @@ def cases():
 
 
 def failure(suite, case):
-    """How the verifier disagrees with a case, or None."""
+    """Returns the verifier's disagreement with a case, or None."""
     try:
         return disagreement(case, suite(case))
     except Exception as error:  # No input may crash a verifier.
@@ -39,9 +39,9 @@ def failure(suite, case):
 
 
 def main() -> int:
-    """Runs all mutants and gives the exit code."""
+    """Runs all mutants and returns the exit code."""
     # The arithmetic has no switches, so all mutants can share its results.
-    ed25519._combine, ed25519._decode, mldsa.holds = map(cache, (ed25519._combine, ed25519._decode, mldsa.holds))
+    ed25519._combine, ed25519._decode, mldsa.is_valid = map(cache, (ed25519._combine, ed25519._decode, mldsa.is_valid))
     problems = [f"no such function: {name}" for name in MISTAKES]
     reaching = defaultdict(list)
     for suite, case in cases():

@@ -6,7 +6,7 @@ Prints a line for each suite, every disagreement, and at the end `N passed, M fa
 anything failed, if a suite is unknown, if the repository's own vectors lack one, or if no vector was found.
 
 A byte field may be given as a splice, `{"base": case, "at": n, "remove": n, "insert": hex}`: the same field
-of an earlier case with some bytes replaced. It may also be a repetition, `{"head": hex, "repeat": hex,
+of an earlier case with some bytes replaced. The field may also be a repetition, `{"head": hex, "repeat": hex,
 "times": n, "tail": hex}`.
 """
 
@@ -25,12 +25,12 @@ PROTO = HERE.parents[2] / "proto"
 VECTORS = PROTO / "vectors"
 PROTOCOL_VERSION = 3
 SPLICE = {"base", "at", "remove", "insert"}
-# What a string literal must look like to be taken for a code.
+# The pattern of a string literal that may be a refusal code.
 CODE = re.compile(r'"([a-z_]+(?:\.[a-z_]+)+)"')
 
 
 def main() -> int:
-    """Runs everything and gives the exit code."""
+    """Runs all tests and returns the exit code."""
     directory = Path(sys.argv[1]) if len(sys.argv) > 1 else VECTORS
     report = Report()
     report.run("self test", self_test.failures())
@@ -44,14 +44,14 @@ def main() -> int:
 
 
 def missing(directory: Path, files):
-    """What must be there and is not: every suite in the repository, anything at all elsewhere."""
+    """Returns the missing suites. The repository needs every suite, and another directory needs at least one."""
     if directory.resolve() == VECTORS:
         return sorted(SUITES.keys() - {file.stem for file in files})
     return [] if files else [str(directory)]
 
 
 class Report:
-    """Counts, and prints a line for each suite and each disagreement."""
+    """Counts results and prints one line for each suite and each disagreement."""
 
     def __init__(self):
         self.passed = self.failed = 0
@@ -70,19 +70,19 @@ class Report:
 
 
 def vector_failures(file: Path):
-    """Each case of a file with what is wrong about the kit's answer, or None."""
+    """Yields the name of each case in a file with its failure, or None."""
     content, earlier = json.loads(file.read_text(encoding="utf-8")), {}
     suite = SUITES.get(content.get("suite"))
     if suite is None or content["suite"] != file.stem or not content.get("cases"):
         yield file.name, "no vectors of a known suite"
         return
     if content["protocol_version"] != PROTOCOL_VERSION:
-        yield file.name, "of another protocol version"
+        yield file.name, "wrong protocol version"
         return
     for raw in content["cases"]:
         case = {field: resolve(value, field, earlier) for field, value in raw.items()}
         if case["name"] in earlier:
-            yield case["name"], "a name that stands twice"
+            yield case["name"], "duplicate case name"
         earlier[case["name"]] = case
         try:
             answer = suite(case)
@@ -93,7 +93,7 @@ def vector_failures(file: Path):
 
 
 def disagreement(case: dict, answer: dict):
-    """What the case states otherwise than the kit answers; None when they agree."""
+    """Describes the fields in which the answer differs from the case, or returns None."""
     wrong = []
     for field in sorted(answer.keys() | {"expect"} & case.keys()):
         if field not in case and field != "expect":
@@ -123,7 +123,7 @@ def code_failures(table: Path):
     groups = {name.split(".")[0] for name in names}
     for file in sorted((HERE / "cybermesh").glob("*.py")):
         for name in sorted(set(CODE.findall(file.read_text(encoding="utf-8")))):
-            # A field name such as `custody.kid` is no code; a word of a code's group in front makes it one.
+            # A literal counts as a code only if its prefix is a code group, which excludes `custody.kid`.
             if name in names:
                 yield f"{file.name} {name}", None
             elif name.split(".")[0] in groups:

@@ -1,4 +1,4 @@
-"""Small checks of the kit: its numbers against other people's (RFC 8032, the `cryptography` package), and a stream that breaks."""
+"""Self-tests of the kit: RFC 8032 vectors, a comparison with `cryptography`, event files and stream failover."""
 
 import json
 from http.server import BaseHTTPRequestHandler, HTTPServer
@@ -45,7 +45,7 @@ RFC_8032 = [
 
 
 def failures():
-    """(name, failure or None) of each check."""
+    """Yields the name of each check with its failure, or None."""
     yield from _event_files()
     for number, vector in enumerate(RFC_8032, 1):
         yield f"RFC 8032 test {number}", _rfc_8032(*(bytes.fromhex(part) for part in vector))
@@ -55,7 +55,7 @@ def failures():
         yield f"ML-DSA, algorithm {algorithm}", _ml_dsa(algorithm)
     yield "a hybrid key set", _key_set()
     yield "a stream that breaks", _stream()
-    for name, (answers, expected) in EPOCH_CHANGES.items():
+    for name, (answers, expected) in FAILOVERS.items():
         yield f"a stream {name}", _next_node(answers, expected)
     left, right = trees.leaf_hash(b"left"), trees.leaf_hash(b"right")
     root = trees.node_hash(left, right)
@@ -72,8 +72,8 @@ def _wrong_length(check, *arguments):
     return "accepted"
 
 
-class _Breaks(BaseHTTPRequestHandler):
-    """A node that tells one message whole, and breaks off in the next."""
+class _DisconnectingNode(BaseHTTPRequestHandler):
+    """A node that sends one complete message and disconnects during the next."""
 
     def do_GET(self):
         self.send_response(200)
@@ -87,17 +87,17 @@ class _Breaks(BaseHTTPRequestHandler):
 
 
 def _stream():
-    with HTTPServer(("127.0.0.1", 0), _Breaks) as node:
+    with HTTPServer(("127.0.0.1", 0), _DisconnectingNode) as node:
         Thread(target=node.serve_forever, daemon=True).start()
-        told = list(islice(follow_stream([f"http://127.0.0.1:{node.server_port}"], "/"), 3))
+        received = list(islice(follow_stream([f"http://127.0.0.1:{node.server_port}"], "/"), 3))
         node.shutdown()
-    told = [(message.id, message.data["n"]) for message in told]
-    return None if told == [("1-0", 1), ("2-0", 2), ("3-0", 3)] else f"it told {told}"
+    received = [(message.id, message.data["n"]) for message in received]
+    return None if received == [("1-0", 1), ("2-0", 2), ("3-0", 3)] else f"the stream yielded {received}"
 
 
 FIRST, SECOND = (b"id: %d-0\nevent: event\ndata: {}\n\n" % height for height in (1, 9))
-# The answers of two nodes in turn; then the ids that the client asks with, and what its caller gets.
-EPOCH_CHANGES = {
+# Each case lists two nodes' alternating answers, the expected resume ids and the expected output.
+FAILOVERS = {
     "that is ended": ([FIRST + b"event: ended\ndata: {}\n\n", SECOND], ([None, "1-0"], ["1-0", "9-0"])),
     "that is ended with an id": ([b"id: 4-0\nevent: ended\ndata: {}\n\n", SECOND], ([None, "4-0"], ["9-0"])),
     "that breaks before its first message": ([b": alive\nid: 4-7\n\n", SECOND], ([None, "4-7"], ["9-0"])),
@@ -110,9 +110,9 @@ EPOCH_CHANGES = {
 
 
 def _next_node(answers: list, expected: tuple):
-    asked, told = [], []
+    asked, received = [], []
 
-    class Node(_Breaks):
+    class Node(_DisconnectingNode):
         def do_GET(self):
             answer = answers[len(asked)]
             asked.append(self.headers.get("Last-Event-ID"))
@@ -125,52 +125,52 @@ def _next_node(answers: list, expected: tuple):
         Thread(target=node.serve_forever, args=(0.01,), daemon=True).start()
         stream = follow_stream([f"http://127.0.0.1:{node.server_port}"] * 2, "/")
         try:
-            while "9-0" not in told:
-                told.append(next(stream).id)
+            while "9-0" not in received:
+                received.append(next(stream).id)
         except (HTTPError, ValueError) as error:
-            told.append(getattr(error, "code", error))
+            received.append(getattr(error, "code", error))
         node.shutdown()
-    return None if (asked, told) == expected else f"it asked with {asked} and told {told}"
+    return None if (asked, received) == expected else f"the client resumed from {asked} and yielded {received}"
 
 
 def _rfc_8032(secret: bytes, key: bytes, message: bytes, signature: bytes):
     made = Ed25519PrivateKey.from_private_bytes(secret).sign(message)
     if made != signature:
-        return "the library signs otherwise"
+        return "the library's signature differs"
     return _both_rules(key, message, signature, True)
 
 
 def _against_library(seed: bytes):
     private = Ed25519PrivateKey.from_private_bytes(seed)
     key, signature = private.public_key().public_bytes_raw(), private.sign(seed)
-    if not ed25519.key_is_sound(key):
-        return "an honest key that is not sound"
-    # Byte by byte, one bit each: what the library refuses, both rules refuse for honest keys.
+    if not ed25519.key_is_valid(key):
+        return "a valid key was refused"
+    # For an honest key, both rules must agree with the library on signatures with one flipped bit.
     for at in range(0, 64, 9):
         altered = bytearray(signature)
         altered[at] ^= 1 << at % 8
         altered = bytes(altered)
         try:
             Ed25519PublicKey.from_public_bytes(key).verify(altered, seed)
-            holds = True
+            valid = True
         except InvalidSignature:
-            holds = False
-        wrong = _both_rules(key, seed, altered, holds)
+            valid = False
+        wrong = _both_rules(key, seed, altered, valid)
         if wrong:
             return wrong
     return _both_rules(key, seed, signature, True)
 
 
-def _both_rules(key: bytes, message: bytes, signature: bytes, holds: bool):
-    verdicts = ed25519.holds_zip215(key, message, signature), ed25519.holds_strict(key, message, signature)
-    return None if verdicts == (holds, holds) else f"expected {holds}, found {verdicts}"
+def _both_rules(key: bytes, message: bytes, signature: bytes, valid: bool):
+    results = ed25519.is_valid_zip215(key, message, signature), ed25519.is_valid_strict(key, message, signature)
+    return None if results == (valid, valid) else f"expected {valid}, found {results}"
 
 
 def _ml_dsa(algorithm: int):
     private = mldsa.private_key(algorithm, bytes(32))
     key, signature = private.public_key().public_bytes_raw(), mldsa.sign(private, b"message")
-    if not mldsa.holds(algorithm, key, b"message", signature):
-        return "an honest signature that does not hold"
+    if not mldsa.is_valid(algorithm, key, b"message", signature):
+        return "a valid signature was refused"
     in_context = private.sign(b"message", b"context")
     bad = [
         (key, signature[:-1]),
@@ -180,8 +180,8 @@ def _ml_dsa(algorithm: int):
         (key, b""),
     ]
     return (
-        "a bad signature that holds"
-        if any(mldsa.holds(algorithm, k, b"message", s) for k, s in bad)
+        "an invalid signature was accepted"
+        if any(mldsa.is_valid(algorithm, k, b"message", s) for k, s in bad)
         else None
     )
 
@@ -190,10 +190,10 @@ def _key_set():
     keys = from_seeds("producer", [bytes([1]) * 32, bytes([2]) * 32])
     (_, first), (_, second) = keys.sign(b"message")
     both = [
-        ed25519.holds_strict(keys.bundle.key(1), b"message", first),
-        mldsa.holds(3, keys.bundle.key(3), b"message", second),
+        ed25519.is_valid_strict(keys.bundle.key(1), b"message", first),
+        mldsa.is_valid(3, keys.bundle.key(3), b"message", second),
     ]
-    return None if all(both) else "a half that does not hold"
+    return None if all(both) else "a signature of the hybrid key set is invalid"
 
 
 def _event_files():

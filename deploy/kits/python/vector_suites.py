@@ -1,28 +1,28 @@
-"""What the kit says of a test vector: one function for each suite, from a case to the fields it can answer.
+"""One function for each vector suite, which computes the kit's answer to a case.
 
-An answer is a dictionary of fields that the case states too (`expect`, an identity, a root); the runner
-compares them. Byte fields are hex, as in the files.
+An answer is a dictionary of fields, such as `expect`, an id or a root. The runner compares these fields with the
+case. Byte fields are hex, as in the files.
 """
 
 import io
 
 from cybermesh import cbor, ed25519, hashes, mldsa, trees
-from cybermesh.agreement import Decision, ValidatorSet
 from cybermesh.certificates import Committee, check
+from cybermesh.consensus import Decision, ValidatorSet
 from cybermesh.epochs import read_memory
 from cybermesh.event import SignedEvent
 from cybermesh.genesis import open_genesis
 from cybermesh.keys import KeyBundle
 from cybermesh.logs import are_linked
 from cybermesh.receipt import Receipt, verify_receipt
-from cybermesh.records import Records
+from cybermesh.records import RecordVerifier
 from cybermesh.refusal import Refusal
 from cybermesh.saved import check_saved, read_saved
 from cybermesh.schema import decode_canonical
 from cybermesh.state import StateProof, check_state, inner_hash, leaf_hash
 from cybermesh.state_range import StateRange, check_range
 from cybermesh.transactions import SignedGovernance, SignedRedrive, check_record, record_from_bytes
-from cybermesh.words import WORDS
+from cybermesh.wire_types import WIRE_TYPES
 
 LEVELS = {"ml-dsa-44": 2, "ml-dsa-65": 3, "ml-dsa-87": 4}
 
@@ -33,7 +33,7 @@ def hexes(items):
 
 
 def expect(action, *arguments) -> dict:
-    """`ok` and what the action answers, or the code of its refusal."""
+    """Returns `ok` with the action's result, or the code of its refusal."""
     try:
         return {"expect": "ok", **(action(*arguments) or {})}
     except Refusal as refusal:
@@ -57,8 +57,8 @@ def hash_case(case) -> dict:
 def encoding(case) -> dict:
     def action():
         data = bytes.fromhex(case["bytes"])
-        word = decode_canonical(WORDS[case["type"]], data)
-        if word.encoded() != data or cbor.encode(cbor.decode(data)) != data:
+        message = decode_canonical(WIRE_TYPES[case["type"]], data)
+        if message.encoded() != data or cbor.encode(cbor.decode(data)) != data:
             raise AssertionError("the decoder accepted a second encoding")
 
     return expect(action)
@@ -67,13 +67,13 @@ def encoding(case) -> dict:
 def signature(case) -> dict:
     key, message, signed = hexes([case["key"], case["message"], case["signature"]])
     if case["rule"] in LEVELS:
-        return {"valid": mldsa.holds(LEVELS[case["rule"]], key, message, signed)}
-    rule = {"zip215": ed25519.holds_zip215, "strict": ed25519.holds_strict}[case["rule"]]
+        return {"valid": mldsa.is_valid(LEVELS[case["rule"]], key, message, signed)}
+    rule = {"zip215": ed25519.is_valid_zip215, "strict": ed25519.is_valid_strict}[case["rule"]]
     return {"valid": rule(key, message, signed)}
 
 
 def key(case) -> dict:
-    return {"sound": ed25519.key_is_sound(bytes.fromhex(case["key"]))}
+    return {"sound": ed25519.key_is_valid(bytes.fromhex(case["key"]))}
 
 
 def bundle(case) -> dict:
@@ -126,7 +126,7 @@ def certificate(case) -> dict:
         block,
     )
     return expect(
-        lambda: check(decode_canonical(WORDS[case["type"]], bytes.fromhex(case["bytes"])), committee)
+        lambda: check(decode_canonical(WIRE_TYPES[case["type"]], bytes.fromhex(case["bytes"])), committee)
     )
 
 
@@ -171,7 +171,7 @@ def receipt(case) -> dict:
         chain = bytes.fromhex(case["chain"])
         memory = read_memory(bytes.fromhex(case["memory"]), chain) if case.get("memory") is not None else None
         producer = _bundle(case["producer"]) if case.get("producer") is not None else None
-        verdict = verify_receipt(bytes.fromhex(case["bytes"]), chain, memory, producer)
+        verified = verify_receipt(bytes.fromhex(case["bytes"]), chain, memory, producer)
         plain = (
             "kind",
             "outcome",
@@ -182,9 +182,9 @@ def receipt(case) -> dict:
             "certified_height",
             "certified_epoch",
         )
-        answer = {name: getattr(verdict, name) for name in plain}
-        answer |= {"item": verdict.item.hex(), "producer_check": verdict.producer}
-        return answer | {"memory_after": verdict.memory.encoded().hex(), "expect": verdict.standing()}
+        answer = {name: getattr(verified, name) for name in plain}
+        answer |= {"item": verified.item.hex(), "producer_check": verified.producer}
+        return answer | {"memory_after": verified.memory.encoded().hex(), "expect": verified.assurance()}
 
     return expect(action)
 
@@ -197,16 +197,16 @@ def saved(case) -> dict:
         return {"expect": refusal.code}
     found = [
         {
-            "topic": one.place[0],
-            "partition": one.place[1],
+            "topic": one.partition_id[0],
+            "partition": one.partition_id[1],
             "offset": one.offset,
             "number": one.number,
             "code": one.refusal.code,
         }
         for one in report.findings
     ]
-    unchecked = [[*place, count] for place, count in report.unchecked.items()]
-    return {"expect": report.verdict(), "findings": found, "unchecked": unchecked}
+    unchecked = [[*partition_id, count] for partition_id, count in report.unchecked.items()]
+    return {"expect": report.status(), "findings": found, "unchecked": unchecked}
 
 
 def state(case) -> dict:
@@ -228,27 +228,27 @@ def range_case(case) -> dict:
 
 def commits(case) -> dict:
     genesis, chain, data = hexes([case["genesis"], case["chain"], case["bytes"]])
-    consumer, judged = Records(genesis, chain), []
-    for place, offset, value in read_saved(io.BytesIO(data)):
-        consumer.take(place, offset, value)
-        consumer.asks()
-        consumer.settle()
-        judged += [read.refusal.code if read.refusal else read.judged for read in consumer.judge()]
-    return {"judged": judged}
+    consumer, status = RecordVerifier(genesis, chain), []
+    for partition_id, offset, value in read_saved(io.BytesIO(data)):
+        consumer.push(partition_id, offset, value)
+        consumer.mark_pending()
+        consumer.expire_marked()
+        status += [read.refusal.code if read.refusal else read.status for read in consumer.poll()]
+    return {"judged": status}
 
 
 def log(case) -> dict:
     data = hexes(case["leaves"])
-    leaves = [decode_canonical(WORDS[case["type"]], one) for one in data]
+    leaves = [decode_canonical(WIRE_TYPES[case["type"]], one) for one in data]
     return {"linked": are_linked(leaves), "root": trees.root(data).hex()}
 
 
 def example(case) -> dict:
     """Computes each hash by the formula that `docs/verify.md` gives for it."""
     chain, data, row = hexes([case["chain"], case["receipt"], case["state_proof"]])
-    verdict = verify_receipt(data, chain)
-    told, proof = decode_canonical(Receipt, data), decode_canonical(StateProof, row)
-    top, epoch_change = told.grounds[1], told.epoch_changes[0]
+    verified = verify_receipt(data, chain)
+    decoded, proof = decode_canonical(Receipt, data), decode_canonical(StateProof, row)
+    top, epoch_change = decoded.decision_proof[1], decoded.epoch_changes[0]
     check_state(proof, top.decision)
 
     def signed(decision):
@@ -256,16 +256,16 @@ def example(case) -> dict:
         return hashes.sha256(hashes.pae(hashes.ATTESTATION, statement))
 
     steps = {
-        "chain": hashes.tagged(hashes.GENESIS, told.genesis),
-        "set 0": open_genesis(told.genesis, chain).validators.hash(),
-        "event id": verdict.item,
-        "tx leaf": (found := trees.leaf_hash(told.leaf.encoded())),
-        "tx path 0": told.path[0],
-        "tx node": (found := trees.node_hash(told.path[0], found)),
-        "tx path 1": told.path[1],
-        "tx root": trees.node_hash(found, told.path[1]),
-        "decision 1": told.decision.hash(),
-        "history leaf": (found := trees.leaf_hash(told.decision.hash())),
+        "chain": hashes.tagged(hashes.GENESIS, decoded.genesis),
+        "set 0": open_genesis(decoded.genesis, chain).validators.hash(),
+        "event id": verified.item,
+        "tx leaf": (found := trees.leaf_hash(decoded.leaf.encoded())),
+        "tx path 0": decoded.path[0],
+        "tx node": (found := trees.node_hash(decoded.path[0], found)),
+        "tx path 1": decoded.path[1],
+        "tx root": trees.node_hash(found, decoded.path[1]),
+        "decision 1": decoded.decision.hash(),
+        "history leaf": (found := trees.leaf_hash(decoded.decision.hash())),
         "history path 0": top.path[0],
         "history node": (found := trees.node_hash(top.path[0], found)),
         "history path 1": top.path[1],
@@ -283,7 +283,7 @@ def example(case) -> dict:
         "sibling 1": proof.siblings[1],
         "state root": inner_hash(proof.siblings[1], found),
     }
-    return {"expect": verdict.standing(), "steps": [[name, value.hex()] for name, value in steps.items()]}
+    return {"expect": verified.assurance(), "steps": [[name, value.hex()] for name, value in steps.items()]}
 
 
 SUITES = {

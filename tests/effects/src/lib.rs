@@ -1,8 +1,8 @@
-//! A small world in which blocks have their effect: a chain with producers, analysts and operators, whose events are
-//! decided at once. Signatures are not made here: every voter has checked them before a block is decided.
+//! Test support for the executor: an in-memory chain that applies blocks without consensus.
 //!
-//! [`TestChain`] is the chain, [`accounts`] who speaks, [`scenario`] a long random and hostile tale, [`trace`] what the
-//! second implementation reads.
+//! Signatures are dummies, because voters verify them before a block reaches the executor. [`TestChain`] is
+//! the chain, and [`accounts`] has its producers, analysts and operators. [`scenario`] generates hostile
+//! random input, which [`trace`] exports for the Python reference executor.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,

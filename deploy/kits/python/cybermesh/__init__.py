@@ -1,12 +1,12 @@
-"""CyberMesh in Python: checks events, certificates and receipts, and signs events.
+"""CyberMesh in Python: verifies events, certificates and receipts, and signs events.
 
-A second implementation, written from the rules and not from the Rust code, so that the test vectors compare
-two readings of one text. It trusts one genesis hash. What it does not accept, it refuses with a stable
-code.
+The kit is written from the specification, not from the Rust code, so the test vectors compare two independent
+implementations. The only trust anchor is a genesis hash. Every refusal has a stable code.
 
-Where things are: `cbor` and `protobuf` bytes · `schema` bounds · `words` every message by name · `hashes`
-what is hashed and signed · `ed25519`, `mldsa` bare signatures · `keys`, `key_file` · `event` ·
-`certificates` · `genesis` · `receipt`.
+- `cbor`, `protobuf` and `schema` implement the encodings, and `wire_types` lists the messages.
+- `hashes`, `ed25519`, `mldsa`, `keys` and `key_file` implement the cryptography.
+- `event`, `certificates`, `genesis`, `receipt` and `records` verify messages.
+- `kafka`, `rules` and `streams` connect to a cluster.
 """
 
 from .refusal import Refusal

@@ -1,7 +1,7 @@
-"""The command line: a verdict in one line, before it one for each finding, and an exit code that says the same.
+"""The command line. Each command prints one line for each problem found, then one line with the result.
 
-0: it holds, or was signed. 1: something could not be read, opened or written. 2: wrong usage. 6: what was
-to be verified does not hold; the line names the code.
+The exit code is 0 on success, 1 for an input or output error, 2 for wrong usage and 6 if verification fails. A
+failed verification prints the code of the refusal.
 """
 
 import argparse
@@ -15,7 +15,7 @@ from .event_json import event_from_json
 from .hashes import from_hex
 from .key_file import open_key_file, read_passphrase, read_public_file
 from .limits import EVENT_BYTES_MAX, GENESIS_BYTES_MAX, RECEIPT_BYTES_MAX, SIGNED_EVENT_OVERHEAD_MAX
-from .receipt import Verdict, verify_receipt
+from .receipt import VerifiedReceipt, verify_receipt
 from .refusal import Refusal
 from .saved import check_saved
 
@@ -23,7 +23,7 @@ OK, ERROR, NOT_VERIFIED = 0, 1, 6
 
 
 def main(arguments=None) -> int:
-    """Runs one command and gives its exit code."""
+    """Runs one command and returns its exit code."""
     options = _parser().parse_args(arguments)
     try:
         return options.run(options)
@@ -43,20 +43,20 @@ def _parser() -> argparse.ArgumentParser:
         "--genesis", required=True, type=_hash, metavar="HASH", help="the genesis hash you trust, in hex"
     )
     one.add_argument(
-        "--memory", metavar="FILE", help="epochs seen so far; made on first use, kept up to date"
+        "--memory", metavar="FILE", help="file of the known epoch ends; created on first use and kept up to date"
     )
     one.add_argument(
-        "--producer", metavar="PUB.json", help="public keys of the producer, to check it as well"
+        "--producer", metavar="PUB.json", help="public keys of the producer, to verify its signatures too"
     )
     one.add_argument(
-        "--accept-retired-keys", action="store_true", help="take a certificate of a past epoch for good"
+        "--accept-retired-keys", action="store_true", help="accept a certificate of an ended epoch"
     )
     one.set_defaults(run=_verify_receipt)
     one = commands.add_parser("sign-event", help="sign an event with a private key file")
     one.add_argument("--key", required=True, metavar="FILE", help="private key file of the producer")
-    one.add_argument("--passphrase-file", metavar="F", help="its passphrase on one line, if it is sealed")
+    one.add_argument("--passphrase-file", metavar="F", help="file with the passphrase of a sealed key")
     one.add_argument("--event", required=True, metavar="JSON", help="file with the event as JSON")
-    one.add_argument("--out", required=True, metavar="FILE", help="where the signed event goes")
+    one.add_argument("--out", required=True, metavar="FILE", help="output file for the signed event")
     one.set_defaults(run=_sign_event)
     one = commands.add_parser("verify-event", help="check a signed event against its producer's public keys")
     one.add_argument("file", metavar="FILE")
@@ -68,10 +68,10 @@ def _parser() -> argparse.ArgumentParser:
     one.add_argument(
         "--genesis", required=True, type=_hash, metavar="HASH", help="the genesis hash you trust"
     )
-    one.add_argument("--topic", action="append", default=[], help="only this one has to be complete")
+    one.add_argument("--topic", action="append", default=[], help="require only this topic to be complete")
     one.add_argument("--part", action="store_true", help="partitions may begin and end anywhere")
     one.add_argument("--accept-unchecked", action="store_true", help="exit with 0 although proofs have expired")
-    one.add_argument("--accept-retired-keys", action="store_true", help="take past epochs for good")
+    one.add_argument("--accept-retired-keys", action="store_true", help="accept certificates of ended epochs")
     one.set_defaults(run=_verify_records)
     return parser
 
@@ -86,19 +86,19 @@ def _verify_records(options) -> int:
             print(f"not verified: {refusal}")
             return NOT_VERIFIED
     for one in report.findings:
-        where = "not there" if one.offset is None else f"offset {one.offset}"
+        where = "missing" if one.offset is None else f"offset {one.offset}"
         record = "" if one.number is None else f", record {one.number}"
-        print(f"{one.place[0]}/{one.place[1]}, {where}{record}: {one.refusal}")
+        print(f"{one.partition_id[0]}/{one.partition_id[1]}, {where}{record}: {one.refusal}")
     for (topic, partition), count in report.unchecked.items():
         print(f"{topic}/{partition}: its first {count} records are older than every commits record, not checked")
     doubts = ["partly checked"] if report.unchecked else []
     if report.retired is not None:
         doubts.append(f"rests on retired keys of epoch {report.retired}")
-    ground = "; ".join(doubts) or "verified"
-    ground = f"not verified: {len(report.findings)} findings" if report.findings else ground
-    print(f"{ground}; {report.records} records up to height {report.height} hold")
-    holds = not report.findings and (report.retired is None or options.accept_retired_keys)
-    return OK if holds and (not report.unchecked or options.accept_unchecked) else NOT_VERIFIED
+    status = "; ".join(doubts) or "verified"
+    status = f"not verified: {len(report.findings)} findings" if report.findings else status
+    print(f"{status}; {report.records} valid records up to height {report.height}")
+    valid = not report.findings and (report.retired is None or options.accept_retired_keys)
+    return OK if valid and (not report.unchecked or options.accept_unchecked) else NOT_VERIFIED
 
 
 def _verify_receipt(options) -> int:
@@ -106,24 +106,24 @@ def _verify_receipt(options) -> int:
     producer = read_public_file(options.producer) if options.producer else None
     memory = _read_memory(options.memory, options.genesis)
     try:
-        verdict = verify_receipt(data, options.genesis, memory, producer)
+        verified = verify_receipt(data, options.genesis, memory, producer)
     except Refusal as refusal:
         print(f"not verified: {refusal}")
         return NOT_VERIFIED
     if options.memory:
-        _replace(options.memory, verdict.memory.encoded())
-    print(_sentence(verdict))
-    return NOT_VERIFIED if verdict.retired and not options.accept_retired_keys else OK
+        _replace(options.memory, verified.memory.encoded())
+    print(_describe(verified))
+    return NOT_VERIFIED if verified.retired and not options.accept_retired_keys else OK
 
 
-def _sentence(verdict: Verdict) -> str:
-    ground = verdict.standing() + (f" of epoch {verdict.certified_epoch}" if verdict.retired else "")
-    what = f"{verdict.kind} {verdict.item.hex()} ended as {verdict.outcome}"
+def _describe(verified: VerifiedReceipt) -> str:
+    status = verified.assurance() + (f" of epoch {verified.certified_epoch}" if verified.retired else "")
+    what = f"{verified.kind} {verified.item.hex()} ended as {verified.outcome}"
     where = (
-        f"at height {verdict.height}, place {verdict.index}, time_us {verdict.time_us}, epoch {verdict.epoch}"
+        f"at height {verified.height}, position {verified.index}, time_us {verified.time_us}, epoch {verified.epoch}"
     )
-    by = f"certified at height {verdict.certified_height} of epoch {verdict.certified_epoch}"
-    return f"{ground}: {what} {where}; {by}; producer: {verdict.producer}"
+    by = f"certified at height {verified.certified_height} of epoch {verified.certified_epoch}"
+    return f"{status}: {what} {where}; {by}; producer: {verified.producer}"
 
 
 def _sign_event(options) -> int:
@@ -163,7 +163,7 @@ def _hash(text: str) -> bytes:
 
 
 def _read(path: str, bytes_max: int) -> bytes:
-    """At most one byte more than what is accepted: enough to refuse it, without reading it all."""
+    """Reads at most one byte beyond the limit, which is enough to refuse an oversized file."""
     with open(path, "rb") as file:
         return file.read(bytes_max + 1)
 
@@ -175,7 +175,7 @@ def _read_memory(path, chain: bytes):
 
 
 def _replace(path: str, data: bytes) -> None:
-    """Writes beside and renames: a crash leaves the old memory or the new one, never half of it."""
+    """Replaces a file atomically, so that a crash leaves either the old or the new content."""
     beside = f"{path}.new"
     with open(beside, "wb") as file:
         file.write(data)

@@ -1,21 +1,21 @@
-"""The part of CBOR that consensus messages use, in its one canonical form.
+"""The canonical CBOR subset of consensus messages.
 
-Promises: `decode` accepts exactly what `encode` writes, and nothing else. Integers from 0 to 2^64 - 1, byte
-strings, text, arrays and null; every length and number in its shortest form.
+`decode` accepts exactly the output of `encode`: integers from 0 to 2^64 - 1, byte strings, text, arrays and null.
+Every length and number is in its shortest form.
 
-Refuses, as `wire.malformed`: negative numbers, maps, tags, floats, booleans, indefinite lengths, longer
-spellings of a number, bad UTF-8, truncated input, anything after the value, and nesting deeper than 16.
+The decoder refuses all other input as `wire.malformed`: negative numbers, maps, tags, floats, booleans, indefinite
+lengths, non-minimal numbers, invalid UTF-8, truncated input, trailing bytes and nesting deeper than 16.
 """
 
 from .refusal import Refusal
 
-# 16: the deepest message nests less than half as deep.
+# The nesting limit is more than twice the depth of the deepest message.
 DEPTH_MAX = 16
 
 UINT, BYTES, TEXT, ARRAY = 0, 2, 3, 4
 NULL = 0xF6
 
-# How many bytes follow for each announcement, and the least number that needs them.
+# Maps the additional information of a head to the argument's width and its smallest canonical value.
 WIDTHS = {24: (1, 24), 25: (2, 1 << 8), 26: (4, 1 << 16), 27: (8, 1 << 32)}
 
 
@@ -27,7 +27,7 @@ def encode(value) -> bytes:
 
 
 def decode(data: bytes):
-    """The value of exactly these canonical bytes. Arrays come as lists."""
+    """Decodes canonical bytes. Arrays become lists."""
     value, end = _read(data, 0, DEPTH_MAX)
     if end != len(data):
         raise _malformed("bytes after the value")
@@ -71,7 +71,7 @@ def _read(data: bytes, at: int, depth: int):
     major, number, at = _read_head(data, at)
     if major == UINT:
         return number, at
-    # Whatever follows takes at least a byte for each announced one: a hostile length costs nothing.
+    # Each element takes at least one byte, so an inflated length is refused before any allocation.
     if number > len(data) - at:
         raise _malformed("truncated")
     if major == BYTES:
@@ -93,7 +93,7 @@ def _read(data: bytes, at: int, depth: int):
 def _read_head(data: bytes, at: int):
     major, announced = data[at] >> 5, data[at] & 31
     if major not in (UINT, BYTES, TEXT, ARRAY):
-        raise _malformed("a kind of value that no message has")
+        raise _malformed("unsupported CBOR type")
     at += 1
     if announced < 24:
         return major, announced, at

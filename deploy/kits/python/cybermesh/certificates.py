@@ -1,15 +1,15 @@
-"""Whose signatures count, and whether they hold: everything that validators sign, against one committee.
+"""Verifies validators' statements and certificates against one committee.
 
-`check` takes any signed statement or certificate of sound shape. It goes over it twice: first the form, in
-all nested certificates (place, who, how many, how long), and only then arithmetic. A certificate has exactly
-q signers, so that its cost is known before the first signature is checked.
+`check` takes a well-formed message and makes two passes. The first pass checks chain, epoch, signers and lengths in
+all nested certificates. The second pass verifies the signatures. A certificate has exactly q signers, so its cost is
+known in advance.
 
-Refuses with `chain.other`, `epoch.other`, `validator.unknown`, `certificate.*`, `signature.length`,
-`signature.invalid`, `decision.*`, `epoch_change.*`, `validator_set.*`, `key.*`.
+The refusal codes are `chain.other`, `epoch.other`, `validator.unknown`, `certificate.*`, `signature.length`,
+`signature.invalid`, `decision.*`, `epoch_change.*`, `validator_set.*` and `key.*`.
 """
 
 from . import ed25519, mldsa
-from .agreement import (
+from .consensus import (
     Decision,
     DecisionCertificate,
     EpochChange,
@@ -29,7 +29,7 @@ from .statements import Signed
 
 
 class Committee:
-    """A chain, an epoch, how its validators sign, who they are, and the block that the epoch grows from."""
+    """The validators of one epoch of a chain, with their signature scheme and the epoch's root block."""
 
     def __init__(
         self,
@@ -49,54 +49,54 @@ class Committee:
         return quorum(len(self.validators.content))
 
     def validator(self, index: int):
-        """The validator at an index; refuses a stranger."""
+        """Returns the validator at an index, or refuses an unknown index."""
         ensure(index < len(self.validators.content), "validator.unknown", f"no validator {index}")
         return self.validators.content[index]
 
     def check_epoch(self, epoch: int) -> None:
-        """Refuses what belongs to another epoch than the keys at hand."""
-        ensure(epoch == self.epoch, "epoch.other", f"of epoch {epoch}, the keys are of {self.epoch}")
+        """Refuses a message of another epoch."""
+        ensure(epoch == self.epoch, "epoch.other", f"expected epoch {self.epoch}, got {epoch}")
 
-    def check_place(self, chain: bytes, epoch: int) -> None:
-        """Refuses what belongs to another chain or epoch, before any key is looked up."""
-        ensure(chain == self.chain, "chain.other", "of another chain")
+    def check_chain_and_epoch(self, chain: bytes, epoch: int) -> None:
+        """Refuses a message of another chain or epoch before any key is looked up."""
+        ensure(chain == self.chain, "chain.other", "the message is for another chain")
         self.check_epoch(epoch)
 
     def check_signers(self, signers) -> None:
-        """Refuses strangers, and any number of signers but q."""
+        """Refuses unknown signers, and any number of signers other than q."""
         for signer in signers:
             self.validator(signer)
         count, expected = len(signers), self.quorum()
         ensure(count == expected, "certificate.quorum", f"{count} signers, the quorum is {expected}")
 
     def check_length(self, signature: bytes) -> None:
-        """Refuses a signature with a half too few or too many."""
+        """Refuses a signature whose length does not match the scheme."""
         expected = SCHEME_BYTES[self.scheme]
         ensure(len(signature) == expected, "signature.length", f"{len(signature)} bytes, not {expected}")
 
     def check_signature(self, index: int, signature: bytes, message: bytes) -> None:
-        """Checks every half of a validator's signature over one message."""
+        """Verifies a validator's signature with each algorithm of the scheme."""
         one = self.validator(index)
         self.check_length(signature)
         first, second = signature[:64], signature[64:]
-        holds = ed25519.holds_strict(one.ed25519, message, first)
-        ensure(holds, "signature.invalid", f"the Ed25519 half of {one.name}")
+        valid = ed25519.is_valid_strict(one.ed25519, message, first)
+        ensure(valid, "signature.invalid", f"invalid Ed25519 signature of {one.name}")
         if self.scheme == SCHEME_HYBRID:
-            holds = mldsa.holds(ML_DSA_65, one.ml_dsa_65, message, second)
-            ensure(holds, "signature.invalid", f"the ML-DSA-65 half of {one.name}")
+            valid = mldsa.is_valid(ML_DSA_65, one.ml_dsa_65, message, second)
+            ensure(valid, "signature.invalid", f"invalid ML-DSA-65 signature of {one.name}")
 
 
 def check(message, committee: Committee) -> None:
-    """Checks who signed a message, every signature, and every binding between its parts."""
+    """Verifies a message's signers and signatures, and the bindings between its parts."""
     _form(message, committee)
     _rule(SIGNATURES, message)(message, committee)
 
 
 def check_decision(certificate: DecisionCertificate, decision: Decision, committee: Committee) -> None:
     """Checks that this certificate certifies this decision."""
-    committee.check_place(decision.chain, decision.epoch)
-    said = (certificate.epoch, certificate.height, certificate.decision)
-    same = said == (decision.epoch, decision.height, decision.hash())
+    committee.check_chain_and_epoch(decision.chain, decision.epoch)
+    statement = (certificate.epoch, certificate.height, certificate.decision)
+    same = statement == (decision.epoch, decision.height, decision.hash())
     ensure(same, "certificate.decision", "the certificate is of another decision")
     named = decision.validator_set_hash == committee.validators.hash()
     ensure(named, "decision.validator_set", "the decision names another validator set")
@@ -104,7 +104,7 @@ def check_decision(certificate: DecisionCertificate, decision: Decision, committ
 
 
 def follow(epoch_change: EpochChange, old: Committee) -> Committee:
-    """Checks an epoch change with the keys of the epoch that ends, and gives the committee of the next one."""
+    """Checks an epoch change with the keys of the epoch that ends, and returns the committee of the next one."""
     check(epoch_change, old)
     last = epoch_change.decision
     return Committee(old.chain, following(old.epoch), old.scheme, epoch_change.next, last.height, last.block)
@@ -119,7 +119,7 @@ def _form(message, committee: Committee) -> None:
 
 
 def _signed_form(signed: Signed, committee: Committee) -> None:
-    committee.check_place(signed.statement.chain, signed.statement.epoch)
+    committee.check_chain_and_epoch(signed.statement.chain, signed.statement.epoch)
     committee.validator(signed.author)
     committee.check_length(signed.signature)
 
@@ -137,7 +137,7 @@ def _qc_form(qc: Qc, committee: Committee) -> None:
         _quorum_form(qc.votes, committee)
     else:
         root = (committee.root_height, committee.root_block)
-        ensure((qc.height, qc.block) == root, "certificate.root", "view 0, but another block than the root")
+        ensure((qc.height, qc.block) == root, "certificate.root", "a QC of view 0 must name the epoch's root")
 
 
 def _tc_form(tc: Tc, committee: Committee) -> None:
@@ -154,7 +154,7 @@ def _decision_certificate_form(certificate: DecisionCertificate, committee: Comm
 
 
 def _epoch_change_form(epoch_change: EpochChange, committee: Committee) -> None:
-    committee.check_place(epoch_change.decision.chain, epoch_change.decision.epoch)
+    committee.check_chain_and_epoch(epoch_change.decision.chain, epoch_change.decision.epoch)
     above = epoch_change.decision.height > committee.root_height
     ensure(above, "epoch_change.decision", "an epoch that ends before it begins")
     _form(epoch_change.certificate, committee)
@@ -188,7 +188,7 @@ def _attestations(certificate: DecisionCertificate, committee: Committee) -> Non
 
 def _epoch_change_signatures(epoch_change: EpochChange, committee: Committee) -> None:
     check_decision(epoch_change.certificate, epoch_change.decision, committee)
-    # A quorum may be trusted to name a safe set; a verifier still never works with an unsafe one.
+    # The verifier refuses an unsafe set even if a quorum has certified it.
     epoch_change.next.check(committee.scheme)
 
 
@@ -226,7 +226,7 @@ FORMS = {
     DecisionCertificate: _decision_certificate_form,
     EpochChange: _epoch_change_form,
     COMPOUND: _each(_form),
-    # Its parts are independent: each gets form and arithmetic before the next one.
+    # The parts of this message are independent, so each part is fully checked before the next.
     OwnStatements: lambda _message, _committee: None,
 }
 SIGNATURES = {

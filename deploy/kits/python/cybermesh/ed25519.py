@@ -1,17 +1,14 @@
-"""Ed25519 verification by two rules, and which public keys are sound.
+"""Ed25519 verification. The code handles only public data and is not constant-time.
 
-It handles public data only: nothing is constant-time.
+- `is_valid_zip215` is the rule for producers. The scalar s is below the group order. A and R may be any encoding of
+  a curve point, including y above the prime and a negative x = 0. The equation is cofactored, [8][s]B = [8]R +
+  [8][k]A, so single and batch verification agree.
+- `is_valid_strict` is the rule for all other signers. The scalar s is below the group order, A and R are not of
+  small order, and R's bytes equal the encoding of [s]B - [k]A. Such signatures are not malleable.
+- `key_is_valid` is the rule for registration. The key is the canonical encoding of a point of prime order.
 
-- `holds_zip215`, for producers: s below the group order; A and R any encoding of any curve point, also y
-  above the prime and the odd sign of x = 0; the equation with cofactor, [8][s]B = [8]R + [8][k]A. Alone and
-  in a batch a signature gets one verdict.
-- `holds_strict`, for everybody else: s below the group order; A and R curve points, neither of small order;
-  the 32 bytes of R equal to the encoding of [s]B - [k]A. No second form of one signature holds.
-- `key_is_sound`, for registration: the one encoding of a point of exactly the prime order.
-
-k is the hash of R and A as they were received, by both rules.
-
-Points are (X, Y, Z, T) with x = X/Z, y = Y/Z and T = XY/Z, on -x^2 + y^2 = 1 + d x^2 y^2 over 2^255 - 19.
+Both signature rules compute k from R and A as received. Points are (X, Y, Z, T) with x = X/Z, y = Y/Z and T = XY/Z,
+on -x^2 + y^2 = 1 + d x^2 y^2 over 2^255 - 19.
 """
 
 import hashlib
@@ -23,8 +20,8 @@ SQRT_MINUS_ONE = pow(2, (P - 1) // 4, P)
 NEUTRAL = (0, 1, 1, 0)
 
 
-def holds_zip215(key: bytes, message: bytes, signature: bytes) -> bool:
-    """Whether a producer's signature holds."""
+def is_valid_zip215(key: bytes, message: bytes, signature: bytes) -> bool:
+    """Returns whether a producer's signature is valid."""
     read = _read(key, message, signature)
     if read is None:
         return False
@@ -33,8 +30,8 @@ def holds_zip215(key: bytes, message: bytes, signature: bytes) -> bool:
     return _is_neutral(_times_cofactor(difference))
 
 
-def holds_strict(key: bytes, message: bytes, signature: bytes) -> bool:
-    """Whether the signature of a validator, administrator, operator or holder holds."""
+def is_valid_strict(key: bytes, message: bytes, signature: bytes) -> bool:
+    """Returns whether the signature of a validator, administrator, operator or custodian is valid."""
     read = _read(key, message, signature)
     if read is None:
         return False
@@ -44,8 +41,8 @@ def holds_strict(key: bytes, message: bytes, signature: bytes) -> bool:
     return _encode(_combine(s, k, _negative(a))) == signature[:32]
 
 
-def key_is_sound(key: bytes) -> bool:
-    """Whether a key may be registered: canonical, on the curve, not of small order, without torsion."""
+def key_is_valid(key: bytes) -> bool:
+    """Returns whether a key may be registered: canonical, on the curve, not of small order, without torsion."""
     point = _decode(key)
     if point is None or _encode(point) != key or _is_neutral(_times_cofactor(point)):
         return False
@@ -71,7 +68,7 @@ def _decode(data: bytes):
     number = int.from_bytes(data, "little")
     sign, y = number >> 255, (number & (1 << 255) - 1) % P
     u, v = (y * y - 1) % P, (D * y * y + 1) % P
-    # v is never zero, because -1/d is no square.
+    # The denominator v is never zero, because -1/d is not a square.
     square = u * pow(v, -1, P) % P
     x = pow(square, (P + 3) // 8, P)
     if x * x % P != square:
@@ -91,7 +88,7 @@ def _encode(point) -> bytes:
 
 
 def _add(one, other):
-    # The complete formula: it holds for equal, opposite and small-order points as well.
+    # Adds two points with the complete formula, which also handles equal, opposite and small-order points.
     (x1, y1, z1, t1), (x2, y2, z2, t2) = one, other
     a, b = (y1 - x1) * (y2 - x2) % P, (y1 + x1) * (y2 + x2) % P
     c, d = 2 * D * t1 * t2 % P, 2 * z1 * z2 % P
@@ -129,7 +126,7 @@ BASE = _decode((4 * pow(5, -1, P) % P).to_bytes(32, "little"))
 
 
 def _combine(s: int, k: int, point):
-    """[s]B + [k]point, both from the highest bit on."""
+    """Computes [s]B + [k]point in one double-and-add pass."""
     sums = (None, BASE, point, _add(BASE, point))
     total = NEUTRAL
     for bit in range(max(s.bit_length(), k.bit_length()) - 1, -1, -1):

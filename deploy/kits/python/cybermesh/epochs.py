@@ -1,12 +1,12 @@
-"""The epochs a verifier knows: how each one ended, and what it remembers of that between two receipts.
+"""Tracks the ends of epochs, and stores them between verifications.
 
-A chain of epoch changes is remembered by content. One that is neither prefix nor extension of what is
-remembered is refused (`receipt.epoch_change_fork`): honest validators make only one. What a shorter chain
-leaves out still counts: an epoch that is known to have ended stays ended.
+Honest validators produce only one chain of epoch changes. A chain that is neither a prefix nor an extension of the
+stored chain is refused as `receipt.epoch_change_fork`. An epoch that is known to have ended stays ended, even if a
+receipt omits its epoch change.
 """
 
-from .agreement import Decision
 from .certificates import Committee, follow
+from .consensus import Decision
 from .genesis import Genesis
 from .limits import EPOCH_CHANGES_MAX, KIB
 from .refusal import Refusal, ensure
@@ -14,13 +14,13 @@ from .schema import HASH, NUMBER, U16, ListOf, Record, ascending, decode_canonic
 
 
 class EpochEnd(Record):
-    """How an epoch ended: its last decision, which also names the next validators, and the logs by then."""
+    """The end of an epoch: its last decision, which names the next validators, and the log sizes at that point."""
 
     FIELDS = {"height": NUMBER, "decision": HASH, "event_log_size": NUMBER, "audit_log_size": NUMBER}
 
     @classmethod
     def of(cls, decision: Decision):
-        """The end that a decision makes."""
+        """Creates the epoch end from the epoch's last decision."""
         return cls(
             height=decision.height,
             decision=decision.hash(),
@@ -30,50 +30,50 @@ class EpochEnd(Record):
 
 
 class EpochMemory(Record):
-    """The ends of epochs 0, 1, … of one chain: what a verifier keeps."""
+    """The verifier's persistent state: the ends of epochs 0, 1, … of one chain."""
 
     NAME, BYTES_MAX, VERSION = "epoch memory", 64 * KIB, 1
     FIELDS = {"version": U16, "chain": HASH, "ends": ListOf(EpochEnd, EPOCH_CHANGES_MAX)}
 
     def check_shape(self) -> None:
-        sound = ascending(end.height for end in self.ends) and self.version == self.VERSION
-        ensure(sound, "receipt.memory", "epochs out of order, or a later format")
+        valid = ascending(end.height for end in self.ends) and self.version == self.VERSION
+        ensure(valid, "receipt.memory", "epochs out of order, or a later format")
 
 
 def read_memory(data: bytes, chain: bytes) -> EpochMemory:
-    """The memory that was kept for this chain; refuses everything else as `receipt.memory`."""
+    """Decodes the stored state of this chain. Any other input is refused as `receipt.memory`."""
     try:
         memory = decode_canonical(EpochMemory, data)
     except Refusal as refusal:
         raise Refusal("receipt.memory", refusal.note) from None
-    ensure(memory.chain == chain, "receipt.memory", "of another chain")
+    ensure(memory.chain == chain, "receipt.memory", "the memory is for another chain")
     return memory
 
 
 class KnownEpochs:
-    """The committees whose keys are known, and the ends of epochs, known from either side.
+    """The known committees, and the epoch ends learned from epoch changes or from the memory.
 
-    Follows the epoch changes from the genesis, each checked with the keys of the epoch it ends. What
-    contradicts the memory is refused before the first signature is checked.
+    Each epoch change from the genesis onward is verified with the keys of the epoch that it ends. A conflict with
+    the memory is refused before any signature is verified.
     """
 
     def __init__(self, genesis: Genesis, epoch_changes, memory: EpochMemory | None):
-        told = [EpochEnd.of(epoch_change.decision) for epoch_change in epoch_changes]
-        kept = memory.ends if memory else []
-        same = all(one.encoded() == other.encoded() for one, other in zip(told, kept))
-        ensure(same, "receipt.epoch_change_fork", "an epoch ended otherwise")
+        presented = [EpochEnd.of(epoch_change.decision) for epoch_change in epoch_changes]
+        stored = memory.ends if memory else []
+        same = all(one.encoded() == other.encoded() for one, other in zip(presented, stored))
+        ensure(same, "receipt.epoch_change_fork", "an epoch change conflicts with the known end of its epoch")
         self.committees = [genesis.committee()]
         for epoch_change in epoch_changes:
             self.committees.append(follow(epoch_change, self.committees[-1]))
-        self.ends = list(max(told, kept, key=len))
+        self.ends = list(max(presented, stored, key=len))
 
     def extend(self, epoch_change) -> None:
-        """Goes on by the epoch change out of the newest epoch."""
-        end, place = EpochEnd.of(epoch_change.decision), len(self.committees) - 1
-        same = place >= len(self.ends) or self.ends[place].encoded() == end.encoded()
-        ensure(same, "receipt.epoch_change_fork", "an epoch ended otherwise")
+        """Applies the epoch change that ends the newest epoch."""
+        end, epoch = EpochEnd.of(epoch_change.decision), len(self.committees) - 1
+        same = epoch >= len(self.ends) or self.ends[epoch].encoded() == end.encoded()
+        ensure(same, "receipt.epoch_change_fork", "an epoch change conflicts with the known end of its epoch")
         self.committees.append(follow(epoch_change, self.committees[-1]))
-        if len(self.ends) == place:
+        if len(self.ends) == epoch:
             self.ends.append(end)
 
     def committee(self, epoch: int) -> Committee:
@@ -88,26 +88,26 @@ class KnownEpochs:
         ensure(epoch <= len(self.ends), "receipt.epoch_unknown", f"no epoch change leads to epoch {epoch}")
         begun = self.ends[epoch - 1].height if epoch else self.committees[0].root_height
         ensure(
-            height > begun, "receipt.epoch_not_begun", f"height {height}, epoch {epoch} grows from {begun}"
+            height > begun, "receipt.epoch_not_begun", f"height {height}, but epoch {epoch} starts after {begun}"
         )
         if self.has_ended(epoch):
             end = self.ends[epoch]
             ensure(height <= end.height, "receipt.epoch_ended", f"height {height}, ended at {end.height}")
-            # The last decision ends the epoch, and no other one does.
+            # Only the last decision may end the epoch.
             inner = height < end.height and not decision.ends_epoch()
             last = inner or EpochEnd.of(decision).encoded() == end.encoded()
-            ensure(last, "receipt.epoch_change_fork", "another decision than the epoch's last")
+            ensure(last, "receipt.epoch_change_fork", "the decision conflicts with the known end of its epoch")
 
     def learn(self, decision: Decision) -> None:
-        """Takes note of a proven decision: the first one that is known to end its epoch ends it."""
-        # Never more than a memory can hold: what does not fit is shown by the next receipt again.
+        """Records a proven decision as the end of its epoch, if it is the first known to end that epoch."""
+        # The memory has a size limit. An end that does not fit is proven again by the next receipt.
         if decision.ends_epoch() and decision.epoch == len(self.ends) < EPOCH_CHANGES_MAX:
             self.ends.append(EpochEnd.of(decision))
 
     def has_ended(self, epoch: int) -> bool:
-        """Whether an epoch is known to have ended."""
+        """Returns whether an epoch is known to have ended."""
         return epoch < len(self.ends)
 
     def memory(self, chain: bytes) -> EpochMemory:
-        """What to remember now."""
+        """Returns the state to store for the next verification."""
         return EpochMemory(version=EpochMemory.VERSION, chain=chain, ends=self.ends)

@@ -1,11 +1,11 @@
-"""The signed event: decoded once, kept as received, trusted after its producer's signatures held.
+"""Decodes, verifies and signs events. A decoded event retains its original bytes.
 
-`SignedEvent.decode` refuses in this order: size and encoding of the wrapper, no signature at all, size and
-encoding of the event, its fields, the payload's hash, the signature list, a signer that is not the
-producer. No arithmetic is done on any key before all of that held.
+`SignedEvent.decode` checks in this order: the wrapper's size and encoding, the presence of a signature, the event's
+size and encoding, its fields, the payload hash, the signature list and the signer. These checks precede all
+signature verification.
 
-`verify` then demands what the registry demands: each half by its rule, Ed25519 by ZIP-215. `check_custody`
-checks the chain of custody, hop by hop, by the strict rule.
+`verify` checks the signatures that the registry requires, using ZIP-215 for Ed25519. `check_custody` verifies each
+hop of the chain of custody by the strict rule.
 """
 
 from . import cbor, ed25519, hashes, mldsa
@@ -17,21 +17,21 @@ from .protobuf import encode
 from .refusal import Refusal, ensure
 from .signatures import check_by_bundle, halves, signature_list
 
-# Which halves a registry entry demands; whatever else is there must hold too.
+# The signatures that a registry entry requires. Any additional signature must also be valid.
 WHOLE_BUNDLE, ED25519_ALONE = 1, 2
 
 CODES = ("event.too_large", "event.malformed")
 
 
 class SignedEvent:
-    """A decoded signed event. Nobody has checked its signatures yet."""
+    """A decoded event whose signatures have not been verified yet."""
 
     def __init__(self, event, event_bytes: bytes, found):
         self.event, self.event_bytes, self.halves = event, event_bytes, found
 
     @classmethod
     def decode(cls, data: bytes):
-        """Decodes a signed event and checks all that its bytes alone can tell."""
+        """Decodes a signed event and runs all checks that need no key."""
         wrapper = decode_strict(SIGNED_EVENT, data, EVENT_BYTES_MAX + SIGNED_EVENT_OVERHEAD_MAX, *CODES)
         ensure(bool(wrapper.signatures), "event.unsigned", "no signature at all")
         event = decode_event(wrapper.event)
@@ -41,7 +41,7 @@ class SignedEvent:
         return cls(event, wrapper.event, found)
 
     def id(self) -> bytes:
-        """The identity: over the event alone, never over the signatures around it."""
+        """Returns the event id, which does not cover the signatures."""
         return hashes.tagged(hashes.EVENT_ID, self.event_bytes)
 
     def verify(self, bundle: KeyBundle, demand: int = WHOLE_BUNDLE) -> None:
@@ -49,15 +49,15 @@ class SignedEvent:
         known = self.event.producer == bundle.kid()
         ensure(known, "authn.deny.unknown_key", "the event's producer has other keys")
         signed, keys = {half.algorithm for half in self.halves}, set(bundle.algorithms())
-        owed = keys if demand == WHOLE_BUNDLE else keys & {ED25519}
-        ensure(owed <= signed, "authn.deny.half_missing", "a demanded half is missing")
+        required = keys if demand == WHOLE_BUNDLE else keys & {ED25519}
+        ensure(required <= signed, "authn.deny.half_missing", "a required signature is missing")
         ensure(signed <= keys, "authn.deny.algorithm", "signed with an algorithm without registered key")
-        # Whatever a bundle lacks, no event is accepted without an Ed25519 half.
-        ensure(ED25519 in signed, "authn.deny.signature", "the Ed25519 half")
+        # Every event needs an Ed25519 signature, even if the bundle has no Ed25519 key.
+        ensure(ED25519 in signed, "authn.deny.signature", "the Ed25519 signature is missing")
         message = signing_bytes(self.event_bytes)
         for half in self.halves:
-            holds = _producer_half_holds(half, bundle.key(half.algorithm), message)
-            ensure(holds, "authn.deny.signature", f"the {NAMES[half.algorithm]} half")
+            valid = _producer_half_is_valid(half, bundle.key(half.algorithm), message)
+            ensure(valid, "authn.deny.signature", f"invalid {NAMES[half.algorithm]} signature")
 
     def check_custody(self, holders) -> None:
         """Checks every hop; `holders` maps kids to bundles, and an unknown holder breaks the chain."""
@@ -85,12 +85,12 @@ def decode_event(event_bytes: bytes):
 
 
 def signing_bytes(event_bytes: bytes) -> bytes:
-    """What a producer signs."""
+    """Returns the bytes that a producer signs."""
     return hashes.pae(hashes.EVENT, event_bytes)
 
 
 def custody_statement(content: bytes, before, hop) -> bytes:
-    """What a holder signs: payload hash, hash of the hop before or zeros, kid, time, hash of note."""
+    """Returns the bytes that a custodian signs: payload hash, previous hop's hash or zeros, kid, time, note hash."""
     link = hashes.ZERO if before is None else hashes.sha256(encode(CUSTODY_HOP, before))
     note = hashes.sha256(hop.note.encode("utf-8"))
     return hashes.pae(hashes.CUSTODY, cbor.encode([content, link, hop.kid, hop.at_ms, note]))
@@ -106,7 +106,7 @@ def sign_event(event, keys) -> bytes:
     return data
 
 
-def _producer_half_holds(half, key: bytes, message: bytes) -> bool:
+def _producer_half_is_valid(half, key: bytes, message: bytes) -> bool:
     if half.algorithm == ED25519:
-        return ed25519.holds_zip215(key, message, half.signature)
-    return mldsa.holds(half.algorithm, key, message, half.signature)
+        return ed25519.is_valid_zip215(key, message, half.signature)
+    return mldsa.is_valid(half.algorithm, key, message, half.signature)

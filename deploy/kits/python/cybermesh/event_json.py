@@ -1,11 +1,10 @@
-"""Events as people write them: a JSON object with the field names of `event.proto`.
+"""Reads events from JSON objects that use the field names of `event.proto`.
 
-The payload is `payload_text` or `payload_hex`; other byte fields are hex. `tlp` is a name such as `amber` or
-`TLP_AMBER`. `producer`, `content_sha256`, `schema_version`, `created_at_ms` and `content_type` are filled in
-when they are left out. `cybermesh event sign` reads the same files; `event_files.json` tests both.
+The payload is `payload_text` or `payload_hex`, and other byte fields are hex. `tlp` is a name such as `amber` or
+`TLP_AMBER`. `producer`, `content_sha256`, `schema_version`, `created_at_ms` and `content_type` have defaults.
+`cybermesh event sign` reads the same files, and `event_files.json` tests both readers.
 
-Raises `ValueError` for unknown fields and wrong types; whether the values are allowed, the rules of events
-say.
+Unknown fields and wrong types raise `ValueError`. `event_rules` validates the values.
 """
 
 import json
@@ -35,7 +34,7 @@ def event_from_json(text: str, producer: bytes):
 
 
 def event_from_fields(content: dict, producer: bytes):
-    """The same from the object of a JSON text."""
+    """Builds an event from a parsed JSON object."""
     defaults = {"schema_version": 1, "created_at_ms": time.time_ns() // 1_000_000}
     content = defaults | _typed(content, dict, "event")
     if "payload" in content or {"payload_text", "payload_hex"} <= content.keys():
@@ -61,14 +60,14 @@ def _marking(word: str) -> str:
     return name
 
 
-def _message(kind, content, place: str):
-    _typed(content, dict, place)
+def _message(kind, content, path: str):
+    _typed(content, dict, path)
     unknown = content.keys() - kind.names.keys()
     if unknown:
-        raise ValueError(f"{place} has no field {', '.join(sorted(unknown))}")
+        raise ValueError(f"{path} has no field {', '.join(sorted(unknown))}")
     values = {}
     for name, value in content.items():
-        field, inner = kind.names[name], f"{place}.{name}"
+        field, inner = kind.names[name], f"{path}.{name}"
         if field.repeated:
             values[name] = [_value(field, element, inner) for element in _typed(value, list, inner)]
         else:
@@ -76,24 +75,24 @@ def _message(kind, content, place: str):
     return kind.new(**values)
 
 
-def _value(field, value, place: str):
+def _value(field, value, path: str):
     if field.kind == MESSAGE:
-        return _message(field.message, value, place)
+        return _message(field.message, value, path)
     if field.kind == STRING:
-        return _typed(value, str, place)
+        return _typed(value, str, path)
     if field.kind == BYTES:
-        return hashes.from_hex(_typed(value, str, place))
+        return hashes.from_hex(_typed(value, str, path))
     if field.kind == BOOL:
-        return _typed(value, bool, place)
+        return _typed(value, bool, path)
     if field.kind == ENUM and isinstance(value, str):
         return ENUMS[field.name].index(value)
     low, high = RANGES[field.kind]
-    if isinstance(value, bool) or not low <= _typed(value, int, place) <= high:
-        raise ValueError(f"{place} is out of range")
+    if isinstance(value, bool) or not low <= _typed(value, int, path) <= high:
+        raise ValueError(f"{path} is out of range")
     return value
 
 
-def _typed(value, kind, place: str):
+def _typed(value, kind, path: str):
     if not isinstance(value, kind):
-        raise ValueError(f"{place} is no {kind.__name__}")
+        raise ValueError(f"{path} must be of type {kind.__name__}")
     return value

@@ -1,16 +1,16 @@
-"""The rules of an event's fields, and the grammar of event types. They need nothing but the event.
+"""Stateless validation of event fields and event types.
 
-Refuses with `event.field`; the note names the first field that breaks its rule.
+An invalid event is refused as `event.field`, and the note names the first invalid field.
 """
 
 import re
 
 from .limits import CUSTODY_HOPS_MAX, EVENT_TEXT_MAX, NUMBER_MAX, SIGNATURES_MAX
-from .messages import name_is_sound, text_is_clean, value_is_sound
+from .messages import name_is_valid, text_is_clean, value_is_valid
 from .refusal import Refusal, ensure
 from .signatures import halves
 
-# 2^53 - 1: the largest number that JavaScript and JSON hold exactly.
+# The largest integer that JavaScript and JSON represent exactly.
 TIME_MS_MAX = 2**53 - 1
 CONFIDENCE_MAX = 10_000
 MEDIA_TYPE_MAX = 128
@@ -18,46 +18,46 @@ TRACEPARENT_BYTES = 55
 WRAPPED_KEY_MAX = 2048
 TLP = range(6)
 
-# `\Z` and not `$`, which would let a newline follow; ASCII classes, because `\d` means every script's digits.
+# The patterns use `\Z` because `$` allows a trailing newline, and `[0-9]` because `\d` matches non-ASCII digits.
 EVENT_TYPE = re.compile(r"[A-Z][A-Za-z0-9]*\.[A-Z][A-Za-z0-9]*\.v[1-9][0-9]{0,4}\Z")
 ENTITY_PATTERN = re.compile(r"[A-Z][A-Za-z0-9]*\.\*\Z")
 KIND = re.compile(r"[a-z0-9_]{1,32}\Z")
 
 
 def is_event_type(text: str) -> bool:
-    """Whether a text is an event type, `Entity.Action.vN`."""
+    """Returns whether a text is an event type, `Entity.Action.vN`."""
     return len(text) <= EVENT_TEXT_MAX and EVENT_TYPE.match(text) is not None
 
 
 def is_type_pattern(text: str) -> bool:
-    """Whether a text is an event type, `Entity.*`, or `*`."""
+    """Returns whether a text is an event type, `Entity.*`, or `*`."""
     if text == "*" or is_event_type(text):
         return True
     return len(text) <= EVENT_TEXT_MAX and ENTITY_PATTERN.match(text) is not None
 
 
-def kind_is_sound(text: str) -> bool:
-    """Whether a text is the kind of a subject."""
+def kind_is_valid(text: str) -> bool:
+    """Returns whether a text is the kind of a subject."""
     return KIND.match(text) is not None
 
 
 def check_fields(event) -> None:
     """Checks every field, in the order of their numbers."""
-    for name, sound in _rules(event):
-        ensure(sound, "event.field", name)
+    for name, valid in _rules(event):
+        ensure(valid, "event.field", name)
 
 
 def _rules(event):
-    """Yields name and verdict one by one, so that nothing is judged after the first broken rule."""
+    """Yields each field's name and validity lazily, so that checking stops at the first invalid field."""
     yield "type", is_event_type(event.type)
     yield "schema_version", event.schema_version > 0
-    yield "network", name_is_sound(event.network)
-    yield "tenant", name_is_sound(event.tenant)
+    yield "network", name_is_valid(event.network)
+    yield "tenant", name_is_valid(event.tenant)
     yield "producer", len(event.producer) == 32
     yield "seq", 1 <= event.seq <= NUMBER_MAX
     yield "created_at_ms", event.created_at_ms <= TIME_MS_MAX
-    yield "entity_kind", kind_is_sound(event.entity_kind)
-    yield "entity_value", value_is_sound(event.entity_value)
+    yield "entity_kind", kind_is_valid(event.entity_kind)
+    yield "entity_value", value_is_valid(event.entity_value)
     is_urn = event.resource.startswith("urn:") and text_is_clean(event.resource, 5, EVENT_TEXT_MAX)
     yield "resource", event.resource == "" or is_urn
     yield "severity_id", event.severity_id <= 6 or event.severity_id == 99
@@ -79,10 +79,10 @@ def _trace_rules(trace):
     texts = (trace.correlation_id, trace.user, trace.tenant_user, trace.device)
     yield "trace", all(text_is_clean(text, 0, EVENT_TEXT_MAX) for text in texts)
     parent = trace.traceparent
-    sound = (
+    valid = (
         len(parent) == TRACEPARENT_BYTES and parent.isascii() and text_is_clean(parent, 0, TRACEPARENT_BYTES)
     )
-    yield "trace.traceparent", parent == "" or sound
+    yield "trace.traceparent", parent == "" or valid
 
 
 def _encryption_rules(encryption):

@@ -1,14 +1,14 @@
-"""The genesis: the one thing that is trusted, named by its hash.
+"""The genesis, whose hash is the verifier's only trust anchor.
 
-`open_genesis` looks at nothing before the hash is the trusted one. Refuses: `wire.too_large`,
-`genesis.other`, `wire.*`, then every rule of the content: `genesis.field`, `validator_set.*`,
-`genesis.administrators`, `genesis.registry`, `key.*`, `genesis.limits`, `genesis.topics`.
+`open_genesis` compares the hash before it parses the bytes. The refusal codes are `wire.too_large`, `genesis.other`
+and `wire.*`, followed by the content checks `genesis.field`, `validator_set.*`, `genesis.administrators`,
+`genesis.registry`, `key.*`, `genesis.limits` and `genesis.topics`.
 """
 
 from . import hashes, trees
-from .agreement import Decision, ValidatorSet
 from .certificates import Committee
-from .event_rules import is_type_pattern, kind_is_sound
+from .consensus import Decision, ValidatorSet
+from .event_rules import is_type_pattern, kind_is_valid
 from .keys import ED25519, KeyBundle
 from .limits import (
     ADMINISTRATORS_MAX,
@@ -51,14 +51,14 @@ ROLE_PRODUCER, ROLE_SERVICE, ROLE_AGENT = 1, 2, 3
 DEMAND_WHOLE_BUNDLE, DEMAND_ED25519 = 1, 2
 REACH_TOGETHER, REACH_ALONE = 1, 2
 
-# 1 KiB: an event with its required fields takes about 250 bytes; less leaves no room for a payload.
+# The required fields of an event take about 250 bytes, so a lower limit leaves little space for a payload.
 EVENT_BYTES_MIN = 1024
-# The year 2255, and 8,900 years of a thousand blocks a second: times and heights have to grow from here.
+# These limits leave headroom for growth: the year 2255, and 8,900 years at a thousand blocks a second.
 TIME_US_MAX = 2**53 - 1
 HEIGHT_MAX = 2**48
-# In heights.
+# The lags are measured in heights.
 ANCHOR_LAG_MIN, ANCHOR_LAG_MAX, REGISTRY_LAG_MAX = 8, 1024, 16 * 1024
-# The proofs, the decision and the signatures of a redrive.
+# The space reserved for the proofs, decision and signatures of a redrive.
 PROOFS_BYTES = 32 * KIB
 
 # The topics of a Kafka bus, ascending, with the most partitions each may have.
@@ -75,7 +75,7 @@ TOPICS = {
 
 
 class AdministratorSet(Record):
-    """Those who may change registry, validators and rules, and how many of them must agree."""
+    """The administrators, and the number of signatures that a governance transaction needs."""
 
     FIELDS = {"threshold": U8, "keys": ListOf(KeyBundle, ADMINISTRATORS_MAX)}
 
@@ -88,7 +88,7 @@ class AdministratorSet(Record):
         )
         for bundle in self.keys:
             bundle.check_shape()
-            # Two keys each, so that the signatures of all of them fit one transaction.
+            # Each bundle has exactly two keys, so that all administrators' signatures fit in one transaction.
             hybrid = len(bundle.content) == 2 and bundle.key(ED25519) is not None
             ensure(hybrid, "genesis.administrators", "an administrator without exactly one post-quantum key")
             bundle.check_for_registration()
@@ -112,12 +112,12 @@ class Limits(Record):
             and self.block_bytes <= BLOCK_BYTES_MAX
         )
         ensure(below, "genesis.limits", "a limit above its ceiling")
-        # Whatever can be admitted must fit an otherwise empty batch: a governance transaction, and a redrive,
-        # which carries its event twice.
+        # Every admissible item must fit in an empty batch. The largest items are a governance transaction and a
+        # redrive, which carries its event twice.
         redrive = 2 * (self.event_bytes + SIGNED_EVENT_OVERHEAD_MAX) + PROOFS_BYTES
         largest = max(redrive, GOVERNANCE_BYTES_MAX)
-        room = self.event_bytes >= EVENT_BYTES_MIN and self.batch_bytes >= largest
-        ensure(room, "genesis.limits", f"a batch must hold {largest} bytes at least")
+        fits = self.event_bytes >= EVENT_BYTES_MIN and self.batch_bytes >= largest
+        ensure(fits, "genesis.limits", f"the batch limit must be at least {largest} bytes")
         fair = self.batch_bytes * validators <= self.block_bytes
         ensure(fair, "genesis.limits", "a batch above 1/n of a block")
         lags = (
@@ -125,7 +125,7 @@ class Limits(Record):
             and self.registry_lag <= REGISTRY_LAG_MAX
             and self.registry_lag // 4 >= self.anchor_lag
         )
-        ensure(lags, "genesis.limits", "8 to 1,024 heights of anchor lag, four times that of registry lag")
+        ensure(lags, "genesis.limits", "anchor lag must be 8 to 1,024, and registry lag from 4 times that to 16,384")
 
 
 class TopicPartitions(Record):
@@ -141,7 +141,7 @@ class Protected(Record):
 
 
 class RegisteredKey(Record):
-    """A key of the first registry: who holds it, for whom it speaks, and of what."""
+    """A key of the initial registry, with its owner, tenant and permissions."""
 
     FIELDS = {
         "role": Choice(ROLE_PRODUCER, ROLE_SERVICE, ROLE_AGENT),
@@ -158,13 +158,13 @@ class RegisteredKey(Record):
         code, producer = "genesis.registry", self.role == ROLE_PRODUCER
         self.bundle.check_shape()
         ensure(bool(self.tenant and self.subject), code, "a key without tenant or subject")
-        ensure(all(map(is_type_pattern, self.types)), code, "an event type that is no type")
-        ensure(ascending(self.types), code, "event types not ascending, or one twice")
-        ensure(not producer or bool(self.types), code, "a producer that may sign nothing")
+        ensure(all(map(is_type_pattern, self.types)), code, "an invalid event type pattern")
+        ensure(ascending(self.types), code, "event types are not strictly ascending")
+        ensure(not producer or bool(self.types), code, "a producer without event types")
         ensure(self.standing_bp <= STANDING_MAX, code, "a standing above 10,000 basis points")
-        spared = producer and self.demand == DEMAND_ED25519
-        hybrid = spared or self.bundle.has_post_quantum()
-        ensure(hybrid, code, "a key that is neither hybrid nor spared it")
+        exempt = producer and self.demand == DEMAND_ED25519
+        hybrid = exempt or self.bundle.has_post_quantum()
+        ensure(hybrid, code, "a bundle lacks the required post-quantum key")
         self.bundle.check_for_registration()
 
 
@@ -193,11 +193,11 @@ class Genesis(Record):
         ensure(self.version == self.VERSION, "wire.version", f"genesis version {self.version}")
 
     def chain(self) -> bytes:
-        """The name of the chain."""
+        """Returns the chain id."""
         return hashes.tagged(hashes.GENESIS, self.encoded())
 
     def first_header(self) -> Header:
-        """The block that the chain grows from; it names this chain, so no other chain's block fits on it."""
+        """Returns the root block's header. The header contains the chain id, so no other chain can extend it."""
         old = self.continues
         return Header(
             version=Header.VERSION,
@@ -224,46 +224,46 @@ class Genesis(Record):
     def check(self) -> None:
         """Checks every rule."""
         ensure(bool(self.network), "genesis.field", "a network without a name")
-        ensure(self.time_us <= TIME_US_MAX, "genesis.field", "made after the year 2255")
+        ensure(self.time_us <= TIME_US_MAX, "genesis.field", "the genesis time is after the year 2255")
         ensure(self.protocol_version > 0, "genesis.field", "protocol version 0")
         self.validators.check(self.scheme)
         self.administrators.check()
         kids = [key.bundle.kid() for key in self.registry]
-        ensure(ascending(kids), "genesis.registry", "keys not ascending by kid, or one twice")
+        ensure(ascending(kids), "genesis.registry", "keys are not strictly ascending by kid")
         for key in self.registry:
             key.check()
         self._check_keys_distinct()
         self.limits.check(len(self.validators.content))
         self._check_topics()
         subjects = [(one.kind, one.value) for one in self.protected]
-        ensure(ascending(subjects), "genesis.field", "protected subjects not ascending, or one twice")
-        possible = all(kind_is_sound(kind) and value for kind, value in subjects)
+        ensure(ascending(subjects), "genesis.field", "protected subjects are not strictly ascending")
+        possible = all(kind_is_valid(kind) and value for kind, value in subjects)
         ensure(possible, "genesis.field", "a protected subject that no event can name")
         if self.continues is not None:
             self.continues.check_shape()
             later = self.continues.time_us < self.time_us
-            ensure(later, "genesis.field", "a recovery older than what it goes on from")
+            ensure(later, "genesis.field", "the genesis is not newer than the decision that it continues")
             possible = self.continues.height <= HEIGHT_MAX
-            ensure(possible, "genesis.field", "a recovery from a height that no chain reaches")
+            ensure(possible, "genesis.field", "the continued height is too large")
 
     def _check_keys_distinct(self) -> None:
-        # One key in two places would let one role speak for another.
+        # Refuses a duplicate key, which would let one role sign for another.
         bundles = [*self.administrators.keys, *(key.bundle for key in self.registry)]
         keys = self.validators.all_keys() + [one.key for bundle in bundles for one in bundle.content]
-        ensure(len(set(keys)) == len(keys), "key.duplicate", "one key stands twice in the genesis")
+        ensure(len(set(keys)) == len(keys), "key.duplicate", "duplicate key in the genesis")
 
     def _check_topics(self) -> None:
         found = [one.topic for one in self.topics]
         wanted = list(TOPICS) if self.bus == BUS_KAFKA else []
-        ensure(found == wanted, "genesis.topics", "not exactly the topics of this bus")
-        sound = all(1 <= one.partitions <= TOPICS[one.topic] for one in self.topics)
-        ensure(sound, "genesis.topics", "partitions out of range")
+        ensure(found == wanted, "genesis.topics", "the topics do not match the bus")
+        valid = all(1 <= one.partitions <= TOPICS[one.topic] for one in self.topics)
+        ensure(valid, "genesis.topics", "partitions out of range")
 
 
 def open_genesis(data: bytes, trusted: bytes) -> Genesis:
-    """The genesis with this hash, if these are its bytes and it is sound."""
+    """Decodes and validates the genesis with the trusted hash."""
     ensure(len(data) <= GENESIS_BYTES_MAX, "wire.too_large", f"a genesis of {len(data)} bytes")
-    ensure(hashes.tagged(hashes.GENESIS, data) == trusted, "genesis.other", "its hash is not the trusted one")
+    ensure(hashes.tagged(hashes.GENESIS, data) == trusted, "genesis.other", "the hash is not the trusted hash")
     genesis = decode_canonical(Genesis, data)
     genesis.check()
     return genesis

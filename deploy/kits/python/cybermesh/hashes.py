@@ -1,8 +1,7 @@
-"""What is hashed and what is signed: nothing without the name of its purpose in front.
+"""Domain separation for hashes and signatures.
 
-A value that was hashed or signed for one purpose must be worthless for every other one. Hashes are tagged,
-signed bytes are in the pre-authentication encoding of DSSE. Plain SHA-256 is used only where another
-standard says so.
+A hash or signature made for one purpose must be useless for any other purpose. Hashes are therefore tagged, and
+signed bytes use the DSSE pre-authentication encoding. Plain SHA-256 is used only where a standard requires it.
 """
 
 import hashlib
@@ -47,18 +46,18 @@ def sha256(data: bytes) -> bytes:
 
 
 def from_hex(text: str) -> bytes:
-    """The bytes of hex digits without anything between them; raises `ValueError` otherwise."""
+    """Decodes hex digits. Whitespace and other characters raise `ValueError`."""
     data = bytes.fromhex(text)
     if len(text) != 2 * len(data):
-        raise ValueError("something stands between the hex digits")
+        raise ValueError("hex must not contain whitespace")
     return data
 
 
 def tagged(domain: str, data: bytes) -> bytes:
-    """SHA-256 over domain, one zero byte, data. No domain holds a zero byte, so none runs into the data."""
+    """Hashes domain, a zero byte and data. No domain contains a zero byte, so the input is unambiguous."""
     return sha256(domain.encode("ascii") + b"\x00" + data)
 
 
 def pae(domain: str, body: bytes) -> bytes:
-    """The bytes that are really signed: both parts with their lengths in decimal before them."""
+    """Returns the signed bytes: domain and body, each prefixed with its decimal length."""
     return f"DSSEv1 {len(domain)} {domain} {len(body)} ".encode("ascii") + body

@@ -1,6 +1,6 @@
-"""The identity of a batch item: a hash of what was meant, never of the signatures around it.
+"""Computes the id of a batch item. The id covers the content, never the signatures.
 
-Refuses what does not decode as its kind, with the codes of that kind.
+An item that does not decode is refused with the codes of its kind.
 """
 
 from . import cbor, hashes
@@ -13,7 +13,7 @@ from .transactions import SignedGovernance, SignedRedrive
 
 
 def identity(item: Item) -> bytes:
-    """Decodes an item and gives its identity."""
+    """Decodes an item and returns its identity."""
     kind, data = item.content
     if kind == EVENT:
         return SignedEvent.decode(data).id()
@@ -23,5 +23,5 @@ def identity(item: Item) -> bytes:
         return SignedRedrive(data).id()
     if kind == EVIDENCE:
         return decode_canonical(Evidence, data).identity()
-    statement, author, _ = RunReport.give(decode_canonical(RunReport, data))
+    statement, author, _ = RunReport.to_cbor(decode_canonical(RunReport, data))
     return hashes.tagged(hashes.RUN_REPORT_ID, cbor.encode([statement, author]))

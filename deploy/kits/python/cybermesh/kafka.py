@@ -1,7 +1,7 @@
-"""Kafka through its stock client (`pip install confluent-kafka`): signed events in, proven records out.
+"""Produces signed events and consumes verified records with `confluent-kafka`.
 
-`SignedProducer` numbers, signs and sends events. `follow` tells which records of `control.*` may be applied.
-`settings` are those of the client: `{"bootstrap.servers": "broker:9092"}`, and what the broker demands.
+`SignedProducer` numbers, signs and sends events. `follow` verifies the records of `control.*`. `settings` is the
+client configuration, such as `{"bootstrap.servers": "broker:9092"}` plus any credentials.
 """
 
 import json
@@ -13,29 +13,29 @@ from .event import SignedEvent, sign_event
 from .event_json import event_from_fields
 from .event_rules import check_fields
 from .keyring import KeySet
-from .records import COMMITS, EPOCHS, GAP, NEXT, REFUSED, Read, Records
+from .records import COMMITS, EPOCHS, GAP, NEXT, REFUSED, RecordResult, RecordVerifier
 from .refusal import Refusal
 from .seqs import Seqs
 
-# Whoever waits so long for a broker is told.
+# The timeout of broker requests.
 WAIT_S = 30
 TAIL_RECORDS = 1000
 
 
 def highest_of_cluster(kid: bytes, stream: int) -> int:
-    """The highest number that the cluster has seen of a stream: asked of a node, proven by `cybermesh`."""
+    """Returns a stream's highest sequence number in the cluster, as the `cybermesh` program proves it."""
     asked = ["cybermesh", "--output", "json", "state", "get", "stream", f"{kid.hex()}/{stream}"]
     answer = subprocess.run(asked, capture_output=True, text=True, check=False)
-    if answer.returncode not in (0, 5):  # 5: the state holds nothing about it.
-        raise OSError(f"no node says which numbers are spent: {answer.stderr.strip()}")
+    if answer.returncode not in (0, 5):  # Exit code 5 means that the stream is unknown.
+        raise OSError(f"cannot read the stream's highest sequence number from any node: {answer.stderr.strip()}")
     return json.loads(answer.stdout).get("highest_seq", 0)
 
 
 class SignedProducer:
-    """Sends signed events to one topic, with one stream for each partition: its order is the partition's.
+    """Sends signed events to one topic. Each partition has its own stream, which preserves the order.
 
-    Where `seqs` knows nothing of a stream (a new producer, or a lost file), the stream goes on above what the
-    cluster has seen, as `highest` tells, and above what still stands in the partition.
+    A stream may be missing from `seqs` because the producer is new or the file was lost. The stream then resumes
+    above both the cluster's highest number (`highest`) and the highest number in the partition.
     """
 
     def __init__(self, settings: dict, topic: str, keys: KeySet, seqs: Seqs, highest=highest_of_cluster):
@@ -44,7 +44,7 @@ class SignedProducer:
         self.client, self.settings = confluent_kafka, settings
         self.topic, self.keys, self.seqs, self.highest = topic, keys, seqs, highest
         self.kid, self.failed = keys.bundle.kid(), []
-        # For transactions. Nodes read aborted events too: what is signed is said.
+        # The client is public for use in transactions. Nodes also execute events of aborted transactions.
         self.kafka = confluent_kafka.Producer({"enable.idempotence": True, **settings})
         self.partitions = len(self.kafka.list_topics(topic, WAIT_S).topics[topic].partitions)
         if not self.partitions:
@@ -64,7 +64,7 @@ class SignedProducer:
         return signed
 
     def flush(self, seconds: float = WAIT_S) -> int:
-        """Waits until all is delivered, once more with what has failed; how many events are still not."""
+        """Resends failed events, waits for delivery and returns the number of undelivered events."""
         failed, self.failed = self.failed, []
         for event in failed:
             self._produce(*event)
@@ -95,12 +95,12 @@ class SignedProducer:
         return seq
 
     def _tail(self, partition: int) -> int:
-        """The highest own number in a partition: its newest own event has it, so it is read from behind."""
-        place = self.client.TopicPartition(self.topic, partition)
-        # Aborted events are spent as well.
+        """Returns this producer's highest sequence number in a partition, scanning backwards from the end."""
+        partition_id = self.client.TopicPartition(self.topic, partition)
+        # Aborted events also consume their numbers.
         reader = _reader(self.client, self.settings, "read_uncommitted")
         try:
-            low, end = _ends(self.client, reader, place)
+            low, end = _ends(self.client, reader, partition_id)
             step, found = TAIL_RECORDS, 0
             while end > low and not found:
                 begin = max(low, end - step)
@@ -112,7 +112,7 @@ class SignedProducer:
             reader.close()
 
     def _newest_own(self, values) -> int:
-        """The highest number with an own signature: whoever may write to the topic could claim any other."""
+        """Returns the highest number with a valid signature, because any writer of the topic can forge numbers."""
         claimed = []
         for value in values:
             try:
@@ -134,7 +134,7 @@ def _reader(client, settings: dict, isolation: str):
 
 
 def _ends(client, reader, part):
-    """Where a partition begins and ends. Its leader may change while one asks."""
+    """Returns a partition's watermarks. The call retries, because the partition's leader may change."""
     until = time.monotonic() + WAIT_S
     while True:
         try:
@@ -146,7 +146,7 @@ def _ends(client, reader, part):
 
 
 def _position(message) -> int:
-    """How far a partition was read: behind a record, or at the partition's end. Raises what else a client says."""
+    """Returns the read position after a record or an end-of-partition event. Other errors raise `OSError`."""
     error = message.error()
     if error is None:
         return message.offset() + 1
@@ -160,75 +160,76 @@ def _up_to(reader, end: int):
     while position < end:
         message = reader.poll(WAIT_S)
         if message is None:
-            raise OSError("the broker is silent")
+            raise OSError("timed out waiting for the broker")
         position = _position(message)
         if message.error() is None and position <= end:
             yield message.value() or b""
 
 
 def follow(settings: dict, genesis: bytes, chain: bytes, topics):
-    """Yields lists of what became of the records of some topics, for ever; apply those with `judged == NEXT`.
+    """Yields lists of verification results indefinitely. The caller applies the records with `status == NEXT`.
 
-    The first list holds all that stands there now, so that nobody acts on half of it; each later one what has come
-    since, which may be nothing. A GAP says that records are missing, or that their proofs have expired.
+    The first list covers all existing records, so the caller never acts on a partial history. Each later list has
+    the new records and may be empty. A GAP means that records are missing or that their proofs have expired.
     """
-    return follow_records(settings, Records(genesis, chain, topics))
+    return follow_records(settings, RecordVerifier(genesis, chain, topics))
 
 
-def follow_records(settings: dict, records: Records, tail: int | None = None):
-    """`follow` for a caller that fills gaps by `records.go_on`. With `tail`, it reads only the last offsets of the past."""
+def follow_records(settings: dict, records: RecordVerifier, tail: int | None = None):
+    """Works like `follow`, for a caller that fills gaps with `records.skip_to`. `tail` limits the old offsets read."""
     import confluent_kafka as client
 
     reader = _reader(client, settings, "read_committed")
-    # Sees the ends of logs as they are, whatever transactions are open.
+    # This consumer sees the true log ends, even while transactions are open.
     watcher = _reader(client, settings, "read_uncommitted")
-    parts = {place: client.TopicPartition(*place) for place in records.streams}
-    # How far each partition was read; the ends that proofs lie below.
+    parts = {partition_id: client.TopicPartition(*partition_id) for partition_id in records.streams}
+    # `reached` is each partition's read position. `proofs` has the offsets below which awaited proofs must be.
     reached, proofs = dict.fromkeys(parts, 0), None
     paused, found, gaps = set(), [], _Gaps(records)
-    # The first pass reads what stands. Each later pass reads what the commits records of the one before announced.
+    # The first pass reads the existing records. Each later pass reads the records announced in the previous pass.
     passes, announced = 0, {}
 
-    def begin(place: tuple) -> int:
+    def begin(partition_id: tuple) -> int:
         # Every epoch change is needed, however old it is.
-        if tail is None or place == EPOCHS:
+        if tail is None or partition_id == EPOCHS:
             return client.OFFSET_BEGINNING
-        low, high = _ends(client, watcher, parts[place])
+        low, high = _ends(client, watcher, parts[partition_id])
         return max(low, high - tail)
 
-    def ends(places) -> dict:
-        return {place: _ends(client, watcher, parts[place])[1] for place in places}
+    def ends(partition_ids) -> dict:
+        return {partition_id: _ends(client, watcher, parts[partition_id])[1] for partition_id in partition_ids}
 
     def are_reached(ends: dict) -> bool:
-        return all(reached[place] >= end for place, end in ends.items())
+        return all(reached[partition_id] >= end for partition_id, end in ends.items())
 
     try:
-        reader.assign([client.TopicPartition(*place, begin(place)) for place in parts])
-        stood = ends(parts)
+        reader.assign([client.TopicPartition(*partition_id, begin(partition_id)) for partition_id in parts])
+        targets = ends(parts)
         while True:
             for message in reader.consume(500, 0.2):
-                place = message.topic(), message.partition()
-                reached[place] = _position(message)
+                partition_id = message.topic(), message.partition()
+                reached[partition_id] = _position(message)
                 if message.error() is None:
-                    records.take(place, message.offset(), message.value() or b"")
+                    records.push(partition_id, message.offset(), message.value() or b"")
             if proofs and are_reached(proofs):
-                records.settle()
+                records.expire_marked()
                 proofs = None
             elif proofs and reached[EPOCHS] >= proofs[EPOCHS]:
-                records.settle_commits()
-                # So many made-up ones that their end is not read before those behind the first are asked about, too.
-                proofs = proofs if records.room(COMMITS) else None
-            found += gaps.judge()
-            if proofs is None and records.asks():
+                records.expire_marked_commits()
+                # Forged commits records can fill the buffer before the end is reached. A new round then marks them
+                # too.
+                proofs = proofs if records.has_capacity(COMMITS) else None
+            found += gaps.poll()
+            if proofs is None and records.mark_pending():
                 proofs = ends((COMMITS, EPOCHS))
-            full = {place for place in parts if not records.room(place)}
-            reader.pause([parts[place] for place in full - paused])
-            reader.resume([parts[place] for place in paused - full])
+            full = {partition_id for partition_id in parts if not records.has_capacity(partition_id)}
+            reader.pause([parts[partition_id] for partition_id in full - paused])
+            reader.resume([parts[partition_id] for partition_id in paused - full])
             paused = full
-            if are_reached(stood) and not records.waits_below(stood):
-                found += gaps.missing(announced, stood)
+            if are_reached(targets) and not records.waits_below(targets):
+                found += gaps.missing(announced, targets)
                 announced = gaps.announced()
-                stood, passes = ends(announced), passes + 1
+                targets, passes = ends(announced), passes + 1
             if passes >= 2:
                 yield found
                 found = []
@@ -240,38 +241,45 @@ def follow_records(settings: dict, records: Records, tail: int | None = None):
 class _Gaps:
     """Finds the gaps that do not show between the numbers of two proven records."""
 
-    def __init__(self, records: Records):
+    def __init__(self, records: RecordVerifier):
         self.records = records
-        # The highest number of each partition that the caller has heard of, as a record or as a gap.
-        self.told = {}
+        # The highest number of each partition that the caller has received, as a record or as a gap.
+        self.reported = {}
 
-    def judge(self) -> list:
-        """The records that can be judged now, without commits and epochs."""
-        begun = {place for place in self.records.streams if self.records.last(place) is not None}
-        return [self._mark(read, begun) for read in self.records.judge() if read.place not in (COMMITS, EPOCHS)]
+    def poll(self) -> list:
+        """Returns the available results, excluding commits and epochs."""
+        begun = {partition_id for partition_id in self.records.streams if self.records.last(partition_id) is not None}
+        return [self._mark(read, begun) for read in self.records.poll() if read.partition_id not in (COMMITS, EPOCHS)]
 
-    def _mark(self, read: Read, begun: set) -> Read:
-        """Makes a GAP of a record whose predecessors have expired, or that no commits record is left to prove."""
-        if read.judged == NEXT and read.place not in begun and read.number > 1:
-            read.judged, read.after = GAP, 0
-        elif read.judged == REFUSED and read.refusal.code == "record.unproven" and not self.records.heads:
-            read.judged, read.after = GAP, self.records.last(read.place) or 0
+    def _mark(self, read: RecordResult, begun: set) -> RecordResult:
+        """Marks a record as a GAP if its predecessors or all commits records have expired."""
+        if read.status == NEXT and read.partition_id not in begun and read.number > 1:
+            read.status, read.after = GAP, 0
+        elif read.status == REFUSED and read.refusal.code == "record.unproven" and not self.records.heads:
+            read.status, read.after = GAP, self.records.last(read.partition_id) or 0
         if read.number:
-            begun.add(read.place)
-            self.told[read.place] = max(read.number, self.told.get(read.place, 0))
+            begun.add(read.partition_id)
+            self.reported[read.partition_id] = max(read.number, self.reported.get(read.partition_id, 0))
         return read
 
     def announced(self) -> dict:
-        """The numbers that the newest commits record names, where the caller has not heard of them."""
+        """Returns the heads in the newest commits record that the caller has not received yet."""
         behind = self.records.behind().items()
-        return {place: head for place, head in behind if place not in (COMMITS, EPOCHS) and self._lacks(place, head)}
+        return {
+            partition_id: head
+            for partition_id, head in behind
+            if partition_id not in (COMMITS, EPOCHS) and self._lacks(partition_id, head)
+        }
 
     def missing(self, announced: dict, ends: dict) -> list:
         """A GAP without a leaf for each partition that was read to its end, and lacks an announced number."""
-        lacking = {place: head for place, head in announced.items() if self._lacks(place, head)}
-        self.told |= lacking
+        lacking = {partition_id: head for partition_id, head in announced.items() if self._lacks(partition_id, head)}
+        self.reported |= lacking
         last = self.records.last
-        return [Read(place, ends[place], GAP, head, after=last(place) or 0) for place, head in lacking.items()]
+        return [
+            RecordResult(partition_id, ends[partition_id], GAP, head, after=last(partition_id) or 0)
+            for partition_id, head in lacking.items()
+        ]
 
-    def _lacks(self, place: tuple, number: int) -> bool:
-        return max(self.told.get(place, 0), self.records.last(place) or 0) < number
+    def _lacks(self, partition_id: tuple, number: int) -> bool:
+        return max(self.reported.get(partition_id, 0), self.records.last(partition_id) or 0) < number

@@ -1,15 +1,17 @@
-"""Key files: opens the private ones that `cybermesh keys new` made, reads the public ones.
+"""Reads the private and public key files that `cybermesh keys new` creates.
 
-A private file is a short header (title, version, role, kid, seal) and, for each key, its use, the SHA-256 of
-its public key and a standard encrypted PKCS#8 block (PBES2, scrypt) around a 32-byte seed. The encryption
-does not authenticate. An altered block decrypts to another key than the one named before it, and the seal
-ties role, uses and keys together, so that no block can be exchanged, renamed or left out.
+A sealed private file starts with a header (title, version, role, kid, seal). Each key follows with its use, the
+SHA-256 of its public key and an encrypted PKCS#8 block (PBES2, scrypt) of its 32-byte seed.
 
-An open file (`cybermesh dev`, `--open-keys`) has no passphrase: it holds one seed from which every key follows.
+The encryption is not authenticated, but an altered block decrypts to a key that does not match its hash. The seal
+binds role, uses and keys, so no block can be swapped, relabelled or omitted.
 
-Refuses: `key_file.mode` (others than the owner may read it), `key_file.format` (also: more than 64 KiB,
-another derivation than scrypt, or one whose cost is outside sane bounds, before anything is derived),
-`key_file.passphrase`.
+An open file (`cybermesh dev`, `--open-keys`) has no passphrase and contains one seed from which all keys derive.
+
+- `key_file.mode` means that users other than the owner can access the file.
+- `key_file.format` means that the file is malformed or above 64 KiB, or that its key derivation is not scrypt with
+  an acceptable cost. The cost is checked before the derivation runs.
+- `key_file.passphrase` means that the passphrase is missing or wrong.
 """
 
 import base64
@@ -36,9 +38,9 @@ BEGIN = "-----BEGIN ENCRYPTED PRIVATE KEY-----"
 END = "-----END ENCRYPTED PRIVATE KEY-----"
 
 FILE_BYTES_MAX = 64 * 1024
-# A validator's keys, the most that any role has. Each costs a key derivation.
+# A validator has four keys, the most of any role. Each block costs one key derivation.
 BLOCKS_MAX = 4
-# Below 2^14 a passphrase is little protection; above 256 MiB a file attacks whoever opens it.
+# A cost below 2^14 protects the passphrase poorly. A cost above 256 MiB could exhaust the reader's memory.
 COST_MIN, MEMORY_MAX = 1 << 14, 256 * 1024 * 1024
 SCRYPT = bytes.fromhex("2b06010401da47040b")
 PBES2 = bytes.fromhex("2a864886f70d01050d")
@@ -46,11 +48,11 @@ SEQUENCE, INTEGER, OCTETS, OBJECT = 0x30, 0x02, 0x04, 0x06
 
 
 def open_key_file(path: str, passphrase: str | None = None) -> KeySet:
-    """The keys of a private key file. Only a sealed one needs the passphrase."""
-    # Facts of the opened file: nothing can be exchanged in between.
+    """Reads a private key file. Only a sealed file needs a passphrase."""
+    # The checks use the open descriptor, so the file cannot be swapped between check and read.
     with open(path, "rb") as file:
         facts = os.fstat(file.fileno())
-        ensure(stat.S_ISREG(facts.st_mode), FORMAT, f"{path} is no file")
+        ensure(stat.S_ISREG(facts.st_mode), FORMAT, f"{path} is not a regular file")
         ensure(facts.st_mode & 0o077 == 0, "key_file.mode", f"{path} has mode {facts.st_mode & 0o777:o}")
         return parse_private(_text(file.read(FILE_BYTES_MAX + 1)), passphrase)
 
@@ -64,24 +66,24 @@ def parse_private(text: str, passphrase: str | None = None) -> KeySet:
     ensure(
         blank != "" and lines[:2] == [TITLE, "version: 1"] and len(lines) >= 5,
         FORMAT,
-        "no header of a key file",
+        "invalid key file header",
     )
     role, kid, sealed = (_value(line, label) for line, label in zip(lines[2:], ("role: ", "kid: ", "seal: ")))
-    ensure(role in ROLES, FORMAT, "no known role")
+    ensure(role in ROLES, FORMAT, "unknown role")
     ensure(rest.count(BEGIN) <= BLOCKS_MAX, FORMAT, "more keys than any role has")
     ensure(passphrase is not None, "key_file.passphrase", "the key file is sealed: give its passphrase")
     keys = []
     while rest.strip():
         facts, begin, rest = rest.partition(BEGIN)
         body, end, rest = rest.partition(END)
-        ensure(begin != "" and end != "", FORMAT, "no whole key block")
+        ensure(begin != "" and end != "", FORMAT, "incomplete key block")
         key = _open_block(body, passphrase)
         keys.append((_check_facts(facts, key), key))
     ensure(
-        seal(role, keys).hex() == sealed.lower(), FORMAT, "role, uses or keys are not those that were sealed"
+        seal(role, keys).hex() == sealed.lower(), FORMAT, "role, uses or keys do not match the seal"
     )
     found = KeySet(role, keys)
-    ensure(found.bundle.kid().hex() == kid.lower(), FORMAT, "the keys are not those of the header")
+    ensure(found.bundle.kid().hex() == kid.lower(), FORMAT, "the keys do not match the header")
     return found
 
 
@@ -103,7 +105,7 @@ def read_passphrase(path: str | None) -> str | None:
 
 
 def seal(role: str, keys) -> bytes:
-    """Ties role, uses and keys together: only who knows every seed can make it."""
+    """Returns a hash that binds role, uses and keys. Computing the hash requires every seed."""
     data = f"cybermesh key file 1 {role} {len(keys)}\n".encode("ascii")
     for use, key in keys:
         data += key.seed() + hashes.sha256(key.public()) + f"{use} {NAMES[key.algorithm]}\n".encode("ascii")
@@ -127,9 +129,9 @@ def read_public_file(path: str) -> KeyBundle:
                 signing.append((numbers[key["algorithm"]], hashes.from_hex(key["key"])))
         stated = content["kid"]
     except (ValueError, KeyError, TypeError, AttributeError) as error:
-        raise Refusal(FORMAT, f"no public key file: {error}") from None
+        raise Refusal(FORMAT, f"invalid public key file: {error}") from None
     bundle = KeyBundle.of(signing)
-    ensure(bundle.kid().hex() == stated, FORMAT, "the kid is of other keys")
+    ensure(bundle.kid().hex() == stated, FORMAT, "the kid does not match the keys")
     return bundle
 
 
@@ -138,7 +140,7 @@ def _text(data: bytes) -> str:
     try:
         return data.decode("utf-8")
     except UnicodeDecodeError:
-        raise Refusal(FORMAT, "no text") from None
+        raise Refusal(FORMAT, "the file is not UTF-8") from None
 
 
 def _value(line: str, label: str) -> str:
@@ -164,7 +166,7 @@ def _open_block(body: str, passphrase: str) -> PrivateKey:
     try:
         found = serialization.load_der_private_key(sealed, passphrase.encode("utf-8"))
     except (ValueError, TypeError):
-        raise Refusal("key_file.passphrase", "the passphrase does not open it, or it was altered") from None
+        raise Refusal("key_file.passphrase", "wrong passphrase, or the file was altered") from None
     except UnsupportedAlgorithm:
         raise Refusal(FORMAT, "a key of an unknown algorithm") from None
     if isinstance(found, Ed25519PrivateKey):
@@ -176,7 +178,7 @@ def _open_block(body: str, passphrase: str) -> PrivateKey:
 
 
 def _check_cost(sealed: bytes) -> None:
-    """Reads what opening the block costs: the file says so itself, and must not be believed blindly."""
+    """Checks the key derivation cost before decrypting, because the untrusted file specifies that cost."""
     scheme = _parts(sealed, SEQUENCE, 2, inside=True)[0]
     ensure(_parts(scheme[1], OBJECT, 2)[0][1] == PBES2, FORMAT, "a key block of another scheme")
     derivation = _parts(_parts(scheme[1], OBJECT, 2)[1][1], SEQUENCE, 2)[0]
@@ -190,7 +192,7 @@ def _check_cost(sealed: bytes) -> None:
 
 
 def _parts(data: bytes, first: int, least: int, inside: bool = False):
-    """The parts of a DER sequence as (type, content); at least so many, the first of a given type."""
+    """Parses a DER sequence into at least `least` (type, content) pairs, starting with type `first`."""
     parts, at = [], 0
     while at < len(data):
         ensure(at + 2 <= len(data), FORMAT, "a damaged key block")

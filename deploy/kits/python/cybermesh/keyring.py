@@ -1,7 +1,7 @@
-"""Private keys: made from 32-byte seeds, used to sign. They stay in memory and are never written or printed.
+"""Private signing keys, derived from 32-byte seeds. The kit never writes or prints these keys.
 
-A key set signs with every key of its bundle, ascending by algorithm. Keys for checkpoints and for the
-network are carried along but never sign what their holder says.
+A key set signs with every key of its bundle, in algorithm order. Checkpoint and network keys are loaded but not used
+for signing.
 """
 
 import os
@@ -33,11 +33,11 @@ class PrivateKey:
         return self._private.public_key().public_bytes_raw()
 
     def seed(self) -> bytes:
-        """What the key grew from; for the seal of a key file alone."""
+        """Returns the seed, which only the seal of a key file needs."""
         return self._private.private_bytes_raw()
 
     def sign(self, message: bytes) -> bytes:
-        """A signature; of ML-DSA, other bytes each time."""
+        """Signs a message. ML-DSA signatures are randomized."""
         if self.algorithm == ED25519:
             return self._private.sign(message)
         return mldsa.sign(self._private, message)
@@ -48,7 +48,7 @@ class KeySet:
 
     def __init__(self, role: str, keys):
         self.role, self.keys = role, list(keys)
-        # Exactly the keys of the role, each with its use: nothing missing, nothing more.
+        # The set must have exactly the keys that the role requires.
         found = [(use, key.algorithm) for use, key in self.keys]
         fits = any(found == uses(role, level) for level in mldsa.LEVELS)
         ensure(fits, "key_file.format", f"not the keys of a {role}")
@@ -71,7 +71,7 @@ def from_seeds(role: str, seeds, post_quantum: int = ML_DSA_65) -> KeySet:
     """Keys from known seeds, one for each key of the role."""
     wanted = uses(role, post_quantum)
     if role not in ROLES or len(seeds) != len(wanted):
-        raise ValueError(f"the role {role} has {len(wanted)} keys, one of {', '.join(ROLES)}")
+        raise ValueError(f"the role must be one of {', '.join(ROLES)}, and {role} needs {len(wanted)} seeds")
     return KeySet(role, [(use, PrivateKey(algorithm, seed)) for (use, algorithm), seed in zip(wanted, seeds)])
 
 

@@ -1,15 +1,15 @@
-"""Public keys: algorithms, bundles, and the one name (kid) that the keys of a signer share.
+"""Public keys, key bundles and key ids.
 
-A bundle is `[[algorithm, key], …]`, ascending, each algorithm at most once. The kid is the tagged hash of
-its bytes, so that a kid names every half of a hybrid signature and none can be swapped.
+A bundle is `[[algorithm, key], …]`, strictly ascending by algorithm. The key id (kid) is the tagged hash of the
+bundle, so no key of a hybrid bundle can be swapped.
 
-Refuses: `key.bundle` (empty, out of order; for registration: no Ed25519 key), `key.length`, `key.weak`.
+The refusal codes are `key.bundle` (empty, unsorted, or registered without Ed25519), `key.length` and `key.weak`.
 """
 
 from . import ed25519, hashes, mldsa
 from .limits import KIB, SIGNATURES_MAX
 from .refusal import Refusal, ensure
-from .schema import Blob, Choice, ListOf, Record, Word, ascending
+from .schema import Blob, Choice, ListOf, Record, Newtype, ascending
 
 ED25519, ML_DSA_44, ML_DSA_65, ML_DSA_87 = 1, 2, 3, 4
 
@@ -17,7 +17,7 @@ NAMES = {ED25519: "Ed25519", ML_DSA_44: "ML-DSA-44", ML_DSA_65: "ML-DSA-65", ML_
 KEY_BYTES = {ED25519: 32, ML_DSA_44: 1312, ML_DSA_65: 1952, ML_DSA_87: 2592}
 SIGNATURE_BYTES = {ED25519: 64, ML_DSA_44: 2420, ML_DSA_65: 3309, ML_DSA_87: 4627}
 
-# How the validators of a chain sign, and how long that makes a signature.
+# The signature schemes of validators, and their signature lengths.
 SCHEME_ED25519, SCHEME_HYBRID = 1, 2
 SCHEME_BYTES = {SCHEME_ED25519: 64, SCHEME_HYBRID: 64 + 3309}
 
@@ -28,7 +28,7 @@ class BundleKey(Record):
     FIELDS = {"algorithm": Choice(*NAMES), "key": Blob(max(KEY_BYTES.values()))}
 
 
-class KeyBundle(Word):
+class KeyBundle(Newtype):
     """The public keys of one signer."""
 
     NAME = "key bundle"
@@ -45,26 +45,26 @@ class KeyBundle(Word):
 
     def check_shape(self) -> None:
         ensure(bool(self.content), "key.bundle", "a bundle without keys")
-        ensure(ascending(self.algorithms()), "key.bundle", "algorithms not ascending, or one twice")
+        ensure(ascending(self.algorithms()), "key.bundle", "algorithms are not strictly ascending")
         right = all(len(one.key) == KEY_BYTES[one.algorithm] for one in self.content)
         ensure(right, "key.length", "a key of the wrong length")
 
     def check_for_registration(self) -> None:
-        """Refuses a bundle without Ed25519 key, or with a weak one, which signs every message at once."""
+        """Refuses a bundle without an Ed25519 key, or with a weak key whose signatures can be forged."""
         key = self.key(ED25519)
         if key is None:
             raise Refusal("key.bundle", "a bundle without an Ed25519 key")
         ensure(len(key) == KEY_BYTES[ED25519], "key.length", "an Ed25519 key of the wrong length")
-        check_sound(key)
+        check_ed25519_key(key)
         for one in self.content[1:]:
-            check_sound_ml_dsa(one.key)
+            check_ml_dsa_key(one.key)
 
     def kid(self) -> bytes:
-        """The name of this bundle."""
+        """Returns the key id."""
         return hashes.tagged(hashes.KID, self.encoded())
 
     def algorithms(self):
-        """The algorithms of its keys, in order."""
+        """Returns the bundle's algorithms in order."""
         return [one.algorithm for one in self.content]
 
     def key(self, algorithm: int):
@@ -72,14 +72,14 @@ class KeyBundle(Word):
         return next((one.key for one in self.content if one.algorithm == algorithm), None)
 
     def has_post_quantum(self) -> bool:
-        """Whether one of its keys is of ML-DSA."""
+        """Returns whether the bundle has an ML-DSA key."""
         return any(algorithm != ED25519 for algorithm in self.algorithms())
 
 
-def check_sound(key: bytes) -> None:
+def check_ed25519_key(key: bytes) -> None:
     """Refuses an Ed25519 key that must not be registered."""
     ensure(
-        ed25519.key_is_sound(key), "key.weak", "an Ed25519 key that is weak, non-canonical or of mixed order"
+        ed25519.key_is_valid(key), "key.weak", "an Ed25519 key that is weak, non-canonical or of mixed order"
     )
 
 
@@ -89,22 +89,22 @@ SEED_BYTES, ROW_BYTES = 32, 320
 VALUES_MIN = 128
 
 
-def check_sound_ml_dsa(key: bytes) -> None:
-    """Refuses an ML-DSA key with a row of too few values.
+def check_ml_dsa_key(key: bytes) -> None:
+    """Refuses an ML-DSA key with a row of too few distinct values.
 
-    Under a key whose t1 is nought, or near nought modulo q, anybody can sign anything without a secret. No
-    check sees everything: whoever makes a key can also give it away.
+    Signatures can be forged under a key whose t1 is zero or near zero modulo q. No check detects every unsafe key,
+    because the owner can also disclose the secret.
     """
     rows = [
         int.from_bytes(key[at : at + ROW_BYTES], "little") for at in range(SEED_BYTES, len(key), ROW_BYTES)
     ]
     values = [len({row >> shift & 0x3FF for shift in range(0, 8 * ROW_BYTES, 10)}) for row in rows]
-    sound = bool(rows) and min(values) >= VALUES_MIN
-    ensure(sound, "key.weak", "an ML-DSA key with a row of too few values")
+    valid = bool(rows) and min(values) >= VALUES_MIN
+    ensure(valid, "key.weak", "an ML-DSA key with a row of too few values")
 
 
-def holds_strictly(algorithm: int, key: bytes, message: bytes, signature: bytes) -> bool:
-    """Whether one half holds, by the rule for everybody but producers."""
+def signature_is_valid(algorithm: int, key: bytes, message: bytes, signature: bytes) -> bool:
+    """Returns whether a signature is valid by the strict rule, which applies to all signers except producers."""
     if algorithm == ED25519:
-        return ed25519.holds_strict(key, message, signature)
-    return mldsa.holds(algorithm, key, message, signature)
+        return ed25519.is_valid_strict(key, message, signature)
+    return mldsa.is_valid(algorithm, key, message, signature)

@@ -1,4 +1,4 @@
-"""Every ceiling of a message, in bytes or in elements. The reasons stand beside the same names in `proto`."""
+"""The size limits of messages, in bytes or elements. The `proto` crate explains each limit under the same name."""
 
 KIB = 1024
 MIB = 1024 * KIB
@@ -30,9 +30,9 @@ SIGNATURES_MAX = 4
 GOVERNANCE_BYTES_MAX = 128 * KIB
 
 KEY_TYPES_MAX = 64
-# Basis points are the whole.
+# The standing is measured in basis points.
 STANDING_MAX = 10_000
-# Numbers changed in one transaction: more than there are.
+# The limit of one transaction exceeds the number of existing parameters.
 PARAMETERS_MAX = 64
 NAME_BYTES_MAX = 64
 VALUE_BYTES_MAX = 256
@@ -51,5 +51,5 @@ STATE_PROOF_STEPS_MAX = 256
 STATE_RANGE_LEAVES_MAX = 4098
 STATE_RANGE_SHAPE_MAX = 64 * 1024
 
-# The largest number that any message holds: every language and database keeps it in a signed integer.
+# The largest number in any message fits a signed 64-bit integer in every language and database.
 NUMBER_MAX = 2**63 - 1

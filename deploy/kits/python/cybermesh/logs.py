@@ -1,4 +1,4 @@
-"""The leaves of the event log and of the audit log. Each names the RFC 6962 leaf hash of the leaf before it."""
+"""The leaves of the event log and the audit log. Each leaf contains the RFC 6962 hash of the previous leaf."""
 
 from . import hashes, trees
 from .limits import KIB, NAME_BYTES_MAX, VALUE_BYTES_MAX
@@ -6,16 +6,16 @@ from .refusal import ensure
 from .schema import HASH, NUMBER, U8, U16, U32, Blob, Fixed, Maybe, Record, Row, Tagged, Text
 
 WORD, NAME = Text(32), Text(NAME_BYTES_MAX)
-PLACES = Row(HASH, U32, NUMBER, NUMBER, Maybe(Fixed(128)))
+SEQ_RANGE = Row(HASH, U32, NUMBER, NUMBER, Maybe(Fixed(128)))
 ENTRY = Tagged(
     {
-        1: PLACES,  # gap
-        2: PLACES,  # gap closed
+        1: SEQ_RANGE,  # gap
+        2: SEQ_RANGE,  # gap closed
         3: Row(HASH, WORD, Blob(VALUE_BYTES_MAX)),  # change by administrators
         4: Row(WORD, Text(VALUE_BYTES_MAX), U8, NAME, U8, U8),  # rule
-        5: Row(NAME, HASH, NUMBER),  # validator isolated
+        5: Row(NAME, HASH, NUMBER),  # validator quarantine
         6: Row(HASH, HASH, U8),  # verdict
-        7: HASH,  # executing failed
+        7: HASH,  # executor fault
         8: Row(NUMBER, NAME),  # publisher's term
         9: Row(NAME, U32, NUMBER),  # source gap
     }
@@ -23,7 +23,7 @@ ENTRY = Tagged(
 
 
 class EventLeaf(Record):
-    """An event with its outcome and its place in the chain."""
+    """An event with its outcome and its position in the chain."""
 
     NAME, BYTES_MAX = "event leaf", 128
     FIELDS = {"previous": HASH, "id": HASH, "outcome": U16, "height": NUMBER, "index": NUMBER}
@@ -40,6 +40,6 @@ class AuditLeaf(Record):
 
 
 def are_linked(leaves) -> bool:
-    """Whether these leaves begin a log and have no gap."""
+    """Returns whether these leaves begin a log and have no gap."""
     links = [hashes.ZERO, *(trees.leaf_hash(leaf.encoded()) for leaf in leaves)]
     return all(leaf.previous == link for leaf, link in zip(leaves, links))

@@ -1,4 +1,4 @@
-"""The protobuf messages, as `proto/cybermesh/**.proto` declares them, and the guard at their entrance."""
+"""The protobuf messages of `proto/cybermesh/**.proto`, with strict decoding and text validation."""
 
 from .limits import NAME_BYTES_MAX, VALUE_BYTES_MAX
 from .protobuf import (
@@ -11,7 +11,7 @@ from .protobuf import (
     UINT64,
     Field,
     Message,
-    NotTheEncoding,
+    DecodeError,
     decode,
 )
 from .refusal import Refusal, ensure
@@ -217,26 +217,26 @@ POLICY_RULE = Message(
 
 
 def decode_strict(kind: Message, data: bytes, bytes_max: int, too_large: str, malformed: str):
-    """A message from its one encoding; its size comes first, so that nothing larger is parsed."""
+    """Decodes a canonical message. The size check comes first, so oversized input is never parsed."""
     ensure(len(data) <= bytes_max, too_large, f"{len(data)} bytes, a {kind.name} has at most {bytes_max}")
     try:
         return decode(kind, data)
-    except NotTheEncoding as error:
-        raise Refusal(malformed, f"not the one encoding of a {kind.name}: {error}") from None
+    except DecodeError as error:
+        raise Refusal(malformed, f"invalid or non-canonical {kind.name}: {error}") from None
 
 
-def name_is_sound(text: str) -> bool:
-    """A name: 1 to 64 characters of printable ASCII, because two spellings of one name must not exist."""
+def name_is_valid(text: str) -> bool:
+    """Returns whether a name has 1 to 64 printable ASCII characters. ASCII rules out Unicode look-alikes."""
     return 1 <= len(text) <= NAME_BYTES_MAX and _is_printable(text)
 
 
-def value_is_sound(text: str) -> bool:
-    """The value of a subject: printable ASCII too, so that no look-alike evades a rule about it."""
+def value_is_valid(text: str) -> bool:
+    """Returns whether a subject value is printable ASCII, so that no Unicode look-alike can evade a rule."""
     return 1 <= len(text) <= VALUE_BYTES_MAX and _is_printable(text)
 
 
 def text_is_clean(text: str, bytes_min: int, bytes_max: int) -> bool:
-    """Free text for a log line: bounded in UTF-8 bytes, and nothing that hides or reorders others."""
+    """Returns whether text is safe to log: bounded in UTF-8 bytes, without invisible or reordering characters."""
     fits = bytes_min <= len(text.encode("utf-8")) <= bytes_max
     return fits and not any(_hides(ord(one)) for one in text)
 
@@ -245,8 +245,8 @@ def _is_printable(text: str) -> bool:
     return all(" " <= one <= "~" for one in text)
 
 
-# Controls, format characters, separators of lines and paragraphs. A list and not the tables of this Python,
-# because every reader must agree on it whatever version of Unicode it was built with.
+# The ranges of control, format and separator characters. The list is fixed because all verifiers must agree,
+# regardless of their Unicode version.
 HIDING = (
     (0x0000, 0x001F),
     (0x007F, 0x009F),
@@ -276,5 +276,5 @@ HIDING = (
 
 
 def _hides(code: int) -> bool:
-    # The last two places of every plane are no characters.
+    # The last two code points of every plane are noncharacters.
     return code & 0xFFFE == 0xFFFE or any(first <= code <= last for first, last in HIDING)

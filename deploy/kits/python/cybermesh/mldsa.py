@@ -1,7 +1,7 @@
-"""ML-DSA (FIPS 204) by the `cryptography` package, always with the empty context.
+"""ML-DSA (FIPS 204) from the `cryptography` package.
 
-Domains stand inside the signed message, so the context argument stays empty. Wrong lengths are no
-signature; they are never an error.
+The context is always empty, because the signed message contains the domain. A wrong length makes a signature invalid
+and raises no exception.
 """
 
 from cryptography.exceptions import InvalidSignature
@@ -9,7 +9,7 @@ from cryptography.hazmat.primitives.asymmetric import mldsa
 
 EMPTY_CONTEXT = b""
 
-# By the algorithm numbers of the wire: public and private key of the library.
+# The library's public and private key types, by wire algorithm number.
 LEVELS = {
     2: (mldsa.MLDSA44PublicKey, mldsa.MLDSA44PrivateKey),
     3: (mldsa.MLDSA65PublicKey, mldsa.MLDSA65PrivateKey),
@@ -17,8 +17,8 @@ LEVELS = {
 }
 
 
-def holds(algorithm: int, key: bytes, message: bytes, signature: bytes) -> bool:
-    """Whether a signature holds under a public key of this level."""
+def is_valid(algorithm: int, key: bytes, message: bytes, signature: bytes) -> bool:
+    """Returns whether a signature is valid under a public key."""
     try:
         LEVELS[algorithm][0].from_public_bytes(key).verify(signature, message, EMPTY_CONTEXT)
     except (InvalidSignature, ValueError):
@@ -27,10 +27,10 @@ def holds(algorithm: int, key: bytes, message: bytes, signature: bytes) -> bool:
 
 
 def private_key(algorithm: int, seed: bytes):
-    """The key that grows from a 32-byte seed, ready to sign."""
+    """Derives a private key from a 32-byte seed."""
     return LEVELS[algorithm][1].from_seed_bytes(seed)
 
 
 def sign(private, message: bytes) -> bytes:
-    """A signature. Signing is hedged: the same message gives other bytes each time."""
+    """Signs a message. Signing is hedged, so each call returns different bytes."""
     return private.sign(message, EMPTY_CONTEXT)

@@ -1,33 +1,33 @@
 """Blocks and batches: headers, items as they were received, proposals, and the trees over them."""
 
 from . import cbor, hashes, trees
-from .agreement import Qc, Tc, following
+from .consensus import Qc, Tc, following
 from .limits import BATCH_BYTES_MAX, BATCH_ITEMS_MAX, BLOCK_BATCHES_MAX, GOSSIP_BYTES_MAX, ITEM_BYTES_MAX, KIB
 from .refusal import ensure
-from .schema import HASH, INDEX, NUMBER, U16, Bits, Blob, ListOf, Maybe, Record, Tagged, Word
+from .schema import HASH, INDEX, NUMBER, U16, Bits, Blob, ListOf, Maybe, Record, Tagged, Newtype
 from .statements import SIGNATURE, BatchHeader, ProposalStatement, SignedBatchHeader, SignedProposal
 
 EVENT, GOVERNANCE, EVIDENCE, REPORT, REDRIVE = 1, 2, 3, 4, 5
 KINDS = {EVENT: "event", GOVERNANCE: "governance", EVIDENCE: "evidence", REPORT: "report", REDRIVE: "redrive"}
 
 
-class Item(Word):
+class Item(Newtype):
     """One item of a batch, as it was received."""
 
     NAME, BYTES_MAX = "batch item", ITEM_BYTES_MAX + 16
     KIND = Tagged({kind: Blob(ITEM_BYTES_MAX) for kind in KINDS})
 
     def kind(self) -> int:
-        """What it is."""
+        """Returns the item's kind."""
         return self.content[0]
 
     def received(self) -> bytes:
-        """Its bytes as received."""
+        """Returns the item's bytes as received."""
         return self.content[1]
 
 
 class TxLeaf(Record):
-    """A leaf of a block's transaction tree: an item as received, and what became of it."""
+    """A leaf of a block's transaction tree: an item as received, with its outcome."""
 
     NAME, BYTES_MAX = "tx leaf", ITEM_BYTES_MAX + 64
     FIELDS = {"index": NUMBER, "author": INDEX, "outcome": U16, "item": Item}
@@ -43,8 +43,8 @@ class Batch(Record):
     def check_shape(self) -> None:
         header, items = self.header, self.items
         counted = len(items) == header.count and sum(len(item.received()) for item in items) == header.bytes
-        ensure(counted, "batch.items", "the header counts other items or bytes")
-        ensure(header.bytes <= BATCH_BYTES_MAX, "batch.items", "items above the ceiling of a batch")
+        ensure(counted, "batch.items", "the item count or size does not match the header")
+        ensure(header.bytes <= BATCH_BYTES_MAX, "batch.items", "the items exceed the batch size limit")
         ensure(bool(items), "batch.items", "a batch without items")
         same = trees.root(item.encoded() for item in items) == header.root
         ensure(same, "batch.items", "the header has another root")
@@ -55,13 +55,13 @@ class Batch(Record):
 
 
 class BatchRef(Record):
-    """How a block names a batch."""
+    """A block's reference to a batch."""
 
     FIELDS = {"id": HASH, "author": INDEX, "batch_seq": NUMBER}
 
 
 class Header(Record):
-    """What the name of a block commits to. Nothing in it needs execution."""
+    """A block header. No field depends on the execution of this block."""
 
     NAME, BYTES_MAX, VERSION = "header", 512, 1
     FIELDS = {
@@ -85,20 +85,20 @@ class Header(Record):
         ensure(self.version == self.VERSION, "wire.version", f"header version {self.version}")
 
     def id(self) -> bytes:
-        """The block's name."""
+        """Returns the block id."""
         return hashes.tagged(hashes.BLOCK, self.encoded())
 
     def check_block(self, qc: Qc, batches) -> None:
-        """Refuses a QC that does not certify the parent, other batches than its own, and a batch twice."""
-        ensure(self.view > 0, "wire.view", "nobody leads view 0")
+        """Refuses a QC that does not certify the parent, batches that mismatch the header, and duplicate batches."""
+        ensure(self.view > 0, "wire.view", "view 0 has no leader")
         parent = (qc.epoch, qc.block, following(qc.height), qc.hash(self.chain))
         certified = parent == (self.epoch, self.parent, self.height, self.qc_hash) and qc.view < self.view
         ensure(certified, "proposal.parent", "the QC does not certify the parent")
         root = trees.root(one.encoded() for one in batches)
         same = len(batches) == self.batch_count and root == self.payload_root
-        ensure(same, "proposal.payload", "the batches are not those of the header")
+        ensure(same, "proposal.payload", "the batches do not match the header")
         once = len({one.id for one in batches}) == len(batches)
-        ensure(once, "proposal.payload", "a batch stands twice in the block")
+        ensure(once, "proposal.payload", "duplicate batch in the block")
 
 
 class Proposal(Record):
@@ -127,11 +127,11 @@ class Proposal(Record):
         if self.tc is not None:
             last = self.tc.epoch == self.header.epoch and following(self.tc.view) == view
             enters = last and not enters
-        ensure(enters, "wire.view", "the certificates do not let into this view")
+        ensure(enters, "wire.view", "the certificates do not justify this view")
 
     def signed(self) -> SignedProposal:
-        """What its leader signed: the block's name, and a hash of all that travels beside the header."""
-        _, qc, tc, batches, _ = self.give(self)
+        """Returns the leader's signed statement: the block id and a hash of the QC, TC and batch list."""
+        _, qc, tc, batches, _ = self.to_cbor(self)
         carried = hashes.tagged(hashes.CARRIED, cbor.encode([qc, tc, batches]))
         header = self.header
         statement = ProposalStatement(
@@ -146,7 +146,7 @@ class Proposal(Record):
 
 
 class Block(Record):
-    """A block as it is synced, where no leader or time rule binds it any more."""
+    """A block in a sync response, to which the leader and time rules do not apply."""
 
     NAME, BYTES_MAX = "block", GOSSIP_BYTES_MAX
     FIELDS = {"header": Header, "qc": Qc, "batches": ListOf(BatchRef, BLOCK_BATCHES_MAX)}

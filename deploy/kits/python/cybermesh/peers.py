@@ -1,11 +1,11 @@
-"""What peers say beside agreement: questions and answers, reports to a node that forgot, evidence."""
+"""Peer messages for sync, signer recovery and evidence."""
 
 from . import cbor, hashes
-from .agreement import Decision, DecisionCertificate, EpochChange, Qc, Tc, following
+from .consensus import Decision, DecisionCertificate, EpochChange, Qc, Tc, following
 from .limits import RESPONSE_BLOCKS_MAX, GOSSIP_BYTES_MAX, EPOCH_CHANGE_BYTES_MAX, KIB, MIB
 from .payload import Block
 from .refusal import ensure
-from .schema import HASH, INDEX, NUMBER, ListOf, Maybe, Record, Row, Tagged, Word
+from .schema import HASH, INDEX, NUMBER, ListOf, Maybe, Record, Row, Tagged, Newtype
 from .statements import Attestation, SignedRecoveryReport, SignedBatchHeader, SignedProposal, SignedTimeout, Vote
 
 
@@ -17,18 +17,18 @@ def check_shapes(*parts) -> None:
 
 
 class Position(Record):
-    """Where a node stands."""
+    """A node's progress."""
 
     FIELDS = {"chain": HASH, "epoch": NUMBER, "view": NUMBER, "height": NUMBER}
 
 
 class Branch(Record):
-    """The blocks above a height, up to one of them."""
+    """The blocks above a height, up to a given tip."""
 
     FIELDS = {"chain": HASH, "above": NUMBER, "tip": HASH}
 
 
-class SyncRequest(Word):
+class SyncRequest(Newtype):
     """A request for newer certificates (1), blocks (2) or a batch (3)."""
 
     NAME, BYTES_MAX = "sync request", 128
@@ -50,7 +50,7 @@ class CatchUpResponse(Record):
         check_shapes(self.qc, self.tc, *(self.decision or ()), self.epoch_change)
 
 
-class BlocksResponse(Word):
+class BlocksResponse(Newtype):
     """Blocks of a requested branch, lowest first."""
 
     NAME, BYTES_MAX = "blocks response", GOSSIP_BYTES_MAX + EPOCH_CHANGE_BYTES_MAX + 4 * MIB
@@ -59,7 +59,7 @@ class BlocksResponse(Word):
     def check_shape(self) -> None:
         blocks = self.content
         check_shapes(*blocks)
-        # By parents and not by heights: the root of an epoch is the parent of the next one's first block.
+        # The check follows parent links, not heights, because an epoch's first block extends the epoch's root.
         dense = all(a.header.id() == b.header.parent for a, b in zip(blocks, blocks[1:]))
         ensure(dense, "sync.range", "blocks with a gap")
 
@@ -72,7 +72,7 @@ class OwnStatementsRequest(Record):
 
 
 class OwnStatements(Record):
-    """The newest of each kind that a peer holds, and its newest certificates."""
+    """The requester's newest statement of each kind that a peer has, with the peer's newest certificates."""
 
     NAME, BYTES_MAX = "own statements", GOSSIP_BYTES_MAX
     FIELDS = {
@@ -88,7 +88,7 @@ class OwnStatements(Record):
 
 
 class RecoveryRequest(Record):
-    """A node that forgot asks how far the views of an epoch have come."""
+    """A request for an epoch's current view, sent by a node that lost its safety record."""
 
     NAME, BYTES_MAX = "recovery request", 128
     FIELDS = {"chain": HASH, "epoch": NUMBER, "asker": INDEX, "nonce": HASH}
@@ -105,44 +105,46 @@ class RecoveryReport(Record):
     }
 
     def entry_certificate(self):
-        """The certificate that let its author into the reported view, or None."""
+        """Returns the certificate with which the author entered the reported view, or None."""
         return None if self.entry is None else self.entry[1]
 
     def check_shape(self) -> None:
-        said, entry = self.report.statement, self.entry_certificate()
-        check_shapes(said, self.high_qc, entry)
+        statement, entry = self.report.statement, self.entry_certificate()
+        check_shapes(statement, self.high_qc, entry)
         if entry is None:
-            backed = said.entered <= 1
+            backed = statement.entered <= 1
         else:
-            backed = entry.view > 0 and following(entry.view) == said.entered
-        ensure(backed, "recovery.report", "no certificate lets into the reported view")
-        newest = self.high_qc.view == said.hqc_view and self.high_qc.block == said.hqc_block
+            backed = entry.view > 0 and following(entry.view) == statement.entered
+        ensure(backed, "recovery.report", "no certificate justifies the reported view")
+        newest = self.high_qc.view == statement.hqc_view and self.high_qc.block == statement.hqc_block
         ensure(newest, "recovery.report", "the QC is not the reported one")
 
 
 class Pair(Record):
-    """Two signed statements of one author and slot, the smaller content first: one misdeed, one encoding."""
+    """Two conflicting statements of one author and slot. The smaller content comes first, for a unique encoding."""
 
     def check_shape(self) -> None:
         check_shapes(self.first, self.second)
-        places = [
+        slots = [
             (one.author, one.statement.chain, one.statement.epoch, one.statement.slot())
             for one in (self.first, self.second)
         ]
-        ensure(places[0] == places[1], "evidence.slot", "two slots are no equivocation")
-        smaller = self.first.statement.said() < self.second.statement.said()
-        ensure(smaller, "evidence.content", "equal content, or the larger one first")
+        ensure(slots[0] == slots[1], "evidence.slot", "the statements are for different slots")
+        smaller = self.first.statement.slot_content() < self.second.statement.slot_content()
+        ensure(smaller, "evidence.content", "the contents are equal or in the wrong order")
 
 
 def _pair(signed):
     fields = {"first": signed, "second": signed}
     return type(
-        f"PairOf{signed.__name__}", (Pair,), {"__doc__": f"Two of one {signed.NAME}.", "FIELDS": fields}
+        f"PairOf{signed.__name__}",
+        (Pair,),
+        {"__doc__": f"Two conflicting messages of type {signed.NAME}.", "FIELDS": fields},
     )
 
 
-class Evidence(Word):
-    """Proof that a validator said two things where it may say one."""
+class Evidence(Newtype):
+    """Proof that a validator equivocated."""
 
     NAME, BYTES_MAX = "evidence", 16 * KIB
     KIND = Tagged(
@@ -159,8 +161,8 @@ class Evidence(Word):
         self.content[1].check_shape()
 
     def identity(self) -> bytes:
-        """The identity of the misdeed: of the slot, however often and with what it was done."""
+        """Returns the id of the offense, which depends on the slot but not on the conflicting statements."""
         kind, pair = self.content
-        said = pair.first.statement
-        slot = [kind, said.chain, said.epoch, pair.first.author, said.slot()]
+        statement = pair.first.statement
+        slot = [kind, statement.chain, statement.epoch, pair.first.author, statement.slot()]
         return hashes.tagged(hashes.EVIDENCE, cbor.encode(slot))

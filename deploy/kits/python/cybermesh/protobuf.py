@@ -1,14 +1,13 @@
-"""Protobuf in its one accepted encoding: decode refuses every other spelling of the same message.
+"""Canonical protobuf. `decode` accepts exactly the output of `encode`.
 
-Promises: `decode` accepts exactly what `encode` writes. Fields in ascending order, each single field at
-most once and never with its default value, shortest varints, UTF-8 text, nothing unknown and nothing left
-over. That is what every library writes unless it is told otherwise.
+Fields are in ascending order. A singular field occurs at most once and never with its default value. Varints are
+minimal, text is UTF-8, and unknown fields and trailing bytes are refused. Standard libraries write this encoding by
+default.
 
-Enums are open: an unknown number is kept, also a negative one (ten bytes on the wire); whether it is
-allowed is for the rules of the message. Sub-messages are present or absent, an empty one that is present
-counts as present. At most one member of a oneof is there.
+Enums are open: the decoder preserves unknown and negative numbers (ten bytes on the wire) for later validation. An
+empty sub-message counts as present. A oneof has at most one member.
 
-Raises `NotTheEncoding`; the caller knows which code that is.
+Invalid input raises `DecodeError`, which the caller maps to a refusal code.
 """
 
 from types import SimpleNamespace
@@ -29,8 +28,8 @@ DEFAULTS = {UINT32: 0, UINT64: 0, ENUM: 0, BOOL: False, BYTES: b"", STRING: "", 
 VARINTS = (UINT32, UINT64, ENUM, BOOL)
 
 
-class NotTheEncoding(Exception):
-    """The bytes are no message of this type in its one encoding."""
+class DecodeError(Exception):
+    """The bytes are not the canonical encoding of this message type."""
 
 
 class Field:
@@ -41,7 +40,7 @@ class Field:
         self.repeated, self.choice = repeated, choice
 
     def default(self):
-        """What stands for a field that is not on the wire."""
+        """Returns the value of an absent field."""
         return [] if self.repeated else DEFAULTS[self.kind]
 
 
@@ -54,7 +53,7 @@ class Message:
         self.names = {field.name: field for field in fields}
 
     def new(self, **values):
-        """A message; fields that are not given have their defaults."""
+        """Creates a message. Omitted fields have their defaults."""
         unknown = values.keys() - self.names.keys()
         if unknown:
             raise TypeError(f"{self.name} has no field {', '.join(sorted(unknown))}")
@@ -64,7 +63,7 @@ class Message:
 
 
 def encode(kind: Message, message) -> bytes:
-    """The one encoding of a message."""
+    """Returns the canonical encoding of a message."""
     out = bytearray()
     for field in kind.fields.values():
         value = getattr(message, field.name)
@@ -77,26 +76,26 @@ def encode(kind: Message, message) -> bytes:
 
 
 def decode(kind: Message, data: bytes):
-    """The message of exactly these bytes."""
+    """Decodes a message from its canonical encoding."""
     message = kind.new()
     at, last, chosen = 0, 0, set()
     while at < len(data):
         key, at = _read_varint(data, at)
         field = kind.fields.get(key >> 3)
         if field is None or key & 7 != (VARINT if field.kind in VARINTS else LENGTH):
-            raise NotTheEncoding("an unknown field, or one of another type")
+            raise DecodeError("an unknown field, or one of another type")
         if field.number < last or field.number == last and not field.repeated:
-            raise NotTheEncoding("fields out of order, or one twice")
+            raise DecodeError("fields are not strictly ascending")
         last = field.number
         if field.choice is not None:
             if field.choice in chosen:
-                raise NotTheEncoding("two members of a oneof")
+                raise DecodeError("two members of a oneof")
             chosen.add(field.choice)
         value, at = _read_value(field, data, at)
         if field.repeated:
             getattr(message, field.name).append(value)
         elif value == DEFAULTS[field.kind]:
-            raise NotTheEncoding("a default value that is written out")
+            raise DecodeError("a default value that is written out")
         else:
             setattr(message, field.name, value)
     return message
@@ -125,14 +124,14 @@ def _read_varint(data: bytes, at: int):
     number = shift = 0
     while True:
         if at >= len(data) or shift > 63:
-            raise NotTheEncoding("an unfinished or too long varint")
+            raise DecodeError("an unfinished or too long varint")
         byte = data[at]
         number |= (byte & 0x7F) << shift
         at, shift = at + 1, shift + 7
         if byte < 0x80:
             break
     if number >= U64 or byte == 0 and shift > 7:
-        raise NotTheEncoding("a varint that is not in its shortest form")
+        raise DecodeError("a varint that is not in its shortest form")
     return number, at
 
 
@@ -141,7 +140,7 @@ def _read_value(field: Field, data: bytes, at: int):
     if field.kind in VARINTS:
         return _in_range(field.kind, number), at
     if number > len(data) - at:
-        raise NotTheEncoding("truncated")
+        raise DecodeError("truncated")
     value, at = data[at : at + number], at + number
     if field.kind == MESSAGE:
         return decode(field.message, value), at
@@ -149,17 +148,17 @@ def _read_value(field: Field, data: bytes, at: int):
         try:
             return value.decode("utf-8"), at
         except UnicodeDecodeError:
-            raise NotTheEncoding("text that is not UTF-8") from None
+            raise DecodeError("text that is not UTF-8") from None
     return value, at
 
 
 def _in_range(kind: str, number: int):
-    """Numbers too large for their type would be cut off by a reader, and so have another encoding."""
+    """Refuses a number that overflows its type. Other decoders would truncate it, which allows a second encoding."""
     if kind == ENUM:
         number = number - U64 if number >= U64 - (1 << 31) else number
         fits = number < 1 << 31
     else:
         fits = kind == UINT64 or number < (1 << 32 if kind == UINT32 else 2)
     if not fits:
-        raise NotTheEncoding("a number too large for its field")
+        raise DecodeError("a number too large for its field")
     return bool(number) if kind == BOOL else number

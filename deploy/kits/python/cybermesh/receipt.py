@@ -1,22 +1,20 @@
-"""The receipt (`.cmr`): one file that proves what a transaction ended with, to whoever trusts one genesis
-hash.
+"""Verifies receipts. A receipt (`.cmr`) proves an item's outcome to a verifier that trusts only the genesis hash.
 
     item, outcome -> tx leaf -> tx root of a decision -> (history root of a newer one) -> certificate
                                                         genesis -> epoch changes -------------'
 
-`verify_receipt` promises: what it accepts was decided by a quorum of that chain, or the verdict says on
-what weaker ground it rests. It checks in the order in which a lie is cheapest to find: size, encoding,
-genesis hash, outcome, tree hashes, contradiction with what is remembered, heights of epochs; signatures
-come with the epoch changes and last.
+If `verify_receipt` accepts a receipt, a quorum of that chain decided the item, unless the result warns of retired
+keys. Cheap checks come first: size, encoding, genesis hash, outcome, Merkle paths, conflicts with the memory, and
+epoch heights. Signatures are verified with each epoch change and at the end.
 
-Refuses with `receipt.*`, or with the code of the part that does not hold.
+A refusal has a `receipt.*` code or the code of the invalid part.
 """
 
 from dataclasses import dataclass
 
 from . import trees
-from .agreement import Decision, DecisionCertificate, EpochChange
 from .certificates import check_decision
+from .consensus import Decision, DecisionCertificate, EpochChange
 from .epochs import EpochMemory, KnownEpochs
 from .event import ED25519_ALONE, SignedEvent
 from .genesis import open_genesis
@@ -39,20 +37,20 @@ class HistoryProof(Record):
     FIELDS = {"decision": Decision, "certificate": DecisionCertificate, "path": PATH}
 
 
-GROUNDS = Tagged({CERTIFICATE: DecisionCertificate, HISTORY: HistoryProof})
+DECISION_PROOF = Tagged({CERTIFICATE: DecisionCertificate, HISTORY: HistoryProof})
 
 
-def check_grounds(grounds) -> None:
-    """Refuses grounds of another shape."""
-    kind, grounds = grounds
+def check_decision_proof(decision_proof) -> None:
+    """Refuses a malformed decision proof."""
+    kind, decision_proof = decision_proof
     if kind == HISTORY:
-        grounds.decision.check_shape()
-        grounds = grounds.certificate
-    grounds.check_shape()
+        decision_proof.decision.check_shape()
+        decision_proof = decision_proof.certificate
+    decision_proof.check_shape()
 
 
 class Receipt(Record):
-    """The file. Its grounds are a certificate of its own decision (1) or a proof under a newer one (2)."""
+    """A receipt file. The decision is proven by its own certificate (1) or through a newer decision (2)."""
 
     NAME, BYTES_MAX, VERSION = "receipt", RECEIPT_BYTES_MAX, 1
     FIELDS = {
@@ -62,7 +60,7 @@ class Receipt(Record):
         "leaf": TxLeaf,
         "path": PATH,
         "decision": Decision,
-        "grounds": GROUNDS,
+        "decision_proof": DECISION_PROOF,
     }
 
     def check_shape(self) -> None:
@@ -70,15 +68,15 @@ class Receipt(Record):
         for epoch_change in self.epoch_changes:
             epoch_change.check_shape()
         self.decision.check_shape()
-        check_grounds(self.grounds)
+        check_decision_proof(self.decision_proof)
 
 
 @dataclass(frozen=True)
-class Verdict:
-    """What is said of a receipt that holds.
+class VerifiedReceipt:
+    """The facts that a valid receipt proves.
 
-    `producer` is what was found about the producer's own signature; the verdict does not rest on it. "other
-    keys" means that the given ones are not those of the event's producer.
+    `producer` is the result of the optional check of the producer's signatures, on which the proof does not depend.
+    The value "other keys" means that the given keys do not belong to the event's producer.
     """
 
     retired: bool
@@ -94,15 +92,15 @@ class Verdict:
     producer: str
     memory: EpochMemory
 
-    def standing(self) -> str:
-        """How strong the ground is."""
+    def assurance(self) -> str:
+        """Returns the level of assurance as text."""
         return "rests on retired keys" if self.retired else "verified"
 
 
 def verify_receipt(
     data: bytes, chain: bytes, memory: EpochMemory | None = None, producer: KeyBundle | None = None
-) -> Verdict:
-    """The verdict on a receipt. `memory` and `producer` are what the verifier happens to have."""
+) -> VerifiedReceipt:
+    """Verifies a receipt. `memory` and `producer` are optional."""
     ensure(memory is None or memory.chain == chain, "receipt.memory", "the memory is of another chain")
     receipt = decode_canonical(Receipt, data)
     genesis = open_genesis(receipt.genesis, chain)
@@ -120,7 +118,7 @@ def verify_receipt(
     certified = _certified(receipt, chain)
     known = KnownEpochs(genesis, receipt.epoch_changes, memory)
     top = _prove(decision, certified, known)
-    return Verdict(
+    return VerifiedReceipt(
         item=identity(leaf.item),
         producer=_check_producer(leaf.item, producer),
         retired=known.has_ended(top.epoch),
@@ -136,9 +134,9 @@ def verify_receipt(
     )
 
 
-def prove(told, chain: bytes, known: KnownEpochs) -> Decision:
-    """Proves the decision of a receipt or commits record by its grounds; gives the certified one it rests on."""
-    return _prove(told.decision, _certified(told, chain), known)
+def prove(message, chain: bytes, known: KnownEpochs) -> Decision:
+    """Verifies the decision of a receipt or commits record. Returns the certified decision that proves it."""
+    return _prove(message.decision, _certified(message, chain), known)
 
 
 def _prove(decision: Decision, certified, known: KnownEpochs) -> Decision:
@@ -146,7 +144,7 @@ def _prove(decision: Decision, certified, known: KnownEpochs) -> Decision:
     for one in (decision, top):
         known.check_within(one)
     check_decision(certificate, top, known.committee(top.epoch))
-    # Both are proven now: an epoch that one of them ends has ended, whether or not its epoch change is shown.
+    # Both decisions are now proven. A decision that ends its epoch counts even without its epoch change.
     ends = list(known.ends)
     for one in (decision, top):
         known.learn(one)
@@ -161,32 +159,32 @@ def _prove(decision: Decision, certified, known: KnownEpochs) -> Decision:
 
 def _certified(receipt, chain: bytes):
     """The decision that has to be certified, and its certificate."""
-    decision, (kind, grounds) = receipt.decision, receipt.grounds
+    decision, (kind, decision_proof) = receipt.decision, receipt.decision_proof
     ensure(decision.chain == chain, "chain.other", "the decision is of another chain")
     if kind == CERTIFICATE:
-        return decision, grounds
-    top = grounds.decision
+        return decision, decision_proof
+    top = decision_proof.decision
     ensure(top.chain == chain, "chain.other", "the newer decision is of another chain")
-    # The history holds all decisions below its own height; the index of a decision is its height.
+    # The history contains all lower decisions, indexed by height.
     as_code(
         "receipt.history",
         trees.verify_inclusion,
         trees.leaf_hash(decision.hash()),
         decision.height,
         top.height,
-        grounds.path,
+        decision_proof.path,
         top.history_root,
     )
-    return top, grounds.certificate
+    return top, decision_proof.certificate
 
 
 def _check_producer(item: Item, producer: KeyBundle | None) -> str:
-    """Checks the producer's own signatures where that is possible; says what was found."""
+    """Verifies the producer's signatures if its keys are given, and returns the result as text."""
     if producer is None or item.kind() != EVENT:
         return "not checked"
     event = SignedEvent.decode(item.received())
     if event.event.producer != producer.kid():
         return "other keys"
-    # The registry may have demanded the Ed25519 half alone; every half that is there must hold.
+    # The registry may have required only Ed25519. Every signature that is present must be valid.
     event.verify(producer, ED25519_ALONE)
     return "holds"

@@ -1,44 +1,45 @@
-"""The rule of whoever consumes `control.*`: a record is applied only if it is proven and its number follows.
+"""Verifies `control.*` records. A consumer applies a record only if it is proven and is next in sequence.
 
-    epochs -> epoch changes: whose signatures count -.
-    commits -> certified decisions --------------+-> outbox roots by height -> every other record
+    epochs  -> epoch changes -> validator sets -.
+    commits -> certified decisions -------------+-> outbox roots by height -> every other record
 
-`Records` reads nothing itself. Hand it the records of each partition in order; it says what became of each. One
-whose proof was not seen yet waits, and what stands behind it in its partition too. It is given up as
-`record.unproven` only after `asks` and `settle`: between them the caller reads commits and epochs up to their
-ends. A waiting partition should be paused once `room` says so.
+`RecordVerifier` does no I/O. The caller pushes each partition's records in order and polls for results. A record
+whose proof has not arrived is buffered, together with the later records of its partition.
 
-Refuses with `record.*`, `wire.*`, `proof.*`, `epoch_change.*`, `certificate.*` and `receipt.*`.
+A buffered record is refused as `record.unproven` only after `mark_pending` and `expire_marked`. Between these calls
+the caller reads commits and epochs to their ends. The caller should pause a partition while `has_capacity` is false.
+
+The refusal codes are `record.*`, `wire.*`, `proof.*`, `epoch_change.*`, `certificate.*` and `receipt.*`.
 """
 
 from collections import deque
 from dataclasses import dataclass
 
 from . import hashes
-from .agreement import Decision, EpochChange
+from .consensus import Decision, EpochChange
 from .epochs import KnownEpochs
 from .genesis import open_genesis
 from .limits import DECISION_BYTES_MAX, KIB, PARTITIONS_MAX, QC_BYTES_MAX, TOPICS_MAX
-from .receipt import GROUNDS, check_grounds, prove
+from .receipt import DECISION_PROOF, check_decision_proof, prove
 from .refusal import Refusal, ensure
-from .schema import NUMBER, U16, ListOf, Record, Word, ascending, decode_canonical
+from .schema import NUMBER, U16, ListOf, Record, Newtype, ascending, decode_canonical
 from .transactions import check_in_outbox, record_from_bytes
 
 COMMITS, EPOCHS = ("control.commits.v1", 0), ("control.epochs.v1", 0)
 NEXT, REPEATED, GAP, REFUSED = "next", "repeated", "gap", "refused"
-# Where a consumer without memory begins: at the first proven record.
+# A consumer without a stored position starts at the first proven record.
 ANYWHERE = None
 WAITING_MAX = 1024
 WAITING_BYTES_MAX = 4096 * KIB
 
 
 class TopicHeads(Record):
-    """The newest number of each partition of a topic, the topic by its place in the genesis."""
+    """The newest number of each partition of a topic. The topic is an index into the genesis list."""
 
     FIELDS = {"topic": U16, "seqs": ListOf(NUMBER, PARTITIONS_MAX)}
 
 
-class OutboxHeads(Word):
+class OutboxHeads(Newtype):
     """The newest numbers of all topics."""
 
     NAME, BYTES_MAX = "outbox heads", 512 * KIB
@@ -48,35 +49,35 @@ class OutboxHeads(Word):
         ensure(ascending(one.topic for one in self.content), "wire.malformed", "heads not ascending by topic")
 
     def hash(self) -> bytes:
-        """What decisions commit to."""
+        """Returns the hash that decisions contain."""
         return hashes.tagged(hashes.HEADS, self.encoded())
 
 
 class CommitsRecord(Record):
-    """A decision that sends something out, why it is to be believed, and the newest numbers after it."""
+    """A decision that has outbound records, with its proof and the partition heads after it."""
 
     NAME, BYTES_MAX = (
         "commits record",
         2 * DECISION_BYTES_MAX + QC_BYTES_MAX + 4 * KIB + OutboxHeads.BYTES_MAX,
     )
-    FIELDS = {"decision": Decision, "grounds": GROUNDS, "heads": OutboxHeads}
+    FIELDS = {"decision": Decision, "decision_proof": DECISION_PROOF, "heads": OutboxHeads}
 
     def check_shape(self) -> None:
         self.decision.check_shape()
-        check_grounds(self.grounds)
+        check_decision_proof(self.decision_proof)
         self.heads.check_shape()
         outbox = self.decision.outbox
-        ensure(outbox.heads_hash == self.heads.hash(), "record.heads", "other heads than the decision names")
-        ensure(outbox.count > 0, "record.heads", "a height that sends nothing has no commits record")
+        ensure(outbox.heads_hash == self.heads.hash(), "record.heads", "the heads do not match the decision")
+        ensure(outbox.count > 0, "record.heads", "the decision has no outbound records")
 
 
 @dataclass
-class Read:
-    """What became of a record: NEXT (apply it), REPEATED, GAP (behind number `after`) or REFUSED."""
+class RecordResult:
+    """The result for one record: NEXT (apply the record), REPEATED, GAP (following number `after`) or REFUSED."""
 
-    place: tuple
+    partition_id: tuple
     offset: int
-    judged: str
+    status: str
     number: int | None = None
     height: int | None = None
     after: int | None = None
@@ -91,71 +92,76 @@ class _Stream:
     size: int = 0
 
 
-class Records:
-    """A consumer of some topics, all by default, from after a number on; always of commits and epochs."""
+class RecordVerifier:
+    """Verifies commits, epochs and the given topics (all by default), starting after number `begin`."""
 
     def __init__(
         self, genesis: bytes, chain: bytes, topics=None, begin: int | None = ANYWHERE, any_order: bool = False
     ):
-        # Saved records prove what they can in whatever order. Who consumes live takes no new past: keys may have ended.
+        # Saved records may come in any order. A live consumer refuses old heights, whose keys may be retired.
         self.any_order = any_order
         trusted = open_genesis(genesis, chain)
         self.chain, self.known = chain, KnownEpochs(trusted, [], None)
         self.topics = [(one.topic, one.partitions) for one in trusted.topics]
-        ensure(bool(self.topics), "record.partition", "a chain without a bus sends nothing")
+        ensure(bool(self.topics), "record.partition", "a chain without a bus has no records")
         named = {COMMITS[0], EPOCHS[0], *(topics or [topic for topic, _ in self.topics])}
-        places = [
+        partition_ids = [
             (topic, number) for topic, count in self.topics if topic in named for number in range(count)
         ]
-        # Epochs are followed one by one from the first: nobody can begin between them.
-        self.streams = {place: _Stream(0 if place == EPOCHS else begin, deque()) for place in places}
+        # Epoch changes are always verified from the first, because each depends on the previous validator set.
+        self.streams = {
+            partition_id: _Stream(0 if partition_id == EPOCHS else begin, deque())
+            for partition_id in partition_ids
+        }
         self.outboxes, self.heads, self.rests_on = {}, {}, None
         # The height of the newest commits record that was applied.
         self.newest = 0
 
-    def take(self, place: tuple, offset: int, value: bytes) -> None:
-        """Takes the next record of a partition; what is not followed is dropped."""
-        if place in self.streams:
-            self.streams[place].waiting.append([offset, value, "new"])
-            self.streams[place].size += len(value)
+    def push(self, partition_id: tuple, offset: int, value: bytes) -> None:
+        """Buffers the next record of a partition. Records of other topics are dropped."""
+        if partition_id in self.streams:
+            self.streams[partition_id].waiting.append([offset, value, "new"])
+            self.streams[partition_id].size += len(value)
 
-    def judge(self):
-        """Yields a `Read` for whatever can be judged now."""
-        others = [place for place in self.streams if place not in (EPOCHS, COMMITS)]
-        for place in (EPOCHS, COMMITS, *others):
-            stream = self.streams[place]
+    def poll(self):
+        """Yields a `RecordResult` for each buffered record that can be resolved now."""
+        others = [partition_id for partition_id in self.streams if partition_id not in (EPOCHS, COMMITS)]
+        for partition_id in (EPOCHS, COMMITS, *others):
+            stream = self.streams[partition_id]
             while stream.waiting:
-                offset, value, patience = stream.waiting[0]
+                offset, value, stage = stream.waiting[0]
                 try:
-                    found = self._prove(place, value)
-                    if found is None and patience != "over":
+                    found = self._prove(partition_id, value)
+                    if found is None and stage != "expired":
                         break
-                    ensure(found is not None, "record.unproven", "nothing in the topics proves it")
+                    ensure(found is not None, "record.unproven", "no commits or epochs record proves the record")
                 except Refusal as refusal:
                     stream.waiting.popleft()
                     stream.size -= len(value)
-                    yield Read(place, offset, REFUSED, refusal=refusal)
+                    yield RecordResult(partition_id, offset, REFUSED, refusal=refusal)
                     continue
                 stream.waiting.popleft()
                 stream.size -= len(value)
-                read = _numbered(stream, place, offset, *found)
-                if place == COMMITS and read.judged in (NEXT, REPEATED):
+                read = _numbered(stream, partition_id, offset, *found)
+                if partition_id == COMMITS and read.status in (NEXT, REPEATED):
                     self.newest = max(self.newest, read.height)
                 yield read
 
-    def _prove(self, place: tuple, value: bytes):
-        """Number, height and leaf; None while the proof may still come."""
-        if place == EPOCHS:
+    def _prove(self, partition_id: tuple, value: bytes):
+        """Returns a record's number, height and leaf, or None while its proof may still arrive."""
+        if partition_id == EPOCHS:
             epoch_change = decode_canonical(EpochChange, value)
             if epoch_change.decision.epoch == len(self.known.committees) - 1:
                 self.known.extend(epoch_change)
             return epoch_change.decision.epoch + 1, epoch_change.decision.height, None
-        if place == COMMITS:
+        if partition_id == COMMITS:
             return self._commit(decode_canonical(CommitsRecord, value))
         record = record_from_bytes(value)
         leaf = record.leaf
         ensure(
-            (leaf.topic, leaf.partition) == place, "record.partition", f"it is of {leaf.topic}/{leaf.partition}"
+            (leaf.topic, leaf.partition) == partition_id,
+            "record.partition",
+            f"the record belongs to {leaf.topic}/{leaf.partition}",
         )
         if record.height not in self.outboxes:
             return None
@@ -163,12 +169,12 @@ class Records:
         return leaf.seq, record.height, leaf
 
     def _commit(self, record: CommitsRecord):
-        decision, heads = record.decision, self._by_place(record.heads)
+        decision, heads = record.decision, self._by_partition(record.heads)
         known = self.outboxes.get(decision.height)
         number = heads.get(COMMITS, 0)
         if known is None or known[0] != decision.hash():
             if decision.height <= self.newest and not self.any_order:
-                # The past is not told anew: whoever stole keys that have ended could sign any.
+                # A new decision for a past height is never used, because stolen retired keys could have signed it.
                 late = f"height {decision.height}, behind {self.newest}"
                 last = self.last(COMMITS)
                 ensure(last is not None and number <= last, "record.order", late)
@@ -185,63 +191,65 @@ class Records:
             self.heads = heads
         return number, decision.height, None
 
-    def _by_place(self, heads: OutboxHeads) -> dict:
+    def _by_partition(self, heads: OutboxHeads) -> dict:
         named = [
             (self.topics[one.topic][0], one.seqs) for one in heads.content if one.topic < len(self.topics)
         ]
         return {(topic, number): seq for topic, seqs in named for number, seq in enumerate(seqs)}
 
-    def room(self, place: tuple) -> bool:
-        """Whether a partition should be read on now."""
-        stream = self.streams[place]
+    def has_capacity(self, partition_id: tuple) -> bool:
+        """Returns whether the partition's buffer can take more records."""
+        stream = self.streams[partition_id]
         return len(stream.waiting) < WAITING_MAX and stream.size < WAITING_BYTES_MAX
 
     def waits_below(self, ends: dict) -> bool:
-        """Whether a record that stands below these ends waits."""
-        fronts = [(self.streams[place].waiting, end) for place, end in ends.items()]
+        """Returns whether a record below these offsets is still buffered."""
+        fronts = [(self.streams[partition_id].waiting, end) for partition_id, end in ends.items()]
         return any(waiting and waiting[0][0] < end for waiting, end in fronts)
 
-    def asks(self) -> bool:
-        """Whether records wait. Ends of commits and epochs that are taken after this call are above their proofs."""
-        self._grow_older(self.streams, "new", "asked")
+    def mark_pending(self) -> bool:
+        """Marks the buffered records and returns whether any exist. Log ends fetched afterwards cover their proofs."""
+        self._advance_stage(self.streams, "new", "marked")
         return any(stream.waiting for stream in self.streams.values())
 
-    def settle(self) -> None:
-        """Commits and epochs were read up to those ends: what was asked about and is not proven is nothing."""
-        self._grow_older(self.streams, "asked", "over")
+    def expire_marked(self) -> None:
+        """Expires the marked records. The caller has read commits and epochs to their ends, so no proof can follow."""
+        self._advance_stage(self.streams, "marked", "expired")
 
-    def settle_commits(self) -> None:
-        """Epochs alone were: that is enough for commits. Many may wait behind a made-up one."""
-        self._grow_older([COMMITS], "asked", "over")
+    def expire_marked_commits(self) -> None:
+        """Expires only marked commits records, which need only the epochs topic. A forged record may block many
+        others.
+        """
+        self._advance_stage([COMMITS], "marked", "expired")
 
-    def _grow_older(self, places, old: str, new: str) -> None:
-        for one in (one for place in places for one in self.streams[place].waiting):
+    def _advance_stage(self, partition_ids, old: str, new: str) -> None:
+        for one in (one for partition_id in partition_ids for one in self.streams[partition_id].waiting):
             one[2] = new if one[2] == old else one[2]
 
-    def last(self, place: tuple) -> int | None:
+    def last(self, partition_id: tuple) -> int | None:
         """The newest number applied of a partition."""
-        return len(self.known.committees) - 1 if place == EPOCHS else self.streams[place].last
+        return len(self.known.committees) - 1 if partition_id == EPOCHS else self.streams[partition_id].last
 
-    def go_on(self, place: tuple, number: int) -> None:
-        """Goes on after this number: a gap was filled, or is given up."""
-        self.streams[place].last = max(number, self.streams[place].last or 0)
+    def skip_to(self, partition_id: tuple, number: int) -> None:
+        """Resumes after `number`, once a gap has been filled or abandoned."""
+        self.streams[partition_id].last = max(number, self.streams[partition_id].last or 0)
 
     def behind(self) -> dict:
-        """Partitions that the newest commits record knows to be further, with their newest number there."""
-        heads = {place: self.heads.get(place, 0) for place in self.streams}
-        return {place: head for place, head in heads.items() if (self.last(place) or 0) < head}
+        """Returns the heads of the partitions that lag behind the newest commits record."""
+        heads = {partition_id: self.heads.get(partition_id, 0) for partition_id in self.streams}
+        return {partition_id: head for partition_id, head in heads.items() if (self.last(partition_id) or 0) < head}
 
     def retired(self) -> int | None:
-        """An ended epoch whose keys a proof rests on: who stole them could have made it since."""
+        """Returns the oldest ended epoch on which a proof depends. Stolen retired keys could have forged that proof."""
         ended = self.rests_on is not None and self.known.has_ended(self.rests_on)
         return self.rests_on if ended else None
 
 
-def _numbered(stream: _Stream, place, offset: int, number: int, height: int, leaf) -> Read:
+def _numbered(stream: _Stream, partition_id, offset: int, number: int, height: int, leaf) -> RecordResult:
     last = stream.last
     if last is not None and number <= last:
-        return Read(place, offset, REPEATED, number, height)
+        return RecordResult(partition_id, offset, REPEATED, number, height)
     if last is not None and number > last + 1:
-        return Read(place, offset, GAP, number, height, last, leaf=leaf)
+        return RecordResult(partition_id, offset, GAP, number, height, last, leaf=leaf)
     stream.last = number
-    return Read(place, offset, NEXT, number, height, leaf=leaf)
+    return RecordResult(partition_id, offset, NEXT, number, height, leaf=leaf)

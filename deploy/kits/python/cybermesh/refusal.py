@@ -1,11 +1,11 @@
-"""Why something from outside was not accepted: a stable code for machines, a note for people.
+"""The exception for invalid input, with a stable code and a human-readable note.
 
-The codes are those of `proto/codes.toml`. Notes are not stable and not for comparison.
+`proto/codes.toml` defines the codes. Notes may change, so programs must not compare them.
 """
 
 
 class Refusal(Exception):
-    """A refusal. It is a statement about somebody else's bytes, never a fault of this kit."""
+    """The input is invalid. A refusal never indicates a fault of the kit."""
 
     def __init__(self, code: str, note: str):
         super().__init__(f"{code}: {note}")
@@ -14,6 +14,6 @@ class Refusal(Exception):
 
 
 def ensure(condition: bool, code: str, note: str) -> None:
-    """Refuses unless the condition holds."""
+    """Raises a `Refusal` if the condition is false."""
     if not condition:
         raise Refusal(code, note)

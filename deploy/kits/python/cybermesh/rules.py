@@ -1,10 +1,10 @@
-"""The rules in force: loaded from nodes over HTTP, then kept current by the records of `control.policy.v1`.
+"""Loads the active rules from nodes over HTTP and keeps them current with `control.policy.v1`.
 
-Each loaded rule is proven from the genesis hash, and so are the numbers of the last records that the rules include. The records
-go on behind exactly these numbers. After a gap the rules are loaded again.
+Each loaded rule is proven from the genesis hash, as are the partition heads at the same height. The consumer resumes
+exactly after these heads, and reloads the rules after a gap.
 
-No proof shows that a node's list is complete. A load therefore joins the whole lists of f+1 nodes at one height, so that one of
-them is honest. If fewer nodes are named, it needs them all. A height that lacks records which are already known is not used.
+No proof shows that a node's list is complete. A load therefore merges the lists of f+1 nodes at one height, which
+include an honest node. If fewer nodes are given, all must answer. A height older than the known records is refused.
 """
 
 import json
@@ -21,13 +21,13 @@ from threading import Event, Timer
 from types import SimpleNamespace
 from urllib.parse import urlencode, urlsplit
 
-from .agreement import Decision, DecisionCertificate
+from .consensus import Decision, DecisionCertificate
 from .kafka import follow_records
 from .limits import KIB, PARTITIONS_MAX
 from .messages import POLICY_RULE, SUBJECT
 from .protobuf import decode
 from .receipt import CERTIFICATE, HISTORY, PATH, HistoryProof, prove
-from .records import GAP, NEXT, REFUSED, Records
+from .records import GAP, NEXT, REFUSED, RecordVerifier
 from .refusal import Refusal, ensure
 from .schema import HASH, NUMBER, U8, U16, Blob, ListOf, Maybe, Record, Row, Text, decode_canonical
 from .state import StateProof, check_state
@@ -36,22 +36,22 @@ POLICY = "control.policy.v1"
 # Keys of the state (docs/state.md): the prefix of all rules, and the newest numbers of the topic of rules.
 RULES_PREFIX, HEADS_KEY = bytes([11, 1]), bytes([17, 1, 0, 6])
 AUTOMATIC = 1
-# 16 offsets of the past are read: they hold a commits record, which shows whether a node is behind.
+# The number of old offsets to read. These offsets include a commits record, which reveals a lagging node.
 TAIL = 16
-# 8 MiB for a page of 200 rules with their proofs.
+# The size limit of a page of 200 rules with their proofs.
 ANSWER_BYTES_MAX = 8192 * KIB
-# 10 s for a whole answer. A node that lacks the height is asked 3 times; 1 s passes before any next try.
+# An answer may take 10 s. A node that lacks the height is asked 3 times, with a pause of 1 s.
 WAIT_S, TRIES, PAUSE_S = 10, 3, 1
-# 60 s for all pages of a node, and 50 ms more for each proven rule: tiny, slow pages cannot hold a load for hours.
+# A node has 60 s for all pages, plus 50 ms for each proven rule, so tiny slow pages cannot stall a load.
 LIST_S, RULE_S = 60, 0.05
-# A node is away, or answers something else than it should.
+# The errors that an unreachable or misbehaving node can cause.
 BAD_ANSWER = (OSError, HTTPException, Refusal, ValueError, LookupError, TypeError, OverflowError, RecursionError)
 
 log = logging.getLogger(__name__)
 
 
 class RuleRow(Record):
-    """A rule as the state holds it."""
+    """A rule as stored in the state."""
 
     NAME, BYTES_MAX = "rule row", 2 * KIB
     FIELDS = {
@@ -86,27 +86,30 @@ class HeadsRow(Record):
 
 
 def follow_rules(settings: dict, genesis: bytes, chain: bytes, nodes: list, tls=None):
-    """Yields the list of rules that are not lifted, as `PolicyRule`, several times a second and for ever.
+    """Yields the list of unlifted rules as `PolicyRule` messages, several times a second and indefinitely.
 
-    Nothing is yielded before the rules are known. While a later gap cannot be filled, the last known rules are yielded.
-    Without `nodes` it reads the topic from its beginning, and refuses a gap with `record.missing`. `tls` is an `ssl.SSLContext`.
+    The first list comes only after the rules are known. While a later gap cannot be filled, the last known rules are
+    yielded. Without `nodes`, the function reads the whole topic and refuses a gap as `record.missing`. `tls` is an
+    `ssl.SSLContext`.
     """
-    records = Records(genesis, chain, [POLICY])
+    records = RecordVerifier(genesis, chain, [POLICY])
     rules, must_load = (None, True) if nodes else ({}, False)
     for reads in follow_records(settings, records, TAIL if nodes else None):
         # The first load covers everything that was read before it.
         for read in [] if rules is None else reads:
-            if read.judged == NEXT:
+            if read.status == NEXT:
                 _apply(rules, decode(POLICY_RULE, read.leaf.value))
-            elif read.judged == GAP:
-                ensure(bool(nodes), "record.missing", f"{read.place} has a gap: name nodes to load the rules from")
+            elif read.status == GAP:
+                ensure(
+                    bool(nodes), "record.missing", f"{read.partition_id} has a gap: name nodes to load the rules from"
+                )
                 must_load = True
-            elif read.judged == REFUSED:
-                log.warning("ignored offset %s of %s: %s", read.offset, read.place, read.refusal)
+            elif read.status == REFUSED:
+                log.warning("ignored offset %s of %s: %s", read.offset, read.partition_id, read.refusal)
         if must_load:
             loaded = load_rules(records, nodes, tls)
             if loaded is None:
-                log.warning("rules are missing, and too few nodes give them: trying again")
+                log.warning("too few nodes returned the rules; retrying")
                 time.sleep(PAUSE_S)
             else:
                 rules, must_load = loaded, False
@@ -114,8 +117,8 @@ def follow_rules(settings: dict, genesis: bytes, chain: bytes, nodes: list, tls=
             yield list(rules.values())
 
 
-def load_rules(records: Records, nodes: list, tls=None) -> dict | None:
-    """The rules of the newest height that a node proves; `records` goes on behind them. None if too few nodes give them."""
+def load_rules(records: RecordVerifier, nodes: list, tls=None) -> dict | None:
+    """Loads the rules of the newest proven height and advances `records`. Returns None if too few nodes answer."""
     nodes = set(nodes)
     faulty = (len(records.known.committees[-1].validators.content) - 1) // 3
     needed = min(faulty + 1, len(nodes))
@@ -133,8 +136,8 @@ def load_rules(records: Records, nodes: list, tls=None) -> dict | None:
     rules = {}
     for listed, heads in lists.values():
         rules |= listed
-        for place, head in heads.items():
-            records.go_on(place, head)
+        for partition_id, head in heads.items():
+            records.skip_to(partition_id, head)
     log.info("loaded %d rules of height %d", len(rules), height)
     return rules
 
@@ -148,11 +151,11 @@ def _answers(nodes, ask):
         try:
             yield asked[future], future.result()
         except BAD_ANSWER as error:
-            log.warning("%s gives no rules: %s", asked[future], error)
+            log.warning("cannot load rules from %s: %s", asked[future], error)
 
 
 def _apply(rules: dict, rule) -> None:
-    # Records are in order within one scope alone, so every scope has a rule of its own.
+    # Records are ordered only within a scope, so the key includes the scope.
     key = rule.subject.kind, rule.subject.value, rule.scope, rule.action, rule.automatic
     if rule.lifted:
         rules.pop(key, None)
@@ -160,21 +163,21 @@ def _apply(rules: dict, rule) -> None:
         rules[key] = rule
 
 
-def _load(records: Records, node: str, height: int, enough: Event, tls) -> tuple:
+def _load(records: RecordVerifier, node: str, height: int, enough: Event, tls) -> tuple:
     """The rules of all pages of one node, and the numbers of the last records that they include."""
     query, last, rules, begun = {"height": height}, b"", {}, time.monotonic()
     while True:
         if enough.is_set() or time.monotonic() - begun > LIST_S + RULE_S * len(rules):
-            raise TimeoutError("its pages come too slowly")
+            raise TimeoutError("the node sends its pages too slowly")
         answer = _get(node, query, tls)
         page = _page(records, answer)
         ensure(page.height == height, "state_proof.height", "a page of another height")
-        for place, head in page.heads.items():
+        for partition_id, head in page.heads.items():
             # An earlier load can be ahead of Kafka. The records that it included are never applied again.
-            known = max(records.heads.get(place, 0), records.last(place) or 0)
+            known = max(records.heads.get(partition_id, 0), records.last(partition_id) or 0)
             ensure(head >= known, "record.missing", f"height {height} is behind the known records")
         for row in page.rows:
-            # Keys ascend and pages are not empty, so a node cannot go on without end.
+            # Keys ascend and pages are not empty, so a node cannot send pages forever.
             ensure(row.key > last, "state_proof.form", "rules out of order")
             last = row.key
             _apply(rules, decode_canonical(RuleRow, row.value).as_record())
@@ -194,13 +197,13 @@ def _get(node: str, query: dict, tls, tries: int = TRIES) -> dict:
 
 
 def _request(node, query: dict, tls) -> tuple:
-    """Status and body. Unlike `urlopen`, this follows no redirect and limits the time of the whole answer."""
+    """Returns status and body. Unlike `urlopen`, the request follows no redirect and has a total deadline."""
     if node.scheme == "https":
         connection = HTTPSConnection(node.netloc, timeout=WAIT_S, context=tls)
     elif node.scheme == "http":
         connection = HTTPConnection(node.netloc, timeout=WAIT_S)
     else:
-        raise ValueError("an address begins with http:// or https://")
+        raise ValueError("a node address must begin with http:// or https://")
     with closing(connection):
         connection.request("GET", f"{node.path}/v1/rules?{urlencode(query)}")
         deadline = Timer(WAIT_S, _shut_down, [connection.sock])
@@ -213,13 +216,13 @@ def _request(node, query: dict, tls) -> tuple:
 
 
 def _shut_down(stream) -> None:
-    # The method of a TLS socket would drop its TLS state under the reading thread.
+    # `SSLSocket.shutdown` would drop the TLS state while another thread reads.
     with suppress(OSError):
         socket.socket.shutdown(stream, socket.SHUT_RDWR)
 
 
-def _page(records: Records, answer: dict):
-    """Height, heads and rows of an answer, all proven. Its readable parts are not used."""
+def _page(records: RecordVerifier, answer: dict):
+    """Returns the proven height, heads and rows of an answer. The unproven JSON fields are ignored."""
     decision = _decision(records, answer["proof"])
     heads = _decode(StateProof, answer["heads"])
     rows = [_decode(StateProof, rule["proof"]) for rule in answer["rules"]]
@@ -228,21 +231,26 @@ def _page(records: Records, answer: dict):
     are_rules = all(row.key.startswith(RULES_PREFIX) and row.value for row in rows)
     ensure(are_rules and heads.key == HEADS_KEY, "state_proof.form", "a row that was not asked for")
     seqs = dict(enumerate(decode_canonical(HeadsRow, heads.value).seqs if heads.value else []))
-    by_place = {place: seqs.get(place[1], 0) for place in records.streams if place[0] == POLICY}
-    return SimpleNamespace(height=decision.height, heads=by_place, rows=rows)
+    by_partition = {
+        partition_id: seqs.get(partition_id[1], 0)
+        for partition_id in records.streams if partition_id[0] == POLICY
+    }
+    return SimpleNamespace(height=decision.height, heads=by_partition, rows=rows)
 
 
-def _decision(records: Records, proof: dict) -> Decision:
+def _decision(records: RecordVerifier, proof: dict) -> Decision:
     decision = _decode(Decision, proof["decision"])
     certificate = _decode(DecisionCertificate, proof["certificate"])
-    grounds = CERTIFICATE, certificate
+    decision_proof = CERTIFICATE, certificate
     if proof["newer"]:
-        path = PATH.take([b64decode(step) for step in proof["path"]])
-        grounds = HISTORY, HistoryProof(decision=_decode(Decision, proof["newer"]), certificate=certificate, path=path)
+        path = PATH.from_cbor([b64decode(step) for step in proof["path"]])
+        decision_proof = HISTORY, HistoryProof(
+            decision=_decode(Decision, proof["newer"]), certificate=certificate, path=path
+        )
     # A proof can record the end of an epoch, and several threads run this: each works on a copy.
     known = copy(records.known)
     known.ends = list(known.ends)
-    top = prove(SimpleNamespace(decision=decision, grounds=grounds), records.chain, known)
+    top = prove(SimpleNamespace(decision=decision, decision_proof=decision_proof), records.chain, known)
     live = top.ends_epoch() or not known.has_ended(top.epoch)
     ensure(live, "receipt.epoch_ended", "the certificate rests on retired keys")
     return decision

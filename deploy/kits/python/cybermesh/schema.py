@@ -1,11 +1,10 @@
-"""Kinds of fields with their bounds, and messages declared as lists of such fields.
+"""A declarative schema for CBOR messages with bounded fields.
 
-A kind has two sides: `take` makes a value out of decoded CBOR and refuses what is out of bounds, `give`
-makes CBOR out of a value. A message is a `Record` (positional array) or a `Word` (a bare list or union with
-a name).
+Each field type has two methods: `from_cbor` converts decoded CBOR and checks its bounds, and `to_cbor` converts
+back. A message is a `Record` (a positional array) or a `Newtype` (a named list or union).
 
-`decode_canonical` is the only way in: size, canonical bytes, bounds, then what the message says of its own
-shape.
+`decode_canonical` is the entry point. The function checks size, canonical encoding, bounds and the message's own
+`check_shape`, in that order.
 """
 
 from . import cbor
@@ -14,94 +13,94 @@ from .refusal import Refusal, ensure
 
 
 def malformed(note: str) -> Refusal:
-    """The bytes are no message of this type."""
+    """Returns the refusal for bytes that do not match the schema."""
     return Refusal("wire.malformed", note)
 
 
 class Number:
-    """An integer from 0 to `most`."""
+    """An integer from 0 to `limit`."""
 
-    def __init__(self, most: int):
-        self.most = most
+    def __init__(self, limit: int):
+        self.limit = limit
 
-    def take(self, plain):
-        if not isinstance(plain, int) or plain > self.most:
-            raise malformed(f"no number up to {self.most}")
+    def from_cbor(self, plain):
+        if not isinstance(plain, int) or plain > self.limit:
+            raise malformed(f"expected a number up to {self.limit}")
         return plain
 
-    def give(self, value):
+    def to_cbor(self, value):
         return value
 
 
 class Choice(Number):
-    """One of a few known numbers."""
+    """An integer from a fixed set."""
 
     def __init__(self, *known: int):
         super().__init__(max(known))
         self.known = known
 
-    def take(self, plain):
-        if super().take(plain) not in self.known:
+    def from_cbor(self, plain):
+        if super().from_cbor(plain) not in self.known:
             raise malformed(f"number {plain} is none of {self.known}")
         return plain
 
 
 class Blob:
-    """A byte string of at most `most` bytes."""
+    """A byte string of at most `limit` bytes."""
 
-    def __init__(self, most: int):
-        self.most = most
+    def __init__(self, limit: int):
+        self.limit = limit
 
-    def take(self, plain):
-        if not isinstance(plain, bytes) or len(plain) > self.most:
-            raise malformed(f"no byte string up to {self.most} bytes")
+    def from_cbor(self, plain):
+        if not isinstance(plain, bytes) or len(plain) > self.limit:
+            raise malformed(f"expected at most {self.limit} bytes")
         return plain
 
-    def give(self, value):
+    def to_cbor(self, value):
         return value
 
 
 class Fixed(Blob):
-    """A byte string of exactly so many bytes."""
+    """A byte string of exactly `limit` bytes."""
 
-    def take(self, plain):
-        if len(super().take(plain)) != self.most:
-            raise malformed(f"no byte string of {self.most} bytes")
+    def from_cbor(self, plain):
+        if len(super().from_cbor(plain)) != self.limit:
+            raise malformed(f"expected exactly {self.limit} bytes")
         return plain
 
 
 class Text:
-    """Printable ASCII of at most `most` bytes: two spellings of one name must not exist."""
+    """Printable ASCII of at most `limit` bytes. ASCII gives each name a unique encoding."""
 
-    def __init__(self, most: int):
-        self.most = most
+    def __init__(self, limit: int):
+        self.limit = limit
 
-    def take(self, plain):
+    def from_cbor(self, plain):
         if (
             not isinstance(plain, str)
-            or len(plain) > self.most
+            or len(plain) > self.limit
             or any(not " " <= one <= "~" for one in plain)
         ):
-            raise malformed(f"no printable ASCII up to {self.most} bytes")
+            raise malformed(f"expected printable ASCII of at most {self.limit} bytes")
         return plain
 
-    def give(self, value):
+    def to_cbor(self, value):
         return value
 
 
 class ListOf:
-    """At most `most` values of one kind."""
+    """A list of at most `limit` values of one type."""
 
-    def __init__(self, kind, most: int):
-        self.kind, self.most = kind, most
+    def __init__(self, kind, limit: int):
+        self.kind, self.limit = kind, limit
 
-    def take(self, plain):
-        if not isinstance(plain, list) or len(plain) > self.most:
-            raise malformed(f"no list of up to {self.most} elements")
-        return [self.kind.take(element) for element in plain]
+    def from_cbor(self, plain):
+        if not isinstance(plain, list) or len(plain) > self.limit:
+            raise malformed(f"expected a list of at most {self.limit} elements")
+        return [self.kind.from_cbor(element) for element in plain]
 
-    def give(self, value):
-        return [self.kind.give(element) for element in value]
+    def to_cbor(self, value):
+        return [self.kind.to_cbor(element) for element in value]
 
 
 class Row:
@@ -110,13 +109,13 @@ class Row:
     def __init__(self, *kinds):
         self.kinds = kinds
 
-    def take(self, plain):
+    def from_cbor(self, plain):
         if not isinstance(plain, list) or len(plain) != len(self.kinds):
-            raise malformed(f"no list of {len(self.kinds)} elements")
-        return [kind.take(element) for kind, element in zip(self.kinds, plain)]
+            raise malformed(f"expected a list of {len(self.kinds)} elements")
+        return [kind.from_cbor(element) for kind, element in zip(self.kinds, plain)]
 
-    def give(self, value):
-        return [kind.give(element) for kind, element in zip(self.kinds, value)]
+    def to_cbor(self, value):
+        return [kind.to_cbor(element) for kind, element in zip(self.kinds, value)]
 
 
 class Maybe:
@@ -125,30 +124,30 @@ class Maybe:
     def __init__(self, kind):
         self.kind = kind
 
-    def take(self, plain):
-        return None if plain is None else self.kind.take(plain)
+    def from_cbor(self, plain):
+        return None if plain is None else self.kind.from_cbor(plain)
 
-    def give(self, value):
-        return None if value is None else self.kind.give(value)
+    def to_cbor(self, value):
+        return None if value is None else self.kind.to_cbor(value)
 
 
 class Tagged:
-    """`[tag, content]`: one of several kinds, told apart by a small number. The value is the pair."""
+    """A tagged union, encoded as `[tag, content]` and decoded as a pair."""
 
     def __init__(self, kinds: dict):
         self.kinds = kinds
 
-    def take(self, plain):
+    def from_cbor(self, plain):
         if not isinstance(plain, list) or len(plain) != 2 or not isinstance(plain[0], int):
-            raise malformed("no tag with its content")
+            raise malformed("expected a tag and its content")
         tag, content = plain
         if tag not in self.kinds:
             raise malformed(f"unknown tag {tag}")
-        return tag, self.kinds[tag].take(content)
+        return tag, self.kinds[tag].from_cbor(content)
 
-    def give(self, value):
+    def to_cbor(self, value):
         tag, content = value
-        return [tag, self.kinds[tag].give(content)]
+        return [tag, self.kinds[tag].to_cbor(content)]
 
 
 class Bits:
@@ -157,12 +156,12 @@ class Bits:
     The value is a tuple of indexes, ascending.
     """
 
-    def take(self, plain):
+    def from_cbor(self, plain):
         if not isinstance(plain, bytes) or len(plain) > 16 or plain.endswith(b"\x00"):
-            raise malformed("no set of validators")
+            raise malformed("invalid validator bitmap")
         return tuple(index for index in range(8 * len(plain)) if plain[index // 8] >> index % 8 & 1)
 
-    def give(self, value):
+    def to_cbor(self, value):
         word = sum(1 << index for index in set(value))
         return word.to_bytes((word.bit_length() + 7) // 8, "little")
 
@@ -174,17 +173,17 @@ HASH = Fixed(32)
 
 
 class Wire:
-    """What has a name, a size limit and a shape. `NAME` is None for parts that never travel alone."""
+    """The base class of messages. `NAME` is None for types that occur only inside other messages."""
 
     NAME = None
     BYTES_MAX = 0
 
     def check_shape(self) -> None:
-        """Refuses what the bytes alone show to be wrong: orders, ranges, fields that contradict others."""
+        """Runs the stateless checks of ordering, ranges and consistency between fields."""
 
     def encoded(self) -> bytes:
         """The canonical bytes."""
-        return cbor.encode(self.give(self))
+        return cbor.encode(self.to_cbor(self))
 
 
 class Record(Wire):
@@ -198,18 +197,18 @@ class Record(Wire):
         self.__dict__.update(values)
 
     @classmethod
-    def take(cls, plain):
+    def from_cbor(cls, plain):
         if not isinstance(plain, list) or len(plain) != len(cls.FIELDS):
-            raise malformed(f"no {cls.__name__}")
-        return cls(**{name: kind.take(part) for (name, kind), part in zip(cls.FIELDS.items(), plain)})
+            raise malformed(f"invalid {cls.__name__}")
+        return cls(**{name: kind.from_cbor(part) for (name, kind), part in zip(cls.FIELDS.items(), plain)})
 
     @classmethod
-    def give(cls, value):
-        return [kind.give(getattr(value, name)) for name, kind in cls.FIELDS.items()]
+    def to_cbor(cls, value):
+        return [kind.to_cbor(getattr(value, name)) for name, kind in cls.FIELDS.items()]
 
 
-class Word(Wire):
-    """A message that is a bare value of one kind; it stands in `content`."""
+class Newtype(Wire):
+    """A message that wraps a single value in `content`."""
 
     KIND = None
 
@@ -217,27 +216,27 @@ class Word(Wire):
         self.content = content
 
     @classmethod
-    def take(cls, plain):
-        return cls(cls.KIND.take(plain))
+    def from_cbor(cls, plain):
+        return cls(cls.KIND.from_cbor(plain))
 
     @classmethod
-    def give(cls, value):
-        return cls.KIND.give(value.content)
+    def to_cbor(cls, value):
+        return cls.KIND.to_cbor(value.content)
 
 
 def decode_canonical(kind, data: bytes):
-    """A message of this type from exactly its canonical bytes."""
+    """Decodes and validates a message from its canonical bytes."""
     ensure(
         len(data) <= kind.BYTES_MAX,
         "wire.too_large",
         f"{len(data)} bytes, a {kind.NAME} has at most {kind.BYTES_MAX}",
     )
-    message = kind.take(cbor.decode(data))
+    message = kind.from_cbor(cbor.decode(data))
     message.check_shape()
     return message
 
 
 def ascending(values) -> bool:
-    """Whether each value is above the one before it."""
+    """Returns whether each value is above the one before it."""
     values = list(values)
     return all(a < b for a, b in zip(values, values[1:]))

@@ -1,7 +1,7 @@
-"""Spent numbers, on disk before anything is signed with them.
+"""Durable sequence numbers for producers.
 
-A number that was signed is never used for another event, whatever became of it: sent, failed, or in a transaction
-that was aborted. So it is written down and synced first, and a crash leaves a hole at worst.
+A signed number must never be reused, even if its event failed to send or its transaction was aborted. Each number is
+therefore synced to disk before signing, and a crash leaves at worst a hole.
 """
 
 import sqlite3
@@ -19,11 +19,11 @@ class Seqs:
         )
 
     def next(self, kid: bytes, stream: int) -> int | None:
-        """The next number of a stream, spent now; None if this file knows nothing of the stream."""
+        """Consumes and returns a stream's next number. Returns None for an unknown stream."""
         spend = "UPDATE spent SET seq = seq + 1 WHERE kid = ? AND stream = ? RETURNING seq"
         rows = self.file.execute(spend, (kid, stream)).fetchall()
         return rows[0][0] if rows else None
 
     def begin(self, kid: bytes, stream: int, above: int) -> None:
-        """Makes a stream known, whose numbers up to this one are spent."""
+        """Adds a stream whose numbers up to `above` are already used."""
         self.file.execute("INSERT OR IGNORE INTO spent VALUES (?, ?, ?)", (kid, stream, above))

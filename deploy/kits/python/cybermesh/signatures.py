@@ -1,42 +1,42 @@
-"""Signature lists of protobuf messages: their order, their lengths, and who must have signed.
+"""Validates and verifies the signature lists of protobuf messages.
 
-The rule here is the strict one, for administrators, operators and holders of evidence; a producer's Ed25519
-half is judged in `event`.
+This module applies the strict rule for administrators, operators and custodians. `event` verifies the signatures of
+producers.
 """
 
 from collections import namedtuple
 
-from .keys import NAMES, SIGNATURE_BYTES, KeyBundle, holds_strictly
+from .keys import NAMES, SIGNATURE_BYTES, KeyBundle, signature_is_valid
 from .limits import SIGNATURES_MAX
 from .messages import SIGNATURE
 from .refusal import ensure
 from .schema import ascending
 
-# One half of a signature, of known algorithm and right length.
+# One component of a hybrid signature, with a known algorithm and the correct length.
 Half = namedtuple("Half", "kid algorithm signature")
 
 LIST = "authn.deny.signature_list"
 
 
 def halves(listed, most: int):
-    """The halves of a list: known algorithms, right lengths, strictly ascending by (kid, algorithm)."""
+    """Parses a signature list, checking algorithms, lengths and strict order by (kid, algorithm)."""
     ensure(1 <= len(listed) <= most, LIST, f"{len(listed)} signatures")
     for one in listed:
         ensure(len(one.kid) == 32, LIST, "a key id that is not 32 bytes")
         ensure(one.alg in NAMES, LIST, "an unknown signature algorithm")
         ensure(len(one.sig) == SIGNATURE_BYTES[one.alg], LIST, f"{NAMES[one.alg]} of {len(one.sig)} bytes")
     found = [Half(one.kid, one.alg, one.sig) for one in listed]
-    ensure(ascending(half[:2] for half in found), LIST, "signatures not ascending, or an algorithm twice")
+    ensure(ascending(half[:2] for half in found), LIST, "signatures are not strictly ascending")
     return found
 
 
 def check_all_of_bundle(bundle: KeyBundle, found, message: bytes) -> None:
     """Checks that one signer signed with every key of its bundle, and with nothing else."""
     complete = [half.algorithm for half in found] == bundle.algorithms()
-    ensure(complete, "authn.deny.half_missing", "not one signature for each key of the bundle")
+    ensure(complete, "authn.deny.half_missing", "the signatures do not match the keys of the bundle")
     for half in found:
-        holds = holds_strictly(half.algorithm, bundle.key(half.algorithm), message, half.signature)
-        ensure(holds, "authn.deny.signature", f"the {NAMES[half.algorithm]} half")
+        valid = signature_is_valid(half.algorithm, bundle.key(half.algorithm), message, half.signature)
+        ensure(valid, "authn.deny.signature", f"invalid {NAMES[half.algorithm]} signature")
 
 
 def check_by_bundle(bundle: KeyBundle, listed, message: bytes) -> None:

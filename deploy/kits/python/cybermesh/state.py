@@ -1,17 +1,17 @@
-"""Proofs of the state: what one key held after one height, or that it held nothing.
+"""Verifies proofs of a key's value or absence in the state after a height.
 
-The state is a sparse Merkle tree over the bits of hashed keys, the first bit at the root. A subtree without a
-key is `EMPTY`, one with a single key is the leaf of that key however deep it stands, every other one is the hash
-of its halves. A proof gives the other halves on the way from the leaf to the root.
+The state is a sparse Merkle tree over the bits of hashed keys, with the first bit at the root. A subtree without
+keys is `EMPTY`. A subtree with one key is that key's leaf, at any depth. Any other subtree is the hash of its two
+children.
 
-An absent key is proven by what stands in its place: nothing, or the leaf of another key that shares all the bits
-that lead there. `check_state` promises: what it accepts is true of the state that the decision names. Whether the
-decision is certified is another check.
+A proof lists the siblings from the leaf to the root. The path of an absent key ends in an empty subtree, or in the
+leaf of another key with the same prefix.
 
-Refuses with `state_proof.*`.
+`check_state` verifies a proof against a decision's state root and refuses with `state_proof.*`. The caller must
+verify the decision's certificate.
 """
 
-from .agreement import Decision
+from .consensus import Decision
 from .hashes import sha256
 from .limits import STATE_KEY_BYTES_MAX, STATE_PROOF_STEPS_MAX, STATE_VALUE_BYTES_MAX
 from .refusal import ensure
@@ -27,7 +27,7 @@ def leaf_hash(key_hash: bytes, value_hash: bytes) -> bytes:
 
 
 def inner_hash(left: bytes, right: bytes) -> bytes:
-    """The hash of two halves."""
+    """Returns the hash of an inner node."""
     return sha256(b"JMT::IntrnalNode" + left + right)
 
 
@@ -38,7 +38,7 @@ class StateLeaf(Record):
 
 
 class StateProof(Record):
-    """The value of a key (`None`: absent), and of an absent key the leaf in its place, if there is one."""
+    """A proof of a key's value, or of its absence (`None`) with the neighbouring leaf on its path, if any."""
 
     NAME, VERSION = "state proof", 1
     BYTES_MAX = STATE_KEY_BYTES_MAX + STATE_VALUE_BYTES_MAX + 64 + 34 * STATE_PROOF_STEPS_MAX + 256
@@ -53,12 +53,12 @@ class StateProof(Record):
 
     def check_shape(self) -> None:
         ensure(self.version == self.VERSION, "wire.version", f"state proof version {self.version}")
-        ensure(len(self.key) > 0, "state_proof.form", "no key")
+        ensure(len(self.key) > 0, "state_proof.form", "the key is empty")
         one = self.value is None or self.neighbour is None
         ensure(one, "state_proof.form", "a neighbour beside a value")
 
     def root(self) -> bytes:
-        """The root of the state of which the proof says something true."""
+        """Computes the state root that the proof implies."""
         self.check_shape()
         key, depth = sha256(self.key), len(self.siblings)
         turns = format(int.from_bytes(key, "big"), f"0{KEY_BITS}b")
@@ -67,7 +67,7 @@ class StateProof(Record):
         elif self.neighbour is not None:
             other = format(int.from_bytes(self.neighbour.key, "big"), f"0{KEY_BITS}b")
             evidence = other != turns and other[:depth] == turns[:depth]
-            ensure(evidence, "state_proof.neighbour", "this leaf stands elsewhere, or is the key's own")
+            ensure(evidence, "state_proof.neighbour", "the neighbour is on another path or has the same key")
             found = leaf_hash(self.neighbour.key, self.neighbour.value)
         else:
             found = EMPTY

@@ -1,14 +1,12 @@
-"""Proofs of every leaf of the state between two hashed keys: that these are there, and no other.
+"""Verifies proofs of all state leaves between two hashed keys.
 
-The proof is the tree from the root on, with everything outside the range cut off and replaced by its hash. Its
-shape is one byte for each subtree that reaches into the range: nothing in it, one leaf, or two halves.
+The proof is the tree with every subtree outside the range replaced by its hash. `shape` has one byte for each
+subtree that overlaps the range: empty, leaf or inner node.
 
-`check_range` promises: the leaves that it gives are all that the state of the decision holds in the range.
-
-Refuses with `state_proof.*`.
+`check_range` returns exactly the leaves that the decision's state has in the range, or refuses with `state_proof.*`.
 """
 
-from .agreement import Decision
+from .consensus import Decision
 from .limits import STATE_PROOF_STEPS_MAX, STATE_RANGE_LEAVES_MAX, STATE_RANGE_SHAPE_MAX
 from .refusal import Refusal, ensure
 from .schema import HASH, NUMBER, U16, Blob, ListOf, Record
@@ -18,7 +16,7 @@ NOTHING, LEAF, HALVES = 0, 1, 2
 
 
 class StateRange(Record):
-    """All leaves with `from <= key <= to` (both hashed), and what else it takes to come to the root."""
+    """All leaves with `first <= hashed key <= last`, and the hashes needed to compute the root."""
 
     NAME, VERSION = "state range", 1
     BYTES_MAX = STATE_RANGE_SHAPE_MAX + STATE_RANGE_LEAVES_MAX * 69 + 2 * STATE_PROOF_STEPS_MAX * 34 + 256
@@ -37,12 +35,12 @@ class StateRange(Record):
         ensure(self.first <= self.last, "state_proof.form", "the range ends before it begins")
 
     def root(self) -> tuple[bytes, list[StateLeaf]]:
-        """The root of the state that has these leaves and no other ones in the range, and the leaves."""
+        """Returns the state root that the proof implies, and the leaves in the range."""
         self.check_shape()
         walk = _Walk(self)
         root = walk.subtree(0, 0)
         left = [list(parts) for parts in (walk.shape, walk.leaves, walk.outside)]
-        ensure(not any(left), "state_proof.form", "parts too many")
+        ensure(not any(left), "state_proof.form", "the proof has unused parts")
         return root, walk.found
 
 
@@ -64,15 +62,15 @@ class _Walk:
             return EMPTY
         if kind == LEAF:
             return self.leaf(low, high)
-        ensure(kind == HALVES and depth < KEY_BITS, "state_proof.form", "no such subtree")
+        ensure(kind == HALVES and depth < KEY_BITS, "state_proof.form", "invalid subtree")
         left = self.subtree(2 * prefix, depth + 1)
         return inner_hash(left, self.subtree(2 * prefix + 1, depth + 1))
 
     def leaf(self, low: int, high: int) -> bytes:
         leaf = _next(self.leaves)
-        place = int.from_bytes(leaf.key, "big")
-        ensure(low <= place <= high, "state_proof.form", "a leaf of another place")
-        if self.first <= place <= self.last:
+        position = int.from_bytes(leaf.key, "big")
+        ensure(low <= position <= high, "state_proof.form", "a leaf is outside its subtree")
+        if self.first <= position <= self.last:
             self.found.append(leaf)
         return leaf_hash(leaf.key, leaf.value)
 
@@ -84,7 +82,7 @@ def _next(parts):
 
 
 def check_range(proof: StateRange, decision: Decision) -> list[StateLeaf]:
-    """Checks a range against the decision of its height; gives its leaves."""
+    """Checks a range against the decision of its height and returns its leaves."""
     note = f"proof of height {proof.height}, decision of {decision.height}"
     ensure(proof.height == decision.height, "state_proof.height", note)
     root, found = proof.root()

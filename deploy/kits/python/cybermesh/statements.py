@@ -1,8 +1,7 @@
-"""What validators sign: statements, and the form in which one travels with its author and signature.
+"""The statements that validators sign, and their signed envelopes.
 
-Every statement names its chain and epoch and is signed in the domain of its kind, so none is taken for
-another. Those of which an author may make only one per slot say what their slot is and what must not differ
-within it.
+Every statement names its chain and epoch and has its own signing domain, so no statement can pass for another. A
+statement type that allows equivocation defines its slot and the content that must be unique within the slot.
 """
 
 from . import hashes
@@ -11,7 +10,7 @@ from .limits import KIB, PARTITIONS_MAX, REPORT_ENDS_MAX, TOPICS_MAX
 from .refusal import ensure
 from .schema import HASH, INDEX, NUMBER, U16, U32, Blob, ListOf, Record, ascending
 
-# A validator's signature: the Ed25519 half, then the ML-DSA-65 half where the chain is hybrid.
+# A validator's signature is Ed25519, followed by ML-DSA-65 on a hybrid chain.
 SIGNATURE = Blob(max(SCHEME_BYTES.values()))
 
 
@@ -28,16 +27,16 @@ class Statement(Record):
         return hashes.pae(self.DOMAIN, self.encoded())
 
     def slot(self) -> int:
-        """Its number within (chain, epoch, kind, author)."""
+        """Returns the slot number within (chain, epoch, kind, author)."""
         return getattr(self, self.SLOT)
 
-    def said(self) -> bytes:
-        """What must not differ within a slot."""
+    def slot_content(self) -> bytes:
+        """Returns the content that must be unique within a slot."""
         return self.encoded()
 
 
 class ProposalStatement(Statement):
-    """A leader's word for one block and everything that travels beside its header."""
+    """A leader's commitment to a block and to the certificates and batch list sent with it."""
 
     NAME, SIGNED_NAME = "proposal statement", "signed proposal statement"
     DOMAIN, SLOT = hashes.PROPOSAL, "view"
@@ -51,10 +50,10 @@ class ProposalStatement(Statement):
     }
 
     def check_shape(self) -> None:
-        ensure(self.view > 0, "wire.view", "nobody leads view 0")
+        ensure(self.view > 0, "wire.view", "view 0 has no leader")
 
-    def said(self) -> bytes:
-        # Two envelopes around one block are no equivocation.
+    def slot_content(self) -> bytes:
+        # Two different proposals of the same block are not an equivocation.
         return self.block
 
 
@@ -66,11 +65,11 @@ class VoteStatement(Statement):
     FIELDS = {"chain": HASH, "epoch": NUMBER, "view": NUMBER, "height": NUMBER, "block": HASH}
 
     def check_shape(self) -> None:
-        ensure(self.view > 0, "wire.view", "nobody votes in view 0")
+        ensure(self.view > 0, "wire.view", "view 0 has no votes")
 
 
 class TimeoutStatement(Statement):
-    """A view given up, with the newest QC its author knew."""
+    """A timeout of one view, with the author's highest QC."""
 
     NAME, SIGNED_NAME = "timeout statement", "signed timeout statement"
     DOMAIN, SLOT = hashes.TIMEOUT, "view"
@@ -81,7 +80,7 @@ class TimeoutStatement(Statement):
 
 
 class HeartbeatStatement(Statement):
-    """A sign of life; advisory."""
+    """An advisory liveness signal."""
 
     NAME, SIGNED_NAME = "heartbeat statement", "heartbeat"
     DOMAIN = hashes.HEARTBEAT
@@ -96,7 +95,7 @@ class HeartbeatStatement(Statement):
 
 
 class BatchHeader(Statement):
-    """What the author of a batch signs."""
+    """The statement that the author of a batch signs."""
 
     NAME, SIGNED_NAME = "batch header", "signed batch header"
     DOMAIN, SLOT = hashes.BATCH, "batch_seq"
@@ -113,7 +112,7 @@ class BatchHeader(Statement):
 
 
 class AttestationStatement(Statement):
-    """The result that a validator came to at one height."""
+    """The decision that a validator computed at one height."""
 
     NAME, SIGNED_NAME = "attestation statement", "attestation"
     DOMAIN, SLOT = hashes.ATTESTATION, "height"
@@ -121,7 +120,7 @@ class AttestationStatement(Statement):
 
 
 class RecoveryReportStatement(Statement):
-    """How far the views of an epoch have come, for a node that forgot."""
+    """A validator's current view and highest QC, reported to a node that lost its safety record."""
 
     NAME, SIGNED_NAME = "recovery report statement", "signed recovery report statement"
     DOMAIN = hashes.RECOVERY_REPORT
@@ -137,13 +136,13 @@ class RecoveryReportStatement(Statement):
 
 
 class RunEnd(Record):
-    """The end of the proven run that was seen in one outbound partition."""
+    """The position up to which a validator has verified one partition without a gap."""
 
     FIELDS = {"topic": U16, "partition": U32, "seq": NUMBER}
 
 
 class RunReportStatement(Statement):
-    """A publisher's report, ascending by place, each place at most once."""
+    """A validator's report of positions, strictly ascending by topic and partition."""
 
     NAME, SIGNED_NAME = "run report statement", "run report"
     BYTES_MAX = 32 * KIB
@@ -157,9 +156,9 @@ class RunReportStatement(Statement):
     }
 
     def check_shape(self) -> None:
-        places = [(end.topic, end.partition) for end in self.ends]
-        ensure(ascending(places), "report.ends", "run ends not ascending, or a partition twice")
-        known = all(topic < TOPICS_MAX and partition < PARTITIONS_MAX for topic, partition in places)
+        partitions = [(end.topic, end.partition) for end in self.ends]
+        ensure(ascending(partitions), "report.ends", "run ends are not strictly ascending")
+        known = all(topic < TOPICS_MAX and partition < PARTITIONS_MAX for topic, partition in partitions)
         ensure(known, "report.ends", "no such topic or partition")
 
 

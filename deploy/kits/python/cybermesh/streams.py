@@ -1,9 +1,9 @@
-"""What a node tells as it happens, over HTTP: followed through broken connections and from node to node.
+"""Follows a node's HTTP event stream, with reconnection and failover.
 
     for message in follow_stream(["http://127.0.0.1:7402", "http://127.0.0.1:7412"], "/v1/events/stream"):
         print(message.id, message.data["record"])
 
-A message's id is the same at every node, so whoever answers goes on where another one ended: nothing is missing, and nothing comes twice.
+Message ids are the same at every node, so any node can resume the stream without a gap or duplicate.
 """
 
 import json
@@ -14,14 +14,14 @@ from itertools import cycle
 from urllib.error import HTTPError
 from urllib.request import Request, urlopen
 
-# Nodes say something every 15 s.
+# Nodes send a keep-alive every 15 s.
 SILENCE_S = 45
 PAUSE_S = 0.2
 
 
 @dataclass
 class Message:
-    """One thing that happened: its id, what kind of thing it is, and the node's words."""
+    """A server-sent event with its id, type and JSON data."""
 
     id: str
     event: str
@@ -29,9 +29,10 @@ class Message:
 
 
 def follow_stream(nodes: list, path: str, last: str | None = None, tls=None):
-    """Yields messages for ever, from behind `last` on. Raises `HTTPError` if all nodes refuse the question, or one calls it invalid.
+    """Yields the messages after `last` indefinitely.
 
-    `tls` is an `ssl.SSLContext` with the client's certificate, for nodes on other machines.
+    The function raises `HTTPError` if all nodes refuse the request or one node answers 400. `tls` is an
+    `ssl.SSLContext` with the client's certificate, for nodes on other machines.
     """
     refusals = 0
     for node in cycle(nodes):
@@ -40,7 +41,7 @@ def follow_stream(nodes: list, path: str, last: str | None = None, tls=None):
             with urlopen(Request(node + path, headers=headers), timeout=SILENCE_S, context=tls) as answer:
                 refusals = 0
                 for fields in _blocks(answer):
-                    # An id without data moves the place, too: the stream may break before its first message.
+                    # An id without data also sets the position, in case the stream breaks before a message.
                     last = fields.get("id") or last
                     event = fields.get("event", "message")
                     if event in ("lagged", "ended"):
@@ -48,17 +49,17 @@ def follow_stream(nodes: list, path: str, last: str | None = None, tls=None):
                     if "data" in fields:
                         yield Message(last, event, json.loads(fields["data"]))
         except HTTPError as refused:
-            # One node may be behind, or keep less of the past than the next. A busy one is asked again.
+            # Another node may be further ahead or retain more history. A busy node is retried.
             refusals = 0 if refused.code >= 500 or refused.code in (408, 429) else refusals + 1
             if refused.code == 400 or refusals == len(nodes):
                 raise
         except (OSError, HTTPException):
-            refusals = 0  # It went away, or is not back yet.
+            refusals = 0  # The node is unreachable.
         time.sleep(PAUSE_S)
 
 
 def _blocks(lines):
-    """The fields of each whole block of a stream; a block that was cut off comes again."""
+    """Yields the fields of each complete event. A truncated event is sent again after reconnection."""
     fields = {}
     for line in lines:
         if not line.endswith(b"\n"):

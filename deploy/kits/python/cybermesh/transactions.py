@@ -1,13 +1,11 @@
-"""The transactions of administrators and operators, and outbound records: decode, and check who signed or
-decided.
+"""Decodes and verifies governance transactions, redrives and outbound records.
 
-Refuses with `governance.*`, `redrive.*` or `record.*` for form, `chain.other` for a transaction that was
-meant for another chain, `authn.deny.*` for signatures, `proof.*` for a record that a decision does not send
-out.
+Malformed input is refused as `governance.*`, `redrive.*` or `record.*`. A wrong chain gives `chain.other`, a bad
+signature gives `authn.deny.*`, and a record outside the decision's outbox gives `proof.*`.
 """
 
 from . import hashes, trees
-from .agreement import Decision, Validator
+from .consensus import Decision, Validator
 from .event import SignedEvent
 from .event_rules import is_type_pattern
 from .keys import KeyBundle
@@ -34,7 +32,7 @@ from .messages import (
     SIGNED_GOVERNANCE,
     SIGNED_REDRIVE,
     decode_strict,
-    name_is_sound,
+    name_is_valid,
     text_is_clean,
 )
 from .payload import TxLeaf
@@ -51,7 +49,7 @@ ROLES = (ROLE_PRODUCER, 2, 3)
 
 
 class SignedGovernance:
-    """A decoded governance transaction. Nobody has checked its signatures yet."""
+    """A decoded governance transaction whose signatures have not been verified yet."""
 
     def __init__(self, data: bytes):
         codes = (GOVERNANCE_BYTES_MAX, "governance.too_large", "governance.malformed")
@@ -62,11 +60,11 @@ class SignedGovernance:
         self.halves = halves(wrapper.signatures, 2 * ADMINISTRATORS_MAX)
 
     def id(self) -> bytes:
-        """The identity: over the transaction, whoever signed it."""
+        """Returns the transaction id, which does not cover the signatures."""
         return hashes.tagged(hashes.GOVERNANCE_ID, self.bytes)
 
     def verify(self, chain: bytes, threshold: int, administrators) -> None:
-        """Checks that enough administrators of this chain signed, and nobody else."""
+        """Verifies that all signers are administrators of this chain and reach the threshold."""
         ensure(self.transaction.chain == chain, "chain.other", "a transaction for another chain")
         signers = sorted({half.kid for half in self.halves})
         ensure(
@@ -75,12 +73,12 @@ class SignedGovernance:
         known = {bundle.kid(): bundle for bundle in administrators}
         message = hashes.pae(hashes.GOVERNANCE, self.bytes)
         for kid in signers:
-            ensure(kid in known, "authn.deny.unknown_key", f"{kid.hex()} is no administrator")
+            ensure(kid in known, "authn.deny.unknown_key", f"{kid.hex()} is not an administrator")
             check_all_of_bundle(known[kid], [half for half in self.halves if half.kid == kid], message)
 
 
 class SignedRedrive:
-    """A decoded redrive. Nobody has checked its signatures or its proof yet."""
+    """A decoded redrive whose signatures and proof have not been verified yet."""
 
     def __init__(self, data: bytes):
         codes = (ITEM_BYTES_MAX, "redrive.too_large", "redrive.malformed")
@@ -91,11 +89,11 @@ class SignedRedrive:
         halves(self.signatures, SIGNATURES_MAX)
 
     def id(self) -> bytes:
-        """The identity: over the redrive, whatever the signatures around it."""
+        """Returns the redrive's id, which does not cover the signatures."""
         return hashes.tagged(hashes.REDRIVE_ID, self.bytes)
 
     def verify(self, chain: bytes, operator: KeyBundle) -> None:
-        """Checks that this operator signed it for this chain."""
+        """Verifies that the operator signed the redrive for this chain."""
         ensure(self.redrive.chain == chain, "chain.other", "a redrive for another chain")
         named = self.redrive.operator == operator.kid()
         ensure(named, "authn.deny.other_key", "the redrive names another operator")
@@ -103,28 +101,28 @@ class SignedRedrive:
 
 
 def record_from_bytes(data: bytes):
-    """A control record of sound form."""
+    """Decodes and validates a control record."""
     record = decode_strict(CONTROL_RECORD, data, RECORD_BYTES_MAX, "record.too_large", "record.malformed")
     _check_rules("record.field", _record_rules(record))
     return record
 
 
 def check_record(record, decision: Decision) -> None:
-    """Checks that a decision sends this record out. The decision itself must be certified."""
+    """Verifies that a record is in a decision's outbox. The caller must verify the decision."""
     ensure(record.height == decision.height, "record.height", f"a record of height {record.height}")
     check_in_outbox(record, decision.outbox)
 
 
 def check_in_outbox(record, outbox) -> None:
-    """Checks that a record is one of those that a height sends out."""
+    """Verifies a record's inclusion proof against an outbox root."""
     ensure(all(len(step) == 32 for step in record.path), "record.field", "path")
     leaf = trees.leaf_hash(encode(LEAF, record.leaf))
     trees.verify_inclusion(leaf, record.index, outbox.count, record.path, outbox.root)
 
 
 def _check_rules(code: str, rules) -> None:
-    for name, sound in rules:
-        ensure(sound, code, name)
+    for name, valid in rules:
+        ensure(valid, code, name)
 
 
 def _governance_rules(transaction):
@@ -136,10 +134,10 @@ def _governance_rules(transaction):
         key = transaction.register_key
         yield "role", key.role in ROLES
         yield "bundle", _decodes(KeyBundle, key.bundle)
-        yield "tenant", name_is_sound(key.tenant)
-        yield "subject", name_is_sound(key.subject)
-        speaks = key.role != ROLE_PRODUCER or bool(key.types)
-        yield "types", speaks and _types_are_sound(key.types)
+        yield "tenant", name_is_valid(key.tenant)
+        yield "subject", name_is_valid(key.subject)
+        has_types = key.role != ROLE_PRODUCER or bool(key.types)
+        yield "types", has_types and _types_are_valid(key.types)
         yield "standing_bp", key.standing_bp <= STANDING_MAX
     elif transaction.renew_key is not None:
         yield "kid", len(transaction.renew_key.kid) == 32
@@ -150,12 +148,12 @@ def _governance_rules(transaction):
     elif transaction.change_validators is not None:
         add, remove = transaction.change_validators.add, transaction.change_validators.remove
         yield "add and remove", bool(add or remove) and len(add) <= 16 and len(remove) <= 128
-        yield "remove", all(map(name_is_sound, remove))
+        yield "remove", all(map(name_is_valid, remove))
         yield "add", all(_decodes(Validator, one) for one in add)
     elif transaction.amend_key is not None:
         key = transaction.amend_key
         yield "kid", len(key.kid) == 32
-        yield "types", _types_are_sound(key.types)
+        yield "types", _types_are_valid(key.types)
         yield "standing_bp", key.standing_bp <= STANDING_MAX
     elif transaction.change_administrators is not None:
         change = transaction.change_administrators
@@ -167,13 +165,13 @@ def _governance_rules(transaction):
         parameters = transaction.change_parameters.parameters
         names = [one.name for one in parameters]
         yield "parameters", 1 <= len(names) <= PARAMETERS_MAX and ascending(names)
-        yield "name", all(map(name_is_sound, names))
+        yield "name", all(map(name_is_valid, names))
         yield "value", all(one.value <= NUMBER_MAX for one in parameters)
     else:
         yield "action", False
 
 
-def _types_are_sound(types) -> bool:
+def _types_are_valid(types) -> bool:
     return len(types) <= KEY_TYPES_MAX and ascending(types) and all(map(is_type_pattern, types))
 
 

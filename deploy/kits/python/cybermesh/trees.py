@@ -1,12 +1,11 @@
-"""RFC 6962 trees: roots, and the proofs that a leaf is in a tree or that one tree is a prefix of another.
+"""RFC 6962 Merkle trees: roots, inclusion proofs and consistency proofs.
 
-A tree of n leaves splits at the largest power of two below n; both proofs are checked by following that
-split from the root downwards, which also says how long a proof must be. Sizes and roots come from what is
-trusted, never from the proof. Defined for every size: the empty tree holds nothing and is a prefix of every
-tree.
+A tree of n leaves splits at the largest power of two below n. Both verifiers follow that split from the root, which
+also determines the proof's length. Sizes and roots must come from trusted data, never from the proof. The empty tree
+has no leaves and is a prefix of every tree.
 
-Refuses, in this order: `proof.length` (a hash that has not 32 bytes), `proof.index` (no such leaf or prefix),
-`proof.length`, `proof.root`.
+The checks run in this order: `proof.length` (a hash is not 32 bytes), `proof.index` (no such leaf or prefix),
+`proof.length` (wrong path length), `proof.root`.
 """
 
 from .hashes import sha256
@@ -31,7 +30,7 @@ def root(leaves) -> bytes:
     if not row:
         return EMPTY_ROOT
     while len(row) > 1:
-        # A last node without sibling rises unchanged: the same tree as by splitting.
+        # Promoting an unpaired last node gives the same tree as recursive splitting.
         odd = row[-1:] if len(row) % 2 else []
         row = [node_hash(row[at], row[at + 1]) for at in range(0, len(row) - 1, 2)] + odd
     return row[0]
@@ -50,7 +49,7 @@ def verify_inclusion(leaf: bytes, index: int, size: int, path, expected: bytes) 
         else:
             sides.append("left")
             index, size = index - half, size - half
-    ensure(len(path) == len(sides), "proof.length", f"{len(path)} steps, it takes {len(sides)}")
+    ensure(len(path) == len(sides), "proof.length", f"{len(path)} steps, expected {len(sides)}")
     found = leaf
     for side, sibling in zip(reversed(sides), path):
         found = node_hash(found, sibling) if side == "right" else node_hash(sibling, found)
@@ -62,7 +61,7 @@ def verify_consistency(old_size: int, old_root: bytes, new_size: int, new_root: 
     _check_lengths(old_root, new_root, *path)
     ensure(old_size <= new_size, "proof.index", f"{old_size} leaves cannot precede {new_size}")
     if old_size == 0 or old_size == new_size:
-        ensure(not path, "proof.length", "this proof takes no step")
+        ensure(not path, "proof.length", "the path must be empty")
         prefix = old_root == (EMPTY_ROOT if old_size == 0 else new_root)
         whole = new_size > 0 or new_root == EMPTY_ROOT
         ensure(prefix and whole, "proof.root", "the roots differ")
@@ -80,15 +79,15 @@ def verify_consistency(old_size: int, old_root: bytes, new_size: int, new_root: 
 
 
 def _check_lengths(*digests: bytes) -> None:
-    # Without it, bytes can move between a hash and its sibling, and the parent stays the same.
-    ensure(all(len(one) == 32 for one in digests), "proof.length", "a hash that has not 32 bytes")
+    # Checks hash lengths. Otherwise bytes could move between siblings without changing the parent hash.
+    ensure(all(len(one) == 32 for one in digests), "proof.length", "a hash is not 32 bytes")
 
 
 def _old_edge(old: int, new: int):
-    """The way from the newer root down to the subtree in which the older tree ends.
+    """Returns the path from the new root to the subtree in which the old tree ends.
 
-    A sibling on the right is of the newer tree alone, one on the left is of both. As long as the way never
-    turned right, that subtree is the older tree itself, whose root is known and left out of the proof.
+    A right sibling belongs only to the new tree, and a left sibling belongs to both trees. If the path never turns
+    right, the subtree is the old tree itself, whose known root the proof omits.
     """
     sides = []
     while old < new:

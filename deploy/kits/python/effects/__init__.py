@@ -1,4 +1,4 @@
-"""What a decided event does, computed a second time: plain, slow, by the words of `docs/effects.md` alone.
+"""A simple, slow reference implementation of `docs/effects.md`, written from that page alone.
 
-`State` applies events; `compare` says where a trace tells it otherwise. Sections are those of that page.
+`State` applies events, and `compare` finds differences from an executor trace. Section numbers refer to that page.
 """

@@ -1,15 +1,15 @@
-"""Replays a trace and stops at the first thing that it tells otherwise.
+"""Replays a trace and stops at the first difference from the reference.
 
-After each block every row that the trace lists has to be the reference's, and every row that the reference
-changed has to be listed. Audit leaves are compared as a whole.
+After each block, every row in the trace must match the reference, and every row that the reference changed must be
+in the trace. The audit leaves of a block are compared as one list.
 """
 
 import json
 from collections import Counter
 
 from . import rows, trace
+from .errors import Disagreement, TraceError
 from .state import State
-from .trouble import Disagreement, Unreadable
 
 GOVERNED = "governance.applied"
 ROWS = {
@@ -21,11 +21,11 @@ ROWS = {
 
 
 class Comparison:
-    """The reference beside a trace."""
+    """The reference state during the replay of a trace."""
 
     def __init__(self, genesis):
         self.state = State(*trace.read_genesis(genesis))
-        self.kept = rows.kept(self.state)
+        self.snapshot = rows.snapshot(self.state)
         self.blocks = self.events = 0
         self.rows, self.outcomes = Counter(), Counter()
 
@@ -52,7 +52,7 @@ class Comparison:
     def _after(self, where: str, after, now: int) -> None:
         unknown = sorted(after.keys() - set(trace.TABLES))
         if unknown:
-            raise Unreadable(f"{where}: no table is called {', '.join(unknown)}")
+            raise TraceError(f"{where}: no table is called {', '.join(unknown)}")
         listed = set()
         for name, row_of in ROWS.items():
             for row in trace.table(after, name):
@@ -66,13 +66,13 @@ class Comparison:
         self.rows.update(leaf["kind"] for leaf in expected)
 
     def _unlisted(self, where: str, listed: set, now: int) -> None:
-        before, self.kept = self.kept, rows.kept(self.state)
-        for name, key in sorted((before.keys() | self.kept.keys()) - listed, key=repr):
-            if before.get((name, key), rows.fresh(name)) != self.kept.get((name, key), rows.fresh(name)):
+        before, self.snapshot = self.snapshot, rows.snapshot(self.state)
+        for name, key in sorted((before.keys() | self.snapshot.keys()) - listed, key=repr):
+            if before.get((name, key), rows.fresh(name)) != self.snapshot.get((name, key), rows.fresh(name)):
                 _agree(f"{where}, {name} {shown(key)}", ROWS[name](self.state, key, now), "no row")
 
     def summary(self) -> str:
-        """What was compared."""
+        """Returns the counts of compared events, rows and outcomes."""
         rows_seen, outcomes = (
             ", ".join(f"{count} {name}" for name, count in sorted(counted.items()))
             for counted in (self.rows, self.outcomes)
@@ -81,7 +81,7 @@ class Comparison:
 
 
 def shown(key) -> str:
-    """A row's key for people."""
+    """Formats a row key for messages."""
     parts = key if isinstance(key, tuple) else (key,)
     return " ".join(part.hex() if isinstance(part, bytes) else str(part) for part in parts)
 
@@ -91,10 +91,10 @@ def _audit_order(row):
 
 
 def _agree_on_row(where: str, expected: dict, found: dict) -> None:
-    """Compares what the reference knows of a row, and of the rule in it."""
+    """Compares the columns that the reference computes, including the columns of a nested rule."""
     for column, value in expected.items():
         if column not in found:
-            raise Unreadable(f"{where}: without {column}")
+            raise TraceError(f"{where}: missing column {column}")
         if isinstance(value, dict) and isinstance(found[column], dict):
             _agree_on_row(where, value, found[column])
         else:
@@ -102,14 +102,14 @@ def _agree_on_row(where: str, expected: dict, found: dict) -> None:
 
 
 def _agree(where: str, expected, found) -> None:
-    # As text, because in Python True is 1 and 1.0 is 1.
+    # The values are compared as JSON text, because Python treats True, 1 and 1.0 as equal.
     expected, found = (json.dumps(one, sort_keys=True) for one in (expected, found))
     if expected != found:
         raise Disagreement(f"{where}: the reference expects {expected}, the trace has {found}")
 
 
 def compare(file) -> str:
-    """Compares a whole trace; what was compared, if it agrees."""
+    """Compares a whole trace and returns a summary if it matches."""
     comparison = None
     for kind, content in trace.lines(file):
         if kind == "genesis":
@@ -117,5 +117,5 @@ def compare(file) -> str:
         else:
             comparison.block(content)
     if comparison is None or comparison.events == 0:
-        raise Unreadable("a trace without events")
+        raise TraceError("a trace without events")
     return comparison.summary()

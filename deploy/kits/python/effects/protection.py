@@ -1,8 +1,8 @@
-"""Who can never be denied: fixed ranges, the genesis' list, and an IPv4 address in each of its spellings."""
+"""Protected subjects: fixed ranges, the genesis list, and all IPv6 embeddings of their IPv4 addresses."""
 
 from ipaddress import IPv4Network, IPv6Network, ip_network
 
-from .subjects import network, spelled
+from .subjects import network, normalize
 
 FIXED = [
     ip_network(text)
@@ -19,8 +19,8 @@ FIXED = [
     )
 ]
 
-# Where the 32 bits of an IPv4 address stand in an IPv6 address: right after these prefixes.
-SPELLINGS = [ip_network(text) for text in ("::ffff:0:0/96", "::/96", "64:ff9b::/96", "2002::/16")]
+# The IPv6 prefixes that are followed by an embedded IPv4 address.
+EMBEDDINGS = [ip_network(text) for text in ("::ffff:0:0/96", "::/96", "64:ff9b::/96", "2002::/16")]
 
 SHORTEST = {4: 8, 6: 32}
 
@@ -29,15 +29,15 @@ class Protection:
     """The subjects that no rule denies or quarantines."""
 
     def __init__(self, listed):
-        # What is written against the rules of its kind is protected as it is written.
-        subjects = [spelled(kind, value) or (kind, value) for kind, value in listed]
+        # An entry that is invalid for its kind protects its exact text.
+        subjects = [normalize(kind, value) or (kind, value) for kind, value in listed]
         self.named = set(subjects)
-        fitting = [subject for subject in subjects if spelled(*subject) is not None]
+        fitting = [subject for subject in subjects if normalize(*subject) is not None]
         listed_networks = [found for found in map(network, fitting) if found is not None]
         self.networks = [every for found in FIXED + listed_networks for every in (found, *inside(found))]
 
     def covers(self, subject) -> bool:
-        """Whether the subject, in its one spelling, is protected."""
+        """Returns whether a canonical subject is protected."""
         if subject[0] == "validator" or subject in self.named:
             return True
         own = network(subject)
@@ -50,12 +50,12 @@ class Protection:
 
 
 def inside(found) -> list:
-    """The IPv4 prefixes that an IPv6 prefix spells; one that is wider than a spelling spells all of it."""
-    # Nothing of IPv4 overlaps with a spelling: Python compares networks within one version only.
-    return [_part(found, spelling) for spelling in SPELLINGS if found.overlaps(spelling)]
+    """Returns the IPv4 prefixes embedded in a prefix. A prefix wider than an embedding covers all of IPv4."""
+    # An IPv4 network never overlaps an embedding, because Python compares networks only within one version.
+    return [_part(found, embedding) for embedding in EMBEDDINGS if found.overlaps(embedding)]
 
 
-def _part(found: IPv6Network, spelling: IPv6Network) -> IPv4Network:
-    length = min(32, max(0, found.prefixlen - spelling.prefixlen))
-    bits = int(found.network_address) >> (96 - spelling.prefixlen) & 0xFFFF_FFFF
+def _part(found: IPv6Network, embedding: IPv6Network) -> IPv4Network:
+    length = min(32, max(0, found.prefixlen - embedding.prefixlen))
+    bits = int(found.network_address) >> (96 - embedding.prefixlen) & 0xFFFF_FFFF
     return IPv4Network((bits >> (32 - length) << (32 - length), length))

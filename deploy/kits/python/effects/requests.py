@@ -1,7 +1,7 @@
-"""What an operator asks for: the payload of a `Rule.` event, and what becomes of it (section 7)."""
+"""Validates and applies operators' rule requests (section 7)."""
 
 from cybermesh.messages import text_is_clean
-from cybermesh.protobuf import ENUM, STRING, UINT32, UINT64, Field, Message, NotTheEncoding, decode
+from cybermesh.protobuf import ENUM, STRING, UINT32, UINT64, Field, Message, DecodeError, decode
 
 from .rules import Rule, requested_key
 from .subjects import RULED
@@ -22,7 +22,7 @@ RULE_REQUEST = Message(
 
 
 def request(state, event, key, name, now: int):
-    """Makes, replaces or lifts a requested rule; the outcome if it is refused, else None."""
+    """Creates, replaces or lifts a requested rule. Returns the rejection, or None."""
     if state.rules.in_quarantine(event.producer):
         return "producer.quarantined"
     lifts = event.type == "Rule.Lift.v1"
@@ -37,25 +37,25 @@ def request(state, event, key, name, now: int):
     action = ACTIONS[asked.action] if lifts else event.type.split(".")[1].lower()
     if not lifts and action != "allow" and state.protection.covers(name):
         return "rule.protected"
-    standing, rule_key = state.rules.standing, requested_key(name, scope, action)
-    if lifts and rule_key not in standing:
+    active, rule_key = state.rules.active, requested_key(name, scope, action)
+    if lifts and rule_key not in active:
         return "rule.unknown"
     if lifts:
-        del standing[rule_key]
+        del active[rule_key]
     else:
         ends = now + asked.ttl_ms
-        standing[rule_key] = Rule(scope, action, asked.priority, now, ends, [event.id], asked.reason)
+        active[rule_key] = Rule(scope, action, asked.priority, now, ends, [event.id], asked.reason)
     return None
 
 
 def _read(event, lifts: bool, ttl_max: int):
-    """The request, or None if it is none or a field breaks its rule."""
+    """Decodes the request. Returns None if the payload or a field is invalid."""
     payload = event.payload
     if event.content_type != MEDIA_TYPE or event.encrypted or len(payload) > REQUEST_BYTES_MAX:
         return None
     try:
         asked = decode(RULE_REQUEST, payload)
-    except NotTheEncoding:
+    except DecodeError:
         return None
     scope_fits = len(asked.scope) <= SCOPE_MAX and all(" " <= one <= "~" for one in asked.scope)
     reason_fits = text_is_clean(asked.reason, 1, REASON_MAX)

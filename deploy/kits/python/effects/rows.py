@@ -1,21 +1,21 @@
-"""The state as rows of a trace: what a subject, a rule, a producer's conduct and a stream look like."""
+"""Formats subjects, rules, conduct and streams as the rows of a trace."""
 
 from . import scores
-from .numbers import WHOLE
+from .parameters import BP_SCALE
 from .rules import AUTOMATIC
 from .scores import Subject
 
 def subject_row(state, name, now: int) -> dict:
-    """A subject with its score and points of now."""
+    """Returns a subject's row with its current score and points."""
     subject = state.subjects.get(name) or Subject()
     half_life, floor = state.parameters["half_life_ms"], state.parameters["corroboration_floor"]
     return {
         "score": subject.score(now, half_life),
         "points": scores.points(subject.counting(now, half_life, floor)),
-    } | _kept(subject)
+    } | _stored(subject)
 
 
-def _kept(subject: Subject) -> dict:
+def _stored(subject: Subject) -> dict:
     """The part of a subject that does not change with time."""
     contributions = [
         {
@@ -36,14 +36,14 @@ def _kept(subject: Subject) -> dict:
 
 
 def rule_row(state, key) -> dict:
-    """A rule, or that there is none."""
-    rule = state.rules.standing.get(key)
+    """Returns a rule's row, with None for a missing rule."""
+    rule = state.rules.active.get(key)
     if rule is None:
         return {"rule": None}
     row = {name: getattr(rule, name) for name in ("scope", "action", "priority", "made_ms", "expires_ms")}
     if key[2] == AUTOMATIC:
         return {"rule": row | {"rests_on": [event.hex() for event in rule.rests_on]}}
-    # The page names events under automatic rules only.
+    # The specification defines `rests_on` only for automatic rules.
     return {"rule": row | {"reason": rule.reason}}
 
 
@@ -53,8 +53,8 @@ def conduct_row(state, kid: bytes) -> dict:
 
 
 def stream_row(state, key) -> dict:
-    """The window of a stream; one that was never used begins at 1."""
-    stream = state.places.streams.get(key)
+    """Returns a stream's window. An unused stream starts at 1."""
+    stream = state.windows.streams.get(key)
     return {"low": stream.low, "used": stream.ranges()} if stream else {"low": 1, "used": []}
 
 
@@ -65,17 +65,17 @@ def audit_row(leaf) -> dict:
     return {"kind": kind, "kid": kid.hex(), "stream": stream, "first": first, "last": last, "bitmap": bitmap}
 
 
-def kept(state) -> dict:
-    """Everything by table and key, as far as time alone does not change it: what to compare two blocks by."""
-    found = {("subjects", name): _kept(subject) for name, subject in state.subjects.items()}
-    found |= {("rules", key): rule_row(state, key) for key in state.rules.standing}
+def snapshot(state) -> dict:
+    """Returns the time-independent state by table and key, for detecting a block's changes."""
+    found = {("subjects", name): _stored(subject) for name, subject in state.subjects.items()}
+    found |= {("rules", key): rule_row(state, key) for key in state.rules.active}
     found |= {("conduct", kid): conduct_row(state, kid) for kid in state.keys}
-    for key, stream in state.places.streams.items():
+    for key, stream in state.windows.streams.items():
         bits = tuple((number, chunk.bits) for number, chunk in sorted(stream.chunks.items()))
         found["streams", key] = stream.low, bits
     return found
 
 
 def fresh(table: str):
-    """The same of something that nothing has happened to yet."""
-    return {"streams": (1, ()), "conduct": {"bp": WHOLE, "quarantined": False}}.get(table)
+    """Returns the snapshot value of a row that has never changed."""
+    return {"streams": (1, ()), "conduct": {"bp": BP_SCALE, "quarantined": False}}.get(table)

@@ -1,4 +1,4 @@
-"""Rules: those that follow from scores, those that are asked for, and their end (section 7 of the page)."""
+"""Automatic rules, the store of requested rules, and expiry (section 7)."""
 
 from dataclasses import dataclass
 
@@ -6,13 +6,13 @@ from .scores import points
 
 EXPIRIES_MAX = 4_096
 RESTS_ON_MAX = 16
-EVERYBODY = "*"
+ALL_TENANTS = "*"
 AUTOMATIC, REQUESTED = "automatic", "requested"
 
 
 @dataclass
 class Rule:
-    """What to do about a subject, for whom, until when, and why."""
+    """A rule with its scope, action, lifetime and cause."""
 
     scope: str
     action: str
@@ -24,22 +24,22 @@ class Rule:
 
 
 class Rules:
-    """Every rule that stands, by (kind, value, origin, scope, action); the last two empty if automatic."""
+    """The active rules by (kind, value, origin, scope, action). Automatic rules have empty scope and action keys."""
 
     def __init__(self):
-        self.standing = {}
+        self.active = {}
 
     def expire(self, now: int) -> None:
-        """Lifts what has ended, oldest first, as much as one block works off."""
-        ended = [(rule.expires_ms, key) for key, rule in self.standing.items() if rule.expires_ms <= now]
+        """Lifts expired rules, oldest first, up to the limit of one block."""
+        ended = [(rule.expires_ms, key) for key, rule in self.active.items() if rule.expires_ms <= now]
         for _, key in sorted(ended)[:EXPIRIES_MAX]:
-            del self.standing[key]
+            del self.active[key]
 
     def in_quarantine(self, producer: bytes) -> bool:
-        """Whether a producer is under an automatic quarantine."""
-        return automatic_key(("producer", producer.hex())) in self.standing
+        """Returns whether a producer is under an automatic quarantine."""
+        return automatic_key(("producer", producer.hex())) in self.active
 
-    def follow(self, name, subject, is_protected: bool, now: int, parameters: dict) -> None:
+    def update_automatic_rule(self, name, subject, is_protected: bool, now: int, parameters: dict) -> None:
         """Makes, renews or lifts the automatic rule of a subject after it changed."""
         half_life = parameters["half_life_ms"]
         score = subject.score(now, half_life)
@@ -47,13 +47,13 @@ class Rules:
         corroborated = is_corroborated(counting, parameters["corroboration"])
         made = score >= parameters["deny_score"] and corroborated and not is_protected
         key = automatic_key(name)
-        rule = self.standing.get(key)
+        rule = self.active.get(key)
         if made:
             scope = scope_of(counting)
             if rule is None or _wants_renewal(rule, scope, now, parameters["rule_ttl_ms"]):
-                self.standing[key] = _automatic(name[0], scope, counting, now, parameters)
+                self.active[key] = _automatic(name[0], scope, counting, now, parameters)
         elif rule is not None and (score < parameters["lift_score"] or not corroborated):
-            del self.standing[key]
+            del self.active[key]
 
 
 def automatic_key(name):
@@ -67,18 +67,18 @@ def requested_key(name, scope: str, action: str):
 
 
 def is_corroborated(counting, needed: int) -> bool:
-    """Whether enough producers say so, or one whose word is enough."""
+    """Returns whether the points suffice or a counting producer may deny alone."""
     return points(counting) >= needed or any(one.denies_alone for one in counting)
 
 
 def scope_of(counting) -> str:
-    """The tenant if all counting producers are of one, otherwise everybody."""
+    """Returns the tenant that all counting producers share, or `*`."""
     tenants = {one.tenant for one in counting}
-    return tenants.pop() if len(tenants) == 1 else EVERYBODY
+    return tenants.pop() if len(tenants) == 1 else ALL_TENANTS
 
 
 def _wants_renewal(rule: Rule, scope: str, now: int, ttl: int) -> bool:
-    widened = scope == EVERYBODY and rule.scope != EVERYBODY
+    widened = scope == ALL_TENANTS and rule.scope != ALL_TENANTS
     return rule.expires_ms - now < ttl // 2 or widened
 
 

@@ -1,12 +1,12 @@
-"""Contributions, their decay, the score of a subject and who corroborates it (section 4 of the page)."""
+"""Contributions, decay, scores and corroboration (section 4)."""
 
 from dataclasses import dataclass, field
 
-from .numbers import WHOLE
+from .parameters import BP_SCALE
 
 CONTRIBUTIONS_MAX = 64
 UNIT = 100_000_000
-# 13 halvings leave at most 1 of 10,000; at 14 nothing is left.
+# A weight of 10,000 reaches 0 after 14 half-lives.
 HALVINGS = 14
 
 NONE, CONFIRMED, REFUTED, FALSE_POSITIVE = "none", "confirmed", "refuted", "false_positive"
@@ -14,7 +14,7 @@ NONE, CONFIRMED, REFUTED, FALSE_POSITIVE = "none", "confirmed", "refuted", "fals
 
 @dataclass
 class Contribution:
-    """What one finding adds to its subject, with what its key was registered for at that moment."""
+    """One finding, with its producer's registration at that time."""
 
     event: bytes
     producer: bytes
@@ -24,14 +24,14 @@ class Contribution:
     at_ms: int
     verdict: str = NONE
 
-    def stands(self) -> bool:
-        """Whether no analyst has taken its weight away."""
+    def is_unrefuted(self) -> bool:
+        """Returns whether the contribution is unrefuted."""
         return self.verdict not in (REFUTED, FALSE_POSITIVE)
 
 
 @dataclass
-class Backing:
-    """A counting producer: the heaviest of its contributions, and what it says for corroboration."""
+class Contributor:
+    """A counting producer with its heaviest contribution."""
 
     producer: bytes
     tenant: str
@@ -43,7 +43,7 @@ class Backing:
 
 @dataclass
 class Subject:
-    """What is held against a subject."""
+    """The findings about one subject."""
 
     contributions: list = field(default_factory=list)
     residue: int = 0
@@ -51,7 +51,7 @@ class Subject:
     folded: bool = False
 
     def add(self, contribution: Contribution, now: int, half_life: int) -> None:
-        """Appends a contribution, folding one first where there is no room."""
+        """Appends a contribution. A full list folds one contribution first."""
         if len(self.contributions) == CONTRIBUTIONS_MAX:
             self._fold(now, half_life)
         self.contributions.append(contribution)
@@ -59,11 +59,11 @@ class Subject:
     def _fold(self, now: int, half_life: int) -> None:
         by = self.by_producer()
         most = max(map(len, by.values()))
-        # The list is in the order of application, so the first of such a producer is the oldest of them all.
+        # The list is in order of application, so the first match is the oldest.
         gone = next(one for one in self.contributions if len(by[one.producer]) == most)
         self.contributions.remove(gone)
         self.folded = True
-        weight = decayed(gone.weight, gone.at_ms, now, half_life) if gone.stands() else 0
+        weight = decayed(gone.weight, gone.at_ms, now, half_life) if gone.is_unrefuted() else 0
         if weight > decayed(self.residue, self.residue_at_ms, now, half_life):
             self.residue, self.residue_at_ms = weight, now
 
@@ -75,11 +75,11 @@ class Subject:
         return found
 
     def score(self, now: int, half_life: int) -> int:
-        """How bad the subject is, in basis points."""
+        """Returns the score in basis points."""
         rest = UNIT
         for _, own in sorted(self.by_producer().items()):
-            rest = rest * (WHOLE - _heaviest(own, now, half_life)[0]) // WHOLE
-        combined = (UNIT - rest) // WHOLE
+            rest = rest * (BP_SCALE - _heaviest(own, now, half_life)[0]) // BP_SCALE
+        combined = (UNIT - rest) // BP_SCALE
         return max(combined, decayed(self.residue, self.residue_at_ms, now, half_life))
 
     def counting(self, now: int, half_life: int, floor: int) -> list:
@@ -91,13 +91,13 @@ class Subject:
                 continue
             confirmed = any(one.verdict == CONFIRMED for one in own)
             found.append(
-                Backing(producer, own[-1].tenant, own[-1].denies_alone, confirmed, event, weight)
+                Contributor(producer, own[-1].tenant, own[-1].denies_alone, confirmed, event, weight)
             )
         return found
 
 
 def decayed(weight: int, at_ms: int, now: int, half_life: int) -> int:
-    """What is left of a weight."""
+    """Returns a weight after decay."""
     age = max(now - at_ms, 0)
     halvings = age // half_life
     if halvings >= HALVINGS:
@@ -107,16 +107,16 @@ def decayed(weight: int, at_ms: int, now: int, half_life: int) -> int:
 
 
 def points(counting) -> int:
-    """The points of corroboration: 2 for the first of a tenant, 1 for each other, 1 for each confirmed."""
+    """Returns 2 points for a tenant's first producer, 1 for each other producer, and 1 for each confirmed producer."""
     tenants = {one.tenant for one in counting}
     return len(tenants) + len(counting) + sum(one.confirmed for one in counting)
 
 
 def _heaviest(own, now: int, half_life: int):
-    """The largest decayed weight of one producer's contributions that stand, and the oldest event of it."""
+    """Returns a producer's largest unrefuted decayed weight, and the oldest event with that weight."""
     best = 0, None
     for one in own:
-        weight = decayed(one.weight, one.at_ms, now, half_life) if one.stands() else 0
+        weight = decayed(one.weight, one.at_ms, now, half_life) if one.is_unrefuted() else 0
         if weight > best[0]:
             best = weight, one.event
     return best

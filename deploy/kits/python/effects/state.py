@@ -1,15 +1,15 @@
-"""Everything that the effects read and write, and the order of the checks (sections 1, 2, 4)."""
+"""The reference state and the order of checks (sections 1, 2 and 4)."""
 
 from dataclasses import dataclass
 
-from .numbers import UNIT_OF_WEIGHT, WHOLE
-from .places import Places
+from .parameters import UNIT_OF_WEIGHT, BP_SCALE
 from .protection import Protection
 from .requests import request
 from .rules import Rules
 from .scores import Contribution, Subject
-from .subjects import SCORED, spelled
-from .verdicts import VERDICTS, judge
+from .subjects import SCORED, normalize
+from .verdicts import VERDICTS, apply_verdict
+from .window import Windows
 
 RULES = ("Rule.Deny.v1", "Rule.Allow.v1", "Rule.Quarantine.v1", "Rule.Lift.v1")
 # First words that the pattern `*` does not cover.
@@ -36,14 +36,14 @@ class Key:
         return {ED25519} if self.demand == "ed25519" else set(self.algorithms)
 
     def lists(self, name: str) -> bool:
-        """Whether the key may sign events of a type."""
+        """Returns whether the key may sign events of a type."""
         word = name.split(".")[0]
         return name in self.types or f"{word}.*" in self.types or word not in RESERVED and "*" in self.types
 
 
 @dataclass
 class Event:
-    """An event as it stands in a block."""
+    """An event of a block."""
 
     id: bytes
     type: str
@@ -70,7 +70,7 @@ class State:
         self.parameters = dict(parameters)
         self.protection = Protection(protected)
         self.keys = {key.kid: key for key in keys}
-        self.places = Places()
+        self.windows = Windows()
         self.rules = Rules()
         self.subjects = {}
         self.conduct = {}
@@ -78,17 +78,17 @@ class State:
         self.audit = []
 
     def begin_block(self, now: int) -> None:
-        """What a block does before any of its items."""
+        """Starts a block and lifts the expired rules."""
         self.audit = []
         self.rules.expire(now)
 
     def apply(self, event: Event, now: int) -> str:
-        """Applies an event and gives its outcome."""
+        """Applies an event and returns its outcome."""
         key = self.keys.get(event.producer)
         refused = author_outcome(key, event)
         if refused is not None:
             return refused
-        refused, leaves = self.places.take(event, now, self.parameters)
+        refused, leaves = self.windows.claim(event, now, self.parameters)
         self.audit += [(kind, event.producer, event.stream, *rest) for kind, *rest in leaves]
         if refused is not None:
             return refused
@@ -103,19 +103,19 @@ class State:
         word = event.type.split(".")[0]
         if word in RESERVED and event.type not in VERDICTS and event.type not in RULES:
             return "event.type_reserved"
-        name = spelled(event.entity_kind, event.entity_value)
+        name = normalize(event.entity_kind, event.entity_value)
         if name is None:
             return "event.subject"
         if word == "Verdict":
-            return judge(self, event, key, name, now)
+            return apply_verdict(self, event, key, name, now)
         if word == "Rule":
             return request(self, event, key, name, now)
         if word != "Evidence":
-            self._find(event, key, name, now)
+            self._apply_finding(event, key, name, now)
         return None
 
-    def _find(self, event: Event, key: Key, name, now: int) -> None:
-        standing = key.standing_bp * self.conduct_of(key.kid) // WHOLE
+    def _apply_finding(self, event: Event, key: Key, name, now: int) -> None:
+        standing = key.standing_bp * self.conduct_of(key.kid) // BP_SCALE
         severity = self.parameters[f"severity_{event.severity_id}"]
         weight = severity * event.confidence_bp * standing // UNIT_OF_WEIGHT
         about_itself = name == ("producer", key.kid.hex())
@@ -125,20 +125,20 @@ class State:
         added = Contribution(event.id, key.kid, key.tenant, key.denies_alone, weight, at_ms)
         subject = self.subjects.setdefault(name, Subject())
         subject.add(added, now, self.parameters["half_life_ms"])
-        self.follow(name, now)
+        self.update_automatic_rule(name, now)
 
-    def follow(self, name, now: int) -> None:
-        """Lets the automatic rule of a subject follow its score."""
+    def update_automatic_rule(self, name, now: int) -> None:
+        """Updates a subject's automatic rule from its score."""
         is_protected = self.protection.covers(name)
-        self.rules.follow(name, self.subjects[name], is_protected, now, self.parameters)
+        self.rules.update_automatic_rule(name, self.subjects[name], is_protected, now, self.parameters)
 
     def conduct_of(self, kid: bytes) -> int:
         """A producer's conduct."""
-        return self.conduct.get(kid, WHOLE)
+        return self.conduct.get(kid, BP_SCALE)
 
 
 def author_outcome(key, event: Event):
-    """Why the author of a batch should not have put the event in, or None."""
+    """Returns the outcome of a failed registry check, or None."""
     if key is None or key.ended:
         return "authn.deny.revoked"
     if not key.demands() <= set(event.algorithms):

@@ -1,9 +1,9 @@
-"""One spelling for each subject, or none if it is not what its kind says (section 5 of the page)."""
+"""Normalizes and validates subjects (section 5)."""
 
 import re
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_network
 
-# Kinds with a score, and those of them that a request may name.
+# The kinds that have a score, and the subset that allows requested rules.
 SCORED = frozenset(
     ("ip", "cidr", "host", "user", "service", "process", "file", "device", "producer", "validator")
 )
@@ -17,8 +17,8 @@ HEX = re.compile(r"[0-9a-f]+\Z")
 DIGITS = re.compile(r"[0-9]+\Z")
 
 
-def spelled(kind: str, value: str):
-    """The subject as (kind, value) in its one spelling; None if the value is not what the kind says."""
+def normalize(kind: str, value: str):
+    """Returns the canonical (kind, value), or None if the value is invalid for the kind."""
     if kind == "ip":
         return _ip(value)
     if kind == "cidr":
@@ -36,13 +36,13 @@ def spelled(kind: str, value: str):
 
 
 def network(subject):
-    """The addresses that a subject in its one spelling stands for; None if it is none of addresses."""
+    """Returns the network of a canonical `ip` or `cidr` subject, or None."""
     kind, value = subject
     return ip_network(value) if kind in ("ip", "cidr") else None
 
 
 def _address(text: str):
-    """An address by the rules of `ip`; a mapped one is the IPv4 address."""
+    """Parses an address, converting a mapped address to IPv4."""
     if "%" in text:
         return None
     try:
@@ -63,7 +63,7 @@ def _cidr(text: str):
     written, slash, digits = text.partition("/")
     if not slash or not LENGTH.match(digits) or _address(written) is None:
         return None
-    # The length counts bits of the address as it is written, so a mapped one is not made IPv4 yet.
+    # The length refers to the address as written, so a mapped address is not converted yet.
     kind, bits = (IPv6Address, 128) if ":" in written else (IPv4Address, 32)
     length = int(digits)
     if length > bits:

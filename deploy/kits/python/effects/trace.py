@@ -1,40 +1,40 @@
-"""Reads the lines of a trace: a genesis, then blocks with their items, outcomes and what they changed.
+"""Parses a trace: a genesis line, then one line for each block with its items, outcomes and changed rows.
 
-Raises `Unreadable` for whatever is missing, of another type, or unknown.
+A missing, mistyped or unknown value raises `TraceError`.
 """
 
 import json
 
-from .numbers import check, check_all
+from .errors import TraceError
+from .parameters import check, check_all
 from .rules import AUTOMATIC, REQUESTED, automatic_key, requested_key
 from .state import Event, Key
-from .subjects import spelled
-from .trouble import Unreadable
+from .subjects import normalize
 
-# A line holds a block and what it changed; a block has at most 16 MiB of items.
+# The limit covers a block of 16 MiB with its changed rows.
 LINE_MAX = 256 * 1024 * 1024
 TABLES = ("subjects", "rules", "conduct", "streams", "audit")
 
 
 def lines(file):
-    """Each line as (kind, content); the first is the genesis and no other is."""
+    """Yields each line as (kind, content). Only the first line is a genesis."""
     number = 0
     while line := file.readline(LINE_MAX):
         number += 1
         try:
             plain = json.loads(line)
         except (ValueError, RecursionError) as error:
-            raise Unreadable(f"line {number}: {error}") from None
+            raise TraceError(f"line {number}: {error}") from None
         wanted = "genesis" if number == 1 else "block"
         if not isinstance(plain, dict) or plain.keys() != {wanted}:
-            raise Unreadable(f"line {number}: no {wanted}")
+            raise TraceError(f"line {number}: no {wanted}")
         yield wanted, take(plain, wanted, dict)
 
 
 def take(plain, name: str, kind):
     """A field of exactly this type."""
     if not isinstance(plain, dict) or type(plain.get(name)) is not kind:
-        raise Unreadable(f"{name} is no {kind.__name__}")
+        raise TraceError(f"{name} must be of type {kind.__name__}")
     return plain[name]
 
 
@@ -43,9 +43,9 @@ def take_bytes(plain, name: str, length=None) -> bytes:
     try:
         found = bytes.fromhex(take(plain, name, str))
     except ValueError:
-        raise Unreadable(f"{name} is no hex") from None
+        raise TraceError(f"{name} is not valid hex") from None
     if length is not None and len(found) != length:
-        raise Unreadable(f"{name} has not {length} bytes")
+        raise TraceError(f"{name} must have {length} bytes")
     return found
 
 
@@ -53,18 +53,18 @@ def take_list(plain, name: str, kind) -> list:
     """A field that is a list of values of one type."""
     found = take(plain, name, list)
     if any(type(one) is not kind for one in found):
-        raise Unreadable(f"{name} holds something else than {kind.__name__}")
+        raise TraceError(f"{name} must be a list of {kind.__name__}")
     return found
 
 
 def read_genesis(plain):
-    """Numbers, protected subjects and keys of a genesis."""
-    numbers = take(plain, "parameters", dict)
-    check_all(numbers)
+    """Returns the parameters, protected subjects and keys of a genesis."""
+    parameters = take(plain, "parameters", dict)
+    check_all(parameters)
     protected = [
         (take(one, "kind", str), take(one, "value", str)) for one in take_list(plain, "protected", dict)
     ]
-    return numbers, protected, [read_key(one) for one in take_list(plain, "keys", dict)]
+    return parameters, protected, [read_key(one) for one in take_list(plain, "keys", dict)]
 
 
 def read_key(plain) -> Key:
@@ -84,7 +84,7 @@ def read_key(plain) -> Key:
 
 def _check_key(key: Key) -> None:
     if key.demand not in ("whole", "ed25519") or not 0 <= key.standing_bp <= 10_000:
-        raise Unreadable(f"demand {key.demand} or standing {key.standing_bp} of a key")
+        raise TraceError(f"invalid demand {key.demand} or standing {key.standing_bp}")
 
 
 def read_event(plain) -> Event:
@@ -97,7 +97,7 @@ def read_event(plain) -> Event:
             values[name] = take(plain, name, kind)
     event = Event(**values)
     if not (event.severity_id in range(7) or event.severity_id == 99) or event.seq < 1:
-        raise Unreadable(f"severity {event.severity_id} or seq {event.seq} of an event")
+        raise TraceError(f"invalid severity {event.severity_id} or seq {event.seq}")
     return event
 
 
@@ -114,10 +114,10 @@ def govern(state, plain) -> None:
     elif action in ("revoke_key", "amend_key"):
         kid = take_bytes(plain, "kid", 32)
         if kid not in state.keys:
-            raise Unreadable(f"{action} of a key that is not registered")
+            raise TraceError(f"{action} of a key that is not registered")
         _amend(state.keys[kid], plain) if action == "amend_key" else _revoke(state.keys[kid])
     else:
-        raise Unreadable(f"governance action {action}")
+        raise TraceError(f"unknown governance action {action}")
 
 
 def _amend(key: Key, plain) -> None:
@@ -136,7 +136,7 @@ def table(after, name: str) -> list:
 
 
 def row_key(name: str, row):
-    """What a row is about."""
+    """Returns the key of a row."""
     if name == "subjects":
         return _subject(row)
     if name == "rules":
@@ -150,12 +150,12 @@ def _rule_key(row):
     if origin == AUTOMATIC:
         return automatic_key(name)
     if origin != REQUESTED:
-        raise Unreadable(f"origin {origin} of a rule")
+        raise TraceError(f"unknown rule origin {origin}")
     return requested_key(name, take(row, "scope", str), take(row, "action", str))
 
 
 def _subject(row):
     name = take(row, "kind", str), take(row, "value", str)
-    if spelled(*name) != name:
-        raise Unreadable(f"{name} is not in its one spelling")
+    if normalize(*name) != name:
+        raise TraceError(f"{name} is not in canonical form")
     return name

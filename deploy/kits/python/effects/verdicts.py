@@ -1,8 +1,8 @@
-"""What an analyst says about an event: its contribution, and its producer's conduct (section 6)."""
+"""Applies analysts' verdicts to contributions and to producers' conduct (section 6)."""
 
 import re
 
-from .numbers import WHOLE, bp_of
+from .parameters import BP_SCALE, bp_of
 from .scores import CONFIRMED, FALSE_POSITIVE, REFUTED
 
 EVENT_URN = re.compile(r"urn:cybermesh:event:([0-9a-f]{64})\Z")
@@ -13,8 +13,8 @@ VERDICTS = {
 }
 
 
-def judge(state, event, key, name, now: int):
-    """Applies a verdict; the outcome if it is refused, else None."""
+def apply_verdict(state, event, key, name, now: int):
+    """Applies a verdict. Returns the rejection, or None."""
     if state.rules.in_quarantine(event.producer):
         return "producer.quarantined"
     urn = EVENT_URN.match(event.resource)
@@ -34,14 +34,14 @@ def judge(state, event, key, name, now: int):
         return "verdict.repeated"
     found.verdict = verdict
     conduct = state.conduct_of(found.producer)
-    state.conduct[found.producer] = moved(conduct, verdict, state.parameters)
-    state.follow(name, now)
+    state.conduct[found.producer] = updated_conduct(conduct, verdict, state.parameters)
+    state.update_automatic_rule(name, now)
     return None
 
 
-def moved(conduct: int, verdict: str, parameters: dict) -> int:
+def updated_conduct(conduct: int, verdict: str, parameters: dict) -> int:
     """Conduct after a verdict."""
     if verdict == CONFIRMED:
-        return conduct + bp_of(WHOLE - conduct, parameters["conduct_gain"])
+        return conduct + bp_of(BP_SCALE - conduct, parameters["conduct_gain"])
     loss = parameters["conduct_loss" if verdict == REFUTED else "conduct_loss_false"]
     return conduct - bp_of(conduct, loss)

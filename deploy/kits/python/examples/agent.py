@@ -14,11 +14,11 @@ from pathlib import Path
 
 from cybermesh.rules import follow_rules
 
-DENY, STRENGTH = 1, {1: 3, 3: 2, 2: 1}  # Among rules of one priority: deny, quarantine, allow.
+DENY, STRENGTH = 1, {1: 3, 3: 2, 2: 1}  # At equal priority, deny beats quarantine, which beats allow.
 parser = argparse.ArgumentParser(description=__doc__)
 for name in ("broker", "genesis", "genesis_hash", "tenant", "out"):
     parser.add_argument(name)
-parser.add_argument("nodes", nargs="*", help="where the rules in force are loaded from: http://127.0.0.1:7402")
+parser.add_argument("nodes", nargs="*", help="nodes to load the active rules from, such as http://127.0.0.1:7402")
 parser.add_argument("--tls", type=Path, help="folder with ca.crt, tls.crt and tls.key, for https")
 options = parser.parse_args()
 logging.basicConfig(level=logging.INFO, format="%(message)s")
@@ -36,7 +36,7 @@ for rules in follow_rules({"bootstrap.servers": options.broker}, *trust, options
     mine = [one for one in mine if one.expires_at_ms > time.time() * 1000]
     mine.sort(key=lambda one: (one.priority, STRENGTH[one.action]))
     networks = set()
-    for one in mine:  # Weakest first: a stronger rule of another action cuts its addresses out.
+    for one in mine:  # Rules apply weakest first, so a stronger rule of another action removes its addresses.
         subject = ip_network(one.subject.value)
         if one.action == DENY:
             networks.add(subject)

@@ -1,12 +1,12 @@
-"""Makes a trace from what the reference itself says, so that tests can tell it otherwise."""
+"""Builds a correct trace from the reference itself, which tests then modify."""
 
 from cybermesh.protobuf import encode
 from effects import rows
 from effects.compare import Comparison
-from effects.numbers import DEFAULTS
+from effects.parameters import DEFAULTS
 from effects.requests import MEDIA_TYPE, RULE_REQUEST
 
-from .world import HOUR, LISTED, PEOPLE, T0, event_id, kid, urn
+from .fixture import HOUR, LISTED, ACCOUNTS, T0, event_id, kid, urn
 
 OTHER_KID = bytes([99]) * 32
 REQUEST = encode(RULE_REQUEST, RULE_REQUEST.new(ttl_ms=HOUR, reason="scan"))
@@ -14,15 +14,15 @@ REQUEST = encode(RULE_REQUEST, RULE_REQUEST.new(ttl_ms=HOUR, reason="scan"))
 
 def key_row(name: str, **changed) -> dict:
     """A key as a trace writes it."""
-    tenant, alone = PEOPLE[name]
+    tenant, alone = ACCOUNTS[name]
     row = {"kid": kid(name).hex(), "tenant": tenant, "types": LISTED, "algorithms": [1, 3]}
     rest = {"demand": "whole", "standing_bp": 10_000, "denies_alone": alone, "validator": False}
     return row | rest | changed
 
 
 def genesis() -> dict:
-    """The first line."""
-    keys = [key_row(name) for name in PEOPLE]
+    """Returns the genesis line."""
+    keys = [key_row(name) for name in ACCOUNTS]
     protected = [{"kind": "user", "value": "root"}]
     return {"genesis": {"network": "lab", "protected": protected, "keys": keys, "parameters": dict(DEFAULTS)}}
 
@@ -32,7 +32,7 @@ def item(number: int, name: str, outcome="event.applied", **changed) -> dict:
     row = {
         "id": event_id(number).hex(),
         "type": "Anomaly.Detected.v1",
-        "tenant": PEOPLE[name][0],
+        "tenant": ACCOUNTS[name][0],
         "producer": kid(name).hex(),
         "stream": 0,
         "seq": number,
@@ -67,8 +67,8 @@ def items() -> list:
     verdict = {"type": "Verdict.Refute.v1", "resource": urn(1)}
     own = {"kid": kid("b2").hex()}
     amended = {"types": ["*"], "demand": "ed25519", "standing_bp": 2_500, "denies_alone": False}
-    stranger = item(7, "a1", "authn.deny.revoked", producer=OTHER_KID.hex())
-    first = [item(1, "a1"), item(2, "a2"), item(3, "b1"), asked(4), item(5, "a1"), stranger]
+    unregistered = item(7, "a1", "authn.deny.revoked", producer=OTHER_KID.hex())
+    first = [item(1, "a1"), item(2, "a2"), item(3, "b1"), asked(4), item(5, "a1"), unregistered]
     second = [
         govern("register_key", **key_row("a1", kid=OTHER_KID.hex(), standing_bp=5_000)),
         item(7, "a1", producer=OTHER_KID.hex()),
@@ -85,26 +85,26 @@ def items() -> list:
     return [(T0, first), (T0 + 2_000, second), (T0 + 2 * HOUR, [item(13, "a3", "event.applied_late")])]
 
 
-def told() -> list:
-    """A whole trace: outcomes as above, and after each block what the reference changed."""
+def sample_trace() -> list:
+    """Returns a complete trace with the rows that the reference changed in each block."""
     lines = [genesis()]
     comparison = Comparison(lines[0]["genesis"])
     for height, (now, content) in enumerate(items(), 1):
-        before = rows.kept(comparison.state)
+        before = rows.snapshot(comparison.state)
         comparison.state.begin_block(now)
         for index, one in enumerate(content):
             comparison.item(f"block {height}, item {index}", one, now)
-        after = told_after(comparison.state, before, now)
+        after = changed_rows(comparison.state, before, now)
         lines.append({"block": {"height": height, "now_ms": now, "items": content, "after": after}})
     return lines
 
 
-def told_after(state, before, now: int) -> dict:
-    """The rows that are others than before."""
+def changed_rows(state, before, now: int) -> dict:
+    """Returns the rows that differ from `before`."""
     tables = {"subjects": [], "rules": [], "conduct": [], "streams": []}
-    kept = rows.kept(state)
-    for name, key in sorted(before.keys() | kept.keys(), key=repr):
-        if before.get((name, key), rows.fresh(name)) == kept.get((name, key), rows.fresh(name)):
+    snapshot = rows.snapshot(state)
+    for name, key in sorted(before.keys() | snapshot.keys(), key=repr):
+        if before.get((name, key), rows.fresh(name)) == snapshot.get((name, key), rows.fresh(name)):
             continue
         if name == "subjects":
             row = dict(zip(("kind", "value"), key)) | rows.subject_row(state, key, now)

@@ -1,6 +1,6 @@
 """Every consensus message by its name: the names that vectors, logs and documents use."""
 
-from .agreement import Decision, DecisionCertificate, EpochChange, Qc, Tc, Validator, ValidatorSet, Timeout
+from .consensus import Decision, DecisionCertificate, EpochChange, Qc, Tc, Validator, ValidatorSet, Timeout
 from .epochs import EpochMemory
 from .genesis import Genesis
 from .keys import KeyBundle
@@ -22,7 +22,7 @@ from .state import StateProof
 from .state_range import StateRange
 from .statements import SIGNED, STATEMENTS
 
-WORDS = {
+WIRE_TYPES = {
     kind.NAME: kind
     for kind in (
         *STATEMENTS,

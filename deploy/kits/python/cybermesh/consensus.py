@@ -1,12 +1,12 @@
-"""What q validators prove together: certificates, validator sets, decisions, epoch changes.
+"""The consensus messages: certificates, validator sets, decisions and epoch changes.
 
-Here is their form; who must have signed, `certificates` checks.
+This module checks their structure. `certificates` verifies their signatures.
 """
 
 import re
 
 from . import hashes
-from .keys import SCHEME_HYBRID, check_sound, check_sound_ml_dsa
+from .keys import SCHEME_HYBRID, check_ed25519_key, check_ml_dsa_key
 from .limits import (
     DECISION_BYTES_MAX,
     GOSSIP_BYTES_MAX,
@@ -21,26 +21,26 @@ from .limits import (
     VALIDATORS_MIN,
 )
 from .refusal import ensure
-from .schema import HASH, INDEX, NUMBER, U16, U32, Bits, Fixed, ListOf, Maybe, Record, Text, Word, ascending
+from .schema import HASH, INDEX, NUMBER, U16, U32, Bits, Fixed, ListOf, Maybe, Record, Text, Newtype, ascending
 from .statements import SIGNATURE, AttestationStatement, SignedTimeout, TimeoutStatement, VoteStatement
 
-# Reads alike everywhere: in tables, metrics and the cosigner lines of checkpoints.
+# A validator name must be safe to print in tables, metrics and the cosigner lines of checkpoints.
 LABEL = re.compile(r"[a-z0-9._-]+\Z")
 
 
 def following(number: int) -> int:
-    """The next view or height; the largest number is followed by itself."""
+    """Returns the next view or height, saturating at the largest number."""
     return min(number + 1, NUMBER_MAX)
 
 
 def quorum(n: int) -> int:
-    """How many of n validators decide: more than half of all and of those who may lie together."""
+    """Returns the quorum size for n validators: more than (n + f) / 2."""
     faults = max(n - 1, 0) // 3
     return (n + faults) // 2 + 1
 
 
 class QuorumSignatures(Record):
-    """Who signed, and the signatures in ascending order of the signers."""
+    """A set of signers with their signatures, in signer order."""
 
     FIELDS = {"signers": Bits(), "signatures": ListOf(SIGNATURE, VALIDATORS_MAX)}
 
@@ -61,11 +61,11 @@ class Qc(Record):
         ensure(bare, "certificate.signers", "the root of an epoch has no voters")
 
     def hash(self, chain: bytes) -> bytes:
-        """The hash of what it certifies: the same whoever voted, since one quorum is as good as another."""
+        """Returns the hash of the certified statement, which does not depend on the voters."""
         return hashes.tagged(hashes.QC, self.statement(chain).encoded())
 
     def statement(self, chain: bytes) -> VoteStatement:
-        """What each of its voters signed."""
+        """Returns the statement that each voter signed."""
         return VoteStatement(
             chain=chain, epoch=self.epoch, view=self.view, height=self.height, block=self.block
         )
@@ -78,7 +78,7 @@ class Claim(Record):
 
 
 class Tc(Record):
-    """Proof that q validators gave one view up, each with its claim, and a QC as new as the highest one."""
+    """Proof that q validators timed out in one view, with a QC at least as new as any QC they claim."""
 
     NAME, BYTES_MAX = "timeout certificate", TC_BYTES_MAX
     FIELDS = {"epoch": NUMBER, "view": NUMBER, "claims": ListOf(Claim, VALIDATORS_MAX), "high_qc": Qc}
@@ -86,44 +86,44 @@ class Tc(Record):
     def check_shape(self) -> None:
         self.high_qc.check_shape()
         authors = [claim.author for claim in self.claims]
-        ensure(ascending(authors), "certificate.signers", "claims not ascending, or an author twice")
+        ensure(ascending(authors), "certificate.signers", "claims are not strictly ascending")
         highest = max((claim.hqc_view for claim in self.claims), default=0)
         ensure(
-            highest < self.view, "certificate.claim", "a QC of the given-up view or a later one is claimed"
+            highest < self.view, "certificate.claim", "a claimed QC is not older than the timed-out view"
         )
         proven = self.high_qc.epoch == self.epoch and self.high_qc.view >= highest
         ensure(proven, "certificate.claim", "the QC is older than the highest claim")
 
     def statement(self, chain: bytes, claim: Claim) -> TimeoutStatement:
-        """What the author of a claim signed."""
+        """Returns the statement that the author of a claim signed."""
         return TimeoutStatement(
             chain=chain, epoch=self.epoch, view=self.view, hqc_view=claim.hqc_view, hqc_block=claim.hqc_block
         )
 
 
 class Timeout(Record):
-    """A timeout with the certificates that bring a laggard up to it; those prove themselves."""
+    """A timeout with the certificates that a lagging replica needs to reach its view."""
 
     NAME, BYTES_MAX = "timeout", GOSSIP_BYTES_MAX
     FIELDS = {"timeout": SignedTimeout, "high_qc": Qc, "entry": Maybe(Tc)}
 
     def check_shape(self) -> None:
-        said = self.timeout.statement
-        said.check_shape()
+        statement = self.timeout.statement
+        statement.check_shape()
         self.high_qc.check_shape()
-        proves = self.high_qc.epoch == said.epoch and self.high_qc.view >= said.hqc_view
+        proves = self.high_qc.epoch == statement.epoch and self.high_qc.view >= statement.hqc_view
         ensure(proves, "certificate.claim", "the QC beside a timeout is older than its claim")
         if self.entry is None:
-            enters = following(self.high_qc.view) >= said.view
-            ensure(enters, "wire.view", "neither QC nor TC lets into the view")
+            enters = following(self.high_qc.view) >= statement.view
+            ensure(enters, "wire.view", "neither a QC nor a TC justifies the view")
             return
         self.entry.check_shape()
-        enters = self.entry.epoch == said.epoch and following(self.entry.view) == said.view
-        ensure(enters, "wire.view", "the TC beside a timeout is not of the view before it")
+        enters = self.entry.epoch == statement.epoch and following(self.entry.view) == statement.view
+        ensure(enters, "wire.view", "the timeout's TC is not for the previous view")
 
 
 class Validator(Record):
-    """One validator: its name for people and its four public keys."""
+    """A validator's name and four public keys."""
 
     NAME, BYTES_MAX = "validator", 4 * KIB
     FIELDS = {
@@ -135,18 +135,18 @@ class Validator(Record):
     }
 
     def keys(self):
-        """All its keys."""
+        """Returns the validator's public keys."""
         return [self.ed25519, self.libp2p, self.ml_dsa_65, self.ml_dsa_44]
 
 
-class ValidatorSet(Word):
-    """The validators of one epoch; an index is a place here."""
+class ValidatorSet(Newtype):
+    """The validators of one epoch. A validator index is a position in this list."""
 
     NAME, BYTES_MAX = "validator set", 512 * KIB
     KIND = ListOf(Validator, VALIDATORS_MAX)
 
     def hash(self) -> bytes:
-        """What decisions commit to: all names and keys."""
+        """Returns the hash of all names and keys, which decisions contain."""
         return hashes.tagged(hashes.VALIDATOR_SET, self.encoded())
 
     def all_keys(self):
@@ -154,22 +154,22 @@ class ValidatorSet(Word):
         return [key for one in self.content for key in one.keys()]
 
     def check(self, scheme: int) -> None:
-        """Refuses an unsafe set: its size, a name or key that stands twice, a key that is not sound."""
+        """Refuses a set with a wrong size, a duplicate name or key, or a weak key."""
         most = HYBRID_VALIDATORS_MAX if scheme == SCHEME_HYBRID else VALIDATORS_MAX
         fits = VALIDATORS_MIN <= len(self.content) <= most
         ensure(fits, "validator_set.size", f"{len(self.content)} validators, not {VALIDATORS_MIN} to {most}")
         names = [one.name for one in self.content]
         named = all(map(LABEL.match, names)) and len(set(names)) == len(names)
         ensure(
-            named, "validator_set.name", "a name that is no label of a-z, 0-9, `.`, `_`, `-`, or a name twice"
+            named, "validator_set.name", "names must be unique and use only a-z, 0-9, `.`, `_` and `-`"
         )
         keys = self.all_keys()
-        ensure(len(set(keys)) == len(keys), "key.duplicate", "one key stands twice in the validator set")
+        ensure(len(set(keys)) == len(keys), "key.duplicate", "duplicate key in the validator set")
         for one in self.content:
-            check_sound(one.ed25519)
-            check_sound(one.libp2p)
-            check_sound_ml_dsa(one.ml_dsa_65)
-            check_sound_ml_dsa(one.ml_dsa_44)
+            check_ed25519_key(one.ed25519)
+            check_ed25519_key(one.libp2p)
+            check_ml_dsa_key(one.ml_dsa_65)
+            check_ml_dsa_key(one.ml_dsa_44)
 
 
 class LogState(Record):
@@ -179,13 +179,13 @@ class LogState(Record):
 
 
 class Outbox(Record):
-    """The outbound leaves of one block, and where every outbound partition stands after it."""
+    """The count and root of a block's outbound records, and the hash of all partition heads after the block."""
 
     FIELDS = {"count": NUMBER, "root": HASH, "heads_hash": HASH}
 
 
 class Decision(Record):
-    """What executing one decided block came to."""
+    """The result of executing one decided block."""
 
     NAME, BYTES_MAX, VERSION = "decision", DECISION_BYTES_MAX, 1
     FIELDS = {
@@ -211,16 +211,16 @@ class Decision(Record):
         ensure(self.version == self.VERSION, "wire.version", f"decision version {self.version}")
 
     def ends_epoch(self) -> bool:
-        """Whether it is the last decision of its epoch: the validators after it are others."""
+        """Returns whether the decision names a different validator set and thus ends its epoch."""
         return self.validator_set_hash != self.next_validator_set_hash
 
     def hash(self) -> bytes:
-        """What is attested, and the leaf in the history."""
+        """Returns the hash that validators attest and that the history log contains."""
         return hashes.tagged(hashes.DECISION, self.encoded())
 
 
 class DecisionCertificate(Record):
-    """Proof that q validators came to one result."""
+    """Proof that q validators computed the same decision."""
 
     NAME, BYTES_MAX = "decision certificate", QC_BYTES_MAX
     FIELDS = {"epoch": NUMBER, "height": NUMBER, "decision": HASH, "attestations": QuorumSignatures}
@@ -229,7 +229,7 @@ class DecisionCertificate(Record):
         self.attestations.check_shape()
 
     def statement(self, chain: bytes) -> AttestationStatement:
-        """What each of its signers signed."""
+        """Returns the statement that each signer signed."""
         return AttestationStatement(chain=chain, epoch=self.epoch, height=self.height, decision=self.decision)
 
 

@@ -1,19 +1,19 @@
-"""Section 5: one spelling for each subject, and who is protected."""
+"""Section 5: normalization and protection of subjects."""
 
 from effects.protection import Protection
-from effects.subjects import spelled
+from effects.subjects import normalize
 
-from .world import same
+from .fixture import assert_equal
 
 
-def all_spelled(kind: str, expected: dict) -> None:
-    """Checks spellings; a plain text stands for the same kind."""
+def assert_normalized(kind: str, expected: dict) -> None:
+    """Checks normalization. An expected string implies that the kind is unchanged."""
     for written, found in expected.items():
-        same((written, spelled(kind, written)), (written, (kind, found) if isinstance(found, str) else found))
+        assert_equal((written, normalize(kind, written)), (written, (kind, found) if isinstance(found, str) else found))
 
 
-def addresses_have_one_spelling():
-    all_spelled(
+def addresses_are_normalized():
+    assert_normalized(
         "ip",
         {
             "10.0.0.1": "10.0.0.1",
@@ -29,15 +29,15 @@ def addresses_have_one_spelling():
     )
 
 
-def what_is_no_address_is_refused():
+def invalid_address_is_refused():
     bad = ("", " 1.2.3.4", "1.2.3.4 ", "01.2.3.4", "1.2.3", "1.2.3.256", "1.2.3.4.", "0x1.2.3.4")
     more = ("fe80::1%eth0", "::1%", "12345::", "1:2:3:4:5:6:7", ":::", "::ffff:010.0.0.1", "[::1]")
     for text in (*bad, *more, "1.2.3.4/32"):
-        same((text, spelled("ip", text)), (text, None))
+        assert_equal((text, normalize("ip", text)), (text, None))
 
 
 def prefixes_are_cleared_and_a_single_address_is_an_ip():
-    all_spelled(
+    assert_normalized(
         "cidr",
         {
             "10.1.2.3/8": "10.0.0.0/8",
@@ -55,11 +55,11 @@ def prefixes_are_cleared_and_a_single_address_is_an_ip():
     bad = ("10.0.0.0", "10.0.0.0/", "10.0.0.0/08", "10.0.0.0/33", "::/129", "10.0.0/8", "/8", "10.0.0.0/+8")
     more = ("10.0.0.0/8/8", "10.0.0.0/ 8", "10.0.0.0/255.0.0.0", "fe80::%1/64", "::ffff:1.2.3.4/129")
     for text in (*bad, *more):
-        same((text, spelled("cidr", text)), (text, None))
+        assert_equal((text, normalize("cidr", text)), (text, None))
 
 
 def hosts_are_lower_case_without_one_dot():
-    all_spelled(
+    assert_normalized(
         "host",
         {
             "Mail.Example.COM.": "mail.example.com",
@@ -77,29 +77,29 @@ def hosts_are_lower_case_without_one_dot():
     )
     bad = ("", ".", "a..", "a..b", ".a", "x" * 64, "a b", "é", "a.1", "010.0.0.1", "1.2.3.4.5", "a.0x1f")
     for text in (*bad, "0xa", "7", ".".join(["x" * 62] * 4) + ".yy", "a/b", "fe80::1%1", "0X1"):
-        same((text, spelled("host", text)), (text, None))
+        assert_equal((text, normalize("host", text)), (text, None))
 
 
 def files_and_producers_are_digits():
     for digits in (32, 40, 64, 96, 128):
-        all_spelled("file", {"A" * digits: "a" * digits, "A" * (digits + 1): None, "g" * digits: None})
-    all_spelled("producer", {"Ab" * 32: "ab" * 32, "a" * 63: None, "a" * 32: None, "": None})
+        assert_normalized("file", {"A" * digits: "a" * digits, "A" * (digits + 1): None, "g" * digits: None})
+    assert_normalized("producer", {"Ab" * 32: "ab" * 32, "a" * 63: None, "a" * 32: None, "": None})
 
 
 def names_are_trimmed_and_other_kinds_are_not():
     for kind in ("user", "service", "process", "device", "validator"):
-        all_spelled(kind, {"  Jo  Doe ": "Jo  Doe", "x": "x", "  ": None})
-    all_spelled("mailbox", {"  x ": "  x ", " ": " "})
+        assert_normalized(kind, {"  Jo  Doe ": "Jo  Doe", "x": "x", "  ": None})
+    assert_normalized("mailbox", {"  x ": "  x ", " ": " "})
 
 
 def protected(listed, **subjects) -> None:
-    """Checks subjects, given by kind as texts for protected and not protected."""
+    """Checks subjects. Each keyword is a kind with its protected and its unprotected values."""
     protection = Protection(listed)
     for kind, (yes, no) in subjects.items():
         for text in yes.split():
-            same((text, protection.covers(spelled(kind, text))), (text, True))
+            assert_equal((text, protection.covers(normalize(kind, text))), (text, True))
         for text in no.split():
-            same((text, protection.covers(spelled(kind, text))), (text, False))
+            assert_equal((text, protection.covers(normalize(kind, text))), (text, False))
 
 
 def fixed_ranges_are_protected():
@@ -156,7 +156,7 @@ def a_listed_address_in_another_spelling_protects_the_ipv4_address():
     protected([("cidr", "64:ff9b::/64")], ip=("200.1.1.1 2002:c801:101::", "2003::1"))
 
 
-def what_is_listed_against_its_rules_is_protected_as_it_is_written():
+def malformed_entry_protects_its_exact_text():
     protection = Protection([("ip", "nonsense"), ("mailbox", "a"), ("user", " ")])
-    same([protection.covers(one) for one in (("mailbox", "a"), ("mailbox", "b"))], [True, False])
-    same(protection.covers(("ip", "8.8.8.8")), False)
+    assert_equal([protection.covers(one) for one in (("mailbox", "a"), ("mailbox", "b"))], [True, False])
+    assert_equal(protection.covers(("ip", "8.8.8.8")), False)

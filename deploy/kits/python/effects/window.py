@@ -1,41 +1,40 @@
-"""Places: the window of a stream, what leaves it, and the holes that are reported (section 3 of the page)."""
+"""The replay window of a stream, with its closed gaps and reported holes (section 3)."""
 
 from dataclasses import dataclass, field
 
 CHUNK = 1_024
 SPAN = 262_144
 STREAMS_MAX = 64
-# Chunks looked at for holes at one event.
-LOOKS = 4
+# The number of chunks that one event scans for holes.
+CHUNKS_SCANNED_MAX = 4
 FULL = (1 << CHUNK) - 1
 
-# Places whose events are told apart stand in groups; so many groups are remembered, and so many further events of each.
+# The limits of conflict detection: numbers per group, stored groups, and conflicting events per group.
 GROUP, GROUPS_KEPT, OTHERS_MAX = 32, 2_048, 64
 
 USED, TAKEN, BEYOND, TOO_MANY = "event.seq_used", None, "event.beyond_span", "event.too_many_streams"
 USED_BY_ANOTHER = "event.seq_taken"
 
 
-def chunk_of(place: int) -> int:
-    """The number of the chunk that holds a place."""
-    return (place - 1) // CHUNK
+def chunk_of(seq: int) -> int:
+    """Returns the chunk that contains a sequence number."""
+    return (seq - 1) // CHUNK
 
 
 def start_of(chunk: int) -> int:
-    """The first place of a chunk."""
+    """Returns the first sequence number of a chunk."""
     return CHUNK * chunk + 1
 
 
 @dataclass
 class Chunk:
-    """The used places of one chunk; bit i is place 1,024·c + i + 1.
+    """The used sequence numbers of chunk c. Bit i represents number 1,024·c + i + 1.
 
-    In the chunk of `low` the bits below it are all set: `low` gets beyond the start of a chunk only over used
-    places. So what is used in a chunk is in its bitmap alone.
+    Within a chunk, `low` advances only over used numbers. The bits below `low` are therefore all set.
     """
 
     bits: int
-    # Since when there is a bitmap, which is only while there are holes.
+    # The creation time of the executor's bitmap, which exists only while the stream has holes.
     begun_ms: int | None = None
 
 
@@ -45,64 +44,64 @@ class Stream:
 
     low: int = 1
     chunks: dict = field(default_factory=dict)
-    # When the first copy beyond the span came since `low` last changed.
+    # The time of the first event beyond the window since `low` last changed.
     beyond_ms: int | None = None
-    # No chunk below this one is looked at for holes again.
+    # The first chunk that may still have unreported holes.
     unreported: int = 0
-    # The event that used each place, and by group those that came with a used number later.
+    # The event that consumed each number, and the conflicting events of each group.
     users: dict = field(default_factory=dict)
     others: dict = field(default_factory=dict)
 
-    def is_used(self, place: int) -> bool:
-        """Whether a place can not be taken any more."""
-        if place < self.low:
+    def is_used(self, seq: int) -> bool:
+        """Returns whether a sequence number is used or closed."""
+        if seq < self.low:
             return True
-        chunk = self.chunks.get(chunk_of(place))
-        return chunk is not None and bool(chunk.bits >> (place - 1) % CHUNK & 1)
+        chunk = self.chunks.get(chunk_of(seq))
+        return chunk is not None and bool(chunk.bits >> (seq - 1) % CHUNK & 1)
 
     def highest(self) -> int:
-        """The highest used place: once a place was used, one at or above `low` - 1 always is."""
+        """Returns the highest used number, which is at least `low` - 1."""
         if not self.chunks:
             return self.low - 1
         last = max(self.chunks)
         return start_of(last) + self.chunks[last].bits.bit_length() - 1
 
     def ranges(self) -> list:
-        """The used places at or above `low`, as ranges with both ends."""
+        """Returns the used numbers at or above `low` as inclusive ranges."""
         found = []
         for number, chunk in sorted(self.chunks.items()):
-            for place in range(start_of(number), start_of(number + 1)):
-                if place < self.low or not chunk.bits >> (place - 1) % CHUNK & 1:
+            for seq in range(start_of(number), start_of(number + 1)):
+                if seq < self.low or not chunk.bits >> (seq - 1) % CHUNK & 1:
                     continue
-                if found and found[-1][1] == place - 1:
-                    found[-1][1] = place
+                if found and found[-1][1] == seq - 1:
+                    found[-1][1] = seq
                 else:
-                    found.append([place, place])
+                    found.append([seq, seq])
         return found
 
-    def take(self, place: int, now: int, gap_ms: int):
-        """Uses a place, moving the window if that has to be; the outcome if it can not, and audit leaves."""
-        if self.is_used(place):
+    def claim(self, seq: int, now: int, gap_ms: int):
+        """Consumes a number, advancing the window if needed. Returns the rejection (or None) and the audit leaves."""
+        if self.is_used(seq):
             return USED, []
         leaves = []
-        if place >= self.low + SPAN:
-            start = start_of(chunk_of(place - SPAN) + 1)
+        if seq >= self.low + SPAN:
+            start = start_of(chunk_of(seq - SPAN) + 1)
             if not self._may_move(start, now, gap_ms):
                 return BEYOND, []
-            leaves = self._leave(start)
-        self._use(place, now)
+            leaves = self._advance(start)
+        self._use(seq, now)
         return TAKEN, leaves
 
-    def _use(self, place: int, now: int) -> None:
-        in_order = place == self.low
-        chunk = self.chunks.setdefault(chunk_of(place), Chunk(0))
-        chunk.bits |= 1 << (place - 1) % CHUNK
+    def _use(self, seq: int, now: int) -> None:
+        in_order = seq == self.low
+        chunk = self.chunks.setdefault(chunk_of(seq), Chunk(0))
+        chunk.bits |= 1 << (seq - 1) % CHUNK
         low = self.low
         while self.is_used(low):
             low += 1
         if low > self.low:
             self._set_low(low)
-        self._keep_bitmaps(() if in_order else (chunk_of(place),), now)
+        self._keep_bitmaps(() if in_order else (chunk_of(seq),), now)
 
     def _keep_bitmaps(self, numbers, now: int) -> None:
         if self.highest() < self.low:
@@ -127,29 +126,29 @@ class Stream:
             self.beyond_ms = now
         return now >= self.beyond_ms + gap_ms
 
-    def _leave(self, start: int) -> list:
-        """Moves the window; one leaf for each chunk with holes, one for each run of chunks without bitmap."""
-        leaves, place = [], start_of(chunk_of(self.low))
+    def _advance(self, start: int) -> list:
+        """Advances the window. Returns one leaf for each chunk with holes and for each run of unused chunks."""
+        leaves, seq = [], start_of(chunk_of(self.low))
         # The chunk that begins at the new start stays; it only ends the last run.
         for number in [*sorted(one for one in self.chunks if start_of(one) < start), chunk_of(start)]:
-            if place < start_of(number):
-                leaves.append(("gap_closed", place, start_of(number) - 1, None))
+            if seq < start_of(number):
+                leaves.append(("gap_closed", seq, start_of(number) - 1, None))
             if start_of(number) < start and self.chunks[number].bits != FULL:
                 leaves.append(self._leaf("gap_closed", number))
-            place = start_of(number + 1)
+            seq = start_of(number + 1)
         self._set_low(start)
         return leaves
 
     def _leaf(self, kind: str, number: int):
         return kind, start_of(number), start_of(number + 1) - 1, self.chunks[number].bits
 
-    def is_another(self, place: int, event: bytes) -> bool:
-        """Whether an event with a used number is none of those that came with it before; true once for each."""
-        group = (place - 1) // GROUP
+    def record_conflict(self, seq: int, event: bytes) -> bool:
+        """Returns True once for each new event that conflicts with a used sequence number."""
+        group = (seq - 1) // GROUP
         others = self.others.setdefault(group, [])
         if (self.highest() - 1) // GROUP - group >= GROUPS_KEPT or len(others) >= OTHERS_MAX:
             return False
-        if event in (self.users.get(place), *others):
+        if event in (self.users.get(seq), *others):
             return False
         others.append(event)
         return True
@@ -158,7 +157,7 @@ class Stream:
         """Audit leaves of chunks whose holes are old enough; each chunk is reported once."""
         leaves, last = [], chunk_of(self.highest())
         self.unreported = max(self.unreported, chunk_of(self.low))
-        for _ in range(LOOKS):
+        for _ in range(CHUNKS_SCANNED_MAX):
             number = self.unreported
             if number > last:
                 break
@@ -172,7 +171,7 @@ class Stream:
         return leaves
 
     def _has_holes(self, number: int) -> bool:
-        """Whether a chunk with a bitmap has an unused place below the highest used one."""
+        """Returns whether a chunk with a bitmap has an unused number below the highest used number."""
         chunk = self.chunks.get(number)
         if chunk is None or chunk.begun_ms is None:
             return False
@@ -180,24 +179,24 @@ class Stream:
         return chunk.bits & (1 << below) - 1 != (1 << below) - 1
 
 
-class Places:
+class Windows:
     """The streams of all producers."""
 
     def __init__(self):
         self.streams = {}
 
-    def take(self, event, now: int, parameters: dict):
-        """Uses the place of an event; the outcome if it can not be used (else None), and audit leaves."""
-        producer, number, place = event.producer, event.stream, event.seq
+    def claim(self, event, now: int, parameters: dict):
+        """Consumes an event's sequence number. Returns the rejection (or None) and the audit leaves."""
+        producer, number, seq = event.producer, event.stream, event.seq
         stream = self.streams.get((producer, number))
         if stream is None:
             if sum(kid == producer for kid, _ in self.streams) >= STREAMS_MAX:
                 return TOO_MANY, []
             stream = self.streams[producer, number] = Stream()
-        outcome, leaves = stream.take(place, now, parameters["gap_ms"])
+        outcome, leaves = stream.claim(seq, now, parameters["gap_ms"])
         if outcome is TAKEN:
-            stream.users[place] = event.id
+            stream.users[seq] = event.id
             leaves += stream.report_holes(now, parameters["max_age_ms"])
-        elif outcome == USED and stream.is_another(place, event.id):
+        elif outcome == USED and stream.record_conflict(seq, event.id):
             outcome = USED_BY_ANOTHER
         return outcome, leaves

@@ -1,0 +1,62 @@
+"""The parameters with their defaults and bounds (section 9), and basis-point arithmetic."""
+
+from .errors import TraceError
+
+BP_SCALE = 10_000
+UNIT_OF_WEIGHT = BP_SCALE * BP_SCALE
+
+# Each entry is (default, minimum, maximum).
+PARAMETERS = {
+    "severity_0": (500, 0, BP_SCALE),
+    "severity_1": (100, 0, BP_SCALE),
+    "severity_2": (500, 0, BP_SCALE),
+    "severity_3": (2_000, 0, BP_SCALE),
+    "severity_4": (5_000, 0, BP_SCALE),
+    "severity_5": (9_000, 0, BP_SCALE),
+    "severity_6": (10_000, 0, BP_SCALE),
+    "severity_99": (500, 0, BP_SCALE),
+    "half_life_ms": (86_400_000, 60_000, 31_536_000_000),
+    "deny_score": (8_000, 1_000, BP_SCALE),
+    "lift_score": (6_000, 0, BP_SCALE),
+    "corroboration": (3, 3, 16),
+    "corroboration_floor": (500, 1, BP_SCALE),
+    "rule_ttl_ms": (3_600_000, 60_000, 2_592_000_000),
+    "requested_ttl_max_ms": (2_592_000_000, 60_000, 31_536_000_000),
+    "automatic_priority": (100, 0, 1_000),
+    "conduct_gain": (500, 0, BP_SCALE),
+    "conduct_loss": (500, 0, BP_SCALE),
+    "conduct_loss_false": (2_000, 0, BP_SCALE),
+    "max_age_ms": (300_000, 1_000, 31_536_000_000),
+    "ahead_ms": (300_000, 60_000, 3_600_000),
+    "gap_ms": (600_000, 60_000, 86_400_000),
+    "quarantine_heights": (10_000, 100, 10_000_000),
+    "term_ms": (60_000, 1_000, 86_400_000),
+    "stall_ms": (10_000, 1_000, 86_400_000),
+    "stall_cap_ms": (300_000, 1_000, 86_400_000),
+    "backlog": (100_000, 1_000, 100_000_000),
+}
+
+DEFAULTS = {name: default for name, (default, _, _) in PARAMETERS.items()}
+
+
+def bp_of(number: int, share: int) -> int:
+    """Returns `share` basis points of a number, rounded down."""
+    return number * share // BP_SCALE
+
+
+def check(parameters: dict) -> None:
+    """Refuses an unknown or out-of-bounds parameter."""
+    for name, value in parameters.items():
+        if name not in PARAMETERS:
+            raise TraceError(f"unknown parameter {name}")
+        _, least, most = PARAMETERS[name]
+        if type(value) is not int or not least <= value <= most:
+            raise TraceError(f"{name} is {value}, and has to be from {least} to {most}")
+
+
+def check_all(parameters: dict) -> None:
+    """Validates the parameters and requires all of them."""
+    check(parameters)
+    missing = sorted(PARAMETERS.keys() - parameters.keys())
+    if missing:
+        raise TraceError(f"missing parameters: {', '.join(missing)}")
