@@ -76,7 +76,7 @@ state! {
     rules: RuleRow,
     due: Due,
     quarantines: ValidatorQuarantine,
-    misdeeds: Offense,
+    offenses: Offense,
     seen: SeenTransaction,
     redriven: Redriven,
     heads: Heads,

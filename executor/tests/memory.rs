@@ -9,9 +9,9 @@ use cybermesh_executor::view::{View, ViewError};
 use cybermesh_proto::Height;
 
 /// The store under test. The store has no disk, so reopening clones it.
-struct Memory(MemoryStore);
+struct StoreUnderTest(MemoryStore);
 
-impl SuiteStore for Memory {
+impl SuiteStore for StoreUnderTest {
     fn open() -> Result<Self, ViewError> {
         Ok(Self(MemoryStore::default()))
     }
@@ -49,4 +49,4 @@ impl SuiteStore for Memory {
     }
 }
 
-store_suite!(Memory);
+store_suite!(StoreUnderTest);
