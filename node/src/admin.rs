@@ -1,17 +1,18 @@
-//! The admin port: what machines of the operator ask a node, over plain HTTP.
+//! The admin port, which serves metrics and health probes over plain HTTP.
 //!
-//! | path | answer |
+//! | path | response |
 //! |---|---|
-//! | `/metrics` | every metric of the process, in the text format of Prometheus |
-//! | `/livez` | 200 as long as the process answers; also when it has halted, for then it is up to say why |
-//! | `/startupz` | 200 once the stores are open and the node takes part in what it can; before that, nobody answers |
-//! | `/readyz` | 200 when the node takes part, else 503; either way JSON with the reason, where it stands, and which peers are not linked and why |
+//! | `/metrics` | all metrics of the process, in the text format of Prometheus |
+//! | `/livez` | 200 while the process runs, even after a halt, so that the node can report the reason |
+//! | `/startupz` | 200 once the stores are open and the engine runs; no response before that |
+//! | `/readyz` | 200 if the node is ready, else 503; the JSON body has the reason, the heights and the unreachable peers |
 //!
-//! **Bounds**: [`CONNECTIONS_MAX`] links at once, each for a minute. One more, and the oldest goes: a supervisor's question takes milliseconds,
-//! and nobody keeps him out by holding links.
+//! **Limits**: the port serves [`CONNECTIONS_MAX`] connections, each for one minute. At the limit an old
+//! connection is closed. A probe takes milliseconds, so idle connections cannot lock it out.
 //!
-//! **Refuses**, on loopback, requests for any host name but `localhost`: a web page could point its own name there. There is no other
-//! access control. The port listens on loopback unless the configuration says otherwise, and answers hold no secret and no event.
+//! **Access**: on loopback the port refuses every host name except `localhost`, to prevent DNS rebinding. The
+//! port has no other access control. The default address is loopback, and responses contain no secrets and no
+//! events.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -42,23 +43,24 @@ use crate::api::{PeerList, pb};
 use crate::audit::Refusals;
 use crate::setup::SetupError;
 
-/// 32 links: two scrapers, a supervisor and people; each link costs some kilobytes.
+/// The limit of 32 connections covers two scrapers, a supervisor and operators. Each connection uses a few
+/// kilobytes.
 pub const CONNECTIONS_MAX: usize = 32;
-/// 60 s: several scrapes over one link.
+/// A connection is closed after 60 s, which allows several scrapes.
 const CONNECTION_LIFETIME: Duration = Duration::from_secs(60);
-/// 100 ms between attempts to accept after a failed one.
+/// A failed `accept` is retried after 100 ms.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Takes the address.
+/// Binds the admin address.
 pub async fn bind(listen: SocketAddr) -> Result<TcpListener, SetupError> {
     let taken = |error: io::Error| {
-        let what = format!("admin.listen: {listen} cannot be taken");
+        let what = format!("admin.listen: cannot bind {listen}");
         SetupError::new(Code::ConfigField, what, error.to_string())
     };
     TcpListener::bind(listen).await.map_err(taken)
 }
 
-/// Answers until `stop` is done.
+/// Serves requests until `stop` completes.
 pub async fn serve(
     listener: TcpListener,
     registry: Registry,
@@ -81,7 +83,7 @@ pub async fn serve(
                 continue;
             };
             let served = Builder::new().serve_connection(TokioIo::new(stream), service.clone());
-            // However it ends: who asks has his answer, or asks again.
+            // The result does not matter, because a client without a response retries.
             connections.spawn(from.ip(), async move { drop(timeout(CONNECTION_LIFETIME, served).await) });
         }
     };

@@ -1,14 +1,15 @@
-//! What a node says of itself: events with fields, one a line, on standard error.
+//! The structured log: one event per line on standard error, as JSON or as text.
 //!
 //! ```text
 //! {"time":"2026-11-21T11:54:22.629Z","level":"info","part":"cybermesh::run","event":"started","height":17}
-//! 11:54:22.629 info  started  height=17                                          for people
+//! 11:54:22.629 info  started  height=17
 //! ```
 //!
-//! **Promises**: a field whose name says that it holds a secret or somebody's payload is written as `[hidden]`, whoever logs it;
-//! a text is cut after [`TEXT_MAX`] letters; a line never holds another one, nor a terminal's control sequences.
+//! A field whose name suggests a secret or a payload is written as `[hidden]`, even if a library logs it.
+//! Text is truncated to [`TEXT_MAX`] characters. A value cannot inject a line break or a terminal control
+//! sequence.
 //!
-//! **Does not**: follow spans. An event carries what it is about.
+//! Spans are ignored, so each event must carry its own context.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
@@ -30,9 +31,9 @@ use crate::config::{Levels, Log, LogFormat};
 use crate::setup::SetupError;
 use crate::time::utc_from_ms;
 
-/// 512 letters of one field: an error with its causes; a payload is longer.
+/// A field may have 512 characters, enough for an error with its causes but not for a payload.
 pub const TEXT_MAX: usize = 512;
-/// Words that a secret's or payload's field has in its name.
+/// A field is hidden if its name contains one of these words.
 const HIDDEN: &[&str] = &[
     "passphrase",
     "password",
@@ -46,10 +47,10 @@ const HIDDEN: &[&str] = &[
     "payload",
 ];
 
-/// How the names of all our crates begin.
+/// The common prefix of the project's crate names.
 const OWN_CRATES: &str = "cybermesh";
 
-/// Begins to write what the process says. Once for a process.
+/// Installs the global logger. A process can do so only once.
 pub fn start(log: &Log) -> Result<(), SetupError> {
     let lines = tracing_subscriber::fmt::layer().event_format(Lines(log.format)).with_writer(std::io::stderr);
     let started = tracing_subscriber::registry()
@@ -57,26 +58,31 @@ pub fn start(log: &Log) -> Result<(), SetupError> {
         .with(RateLimit::new(WINDOW))
         .with(lines)
         .try_init();
-    started.map_err(|error| SetupError::new(Code::ConfigField, "the log cannot begin", error.to_string()))
+    started
+        .map_err(|error| SetupError::new(Code::ConfigField, "cannot install the logger", error.to_string()))
 }
 
-/// Which events are written. The level for all holds for our own parts. Libraries say errors only unless the setting names them: peers
-/// and clients can make them warn as often as they like, which would fill the disk and rotate away what matters.
+/// Builds the level filter. The default level applies to the project's crates.
+///
+/// Libraries log only errors unless the setting names them. Peers and clients can trigger library warnings at
+/// will, which would fill the disk and rotate important lines away.
 fn targets(levels: &Levels) -> Targets {
     let libraries = levels.all.min(LevelFilter::ERROR);
     let targets = Targets::new().with_default(libraries).with_target(OWN_CRATES, levels.all);
     targets.with_targets(levels.parts.clone())
 }
 
-/// 200 warnings or errors from one place in the code within a [`WINDOW`]: more than one for each validator of the largest set.
+/// A call site may log 200 warnings or errors per [`WINDOW`], more than one for each validator of the largest
+/// set.
 const REPEATS_MAX: u32 = 200;
-/// 1 minute: a flood from one place writes some 60 MB a day.
+/// With a window of one minute, a flooded call site writes about 60 MB per day.
 const WINDOW: Duration = Duration::from_secs(60);
 
-/// Drops repeated warnings and errors. A peer can cause some of ours at will, for example by heartbeats with a wrong time.
+/// Drops repeated warnings and errors. A peer can trigger some of them at will, for example by heartbeats
+/// with a wrong time.
 struct RateLimit {
     window: Duration,
-    /// For each place in the code: when its window began, and its events since.
+    /// The start of the window and the event count of each call site.
     counts: Mutex<BTreeMap<&'static str, (Instant, u32)>>,
 }
 
@@ -101,7 +107,7 @@ impl<S: Subscriber> Layer<S> for RateLimit {
     }
 }
 
-/// One line for each event.
+/// Formats each event as one line.
 struct Lines(LogFormat);
 
 impl<S, N> FormatEvent<S, N> for Lines
@@ -128,7 +134,7 @@ where
     }
 }
 
-/// The fields of an event, fit to be written.
+/// The redacted and truncated fields of an event.
 #[derive(Default)]
 struct Fields(Map<String, Value>);
 
@@ -137,7 +143,7 @@ impl Fields {
         let name = field.name();
         let hidden = HIDDEN.iter().any(|word| name.to_ascii_lowercase().contains(word));
         let value = if hidden { Value::String("[hidden]".into()) } else { value };
-        // What tracing calls a message is the name of the event.
+        // The `message` of `tracing` becomes the name of the event.
         self.0.insert(if name == "message" { "event" } else { name }.to_owned(), value);
     }
 }
@@ -175,7 +181,7 @@ impl Visit for Fields {
 fn json(time: &str, level: &str, part: &str, fields: Map<String, Value>) -> String {
     let head = [("time", time), ("level", level), ("part", part)];
     let mut line: Map<_, _> = head.into_iter().map(|(name, text)| (name.to_owned(), text.into())).collect();
-    // What stands in the head is not overwritten by an event's field of that name.
+    // An event cannot overwrite the three fixed fields.
     for (name, value) in fields {
         line.entry(name).or_insert(value);
     }
@@ -195,11 +201,11 @@ fn text(time: &str, level: &str, fields: &Map<String, Value>) -> String {
             {
                 text.clone()
             }
-            // JSON's quotes keep what is in them on this line.
+            // JSON escaping keeps the value on one line.
             other => one_line(&other.to_string()),
         };
         let written = write!(line, "  {name}={value}");
-        debug_assert!(written.is_ok(), "a string takes everything");
+        debug_assert!(written.is_ok(), "writing to a String cannot fail");
     }
     line
 }
@@ -215,7 +221,7 @@ mod tests {
 
     use super::*;
 
-    /// What an event comes to in a format.
+    /// Returns the output that `log` produces in a format.
     fn written(format: LogFormat, log: impl FnOnce()) -> String {
         let buffer = Arc::new(Mutex::new(Vec::new()));
         let out = Arc::clone(&buffer);

@@ -1,6 +1,6 @@
-//! Why a node does not start, or a command not run: what was set up wrongly, in one line that a person can act on.
+//! The error for a wrong setting, file or home, as one line that an operator can act on.
 //!
-//! **Promise**: neither the line nor its note repeats a value of the configuration: somebody may have put a secret there.
+//! The error never repeats a configured value, because the value may be a secret.
 
 use std::fmt;
 use std::path::Path;
@@ -8,35 +8,35 @@ use std::path::Path;
 use cybermesh_keys::KeyError;
 use cybermesh_proto::{Code, Refusal};
 
-/// Something that is set up wrongly.
+/// A configuration error that prevents a node from starting or a command from running.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SetupError {
-    /// What is wrong, with the name of the setting or file.
+    /// The summary, which names the setting or file.
     pub what: String,
-    /// Its code, and more about it.
+    /// The stable code and the details.
     pub refusal: Refusal,
 }
 
 impl SetupError {
-    /// Something wrong, and why it is.
+    /// Creates an error from a code, a summary and the details.
     pub fn new(code: Code, what: impl Into<String>, note: impl Into<String>) -> Self {
         Self { what: what.into(), refusal: Refusal::new(code, note.into()) }
     }
 
-    /// A file that cannot be read or written.
+    /// Creates the error for a file that cannot be read or written.
     #[must_use]
     pub fn file(path: &Path, error: &std::io::Error) -> Self {
         let what = match error.kind() {
             std::io::ErrorKind::NotFound => format!("{} is missing", path.display()),
             std::io::ErrorKind::AlreadyExists => {
-                format!("{} is there already, and is never overwritten", path.display())
+                format!("{} already exists, and is never overwritten", path.display())
             }
             _ => format!("{} cannot be used", path.display()),
         };
         Self::new(Code::ConfigHome, what, error.to_string())
     }
 
-    /// A key file that is not accepted.
+    /// Creates the error for an unusable key file.
     #[must_use]
     pub fn key(path: &Path, error: KeyError) -> Self {
         match error {

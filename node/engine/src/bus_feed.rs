@@ -1,7 +1,10 @@
-//! What the bus edge and the writer of the state have for each other: marks that go to disk with the next block, and what was decided.
+//! The exchange between the Kafka consumer and the `apply` thread.
 //!
-//! **Promises**: each mark is on disk with one of the next blocks; nothing is told of a height before it is certified.
-//! **Bounds**: 4,096 marks for a block, by turns; 32 MiB of news. A slow reader misses the oldest: it asks for what it waits for, and finds it in the state.
+//! The consumer sets source positions, which the `apply` thread persists with one of the next blocks. The
+//! `apply` thread pushes applied blocks, which the consumer can take once they are certified.
+//!
+//! **Limits**: a block carries at most 4,096 positions, chosen round-robin. The feed buffers 32 MiB of item
+//! ids. A slow consumer misses the oldest blocks and finds those outcomes in the state instead.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -9,34 +12,34 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use cybermesh_proto::{Height, ItemId, TimeUs};
 use cybermesh_state::{SOURCES_MAX, SourcePosition};
 
-/// 1,048,576 identities of 32 bytes: a minute at the highest rate.
+/// The feed buffers 1,048,576 ids of 32 bytes, which is one minute at the highest rate.
 const ITEMS_MAX: usize = 1 << 20;
 
-/// A decided block, for whoever waits for what is in it.
+/// The summary of an applied block for the Kafka consumer.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AppliedBlock {
-    /// Its height.
+    /// The height of the block.
     pub height: Height,
-    /// Its time.
+    /// The time of the block.
     pub time_us: TimeUs,
-    /// Whether it could have taken more.
+    /// Whether the block had capacity for another full batch.
     pub had_capacity: bool,
-    /// Items that have their final outcome by it.
+    /// The items that got their final outcome in this block.
     pub finalized: Vec<ItemId>,
 }
 
-/// Between the bus edge and the thread that writes the state.
+/// The state that the Kafka consumer and the `apply` thread share.
 #[derive(Default)]
 pub struct BusFeed(Mutex<Inner>);
 
 #[derive(Default)]
 struct Inner {
     positions: BTreeMap<Vec<u8>, Vec<u8>>,
-    /// The source whose mark was taken last: the ones behind it are next.
+    /// The key at which the round-robin over the sources continues.
     next_source: Vec<u8>,
-    /// The bus edge has read what is not final yet.
+    /// Whether the consumer has read events that have no final outcome yet.
     pending: bool,
-    /// None while nobody listens.
+    /// The buffered blocks, or `None` until the consumer subscribes.
     applied: Option<VecDeque<AppliedBlock>>,
     items: usize,
 }
@@ -46,12 +49,14 @@ impl BusFeed {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// How far a source is done: written with one of the next blocks, in place of what was said of it before.
+    /// Sets the position up to which a source is finished. The position replaces an unwritten one and is
+    /// persisted with one of the next blocks.
     pub fn set_position(&self, source: Vec<u8>, position: Vec<u8>) {
         self.lock().positions.insert(source, position);
     }
 
-    /// Whether something that was read waits for further blocks: until it does not, the chain keeps its fast pace.
+    /// Sets whether consumed events are waiting for further blocks. The chain keeps its fast pace while they
+    /// are.
     pub fn set_pending(&self, pending: bool) {
         self.lock().pending = pending;
     }
@@ -60,12 +65,12 @@ impl BusFeed {
         self.lock().pending
     }
 
-    /// From now on there is news.
+    /// Starts buffering applied blocks.
     pub fn subscribe(&self) {
         self.lock().applied.get_or_insert_default();
     }
 
-    /// Blocks up to a certified height that were not told yet.
+    /// Removes and returns the buffered blocks up to the certified height.
     pub fn take_certified(&self, certified: Height) -> Vec<AppliedBlock> {
         let mut inner = self.lock();
         let mut blocks = Vec::new();
@@ -78,7 +83,7 @@ impl BusFeed {
         blocks
     }
 
-    /// A block is written.
+    /// Buffers an applied block if the consumer has subscribed.
     pub(crate) fn push(&self, applied: impl FnOnce() -> AppliedBlock) {
         let mut inner = self.lock();
         let Some(waiting) = &mut inner.applied else { return };
@@ -94,8 +99,8 @@ impl BusFeed {
         inner.items = items;
     }
 
-    /// The marks for a block that is written now: no more than the state takes with one. Sources take turns, so that those
-    /// that move with every block keep no other one waiting.
+    /// Takes up to [`SOURCES_MAX`] positions for the block that is being written. Sources take turns, so busy
+    /// sources cannot starve the others.
     pub(crate) fn take_positions(&self) -> Vec<SourcePosition> {
         let Inner { positions, next_source, .. } = &mut *self.lock();
         let mut next = positions.split_off(next_source);

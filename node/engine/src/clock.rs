@@ -1,12 +1,14 @@
-//! The one reading of the wall clock.
+//! The clocks of the engine.
 
 use std::sync::LazyLock;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use cybermesh_proto::TimeUs;
 
-/// The wall clock of the first call, and the time that has passed since. Pauses and ages are counted with it: the mempool would
-/// stand still after the wall clock was set back, and give up items after it was set forward.
+/// Returns the wall time of the first call plus the monotonic time since then.
+///
+/// The mempool measures delays and ages with this clock. With the wall clock, the mempool would stall after a
+/// step backward and drop items after a step forward.
 pub(crate) fn monotonic() -> TimeUs {
     static BEGIN: LazyLock<(TimeUs, Instant)> = LazyLock::new(|| (now(), Instant::now()));
     let (wall, begin) = *BEGIN;
@@ -14,7 +16,7 @@ pub(crate) fn monotonic() -> TimeUs {
     TimeUs::new(wall.get().saturating_add(passed))
 }
 
-/// The wall clock in µs.
+/// Returns the wall time in µs.
 pub(crate) fn now() -> TimeUs {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     TimeUs::new(u64::try_from(since.as_micros()).unwrap_or(u64::MAX))

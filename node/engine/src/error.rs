@@ -1,10 +1,10 @@
-//! Why an engine does not start, or ends.
+//! The error type of the crate.
 
 use cybermesh_keys::SignError;
 use cybermesh_state::StateError;
 use thiserror::Error;
 
-/// Our own faults. None is answered by going on.
+/// A local failure after which the engine cannot run.
 #[derive(Debug, Error)]
 pub enum EngineError {
     /// A store failed.
@@ -13,7 +13,7 @@ pub enum EngineError {
     /// The signer failed.
     #[error(transparent)]
     Sign(#[from] SignError),
-    /// The stores do not give a whole start.
+    /// The stores are inconsistent, or another precondition of the start is not met.
     #[error("cannot start: {0}")]
     Start(String),
     /// A thread could not be started.

@@ -1,30 +1,38 @@
-//! The engine: everything between sockets and disks that makes a running validator of a pure core.
+//! The threads that drive the pure consensus core, the batch state machine and the executor, and connect them
+//! to the stores and the network.
 //!
-//! **Promises**: effects are performed in their order; a statement leaves only after what it commits this node to is on disk;
-//! votes wait behind no payload; every queue is bounded; a storage error, a broken rule or another result than the certified
-//! one ends the node's part, and [`Status`] says why.
+//! The engine does not depend on libp2p, gRPC or configuration files. Messages leave through a
+//! [`Network`](cybermesh_proto::network::Network) and arrive through the [`InboundSink`]. The API and the bus
+//! use an [`EngineHandle`].
 //!
-//! **Knows nothing of**: libp2p, gRPC, files of configuration. Peers come in through [`Network`], readers through [`EngineHandle`].
+//! **Guarantees**: effects are performed in order. A signed statement leaves the node only after the data
+//! that it commits the node to is on disk. Votes never queue behind batches, and every queue is bounded.
+//!
+//! **Failures**: a failed write ends the process. A broken invariant, or a result that differs from the
+//! certified result, halts the engine, and [`Status`] gives the reason.
 //!
 //! ```text
-//!              Ear ─▶ post ───────────▶ agree ◀──▶ apply ─▶ state store
-//!   network ──┤                          │  ▲ ╲
-//!              └───▶ clerks ◀──▶ desk ◀──┘  │  safety record
-//!   Door ─▶ gate ─────────────▶   │         │
-//!                                 └─▶ keeper ─▶ payload store
+//!                                  safety record
+//!                                        ▲
+//!   InboundSink ─┬─▶ verifier ─────▶ consensus ◀──▶ apply ─▶ state store
+//!                │                     ▲   ▲
+//!                │                     ▼   └──────────┐
+//!                └─▶ workers ◀───▶ mempool ◀──▶ payload_writer ─▶ payload store
+//!                                      ▲
+//!   EngineHandle ──▶ admission ────────┘
 //! ```
 //!
-//! | thread | owns | its queue | when that is full |
+//! | thread | job | queue limit | when the queue is full |
 //! |---|---|---|---|
-//! | `agree` | core, safety record, signer | 24 MiB of messages of each peer | dropped; they are sent again |
-//! | `post` | – | 24 MiB of small messages of each peer | dropped; they are sent again |
-//! | `clerk`, some | – | 24 MiB of large messages and questions of each peer | dropped; batches are offered again |
-//! | `desk` | mempool, what is asked for | 24 MiB of batches of each peer | dropped; they are asked for |
-//! | `keeper` | payload store's writes | what the others may have under way | – |
-//! | `apply` | state store's writes | the same: at most the bound of ordering | – |
-//! | `gate` | – | 24 MiB of submissions of each client, as many of the bus and of reports | refused: `mempool.full` |
+//! | `consensus` | drives the core, signs, writes the safety record | 24 MiB per peer | drops; the peer resends |
+//! | `verifier` | verifies small messages | 24 MiB per peer | drops; the peer resends |
+//! | `worker` (one or more) | verifies batches and blocks, serves sync requests | 24 MiB per peer | drops; the peer resends |
+//! | `mempool` | drives the batch state machine | 24 MiB per peer | drops; the batch is requested later |
+//! | `payload_writer` | writes the payload store | the senders' work in flight | – |
+//! | `apply` | executes blocks, writes the state store | the limit on unapplied blocks | – |
+//! | `admission` | validates submitted items | 24 MiB per submitter | refuses with `mempool.full` |
 //!
-//! Peers and submitters are served in turn, by bytes: a flood delays only its sender.
+//! Peers and submitters are served fairly by bytes, so a flood delays only its sender.
 
 mod admission;
 mod apply;

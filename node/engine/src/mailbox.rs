@@ -1,11 +1,13 @@
-//! The queue in front of a thread.
+//! The inbound queue of a thread, with fair queuing between senders.
 //!
-//! **Two ways in.** What the thread has asked for, or must not miss, is *posted*: it comes first, never waits and is never refused,
-//! because its number is bounded by what can be under way (each sender names its bound). What strangers cause is *offered*: every
-//! sender has a line of its own, and what finds that one full is refused and counted here.
+//! [`Mailbox::send`] is for internal messages, which must not be lost. Internal messages have priority and
+//! are never refused, because each sending thread bounds its own work in flight.
 //!
-//! **Whose turn it is**: of the lines in which something waits, the one that has been served least, in bytes. So a flood holds up
-//! itself, and everybody else by one item of it at most.
+//! [`Mailbox::offer`] is for work that peers or clients cause. Each sender has its own bounded queue, and a
+//! full queue refuses and counts the item.
+//!
+//! The next offered item comes from the non-empty queue that has been served the fewest bytes. A flood
+//! therefore delays other senders by at most one item.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
@@ -14,31 +16,35 @@ use std::time::Instant;
 use cybermesh_proto::wire::Fixed;
 use prometheus::IntCounter;
 
-/// 24 MiB of one sender: all batches that one author may have under way, or 1,536 small messages.
+/// Each sender may queue 24 MiB, enough for all batches that an author may have in flight, or for 1,536 small
+/// messages.
 const QUEUE_BYTES_MAX: usize = 24 * 1024 * 1024;
-/// 16 KiB that every item of a peer counts besides its length: a signature takes as long to check as so many bytes to read.
+/// Each item of a peer counts 16 KiB beyond its length, because verifying a signature takes as long as
+/// reading 16 KiB.
 const ITEM_COST: usize = 16 * 1024;
-/// 256 lines, twice the largest validator set: beyond that, empty lines are dropped although they have had more than others.
+/// At 256 queues, twice the largest validator set, empty queues are removed even if they were served more
+/// than others.
 const QUEUES_KEPT: usize = 256;
 
-/// Who offers: the holder of a network key, so that no new link gives a new line. Those whose link is gone share one.
+/// The network key of a peer, so that reconnecting does not give the peer a new queue. Disconnected peers
+/// share `None`.
 pub(crate) type Sender = Option<Fixed<32>>;
 
-/// What came of waiting.
+/// The result of [`Mailbox::take`].
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Taken<T> {
     /// The next item.
     Item(T),
-    /// The time was over first.
+    /// The deadline passed.
     TimedOut,
-    /// Nothing comes any more.
+    /// The mailbox is closed.
     Closed,
 }
 
-/// A queue, with a line for each sender `S`.
+/// A blocking mailbox with one queue for internal messages and one queue for each sender `S`.
 pub(crate) struct Mailbox<T, S = Sender> {
     inner: Mutex<Inner<T, S>>,
-    /// The bytes that every item counts besides its length.
+    /// The cost of each item beyond its length, in bytes.
     item_cost: usize,
     available: Condvar,
     refused: IntCounter,
@@ -47,14 +53,15 @@ pub(crate) struct Mailbox<T, S = Sender> {
 struct Inner<T, S> {
     internal: VecDeque<T>,
     queues: BTreeMap<S, SenderQueue<T>>,
-    /// How far the line had been served that was served last: whoever comes anew starts there.
+    /// The virtual time of fair queuing: the byte count of the most recently served queue. A new queue starts
+    /// at this count.
     served: u64,
-    /// Threads that wait for an item.
+    /// The number of threads that wait for an item.
     idle: usize,
     closed: bool,
 }
 
-/// What one sender offered.
+/// The offered items of one sender.
 struct SenderQueue<T> {
     waiting: VecDeque<(usize, T)>,
     bytes: usize,
@@ -78,7 +85,8 @@ impl<T, S: Ord> Inner<T, S> {
     fn queue(&mut self, from: S) -> &mut SenderQueue<T> {
         let is_new = !self.queues.contains_key(&from);
         if is_new && self.queues.len() >= QUEUES_KEPT {
-            // Senders that come once each never move the starting point: they would pile up, and always be served first.
+            // One-time senders never advance the virtual time. Without this step, their queues would pile up
+            // and always be served first.
             let empty = self.queues.values().filter(|queue| queue.waiting.is_empty());
             self.served = empty.map(|queue| queue.served).fold(self.served, u64::max);
         }
@@ -100,14 +108,14 @@ impl<T, S: Ord> Inner<T, S> {
 }
 
 impl<T> Mailbox<T> {
-    /// An empty queue for what peers cause, and where it counts what it refuses.
+    /// Creates a mailbox whose senders are peers. `refused` counts the refused items.
     pub(crate) fn new(refused: IntCounter) -> Self {
         Self::with_item_cost(ITEM_COST, refused)
     }
 }
 
 impl<T, S: Ord> Mailbox<T, S> {
-    /// An empty queue in which every item counts so many bytes besides its length.
+    /// Creates a mailbox in which each item costs `item_cost` bytes beyond its length.
     pub(crate) fn with_item_cost(item_cost: usize, refused: IntCounter) -> Self {
         let inner =
             Inner { internal: VecDeque::new(), queues: BTreeMap::new(), served: 0, idle: 0, closed: false };
@@ -118,7 +126,7 @@ impl<T, S: Ord> Mailbox<T, S> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Wakes one thread, if any waits: not before it can have the lock, and no call of the system for one that is at work.
+    /// Releases the lock, and then wakes one waiting thread. The system call is skipped if no thread waits.
     fn wake(&self, inner: MutexGuard<'_, Inner<T, S>>) {
         let waits = inner.idle > 0;
         drop(inner);
@@ -127,7 +135,7 @@ impl<T, S: Ord> Mailbox<T, S> {
         }
     }
 
-    /// Hands in what must not be lost. After the end it goes nowhere.
+    /// Enqueues an internal message. Only a closed mailbox discards the message.
     pub(crate) fn send(&self, item: T) {
         let mut inner = self.lock();
         if !inner.closed {
@@ -136,7 +144,8 @@ impl<T, S: Ord> Mailbox<T, S> {
         }
     }
 
-    /// Hands in what may be refused, with the bytes that it takes or that its answer will take; false if it was.
+    /// Enqueues an item of an untrusted sender. `bytes` is the size of the item or of its response. Returns
+    /// `false` if the item is refused.
     pub(crate) fn offer(&self, from: S, bytes: usize, item: T) -> bool {
         let mut inner = self.lock();
         if inner.closed {
@@ -153,13 +162,13 @@ impl<T, S: Ord> Mailbox<T, S> {
         true
     }
 
-    /// The next item, if there is one.
+    /// Returns the next item without waiting.
     pub(crate) fn try_take(&self) -> Option<T> {
         let mut inner = self.lock();
         if inner.closed { None } else { inner.next() }
     }
 
-    /// Waits for the next item, at most until then.
+    /// Waits for the next item, or until the deadline.
     pub(crate) fn take(&self, until: Option<Instant>) -> Taken<T> {
         let mut inner = self.lock();
         loop {
@@ -184,7 +193,7 @@ impl<T, S: Ord> Mailbox<T, S> {
         }
     }
 
-    /// Nothing is taken or handed in any more.
+    /// Discards all items, refuses new items, and wakes all waiting threads.
     pub(crate) fn close(&self) {
         let mut inner = self.lock();
         inner.closed = true;
@@ -193,8 +202,8 @@ impl<T, S: Ord> Mailbox<T, S> {
         self.available.notify_all();
     }
 
-    /// Drops the offered items that are not wanted any more, if all lines together hold more than so many bytes. Frees the memory
-    /// that lines have kept from longer times.
+    /// Drops the unwanted offered items if all queues together exceed `tolerated` bytes. Also frees the spare
+    /// capacity of the queues.
     pub(crate) fn sweep(&self, tolerated: usize, is_wanted: impl Fn(&T) -> bool) {
         let mut inner = self.lock();
         let total: usize = inner.queues.values().map(|queue| queue.bytes).sum();
@@ -209,17 +218,16 @@ impl<T, S: Ord> Mailbox<T, S> {
         }
     }
 
-    /// Whether half of a sender's line is free.
+    /// Returns whether at least half of a sender's queue is free.
     pub(crate) fn is_half_free(&self, from: &S) -> bool {
         self.lock().queues.get(from).is_none_or(|queue| queue.bytes <= QUEUE_BYTES_MAX / 2)
     }
 
-    /// Whether nothing is taken any more.
     pub(crate) fn is_closed(&self) -> bool {
         self.lock().closed
     }
 
-    /// How many items wait.
+    /// Returns the number of queued items.
     pub(crate) fn depth(&self) -> usize {
         let inner = self.lock();
         inner.internal.len() + inner.queues.values().map(|queue| queue.waiting.len()).sum::<usize>()
@@ -235,7 +243,7 @@ mod tests {
     const HONEST: Sender = Some(Fixed([2; 32]));
 
     fn mailbox<T>() -> Mailbox<T> {
-        Mailbox::new(IntCounter::new("refused", "What found no room").unwrap())
+        Mailbox::new(IntCounter::new("refused", "Refused items").unwrap())
     }
 
     fn all<T, S: Ord>(mailbox: &Mailbox<T, S>) -> Vec<T> {
@@ -304,7 +312,7 @@ mod tests {
                     back.send(number);
                 }
             });
-            // Each waits for the other in every round.
+            // The two threads wait for each other in every round.
             let round = |number: &u32| {
                 if number.is_multiple_of(2) {
                     there.send(*number);

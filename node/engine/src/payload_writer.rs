@@ -1,6 +1,7 @@
-//! The one writer of the payload store: what arrives together is written and synced together.
+//! The `payload_writer` thread, the only writer of the payload store.
 //!
-//! **Promise**: whoever waits for something to be on disk hears so after the sync, never before.
+//! Queued blocks, batches and certificates share one write and one sync. The threads that wait for a write
+//! are notified only after the sync.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -15,12 +16,13 @@ use crate::mailbox::Taken;
 use crate::messages::{ApplyMsg, PayloadWrite};
 use crate::shared::Shared;
 
-/// 16 MiB in one write: a full block's batches; then whoever waits is told.
+/// A write stops growing at 16 MiB, the batches of one full block, which bounds the delay of the waiting
+/// threads.
 const WRITE_BYTES: usize = 16 * 1024 * 1024;
-/// 1,024 heights arrive in one period: what is pruned goes by whole periods.
+/// A period spans 1,024 heights. Pruning removes whole periods.
 const PERIOD_HEIGHTS: u64 = 1024;
 
-/// The period in which something arrives while this height is the newest.
+/// Returns the period for payload that arrives while `height` is the newest applied height.
 pub(crate) fn period_of(height: Height) -> Period {
     Period(u32::try_from(height.get() / PERIOD_HEIGHTS).unwrap_or(u32::MAX))
 }
@@ -30,7 +32,7 @@ pub(crate) fn first_height_of(period: Period) -> Height {
     Height::new(u64::from(period.0).saturating_mul(PERIOD_HEIGHTS))
 }
 
-/// What is written, and who is told.
+/// An encoded row of the payload store.
 enum Row {
     Block(BlockId, Vec<u8>),
     Batch(BatchId, Arc<[u8]>),
@@ -56,7 +58,7 @@ impl Row {
     }
 }
 
-/// Writes until the end.
+/// Runs the thread until the engine stops.
 pub(crate) fn run(shared: &Shared) {
     while let Taken::Item(first) = shared.payload_writer.take(None) {
         let mut expired = Vec::new();
@@ -85,7 +87,8 @@ fn rows(write: PayloadWrite, expired: &mut Vec<BatchId>) -> Vec<Row> {
         PayloadWrite::Block(block) => vec![Row::Block(block.header.id(), encode_canonical(&*block))],
         PayloadWrite::Batch(id, bytes) => vec![Row::Batch(id, bytes)],
         PayloadWrite::Certificate(certified, epoch_change) => {
-            // The epoch change goes first in the same write: an epoch is entered with both or neither.
+            // The epoch change and its certificate share one atomic write, so a restart finds both or
+            // neither.
             let epoch_change = epoch_change.map(|epoch_change| {
                 Row::EpochChange(epoch_change.decision.epoch, encode_canonical(&*epoch_change))
             });

@@ -1,4 +1,4 @@
-//! A node without its state, but with payload, begins again at the genesis.
+//! A node that lost its state store but kept its payload store replays the chain from the genesis.
 
 #![allow(clippy::unwrap_used, reason = "a test")]
 
@@ -26,7 +26,8 @@ async fn lost_state_is_rebuilt_across_an_epoch_change_and_a_restart() {
 
     cluster.stop_node(3);
     cluster.lose_state(3);
-    // Alone it comes as far as its own blocks lead: there it is ended once more, below its certificates and epoch changes.
+    // The isolated node replays only some blocks. The test restarts it at a height below its stored
+    // certificates and epoch changes.
     cluster.set_isolated(3, true);
     cluster.start_node(3);
     let status = cluster.node(3).handle().status.clone();

@@ -1,4 +1,4 @@
-//! The layers of a configuration, laid over each other.
+//! Merges file, environment and flags into one configuration, and writes configuration files.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -12,24 +12,24 @@ use super::settings::{Config, KEYS};
 use super::value::{Origin, Values};
 use crate::setup::SetupError;
 
-/// Variables of the environment that are settings begin like this and have two more underscores between section and key.
+/// The prefix of environment variables, which have the form `CYBERMESH_<SECTION>__<KEY>`.
 const PREFIX: &str = "CYBERMESH_";
-/// Other names under which some settings are known; weaker than their own.
+/// Alternative environment variables for some settings. The regular variable overrides its alias.
 const ALIASES: &[(&str, &str)] = &[("QUORUM_SIZE", "chain.quorum"), ("LOG_LEVEL", "log.level")];
-/// 1 MiB: hundreds of peers take less than a tenth of it.
+/// The file may have 1 MiB, ten times more than hundreds of peers need.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
 
 impl Config {
-    /// The configuration of a home, as this process is told: its file, the environment, and these flags.
+    /// Loads the configuration from a file, the environment of the process, and `flags`.
     pub fn load(file: &Path, flags: &[(String, String)]) -> Result<Self, SetupError> {
         let size = std::fs::metadata(file).map_err(|error| SetupError::file(file, &error))?.len();
         if size > FILE_BYTES_MAX {
-            let what = format!("{} is no configuration", file.display());
-            return Err(SetupError::new(Code::ConfigField, what, format!("it has {size} bytes")));
+            let what = format!("{} is too large", file.display());
+            return Err(SetupError::new(Code::ConfigField, what, format!("the file has {size} bytes")));
         }
         let text = std::fs::read_to_string(file).map_err(|error| SetupError::file(file, &error))?;
         let variables = std::env::vars_os().filter_map(|(name, value)| {
-            // What is not even text is no value of any setting; its name still counts.
+            // A value that is not UTF-8 becomes a placeholder, so the variable is not silently ignored.
             Some((name.into_string().ok()?, value.into_string().unwrap_or_else(|_| "\u{fffd}".into())))
         });
         let config = Self::layered(&text, variables, flags)?;
@@ -52,7 +52,7 @@ impl Config {
         ))
     }
 
-    /// The same from given layers: a file's text, variables, flags.
+    /// Builds the configuration from the text of a file, environment variables and flags.
     pub fn layered(
         file: &str,
         variables: impl IntoIterator<Item = (String, String)>,
@@ -108,10 +108,10 @@ struct Assignment {
 
 fn file_assignments(text: &str) -> Result<Vec<Assignment>, SetupError> {
     let table: Table = text.parse().map_err(|error: toml::de::Error| {
-        // The library's own text shows the line, and with it whatever somebody put there.
+        // The parser's own message quotes the line, which may contain a secret.
         let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
         let line = before.matches('\n').count() + 1;
-        SetupError::new(Code::ConfigField, format!("config.toml, line {line}"), "this is no TOML")
+        SetupError::new(Code::ConfigField, format!("config.toml, line {line}"), "invalid TOML")
     })?;
     let mut assignments = Vec::new();
     for (section, value) in table {
@@ -148,12 +148,13 @@ fn unknown(name: &str, written: &str) -> SetupError {
         Some(known) => format!("did you mean {known}?"),
         None => "`cybermesh config show` lists all settings".to_owned(),
     };
-    // A name that is too long may be a value in the wrong place.
+    // The name is truncated, because a long name may be a misplaced value.
     let written: String = written.chars().take(80).collect();
-    SetupError::new(Code::ConfigField, format!("{written} is no setting"), note)
+    SetupError::new(Code::ConfigField, format!("{written} is not a setting"), note)
 }
 
-/// A value of a file as a variable would spell it; `None` for what no setting takes.
+/// Converts a TOML value to the syntax of environment variables. Returns `None` for types that no setting
+/// uses.
 fn as_text(value: &Value) -> Option<String> {
     match value {
         Value::String(text) => Some(text.clone()),
@@ -180,7 +181,7 @@ pub(crate) fn file_text(settings: &[(String, String)]) -> Result<String, SetupEr
         String::from("# Settings of a CyberMesh node; `cybermesh config show` lists all of them.\n");
     let mut section = "";
     for key in KEYS {
-        // The last one given counts.
+        // The last value of a repeated setting wins.
         let Some((_, value)) = settings.iter().rev().find(|(name, _)| name == key.name) else {
             continue;
         };

@@ -1,14 +1,17 @@
-//! The configuration of a node: every key has a type, a default and one meaning.
+//! The configuration of a node. Every key has a type and a default.
 //!
-//! **Layers**, each stronger than the next: flags (`--set network.listen=…`), variables of the environment
-//! (`CYBERMESH_NETWORK__LISTEN`), `config.toml`, defaults. [`Config::origin`] says which one gave a value.
+//! **Layers**, from highest to lowest precedence: flags (`--set network.listen=…`), environment variables
+//! (`CYBERMESH_NETWORK__LISTEN`), `config.toml`, defaults. [`Config::origin`] returns the layer that set a
+//! value.
 //!
-//! **Refuses**: a key that is not known, with the nearest one that is; a value that is not of its form; anything that
-//! is no whole TOML. A refusal names the key and never repeats the value.
+//! **Errors**: loading fails on invalid TOML, an invalid value, a renamed key or an unknown key. For an
+//! unknown key, the error suggests the most similar known key. An error names the key and never repeats the
+//! value.
 //!
-//! **Secrets** are not in the configuration: a key that ends in `_file` names the file that holds one.
+//! **Secrets** are not part of the configuration. A key that ends in `_file` names the file that contains the
+//! secret.
 //!
-//! `docs/configuration.md` shows every key; a test holds it to [`Config::example`].
+//! `docs/configuration.md` lists every key, and a test compares the list with [`Config::example`].
 
 mod layers;
 mod nearest;

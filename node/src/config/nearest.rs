@@ -1,9 +1,10 @@
-//! Which known name somebody meant who wrote another one.
+//! Suggests a known name for a misspelled name.
 
-/// 40 letters: no key is longer; what is longer resembles none.
+/// Input longer than 40 bytes gets no suggestion, because no key is that long.
 const LENGTH_MAX: usize = 40;
 
-/// The known name that takes the fewest changes of a letter, if they are few enough to mean it.
+/// Returns the known name with the smallest edit distance, if the distance is at most a third of that name's
+/// length.
 pub(crate) fn nearest<'a>(written: &str, known: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     if written.len() > LENGTH_MAX {
         return None;
@@ -12,7 +13,7 @@ pub(crate) fn nearest<'a>(written: &str, known: impl Iterator<Item = &'a str>) -
     candidates.min().filter(|(edit_distance, name)| *edit_distance <= name.len() / 3).map(|(_, name)| name)
 }
 
-/// How many letters are to be put in, left out or exchanged to make one text the other.
+/// Returns the Levenshtein distance between two strings.
 fn edit_distance(from: &str, to: &str) -> usize {
     let to: Vec<char> = to.chars().collect();
     let mut row: Vec<usize> = (0..=to.len()).collect();

@@ -1,4 +1,4 @@
-//! The table of settings as a JSON Schema, for editors and for machines that write configurations.
+//! The JSON Schema of the settings, for editors and for tools that generate configurations.
 
 use serde_json::{Map, Value, json};
 
@@ -6,7 +6,7 @@ use super::settings::{Config, KEYS};
 use super::value::Key;
 
 impl Config {
-    /// What a `config.toml` may hold.
+    /// Returns the JSON Schema of `config.toml`.
     #[must_use]
     pub fn schema() -> Value {
         let mut sections = Map::new();
@@ -33,7 +33,7 @@ fn property(key: &Key) -> Value {
     let mut property = (key.form.schema)();
     let meaning: Vec<_> = key.meaning.lines().map(str::trim).collect();
     property["description"] = format!("{} Takes {}.", meaning.join(" "), (key.form.description)()).into();
-    // The default is written as TOML, which knows the type.
+    // Parsing the default as TOML gives it the right JSON type.
     let default = format!("is = {}", (key.form.toml)(key.default)).parse::<toml::Table>();
     if let Some(default) =
         default.ok().filter(|_| !key.default.is_empty()).and_then(|mut one| one.remove("is"))

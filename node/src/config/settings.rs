@@ -1,4 +1,5 @@
-//! The table of all settings: the one place that names them. Types, defaults, documentation and example follow from it.
+//! The table of all settings. Types, defaults, documentation and the example file are generated from this
+//! table.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -24,7 +25,7 @@ macro_rules! settings {
         #[derive(Clone, PartialEq, Eq, Debug)]
         pub struct $Section { $($(#[doc = $doc])+ pub $key: $type,)+ })+
 
-        /// Every key there is, in the order of its section.
+        /// All keys, grouped by section.
         pub const KEYS: &[Key] = &[$($(Key {
             section: stringify!($section),
             name: concat!(stringify!($section), ".", stringify!($key)),
@@ -49,115 +50,123 @@ macro_rules! settings {
 settings! {
     /// The chain that the node belongs to.
     chain: Chain {
-        /// The genesis hash that this node trusts. `genesis.cbor` must have it.
+        /// The genesis hash that this node trusts. `genesis.cbor` must match the hash.
         genesis: Option<ChainId> = "";
-        /// The number of validators that decide. Needless: it follows from their number, and any other is refused.
+        /// The expected quorum size, as an optional check. The node refuses a size that does not fit the
+        /// number of validators.
         quorum: Option<Bounded<1, 128>> = "";
     }
     /// The node's own keys.
     keys: Keys {
-        /// The key file, from the home's folder.
+        /// The key file, relative to the home.
         file: PathBuf = "keys/validator.key";
-        /// A file whose first line is the passphrase of the key file, if that is sealed.
+        /// A file whose first line is the passphrase of an encrypted key file.
         passphrase_file: Option<PathBuf> = "";
     }
     /// Links to the other validators.
     network: Network {
-        /// Where peers reach this node.
+        /// The listen address for peers.
         listen: SocketAddr = "127.0.0.1:7400";
-        /// Where this node reaches the others: name in the genesis, or network key, = host and port.
+        /// The `host:port` of each peer, by its name in the genesis or by its network key.
         peers: Peers = "";
-        /// Network keys of peers that may listen without being validators.
+        /// The network keys of peers that may connect without being validators.
         observers: Vec<Hex32> = "";
         /// Refuse links whose key exchange is not post-quantum.
         require_post_quantum: bool = "true";
     }
-    /// The API for clients (gRPC). Any address but loopback needs all three files.
+    /// The gRPC API. An address other than loopback requires all three TLS files.
     api: Api {
-        /// Where clients reach this node.
+        /// The listen address of the gRPC API.
         listen: SocketAddr = "127.0.0.1:7401";
         /// Certificate chain of the API (PEM).
         tls_certificate: Option<PathBuf> = "";
         /// Private key of that certificate (PEM).
         tls_key: Option<PathBuf> = "";
-        /// The authority whose certificates clients must show (PEM).
+        /// The certificate authority that must have issued the certificates of clients (PEM).
         client_ca: Option<PathBuf> = "";
     }
-    /// The same answers over HTTP, and streams of what happens. Files of TLS are those of the API.
+    /// The HTTP API and its event streams. HTTP uses the TLS files of the gRPC API.
     http: Http {
-        /// Where clients reach it.
+        /// The listen address of the HTTP API.
         listen: SocketAddr = "127.0.0.1:7402";
     }
     /// Apache Kafka, on chains whose genesis names it as their bus.
     kafka: Kafka {
-        /// Where brokers are reached; one is enough to find the others.
+        /// The bootstrap brokers. One broker is enough to discover the others.
         brokers: Vec<Host> = "";
-        /// Further settings by the names of librdkafka, security above all: `security.protocol`, `sasl.username`, `ssl.ca.location`.
+        /// Additional librdkafka properties, such as `security.protocol`, `sasl.username` and
+        /// `ssl.ca.location`.
         client: Pairs = "";
-        /// A file whose first line is the password of SASL.
+        /// A file whose first line is the SASL password.
         password_file: Option<PathBuf> = "";
         /// A file whose first line is the passphrase of the client's private key.
         key_password_file: Option<PathBuf> = "";
-        /// Other secrets of the client: the name of librdkafka = a file whose first line is the value.
+        /// Other secret librdkafka properties. Each property maps to a file whose first line is the value.
         secret_files: Pairs = "";
     }
-    /// Metrics and health, for machines of the operator only: no access control.
+    /// The port for metrics and health probes. The port has no access control, so only the operator's
+    /// machines should reach it.
     admin: Admin {
-        /// Where `/metrics`, `/livez` and `/readyz` are.
+        /// The listen address for `/metrics`, `/livez` and `/readyz`.
         listen: SocketAddr = "127.0.0.1:7403";
     }
-    /// What the node says of itself, on standard error.
+    /// The log on standard error.
     log: Log {
-        /// `error`, `warn`, `info`, `debug`, `trace` or `off`; of libraries errors only, unless they are named: `info,libp2p=warn`.
+        /// The level: `error`, `warn`, `info`, `debug`, `trace` or `off`.
+        /// Libraries log only errors unless they are named, as in `info,libp2p=warn`.
         level: Levels = "info";
-        /// `json`, or `text` for people.
+        /// The format: `json`, or human-readable `text`.
         format: LogFormat = "json";
-        /// A file that keeps what peers say about agreement, byte by byte, for tests of whole clusters.
+        /// A file that records the raw consensus messages of peers, for cluster tests.
         capture: Option<PathBuf> = "";
     }
     /// The log of refused connections, `data/audit`.
     audit: Audit {
-        /// Size at which the log of refused connections begins a new file, in MiB.
+        /// The size at which the audit log is rotated, in MiB.
         file_mib: Bounded<1, 4_096> = "16";
-        /// How many full files of that log are kept; older ones are deleted.
+        /// The number of rotated audit files to keep. Older files are deleted.
         files_kept: Bounded<1, 256> = "8";
     }
     /// Memory of the stores.
     storage: Storage {
-        /// Cache of the tables of all stores together, in MiB; the tree of the state may have three quarters as much again.
+        /// The block cache that all stores share, in MiB. The state tree may use an additional 75 % of this
+        /// size.
         cache_mib: Bounded<8, 65_536> = "64";
-        /// Rows not written to tables yet, in MiB for each store.
+        /// The write buffer of each store, in MiB.
         buffer_mib: Bounded<2, 4_096> = "32";
     }
-    /// Times of agreement. None of them can make it unsafe; they should be alike on all nodes.
+    /// The timing of consensus. No value can break safety, but all nodes should use the same values.
     core: Core {
-        /// The most a view takes from the moment that work waits, in ms, before it is given up.
+        /// The base timeout of a view, counted from the moment that payload is pending, in ms.
         base_ms: Bounded<50, 60_000> = "400";
-        /// The most a view takes when nothing waits, in ms: more than `idle_block_ms` and `settling_block_ms` together.
+        /// The timeout of an idle view, in ms. The value must exceed `idle_block_ms` plus
+        /// `settling_block_ms`.
         base_idle_ms: Bounded<100, 600_000> = "15000";
-        /// The most a view ever takes, in ms: above the worst fetch and check of a full block.
+        /// The longest timeout of a view, in ms. The value must exceed the worst time to fetch and check a
+        /// full block.
         timeout_max_ms: Bounded<1_000, 600_000> = "20000";
-        /// When a leader proposes an empty block although nothing waits for one, in ms.
+        /// The delay after which an idle leader proposes an empty block, in ms.
         idle_block_ms: Bounded<10, 60_000> = "10000";
-        /// The same until everything that was submitted is decided, certified and published, in ms.
+        /// The delay of empty blocks while submitted items are not yet decided, certified and published, in
+        /// ms.
         settling_block_ms: Bounded<10, 60_000> = "1000";
-        /// Pause between sending a timeout or an attestation again, in ms.
+        /// The interval at which timeouts and attestations are resent, in ms.
         resend_ms: Bounded<10, 60_000> = "250";
-        /// Pause between heartbeats, in ms.
+        /// The interval between heartbeats, in ms.
         heartbeat_ms: Bounded<10, 60_000> = "1000";
-        /// How many threads check the signatures of batches.
+        /// The number of threads that verify batches.
         workers: Bounded<1, 64> = "1";
     }
 }
 
 impl Config {
-    /// Which layer gave the value of a key.
+    /// Returns the layer that set the value of a key.
     #[must_use]
     pub fn origin(&self, name: &str) -> Origin {
         self.values.origin(name)
     }
 
-    /// The value of a key as text, as a variable of the environment would give it; empty for none.
+    /// Returns the value of a key in the syntax of environment variables. An unset value is empty.
     #[must_use]
     pub fn text(&self, key: &Key) -> String {
         self.values.text(key.name).unwrap_or(key.default).to_owned()
@@ -165,7 +174,7 @@ impl Config {
 }
 
 impl Core {
-    /// The same as the core takes them; `anchor_lag` is the genesis's.
+    /// Converts the settings for the consensus core. `anchor_lag` comes from the genesis.
     #[must_use]
     pub fn consensus_config(&self, anchor_lag: u32) -> cybermesh_consensus::Config {
         let ms = |number: u64| Duration::from_millis(number);

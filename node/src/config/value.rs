@@ -1,7 +1,7 @@
-//! The types of settings: how each is read from text, and what is said when it is not of its form.
+//! The types of settings, with their parsers and descriptions.
 //!
-//! Whatever the layer, a value comes as text: that of a flag or variable as it is, that of a file in the spelling that a
-//! variable would have. So there is one reader for each type.
+//! Every layer supplies its values as text in the syntax of environment variables, so each type needs only
+//! one parser.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -15,18 +15,18 @@ use crate::setup::SetupError;
 
 /// A type that a setting can have.
 pub trait Setting: Sized {
-    /// What a value looks like, for people.
+    /// Describes the valid values, for error messages.
     fn form() -> String;
 
-    /// Reads a value; `None` when it is not of the form.
+    /// Parses a value. Returns `None` if the text is invalid.
     fn parse(text: &str) -> Option<Self>;
 
-    /// A text of the form as it stands in a TOML file.
+    /// Converts the text of a valid value to TOML syntax.
     fn toml(text: &str) -> String {
         quoted(text)
     }
 
-    /// The same for programs, as a JSON Schema.
+    /// Describes the valid values as a JSON Schema.
     fn schema() -> Value {
         json!({ "type": "string" })
     }
@@ -44,34 +44,34 @@ pub struct Form {
 }
 
 impl Form {
-    /// That of a type.
+    /// Returns the description of `T`.
     #[must_use]
     pub const fn of<T: Setting>() -> Self {
         Self { description: T::form, toml: T::toml, schema: T::schema }
     }
 }
 
-/// A setting as the table has it.
+/// An entry in the table of settings.
 #[derive(Clone, Copy, Debug)]
 pub struct Key {
-    /// Its section.
+    /// The section of the setting.
     pub section: &'static str,
-    /// Section and key.
+    /// The full name, `section.key`.
     pub name: &'static str,
-    /// What it means, one sentence a line.
+    /// The documentation of the setting.
     pub meaning: &'static str,
-    /// Its default as text; empty for none.
+    /// The default as text, or an empty string if the setting has no default.
     pub default: &'static str,
-    /// What its values look like.
+    /// The description of the setting's type.
     pub form: Form,
 }
 
-/// A whole number between two bounds.
+/// An integer in `MIN..=MAX`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Bounded<const MIN: u64, const MAX: u64>(u64);
 
 impl<const MIN: u64, const MAX: u64> Bounded<MIN, MAX> {
-    /// The number.
+    /// Returns the integer.
     #[must_use]
     pub const fn get(self) -> u64 {
         self.0
@@ -94,16 +94,16 @@ pub struct Pairs(pub BTreeMap<String, String>);
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Peers(pub BTreeMap<String, String>);
 
-/// How much is logged: of all parts, and of single ones.
+/// The default log level, and the levels of individual modules.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Levels {
-    /// Of all that are not named.
+    /// The level of modules without their own level.
     pub all: LevelFilter,
-    /// By the beginning of a module's path.
+    /// The levels by prefix of the module path.
     pub parts: Vec<(String, LevelFilter)>,
 }
 
-/// How a log line looks.
+/// The format of log lines.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum LogFormat {
     /// One JSON object.
@@ -160,7 +160,7 @@ impl Setting for SocketAddr {
 
 impl Setting for PathBuf {
     fn form() -> String {
-        "the path of a file; a relative one begins at the home".into()
+        "a file path, absolute or relative to the home".into()
     }
 
     fn parse(text: &str) -> Option<Self> {
@@ -188,7 +188,7 @@ impl Setting for Hex32 {
     }
 }
 
-/// Empty text is no value.
+/// An empty string means `None`.
 impl<T: Setting> Setting for Option<T> {
     fn form() -> String {
         T::form()
@@ -207,7 +207,7 @@ impl<T: Setting> Setting for Option<T> {
     }
 }
 
-/// With commas between the values.
+/// Commas separate the values.
 impl<T: Setting> Setting for Vec<T> {
     fn form() -> String {
         format!("a list, each {}", T::form())
@@ -315,7 +315,8 @@ impl Setting for LogFormat {
     }
 }
 
-/// Words only: the library's reader also takes numbers, and whatever it does not know for the name of a part.
+/// Parses the name of a level. The library's parser would also accept numbers, and would treat a typo as a
+/// module name.
 fn level(word: &str) -> Option<LevelFilter> {
     match word.trim().to_ascii_lowercase().as_str() {
         "off" => Some(LevelFilter::OFF),
@@ -336,16 +337,16 @@ fn quoted(text: &str) -> String {
     toml::Value::String(text.to_owned()).to_string()
 }
 
-/// Which layer gave a value.
+/// The layer that set a value.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Origin {
-    /// Nobody: it is the default.
+    /// The built-in default.
     Default,
-    /// The file.
+    /// The file `config.toml`.
     File,
-    /// This variable of the environment.
+    /// The environment variable with this name.
     Environment(String),
-    /// A flag.
+    /// A `--set` flag.
     Flag,
 }
 
@@ -359,7 +360,7 @@ impl Origin {
     }
 }
 
-/// The texts of all layers, the strongest for each key.
+/// The unparsed value of each key, from the layer with the highest precedence.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Values(pub(super) BTreeMap<&'static str, (String, Origin)>);
 
@@ -367,7 +368,7 @@ impl Values {
     pub(super) fn read<T: Setting>(&self, name: &'static str, default: &str) -> Result<T, SetupError> {
         T::parse(self.text(name).unwrap_or(default)).ok_or_else(|| {
             let what = format!("{} has an invalid value", self.origin(name).spelling(name));
-            SetupError::new(Code::ConfigField, what, format!("it takes {}", T::form()))
+            SetupError::new(Code::ConfigField, what, format!("expected {}", T::form()))
         })
     }
 

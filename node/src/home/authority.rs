@@ -1,12 +1,14 @@
-//! The authority of a cluster's API: whoever shows a certificate of it is let in, or is taken for a node.
+//! The certificate authority (CA) of a cluster's API. Nodes and clients trust every certificate that it
+//! issues.
 //!
 //! ```text
-//!   ca.key      its private key, mode 0600, sealed if there is a passphrase; it belongs offline
-//!   ca.crt      its certificate, which everybody may have
+//!   ca.key      the private key, mode 0600, encrypted if a passphrase is given; keep it offline
+//!   ca.crt      the public certificate
 //! ```
 //!
-//! What it issues is a folder of its own, in which [`TlsSettings::in_directory`] finds certificate, key and authority. Those of nodes and
-//! those of clients do not pass for each other. All are PEM files with ECDSA keys, which browsers and other tools take.
+//! Each issued certificate gets its own directory, in which [`TlsSettings::in_directory`] finds the
+//! certificate, its key and the CA certificate. A client certificate is not valid for a node, and vice versa.
+//! All files are PEM with ECDSA keys, which browsers and other tools support.
 
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -28,11 +30,11 @@ use crate::api::TlsSettings;
 use crate::setup::SetupError;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
-/// 10 years: after them everybody needs a new certificate.
+/// The CA is valid for 10 years. All certificates must then be reissued.
 const AUTHORITY_DAYS: u32 = 3650;
-/// 2 years: some systems refuse more than 825 days.
+/// An issued certificate is valid for 2 years, because some systems refuse more than 825 days.
 const ISSUED_DAYS: u32 = 730;
-/// 64 KiB: a key of any algorithm, and a chain of certificates.
+/// A PEM file may have 64 KiB, enough for any key or certificate chain.
 const PEM_BYTES_MAX: usize = 64 * 1024;
 
 /// An authority that can issue certificates.
@@ -42,14 +44,18 @@ pub struct Authority {
 }
 
 impl Authority {
-    /// Makes a new one; its certificate goes beside its key.
-    pub(super) fn make(key_file: &Path, network: &str, seal: &KeyProtection) -> Result<Self, SetupError> {
+    /// Creates a CA, and writes its certificate next to its key.
+    pub(super) fn make(
+        key_file: &Path,
+        network: &str,
+        protection: &KeyProtection,
+    ) -> Result<Self, SetupError> {
         let key = KeyPair::generate().map_err(failed)?;
         let mut params = certificate_params(AUTHORITY_DAYS, &format!("{network} authority"), Vec::new())?;
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
         let certificate = params.self_signed(&key).map_err(failed)?.pem();
-        let private = match seal {
+        let private = match protection {
             KeyProtection::Unencrypted => key.serialize_pem(),
             KeyProtection::Passphrase { text, .. } => {
                 encrypt_block(key.serialized_der(), text).map_err(|error| SetupError::key(key_file, error))?
@@ -60,7 +66,7 @@ impl Authority {
         Ok(Self { issuer: Issuer::new(params, key), certificate })
     }
 
-    /// Opens one by its key. The passphrase is asked for only if there is a seal.
+    /// Opens a CA from its key file. Calls `passphrase` only if the key is encrypted.
     pub fn open<E: From<SetupError>>(
         key_file: &Path,
         passphrase: impl FnOnce() -> Result<String, E>,
@@ -75,7 +81,7 @@ impl Authority {
             KeyPair::from_pem(&text)
         };
         let malformed = |_| {
-            let refusal = Refusal::new(Code::KeyFileFormat, "it is no private key of an authority");
+            let refusal = Refusal::new(Code::KeyFileFormat, "the file is not the private key of a CA");
             SetupError::key(key_file, refusal.into())
         };
         Ok(Self::of(key.map_err(malformed)?, &key_file.with_extension("crt"))?)
@@ -87,12 +93,17 @@ impl Authority {
         let same_key = pem.parse_x509().map_err(failed)?.public_key().raw == key.subject_public_key_info();
         if !same_key {
             let what = format!("{} is the certificate of another key", certificate_file.display());
-            return Err(SetupError::new(Code::ConfigHome, what, "both files of an authority go together"));
+            return Err(SetupError::new(
+                Code::ConfigHome,
+                what,
+                "the key and the certificate of a CA must match",
+            ));
         }
         Ok(Self { issuer: Issuer::from_ca_cert_pem(&certificate, key).map_err(failed)?, certificate })
     }
 
-    /// Makes a folder with a certificate: for a node that clients reach at these hosts; without hosts, for a client.
+    /// Issues a certificate into a new directory: a node certificate for `hosts`, or a client certificate if
+    /// `hosts` is empty.
     pub fn issue(&self, folder: &Path, name: &str, hosts: &[String]) -> Result<(), SetupError> {
         let key = KeyPair::generate().map_err(failed)?;
         let mut params = certificate_params(ISSUED_DAYS, name, hosts.to_vec())?;
@@ -111,11 +122,12 @@ impl Authority {
     }
 }
 
-/// A certificate from yesterday on, for clocks that are behind.
+/// Returns the parameters of a certificate. The validity begins one day ago, to tolerate clocks that are
+/// behind.
 fn certificate_params(days: u32, name: &str, hosts: Vec<String>) -> Result<CertificateParams, SetupError> {
     if let Some(wrong) = hosts.iter().find(|host| ServerName::try_from(host.as_str()).is_err()) {
         let note = "a host is a name or an IP address, without a port";
-        return Err(SetupError::new(Code::ConfigField, format!("{wrong} is no host"), note));
+        return Err(SetupError::new(Code::ConfigField, format!("{wrong} is not a valid host"), note));
     }
     let mut params = CertificateParams::new(hosts).map_err(failed)?;
     params.distinguished_name = DistinguishedName::new();
@@ -130,10 +142,10 @@ fn certificate_params(days: u32, name: &str, hosts: Vec<String>) -> Result<Certi
 fn read_text(file: &Path) -> Result<String, SetupError> {
     let text = String::from_utf8(layout::read(file, PEM_BYTES_MAX)?);
     text.map_err(|_| {
-        SetupError::new(Code::ConfigHome, format!("{} is no PEM", file.display()), "it is no text")
+        SetupError::new(Code::ConfigHome, format!("{} is not a PEM file", file.display()), "invalid UTF-8")
     })
 }
 
 fn failed(cause: impl std::fmt::Display) -> SetupError {
-    SetupError::new(Code::ConfigHome, "no certificate can be made", cause.to_string())
+    SetupError::new(Code::ConfigHome, "cannot create a certificate", cause.to_string())
 }

@@ -1,16 +1,16 @@
-//! Making a cluster: the keys of everybody, one genesis, one home for each validator.
+//! Creates a cluster: all keys, the genesis, and a home for each validator.
 //!
 //! ```text
 //!   FOLDER/genesis.cbor
-//!   FOLDER/node-1/ …                homes; each goes to its machine
-//!   FOLDER/administrators/ …        offline keys: take them away from here
-//!   FOLDER/producers/ …             keys of the first producers
+//!   FOLDER/node-1/ …                the homes; copy each to its machine
+//!   FOLDER/administrators/ …        administrator keys; move them offline
+//!   FOLDER/producers/ …             keys of the initial producers
 //!   FOLDER/operator.key             signs rules and verdicts, if the plan has an operator
-//!   FOLDER/client/ …                the certificate of clients, where nodes serve other machines than their own;
-//!                                   administrators/ca.key can make more
+//!   FOLDER/client/ …                a client certificate, if nodes serve remote clients;
+//!                                   administrators/ca.key can issue more
 //! ```
 //!
-//! **Promise**: the genesis passed every rule before anything is called a home; what fails leaves nothing behind.
+//! The genesis is validated before it is written to any home. A failure leaves no files behind.
 
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -32,10 +32,11 @@ use super::make::{HomePlan, in_new_folder, new_keys, write_home};
 use super::plan::{Cluster, ClusterPlan, CreatedNode, NodePlan, ProducerPlan};
 use crate::setup::SetupError;
 
-/// 64 validators: with more, events are half as large, so that a batch of each fits a block.
+/// Above 64 validators the event size limit is halved, so that a block can contain one batch of each
+/// validator.
 const LARGE_SET: usize = 64;
 
-/// With the keys of administrators, which are taken away, too.
+/// The CA key is stored with the administrator keys, because it also belongs offline.
 const AUTHORITY: &str = "administrators/ca.key";
 const CLIENT: &str = "client";
 /// The operator's key file in a cluster's folder.
@@ -63,10 +64,9 @@ fn make(folder: &Path, plan: &ClusterPlan) -> Result<Cluster, SetupError> {
     };
     let producers = plan.producers.iter().map(producer).collect::<Result<Vec<_>, SetupError>>()?;
     let producers = keys_of(folder, plan, producers.into_iter())?;
-    let validators =
-        ValidatorSet::new(validators).ok_or_else(|| invalid_genesis("more validators than any chain has"))?;
+    let validators = ValidatorSet::new(validators).ok_or_else(|| invalid_genesis("too many validators"))?;
     let genesis = genesis(plan, validators, &administrators, &producers, operator(folder, plan)?)?;
-    let refused = |refusal| SetupError { what: "this makes no sound genesis".into(), refusal };
+    let refused = |refusal| SetupError { what: "the genesis would be invalid".into(), refusal };
     let genesis = TrustedGenesis::from_local(genesis, &Fast).map_err(refused)?;
     let bytes = encode_canonical(genesis.genesis());
     let peers: Vec<_> = plan.nodes.iter().map(|node| (node.name.clone(), node.address.clone())).collect();
@@ -88,7 +88,7 @@ fn make(folder: &Path, plan: &ClusterPlan) -> Result<Cluster, SetupError> {
     Ok(Cluster { genesis, nodes, administrators, producers, client })
 }
 
-/// Certificates for the nodes that serve other machines than their own, and one for clients.
+/// Issues certificates for the nodes that serve remote clients, and one client certificate.
 fn certify(folder: &Path, plan: &ClusterPlan) -> Result<Option<PathBuf>, SetupError> {
     let serving: Vec<_> = plan.nodes.iter().filter(|node| node.serves_others()).collect();
     if serving.is_empty() {
@@ -133,8 +133,7 @@ fn genesis(
     operator: Option<RegisteredKey>,
 ) -> Result<Genesis, SetupError> {
     let mut nonce = [0; 32];
-    getrandom::fill(&mut nonce)
-        .map_err(|error| invalid_genesis(&format!("the system gives no randomness: {error}")))?;
+    getrandom::fill(&mut nonce).map_err(|error| invalid_genesis(&format!("getrandom failed: {error}")))?;
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros();
     let mut registry = producers
         .iter()
@@ -172,7 +171,7 @@ fn genesis(
     })
 }
 
-/// Commits and epochs have one partition: they are one sequence each.
+/// Returns the outbound topics. Commits and epochs get one partition each, because they are totally ordered.
 fn topics(partitions: Option<u32>) -> Result<Vec<TopicPartitions>, SetupError> {
     let topic = |(name, partitions): (&str, u32)| {
         let single = ["control.commits.v1", "control.epochs.v1"].contains(&name);
@@ -207,20 +206,19 @@ fn default_limits(n: usize) -> Limits {
     }
 }
 
-/// Names of nodes and producers become names of files before the genesis is checked.
+/// Checks that a name is safe as a file name. Files are created before the genesis, which also checks names,
+/// is validated.
 fn check_file_name(name: &str) -> Result<(), SetupError> {
     let valid = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     if !name.is_empty() && !name.starts_with('.') && name.bytes().all(valid) {
         return Ok(());
     }
-    Err(invalid_genesis("a name of a node or producer has other letters than A-Z, a-z, 0-9, `.`, `_`, `-`"))
+    Err(invalid_genesis("names of nodes and producers may contain only A-Z, a-z, 0-9, `.`, `_` and `-`"))
 }
 
 fn text<const MAX: usize>(value: &str, what: &str) -> Result<Text<MAX>, SetupError> {
     let valid = Text::new(value).filter(|_| !value.is_empty());
-    valid.ok_or_else(|| {
-        invalid_genesis(&format!("{what} is empty, too long or has letters that it may not have"))
-    })
+    valid.ok_or_else(|| invalid_genesis(&format!("{what} is empty, too long or contains invalid characters")))
 }
 
 fn list<T, const MAX: usize>(items: Vec<T>, what: &str) -> Result<List<T, MAX>, SetupError> {
@@ -228,5 +226,5 @@ fn list<T, const MAX: usize>(items: Vec<T>, what: &str) -> Result<List<T, MAX>, 
 }
 
 fn invalid_genesis(note: &str) -> SetupError {
-    SetupError::new(Code::GenesisField, "this makes no genesis", note)
+    SetupError::new(Code::GenesisField, "the genesis would be invalid", note)
 }

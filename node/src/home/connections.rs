@@ -1,4 +1,4 @@
-//! How a node reaches its peers, and who may reach it.
+//! Derives the connection settings of a home: for the peer network, for the TLS of the API, and for Kafka.
 
 use cybermesh_ingest::kafka::Connection;
 use cybermesh_net::{Member, PeerAddress, Settings};
@@ -19,12 +19,12 @@ impl Home {
         self.genesis.genesis().validators.iter().map(Member::from).collect()
     }
 
-    /// What the network starts with.
+    /// Returns the settings of the peer network.
     pub fn network_settings(&self) -> Result<Settings, SetupError> {
         let network = &self.config.network;
         let seed = self.keys.network_seed().ok_or_else(|| {
-            let note = "make them with `cybermesh init`";
-            SetupError::new(Code::ConfigHome, "the keys have no network key", note)
+            let note = "create validator keys with `cybermesh init`";
+            SetupError::new(Code::ConfigHome, "the key file has no network key", note)
         })?;
         Ok(Settings {
             chain: self.genesis.chain(),
@@ -39,7 +39,7 @@ impl Home {
 }
 
 impl Home {
-    /// The files that the settings name; none where the API is open to its own machine alone.
+    /// Returns the configured TLS files of the API, or `None` if the API runs without TLS.
     pub fn tls(&self) -> Result<Option<TlsSettings>, SetupError> {
         let api = &self.config.api;
         match (&api.tls_certificate, &api.tls_key, &api.client_ca) {
@@ -67,15 +67,15 @@ impl Home {
         Ok(())
     }
 
-    /// The certificate that clients see, if the files can be used.
+    /// Validates the TLS files and returns the certificate of the API.
     pub(crate) fn certificate(&self) -> Result<Option<Certificate>, SetupError> {
         let refused = |refusal| SetupError { what: "the API cannot use its certificate".into(), refusal };
         self.tls()?.as_ref().map(TlsSettings::check).transpose().map_err(refused)
     }
 }
 
-/// Settings of the client that hold a secret: those that librdkafka marks as sensitive, except paths, the user name and
-/// public certificates.
+/// The librdkafka properties that contain a secret. The list has all sensitive properties except paths, the
+/// user name and public certificates.
 const SECRETS: [&str; 10] = [
     "sasl.oauthbearer.assertion.private.key.passphrase",
     "sasl.oauthbearer.assertion.private.key.pem",
@@ -89,7 +89,7 @@ const SECRETS: [&str; 10] = [
     "ssl_key",
 ];
 
-/// Settings of the client whose values may be printed.
+/// The librdkafka properties whose values may be printed.
 const PRINTABLE: [&str; 9] = [
     "client.rack",
     "enable.ssl.certificate.verification",
@@ -114,19 +114,19 @@ pub(crate) fn redacted(client: &Pairs) -> String {
 }
 
 impl Home {
-    /// The way to the brokers; none on a chain without a bus.
+    /// Returns the Kafka connection settings, or `None` on a chain without a bus.
     pub fn brokers(&self) -> Result<Option<Connection>, SetupError> {
         let kafka = &self.config.kafka;
         if self.genesis.genesis().bus == Bus::None {
             return Ok(None);
         }
         if kafka.brokers.is_empty() {
-            let note = "the genesis names Apache Kafka as the bus of this chain: say where its brokers are";
+            let note = "this chain uses Apache Kafka as its bus; set the addresses of the brokers";
             return Err(SetupError::new(Code::ConfigField, "kafka.brokers is missing", note));
         }
         let mut more = kafka.client.0.clone();
         if let Some(secret) = SECRETS.iter().find(|one| more.contains_key(**one)) {
-            let note = "name its file: kafka.password_file, kafka.key_password_file or kafka.secret_files";
+            let note = "put the secret in a file, and set kafka.password_file, kafka.key_password_file or kafka.secret_files";
             return Err(SetupError::new(Code::ConfigUnsafe, format!("kafka.client has {secret}"), note));
         }
         let files = [("sasl.password", &kafka.password_file), ("ssl.key.password", &kafka.key_password_file)];

@@ -1,4 +1,4 @@
-//! Names of files, and how they are written: whole, durable, never over another.
+//! The file names of a home, and helpers that write files durably and never overwrite them.
 
 use std::fs;
 use std::io::{Read as _, Write as _};
@@ -15,10 +15,10 @@ pub(super) const KEY: &str = "keys/validator.key";
 /// The folder of the API's certificate.
 pub(super) const TLS: &str = "tls";
 
-/// What the node itself did.
+/// The audit log of refused connections.
 pub(crate) const AUDIT: &str = "data/audit";
 
-/// The places below `data/`.
+/// The paths below `data/`.
 pub(super) struct Data {
     pub(super) folder: PathBuf,
     pub(super) instance: PathBuf,
@@ -45,16 +45,16 @@ impl Data {
     }
 }
 
-/// Who may read a file.
+/// The users that may read a file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Readers {
-    /// Its owner alone.
+    /// Only the owner (mode 0600).
     Owner,
-    /// Everybody.
+    /// All users (mode 0644).
     All,
 }
 
-/// Writes a new file, on disk when this returns.
+/// Creates a file, and syncs the file and its directory. Fails if the file exists.
 pub(super) fn write_new(path: &Path, bytes: &[u8], readers: Readers) -> Result<(), SetupError> {
     let mode = if readers == Readers::Owner { 0o600 } else { 0o644 };
     let written = fs::OpenOptions::new()
@@ -67,17 +67,17 @@ pub(super) fn write_new(path: &Path, bytes: &[u8], readers: Readers) -> Result<(
     written.map_err(|error| SetupError::file(path, &error))
 }
 
-/// Refuses a private file that others than its owner may read.
+/// Refuses a private file that is accessible to its group or to other users.
 pub(super) fn check_private(path: &Path) -> Result<(), SetupError> {
     let mode = fs::metadata(path).map_err(|error| SetupError::file(path, &error))?.permissions().mode();
     if mode & 0o077 == 0 {
         return Ok(());
     }
-    let refusal = Refusal::new(Code::KeyFileMode, format!("it has mode {:o}", mode & 0o777));
+    let refusal = Refusal::new(Code::KeyFileMode, format!("the file has mode {:o}", mode & 0o777));
     Err(SetupError::key(path, refusal.into()))
 }
 
-/// Makes a folder and those above it.
+/// Creates a directory and its parents.
 pub(super) fn make_folder(path: &Path) -> Result<(), SetupError> {
     fs::create_dir_all(path).map_err(|error| SetupError::file(path, &error))
 }
@@ -94,8 +94,8 @@ pub(super) fn read(path: &Path, bytes_max: usize) -> Result<Vec<u8>, SetupError>
     let read = fs::File::open(path).and_then(|file| file.take(limit).read_to_end(&mut bytes));
     read.map_err(|error| SetupError::file(path, &error))?;
     if bytes.len() > bytes_max {
-        let what = format!("{} is not what it should be", path.display());
-        return Err(SetupError::new(Code::ConfigHome, what, format!("it has more than {bytes_max} bytes")));
+        let what = format!("{} is too large", path.display());
+        return Err(SetupError::new(Code::ConfigHome, what, format!("the limit is {bytes_max} bytes")));
     }
     Ok(bytes)
 }

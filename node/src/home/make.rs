@@ -1,4 +1,5 @@
-//! Making one home: keys, settings, the genesis, an empty safety record. Nothing that is there is overwritten.
+//! Creates one home with keys, settings, the genesis and an empty safety record. Existing files are never
+//! overwritten.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -17,29 +18,30 @@ use crate::api::TlsSettings;
 use crate::config::{Config, file_text};
 use crate::setup::SetupError;
 
-/// A home for a node that joins a chain that is there.
+/// The plan for the home of a node that joins an existing chain.
 #[derive(Clone, Debug)]
 pub struct JoinPlan {
     /// The bytes of the chain's genesis.
     pub genesis: Vec<u8>,
     /// The hash that these bytes must have.
     pub chain: ChainId,
-    /// Name and addresses.
+    /// The name and addresses of the node.
     pub node: NodePlan,
-    /// Where the others are: name and address of each.
+    /// The name and address of each peer.
     pub peers: Vec<(String, String)>,
-    /// Further settings of its `config.toml`.
+    /// Additional settings for `config.toml`.
     pub settings: Vec<(String, String)>,
 }
 
-/// Makes the home of a node that joins, with keys of its own, and returns their public half and its file: that is what
-/// administrators add to the validators.
+/// Creates the home of a joining node, with new keys. Returns the validator entry and the public key file,
+/// which administrators need to add the validator.
 pub fn make_joining(
     folder: &Path,
     plan: &JoinPlan,
     protection: &KeyProtection,
 ) -> Result<(Validator, PathBuf), SetupError> {
-    let refused = |refusal| SetupError { what: "the genesis is not the one to join".into(), refusal };
+    let refused =
+        |refusal| SetupError { what: "the genesis is not valid for the chain to join".into(), refusal };
     let genesis = TrustedGenesis::open(&plan.genesis, plan.chain, &Fast).map_err(refused)?;
     if genesis.genesis().bus == Bus::Kafka && plan.settings.iter().all(|(name, _)| name != "kafka.brokers") {
         let note = "this chain has Apache Kafka as its bus: give --broker host:port";
@@ -63,7 +65,7 @@ pub fn make_joining(
     })
 }
 
-/// What a home needs beside its keys.
+/// The contents of a home other than its keys.
 pub(super) struct HomePlan<'a> {
     pub(super) genesis: &'a [u8],
     pub(super) chain: ChainId,
@@ -72,7 +74,7 @@ pub(super) struct HomePlan<'a> {
     pub(super) settings: &'a [(String, String)],
 }
 
-/// Puts settings, genesis and the beginning of `data/` beside the keys of a node.
+/// Writes the settings, the genesis and the initial `data/` directory of a home.
 pub(super) fn write_home(
     folder: &Path,
     plan: &HomePlan<'_>,
@@ -102,14 +104,15 @@ pub(super) fn write_home(
     }
     settings.extend_from_slice(plan.settings);
     let text = file_text(&settings)?;
-    // A value that a start would refuse is refused now.
+    // Parsing the file now reports invalid values before the first start.
     Config::layered(&text, [], &[])?;
     layout::write_new(&folder.join(CONFIG), text.as_bytes(), Readers::All)?;
     layout::write_new(&folder.join(GENESIS), plan.genesis, Readers::All)?;
     stores::init_data(folder, plan.chain)
 }
 
-/// Makes new keys: the private file, and the public one beside it, whose name is given back.
+/// Generates keys and writes their private and public files. Returns the keys and the path of the public
+/// file.
 pub fn new_keys(
     file: &Path,
     role: KeyRole,
@@ -130,7 +133,7 @@ pub fn new_keys(
     };
     let public = PublicKeys::of(&keys).map_err(failed)?;
     let text = serde_json::to_string_pretty(&public).unwrap_or_default() + "\n";
-    // `det-1.key` → `det-1.key.pub`: one rule, whatever the name.
+    // The suffix is appended to the whole name: `det-1.key` → `det-1.key.pub`.
     let mut path = file.as_os_str().to_owned();
     path.push(".pub");
     let path = PathBuf::from(path);
@@ -138,7 +141,8 @@ pub fn new_keys(
     Ok((keys, path))
 }
 
-/// Lets something be made in a folder that is missing or empty; what fails leaves it as it was.
+/// Runs `make` in a directory that is missing or empty. A failure restores the previous state of the
+/// directory.
 pub(super) fn in_new_folder<T>(
     folder: &Path,
     make: impl FnOnce() -> Result<T, SetupError>,
@@ -152,7 +156,7 @@ pub(super) fn in_new_folder<T>(
     }
     let result = make();
     if result.is_err() {
-        // It was empty: everything in it was made a moment ago.
+        // The directory was empty, so it contains only files that `make` created.
         fs::remove_dir_all(folder).map_err(failed)?;
         if was_there {
             layout::make_folder(folder)?;

@@ -1,34 +1,33 @@
-//! The home of a node: a folder with everything that makes it this node.
+//! The home of a node: the directory with its settings, keys and data.
 //!
 //! ```text
-//!   config.toml            settings; names the genesis hash that this node trusts
-//!   genesis.cbor           the genesis of its chain
-//!   keys/validator.key     its private keys, mode 0600; keys/validator.key.pub for others
-//!   tls/                   certificate and key of its API, and the authority of clients, where it serves other machines
-//!   data/instance          the name of this installation: all three places below carry it
-//!   data/safety/           the record that votes leave upon, and the marker of a first boot
+//!   config.toml            settings, including the trusted genesis hash
+//!   genesis.cbor           the genesis of the chain
+//!   keys/validator.key     private keys, mode 0600; the public keys are in validator.key.pub
+//!   tls/                   certificate, key and client CA of the API, if it serves remote clients
+//!   data/instance          the id of this installation, also recorded in the next three directories
+//!   data/safety/           the safety record and the first-boot marker
 //!   data/payload/          batches, blocks, certificates
-//!   data/state/            the result of every decided block
-//!   data/audit             whom this node turned away, line by line; older lines in audit.1, audit.2, …
-//!   data/lost              the mark of a lost store, until everything is held again
-//!   data/lock              held by the process that works here
+//!   data/state/            the results of all applied blocks
+//!   data/audit             refused connections; older lines are in audit.1, audit.2, …
+//!   data/lost              the lost-store marker, present until recovery has finished
+//!   data/lock              locked by the process that uses this home
 //! ```
 //!
-//! **Promises**: [`Home::open`] changes nothing, and names whatever is wrong in one line. [`Home::stores`] gives the places
-//! to one process at a time, and makes what is missing by the rules of a loss, never by guessing:
+//! [`make_cluster`] and [`make_joining`] create homes and never overwrite files. [`Home::open`] validates a
+//! home without changing it. [`Home::stores`] opens the stores for one process at a time, and handles missing
+//! data as follows:
 //!
-//! | missing | then |
+//! | missing | result |
 //! |---|---|
-//! | a store, while the marker of a first boot stands | it is made; nothing was ever said upon it |
-//! | the state store, or both stores, later | made anew, and the mark of a lost store is written *before* |
-//! | the payload store alone | refused: the state rests on it, and has to be moved away too |
-//! | the safety record | the node starts as one that forgot: without a marker, it asks the others before it signs |
-//! | all of `data/` | both |
+//! | a store, at the first boot | the store is created; the node has not signed anything yet |
+//! | the state store or both stores, later | the lost-store marker is written *first*, and then the stores are recreated |
+//! | only the payload store | the start fails; the state store depends on it and must be moved away too |
+//! | the safety record | the node runs signer recovery: it asks its peers before it signs |
+//! | all of `data/` | the stores are recreated as lost, and the node runs signer recovery |
 //!
-//! **Refuses**: a store of another chain or installation, or one that is damaged. It is never moved, repaired or deleted
-//! here: a person moves it away, and the next start makes it anew as a lost one.
-//!
-//! **Made** by [`make_cluster`] and [`make_joining`]; nothing that is there is overwritten.
+//! A store that is damaged, or belongs to another chain or installation, is refused. The node never moves,
+//! repairs or deletes a store. After an operator has moved the store away, the next start treats it as lost.
 
 mod authority;
 mod cluster;

@@ -1,4 +1,4 @@
-//! Opening a home: everything that can be wrong with it, before anything is touched.
+//! Opens a home and validates its settings, genesis and keys, without changing any file.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -16,33 +16,33 @@ use super::open_keys;
 use crate::config::Config;
 use crate::setup::SetupError;
 
-/// 4 KiB is no passphrase any more.
+/// A file with a passphrase or another secret may have 4 KiB.
 const PASSPHRASE_BYTES_MAX: usize = 4096;
-/// While it is set, the library of the links writes the secrets of every connection into the file that it names.
+/// If this variable is set, libp2p writes the secrets of every TLS session to the file that it names.
 const KEY_LOG: &str = "SSLKEYLOGFILE";
 
 /// A home whose settings, genesis and keys fit together.
 pub struct Home {
-    /// Where it is.
+    /// The directory of the home.
     pub folder: PathBuf,
-    /// Its settings.
+    /// The settings of the node.
     pub config: Config,
-    /// The genesis of its chain.
+    /// The genesis of the chain.
     pub genesis: Arc<TrustedGenesis>,
     /// The node's keys.
     pub keys: Arc<KeySet>,
 }
 
 impl Home {
-    /// Opens a home with these flags. Changes nothing.
+    /// Opens a home read-only. `flags` override its settings.
     pub fn open(folder: &Path, flags: &[(String, String)]) -> Result<Self, SetupError> {
         if std::env::var_os(KEY_LOG).is_some() {
-            let note = "it makes the secrets of all connections readable; unset it";
+            let note = "the variable exposes the secrets of all connections; unset it";
             return Err(SetupError::new(Code::ConfigUnsafe, format!("{KEY_LOG} is set"), note));
         }
         if !folder.join(CONFIG).exists() && !folder.join(GENESIS).exists() {
-            let what = format!("{} is no home of a node", folder.display());
-            return Err(SetupError::new(Code::ConfigHome, what, "it has neither settings nor a genesis"));
+            let what = format!("{} is not the home of a node", folder.display());
+            return Err(SetupError::new(Code::ConfigHome, what, "config.toml and genesis.cbor are missing"));
         }
         let config = Config::load(&folder.join(CONFIG), flags)?;
         let genesis = open_genesis(folder, &config)?;
@@ -64,20 +64,21 @@ impl Home {
         self.config.network.peers.0.iter().map(peer).collect()
     }
 
-    /// The node's entry in the set of the genesis; none for one that joined later, or has not yet.
+    /// Returns the node's entry in the genesis, or `None` if the node is not a genesis validator.
     #[must_use]
     pub fn member(&self) -> Option<&Validator> {
         let key = self.keys.bundle().key(Algorithm::Ed25519)?;
         self.genesis.genesis().validators.iter().find(|one| one.ed25519.0.as_slice() == key)
     }
 
-    /// The times of agreement, as the core takes them.
+    /// Returns the configuration of the consensus core.
     #[must_use]
     pub fn core_settings(&self) -> cybermesh_consensus::Config {
         self.config.core.consensus_config(self.genesis.genesis().limits.anchor_lag)
     }
 
-    /// Half a validator would be refused by every peer, one at a time and hours later.
+    /// Refuses keys that only partly match the genesis. Otherwise the mismatch would show only later, when
+    /// peers refuse the node.
     fn check_member(&self) -> Result<(), SetupError> {
         let Some(member) = self.member() else {
             return Ok(());
@@ -88,7 +89,7 @@ impl Home {
             return Ok(());
         }
         let what = format!("{} has other keys than the genesis", file.display());
-        let note = format!("one key is that of {}, another is not", member.name);
+        let note = format!("only some of the keys match validator {}", member.name);
         Err(SetupError::new(Code::ConfigHome, what, note))
     }
 }
@@ -124,7 +125,7 @@ fn open_genesis(folder: &Path, config: &Config) -> Result<TrustedGenesis, SetupE
     Ok(genesis)
 }
 
-/// The secret in a file.
+/// Reads a secret from the first line of a file.
 pub(super) fn first_line(path: &Path) -> Result<String, SetupError> {
     let text = String::from_utf8(layout::read(path, PASSPHRASE_BYTES_MAX)?).unwrap_or_default();
     Ok(text.lines().next().unwrap_or_default().to_owned())
@@ -134,11 +135,11 @@ fn open_node_keys(folder: &Path, config: &Config) -> Result<KeySet, SetupError> 
     let file = folder.join(&config.keys.file);
     let keys = open_keys(&file, || {
         let Some(passphrase) = &config.keys.passphrase_file else {
-            let what = format!("{} is sealed", file.display());
+            let what = format!("{} is encrypted", file.display());
             return Err(SetupError::new(
                 Code::ConfigHome,
                 what,
-                "name the file of its passphrase: keys.passphrase_file",
+                "set keys.passphrase_file to the file with the passphrase",
             ));
         };
         first_line(&folder.join(passphrase)).map_err(|error| {
@@ -152,6 +153,6 @@ fn open_node_keys(folder: &Path, config: &Config) -> Result<KeySet, SetupError> 
     if keys.role() == KeyRole::Validator {
         return Ok(keys);
     }
-    let what = format!("{} holds {} keys", file.display(), keys.role().as_str());
-    Err(SetupError::new(Code::ConfigHome, what, "a node needs those of a validator"))
+    let what = format!("{} contains {} keys", file.display(), keys.role().as_str());
+    Err(SetupError::new(Code::ConfigHome, what, "a node needs validator keys"))
 }

@@ -1,15 +1,15 @@
-//! Key files without a passphrase, for machines that start alone and for trying things out.
+//! Unencrypted key files, for unattended starts and for experiments.
 //!
 //! ```text
 //! CyberMesh open keys
 //! version: 1
 //! role: validator
 //! ml-dsa: 44                  level of a producer's post-quantum key
-//! seed: 9f3c…                 32 random bytes; every key follows from them
+//! seed: 9f3c…                 32 random bytes, from which all keys are derived
 //! ```
 //!
-//! **Promise**: mode 0600, refused if others may read it. That is all its protection: a passphrase in a file beside a sealed
-//! key would protect no more, and would cost a second of key derivation at every start.
+//! Mode 0600 is the only protection, and a file with wider permissions is refused. A passphrase stored next
+//! to an encrypted key would be no safer, and would add a second of key derivation to every start.
 
 use std::path::Path;
 
@@ -23,12 +23,12 @@ use super::layout::{self, Readers};
 use crate::setup::SetupError;
 
 const TITLE: &str = "CyberMesh open keys";
-/// 64 KiB, as for a sealed key file.
+/// The file may have 64 KiB, like an encrypted key file.
 const FILE_BYTES_MAX: usize = 64 * 1024;
 const ROLES: [KeyRole; 5] =
     [KeyRole::Producer, KeyRole::Service, KeyRole::Agent, KeyRole::Administrator, KeyRole::Validator];
 
-/// Opens a key file, sealed or not. The passphrase is asked for only if there is a seal.
+/// Opens a key file of either format. Calls `passphrase` only if the file is encrypted.
 pub fn open_keys<E: From<SetupError>>(
     file: &Path,
     passphrase: impl FnOnce() -> Result<String, E>,
@@ -40,7 +40,7 @@ pub fn open_keys<E: From<SetupError>>(
     }
     layout::check_private(file)?;
     let text = std::str::from_utf8(&bytes).ok();
-    let malformed = || Refusal::new(Code::KeyFileFormat, "it is no file of open keys").into();
+    let malformed = || Refusal::new(Code::KeyFileFormat, "the unencrypted key file is malformed").into();
     let (role, level, seed) = text.and_then(read).ok_or_else(|| refused(malformed()))?;
     Ok(derive(role, level, &seed).map_err(refused)?)
 }

@@ -1,4 +1,5 @@
-//! What a cluster is to be: members, people, limits. A plan is data; [`super::make_cluster`] judges it.
+//! The description of a new cluster: validators, accounts and limits. [`super::make_cluster`] validates the
+//! plan.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -7,15 +8,15 @@ use cybermesh_proto::event::Demand;
 use cybermesh_proto::genesis::{Limits, Reach, STANDING_MAX, TrustedGenesis};
 use cybermesh_proto::keys::Scheme;
 
-/// 10 ports for each node on one machine.
+/// Each node of a local cluster gets a range of 10 ports.
 const PORTS: u16 = 10;
 
-/// A cluster to be made.
+/// The plan for a new cluster.
 #[derive(Clone)]
 pub struct ClusterPlan {
     /// The network's name, which events carry.
     pub network: String,
-    /// How validators sign.
+    /// The signature scheme of the validators.
     pub scheme: Scheme,
     /// The validators.
     pub nodes: Vec<NodePlan>,
@@ -29,84 +30,85 @@ pub struct ClusterPlan {
     pub protected: Vec<(String, String)>,
     /// Partitions of each outbound topic of Apache Kafka; `None` for a chain without a bus.
     pub partitions: Option<u32>,
-    /// Limits of the chain; `None` for the usual ones.
+    /// The limits of the chain, or `None` for the defaults.
     pub limits: Option<Limits>,
-    /// How the private keys of nodes and producers rest.
+    /// The protection of the private keys of nodes and producers.
     pub protection: KeyProtection,
-    /// How the private keys in `administrators/` rest.
+    /// The protection of the private keys in `administrators/`.
     pub administrators_protection: KeyProtection,
     /// Further settings of every `config.toml`.
     pub settings: Vec<(String, String)>,
 }
 
-/// One node: its name and its addresses.
+/// The name and addresses of a node.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NodePlan {
-    /// Its name among the validators.
+    /// The name of the validator.
     pub name: String,
-    /// Where the others reach it: host and port.
+    /// The `host:port` that peers dial.
     pub address: String,
-    /// Where it listens for them.
+    /// The listen address for peers.
     pub p2p: SocketAddr,
-    /// Where its API listens.
+    /// The listen address of the gRPC API.
     pub grpc: SocketAddr,
-    /// Where it answers over HTTP.
+    /// The listen address of the HTTP API.
     pub http: SocketAddr,
-    /// Where metrics and health are.
+    /// The listen address for metrics and health probes.
     pub admin: SocketAddr,
 }
 
-/// The administrators: how many there are, and how many must agree.
+/// The size and threshold of the administrator set.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Administrators {
-    /// How many must agree.
+    /// The number of signatures that a governance transaction needs.
     pub threshold: u8,
-    /// How many there are.
+    /// The number of administrators.
     pub count: u8,
 }
 
-/// A producer of the first registry.
+/// A producer that the genesis registers.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ProducerPlan {
-    /// Its name, which is also that of its key file.
+    /// The name of the producer and of its key file.
     pub name: String,
-    /// The tenant it speaks for.
+    /// The tenant of the producer.
     pub tenant: String,
-    /// The event types it may sign.
+    /// The event types that the producer may sign.
     pub types: Vec<String>,
-    /// Which halves its events owe.
+    /// The signatures that the producer's events must carry.
     pub demand: Demand,
-    /// How much its findings weigh, in basis points.
+    /// The weight of the producer's findings, in basis points.
     pub standing_bp: u16,
-    /// How far its word goes.
+    /// The effect that the producer's findings may have on their own.
     pub reach: Reach,
 }
 
-/// A cluster that was made.
+/// A newly created cluster.
 pub struct Cluster {
-    /// Its genesis.
+    /// The genesis of the chain.
     pub genesis: TrustedGenesis,
-    /// Its nodes.
+    /// The homes of the validators.
     pub nodes: Vec<CreatedNode>,
-    /// The key files of its administrators.
+    /// The key files of the administrators.
     pub administrators: Vec<PathBuf>,
-    /// The key files of its producers.
+    /// The key files of the producers.
     pub producers: Vec<PathBuf>,
-    /// The folder, from the cluster's, of the certificate that clients show; none where each node serves its own machine alone.
+    /// The directory of the client certificate, relative to the cluster. The value is `None` if all APIs
+    /// listen on loopback.
     pub client: Option<PathBuf>,
 }
 
-/// A node's home that was made.
+/// A newly created home.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CreatedNode {
-    /// Where it is.
+    /// The directory of the home.
     pub home: PathBuf,
-    /// Name and addresses.
+    /// The name and addresses of the node.
     pub node: NodePlan,
 }
 
 impl NodePlan {
-    /// Number `index` of the nodes of one machine, on loopback.
+    /// Returns the plan for node `index` of a cluster on loopback.
     #[must_use]
     pub fn local(index: u16, first_port: u16) -> Self {
         let first = first_port.saturating_add(index.saturating_mul(PORTS));
@@ -121,13 +123,13 @@ impl NodePlan {
         }
     }
 
-    /// Whether its API is for other machines than its own, which takes certificates.
+    /// Returns whether the API listens beyond loopback, which requires certificates.
     #[must_use]
     pub const fn serves_others(&self) -> bool {
         !(self.grpc.ip().is_loopback() && self.http.ip().is_loopback())
     }
 
-    /// By which names clients reach it: its address, and those of its own machine.
+    /// Returns the host names for the node's certificate: its public host and the loopback names.
     pub(super) fn hosts(&self) -> Vec<String> {
         let host = self.address.rsplit_once(':').map_or(self.address.as_str(), |(host, _)| host);
         let host = host.trim_matches(['[', ']']);
@@ -143,7 +145,8 @@ impl Default for Administrators {
 }
 
 impl ProducerPlan {
-    /// An operator: makes rules for any tenant, judges the findings of its own, and reports none.
+    /// Returns an operator, who may sign rules for any tenant and verdicts for its own tenant, but no
+    /// findings.
     pub(super) fn operator(tenant: &str) -> Self {
         Self {
             types: vec!["Rule.*".to_owned(), "Verdict.*".to_owned()],
@@ -151,7 +154,8 @@ impl ProducerPlan {
         }
     }
 
-    /// A detector that may say anything but what binds others, and whose word counts in full.
+    /// Returns a detector with full weight. The pattern `*` allows all event types except the privileged
+    /// types, such as rules.
     #[must_use]
     pub fn detector(name: &str, tenant: &str) -> Self {
         Self {
@@ -166,7 +170,7 @@ impl ProducerPlan {
 }
 
 impl ClusterPlan {
-    /// So many nodes on this machine, on loopback; keys without passphrases, no producers.
+    /// Returns the plan for a cluster on loopback, with unencrypted keys and no producers.
     #[must_use]
     pub fn local(nodes: u16, first_port: u16) -> Self {
         Self {
@@ -186,16 +190,16 @@ impl ClusterPlan {
     }
 }
 
-/// How new private keys rest.
+/// The protection of new private keys at rest.
 #[derive(Clone, PartialEq, Eq)]
 pub enum KeyProtection {
-    /// As a file that its owner alone may read.
+    /// The key file is readable only by its owner.
     Unencrypted,
-    /// Sealed by a passphrase.
+    /// The key file is encrypted with a passphrase.
     Passphrase {
         /// The passphrase.
         text: String,
-        /// The file in which a starting node finds it.
+        /// The file from which a starting node reads the passphrase.
         file: Option<PathBuf>,
     },
 }

@@ -1,4 +1,5 @@
-//! The three places of a node, for one process at a time; what is missing is made by the rules of a loss.
+//! Locks a home and opens its safety record, payload store and state store. The [parent module](super)
+//! explains how missing data is handled.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::ErrorKind::NotFound;
@@ -19,32 +20,33 @@ use super::layout::{self, AUDIT, Data, Readers};
 use crate::audit::{Log, Rotation};
 use crate::setup::SetupError;
 
-/// 64 bytes: an instance is 32 hex digits.
+/// The instance file may have 64 bytes. The id takes 32 hex digits.
 const INSTANCE_BYTES_MAX: usize = 64;
 const MIB: u64 = 1024 * 1024;
 
-/// The places, open.
+/// The open stores of a home.
 pub struct Stores {
     /// The file of the safety record.
     pub record: RecordFile,
-    /// What stood in it.
+    /// The contents of the safety record file at startup.
     pub found: FoundRecord,
-    /// Batches, blocks, certificates.
+    /// The store of batches, blocks and certificates.
     pub payload: PayloadStore,
-    /// The state.
+    /// The state store.
     pub state: StateStore,
     /// Whether a store was lost.
     pub lost: LostStoreMarker,
-    /// To be kept as long as the process works here.
+    /// The lock, which must live as long as the process uses the stores.
     pub lock: HomeLock,
 }
 
-/// That no other process works on this home. The system lets go of it when the process ends, however it ends.
+/// The exclusive lock on a home. The operating system releases the lock when the process ends, even after a
+/// crash.
 #[derive(Debug)]
-pub struct HomeLock(#[expect(dead_code, reason = "its existence is the lock")] File);
+pub struct HomeLock(#[expect(dead_code, reason = "the open file is the lock")] File);
 
 impl Home {
-    /// Takes the home for this process and opens its places.
+    /// Locks the home and opens its stores.
     pub fn stores(&self) -> Result<Stores, SetupError> {
         let data = Data::of(&self.folder);
         layout::make_folder(&data.folder)?;
@@ -59,7 +61,8 @@ impl Home {
         }
         let (record, found) =
             RecordFile::open(&data.safety, &owner).map_err(|error| refused(&data.safety, error))?;
-        // While the marker stands, nothing was ever said upon a store: it is made, not lost.
+        // At the first boot no signed statement depends on a store, so a missing store does not count as
+        // lost.
         let never_signed = found.first_boot && found.bytes.is_empty();
         let missing = !data.payload.exists() || !data.state.exists();
         if missing && !never_signed {
@@ -86,7 +89,7 @@ impl Home {
         Ok(Stores { record, found, payload, state, lost, lock })
     }
 
-    /// What a start would refuse about the stores. Changes nothing, and keeps others off as long as it looks.
+    /// Checks the stores as a start would, without changing them. The home is locked during the check.
     pub fn check_stores(&self) -> Result<(), SetupError> {
         let data = Data::of(&self.folder);
         let _lock = data.lock.exists().then(|| lock(&data)).transpose()?;
@@ -110,7 +113,7 @@ impl Home {
         }
     }
 
-    /// The node's own log, for the one process that has the stores.
+    /// Opens the audit log. The caller must have locked the home.
     pub fn audit(&self) -> Result<Log, SetupError> {
         let path = self.folder.join(AUDIT);
         let audit = &self.config.audit;
@@ -132,7 +135,7 @@ impl Home {
         memory: &MemoryBudget,
     ) -> Result<(), SetupError> {
         let first = GenesisState::new(&self.genesis).map_err(|error| {
-            SetupError::new(Code::ConfigHome, "the genesis has no first state", error.to_string())
+            SetupError::new(Code::ConfigHome, "cannot build the genesis state", error.to_string())
         })?;
         let block = self.genesis.genesis().first_header().id();
         let first =
@@ -141,18 +144,19 @@ impl Home {
     }
 }
 
-/// The payload store is not missing alone.
+/// Refuses a state store without a payload store.
 fn check_pair(data: &Data) -> Result<(), SetupError> {
     if data.payload.exists() || !data.state.exists() {
         return Ok(());
     }
-    // The newest applied block is read from the payload store: beside an empty one no start would come to its end.
+    // Recovery reads the newest applied block from the payload store, so it would always fail with an empty
+    // one.
     let what = format!("{} is missing while {} is there", data.payload.display(), data.state.display());
     let note = format!("move {} away too; the node fetches everything again", data.state.display());
     Err(SetupError::new(Code::ConfigHome, what, note))
 }
 
-/// Makes the name of a new installation and its empty safety record, with the marker of a first boot.
+/// Creates the instance id, an empty safety record and the first-boot marker.
 pub(super) fn init_data(home: &Path, chain: cybermesh_proto::ChainId) -> Result<(), SetupError> {
     let data = Data::of(home);
     layout::make_folder(&data.folder)?;
@@ -174,19 +178,19 @@ fn lock(data: &Data) -> Result<HomeLock, SetupError> {
     }
 }
 
-/// The name of this installation. Only a folder that holds nothing at all gets a new one.
+/// Returns the instance id. Only a directory without any store gets a new id.
 fn instance(data: &Data) -> Result<InstanceId, SetupError> {
     if let Some(instance) = read_instance(data)? {
         return Ok(instance);
     }
-    // The mark first: after a crash in between, all is still known to be lost.
+    // The marker is written first, so the stores still count as lost after a crash at this point.
     LostStoreMarker::at(&data.lost).mark()?;
     let instance = new_instance()?;
     write_instance(data, instance)?;
     Ok(instance)
 }
 
-/// The name that stands there; none where nothing does.
+/// Reads the instance id. Returns `None` if neither the id nor any store exists.
 fn read_instance(data: &Data) -> Result<Option<InstanceId>, SetupError> {
     if data.instance.exists() {
         let bytes = layout::read(&data.instance, INSTANCE_BYTES_MAX)?;
@@ -194,29 +198,28 @@ fn read_instance(data: &Data) -> Result<Option<InstanceId>, SetupError> {
         let number = u128::from_str_radix(text, 16).ok().filter(|_| text.len() == 32);
         return number.map(|number| Some(InstanceId(number.to_be_bytes()))).ok_or_else(|| {
             let what = format!("{} is damaged", data.instance.display());
-            SetupError::new(Code::ConfigHome, what, "it should have 32 hex digits")
+            SetupError::new(Code::ConfigHome, what, "expected 32 hex digits")
         });
     }
     for path in [&data.safety, &data.payload, &data.state] {
         if path.exists() {
             let what = format!("{} is missing", data.instance.display());
-            let note = format!("without it, nobody knows whose {} is", path.display());
+            let note = format!("the owner of {} cannot be checked without this file", path.display());
             return Err(SetupError::new(Code::ConfigHome, what, note));
         }
     }
     Ok(None)
 }
 
-/// Rows whose copy is compared with the tree.
+/// Returns the keys of the rows that the state store checks against its tree when it opens.
 fn singletons() -> [Vec<u8>; 2] {
     [Space::Parameters, Space::Logs].map(keys::single)
 }
 
 fn new_instance() -> Result<InstanceId, SetupError> {
     let mut bytes = [0; 16];
-    getrandom::fill(&mut bytes).map_err(|error| {
-        SetupError::new(Code::ConfigHome, "the system gives no randomness", error.to_string())
-    })?;
+    getrandom::fill(&mut bytes)
+        .map_err(|error| SetupError::new(Code::ConfigHome, "getrandom failed", error.to_string()))?;
     Ok(InstanceId(bytes))
 }
 
@@ -225,8 +228,8 @@ fn write_instance(data: &Data, instance: InstanceId) -> Result<(), SetupError> {
     layout::write_new(&data.instance, text.as_bytes(), Readers::All)
 }
 
-/// A vote leaves only when its block is on disk. Where the block is neither there nor decided, the payload store is an
-/// older copy.
+/// Returns whether the block of the last vote is stored or applied. A vote is sent only after its block is on
+/// disk, so `false` means that the payload store is an older copy.
 fn contains_last_voted_block(
     found: &FoundRecord,
     payload: &PayloadStore,
@@ -240,7 +243,7 @@ fn contains_last_voted_block(
     Ok(decided || payload.block(&vote.statement.block)?.is_some())
 }
 
-/// What a store says, as a person can act on it.
+/// Converts a store error to a message with a remedy.
 fn refused(path: &Path, error: &StateError, owner: &Owner) -> SetupError {
     let remedy = "move it away, and the node fetches everything from the others";
     let path = path.display();
@@ -253,17 +256,18 @@ fn refused(path: &Path, error: &StateError, owner: &Owner) -> SetupError {
         StateError::Mismatch { .. } | StateError::Damaged { .. } | StateError::Tree(_) => {
             (format!("{path} is damaged"), format!("{error}; {remedy}"))
         }
-        // The database's own word for bytes that are not as it wrote them.
+        // RocksDB reports damaged data with this prefix.
         StateError::Disk { cause, .. } if cause.starts_with("Corruption") => {
             (format!("{path} is damaged"), format!("{error}; {remedy}"))
         }
-        StateError::Missing { .. } => (format!("{path} holds no store"), remedy.to_owned()),
+        StateError::Missing { .. } => (format!("{path} contains no store"), remedy.to_owned()),
         _ => (format!("{path} cannot be opened"), error.to_string()),
     };
     SetupError::new(Code::ConfigHome, what, note)
 }
 
-/// Whether a store was lost, durably.
+/// The file that records the loss of a store. While the file exists, the node does not vote and counts as
+/// faulty.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LostStoreMarker {
     path: PathBuf,
@@ -274,31 +278,31 @@ impl LostStoreMarker {
         Self { path: path.to_owned() }
     }
 
-    /// Whether the mark stands.
+    /// Returns whether the marker exists.
     #[must_use]
     pub fn is_set(&self) -> bool {
         self.path.exists()
     }
 
-    /// Sets the mark, and says so; on disk when this returns.
+    /// Logs the loss and writes the marker durably.
     pub(super) fn mark(&self) -> Result<(), SetupError> {
         if self.is_set() {
-            // It may have been written right before a loss of power.
+            // An earlier process may have crashed before it synced the directory.
             return layout::sync_folder_of(&self.path).map_err(|error| SetupError::file(&self.path, &error));
         }
-        // First: a node that dies in between finds the mark, and would say nothing.
+        // The warning comes first, because a restarted node that finds the marker does not log it again.
         tracing::warn!(
             event = "store_lost",
-            remedy = "none: it fetches what it lacks, and does not vote until then"
+            remedy = "none: the node fetches the missing data, and does not vote until then"
         );
         layout::write_new(
             &self.path,
-            b"a store was lost; removed when everything is held again\n",
+            b"a store was lost; the node removes this file after recovery\n",
             Readers::All,
         )
     }
 
-    /// Takes the mark away, durably: only when the core says that everything is held again.
+    /// Removes the marker durably. Call this only after the core has reported the end of recovery.
     pub fn clear(&self) -> io::Result<()> {
         match fs::remove_file(&self.path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),

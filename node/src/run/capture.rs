@@ -1,10 +1,10 @@
-//! What peers said, kept in a file for whoever judges them afterwards.
+//! Records the consensus messages of peers in a file, for the checkers of cluster tests.
 //!
-//! **Promise**: every message about agreement is in the file before it is looked at, and the system has it: a process that is killed
-//! loses none but the one it was writing. Blocks and batches are not kept.
+//! Each message is written, without buffering, before the engine sees it. A killed process loses at most the
+//! message that it was writing. Blocks and batches are not recorded.
 //!
 //! ```text
-//!   kind (1 byte) · length (4 bytes, big-endian) · the message          one after the other
+//!   kind (1 byte) · length (4 bytes, big-endian) · message          repeated
 //! ```
 
 use std::fs::{File, OpenOptions};
@@ -13,29 +13,29 @@ use std::path::Path;
 
 use cybermesh_proto::peer::{Kind, Transport};
 
-/// 1 GiB: some ten thousand views of four validators. Then nothing more is kept, and the log says so.
+/// Recording stops with a log line after 1 GiB, which is tens of thousands of views of four validators.
 const BYTES_MAX: usize = 1024 * 1024 * 1024;
 
-/// The file of one process.
+/// An open capture file.
 pub(super) struct Capture {
-    /// None once it is full or could not be written.
+    /// The file, or `None` after the limit was reached or a write failed.
     file: Option<File>,
     remaining: usize,
 }
 
 impl Capture {
-    /// Goes on with a file, or begins it.
+    /// Opens or creates the file for appending.
     pub(super) fn open(path: &Path) -> io::Result<Self> {
         let file = OpenOptions::new().create(true).append(true).open(path)?;
         Ok(Self { file: Some(file), remaining: BYTES_MAX })
     }
 
-    /// Keeps a message.
+    /// Records a message unless it is payload.
     pub(super) fn append(&mut self, kind: Kind, bytes: &[u8]) {
         let Some(file) = self.file.as_mut().filter(|_| kind.transport() != Transport::Payload) else {
             return;
         };
-        // Longer ones were refused by the network.
+        // The length always fits, because the network refuses longer messages.
         let length = u32::try_from(bytes.len()).unwrap_or(u32::MAX).to_be_bytes();
         let record = [&[kind as u8], length.as_slice(), bytes].concat();
         let written = match self.remaining.checked_sub(record.len()) {

@@ -1,4 +1,5 @@
-//! What the stores keep in memory, looked up when somebody asks for metrics: a node grows until these are full, and no further.
+//! Reports the caches and write buffers of the stores at each scrape. The memory of a node grows until these
+//! are full.
 
 use std::sync::Arc;
 
@@ -8,7 +9,7 @@ use prometheus::core::{Collector, Desc};
 use prometheus::proto::MetricFamily;
 use prometheus::{IntGaugeVec, Opts};
 
-/// The gauge, and where its numbers come from.
+/// The collector of `cybermesh_stores_memory_bytes`.
 pub(super) struct StoresMemory {
     gauge: IntGaugeVec,
     state: StateReader,
@@ -17,8 +18,10 @@ pub(super) struct StoresMemory {
 
 impl StoresMemory {
     pub(super) fn new(handle: &EngineHandle) -> Result<Self, prometheus::Error> {
-        let options =
-            Opts::new("cybermesh_stores_memory_bytes", "What the stores keep in memory, by what it is");
+        let options = Opts::new(
+            "cybermesh_stores_memory_bytes",
+            "Memory of the caches and write buffers of the stores",
+        );
         Ok(Self {
             gauge: IntGaugeVec::new(options, &["what"])?,
             state: handle.state.clone(),
@@ -33,7 +36,7 @@ impl Collector for StoresMemory {
     }
 
     fn collect(&self) -> Vec<MetricFamily> {
-        // A store that cannot be read ends the node by itself; metrics only stand still.
+        // On an error the gauge keeps its values. The engine handles failed stores.
         if let (Ok([state, tables, tree]), Ok(payload)) =
             (self.state.memory_usage(), self.payload.memtable_bytes())
         {

@@ -1,7 +1,7 @@
-//! A node that runs: everything put together, started in order, ended in order.
+//! Assembles a running node. The parts start in this order and stop in roughly the reverse order:
 //!
 //! ```text
-//!   home ─▶ addresses taken ─▶ stores ─▶ links ─▶ engine ─▶ API, admin port        and back, in the other order
+//!   home ─▶ listeners ─▶ stores ─▶ network ─▶ engine ─▶ API, bus, admin port
 //! ```
 
 mod capture;

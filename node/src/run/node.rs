@@ -1,8 +1,10 @@
-//! Starting a node and ending it.
+//! Starts and stops a node.
 //!
-//! **Promises**: whatever can be wrong with a home, its addresses or its stores ends the start with one line, before anything was said
-//! to a peer. An engine that can keep no promise any more takes the node's part in agreement with it; the admin port goes on saying
-//! why until the node is told to end, unless a store failed: then the process ends at once.
+//! An error in the home, its addresses or its stores fails the start with a one-line message, before any peer
+//! is contacted.
+//!
+//! If the engine halts, the node leaves consensus, and the admin port reports the reason until the process is
+//! stopped. A failed store ends the process immediately.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -23,15 +25,15 @@ use crate::bus::Bus;
 use crate::home::{Home, HomeLock, Stores};
 use crate::{SetupError, admin};
 
-/// 4,096 open files: two stores with 512 each, and every link and stream there may be.
+/// A node should be allowed 4,096 open files: 512 for each of the two stores, and the rest for connections.
 pub(crate) const OPEN_FILES_MIN: u64 = 4096;
 
-/// How a node ended.
+/// The reason why a node stopped.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ExitReason {
-    /// It was told to.
+    /// A shutdown was requested.
     Requested,
-    /// It could keep a promise no more, and says which.
+    /// The engine halted or a task failed, for the given reason.
     Halted(String),
 }
 
@@ -44,7 +46,8 @@ pub struct RunningNode {
     _lock: HomeLock,
 }
 
-/// Starts the node of a home on the current runtime. `embedded` says that its broker is the one inside `cybermesh dev`.
+/// Starts the node of a home on the current runtime. `embedded` selects the settings for the broker inside
+/// `cybermesh dev`.
 pub async fn start(
     folder: &Path,
     flags: &[(String, String)],
@@ -57,10 +60,10 @@ pub async fn start(
         let what = what.to_owned();
         move |refusal| SetupError { what, refusal }
     };
-    let api_listener = api::bind(&api_settings).await.map_err(refused("the API cannot be offered"))?;
+    let api_listener = api::bind(&api_settings).await.map_err(refused("the gRPC API cannot start"))?;
     let http_settings = ApiSettings { listen: home.config.http.listen, ..api_settings.clone() };
     let http_listener =
-        api::http::bind(&http_settings).await.map_err(refused("nothing can be offered over HTTP"))?;
+        api::http::bind(&http_settings).await.map_err(refused("the HTTP API cannot start"))?;
     let admin_listener = admin::bind(home.config.admin.listen).await?;
     let refusals = Refusals::default();
     let (api_listener, http_listener) =
@@ -68,7 +71,7 @@ pub async fn start(
     raise_open_file_limit();
     let capture = capture(&home)?;
     let registry = prometheus::Registry::new();
-    // Memory, processor and open files, where the system tells them.
+    // Process metrics (memory, CPU, open files) are optional.
     drop(registry.register(Box::new(prometheus::process_collector::ProcessCollector::for_self())));
     let Stores { record, found, payload, state, lost, lock } = home.stores()?;
     let log = home.audit()?;
@@ -91,12 +94,12 @@ pub async fn start(
 
     let stores = StoresMemory::new(engine.handle()).and_then(|stores| registry.register(Box::new(stores)));
     stores.map_err(|error| {
-        SetupError::new(Code::ConfigHome, "the node cannot be measured", error.to_string())
+        SetupError::new(Code::ConfigHome, "cannot register the store metrics", error.to_string())
     })?;
 
     let (stop, stopped) = watch::channel(false);
     let ended = |mut stopped: watch::Receiver<bool>| async move {
-        // An error says that the node is gone: that is an end, too.
+        // An error means that the node was dropped, which also stops the task.
         stopped.wait_for(|stop| *stop).await.map(drop).unwrap_or_default();
     };
     let mut tasks = JoinSet::new();
@@ -131,7 +134,8 @@ pub async fn start(
 }
 
 impl RunningNode {
-    /// Runs until `asked` is done, or until the engine halts.
+    /// Runs until `shutdown` completes or a task fails. After a halt of the engine, the node still waits for
+    /// `shutdown`.
     pub async fn run_until(mut self, shutdown: impl Future<Output = ()>) -> ExitReason {
         let mut status = self.engine.handle().status.clone();
         let halted = async move {
@@ -141,21 +145,21 @@ impl RunningNode {
                     NodeState::Halted(reason) => reason.clone(),
                     _ => String::new(),
                 },
-                Err(_) => "the engine is gone".to_owned(),
+                Err(_) => "the engine has stopped".to_owned(),
             }
         };
         tokio::pin!(shutdown);
         let ended = tokio::select! {
             () = &mut shutdown => ExitReason::Requested,
             reason = halted => {
-                // Neither votes nor serves; health and metrics go on saying why until somebody has looked.
+                // The node neither votes nor serves, but the admin port keeps reporting the reason.
                 self.links.clone().stop().await;
-                tracing::error!(event = "halted", reason, remedy = "the admin port says so until this process is ended");
+                tracing::error!(event = "halted", reason, remedy = "see /readyz, then stop the process");
                 shutdown.await;
                 ExitReason::Halted(reason)
             }
             Some(task) = self.tasks.join_next() => match task {
-                Ok(Ok(())) => ExitReason::Halted("a part of the node ended by itself".into()),
+                Ok(Ok(())) => ExitReason::Halted("a task of the node ended unexpectedly".into()),
                 Ok(Err(reason)) => ExitReason::Halted(reason),
                 Err(error) => ExitReason::Halted(error.to_string()),
             },
@@ -164,7 +168,7 @@ impl RunningNode {
         ended
     }
 
-    /// First nobody comes in any more, then the links go, then the engine.
+    /// Stops the listeners, then the network, and then the engine.
     async fn end(mut self) {
         self.stop.send_replace(true);
         self.links.stop().await;
@@ -176,7 +180,8 @@ impl RunningNode {
     }
 }
 
-/// Tables of the stores, links and streams are open files: as many as the system lets this process have.
+/// Raises the soft limit of open files to the hard limit, because store tables and connections each need a
+/// descriptor.
 fn raise_open_file_limit() {
     let files = getrlimit(Resource::Nofile);
     let raised = setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files });
