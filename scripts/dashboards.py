@@ -1,8 +1,9 @@
-"""Asks a running Prometheus what every panel of every dashboard asks, and draws the answers.
+"""Runs the queries of all dashboard panels against Prometheus, and draws the results as SVG.
 
     python scripts/dashboards.py [--prometheus http://127.0.0.1:9090] [--minutes 5] [--out docs/pictures]
 
-While `make up` or `make up-local` runs, under load. Names each panel whose query fails or has no answer; the exit code is 1 then.
+Run the script while `make up` or `make up-local` is under load. The exit code is 1 if a query fails or a panel has
+no data.
 """
 
 import argparse
@@ -16,14 +17,14 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
 COLOURS = ["#2f6fde", "#d9822b", "#2e9e6b", "#c23030", "#8f5bd6", "#1c8ca8", "#a8762b", "#6b7785"]
-# A panel in units of the dashboard's grid is 24 wide and some 8 high; in the picture each unit is so many points.
+# The width and height of one unit of Grafana's 24-column grid, and the height of the title, in pixels.
 ACROSS, DOWN, HEAD = 40, 30, 40
 POINTS = 120
 SUFFIXES = [(1e9, "G"), (1e6, "M"), (1e3, "k"), (1, ""), (1e-3, "m"), (1e-6, "µ")]
 
 
 def number(value: float, unit: str) -> str:
-    """As people read it: 1.5 kB/s."""
+    """Formats a value with its unit, such as 1.5 kB/s."""
     if unit == "percentunit":
         return f"{100 * value:.3g} %"
     size, suffix = next(((size, word) for size, word in SUFFIXES if abs(value) >= size), (1, ""))
@@ -31,8 +32,8 @@ def number(value: float, unit: str) -> str:
     return f"{value / size:.3g} {suffix}{name}".strip()
 
 
-def ask(prometheus: str, query: str, minutes: float) -> list:
-    """The series that answer a query, each as its labels and its points."""
+def query_range(prometheus: str, query: str, minutes: float) -> list:
+    """Returns the labels and points of each series that matches a query."""
     end = time.time()
     terms = {"query": query, "start": end - 60 * minutes, "end": end, "step": 60 * minutes / POINTS}
     with urllib.request.urlopen(f"{prometheus}/api/v1/query_range?{urllib.parse.urlencode(terms)}") as answer:
@@ -42,7 +43,7 @@ def ask(prometheus: str, query: str, minutes: float) -> list:
 
 
 def legend(target: dict, labels: dict) -> str:
-    """The name of a line, as Grafana makes it of its template."""
+    """Expands the legend template of a series, as Grafana does."""
     name = target.get("legendFormat", "")
     for label, value in labels.items():
         name = name.replace("{{" + label + "}}", value).replace("{{ " + label + " }}", value)
@@ -50,10 +51,10 @@ def legend(target: dict, labels: dict) -> str:
 
 
 def draw(panel: dict, lines: list) -> str:
-    """One panel, at its place."""
-    place, unit = panel["gridPos"], panel["fieldConfig"]["defaults"].get("unit", "short")
-    x, y = place["x"] * ACROSS + 8, place["y"] * DOWN + HEAD
-    width, height = place["w"] * ACROSS - 16, place["h"] * DOWN - 12
+    """Draws one panel at its grid position."""
+    grid, unit = panel["gridPos"], panel["fieldConfig"]["defaults"].get("unit", "short")
+    x, y = grid["x"] * ACROSS + 8, grid["y"] * DOWN + HEAD
+    width, height = grid["w"] * ACROSS - 16, grid["h"] * DOWN - 12
     left, top, right, bottom = 70, 34, width - 14, height - 34
     every = [point for _, points in lines for point in points]
     begin, end = min(at for at, _ in every), max(at for at, _ in every)
@@ -66,18 +67,18 @@ def draw(panel: dict, lines: list) -> str:
     for value in (low, (low + high) / 2, high):
         drawn.append(f'<path d="M{left} {up(value):.1f}H{right}" class="grid"/>')
         drawn.append(f'<text x="{left - 6}" y="{up(value) + 4:.1f}" class="mark">{number(value, unit)}</text>')
-    place = left
+    legend_x = left
     for (name, points), colour in zip(lines, COLOURS * len(lines)):
-        way = " ".join(f"{across(at):.1f},{up(value):.1f}" for at, value in points)
-        drawn.append(f'<polyline points="{way}" stroke="{colour}"/>')
-        if name and place < right - 40:
-            drawn.append(f'<text x="{place}" y="{height - 12}" fill="{colour}">{escape(name)}</text>')
-            place += 7 * len(name) + 14
+        path = " ".join(f"{across(at):.1f},{up(value):.1f}" for at, value in points)
+        drawn.append(f'<polyline points="{path}" stroke="{colour}"/>')
+        if name and legend_x + 7 * len(name) < width:
+            drawn.append(f'<text x="{legend_x}" y="{height - 12}" fill="{colour}">{escape(name)}</text>')
+            legend_x += 7 * len(name) + 14
     return "".join(drawn) + "</g>"
 
 
 def picture(title: str, panels: list) -> str:
-    """A whole dashboard."""
+    """Draws a whole dashboard."""
     height = HEAD + DOWN * max(panel["gridPos"]["y"] + panel["gridPos"]["h"] for panel, _ in panels)
     style = (
         "text{font:12px sans-serif}.title{font-weight:600;fill:#222}.name{font-size:17px;font-weight:600;fill:#222}"
@@ -93,30 +94,30 @@ def picture(title: str, panels: list) -> str:
 
 
 def main() -> int:
-    """Asks, draws, and gives the exit code."""
+    """Queries and draws all dashboards, and returns the exit code."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--prometheus", default="http://127.0.0.1:9090")
     parser.add_argument("--minutes", type=float, default=5)
-    parser.add_argument("--node", default="node-1", help="whose dashboard is drawn")
+    parser.add_argument("--node", default="node-1", help="the node whose dashboard is drawn")
     parser.add_argument("--out", type=Path, default=ROOT / "docs" / "pictures")
     options = parser.parse_args()
     empty = asked = 0
     for file in sorted((ROOT / "deploy" / "grafana" / "dashboards").glob("*.json")):
-        board, panels = json.loads(file.read_text()), []
-        for panel in board["panels"]:
+        dashboard, panels = json.loads(file.read_text()), []
+        for panel in dashboard["panels"]:
             lines = []
             for target in panel["targets"]:
                 query = target["expr"].replace("$node", options.node)
-                found = ask(options.prometheus, query, options.minutes)
+                found = query_range(options.prometheus, query, options.minutes)
                 lines += [(legend(target, labels), points) for labels, points in found]
             asked += 1
             if lines:
                 panels.append((panel, lines))
             else:
                 empty += 1
-                print(f"no answer: {board['title']}, {panel['title']}")
+                print(f"no answer: {dashboard['title']}, {panel['title']}")
         options.out.mkdir(parents=True, exist_ok=True)
-        (options.out / f"{file.stem}.svg").write_text(picture(board["title"], panels))
+        (options.out / f"{file.stem}.svg").write_text(picture(dashboard["title"], panels))
     print(f"{asked} panels asked, {empty} without an answer; pictures in {options.out}")
     return int(empty > 0)
 

@@ -1,4 +1,4 @@
-# What an operator wants to know, each with a page that says what to do: docs/runbooks.md.
+# The alerts for operators. Each alert has a runbook in docs/runbooks.md.
 groups:
   - name: cybermesh
     rules:
@@ -12,25 +12,25 @@ groups:
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.node }} does not answer", runbook: docs/runbooks.md#nodedown}
       - alert: NothingDecided
-        # A cluster at rest decides a block every 10 s, a little less often after a leader that is down: 1m has some of them.
+        # An idle cluster decides a block every 10 s, or a little later if a leader is down. One minute covers several blocks.
         expr: max(cybermesh_engine_certified_height) - max(cybermesh_engine_certified_height offset 1m) == 0 or absent(cybermesh_engine_certified_height)
         for: 30s
         labels: {severity: critical}
         annotations: {summary: "no block was decided for more than a minute, or no node answers", runbook: docs/runbooks.md#nothingdecided}
       - alert: NodeBehind
-        # Each node is asked at its own moment, seconds apart, in which others go on: so it is behind where the newest one was before that.
+        # Nodes are scraped seconds apart, so each node is compared with the highest height of 15 s ago.
         expr: max without (node, instance) (cybermesh_engine_certified_height offset 15s) - on (job) group_right cybermesh_engine_certified_height > 100
         for: 1m
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.node }} is {{ $value }} heights behind", runbook: docs/runbooks.md#nodebehind}
-      - alert: NeedsAPerson
+      - alert: NodeAlarm
         expr: increase(cybermesh_engine_alarms_total[5m]) > 0
         labels: {severity: critical}
-        annotations: {summary: "{{ $labels.node }} says in its log what needs a person", runbook: docs/runbooks.md#needsaperson}
+        annotations: {summary: "{{ $labels.node }} raised an alarm; see its log", runbook: docs/runbooks.md#nodealarm}
       - alert: ValidatorMisbehaves
         expr: increase(cybermesh_engine_misbehaved_total[5m]) > 0
         labels: {severity: critical}
-        annotations: {summary: "{{ $labels.node }} holds proof of a validator's misdeed", runbook: docs/runbooks.md#validatormisbehaves}
+        annotations: {summary: "{{ $labels.node }} saw a validator violate the protocol", runbook: docs/runbooks.md#validatormisbehaves}
       - alert: SlowDisk
         expr: histogram_quantile(0.99, rate(cybermesh_engine_record_sync_seconds_bucket[5m])) > 0.1
         for: 2m
@@ -41,12 +41,12 @@ groups:
         for: 30s
         labels: {severity: critical}
         annotations: {summary: "topics would lose records and are not used", runbook: docs/runbooks.md#topicsunusable}
-      - alert: RecordsWait
-        # The node in the middle: one that has just come back knows of none yet, or still of old ones.
+      - alert: PublishingBacklog
+        # The median ignores a restarted node, whose count is still zero or stale.
         expr: quantile(0.5, cybermesh_bus_unpublished_records) > 1000
         for: 2m
         labels: {severity: warning}
-        annotations: {summary: "{{ $value }} decided records are not on Kafka yet", runbook: docs/runbooks.md#recordswait}
+        annotations: {summary: "{{ $value }} decided records are not on Kafka yet", runbook: docs/runbooks.md#publishingbacklog}
       - alert: DeadLetters
         expr: sum(increase(cybermesh_bus_dead_letters[5m])) > 100
         labels: {severity: warning}

@@ -95,7 +95,7 @@ async fn a_taken_port_is_named_in_one_line() {
     let first = admin::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
     let at = first.local_addr().unwrap();
     let error = admin::bind(at).await.err().unwrap();
-    assert!(error.to_string().starts_with(&format!("admin.listen: {at} cannot be taken: ")), "{error}");
+    assert!(error.to_string().starts_with(&format!("admin.listen: cannot bind {at}: ")), "{error}");
 }
 
 #[tokio::test]

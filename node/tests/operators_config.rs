@@ -51,11 +51,11 @@ fn legacy_variables_are_accepted_with_lower_precedence() {
 fn an_unknown_setting_is_refused_with_the_nearest_known_one() {
     let unknown = |file: &str, variables: &[_], flags: &[_]| read(file, variables, flags).unwrap_err();
     let line = unknown("[network]\nlistne = \"127.0.0.1:1\"\n", &[], &[]);
-    assert_eq!(line, "network.listne is no setting: did you mean network.listen?");
+    assert_eq!(line, "network.listne is not a setting: did you mean network.listen?");
     let line = unknown("", &[("CYBERMESH_API__LISTENN", "x")], &[]);
-    assert_eq!(line, "CYBERMESH_API__LISTENN is no setting: did you mean api.listen?");
+    assert_eq!(line, "CYBERMESH_API__LISTENN is not a setting: did you mean api.listen?");
     assert!(unknown("", &[], &[("log.lvl", "x")]).contains("did you mean log.level?"));
-    assert!(unknown("listen = 1\n", &[], &[]).starts_with("listen is no setting"));
+    assert!(unknown("listen = 1\n", &[], &[]).starts_with("listen is not a setting"));
     assert!(unknown("[database]\nurl = \"x\"\n", &[], &[]).contains("config show"));
 }
 
@@ -63,7 +63,7 @@ fn an_unknown_setting_is_refused_with_the_nearest_known_one() {
 fn a_refusal_never_repeats_the_value() {
     let secret = "hunter2hunter2";
     let broken = format!("[log]\nlevel = {secret}\n");
-    assert_eq!(read(&broken, &[], &[]).unwrap_err(), "config.toml, line 2: this is no TOML");
+    assert_eq!(read(&broken, &[], &[]).unwrap_err(), "config.toml, line 2: invalid TOML");
     for key in KEYS {
         let Err(line) = read("", &[], &[(key.name, secret)]) else {
             continue; // Any text is a valid file path.
@@ -72,10 +72,7 @@ fn a_refusal_never_repeats_the_value() {
     }
     let variable = [("CYBERMESH_CHAIN__GENESIS", secret)];
     let line = read("", &variable, &[]).unwrap_err();
-    assert_eq!(
-        line,
-        "CYBERMESH_CHAIN__GENESIS has a value that it cannot have: it takes a hash of 64 hex digits"
-    );
+    assert_eq!(line, "CYBERMESH_CHAIN__GENESIS has an invalid value: expected a hash of 64 hex digits");
 }
 
 #[test]

@@ -92,7 +92,7 @@ fn unknown_setting_is_a_usage_error() {
         fs::write(file, text + "\n[log]\nlevle = \"info\"\n").unwrap();
     };
     let (exit, line, code) = failure_after(add, &[]);
-    assert_eq!((exit, line.as_str(), code.as_str()), (2, "log.levle is no setting", "config.field"));
+    assert_eq!((exit, line.as_str(), code.as_str()), (2, "log.levle is not a setting", "config.field"));
 }
 
 #[test]
@@ -108,7 +108,7 @@ fn wrong_key_role_and_non_home_directory_are_refused() {
         fs::copy(&workspace.cluster.administrators[0], file).unwrap();
     };
     let (exit, line, _) = failure_after(producer, &[]);
-    assert_eq!((exit, line.as_str()), (1, "cluster/node-1/keys/validator.key holds administrator keys"));
+    assert_eq!((exit, line.as_str()), (1, "cluster/node-1/keys/validator.key contains administrator keys"));
     let (exit, line, _) = Workspace::new().fails(&["config", "check", "--home", "cluster"], &[]);
     assert_eq!(exit, 2, "{line}");
 }

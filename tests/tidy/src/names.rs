@@ -151,6 +151,10 @@ fn findings(file: &File) -> Vec<String> {
     let mut findings = Vec::new();
     // Line 0 stands for the name of the file.
     for (number, line) in [(0, file.path.as_str())].into_iter().chain(file.lines()) {
+        // The last section of this document lists the old names of settings.
+        if file.path == "docs/configuration.md" && line == "## Renamed settings" {
+            break;
+        }
         for word in words(line) {
             let singular = word.strip_suffix('s').unwrap_or(&word);
             if let Some((_, new)) = WORDS.iter().find(|(old, _)| *old == word || *old == singular) {

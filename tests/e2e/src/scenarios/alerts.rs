@@ -53,7 +53,7 @@ async fn scenario(cluster: &mut TestCluster) -> Result<Fired, TestError> {
     alerts.await_firing(cluster).await?;
 
     // These two alerts are slow, so they are triggered together.
-    alerts.expect(&["RecordsWait", "NodeBehind"]).await?;
+    alerts.expect(&["PublishingBacklog", "NodeBehind"]).await?;
     broker::set_state("down")?;
     cluster.kill(FAULTY)?;
     let (file, original) = isolate(cluster)?;
@@ -64,7 +64,7 @@ async fn scenario(cluster: &mut TestCluster) -> Result<Fired, TestError> {
     fs::write(file, original)?;
 
     for (alert, what, amount) in
-        [("SlowDisk", faulty_machine::DISK, SYNC_MS), ("NeedsAPerson", faulty_machine::CLOCK, AHEAD)]
+        [("SlowDisk", faulty_machine::DISK, SYNC_MS), ("NodeAlarm", faulty_machine::CLOCK, AHEAD)]
     {
         alerts.expect(&[alert]).await?;
         faulty_machine::inject(cluster, FAULTY, what, amount)?;
