@@ -75,7 +75,8 @@ pub async fn serve(
     }
     let service = TowerToHyperService::new(router);
     let answering = async {
-        let (mut connections, mut pause) = (ConnectionLimiter::new(CONNECTIONS_MAX), interval(PAUSE));
+        let mut connections = ConnectionLimiter::new(CONNECTIONS_MAX);
+        let mut pause = interval(PAUSE);
         pause.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let Ok((stream, from)) = listener.accept().await else {
@@ -102,7 +103,8 @@ fn routes(registry: Registry, status: watch::Receiver<Status>, peers: PeerList) 
 }
 
 async fn metrics(State(registry): State<Registry>) -> Response {
-    let (encoder, mut text) = (TextEncoder::new(), Vec::new());
+    let encoder = TextEncoder::new();
+    let mut text = Vec::new();
     match encoder.encode(&registry.gather(), &mut text) {
         Ok(()) => ([(header::CONTENT_TYPE, encoder.format_type().to_owned())], text).into_response(),
         Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")).into_response(),

@@ -112,7 +112,8 @@ impl Applier {
         let newest = reader.newest();
         let parent =
             Parent { height: newest.height, decision: newest.decision, state_root: newest.state_root };
-        let (mut batches, mut bytes) = (Vec::new(), 0);
+        let mut batches = Vec::new();
+        let mut bytes = 0;
         for one in block.batches.iter() {
             let batch = self.batch(one)?;
             bytes += batch.header.bytes.get();
@@ -139,7 +140,9 @@ impl Applier {
         let Some((block, applied, had_capacity)) =
             self.result.take().filter(|one| one.1.decision.height == height)
         else {
-            return self.shared.halt(format!("height {height} cannot be committed, because it was not executed"));
+            return self
+                .shared
+                .halt(format!("height {height} cannot be committed, because it was not executed"));
         };
         let attestation = attestation.map(encode_canonical);
         // Governance may have changed the registry. The key cache must be invalidated before this height
@@ -177,14 +180,16 @@ impl Applier {
         let Some(decision) = self.shared.or_halt(self.shared.state.decision(height)).flatten() else {
             return;
         };
-        let (decision, time_us) = (decision.hash(), decision.time_us);
+        let time_us = decision.time_us;
+        let decision = decision.hash();
         tracing::debug!(event = "certified", height = height.get(), at_us = clock::now().get());
         self.shared.certified.send_replace(CertifiedHead { height, decision, time_us });
     }
 }
 
 fn applied_block(applied: &Applied, had_capacity: bool) -> AppliedBlock {
-    let (height, time_us) = (applied.decision.height, applied.decision.time_us);
+    let height = applied.decision.height;
+    let time_us = applied.decision.time_us;
     let finalized = applied.items.iter().filter(|item| is_final(item.outcome)).map(|item| item.id).collect();
     AppliedBlock { height, time_us, had_capacity, finalized }
 }

@@ -15,8 +15,8 @@ use std::time::{Duration, Instant};
 
 use cybermesh_consensus::record::Writer;
 use cybermesh_consensus::{
-    Alarm, Build, Core, Effect, Failure, Halt, Input, Outbound, Recipient as CoreTo, SafetyRecord,
-    SignedStatement, Timer, ToSign, codec,
+    Alarm, Build, Core, Effect, Failure, Halt, Input, Outbound, Recipient, SafetyRecord, SignedStatement,
+    Timer, ToSign, codec,
 };
 use cybermesh_keys::sign_statement;
 use cybermesh_mempool::Input as BatchInput;
@@ -44,12 +44,12 @@ const BEHIND_GRACE: Duration = Duration::from_secs(1);
 
 /// The state of the `consensus` thread.
 pub(crate) struct ConsensusTask {
-    pub(crate) shared: Arc<Shared>,
-    pub(crate) core: Core,
-    pub(crate) file: RecordFile,
-    pub(crate) writer: Writer,
+    shared: Arc<Shared>,
+    core: Core,
+    file: RecordFile,
+    writer: Writer,
     /// The callback for the end of the recovery from a lost store.
-    pub(crate) on_recovered: Box<dyn FnMut() -> Result<(), String> + Send>,
+    on_recovered: Box<dyn FnMut() -> Result<(), String> + Send>,
     /// The newest record that is not on disk.
     record: Option<Box<SafetyRecord>>,
     local_inputs: VecDeque<Input>,
@@ -196,18 +196,18 @@ impl ConsensusTask {
         }
     }
 
-    fn destination(&self, to: CoreTo) -> Option<Destination> {
+    fn destination(&self, to: Recipient) -> Option<Destination> {
         Some(match to {
-            CoreTo::All => Destination::All,
-            CoreTo::Validator(index) => {
+            Recipient::All => Destination::All,
+            Recipient::Validator(index) => {
                 Destination::Member(self.core.committee().set.get(index).ok().map(|member| member.libp2p)?)
             }
-            CoreTo::Peer(peer) => Destination::Peer(peer),
+            Recipient::Peer(peer) => Destination::Peer(peer),
         })
     }
 
     /// Chooses the receiver of a request that any peer can answer.
-    fn request_destination(&mut self, to: CoreTo) -> Option<Destination> {
+    fn request_destination(&mut self, to: Recipient) -> Option<Destination> {
         self.requests = self.requests.wrapping_add(1);
         match self.destination(to)? {
             Destination::Member(key) => Some(self.shared.committees.destination_for(key, self.requests)),
@@ -272,7 +272,8 @@ impl ConsensusTask {
             return;
         }
         self.status_updated = Some(Instant::now());
-        let (epoch, view) = (self.core.committee().epoch, self.core.view());
+        let epoch = self.core.committee().epoch;
+        let view = self.core.view();
         let linked = self.shared.committees.links();
         self.skewed.retain(|_, seen| seen.elapsed() < self.heartbeat * SKEW_HEARTBEATS);
         let not_ready_reason = self.not_ready_reason(&linked);
@@ -300,7 +301,8 @@ impl ConsensusTask {
         }
         let is_reachable =
             |one: &&Validator| one.ed25519 == self.shared.key || linked.contains(&one.libp2p.0);
-        let (reachable, needed) = (set.iter().filter(is_reachable).count(), set.q());
+        let reachable = set.iter().filter(is_reachable).count();
+        let needed = set.q();
         if reachable < needed {
             return Some(format!(
                 "the node reaches {reachable} of the {needed} validators that a quorum needs, counting itself"
@@ -347,7 +349,7 @@ fn halt_reason(halt: &Halt) -> String {
 
 /// The timers of the core, one slot for each kind.
 #[derive(Default)]
-pub(crate) struct Timers([Option<(Instant, Timer)>; 9]);
+struct Timers([Option<(Instant, Timer)>; 9]);
 
 const fn kind(timer: Timer) -> usize {
     match timer {
@@ -365,19 +367,19 @@ const fn kind(timer: Timer) -> usize {
 
 impl Timers {
     /// Starts a timer, replacing a running timer of the same kind.
-    pub(crate) fn start(&mut self, timer: Timer, after: Duration) {
+    fn start(&mut self, timer: Timer, after: Duration) {
         if let Some(slot) = self.0.get_mut(kind(timer)) {
             *slot = Instant::now().checked_add(after).map(|at| (at, timer));
         }
     }
 
     /// Returns the earliest deadline.
-    pub(crate) fn next(&self) -> Option<Instant> {
+    fn next(&self) -> Option<Instant> {
         self.0.iter().flatten().map(|(at, _)| *at).min()
     }
 
     /// Removes and returns an expired timer.
-    pub(crate) fn take_expired(&mut self) -> Option<Timer> {
+    fn take_expired(&mut self) -> Option<Timer> {
         let now = Instant::now();
         let slot = self.0.iter_mut().find(|slot| slot.is_some_and(|(at, _)| at <= now))?;
         slot.take().map(|(_, timer)| timer)

@@ -201,7 +201,7 @@ fn certified(
 
 fn first_status(state: &StateReader, committee: &Committee) -> Status {
     Status {
-        state: NodeState::Waiting("starts".into()),
+        state: NodeState::Waiting("the node is starting".into()),
         epoch: committee.epoch,
         view: View::ZERO,
         applied: state.newest().height,

@@ -122,7 +122,8 @@ impl EngineHandle {
         status: watch::Receiver<Status>,
         submissions: Submissions,
     ) -> Self {
-        let (bus_feed, dropped) = (Arc::default(), broadcast::channel(DROPPED_MAX).0);
+        let bus_feed = Arc::default();
+        let dropped = broadcast::channel(DROPPED_MAX).0;
         Self { genesis, state, payload, certified, status, bus_feed, dropped, submissions }
     }
 

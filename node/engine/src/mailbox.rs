@@ -151,7 +151,8 @@ impl<T, S: Ord> Mailbox<T, S> {
         if inner.closed {
             return false;
         }
-        let (queue, bytes) = (inner.queue(from), bytes + self.item_cost);
+        let queue = inner.queue(from);
+        let bytes = bytes + self.item_cost;
         if queue.bytes + bytes > QUEUE_BYTES_MAX {
             self.refused.inc();
             return false;

@@ -46,7 +46,8 @@ impl Recovery<'_> {
     /// Reads the start state.
     pub(crate) fn read(&self) -> Result<Recovered, EngineError> {
         let mut nonce = [0; 32];
-        getrandom::fill(&mut nonce).map_err(|cause| EngineError::Start(format!("getrandom failed: {cause}")))?;
+        getrandom::fill(&mut nonce)
+            .map_err(|cause| EngineError::Start(format!("getrandom failed: {cause}")))?;
         let mut start = Start::first(self.genesis, self.key, Fixed(nonce), clock::now());
         start.config = self.config.clone();
         start.synced_generation = Generation(self.state.synced_generation());
@@ -71,7 +72,8 @@ impl Recovery<'_> {
     /// can lead beyond that height.
     fn committees(&self) -> Result<Vec<Arc<Committee>>, EngineError> {
         let mut committees = vec![Arc::new(self.genesis.committee())];
-        let (mut epoch, newest) = (Epoch::ZERO, self.state.newest().height);
+        let mut epoch = Epoch::ZERO;
+        let newest = self.state.newest().height;
         while let Some(bytes) = self.payload.epoch_change(epoch)? {
             let epoch_change: EpochChange = decode_stored(&bytes)?;
             let Some(old) = committees.last().filter(|_| epoch_change.decision.height <= newest) else {
@@ -85,7 +87,8 @@ impl Recovery<'_> {
 
     /// Fills in the applied and certified decisions, and the history that leader election needs.
     fn read_results(&self, start: &mut Start) -> Result<(), EngineError> {
-        let (newest, after) = (self.state.newest(), self.state.consensus_context()?);
+        let newest = self.state.newest();
+        let after = self.state.consensus_context()?;
         start.quarantines = after
             .quarantines
             .iter()
@@ -147,7 +150,8 @@ impl Recovery<'_> {
         let mut headers = Vec::new();
         let mut next = Some(applied.clone());
         while let Some(header) = next.filter(|header| header.height > committee.root.height) {
-            let (parent, is_older) = (header.parent, header.view.get() < first);
+            let parent = header.parent;
+            let is_older = header.view.get() < first;
             headers.push(header);
             next = if is_older { None } else { self.header(parent)? };
         }
@@ -193,7 +197,8 @@ fn tips(record: &SafetyRecord) -> Vec<BlockId> {
 
 /// Decodes a stored value. A failure means that the store is damaged, because this node wrote the value.
 fn decode_stored<T: Wire>(bytes: &[u8]) -> Result<T, EngineError> {
-    decode_canonical(bytes).map_err(|refusal| EngineError::Start(format!("a stored {} is invalid: {refusal}", T::NAME)))
+    decode_canonical(bytes)
+        .map_err(|refusal| EngineError::Start(format!("a stored {} is invalid: {refusal}", T::NAME)))
 }
 
 #[cfg(test)]

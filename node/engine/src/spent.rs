@@ -72,7 +72,8 @@ fn outcome(state: &StateReader, item: &CheckedItem) -> Result<Option<Code>, Stat
         Item::Redrive(bytes) => {
             let Ok(signed) = SignedRedrive::decode(bytes.as_slice()) else { return Ok(None) };
             let Ok(origin) = signed.origin() else { return Ok(None) };
-            let (stream, seq) = (origin.event().stream, origin.event().seq);
+            let stream = origin.event().stream;
+            let seq = origin.event().seq;
             let tried = read::<Redriven>(state, &keys::redriven(&origin.producer(), stream, seq))?;
             match tried {
                 Some(tried) if tried.applied != 0 => Some(Code::RedriveRepeated),

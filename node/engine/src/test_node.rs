@@ -120,8 +120,8 @@ impl TestNode {
 
     /// Returns a verified batch of `author` with these items.
     pub(crate) fn batch_of(&self, author: usize, number: u64, items: Vec<Item>) -> Arc<Verified<Batch>> {
-        let (index, committee) =
-            (ValidatorIndex::new(author).unwrap(), self.shared.committees.current().unwrap());
+        let index = ValidatorIndex::new(author).unwrap();
+        let committee = self.shared.committees.current().unwrap();
         let header = BatchHeader {
             chain: committee.chain,
             author: index,
@@ -147,7 +147,8 @@ impl TestNode {
 
     /// Runs the `apply` thread on a first block with these batches.
     pub(crate) fn apply_first_with(&mut self, bus_feed: &Arc<BusFeed>, batches: &[Arc<Verified<Batch>>]) {
-        let (shared, mut block) = (&self.shared, Arc::unwrap_or_clone(self.chain(1).remove(0)));
+        let shared = &self.shared;
+        let mut block = Arc::unwrap_or_clone(self.chain(1).remove(0));
         let named = batches.iter().map(|batch| {
             let header = &batch.get().header;
             shared.payload.put(Period(0), &[Payload::Batch(header.id(), batch.bytes())]).unwrap();
@@ -173,8 +174,11 @@ impl TestNode {
     /// Returns a chain of empty, unsigned blocks that starts at the genesis.
     pub(crate) fn chain(&self, length: u64) -> Vec<Arc<Block>> {
         let genesis = &self.shared.genesis;
-        let (chain, committee, genesis) = (genesis.chain(), genesis.committee(), genesis.genesis());
-        let (anchor, mut qc) = (genesis.first_anchor(), Qc::of_root(&committee));
+        let chain = genesis.chain();
+        let committee = genesis.committee();
+        let genesis = genesis.genesis();
+        let anchor = genesis.first_anchor();
+        let mut qc = Qc::of_root(&committee);
         let block = |height| {
             let header = Header {
                 version: Header::VERSION,
@@ -192,7 +196,9 @@ impl TestNode {
                 anchor_hash: anchor.decision,
                 left_out: IndexSet::default(),
             };
-            let (view, height, block) = (header.view, header.height, header.id());
+            let view = header.view;
+            let height = header.height;
+            let block = header.id();
             let next = Qc { view, height, block, ..qc.clone() };
             let qc = std::mem::replace(&mut qc, next);
             Arc::new(Block { header, qc, batches: List::default() })
@@ -204,7 +210,8 @@ impl TestNode {
 fn stores(home: &Path, genesis: &TrustedGenesis) -> (PayloadStore, StateStore) {
     let owner = Owner { chain: genesis.chain(), instance: InstanceId([1; 16]) };
     let memory = MemoryBudget::new(8 * 1024 * 1024, 8 * 1024 * 1024);
-    let (payload, state) = (home.join("payload"), home.join("state"));
+    let payload = home.join("payload");
+    let state = home.join("state");
     let first = GenesisState::new(genesis).unwrap();
     let block = genesis.genesis().first_header().id();
     let first = InitialState { writes: &first.writes, tree: &first.tree, block, quarantines: &[], due: None };

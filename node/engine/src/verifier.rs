@@ -174,7 +174,8 @@ pub(crate) fn run_worker(shared: &Shared) {
 }
 
 fn verify_large(shared: &Shared, raw: &RawMessage) {
-    let (from, bytes) = (raw.from, raw.bytes.len());
+    let from = raw.from;
+    let bytes = raw.bytes.len();
     match decode_and_verify(raw.kind, &raw.bytes, &shared.committees, &shared.signatures) {
         Inbound::Batch(batch) => {
             shared.mempool.offer(shared.committees.key_of(from), bytes, MempoolMsg::Received(batch));
@@ -197,7 +198,8 @@ fn check_batch(shared: &Shared, rules: &Rules, batch: Arc<Verified<Batch>>) {
         Ok(checked) => shared.mempool.send(BatchInput::CheckPassed(Arc::new(checked)).into()),
         Err(CheckError::Wait(_)) => shared.mempool.send(BatchInput::CheckDeferred(batch).into()),
         Err(CheckError::Refused(refusal)) => {
-            let (author, epoch) = (batch.get().header.author, batch.get().header.epoch);
+            let author = batch.get().header.author;
+            let epoch = batch.get().header.epoch;
             shared.metrics.refused.with_label_values(&["batch", refusal.code.name()]).inc();
             tracing::warn!(event = "batch_refused", author = %author, refusal = %refusal);
             // The penalty goes to the author, because the delivering peer may not have checked the items. Age

@@ -175,7 +175,8 @@ fn node_without_links_to_a_quorum_is_not_ready() {
         let state = || cluster.node(0).handle().status.borrow().state.clone();
         cluster.poll_until(|| state() == NodeState::Ready).await;
         [1, 2].into_iter().for_each(|other| cluster.link(0, other, false));
-        let alone = |state| matches!(state, NodeState::Waiting(why) if why.starts_with("sees 2 validators"));
+        let alone =
+            |state| matches!(state, NodeState::Waiting(why) if why.contains("reaches 2 of the 3 validators"));
         cluster.poll_until(|| alone(state())).await;
         cluster.link(0, 1, true);
         cluster.poll_until(|| state() == NodeState::Ready).await;

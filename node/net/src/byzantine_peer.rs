@@ -78,7 +78,8 @@ impl request_response::Codec for RawCodec {
 
 /// Prefixes less than 16 KiB of content with its length as a protobuf varint.
 fn length_prefixed(content: &[u8]) -> Vec<u8> {
-    let (low, high) = ((content.len() % 128) as u8, u8::try_from(content.len() / 128).unwrap());
+    let low = (content.len() % 128) as u8;
+    let high = u8::try_from(content.len() / 128).unwrap();
     let length = if high == 0 { vec![low] } else { vec![low | 128, high] };
     [length.as_slice(), content].concat()
 }

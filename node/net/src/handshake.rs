@@ -142,7 +142,8 @@ impl HandshakeConfig {
     where
         C: AsyncRead + AsyncWrite + Unpin,
     {
-        let (key_exchange, channel) = (KeyExchange::of(stream.get_ref().1), channel(stream)?);
+        let key_exchange = KeyExchange::of(stream.get_ref().1);
+        let channel = channel(stream)?;
         send(stream, &greeting(self.chain)).await?;
         let mut bytes = [0; GREETING_BYTES];
         stream.read_exact(&mut bytes).await?;
@@ -150,7 +151,9 @@ impl HandshakeConfig {
         let checked = self.precheck(peer, parse_greeting(&bytes), key_exchange);
         let (own, other) = match &checked {
             Ok((_, key)) => {
-                let (chain, here, there) = (self.chain, self.network_key, *key);
+                let chain = self.chain;
+                let here = self.network_key;
+                let there = *key;
                 let own = Claim { side, chain, signer: here, verifier: there, channel };
                 let other = Claim { side: side.other(), chain, signer: there, verifier: here, channel };
                 (encode_proof(0, &self.sign(own).await), Some(other))

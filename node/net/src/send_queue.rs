@@ -87,7 +87,9 @@ impl SendQueue {
 
 impl Queue {
     fn new(lane: Lane, capacity: Capacity, metrics: &Metrics) -> Self {
-        let (waiting, arrived, metrics) = (Mutex::default(), Notify::new(), metrics.clone());
+        let waiting = Mutex::default();
+        let arrived = Notify::new();
+        let metrics = metrics.clone();
         Self { lane, capacity, waiting, arrived, metrics }
     }
 

@@ -80,7 +80,8 @@ impl Config {
     /// Returns a `config.toml` with the meaning and default of every key. Keys without a default are commented out.
     #[must_use]
     pub fn example() -> String {
-        let (mut text, mut section) = (String::new(), "");
+        let mut text = String::new();
+        let mut section = "";
         for key in KEYS {
             if key.section != section {
                 let gap = if section.is_empty() { "" } else { "\n" };

@@ -110,7 +110,8 @@ impl Authority {
         params.is_ca = IsCa::ExplicitNoCa;
         params.use_authority_key_identifier_extension = true;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        let (client, node) = (ExtendedKeyUsagePurpose::ClientAuth, ExtendedKeyUsagePurpose::ServerAuth);
+        let client = ExtendedKeyUsagePurpose::ClientAuth;
+        let node = ExtendedKeyUsagePurpose::ServerAuth;
         params.extended_key_usages = vec![if hosts.is_empty() { client } else { node }];
         let certificate = params.signed_by(&key, &self.issuer).map_err(failed)?.pem();
         let files = TlsSettings::in_directory(folder);

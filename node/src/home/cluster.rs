@@ -84,7 +84,8 @@ fn make(folder: &Path, plan: &ClusterPlan) -> Result<Cluster, SetupError> {
     let client = certify(folder, plan)?;
     let nodes = plan.nodes.iter().map(|node| CreatedNode { home: home(node), node: node.clone() }).collect();
     let files = |keys: Vec<(PathBuf, KeySet)>| keys.into_iter().map(|(file, _)| file).collect();
-    let (administrators, producers) = (files(administrators), files(producers));
+    let administrators = files(administrators);
+    let producers = files(producers);
     Ok(Cluster { genesis, nodes, administrators, producers, client })
 }
 

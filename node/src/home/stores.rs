@@ -95,7 +95,8 @@ impl Home {
         let _lock = data.lock.exists().then(|| lock(&data)).transpose()?;
         check_pair(&data)?;
         let Some(instance) = read_instance(&data)? else { return Ok(()) };
-        let (owner, memory) = (Owner { chain: self.genesis.chain(), instance }, self.memory());
+        let owner = Owner { chain: self.genesis.chain(), instance };
+        let memory = self.memory();
         RecordFile::check(&data.safety, &owner).map_err(|error| refused(&data.safety, &error, &owner))?;
         if data.payload.exists() {
             PayloadStore::check(&data.payload, &owner, &memory)

@@ -66,8 +66,8 @@ pub async fn start(
         api::http::bind(&http_settings).await.map_err(refused("the HTTP API cannot start"))?;
     let admin_listener = admin::bind(home.config.admin.listen).await?;
     let refusals = Refusals::default();
-    let (api_listener, http_listener) =
-        (api_listener.with_refusals(&refusals), http_listener.with_refusals(&refusals));
+    let api_listener = api_listener.with_refusals(&refusals);
+    let http_listener = http_listener.with_refusals(&refusals);
     raise_open_file_limit();
     let capture = capture(&home)?;
     let registry = prometheus::Registry::new();
@@ -108,13 +108,16 @@ pub async fn start(
         forward_events(events, sink, capture).await;
         Ok(())
     });
-    let (handle, network) = (engine.handle().clone(), links.clone());
+    let handle = engine.handle().clone();
+    let network = links.clone();
     let peers: PeerList = Arc::new(move || network.peers());
-    let (peer_list, end) = (Arc::clone(&peers), ended(stopped.clone()));
+    let peer_list = Arc::clone(&peers);
+    let end = ended(stopped.clone());
     tasks.spawn(async move {
         api::serve(handle, peer_list, api_listener, end).await.map_err(|error| error.to_string())
     });
-    let (handle, end) = (engine.handle().clone(), ended(stopped.clone()));
+    let handle = engine.handle().clone();
+    let end = ended(stopped.clone());
     tasks.spawn(async move {
         api::http::serve(handle, http_listener, end).await.map_err(|error| error.to_string())
     });

@@ -104,7 +104,7 @@ impl Claim {
         let (ed25519, ml_dsa) = signature.split_first_chunk::<ED25519>().ok_or(Code::PeerHandshake)?;
         let both = Fast.ed25519_strict(&member.ed25519.0, &message, ed25519)
             && Fast.ml_dsa(MlDsa::L65, &member.ml_dsa_65.0, &message, ml_dsa);
-        both.then_some(()).ok_or(Code::PeerHandshake)
+        if both { Ok(()) } else { Err(Code::PeerHandshake) }
     }
 }
 

@@ -85,7 +85,9 @@ impl Link {
         key_exchange: KeyExchange,
         send_queue: Arc<SendQueue>,
     ) -> Self {
-        let (since, subscriptions, connections) = (SystemTime::now(), BTreeSet::new(), Vec::new());
+        let since = SystemTime::now();
+        let subscriptions = BTreeSet::new();
+        let connections = Vec::new();
         Self {
             peer,
             number,
@@ -132,7 +134,8 @@ impl Link {
     /// Stops the writers of all other connections, and returns the writers to start on the chosen connection.
     pub(crate) fn assign_writers(&mut self) -> Vec<Writer> {
         let Some(chosen) = self.chosen().map(|connection| connection.id) else { return Vec::new() };
-        let (peer, send_queue) = (self.peer, self.send_queue.clone());
+        let peer = self.peer;
+        let send_queue = self.send_queue.clone();
         let mut writers = Vec::new();
         for connection in &mut self.connections {
             let id = connection.id;

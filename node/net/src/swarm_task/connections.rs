@@ -66,7 +66,8 @@ impl SwarmTask {
         if !self.links.contains_key(&peer) {
             let number = Peer(self.next);
             self.next = self.next.wrapping_add(1);
-            let (role, key_exchange) = (entry.role(), self.allowlist.key_exchange(&peer));
+            let role = entry.role();
+            let key_exchange = self.allowlist.key_exchange(&peer);
             let send_queue = Arc::new(SendQueue::new(&self.metrics));
             self.links.insert(peer, Link::new(peer, number, role, key_exchange, send_queue.clone()));
             self.scores.entry(peer).or_insert_with(|| PeerScore::new(now));
@@ -122,7 +123,9 @@ impl SwarmTask {
             }
             HandlerEvent::Inbound(lane, stream) => {
                 let key = crate::link::StreamKey { peer, connection, lane };
-                let (number, sender, metrics) = (link.number, self.sender.clone(), self.metrics.clone());
+                let number = link.number;
+                let sender = self.sender.clone();
+                let metrics = self.metrics.clone();
                 let reader = Reader { key, number, stream, sender, metrics };
                 self.tasks.spawn(async move { TaskResult::Stream(reader.run().await) });
             }

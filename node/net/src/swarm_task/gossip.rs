@@ -93,7 +93,7 @@ pub(super) type Gossip = Behaviour<TopicFilter, TopicFilter>;
 
 /// Configures gossipsub for a small, closed group.
 pub(super) fn behaviour(members: usize) -> Result<Gossip, NetError> {
-    let wrong = |reason: String| NetError::Libp2p { part: "gossipsub", reason };
+    let invalid = |reason: String| NetError::Libp2p { part: "gossipsub", reason };
     let mut config = ConfigBuilder::default();
     config
         .heartbeat_initial_delay(Duration::from_millis(100))
@@ -111,14 +111,14 @@ pub(super) fn behaviour(members: usize) -> Result<Gossip, NetError> {
         // mesh.
         config.mesh_outbound_min(1).mesh_n_low(2).mesh_n(3).mesh_n_high(6);
     }
-    let config = config.build().map_err(|error| wrong(error.to_string()))?;
+    let config = config.build().map_err(|error| invalid(error.to_string()))?;
     let gossip = Gossip::new_with_subscription_filter_and_transform(
         MessageAuthenticity::Anonymous,
         config,
         TopicFilter,
         TopicFilter,
     );
-    let mut gossip = gossip.map_err(|error| wrong(error.into()))?;
+    let mut gossip = gossip.map_err(|error| invalid(error.into()))?;
     // Only the application score counts. The built-in scores would punish peers that are quiet or share an
     // address.
     let score = PeerScoreParams {
@@ -134,9 +134,9 @@ pub(super) fn behaviour(members: usize) -> Result<Gossip, NetError> {
         graylist_threshold: THRESHOLD,
         ..PeerScoreThresholds::default()
     };
-    gossip.with_peer_score(score, thresholds).map_err(wrong)?;
+    gossip.with_peer_score(score, thresholds).map_err(invalid)?;
     for kind in gossiped() {
-        gossip.subscribe(&topic(kind)).map_err(|error| wrong(error.to_string()))?;
+        gossip.subscribe(&topic(kind)).map_err(|error| invalid(error.to_string()))?;
     }
     Ok(gossip)
 }
