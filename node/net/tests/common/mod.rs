@@ -6,10 +6,8 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cybermesh_keys::{KeyRole, KeySet};
 use cybermesh_net::{EventReceiver, Member, NetworkHandle, PeerAddress, PeerState, Settings, start};
 use cybermesh_proto::consensus::Validator;
-use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::network::{MessageId, NetworkEvent, Peer, RawMessage};
 use cybermesh_proto::peer::Kind;
 use cybermesh_proto::wire::Fixed;
