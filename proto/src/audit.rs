@@ -110,7 +110,7 @@ pub enum AuditEntry {
     Rule(RuleChange),
     /// A validator was put in quarantine.
     Isolation(Isolation),
-    /// An analyst judged an event.
+    /// An analyst submitted a verdict.
     AnalystVerdict(AnalystVerdict),
     /// Executing this item failed.
     Fault(ItemId),

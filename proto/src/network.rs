@@ -41,7 +41,7 @@ pub enum MessageAcceptance {
     Reject,
 }
 
-/// A message from a peer that is not yet decoded or verified. Its length is within the limit of its kind.
+/// A message from a peer that is not yet decoded or verified. The length is within the limit of its kind.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RawMessage {
     /// The peer that delivered the message. For gossip, this peer need not be the author.

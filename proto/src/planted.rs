@@ -59,7 +59,7 @@ pub enum Fault {
     PayloadNotDurable,
     /// R10: a validator set takes effect before the block that names it is certified.
     SetFromUndecided,
-    /// Statements are compared by view alone, whatever their epoch.
+    /// Statements are compared by view alone, regardless of their epoch.
     EpochlessStatements,
     /// R9: a leader may date a block as early as it likes.
     NoLowerTimeBound,

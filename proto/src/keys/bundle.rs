@@ -20,7 +20,7 @@ use crate::{Code, Kid, Refusal};
 /// The length of the longest public key (ML-DSA-87).
 const KEY_BYTES_MAX: usize = 2592;
 
-/// One public key of a bundle.
+/// A public key of a bundle.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct BundleKey {
     /// The algorithm.
