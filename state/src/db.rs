@@ -30,8 +30,6 @@ use crate::{checksum, directory};
 pub(crate) struct DbSpec {
     pub(crate) name: &'static str,
     pub(crate) families: &'static [Family],
-    /// Unused families that a database of an earlier layout may contain. They are never created, read or written.
-    pub(crate) obsolete_families: &'static [&'static str],
     pub(crate) sync: SyncKind,
     pub(crate) before: Failpoint,
     pub(crate) after: Failpoint,
@@ -63,6 +61,15 @@ pub(crate) struct Batch<'a> {
 fn check_exists(spec: DbSpec, path: &Path) -> Result<(), StateError> {
     let missing = || StateError::Missing { store: spec.name, location: path.display().to_string() };
     if path.join("CURRENT").exists() { Ok(()) } else { Err(missing()) }
+}
+
+fn open_error(spec: DbSpec, cause: &rocksdb::Error) -> StateError {
+    let mut cause = cause.to_string();
+    // RocksDB reports missing and surplus column families only in the text of its error.
+    if cause.contains("Column famil") {
+        cause.push_str(" (the store is damaged, or has the layout of another version: see CHANGELOG.md)");
+    }
+    StateError::disk(spec.name, "open the database", cause)
 }
 
 impl Db {
@@ -107,7 +114,7 @@ impl Db {
         check_exists(spec, path)?;
         let families = spec.families.iter().map(|one| family::descriptor(one, memory));
         let inner = DB::open_cf_descriptors_read_only(&family::database(memory), path, families, false)
-            .map_err(|cause| StateError::disk(spec.name, "open the database", cause))?;
+            .map_err(|cause| open_error(spec, &cause))?;
         Ok(Self { spec, inner, cache: memory.cache.clone(), poison: OnceLock::new() })
     }
 
@@ -120,19 +127,9 @@ impl Db {
         let mut options = family::database(memory);
         options.create_if_missing(create);
         options.create_missing_column_families(create);
-        let to_error = |cause| StateError::disk(spec.name, "open the database", cause);
-        let mut families = spec.families.to_vec();
-        if !create {
-            // RocksDB opens a database for writing only if the caller lists every family in it.
-            let existing = DB::list_cf(&options, path).map_err(to_error)?;
-            for name in spec.obsolete_families {
-                if existing.iter().any(|found| found == name) {
-                    families.push(Family::new(name, AccessPattern::Ordered));
-                }
-            }
-        }
-        let descriptors = families.iter().map(|one| family::descriptor(one, memory));
-        let inner = DB::open_cf_descriptors(&options, path, descriptors).map_err(to_error)?;
+        let families = spec.families.iter().map(|one| family::descriptor(one, memory));
+        let inner =
+            DB::open_cf_descriptors(&options, path, families).map_err(|cause| open_error(spec, &cause))?;
         Ok(Self { spec, inner, cache: memory.cache.clone(), poison: OnceLock::new() })
     }
 

@@ -38,12 +38,11 @@ const BLOCKS: Family = Family::new("blocks", AccessPattern::Bodies);
 const PERIODS: Family = Family::new("periods", AccessPattern::Hashes);
 const ARRIVALS: Family = Family::new("arrivals", AccessPattern::Ordered);
 const CERTIFICATES: Family = Family::new("certificates", AccessPattern::Ordered);
-const EPOCH_CHANGES: Family = Family::new("handovers", AccessPattern::Ordered);
+const EPOCH_CHANGES: Family = Family::new("epoch_changes", AccessPattern::Ordered);
 
 pub(crate) const SPEC: DbSpec = DbSpec {
     name: NAME,
     families: &[MARKS, BATCHES, BLOCKS, PERIODS, ARRIVALS, CERTIFICATES, EPOCH_CHANGES, DEFAULT],
-    obsolete_families: &["qcs", "heights"],
     sync: SyncKind::Payload,
     before: Failpoint::PayloadBefore,
     after: Failpoint::PayloadAfter,

@@ -249,12 +249,9 @@ fn single_item_is_read_from_chunked_batch() {
 }
 
 #[test]
-fn store_with_obsolete_families_still_opens() {
+fn store_with_old_layout_is_refused_with_explanation() {
     let (directory, store) = fresh();
-    let batch = BatchId(id(0));
-    store.put(Period(0), &[Payload::Batch(batch, b"batch")]).unwrap();
     drop(store);
-
     let path = directory.path().join("payload");
     let options = rocksdb::Options::default();
     let families = rocksdb::DB::list_cf(&options, &path).unwrap();
@@ -262,8 +259,13 @@ fn store_with_obsolete_families_still_opens() {
     for name in ["qcs", "heights"] {
         db.create_cf(name, &options).unwrap();
     }
+    db.drop_cf("epoch_changes").unwrap();
     drop(db);
 
-    PayloadStore::check(&path, &owner(), &memory()).unwrap();
-    assert_eq!(open(&directory).batch(&batch).unwrap().as_deref(), Some(b"batch".as_slice()));
+    let checked = PayloadStore::check(&path, &owner(), &memory());
+    let opened = PayloadStore::open(&path, &owner(), &memory()).map(drop);
+    for result in [checked, opened] {
+        let message = result.unwrap_err().to_string();
+        assert!(message.contains("layout of another version"), "{message}");
+    }
 }

@@ -120,10 +120,10 @@ pub(super) async fn run(
                         let bytes = event.len().saturating_add(SUBMISSION_BYTES);
                         let number = load.register(bytes);
                         // The event stays in the queue even if this call ends.
-                        let answered = reads.engine.enqueue(account.client, ItemKind::Event, event);
+                        let pending = reads.engine.enqueue(account.client, ItemKind::Event, event);
                         admissions.push(async move {
-                            let received = match answered {
-                                Ok(answered) => cybermesh_engine::answer(answered).await,
+                            let received = match pending {
+                                Ok(pending) => cybermesh_engine::answer(pending).await,
                                 Err(refusal) => Err(refusal),
                             };
                             (number, bytes, received)

@@ -12,8 +12,7 @@ use crate::chain::{CertifiedView, ReadError, matching_rules};
 
 /// A page has at most 200 rows, which take a few hundred kilobytes with their proofs.
 const ROWS_MAX: usize = 200;
-/// A page ends once its proofs reach 2 MiB. The largest row is smaller than this limit, so a page stays below
-/// 4 MiB.
+/// A page ends once its proofs reach 2 MiB. The last proof may exceed this limit.
 const PAGE_BYTES: usize = 2 * 1024 * 1024;
 
 /// The row proofs collected for one reply.

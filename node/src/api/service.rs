@@ -161,6 +161,6 @@ fn describe(error: LinkError) -> String {
     match error {
         LinkError::Unreachable => "does not answer".into(),
         LinkError::Refused(code) => format!("refused: {code}"),
-        LinkError::RefusedByPeer(code) => format!("refuses us: {code}"),
+        LinkError::RefusedByPeer(code) => format!("refused by the peer: {code}"),
     }
 }

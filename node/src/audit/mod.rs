@@ -18,6 +18,5 @@ mod log;
 mod refusals;
 
 pub(crate) use check::{CheckReport, check_files};
-pub(crate) use log::Leaf;
 pub use log::{Log, Rotation};
 pub use refusals::{ENTRIES_MAX, Refusals, run_writer};

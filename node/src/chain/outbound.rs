@@ -43,29 +43,30 @@ impl CertifiedView {
         let leaves = state.outbox(height)?;
         let hashes: Vec<_> = leaves.iter().map(|leaf| leaf.row.leaf_hash).collect();
         let tree = BlockTree::of_hashes(&hashes);
-        let refers = leaves.iter().any(|leaf| matches!(leaf.row.body, OutboundBody::Item { .. }));
-        let items = if refers { self.leaves(height)? } else { Vec::new() };
-        let mut sent = Vec::with_capacity(leaves.len());
+        let needs_items = leaves.iter().any(|leaf| matches!(leaf.row.body, OutboundBody::Item { .. }));
+        let items = if needs_items { self.leaves(height)? } else { Vec::new() };
+        let mut records = Vec::with_capacity(leaves.len());
         for (index, stored) in leaves.iter().enumerate() {
             let row = &stored.row;
-            let make = |item: u32| {
-                let lost = || missing_data(format!("item {item} of height {height}"));
-                let leaf = items.get(item as usize).ok_or_else(lost)?;
-                let made = leaf_of_item(row.topic, &leaf.item, leaf.outcome, decided_at_ms);
-                let (key, value) = made.ok_or_else(lost)?;
+            let rebuild = |item: u32| {
+                let missing = || missing_data(format!("item {item} of height {height}"));
+                let leaf = items.get(item as usize).ok_or_else(missing)?;
+                let rebuilt = leaf_of_item(row.topic, &leaf.item, leaf.outcome, decided_at_ms);
+                let (key, value) = rebuilt.ok_or_else(missing)?;
                 let topic = name(row.topic).into();
                 let partition = row.partition;
                 let seq = row.seq;
                 Ok::<_, ReadError>(Leaf { topic, partition, seq, key, value }.encode_to_vec())
             };
-            let lost = || missing_data(format!("outbound leaf {index} of height {height}"));
-            let leaf = Leaf::decode(state.outbox_bytes(stored, make)?.as_slice()).map_err(|_| lost())?;
-            let path = path_bytes(&tree.path(index).ok_or_else(lost)?);
+            let missing = || missing_data(format!("outbound leaf {index} of height {height}"));
+            let leaf =
+                Leaf::decode(state.outbox_bytes(stored, rebuild)?.as_slice()).map_err(|_| missing())?;
+            let path = path_bytes(&tree.path(index).ok_or_else(missing)?);
             let record =
                 ControlRecord { leaf: Some(leaf.clone()), height: height.get(), index: index as u64, path };
             let item = if let OutboundBody::Item { index, .. } = row.body { Some(index) } else { None };
-            sent.push(OutboundRecord { topic: row.topic, leaf, record: record.encode_to_vec(), item });
+            records.push(OutboundRecord { topic: row.topic, leaf, record: record.encode_to_vec(), item });
         }
-        Ok((sent, items))
+        Ok((records, items))
     }
 }

@@ -11,7 +11,7 @@ use cybermesh_proto::wire::{Blob, List, encode_canonical};
 use cybermesh_proto::{Epoch, Height, ItemId};
 use cybermesh_state::{ItemPosition, StateError};
 
-use super::{CertifiedView, ReadError, decode_stored};
+use super::{CertifiedView, ReadError, decode_stored, missing_data};
 
 impl CertifiedView {
     /// Returns the decision at a certified height with its proof.

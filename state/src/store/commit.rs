@@ -230,8 +230,8 @@ fn check_rows(writes: &Writes, tree: &TreeUpdate) -> Result<(), StateError> {
     ensure_equal("values of the tree", &writes.len(), &tree.values.len())?;
     let mut hashed: Vec<_> = writes.iter().map(|(key, value)| (key_hash(key), value)).collect();
     hashed.sort_unstable_by_key(|(key, _)| *key);
-    let belong = hashed.into_iter().eq(tree.values.iter().map(|(key, value)| (*key, value)));
-    ensure_equal("rows match the tree", &true, &belong)
+    let rows_match = hashed.into_iter().eq(tree.values.iter().map(|(key, value)| (*key, value)));
+    ensure_equal("rows match the tree", &true, &rows_match)
 }
 
 fn check_items(applied: &Applied, batches: &[BatchRef]) -> Result<(), StateError> {

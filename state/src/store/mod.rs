@@ -94,7 +94,6 @@ pub(crate) const SPEC: DbSpec = DbSpec {
         ATTESTATIONS,
         DEFAULT,
     ],
-    obsolete_families: &[],
     sync: SyncKind::State,
     before: Failpoint::StateBefore,
     after: Failpoint::StateAfter,

@@ -88,7 +88,7 @@ impl ChildRun<'_> {
 fn spawn_reader(child: &mut Child) -> Result<Receiver<String>, CrashError> {
     let out = child
         .stdout
-        .record_line()
+        .take()
         .ok_or_else(|| CrashError::Violation("the child has no stdout pipe".to_owned()))?;
     let (send, lines) = sync_channel(LINES_MAX);
     std::thread::spawn(move || {

@@ -138,12 +138,12 @@ fn add_event_fields(event: &EventRecord, item: Option<&TxLeaf>, data: &mut Value
 /// Renders a rule with the same field names as `/v1/rules`.
 fn rule_view(rule: PolicyRule) -> Value {
     let subject = rule.subject.unwrap_or_default();
-    let verb = u8::try_from(rule.action).ok().and_then(|action| RuleAction::try_from(action).ok());
+    let action = u8::try_from(rule.action).ok().and_then(|action| RuleAction::try_from(action).ok());
     let rests_on = rule.rests_on.iter().filter_map(|id| Digest::from_slice(id));
     json!({
         "kind": subject.kind,
         "value": subject.value,
-        "says": verb.map(RuleAction::name),
+        "action": action.map(RuleAction::name),
         "scope": rule.scope,
         "automatic": rule.automatic,
         "lifted": rule.lifted,

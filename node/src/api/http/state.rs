@@ -200,7 +200,7 @@ fn rule_view(rule: &RuleRow) -> Value {
     json!({
         "kind": rule.subject.kind.as_str(),
         "value": rule.subject.value.as_str(),
-        "says": rule.action.name(),
+        "action": rule.action.name(),
         "scope": rule.scope.as_str(),
         "priority": rule.priority,
         "made_at_ms": rule.made_ms,
