@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 use std::thread::JoinHandle;
-use std::time::Duration;
 
 use cybermesh_consensus::{Config, Core, Effect};
 use cybermesh_keys::Signer;

@@ -339,7 +339,7 @@ mod tests {
     fn invalid_batch_penalizes_only_its_author() {
         let node = TestNode::new();
         let rules = Rules::new(&node.shared.genesis);
-        let unregistered = NamedSigner::new("stranger", &[Algorithm::Ed25519]);
+        let unregistered = NamedSigner::new("unregistered", &[Algorithm::Ed25519]);
         check_batch(&node.shared, &rules, node.batch(2, 1, &node.producer));
         assert_eq!(*node.network.penalized.lock().unwrap(), []);
         check_batch(&node.shared, &rules, node.batch(2, 2, &unregistered));

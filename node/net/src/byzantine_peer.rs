@@ -94,7 +94,7 @@ pub(crate) fn gossiped(topic: &str, bytes: &[u8]) -> Vec<u8> {
 }
 
 fn members() -> Vec<Member> {
-    [1, 2].map(|seed| Member::from(&keys(seed).validator("somebody").unwrap())).into()
+    [1, 2].map(|seed| Member::from(&keys(seed).validator("validator").unwrap())).into()
 }
 
 /// Starts an honest node with the keys of the first member.
@@ -109,10 +109,10 @@ async fn host(registry: &Registry) -> (NetworkHandle, EventReceiver, PeerId, Mul
         observers: Vec::new(),
         require_post_quantum: true,
     };
-    let (links, events) = start(settings, registry, members()).unwrap();
-    assert!(links.wait_until(|_| !links.listening().is_empty()).await);
-    let address = multiaddr(links.listening()[0]);
-    (links, events, peer_id(&members()[0].network).unwrap(), address)
+    let (network, events) = start(settings, registry, members()).unwrap();
+    assert!(network.wait_until(|_| !network.listening().is_empty()).await);
+    let address = multiaddr(network.listening()[0]);
+    (network, events, peer_id(&members()[0].network).unwrap(), address)
 }
 
 /// Builds a Byzantine peer with the keys of the second member.
@@ -139,11 +139,11 @@ async fn within<T>(future: impl Future<Output = T>) -> T {
 
 /// Sends `bytes` to an honest node, and waits until the node penalizes the sender.
 async fn assert_penalized_for(protocol: &'static str, bytes: Vec<u8>) {
-    let (links, _arrivals, host, address) = host(&Registry::new()).await;
+    let (network, _events, host, address) = host(&Registry::new()).await;
     let mut byzantine_peer = byzantine_peer(protocol);
     byzantine_peer.behaviour_mut().send_request_with_addresses(&host, bytes, vec![address]);
     tokio::spawn(async move { while byzantine_peer.next().await.is_some() {} });
-    assert!(within(links.wait_until(|peers| peers.iter().any(|peer| peer.penalty > 0.0))).await);
+    assert!(within(network.wait_until(|peers| peers.iter().any(|peer| peer.penalty > 0.0))).await);
 }
 
 #[tokio::test]
@@ -162,7 +162,7 @@ async fn oversized_frame_is_penalized() {
 #[tokio::test]
 async fn a_peer_gets_no_fourth_connection() {
     let registry = Registry::new();
-    let (_links, _arrivals, host, address) = host(&registry).await;
+    let (_network, _events, host, address) = host(&registry).await;
     let mut byzantine_peer = byzantine_peer("/cybermesh/small/1");
     let refused = || {
         let families = registry.gather();

@@ -2,9 +2,9 @@
 //! explains how missing data is handled.
 
 use std::fs::{self, File, OpenOptions};
+use std::io;
 use std::io::ErrorKind::NotFound;
 use std::path::{Path, PathBuf};
-use std::{fs, io};
 
 use cybermesh_consensus::record::Writer;
 use cybermesh_executor::genesis::GenesisState;

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use cybermesh_engine::{Engine, EngineParts, InboundSink, NodeState};
 use cybermesh_net::{EventReceiver, NetworkHandle};
 use cybermesh_proto::Code;
-use cybermesh_proto::network::NetworkEvent;
+use cybermesh_proto::peer_source::NetworkEvent;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -40,7 +40,7 @@ pub enum ExitReason {
 /// A running node.
 pub struct RunningNode {
     engine: Engine,
-    links: NetworkHandle,
+    network: NetworkHandle,
     tasks: JoinSet<Result<(), String>>,
     stop: watch::Sender<bool>,
     _lock: HomeLock,
@@ -75,7 +75,7 @@ pub async fn start(
     drop(registry.register(Box::new(prometheus::process_collector::ProcessCollector::for_self())));
     let Stores { record, found, payload, state, lost, lock } = home.stores()?;
     let log = home.audit()?;
-    let (links, events) = cybermesh_net::start(home.network_settings()?, &registry, home.members())
+    let (network, events) = cybermesh_net::start(home.network_settings()?, &registry, home.members())
         .map_err(|error| SetupError::new(Code::ConfigField, "the network cannot start", error.to_string()))?;
     let engine = Engine::start(EngineParts {
         genesis: Arc::clone(&home.genesis),
@@ -86,7 +86,7 @@ pub async fn start(
         on_recovered: Box::new(move || lost.clear().map_err(|error| error.to_string())),
         payload,
         state,
-        network: Arc::new(links.clone()),
+        network: Arc::new(network.clone()),
         workers: usize::try_from(home.config.core.workers.get()).unwrap_or(1),
         metrics: registry.clone(),
     })
@@ -98,7 +98,7 @@ pub async fn start(
     })?;
 
     let (stop, stopped) = watch::channel(false);
-    let ended = |mut stopped: watch::Receiver<bool>| async move {
+    let stop_signal = |mut stopped: watch::Receiver<bool>| async move {
         // An error means that the node was dropped, which also stops the task.
         stopped.wait_for(|stop| *stop).await.map(drop).unwrap_or_default();
     };
@@ -109,15 +109,15 @@ pub async fn start(
         Ok(())
     });
     let handle = engine.handle().clone();
-    let network = links.clone();
-    let peers: PeerList = Arc::new(move || network.peers());
+    let peer_source = network.clone();
+    let peers: PeerList = Arc::new(move || peer_source.peers());
     let peer_list = Arc::clone(&peers);
-    let end = ended(stopped.clone());
+    let end = stop_signal(stopped.clone());
     tasks.spawn(async move {
         api::serve(handle, peer_list, api_listener, end).await.map_err(|error| error.to_string())
     });
     let handle = engine.handle().clone();
-    let end = ended(stopped.clone());
+    let end = stop_signal(stopped.clone());
     tasks.spawn(async move {
         api::http::serve(handle, http_listener, end).await.map_err(|error| error.to_string())
     });
@@ -127,13 +127,13 @@ pub async fn start(
     }
     tasks.spawn(audit::run_writer(log, refusals.clone(), registry.clone(), stopped.clone()));
     let status = engine.handle().status.clone();
-    let end = ended(stopped);
+    let end = stop_signal(stopped);
     tasks.spawn(async move {
         admin::serve(admin_listener, registry, status, peers, refusals, end).await;
         Ok(())
     });
     tracing::info!(event = "started", chain = %home.genesis.chain());
-    Ok(RunningNode { engine, links, tasks, stop, _lock: lock })
+    Ok(RunningNode { engine, network, tasks, stop, _lock: lock })
 }
 
 impl RunningNode {
@@ -152,11 +152,11 @@ impl RunningNode {
             }
         };
         tokio::pin!(shutdown);
-        let ended = tokio::select! {
+        let exit_reason = tokio::select! {
             () = &mut shutdown => ExitReason::Requested,
             reason = halted => {
                 // The node neither votes nor serves, but the admin port keeps reporting the reason.
-                self.links.clone().stop().await;
+                self.network.clone().stop().await;
                 tracing::error!(event = "halted", reason, remedy = "see /readyz, then stop the process");
                 shutdown.await;
                 ExitReason::Halted(reason)
@@ -168,13 +168,13 @@ impl RunningNode {
             },
         };
         self.end().await;
-        ended
+        exit_reason
     }
 
     /// Stops the listeners, then the network, and then the engine.
     async fn end(mut self) {
         self.stop.send_replace(true);
-        self.links.stop().await;
+        self.network.stop().await;
         while self.tasks.join_next().await.is_some() {}
         let engine = self.engine;
         if tokio::task::spawn_blocking(move || engine.stop()).await.is_err() {

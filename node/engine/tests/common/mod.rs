@@ -58,9 +58,9 @@ impl Switch {
         }
         drop(isolated);
         assert!(bytes.len() <= kind.bytes_max(), "{} bytes of {}", bytes.len(), kind.name());
-        if let Some(Some(ear)) = self.sinks.read().unwrap().get(to) {
+        if let Some(Some(sink)) = self.sinks.read().unwrap().get(to) {
             let from = Peer(u32::try_from(from).unwrap());
-            ear.on_event(NetworkEvent::Message(RawMessage {
+            sink.on_event(NetworkEvent::Message(RawMessage {
                 from,
                 kind,
                 bytes: bytes.to_vec(),
@@ -268,9 +268,9 @@ impl Cluster {
     }
 
     /// Reports to node `at` that its link to `other` was established or closed.
-    pub fn link(&self, at: usize, other: usize, there: bool) {
+    pub fn link(&self, at: usize, other: usize, is_up: bool) {
         let peer = Peer(u32::try_from(other).unwrap());
-        let change = if there {
+        let change = if is_up {
             NetworkEvent::Connected(peer, self.switch.keys[other])
         } else {
             NetworkEvent::Disconnected(peer)

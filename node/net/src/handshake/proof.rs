@@ -116,7 +116,7 @@ mod tests {
 
     fn keys(seed: u8) -> (KeySet, Member) {
         let keys = cybermesh_fixtures::keys::validator_keys(seed);
-        let member = Member::from(&keys.validator("somebody").unwrap());
+        let member = Member::from(&keys.validator("validator").unwrap());
         (keys, member)
     }
 
