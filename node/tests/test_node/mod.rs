@@ -81,10 +81,10 @@ impl Node {
         let block = trusted.genesis().first_header().id();
         let first =
             InitialState { writes: &state.writes, tree: &state.tree, block, quarantines: &[], due: None };
-        let (endpoint_at, payload_path) = (folder.path().join("state"), folder.path().join("payload"));
-        StateStore::create(&endpoint_at, &owner, memory, &first).unwrap();
+        let (state_path, payload_path) = (folder.path().join("state"), folder.path().join("payload"));
+        StateStore::create(&state_path, &owner, memory, &first).unwrap();
         PayloadStore::create(&payload_path, &owner, memory).unwrap();
-        let store = StateStore::open(&endpoint_at, &owner, memory, &[]).unwrap();
+        let store = StateStore::open(&state_path, &owner, memory, &[]).unwrap();
         let payload = Arc::new(PayloadStore::open(&payload_path, &owner, memory).unwrap());
         let anchor = CertifiedHead {
             height: Height::ZERO,
