@@ -12,7 +12,7 @@ use std::sync::Arc;
 use cybermesh_engine::{Engine, EngineParts, InboundSink, NodeState};
 use cybermesh_net::{EventReceiver, NetworkHandle};
 use cybermesh_proto::Code;
-use cybermesh_proto::peer_source::NetworkEvent;
+use cybermesh_proto::network::NetworkEvent;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
