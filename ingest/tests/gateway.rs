@@ -86,8 +86,8 @@ impl Fixture {
             exact_partitions: true,
             retain_forever: false,
         });
-        let wrong = futures::executor::block_on(ensure_topics(&connection, &specs)).unwrap();
-        assert!(wrong.is_empty(), "{wrong:?}");
+        let problems = futures::executor::block_on(ensure_topics(&connection, &specs)).unwrap();
+        assert!(problems.is_empty(), "{problems:?}");
         Self {
             connection,
             settings: Settings::parse(&text).unwrap(),
@@ -166,9 +166,12 @@ impl Fixture {
         }
         let dead_letters =
             self.read(&self.dead_letters, 1, true).into_iter().map(|one| parse_dead_letter(one).unwrap());
-        let about: Vec<_> =
+        let source_ref: Vec<_> =
             dead_letters.map(|dead_letter| (dead_letter.partition, dead_letter.record.offset)).collect();
-        assert_eq!((about.len(), about.iter().collect::<BTreeSet<_>>().len()), (count / 10, count / 10));
+        assert_eq!(
+            (source_ref.len(), source_ref.iter().collect::<BTreeSet<_>>().len()),
+            (count / 10, count / 10)
+        );
         copies - events.len()
     }
 }

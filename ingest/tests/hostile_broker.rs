@@ -115,10 +115,10 @@ fn a_gateway_asks_the_chain_when_the_metadata_of_its_offset_is_not_utf8() {
     config.create::<BaseConsumer>().unwrap().commit(&offsets, CommitMode::Sync).unwrap();
 
     let mut gateway = Gateway::new(&altered(&broker, b"mangled", b"\xffangled"), &settings, "one").unwrap();
-    let mut asked = QueryRecorder(false);
+    let mut recorder = QueryRecorder(false);
     let started = Instant::now();
-    while !asked.0 {
-        gateway = gateway.poll(&mut asked).unwrap();
+    while !recorder.0 {
+        gateway = gateway.poll(&mut recorder).unwrap();
         assert!(started.elapsed() < TIMEOUT, "the gateway got no partition");
     }
 }

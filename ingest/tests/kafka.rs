@@ -45,7 +45,7 @@ fn create(topics: &[(String, u32)]) {
 }
 
 fn make(new: &[NewTopic<'_>], topics: &[(String, i32)]) {
-    let made = futures::executor::block_on(admin().create_topics(new, &AdminOptions::new())).unwrap();
+    let created = futures::executor::block_on(admin().create_topics(new, &AdminOptions::new())).unwrap();
     // The response is unreliable: a busy broker reports a timeout but creates the topics, and an idle broker
     // reports success before they are available.
     let reader = Reader::new(&connection(), "check", false).unwrap();
@@ -55,7 +55,7 @@ fn make(new: &[NewTopic<'_>], topics: &[(String, i32)]) {
             .map(|partition| TopicPartition { topic: topic.clone(), partition });
         for tp in tps {
             while reader.watermarks(&tp).is_err() {
-                assert!(started.elapsed() < TIMEOUT, "{tp:?} is not served: {made:?}");
+                assert!(started.elapsed() < TIMEOUT, "{tp:?} is not served: {created:?}");
             }
         }
     }
@@ -76,10 +76,10 @@ fn missing_topics_are_created_and_unsafe_settings_are_reported() {
     assert_eq!(check(&[spec("missing", 3)]), <[String; 0]>::default());
     let reader = Reader::new(&connection(), "check", false).unwrap();
     assert_eq!(reader.partitions("missing").unwrap(), [0, 1, 2]);
-    let wrong = check(&[spec("missing", 5), spec("compact", 1)]);
-    assert!(wrong[0].starts_with("topic missing has 3 partitions, the genesis says 5"), "{wrong:?}");
-    assert!(wrong[1].starts_with("topic compact has cleanup.policy=compact"), "{wrong:?}");
-    assert_eq!(wrong.len(), 2, "{wrong:?}");
+    let problems = check(&[spec("missing", 5), spec("compact", 1)]);
+    assert!(problems[0].starts_with("topic missing has 3 partitions, the genesis says 5"), "{problems:?}");
+    assert!(problems[1].starts_with("topic compact has cleanup.policy=compact"), "{problems:?}");
+    assert_eq!(problems.len(), 2, "{problems:?}");
 }
 
 /// All committed records of a partition.

@@ -98,8 +98,8 @@ proptest! {
         let written = dead_letter("ai.anomalies.v1", 5, &record, &refusal);
         prop_assert_eq!((&written.key, &written.value), (&record.key, &record.value));
         prop_assert_eq!(written.headers.len(), record.headers.len() + DEAD_LETTER_HEADERS);
-        let about = dead_letter_ref(&written).unwrap();
-        prop_assert_eq!((about.partition, about.offset, about.hash), (5, record.offset, record.hash()));
+        let source_ref = dead_letter_ref(&written).unwrap();
+        prop_assert_eq!((source_ref.partition, source_ref.offset, source_ref.hash), (5, record.offset, record.hash()));
         let same = Record { offset: 0, ..record.clone() } == Record { offset: 0, ..other.clone() };
         prop_assert_eq!(record.hash() == other.hash(), same);
     }
@@ -107,8 +107,8 @@ proptest! {
     #[test]
     fn arbitrary_records_cause_no_panic(value: Vec<u8>, framed: bool, headers in any_record()) {
         let value = if framed { [&[0, 0, 0, 0, 1][..], &value].concat() } else { value };
-        let _verdict = event_meta(&record(value));
-        let _letter = dead_letter_ref(&headers);
+        let _meta = event_meta(&record(value));
+        let _dead_letter = dead_letter_ref(&headers);
     }
 }
 
@@ -122,9 +122,9 @@ fn large_record_is_truncated_and_keeps_a_unique_hash() {
     };
     let written = dead_letter("ai.anomalies.v1", 0, &large(2), &refusal);
     assert!(written.memory_size() < 10_000);
-    let mark = dead_letter_ref(&written).unwrap().hash;
-    assert_eq!(mark, large(2).hash());
-    assert_ne!(mark, large(3).hash());
+    let hash = dead_letter_ref(&written).unwrap().hash;
+    assert_eq!(hash, large(2).hash());
+    assert_ne!(hash, large(3).hash());
 }
 
 #[test]

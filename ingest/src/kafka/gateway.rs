@@ -242,8 +242,8 @@ impl<'a> Gateway<'a> {
                 .map(|topic| topic.partitions().len())
                 .fold(count, usize::saturating_add);
         }
-        let is_fine = u32::try_from(count).is_ok_and(|count| count <= STREAMS_MAX);
-        if is_fine { Ok(()) } else { Err(GatewayError::TooManyPartitions(count)) }
+        let fits = u32::try_from(count).is_ok_and(|count| count <= STREAMS_MAX);
+        if fits { Ok(()) } else { Err(GatewayError::TooManyPartitions(count)) }
     }
 
     /// Fetches the group's committed offset and checkpoint for a partition.

@@ -188,9 +188,9 @@ impl InboundConsumer {
         for _ in 0..POLL_RECORDS_MAX {
             let Polled::Record(tp, record) = self.dlq_reader.poll(Duration::ZERO)? else { break };
             let topic = tp.topic.strip_suffix(DLQ_SUFFIX).unwrap_or_default().to_owned();
-            let Some(about) = dead_letter_ref(&record) else { continue };
-            let tp = TopicPartition { topic, partition: about.partition };
-            self.step(&tp, Input::DeadLetterSeen(about.offset, about.hash), handler);
+            let Some(source_ref) = dead_letter_ref(&record) else { continue };
+            let tp = TopicPartition { topic, partition: source_ref.partition };
+            self.step(&tp, Input::DeadLetterSeen(source_ref.offset, source_ref.hash), handler);
         }
         let started = Instant::now();
         for _ in 0..POLL_RECORDS_MAX {

@@ -54,16 +54,16 @@ impl Reader {
 
     /// Returns the partition's first retained offset and the offset after its last record.
     pub fn watermarks(&self, tp: &TopicPartition) -> Result<(u64, u64), KafkaError> {
-        let ask =
+        let fetch =
             || self.consumer.fetch_watermarks(&tp.topic, kafka_partition(tp.partition), REQUEST_TIMEOUT);
-        let (low, high) = match ask() {
+        let (low, high) = match fetch() {
             // The client caches that a topic was missing or had no leader. Fetching the metadata refreshes
             // that cache.
             Err(Error::MetadataFetch(
                 RDKafkaErrorCode::UnknownPartition | RDKafkaErrorCode::NotLeaderForPartition,
             )) => {
                 self.partitions(&tp.topic)?;
-                ask()?
+                fetch()?
             }
             ends => ends?,
         };

@@ -26,14 +26,14 @@ pub struct RecordRef {
 /// Builds the dead letter for a refused record.
 #[must_use]
 pub fn dead_letter(topic: &str, partition: u32, record: &Record, refusal: &Refusal) -> Record {
-    let (mut dead_letter, whole) = record.truncated();
-    let (length, hash) =
-        whole.map_or((String::new(), String::new()), |(length, hash)| (length.to_string(), hash.to_string()));
+    let (mut dead_letter, original) = record.truncated();
+    let (length, hash) = original
+        .map_or((String::new(), String::new()), |(length, hash)| (length.to_string(), hash.to_string()));
     let partition = partition.to_string();
     let offset = record.offset.to_string();
     let code = refusal.code.name();
     let note = refusal.note.as_ref();
-    let ours = [
+    let extra = [
         ("cybermesh.topic", topic),
         ("cybermesh.partition", &partition),
         ("cybermesh.offset", &offset),
@@ -46,7 +46,7 @@ pub fn dead_letter(topic: &str, partition: u32, record: &Record, refusal: &Refus
         ("__connect.errors.exception.class.name", code),
         ("__connect.errors.exception.message", note),
     ];
-    dead_letter.headers.extend(ours.map(|(name, value)| (name.to_owned(), Some(value.as_bytes().to_vec()))));
+    dead_letter.headers.extend(extra.map(|(name, value)| (name.to_owned(), Some(value.as_bytes().to_vec()))));
     dead_letter
 }
 
@@ -70,46 +70,46 @@ pub struct DeadLetter {
 /// Identifies the source record of a dead letter. Returns `None` if the headers are missing or malformed.
 #[must_use]
 pub fn dead_letter_ref(dead_letter: &Record) -> Option<RecordRef> {
-    let (headers, ours) =
+    let (headers, extra) =
         dead_letter.headers.split_at_checked(dead_letter.headers.len().checked_sub(DEAD_LETTER_HEADERS)?)?;
-    let whole = match text(ours, "cybermesh.whole.bytes")? {
+    let original = match text(extra, "cybermesh.whole.bytes")? {
         "" => None,
-        length => Some((length.parse().ok()?, Digest::from_hex(text(ours, "cybermesh.whole.sha256")?)?)),
+        length => Some((length.parse().ok()?, Digest::from_hex(text(extra, "cybermesh.whole.sha256")?)?)),
     };
-    let offset = number(ours, "cybermesh.offset")?;
+    let offset = number(extra, "cybermesh.offset")?;
     let headers = headers.to_vec();
-    let kept = Record {
+    let contained = Record {
         offset,
         key: dead_letter.key.clone(),
         value: dead_letter.value.clone(),
         headers,
         ..Record::default()
     };
-    let partition = number(ours, "cybermesh.partition")?.try_into().ok()?;
-    Some(RecordRef { partition, offset, hash: kept.hash_truncated(whole) })
+    let partition = number(extra, "cybermesh.partition")?.try_into().ok()?;
+    Some(RecordRef { partition, offset, hash: contained.hash_truncated(original) })
 }
 
 /// Parses a dead letter. Returns `None` if the headers are missing or malformed.
 #[must_use]
 pub fn parse_dead_letter(mut dead_letter: Record) -> Option<DeadLetter> {
-    let ours = dead_letter.headers.split_off(dead_letter.headers.len().checked_sub(DEAD_LETTER_HEADERS)?);
-    let owned = |name| text(&ours, name).map(str::to_owned);
-    dead_letter.offset = number(&ours, "cybermesh.offset")?;
+    let extra = dead_letter.headers.split_off(dead_letter.headers.len().checked_sub(DEAD_LETTER_HEADERS)?);
+    let owned = |name| text(&extra, name).map(str::to_owned);
+    dead_letter.offset = number(&extra, "cybermesh.offset")?;
     Some(DeadLetter {
         topic: owned("cybermesh.topic")?,
-        partition: number(&ours, "cybermesh.partition")?.try_into().ok()?,
+        partition: number(&extra, "cybermesh.partition")?.try_into().ok()?,
         code: owned("cybermesh.code")?,
         note: owned("__connect.errors.exception.message")?,
-        original_len: number(&ours, "cybermesh.whole.bytes"),
+        original_len: number(&extra, "cybermesh.whole.bytes"),
         record: dead_letter,
     })
 }
 
-fn text<'a>(ours: &'a [(String, Option<Vec<u8>>)], name: &str) -> Option<&'a str> {
-    let (_, value) = ours.iter().find(|(header, _)| header == name)?;
+fn text<'a>(extra: &'a [(String, Option<Vec<u8>>)], name: &str) -> Option<&'a str> {
+    let (_, value) = extra.iter().find(|(header, _)| header == name)?;
     std::str::from_utf8(value.as_deref()?).ok()
 }
 
-fn number(ours: &[(String, Option<Vec<u8>>)], name: &str) -> Option<u64> {
-    text(ours, name)?.parse().ok()
+fn number(extra: &[(String, Option<Vec<u8>>)], name: &str) -> Option<u64> {
+    text(extra, name)?.parse().ok()
 }

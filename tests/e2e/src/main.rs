@@ -192,7 +192,7 @@ fn main() -> ExitCode {
     if !word.starts_with('-') && Arguments::command().find_subcommand(&word).is_none() && word != "help" {
         return cybermesh::run();
     }
-    let Arguments { scenario: scenario, options: options } = Arguments::parse();
+    let Arguments { scenario, options } = Arguments::parse();
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let seed = options.seed.unwrap_or(now);
     println!("seed {seed}");

@@ -43,7 +43,7 @@ pub async fn run(plan: &Plan) -> Result<Fired, TestError> {
 
 async fn scenario(cluster: &mut TestCluster) -> Result<Fired, TestError> {
     let connection = cluster.brokers.clone().ok_or_else(broker::missing)?;
-    let _begun = KafkaProducers::start(cluster).await?;
+    let _producers = KafkaProducers::start(cluster).await?;
     let mut alerts = AlertWatcher::new(cluster).await?;
     let _load = Load::paced(cluster, IN_FLIGHT, RATE)?;
 

@@ -178,11 +178,11 @@ impl Gateway {
         events: usize,
     ) -> Result<(), TestError> {
         let mut ended = None;
-        let come = control.until(cluster, "the gateway's events are published", |control| {
+        let published = control.until(cluster, "the gateway's events are published", |control| {
             ended = self.0.try_wait().ok().flatten();
             ended.is_some() || control.events.len() >= events
         });
-        come.await?;
+        published.await?;
         ensure(ended.is_none(), || format!("the gateway exited unexpectedly, {ended:?}: see gateway.log"))
     }
 }

@@ -92,11 +92,11 @@ fn published(cluster: &TestCluster) -> Result<Vec<String>, TestError> {
     let mut all = Vec::new();
     scan(&connection, &[TOPIC.to_owned()], |_, record| all.extend(record.value))
         .map_err(std::io::Error::other)?;
-    let placed = |value: Vec<u8>| {
+    let with_position = |value: Vec<u8>| {
         let record = record_from_bytes(&value).map_err(std::io::Error::other)?;
         Ok::<_, TestError>(((record.height, record.index), format!("{:x}", Sha256::digest(&value))))
     };
-    let mut all = all.into_iter().map(placed).collect::<Result<Vec<_>, _>>()?;
+    let mut all = all.into_iter().map(with_position).collect::<Result<Vec<_>, _>>()?;
     all.sort();
     Ok(all.into_iter().map(|(_, hash)| hash).collect())
 }
