@@ -192,16 +192,18 @@ pub(crate) fn validate(
         if !names.insert(one.id) {
             return refused("the block names a batch twice");
         }
-        let Some(entry) = index.get(&one.id).filter(|entry| entry.is_available()) else {
+        let entry = index.get(&one.id);
+        // A batch of an earlier epoch never becomes available, so fetching it would repeat without end.
+        if entry.is_some_and(|entry| entry.header().epoch != params.epoch) {
+            return refused("the block names a batch of another epoch");
+        }
+        let Some(entry) = entry.filter(|entry| entry.is_available()) else {
             missing.push(*one);
             continue;
         };
         let header = entry.header();
         if (header.author, header.batch_seq) != (one.author, one.batch_seq) {
             return refused("the block names a batch with the wrong author or number");
-        }
-        if header.epoch != params.epoch {
-            return refused("the block names a batch of another epoch");
         }
         if header.reg > params.anchor || params.height > readable_until(limits, header.reg) {
             return refused("the registry height of a batch is too old, or newer than the block's anchor");

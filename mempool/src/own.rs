@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 
 use cybermesh_proto::planted::{Fault, planted};
-use cybermesh_proto::{BatchId, Code, ItemId, Refusal, TimeUs};
+use cybermesh_proto::{BatchId, Code, Epoch, Height, ItemId, Refusal, TimeUs};
 
 use crate::checked::{CheckedBatch, CheckedItem, Lane};
 use crate::queue::{Arrival, Queue, QueueEntry};
@@ -61,6 +61,8 @@ struct Entry {
 #[derive(Clone, Debug)]
 struct OwnBatch {
     items: Vec<ItemId>,
+    /// The epoch and the registry height, which determine how long the batch can be ordered.
+    freshness: (Epoch, Height),
     system: bool,
     bytes: u64,
     /// The time of the next push.
@@ -175,8 +177,16 @@ impl OwnItems {
             return;
         }
         let ids: Vec<_> = batch.info().iter().map(|info| info.id).collect();
+        let header = &batch.batch().header;
+        let freshness = (header.epoch, header.reg);
         let mut has_unknown = false;
         for item in &ids {
+            // After a restart, an item can be in several stored batches. It belongs to the batch that lasts longest.
+            if let Some(Entry { stage: Stage::Batched(other), .. }) = self.entries.get(item)
+                && self.batches.get(other).is_some_and(|other| other.freshness > freshness)
+            {
+                continue;
+            }
             has_unknown |= !self.move_to(item, Stage::Batched(id));
         }
         if has_unknown {
@@ -187,8 +197,9 @@ impl OwnItems {
             }
         }
         let resend_at = later(now, pause);
-        let (system, bytes) = (batch.is_system(), batch.batch().header.bytes.get());
-        self.batches.insert(id, OwnBatch { items: ids, system, bytes, resend_at, pause });
+        let system = batch.is_system();
+        let bytes = header.bytes.get();
+        self.batches.insert(id, OwnBatch { items: ids, freshness, system, bytes, resend_at, pause });
     }
 
     /// Adapts the window after an own batch is decided. A window that was at least half full grows by the

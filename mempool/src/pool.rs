@@ -341,6 +341,15 @@ impl Pool {
             || self.index.open().any(|(_, entry)| may_order(&self.settings.limits, params, entry))
     }
 
+    /// Records items that got their final outcome before a restart.
+    pub(crate) fn add_final_items(&mut self, items: &[ItemId]) {
+        items.iter().for_each(|id| self.finals.insert(*id));
+    }
+
+    pub(crate) fn is_ordered(&self, id: &BatchId) -> bool {
+        self.ordered.contains(id)
+    }
+
     pub(crate) const fn applied_height(&self) -> Height {
         self.applied
     }

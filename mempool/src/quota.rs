@@ -230,6 +230,10 @@ impl UnorderedBatches {
         used.saturating_add(usage.bytes) <= quota || planted(Fault::DiskQuotaIgnored)
     }
 
+    pub(crate) fn contains(&self, id: &BatchId) -> bool {
+        self.batches.contains_key(id)
+    }
+
     pub(crate) fn insert(&mut self, header: &BatchHeader) {
         let id = header.id();
         let usage = self.usage(header);

@@ -229,7 +229,7 @@ fn restart_adopts_items_of_undecided_own_batches() {
     let mut before = Node::new(&[&account]);
     for seq in 1..=3 {
         before.submit(small_event(&account, seq, 4));
-        before.wait(10_000);
+        before.wait(50_000);
         before.pack().unwrap();
     }
     let batches: Vec<_> = before.batches.values().cloned().collect();

@@ -33,8 +33,7 @@ impl Real {
             TrustedGenesis::from_local(genesis(&members, Scheme::Hybrid, &registered), &Fast).unwrap();
         let mut registry = TestRegistry::new(&[], 4);
         registry.rules = Rules::new(&trusted);
-        registry.committees =
-            vec![PastCommittee { committee: Arc::new(trusted.committee()), outcomes: None }];
+        registry.committees = vec![PastCommittee { committee: Arc::new(trusted.committee()), ended: None }];
         for one in producers {
             let known = KnownKey {
                 since: Height::ZERO,

@@ -36,6 +36,8 @@ pub struct Start {
     pub applied: Vec<BlockSummary>,
     /// The headers of the stored batches that none of these blocks has ordered.
     pub unordered: Vec<BatchHeader>,
+    /// The items of this node's unordered batches that got a final outcome through another batch.
+    pub final_items: Vec<ItemId>,
 }
 
 /// The facts about an applied block that the machine needs.

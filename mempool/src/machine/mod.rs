@@ -114,6 +114,9 @@ pub struct BatchMachine {
     next_tick: TimeUs,
     /// After a draft has yielded no batch, the machine packs nothing before this time.
     paused_until: TimeUs,
+    /// Whether own batches from before the start are still being reloaded. The machine packs nothing meanwhile,
+    /// because it cannot tell yet which items are already in a batch.
+    recovering: bool,
     effects: Vec<Effect>,
 }
 
@@ -139,6 +142,7 @@ impl BatchMachine {
             now: start.now,
             next_tick: later(start.now, TICK_US),
             paused_until: start.now,
+            recovering: true,
             effects: Vec::new(),
         };
         for committee in &start.committees {
@@ -153,6 +157,7 @@ impl BatchMachine {
             }
         }
         machine.pool.certified(start.certified);
+        machine.pool.add_final_items(&start.final_items);
         for header in &start.unordered {
             if machine.is_own(header.epoch, header.author) {
                 machine.last_number = machine.last_number.max(header.batch_seq);
@@ -216,8 +221,8 @@ impl BatchMachine {
     #[must_use]
     pub fn next_poll(&self) -> TimeUs {
         match self.pool.pack_at() {
-            Some(due) => due.max(self.paused_until).min(self.next_tick),
-            None => self.next_tick,
+            Some(due) if !self.recovering => due.max(self.paused_until).min(self.next_tick),
+            _ => self.next_tick,
         }
     }
 
@@ -240,7 +245,9 @@ impl BatchMachine {
 
     /// Packs the next batch if one is due, and otherwise does the periodic work.
     fn poll(&mut self) {
-        if self.now >= self.paused_until
+        self.recovering = self.recovering && self.is_reloading_own_batch();
+        if !self.recovering
+            && self.now >= self.paused_until
             && let Some(draft) = self.pool.pack(self.now)
         {
             // The number also follows the clock, so that a node that has lost its store repeats none.

@@ -31,6 +31,9 @@ use crate::block::{Availability, BlockParams};
 use crate::checked::CheckedBatch;
 use crate::own::later;
 
+/// The machine waits 200 ms for the push of a young batch. With one tick added, the request must still be answered
+/// within a view of 400 ms, or every lost push would cost a view.
+const PUSH_WAIT_US: u64 = 200_000;
 /// The first retry of a request comes after 300 ms.
 const RETRY_US: u64 = 300_000;
 /// The delay doubles up to 4.8 s, because the answer may already wait in a queue of this node.
@@ -127,7 +130,7 @@ impl BatchMachine {
             batch,
             first_peer,
             attempts: 0,
-            retry_at: later(self.now, RETRY_US),
+            retry_at: later(self.now, PUSH_WAIT_US),
             retry_us: RETRY_US,
         })
     }
@@ -147,28 +150,30 @@ impl BatchMachine {
         } else if stored {
             self.reload(id);
         } else if !is_young {
-            match need.first_peer {
-                Some(peer) => self.effects.push(Effect::Request(id, Source::Peer(peer))),
-                None => self.request_from_next_validator(id),
-            }
+            self.request(id);
         }
     }
 
     pub(super) fn retry_requests(&mut self) {
-        let overdue = self.select(|pending| {
+        let is_overdue = |pending: &Pending| {
             pending.is_missing() && pending.need.as_ref().is_some_and(|need| need.retry_at <= self.now)
-        });
+        };
+        let overdue: Vec<_> =
+            self.pending.iter().filter(|(_, pending)| is_overdue(pending)).map(|(id, _)| *id).collect();
         for id in overdue {
-            self.request_from_next_validator(id);
+            self.request(id);
         }
     }
 
-    fn request_from_next_validator(&mut self, id: BatchId) {
+    fn request(&mut self, id: BatchId) {
         let now = self.now;
         let Some(need) = self.need_mut(&id) else { return };
+        need.retry_at = later(now, need.retry_us);
+        if let Some(peer) = need.first_peer.take() {
+            return self.effects.push(Effect::Request(id, Source::Peer(peer)));
+        }
         let rotation = need.batch.author.as_usize().saturating_add(need.attempts);
         need.attempts = need.attempts.saturating_add(1);
-        need.retry_at = later(now, need.retry_us);
         need.retry_us = need.retry_us.saturating_mul(2).min(RETRY_MAX_US);
         if let Some(index) = self.pool.other_validator(rotation) {
             self.effects.push(Effect::Request(id, Source::Validator { index, rotation }));
@@ -407,7 +412,7 @@ impl BatchMachine {
         if planted(Fault::AbandonedBatchesKept) && self.is_needed(id) {
             return;
         }
-        if !self.is_stored(id) {
+        if !self.is_stored(id) && !self.pool.is_ordered(id) {
             self.unordered.insert(header);
         }
     }
@@ -453,7 +458,9 @@ impl BatchMachine {
         found
     }
 
-    fn select(&self, matches: impl Fn(&Pending) -> bool) -> Vec<BatchId> {
-        self.pending.iter().filter(|(_, pending)| matches(pending)).map(|(id, _)| *id).collect()
+    pub(super) fn is_reloading_own_batch(&self) -> bool {
+        self.pending.iter().any(|(id, pending)| {
+            matches!(pending.stage, Stage::Checking | Stage::Writing(_)) && self.own_unordered.contains(id)
+        })
     }
 }

@@ -1,6 +1,8 @@
 //! Test helpers: an in-memory registry, accounts with fake keys, and a node with a pool.
 #![allow(dead_code, reason = "each test uses a part of it")]
 
+pub mod driver;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -33,7 +35,7 @@ impl TestRegistry {
     pub fn new(accounts: &[&Account], n: usize) -> Self {
         let setup = Setup { n, ..Setup::default() };
         let trusted = TrustedGenesis::from_local(genesis(&setup), &AcceptAll).unwrap();
-        let first = PastCommittee { committee: Arc::new(trusted.committee()), outcomes: None };
+        let first = PastCommittee { committee: Arc::new(trusted.committee()), ended: None };
         let mut registry = Self {
             rules: Rules::new(&trusted),
             applied: Height::new(1000),
@@ -71,11 +73,11 @@ impl TestRegistry {
     /// Ends the current epoch at a height and begins one with `n` validators.
     pub fn change_epoch(&mut self, at: u64, n: usize) {
         let last = self.committees.last_mut().unwrap();
-        last.outcomes = Some(Height::new(at));
+        last.ended = Some(Height::new(at));
         let (chain, epoch) = (last.committee.chain, last.committee.epoch.next());
         let root = EpochRoot { height: Height::new(at), block: BlockId(Digest::new([9; 32])) };
         let committee = Committee::new(chain, epoch, Scheme::Ed25519, validators(n), root);
-        self.committees.push(PastCommittee { committee: Arc::new(committee), outcomes: None });
+        self.committees.push(PastCommittee { committee: Arc::new(committee), ended: None });
     }
 
     pub fn checker(&self) -> Checker<'_> {
@@ -111,10 +113,13 @@ impl TestRegistry {
 
     /// Returns the batch as a peer receives it.
     pub fn received(&self, batch: &CheckedBatch) -> Verified<Batch> {
-        let epoch = batch.batch().header.epoch;
-        let committee = self.committee(epoch).unwrap().committee;
-        let received = Received::<Batch>::new(batch.bytes().to_vec());
-        received.decode().unwrap().verify(&committee, &AcceptAll).unwrap()
+        self.verify(batch.bytes())
+    }
+
+    pub fn verify(&self, bytes: &[u8]) -> Verified<Batch> {
+        let decoded = Received::<Batch>::new(bytes.to_vec()).decode().unwrap();
+        let committee = self.committee(decoded.untrusted().header.epoch).unwrap().committee;
+        decoded.verify(&committee, &AcceptAll).unwrap()
     }
 }
 

@@ -30,6 +30,7 @@ use tokio::sync::broadcast;
 use crate::admission::refuse;
 use crate::bus_feed::BusFeed;
 use crate::clock;
+use crate::committees::validator_index;
 use crate::handle::{Admitted, Answer, Dropped};
 use crate::mailbox::Taken;
 use crate::messages::{ApplyMsg, MempoolMsg, PayloadWrite, WorkerTask};
@@ -338,6 +339,19 @@ fn recover(shared: &Shared) -> Start {
         stored.remove(&batch.id);
     }
     let read_batch = |id| decode_canonical::<Batch>(&shared.or_halt(shared.payload.batch(id))??).ok();
+    let mut unordered = Vec::new();
+    let mut final_items = Vec::new();
+    for batch in stored.iter().filter_map(read_batch) {
+        let committee = shared.committees.of(batch.header.epoch);
+        if committee.and_then(|committee| validator_index(&committee, &shared.key))
+            == Some(batch.header.author)
+        {
+            let items = batch.items.iter().filter_map(|item| item.identity().ok());
+            final_items
+                .extend(items.filter(|id| shared.or_halt(shared.state.has_final_outcome(id)) == Some(true)));
+        }
+        unordered.push(batch.header);
+    }
     Start {
         settings: PoolSettings::new(shared.chain.limits),
         key: shared.key,
@@ -345,7 +359,8 @@ fn recover(shared: &Shared) -> Start {
         committees: shared.committees.all(),
         certified: shared.certified_height(),
         applied,
-        unordered: stored.iter().filter_map(read_batch).map(|batch| batch.header).collect(),
+        unordered,
+        final_items,
     }
 }
 

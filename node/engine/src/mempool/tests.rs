@@ -51,16 +51,17 @@ fn refused_submission_is_answered_and_counted() {
 }
 
 #[test]
-fn recovery_separates_ordered_from_unordered_batches() {
+fn recovery_finds_unordered_batches_and_their_final_items() {
     let mut node = TestNode::new();
     let ordered = node.batch(1, 7, &node.producer);
-    let unordered = node.batch(0, 7, &node.producer);
+    let unordered = node.batch_of(0, 7, ordered.get().items.to_vec());
     let header = &unordered.get().header;
     node.shared.payload.put(Period(0), &[Payload::Batch(header.id(), unordered.bytes())]).unwrap();
     node.apply_first_with(&Arc::default(), &[Arc::clone(&ordered)]);
     let start = recover(&node.shared);
     assert_eq!(start.applied[1].batches[0].id, ordered.get().header.id());
     assert_eq!(start.unordered, std::slice::from_ref(header));
+    assert_eq!(start.final_items, [ordered.get().items[0].identity().unwrap()]);
 }
 
 #[test]

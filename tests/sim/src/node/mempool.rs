@@ -51,8 +51,11 @@ impl Node {
             applied.iter().flat_map(|block| &block.batches).map(|batch| batch.id).collect();
         let unordered = self.disks.payload.batches().filter(|(id, _)| !ordered.contains(id));
         let unordered: Vec<_> = unordered.filter_map(|(_, packet)| packet.batch()).collect();
-        for batch in &unordered {
-            if self.is_author(&batch.header) && batch.header.reg <= self.process.applied {
+        let mut final_items = Vec::new();
+        for batch in unordered.iter().filter(|batch| self.is_author(&batch.header)) {
+            let items = batch.items.iter().filter_map(|item| item.identity().ok());
+            final_items.extend(items.filter(|id| env.checker.is_final_at(*id, self.process.applied)));
+            if batch.header.reg <= self.process.applied {
                 env.checker.owns_batch(self.number, self.incarnation, batch);
             }
         }
@@ -66,6 +69,7 @@ impl Node {
             certified: self.process.certified,
             applied,
             unordered: unordered.into_iter().map(|batch| batch.header).collect(),
+            final_items,
         });
         let clock_offset = now.get() - env.now;
         self.process.mempool =

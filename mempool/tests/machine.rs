@@ -1,0 +1,352 @@
+//! Tests of the batch state machine. The registry lag is 128, so a batch of height 1,000 is too old for leaders
+//! at height 1,128 and expires at height 1,256.
+#![allow(clippy::unwrap_used, clippy::panic, missing_docs)]
+
+mod common;
+
+use std::sync::Arc;
+
+use common::driver::{Driver, START_US};
+use common::ids;
+use cybermesh_mempool::{Backlog, BlockSummary, CheckedBatch, Effect, Input, Source};
+use cybermesh_proto::consensus::{BatchRef, Committee, Evidence, Pair, ValidatorSet};
+use cybermesh_proto::network::Peer;
+use cybermesh_proto::{Epoch, View};
+
+macro_rules! contains {
+    ($effects:expr, $pattern:pat) => {
+        $effects.iter().any(|effect| matches!(effect, $pattern))
+    };
+}
+
+fn requests(effects: &[Effect]) -> Vec<Source> {
+    let source = |effect: &Effect| if let Effect::Request(_, source) = effect { Some(*source) } else { None };
+    effects.iter().filter_map(source).collect()
+}
+
+fn propose(node: &mut Driver) -> Vec<BatchRef> {
+    let anchor = node.registry.applied;
+    let build = Input::Build {
+        epoch: Epoch::ZERO,
+        view: View::ZERO,
+        height: anchor.next(),
+        anchor,
+        exclude: Vec::new(),
+    };
+    let Some(Effect::Built(_, _, batches)) = node.run(build).pop() else {
+        panic!("the machine built no payload")
+    };
+    batches
+}
+
+/// Pushes `count` batches of an author, and returns them.
+fn flood(node: &mut Driver, author: u16, reg: u64, count: u64) -> Vec<CheckedBatch> {
+    let batches: Vec<_> = (0..count).map(|number| node.batch(author, reg * 1000 + number, reg)).collect();
+    for batch in &batches {
+        node.push(batch);
+    }
+    batches
+}
+
+/// Returns a node whose disk quota fits 7 small batches per author.
+fn node_with_small_quota() -> Driver {
+    let mut node = Driver::new();
+    node.start.settings.limits.block_bytes = 8 * 1024;
+    node.restart();
+    node
+}
+
+#[test]
+fn vote_waits_until_batch_is_checked_and_written() {
+    let mut node = Driver::new();
+    let batch = node.batch(1, 1, 1000);
+    node.run(Input::Fetch(node.block(1001, &[&batch]), None));
+    let check = node.machine.step(node.received(&batch));
+    assert!(matches!(check[..], [Effect::Check(_)]));
+    let write = node.machine.step(Input::CheckPassed(Arc::new(batch.clone())));
+    assert!(matches!(write[..], [Effect::Write(..)]));
+    assert!(node.push(&batch).is_empty() && requests(&node.wait(1000)).is_empty());
+    assert!(contains!(node.perform(write), Effect::BatchesAvailable(_)));
+}
+
+#[test]
+fn young_batch_is_awaited_and_old_batch_is_requested_at_once() {
+    for (number, expected) in [(START_US, vec![]), (START_US - 2_000_000, vec![Source::Peer(Peer(2))])] {
+        let mut node = Driver::new();
+        let batch = node.batch(1, number, 1000);
+        assert_eq!(requests(&node.run(Input::Fetch(node.block(1001, &[&batch]), Some(Peer(2))))), expected);
+    }
+}
+
+#[test]
+fn lost_push_is_requested_from_the_leader_before_the_view_ends() {
+    let mut node = Driver::new();
+    let batch = node.batch(1, START_US, 1000);
+    node.run(Input::Fetch(node.block(1001, &[&batch]), Some(Peer(2))));
+    assert_eq!(requests(&node.wait(200)), [Source::Peer(Peer(2))]);
+}
+
+#[test]
+fn retries_rotate_from_the_author_with_backoff() {
+    let mut node = Driver::new();
+    let batch = node.batch(1, START_US, 1000);
+    node.run(Input::ExecutorNeeds(vec![batch.reference()]));
+    let mut asked = Vec::new();
+    for tick in 1..=30 {
+        if let [Source::Validator { index, .. }] = requests(&node.wait(100))[..] {
+            asked.push((tick, index.as_usize()));
+        }
+    }
+    assert_eq!(asked, [(2, 1), (5, 2), (11, 3), (23, 4)]);
+}
+
+#[test]
+fn requests_stop_when_block_is_forgotten_overtaken_or_void() {
+    for ending in ["forgotten", "overtaken", "void"] {
+        let mut node = Driver::new();
+        let batch = node.batch(1, 1, 1000);
+        let block = node.block(1001, &[&batch]);
+        node.run(Input::Fetch(Arc::clone(&block), None));
+        if ending == "void" {
+            node.run(Input::Decided(Arc::clone(&block)));
+        }
+        assert_eq!(requests(&node.wait(5000)).len(), 1);
+        match ending {
+            "forgotten" => drop(node.run(Input::Forget(vec![block.header.id()]))),
+            "void" => drop(node.run(Input::Void(vec![block]))),
+            _ => node.apply(1001, &[]),
+        }
+        assert_eq!(requests(&node.wait(5000)), [], "{ending}");
+    }
+}
+
+#[test]
+fn batches_of_decided_block_skip_the_check_and_expire_only_if_it_is_void() {
+    for is_void in [false, true] {
+        let mut node = Driver::new();
+        let [deferred, late] = [1, 2].map(|number| node.batch(1, number, 1009));
+        let block = node.block(1010, &[&deferred, &late]);
+        node.run(Input::Fetch(Arc::clone(&block), None));
+        node.push(&deferred);
+        assert!(node.disk.is_empty());
+        for effects in [node.run(Input::Decided(Arc::clone(&block))), node.push(&late)] {
+            assert!(matches!(effects[..], [Effect::Write(..), Effect::Cache(..), Effect::WakeExecutor]));
+        }
+        if is_void {
+            node.run(Input::Void(vec![block]));
+        } else {
+            node.apply(1010, &[&deferred, &late]);
+        }
+        node.apply(2000, &[]);
+        assert_eq!(node.disk.len(), if is_void { 0 } else { 2 });
+    }
+}
+
+#[test]
+fn executed_batch_is_not_proposed_again() {
+    let mut node = Driver::new();
+    let batch = flood(&mut node, 1, 1000, 1).remove(0);
+    assert_eq!(propose(&mut node), [batch.reference()]);
+    node.run(Input::Executed(node.block(1001, &[&batch])));
+    assert_eq!(propose(&mut node), []);
+}
+
+#[test]
+fn leaders_stop_events_at_the_backlog_limit_and_voters_at_twice_the_limit() {
+    for (records, proposed, refused) in [(10, 1, false), (11, 0, false), (20, 0, false), (21, 0, true)] {
+        let mut node = Driver::new();
+        let batch = flood(&mut node, 1, 1000, 1).remove(0);
+        node.apply_summary(BlockSummary::new(&node.block(1001, &[]), Backlog::new(records, 10)));
+        assert_eq!(propose(&mut node).len(), proposed);
+        // The backlog at the anchor counts, also after it has shrunk and after a restart.
+        let mut block = Arc::unwrap_or_clone(node.block(1002, &[&batch]));
+        block.header.height = block.header.height.next();
+        node.apply(1002, &[]);
+        let reloads = node.restart();
+        node.perform(reloads);
+        assert_eq!(
+            contains!(node.run(Input::Fetch(Arc::new(block), None)), Effect::BlockRefused(..)),
+            refused
+        );
+    }
+}
+
+#[test]
+fn block_with_batch_of_previous_epoch_is_refused_without_reloading() {
+    let mut node = Driver::new();
+    let batch = flood(&mut node, 1, 1000, 1).remove(0);
+    node.registry.change_epoch(1000, 7);
+    node.run(Input::EpochStarted(Arc::clone(&node.registry.committees[1].committee)));
+    let effects = node.machine.step(Input::Fetch(node.block(1001, &[&batch]), None));
+    assert!(matches!(effects[..], [Effect::BlockRefused(..)]));
+}
+
+#[test]
+fn deferred_batches_are_limited_per_author_and_duplicates_count_once() {
+    let mut node = Driver::new();
+    flood(&mut node, 1, 1003, 100);
+    flood(&mut node, 2, 1002, 16);
+    flood(&mut node, 2, 1002, 16);
+    for (height, stored) in [(1001, 0), (1002, 16), (1003, 32)] {
+        node.apply(height, &[]);
+        assert_eq!(node.disk.len(), stored);
+    }
+}
+
+#[test]
+fn deferred_batches_of_the_nearest_heights_survive_the_total_limit() {
+    let mut node = Driver::new();
+    for author in (1..=6).rev() {
+        flood(&mut node, author, 1000 + u64::from(author), 16);
+    }
+    for height in [1004, 1006] {
+        node.apply(height, &[]);
+        assert_eq!(node.disk.len(), 64);
+    }
+}
+
+#[test]
+fn deferred_batches_use_disk_quota_only_when_they_are_resumed() {
+    let mut node = node_with_small_quota();
+    flood(&mut node, 1, 1001, 16);
+    flood(&mut node, 1, 1000, 3);
+    assert_eq!(node.disk.len(), 3);
+    node.apply(1001, &[]);
+    assert_eq!(node.disk.len(), 7);
+}
+
+#[test]
+fn unordered_batches_are_limited_per_author_and_deleted_at_expiry() {
+    let mut node = node_with_small_quota();
+    let batches = flood(&mut node, 1, 1000, 50);
+    flood(&mut node, 2, 1000, 1);
+    assert_eq!(node.disk.len(), 7 + 1);
+    node.apply(1001, &[&batches[0]]);
+    node.push(&batches[49]);
+    node.apply(1255, &[]);
+    assert_eq!(node.disk.len(), 9, "the ordered batch uses no quota");
+    node.apply(1256, &[]);
+    assert_eq!(node.disk.keys().collect::<Vec<_>>(), [&batches[0].id()]);
+    flood(&mut node, 1, 1256, 50);
+    assert_eq!(node.disk.len(), 1 + 7, "the expired batches use no quota");
+}
+
+#[test]
+fn batch_that_expires_during_its_check_is_deleted_with_the_next_block() {
+    let mut node = Driver::new();
+    let batch = node.batch(1, 1, 1000);
+    assert!(contains!(node.machine.step(node.received(&batch)), Effect::Check(_)));
+    node.apply(1256, &[]);
+    node.run(Input::CheckPassed(Arc::new(batch)));
+    assert_eq!(node.disk.len(), 1);
+    node.apply(1257, &[]);
+    assert!(node.disk.is_empty());
+}
+
+#[test]
+fn stored_batch_that_is_deferred_after_restart_still_expires() {
+    let mut node = Driver::new();
+    let batch = node.batch(1, 1, 1001);
+    node.disk.insert(batch.id(), batch.bytes().to_vec());
+    let reloads = node.restart();
+    node.perform(reloads);
+    node.apply(1001, &[]);
+    node.apply(1257, &[]);
+    assert!(node.disk.is_empty());
+}
+
+#[test]
+fn expired_own_batch_is_deleted_with_the_next_own_batch_unless_ordered() {
+    let mut node = Driver::new();
+    node.submit(1);
+    let ordered = node.pack().unwrap();
+    node.apply(1001, &[&ordered]);
+    // The event got no outcome, so the machine packs it again.
+    let expired = node.pack().unwrap();
+    node.apply(1257, &[]);
+    assert!(node.is_stored(&expired));
+    let newest = node.pack().unwrap();
+    assert_eq!([ordered, expired, newest].map(|batch| node.is_stored(&batch)), [true, false, true]);
+}
+
+#[test]
+fn batch_numbers_continue_after_restart_with_earlier_clock() {
+    for is_ordered in [false, true] {
+        let mut node = Driver::new();
+        node.wait(3_600_000);
+        node.submit(1);
+        let own = node.pack().unwrap();
+        let foreign = node.batch(1, 1 << 40, 1000);
+        node.push(&foreign);
+        if is_ordered {
+            node.apply(1001, &[&own, &foreign]);
+        }
+        let reloads = node.restart();
+        node.perform(reloads);
+        node.submit(2);
+        assert_eq!(node.pack().unwrap().reference().batch_seq.get(), own.reference().batch_seq.get() + 1);
+    }
+}
+
+#[test]
+fn restart_recognizes_own_batch_of_epoch_with_another_index() {
+    let mut node = Driver::new();
+    let item = node.submit(1);
+    node.pack().unwrap();
+    node.registry.change_epoch(1000, 7);
+    let next = &mut node.registry.committees[1].committee;
+    let mut members: Vec<_> = next.set.iter().cloned().collect();
+    members.remove(0);
+    *next = Arc::new(Committee::new(
+        next.chain,
+        next.epoch,
+        next.scheme,
+        ValidatorSet::new(members).unwrap(),
+        next.root,
+    ));
+    let reloads = node.restart();
+    node.perform(reloads);
+    // The node has left the set, so it drops the item that it has adopted.
+    assert!(matches!(&node.wait(0)[..], [Effect::Dropped(dropped)] if dropped.id == item));
+}
+
+#[test]
+fn restart_does_not_repack_final_items_of_stale_own_batch() {
+    let mut node = Driver::new();
+    let [decided, open] = [1, 2].map(|seq| node.submit(seq));
+    node.pack().unwrap();
+    node.apply(1128, &[]);
+    node.start.final_items.push(decided);
+    let reloads = node.restart();
+    node.perform(reloads);
+    assert_eq!(ids(&node.pack().unwrap()), [open]);
+}
+
+#[test]
+fn restart_does_not_repack_items_of_open_own_batch() {
+    for order in [[0, 1], [1, 0]] {
+        let mut node = Driver::new();
+        node.submit(1);
+        node.pack().unwrap();
+        node.apply(1128, &[]);
+        node.pack().unwrap();
+        // The disk now contains the event twice, in a stale batch and in an open batch.
+        let reloads = node.restart();
+        for index in order {
+            node.perform(vec![reloads[index].clone()]);
+            assert!(node.pack().is_none());
+        }
+    }
+}
+
+#[test]
+fn evidence_is_limited_to_one_piece_per_offender_and_tick() {
+    let mut node = Driver::new();
+    let [first, second] = [999, 1000].map(|reg| node.batch(1, 7, reg).batch().signed());
+    let evidence = Input::Evidence(Box::new(Evidence::Batches(Pair::new(first, second))));
+    for _ in 0..2 {
+        assert!(contains!(node.run(evidence.clone()), Effect::CheckEvidence(_)));
+        assert!(node.run(evidence.clone()).is_empty());
+        node.wait(100);
+    }
+}
