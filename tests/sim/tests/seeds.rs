@@ -92,6 +92,12 @@ const PLANTED: &[(Fault, &str, u64, &str)] = &[
     (Fault::SystemItemsBehindEvents, "flood", 3, "system-items-have-their-own-batches"),
     (Fault::ItemsReturnTwice, "byz-silent-crash", 3, "items-are-packed-once"),
     (Fault::OrderedForgotten, "calm", 3, "batches-are-ordered-once"),
+    (Fault::BatchNumberNotRecovered, "clocks-leap-restart", 1, "batch-numbers-rise"),
+    (Fault::AbandonedBatchesRequested, "byz-disk-filler", 2, "abandoned-batches-are-not-requested"),
+    (Fault::AbandonedBatchesKept, "byz-disk-filler", 2, "expired-batches-are-deleted"),
+    (Fault::DiskQuotaIgnored, "byz-disk-filler", 2, "disk-usage-is-bounded"),
+    (Fault::DecidedBatchesChecked, "batches-expire", 2, "decided-batches-skip-the-check"),
+    (Fault::DecidedBatchesDeleted, "byz-disk-filler", 2, "ordered-batches-stay-on-disk"),
     (Fault::SeqUsedAgain, "twins-drawn", 5, "effects-happen-once"),
 ];
 
