@@ -118,5 +118,5 @@ const fn scattered(number: u64) -> u64 {
 fn line(what: &str, mut times: Vec<Duration>) {
     times.sort_unstable();
     let at = |part: usize| times[times.len() * part / 100].as_secs_f64() * 1000.0;
-    println!("| {what} | {:.2} ms | {:.2} ms |", endpoint_at(50), endpoint_at(99));
+    println!("| {what} | {:.2} ms | {:.2} ms |", at(50), at(99));
 }

@@ -9,8 +9,8 @@ use std::io;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
-use cybermesh_crash::disk::{Disk, Keeps};
-use cybermesh_crash::{cut, trace};
+use cybermesh_crash::disk::{Disk, Survival};
+use cybermesh_crash::{power_cut, trace};
 use cybermesh_fixtures::rng::Rng;
 
 use crate::TestError;
@@ -27,7 +27,7 @@ pub struct Power {
 impl Power {
     /// Writes a wrapper script that runs `program` with the tracing library.
     pub fn program(folder: &Path, program: &Path) -> Result<PathBuf, TestError> {
-        let library = cut::library(folder).map_err(io::Error::other)?;
+        let library = power_cut::library(folder).map_err(io::Error::other)?;
         let wrapped = folder.join("node.sh");
         // `$4` is the home directory in `start --with-parent --home HOME`.
         let text = format!(
@@ -61,12 +61,12 @@ impl Power {
         let survived = home.join("left");
         let trace_file = home.join(TRACE);
         if trace_file.exists() {
-            disk.play(trace::read(&fs::read(&trace_file)?));
+            disk.replay(trace::read(&fs::read(&trace_file)?));
             fs::remove_file(&trace_file)?;
         }
-        let keeps = [Keeps::Nothing, Keeps::Beginning, Keeps::AnyPart];
+        let keeps = [Survival::Nothing, Survival::Prefix, Survival::AnyPart];
         let chosen = usize::try_from(self.random.below(3)).ok().and_then(|one| keeps.get(one).copied());
-        disk.cut(chosen.unwrap_or(Keeps::Nothing), &mut self.random, &survived)?;
+        disk.cut(chosen.unwrap_or(Survival::Nothing), &mut self.random, &survived)?;
         fs::remove_dir_all(&data)?;
         Ok(fs::rename(survived, data)?)
     }
