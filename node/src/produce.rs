@@ -81,12 +81,12 @@ impl Producer {
         self.seq = self.seq.saturating_add(1);
         let bytes = event.encode_to_vec();
         let message = event_signing_bytes(&bytes);
-        let halves = match self.signature_mode {
+        let signatures = match self.signature_mode {
             SignatureMode::Hybrid => self.keys.sign(&message)?,
             SignatureMode::Ed25519 => {
                 vec![(Algorithm::Ed25519, self.keys.sign_half(Algorithm::Ed25519, &message)?)]
             }
         };
-        Ok(SignedEvent::assemble(bytes, signature_list(kid, halves)))
+        Ok(SignedEvent::assemble(bytes, signature_list(kid, signatures)))
     }
 }

@@ -46,11 +46,11 @@ async fn submitted_event_is_applied_with_receipt() {
     // The first node is unreachable, so the client sends the same bytes to the second node.
     let nodes = [endpoint_at("127.0.0.1:1"), endpoint];
     let sent = send(&Channels::default(), &nodes, chain, &event, TIMEOUT).await.unwrap();
-    assert_eq!((sent.proven.verdict.outcome, sent.attempts), (Code::EventApplied, 2));
+    assert_eq!((sent.proven.verified.outcome, sent.attempts), (Code::EventApplied, 2));
     assert_eq!(sent.proven.item, event);
     let again = send(&Channels::default(), &nodes[1..], chain, &event, TIMEOUT).await.unwrap();
     assert_eq!(
-        again.proven.verdict.outcome,
+        again.proven.verified.outcome,
         Code::EventApplied,
         "a resubmitted event keeps its first outcome"
     );
@@ -136,8 +136,11 @@ async fn old_outcome_is_proven_by_newest_epoch() {
     );
     let next = node.decide(vec![node.event(2)]);
     assert_eq!(client.status().await.unwrap().1.unwrap(), next);
-    assert_eq!((client.followed().epoch(), client.followed().committee().set.n()), (Epoch::new(1), 5));
-    let old = client.item(event.identity().unwrap(), 0).await.unwrap().unwrap().verdict;
+    assert_eq!(
+        (client.light_client().epoch(), client.light_client().committee().set.n()),
+        (Epoch::new(1), 5)
+    );
+    let old = client.item(event.identity().unwrap(), 0).await.unwrap().unwrap().verified;
     assert_eq!((old.assurance, old.certified_epoch), (Ground::Verified, Epoch::new(1)));
     let leader = client.block(1, 0, 10).await.unwrap();
     assert_eq!((leader.items[0].item.clone(), leader.block.unwrap().header.height), (event, Height::new(1)));
@@ -152,7 +155,7 @@ async fn new_client_verifies_old_decision_at_epoch_boundary() {
     let (endpoint, _stop) = serve_grpc(node.engine.clone()).await;
     let mut client = client(&endpoint, node.chain_id()).await;
     let found = client.block(old.height.get(), 0, 0).await.unwrap();
-    assert_eq!((found.decision, client.followed().epoch()), (old, Epoch::new(2)));
+    assert_eq!((found.decision, client.light_client().epoch()), (old, Epoch::new(2)));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -166,7 +169,8 @@ async fn uncertified_outcome_is_not_returned() {
     let mut client = client(&endpoint, node.chain_id()).await;
     assert!(client.item(id, 0).await.unwrap().is_none());
     assert_eq!(refused(client.block(decision.height.get(), 0, 0).await), Code::ApiNotFound);
-    let waiting = tokio::spawn(async move { client.item(id, 30_000).await.unwrap().unwrap().verdict.height });
+    let waiting =
+        tokio::spawn(async move { client.item(id, 30_000).await.unwrap().unwrap().verified.height });
     node.certify(&decision);
     assert_eq!(waiting.await.unwrap(), decision.height);
 }

@@ -213,10 +213,10 @@ fn with_receipts(home: &Home) -> (Scenario, String) {
 fn a_receipt_is_verified_from_the_genesis_hash_alone() {
     let home = Home::new();
     let (_, chain) = with_receipts(&home);
-    let verdict = home.json(&["verify", "receipt", "new.cmr", "--genesis", &chain]);
-    assert!(verdict["result"].as_str().unwrap().starts_with("verified: event "));
-    assert_eq!(verdict["outcome"], "event.applied");
-    assert_eq!(verdict["height"], 1);
+    let verified = home.json(&["verify", "receipt", "new.cmr", "--genesis", &chain]);
+    assert!(verified["result"].as_str().unwrap().starts_with("verified: event "));
+    assert_eq!(verified["outcome"], "event.applied");
+    assert_eq!(verified["height"], 1);
     let other = "00".repeat(32);
     let refused = home.fails(&["verify", "receipt", "new.cmr", "--genesis", &other]);
     assert_eq!(refused, (6, "genesis.other".into()));

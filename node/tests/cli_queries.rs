@@ -73,8 +73,8 @@ async fn an_event_is_sent_explained_and_proven_offline() {
 
     answer(here, &["receipt", &id, "--out", "event.cmr"]).await;
     let genesis = chain.to_string();
-    let verdict = answer(here, &["verify", "receipt", "event.cmr", "--genesis", &genesis]).await;
-    assert_eq!(verdict["item"], id.as_str());
+    let verified = answer(here, &["verify", "receipt", "event.cmr", "--genesis", &genesis]).await;
+    assert_eq!(verified["item"], id.as_str());
     let block = answer(here, &["block"]).await;
     assert_eq!(block["items"][0]["id"], id.as_str());
     let rules = answer(here, &["rule", "list"]).await;

@@ -166,7 +166,7 @@ async fn a_changed_bit_never_changes_a_row_an_outcome_or_a_block() {
     );
     assert_bit_flips_harmless!(
         proxied,
-        async { proxied.client.item(id, 0).await.map(|item| item.map(|item| (item.verdict, item.item))) },
+        async { proxied.client.item(id, 0).await.map(|item| item.map(|item| (item.verified, item.item))) },
         200
     );
     assert_bit_flips_harmless!(

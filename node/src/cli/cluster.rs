@@ -48,7 +48,7 @@ async fn query_all(cluster: &Cluster) -> Vec<NodeReport> {
         if let Some(newest) = &newest {
             client.follow_past(newest).await?;
         }
-        let members = client.followed().committee().set.iter();
+        let members = client.light_client().committee().set.iter();
         let linked = |key: &[u8]| status.linked.iter().any(|linked| linked == key);
         let links = members
             .map(|validator| (validator.name.as_str().to_owned(), linked(&validator.libp2p.0)))
@@ -176,7 +176,7 @@ pub(super) fn validators(nodes: &NodeArgs) -> Result<Answer, Failure> {
         let mut client = cluster.client().await?;
         let (decision, rows, _) = client.rows(keys::below(Space::Quarantines, None), 0).await?;
         client.follow_past(&decision).await?;
-        let committee = client.followed().committee();
+        let committee = client.light_client().committee();
         let quarantines = rows.iter().filter_map(|row| {
             decode::<ValidatorQuarantine>(row.key.as_slice(), row.value.as_ref()?.as_slice()).ok()
         });
@@ -214,7 +214,7 @@ pub(super) fn block(arguments: &Block) -> Result<Answer, Failure> {
                 .field("block", decision.block.to_string())
                 .field("decision", decision.hash().to_string())
                 .field("state root", decision.state_root.to_string());
-        let committee = client.followed().committee_of(decision.epoch);
+        let committee = client.light_client().committee_of(decision.epoch);
         let name = |index: ValidatorIndex| {
             let known = committee.as_ref().ok().and_then(|committee| committee.set.get(index).ok());
             known.map_or_else(|| index.to_string(), |validator| validator.name.as_str().to_owned())

@@ -107,8 +107,8 @@ fn sign_event(sign: &Sign) -> Result<Answer, Failure> {
     let event_bytes = draft.into_event(kid.0.as_bytes())?.encode_to_vec();
     let refused = |refusal| Failure::refused("the event is invalid and was not signed", refusal);
     SignedEvent::decode_unsigned(&event_bytes).map_err(refused)?;
-    let halves = keys.sign(&event_signing_bytes(&event_bytes))?;
-    let record = SignedEvent::assemble(event_bytes, signature_list(kid, halves));
+    let signatures = keys.sign(&event_signing_bytes(&event_bytes))?;
+    let record = SignedEvent::assemble(event_bytes, signature_list(kid, signatures));
     let signed = SignedEvent::decode(&record).map_err(refused)?;
     if lacks_confidence(signed.event()) {
         eprintln!(

@@ -112,14 +112,15 @@ enum SchemeArg {
 }
 
 pub(super) fn run(init: &Init) -> Result<Answer, Failure> {
-    let seal = if init.open_keys { KeyProtection::Unencrypted } else { init.passphrase.protection()? };
+    let protection =
+        if init.open_keys { KeyProtection::Unencrypted } else { init.passphrase.protection()? };
     match &init.join {
-        Some(genesis) => join(init, genesis, &seal),
-        None => create(init, seal),
+        Some(genesis) => join(init, genesis, &protection),
+        None => create(init, protection),
     }
 }
 
-fn create(init: &Init, seal: KeyProtection) -> Result<Answer, Failure> {
+fn create(init: &Init, protection: KeyProtection) -> Result<Answer, Failure> {
     if !init.address.is_empty() && init.address.len() != usize::from(init.nodes) {
         let what = format!(
             "the number of addresses ({}) differs from the number of nodes ({})",
@@ -159,8 +160,8 @@ fn create(init: &Init, seal: KeyProtection) -> Result<Answer, Failure> {
         operator_tenant: init.operator.then(|| init.tenant.clone()),
         protected: pairs(&init.protect, "--protect", "kind=value")?,
         partitions: (init.bus == BusArg::Kafka).then_some(init.partitions),
-        administrators_protection: administrators_seal(init, &seal)?,
-        protection: seal,
+        administrators_protection: administrators_protection(init, &protection)?,
+        protection,
         settings: brokers(&init.broker)?,
         ..ClusterPlan::local(0, init.port)
     };
@@ -171,14 +172,14 @@ fn create(init: &Init, seal: KeyProtection) -> Result<Answer, Failure> {
 
 /// Reads the administrators' passphrase. Every node stores the node passphrase, so the two passphrases must
 /// differ.
-fn administrators_seal(init: &Init, of_nodes: &KeyProtection) -> Result<KeyProtection, Failure> {
+fn administrators_protection(init: &Init, of_nodes: &KeyProtection) -> Result<KeyProtection, Failure> {
     let file = init.admin_passphrase_file.as_deref();
     if init.open_keys && file.is_none() {
         return Ok(KeyProtection::Unencrypted);
     }
-    let seal =
+    let protection =
         new_protection(file, "Separate passphrase for the administrators: ", "--admin-passphrase-file")?;
-    match (&seal, of_nodes) {
+    match (&protection, of_nodes) {
         (KeyProtection::Passphrase { text, .. }, KeyProtection::Passphrase { text: other, .. })
             if text == other =>
         {
@@ -186,7 +187,7 @@ fn administrators_seal(init: &Init, of_nodes: &KeyProtection) -> Result<KeyProte
                 "choose a separate passphrase for the administrators: every node stores the node passphrase";
             Err(Failure::usage("nodes and administrators have the same passphrase", remedy))
         }
-        _ => Ok(seal),
+        _ => Ok(protection),
     }
 }
 
@@ -274,7 +275,7 @@ fn answer(folder: &Path, cluster: &Cluster, plan: &ClusterPlan) -> Answer {
     )
 }
 
-fn join(init: &Init, genesis: &Path, seal: &KeyProtection) -> Result<Answer, Failure> {
+fn join(init: &Init, genesis: &Path, protection: &KeyProtection) -> Result<Answer, Failure> {
     let chain = parse_genesis(init.genesis.as_deref().unwrap_or_default())?;
     let local = NodePlan { name: init.name.clone(), ..NodePlan::local(0, init.port) };
     let plan = JoinPlan {
@@ -290,7 +291,7 @@ fn join(init: &Init, genesis: &Path, seal: &KeyProtection) -> Result<Answer, Fai
         settings: brokers(&init.broker)?,
     };
     let endpoints = init.add_to.as_deref().map(|folder| endpoints_with(folder, &plan)).transpose()?;
-    let (validator, public) = make_joining(&init.dir, &plan, seal)?;
+    let (validator, public) = make_joining(&init.dir, &plan, protection)?;
     let clients = if let (Some(folder), Some(endpoints)) = (&init.add_to, endpoints) {
         endpoints.write(folder).map_err(|error| Failure::file(folder, &error))?;
         format!("the node is listed in {}", folder.join(Endpoints::FILE).display())

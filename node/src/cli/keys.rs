@@ -87,8 +87,8 @@ pub(super) fn run(command: Command) -> Result<Answer, Failure> {
 }
 
 fn make(new: &New) -> Result<Answer, Failure> {
-    let seal = if new.open_keys { KeyProtection::Unencrypted } else { new.passphrase.protection()? };
-    let (keys, public_path) = new_keys(&new.file, new.role.into(), new.ml_dsa.into(), &seal)?;
+    let protection = if new.open_keys { KeyProtection::Unencrypted } else { new.passphrase.protection()? };
+    let (keys, public_path) = new_keys(&new.file, new.role.into(), new.ml_dsa.into(), &protection)?;
     let public = PublicKeys::of(&keys)?;
     let answer = Answer::new(format!("created {} keys", keys.role().as_str()));
     let encryption = if new.open_keys { "unencrypted" } else { "encrypted" };

@@ -51,7 +51,7 @@ pub(super) struct Lift {
     request: Request,
     /// The rule to lift, if the subject has several.
     #[arg(long, value_enum)]
-    action: Option<Action>,
+    action: Option<ActionArg>,
     #[command(flatten)]
     operator: Operator,
 }
@@ -94,7 +94,7 @@ struct Operator {
 }
 
 #[derive(Clone, Copy, ValueEnum)]
-enum Action {
+enum ActionArg {
     Deny,
     Allow,
     Quarantine,
@@ -111,10 +111,10 @@ enum VerdictArg {
 }
 
 /// Runs `cybermesh rule deny|allow|quarantine`.
-pub(super) fn create(arguments: &Create, verb: RuleAction) -> Result<Answer, Failure> {
+pub(super) fn create(arguments: &Create, action: RuleAction) -> Result<Answer, Failure> {
     let Create { request, ttl, priority, operator } = arguments;
     let subject = request.target.read()?;
-    let event_type = match verb {
+    let event_type = match action {
         RuleAction::Deny => "Rule.Deny.v1",
         RuleAction::Allow => "Rule.Allow.v1",
         RuleAction::Quarantine => "Rule.Quarantine.v1",
@@ -129,12 +129,12 @@ pub(super) fn create(arguments: &Create, verb: RuleAction) -> Result<Answer, Fai
         let payload = RuleRequest { ttl_ms: *ttl, priority: *priority, ..request.payload(&sender) };
         let done = format!(
             "rule created: {}, expires in {}",
-            describe(verb, &subject, &payload.scope),
+            describe(action, &subject, &payload.scope),
             format_duration(*ttl)
         );
         let stronger = strongest(&mut sender.client, &subject, &payload.scope, |rule| {
-            rule.action != verb
-                && (u32::from(rule.priority), precedence(rule.action)) > (*priority, precedence(verb))
+            rule.action != action
+                && (u32::from(rule.priority), precedence(rule.action)) > (*priority, precedence(action))
         })
         .await;
         let answer = sender.send(rule_event(event_type, &subject, &payload)?, done).await?;
@@ -149,17 +149,17 @@ pub(super) fn lift(arguments: &Lift) -> Result<Answer, Failure> {
     block_on(async {
         let mut sender = arguments.operator.connect().await?;
         let mut payload = arguments.request.payload(&sender);
-        let verb = match arguments.action {
-            Some(Action::Deny) => RuleAction::Deny,
-            Some(Action::Allow) => RuleAction::Allow,
-            Some(Action::Quarantine) => RuleAction::Quarantine,
+        let action = match arguments.action {
+            Some(ActionArg::Deny) => RuleAction::Deny,
+            Some(ActionArg::Allow) => RuleAction::Allow,
+            Some(ActionArg::Quarantine) => RuleAction::Quarantine,
             None => only_rule(&mut sender.client, &subject, &payload.scope).await?,
         };
-        payload.action = u8::from(verb).into();
-        let done = format!("rule lifted: {}", describe(verb, &subject, &payload.scope));
+        payload.action = u8::from(action).into();
+        let done = format!("rule lifted: {}", describe(action, &subject, &payload.scope));
         let remaining = strongest(&mut sender.client, &subject, &payload.scope, |rule| {
             let is_same =
-                rule.subject == subject && rule.scope.as_str() == payload.scope && rule.action == verb;
+                rule.subject == subject && rule.scope.as_str() == payload.scope && rule.action == action;
             !is_same || rule.origin == Origin::Automatic
         })
         .await;
@@ -196,29 +196,29 @@ pub(super) fn judge(arguments: &Judge) -> Result<Answer, Failure> {
 /// Returns the action of the subject's operator rule in `scope`. Fails unless exactly one such rule exists.
 async fn only_rule(client: &mut Client, subject: &Subject, scope: &str) -> Result<RuleAction, Failure> {
     let mut found = Vec::new();
-    for verb in [RuleAction::Deny, RuleAction::Allow, RuleAction::Quarantine] {
-        if client.row(keys::rule(subject, Some((scope, verb.into()))), 0).await?.proof.value.is_some() {
-            found.push(verb);
+    for action in [RuleAction::Deny, RuleAction::Allow, RuleAction::Quarantine] {
+        if client.row(keys::rule(subject, Some((scope, action.into()))), 0).await?.proof.value.is_some() {
+            found.push(action);
         }
     }
     let name = subject.value.as_str();
     match found.as_slice() {
-        [verb] => Ok(*verb),
+        [action] => Ok(*action),
         [] => Err(Failure::not_found(format!("{name} has no operator rule for tenant {scope}")).with_remedy(
             "see `cybermesh rule explain`; name another tenant with --tenant, or override an automatic rule \
              with `cybermesh rule allow`",
         )),
         several => {
-            let actions: Vec<_> = several.iter().map(|verb| verb.name()).collect();
+            let actions: Vec<_> = several.iter().map(|action| action.name()).collect();
             let what = format!("{name} has several rules: {}", actions.join(", "));
             Err(Failure::usage(what, "choose one with --action"))
         }
     }
 }
 
-fn describe(verb: RuleAction, subject: &Subject, scope: &str) -> String {
+fn describe(action: RuleAction, subject: &Subject, scope: &str) -> String {
     let scope_label = super::rule_rows::scope_label(scope);
-    format!("{} {} {}, for {scope_label}", verb.name(), subject.kind.as_str(), subject.value.as_str())
+    format!("{} {} {}, for {scope_label}", action.name(), subject.kind.as_str(), subject.value.as_str())
 }
 
 fn rule_event(event_type: &str, subject: &Subject, request: &RuleRequest) -> Result<Event, Failure> {
@@ -282,7 +282,7 @@ impl Sender {
             let bytes = self.producer.sign(event.clone())?;
             let sent = outcome::deliver(&self.cluster, ItemKind::Event, bytes, self.within_s).await;
             let code = match &sent {
-                Ok(sent) => Some(sent.proven.verdict.outcome),
+                Ok(sent) => Some(sent.proven.verified.outcome),
                 Err(failure) => failure.refusal_code(),
             };
             match code {
@@ -290,7 +290,7 @@ impl Sender {
                     let proven = sent?.proven;
                     return Ok(outcome::describe(&proven)
                         .with_headline(done)
-                        .field("event id", proven.verdict.item.to_string()));
+                        .field("event id", proven.verified.item.to_string()));
                 }
                 // Another command took the number first, so this event had no effect.
                 Some(Code::EventSeqTaken | Code::EventSeqUsed) if attempts < ATTEMPTS_MAX => attempts += 1,

@@ -168,7 +168,7 @@ async fn decided(client: &mut Client, proven: ProvenItem, id: ItemId) -> Result<
         );
     match Subject::parse(&event.entity_kind, &event.entity_value).filter(|subject| subject.kind().has_score())
     {
-        Some(subject) if proven.verdict.outcome.class() == Class::Final => {
+        Some(subject) if proven.verified.outcome.class() == Class::Final => {
             weight(client, answer, &subject, id).await
         }
         _ => Ok(answer),
@@ -237,23 +237,23 @@ pub(super) fn with_id(answer: Answer, kind: ItemKind, id: ItemId) -> Answer {
 }
 
 pub(super) fn describe(proven: &ProvenItem) -> Answer {
-    let verdict = &proven.verdict;
-    let outcome = verdict.outcome;
+    let verified = &proven.verified;
+    let outcome = verified.outcome;
     let redriven = proven.redriven.as_ref().map(SignedEvent::id);
     let (kind, item) = match redriven {
         Some(event) => (ItemKind::Event, event),
-        None => (verdict.kind, verdict.item),
+        None => (verified.kind, verified.item),
     };
     let applied = matches!(
         outcome,
         Code::EventApplied | Code::EventAppliedLate | Code::GovernanceApplied | Code::RedriveApplied
     );
-    let certificate = match verdict.assurance {
-        Assurance::Verified => format!("the certificate of height {}", verdict.certified_height),
+    let certificate = match verified.assurance {
+        Assurance::Verified => format!("the certificate of height {}", verified.certified_height),
         Assurance::RetiredKeys(epoch) => {
             format!(
                 "the certificate of height {}, by keys of epoch {epoch}, which has ended",
-                verdict.certified_height
+                verified.certified_height
             )
         }
     };
@@ -261,10 +261,10 @@ pub(super) fn describe(proven: &ProvenItem) -> Answer {
     let answer = with_id(answer, kind, item)
         .field("outcome", outcome.name())
         .field("meaning", outcome.meaning())
-        .field_as("height", verdict.height.to_string(), verdict.height.get())
-        .field_as("position", format!("{} in its block", verdict.index), verdict.index.get())
-        .field_as("time", utc_from_ms(verdict.time_us.get() / 1000), verdict.time_us.get())
+        .field_as("height", verified.height.to_string(), verified.height.get())
+        .field_as("position", format!("{} in its block", verified.index), verified.index.get())
+        .field_as("time", utc_from_ms(verified.time_us.get() / 1000), verified.time_us.get())
         .field("proven by", certificate);
-    let answer = if redriven.is_some() { answer.field("redrive", verdict.item.to_string()) } else { answer };
+    let answer = if redriven.is_some() { answer.field("redrive", verified.item.to_string()) } else { answer };
     if applied { answer } else { answer.field("do", outcome.remedy()).with_exit(Exit::Error) }
 }

@@ -93,7 +93,7 @@ pub(super) async fn registered(
     };
     let row: KeyRow = read(row.as_slice())?;
     let seq = next_seq(client, &key_set, stream).await?;
-    let network = client.followed().genesis().genesis().network.as_str();
+    let network = client.light_client().genesis().genesis().network.as_str();
     Ok(Producer { seq, ..Producer::new(key_set, network, row.tenant.as_str()) })
 }
 

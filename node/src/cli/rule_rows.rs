@@ -46,8 +46,8 @@ pub(super) fn rule(proof: &StateProof) -> Result<RuleRow, Failure> {
 }
 
 /// Ranks the actions of rules with equal priority. The highest rank wins.
-pub(super) const fn precedence(verb: RuleAction) -> u8 {
-    match verb {
+pub(super) const fn precedence(action: RuleAction) -> u8 {
+    match action {
         RuleAction::Deny => 3,
         RuleAction::Quarantine => 2,
         RuleAction::Allow => 1,

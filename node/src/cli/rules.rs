@@ -177,7 +177,7 @@ async fn explain_no_rule(
     let found = corroboration(score);
     let because = if automatic.proof.value.is_some() {
         "the automatic rule applies to another tenant".to_owned()
-    } else if Protected::new(&client.followed().genesis().genesis().protected).covers(subject) {
+    } else if Protected::new(&client.light_client().genesis().genesis().protected).covers(subject) {
         "the subject is protected".to_owned()
     } else if u64::from(score.basis_points()) < score.parameters.deny_score {
         let needed = format_bp(u16::try_from(score.parameters.deny_score).unwrap_or(u16::MAX));
@@ -239,7 +239,7 @@ async fn event(client: &mut Client, id: ItemId, score: &Score) -> Result<Vec<Str
     };
     let Some(event) = event_of(&found)? else { return Ok(vec![id.to_string(), "not an event".into()]) };
     let finding = score.record.contributions.iter().find(|finding| finding.event == id);
-    let height = found.verdict.height;
+    let height = found.verified.height;
     let producer = event.producer().to_string();
     let short = producer.chars().take(16).collect();
     let event = event.event();

@@ -65,9 +65,9 @@ fn check(arguments: &Receipt) -> Result<Answer, Failure> {
     let trust = Trust { chain, memory: memory.as_ref(), producer: producer.as_ref() };
     let bytes = files::read(&arguments.receipt, RECEIPT_BYTES_MAX)?;
     let what = || format!("refused: {}", arguments.receipt.display());
-    let (verdict, learned) =
+    let (verified, learned) =
         verify_receipt(&bytes, trust, &PureRust).map_err(|refusal| Failure::refused(what(), refusal))?;
-    let answer = answer(&verdict, arguments.accept_retired_keys);
+    let answer = answer(&verified, arguments.accept_retired_keys);
     let Some(path) = &arguments.memory else {
         return Ok(answer);
     };
@@ -91,30 +91,32 @@ fn remembered(arguments: &Receipt, chain: ChainId) -> Result<Option<EpochMemory>
     memory.map(Some).map_err(|refusal| Failure::refused(what(), refusal))
 }
 
-fn answer(verdict: &VerifiedReceipt, accept_retired_keys: bool) -> Answer {
-    let what = format!("{} {} ended with {}", verdict.kind.name(), verdict.item, verdict.outcome);
-    let answer = match verdict.assurance {
+fn answer(verified: &VerifiedReceipt, accept_retired_keys: bool) -> Answer {
+    let what = format!("{} {} ended with {}", verified.kind.name(), verified.item, verified.outcome);
+    let answer = match verified.assurance {
         Assurance::Verified => Answer::new(format!("verified: {what}")),
         Assurance::RetiredKeys(epoch) => {
             let answer = Answer::new(format!("rests on retired keys of epoch {epoch}: {what}"));
             if accept_retired_keys { answer } else { answer.with_exit(Exit::VerificationFailed) }
         }
     };
-    let proven =
-        format!("the certificate of height {}, epoch {}", verdict.certified_height, verdict.certified_epoch);
-    let producer = match verdict.producer {
+    let proven = format!(
+        "the certificate of height {}, epoch {}",
+        verified.certified_height, verified.certified_epoch
+    );
+    let producer = match verified.producer {
         ProducerCheck::NotChecked => "not checked",
         ProducerCheck::OtherKeys => "not checked: the given keys are not its producer's",
         ProducerCheck::Valid => "valid",
     };
-    super::outcome::with_id(answer, verdict.kind, verdict.item)
-        .field("outcome", verdict.outcome.name())
-        .field("meaning", verdict.outcome.meaning())
-        .field("item", verdict.item.to_string())
-        .field_as("height", verdict.height.to_string(), verdict.height.get())
-        .field_as("position", format!("{} in its block", verdict.index), verdict.index.get())
-        .field_as("time", utc_from_ms(verdict.time_us.get() / 1000), verdict.time_us.get())
-        .field_as("epoch", verdict.epoch.to_string(), verdict.epoch.get())
+    super::outcome::with_id(answer, verified.kind, verified.item)
+        .field("outcome", verified.outcome.name())
+        .field("meaning", verified.outcome.meaning())
+        .field("item", verified.item.to_string())
+        .field_as("height", verified.height.to_string(), verified.height.get())
+        .field_as("position", format!("{} in its block", verified.index), verified.index.get())
+        .field_as("time", utc_from_ms(verified.time_us.get() / 1000), verified.time_us.get())
+        .field_as("epoch", verified.epoch.to_string(), verified.epoch.get())
         .field("proven by", proven)
         .field("producer's own signature", producer)
 }

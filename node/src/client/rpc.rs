@@ -25,7 +25,7 @@ use crate::chain::matching_rules;
 pub struct Client {
     name: String,
     node: NodeClient<Channel>,
-    followed: LightClient,
+    light_client: LightClient,
 }
 
 /// The proven value of one state key at one height.
@@ -49,7 +49,7 @@ pub struct ProvenBlock {
 /// An item whose outcome is proven.
 pub struct ProvenItem {
     /// The verified content of the receipt.
-    pub verdict: VerifiedReceipt,
+    pub verified: VerifiedReceipt,
     /// The item as it was received.
     pub item: Item,
     /// The requested event, if `item` is the redrive that applied this event.
@@ -68,7 +68,7 @@ impl Client {
         let genesis = answer.map_err(|status| ClientError::from_status(&name, &status))?.into_inner().genesis;
         let genesis = TrustedGenesis::open(&genesis, chain, &PureRust);
         let genesis = genesis.map_err(|refusal| ClientError::invalid_reply(&name, refusal))?;
-        Ok(Self { name, node: client, followed: LightClient::new(genesis) })
+        Ok(Self { name, node: client, light_client: LightClient::new(genesis) })
     }
 
     /// The node's name.
@@ -79,8 +79,8 @@ impl Client {
 
     /// Returns the genesis and the epochs verified so far.
     #[must_use]
-    pub const fn followed(&self) -> &LightClient {
-        &self.followed
+    pub const fn light_client(&self) -> &LightClient {
+        &self.light_client
     }
 
     /// Returns the raw gRPC client, which verifies nothing.
@@ -110,7 +110,7 @@ impl Client {
         let answer = self.node.row(pb::RowRequest { key: key.clone(), height }).await;
         let reply = self.reply_of(answer)?;
         let decision = self.prove(reply.decision.as_ref(), height).await?;
-        let proof = self.verified(state_proof(&reply.proof, &decision))?;
+        let proof = self.check(state_proof(&reply.proof, &decision))?;
         if proof.key.as_slice() != key {
             return Err(self.mismatch("the row has another key than requested"));
         }
@@ -181,7 +181,7 @@ impl Client {
         let decision = self.prove(reply.decision.as_ref(), height).await?;
         let rows =
             reply.proofs.iter().map(|proof| state_proof(proof, &decision)).collect::<Result<Vec<_>, _>>();
-        let rows = self.verified(rows)?;
+        let rows = self.check(rows)?;
         if rows.iter().any(|proof| proof.value.is_none()) {
             return Err(self.mismatch("a listed row has no value"));
         }
@@ -199,9 +199,9 @@ impl Client {
         let reply = self.reply_of(answer)?;
         let decision = self.prove(reply.decision.as_ref(), height).await?;
         let items = reply.items.iter().map(|item| leaf(item, &decision)).collect::<Result<Vec<_>, _>>();
-        let items = self.verified(items)?;
+        let items = self.check(items)?;
         let block =
-            if reply.block.is_empty() { None } else { Some(self.verified(block(&reply.block, &decision))?) };
+            if reply.block.is_empty() { None } else { Some(self.check(block(&reply.block, &decision))?) };
         Ok(ProvenBlock { decision, block, items })
     }
 
@@ -216,8 +216,8 @@ impl Client {
         let reply = self.reply_of(answer)?;
         let decision = self.prove(reply.decision.as_ref(), 0).await?;
         let leaves: Vec<AuditLeaf> =
-            self.verified(reply.leaves.iter().map(|leaf| decode_canonical(leaf)).collect())?;
-        let path = self.verified(decode_path(&reply.path))?;
+            self.check(reply.leaves.iter().map(|leaf| decode_canonical(leaf)).collect())?;
+        let path = self.check(decode_path(&reply.path))?;
         let log = &decision.audit_log;
         let index = from_index.saturating_add(leaves.len().saturating_sub(1) as u64);
         let included = match leaves.last() {
@@ -250,15 +250,15 @@ impl Client {
         let Some(ended) = self.reply_of(answer)?.decided else {
             return Ok(None);
         };
-        let trust = Trust { chain: self.followed.genesis().chain(), memory: None, producer: None };
-        let (verdict, _) = self.verified(verify_receipt(&ended.receipt, trust, &PureRust))?;
-        let receipt: Receipt = self.verified(decode_canonical(&ended.receipt))?;
+        let trust = Trust { chain: self.light_client.genesis().chain(), memory: None, producer: None };
+        let (verified, _) = self.check(verify_receipt(&ended.receipt, trust, &PureRust))?;
+        let receipt: Receipt = self.check(decode_canonical(&ended.receipt))?;
         let item = receipt.leaf.item;
-        let redriven = redriven(&item, verdict.outcome).filter(|event| event.id() == id);
-        if verdict.item != id && redriven.is_none() {
+        let redriven = redriven(&item, verified.outcome).filter(|event| event.id() == id);
+        if verified.item != id && redriven.is_none() {
             return Err(self.mismatch("the receipt belongs to another item"));
         }
-        Ok(Some(ProvenItem { verdict, item, redriven, receipt: ended.receipt }))
+        Ok(Some(ProvenItem { verified, item, redriven, receipt: ended.receipt }))
     }
 
     /// Submits an item. Admission is not proven; [`Self::item`] proves the outcome.
@@ -288,18 +288,18 @@ impl Client {
 
     /// Verifies the decision in a reply, after fetching and verifying any missing epoch changes.
     async fn prove(&mut self, proven: Option<&pb::Proven>, height: u64) -> Result<Decision, ClientError> {
-        let (decision, grounds) = self.verified(decode_proven(proven))?;
-        let top = match &grounds {
+        let (decision, proof) = self.check(decode_proven(proven))?;
+        let top = match &proof {
             DecisionProof::Certificate(_) => &decision,
             DecisionProof::History(proof) => &proof.decision,
         };
-        while self.followed.epoch() < top.epoch {
+        while self.light_client.epoch() < top.epoch {
             self.follow().await?;
         }
-        let standing = self.followed.prove(&decision, &grounds, &PureRust);
-        let standing = self.verified(standing)?;
+        let assurance = self.light_client.prove(&decision, &proof, &PureRust);
+        let assurance = self.check(assurance)?;
         // The last decision of an epoch stays the newest until the next epoch certifies a block.
-        if standing != Assurance::Verified && !top.ends_epoch() {
+        if assurance != Assurance::Verified && !top.ends_epoch() {
             return Err(self.mismatch("the certificate belongs to a past epoch"));
         }
         if height != 0 && decision.height != Height::new(height) {
@@ -311,23 +311,23 @@ impl Client {
     /// Enters the next epoch if the proven `decision` ends its epoch, so that the client knows the new
     /// committee.
     pub async fn follow_past(&mut self, decision: &Decision) -> Result<(), ClientError> {
-        if decision.ends_epoch() && self.followed.epoch() == decision.epoch {
+        if decision.ends_epoch() && self.light_client.epoch() == decision.epoch {
             self.follow().await?;
         }
         Ok(())
     }
 
     async fn follow(&mut self) -> Result<(), ClientError> {
-        let from_epoch = self.followed.epoch().get();
+        let from_epoch = self.light_client.epoch().get();
         let answer = self.node.epoch_changes(pb::EpochChangesRequest { from_epoch }).await;
         let epoch_changes = self.reply_of(answer)?.epoch_changes;
         if epoch_changes.is_empty() {
             return Err(self.mismatch("no epoch change leads to the epoch of the decision"));
         }
         for bytes in epoch_changes {
-            let epoch_change: EpochChange = self.verified(decode_canonical(&bytes))?;
-            let entered = self.followed.enter(&epoch_change, &PureRust);
-            self.verified(entered)?;
+            let epoch_change: EpochChange = self.check(decode_canonical(&bytes))?;
+            let entered = self.light_client.enter(&epoch_change, &PureRust);
+            self.check(entered)?;
         }
         Ok(())
     }
@@ -338,7 +338,7 @@ impl Client {
             .map_err(|status| ClientError::from_status(&self.name, &status))
     }
 
-    fn verified<T>(&self, result: Result<T, Refusal>) -> Result<T, ClientError> {
+    fn check<T>(&self, result: Result<T, Refusal>) -> Result<T, ClientError> {
         result.map_err(|refusal| ClientError::invalid_reply(&self.name, refusal))
     }
 

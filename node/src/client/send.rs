@@ -49,7 +49,7 @@ pub async fn send(
         refusals = if is_permanent_refusal(&attempt) { refusals + 1 } else { 0 };
         let is_unreachable = matches!(attempt, Err(ClientError::Unreachable { .. }));
         failures = if is_unreachable || is_permanent_refusal(&attempt) { failures + 1 } else { 0 };
-        let is_final = attempt.as_ref().is_ok_and(|proven| proven.verdict.outcome.class() == Class::Final);
+        let is_final = attempt.as_ref().is_ok_and(|proven| proven.verified.outcome.class() == Class::Final);
         let attempt = attempt.map(|proven| Sent { proven, node: node.name.clone(), attempts });
         if is_final || refusals == nodes.len() {
             return attempt;

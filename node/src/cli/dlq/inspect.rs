@@ -40,7 +40,7 @@ pub(super) fn inspect(arguments: &Inspect) -> Result<Answer, Failure> {
             let now = block_on(async { Ok(cluster.client().await?.item(id, 0).await?) })?;
             let now = now.map_or_else(
                 || "the event is in no block".to_owned(),
-                |proven| format!("{} at height {}, proven", proven.verdict.outcome, proven.verdict.height),
+                |proven| format!("{} at height {}, proven", proven.verified.outcome, proven.verified.height),
             );
             answer
                 .field("event", id.to_string())

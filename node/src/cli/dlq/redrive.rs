@@ -91,7 +91,7 @@ pub(super) async fn build(
     };
     let kid = operator.bundle().kid();
     let redrive = Redrive {
-        chain: client.followed().genesis().chain().0.as_bytes().to_vec(),
+        chain: client.light_client().genesis().chain().0.as_bytes().to_vec(),
         operator: kid.0.as_bytes().to_vec(),
         origin: event.received().to_vec(),
         attempt: tried.attempts,

@@ -241,7 +241,7 @@ fn redrive_all(
                 return Ok(("not needed", "the event was already applied, or retried 5 times".to_owned()));
             };
             let sent = send(&cluster.channels, &cluster.nodes, cluster.chain, &item, TIMEOUT).await?;
-            let outcome = sent.proven.verdict.outcome;
+            let outcome = sent.proven.verified.outcome;
             if outcome == Code::RedriveRejected
                 && let Ok(Some(code)) = redrive::denial(cluster, &candidate.event).await
             {

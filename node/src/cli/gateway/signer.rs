@@ -25,7 +25,7 @@ impl KeySigner {
         let kid = self.producer();
         let asked = block_on(async {
             let mut client = self.cluster.client().await?;
-            let network = client.followed().genesis().genesis().network.as_str().to_owned();
+            let network = client.light_client().genesis().genesis().network.as_str().to_owned();
             Ok((network, client.row(RowName::Key(kid).key(), 0).await?))
         });
         let (network, proven_row) = match asked {
@@ -62,8 +62,8 @@ impl GatewaySigner for KeySigner {
     }
 
     fn sign(&mut self, event: Vec<u8>) -> Result<Vec<u8>, String> {
-        let halves = self.keys.sign(&event_signing_bytes(&event)).map_err(|error| error.to_string())?;
-        Ok(SignedEvent::assemble(event, signature_list(self.producer(), halves)))
+        let signatures = self.keys.sign(&event_signing_bytes(&event)).map_err(|error| error.to_string())?;
+        Ok(SignedEvent::assemble(event, signature_list(self.producer(), signatures)))
     }
 
     fn highest_seq(&mut self, stream: u32) -> Result<u64, String> {

@@ -83,7 +83,7 @@ fn amend(answer: Answer, key: &AmendKey) -> Answer {
 }
 
 fn terms(answer: Answer, types: &[String], ed25519_only: bool, standing_bp: u32, alone: bool) -> Answer {
-    let halves = if ed25519_only { "Ed25519 alone is enough" } else { "all" };
+    let signatures = if ed25519_only { "Ed25519 alone is enough" } else { "all" };
     let reach = if alone {
         "alone: this key can create a rule for all tenants"
     } else {
@@ -91,7 +91,7 @@ fn terms(answer: Answer, types: &[String], ed25519_only: bool, standing_bp: u32,
     };
     answer
         .field_as("may sign", types.join(", "), types.to_vec())
-        .field("signatures", halves)
+        .field("signatures", signatures)
         .field_as("standing", format!("{standing_bp} of 10000"), standing_bp)
         .field("reach", reach)
 }

@@ -98,12 +98,12 @@ async fn transaction(client: &mut Client, id: ItemId) -> Result<Vec<String>, Fai
     let signed = SignedGovernance::decode(found.item.bytes());
     let signed =
         signed.map_err(|refusal| Failure::refused("cannot decode a decided transaction", refusal))?;
-    let verdict = &found.verdict;
+    let verified = &found.verified;
     let transaction = signed.transaction();
     Ok(vec![
-        verdict.height.to_string(),
+        verified.height.to_string(),
         headline(&signed),
-        verdict.outcome.name().to_owned(),
+        verified.outcome.name().to_owned(),
         signed.signers().len().to_string(),
         transaction.reason.clone(),
         id.to_string(),

@@ -180,7 +180,7 @@ async fn send_event(
     let nodes: Vec<_> =
         cluster.local.endpoints().nodes.into_iter().filter(|node| node.pid.is_some()).collect();
     match send(&Channels::default(), &nodes, cluster.local.chain, &item, EVENT_TIMEOUT).await {
-        Ok(sent) => Ok(Ok((sent.proven.verdict.item, sent.proven.verdict.outcome))),
+        Ok(sent) => Ok(Ok((sent.proven.verified.item, sent.proven.verified.outcome))),
         Err(ClientError::Refused { refusal, .. }) => Ok(Err(refusal.code)),
         Err(error) => Err(error.into()),
     }
