@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use crate::lexer::lex;
 use crate::tree::{assert_no_findings, files, root};
 
 /// A type of `proto`, and the words of `docs/wire.md` that its table or tuple follows.
@@ -142,4 +143,26 @@ fn the_index_lists_every_document_and_decision() {
     let missing: Vec<_> =
         paths.filter(|path| path != "README.md" && !index.contains(&format!("]({path}"))).collect();
     assert_no_findings(&missing, "Link it in docs/README.md.");
+}
+
+/// A link to a Rust file may be followed by names in backticks, up to the next link or table cell.
+#[test]
+fn the_architecture_page_names_items_that_their_files_define() {
+    let page = read("docs/architecture.md");
+    let mut findings = Vec::new();
+    for link in page.split("](../").skip(1) {
+        let (path, after) = link.split_once(')').unwrap();
+        let names = after.split(['[', '|', '\n']).next().unwrap();
+        for name in names.split('`').skip(1).step_by(2) {
+            let item = name.rsplit("::").next().unwrap();
+            if !lex(&read(path))
+                .tokens
+                .windows(2)
+                .any(|pair| ["fn", "struct", "enum"].contains(&pair[0]) && pair[1] == item)
+            {
+                findings.push(format!("{path} does not define `{name}`"));
+            }
+        }
+    }
+    assert_no_findings(&findings, "Update docs/architecture.md.");
 }
