@@ -77,6 +77,8 @@ pub struct Pool {
     index: BatchIndex,
     finals: RecentIds<ItemId>,
     ordered: RecentIds<BatchId>,
+    /// The batches of executed blocks that are not applied yet. They stay open until their items have outcomes.
+    executed: BTreeSet<BatchId>,
     refused: BTreeMap<Code, u64>,
 }
 
@@ -95,6 +97,7 @@ impl Pool {
             index: BatchIndex::default(),
             finals: RecentIds::new(DECIDED_MAX),
             ordered: RecentIds::new(DECIDED_MAX),
+            executed: BTreeSet::new(),
             refused: BTreeMap::new(),
         }
     }
@@ -261,7 +264,7 @@ impl Pool {
     #[must_use]
     pub fn choose(&self, params: &BlockParams, exclude: &[BatchId]) -> Vec<BatchRef> {
         let exclude: BTreeSet<_> = exclude.iter().collect();
-        let is_excluded = |id: &BatchId| exclude.contains(id) || self.ordered.contains(id);
+        let is_excluded = |id: &BatchId| exclude.contains(id) || self.executed.contains(id);
         choose(&self.index, &self.settings.limits, self.n, params, is_excluded)
     }
 
@@ -286,11 +289,9 @@ impl Pool {
         self.index.release(blocks);
     }
 
-    /// Marks the batches of an executed block as ordered, because consensus no longer excludes them from proposals.
+    /// Excludes the batches of an executed block from proposals, because consensus no longer does.
     pub(crate) fn executed(&mut self, batches: &[BatchRef]) {
-        if !planted(Fault::OrderedForgotten) {
-            batches.iter().for_each(|batch| self.ordered.insert(batch.id));
-        }
+        self.executed.extend(batches.iter().map(|batch| batch.id));
     }
 
     /// Processes an applied block. Items with a final outcome leave the pool. A non-final outcome drops an
@@ -309,7 +310,11 @@ impl Pool {
                 self.own.failed(one.id, batch.map(|batch| batch.id), reason);
             }
         }
-        for batch in batches.iter().filter(|_| !planted(Fault::OrderedForgotten)) {
+        for batch in batches {
+            self.executed.remove(&batch.id);
+            if planted(Fault::OrderedForgotten) {
+                continue;
+            }
             self.own.decided(&batch.id, micros(self.settings.resend));
             self.ordered.insert(batch.id);
             self.index.close(&batch.id);

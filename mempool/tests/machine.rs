@@ -340,6 +340,18 @@ fn restart_does_not_repack_items_of_open_own_batch() {
 }
 
 #[test]
+fn resubmitted_item_is_not_packed_while_its_reloaded_batch_is_executed() {
+    let mut node = Driver::new();
+    node.submit(1);
+    let own = node.pack().unwrap();
+    let reloads = node.restart();
+    node.submit(1);
+    node.run(Input::Executed(node.block(1001, &[&own])));
+    node.perform(reloads);
+    assert!(node.pack().is_none());
+}
+
+#[test]
 fn evidence_is_limited_to_one_piece_per_offender_and_tick() {
     let mut node = Driver::new();
     let [first, second] = [999, 1000].map(|reg| node.batch(1, 7, reg).batch().signed());

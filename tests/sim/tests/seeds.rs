@@ -27,6 +27,8 @@ const REGRESSION_SEEDS: &[(&str, u64)] = &[
     ("twins-all", 3867),
     // A removed validator received no messages, and never learned the outcome of its transaction.
     ("reconfigure-silent", 11),
+    // A restarted node packed an item again while it executed the reloaded batch that contained the item.
+    ("generic", 28),
 ];
 
 fn must_pass(outcome: &Outcome, plan: &str) {
