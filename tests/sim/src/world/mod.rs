@@ -190,7 +190,8 @@ impl World {
             Event::Connected(node, peer) => nodes[node as usize].connected(env, peer),
             Event::Behaviour(node, incarnation, token) => {
                 let node = &mut nodes[node as usize];
-                if let Some(mut behaviour) = node.behaviour.take().filter(|_| node.incarnation == incarnation)
+                if node.incarnation == incarnation
+                    && let Some(mut behaviour) = node.behaviour.take()
                 {
                     if node.is_up() {
                         behaviour.timer(&mut Context::new(node, env), token);
