@@ -166,12 +166,9 @@ impl Fixture {
         }
         let dead_letters =
             self.read(&self.dead_letters, 1, true).into_iter().map(|one| parse_dead_letter(one).unwrap());
-        let source_ref: Vec<_> =
+        let origins: Vec<_> =
             dead_letters.map(|dead_letter| (dead_letter.partition, dead_letter.record.offset)).collect();
-        assert_eq!(
-            (source_ref.len(), source_ref.iter().collect::<BTreeSet<_>>().len()),
-            (count / 10, count / 10)
-        );
+        assert_eq!((origins.len(), origins.iter().collect::<BTreeSet<_>>().len()), (count / 10, count / 10));
         copies - events.len()
     }
 }

@@ -179,8 +179,8 @@ impl Simulation {
 fn consume(run: &Simulation) -> (BTreeMap<Partition, Vec<u64>>, u64) {
     let topics = run.chain.topics.clone();
     let from = topics.partitions().map(|one| (one, Some(0)));
-    let followed = LightClient::new(run.chain.world.trusted.clone());
-    let mut records = RecordVerifier::new(topics.clone(), followed, from, 100_000);
+    let light_client = LightClient::new(run.chain.world.trusted.clone());
+    let mut records = RecordVerifier::new(topics.clone(), light_client, from, 100_000);
     let mut applied = BTreeMap::<_, Vec<_>>::new();
     let mut filled = 0;
     let own = [topics.epochs(), topics.commits()];

@@ -64,11 +64,11 @@ impl Node {
 
     /// Starts a node with these stored checkpoints.
     fn start(index: u16, chain: &Chain, seen: Height, checkpoints: BTreeMap<Partition, Checkpoint>) -> Self {
-        let mut followed = LightClient::new(chain.world.trusted.clone());
+        let mut light_client = LightClient::new(chain.world.trusted.clone());
         let known = chain.epoch_changes.iter().filter(|(height, _)| *height <= seen);
         let epochs = checkpoints.get(&chain.topics.epochs()).map_or(0, |mark| mark.seq.get());
         for (_, epoch_change) in known.take(usize::try_from(epochs).unwrap()) {
-            followed.enter(epoch_change, &AcceptAll).unwrap();
+            light_client.enter(epoch_change, &AcceptAll).unwrap();
         }
         let confirmed = chain.states.get(&seen).map(|state| state.1.clone()).unwrap_or_default();
         let last = |part: &Partition| {
@@ -76,7 +76,7 @@ impl Node {
             mark.max(confirmed.get(part).copied().unwrap_or(0))
         };
         let from = chain.topics.partitions().map(|part| (part, Some(last(&part))));
-        let mut records = RecordVerifier::new(chain.topics.clone(), followed, from, 10_000);
+        let mut records = RecordVerifier::new(chain.topics.clone(), light_client, from, 10_000);
         chain
             .roots
             .range(..=seen)

@@ -124,11 +124,11 @@ fn connect(
 /// Restores the follower from its checkpoints and from the confirmed cursor.
 fn follower(bus: &Bus, checkpoints: &BTreeMap<Partition, Checkpoint>) -> Result<Follower, ReadError> {
     let view = CertifiedView::now(&bus.engine);
-    let mut followed = LightClient::new((*bus.engine.genesis).clone());
+    let mut light_client = LightClient::new((*bus.engine.genesis).clone());
     let entered = checkpoints.get(&bus.topics.epochs()).map_or(0, |checkpoint| checkpoint.seq.get());
     for epoch in 0..entered {
         let Some(bytes) = view.epoch_change(cybermesh_proto::Epoch::new(epoch))? else { break };
-        followed.enter(&decode_canonical::<EpochChange>(&bytes)?, &Fast)?;
+        light_client.enter(&decode_canonical::<EpochChange>(&bytes)?, &Fast)?;
     }
     let confirmed = confirmed(bus, &view)?;
     let last = |one: Partition| {
@@ -137,7 +137,7 @@ fn follower(bus: &Bus, checkpoints: &BTreeMap<Partition, Checkpoint>) -> Result<
     };
     let heights = usize::try_from(PROVABLE_HEIGHTS).unwrap_or(usize::MAX);
     let mut records =
-        RecordVerifier::new(bus.topics.clone(), followed, bus.topics.partitions().map(last), heights);
+        RecordVerifier::new(bus.topics.clone(), light_client, bus.topics.partitions().map(last), heights);
     // The follower learns only heights whose commits record it has already read, because other consumers
     // cannot verify later heights either.
     let read = checkpoints.get(&bus.topics.commits()).map_or(0, |checkpoint| checkpoint.seq.get());

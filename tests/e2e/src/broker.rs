@@ -25,27 +25,30 @@ pub(crate) fn missing() -> TestError {
 }
 
 /// Stops the broker (`"down"`) or restarts it with its data (`"up"`).
-pub(crate) fn set_state(what: &str) -> Result<(), TestError> {
-    script(what, &[])
+pub(crate) fn set_state(subcommand: &str) -> Result<(), TestError> {
+    script(subcommand, &[])
 }
 
 /// Adds or removes an ACL for all nodes.
-pub(crate) fn acls(cluster: &TestCluster, how: &str, right: &[&str]) -> Result<(), TestError> {
+pub(crate) fn acls(cluster: &TestCluster, action: &str, acl: &[&str]) -> Result<(), TestError> {
     let mut arguments: Vec<_> =
-        [how, "--force"].into_iter().chain(right.iter().copied()).map(str::to_owned).collect();
+        [action, "--force"].into_iter().chain(acl.iter().copied()).map(str::to_owned).collect();
     for index in 0..cluster.n() {
         arguments.extend(["--allow-principal".to_owned(), format!("User:{}", cluster.name(index))]);
     }
     script("acls", &arguments)
 }
 
-fn script(what: &str, arguments: &[String]) -> Result<(), TestError> {
+fn script(subcommand: &str, arguments: &[String]) -> Result<(), TestError> {
     let variable = |name| std::env::var(name).map_err(|_| missing());
     let mut command = Command::new(variable("KAFKA_SCRIPT")?);
     // The script's output would clutter the scenario's report.
-    let ended =
-        command.args([what, &variable("KAFKA_FOLDER")?]).args(arguments).stdout(Stdio::null()).status()?;
-    ensure(ended.success(), || format!("scripts/kafka.sh {what} {} failed", arguments.join(" ")))
+    let ended = command
+        .args([subcommand, &variable("KAFKA_FOLDER")?])
+        .args(arguments)
+        .stdout(Stdio::null())
+        .status()?;
+    ensure(ended.success(), || format!("scripts/kafka.sh {subcommand} {} failed", arguments.join(" ")))
 }
 
 /// Writes each value to its partition, without a transaction.

@@ -50,7 +50,7 @@ impl KafkaProducers {
         let connection = cluster.brokers.clone().ok_or_else(broker::missing)?;
         // Nodes start reading and publishing only after they have created the topics.
         let ready = async |cluster: &TestCluster| {
-            (0..cluster.n()).all(|producer| cluster.count_log_lines(producer, "\"inbound_started\"") > 0)
+            (0..cluster.n()).all(|index| cluster.count_log_lines(index, "\"inbound_started\"") > 0)
                 && publisher(cluster).is_some()
         };
         cluster.until("nodes read and publish", ready).await?;

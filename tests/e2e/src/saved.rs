@@ -71,8 +71,8 @@ pub(crate) async fn check(cluster: &TestCluster) -> Result<usize, TestError> {
         for (verifier, output) in run_verifiers(cluster, &file).await? {
             let text = text(&output);
             let ended = output.status.code();
-            let named = text.contains(code) && text.contains(TAMPERED_TOPIC);
-            ensure(named && ended == Some(VERIFICATION_FAILED), || {
+            let reported = text.contains(code) && text.contains(TAMPERED_TOPIC);
+            ensure(reported && ended == Some(VERIFICATION_FAILED), || {
                 format!("{verifier}, record {what}: {ended:?}, {text}")
             })?;
         }
@@ -97,8 +97,8 @@ async fn run_verifiers(cluster: &TestCluster, file: &Path) -> Result<[(&'static 
     let python = std::env::var("KAFKA_PYTHON").map_err(|_| broker::missing())?;
     let genesis = cluster.local.nodes.first().map(|node| node.home.join("genesis.cbor")).unwrap_or_default();
     let chain = cluster.local.chain.to_string();
-    let run = |mut command: Command, text: &[&str]| {
-        command.args(text).arg(&genesis).arg(file).args(["--genesis", &chain]).output()
+    let run = |mut command: Command, arguments: &[&str]| {
+        command.args(arguments).arg(&genesis).arg(file).args(["--genesis", &chain]).output()
     };
     let program = run(Command::new(&cluster.program), &["verify", "records"]).await?;
     let kit = run(Command::new(python), &["-m", "cybermesh", "verify-records"]).await?;

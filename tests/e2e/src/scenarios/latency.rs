@@ -56,13 +56,13 @@ pub async fn run(plan: &Plan, rate: u64, seconds: u64) -> Result<Report, TestErr
 async fn measure(cluster: &mut TestCluster, rate: u64, seconds: u64) -> Result<Report, TestError> {
     let connection = cluster.brokers.clone().ok_or_else(broker::missing)?;
     let ready = async |cluster: &TestCluster| {
-        (0..cluster.n()).all(|one| cluster.count_log_lines(one, "\"inbound_started\"") > 0)
+        (0..cluster.n()).all(|index| cluster.count_log_lines(index, "\"inbound_started\"") > 0)
     };
     cluster.until("the nodes read from Kafka", ready).await?;
     let spec =
         TopicSpec { name: PLAIN.to_owned(), partitions: 1, exact_partitions: true, retain_forever: false };
-    let wrong = ensure_topics(&connection, &[spec]).await.map_err(std::io::Error::other)?;
-    ensure(wrong.is_empty(), || wrong.join("; "))?;
+    let problems = ensure_topics(&connection, &[spec]).await.map_err(std::io::Error::other)?;
+    ensure(problems.is_empty(), || problems.join("; "))?;
     let count = rate * seconds;
     let pace = |number: u64| Duration::from_nanos(number * 1_000_000_000 / rate);
 

@@ -63,8 +63,8 @@ async fn scenario(cluster: &mut TestCluster) -> Result<Vec<String>, TestError> {
         broker::acls(cluster, "--add", acl)?;
         cluster
             .until("the restarted node reads again", async |cluster| {
-                let wrong = metric(cluster, index, "cybermesh_bus_topic_problems").await;
-                cluster.count_log_lines(index, "\"inbound_started\"") > reads && matches!(wrong, Ok(0))
+                let problems = metric(cluster, index, "cybermesh_bus_topic_problems").await;
+                cluster.count_log_lines(index, "\"inbound_started\"") > reads && matches!(problems, Ok(0))
             })
             .await?;
         producers.write_and_wait(cluster, &mut control, RECORDS).await?;
