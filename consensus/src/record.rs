@@ -56,10 +56,8 @@ impl Generation {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub enum RecordState {
     /// The record covers all statements.
-    #[serde(rename = "Whole")]
     Intact,
     /// The record was lost and has no fence yet, so the node does not sign.
-    #[serde(rename = "Forgot")]
     Lost,
     /// The node signs only above its fence, and still counts as one of the f faulty validators.
     Fenced,

@@ -57,7 +57,7 @@ async fn an_event_is_sent_explained_and_proven_offline() {
     assert_eq!((sent["outcome"].as_str(), sent["attempts"].as_u64()), (Some("event.applied"), Some(1)));
     let rule = answer(here, &["rule", "explain", "203.0.113.7"]).await;
     assert_eq!(rule["result"], "ip 203.0.113.7 is blocked");
-    assert_eq!(rule["based_on"][0]["event"], id.as_str());
+    assert_eq!(rule["rests_on"][0]["event"], id.as_str());
     let other = answer(here, &["rule", "explain", "203.0.113.8"]).await;
     assert_eq!(other["result"], "no rule about ip 203.0.113.8");
     let elsewhere = answer(here, &["rule", "explain", "203.0.113.7", "--tenant", "another"]).await;

@@ -34,10 +34,10 @@ pub(super) fn run(arguments: &Health) -> Result<Answer, Failure> {
         }
     };
     let text = |name: &str| body[name].as_str().unwrap_or("unknown").to_owned();
-    let answer = Answer::new(format!("the node is {}", text("standing")))
+    let answer = Answer::new(format!("the node is {}", text("state")))
         .field_as("certified", body["certified"].to_string(), body["certified"].clone())
         .field_as("links", body["links"].to_string(), body["links"].clone());
-    if body["standing"] == "ready" {
+    if body["state"] == "ready" {
         Ok(answer)
     } else {
         Ok(answer.field("because", text("reason")).with_exit(Exit::Unhealthy))

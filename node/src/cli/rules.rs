@@ -150,7 +150,7 @@ fn explain_subject(explain: &Explain) -> Result<Answer, Failure> {
         }
         let events = events(&mut client, first, &score).await?;
         let columns = ["event", "type", "severity", "producer", "decided at", "verdict"];
-        let answer = answer.field("proven", as_of(&decision)).table("based on", &columns, events);
+        let answer = answer.field("proven", as_of(&decision)).table("rests on", &columns, events);
         let others = rules.iter().skip(1).map(line).collect();
         Ok(answer.table(
             "weaker rules",

@@ -125,7 +125,7 @@ fn false_positive_lowers_score(dev: &Dev) {
     dev.expect(&format!("event judge {first} false-positive"), "result", "is a false positive");
     dev.expect(&format!("event why {first}"), "weighs", "nothing");
     let rule = dev.expect(&explain, "support_now", "2 producers");
-    let listed = rule["based_on"].as_array().unwrap().iter().find(|one| one["event"] == first.as_str());
+    let listed = rule["rests_on"].as_array().unwrap().iter().find(|one| one["event"] == first.as_str());
     assert_eq!(listed.unwrap()["verdict"], "false positive");
     let state = dev.get(&format!("/v1/state/ip/{SUBJECT}"));
     let findings = state["content"]["findings"].as_array().unwrap();
