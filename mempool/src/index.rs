@@ -134,13 +134,15 @@ impl BatchIndex {
 
     /// Records a closed or header-only batch, and evicts the author's oldest if there are too many.
     fn push_closed(&mut self, author: ValidatorIndex, id: BatchId) {
-        let closed = self.closed.entry(author).or_default();
-        closed.push_back(id);
-        if closed.len() <= CLOSED_MAX {
-            return;
-        }
-        // A pinned batch moves to the back of the queue instead.
-        if let Some(oldest) = closed.pop_front() {
+        self.closed.entry(author).or_default().push_back(id);
+        // A pinned batch moves to the back of the queue instead, so the queue can exceed its limit. The second
+        // round shrinks the queue again.
+        for _ in 0..2 {
+            let closed = self.closed.entry(author).or_default();
+            if closed.len() <= CLOSED_MAX {
+                return;
+            }
+            let Some(oldest) = closed.pop_front() else { return };
             if self.is_pinned(&oldest) {
                 self.closed.entry(author).or_default().push_back(oldest);
             } else {

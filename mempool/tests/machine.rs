@@ -362,3 +362,49 @@ fn evidence_is_limited_to_one_piece_per_offender_and_tick() {
         node.wait(100);
     }
 }
+
+#[test]
+fn empty_pool_is_announced_when_a_write_and_an_applied_block_share_a_poll() {
+    let mut node = Driver::new();
+    let [first, second] = [1, 2].map(|number| node.batch(1, number, 1000));
+    node.push(&first);
+    assert!(contains!(node.wait(0), Effect::PayloadAvailable(true)));
+    node.push(&second);
+    node.apply(1001, &[&first, &second]);
+    assert!(contains!(node.wait(0), Effect::PayloadAvailable(false)));
+}
+
+#[test]
+fn withheld_batch_is_requested_from_the_next_leader_that_names_it() {
+    let mut node = Driver::new();
+    let batch = node.batch(1, 1, 1000);
+    let withheld = node.block(1001, &[&batch]);
+    let mut next = Arc::unwrap_or_clone(Arc::clone(&withheld));
+    next.header.view = next.header.view.next();
+    node.run(Input::Fetch(withheld, Some(Peer(1))));
+    for _ in 0..2 {
+        node.wait(300);
+    }
+    assert_eq!(requests(&node.wait(500)), []);
+    assert_eq!(requests(&node.run(Input::Fetch(Arc::new(next), Some(Peer(6))))), [Source::Peer(Peer(6))]);
+    assert!(
+        matches!(requests(&node.wait(100))[..], [Source::Validator { .. }]),
+        "the retry is not postponed"
+    );
+}
+
+#[test]
+fn headers_return_to_their_limit_after_a_block_has_pinned_them() {
+    let mut node = Driver::new();
+    // These batches are too old, so the node keeps only their headers.
+    let pinned = flood(&mut node, 1, 800, 128);
+    let block = node.block(1001, &pinned.iter().collect::<Vec<_>>());
+    node.run(Input::Fetch(Arc::clone(&block), None));
+    flood(&mut node, 1, 801, 128);
+    node.run(Input::Forget(vec![block.header.id()]));
+    let newest = flood(&mut node, 1, 802, 256);
+    for (index, is_kept) in [(127, false), (129, true)] {
+        let same_number = node.batch(1, newest[index].reference().batch_seq.get(), 803);
+        assert_eq!(contains!(node.push(&same_number), Effect::CheckEvidence(_)), is_kept);
+    }
+}

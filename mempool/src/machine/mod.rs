@@ -107,8 +107,10 @@ pub struct BatchMachine {
     signing: Vec<ItemId>,
     /// The validators against which the machine has seen evidence since the last tick.
     accused: BTreeSet<(ValidatorIndex, Epoch)>,
-    /// The last value of [`Effect::PayloadAvailable`]. A new batch resets it, so that consensus is told again.
+    /// The last value of [`Effect::PayloadAvailable`].
     payload_announced: bool,
+    /// Whether a batch has entered the pool since the last poll. Consensus is then notified again.
+    has_new_batch: bool,
 
     now: TimeUs,
     next_tick: TimeUs,
@@ -139,6 +141,7 @@ impl BatchMachine {
             signing: Vec::new(),
             accused: BTreeSet::new(),
             payload_announced: false,
+            has_new_batch: false,
             now: start.now,
             next_tick: later(start.now, TICK_US),
             paused_until: start.now,
@@ -264,7 +267,8 @@ impl BatchMachine {
         }
         self.effects.extend(self.pool.take_dropped().into_iter().map(Effect::Dropped));
         let has_payload = self.pool.has_payload(&self.pool.next_block(self.backlog.leader_policy()));
-        if has_payload != self.payload_announced {
+        let has_new_batch = std::mem::take(&mut self.has_new_batch);
+        if has_payload != self.payload_announced || (has_payload && has_new_batch) {
             self.payload_announced = has_payload;
             self.effects.push(Effect::PayloadAvailable(has_payload));
         }

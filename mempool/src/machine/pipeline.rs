@@ -10,6 +10,7 @@
 //!
 //! **Requests.** The machine asks one peer at a time: first the peer that delivered the block, then the author,
 //! then every validator in turn. It stops when the block is abandoned or its height is applied.
+//! Each further block that names the batch causes one extra request to the peer that delivered that block.
 //!
 //! **Decided blocks.** Their batches skip the check, because a quorum checked them before it voted. A check would
 //! wait for the results of nearly all earlier blocks, so a lagging node would never catch up with a busy cluster.
@@ -108,7 +109,16 @@ impl BatchMachine {
             Availability::Available => self.effects.push(Effect::BatchesAvailable(id)),
             Availability::Missing(batches) => {
                 for batch in batches {
-                    self.need(batch, peer).blocks.insert(id, (Arc::clone(&block), peer));
+                    let was_missing = self.pending.get(&batch.id).is_some_and(Pending::is_missing);
+                    let known = self.need(batch, peer).blocks.insert(id, (Arc::clone(&block), peer));
+                    // An earlier leader may have withheld the batch, and the next retry may come after this
+                    // view. The retries keep their schedule, so that a leader cannot postpone them.
+                    if was_missing
+                        && known.is_none()
+                        && let Some(peer) = peer
+                    {
+                        self.effects.push(Effect::Request(batch.id, Source::Peer(peer)));
+                    }
                 }
             }
             Availability::Refused(refusal) => {
@@ -369,7 +379,7 @@ impl BatchMachine {
             if let Some(evidence) = evidence {
                 self.on_evidence(evidence);
             }
-            self.payload_announced = false;
+            self.has_new_batch = true;
         }
         self.effects.push(Effect::Cache(id, data));
         self.complete(id);
