@@ -11,10 +11,11 @@ use std::os::unix::fs::PermissionsExt as _;
 use common::{Workspace, run};
 use cybermesh::home::{ClusterPlan, Home, ProducerPlan, make_cluster};
 use cybermesh_keys::{KeyRole, KeySet, write_key_file};
-use cybermesh_proto::Digest;
 use cybermesh_proto::genesis::Role;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::keys::Algorithm;
+use cybermesh_proto::wire::encode_canonical;
+use cybermesh_proto::{Digest, PROTOCOL_VERSION};
 use serde_json::Value;
 
 /// Applies `change` to a new cluster and returns the failure of `config check` on node 1. `start` and
@@ -73,6 +74,26 @@ fn another_genesis_is_refused_before_it_is_read() {
     let (exit, line, code) = failure_after(exchange, &[]);
     assert_eq!((exit, code.as_str()), (1, "genesis.other"));
     assert_eq!(line, "cluster/node-1/genesis.cbor is not the genesis that this node trusts");
+}
+
+#[test]
+fn chain_of_another_protocol_version_is_refused() {
+    let expected =
+        format!("the chain has protocol version 2, but this release runs version {PROTOCOL_VERSION}");
+    let downgrade = |workspace: &Workspace| {
+        let mut genesis = workspace.cluster.genesis.genesis().clone();
+        genesis.protocol_version = 2;
+        let chain = genesis.chain().to_string();
+        fs::write(workspace.home(1).join("genesis.cbor"), encode_canonical(&genesis)).unwrap();
+        let config = workspace.home(1).join("config.toml");
+        fs::write(&config, fs::read_to_string(&config).unwrap().replace(&workspace.genesis(), &chain))
+            .unwrap();
+
+        let file = "cluster/node-1/genesis.cbor";
+        let join = ["init", "--join", file, "--genesis", &chain, "--dir", "new", "--open-keys"];
+        assert_eq!(workspace.fails(&join, &[]).1, expected);
+    };
+    assert_eq!(failure_after(downgrade, &[]), (1, expected, "config.home".to_owned()));
 }
 
 #[test]

@@ -11,7 +11,7 @@ use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::{ChainId, Code};
 
 use super::layout::{self, CONFIG, GENESIS, KEY, Readers, TLS};
-use super::open::peer_key;
+use super::open::{check_protocol_version, peer_key};
 use super::plan::{KeyProtection, NodePlan};
 use super::{open_keys, stores};
 use crate::api::TlsSettings;
@@ -43,6 +43,7 @@ pub fn make_joining(
     let refused =
         |refusal| SetupError { what: "the genesis is not valid for the chain to join".into(), refusal };
     let genesis = TrustedGenesis::open(&plan.genesis, plan.chain, &Fast).map_err(refused)?;
+    check_protocol_version(&genesis)?;
     if genesis.genesis().bus == Bus::Kafka && plan.settings.iter().all(|(name, _)| name != "kafka.brokers") {
         let note = "this chain has Apache Kafka as its bus: give --broker host:port";
         return Err(SetupError::new(Code::ConfigField, "--broker is missing", note));

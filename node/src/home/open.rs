@@ -9,7 +9,7 @@ use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::limits::GENESIS_BYTES_MAX;
 use cybermesh_proto::wire::Fixed;
-use cybermesh_proto::{Code, Digest};
+use cybermesh_proto::{Code, Digest, PROTOCOL_VERSION};
 
 use super::layout::{self, CONFIG, GENESIS};
 use super::open_keys;
@@ -117,12 +117,26 @@ fn open_genesis(folder: &Path, config: &Config) -> Result<TrustedGenesis, SetupE
         refusal,
     };
     let genesis = TrustedGenesis::open(&bytes, trusted, &Fast).map_err(refused)?;
+    check_protocol_version(&genesis)?;
     if let Some(quorum) = config.chain.quorum {
         let configured = usize::try_from(quorum.get()).unwrap_or(usize::MAX);
         check_quorum(genesis.genesis().validators.n(), configured)
             .map_err(|refusal| SetupError { what: "chain.quorum is unsafe".into(), refusal })?;
     }
     Ok(genesis)
+}
+
+/// Refuses a chain of another protocol version. The handshake compares only the chain, so the node would
+/// otherwise connect to peers whose messages it cannot decode.
+pub(super) fn check_protocol_version(genesis: &TrustedGenesis) -> Result<(), SetupError> {
+    let version = genesis.genesis().protocol_version;
+    if version == PROTOCOL_VERSION {
+        return Ok(());
+    }
+    let what =
+        format!("the chain has protocol version {version}, but this release runs version {PROTOCOL_VERSION}");
+    let note = "use a release with the chain's version, or create a new chain with `cybermesh init`";
+    Err(SetupError::new(Code::ConfigHome, what, note))
 }
 
 /// Reads a secret from the first line of a file.
