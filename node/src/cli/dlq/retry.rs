@@ -41,7 +41,7 @@ pub(in crate::cli) struct Retry {
     dead_letters: Vec<String>,
     /// Retry all dead letters that match --topic and --code. Each record is retried once, from its newest
     /// dead letter. Records without a readable event are skipped.
-    #[arg(long, conflicts_with = "letters")]
+    #[arg(long, conflicts_with = "dead_letters")]
     all: bool,
     /// Service key file that signs redrives. Events need a redrive if a block rejected them or their sequence
     /// number was skipped.
