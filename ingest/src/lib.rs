@@ -6,7 +6,8 @@
 //!
 //! # Guarantees
 //!
-//! - A partition's position never passes an event that is not final for this node, so a crash loses no event.
+//! - A partition's stored offset, its *position*, passes an event only after the outcome is certified or the
+//!   dead letter is stored. A crash therefore loses no event.
 //! - Every decided record reaches its topic. A verifying consumer applies each record once and in order.
 //! - A crashed or Byzantine node cannot suppress events or records, because another node takes over.
 

@@ -14,7 +14,7 @@
 //!   and on the state at the registry height in its header, so all replicas agree on it.
 //! - An accepted item gets a final outcome, or its submitter is notified ([`Effect::Dropped`]). The pool
 //!   never evicts an item in favour of another.
-//! - A flood delays only its sender. Lanes, tenants and producers share batches by weight, and authors share
+//! - A flood delays only its sender. Severity lanes, tenants and producers share batches by weight, and authors share
 //!   blocks.
 //! - Every voter accepts the payload that an honest leader chooses, however far either of them lags.
 //!
@@ -24,7 +24,8 @@
 //!
 //! **Limits** are declared beside the data that they bound. `docs/mempool.md` lists them.
 //!
-//! **After a crash** the machine reloads the stored batches, including the items of its own. Items that were
+//! **After a crash** the machine reloads the stored batches, and tracks the items of its own batches
+//! again. Items that were
 //! not yet in a batch are lost, and their submitters get no outcome.
 //!
 //! | module | contents |

@@ -4,6 +4,14 @@
 //! exit codes are 0 ok, 1 error, 2 usage, 3 unhealthy, 4 access, 5 not found and 6 verification failed.
 //!
 //! This crate may depend on every other product crate, and no product crate depends on this crate.
+//!
+//! | modules | content |
+//! |---|---|
+//! | `run`, `config`, `home` | the start of a node, its settings and its directory |
+//! | `api`, `bus`, `chain` | gRPC and HTTP, the Kafka threads, and the proven reads that both use |
+//! | `admin`, `logs`, `audit` | metrics and health, logging, and the log of refused clients |
+//! | `cli`, `client` | the commands, and their verifying gRPC client |
+//! | `local`, `bench`, `produce` | local clusters, the load generator, and an in-process producer |
 
 pub mod admin;
 pub mod api;

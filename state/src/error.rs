@@ -141,7 +141,7 @@ pub(crate) const fn ensure_within(what: &'static str, size: usize, limit: usize)
     if size <= limit { Ok(()) } else { Err(StateError::TooLarge { what, size, limit }) }
 }
 
-/// Aborts the process. The node calls this function for every fatal store error.
+/// Aborts the process. The engine calls this function when a write or sync fails.
 ///
 /// No database destructor may run after a failed sync, because it would flush data that may be wrong.
 pub fn end_process(error: &StateError) -> ! {

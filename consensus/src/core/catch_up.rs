@@ -25,7 +25,7 @@ use crate::input::{Peer, Timer};
 
 /// The maximum number of tracked peers: two for each validator of the largest set.
 const PEERS_MAX: usize = 256;
-/// The maximum number of responses per peer, topic and tick.
+/// The maximum number of responses per peer, kind and tick.
 const RESPONSES_MAX: u8 = 4;
 /// The maximum number of missing blocks: enough for the newest QC, the newest decision certificate and the
 /// parents of proposals.
@@ -38,7 +38,7 @@ const STALL_TICKS: u32 = 64;
 
 /// The kind of a response. Each kind has its own rate limit.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub(super) enum Topic {
+pub(super) enum ResponseKind {
     Statement,
     EpochChange,
     CatchUpResponse,
@@ -65,8 +65,8 @@ pub(super) struct CatchUp {
     open: BTreeSet<Peer>,
     /// The peers that had no newer certificate in this tick.
     exhausted: BTreeSet<Peer>,
-    /// The number of responses in this tick and the last position answered, by peer and topic.
-    answered: BTreeMap<(Peer, Topic), (u8, Progress)>,
+    /// The number of responses in this tick and the last position answered, by peer and kind.
+    answered: BTreeMap<(Peer, ResponseKind), (u8, Progress)>,
     wanted: BTreeMap<BlockId, MissingBlock>,
     /// The peers that were asked for a block in this tick because they referred to it.
     hinted: BTreeSet<(BlockId, Peer)>,
@@ -305,7 +305,7 @@ impl Core {
         if asked.epoch < self.epoch() {
             return self.answer_old_epoch(from, asked.epoch);
         }
-        if !self.may_answer(from, Topic::CatchUpResponse, (asked.epoch, asked.view, asked.height)) {
+        if !self.may_answer(from, ResponseKind::CatchUpResponse, (asked.epoch, asked.view, asked.height)) {
             return;
         }
         let response = if asked.epoch == self.epoch() {
@@ -340,7 +340,7 @@ impl Core {
 
     fn send_certificates(&mut self, to: Peer, view: View, height: Height) {
         let ours = (self.epoch(), self.view(), self.ledger.certified());
-        if planted(Fault::LaggardsUnanswered) || !self.may_answer(to, Topic::Statement, ours) {
+        if planted(Fault::LaggardsUnanswered) || !self.may_answer(to, ResponseKind::Statement, ours) {
             return;
         }
         // R16
@@ -354,22 +354,22 @@ impl Core {
     /// R16: responds to a statement of a past epoch.
     pub(super) fn answer_old_epoch(&mut self, to: Peer, epoch: Epoch) {
         if !planted(Fault::LaggardsUnanswered)
-            && self.may_answer(to, Topic::EpochChange, (epoch, View::ZERO, Height::ZERO))
+            && self.may_answer(to, ResponseKind::EpochChange, (epoch, View::ZERO, Height::ZERO))
         {
             self.push(Effect::ServeEpochChange(to, epoch));
         }
     }
 
-    /// Applies the rate limit: one response per peer, topic and position in each tick. Requests also have a
+    /// Applies the rate limit: one response per peer, kind and position in each tick. Requests also have a
     /// fixed cap, because the requester chooses the position.
-    pub(super) fn may_answer(&mut self, to: Peer, topic: Topic, progress: Progress) -> bool {
+    pub(super) fn may_answer(&mut self, to: Peer, kind: ResponseKind, progress: Progress) -> bool {
         let state = &mut self.catch_up;
         if state.answered.len() >= PEERS_MAX {
             state.answered.clear();
         }
-        let (count, last) = state.answered.entry((to, topic)).or_insert((0, progress));
+        let (count, last) = state.answered.entry((to, kind)).or_insert((0, progress));
         let fresh = *count == 0 || *last != progress;
-        let may = fresh && (*count < RESPONSES_MAX || topic == Topic::Statement);
+        let may = fresh && (*count < RESPONSES_MAX || kind == ResponseKind::Statement);
         if may {
             (*count, *last) = (count.saturating_add(1), progress);
         }

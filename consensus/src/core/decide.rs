@@ -1,7 +1,7 @@
-//! Decides certified blocks (R7), and tracks their execution results as anchors (R14).
+//! Decides blocks from their QCs (R7), and tracks their execution results as anchors (R14).
 //!
 //! ```text
-//!   certified ─R7─▶ decided, lowest first ─▶ executed in order ─▶ result
+//!   with a QC ─R7─▶ decided, lowest first ─▶ executed in order ─▶ result
 //!                        └ after the epoch's last block: void, never executed
 //!
 //!   heights: certified ≤ applied ≤ decided ≤ ordered, and payload ≤ certified + 2K

@@ -66,6 +66,7 @@ pub struct Core {
     /// The end of the epoch, once this node has executed it.
     epoch_end: Option<EpochEnd>,
     quarantines: Vec<Quarantine>,
+    /// The earliest time at which the executor has scheduled work, such as the expiry of a rule.
     due: Option<TimeUs>,
     /// The last value of [`Input::PayloadAvailable`].
     has_payload: bool,
@@ -124,7 +125,7 @@ impl Core {
             Input::Message { from, message } => self.on_message(from, message),
             Input::FutureEpoch(peer) => self.request_catch_up(peer),
             Input::TimeoutAck(by, epoch, view) => self.pacemaker.acknowledge(by, epoch, view),
-            Input::Reconnected(who) => self.pacemaker.reconnected(who),
+            Input::Reconnected(validator) => self.pacemaker.reconnected(validator),
             Input::Stored(block) => self.on_stored(block),
             Input::BatchesAvailable(block) => self.on_batches_available(block),
             Input::Signed(signed) => self.on_signed(*signed),
@@ -150,9 +151,9 @@ impl Core {
             Message::CatchUpRequest(position) => self.on_catch_up_request(from, position),
             Message::CatchUpResponse(newer) => self.on_catch_up_response(from, newer.into_inner()),
             Message::BlocksResponse(blocks) => self.on_blocks_response(from, blocks),
-            Message::OwnStatementsRequest(ask) => self.on_own_statements_request(from, &ask),
+            Message::OwnStatementsRequest(request) => self.on_own_statements_request(from, &request),
             Message::OwnStatements(by, own) => self.on_own_statements(from, by, own.into_inner()),
-            Message::RecoveryRequest(by, ask) => self.on_recovery_request(from, by, &ask),
+            Message::RecoveryRequest(by, request) => self.on_recovery_request(from, by, &request),
             Message::RecoveryReport(report) => self.on_recovery_report(from, report.into_inner()),
         }
     }

@@ -37,7 +37,7 @@ pub(super) struct Proposing {
     /// The length of the running pause before an empty block.
     pause: Option<Duration>,
     /// Work has been pending at some time in this view.
-    hurried: bool,
+    had_work: bool,
     /// The pause is over.
     pause_over: bool,
     done: bool,
@@ -76,7 +76,7 @@ impl Core {
     /// R13: starts or adjusts the pause before an empty block.
     fn pause(&mut self) {
         let busy = self.pacemaker.demand_is_shared() || self.demand().is_some();
-        self.proposing.hurried |= busy || self.unsettled;
+        self.proposing.had_work |= busy || self.unsettled;
         let pause = if busy {
             self.config.busy_block
         } else if self.is_settled() {
@@ -87,7 +87,7 @@ impl Core {
         // The last block's certificate arrives after the view begins, and then extends the pause. The pause
         // is extended only once, or repeated submissions could delay the proposal until the view times out.
         let running = self.proposing.pause;
-        let replaces = |running| pause < running || (pause > running && !self.proposing.hurried);
+        let replaces = |running| pause < running || (pause > running && !self.proposing.had_work);
         if !running.is_none_or(replaces) {
             return;
         }
@@ -212,8 +212,8 @@ impl Core {
         };
         let signature = ValidatorSignature(Blob::default());
         self.proposing.done = true;
-        let asked = self.safety.propose(Proposal { header, qc, tc, batches, signature });
-        self.out.extend(asked);
+        let effects = self.safety.propose(Proposal { header, qc, tc, batches, signature });
+        self.out.extend(effects);
     }
 
     /// R14: returns the newest certified decision that this node has applied, or the parent's anchor if that

@@ -32,7 +32,7 @@ use cybermesh_proto::wire::Fixed;
 use cybermesh_proto::{ValidatorIndex, View};
 
 use super::Core;
-use super::catch_up::Topic;
+use super::catch_up::ResponseKind;
 use crate::effect::{Alarm, Effect, Outbound, Recipient, ToSign};
 use crate::input::Peer;
 use crate::invariants::covers;
@@ -236,7 +236,7 @@ impl Core {
         let progress = (self.epoch(), self.view(), self.ledger.certified());
         if request.chain != self.committee.chain
             || self.handle_other_epoch(request.epoch, from)
-            || !self.may_answer(from, Topic::OwnStatements, progress)
+            || !self.may_answer(from, ResponseKind::OwnStatements, progress)
         {
             return;
         }

@@ -220,8 +220,8 @@ impl Core {
             height: header.height,
             block: candidate.id,
         };
-        let asked = self.safety.vote(statement, &candidate.proposal.qc);
-        self.out.extend(asked);
+        let effects = self.safety.vote(statement, &candidate.proposal.qc);
+        self.out.extend(effects);
         true
     }
 

@@ -1,7 +1,7 @@
 //! The `admission` thread, which validates submitted items and passes them to the mempool thread.
 //!
-//! The thread checks submissions in groups, because batch verification of signatures is cheaper. Invalid and
-//! [`spent`] items are answered here and never reach the mempool.
+//! The thread checks submissions in groups, because batch verification of signatures is cheaper. Invalid
+//! items, and items that can no longer take effect ([`spent`]), are answered here and never reach the mempool.
 
 use cybermesh_keys::Fast;
 use cybermesh_mempool::{CheckError, CheckedItem, Checker, Rules};

@@ -177,9 +177,9 @@ pub enum Submitter {
     Certificate(Digest),
     /// A client without a certificate, known by its connection alone.
     Connection(u64),
-    /// The sources on the bus.
+    /// The Kafka consumer of this node.
     Bus,
-    /// This node, when it reports the records that it published.
+    /// This node, when it reports the outbound records that it has seen on Kafka.
     Reports,
 }
 

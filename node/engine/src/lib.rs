@@ -5,8 +5,8 @@
 //! [`Network`](cybermesh_proto::network::Network) and arrive through the [`InboundSink`]. The API and the bus
 //! use an [`EngineHandle`].
 //!
-//! **Guarantees**: effects are performed in order. A signed statement leaves the node only after the data
-//! that it commits the node to is on disk. Votes never queue behind batches, and every queue is bounded.
+//! **Guarantees**: effects are performed in order. A signed statement leaves the node only after its safety
+//! record, batch or result is on disk. Votes never queue behind batches, and every queue is bounded.
 //!
 //! **Failures**: a failed write ends the process. A broken invariant, or a result that differs from the
 //! certified result, halts the engine, and [`Status`] gives the reason.

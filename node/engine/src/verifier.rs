@@ -93,9 +93,9 @@ fn verify_small(
                 None => return MessageAcceptance::Ignore,
             }
         }
-        Inbound::RecoveryRequest(ask) => {
+        Inbound::RecoveryRequest(request) => {
             match current().and_then(|epoch| shared.committees.index_of(from, epoch)) {
-                Some(index) => Message::RecoveryRequest(index, ask),
+                Some(index) => Message::RecoveryRequest(index, request),
                 None => return MessageAcceptance::Ignore,
             }
         }

@@ -88,7 +88,7 @@ impl EngineSource {
 
     /// Collects the admission results, dropped events and certified blocks since the last call.
     fn notifications(&mut self) -> Result<Vec<Notification>, StoreReadError> {
-        // The view is fixed before any lookup, so the next call reports every block that is certified later.
+        // The certified height is fixed before any lookup, so the next call reports every block that is certified later.
         self.view = CertifiedView::now(&self.view.engine);
         self.membership.refresh(&self.view.engine)?;
         let mut notifications = std::mem::take(&mut self.refused);
@@ -110,9 +110,12 @@ impl EngineSource {
                     notifications.push(Notification::Broadcast(Input::Decided(id)))
                 }
                 Ok(_) => {}
-                Err(refusal) => {
-                    notifications.push(Notification::Refused(tp, offset, id, self.soften_if_behind(refusal)))
-                }
+                Err(refusal) => notifications.push(Notification::Refused(
+                    tp,
+                    offset,
+                    id,
+                    self.make_retryable_if_behind(refusal),
+                )),
             }
         }
         loop {
@@ -137,7 +140,7 @@ impl EngineSource {
 
     /// Replaces "unknown key" by "not ready" while this node is not ready, because it may lack the newest
     /// keys.
-    fn soften_if_behind(&self, refusal: Refusal) -> Refusal {
+    fn make_retryable_if_behind(&self, refusal: Refusal) -> Refusal {
         let behind = self.view.engine.status.borrow().state != NodeState::Ready;
         if refusal.code == Code::AuthnDenyUnknownKey && behind {
             return Refusal::new(Code::NodeNotReady, "this node may not know that key yet");

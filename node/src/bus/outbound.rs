@@ -33,9 +33,9 @@ const PROVABLE_HEIGHTS: u64 = 10_000;
 
 /// Runs the outbound loop until the node stops.
 pub(super) fn run(bus: Bus) -> Result<(), StoreReadError> {
-    let own = bus.keys.bundle().key(Algorithm::Ed25519).unwrap_or_default().to_vec();
+    let own_key = bus.keys.bundle().key(Algorithm::Ed25519).unwrap_or_default().to_vec();
     let chain = Chain::new(&bus.engine.genesis);
-    let mut membership = Membership::new(&bus.engine, &own);
+    let mut membership = Membership::new(&bus.engine, &own_key);
     membership.refresh(&bus.engine)?;
     bus.await_topics(&outbound_topics(&bus.engine.genesis));
     let checkpoints = checkpoints(&bus)?;
@@ -228,26 +228,26 @@ impl OutboxReader for StoredOutbox<'_> {
 
 impl StoredOutbox<'_> {
     fn read_records(&self, height: Height) -> Result<Vec<OutboundRecord>, ReadError> {
-        let (decision, grounds) = self.view.decision_proven_within_epoch(height)?;
-        let mut sent = Vec::new();
+        let (decision, decision_proof) = self.view.decision_proven_within_epoch(height)?;
+        let mut records = Vec::new();
         if decision.ends_epoch() {
             let missing = || missing(format!("the epoch change out of epoch {}", decision.epoch));
             let value = self.view.epoch_change(decision.epoch)?.ok_or_else(missing)?;
             let partition = self.topics.epochs();
             let seq = decision.epoch.next().get();
-            sent.push(OutboundRecord { partition, seq, key: Vec::new(), value });
+            records.push(OutboundRecord { partition, seq, key: Vec::new(), value });
         }
         let heads = heads(self.chain, &self.view.engine.state.at(height)?, decision.epoch)?;
         let partition = self.topics.commits();
         let seq = self.commits(height)?;
         let leaves = self.view.outbound(height, decision.time_us.get() / 1000)?;
-        let value = encode_canonical(&CommitsRecord { decision, decision_proof: grounds, heads });
-        sent.push(OutboundRecord { partition, seq, key: Vec::new(), value });
-        sent.extend(leaves.into_iter().map(|one| {
+        let value = encode_canonical(&CommitsRecord { decision, decision_proof, heads });
+        records.push(OutboundRecord { partition, seq, key: Vec::new(), value });
+        records.extend(leaves.into_iter().map(|one| {
             let partition = Partition { topic: one.topic, number: one.leaf.partition };
             OutboundRecord { partition, seq: one.leaf.seq, key: one.leaf.key, value: one.record }
         }));
-        Ok(sent)
+        Ok(records)
     }
 
     /// Counts the heights up to `height` that have outbound records. The count is the sequence number of the
@@ -285,6 +285,6 @@ impl StoredOutbox<'_> {
     }
 }
 
-fn missing(place: String) -> ReadError {
-    ReadError::State(StateError::Missing { store: "this node", location: place })
+fn missing(location: String) -> ReadError {
+    ReadError::State(StateError::Missing { store: "this node", location })
 }

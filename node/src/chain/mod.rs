@@ -19,7 +19,7 @@ use cybermesh_proto::{Code, Digest, Height, Refusal};
 use cybermesh_state::StateError;
 
 pub(crate) use keys::{RowName, matching_rules};
-pub(crate) use outbound::OutboundRecord;
+pub(crate) use outbound::ProvenRecord;
 
 /// A view of the stores at the height that was the newest certified height when the view was created.
 pub(crate) struct CertifiedView {

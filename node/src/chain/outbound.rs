@@ -12,7 +12,7 @@ use prost::Message as _;
 use super::{CertifiedView, ReadError, missing_data, path_bytes};
 
 /// An outbound record that is ready to publish.
-pub(crate) struct OutboundRecord {
+pub(crate) struct ProvenRecord {
     /// The index of the record's topic in the genesis.
     pub(crate) topic: u16,
     /// The record's topic, partition, sequence number, key and value.
@@ -29,7 +29,7 @@ impl CertifiedView {
         &self,
         height: Height,
         decided_at_ms: u64,
-    ) -> Result<Vec<OutboundRecord>, ReadError> {
+    ) -> Result<Vec<ProvenRecord>, ReadError> {
         Ok(self.outbound_with_items(height, decided_at_ms)?.0)
     }
 
@@ -38,7 +38,7 @@ impl CertifiedView {
         &self,
         height: Height,
         decided_at_ms: u64,
-    ) -> Result<(Vec<OutboundRecord>, Vec<TxLeaf>), ReadError> {
+    ) -> Result<(Vec<ProvenRecord>, Vec<TxLeaf>), ReadError> {
         let state = &self.engine.state;
         let leaves = state.outbox(height)?;
         let hashes: Vec<_> = leaves.iter().map(|leaf| leaf.row.leaf_hash).collect();
@@ -65,7 +65,7 @@ impl CertifiedView {
             let record =
                 ControlRecord { leaf: Some(leaf.clone()), height: height.get(), index: index as u64, path };
             let item = if let OutboundBody::Item { index, .. } = row.body { Some(index) } else { None };
-            records.push(OutboundRecord { topic: row.topic, leaf, record: record.encode_to_vec(), item });
+            records.push(ProvenRecord { topic: row.topic, leaf, record: record.encode_to_vec(), item });
         }
         Ok((records, items))
     }

@@ -27,7 +27,7 @@ const LAYOUTS: &[(&str, &str)] = &[
     ("EpochChange", "**epoch change**"),
     ("Header", "**header**"),
     ("HeartbeatStatement", "**heartbeat**"),
-    ("Isolation", "| validator isolated |"),
+    ("Isolation", "| validator quarantined |"),
     ("AnalystVerdict", "| 6 | verdict |"),
     ("Limits", "| limits |"),
     ("Outbox", "| outbox |"),

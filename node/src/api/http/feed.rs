@@ -20,7 +20,7 @@ use super::problem::Problem;
 use super::views::{self, base64};
 use crate::api::budget::{Account, Charge};
 use crate::api::reads::{Cost, ReadPool};
-use crate::chain::{CertifiedView, OutboundRecord, ReadError, decode_stored, missing_data};
+use crate::chain::{CertifiedView, ProvenRecord, ReadError, decode_stored, missing_data};
 
 /// The cache keeps 64 MiB of JSON, so streams at the tip of the chain share one read per height.
 const CACHE_BYTES_MAX: usize = 64 * 1024 * 1024;
@@ -94,13 +94,7 @@ fn read_entries(view: &CertifiedView, height: Height) -> Result<Vec<FeedEntry>, 
     Ok(entries)
 }
 
-fn record(
-    height: Height,
-    time_ms: u64,
-    index: u32,
-    sent: &OutboundRecord,
-    item: Option<&TxLeaf>,
-) -> FeedEntry {
+fn record(height: Height, time_ms: u64, index: u32, sent: &ProvenRecord, item: Option<&TxLeaf>) -> FeedEntry {
     let leaf = &sent.leaf;
     let mut data = json!({
         "topic": leaf.topic,
