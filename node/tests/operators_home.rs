@@ -90,7 +90,9 @@ fn chain_of_another_protocol_version_is_refused() {
             .unwrap();
 
         let file = "cluster/node-1/genesis.cbor";
-        let join = ["init", "--join", file, "--genesis", &chain, "--dir", "new", "--open-keys"];
+        let peer = "node-1=127.0.0.1:7400";
+        let join =
+            ["init", "--join", file, "--genesis", &chain, "--dir", "new", "--open-keys", "--peer", peer];
         assert_eq!(workspace.fails(&join, &[]).1, expected);
     };
     assert_eq!(failure_after(downgrade, &[]), (1, expected, "config.home".to_owned()));
@@ -184,7 +186,7 @@ fn init_makes_a_cluster_once_and_prints_the_hash_to_keep() {
 }
 
 #[test]
-fn sealed_keys_open_with_the_passphrase_file_that_the_home_names() {
+fn encrypted_keys_open_with_the_passphrase_file_that_the_home_names() {
     let folder = tempfile::tempdir().unwrap();
     fs::write(folder.path().join("passphrase"), "four words at least please\n").unwrap();
     let workspace = Workspace::new();
@@ -251,8 +253,9 @@ fn clients_find_each_machine_of_a_cluster() {
     let folder = tempfile::TempDir::new().unwrap();
     let hosts = ["10.0.0.1", "10.0.0.2", "10.0.0.3", "10.0.0.4"];
     let addresses: Vec<_> = hosts.iter().flat_map(|host| ["--address", *host]).collect();
-    let made = run(folder.path(), &[&["init", "--dir", "net", "--open-keys"][..], &addresses].concat(), &[]);
-    assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
+    let created =
+        run(folder.path(), &[&["init", "--dir", "net", "--open-keys"][..], &addresses].concat(), &[]);
+    assert!(created.status.success(), "{}", String::from_utf8_lossy(&created.stderr));
     let file = fs::read(folder.path().join("net/endpoints.json")).unwrap();
     let endpoints = cybermesh::client::Endpoints::from_json(&file).unwrap();
     let found: Vec<_> = endpoints.nodes.iter().map(|node| node.grpc.as_str()).collect();
