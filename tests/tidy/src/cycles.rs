@@ -1,8 +1,10 @@
 //! Imports between the Rust files of a crate go one way.
 //!
 //! A file imports another file if it names one of its items, in a `use` or in a path. An item that arrives
-//! through a re-export counts for the file that defines it. Two kinds of imports do not count: those of a
-//! parent from its own modules, and those of an inline `mod tests`.
+//! through a re-export counts for the file that defines it. The imports of an inline `mod tests` do not count.
+//!
+//! A parent and its own modules may import each other. The lint therefore searches twice: once without the imports
+//! from parent to descendant, and once without those from descendant to parent.
 
 use crate::lexer::{is_word_char, lex};
 use crate::tree::{File, assert_no_findings, files};
@@ -95,6 +97,10 @@ fn after_block<'t, 'a>(mut tokens: &'t [&'a str]) -> &'t [&'a str] {
     }
 }
 
+fn is_ancestor(ancestor: &str, module: &str) -> bool {
+    module.starts_with(&format!("{ancestor}/"))
+}
+
 fn parent(module: &str) -> Option<&str> {
     module.rsplit_once('/').map(|(parent, _)| parent)
 }
@@ -155,12 +161,13 @@ impl<'a> Modules<'a> {
         })
     }
 
-    fn graph(&self) -> Graph<'a> {
+    /// Returns the imports, except those for which `is_exempt(from, to)` is true.
+    fn graph(&self, is_exempt: fn(&str, &str) -> bool) -> Graph<'a> {
         let mut graph = Graph::new();
         for (from, module) in &self.0 {
             for path in &module.paths {
                 let Some(to) = self.resolve(from, path, MAX_REEXPORTS) else { continue };
-                if to != *from && !to.starts_with(&format!("{from}/")) {
+                if to != *from && !is_exempt(from, to) {
                     graph.entry(from).or_default().entry(to).or_insert(path[path.len() - 1]);
                 }
             }
@@ -189,8 +196,13 @@ fn cycle_through(graph: &Graph, start: &str) -> Option<String> {
 
 /// Returns one cycle for each file that is part of a cycle.
 fn cycles(files: &[File]) -> Vec<String> {
-    let graph = Modules::parse(files).graph();
-    graph.keys().filter_map(|module| cycle_through(&graph, module)).collect()
+    let modules = Modules::parse(files);
+    let graphs = [modules.graph(is_ancestor), modules.graph(|from, to| is_ancestor(to, from))];
+    modules
+        .0
+        .keys()
+        .filter_map(|module| graphs.iter().find_map(|graph| cycle_through(graph, module)))
+        .collect()
 }
 
 #[test]
@@ -220,6 +232,18 @@ fn cycle_is_found_in_every_form_of_import() {
         assert_eq!(files_in_cycles(b), 2, "{b}");
     }
     assert_eq!(files_in_cycles("use crate::c::C;"), 3);
+}
+
+#[test]
+fn cycle_through_a_parent_and_an_unrelated_file_is_found() {
+    let sources = [
+        ("src/a/child.rs", "pub struct Child(crate::b::B);"),
+        ("src/a/mod.rs", "pub struct A(child::Child);"),
+        ("src/b.rs", "pub struct B(crate::a::A);"),
+        ("src/lib.rs", ""),
+    ];
+    let files = sources.map(|(path, text)| File { path: path.to_owned(), text: text.to_owned() });
+    assert_eq!(cycles(&files).len(), 3);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Splits Rust and protobuf source into code tokens and line comments. String and character literals are
+//! Splits Rust and protobuf source into code tokens and comments. String and character literals are
 //! skipped, so that their content is mistaken for neither.
 
 /// The parts of one source file.
@@ -23,6 +23,10 @@ pub fn lex(text: &str) -> Source<'_> {
         if rest.starts_with("//") {
             len = rest.find('\n').unwrap_or(rest.len());
             source.comments.push((line, rest[..len].trim_start_matches(['/', '!'])));
+        } else if rest.starts_with("/*") {
+            len = rest.find("*/").map_or(rest.len(), |end| end + 2);
+            let lines = rest[..len].lines().map(|text| text.trim_matches([' ', '/', '*', '!']));
+            source.comments.extend((line..).zip(lines));
         } else if let Some(literal) = literal_len(rest) {
             len = literal;
         } else if !first.is_whitespace() {

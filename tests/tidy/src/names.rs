@@ -3,6 +3,7 @@
 
 use crate::lexer::{is_word_char, lex};
 use crate::tree::{File, assert_no_findings, files};
+use std::collections::BTreeSet;
 
 /// Files that have to name the old words, and files that the project does not write.
 const EXEMPT: &[&str] =
@@ -56,7 +57,31 @@ const WORDS: &[(&str, &str)] = &[
     ("trouble", "error"),
 ];
 
-/// Ordinary words that are refused as the whole name of a Rust type, module or function.
+/// Ordinary words that prose may use, but no part of an identifier.
+const IDENTIFIER_WORDS: &[(&str, &str)] = &[
+    ("amnesia", "signer recovery"),
+    ("gate", "admission, handshake"),
+    ("ground", "RegistryView, DecisionProof"),
+    ("hear", "on_event"),
+    ("heard", "Input, EventContext"),
+    ("held", "stored, available"),
+    ("hello", "handshake"),
+    ("hold", "store, defer, contain"),
+    ("holding", "storing"),
+    ("letter", "RawMessage, dead letter"),
+    ("lies", "forgeries"),
+    ("mirror", "synced_generation"),
+    ("news", "AppliedBlock"),
+    ("people", "accounts"),
+    ("place", "position, slot, address range"),
+    ("seal", "checksum, encode"),
+    ("sealed", "encrypted"),
+    ("sound", "valid, check_not_poisoned"),
+    ("welcome", "acceptor"),
+    ("wires", "Shared"),
+];
+
+/// Ordinary words that are refused as the whole name of a type, module or function.
 const ITEMS: &[(&str, &str)] = &[
     ("Act", "Effect"),
     ("AsOf", "CertifiedView"),
@@ -67,21 +92,13 @@ const ITEMS: &[(&str, &str)] = &[
     ("Ended", "a name that says what ended"),
     ("Ends", "SharedParts"),
     ("Former", "PastPeers"),
-    ("Gate", "Handshake"),
-    ("Ground", "RegistryView"),
-    ("Heard", "Input, EventContext"),
-    ("Held", "Stored, Available"),
     ("Keep", "PayloadWrite"),
     ("Left", "Dropped"),
-    ("Letter", "RawMessage, DeadLetter"),
     ("Memory", "RecordState"),
     ("NewView", "CatchUpResponse"),
     ("Newer", "CatchUpResponse"),
-    ("News", "AppliedBlock"),
     ("Once", "SignatureCache"),
     ("Passing", "GossipLimiter"),
-    ("Place", "position, slot, address range"),
-    ("Places", "Recovery"),
     ("Ready", "DecodedItem"),
     ("ReadyBatch", "DecodedBatch"),
     ("Recent", "BatchCache"),
@@ -92,24 +109,13 @@ const ITEMS: &[(&str, &str)] = &[
     ("Ticket", "MessageId"),
     ("To", "Recipient"),
     ("Turns", "FairQueue"),
-    ("Wires", "Shared"),
+    ("ViewChange", "Timeout"),
     ("edge", "frontier"),
-    ("gate", "admission, handshake"),
-    ("hear", "on_event"),
-    ("held", "stored, available"),
-    ("hello", "handshake"),
-    ("hold", "store, defer"),
-    ("lies", "forgeries"),
     ("look", "open_read_only"),
     ("made", "fixtures"),
-    ("mirror", "synced_generation"),
     ("must", "get_required"),
-    ("people", "accounts"),
     ("points", "failpoints"),
     ("post", "verifier, codec"),
-    ("seal", "checksum, encode"),
-    ("sound", "check_not_poisoned"),
-    ("welcome", "acceptor"),
     ("works", "has_payload"),
 ];
 
@@ -137,18 +143,44 @@ fn words(text: &str) -> Vec<String> {
 
 /// Returns the names of the types, modules and functions that a file defines.
 fn items(file: &File) -> Vec<&str> {
-    if !file.path.ends_with(".rs") {
-        return Vec::new();
+    if file.path.ends_with(".py") {
+        let lines = file.text.lines().map(str::trim_start);
+        let definitions = lines.filter_map(|line| line.strip_prefix("def ").or(line.strip_prefix("class ")));
+        return definitions.filter_map(|rest| rest.split(['(', ':']).next()).collect();
     }
-    let keywords = ["struct", "enum", "trait", "type", "mod", "fn"];
+    let keywords: &[&str] = match file.path.rsplit('.').next() {
+        Some("rs") => &["struct", "enum", "trait", "type", "mod", "fn", "as"],
+        Some("proto") => &["message", "enum", "rpc"],
+        _ => return Vec::new(),
+    };
     let tokens = lex(&file.text).tokens;
     let definitions =
         tokens.windows(2).filter(|pair| keywords.contains(&pair[0]) && pair[1].starts_with(is_word_char));
     definitions.map(|pair| pair[1]).collect()
 }
 
+/// Returns all identifiers of a Rust or protobuf file, or the classes and functions of a Python file.
+fn identifiers(file: &File) -> BTreeSet<&str> {
+    match file.path.rsplit('.').next() {
+        Some("rs" | "proto") => lex(&file.text).tokens.into_iter().collect(),
+        _ => items(file).into_iter().collect(),
+    }
+}
+
+/// Looks up a word or its singular.
+fn replacement<'a>(table: &[(&str, &'a str)], word: &str) -> Option<&'a str> {
+    let singular = word.strip_suffix('s').unwrap_or(word);
+    table.iter().find(|(old, _)| *old == word || *old == singular).map(|(_, new)| *new)
+}
+
 fn findings(file: &File) -> Vec<String> {
     let mut findings = Vec::new();
+    for identifier in identifiers(file) {
+        let phrase = words(identifier).join(" ").replace("dead letter", "");
+        if let Some(new) = phrase.split(' ').find_map(|word| replacement(IDENTIFIER_WORDS, word)) {
+            findings.push(format!("{}: uses `{identifier}` (for example: {new})", file.path));
+        }
+    }
     // Line 0 stands for the name of the file.
     for (number, line) in [(0, file.path.as_str())].into_iter().chain(file.lines()) {
         // The last section of this document lists the old names of settings.
@@ -156,8 +188,7 @@ fn findings(file: &File) -> Vec<String> {
             break;
         }
         for word in words(line) {
-            let singular = word.strip_suffix('s').unwrap_or(&word);
-            if let Some((_, new)) = WORDS.iter().find(|(old, _)| *old == word || *old == singular) {
+            if let Some(new) = replacement(WORDS, &word) {
                 findings.push(format!("{}:{number}: {word} (write: {new})", file.path));
             }
         }
@@ -199,6 +230,18 @@ fn replaced_names_are_found_as_words_but_not_inside_other_words() {
     for text in ["let to_desk;", "struct FrontDoor;", "MAX_CLERKS", "// The hub sends.", "enum Standing {}"] {
         assert_eq!(count("a.rs", text), 1, "{text}");
     }
+    for text in [
+        "struct A { at_gate: u8 }",
+        "enum A { Held }",
+        "const HELLO: u8;",
+        "let letters;",
+        "use a::B as Ended;",
+    ] {
+        assert_eq!(count("a.rs", text), 1, "{text}");
+    }
+    assert_eq!(count("a.py", "class Standing:\n    def seal_key(self):"), 2);
+    assert_eq!(count("a.proto", "message Ended { uint32 place = 1; }"), 2);
+    assert_eq!(count("a.rs", "let dead_letters = gateway; // The CI gate takes place."), 0);
     assert_eq!(count("src/keeper.rs", ""), 1);
     assert_eq!(count("a.rs", "// The history is clear. Keep the original.\nuse std::sync::Once;"), 0);
 }

@@ -53,7 +53,7 @@ fn walk(folder: &Path, paths: &mut Vec<PathBuf>) {
         let entry = entry.unwrap();
         let name = entry.file_name();
         let kind = entry.file_type().unwrap();
-        if GENERATED.iter().any(|made| entry.path().ends_with(made)) {
+        if GENERATED.iter().any(|generated| entry.path().ends_with(generated)) {
             continue;
         }
         if kind.is_dir() && !SKIPPED.iter().any(|s| name == *s) {
