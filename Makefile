@@ -68,7 +68,7 @@ cluster: ## test four real validators with kills under load, lost disks and gove
 kafka: ## test four validators and Apache Kafka with kills under load (KILLS=100 EVENTS=100000; Java 17, Maven)
 	@bash scripts/bus.sh
 
-costs: ## writes docs/agreement-costs.md: messages, bytes, signatures and delays of a decision
+costs: ## writes docs/consensus-costs.md: messages, bytes, signatures and delays of a decision
 	@bash scripts/run.sh costs cargo run -q -p cybermesh-sim $(LOCKED) -- costs --write
 
 effects: ## compare the Rust and Python implementations of the effects (SEEDS=8 EVENTS=3000)

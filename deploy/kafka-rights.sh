@@ -10,10 +10,10 @@ set -euo pipefail
 node=$1 principal=$2
 shift 2
 read -ra tool <<<"${KAFKA_ACLS:-kafka-acls.sh}"
-in=() letters=() out=()
+in=() dead_letters=() out=()
 for name in anomalies evidence policy; do
     in+=(--topic "ai.$name.v1")
-    letters+=(--topic "ai.$name.v1.dlq")
+    dead_letters+=(--topic "ai.$name.v1.dlq")
 done
 for name in commits events reputation policy evidence audit dlq epochs; do
     out+=(--topic "control.$name.v1")
@@ -21,8 +21,8 @@ done
 
 grant() { "${tool[@]}" "${way[@]}" --add --allow-principal "$principal" "$@" >/dev/null; }
 way=("$@")
-grant --operation Read --operation DescribeConfigs ${MAKES_TOPICS:+--operation Create} "${in[@]}" "${letters[@]}" "${out[@]}"
-grant --operation Write "${letters[@]}" "${out[@]}"
+grant --operation Read --operation DescribeConfigs ${MAKES_TOPICS:+--operation Create} "${in[@]}" "${dead_letters[@]}" "${out[@]}"
+grant --operation Write "${dead_letters[@]}" "${out[@]}"
 grant --operation Write --transactional-id cybermesh-publisher
 grant --operation Read --group "cybermesh-$node"
 echo "$principal has the permissions that $node needs"

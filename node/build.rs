@@ -11,8 +11,8 @@ fn main() -> Result<(), Box<dyn Error>> {
         println!("cargo:rustc-link-arg={argument}");
     }
     let descriptors = protox::compile(["cybermesh/api/v1/node.proto"], ["proto"])?;
-    let place = PathBuf::from(std::env::var_os("OUT_DIR").ok_or("cargo names no OUT_DIR")?);
-    std::fs::write(place.join("descriptors.bin"), descriptors.encode_to_vec())?;
+    let out_dir = PathBuf::from(std::env::var_os("OUT_DIR").ok_or("cargo names no OUT_DIR")?);
+    std::fs::write(out_dir.join("descriptors.bin"), descriptors.encode_to_vec())?;
     tonic_prost_build::configure().compile_fds(descriptors)?;
     Ok(())
 }

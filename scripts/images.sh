@@ -8,31 +8,31 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 have() { docker image inspect "$1" >/dev/null 2>&1 || timeout 300 docker pull -q "$1" 2>/dev/null; }
 
 prometheus() {
-    local place
-    place=$(mktemp -d)
-    cp -r "$(bash scripts/prometheus.sh)" "$place/tree"
-    mkdir -p "$place"/tree/{prometheus,tmp,etc/prometheus}
-    ldd "$place/tree/usr/bin/prometheus" | grep -o '/[^ ]*' | while read -r library; do
-        install -D "$library" "$place/tree/$library"
+    local staging
+    staging=$(mktemp -d)
+    cp -r "$(bash scripts/prometheus.sh)" "$staging/tree"
+    mkdir -p "$staging"/tree/{prometheus,tmp,etc/prometheus}
+    ldd "$staging/tree/usr/bin/prometheus" | grep -o '/[^ ]*' | while read -r library; do
+        install -D "$library" "$staging/tree/$library"
     done
-    tar -C "$place/tree" --exclude usr/share/doc -c . |
+    tar -C "$staging/tree" --exclude usr/share/doc -c . |
         docker import --change 'ENTRYPOINT ["/usr/bin/prometheus"]' --change 'WORKDIR /prometheus' - "$1" >/dev/null
-    rm -rf "$place"
+    rm -rf "$staging"
 }
 
 kafka() {
-    local place jars
-    place=$(mktemp -d)
+    local staging jars
+    staging=$(mktemp -d)
     jars=$(KAFKA_VERSION=${1##*:} bash scripts/kafka.sh fetch)
     command -v debootstrap >/dev/null || apt-get install -y -q debootstrap >/dev/null
-    debootstrap --variant=minbase --include=openjdk-17-jre-headless,ca-certificates-java bookworm "$place/tree" >"$place/log" ||
-        { tail -n 5 "$place/log"; return 1; }
-    mkdir -p "$place/tree/opt/kafka/libs" "$place/tree/var/lib/kafka/data"
-    cp "$jars"/*.jar "$place/tree/opt/kafka/libs/"
-    install -m 755 deploy/image/kafka "$place/tree/usr/bin/kafka"
-    rm -rf "$place"/tree/var/cache/apt "$place"/tree/usr/share/{doc,man,locale}
-    tar -C "$place/tree" -c . | docker import --change 'ENTRYPOINT ["/usr/bin/kafka"]' - "$1" >/dev/null
-    rm -rf "$place"
+    debootstrap --variant=minbase --include=openjdk-17-jre-headless,ca-certificates-java bookworm "$staging/tree" >"$staging/log" ||
+        { tail -n 5 "$staging/log"; return 1; }
+    mkdir -p "$staging/tree/opt/kafka/libs" "$staging/tree/var/lib/kafka/data"
+    cp "$jars"/*.jar "$staging/tree/opt/kafka/libs/"
+    install -m 755 deploy/image/kafka "$staging/tree/usr/bin/kafka"
+    rm -rf "$staging"/tree/var/cache/apt "$staging"/tree/usr/share/{doc,man,locale}
+    tar -C "$staging/tree" -c . | docker import --change 'ENTRYPOINT ["/usr/bin/kafka"]' - "$1" >/dev/null
+    rm -rf "$staging"
 }
 
 make_own() {

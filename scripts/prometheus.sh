@@ -7,9 +7,9 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 tree=$CYBERMESH_CACHE/prometheus
 if [ ! -d "$tree" ]; then
     mkdir -p "$CYBERMESH_CACHE"
-    place=$(mktemp -d "$CYBERMESH_CACHE/prometheus.XXXXXX")
-    trap 'rm -rf "$place"' EXIT
-    (cd "$place" && apt-get download -q prometheus && dpkg -x prometheus_*.deb tree) >&2
-    mv -T "$place/tree" "$tree"
+    staging=$(mktemp -d "$CYBERMESH_CACHE/prometheus.XXXXXX")
+    trap 'rm -rf "$staging"' EXIT
+    (cd "$staging" && apt-get download -q prometheus && dpkg -x prometheus_*.deb tree) >&2
+    mv -T "$staging/tree" "$tree"
 fi
 echo "$tree"

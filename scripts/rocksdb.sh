@@ -33,7 +33,7 @@ lacks_rocksdb() {
 }
 
 fetch_rocksdb() {
-    # x86-64 has a small jar of its own; the main jar holds the libraries of all platforms.
+    # x86-64 has a small jar of its own; the main jar contains the libraries of all platforms.
     artifact=org.rocksdb:rocksdbjni:$rocksdb_version:jar
     [ "$(uname -m)" != x86_64 ] || artifact=$artifact:linux64
     new=$(mktemp -d "$CYBERMESH_CACHE/rocksdb.XXXXXX") || return 1

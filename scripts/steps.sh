@@ -1,6 +1,6 @@
 # Bash functions that run the steps of a make target and print a table of their results.
 #
-#   announce <product> <minutes>   say how long the first run takes, unless the target directory holds that product
+#   announce <product> <minutes>   say how long the first run takes, unless the target directory contains that product
 #   begin <target> [<need>]    enter the clone and install what is missing (needs: see setup.sh)
 #   step <name> <command…>     run the command and record its result; later steps run even after a failure
 #   not_run <name> <reason>    a step that could not run: the table and the closing line name it, and so does the gate

@@ -23,9 +23,9 @@ need_docker() {
 
 # The program with the libraries that it loads, as the image has them. A library that the program names by its path keeps that path.
 make_image() {
-    local place root name library
+    local staging root name library
     build_program || return 1
-    place=$(mktemp -d) && root=$place/root
+    staging=$(mktemp -d) && root=$staging/root
     mkdir -p "$root"/{usr/bin,usr/lib,usr/share/doc/cybermesh,srv/node,tmp,etc}
     install -s "$program" "$root/usr/bin/cybermesh"
     while read -r name _ library _; do
@@ -36,8 +36,8 @@ make_image() {
     done < <(ldd "$program")
     python3 scripts/sbom.py "$program" >"$root/usr/share/doc/cybermesh/sbom.cdx.json" || return 1
     echo 'node:x:65532:65532::/srv/node:' >"$root/etc/passwd"
-    cp "$deploy/image/Dockerfile" "$place"
-    docker build -q -t cybermesh:latest "$place" && rm -rf "$place"
+    cp "$deploy/image/Dockerfile" "$staging"
+    docker build -q -t cybermesh:latest "$staging" && rm -rf "$staging"
 }
 
 # The container's user must own the homes. The passphrase arrives as a secret.

@@ -213,7 +213,7 @@ mod tally;
 mod tree;
 
 pub use config::{Config, Growth};
-pub use core::{Core, Load, Start, StoredRecord};
+pub use core::{CollectionSizes, Core, Start, StoredRecord};
 pub use effect::{Alarm, Build, Effect, Halt, Misbehaviour, Outbound, Recipient, ToSign};
 pub use input::{Execution, Failure, Input, Message, Peer, SignedStatement, Timer};
 pub use record::{Generation, RecordState, SafetyRecord};

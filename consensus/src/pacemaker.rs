@@ -20,7 +20,7 @@ const SILENT_AFTER: u8 = 3;
 
 /// A need for a new block, which shortens the view timeout.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub(crate) enum Demand {
+pub(crate) enum BlockDemand {
     /// The leader may be unaware of the need.
     Local,
     /// All validators know of the need, or will learn of it shortly.
@@ -35,7 +35,7 @@ pub(crate) struct Pacemaker {
     /// The view of the newest decided block of this epoch.
     decided: View,
     /// The demand for which the short timer of this view is running.
-    demand: Option<Demand>,
+    demand: Option<BlockDemand>,
     /// The view has expired, so this node must sign a timeout as soon as it may.
     expired: bool,
     acknowledged: BTreeSet<ValidatorIndex>,
@@ -117,7 +117,7 @@ impl Pacemaker {
 
     /// R13: schedules the short timer, which starts from `base`. Local demand adds the leader's idle pause.
     /// Otherwise a request sent to a single node could cost honest leaders their views.
-    pub(crate) fn demand(&mut self, config: &Config, demand: Demand) -> Option<Effect> {
+    pub(crate) fn demand(&mut self, config: &Config, demand: BlockDemand) -> Option<Effect> {
         // R13
         if self.demand >= Some(demand) {
             return None;
@@ -125,15 +125,15 @@ impl Pacemaker {
         reached(13);
         self.demand = Some(demand);
         let grace = match demand {
-            Demand::Local => config.settling_block.saturating_add(config.idle_block),
-            Demand::Shared => Duration::ZERO,
+            BlockDemand::Local => config.settling_block.saturating_add(config.idle_block),
+            BlockDemand::Shared => Duration::ZERO,
         };
         let length = self.length(config, config.base.saturating_add(grace));
         Some(Effect::Schedule(Timer::BusyView(self.epoch, self.view), length))
     }
 
     pub(crate) fn demand_is_shared(&self) -> bool {
-        self.demand == Some(Demand::Shared)
+        self.demand == Some(BlockDemand::Shared)
     }
 
     /// Returns the timeout of the current view, which also bounds the age of a header (R9).

@@ -136,7 +136,7 @@ fn world() -> World {
             block.map_or_else(|| root.clone(), |block| forge.qc(&proposals[block].header))
         };
         let qc = qc_of(parent);
-        let made = tc
+        let carried_tc = tc
             .map(|(view, claims)| forge.tc(view, &claims.iter().map(|one| qc_of(*one)).collect::<Vec<_>>()));
         let view_of = |block: Option<usize>| block.map_or(0, |block| plain[block].view);
         let numbers = tc.map(|(view, claims)| {
@@ -146,7 +146,7 @@ fn world() -> World {
         plain.push(ModelBlock { name, parent, view, qc: view_of(parent), tc: numbers });
         let mut header = forge.header(view, &qc);
         header.time_us = TimeUs::new(header.time_us.get() + 10 * name as u64);
-        proposals.push(forge.propose(header, &qc, made));
+        proposals.push(forge.propose(header, &qc, carried_tc));
         name
     };
     let first = add(1, None, None);

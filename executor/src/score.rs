@@ -394,8 +394,8 @@ impl Wire for ScoreRow {
 }
 
 impl From<ReviewStatus> for u8 {
-    fn from(standing: ReviewStatus) -> Self {
-        standing as Self
+    fn from(status: ReviewStatus) -> Self {
+        status as Self
     }
 }
 

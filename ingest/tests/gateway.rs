@@ -218,7 +218,7 @@ fn gateway_paused_through_rebalance_commits_nothing() {
         Ok(())
     };
     let mut paused = TestSigner::new(&fixture.account, 5, others);
-    let mut member = fixture.member("asleep").unwrap();
+    let mut member = fixture.member("paused").unwrap();
     let started = Instant::now();
     let error = loop {
         match member.poll(&mut paused) {

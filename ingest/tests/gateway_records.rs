@@ -148,8 +148,8 @@ proptest! {
     ) {
         let settings = settings("json", PLAIN).unwrap();
         let who = serde_json::to_string(&who).unwrap();
-        let made = format!(r#"{{"who":{who},"score":{},"when":{when}}}"#, serde_json::to_string(&score).unwrap());
-        for record in [record(value), record(made)] {
+        let generated = format!(r#"{{"who":{who},"score":{},"when":{when}}}"#, serde_json::to_string(&score).unwrap());
+        for record in [record(value), record(generated)] {
             prop_assert_eq!(map_record(&settings, &record), map_record(&settings, &record));
         }
     }

@@ -127,7 +127,7 @@ fn a_gateway_asks_the_chain_when_the_metadata_of_its_offset_is_not_utf8() {
 fn a_loss_in_a_partition_beyond_the_limit_does_not_invalidate_reports() {
     let chain = Chain::new();
     let mut follower =
-        Follower::new(RecordVerifier::new(chain.topics, LightClient::new(chain.world.trusted), [], 1));
+        Follower::new(RecordVerifier::new(chain.topics, LightClient::new(chain.test_chain.trusted), [], 1));
     for number in [0, PARTITIONS_MAX] {
         follower.lost(Partition { topic: SOURCES_FROM, number }, 5);
     }

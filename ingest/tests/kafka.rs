@@ -108,7 +108,7 @@ fn alternating_publishers_write_each_record_once_in_order() {
     create(&names.into_iter().collect::<Vec<_>>());
     let relay = |name: &str| {
         let from = topics.partitions().map(|one| (one, Some(0)));
-        let light_client = LightClient::new(Chain::new().world.trusted);
+        let light_client = LightClient::new(Chain::new().test_chain.trusted);
         let follower = Follower::new(RecordVerifier::new(topics.clone(), light_client, from, 10_000));
         Relay::new(connection(), "cybermesh-publisher", name, follower, &BTreeMap::new()).unwrap()
     };

@@ -52,7 +52,7 @@ impl Saved {
     /// Returns all findings, and the partitions whose last records are missing.
     fn check(&self) -> (Vec<Finding>, Vec<(Partition, u64)>) {
         let from = self.chain.topics.partitions().map(|one| (one, Some(0)));
-        let light_client = LightClient::new(self.chain.world.trusted.clone());
+        let light_client = LightClient::new(self.chain.test_chain.trusted.clone());
         let mut records = RecordVerifier::new(self.chain.topics.clone(), light_client, from, 10_000);
         for (partition, values) in &self.topics {
             (0..).zip(values).for_each(|(offset, value)| records.push(*partition, offset, value.clone()));
@@ -143,7 +143,7 @@ fn a_commits_record_of_an_epoch_that_never_begins_does_not_stop_the_reading_of_c
     let genuine = &saved.topics.iter().find(|(one, _)| *one == commits).unwrap().1[0];
     let mut forged: CommitsRecord = decode_canonical(genuine).unwrap();
     forged.decision.epoch = Epoch::new(99);
-    let light_client = LightClient::new(saved.chain.world.trusted.clone());
+    let light_client = LightClient::new(saved.chain.test_chain.trusted.clone());
     let mut records = RecordVerifier::new(saved.chain.topics.clone(), light_client, [], 10_000);
     records.push(commits, 0, encode_canonical(&forged));
     for offset in 1.. {
@@ -165,7 +165,7 @@ fn a_commits_record_of_an_epoch_that_never_begins_does_not_stop_the_reading_of_c
 fn unproven_records_are_limited_in_bytes_and_queried_by_offset() {
     let saved = Saved::new();
     let busy = saved.busy();
-    let light_client = LightClient::new(saved.chain.world.trusted.clone());
+    let light_client = LightClient::new(saved.chain.test_chain.trusted.clone());
     let mut records =
         RecordVerifier::new(saved.chain.topics.clone(), light_client, [(busy, Some(0))], 10_000);
     // The first record has no proof, and records of 1 MiB queue up after it.
@@ -192,7 +192,7 @@ fn retired_keys_cannot_rewrite_history() {
     let commits = saved.chain.topics.commits();
     let of = |partition| &saved.topics.iter().find(|(one, _)| *one == partition).unwrap().1;
     let from = [commits, saved.chain.topics.epochs()];
-    let light_client = LightClient::new(saved.chain.world.trusted.clone());
+    let light_client = LightClient::new(saved.chain.test_chain.trusted.clone());
     let mut records =
         RecordVerifier::new(saved.chain.topics.clone(), light_client, [(commits, Some(0))], 10_000);
     for partition in from {
@@ -226,7 +226,7 @@ fn saved_commits_prove_records_in_any_order() {
     let commits = saved.chain.topics.commits();
     saved.of(commits).swap(1, 4);
     let from = saved.chain.topics.partitions().map(|one| (one, Some(0)));
-    let light_client = LightClient::new(saved.chain.world.trusted.clone());
+    let light_client = LightClient::new(saved.chain.test_chain.trusted.clone());
     let records = RecordVerifier::new(saved.chain.topics.clone(), light_client, from, 10_000);
     let mut records = records.in_any_order();
     for (partition, values) in &saved.topics {

@@ -59,7 +59,7 @@ impl Simulation {
             let ends: Vec<_> =
                 node.report().iter().map(|end| (end.topic, end.partition, end.seq.get())).collect();
             if !ends.is_empty() {
-                items.push(report(&self.chain.world, node.index, self.report_seq, &ends));
+                items.push(report(&self.chain.test_chain, node.index, self.report_seq, &ends));
             }
         }
         let ms = 50 + self.rng.below(1000);
@@ -146,7 +146,8 @@ impl Simulation {
     }
 
     fn waiting(&self) -> u64 {
-        backlog(&self.chain.world.chain, &self.chain.world.store, self.chain.world.epoch).unwrap()
+        backlog(&self.chain.test_chain.chain, &self.chain.test_chain.store, self.chain.test_chain.epoch)
+            .unwrap()
     }
 
     /// Runs with faults for 2,000 steps, then without faults until all records are confirmed.
@@ -179,7 +180,7 @@ impl Simulation {
 fn consume(run: &Simulation) -> (BTreeMap<Partition, Vec<u64>>, u64) {
     let topics = run.chain.topics.clone();
     let from = topics.partitions().map(|one| (one, Some(0)));
-    let light_client = LightClient::new(run.chain.world.trusted.clone());
+    let light_client = LightClient::new(run.chain.test_chain.trusted.clone());
     let mut records = RecordVerifier::new(topics.clone(), light_client, from, 100_000);
     let mut applied = BTreeMap::<_, Vec<_>>::new();
     let mut filled = 0;

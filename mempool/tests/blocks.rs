@@ -124,10 +124,10 @@ fn wrong_author_number_epoch_or_duplicate_is_refused() {
 #[test]
 fn outbound_backlog_restricts_blocks_to_system_items() {
     let account = test_sensor();
-    let world = TestChain::new(&Setup::default());
+    let test_chain = TestChain::new(&Setup::default());
     let mut node = Node::new(&[&account]);
     let events = small(&node, 1, 1, 1000);
-    let evidence = |view| node.registry.check(two_votes(&world, 2, 0, view)).unwrap();
+    let evidence = |view| node.registry.check(two_votes(&test_chain, 2, 0, view)).unwrap();
     let system = node.registry.batch(1, 2, 1000, vec![evidence(1)]);
     let hidden = vec![evidence(2), node.registry.check(small_event(&account, 5, 4)).unwrap()];
     let mixed = node.registry.batch(1, 3, 1000, hidden);

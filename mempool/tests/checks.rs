@@ -243,10 +243,10 @@ fn governance_needs_administrators_of_registry_height() {
 
 #[test]
 fn evidence_and_reports_are_valid_until_a_registry_lag_after_their_epoch() {
-    let world = TestChain::new(&Setup::default());
+    let test_chain = TestChain::new(&Setup::default());
     let mut registry = TestRegistry::new(&[], 4);
     registry.change_epoch(900, 4);
-    let (evidence, run_report) = (two_votes(&world, 2, 0, 5), report(&world, 1, 1, &[(0, 0, 1)]));
+    let (evidence, run_report) = (two_votes(&test_chain, 2, 0, 5), report(&test_chain, 1, 1, &[(0, 0, 1)]));
     for item in [evidence, run_report] {
         let at = |reg| registry.checker().check_items(vec![item.clone()], Height::new(reg)).pop().unwrap();
         assert_eq!(at(1000).unwrap().lane(), Lane::System);
@@ -254,12 +254,12 @@ fn evidence_and_reports_are_valid_until_a_registry_lag_after_their_epoch() {
     }
     registry.applied = Height::new(1029);
     let late = |reg| {
-        registry.checker().check_items(vec![two_votes(&world, 2, 0, 5)], Height::new(reg)).pop().unwrap()
+        registry.checker().check_items(vec![two_votes(&test_chain, 2, 0, 5)], Height::new(reg)).pop().unwrap()
     };
     assert!(late(1028).is_ok());
     assert_eq!(code(late(1029)), Code::BatchEvidenceAge);
     let early = |reg| {
-        registry.checker().check_items(vec![two_votes(&world, 2, 1, 5)], Height::new(reg)).pop().unwrap()
+        registry.checker().check_items(vec![two_votes(&test_chain, 2, 1, 5)], Height::new(reg)).pop().unwrap()
     };
     assert!(early(900).is_ok());
     assert_eq!(code(early(899)), Code::EpochOther);

@@ -70,7 +70,7 @@ fn window_grows_with_timely_decisions_and_resets_after_resend() {
 #[test]
 fn system_items_are_packed_separately_even_when_events_are_blocked() {
     let account = test_sensor();
-    let world = TestChain::new(&Setup::default());
+    let test_chain = TestChain::new(&Setup::default());
     let mut node = Node::new(&[&account]);
     // The node reaches its limit of undecided event batches.
     for seq in 1..=32 {
@@ -80,7 +80,7 @@ fn system_items_are_packed_separately_even_when_events_are_blocked() {
     }
     node.submit(small_event(&account, 33, 6));
     assert_eq!(node.pool.pack_at(), None);
-    node.submit(two_votes(&world, 2, 0, 5));
+    node.submit(two_votes(&test_chain, 2, 0, 5));
     let change = governance(
         node.registry.rules.chain,
         2000,

@@ -118,10 +118,10 @@ fn lanes_share_by_weight_and_lowest_never_starves() {
 
 #[test]
 fn evidence_against_one_offender_is_bounded() {
-    let world = TestChain::new(&Setup::default());
+    let test_chain = TestChain::new(&Setup::default());
     let mut node = Node::new(&[]);
     let accepted = |node: &mut Node, author| {
-        let all = (1..=2000).map(|view| node.submit(two_votes(&world, author, 0, view)));
+        let all = (1..=2000).map(|view| node.submit(two_votes(&test_chain, author, 0, view)));
         all.filter(|admission| *admission == Admission::Accepted).count()
     };
     assert_eq!(accepted(&mut node, 1), 4);

@@ -38,7 +38,7 @@ use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use crate::api::http::check_host_header;
-use crate::api::limiter::ConnectionLimiter;
+use crate::api::limiter::ConnectionTasks;
 use crate::api::{PeerList, pb};
 use crate::audit::Refusals;
 use crate::setup::SetupError;
@@ -75,7 +75,7 @@ pub async fn serve(
     }
     let service = TowerToHyperService::new(router);
     let answering = async {
-        let mut connections = ConnectionLimiter::new(CONNECTIONS_MAX);
+        let mut connections = ConnectionTasks::new(CONNECTIONS_MAX);
         let mut pause = interval(PAUSE);
         pause.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {

@@ -17,7 +17,7 @@ use cybermesh_proto::message::RULE_REQUEST_TYPE;
 use cybermesh_proto::message::pb::event::v1::RuleRequest;
 use cybermesh_proto::wire::decode_canonical;
 use cybermesh_proto::{ChainId, Code, DecisionHash, Epoch, Height, ItemId};
-use cybermesh_verify::Assurance as Ground;
+use cybermesh_verify::Assurance;
 use prost::Message as _;
 use test_node::{Node, endpoint_at, serve_grpc};
 use tokio::time::timeout;
@@ -141,7 +141,7 @@ async fn old_outcome_is_proven_by_newest_epoch() {
         (Epoch::new(1), 5)
     );
     let old = client.item(event.identity().unwrap(), 0).await.unwrap().unwrap().verified;
-    assert_eq!((old.assurance, old.certified_epoch), (Ground::Verified, Epoch::new(1)));
+    assert_eq!((old.assurance, old.certified_epoch), (Assurance::Verified, Epoch::new(1)));
     let leader = client.block(1, 0, 10).await.unwrap();
     assert_eq!((leader.items[0].item.clone(), leader.block.unwrap().header.height), (event, Height::new(1)));
 }

@@ -74,13 +74,13 @@ fn mode(path: &Path) -> u32 {
 #[test]
 fn new_keys_are_private_encrypted_and_never_overwritten() {
     let home = Home::new();
-    let made = home.json(&["keys", "new", "det-1.key"]);
-    assert_eq!(made["keys"], serde_json::json!(["Ed25519", "ML-DSA-44"]));
+    let created = home.json(&["keys", "new", "det-1.key"]);
+    assert_eq!(created["keys"], serde_json::json!(["Ed25519", "ML-DSA-44"]));
     assert_eq!(mode(&home.path("det-1.key")), 0o600);
     let text = fs::read_to_string(home.path("det-1.key")).unwrap();
     assert_eq!(text.matches("BEGIN ENCRYPTED PRIVATE KEY").count(), 2);
-    assert_eq!(home.json(&["keys", "show", "det-1.key"])["kid"], made["kid"]);
-    assert_eq!(home.json(&["keys", "show", "det-1.key.pub"])["kid"], made["kid"]);
+    assert_eq!(home.json(&["keys", "show", "det-1.key"])["kid"], created["kid"]);
+    assert_eq!(home.json(&["keys", "show", "det-1.key.pub"])["kid"], created["kid"]);
     assert_eq!(home.fails(&["keys", "new", "det-1.key"]).0, 1);
     assert_eq!(fs::read_to_string(home.path("det-1.key")).unwrap(), text);
 }
@@ -88,12 +88,12 @@ fn new_keys_are_private_encrypted_and_never_overwritten() {
 #[test]
 fn every_role_gets_its_keys() {
     let home = Home::new();
-    let made = home.json(&["keys", "new", "node.key", "--role", "validator"]);
-    assert_eq!(made["keys"], serde_json::json!(["Ed25519", "ML-DSA-65", "ML-DSA-44", "Ed25519"]));
-    let made = home.json(&["keys", "new", "p.key", "--ml-dsa", "87"]);
-    assert_eq!(made["keys"], serde_json::json!(["Ed25519", "ML-DSA-87"]));
-    let made = home.json(&["keys", "new", "admin.key", "--role", "administrator"]);
-    assert_eq!(made["keys"], serde_json::json!(["Ed25519", "ML-DSA-65"]));
+    let created = home.json(&["keys", "new", "node.key", "--role", "validator"]);
+    assert_eq!(created["keys"], serde_json::json!(["Ed25519", "ML-DSA-65", "ML-DSA-44", "Ed25519"]));
+    let created = home.json(&["keys", "new", "p.key", "--ml-dsa", "87"]);
+    assert_eq!(created["keys"], serde_json::json!(["Ed25519", "ML-DSA-87"]));
+    let created = home.json(&["keys", "new", "admin.key", "--role", "administrator"]);
+    assert_eq!(created["keys"], serde_json::json!(["Ed25519", "ML-DSA-65"]));
 }
 
 #[test]
@@ -160,11 +160,11 @@ fn a_finding_without_confidence_gets_a_warning_and_force_replaces_it() {
 #[test]
 fn the_operator_key_of_init_opens_with_the_passphrase_in_the_folder_of_the_cluster() {
     let home = Home::new();
-    let made = home.json(&["init", "--dir", "net", "--operator", "--open-keys"]);
-    assert_eq!(made["operator"], "net/operator.key");
+    let created = home.json(&["init", "--dir", "net", "--operator", "--open-keys"]);
+    assert_eq!(created["operator"], "net/operator.key");
     // One encrypted key is enough here; encrypting all keys of a cluster takes seconds.
-    home.json(&["keys", "new", "sealed.key"]);
-    fs::rename(home.path("sealed.key"), home.path("net/operator.key")).unwrap();
+    home.json(&["keys", "new", "encrypted.key"]);
+    fs::rename(home.path("encrypted.key"), home.path("net/operator.key")).unwrap();
     fs::rename(home.path("passphrase"), home.path("net/passphrase")).unwrap();
     let mut command = Command::new(env!("CARGO_BIN_EXE_cybermesh"));
     command.args(["rule", "deny", "192.0.2.1", "--reason", "test", "--node", "127.0.0.1:1"]);

@@ -16,9 +16,9 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::sync::{oneshot, watch};
 
-fn status(standing: NodeState) -> Status {
+fn status(node_state: NodeState) -> Status {
     Status {
-        state: standing,
+        state: node_state,
         epoch: Epoch::ZERO,
         view: View::new(9),
         applied: Height::new(7),
@@ -62,7 +62,7 @@ async fn metrics_health_and_readiness_are_answered_until_the_node_stops() {
     let counter = IntCounter::new("cybermesh_test_total", "A test.").unwrap();
     registry.register(Box::new(counter.clone())).unwrap();
     counter.inc_by(3);
-    let (standing, status_now) = watch::channel(status(NodeState::Waiting("no links".into())));
+    let (node_state, status_now) = watch::channel(status(NodeState::Waiting("no links".into())));
     let listener = admin::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
     let at = listener.local_addr().unwrap();
     let (stop, stopped) = oneshot::channel::<()>();
@@ -77,9 +77,9 @@ async fn metrics_health_and_readiness_are_answered_until_the_node_stops() {
     assert_eq!(code, 503);
     assert!(text.contains(r#""reason":"no links""#) && text.contains(r#""links":3"#), "{text}");
     assert!(text.contains(r#""missing":{"node-3":"refused: peer.classical"}"#), "{text}");
-    standing.send(status(NodeState::Ready)).unwrap();
+    node_state.send(status(NodeState::Ready)).unwrap();
     assert_eq!(get(at, "/readyz").await.0, 200);
-    standing.send(status(NodeState::Halted("another result".into()))).unwrap();
+    node_state.send(status(NodeState::Halted("another result".into()))).unwrap();
     assert_eq!(get(at, "/readyz").await.0, 503);
     assert_eq!(get(at, "/livez").await.0, 200, "a halted node stays live to report the reason");
     assert_eq!(get(at, "/startupz").await.0, 200);
@@ -102,7 +102,7 @@ async fn a_taken_port_is_named_in_one_line() {
 async fn idle_connections_do_not_block_new_clients() {
     let listener = admin::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
     let at = listener.local_addr().unwrap();
-    let (_standing, status) = watch::channel(status(NodeState::Ready));
+    let (_node_state, status) = watch::channel(status(NodeState::Ready));
     let served = tokio::spawn(admin::serve(
         listener,
         Registry::new(),

@@ -49,8 +49,8 @@ fn inline_secret_is_refused_and_secret_file_is_accepted() {
 fn init_makes_a_chain_with_a_bus() {
     let folder = tempfile::TempDir::new().unwrap();
     let init = ["init", "--dir", "net", "--open-keys", "--bus", "kafka", "--broker", "kafka-1:9092"];
-    let made = run(folder.path(), &init, &[]);
-    assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
+    let created = run(folder.path(), &init, &[]);
+    assert!(created.status.success(), "{}", String::from_utf8_lossy(&created.stderr));
     let home = Home::open(&folder.path().join("net/node-1"), &[]).unwrap();
     assert_eq!(home.brokers().unwrap().unwrap().bootstrap, "kafka-1:9092");
     let partitions: Vec<_> = home.genesis.genesis().topics.iter().map(|topic| topic.partitions).collect();

@@ -38,14 +38,14 @@ fn run_ok(folder: &Path, arguments: &[&str]) -> String {
 }
 
 /// Creates a cluster in `net` whose nodes have these hosts.
-fn cluster(hosts: [&str; 4], port: u16, seal: &[&str]) -> TempDir {
+fn cluster(hosts: [&str; 4], port: u16, key_flags: &[&str]) -> TempDir {
     let folder = TempDir::new().unwrap();
     let port = port.to_string();
     let addresses = hosts.iter().flat_map(|host| ["--address", *host]);
     let init: Vec<_> = ["init", "--dir", "net", "--port", &port]
         .into_iter()
         .chain(addresses)
-        .chain(seal.iter().copied())
+        .chain(key_flags.iter().copied())
         .collect();
     fs::write(folder.path().join("passphrase"), "four words at least\n").unwrap();
     fs::write(folder.path().join("of-nodes"), "four other words here\n").unwrap();

@@ -90,5 +90,5 @@ domains! {
     /// Hash that identifies a redrive transaction.
     REDRIVE_ID = "cybermesh/redrive-id/v1";
     /// Signature of a validator in the peer handshake.
-    HELLO = "cybermesh/hello/v1";
+    HANDSHAKE = "cybermesh/hello/v1";
 }

@@ -33,7 +33,7 @@ const READS: u32 = 4000;
 struct Bench {
     _directory: TempDir,
     store: StateStore,
-    world: TestChain,
+    test_chain: TestChain,
     load: Load,
     subjects: u32,
     now_ms: u64,
@@ -54,8 +54,8 @@ fn row_of(rank: u32) -> Vec<u8> {
 }
 
 /// Returns the genesis rows plus `subjects` subjects with one finding each.
-fn first(world: &TestChain, load: &Load, subjects: u32) -> Writes {
-    let mut writes = GenesisState::new(&world.trusted).unwrap().writes;
+fn first(test_chain: &TestChain, load: &Load, subjects: u32) -> Writes {
+    let mut writes = GenesisState::new(&test_chain.trusted).unwrap().writes;
     writes.extend((0..subjects).map(|rank| {
         let account = &load.accounts[rank as usize % load.accounts.len()];
         let contributor =
@@ -72,25 +72,26 @@ impl Bench {
     fn new(subjects: u32, hybrid: bool) -> Self {
         let directory = TempDir::new_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
         let load = Load::new(1000, hybrid, Subjects::Unscored);
-        let mut world = TestChain::new(&Setup { accounts: load.accounts.clone(), ..Setup::default() });
-        let writes = first(&world, &load, subjects);
+        let mut test_chain = TestChain::new(&Setup { accounts: load.accounts.clone(), ..Setup::default() });
+        let writes = first(&test_chain, &load, subjects);
         let tree = tree::genesis(&writes).unwrap();
-        world.parent.state_root = tree.root;
-        let block = world.trusted.genesis().first_header().id();
+        test_chain.parent.state_root = tree.root;
+        let block = test_chain.trusted.genesis().first_header().id();
         let first = InitialState { writes: &writes, tree: &tree, block, quarantines: &[], due: None };
-        let owner = Owner { chain: world.chain.id, instance: InstanceId([1; 16]) };
+        let owner = Owner { chain: test_chain.chain.id, instance: InstanceId([1; 16]) };
         let path = directory.path().join("state");
         StateStore::create(&path, &owner, &MemoryBudget::default(), &first).unwrap();
         let store = StateStore::open(&path, &owner, &MemoryBudget::default(), &[]).unwrap();
-        Self { _directory: directory, store, world, load, subjects, now_ms: BEGIN_MS }
+        Self { _directory: directory, store, test_chain, load, subjects, now_ms: BEGIN_MS }
     }
 
     fn block(&mut self, events: usize, hybrid: bool, cost: &mut Cost) {
         self.now_ms += 100;
-        let batch = self.world.batch(self.load.items(events, self.now_ms, hybrid));
+        let batch = self.test_chain.batch(self.load.items(events, self.now_ms, hybrid));
         let (id, author, batch_seq) = (batch.header.id(), batch.header.author, batch.header.batch_seq);
         let ready = [DecodedBatch::new(batch).unwrap()];
-        let (chain, parent, header) = (&self.world.chain, self.world.parent, self.world.header(self.now_ms));
+        let (chain, parent, header) =
+            (&self.test_chain.chain, self.test_chain.parent, self.test_chain.header(self.now_ms));
         let reader = self.store.reader();
         let (done, spent) =
             measured(|| simulate(reader, chain, &AcceptAll, &parent, &header, &ready).unwrap());
@@ -108,7 +109,7 @@ impl Bench {
         cost.write += measured(|| self.store.commit(&commit).unwrap()).1;
         cost.keys += applied.writes.len();
         cost.events += events;
-        self.world.parent = Parent::of(&applied.decision);
+        self.test_chain.parent = Parent::of(&applied.decision);
     }
 
     fn line(&mut self, what: &str, subjects: Subjects, events: usize, hybrid: bool) {
@@ -148,7 +149,7 @@ impl Bench {
     }
 
     fn reads(&self) {
-        let (reader, height) = (self.store.reader(), self.world.parent.height);
+        let (reader, height) = (self.store.reader(), self.test_chain.parent.height);
         let every = |work: &dyn Fn(Vec<u8>)| {
             let rank = |nth: u32| nth.wrapping_mul(7919) % self.subjects;
             let mut times: Vec<_> =

@@ -38,7 +38,7 @@ pub use error::{StateError, end_process};
 pub use family::MemoryBudget;
 pub use owner::{InstanceId, Owner};
 pub use payload::{Payload, PayloadStore, Period};
-pub use record::{FoundRecord, RecordFile, RecordStatus, record_status};
+pub use record::{FoundRecord, RecordFile, SafetyRecordStatus, record_status};
 pub use store::{
     Commit, Cursor, HeadSummary, Horizon, InitialState, ItemPosition, Page, SOURCES_MAX, SourcePosition,
     StateReader, StateStore, is_final,

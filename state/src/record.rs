@@ -48,7 +48,7 @@ pub struct FoundRecord {
 
 /// The condition of the safety record at startup.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum RecordStatus {
+pub enum SafetyRecordStatus {
     /// The node has never signed a statement.
     FirstBoot,
     /// The record is at least as new as the synced generation in the state store.
@@ -71,13 +71,15 @@ pub const fn record_status(
     generation: Option<u64>,
     synced_generation: u64,
     first_boot: bool,
-) -> RecordStatus {
+) -> SafetyRecordStatus {
     match generation {
-        Some(found) if found < synced_generation => RecordStatus::RecordOlder { found, synced_generation },
-        Some(_) => RecordStatus::Intact,
+        Some(found) if found < synced_generation => {
+            SafetyRecordStatus::RecordOlder { found, synced_generation }
+        }
+        Some(_) => SafetyRecordStatus::Intact,
         // A nonzero synced generation proves that a record existed, so it overrides the marker.
-        None if first_boot && synced_generation == 0 => RecordStatus::FirstBoot,
-        None => RecordStatus::RecordMissing,
+        None if first_boot && synced_generation == 0 => SafetyRecordStatus::FirstBoot,
+        None => SafetyRecordStatus::RecordMissing,
     }
 }
 

@@ -30,16 +30,16 @@ struct RecordedBlock {
 }
 
 fn record_scenario(seed: u64, blocks: usize) -> (TestChain, TestChain, Vec<RecordedBlock>) {
-    let (mut scenario, mut world) = Scenario::new(seed);
-    let first = world.clone();
+    let (mut scenario, mut test_chain) = Scenario::new(seed);
+    let first = test_chain.clone();
     let mut all = Vec::new();
     for _ in 0..blocks {
-        let items = scenario.block(&world, 30);
-        let (header, batch) = (world.header(scenario.now_ms), world.batch(items.clone()));
-        let decision = world.batches(scenario.now_ms, vec![items]).decision;
+        let items = scenario.block(&test_chain, 30);
+        let (header, batch) = (test_chain.header(scenario.now_ms), test_chain.batch(items.clone()));
+        let decision = test_chain.batches(scenario.now_ms, vec![items]).decision;
         all.push(RecordedBlock { header, batch, decision, now_ms: scenario.now_ms });
     }
-    (first, world, all)
+    (first, test_chain, all)
 }
 
 struct TestDir {
@@ -48,11 +48,11 @@ struct TestDir {
 }
 
 impl TestDir {
-    fn new(world: &TestChain) -> Self {
-        let owner = Owner { chain: world.chain.id, instance: InstanceId([3; 16]) };
+    fn new(test_chain: &TestChain) -> Self {
+        let owner = Owner { chain: test_chain.chain.id, instance: InstanceId([3; 16]) };
         let dir = Self { directory: TempDir::new().unwrap(), owner };
-        let first = GenesisState::new(&world.trusted).unwrap();
-        let block = world.trusted.genesis().first_header().id();
+        let first = GenesisState::new(&test_chain.trusted).unwrap();
+        let block = test_chain.trusted.genesis().first_header().id();
         let first =
             InitialState { writes: &first.writes, tree: &first.tree, block, quarantines: &[], due: None };
         StateStore::create(&dir.directory.path().join("state"), &dir.owner, &memory(), &first).unwrap();
@@ -69,9 +69,15 @@ fn reference(batch: &Batch) -> BatchRef {
 }
 
 /// Executes a block against the RocksDB store and commits the result.
-fn commit(store: &mut StateStore, world: &TestChain, parent: &Parent, block: &RecordedBlock) -> Decision {
+fn commit(
+    store: &mut StateStore,
+    test_chain: &TestChain,
+    parent: &Parent,
+    block: &RecordedBlock,
+) -> Decision {
     let ready = [DecodedBatch::new(block.batch.clone()).unwrap()];
-    let applied = apply(store.reader(), &world.chain, &AcceptAll, parent, &block.header, &ready).unwrap();
+    let applied =
+        apply(store.reader(), &test_chain.chain, &AcceptAll, parent, &block.header, &ready).unwrap();
     let batches = [reference(&block.batch)];
     let commit = Commit {
         applied: &applied,
@@ -119,7 +125,7 @@ fn replay_into_new_store_yields_same_decision() {
 
 #[test]
 fn rows_are_proven_at_every_height() {
-    let (first, world, blocks) = record_scenario(31, 10);
+    let (first, test_chain, blocks) = record_scenario(31, 10);
     let dir = TestDir::new(&first);
     let mut store = dir.open();
     let mut parent = first.parent;
@@ -127,7 +133,7 @@ fn rows_are_proven_at_every_height() {
     for block in &blocks {
         let ready = [DecodedBatch::new(block.batch.clone()).unwrap()];
         let applied =
-            apply(store.reader(), &world.chain, &AcceptAll, &parent, &block.header, &ready).unwrap();
+            apply(store.reader(), &test_chain.chain, &AcceptAll, &parent, &block.header, &ready).unwrap();
         keys.extend(applied.writes.iter().map(|(key, _)| key.clone()).step_by(5));
         parent = Parent::of(&commit(&mut store, &first, &parent, block));
     }

@@ -24,7 +24,7 @@ use crate::record::RecordState;
 
 /// This node's own decisions.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub(super) struct Ledger {
+pub(super) struct OwnDecisions {
     decisions: BTreeMap<Height, DecisionHash>,
     applied: Height,
     /// The newest height that a certificate on disk covers.
@@ -42,7 +42,7 @@ pub(super) enum AnchorCheck {
     Foreign,
 }
 
-impl Ledger {
+impl OwnDecisions {
     pub(super) fn new(decisions: &[(Height, DecisionHash)], applied: Height, certified: Height) -> Self {
         Self { decisions: decisions.iter().copied().collect(), applied, certified }
     }

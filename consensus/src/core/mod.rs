@@ -25,7 +25,7 @@ use cybermesh_proto::{Epoch, Height, TimeUs, ValidatorIndex, View};
 
 use self::attest::Attestations;
 use self::catch_up::CatchUp;
-use self::decide::Ledger;
+use self::decide::OwnDecisions;
 use self::epoch::EpochEnd;
 use self::propose::Proposing;
 use self::signer_recovery::SignerRecovery;
@@ -61,7 +61,7 @@ pub struct Core {
     proposing: Proposing,
     /// The decided blocks that wait for execution.
     decided: BTreeMap<Height, Arc<Block>>,
-    ledger: Ledger,
+    ledger: OwnDecisions,
     attestations: Attestations,
     /// The end of the epoch, once this node has executed it.
     epoch_end: Option<EpochEnd>,
@@ -83,7 +83,7 @@ pub struct Core {
 
 /// The sizes of the core's collections, for testing its memory bounds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Load {
+pub struct CollectionSizes {
     /// Proposals, votes and timeouts in the tally.
     pub statements: usize,
     /// Undecided blocks.
@@ -144,7 +144,7 @@ impl Core {
         match message {
             Message::Proposal(proposal) => self.on_proposal(from, proposal.into_inner()),
             Message::Vote(vote) => self.on_vote(from, vote.into_inner()),
-            Message::Timeout(view_change) => self.on_timeout(from, view_change.into_inner()),
+            Message::Timeout(timeout) => self.on_timeout(from, timeout.into_inner()),
             Message::Attestation(attestation) => self.on_attestation(from, attestation.into_inner()),
             Message::Heartbeat(heartbeat) => self.on_heartbeat(from, heartbeat.get()),
             Message::Evidence(evidence) => self.on_evidence(evidence.into_inner()),
@@ -243,8 +243,8 @@ impl Core {
 
     /// Returns the sizes of the core's collections.
     #[must_use]
-    pub fn load(&self) -> Load {
-        Load {
+    pub fn load(&self) -> CollectionSizes {
+        CollectionSizes {
             statements: self.tally.len(),
             blocks: self.tree.len(),
             decided: self.decided.len(),

@@ -16,7 +16,7 @@ use cybermesh_proto::{DecisionHash, Height, TimeUs, View};
 
 use super::attest::Attestations;
 use super::catch_up::CatchUp;
-use super::decide::Ledger;
+use super::decide::OwnDecisions;
 use super::epoch::{EpochEnd, index_of};
 use super::propose::Proposing;
 use super::signer_recovery::SignerRecovery;
@@ -156,7 +156,7 @@ impl Core {
     fn from_disk(start: Start, committee: Arc<Committee>, safety: Safety) -> Self {
         let record = safety.record();
         let certified = start.certified.as_ref().map_or(committee.root.height, |pair| pair.0.height);
-        let ledger = Ledger::new(&start.decisions, start.applied.height, certified);
+        let ledger = OwnDecisions::new(&start.decisions, start.applied.height, certified);
         let root = root(&start, &committee, &ledger);
         let past: Vec<_> =
             start.past.iter().filter(|header| header.epoch == committee.epoch).cloned().collect();
@@ -251,7 +251,7 @@ fn without_unsent_statements(mut record: SafetyRecord) -> SafetyRecord {
 }
 
 /// The newest applied block; the epoch's root counts as view 0 and is its own anchor.
-fn root(start: &Start, committee: &Committee, ledger: &Ledger) -> BlockInfo {
+fn root(start: &Start, committee: &Committee, ledger: &OwnDecisions) -> BlockInfo {
     let applied = BlockInfo::of(&start.applied);
     if applied.id != committee.root.block {
         return applied;

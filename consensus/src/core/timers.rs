@@ -14,7 +14,7 @@ use super::Core;
 use crate::config::micros;
 use crate::effect::{Alarm, Effect, Outbound, Recipient, ToSign};
 use crate::input::{Peer, Timer};
-use crate::pacemaker::Demand;
+use crate::pacemaker::BlockDemand;
 use crate::rotation;
 
 impl Core {
@@ -32,14 +32,14 @@ impl Core {
     }
 
     /// R13: returns the demand for a new block, if there is any.
-    pub(super) fn demand(&self) -> Option<Demand> {
+    pub(super) fn demand(&self) -> Option<BlockDemand> {
         // R13: demand comes from (a) undecided payload, (b) new payload, (c) an overdue time, (d) a silent
         // leader, (e) a recovering peer.
         let payload = self.payload_is_undecided() || self.has_orderable_payload();
         if payload || self.is_overdue() || self.waits_for_silent_leader() {
-            return Some(Demand::Shared);
+            return Some(BlockDemand::Shared);
         }
-        self.peer_is_recovering().then_some(Demand::Local)
+        self.peer_is_recovering().then_some(BlockDemand::Local)
     }
 
     /// R13: returns whether the driver needs further blocks while the leader's heartbeats have stopped. Other

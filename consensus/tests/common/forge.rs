@@ -121,8 +121,8 @@ impl Forge {
     pub fn tc(&self, view: u64, claims: &[Qc]) -> Tc {
         let newest = claims.iter().max_by_key(|qc| qc.view).unwrap().clone();
         let quorum: Vec<_> = self.quorum().collect();
-        let claim = |(place, author): (usize, &usize)| {
-            let qc = claims.get(place).unwrap_or(&claims[0]);
+        let claim = |(nth, author): (usize, &usize)| {
+            let qc = claims.get(nth).unwrap_or(&claims[0]);
             Claim {
                 author: index(*author),
                 hqc_view: qc.view,

@@ -134,8 +134,8 @@ def _next_node(answers: list, expected: tuple):
 
 
 def _rfc_8032(secret: bytes, key: bytes, message: bytes, signature: bytes):
-    made = Ed25519PrivateKey.from_private_bytes(secret).sign(message)
-    if made != signature:
+    computed = Ed25519PrivateKey.from_private_bytes(secret).sign(message)
+    if computed != signature:
         return "the library's signature differs"
     return _both_rules(key, message, signature, True)
 

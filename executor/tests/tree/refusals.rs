@@ -79,8 +79,8 @@ fn update_lists_only_superseded_nodes_as_stale() {
     let update =
         next(&history, &vec![(key(1), None), (key(2), Some(vec![5])), (key(777), Some(vec![5]))]).unwrap();
     assert!(update.stale_nodes.contains(&cybermesh_executor::tree::root_key(height(1))));
-    assert!(update.stale_nodes.iter().all(|node| update.nodes.iter().all(|(made, _)| made != node)));
-    assert!(update.nodes.iter().all(|(made, _)| made[..8] == 2_u64.to_be_bytes()));
+    assert!(update.stale_nodes.iter().all(|node| update.nodes.iter().all(|(created, _)| created != node)));
+    assert!(update.nodes.iter().all(|(created, _)| created[..8] == 2_u64.to_be_bytes()));
     assert!(update.nodes.is_sorted() && update.stale_nodes.is_sorted() && update.values.is_sorted());
     let empty = next(&history, &Writes::new()).unwrap();
     assert_eq!(empty.stale_nodes, [cybermesh_executor::tree::root_key(height(1))]);

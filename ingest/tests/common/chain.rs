@@ -25,7 +25,7 @@ use cybermesh_verify::{Partition, Topics};
 use prost::Message as _;
 
 pub struct Chain {
-    pub world: TestChain,
+    pub test_chain: TestChain,
     pub topics: Topics,
     pub now_ms: u64,
     det: Account,
@@ -41,14 +41,14 @@ pub struct Chain {
 impl Chain {
     pub fn new() -> Self {
         let det = Account::producer("det-1", "acme");
-        let world =
+        let test_chain =
             TestChain::new(&Setup { accounts: vec![det.clone()], bus: Bus::Kafka, ..Setup::default() });
-        let topics = Topics::new(&world.trusted).unwrap();
+        let topics = Topics::new(&test_chain.trusted).unwrap();
         // Terms are short, because most bugs show when the publisher changes.
         let short = parameters(&[("stall_cap_ms", 6000), ("stall_ms", 2000), ("term_ms", 3000)]);
-        let short = governance(world.chain.id, 50, 1, short, &["admin-1", "admin-2"]);
+        let short = governance(test_chain.chain.id, 50, 1, short, &["admin-1", "admin-2"]);
         let mut chain = Self {
-            world,
+            test_chain,
             topics,
             now_ms: cybermesh_effects::BEGIN_MS + 1000,
             det,
@@ -67,13 +67,13 @@ impl Chain {
     pub fn change_validators(&mut self) {
         let action = validators(&["node-4"], &[validator("node-5")]);
         let until = self.height().get() + 50;
-        let change = governance(self.world.chain.id, until, 2, action, &["admin-1", "admin-2"]);
+        let change = governance(self.test_chain.chain.id, until, 2, action, &["admin-1", "admin-2"]);
         self.block(1, vec![change]);
         assert_eq!(self.epoch_changes.len(), 1);
     }
 
     pub fn height(&self) -> Height {
-        self.world.parent.height
+        self.test_chain.parent.height
     }
 
     /// Creates the next signed event, about the subject with this number.
@@ -86,8 +86,8 @@ impl Chain {
     /// Advances the time by `ms`, then decides and certifies a block.
     pub fn block(&mut self, ms: u64, items: Vec<Item>) -> Applied {
         self.now_ms += ms;
-        let epoch = self.world.epoch;
-        let applied = self.world.batches(self.now_ms, vec![items.clone()]);
+        let epoch = self.test_chain.epoch;
+        let applied = self.test_chain.batches(self.now_ms, vec![items.clone()]);
         let decision = &applied.decision;
         let height = decision.height;
         self.roots.insert(height, (decision.hash(), decision.outbox));
@@ -107,11 +107,11 @@ impl Chain {
             self.epoch_changes.push((height, epoch_change));
         }
         if !applied.outbound.is_empty() {
-            let heads = heads(&self.world.chain, &self.world.store, epoch).unwrap();
+            let heads = heads(&self.test_chain.chain, &self.test_chain.store, epoch).unwrap();
             let seq =
                 heads.0.iter().find(|one| one.topic == self.topics.commits().topic).unwrap().seqs[0].get();
-            let grounds = DecisionProof::Certificate(certificate(decision));
-            let record = CommitsRecord { decision: decision.clone(), decision_proof: grounds, heads };
+            let decision_proof = DecisionProof::Certificate(certificate(decision));
+            let record = CommitsRecord { decision: decision.clone(), decision_proof, heads };
             let partition = self.topics.commits();
             let value = encode_canonical(&record);
             sent.push(OutboundRecord { partition, seq, key: Vec::new(), value });
@@ -119,9 +119,9 @@ impl Chain {
             self.heights.extend(sent.iter().map(|one| ((one.partition, one.seq), height)));
             self.sent.insert(height, sent);
         }
-        let term = self.world.row(&keys::single(Space::Publisher)).unwrap();
+        let term = self.test_chain.row(&keys::single(Space::Publisher)).unwrap();
         let confirmed = |partition: Partition| {
-            let row = self.world.row::<Confirmed>(&keys::by_topic(Space::Confirmed, partition.topic));
+            let row = self.test_chain.row::<Confirmed>(&keys::by_topic(Space::Confirmed, partition.topic));
             let end = row.and_then(|row| row.ends.get(partition.number as usize).copied());
             (partition, end.unwrap_or_default().seq)
         };

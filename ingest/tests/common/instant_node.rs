@@ -44,7 +44,7 @@ impl SourceHandler for InstantNode {
         self.positions.insert(tp.clone(), position);
     }
 
-    fn on_anomaly(&mut self, _place: &TopicPartition, anomaly: LogAnomaly) {
+    fn on_anomaly(&mut self, _partition: &TopicPartition, anomaly: LogAnomaly) {
         self.anomalies.insert(format!("{anomaly:?}"));
     }
 }

@@ -64,7 +64,7 @@ impl Node {
 
     /// Starts a node with these stored checkpoints.
     fn start(index: u16, chain: &Chain, seen: Height, checkpoints: BTreeMap<Partition, Checkpoint>) -> Self {
-        let mut light_client = LightClient::new(chain.world.trusted.clone());
+        let mut light_client = LightClient::new(chain.test_chain.trusted.clone());
         let known = chain.epoch_changes.iter().filter(|(height, _)| *height <= seen);
         let epochs = checkpoints.get(&chain.topics.epochs()).map_or(0, |mark| mark.seq.get());
         for (_, epoch_change) in known.take(usize::try_from(epochs).unwrap()) {

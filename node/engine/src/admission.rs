@@ -8,7 +8,7 @@ use cybermesh_mempool::{CheckError, CheckedItem, Checker, Rules};
 use cybermesh_proto::{Code, Refusal};
 use tokio::sync::oneshot;
 
-use crate::handle::{Admitted, Answer, Submission};
+use crate::handle::{AdmissionReply, Admitted, Submission};
 use crate::messages::MempoolMsg;
 use crate::registry::StateRegistry;
 use crate::shared::Shared;
@@ -40,14 +40,14 @@ pub(crate) fn run(shared: &Shared) {
 }
 
 /// Counts a refusal and sends it to the submitter, if the submitter is still waiting.
-pub(crate) fn refuse(shared: &Shared, answer: Answer, refusal: Refusal) {
+pub(crate) fn refuse(shared: &Shared, answer: AdmissionReply, refusal: Refusal) {
     shared.metrics.refused.with_label_values(&["submission", refusal.code.name()]).inc();
     drop(answer.send(Err(refusal)));
 }
 
 /// Checks a group of submissions that begins with `first`. Returns the admissible items, and answers the
 /// other submissions.
-fn check(shared: &Shared, rules: &Rules, first: Submission) -> Vec<(CheckedItem, Answer)> {
+fn check(shared: &Shared, rules: &Rules, first: Submission) -> Vec<(CheckedItem, AdmissionReply)> {
     let more = std::iter::from_fn(|| shared.submissions.try_take()).take(GROUP_MAX - 1);
     let mut items = Vec::new();
     let mut answers = Vec::new();

@@ -184,7 +184,7 @@ pub enum Submitter {
 }
 
 /// The sender for the result of a submission.
-pub(crate) type Answer = oneshot::Sender<Result<Admitted, Refusal>>;
+pub(crate) type AdmissionReply = oneshot::Sender<Result<Admitted, Refusal>>;
 
 /// A submitted item with the channel for its result.
 pub struct Submission {

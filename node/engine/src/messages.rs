@@ -14,14 +14,14 @@ use cybermesh_proto::wire::Verified;
 use cybermesh_proto::{BatchId, Epoch, Height};
 use tokio::sync::oneshot;
 
-use crate::handle::Answer;
+use crate::handle::AdmissionReply;
 
 /// A message to the `mempool` thread.
 pub(crate) enum MempoolMsg {
     /// An input that goes to the batch state machine unchanged.
     Input(BatchInput),
     /// Checked submissions with their answer channels. Admission sends the next group when the sender is dropped.
-    Admit(Vec<(CheckedItem, Answer)>, oneshot::Sender<()>),
+    Admit(Vec<(CheckedItem, AdmissionReply)>, oneshot::Sender<()>),
     /// A batch from a peer, with a verified author's signature.
     Received(Arc<Verified<Batch>>),
     /// An applied block with the outcomes of its items.

@@ -26,7 +26,7 @@ use crate::allowlist::{AllowedPeer, PeerAllowlist};
 use crate::metrics::Metrics;
 use crate::peer::network_key;
 use crate::{KeyExchange, LinkError, NetError};
-use proof::{Claim, GREETING_BYTES, SIGNATURE_MAX, Side, greeting, parse_greeting};
+use proof::{GREETING_BYTES, HandshakeStatement, SIGNATURE_MAX, Side, greeting, parse_greeting};
 
 /// The handshake may take 8 s, many times more than three intercontinental round trips on a loaded machine.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(8);
@@ -154,8 +154,9 @@ impl HandshakeConfig {
                 let chain = self.chain;
                 let here = self.network_key;
                 let there = *key;
-                let own = Claim { side, chain, signer: here, verifier: there, channel };
-                let other = Claim { side: side.other(), chain, signer: there, verifier: here, channel };
+                let own = HandshakeStatement { side, chain, signer: here, verifier: there, channel };
+                let other =
+                    HandshakeStatement { side: side.other(), chain, signer: there, verifier: here, channel };
                 (encode_proof(0, &self.sign(own).await), Some(other))
             }
             Err(code) => (encode_proof(code.number(), &[]), None),
@@ -198,7 +199,7 @@ impl HandshakeConfig {
     }
 
     /// Signs on a blocking thread, because the key may be in a hardware token or a remote service.
-    async fn sign(&self, claim: Claim) -> Vec<u8> {
+    async fn sign(&self, claim: HandshakeStatement) -> Vec<u8> {
         let signer = self.signer.clone();
         tokio::task::spawn_blocking(move || claim.sign(signer.as_ref())).await.unwrap_or_default()
     }

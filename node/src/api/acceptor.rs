@@ -19,7 +19,7 @@ use tokio_rustls::TlsAcceptor;
 
 use super::budget::Budget;
 use super::connection::{Connection, Slot, Socket};
-use super::limiter::ConnectionLimiter;
+use super::limiter::ConnectionTasks;
 use crate::audit::Refusals;
 
 /// At most 256 connections are pending. During a flood, a handshake must finish before newer connections
@@ -67,7 +67,7 @@ impl Acceptor {
     /// Accepts connections and sends them to `accepted` until the task is aborted.
     pub(super) async fn run(self, tcp: TcpListener, accepted: mpsc::Sender<Connection>) {
         let acceptor = Arc::new(self);
-        let mut pending = ConnectionLimiter::new(PENDING_MAX);
+        let mut pending = ConnectionTasks::new(PENDING_MAX);
         let mut pause = interval(ACCEPT_RETRY_DELAY);
         pause.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {

@@ -34,11 +34,11 @@ pub(super) struct Budget {
     /// The reference is weak because a stopping node waits until all clones are dropped, and a connection may
     /// outlive its listener.
     refusals: Weak<Refusals>,
-    ledger: Mutex<Ledger>,
+    ledger: Mutex<BudgetState>,
 }
 
 #[derive(Default)]
-struct Ledger {
+struct BudgetState {
     total: usize,
     connections: BTreeMap<u64, Usage>,
 }
@@ -82,12 +82,12 @@ impl Budget {
         (Arc::new(Account { budget: Arc::clone(self), connection, client }), evicted)
     }
 
-    fn lock(&self) -> MutexGuard<'_, Ledger> {
+    fn lock(&self) -> MutexGuard<'_, BudgetState> {
         self.ledger.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Ledger {
+impl BudgetState {
     /// Removes the largest connection of the client that uses the most memory.
     fn evict(&mut self) -> Option<Usage> {
         let mut clients = BTreeMap::<_, usize>::new();

@@ -27,9 +27,9 @@ const DECISIONS_MAX: u64 = 1000;
 impl CertifiedView {
     /// Returns the decision at `height` and its proof as a protobuf message.
     pub(super) fn proven(&self, height: Height) -> Result<pb::Proven, ReadError> {
-        let (decision, grounds) = self.decision_with_proof(height)?;
+        let (decision, decision_proof) = self.decision_with_proof(height)?;
         let decision = encode_canonical(&decision);
-        Ok(match grounds {
+        Ok(match decision_proof {
             DecisionProof::Certificate(certificate) => {
                 let certificate = encode_canonical(&certificate);
                 pb::Proven { decision, certificate, ..pb::Proven::default() }

@@ -8,13 +8,13 @@ use cybermesh_net::address_range;
 use tokio::task::{AbortHandle, JoinSet};
 
 /// The running connection tasks, oldest first. Dropping the limiter aborts all tasks.
-pub(crate) struct ConnectionLimiter {
+pub(crate) struct ConnectionTasks {
     capacity: usize,
     tasks: JoinSet<()>,
     order: VecDeque<(AbortHandle, IpAddr)>,
 }
 
-impl ConnectionLimiter {
+impl ConnectionTasks {
     pub(crate) fn new(capacity: usize) -> Self {
         Self { capacity, tasks: JoinSet::new(), order: VecDeque::new() }
     }
@@ -60,7 +60,7 @@ mod tests {
     #[tokio::test]
     async fn full_limiter_evicts_oldest_of_busiest_range() {
         let [one, other] = [1, 2].map(|host| IpAddr::from(Ipv4Addr::new(192, 0, 2, host)));
-        let mut limiter = ConnectionLimiter::new(3);
+        let mut limiter = ConnectionTasks::new(3);
         let (guard, mut first) = oneshot::channel::<()>();
         let task = async move {
             let _guard = guard;
@@ -80,7 +80,7 @@ mod tests {
         assert!(first.await.is_err(), "the oldest task of that range is aborted");
         assert_eq!(limiter.spawn(one, pending()), Some(other), "the other range is now the busiest");
         assert_eq!(limiter.spawn(other, pending()), Some(one));
-        let mut limiter = ConnectionLimiter::new(2);
+        let mut limiter = ConnectionTasks::new(2);
         for host in [9, 1, 5] {
             let evicted = limiter.spawn(Ipv4Addr::new(192, 0, 2, host).into(), pending());
             assert_eq!(

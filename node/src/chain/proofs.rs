@@ -105,12 +105,12 @@ impl CertifiedView {
             self.engine.state.tx_proof(position.height, position.index, |batch| self.load(&batch.id))?;
         let proof = proof
             .ok_or_else(|| missing_data(format!("item {} of height {}", position.index, position.height)))?;
-        let (decision, grounds) = if by_newest && position.height < self.certified.height {
+        let (decision, decision_proof) = if by_newest && position.height < self.certified.height {
             self.decision_proven_by_newest(position.height)?
         } else {
             self.decision_with_proof(position.height)?
         };
-        let top = match &grounds {
+        let top = match &decision_proof {
             DecisionProof::Certificate(_) => decision.epoch,
             DecisionProof::History(proof) => proof.decision.epoch,
         };
@@ -121,7 +121,7 @@ impl CertifiedView {
             leaf: proof.leaf,
             path: proof.path,
             decision,
-            decision_proof: grounds,
+            decision_proof,
         };
         Ok(encode_canonical(&receipt))
     }

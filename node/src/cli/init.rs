@@ -224,7 +224,7 @@ fn endpoints_with(folder: &Path, plan: &JoinPlan) -> Result<Endpoints, Failure> 
 
 /// Writes `endpoints.json`, from which commands read the node addresses and the trusted genesis hash.
 fn write_endpoints(folder: &Path, cluster: &Cluster, brokers: &[String]) -> Result<(), Failure> {
-    let nodes = cluster.nodes.iter().map(|made| endpoint(&made.node)).collect();
+    let nodes = cluster.nodes.iter().map(|created| endpoint(&created.node)).collect();
     let genesis = cluster.genesis.chain();
     let tls = cluster.client.clone();
     let endpoints = Endpoints { genesis, nodes, brokers: brokers.to_vec(), tls };
@@ -232,7 +232,7 @@ fn write_endpoints(folder: &Path, cluster: &Cluster, brokers: &[String]) -> Resu
 }
 
 fn answer(folder: &Path, cluster: &Cluster, plan: &ClusterPlan) -> Answer {
-    let homes: Vec<_> = cluster.nodes.iter().map(|made| made.home.display().to_string()).collect();
+    let homes: Vec<_> = cluster.nodes.iter().map(|created| created.home.display().to_string()).collect();
     let administrators = plan.administrators;
     let n = cluster.nodes.len();
     let answer = Answer::new(format!("created a chain of {n} validators in {}", folder.display()))

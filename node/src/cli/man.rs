@@ -34,29 +34,33 @@ const HEAD: &str = "# Commands\n\n\
     `make bless` generates this page from the program.\n\n";
 
 /// Arguments that many commands take from one struct: the document explains them once.
-struct Shared {
+struct SharedArguments {
     /// The name of the struct, which clap uses as the id of the argument group.
     group: &'static str,
     title: &'static str,
     text: &'static str,
 }
 
-const SHARED: &[Shared] = &[
-    Shared {
+const SHARED: &[SharedArguments] = &[
+    SharedArguments {
         group: "NodeArgs",
         title: "Nodes",
         text: "These options select the nodes to query. The defaults come from `endpoints.json` in \
                `$CYBERMESH_HOME` or in the working directory.",
     },
-    Shared {
+    SharedArguments {
         group: "BrokerArgs",
         title: "Brokers",
         text: "These options configure the connection to Kafka. The default brokers come from `endpoints.json`.",
     },
-    Shared { group: "Terms", title: "Terms of a proposal", text: "Every proposal takes these options." },
+    SharedArguments {
+        group: "Terms",
+        title: "Terms of a proposal",
+        text: "Every proposal takes these options.",
+    },
 ];
 
-impl Shared {
+impl SharedArguments {
     /// Returns the arguments of this group, or none if `command` does not use the group.
     fn of<'a>(&self, command: &'a Command) -> Vec<&'a Arg> {
         let group = command.get_groups().find(|group| group.get_id() == self.group);

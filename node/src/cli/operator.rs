@@ -239,14 +239,14 @@ fn rule_event(event_type: &str, subject: &Subject, request: &RuleRequest) -> Res
 }
 
 impl Request {
-    fn payload(&self, sender: &Sender) -> RuleRequest {
+    fn payload(&self, sender: &OperatorSession) -> RuleRequest {
         let scope = self.tenant.as_ref().unwrap_or(&sender.producer.tenant).clone();
         RuleRequest { scope, reason: self.reason.clone(), ..RuleRequest::default() }
     }
 }
 
 impl Operator {
-    async fn connect(&self) -> Result<Sender, Failure> {
+    async fn connect(&self) -> Result<OperatorSession, Failure> {
         let cluster = self.nodes.find()?;
         let file = self.key.clone().unwrap_or_else(|| cluster.folder.join(OPERATOR_KEY));
         if !file.exists() {
@@ -261,19 +261,19 @@ impl Operator {
         };
         let mut client = cluster.client().await?;
         let producer = registered(&mut client, keys, &file, OPERATOR_STREAM).await?;
-        Ok(Sender { cluster, client, producer, within_s: self.within })
+        Ok(OperatorSession { cluster, client, producer, within_s: self.within })
     }
 }
 
 /// A decrypted operator key and a connection to its cluster.
-struct Sender {
+struct OperatorSession {
     cluster: Cluster,
     client: Client,
     producer: Producer,
     within_s: u64,
 }
 
-impl Sender {
+impl OperatorSession {
     /// Sends an event until it has an outcome. The answer begins with `done` if the event was applied.
     async fn send(mut self, event: Event, done: String) -> Result<Answer, Failure> {
         let event = Event { stream: OPERATOR_STREAM, created_at_ms: now_ms(), ..event };

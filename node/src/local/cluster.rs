@@ -62,9 +62,9 @@ impl LocalCluster {
     /// binary.
     pub fn make(folder: &Path, program: &Path, plan: &ClusterPlan) -> Result<Self, SetupError> {
         let Cluster { genesis, nodes, administrators, producers, client: _ } = make_cluster(folder, plan)?;
-        let node = |made: crate::home::CreatedNode| LocalNode {
-            plan: made.node,
-            home: made.home,
+        let node = |created: crate::home::CreatedNode| LocalNode {
+            plan: created.node,
+            home: created.home,
             starts: 0,
             child: None,
         };

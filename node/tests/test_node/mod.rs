@@ -143,7 +143,7 @@ impl Node {
         let mut event = anomaly(&self.producer, seq);
         (event.severity_id, event.confidence_bp) = (6, 10_000);
         event.entity_value = "203.0.113.7".into();
-        event.created_at_ms = cybermesh_fixtures::cluster::BEGINNING_US / 1000 + seq;
+        event.created_at_ms = cybermesh_fixtures::cluster::GENESIS_TIME_US / 1000 + seq;
         change(&mut event);
         ItemKind::Event.item(signed(&event, &self.producer)).unwrap()
     }

@@ -2,6 +2,7 @@
 //! requests.
 
 mod governance;
+pub mod pb;
 mod record;
 mod redrive;
 mod rule;
@@ -18,26 +19,3 @@ pub(crate) use signatures::{Half, check_all_of_bundle, signature_halves};
 pub(crate) use strict::{
     StrictCodes, decode_strict, name_is_valid, number_is_valid, text_is_clean, value_is_valid,
 };
-
-/// The generated messages, as the `.proto` files document them.
-#[allow(missing_docs, clippy::all)]
-pub mod pb {
-    /// Package `cybermesh`.
-    pub mod cybermesh {
-        /// Events.
-        pub mod event {
-            /// Version 1.
-            pub mod v1 {
-                include!(concat!(env!("OUT_DIR"), "/cybermesh.event.v1.rs"));
-            }
-        }
-        /// Governance transactions, redrives and outbound records.
-        pub mod control {
-            /// Version 1.
-            pub mod v1 {
-                include!(concat!(env!("OUT_DIR"), "/cybermesh.control.v1.rs"));
-            }
-        }
-    }
-    pub use cybermesh::{control, event};
-}

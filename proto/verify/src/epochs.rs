@@ -105,7 +105,7 @@ pub enum Assurance {
 }
 
 /// The decision that has to be certified, and its certificate.
-pub(crate) type Top<'a> = (&'a Decision, &'a DecisionCertificate);
+pub(crate) type DecisionToCertify<'a> = (&'a Decision, &'a DecisionCertificate);
 
 /// Verifies the history path, if there is one, and returns the decision whose certificate remains to be
 /// verified.
@@ -113,7 +113,7 @@ pub(crate) fn certified_top<'a>(
     decision: &'a Decision,
     decision_proof: &'a DecisionProof,
     chain: ChainId,
-) -> Result<Top<'a>, Refusal> {
+) -> Result<DecisionToCertify<'a>, Refusal> {
     let same_chain = |decision: &Decision| {
         let note = || Refusal::new(Code::ChainOther, "the decision belongs to another chain");
         if decision.chain == chain { Ok(()) } else { Err(note()) }
@@ -205,7 +205,7 @@ impl KnownEpochs {
     pub(crate) fn prove(
         &mut self,
         decision: &Decision,
-        (top, certificate): Top<'_>,
+        (top, certificate): DecisionToCertify<'_>,
         signatures: &dyn SignatureCheck,
     ) -> Result<Assurance, Refusal> {
         let both = [decision, top];

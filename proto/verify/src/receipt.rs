@@ -84,7 +84,7 @@ pub fn verify_receipt(
     let item = receipt.leaf.item.identity()?;
     let producer = check_producer(&receipt.leaf.item, trust.producer, signatures)?;
     let (decision, newest) = (&receipt.decision, certified.0);
-    let verdict = VerifiedReceipt {
+    let verified_receipt = VerifiedReceipt {
         assurance,
         kind: receipt.leaf.item.kind(),
         item,
@@ -97,7 +97,7 @@ pub fn verify_receipt(
         certified_epoch: newest.epoch,
         producer,
     };
-    Ok((verdict, known.memory(trust.chain)))
+    Ok((verified_receipt, known.memory(trust.chain)))
 }
 
 fn check_outcome(number: u16) -> Result<Code, Refusal> {

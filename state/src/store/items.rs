@@ -126,9 +126,9 @@ impl StateReader {
             let damaged = || StateError::damaged(ITEMS.name, &keys::at(height), "no such batch");
             let batch = batches.get(run.batch as usize).ok_or_else(damaged)?;
             let indices = (0..run.count).map(|nth| run.first_index.saturating_add(nth));
-            items.extend(indices.map(|place| ItemEntry {
+            items.extend(indices.map(|index_in_batch| ItemEntry {
                 batch: *batch,
-                index_in_batch: place,
+                index_in_batch,
                 outcome: run.outcome,
             }));
         }
@@ -252,11 +252,11 @@ mod tests {
             let batches: Vec<_> = (0..3).map(reference).collect();
             let decided: Vec<_> = items
                 .iter()
-                .map(|(batch, place, outcome)| DecidedItem {
+                .map(|(batch, index_in_batch, outcome)| DecidedItem {
                     id: ItemId(Digest::ZERO),
                     outcome: *outcome,
                     batch: *batch,
-                    position: *place,
+                    position: *index_in_batch,
                     search_keys: None,
                 })
                 .collect();
@@ -278,11 +278,11 @@ mod tests {
 
     #[test]
     fn equal_outcomes_encode_as_one_run() {
-        let item = |place| DecidedItem {
+        let item = |index_in_batch| DecidedItem {
             id: ItemId(Digest::ZERO),
             outcome: 1,
             batch: 0,
-            position: place,
+            position: index_in_batch,
             search_keys: None,
         };
         let row = encode(&[reference(1)], &(0..5000).map(item).collect::<Vec<_>>()).unwrap();

@@ -46,16 +46,16 @@ pub(super) fn put(batch: &mut Batch<'_>, height: Height, leaves: &[OutboundRow])
 }
 
 /// The height of a block and the last sequence number that it produced for a partition.
-pub(super) struct SeqRange {
+pub(super) struct BlockSeqs {
     pub(super) height: Height,
     pub(super) last: u64,
 }
 
-pub(super) fn run(key: &[u8], row: &[u8]) -> Result<SeqRange, StateError> {
+pub(super) fn run(key: &[u8], row: &[u8]) -> Result<BlockSeqs, StateError> {
     let mut reader = Reader::new(row);
     let run = reader.array().zip(reader.array()).filter(|_| reader.is_empty());
     let (height, last) = run.ok_or_else(|| StateError::damaged(RUNS.name, key, "invalid sequence range"))?;
-    Ok(SeqRange { height: Height::new(u64::from_be_bytes(height)), last: u64::from_be_bytes(last) })
+    Ok(BlockSeqs { height: Height::new(u64::from_be_bytes(height)), last: u64::from_be_bytes(last) })
 }
 
 pub(super) fn run_key(topic: u16, partition: u32, first: u64) -> Vec<u8> {

@@ -11,7 +11,7 @@ use cybermesh_proto::merkle::{leaf_hash, verify_inclusion};
 use cybermesh_proto::{BatchId, Digest, Height};
 use cybermesh_state::fixtures::leaf_bytes;
 use cybermesh_state::store::Log;
-use cybermesh_state::{RecordStatus, StateError, StateReader, record_status};
+use cybermesh_state::{SafetyRecordStatus, StateError, StateReader, record_status};
 
 use crate::acks::Acks;
 use crate::child::{RETAINED_HEIGHTS, attestation};
@@ -54,9 +54,9 @@ fn record(stores: &Stores, acks: &Acks) -> Result<(), CrashError> {
     })?;
     let status = record_status(generation, synced_generation, stores.first_boot);
     let correct = match status {
-        RecordStatus::Intact => true,
-        RecordStatus::FirstBoot => acks.record == 0,
-        RecordStatus::RecordMissing | RecordStatus::RecordOlder { .. } => false,
+        SafetyRecordStatus::Intact => true,
+        SafetyRecordStatus::FirstBoot => acks.record == 0,
+        SafetyRecordStatus::RecordMissing | SafetyRecordStatus::RecordOlder { .. } => false,
     };
     ensure(correct, || {
         format!("the record status is {status:?} after generation {} was acknowledged", acks.record)

@@ -370,7 +370,7 @@ fn set_credentials(node: &LocalNode, password: &str) -> std::io::Result<()> {
 
 /// Loads a producer from an unencrypted key file.
 pub(crate) fn producer(file: &Path) -> Result<Producer, TestError> {
-    let sealed =
+    let no_passphrase =
         || Err(SetupError::new(Code::ConfigHome, "a key file is encrypted", "test keys must be unencrypted"));
-    Ok(Producer::new(open_keys(file, sealed)?, NETWORK, TENANT))
+    Ok(Producer::new(open_keys(file, no_passphrase)?, NETWORK, TENANT))
 }

@@ -324,9 +324,10 @@ fn scope_change_lifts_the_rule_of_the_old_scope() {
             };
         }
     }
-    let made = |scope: &str| (scope.to_owned(), false);
+    let created = |scope: &str| (scope.to_owned(), false);
     let lifted = |scope: &str| (scope.to_owned(), true);
-    let expected = [made("acme"), lifted("acme"), made("*"), lifted("*"), made("acme"), lifted("acme")];
+    let expected =
+        [created("acme"), lifted("acme"), created("*"), lifted("*"), created("acme"), lifted("acme")];
     assert_eq!(scopes, expected);
     assert_eq!(active, BTreeMap::new());
 }

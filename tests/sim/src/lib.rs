@@ -31,6 +31,7 @@ pub mod net;
 pub mod node;
 pub mod plan;
 pub mod properties;
+mod random_faults;
 pub mod run;
 pub mod setup;
 pub mod sweep;

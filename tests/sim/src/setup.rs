@@ -66,11 +66,11 @@ thread_local! {
 /// The setup of this shape.
 #[must_use]
 pub fn setup(shape: Shape) -> Rc<Setup> {
-    let known = CACHE.with_borrow(|made| made.get(&shape).cloned());
+    let known = CACHE.with_borrow(|cached| cached.get(&shape).cloned());
     known.unwrap_or_else(|| {
-        let made = Rc::new(make(shape));
-        CACHE.with_borrow_mut(|all| all.insert(shape, Rc::clone(&made)));
-        made
+        let cached = Rc::new(make(shape));
+        CACHE.with_borrow_mut(|all| all.insert(shape, Rc::clone(&cached)));
+        cached
     })
 }
 

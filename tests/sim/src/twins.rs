@@ -23,7 +23,7 @@ use crate::world::World;
 impl World {
     /// Starts the twins and installs the partition schedule.
     pub(crate) fn plan_twins(&mut self, fault: &Fault) {
-        let Fault::Twins { count, first, depth, hold_ms, exhaustive } = fault else { return };
+        let Fault::Twins { count, first, depth, partition_ms, exhaustive } = fault else { return };
         let n = self.env.n as u64;
         let seed = self.env.seed;
         let begin = if *exhaustive { seed % n } else { self.env.rng.below(n) };
@@ -41,11 +41,11 @@ impl World {
             self.env.inject("twin");
         }
         let processes = self.nodes.len();
-        let hold_us = self.env.rng.range(*hold_ms) * 1_000;
+        let partition_us = self.env.rng.range(*partition_ms) * 1_000;
         let schedule = if *exhaustive {
-            Schedule::numbered(*first, *depth, processes, seed / n, hold_us)
+            Schedule::numbered(*first, *depth, processes, seed / n, partition_us)
         } else {
-            Schedule::drawn(*first, *depth, processes, hold_us, &mut self.env.rng)
+            Schedule::drawn(*first, *depth, processes, partition_us, &mut self.env.rng)
         };
         self.env.trace.line(0, None, || format!("twins: {:?} from view {first}", schedule.groups));
         self.env.net.follow(schedule);

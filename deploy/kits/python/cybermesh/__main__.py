@@ -54,7 +54,7 @@ def _parser() -> argparse.ArgumentParser:
     one.set_defaults(run=_verify_receipt)
     one = commands.add_parser("sign-event", help="sign an event with a private key file")
     one.add_argument("--key", required=True, metavar="FILE", help="private key file of the producer")
-    one.add_argument("--passphrase-file", metavar="F", help="file with the passphrase of a sealed key")
+    one.add_argument("--passphrase-file", metavar="F", help="file with the passphrase of an encrypted key")
     one.add_argument("--event", required=True, metavar="JSON", help="file with the event as JSON")
     one.add_argument("--out", required=True, metavar="FILE", help="output file for the signed event")
     one.set_defaults(run=_sign_event)

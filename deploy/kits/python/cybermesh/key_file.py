@@ -1,9 +1,9 @@
 """Reads the private and public key files that `cybermesh keys new` creates.
 
-A sealed private file starts with a header (title, version, role, kid, seal). Each key follows with its use, the
+An encrypted private file starts with a header (title, version, role, kid, seal). Each key follows with its use, the
 SHA-256 of its public key and an encrypted PKCS#8 block (PBES2, scrypt) of its 32-byte seed.
 
-The encryption is not authenticated, but an altered block decrypts to a key that does not match its hash. The seal
+The encryption is not authenticated, but an altered block decrypts to a key that does not match its hash. The checksum
 binds role, uses and keys, so no block can be swapped, relabelled or omitted.
 
 An open file (`cybermesh dev`, `--open-keys`) has no passphrase and contains one seed from which all keys derive.
@@ -48,7 +48,7 @@ SEQUENCE, INTEGER, OCTETS, OBJECT = 0x30, 0x02, 0x04, 0x06
 
 
 def open_key_file(path: str, passphrase: str | None = None) -> KeySet:
-    """Reads a private key file. Only a sealed file needs a passphrase."""
+    """Reads a private key file. Only an encrypted file needs a passphrase."""
     # The checks use the open descriptor, so the file cannot be swapped between check and read.
     with open(path, "rb") as file:
         facts = os.fstat(file.fileno())
@@ -68,10 +68,10 @@ def parse_private(text: str, passphrase: str | None = None) -> KeySet:
         FORMAT,
         "invalid key file header",
     )
-    role, kid, sealed = (_value(line, label) for line, label in zip(lines[2:], ("role: ", "kid: ", "seal: ")))
+    role, kid, stored = (_value(line, label) for line, label in zip(lines[2:], ("role: ", "kid: ", "seal: ")))
     ensure(role in ROLES, FORMAT, "unknown role")
     ensure(rest.count(BEGIN) <= BLOCKS_MAX, FORMAT, "more keys than any role has")
-    ensure(passphrase is not None, "key_file.passphrase", "the key file is sealed: give its passphrase")
+    ensure(passphrase is not None, "key_file.passphrase", "the key file is encrypted: give its passphrase")
     keys = []
     while rest.strip():
         facts, begin, rest = rest.partition(BEGIN)
@@ -80,7 +80,7 @@ def parse_private(text: str, passphrase: str | None = None) -> KeySet:
         key = _open_block(body, passphrase)
         keys.append((_check_facts(facts, key), key))
     ensure(
-        seal(role, keys).hex() == sealed.lower(), FORMAT, "role, uses or keys do not match the seal"
+        checksum(role, keys).hex() == stored.lower(), FORMAT, "role, uses or keys do not match the checksum"
     )
     found = KeySet(role, keys)
     ensure(found.bundle.kid().hex() == kid.lower(), FORMAT, "the keys do not match the header")
@@ -104,7 +104,7 @@ def read_passphrase(path: str | None) -> str | None:
         return file.read().removesuffix("\n").removesuffix("\r")
 
 
-def seal(role: str, keys) -> bytes:
+def checksum(role: str, keys) -> bytes:
     """Returns a hash that binds role, uses and keys. Computing the hash requires every seed."""
     data = f"cybermesh key file 1 {role} {len(keys)}\n".encode("ascii")
     for use, key in keys:
@@ -159,12 +159,12 @@ def _check_facts(facts: str, key: PrivateKey) -> str:
 
 def _open_block(body: str, passphrase: str) -> PrivateKey:
     try:
-        sealed = base64.b64decode("".join(body.split()), validate=True)
+        encrypted = base64.b64decode("".join(body.split()), validate=True)
     except binascii.Error:
         raise Refusal(FORMAT, "a damaged key block") from None
-    _check_cost(sealed)
+    _check_cost(encrypted)
     try:
-        found = serialization.load_der_private_key(sealed, passphrase.encode("utf-8"))
+        found = serialization.load_der_private_key(encrypted, passphrase.encode("utf-8"))
     except (ValueError, TypeError):
         raise Refusal("key_file.passphrase", "wrong passphrase, or the file was altered") from None
     except UnsupportedAlgorithm:
@@ -177,13 +177,13 @@ def _open_block(body: str, passphrase: str) -> PrivateKey:
     raise Refusal(FORMAT, "a key of an unknown algorithm")
 
 
-def _check_cost(sealed: bytes) -> None:
+def _check_cost(encrypted: bytes) -> None:
     """Checks the key derivation cost before decrypting, because the untrusted file specifies that cost."""
-    scheme = _parts(sealed, SEQUENCE, 2, inside=True)[0]
+    scheme = _parts(encrypted, SEQUENCE, 2, inside=True)[0]
     ensure(_parts(scheme[1], OBJECT, 2)[0][1] == PBES2, FORMAT, "a key block of another scheme")
     derivation = _parts(_parts(scheme[1], OBJECT, 2)[1][1], SEQUENCE, 2)[0]
     name, parameters = _parts(derivation[1], OBJECT, 2)[:2]
-    ensure(name[1] == SCRYPT, FORMAT, "a key block that is not sealed with scrypt")
+    ensure(name[1] == SCRYPT, FORMAT, "a key block that is not encrypted with scrypt")
     numbers = [int.from_bytes(value, "big") for _, value in _parts(parameters[1], OCTETS, 4)]
     cost, size, parallel = numbers[1:4]
     sane = cost >= COST_MIN and cost & (cost - 1) == 0 and size > 0 and parallel == 1

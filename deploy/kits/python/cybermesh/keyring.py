@@ -33,7 +33,7 @@ class PrivateKey:
         return self._private.public_key().public_bytes_raw()
 
     def seed(self) -> bytes:
-        """Returns the seed, which only the seal of a key file needs."""
+        """Returns the seed, which only the checksum of a key file needs."""
         return self._private.private_bytes_raw()
 
     def sign(self, message: bytes) -> bytes:

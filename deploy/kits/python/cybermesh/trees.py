@@ -66,7 +66,7 @@ def verify_consistency(old_size: int, old_root: bytes, new_size: int, new_root: 
         whole = new_size > 0 or new_root == EMPTY_ROOT
         ensure(prefix and whole, "proof.root", "the roots differ")
         return
-    sides, start_is_old_root = _old_edge(old_size, new_size)
+    sides, start_is_old_root = _old_frontier(old_size, new_size)
     steps = list(path) if not start_is_old_root else [old_root, *path]
     ensure(len(steps) == len(sides) + 1, "proof.length", f"{len(path)} steps are too few or too many")
     old = new = steps[0]
@@ -83,7 +83,7 @@ def _check_lengths(*digests: bytes) -> None:
     ensure(all(len(one) == 32 for one in digests), "proof.length", "a hash is not 32 bytes")
 
 
-def _old_edge(old: int, new: int):
+def _old_frontier(old: int, new: int):
     """Returns the path from the new root to the subtree in which the old tree ends.
 
     A right sibling belongs only to the new tree, and a left sibling belongs to both trees. If the path never turns

@@ -11,7 +11,7 @@ def subject_row(state, name, now: int) -> dict:
     half_life, floor = state.parameters["half_life_ms"], state.parameters["corroboration_floor"]
     return {
         "score": subject.score(now, half_life),
-        "points": scores.points(subject.counting(now, half_life, floor)),
+        "points": scores.corroboration_points(subject.counting(now, half_life, floor)),
     } | _stored(subject)
 
 

@@ -45,10 +45,10 @@ class Rules:
         score = subject.score(now, half_life)
         counting = subject.counting(now, half_life, parameters["corroboration_floor"])
         corroborated = is_corroborated(counting, parameters["corroboration"])
-        made = score >= parameters["deny_score"] and corroborated and not is_protected
+        should_deny = score >= parameters["deny_score"] and corroborated and not is_protected
         key = automatic_key(name)
         rule = self.active.get(key)
-        if made:
+        if should_deny:
             scope = scope_of(counting)
             if rule is None or _wants_renewal(rule, scope, now, parameters["rule_ttl_ms"]):
                 self.active[key] = _automatic(name[0], scope, counting, now, parameters)
@@ -68,7 +68,7 @@ def requested_key(name, scope: str, action: str):
 
 def is_corroborated(counting, needed: int) -> bool:
     """Returns whether the points suffice or a counting producer may deny alone."""
-    return points(counting) >= needed or any(one.denies_alone for one in counting)
+    return corroboration_points(counting) >= needed or any(one.denies_alone for one in counting)
 
 
 def scope_of(counting) -> str:

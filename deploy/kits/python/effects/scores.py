@@ -106,7 +106,7 @@ def decayed(weight: int, at_ms: int, now: int, half_life: int) -> int:
     return base - base * (age % half_life) // (2 * half_life)
 
 
-def points(counting) -> int:
+def corroboration_points(counting) -> int:
     """Returns 2 points for a tenant's first producer, 1 for each other producer, and 1 for each confirmed producer."""
     tenants = {one.tenant for one in counting}
     return len(tenants) + len(counting) + sum(one.confirmed for one in counting)

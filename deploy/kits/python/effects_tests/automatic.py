@@ -166,13 +166,13 @@ def a_rule_ends_before_the_items_of_its_block():
 
 
 def rules_expire_oldest_first():
-    made = rules.Rules()
+    table = rules.Rules()
     for number in range(5_000):
         ends = T0 - number
-        made.active["ip", str(number), "requested", "t", "deny"] = Rule("t", "deny", 1, 0, ends, [])
-    made.expire(T0 - 5_000)
-    assert_equal(len(made.active), 5_000)
-    made.expire(T0)
-    assert_equal(sorted(int(key[1]) for key in made.active), list(range(904)))
-    made.expire(T0)
-    assert_equal(made.active, {})
+        table.active["ip", str(number), "requested", "t", "deny"] = Rule("t", "deny", 1, 0, ends, [])
+    table.expire(T0 - 5_000)
+    assert_equal(len(table.active), 5_000)
+    table.expire(T0)
+    assert_equal(sorted(int(key[1]) for key in table.active), list(range(904)))
+    table.expire(T0)
+    assert_equal(table.active, {})

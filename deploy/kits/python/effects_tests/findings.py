@@ -90,8 +90,8 @@ def fill(subject: Subject, producers, weight=100) -> None:
     """Adds one contribution for each character, which identifies the producer."""
     for character in producers:
         number = len(subject.contributions)
-        made = Contribution(event_id(number), bytes([ord(character)]) * 32, "t", False, weight + number, T0)
-        subject.add(made, T0, DAY)
+        contribution = Contribution(event_id(number), bytes([ord(character)]) * 32, "t", False, weight + number, T0)
+        subject.add(contribution, T0, DAY)
 
 
 def fold_evicts_oldest_contribution_of_the_largest_contributors():
@@ -151,9 +151,9 @@ def the_first_of_a_tenant_gives_two_points_and_others_one():
     expected = {"a1": 2, "a2": 3, "b1": 5, "b2": 6, "a3": 7}
     for name, total in expected.items():
         fixture.submit(name)
-        assert_equal(points(fixture.counting()), total)
+        assert_equal(corroboration_points(fixture.counting()), total)
     fixture.submit("a1")
-    assert_equal(points(fixture.counting()), 7)
+    assert_equal(corroboration_points(fixture.counting()), 7)
 
 
 def producer_below_the_floor_does_not_count():
@@ -172,9 +172,9 @@ def a_confirmed_contribution_gives_a_point_once():
         fixture.submit("a1")
     for one in fixture.subject().contributions[:2]:
         one.verdict = "confirmed"
-    assert_equal(points(fixture.counting()), 3)
+    assert_equal(corroboration_points(fixture.counting()), 3)
     fixture.subject().contributions[2].verdict = "refuted"
-    assert_equal(points(fixture.counting()), 3)
+    assert_equal(corroboration_points(fixture.counting()), 3)
 
 
 def denying_alone_is_as_it_was_at_the_last_contribution():

@@ -2,7 +2,7 @@
 
 echo 198.51.100.7 | PYTHONPATH=. python examples/detector.py $BROKER $CYBERMESH_HOME/producers/edge-1.key
 
-A sealed key takes the file of its passphrase as a third argument. The spent numbers are kept beside the key.
+An encrypted key takes the file of its passphrase as a third argument. The spent numbers are kept beside the key.
 """
 
 import sys

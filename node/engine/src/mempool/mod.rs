@@ -31,7 +31,7 @@ use crate::admission::refuse;
 use crate::bus_feed::BusFeed;
 use crate::clock;
 use crate::committees::validator_index;
-use crate::handle::{Admitted, Answer, Dropped};
+use crate::handle::{AdmissionReply, Admitted, Dropped};
 use crate::mailbox::Taken;
 use crate::messages::{ApplyMsg, MempoolMsg, PayloadWrite, WorkerTask};
 use crate::payload_writer::{first_height_of, period_of};
@@ -49,7 +49,7 @@ pub(crate) struct MempoolTask {
     dropped: broadcast::Sender<Dropped>,
     bus_feed: Arc<BusFeed>,
     /// The submitters of the items that the machine is admitting.
-    submitters: Vec<Answer>,
+    submitters: Vec<AdmissionReply>,
     /// Whether the pool contained items at the last update of the metrics.
     has_items: bool,
     /// The last value of `Input::Unsettled` that consensus received.

@@ -66,7 +66,7 @@ pub(super) fn parse_greeting(bytes: &[u8; GREETING_BYTES]) -> Option<ChainId> {
 
 /// The statement that one side signs and the other side verifies.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Claim {
+pub(super) struct HandshakeStatement {
     pub side: Side,
     pub chain: ChainId,
     /// The network key of the signing side.
@@ -77,11 +77,11 @@ pub(super) struct Claim {
     pub channel: [u8; 32],
 }
 
-impl Claim {
+impl HandshakeStatement {
     fn signed_bytes(&self) -> Vec<u8> {
         let parts: [&[u8]; 5] =
             [&[self.side as u8], self.chain.0.as_bytes(), &self.signer.0, &self.verifier.0, &self.channel];
-        pae(Domain::HELLO, &parts.concat())
+        pae(Domain::HANDSHAKE, &parts.concat())
     }
 
     /// Signs the claim, and may block. The result is empty if the signer lacks a validator key, as an
@@ -134,16 +134,16 @@ mod tests {
         let ((keys, member), (_, other)) = (keys(1), keys(2));
         let chain = ChainId(Digest::new([1; 32]));
         let (signer, verifier) = (member.network, other.network);
-        let claim = Claim { side: Side::Dialer, chain, signer, verifier, channel: [1; 32] };
+        let claim = HandshakeStatement { side: Side::Dialer, chain, signer, verifier, channel: [1; 32] };
         let proof = claim.sign(&keys);
         assert_eq!(claim.verify(&member, &proof), Ok(()));
 
         let elsewhere = [
-            Claim { side: Side::Listener, ..claim },
-            Claim { chain: ChainId(Digest::new([2; 32])), ..claim },
-            Claim { signer: verifier, ..claim },
-            Claim { verifier: signer, ..claim },
-            Claim { channel: [2; 32], ..claim },
+            HandshakeStatement { side: Side::Listener, ..claim },
+            HandshakeStatement { chain: ChainId(Digest::new([2; 32])), ..claim },
+            HandshakeStatement { signer: verifier, ..claim },
+            HandshakeStatement { verifier: signer, ..claim },
+            HandshakeStatement { channel: [2; 32], ..claim },
         ];
         for claim in elsewhere {
             assert_eq!(claim.verify(&member, &proof), Err(Code::PeerHandshake), "{claim:?}");

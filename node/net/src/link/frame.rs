@@ -61,7 +61,7 @@ pub(crate) enum Violation {
 
 /// The reason why a frame could not be read.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum ReadError {
+pub(super) enum FrameError {
     #[error(transparent)]
     Violation(#[from] Violation),
     #[error(transparent)]
@@ -72,7 +72,7 @@ pub(super) enum ReadError {
 pub(super) async fn read<S: AsyncRead + Unpin>(
     stream: &mut S,
     lane: Lane,
-) -> Result<(Kind, Vec<u8>), ReadError> {
+) -> Result<(Kind, Vec<u8>), FrameError> {
     let mut head = [0; 5];
     stream.read_exact(&mut head).await?;
     let [number, length @ ..] = head;
@@ -126,7 +126,7 @@ mod tests {
     fn refused(number: u8, length: u32, lane: Lane) -> Violation {
         let head = [&[number], length.to_be_bytes().as_slice()].concat();
         match block_on(read(&mut Head(Cursor::new(head)), lane)) {
-            Err(ReadError::Violation(violation)) => violation,
+            Err(FrameError::Violation(violation)) => violation,
             other => panic!("{other:?}"),
         }
     }
@@ -156,6 +156,6 @@ mod tests {
         let read_back = block_on(read(&mut Cursor::new(wire.clone()), Lane::Small)).unwrap();
         assert_eq!(read_back, (Kind::Vote, b"aye".to_vec()));
         let torn = block_on(read(&mut Cursor::new(&wire[..7]), Lane::Small));
-        assert!(matches!(torn, Err(ReadError::Broken(_))));
+        assert!(matches!(torn, Err(FrameError::Broken(_))));
     }
 }

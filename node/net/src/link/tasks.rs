@@ -10,7 +10,7 @@ use libp2p::swarm::ConnectionId;
 use libp2p::{PeerId, Stream};
 use tokio::sync::oneshot;
 
-use super::frame::{self, ReadError};
+use super::frame::{self, FrameError};
 use super::{Lane, Violation};
 use crate::events::EventSender;
 use crate::metrics::Metrics;
@@ -102,8 +102,8 @@ impl Reader {
                         return StreamEnd::Broken(key);
                     }
                 }
-                Err(ReadError::Violation(violation)) => return StreamEnd::Violated(key, violation),
-                Err(ReadError::Broken(_)) => return StreamEnd::Broken(key),
+                Err(FrameError::Violation(violation)) => return StreamEnd::Violated(key, violation),
+                Err(FrameError::Broken(_)) => return StreamEnd::Broken(key),
             }
         }
     }

@@ -67,7 +67,11 @@ impl Feed {
     }
 
     /// Returns the entries of a certified height.
-    pub(super) async fn at(&self, height: Height, cursor: &mut Cursor) -> Result<Arc<[FeedEntry]>, Problem> {
+    pub(super) async fn at(
+        &self,
+        height: Height,
+        cursor: &mut FeedCursor,
+    ) -> Result<Arc<[FeedEntry]>, Problem> {
         let read = async {
             let behind = self.reads.engine.certified.borrow().height.get().saturating_sub(height.get());
             let _guard = if behind > LIVE_HEIGHTS { Some(self.replay.lock().await) } else { None };
@@ -170,7 +174,7 @@ struct CachedHeight {
 }
 
 /// The height that one stream has pinned, and the account charged for it.
-pub(super) struct Cursor {
+pub(super) struct FeedCursor {
     pub(super) account: Arc<Account>,
     pub(super) pinned: Option<(Height, Entries, Charge)>,
 }
@@ -180,7 +184,7 @@ impl Cache {
     pub(super) async fn get(
         &self,
         height: Height,
-        cursor: &mut Cursor,
+        cursor: &mut FeedCursor,
         read: impl Future<Output = Result<Vec<FeedEntry>, Problem>>,
     ) -> Result<Entries, Problem> {
         if let Some((pinned, entries, _)) = &cursor.pinned
@@ -243,7 +247,7 @@ mod tests {
         // The budget cannot pin the heights of the first and last streams, so those streams depend on the
         // cache.
         let mut streams = [(9, 100), (1, 40), (2, 40), (3, 40)]
-            .map(|(height, mib)| (height, mib, Cursor { account: Arc::clone(&account), pinned: None }));
+            .map(|(height, mib)| (height, mib, FeedCursor { account: Arc::clone(&account), pinned: None }));
         let mut reads = Vec::new();
         for _part in 0..3 {
             for (height, mib, cursor) in &mut streams {

@@ -29,7 +29,7 @@ use tokio::time::{Instant, timeout};
 
 use super::AppState;
 use super::events::{normalize_subject, parse_position};
-use super::feed::{Cursor, EVENTS, FeedEntry};
+use super::feed::{EVENTS, FeedCursor, FeedEntry};
 use super::problem::Problem;
 use crate::api::budget::Account;
 
@@ -161,7 +161,7 @@ fn open(
         params.from.as_deref(),
     )?;
     let shutdown = app.shutdown.clone();
-    let cursor = Cursor { account, pinned: None };
+    let cursor = FeedCursor { account, pinned: None };
     let subscription = Subscription {
         app,
         cursor,
@@ -219,7 +219,7 @@ fn has_halted(app: &AppState) -> bool {
 /// The state of one client's stream.
 struct Subscription {
     app: Arc<AppState>,
-    cursor: Cursor,
+    cursor: FeedCursor,
     params: StreamQuery,
     name: &'static str,
     next: ItemPosition,

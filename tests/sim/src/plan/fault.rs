@@ -229,7 +229,7 @@ pub enum Fault {
         /// The number of partitioned views.
         depth: u64,
         /// The duration of a partition, counted from the first entry into its view.
-        hold_ms: [u64; 2],
+        partition_ms: [u64; 2],
         /// Whether the seed enumerates the schedules instead of drawing one.
         #[serde(default)]
         exhaustive: bool,

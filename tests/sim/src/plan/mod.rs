@@ -4,7 +4,6 @@
 //! and times. All times are virtual, and a field's suffix gives its unit.
 
 mod fault;
-mod generate;
 mod library;
 
 use std::collections::BTreeMap;
@@ -12,7 +11,6 @@ use std::collections::BTreeMap;
 use serde::Deserialize;
 
 pub use fault::{Change, Fault, Storage, Target};
-pub use generate::generate;
 pub use library::{all, named};
 
 /// The description of a run.

@@ -128,8 +128,8 @@ impl Checker {
 
     /// Raises a node's fault class. The class never decreases.
     pub fn set_honesty(&mut self, node: u32, honesty: Honesty) {
-        let place = &mut self.honesty[node as usize];
-        *place = (*place).max(honesty);
+        let recorded = &mut self.honesty[node as usize];
+        *recorded = (*recorded).max(honesty);
     }
 
     /// Returns a node's fault class.

@@ -32,8 +32,9 @@ use crate::ledger::Ledger;
 use crate::net::{Network, PacketCache};
 use crate::node::Node;
 use crate::node::behaviour::Context;
-use crate::plan::{Plan, generate};
+use crate::plan::Plan;
 use crate::properties::{Checker, Honesty, RunStatus};
+use crate::random_faults::generate;
 use crate::setup::{Shape, setup};
 
 /// The number of events after which a run of a small cluster counts as stuck.

@@ -5,8 +5,8 @@
 
 use cybermesh_fixtures::rng::Rng;
 
-use super::{Fault, Plan, Storage, Target};
 use crate::byzantine::BEHAVIOURS;
+use crate::plan::{Fault, Plan, Storage, Target};
 
 /// Adds random link settings and faults to a plan.
 pub fn generate(plan: &mut Plan, n: usize, rng: &mut Rng) {
