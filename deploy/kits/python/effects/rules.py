@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from .scores import points
+from .scores import corroboration_points
 
 EXPIRIES_MAX = 4_096
 RESTS_ON_MAX = 16

@@ -1,6 +1,6 @@
 """Section 4: weights, decay, the fold, the score and corroboration."""
 
-from effects.scores import Contribution, Subject, decayed, points
+from effects.scores import Contribution, Subject, corroboration_points, decayed
 
 from .fixture import DAY, HOUR, IP, T0, Fixture, event_id, key, kid, assert_equal
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use cybermesh_consensus::{Load, Message, RecordState, SafetyRecord};
+use cybermesh_consensus::{CollectionSizes, Message, RecordState, SafetyRecord};
 use cybermesh_proto::limits::RESPONSE_BLOCKS_MAX;
 use cybermesh_proto::{Epoch, View};
 
@@ -32,7 +32,7 @@ impl Checker {
     }
 
     /// Checks the sizes of a core's collections in an epoch of `n` validators.
-    pub fn loaded(&mut self, node: u32, n: usize, load: Load) {
+    pub fn loaded(&mut self, node: u32, n: usize, load: CollectionSizes) {
         // Execution may lag by 4K blocks plus two full responses.
         let decided = 4 * self.chain.anchor_lag as usize + 2 * RESPONSE_BLOCKS_MAX;
         let bounds = [
